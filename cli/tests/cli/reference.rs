@@ -19,16 +19,26 @@ fn render() -> String {
          `{UPDATE_COMMAND}`.\n\n\
          Contents: [Commands](#commands), [Node settings](#node-settings), [Cluster \
          settings](#cluster-settings).\n\n\
-         ## Commands\n"
+         ## Commands\n\n\
+         Every command also takes the global options that are listed under [flotilla](#flotilla).\n"
     );
     for (command, help) in all_commands() {
         for line in help.lines() {
             assert!(line.chars().count() <= COLUMNS_MAX, "the help of {command:?} is too wide: {line}");
         }
+        let help = if command.is_empty() { help } else { without_global_options(&help) };
         let title = format!("flotilla {command}");
         page += &format!("\n### {}\n\n```text\n{help}```\n", title.trim_end());
     }
     page + &node_settings() + &cluster_settings()
+}
+
+/// Removes the section of global options, which ends at the next line that is not indented.
+fn without_global_options(help: &str) -> String {
+    let (before, section) = help.split_once("Global options:\n").expect("every command has global options");
+    let after: String =
+        section.split_inclusive('\n').skip_while(|line| line.starts_with([' ', '\n'])).collect();
+    format!("{before}{after}").trim_end().to_owned() + "\n"
 }
 
 fn node_settings() -> String {
