@@ -1,9 +1,7 @@
 //! Transfers money between accounts in different shards. Every audit finds the same total, whichever nodes
 //! fail meanwhile.
 //!
-//! Start a cluster with `make up`, then run `cargo run -p flotilla-examples --bin bank` until Ctrl-C.
-
-mod connect;
+//! Start a cluster with `make up`, then run `cargo run -p flotilla-examples -- bank` until Ctrl-C.
 
 use std::error::Error;
 use std::time::Duration;
@@ -36,9 +34,7 @@ async fn audit(client: &Client) -> Result<u64> {
     accounts.into_iter().map(|account| parse(account.map(|found| found.value))).sum()
 }
 
-#[tokio::main]
-async fn main() -> Result<()> {
-    let client = connect::connect().await?;
+pub async fn run(client: Client) -> Result<()> {
     let open = ACCOUNTS.into_iter().fold(Ops::new(), |ops, account| ops.put(account, "100"));
     client.txn(Txn::new().when(ACCOUNTS[0], Expected::Absent).then(open)).await?;
 

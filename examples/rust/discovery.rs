@@ -1,9 +1,7 @@
 //! Service discovery. Each instance keeps a key with a TTL alive, and a directory caches those keys with a
 //! watch. An instance that dies disappears from the directory when its key expires.
 //!
-//! Start a cluster with `make up`, then run `cargo run -p flotilla-examples --bin discovery` until Ctrl-C.
-
-mod connect;
+//! Start a cluster with `make up`, then run `cargo run -p flotilla-examples -- discovery` until Ctrl-C.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -60,9 +58,7 @@ async fn run_directory(mut watch: Watch) -> Result<(), ClientError> {
     }
 }
 
-#[tokio::main]
-async fn main() -> Result<(), Box<dyn Error>> {
-    let client = connect::connect().await?;
+pub async fn run(client: Client) -> Result<(), Box<dyn Error>> {
     let watch = client.list_and_watch(ScanRange::Prefix(PREFIX.into()), WatchOptions::default()).await?;
     tokio::try_join!(run_instances(&client), run_directory(watch))?;
     Ok(())

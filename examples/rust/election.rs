@@ -2,9 +2,7 @@
 //! version of that write is its token. Each leader here stalls after a while, as in a long garbage
 //! collection, and then tries to write although another has taken over.
 //!
-//! Start a cluster with `make up`, then run `cargo run -p flotilla-examples --bin election` until Ctrl-C.
-
-mod connect;
+//! Start a cluster with `make up`, then run `cargo run -p flotilla-examples -- election` until Ctrl-C.
 
 use std::error::Error;
 use std::time::Duration;
@@ -61,9 +59,7 @@ async fn run_candidate(client: &Client, name: &'static str) -> Result<(), Client
     }
 }
 
-#[tokio::main]
-async fn main() -> Result<(), Box<dyn Error>> {
-    let client = connect::connect().await?;
+pub async fn run(client: Client) -> Result<(), Box<dyn Error>> {
     let [ada, bob, eve] = ["ada", "bob", "eve"].map(|name| run_candidate(&client, name));
     tokio::try_join!(ada, bob, eve)?;
     Ok(())

@@ -1,18 +1,13 @@
 //! Uses Flotilla through the Rust client, which sends each request straight to the right leader.
 //!
-//! Start a cluster with `make up`, then run `cargo run -p flotilla-examples --bin quickstart`.
-
-mod connect;
+//! Start a cluster with `make up`, then run `cargo run -p flotilla-examples -- quickstart`.
 
 use std::error::Error;
 use std::time::Duration;
 
-use flotilla_client::{CasResult, Expected, ScanOptions, ScanRange};
+use flotilla_client::{CasResult, Client, Expected, ScanOptions, ScanRange};
 
-#[tokio::main]
-async fn main() -> Result<(), Box<dyn Error>> {
-    let client = connect::connect().await?;
-
+pub async fn run(client: Client) -> Result<(), Box<dyn Error>> {
     client.put("rust/greeting", "hello").await?;
     let found = client.get("rust/greeting").await?.ok_or("the key is missing")?;
     println!("greeting: {}", String::from_utf8_lossy(&found.value));

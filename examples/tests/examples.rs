@@ -33,6 +33,12 @@ async fn start(builder: ClusterBuilder) -> Cluster {
     cluster
 }
 
+fn rust_example(name: &str) -> Command {
+    let mut command = Command::new(flotilla_path().with_file_name("flotilla-examples"));
+    command.arg(name);
+    command
+}
+
 fn configure(command: &mut Command, variables: &Variables) {
     for name in env_vars_to_remove() {
         command.env_remove(name);
@@ -65,7 +71,7 @@ async fn run_examples(cluster: &Cluster, scheme: &str, mut variables: Variables)
         run(&mut protoc, &variables).await;
     }
     for _ in 0..2 {
-        let rust = run(&mut Command::new(flotilla_path().with_file_name("quickstart")), &variables).await;
+        let rust = run(&mut rust_example("quickstart"), &variables).await;
         assert_eq!(rust, expected("rust"));
 
         let script = repository_path("examples/shell/quickstart.sh");
@@ -121,7 +127,7 @@ struct Running {
 
 impl Running {
     fn start(name: &'static str, cluster: &Cluster) -> Self {
-        let mut command = Command::new(flotilla_path().with_file_name(name));
+        let mut command = rust_example(name);
         configure(&mut command, &vec![("FLOTILLA_ENDPOINTS", cluster.endpoints().join(","))]);
         let mut process = command.stdout(Stdio::piped()).spawn().expect("the example starts");
         let mut stdout = BufReader::new(process.stdout.take().expect("stdout is piped")).lines();

@@ -1,4 +1,9 @@
-//! Connects to the cluster that the environment variables name. All Rust examples use it.
+//! Connects to the cluster that the environment variables name, and runs one of the examples.
+
+mod bank;
+mod discovery;
+mod election;
+mod quickstart;
 
 use std::env::var;
 use std::error::Error;
@@ -6,7 +11,18 @@ use std::path::Path;
 
 use flotilla_client::{Client, ClientOptions, Environment, Tls};
 
-pub async fn connect() -> Result<Client, Box<dyn Error>> {
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn Error>> {
+    match std::env::args().nth(1).as_deref() {
+        Some("quickstart") => quickstart::run(connect().await?).await,
+        Some("bank") => bank::run(connect().await?).await,
+        Some("discovery") => discovery::run(connect().await?).await,
+        Some("election") => election::run(connect().await?).await,
+        _ => Err("name an example: quickstart, bank, discovery or election".into()),
+    }
+}
+
+async fn connect() -> Result<Client, Box<dyn Error>> {
     let endpoints = var("FLOTILLA_ENDPOINTS").unwrap_or_else(|_| "127.0.0.1:7101".to_owned());
     let mut options = ClientOptions::new(endpoints.split(','));
     if let Ok(ca_cert) = var("FLOTILLA_CA_CERT") {
