@@ -108,8 +108,6 @@ impl ConnectionLimits {
 
 /// The delay after a failed `accept`, which would otherwise fail again at once.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The minimum interval between warnings in the log.
-const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The stream of a socket's accepted connections. It never ends, and it logs errors instead of yielding them.
 pub(crate) struct Acceptor {
@@ -125,7 +123,6 @@ pub(crate) struct Acceptor {
     /// The TLS handshakes in progress. Each holds a permit.
     tls_handshakes: JoinSet<Option<Connection>>,
     retry_delay: Option<Pin<Box<Sleep>>>,
-    warned_at: Option<Instant>,
 }
 
 impl Acceptor {
@@ -140,7 +137,6 @@ impl Acceptor {
             needs_credentials: false,
             tls_handshakes: JoinSet::new(),
             retry_delay: None,
-            warned_at: None,
         }
     }
 
@@ -223,18 +219,14 @@ impl Acceptor {
         false
     }
 
-    fn warn(&mut self, message: &str, error: Option<&io::Error>) {
-        let now = Instant::now();
-        if self.warned_at.is_none_or(|last| now - last >= WARN_INTERVAL) {
-            self.warned_at = Some(now);
-            let open = self.open.load(Ordering::Relaxed);
-            tracing::warn!(
-                open,
-                max = self.limits.connections_max(),
-                error = error.map(tracing::field::display),
-                "{message}"
-            );
-        }
+    /// Logs a warning. The node's log limits their rate.
+    fn warn(&self, message: &str, error: Option<&io::Error>) {
+        tracing::warn!(
+            open = self.open.load(Ordering::Relaxed),
+            max = self.limits.connections_max(),
+            error = error.map(tracing::field::display),
+            "{message}"
+        );
     }
 }
 
