@@ -1,90 +1,53 @@
 #!/usr/bin/env bash
-# Prints the path of a third-party tool that tests and checks use. If the tool is not on the PATH, it is
-# installed into ${FLOTILLA_CACHE:-~/.cache/flotilla}/tools. Exits with code 3 and a reason if that fails.
+# Provides the third-party programs of `make check`, `make test-interop`, `make test-root` and `make bench`.
 #
-#   scripts/tool.sh python-grpc  a Python with grpcio and grpcio-tools, from PyPI
-#   scripts/tool.sh python-playwright  a Python with Playwright, from PyPI, but without a browser
-#   scripts/tool.sh chromium     only from the PATH; `scripts/bootstrap.sh --tests` installs it
-#   scripts/tool.sh python-yaml  a Python with PyYAML, from PyPI
-#   scripts/tool.sh helm         from conda-forge if micromamba is installed, otherwise with `go install`
-#   scripts/tool.sh docker-compose  from conda-forge; never from the PATH, where it may be the old version 1
-#   scripts/tool.sh grpcurl      from conda-forge if micromamba is installed, otherwise with `go install`
-#   scripts/tool.sh prometheus   unpacked from Debian's package, which needs no root and starts no service
-#   scripts/tool.sh promtool     the same
-#   scripts/tool.sh etcd         unpacked from Debian testing; never from the PATH, where it may be old
-#   scripts/tool.sh cargo-deny   from conda-forge if micromamba is installed, otherwise with `cargo install`
-#   scripts/tool.sh redis-server  Valkey from conda-forge if micromamba is installed, otherwise Debian's
-#                                Redis; never from the PATH, where it may be old
-#   scripts/tool.sh redis-cli    the same
-#   scripts/tool.sh redis-benchmark  the same
-#   scripts/tool.sh python-redis  a Python with redis-py, Django and limits, from PyPI
-#   scripts/tool.sh node-ioredis  a Node.js that finds ioredis, from npm
+#   scripts/tool.sh NAME   prints the path of a program in the table below. On first use it installs the program
+#                          into ${FLOTILLA_CACHE:-~/.cache/flotilla}/tools, which needs no root.
+#   scripts/tool.sh --all  installs everything that tests and checks need. As root, that includes the Debian
+#                          packages below. For another user, it fails if one of them is missing.
+#
+# The programs from conda-forge need micromamba. Debian's have the versions of the host's release.
 
 set -euo pipefail
 
-readonly TOOL=${1-}
+readonly DEBIAN_PACKAGES=(ca-certificates chromium curl datefudge dpkg-dev e2fsprogs eatmydata iproute2 iptables
+    mmdebstrap mount openssl procps python3-venv strace wamerican)
+
+# The libraries that the tests import, followed by their dependencies.
+readonly PYTHON_PACKAGES="django==5.2.20 grpcio==1.86.1 limits==5.8.0 playwright==1.66.1 pyyaml==6.0.5 redis==8.2.1
+    grpcio-status==1.86.1 grpcio-tools==1.86.1 asgiref==3.14.0 deprecated==1.3.1 googleapis-common-protos==1.76.0
+    greenlet==3.5.6 packaging==26.4 protobuf==7.37.1 sqlparse==0.6.1 typing-extensions==4.16.0 wrapt==2.5.2"
+
+# The command that installs each program into $DIR/bin. redis-cli and redis-benchmark come with redis-server.
+declare -rA RECIPES=(
+    [actionlint]="from_conda_forge actionlint==1.7.12"
+    [cargo-deny]="install_cargo_deny 0.19.0"
+    [docker-compose]="from_conda_forge docker-compose==5.5.1"
+    [etcd]="install_etcd"
+    [grpcurl]="from_conda_forge grpcurl==1.9.3"
+    [helm]="from_conda_forge kubernetes-helm==4.2.0"
+    [node]="install_node nodejs==22.22.3 ioredis@6.2.0"
+    [prometheus]="from_debian prometheus"
+    [promtool]="install_promtool"
+    [python]="from_pypi $PYTHON_PACKAGES"
+    [redis-server]="from_conda_forge valkey-server==9.1.0"
+    [weed]="from_conda_forge seaweedfs==4.18"
+)
+
 readonly TOOLS="${FLOTILLA_CACHE:-$HOME/.cache/flotilla}/tools"
-# The three Redis programs are installed together.
-readonly PACKAGE=${TOOL/#redis-*/redis}
-readonly DIR="$TOOLS/$PACKAGE"
 
 have() { command -v "$1" >/dev/null 2>&1; }
+fail() { echo "tool: $*" >&2 && exit 1; }
 
 from_conda_forge() {
-    have micromamba &&
-        micromamba create --quiet --yes --prefix "$DIR" --override-channels --channel conda-forge "$1"
+    have micromamba || fail "$1 comes from conda-forge. Put micromamba on the PATH; it is one file and needs" \
+        "no root: https://mamba.readthedocs.io/en/latest/installation/micromamba-installation.html"
+    micromamba create --quiet --yes --prefix "$DIR" --override-channels --channel conda-forge "$1"
 }
 
-install_python-grpc() {
-    python3 -m venv "$DIR" &&
-        "$DIR/bin/python" -m pip install --quiet --disable-pip-version-check --only-binary :all: \
-            'grpcio>=1.60,<2' 'grpcio-tools>=1.60,<2' 'grpcio-status>=1.60,<2'
-}
-
-install_python-playwright() {
-    python3 -m venv "$DIR" &&
-        "$DIR/bin/python" -m pip install --quiet --disable-pip-version-check --only-binary :all: \
-            'playwright>=1.50,<2'
-}
-
-install_python-yaml() {
-    python3 -m venv "$DIR" &&
-        "$DIR/bin/python" -m pip install --quiet --disable-pip-version-check --only-binary :all: 'pyyaml>=6,<7'
-}
-
-install_python-redis() {
-    python3 -m venv "$DIR" &&
-        "$DIR/bin/python" -m pip install --quiet --disable-pip-version-check --only-binary :all: \
-            'redis>=8,<9' 'django>=5.2,<5.3' 'limits>=5,<6'
-}
-
-# write_wrapper NAME VARIABLE=VALUE PROGRAM: writes $DIR/bin/NAME, which runs PROGRAM with the variable set.
-write_wrapper() {
-    mkdir -p "$DIR/bin" && printf '#!/bin/sh\nexec env "%s" "%s" "$@"\n' "$2" "$3" >"$DIR/bin/$1" &&
-        chmod +x "$DIR/bin/$1"
-}
-
-# ioredis 6 needs Node.js 20. Version 5 also runs on the Node.js 18 of Debian 12.
-install_node-ioredis() {
-    have npm || { from_conda_forge 'nodejs>=20' && mv "$DIR/bin/node" "$DIR/bin/node-runtime"; } || return
-    local node version=6
-    node=$(command -v "$DIR/bin/node-runtime" || command -v node) || return
-    [ "$("$node" -p 'parseInt(process.versions.node)')" -ge 20 ] || version=5
-    write_wrapper node "NODE_PATH=$DIR/node_modules" "$node" &&
-        PATH="$DIR/bin:$PATH" npm install --silent --no-audit --no-fund --ignore-scripts --prefix "$DIR" \
-            "ioredis@$version"
-}
-
-install_helm() {
-    from_conda_forge 'kubernetes-helm>=3.14' ||
-        { have go && GOBIN="$DIR/bin" go install helm.sh/helm/v3/cmd/helm@v3.16.4; }
-}
-
-install_docker-compose() { from_conda_forge 'docker-compose>=2'; }
-
-install_grpcurl() {
-    from_conda_forge grpcurl ||
-        { have go && GOBIN="$DIR/bin" go install github.com/fullstorydev/grpcurl/cmd/grpcurl@v1.9.3; }
+from_pypi() {
+    python3 -m venv "$DIR" || fail "Python's venv is missing; as root, run: apt-get install python3-venv"
+    "$DIR/bin/python" -m pip install --quiet --disable-pip-version-check --only-binary :all: "$@"
 }
 
 # from_debian PACKAGE...: unpacks packages, without their dependencies. If the host's package lists are
@@ -110,64 +73,64 @@ install_etcd() (
         "$DIR/bin/etcd" --version
 )
 
-install_prometheus() { from_debian prometheus; }
-
 # Debian 12 has promtool in the package prometheus, and later releases have a package for it.
 install_promtool() { from_debian prometheus && { [ -x "$DIR/bin/promtool" ] || from_debian promtool; }; }
 
-install_redis() {
-    local name libraries
-    # Valkey's package has links with the names of Redis's programs.
-    if ! from_conda_forge 'valkey-server>=9,<10'; then
+# install_node RUNTIME LIBRARY: Node.js looks for libraries in lib/node under its own prefix.
+install_node() {
+    from_conda_forge "$1" &&
+        PATH="$DIR/bin:$PATH" npm install --silent --no-audit --no-fund --ignore-scripts --prefix "$DIR" "$2" &&
+        ln -s ../node_modules "$DIR/lib/node"
+}
+
+# Without micromamba, cargo compiles the same version.
+install_cargo_deny() {
+    if have micromamba; then
+        from_conda_forge "cargo-deny==$1"
+    else
+        env -u CARGO_TARGET_DIR -C / cargo install --quiet --locked --debug --root "$DIR" "cargo-deny@$1"
+    fi
+}
+
+# provide NAME: prints the path of the program, after installing it unless the cache has the pinned version.
+provide() (
+    package=${1/#redis-*/redis-server}
+    recipe=${RECIPES[$package]-}
+    [ -n "$recipe" ] || fail "unknown program '$1'; the choices are: ${!RECIPES[*]}"
+    DIR=$TOOLS/$package
+    # Several tests may ask for a program at once. An environment cannot be moved into place when it is
+    # complete, so a file marks that.
+    mkdir -p "$TOOLS"
+    exec 9>"$DIR.lock"
+    flock 9
+    if [ "$(cat "$DIR/installed" 2>/dev/null)" != "$recipe" ]; then
+        echo "tool: installing $package into $DIR" >&2
         rm -rf "$DIR"
-        from_debian redis-server redis-tools libatomic1 libjemalloc2 liblzf1 && rm "$DIR/bin" || return
-        libraries=$(echo "$DIR"/usr/lib/*-linux-*)
-        for name in redis-server redis-cli redis-benchmark; do
-            write_wrapper "$name" "LD_LIBRARY_PATH=$libraries" "$DIR/usr/bin/$name" || return
-        done
+        $recipe </dev/null >&2 || fail "cannot install $package; this step of $0 failed:" $recipe
+        echo "$recipe" >"$DIR/installed"
     fi
-    "$DIR/bin/redis-server" --version
+    [ -x "$DIR/bin/$1" ] || fail "$DIR/bin/$1 is missing; remove $DIR and try again"
+    echo "$DIR/bin/$1"
+)
+
+install_debian_packages() {
+    local package missing=()
+    for package in "${DEBIAN_PACKAGES[@]}"; do
+        [ "$(dpkg-query -Wf '${db:Status-Status}' "$package" 2>/dev/null)" = installed ] || missing+=("$package")
+    done
+    [ ${#missing[@]} -gt 0 ] || return 0
+    [ "$(id -u)" = 0 ] || fail "Debian packages are missing; as root, run: apt-get install ${missing[*]}"
+    echo "tool: installing Debian packages: ${missing[*]}" >&2
+    apt-get update -qq </dev/null || echo "tool: apt-get update failed; using the cached package lists" >&2
+    DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" </dev/null
 }
 
-install_cargo-deny() {
-    from_conda_forge 'cargo-deny=0.19' ||
-        env -u CARGO_TARGET_DIR -C / \
-            cargo install --quiet --locked --debug --root "$DIR" --version '~0.19' cargo-deny
-}
-
-case "$TOOL" in
-    python-yaml) program=python ;;
-    docker-compose | etcd | redis-server | redis-cli | redis-benchmark) program=$TOOL ;;
-    node-ioredis) program=node ;;
-    helm) program=$TOOL && command -v "$program" && exit ;;
-    python-grpc | python-playwright | python-redis) program=python ;;
-    chromium)
-        command -v chromium || command -v chromium-browser || command -v google-chrome && exit
-        echo "tool: chromium is unavailable; install it as root with: apt-get install -y chromium" >&2
-        exit 3
+case "${1-}" in
+    --all)
+        install_debian_packages
+        # Only the benchmarks use etcd.
+        for name in "${!RECIPES[@]}"; do [ "$name" = etcd ] || provide "$name"; done
         ;;
-    grpcurl | cargo-deny | prometheus | promtool)
-        program=$TOOL
-        command -v "$program" && exit
-        ;;
-    *)
-        echo "tool: unknown tool '$TOOL'; the choices are listed at the top of $0" >&2
-        exit 2
-        ;;
+    "" | -*) fail "usage: $0 NAME | --all" ;;
+    *) provide "$1" ;;
 esac
-
-# Several tests may ask for a tool at once. A virtual environment cannot be moved into place when it is
-# complete, so a file marks that.
-mkdir -p "$TOOLS"
-exec 9>"$DIR.lock"
-flock 9
-if [ ! -e "$DIR/installed" ]; then
-    echo "tool: installing $TOOL into $DIR" >&2
-    rm -rf "$DIR"
-    if ! "install_$PACKAGE" </dev/null >&2; then
-        echo "tool: $TOOL is unavailable; scripts/tool.sh lists its sources" >&2
-        exit 3
-    fi
-    touch "$DIR/installed"
-fi
-echo "$DIR/bin/$program"
