@@ -5,7 +5,7 @@
 #
 #   scripts/test-package.sh DIR
 #
-# It needs root, mmdebstrap and a Debian mirror (DEBIAN_MIRROR), and exits with code 3 without them.
+# It needs root, mmdebstrap and a Debian mirror (DEBIAN_MIRROR).
 #
 # A package from `dist.sh --for-test` may load RocksDB from a directory of this host. The libraries are then
 # copied into the tree, so only a package from `make dist` proves that its dependencies are complete.
@@ -19,7 +19,6 @@ readonly WAIT_SECONDS=120
 readonly EXPOSURE_MAX=15
 
 fail() { echo "test-package: FAILED: $*" >&2 && exit 1; }
-unavailable() { echo "test-package: $*" >&2 && exit 3; }
 step() { echo "test-package: $* (at $SECONDS s)"; }
 
 # expect TEXT COMMAND...: the command must succeed and print TEXT.
@@ -192,17 +191,17 @@ boot() {
 }
 
 check_host() {
-    [ "$(id -u)" = 0 ] || unavailable "it needs root"
-    command -v mmdebstrap >/dev/null || unavailable "it needs mmdebstrap (apt-get install mmdebstrap)"
-    unshare --pid --fork --mount-proc --net --cgroup true || unavailable "it cannot create namespaces"
+    [ "$(id -u)" = 0 ] || fail "it needs root"
+    command -v mmdebstrap >/dev/null || fail "it needs mmdebstrap (apt-get install mmdebstrap)"
+    unshare --pid --fork --mount-proc --net --cgroup true || fail "it cannot create namespaces"
     SUITE=$(. /etc/os-release && [ "$ID" = debian ] && echo "$VERSION_CODENAME") ||
-        unavailable "it needs a Debian host"
+        fail "it needs a Debian host"
 }
 
 # Builds a tree of Debian's essential packages, systemd, and what the package says that it depends on.
 build_tree() {
     /usr/lib/apt/apt-helper download-file "$MIRROR/dists/$SUITE/InRelease" "$WORK/InRelease" >/dev/null 2>&1 ||
-        unavailable "it cannot reach $MIRROR; set DEBIAN_MIRROR"
+        fail "it cannot reach $MIRROR; set DEBIAN_MIRROR"
     local depends rpath library
     depends=$(dpkg-deb --field "$1"/flotilla_*.deb Depends | sed 's/ ([^)]*)//g')
     step "build a Debian $SUITE tree with systemd, $depends"
@@ -255,7 +254,7 @@ outside() {
     local cgroups
     cgroups=$(findmnt --first-only --noheadings --types cgroup2 --output TARGET) &&
         CGROUP=$cgroups$(sed -n 's/^0:://p' /proc/self/cgroup)/flotilla-test-${WORK##*.} &&
-        mkdir "$CGROUP" || unavailable "it cannot create a cgroup (version 2) for systemd"
+        mkdir "$CGROUP" || fail "it cannot create a cgroup (version 2) for systemd"
     build_tree "$1"
     step "boot"
     (

@@ -14,4 +14,3 @@ mod many_replicas;
 mod sideload;
 mod snapshots;
 mod store;
-mod throughput;

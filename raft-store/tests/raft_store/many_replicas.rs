@@ -117,33 +117,6 @@ async fn writers_do_not_wait_for_memtables_that_only_a_scan_holds() {
     assert!(scans.into_iter().all(|scan| scan.count() == 2));
 }
 
-#[test]
-fn get_reads_only_a_small_part_of_a_filter_that_exceeds_the_block_cache() {
-    const KEYS: u32 = 300_000;
-    const GETS: u32 = 100;
-    let read_bytes = || -> Option<usize> {
-        let io = std::fs::read_to_string("/proc/thread-self/io").ok()?;
-        io.lines().find_map(|line| line.strip_prefix("rchar: ")?.parse().ok())
-    };
-    let dir = tempfile::tempdir().unwrap();
-    // The filter takes 10 bits per key, which is 366 KiB.
-    let disk = RocksDisk::new(&RocksOptions { cache_bytes: 256 * KIB, ..RocksOptions::default() });
-    let db = disk.open_data(dir.path()).unwrap();
-    let mut batch = WriteBatch::default();
-    (0..KEYS).for_each(|key| batch.put(key.to_be_bytes().to_vec(), "v"));
-    db.write(batch).unwrap();
-    db.flush().unwrap();
-    let reader = db.snapshot();
-    let Some(before) = read_bytes() else {
-        return eprintln!("DID NOT RUN: the kernel does not count the reads of a thread");
-    };
-    for key in (0..KEYS).step_by((KEYS / GETS) as usize) {
-        assert!(reader.get(&key.to_be_bytes()).unwrap().is_some());
-    }
-    let per_get = (read_bytes().unwrap() - before) / GETS as usize;
-    assert!((KIB..48 * KIB).contains(&per_get), "{per_get} bytes per get");
-}
-
 /// Starts `count` groups with one member each on one node, and waits until all have a leader.
 async fn start_groups(dir: &Path, count: u64, limits: GroupLimits) -> Vec<Group<TestKv>> {
     let env = Environment::real();
@@ -210,4 +183,33 @@ async fn recent_directory_size_is_measured_again_only_when_it_is_old() {
     assert_eq!(store.recent_directory_bytes(), before);
     tokio::time::advance(std::time::Duration::from_secs(10)).await;
     assert!(store.recent_directory_bytes() > before + MIB as u64 / 2);
+}
+
+mod full {
+    use super::*;
+
+    #[test]
+    fn get_reads_only_a_small_part_of_a_filter_that_exceeds_the_block_cache() {
+        const KEYS: u32 = 300_000;
+        const GETS: u32 = 100;
+        let read_bytes = || -> Option<usize> {
+            let io = std::fs::read_to_string("/proc/thread-self/io").ok()?;
+            io.lines().find_map(|line| line.strip_prefix("rchar: ")?.parse().ok())
+        };
+        let dir = tempfile::tempdir().unwrap();
+        // The filter takes 10 bits per key, which is 366 KiB.
+        let disk = RocksDisk::new(&RocksOptions { cache_bytes: 256 * KIB, ..RocksOptions::default() });
+        let db = disk.open_data(dir.path()).unwrap();
+        let mut batch = WriteBatch::default();
+        (0..KEYS).for_each(|key| batch.put(key.to_be_bytes().to_vec(), "v"));
+        db.write(batch).unwrap();
+        db.flush().unwrap();
+        let reader = db.snapshot();
+        let before = read_bytes().expect("this test needs a kernel with CONFIG_TASK_IO_ACCOUNTING");
+        for key in (0..KEYS).step_by((KEYS / GETS) as usize) {
+            assert!(reader.get(&key.to_be_bytes()).unwrap().is_some());
+        }
+        let per_get = (read_bytes().unwrap() - before) / GETS as usize;
+        assert!((KIB..48 * KIB).contains(&per_get), "{per_get} bytes per get");
+    }
 }

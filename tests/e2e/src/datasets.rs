@@ -1,28 +1,25 @@
-//! Test data for `flotilla import` and `export`: Debian's word list, edge-case rows, and the TSV format.
+//! Test data for `flotilla import` and `export`: word lists, edge-case rows, and the TSV format.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
+use flotilla_test_support::tools;
 use flotilla_types::limits::KEY_BYTES_MAX;
 
 /// The word list installed by Debian's `wamerican` package.
 const WORD_LIST_PATH: &str = "/usr/share/dict/american-english";
-/// The approximate size of that list, used for the synthetic fallback.
+/// The approximate size of that list, and the size of the synthetic one.
 const WORD_COUNT: usize = 100_000;
 
 /// The expected contents of a cluster, as a map from key to value.
 pub type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// Returns one row per word, with the reversed word as its value. If the word list is not installed, prints a
-/// warning and uses a synthetic list of similar size.
-pub fn word_rows() -> Rows {
-    let list = match std::fs::read(Path::new(WORD_LIST_PATH)) {
-        Ok(list) => list,
-        Err(error) => {
-            eprintln!("{WORD_LIST_PATH}: {error}: using synthetic words (install the package wamerican)");
-            synthetic_word_list()
-        }
-    };
+/// Returns Debian's word list, with one word per line. Panics if it is not installed.
+pub fn debian_word_list() -> Vec<u8> {
+    std::fs::read(WORD_LIST_PATH).unwrap_or_else(|_| tools::missing(WORD_LIST_PATH))
+}
+
+/// Returns one row per line of `list`, with the reversed word as its value.
+pub fn word_rows(list: &[u8]) -> Rows {
     let entries = list.split(|byte| *byte == b'\n').filter(|word| !word.is_empty());
     entries.map(|word| (word.to_vec(), reversed(word))).collect()
 }
@@ -32,7 +29,8 @@ fn reversed(word: &[u8]) -> Vec<u8> {
     String::from_utf8_lossy(word).chars().rev().collect::<String>().into_bytes()
 }
 
-fn synthetic_word_list() -> Vec<u8> {
+/// Returns a generated list that is about as long as Debian's, and the same on every host.
+pub fn synthetic_word_list() -> Vec<u8> {
     const SYLLABLES: [&str; 16] = [
         "ba", "cor", "di", "fle", "gö", "ha", "in", "jo", "ka", "lum", "me", "nor", "os", "pri", "qua",
         "ro's",

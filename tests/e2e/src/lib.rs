@@ -39,10 +39,3 @@ pub mod oracle;
 pub mod proxy;
 pub mod raw_requests;
 pub mod rows;
-
-/// Reports that a test was skipped because the host lacks something it needs. Writes directly to stderr,
-/// because the test runner hides the captured output of passing tests.
-pub fn report_skipped(reason: &str) {
-    let line = format!("\nDID NOT RUN: {reason}\n");
-    std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes()).expect("stderr is writable");
-}

@@ -1,14 +1,13 @@
-//! A real S3 server for tests: SeaweedFS, installed by `scripts/seaweedfs.sh`.
+//! A real S3 server for tests: SeaweedFS, installed by `scripts/tool.sh`.
 
 use std::fs::File;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-use crate::ports;
+use crate::{ports, tools};
 
 /// The offset of each SeaweedFS gRPC port from the corresponding HTTP port.
 const GRPC_OFFSET: u16 = 10_000;
@@ -25,89 +24,22 @@ pub struct Seaweed {
     dir: tempfile::TempDir,
     /// The HTTP ports of the master, volume, filer and S3 servers.
     ports: [u16; 4],
-    _permit: ServerPermit,
-}
-
-/// Limits a test process to one exclusive and one shared server at a time, because the host may be small.
-struct ServerPermit(&'static (Mutex<bool>, Condvar));
-
-static EXCLUSIVE_SERVER_LOCK: (Mutex<bool>, Condvar) = (Mutex::new(false), Condvar::new());
-static SHARED_SERVER_LOCK: (Mutex<bool>, Condvar) = (Mutex::new(false), Condvar::new());
-
-impl ServerPermit {
-    fn acquire(lock: &'static (Mutex<bool>, Condvar)) -> Self {
-        let (taken, released) = lock;
-        let mut taken = taken.lock().unwrap_or_else(PoisonError::into_inner);
-        while *taken {
-            taken = released.wait(taken).unwrap_or_else(PoisonError::into_inner);
-        }
-        *taken = true;
-        Self(lock)
-    }
-}
-
-impl Drop for ServerPermit {
-    fn drop(&mut self) {
-        let (taken, released) = self.0;
-        *taken.lock().unwrap_or_else(PoisonError::into_inner) = false;
-        released.notify_all();
-    }
-}
-
-/// Returns the path of the `weed` binary, installing it if necessary. Returns `None` if it is unavailable.
-fn weed_binary() -> Option<&'static Path> {
-    static WEED: OnceLock<Option<PathBuf>> = OnceLock::new();
-    let found = WEED.get_or_init(|| {
-        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../scripts/seaweedfs.sh");
-        let run = Command::new("bash").arg(script).stderr(Stdio::inherit()).output().ok()?;
-        run.status.success().then(|| String::from_utf8_lossy(&run.stdout).trim().into())
-    });
-    found.as_deref()
 }
 
 impl Seaweed {
-    /// Starts a server with an empty bucket. If SeaweedFS is unavailable, reports the test as skipped on
-    /// stderr and returns `None`.
-    pub fn start(bucket: &str) -> Option<Self> {
-        Self::start_with_lock(bucket, &EXCLUSIVE_SERVER_LOCK)
-    }
-
-    /// Returns a server shared by all tests that do not kill or restart it, since starting one takes longer
-    /// than many tests.
-    ///
-    /// The first caller starts the server, and it stops when the last reference is dropped. Each test must
-    /// use its own key prefix. Returns `None` in the same case as [`Self::start`].
-    pub fn shared(bucket: &str) -> Option<Arc<Self>> {
-        static SHARED: Mutex<Weak<Seaweed>> = Mutex::new(Weak::new());
-        let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(server) = shared.upgrade() {
-            return Some(server);
-        }
-        let server = Arc::new(Self::start_with_lock(bucket, &SHARED_SERVER_LOCK)?);
-        *shared = Arc::downgrade(&server);
-        Some(server)
-    }
-
-    fn start_with_lock(bucket: &str, lock: &'static (Mutex<bool>, Condvar)) -> Option<Self> {
-        let Some(weed) = weed_binary() else {
-            // Write to stderr directly, because the test runner captures `eprintln!` and hides it for passing
-            // tests.
-            let test = std::thread::current().name().unwrap_or_default().to_owned();
-            let line = format!("\nDID NOT RUN: {test}: SeaweedFS is not available\n");
-            std::io::stderr().write_all(line.as_bytes()).unwrap();
-            return None;
-        };
-        let permit = ServerPermit::acquire(lock);
+    /// Starts a server with an empty bucket. That takes a few seconds, but less than one second of CPU time.
+    pub fn start(bucket: &str) -> Self {
+        let weed = tools::pinned("weed");
         let dir = tempfile::tempdir().unwrap();
         let identities = format!(
             r#"{{"identities":[{{"name":"t","credentials":[{{"accessKey":"{ACCESS_KEY}","secretKey":"{SECRET_KEY}"}}],"actions":["Admin","Read","Write","List","Tagging"]}}]}}"#
         );
         std::fs::write(dir.path().join("identities.json"), identities).unwrap();
         let ports = std::array::from_fn(|_| ports::allocate_with_offsets(GRPC_OFFSET, &[0, GRPC_OFFSET]));
-        let child = spawn_server(weed, dir.path(), ports);
-        let server = Self { child, weed: weed.to_owned(), dir, ports, _permit: permit };
+        let child = spawn_server(&weed, dir.path(), ports);
+        let server = Self { child, weed, dir, ports };
         server.wait_until_ready(bucket);
-        Some(server)
+        server
     }
 
     /// Returns the S3 endpoint: `http://127.0.0.1:port`.
@@ -212,7 +144,7 @@ fn spawn_server(weed: &Path, dir: &Path, [master, volume, filer, s3]: [u16; 4]) 
             "-master.telemetry=false",
             "-master.volumeSizeLimitMB=512",
         ])
-        .args(["-s3.port.iceberg=0", "-s3.port.lance=0"])
+        .args(["-master.peers=none", "-s3.port.iceberg=0"])
         .stdin(Stdio::null())
         .stdout(log.try_clone().unwrap())
         .stderr(log)

@@ -1,86 +1,30 @@
-//! Third-party clients for tests, installed on first use by `scripts/tool.sh`.
+//! What the tests in `interop` and `root` modules need from the host. Each function panics, and names the
+//! next step, if the host lacks it.
 
-use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
-/// Returns the path of `grpcurl`. If it is unavailable, reports the test as skipped and returns `None`.
-pub fn grpcurl() -> Option<PathBuf> {
-    find("grpcurl")
-}
-
-/// Returns the path of a Python that has `grpcio`, `grpcio-tools` and `grpcio-status`. If it is unavailable,
-/// reports the test as skipped and returns `None`.
-pub fn python_with_grpc() -> Option<PathBuf> {
-    find("python-grpc")
-}
-
-/// Returns the path of a Python that has PyYAML. If it is unavailable, reports the test as skipped and
-/// returns `None`.
-pub fn python_with_yaml() -> Option<PathBuf> {
-    find("python-yaml")
-}
-
-/// Returns the path of `helm`. If it is unavailable, reports the test as skipped and returns `None`.
-pub fn helm() -> Option<PathBuf> {
-    find("helm")
-}
-
-/// Returns the path of `docker-compose`. If it is unavailable, reports the test as skipped and returns
-/// `None`.
-pub fn docker_compose() -> Option<PathBuf> {
-    find("docker-compose")
-}
-
-/// Returns the path of a Python that has Playwright. If it is unavailable, reports the test as skipped and
-/// returns `None`.
-pub fn python_with_playwright() -> Option<PathBuf> {
-    find("python-playwright")
-}
-
-/// Returns the path of Chromium, which `scripts/bootstrap.sh --tests` installs. If it is unavailable, reports
-/// the test as skipped and returns `None`.
-pub fn chromium() -> Option<PathBuf> {
-    find("chromium")
-}
-
-/// Returns the path of `prometheus`. If it is unavailable, reports the test as skipped and returns `None`.
-pub fn prometheus() -> Option<PathBuf> {
-    find("prometheus")
-}
-
-/// Returns the path of `promtool`. If it is unavailable, reports the test as skipped and returns `None`.
-pub fn promtool() -> Option<PathBuf> {
-    find("promtool")
-}
-
-/// Returns the path of `redis-server`, `redis-cli` or `redis-benchmark`, which may be Valkey's. If it is
-/// unavailable, reports the test as skipped and returns `None`.
-pub fn redis(program: &str) -> Option<PathBuf> {
-    find(program)
-}
-
-/// Returns the path of a Python that has redis-py, Django and `limits`. If it is unavailable, reports the
-/// test as skipped and returns `None`.
-pub fn python_with_redis() -> Option<PathBuf> {
-    find("python-redis")
-}
-
-/// Returns the path of a Node.js that has ioredis. If it is unavailable, reports the test as skipped and
-/// returns `None`.
-pub fn node_with_ioredis() -> Option<PathBuf> {
-    find("node-ioredis")
-}
-
-fn find(tool: &str) -> Option<PathBuf> {
+/// Returns the path of a program whose version `scripts/tool.sh` pins. The script installs it on first use.
+pub fn pinned(program: &str) -> PathBuf {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../scripts/tool.sh");
-    let run = Command::new("bash").arg(script).arg(tool).stderr(Stdio::inherit()).output().unwrap();
-    if !run.status.success() {
-        // The test harness would capture `eprintln!`, and hide it for a test that passes.
-        let thread = std::thread::current();
-        let test = thread.name().unwrap_or("a test");
-        drop(writeln!(std::io::stderr(), "DID NOT RUN: {test} needs {tool}"));
-        return None;
-    }
-    Some(String::from_utf8_lossy(&run.stdout).trim().into())
+    let run = Command::new("bash").arg(script).arg(program).output().unwrap();
+    assert!(run.status.success(), "this test needs {program}:\n{}", String::from_utf8_lossy(&run.stderr));
+    String::from_utf8_lossy(&run.stdout).trim().into()
+}
+
+/// Returns the path of a program that a Debian package puts on the `PATH`.
+pub fn system(program: &str) -> PathBuf {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let found = std::env::split_paths(&path).map(|dir| dir.join(program)).find(|file| file.is_file());
+    found.unwrap_or_else(|| missing(program))
+}
+
+/// Fails the test because `what`, a part of a Debian package, is not installed.
+pub fn missing(what: &str) -> ! {
+    panic!("this test needs {what}, which is not installed; run `make deps` as root")
+}
+
+/// Fails the test unless it runs as root.
+pub fn require_root() {
+    assert!(rustix::process::geteuid().is_root(), "this test needs root; run `make test-root` as root");
 }

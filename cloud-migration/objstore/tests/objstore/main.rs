@@ -1,11 +1,10 @@
-//! The object-store client against an in-memory S3 server and, where it is installed, SeaweedFS.
+//! The object-store client against an in-memory S3 server and, in the `interop` modules, SeaweedFS.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod directory;
+mod interop;
 mod migration_store;
-mod seaweed;
 mod support;
-mod throughput;
 mod upload;
 mod verify;

@@ -72,39 +72,6 @@ async fn http_request(method: Method, url: &str, body: Vec<u8>) -> (String, Valu
     (etag, serde_json::from_slice(&response.bytes().await.unwrap()).unwrap_or_default())
 }
 
-/// A client of the base protocol uploads a dump as one object, with a single PUT or in parts. Each API call
-/// goes to a newly started migration store, which shows that the service is stateless.
-#[tokio::test(flavor = "multi_thread")]
-async fn single_file_protocol_works_across_store_restarts() {
-    let Some(server) = Seaweed::start(BUCKET) else { return };
-    let call = async |method, path: &str, body: Value| {
-        let store =
-            crate::support::start_migration_store(&server.endpoint(), Duration::from_secs(60), None).await;
-        http_request(method, &format!("{store}/api/v2/migration{path}"), body.to_string().into()).await.1
-    };
-    let send = async |url: &Value, bytes: &[u8]| {
-        http_request(Method::PUT, url.as_str().unwrap(), bytes.into()).await.0
-    };
-    let dump = crate::support::random_bytes(6 * crate::support::MIB);
-    for multipart in [false, true] {
-        let created = call(Method::POST, "", json!({})).await;
-        let id = created["id"].as_str().unwrap();
-        if multipart {
-            let initiated = call(Method::PUT, &format!("/{id}/multipart"), json!({ "part_count": 2 })).await;
-            let (urls, (first, second)) =
-                (&initiated["multipart_urls"], dump.split_at(5 * crate::support::MIB));
-            let etags = json!({ "2": send(&urls["2"], second).await, "1": send(&urls["1"], first).await });
-            let all =
-                json!({ "multipart_upload_id": initiated["multipart_upload_id"], "multipart_etags": etags });
-            call(Method::PUT, &format!("/{id}/multipart/complete"), all).await;
-        } else {
-            send(&created["upload_url"], &dump).await;
-        }
-        call(Method::PUT, &format!("/{id}/uploaded"), json!({})).await;
-        assert!(server.read_object(BUCKET, &format!("store/{id}/dump.kvd")).unwrap() == dump);
-    }
-}
-
 #[tokio::test]
 async fn registration_survives_lost_response() {
     let fake = crate::support::fake_s3::start().await;
@@ -165,5 +132,44 @@ async fn upload_is_created_despite_a_busy_store_and_may_have_the_maximum_of_part
     assert!(failed.load(Ordering::Relaxed));
     for part in [9985, 10_000] {
         target.presign_part("large.kvd", &upload, part).await.unwrap();
+    }
+}
+
+mod interop {
+    use super::*;
+
+    /// A client of the base protocol uploads a dump as one object, with a single PUT or in parts. Each API
+    /// call goes to a newly started migration store, which shows that the service is stateless.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn single_file_protocol_works_across_store_restarts() {
+        let server = Seaweed::start(BUCKET);
+        let call = async |method, path: &str, body: Value| {
+            let store =
+                crate::support::start_migration_store(&server.endpoint(), Duration::from_secs(60), None)
+                    .await;
+            http_request(method, &format!("{store}/api/v2/migration{path}"), body.to_string().into()).await.1
+        };
+        let send = async |url: &Value, bytes: &[u8]| {
+            http_request(Method::PUT, url.as_str().unwrap(), bytes.into()).await.0
+        };
+        let dump = crate::support::random_bytes(6 * crate::support::MIB);
+        for multipart in [false, true] {
+            let created = call(Method::POST, "", json!({})).await;
+            let id = created["id"].as_str().unwrap();
+            if multipart {
+                let initiated =
+                    call(Method::PUT, &format!("/{id}/multipart"), json!({ "part_count": 2 })).await;
+                let (urls, (first, second)) =
+                    (&initiated["multipart_urls"], dump.split_at(5 * crate::support::MIB));
+                let etags =
+                    json!({ "2": send(&urls["2"], second).await, "1": send(&urls["1"], first).await });
+                let all = json!({ "multipart_upload_id": initiated["multipart_upload_id"], "multipart_etags": etags });
+                call(Method::PUT, &format!("/{id}/multipart/complete"), all).await;
+            } else {
+                send(&created["upload_url"], &dump).await;
+            }
+            call(Method::PUT, &format!("/{id}/uploaded"), json!({})).await;
+            assert!(server.read_object(BUCKET, &format!("store/{id}/dump.kvd")).unwrap() == dump);
+        }
     }
 }

@@ -45,10 +45,9 @@ fn checks_20k_operations_quickly() {
     assert!(time_check(20_000) < Duration::from_secs(20));
 }
 
-/// The target is for two cores. Run with `cargo test --release -p flotilla-checker speed -- --ignored
-/// --nocapture`.
+/// The target is for two cores.
 #[test]
-#[ignore = "slow to generate, and needs a release build"]
+#[ignore = "slow to generate, and needs a release build: make test-large"]
 fn checks_million_operations_in_ten_seconds() {
     assert!(time_check(1_000_000) < Duration::from_secs(10));
 }

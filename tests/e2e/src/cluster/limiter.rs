@@ -6,10 +6,11 @@
 //! weight than that, or that starts processes in another way, calls [`acquire`] first.
 
 use std::cell::RefCell;
-use std::sync::{Arc, LazyLock, Weak};
+use std::fs::File;
+use std::sync::{Arc, Weak};
 
+use flotilla_test_support::locks;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// The total weight that may run for each CPU.
 const WEIGHT_PER_CPU: usize = 6;
@@ -32,20 +33,14 @@ pub enum Weight {
 }
 
 /// A test's share of the host. It is released when the last clone is dropped.
-pub type Permit = Arc<SemaphorePermit<'static>>;
-
-static CAPACITY: LazyLock<Semaphore> = LazyLock::new(|| {
-    raise_open_files_limit();
-    let cpus = std::thread::available_parallelism().map_or(CPUS_MIN, usize::from);
-    Semaphore::new(cpus.clamp(CPUS_MIN, CPUS_MAX) * WEIGHT_PER_CPU)
-});
+pub type Permit = Arc<Vec<File>>;
 
 thread_local! {
     /// The permit of the test that runs on this thread.
-    static THREAD_PERMIT: RefCell<Weak<SemaphorePermit<'static>>> = const { RefCell::new(Weak::new()) };
+    static THREAD_PERMIT: RefCell<Weak<Vec<File>>> = const { RefCell::new(Weak::new()) };
 }
 
-/// Waits, in order of arrival, until `weight` fits beside the tests that are running.
+/// Waits until `weight` fits beside the tests that are running, in this process or in others.
 ///
 /// A test that already holds a permit gets the same one again, whatever the weight: tests that each waited
 /// for a second permit would deadlock. A test is identified by its thread, so call this from the body of the
@@ -54,7 +49,11 @@ pub async fn acquire(weight: Weight) -> Permit {
     if let Some(held) = THREAD_PERMIT.with_borrow(Weak::upgrade) {
         return held;
     }
-    let permit = Arc::new(CAPACITY.acquire_many(weight as u32).await.expect("the semaphore is never closed"));
+    raise_open_files_limit();
+    let cpus = std::thread::available_parallelism().map_or(CPUS_MIN, usize::from);
+    let capacity = cpus.clamp(CPUS_MIN, CPUS_MAX) * WEIGHT_PER_CPU;
+    let slots = tokio::task::spawn_blocking(move || locks::slots("cpu", weight as usize, capacity));
+    let permit = Arc::new(slots.await.expect("the slots can be locked"));
     THREAD_PERMIT.set(Arc::downgrade(&permit));
     permit
 }
@@ -74,12 +73,11 @@ mod tests {
 
     #[tokio::test]
     async fn repeated_acquire_reuses_the_permit() {
-        let capacity = CAPACITY.available_permits();
-        let first = acquire(Weight::Heavy).await;
+        let first = acquire(Weight::Medium).await;
         let second = acquire(Weight::Light).await;
         drop(first);
-        assert_eq!(CAPACITY.available_permits(), capacity - Weight::Heavy as usize);
+        assert_eq!(second.len(), Weight::Medium as usize);
         drop(second);
-        assert_eq!(CAPACITY.available_permits(), capacity);
+        assert_eq!(acquire(Weight::Light).await.len(), Weight::Light as usize);
     }
 }

@@ -10,7 +10,8 @@ use std::time::Duration;
 use flotilla_client::{Client, Code, ErrorKind};
 use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
 use flotilla_e2e::cluster::{Cluster, ClusterBuilder, eventually};
-use flotilla_e2e::{raw_requests, report_skipped};
+use flotilla_e2e::raw_requests;
+use flotilla_test_support::tools;
 use rand::RngCore;
 
 const MIB: u64 = 1 << 20;
@@ -64,20 +65,17 @@ struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// Returns `None` if this host allows neither a mount namespace nor a user namespace.
-    fn mount(mount_point: &Path, bytes: u64) -> Option<Self> {
+    fn mount(mount_point: &Path, bytes: u64) -> Self {
         fs::create_dir(mount_point).expect("a mount point");
         let script = format!("mount -t tmpfs -o size={bytes} tmpfs \"$0\" && echo mounted && read _");
-        [&["--mount"][..], &["--user", "--map-root-user", "--mount"]].into_iter().find_map(|flags| {
-            let mut command = Command::new("unshare");
-            command.args(flags).args(["sh", "-c", &script]).arg(mount_point);
-            let holder =
-                command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().ok()?;
-            let path = PathBuf::from(format!("/proc/{}/root{}", holder.id(), mount_point.display()));
-            let mut disk = Self { holder, path };
-            let output = BufReader::new(disk.holder.stdout.take()?).lines().next()?.ok()?;
-            (output == "mounted" && disk.path.is_dir()).then_some(disk)
-        })
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "sh", "-c", &script]).arg(mount_point);
+        let holder = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("unshare runs");
+        let path = PathBuf::from(format!("/proc/{}/root{}", holder.id(), mount_point.display()));
+        let mut disk = Self { holder, path };
+        let line = BufReader::new(disk.holder.stdout.take().expect("stdout is piped")).lines().next();
+        assert!(line.is_some(), "cannot mount a tmpfs; a container needs CAP_SYS_ADMIN for this test");
+        disk
     }
 
     /// Fills the disk to the last byte.
@@ -95,83 +93,6 @@ impl Drop for SmallDisk {
     }
 }
 
-#[tokio::test]
-async fn node_restarts_on_a_full_disk_and_resumes_after_deletes() {
-    let builder =
-        single_node().setting("disk_reserve_bytes", 32 * MIB).setting("disk_free_bytes_min", 16 * MIB);
-    let cluster = builder.start().await;
-    let Some(disk) = SmallDisk::mount(&cluster.dir().join("small"), 320 * MIB) else {
-        return report_skipped("full-disk restart: this host does not allow mounting a tmpfs");
-    };
-    let data_dir = cluster.node(1).data_dir();
-    cluster.stop(&[1]).await;
-    assert!(Command::new("mv").arg(&data_dir).arg(&disk.path).status().expect("mv runs").success());
-    std::os::unix::fs::symlink(disk.path.join("data"), &data_dir).expect("a symlink");
-    cluster.restart(&[1]);
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1])]).await;
-    load(&client, "kept", 1).await;
-    load(&client, "doomed", 56).await;
-    // Afterwards, only deletes can free much space.
-    cluster.flotilla(&["ctl", "compact"]).await.expect(0, &[]);
-
-    cluster.kill9(&[1]);
-    disk.fill();
-    cluster.restart(&[1]);
-    assert!(client.get("kept-0").await.expect("a read on the full disk").is_some());
-    let error = client.put("new", "value").await.expect_err("a write on the full disk");
-    assert_eq!(error.kind(), ErrorKind::Refused(Code::DiskFull), "{error}");
-    let raw = cluster.command(&[1], &raw_requests::put(raw_requests::write_id(7, 1), "new", "value")).await;
-    assert_eq!(raw.code(), Code::DiskFull, "{raw:?}");
-    cluster
-        .flotilla(&["put", "new", "value"])
-        .await
-        .expect(1, &["disk of node 1 is nearly full", "delete keys"]);
-    cluster.flotilla(&["status"]).await.expect(1, &["disk of node 1 is nearly full", "of 320.0 MiB free"]);
-
-    delete(&client, "doomed", 56).await;
-    let put = async || client.put("new", "value").await.map_err(|error| error.to_string());
-    eventually("writes resume", WAIT_TIMEOUT, put).await;
-    assert_eq!(fs::metadata(data_dir.join("reserve")).expect("the reserve").len(), 32 * MIB);
-    assert!(client.get("kept-3").await.expect("a read").is_some());
-    cluster.finish().await;
-}
-
-#[tokio::test]
-async fn deleted_and_expired_keys_give_their_space_back_on_an_idle_node() {
-    let cluster = single_node().setting("snapshot_log_bytes", 4 * MIB).start().await;
-    let (client, data_dir) = (cluster.client().await, cluster.node(1).data_dir());
-    cluster.join(&client, &[(1, &[1])]).await;
-    load(&client, "deleted", 16).await;
-    load(&client, "few", 1).await;
-    assert!(file_bytes(&data_dir) > 32 * MIB, "the log and the database both hold the values");
-    for key in keys("expired", 16) {
-        client.put_with_ttl(key, incompressible_value(), Duration::from_secs(1)).await.expect("a write");
-    }
-    delete(&client, "deleted", 16).await;
-    // The SSTs are counted in the snapshot too. The log keeps up to 8 MiB of entries for followers.
-    eventually("the space is back", WAIT_TIMEOUT, async || {
-        let (data, log) = (file_bytes(&data_dir.join("data")), file_bytes(&data_dir.join("log")));
-        (data < 12 * MIB && log < 10 * MIB).then_some(()).ok_or(format!("{:#?}", files(&data_dir)))
-    })
-    .await;
-
-    // This is too little for the node to compact by itself.
-    cluster.flotilla(&["ctl", "compact"]).await.expect(0, &["before", "after"]);
-    delete(&client, "few", 1).await;
-    let sizes =
-        cluster.flotilla(&["ctl", "compact", "1", "--node", "1", "--json"]).await.expect(0, &[]).json();
-    let size = |name: &str| sizes["nodes"][0][name].as_u64().expect("a size");
-    assert!(size("after_bytes") + MIB / 2 < size("before_bytes"), "{sizes}");
-    assert!(file_bytes(&data_dir.join("data")) < MIB, "{:#?}", files(&data_dir));
-    cluster.flotilla(&["ctl", "compact", "9"]).await.expect(1, &["group 9 does not exist"]);
-
-    cluster.kill9(&[1]);
-    cluster.restart(&[1]);
-    assert_eq!(client.get("deleted-0").await.expect("a read after the restart"), None);
-    cluster.finish().await;
-}
-
 /// Overwrites a few bytes in the middle of the largest SST of a node's live databases.
 fn corrupt_sst(cluster: &Cluster, node: u64) {
     let is_live_sst = |(_, path): &(u64, PathBuf)| {
@@ -187,37 +108,125 @@ fn corrupt_sst(cluster: &Cluster, node: u64) {
         .expect("write");
 }
 
-#[tokio::test]
-async fn scrub_stops_a_corrupt_replica_unless_its_group_needs_it() {
-    let cluster = Cluster::builder().setting("scrub_interval_ms", 500).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1, 2, 3])]).await;
-    load(&client, "key", 1).await;
-    cluster.flotilla(&["ctl", "compact", "1"]).await.expect(0, &[]);
-    // The digests put every block into the block cache, which must not hide the corruption.
-    cluster.check_digests().await;
-    cluster
-        .wait_view("every node has scrubbed the intact data", |view| {
-            let mut scrubs = view.nodes.values().map(|node| node.disk_status.as_ref()?.scrub.as_ref());
-            let is_done =
-                scrubs.all(|scrub| scrub.is_some_and(|scrub| scrub.bytes >= MIB && scrub.error.is_empty()));
-            is_done.then_some(()).ok_or_else(String::new)
+mod full {
+    use super::*;
+
+    #[tokio::test]
+    async fn deleted_and_expired_keys_give_their_space_back_on_an_idle_node() {
+        let cluster = single_node().setting("snapshot_log_bytes", 4 * MIB).start().await;
+        let (client, data_dir) = (cluster.client().await, cluster.node(1).data_dir());
+        cluster.join(&client, &[(1, &[1])]).await;
+        load(&client, "deleted", 16).await;
+        load(&client, "few", 1).await;
+        assert!(file_bytes(&data_dir) > 32 * MIB, "the log and the database both hold the values");
+        for key in keys("expired", 16) {
+            client.put_with_ttl(key, incompressible_value(), Duration::from_secs(1)).await.expect("a write");
+        }
+        delete(&client, "deleted", 16).await;
+        // The SSTs are counted in the snapshot too. The log keeps up to 8 MiB of entries for followers.
+        eventually("the space is back", WAIT_TIMEOUT, async || {
+            let (data, log) = (file_bytes(&data_dir.join("data")), file_bytes(&data_dir.join("log")));
+            (data < 12 * MIB && log < 10 * MIB).then_some(()).ok_or(format!("{:#?}", files(&data_dir)))
         })
         .await;
-    let status_shows = async |text: &str| {
-        eventually(text, WAIT_TIMEOUT, async || {
-            let status = cluster.flotilla(&["status"]).await.stdout;
-            if status.contains(text) { Ok(()) } else { Err(status) }
-        })
-        .await;
-    };
 
-    corrupt_sst(&cluster, 3);
-    status_shows("group 1 on node 3 has stopped").await;
-    status_shows("the scrub found corrupt data").await;
-    cluster.flotilla(&["ctl", "remove-replica", "1", "3", "--wait"]).await.expect(0, &[]);
+        // This is too little for the node to compact by itself.
+        cluster.flotilla(&["ctl", "compact"]).await.expect(0, &["before", "after"]);
+        delete(&client, "few", 1).await;
+        let sizes =
+            cluster.flotilla(&["ctl", "compact", "1", "--node", "1", "--json"]).await.expect(0, &[]).json();
+        let size = |name: &str| sizes["nodes"][0][name].as_u64().expect("a size");
+        assert!(size("after_bytes") + MIB / 2 < size("before_bytes"), "{sizes}");
+        assert!(file_bytes(&data_dir.join("data")) < MIB, "{:#?}", files(&data_dir));
+        cluster.flotilla(&["ctl", "compact", "9"]).await.expect(1, &["group 9 does not exist"]);
 
-    corrupt_sst(&cluster, 2);
-    status_shows("not healthy: the scrub of node 2 found that replica g1-").await;
-    client.put("new", "value").await.expect("two replicas are still a quorum");
+        cluster.kill9(&[1]);
+        cluster.restart(&[1]);
+        assert_eq!(client.get("deleted-0").await.expect("a read after the restart"), None);
+        cluster.finish().await;
+    }
+
+    #[tokio::test]
+    async fn scrub_stops_a_corrupt_replica_unless_its_group_needs_it() {
+        let cluster = Cluster::builder().setting("scrub_interval_ms", 500).start().await;
+        let client = cluster.client().await;
+        cluster.join(&client, &[(1, &[1, 2, 3])]).await;
+        load(&client, "key", 1).await;
+        cluster.flotilla(&["ctl", "compact", "1"]).await.expect(0, &[]);
+        // The digests put every block into the block cache, which must not hide the corruption.
+        cluster.check_digests().await;
+        cluster
+            .wait_view("every node has scrubbed the intact data", |view| {
+                let mut scrubs = view.nodes.values().map(|node| node.disk_status.as_ref()?.scrub.as_ref());
+                let is_done = scrubs
+                    .all(|scrub| scrub.is_some_and(|scrub| scrub.bytes >= MIB && scrub.error.is_empty()));
+                is_done.then_some(()).ok_or_else(String::new)
+            })
+            .await;
+        let status_shows = async |text: &str| {
+            eventually(text, WAIT_TIMEOUT, async || {
+                let status = cluster.flotilla(&["status"]).await.stdout;
+                if status.contains(text) { Ok(()) } else { Err(status) }
+            })
+            .await;
+        };
+
+        corrupt_sst(&cluster, 3);
+        status_shows("group 1 on node 3 has stopped").await;
+        status_shows("the scrub found corrupt data").await;
+        cluster.flotilla(&["ctl", "remove-replica", "1", "3", "--wait"]).await.expect(0, &[]);
+
+        corrupt_sst(&cluster, 2);
+        status_shows("not healthy: the scrub of node 2 found that replica g1-").await;
+        client.put("new", "value").await.expect("two replicas are still a quorum");
+    }
+}
+
+mod root {
+    use super::*;
+
+    #[tokio::test]
+    async fn node_restarts_on_a_full_disk_and_resumes_after_deletes() {
+        tools::require_root();
+        let builder =
+            single_node().setting("disk_reserve_bytes", 32 * MIB).setting("disk_free_bytes_min", 16 * MIB);
+        let cluster = builder.start().await;
+        let disk = SmallDisk::mount(&cluster.dir().join("small"), 320 * MIB);
+        let data_dir = cluster.node(1).data_dir();
+        cluster.stop(&[1]).await;
+        assert!(Command::new("mv").arg(&data_dir).arg(&disk.path).status().expect("mv runs").success());
+        std::os::unix::fs::symlink(disk.path.join("data"), &data_dir).expect("a symlink");
+        cluster.restart(&[1]);
+        let client = cluster.client().await;
+        cluster.join(&client, &[(1, &[1])]).await;
+        load(&client, "kept", 1).await;
+        load(&client, "doomed", 56).await;
+        // Afterwards, only deletes can free much space.
+        cluster.flotilla(&["ctl", "compact"]).await.expect(0, &[]);
+
+        cluster.kill9(&[1]);
+        disk.fill();
+        cluster.restart(&[1]);
+        assert!(client.get("kept-0").await.expect("a read on the full disk").is_some());
+        let error = client.put("new", "value").await.expect_err("a write on the full disk");
+        assert_eq!(error.kind(), ErrorKind::Refused(Code::DiskFull), "{error}");
+        let raw =
+            cluster.command(&[1], &raw_requests::put(raw_requests::write_id(7, 1), "new", "value")).await;
+        assert_eq!(raw.code(), Code::DiskFull, "{raw:?}");
+        cluster
+            .flotilla(&["put", "new", "value"])
+            .await
+            .expect(1, &["disk of node 1 is nearly full", "delete keys"]);
+        cluster
+            .flotilla(&["status"])
+            .await
+            .expect(1, &["disk of node 1 is nearly full", "of 320.0 MiB free"]);
+
+        delete(&client, "doomed", 56).await;
+        let put = async || client.put("new", "value").await.map_err(|error| error.to_string());
+        eventually("writes resume", WAIT_TIMEOUT, put).await;
+        assert_eq!(fs::metadata(data_dir.join("reserve")).expect("the reserve").len(), 32 * MIB);
+        assert!(client.get("kept-3").await.expect("a read").is_some());
+        cluster.finish().await;
+    }
 }

@@ -31,7 +31,7 @@ make() {
 curl() {
     local node options=(--disable --silent --show-error --noproxy '*')
     for node in 1 2 3; do options+=(--connect-to ":720$node:127.0.0.1:$((BASE_PORT + 100 + node))"); done
-    command curl "${options[@]}" "$@"
+    "$CURL" "${options[@]}" "$@"
 }
 redis-cli() { "$REDIS_CLI" --no-raw -p $(($2 - 7100 + BASE_PORT)) "${@:3}"; }
 "#;
@@ -85,8 +85,11 @@ async fn run_page(path: &str) {
     assert!(steps.len() >= 5, "{path} has only {} commands", steps.len());
     let mut shell = Command::new("bash");
     if steps.iter().any(|step| step.command.starts_with("redis-cli")) {
-        let Some(redis_cli) = tools::redis("redis-cli") else { return };
+        let redis_cli = tools::pinned("redis-cli");
         shell.env("REDIS_CLI", redis_cli);
+    }
+    if steps.iter().any(|step| step.command.contains("curl ")) {
+        shell.env("CURL", tools::system("curl"));
     }
     let mut script = PRELUDE.to_owned();
     for step in &steps {
@@ -121,38 +124,8 @@ async fn run_page(path: &str) {
 }
 
 #[tokio::test]
-async fn readme_session_runs_as_written() {
-    run_page("README.md").await;
-}
-
-#[tokio::test]
-async fn getting_started_runs_as_written() {
-    run_page("wiki/Getting-started.md").await;
-}
-
-#[tokio::test]
-async fn http_api_session_runs_as_written() {
-    run_page("wiki/HTTP-API.md").await;
-}
-
-#[tokio::test]
-async fn redis_session_runs_as_written() {
-    run_page("wiki/Redis.md").await;
-}
-
-#[tokio::test]
 async fn transactions_session_runs_as_written() {
     run_page("wiki/Transactions.md").await;
-}
-
-#[tokio::test]
-async fn watch_session_runs_as_written() {
-    run_page("wiki/Watch.md").await;
-}
-
-#[tokio::test]
-async fn recovery_runbook_runs_as_written() {
-    run_page("wiki/Recovery.md").await;
 }
 
 #[test]
@@ -162,4 +135,42 @@ fn differing_output_is_detected() {
     assert!(!output_matches(&["a"], &["a", "b"]));
     assert!(!output_matches(&["...", "a"], &["b"]));
     assert!(!output_matches(&[], &["error"]));
+}
+
+mod full {
+    use super::*;
+
+    #[tokio::test]
+    async fn watch_session_runs_as_written() {
+        run_page("wiki/Watch.md").await;
+    }
+
+    #[tokio::test]
+    async fn recovery_runbook_runs_as_written() {
+        run_page("wiki/Recovery.md").await;
+    }
+}
+
+mod interop {
+    use super::*;
+
+    #[tokio::test]
+    async fn readme_session_runs_as_written() {
+        run_page("README.md").await;
+    }
+
+    #[tokio::test]
+    async fn getting_started_runs_as_written() {
+        run_page("wiki/Getting-started.md").await;
+    }
+
+    #[tokio::test]
+    async fn http_api_session_runs_as_written() {
+        run_page("wiki/HTTP-API.md").await;
+    }
+
+    #[tokio::test]
+    async fn redis_session_runs_as_written() {
+        run_page("wiki/Redis.md").await;
+    }
 }

@@ -13,6 +13,7 @@ use flotilla_env::net::ConnectionClass;
 use flotilla_proto::ctrl_v1::access::{Grant, Permission, hash_token};
 use flotilla_proto::monitor_v1::GetActivityRequest;
 use flotilla_proto::monitor_v1::monitor_service_client::MonitorServiceClient;
+use flotilla_test_support::tools;
 use serde_json::{Value, json};
 
 const ALL_NODES: &[u64] = &[1, 2, 3];
@@ -84,54 +85,6 @@ async fn routine_operations_log_their_events_as_json_and_no_error() {
     assert_eq!(["node_started", "node_stopping", "node_stopped"].map(count), [6; 3], "{log}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn address_in_controllers_at_which_no_node_answers_is_logged_until_one_does() {
-    let cluster = Cluster::builder().nodes(1).controllers(1).shards(1).start_uninitialised().await;
-    cluster.stop(&[1]).await;
-    let unused = format!("127.0.0.1:{}", ports::allocate());
-    let mut spec = cluster.node(1).spec().clone();
-    spec.controllers.push((2, unused.clone()));
-    let node = NodeProcess::new(spec.clone(), cluster.dir());
-    node.start();
-    let parts = ["WARN", "event=controller_unreachable", &unused, "refused", "correct --controllers"];
-    wait_for_line(|| node.log_text(), &parts).await;
-
-    let listen = format!("127.0.0.1:{}", ports::allocate());
-    (spec.node, spec.listen, spec.advertise) = (2, listen.clone(), listen);
-    (spec.peer_listen, spec.peer_advertise) = (unused.clone(), unused.clone());
-    let second = NodeProcess::new(spec, cluster.dir());
-    second.start();
-    wait_for_line(|| node.log_text(), &["event=controller_reachable", &unused]).await;
-    assert_eq!(node.log_text().matches("event=controller_unreachable").count(), 1, "{}", node.log_tail());
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn slow_fsync_and_the_request_that_it_delays_are_logged_without_the_key() {
-    let cluster = Cluster::builder().nodes(1).controllers(1).shards(1).start().await;
-    let (client, node) = (cluster.client().await, cluster.node(1));
-    cluster.join(&client, &[(1, &[1])]).await;
-    let pid = node.pid().expect("the node is running").as_raw_nonzero().to_string();
-    let mut strace: Command = binary::command_with_pdeathsig("strace".as_ref());
-    strace.args(["-f", "-qq", "-o", "/dev/null", "-p", &pid, "-e", "trace=fdatasync"]);
-    strace.args(["-e", "inject=fdatasync:delay_enter=1100000"]).stderr(Stdio::null());
-    let skip = || flotilla_e2e::report_skipped("slow fsync test: strace is missing or may not attach");
-    let Ok(mut strace) = tokio::process::Command::from(strace).kill_on_drop(true).spawn() else {
-        return skip();
-    };
-    let is_logged = eventually("the node logs both events", WAIT_TIMEOUT, async || {
-        client.put("private-key", "value").await.expect("a slow put succeeds");
-        let log = node.log_text();
-        let has_both = log.contains("event=slow_fsync") && log.contains("event=slow_request");
-        let has_exited = strace.try_wait().expect("strace can be waited for").is_some();
-        (has_both || has_exited).then_some(has_both).ok_or(log)
-    });
-    if !is_logged.await {
-        return skip();
-    }
-    let log = node.log_text();
-    assert!(log.contains("a slow put request to group 1 took") && !log.contains("private-key"), "{log}");
-}
-
 /// Returns the files of an archive by their paths below its top directory.
 fn unpack(archive: &Path) -> BTreeMap<String, String> {
     let tar = |arguments: &[&str]| {
@@ -171,64 +124,125 @@ async fn turn_on_trace_lines(cluster: &Cluster, admin: &str, user: &str) {
     wait_for_line(|| cluster.node(1).log_text(), &audit).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn doctor_and_log_level_work_without_a_quorum_and_the_archive_holds_no_secret() {
-    let env_vars = [("AWS_SECRET_ACCESS_KEY", "aws-secret-1"), ("FLOTILLA_STORE_TOKEN", "store-secret-2")];
-    let cluster = Cluster::builder().shards(2).secure().http().env_vars(&env_vars).start().await;
-    let root = cluster.client().await;
-    cluster.join(&root, &[(1, ALL_NODES)]).await;
-    let admin = secure::add_user(&root, "operator", vec![Grant::new(Permission::Admin, "")]).await;
-    let user = secure::add_user(&root, "alice", vec![Grant::new(Permission::Write, "")]).await;
-    turn_on_trace_lines(&cluster, &admin, &user).await;
-    cluster.flotilla_as(&["--token", &user], &["put", "key-secret-3", "value-secret-4"]).await.expect(0, &[]);
-    let body = r#"{"target": "https://name:url-secret-5@store.invalid/?token=url-secret-5"}"#;
-    cluster.http_as(1, &cluster.anonymous_tls(), Some(&admin), "POST /api/cloud-migration", body).await;
+mod full {
+    use super::*;
 
-    for (token, sees_events) in [(&admin, true), (&user, false)] {
-        let (tls, token) = (cluster.anonymous_tls(), token.parse().expect("a token"));
-        let network = Environment::real().with_credentials(Some(&tls), Some(&token)).network;
-        let service = network.connect(&cluster.endpoints()[0], ConnectionClass::Client).expect("an address");
-        let response =
-            MonitorServiceClient::new(service).get_activity(GetActivityRequest { events_max: 99 }).await;
-        let events = response.expect("any user may call it").into_inner().events;
-        assert_eq!(events.iter().any(|it| it.event == "node_started"), sees_events, "{events:?}");
+    #[tokio::test(flavor = "multi_thread")]
+    async fn address_in_controllers_at_which_no_node_answers_is_logged_until_one_does() {
+        let cluster = Cluster::builder().nodes(1).controllers(1).shards(1).start_uninitialised().await;
+        cluster.stop(&[1]).await;
+        let unused = format!("127.0.0.1:{}", ports::allocate());
+        let mut spec = cluster.node(1).spec().clone();
+        spec.controllers.push((2, unused.clone()));
+        let node = NodeProcess::new(spec.clone(), cluster.dir());
+        node.start();
+        let parts = ["WARN", "event=controller_unreachable", &unused, "refused", "correct --controllers"];
+        wait_for_line(|| node.log_text(), &parts).await;
+
+        let listen = format!("127.0.0.1:{}", ports::allocate());
+        (spec.node, spec.listen, spec.advertise) = (2, listen.clone(), listen);
+        (spec.peer_listen, spec.peer_advertise) = (unused.clone(), unused.clone());
+        let second = NodeProcess::new(spec, cluster.dir());
+        second.start();
+        wait_for_line(|| node.log_text(), &["event=controller_reachable", &unused]).await;
+        assert_eq!(node.log_text().matches("event=controller_unreachable").count(), 1, "{}", node.log_tail());
     }
 
-    cluster.kill9(&[2, 3]);
-    let path = cluster.dir().join("doctor.tar.gz");
-    let doctor = ["doctor", path.to_str().expect("UTF-8")];
-    cluster.flotilla_as(&["--token", &user], &doctor).await.expect(5, &["not an admin"]);
-    assert!(!path.exists());
-    let expected = ["1 of 3 nodes", "lacks node 2", "lacks node 3"];
-    cluster.flotilla_as(&["--token", &admin], &doctor).await.expect(0, &expected);
-    cluster.flotilla(&doctor).await.expect(2, &["already exists"]);
-    cluster.flotilla(&["ctl", "log-level", "default"]).await.expect(1, &["info", "node 2", "unreachable"]);
+    #[tokio::test(flavor = "multi_thread")]
+    async fn doctor_and_log_level_work_without_a_quorum_and_the_archive_holds_no_secret() {
+        let env_vars =
+            [("AWS_SECRET_ACCESS_KEY", "aws-secret-1"), ("FLOTILLA_STORE_TOKEN", "store-secret-2")];
+        let cluster = Cluster::builder().shards(2).secure().http().env_vars(&env_vars).start().await;
+        let root = cluster.client().await;
+        cluster.join(&root, &[(1, ALL_NODES)]).await;
+        let admin = secure::add_user(&root, "operator", vec![Grant::new(Permission::Admin, "")]).await;
+        let user = secure::add_user(&root, "alice", vec![Grant::new(Permission::Write, "")]).await;
+        turn_on_trace_lines(&cluster, &admin, &user).await;
+        cluster
+            .flotilla_as(&["--token", &user], &["put", "key-secret-3", "value-secret-4"])
+            .await
+            .expect(0, &[]);
+        let body = r#"{"target": "https://name:url-secret-5@store.invalid/?token=url-secret-5"}"#;
+        cluster.http_as(1, &cluster.anonymous_tls(), Some(&admin), "POST /api/cloud-migration", body).await;
 
-    assert_eq!(path.metadata().expect("the archive").permissions().mode() & 0o777, 0o600);
-    let files = unpack(&path);
-    for (name, part) in [
-        ("status.txt", "unreachable"),
-        ("status.json", "\"healthy\": false"),
-        ("topology.json", "move-bytes-per-second"),
-        ("missing.txt", "node 3"),
-        ("node-1/replicas.txt", "applied"),
-        ("node-1/settings.json", "\"heartbeat_ms\""),
-        ("node-1/metrics.txt", "flotilla_requests_total"),
-        ("node-1/log.txt", "event=node_started"),
-        ("node-1/log.txt", "https://store.invalid/"),
-    ] {
-        assert!(files.get(name).is_some_and(|text| text.contains(part)), "{name}: {:?}", files.get(name));
+        for (token, sees_events) in [(&admin, true), (&user, false)] {
+            let (tls, token) = (cluster.anonymous_tls(), token.parse().expect("a token"));
+            let network = Environment::real().with_credentials(Some(&tls), Some(&token)).network;
+            let service =
+                network.connect(&cluster.endpoints()[0], ConnectionClass::Client).expect("an address");
+            let response =
+                MonitorServiceClient::new(service).get_activity(GetActivityRequest { events_max: 99 }).await;
+            let events = response.expect("any user may call it").into_inner().events;
+            assert_eq!(events.iter().any(|it| it.event == "node_started"), sees_events, "{events:?}");
+        }
+
+        cluster.kill9(&[2, 3]);
+        let path = cluster.dir().join("doctor.tar.gz");
+        let doctor = ["doctor", path.to_str().expect("UTF-8")];
+        cluster.flotilla_as(&["--token", &user], &doctor).await.expect(5, &["not an admin"]);
+        assert!(!path.exists());
+        let expected = ["1 of 3 nodes", "lacks node 2", "lacks node 3"];
+        cluster.flotilla_as(&["--token", &admin], &doctor).await.expect(0, &expected);
+        cluster.flotilla(&doctor).await.expect(2, &["already exists"]);
+        cluster
+            .flotilla(&["ctl", "log-level", "default"])
+            .await
+            .expect(1, &["info", "node 2", "unreachable"]);
+
+        assert_eq!(path.metadata().expect("the archive").permissions().mode() & 0o777, 0o600);
+        let files = unpack(&path);
+        for (name, part) in [
+            ("status.txt", "unreachable"),
+            ("status.json", "\"healthy\": false"),
+            ("topology.json", "move-bytes-per-second"),
+            ("missing.txt", "node 3"),
+            ("node-1/replicas.txt", "applied"),
+            ("node-1/settings.json", "\"heartbeat_ms\""),
+            ("node-1/metrics.txt", "flotilla_requests_total"),
+            ("node-1/log.txt", "event=node_started"),
+            ("node-1/log.txt", "https://store.invalid/"),
+        ] {
+            assert!(files.get(name).is_some_and(|text| text.contains(part)), "{name}: {:?}", files.get(name));
+        }
+        let mut secrets = private_key_lines(&cluster);
+        assert!(secrets.len() > 5, "{secrets:?}");
+        for token in [admin, user] {
+            let hash = hash_token(&token);
+            let hex = hash.iter().map(|byte| format!("{byte:02x}")).collect();
+            secrets.extend([token[token.len() - 16..].to_owned(), hex, format!("{hash:?}")]);
+        }
+        secrets.extend(["-secret-", " DEBUG ", " TRACE "].map(str::to_owned));
+        for (name, text) in &files {
+            let leak = text.lines().find(|line| secrets.iter().any(|secret| line.contains(secret)));
+            assert_eq!(leak, None, "{name}");
+        }
     }
-    let mut secrets = private_key_lines(&cluster);
-    assert!(secrets.len() > 5, "{secrets:?}");
-    for token in [admin, user] {
-        let hash = hash_token(&token);
-        let hex = hash.iter().map(|byte| format!("{byte:02x}")).collect();
-        secrets.extend([token[token.len() - 16..].to_owned(), hex, format!("{hash:?}")]);
-    }
-    secrets.extend(["-secret-", " DEBUG ", " TRACE "].map(str::to_owned));
-    for (name, text) in &files {
-        let leak = text.lines().find(|line| secrets.iter().any(|secret| line.contains(secret)));
-        assert_eq!(leak, None, "{name}");
+}
+
+mod root {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn slow_fsync_and_the_request_that_it_delays_are_logged_without_the_key() {
+        tools::require_root();
+        let cluster = Cluster::builder().nodes(1).controllers(1).shards(1).start().await;
+        let (client, node) = (cluster.client().await, cluster.node(1));
+        cluster.join(&client, &[(1, &[1])]).await;
+        let pid = node.pid().expect("the node is running").as_raw_nonzero().to_string();
+        let mut strace: Command = binary::command_with_pdeathsig(&tools::system("strace"));
+        strace.args(["-f", "-qq", "-o", "/dev/null", "-p", &pid, "-e", "trace=fdatasync"]);
+        strace.args(["-e", "inject=fdatasync:delay_enter=1100000"]).stderr(Stdio::null());
+        let mut strace =
+            tokio::process::Command::from(strace).kill_on_drop(true).spawn().expect("strace starts");
+        let is_logged = eventually("the node logs both events", WAIT_TIMEOUT, async || {
+            client.put("private-key", "value").await.expect("a slow put succeeds");
+            let log = node.log_text();
+            let has_both = log.contains("event=slow_fsync") && log.contains("event=slow_request");
+            let has_exited = strace.try_wait().expect("strace can be waited for").is_some();
+            (has_both || has_exited).then_some(has_both).ok_or(log)
+        });
+        assert!(is_logged.await, "strace cannot attach; a container needs CAP_SYS_PTRACE for this test");
+        let log = node.log_text();
+        assert!(log.contains("a slow put request to group 1 took") && !log.contains("private-key"), "{log}");
     }
 }

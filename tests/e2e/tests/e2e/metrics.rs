@@ -85,7 +85,7 @@ fn documented_families() -> Families {
 
 /// Checks the page with `promtool`, and that the tool does find a broken convention.
 fn assert_promtool_accepts(page: &Page) {
-    let Some(promtool) = flotilla_test_support::tools::promtool() else { return };
+    let promtool = flotilla_test_support::tools::pinned("promtool");
     let check = |text: &str| {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), text).unwrap();
@@ -122,32 +122,6 @@ async fn start_single(shards: u32) -> Cluster {
     cluster.join(&cluster.client().await, &[(1, &[1])]).await;
     Page::wait(&cluster, 1, &[("replica_shards_served{gid=1}", shards), ("node_ready", 1)]).await;
     cluster
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn page_passes_promtool_and_matches_the_documented_table() {
-    let cluster = Cluster::builder().nodes(2).controllers(1).shards(2).http().redis().secure().start().await;
-    cluster.join(&cluster.client().await, &[(1, &[1, 2])]).await;
-    let page = eventually("a leader reports its follower's lag", WAIT_TIMEOUT, async || {
-        let page = Page::scrape(&cluster, cluster.wait_leader(1).await).await;
-        if page.text.contains("flotilla_follower_lag_entries{") { Ok(page) } else { Err(page.text) }
-    })
-    .await;
-    assert_promtool_accepts(&page);
-    let (served, documented) = (page.families(), documented_families());
-    assert!(documented.len() > 50, "the table was not found");
-    for name in served.keys().chain(documented.keys()) {
-        assert_eq!(served.get(name), documented.get(name), "{name} on the page and in wiki/Metrics.md");
-    }
-    let days_left = |certificate: &str| {
-        let expiry = page.get(&format!("certificate_expiry_timestamp_seconds{{certificate={certificate}}}"));
-        (expiry - page.get("node_time_seconds")) / 86_400.0
-    };
-    assert!((360.0..370.0).contains(&days_left("node")) && (3600.0..3700.0).contains(&days_left("ca")));
-    assert!(page.get("process_open_fds") > 0.0 && page.get("process_open_fds") < page.get("process_max_fds"));
-    assert!(page.get("process_resident_memory_bytes") > 1e6 && page.get("node_memory_limit_bytes") > 1e6);
-    assert!(page.get("disk_free_bytes") > 0.0 && page.get("disk_free_bytes") <= page.get("disk_size_bytes"));
-    cluster.finish().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -211,90 +185,6 @@ async fn each_request_is_counted_once_by_operation_and_outcome() {
     cluster.finish().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn backup_age_survives_a_restart_and_reads_from_ssts_show_in_the_block_cache() {
-    let cluster = start_single(1).await;
-    let client = cluster.client().await;
-    // Each value fills a block.
-    for key in 0..20 {
-        client.put(key.to_string(), "v".repeat(20_000)).await.unwrap();
-    }
-    let before = Page::wait(&cluster, 1, &[("backup_last_success_timestamp_seconds", 0)]).await;
-    cluster.flotilla(&["backup", &cluster.backup_url("one"), "--wait"]).await.expect(0, &[]);
-    cluster.stop(&[1]).await;
-    cluster.restart(&[1]);
-    let address = cluster.node(1).spec().http.as_deref().unwrap();
-    eventually("the HTTP port listens", WAIT_TIMEOUT, async || {
-        tokio::net::TcpStream::connect(address).await.map_err(|error| error.to_string())
-    })
-    .await;
-    let started = Page::wait(&cluster, 1, &[("node_ready", 1), ("migration_state{state=done}", 1)]).await;
-    let taken = started.get("backup_last_success_timestamp_seconds");
-    assert!((before.get("node_time_seconds")..started.get("node_time_seconds")).contains(&taken), "{taken}");
-    assert!(started.get("backup_last_size_bytes") > 0.0 && started.get("rocksdb_sst_bytes{db=data}") > 0.0);
-    let client = cluster.client().await;
-    let read_all = async || {
-        for key in 0..20 {
-            client.get(key.to_string()).await.unwrap();
-        }
-        let page = Page::scrape(&cluster, 1).await;
-        ["hits", "misses"].map(|kind| page.get(&format!("rocksdb_block_cache_{kind}_total")))
-    };
-    let ([cold_hits, cold_misses], [hits, misses]) = (read_all().await, read_all().await);
-    // A scan at startup may have cached a few of the blocks.
-    assert!(cold_misses >= 10.0, "{cold_misses}");
-    assert!(hits - cold_hits >= 20.0 && misses - cold_misses < 10.0, "{hits} hits and {misses} misses");
-    cluster.finish().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn leader_that_loses_its_quorum_reports_no_leadership_no_served_shards_and_failed_requests() {
-    let cluster = Cluster::builder().shards(4).http().start().await;
-    cluster.join(&cluster.client().await, &[(1, &[1, 2, 3])]).await;
-    let leader = cluster.wait_leader(1).await;
-    let healthy = [("replica_has_quorum{gid=1}", 1), ("replica_shards_served{gid=1}", 4), ("node_ready", 1)];
-    Page::wait(&cluster, leader, &healthy).await;
-    let others: Vec<u64> = cluster.nodes().into_iter().filter(|node| *node != leader).collect();
-    cluster.kill9(&others);
-    let outage = [
-        ("replica_has_quorum{gid=1}", 0),
-        ("replica_leader{gid=1}", 0),
-        ("replica_shards_served{gid=1}", 0),
-        ("replica_shards{gid=1,phase=serving}", 0),
-        ("replica_shards{gid=1,phase=unavailable}", 4),
-        ("cluster_shards", 4),
-        ("node_ready", 0),
-    ];
-    Page::wait(&cluster, leader, &outage).await;
-    let request = CommandRequest { timeout_ms: 100, ..command(1, get("key")) };
-    cluster.kv_client(leader).command(request).await.unwrap();
-    let failed = Page::scrape(&cluster, leader).await.nonzero("requests_total{operation=get,outcome=");
-    assert!(failed == ["timeout} 1"] || failed == ["unavailable} 1"], "{failed:?}");
-    let mut positive =
-        vec!["gateway_requests_total{protocol=grpc,operation=get,outcome=cancelled}".to_owned()];
-    positive.push("replica_no_quorum_seconds{gid=1}".to_owned());
-    positive.extend(others.iter().map(|peer| format!("follower_silent_seconds{{gid=1,peer={peer}}}")));
-    eventually("the missing nodes and an abandoned request are reported", WAIT_TIMEOUT, async || {
-        let (mut gateway, request) =
-            (cluster.gateway(leader), v1::GetRequest { key: "key".into(), stale: false });
-        let _ = tokio::time::timeout(Duration::from_millis(200), gateway.get(request)).await;
-        let page = Page::scrape(&cluster, leader).await;
-        positive.iter().find(|series| page.get(series) == 0.0).map_or(Ok(()), |series| Err(series.clone()))
-    })
-    .await;
-
-    cluster.restart(&others);
-    let changes = "replica_leader_changes_total{gid=1}";
-    let before = Page::wait(&cluster, leader, &healthy).await.get(changes);
-    let next = others[usize::from(cluster.wait_leader(1).await == others[0])].to_string();
-    eventually("a leader change is counted", WAIT_TIMEOUT, async || {
-        let output = cluster.flotilla(&["ctl", "transfer-leader", "1", &next]).await;
-        if Page::scrape(&cluster, leader).await.get(changes) > before { Ok(()) } else { Err(output.stderr) }
-    })
-    .await;
-    cluster.finish().await;
-}
-
 /// Returns the series of a node that has begun to move half of its `shards` into a second group.
 async fn series_during_moves(shards: u32) -> BTreeSet<String> {
     let cluster = start_single(shards).await;
@@ -307,9 +197,150 @@ async fn series_during_moves(shards: u32) -> BTreeSet<String> {
     page.series.into_keys().filter(|series| !series.starts_with("node_info")).collect()
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn thousands_of_moving_shards_add_no_series() {
-    let (few, many) = (series_during_moves(2).await, series_during_moves(4096).await);
-    assert_eq!(few.symmetric_difference(&many).collect::<Vec<_>>(), [""; 0]);
-    assert!((500..1200).contains(&many.len()), "wiki/Metrics.md promises about 1,000 series: {}", many.len());
+mod full {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn backup_age_survives_a_restart_and_reads_from_ssts_show_in_the_block_cache() {
+        let cluster = start_single(1).await;
+        let client = cluster.client().await;
+        // Each value fills a block.
+        for key in 0..20 {
+            client.put(key.to_string(), "v".repeat(20_000)).await.unwrap();
+        }
+        let before = Page::wait(&cluster, 1, &[("backup_last_success_timestamp_seconds", 0)]).await;
+        cluster.flotilla(&["backup", &cluster.backup_url("one"), "--wait"]).await.expect(0, &[]);
+        cluster.stop(&[1]).await;
+        cluster.restart(&[1]);
+        let address = cluster.node(1).spec().http.as_deref().unwrap();
+        eventually("the HTTP port listens", WAIT_TIMEOUT, async || {
+            tokio::net::TcpStream::connect(address).await.map_err(|error| error.to_string())
+        })
+        .await;
+        let started = Page::wait(&cluster, 1, &[("node_ready", 1), ("migration_state{state=done}", 1)]).await;
+        let taken = started.get("backup_last_success_timestamp_seconds");
+        assert!(
+            (before.get("node_time_seconds")..started.get("node_time_seconds")).contains(&taken),
+            "{taken}"
+        );
+        assert!(
+            started.get("backup_last_size_bytes") > 0.0 && started.get("rocksdb_sst_bytes{db=data}") > 0.0
+        );
+        let client = cluster.client().await;
+        let read_all = async || {
+            for key in 0..20 {
+                client.get(key.to_string()).await.unwrap();
+            }
+            let page = Page::scrape(&cluster, 1).await;
+            ["hits", "misses"].map(|kind| page.get(&format!("rocksdb_block_cache_{kind}_total")))
+        };
+        let ([cold_hits, cold_misses], [hits, misses]) = (read_all().await, read_all().await);
+        // A scan at startup may have cached a few of the blocks.
+        assert!(cold_misses >= 10.0, "{cold_misses}");
+        assert!(hits - cold_hits >= 20.0 && misses - cold_misses < 10.0, "{hits} hits and {misses} misses");
+        cluster.finish().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn leader_that_loses_its_quorum_reports_no_leadership_no_served_shards_and_failed_requests() {
+        let cluster = Cluster::builder().shards(4).http().start().await;
+        cluster.join(&cluster.client().await, &[(1, &[1, 2, 3])]).await;
+        let leader = cluster.wait_leader(1).await;
+        let healthy =
+            [("replica_has_quorum{gid=1}", 1), ("replica_shards_served{gid=1}", 4), ("node_ready", 1)];
+        Page::wait(&cluster, leader, &healthy).await;
+        let others: Vec<u64> = cluster.nodes().into_iter().filter(|node| *node != leader).collect();
+        cluster.kill9(&others);
+        let outage = [
+            ("replica_has_quorum{gid=1}", 0),
+            ("replica_leader{gid=1}", 0),
+            ("replica_shards_served{gid=1}", 0),
+            ("replica_shards{gid=1,phase=serving}", 0),
+            ("replica_shards{gid=1,phase=unavailable}", 4),
+            ("cluster_shards", 4),
+            ("node_ready", 0),
+        ];
+        Page::wait(&cluster, leader, &outage).await;
+        let request = CommandRequest { timeout_ms: 100, ..command(1, get("key")) };
+        cluster.kv_client(leader).command(request).await.unwrap();
+        let failed = Page::scrape(&cluster, leader).await.nonzero("requests_total{operation=get,outcome=");
+        assert!(failed == ["timeout} 1"] || failed == ["unavailable} 1"], "{failed:?}");
+        let mut positive =
+            vec!["gateway_requests_total{protocol=grpc,operation=get,outcome=cancelled}".to_owned()];
+        positive.push("replica_no_quorum_seconds{gid=1}".to_owned());
+        positive.extend(others.iter().map(|peer| format!("follower_silent_seconds{{gid=1,peer={peer}}}")));
+        eventually("the missing nodes and an abandoned request are reported", WAIT_TIMEOUT, async || {
+            let (mut gateway, request) =
+                (cluster.gateway(leader), v1::GetRequest { key: "key".into(), stale: false });
+            let _ = tokio::time::timeout(Duration::from_millis(200), gateway.get(request)).await;
+            let page = Page::scrape(&cluster, leader).await;
+            positive
+                .iter()
+                .find(|series| page.get(series) == 0.0)
+                .map_or(Ok(()), |series| Err(series.clone()))
+        })
+        .await;
+
+        cluster.restart(&others);
+        let changes = "replica_leader_changes_total{gid=1}";
+        let before = Page::wait(&cluster, leader, &healthy).await.get(changes);
+        let next = others[usize::from(cluster.wait_leader(1).await == others[0])].to_string();
+        eventually("a leader change is counted", WAIT_TIMEOUT, async || {
+            let output = cluster.flotilla(&["ctl", "transfer-leader", "1", &next]).await;
+            if Page::scrape(&cluster, leader).await.get(changes) > before {
+                Ok(())
+            } else {
+                Err(output.stderr)
+            }
+        })
+        .await;
+        cluster.finish().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn thousands_of_moving_shards_add_no_series() {
+        let (few, many) = (series_during_moves(2).await, series_during_moves(4096).await);
+        assert_eq!(few.symmetric_difference(&many).collect::<Vec<_>>(), [""; 0]);
+        assert!(
+            (500..1200).contains(&many.len()),
+            "wiki/Metrics.md promises about 1,000 series: {}",
+            many.len()
+        );
+    }
+}
+
+mod interop {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn page_passes_promtool_and_matches_the_documented_table() {
+        let cluster =
+            Cluster::builder().nodes(2).controllers(1).shards(2).http().redis().secure().start().await;
+        cluster.join(&cluster.client().await, &[(1, &[1, 2])]).await;
+        let page = eventually("a leader reports its follower's lag", WAIT_TIMEOUT, async || {
+            let page = Page::scrape(&cluster, cluster.wait_leader(1).await).await;
+            if page.text.contains("flotilla_follower_lag_entries{") { Ok(page) } else { Err(page.text) }
+        })
+        .await;
+        assert_promtool_accepts(&page);
+        let (served, documented) = (page.families(), documented_families());
+        assert!(documented.len() > 50, "the table was not found");
+        for name in served.keys().chain(documented.keys()) {
+            assert_eq!(served.get(name), documented.get(name), "{name} on the page and in wiki/Metrics.md");
+        }
+        let days_left = |certificate: &str| {
+            let expiry =
+                page.get(&format!("certificate_expiry_timestamp_seconds{{certificate={certificate}}}"));
+            (expiry - page.get("node_time_seconds")) / 86_400.0
+        };
+        assert!((360.0..370.0).contains(&days_left("node")) && (3600.0..3700.0).contains(&days_left("ca")));
+        assert!(
+            page.get("process_open_fds") > 0.0 && page.get("process_open_fds") < page.get("process_max_fds")
+        );
+        assert!(page.get("process_resident_memory_bytes") > 1e6 && page.get("node_memory_limit_bytes") > 1e6);
+        assert!(
+            page.get("disk_free_bytes") > 0.0 && page.get("disk_free_bytes") <= page.get("disk_size_bytes")
+        );
+        cluster.finish().await;
+    }
 }

@@ -8,6 +8,7 @@ use flotilla_e2e::cluster::binary::{self, DownGuard, run_local};
 use flotilla_e2e::cluster::limiter::{self, Weight};
 use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
 use flotilla_e2e::cluster::{Cluster, eventually, ports};
+use flotilla_test_support::tools;
 use tokio::net::TcpListener;
 
 /// Starts a local cluster of one node in `dir`, and returns the node's address.
@@ -18,105 +19,111 @@ async fn up_one_node(dir: &std::path::Path) -> String {
     format!("127.0.0.1:{}", base + 1)
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn commands_notice_mixed_clusters_and_skip_a_hung_endpoint() {
-    let _permit = limiter::acquire(Weight::Light).await;
-    let temp_dir = tempfile::tempdir().expect("a temporary directory");
-    let dirs = ["one", "two"].map(|name| temp_dir.path().join(name));
-    let _guards = [DownGuard(&dirs[0]), DownGuard(&dirs[1])];
-    let (one, two) = tokio::join!(up_one_node(&dirs[0]), up_one_node(&dirs[1]));
+mod full {
+    use super::*;
 
-    let mixed = format!("{one},{two}");
-    for command in [&["status"][..], &["check"], &["get", "k"], &["ctl", "query"], &["migration", "list"]] {
-        // The check skips an endpoint that is slow to respond, which happens on a busy host.
-        let refused = eventually("the mixed endpoints are refused", WAIT_TIMEOUT, async || {
-            let output = binary::run(&[&["--endpoints", &mixed], command].concat()).await;
-            if output.stderr.contains("another cluster") { Ok(output) } else { Err(format!("{output:?}")) }
+    #[tokio::test(flavor = "multi_thread")]
+    async fn commands_notice_mixed_clusters_and_skip_a_hung_endpoint() {
+        let _permit = limiter::acquire(Weight::Light).await;
+        let temp_dir = tempfile::tempdir().expect("a temporary directory");
+        let dirs = ["one", "two"].map(|name| temp_dir.path().join(name));
+        let _guards = [DownGuard(&dirs[0]), DownGuard(&dirs[1])];
+        let (one, two) = tokio::join!(up_one_node(&dirs[0]), up_one_node(&dirs[1]));
+
+        let mixed = format!("{one},{two}");
+        for command in [&["status"][..], &["check"], &["get", "k"], &["ctl", "query"], &["migration", "list"]]
+        {
+            // The check skips an endpoint that is slow to respond, which happens on a busy host.
+            let refused = eventually("the mixed endpoints are refused", WAIT_TIMEOUT, async || {
+                let output = binary::run(&[&["--endpoints", &mixed], command].concat()).await;
+                if output.stderr.contains("another cluster") {
+                    Ok(output)
+                } else {
+                    Err(format!("{output:?}"))
+                }
+            });
+            refused.await.expect(1, &[&one, &two]);
+        }
+
+        // The kernel accepts connections for this listener, and nothing ever responds.
+        let hung = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let endpoints = format!("{},{one}", hung.local_addr().expect("a bound address"));
+        for command in [&["ctl", "settings"][..], &["migration", "list"]] {
+            // The timeout is shorter than the time in which HTTP/2 keepalive detects the hung endpoint.
+            eventually("the command succeeds", WAIT_TIMEOUT, async || {
+                let output =
+                    binary::run(&[&["--endpoints", &endpoints, "--timeout", "2s"], command].concat()).await;
+                if output.exit_code == 0 { Ok(()) } else { Err(format!("{output:?}")) }
+            })
+            .await;
+        }
+
+        // `up` explains a failed start by what the node wrote this time, not by the log of its earlier runs.
+        run_local("down", &dirs[0], &[]).await.expect(0, &[]);
+        std::fs::write(dirs[0].join("node-1/data/identity"), "damaged").expect("the file is writable");
+        let failed = run_local("up", &dirs[0], &["--detach"]).await.expect(1, &["corrupt"]);
+        let log = std::fs::read_to_string(dirs[0].join("node-1/log")).expect("the node has a log");
+        assert!(log.contains("shutting down") && !failed.stderr.contains("shutting down"), "{failed:?}");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn cluster_runs_on_ipv6_ignores_proxies_and_stops_without_quorum() {
+        TcpListener::bind("[::1]:0").await.expect("this test needs the address ::1; enable IPv6 on loopback");
+        let proxies = ["http_proxy", "HTTP_PROXY", "https_proxy", "HTTPS_PROXY", "ALL_PROXY", "grpc_proxy"];
+        let proxies = proxies.map(|name| (name, "http://127.0.0.1:1"));
+        let cluster = Cluster::builder().shards(1).host("[::1]").env_vars(&proxies).start().await;
+        let client = cluster.client().await;
+        cluster.join(&client, &[(1, &[1, 2, 3])]).await;
+        let endpoints = cluster.endpoints().join(",");
+        let put = ["--endpoints", &endpoints, "--timeout", "60s", "put", "k", "v"];
+        binary::run_with_env(&put, Stdio::null(), &proxies).await.expect(0, &[]);
+
+        // A TTL whose end does not fit into 64 bits must not wrap around into the past.
+        client.put_with_ttl("k", "kept", Duration::MAX).await.expect("the put succeeds");
+        client.put("later", "x").await.expect("the put succeeds");
+        assert_eq!(client.get("k").await.expect("the get succeeds").expect("the key exists").value, "kept");
+
+        let leader = cluster.wait_leader(1).await;
+        cluster.kill9(&cluster.nodes().into_iter().filter(|node| *node != leader).collect::<Vec<_>>());
+        cluster.stop(&[leader]).await;
+    }
+}
+
+mod root {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn node_with_stalled_disk_exits_and_names_the_cause() {
+        tools::require_root();
+        let cluster = Cluster::builder().nodes(1).controllers(1).shards(1).setting("disk_stall_ms", 8000);
+        let cluster = cluster.start().await;
+        let client = cluster.client().await;
+        cluster.join(&client, &[(1, &[1])]).await;
+        let client = client.with_timeout(Duration::from_secs(1));
+        let node = cluster.node(1);
+        let pid = node.pid().expect("the node is running").as_raw_nonzero().to_string();
+        let mut strace: Command = binary::command_with_pdeathsig(&tools::system("strace"));
+        strace.args(["-f", "-qq", "-o", "/dev/null", "-p", &pid, "-e", "trace=fdatasync"]);
+        strace.args(["-e", "inject=fdatasync:delay_enter=600000000"]).stderr(Stdio::null());
+        let mut strace =
+            tokio::process::Command::from(strace).kill_on_drop(true).spawn().expect("strace starts");
+        let has_exited = eventually("the node exits because of its disk", WAIT_TIMEOUT, async || {
+            if node.log_text().contains("the disk has stalled") {
+                return Ok(true);
+            }
+            if strace.try_wait().expect("strace can be waited for").is_some() {
+                return Ok(node.exit_status().is_some());
+            }
+            Err(format!("the last put returned {:?}", client.put("k", "v").await))
         });
-        refused.await.expect(1, &[&one, &two]);
+        assert!(has_exited.await, "strace cannot attach; a container needs CAP_SYS_PTRACE for this test");
+        let status = eventually("the node has exited", WAIT_TIMEOUT, async || {
+            // strace holds back the exit of the thread that it delays, as the kernel does for a stalled disk.
+            let _ = strace.start_kill();
+            node.exit_status().ok_or_else(|| node.log_tail())
+        });
+        assert_eq!(status.await.code(), Some(1), "{}", node.log_tail());
+        let log = node.log_text();
+        assert!(log.contains("has not finished after 5") && log.contains("--disk-stall-ms"), "{log}");
     }
-
-    // The kernel accepts connections for this listener, and nothing ever responds.
-    let hung = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let endpoints = format!("{},{one}", hung.local_addr().expect("a bound address"));
-    for command in [&["ctl", "settings"][..], &["migration", "list"]] {
-        // The timeout is shorter than the time in which HTTP/2 keepalive detects the hung endpoint.
-        eventually("the command succeeds", WAIT_TIMEOUT, async || {
-            let output =
-                binary::run(&[&["--endpoints", &endpoints, "--timeout", "2s"], command].concat()).await;
-            if output.exit_code == 0 { Ok(()) } else { Err(format!("{output:?}")) }
-        })
-        .await;
-    }
-
-    // `up` explains a failed start by what the node wrote this time, not by the log of its earlier runs.
-    run_local("down", &dirs[0], &[]).await.expect(0, &[]);
-    std::fs::write(dirs[0].join("node-1/data/identity"), "damaged").expect("the file is writable");
-    let failed = run_local("up", &dirs[0], &["--detach"]).await.expect(1, &["corrupt"]);
-    let log = std::fs::read_to_string(dirs[0].join("node-1/log")).expect("the node has a log");
-    assert!(log.contains("shutting down") && !failed.stderr.contains("shutting down"), "{failed:?}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn node_with_stalled_disk_exits_and_names_the_cause() {
-    let cluster = Cluster::builder().nodes(1).controllers(1).shards(1).setting("disk_stall_ms", 8000);
-    let cluster = cluster.start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1])]).await;
-    let client = client.with_timeout(Duration::from_secs(1));
-    let node = cluster.node(1);
-    let pid = node.pid().expect("the node is running").as_raw_nonzero().to_string();
-    let mut strace: Command = binary::command_with_pdeathsig("strace".as_ref());
-    strace.args(["-f", "-qq", "-o", "/dev/null", "-p", &pid, "-e", "trace=fdatasync"]);
-    strace.args(["-e", "inject=fdatasync:delay_enter=600000000"]).stderr(Stdio::null());
-    let skip = || flotilla_e2e::report_skipped("disk stall test: strace is missing or may not attach");
-    let Ok(mut strace) = tokio::process::Command::from(strace).kill_on_drop(true).spawn() else {
-        return skip();
-    };
-    let has_exited = eventually("the node exits because of its disk", WAIT_TIMEOUT, async || {
-        if node.log_text().contains("the disk has stalled") {
-            return Ok(true);
-        }
-        if strace.try_wait().expect("strace can be waited for").is_some() {
-            return Ok(node.exit_status().is_some());
-        }
-        Err(format!("the last put returned {:?}", client.put("k", "v").await))
-    });
-    if !has_exited.await {
-        return skip();
-    }
-    let status = eventually("the node has exited", WAIT_TIMEOUT, async || {
-        // strace holds back the exit of the thread that it delays, as the kernel does for a stalled disk.
-        let _ = strace.start_kill();
-        node.exit_status().ok_or_else(|| node.log_tail())
-    });
-    assert_eq!(status.await.code(), Some(1), "{}", node.log_tail());
-    let log = node.log_text();
-    assert!(log.contains("has not finished after 5") && log.contains("--disk-stall-ms"), "{log}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn cluster_runs_on_ipv6_ignores_proxies_and_stops_without_quorum() {
-    let has_ipv6 = TcpListener::bind("[::1]:0").await.is_ok();
-    if !has_ipv6 {
-        flotilla_e2e::report_skipped("IPv6 test: this host has no IPv6 loopback address");
-    }
-    let proxies = ["http_proxy", "HTTP_PROXY", "https_proxy", "HTTPS_PROXY", "ALL_PROXY", "grpc_proxy"];
-    let proxies = proxies.map(|name| (name, "http://127.0.0.1:1"));
-    let host = if has_ipv6 { "[::1]" } else { "127.0.0.1" };
-    let cluster = Cluster::builder().shards(1).host(host).env_vars(&proxies).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1, 2, 3])]).await;
-    let endpoints = cluster.endpoints().join(",");
-    let put = ["--endpoints", &endpoints, "--timeout", "60s", "put", "k", "v"];
-    binary::run_with_env(&put, Stdio::null(), &proxies).await.expect(0, &[]);
-
-    // A TTL whose end does not fit into 64 bits must not wrap around into the past.
-    client.put_with_ttl("k", "kept", Duration::MAX).await.expect("the put succeeds");
-    client.put("later", "x").await.expect("the put succeeds");
-    assert_eq!(client.get("k").await.expect("the get succeeds").expect("the key exists").value, "kept");
-
-    let leader = cluster.wait_leader(1).await;
-    cluster.kill9(&cluster.nodes().into_iter().filter(|node| *node != leader).collect::<Vec<_>>());
-    cluster.stop(&[leader]).await;
 }

@@ -1,6 +1,6 @@
 //! Import and export of real data through the CLI.
 //!
-//! Debian's word list and a file of edge-case rows are imported while groups join and leave, a shard is
+//! A word list and a file of edge-case rows are imported while groups join and leave, a shard is
 //! moved, and leaders are killed. After all nodes are killed and restarted, the export must equal the input.
 
 use std::collections::BTreeMap;
@@ -9,7 +9,9 @@ use std::time::Instant;
 
 use flotilla_e2e::cluster::Cluster;
 use flotilla_e2e::cluster::limiter::{self, Weight};
-use flotilla_e2e::datasets::{Rows, edge_case_rows, parse_tsv, to_tsv, word_rows};
+use flotilla_e2e::datasets::{
+    Rows, debian_word_list, edge_case_rows, parse_tsv, synthetic_word_list, to_tsv, word_rows,
+};
 use flotilla_e2e::load::{Appenders, verify_appends};
 
 const NODES: &[u64] = &[1, 2, 3];
@@ -59,13 +61,17 @@ fn assert_equal(found: &Rows, expected: &Rows) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn import_survives_reconfiguration_and_crashes() {
+    import_under_faults(word_rows(&synthetic_word_list())).await;
+}
+
+async fn import_under_faults(word_list: Rows) {
     let _permit = limiter::acquire(Weight::Heavy).await;
     let cluster = Arc::new(Cluster::builder().shards(SHARDS).start().await);
     let client = cluster.client().await;
     cluster.flotilla(&["ctl", "join", "1=1,2,3", "2=1,2,3", "--wait"]).await.expect(0, &[]);
     let appenders = Appenders::start(&cluster, 10).await;
     appenders.wait_for_acks(20).await;
-    let (word_list, edge_cases) = (word_rows(), edge_case_rows());
+    let edge_cases = edge_case_rows();
     let (word_file, edge_case_file) = (
         write_import_file(&cluster, "words.tsv", &word_list),
         write_import_file(&cluster, "edge-cases.tsv", &edge_cases),
@@ -114,4 +120,13 @@ async fn import_survives_reconfiguration_and_crashes() {
     cluster.flotilla(&["check"]).await.expect(0, &[]);
     cluster.flotilla(&["status"]).await.expect(0, &["healthy"]);
     Arc::into_inner(cluster).expect("the importer is done").finish().await;
+}
+
+mod interop {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn import_of_debians_word_list_survives_reconfiguration_and_crashes() {
+        import_under_faults(word_rows(&debian_word_list())).await;
+    }
 }

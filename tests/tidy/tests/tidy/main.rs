@@ -6,6 +6,7 @@
 //! * `platform`: the product makes Linux-only calls in one module.
 //! * `events`: the documentation lists every event that nodes log.
 //! * `regression_seeds`: every simulator seed that found a bug is in the regression corpus.
+//! * `tiers`: no test skips itself, and no module is left out of `make test` by accident.
 //!
 //! Each scanner has a negative test: a fixture that it must reject.
 
@@ -16,3 +17,4 @@ mod platform;
 mod regression_seeds;
 mod repo;
 mod sources;
+mod tiers;

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -10,13 +10,6 @@ use std::time::{Duration, Instant};
 pub struct RenderedPage {
     pub dom: String,
     pub console: Vec<String>,
-}
-
-/// Returns the path of Chromium, if it is on `PATH`.
-pub fn chromium() -> Option<PathBuf> {
-    let path = std::env::var_os("PATH")?;
-    let names = ["chromium", "chromium-browser", "google-chrome"];
-    std::env::split_paths(&path).flat_map(|dir| names.map(|name| dir.join(name))).find(|file| file.is_file())
 }
 
 /// The number of attempts per page. On a busy host, Chromium sometimes hangs during startup. A page that

@@ -41,42 +41,36 @@ fn missing_elements(rendered: &browser::RenderedPage) -> Vec<String> {
     missing
 }
 
-fn browser() -> Option<std::path::PathBuf> {
-    let found = browser::chromium();
-    if found.is_none() {
-        // Write to stderr directly, because the test harness hides `println!` output of passing tests.
-        let line = b"\nDID NOT RUN: report browser test: Chromium not found (apt-get install chromium)\n";
-        std::io::Write::write_all(&mut std::io::stderr(), line).expect("write to stderr");
+mod interop {
+    use super::*;
+
+    #[test]
+    fn browser_renders_all_sections() {
+        let chromium = flotilla_test_support::tools::system("chromium");
+        let rendered = browser::open(&chromium, "all", &report::page(&fixture::history(20_000, true)));
+        let missing = missing_elements(&rendered);
+        assert!(missing.is_empty(), "missing:\n{}", missing.join("\n"));
+        assert!(
+            rendered.dom.contains("<title>sim seed 4711</title>"),
+            "a script in a key ran and changed the title"
+        );
+        assert!(!rendered.dom.contains("<script>document.title"), "a key was parsed as markup");
     }
-    found
-}
 
-#[test]
-fn browser_renders_all_sections() {
-    let Some(chromium) = browser() else { return };
-    let rendered = browser::open(&chromium, "all", &report::page(&fixture::history(20_000, true)));
-    let missing = missing_elements(&rendered);
-    assert!(missing.is_empty(), "missing:\n{}", missing.join("\n"));
-    assert!(
-        rendered.dom.contains("<title>sim seed 4711</title>"),
-        "a script in a key ran and changed the title"
-    );
-    assert!(!rendered.dom.contains("<script>document.title"), "a key was parsed as markup");
-}
-
-#[test]
-fn page_without_data_fails_browser_check() {
-    let Some(chromium) = browser() else { return };
-    let page = report::page(&fixture::history(2_000, true));
-    let (before, rest) = page.split_once("id=\"data\">").expect("the data element");
-    let after = rest.split_once("</script>").expect("the end of the data element").1;
-    let rendered = browser::open(&chromium, "empty", &format!("{before}id=\"data\"></script>{after}"));
-    let missing = missing_elements(&rendered);
-    assert!(
-        missing.len() > 12,
-        "the browser check is too weak: a page without data lacks only:\n{}",
-        missing.join("\n")
-    );
+    #[test]
+    fn page_without_data_fails_browser_check() {
+        let chromium = flotilla_test_support::tools::system("chromium");
+        let page = report::page(&fixture::history(2_000, true));
+        let (before, rest) = page.split_once("id=\"data\">").expect("the data element");
+        let after = rest.split_once("</script>").expect("the end of the data element").1;
+        let rendered = browser::open(&chromium, "empty", &format!("{before}id=\"data\"></script>{after}"));
+        let missing = missing_elements(&rendered);
+        assert!(
+            missing.len() > 12,
+            "the browser check is too weak: a page without data lacks only:\n{}",
+            missing.join("\n")
+        );
+    }
 }
 
 #[test]

@@ -16,7 +16,6 @@ use flotilla_chaos::{FaultClass, HostCapabilities, ObservedCluster, RunTag, pars
 use flotilla_e2e::cluster::limiter::{self, Weight};
 use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
 use flotilla_e2e::cluster::{binary, ports};
-use flotilla_e2e::report_skipped;
 use flotilla_test_support::tools;
 use serde_json::Value;
 use tokio::sync::Mutex;
@@ -25,7 +24,7 @@ use tokio::time::{Instant, sleep};
 use super::prometheus::Prometheus;
 use super::{PAGE, between, read};
 
-/// The faults that `make test` injects. `make test-long` injects the others.
+/// The faults that `make test-root` injects. `make test-long` injects the others.
 const QUICK_FAULTS: [FaultClass; 13] = [
     FaultClass::Kill,
     FaultClass::KillGroup,
@@ -237,16 +236,18 @@ impl Operator {
 }
 
 async fn test_faults(classes: Vec<FaultClass>) {
-    let Some(program) = tools::prometheus() else { return };
+    tools::require_root();
+    let program = tools::pinned("prometheus");
     let selected = std::env::var("ALERT_FAULTS").map(|list| parse_fault_classes(&list).unwrap());
-    let mut classes = selected.unwrap_or(classes);
+    let classes = selected.unwrap_or(classes);
     let _cluster_guard = CLUSTER_LOCK.lock().await;
     let _permit = limiter::acquire(Weight::Medium).await;
     let capabilities = HostCapabilities::detect(&RunTag::current());
-    classes.retain(|class| {
-        let reason = class.unsupported_reason(&capabilities);
-        reason.inspect(|reason| report_skipped(&format!("alerts of {}: {reason}", class.name()))).is_none()
-    });
+    for class in &classes {
+        if let Some(reason) = class.unsupported_reason(&capabilities) {
+            panic!("this host cannot inject {}: {reason}; run `make deps` as root", class.name());
+        }
+    }
     let dir = tempfile::tempdir().unwrap();
     let targets = [(); 4].map(|()| format!("127.0.0.1:{}", ports::allocate()));
     let binary = binary::flotilla_path();
@@ -271,14 +272,18 @@ fn every_fault_has_expectations_or_a_reason() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn common_faults_are_reported_and_then_cleared() {
-    Box::pin(test_faults(QUICK_FAULTS.to_vec())).await;
-}
+mod root {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "long: run by make test-long"]
-async fn other_faults_are_reported_and_then_cleared() {
-    let is_left = |class: &FaultClass| !QUICK_FAULTS.contains(class) && row_of(*class).is_some();
-    Box::pin(test_faults(FaultClass::ALL.iter().copied().filter(is_left).collect())).await;
+    #[tokio::test(flavor = "multi_thread")]
+    async fn common_faults_are_reported_and_then_cleared() {
+        Box::pin(test_faults(QUICK_FAULTS.to_vec())).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "long: run by make test-long"]
+    async fn other_faults_are_reported_and_then_cleared() {
+        let is_left = |class: &FaultClass| !QUICK_FAULTS.contains(class) && row_of(*class).is_some();
+        Box::pin(test_faults(FaultClass::ALL.iter().copied().filter(is_left).collect())).await;
+    }
 }

@@ -3,14 +3,11 @@
 #![allow(clippy::unwrap_used, reason = "a helper that fails should fail its test")]
 
 mod faults;
+mod interop;
 mod prometheus;
-mod queries;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::process::Command;
-
-use flotilla_test_support::tools;
 
 const RULES: &str = "deploy/prometheus/alerts.yml";
 const RULE_TESTS: &str = "deploy/prometheus/alerts_test.yml";
@@ -27,16 +24,6 @@ fn read(path: &str) -> String {
 /// Returns the parts of `text` that follow `start`, each up to the next `end`.
 fn between<'a>(text: &'a str, start: &'a str, end: char) -> impl Iterator<Item = &'a str> {
     text.split(start).skip(1).filter_map(move |rest| Some(rest.split_once(end)?.0))
-}
-
-#[test]
-fn rules_pass_their_promtool_tests() {
-    let Some(promtool) = tools::promtool() else { return };
-    for (command, file) in [("check", RULES), ("test", RULE_TESTS)] {
-        let run = Command::new(&promtool).args([command, "rules"]).arg(repo_path(file)).output().unwrap();
-        let output = String::from_utf8_lossy(&run.stdout) + String::from_utf8_lossy(&run.stderr);
-        assert!(run.status.success(), "promtool {command} rules {file}:\n{output}");
-    }
 }
 
 #[test]

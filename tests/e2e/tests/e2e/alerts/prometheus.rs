@@ -70,7 +70,7 @@ impl Prometheus {
 
     /// Calls `/api/v1/<path>` with `parameters`, each of the form `name=value`, and returns the data.
     pub async fn get(&self, path: &str, parameters: &[&str]) -> Result<Value, String> {
-        let mut curl = Command::new("curl");
+        let mut curl = Command::new(flotilla_test_support::tools::system("curl"));
         curl.args(["--silent", "--show-error", "--get", "--noproxy", "*", "--max-time", "30"]);
         curl.args(parameters.iter().flat_map(|parameter| ["--data-urlencode", parameter]));
         let run = curl.arg(format!("http://{}/api/v1/{path}", self.address)).output().await.unwrap();

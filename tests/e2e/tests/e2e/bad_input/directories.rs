@@ -6,6 +6,7 @@ use std::process::Command;
 use flotilla_e2e::cluster::binary::{DownGuard, run_local};
 use flotilla_e2e::cluster::limiter::{self, Weight};
 use flotilla_e2e::cluster::{Cluster, binary, ports};
+use flotilla_test_support::tools;
 use tempfile::TempDir;
 
 /// Runs a node and asserts that it exits within 20 s with an error that contains `expected_text`.
@@ -124,45 +125,6 @@ async fn controller_refuses_node_of_another_cluster() {
     cluster.finish().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn node_reports_full_disk_at_startup() {
-    let temp_dir = TempDir::new().expect("a temporary directory");
-    let mount = temp_dir.path().join("small");
-    std::fs::create_dir(&mount).expect("the directory can be created");
-    let script = "mount -t tmpfs -o size=32k tmpfs \"$0\" && exec \"$@\"";
-    let node = [
-        "node",
-        "--node",
-        "1",
-        "--cluster",
-        "0123456789abcdef0123456789abcdef",
-        "--listen",
-        "127.0.0.1:0",
-        "--controllers",
-        "1=127.0.0.1:1",
-        "--dir",
-    ];
-    // Mount a tiny tmpfs in a private mount namespace. That needs root or, failing that, a user namespace.
-    for flags in [&["--mount"][..], &["--user", "--map-root-user", "--mount"]] {
-        let unshare = |program: &Path| {
-            let mut command = Command::new("unshare");
-            command.args(flags).args(["sh", "-c", script]).arg(&mount).arg("timeout").arg("20").arg(program);
-            command
-        };
-        if !unshare(Path::new("true")).output().is_ok_and(|output| output.status.success()) {
-            continue;
-        }
-        let data = mount.join("data");
-        let output = unshare(&binary::flotilla_path()).args(node).arg(&data).output().expect("unshare runs");
-        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(output.status.code(), Some(1), "{stderr}");
-        assert!(stderr.to_lowercase().contains("no space left"), "{stderr}");
-        assert!(stderr.contains(&data.display().to_string()) && !stderr.contains("panicked"), "{stderr}");
-        return;
-    }
-    flotilla_e2e::report_skipped("full-disk test: this host does not allow mounting a tmpfs");
-}
-
 /// Returns the process group id and the session id of a process.
 fn group_and_session(pid: &str) -> (String, String) {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("the process is running");
@@ -213,4 +175,39 @@ async fn repeated_up_is_idempotent_and_rejects_conflicts() {
     std::fs::create_dir(&full).expect("the directory can be created");
     std::fs::write(full.join("novel.txt"), "x").expect("the file can be written");
     run_local("up", &full, up).await.expect(1, &["novel.txt", "not empty"]);
+}
+
+mod root {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn node_reports_full_disk_at_startup() {
+        tools::require_root();
+        let temp_dir = TempDir::new().expect("a temporary directory");
+        let mount = temp_dir.path().join("small");
+        std::fs::create_dir(&mount).expect("the directory can be created");
+        let script = "mount -t tmpfs -o size=32k tmpfs \"$0\" && exec \"$@\"";
+        let node = [
+            "node",
+            "--node",
+            "1",
+            "--cluster",
+            "0123456789abcdef0123456789abcdef",
+            "--listen",
+            "127.0.0.1:0",
+            "--controllers",
+            "1=127.0.0.1:1",
+            "--dir",
+        ];
+        let data = mount.join("data");
+        // Mount a tiny tmpfs in a private mount namespace.
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "sh", "-c", script]).arg(&mount).args(["timeout", "20"]);
+        let output =
+            command.arg(binary::flotilla_path()).args(node).arg(&data).output().expect("unshare runs");
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(output.status.code(), Some(1), "{stderr}");
+        assert!(stderr.to_lowercase().contains("no space left"), "{stderr}");
+        assert!(stderr.contains(&data.display().to_string()) && !stderr.contains("panicked"), "{stderr}");
+    }
 }

@@ -2,5 +2,8 @@
 //! exit code, and must leave the cluster unchanged.
 
 mod directories;
-mod endpoints;
 mod requests;
+
+mod full {
+    mod endpoints;
+}

@@ -12,56 +12,18 @@ use flotilla_e2e::cluster::limiter::{self, Weight};
 use flotilla_test_support::tools;
 use tokio::process::Command;
 
-/// The exit code of a script that lacks a privilege or a feature of the kernel.
-const UNSUPPORTED: i32 = 77;
-
 fn in_repository(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path)
 }
 
 async fn run_script(name: &str, arguments: &[&Path]) {
-    let Some(python) = tools::python_with_yaml() else { return };
+    let python = tools::pinned("python");
     let _permit = limiter::acquire(Weight::Medium).await;
     let mut script = Command::from(command_with_pdeathsig(&python));
     script.arg("-B").arg(in_repository("tests/e2e/tests/e2e/deploy").join(name));
     let output = script.args(arguments).stdin(Stdio::null()).output().await.expect("Python runs");
     let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    if output.status.code() == Some(UNSUPPORTED) {
-        return flotilla_e2e::report_skipped(&format!("deploy/{name}: {}", stderr.trim()));
-    }
     assert!(output.status.success(), "{stderr}\n{stdout}");
-}
-
-#[tokio::test]
-async fn guide_installs_upgrades_and_replaces_a_node_without_losing_a_write() {
-    run_script("guide.py", &[&flotilla_path()]).await;
-}
-
-#[tokio::test]
-async fn chart_passes_helm_lint_and_refuses_bad_values() {
-    let Some(helm) = tools::helm() else { return };
-    run_script("chart_lint.py", &[&helm]).await;
-}
-
-#[tokio::test]
-async fn chart_command_lines_install_grow_and_upgrade_a_secure_cluster() {
-    let Some(helm) = tools::helm() else { return };
-    run_script("chart.py", &[&flotilla_path(), &helm]).await;
-}
-
-#[tokio::test]
-async fn compose_command_lines_run_a_cluster_that_survives_down_and_up() {
-    run_script("compose.py", &[&flotilla_path()]).await;
-}
-
-#[tokio::test]
-async fn docker_compose_accepts_the_compose_file() {
-    let Some(compose) = tools::docker_compose() else { return };
-    let mut command = Command::new(compose);
-    command.arg("--file").arg(in_repository("deploy/docker/compose.yaml")).args(["config", "--quiet"]);
-    let output = command.output().await.expect("docker-compose runs");
-    let warnings = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success() && warnings.is_empty(), "{warnings}");
 }
 
 #[test]
@@ -72,4 +34,47 @@ fn chart_and_image_name_the_current_versions() {
     let toolchain = read("rust-toolchain.toml");
     let image = format!("/rust:{}-", toolchain.split('"').nth(1).expect("the file names a channel"));
     assert!(read("deploy/docker/Dockerfile").contains(&image), "build from {image}");
+}
+
+mod interop {
+    use super::*;
+
+    #[tokio::test]
+    async fn chart_passes_helm_lint_and_refuses_bad_values() {
+        let helm = tools::pinned("helm");
+        run_script("chart_lint.py", &[&helm]).await;
+    }
+
+    #[tokio::test]
+    async fn docker_compose_accepts_the_compose_file() {
+        let compose = tools::pinned("docker-compose");
+        let mut command = Command::new(compose);
+        command.arg("--file").arg(in_repository("deploy/docker/compose.yaml")).args(["config", "--quiet"]);
+        let output = command.output().await.expect("docker-compose runs");
+        let warnings = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success() && warnings.is_empty(), "{warnings}");
+    }
+}
+
+mod root {
+    use super::*;
+
+    #[tokio::test]
+    async fn guide_installs_upgrades_and_replaces_a_node_without_losing_a_write() {
+        tools::require_root();
+        run_script("guide.py", &[&flotilla_path()]).await;
+    }
+
+    #[tokio::test]
+    async fn chart_command_lines_install_grow_and_upgrade_a_secure_cluster() {
+        tools::require_root();
+        let helm = tools::pinned("helm");
+        run_script("chart.py", &[&flotilla_path(), &helm]).await;
+    }
+
+    #[tokio::test]
+    async fn compose_command_lines_run_a_cluster_that_survives_down_and_up() {
+        tools::require_root();
+        run_script("compose.py", &[&flotilla_path()]).await;
+    }
 }

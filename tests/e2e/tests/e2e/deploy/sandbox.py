@@ -24,7 +24,6 @@ SCRATCH = Path("/run/sandbox")
 # Commands for the administrator's shell, and its working directory.
 BIN, ADMIN = SCRATCH / "bin", SCRATCH / "admin"
 SYSTEM_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-UNSUPPORTED = 77
 # The limit for any one step. It only keeps a broken test from hanging.
 TIMEOUT_SECONDS = 300
 
@@ -68,8 +67,7 @@ def run_isolated(test):
             ip link add bridge0 type bridge && ip link add veth0 type veth peer name veth1"""
         result = attempt(*unshare, "sh", "-c", probe, env=environment)
         if result.returncode != 0:
-            print(f"it needs root, iproute2 and overlayfs ({result.stderr.strip()})", file=sys.stderr)
-            sys.exit(UNSUPPORTED)
+            sys.exit(f"this test needs iproute2 and overlayfs; run `make deps` as root ({result.stderr.strip()})")
         os.execvpe("unshare", [*unshare, sys.executable, "-B", *sys.argv], environment)
     os.umask(0o022)
     run("mount", "-t", "tmpfs", "-o", "mode=755", "tmpfs", "/run")

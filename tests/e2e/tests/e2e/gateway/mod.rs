@@ -1,6 +1,6 @@
 //! The gateway's gRPC service `flotilla.v1.Kv`, called through its generated stub and with grpcurl.
 
-mod grpcurl;
+mod interop;
 mod lifecycle;
 mod operations;
 mod permissions;

@@ -16,7 +16,7 @@ use flotilla_shardkv::api::freeze::Freeze;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::fixture::{TIMEOUT, row};
+use super::{TIMEOUT, row};
 
 /// Starts a cluster whose groups are on all its nodes, and that may back up to the returned directory.
 async fn start(builder: ClusterBuilder, gids: &[u64]) -> (Cluster, TempDir) {

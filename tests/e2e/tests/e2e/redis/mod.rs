@@ -1,10 +1,13 @@
 //! The Redis protocol of the gateway, and the fixture that its tests share.
 
-mod compatibility;
-mod connections;
+mod interop;
 mod scripts;
-mod server;
 mod transactions;
+
+mod full {
+    mod connections;
+    mod server;
+}
 
 use std::sync::Arc;
 

@@ -9,11 +9,14 @@ const CONTROLLER_NODES: &[u64] = &[1, 2, 3];
 const OTHER_NODES: &[u64] = &[4, 5, 6];
 
 mod counters;
-mod edge_case_values;
 mod exactly_once;
 mod groups;
-mod large;
-mod moves;
-mod partial_outage;
-mod replicas;
-mod scans;
+
+mod full {
+    mod edge_case_values;
+    mod large;
+    mod moves;
+    mod partial_outage;
+    mod replicas;
+    mod scans;
+}

@@ -1,0 +1,356 @@
+//! The write freeze: every node refuses writes while it lasts, and it ends with the job even after failures.
+
+use std::time::{Duration, Instant};
+
+use flotilla_client::{Client, ClientError, ClientOptions, ErrorKind, Expected, Ops};
+use flotilla_e2e::cluster::{Cluster, key_in_shard};
+use flotilla_env::Environment;
+use flotilla_env::net::ConnectionClass;
+use flotilla_proto::freeze_v1::FreezeRequest;
+use flotilla_proto::freeze_v1::freeze_request::Step;
+use flotilla_proto::freeze_v1::freeze_service_client::FreezeServiceClient;
+use flotilla_proto::kv_v1::{Code, CommandRequest, Op, Put, WriteId, op};
+use flotilla_shardkv::api::freeze::Thaw;
+use flotilla_types::ShardId;
+use serde_json::Value;
+
+use super::fixture::{MigrationFixture, SLOW_ARGS, TIMEOUT, TestStore};
+use flotilla_test_support::seaweed::{ACCESS_KEY, SECRET_KEY};
+
+/// Keeps the cluster frozen for several seconds.
+const LONG_FREEZE_ARGS: &[&str] = &["--freeze-until=done", "--dump-bytes-per-second=1000000"];
+
+fn is_frozen(status: &Value) -> bool {
+    status["state"] == "dump" || status["state"] == "upload"
+}
+
+/// Connects a client whose only configured endpoint is `node`.
+async fn client_for_node(cluster: &Cluster, node: u64) -> Client {
+    let endpoint = cluster.node(node).spec().listen.clone();
+    let options = ClientOptions::new(vec![endpoint]).timeout(Duration::from_secs(10));
+    Client::connect_with(options, &Environment::real()).await.expect("connects")
+}
+
+fn assert_read_only<T: std::fmt::Debug>(operation: &str, node: u64, response: Result<T, ClientError>) {
+    let kind = response.as_ref().map_err(ClientError::kind).map(drop);
+    assert_eq!(kind, Err(ErrorKind::Refused(Code::ReadOnly)), "{operation} at node {node}: {response:?}");
+}
+
+/// While the groups are frozen, every kind of write is refused at every node. Reads and locks still work.
+#[tokio::test(flavor = "multi_thread")]
+async fn freeze_refuses_writes_and_serves_reads() {
+    let fixture = MigrationFixture::new().await;
+    let before = fixture.cluster.client().await.get("key1").await.expect("reads").expect("the key exists");
+    fixture.start("frozen", LONG_FREEZE_ARGS).await;
+    fixture.wait_status("frozen", is_frozen).await;
+    for node in fixture.cluster.nodes() {
+        let client = client_for_node(&fixture.cluster, node).await;
+        assert_read_only("put", node, client.put("key1", "x").await);
+        assert_read_only("a new key", node, client.put("new", "x").await);
+        assert_read_only(
+            "put with a time to live",
+            node,
+            client.put_with_ttl("key1", "x", Duration::from_secs(9)).await,
+        );
+        assert_read_only("append", node, client.append("key1", "x").await);
+        assert_read_only("delete", node, client.delete("key1").await);
+        let swap = client.compare_and_set("key1", Expected::Version(before.version), Some("x".into())).await;
+        assert_read_only("compare-and-set", node, swap);
+        assert_read_only("txn", node, client.txn(Ops::new().get("key1").put("key1", "x")).await);
+        let read = client.get("key1").await.expect("reads succeed").expect("the key exists");
+        assert_eq!((&read.value, read.version), (&before.value, before.version), "at node {node}");
+        client.get_stale("key1").await.expect("reads succeed");
+        client.txn(Ops::new().get("key1").get("key1")).await.expect("reads succeed");
+        let lock = client.admin().lock("mine", "me", Duration::from_secs(5), Duration::ZERO).await;
+        client.admin().unlock("mine", lock.expect("locks work").token).await.expect("locks work");
+    }
+    assert!(is_frozen(&fixture.status().await), "the freeze ended before the checks finished");
+    assert_eq!(fixture.wait_finished().await["state"], "done");
+    let client = fixture.cluster.client().await;
+    let written = client.put("key1", "x").await.expect("writes succeed after the thaw");
+    assert!(written.version > before.version);
+}
+
+/// One group has no quorum, so the freeze times out. No group stays frozen, even if it applies the freeze
+/// late.
+#[tokio::test(flavor = "multi_thread")]
+async fn freeze_timeout_without_quorum_thaws_all_groups() {
+    let store = TestStore::start();
+    let cluster = store.share_with(Cluster::builder()).nodes(5).shards(4).start().await;
+    let client = cluster.client().await;
+    cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[3, 4, 5])]).await;
+    let config = cluster.config(&client).await;
+    let key = |gid| {
+        let shard = (0..4).find(|shard| config.owner(ShardId(*shard)).get() == gid).expect("a shard");
+        key_in_shard(shard, 4, 0)
+    };
+    let (group1_key, group2_key) = (key(1), key(2));
+    client.put(group2_key.clone(), "before").await.expect("writes");
+    let fixture = MigrationFixture { store, cluster };
+    fixture.cluster.kill9(&[4, 5]);
+    fixture.start("silent", &["--skip-preflight", "--freeze-timeout-ms=2000"]).await;
+    let final_status = fixture.wait_status("failed", |status| status["state"] == "error").await;
+    assert_eq!(final_status["error"]["code"], "freeze_timeout", "{final_status}");
+    assert!(
+        final_status["error"]["message"].as_str().unwrap_or_default().contains("groups 2 "),
+        "{final_status}"
+    );
+    let started = Instant::now();
+    while let Err(error) = client.put(group1_key.clone(), "x").await {
+        assert_eq!(error.kind(), ErrorKind::Refused(Code::ReadOnly), "{error}");
+        assert!(started.elapsed() < Duration::from_secs(5), "group 1 is still frozen");
+    }
+    // The remaining cleanup waits for the dead nodes, so `forget` is refused without `--force`.
+    let id = final_status["id"].to_string();
+    fixture
+        .cluster
+        .flotilla(&["migration", "forget", &id])
+        .await
+        .expect(1, &["thaw group 2", "node 4", "--force"]);
+    fixture.cluster.restart(&[4, 5]);
+    let final_status = fixture.wait_finished().await;
+    assert_eq!(
+        (&final_status["state"], &final_status["paused"]),
+        (&"error".into(), &false.into()),
+        "{final_status}"
+    );
+    client.put(group2_key, "after").await.expect("a late freeze is thawed too");
+    fixture
+        .cluster
+        .flotilla(&["migration", "forget", &id])
+        .await
+        .expect(0, &[&format!("removed migration {id}")]);
+    fixture.assert_cleaned_up("silent").await;
+}
+
+/// `forget --force` deletes the job immediately. The dead node removes its local files when it restarts.
+#[tokio::test(flavor = "multi_thread")]
+async fn forced_forget_succeeds_with_a_dead_node() {
+    let fixture = MigrationFixture::new().await;
+    fixture.start("forgotten", SLOW_ARGS).await;
+    let status = fixture.wait_status("dump", |status| status["bytes_dumped"].as_u64() > Some(0)).await;
+    let node = status["groups"][0]["node"].as_u64().expect("assigned");
+    fixture.cluster.kill9(&[node]);
+    fixture.cluster.flotilla(&["migration", "cancel"]).await.expect(0, &["cancelled 1"]);
+    let id = status["id"].to_string();
+    let pending_cleanup = format!("delete local files on node {node}");
+    fixture
+        .wait_status("one cleanup pending", |status| {
+            status["cleanup_pending"] == serde_json::json!([pending_cleanup])
+        })
+        .await;
+    fixture.cluster.flotilla(&["migration", "forget", &id]).await.expect(1, &[&pending_cleanup]);
+    fixture
+        .cluster
+        .flotilla(&["migration", "forget", &id, "--force"])
+        .await
+        .expect(0, &[&format!("removed migration {id}")]);
+    fixture.cluster.restart(&[node]);
+    let local = fixture.cluster.node(node).data_dir().join("migration").join(format!("m{id}"));
+    let started = Instant::now();
+    while local.exists() {
+        assert!(started.elapsed() < TIMEOUT, "{} still exists", local.display());
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+/// Thawing a group during the dump breaks the consistent cut, so the job must fail and write no manifest.
+#[tokio::test(flavor = "multi_thread")]
+async fn manual_thaw_fails_the_migration() {
+    let fixture = MigrationFixture::new().await;
+    fixture.start("thawed", &["--dump-bytes-per-second=1000000"]).await;
+    let status = fixture.wait_status("dump", |status| status["state"] == "dump").await;
+    let freeze = status["freeze"]["id"].as_u64().expect("a freeze");
+    let leader = fixture.cluster.wait_leader(1).await;
+    let service = fixture.cluster.peer_service(leader);
+    let request = FreezeRequest { gid: 1, step: Some(Step::Thaw(Thaw { freeze })) };
+    let response = FreezeServiceClient::new(service).step(request).await.expect("a response").into_inner();
+    assert_eq!(response.code(), Code::Ok, "{response:?}");
+    let final_status = fixture.wait_finished().await;
+    assert_eq!(
+        (&final_status["state"], &final_status["error"]["code"]),
+        (&"error".into(), &"freeze_broken".into()),
+        "{final_status}"
+    );
+    fixture.wait_writable().await;
+    fixture.assert_cleaned_up("thawed").await;
+    let url = fixture.store.url("thawed");
+    let args = ["migration", "verify", &url, "--credentials-file", &fixture.store.credentials_file()];
+    fixture.cluster.flotilla(&args).await.expect(1, &["MANIFEST"]);
+}
+
+/// A paused leader is replaced and then resumes during the freeze, still believing that it leads. It must not
+/// accept any write.
+#[tokio::test(flavor = "multi_thread")]
+async fn stale_leader_accepts_no_writes_during_freeze() {
+    let fixture = MigrationFixture::new().await;
+    let old = fixture.cluster.wait_leader(1).await;
+    let config = fixture.cluster.config(&fixture.cluster.client().await).await;
+    let shard = (0..8).find(|shard| config.owner(ShardId(*shard)).get() == 1).expect("a shard");
+    let key = key_in_shard(shard, 8, 0);
+    fixture.cluster.node(old).pause();
+    fixture.cluster.wait_leader_other_than(1, old).await;
+    fixture.start("away", LONG_FREEZE_ARGS).await;
+    fixture.wait_status("frozen", is_frozen).await;
+    fixture.cluster.node(old).resume();
+    let mut codes = Vec::new();
+    for seq in 1..40 {
+        let kind = op::Kind::Put(Put { key: key.clone().into(), value: "late".into(), ..Put::default() });
+        let now_ms = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("after 1970");
+        let issued_at_ms = u64::try_from(now_ms.as_millis()).expect("fits");
+        let id = Some(WriteId { client: 77, lane: 0, seq, issued_at_ms });
+        let request = CommandRequest {
+            gid: 1,
+            id,
+            op: Some(Op { kind: Some(kind) }),
+            timeout_ms: 200,
+            ..CommandRequest::default()
+        };
+        let response = fixture.cluster.kv_client(old).command(request).await;
+        codes
+            .extend(response.ok().and_then(|response| response.into_inner().reply).map(|reply| reply.code()));
+    }
+    assert!(is_frozen(&fixture.status().await), "the freeze ended before the checks finished");
+    assert!(!codes.is_empty() && !codes.contains(&Code::Ok), "{codes:?}");
+    assert_eq!(fixture.wait_finished().await["state"], "done");
+    fixture.verify("away").await;
+    let found = fixture.cluster.client().await.get(key).await.expect("reads");
+    assert!(found.is_none_or(|found| found.value != "late"), "a refused write was applied");
+}
+
+/// TTLs are suspended during the freeze and continue after it.
+#[tokio::test(flavor = "multi_thread")]
+async fn keys_do_not_expire_during_freeze() {
+    let fixture = MigrationFixture::new().await;
+    let client = fixture.cluster.client().await;
+    client.put_with_ttl("expired", "x", Duration::from_millis(1)).await.expect("puts");
+    client.put_with_ttl("expiring", "x", Duration::from_secs(8)).await.expect("puts");
+    let put_at = Instant::now();
+    // At this rate the dump outlasts the key's TTL, even if two nodes share the work.
+    fixture.start("ttl", &["--freeze-until=done", "--dump-bytes-per-second=250000"]).await;
+    fixture.wait_status("frozen", is_frozen).await;
+    assert!(put_at.elapsed() < Duration::from_secs(8), "the freeze began after the TTL had passed");
+    let mut read_after_ttl = false;
+    loop {
+        let found = client.get("expiring").await.expect("reads");
+        // The groups were frozen before the read. If they still are, the read happened during the freeze.
+        if !is_frozen(&fixture.status().await) {
+            break;
+        }
+        assert!(found.is_some(), "the key expired in the freeze, {:?} after the put", put_at.elapsed());
+        read_after_ttl |= put_at.elapsed() > Duration::from_millis(8500);
+    }
+    assert!(read_after_ttl, "the freeze ended before the TTL had passed");
+    assert_eq!(fixture.wait_finished().await["state"], "done");
+    let thawed = Instant::now();
+    while client.get("expiring").await.expect("reads").is_some() {
+        assert!(thawed.elapsed() < Duration::from_secs(10), "the key does not expire after the thaw");
+    }
+    // The 8000 rows and the live key. The other key expired before the freeze.
+    let manifest = fixture.store.manifest("ttl");
+    assert_eq!(manifest["sums"]["data"]["rows"], 8001, "{}", manifest["sums"]);
+}
+
+/// With `--freeze-until=pinned`, every replica keeps a checkpoint of the frozen state. When a group's worker
+/// dies after the thaw, another replica dumps the files.
+#[tokio::test(flavor = "multi_thread")]
+async fn pinned_checkpoint_survives_loss_of_dumping_node() {
+    let fixture = MigrationFixture::new().await;
+    let extra_args = ["--freeze-until=pinned", "--node-timeout-ms=1500", "--dump-bytes-per-second=500000"];
+    fixture.start("pinned", &extra_args).await;
+    let thawed =
+        fixture.wait_status("dump, thawed", |status| status["freeze"]["read_only_ms"].is_u64()).await;
+    assert_eq!(thawed["state"], "dump", "the dump finished before the thaw was observed");
+    let node = thawed["groups"][0]["node"].as_u64().expect("assigned");
+    fixture.cluster.kill9(&[node]);
+    fixture.wait_writable().await;
+    let final_status = fixture
+        .wait_status("finished", |status| status["state"] == "done" || status["state"] == "error")
+        .await;
+    assert_eq!(final_status["state"], "done", "{final_status}");
+    assert_ne!(final_status["groups"][0]["node"], node, "{final_status}");
+    fixture.cluster.restart(&[node]);
+    fixture.wait_finished().await;
+    fixture.verify("pinned").await;
+    assert_eq!(
+        fixture.store.manifest("pinned")["sums"]["data"]["rows"],
+        8000,
+        "the dump must not contain writes made after the thaw"
+    );
+    fixture.assert_cleaned_up("pinned").await;
+}
+
+/// A job cannot start while an operator holds the migration lock, and a running job holds that lock itself.
+#[tokio::test(flavor = "multi_thread")]
+async fn job_holds_the_migration_lock() {
+    let fixture = MigrationFixture::new().await;
+    let admin = fixture.cluster.client().await.admin();
+    let ttl = Duration::from_secs(60);
+    let held =
+        admin.lock("cloud-migration", "an operator", ttl, Duration::ZERO).await.expect("the lock is free");
+    fixture.start("locked", &[]).await;
+    let final_status = fixture.wait_finished().await;
+    assert_eq!(
+        (&final_status["state"], &final_status["error"]["code"]),
+        (&"error".into(), &"locked".into()),
+        "{final_status}"
+    );
+    assert!(
+        final_status["error"]["message"].as_str().unwrap_or_default().contains("an operator"),
+        "{final_status}"
+    );
+    fixture.wait_writable().await;
+    admin.unlock("cloud-migration", held.token).await.expect("the token is current");
+    fixture.start("locks", SLOW_ARGS).await;
+    fixture.wait_status("frozen", is_frozen).await;
+    let refused = admin.lock("cloud-migration", "an operator", ttl, Duration::ZERO).await;
+    assert!(refused.expect_err("the job holds the lock").to_string().contains("migration 2"));
+    assert_eq!(fixture.wait_finished().await["state"], "done");
+    // The 5 s wait is much shorter than the lock's TTL of 15 s, so this succeeds only if the job released it.
+    let acquired = admin.lock("cloud-migration", "an operator", ttl, Duration::from_secs(5)).await;
+    acquired.expect("the job releases the lock");
+}
+
+/// No access key, secret, token or presigned URL appears in any response or log.
+#[tokio::test(flavor = "multi_thread")]
+async fn secrets_never_appear_in_responses_or_logs() {
+    use flotilla_proto::migration_v1::migration_service_client::MigrationServiceClient;
+    use flotilla_proto::migration_v1::{FilesRequest, GetRequest, ListRequest, PartsRequest};
+
+    let fixture = MigrationFixture::new().await;
+    let store = super::object_store::MigrationStore::start(&fixture.store);
+    let args = ["migration", "start", &store.url, "--credentials", super::fixture::CREDENTIALS];
+    let args: Vec<&str> = args.into_iter().chain(SLOW_ARGS.iter().copied()).collect();
+    fixture.cluster.flotilla(&args).await.expect(0, &["started"]);
+    let mut output = fixture.cluster.flotilla(&["--json", "migration", "watch"]).await.stdout;
+    let final_status = fixture.wait_finished().await;
+    assert_eq!(final_status["state"], "done", "{final_status}");
+    for node in fixture.cluster.nodes() {
+        let address = fixture.cluster.node(node).spec().listen.clone();
+        let service =
+            fixture.cluster.env().network.connect(&address, ConnectionClass::Client).expect("an address");
+        let mut grpc = MigrationServiceClient::new(service);
+        let get = GetRequest { id: 0, stale: true };
+        output += &format!("{:?}", grpc.get(get).await.expect("a response"));
+        let list = ListRequest { stale: true, ..ListRequest::default() };
+        output += &format!("{:?}", grpc.list(list).await.expect("a response"));
+        let files = FilesRequest { id: 1, from: 0, limit: 0, stale: true };
+        let files = grpc.files(files).await.expect("a response").into_inner();
+        for file in &files.files {
+            let parts = PartsRequest { id: 1, file: file.index };
+            output += &format!("{:?}", grpc.parts(parts).await.expect("a response"));
+        }
+        output += &format!("{files:?}");
+    }
+    for command in [&["migration", "status"][..], &["--json", "migration", "list"], &["--json", "status"]] {
+        output += &fixture.cluster.flotilla(command).await.stdout;
+    }
+    // Guard against a vacuous search: the output must contain the job's details.
+    assert!(output.contains(&store.url) && output.contains("timeline"), "{output}");
+    for secret in [ACCESS_KEY, SECRET_KEY, "X-Amz-Signature", "X-Amz-Credential", super::object_store::TOKEN]
+    {
+        assert!(!output.contains(secret), "{secret} is in a response");
+        assert!(!fixture.logs().contains(secret), "{secret} is in a log");
+        assert!(!store.log().contains(secret), "{secret} is in the store's log");
+    }
+}

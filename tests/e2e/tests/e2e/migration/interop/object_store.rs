@@ -1,0 +1,144 @@
+//! Uploads through a migration store, across an object store restart, and under rate limits.
+
+use std::path::PathBuf;
+use std::process::{Child, Stdio};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use flotilla_e2e::cluster::binary::{command_with_pdeathsig, flotilla_path};
+use flotilla_e2e::cluster::ports;
+use serde_json::Value;
+
+use super::fixture::{MigrationFixture, TIMEOUT, TestStore, is_in_state};
+
+/// The token that the migration store requires from its clients.
+pub const TOKEN: &str = "store-token-of-the-test";
+
+/// A `flotilla migration-store` process. Dropping it kills the process.
+pub struct MigrationStore {
+    pub url: String,
+    log: PathBuf,
+    child: Child,
+    _dir: tempfile::TempDir,
+}
+
+impl MigrationStore {
+    /// Starts a migration store in front of the bucket, and adds its token and URL to the default credentials
+    /// file.
+    pub fn start(store: &TestStore) -> Self {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let (log, address) = (dir.path().join("log"), format!("127.0.0.1:{}", ports::allocate()));
+        let mut credentials = std::fs::read_to_string(store.credentials_file()).expect("reads");
+        credentials += &format!("FLOTILLA_STORE_TOKEN={TOKEN}\nFLOTILLA_STORE_URL=http://{address}\n");
+        std::fs::write(store.credentials_file(), credentials).expect("writes");
+        let file = std::fs::File::create(&log).expect("a new file");
+        let mut command = command_with_pdeathsig(&flotilla_path());
+        command.args(["migration-store", &store.url("stores"), "--listen", &address]);
+        command.args(["--credentials-file", &store.credentials_file()]).stdin(Stdio::null());
+        command.stdout(file.try_clone().expect("the log handle can be cloned")).stderr(file);
+        let child = command.spawn().expect("the binary can be started");
+        let started = Instant::now();
+        while std::net::TcpStream::connect(&address).is_err() {
+            assert!(started.elapsed() < TIMEOUT, "the migration store is not listening");
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        Self { url: format!("http://{address}"), log, child, _dir: dir }
+    }
+
+    /// Returns the process's log.
+    pub fn log(&self) -> String {
+        std::fs::read_to_string(&self.log).unwrap_or_default()
+    }
+}
+
+impl Drop for MigrationStore {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+/// A full backup and restore through a migration store, without multipart uploads.
+#[tokio::test(flavor = "multi_thread")]
+async fn dump_round_trips_via_migration_store() {
+    let store = TestStore::start();
+    let fixture = MigrationFixture::with_store(store.behind_migration_store()).await;
+    fixture.start("whole", &[]).await;
+    assert_eq!(fixture.wait_finished().await["state"], "done");
+    fixture.verify("whole").await;
+    let exported = fixture.export().await;
+    let MigrationFixture { store, cluster } = fixture;
+    drop(cluster);
+    let fixture = MigrationFixture::empty(store, 3, &[(1, &[1, 2, 3])]).await;
+    fixture.restore("whole").await.expect(0, &["the cluster is serving"]);
+    assert_eq!(fixture.export().await, exported);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn upload_survives_object_store_restart() {
+    let store = TestStore::start();
+    let mut fixture = MigrationFixture::with_store(store).await;
+    // The upload takes eight seconds. If this test is stalled for that long, the kill comes too late,
+    // which proves nothing, so the test starts another job.
+    for prefix in ["killed-1", "killed-2", "killed-3"] {
+        fixture.start(prefix, &["--codec=none", "--upload-bytes-per-second=500000"]).await;
+        let has_reached_upload =
+            |status: &Value| is_in_state(status, "upload") || is_in_state(status, "done");
+        let before = fixture.wait_status("upload", has_reached_upload).await;
+        fixture.store.kill();
+        let killed_ms = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis() as u64;
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        let during_outage = fixture.status().await;
+        fixture.store.restart();
+        if during_outage["state"] == "done" && event_time_ms(&during_outage, "done") <= killed_ms {
+            continue;
+        }
+        assert_eq!(during_outage["state"], "upload", "the store died at {killed_ms}: {during_outage}");
+        let final_status = fixture.wait_finished().await;
+        assert_eq!(final_status["state"], "done", "{final_status}");
+        assert!(final_status["bytes_uploaded"].as_u64() >= before["bytes_uploaded"].as_u64());
+        fixture.verify(prefix).await;
+        if during_outage["bytes_uploaded"].as_u64() < during_outage["bytes_files"].as_u64() {
+            return fixture.assert_cleaned_up(prefix).await;
+        }
+    }
+    panic!("three uploads in a row finished before the store was killed");
+}
+
+/// Returns the time of an event in the job's timeline, in milliseconds.
+fn event_time_ms(status: &Value, event_name: &str) -> u64 {
+    let timeline = status["timeline"].as_array().expect("events");
+    let event = timeline.iter().find(|event| event["description"] == event_name);
+    event.and_then(|event| event["at"].as_u64()).unwrap_or_else(|| panic!("no {event_name:?} in {status}"))
+}
+
+/// The dump and upload rates must be neither more than 10% above their limits nor more than 10% below.
+#[tokio::test(flavor = "multi_thread")]
+async fn rate_limits_hold_within_ten_percent() {
+    // Each phase takes about 24 s, so that the delays of a busy host between the phases are a small part.
+    const RATE: f64 = 500_000.0;
+    let store = TestStore::start();
+    // With one group, a single node dumps and uploads everything.
+    let fixture = MigrationFixture::empty(store, 4, &[(1, &[1, 2, 3])]).await;
+    fixture.fill(12_000).await;
+    let mut attempts = Vec::new();
+    // A busy host can make one attempt too slow. Four slow attempts in a row indicate a bug.
+    for attempt in 0..4 {
+        let prefix = format!("rate{attempt}");
+        let limits = ["--dump-bytes-per-second=500000", "--upload-bytes-per-second=500000", "--codec=none"];
+        fixture.start(&prefix, &limits).await;
+        let final_status = fixture.wait_finished().await;
+        assert_eq!(final_status["state"], "done", "{final_status}");
+        let rate = |bytes: &str, from: &str, to: &str| {
+            let seconds =
+                (event_time_ms(&final_status, to) - event_time_ms(&final_status, from)) as f64 / 1000.0;
+            final_status[bytes].as_f64().expect("bytes") / seconds / RATE
+        };
+        let rates = [rate("bytes_planned", "dump", "upload"), rate("bytes_files", "upload", "done")];
+        assert!(rates.iter().all(|rate| *rate <= 1.1), "faster than the rate limit: {rates:?}");
+        attempts.push(rates);
+        if rates.iter().all(|rate| *rate >= 0.9) {
+            return;
+        }
+    }
+    panic!("every attempt was slower than the rate limit: {attempts:?}");
+}

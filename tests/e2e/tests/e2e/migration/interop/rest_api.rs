@@ -1,0 +1,181 @@
+//! The REST API on any node: a hundred concurrent starts, and cancellation in every state.
+
+use std::time::{Duration, Instant};
+
+use flotilla_client::{Client, ErrorKind};
+use flotilla_e2e::cluster::{Cluster, eventually, key_in_shard, shards_of};
+use flotilla_proto::kv_v1::Code;
+use serde_json::{Value, json};
+
+use super::fixture::{MigrationFixture, TIMEOUT, TestStore};
+use flotilla_test_support::seaweed::{ACCESS_KEY, SECRET_KEY};
+
+const START: &str = "POST /api/cloud-migration";
+const GET_LATEST: &str = "GET /api/cloud-migration";
+const CANCEL: &str = "PUT /api/cloud-migration/cancel";
+/// Keeps the freeze until the end, with rate limits low enough to observe the dump and upload states.
+const LONG_FREEZE_ARGS: &[&str] = &[
+    "--skip-preflight",
+    "--freeze-until=done",
+    "--dump-bytes-per-second=1000000",
+    "--upload-bytes-per-second=200000",
+];
+
+struct RestFixture {
+    fixture: MigrationFixture,
+    client: Client,
+    /// A key of group 1.
+    key: String,
+    /// The only node of group 2. While it is down, a migration cannot leave the setup state.
+    group2_node: u64,
+    /// A node that is neither `group2_node` nor the initial controller leader.
+    other_node: u64,
+}
+
+/// Covers concurrent starts, cancellation in each state, a crash of the job owner during setup, and secrets
+/// in HTTP responses.
+#[tokio::test(flavor = "multi_thread")]
+async fn any_node_starts_and_cancels_via_rest() {
+    let api = RestFixture::start().await;
+    api.assert_one_concurrent_start_wins().await;
+    let mut waits = Vec::new();
+    for (node, state) in [(api.other_node, "dump"), (api.group2_node, "upload")] {
+        api.fixture.start(state, LONG_FREEZE_ARGS).await;
+        api.fixture.wait_status(state, |status| status["state"] == state).await;
+        api.wait_parts_in_flight(state == "upload").await;
+        waits.push(api.cancel(node, state).await);
+        assert_eq!(api.fixture.wait_finished().await["paused"], false);
+        api.wait_parts_in_flight(false).await;
+        api.fixture.assert_cleaned_up(state).await;
+    }
+    api.fixture.cluster.kill9(&[api.group2_node]);
+    api.start_half_frozen("setup").await;
+    waits.push(api.cancel(api.other_node, "setup").await);
+    waits.sort();
+    assert!(waits[1] < Duration::from_secs(1), "writes waited {waits:?} for the thaw");
+    api.assert_survives_owner_crash_in_setup().await;
+    api.assert_no_secret_served().await;
+}
+
+impl RestFixture {
+    async fn start() -> Self {
+        let store = TestStore::start();
+        let cluster = store.share_with(Cluster::builder()).shards(8).http().start().await;
+        let leader = cluster.wait_leader(0).await;
+        let others: Vec<u64> = cluster.nodes().into_iter().filter(|node| *node != leader).collect();
+        let (group2_node, other_node) = (others[0], others[1]);
+        let client = cluster.client().await;
+        cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[group2_node])]).await;
+        let key = key_in_shard(shards_of(&cluster.config(&client).await, 1)[0], 8, 0);
+        let fixture = MigrationFixture { store, cluster };
+        fixture.fill(4000).await;
+        Self { fixture, client, key, group2_node, other_node }
+    }
+
+    /// Holds the migration lock, so that the winning job stays in `init` until all requests have been
+    /// answered.
+    async fn assert_one_concurrent_start_wins(&self) {
+        let (store, cluster) = (&self.fixture.store, &self.fixture.cluster);
+        assert_eq!(cluster.http(1, GET_LATEST, "").await, (204, String::new()));
+        let (admin, ttl) = (self.client.admin(), Duration::from_secs(60));
+        let held = admin.lock("cloud-migration", "an operator", ttl, Duration::ZERO).await;
+        let held = held.expect("the lock is free");
+        let (url, credentials) = (store.url("many"), super::fixture::CREDENTIALS);
+        let body = json!({ "target": url, "credentials": credentials, "skip_preflight": true }).to_string();
+        let requests = (0..100).map(|i| cluster.http(i % 3 + 1, START, &body));
+        let responses = futures::future::join_all(requests).await;
+        let (accepted, conflicts): (Vec<_>, Vec<_>) =
+            responses.iter().partition(|(status, _)| *status == 200);
+        assert_eq!((accepted.len(), conflicts.len()), (1, 99), "{responses:?}");
+        let id = parse_id(&accepted[0].1);
+        assert!(
+            conflicts.iter().all(|(status, text)| *status == 409 && parse_id(text) == id),
+            "{responses:?}"
+        );
+        self.cancel(2, "init").await;
+        admin.unlock("cloud-migration", held.token).await.expect("the token is current");
+    }
+
+    /// Cancels the active job through `node`. Returns how long a write then had to wait for the thaw.
+    async fn cancel(&self, node: u64, state: &str) -> Duration {
+        let cluster = &self.fixture.cluster;
+        assert_eq!(cluster.http(node, CANCEL, "").await, (200, "1".to_owned()), "in {state}");
+        let started = Instant::now();
+        while let Err(error) = self.client.put(self.key.clone(), "x").await {
+            assert_eq!(error.kind(), ErrorKind::Refused(Code::ReadOnly), "in {state}: {error}");
+        }
+        let waited = started.elapsed();
+        assert!(waited < Duration::from_secs(5), "in {state}: writes waited {waited:?}");
+        let status = self.fixture.status().await;
+        let (expected_event, events) = (format!("cancelled in {state}"), status["timeline"].as_array());
+        let is_in_timeline =
+            events.is_some_and(|events| events.iter().any(|event| event["description"] == expected_event));
+        assert!(is_in_timeline && status["state"] == "cancelled", "not {expected_event}: {status}");
+        assert_eq!(cluster.http(node, CANCEL, "").await, (200, "0".to_owned()), "in {state}");
+        waited
+    }
+
+    /// Waits until the in-flight parts gauge of group 2's worker is nonzero, or zero if `expect_in_flight` is
+    /// false.
+    async fn wait_parts_in_flight(&self, expect_in_flight: bool) {
+        eventually("the in-flight parts gauge has the expected value", TIMEOUT, async || {
+            let (_, metrics) = self.fixture.cluster.http(self.group2_node, "GET /metrics", "").await;
+            if metrics.contains("flotilla_migration_upload_requests_in_flight 0\n") == expect_in_flight {
+                Err(metrics)
+            } else {
+                Ok(())
+            }
+        })
+        .await;
+    }
+
+    /// Starts a job and waits until it has frozen group 1. The job then waits for group 2, whose node is
+    /// down.
+    async fn start_half_frozen(&self, prefix: &str) -> Value {
+        self.fixture.start(prefix, &["--skip-preflight"]).await;
+        let is_half_frozen =
+            |status: &Value| status["state"] == "setup" && status["groups"][0]["frozen"] == true;
+        self.fixture.wait_status("half frozen", is_half_frozen).await
+    }
+
+    /// The next owner must continue with the existing freeze instead of starting a new one.
+    async fn assert_survives_owner_crash_in_setup(&self) {
+        let before = self.start_half_frozen("orphan").await;
+        let owner = before["owner"]["node"].as_u64().expect("the job has an owner");
+        self.fixture.cluster.kill9(&[owner]);
+        self.fixture.cluster.restart(&[owner, self.group2_node]);
+        let final_status = self.fixture.wait_finished().await;
+        assert_eq!(final_status["state"], "done", "{final_status}");
+        assert!(
+            final_status["owner"]["epoch"].as_u64() > before["owner"]["epoch"].as_u64(),
+            "{final_status}"
+        );
+        assert_eq!(
+            (&final_status["id"], &final_status["freeze"]["id"]),
+            (&before["id"], &before["freeze"]["id"]),
+            "{final_status}"
+        );
+        let index = |status: &Value| status["groups"][0]["frozen_index"].as_u64();
+        assert_eq!(index(&final_status), index(&before), "group 1 was frozen again: {final_status}");
+        self.fixture.verify("orphan").await;
+        self.fixture.assert_cleaned_up("orphan").await;
+    }
+
+    async fn assert_no_secret_served(&self) {
+        for node in self.fixture.cluster.nodes() {
+            let (_, newest) = self.fixture.cluster.http(node, GET_LATEST, "").await;
+            let (_, metrics) = self.fixture.cluster.http(node, "GET /metrics", "").await;
+            let served = newest + &metrics;
+            // Guard against a vacuous search: the responses must contain the job's details.
+            assert!(served.contains("s3://") && served.contains("flotilla_migration_progress"), "{served}");
+            for secret in [ACCESS_KEY, SECRET_KEY, "X-Amz-"] {
+                assert!(!served.contains(secret), "node {node} serves {secret}");
+            }
+        }
+    }
+}
+
+fn parse_id(response: &str) -> Value {
+    let response: Value = serde_json::from_str(response).expect("JSON");
+    response["id"].clone()
+}

@@ -1,0 +1,115 @@
+//! Compatibility with software that we did not write: a real Redis or Valkey, its tools, and client
+//! libraries. `scripts/valkey-suite` also runs Valkey's own tests.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use flotilla_e2e::cluster::binary::{CommandOutput, command_with_pdeathsig, run_program};
+use flotilla_e2e::cluster::limiter::Weight;
+use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
+use flotilla_e2e::cluster::{Cluster, eventually, ports};
+use flotilla_test_support::tools;
+use tokio::net::TcpStream;
+use tokio::process::{Child, Command};
+
+use super::{address, encode, one_node, start};
+
+/// Some clients retry for ever.
+const PROGRAM_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Returns the path of a file, given relative to this one.
+fn file(name: &str) -> String {
+    format!("{}/tests/e2e/redis/{name}", env!("CARGO_MANIFEST_DIR"))
+}
+
+/// Runs a program, which must succeed.
+async fn run(program: &Path, arguments: &[&str], stdin: Stdio) -> CommandOutput {
+    let output = tokio::time::timeout(PROGRAM_TIMEOUT, run_program(program, arguments, stdin, &[])).await;
+    output.unwrap_or_else(|_| panic!("{} {arguments:?} did not end", program.display())).expect(0, &[])
+}
+
+/// Starts a real server without persistence. Returns its process, which ends when dropped, and its address.
+async fn start_reference(program: &Path, dir: &Path, is_cluster: bool) -> (Child, String) {
+    let [port, bus_port] = [(); 2].map(|()| ports::allocate().to_string());
+    let mut command = Command::from(command_with_pdeathsig(program));
+    command.args(["--bind", "127.0.0.1", "--port", &port, "--save", "", "--loglevel", "warning"]);
+    if is_cluster {
+        command.args(["--cluster-enabled", "yes", "--cluster-port", &bus_port]);
+    }
+    let child = command.current_dir(dir).stdout(Stdio::null()).kill_on_drop(true).spawn();
+    let child = child.expect("redis-server starts");
+    let address = format!("127.0.0.1:{port}");
+    let connect = async || TcpStream::connect(&address).await.map_err(|error| error.to_string());
+    eventually("redis-server listens", WAIT_TIMEOUT, connect).await;
+    (child, address)
+}
+
+/// Also checks that `commands.txt` uses every command, and that the wiki lists every expected difference.
+#[tokio::test(flavor = "multi_thread")]
+async fn replies_equal_those_of_a_real_server() {
+    let server = tools::pinned("redis-server");
+    let python = tools::pinned("python");
+    let cluster = start(one_node().weight(Weight::Medium)).await;
+    let (_plain, plain) = start_reference(&server, cluster.dir(), false).await;
+    let (_clustered, clustered) = start_reference(&server, cluster.dir(), true).await;
+    let [program, script, page] = ["compare.py", "commands.txt", "../../../../../wiki/Redis.md"].map(file);
+    let node = address(&cluster, 1);
+    let arguments = [&program, &script, &page, &node, &plain, &clustered].map(String::as_str);
+    run(&python, &arguments, Stdio::null()).await.expect(0, &[": 0 problems"]);
+    cluster.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn redis_cli_and_redis_benchmark_work_unchanged() {
+    let cli = tools::pinned("redis-cli");
+    let benchmark = tools::pinned("redis-benchmark");
+    let cluster = start(one_node()).await;
+    let address = address(&cluster, 1);
+    let (_, port) = address.rsplit_once(':').expect("host:port");
+    let call = async |program: &Path, arguments: &str, stdin: Stdio| {
+        let arguments: Vec<_> = ["-p", port].into_iter().chain(arguments.split(' ')).collect();
+        let output = run(program, &arguments, stdin).await;
+        assert_eq!(output.stderr, "", "{}", output.command_line);
+        output.stdout
+    };
+    let redis_cli = async |arguments: &str| call(&cli, arguments, Stdio::null()).await;
+
+    assert_eq!(redis_cli("set greeting hello").await, "OK\n");
+    assert_eq!(redis_cli("-3 get greeting").await, "hello\n");
+    assert_eq!(redis_cli("-c append greeting !").await, "6\n");
+    assert_eq!(cluster.flotilla(&["get", "greeting"]).await.expect(0, &[]).stdout.trim(), "hello!");
+
+    let keys: BTreeSet<String> = (0..1500).map(|n| format!("piped:{n}")).collect();
+    let requests: Vec<u8> = keys.iter().flat_map(|key| encode(&["SET", key, "value"])).collect();
+    let input = cluster.dir().join("requests");
+    std::fs::write(&input, requests).expect("the directory is writable");
+    let report = call(&cli, "--pipe --pipe-timeout 0", File::open(input).expect("it exists").into()).await;
+    assert!(report.contains("errors: 0, replies: 1500"), "{report}");
+    let scanned = redis_cli("--scan --pattern piped:*").await;
+    assert_eq!(scanned.lines().map(str::to_owned).collect::<BTreeSet<_>>(), keys);
+
+    // redis-benchmark exits with an error if it receives one.
+    for options in ["-n 64", "-n 256 -P 16"] {
+        let arguments = format!("--csv -c 4 -d 256 -t ping,set,get,incr,mset {options}");
+        let report = call(&benchmark, &arguments, Stdio::null()).await;
+        assert_eq!(report.lines().count(), 7, "a header and six tests: {report}");
+    }
+    // Some versions send a few more requests than they count.
+    let counter: u64 = redis_cli("get counter:__rand_int__").await.trim().parse().expect("a number");
+    assert!((320..=400).contains(&counter), "{counter}");
+    cluster.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn client_libraries_work_unchanged() {
+    let python = tools::pinned("python");
+    let node = tools::pinned("node");
+    let cluster = start(Cluster::builder().weight(Weight::Medium)).await;
+    let [first, second, third] = [1, 2, 3].map(|node| address(&cluster, node));
+    run(&python, &[&file("libraries.py"), &first, &second, &third], Stdio::null()).await;
+    run(&node, &[&file("ioredis.js"), &first], Stdio::null()).await.expect(0, &["ioredis passed"]);
+    cluster.finish().await;
+}

@@ -1,0 +1,269 @@
+//! Corner cases of shard moves: a paused source, status accuracy, stale requests, deletes, reversal and
+//! cycles.
+
+use std::time::Duration;
+
+use flotilla_client::ReadResult;
+use flotilla_e2e::cluster::{Cluster, ClusterView, key_in_shard, shards_of, verify};
+use flotilla_e2e::load::Appenders;
+use flotilla_e2e::move_fixture::{MoveFixture, SOURCE, TARGET, hashtag_for_shard};
+use flotilla_e2e::rows::{assert_get_all, assert_scan, make_rows, put_all};
+use flotilla_proto::kv_v1::{
+    Code, DeleteShardsDataRequest, DeleteShardsDataResponse, GetShardsDataRequest, GetShardsDataResponse,
+    ShardPhase,
+};
+use tokio::time::sleep;
+
+use crate::shards::{CONTROLLER_NODES, OTHER_NODES};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn move_completes_with_source_leader_paused() {
+    let mut fixture = MoveFixture::prepare().await;
+    let bytes_copied = fixture.move_to_mid_copy().await;
+    let leader = fixture.cluster.wait_leader(SOURCE).await;
+    fixture.cluster.node(leader).pause();
+    fixture.assert_resumes_from(bytes_copied).await;
+    fixture.wait_settled().await;
+    let view = fixture.cluster.view().await;
+    assert!(view.unreachable.contains_key(&leader), "node {leader} is still paused:\n{}", view.describe());
+    fixture.cluster.node(leader).resume();
+    fixture.finish().await;
+}
+
+/// Returns the config number that group `gid` would put in a reply for `shard`, or `None` if it does not
+/// serve the shard.
+fn serving_config(view: &ClusterView, gid: u64, shard: u32) -> Option<u64> {
+    let status = view.shard(gid, shard)?;
+    // A `BePulling` shard is still served, but as of the previous config.
+    match status.phase() {
+        ShardPhase::Serving | ShardPhase::Gcing => Some(status.config),
+        ShardPhase::BePulling => Some(status.config - 1),
+        _ => None,
+    }
+}
+
+fn assert_read_matches_status(before: &ClusterView, after: &ClusterView, shard: u32, response: &ReadResult) {
+    let serving = |view: &ClusterView| {
+        [SOURCE, TARGET].map(|gid| serving_config(view, gid, shard).map(|config| (gid, config)))
+    };
+    if serving(before) != serving(after) {
+        // Ownership changed between the two views, so the read may match either.
+        return;
+    }
+    let reported: Vec<_> = serving(before).into_iter().flatten().collect();
+    let served_by = (response.gid, response.config);
+    assert!(
+        reported.contains(&served_by),
+        "(gid, config) {served_by:?} served the read, but the status reports {reported:?}\n{}",
+        before.describe()
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_matches_reads_throughout_a_move() {
+    let mut fixture = MoveFixture::prepare().await;
+    let shard = fixture.shard;
+    let key = fixture.early_key("watched");
+    fixture.client.put(key.clone(), "x").await.unwrap();
+    fixture.request_move().await;
+    let (mut phases, mut bytes) = (Vec::new(), Vec::new());
+    let mut rewritten = false;
+    loop {
+        let before = fixture.cluster.view().await;
+        verify::check_single_owner(&before).unwrap_or_else(|reason| panic!("{reason}"));
+        // A read of a sealed shard (one that the source has stopped serving) waits for the cutover, in which
+        // case the two views differ.
+        let response = fixture.client.read(key.clone()).await.unwrap();
+        assert_read_matches_status(&before, &fixture.cluster.view().await, shard, &response);
+        let phase = (before.phase(SOURCE, shard), before.phase(TARGET, shard));
+        if phases.last() != Some(&phase) {
+            phases.push(phase);
+        }
+        bytes.extend(MoveFixture::progress(&before, shard).map(|moving| moving.bytes_done));
+        if bytes.len() > 5 && !rewritten {
+            fixture.rewrite_rows().await;
+            rewritten = true;
+        }
+        if phase == (ShardPhase::Absent, ShardPhase::Serving) {
+            break;
+        }
+    }
+    println!("phases (source, target): {phases:?}; {} progress samples", bytes.len());
+    assert!(phases.contains(&(ShardPhase::BePulling, ShardPhase::Pulling)), "{phases:?}");
+    assert!(bytes.is_sorted() && bytes.first() < bytes.last(), "progress only grows: {bytes:?}");
+
+    let tag = hashtag_for_shard(shard, 4);
+    let found = flotilla_e2e::rows::scan_all(&fixture.client, &tag).await;
+    let view = fixture.cluster.view().await;
+    assert_eq!(view.shard(TARGET, shard).map(|status| status.keys), Some(found.len() as u64), "keys");
+    fixture.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn shard_returning_during_range_gc_keeps_its_data() {
+    let cluster = Cluster::builder().shards(2).setting("chunk_bytes", 20_000).start().await;
+    let client = cluster.client().await;
+    cluster.join(&client, &[(1, CONTROLLER_NODES), (2, CONTROLLER_NODES)]).await;
+    let shard = shards_of(&cluster.config(&client).await, 1)[0];
+    let tag = hashtag_for_shard(shard, 2);
+    let mut data = make_rows(&tag, 2000, 100);
+    put_all(&client, &data).await;
+    let appenders =
+        Appenders::start_on_keys(&cluster, [format!("{tag}appended")], Duration::from_millis(5)).await;
+    for round in 0..3 {
+        for gid in [2, 1] {
+            cluster.move_no_wait(&client, shard, gid).await;
+            cluster
+                .wait_view("the shard has arrived", |view| match view.phase(gid, shard) {
+                    ShardPhase::Serving | ShardPhase::Gcing => Ok(()),
+                    phase => Err(format!("the phase is {phase:?}")),
+                })
+                .await;
+            // Overwrite old keys while range GC is deleting the shard's earlier copies.
+            let rewritten = make_rows(&tag, 100 * (round + 1), 100 + round);
+            put_all(&client, &rewritten).await;
+            data.extend(rewritten);
+        }
+    }
+    cluster.wait_settled(&client).await;
+    sleep(Duration::from_secs(1)).await;
+    assert_get_all(&client, &data).await;
+    cluster.check_digests().await;
+    cluster.kill9(CONTROLLER_NODES);
+    cluster.restart(CONTROLLER_NODES);
+    assert_get_all(&client, &data).await;
+    appenders.wait_for_acks(10).await;
+    appenders.stop_and_verify(&client).await;
+    cluster.wait_settled(&client).await;
+    cluster.finish().await;
+}
+
+/// Sends `DeleteShardsData` to a group, as the target of the move at `config` would.
+async fn request_delete(cluster: &Cluster, gid: u64, shard: u32, config: u64) -> DeleteShardsDataResponse {
+    let leader = cluster.wait_leader(gid).await;
+    let request = DeleteShardsDataRequest { gid, shard, config };
+    cluster.peer_kv_client(leader).delete_shards_data(request).await.expect("a response").into_inner()
+}
+
+/// Sends `GetShardsData` with `seal` set to a group, as the target of the move at `config` would.
+async fn request_seal(cluster: &Cluster, gid: u64, shard: u32, config: u64) -> GetShardsDataResponse {
+    let leader = cluster.wait_leader(gid).await;
+    let request = GetShardsDataRequest { gid, shard, config, seal: true, ..GetShardsDataRequest::default() };
+    let mut responses =
+        cluster.peer_kv_client(leader).get_shards_data(request).await.expect("a response").into_inner();
+    responses.message().await.expect("a chunk").expect("at least one")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stale_move_requests_have_no_effect() {
+    let cluster = Cluster::builder().shards(2).start().await;
+    let client = cluster.client().await;
+    cluster.join(&client, &[(1, CONTROLLER_NODES), (2, CONTROLLER_NODES)]).await;
+    let shard = shards_of(&cluster.config(&client).await, 1)[0];
+    let data = make_rows(&hashtag_for_shard(shard, 2), 50, 50);
+    put_all(&client, &data).await;
+    let outbound_config = cluster.move_no_wait(&client, shard, 2).await;
+    cluster.wait_settled(&client).await;
+    let return_config = cluster.move_no_wait(&client, shard, 1).await;
+    cluster.wait_settled(&client).await;
+
+    for _ in 0..2 {
+        // Both moves have finished. Late requests for them get a reply that says so and have no effect.
+        for (gid, config) in [(1, outbound_config), (2, return_config)] {
+            let deleted = request_delete(&cluster, gid, shard, config).await;
+            assert_eq!(deleted.code(), Code::Ok, "group {gid}, config {config}: {deleted:?}");
+            let sealed = request_seal(&cluster, gid, shard, config).await;
+            assert_eq!(sealed.code(), Code::OutDated, "group {gid}, config {config}: {}", sealed.message);
+        }
+        // Requests for a future config must not be reported as done.
+        let early = request_delete(&cluster, 1, shard, return_config + 5).await;
+        assert_eq!(early.code(), Code::NotReady, "{early:?}");
+        let early = request_seal(&cluster, 1, shard, return_config + 5).await;
+        assert_eq!(early.code(), Code::NotReady, "{}", early.message);
+    }
+    cluster.wait_phase(1, shard, ShardPhase::Serving).await;
+    assert_get_all(&client, &data).await;
+    client.put(key_in_shard(shard, 2, 0), "still writable").await.unwrap();
+    cluster.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn key_deleted_during_move_stays_deleted() {
+    let mut fixture = MoveFixture::prepare().await;
+    let client = fixture.client.clone();
+    let (deleted, expiring, recreated) =
+        (fixture.early_key("deleted"), fixture.early_key("expiring"), fixture.early_key("recreated"));
+    for key in [&deleted, &recreated] {
+        client.put(key.clone(), "copied early").await.unwrap();
+    }
+    client.put_with_ttl(expiring.clone(), "for a while", Duration::from_secs(2)).await.unwrap();
+    assert!(client.get(expiring.clone()).await.unwrap().is_some(), "the TTL is two seconds");
+    fixture.move_to_mid_copy().await;
+    // These keys sort before all rows, so they have already been copied.
+    assert!(client.delete(deleted.clone()).await.unwrap().is_some(), "the key existed");
+    assert!(client.delete(recreated.clone()).await.unwrap().is_some(), "the key existed");
+    client.put(recreated.clone(), "again").await.unwrap();
+    fixture.rewrite_rows().await;
+    fixture.wait_settled().await;
+    sleep(Duration::from_secs(1)).await;
+    for _ in 0..2 {
+        assert_eq!(client.get(deleted.clone()).await.unwrap(), None, "deleted before the seal");
+        assert_eq!(client.get(expiring.clone()).await.unwrap(), None, "the TTL has passed");
+        assert_eq!(client.delete(expiring.clone()).await.unwrap(), None, "an expired key cannot be deleted");
+        let found = client.get(recreated.clone()).await.unwrap().expect("deleted and written again");
+        assert_eq!(found.value, "again");
+    }
+    fixture.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn move_can_be_reversed_before_and_after_seal() {
+    let mut fixture = MoveFixture::prepare().await;
+    // Before the seal (when the source stops serving the shard): either the source keeps serving, or the
+    // shard makes a round trip.
+    fixture.move_to_mid_copy().await;
+    let return_config = fixture.cluster.move_no_wait(&fixture.client, fixture.shard, SOURCE).await;
+    fixture.rewrite_rows().await;
+    fixture.wait_for_appends(5).await;
+    fixture.wait_settled().await;
+    let key = fixture.early_key("reversed");
+    let written = fixture.client.put(key, "x").await.unwrap();
+    assert_eq!((written.gid, written.config), (SOURCE, return_config));
+    // After the seal: the move finishes first, and then the shard moves back.
+    fixture.move_to_mid_copy().await;
+    fixture.rewrite_rows().await;
+    fixture.wait_sealed().await;
+    let return_config = fixture.cluster.move_no_wait(&fixture.client, fixture.shard, SOURCE).await;
+    fixture.finish_at(SOURCE, return_config).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cyclic_moves_do_not_deadlock() {
+    const SHARDS: u32 = 6;
+    let cluster =
+        Cluster::builder().nodes(6).shards(SHARDS).slow_moves(100_000).setting("moves_max", 1).start().await;
+    let client = cluster.client().await;
+    // Two groups on disjoint nodes, and a third that overlaps both.
+    cluster.join(&client, &[(1, CONTROLLER_NODES), (2, OTHER_NODES), (3, &[2, 4, 5])]).await;
+    let data = make_rows("row-", 200, 200);
+    put_all(&client, &data).await;
+    let appenders = Appenders::start(&cluster, 3).await;
+    let initial = cluster.config(&client).await;
+    // Rotate every shard to the next group twice, without waiting for any move.
+    for round in 1..=2 {
+        for shard in 0..SHARDS {
+            let owner = initial.shards[shard as usize];
+            cluster.move_no_wait(&client, shard, (owner - 1 + round) % 3 + 1).await;
+        }
+    }
+    let view = cluster.view().await;
+    let moving = (1..=3).filter_map(|gid| view.group(gid)).flat_map(|group| &group.shards);
+    let moving = moving.filter(|shard| shard.phase() != ShardPhase::Serving).count();
+    assert!(moving > 0, "all moves have already finished, so none was queued\n{}", view.describe());
+    let settled = cluster.wait_settled(&client).await;
+    assert_eq!(settled.num, initial.num + 2 * u64::from(SHARDS));
+    assert_scan(&client, "row-", &data).await;
+    appenders.wait_for_acks(10).await;
+    appenders.stop_and_verify(&client).await;
+    cluster.finish().await;
+}
