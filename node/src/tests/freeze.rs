@@ -195,3 +195,30 @@ async fn dump_waits_for_reopened_replica() {
     assert!(plan.is_ok(), "{plan:?}");
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dump_runs_at_its_rate_limit() {
+    const RATE: u64 = 10_000;
+    let cluster = TestCluster::start(1, 4).await;
+    for number in 0..40 {
+        assert_eq!(cluster.put(&format!("key{number}"), &"v".repeat(5000)).await.code(), Code::Ok);
+    }
+    let (acks, _) = cluster.freeze_all(SPEC).await;
+    let mut job = cluster.frozen_job(SPEC, &acks);
+    job.options =
+        Some(JobOptions { file_bytes: 20_000, dump_bytes_per_second: RATE, ..JobOptions::default() });
+    cluster.dumper(0).get_or_create_checkpoint(&job, GroupId(1)).await.expect("take a checkpoint");
+
+    // The nodes need real time, so the dump gets a runtime of its own.
+    let rate = tokio::task::block_in_place(|| {
+        let paused = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+        paused.expect("a runtime").block_on(async {
+            let started = Instant::now();
+            let dump = dump_on_node(&cluster, 0, &job).await;
+            let bytes: u64 = dump.values().flat_map(|(_, file)| &file.meta).map(|meta| meta.raw_bytes).sum();
+            bytes as f64 / started.elapsed().as_secs_f64()
+        })
+    });
+    assert!((0.99..1.01).contains(&(rate / RATE as f64)), "{rate} bytes per second");
+    cluster.stop().await;
+}

@@ -63,3 +63,25 @@ async fn read(file: Arc<dyn LocalFile>, offset: u64, bytes: usize) -> io::Result
     });
     reading_chunk.await.unwrap_or_else(|| Err(io::Error::other("the runtime is shutting down")))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::upload::events::NoopUploadEvents;
+
+    #[tokio::test(start_paused = true)]
+    async fn parallel_parts_together_run_at_the_rate_limit() {
+        const PART_BYTES: u64 = 1_000_000;
+        let file = Arc::new(tempfile::tempfile().unwrap());
+        file.set_len(4 * PART_BYTES).unwrap();
+        let rate = RateLimiter::new(PART_BYTES / 2);
+        let started = tokio::time::Instant::now();
+        let parts = (0..4).map(|part| {
+            let range = FileRange { file: file.clone(), offset: part * PART_BYTES, length: PART_BYTES };
+            chunks(range, rate.clone(), Arc::new(NoopUploadEvents), ActivityTracker::default()).count()
+        });
+        futures::future::join_all(parts).await;
+        let seconds = started.elapsed().as_secs_f64();
+        assert!((7.92..8.08).contains(&seconds), "4 MB at 0.5 MB/s took {seconds} s");
+    }
+}

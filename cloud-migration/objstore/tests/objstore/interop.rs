@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use crate::support::proxy::Fault;
 use crate::support::seaweed::Seaweed;
 use crate::support::{
-    BUCKET, MIB, MODES, Mode, credentials, fast_retries, job, open, open_with, random_bytes, recorder,
-    upload_and_verify,
+    BUCKET, MIB, MODES, Mode, assert_cancels_at_once, credentials, fast_retries, job, open, open_with,
+    random_bytes, recorder, upload_and_verify,
 };
 use flotilla_objstore::{Location, RequestOptions, RetryPolicy, Target, UploadLimits, Uploader, WriteMode};
 use flotilla_test_support::locks;
@@ -173,18 +173,8 @@ async fn cancelled_upload_cleans_up_completely() {
         let uploader = Uploader::new(target.clone(), multipart_limits(4));
         upload_and_verify(&uploader, &job(dir.path(), "m1-a1/done.kvd", &random_bytes(MIB)), &recorder())
             .await;
-        let cancel = CancellationToken::new();
         let unfinished = job(dir.path(), "m1-a1/f.kvd", &random_bytes(40 * MIB));
-        let stopping = async {
-            while proxy.faults_injected() < 2 {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-            cancel.cancel();
-            Instant::now()
-        };
-        let (result, cancelled) = futures::join!(uploader.upload(&unfinished, recorder(), &cancel), stopping);
-        assert_eq!(result.unwrap_err().code(), "cancelled");
-        assert!(cancelled.elapsed() < Duration::from_secs(1), "{mode:?}: {:?}", cancelled.elapsed());
+        assert_cancels_at_once(&uploader, &unfinished, || proxy.faults_injected() >= 2).await;
         proxy.set_plan(|_| Fault::Pass);
         assert_eq!(target.list_uploads("").await.unwrap().len(), 1, "{mode:?}");
         assert_eq!(target.abort_uploads("m1-a1").await.unwrap(), 1, "{mode:?}");

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use crate::support::proxy::Fault;
 use crate::support::{
-    EventRecorder, MODES, Mode, fast_retries, job, limits, open, open_with, random_bytes, recorder,
-    upload_and_verify,
+    EventRecorder, MODES, Mode, assert_cancels_at_once, fast_retries, job, limits, open, open_with,
+    random_bytes, recorder, upload_and_verify,
 };
 use flotilla_objstore::{FailureClass, RequestOptions, UploadLimits, Uploader};
 use tokio_util::sync::CancellationToken;
@@ -248,16 +248,7 @@ async fn cancellation_interrupts_part_in_flight() {
         let target = open_with(mode, &proxy.endpoint, options).await;
         let uploader = Uploader::new(target.clone(), limits(PART_BYTES as u64, 3));
         let job = job(dir.path(), "m1-a1/g1/f.kvd", &random_bytes(PART_BYTES * 5));
-        let cancel = CancellationToken::new();
-        let stopping = async {
-            tokio::time::sleep(Duration::from_millis(300)).await;
-            cancel.cancel();
-            Instant::now()
-        };
-        let (result, cancelled) = futures::join!(uploader.upload(&job, recorder(), &cancel), stopping);
-        assert_eq!(result.unwrap_err().code(), "cancelled", "{mode:?}");
-        assert!(cancelled.elapsed() < Duration::from_millis(500), "{mode:?}: {:?}", cancelled.elapsed());
-        assert!(proxy.faults_injected() > 0, "{mode:?}: no part was in flight");
+        assert_cancels_at_once(&uploader, &job, || proxy.faults_injected() > 0).await;
         assert_eq!(target.abort_uploads("m1-a1").await.unwrap(), 1, "{mode:?}");
         assert!(fake.store.lock().uploads.is_empty(), "{mode:?}");
         assert_eq!(target.abort_uploads("m1-a1").await.unwrap(), 0, "{mode:?}");

@@ -194,3 +194,17 @@ pub async fn upload_and_verify(
     );
     uploaded
 }
+
+/// Starts an upload, and cancels it once `is_stuck` holds. The upload must then end without waiting for
+/// anything.
+pub async fn assert_cancels_at_once(uploader: &Uploader, job: &UploadJob, is_stuck: impl Fn() -> bool) {
+    let cancel = CancellationToken::new();
+    let mut upload = Box::pin(uploader.upload(job, recorder(), &cancel));
+    while !is_stuck() {
+        let ended = tokio::time::timeout(Duration::from_millis(5), &mut upload).await;
+        assert!(ended.is_err(), "the upload ended before it was cancelled: {ended:?}");
+    }
+    cancel.cancel();
+    let result = futures::FutureExt::now_or_never(upload).expect("a cancelled upload ends at its next poll");
+    assert_eq!(result.unwrap_err().code(), "cancelled");
+}
