@@ -52,8 +52,7 @@ fn ignored_hangup_is_detected() {
     const CHILD_VARIABLE: &str = "HANGUP_TEST_CHILD";
     assert_eq!(is_hangup_ignored(), portable::is_hangup_ignored());
     if std::env::var_os(CHILD_VARIABLE).is_some() {
-        assert!(is_hangup_ignored());
-        return;
+        return assert!(is_hangup_ignored());
     }
     let mut child = Command::new("nohup");
     child.arg(std::env::current_exe().unwrap()).arg("ignored_hangup_is_detected").env(CHILD_VARIABLE, "1");
