@@ -108,6 +108,7 @@ impl EndpointError {
                 Rejection::WrongPort => EndpointErrorKind::PeerPort,
                 Rejection::Protocol => EndpointErrorKind::Incompatible,
                 Rejection::Denied => EndpointErrorKind::Denied,
+                Rejection::Tls => EndpointErrorKind::Tls,
             };
             return Self::unsent(endpoint, kind, status.message());
         }
@@ -195,11 +196,12 @@ mod tests {
 
     #[test]
     fn metadata_proves_a_rejection_and_text_does_not() {
-        use EndpointErrorKind::{Denied, Incompatible, PeerPort, WrongCluster};
+        use EndpointErrorKind::{Denied, Incompatible, PeerPort, Tls, WrongCluster};
         let failure = |status: Status| EndpointError::from_status("a:1", &status);
         for (status, kind) in [
             (Rejection::WrongCluster.mark(Status::failed_precondition("wrong cluster")), WrongCluster),
             (Rejection::Denied.mark(Status::permission_denied("access denied: no role")), Denied),
+            (Rejection::Tls.mark(Status::unavailable("TLS handshake failed: plaintext")), Tls),
             (other_bootstrap_status(1), WrongCluster),
             (wrong_port_status("this is a peer address"), PeerPort),
             (check_protocol(0).expect_err("an older version"), Incompatible),

@@ -30,6 +30,8 @@ pub enum Rejection {
     Protocol,
     /// Access control denied the request.
     Denied,
+    /// The connection lacks TLS, or the kind of certificate that the port requires.
+    Tls,
 }
 
 impl Rejection {
@@ -42,7 +44,14 @@ impl Rejection {
     /// Returns the reason with which `status` is marked, if any.
     pub fn of(status: &Status) -> Option<Self> {
         let name = status.metadata().get(REJECTION_METADATA)?;
-        let all = [Self::WrongCluster, Self::OtherBootstrap, Self::WrongPort, Self::Protocol, Self::Denied];
+        let all = [
+            Self::WrongCluster,
+            Self::OtherBootstrap,
+            Self::WrongPort,
+            Self::Protocol,
+            Self::Denied,
+            Self::Tls,
+        ];
         all.into_iter().find(|rejection| name == rejection.name())
     }
 
@@ -53,6 +62,7 @@ impl Rejection {
             Self::WrongPort => "wrong-port",
             Self::Protocol => "protocol",
             Self::Denied => "denied",
+            Self::Tls => "tls",
         }
     }
 }

@@ -135,7 +135,10 @@ async fn refuse(socket: Box<dyn Socket>, is_http2: bool, reason: String, remote:
     let service = hyper::service::service_fn(move |request: Request<Incoming>| {
         let content_type = request.headers().get(CONTENT_TYPE);
         let response = if content_type.is_some_and(|it| it.as_bytes().starts_with(b"application/grpc")) {
-            Status::unavailable(message.clone()).into_http::<Body>()
+            let mut response = Status::unavailable(message.clone()).into_http::<Body>();
+            // This is `Rejection::Tls` of `flotilla-proto`: the request was not executed.
+            response.headers_mut().insert("flotilla-rejection", HeaderValue::from_static("tls"));
+            response
         } else {
             let mut response = Response::new(Body::new(format!("{message}\n")));
             *response.status_mut() = StatusCode::BAD_REQUEST;
