@@ -10,7 +10,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result};
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use flotilla_health::ClusterView;
+use flotilla_client::health::ClusterView;
 use flotilla_proto::identity::with_identity;
 use flotilla_proto::monitor_v1::GetDiagnosticsRequest;
 use futures::{StreamExt, stream};
@@ -100,7 +100,7 @@ pub async fn run(global: &GlobalArgs, args: DoctorArgs) -> Result<()> {
 }
 
 fn add_cluster(archive: &mut Archive<impl Write>, view: &ClusterView) -> io::Result<()> {
-    let (health, registry) = (flotilla_health::assess(view), &view.registry);
+    let (health, registry) = (flotilla_client::health::assess(view), &view.registry);
     archive.add("status.txt", &status::render_text(view, &health))?;
     archive.add("status.json", &format!("{:#}\n", status::render_json(view, &health)))?;
     let settings = registry.settings.unwrap_or_default();

@@ -152,7 +152,7 @@ async fn copy(scan: &mut Scan, expected: Option<u64>, out: &mut impl Write, name
 async fn expected_keys(global: &GlobalArgs) -> Option<u64> {
     let global = global.with(&global.endpoints.0, global.timeout.min(Duration::from_secs(2)));
     let view = probe::cluster_view(&global).await.ok()?;
-    Some(flotilla_health::assess(&view).key_count()).filter(|keys| *keys > 0)
+    Some(flotilla_client::health::assess(&view).key_count()).filter(|keys| *keys > 0)
 }
 
 fn summary(global: &GlobalArgs, Totals { keys, bytes }: &Totals, scan: &Scan, elapsed: Duration) -> String {

@@ -2,9 +2,9 @@
 
 use std::error::Error;
 
+use flotilla_client::health::ProbedNode;
 use flotilla_env::Environment;
 use flotilla_env::net::{ConnectionClass, GrpcService};
-use flotilla_health::ProbedNode;
 use flotilla_proto::monitor_v1::monitor_service_client::MonitorServiceClient;
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
 use tonic::{Code, Response, Status};

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::Result;
+pub use flotilla_client::health::{ClusterView, ProbedNode};
 use flotilla_client::{ProbeError, Prober, Relay};
-pub use flotilla_health::{ClusterView, ProbedNode};
 
 use crate::{GlobalArgs, exit};
 

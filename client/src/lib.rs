@@ -138,6 +138,7 @@ mod discovery;
 mod endpoint_error;
 mod error;
 mod failover;
+pub mod health;
 mod inflight;
 mod kv_request;
 mod lanes;
@@ -168,7 +169,6 @@ pub use endpoint_error::{EndpointError, EndpointErrorKind};
 pub use error::{ClientError, ErrorKind};
 pub use flotilla_env::tls::{Tls, TlsError};
 pub use flotilla_env::{Environment, InvalidToken, Token};
-pub use flotilla_health as health;
 pub use flotilla_proto as proto;
 pub use flotilla_proto::ctrl_v1::access;
 pub use flotilla_proto::ctrl_v1::{

@@ -12,7 +12,6 @@ use std::time::Duration;
 use flotilla_env::Environment;
 use flotilla_env::net::{ConnectionClass, GrpcService};
 use flotilla_env::tls::is_tls_failure;
-use flotilla_health::{ClusterView, ProbedNode, format};
 use flotilla_proto::ctrl_v1::shard_ctrler_service_client::ShardCtrlerServiceClient;
 use flotilla_proto::ctrl_v1::{
     GetSchedulerStatusRequest, GetSchedulerStatusResponse, QueryRequest, QueryResponse, Registry,
@@ -32,6 +31,7 @@ use futures::future::{join, join_all};
 use parking_lot::Mutex;
 use tonic::{Code, Response, Status};
 
+use crate::health::{ClusterView, ProbedNode, format};
 use crate::{ClientError, ensure_same_cluster};
 
 /// The lowest expected rate at which a node scans a replica for its digest.

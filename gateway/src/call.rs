@@ -3,15 +3,15 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use flotilla_auth::Caller;
-use flotilla_env::quota::{ClientQuota, Reservation, Turn, Work};
+use flotilla_server::auth::Caller;
+use flotilla_server::quota::{ClientQuota, Reservation, Turn, Work};
 use futures::FutureExt;
 use tokio::time::{Instant, timeout_at};
 
 use crate::error::{Error, Reason};
 
 /// The time limit of a call that has no deadline.
-pub(crate) const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
+pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 
 /// The context of one call. Cheap to clone.
 #[derive(Clone)]
@@ -45,7 +45,7 @@ impl Call {
     }
 
     /// Returns the deadline of an operation that starts now.
-    pub(crate) fn deadline(&self) -> Instant {
+    pub fn deadline(&self) -> Instant {
         self.deadline.unwrap_or_else(|| Instant::now() + TIMEOUT_DEFAULT)
     }
 
@@ -63,7 +63,10 @@ impl Call {
 
     /// Waits for a turn to read a page of keys, and if `needs_memory` also for memory. It does not keep a
     /// turn while it waits for memory.
-    pub(crate) async fn scan_turn(&self, needs_memory: bool, deadline: Instant) -> Result<Turn<'_>, Error> {
+    ///
+    /// # Errors
+    /// Fails with [`Reason::Overloaded`] if the wait takes too long.
+    pub async fn scan_turn(&self, needs_memory: bool, deadline: Instant) -> Result<Turn<'_>, Error> {
         loop {
             let turn = self.turn(Work::GatewayScan, deadline).await?;
             if !needs_memory || self.quota.has_memory(0) {

@@ -123,7 +123,7 @@ impl From<ClientError> for Error {
     }
 }
 
-/// Converts the result of a [`Caller`](flotilla_auth::Caller)'s check, which precedes any effect.
+/// Converts the result of a [`Caller`](flotilla_server::auth::Caller)'s check, which precedes any effect.
 impl From<Status> for Error {
     fn from(status: Status) -> Self {
         let reason = match status.code() {

@@ -4,11 +4,12 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use flotilla_auth::Caller;
 use flotilla_client::{Admin, Client, ClientOptions, TopologyView};
 use flotilla_env::net::ConnectionClass;
-use flotilla_env::quota::ClientQuota;
 use flotilla_env::{Environment, Spawner};
+use flotilla_server::auth::Caller;
+use flotilla_server::metrics::RequestMetrics;
+use flotilla_server::quota::ClientQuota;
 use flotilla_types::limits::VALUE_BYTES_MAX;
 use flotilla_types::{ClusterId, NodeId};
 use futures::stream::{BoxStream, StreamExt};
@@ -20,9 +21,9 @@ use tonic::service::Routes;
 
 use crate::call::TIMEOUT_DEFAULT;
 use crate::error::{Error, Reason};
-use crate::metrics::GatewayMetrics;
 use crate::network::GatewayNetwork;
 use crate::scan::SCANNED_VALUE_BYTES_MAX;
+use crate::watch::OpenWatches;
 
 /// The size above which a request or a value goes through the large client.
 pub(crate) const SMALL_BYTES_MAX: usize = 128 * 1024;
@@ -68,10 +69,23 @@ struct Inner {
     metrics: GatewayMetrics,
 }
 
+/// The requests of a gateway's gRPC and HTTP users. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub struct GatewayMetrics {
+    /// The calls of `flotilla.v1.Kv`.
+    pub grpc: Arc<RequestMetrics>,
+    /// The requests under `/v1`.
+    pub http: Arc<RequestMetrics>,
+    /// The watches of both protocols.
+    pub watches: OpenWatches,
+}
+
 /// Selects the small or the large client.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Size {
+pub enum Size {
+    /// The client for small requests and values.
     Small,
+    /// The client for large requests, large values and scans.
     Large,
 }
 
@@ -160,7 +174,10 @@ impl Gateway {
     }
 
     /// Admits a call. A shutdown waits until the result is dropped.
-    pub(crate) async fn begin(&self, deadline: Instant) -> Result<TaskTrackerToken, Error> {
+    ///
+    /// # Errors
+    /// Fails if the node is not part of a cluster or is shutting down.
+    pub async fn begin(&self, deadline: Instant) -> Result<TaskTrackerToken, Error> {
         let is_known = |view: &TopologyView| view.registry.shards > 0;
         if !is_known(&self.0.topology.borrow()) {
             let (mut topology, deadline) =
@@ -176,7 +193,10 @@ impl Gateway {
     }
 
     /// Admits a call that needs a shard group, unless no group has ever joined.
-    pub(crate) async fn begin_on_keys(&self, deadline: Instant) -> Result<TaskTrackerToken, Error> {
+    ///
+    /// # Errors
+    /// Fails in that case, and like [`Self::begin`].
+    pub async fn begin_on_keys(&self, deadline: Instant) -> Result<TaskTrackerToken, Error> {
         let token = self.begin(deadline).await?;
         if self.0.topology.borrow().config.num == 0 {
             // Only the controller can tell, because the node hears of the first join a moment after it.
@@ -195,7 +215,10 @@ impl Gateway {
     }
 
     /// Returns a client whose next call ends by `deadline`.
-    pub(crate) fn client(&self, size: Size, deadline: Instant) -> Result<Client, Error> {
+    ///
+    /// # Errors
+    /// Fails if `deadline` has passed.
+    pub fn client(&self, size: Size, deadline: Instant) -> Result<Client, Error> {
         let remaining = deadline.saturating_duration_since(Instant::now());
         if remaining.is_zero() {
             let message = "the deadline passed before the request was served: retry with a longer deadline";

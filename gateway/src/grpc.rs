@@ -5,9 +5,10 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_env::quota::Reservation;
 use flotilla_proto::v1;
 use flotilla_proto::v1::kv_server::{Kv, KvServer, SERVICE_NAME};
+use flotilla_server::metrics::{Operation, Outcome, RequestTimer};
+use flotilla_server::quota::Reservation;
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
 use futures::future::{BoxFuture, ready};
 use futures::stream::{self, BoxStream, StreamExt};
@@ -20,7 +21,6 @@ use tonic::{Request, Response, Status};
 use crate::call::Call;
 use crate::error::{Error, Reason};
 use crate::gateway::Gateway;
-use crate::metrics::{Operation, Outcome, RequestTimer};
 use crate::watch::RESPONSE_EVENTS_MAX;
 
 /// The length of the prefix of a gRPC message: a compression flag and a big-endian length.
@@ -170,7 +170,7 @@ macro_rules! unary {
         let (call, message) = split($request);
         let timer = RequestTimer::start(&*$handler.0.metrics().grpc, Operation::$label);
         let result = $handler.0.$operation(&call, message).await;
-        timer.finish(Outcome::of_result(&result));
+        timer.finish(outcome_of(&result));
         Ok(Response::new(result?))
     }};
 }
@@ -244,7 +244,7 @@ impl Kv for Handler {
                     Some((end, _)) => end.map(|_| None),
                     None => Err(Error::shutting_down()),
                 };
-                timer.finish(Outcome::of_result(&end));
+                timer.finish(outcome_of(&end));
                 end.map_err(Status::from)
             }
         });
@@ -257,15 +257,20 @@ impl Kv for Handler {
         let (call, message) = split(request);
         let timer = RequestTimer::start(&*self.0.metrics().grpc, Operation::Watch);
         let responses = self.0.watch(&call, message, RESPONSE_EVENTS_MAX).await;
-        timer.finish(Outcome::of_result(&responses));
+        timer.finish(outcome_of(&responses));
         Ok(Response::new(responses?.map(|response| Ok(response?)).boxed()))
     }
 }
 
+/// Classifies the result of an operation for the metrics.
+fn outcome_of<T>(result: &Result<T, Error>) -> Outcome {
+    result.as_ref().map_or_else(|error| Outcome::of_reason(error.reason), |_| Outcome::Ok)
+}
+
 #[cfg(test)]
 mod tests {
-    use flotilla_auth::Caller;
-    use flotilla_env::quota::ClientQuota;
+    use flotilla_server::auth::Caller;
+    use flotilla_server::quota::ClientQuota;
 
     use super::*;
 
@@ -295,7 +300,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn unfinished_requests_take_bounded_memory_and_only_of_their_connection() {
         const LENGTH: usize = 8 * 1024 * 1024;
-        let node = std::sync::Arc::new(flotilla_env::quota::NodeQuota::default());
+        let node = std::sync::Arc::new(flotilla_server::quota::NodeQuota::default());
         let (flood, other) = (node.connect(), node.connect());
         let mut admitted = Vec::new();
         for _ in 0..4 {

@@ -1,7 +1,7 @@
 //! The gateway: APIs for clients that know nothing of shards, groups and leaders. Every node runs one.
 //!
 //! ```text
-//!   gRPC (flotilla.v1.Kv)    HTTP (/v1/kv)    Redis
+//!   gRPC (flotilla.v1.Kv)    HTTP (/v1/kv)    Redis (flotilla-redis)
 //!             \               /________________/
 //!                  Gateway            permissions, deadlines, per-connection limits
 //!             /       |       \
@@ -17,7 +17,7 @@
 //! # Sharing the clients
 //!
 //! A leader sees all users of one gateway as one connection, so its own per-connection limits cannot keep
-//! them apart. The gateway does that, using the [`ClientQuota`](flotilla_env::quota::ClientQuota) of each
+//! them apart. The gateway does that, using the [`ClientQuota`](flotilla_server::quota::ClientQuota) of each
 //! user's connection:
 //!
 //! * A connection takes only a part of a client's lanes and permits. Its further calls wait.
@@ -34,10 +34,8 @@ mod gateway;
 mod grpc;
 pub mod http;
 mod lock;
-pub mod metrics;
 mod network;
 mod operations;
-pub mod redis;
 pub mod relay;
 mod scan;
 #[cfg(test)]
@@ -45,9 +43,10 @@ mod tests;
 mod translate;
 mod watch;
 
-pub use call::Call;
+pub use call::{Call, TIMEOUT_DEFAULT};
 pub use error::{ERROR_DESCRIPTORS, Error, OUTCOME_METADATA, REASON_METADATA, Reason};
-pub use gateway::{Gateway, GatewayOptions};
+pub use gateway::{Gateway, GatewayMetrics, GatewayOptions, Size};
 pub use grpc::KvService;
+pub use operations::Memory;
 pub use scan::Scan;
-pub use watch::WatchStream;
+pub use watch::{OpenWatches, WatchStream};

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use flotilla_env::Backoff;
-use flotilla_env::quota::Work;
 use flotilla_proto::v1;
+use flotilla_server::quota::Work;
 use tokio::time::{Instant, sleep_until};
 
 use crate::call::{Call, TIMEOUT_DEFAULT};

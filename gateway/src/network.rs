@@ -3,15 +3,14 @@
 //! A client knows nodes by their client addresses. This network passes its calls for the own node to that
 //! node's services in process, and sends those for another node to that node's peer address.
 
-use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
-use flotilla_auth::Caller;
 use flotilla_client::TopologyView;
 use flotilla_env::connections::{NODE_METADATA, misdirected};
-use flotilla_env::net::{CallError, ConnectionClass, GrpcService, Listener, Network, NetworkError};
-use flotilla_env::quota::ClientQuota;
+use flotilla_env::net::{CallError, ConnectionClass, GrpcService, Network, NetworkError};
 use flotilla_proto::identity::VALUE_BYTES_MAX_METADATA;
+use flotilla_server::auth::Caller;
+use flotilla_server::quota::ClientQuota;
 use flotilla_types::NodeId;
 use http::{Request, Response};
 use tokio::sync::watch;
@@ -72,7 +71,6 @@ fn not_sent(message: String) -> Response<Body> {
     misdirected(Status::unavailable(message)).into_http()
 }
 
-#[tonic::async_trait]
 impl Network for GatewayNetwork {
     fn connect(&self, address: &str, _: ConnectionClass) -> Result<GrpcService, NetworkError> {
         let target = Arc::new((self.clone(), address.to_owned()));
@@ -80,9 +78,5 @@ impl Network for GatewayNetwork {
             let target = target.clone();
             async move { target.0.call(&target.1, request).await }
         })))
-    }
-
-    async fn listen(&self, address: SocketAddr) -> Result<Box<dyn Listener>, NetworkError> {
-        self.peers.listen(address).await
     }
 }

@@ -1,11 +1,11 @@
 //! The operations on single keys, and transactions.
 
 use bytes::Bytes;
-use flotilla_auth::Permission;
 use flotilla_client::{ClientError, Code, ErrorKind, Op, ReadResult, Reply};
-use flotilla_env::quota::Work;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::v1;
+use flotilla_server::auth::Permission;
+use flotilla_server::quota::Work;
 use prost::Message;
 use tokio::time::Instant;
 
@@ -19,7 +19,7 @@ const TXN_OP_BYTES: usize = 256;
 
 /// What a read does if its connection has no memory for the reply within a second.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Memory {
+pub enum Memory {
     /// It fails.
     Required,
     /// It goes on. This is for protocols that reply in order, where later replies may hold the memory until
@@ -54,7 +54,10 @@ impl Gateway {
     }
 
     /// Reads a key. The caller must check the user's permission, and count the value against `call.quota`.
-    pub(crate) async fn read_key(
+    ///
+    /// # Errors
+    /// Fails if the key is invalid, or cannot be read by the deadline.
+    pub async fn read_key(
         &self,
         call: &Call,
         request: &v1::GetRequest,
@@ -185,7 +188,10 @@ impl Gateway {
     }
 
     /// Executes a write or a transaction. The caller must check the user's permissions.
-    pub(crate) async fn execute(
+    ///
+    /// # Errors
+    /// Fails without an effect, unless [`Error::is_outcome_unknown`] is true.
+    pub async fn execute(
         &self,
         call: &Call,
         op: Op,

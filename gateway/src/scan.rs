@@ -7,10 +7,10 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use flotilla_auth::Permission;
 use flotilla_client::{ScanOptions, ScanRange, ScannedKey};
-use flotilla_env::quota::Reservation;
 use flotilla_proto::v1;
+use flotilla_server::auth::Permission;
+use flotilla_server::quota::Reservation;
 use flotilla_types::ShardId;
 use flotilla_types::engine::prefix_end;
 use flotilla_types::limits::{KEY_BYTES_MAX, SCAN_BYTES_MAX};
@@ -93,7 +93,7 @@ impl Gateway {
 
 impl Scan {
     /// Restricts a scan that has not started to the keys of one shard.
-    pub(crate) fn in_shard(self, shard: ShardId) -> Self {
+    pub fn in_shard(self, shard: ShardId) -> Self {
         Self { shard: Some(shard), ..self }
     }
 

@@ -1,16 +1,15 @@
 //! Tests of a gateway whose only group is on a node that receives everything and never replies.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use flotilla_auth::Caller;
 use flotilla_client::{GroupRecord, NodeRecord, Registry, Replica, ShardConfig, TopologyView};
 use flotilla_env::Environment;
-use flotilla_env::net::{ConnectionClass, GrpcService, Listener, Network, NetworkError};
-use flotilla_env::quota::{CLIENT_WATCHES_MAX, NodeQuota, Work};
+use flotilla_env::net::{ConnectionClass, GrpcService, Network, NetworkError};
 use flotilla_proto::v1;
+use flotilla_server::auth::Caller;
+use flotilla_server::quota::{CLIENT_WATCHES_MAX, NodeQuota, Work};
 use flotilla_types::{ClusterId, NodeId};
 use futures::future::{FutureExt, join_all};
 use futures::stream::{self, StreamExt};
@@ -24,7 +23,7 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// Counts the bytes sent to the silent node: on the connection for small requests, and on the other one.
 #[derive(Clone, Default)]
-pub(crate) struct SilentPeer(Arc<[AtomicUsize; 2]>);
+struct SilentPeer(Arc<[AtomicUsize; 2]>);
 
 impl SilentPeer {
     fn take_counts(&self) -> [usize; 2] {
@@ -32,7 +31,6 @@ impl SilentPeer {
     }
 }
 
-#[tonic::async_trait]
 impl Network for SilentPeer {
     fn connect(&self, address: &str, class: ConnectionClass) -> Result<GrpcService, NetworkError> {
         assert_eq!(address, "peer:2", "the gateway dials only peer addresses");
@@ -48,14 +46,10 @@ impl Network for SilentPeer {
             }
         })))
     }
-
-    async fn listen(&self, _: SocketAddr) -> Result<Box<dyn Listener>, NetworkError> {
-        unreachable!("a gateway does not listen")
-    }
 }
 
 /// Returns a gateway that learns of its cluster after `delay`.
-pub(crate) fn gateway(delay: Duration) -> (Gateway, SilentPeer) {
+fn gateway(delay: Duration) -> (Gateway, SilentPeer) {
     let node = NodeRecord {
         node: 2,
         address: "client:2".into(),

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_auth::Permission;
 use flotilla_client::{Client, ScanRange, WatchCursor, WatchEventKind, WatchItem, WatchOptions};
-use flotilla_env::quota::{CLIENT_WATCHES_MAX, Reservation, WatchSlot};
 use flotilla_proto::v1;
 use flotilla_proto::v1::event::Kind;
+use flotilla_server::auth::Permission;
+use flotilla_server::quota::{CLIENT_WATCHES_MAX, Reservation, WatchSlot};
 use futures::FutureExt;
 use futures::stream::{self, BoxStream, StreamExt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};

@@ -10,12 +10,13 @@ use std::time::Duration;
 
 use flotilla_env::net::Listener;
 use flotilla_env::pausable_process::Process;
-use flotilla_env::quota::NodeQuota;
-use flotilla_env::redis_listener::RedisListener;
 use flotilla_env::{Environment, Spawner};
 use flotilla_proto::bootstrap_v1::InitResponse;
 use flotilla_proto::kv_v1::GetStatusResponse;
 use flotilla_raft_store::{Disk, LogWriterMode, RocksDisk, RocksOptions, Store, StoreOptions};
+use flotilla_server::quota::NodeQuota;
+use flotilla_server::redis_listener::RedisListener;
+use flotilla_server::{Port, grpc_server};
 use flotilla_types::GroupId;
 use futures::future::{BoxFuture, try_join};
 use tokio::sync::watch;
@@ -115,16 +116,15 @@ impl Node {
         let replicas = Store::count_replica_dirs(&*disk, &options.dir);
         limits::check_open_files(options.settings.open_files_limit, replicas.max(1))?;
         let peer_listen = options.peer_listen_address().expect("validate() has checked the peer port");
-        let mut listener = env.network.listen(options.listen).await?;
-        let mut peer_listener = env.network.listen(peer_listen).await.map_err(NodeError::PeerListen)?;
-        peer_listener.set_peer_port();
+        let quota = Arc::new(NodeQuota::with_reply_bytes(Budgets::new(&options.settings).reply_bytes));
+        let listener = grpc_server::bind(&env, options.listen, Port::Client, quota.clone()).await?;
+        let peer_listener = grpc_server::bind(&env, peer_listen, Port::Peer, quota.clone())
+            .await
+            .map_err(NodeError::PeerListen)?;
         let redis = match options.redis {
             Some(address) => Some(RedisListener::bind(address).await?),
             None => None,
         };
-        let quota = Arc::new(NodeQuota::with_reply_bytes(Budgets::new(&options.settings).reply_bytes));
-        listener.set_quota(quota.clone());
-        peer_listener.set_quota(quota.clone());
         let (local_addr, peer_addr) = (listener.address(), peer_listener.address());
         let (dir, cluster, node) = (options.dir.clone(), options.cluster, options.node);
         let space_limits = Some(flotilla_raft_store::SpaceLimits {

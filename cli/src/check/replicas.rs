@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use flotilla_client::Prober;
-use flotilla_health::format::group as group_name;
+use flotilla_client::health::format::group as group_name;
 use flotilla_proto::ctrl_v1::GroupRecord;
 use futures::future::join_all;
 use serde_json::{Value, json};

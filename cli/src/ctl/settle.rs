@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use flotilla_health::{ActiveMove, assess, format};
+use flotilla_client::health::{ActiveMove, assess, format};
 use flotilla_proto::ctrl_v1::{GroupRecord, GroupState, NewGroup};
 use serde_json::json;
 
@@ -54,7 +54,7 @@ pub async fn report_joined(
 ) -> Result<()> {
     if !global.json {
         for NewGroup { gid, nodes } in groups {
-            let nodes = flotilla_health::format::nodes(nodes.iter().copied());
+            let nodes = flotilla_client::health::format::nodes(nodes.iter().copied());
             output::line(format_args!("created group {gid} on {nodes}"))?;
         }
         return report_committed(global, config, &[], wait).await;

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flotilla_health::format::{change as change_text, change_cause as cause_name, group_state as state_name};
+use flotilla_client::health::format::{
+    change as change_text, change_cause as cause_name, group_state as state_name,
+};
 use flotilla_proto::ctrl_v1::{
     GetSchedulerStatusResponse, GroupRecord, NodeRecord, Registry, ShardConfig, get_scheduler_status_response,
 };

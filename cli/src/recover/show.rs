@@ -2,7 +2,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use flotilla_health::format::{group as group_name, recovery_phase};
+use flotilla_client::health::format::{group as group_name, recovery_phase};
 use flotilla_node::recovery::Plan;
 use flotilla_proto::ctrl_v1::{RecoveredGroup, Recovery, RecoveryAction, ShardLosses};
 use serde_json::{Value, json};

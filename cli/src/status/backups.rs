@@ -2,7 +2,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use flotilla_health::format::millis as format_span;
+use flotilla_client::health::format::millis as format_span;
 use flotilla_proto::migration_v1::{BackupRecord, GetBackupsResponse, Job};
 use serde_json::{Value, json};
 

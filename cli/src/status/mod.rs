@@ -1,4 +1,4 @@
-//! `flotilla status`: shows the state of a cluster and the diagnosis of [`flotilla_health`].
+//! `flotilla status`: shows the state of a cluster and the diagnosis of [`flotilla_client::health`].
 
 pub mod backups;
 mod disks;
@@ -6,7 +6,7 @@ mod json;
 mod text;
 
 use anyhow::Result;
-use flotilla_health::{ClusterView, assess};
+use flotilla_client::health::{ClusterView, assess};
 use flotilla_proto::kv_v1::{MoveProgress, ShardPhase};
 
 use crate::GlobalArgs;

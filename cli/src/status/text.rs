@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use flotilla_health::{ActiveMove, ClusterView, GroupHealth, Health, ProbedNode, Problem, format};
+use flotilla_client::health::{ActiveMove, ClusterView, GroupHealth, Health, ProbedNode, Problem, format};
 use flotilla_proto::kv_v1::MoveProgress;
 
 use super::backups;
@@ -226,7 +226,7 @@ mod tests {
     fn transaction_line_names_the_oldest_lock() {
         let group = |shard, age_ms| GroupHealth {
             intents: 2,
-            oldest_intent: Some(flotilla_health::OldestIntent { shard, keys: 1, primary: 9, age_ms }),
+            oldest_intent: Some(flotilla_client::health::OldestIntent { shard, keys: 1, primary: 9, age_ms }),
             ..GroupHealth::default()
         };
         assert_eq!(transaction_line(&[GroupHealth::default()]), None);

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use flotilla_client::health::{Health, assess};
 use flotilla_client::{Client, ClientOptions};
-use flotilla_health::{Health, assess};
 use flotilla_proto::ctrl_v1::NewGroup;
 
 use super::log_tail::tail;
@@ -228,7 +228,7 @@ fn readiness(health: &Health, shards: u32) -> Readiness {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use flotilla_health::{Problem, ProblemKind, ShardHealth};
+    use flotilla_client::health::{Problem, ProblemKind, ShardHealth};
     use flotilla_types::ClusterId;
 
     #[test]

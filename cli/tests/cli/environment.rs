@@ -2,6 +2,7 @@
 
 use flotilla_env::Environment;
 use flotilla_proto::identity::{PROTOCOL_METADATA, check_protocol};
+use flotilla_server::{Port, grpc_server};
 use tonic::Status;
 use tonic::service::Routes;
 
@@ -35,7 +36,9 @@ async fn commands_report_a_node_with_another_protocol_version() {
         status.into_http::<tonic::body::Body>()
     };
     let env = Environment::real();
-    let listener = env.network.listen(([127, 0, 0, 1], 0).into()).await.expect("a free port");
+    let listener = grpc_server::bind(&env, ([127, 0, 0, 1], 0).into(), Port::Client, Default::default())
+        .await
+        .expect("a free port");
     let address = listener.address().to_string();
     let routes = Routes::from(Routes::default().into_axum_router().fallback(respond));
     tokio::spawn(listener.serve(routes, env.spawner.token().clone()));

@@ -10,6 +10,7 @@ use flotilla_env::net::{ConnectionClass, GrpcService};
 use flotilla_env::tls::{Certificate, Tls};
 use flotilla_proto::ctrl_v1::GetStatusRequest;
 use flotilla_proto::ctrl_v1::shard_ctrler_service_client::ShardCtrlerServiceClient;
+use flotilla_server::{Port, grpc_server};
 use tonic::Status;
 use tonic::codegen::http::Extensions;
 use tonic::service::Routes;
@@ -24,12 +25,11 @@ struct Stub {
 }
 
 impl Stub {
-    async fn start(tls: Option<&Tls>, is_peer_port: bool) -> Self {
+    async fn start(tls: Option<&Tls>, port: Port) -> Self {
         let env = Environment::real().with_credentials(tls, None);
-        let mut listener = env.network.listen(([127, 0, 0, 1], 0).into()).await.expect("a free port");
-        if is_peer_port {
-            listener.set_peer_port();
-        }
+        let listener = grpc_server::bind(&env, ([127, 0, 0, 1], 0).into(), port, Default::default())
+            .await
+            .expect("a free port");
         let stub = Self { address: listener.address().to_string(), calls: Arc::default() };
         let calls = stub.calls.clone();
         let respond = move |extensions: Extensions| async move {
@@ -78,20 +78,30 @@ async fn commands_name_the_cause_of_a_failed_handshake_without_waiting() {
     };
     let (good, root) = (Some(certs.load("node-1")), user(&certs, "root"));
     let cases = [
-        (good.clone(), false, "--json".to_owned(), "the server requires TLS, but the client sent plaintext"),
-        (None, false, root.clone(), "the server does not use TLS"),
-        (Some(certs.load("node-2")), false, root.clone(), "the server's certificate expired at"),
+        (
+            good.clone(),
+            Port::Client,
+            "--json".to_owned(),
+            "the server requires TLS, but the client sent plaintext",
+        ),
+        (None, Port::Client, root.clone(), "the server does not use TLS"),
+        (Some(certs.load("node-2")), Port::Client, root.clone(), "the server's certificate expired at"),
         (
             Some(other.load("node-1")),
-            false,
+            Port::Client,
             root.clone(),
             "the server's certificate is not signed by a CA in",
         ),
-        (Some(certs.load("node-3")), false, root.clone(), "for the host 127.0.0.1 (it names db3, 10.0.0.3)"),
-        (good.clone(), false, user(&certs, "late"), "this client's certificate, which has expired"),
-        (good.clone(), false, user(&other, "root"), "not signed by a CA that the server trusts"),
-        (good.clone(), true, root.clone(), "this is a node's peer port"),
-        (good.clone(), true, ca.clone(), "if this is a node's peer port"),
+        (
+            Some(certs.load("node-3")),
+            Port::Client,
+            root.clone(),
+            "for the host 127.0.0.1 (it names db3, 10.0.0.3)",
+        ),
+        (good.clone(), Port::Client, user(&certs, "late"), "this client's certificate, which has expired"),
+        (good.clone(), Port::Client, user(&other, "root"), "not signed by a CA that the server trusts"),
+        (good.clone(), Port::Peer, root.clone(), "this is a node's peer port"),
+        (good.clone(), Port::Peer, ca.clone(), "if this is a node's peer port"),
     ];
     let commands = [
         "put k v",
@@ -103,8 +113,8 @@ async fn commands_name_the_cause_of_a_failed_handshake_without_waiting() {
         "restore --abandon",
         "recover finish",
     ];
-    for (index, (tls, is_peer_port, flags, expected)) in cases.iter().enumerate() {
-        let stub = Stub::start(tls.as_ref(), *is_peer_port).await;
+    for (index, (tls, port, flags, expected)) in cases.iter().enumerate() {
+        let stub = Stub::start(tls.as_ref(), *port).await;
         // A node that is down must not hide the cause.
         for endpoints in [stub.address.clone(), format!("{CLOSED_ENDPOINT},{}", stub.address)] {
             for command in &commands[..if index < 2 { commands.len() } else { 2 }] {
@@ -122,12 +132,12 @@ async fn requests_carry_the_callers_certificate_and_reach_only_the_node_that_the
     let certs = Certs::new();
     certs.run("create-node 2 --hosts 127.0.0.1");
     let (node, root) = (certs.load("node-2"), certs.load("client-root"));
-    let client_port = Stub::start(Some(&certs.load("node-1")), false).await;
+    let client_port = Stub::start(Some(&certs.load("node-1")), Port::Client).await;
     assert_eq!(call(&client_port.connect(&root)).await, served(&root));
     let anonymous = Tls::client(&certs.file("ca.crt"), None).unwrap();
     assert_eq!(call(&client_port.connect(&anonymous)).await, "served anonymous");
 
-    let peer_port = Stub::start(Some(&certs.load("node-1")), true).await;
+    let peer_port = Stub::start(Some(&certs.load("node-1")), Port::Peer).await;
     let connection = peer_port.connect(&node);
     assert_eq!(call(&connection).await, served(&node));
     let misdirected = call(&with_metadata(connection.clone(), NODE_METADATA, "3")).await;
@@ -135,7 +145,7 @@ async fn requests_carry_the_callers_certificate_and_reach_only_the_node_that_the
     assert_eq!(peer_port.calls(), 1);
     assert_eq!(call(&with_metadata(connection, NODE_METADATA, "1")).await, served(&node));
 
-    let impostor = Stub::start(Some(&root), false).await;
+    let impostor = Stub::start(Some(&root), Port::Client).await;
     let refused = call(&impostor.connect(&node)).await;
     assert!(refused.contains("the server's certificate is invalid") && impostor.calls() == 0, "{refused}");
 }
@@ -144,7 +154,7 @@ async fn requests_carry_the_callers_certificate_and_reach_only_the_node_that_the
 async fn reload_keeps_the_last_good_files_and_closes_the_connections_of_a_retired_ca() {
     let certs = Certs::new();
     let server = Tls::node(Path::new(certs.dir()), 1, &["127.0.0.1:1".to_owned()]).unwrap();
-    let stub = Stub::start(Some(&server), false).await;
+    let stub = Stub::start(Some(&server), Port::Client).await;
     certs.run("rotate-ca");
     assert_eq!((server.reload(), server.reload()), (Ok(true), Ok(false)));
     // Both clients trust both CAs. Only one of them will renew its certificate.
@@ -176,7 +186,7 @@ async fn reload_keeps_the_last_good_files_and_closes_the_connections_of_a_retire
 #[tokio::test(flavor = "multi_thread")]
 async fn open_connection_ends_when_its_certificate_expires() {
     let certs = Certs::new();
-    let stub = Stub::start(Some(&certs.load("node-1")), false).await;
+    let stub = Stub::start(Some(&certs.load("node-1")), Port::Client).await;
     // On a slow host, a certificate may expire before its first use.
     let mut lifetimes = (1..).map(|power| 1 << power);
     let connection = loop {
@@ -199,7 +209,7 @@ async fn node_does_not_call_a_revoked_or_removed_node() {
     let certs = Certs::new();
     certs.run("create-node 2 --hosts 127.0.0.1");
     let (server, node) = (certs.load("node-1"), certs.load("node-2"));
-    let stub = Stub::start(Some(&server), true).await;
+    let stub = Stub::start(Some(&server), Port::Peer).await;
     let connection = stub.connect(&node);
     node.set_revoked_serials(["1".to_owned()].into());
     node.set_removed_nodes([3].into());

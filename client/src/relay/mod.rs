@@ -19,14 +19,11 @@
 mod search;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use flotilla_env::connections::{NODE_METADATA, is_from_wrong_server};
-use flotilla_env::net::{
-    CallError, ConnectionClass, GrpcService, Listener, Network, NetworkError, connect_failure,
-};
+use flotilla_env::net::{CallError, ConnectionClass, GrpcService, Network, NetworkError, connect_failure};
 use flotilla_env::{Environment, Spawner};
 use flotilla_proto::identity::{BOOTSTRAP_METADATA, CLUSTER_METADATA};
 use flotilla_proto::relay::{RELAY_METADATA, RELAY_TO_METADATA, RELAYED, UNREACHABLE};
@@ -272,7 +269,6 @@ impl Paths {
     }
 }
 
-#[tonic::async_trait]
 impl Network for Paths {
     fn connect(&self, address: &str, class: ConnectionClass) -> Result<GrpcService, NetworkError> {
         // This rejects a malformed address and opens no connection.
@@ -282,10 +278,6 @@ impl Network for Paths {
             let (paths, destination) = (paths.clone(), destination.clone());
             async move { paths.call(&destination, class, request).await }
         })))
-    }
-
-    async fn listen(&self, address: SocketAddr) -> Result<Box<dyn Listener>, NetworkError> {
-        self.0.network.listen(address).await
     }
 }
 

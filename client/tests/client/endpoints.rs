@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::fake::{FakeCluster, closed_port, options, try_connect};
 use flotilla_client::{ClientError, ClientOptions, ErrorKind};
+use flotilla_server::{Port, grpc_server};
 use flotilla_types::ClusterId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -66,7 +67,9 @@ async fn silent_server_is_unreachable() {
 #[tokio::test]
 async fn foreign_grpc_server_is_not_flotilla() {
     let env = flotilla_env::Environment::real();
-    let listener = env.network.listen("127.0.0.1:0".parse().unwrap()).await.unwrap();
+    let listener = grpc_server::bind(&env, "127.0.0.1:0".parse().unwrap(), Port::Client, Default::default())
+        .await
+        .unwrap();
     let address = listener.address().to_string();
     let stop = env.spawner.token().clone();
     tokio::spawn(listener.serve(tonic::service::Routes::default(), stop));

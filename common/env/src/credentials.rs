@@ -77,8 +77,8 @@ impl Network for TokenNetwork {
         Ok(GrpcService::new(self.inner.connect(address, class)?.map_request(add_token)))
     }
 
-    async fn listen(&self, address: SocketAddr) -> Result<Box<dyn Listener>, NetworkError> {
-        self.inner.listen(address).await
+    async fn listen_simulated(&self, address: SocketAddr) -> Result<Option<Box<dyn Listener>>, NetworkError> {
+        self.inner.listen_simulated(address).await
     }
 
     fn object_store_service(&self) -> Option<ObjectStoreService> {

@@ -9,7 +9,6 @@
 //! * [`tls`] encrypts and authenticates the connections over TCP.
 //! * [`failpoints`] lets the simulator force rare behaviour and count the code paths that a run covers.
 //! * [`pausable_process`] lets the simulator pause all tasks of one simulated process.
-//! * [`quota`] shares a node's memory and CPU among its client connections.
 //! * [`histogram`] counts latencies for the metrics.
 //! * [`platform`] holds the calls that only Linux supports, and their fallbacks.
 //! * [`rng`] is the seeded random number generator of the test harnesses.
@@ -17,28 +16,24 @@
 //! The crate also holds three helpers that nodes and clients share: [`Backoff`], [`RateLimiter`] and
 //! [`leader::find_leader`].
 
-mod accept;
 mod backoff;
 pub mod connections;
 mod credentials;
 pub mod duration;
 pub mod failpoints;
 pub mod histogram;
-pub mod http_server;
 pub mod leader;
 pub mod net;
 pub mod pausable_process;
 pub mod platform;
-pub mod quota;
 mod rate_limiter;
-pub mod redis_listener;
 pub mod rng;
-pub mod tls;
 
 use std::future::Future;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+pub use flotilla_tls as tls;
 use rand::RngCore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -145,7 +140,7 @@ pub struct Environment {
     pub failpoints: Failpoints,
     /// The directories outside its data directory that a node may use, for backups. The simulator has none.
     pub backup_dirs: Arc<[std::path::PathBuf]>,
-    /// The certificates that `network` uses, if any. [`Environment::with_credentials`] sets both.
+    /// The certificates of `network` and of a node's listeners, if any. See [`Environment::with_credentials`].
     pub tls: Option<Tls>,
     /// The directory of the credentials files that a backup or a restore may select by name.
     pub backup_credentials_dir: Option<Arc<std::path::Path>>,
@@ -167,7 +162,7 @@ impl Environment {
     }
 
     /// Returns a copy of this environment whose calls present these credentials. With `tls`, the network is
-    /// replaced by a new one that uses TLS over TCP, for its listeners too. `token` is sent with every call.
+    /// replaced by a new one that uses TLS over TCP. `token` is sent with every call.
     pub fn with_credentials(&self, tls: Option<&Tls>, token: Option<&Token>) -> Self {
         let mut env = self.clone();
         if let Some(tls) = tls {

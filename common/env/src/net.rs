@@ -1,29 +1,30 @@
 //! The network interface through which gRPC calls leave and enter a process.
 //!
 //! The interface sits above HTTP/2. A [`Network`] hands out tower services that map an HTTP request to an
-//! HTTP response, so tonic's generated clients work unchanged, and it serves a server's [`Routes`].
-//! [`TcpNetwork`] is the production implementation. The simulator connects clients to routes in memory and
-//! drops, delays and duplicates the encoded frames.
+//! HTTP response, so tonic's generated clients work unchanged. A [`Listener`] serves a server's [`Routes`].
+//! Production uses [`TcpNetwork`] and the listener of `flotilla-server`. The simulator connects clients to
+//! routes in memory and drops, delays and duplicates the encoded frames.
 
+use std::collections::HashMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use flotilla_tls::{Dialer, Socket, Tls};
 use futures::TryFutureExt;
-use http_body_util::BodyExt;
-use tokio::net::TcpListener;
+use http::{Request, Uri};
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tonic::service::Routes;
-use tonic::transport::{Endpoint, Server};
+use tonic::transport::{Channel, Endpoint};
 use tower::ServiceExt;
 use tower::util::BoxCloneSyncService;
 
-use crate::accept::{self, Acceptor, ConnectionInfo};
-use crate::connections::Connections;
-use crate::quota::ClientQuota;
-use crate::tls::listen::Port;
-use crate::tls::{self, Tls};
+use crate::connections::{Connections, NODE_METADATA};
 
 /// A type-erased transport error.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -113,12 +114,6 @@ pub trait Listener: Send {
     /// Returns the bound address. If port 0 was requested, it holds the assigned port.
     fn address(&self) -> SocketAddr;
 
-    /// Sets the budgets that the connections share. A simulated listener has none.
-    fn set_quota(&mut self, _quota: std::sync::Arc<crate::quota::NodeQuota>) {}
-
-    /// Declares that the callers are other nodes, not clients. With TLS, each needs a node's certificate.
-    fn set_peer_port(&mut self) {}
-
     /// Serves `routes` until `stop` is cancelled, then lets requests in flight finish.
     ///
     /// # Errors
@@ -126,7 +121,7 @@ pub trait Listener: Send {
     async fn serve(self: Box<Self>, routes: Routes, stop: CancellationToken) -> Result<(), NetworkError>;
 }
 
-/// Connects to other processes and listens for them.
+/// Connects to other processes.
 #[async_trait]
 pub trait Network: Send + Sync + 'static {
     /// Returns the connection to `address` (`host:port`) for one class of traffic.
@@ -139,11 +134,16 @@ pub trait Network: Send + Sync + 'static {
     /// instead.
     fn connect(&self, address: &str, class: ConnectionClass) -> Result<GrpcService, NetworkError>;
 
-    /// Binds `address`. Port 0 selects any free port.
+    /// Binds `address` on a simulated network. Returns `None` if servers listen on real TCP sockets.
     ///
     /// # Errors
     /// Returns [`NetworkError::Listen`] if the address cannot be bound.
-    async fn listen(&self, address: SocketAddr) -> Result<Box<dyn Listener>, NetworkError>;
+    async fn listen_simulated(
+        &self,
+        _address: SocketAddr,
+    ) -> Result<Option<Box<dyn Listener>>, NetworkError> {
+        Ok(None)
+    }
 
     /// Returns a simulated object store, or `None` if object stores are reached over real HTTP.
     fn object_store_service(&self) -> Option<ObjectStoreService> {
@@ -154,13 +154,11 @@ pub trait Network: Send + Sync + 'static {
 /// HTTP/2 over TCP, with or without TLS.
 pub struct TcpNetwork {
     connections: Connections,
-    tls: Option<Tls>,
 }
 
 impl TcpNetwork {
     pub(crate) fn new(tls: Option<Tls>) -> Self {
-        let dialer_tls = tls.clone();
-        Self { connections: Connections::new(move |address| connect_tcp(address, dialer_tls.as_ref())), tls }
+        Self { connections: Connections::new(move |address| connect_tcp(address, tls.as_ref())) }
     }
 }
 
@@ -180,29 +178,18 @@ pub const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a server pings its clients. Until it is detected, a dead client counts against the connection
 /// limit, and a dead leader's half-sent snapshot blocks the next leader's snapshot.
 pub const SERVER_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(4);
-/// The HTTP/2 flow control windows. The default of 64 KiB stalls large values.
-const STREAM_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
-const CONNECTION_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
+/// The HTTP/2 flow control window of a stream. The default of 64 KiB stalls large values.
+pub const STREAM_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
+/// The HTTP/2 flow control window of a connection.
+pub const CONNECTION_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
 /// The maximum HTTP/2 frame size. The default of 16 KiB would split a chunk of a shard move into dozens of
 /// frames, each with its own system calls.
-const FRAME_BYTES: u32 = 256 * 1024;
-/// The maximum number of concurrent calls on one connection; further calls wait. Two nodes keep a few streams
-/// open for each group that both host, and a cluster has at most 1024 groups.
-const CONCURRENT_STREAMS_MAX: u32 = 8192;
+pub const FRAME_BYTES: u32 = 256 * 1024;
 
-#[async_trait]
 impl Network for TcpNetwork {
     fn connect(&self, address: &str, class: ConnectionClass) -> Result<GrpcService, NetworkError> {
         self.connections.close_idle();
         self.connections.get(address, class)
-    }
-
-    async fn listen(&self, address: SocketAddr) -> Result<Box<dyn Listener>, NetworkError> {
-        let fail = |source| NetworkError::Listen { address, source };
-        let socket = TcpListener::bind(address).await.map_err(fail)?;
-        let address = socket.local_addr().map_err(fail)?;
-        let tls = self.tls.clone();
-        Ok(Box::new(TcpGrpcListener { socket, address, tls, quota: Default::default(), is_peer_port: false }))
     }
 }
 
@@ -216,64 +203,39 @@ fn connect_tcp(address: &str, tls: Option<&Tls>) -> Result<GrpcService, NetworkE
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_frame_size(FRAME_BYTES);
     if let Some(tls) = tls {
-        return Ok(tls::dial::connect(tls, endpoint, address));
+        return Ok(connect_tls(tls, endpoint, address));
     }
     let channel = endpoint.connect_timeout(CONNECT_TIMEOUT).tcp_nodelay(true).connect_lazy();
     Ok(BoxCloneSyncService::new(channel.map_err(|error| CallError(error.into()))))
 }
 
-struct TcpGrpcListener {
-    quota: std::sync::Arc<crate::quota::NodeQuota>,
-    is_peer_port: bool,
-    tls: Option<Tls>,
-    socket: TcpListener,
-    address: SocketAddr,
-}
-
-#[async_trait]
-impl Listener for TcpGrpcListener {
-    fn set_quota(&mut self, quota: std::sync::Arc<crate::quota::NodeQuota>) {
-        self.quota = quota;
-    }
-
-    fn set_peer_port(&mut self) {
-        self.is_peer_port = true;
-    }
-
-    fn address(&self) -> SocketAddr {
-        self.address
-    }
-
-    async fn serve(self: Box<Self>, routes: Routes, stop: CancellationToken) -> Result<(), NetworkError> {
-        let TcpGrpcListener { socket, address, tls, quota, is_peer_port } = *self;
-        let port = if is_peer_port { Port::Peer } else { Port::Client };
-        let limits = if is_peer_port { accept::PEER_LIMITS } else { accept::GRPC_LIMITS };
-        let acceptor = Acceptor::new(socket, limits).with_quota(quota).with_tls(tls, port);
-        let routes = routes.prepare();
-        let service = tower::service_fn(move |mut request: http::Request<Body>| {
-            let info = request.extensions_mut().remove::<ConnectionInfo>();
-            let info = info.expect("the server adds it to every request");
-            let quota = info.quota.clone();
-            info.add_to(request.extensions_mut());
-            routes.clone().oneshot(request).map_ok(|response| response.map(|body| track_body(body, quota)))
+/// Returns a service that calls `endpoint`, whose `host:port` is `address`, over TLS.
+///
+/// Requests that name different recipients use different connections, so the handshake has checked the
+/// recipient before any of them is sent. After a reload, new calls use new connections, and the old ones
+/// close when their calls have ended.
+fn connect_tls(tls: &Tls, endpoint: Endpoint, address: &str) -> GrpcService {
+    let (tls, address) = (tls.clone(), Arc::<str>::from(address));
+    let channels = Arc::new(Mutex::new((tls.generation(), HashMap::<Option<u64>, Channel>::new())));
+    GrpcService::new(tower::service_fn(move |request: Request<Body>| {
+        let node = request.headers().get(NODE_METADATA).and_then(|node| node.to_str().ok()?.parse().ok());
+        let mut channels = channels.lock();
+        let generation = tls.generation();
+        if channels.0 != generation {
+            *channels = (generation, HashMap::new());
+        }
+        let channel = channels.1.entry(node).or_insert_with(|| {
+            let dialer = Dialer { tls: tls.clone(), address: address.clone(), node };
+            endpoint.connect_with_connector_lazy(tower::service_fn(move |uri| dial_tls(dialer.clone(), uri)))
         });
-        Server::builder()
-            .http2_keepalive_interval(Some(SERVER_KEEPALIVE_INTERVAL))
-            .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
-            .initial_stream_window_size(STREAM_WINDOW_BYTES)
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .max_frame_size(FRAME_BYTES)
-            .max_concurrent_streams(CONCURRENT_STREAMS_MAX)
-            .serve_with_incoming_shutdown(service, acceptor, stop.cancelled_owned())
-            .await
-            .map_err(|source| NetworkError::Serve { address, source: source.into() })
-    }
+        channel.clone().oneshot(request).map_err(|error| CallError(error.into()))
+    }))
 }
 
-/// Counts the frames of a response against `quota` until HTTP/2 has written them to the socket. An evicted
-/// connection writes nothing more, so its frames are dropped at once.
-fn track_body(body: Body, quota: ClientQuota) -> Body {
-    Body::new(body.map_frame(move |frame| {
-        frame.map_data(|data| if quota.is_evicted() { bytes::Bytes::new() } else { quota.track(data) })
-    }))
+async fn dial_tls(dialer: Dialer, uri: Uri) -> Result<TokioIo<Box<dyn Socket>>, BoxError> {
+    let mut tcp = HttpConnector::new();
+    tcp.set_nodelay(true);
+    tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
+    let socket = tcp.oneshot(uri).await?.into_inner();
+    dialer.connect(socket).await.map(TokioIo::new)
 }

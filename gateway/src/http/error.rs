@@ -2,12 +2,12 @@
 
 use axum::Json;
 use axum::response::{IntoResponse, Response};
+use flotilla_server::metrics::Outcome;
 use http::header::{CONNECTION, RETRY_AFTER, WWW_AUTHENTICATE};
 use http::{HeaderValue, StatusCode};
 use serde_json::{Value, json};
 
 use crate::error::{Error, Reason};
-use crate::metrics::Outcome;
 
 /// An error response. Its body is `{"error": message, "code": code, "retryable": bool}`.
 #[derive(Debug)]

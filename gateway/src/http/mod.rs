@@ -16,6 +16,7 @@ use axum::Router;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
+use flotilla_server::metrics::{Operation, Outcome, RequestTimer};
 use http::StatusCode;
 use http::header::{ALLOW, CONTENT_TYPE};
 
@@ -23,7 +24,6 @@ pub use self::error::ApiError;
 use self::request::ApiRequest;
 pub use self::txn::parse_txn;
 use crate::gateway::Gateway;
-use crate::metrics::{Operation, Outcome, RequestTimer};
 
 /// Every path, with its methods. No other request reaches a handler.
 pub const ROUTES: &[(&str, &[&str])] = &[

@@ -7,9 +7,9 @@ use std::str::FromStr;
 
 use axum::body::{Body, HttpBody};
 use bytes::Bytes;
-use flotilla_auth::Permission;
 use flotilla_env::duration::{TTL_MS_MAX, parse_with_unit};
-use flotilla_env::quota::Reservation;
+use flotilla_server::auth::Permission;
+use flotilla_server::quota::Reservation;
 use flotilla_types::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use futures::StreamExt;
 use http::header::{CONTENT_ENCODING, CONTENT_RANGE, IF_MATCH, IF_NONE_MATCH};

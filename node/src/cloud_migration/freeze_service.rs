@@ -53,10 +53,10 @@ impl FreezeService for FreezeHandler {
 
     async fn thaw(&self, request: Request<ThawRequest>) -> Result<Response<FreezeResponse>, Status> {
         let ThawRequest { gid, freeze } = request.into_inner();
-        flotilla_auth::audit::detail(format_args!("thaw freeze {freeze} of group {gid}"));
+        flotilla_server::auth::audit::detail(format_args!("thaw freeze {freeze} of group {gid}"));
         let step = Some(Step::Thaw(Thaw { freeze }));
         let response = self.step(Request::new(FreezeRequest { gid, step })).await?;
-        flotilla_auth::audit::outcome(format_args!("{:?}", response.get_ref().code()));
+        flotilla_server::auth::audit::outcome(format_args!("{:?}", response.get_ref().code()));
         Ok(response)
     }
 }

@@ -5,11 +5,9 @@
 use std::pin::Pin;
 use std::time::Duration;
 
-use flotilla_auth::audit;
 use flotilla_cloud_migration::command::{Create, Empty, Forget, Kind, SetSchedule};
 use flotilla_cloud_migration::{Command, Job, JobOptions, JobTarget};
 use flotilla_env::Environment;
-use flotilla_env::quota::{ClientQuota, Work};
 use flotilla_proto::migration_v1::migration_service_server::MigrationService;
 use flotilla_proto::migration_v1::{
     CancelRequest, ChangeCode, ChangeResponse, CheckDirectoryRequest, CheckDirectoryResponse, FilesRequest,
@@ -19,6 +17,8 @@ use flotilla_proto::migration_v1::{
     StartRequest, WatchRequest, WatchResponse,
 };
 use flotilla_raft_store::{Group, ProposeError, ReadError};
+use flotilla_server::auth::audit;
+use flotilla_server::quota::{ClientQuota, Work};
 use flotilla_shardctrler::ShardCtrler;
 use flotilla_shardctrler::api::{self, Code, Query, QueryResult};
 use flotilla_types::Wire;

@@ -7,12 +7,10 @@
 //! The file `DIR/bootstrap` holds a little-endian CRC32C, followed by the [`Plan`] that it covers.
 
 use std::io;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use async_trait::async_trait;
-use flotilla_env::net::{ConnectionClass, GrpcService, Listener, Network, NetworkError, ObjectStoreService};
+use flotilla_env::net::{ConnectionClass, GrpcService, Network, NetworkError, ObjectStoreService};
 use flotilla_proto::bootstrap_v1::Plan;
 use flotilla_proto::identity::{BOOTSTRAP_METADATA, FROM_NODE_METADATA, format_bootstrap_id};
 use flotilla_raft_store::{Disk, blocking, write_durably};
@@ -127,7 +125,6 @@ pub struct BootstrapNetwork {
     pub bootstrap: PinnedBootstrap,
 }
 
-#[async_trait]
 impl Network for BootstrapNetwork {
     fn connect(&self, address: &str, class: ConnectionClass) -> Result<GrpcService, NetworkError> {
         let plan = self.bootstrap.plan.clone();
@@ -142,10 +139,6 @@ impl Network for BootstrapNetwork {
             request
         };
         Ok(GrpcService::new(self.inner.connect(address, class)?.map_request(add_id)))
-    }
-
-    async fn listen(&self, address: SocketAddr) -> Result<Box<dyn Listener>, NetworkError> {
-        self.inner.listen(address).await
     }
 
     fn object_store_service(&self) -> Option<ObjectStoreService> {

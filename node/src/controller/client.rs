@@ -333,11 +333,11 @@ impl ControllerClient {
 fn summarize_errors(errors: Vec<Option<Status>>) -> Status {
     let none_known = Status::unavailable("no controller address is known");
     errors.into_iter().fold(none_known, |last, error| match error {
-        None if flotilla_auth::is_denial(&last) => last,
+        None if flotilla_server::auth::is_denial(&last) => last,
         None => Status::unavailable("the controller has no leader yet"),
         // "Wrong cluster" tells the operator more than a controller that is down.
         Some(_) if last.code() == tonic::Code::FailedPrecondition => last,
-        Some(_) if flotilla_auth::is_denial(&last) => last,
+        Some(_) if flotilla_server::auth::is_denial(&last) => last,
         Some(status) => status,
     })
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_health::format;
+use flotilla_client::health::format;
 use flotilla_proto::ctrl_v1::{GroupState, Registry};
 use tonic::Status;
 use tracing::{info, warn};

@@ -85,7 +85,7 @@ pub async fn keep_registered(
                 return Err(NodeError::RegistrationRefused { message: status.message().to_owned() });
             }
             // The certificate is revoked, and the node loads a new one without a restart.
-            Err(status) if flotilla_auth::is_denial(&status) => {
+            Err(status) if flotilla_server::auth::is_denial(&status) => {
                 topology.set_waiting_reason(Some(status.message().to_owned()));
             }
             // Which side of two bootstraps has to stop is for `fencing` to decide.

@@ -6,8 +6,6 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
-use flotilla_auth::{Caller, audit};
-use flotilla_env::quota::{ClientQuota, Work};
 use flotilla_proto::ctrl_v1::shard_ctrler_service_server::ShardCtrlerService;
 use flotilla_proto::ctrl_v1::{
     AdminResponse, CancelMoveRequest, ChangeAccessRequest, ChangeAccessResponse, ChangeReplicasRequest, Code,
@@ -21,6 +19,8 @@ use flotilla_proto::ctrl_v1::{
     WatchTopologyRequest,
 };
 use flotilla_raft_store::{Group, ProposeError, ReadError, Store};
+use flotilla_server::auth::{Caller, audit};
+use flotilla_server::quota::{ClientQuota, Work};
 use flotilla_shardctrler::ShardCtrler;
 use flotilla_shardctrler::api::command::{Kind, ResetClock};
 use flotilla_shardctrler::api::{Command, ConfigLookup, ControllerStatus, Query, QueryResult};

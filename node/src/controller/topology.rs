@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use flotilla_auth::Access;
 use flotilla_proto::bootstrap_v1::Plan;
 use flotilla_proto::ctrl_v1::{AccessRules, Registry, ShardConfig, WatchConfigResponse};
 use flotilla_raft_store::{Disk, OpenMode, blocking};
+use flotilla_server::auth::Access;
 use flotilla_types::{DiskId, NodeId};
 use parking_lot::Mutex;
 use prost::Message;

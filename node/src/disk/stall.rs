@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
 
-use flotilla_health::format;
+use flotilla_client::health::format;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The duration of a stall after which a warning is logged.

@@ -4,14 +4,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_auth::Caller;
-use flotilla_env::quota::ClientQuota;
 use flotilla_env::{Environment, Spawner};
-use flotilla_gateway::metrics::{Operation, Outcome, RequestMetrics};
 use flotilla_proto::kv_v1::command::Write;
 use flotilla_proto::kv_v1::op::Kind as OpKind;
 use flotilla_proto::kv_v1::{Code, CommandRequest, Consistency, IdempotencyKey, Op, Reply, WriteId};
 use flotilla_raft_store::Group;
+use flotilla_server::auth::Caller;
+use flotilla_server::metrics::{Operation, Outcome, RequestMetrics};
+use flotilla_server::quota::ClientQuota;
 use flotilla_shardkv::ShardKv;
 use flotilla_types::{GroupId, NodeId, ShardId, shard_of_key};
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -196,7 +196,7 @@ impl CommandRouter {
     /// Records a request that has been answered. Every command and scan passes through here once.
     pub(super) fn record(&self, gid: GroupId, operation: Operation, outcome: Outcome, elapsed: Duration) {
         self.metrics.record(operation, outcome, elapsed);
-        if elapsed >= flotilla_gateway::metrics::SLOW_REQUEST {
+        if elapsed >= flotilla_server::metrics::SLOW_REQUEST {
             let (gid, seconds) = (gid.get(), elapsed.as_secs_f64());
             let (operation, outcome) = (operation.name(), outcome.name());
             tracing::warn!(

@@ -5,11 +5,11 @@
 //! large values, take turns and run off the async worker threads.
 
 use flotilla_env::Spawner;
-use flotilla_env::quota::{ClientQuota, Reservation, Work};
 use flotilla_proto::kv_v1::feed::Event;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Code, Op, Reply};
 use flotilla_raft_store::{Group, blocking};
+use flotilla_server::quota::{ClientQuota, Reservation, Work};
 use flotilla_shardkv::api::{Query, QueryResult};
 use flotilla_shardkv::{KvLimits, ShardKv};
 use flotilla_types::limits::READ_ONLY_TXN_SHARD_BYTES_MAX;

@@ -1,9 +1,9 @@
 //! The read path: point reads and scans, linearizable unless the client asks for a stale read.
 
 use bytes::Bytes;
-use flotilla_auth::Permission;
 use flotilla_proto::kv_v1::{Code, Command, Consistency, Reply, ScanPage, command};
 use flotilla_raft_store::Group;
+use flotilla_server::auth::Permission;
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::txn::LockConflict;
 use flotilla_shardkv::api::{LockMode, Query, QueryResult, ScanQuery};

@@ -76,7 +76,7 @@ pub fn invalid(gid: GroupId, message: &str) -> Reply {
 
 /// Converts a failed check of the caller into a reply.
 pub fn denied(gid: GroupId, status: &tonic::Status) -> Reply {
-    let code = if flotilla_auth::is_denial(status) { Code::PermissionDenied } else { Code::NotReady };
+    let code = if flotilla_server::auth::is_denial(status) { Code::PermissionDenied } else { Code::NotReady };
     Reply { gid: gid.get(), ..Reply::refused(code, status.message()) }
 }
 

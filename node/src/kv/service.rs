@@ -3,8 +3,6 @@
 use std::pin::Pin;
 
 use flotilla_env::Spawner;
-use flotilla_env::quota::{ClientQuota, Work};
-use flotilla_gateway::metrics::{Operation, Outcome};
 use flotilla_proto::cursor::ScanCursor;
 use flotilla_proto::kv_v1::shard_kv_service_server::ShardKvService;
 use flotilla_proto::kv_v1::{
@@ -14,6 +12,8 @@ use flotilla_proto::kv_v1::{
     GetShardsDataResponse, GetStatusRequest, GetStatusResponse, ListLeadersRequest, ListLeadersResponse,
     Reply, ResetClockRequest, ResetClockResponse, ScanPage, ScanRequest, ScanResponse,
 };
+use flotilla_server::metrics::{Operation, Outcome};
+use flotilla_server::quota::{ClientQuota, Work};
 use flotilla_shardkv::api::{LockMode, ScanQuery};
 use flotilla_types::engine::prefix_end;
 use flotilla_types::limits::{SCAN_ROWS_MAX, SHARDS_MAX};
@@ -154,7 +154,7 @@ impl ShardKvService for KvHandler {
         let quota = ClientQuota::of(&request);
         let _turn = quota.turn(Work::Report).await;
         let mut report = self.status.full_report(request.get_ref().gid);
-        if !flotilla_auth::Caller::of(&request)?.is_admin() {
+        if !flotilla_server::auth::Caller::of(&request)?.is_admin() {
             crate::server::redact::status(&mut report);
         }
         Ok(Response::new(report))

@@ -21,8 +21,9 @@ use std::fmt;
 use std::sync::Arc;
 
 use flotilla_env::histogram::HistogramSnapshot;
-use flotilla_gateway::metrics::{GatewayMetrics, Operation, Outcome, RequestMetrics};
-use flotilla_gateway::redis::RedisMetrics;
+use flotilla_gateway::GatewayMetrics;
+use flotilla_redis::RedisMetrics;
+use flotilla_server::metrics::{Operation, Outcome, RequestMetrics};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, prometheus_text};
 use prometheus_client::registry::Registry;

@@ -2,8 +2,9 @@
 
 use std::fmt;
 
-use flotilla_gateway::metrics::{GatewayMetrics, Operation, Outcome, RequestMetrics};
-use flotilla_gateway::redis::RedisMetrics;
+use flotilla_gateway::GatewayMetrics;
+use flotilla_redis::RedisMetrics;
+use flotilla_server::metrics::{Operation, Outcome, RequestMetrics};
 
 use super::page::{Page, label};
 

@@ -6,13 +6,13 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use flotilla_auth::Access;
 use flotilla_env::Environment;
-use flotilla_env::quota::NodeQuota;
-use flotilla_env::redis_listener::RedisListener;
-use flotilla_gateway::metrics::RequestMetrics;
-use flotilla_gateway::redis::{NodeInfo, RedisServer};
 use flotilla_raft_store::{RaftServer, Store};
+use flotilla_redis::{NodeInfo, RedisServer};
+use flotilla_server::auth::Access;
+use flotilla_server::metrics::RequestMetrics;
+use flotilla_server::quota::NodeQuota;
+use flotilla_server::redis_listener::RedisListener;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tracing::info;

@@ -82,7 +82,7 @@ impl Operator {
                         )));
                     }
                     Ok(_) => {}
-                    Err(status) if flotilla_auth::is_denial(&status) => {
+                    Err(status) if flotilla_server::auth::is_denial(&status) => {
                         return Err(RecoveryError::Denied(status.message().to_owned()));
                     }
                     Err(status) => errors.push(format!("{address}: {}", status.message())),

@@ -73,11 +73,11 @@ impl RecoveryHandler {
 
     async fn propose(&self, step: Step) -> Result<Response<CommitResponse>, Status> {
         let Some(group) = self.driver.restorer.replicas.controller().filter(Group::is_leader) else {
-            flotilla_auth::audit::outcome(format_args!("Redirected"));
+            flotilla_server::auth::audit::outcome(format_args!("Redirected"));
             return Ok(Response::new(CommitResponse::default()));
         };
         let response = propose(&group, step).await.map_err(|error| Status::unavailable(error.to_string()))?;
-        flotilla_auth::audit::outcome(format_args!("{:?}", response.code()));
+        flotilla_server::auth::audit::outcome(format_args!("{:?}", response.code()));
         Ok(Response::new(CommitResponse { response: Some(response) }))
     }
 }
@@ -146,13 +146,13 @@ impl RecoveryService for RecoveryHandler {
     async fn begin(&self, request: Request<BeginRequest>) -> Result<Response<CommitResponse>, Status> {
         let BeginRequest { recovery, revision } = request.into_inner();
         if let Some(message) = Box::pin(self.find_objection(&recovery.clone().unwrap_or_default())).await {
-            flotilla_auth::audit::outcome(format_args!("Refused"));
+            flotilla_server::auth::audit::outcome(format_args!("Refused"));
             let code = flotilla_proto::ctrl_v1::Code::Refused.into();
             let response = flotilla_proto::ctrl_v1::Response { code, message, ..Default::default() };
             return Ok(Response::new(CommitResponse { response: Some(response) }));
         }
         let lost = recovery.as_ref().map_or(&[][..], |recovery| &recovery.lost_nodes);
-        flotilla_auth::audit::detail(format_args!("recover from the loss of nodes {lost:?}"));
+        flotilla_server::auth::audit::detail(format_args!("recover from the loss of nodes {lost:?}"));
         self.propose(Step::Begin(Box::new(Begin { recovery, revision, ..Begin::default() }))).await
     }
 

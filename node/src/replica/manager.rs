@@ -224,7 +224,7 @@ impl ReplicaManager {
             let (gid, reason) = (replica.gid.get(), error_chain(&error));
             // The manager retries for as long as the error lasts, so only a new error is logged.
             if self.replicas.errors.borrow().get(&replica.gid) != Some(&reason) {
-                let group = flotilla_health::format::group(gid);
+                let group = flotilla_client::health::format::group(gid);
                 error!(
                     event = "replica_open_failed",
                     gid, "this node cannot open its replica of {group}, and will retry: {reason}"
@@ -340,7 +340,7 @@ impl ReplicaManager {
         let (replicas, watched) = (self.replicas.clone(), group.clone());
         tasks.spawn(async move {
             let reason = watched.stopped().await;
-            let (gid, group) = (replica.gid.get(), flotilla_health::format::group(replica.gid.get()));
+            let (gid, group) = (replica.gid.get(), flotilla_client::health::format::group(replica.gid.get()));
             error!(event = "replica_stopped", gid, "this node's replica of {group} has stopped: {reason}");
             replicas.set_error(replica.gid, reason);
         });

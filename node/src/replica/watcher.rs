@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_health::format;
+use flotilla_client::health::format;
 use flotilla_proto::ctrl_v1::GroupState;
 use flotilla_raft_store::{Group, ReplicaId, Role, Store};
 use flotilla_types::{NodeId, StateMachine};

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use flotilla_health::format;
+use flotilla_client::health::format;
 use flotilla_proto::ctrl_v1::PlanJoinResponse;
 use flotilla_raft_store::Group;
 use flotilla_shardctrler::ShardCtrler;

@@ -4,10 +4,10 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_client::health::ClusterView;
 use flotilla_cloud_migration::view::JobView;
 use flotilla_dashboard::{HISTORY, Host, SAMPLE_INTERVAL};
 use flotilla_env::histogram::HistogramSnapshot;
-use flotilla_health::ClusterView;
 use flotilla_proto::kv_v1::GetStatusResponse;
 use flotilla_proto::monitor_v1::TrafficSample;
 use flotilla_raft_store::Store;

@@ -6,8 +6,8 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use flotilla_auth::Caller;
 use flotilla_env::Spawner;
+use flotilla_server::auth::Caller;
 use tokio::time::sleep_until;
 use tonic::service::RoutesBuilder;
 use tonic_health::ServingStatus;
@@ -95,7 +95,7 @@ pub fn readyz(node: &NodeStatus, caller: &Caller, query: Option<&str>) -> (Statu
 
 fn reflection() -> tonic_reflection::server::Builder<'static> {
     tonic_reflection::server::Builder::configure()
-        .register_file_descriptor_set(flotilla_auth::client_descriptors())
+        .register_file_descriptor_set(flotilla_server::auth::client_descriptors())
         .register_encoded_file_descriptor_set(flotilla_gateway::ERROR_DESCRIPTORS)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
 }

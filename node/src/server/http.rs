@@ -11,9 +11,10 @@ use axum::http::header::CONTENT_TYPE;
 use axum::middleware::from_fn_with_state;
 use axum::response::IntoResponse;
 use axum::routing::get;
+use flotilla_env::Environment;
 use flotilla_env::net::NetworkError;
-use flotilla_env::quota::{ClientQuota, NodeQuota, Work};
-use flotilla_env::{Environment, http_server};
+use flotilla_server::http_server;
+use flotilla_server::quota::{ClientQuota, NodeQuota, Work};
 use tokio::net::TcpListener;
 use tonic::service::Routes;
 
@@ -31,7 +32,7 @@ pub struct HttpServer {
     pub env: Environment,
     pub status: NodeStatus,
     pub metrics: Metrics,
-    pub access: flotilla_auth::Access,
+    pub access: flotilla_server::auth::Access,
     pub hosts: AllowedHosts,
     pub quota: Arc<NodeQuota>,
 }
@@ -56,14 +57,14 @@ pub async fn bind(
         .with_state(server)
         .merge(api)
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX));
-    let routes = access.guard(flotilla_auth::Port::Http, Routes::from(routes));
+    let routes = access.guard(flotilla_server::Port::Http, Routes::from(routes));
     let routes = routes.into_axum_router().layer(from_fn_with_state(hosts, cross_site::guard));
     Ok(http_server::serve(listener, tls, routes.into(), quota))
 }
 
 async fn readyz(
     State(server): State<HttpServer>,
-    Extension(caller): Extension<flotilla_auth::Caller>,
+    Extension(caller): Extension<flotilla_server::auth::Caller>,
     uri: axum::http::Uri,
 ) -> (StatusCode, String) {
     health::readyz(&server.status, &caller, uri.query())

@@ -15,7 +15,6 @@ pub mod redact;
 pub mod status;
 pub mod wrong_port;
 
-use flotilla_auth::{Access, Port};
 use flotilla_env::connections::misdirected;
 use flotilla_proto::bootstrap_v1::bootstrap_service_server::BootstrapServiceServer;
 use flotilla_proto::ctrl_v1::shard_ctrler_service_server::ShardCtrlerServiceServer;
@@ -31,6 +30,8 @@ use flotilla_proto::monitor_v1::monitor_service_server::MonitorServiceServer;
 use flotilla_proto::recovery_v1::recovery_service_server::RecoveryServiceServer;
 use flotilla_proto::restore_v1::restore_service_server::RestoreServiceServer;
 use flotilla_raft_store::RaftServer;
+use flotilla_server::Port;
+use flotilla_server::auth::Access;
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
 use tonic::service::interceptor::InterceptedService;
 use tonic::service::{Interceptor, Routes, RoutesBuilder};

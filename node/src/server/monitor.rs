@@ -1,11 +1,11 @@
 //! `MonitorService`: a node's recent events, its diagnostics and its log filter.
 
-use flotilla_auth::{Caller, audit};
 use flotilla_proto::monitor_v1::monitor_service_server::MonitorService;
 use flotilla_proto::monitor_v1::{
     GetActivityRequest, GetActivityResponse, GetDiagnosticsRequest, GetDiagnosticsResponse,
     GetLogFilterRequest, LogFilter, SetLogFilterRequest,
 };
+use flotilla_server::auth::{Caller, audit};
 use serde_json::json;
 use tonic::{Request, Response, Status};
 
@@ -37,8 +37,8 @@ impl MonitorService for MonitorHandler {
         request: Request<GetActivityRequest>,
     ) -> Result<Response<GetActivityResponse>, Status> {
         // Any user may call this, and the response grows with the number of shards.
-        let quota = flotilla_env::quota::ClientQuota::of(&request);
-        let _turn = quota.turn(flotilla_env::quota::Work::Report).await;
+        let quota = flotilla_server::quota::ClientQuota::of(&request);
+        let _turn = quota.turn(flotilla_server::quota::Work::Report).await;
         // Events may quote paths, errors and the locations of backups.
         let count = if Caller::of(&request)?.is_admin() { request.get_ref().events_max as usize } else { 0 };
         let events = self.options.log.as_ref().map(|log| log.recent_events(count)).unwrap_or_default();
@@ -50,8 +50,8 @@ impl MonitorService for MonitorHandler {
         &self,
         request: Request<GetDiagnosticsRequest>,
     ) -> Result<Response<GetDiagnosticsResponse>, Status> {
-        let quota = flotilla_env::quota::ClientQuota::of(&request);
-        let _turn = quota.turn(flotilla_env::quota::Work::Report).await;
+        let quota = flotilla_server::quota::ClientQuota::of(&request);
+        let _turn = quota.turn(flotilla_server::quota::Work::Report).await;
         Ok(Response::new(GetDiagnosticsResponse {
             settings: format!("{:#}\n", describe(&self.options)),
             metrics: (self.metrics)(),

@@ -289,7 +289,7 @@ fn get_or_insert_entry(
 fn log_end(key: MoveKey, ended: &MoveProgress, has_arrived: bool) {
     let (shard, gid, MoveProgress { from, bytes, pause_ms, .. }) = (key.shard.get(), key.gid.get(), ended);
     if has_arrived {
-        let size = flotilla_health::format::bytes(*bytes);
+        let size = flotilla_client::health::format::bytes(*bytes);
         let seconds = Duration::from_millis(ended.elapsed_ms).as_secs_f64();
         tracing::info!(
             event = "shard_move_finished",

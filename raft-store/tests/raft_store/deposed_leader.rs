@@ -19,13 +19,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use flotilla_env::Environment;
-use flotilla_env::net::{ConnectionClass, GrpcService, Listener, Network, NetworkError, TcpNetwork};
+use flotilla_env::net::{ConnectionClass, GrpcService, Network, NetworkError, TcpNetwork};
 use flotilla_raft_store::test_machine::{PUT, Query, QueryResponse, TestKv, command};
 use flotilla_raft_store::{
     Group, GroupOptions, Peer, ProposeError, RaftServer, RaftTimings, Store, StoreOptions,
 };
+use flotilla_server::{Port, grpc_server};
 use flotilla_types::{MemberId, NodeId};
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -100,14 +100,9 @@ struct ProxiedNetwork {
     proxies: Arc<Proxies>,
 }
 
-#[async_trait]
 impl Network for ProxiedNetwork {
     fn connect(&self, address: &str, class: ConnectionClass) -> Result<GrpcService, NetworkError> {
         self.tcp.connect(&self.proxies.get_or_start(self.from, address, class).address.to_string(), class)
-    }
-
-    async fn listen(&self, address: SocketAddr) -> Result<Box<dyn Listener>, NetworkError> {
-        self.tcp.listen(address).await
     }
 }
 
@@ -122,7 +117,9 @@ async fn start(n: u64, dir: &Path, proxies: &Arc<Proxies>) -> Node {
     let network = Arc::new(ProxiedNetwork { tcp: TcpNetwork::default(), from: n, proxies: proxies.clone() });
     let env = Environment { network, ..Environment::real() };
     let store = Store::open(StoreOptions::new(dir, CLUSTER, NodeId(n)), &env).expect("store");
-    let listener = env.network.listen(([127, 0, 0, 1], 0).into()).await.expect("listen");
+    let listener = grpc_server::bind(&env, ([127, 0, 0, 1], 0).into(), Port::Client, Default::default())
+        .await
+        .expect("listen");
     let address = listener.address().to_string();
     let server = RaftServer::new(CLUSTER);
     let (routes, stop) = (Routes::new(server.service()), env.spawner.token().clone());

@@ -1,7 +1,7 @@
 //! Fuzzes the parser of Redis requests, which reads the bytes of clients that have not authenticated yet.
 
 use bytes::Bytes;
-use flotilla_gateway::redis::parser::{Parser, ProtocolError, REQUEST_BYTES_MAX, request_bytes};
+use flotilla_redis::parser::{Parser, ProtocolError, REQUEST_BYTES_MAX, request_bytes};
 
 /// Parses `data` at once and in chunks, and checks that the results agree and survive a round trip. The first
 /// byte selects the size of the chunks and whether the client has authenticated.

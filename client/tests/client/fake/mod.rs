@@ -17,6 +17,7 @@ use flotilla_proto::ctrl_v1::{
 };
 use flotilla_proto::kv_v1::shard_kv_service_server::ShardKvServiceServer;
 use flotilla_proto::kv_v1::{ChangesRequest, Code, CommandRequest, Hint, Reply, ScanRequest};
+use flotilla_server::{Port, grpc_server};
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
 use flotilla_types::{Bytes, ClusterId};
 use parking_lot::Mutex;
@@ -203,7 +204,10 @@ impl FakeCluster {
             watchers: Arc::default(),
         });
         let env = Environment::real();
-        let listener = env.network.listen("127.0.0.1:0".parse().unwrap()).await.unwrap();
+        let listener =
+            grpc_server::bind(&env, "127.0.0.1:0".parse().unwrap(), Port::Client, Default::default())
+                .await
+                .unwrap();
         let address = listener.address().to_string();
         let kv = ShardKvServiceServer::new(FakeService(state.clone()))
             .max_decoding_message_size(MESSAGE_BYTES_MAX)

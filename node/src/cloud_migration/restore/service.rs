@@ -4,7 +4,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use flotilla_dump::Sums;
-use flotilla_env::quota::{ClientQuota, Work};
 use flotilla_proto::kv_v1::{Code, Command, Reply, command};
 use flotilla_proto::restore_v1::restore_service_server::RestoreService;
 use flotilla_proto::restore_v1::step_request::Step;
@@ -12,6 +11,7 @@ use flotilla_proto::restore_v1::{
     ChecksumCursor, KeepAlive, ReadFileRequest, RestoreProgress, RunRequest, StepRequest, StepResponse,
 };
 use flotilla_raft_store::Group;
+use flotilla_server::quota::{ClientQuota, Work};
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::restore::{OpenRestore, RestoreState};
 use flotilla_shardkv::api::{Query, QueryResult};
@@ -66,8 +66,8 @@ impl RestoreService for RestoreHandler {
     async fn run(&self, request: Request<RunRequest>) -> Result<Response<Self::RunStream>, Status> {
         let request = request.into_inner();
         match request.abandon {
-            true => flotilla_auth::audit::detail(format_args!("abandon the restore")),
-            false => flotilla_auth::audit::detail(format_args!(
+            true => flotilla_server::auth::audit::detail(format_args!("abandon the restore")),
+            false => flotilla_server::auth::audit::detail(format_args!(
                 "restore {}",
                 crate::server::redact::url(&request.url)
             )),
@@ -82,7 +82,7 @@ impl RestoreService for RestoreHandler {
             );
             return Err(Status::resource_exhausted(message));
         }
-        flotilla_auth::audit::outcome(format_args!("Started"));
+        flotilla_server::auth::audit::outcome(format_args!("Started"));
         let progress = driver::start(self.restorer.clone(), request, permit);
         Ok(Response::new(Box::pin(ReceiverStream::new(progress).map(Ok))))
     }

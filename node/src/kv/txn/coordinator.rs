@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::failpoints::{failpoint, probe};
-use flotilla_env::quota::Reservation;
 use flotilla_proto::kv_v1::command::{self, TxnResult};
 use flotilla_proto::kv_v1::txn::{AttemptId, Commit, Prepare, Vote};
 use flotilla_proto::kv_v1::txn_step::Kind;
 use flotilla_proto::kv_v1::{Code, Query, QueryResult, Reply, Txn, op};
+use flotilla_server::quota::Reservation;
 use flotilla_shardkv::coordinator::{Coordinator, Effect, Event};
 use flotilla_shardkv::{ShardKv, build_commit, validate_txn};
 use flotilla_types::ShardId;

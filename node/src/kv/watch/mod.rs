@@ -18,11 +18,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_auth::Permission;
 use flotilla_env::failpoints::Failpoints;
-use flotilla_env::quota::Work;
 use flotilla_proto::kv_v1::feed::{ChangesQuery, ShardChanges};
 use flotilla_proto::kv_v1::{ChangesRequest, Code, Reply};
+use flotilla_server::auth::Permission;
+use flotilla_server::quota::Work;
 use flotilla_types::GroupId;
 use flotilla_types::limits::{KEY_BYTES_MAX, SCAN_BYTES_MAX};
 use parking_lot::Mutex;

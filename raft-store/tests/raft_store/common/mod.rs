@@ -14,6 +14,7 @@ use flotilla_raft_store::{
     Disk, Group, GroupLimits, GroupOptions, Peer, ProposeError, RaftServer, RaftTimings, ReplicaId, Store,
     StoreOptions,
 };
+use flotilla_server::{Port, grpc_server};
 use flotilla_types::{ClusterId, ConfigNum, GroupId, MemberId, NodeId};
 use tempfile::TempDir;
 use tokio_util::sync::CancellationToken;
@@ -52,7 +53,10 @@ impl Node {
         let store = Store::open(store, &env).expect("store");
         let address =
             address.unwrap_or_else(|| format!("127.0.0.1:{}", flotilla_test_support::ports::allocate()));
-        let listener = env.network.listen(address.parse().expect("address")).await.expect("listen");
+        let listener =
+            grpc_server::bind(&env, address.parse().expect("address"), Port::Client, Default::default())
+                .await
+                .expect("listen");
         let address = listener.address().to_string();
         let server = RaftServer::new(CLUSTER);
         let stop = CancellationToken::new();

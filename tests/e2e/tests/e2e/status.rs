@@ -1,4 +1,4 @@
-//! What `flotilla status` says about a real cluster. The tests of `flotilla-health` cover every kind of
+//! What `flotilla status` says about a real cluster. The tests of `client/src/health` cover every kind of
 //! problem on constructed reports.
 
 use std::time::Duration;

@@ -43,8 +43,8 @@ impl Network for IsolatedNetwork {
         Ok(BoxCloneSyncService::new(tower::service_fn(refuse)))
     }
 
-    async fn listen(&self, address: SocketAddr) -> Result<Box<dyn Listener>, NetworkError> {
-        Ok(Box::new(NoopListener(address)))
+    async fn listen_simulated(&self, address: SocketAddr) -> Result<Option<Box<dyn Listener>>, NetworkError> {
+        Ok(Some(Box::new(NoopListener(address))))
     }
 }
 

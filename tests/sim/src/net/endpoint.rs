@@ -48,13 +48,13 @@ impl Network for HostNetwork {
         self.connections.get(address, class)
     }
 
-    async fn listen(&self, address: SocketAddr) -> Result<Box<dyn Listener>, NetworkError> {
+    async fn listen_simulated(&self, address: SocketAddr) -> Result<Option<Box<dyn Listener>>, NetworkError> {
         if self.net.is_address_in_use(&address.to_string()) || self.alive.is_cancelled() {
             let source = std::io::Error::from(std::io::ErrorKind::AddrInUse);
             return Err(NetworkError::Listen { address, source });
         }
         let (net, host, alive) = (self.net.clone(), self.host, self.alive.clone());
-        Ok(Box::new(SimListener { net, host, alive, address }))
+        Ok(Some(Box::new(SimListener { net, host, alive, address })))
     }
 
     fn object_store_service(&self) -> Option<ObjectStoreService> {

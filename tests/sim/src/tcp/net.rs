@@ -57,10 +57,10 @@ impl Network for TurmoilNetwork {
         self.connections.get(address, class)
     }
 
-    async fn listen(&self, address: SocketAddr) -> Result<Box<dyn Listener>, NetworkError> {
+    async fn listen_simulated(&self, address: SocketAddr) -> Result<Option<Box<dyn Listener>>, NetworkError> {
         let socket =
             TcpListener::bind(address).await.map_err(|source| NetworkError::Listen { address, source })?;
-        Ok(Box::new(TurmoilListener { socket, address }))
+        Ok(Some(Box::new(TurmoilListener { socket, address })))
     }
 }
 

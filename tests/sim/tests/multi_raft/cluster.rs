@@ -135,8 +135,10 @@ impl Cluster {
             server.register(&replica);
             replicas.push(replica);
         }
-        let listener = env.network.listen(peer_address(node).parse().expect("an address")).await;
-        tokio::spawn(listener.expect("listen").serve(Routes::new(server.service()), alive.clone()));
+        let listener = env.network.listen_simulated(peer_address(node).parse().expect("an address")).await;
+        tokio::spawn(
+            listener.expect("listen").expect("simulated").serve(Routes::new(server.service()), alive.clone()),
+        );
         self.nodes.insert(node, Node { replicas, server, alive, env });
         tokio::task::yield_now().await;
     }

@@ -11,10 +11,11 @@ use crate::repo::{members, read, root};
 /// depend on.
 ///
 /// Every other crate is a harness. A harness may depend on anything; a product crate may use one only in its
-/// tests.
-const PRODUCT: [(&str, &str); 17] = [
+/// tests. Any test may also use `server`, to listen as a node does.
+const PRODUCT: [(&str, &str); 18] = [
     ("types", ""),
-    ("env", ""),
+    ("tls", ""),
+    ("env", "tls"),
     ("messages", "types"),
     ("shardkv", "types messages"),
     ("cloud-migration", "types messages"),
@@ -24,18 +25,22 @@ const PRODUCT: [(&str, &str); 17] = [
     // These three depend only on message types, so a change to a state machine does not rebuild them.
     ("proto", "types messages"),
     ("raft-store", "types env proto"),
-    ("client", "types env proto health"),
-    ("health", "types proto"),
-    ("auth", "types env proto"),
-    ("gateway", "types env proto auth client"),
-    ("dashboard", "types env proto health auth client gateway"),
+    ("client", "types env proto"),
+    ("server", "types env proto"),
+    ("gateway", "types env proto server client"),
+    ("redis", "types env proto server client gateway"),
+    ("dashboard", "types env proto server client gateway"),
     (
         "node",
-        "types env proto health auth client gateway dashboard raft-store shardkv shardctrler cloud-migration \
+        "types env proto server client gateway redis dashboard raft-store shardkv shardctrler cloud-migration \
          dump objstore",
     ),
-    ("cli", "types env proto health client node cloud-migration dump objstore"),
+    ("cli", "types env proto client node cloud-migration dump objstore"),
 ];
+
+/// The top-level folders that hold crates. Each may use only those after it.
+const FOLDERS: &str =
+    "examples tests cli node gateway client raft-store shardkv shardctrler cloud-migration proto common";
 
 /// The pure crates, which must not use clocks, randomness or I/O.
 const PURE: [&str; 6] = ["types", "messages", "shardkv", "shardctrler", "cloud-migration", "dump"];
@@ -87,8 +92,8 @@ fn is_allowed(name: &str, section: &str, package: &str) -> bool {
     let in_tests = section == "dev-dependencies";
     let lists = |list: &str, item: &str| list.split(' ').any(|listed| listed == item);
     if let Some(ours) = package.strip_prefix("flotilla-") {
-        return product(name)
-            .is_none_or(|allowed| lists(allowed, ours) || (in_tests && product(ours).is_none()));
+        let is_fixture = ours == "server" || product(ours).is_none();
+        return product(name).is_none_or(|allowed| lists(allowed, ours) || (in_tests && is_fixture));
     }
     if let Some((_, owners)) = CONFINED.iter().find(|(library, _)| *library == package) {
         return lists(owners, name);
@@ -130,6 +135,23 @@ fn crates() -> Vec<(String, String, Table)> {
 fn dependencies_follow_the_architecture() {
     let found: Vec<_> = crates().iter().flat_map(|(_, name, manifest)| violations(name, manifest)).collect();
     assert!(found.is_empty(), "\n{}\n", found.join("\n"));
+}
+
+#[test]
+fn no_folder_imports_one_above_it() {
+    let depth = |dir: &str| {
+        let position = FOLDERS.split(' ').position(|folder| dir.split('/').next() == Some(folder));
+        position.unwrap_or_else(|| panic!("add the folder of {dir} to wiki/Architecture.md and to FOLDERS"))
+    };
+    let crates = crates();
+    for (dir, _, manifest) in &crates {
+        for (section, package) in dependencies(manifest) {
+            let used = crates.iter().find(|(_, name, _)| package.strip_prefix("flotilla-") == Some(name));
+            if let Some((used_dir, ..)) = used.filter(|_| section != "dev-dependencies") {
+                assert!(depth(dir) <= depth(used_dir), "{dir} imports {used_dir}, which lies above it");
+            }
+        }
+    }
 }
 
 #[test]

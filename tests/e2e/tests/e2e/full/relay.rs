@@ -1,7 +1,6 @@
 //! Clients that reach an endpoint but not the advertised addresses. The nodes advertise their proxies, and
 //! the tests point those elsewhere. The simulator's tests check how long each change of path takes.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +11,7 @@ use flotilla_e2e::cluster::{Cluster, eventually, ports, secure};
 use flotilla_e2e::proxy::{LinkFaults, Proxy};
 use flotilla_env::Environment;
 use flotilla_env::connections::with_metadata;
-use flotilla_env::net::{ConnectionClass, GrpcService, Listener, Network, NetworkError};
+use flotilla_env::net::{ConnectionClass, GrpcService, Network, NetworkError};
 use flotilla_proto::ctrl_v1::GetStatusRequest;
 use flotilla_proto::ctrl_v1::access::{Change, Grant, Permission};
 use flotilla_proto::ctrl_v1::shard_ctrler_service_client::ShardCtrlerServiceClient;
@@ -56,14 +55,9 @@ struct Nat {
     elsewhere: String,
 }
 
-#[tonic::async_trait]
 impl Network for Nat {
     fn connect(&self, address: &str, class: ConnectionClass) -> Result<GrpcService, NetworkError> {
         self.inner.connect(if address == self.endpoint { address } else { &self.elsewhere }, class)
-    }
-
-    async fn listen(&self, address: SocketAddr) -> Result<Box<dyn Listener>, NetworkError> {
-        self.inner.listen(address).await
     }
 }
 

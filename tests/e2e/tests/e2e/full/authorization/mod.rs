@@ -1,4 +1,4 @@
-//! Access control on a secure cluster, from the side of an attacker. The unit tests of `flotilla-auth` have
+//! Access control on a secure cluster, from the side of an attacker. The unit tests of `flotilla-server` have
 //! the full table of RPCs and callers; these tests show that a real node applies it.
 
 mod forgery;

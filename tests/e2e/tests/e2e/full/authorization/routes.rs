@@ -3,8 +3,6 @@
 
 use std::future::poll_fn;
 
-use flotilla_auth::Level;
-use flotilla_auth::table::rpc_level;
 use flotilla_e2e::cluster::eventually;
 use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
 use flotilla_proto::ctrl_v1::WatchConfigRequest;
@@ -12,6 +10,8 @@ use flotilla_proto::ctrl_v1::access::{Change, format_token, hash_token};
 use flotilla_proto::ctrl_v1::shard_ctrler_service_client::ShardCtrlerServiceClient;
 use flotilla_proto::kv_v1::GetStatusRequest;
 use flotilla_proto::kv_v1::shard_kv_service_client::ShardKvServiceClient;
+use flotilla_server::auth::Level;
+use flotilla_server::auth::table::rpc_level;
 use flotilla_test_support::rpc_methods::methods;
 use rustix::process::{Resource, Rlimit, prlimit};
 use tonic::codegen::{Service, http};

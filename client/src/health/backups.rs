@@ -1,0 +1,120 @@
+//! Finds freezes, an open restore and a backup schedule that does not work.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use flotilla_proto::migration_v1::{GetBackupsResponse, Job};
+use serde::Serialize;
+
+use crate::health::groups::Groups;
+use crate::health::{ClusterView, Problem, ProblemKind, Severity, format};
+
+/// A freeze that is active in at least one group.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
+pub struct ActiveFreeze {
+    /// The freeze id.
+    pub id: u64,
+    /// The migration in whose name the groups were frozen.
+    pub migration: u64,
+    /// The frozen groups.
+    pub groups: BTreeSet<u64>,
+    /// When the first group froze, as Unix milliseconds, or `None` if no leader trusted its clock.
+    pub since_ms: Option<u64>,
+    /// How long the freeze lasts without a renewal.
+    pub lease_ms: u64,
+}
+
+pub(super) fn freezes(groups: &Groups) -> Vec<ActiveFreeze> {
+    let mut by_id: BTreeMap<u64, ActiveFreeze> = BTreeMap::new();
+    for group in groups.values() {
+        for proof in group.state().into_iter().flat_map(|state| &state.freezes) {
+            let freeze = by_id.entry(proof.freeze).or_default();
+            (freeze.id, freeze.migration, freeze.lease_ms) = (proof.freeze, proof.migration, proof.lease_ms);
+            freeze.since_ms =
+                freeze.since_ms.into_iter().chain((proof.at_ms > 0).then_some(proof.at_ms)).min();
+            freeze.groups.insert(group.gid);
+        }
+    }
+    by_id.into_values().collect()
+}
+
+pub(super) fn problems(view: &ClusterView, freezes: &[ActiveFreeze]) -> Vec<Problem> {
+    let mut problems: Vec<Problem> = freezes.iter().map(|freeze| freeze_problem(view, freeze)).collect();
+    let Some(response) = &view.backups else { return problems };
+    if let Some(restore) = response.restore.as_ref().filter(|restore| restore.is_open()) {
+        let problem = Problem::new(
+            ProblemKind::RestoreOpen,
+            format!("a restore from {} is open, and blocks requests and config changes", restore.url),
+            "if it is no longer running, run the same `flotilla restore` command to resume it, or `flotilla \
+             restore --abandon`",
+        );
+        problems.push(problem.aged(view.now_ms, response.now_ms.saturating_sub(restore.opened_ms)));
+    }
+    problems.extend(schedule_problems(response, view.now_ms));
+    problems
+}
+
+fn freeze_problem(view: &ClusterView, freeze: &ActiveFreeze) -> Problem {
+    let holds_it =
+        |job: &&Job| job.freeze.is_some_and(|held| held.id == freeze.id) && job.id == freeze.migration;
+    let job = view.backups.as_ref().map(|response| response.job.as_ref().filter(holds_it));
+    let lease = format!("it ends {} after its last renewal", format::millis(freeze.lease_ms));
+    let cause = match job {
+        Some(Some(job)) if job.needs_freeze() => {
+            let until = job.options.unwrap_or_default().freeze_until().name();
+            format!("by migration {} ({}, --freeze-until {until})", job.id, job.state())
+        }
+        Some(Some(job)) => format!("by migration {}, which is ending the freeze", job.id),
+        Some(None) => format!("by freeze {}, which has no running migration behind it; {lease}", freeze.id),
+        None => format!("by migration {}, whose state is unknown; {lease}", freeze.migration),
+    };
+    // A migration can end its freeze only while the controller has a quorum.
+    let is_routine = !matches!(job, Some(None)) && view.leader(0).is_some();
+    let (severity, next_step) = match is_routine {
+        true => {
+            (Severity::Warning, "wait for the backup, or lift the freeze now with `flotilla migration thaw`")
+        }
+        false => (Severity::Critical, "lift the freeze with `flotilla migration thaw`"),
+    };
+    let (gids, verb) = (freeze.groups.iter().copied(), if freeze.groups.len() == 1 { "has" } else { "have" });
+    let message = format!("{} {verb} been frozen (read-only) {cause}", format::groups(gids.clone()));
+    let age_ms = freeze.since_ms.map(|since_ms| view.median_clock_ms().saturating_sub(since_ms));
+    let problem = Problem { severity, ..Problem::new(ProblemKind::Frozen, message, next_step) };
+    problem.in_groups(gids).aged(view.now_ms, age_ms)
+}
+
+/// Returns one problem if the backup schedule is failing or overdue, and one if its retention is failing.
+/// Their start is relative to `now_ms`.
+pub fn schedule_problems(response: &GetBackupsResponse, now_ms: u64) -> Vec<Problem> {
+    let Some(backups) = &response.backups else { return Vec::new() };
+    let running = response.job.as_ref().filter(|job| !job.state().is_terminal());
+    let problem = |message: String, next_step| Problem::new(ProblemKind::BackupFailing, message, next_step);
+    let mut problems = Vec::new();
+    if let Some(failure) = &backups.last_failure {
+        let attempts = if backups.failures == 1 { "attempt" } else { "attempts" };
+        let message = format!(
+            "the backup schedule is failing ({} {attempts}): {} ({})",
+            backups.failures, failure.message, failure.code
+        );
+        let failing = problem(message, "remove the cause; the backup is retried automatically");
+        problems.push(failing.aged(now_ms, response.now_ms.checked_sub(backups.due_ms)));
+    } else if let Some(late_ms) = backups.overdue_ms(response.now_ms, running.is_some()) {
+        let (cause, next_step) = match running {
+            Some(job) => {
+                (format!(": migration {} is still running", job.id), "see `flotilla migration status`")
+            }
+            None if response.restore.as_ref().is_some_and(|restore| restore.is_open()) => {
+                (": it waits for the restore".to_owned(), "finish or abandon the restore")
+            }
+            None => {
+                (String::new(), "check that the controller has a leader and that the nodes' clocks agree")
+            }
+        };
+        let message = format!("the scheduled backup is overdue by {}{cause}", format::millis(late_ms));
+        problems.push(problem(message, next_step).aged(now_ms, late_ms));
+    }
+    if !backups.delete_error.is_empty() {
+        let message = format!("cannot delete the expired backup {}", backups.delete_error);
+        problems.push(problem(message, "allow the nodes to delete objects in the backup's location"));
+    }
+    problems
+}

@@ -1,0 +1,100 @@
+//! Finds disks that are short of space, slow or corrupt.
+
+use std::collections::BTreeSet;
+
+use flotilla_proto::kv_v1::DiskStatus;
+
+use crate::health::format::{bytes, millis};
+use crate::health::{ClusterView, Problem, ProblemKind};
+
+/// The age from which a Raft log write in flight counts as a stall.
+const STALLED_MS_MIN: u64 = 5000;
+/// The median duration of Raft log writes from which a disk counts as slow.
+pub const SLOW_DISK_MS_MIN: u64 = 50;
+
+pub(super) fn problems(view: &ClusterView, drainable: &BTreeSet<u64>) -> Vec<Problem> {
+    let disks = view.statuses().filter_map(|status| Some((status.node, status.disk_status.as_ref()?)));
+    let on_disk = |(node, disk)| {
+        let or_drain = match drainable.contains(&node) {
+            true => format!(", or run `flotilla ctl drain {node}`"),
+            false => String::new(),
+        };
+        let space = space(node, disk, &or_drain).map(|problem| problem.aged(view.now_ms, disk.state_ms));
+        let found =
+            [space, snapshot(node, disk), speed(view, node, disk, &or_drain), scrub(view, node, disk)];
+        found.into_iter().flatten().map(move |problem| problem.on_nodes([node]))
+    };
+    disks.flat_map(on_disk).collect()
+}
+
+fn free(disk: &DiskStatus) -> String {
+    format!("{} of {} free", bytes(disk.free_bytes), bytes(disk.total_bytes))
+}
+
+fn space(node: u64, disk: &DiskStatus, or_drain: &str) -> Option<Problem> {
+    let (free, minimum, shortfall) = (free(disk), bytes(disk.free_bytes_min), bytes(disk.shortfall_bytes));
+    match disk.state.as_str() {
+        "full" => Some(Problem::new(
+            ProblemKind::DiskFull,
+            format!(
+                "the disk of node {node} is nearly full ({free}): it fell below disk-free-bytes-min \
+                 ({minimum}), so its groups refuse writes that add data"
+            ),
+            format!("free or add {shortfall}, for example by deleting keys{or_drain}"),
+        )),
+        "low" => Some(Problem::new(
+            ProblemKind::DiskLow,
+            format!(
+                "the disk of node {node} is low on space ({free}), so it takes no shards, replicas or backups"
+            ),
+            format!("free or add {shortfall}; writes are refused below {minimum}"),
+        )),
+        _ => None,
+    }
+}
+
+fn snapshot(node: u64, disk: &DiskStatus) -> Option<Problem> {
+    (disk.refused_snapshot_bytes > 0).then(|| {
+        let size = bytes(disk.refused_snapshot_bytes);
+        Problem::new(
+            ProblemKind::SnapshotRefused,
+            format!("the disk of node {node} ({}) has no space for a snapshot of {size}", free(disk)),
+            "free or add space, or move the replica that needs it to another node",
+        )
+    })
+}
+
+fn speed(view: &ClusterView, node: u64, disk: &DiskStatus, or_drain: &str) -> Option<Problem> {
+    if disk.stalled_ms >= STALLED_MS_MIN {
+        let problem = Problem::new(
+            ProblemKind::DiskStalled,
+            format!("the disk of node {node} has stalled: a write to its Raft log does not finish"),
+            "check the disk; the node exits after --disk-stall-ms, and the other replicas take over",
+        );
+        return Some(problem.aged(view.now_ms, disk.stalled_ms));
+    }
+    let median = millis(disk.write_median_ms.filter(|median_ms| *median_ms >= SLOW_DISK_MS_MIN)?);
+    Some(Problem::new(
+        ProblemKind::DiskSlow,
+        format!("the disk of node {node} is slow: a write to its Raft log takes {median} (median)"),
+        format!("check the disk and what else uses it{or_drain}"),
+    ))
+}
+
+fn scrub(view: &ClusterView, node: u64, disk: &DiskStatus) -> Option<Problem> {
+    let scrub = disk.scrub.as_ref()?;
+    let problem = match scrub.corrupt {
+        true => Problem::new(
+            ProblemKind::DataCorrupt,
+            format!("the scrub of node {node} found that {}", scrub.error),
+            "check the disk, and replace the node or restore a backup",
+        ),
+        false if scrub.error.is_empty() => return None,
+        false => Problem::new(
+            ProblemKind::ScrubFailed,
+            format!("the scrub of node {node} failed: {}", scrub.error),
+            "check the disk if the next scrub fails too",
+        ),
+    };
+    Some(problem.aged(view.now_ms, scrub.finished_ago_ms))
+}

@@ -1,0 +1,189 @@
+//! A problem: what is wrong, since when, and what to do about it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use serde::{Serialize, Serializer};
+
+/// How urgent a problem is.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Severity {
+    /// Requests fail, or data is at risk.
+    Critical,
+    /// The cluster serves requests, but needs attention.
+    Warning,
+}
+
+macro_rules! kinds {
+    ($($(#[doc = $about:literal])* $kind:ident $name:literal $severity:ident $is_advisory:literal;)*) => {
+        /// The kinds of problems, with causes before their effects. `wiki/Monitoring.md` explains each.
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+        pub enum ProblemKind {
+            $($(#[doc = $about])* $kind,)*
+        }
+
+        impl ProblemKind {
+            /// All kinds.
+            pub const ALL: &[Self] = &[$(Self::$kind),*];
+
+            /// Returns the name in JSON. Scripts depend on it.
+            pub fn name(self) -> &'static str {
+                match self { $(Self::$kind => $name,)* }
+            }
+
+            /// Returns the usual severity of this kind.
+            pub fn severity(self) -> Severity {
+                match self { $(Self::$kind => Severity::$severity,)* }
+            }
+
+            /// Returns whether a cluster with this problem still counts as healthy. A rolling restart waits
+            /// for health, so it must not wait for the problems that it causes or that it cannot end.
+            pub fn is_advisory(self) -> bool {
+                match self { $(Self::$kind => $is_advisory,)* }
+            }
+        }
+    };
+}
+
+kinds! {
+    /// No node returned a config, so the owners of the shards are unknown.
+    ControllerUnreachable "controller_unreachable" Critical false;
+    /// A group has no leader that a quorum of its voters answers.
+    NoQuorum "no_quorum" Critical false;
+    /// A group has a quorum, but its leader does not respond to the probe.
+    LeaderUnreachable "leader_unreachable" Critical false;
+    /// A node's groups refuse writes that add data.
+    DiskFull "disk_full" Critical false;
+    /// A write to a node's Raft log does not return.
+    DiskStalled "disk_stalled" Critical false;
+    /// The scrub found corruption that the cluster cannot repair by itself.
+    DataCorrupt "data_corrupt" Critical false;
+    /// Groups are read-only. This is only a warning while a backup needs it.
+    Frozen "frozen" Critical false;
+    /// A restore blocks all requests.
+    RestoreOpen "restore_open" Critical false;
+    /// Replicated time is ahead of the clocks.
+    ClockExcursion "clock_excursion" Critical false;
+    /// No group with a quorum serves some shards.
+    ShardsUnserved "shards_unserved" Critical false;
+    /// A node does not respond.
+    NodeUnreachable "node_unreachable" Warning false;
+    /// A node responds at an endpoint, but not at the address that it advertises.
+    WrongAdvertise "wrong_advertise" Warning false;
+    /// A node runs, but is not part of the cluster.
+    NodeWaiting "node_waiting" Warning false;
+    /// A replica runs, but has no contact with its leader.
+    PeerUnreachable "peer_unreachable" Warning false;
+    /// A replica has stopped with an error.
+    ReplicaStopped "replica_stopped" Warning false;
+    /// A node does not run a replica that the registry places on it.
+    ReplicaMissing "replica_missing" Warning false;
+    /// A node has no space for a snapshot that it needs.
+    SnapshotRefused "snapshot_refused" Warning false;
+    /// A replica is far behind its leader.
+    ReplicaLagging "replica_lagging" Warning false;
+    /// A node's clock differs from the others.
+    ClockSkew "clock_skew" Warning false;
+    /// A shard move makes no progress.
+    MoveStuck "move_stuck" Warning false;
+    /// A replica change makes no progress.
+    ReplicaChangeStuck "replica_change_stuck" Warning false;
+    /// A prepared transaction does not release its locks.
+    TransactionStuck "transaction_stuck" Warning false;
+    /// The backup schedule fails or is overdue.
+    BackupFailing "backup_failing" Warning false;
+    /// A recovery from a lost quorum has not finished.
+    RecoveryIncomplete "recovery_incomplete" Warning false;
+    /// A node takes no bulk data.
+    DiskLow "disk_low" Warning true;
+    /// A node's fsyncs are slow.
+    DiskSlow "disk_slow" Warning true;
+    /// The scrub could not read some data.
+    ScrubFailed "scrub_failed" Warning true;
+    /// A node's certificate expires soon.
+    CertificateExpiring "certificate_expiring" Warning true;
+    /// A node responds only through a relay.
+    NodeRelayed "node_relayed" Warning true;
+    /// The nodes run different versions.
+    MixedVersions "mixed_versions" Warning true;
+    /// The scheduler cannot make a replica change that is due.
+    SchedulerBlocked "scheduler_blocked" Warning true;
+}
+
+impl Serialize for ProblemKind {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.name())
+    }
+}
+
+/// Something that an operator should know. The texts start in lower case and have no final full stop.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct Problem {
+    /// The kind of problem.
+    pub kind: ProblemKind,
+    /// How urgent it is.
+    pub severity: Severity,
+    /// What is wrong, and why.
+    pub message: String,
+    /// What to do. Commands are in backticks.
+    pub next_step: String,
+    /// The Unix time in milliseconds since which the problem is known to exist. Nodes measure it in memory,
+    /// so it may be later than the real start after a restart or a leader change.
+    pub since_ms: Option<u64>,
+    /// The nodes that need attention, in ascending order.
+    pub nodes: Vec<u64>,
+    /// The affected groups, in ascending order. 0 is the controller.
+    pub groups: Vec<u64>,
+}
+
+impl Problem {
+    /// Creates a problem with the usual severity of `kind`.
+    pub fn new(kind: ProblemKind, message: impl Into<String>, next_step: impl Into<String>) -> Self {
+        let (severity, message, next_step) = (kind.severity(), message.into(), next_step.into());
+        Self { kind, severity, message, next_step, since_ms: None, nodes: Vec::new(), groups: Vec::new() }
+    }
+
+    /// Sets the start to `age_ms` before `now_ms`.
+    pub(super) fn aged(self, now_ms: u64, age_ms: impl Into<Option<u64>>) -> Self {
+        Self { since_ms: age_ms.into().map(|age_ms| now_ms.saturating_sub(age_ms)), ..self }
+    }
+
+    pub(super) fn on_nodes(self, nodes: impl IntoIterator<Item = u64>) -> Self {
+        Self { nodes: BTreeSet::from_iter(nodes).into_iter().collect(), ..self }
+    }
+
+    pub(super) fn in_groups(self, gids: impl IntoIterator<Item = u64>) -> Self {
+        Self { groups: BTreeSet::from_iter(gids).into_iter().collect(), ..self }
+    }
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}; {}", self.message, self.next_step)
+    }
+}
+
+/// Collects groups by the cause of their problem, so that a dead node with 100 groups is not 100 problems.
+pub(super) struct ByCause<C>(BTreeMap<C, (Vec<u64>, Option<u64>)>);
+
+impl<C: Ord> ByCause<C> {
+    pub fn new() -> Self {
+        Self(BTreeMap::new())
+    }
+
+    /// Records that group `gid` has been affected by `cause` for `age_ms`.
+    pub fn add(&mut self, cause: C, gid: u64, age_ms: Option<u64>) {
+        let (gids, oldest_ms) = self.0.entry(cause).or_default();
+        gids.push(gid);
+        *oldest_ms = age_ms.max(*oldest_ms);
+    }
+
+    /// Returns one problem for each cause, with its groups and the earliest start.
+    pub fn into_problems(self, now_ms: u64, describe: impl Fn(&C, &[u64]) -> Problem) -> Vec<Problem> {
+        let problem = |(cause, (gids, age_ms)): (C, (Vec<u64>, Option<u64>))| {
+            describe(&cause, &gids).in_groups(gids).aged(now_ms, age_ms)
+        };
+        self.0.into_iter().map(problem).collect()
+    }
+}

@@ -1,0 +1,122 @@
+//! Finds replicas that have stopped, are cut off from their leader or are far behind it. A rolling restart
+//! must wait for these before it stops the next node.
+
+use flotilla_proto::ctrl_v1::Replica;
+
+use crate::health::format::{self, agree};
+use crate::health::groups::{GroupView, Groups, Statuses};
+use crate::health::problem::ByCause;
+use crate::health::{ClusterView, LAG_MAX, Problem, ProblemKind};
+
+/// What is wrong with a replica on a reachable node.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Fault {
+    /// The replica has stopped or could not be opened, for this reason.
+    Stopped(String),
+    Wiped,
+    NotOpened,
+    /// The replica has no contact with the leader on this node.
+    CutOff(u64),
+    NeedsSnapshot,
+    Behind,
+}
+
+/// Returns what is wrong with `replica`, and for how long if that is known. Without a leader there is nothing
+/// to compare with, and the group's lack of a quorum is reported instead.
+pub(super) fn fault(
+    group: &GroupView,
+    replica: &Replica,
+    statuses: &Statuses,
+) -> Option<(Fault, Option<u64>)> {
+    let (node, reported) = (statuses.get(&replica.node)?, group.reported(replica.node, replica.member));
+    if let Some(stopped) = reported.filter(|it| it.role == "stopped" || !it.last_error.is_empty()) {
+        let reason = if stopped.last_error.is_empty() { "no reason given" } else { &stopped.last_error };
+        return Some((Fault::Stopped(reason.to_owned()), None));
+    }
+    let (leader_node, leader) = group.leader?;
+    let silent_ms = group.seen_by_leader(replica.member).map(|it| it.silent_ms).filter(|ms| *ms > 0);
+    let Some(reported) = reported else {
+        return Some((if node.disk == replica.disk { Fault::NotOpened } else { Fault::Wiped }, silent_ms));
+    };
+    if silent_ms.is_some() {
+        Some((Fault::CutOff(leader_node), silent_ms))
+    } else if reported.last_log.max(reported.applied) < leader.purged {
+        Some((Fault::NeedsSnapshot, None))
+    } else if !reported.has_quorum {
+        Some((Fault::CutOff(leader_node), Some(reported.quorum_missing_ms)))
+    } else {
+        // The two nodes responded at different times. Each of the terms of `bound` is from a single response.
+        let unreplicated = group.seen_by_leader(replica.member).and_then(|it| it.lag).unwrap_or(u64::MAX);
+        let bound = unreplicated.saturating_add(reported.last_log.saturating_sub(reported.applied));
+        let behind = leader.committed.saturating_sub(reported.applied).min(bound);
+        (behind > LAG_MAX).then_some((Fault::Behind, None))
+    }
+}
+
+pub(super) fn problems(view: &ClusterView, groups: &Groups, statuses: &Statuses) -> Vec<Problem> {
+    let mut faults = ByCause::new();
+    for group in groups.values() {
+        for replica in group.record.into_iter().flat_map(|record| &record.replicas) {
+            if let Some((fault, age_ms)) = fault(group, replica, statuses) {
+                faults.add((replica.node, fault), group.gid, age_ms);
+            }
+        }
+    }
+    faults.into_problems(view.now_ms, |(node, fault), gids| {
+        describe(view, *node, fault, gids).on_nodes([*node])
+    })
+}
+
+/// Describes the same fault of the replicas of the groups `gids` on `node`.
+pub(super) fn describe(view: &ClusterView, node: u64, fault: &Fault, gids: &[u64]) -> Problem {
+    let at_peer_address = |node: u64| match view.registry.node(node).map(|record| &record.peer_address) {
+        Some(address) if !address.is_empty() => format!("node {node} at {address}"),
+        _ => format!("node {node}"),
+    };
+    let (groups, replicas) = (format::groups(gids.iter().copied()), agree(gids, "replica", "replicas"));
+    let (has, is) = (agree(gids, "has", "have"), agree(gids, "is", "are"));
+    let subject = format!("the {replicas} of {groups} on node {node}");
+    let wait =
+        "wait, and do not stop another node; if it does not catch up, check the node's disk and network";
+    match fault {
+        Fault::Stopped(reason) => Problem::new(
+            ProblemKind::ReplicaStopped,
+            format!("{subject} {has} stopped: {reason}"),
+            format!(
+                "remove the cause and restart the node, or rebuild the replica with `flotilla ctl \
+                 remove-replica {gid} {node} --wait` and `flotilla ctl add-replica {gid} {node}`",
+                gid = if let [gid] = gids { gid.to_string() } else { "GID".to_owned() }
+            ),
+        ),
+        Fault::Wiped => Problem::new(
+            ProblemKind::ReplicaMissing,
+            format!("node {node} runs with another data directory, which lacks its {replicas} of {groups}"),
+            "mount the disk or correct --dir; if the disk is lost, wait for the node to copy the data again",
+        ),
+        Fault::NotOpened => Problem::new(
+            ProblemKind::ReplicaMissing,
+            format!("node {node} has not opened its {replicas} of {groups} yet"),
+            "wait; if this persists, check that the node can reach the controller, and read its log",
+        ),
+        Fault::CutOff(leader) => Problem::new(
+            ProblemKind::PeerUnreachable,
+            format!("{subject} {has} no contact with the leader on node {leader}"),
+            format!(
+                "if this persists, check that {} and {} can reach each other; if a peer address is wrong, \
+                 correct that node's --peer-advertise",
+                at_peer_address(node),
+                at_peer_address(*leader)
+            ),
+        ),
+        Fault::NeedsSnapshot => Problem::new(
+            ProblemKind::ReplicaLagging,
+            format!("{subject} {} a snapshot", agree(gids, "needs", "need")),
+            format!("{wait}, and raise snapshot-bytes-per-second"),
+        ),
+        Fault::Behind => Problem::new(
+            ProblemKind::ReplicaLagging,
+            format!("{subject} {is} more than {LAG_MAX} entries behind"),
+            wait,
+        ),
+    }
+}

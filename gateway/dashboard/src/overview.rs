@@ -1,0 +1,115 @@
+//! `GET /api/overview`: everything that the page shows except keys, as one JSON object.
+
+use std::sync::Arc;
+
+use axum::extract::{Extension, Json, State};
+use axum::response::{IntoResponse, Response};
+use flotilla_client::health::{
+    ActiveMove, ClusterView, GroupHealth, ProbedNode, Problem, ShardHealth, assess,
+};
+use flotilla_gateway::Error;
+use flotilla_gateway::http::ApiError;
+use flotilla_server::auth::Caller;
+use flotilla_server::quota::{ClientQuota, Work};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::Dashboard;
+use crate::collector::Collection;
+use crate::traffic::{Point, rounded};
+
+#[derive(Serialize)]
+struct Overview<'a> {
+    now_ms: u64,
+    /// The node that serves the page.
+    node: u64,
+    cluster: &'a str,
+    /// `None` on a cluster without access control.
+    user: Option<&'a str>,
+    admin: bool,
+    problems: &'a [Problem],
+    config: Option<u64>,
+    nodes: Vec<Value>,
+    groups: &'a [GroupHealth],
+    shards: Vec<Shard<'a>>,
+    moves: &'a [ActiveMove],
+    traffic: &'a [Point],
+    /// Only for admins, because events and migrations quote paths, errors and the locations of backups.
+    events: Option<Vec<Value>>,
+    migrations: Option<Value>,
+}
+
+#[derive(Serialize)]
+struct Shard<'a> {
+    #[serde(flatten)]
+    health: &'a ShardHealth,
+    ops_per_second: f64,
+}
+
+pub async fn serve(
+    State(dashboard): State<Arc<Dashboard>>,
+    Extension(caller): Extension<Caller>,
+    Extension(quota): Extension<ClientQuota>,
+) -> Result<Response, ApiError> {
+    let collection = dashboard.collector.recent().await.ok_or_else(Error::shutting_down)?;
+    let _turn = quota.turn(Work::Report).await;
+    Ok(render(&dashboard, &caller, &collection))
+}
+
+fn render(dashboard: &Dashboard, caller: &Caller, collection: &Collection) -> Response {
+    let admin = caller.is_admin();
+    let redacted = (!admin).then(|| {
+        let mut view = collection.view.clone();
+        dashboard.host.redact(&mut view);
+        view
+    });
+    let view = redacted.as_ref().unwrap_or(&collection.view);
+    let health = assess(view);
+    let shards = health.shards.iter().map(|health| Shard {
+        health,
+        ops_per_second: collection.shard_rates.get(&health.shard).copied().map_or(0.0, rounded),
+    });
+    let events = collection.events.iter().map(|(node, it)| {
+        json!({ "at_ms": it.at_ms, "node": node, "level": it.level, "event": it.event, "message": it.message })
+    });
+    let overview = Overview {
+        now_ms: view.now_ms,
+        node: dashboard.node,
+        cluster: &view.cluster,
+        user: Some(caller.name()).filter(|name| !name.is_empty()),
+        admin,
+        problems: &health.problems,
+        config: view.config.as_ref().map(|config| config.num),
+        nodes: view.nodes.iter().map(|probed| node(view, probed)).collect(),
+        groups: &health.groups,
+        shards: shards.collect(),
+        moves: &health.moves,
+        traffic: &collection.traffic,
+        events: admin.then(|| events.collect()),
+        migrations: admin.then(|| dashboard.host.migrations()),
+    };
+    Json(overview).into_response()
+}
+
+/// Describes a node. The figures of an unreachable one are null.
+fn node(view: &ClusterView, probed: &ProbedNode) -> Value {
+    let (record, status) = (view.registry.node(probed.node), probed.status.as_ref().ok());
+    let disk = status.and_then(|status| status.disk_status.as_ref());
+    json!({
+        "node": probed.node,
+        "address": probed.address,
+        "zone": record.map_or("", |record| &record.zone),
+        "draining": record.is_some_and(|record| record.drained),
+        "reachable": status.is_some(),
+        "error": probed.status.as_ref().err(),
+        "version": status.map(|status| &status.version),
+        "uptime_ms": status.map(|status| status.uptime_ms),
+        "memory_bytes": status.map(|status| status.memory_bytes),
+        "storage_bytes": status.map(|status| status.storage_bytes),
+        "disk_free_bytes": disk.map(|disk| disk.free_bytes),
+        "disk_total_bytes": disk.map(|disk| disk.total_bytes),
+        "disk_state": disk.map(|disk| &disk.state),
+        "replicas": status.map(|status| status.replicas.len()),
+        "leaders": status.map(|status| status.replicas.iter().filter(|it| it.role == "leader").count()),
+    })
+}

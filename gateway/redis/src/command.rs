@@ -1,0 +1,360 @@
+//! The command table: the name, arity, flags, keys and implementation of every command.
+//!
+//! Each module lists its own commands. To add one, write its [`Handler`] and add a [`Command`] to that list.
+
+use std::collections::HashMap;
+use std::sync::{Arc, LazyLock};
+
+use bytes::Bytes;
+use flotilla_client::Reply;
+use flotilla_proto::kv_v1::op::Kind;
+use flotilla_server::auth::{Caller, Permission};
+use flotilla_types::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use futures::future::BoxFuture;
+
+use super::error::{self, OutcomeUnknown};
+use super::overlay::{Overlay, Stop};
+use super::parser::parse_integer;
+use super::session::Session;
+use super::value::Value;
+
+const TABLES: &[&[Command]] = &[
+    super::keys::COMMANDS,
+    super::multi::COMMANDS,
+    super::script::COMMANDS,
+    super::server::client::COMMANDS,
+    super::server::cluster::COMMANDS,
+    super::server::command_info::COMMANDS,
+    super::server::config::COMMANDS,
+    super::server::handshake::COMMANDS,
+    super::server::info::COMMANDS,
+    super::server::keyspace::COMMANDS,
+    super::server::scan::COMMANDS,
+    super::strings::COMMANDS,
+];
+
+/// No command has a longer name.
+const NAME_BYTES_MAX: usize = 32;
+/// How much of an unknown command, and of its arguments, the error quotes.
+pub(super) const QUOTED_BYTES_MAX: usize = 128;
+
+/// An entry of the command table.
+pub(super) struct Command {
+    /// The name in lower case. That of a subcommand has the form `client|id`.
+    pub name: &'static str,
+    /// The number of arguments, including the name. A negative number is a minimum.
+    pub arity: i32,
+    pub flags: Flags,
+    pub keys: Keys,
+    pub handler: Handler,
+    direct: Option<fn(&[Bytes], u64) -> Option<Direct>>,
+}
+
+bitflags::bitflags! {
+    /// The properties of a command.
+    #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+    pub(super) struct Flags: u8 {
+        /// It may change keys.
+        const WRITE = 1;
+        /// It reads keys and changes none.
+        const READONLY = 1 << 1;
+        /// Only an admin may run it.
+        const ADMIN = 1 << 2;
+        /// A script may not run it.
+        const NOSCRIPT = 1 << 3;
+        /// Redis lists it as taking constant time.
+        const FAST = 1 << 4;
+        /// It may be sent before authentication.
+        const NO_AUTH = 1 << 5;
+        /// It is refused after `MULTI`.
+        const NO_MULTI = 1 << 6;
+        /// It runs at once after `MULTI`, instead of being queued.
+        const IMMEDIATE = 1 << 7;
+    }
+}
+
+impl Flags {
+    /// Returns the names under which `COMMAND` reports the flags.
+    pub(super) fn names(self) -> impl Iterator<Item = &'static str> {
+        const NAMES: [(Flags, &str); 7] = [
+            (Flags::WRITE, "write"),
+            (Flags::READONLY, "readonly"),
+            (Flags::ADMIN, "admin"),
+            (Flags::NOSCRIPT, "noscript"),
+            (Flags::FAST, "fast"),
+            (Flags::NO_AUTH, "no_auth"),
+            (Flags::NO_MULTI, "no_multi"),
+        ];
+        NAMES.into_iter().filter(move |(flag, _)| self.contains(*flag)).map(|(_, name)| name)
+    }
+}
+
+/// Which arguments of a command are keys.
+#[derive(Clone, Copy)]
+pub(super) enum Keys {
+    None,
+    /// Every `step`-th argument from `first` to `last`. A negative `last` counts from the end.
+    Range {
+        first: usize,
+        last: isize,
+        step: usize,
+        access: Access,
+    },
+    /// The second argument after the name is the number of keys, which follow it.
+    Script,
+}
+
+impl Keys {
+    /// The first argument after the name.
+    pub(super) const fn first(access: Access) -> Self {
+        Self::Range { first: 1, last: 1, step: 1, access }
+    }
+
+    /// All arguments after the name.
+    pub(super) const fn all(access: Access) -> Self {
+        Self::Range { first: 1, last: -1, step: 1, access }
+    }
+}
+
+/// The permissions that a command needs on its keys. A write needs read permission too if its reply, or the
+/// value of another key, depends on the contents of the value. Existence, length and TTL do not count.
+#[derive(Clone, Copy)]
+pub(super) enum Access {
+    Read,
+    Write,
+    ReadWrite,
+    /// Write, and read if the options include `GET`.
+    Set,
+    /// Read on the first key, and write on the second.
+    Copy,
+    /// Read on the first key, and write on both.
+    Rename,
+}
+
+/// The implementation of a command. It receives all arguments including the name, and may rely on the arity.
+#[derive(Clone, Copy)]
+pub(super) enum Handler {
+    /// Needs at most keys and the time, so it can be part of a transaction or a script. It may run
+    /// repeatedly.
+    Data(fn(&mut Overlay, &[Bytes]) -> Result<Value, Stop>),
+    /// Needs the connection's state.
+    Session(fn(&mut Session, &[Bytes]) -> Value),
+    /// Needs the connection's state, and may wait.
+    Async(for<'a> fn(&'a mut Session, &'a [Bytes]) -> BoxFuture<'a, Result<Value, OutcomeUnknown>>),
+    /// Returns the script to run, or an error reply.
+    Script(fn(&Session, &[Bytes]) -> Result<Arc<dyn Script>, Value>),
+    /// The next argument selects one of these. One without `|` in its name serves the command alone.
+    Subcommands(&'static [Command]),
+}
+
+/// A script with its arguments.
+pub(super) trait Script: Send + Sync {
+    /// Runs the script from its start, and blocks meanwhile. It is called again after [`Stop::Missing`] and
+    /// after a conflict.
+    fn run(&self, overlay: &mut Overlay) -> Result<Value, Stop>;
+}
+
+/// A command as operations of the store, which need no earlier read and so cannot conflict with other
+/// writers.
+pub(super) struct Direct {
+    /// At least one operation.
+    pub ops: Vec<Kind>,
+    /// Computes the command's reply from the results of `ops`.
+    pub reply: fn(&[Reply]) -> Value,
+}
+
+impl Command {
+    /// Returns a command without flags and keys.
+    pub(super) const fn new(name: &'static str, arity: i32, handler: Handler) -> Self {
+        Self { name, arity, flags: Flags::empty(), keys: Keys::None, handler, direct: None }
+    }
+
+    pub(super) const fn flags(self, flags: Flags) -> Self {
+        Self { flags, ..self }
+    }
+
+    pub(super) const fn keys(self, keys: Keys) -> Self {
+        Self { keys, ..self }
+    }
+
+    /// Adds a faster form of the handler, which must have the same effect and reply. It receives the
+    /// arguments and the Unix time in milliseconds, and returns `None` for arguments that only the handler
+    /// can serve.
+    pub(super) const fn direct(self, direct: fn(&[Bytes], u64) -> Option<Direct>) -> Self {
+        Self { direct: Some(direct), ..self }
+    }
+
+    /// Returns whether the arity allows `count` arguments, including the name.
+    pub(super) fn accepts(&self, count: usize) -> bool {
+        let arity = self.arity.unsigned_abs() as usize;
+        if self.arity < 0 { count >= arity } else { count == arity }
+    }
+
+    /// Returns whether [`Overlay::call`] can run the command.
+    pub(super) fn is_data(&self) -> bool {
+        matches!(self.handler, Handler::Data(_))
+    }
+
+    /// Returns whether the command may change keys.
+    pub(super) fn may_write(&self) -> bool {
+        match self.handler {
+            Handler::Script(_) => !self.flags.contains(Flags::READONLY),
+            _ => self.flags.contains(Flags::WRITE),
+        }
+    }
+
+    /// Returns the subcommand `name`, or for `None` the entry for the command alone.
+    fn subcommand(&self, name: Option<&[u8]>) -> Option<&'static Self> {
+        let Handler::Subcommands(subcommands) = self.handler else { return None };
+        subcommands.iter().find(|command| match (command.name.split_once('|'), name) {
+            (Some((_, own)), Some(name)) => own.as_bytes().eq_ignore_ascii_case(name),
+            (own, name) => own.is_none() && name.is_none(),
+        })
+    }
+}
+
+/// Returns all commands, without their subcommands.
+pub(super) fn all() -> impl Iterator<Item = &'static Command> {
+    TABLES.iter().copied().flatten()
+}
+
+/// Returns the command or subcommand with the [`Command::name`] `name`, in any case.
+pub(super) fn find(name: &[u8]) -> Option<&'static Command> {
+    let mut parts = name.splitn(2, |byte| *byte == b'|');
+    let command = find_top_level(parts.next()?)?;
+    parts.next().map_or(Some(command), |name| command.subcommand(Some(name)))
+}
+
+fn find_top_level(name: &[u8]) -> Option<&'static Command> {
+    static BY_NAME: LazyLock<HashMap<&'static [u8], &'static Command>> =
+        LazyLock::new(|| all().map(|command| (command.name.as_bytes(), command)).collect());
+    let mut buffer = [0; NAME_BYTES_MAX];
+    let lower = buffer.get_mut(..name.len())?;
+    lower.copy_from_slice(name);
+    lower.make_ascii_lowercase();
+    BY_NAME.get(&*lower).copied()
+}
+
+/// A known command with a valid number of arguments.
+#[derive(Clone)]
+pub(super) struct Request {
+    /// Its handler is never [`Handler::Subcommands`].
+    pub command: &'static Command,
+    /// The arguments, beginning with the name.
+    pub args: Vec<Bytes>,
+}
+
+impl Request {
+    /// Finds the command that `args` names.
+    ///
+    /// # Errors
+    /// Returns the reply to an unknown command or subcommand, or to a wrong number of arguments.
+    pub(super) fn resolve(args: Vec<Bytes>) -> Result<Self, Value> {
+        let Some(mut command) = args.first().and_then(|name| find_top_level(name)) else {
+            return Err(unknown_command(&args));
+        };
+        if let Handler::Subcommands(_) = command.handler {
+            let name = args.get(1).map(|name| &name[..]);
+            command = command.subcommand(name).ok_or_else(|| match name {
+                None => error::arity(command.name),
+                Some(name) => Value::error(format!(
+                    "ERR unknown subcommand '{}'. Try {} HELP.",
+                    quote(name, QUOTED_BYTES_MAX),
+                    command.name.to_ascii_uppercase()
+                )),
+            })?;
+        }
+        if command.accepts(args.len()) { Ok(Self { command, args }) } else { Err(error::arity(command.name)) }
+    }
+
+    /// Returns the declared keys, with repetitions. A script with an invalid number of keys has none.
+    pub(super) fn keys(&self) -> std::iter::StepBy<std::slice::Iter<'_, Bytes>> {
+        let (keys, step) = match self.command.keys {
+            Keys::None => (None, 1),
+            Keys::Range { first, last, step, .. } => {
+                let last = usize::try_from(last).ok().or_else(|| self.args.len().checked_add_signed(last));
+                (last.and_then(|last| self.args.get(first..=last)), step)
+            }
+            Keys::Script => {
+                let count = self.args.get(2).and_then(|count| usize::try_from(parse_integer(count)?).ok());
+                (count.and_then(|count| self.args.get(3..)?.get(..count)), 1)
+            }
+        };
+        keys.unwrap_or_default().iter().step_by(step.max(1))
+    }
+
+    /// Checks that `caller` may run the command on its keys, and that the store can hold its keys and values.
+    ///
+    /// # Errors
+    /// Returns the error reply if not.
+    pub(super) fn check(&self, caller: &Caller) -> Result<(), Value> {
+        if self.command.flags.contains(Flags::ADMIN) {
+            caller.check_admin().map_err(error::reply)?;
+        }
+        if matches!(self.command.handler, Handler::Script(_)) {
+            caller.check_script().map_err(error::reply)?;
+        }
+        for (index, key) in self.keys().enumerate() {
+            if !(1..=KEY_BYTES_MAX).contains(&key.len()) {
+                let message =
+                    format!("ERR the key is {} bytes: keys must be 1 to {KEY_BYTES_MAX} bytes", key.len());
+                return Err(Value::error(message));
+            }
+            for permission in self.permissions(index) {
+                caller.check_key(*permission, key).map_err(error::reply)?;
+            }
+        }
+        if self.command.flags.contains(Flags::WRITE) {
+            self.args.iter().try_for_each(|arg| check_value_length(arg.len()))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the permissions that the key at `index` of [`Self::keys`] needs.
+    fn permissions(&self, index: usize) -> &'static [Permission] {
+        let access = match self.command.keys {
+            Keys::Range { access, .. } => access,
+            _ if self.command.may_write() => Access::ReadWrite,
+            _ => Access::Read,
+        };
+        let has_get = || self.args.iter().skip(3).any(|option| option.eq_ignore_ascii_case(b"get"));
+        match (access, index) {
+            (Access::Read, _) | (Access::Copy, 0) => &[Permission::Read],
+            (Access::ReadWrite, _) | (Access::Rename, 0) => &[Permission::Read, Permission::Write],
+            (Access::Set, _) if has_get() => &[Permission::Read, Permission::Write],
+            (Access::Write | Access::Set | Access::Copy | Access::Rename, _) => &[Permission::Write],
+        }
+    }
+
+    /// Returns the command as operations of the store, if it has such a form with these arguments.
+    pub(super) fn direct(&self, now_ms: u64) -> Option<Direct> {
+        self.command.direct.and_then(|direct| direct(&self.args, now_ms))
+    }
+}
+
+/// Checks that the store can hold a value of `bytes`.
+///
+/// # Errors
+/// Returns the error reply if not.
+pub(super) fn check_value_length(bytes: usize) -> Result<(), Value> {
+    if bytes > VALUE_BYTES_MAX {
+        return Err(Value::error("ERR string exceeds maximum allowed size (proto-max-bulk-len)"));
+    }
+    Ok(())
+}
+
+fn unknown_command(args: &[Bytes]) -> Value {
+    let name = args.first().map(|name| quote(name, QUOTED_BYTES_MAX)).unwrap_or_default();
+    let mut quoted = String::new();
+    for arg in args.iter().skip(1) {
+        let Some(remaining @ 1..) = QUOTED_BYTES_MAX.checked_sub(quoted.len()) else { break };
+        quoted += &format!("'{}' ", quote(arg, remaining));
+    }
+    Value::error(format!("ERR unknown command '{name}', with args beginning with: {quoted}"))
+}
+
+/// Returns the start of `text` for an error message. Like Redis, it stops at a zero byte.
+pub(super) fn quote(text: &[u8], bytes_max: usize) -> String {
+    let start: Vec<u8> = text.iter().copied().take(bytes_max).take_while(|byte| *byte != 0).collect();
+    String::from_utf8_lossy(&start).into_owned()
+}

@@ -1,0 +1,477 @@
+//! [`RedisServer`], and the loop of one connection.
+//!
+//! ```text
+//!   socket --> input --> Parser --> dispatch --> Pipeline --> Output --> socket
+//!                                                 |    ^
+//!                                                 v    |
+//!                                                 engine
+//! ```
+//!
+//! One task drives all stages, including the commands in flight. Each pass moves everything that is ready, so
+//! replies that complete together leave in one write.
+//!
+//! # Clients that do not read
+//!
+//! Many libraries write a whole pipeline before they read its first reply. If the server stopped reading as
+//! soon as it could not write, both sides would wait forever. The connection therefore runs commands until it
+//! holds 8 MiB of replies, and then buffers up to 16 MiB of further commands. Beyond that it stops reading,
+//! which only slows a client that reads too. If the client takes nothing for 10 seconds, the connection
+//! discards the commands that it has not started, and ends with an error reply.
+//!
+//! # Closing
+//!
+//! The connection answers every command that it has started, up to the first whose outcome is unknown. Only
+//! `CLIENT KILL`, eviction and the end of a shutdown's drain close it at once.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::io;
+use std::mem::MaybeUninit;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_env::tls::Tls;
+use flotilla_gateway::{Call, Gateway};
+use flotilla_server::auth::Access;
+use flotilla_server::quota::{ClientQuota, NodeQuota, Reservation};
+use flotilla_server::redis_listener::{Connection as Socket, RedisListener};
+use futures::future::BoxFuture;
+use futures::stream::{FuturesUnordered, StreamExt};
+use tokio::io::{AsyncRead, AsyncWriteExt, ReadBuf};
+use tokio::time::{Sleep, sleep, timeout};
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+
+use super::command::{Flags, Request};
+use super::dispatch::{self, Step};
+use super::engine::Engine;
+use super::error::OutcomeUnknown;
+use super::metrics::{RedisMetrics, Timer};
+use super::output::Output;
+use super::parser::{Parser, ProtocolError, request_bytes};
+use super::pipeline::{Batch, Pipeline, Ticket};
+use super::server::{NodeInfo, Server};
+use super::session::Session;
+use super::value::{Protocol, Value};
+
+/// The most that one read takes from the socket, and one pass from the input.
+const READ_BYTES: usize = 16 * 1024;
+/// The unsent replies at which no more commands are admitted.
+const OUTPUT_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// The commands that are buffered while none are admitted because of unsent replies.
+const INPUT_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Replaces both limits until the client has authenticated.
+const UNAUTHENTICATED_BYTES_MAX: usize = 64 * 1024;
+/// How long a client may take no reply while both limits are reached.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+const STALLED: &str = "ERR the pipeline exceeds the limit of 8 MiB of unread replies and 16 MiB of commands, \
+                       so this command and all later ones were not run: read replies while sending, or send \
+                       shorter pipelines";
+/// The size above which a request or the unsent replies need the node to have memory.
+const LARGE_BYTES: usize = 256 * 1024;
+/// How often a large request waits a second for memory. Then it is read anyway, and if the node has too
+/// little, it closes the connections that hold the most.
+const MEMORY_WAITS_MAX: usize = 10;
+/// The unit in which commands count against the connection's quota.
+const RESERVATION_BYTES: usize = 64 * 1024;
+/// The number of passes after which a busy connection lets other tasks run.
+const PASSES_MAX: usize = 4;
+/// How long input is read and discarded before the socket is closed.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The Redis port of one node. Cheap to clone.
+#[derive(Clone)]
+pub struct RedisServer {
+    server: Arc<Server>,
+    metrics: Arc<RedisMetrics>,
+}
+
+impl RedisServer {
+    /// Creates a server that runs commands on `gateway`, for the users that `access` admits.
+    pub fn new(gateway: &Gateway, access: Access, info: NodeInfo) -> Self {
+        let server = Server::new(Engine::new(gateway.clone()), access, info);
+        Self { server, metrics: Arc::new(RedisMetrics::new()) }
+    }
+
+    /// Returns the counts of commands and connections.
+    pub fn metrics(&self) -> Arc<RedisMetrics> {
+        self.metrics.clone()
+    }
+
+    /// Serves `listener`. Once `stop` is cancelled, each connection answers the commands that it has started
+    /// and closes, and then the future ends.
+    pub async fn serve(
+        self,
+        listener: RedisListener,
+        tls: Option<Tls>,
+        quota: Arc<NodeQuota>,
+        stop: CancellationToken,
+    ) {
+        // Polling a token takes its lock, so each connection gets its own.
+        let serve = |socket| self.clone().serve_connection(socket, stop.child_token());
+        listener.serve(tls, quota, &stop, serve).await;
+    }
+
+    async fn serve_connection(self, mut socket: Socket, stop: CancellationToken) {
+        let _open = self.metrics.open_connection();
+        let (quota, certificate) = (socket.quota().clone(), socket.certificate().cloned());
+        let mut session = Session::new(&self.server, quota, socket.local_address(), certificate);
+        let (engine, killed) = (session.engine().clone(), session.killed());
+        {
+            let mut connection = Connection::new(&mut socket, &engine, &self.metrics, stop);
+            tokio::select! {
+                biased;
+                () = killed.cancelled() => {}
+                () = connection.run(&mut session) => {}
+            }
+        }
+        drop(session);
+        // Closing a socket with unread data resets it, and the client could lose the last replies.
+        let linger = async {
+            socket.shutdown().await?;
+            tokio::io::copy(&mut socket, &mut tokio::io::sink()).await
+        };
+        drop(Box::pin(timeout(LINGER_TIMEOUT, linger)).await);
+    }
+}
+
+/// What a connection must do before it admits further commands.
+enum Event {
+    /// Run a command that needs the session.
+    Barrier(Request, Ticket),
+    /// Wait for memory for a large request.
+    LargeRequest,
+    /// Close the socket.
+    Close,
+}
+
+/// How much of the socket still works.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SocketState {
+    Open,
+    /// The client has finished sending, but may still read.
+    HalfClosed,
+    Failed,
+}
+
+struct Connection<'a> {
+    socket: &'a mut Socket,
+    state: SocketState,
+    quota: ClientQuota,
+    engine: &'a Engine,
+    metrics: &'a RedisMetrics,
+    /// The signal of a shutdown. It is `None` once the connection admits no more commands and discards input.
+    admitting_until: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
+    /// The bytes that have been read and not parsed.
+    input: VecDeque<u8>,
+    parser: Parser,
+    /// Whether the incomplete request has waited for memory, and so counts with its announced size.
+    has_waited_for_memory: bool,
+    reservations: Vec<Reservation>,
+    pipeline: Pipeline<'a>,
+    in_flight: FuturesUnordered<BoxFuture<'a, (Ticket, Vec<Value>)>>,
+    output: Output,
+    /// Runs while both the input and the output are full, from when this many bytes had been sent.
+    stall: Option<(u64, Pin<Box<Sleep>>)>,
+    /// Copies of the session's state, which a barrier borrows while it runs.
+    call: Option<Call>,
+    protocol: Protocol,
+    is_authenticated: bool,
+}
+
+impl<'a> Connection<'a> {
+    fn new(
+        socket: &'a mut Socket,
+        engine: &'a Engine,
+        metrics: &'a RedisMetrics,
+        stop: CancellationToken,
+    ) -> Self {
+        let quota = socket.quota().clone();
+        Self {
+            socket,
+            state: SocketState::Open,
+            output: Output::new(quota.clone()),
+            quota,
+            engine,
+            metrics,
+            admitting_until: Some(Box::pin(stop.cancelled_owned())),
+            input: VecDeque::new(),
+            parser: Parser::default(),
+            has_waited_for_memory: false,
+            reservations: Vec::new(),
+            pipeline: Pipeline::default(),
+            in_flight: FuturesUnordered::new(),
+            stall: None,
+            call: None,
+            protocol: Protocol::default(),
+            is_authenticated: false,
+        }
+    }
+
+    /// Serves commands until the socket is to be closed.
+    async fn run(&mut self, session: &mut Session) {
+        loop {
+            match poll_fn(|cx| self.poll(cx, Some(&mut *session))).await {
+                Event::Barrier(request, ticket) => {
+                    let barrier = Box::pin(dispatch::run(session, request));
+                    let Some(reply) = self.meanwhile(barrier).await else { return };
+                    self.pipeline.complete(ticket, reply.into_iter().collect());
+                    (self.call, self.protocol) = (None, session.protocol());
+                    if session.is_closing() {
+                        self.stop_admitting();
+                    }
+                }
+                Event::LargeRequest => {
+                    let wait = Box::pin(wait_for_memory(self.quota.clone(), self.parser.announced_bytes()));
+                    let Some(()) = self.meanwhile(wait).await else { return };
+                    self.has_waited_for_memory = true;
+                    self.update_reservations();
+                }
+                Event::Close => return,
+            }
+        }
+    }
+
+    /// Awaits `future`, while doing everything except admit commands. Returns `None` if the socket is to be
+    /// closed first.
+    async fn meanwhile<T>(&mut self, future: impl Future<Output = T>) -> Option<T> {
+        let mut future = pin!(future);
+        poll_fn(|cx| match future.as_mut().poll(cx) {
+            Poll::Ready(output) => Poll::Ready(Some(output)),
+            Poll::Pending => self.poll(cx, None).map(|_| None),
+        })
+        .await
+    }
+
+    /// Advances all stages. Without `session`, it admits no commands, and its only event is [`Event::Close`].
+    fn poll(&mut self, cx: &mut Context<'_>, mut session: Option<&mut Session>) -> Poll<Event> {
+        if self.admitting_until.as_mut().is_some_and(|stop| stop.as_mut().poll(cx).is_ready()) {
+            self.stop_admitting();
+        }
+        for _ in 0..PASSES_MAX {
+            let mut has_progressed = self.receive(cx);
+            if let Some(session) = &mut session {
+                has_progressed |= self.admit(session);
+            }
+            has_progressed |= self.execute(cx);
+            if let Some((request, ticket)) = self.pipeline.next_barrier() {
+                return Poll::Ready(Event::Barrier(request, ticket));
+            }
+            let sent_bytes = self.output.sent_bytes();
+            let is_flushed = self.send(cx);
+            has_progressed |= self.output.sent_bytes() != sent_bytes;
+            has_progressed |= self.check_stall(cx);
+            self.update_reservations();
+            let has_ended = !self.is_admitting() || self.state != SocketState::Open && self.input.is_empty();
+            if has_ended && is_flushed && self.pipeline.is_empty() || self.quota.is_evicted() {
+                return Poll::Ready(Event::Close);
+            }
+            if session.is_some() && self.needs_memory() {
+                return Poll::Ready(Event::LargeRequest);
+            }
+            if !has_progressed {
+                return Poll::Pending;
+            }
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    }
+
+    fn is_admitting(&self) -> bool {
+        self.admitting_until.is_some()
+    }
+
+    fn stop_admitting(&mut self) {
+        (self.admitting_until, self.input, self.parser) = (None, VecDeque::new(), Parser::default());
+    }
+
+    /// Ends the connection with `error` as its last reply.
+    fn refuse(&mut self, error: impl Into<String>) {
+        self.stop_admitting();
+        self.pipeline.push_last_reply(Value::error(error));
+    }
+
+    fn is_output_full(&self) -> bool {
+        let bytes_max = if self.is_authenticated { OUTPUT_BYTES_MAX } else { UNAUTHENTICATED_BYTES_MAX };
+        let unsent_bytes = self.output.unsent_bytes();
+        unsent_bytes >= bytes_max || unsent_bytes >= LARGE_BYTES && !self.quota.has_memory(0)
+    }
+
+    /// A read does not fail for lack of memory, so a connection that is short of it runs one command at a
+    /// time.
+    fn can_admit(&self) -> bool {
+        let has_memory = self.pipeline.is_empty() || self.quota.has_memory(0);
+        self.is_admitting() && self.pipeline.can_admit() && has_memory && !self.is_output_full()
+    }
+
+    fn is_input_full(&self) -> bool {
+        let bytes_max = if self.is_authenticated { INPUT_BYTES_MAX } else { UNAUTHENTICATED_BYTES_MAX };
+        self.input.len() >= bytes_max
+    }
+
+    fn needs_memory(&self) -> bool {
+        !self.has_waited_for_memory && self.parser.announced_bytes() > LARGE_BYTES
+    }
+
+    /// Reads once, if more input is wanted. Returns whether anything happened.
+    fn receive(&mut self, cx: &mut Context<'_>) -> bool {
+        let wants_input = self.input.is_empty() || self.is_output_full() && !self.is_input_full();
+        if self.state != SocketState::Open || !wants_input {
+            return false;
+        }
+        // The buffer is on the stack, so an idle connection has none.
+        let mut buffer = [MaybeUninit::uninit(); READ_BYTES];
+        let mut buffer = ReadBuf::uninit(&mut buffer);
+        match Pin::new(&mut *self.socket).poll_read(cx, &mut buffer) {
+            Poll::Pending => return false,
+            Poll::Ready(Ok(())) if buffer.filled().is_empty() => self.state = SocketState::HalfClosed,
+            Poll::Ready(Ok(())) if self.is_admitting() => self.input.extend(buffer.filled()),
+            Poll::Ready(Ok(())) => {}
+            // TLS reports this if the client shuts the socket down without a closing alert.
+            Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                self.state = SocketState::HalfClosed;
+            }
+            Poll::Ready(Err(_)) => self.fail(),
+        }
+        true
+    }
+
+    // A client may send a few commands and close without reading. Its writes still run, as in Redis. A long
+    // backlog does not, because it could overwrite what the client writes on its next connection.
+    fn fail(&mut self) {
+        self.state = SocketState::Failed;
+        self.input.truncate(READ_BYTES);
+    }
+
+    /// Parses and admits commands while the limits allow. Returns whether it consumed any input.
+    fn admit(&mut self, session: &mut Session) -> bool {
+        let (mut input, mut consumed) = (std::mem::take(&mut self.input), 0);
+        let available = input.as_slices().0;
+        let mut rest = available.get(..READ_BYTES).unwrap_or(available);
+        while !rest.is_empty() && self.can_admit() {
+            self.is_authenticated = session.is_authenticated();
+            let rest_bytes = rest.len();
+            match self.parser.parse(&mut rest, self.is_authenticated) {
+                Ok(Some(arguments)) => self.admit_one(session, arguments),
+                Ok(None) => {}
+                Err(error) => self.on_protocol_error(error),
+            }
+            consumed += rest_bytes - rest.len();
+        }
+        if consumed < input.len() && self.is_admitting() {
+            input.drain(..consumed);
+            self.input = input;
+        }
+        consumed > 0
+    }
+
+    fn admit_one(&mut self, session: &mut Session, arguments: Vec<Bytes>) {
+        self.has_waited_for_memory = false;
+        let bytes = request_bytes(&arguments);
+        let (command, step) = dispatch::admit(session, arguments);
+        // The client cannot receive the reply, and the read could be of a large value.
+        if self.state == SocketState::Failed && command.is_some_and(|it| it.flags.contains(Flags::READONLY)) {
+            return;
+        }
+        let operation = self.metrics.count(command);
+        let is_queued = matches!(step, Step::Reply(Value::Simple(_)));
+        let timer = operation.filter(|_| !is_queued).map(|it| Timer::start(self.metrics.requests(), it));
+        if self.call.is_none() && matches!(step, Step::Keyed(_)) {
+            self.call = Some(session.call());
+        }
+        self.pipeline.push(step, bytes, timer);
+    }
+
+    fn on_protocol_error(&mut self, error: ProtocolError) {
+        if error != ProtocolError::Http {
+            return self.refuse(format!("ERR Protocol error: {error}"));
+        }
+        tracing::warn!(
+            client = self.quota.address().map(tracing::field::display),
+            "closing a connection that sent an HTTP request to the Redis port; a web page may be trying to \
+             send commands through its visitor's browser"
+        );
+        self.stop_admitting();
+    }
+
+    /// Starts and polls commands, and encodes the replies that are due. Returns whether any has completed.
+    fn execute(&mut self, cx: &mut Context<'_>) -> bool {
+        while let Some(call) = &self.call
+            && let Some(Batch { requests, ticket }) = self.pipeline.next_batch()
+        {
+            let (engine, call) = (self.engine, call.clone());
+            // Two futures, because the common one is much smaller.
+            self.in_flight.push(match <[Request; 1]>::try_from(requests) {
+                Ok([request]) => {
+                    Box::pin(async move { (ticket, engine.run(&call, &request).await.into_iter().collect()) })
+                }
+                Err(requests) => Box::pin(async move { (ticket, engine.run_all(&call, requests).await) }),
+            });
+        }
+        let mut has_completed = false;
+        while let Poll::Ready(Some((ticket, replies))) = self.in_flight.poll_next_unpin(cx) {
+            self.pipeline.complete(ticket, replies);
+            has_completed = true;
+        }
+        match self.pipeline.reply(&mut self.output, self.protocol) {
+            Ok(has_replied) => has_completed || has_replied,
+            // Clients take any error reply for "not done", so the only truthful reply is none.
+            Err(OutcomeUnknown) => {
+                self.stop_admitting();
+                self.in_flight.clear();
+                self.pipeline = Pipeline::default();
+                true
+            }
+        }
+    }
+
+    /// Writes what the socket takes, and returns whether no reply is left.
+    fn send(&mut self, cx: &mut Context<'_>) -> bool {
+        if self.state != SocketState::Failed {
+            match self.output.poll_send(cx, &mut *self.socket) {
+                Poll::Pending => return false,
+                Poll::Ready(Ok(())) => return true,
+                Poll::Ready(Err(_)) => self.fail(),
+            }
+        }
+        self.output.discard();
+        true
+    }
+
+    /// Ends a pipeline that can make no progress, and returns whether it did so.
+    fn check_stall(&mut self, cx: &mut Context<'_>) -> bool {
+        let (is_full, sent_bytes) = (self.is_input_full() && self.is_output_full(), self.output.sent_bytes());
+        self.stall.take_if(|(sent_before, _)| !is_full || *sent_before != sent_bytes);
+        if !is_full {
+            return false;
+        }
+        let (_, timer) = self.stall.get_or_insert_with(|| (sent_bytes, Box::pin(sleep(STALL_TIMEOUT))));
+        let has_stalled = timer.as_mut().poll(cx).is_ready();
+        if has_stalled {
+            self.refuse(STALLED);
+        }
+        has_stalled
+    }
+
+    /// Counts the buffered and the unanswered commands against the quota. The output counts itself.
+    fn update_reservations(&mut self) {
+        let incomplete = if self.needs_memory() { 0 } else { self.parser.announced_bytes() };
+        let count = (self.input.len() + incomplete + self.pipeline.bytes()) / RESERVATION_BYTES;
+        if count == 0 {
+            self.reservations = Vec::new();
+        }
+        self.reservations.truncate(count);
+        let missing = self.reservations.len()..count;
+        self.reservations.extend(missing.filter_map(|_| self.quota.reserve(RESERVATION_BYTES)));
+    }
+}
+
+async fn wait_for_memory(quota: ClientQuota, bytes: usize) {
+    for _ in 0..MEMORY_WAITS_MAX {
+        if quota.wait_for_memory(bytes).await {
+            return;
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! Error replies. Each means that the command was not carried out, because clients understand it so.
+
+use flotilla_gateway::{Error, Reason};
+
+use super::parser::parse_integer;
+use super::value::Value;
+
+/// A write may have been applied although it failed. The protocol cannot say so, and the connection is closed
+/// instead.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct OutcomeUnknown;
+
+/// Returns the reply to an error that had no effect, with the code on which Redis clients act.
+pub(super) fn reply(error: impl Into<Error>) -> Value {
+    let Error { reason, message } = error.into();
+    let code = match reason {
+        Reason::Unauthenticated => "NOAUTH",
+        Reason::PermissionDenied => "NOPERM",
+        Reason::DiskFull => "OOM",
+        Reason::ReadOnly => "READONLY",
+        Reason::Overloaded => "TRYAGAIN",
+        Reason::NotInitialized | Reason::ShuttingDown | Reason::Unavailable => "CLUSTERDOWN",
+        _ => "ERR",
+    };
+    // A Redis client cannot choose the node's timeout.
+    let message = message.strip_suffix(", or increase the timeout").unwrap_or(&message);
+    Value::error(format!("{code} {message}"))
+}
+
+/// Returns the reply to the error of a write.
+///
+/// # Errors
+/// Fails if the write may have been applied.
+pub(super) fn outcome(error: Error) -> Result<Value, OutcomeUnknown> {
+    if error.is_outcome_unknown() { Err(OutcomeUnknown) } else { Ok(reply(error)) }
+}
+
+/// Returns the reply to an unknown or contradictory option.
+pub(super) fn syntax() -> Value {
+    Value::error("ERR syntax error")
+}
+
+/// Returns the reply to an argument or a value that is not a signed 64-bit integer.
+pub(super) fn not_an_integer() -> Value {
+    Value::error("ERR value is not an integer or out of range")
+}
+
+/// Returns the reply to the command `name` with too few or too many arguments.
+pub(super) fn arity(name: &str) -> Value {
+    Value::error(format!("ERR wrong number of arguments for '{name}' command"))
+}
+
+/// Parses a signed 64-bit integer.
+///
+/// # Errors
+/// Returns [`not_an_integer`] for anything else.
+pub(super) fn integer(text: &[u8]) -> Result<i64, Value> {
+    parse_integer(text).ok_or_else(not_an_integer)
+}

@@ -1,0 +1,212 @@
+//! Group commit: units that write the same keys share one overlay and one commit.
+//!
+//! Concurrent attempts on one key would conflict, and only one of them would succeed in each commit. Units
+//! that declare the same set of keys therefore wait in a queue, whose task takes all that are waiting for its
+//! next attempt. Correctness does not depend on which units share a queue.
+//!
+//! * The task belongs to no connection, so a client that disconnects does not disturb the others. Its unit is
+//!   skipped unless an attempt with it has begun.
+//! * If a batch exceeds a limit, it is halved until the unit at fault fails alone.
+//! * If the outcome of a commit is unknown, it is unknown for every unit in it.
+//!
+//! # Fairness between gateways
+//!
+//! A gateway that commits without a break wins every conflict: it starts its next attempt as soon as its
+//! commit is applied, which is before any other gateway can have read the result. It does not learn of the
+//! losers. A busy queue therefore pauses at regular intervals, and after every commit if it has recently had
+//! a conflict. Pauses are measured in *rounds*, the duration of the latest attempt.
+
+use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::hash::{BuildHasher, RandomState};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use flotilla_gateway::{Error, Reason};
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::engine::{Attempt, Engine, contended, may_be_caused_by_one_part, round_since};
+use super::unit::{Ending, Unit};
+
+/// The number of units that share one commit.
+const BATCH_UNITS_MAX: usize = 256;
+/// The number of units that may wait in one queue.
+const QUEUE_UNITS_MAX: usize = 16 * 1024;
+/// A queue without conflicts pauses once it has made this many commits, and has been busy for this long.
+const COMMITS_BETWEEN_PAUSES: usize = 8;
+const TIME_BETWEEN_PAUSES: Duration = Duration::from_millis(100);
+/// For how long after a conflict a queue pauses after every commit.
+const CONFLICT_MEMORY: Duration = Duration::from_secs(1);
+
+/// The queues of a node, by the hash of their keys. A queue exists only while it is in use.
+#[derive(Default)]
+pub(super) struct Queues {
+    hasher: RandomState,
+    senders: Mutex<HashMap<u64, mpsc::Sender<Waiter>>>,
+}
+
+struct Waiter {
+    /// Freed if the client disconnects.
+    unit: Weak<Unit>,
+    /// When it is too late to begin an attempt.
+    deadline: Instant,
+    ending: oneshot::Sender<Ending>,
+}
+
+impl Waiter {
+    fn end(self, ending: Ending) {
+        // The client may have disconnected.
+        let _ = self.ending.send(ending);
+    }
+}
+
+impl Queues {
+    /// Returns the queue of `unit`, or `None` if it should run alone. A unit that only reads causes no
+    /// conflict. One with watches must run alone, because a failed watch would fail the commit of the others.
+    pub fn queue_of(&self, unit: &Unit) -> Option<u64> {
+        if !unit.watches.is_empty() || !unit.actions.iter().any(|action| action.request.command.may_write()) {
+            return None;
+        }
+        let keys: BTreeSet<_> = unit.actions.iter().flat_map(|action| action.request.keys()).collect();
+        (!keys.is_empty()).then(|| self.hasher.hash_one(keys))
+    }
+
+    /// Adds `unit` to `queue`, and waits until it has ended.
+    pub async fn submit(&self, engine: &Engine, queue: u64, unit: &Arc<Unit>) -> Ending {
+        let (ending, receiver) = oneshot::channel();
+        let waiter = Waiter { unit: Arc::downgrade(unit), deadline: unit.call.deadline(), ending };
+        let start = || {
+            let (sender, arrivals) = mpsc::channel(QUEUE_UNITS_MAX);
+            engine.gateway().env().spawner.spawn(Worker::new(engine.clone(), queue, arrivals).run());
+            sender
+        };
+        let sent = self.senders.lock().entry(queue).or_insert_with(start).try_send(waiter);
+        match sent {
+            Ok(()) => receiver.await.unwrap_or_else(|_| {
+                Ending::Failed(Error::new(Reason::OutcomeUnknown, "the node shut down during the request"))
+            }),
+            Err(mpsc::error::TrySendError::Closed(_)) => Ending::Failed(Error::shutting_down()),
+            Err(mpsc::error::TrySendError::Full(_)) => {
+                let message =
+                    format!("{QUEUE_UNITS_MAX} requests are already waiting for the same keys: retry");
+                Ending::Failed(Error::new(Reason::Overloaded, message))
+            }
+        }
+    }
+}
+
+/// The task of one queue.
+struct Worker {
+    engine: Engine,
+    queue: u64,
+    arrivals: mpsc::Receiver<Waiter>,
+    /// The units that have been taken from `arrivals` and have not ended, in order of arrival.
+    waiting: VecDeque<Waiter>,
+    batch_units_max: usize,
+    /// The time of the last pause, and the commits since.
+    paused_at: Instant,
+    commits: usize,
+    conflict_at: Option<Instant>,
+}
+
+impl Worker {
+    fn new(engine: Engine, queue: u64, arrivals: mpsc::Receiver<Waiter>) -> Self {
+        Self {
+            engine,
+            queue,
+            arrivals,
+            waiting: VecDeque::new(),
+            batch_units_max: BATCH_UNITS_MAX,
+            paused_at: Instant::now(),
+            commits: 0,
+            conflict_at: None,
+        }
+    }
+
+    async fn run(mut self) {
+        let mut round = round_since(Instant::now());
+        loop {
+            let units = self.next_batch();
+            if units.is_empty() {
+                if self.wait_for_arrival(round).await {
+                    continue;
+                }
+                return;
+            }
+            let (started, count) = (Instant::now(), units.len());
+            let attempt = Box::pin(self.engine.attempt(units)).await;
+            round = round_since(started);
+            match attempt {
+                Ok(Attempt::Committed(replies)) => {
+                    let done = self.waiting.drain(..replies.len().min(count));
+                    done.zip(replies).for_each(|(waiter, replies)| waiter.end(Ending::Done(replies)));
+                    self.batch_units_max = BATCH_UNITS_MAX.min(2 * self.batch_units_max);
+                    self.let_others_commit(round).await;
+                }
+                Ok(Attempt::Conflict) => {
+                    self.conflict_at = Some(Instant::now());
+                    self.engine.pause_randomly(round).await;
+                }
+                Ok(Attempt::Aborted(index, reply)) => {
+                    if let Some(waiter) = self.waiting.remove(index) {
+                        waiter.end(Ending::Aborted(reply));
+                    }
+                }
+                Err(error) if count > 1 && may_be_caused_by_one_part(&error) => {
+                    self.batch_units_max = count / 2
+                }
+                Err(error) => {
+                    self.waiting.drain(..count).for_each(|it| it.end(Ending::Failed(error.clone())))
+                }
+            }
+        }
+    }
+
+    /// Returns the units of the next attempt, which are the first in `waiting`.
+    fn next_batch(&mut self) -> Vec<Arc<Unit>> {
+        let (now, mut units) = (Instant::now(), Vec::new());
+        let mut earlier = std::mem::take(&mut self.waiting);
+        while units.len() < self.batch_units_max
+            && let Some(waiter) = earlier.pop_front().or_else(|| self.arrivals.try_recv().ok())
+        {
+            match waiter.unit.upgrade() {
+                Some(unit) if now < waiter.deadline => {
+                    units.push(unit);
+                    self.waiting.push_back(waiter);
+                }
+                _ => waiter.end(Ending::Failed(contended())),
+            }
+        }
+        self.waiting.append(&mut earlier);
+        units
+    }
+
+    /// Waits for a unit for as long as a pause, so that a single busy client is made to pause too. If none
+    /// arrives, removes the queue and returns false.
+    async fn wait_for_arrival(&mut self, round: Duration) -> bool {
+        let arrival = timeout(2 * round, self.arrivals.recv()).await.ok().flatten().or_else(|| {
+            // Units are sent under this lock, so none can arrive between the check and the removal.
+            let mut senders = self.engine.queues().senders.lock();
+            let arrival = self.arrivals.try_recv().ok();
+            if arrival.is_none() {
+                senders.remove(&self.queue);
+            }
+            arrival
+        });
+        self.waiting.extend(arrival);
+        !self.waiting.is_empty()
+    }
+
+    async fn let_others_commit(&mut self, round: Duration) {
+        self.commits += 1;
+        if self.conflict_at.is_some_and(|at| at.elapsed() < CONFLICT_MEMORY) {
+            self.engine.pause_randomly(round).await;
+        } else if self.commits >= COMMITS_BETWEEN_PAUSES && self.paused_at.elapsed() >= TIME_BETWEEN_PAUSES {
+            sleep(2 * round).await;
+        } else {
+            return;
+        }
+        (self.paused_at, self.commits) = (Instant::now(), 0);
+    }
+}

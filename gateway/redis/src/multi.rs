@@ -1,0 +1,227 @@
+//! `MULTI`, `EXEC`, `DISCARD`, `WATCH` and `UNWATCH`.
+//!
+//! `WATCH` reads the versions of its keys, and `EXEC` compares them in its commit. Nothing is kept in the
+//! store meanwhile. `EXEC` executes the queued commands on keys, and the scripts, as one [`Unit`]. Commands
+//! on the connection or the server, such as `CLIENT SETNAME`, run after that has been committed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use flotilla_gateway::{Call, Error, Reason};
+use flotilla_proto::kv_v1::Compare;
+use flotilla_proto::kv_v1::txn::Condition;
+use flotilla_server::auth::Permission;
+use flotilla_server::quota::{ClientQuota, Reservation};
+use flotilla_types::limits::TXN_OPS_MAX;
+use futures::StreamExt;
+use futures::future::BoxFuture;
+
+use super::command::{Access, Command, Flags, Handler, Keys, Request};
+use super::engine::Engine;
+use super::error::{self, OutcomeUnknown};
+use super::parser::request_bytes;
+use super::session::Session;
+use super::unit::{Action, Ending, Unit};
+use super::value::Value;
+
+/// The limits of the commands that one transaction queues.
+const QUEUED_COMMANDS_MAX: usize = 10_000;
+const QUEUED_BYTES_MAX: usize = 16 * 1024 * 1024;
+
+const CONTROL: Flags = Flags::NOSCRIPT.union(Flags::FAST);
+
+pub(super) const COMMANDS: &[Command] = &[
+    Command::new("multi", 1, Handler::Session(multi)).flags(CONTROL.union(Flags::NO_MULTI)),
+    Command::new("exec", 1, Handler::Async(exec)).flags(Flags::NOSCRIPT.union(Flags::IMMEDIATE)),
+    Command::new("discard", 1, Handler::Session(discard)).flags(CONTROL.union(Flags::IMMEDIATE)),
+    Command::new("watch", -2, Handler::Async(watch))
+        .flags(CONTROL.union(Flags::NO_MULTI))
+        .keys(Keys::all(Access::Read)),
+    Command::new("unwatch", 1, Handler::Session(unwatch)).flags(CONTROL),
+];
+
+/// A connection's watched keys and queued commands.
+#[derive(Default)]
+pub(super) struct Transaction {
+    /// `None` before `MULTI`.
+    queue: Option<Vec<Request>>,
+    queued_bytes: usize,
+    /// Whether a command was rejected after `MULTI`.
+    is_aborted: bool,
+    watches: BTreeMap<Bytes, Condition>,
+    /// Whether a `WATCH` could not read its keys. A client that pipelines has sent `EXEC` already, which must
+    /// not run without that protection.
+    has_failed_watch: bool,
+    memory: Vec<Reservation>,
+    unreserved_bytes: usize,
+}
+
+impl Transaction {
+    /// Returns the number of queued commands, or `None` before `MULTI`.
+    pub fn queued(&self) -> Option<usize> {
+        self.queue.as_ref().map(Vec::len)
+    }
+
+    /// Returns the number of watched keys.
+    pub fn watched(&self) -> usize {
+        self.watches.len()
+    }
+
+    /// Queues `request` and returns the reply.
+    ///
+    /// # Errors
+    /// Returns the error reply if the queue is full.
+    pub fn push(&mut self, request: Request, quota: &ClientQuota) -> Result<Value, Value> {
+        if !self.is_aborted {
+            let bytes = request_bytes(&request.args);
+            if self.queued() >= Some(QUEUED_COMMANDS_MAX) || self.queued_bytes + bytes > QUEUED_BYTES_MAX {
+                return Err(Value::error(format!(
+                    "ERR a transaction may queue {QUEUED_COMMANDS_MAX} commands and {QUEUED_BYTES_MAX} \
+                     bytes: split it"
+                )));
+            }
+            self.queued_bytes += bytes;
+            self.reserve(bytes, quota);
+            self.queue.get_or_insert_default().push(request);
+        }
+        Ok(Value::simple("QUEUED"))
+    }
+
+    /// Records that a request was rejected with the error `reply` before it ran, and returns the reply to
+    /// send.
+    pub fn reject(&mut self, reply: Value, is_exec: bool) -> Value {
+        if is_exec {
+            *self = Self::default();
+            return discarded(reply);
+        }
+        self.is_aborted = self.queue.is_some();
+        reply
+    }
+
+    fn reserve(&mut self, bytes: usize, quota: &ClientQuota) {
+        self.unreserved_bytes += bytes;
+        if let Some(reservation) = quota.reserve(self.unreserved_bytes) {
+            self.memory.push(reservation);
+            self.unreserved_bytes = 0;
+        }
+    }
+
+    /// Adds `keys` to the watched keys. One that is watched already keeps its version.
+    async fn watch(&mut self, engine: &Engine, call: &Call, keys: &[Bytes]) -> Result<(), Error> {
+        let new: BTreeSet<&Bytes> = keys.iter().filter(|key| !self.watches.contains_key(*key)).collect();
+        if self.watches.len() + new.len() > TXN_OPS_MAX {
+            let message = format!("a connection may watch {TXN_OPS_MAX} keys: watch fewer");
+            return Err(Error::new(Reason::TooLarge, message));
+        }
+        let new: Vec<_> = new.into_iter().map(|key| (key.clone(), ())).collect();
+        let mut reads = engine.read_keys(call, new).await?;
+        while let Some(gets) = reads.next().await {
+            for ((key, ()), reply) in gets? {
+                let condition = match reply.value {
+                    Some(_) => Condition::Version(reply.version),
+                    None => Condition::AbsentSince(reply.version),
+                };
+                self.reserve(request_bytes(std::slice::from_ref(&key)), &call.quota);
+                self.watches.insert(key, condition);
+            }
+        }
+        Ok(())
+    }
+}
+
+fn multi(session: &mut Session, _: &[Bytes]) -> Value {
+    session.transaction.queue = Some(Vec::new());
+    Value::OK
+}
+
+fn discard(session: &mut Session, args: &[Bytes]) -> Value {
+    match session.transaction.queue {
+        Some(_) => unwatch(session, args),
+        None => Value::error("ERR DISCARD without MULTI"),
+    }
+}
+
+fn unwatch(session: &mut Session, _: &[Bytes]) -> Value {
+    session.transaction = Transaction::default();
+    Value::OK
+}
+
+fn watch<'a>(session: &'a mut Session, args: &'a [Bytes]) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
+    Box::pin(async move {
+        let (engine, call) = (session.engine().clone(), session.call());
+        let call = Call { deadline: Some(call.deadline()), ..call };
+        let result = session.transaction.watch(&engine, &call, args.get(1..).unwrap_or_default()).await;
+        session.transaction.has_failed_watch |= result.is_err();
+        Ok(result.map_or_else(error::reply, |()| Value::OK))
+    })
+}
+
+/// Where the reply to a queued command comes from.
+enum Source {
+    Unit,
+    Known(Value),
+    AfterCommit(Request),
+}
+
+fn exec<'a>(session: &'a mut Session, _: &'a [Bytes]) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
+    Box::pin(async move {
+        let Some(queue) = session.transaction.queue.take() else {
+            return Ok(Value::error("ERR EXEC without MULTI"));
+        };
+        let Transaction { is_aborted, has_failed_watch, watches, memory: _memory, .. } =
+            std::mem::take(&mut session.transaction);
+        if is_aborted {
+            return Ok(Value::error("EXECABORT Transaction discarded because of previous errors."));
+        }
+        if has_failed_watch {
+            return Ok(Value::NullArray);
+        }
+        let (engine, call) = (session.engine().clone(), session.call());
+        if let Err(status) = watches.keys().try_for_each(|key| call.caller.check_key(Permission::Read, key)) {
+            return Ok(discarded(error::reply(status)));
+        }
+        let watches = watches.into_iter().map(|(key, condition)| Compare { key, condition: Some(condition) });
+        let (actions, sources) = prepare(session, &call, queue);
+        let unit = Arc::new(Unit { call, actions, watches: watches.collect() });
+        let mut results = match engine.execute(&unit).await {
+            Ending::Done(results) => results.into_iter(),
+            Ending::WatchFailed => return Ok(Value::NullArray),
+            Ending::Aborted(reply) => return Ok(discarded(reply)),
+            Ending::Failed(error) => return error::outcome(error).map(discarded),
+        };
+        let mut replies = Vec::with_capacity(sources.len());
+        for source in sources {
+            replies.push(match source {
+                Source::Unit => results.next().ok_or(OutcomeUnknown)?,
+                Source::Known(reply) => reply,
+                Source::AfterCommit(request) => super::dispatch::run(session, request).await?,
+            });
+        }
+        Ok(Value::Array(replies))
+    })
+}
+
+/// Sorts the queued commands, and checks their permissions again, which may have changed.
+fn prepare(session: &Session, call: &Call, queue: Vec<Request>) -> (Vec<Action>, Vec<Source>) {
+    let mut actions = Vec::new();
+    let mut sort = |request: Request| {
+        request.check(&call.caller)?;
+        let script = match request.command.handler {
+            Handler::Data(_) => None,
+            Handler::Script(prepare) => Some(prepare(session, &request.args)?),
+            _ => return Ok(Source::AfterCommit(request)),
+        };
+        actions.push(Action { request, script });
+        Ok(Source::Unit)
+    };
+    let sources = queue.into_iter().map(|request| sort(request).unwrap_or_else(Source::Known)).collect();
+    (actions, sources)
+}
+
+/// Returns the reply to an `EXEC` that had no effect because of the error `reply`.
+fn discarded(reply: Value) -> Value {
+    let Value::Error(error) = &reply else { return reply };
+    let cause = String::from_utf8_lossy(error.strip_prefix(b"ERR ").unwrap_or(error));
+    Value::error(format!("EXECABORT Transaction discarded because of: {cause}"))
+}

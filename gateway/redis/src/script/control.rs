@@ -1,0 +1,110 @@
+//! [`Control`]: the limits of a run, and the means to end it early.
+
+use std::time::{Duration, Instant};
+
+use flotilla_env::Rng;
+use flotilla_server::auth::Caller;
+use parking_lot::Mutex;
+
+use crate::Value;
+use crate::overlay::Stop;
+
+/// How long one run of a script may take. This is also when Redis calls a script busy.
+pub(super) const RUN_TIME_MAX: Duration = Duration::from_secs(5);
+/// The memory that one run may allocate in its VM, including garbage that is not collected yet.
+pub(super) const MEMORY_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// How long a script must have run before `SCRIPT KILL` ends it. The short scripts that happen to run at that
+/// moment are not meant.
+const KILLABLE_AFTER: Duration = Duration::from_millis(100);
+
+/// Returns the end of a run that has exceeded a limit.
+pub(super) fn exceeded(what: &str, bytes_max: usize) -> Stop {
+    Stop::Abort(Value::error(format!(
+        "ERR the script exceeded the limit of {} MiB for {what}, and nothing was written: split its work",
+        bytes_max >> 20
+    )))
+}
+
+/// Returns the end of a run that has exceeded [`MEMORY_BYTES_MAX`].
+pub(super) fn out_of_memory() -> Stop {
+    exceeded("its memory", MEMORY_BYTES_MAX)
+}
+
+/// The state of a VM's current run, which the VM shares with its callbacks and with `SCRIPT KILL`.
+#[derive(Default)]
+pub(super) struct Control(Mutex<Option<Run>>);
+
+struct Run {
+    caller: Caller,
+    /// This is real time also in a simulation, because it limits the use of a real thread.
+    started: Instant,
+    time_max: Duration,
+    random: Rng,
+    /// Why the run must end. Once this is set, every interrupt raises an error, so a script that catches one
+    /// meets the next before it can loop, call or return.
+    stop: Option<Stop>,
+}
+
+impl Control {
+    /// Starts a run.
+    pub fn begin(&self, caller: Caller, seed: u64, time_max: Duration) {
+        let run = Run { caller, started: Instant::now(), time_max, random: Rng::new(seed), stop: None };
+        *self.0.lock() = Some(run);
+    }
+
+    /// Ends the run, and returns why it was stopped if it was.
+    pub fn end(&self) -> Option<Stop> {
+        self.0.lock().take()?.stop
+    }
+
+    /// Fails if the run was stopped or has exceeded its time.
+    pub fn check(&self) -> mlua::Result<()> {
+        let mut run = self.0.lock();
+        let Some(run) = run.as_mut() else { return Ok(()) };
+        if run.stop.is_none() && run.started.elapsed() > run.time_max {
+            run.stop = Some(Stop::Abort(Value::error(format!(
+                "ERR the script exceeded the time limit of {:?}, and nothing was written: split its work",
+                run.time_max
+            ))));
+        }
+        if run.stop.is_some() { Err(stopped()) } else { Ok(()) }
+    }
+
+    /// Stops the run unless it was stopped before, and returns the error that unwinds the script.
+    pub fn stop(&self, stop: Stop) -> mlua::Error {
+        if let Some(run) = self.0.lock().as_mut() {
+            run.stop.get_or_insert(stop);
+        }
+        stopped()
+    }
+
+    /// Stops a long run if it is `killer`'s own or `killer` is an admin. Returns whether it did.
+    pub fn kill(&self, killer: &Caller) -> bool {
+        let is_admin = killer.is_admin();
+        let mut run = self.0.lock();
+        let Some(run) = run.as_mut() else { return false };
+        let is_killed =
+            run.started.elapsed() >= KILLABLE_AFTER && (is_admin || run.caller.name() == killer.name());
+        if is_killed {
+            run.stop = Some(Stop::Abort(Value::error("ERR Script killed by user with SCRIPT KILL...")));
+        }
+        is_killed
+    }
+
+    /// Returns the run's next random number, which is at least 0 and less than 1.
+    pub fn random(&self) -> f64 {
+        let bits = self.0.lock().as_ref().map_or(0, |run| run.random.next_u64());
+        (bits >> (u64::BITS - f64::MANTISSA_DIGITS)) as f64 / (1_u64 << f64::MANTISSA_DIGITS) as f64
+    }
+
+    /// Restarts the run's random numbers from `seed`.
+    pub fn seed(&self, seed: u64) {
+        if let Some(run) = self.0.lock().as_mut() {
+            run.random = Rng::new(seed);
+        }
+    }
+}
+
+fn stopped() -> mlua::Error {
+    mlua::Error::runtime("the script was stopped")
+}

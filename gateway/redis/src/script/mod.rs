@@ -1,0 +1,215 @@
+//! Lua scripts: `EVAL`, `EVALSHA`, their read-only forms, and `SCRIPT`.
+//!
+//! A script runs in the gateway, on an [`Overlay`], and only its writes are replicated. The engine runs it
+//! again from its start when it needs a key that is not loaded, or when its commit conflicts. Its random
+//! numbers are the same in each run, so it asks for the same keys again.
+//!
+//! Scripts are untrusted. They run in Luau (wiki/decisions/0032), within these bounds:
+//!
+//! * [`source`] limits a script's size and compiles it. Bytecode from a client is never loaded.
+//! * `lua/sandbox.luau` builds the globals. They are read-only, so a run leaves nothing for the next one, and
+//!   all users can share the same few [`Vm`]s.
+//! * [`control`] ends a run that exceeds its time or memory, in a way that `pcall` cannot catch.
+//! * [`convert`] limits what is copied out of a VM.
+//! * [`cache`] limits the scripts that a node remembers. It is not replicated: a client that gets `NOSCRIPT`
+//!   sends its script again.
+
+mod cache;
+mod commands;
+mod control;
+mod convert;
+mod source;
+#[cfg(test)]
+mod tests;
+mod vm;
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_env::{Environment, Random};
+use flotilla_server::auth::Caller;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+use self::cache::{Cache, Origin};
+pub(super) use self::commands::COMMANDS;
+use self::control::{Control, RUN_TIME_MAX};
+use self::source::{Sha, Source, Writes};
+use self::vm::Vm;
+use super::command::{Flags, Request, Script};
+use super::error;
+use super::overlay::{Overlay, Stop};
+use super::value::Value;
+
+/// A node's cached scripts and VMs. Cheap to clone.
+#[derive(Clone)]
+pub(super) struct Scripts(Arc<Inner>);
+
+struct Inner {
+    cache: Mutex<Cache>,
+    /// The VMs that run no script. There are at most as many VMs as the engine has threads for scripts.
+    idle: Mutex<Vec<Vm>>,
+    /// Those of all VMs, for `SCRIPT KILL`.
+    controls: Mutex<Vec<Weak<Control>>>,
+    /// Lets one `SCRIPT LOAD` compile at a time.
+    loads: Arc<Semaphore>,
+    random: Arc<dyn Random>,
+}
+
+/// How a command names its script.
+#[derive(Clone, Copy)]
+enum NamedBy {
+    Text,
+    Sha,
+}
+
+impl Scripts {
+    /// Returns an empty cache. VMs are created when scripts need them.
+    pub fn new(env: &Environment) -> Self {
+        Self(Arc::new(Inner {
+            cache: Mutex::default(),
+            idle: Mutex::default(),
+            controls: Mutex::default(),
+            loads: Arc::new(Semaphore::new(1)),
+            random: Arc::clone(&env.random),
+        }))
+    }
+
+    /// Returns the number of cached scripts and the bytes of their texts.
+    pub fn cached(&self) -> (usize, usize) {
+        self.0.cache.lock().size()
+    }
+
+    /// Returns the cached script whose SHA-1 has the hexadecimal digits `name`.
+    fn find(&self, name: &[u8]) -> Result<Arc<Source>, Value> {
+        // The parser would accept a sign, and can panic on text that is not ASCII.
+        let digits = str::from_utf8(name).ok().filter(|_| name.iter().all(u8::is_ascii_hexdigit));
+        let sha = digits.and_then(|digits| digits.parse::<Sha>().ok());
+        let source = sha.and_then(|sha| self.0.cache.lock().get(sha));
+        source.ok_or_else(|| Value::error("NOSCRIPT No matching script. Please use EVAL."))
+    }
+
+    /// Caches the script `text`, without compiling it.
+    fn add(&self, text: &[u8], origin: Origin) -> Result<Arc<Source>, Value> {
+        let sha = Source::identify(text)?;
+        let mut cache = self.0.cache.lock();
+        let source = cache.get(sha).map_or_else(|| Source::new(sha, text).map(Arc::new), Ok)?;
+        cache.insert(&source, origin);
+        Ok(source)
+    }
+
+    /// Returns the bytecode of `source`, and may block. A script that does not compile leaves the cache.
+    fn compile<'a>(&self, source: &'a Source) -> Result<&'a [u8], Value> {
+        source.bytecode().inspect_err(|_| {
+            self.0.cache.lock().remove(source.sha);
+        })
+    }
+
+    /// Returns what the arguments of `EVAL` or of one of its forms ask for.
+    fn prepare(
+        &self,
+        caller: &Caller,
+        args: &[Bytes],
+        named_by: NamedBy,
+        is_read_only: bool,
+    ) -> Result<Eval, Value> {
+        let [_, script, count, rest @ ..] = args else { return Err(error::syntax()) };
+        let count = usize::try_from(error::integer(count)?);
+        let count = count.map_err(|_| Value::error("ERR Number of keys can't be negative"))?;
+        let Some((keys, arguments)) = rest.split_at_checked(count) else {
+            return Err(Value::error("ERR Number of keys can't be greater than number of args"));
+        };
+        let source = match named_by {
+            NamedBy::Text => self.add(script, Origin::Eval)?,
+            NamedBy::Sha => self.find(script)?,
+        };
+        if is_read_only && source.writes == Writes::Allowed {
+            return Err(Value::error("ERR Can not execute a script with write flag using *_ro command."));
+        }
+        Ok(Eval {
+            scripts: self.clone(),
+            caller: caller.clone(),
+            keys: keys.to_vec(),
+            arguments: arguments.to_vec(),
+            is_read_only: is_read_only || source.writes == Writes::Forbidden,
+            source,
+            seed: self.0.random.next_u64(),
+            time_max: RUN_TIME_MAX,
+        })
+    }
+
+    /// Returns an idle VM, or else a new one.
+    fn take_vm(&self) -> Result<Vm, Stop> {
+        if let Some(vm) = self.0.idle.lock().pop() {
+            return Ok(vm);
+        }
+        let vm = Vm::new().map_err(|error| vm::failure(&error))?;
+        let mut controls = self.0.controls.lock();
+        controls.retain(|control| control.strong_count() > 0);
+        controls.push(Arc::downgrade(&vm.control));
+        Ok(vm)
+    }
+
+    /// Stops the long-running scripts that `caller` may stop. Returns whether there were any.
+    fn kill(&self, caller: &Caller) -> bool {
+        let controls = self.0.controls.lock();
+        controls.iter().filter_map(Weak::upgrade).filter(|control| control.kill(caller)).count() > 0
+    }
+}
+
+/// One call of a script.
+struct Eval {
+    scripts: Scripts,
+    source: Arc<Source>,
+    caller: Caller,
+    keys: Vec<Bytes>,
+    arguments: Vec<Bytes>,
+    is_read_only: bool,
+    /// The seed of `math.random`.
+    seed: u64,
+    /// The time limit of each run.
+    time_max: Duration,
+}
+
+impl Script for Eval {
+    fn run(&self, overlay: &mut Overlay) -> Result<Value, Stop> {
+        let bytecode = self.scripts.compile(&self.source)?;
+        let mut vm = self.scripts.take_vm()?;
+        let result = vm.run(self, bytecode, overlay);
+        if vm.is_reusable() {
+            self.scripts.0.idle.lock().push(vm);
+        }
+        result
+    }
+}
+
+impl Eval {
+    /// Runs a command for the script. An error reply is a result, which the script may handle.
+    fn call(&self, overlay: &mut Overlay, args: Vec<Bytes>) -> Result<Value, Stop> {
+        let request = match Request::resolve(args) {
+            Ok(request) => request,
+            Err(Value::Error(text)) if text.starts_with(b"ERR wrong number") => {
+                return Ok(Value::error("ERR Wrong number of args calling command from script"));
+            }
+            Err(_) => return Ok(Value::error("ERR Unknown command called from script")),
+        };
+        Ok(match request.command.name {
+            // No replica has the script's writes yet.
+            "wait" => Value::Integer(0),
+            "waitaof" => Value::Array(vec![Value::Integer(0); 2]),
+            _ if request.command.flags.contains(Flags::NOSCRIPT) || !request.command.is_data() => {
+                Value::error("ERR This Redis command is not allowed from script")
+            }
+            _ if self.is_read_only && request.command.may_write() => {
+                Value::error("ERR Write commands are not allowed from read-only scripts.")
+            }
+            _ => overlay.call(&request)?,
+        })
+    }
+
+    /// Returns whether the caller may run a command, or `None` if it is not a valid one.
+    fn is_allowed(&self, args: Vec<Bytes>) -> Option<bool> {
+        Some(Request::resolve(args).ok()?.check(&self.caller).is_ok())
+    }
+}

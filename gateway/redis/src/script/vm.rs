@@ -1,0 +1,159 @@
+//! [`Vm`]: a Luau VM that runs one script at a time and keeps nothing of it but its code.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use mlua::chunk::ChunkMode;
+use mlua::{Function, Lua, LuaOptions, LuaString, MultiValue, StdLib, Table, Value as LuaValue, VmState};
+
+use super::Eval;
+use super::control::{Control, MEMORY_BYTES_MAX, out_of_memory};
+use super::convert::{Reader, Writer};
+use super::source::{Sha, sha};
+use crate::overlay::{Overlay, Stop};
+use crate::{Protocol, Value};
+
+/// The memory above which a VM is dropped after its run. This also bounds the code that it has loaded.
+const IDLE_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// The bytes of a message that `redis.log` writes.
+const LOG_BYTES_MAX: usize = 1024;
+
+/// The libraries that `sandbox.luau` loads. They are written in Lua so that the limits apply to them.
+const LIBRARIES: [(&str, &str); 5] = [
+    ("bit", include_str!("lua/bit.luau")),
+    ("cjson", include_str!("lua/cjson.luau")),
+    ("cmsgpack", include_str!("lua/cmsgpack.luau")),
+    ("redis", include_str!("lua/redis.luau")),
+    ("struct", include_str!("lua/struct.luau")),
+];
+
+/// What `run` in `sandbox.luau` returns: whether the script succeeded, its result or error, the line of the
+/// error, and whether it has selected RESP3.
+type Outcome = (bool, LuaValue, Option<i64>, bool);
+
+/// A VM with the sandbox loaded.
+pub(super) struct Vm {
+    pub control: Arc<Control>,
+    /// The read-only globals of all scripts.
+    globals: Table,
+    /// The function `run` of `sandbox.luau`.
+    runner: Function,
+    loaded: HashMap<Sha, Function>,
+    lua: Lua,
+}
+
+impl Vm {
+    /// Creates a VM, which takes a few milliseconds.
+    pub fn new() -> mlua::Result<Self> {
+        let common = StdLib::TABLE | StdLib::STRING | StdLib::MATH | StdLib::OS;
+        let lua = Lua::new_with(common | StdLib::BIT | StdLib::UTF8 | StdLib::DEBUG, LuaOptions::new())?;
+        // Nothing changes the VM's own globals, so Luau may resolve them when it loads the libraries.
+        lua.globals().set_safeenv(true);
+        let control = Arc::new(Control::default());
+        let load_library = lua.create_function(|lua, (name, arguments): (String, MultiValue)| {
+            let library = LIBRARIES.iter().find(|library| library.0 == name);
+            let (_, text) = library.ok_or_else(|| mlua::Error::runtime("no such library"))?;
+            lua.load(*text).set_name(format!("={name}")).call::<MultiValue>(arguments)
+        })?;
+        let sandbox = lua.load(include_str!("lua/sandbox.luau")).set_name("=sandbox");
+        let (globals, runner) = sandbox.call((native_functions(&lua, &control)?, load_library))?;
+        let interrupt = Arc::clone(&control);
+        lua.set_interrupt(move |_| interrupt.check().map(|()| VmState::Continue));
+        Ok(Self { control, globals, runner, loaded: HashMap::new(), lua })
+    }
+
+    /// Returns whether the VM is small enough to be kept for another run.
+    pub fn is_reusable(&self) -> bool {
+        self.lua.used_memory() <= IDLE_BYTES_MAX
+    }
+
+    /// Runs `eval`, whose script compiles to `bytecode`, within its limits.
+    pub fn run(&mut self, eval: &Eval, bytecode: &[u8], overlay: &mut Overlay) -> Result<Value, Stop> {
+        let script = self.load(eval.source.sha, bytecode).map_err(|error| failure(&error))?;
+        self.control.begin(eval.caller.clone(), eval.seed, eval.time_max);
+        let reply = self.call(script, eval, overlay).and_then(|outcome| self.reply(outcome, eval));
+        match self.control.end() {
+            Some(stop) => Err(stop),
+            None => reply.map_err(|error| failure(&error)),
+        }
+    }
+
+    fn load(&mut self, sha: Sha, bytecode: &[u8]) -> mlua::Result<Function> {
+        if let Some(script) = self.loaded.get(&sha) {
+            return Ok(script.clone());
+        }
+        let chunk = self.lua.load(bytecode).set_name("@user_script").set_mode(ChunkMode::Binary);
+        let script = chunk.set_environment(self.globals.clone()).into_function()?;
+        self.loaded.insert(sha, script.clone());
+        Ok(script)
+    }
+
+    fn call(&self, script: Function, eval: &Eval, overlay: &mut Overlay) -> mlua::Result<Outcome> {
+        let (lua, control) = (&self.lua, &*self.control);
+        let writer = Writer { lua, control };
+        let arguments = |list: &Table| Reader::new(control, "a command").arguments(list);
+        lua.scope(|scope| {
+            let call = scope.create_function_mut(|_, (list, is_resp3): (Table, bool)| {
+                let reply = eval.call(overlay, arguments(&list)?).map_err(|stop| control.stop(stop))?;
+                writer.reply(&reply, protocol(is_resp3))
+            })?;
+            let is_allowed =
+                scope.create_function(|_, list: Table| Ok(eval.is_allowed(arguments(&list)?)))?;
+            lua.set_memory_limit(lua.used_memory() + MEMORY_BYTES_MAX)?;
+            let outcome = writer.strings(&eval.keys).and_then(|keys| {
+                self.runner.call((script, keys, writer.strings(&eval.arguments)?, call, is_allowed))
+            });
+            lua.set_memory_limit(0)?;
+            outcome
+        })
+    }
+
+    fn reply(&self, (is_ok, result, line, is_resp3): Outcome, eval: &Eval) -> mlua::Result<Value> {
+        let mut reader = Reader::new(&self.control, "its reply");
+        if is_ok {
+            return reader.reply(&result, protocol(is_resp3), 0);
+        }
+        let mut error = reader.error(&result)?;
+        if let Some(line) = line {
+            error.extend(format!(" script: {}, on @user_script:{line}.", eval.source.sha).bytes());
+        }
+        Ok(Value::Error(error.into()))
+    }
+}
+
+fn protocol(is_resp3: bool) -> Protocol {
+    if is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 }
+}
+
+/// Returns the end of a run in which the VM failed, rather than the script.
+pub(super) fn failure(error: &mlua::Error) -> Stop {
+    match error {
+        mlua::Error::MemoryError(_) => out_of_memory(),
+        mlua::Error::CallbackError { cause, .. } => failure(cause),
+        _ => Stop::Abort(Value::error(format!("ERR the script failed, and nothing was written: {error}"))),
+    }
+}
+
+/// Returns the table `native` of `sandbox.luau`. No function takes a variable number of arguments, because
+/// each would need one of mlua's limited references.
+fn native_functions(lua: &Lua, control: &Arc<Control>) -> mlua::Result<Table> {
+    let [stopper, random, seeder] = [control; 3].map(Arc::clone);
+    let stop = lua.create_function(move |_, ()| Err::<(), _>(stopper.stop(out_of_memory())))?;
+    let random = lua.create_function(move |_, ()| Ok(random.random()))?;
+    let seed = lua.create_function(move |_, seed: f64| {
+        seeder.seed(seed.to_bits());
+        Ok(())
+    })?;
+    let sha1hex = lua.create_function(|_, text: LuaString| Ok(sha(&text.as_bytes()).to_string()))?;
+    let log = lua.create_function(|_, text: LuaString| {
+        let text = text.as_bytes();
+        let text = text.get(..LOG_BYTES_MAX).unwrap_or(&text);
+        tracing::debug!(text = %text.escape_ascii(), "a script called redis.log");
+        Ok(())
+    })?;
+    let functions =
+        [("out_of_memory", stop), ("random", random), ("seed", seed), ("sha1hex", sha1hex), ("log", log)];
+    let native = lua.create_table_from(functions)?;
+    native.raw_set("null", LuaValue::NULL)?;
+    Ok(native)
+}

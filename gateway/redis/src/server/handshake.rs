@@ -1,0 +1,141 @@
+//! The commands with which a client opens, checks and closes a connection.
+
+use bytes::Bytes;
+use flotilla_server::auth::{Login, is_denial};
+
+use super::client::parse_name;
+use super::{DEFAULT_USER, REDIS_VERSION, answer, is, map, number, quote};
+use crate::command::{Command, Flags, Handler};
+use crate::error;
+use crate::overlay::{Overlay, Stop};
+use crate::parser::parse_integer;
+use crate::session::Session;
+use crate::value::{Protocol, Value};
+
+const BEFORE_AUTH: Flags = Flags::NO_AUTH.union(Flags::NOSCRIPT).union(Flags::FAST);
+
+// A queued AUTH would run after the commit, so the commands behind it would not run as its user.
+pub(crate) const COMMANDS: &[Command] = &[
+    Command::new("auth", -2, Handler::Session(auth)).flags(BEFORE_AUTH.union(Flags::NO_MULTI)),
+    Command::new("echo", 2, Handler::Data(echo)).flags(Flags::FAST),
+    Command::new("hello", -1, Handler::Session(|session, args| answer(hello(session, args))))
+        .flags(BEFORE_AUTH.union(Flags::NO_MULTI)),
+    Command::new("ping", -1, Handler::Data(ping)).flags(Flags::FAST),
+    Command::new("quit", -1, Handler::Session(quit)).flags(BEFORE_AUTH.union(Flags::IMMEDIATE)),
+    Command::new("reset", 1, Handler::Session(reset)).flags(BEFORE_AUTH.union(Flags::IMMEDIATE)),
+    Command::new("select", 2, Handler::Data(select)).flags(Flags::FAST),
+];
+
+fn ping(_: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
+    match args {
+        [_] => Ok(Value::simple("PONG")),
+        [_, message] => Ok(Value::Bulk(message.clone())),
+        _ => Err(error::arity("ping").into()),
+    }
+}
+
+fn echo(_: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
+    Ok(Value::Bulk(args[1].clone()))
+}
+
+fn select(_: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
+    let (min, max) = (i32::MIN, i32::MAX);
+    let message = match i32::try_from(error::integer(&args[1])?) {
+        Ok(0) => return Ok(Value::OK),
+        Ok(_) => "ERR DB index is out of range".to_owned(),
+        Err(_) => format!("ERR value is out of range, value must between {min} and {max}"),
+    };
+    Err(Value::error(message).into())
+}
+
+fn quit(session: &mut Session, _: &[Bytes]) -> Value {
+    session.close();
+    Value::OK
+}
+
+fn reset(session: &mut Session, _: &[Bytes]) -> Value {
+    session.reset();
+    Value::simple("RESET")
+}
+
+fn auth(session: &mut Session, args: &[Bytes]) -> Value {
+    let logged_in = match args {
+        [_, _] if !session.server().access.is_enforced() => Err(Value::error(
+            "ERR AUTH <password> called without any password configured for the default user. Are you sure \
+             your configuration is correct?",
+        )),
+        [_, token] => log_in(session, DEFAULT_USER.as_bytes(), token),
+        [_, user, token] => log_in(session, user, token),
+        _ => Err(error::syntax()),
+    };
+    answer(logged_in.map(|()| Value::OK))
+}
+
+/// Logs in with a token as the password. A token identifies its user, so the default user stands for any.
+fn log_in(session: &mut Session, user: &[u8], token: &[u8]) -> Result<(), Value> {
+    let user = Some(user).filter(|user| *user != DEFAULT_USER.as_bytes());
+    session.log_in(Login::Token { user, token }).map_err(|status| {
+        if is_denial(&status) {
+            Value::error("WRONGPASS invalid username-password pair or user is disabled.")
+        } else {
+            error::reply(status)
+        }
+    })
+}
+
+fn hello(session: &mut Session, args: &[Bytes]) -> Result<Value, Value> {
+    let protocol = match args.get(1).map(|version| parse_integer(version)) {
+        None => session.protocol(),
+        Some(Some(2)) => Protocol::Resp2,
+        Some(Some(3)) => Protocol::Resp3,
+        Some(Some(_)) => return Err(Value::error("NOPROTO unsupported protocol version")),
+        Some(None) => return Err(Value::error("ERR Protocol version is not an integer or out of range")),
+    };
+    let (mut credential, mut name) = (None, None);
+    let mut options = args.get(2..).unwrap_or_default();
+    loop {
+        match options {
+            [] => break,
+            [option, user, token, rest @ ..] if is(option, "auth") => {
+                (credential, options) = (Some((user, token)), rest);
+            }
+            [option, value, rest @ ..] if is(option, "setname") => {
+                (name, options) = (Some(parse_name(value)?), rest);
+            }
+            [option, ..] => {
+                return Err(Value::error(format!("ERR Syntax error in HELLO option '{}'", quote(option))));
+            }
+        }
+    }
+    if let Some((user, token)) = credential {
+        log_in(session, user, token)?;
+    }
+    if !session.is_authenticated() {
+        return Err(Value::error(
+            "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> \
+             AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol \
+             version at the same time",
+        ));
+    }
+    if let Some(name) = name {
+        session.record().details.lock().name = name;
+    }
+    session.set_protocol(protocol);
+    Ok(map([
+        ("server", Value::bulk("redis")),
+        ("version", Value::bulk(REDIS_VERSION)),
+        ("proto", number(protocol_number(protocol))),
+        ("id", number(session.record().id)),
+        ("mode", Value::bulk("standalone")),
+        ("role", Value::bulk("master")),
+        ("modules", Value::Array(Vec::new())),
+    ]))
+}
+
+/// Returns the number by which `HELLO` selects `protocol`.
+pub(super) fn protocol_number(protocol: Protocol) -> u64 {
+    match protocol {
+        Protocol::Resp2 => 2,
+        Protocol::Resp3 => 3,
+    }
+}

@@ -1,0 +1,226 @@
+//! The commands on all keys: `KEYS`, `DBSIZE`, `FLUSHDB` and `FLUSHALL`.
+//!
+//! Each is a scan of the whole cluster, on whichever node receives it. A scan is not atomic, so these
+//! commands are refused in transactions and scripts.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use flotilla_gateway::{Call, Error, Gateway, Reason, Size};
+use flotilla_proto::kv_v1::ShardPhase;
+use flotilla_proto::v1;
+use flotilla_server::auth::audit;
+use flotilla_types::shard_of_key;
+use futures::future::BoxFuture;
+use futures::stream::{self, StreamExt};
+
+use super::glob::Glob;
+use super::{answer, audited, is_flush_mode, number};
+use crate::command::{Command, Flags, Handler};
+use crate::error::{self, OutcomeUnknown};
+use crate::session::Session;
+use crate::value::Value;
+
+/// The maximum number of keys that `KEYS` examines, and that `DBSIZE` counts for a user with prefixes.
+const EXAMINED_KEYS_MAX: usize = 1_000_000;
+/// The maximum number of keys that `KEYS` returns.
+const RETURNED_KEYS_MAX: usize = 100_000;
+/// The total length of the keys at which `KEYS` fails and `SCAN` ends its reply.
+pub(super) const RETURNED_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// The number of keys up to which `DBSIZE` counts them, instead of using the shards' statistics.
+const COUNTED_KEYS_MAX: usize = 10_000;
+/// The number of shards in which a flush deletes at a time.
+const CONCURRENT_DELETES_MAX: usize = 64;
+
+/// The flags of a command that scans.
+pub(super) const SCANS: Flags = Flags::NOSCRIPT.union(Flags::NO_MULTI);
+const FLUSHES: Flags = SCANS.union(Flags::WRITE).union(Flags::ADMIN);
+
+pub(crate) const COMMANDS: &[Command] = &[
+    Command::new("dbsize", 1, Handler::Async(database_size)).flags(SCANS.union(Flags::READONLY)),
+    Command::new("flushall", -1, Handler::Async(flush)).flags(FLUSHES),
+    Command::new("flushdb", -1, Handler::Async(flush)).flags(FLUSHES),
+    Command::new("keys", 2, Handler::Async(keys)).flags(SCANS.union(Flags::READONLY)),
+];
+
+/// Returns the prefixes that cover exactly the keys that start with `wanted` and that the caller may read.
+/// They ascend, and none starts with another.
+pub(super) fn readable_prefixes(call: &Call, wanted: &[u8]) -> Result<Vec<Bytes>, Error> {
+    let intersect = |granted: Vec<u8>| match granted.starts_with(wanted) {
+        true => Some(Bytes::from(granted)),
+        false => wanted.starts_with(&granted).then(|| Bytes::copy_from_slice(wanted)),
+    };
+    Ok(call.caller.readable_prefixes()?.into_iter().filter_map(intersect).collect())
+}
+
+/// Returns a request for at most `limit` keys with `prefix`, without their values.
+pub(super) fn keys_request(prefix: &Bytes, limit: usize) -> v1::ScanRequest {
+    let limit = limit.try_into().unwrap_or(0);
+    v1::ScanRequest { prefix: prefix.clone(), limit, keys_only: true, ..v1::ScanRequest::default() }
+}
+
+/// Passes the keys with `prefixes` to `visit`, in ascending order, and returns their number. Returns `None`
+/// if there are more than `limit`, or if `visit` breaks.
+pub(super) async fn visit_keys(
+    gateway: &Gateway,
+    call: &Call,
+    prefixes: &[Bytes],
+    limit: usize,
+    mut visit: impl FnMut(&[u8]) -> ControlFlow<()>,
+) -> Result<Option<usize>, Error> {
+    let mut count = 0;
+    for prefix in prefixes {
+        let mut scan = gateway.scan(call, keys_request(prefix, limit - count + 1))?;
+        while let Some(page) = Box::pin(scan.next_page()).await? {
+            count += page.entries.len();
+            if count > limit || page.entries.iter().try_for_each(|entry| visit(&entry.key)).is_break() {
+                return Ok(None);
+            }
+        }
+    }
+    Ok(Some(count))
+}
+
+/// The keys of a reply.
+#[derive(Default)]
+pub(super) struct Matches {
+    pub keys: Vec<Value>,
+    pub bytes: usize,
+}
+
+impl Matches {
+    /// Adds a copy of `key` if `glob` matches it. A slice would keep the key's whole page in memory.
+    pub fn offer(&mut self, glob: &Glob, key: &[u8]) {
+        if glob.matches(key) {
+            self.bytes += key.len();
+            self.keys.push(Value::Bulk(Bytes::copy_from_slice(key)));
+        }
+    }
+}
+
+fn keys<'a>(session: &'a mut Session, args: &'a [Bytes]) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
+    Box::pin(async move {
+        let found = find_keys(session.server().gateway(), &session.call(), &Glob::new(&args[1])).await;
+        Ok(answer(found.map_err(error::reply)))
+    })
+}
+
+async fn find_keys(gateway: &Gateway, call: &Call, glob: &Glob) -> Result<Value, Error> {
+    let (prefixes, mut matches) = (readable_prefixes(call, glob.prefix())?, Matches::default());
+    let mut reservations = Vec::new();
+    let mut reserved = 0;
+    let visit = |key: &[u8]| {
+        matches.offer(glob, key);
+        let bytes = matches.bytes + size_of_val(&matches.keys[..]);
+        // The quota does not count a small amount, which is therefore offered again with the next key.
+        if let Some(reservation) = call.quota.reserve(bytes - reserved) {
+            reservations.push(reservation);
+            reserved = bytes;
+        }
+        let fits = matches.keys.len() <= RETURNED_KEYS_MAX && matches.bytes <= RETURNED_BYTES_MAX;
+        if fits { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    };
+    Ok(match visit_keys(gateway, call, &prefixes, EXAMINED_KEYS_MAX, visit).await? {
+        Some(_) => Value::Array(matches.keys),
+        None => Value::error(format!(
+            "ERR KEYS examines at most {EXAMINED_KEYS_MAX} keys, and returns at most {RETURNED_KEYS_MAX} \
+             keys and {RETURNED_BYTES_MAX} bytes: use SCAN, or start the pattern with a longer prefix"
+        )),
+    })
+}
+
+fn database_size<'a>(
+    session: &'a mut Session,
+    _: &'a [Bytes],
+) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
+    Box::pin(
+        async move { Ok(answer(count_keys(session.server().gateway(), &session.call()).await.map(number))) },
+    )
+}
+
+/// Returns the number of keys that the caller may read.
+///
+/// The shards' statistics include expired keys that are not deleted yet, and lack those of a transaction
+/// that is committed but not applied everywhere. That would show in a small database, so its keys are
+/// counted.
+pub(super) async fn count_keys(gateway: &Gateway, call: &Call) -> Result<u64, Value> {
+    let prefixes = readable_prefixes(call, b"").map_err(error::reply)?;
+    let reads_all = prefixes.first().is_some_and(Bytes::is_empty);
+    let limit = if reads_all { COUNTED_KEYS_MAX } else { EXAMINED_KEYS_MAX };
+    let counted = visit_keys(gateway, call, &prefixes, limit, |_| ControlFlow::Continue(())).await;
+    match counted.map_err(error::reply)? {
+        Some(count) => Ok(count as u64),
+        None if reads_all => Box::pin(stored_keys(gateway, call)).await.map_err(error::reply),
+        None => {
+            Err(Value::error(format!("ERR this user may read more than {limit} keys: count them with SCAN")))
+        }
+    }
+}
+
+/// Returns the sum of the shards' numbers of keys, each from the newest complete copy of the shard.
+async fn stored_keys(gateway: &Gateway, call: &Call) -> Result<u64, Error> {
+    let deadline = call.deadline();
+    let _in_flight = gateway.begin(deadline).await?;
+    let _turn = call.scan_turn(false, deadline).await?;
+    let status = gateway.client(Size::Large, deadline)?.status().await;
+    let replicas = status.nodes.iter().flat_map(|node| &node.response).flat_map(|node| &node.replicas);
+    let mut newest = BTreeMap::new();
+    for shard in replicas.flat_map(|replica| &replica.group).flat_map(|group| &group.shards) {
+        if !matches!(shard.phase(), ShardPhase::Absent | ShardPhase::Pulling) {
+            let known = newest.entry(shard.shard).or_insert((0, 0));
+            *known = (shard.version, shard.keys).max(*known);
+        }
+    }
+    match (0..status.registry.shards).find(|shard| !newest.contains_key(shard)) {
+        None => Ok(newest.values().map(|(_, keys)| keys).sum()),
+        Some(shard) => {
+            let message =
+                format!("no replica of shard {shard} has responded: retry, or check flotilla status");
+            Err(Error::new(Reason::Unavailable, message))
+        }
+    }
+}
+
+fn flush<'a>(session: &'a mut Session, args: &'a [Bytes]) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
+    let (gateway, call) = (session.server().gateway().clone(), session.call());
+    let command = async move {
+        if !is_flush_mode(&args[1..]) {
+            return Ok(error::syntax());
+        }
+        let mut deleted = 0;
+        match delete_all(&gateway, &call, &mut deleted).await {
+            Ok(()) => Ok(Value::OK),
+            // An error reply would say that nothing was deleted.
+            Err(_) if deleted > 0 => Err(OutcomeUnknown),
+            Err(failure) => error::outcome(failure),
+        }
+    };
+    Box::pin(audited(session, &super::quote(&args[0]).to_ascii_uppercase(), command))
+}
+
+/// Deletes every key that exists during the whole call, with one transaction for each shard and page of keys.
+/// Adds the keys that were or may have been deleted to `deleted`.
+async fn delete_all(gateway: &Gateway, call: &Call, deleted: &mut usize) -> Result<(), Error> {
+    let mut scan = gateway.scan(call, keys_request(&Bytes::new(), 0))?;
+    while let Some(page) = Box::pin(scan.next_page()).await? {
+        let shards = gateway.topology().registry.shards;
+        let mut by_shard: BTreeMap<_, v1::TxnRequest> = BTreeMap::new();
+        for v1::Entry { key, .. } in page.entries {
+            let txn = by_shard.entry(shard_of_key(&key, shards)).or_default();
+            let delete = v1::DeleteRequest { key, ..v1::DeleteRequest::default() };
+            txn.then_ops.push(v1::Operation { request: Some(v1::operation::Request::Delete(delete)) });
+        }
+        let delete =
+            |txn: v1::TxnRequest| async move { (txn.then_ops.len(), Box::pin(gateway.txn(call, txn)).await) };
+        let deletes: Vec<_> = by_shard.into_values().map(delete).collect();
+        // All are awaited, also after a failure, so that `deleted` is complete.
+        let results: Vec<_> = stream::iter(deletes).buffer_unordered(CONCURRENT_DELETES_MAX).collect().await;
+        let applied =
+            results.iter().filter(|(_, result)| result.as_ref().err().is_none_or(Error::is_outcome_unknown));
+        *deleted += applied.map(|(keys, _)| keys).sum::<usize>();
+        audit::detail(format_args!("deleted {deleted} keys"));
+        results.into_iter().try_for_each(|(_, result)| result.map(drop))?;
+    }
+    Ok(())
+}

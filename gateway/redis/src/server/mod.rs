@@ -1,0 +1,129 @@
+//! The commands that name no key: those about the connection, the node, the cluster and the set of all keys.
+//!
+//! Flotilla has little of Redis's configuration and statistics. These commands answer what client libraries
+//! and tools ask for, and only with what is true of Flotilla. They leave out a field that has no true value.
+
+pub(super) mod client;
+pub(super) mod cluster;
+pub(super) mod command_info;
+pub(super) mod config;
+mod glob;
+pub(super) mod handshake;
+pub(super) mod info;
+pub(super) mod keyspace;
+pub(super) mod scan;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use flotilla_gateway::Gateway;
+use flotilla_server::auth::{Access, audit};
+use flotilla_types::NodeId;
+use tokio::time::Instant;
+
+pub(super) use self::client::ClientRecord;
+use super::command;
+use super::engine::Engine;
+use super::error::OutcomeUnknown;
+use super::script::Scripts;
+use super::session::Session;
+use super::value::Value;
+
+/// The version of Redis whose behaviour the commands follow. Libraries choose their features by it.
+const REDIS_VERSION: &str = "7.2.4";
+/// The name of the user who has no name. Clients send it if they are configured with only a password.
+const DEFAULT_USER: &str = "default";
+
+/// What the Redis commands report about their node.
+#[derive(Clone, Copy, Debug)]
+pub struct NodeInfo {
+    /// The id of the node.
+    pub node: NodeId,
+    /// The version of Flotilla.
+    pub version: &'static str,
+    /// Whether the node fsyncs its Raft log. It is false only with `--unsafe-no-fsync`.
+    pub fsyncs: bool,
+}
+
+/// The state that all Redis connections of a node share. None of it is replicated or stored.
+pub(super) struct Server {
+    pub engine: Engine,
+    pub scripts: Scripts,
+    pub access: Access,
+    pub clients: client::Clients,
+    info: NodeInfo,
+    started: Instant,
+    settings: config::Settings,
+    cursors: scan::Cursors,
+    leaders: cluster::LeaderCache,
+}
+
+impl Server {
+    /// Creates the state of a node that has no connections yet.
+    pub fn new(engine: Engine, access: Access, info: NodeInfo) -> Arc<Self> {
+        Arc::new(Self {
+            scripts: Scripts::new(engine.gateway().env()),
+            engine,
+            access,
+            clients: client::Clients::default(),
+            info,
+            started: Instant::now(),
+            settings: config::Settings::default(),
+            cursors: scan::Cursors::default(),
+            leaders: cluster::LeaderCache::default(),
+        })
+    }
+
+    fn gateway(&self) -> &Gateway {
+        self.engine.gateway()
+    }
+}
+
+/// Returns the reply of a command whose errors are replies too.
+pub(super) fn answer(result: Result<Value, Value>) -> Value {
+    result.unwrap_or_else(|error| error)
+}
+
+/// Returns whether `arg` is `word`, in any case.
+fn is(arg: &[u8], word: &str) -> bool {
+    arg.eq_ignore_ascii_case(word.as_bytes())
+}
+
+/// Returns the start of `arg`, for an error message.
+fn quote(arg: &[u8]) -> String {
+    command::quote(arg, command::QUOTED_BYTES_MAX)
+}
+
+/// Returns a map with fixed names.
+fn map<const N: usize>(fields: [(&'static str, Value); N]) -> Value {
+    Value::Map(fields.into_iter().map(|(name, value)| (Value::bulk(name), value)).collect())
+}
+
+/// Returns a number that is far below 2^63, such as an id.
+fn number(number: u64) -> Value {
+    Value::Integer(i64::try_from(number).unwrap_or(i64::MAX))
+}
+
+/// Returns whether `options` are those of a flush: nothing, `SYNC` or `ASYNC`.
+pub(super) fn is_flush_mode(options: &[Bytes]) -> bool {
+    match options {
+        [] => true,
+        [mode] => is(mode, "sync") || is(mode, "async"),
+        _ => false,
+    }
+}
+
+/// Runs an admin's `command`, and writes it to the audit log under `name`. The line omits the text of an
+/// error, which may quote a key.
+fn audited<F: Future<Output = Result<Value, OutcomeUnknown>>>(
+    session: &Session,
+    name: &str,
+    command: F,
+) -> impl Future<Output = Result<Value, OutcomeUnknown>> + use<F> {
+    let describe = |result: &Result<Value, OutcomeUnknown>| match result {
+        Ok(reply) if reply.is_error() => "Refused".to_owned(),
+        Ok(_) => "Ok".to_owned(),
+        Err(_) => "unknown: the command was interrupted".to_owned(),
+    };
+    audit::record(session.caller().clone(), format!("redis {name}"), command, describe)
+}

@@ -1,0 +1,275 @@
+//! `SCAN`: an iteration over the keys whose only state at the client is an integer.
+//!
+//! The iteration reads one shard after another, each in key order. Its position is a shard and the last key
+//! that it has read there. A key does not fit into an integer, so the node keeps it in a table:
+//!
+//! ```text
+//!   cursor = | id of the key in the table: 39 random bits, or 0 for the shard's start | shard: 14 bits |
+//! ```
+//!
+//! A node that does not know the id reads the shard from its start. That happens if the cursor is from
+//! another node, from before a restart, or has been used or evicted. `SCAN` may return a key twice, so
+//! this is correct. A cursor has 53 bits because JavaScript clients convert it to a double.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use flotilla_env::Random;
+use flotilla_gateway::{Call, Error};
+use flotilla_types::ShardId;
+use flotilla_types::engine::prefix_end;
+use flotilla_types::limits::SHARDS_MAX;
+use flotilla_types::slot::shard_of_range;
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+
+use super::glob::Glob;
+use super::keyspace::{Matches, RETURNED_BYTES_MAX, SCANS, keys_request, readable_prefixes, visit_keys};
+use super::{Server, answer, is, quote};
+use crate::command::{Command, Flags, Handler};
+use crate::error::{self, OutcomeUnknown};
+use crate::session::Session;
+use crate::value::Value;
+
+const SHARD_BITS: u32 = SHARDS_MAX.ilog2();
+const ID_BITS: u32 = f64::MANTISSA_DIGITS - SHARD_BITS;
+const _: () = assert!(SHARDS_MAX.is_power_of_two());
+/// The number of unfinished iterations whose positions a node keeps. Each holds one key.
+const CURSORS_MAX: usize = 4096;
+/// The number of keys that one call examines without `COUNT`.
+const COUNT_DEFAULT: usize = 10;
+/// The most keys that one call examines. A call with an unknown cursor examines this many, so that a client
+/// that changes the node with every call still gets past all shards up to this size.
+const COUNT_MAX: usize = 10_000;
+/// The number of keys up to which the first call returns all of them, whatever `COUNT` says.
+const SINGLE_CALL_KEYS: usize = 100;
+/// The most shards that one call reads.
+const SHARDS_PER_CALL_MAX: usize = 16;
+
+pub(crate) const COMMANDS: &[Command] =
+    &[Command::new("scan", -2, Handler::Async(scan)).flags(SCANS.union(Flags::READONLY))];
+
+/// The last keys of the unfinished iterations.
+#[derive(Default)]
+pub(super) struct Cursors(Mutex<CursorTable>);
+
+#[derive(Default)]
+struct CursorTable {
+    /// The sequence number and the last key of each cursor.
+    by_cursor: BTreeMap<u64, (u64, Bytes)>,
+    by_sequence: BTreeMap<u64, u64>,
+}
+
+impl Cursors {
+    /// Returns a new cursor for the keys of `shard` after `key`. If the table is full, the oldest is evicted.
+    fn insert(&self, random: &dyn Random, shard: u32, key: &[u8]) -> u64 {
+        let mut table = self.0.lock();
+        let cursor = loop {
+            let cursor = ((1 + random.below((1 << ID_BITS) - 1)) << SHARD_BITS) | u64::from(shard);
+            if !table.by_cursor.contains_key(&cursor) {
+                break cursor;
+            }
+        };
+        let sequence = table.by_sequence.last_key_value().map_or(0, |(last, _)| last + 1);
+        table.by_sequence.insert(sequence, cursor);
+        table.by_cursor.insert(cursor, (sequence, Bytes::copy_from_slice(key)));
+        if table.by_cursor.len() > CURSORS_MAX
+            && let Some((_, oldest)) = table.by_sequence.pop_first()
+        {
+            table.by_cursor.remove(&oldest);
+        }
+        cursor
+    }
+
+    fn get(&self, cursor: u64) -> Option<Bytes> {
+        self.0.lock().by_cursor.get(&cursor).map(|(_, key)| key.clone())
+    }
+
+    /// Forgets a cursor that has been used, so that a fast iteration does not evict a slow one.
+    fn remove(&self, cursor: u64) {
+        let mut table = self.0.lock();
+        if let Some((sequence, _)) = table.by_cursor.remove(&cursor) {
+            table.by_sequence.remove(&sequence);
+        }
+    }
+}
+
+/// The arguments of one call.
+struct Arguments {
+    cursor: u64,
+    glob: Glob,
+    count: usize,
+    /// False if `TYPE` names a type that no key has.
+    wants_strings: bool,
+}
+
+impl Arguments {
+    fn parse(args: &[Bytes]) -> Result<Self, Value> {
+        let cursor = str::from_utf8(&args[1]).ok().and_then(|cursor| cursor.parse().ok());
+        let cursor = cursor.ok_or_else(|| Value::error("ERR invalid cursor"))?;
+        let (mut pattern, mut count, mut wants_strings) = (&b"*"[..], COUNT_DEFAULT, true);
+        for option in args[2..].chunks(2) {
+            match option {
+                [name, value] if is(name, "match") => pattern = value,
+                [name, value] if is(name, "count") => {
+                    let wanted = usize::try_from(error::integer(value)?).ok().filter(|count| *count > 0);
+                    count = wanted.ok_or_else(error::syntax)?.min(COUNT_MAX);
+                }
+                [name, value] if is(name, "type") => {
+                    wants_strings = is(value, "string");
+                    if !wants_strings
+                        && !["list", "set", "zset", "hash", "stream"].iter().any(|it| is(value, it))
+                    {
+                        return Err(Value::error(format!("ERR unknown type name '{}'", quote(value))));
+                    }
+                }
+                _ => return Err(error::syntax()),
+            }
+        }
+        Ok(Self { cursor, glob: Glob::new(pattern), count, wants_strings })
+    }
+}
+
+fn scan<'a>(session: &'a mut Session, args: &'a [Bytes]) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
+    Box::pin(async move {
+        let arguments = match Arguments::parse(args) {
+            Ok(arguments) => arguments,
+            Err(error) => return Ok(error),
+        };
+        let step = step(session.server(), &session.call(), &arguments).await.map_err(error::reply);
+        let reply = |(cursor, matches): (u64, Matches)| {
+            Value::Array(vec![Value::bulk(cursor.to_string()), Value::Array(matches.keys)])
+        };
+        Ok(answer(step.map(reply)))
+    })
+}
+
+/// Runs one call, and returns the next cursor and the keys.
+async fn step(server: &Server, call: &Call, arguments: &Arguments) -> Result<(u64, Matches), Error> {
+    let Arguments { cursor, glob, count, wants_strings } = arguments;
+    let prefixes = if *wants_strings { readable_prefixes(call, glob.prefix())? } else { Vec::new() };
+    drop(server.gateway().begin_on_keys(call.deadline()).await?);
+    if *cursor == 0 {
+        // One merged scan of all shards ends a small iteration, which would otherwise read each shard.
+        let (mut matches, limit) = (Matches::default(), SINGLE_CALL_KEYS.max(*count));
+        let visit = |key: &[u8]| {
+            matches.offer(glob, key);
+            if matches.bytes < RETURNED_BYTES_MAX {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            }
+        };
+        if visit_keys(server.gateway(), call, &prefixes, limit, visit).await?.is_some() {
+            return Ok((0, matches));
+        }
+    }
+    let after = server.cursors.get(*cursor);
+    let is_unknown = after.is_none() && cursor >> SHARD_BITS != 0;
+    let mut reader = ShardReader {
+        server,
+        call,
+        glob,
+        after: after.unwrap_or_default(),
+        remaining: if is_unknown { COUNT_MAX } else { *count },
+        matches: Matches::default(),
+    };
+    let first_shard = u32::try_from(cursor % u64::from(SHARDS_MAX)).unwrap_or(0);
+    let next =
+        reader.read_from(first_shard, &prefixes, if is_unknown { 1 } else { SHARDS_PER_CALL_MAX }).await?;
+    server.cursors.remove(*cursor);
+    Ok((next, reader.matches))
+}
+
+/// The progress of one call through the shards.
+struct ShardReader<'a> {
+    server: &'a Server,
+    call: &'a Call,
+    glob: &'a Glob,
+    /// The last key that was read in the current shard. It is empty at the shard's start.
+    after: Bytes,
+    /// The number of keys that the call may still examine.
+    remaining: usize,
+    matches: Matches,
+}
+
+impl ShardReader<'_> {
+    /// Reads the keys with `prefixes` in up to `shards_max` shards from `first` on. Returns the next cursor.
+    async fn read_from(
+        &mut self,
+        first: u32,
+        prefixes: &[Bytes],
+        mut shards_max: usize,
+    ) -> Result<u64, Error> {
+        let shards = self.server.gateway().topology().registry.shards;
+        // A prefix that contains a hashtag has keys in one shard only.
+        let only_shards: Vec<_> =
+            prefixes.iter().map(|it| shard_of_range(it, &prefix_end(it), shards)).collect();
+        for shard in first..shards {
+            let is_here = |index: &usize| only_shards[*index].is_none_or(|only| only.get() == shard);
+            let here: Vec<usize> = (0..prefixes.len()).filter(is_here).collect();
+            if !here.is_empty() {
+                // The first shard is always read, so this is never cursor 0.
+                if shards_max == 0 || self.is_full() {
+                    return Ok(shard.into());
+                }
+                shards_max -= 1;
+            }
+            for (position, index) in here.iter().enumerate() {
+                let has_more = self.read_prefix(ShardId(shard), &prefixes[*index]).await?;
+                if has_more || (self.is_full() && position + 1 < here.len()) {
+                    return Ok(self.server.cursors.insert(
+                        &*self.server.gateway().env().random,
+                        shard,
+                        &self.after,
+                    ));
+                }
+            }
+            self.after = Bytes::new();
+        }
+        Ok(0)
+    }
+
+    /// Reads the next keys with `prefix` in `shard` until the call is full. Returns whether more remain.
+    async fn read_prefix(&mut self, shard: ShardId, prefix: &Bytes) -> Result<bool, Error> {
+        let mut request = keys_request(prefix, self.remaining);
+        request.after = self.after.clone();
+        let mut scan = self.server.gateway().scan(self.call, request)?.in_shard(shard);
+        while let Some(page) = Box::pin(scan.next_page()).await? {
+            self.remaining = self.remaining.saturating_sub(page.entries.len());
+            for entry in page.entries {
+                self.matches.offer(self.glob, &entry.key);
+                self.after = entry.key;
+            }
+            if self.is_full() {
+                return Ok(page.more);
+            }
+        }
+        Ok(false)
+    }
+
+    fn is_full(&self) -> bool {
+        self.remaining == 0 || self.matches.bytes >= RETURNED_BYTES_MAX
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_env::Environment;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_unfinished_iterations_evict_a_cursor() {
+        let (cursors, random) = (Cursors::default(), Environment::real().random);
+        let slow = cursors.insert(&*random, SHARDS_MAX - 1, b"slow");
+        assert!(slow < 1 << 53 && slow % u64::from(SHARDS_MAX) == u64::from(SHARDS_MAX - 1));
+        (0..2 * CURSORS_MAX).for_each(|_| cursors.remove(cursors.insert(&*random, 0, b"fast")));
+        let abandoned: Vec<u64> =
+            (1..CURSORS_MAX).map(|_| cursors.insert(&*random, 0, b"abandoned")).collect();
+        assert_eq!(cursors.get(slow).as_deref(), Some(&b"slow"[..]));
+        cursors.insert(&*random, 0, b"one more");
+        assert!(cursors.get(slow).is_none() && abandoned.iter().all(|cursor| cursors.get(*cursor).is_some()));
+    }
+}

@@ -1,0 +1,196 @@
+//! Tests of the overlay's transactions, and of the engine against a group that never answers.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_client::{GroupRecord, NodeRecord, Registry, Replica, Reply, ShardConfig, TopologyView};
+use flotilla_env::Environment;
+use flotilla_env::net::{ConnectionClass, GrpcService, Network, NetworkError};
+use flotilla_gateway::{Call, Error, Gateway, GatewayOptions, Reason};
+use flotilla_proto::kv_v1::Txn;
+use flotilla_proto::kv_v1::op::Kind;
+use flotilla_server::auth::Caller;
+use flotilla_server::quota::ClientQuota;
+use flotilla_types::{ClusterId, NodeId};
+use futures::future::join_all;
+use futures::stream::{self, StreamExt};
+use http_body_util::BodyExt;
+use tokio::time::{Instant, timeout};
+
+use super::command::{self, Handler, Request};
+use super::engine::Engine;
+use super::overlay::Overlay;
+use super::unit::{self, Ending, Run, Unit};
+use super::value::Value;
+
+/// A network whose nodes receive everything and never reply.
+struct SilentNetwork;
+
+impl Network for SilentNetwork {
+    fn connect(&self, _: &str, _: ConnectionClass) -> Result<GrpcService, NetworkError> {
+        Ok(GrpcService::new(tower::service_fn(|request: http::Request<tonic::body::Body>| async {
+            let mut body = request.into_body();
+            while let Some(Ok(_)) = body.frame().await {}
+            std::future::pending().await
+        })))
+    }
+}
+
+/// Returns a gateway whose only group never replies.
+fn silent_gateway() -> Gateway {
+    let node = NodeRecord {
+        node: 2,
+        address: "client:2".into(),
+        peer_address: "peer:2".into(),
+        ..Default::default()
+    };
+    let replicas = vec![Replica { node: 2, ..Default::default() }];
+    let groups = vec![GroupRecord { gid: 1, replicas, ..Default::default() }];
+    let registry = Registry { revision: 1, shards: 1, nodes: vec![node], groups, ..Default::default() };
+    let config = ShardConfig { num: 1, shards: vec![1] };
+    let view = TopologyView { config: Arc::new(config), registry: Arc::new(registry) };
+    let topology = stream::iter([view]).chain(stream::pending()).boxed();
+    let env = Environment { network: Arc::new(SilentNetwork), ..Environment::real() };
+    Gateway::new(GatewayOptions { cluster: ClusterId::default(), node: NodeId(1), topology }, &env)
+}
+
+fn unit(commands: &[&str]) -> Arc<Unit> {
+    let actions = commands.iter().map(|command| {
+        let args = command.split(' ').map(|arg| Bytes::copy_from_slice(arg.as_bytes())).collect();
+        Request::resolve(args).expect(command).into()
+    });
+    let call = Call { caller: Caller::unrestricted(), quota: ClientQuota::standalone(), deadline: None };
+    Arc::new(Unit { call, actions: actions.collect(), watches: Vec::new() })
+}
+
+/// Runs `commands` at the time 1000. A key whose name begins with `old` holds `x`, has the version 7 and
+/// expires at 5000. Returns the replies, the number of loads and a summary of the commit.
+fn run(commands: &[&str]) -> Result<(Vec<Value>, usize, String), Error> {
+    let (mut overlay, units, mut loads) = (Overlay::new(1000), [unit(commands)], 0);
+    loop {
+        if let Run::Done(mut replies) =
+            unit::run(&mut overlay, &units, Instant::now() + Duration::from_secs(3600))?
+        {
+            return Ok((replies.remove(0), loads, overlay.into_txn(&[]).map(summary).unwrap_or_default()));
+        }
+        let missing = overlay.restart();
+        overlay.load(missing.into_iter().map(|key| {
+            let value = key.0.starts_with(b"old").then(|| Bytes::from("x"));
+            (key, Reply { value, version: 7, expires_at_ms: 5000, ttl_ms: 3000, ..Reply::default() })
+        }))?;
+        loads += 1;
+    }
+}
+
+fn summary(txn: Txn) -> String {
+    let compares = txn
+        .compares
+        .iter()
+        .filter_map(|it| Some(format!("{} {:?}", it.key.escape_ascii(), it.condition.as_ref()?)));
+    let ops = txn.then_ops.iter().map(|op| match &op.kind {
+        Some(Kind::Put(put)) => {
+            format!("put {:?} {:?} {} {}", put.key, put.value, put.ttl_ms, put.expires_at_ms)
+        }
+        Some(Kind::Expire(it)) => format!("expire {:?} {} {}", it.key, it.ttl_ms, it.expires_at_ms),
+        _ => format!("delete {:?}", op.key().expect("a key")),
+    });
+    let mut parts: Vec<_> =
+        compares.chain(ops).map(|part| part.replace(" b\"", " ").replace('"', "")).collect();
+    parts.sort();
+    parts.join(", ")
+}
+
+#[test]
+fn commit_compares_exactly_what_was_observed_and_applies_the_net_writes() {
+    let cases: [(&[&str], usize, &str); 11] = [
+        (&["set old 1", "incr old", "get old"], 0, "put old 2 0 0"),
+        (&["mget old new", "exists old2"], 1, ""),
+        (&["del old new"], 1, "delete old, new Exists(false), old Exists(true)"),
+        (&["expire old 9"], 1, "expire old 9000 0, old Exists(true)"),
+        (&["expire old 9", "append old y"], 1, "old Version(7), put old xy 9000 0"),
+        (&["set old y keepttl"], 1, "old Version(7), put old y 0 5000"),
+        (&["rename old new"], 1, "delete old, old Version(7), put new x 0 5000"),
+        (&["renamenx old new"], 1, "delete old, new Exists(false), old Version(7), put new x 0 5000"),
+        (&["set new v pxat 999"], 0, "delete new"),
+        // An error reply depends on the value too.
+        (&["incr old", "set new v"], 1, "old Version(7), put new v 0 0"),
+        // The shard's TTL counts, although the gateway's clock would leave 4 seconds.
+        (&["pexpire old 3500 gt"], 1, "expire old 3500 0, old Version(7)"),
+    ];
+    for (commands, loads, commit) in cases {
+        let (_, actual_loads, actual_commit) = run(commands).expect("within the limits");
+        assert_eq!((actual_loads, actual_commit.as_str()), (loads, commit), "{commands:?}");
+    }
+}
+
+#[test]
+fn keys_of_separate_reads_are_validated_even_if_nothing_is_written() {
+    let mut overlay = Overlay::new(0);
+    for key in ["a", "b"].map(Bytes::from) {
+        assert!(overlay.get(&key).is_err());
+        let missing = overlay.restart();
+        overlay.load(missing.into_iter().map(|key| (key, Reply::default()))).expect("a small read");
+    }
+    for key in ["a", "b"].map(Bytes::from) {
+        assert_eq!(overlay.get(&key).expect("a loaded key"), None);
+    }
+    assert_eq!(overlay.into_txn(&[]).map(summary).as_deref(), Some("a Exists(false), b Exists(false)"));
+}
+
+#[test]
+fn writes_and_replies_of_a_run_are_bounded() {
+    let is_too_large = |commands: &[&str]| run(commands).is_err_and(|error| error.reason == Reason::TooLarge);
+    assert!(is_too_large(&["setrange a 5000000 x", "setrange b 5000000 x"]));
+    assert!(!is_too_large(&["setrange a 5000000 x", "rename a b", "mget b b"]));
+    assert!(is_too_large(&["setrange a 8000000 x", "mget a a a a a a a"]));
+    assert!(is_too_large(&["setrange a 8000000 x", "get a"].repeat(7)));
+}
+
+#[test]
+fn no_command_panics_on_extreme_arguments() {
+    let words = ["old", "0", "-1", "9223372036854775807", "-9223372036854775808", "ex", "pxat"];
+    let has_keys =
+        |command: &&command::Command| command.is_data() && !matches!(command.keys, command::Keys::None);
+    for command in command::all().filter(has_keys) {
+        let mut lines = vec![format!("{} old", command.name)];
+        for count in 2..=5 {
+            for line in lines.iter().filter(|_| command.accepts(count)) {
+                run(&[line]).expect("within the limits");
+                drop(unit(&[line]).actions[0].request.direct(1000));
+            }
+            lines = lines.iter().flat_map(|line| words.map(|word| format!("{line} {word}"))).collect();
+        }
+    }
+}
+
+#[test]
+fn every_command_is_found_by_its_name_in_upper_case() {
+    for command in command::all() {
+        let subcommands =
+            if let Handler::Subcommands(subcommands) = command.handler { subcommands } else { &[] };
+        for command in subcommands.iter().filter(|it| it.name.contains('|')).chain([command]) {
+            let found = command::find(command.name.to_ascii_uppercase().as_bytes());
+            assert!(found.is_some_and(|found| std::ptr::eq(found, command)), "{}", command.name);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn unanswered_commit_is_unknown_for_its_whole_batch_and_for_no_other_unit() {
+    let engine = Engine::new(silent_gateway());
+    // `PING` has no direct form, so these units wait in one queue. They read nothing.
+    let units = [(); 4].map(|()| unit(&["set key value", "ping"]));
+    let disconnecting = timeout(Duration::from_secs(1), engine.execute(&units[0]));
+    let batch = join_all(units[1..].iter().map(|unit| engine.execute(unit)));
+    let later = async {
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        Box::pin(engine.execute(&unit(&["incrbyfloat key 1"]))).await
+    };
+    let (disconnected, batch, later) = tokio::join!(disconnecting, batch, later);
+    assert!(disconnected.is_err());
+    for ending in batch {
+        assert!(matches!(ending, Ending::Failed(error) if error.is_outcome_unknown()));
+    }
+    assert!(matches!(later, Ending::Failed(error) if error.reason == Reason::Unavailable), "its read failed");
+}

@@ -1,0 +1,628 @@
+//! The accept loop of a node's ports, which bounds what unauthenticated peers can hold.
+//!
+//! * Each port has [`ConnectionLimits`]: a maximum number of connections, which is also capped at a fraction
+//!   of the process's file descriptor limit. A node that cannot open a log file has to stop.
+//! * A new connection must complete a handshake within a timeout. On the gRPC port the handshake is the
+//!   HTTP/2 preface; after it, the server's keep-alive detects dead peers. On the HTTP port the handshake
+//!   never completes. Instead, the timeout starts again whenever the connection makes progress
+//!   ([`KeepAlive`]), and a connection that is in use is evicted only after those that are not.
+//!   On the Redis port the handshake is the first byte. It has no timeout, because clients open the
+//!   connections of a pool long before they use them.
+//! * At the limit, the [`Acceptor`] evicts the oldest connection that has not completed its handshake. If
+//!   there is none, it refuses the new connection. Idle sockets therefore cannot lock clients out.
+//! * Each connection gets a [`ClientQuota`], and is closed if the quota says so.
+//! * A TLS handshake comes first and has the same timeout. It runs in a task of its own, and its connection
+//!   counts against the limit and can be evicted meanwhile.
+//! * With TLS, a client's connection also stays evictable, and does not count as in use, until one of its
+//!   requests has been authenticated. That has no timeout, because health checks need no credentials.
+
+use std::collections::VecDeque;
+use std::io::{self, Write};
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use flotilla_env::tls::{Certificate, Socket, Tls};
+use rustix::process::{Resource, getrlimit};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, Sleep, sleep, timeout};
+use tokio_stream::Stream;
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use tonic::transport::server::Connected;
+
+use crate::http_server::KeepAlive;
+use crate::quota::{ClientQuota, NodeQuota};
+use crate::{Port, tls};
+
+/// The limits on the connections to one port.
+#[derive(Clone, Copy)]
+pub(crate) struct ConnectionLimits {
+    /// The most connections at a time.
+    connections: usize,
+    /// The port accepts at most the process's file descriptor limit divided by this number.
+    fd_limit_divisor: usize,
+    /// The number of bytes that a peer must send to complete its handshake.
+    handshake_bytes: usize,
+    /// The time allowed for the handshake.
+    handshake_timeout: Duration,
+    /// What `handshake_timeout` applies to, besides the TLS handshake.
+    timed: Timed,
+    /// What a port without TLS sends to a client that it refuses.
+    refusal: &'static [u8],
+}
+
+/// What a port's handshake timeout limits.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Timed {
+    /// The time until the handshake's bytes have arrived.
+    Handshake,
+    /// The time between two steps of progress.
+    Progress,
+    /// Nothing.
+    Nothing,
+}
+
+/// The limits of the clients' gRPC port. The HTTP/2 preface is 24 bytes long.
+pub(crate) const GRPC_LIMITS: ConnectionLimits = ConnectionLimits {
+    connections: 16384,
+    fd_limit_divisor: 3,
+    handshake_bytes: 24,
+    handshake_timeout: Duration::from_secs(10),
+    timed: Timed::Handshake,
+    refusal: b"",
+};
+/// The limits of the peer port, to which each other node opens one connection per class of traffic. Clients
+/// that use up their port's connections therefore cannot keep nodes apart.
+pub(crate) const PEER_LIMITS: ConnectionLimits = ConnectionLimits { fd_limit_divisor: 6, ..GRPC_LIMITS };
+/// The limits of the HTTP port. The timeout leaves a handler enough time to try every controller replica,
+/// even if none responds.
+pub(crate) const HTTP_LIMITS: ConnectionLimits = ConnectionLimits {
+    connections: 1024,
+    fd_limit_divisor: 8,
+    handshake_bytes: usize::MAX,
+    handshake_timeout: Duration::from_secs(30),
+    timed: Timed::Progress,
+    refusal: b"",
+};
+/// The limits of the Redis port.
+pub(crate) const REDIS_LIMITS: ConnectionLimits = ConnectionLimits {
+    fd_limit_divisor: 16,
+    handshake_bytes: 1,
+    timed: Timed::Nothing,
+    refusal: b"-ERR max number of clients reached\r\n",
+    ..GRPC_LIMITS
+};
+
+impl ConnectionLimits {
+    // Reads the file descriptor limit on every call, because an operator may change it at run time.
+    fn connections_max(self) -> usize {
+        let files = getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok());
+        self.connections.min(files.unwrap_or(usize::MAX) / self.fd_limit_divisor)
+    }
+}
+
+/// The delay after a failed `accept`, which would otherwise fail again at once.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The stream of a socket's accepted connections. It never ends, and it logs errors instead of yielding them.
+pub(crate) struct Acceptor {
+    socket: TcpListener,
+    limits: ConnectionLimits,
+    quota: Arc<NodeQuota>,
+    open: Arc<AtomicUsize>,
+    /// Connections that may be evictable, oldest first.
+    pending: VecDeque<Weak<ConnectionPermit>>,
+    tls: Option<(Tls, Port)>,
+    /// Whether a connection is anonymous until a request has been authenticated.
+    needs_credentials: bool,
+    /// The TLS handshakes in progress. Each holds a permit.
+    tls_handshakes: JoinSet<Option<Connection>>,
+    retry_delay: Option<Pin<Box<Sleep>>>,
+}
+
+impl Acceptor {
+    pub(crate) fn new(socket: TcpListener, limits: ConnectionLimits) -> Self {
+        Self {
+            socket,
+            limits,
+            quota: Arc::default(),
+            open: Arc::default(),
+            pending: VecDeque::new(),
+            tls: None,
+            needs_credentials: false,
+            tls_handshakes: JoinSet::new(),
+            retry_delay: None,
+        }
+    }
+
+    pub(crate) fn with_quota(self, quota: Arc<NodeQuota>) -> Self {
+        Self { quota, ..self }
+    }
+
+    pub(crate) fn with_tls(self, tls: Option<Tls>, port: Port) -> Self {
+        // On the peer port, the TLS handshake authenticates the caller.
+        let needs_credentials = tls.is_some() && !matches!(port, Port::Peer);
+        Self { tls: tls.map(|tls| (tls, port)), needs_credentials, ..self }
+    }
+
+    // Returns `None` if the connection is refused, or if it needs a TLS handshake first.
+    fn admit(&mut self, stream: TcpStream) -> Option<Connection> {
+        if self.open.load(Ordering::Acquire) >= self.limits.connections_max() && !self.evict() {
+            let hint = match self.limits.connections_max() < self.limits.connections {
+                true => "; raise the open file limit (ulimit -n) to allow more",
+                false => "",
+            };
+            self.warn(&format!("connection limit reached: refusing a new connection{hint}"), None);
+            if self.tls.is_none() {
+                // The socket does not block, and its buffer is empty.
+                drop(stream.into_std().and_then(|mut stream| stream.write(self.limits.refusal)));
+            }
+            return None;
+        }
+        // Nagle's algorithm would delay small responses by 40 ms.
+        drop(stream.set_nodelay(true));
+        let quota = self.quota.connect_from(stream.peer_addr().ok());
+        let permit = ConnectionPermit::acquire(&self.open, quota, self.needs_credentials);
+        self.pending.push_back(Arc::downgrade(&permit));
+        self.prune_pending();
+        let (limits, local_address) = (self.limits, stream.local_addr().ok());
+        let Some((tls, port)) = self.tls.clone() else {
+            return Some(Connection::new(Box::new(stream), local_address, permit, limits));
+        };
+        self.tls_handshakes.spawn(async move {
+            let handshake = timeout(limits.handshake_timeout, Box::pin(tls::accept(tls, port, stream)));
+            let (stream, certificate) = permit.evicted.run_until_cancelled(handshake).await?.ok()??;
+            let connection = Connection::new(stream, local_address, permit, limits);
+            Some(Connection { certificate, expects_plaintext: false, ..connection })
+        });
+        None
+    }
+
+    // Drops the leading entries that can no longer be evicted, because they are closed or established.
+    fn prune_pending(&mut self) {
+        while self
+            .pending
+            .front()
+            .is_some_and(|permit| permit.upgrade().is_none_or(|permit| permit.is_established_or_released()))
+        {
+            self.pending.pop_front();
+        }
+        // A long-lived HTTP connection at the front must not keep the entries of closed ones behind it.
+        if self.pending.len() > 2 * self.limits.connections {
+            self.pending.retain(|permit| permit.upgrade().is_some_and(|p| !p.is_established_or_released()));
+        }
+    }
+
+    // Evicts the oldest connection that is not established, and returns whether there was one.
+    // Its permit is released at once; its socket closes when the server next polls it.
+    // A connection that was used since it was last considered gets a second chance, as in the CLOCK cache.
+    fn evict(&mut self) -> bool {
+        let mut second_chances = self.pending.len();
+        while let Some(permit) = self.pending.pop_front() {
+            if let Some(permit) = permit.upgrade().filter(|permit| !permit.is_established_or_released()) {
+                if permit.used.swap(false, Ordering::Relaxed) && !permit.is_anonymous() && second_chances > 0
+                {
+                    second_chances -= 1;
+                    self.pending.push_back(Arc::downgrade(&permit));
+                    continue;
+                }
+                permit.release();
+                permit.evicted.cancel();
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Logs a warning. The node's log limits their rate.
+    fn warn(&self, message: &str, error: Option<&io::Error>) {
+        tracing::warn!(
+            open = self.open.load(Ordering::Relaxed),
+            max = self.limits.connections_max(),
+            error = error.map(tracing::field::display),
+            "{message}"
+        );
+    }
+}
+
+impl Stream for Acceptor {
+    type Item = io::Result<Connection>;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let acceptor = self.get_mut();
+        loop {
+            while let Poll::Ready(Some(finished)) = acceptor.tls_handshakes.poll_join_next(cx) {
+                if let Ok(Some(connection)) = finished {
+                    return Poll::Ready(Some(Ok(connection)));
+                }
+            }
+            if let Some(delay) = &mut acceptor.retry_delay {
+                ready!(delay.as_mut().poll(cx));
+                acceptor.retry_delay = None;
+            }
+            match ready!(acceptor.socket.poll_accept(cx)) {
+                Ok((stream, _)) => {
+                    if let Some(connection) = acceptor.admit(stream) {
+                        return Poll::Ready(Some(Ok(connection)));
+                    }
+                }
+                Err(error) => {
+                    acceptor.warn("cannot accept connections", Some(&error));
+                    acceptor.retry_delay = Some(Box::pin(sleep(RETRY_DELAY)));
+                }
+            }
+        }
+    }
+}
+
+/// One connection's share of the limit.
+struct ConnectionPermit {
+    open: Arc<AtomicUsize>,
+    /// Whether this permit is still counted in `open`.
+    counted: AtomicBool,
+    /// Whether the connection has completed its handshake.
+    handshake_done: AtomicBool,
+    needs_credentials: bool,
+    quota: ClientQuota,
+    /// Whether an HTTP connection has made progress since the [`Acceptor`] last considered evicting it.
+    used: AtomicBool,
+    evicted: CancellationToken,
+}
+
+impl ConnectionPermit {
+    fn acquire(open: &Arc<AtomicUsize>, quota: ClientQuota, needs_credentials: bool) -> Arc<Self> {
+        open.fetch_add(1, Ordering::AcqRel);
+        let (counted, handshake_done) = (AtomicBool::new(true), AtomicBool::new(false));
+        let (used, evicted) = (AtomicBool::new(false), CancellationToken::new());
+        let open = open.clone();
+        Arc::new(Self { open, counted, handshake_done, needs_credentials, quota, used, evicted })
+    }
+
+    fn is_anonymous(&self) -> bool {
+        self.needs_credentials && !self.quota.is_authenticated()
+    }
+
+    fn is_established(&self) -> bool {
+        self.handshake_done.load(Ordering::Acquire) && !self.is_anonymous()
+    }
+
+    fn is_established_or_released(&self) -> bool {
+        self.is_established() || !self.counted.load(Ordering::Acquire)
+    }
+
+    fn release(&self) {
+        if self.counted.swap(false, Ordering::AcqRel) {
+            self.open.fetch_sub(1, Ordering::AcqRel);
+        }
+    }
+}
+
+impl Drop for ConnectionPermit {
+    fn drop(&mut self) {
+        self.release();
+    }
+}
+
+/// An accepted connection. Its reads and writes fail once it has timed out or been evicted.
+pub struct Connection {
+    stream: Box<dyn Socket>,
+    local_address: Option<SocketAddr>,
+    /// The certificate that the client presented in the TLS handshake.
+    certificate: Option<Certificate>,
+    /// Whether the port has no TLS and nothing has been read yet.
+    expects_plaintext: bool,
+    permit: Arc<ConnectionPermit>,
+    evicted: Pin<Box<WaitForCancellationFutureOwned>>,
+    /// `None` once the handshake is complete.
+    handshake: Option<Handshake>,
+}
+
+/// A handshake in progress.
+struct Handshake {
+    /// The number of bytes still to be received.
+    bytes: usize,
+    timeout: Option<Pin<Box<Sleep>>>,
+    keep_alive: Option<KeepAlive>,
+}
+
+impl Connection {
+    fn new(
+        stream: Box<dyn Socket>,
+        local_address: Option<SocketAddr>,
+        permit: Arc<ConnectionPermit>,
+        limits: ConnectionLimits,
+    ) -> Self {
+        let evicted = Box::pin(permit.evicted.clone().cancelled_owned());
+        let handshake = Some(Handshake {
+            bytes: limits.handshake_bytes,
+            timeout: (limits.timed != Timed::Nothing).then(|| Box::pin(sleep(limits.handshake_timeout))),
+            keep_alive: (limits.timed == Timed::Progress).then(KeepAlive::default),
+        });
+        Self { stream, local_address, certificate: None, expects_plaintext: true, permit, evicted, handshake }
+    }
+
+    /// Returns the connection's share of the node's memory and CPU.
+    pub fn quota(&self) -> &ClientQuota {
+        &self.permit.quota
+    }
+
+    /// Returns the certificate that the client presented, if any.
+    pub fn certificate(&self) -> Option<&Certificate> {
+        self.certificate.as_ref()
+    }
+
+    /// Returns the address to which the client connected.
+    pub fn local_address(&self) -> Option<SocketAddr> {
+        self.local_address
+    }
+
+    // Restarts the timeout of an HTTP connection if `is_progress` returns true.
+    fn keep_alive(&mut self, is_progress: impl FnOnce(&mut KeepAlive) -> bool) {
+        if let Some(Handshake { keep_alive: Some(keep_alive), timeout: Some(timeout), .. }) =
+            &mut self.handshake
+            && is_progress(keep_alive)
+        {
+            timeout.as_mut().reset(Instant::now() + HTTP_LIMITS.handshake_timeout);
+            self.permit.used.store(true, Ordering::Relaxed);
+        }
+    }
+
+    // Fails once the handshake has timed out or the connection is evicted. Writes and flushes check this too,
+    // because a server that is blocked on writing a response does not read.
+    fn check_handshake(&mut self, cx: &mut Context<'_>) -> io::Result<&mut Box<dyn Socket>> {
+        let timeout = self.handshake.as_mut().and_then(|handshake| handshake.timeout.as_mut());
+        let expired = timeout.is_some_and(|timeout| timeout.as_mut().poll(cx).is_ready());
+        // Polling takes a lock. An established connection skips it, unless its eviction had already begun.
+        let is_safe = self.permit.is_established() && self.permit.counted.load(Ordering::Acquire);
+        let evicted = !is_safe && self.evicted.as_mut().poll(cx).is_ready();
+        self.permit.quota.wake_on_eviction(cx.waker());
+        if expired || evicted || self.permit.quota.is_evicted() {
+            Err(io::Error::new(io::ErrorKind::TimedOut, "connection timed out or was evicted"))
+        } else {
+            Ok(&mut self.stream)
+        }
+    }
+}
+
+impl AsyncRead for Connection {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        let before = buffer.filled().len();
+        let polled = Pin::new(this.check_handshake(cx)?).poll_read(cx, buffer);
+        if polled.is_ready() && std::mem::take(&mut this.expects_plaintext) {
+            tls::warn_if_handshake(&buffer.filled()[before..]);
+        }
+        this.keep_alive(|keep_alive| keep_alive.on_read(buffer.filled().len() - before));
+        if let Some(handshake) = &mut this.handshake {
+            handshake.bytes = handshake.bytes.saturating_sub(buffer.filled().len() - before);
+            if handshake.bytes == 0 {
+                this.permit.handshake_done.store(true, Ordering::Release);
+                this.handshake = None;
+            }
+        }
+        polled
+    }
+}
+
+impl AsyncWrite for Connection {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let this = self.get_mut();
+        let written = ready!(Pin::new(this.check_handshake(cx)?).poll_write(cx, bytes))?;
+        this.keep_alive(|keep_alive| keep_alive.on_write(written));
+        Poll::Ready(Ok(written))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(self.get_mut().check_handshake(cx)?).poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(self.get_mut().check_handshake(cx)?).poll_shutdown(cx)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let this = self.get_mut();
+        let written = ready!(Pin::new(this.check_handshake(cx)?).poll_write_vectored(cx, slices))?;
+        this.keep_alive(|keep_alive| keep_alive.on_write(written));
+        Poll::Ready(Ok(written))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+}
+
+/// What the requests of one connection have in common.
+#[derive(Clone)]
+pub struct ConnectionInfo {
+    pub(crate) quota: ClientQuota,
+    certificate: Option<Certificate>,
+}
+
+impl ConnectionInfo {
+    /// Adds the quota and the client's certificate to the extensions of a request.
+    pub(crate) fn add_to(self, extensions: &mut http::Extensions) {
+        extensions.insert(self.quota);
+        if let Some(certificate) = self.certificate {
+            extensions.insert(certificate);
+        }
+    }
+}
+
+impl Connected for Connection {
+    type ConnectInfo = ConnectionInfo;
+
+    fn connect_info(&self) -> Self::ConnectInfo {
+        ConnectionInfo { quota: self.permit.quota.clone(), certificate: self.certificate.clone() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio_stream::StreamExt;
+
+    use super::*;
+
+    async fn pair(acceptor: &mut Acceptor) -> (TcpStream, Connection) {
+        let address = acceptor.socket.local_addr().expect("bound");
+        let client = TcpStream::connect(address).await.expect("connect");
+        (client, acceptor.next().await.expect("the stream never ends").expect("accept"))
+    }
+
+    async fn acceptor(limits: ConnectionLimits) -> Acceptor {
+        Acceptor::new(TcpListener::bind("127.0.0.1:0").await.expect("a free port"), limits)
+    }
+
+    #[tokio::test]
+    async fn evicts_oldest_connection_without_handshake() {
+        let mut acceptor = acceptor(GRPC_LIMITS).await;
+        let (mut established, mut first) = pair(&mut acceptor).await;
+        established.write_all(&[7; GRPC_LIMITS.handshake_bytes]).await.expect("write");
+        first.read_exact(&mut [0; GRPC_LIMITS.handshake_bytes]).await.expect("read the preface");
+        let (_idle, mut second) = pair(&mut acceptor).await;
+        let (_also_idle, mut third) = pair(&mut acceptor).await;
+        assert_eq!(acceptor.open.load(Ordering::Relaxed), 3);
+
+        assert!(acceptor.evict(), "an idle connection is evictable");
+        assert_eq!(acceptor.open.load(Ordering::Relaxed), 2, "eviction releases the permit at once");
+        assert_eq!(second.read_u8().await.expect_err("evicted").kind(), io::ErrorKind::TimedOut);
+        assert!(acceptor.evict() && third.read_u8().await.is_err());
+        assert!(!acceptor.evict(), "an established connection is not evictable");
+        established.write_all(b"x").await.expect("write");
+        assert_eq!(first.read_u8().await.expect("the connection is still open"), b'x');
+        drop((first, second, third));
+        assert_eq!(acceptor.open.load(Ordering::Relaxed), 0);
+    }
+
+    #[tokio::test]
+    async fn secure_connection_is_evictable_until_authenticated_but_does_not_time_out() {
+        let limits = ConnectionLimits { connections: 4, ..GRPC_LIMITS };
+        let mut acceptor = Acceptor { needs_credentials: true, ..acceptor(limits).await };
+        let ((mut first, mut user), (mut second, mut anonymous)) =
+            (pair(&mut acceptor).await, pair(&mut acceptor).await);
+        for (client, connection) in [(&mut first, &mut user), (&mut second, &mut anonymous)] {
+            client.write_all(&[7; GRPC_LIMITS.handshake_bytes]).await.expect("write");
+            connection.read_exact(&mut [0; GRPC_LIMITS.handshake_bytes]).await.expect("read the preface");
+        }
+        user.connect_info().quota.set_authenticated();
+        for _ in 0..20 {
+            drop(pair(&mut acceptor).await);
+        }
+        assert!(acceptor.pending.len() <= 8, "{} entries", acceptor.pending.len());
+        tokio::time::pause();
+        tokio::time::advance(GRPC_LIMITS.handshake_timeout * 2).await;
+        anonymous.write_u8(1).await.expect("nothing is evicted below the limit");
+
+        assert!(acceptor.evict() && !acceptor.evict(), "only the anonymous connection is evictable");
+        anonymous.connect_info().quota.set_authenticated();
+        assert!(anonymous.write_u8(1).await.is_err(), "a connection without a permit must not stay open");
+        user.write_u8(1).await.expect("the connection is still open");
+    }
+
+    #[tokio::test]
+    async fn anonymous_http_connection_in_use_is_evicted_before_a_newer_one() {
+        let mut acceptor = Acceptor { needs_credentials: true, ..acceptor(HTTP_LIMITS).await };
+        let (_client, mut in_use) = pair(&mut acceptor).await;
+        let (_new_client, mut new) = pair(&mut acceptor).await;
+        in_use.write_u8(1).await.expect("write");
+        assert!(acceptor.evict() && in_use.write_u8(1).await.is_err());
+        new.write_u8(1).await.expect("the connection is still open");
+    }
+
+    #[tokio::test]
+    async fn incomplete_handshake_times_out() {
+        let mut acceptor = acceptor(GRPC_LIMITS).await;
+        let (mut client, mut connection) = pair(&mut acceptor).await;
+        client.write_all(&[7; GRPC_LIMITS.handshake_bytes - 1]).await.expect("write");
+        connection.read_exact(&mut [0; GRPC_LIMITS.handshake_bytes - 1]).await.expect("read");
+        tokio::time::pause();
+        tokio::time::advance(GRPC_LIMITS.handshake_timeout).await;
+        assert_eq!(connection.read_u8().await.expect_err("timed out").kind(), io::ErrorKind::TimedOut);
+    }
+
+    #[tokio::test]
+    async fn silent_redis_connection_does_not_time_out_and_a_refused_one_is_told_why() {
+        let mut acceptor = acceptor(ConnectionLimits { connections: 1, ..REDIS_LIMITS }).await;
+        let (mut client, mut connection) = pair(&mut acceptor).await;
+        tokio::time::pause();
+        tokio::time::advance(2 * REDIS_LIMITS.handshake_timeout).await;
+        client.write_u8(1).await.expect("write");
+        connection.read_u8().await.expect("the connection is still open");
+
+        let mut refused = TcpStream::connect(client.peer_addr().expect("connected")).await.expect("connect");
+        let mut reply = Vec::new();
+        tokio::select! {
+            _ = acceptor.next() => panic!("a connection above the limit was admitted"),
+            read = refused.read_to_end(&mut reply) => assert_eq!(read.expect("read"), reply.len()),
+        }
+        assert_eq!(reply, REDIS_LIMITS.refusal);
+    }
+
+    #[tokio::test]
+    async fn http_connection_in_use_outlives_the_timeout_and_an_unfinished_request_does_not() {
+        let mut acceptor = acceptor(HTTP_LIMITS).await;
+        let (mut client, mut connection) = pair(&mut acceptor).await;
+        // The bytes are sent first, because a paused clock advances while a task waits for a socket.
+        client.write_all(&[7; 10]).await.expect("write");
+        connection.read_u8().await.expect("read");
+        connection.write_u8(1).await.expect("write");
+        tokio::time::pause();
+        let pause = || tokio::time::advance(HTTP_LIMITS.handshake_timeout * 2 / 3);
+        for _ in 0..3 {
+            pause().await;
+            connection.read_u8().await.expect("a request begins on an idle connection");
+            pause().await;
+            connection.write_u8(1).await.expect("the request has the whole timeout");
+        }
+        connection.read_u8().await.expect("a request begins");
+        pause().await;
+        connection.read_u8().await.expect("the request continues");
+        pause().await;
+        assert_eq!(connection.read_u8().await.expect_err("timed out").kind(), io::ErrorKind::TimedOut);
+    }
+
+    #[tokio::test]
+    async fn http_connection_in_use_is_evicted_after_a_newer_silent_one() {
+        let mut acceptor = acceptor(HTTP_LIMITS).await;
+        let (_client, mut in_use) = pair(&mut acceptor).await;
+        let (_silent_client, mut silent) = pair(&mut acceptor).await;
+        in_use.write_u8(1).await.expect("write");
+        assert!(acceptor.evict() && silent.write_u8(1).await.is_err());
+        in_use.write_u8(1).await.expect("the connection is still open");
+    }
+
+    #[tokio::test]
+    async fn closed_connections_behind_a_long_lived_one_are_forgotten() {
+        let mut acceptor = acceptor(ConnectionLimits { connections: 4, ..HTTP_LIMITS }).await;
+        let _long_lived = pair(&mut acceptor).await;
+        for _ in 0..20 {
+            drop(pair(&mut acceptor).await);
+        }
+        assert!(acceptor.pending.len() <= 8, "{} entries", acceptor.pending.len());
+    }
+
+    #[tokio::test]
+    async fn http_connection_stays_evictable() {
+        let mut acceptor = acceptor(HTTP_LIMITS).await;
+        let (mut client, mut connection) = pair(&mut acceptor).await;
+        client.write_all(&[7; 1000]).await.expect("write");
+        connection.read_exact(&mut [0; 1000]).await.expect("read");
+        connection.write_all(b"response").await.expect("write before the timeout");
+        assert!(acceptor.evict(), "an HTTP connection is always evictable");
+        assert_eq!(connection.write_u8(1).await.expect_err("evicted").kind(), io::ErrorKind::TimedOut);
+    }
+}

@@ -1,0 +1,350 @@
+//! The sender of a request, and the checks that handlers make for it.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use flotilla_env::tls::Subject;
+use flotilla_proto::ctrl_v1::access::{MIGRATION_LOCK, Permission, ROOT};
+use flotilla_proto::kv_v1::Op;
+use flotilla_proto::kv_v1::op::Kind;
+use http::header::{AUTHORIZATION, CONNECTION};
+use http::{Extensions, HeaderMap};
+use tonic::Status;
+
+use crate::auth::Access;
+use crate::auth::credential::{CLIENT_ADDRESS, Credential, ON_BEHALF_OF};
+use crate::auth::policy::{Policy, Rights, forbidden};
+use crate::auth::table::Level;
+
+/// The number of bytes of a key that a denial quotes.
+const QUOTED_BYTES_MAX: usize = 64;
+
+/// The sender of a request. Cheap to clone.
+///
+/// Every check uses the node's current rules, so a handler may keep a `Caller` for as long as it likes. Each
+/// fails with `UNAUTHENTICATED` if the caller's credential is no longer good.
+#[derive(Clone)]
+pub struct Caller {
+    /// `None` if the caller may do everything.
+    session: Option<Arc<Session>>,
+    is_node: bool,
+    /// The address from which the caller connected, to this node or to the one that relayed the call.
+    pub(crate) address: Option<SocketAddr>,
+}
+
+/// A caller on a node that enforces access control.
+pub(crate) struct Session {
+    access: Access,
+    name: String,
+    credential: Credential,
+    /// The credential of the node that relayed the call.
+    relay: Option<Credential>,
+    /// The level of the call.
+    level: Level,
+}
+
+impl Session {
+    fn admit<'p>(&self, policy: &'p Policy) -> Result<&'p Rights, Status> {
+        if let Some(Err(status)) = self.relay.as_ref().map(|relay| policy.admit(relay, Level::Node)) {
+            // The caller is not at fault, and may succeed through another node.
+            return Err(Status::unavailable(format!("the relaying node was refused: {}", status.message())));
+        }
+        policy.admit(&self.credential, self.level)
+    }
+
+    /// Checks that the caller could still make this call.
+    pub fn check(&self) -> Result<(), Status> {
+        self.admit(&self.access.0.policy.borrow()).map(drop)
+    }
+
+    /// Waits until [`Self::check`] fails, and returns its error.
+    pub async fn revoked(self: Arc<Self>) -> Status {
+        let mut changes = self.access.0.policy.subscribe();
+        loop {
+            if let Err(status) = self.check() {
+                return status;
+            }
+            // This cannot fail, because the session keeps the sender alive.
+            let _ = changes.changed().await;
+        }
+    }
+}
+
+impl Caller {
+    /// Returns the caller for work that the node does on its own account. It may do everything.
+    pub fn unrestricted() -> Self {
+        Self::open(true, None)
+    }
+
+    /// Returns a caller on a node that does not enforce access control.
+    pub(crate) fn open(is_node: bool, address: Option<SocketAddr>) -> Self {
+        Self { session: None, is_node, address }
+    }
+
+    /// Returns the caller of a public route, who passes no check.
+    pub(crate) fn anonymous(access: &Access) -> Self {
+        let (access, name) = (access.clone(), "anonymous".to_owned());
+        let session =
+            Session { access, name, credential: Credential::Anonymous, relay: None, level: Level::User };
+        Self { session: Some(Arc::new(session)), is_node: false, address: None }
+    }
+
+    /// Returns the holder of `credential`, if it may make a call of `level`. Logs a denial under `action`.
+    pub(crate) fn admit(
+        access: &Access,
+        credential: Credential,
+        relay: Option<Credential>,
+        address: Option<SocketAddr>,
+        level: Level,
+        action: &str,
+    ) -> Result<Self, Status> {
+        let mut session = Session { access: access.clone(), name: String::new(), credential, relay, level };
+        let admitted = session.admit(&access.0.policy.borrow()).map(|rights| rights.name.clone());
+        let user = admitted
+            .inspect_err(|status| access.0.denials.log(&session.credential, address, action, status))?;
+        let node = match &session.credential {
+            Credential::PeerPort => Some("node".to_owned()),
+            Credential::Certificate { subject: Subject::Node(node), .. } => Some(format!("node-{node}")),
+            _ => None,
+        };
+        let is_node = node.is_some();
+        session.name = node.unwrap_or(user);
+        Ok(Self { session: Some(Arc::new(session)), is_node, address })
+    }
+
+    pub(crate) fn session(&self) -> Option<&Arc<Session>> {
+        self.session.as_ref()
+    }
+
+    pub(crate) fn credential(&self) -> &Credential {
+        self.session.as_ref().map_or(&Credential::Anonymous, |session| &session.credential)
+    }
+
+    /// Returns the caller of a gRPC request.
+    ///
+    /// # Errors
+    /// Returns `PERMISSION_DENIED` if the request has not passed through [`Access::guard`].
+    pub fn of<T>(request: &tonic::Request<T>) -> Result<Self, Status> {
+        Self::from_extensions(request.extensions())
+    }
+
+    /// Returns the caller of an HTTP request.
+    ///
+    /// # Errors
+    /// Fails like [`Self::of`].
+    pub fn from_extensions(extensions: &Extensions) -> Result<Self, Status> {
+        let caller = extensions.get().cloned();
+        caller.ok_or_else(|| forbidden("the request was not authenticated; this is a bug, please report it"))
+    }
+
+    /// Returns the user's name, `node-N` for a node, or an empty string if access control is not enforced.
+    pub fn name(&self) -> &str {
+        self.session.as_ref().map_or("", |session| &session.name)
+    }
+
+    /// Returns whether the caller is a node that acts on its own account.
+    pub fn is_node(&self) -> bool {
+        self.is_node
+    }
+
+    /// Returns whether the caller is an admin or a node, or access control is not enforced.
+    pub fn is_admin(&self) -> bool {
+        self.session.as_ref().is_none_or(|session| {
+            session.admit(&session.access.0.policy.borrow()).is_ok_and(|rights| rights.is_admin)
+        })
+    }
+
+    /// Runs `check` on the rights of a caller who is not an admin. Its error says what the caller may not do.
+    fn check(&self, action: &str, check: impl FnOnce(&Rights) -> Result<(), String>) -> Result<(), Status> {
+        let Some(session) = &self.session else { return Ok(()) };
+        let (name, shared) = (&session.name, &session.access.0);
+        let policy = shared.policy.borrow();
+        let checked =
+            session.admit(&policy).map(|rights| if rights.is_admin { Ok(()) } else { check(rights) });
+        drop(policy);
+        checked?.map_err(|what| {
+            // Keys are data, so only the caller gets to see them.
+            shared.denials.log(
+                &session.credential,
+                self.address,
+                action,
+                &forbidden(format!("no role of user {name} allows it")),
+            );
+            forbidden(format!("user {name} may not {what}; ask an admin for a role that allows it"))
+        })
+    }
+
+    /// Checks that the caller's credential is still accepted.
+    ///
+    /// # Errors
+    /// Returns `UNAUTHENTICATED` if not.
+    pub fn check_credential(&self) -> Result<(), Status> {
+        self.session.as_ref().map_or(Ok(()), |session| session.check())
+    }
+
+    /// Checks that the caller may run scripts. The keys that a script uses need their own checks.
+    ///
+    /// # Errors
+    /// Returns `PERMISSION_DENIED` if not.
+    pub fn check_script(&self) -> Result<(), Status> {
+        self.check("run a script", |rights| {
+            if rights.allows_scripts() { Ok(()) } else { Err("run scripts".to_owned()) }
+        })
+    }
+
+    /// Returns the prefixes of the keys that the caller may read. They ascend, and none starts with another.
+    /// A caller who may read all keys gets the empty prefix.
+    ///
+    /// # Errors
+    /// Fails like [`Self::check_credential`].
+    pub fn readable_prefixes(&self) -> Result<Vec<Vec<u8>>, Status> {
+        let mut prefixes = vec![Vec::new()];
+        self.check("list keys", |rights| {
+            prefixes = rights.readable_prefixes();
+            Ok(())
+        })?;
+        Ok(prefixes)
+    }
+
+    /// Checks that the caller is an admin.
+    ///
+    /// # Errors
+    /// Returns `PERMISSION_DENIED` if not.
+    pub fn check_admin(&self) -> Result<(), Status> {
+        self.check("administer", |_| Err("administer the cluster".to_owned()))
+    }
+
+    /// Checks that the caller has `permission` on `key`.
+    ///
+    /// # Errors
+    /// Returns `PERMISSION_DENIED` if not.
+    pub fn check_key(&self, permission: Permission, key: &[u8]) -> Result<(), Status> {
+        self.check("access a key", |rights| check_key(rights, permission, key))
+    }
+
+    /// Checks that the caller has `permission` on every possible key from `start` up to but excluding `end`.
+    /// An empty `end` means unbounded.
+    ///
+    /// # Errors
+    /// Returns `PERMISSION_DENIED` if not.
+    pub fn check_range(&self, permission: Permission, start: &[u8], end: &[u8]) -> Result<(), Status> {
+        self.check("access a range", |rights| {
+            if rights.allows_range(permission, start, end) {
+                return Ok(());
+            }
+            let range = match (start, end) {
+                ([], []) => String::new(),
+                (_, []) => format!(" from {} on", quote(start)),
+                _ => format!(" from {} to {}", quote(start), quote(end)),
+            };
+            Err(format!("{} all keys{range}", permission.name()))
+        })
+    }
+
+    /// Checks that the caller may execute `op`, including both branches of a transaction. A comparison
+    /// in a transaction takes read permission, and so does a write whose reply depends on the stored value.
+    ///
+    /// # Errors
+    /// Returns `PERMISSION_DENIED` if not.
+    pub fn check_op(&self, op: &Op) -> Result<(), Status> {
+        self.check("access a key", |rights| check_op(rights, op))
+    }
+
+    /// Checks that the caller may acquire and release the lock `name`. That takes write permission on a key
+    /// of the same name. The lock of cloud migrations is for admins only.
+    ///
+    /// # Errors
+    /// Returns `PERMISSION_DENIED` if not.
+    pub fn check_lock(&self, name: &str) -> Result<(), Status> {
+        self.check("use a lock", |rights| {
+            let is_allowed = name != MIGRATION_LOCK && rights.allows_key(Permission::Write, name.as_bytes());
+            if is_allowed { Ok(()) } else { Err(format!("use the lock {}", quote(name.as_bytes()))) }
+        })
+    }
+
+    /// Checks that the caller may speak for `node`, because its certificate names that node.
+    ///
+    /// # Errors
+    /// Returns `PERMISSION_DENIED` if not.
+    pub fn check_node(&self, node: u64) -> Result<(), Status> {
+        let Some(session) = &self.session else { return Ok(()) };
+        match &session.credential {
+            Credential::PeerPort => Ok(()),
+            Credential::Certificate { subject: Subject::Node(own), .. } if *own == node => Ok(()),
+            credential => {
+                let status = forbidden(format!(
+                    "the request is from node {node}, but the certificate is that of {}; give each node its \
+                     own certificate",
+                    session.name
+                ));
+                session.access.0.denials.log(credential, self.address, "speak for a node", &status);
+                Err(status)
+            }
+        }
+    }
+
+    /// Maps a client id or a request id that the caller chose to one that only this user can produce.
+    ///
+    /// Stored replies are found by such ids. Without this mapping, a user who learnt another's id could
+    /// fetch that user's reply, or use the id first and make that user's writes fail. The mapping is a
+    /// cryptographic hash, because a user could undo anything simpler. It depends on nothing but the user's
+    /// name, so a retry gets the same id on every node, with any credential and after any change of roles.
+    /// Id 0 means "none" and is kept.
+    pub fn scope_id(&self, id: u64) -> u64 {
+        let name = self.name();
+        if id == 0 || self.is_node || name.is_empty() || name == ROOT {
+            return id;
+        }
+        let hash = blake3::Hasher::new().update(&id.to_le_bytes()).update(name.as_bytes()).finalize();
+        hash.as_bytes().first_chunk().copied().map_or(1, u64::from_le_bytes).max(1)
+    }
+
+    /// Marks a request to another node's peer port as made on behalf of this caller. That node then treats
+    /// it as if the caller had sent it to its client port.
+    pub fn delegate(&self, headers: &mut HeaderMap) {
+        headers.remove(AUTHORIZATION);
+        // hyper drops the headers that `Connection` names, and without the mark the call is the node's own.
+        headers.remove(CONNECTION);
+        headers.insert(ON_BEHALF_OF, self.credential().to_header());
+        // The caller may have sent this header itself.
+        match self.address.and_then(|address| address.to_string().try_into().ok()) {
+            Some(address) => headers.insert(CLIENT_ADDRESS, address),
+            None => headers.remove(CLIENT_ADDRESS),
+        };
+    }
+}
+
+impl fmt::Debug for Caller {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Caller").field(&self.name()).finish()
+    }
+}
+
+fn check_key(rights: &Rights, permission: Permission, key: &[u8]) -> Result<(), String> {
+    match rights.allows_key(permission, key) {
+        true => Ok(()),
+        false => Err(format!("{} the key {}", permission.name(), quote(key))),
+    }
+}
+
+// The decoder's recursion limit bounds the nesting of transactions.
+fn check_op(rights: &Rights, op: &Op) -> Result<(), String> {
+    match &op.kind {
+        // An operation without a kind does nothing, and is refused as invalid.
+        None => Ok(()),
+        Some(Kind::Txn(txn)) => {
+            txn.compares.iter().try_for_each(|compare| check_key(rights, Permission::Read, &compare.key))?;
+            txn.ops().try_for_each(|op| check_op(rights, op))
+        }
+        Some(kind) => {
+            let key = kind.key().ok_or_else(|| format!("{} without a key", kind.name()))?;
+            kind.permissions().iter().try_for_each(|permission| check_key(rights, *permission, key))
+        }
+    }
+}
+
+fn quote(key: &[u8]) -> String {
+    let shown = &key[..key.len().min(QUOTED_BYTES_MAX)];
+    format!("\"{}{}\"", shown.escape_ascii(), if shown.len() < key.len() { "..." } else { "" })
+}

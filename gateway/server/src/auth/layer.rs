@@ -1,0 +1,153 @@
+//! The layer in front of every listener's routes.
+
+use axum::extract::{Request, State};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::{IntoResponse, Response};
+use axum::{Json, Router};
+use flotilla_env::tls::{Certificate, Subject};
+use http::header::{AUTHORIZATION, CONTENT_TYPE, ORIGIN, WWW_AUTHENTICATE};
+use http::{HeaderMap, HeaderValue, StatusCode};
+use serde_json::json;
+use tonic::service::Routes;
+use tonic::{Code, Status};
+
+use crate::Port;
+use crate::auth::credential::{CLIENT_ADDRESS, Credential, ON_BEHALF_OF};
+use crate::auth::guarded_body::{BodyKind, guard};
+use crate::auth::policy::forbidden;
+use crate::auth::table::{Level, http_level, rpc_level};
+use crate::auth::{Access, Caller, audit};
+use crate::quota::ClientQuota;
+
+impl Access {
+    /// Returns `routes` behind the rules for `port`. Routes that are added to the result are not guarded.
+    pub fn guard(&self, port: Port, routes: Routes) -> Routes {
+        let router: Router = routes.into_axum_router();
+        router.layer(from_fn_with_state((self.clone(), port), authorize)).into()
+    }
+
+    /// Decides on a request from its headers, and removes those that hold credentials.
+    fn admit(&self, port: Port, request: &mut Request) -> Result<(Caller, Level), Status> {
+        let token = request.headers_mut().remove(AUTHORIZATION);
+        let on_behalf_of = request.headers_mut().remove(ON_BEHALF_OF).filter(|_| port == Port::Peer);
+        let is_node = port == Port::Peer && on_behalf_of.is_none();
+        let address = match on_behalf_of {
+            Some(_) => request.headers().get(CLIENT_ADDRESS).and_then(|it| it.to_str().ok()?.parse().ok()),
+            None => request.extensions().get::<ClientQuota>().and_then(ClientQuota::address),
+        };
+        let level = find_level(port, is_node, request)?;
+        if port != Port::Http && is_from_web_page(request.headers()) {
+            return Err(forbidden("a web page must not call a gRPC port; send the request from a server"));
+        }
+        if !self.0.enforce {
+            return Ok((Caller::open(is_node, address), level));
+        }
+        if level == Level::Public {
+            return Ok((Caller::anonymous(self), level));
+        }
+        let certificate = request.extensions().get::<Certificate>();
+        let (credential, relay) = if port == Port::Peer {
+            let node = match certificate {
+                None => Credential::PeerPort,
+                Some(node @ Certificate { subject: Subject::Node(_), .. }) => Credential::certificate(node),
+                Some(_) => {
+                    return Err(forbidden("the peer port is for nodes; use the node's client address"));
+                }
+            };
+            match on_behalf_of {
+                Some(value) => (Credential::from_header(&value), Some(node)),
+                None => (node, None),
+            }
+        } else {
+            // A token comes first, because a proxy may present its own certificate for all of its clients.
+            let token = token.as_ref().map(Credential::from_authorization);
+            (token.or(certificate.map(Credential::certificate)).unwrap_or(Credential::Anonymous), None)
+        };
+        Ok((Caller::admit(self, credential, relay, address, level, action(request))?, level))
+    }
+}
+
+/// Detects a cross-site request to a gRPC port. With TLS a browser speaks HTTP/2 there and presents its
+/// user's certificate, and tonic ignores the content type. A page cannot send gRPC's content type without a
+/// CORS preflight, which fails. A gRPC-Web proxy sends that type, so it may pass `Origin` on.
+fn is_from_web_page(headers: &HeaderMap) -> bool {
+    headers.contains_key(ORIGIN)
+        && !headers.get(CONTENT_TYPE).is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"))
+}
+
+fn find_level(port: Port, is_node: bool, request: &Request) -> Result<Level, Status> {
+    let path = request.uri().path();
+    if port == Port::Http {
+        let unknown = || Status::not_found("there is no such path; /v1/openapi.json describes the API");
+        return http_level(request.method(), path).ok_or_else(unknown);
+    }
+    match rpc_level(path) {
+        None => Err(Status::unimplemented("")),
+        Some(level) if level.is_node_only() && !is_node => Err(Status::unimplemented(format!(
+            "{path} is a call between nodes, served only on the peer port"
+        ))),
+        Some(level) => Ok(level),
+    }
+}
+
+/// Returns the request's path for the audit log. The paths under `/v1/` hold keys, which are left out.
+fn action(request: &Request) -> &str {
+    Some(request.uri().path()).filter(|path| !path.starts_with("/v1/")).unwrap_or("/v1/")
+}
+
+async fn authorize(
+    State((access, port)): State<(Access, Port)>,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    let (caller, level) = match access.admit(port, &mut request) {
+        Ok(admitted) => admitted,
+        Err(status) if port == Port::Http => return http_refusal(&status),
+        Err(status) => return status.into_http(),
+    };
+    let session = caller.session().filter(|_| level != Level::Public).cloned();
+    if let Some(quota) = request.extensions().get::<ClientQuota>().filter(|_| level != Level::Public) {
+        quota.set_authenticated();
+    }
+    if let Some(session) = &session {
+        request = request.map(|body| guard(body, BodyKind::Request, session.clone()));
+    }
+    request.extensions_mut().insert(caller.clone());
+    let response = if level == Level::Admin {
+        let action = action(&request).to_owned();
+        Box::pin(audit::record(caller, action, next.run(request), describe_response)).await
+    } else if level == Level::Public && port != Port::Http {
+        Box::pin(access.0.public_calls.run(next.run(request))).await
+    } else {
+        next.run(request).await
+    };
+    let Some(session) = session else { return response };
+    let kind = if port == Port::Http { BodyKind::HttpResponse } else { BodyKind::GrpcResponse };
+    response.map(|body| guard(body, kind, session))
+}
+
+/// Returns the outcome of a call for the audit log. It omits error messages, which may quote the request.
+fn describe_response(response: &Response) -> String {
+    match response.headers().get("grpc-status") {
+        Some(code) => format!("{:?}", Code::from_bytes(code.as_bytes())),
+        None if response.status().is_success() => "Ok".to_owned(),
+        None => format!("HTTP {}", response.status()),
+    }
+}
+
+fn http_refusal(status: &Status) -> Response {
+    let (http_status, code) = match status.code() {
+        Code::Unauthenticated => (StatusCode::UNAUTHORIZED, "UNAUTHENTICATED"),
+        Code::PermissionDenied => (StatusCode::FORBIDDEN, "PERMISSION_DENIED"),
+        Code::NotFound => (StatusCode::NOT_FOUND, "NOT_FOUND"),
+        _ => (StatusCode::SERVICE_UNAVAILABLE, "UNAVAILABLE"),
+    };
+    let body = json!({ "error": status.message(), "code": code, "retryable": http_status.is_server_error() });
+    let mut response = (http_status, Json(body)).into_response();
+    if http_status == StatusCode::UNAUTHORIZED {
+        response
+            .headers_mut()
+            .insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer realm=\"flotilla\""));
+    }
+    response
+}

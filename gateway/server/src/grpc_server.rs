@@ -1,0 +1,93 @@
+//! The server on a node's two gRPC ports.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use flotilla_env::Environment;
+use flotilla_env::net::{
+    CONNECTION_WINDOW_BYTES, FRAME_BYTES, KEEPALIVE_TIMEOUT, Listener, NetworkError,
+    SERVER_KEEPALIVE_INTERVAL, STREAM_WINDOW_BYTES,
+};
+use flotilla_env::tls::Tls;
+use futures::TryFutureExt;
+use http_body_util::BodyExt;
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+use tonic::body::Body;
+use tonic::service::Routes;
+use tonic::transport::Server;
+use tower::ServiceExt;
+
+use crate::Port;
+use crate::accept::{self, Acceptor, ConnectionInfo};
+use crate::quota::{ClientQuota, NodeQuota};
+
+/// The maximum number of concurrent calls on one connection; further calls wait. Two nodes keep a few streams
+/// open for each group that both host, and a cluster has at most 1024 groups.
+const CONCURRENT_STREAMS_MAX: u32 = 8192;
+
+/// Binds `address` on the network of `env`. Port 0 selects a free port. TCP connections share `quota`.
+///
+/// # Errors
+/// Returns [`NetworkError::Listen`] if the address cannot be bound.
+pub async fn bind(
+    env: &Environment,
+    address: SocketAddr,
+    port: Port,
+    quota: Arc<NodeQuota>,
+) -> Result<Box<dyn Listener>, NetworkError> {
+    if let Some(listener) = env.network.listen_simulated(address).await? {
+        return Ok(listener);
+    }
+    let fail = |source| NetworkError::Listen { address, source };
+    let socket = TcpListener::bind(address).await.map_err(fail)?;
+    let address = socket.local_addr().map_err(fail)?;
+    Ok(Box::new(TcpGrpcListener { socket, address, tls: env.tls.clone(), quota, port }))
+}
+
+struct TcpGrpcListener {
+    quota: Arc<NodeQuota>,
+    port: Port,
+    tls: Option<Tls>,
+    socket: TcpListener,
+    address: SocketAddr,
+}
+
+#[tonic::async_trait]
+impl Listener for TcpGrpcListener {
+    fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    async fn serve(self: Box<Self>, routes: Routes, stop: CancellationToken) -> Result<(), NetworkError> {
+        let TcpGrpcListener { socket, address, tls, quota, port } = *self;
+        let limits = if port == Port::Peer { accept::PEER_LIMITS } else { accept::GRPC_LIMITS };
+        let acceptor = Acceptor::new(socket, limits).with_quota(quota).with_tls(tls, port);
+        let routes = routes.prepare();
+        let service = tower::service_fn(move |mut request: http::Request<Body>| {
+            let info = request.extensions_mut().remove::<ConnectionInfo>();
+            let info = info.expect("the server adds it to every request");
+            let quota = info.quota.clone();
+            info.add_to(request.extensions_mut());
+            routes.clone().oneshot(request).map_ok(|response| response.map(|body| track_body(body, quota)))
+        });
+        Server::builder()
+            .http2_keepalive_interval(Some(SERVER_KEEPALIVE_INTERVAL))
+            .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .max_frame_size(FRAME_BYTES)
+            .max_concurrent_streams(CONCURRENT_STREAMS_MAX)
+            .serve_with_incoming_shutdown(service, acceptor, stop.cancelled_owned())
+            .await
+            .map_err(|source| NetworkError::Serve { address, source: source.into() })
+    }
+}
+
+/// Counts the frames of a response against `quota` until HTTP/2 has written them to the socket. An evicted
+/// connection writes nothing more, so its frames are dropped at once.
+fn track_body(body: Body, quota: ClientQuota) -> Body {
+    Body::new(body.map_frame(move |frame| {
+        frame.map_data(|data| if quota.is_evicted() { bytes::Bytes::new() } else { quota.track(data) })
+    }))
+}

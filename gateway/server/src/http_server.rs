@@ -1,0 +1,97 @@
+//! The server on a node's HTTP port: HTTP/1.1 with keep-alive.
+//!
+//! It does not offer HTTP/2. A connection therefore carries one request at a time, and the limits on
+//! connections also bound the requests in flight and their headers.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_env::tls::Tls;
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+use tokio_stream::StreamExt;
+use tonic::body::Body;
+use tonic::service::Routes;
+use tonic::transport::server::Connected;
+use tower::ServiceExt;
+
+use crate::Port;
+use crate::accept::{self, Acceptor, Connection};
+use crate::quota::NodeQuota;
+
+/// The limit on the request line and the headers. A key of 4 KiB takes up to 12 KiB in a URL.
+const HEAD_BYTES_MAX: usize = 64 * 1024;
+/// The limits on what is read and discarded before a connection is closed.
+const LINGER_BYTES_MAX: u64 = 32 * 1024 * 1024;
+const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
+/// The part of a request that counts as progress.
+const PROGRESS_BYTES: usize = 64 * 1024;
+
+/// Decides when an HTTP connection has made progress, which restarts its timeout.
+///
+/// Progress is any part of a response, the start of the next request, and every 64 KiB of a request. A slow
+/// link can therefore carry a large value, but a client cannot keep a request open by sending single bytes.
+#[derive(Default)]
+pub(crate) struct KeepAlive {
+    /// Whether nothing has been read since the last write.
+    responded: bool,
+    /// The bytes read since the last progress.
+    read_bytes: usize,
+}
+
+impl KeepAlive {
+    /// Records a read of `bytes`, and returns whether that is progress.
+    pub(crate) fn on_read(&mut self, bytes: usize) -> bool {
+        self.read_bytes += bytes;
+        let is_progress = bytes > 0 && (self.responded || self.read_bytes >= PROGRESS_BYTES);
+        if is_progress {
+            *self = Self::default();
+        }
+        is_progress
+    }
+
+    /// Records a write of `bytes`, and returns whether that is progress.
+    pub(crate) fn on_write(&mut self, bytes: usize) -> bool {
+        self.responded |= bytes > 0;
+        bytes > 0
+    }
+}
+
+/// Serves `routes` until the future is dropped, which also closes the connections.
+///
+/// Every request carries the [`ClientQuota`](crate::quota::ClientQuota) of its connection as an extension,
+/// and with `tls` also the client's [`Certificate`](flotilla_env::tls::Certificate), if it presented one.
+pub async fn serve(socket: TcpListener, tls: Option<Tls>, routes: Routes, quota: Arc<NodeQuota>) {
+    let mut acceptor = Acceptor::new(socket, accept::HTTP_LIMITS).with_quota(quota).with_tls(tls, Port::Http);
+    let (routes, mut connections) = (routes.prepare(), JoinSet::new());
+    while let Some(Ok(connection)) = acceptor.next().await {
+        while connections.try_join_next().is_some() {}
+        connections.spawn(serve_connection(connection, routes.clone()));
+    }
+}
+
+async fn serve_connection(mut connection: Connection, routes: Routes) {
+    let info = connection.connect_info();
+    let service = hyper::service::service_fn(move |mut request: http::Request<Incoming>| {
+        info.clone().add_to(request.extensions_mut());
+        routes.clone().oneshot(request.map(Body::new))
+    });
+    let mut builder = http1::Builder::new();
+    // The connection has its own timeout. Without `writev`, hyper would copy each response into a buffer that
+    // the quota does not count.
+    builder.header_read_timeout(None).max_buf_size(HEAD_BYTES_MAX).writev(true);
+    if let Err(error) = builder.serve_connection(TokioIo::new(&mut connection), service).await {
+        tracing::debug!(%error, "an HTTP connection failed");
+    }
+    // Closing a socket with unread data resets it, and a client that is still sending a refused request would
+    // never see the response. The server therefore discards the rest first, like nginx's `lingering_close`.
+    let linger = async {
+        drop(connection.shutdown().await);
+        tokio::io::copy(&mut (&mut connection).take(LINGER_BYTES_MAX), &mut tokio::io::sink()).await
+    };
+    drop(tokio::time::timeout(LINGER_TIMEOUT, linger).await);
+}

@@ -1,0 +1,34 @@
+//! What all listeners of a node share: connection limits, quotas, access control and request metrics.
+//!
+//! ```text
+//!   accept, tls                                  connection limits, handshakes, one quota per connection
+//!        |
+//!   grpc_server, http_server, redis_listener     one for each protocol
+//!        |
+//!      auth                                      who is the caller, and may it make this call?
+//!        |
+//!   the handlers of the gateway and the node     check keys, wait for the quota, record metrics
+//! ```
+
+mod accept;
+pub mod auth;
+pub mod grpc_server;
+pub mod http_server;
+pub mod metrics;
+pub mod quota;
+pub mod redis_listener;
+mod tls;
+
+/// A node's listener.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Port {
+    /// The gRPC port for clients.
+    Client,
+    /// The gRPC port for other nodes. With TLS, its listener accepts only node certificates. Without TLS,
+    /// any caller that reaches it counts as a node.
+    Peer,
+    /// The HTTP port.
+    Http,
+    /// The Redis port.
+    Redis,
+}
