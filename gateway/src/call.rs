@@ -28,9 +28,9 @@ impl Call {
     /// Returns the context of the request that has `extensions`, without a deadline.
     ///
     /// # Errors
-    /// Fails if the request has not passed the authorisation layer.
+    /// Fails if the request has not passed a listener and the authorisation layer.
     pub fn from_extensions(extensions: &http::Extensions) -> Result<Self, Error> {
-        let quota = extensions.get::<ClientQuota>().cloned().unwrap_or_else(ClientQuota::standalone);
+        let quota = ClientQuota::from_extensions(extensions)?;
         Ok(Self { caller: Caller::from_extensions(extensions)?, quota, deadline: None })
     }
 

@@ -129,6 +129,7 @@ impl From<Status> for Error {
         let reason = match status.code() {
             tonic::Code::Unauthenticated => Reason::Unauthenticated,
             tonic::Code::Unavailable => Reason::Unavailable,
+            tonic::Code::Internal => Reason::Internal,
             _ => Reason::PermissionDenied,
         };
         Self::new(reason, status.message())

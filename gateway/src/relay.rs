@@ -75,7 +75,10 @@ impl Relay {
         };
         let (mut head, body) = request.into_parts();
         let extensions = std::mem::take(&mut head.extensions);
-        let quota = extensions.get::<ClientQuota>().cloned().unwrap_or_else(ClientQuota::standalone);
+        let quota = match ClientQuota::from_extensions(&extensions) {
+            Ok(quota) => quota,
+            Err(status) => return status.into_http(),
+        };
         match Caller::from_extensions(&extensions) {
             Ok(caller) => caller.delegate(&mut head.headers),
             Err(denial) => return denial.into_http(),

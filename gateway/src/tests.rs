@@ -174,3 +174,10 @@ async fn drain_refuses_new_calls_and_ends_stuck_ones() {
     assert_eq!(reasons, (Reason::OutcomeUnknown, Reason::ShuttingDown, Reason::ShuttingDown));
     assert_eq!(started.elapsed().as_secs(), 3, "calls in flight get two seconds");
 }
+
+#[test]
+fn request_without_a_quota_is_refused() {
+    let mut extensions = http::Extensions::new();
+    extensions.insert(Caller::unrestricted());
+    assert_eq!(Call::from_extensions(&extensions).err().map(|error| error.reason), Some(Reason::Internal));
+}

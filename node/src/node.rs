@@ -107,12 +107,13 @@ impl Node {
     }
 
     async fn start_inner(
-        options: NodeOptions,
+        mut options: NodeOptions,
         env: Environment,
         disk: Arc<dyn Disk>,
         writer_mode: LogWriterMode,
     ) -> Result<Self, NodeError> {
         options.validate()?;
+        options.enforce_access |= env.tls.is_some();
         let replicas = Store::count_replica_dirs(&*disk, &options.dir);
         limits::check_open_files(options.settings.open_files_limit, replicas.max(1))?;
         let peer_listen = options.peer_listen_address().expect("validate() has checked the peer port");

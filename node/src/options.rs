@@ -45,7 +45,8 @@ pub struct NodeOptions {
     pub controllers: Vec<(NodeId, String)>,
     /// The failure domain, such as a rack; may be empty.
     pub zone: String,
-    /// Whether callers need credentials and roles. Without TLS, the peer port stays open.
+    /// Whether callers need credentials and roles. TLS implies it. Without TLS, it suits only the simulator,
+    /// because the peer port then admits no caller over TCP.
     pub enforce_access: bool,
     /// The version that the node reports, such as `0.1.0+b270948ab`. The binary supplies it, so that a new
     /// commit does not recompile this crate.

@@ -17,6 +17,7 @@ use tonic::body::Body;
 use tonic::service::Routes;
 use tonic::transport::Server;
 use tower::ServiceExt;
+use tower::util::MapRequestLayer;
 
 use crate::Port;
 use crate::accept::{self, Acceptor, ConnectionInfo};
@@ -37,12 +38,35 @@ pub async fn bind(
     quota: Arc<NodeQuota>,
 ) -> Result<Box<dyn Listener>, NetworkError> {
     if let Some(listener) = env.network.listen_simulated(address).await? {
-        return Ok(listener);
+        return Ok(Box::new(SimulatedListener(listener)));
     }
     let fail = |source| NetworkError::Listen { address, source };
     let socket = TcpListener::bind(address).await.map_err(fail)?;
     let address = socket.local_addr().map_err(fail)?;
     Ok(Box::new(TcpGrpcListener { socket, address, tls: env.tls.clone(), quota, port }))
+}
+
+/// The extension of a request that arrived over a simulated network, where nodes have no certificates.
+#[derive(Clone)]
+pub(crate) struct Simulated;
+
+/// A listener on a simulated network. It knows no connections, so each request gets a quota of its own.
+struct SimulatedListener(Box<dyn Listener>);
+
+#[tonic::async_trait]
+impl Listener for SimulatedListener {
+    fn address(&self) -> SocketAddr {
+        self.0.address()
+    }
+
+    async fn serve(self: Box<Self>, routes: Routes, stop: CancellationToken) -> Result<(), NetworkError> {
+        let add_extensions = MapRequestLayer::new(|mut request: axum::extract::Request| {
+            request.extensions_mut().insert(Simulated);
+            request.extensions_mut().insert(ClientQuota::standalone());
+            request
+        });
+        self.0.serve(routes.into_axum_router().layer(add_extensions).into(), stop).await
+    }
 }
 
 struct TcpGrpcListener {

@@ -24,8 +24,8 @@ mod tls;
 pub enum Port {
     /// The gRPC port for clients.
     Client,
-    /// The gRPC port for other nodes. With TLS, its listener accepts only node certificates. Without TLS,
-    /// any caller that reaches it counts as a node.
+    /// The gRPC port for other nodes. With access control, it admits only node certificates. Otherwise any
+    /// caller that reaches it counts as a node.
     Peer,
     /// The HTTP port.
     Http,

@@ -34,6 +34,7 @@ use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout, timeout_at};
+use tonic::Status;
 
 /// The unsent replies of one connection at which its reads wait.
 const CLIENT_BYTES_MAX: usize = 32 * 1024 * 1024;
@@ -275,10 +276,21 @@ impl Client {
 }
 
 impl ClientQuota {
-    /// Returns the quota of the connection on which `request` arrived. A request that did not arrive over
-    /// TCP, as in the simulator, gets a quota of its own.
-    pub fn of<T>(request: &tonic::Request<T>) -> Self {
-        request.extensions().get::<Self>().cloned().unwrap_or_else(Self::standalone)
+    /// Returns the quota of the connection on which a gRPC request arrived.
+    ///
+    /// # Errors
+    /// Returns `INTERNAL` if the request has not passed through a listener.
+    pub fn of<T>(request: &tonic::Request<T>) -> Result<Self, Status> {
+        Self::from_extensions(request.extensions())
+    }
+
+    /// Returns the quota of the connection on which an HTTP request arrived.
+    ///
+    /// # Errors
+    /// Fails like [`Self::of`].
+    pub fn from_extensions(extensions: &http::Extensions) -> Result<Self, Status> {
+        let quota = extensions.get().cloned();
+        quota.ok_or_else(|| Status::internal("the request has no quota; this is a bug, please report it"))
     }
 
     /// Returns the remote address of the connection, if it is a TCP connection.

@@ -313,7 +313,7 @@ impl MigrationService for MigrationHandler {
     }
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
-        let (quota, GetRequest { id, stale }) = (ClientQuota::of(&request), request.into_inner());
+        let (quota, GetRequest { id, stale }) = (ClientQuota::of(&request)?, request.into_inner());
         let Some(cached) = self.read_jobs(Consistency::stale_if(stale)).await? else {
             let redirect = Some(self.leader_hint());
             return Ok(Response::new(GetResponse { leader: redirect, ..GetResponse::default() }));
@@ -365,7 +365,7 @@ impl MigrationService for MigrationHandler {
             find_job(&jobs_rx.borrow(), 0).map_or(0, |job| job.id)
         };
         let (job_client, stop) = (self.job_client.clone(), self.replicas.shutdown_token().clone());
-        let (quota, spawner) = (ClientQuota::of(&request), self.env.spawner.clone());
+        let (quota, spawner) = (ClientQuota::of(&request)?, self.env.spawner.clone());
         let updates = stream::unfold((jobs_rx, true), move |(mut jobs_rx, first)| {
             let (job_client, stop) = (job_client.clone(), stop.clone());
             let (quota, spawner) = (quota.clone(), spawner.clone());
@@ -387,7 +387,7 @@ impl MigrationService for MigrationHandler {
     }
 
     async fn files(&self, request: Request<FilesRequest>) -> Result<Response<FilesResponse>, Status> {
-        let quota = ClientQuota::of(&request);
+        let quota = ClientQuota::of(&request)?;
         let _turn = quota.turn(Work::FanOut).await;
         let FilesRequest { id, from, limit, stale } = request.into_inner();
         let page_size = if limit == 0 { PAGE_FILES_MAX } else { limit.min(PAGE_FILES_MAX) };
@@ -399,7 +399,7 @@ impl MigrationService for MigrationHandler {
     }
 
     async fn parts(&self, request: Request<PartsRequest>) -> Result<Response<PartsResponse>, Status> {
-        let quota = ClientQuota::of(&request);
+        let quota = ClientQuota::of(&request)?;
         let _turn = quota.turn(Work::FanOut).await;
         let PartsRequest { id, file } = request.into_inner();
         Ok(Response::new(
@@ -468,7 +468,7 @@ impl MigrationService for MigrationHandler {
         &self,
         request: Request<GetWorkerStatusRequest>,
     ) -> Result<Response<GetWorkerStatusResponse>, Status> {
-        let quota = ClientQuota::of(&request);
+        let quota = ClientQuota::of(&request)?;
         if request.get_ref().flush {
             let _turn = quota.turn(Work::Flush).await;
             self.flush().await;

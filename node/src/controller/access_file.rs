@@ -24,8 +24,8 @@ pub enum FileState {
     #[default]
     Current,
     /// No rules, because the latest ones could not be written.
-    Deleted,
-    /// Possibly older rules, because the file could be neither written nor deleted.
+    Renamed,
+    /// Possibly older rules, because the file could be neither written nor renamed.
     Outdated,
 }
 
@@ -43,6 +43,13 @@ impl AccessFile {
 
     fn path(&self) -> PathBuf {
         self.dir.join("access")
+    }
+
+    /// Returns whether the node has ever saved rules or begun to, even if they cannot be loaded.
+    pub fn has_existed(&self) -> bool {
+        ["", "new", "old"]
+            .iter()
+            .any(|extension| self.disk.files().is_file(&self.path().with_extension(extension)))
     }
 
     /// Reads the rules. Returns `None` if the file is missing, corrupt or of another bootstrap.
@@ -67,17 +74,17 @@ impl AccessFile {
         Ok(rules)
     }
 
-    /// Durably replaces the file. If that fails, it deletes the file, whose rules are now outdated. A failure
+    /// Durably replaces the file. If that fails, it renames the file, whose rules are now outdated. A failure
     /// is logged unless it leaves the file in its `previous` state.
     pub fn save(&self, bootstrap: u64, rules: &AccessRules, previous: FileState) -> FileState {
         let Err(error) = self.write(bootstrap, rules) else { return FileState::Current };
         let files = self.disk.files();
-        let removed = match files.remove_file(&self.path()) {
+        let renamed = match files.rename(&self.path(), &self.path().with_extension("old")) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => files.sync_dir(&self.dir),
         };
-        let (state, consequence) = match removed {
-            Ok(()) => (FileState::Deleted, "know no users"),
+        let (state, consequence) = match renamed {
+            Ok(()) => (FileState::Renamed, "know no users"),
             Err(_) => (FileState::Outdated, "apply older rules"),
         };
         if state != previous {

@@ -257,7 +257,7 @@ impl ShardCtrlerService for ControllerHandler {
             let leader = Some(self.leader_hint());
             return Ok(Response::new(PlanJoinResponse { leader, ..PlanJoinResponse::default() }));
         };
-        let (quota, count) = (ClientQuota::of(&request), request.into_inner().count);
+        let (quota, count) = (ClientQuota::of(&request)?, request.into_inner().count);
         let _turn = quota.turn(Work::Report).await;
         flotilla_raft_store::blocking(|| {
             auto_join::plan_join(&self.scheduler.liveness, &group.machine(), count).map(Response::new)
@@ -363,7 +363,7 @@ impl ShardCtrlerService for ControllerHandler {
             let leader = Some(self.leader_hint());
             return Ok(Response::new(PlanRebalanceResponse { leader, ..PlanRebalanceResponse::default() }));
         };
-        let (quota, tolerance) = (ClientQuota::of(&request), request.into_inner().tolerance_percent);
+        let (quota, tolerance) = (ClientQuota::of(&request)?, request.into_inner().tolerance_percent);
         let _turn = quota.turn(Work::Report).await;
         let plan = || rebalance::plan(&group.machine(), &self.scheduler.reports, tolerance);
         Ok(Response::new(flotilla_raft_store::blocking(plan)))
@@ -556,7 +556,7 @@ impl ShardCtrlerService for ControllerHandler {
         &self,
         request: Request<GetStatusRequest>,
     ) -> Result<Response<GetStatusResponse>, Status> {
-        let quota = ClientQuota::of(&request);
+        let quota = ClientQuota::of(&request)?;
         let _turn = quota.turn(Work::Report).await;
         let mut response = GetStatusResponse {
             cluster: self.identity.cluster.to_string(),

@@ -130,7 +130,11 @@ impl Topology {
     pub fn enforce_with(&self, access: Access) {
         let (access, cached) = (self.enforcer.get_or_init(|| access), self.current());
         access.set_registry(&cached.registry);
-        cached.access.iter().for_each(|rules| access.set_rules(rules));
+        match &cached.access {
+            Some(rules) => access.set_rules(rules),
+            None if self.access.lock().file.has_existed() => access.set_rules_lost(),
+            None => {}
+        }
     }
 
     /// Returns the cached topology.

@@ -54,7 +54,7 @@ pub struct CommandRouter {
     pub(super) quota: ClientQuota,
     /// The size of the largest value that this clone's client wants from a get or a scan.
     pub(super) value_bytes_max: usize,
-    /// The caller whom this clone serves.
+    /// The caller whom this clone serves. Every key is denied until [`CommandRouter::for_request`] sets it.
     pub(super) caller: Caller,
 }
 
@@ -138,7 +138,7 @@ impl CommandRouter {
             spawner,
             quota,
             value_bytes_max: usize::MAX,
-            caller: Caller::unrestricted(),
+            caller: Caller::nobody(),
         }
     }
 
@@ -154,9 +154,9 @@ impl CommandRouter {
 
     /// Returns a router that acts for the caller of `request`, and counts its work against the quota of that
     /// connection.
-    pub(super) fn for_request<T>(&self, request: &tonic::Request<T>) -> Result<Self, tonic::Status> {
+    pub fn for_request<T>(&self, request: &tonic::Request<T>) -> Result<Self, tonic::Status> {
         Ok(Self {
-            quota: ClientQuota::of(request),
+            quota: ClientQuota::of(request)?,
             value_bytes_max: super::read::value_bytes_max(request),
             caller: Caller::of(request)?,
             ..self.clone()

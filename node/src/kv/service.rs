@@ -151,7 +151,7 @@ impl ShardKvService for KvHandler {
         &self,
         request: Request<GetStatusRequest>,
     ) -> Result<Response<GetStatusResponse>, Status> {
-        let quota = ClientQuota::of(&request);
+        let quota = ClientQuota::of(&request)?;
         let _turn = quota.turn(Work::Report).await;
         let mut report = self.status.full_report(request.get_ref().gid);
         if !flotilla_server::auth::Caller::of(&request)?.is_admin() {
@@ -190,7 +190,7 @@ impl ShardKvService for KvHandler {
         &self,
         request: Request<GetDigestRequest>,
     ) -> Result<Response<GetDigestResponse>, Status> {
-        let quota = ClientQuota::of(&request);
+        let quota = ClientQuota::of(&request)?;
         let _turn = quota.turn(Work::Checksum).await;
         self.status.digest(GroupId(request.get_ref().gid)).map(Response::new)
     }

@@ -37,7 +37,7 @@ impl MonitorService for MonitorHandler {
         request: Request<GetActivityRequest>,
     ) -> Result<Response<GetActivityResponse>, Status> {
         // Any user may call this, and the response grows with the number of shards.
-        let quota = flotilla_server::quota::ClientQuota::of(&request);
+        let quota = flotilla_server::quota::ClientQuota::of(&request)?;
         let _turn = quota.turn(flotilla_server::quota::Work::Report).await;
         // Events may quote paths, errors and the locations of backups.
         let count = if Caller::of(&request)?.is_admin() { request.get_ref().events_max as usize } else { 0 };
@@ -50,7 +50,7 @@ impl MonitorService for MonitorHandler {
         &self,
         request: Request<GetDiagnosticsRequest>,
     ) -> Result<Response<GetDiagnosticsResponse>, Status> {
-        let quota = flotilla_server::quota::ClientQuota::of(&request);
+        let quota = flotilla_server::quota::ClientQuota::of(&request)?;
         let _turn = quota.turn(flotilla_server::quota::Work::Report).await;
         Ok(Response::new(GetDiagnosticsResponse {
             settings: format!("{:#}\n", describe(&self.options)),

@@ -10,6 +10,8 @@ use flotilla_cloud_migration::job::{FreezeAck, Job, JobFreeze, JobGroup};
 use flotilla_env::Environment;
 use flotilla_proto::kv_v1::{Code, CommandRequest, Get, Op, Put, Reply, WriteId, op};
 use flotilla_raft_store::{Disk, Group, RocksDisk, RocksOptions};
+use flotilla_server::auth::Caller;
+use flotilla_server::quota::ClientQuota;
 use flotilla_shardctrler::api::command::{Command, Join, Kind, NewGroup};
 use flotilla_shardkv::ShardKv;
 use flotilla_types::{ClusterId, ConfigNum, GroupId, NodeId, shard_of_key};
@@ -173,7 +175,10 @@ impl TestCluster {
 
     /// Executes one operation on `node`, as if a client had sent it there.
     pub async fn execute_on(&self, node: usize, key: &str, op: op::Kind) -> Reply {
-        let commands = &self.nodes[node].commands;
+        let mut request = tonic::Request::new(());
+        request.extensions_mut().insert(Caller::unrestricted());
+        request.extensions_mut().insert(ClientQuota::standalone());
+        let commands = self.nodes[node].commands.for_request(&request).expect("a caller and a quota");
         let client = next_id();
         let id = WriteId { client, lane: 0, seq: 1, issued_at_ms: now_ms() };
         let gid = self.owner(key.as_bytes()).get();

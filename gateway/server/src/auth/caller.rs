@@ -77,6 +77,11 @@ impl Caller {
         Self::open(true, None)
     }
 
+    /// Returns a caller who passes no check, even on a node that does not enforce access control.
+    pub fn nobody() -> Self {
+        Self::anonymous(&Access::new(true))
+    }
+
     /// Returns a caller on a node that does not enforce access control.
     pub(crate) fn open(is_node: bool, address: Option<SocketAddr>) -> Self {
         Self { session: None, is_node, address }
@@ -104,7 +109,7 @@ impl Caller {
         let user = admitted
             .inspect_err(|status| access.0.denials.log(&session.credential, address, action, status))?;
         let node = match &session.credential {
-            Credential::PeerPort => Some("node".to_owned()),
+            Credential::SimulatedNode => Some("node".to_owned()),
             Credential::Certificate { subject: Subject::Node(node), .. } => Some(format!("node-{node}")),
             _ => None,
         };
@@ -270,7 +275,7 @@ impl Caller {
     pub fn check_node(&self, node: u64) -> Result<(), Status> {
         let Some(session) = &self.session else { return Ok(()) };
         match &session.credential {
-            Credential::PeerPort => Ok(()),
+            Credential::SimulatedNode => Ok(()),
             Credential::Certificate { subject: Subject::Node(own), .. } if *own == node => Ok(()),
             credential => {
                 let status = forbidden(format!(

@@ -20,8 +20,8 @@ pub(crate) enum Credential {
     Anonymous,
     /// The request has an `authorization` header that is not a bearer token.
     Malformed,
-    /// The request reached the peer port without TLS: in process, or in the simulator.
-    PeerPort,
+    /// The request reached the peer port in the simulator, which has no TLS.
+    SimulatedNode,
     /// The hash of a token.
     Token([u8; TOKEN_HASH_BYTES]),
     /// A certificate that TLS has verified. TLS also closes the connection when it expires.
@@ -54,7 +54,7 @@ impl Credential {
     /// Returns the value of [`ON_BEHALF_OF`].
     pub fn to_header(&self) -> HeaderValue {
         let text = match self {
-            Self::Anonymous | Self::Malformed | Self::PeerPort => "anonymous".to_owned(),
+            Self::Anonymous | Self::Malformed | Self::SimulatedNode => "anonymous".to_owned(),
             Self::Token(hash) => format!("token {}", blake3::Hash::from(*hash).to_hex()),
             Self::Certificate { subject: Subject::Node(node), serial } => format!("node {serial} {node}"),
             Self::Certificate { subject: Subject::User(name), serial } => format!("user {serial} {name}"),
@@ -82,7 +82,7 @@ impl Credential {
 impl fmt::Display for Credential {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Anonymous | Self::Malformed | Self::PeerPort => f.write_str("none"),
+            Self::Anonymous | Self::Malformed | Self::SimulatedNode => f.write_str("none"),
             Self::Token(hash) => write!(f, "token {:08x}", token_id(hash)),
             Self::Certificate { serial, .. } => write!(f, "certificate {serial}"),
         }

@@ -17,6 +17,7 @@ use crate::auth::guarded_body::{BodyKind, guard};
 use crate::auth::policy::forbidden;
 use crate::auth::table::{Level, http_level, rpc_level};
 use crate::auth::{Access, Caller, audit};
+use crate::grpc_server::Simulated;
 use crate::quota::ClientQuota;
 
 impl Access {
@@ -48,9 +49,9 @@ impl Access {
         let certificate = request.extensions().get::<Certificate>();
         let (credential, relay) = if port == Port::Peer {
             let node = match certificate {
-                None => Credential::PeerPort,
+                None if request.extensions().get::<Simulated>().is_some() => Credential::SimulatedNode,
                 Some(node @ Certificate { subject: Subject::Node(_), .. }) => Credential::certificate(node),
-                Some(_) => {
+                _ => {
                     return Err(forbidden("the peer port is for nodes; use the node's client address"));
                 }
             };

@@ -116,6 +116,12 @@ impl Access {
         }
     }
 
+    /// Refuses `root` until [`Self::set_rules`] is called, because the node has lost rules that may have
+    /// revoked its certificate. Nodes are still admitted, or the controller could not elect a leader.
+    pub fn set_rules_lost(&self) {
+        self.0.policy.send_modify(|policy| policy.had_rules = true);
+    }
+
     /// Refuses the certificates of the nodes that `registry` lists as removed.
     pub fn set_registry(&self, registry: &Registry) {
         let former = registry.removed_disks.iter().map(|removed| removed.node);

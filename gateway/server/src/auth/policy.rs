@@ -18,6 +18,8 @@ use crate::auth::table::Level;
 pub(crate) struct Policy {
     /// `None` until the node has rules.
     pub users: Option<Users>,
+    /// Whether the node had rules before it restarted. If so, `root` too must wait for `users`.
+    pub had_rules: bool,
     pub removed_nodes: BTreeSet<u64>,
 }
 
@@ -148,7 +150,7 @@ impl Policy {
             self.users.as_ref().ok_or_else(|| Status::unavailable(message))
         };
         let rights = match credential {
-            Credential::PeerPort => return Ok(&ALL_RIGHTS),
+            Credential::SimulatedNode => return Ok(&ALL_RIGHTS),
             Credential::Anonymous => {
                 return Err(unauthenticated("the request has no credentials; send a token or a certificate"));
             }
@@ -173,6 +175,7 @@ impl Policy {
                 )));
             }
             Credential::Certificate { subject: Subject::User(name), .. } if name == ROOT => {
+ if self.had_rules { users()?; }
                 return Ok(&ALL_RIGHTS);
             }
             Credential::Certificate { subject: Subject::User(name), .. } => {

@@ -88,7 +88,7 @@ impl RestoreService for RestoreHandler {
     }
 
     async fn step(&self, request: Request<StepRequest>) -> Result<Response<StepResponse>, Status> {
-        let (quota, request) = (ClientQuota::of(&request), request.into_inner());
+        let (quota, request) = (ClientQuota::of(&request)?, request.into_inner());
         let _turn = match request.step {
             Some(Step::Checksum(_)) => Some(quota.turn(Work::Checksum).await),
             _ => None,

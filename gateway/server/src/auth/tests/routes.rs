@@ -264,3 +264,12 @@ async fn web_page_cannot_use_a_browsers_certificate_on_a_grpc_port() {
     }
     call(&secure(), Port::Client, from_page(Some("application/grpc"))).await.expect("a gRPC-Web proxy");
 }
+
+#[tokio::test]
+async fn peer_port_denies_a_caller_without_a_certificate() {
+    let access = secure();
+    let admin = caller(&access, "admin");
+    for request in [As::Anonymous.request(VOTE), relayed(As::Anonymous, &admin, JOIN)] {
+        assert_eq!(call(&access, Port::Peer, request).await.err(), Some(PermissionDenied));
+    }
+}
