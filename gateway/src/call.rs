@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use flotilla_server::auth::Caller;
-use flotilla_server::quota::{ClientQuota, Reservation, Turn, Work};
+use flotilla_server::quota::{ClientQuota, Permit, Reservation, Work};
 use futures::FutureExt;
 use tokio::time::{Instant, timeout_at};
 
@@ -61,34 +61,34 @@ impl Call {
         Err(Error::new(Reason::Overloaded, message))
     }
 
-    /// Waits for a turn to read a page of keys, and if `needs_memory` also for memory. It does not keep a
-    /// turn while it waits for memory.
+    /// Waits for a permit to read a page of keys, and if `needs_memory` also for memory. It does not keep a
+    /// permit while it waits for memory.
     ///
     /// # Errors
     /// Fails with [`Reason::Overloaded`] if the wait takes too long.
-    pub async fn scan_turn(&self, needs_memory: bool, deadline: Instant) -> Result<Turn<'_>, Error> {
+    pub async fn scan_permit(&self, needs_memory: bool, deadline: Instant) -> Result<Permit<'_>, Error> {
         loop {
-            let turn = self.turn(Work::GatewayScan, deadline).await?;
+            let permit = self.permit(Work::GatewayScan, deadline).await?;
             if !needs_memory || self.quota.has_memory(0) {
-                return Ok(turn);
+                return Ok(permit);
             }
-            drop(turn);
+            drop(permit);
             self.wait_for_memory(0, deadline).await?;
         }
     }
 
     /// Waits until the connection may run another request of the class `work`.
-    pub(crate) async fn turn(&self, work: Work, deadline: Instant) -> Result<Turn<'_>, Error> {
-        let mut turn = pin!(self.quota.turn(work));
+    pub(crate) async fn permit(&self, work: Work, deadline: Instant) -> Result<Permit<'_>, Error> {
+        let mut permit = pin!(self.quota.permit(work));
         // Most calls need not wait, and so need no timer.
-        if let Some(turn) = turn.as_mut().now_or_never() {
-            return Ok(turn);
+        if let Some(permit) = permit.as_mut().now_or_never() {
+            return Ok(permit);
         }
-        timeout_at(deadline, turn).await.map_err(|_| {
+        timeout_at(deadline, permit).await.map_err(|_| {
             let message = format!(
                 "the request waited for earlier ones until its deadline, because a connection runs at most {} \
                  of its kind at a time: send fewer at a time, and retry",
-                work.connection_turns_max()
+                work.connection_permits_max()
             );
             Error::new(Reason::Overloaded, message)
         })

@@ -113,8 +113,8 @@ impl From<ClientError> for Error {
             // The other errors mean that another node does not accept this one.
             _ => {
                 let message = format!(
-                    "another node does not accept this node, and the request had no effect: retry on another \
-                     node. The cause, which is not about your credentials: {error}"
+                    "another node refused the call that this node made for the request, which had no effect: retry \
+                     on another node. The cause concerns this node, not your credentials: {error}"
                 );
                 return Self::new(Reason::Unavailable, message);
             }

@@ -51,7 +51,7 @@ impl Gateway {
         check_length("name", &request.name)?;
         check_length("holder", &request.holder)?;
         let _in_flight = self.begin(deadline).await?;
-        let _turn = call.turn(Work::GatewayLock, deadline).await?;
+        let _permit = call.permit(Work::GatewayLock, deadline).await?;
         let (admin, ttl) =
             (self.client(Size::Small, deadline)?.admin(), Duration::from_millis(request.ttl_ms));
         let grant = Box::pin(admin.lock(&request.name, &request.holder, ttl, Duration::ZERO)).await?;
@@ -67,7 +67,7 @@ impl Gateway {
         check_length("name", &request.name)?;
         let deadline = call.deadline();
         let _in_flight = self.begin(deadline).await?;
-        let _turn = call.turn(Work::GatewayWrite, deadline).await?;
+        let _permit = call.permit(Work::GatewayWrite, deadline).await?;
         let admin = self.client(Size::Small, deadline)?.admin();
         match Box::pin(admin.unlock(&request.name, request.token)).await.map_err(Error::from) {
             Ok(()) => Ok(v1::UnlockResponse {}),

@@ -5,7 +5,7 @@ use flotilla_client::{ClientError, Code, ErrorKind, Op, ReadResult, Reply};
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::v1;
 use flotilla_server::auth::Permission;
-use flotilla_server::quota::Work;
+use flotilla_server::quota::{ReadPath, Work};
 use prost::Message;
 use tokio::time::Instant;
 
@@ -65,13 +65,13 @@ impl Gateway {
     ) -> Result<ReadResult, Error> {
         let deadline = call.deadline();
         let _in_flight = self.begin_on_keys(deadline).await?;
-        let _turn = call.turn(Work::GatewayRead, deadline).await?;
+        let _permit = call.permit(Work::GatewayRead, deadline).await?;
         let mut size = if call.quota.reads_large_values() { Size::Large } else { Size::Small };
         let mut value_bytes = 0;
         loop {
-            let _large_turn = match size {
+            let _large_permit = match size {
                 Size::Small => None,
-                Size::Large => Some(call.turn(Work::GatewayLarge, deadline).await?),
+                Size::Large => Some(call.permit(Work::GatewayLarge, deadline).await?),
             };
             if memory == Memory::Required || size == Size::Large {
                 memory.wait(call, value_bytes, deadline).await?;
@@ -84,7 +84,7 @@ impl Gateway {
                 read => read?,
             };
             value_bytes = read.value.as_ref().map_or(0, Bytes::len);
-            call.quota.record_read(value_bytes, true);
+            call.quota.record_read(value_bytes, ReadPath::Queued);
             // Other reads may have taken the memory meanwhile. The value is dropped then, and read again.
             if memory == Memory::Preferred || call.quota.has_memory(value_bytes) {
                 return Ok(read);
@@ -214,7 +214,7 @@ impl Gateway {
         } else {
             (Work::GatewayWrite, Size::Small)
         };
-        let _turn = call.turn(work, deadline).await?;
+        let _permit = call.permit(work, deadline).await?;
         if reads {
             memory.wait(call, 0, deadline).await?;
         }

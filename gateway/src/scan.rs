@@ -2,7 +2,7 @@
 //!
 //! A scan merges all groups, so it holds the next rows of each one for as long as its reader takes. With
 //! large values that would be gigabytes. The leaders therefore leave out every value above
-//! [`SCANNED_VALUE_BYTES_MAX`], and the scan reads such a key with a get when its turn comes.
+//! [`SCANNED_VALUE_BYTES_MAX`], and the scan reads such a key with a get when it reaches it.
 
 use std::collections::VecDeque;
 
@@ -99,7 +99,7 @@ impl Scan {
 
     /// Returns the next page, or `None` at the end. A page is never empty.
     ///
-    /// The future holds a turn that other connections may wait for, so it must be polled whether or not the
+    /// The future holds a permit that other connections may wait for, so it must be polled whether or not the
     /// user reads the pages.
     ///
     /// # Errors
@@ -114,7 +114,7 @@ impl Scan {
         call.caller.check_range(Permission::Read, &self.start, &self.end)?;
         let _in_flight = self.gateway.begin_on_keys(deadline).await?;
         // Only a new scan needs memory to start.
-        let _turn = call.scan_turn(self.rows.is_none(), deadline).await?;
+        let _permit = call.scan_permit(self.rows.is_none(), deadline).await?;
         let mut entries = Vec::new();
         while entries.is_empty() && self.fill(deadline).await? {
             entries = self.take_entries(deadline).await?;

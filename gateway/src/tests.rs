@@ -9,7 +9,7 @@ use flotilla_env::Environment;
 use flotilla_env::net::{ConnectionClass, GrpcService, Network, NetworkError};
 use flotilla_proto::v1;
 use flotilla_server::auth::Caller;
-use flotilla_server::quota::{CLIENT_WATCHES_MAX, NodeQuota, Work};
+use flotilla_server::quota::{CLIENT_WATCHES_MAX, NodeQuota, ReadPath, Work};
 use flotilla_types::{ClusterId, NodeId};
 use futures::future::{FutureExt, join_all};
 use futures::stream::{self, StreamExt};
@@ -106,7 +106,7 @@ async fn call_before_init_is_refused_and_call_just_after_it_waits_for_the_topolo
 #[tokio::test(start_paused = true)]
 async fn stuck_calls_of_one_connection_leave_lanes_for_the_others() {
     let (gateway, _) = gateway(Duration::ZERO);
-    let (flood, limit) = (call(10 * SECOND), Work::GatewayWrite.connection_turns_max());
+    let (flood, limit) = (call(10 * SECOND), Work::GatewayWrite.connection_permits_max());
     let stuck = join_all((0..3000).map(|_| failed_put(&gateway, &flood, 1)));
     let others = async {
         sleep(SECOND).await;
@@ -131,7 +131,7 @@ async fn large_writes_scans_and_readers_of_large_values_stay_off_the_small_conne
     gateway.scan_page(&call(SECOND), v1::ScanRequest::default()).await.expect_err("no reply");
     assert_eq!(used(), [false, true]);
     let reader = call(SECOND);
-    reader.quota.record_read(16 << 20, true);
+    reader.quota.record_read(16 << 20, ReadPath::Queued);
     failed_get(&gateway, &reader).await;
     assert_eq!(used(), [false, true]);
 }

@@ -184,8 +184,10 @@ impl Watcher {
     /// it to `events`. The events stay valid after an error.
     async fn collect(&mut self, events: &mut Vec<v1::Event>) -> Result<(), Error> {
         let (call, events_max) = (self.call.clone(), self.events_max);
-        let _turn = match self.cursor {
-            None => Some(call.scan_turn(self.reservation.is_none(), Instant::now() + TIMEOUT_DEFAULT).await?),
+        let _permit = match self.cursor {
+            None => {
+                Some(call.scan_permit(self.reservation.is_none(), Instant::now() + TIMEOUT_DEFAULT).await?)
+            }
             Some(_) => None,
         };
         let progress_at = Instant::now() + PROGRESS_INTERVAL;

@@ -140,7 +140,8 @@ pub struct Environment {
     pub failpoints: Failpoints,
     /// The directories outside its data directory that a node may use, for backups. The simulator has none.
     pub backup_dirs: Arc<[std::path::PathBuf]>,
-    /// The certificates of `network` and of a node's listeners, if any. See [`Environment::with_credentials`].
+    /// The certificates of `network` and of a node's listeners, if any. See
+    /// [`Environment::with_credentials`].
     pub tls: Option<Tls>,
     /// The directory of the credentials files that a backup or a restore may select by name.
     pub backup_credentials_dir: Option<Arc<std::path::Path>>,

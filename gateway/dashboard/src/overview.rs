@@ -52,7 +52,7 @@ pub async fn serve(
     Extension(quota): Extension<ClientQuota>,
 ) -> Result<Response, ApiError> {
     let collection = dashboard.collector.recent().await.ok_or_else(Error::shutting_down)?;
-    let _turn = quota.turn(Work::Report).await;
+    let _permit = quota.permit(Work::Report).await;
     Ok(render(&dashboard, &caller, &collection))
 }
 

@@ -12,10 +12,10 @@ use flotilla_server::auth::{Caller, Permission};
 use flotilla_types::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use futures::future::BoxFuture;
 
+use super::connection_state::ConnectionState;
 use super::error::{self, OutcomeUnknown};
 use super::overlay::{Overlay, Stop};
 use super::parser::parse_integer;
-use super::session::Session;
 use super::value::Value;
 
 const TABLES: &[&[Command]] = &[
@@ -138,11 +138,11 @@ pub(super) enum Handler {
     /// repeatedly.
     Data(fn(&mut Overlay, &[Bytes]) -> Result<Value, Stop>),
     /// Needs the connection's state.
-    Session(fn(&mut Session, &[Bytes]) -> Value),
+    Stateful(fn(&mut ConnectionState, &[Bytes]) -> Value),
     /// Needs the connection's state, and may wait.
-    Async(for<'a> fn(&'a mut Session, &'a [Bytes]) -> BoxFuture<'a, Result<Value, OutcomeUnknown>>),
+    Async(for<'a> fn(&'a mut ConnectionState, &'a [Bytes]) -> BoxFuture<'a, Result<Value, OutcomeUnknown>>),
     /// Returns the script to run, or an error reply.
-    Script(fn(&Session, &[Bytes]) -> Result<Arc<dyn Script>, Value>),
+    Script(fn(&ConnectionState, &[Bytes]) -> Result<Arc<dyn Script>, Value>),
     /// The next argument selects one of these. One without `|` in its name serves the command alone.
     Subcommands(&'static [Command]),
 }

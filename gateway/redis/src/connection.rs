@@ -4,7 +4,7 @@
 //!   socket --> input --> Parser --> dispatch --> Pipeline --> Output --> socket
 //!                                                 |    ^
 //!                                                 v    |
-//!                                                 engine
+//!                                                 executor
 //! ```
 //!
 //! One task drives all stages, including the commands in flight. Each pass moves everything that is ready, so
@@ -45,15 +45,15 @@ use tokio::time::{Sleep, sleep, timeout};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use super::command::{Flags, Request};
+use super::connection_state::ConnectionState;
 use super::dispatch::{self, Step};
-use super::engine::Engine;
 use super::error::OutcomeUnknown;
+use super::executor::Executor;
 use super::metrics::{RedisMetrics, Timer};
 use super::output::Output;
 use super::parser::{Parser, ProtocolError, request_bytes};
 use super::pipeline::{Batch, Pipeline, Ticket};
 use super::server::{NodeInfo, Server};
-use super::session::Session;
 use super::value::{Protocol, Value};
 
 /// The most that one read takes from the socket, and one pass from the input.
@@ -91,7 +91,7 @@ pub struct RedisServer {
 impl RedisServer {
     /// Creates a server that runs commands on `gateway`, for the users that `access` admits.
     pub fn new(gateway: &Gateway, access: Access, info: NodeInfo) -> Self {
-        let server = Server::new(Engine::new(gateway.clone()), access, info);
+        let server = Server::new(Executor::new(gateway.clone()), access, info);
         Self { server, metrics: Arc::new(RedisMetrics::new()) }
     }
 
@@ -117,17 +117,17 @@ impl RedisServer {
     async fn serve_connection(self, mut socket: Socket, stop: CancellationToken) {
         let _open = self.metrics.open_connection();
         let (quota, certificate) = (socket.quota().clone(), socket.certificate().cloned());
-        let mut session = Session::new(&self.server, quota, socket.local_address(), certificate);
-        let (engine, killed) = (session.engine().clone(), session.killed());
+        let mut state = ConnectionState::new(&self.server, quota, socket.local_address(), certificate);
+        let (executor, killed) = (state.executor().clone(), state.killed());
         {
-            let mut connection = Connection::new(&mut socket, &engine, &self.metrics, stop);
+            let mut connection = Connection::new(&mut socket, &executor, &self.metrics, stop);
             tokio::select! {
                 biased;
                 () = killed.cancelled() => {}
-                () = connection.run(&mut session) => {}
+                () = connection.run(&mut state) => {}
             }
         }
-        drop(session);
+        drop(state);
         // Closing a socket with unread data resets it, and the client could lose the last replies.
         let linger = async {
             socket.shutdown().await?;
@@ -139,7 +139,7 @@ impl RedisServer {
 
 /// What a connection must do before it admits further commands.
 enum Event {
-    /// Run a command that needs the session.
+    /// Run a command that needs the connection's state.
     Barrier(Request, Ticket),
     /// Wait for memory for a large request.
     LargeRequest,
@@ -158,9 +158,9 @@ enum SocketState {
 
 struct Connection<'a> {
     socket: &'a mut Socket,
-    state: SocketState,
+    socket_state: SocketState,
     quota: ClientQuota,
-    engine: &'a Engine,
+    executor: &'a Executor,
     metrics: &'a RedisMetrics,
     /// The signal of a shutdown. It is `None` once the connection admits no more commands and discards input.
     admitting_until: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
@@ -175,7 +175,7 @@ struct Connection<'a> {
     output: Output,
     /// Runs while both the input and the output are full, from when this many bytes had been sent.
     stall: Option<(u64, Pin<Box<Sleep>>)>,
-    /// Copies of the session's state, which a barrier borrows while it runs.
+    /// Copies of the connection's state, which a barrier borrows while it runs.
     call: Option<Call>,
     protocol: Protocol,
     is_authenticated: bool,
@@ -184,17 +184,17 @@ struct Connection<'a> {
 impl<'a> Connection<'a> {
     fn new(
         socket: &'a mut Socket,
-        engine: &'a Engine,
+        executor: &'a Executor,
         metrics: &'a RedisMetrics,
         stop: CancellationToken,
     ) -> Self {
         let quota = socket.quota().clone();
         Self {
             socket,
-            state: SocketState::Open,
+            socket_state: SocketState::Open,
             output: Output::new(quota.clone()),
             quota,
-            engine,
+            executor,
             metrics,
             admitting_until: Some(Box::pin(stop.cancelled_owned())),
             input: VecDeque::new(),
@@ -211,15 +211,15 @@ impl<'a> Connection<'a> {
     }
 
     /// Serves commands until the socket is to be closed.
-    async fn run(&mut self, session: &mut Session) {
+    async fn run(&mut self, state: &mut ConnectionState) {
         loop {
-            match poll_fn(|cx| self.poll(cx, Some(&mut *session))).await {
+            match poll_fn(|cx| self.poll(cx, Some(&mut *state))).await {
                 Event::Barrier(request, ticket) => {
-                    let barrier = Box::pin(dispatch::run(session, request));
+                    let barrier = Box::pin(dispatch::run(state, request));
                     let Some(reply) = self.meanwhile(barrier).await else { return };
                     self.pipeline.complete(ticket, reply.into_iter().collect());
-                    (self.call, self.protocol) = (None, session.protocol());
-                    if session.is_closing() {
+                    (self.call, self.protocol) = (None, state.protocol());
+                    if state.is_closing() {
                         self.stop_admitting();
                     }
                 }
@@ -245,15 +245,15 @@ impl<'a> Connection<'a> {
         .await
     }
 
-    /// Advances all stages. Without `session`, it admits no commands, and its only event is [`Event::Close`].
-    fn poll(&mut self, cx: &mut Context<'_>, mut session: Option<&mut Session>) -> Poll<Event> {
+    /// Advances all stages. Without `state`, it admits no commands, and its only event is [`Event::Close`].
+    fn poll(&mut self, cx: &mut Context<'_>, mut state: Option<&mut ConnectionState>) -> Poll<Event> {
         if self.admitting_until.as_mut().is_some_and(|stop| stop.as_mut().poll(cx).is_ready()) {
             self.stop_admitting();
         }
         for _ in 0..PASSES_MAX {
             let mut has_progressed = self.receive(cx);
-            if let Some(session) = &mut session {
-                has_progressed |= self.admit(session);
+            if let Some(state) = &mut state {
+                has_progressed |= self.admit(state);
             }
             has_progressed |= self.execute(cx);
             if let Some((request, ticket)) = self.pipeline.next_barrier() {
@@ -264,11 +264,12 @@ impl<'a> Connection<'a> {
             has_progressed |= self.output.sent_bytes() != sent_bytes;
             has_progressed |= self.check_stall(cx);
             self.update_reservations();
-            let has_ended = !self.is_admitting() || self.state != SocketState::Open && self.input.is_empty();
+            let has_ended =
+                !self.is_admitting() || self.socket_state != SocketState::Open && self.input.is_empty();
             if has_ended && is_flushed && self.pipeline.is_empty() || self.quota.is_evicted() {
                 return Poll::Ready(Event::Close);
             }
-            if session.is_some() && self.needs_memory() {
+            if state.is_some() && self.needs_memory() {
                 return Poll::Ready(Event::LargeRequest);
             }
             if !has_progressed {
@@ -318,7 +319,7 @@ impl<'a> Connection<'a> {
     /// Reads once, if more input is wanted. Returns whether anything happened.
     fn receive(&mut self, cx: &mut Context<'_>) -> bool {
         let wants_input = self.input.is_empty() || self.is_output_full() && !self.is_input_full();
-        if self.state != SocketState::Open || !wants_input {
+        if self.socket_state != SocketState::Open || !wants_input {
             return false;
         }
         // The buffer is on the stack, so an idle connection has none.
@@ -326,12 +327,12 @@ impl<'a> Connection<'a> {
         let mut buffer = ReadBuf::uninit(&mut buffer);
         match Pin::new(&mut *self.socket).poll_read(cx, &mut buffer) {
             Poll::Pending => return false,
-            Poll::Ready(Ok(())) if buffer.filled().is_empty() => self.state = SocketState::HalfClosed,
+            Poll::Ready(Ok(())) if buffer.filled().is_empty() => self.socket_state = SocketState::HalfClosed,
             Poll::Ready(Ok(())) if self.is_admitting() => self.input.extend(buffer.filled()),
             Poll::Ready(Ok(())) => {}
             // TLS reports this if the client shuts the socket down without a closing alert.
             Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                self.state = SocketState::HalfClosed;
+                self.socket_state = SocketState::HalfClosed;
             }
             Poll::Ready(Err(_)) => self.fail(),
         }
@@ -341,20 +342,20 @@ impl<'a> Connection<'a> {
     // A client may send a few commands and close without reading. Its writes still run, as in Redis. A long
     // backlog does not, because it could overwrite what the client writes on its next connection.
     fn fail(&mut self) {
-        self.state = SocketState::Failed;
+        self.socket_state = SocketState::Failed;
         self.input.truncate(READ_BYTES);
     }
 
     /// Parses and admits commands while the limits allow. Returns whether it consumed any input.
-    fn admit(&mut self, session: &mut Session) -> bool {
+    fn admit(&mut self, state: &mut ConnectionState) -> bool {
         let (mut input, mut consumed) = (std::mem::take(&mut self.input), 0);
         let available = input.as_slices().0;
         let mut rest = available.get(..READ_BYTES).unwrap_or(available);
         while !rest.is_empty() && self.can_admit() {
-            self.is_authenticated = session.is_authenticated();
+            self.is_authenticated = state.is_authenticated();
             let rest_bytes = rest.len();
             match self.parser.parse(&mut rest, self.is_authenticated) {
-                Ok(Some(arguments)) => self.admit_one(session, arguments),
+                Ok(Some(arguments)) => self.admit_one(state, arguments),
                 Ok(None) => {}
                 Err(error) => self.on_protocol_error(error),
             }
@@ -367,19 +368,21 @@ impl<'a> Connection<'a> {
         consumed > 0
     }
 
-    fn admit_one(&mut self, session: &mut Session, arguments: Vec<Bytes>) {
+    fn admit_one(&mut self, state: &mut ConnectionState, arguments: Vec<Bytes>) {
         self.has_waited_for_memory = false;
         let bytes = request_bytes(&arguments);
-        let (command, step) = dispatch::admit(session, arguments);
+        let (command, step) = dispatch::admit(state, arguments);
         // The client cannot receive the reply, and the read could be of a large value.
-        if self.state == SocketState::Failed && command.is_some_and(|it| it.flags.contains(Flags::READONLY)) {
+        if self.socket_state == SocketState::Failed
+            && command.is_some_and(|it| it.flags.contains(Flags::READONLY))
+        {
             return;
         }
         let operation = self.metrics.count(command);
         let is_queued = matches!(step, Step::Reply(Value::Simple(_)));
         let timer = operation.filter(|_| !is_queued).map(|it| Timer::start(self.metrics.requests(), it));
         if self.call.is_none() && matches!(step, Step::Keyed(_)) {
-            self.call = Some(session.call());
+            self.call = Some(state.call());
         }
         self.pipeline.push(step, bytes, timer);
     }
@@ -401,13 +404,15 @@ impl<'a> Connection<'a> {
         while let Some(call) = &self.call
             && let Some(Batch { requests, ticket }) = self.pipeline.next_batch()
         {
-            let (engine, call) = (self.engine, call.clone());
+            let (executor, call) = (self.executor, call.clone());
             // Two futures, because the common one is much smaller.
             self.in_flight.push(match <[Request; 1]>::try_from(requests) {
                 Ok([request]) => {
-                    Box::pin(async move { (ticket, engine.run(&call, &request).await.into_iter().collect()) })
+                    Box::pin(
+                        async move { (ticket, executor.run(&call, &request).await.into_iter().collect()) },
+                    )
                 }
-                Err(requests) => Box::pin(async move { (ticket, engine.run_all(&call, requests).await) }),
+                Err(requests) => Box::pin(async move { (ticket, executor.run_all(&call, requests).await) }),
             });
         }
         let mut has_completed = false;
@@ -429,7 +434,7 @@ impl<'a> Connection<'a> {
 
     /// Writes what the socket takes, and returns whether no reply is left.
     fn send(&mut self, cx: &mut Context<'_>) -> bool {
-        if self.state != SocketState::Failed {
+        if self.socket_state != SocketState::Failed {
             match self.output.poll_send(cx, &mut *self.socket) {
                 Poll::Pending => return false,
                 Poll::Ready(Ok(())) => return true,

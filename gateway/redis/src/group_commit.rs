@@ -1,13 +1,13 @@
-//! Group commit: units that write the same keys share one overlay and one commit.
+//! Group commit: batches that write the same keys share one overlay and one commit.
 //!
-//! Concurrent attempts on one key would conflict, and only one of them would succeed in each commit. Units
+//! Concurrent attempts on one key would conflict, and only one of them would succeed in each commit. Batches
 //! that declare the same set of keys therefore wait in a queue, whose task takes all that are waiting for its
-//! next attempt. Correctness does not depend on which units share a queue.
+//! next attempt. Correctness does not depend on which batches share a queue.
 //!
-//! * The task belongs to no connection, so a client that disconnects does not disturb the others. Its unit is
-//!   skipped unless an attempt with it has begun.
-//! * If a batch exceeds a limit, it is halved until the unit at fault fails alone.
-//! * If the outcome of a commit is unknown, it is unknown for every unit in it.
+//! * The task belongs to no connection, so a client that disconnects does not disturb the others. Its batch
+//!   is skipped unless an attempt with it has begun.
+//! * If a commit exceeds a limit, it is halved until the batch at fault fails alone.
+//! * If the outcome of a commit is unknown, it is unknown for every batch in it.
 //!
 //! # Fairness between gateways
 //!
@@ -26,13 +26,13 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::engine::{Attempt, Engine, contended, may_be_caused_by_one_part, round_since};
-use super::unit::{Ending, Unit};
+use super::batch::{AtomicBatch, BatchOutcome};
+use super::executor::{Attempt, Executor, contended, may_be_caused_by_one_part, round_since};
 
-/// The number of units that share one commit.
-const BATCH_UNITS_MAX: usize = 256;
-/// The number of units that may wait in one queue.
-const QUEUE_UNITS_MAX: usize = 16 * 1024;
+/// The number of batches that share one commit.
+const COMMIT_BATCHES_MAX: usize = 256;
+/// The number of batches that may wait in one queue.
+const QUEUE_BATCHES_MAX: usize = 16 * 1024;
 /// A queue without conflicts pauses once it has made this many commits, and has been busy for this long.
 const COMMITS_BETWEEN_PAUSES: usize = 8;
 const TIME_BETWEEN_PAUSES: Duration = Duration::from_millis(100);
@@ -48,49 +48,53 @@ pub(super) struct Queues {
 
 struct Waiter {
     /// Freed if the client disconnects.
-    unit: Weak<Unit>,
+    batch: Weak<AtomicBatch>,
     /// When it is too late to begin an attempt.
     deadline: Instant,
-    ending: oneshot::Sender<Ending>,
+    outcome: oneshot::Sender<BatchOutcome>,
 }
 
 impl Waiter {
-    fn end(self, ending: Ending) {
+    fn end(self, outcome: BatchOutcome) {
         // The client may have disconnected.
-        let _ = self.ending.send(ending);
+        let _ = self.outcome.send(outcome);
     }
 }
 
 impl Queues {
-    /// Returns the queue of `unit`, or `None` if it should run alone. A unit that only reads causes no
+    /// Returns the queue of `batch`, or `None` if it should run alone. A batch that only reads causes no
     /// conflict. One with watches must run alone, because a failed watch would fail the commit of the others.
-    pub fn queue_of(&self, unit: &Unit) -> Option<u64> {
-        if !unit.watches.is_empty() || !unit.actions.iter().any(|action| action.request.command.may_write()) {
+    pub fn queue_of(&self, batch: &AtomicBatch) -> Option<u64> {
+        if !batch.watches.is_empty() || !batch.actions.iter().any(|action| action.request.command.may_write())
+        {
             return None;
         }
-        let keys: BTreeSet<_> = unit.actions.iter().flat_map(|action| action.request.keys()).collect();
+        let keys: BTreeSet<_> = batch.actions.iter().flat_map(|action| action.request.keys()).collect();
         (!keys.is_empty()).then(|| self.hasher.hash_one(keys))
     }
 
-    /// Adds `unit` to `queue`, and waits until it has ended.
-    pub async fn submit(&self, engine: &Engine, queue: u64, unit: &Arc<Unit>) -> Ending {
-        let (ending, receiver) = oneshot::channel();
-        let waiter = Waiter { unit: Arc::downgrade(unit), deadline: unit.call.deadline(), ending };
+    /// Adds `batch` to `queue`, and waits until it has ended.
+    pub async fn submit(&self, executor: &Executor, queue: u64, batch: &Arc<AtomicBatch>) -> BatchOutcome {
+        let (outcome, receiver) = oneshot::channel();
+        let waiter = Waiter { batch: Arc::downgrade(batch), deadline: batch.call.deadline(), outcome };
         let start = || {
-            let (sender, arrivals) = mpsc::channel(QUEUE_UNITS_MAX);
-            engine.gateway().env().spawner.spawn(Worker::new(engine.clone(), queue, arrivals).run());
+            let (sender, arrivals) = mpsc::channel(QUEUE_BATCHES_MAX);
+            executor.gateway().env().spawner.spawn(Worker::new(executor.clone(), queue, arrivals).run());
             sender
         };
         let sent = self.senders.lock().entry(queue).or_insert_with(start).try_send(waiter);
         match sent {
             Ok(()) => receiver.await.unwrap_or_else(|_| {
-                Ending::Failed(Error::new(Reason::OutcomeUnknown, "the node shut down during the request"))
+                BatchOutcome::Failed(Error::new(
+                    Reason::OutcomeUnknown,
+                    "the node shut down during the request",
+                ))
             }),
-            Err(mpsc::error::TrySendError::Closed(_)) => Ending::Failed(Error::shutting_down()),
+            Err(mpsc::error::TrySendError::Closed(_)) => BatchOutcome::Failed(Error::shutting_down()),
             Err(mpsc::error::TrySendError::Full(_)) => {
                 let message =
-                    format!("{QUEUE_UNITS_MAX} requests are already waiting for the same keys: retry");
-                Ending::Failed(Error::new(Reason::Overloaded, message))
+                    format!("{QUEUE_BATCHES_MAX} requests are already waiting for the same keys: retry");
+                BatchOutcome::Failed(Error::new(Reason::Overloaded, message))
             }
         }
     }
@@ -98,12 +102,12 @@ impl Queues {
 
 /// The task of one queue.
 struct Worker {
-    engine: Engine,
+    executor: Executor,
     queue: u64,
     arrivals: mpsc::Receiver<Waiter>,
-    /// The units that have been taken from `arrivals` and have not ended, in order of arrival.
+    /// The batches that have been taken from `arrivals` and have not ended, in order of arrival.
     waiting: VecDeque<Waiter>,
-    batch_units_max: usize,
+    commit_batches_max: usize,
     /// The time of the last pause, and the commits since.
     paused_at: Instant,
     commits: usize,
@@ -111,13 +115,13 @@ struct Worker {
 }
 
 impl Worker {
-    fn new(engine: Engine, queue: u64, arrivals: mpsc::Receiver<Waiter>) -> Self {
+    fn new(executor: Executor, queue: u64, arrivals: mpsc::Receiver<Waiter>) -> Self {
         Self {
-            engine,
+            executor,
             queue,
             arrivals,
             waiting: VecDeque::new(),
-            batch_units_max: BATCH_UNITS_MAX,
+            commit_batches_max: COMMIT_BATCHES_MAX,
             paused_at: Instant::now(),
             commits: 0,
             conflict_at: None,
@@ -127,67 +131,67 @@ impl Worker {
     async fn run(mut self) {
         let mut round = round_since(Instant::now());
         loop {
-            let units = self.next_batch();
-            if units.is_empty() {
+            let batches = self.next_batches();
+            if batches.is_empty() {
                 if self.wait_for_arrival(round).await {
                     continue;
                 }
                 return;
             }
-            let (started, count) = (Instant::now(), units.len());
-            let attempt = Box::pin(self.engine.attempt(units)).await;
+            let (started, count) = (Instant::now(), batches.len());
+            let attempt = Box::pin(self.executor.attempt(batches)).await;
             round = round_since(started);
             match attempt {
                 Ok(Attempt::Committed(replies)) => {
                     let done = self.waiting.drain(..replies.len().min(count));
-                    done.zip(replies).for_each(|(waiter, replies)| waiter.end(Ending::Done(replies)));
-                    self.batch_units_max = BATCH_UNITS_MAX.min(2 * self.batch_units_max);
+                    done.zip(replies).for_each(|(waiter, replies)| waiter.end(BatchOutcome::Done(replies)));
+                    self.commit_batches_max = COMMIT_BATCHES_MAX.min(2 * self.commit_batches_max);
                     self.let_others_commit(round).await;
                 }
                 Ok(Attempt::Conflict) => {
                     self.conflict_at = Some(Instant::now());
-                    self.engine.pause_randomly(round).await;
+                    self.executor.pause_randomly(round).await;
                 }
                 Ok(Attempt::Aborted(index, reply)) => {
                     if let Some(waiter) = self.waiting.remove(index) {
-                        waiter.end(Ending::Aborted(reply));
+                        waiter.end(BatchOutcome::Aborted(reply));
                     }
                 }
                 Err(error) if count > 1 && may_be_caused_by_one_part(&error) => {
-                    self.batch_units_max = count / 2
+                    self.commit_batches_max = count / 2
                 }
                 Err(error) => {
-                    self.waiting.drain(..count).for_each(|it| it.end(Ending::Failed(error.clone())))
+                    self.waiting.drain(..count).for_each(|it| it.end(BatchOutcome::Failed(error.clone())))
                 }
             }
         }
     }
 
-    /// Returns the units of the next attempt, which are the first in `waiting`.
-    fn next_batch(&mut self) -> Vec<Arc<Unit>> {
-        let (now, mut units) = (Instant::now(), Vec::new());
+    /// Returns the batches of the next attempt, which are the first in `waiting`.
+    fn next_batches(&mut self) -> Vec<Arc<AtomicBatch>> {
+        let (now, mut batches) = (Instant::now(), Vec::new());
         let mut earlier = std::mem::take(&mut self.waiting);
-        while units.len() < self.batch_units_max
+        while batches.len() < self.commit_batches_max
             && let Some(waiter) = earlier.pop_front().or_else(|| self.arrivals.try_recv().ok())
         {
-            match waiter.unit.upgrade() {
-                Some(unit) if now < waiter.deadline => {
-                    units.push(unit);
+            match waiter.batch.upgrade() {
+                Some(batch) if now < waiter.deadline => {
+                    batches.push(batch);
                     self.waiting.push_back(waiter);
                 }
-                _ => waiter.end(Ending::Failed(contended())),
+                _ => waiter.end(BatchOutcome::Failed(contended())),
             }
         }
         self.waiting.append(&mut earlier);
-        units
+        batches
     }
 
-    /// Waits for a unit for as long as a pause, so that a single busy client is made to pause too. If none
+    /// Waits for a batch for as long as a pause, so that a single busy client is made to pause too. If none
     /// arrives, removes the queue and returns false.
     async fn wait_for_arrival(&mut self, round: Duration) -> bool {
         let arrival = timeout(2 * round, self.arrivals.recv()).await.ok().flatten().or_else(|| {
-            // Units are sent under this lock, so none can arrive between the check and the removal.
-            let mut senders = self.engine.queues().senders.lock();
+            // Batches are sent under this lock, so none can arrive between the check and the removal.
+            let mut senders = self.executor.queues().senders.lock();
             let arrival = self.arrivals.try_recv().ok();
             if arrival.is_none() {
                 senders.remove(&self.queue);
@@ -201,7 +205,7 @@ impl Worker {
     async fn let_others_commit(&mut self, round: Duration) {
         self.commits += 1;
         if self.conflict_at.is_some_and(|at| at.elapsed() < CONFLICT_MEMORY) {
-            self.engine.pause_randomly(round).await;
+            self.executor.pause_randomly(round).await;
         } else if self.commits >= COMMITS_BETWEEN_PAUSES && self.paused_at.elapsed() >= TIME_BETWEEN_PAUSES {
             sleep(2 * round).await;
         } else {

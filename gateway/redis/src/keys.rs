@@ -5,10 +5,10 @@ use bytes::Bytes;
 use flotilla_proto::kv_v1::op::{Delete, Kind};
 
 use super::command::{Access, Command, Direct, Flags, Handler, Keys, quote};
-use super::deadline::{self, Deadline, TimeForm};
 use super::error;
+use super::expiry::{self, Expiry, TimeForm};
 use super::overlay::{Need, Overlay, Stop};
-use super::strings::{READ, WRITE, count_ok, name_starts_with, on_key};
+use super::strings::{READ, WRITE, count_ok, on_key};
 use super::value::Value;
 
 /// How much of an unknown option the error quotes.
@@ -35,10 +35,14 @@ pub(super) const COMMANDS: &[Command] = &[
         .keys(source_and_target(Access::Rename)),
     Command::new("renamenx", 3, Handler::Data(renamenx)).flags(WRITE).keys(source_and_target(Access::Rename)),
     Command::new("copy", -3, Handler::Data(copy)).flags(Flags::WRITE).keys(source_and_target(Access::Copy)),
-    on_key("expire", -3, Access::Write, expire).direct(expire_direct),
-    on_key("pexpire", -3, Access::Write, expire).direct(expire_direct),
-    on_key("expireat", -3, Access::Write, expire).direct(expire_direct),
-    on_key("pexpireat", -3, Access::Write, expire).direct(expire_direct),
+    on_key("expire", -3, Access::Write, |overlay, args| expire(overlay, args, TimeForm::Seconds))
+        .direct(|args, now_ms| expire_direct(args, TimeForm::Seconds, now_ms)),
+    on_key("pexpire", -3, Access::Write, |overlay, args| expire(overlay, args, TimeForm::Milliseconds))
+        .direct(|args, now_ms| expire_direct(args, TimeForm::Milliseconds, now_ms)),
+    on_key("expireat", -3, Access::Write, |overlay, args| expire(overlay, args, TimeForm::UnixSeconds))
+        .direct(|args, now_ms| expire_direct(args, TimeForm::UnixSeconds, now_ms)),
+    on_key("pexpireat", -3, Access::Write, |overlay, args| expire(overlay, args, TimeForm::UnixMilliseconds))
+        .direct(|args, now_ms| expire_direct(args, TimeForm::UnixMilliseconds, now_ms)),
     on_key("ttl", 2, Access::Read, |overlay, args| ttl(overlay, args, TimeForm::Seconds)),
     on_key("pttl", 2, Access::Read, |overlay, args| ttl(overlay, args, TimeForm::Milliseconds)),
     on_key("expiretime", 2, Access::Read, |overlay, args| ttl(overlay, args, TimeForm::UnixSeconds)),
@@ -73,48 +77,63 @@ fn type_of(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
     Ok(Value::simple(if overlay.exists(&args[1])? { "string" } else { "none" }))
 }
 
-/// Copies the value and deadline of the first key to the second, or moves them if `is_rename`. Returns `None`
+/// What happens to a target key that exists.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum IfExists {
+    Keep,
+    Replace,
+}
+
+/// Whether the source key stays.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Transfer {
+    Copy,
+    Move,
+}
+
+/// Copies the value and expiry of the first key to the second, or moves them. Returns `None`
 /// if the first does not exist, and otherwise whether the second was written.
 fn copy_key(
     overlay: &mut Overlay,
     args: &[Bytes],
-    may_replace: bool,
-    is_rename: bool,
+    if_exists: IfExists,
+    transfer: Transfer,
 ) -> Result<Option<bool>, Stop> {
     let (source, target) = (&args[1], &args[2]);
     // Both keys are asked for before either is used, so that they are loaded together.
-    let asked_for_target = overlay.prefetch((!may_replace).then_some(target), Need::Metadata);
+    let asked_for_target = overlay.prefetch((if_exists == IfExists::Keep).then_some(target), Need::Metadata);
     let value = overlay.get(source)?;
     asked_for_target?;
     let Some(value) = value else { return Ok(None) };
-    if source == target || !may_replace && overlay.exists(target)? {
+    if source == target || if_exists == IfExists::Keep && overlay.exists(target)? {
         return Ok(Some(false));
     }
-    let deadline = overlay.deadline(source)?;
+    let expiry = overlay.expiry(source)?;
     // The source goes first, so that its value never counts twice against the limit on writes.
-    if is_rename {
+    if transfer == Transfer::Move {
         overlay.delete(source)?;
     }
-    overlay.put(target, value, deadline).map(|()| Some(true))
+    overlay.put(target, value, expiry).map(|()| Some(true))
 }
 
-fn rename_key(overlay: &mut Overlay, args: &[Bytes], may_replace: bool) -> Result<bool, Stop> {
-    copy_key(overlay, args, may_replace, true)?.ok_or_else(|| Value::error("ERR no such key").into())
+fn rename_key(overlay: &mut Overlay, args: &[Bytes], if_exists: IfExists) -> Result<bool, Stop> {
+    copy_key(overlay, args, if_exists, Transfer::Move)?.ok_or_else(|| Value::error("ERR no such key").into())
 }
 
 fn rename(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
-    rename_key(overlay, args, true).map(|_| Value::OK)
+    rename_key(overlay, args, IfExists::Replace).map(|_| Value::OK)
 }
 
 fn renamenx(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
-    Ok(Value::Integer(rename_key(overlay, args, false)?.into()))
+    Ok(Value::Integer(rename_key(overlay, args, IfExists::Keep)?.into()))
 }
 
 fn copy(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
-    let (mut may_replace, mut options) = (false, args[3..].iter());
+    let mut if_exists = IfExists::Keep;
+    let mut options = args[3..].iter();
     while let Some(option) = options.next() {
         if option.eq_ignore_ascii_case(b"replace") {
-            may_replace = true;
+            if_exists = IfExists::Replace;
         } else if option.eq_ignore_ascii_case(b"db")
             && let Some(database) = options.next()
         {
@@ -128,22 +147,11 @@ fn copy(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
     if args[1] == args[2] {
         return Err(Value::error("ERR source and destination objects are the same").into());
     }
-    Ok(Value::Integer(copy_key(overlay, args, may_replace, false)?.unwrap_or(false).into()))
-}
-
-fn expire_deadline(args: &[Bytes], now_ms: u64) -> Result<Deadline, Value> {
-    let is_absolute = args[0].last().is_some_and(|last| last.eq_ignore_ascii_case(&b't'));
-    let form = match (is_absolute, name_starts_with(args, b'p')) {
-        (false, false) => TimeForm::Seconds,
-        (false, true) => TimeForm::Milliseconds,
-        (true, false) => TimeForm::UnixSeconds,
-        (true, true) => TimeForm::UnixMilliseconds,
-    };
-    Deadline::parse(&args[0], &args[2], form, now_ms)
+    Ok(Value::Integer(copy_key(overlay, args, if_exists, Transfer::Copy)?.unwrap_or(false).into()))
 }
 
 /// `EXPIRE`, `PEXPIRE`, `EXPIREAT` and `PEXPIREAT`.
-fn expire(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
+fn expire(overlay: &mut Overlay, args: &[Bytes], form: TimeForm) -> Result<Value, Stop> {
     const OPTIONS: [&str; 4] = ["nx", "xx", "gt", "lt"];
     let (key, options) = (&args[1], &args[3..]);
     let is = |option: &Bytes, name: &str| option.eq_ignore_ascii_case(name.as_bytes());
@@ -161,28 +169,26 @@ fn expire(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
     if gt && lt {
         return Err(Value::error("ERR GT and LT options at the same time are not compatible").into());
     }
-    let new = expire_deadline(args, overlay.now_ms())?;
-    // A key without a deadline counts as expiring later than any other.
+    let new = Expiry::parse(&args[0], &args[2], form, overlay.now_ms())?;
+    // A key without an expiry counts as expiring later than any other.
     let is_allowed = options.is_empty()
-        || match overlay.deadline(key)?.map(|current| new.compare(current)) {
+        || match overlay.expiry(key)?.map(|current| new.compare(current)) {
             None => !xx && !gt,
             Some(order) => !nx && (!gt || order.is_gt()) && (!lt || order.is_lt()),
         };
     Ok(Value::Integer((is_allowed && overlay.expire(key, Some(new))?).into()))
 }
 
-fn expire_direct(args: &[Bytes], now_ms: u64) -> Option<Direct> {
-    let deadline = expire_deadline(args, now_ms).ok().filter(|_| args.len() == 3)?;
-    Some(Direct { ops: vec![deadline::expire(args[1].clone(), Some(deadline))], reply: count_ok })
+fn expire_direct(args: &[Bytes], form: TimeForm, now_ms: u64) -> Option<Direct> {
+    let expiry = Expiry::parse(&args[0], &args[2], form, now_ms).ok().filter(|_| args.len() == 3)?;
+    Some(Direct { ops: vec![expiry::expire(args[1].clone(), Some(expiry))], reply: count_ok })
 }
 
 fn ttl(overlay: &mut Overlay, args: &[Bytes], form: TimeForm) -> Result<Value, Stop> {
     let metadata = overlay.metadata(&args[1])?;
-    Ok(Value::Integer(
-        metadata.map_or(-2, |metadata| metadata.deadline.map_or(-1, |deadline| deadline.to(form))),
-    ))
+    Ok(Value::Integer(metadata.map_or(-2, |metadata| metadata.expiry.map_or(-1, |expiry| expiry.to(form)))))
 }
 
 fn persist(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
-    Ok(Value::Integer((overlay.deadline(&args[1])?.is_some() && overlay.expire(&args[1], None)?).into()))
+    Ok(Value::Integer((overlay.expiry(&args[1])?.is_some() && overlay.expire(&args[1], None)?).into()))
 }

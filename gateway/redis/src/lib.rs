@@ -7,7 +7,7 @@
 //!             |
 //!          pipeline                 runs requests concurrently, and keeps the order on each key
 //!         /        \
-//!      engine     server, multi     commands that need the session
+//!      executor   server, multi     commands that need the connection's state
 //!      /     \
 //!   direct   overlay                strings, keys and script run on an overlay; group_commit shares it
 //!      \     /
@@ -16,14 +16,16 @@
 //!
 //! Every command on keys, every `EXEC` and every script is strictly serializable, on keys of any shards. An
 //! error reply means that the command was not carried out. If that is not known, the connection is closed.
-//! `wiki/Redis.md` describes the behavior for users, and the `engine` module explains how it is achieved.
+//! `wiki/Redis.md` describes the behavior for users, and the `executor` module explains how it is achieved.
 
+mod batch;
 mod command;
 mod connection;
-mod deadline;
+mod connection_state;
 mod dispatch;
-mod engine;
 mod error;
+mod executor;
+mod expiry;
 mod float;
 mod group_commit;
 mod keys;
@@ -35,11 +37,9 @@ pub mod parser;
 mod pipeline;
 mod script;
 mod server;
-mod session;
 mod strings;
 #[cfg(test)]
 mod tests;
-mod unit;
 mod value;
 
 pub use connection::RedisServer;

@@ -1,8 +1,8 @@
 //! `MULTI`, `EXEC`, `DISCARD`, `WATCH` and `UNWATCH`.
 //!
 //! `WATCH` reads the versions of its keys, and `EXEC` compares them in its commit. Nothing is kept in the
-//! store meanwhile. `EXEC` executes the queued commands on keys, and the scripts, as one [`Unit`]. Commands
-//! on the connection or the server, such as `CLIENT SETNAME`, run after that has been committed.
+//! store meanwhile. `EXEC` executes the queued commands on keys, and the scripts, as one [`AtomicBatch`].
+//! Commands on the connection or the server, such as `CLIENT SETNAME`, run after that has been committed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,12 +17,12 @@ use flotilla_types::limits::TXN_OPS_MAX;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 
+use super::batch::{Action, AtomicBatch, BatchOutcome};
 use super::command::{Access, Command, Flags, Handler, Keys, Request};
-use super::engine::Engine;
+use super::connection_state::ConnectionState;
 use super::error::{self, OutcomeUnknown};
+use super::executor::Executor;
 use super::parser::request_bytes;
-use super::session::Session;
-use super::unit::{Action, Ending, Unit};
 use super::value::Value;
 
 /// The limits of the commands that one transaction queues.
@@ -32,13 +32,13 @@ const QUEUED_BYTES_MAX: usize = 16 * 1024 * 1024;
 const CONTROL: Flags = Flags::NOSCRIPT.union(Flags::FAST);
 
 pub(super) const COMMANDS: &[Command] = &[
-    Command::new("multi", 1, Handler::Session(multi)).flags(CONTROL.union(Flags::NO_MULTI)),
+    Command::new("multi", 1, Handler::Stateful(multi)).flags(CONTROL.union(Flags::NO_MULTI)),
     Command::new("exec", 1, Handler::Async(exec)).flags(Flags::NOSCRIPT.union(Flags::IMMEDIATE)),
-    Command::new("discard", 1, Handler::Session(discard)).flags(CONTROL.union(Flags::IMMEDIATE)),
+    Command::new("discard", 1, Handler::Stateful(discard)).flags(CONTROL.union(Flags::IMMEDIATE)),
     Command::new("watch", -2, Handler::Async(watch))
         .flags(CONTROL.union(Flags::NO_MULTI))
         .keys(Keys::all(Access::Read)),
-    Command::new("unwatch", 1, Handler::Session(unwatch)).flags(CONTROL),
+    Command::new("unwatch", 1, Handler::Stateful(unwatch)).flags(CONTROL),
 ];
 
 /// A connection's watched keys and queued commands.
@@ -108,14 +108,14 @@ impl Transaction {
     }
 
     /// Adds `keys` to the watched keys. One that is watched already keeps its version.
-    async fn watch(&mut self, engine: &Engine, call: &Call, keys: &[Bytes]) -> Result<(), Error> {
+    async fn watch(&mut self, executor: &Executor, call: &Call, keys: &[Bytes]) -> Result<(), Error> {
         let new: BTreeSet<&Bytes> = keys.iter().filter(|key| !self.watches.contains_key(*key)).collect();
         if self.watches.len() + new.len() > TXN_OPS_MAX {
             let message = format!("a connection may watch {TXN_OPS_MAX} keys: watch fewer");
             return Err(Error::new(Reason::TooLarge, message));
         }
         let new: Vec<_> = new.into_iter().map(|key| (key.clone(), ())).collect();
-        let mut reads = engine.read_keys(call, new).await?;
+        let mut reads = executor.read_keys(call, new).await?;
         while let Some(gets) = reads.next().await {
             for ((key, ()), reply) in gets? {
                 let condition = match reply.value {
@@ -130,72 +130,75 @@ impl Transaction {
     }
 }
 
-fn multi(session: &mut Session, _: &[Bytes]) -> Value {
-    session.transaction.queue = Some(Vec::new());
+fn multi(state: &mut ConnectionState, _: &[Bytes]) -> Value {
+    state.transaction.queue = Some(Vec::new());
     Value::OK
 }
 
-fn discard(session: &mut Session, args: &[Bytes]) -> Value {
-    match session.transaction.queue {
-        Some(_) => unwatch(session, args),
+fn discard(state: &mut ConnectionState, args: &[Bytes]) -> Value {
+    match state.transaction.queue {
+        Some(_) => unwatch(state, args),
         None => Value::error("ERR DISCARD without MULTI"),
     }
 }
 
-fn unwatch(session: &mut Session, _: &[Bytes]) -> Value {
-    session.transaction = Transaction::default();
+fn unwatch(state: &mut ConnectionState, _: &[Bytes]) -> Value {
+    state.transaction = Transaction::default();
     Value::OK
 }
 
-fn watch<'a>(session: &'a mut Session, args: &'a [Bytes]) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
+fn watch<'a>(
+    state: &'a mut ConnectionState,
+    args: &'a [Bytes],
+) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
     Box::pin(async move {
-        let (engine, call) = (session.engine().clone(), session.call());
+        let (executor, call) = (state.executor().clone(), state.call());
         let call = Call { deadline: Some(call.deadline()), ..call };
-        let result = session.transaction.watch(&engine, &call, args.get(1..).unwrap_or_default()).await;
-        session.transaction.has_failed_watch |= result.is_err();
+        let result = state.transaction.watch(&executor, &call, args.get(1..).unwrap_or_default()).await;
+        state.transaction.has_failed_watch |= result.is_err();
         Ok(result.map_or_else(error::reply, |()| Value::OK))
     })
 }
 
 /// Where the reply to a queued command comes from.
 enum Source {
-    Unit,
+    AtomicBatch,
     Known(Value),
     AfterCommit(Request),
 }
 
-fn exec<'a>(session: &'a mut Session, _: &'a [Bytes]) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
+fn exec<'a>(state: &'a mut ConnectionState, _: &'a [Bytes]) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
     Box::pin(async move {
-        let Some(queue) = session.transaction.queue.take() else {
+        let Some(queue) = state.transaction.queue.take() else {
             return Ok(Value::error("ERR EXEC without MULTI"));
         };
         let Transaction { is_aborted, has_failed_watch, watches, memory: _memory, .. } =
-            std::mem::take(&mut session.transaction);
+            std::mem::take(&mut state.transaction);
         if is_aborted {
             return Ok(Value::error("EXECABORT Transaction discarded because of previous errors."));
         }
         if has_failed_watch {
             return Ok(Value::NullArray);
         }
-        let (engine, call) = (session.engine().clone(), session.call());
+        let (executor, call) = (state.executor().clone(), state.call());
         if let Err(status) = watches.keys().try_for_each(|key| call.caller.check_key(Permission::Read, key)) {
             return Ok(discarded(error::reply(status)));
         }
         let watches = watches.into_iter().map(|(key, condition)| Compare { key, condition: Some(condition) });
-        let (actions, sources) = prepare(session, &call, queue);
-        let unit = Arc::new(Unit { call, actions, watches: watches.collect() });
-        let mut results = match engine.execute(&unit).await {
-            Ending::Done(results) => results.into_iter(),
-            Ending::WatchFailed => return Ok(Value::NullArray),
-            Ending::Aborted(reply) => return Ok(discarded(reply)),
-            Ending::Failed(error) => return error::outcome(error).map(discarded),
+        let (actions, sources) = prepare(state, &call, queue);
+        let batch = Arc::new(AtomicBatch { call, actions, watches: watches.collect() });
+        let mut results = match executor.execute(&batch).await {
+            BatchOutcome::Done(results) => results.into_iter(),
+            BatchOutcome::WatchFailed => return Ok(Value::NullArray),
+            BatchOutcome::Aborted(reply) => return Ok(discarded(reply)),
+            BatchOutcome::Failed(error) => return error::outcome(error).map(discarded),
         };
         let mut replies = Vec::with_capacity(sources.len());
         for source in sources {
             replies.push(match source {
-                Source::Unit => results.next().ok_or(OutcomeUnknown)?,
+                Source::AtomicBatch => results.next().ok_or(OutcomeUnknown)?,
                 Source::Known(reply) => reply,
-                Source::AfterCommit(request) => super::dispatch::run(session, request).await?,
+                Source::AfterCommit(request) => super::dispatch::run(state, request).await?,
             });
         }
         Ok(Value::Array(replies))
@@ -203,17 +206,17 @@ fn exec<'a>(session: &'a mut Session, _: &'a [Bytes]) -> BoxFuture<'a, Result<Va
 }
 
 /// Sorts the queued commands, and checks their permissions again, which may have changed.
-fn prepare(session: &Session, call: &Call, queue: Vec<Request>) -> (Vec<Action>, Vec<Source>) {
+fn prepare(state: &ConnectionState, call: &Call, queue: Vec<Request>) -> (Vec<Action>, Vec<Source>) {
     let mut actions = Vec::new();
     let mut sort = |request: Request| {
         request.check(&call.caller)?;
         let script = match request.command.handler {
             Handler::Data(_) => None,
-            Handler::Script(prepare) => Some(prepare(session, &request.args)?),
+            Handler::Script(prepare) => Some(prepare(state, &request.args)?),
             _ => return Ok(Source::AfterCommit(request)),
         };
         actions.push(Action { request, script });
-        Ok(Source::Unit)
+        Ok(Source::AtomicBatch)
     };
     let sources = queue.into_iter().map(|request| sort(request).unwrap_or_else(Source::Known)).collect();
     (actions, sources)

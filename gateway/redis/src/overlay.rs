@@ -2,7 +2,7 @@
 //!
 //! An overlay holds the keys that have been loaded from the store, and the writes that have not been
 //! committed. It does no I/O. A command that needs a key which is not loaded stops with [`Stop::Missing`].
-//! The engine then loads the key, and runs all commands again from the start.
+//! The executor then loads the key, and runs all commands again from the start.
 //!
 //! The overlay records what the commands have *observed* of each loaded key: its version, or only whether it
 //! exists. [`Overlay::into_txn`] returns a transaction that applies the writes if all observations still
@@ -21,8 +21,8 @@ use flotilla_server::auth::Caller;
 use flotilla_types::limits::{TXN_BYTES_MAX, TXN_OPS_MAX};
 
 use super::command::{Handler, Request};
-use super::deadline::{self, Deadline};
 use super::error;
+use super::expiry::{self, Expiry};
 use super::value::Value;
 
 /// The total size of the values that an overlay may load.
@@ -61,7 +61,7 @@ pub(super) enum Need {
 pub(super) struct Metadata {
     /// The length of the value in bytes.
     pub length: usize,
-    pub deadline: Option<Deadline>,
+    pub expiry: Option<Expiry>,
 }
 
 struct Loaded {
@@ -82,9 +82,9 @@ enum Observed {
 
 /// The net effect of all writes to a key.
 enum Write {
-    Put(Bytes, Option<Deadline>),
-    /// A new deadline for the stored value, which has been observed to exist.
-    Expire(Option<Deadline>),
+    Put(Bytes, Option<Expiry>),
+    /// A new expiry for the stored value, which has been observed to exist.
+    Expire(Option<Expiry>),
     Delete,
 }
 
@@ -164,21 +164,21 @@ impl Overlay {
     }
 
     pub fn metadata(&mut self, key: &Bytes) -> Result<Option<Metadata>, Stop> {
-        let new_deadline = match self.writes.get(key) {
-            Some(Write::Put(value, deadline)) => {
-                return Ok(Some(Metadata { length: value.len(), deadline: *deadline }));
+        let new_expiry = match self.writes.get(key) {
+            Some(Write::Put(value, expiry)) => {
+                return Ok(Some(Metadata { length: value.len(), expiry: *expiry }));
             }
             Some(Write::Delete) => return Ok(None),
-            Some(Write::Expire(deadline)) => Some(*deadline),
+            Some(Write::Expire(expiry)) => Some(*expiry),
             None => None,
         };
         let stored = self.observe(key, Need::Metadata, Observed::Version)?.metadata;
-        Ok(stored.map(|stored| Metadata { deadline: new_deadline.unwrap_or(stored.deadline), ..stored }))
+        Ok(stored.map(|stored| Metadata { expiry: new_expiry.unwrap_or(stored.expiry), ..stored }))
     }
 
-    /// Returns the deadline of `key`, or `None` if it has none or does not exist.
-    pub fn deadline(&mut self, key: &Bytes) -> Result<Option<Deadline>, Stop> {
-        Ok(self.metadata(key)?.and_then(|metadata| metadata.deadline))
+    /// Returns the expiry of `key`, or `None` if it has none or does not exist.
+    pub fn expiry(&mut self, key: &Bytes) -> Result<Option<Expiry>, Stop> {
+        Ok(self.metadata(key)?.and_then(|metadata| metadata.expiry))
     }
 
     pub fn get(&mut self, key: &Bytes) -> Result<Option<Bytes>, Stop> {
@@ -191,21 +191,21 @@ impl Overlay {
         }
     }
 
-    /// Sets `key`, or deletes it if `deadline` has passed.
-    pub fn put(&mut self, key: &Bytes, value: Bytes, deadline: Option<Deadline>) -> Result<(), Stop> {
-        let has_passed = deadline.is_some_and(Deadline::has_passed);
-        self.write(key, if has_passed { Write::Delete } else { Write::Put(value, deadline) })
+    /// Sets `key`, or deletes it if `expiry` has passed.
+    pub fn put(&mut self, key: &Bytes, value: Bytes, expiry: Option<Expiry>) -> Result<(), Stop> {
+        let has_passed = expiry.is_some_and(Expiry::has_passed);
+        self.write(key, if has_passed { Write::Delete } else { Write::Put(value, expiry) })
     }
 
-    /// Changes the value of `key` and keeps its deadline. A missing key counts as empty. Returns the new
+    /// Changes the value of `key` and keeps its expiry. A missing key counts as empty. Returns the new
     /// length. Only the first of several changes copies the value.
     pub fn update(&mut self, key: &Bytes, change: impl FnOnce(&mut BytesMut)) -> Result<usize, Stop> {
-        let (value, deadline) = (self.get(key)?.unwrap_or_default(), self.deadline(key)?);
+        let (value, expiry) = (self.get(key)?.unwrap_or_default(), self.expiry(key)?);
         self.forget_write(key);
         let mut value = BytesMut::from(value);
         change(&mut value);
         let length = value.len();
-        self.put(key, value.freeze(), deadline).map(|()| length)
+        self.put(key, value.freeze(), expiry).map(|()| length)
     }
 
     /// Deletes `key`, and returns whether it existed.
@@ -217,17 +217,17 @@ impl Overlay {
         Ok(exists)
     }
 
-    /// Replaces the deadline of `key`, or deletes the key if `deadline` has passed. Returns whether it
+    /// Replaces the expiry of `key`, or deletes the key if `expiry` has passed. Returns whether it
     /// existed.
-    pub fn expire(&mut self, key: &Bytes, deadline: Option<Deadline>) -> Result<bool, Stop> {
-        if deadline.is_some_and(Deadline::has_passed) {
+    pub fn expire(&mut self, key: &Bytes, expiry: Option<Expiry>) -> Result<bool, Stop> {
+        if expiry.is_some_and(Expiry::has_passed) {
             return self.delete(key);
         }
         let exists = self.exists(key)?;
         if let Some(Write::Put(_, old)) = self.writes.get_mut(key) {
-            *old = deadline;
+            *old = expiry;
         } else if exists {
-            self.write(key, Write::Expire(deadline))?;
+            self.write(key, Write::Expire(expiry))?;
         }
         Ok(exists)
     }
@@ -274,7 +274,7 @@ impl Overlay {
     }
 }
 
-/// The methods for the engine.
+/// The methods for the executor.
 impl Overlay {
     /// Returns an empty overlay at the Unix time `now_ms`.
     pub fn new(now_ms: u64) -> Self {
@@ -308,8 +308,8 @@ impl Overlay {
         let before = self.loaded_bytes;
         self.reads += 1;
         for ((key, need), reply) in gets {
-            let deadline = Deadline::stored(reply.expires_at_ms, reply.ttl_ms);
-            let metadata = reply.value.as_ref().map(|value| Metadata { length: value.len(), deadline });
+            let expiry = Expiry::stored(reply.expires_at_ms, reply.ttl_ms);
+            let metadata = reply.value.as_ref().map(|value| Metadata { length: value.len(), expiry });
             let value =
                 reply.value.filter(|value| need == Need::Value || value.len() <= SMALL_VALUE_BYTES_MAX);
             self.loaded_bytes += value.as_ref().map_or(0, Bytes::len);
@@ -345,8 +345,8 @@ impl Overlay {
         });
         let compares = compares.chain(watches.iter().cloned()).collect();
         let ops = self.writes.into_iter().map(|(key, write)| match write {
-            Write::Put(value, deadline) => deadline::put(key, value, deadline),
-            Write::Expire(deadline) => deadline::expire(key, deadline),
+            Write::Put(value, expiry) => expiry::put(key, value, expiry),
+            Write::Expire(expiry) => expiry::expire(key, expiry),
             Write::Delete => Kind::Delete(Delete { key }),
         });
         Some(Txn {

@@ -8,8 +8,8 @@ use flotilla_client::{Code, Reply};
 use flotilla_proto::kv_v1::op::{Append, CompareAndSet, Delete, Expected, Get, Increment, Kind};
 
 use super::command::{Access, Command, Direct, Flags, Handler, Keys, check_value_length};
-use super::deadline::{self, Deadline, TimeForm};
 use super::error;
+use super::expiry::{self, Expiry, TimeForm};
 use super::float::LongDouble;
 use super::overlay::{Need, Overlay, Stop};
 use super::value::Value;
@@ -22,8 +22,12 @@ pub(super) const COMMANDS: &[Command] = &[
     on_key("get", 2, Access::Read, get).direct(get_direct),
     on_key("set", -3, Access::Set, set).flags(Flags::WRITE).direct(set_direct),
     on_key("setnx", 3, Access::Write, msetnx).direct(setnx_direct),
-    on_key("setex", 4, Access::Write, setex).flags(Flags::WRITE).direct(setex_direct),
-    on_key("psetex", 4, Access::Write, setex).flags(Flags::WRITE).direct(setex_direct),
+    on_key("setex", 4, Access::Write, |overlay, args| setex(overlay, args, TimeForm::Seconds))
+        .flags(Flags::WRITE)
+        .direct(|args, now_ms| setex_direct(args, TimeForm::Seconds, now_ms)),
+    on_key("psetex", 4, Access::Write, |overlay, args| setex(overlay, args, TimeForm::Milliseconds))
+        .flags(Flags::WRITE)
+        .direct(|args, now_ms| setex_direct(args, TimeForm::Milliseconds, now_ms)),
     on_key("getset", 3, Access::ReadWrite, getset).direct(getset_direct),
     on_key("getdel", 2, Access::ReadWrite, getdel).direct(getdel_direct),
     on_key("getex", -2, Access::ReadWrite, getex).direct(getex_direct),
@@ -32,10 +36,14 @@ pub(super) const COMMANDS: &[Command] = &[
     on_key("getrange", 4, Access::Read, getrange).flags(Flags::READONLY),
     on_key("substr", 4, Access::Read, getrange).flags(Flags::READONLY),
     on_key("setrange", 4, Access::Write, setrange).flags(Flags::WRITE),
-    on_key("incr", 2, Access::ReadWrite, incr).direct(incr_direct),
-    on_key("decr", 2, Access::ReadWrite, incr).direct(incr_direct),
-    on_key("incrby", 3, Access::ReadWrite, incr).direct(incr_direct),
-    on_key("decrby", 3, Access::ReadWrite, incr).direct(incr_direct),
+    on_key("incr", 2, Access::ReadWrite, |overlay, args| incr(overlay, args, Sign::Plus))
+        .direct(|args, _| incr_direct(args, Sign::Plus)),
+    on_key("decr", 2, Access::ReadWrite, |overlay, args| incr(overlay, args, Sign::Minus))
+        .direct(|args, _| incr_direct(args, Sign::Minus)),
+    on_key("incrby", 3, Access::ReadWrite, |overlay, args| incr(overlay, args, Sign::Plus))
+        .direct(|args, _| incr_direct(args, Sign::Plus)),
+    on_key("decrby", 3, Access::ReadWrite, |overlay, args| incr(overlay, args, Sign::Minus))
+        .direct(|args, _| incr_direct(args, Sign::Minus)),
     on_key("incrbyfloat", 3, Access::ReadWrite, incrbyfloat),
     Command::new("mget", -2, Handler::Data(mget)).flags(READ).keys(Keys::all(Access::Read)),
     Command::new("mset", -3, Handler::Data(mset)).flags(Flags::WRITE).keys(PAIRS).direct(mset_direct),
@@ -51,11 +59,6 @@ pub(super) const fn on_key(
 ) -> Command {
     let flags = if matches!(access, Access::Read) { READ } else { WRITE };
     Command::new(name, arity, Handler::Data(handler)).flags(flags).keys(Keys::first(access))
-}
-
-/// Returns whether the name of the command begins with `letter`, in either case.
-pub(super) fn name_starts_with(args: &[Bytes], letter: u8) -> bool {
-    args[0].first().is_some_and(|first| first.eq_ignore_ascii_case(&letter))
 }
 
 /// Returns the number of operations that found their key, or whose comparison held.
@@ -90,15 +93,23 @@ struct Options<'a> {
     time: Option<(TimeForm, &'a Bytes)>,
 }
 
+/// The command whose [`Options`] are parsed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OptionsOf {
+    Set,
+    GetEx,
+}
+
 impl<'a> Options<'a> {
     /// Parses the options. Each may be repeated, and the last time counts.
-    fn parse(words: &'a [Bytes], is_set: bool) -> Result<Self, Value> {
+    fn parse(words: &'a [Bytes], command: OptionsOf) -> Result<Self, Value> {
         const FORMS: [(&str, TimeForm); 4] = [
             ("ex", TimeForm::Seconds),
             ("px", TimeForm::Milliseconds),
             ("exat", TimeForm::UnixSeconds),
             ("pxat", TimeForm::UnixMilliseconds),
         ];
+        let is_set = command == OptionsOf::Set;
         let (mut options, mut words) = (Self::default(), words.iter());
         while let Some(word) = words.next() {
             let is = |name: &str| word.eq_ignore_ascii_case(name.as_bytes());
@@ -121,66 +132,62 @@ impl<'a> Options<'a> {
         Ok(options)
     }
 
-    fn deadline(&self, name: &[u8], now_ms: u64) -> Result<Option<Deadline>, Value> {
-        self.time.map(|(form, amount)| Deadline::parse_positive(name, amount, form, now_ms)).transpose()
+    fn expiry(&self, name: &[u8], now_ms: u64) -> Result<Option<Expiry>, Value> {
+        self.time.map(|(form, amount)| Expiry::parse_positive(name, amount, form, now_ms)).transpose()
     }
 }
 
 fn set(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
-    let (key, options) = (&args[1], Options::parse(&args[3..], true)?);
-    let deadline = options.deadline(&args[0], overlay.now_ms())?;
+    let (key, options) = (&args[1], Options::parse(&args[3..], OptionsOf::Set)?);
+    let expiry = options.expiry(&args[0], overlay.now_ms())?;
     let old = if options.returns_old { Some(Value::from(overlay.get(key)?)) } else { None };
     if let Some(must_exist) = options.must_exist
         && overlay.exists(key)? != must_exist
     {
         return Ok(old.unwrap_or(Value::Null));
     }
-    let deadline = if options.has_ttl_flag { overlay.deadline(key)? } else { deadline };
-    overlay.put(key, args[2].clone(), deadline)?;
+    let expiry = if options.has_ttl_flag { overlay.expiry(key)? } else { expiry };
+    overlay.put(key, args[2].clone(), expiry)?;
     Ok(old.unwrap_or(Value::OK))
 }
 
 fn set_direct(args: &[Bytes], now_ms: u64) -> Option<Direct> {
-    let options = Options::parse(&args[3..], true).ok().filter(|options| !options.has_ttl_flag)?;
-    let deadline = options.deadline(&args[0], now_ms).ok()?;
-    let put = || deadline::put(args[1].clone(), args[2].clone(), deadline);
+    let options = Options::parse(&args[3..], OptionsOf::Set).ok().filter(|options| !options.has_ttl_flag)?;
+    let expiry = options.expiry(&args[0], now_ms).ok()?;
+    let put = || expiry::put(args[1].clone(), args[2].clone(), expiry);
     match (options.must_exist, options.returns_old) {
         (None, false) => Some(Direct { ops: vec![put()], reply: |_| Value::OK }),
         (None, true) => Some(Direct { ops: vec![get_op(&args[1]), put()], reply: first_value }),
         (Some(must_exist), false) => {
-            let ttl_ms = deadline.map_or(Some(0), Deadline::relative_ms)?;
+            let ttl_ms = expiry.map_or(Some(0), Expiry::relative_ms)?;
             let reply = |results: &[Reply]| {
                 if count_ok(results) == Value::Integer(1) { Value::OK } else { Value::Null }
             };
-            Some(Direct { ops: vec![put_if(args, must_exist, ttl_ms)], reply })
+            Some(Direct { ops: vec![put_if(args, Expected::Exists(must_exist), ttl_ms)], reply })
         }
         (Some(_), true) => None,
     }
 }
 
-fn put_if(args: &[Bytes], must_exist: bool, ttl_ms: u64) -> Kind {
+fn put_if(args: &[Bytes], expected: Expected, ttl_ms: u64) -> Kind {
     let (key, new) = (args[1].clone(), Some(args[2].clone()));
-    Kind::CompareAndSet(CompareAndSet { key, expected: Some(Expected::Exists(must_exist)), new, ttl_ms })
+    Kind::CompareAndSet(CompareAndSet { key, expected: Some(expected), new, ttl_ms })
 }
 
 fn setnx_direct(args: &[Bytes], _: u64) -> Option<Direct> {
-    Some(Direct { ops: vec![put_if(args, false, 0)], reply: count_ok })
-}
-
-fn setex_deadline(args: &[Bytes], now_ms: u64) -> Result<Deadline, Value> {
-    let form = if name_starts_with(args, b'p') { TimeForm::Milliseconds } else { TimeForm::Seconds };
-    Deadline::parse_positive(&args[0], &args[2], form, now_ms)
+    Some(Direct { ops: vec![put_if(args, Expected::Exists(false), 0)], reply: count_ok })
 }
 
 /// `SETEX` and `PSETEX`.
-fn setex(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
-    let deadline = setex_deadline(args, overlay.now_ms())?;
-    overlay.put(&args[1], args[3].clone(), Some(deadline))?;
+fn setex(overlay: &mut Overlay, args: &[Bytes], form: TimeForm) -> Result<Value, Stop> {
+    let expiry = Expiry::parse_positive(&args[0], &args[2], form, overlay.now_ms())?;
+    overlay.put(&args[1], args[3].clone(), Some(expiry))?;
     Ok(Value::OK)
 }
 
-fn setex_direct(args: &[Bytes], now_ms: u64) -> Option<Direct> {
-    let put = deadline::put(args[1].clone(), args[3].clone(), Some(setex_deadline(args, now_ms).ok()?));
+fn setex_direct(args: &[Bytes], form: TimeForm, now_ms: u64) -> Option<Direct> {
+    let expiry = Expiry::parse_positive(&args[0], &args[2], form, now_ms).ok()?;
+    let put = expiry::put(args[1].clone(), args[3].clone(), Some(expiry));
     Some(Direct { ops: vec![put], reply: |_| Value::OK })
 }
 
@@ -191,7 +198,7 @@ fn getset(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
 }
 
 fn getset_direct(args: &[Bytes], _: u64) -> Option<Direct> {
-    let put = deadline::put(args[1].clone(), args[2].clone(), None);
+    let put = expiry::put(args[1].clone(), args[2].clone(), None);
     Some(Direct { ops: vec![get_op(&args[1]), put], reply: first_value })
 }
 
@@ -207,18 +214,18 @@ fn getdel_direct(args: &[Bytes], _: u64) -> Option<Direct> {
 }
 
 fn getex(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
-    let (key, options) = (&args[1], Options::parse(&args[2..], false)?);
+    let (key, options) = (&args[1], Options::parse(&args[2..], OptionsOf::GetEx)?);
     let Some(value) = overlay.get(key)? else { return Ok(Value::Null) };
-    let deadline = options.deadline(&args[0], overlay.now_ms())?;
-    if deadline.is_some() || options.has_ttl_flag && overlay.deadline(key)?.is_some() {
-        overlay.expire(key, deadline)?;
+    let expiry = options.expiry(&args[0], overlay.now_ms())?;
+    if expiry.is_some() || options.has_ttl_flag && overlay.expiry(key)?.is_some() {
+        overlay.expire(key, expiry)?;
     }
     Ok(Value::Bulk(value))
 }
 
 fn getex_direct(args: &[Bytes], now_ms: u64) -> Option<Direct> {
-    let deadline = Options::parse(&args[2..], false).ok()?.deadline(&args[0], now_ms).ok()??;
-    let expire = deadline::expire(args[1].clone(), Some(deadline));
+    let expiry = Options::parse(&args[2..], OptionsOf::GetEx).ok()?.expiry(&args[0], now_ms).ok()??;
+    let expire = expiry::expire(args[1].clone(), Some(expiry));
     Some(Direct { ops: vec![get_op(&args[1]), expire], reply: first_value })
 }
 
@@ -274,27 +281,34 @@ fn setrange(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
     Ok(Value::count(length))
 }
 
-fn incr_delta(args: &[Bytes]) -> Result<i64, Value> {
+/// Whether a command adds its amount or subtracts it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Sign {
+    Plus,
+    Minus,
+}
+
+fn incr_delta(args: &[Bytes], sign: Sign) -> Result<i64, Value> {
     let amount = args.get(2).map_or(Ok(1), |amount| error::integer(amount))?;
-    if name_starts_with(args, b'd') {
+    if sign == Sign::Minus {
         return amount.checked_neg().ok_or_else(|| Value::error("ERR decrement would overflow"));
     }
     Ok(amount)
 }
 
 /// `INCR`, `DECR`, `INCRBY` and `DECRBY`.
-fn incr(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
-    let (key, delta) = (&args[1], incr_delta(args)?);
+fn incr(overlay: &mut Overlay, args: &[Bytes], sign: Sign) -> Result<Value, Stop> {
+    let (key, delta) = (&args[1], incr_delta(args, sign)?);
     let old = overlay.get(key)?.map_or(Ok(0), |value| error::integer(&value))?;
     let new =
         old.checked_add(delta).ok_or_else(|| Value::error("ERR increment or decrement would overflow"))?;
-    let deadline = overlay.deadline(key)?;
-    overlay.put(key, new.to_string().into(), deadline)?;
+    let expiry = overlay.expiry(key)?;
+    overlay.put(key, new.to_string().into(), expiry)?;
     Ok(Value::Integer(new))
 }
 
-fn incr_direct(args: &[Bytes], _: u64) -> Option<Direct> {
-    let increment = Increment { key: args[1].clone(), delta: incr_delta(args).ok()?, ttl_ms: 0 };
+fn incr_direct(args: &[Bytes], sign: Sign) -> Option<Direct> {
+    let increment = Increment { key: args[1].clone(), delta: incr_delta(args, sign).ok()?, ttl_ms: 0 };
     let reply = |results: &[Reply]| {
         let new = results.first().and_then(|result| error::integer(result.value.as_ref()?).ok());
         new.map_or(Value::Null, Value::Integer)
@@ -309,8 +323,8 @@ fn incrbyfloat(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
     let old = parse(overlay.get(key)?.as_deref().unwrap_or(b"0"))?;
     let new =
         old.format_sum(&delta).ok_or_else(|| Value::error("ERR increment would produce NaN or Infinity"))?;
-    let (new, deadline) = (Bytes::from(new), overlay.deadline(key)?);
-    overlay.put(key, new.clone(), deadline)?;
+    let (new, expiry) = (Bytes::from(new), overlay.expiry(key)?);
+    overlay.put(key, new.clone(), expiry)?;
     Ok(Value::Bulk(new))
 }
 
@@ -333,7 +347,7 @@ fn mset(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
 }
 
 fn mset_direct(args: &[Bytes], _: u64) -> Option<Direct> {
-    let ops = pairs(args).ok()?.iter().map(|[key, value]| deadline::put(key.clone(), value.clone(), None));
+    let ops = pairs(args).ok()?.iter().map(|[key, value]| expiry::put(key.clone(), value.clone(), None));
     Some(Direct { ops: ops.collect(), reply: |_| Value::OK })
 }
 

@@ -1,4 +1,4 @@
-//! Tests of the overlay's transactions, and of the engine against a group that never answers.
+//! Tests of the overlay's transactions, and of the executor against a group that never answers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,10 +18,10 @@ use futures::stream::{self, StreamExt};
 use http_body_util::BodyExt;
 use tokio::time::{Instant, timeout};
 
+use super::batch::{self, AtomicBatch, BatchOutcome, Run};
 use super::command::{self, Handler, Request};
-use super::engine::Engine;
+use super::executor::Executor;
 use super::overlay::Overlay;
-use super::unit::{self, Ending, Run, Unit};
 use super::value::Value;
 
 /// A network whose nodes receive everything and never reply.
@@ -55,22 +55,22 @@ fn silent_gateway() -> Gateway {
     Gateway::new(GatewayOptions { cluster: ClusterId::default(), node: NodeId(1), topology }, &env)
 }
 
-fn unit(commands: &[&str]) -> Arc<Unit> {
+fn batch(commands: &[&str]) -> Arc<AtomicBatch> {
     let actions = commands.iter().map(|command| {
         let args = command.split(' ').map(|arg| Bytes::copy_from_slice(arg.as_bytes())).collect();
         Request::resolve(args).expect(command).into()
     });
     let call = Call { caller: Caller::unrestricted(), quota: ClientQuota::standalone(), deadline: None };
-    Arc::new(Unit { call, actions: actions.collect(), watches: Vec::new() })
+    Arc::new(AtomicBatch { call, actions: actions.collect(), watches: Vec::new() })
 }
 
 /// Runs `commands` at the time 1000. A key whose name begins with `old` holds `x`, has the version 7 and
 /// expires at 5000. Returns the replies, the number of loads and a summary of the commit.
 fn run(commands: &[&str]) -> Result<(Vec<Value>, usize, String), Error> {
-    let (mut overlay, units, mut loads) = (Overlay::new(1000), [unit(commands)], 0);
+    let (mut overlay, batches, mut loads) = (Overlay::new(1000), [batch(commands)], 0);
     loop {
         if let Run::Done(mut replies) =
-            unit::run(&mut overlay, &units, Instant::now() + Duration::from_secs(3600))?
+            batch::run(&mut overlay, &batches, Instant::now() + Duration::from_secs(3600))?
         {
             return Ok((replies.remove(0), loads, overlay.into_txn(&[]).map(summary).unwrap_or_default()));
         }
@@ -157,7 +157,7 @@ fn no_command_panics_on_extreme_arguments() {
         for count in 2..=5 {
             for line in lines.iter().filter(|_| command.accepts(count)) {
                 run(&[line]).expect("within the limits");
-                drop(unit(&[line]).actions[0].request.direct(1000));
+                drop(batch(&[line]).actions[0].request.direct(1000));
             }
             lines = lines.iter().flat_map(|line| words.map(|word| format!("{line} {word}"))).collect();
         }
@@ -177,20 +177,23 @@ fn every_command_is_found_by_its_name_in_upper_case() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unanswered_commit_is_unknown_for_its_whole_batch_and_for_no_other_unit() {
-    let engine = Engine::new(silent_gateway());
-    // `PING` has no direct form, so these units wait in one queue. They read nothing.
-    let units = [(); 4].map(|()| unit(&["set key value", "ping"]));
-    let disconnecting = timeout(Duration::from_secs(1), engine.execute(&units[0]));
-    let batch = join_all(units[1..].iter().map(|unit| engine.execute(unit)));
+async fn unanswered_commit_is_unknown_for_its_whole_group_and_for_no_other_batch() {
+    let executor = Executor::new(silent_gateway());
+    // `PING` has no direct form, so these batches wait in one queue. They read nothing.
+    let batches = [(); 4].map(|()| batch(&["set key value", "ping"]));
+    let disconnecting = timeout(Duration::from_secs(1), executor.execute(&batches[0]));
+    let together = join_all(batches[1..].iter().map(|batch| executor.execute(batch)));
     let later = async {
         tokio::time::sleep(Duration::from_secs(2)).await;
-        Box::pin(engine.execute(&unit(&["incrbyfloat key 1"]))).await
+        Box::pin(executor.execute(&batch(&["incrbyfloat key 1"]))).await
     };
-    let (disconnected, batch, later) = tokio::join!(disconnecting, batch, later);
+    let (disconnected, together, later) = tokio::join!(disconnecting, together, later);
     assert!(disconnected.is_err());
-    for ending in batch {
-        assert!(matches!(ending, Ending::Failed(error) if error.is_outcome_unknown()));
+    for outcome in together {
+        assert!(matches!(outcome, BatchOutcome::Failed(error) if error.is_outcome_unknown()));
     }
-    assert!(matches!(later, Ending::Failed(error) if error.reason == Reason::Unavailable), "its read failed");
+    assert!(
+        matches!(later, BatchOutcome::Failed(error) if error.reason == Reason::Unavailable),
+        "its read failed"
+    );
 }

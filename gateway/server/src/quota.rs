@@ -16,12 +16,12 @@
 //! Only reads of keys wait. The last limit covers the responses of every other RPC. The gateway also counts
 //! its requests in progress and the rows that its scans buffer.
 //!
-//! **Expensive requests** take turns ([`ClientQuota::turn`]). A connection may queue only a few at the node,
-//! so a client with thousands of them delays another client's by only a few.
+//! **Expensive requests** wait for permits ([`ClientQuota::permit`]). A connection may queue only a few at
+//! the node, so a client with thousands of them delays another client's by only a few.
 //!
 //! **Large values.** A get normally runs on an async worker thread, and its cost is known only afterwards. A
-//! connection that reads large values at a high rate is told to take turns too
-//! ([`ClientQuota::reads_need_turn`]).
+//! connection that reads large values at a high rate is told to wait for permits too
+//! ([`ClientQuota::reads_need_permit`]).
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -52,8 +52,6 @@ const PROGRESS_BYTES: usize = 1024 * 1024;
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a read waits for memory before it is refused.
 const MEMORY_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The number of expensive requests of one class that a connection may have running or queued at the node.
-const CLIENT_TURNS_MAX: usize = 2;
 /// The maximum number of watches that one connection may have at the gateway.
 pub const CLIENT_WATCHES_MAX: usize = 1024;
 /// The size from which a read counts as large.
@@ -91,29 +89,54 @@ pub enum Work {
     Poll,
 }
 
-/// For each [`Work`] class in order, the number of requests that a connection may have running or queued at
-/// the node, and the number that the node runs at a time. A gateway request may wait long for one group, and
-/// must not delay those for other groups. Only scans, which need every group, have a limit for the node.
-const TURNS_MAX: [(usize, Option<usize>); WORK_CLASSES] = [
-    (CLIENT_TURNS_MAX, Some(4)),
-    (CLIENT_TURNS_MAX, Some(4)),
-    (CLIENT_TURNS_MAX, Some(4)),
-    (CLIENT_TURNS_MAX, Some(2)),
-    (CLIENT_TURNS_MAX, Some(16)),
-    (128, None),
-    (256, None),
-    (4, None),
-    (CLIENT_TURNS_MAX, Some(16)),
-    (4, None),
-    (4096, None),
-];
-const WORK_CLASSES: usize = 11;
-
 impl Work {
-    /// Returns the number of requests of this class that one connection runs at a time.
-    pub fn connection_turns_max(self) -> usize {
-        TURNS_MAX[self as usize].0
+    /// All classes, in the order of their declaration.
+    const ALL: [Self; 11] = [
+        Self::Read,
+        Self::Report,
+        Self::Checksum,
+        Self::Flush,
+        Self::FanOut,
+        Self::GatewayRead,
+        Self::GatewayWrite,
+        Self::GatewayLarge,
+        Self::GatewayScan,
+        Self::GatewayLock,
+        Self::Poll,
+    ];
+
+    /// Returns the number of requests of this class that a connection may have running or queued at the node.
+    pub fn connection_permits_max(self) -> usize {
+        match self {
+            Self::Read | Self::Report | Self::Checksum | Self::Flush | Self::FanOut | Self::GatewayScan => 2,
+            Self::GatewayLarge | Self::GatewayLock => 4,
+            Self::GatewayRead => 128,
+            Self::GatewayWrite => 256,
+            Self::Poll => 4096,
+        }
     }
+
+    /// Returns the number of requests of this class that the node runs at a time, if it is limited.
+    fn node_permits_max(self) -> Option<usize> {
+        match self {
+            Self::Flush => Some(2),
+            Self::Read | Self::Report | Self::Checksum => Some(4),
+            Self::FanOut | Self::GatewayScan => Some(16),
+            // These may wait long for one group, and must not delay the requests for other groups.
+            Self::GatewayRead | Self::GatewayWrite | Self::GatewayLarge | Self::GatewayLock | Self::Poll => {
+                None
+            }
+        }
+    }
+}
+
+/// How a read was admitted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum ReadPath {
+    /// It ran at once on an async worker thread.
+    Inline,
+    /// It held a [`Permit`].
+    Queued,
 }
 
 /// The budgets that all connections to a node's gRPC ports share.
@@ -125,7 +148,7 @@ pub struct NodeQuota {
     released: Notify,
     clients: Mutex<Vec<Weak<Client>>>,
     stalls_checked_at: Mutex<Instant>,
-    turns: [Option<Semaphore>; WORK_CLASSES],
+    permits: [Option<Semaphore>; Work::ALL.len()],
     /// The large reads that ran on async worker threads.
     large_reads: LeakyBucket,
 }
@@ -148,7 +171,7 @@ struct Client {
     on_evicted: AtomicWaker,
     authenticated: AtomicBool,
     watches: AtomicUsize,
-    turns: [Semaphore; WORK_CLASSES],
+    permits: [Semaphore; Work::ALL.len()],
     large_reads: LeakyBucket,
 }
 
@@ -168,7 +191,7 @@ impl Drop for WatchSlot {
 }
 
 /// The right to run one expensive request, until it is dropped.
-pub struct Turn<'a> {
+pub struct Permit<'a> {
     _permits: [Option<SemaphorePermit<'a>>; 2],
 }
 
@@ -180,7 +203,7 @@ impl Default for NodeQuota {
             clients: Mutex::default(),
             stalls_checked_at: Mutex::new(Instant::now()),
             soft_max: NODE_BYTES_SOFT_MAX,
-            turns: TURNS_MAX.map(|(_, node)| node.map(Semaphore::new)),
+            permits: Work::ALL.map(|work| work.node_permits_max().map(Semaphore::new)),
             large_reads: LeakyBucket::default(),
         }
     }
@@ -209,7 +232,7 @@ impl NodeQuota {
             on_evicted: AtomicWaker::new(),
             authenticated: AtomicBool::new(false),
             watches: AtomicUsize::new(0),
-            turns: TURNS_MAX.map(|(connection, _)| Semaphore::new(connection)),
+            permits: Work::ALL.map(|work| Semaphore::new(work.connection_permits_max())),
             large_reads: LeakyBucket::default(),
         });
         let mut clients = self.clients.lock();
@@ -374,15 +397,15 @@ impl ClientQuota {
         self.0.on_evicted.register(waker);
     }
 
-    /// Waits for a turn to run an expensive request.
+    /// Waits for a permit to run an expensive request.
     ///
-    /// The caller must make progress whatever its client does, from this call until it drops the turn.
-    /// Otherwise a client that does not read could keep the turn forever.
-    pub async fn turn(&self, work: Work) -> Turn<'_> {
+    /// The caller must make progress whatever its client does, from this call until it drops the permit.
+    /// Otherwise a client that does not read could keep the permit forever.
+    pub async fn permit(&self, work: Work) -> Permit<'_> {
         // The semaphores are never closed.
-        let own = self.0.turns[work as usize].acquire().await.ok();
-        let Some(node) = &self.0.node.turns[work as usize] else { return Turn { _permits: [own, None] } };
-        Turn { _permits: [own, node.acquire().await.ok()] }
+        let own = self.0.permits[work as usize].acquire().await.ok();
+        let Some(node) = &self.0.node.permits[work as usize] else { return Permit { _permits: [own, None] } };
+        Permit { _permits: [own, node.acquire().await.ok()] }
     }
 
     /// Counts one more watch. Returns `None` if the connection has [`CLIENT_WATCHES_MAX`] already.
@@ -396,17 +419,17 @@ impl ClientQuota {
         self.0.large_reads.is_full()
     }
 
-    /// Returns whether the connection's gets must take turns, because it has recently read many large values,
-    /// or because many connections have begun to.
-    pub fn reads_need_turn(&self) -> bool {
+    /// Returns whether the connection's gets must wait for permits, because it has recently read many large
+    /// values, or because many connections have begun to.
+    pub fn reads_need_permit(&self) -> bool {
         self.reads_large_values() || self.0.node.large_reads.is_full()
     }
 
-    /// Records that a request has read `bytes` from storage, with or without a turn.
-    pub fn record_read(&self, bytes: usize, had_turn: bool) {
+    /// Records that a request has read `bytes` from storage.
+    pub fn record_read(&self, bytes: usize, path: ReadPath) {
         if bytes >= LARGE_READ_BYTES {
             self.0.large_reads.add(bytes);
-            if !had_turn {
+            if path == ReadPath::Inline {
                 self.0.node.large_reads.add(bytes);
             }
         }
@@ -486,6 +509,11 @@ mod tests {
         std::iter::from_fn(|| client.has_memory(VALUE_BYTES).then(|| client.reserve(VALUE_BYTES))?).collect()
     }
 
+    #[test]
+    fn each_class_indexes_its_own_semaphore() {
+        assert!(Work::ALL.into_iter().enumerate().all(|(index, work)| work as usize == index));
+    }
+
     #[tokio::test(start_paused = true)]
     async fn unread_replies_block_only_their_own_connection() {
         let node = Arc::new(NodeQuota::default());
@@ -533,29 +561,29 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn flood_of_expensive_requests_leaves_turns_for_other_connections() {
+    async fn flood_of_expensive_requests_leaves_permits_for_other_connections() {
         let node = Arc::new(NodeQuota::default());
         let (flood, other) = (node.connect(), node.connect());
-        let turns: Vec<_> = (0..1000).filter_map(|_| flood.turn(Work::Read).now_or_never()).collect();
-        assert_eq!(turns.len(), CLIENT_TURNS_MAX);
-        assert!(other.turn(Work::Read).now_or_never().is_some());
-        assert!(flood.turn(Work::Report).now_or_never().is_some());
+        let permits: Vec<_> = (0..1000).filter_map(|_| flood.permit(Work::Read).now_or_never()).collect();
+        assert_eq!(permits.len(), 2);
+        assert!(other.permit(Work::Read).now_or_never().is_some());
+        assert!(flood.permit(Work::Report).now_or_never().is_some());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_the_reader_of_large_values_keeps_taking_turns() {
+    async fn only_the_reader_of_large_values_keeps_taking_permits() {
         let node = Arc::new(NodeQuota::default());
         let (large, small) = (node.connect(), node.connect());
-        (0..100_000).for_each(|_| small.record_read(1000, false));
-        assert!(!small.reads_need_turn());
-        large.record_read(VALUE_BYTES, false);
+        (0..100_000).for_each(|_| small.record_read(1000, ReadPath::Inline));
+        assert!(!small.reads_need_permit());
+        large.record_read(VALUE_BYTES, ReadPath::Inline);
         for _ in 0..10 {
-            assert!(large.reads_need_turn());
-            large.record_read(VALUE_BYTES, true);
+            assert!(large.reads_need_permit());
+            large.record_read(VALUE_BYTES, ReadPath::Queued);
             sleep(Duration::from_millis(50)).await;
-            assert!(!small.reads_need_turn());
+            assert!(!small.reads_need_permit());
         }
         sleep(LARGE_READ_MEMORY).await;
-        assert!(!large.reads_need_turn());
+        assert!(!large.reads_need_permit());
     }
 }

@@ -236,7 +236,7 @@ pub(super) fn audit_target(target: Option<&JobTarget>) {
 }
 
 async fn worker_statuses(quota: ClientQuota, client: JobClient, job: Job) -> Vec<GetWorkerStatusResponse> {
-    let _turn = quota.turn(Work::FanOut).await;
+    let _permit = quota.permit(Work::FanOut).await;
     client.assigned_worker_statuses(&job).await
 }
 
@@ -378,7 +378,7 @@ impl MigrationService for MigrationHandler {
                     }
                 }
                 let latest = jobs_rx.borrow_and_update().jobs.get(&id).cloned()?;
-                // This stream is not polled while its client does not read, so it must not hold a turn.
+                // This stream is not polled while its client does not read, so it must not hold a permit.
                 let workers = spawner.run(worker_statuses(quota, job_client, latest.clone())).await?;
                 Some((Ok(WatchResponse { job: Some(latest), workers }), (jobs_rx, false)))
             }
@@ -388,7 +388,7 @@ impl MigrationService for MigrationHandler {
 
     async fn files(&self, request: Request<FilesRequest>) -> Result<Response<FilesResponse>, Status> {
         let quota = ClientQuota::of(&request)?;
-        let _turn = quota.turn(Work::FanOut).await;
+        let _permit = quota.permit(Work::FanOut).await;
         let FilesRequest { id, from, limit, stale } = request.into_inner();
         let page_size = if limit == 0 { PAGE_FILES_MAX } else { limit.min(PAGE_FILES_MAX) };
         let query = Query::MigrationFiles(id, from, page_size);
@@ -400,7 +400,7 @@ impl MigrationService for MigrationHandler {
 
     async fn parts(&self, request: Request<PartsRequest>) -> Result<Response<PartsResponse>, Status> {
         let quota = ClientQuota::of(&request)?;
-        let _turn = quota.turn(Work::FanOut).await;
+        let _permit = quota.permit(Work::FanOut).await;
         let PartsRequest { id, file } = request.into_inner();
         Ok(Response::new(
             match self.read(Query::MigrationParts(id, file), Consistency::Linearizable).await? {
@@ -470,10 +470,10 @@ impl MigrationService for MigrationHandler {
     ) -> Result<Response<GetWorkerStatusResponse>, Status> {
         let quota = ClientQuota::of(&request)?;
         if request.get_ref().flush {
-            let _turn = quota.turn(Work::Flush).await;
+            let _permit = quota.permit(Work::Flush).await;
             self.flush().await;
         }
-        let _turn = quota.turn(Work::Report).await;
+        let _permit = quota.permit(Work::Report).await;
         Ok(Response::new(self.worker_status.get()))
     }
 }

@@ -258,7 +258,7 @@ impl ShardCtrlerService for ControllerHandler {
             return Ok(Response::new(PlanJoinResponse { leader, ..PlanJoinResponse::default() }));
         };
         let (quota, count) = (ClientQuota::of(&request)?, request.into_inner().count);
-        let _turn = quota.turn(Work::Report).await;
+        let _permit = quota.permit(Work::Report).await;
         flotilla_raft_store::blocking(|| {
             auto_join::plan_join(&self.scheduler.liveness, &group.machine(), count).map(Response::new)
         })
@@ -364,7 +364,7 @@ impl ShardCtrlerService for ControllerHandler {
             return Ok(Response::new(PlanRebalanceResponse { leader, ..PlanRebalanceResponse::default() }));
         };
         let (quota, tolerance) = (ClientQuota::of(&request)?, request.into_inner().tolerance_percent);
-        let _turn = quota.turn(Work::Report).await;
+        let _permit = quota.permit(Work::Report).await;
         let plan = || rebalance::plan(&group.machine(), &self.scheduler.reports, tolerance);
         Ok(Response::new(flotilla_raft_store::blocking(plan)))
     }
@@ -557,7 +557,7 @@ impl ShardCtrlerService for ControllerHandler {
         request: Request<GetStatusRequest>,
     ) -> Result<Response<GetStatusResponse>, Status> {
         let quota = ClientQuota::of(&request)?;
-        let _turn = quota.turn(Work::Report).await;
+        let _permit = quota.permit(Work::Report).await;
         let mut response = GetStatusResponse {
             cluster: self.identity.cluster.to_string(),
             node: self.identity.node.get(),

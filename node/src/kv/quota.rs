@@ -2,14 +2,14 @@
 //!
 //! A value is read only when its reply can be held, so thousands of pending gets of a large value take no
 //! memory. Small gets run at once, on the caller's thread. Scans, and the gets of a client that reads many
-//! large values, take turns and run off the async worker threads.
+//! large values, wait for permits and run off the async worker threads.
 
 use flotilla_env::Spawner;
 use flotilla_proto::kv_v1::feed::Event;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Code, Op, Reply};
 use flotilla_raft_store::{Group, blocking};
-use flotilla_server::quota::{ClientQuota, Reservation, Work};
+use flotilla_server::quota::{ClientQuota, ReadPath, Reservation, Work};
 use flotilla_shardkv::api::{Query, QueryResult};
 use flotilla_shardkv::{KvLimits, ShardKv};
 use flotilla_types::limits::READ_ONLY_TXN_SHARD_BYTES_MAX;
@@ -29,15 +29,15 @@ pub(super) async fn read_local(
 ) -> Result<QueryResult, Reply> {
     let mut reply_bytes = 0;
     let needs_scan = matches!(query, Query::Changes(_)) && !group.machine().is_point_read(&query);
-    if reads_by_key(&query) && !needs_scan && quota.has_memory(0) && !quota.reads_need_turn() {
-        match attempt(quota, group, query.clone(), false)? {
+    if reads_by_key(&query) && !needs_scan && quota.has_memory(0) && !quota.reads_need_permit() {
+        match attempt(quota, group, query.clone(), ReadPath::Inline)? {
             Attempt::Done(result, _) => return Ok(result),
             Attempt::NeedsMemory(bytes) => reply_bytes = bytes,
         }
     }
-    // The caller is not polled while its client does not read, so it must not hold a turn itself.
+    // The caller is not polled while its client does not read, so it must not hold a permit itself.
     let (gid, quota, group) = (group.id().gid, quota.clone(), group.clone());
-    let task = spawner.run(async move { read_in_turn(&quota, &group, query, reply_bytes).await });
+    let task = spawner.run(async move { read_with_permit(&quota, &group, query, reply_bytes).await });
     let result = task.await.unwrap_or_else(|| Err(wrong_leader(gid, None)));
     result.map(|(result, _reservation)| result)
 }
@@ -46,7 +46,7 @@ fn reads_by_key(query: &Query) -> bool {
     matches!(query, Query::Get { .. } | Query::ReadTxn { .. } | Query::Changes(_))
 }
 
-async fn read_in_turn(
+async fn read_with_permit(
     quota: &ClientQuota,
     group: &Group<ShardKv>,
     query: Query,
@@ -56,10 +56,10 @@ async fn read_in_turn(
         if !quota.wait_for_memory(reply_bytes).await {
             return Err(out_of_memory(group.id().gid));
         }
-        let _turn = quota.turn(Work::Read).await;
-        // The reads that had the earlier turns may have taken the memory.
+        let _permit = quota.permit(Work::Read).await;
+        // The reads that had the earlier permits may have taken the memory.
         if quota.has_memory(reply_bytes) {
-            match blocking(|| attempt(quota, group, query.clone(), true))? {
+            match blocking(|| attempt(quota, group, query.clone(), ReadPath::Queued))? {
                 Attempt::Done(result, reservation) => return Ok((result, reservation)),
                 Attempt::NeedsMemory(bytes) => reply_bytes = bytes,
             }
@@ -79,13 +79,13 @@ fn attempt(
     quota: &ClientQuota,
     group: &Group<ShardKv>,
     query: Query,
-    has_turn: bool,
+    path: ReadPath,
 ) -> Result<Attempt, Reply> {
     let is_get = reads_by_key(&query);
     let (mut result, read_bytes) =
         group.read_local_metered(query).map_err(|error| read_refusal(group.id().gid, error))?;
     if is_get {
-        quota.record_read(read_bytes, has_turn);
+        quota.record_read(read_bytes, path);
     }
     let reply_bytes = match &result {
         QueryResult::Reply(reply) => reply.value.as_ref().map_or(0, |value| value.len()),

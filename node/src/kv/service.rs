@@ -152,7 +152,7 @@ impl ShardKvService for KvHandler {
         request: Request<GetStatusRequest>,
     ) -> Result<Response<GetStatusResponse>, Status> {
         let quota = ClientQuota::of(&request)?;
-        let _turn = quota.turn(Work::Report).await;
+        let _permit = quota.permit(Work::Report).await;
         let mut report = self.status.full_report(request.get_ref().gid);
         if !flotilla_server::auth::Caller::of(&request)?.is_admin() {
             crate::server::redact::status(&mut report);
@@ -191,7 +191,7 @@ impl ShardKvService for KvHandler {
         request: Request<GetDigestRequest>,
     ) -> Result<Response<GetDigestResponse>, Status> {
         let quota = ClientQuota::of(&request)?;
-        let _turn = quota.turn(Work::Checksum).await;
+        let _permit = quota.permit(Work::Checksum).await;
         self.status.digest(GroupId(request.get_ref().gid)).map(Response::new)
     }
 }

@@ -78,7 +78,7 @@ impl Metrics {
     }
 
     /// Returns the page in the Prometheus text format. It costs as much as a full status report, so the
-    /// caller should hold a turn for `Work::Report`.
+    /// caller should hold a permit for `Work::Report`.
     pub fn render(&self) -> String {
         let mut page = String::new();
         flotilla_raft_store::blocking(|| prometheus_text::encode(&mut page, &self.registry))

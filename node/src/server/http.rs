@@ -74,6 +74,6 @@ async fn metrics(
     State(server): State<HttpServer>,
     Extension(quota): Extension<ClientQuota>,
 ) -> impl IntoResponse {
-    let _turn = quota.turn(Work::Report).await;
+    let _permit = quota.permit(Work::Report).await;
     ([(CONTENT_TYPE, crate::metrics::CONTENT_TYPE)], server.metrics.render())
 }

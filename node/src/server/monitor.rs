@@ -38,7 +38,7 @@ impl MonitorService for MonitorHandler {
     ) -> Result<Response<GetActivityResponse>, Status> {
         // Any user may call this, and the response grows with the number of shards.
         let quota = flotilla_server::quota::ClientQuota::of(&request)?;
-        let _turn = quota.turn(flotilla_server::quota::Work::Report).await;
+        let _permit = quota.permit(flotilla_server::quota::Work::Report).await;
         // Events may quote paths, errors and the locations of backups.
         let count = if Caller::of(&request)?.is_admin() { request.get_ref().events_max as usize } else { 0 };
         let events = self.options.log.as_ref().map(|log| log.recent_events(count)).unwrap_or_default();
@@ -51,7 +51,7 @@ impl MonitorService for MonitorHandler {
         request: Request<GetDiagnosticsRequest>,
     ) -> Result<Response<GetDiagnosticsResponse>, Status> {
         let quota = flotilla_server::quota::ClientQuota::of(&request)?;
-        let _turn = quota.turn(flotilla_server::quota::Work::Report).await;
+        let _permit = quota.permit(flotilla_server::quota::Work::Report).await;
         Ok(Response::new(GetDiagnosticsResponse {
             settings: format!("{:#}\n", describe(&self.options)),
             metrics: (self.metrics)(),

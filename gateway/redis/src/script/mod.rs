@@ -1,6 +1,6 @@
 //! Lua scripts: `EVAL`, `EVALSHA`, their read-only forms, and `SCRIPT`.
 //!
-//! A script runs in the gateway, on an [`Overlay`], and only its writes are replicated. The engine runs it
+//! A script runs in the gateway, on an [`Overlay`], and only its writes are replicated. The executor runs it
 //! again from its start when it needs a key that is not loaded, or when its commit conflicts. Its random
 //! numbers are the same in each run, so it asks for the same keys again.
 //!
@@ -48,7 +48,7 @@ pub(super) struct Scripts(Arc<Inner>);
 
 struct Inner {
     cache: Mutex<Cache>,
-    /// The VMs that run no script. There are at most as many VMs as the engine has threads for scripts.
+    /// The VMs that run no script. There are at most as many VMs as the executor has threads for scripts.
     idle: Mutex<Vec<Vm>>,
     /// Those of all VMs, for `SCRIPT KILL`.
     controls: Mutex<Vec<Weak<Control>>>,
@@ -62,6 +62,13 @@ struct Inner {
 enum NamedBy {
     Text,
     Sha,
+}
+
+/// Whether a script was started by one of the `_RO` commands.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    ReadWrite,
+    ReadOnly,
 }
 
 impl Scripts {
@@ -107,13 +114,7 @@ impl Scripts {
     }
 
     /// Returns what the arguments of `EVAL` or of one of its forms ask for.
-    fn prepare(
-        &self,
-        caller: &Caller,
-        args: &[Bytes],
-        named_by: NamedBy,
-        is_read_only: bool,
-    ) -> Result<Eval, Value> {
+    fn prepare(&self, caller: &Caller, args: &[Bytes], named_by: NamedBy, mode: Mode) -> Result<Eval, Value> {
         let [_, script, count, rest @ ..] = args else { return Err(error::syntax()) };
         let count = usize::try_from(error::integer(count)?);
         let count = count.map_err(|_| Value::error("ERR Number of keys can't be negative"))?;
@@ -124,7 +125,7 @@ impl Scripts {
             NamedBy::Text => self.add(script, Origin::Eval)?,
             NamedBy::Sha => self.find(script)?,
         };
-        if is_read_only && source.writes == Writes::Allowed {
+        if mode == Mode::ReadOnly && source.writes == Writes::Allowed {
             return Err(Value::error("ERR Can not execute a script with write flag using *_ro command."));
         }
         Ok(Eval {
@@ -132,7 +133,7 @@ impl Scripts {
             caller: caller.clone(),
             keys: keys.to_vec(),
             arguments: arguments.to_vec(),
-            is_read_only: is_read_only || source.writes == Writes::Forbidden,
+            is_read_only: mode == Mode::ReadOnly || source.writes == Writes::Forbidden,
             source,
             seed: self.0.random.next_u64(),
             time_max: RUN_TIME_MAX,

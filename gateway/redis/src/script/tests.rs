@@ -19,7 +19,7 @@ fn scripts() -> Scripts {
 fn run(scripts: &Scripts, text: &str, time_max: Duration) -> (Result<Value, Stop>, usize) {
     let (caller, mut overlay) = (Caller::unrestricted(), Overlay::new(1_000_000));
     let args = ["eval", text, "0"].map(|arg| Bytes::from(arg.to_owned()));
-    let eval = match scripts.prepare(&caller, &args, NamedBy::Text, false) {
+    let eval = match scripts.prepare(&caller, &args, NamedBy::Text, Mode::ReadWrite) {
         Ok(eval) => Eval { time_max, ..eval },
         Err(reply) => return (Ok(reply), 0),
     };

@@ -15,9 +15,9 @@ use tokio_util::sync::CancellationToken;
 use super::handshake::protocol_number;
 use super::{DEFAULT_USER, answer, audited, is, number, quote};
 use crate::command::{Command, Flags, Handler};
+use crate::connection_state::ConnectionState;
 use crate::error::{self, OutcomeUnknown};
 use crate::parser::parse_integer;
-use crate::session::Session;
 use crate::value::{Protocol, Value};
 
 /// The maximum length of a connection's name, and of its library's name and version.
@@ -27,17 +27,17 @@ pub(crate) const COMMANDS: &[Command] =
     &[Command::new("client", -2, Handler::Subcommands(SUBCOMMANDS)).flags(Flags::NOSCRIPT)];
 
 const SUBCOMMANDS: &[Command] = &[
-    Command::new("client|getname", 2, Handler::Session(get_name)).flags(Flags::NOSCRIPT),
-    Command::new("client|id", 2, Handler::Session(|session, _| number(session.record().id)))
+    Command::new("client|getname", 2, Handler::Stateful(get_name)).flags(Flags::NOSCRIPT),
+    Command::new("client|id", 2, Handler::Stateful(|state, _| number(state.record().id)))
         .flags(Flags::NOSCRIPT),
-    Command::new("client|info", 2, Handler::Session(info)).flags(Flags::NOSCRIPT),
+    Command::new("client|info", 2, Handler::Stateful(info)).flags(Flags::NOSCRIPT),
     Command::new("client|kill", -3, Handler::Async(kill)).flags(Flags::NOSCRIPT.union(Flags::ADMIN)),
     // A transaction holds all of its replies at once, and this one can have megabytes.
-    Command::new("client|list", -2, Handler::Session(|session, args| answer(list(session, args))))
+    Command::new("client|list", -2, Handler::Stateful(|state, args| answer(list(state, args))))
         .flags(Flags::NOSCRIPT.union(Flags::NO_MULTI)),
-    Command::new("client|setinfo", 4, Handler::Session(|session, args| answer(set_info(session, args))))
+    Command::new("client|setinfo", 4, Handler::Stateful(|state, args| answer(set_info(state, args))))
         .flags(Flags::NOSCRIPT),
-    Command::new("client|setname", 3, Handler::Session(|session, args| answer(set_name(session, args))))
+    Command::new("client|setname", 3, Handler::Stateful(|state, args| answer(set_name(state, args))))
         .flags(Flags::NOSCRIPT),
 ];
 
@@ -145,18 +145,18 @@ fn parse_attribute(subject: &str, value: &[u8]) -> Result<String, Value> {
     }
 }
 
-fn set_name(session: &mut Session, args: &[Bytes]) -> Result<Value, Value> {
-    session.record().details.lock().name = parse_name(&args[2])?;
+fn set_name(state: &mut ConnectionState, args: &[Bytes]) -> Result<Value, Value> {
+    state.record().details.lock().name = parse_name(&args[2])?;
     Ok(Value::OK)
 }
 
-fn get_name(session: &mut Session, _: &[Bytes]) -> Value {
-    let name = session.record().details.lock().name.clone();
+fn get_name(state: &mut ConnectionState, _: &[Bytes]) -> Value {
+    let name = state.record().details.lock().name.clone();
     if name.is_empty() { Value::Null } else { Value::bulk(name) }
 }
 
-fn set_info(session: &mut Session, args: &[Bytes]) -> Result<Value, Value> {
-    let (attribute, mut details) = (quote(&args[2]), session.record().details.lock());
+fn set_info(state: &mut ConnectionState, args: &[Bytes]) -> Result<Value, Value> {
+    let (attribute, mut details) = (quote(&args[2]), state.record().details.lock());
     let field = match attribute.to_ascii_lowercase().as_str() {
         "lib-name" => &mut details.library_name,
         "lib-ver" => &mut details.library_version,
@@ -166,10 +166,10 @@ fn set_info(session: &mut Session, args: &[Bytes]) -> Result<Value, Value> {
     Ok(Value::OK)
 }
 
-fn info(session: &mut Session, _: &[Bytes]) -> Value {
-    let queued = session.transaction.queued().map_or("-1".to_owned(), |queued| queued.to_string());
-    let watched = session.transaction.watched();
-    Value::text(format!("{} multi={queued} watch={watched}\n", session.record().describe()))
+fn info(state: &mut ConnectionState, _: &[Bytes]) -> Value {
+    let queued = state.transaction.queued().map_or("-1".to_owned(), |queued| queued.to_string());
+    let watched = state.transaction.watched();
+    Value::text(format!("{} multi={queued} watch={watched}\n", state.record().describe()))
 }
 
 /// Returns whether the type of client that `name` names is the one that all connections have.
@@ -182,8 +182,8 @@ fn is_normal_type(name: &[u8]) -> Result<bool, Value> {
 }
 
 /// Lists the connections. A user who is not an admin sees only its own.
-fn list(session: &mut Session, args: &[Bytes]) -> Result<Value, Value> {
-    let mut records = session.server().clients.all();
+fn list(state: &mut ConnectionState, args: &[Bytes]) -> Result<Value, Value> {
+    let mut records = state.server().clients.all();
     match &args[2..] {
         [] => {}
         [option, name] if is(option, "type") => {
@@ -199,15 +199,18 @@ fn list(session: &mut Session, args: &[Bytes]) -> Result<Value, Value> {
         }
         _ => return Err(error::syntax()),
     }
-    if !session.caller().is_admin() {
-        records.retain(|record| record.details.lock().user == session.caller().name());
+    if !state.caller().is_admin() {
+        records.retain(|record| record.details.lock().user == state.caller().name());
     }
     Ok(Value::text(records.iter().map(|record| record.describe() + "\n").collect::<String>()))
 }
 
-fn kill<'a>(session: &'a mut Session, args: &'a [Bytes]) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
+fn kill<'a>(
+    state: &'a mut ConnectionState,
+    args: &'a [Bytes],
+) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
     Box::pin(async move {
-        let killed = kill_matching(session, args);
+        let killed = kill_matching(state, args);
         let reply = async move {
             audit::detail(format_args!("closed {} connections", killed.as_ref().unwrap_or(&0)));
             Ok(match killed {
@@ -217,13 +220,13 @@ fn kill<'a>(session: &'a mut Session, args: &'a [Bytes]) -> BoxFuture<'a, Result
                 Ok(_) => Value::OK,
             })
         };
-        audited(session, "CLIENT KILL", reply).await
+        audited(state, "CLIENT KILL", reply).await
     })
 }
 
 /// Closes the connections that match all filters in `args`, and returns their number.
-fn kill_matching(session: &mut Session, args: &[Bytes]) -> Result<usize, Value> {
-    let mut records = session.server().clients.all();
+fn kill_matching(state: &mut ConnectionState, args: &[Bytes]) -> Result<usize, Value> {
+    let mut records = state.server().clients.all();
     // The older form has only an address, and does not spare the caller.
     let only_address = [Bytes::from_static(b"addr"), args[2].clone()];
     let (filters, mut skips_self) =
@@ -245,10 +248,10 @@ fn kill_matching(session: &mut Session, args: &[Bytes]) -> Result<usize, Value> 
             _ => return Err(error::syntax()),
         }
     }
-    let own_id = session.record().id;
+    let own_id = state.record().id;
     records.retain(|record| !skips_self || record.id != own_id);
     for record in &records {
-        if record.id == own_id { session.close() } else { record.killed.cancel() }
+        if record.id == own_id { state.close() } else { record.killed.cancel() }
     }
     Ok(records.len())
 }

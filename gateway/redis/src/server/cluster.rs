@@ -23,9 +23,9 @@ use tokio::time::Instant;
 use super::info::field_lines;
 use super::{map, number};
 use crate::command::{Command, Flags, Handler};
+use crate::connection_state::ConnectionState;
 use crate::error::{self, OutcomeUnknown};
 use crate::overlay::{Overlay, Stop};
-use crate::session::Session;
 use crate::value::Value;
 
 /// How long a node may take to say which groups it leads. ioredis waits one second for the whole command.
@@ -42,14 +42,14 @@ pub(crate) const COMMANDS: &[Command] = &[
 
 // A transaction holds all of its replies at once, and a layout can have megabytes.
 const SUBCOMMANDS: &[Command] = &[
-    Command::new("cluster|info", 2, Handler::Async(|session, _| describe(session, Layout::info))),
+    Command::new("cluster|info", 2, Handler::Async(|state, _| describe(state, Layout::info))),
     Command::new("cluster|keyslot", 3, Handler::Data(key_slot)),
-    Command::new("cluster|myid", 2, Handler::Session(own_id)),
-    Command::new("cluster|nodes", 2, Handler::Async(|session, _| describe(session, Layout::nodes)))
+    Command::new("cluster|myid", 2, Handler::Stateful(own_id)),
+    Command::new("cluster|nodes", 2, Handler::Async(|state, _| describe(state, Layout::nodes)))
         .flags(Flags::NO_MULTI),
-    Command::new("cluster|shards", 2, Handler::Async(|session, _| describe(session, Layout::shards)))
+    Command::new("cluster|shards", 2, Handler::Async(|state, _| describe(state, Layout::shards)))
         .flags(Flags::NO_MULTI),
-    Command::new("cluster|slots", 2, Handler::Async(|session, _| describe(session, Layout::slots)))
+    Command::new("cluster|slots", 2, Handler::Async(|state, _| describe(state, Layout::slots)))
         .flags(Flags::NO_MULTI),
 ];
 
@@ -95,16 +95,16 @@ struct Node {
 }
 
 fn describe(
-    session: &mut Session,
+    state: &mut ConnectionState,
     reply: fn(&Layout) -> Value,
 ) -> BoxFuture<'_, Result<Value, OutcomeUnknown>> {
     Box::pin(async move {
-        let server = session.server();
+        let server = state.server();
         let led = match server.leaders.get(server.gateway()).await {
             Ok(led) => led,
             Err(failure) => return Ok(error::reply(failure)),
         };
-        let local = session.record().local.map(|address| address.to_string()).unwrap_or_default();
+        let local = state.record().local.map(|address| address.to_string()).unwrap_or_default();
         Ok(reply(&Layout::new(&server.gateway().topology(), &led, server.info.node.get(), &local)))
     })
 }
@@ -219,8 +219,8 @@ fn node_id(view: &TopologyView, node: u64) -> String {
     format!("{:0<24.24}{node:016x}", view.registry.cluster)
 }
 
-fn own_id(session: &mut Session, _: &[Bytes]) -> Value {
-    let server = session.server();
+fn own_id(state: &mut ConnectionState, _: &[Bytes]) -> Value {
+    let server = state.server();
     Value::bulk(node_id(&server.gateway().topology(), server.info.node.get()))
 }
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::answer;
 use crate::command::{self, Command, Flags, Handler, Keys, Request};
-use crate::session::Session;
+use crate::connection_state::ConnectionState;
 use crate::value::Value;
 
 /// The maximum number of names in one `COMMAND INFO`. Each makes the reply far larger than the request.
@@ -17,11 +17,11 @@ pub(crate) const COMMANDS: &[Command] = &[Command::new("command", -1, Handler::S
 
 // A transaction holds all of its replies at once, and the table is large.
 const SUBCOMMANDS: &[Command] = &[
-    Command::new("command", 1, Handler::Session(info)).flags(Flags::NO_MULTI),
-    Command::new("command|count", 2, Handler::Session(|_, _| Value::count(command::all().count()))),
-    Command::new("command|getkeys", -3, Handler::Session(|_, args| answer(keys(&args[2..])))),
-    Command::new("command|info", -2, Handler::Session(info)).flags(Flags::NO_MULTI),
-    Command::new("command|list", -2, Handler::Session(list)).flags(Flags::NO_MULTI),
+    Command::new("command", 1, Handler::Stateful(info)).flags(Flags::NO_MULTI),
+    Command::new("command|count", 2, Handler::Stateful(|_, _| Value::count(command::all().count()))),
+    Command::new("command|getkeys", -3, Handler::Stateful(|_, args| answer(keys(&args[2..])))),
+    Command::new("command|info", -2, Handler::Stateful(info)).flags(Flags::NO_MULTI),
+    Command::new("command|list", -2, Handler::Stateful(list)).flags(Flags::NO_MULTI),
 ];
 
 fn subcommands(command: &Command) -> impl Iterator<Item = &'static Command> + use<> {
@@ -29,7 +29,7 @@ fn subcommands(command: &Command) -> impl Iterator<Item = &'static Command> + us
     entries.iter().filter(|entry| entry.name.contains('|'))
 }
 
-fn list(_: &mut Session, args: &[Bytes]) -> Value {
+fn list(_: &mut ConnectionState, args: &[Bytes]) -> Value {
     if args.len() > 2 {
         return Value::error("ERR COMMAND LIST has no filters here: filter its reply instead");
     }
@@ -37,7 +37,7 @@ fn list(_: &mut Session, args: &[Bytes]) -> Value {
     Value::Array(commands.map(|command| Value::bulk(command.name)).collect())
 }
 
-fn info(_: &mut Session, args: &[Bytes]) -> Value {
+fn info(_: &mut ConnectionState, args: &[Bytes]) -> Value {
     match args.get(2..).unwrap_or_default() {
         [] => Value::Array(command::all().map(describe).collect()),
         names if names.len() > NAMES_MAX => {

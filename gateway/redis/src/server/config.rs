@@ -16,9 +16,9 @@ use parking_lot::Mutex;
 use super::glob::Glob;
 use super::{Server, answer, audited, is, quote};
 use crate::command::{Command, Flags, Handler};
+use crate::connection_state::ConnectionState;
 use crate::error::{self, OutcomeUnknown};
 use crate::parser::parse_integer;
-use crate::session::Session;
 use crate::value::Value;
 
 /// The maximum total length of the patterns of one `CONFIG GET`, with one byte between them.
@@ -50,8 +50,8 @@ pub(crate) const COMMANDS: &[Command] =
 const FOR_ADMINS: Flags = Flags::NOSCRIPT.union(Flags::ADMIN);
 
 const SUBCOMMANDS: &[Command] = &[
-    Command::new("config|get", -3, Handler::Session(get)).flags(Flags::NOSCRIPT),
-    Command::new("config|resetstat", 2, Handler::Session(reset_statistics)).flags(FOR_ADMINS),
+    Command::new("config|get", -3, Handler::Stateful(get)).flags(Flags::NOSCRIPT),
+    Command::new("config|resetstat", 2, Handler::Stateful(reset_statistics)).flags(FOR_ADMINS),
     Command::new("config|set", -4, Handler::Async(set)).flags(FOR_ADMINS),
 ];
 
@@ -78,8 +78,8 @@ fn fixed_parameters(server: &Server) -> [(&'static str, String); 8] {
     ]
 }
 
-fn get(session: &mut Session, args: &[Bytes]) -> Value {
-    let (server, patterns) = (session.server(), &args[2..]);
+fn get(state: &mut ConnectionState, args: &[Bytes]) -> Value {
+    let (server, patterns) = (state.server(), &args[2..]);
     if patterns.iter().map(|pattern| pattern.len() + 1).sum::<usize>() > PATTERNS_BYTES_MAX {
         return Value::error(format!(
             "ERR the patterns exceed {PATTERNS_BYTES_MAX} bytes: ask for * instead"
@@ -93,9 +93,12 @@ fn get(session: &mut Session, args: &[Bytes]) -> Value {
     Value::Map(matching.map(|(name, value)| (Value::bulk(name), Value::bulk(value))).collect())
 }
 
-fn set<'a>(session: &'a mut Session, args: &'a [Bytes]) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
-    let server = session.server().clone();
-    Box::pin(audited(session, "CONFIG SET", async move { Ok(answer(set_all(&server, &args[2..]))) }))
+fn set<'a>(
+    state: &'a mut ConnectionState,
+    args: &'a [Bytes],
+) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
+    let server = state.server().clone();
+    Box::pin(audited(state, "CONFIG SET", async move { Ok(answer(set_all(&server, &args[2..]))) }))
 }
 
 /// Sets all of the parameters in `pairs`, or none.
@@ -129,7 +132,7 @@ fn set_all(server: &Server, pairs: &[Bytes]) -> Result<Value, Value> {
 }
 
 /// Resets the counters of `INFO`. The node's metrics never go back.
-fn reset_statistics(session: &mut Session, _: &[Bytes]) -> Value {
-    session.server().clients.reset_accepted_count();
+fn reset_statistics(state: &mut ConnectionState, _: &[Bytes]) -> Value {
+    state.server().clients.reset_accepted_count();
     Value::OK
 }

@@ -6,23 +6,23 @@ use flotilla_server::auth::{Login, is_denial};
 use super::client::parse_name;
 use super::{DEFAULT_USER, REDIS_VERSION, answer, is, map, number, quote};
 use crate::command::{Command, Flags, Handler};
+use crate::connection_state::ConnectionState;
 use crate::error;
 use crate::overlay::{Overlay, Stop};
 use crate::parser::parse_integer;
-use crate::session::Session;
 use crate::value::{Protocol, Value};
 
 const BEFORE_AUTH: Flags = Flags::NO_AUTH.union(Flags::NOSCRIPT).union(Flags::FAST);
 
 // A queued AUTH would run after the commit, so the commands behind it would not run as its user.
 pub(crate) const COMMANDS: &[Command] = &[
-    Command::new("auth", -2, Handler::Session(auth)).flags(BEFORE_AUTH.union(Flags::NO_MULTI)),
+    Command::new("auth", -2, Handler::Stateful(auth)).flags(BEFORE_AUTH.union(Flags::NO_MULTI)),
     Command::new("echo", 2, Handler::Data(echo)).flags(Flags::FAST),
-    Command::new("hello", -1, Handler::Session(|session, args| answer(hello(session, args))))
+    Command::new("hello", -1, Handler::Stateful(|state, args| answer(hello(state, args))))
         .flags(BEFORE_AUTH.union(Flags::NO_MULTI)),
     Command::new("ping", -1, Handler::Data(ping)).flags(Flags::FAST),
-    Command::new("quit", -1, Handler::Session(quit)).flags(BEFORE_AUTH.union(Flags::IMMEDIATE)),
-    Command::new("reset", 1, Handler::Session(reset)).flags(BEFORE_AUTH.union(Flags::IMMEDIATE)),
+    Command::new("quit", -1, Handler::Stateful(quit)).flags(BEFORE_AUTH.union(Flags::IMMEDIATE)),
+    Command::new("reset", 1, Handler::Stateful(reset)).flags(BEFORE_AUTH.union(Flags::IMMEDIATE)),
     Command::new("select", 2, Handler::Data(select)).flags(Flags::FAST),
 ];
 
@@ -48,33 +48,33 @@ fn select(_: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
     Err(Value::error(message).into())
 }
 
-fn quit(session: &mut Session, _: &[Bytes]) -> Value {
-    session.close();
+fn quit(state: &mut ConnectionState, _: &[Bytes]) -> Value {
+    state.close();
     Value::OK
 }
 
-fn reset(session: &mut Session, _: &[Bytes]) -> Value {
-    session.reset();
+fn reset(state: &mut ConnectionState, _: &[Bytes]) -> Value {
+    state.reset();
     Value::simple("RESET")
 }
 
-fn auth(session: &mut Session, args: &[Bytes]) -> Value {
+fn auth(state: &mut ConnectionState, args: &[Bytes]) -> Value {
     let logged_in = match args {
-        [_, _] if !session.server().access.is_enforced() => Err(Value::error(
+        [_, _] if !state.server().access.is_enforced() => Err(Value::error(
             "ERR AUTH <password> called without any password configured for the default user. Are you sure \
              your configuration is correct?",
         )),
-        [_, token] => log_in(session, DEFAULT_USER.as_bytes(), token),
-        [_, user, token] => log_in(session, user, token),
+        [_, token] => log_in(state, DEFAULT_USER.as_bytes(), token),
+        [_, user, token] => log_in(state, user, token),
         _ => Err(error::syntax()),
     };
     answer(logged_in.map(|()| Value::OK))
 }
 
 /// Logs in with a token as the password. A token identifies its user, so the default user stands for any.
-fn log_in(session: &mut Session, user: &[u8], token: &[u8]) -> Result<(), Value> {
+fn log_in(state: &mut ConnectionState, user: &[u8], token: &[u8]) -> Result<(), Value> {
     let user = Some(user).filter(|user| *user != DEFAULT_USER.as_bytes());
-    session.log_in(Login::Token { user, token }).map_err(|status| {
+    state.log_in(Login::Token { user, token }).map_err(|status| {
         if is_denial(&status) {
             Value::error("WRONGPASS invalid username-password pair or user is disabled.")
         } else {
@@ -83,9 +83,9 @@ fn log_in(session: &mut Session, user: &[u8], token: &[u8]) -> Result<(), Value>
     })
 }
 
-fn hello(session: &mut Session, args: &[Bytes]) -> Result<Value, Value> {
+fn hello(state: &mut ConnectionState, args: &[Bytes]) -> Result<Value, Value> {
     let protocol = match args.get(1).map(|version| parse_integer(version)) {
-        None => session.protocol(),
+        None => state.protocol(),
         Some(Some(2)) => Protocol::Resp2,
         Some(Some(3)) => Protocol::Resp3,
         Some(Some(_)) => return Err(Value::error("NOPROTO unsupported protocol version")),
@@ -108,9 +108,9 @@ fn hello(session: &mut Session, args: &[Bytes]) -> Result<Value, Value> {
         }
     }
     if let Some((user, token)) = credential {
-        log_in(session, user, token)?;
+        log_in(state, user, token)?;
     }
-    if !session.is_authenticated() {
+    if !state.is_authenticated() {
         return Err(Value::error(
             "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> \
              AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol \
@@ -118,14 +118,14 @@ fn hello(session: &mut Session, args: &[Bytes]) -> Result<Value, Value> {
         ));
     }
     if let Some(name) = name {
-        session.record().details.lock().name = name;
+        state.record().details.lock().name = name;
     }
-    session.set_protocol(protocol);
+    state.set_protocol(protocol);
     Ok(map([
         ("server", Value::bulk("redis")),
         ("version", Value::bulk(REDIS_VERSION)),
         ("proto", number(protocol_number(protocol))),
-        ("id", number(session.record().id)),
+        ("id", number(state.record().id)),
         ("mode", Value::bulk("standalone")),
         ("role", Value::bulk("master")),
         ("modules", Value::Array(Vec::new())),

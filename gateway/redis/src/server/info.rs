@@ -9,34 +9,37 @@ use futures::future::BoxFuture;
 use super::keyspace::count_keys;
 use super::{REDIS_VERSION, Server, answer, is, is_flush_mode};
 use crate::command::{Command, Flags, Handler};
+use crate::connection_state::ConnectionState;
 use crate::error::{self, OutcomeUnknown};
 use crate::overlay::{Overlay, Stop};
 use crate::parser::parse_integer;
-use crate::session::Session;
 use crate::value::Value;
 
 pub(crate) const COMMANDS: &[Command] = &[
     Command::new("function", -2, Handler::Subcommands(FUNCTION_SUBCOMMANDS)).flags(Flags::NOSCRIPT),
     Command::new("info", -1, Handler::Async(info)),
     Command::new("time", 1, Handler::Data(time)).flags(Flags::FAST),
-    Command::new("wait", 3, Handler::Session(|session, args| answer(wait(session, args)))),
-    Command::new("waitaof", 4, Handler::Session(|session, args| answer(wait_for_fsync(session, args)))),
+    Command::new("wait", 3, Handler::Stateful(|state, args| answer(wait(state, args)))),
+    Command::new("waitaof", 4, Handler::Stateful(|state, args| answer(wait_for_fsync(state, args)))),
 ];
 
 const FUNCTION_SUBCOMMANDS: &[Command] =
-    &[Command::new("function|flush", -2, Handler::Session(flush_functions)).flags(Flags::NOSCRIPT)];
+    &[Command::new("function|flush", -2, Handler::Stateful(flush_functions)).flags(Flags::NOSCRIPT)];
 
 /// Answers `INFO`. Libraries send it on every new connection, so by default it asks no other node. Only a
 /// request that names the section `keyspace`, or all sections, counts the keys.
-fn info<'a>(session: &'a mut Session, args: &'a [Bytes]) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
+fn info<'a>(
+    state: &'a mut ConnectionState,
+    args: &'a [Bytes],
+) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
     Box::pin(async move {
         let names = |section: &str| args[1..].iter().any(|arg| is(arg, section));
         let wants_all = names("all") || names("everything");
         let wants_default = wants_all || args.len() == 1 || names("default");
-        let mut sections = local_sections(session);
+        let mut sections = local_sections(state);
         sections.retain(|(title, _)| wants_default || names(title));
         if wants_all || names("keyspace") {
-            let keys = match count_keys(session.server().gateway(), &session.call()).await {
+            let keys = match count_keys(state.server().gateway(), &state.call()).await {
                 Ok(keys) => keys,
                 Err(error) => return Ok(error),
             };
@@ -57,8 +60,8 @@ pub(super) fn field_lines(fields: &[(&str, String)]) -> String {
     })
 }
 
-fn local_sections(session: &Session) -> Vec<(&'static str, Vec<(&'static str, String)>)> {
-    let server = session.server();
+fn local_sections(state: &ConnectionState) -> Vec<(&'static str, Vec<(&'static str, String)>)> {
+    let server = state.server();
     let (uptime, (scripts, script_bytes)) = (server.started.elapsed().as_secs(), server.scripts.cached());
     let fixed = |name, value: &str| (name, value.to_owned());
     let node = vec![
@@ -69,7 +72,7 @@ fn local_sections(session: &Session) -> Vec<(&'static str, Vec<(&'static str, St
         // A library that reads `cluster` here refuses commands on several slots without sending them.
         fixed("redis_mode", "standalone"),
         ("arch_bits", usize::BITS.to_string()),
-        ("tcp_port", session.record().local.map_or(0, |address| address.port()).to_string()),
+        ("tcp_port", state.record().local.map_or(0, |address| address.port()).to_string()),
         ("uptime_in_seconds", uptime.to_string()),
         ("uptime_in_days", (uptime / (24 * 60 * 60)).to_string()),
     ];
@@ -124,14 +127,14 @@ fn quorum(server: &Server) -> usize {
 
 /// Answers `WAIT` at once, because the connection's writes have reached a quorum before their replies. The
 /// gateway cannot tell when more replicas have them, so it never reports more.
-fn wait(session: &mut Session, args: &[Bytes]) -> Result<Value, Value> {
+fn wait(state: &mut ConnectionState, args: &[Bytes]) -> Result<Value, Value> {
     error::integer(&args[1])?;
     check_timeout(&args[2])?;
-    Ok(Value::count(quorum(session.server()) - 1))
+    Ok(Value::count(quorum(state.server()) - 1))
 }
 
 /// Answers `WAITAOF` like [`wait`]. One replica of the quorum counts as the local one.
-fn wait_for_fsync(session: &mut Session, args: &[Bytes]) -> Result<Value, Value> {
+fn wait_for_fsync(state: &mut ConnectionState, args: &[Bytes]) -> Result<Value, Value> {
     if !(0..=1).contains(&error::integer(&args[1])?) {
         return Err(Value::error("ERR value is out of range, value must between 0 and 1"));
     }
@@ -139,7 +142,7 @@ fn wait_for_fsync(session: &mut Session, args: &[Bytes]) -> Result<Value, Value>
         return Err(Value::error("ERR value is out of range, must be positive"));
     }
     check_timeout(&args[3])?;
-    let server = session.server();
+    let server = state.server();
     let fsynced = if server.info.fsyncs { [1, quorum(server) - 1] } else { [0, 0] };
     Ok(Value::Array(fsynced.map(Value::count).into()))
 }
@@ -153,7 +156,7 @@ fn check_timeout(timeout_ms: &[u8]) -> Result<(), Value> {
 }
 
 /// Answers `FUNCTION FLUSH`, with which test suites clean up. There are no functions to delete.
-fn flush_functions(_: &mut Session, args: &[Bytes]) -> Value {
+fn flush_functions(_: &mut ConnectionState, args: &[Bytes]) -> Value {
     if is_flush_mode(&args[2..]) {
         Value::OK
     } else {

@@ -18,8 +18,8 @@ use futures::stream::{self, StreamExt};
 use super::glob::Glob;
 use super::{answer, audited, is_flush_mode, number};
 use crate::command::{Command, Flags, Handler};
+use crate::connection_state::ConnectionState;
 use crate::error::{self, OutcomeUnknown};
-use crate::session::Session;
 use crate::value::Value;
 
 /// The maximum number of keys that `KEYS` examines, and that `DBSIZE` counts for a user with prefixes.
@@ -99,9 +99,12 @@ impl Matches {
     }
 }
 
-fn keys<'a>(session: &'a mut Session, args: &'a [Bytes]) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
+fn keys<'a>(
+    state: &'a mut ConnectionState,
+    args: &'a [Bytes],
+) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
     Box::pin(async move {
-        let found = find_keys(session.server().gateway(), &session.call(), &Glob::new(&args[1])).await;
+        let found = find_keys(state.server().gateway(), &state.call(), &Glob::new(&args[1])).await;
         Ok(answer(found.map_err(error::reply)))
     })
 }
@@ -131,12 +134,10 @@ async fn find_keys(gateway: &Gateway, call: &Call, glob: &Glob) -> Result<Value,
 }
 
 fn database_size<'a>(
-    session: &'a mut Session,
+    state: &'a mut ConnectionState,
     _: &'a [Bytes],
 ) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
-    Box::pin(
-        async move { Ok(answer(count_keys(session.server().gateway(), &session.call()).await.map(number))) },
-    )
+    Box::pin(async move { Ok(answer(count_keys(state.server().gateway(), &state.call()).await.map(number))) })
 }
 
 /// Returns the number of keys that the caller may read.
@@ -162,7 +163,7 @@ pub(super) async fn count_keys(gateway: &Gateway, call: &Call) -> Result<u64, Va
 async fn stored_keys(gateway: &Gateway, call: &Call) -> Result<u64, Error> {
     let deadline = call.deadline();
     let _in_flight = gateway.begin(deadline).await?;
-    let _turn = call.scan_turn(false, deadline).await?;
+    let _permit = call.scan_permit(false, deadline).await?;
     let status = gateway.client(Size::Large, deadline)?.status().await;
     let replicas = status.nodes.iter().flat_map(|node| &node.response).flat_map(|node| &node.replicas);
     let mut newest = BTreeMap::new();
@@ -182,8 +183,11 @@ async fn stored_keys(gateway: &Gateway, call: &Call) -> Result<u64, Error> {
     }
 }
 
-fn flush<'a>(session: &'a mut Session, args: &'a [Bytes]) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
-    let (gateway, call) = (session.server().gateway().clone(), session.call());
+fn flush<'a>(
+    state: &'a mut ConnectionState,
+    args: &'a [Bytes],
+) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
+    let (gateway, call) = (state.server().gateway().clone(), state.call());
     let command = async move {
         if !is_flush_mode(&args[1..]) {
             return Ok(error::syntax());
@@ -196,7 +200,7 @@ fn flush<'a>(session: &'a mut Session, args: &'a [Bytes]) -> BoxFuture<'a, Resul
             Err(failure) => error::outcome(failure),
         }
     };
-    Box::pin(audited(session, &super::quote(&args[0]).to_ascii_uppercase(), command))
+    Box::pin(audited(state, &super::quote(&args[0]).to_ascii_uppercase(), command))
 }
 
 /// Deletes every key that exists during the whole call, with one transaction for each shard and page of keys.

@@ -23,10 +23,10 @@ use tokio::time::Instant;
 
 pub(super) use self::client::ClientRecord;
 use super::command;
-use super::engine::Engine;
+use super::connection_state::ConnectionState;
 use super::error::OutcomeUnknown;
+use super::executor::Executor;
 use super::script::Scripts;
-use super::session::Session;
 use super::value::Value;
 
 /// The version of Redis whose behaviour the commands follow. Libraries choose their features by it.
@@ -47,7 +47,7 @@ pub struct NodeInfo {
 
 /// The state that all Redis connections of a node share. None of it is replicated or stored.
 pub(super) struct Server {
-    pub engine: Engine,
+    pub executor: Executor,
     pub scripts: Scripts,
     pub access: Access,
     pub clients: client::Clients,
@@ -60,10 +60,10 @@ pub(super) struct Server {
 
 impl Server {
     /// Creates the state of a node that has no connections yet.
-    pub fn new(engine: Engine, access: Access, info: NodeInfo) -> Arc<Self> {
+    pub fn new(executor: Executor, access: Access, info: NodeInfo) -> Arc<Self> {
         Arc::new(Self {
-            scripts: Scripts::new(engine.gateway().env()),
-            engine,
+            scripts: Scripts::new(executor.gateway().env()),
+            executor,
             access,
             clients: client::Clients::default(),
             info,
@@ -75,7 +75,7 @@ impl Server {
     }
 
     fn gateway(&self) -> &Gateway {
-        self.engine.gateway()
+        self.executor.gateway()
     }
 }
 
@@ -116,7 +116,7 @@ pub(super) fn is_flush_mode(options: &[Bytes]) -> bool {
 /// Runs an admin's `command`, and writes it to the audit log under `name`. The line omits the text of an
 /// error, which may quote a key.
 fn audited<F: Future<Output = Result<Value, OutcomeUnknown>>>(
-    session: &Session,
+    state: &ConnectionState,
     name: &str,
     command: F,
 ) -> impl Future<Output = Result<Value, OutcomeUnknown>> + use<F> {
@@ -125,5 +125,5 @@ fn audited<F: Future<Output = Result<Value, OutcomeUnknown>>>(
         Ok(_) => "Ok".to_owned(),
         Err(_) => "unknown: the command was interrupted".to_owned(),
     };
-    audit::record(session.caller().clone(), format!("redis {name}"), command, describe)
+    audit::record(state.caller().clone(), format!("redis {name}"), command, describe)
 }

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use flotilla_env::Random;
 use flotilla_gateway::{Call, Error};
 use flotilla_types::ShardId;
-use flotilla_types::engine::prefix_end;
+use flotilla_types::executor::prefix_end;
 use flotilla_types::limits::SHARDS_MAX;
 use flotilla_types::slot::shard_of_range;
 use futures::future::BoxFuture;
@@ -28,8 +28,8 @@ use super::glob::Glob;
 use super::keyspace::{Matches, RETURNED_BYTES_MAX, SCANS, keys_request, readable_prefixes, visit_keys};
 use super::{Server, answer, is, quote};
 use crate::command::{Command, Flags, Handler};
+use crate::connection_state::ConnectionState;
 use crate::error::{self, OutcomeUnknown};
-use crate::session::Session;
 use crate::value::Value;
 
 const SHARD_BITS: u32 = SHARDS_MAX.ilog2();
@@ -131,13 +131,16 @@ impl Arguments {
     }
 }
 
-fn scan<'a>(session: &'a mut Session, args: &'a [Bytes]) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
+fn scan<'a>(
+    state: &'a mut ConnectionState,
+    args: &'a [Bytes],
+) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
     Box::pin(async move {
         let arguments = match Arguments::parse(args) {
             Ok(arguments) => arguments,
             Err(error) => return Ok(error),
         };
-        let step = step(session.server(), &session.call(), &arguments).await.map_err(error::reply);
+        let step = step(state.server(), &state.call(), &arguments).await.map_err(error::reply);
         let reply = |(cursor, matches): (u64, Matches)| {
             Value::Array(vec![Value::bulk(cursor.to_string()), Value::Array(matches.keys)])
         };

@@ -1,8 +1,8 @@
 //! The audit log: the lines of the node's log that have the target [`TARGET`].
 //!
-//! The layer writes one line for every call of level [`Admin`](crate::auth::Level::Admin), when the call ends or is
-//! cancelled. Its handler adds what the call asked for and how it went, with [`detail`] and [`outcome`].
-//! Denials are logged too, but at a limited rate, because anyone can cause them.
+//! The layer writes one line for every call of level [`Admin`](crate::auth::Level::Admin), when the call ends
+//! or is cancelled. Its handler adds what the call asked for and how it went, with [`detail`] and
+//! [`outcome`]. Denials are logged too, but at a limited rate, because anyone can cause them.
 
 use std::cell::RefCell;
 use std::fmt::{self, Write};

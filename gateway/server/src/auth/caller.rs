@@ -27,14 +27,14 @@ const QUOTED_BYTES_MAX: usize = 64;
 #[derive(Clone)]
 pub struct Caller {
     /// `None` if the caller may do everything.
-    session: Option<Arc<Session>>,
+    principal: Option<Arc<Principal>>,
     is_node: bool,
     /// The address from which the caller connected, to this node or to the one that relayed the call.
     pub(crate) address: Option<SocketAddr>,
 }
 
 /// A caller on a node that enforces access control.
-pub(crate) struct Session {
+pub(crate) struct Principal {
     access: Access,
     name: String,
     credential: Credential,
@@ -44,7 +44,7 @@ pub(crate) struct Session {
     level: Level,
 }
 
-impl Session {
+impl Principal {
     fn admit<'p>(&self, policy: &'p Policy) -> Result<&'p Rights, Status> {
         if let Some(Err(status)) = self.relay.as_ref().map(|relay| policy.admit(relay, Level::Node)) {
             // The caller is not at fault, and may succeed through another node.
@@ -65,7 +65,7 @@ impl Session {
             if let Err(status) = self.check() {
                 return status;
             }
-            // This cannot fail, because the session keeps the sender alive.
+            // This cannot fail, because the principal keeps the sender alive.
             let _ = changes.changed().await;
         }
     }
@@ -84,15 +84,15 @@ impl Caller {
 
     /// Returns a caller on a node that does not enforce access control.
     pub(crate) fn open(is_node: bool, address: Option<SocketAddr>) -> Self {
-        Self { session: None, is_node, address }
+        Self { principal: None, is_node, address }
     }
 
     /// Returns the caller of a public route, who passes no check.
     pub(crate) fn anonymous(access: &Access) -> Self {
         let (access, name) = (access.clone(), "anonymous".to_owned());
-        let session =
-            Session { access, name, credential: Credential::Anonymous, relay: None, level: Level::User };
-        Self { session: Some(Arc::new(session)), is_node: false, address: None }
+        let principal =
+            Principal { access, name, credential: Credential::Anonymous, relay: None, level: Level::User };
+        Self { principal: Some(Arc::new(principal)), is_node: false, address: None }
     }
 
     /// Returns the holder of `credential`, if it may make a call of `level`. Logs a denial under `action`.
@@ -104,26 +104,27 @@ impl Caller {
         level: Level,
         action: &str,
     ) -> Result<Self, Status> {
-        let mut session = Session { access: access.clone(), name: String::new(), credential, relay, level };
-        let admitted = session.admit(&access.0.policy.borrow()).map(|rights| rights.name.clone());
+        let mut principal =
+            Principal { access: access.clone(), name: String::new(), credential, relay, level };
+        let admitted = principal.admit(&access.0.policy.borrow()).map(|rights| rights.name.clone());
         let user = admitted
-            .inspect_err(|status| access.0.denials.log(&session.credential, address, action, status))?;
-        let node = match &session.credential {
+            .inspect_err(|status| access.0.denials.log(&principal.credential, address, action, status))?;
+        let node = match &principal.credential {
             Credential::SimulatedNode => Some("node".to_owned()),
             Credential::Certificate { subject: Subject::Node(node), .. } => Some(format!("node-{node}")),
             _ => None,
         };
         let is_node = node.is_some();
-        session.name = node.unwrap_or(user);
-        Ok(Self { session: Some(Arc::new(session)), is_node, address })
+        principal.name = node.unwrap_or(user);
+        Ok(Self { principal: Some(Arc::new(principal)), is_node, address })
     }
 
-    pub(crate) fn session(&self) -> Option<&Arc<Session>> {
-        self.session.as_ref()
+    pub(crate) fn principal(&self) -> Option<&Arc<Principal>> {
+        self.principal.as_ref()
     }
 
     pub(crate) fn credential(&self) -> &Credential {
-        self.session.as_ref().map_or(&Credential::Anonymous, |session| &session.credential)
+        self.principal.as_ref().map_or(&Credential::Anonymous, |principal| &principal.credential)
     }
 
     /// Returns the caller of a gRPC request.
@@ -145,7 +146,7 @@ impl Caller {
 
     /// Returns the user's name, `node-N` for a node, or an empty string if access control is not enforced.
     pub fn name(&self) -> &str {
-        self.session.as_ref().map_or("", |session| &session.name)
+        self.principal.as_ref().map_or("", |principal| &principal.name)
     }
 
     /// Returns whether the caller is a node that acts on its own account.
@@ -155,23 +156,23 @@ impl Caller {
 
     /// Returns whether the caller is an admin or a node, or access control is not enforced.
     pub fn is_admin(&self) -> bool {
-        self.session.as_ref().is_none_or(|session| {
-            session.admit(&session.access.0.policy.borrow()).is_ok_and(|rights| rights.is_admin)
+        self.principal.as_ref().is_none_or(|principal| {
+            principal.admit(&principal.access.0.policy.borrow()).is_ok_and(|rights| rights.is_admin)
         })
     }
 
     /// Runs `check` on the rights of a caller who is not an admin. Its error says what the caller may not do.
     fn check(&self, action: &str, check: impl FnOnce(&Rights) -> Result<(), String>) -> Result<(), Status> {
-        let Some(session) = &self.session else { return Ok(()) };
-        let (name, shared) = (&session.name, &session.access.0);
+        let Some(principal) = &self.principal else { return Ok(()) };
+        let (name, shared) = (&principal.name, &principal.access.0);
         let policy = shared.policy.borrow();
         let checked =
-            session.admit(&policy).map(|rights| if rights.is_admin { Ok(()) } else { check(rights) });
+            principal.admit(&policy).map(|rights| if rights.is_admin { Ok(()) } else { check(rights) });
         drop(policy);
         checked?.map_err(|what| {
             // Keys are data, so only the caller gets to see them.
             shared.denials.log(
-                &session.credential,
+                &principal.credential,
                 self.address,
                 action,
                 &forbidden(format!("no role of user {name} allows it")),
@@ -185,7 +186,7 @@ impl Caller {
     /// # Errors
     /// Returns `UNAUTHENTICATED` if not.
     pub fn check_credential(&self) -> Result<(), Status> {
-        self.session.as_ref().map_or(Ok(()), |session| session.check())
+        self.principal.as_ref().map_or(Ok(()), |principal| principal.check())
     }
 
     /// Checks that the caller may run scripts. The keys that a script uses need their own checks.
@@ -273,17 +274,17 @@ impl Caller {
     /// # Errors
     /// Returns `PERMISSION_DENIED` if not.
     pub fn check_node(&self, node: u64) -> Result<(), Status> {
-        let Some(session) = &self.session else { return Ok(()) };
-        match &session.credential {
+        let Some(principal) = &self.principal else { return Ok(()) };
+        match &principal.credential {
             Credential::SimulatedNode => Ok(()),
             Credential::Certificate { subject: Subject::Node(own), .. } if *own == node => Ok(()),
             credential => {
                 let status = forbidden(format!(
                     "the request is from node {node}, but the certificate is that of {}; give each node its \
                      own certificate",
-                    session.name
+                    principal.name
                 ));
-                session.access.0.denials.log(credential, self.address, "speak for a node", &status);
+                principal.access.0.denials.log(credential, self.address, "speak for a node", &status);
                 Err(status)
             }
         }

@@ -15,7 +15,7 @@ use http::HeaderMap;
 use http_body::{Frame, SizeHint};
 use tonic::Status;
 
-use crate::auth::caller::Session;
+use crate::auth::caller::Principal;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BodyKind {
@@ -28,15 +28,15 @@ struct GuardedBody {
     /// `None` once the body has been ended.
     inner: Option<Body>,
     kind: BodyKind,
-    session: Arc<Session>,
+    principal: Arc<Principal>,
     has_sent_data: bool,
     /// Created when the body first has to wait, which the body of a unary call rarely does.
     revoked: Option<BoxFuture<'static, Status>>,
 }
 
-/// Returns a body that passes `body` on for as long as `session` is good.
-pub(crate) fn guard(body: Body, kind: BodyKind, session: Arc<Session>) -> Body {
-    Body::new(GuardedBody { inner: Some(body), kind, session, has_sent_data: false, revoked: None })
+/// Returns a body that passes `body` on for as long as `principal` is good.
+pub(crate) fn guard(body: Body, kind: BodyKind, principal: Arc<Principal>) -> Body {
+    Body::new(GuardedBody { inner: Some(body), kind, principal, has_sent_data: false, revoked: None })
 }
 
 impl GuardedBody {
@@ -64,7 +64,7 @@ impl http_body::Body for GuardedBody {
         let Some(inner) = &mut this.inner else { return Poll::Ready(None) };
         let denial = match Pin::new(inner).poll_frame(cx) {
             Poll::Pending => {
-                let revoked = this.revoked.get_or_insert_with(|| this.session.clone().revoked().boxed());
+                let revoked = this.revoked.get_or_insert_with(|| this.principal.clone().revoked().boxed());
                 ready!(revoked.poll_unpin(cx))
             }
             Poll::Ready(frame) => {
@@ -72,7 +72,7 @@ impl http_body::Body for GuardedBody {
                 let is_data = matches!(&frame, Some(Ok(frame)) if frame.is_data());
                 let must_check = this.kind == BodyKind::Request || (is_data && this.has_sent_data);
                 this.has_sent_data |= is_data;
-                match must_check.then(|| this.session.check()) {
+                match must_check.then(|| this.principal.check()) {
                     Some(Err(denial)) => denial,
                     _ => return Poll::Ready(frame.map(|frame| frame.map_err(axum::Error::into_inner))),
                 }

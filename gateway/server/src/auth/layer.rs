@@ -106,12 +106,12 @@ async fn authorize(
         Err(status) if port == Port::Http => return http_refusal(&status),
         Err(status) => return status.into_http(),
     };
-    let session = caller.session().filter(|_| level != Level::Public).cloned();
+    let principal = caller.principal().filter(|_| level != Level::Public).cloned();
     if let Some(quota) = request.extensions().get::<ClientQuota>().filter(|_| level != Level::Public) {
         quota.set_authenticated();
     }
-    if let Some(session) = &session {
-        request = request.map(|body| guard(body, BodyKind::Request, session.clone()));
+    if let Some(principal) = &principal {
+        request = request.map(|body| guard(body, BodyKind::Request, principal.clone()));
     }
     request.extensions_mut().insert(caller.clone());
     let response = if level == Level::Admin {
@@ -122,9 +122,9 @@ async fn authorize(
     } else {
         next.run(request).await
     };
-    let Some(session) = session else { return response };
+    let Some(principal) = principal else { return response };
     let kind = if port == Port::Http { BodyKind::HttpResponse } else { BodyKind::GrpcResponse };
-    response.map(|body| guard(body, kind, session))
+    response.map(|body| guard(body, kind, principal))
 }
 
 /// Returns the outcome of a call for the audit log. It omits error messages, which may quote the request.

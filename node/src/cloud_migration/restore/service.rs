@@ -89,8 +89,8 @@ impl RestoreService for RestoreHandler {
 
     async fn step(&self, request: Request<StepRequest>) -> Result<Response<StepResponse>, Status> {
         let (quota, request) = (ClientQuota::of(&request)?, request.into_inner());
-        let _turn = match request.step {
-            Some(Step::Checksum(_)) => Some(quota.turn(Work::Checksum).await),
+        let _permit = match request.step {
+            Some(Step::Checksum(_)) => Some(quota.permit(Work::Checksum).await),
             _ => None,
         };
         let Some(group) = self.restorer.replicas.shard_group(GroupId(request.gid)) else {

@@ -38,7 +38,7 @@ use super::reply::{denied, invalid, wrong_leader};
 /// The memory that a poll takes for each of its positions. [`Admission`] counts at least 16 KiB in all.
 const POSITION_BYTES: usize = 64;
 /// How long a poll may wait for one of its connection's other polls to end.
-const TURN_TIMEOUT: Duration = Duration::from_millis(500);
+const PERMIT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The retry delay suggested to a client whose poll exceeds a limit.
 const RETRY_AFTER_MS: u64 = 200;
 
@@ -104,11 +104,11 @@ impl Watches {
         authorize()?;
         let group = router.group(gid)?;
         // A node polls for all users of its gateway, which has limits of its own.
-        let _turn = match router.caller.is_node() {
+        let _permit = match router.caller.is_node() {
             true => None,
             false => {
-                let turn = timeout(TURN_TIMEOUT, router.quota.turn(Work::Poll)).await;
-                Some(turn.map_err(|_| too_many_polls(gid, "connection"))?)
+                let permit = timeout(PERMIT_TIMEOUT, router.quota.permit(Work::Poll)).await;
+                Some(permit.map_err(|_| too_many_polls(gid, "connection"))?)
             }
         };
         let bytes = POSITION_BYTES * query.positions.len();

@@ -1,4 +1,4 @@
-//! [`Engine`]: executes commands on the store, with strict serializability.
+//! [`Executor`]: executes commands on the store, with strict serializability.
 //!
 //! Commands that have a [`Direct`] form are sent as one operation or transaction, without an earlier read.
 //! All other work uses optimistic concurrency control (H. T. Kung and J. T. Robinson, "On Optimistic Methods
@@ -9,8 +9,8 @@
 //! 2. Commit the writes in a transaction that compares all that the commands have observed.
 //! 3. Only then release the replies, including errors. After a failed comparison, make another attempt.
 //!
-//! An attempt keeps nothing from an earlier one, and its units are fixed before its first read. Every read is
-//! therefore made between the request and the reply of each unit.
+//! An attempt keeps nothing from an earlier one, and its batches are fixed before its first read. Every read
+//! is therefore made between the request and the reply of each batch.
 
 use std::slice;
 use std::sync::Arc;
@@ -27,11 +27,11 @@ use futures::stream::{self, StreamExt};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::batch::{self, Action, AtomicBatch, BatchOutcome, Run};
 use super::command::{Direct, Request};
 use super::error::{self, OutcomeUnknown};
 use super::group_commit::Queues;
 use super::overlay::{Need, Overlay};
-use super::unit::{self, Action, Ending, Run, Unit};
 use super::value::Value;
 
 /// The number of scripts that a node runs at a time.
@@ -40,7 +40,7 @@ pub(super) const SCRIPT_THREADS: usize = 4;
 const INLINE_COMMANDS_MAX: usize = 32;
 /// The concurrent reads of one attempt whose values are too large for one transaction.
 const CONCURRENT_READS_MAX: usize = 16;
-/// The replies that [`Engine::run_all`] collects from commands that had to run separately.
+/// The replies that [`Executor::run_all`] collects from commands that had to run separately.
 const SEPARATE_REPLY_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// The bounds of the time by which the pauses between attempts are scaled.
 const ROUND_MIN: Duration = Duration::from_millis(1);
@@ -49,7 +49,7 @@ const ROUND_MAX: Duration = Duration::from_millis(500);
 /// Executes commands. A node has one, which is cheap to clone. Dropping the future of a write leaves its
 /// outcome unknown.
 #[derive(Clone)]
-pub(super) struct Engine(Arc<Inner>);
+pub(super) struct Executor(Arc<Inner>);
 
 struct Inner {
     gateway: Gateway,
@@ -59,16 +59,16 @@ struct Inner {
 
 /// The result of one attempt.
 pub(super) enum Attempt {
-    /// The first units, of which there is at least one, took effect with these replies. The others did not
+    /// The first batches, of which there is at least one, took effect with these replies. The others did not
     /// run.
     Committed(Vec<Vec<Value>>),
     /// A comparison failed.
     Conflict,
-    /// A script of the unit with this index was stopped with this error reply. Nothing was written.
+    /// A script of the batch with this index was stopped with this error reply. Nothing was written.
     Aborted(usize, Value),
 }
 
-impl Engine {
+impl Executor {
     pub fn new(gateway: Gateway) -> Self {
         let script_threads = Arc::new(Semaphore::new(SCRIPT_THREADS));
         Self(Arc::new(Inner { gateway, queues: Queues::default(), script_threads }))
@@ -96,7 +96,7 @@ impl Engine {
             match self.send_ops(call, ops).await {
                 Ok(result) => {
                     let mut reply = reply(results(&result));
-                    unit::track(&mut reply, &call.quota);
+                    batch::track(&mut reply, &call.quota);
                     return Ok(reply);
                 }
                 Err(error) if !is_refusal_of_direct_form(&error) => return error::outcome(error),
@@ -111,12 +111,12 @@ impl Engine {
     /// # Errors
     /// The same as [`Self::run`].
     pub async fn run_action(&self, call: &Call, action: Action) -> Result<Value, OutcomeUnknown> {
-        let unit = Arc::new(Unit { call: call.clone(), actions: vec![action], watches: Vec::new() });
-        match self.execute_on_overlay(&unit).await {
-            Ending::Done(mut replies) => replies.pop().ok_or(OutcomeUnknown),
-            Ending::WatchFailed => Ok(Value::NullArray),
-            Ending::Aborted(reply) => Ok(reply),
-            Ending::Failed(error) => error::outcome(error),
+        let batch = Arc::new(AtomicBatch { call: call.clone(), actions: vec![action], watches: Vec::new() });
+        match self.execute_on_overlay(&batch).await {
+            BatchOutcome::Done(mut replies) => replies.pop().ok_or(OutcomeUnknown),
+            BatchOutcome::WatchFailed => Ok(Value::NullArray),
+            BatchOutcome::Aborted(reply) => Ok(reply),
+            BatchOutcome::Failed(error) => error::outcome(error),
         }
     }
 
@@ -124,100 +124,100 @@ impl Engine {
     /// are returned, the outcome of the other requests is unknown.
     pub async fn run_all(&self, call: &Call, requests: Vec<Request>) -> Vec<Value> {
         let actions = requests.into_iter().map(Action::from).collect();
-        let unit = Arc::new(Unit { call: call.clone(), actions, watches: Vec::new() });
-        match self.execute(&unit).await {
-            Ending::Done(replies) => return replies,
-            Ending::Failed(error) if !may_be_caused_by_one_part(&error) => {
-                return error::outcome(error).map_or(Vec::new(), |reply| vec![reply; unit.actions.len()]);
+        let batch = Arc::new(AtomicBatch { call: call.clone(), actions, watches: Vec::new() });
+        match self.execute(&batch).await {
+            BatchOutcome::Done(replies) => return replies,
+            BatchOutcome::Failed(error) if !may_be_caused_by_one_part(&error) => {
+                return error::outcome(error).map_or(Vec::new(), |reply| vec![reply; batch.actions.len()]);
             }
             _ => {}
         }
         let (mut replies, mut bytes) = (Vec::new(), 0);
-        for action in &unit.actions {
+        for action in &batch.actions {
             if bytes >= SEPARATE_REPLY_BYTES_MAX {
                 let message = "TRYAGAIN the replies to the pipelined commands on this key exceed 32 MiB: \
                                retry, and send fewer at a time";
-                replies.resize(unit.actions.len(), Value::error(message));
+                replies.resize(batch.actions.len(), Value::error(message));
                 break;
             }
             let Ok(reply) = Box::pin(self.run(call, &action.request)).await else { break };
-            bytes += unit::reply_bytes(&reply);
+            bytes += batch::reply_bytes(&reply);
             replies.push(reply);
         }
         replies
     }
 
-    /// Executes `unit` atomically, and checks its caller's permissions.
-    pub async fn execute(&self, unit: &Arc<Unit>) -> Ending {
-        match Box::pin(self.execute_directly(unit)).await {
-            Some(ending) => ending,
-            None => Box::pin(self.execute_on_overlay(unit)).await,
+    /// Executes `batch` atomically, and checks its caller's permissions.
+    pub async fn execute(&self, batch: &Arc<AtomicBatch>) -> BatchOutcome {
+        match Box::pin(self.execute_directly(batch)).await {
+            Some(outcome) => outcome,
+            None => Box::pin(self.execute_on_overlay(batch)).await,
         }
     }
 
-    /// Executes `unit` as one transaction without an earlier read, or returns `None` and writes nothing.
-    async fn execute_directly(&self, unit: &Unit) -> Option<Ending> {
+    /// Executes `batch` as one transaction without an earlier read, or returns `None` and writes nothing.
+    async fn execute_directly(&self, batch: &AtomicBatch) -> Option<BatchOutcome> {
         // Repeated reads of a key cost less on an overlay.
-        if !unit.actions.iter().any(|action| action.request.command.may_write()) {
+        if !batch.actions.iter().any(|action| action.request.command.may_write()) {
             return None;
         }
         let (now_ms, mut ops, mut parts) = (self.now_ms(), Vec::new(), Vec::new());
-        for Action { request, .. } in &unit.actions {
-            let direct = request.direct(now_ms).filter(|_| request.check(&unit.call.caller).is_ok())?;
+        for Action { request, .. } in &batch.actions {
+            let direct = request.direct(now_ms).filter(|_| request.check(&batch.call.caller).is_ok())?;
             parts.push((direct.ops.len(), direct.reply));
             ops.extend(direct.ops);
         }
-        let result = if unit.watches.is_empty() && ops.len() == 1 {
-            self.send_ops(&unit.call, ops).await
+        let result = if batch.watches.is_empty() && ops.len() == 1 {
+            self.send_ops(&batch.call, ops).await
         } else if ops.iter().any(|op| matches!(op, Kind::CompareAndSet(_))) {
             // A transaction cannot contain a compare-and-set.
             return None;
         } else {
-            self.send_txn(&unit.call, txn(unit.watches.clone(), ops)).await
+            self.send_txn(&batch.call, txn(batch.watches.clone(), ops)).await
         };
         Some(match result {
-            Ok(reply) if !unit.watches.is_empty() && reply.code() == Code::CompareFailed => {
-                Ending::WatchFailed
+            Ok(reply) if !batch.watches.is_empty() && reply.code() == Code::CompareFailed => {
+                BatchOutcome::WatchFailed
             }
             Ok(reply) => {
                 let mut rest = results(&reply);
                 let replies = parts
                     .into_iter()
                     .map(|(count, reply)| reply(rest.split_off(..count).unwrap_or_default()));
-                Ending::Done(replies.collect())
+                BatchOutcome::Done(replies.collect())
             }
             Err(error) if is_refusal_of_direct_form(&error) => return None,
-            Err(error) => Ending::Failed(error),
+            Err(error) => BatchOutcome::Failed(error),
         })
     }
 
-    async fn execute_on_overlay(&self, unit: &Arc<Unit>) -> Ending {
-        let mut ending = match self.0.queues.queue_of(unit) {
-            Some(queue) => self.0.queues.submit(self, queue, unit).await,
-            None => self.execute_alone(unit).await.unwrap_or_else(Ending::Failed),
+    async fn execute_on_overlay(&self, batch: &Arc<AtomicBatch>) -> BatchOutcome {
+        let mut outcome = match self.0.queues.queue_of(batch) {
+            Some(queue) => self.0.queues.submit(self, queue, batch).await,
+            None => self.execute_alone(batch).await.unwrap_or_else(BatchOutcome::Failed),
         };
-        if let Ending::Done(replies) = &mut ending {
-            replies.iter_mut().for_each(|reply| unit::track(reply, &unit.call.quota));
+        if let BatchOutcome::Done(replies) = &mut outcome {
+            replies.iter_mut().for_each(|reply| batch::track(reply, &batch.call.quota));
         }
-        ending
+        outcome
     }
 
-    async fn execute_alone(&self, unit: &Arc<Unit>) -> Result<Ending, Error> {
-        let deadline = unit.call.deadline();
+    async fn execute_alone(&self, batch: &Arc<AtomicBatch>) -> Result<BatchOutcome, Error> {
+        let deadline = batch.call.deadline();
         loop {
             let started = Instant::now();
-            match self.attempt(vec![Arc::clone(unit)]).await? {
+            match self.attempt(vec![Arc::clone(batch)]).await? {
                 Attempt::Committed(mut replies) => {
-                    return Ok(Ending::Done(replies.pop().unwrap_or_default()));
+                    return Ok(BatchOutcome::Done(replies.pop().unwrap_or_default()));
                 }
-                Attempt::Aborted(_, reply) => return Ok(Ending::Aborted(reply)),
+                Attempt::Aborted(_, reply) => return Ok(BatchOutcome::Aborted(reply)),
                 Attempt::Conflict => {}
             }
             // The commit does not say which comparison failed. One of `WATCH` that has failed fails for ever.
-            if !unit.watches.is_empty() {
-                let watches = txn(unit.watches.clone(), Vec::new());
-                if self.send_txn(&unit.call, watches).await?.code() == Code::CompareFailed {
-                    return Ok(Ending::WatchFailed);
+            if !batch.watches.is_empty() {
+                let watches = txn(batch.watches.clone(), Vec::new());
+                if self.send_txn(&batch.call, watches).await?.code() == Code::CompareFailed {
+                    return Ok(BatchOutcome::WatchFailed);
                 }
             }
             self.pause_randomly(round_since(started)).await;
@@ -234,16 +234,17 @@ impl Engine {
         sleep(Duration::from_micros(self.gateway().env().random.below(bound_us))).await;
     }
 
-    /// Runs `units` on one overlay and commits them together. The limits of the first unit's connection
-    /// apply. Only a unit that is alone may have watches.
+    /// Runs `batches` on one overlay and commits them together. The limits of the first batch's connection
+    /// apply. Only a batch that is alone may have watches.
     ///
     /// # Errors
-    /// Fails if the units together exceed a limit, or if a read or the commit fails.
-    pub async fn attempt(&self, units: Vec<Arc<Unit>>) -> Result<Attempt, Error> {
-        let Some(first) = units.first().cloned() else { return Ok(Attempt::Conflict) };
-        let (units, deadline) = (Arc::<[_]>::from(units), Instant::now() + TIMEOUT_DEFAULT);
+    /// Fails if the batches together exceed a limit, or if a read or the commit fails.
+    pub async fn attempt(&self, batches: Vec<Arc<AtomicBatch>>) -> Result<Attempt, Error> {
+        let Some(first) = batches.first().cloned() else { return Ok(Attempt::Conflict) };
+        let (batches, deadline) = (Arc::<[_]>::from(batches), Instant::now() + TIMEOUT_DEFAULT);
         let (mut overlay, mut memory) = (Overlay::new(self.now_ms()), Vec::new());
-        for action in units.iter().flat_map(|unit| &unit.actions).filter(|action| action.script.is_some()) {
+        for action in batches.iter().flat_map(|batch| &batch.actions).filter(|action| action.script.is_some())
+        {
             let _ = overlay.prefetch(action.request.keys(), Need::Value);
             overlay.check_limits()?;
         }
@@ -251,7 +252,7 @@ impl Engine {
             let call = Call { deadline: Some(deadline), ..first.call.clone() };
             Box::pin(self.load(&call, &mut overlay, &mut memory)).await?;
             let run;
-            (overlay, run) = self.run_units(overlay, &units, deadline).await?;
+            (overlay, run) = self.run_batches(overlay, &batches, deadline).await?;
             match run {
                 Run::Done(replies) => break replies,
                 Run::Aborted(index, reply) => return Ok(Attempt::Aborted(index, reply)),
@@ -265,17 +266,18 @@ impl Engine {
         Ok(if has_succeeded { Attempt::Committed(replies) } else { Attempt::Conflict })
     }
 
-    /// Calls [`unit::run`], on a blocking thread if it may take long.
-    async fn run_units(
+    /// Calls [`batch::run`], on a blocking thread if it may take long.
+    async fn run_batches(
         &self,
         mut overlay: Overlay,
-        units: &Arc<[Arc<Unit>]>,
+        batches: &Arc<[Arc<AtomicBatch>]>,
         deadline: Instant,
     ) -> Result<(Overlay, Run), Error> {
-        let has_script = units.iter().any(|unit| unit.actions.iter().any(|action| action.script.is_some()));
-        let commands: usize = units.iter().map(|unit| unit.actions.len()).sum();
-        let units = Arc::clone(units);
-        let run = move || unit::run(&mut overlay, &units, deadline).map(|run| (overlay, run));
+        let has_script =
+            batches.iter().any(|batch| batch.actions.iter().any(|action| action.script.is_some()));
+        let commands: usize = batches.iter().map(|batch| batch.actions.len()).sum();
+        let batches = Arc::clone(batches);
+        let run = move || batch::run(&mut overlay, &batches, deadline).map(|run| (overlay, run));
         if !has_script && commands <= INLINE_COMMANDS_MAX {
             return run();
         }
@@ -403,7 +405,7 @@ pub(super) fn round_since(started: Instant) -> Duration {
     started.elapsed().clamp(ROUND_MIN, ROUND_MAX)
 }
 
-/// Returns the error of a unit that has run out of time for further attempts.
+/// Returns the error of a batch that has run out of time for further attempts.
 pub(super) fn contended() -> Error {
     let message = "other requests kept the keys busy for 10 seconds, and this one had no effect: retry";
     Error::new(Reason::Overloaded, message)

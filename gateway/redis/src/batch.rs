@@ -1,4 +1,4 @@
-//! [`Unit`]: work that takes effect atomically, such as one command, one script or one `EXEC`.
+//! [`AtomicBatch`]: work that takes effect atomically, such as one command, one script or one `EXEC`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,10 +14,10 @@ use super::value::Value;
 
 /// The memory that the replies of one run may take.
 const REPLY_BYTES_MAX: usize = 48 * 1024 * 1024;
-/// After this time, a run leaves its remaining units for the next one.
+/// After this time, a run leaves its remaining batches for the next one.
 const RUN_TIME_SOFT_MAX: Duration = Duration::from_secs(1);
 
-/// A command of a [`Unit`].
+/// A command of an [`AtomicBatch`].
 pub(super) struct Action {
     pub request: Request,
     /// The script, if the command runs one.
@@ -31,15 +31,15 @@ impl From<Request> for Action {
 }
 
 /// Commands of one caller that take effect atomically.
-pub(super) struct Unit {
+pub(super) struct AtomicBatch {
     pub call: Call,
     pub actions: Vec<Action>,
     /// The conditions of `WATCH`, without which nothing happens.
     pub watches: Vec<Compare>,
 }
 
-/// How a [`Unit`] ended.
-pub(super) enum Ending {
+/// How an [`AtomicBatch`] ended.
+pub(super) enum BatchOutcome {
     /// It took effect, and its commands have these replies.
     Done(Vec<Value>),
     /// A watched key has changed.
@@ -50,26 +50,31 @@ pub(super) enum Ending {
     Failed(Error),
 }
 
-/// The result of running units on an overlay.
+/// The result of running batches on an overlay.
 pub(super) enum Run {
-    /// The replies of the first units, of which there is at least one. They are valid if the commit succeeds.
+    /// The replies of the first batches, of which there is at least one. They are valid if the commit
+    /// succeeds.
     Done(Vec<Vec<Value>>),
     /// The overlay needs more keys.
     Missing,
-    /// A script of the unit with this index was stopped with this error reply.
+    /// A script of the batch with this index was stopped with this error reply.
     Aborted(usize, Value),
 }
 
-/// Runs `units` on `overlay`, one after the other.
+/// Runs `batches` on `overlay`, one after the other.
 ///
 /// # Errors
 /// Fails if together they exceed a limit, or if `deadline` passes.
-pub(super) fn run(overlay: &mut Overlay, units: &[Arc<Unit>], deadline: Instant) -> Result<Run, Error> {
-    let (started, mut size, mut all) = (Instant::now(), 0, Vec::with_capacity(units.len()));
-    for (index, unit) in units.iter().enumerate() {
-        overlay.set_caller(&unit.call.caller);
-        let mut replies = Vec::with_capacity(unit.actions.len());
-        for action in &unit.actions {
+pub(super) fn run(
+    overlay: &mut Overlay,
+    batches: &[Arc<AtomicBatch>],
+    deadline: Instant,
+) -> Result<Run, Error> {
+    let (started, mut size, mut all) = (Instant::now(), 0, Vec::with_capacity(batches.len()));
+    for (index, batch) in batches.iter().enumerate() {
+        overlay.set_caller(&batch.call.caller);
+        let mut replies = Vec::with_capacity(batch.actions.len());
+        for action in &batch.actions {
             if Instant::now() >= deadline {
                 let message =
                     "the request did not finish in 10 seconds and had no effect: retry, or split it";

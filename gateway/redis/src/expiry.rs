@@ -1,4 +1,4 @@
-//! [`Deadline`]: when a key expires.
+//! [`Expiry`]: when a key expires.
 
 use bytes::Bytes;
 use flotilla_proto::kv_v1::op::{Expire, Kind, Put};
@@ -27,16 +27,16 @@ impl TimeForm {
 
 /// When a key expires, both as a time and as a TTL.
 ///
-/// The gateway's clock may differ from the shard's. A deadline is therefore stored, and compared, in the form
+/// The gateway's clock may differ from the shard's. An expiry is therefore stored, and compared, in the form
 /// in which it was given. The other form is only an estimate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Deadline {
+pub(super) struct Expiry {
     at_ms: u64,
     ttl_ms: u64,
     is_relative: bool,
 }
 
-impl Deadline {
+impl Expiry {
     /// Parses the argument `amount` of the command `name`, at the Unix time `now_ms`. It may be in the past.
     ///
     /// # Errors
@@ -57,7 +57,7 @@ impl Deadline {
         if error::integer(amount)? > 0 { Self::parse(name, amount, form, now_ms) } else { Err(invalid(name)) }
     }
 
-    /// Returns the deadline that a shard has reported for an existing key. An `at_ms` of 0 means none.
+    /// Returns the expiry that a shard has reported for an existing key. An `at_ms` of 0 means none.
     pub fn stored(at_ms: u64, ttl_ms: u64) -> Option<Self> {
         (at_ms != 0).then_some(Self { at_ms, ttl_ms: ttl_ms.max(1), is_relative: false })
     }
@@ -66,17 +66,17 @@ impl Deadline {
         self.ttl_ms == 0
     }
 
-    /// Returns the TTL in milliseconds, if the deadline was given as one and has not passed.
+    /// Returns the TTL in milliseconds, if the expiry was given as one and has not passed.
     pub fn relative_ms(self) -> Option<u64> {
         (self.is_relative && !self.has_passed()).then_some(self.ttl_ms)
     }
 
-    /// Compares this new deadline with a key's `current` one.
+    /// Compares this new expiry with a key's `current` one.
     pub fn compare(self, current: Self) -> std::cmp::Ordering {
         if self.is_relative { self.ttl_ms.cmp(&current.ttl_ms) } else { self.at_ms.cmp(&current.at_ms) }
     }
 
-    /// Returns the deadline in `form`, rounded to the nearest unit.
+    /// Returns the expiry in `form`, rounded to the nearest unit.
     pub fn to(self, form: TimeForm) -> i64 {
         let (ms, unit) =
             (if form.is_relative() { self.ttl_ms } else { self.at_ms }, form.unit_ms().unsigned_abs());
@@ -85,24 +85,24 @@ impl Deadline {
 }
 
 /// Returns the operation that sets `key`.
-pub(super) fn put(key: Bytes, value: Bytes, deadline: Option<Deadline>) -> Kind {
-    let (ttl_ms, expires_at_ms) = fields(deadline);
+pub(super) fn put(key: Bytes, value: Bytes, expiry: Option<Expiry>) -> Kind {
+    let (ttl_ms, expires_at_ms) = fields(expiry);
     Kind::Put(Put { key, value, ttl_ms, expires_at_ms })
 }
 
-/// Returns the operation that replaces the deadline of `key`.
-pub(super) fn expire(key: Bytes, deadline: Option<Deadline>) -> Kind {
-    let (ttl_ms, expires_at_ms) = fields(deadline);
+/// Returns the operation that replaces the expiry of `key`.
+pub(super) fn expire(key: Bytes, expiry: Option<Expiry>) -> Kind {
+    let (ttl_ms, expires_at_ms) = fields(expiry);
     Kind::Expire(Expire { key, ttl_ms, expires_at_ms })
 }
 
 /// Returns the `ttl_ms` and `expires_at_ms` of an operation. In both, 0 means "not set".
-fn fields(deadline: Option<Deadline>) -> (u64, u64) {
-    match deadline {
+fn fields(expiry: Option<Expiry>) -> (u64, u64) {
+    match expiry {
         None => (0, 0),
-        Some(Deadline { is_relative: false, at_ms, .. }) => (0, at_ms.max(1)),
-        Some(Deadline { ttl_ms: 0, .. }) => (0, 1),
-        Some(Deadline { ttl_ms, .. }) => (ttl_ms, 0),
+        Some(Expiry { is_relative: false, at_ms, .. }) => (0, at_ms.max(1)),
+        Some(Expiry { ttl_ms: 0, .. }) => (0, 1),
+        Some(Expiry { ttl_ms, .. }) => (ttl_ms, 0),
     }
 }
 

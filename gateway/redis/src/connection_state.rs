@@ -1,4 +1,5 @@
-//! [`Session`]: what the commands of one connection remember, such as the user and the protocol version.
+//! [`ConnectionState`]: what the commands of one connection remember, such as the user and the protocol
+//! version.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,14 +11,14 @@ use flotilla_server::quota::ClientQuota;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::engine::Engine;
+use super::executor::Executor;
 use super::multi::Transaction;
 use super::script::Scripts;
 use super::server::{ClientRecord, Server};
 use super::value::Protocol;
 
 /// The state of one connection. `CLIENT LIST` shows the connection until this is dropped.
-pub(super) struct Session {
+pub(super) struct ConnectionState {
     /// The state of `MULTI` and `WATCH`.
     pub transaction: Transaction,
     server: Arc<Server>,
@@ -29,15 +30,15 @@ pub(super) struct Session {
     is_closing: bool,
 }
 
-impl Session {
-    /// Starts the session of a connection to the address `local`. A client `certificate` logs its user in.
+impl ConnectionState {
+    /// Creates the state of a connection to the address `local`. A client `certificate` logs its user in.
     pub fn new(
         server: &Arc<Server>,
         quota: ClientQuota,
         local: Option<SocketAddr>,
         certificate: Option<Certificate>,
     ) -> Self {
-        let mut session = Self {
+        let mut state = Self {
             transaction: Transaction::default(),
             server: server.clone(),
             record: server.clients.add(quota.address(), local),
@@ -46,8 +47,8 @@ impl Session {
             protocol: Protocol::default(),
             is_closing: false,
         };
-        session.log_in_implicitly();
-        session
+        state.log_in_implicitly();
+        state
     }
 
     /// Returns the state that all of the node's connections share.
@@ -55,9 +56,9 @@ impl Session {
         &self.server
     }
 
-    /// Returns the engine that runs commands on keys.
-    pub fn engine(&self) -> &Engine {
-        &self.server.engine
+    /// Returns the executor that runs commands on keys.
+    pub fn executor(&self) -> &Executor {
+        &self.server.executor
     }
 
     /// Returns the node's scripts.
@@ -148,7 +149,7 @@ impl Session {
     }
 }
 
-impl Drop for Session {
+impl Drop for ConnectionState {
     fn drop(&mut self) {
         self.server.clients.remove(self.record.id);
     }
