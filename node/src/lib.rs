@@ -55,6 +55,7 @@ pub mod logging;
 mod metrics;
 mod node;
 mod options;
+pub mod probe;
 pub mod recovery;
 mod replica;
 mod scheduler;

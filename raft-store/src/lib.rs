@@ -61,6 +61,7 @@ mod log;
 mod metrics;
 mod new_dir;
 mod open_files;
+pub mod probe;
 mod raft_types;
 mod replica_budgets;
 mod rocks;

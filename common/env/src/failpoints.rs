@@ -11,7 +11,7 @@
 //!
 //! A seed enables each failpoint with probability 1/4, and an enabled failpoint fires on 1 in 20 calls. A
 //! failpoint may only cause what could happen anyway: a delay, an early timeout, a tiny batch, or a lost
-//! message. Every name is declared in [`failpoint`] or [`probe`].
+//! message. Failpoints are declared in [`failpoint`], and probes in the `probe` module of their crate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -22,6 +22,7 @@ use parking_lot::Mutex;
 use crate::rng::{Rng, mix};
 
 /// Declares one documented constant per name, and a constant that lists all the names.
+#[macro_export]
 macro_rules! names {
     ($(#[$list_doc:meta])* $list:ident; $($(#[$doc:meta])* $name:ident = $text:literal;)*) => {
         $(#[$list_doc])*
@@ -90,95 +91,6 @@ pub mod failpoint {
         ABANDONED_TXN = "abandoned_txn";
         /// A primary's leader commits an inquiry about an attempt that it is still driving.
         EARLY_INQUIRY = "early_inquiry";
-    }
-}
-
-/// The names of the code probes.
-pub mod probe {
-    names! {
-        /// Every probe.
-        ALL;
-        /// A replica became leader.
-        ELECTION_WON = "election_won";
-        /// A leader transfer succeeded.
-        LEADER_TRANSFERRED = "leader_transferred";
-        /// A leader began to hibernate.
-        GROUP_HIBERNATED = "group_hibernated";
-        /// A hibernating leader was woken.
-        GROUP_WOKEN = "group_woken";
-        /// A hibernating leader woke because no quorum had confirmed its checks.
-        HIBERNATION_LOST_QUORUM = "hibernation_lost_quorum";
-        /// A member that knows of a later term refused to confirm a leader's reads.
-        READ_CHECK_REFUSED = "read_check_refused";
-        /// A snapshot was built.
-        SNAPSHOT_BUILT = "snapshot_built";
-        /// A snapshot from a leader was installed.
-        SNAPSHOT_INSTALLED = "snapshot_installed";
-        /// A replica applied a log entry that carried a sideloaded SST.
-        SST_INGESTED = "sst_ingested";
-        /// The log was purged.
-        LOG_PURGED = "log_purged";
-        /// The voters of a group were changed.
-        REPLICA_REPLACED = "replica_replaced";
-        /// A shard group committed the next config.
-        CONFIG_APPLIED = "config_applied";
-        /// The reconciler proposed a step, such as a chunk, while the previous step was still being
-        /// committed.
-        STEP_PIPELINED = "step_pipelined";
-        /// The target of a move committed the first chunk.
-        MOVE_FIRST_CHUNK = "move_first_chunk";
-        /// The target committed a later chunk of the base phase.
-        MOVE_MID_COPY = "move_mid_copy";
-        /// The target committed a chunk of the delta phase.
-        MOVE_DELTA = "move_delta";
-        /// The source sealed the shard (stopped serving it).
-        MOVE_SEALED = "move_sealed";
-        /// The target committed the final chunk and now serves the shard.
-        MOVE_INSTALLED = "move_installed";
-        /// The source deleted the shard.
-        MOVE_DELETED = "move_deleted";
-        /// The target recorded that the source has deleted the shard.
-        MOVE_ACKNOWLEDGED = "move_acknowledged";
-        /// A retried write received the reply stored in its session.
-        DEDUP_HIT = "dedup_hit";
-        /// The source refused a request for a move that has already ended.
-        STALE_CONFIG_REFUSED = "stale_config_refused";
-        /// An operation was refused with `WrongGroup`.
-        WRONG_GROUP_RETURNED = "wrong_group_returned";
-        /// A poll was so far behind that it read its events by a scan.
-        FEED_SCANNED = "feed_scanned";
-        /// A leader ended change feeds that no poll had renewed.
-        FEED_ENDED = "feed_ended";
-        /// A group became read-only for a cloud migration.
-        GROUP_FROZEN = "group_frozen";
-        /// An interrupted multipart upload was resumed.
-        UPLOAD_RESUMED = "upload_resumed";
-        /// A write was refused with `SessionExpired`.
-        SESSION_EXPIRED_REFUSED = "session_expired_refused";
-        /// A coordinator began an attempt, and has not sent a `Prepare` yet.
-        TXN_BEGAN = "txn_began";
-        /// A participant's leader applied a `Prepare`, and has not sent its vote yet.
-        TXN_VOTED = "txn_voted";
-        /// A coordinator has all votes, and has not proposed the commit yet.
-        TXN_PREPARED = "txn_prepared";
-        /// A coordinator proposed the commit.
-        TXN_COMMIT_PROPOSED = "txn_commit_proposed";
-        /// An attempt committed, and neither the client nor a participant has been told.
-        TXN_COMMITTED = "txn_committed";
-        /// Every participant applied its `Finish`, and the decision still exists.
-        TXN_FINISHED = "txn_finished";
-        /// A decision was deleted.
-        TXN_FORGOTTEN = "txn_forgotten";
-        /// A coordinator released the locks of an attempt in order to begin another.
-        TXN_CONFLICT = "txn_conflict";
-        /// A read, a write or a commit waited for a lock.
-        TXN_LOCK_WAIT = "txn_lock_wait";
-        /// An inquiry went through the log, and its verdict was to abort.
-        TXN_INQUIRY_ABORTED = "txn_inquiry_aborted";
-        /// An intent or a decision was resolved without its coordinator.
-        TXN_RECOVERED = "txn_recovered";
-        /// The second round of a read-only transaction found a change.
-        TXN_READ_RETRIED = "txn_read_retried";
     }
 }
 
@@ -392,7 +304,7 @@ mod tests {
     #[test]
     fn production_neither_fires_nor_counts() {
         let failpoints = Failpoints::none();
-        failpoints.hit(probe::DEDUP_HIT);
+        failpoints.hit("probe");
         assert!(failpoint::ALL.iter().all(|failpoint| !failpoints.fires(failpoint)));
         assert!(failpoints.probes().is_empty() && failpoints.fired().is_empty());
     }
@@ -404,16 +316,7 @@ mod tests {
             let called = called.clone();
             failpoints.on_probe(move |probe| called.lock().push((number, probe)));
         }
-        failpoints.hit(probe::MOVE_SEALED);
-        assert_eq!(*called.lock(), [0, 1, 2].map(|number| (number, probe::MOVE_SEALED)));
-    }
-
-    #[test]
-    fn names_are_unique() {
-        let mut all: Vec<_> = failpoint::ALL.iter().chain(probe::ALL).collect();
-        let count = all.len();
-        all.sort();
-        all.dedup();
-        assert_eq!(all.len(), count);
+        failpoints.hit("probe");
+        assert_eq!(*called.lock(), [0, 1, 2].map(|number| (number, "probe")));
     }
 }

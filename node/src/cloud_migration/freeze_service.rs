@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use flotilla_env::failpoints::{Failpoints, probe};
+use flotilla_env::failpoints::Failpoints;
 use flotilla_proto::freeze_v1::freeze_request::Step;
 use flotilla_proto::freeze_v1::freeze_service_server::FreezeService;
 use flotilla_proto::freeze_v1::{FreezeRequest, FreezeResponse, ThawRequest};
@@ -17,6 +17,7 @@ use tonic::{Request, Response, Status};
 
 use super::job_cache::JobCache;
 use crate::kv::reply::{commit, read_refusal};
+use crate::probe;
 use crate::replica::Replicas;
 
 /// How far a freeze id may exceed the latest migration id. A group refuses all ids up to the highest that it

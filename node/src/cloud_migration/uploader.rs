@@ -12,7 +12,7 @@ use flotilla_cloud_migration::command::{FileDone, Kind, PartsDone, UploadCreated
 use flotilla_cloud_migration::{Command, DumpFile, Job, UploadedPart, limits};
 use flotilla_dump::Digest;
 use flotilla_env::Environment;
-use flotilla_env::failpoints::{Failpoints, failpoint, probe};
+use flotilla_env::failpoints::{Failpoints, failpoint};
 use flotilla_objstore::{
     FailureClass, MultipartUpload, ObjstoreError, ResumeState, Target, UploadEvents, UploadJob, UploadLimits,
     Uploader,
@@ -26,6 +26,7 @@ use super::job_client::{JobClient, JobRpcError};
 use super::metrics::MigrationMetrics;
 use super::staging::StagingArea;
 use super::target;
+use crate::probe;
 
 /// How often finished parts are recorded in the job, as one batch.
 const RECORD_INTERVAL: Duration = Duration::from_millis(250);

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_env::failpoints::{Failpoints, probe};
+use flotilla_env::failpoints::Failpoints;
 use flotilla_env::histogram::{Histogram, HistogramSnapshot};
 use flotilla_proto::kv_v1::txn::{AttemptId, IntentId, LockConflict, Prepare};
 use flotilla_proto::kv_v1::{Code, Reply};
@@ -25,6 +25,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::admission::Admission;
+use crate::probe;
 
 /// How often a ticket behind another checks whether it still has to wait.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(250);

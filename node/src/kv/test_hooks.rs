@@ -1,11 +1,12 @@
 //! The simulator's coverage probes and injected bugs on the data path. In production they do nothing.
 
-use flotilla_env::failpoints::{Failpoints, probe};
+use flotilla_env::failpoints::Failpoints;
 use flotilla_proto::kv_v1::{Code, Reply};
 use flotilla_shardkv::api::{LockMode, Query, QueryResult};
 use flotilla_types::{NodeId, Wire, mutants};
 
 use super::command_router::RoutedCommand;
+use crate::probe;
 
 #[derive(Clone)]
 pub(super) struct TestHooks {

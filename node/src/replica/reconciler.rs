@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::Environment;
-use flotilla_env::failpoints::{failpoint, probe};
+use flotilla_env::failpoints::failpoint;
 use flotilla_raft_store::{Group, Role};
 use flotilla_types::StateMachine;
 use flotilla_types::limits::SHARDS_MAX;
@@ -30,6 +30,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tracing::debug;
 
 use crate::BACKOFF;
+use crate::probe;
 
 /// The maximum number of concurrent actions of one group: a move of every possible shard, plus the other
 /// actions. The executor applies its own, tighter limits to network transfers.

@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use flotilla_cloud_migration::{RestoreRecord, restore};
-use flotilla_env::failpoints::probe;
 use flotilla_proto::ctrl_v1::{Code as CtrlCode, Registry, Report, ShardConfig};
 use flotilla_proto::kv_v1::{Chunk, TransferCursor, TransferPhase, TransferReply};
 use flotilla_raft_store::{Group, ReplicaId};
@@ -22,6 +21,7 @@ use crate::controller::client::ControllerClient;
 use crate::controller::topology::Topology;
 use crate::kv::command_router::CommandRouter;
 use crate::kv::expiry::ExpiryPacer;
+use crate::probe;
 use crate::replica::reconciler::{ActionError, ActionExecutor};
 
 /// How long one `AwaitRestore` action waits before it fails and is started again.

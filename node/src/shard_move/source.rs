@@ -1,7 +1,6 @@
 //! The source group's side of a move: serves `GetShardsData` and `DeleteShardsData`.
 
 use flotilla_env::Environment;
-use flotilla_env::failpoints::probe;
 use flotilla_proto::kv_v1::{
     Code, DeleteShardsDataRequest, DeleteShardsDataResponse, GetShardsDataRequest, GetShardsDataResponse,
     Reply, TransferPhase, TransferReply, command,
@@ -14,6 +13,7 @@ use flotilla_types::{ConfigNum, GroupId, ShardId, Wire};
 
 use super::ShardMoves;
 use crate::kv::reply::{commit, leader_hint};
+use crate::probe;
 
 /// Serves the requests of target groups. Cheap to clone.
 ///

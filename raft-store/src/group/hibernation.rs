@@ -22,7 +22,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_env::failpoints::probe;
 use flotilla_types::{MemberId, StateMachine};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, ServerState};
@@ -33,6 +32,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use super::Group;
 use super::heartbeat::next_tick;
 use crate::ids::ReplicaId;
+use crate::probe;
 use crate::raft_types::{LogId, Raft, StoredMembership, Vote};
 use crate::transport::leader_check::sender::Check;
 use crate::transport::peer_client::PeerClients;

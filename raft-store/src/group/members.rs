@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use flotilla_env::failpoints::probe;
 use flotilla_types::{MemberId, StateMachine};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, InitializeError, RaftError};
@@ -17,6 +16,7 @@ use super::{Group, log_reversion};
 use crate::error::MembershipError;
 use crate::ids::Peer;
 use crate::log::replica_log::{ReplicaLog, next_index};
+use crate::probe;
 use crate::raft_types::{C, Raft};
 use crate::transport::peer_client::PeerClients;
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use flotilla_env::failpoints::{Failpoints, probe};
+use flotilla_env::failpoints::Failpoints;
 use flotilla_types::MemberId;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -11,6 +11,7 @@ use tokio::sync::watch;
 
 use super::quorum::QuorumTracker;
 use crate::error::LeaderInfo;
+use crate::probe;
 use crate::raft_types::{C, LogId, Raft};
 use crate::state::view::StorageFailure;
 

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use flotilla_env::failpoints::{Failpoints, probe};
+use flotilla_env::failpoints::Failpoints;
 use flotilla_proto::raft_v1 as pb;
 use flotilla_types::WriteOp;
 use flotilla_types::mutants::{self, Mutant};
@@ -30,6 +30,7 @@ use super::writer::{Completion, LogOp, LogWriter};
 use crate::convert;
 use crate::error::StoreError;
 use crate::ids::ReplicaId;
+use crate::probe;
 use crate::raft_types::{Entry, LogId, Payload, Vote};
 use crate::replica_budgets::{ReplicaBudgets, ReplicaShare};
 

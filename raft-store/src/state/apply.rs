@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_env::failpoints::probe;
 use flotilla_proto::raft_v1 as pb;
 use flotilla_types::{EngineError, StateMachine, Txn, Wire};
 use openraft::storage::EntryResponder;
@@ -23,6 +22,7 @@ use super::view::{AppliedPosition, AppliedView, Replica, STATE_MACHINE_KEYS, Sta
 use crate::blocking::blocking;
 use crate::invariants;
 use crate::log::keys::LogKey;
+use crate::probe;
 use crate::raft_types::{C, Commands, Payload, Responses, StoredMembership};
 
 /// An apply batch takes no more entries once it has reached this size, or `BATCH_ENTRIES_MAX` entries.

@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotilla_env::failpoints::probe;
 use flotilla_proto::raft_v1 as pb;
 use flotilla_types::mutants::{self, Mutant};
 use flotilla_types::{EngineError, StateMachine};
@@ -23,6 +22,7 @@ use crate::error::StoreError;
 use crate::files::{FileSystem, sync_parent_dir, write_durably};
 use crate::invariants;
 use crate::log::record::{decode_record, encode_record};
+use crate::probe;
 use crate::raft_types::SnapshotMeta;
 
 /// The file in a snapshot's directory that holds its last log id and membership.

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use flotilla_checker::history::Fault;
 use flotilla_client::Client;
-use flotilla_env::failpoints::probe;
 use flotilla_node::Node;
+use flotilla_node::probe;
 use flotilla_shardkv::api::{Query, QueryResult, ShardPhase, ShardStatus};
 use flotilla_types::{GroupId, ShardId};
 use parking_lot::Mutex;

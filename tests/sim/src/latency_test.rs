@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_client::Client;
-use flotilla_env::failpoints::probe;
 use flotilla_node::NodeSettings;
+use flotilla_node::probe;
 use flotilla_proto::kv_v1::{MoveProgress, ReplicaStatus};
 use flotilla_types::{GroupId, ShardId, shard_of_key};
 use parking_lot::Mutex;

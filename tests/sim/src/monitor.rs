@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_checker::history::HistoryLine;
-use flotilla_env::failpoints::probe;
+use flotilla_node::probe;
 use flotilla_workload::HistorySink as _;
 use futures::FutureExt as _;
 use tokio::sync::Notify;

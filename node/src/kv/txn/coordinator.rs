@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_env::failpoints::{failpoint, probe};
+use flotilla_env::failpoints::failpoint;
 use flotilla_proto::kv_v1::command::{self, TxnResult};
 use flotilla_proto::kv_v1::txn::{AttemptId, Commit, Prepare, Vote};
 use flotilla_proto::kv_v1::txn_step::Kind;
@@ -30,6 +30,7 @@ use super::routing::StepLimits;
 use super::{Transactions, count, missing_result};
 use crate::kv::command_router::{CommandRouter, RoutedCommand};
 use crate::kv::reply::{invalid, read_refusal, timed_out};
+use crate::probe;
 
 /// How long a `Prepare` of a parallel attempt waits for locks.
 const PARALLEL_LOCK_WAIT: Duration = Duration::from_millis(5);

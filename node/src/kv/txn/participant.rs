@@ -1,6 +1,6 @@
 //! Executes the steps that coordinators and recoveries send to a shard, and serves `TxnService`.
 
-use flotilla_env::failpoints::{failpoint, probe};
+use flotilla_env::failpoints::failpoint;
 use flotilla_proto::kv_v1::command::{self, TxnResult};
 use flotilla_proto::kv_v1::txn::{Inquire, Prepare, ReadVote, Verdict, Vote};
 use flotilla_proto::kv_v1::txn_service_server::TxnService;
@@ -24,6 +24,7 @@ use super::{StepResult, missing_result};
 use crate::kv::command_router::{CommandRouter, TIMEOUT_MAX};
 use crate::kv::read::read;
 use crate::kv::reply::{applied_reply, invalid, wrong_leader};
+use crate::probe;
 
 /// The timeout that a `Prepare` passes to the write throttle, which delays it by at most half of that.
 const THROTTLE_TIME: Duration = Duration::from_millis(200);

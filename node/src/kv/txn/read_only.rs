@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_env::failpoints::probe;
 use flotilla_proto::kv_v1::txn::ReadVote;
 use flotilla_proto::kv_v1::txn_step::Kind;
 use flotilla_proto::kv_v1::{Code, ReadRound, Reply, Txn};
@@ -21,6 +20,7 @@ use futures::stream::{FuturesUnordered, TryStreamExt};
 use super::coordinator::{Request, from_participant, overloaded};
 use super::routing::StepLimits;
 use super::{count, missing_result};
+use crate::probe;
 
 /// How long the rounds after the first wait for locks. On a hot key, each would otherwise wait for the whole
 /// queue, only to find that the key has changed. The first waits long, so that a transaction takes no locks

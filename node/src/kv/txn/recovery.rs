@@ -7,7 +7,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use flotilla_env::failpoints::probe;
 use flotilla_proto::kv_v1::txn::{AttemptId, Decision, Finish, Inquire, IntentId, Resolution, Verdict};
 use flotilla_proto::kv_v1::txn_step::Kind;
 use flotilla_raft_store::Group;
@@ -22,6 +21,7 @@ use tokio::time::{Instant, sleep_until};
 use super::count;
 use super::routing::StepLimits;
 use crate::kv::command_router::CommandRouter;
+use crate::probe;
 
 /// The interval between two looks at the group. What is open at both is resolved.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

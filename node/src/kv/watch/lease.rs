@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_env::failpoints::{Failpoints, probe};
+use flotilla_env::failpoints::Failpoints;
 use flotilla_proto::kv_v1::command::{Kind, Tick};
 use flotilla_proto::kv_v1::feed::{FeedPosition, RenewFeeds};
 use flotilla_proto::kv_v1::{Command, Reply};
@@ -14,6 +14,7 @@ use tokio::time::sleep_until;
 
 use super::WatchedGroup;
 use crate::kv::reply::commit;
+use crate::probe;
 use crate::replica::{HostedReplica, Replicas};
 
 /// How often a node looks for feeds whose lease is over.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_env::failpoints::{Failpoints, failpoint, probe};
+use flotilla_env::failpoints::{Failpoints, failpoint};
 use flotilla_proto::kv_v1::feed::{ChangesQuery, Event, FeedPosition, RenewFeeds, ShardChanges};
 use flotilla_proto::kv_v1::{Code, Reply};
 use flotilla_raft_store::Group;
@@ -18,6 +18,7 @@ use super::tail::Pass;
 use crate::kv::command_router::CommandRouter;
 use crate::kv::quota::read_local;
 use crate::kv::reply::{read_refusal, wrong_leader};
+use crate::probe;
 
 /// How long a position for "now" waits for intents if the poll itself allows less.
 const INTENT_WAIT_MIN: Duration = Duration::from_secs(1);

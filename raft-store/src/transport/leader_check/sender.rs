@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_env::failpoints::probe;
 use flotilla_env::net::ConnectionClass;
 use flotilla_proto::raft_v1 as pb;
 use flotilla_types::{MemberId, NodeId};
@@ -18,6 +17,7 @@ use tonic::{Status, Streaming};
 use super::receiver::MESSAGE_CHECKS_MAX;
 use crate::convert;
 use crate::ids::{Peer, ReplicaId};
+use crate::probe;
 use crate::raft_types::{LogId, Vote};
 use crate::transport::STREAM_IDLE_INTERVAL;
 use crate::transport::appends::sender::stream_ended_error;

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use flotilla_env::Environment;
-use flotilla_env::failpoints::{Failpoints, probe};
+use flotilla_env::failpoints::Failpoints;
 use flotilla_env::net::{CallError, ConnectionClass, GrpcService, Listener, Network, NetworkError};
+use flotilla_node::probe;
 use flotilla_node::{Node, NodeOptions, NodeSettings};
 use flotilla_raft_store::LogWriterMode;
 use flotilla_types::{ClusterId, GroupId, NodeId};

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
-use flotilla_env::failpoints::probe;
 use flotilla_raft_store::Group;
+use flotilla_raft_store::probe;
 use flotilla_raft_store::test_machine::{PUT, TestKv, command};
 use flotilla_types::MemberId;
 use tokio::time::{Instant, sleep};

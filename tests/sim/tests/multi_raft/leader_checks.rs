@@ -1,8 +1,8 @@
 //! Leader checks confirm the reads of many groups at once, but never those of a replaced leader.
 
-use flotilla_env::failpoints::probe;
 use flotilla_proto::raft_v1 as pb;
 use flotilla_proto::raft_v1::LeaderCheckResult::{Confirmed, Deposed, NoAnswer, OutOfSync};
+use flotilla_raft_store::probe;
 use flotilla_raft_store::test_machine::{PUT, Query, QueryResponse, command};
 use flotilla_types::limits::GROUPS_MAX;
 use futures::future::join_all;

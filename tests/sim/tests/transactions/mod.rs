@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use flotilla_checker::history::ByteString;
 use flotilla_client::{ErrorKind, ScanRange, WatchOptions};
-use flotilla_env::failpoints::probe;
+use flotilla_node::probe;
 use flotilla_node::recovery::Operator;
 use flotilla_sim::liveness::key_in_shard;
 use flotilla_sim::migration_workload::MigrationWorkload;
