@@ -41,7 +41,10 @@ enum PartError {
 enum AttemptOutcome {
     /// The object exists and has this ETag.
     Completed(String),
-    /// The store lost the upload or some of its parts. The next attempt lists the parts again.
+    /// The store refused to complete the upload. The next attempt lists the parts and sends the missing ones.
+    NotCompleted(RequestFailure),
+    /// The store refused a part because the upload does not exist. The next attempt creates a new upload. A
+    /// listing may not show the loss: it can be denied, and SeaweedFS lists a lost upload as an empty one.
     UploadLost(RequestFailure),
 }
 
@@ -92,16 +95,24 @@ impl FileUpload<'_> {
             }
             let failure = match Box::pin(self.send_missing_and_complete(&upload, etags)).await? {
                 AttemptOutcome::Completed(etag) => return Ok((etag, reused_bytes)),
-                AttemptOutcome::UploadLost(failure) => failure,
+                AttemptOutcome::NotCompleted(failure) => {
+                    resume = Some(ResumeState {
+                        upload_id: upload.clone(),
+                        part_bytes: self.part_bytes,
+                        parts: BTreeMap::new(),
+                    });
+                    failure
+                }
+                AttemptOutcome::UploadLost(failure) => {
+                    resume = None;
+                    failure
+                }
             };
             upload_attempts += 1;
             if upload_attempts >= UPLOAD_ATTEMPTS_MAX {
                 return Err(self.to_error(failure, &S3Op::Complete { upload: &upload }));
             }
             self.events.retried(failure.class);
-            // The next attempt lists the parts that the store still has and uploads the others.
-            resume =
-                Some(ResumeState { upload_id: upload, part_bytes: self.part_bytes, parts: BTreeMap::new() });
         }
     }
 
@@ -190,7 +201,7 @@ impl FileUpload<'_> {
         match sent {
             Ok(sent) => etags.extend(sent),
             Err(PartError::Store(failure)) if failure.class == FailureClass::NoSuchUpload => {
-                return self.check_already_completed(failure).await;
+                return self.check_already_completed(AttemptOutcome::UploadLost(failure)).await;
             }
             Err(PartError::Store(failure)) => {
                 return Err(self.to_error(failure, &S3Op::Part { upload, number: 0 }));
@@ -305,7 +316,7 @@ impl FileUpload<'_> {
                 }
                 // Either an earlier attempt succeeded and its response was lost, or the store lost parts.
                 FailureClass::NoSuchUpload | FailureClass::NoSuchKey | FailureClass::ChecksumMismatch => {
-                    return self.check_already_completed(failure).await;
+                    return self.check_already_completed(AttemptOutcome::NotCompleted(failure)).await;
                 }
                 _ => return Err(self.to_error(failure, &op)),
             }
@@ -316,10 +327,10 @@ impl FileUpload<'_> {
     /// Distinguishes an upload that was already completed, whose object exists, from one that the store lost.
     async fn check_already_completed(
         &self,
-        failure: RequestFailure,
+        otherwise: AttemptOutcome,
     ) -> Result<AttemptOutcome, ObjstoreError> {
         let etag = self.uploader.existing_etag(self.job, &self.hasher).await?;
-        Ok(etag.map_or(AttemptOutcome::UploadLost(failure), AttemptOutcome::Completed))
+        Ok(etag.map_or(otherwise, AttemptOutcome::Completed))
     }
 
     /// Checks that the object exists with the expected size and ETag.

@@ -10,7 +10,7 @@ use crate::support::{
     EventRecorder, MODES, Mode, assert_cancels_at_once, fast_retries, job, limits, open, open_with,
     random_bytes, recorder, upload_and_verify,
 };
-use flotilla_objstore::{FailureClass, RequestOptions, UploadLimits, Uploader};
+use flotilla_objstore::{FailureClass, RequestOptions, ResumeState, UploadLimits, Uploader};
 use tokio_util::sync::CancellationToken;
 
 const PART_BYTES: usize = 100_000;
@@ -197,6 +197,24 @@ async fn lost_upload_is_restarted() {
         assert!(events.retries.lock().contains(&FailureClass::NoSuchUpload), "{mode:?}");
         assert!(fake.store.lock().uploads.is_empty());
     }
+}
+
+#[tokio::test]
+async fn lost_upload_is_restarted_even_if_no_listing_shows_the_loss() {
+    let fake = crate::support::fake_s3::start().await;
+    let dir = tempfile::tempdir().unwrap();
+    let proxy = crate::support::proxy::start(&fake.endpoint, |request| {
+        let lists_parts = request.method == "GET" && request.query.contains("uploadId");
+        if lists_parts { Fault::Status(403, "AccessDenied") } else { Fault::Pass }
+    })
+    .await;
+    let uploader = Uploader::new(open(Mode::Bucket, &proxy.endpoint).await, limits(PART_BYTES as u64, 2));
+    let mut job = job(dir.path(), "m1-a1/f.kvd", &random_bytes(PART_BYTES * 2));
+    job.resume =
+        Some(ResumeState { upload_id: "lost".to_owned(), part_bytes: PART_BYTES as u64, parts: [].into() });
+    upload_and_verify(&uploader, &job, &recorder()).await;
+    assert!(proxy.faults_injected() > 0, "no listing was denied");
+    assert!(fake.store.lock().uploads.is_empty());
 }
 
 #[tokio::test]
