@@ -18,7 +18,7 @@ use bytes::Bytes;
 use flotilla_env::Random;
 use flotilla_gateway::{Call, Error};
 use flotilla_types::ShardId;
-use flotilla_types::executor::prefix_end;
+use flotilla_types::engine::prefix_end;
 use flotilla_types::limits::SHARDS_MAX;
 use flotilla_types::slot::shard_of_range;
 use futures::future::BoxFuture;
