@@ -13,6 +13,15 @@ use crate::error::{Error, Reason};
 /// The time limit of a call that has no deadline.
 pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 
+/// What [`Call::scan_permit`] waits for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum WaitFor {
+    /// Only the permit.
+    Permit,
+    /// Also free memory in the connection's quota.
+    PermitAndMemory,
+}
+
 /// The context of one call. Cheap to clone.
 #[derive(Clone)]
 pub struct Call {
@@ -61,15 +70,14 @@ impl Call {
         Err(Error::new(Reason::Overloaded, message))
     }
 
-    /// Waits for a permit to read a page of keys, and if `needs_memory` also for memory. It does not keep a
-    /// permit while it waits for memory.
+    /// Waits for a permit to read a page of keys. It does not keep a permit while it waits for memory.
     ///
     /// # Errors
     /// Fails with [`Reason::Overloaded`] if the wait takes too long.
-    pub async fn scan_permit(&self, needs_memory: bool, deadline: Instant) -> Result<Permit<'_>, Error> {
+    pub async fn scan_permit(&self, wait_for: WaitFor, deadline: Instant) -> Result<Permit<'_>, Error> {
         loop {
             let permit = self.permit(Work::GatewayScan, deadline).await?;
-            if !needs_memory || self.quota.has_memory(0) {
+            if wait_for == WaitFor::Permit || self.quota.has_memory(0) {
                 return Ok(permit);
             }
             drop(permit);

@@ -43,7 +43,7 @@ mod tests;
 mod translate;
 mod watch;
 
-pub use call::{Call, TIMEOUT_DEFAULT};
+pub use call::{Call, TIMEOUT_DEFAULT, WaitFor};
 pub use error::{ERROR_DESCRIPTORS, Error, OUTCOME_METADATA, REASON_METADATA, Reason};
 pub use gateway::{Gateway, GatewayMetrics, GatewayOptions, Size};
 pub use grpc::KvService;

@@ -17,7 +17,7 @@ use flotilla_types::limits::{KEY_BYTES_MAX, SCAN_BYTES_MAX};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use tokio::time::Instant;
 
-use crate::call::Call;
+use crate::call::{Call, WaitFor};
 use crate::error::Error;
 use crate::gateway::{Gateway, Size};
 
@@ -114,7 +114,8 @@ impl Scan {
         call.caller.check_range(Permission::Read, &self.start, &self.end)?;
         let _in_flight = self.gateway.begin_on_keys(deadline).await?;
         // Only a new scan needs memory to start.
-        let _permit = call.scan_permit(self.rows.is_none(), deadline).await?;
+        let wait_for = if self.rows.is_none() { WaitFor::PermitAndMemory } else { WaitFor::Permit };
+        let _permit = call.scan_permit(wait_for, deadline).await?;
         let mut entries = Vec::new();
         while entries.is_empty() && self.fill(deadline).await? {
             entries = self.take_entries(deadline).await?;

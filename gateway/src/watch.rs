@@ -18,7 +18,7 @@ use futures::stream::{self, BoxStream, StreamExt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::call::{Call, TIMEOUT_DEFAULT};
+use crate::call::{Call, TIMEOUT_DEFAULT, WaitFor};
 use crate::error::{Error, Reason};
 use crate::gateway::Gateway;
 use crate::scan::{RESERVED_BYTES_MAX, check_bounds, intersect};
@@ -186,7 +186,9 @@ impl Watcher {
         let (call, events_max) = (self.call.clone(), self.events_max);
         let _permit = match self.cursor {
             None => {
-                Some(call.scan_permit(self.reservation.is_none(), Instant::now() + TIMEOUT_DEFAULT).await?)
+                let wait_for =
+                    if self.reservation.is_none() { WaitFor::PermitAndMemory } else { WaitFor::Permit };
+                Some(call.scan_permit(wait_for, Instant::now() + TIMEOUT_DEFAULT).await?)
             }
             Some(_) => None,
         };

@@ -51,7 +51,7 @@ use super::error::OutcomeUnknown;
 use super::executor::Executor;
 use super::metrics::{RedisMetrics, Timer};
 use super::output::Output;
-use super::parser::{Parser, ProtocolError, request_bytes};
+use super::parser::{Parser, ProtocolError, Sender, request_bytes};
 use super::pipeline::{Batch, Pipeline, Ticket};
 use super::server::{NodeInfo, Server};
 use super::value::{Protocol, Value};
@@ -354,7 +354,8 @@ impl<'a> Connection<'a> {
         while !rest.is_empty() && self.can_admit() {
             self.is_authenticated = state.is_authenticated();
             let rest_bytes = rest.len();
-            match self.parser.parse(&mut rest, self.is_authenticated) {
+            let sender = if self.is_authenticated { Sender::Authenticated } else { Sender::Anonymous };
+            match self.parser.parse(&mut rest, sender) {
                 Ok(Some(arguments)) => self.admit_one(state, arguments),
                 Ok(None) => {}
                 Err(error) => self.on_protocol_error(error),

@@ -75,6 +75,15 @@ pub enum ProtocolError {
     Http,
 }
 
+/// Who sent the input.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Sender {
+    /// A client that has yet to authenticate, to which tighter limits apply.
+    Anonymous,
+    /// A client that has authenticated, or does not need to.
+    Authenticated,
+}
+
 /// What the next bytes must be.
 #[derive(Clone, Copy, Debug, Default)]
 enum Expected {
@@ -105,14 +114,10 @@ impl Parser {
     ///
     /// # Errors
     /// Fails if the input is malformed or exceeds a limit. The parser must not be used afterwards.
-    pub fn parse(
-        &mut self,
-        input: &mut &[u8],
-        is_authenticated: bool,
-    ) -> Result<Option<Vec<Bytes>>, ProtocolError> {
+    pub fn parse(&mut self, input: &mut &[u8], sender: Sender) -> Result<Option<Vec<Bytes>>, ProtocolError> {
         while !input.is_empty() {
             match self.expected {
-                Expected::Request | Expected::Length => self.read_line(input, is_authenticated)?,
+                Expected::Request | Expected::Length => self.read_line(input, sender)?,
                 Expected::Argument(length) => self.read_argument(input, length)?,
             }
             if let (0, Some(name)) = (self.arguments_missing, self.arguments.first()) {
@@ -134,7 +139,7 @@ impl Parser {
         }
     }
 
-    fn read_line(&mut self, input: &mut &[u8], is_authenticated: bool) -> Result<(), ProtocolError> {
+    fn read_line(&mut self, input: &mut &[u8], sender: Sender) -> Result<(), ProtocolError> {
         let end = input.iter().position(|byte| *byte == b'\n');
         let (line, rest) = input.split_at(end.unwrap_or(input.len()));
         *input = rest.get(1..).unwrap_or_default();
@@ -146,18 +151,18 @@ impl Parser {
             });
         }
         if end.is_some() && self.partial.is_empty() {
-            return self.on_line(line, is_authenticated);
+            return self.on_line(line, sender);
         }
         self.partial.extend_from_slice(line);
         if end.is_none() {
             return Ok(());
         }
         let line = take(&mut self.partial);
-        self.on_line(&line, is_authenticated)
+        self.on_line(&line, sender)
     }
 
     /// Handles a complete line, which lacks its final `\n`.
-    fn on_line(&mut self, line: &[u8], is_authenticated: bool) -> Result<(), ProtocolError> {
+    fn on_line(&mut self, line: &[u8], sender: Sender) -> Result<(), ProtocolError> {
         let number = |digits: &[u8]| digits.strip_suffix(b"\r").and_then(parse_integer);
         match (self.expected, line) {
             (Expected::Request, [b'*', digits @ ..]) => {
@@ -165,7 +170,7 @@ impl Parser {
                 let length = number(digits).and_then(|length| usize::try_from(length.max(0)).ok());
                 let length = length.filter(|length| *length <= ARRAY_LENGTH_MAX);
                 let length = length.ok_or(ProtocolError::InvalidArrayLength)?;
-                if length > UNAUTHENTICATED_ARRAY_LENGTH_MAX && !is_authenticated {
+                if length > UNAUTHENTICATED_ARRAY_LENGTH_MAX && sender == Sender::Anonymous {
                     return Err(ProtocolError::UnauthenticatedArrayLength);
                 }
                 if length > 0 {
@@ -178,7 +183,7 @@ impl Parser {
                 let length = number(digits).and_then(|length| usize::try_from(length).ok());
                 let length = length.filter(|length| *length <= STRING_BYTES_MAX);
                 let length = length.ok_or(ProtocolError::InvalidStringLength)?;
-                if length > UNAUTHENTICATED_STRING_BYTES_MAX && !is_authenticated {
+                if length > UNAUTHENTICATED_STRING_BYTES_MAX && sender == Sender::Anonymous {
                     return Err(ProtocolError::UnauthenticatedStringLength);
                 }
                 if self.arguments_bytes + length + ARGUMENT_OVERHEAD_BYTES > REQUEST_BYTES_MAX {
@@ -286,11 +291,11 @@ mod tests {
 
     /// Returns the requests in `input` with `|` between their arguments, followed by the error if there is
     /// one. The result must not depend on how the input is split.
-    fn parse(input: &str, is_authenticated: bool) -> Vec<String> {
+    fn parse(input: &str, sender: Sender) -> Vec<String> {
         let [whole, bytewise, uneven] = [usize::MAX, 1, 5].map(|chunk_bytes| {
             let (mut parser, mut results) = (Parser::default(), Vec::new());
             for mut chunk in input.as_bytes().chunks(chunk_bytes) {
-                while let Some(result) = parser.parse(&mut chunk, is_authenticated).transpose() {
+                while let Some(result) = parser.parse(&mut chunk, sender).transpose() {
                     match result {
                         Ok(request) => results.push(String::from_utf8(request.join(&b'|')).expect("text")),
                         Err(error) => return [results, vec![error.to_string()]].concat(),
@@ -307,9 +312,9 @@ mod tests {
     fn arrays_and_inline_commands_are_parsed_and_empty_ones_skipped() {
         let input = "\r\n*0\r\n*-10\r\n*3\r\n$3\r\nSET\r\n$0\r\n\r\n$4\r\n\r\n$*\r\n  get\t \
                      k \nPING\r\n*1\r\n$4\r\nPI";
-        assert_eq!(parse(input, true), ["SET||\r\n$*", "get|k", "PING"]);
+        assert_eq!(parse(input, Sender::Authenticated), ["SET||\r\n$*", "get|k", "PING"]);
         let quoted = r#"set a"b c" "\x41\xZ\n\"\\" 'it\'s\n' """#;
-        assert_eq!(parse(&format!("{quoted}\r\n"), true), ["set|ab c|AxZ\n\"\\|it's\\n|"]);
+        assert_eq!(parse(&format!("{quoted}\r\n"), Sender::Authenticated), ["set|ab c|AxZ\n\"\\|it's\\n|"]);
     }
 
     #[test]
@@ -332,21 +337,27 @@ mod tests {
             ("host: example.com\r\nflushall\r\n", &ProtocolError::Http.to_string()),
         ];
         for (input, error) in cases {
-            assert_eq!(parse(&format!("PING\r\n{input}"), true), ["PING", error]);
+            assert_eq!(parse(&format!("PING\r\n{input}"), Sender::Authenticated), ["PING", error]);
         }
     }
 
     #[test]
     fn limits_are_tighter_before_authentication() {
-        assert!(parse("*10\r\n$16384\r\n", false).is_empty() && parse("*11\r\n$16385\r\n", true).is_empty());
-        assert_eq!(parse("*11\r\n", false), ["unauthenticated multibulk length"]);
-        assert_eq!(parse("*1\r\n$16385\r\n", false), ["unauthenticated bulk length"]);
+        assert!(
+            parse("*10\r\n$16384\r\n", Sender::Anonymous).is_empty()
+                && parse("*11\r\n$16385\r\n", Sender::Authenticated).is_empty()
+        );
+        assert_eq!(parse("*11\r\n", Sender::Anonymous), ["unauthenticated multibulk length"]);
+        assert_eq!(parse("*1\r\n$16385\r\n", Sender::Anonymous), ["unauthenticated bulk length"]);
     }
 
     #[test]
     fn announced_lengths_allocate_nothing() {
         let mut parser = Parser::default();
-        assert_eq!(parser.parse(&mut &b"*2000000000\r\n$16000000\r\nab"[..], true), Ok(None));
+        assert_eq!(
+            parser.parse(&mut &b"*2000000000\r\n$16000000\r\nab"[..], Sender::Authenticated),
+            Ok(None)
+        );
         assert!(parser.partial.capacity() < 100 && parser.arguments.capacity() < 100);
     }
 

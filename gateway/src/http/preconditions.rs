@@ -22,6 +22,15 @@ enum Tags {
     Versions(Vec<u64>),
 }
 
+/// How entity tags are compared.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Comparison {
+    /// A weak tag matches nothing.
+    Strong,
+    /// A weak tag matches like a strong one.
+    Weak,
+}
+
 /// The preconditions of a request.
 #[derive(Debug)]
 pub(super) struct Preconditions {
@@ -43,9 +52,8 @@ pub(super) enum Plan {
 impl Preconditions {
     /// Parses the headers. A malformed one is an error, because ignoring it could overwrite data.
     pub(super) fn parse(headers: &HeaderMap) -> Result<Self, ApiError> {
-        // `If-Match` uses the strong comparison, in which a weak tag matches nothing.
-        let if_match = parse_header(headers, &IF_MATCH, false)?;
-        Ok(Self { if_match, if_none_match: parse_header(headers, &IF_NONE_MATCH, true)? })
+        let if_match = parse_header(headers, &IF_MATCH, Comparison::Strong)?;
+        Ok(Self { if_match, if_none_match: parse_header(headers, &IF_NONE_MATCH, Comparison::Weak)? })
     }
 
     /// Returns whether `If-Match` holds for a key at `version`, or for a missing key (`None`).
@@ -83,13 +91,13 @@ impl Tags {
 fn parse_header(
     headers: &HeaderMap,
     name: &HeaderName,
-    weak_matches: bool,
+    comparison: Comparison,
 ) -> Result<Option<Tags>, ApiError> {
     let lines: Vec<&[u8]> = headers.get_all(name).iter().map(HeaderValue::as_bytes).collect();
     if lines.is_empty() {
         return Ok(None);
     }
-    let tags = parse_tags(&lines.join(&b','), weak_matches).ok_or_else(|| {
+    let tags = parse_tags(&lines.join(&b','), comparison).ok_or_else(|| {
         ApiError::invalid(format!(
             "the {name} header is malformed: it must be * or a list of entity tags in double quotes, such as \
              \"7\"; send the ETag exactly as it was received"
@@ -98,7 +106,7 @@ fn parse_header(
     tags.map(Some)
 }
 
-fn parse_tags(text: &[u8], weak_matches: bool) -> Option<Tags> {
+fn parse_tags(text: &[u8], comparison: Comparison) -> Option<Tags> {
     if text.trim_ascii() == b"*" {
         return Some(Tags::Any);
     }
@@ -119,8 +127,9 @@ fn parse_tags(text: &[u8], weak_matches: bool) -> Option<Tags> {
         is_empty = false;
         // Tags are compared as strings, so "07" is not the tag of version 7.
         let version = str::from_utf8(tag).ok().and_then(|tag| tag.parse::<u64>().ok());
-        let can_match =
-            |version: &u64| version.to_string().as_bytes() == tag && (weak.is_none() || weak_matches);
+        let can_match = |version: &u64| {
+            version.to_string().as_bytes() == tag && (weak.is_none() || comparison == Comparison::Weak)
+        };
         versions.extend(version.filter(can_match));
     }
     // An empty header is most likely an unset variable in a script.

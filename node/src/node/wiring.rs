@@ -9,7 +9,7 @@ use std::sync::Arc;
 use flotilla_env::Environment;
 use flotilla_raft_store::{RaftServer, Store};
 use flotilla_redis::{NodeInfo, RedisServer};
-use flotilla_server::auth::Access;
+use flotilla_server::auth::{Access, Enforcement};
 use flotilla_server::metrics::RequestMetrics;
 use flotilla_server::quota::NodeQuota;
 use flotilla_server::redis_listener::RedisListener;
@@ -116,7 +116,7 @@ impl Wiring {
             NodeIdentity { cluster, node, disk, process, address, peer_address, redis_address, version };
         let replicas = Replicas::default();
         let topology = Topology::open(store.disk().clone(), &options.dir)?;
-        let access = Access::new(options.enforce_access);
+        let access = Access::new(if options.enforce_access { Enforcement::On } else { Enforcement::Off });
         env.tls.iter().for_each(|tls| access.guard_dialer(tls));
         topology.enforce_with(access.clone());
         register::mark_if_unregistered(&identity, &topology);

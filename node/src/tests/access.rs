@@ -7,7 +7,7 @@ use flotilla_proto::ctrl_v1::AccessRules;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Code, CommandRequest, Get, Op};
 use flotilla_raft_store::{Disk, RocksDisk, RocksOptions};
-use flotilla_server::auth::{Access, Login};
+use flotilla_server::auth::{Access, Enforcement, Login};
 
 use super::cluster::TestCluster;
 use crate::controller::topology::Topology;
@@ -27,7 +27,7 @@ fn revoked_root_certificate_stays_refused_after_the_rules_are_lost() {
     let disk: Arc<dyn Disk> = Arc::new(RocksDisk::new(&RocksOptions::default()));
     let restart = || {
         let topology = Topology::open(disk.clone(), dir.path()).unwrap();
-        let access = Access::new(true);
+        let access = Access::new(Enforcement::On);
         topology.enforce_with(access.clone());
         (topology, access)
     };

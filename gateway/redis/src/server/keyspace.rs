@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use flotilla_gateway::{Call, Error, Gateway, Reason, Size};
+use flotilla_gateway::{Call, Error, Gateway, Reason, Size, WaitFor};
 use flotilla_proto::kv_v1::ShardPhase;
 use flotilla_proto::v1;
 use flotilla_server::auth::audit;
@@ -163,7 +163,7 @@ pub(super) async fn count_keys(gateway: &Gateway, call: &Call) -> Result<u64, Va
 async fn stored_keys(gateway: &Gateway, call: &Call) -> Result<u64, Error> {
     let deadline = call.deadline();
     let _in_flight = gateway.begin(deadline).await?;
-    let _permit = call.scan_permit(false, deadline).await?;
+    let _permit = call.scan_permit(WaitFor::Permit, deadline).await?;
     let status = gateway.client(Size::Large, deadline)?.status().await;
     let replicas = status.nodes.iter().flat_map(|node| &node.response).flat_map(|node| &node.replicas);
     let mut newest = BTreeMap::new();

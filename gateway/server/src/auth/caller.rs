@@ -12,10 +12,10 @@ use http::header::{AUTHORIZATION, CONNECTION};
 use http::{Extensions, HeaderMap};
 use tonic::Status;
 
-use crate::auth::Access;
 use crate::auth::credential::{CLIENT_ADDRESS, Credential, ON_BEHALF_OF};
 use crate::auth::policy::{Policy, Rights, forbidden};
 use crate::auth::table::Level;
+use crate::auth::{Access, Enforcement};
 
 /// The number of bytes of a key that a denial quotes.
 const QUOTED_BYTES_MAX: usize = 64;
@@ -74,17 +74,22 @@ impl Principal {
 impl Caller {
     /// Returns the caller for work that the node does on its own account. It may do everything.
     pub fn unrestricted() -> Self {
-        Self::open(true, None)
+        Self::open_node(None)
     }
 
     /// Returns a caller who passes no check, even on a node that does not enforce access control.
     pub fn nobody() -> Self {
-        Self::anonymous(&Access::new(true))
+        Self::anonymous(&Access::new(Enforcement::On))
     }
 
-    /// Returns a caller on a node that does not enforce access control.
-    pub(crate) fn open(is_node: bool, address: Option<SocketAddr>) -> Self {
-        Self { principal: None, is_node, address }
+    /// Returns a client of a node that does not enforce access control.
+    pub(crate) fn open(address: Option<SocketAddr>) -> Self {
+        Self { principal: None, is_node: false, address }
+    }
+
+    /// Returns a peer of a node that does not enforce access control.
+    pub(crate) fn open_node(address: Option<SocketAddr>) -> Self {
+        Self { principal: None, is_node: true, address }
     }
 
     /// Returns the caller of a public route, who passes no check.

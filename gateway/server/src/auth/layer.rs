@@ -41,7 +41,8 @@ impl Access {
             return Err(forbidden("a web page must not call a gRPC port; send the request from a server"));
         }
         if !self.0.enforce {
-            return Ok((Caller::open(is_node, address), level));
+            let caller = if is_node { Caller::open_node(address) } else { Caller::open(address) };
+            return Ok((caller, level));
         }
         if level == Level::Public {
             return Ok((Caller::anonymous(self), level));

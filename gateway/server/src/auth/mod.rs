@@ -68,6 +68,15 @@ pub enum Login<'a> {
     Certificate(&'a Certificate),
 }
 
+/// Whether a node enforces access control.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Enforcement {
+    /// Callers need credentials and roles.
+    On,
+    /// Every caller is an admin.
+    Off,
+}
+
 /// The access control of one node. Cheap to clone.
 #[derive(Clone)]
 pub struct Access(Arc<Shared>);
@@ -81,12 +90,12 @@ struct Shared {
 }
 
 impl Access {
-    /// Creates the access control of a node. If `enforce` is false, every caller is an admin. Otherwise only
-    /// `root` and nodes are admitted until [`Self::set_rules`] is called.
-    pub fn new(enforce: bool) -> Self {
+    /// Creates the access control of a node. If it is enforced, only `root` and nodes are admitted until
+    /// [`Self::set_rules`] is called.
+    pub fn new(enforcement: Enforcement) -> Self {
         let policy = watch::Sender::new(Policy::default());
         Self(Arc::new(Shared {
-            enforce,
+            enforce: enforcement == Enforcement::On,
             policy,
             dialer: OnceLock::new(),
             denials: Default::default(),
@@ -142,7 +151,7 @@ impl Access {
     /// Returns the caller of a connection from `address` that has not logged in. It passes no check, unless
     /// the node does not enforce access control.
     pub fn anonymous(&self, address: Option<SocketAddr>) -> Caller {
-        if self.0.enforce { Caller::anonymous(self) } else { Caller::open(false, address) }
+        if self.0.enforce { Caller::anonymous(self) } else { Caller::open(address) }
     }
 
     /// Returns the caller that `login` identifies, for a protocol that does not pass through the layer.
@@ -154,7 +163,7 @@ impl Access {
     pub fn authenticate(&self, login: Login<'_>, address: Option<SocketAddr>) -> Result<Caller, Status> {
         const ACTION: &str = "authenticate";
         if !self.0.enforce {
-            return Ok(Caller::open(false, address));
+            return Ok(Caller::open(address));
         }
         let (credential, user) = match login {
             Login::Token { user, token } => (Credential::token(token), user),

@@ -44,7 +44,7 @@ fn key_and_range_checks_agree_with_testing_every_key() {
         let (first, second) = ([pick(), pick(), pick()], [pick(), pick(), (Permission::Write, &b""[..])]);
         let mut rules = rules(&[("first", &first), ("second", &second)]);
         rules.users[0].roles.push("second".to_owned());
-        let access = Access::new(true);
+        let access = Access::new(Enforcement::On);
         access.set_rules(&rules);
         let caller = caller(&access, "first");
         let is_readable = |key: &Vec<u8>| first.iter().chain(&second[..2]).any(|(_, it)| key.starts_with(it));

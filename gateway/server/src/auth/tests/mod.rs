@@ -14,7 +14,7 @@ use tonic::{Code, Status};
 use tower::ServiceExt;
 
 use crate::Port;
-use crate::auth::{Access, Caller, Login, Permission};
+use crate::auth::{Access, Caller, Enforcement, Login, Permission};
 
 const REVOKED_SERIAL: &str = "bad";
 const REMOVED_NODE: u64 = 9;
@@ -36,7 +36,7 @@ fn rules(users: &[(&str, &[(Permission, &[u8])])]) -> AccessRules {
 
 /// Returns a node's access control, with one user of each kind. Nodes 2 and 9 have left, and 2 is back.
 fn secure() -> Access {
-    let access = Access::new(true);
+    let access = Access::new(Enforcement::On);
     access.set_rules(&rules(&[
         ("admin", &[(Permission::Admin, b"")]),
         ("both", &[(Permission::Read, b""), (Permission::Write, b"")]),

@@ -122,7 +122,7 @@ fn table_lists_each_rpc_exactly_once() {
 
 #[tokio::test]
 async fn every_rpc_admits_exactly_the_callers_that_it_should() {
-    let (access, open) = (secure(), Access::new(false));
+    let (access, open) = (secure(), Access::new(Enforcement::Off));
     for (path, needed) in expected_ranks() {
         for (credentials, rank) in CALLERS {
             let direct = call(&access, Port::Client, credentials.request(&path)).await.map(drop);
@@ -184,7 +184,7 @@ async fn path_without_a_rule_is_not_served_even_to_root_or_on_an_open_node() {
         "/API/cloud-migration",
         "/assets/../api/move",
     ];
-    for access in [secure(), Access::new(false)] {
+    for access in [secure(), Access::new(Enforcement::Off)] {
         let send = async |port, path| call(&access, port, As::User("root").request(path)).await.map(drop);
         for path in paths {
             assert_eq!(send(Port::Client, path).await, Err(Unimplemented), "{path}");
@@ -233,7 +233,7 @@ async fn bad_token_does_not_fall_back_to_the_certificate() {
 
 #[tokio::test]
 async fn node_without_rules_admits_only_root_and_nodes() {
-    let access = Access::new(true);
+    let access = Access::new(Enforcement::On);
     let send = async |credentials: As| call(&access, Port::Client, credentials.request(GET)).await.map(drop);
     assert_eq!([send(As::User("root")).await, send(As::Node(1)).await], [Ok(()); 2]);
     assert_eq!([send(As::User("admin")).await, send(As::Token("admin")).await], [Err(Unavailable); 2]);
