@@ -113,7 +113,7 @@ impl From<ClientError> for Error {
             // The other errors mean that another node does not accept this one.
             _ => {
                 let message = format!(
-                    "another node refused the call that this node made for the request, which had no effect: retry \
+                    "this node forwarded the request, but another node refused it, so it had no effect: retry \
                      on another node. The cause concerns this node, not your credentials: {error}"
                 );
                 return Self::new(Reason::Unavailable, message);

@@ -156,7 +156,7 @@ impl Paths {
 
     async fn probe_direct(self, address: Arc<str>, class: ConnectionClass) -> Result<(), Status> {
         if !self.may_connect(&address) {
-            return Err(Status::unavailable("the client connects only to its endpoints"));
+            return Err(Status::unavailable("not tried, because the relay option is set to always"));
         }
         let cluster = self.probe(Path::Direct, &address, class).await?.into_inner().cluster;
         let [(_, named_cluster), _] = &self.0.identity;

@@ -19,7 +19,7 @@ use crate::txn::CtrlerTxn;
 
 /// Applies one change. Writes nothing if the rules already are as requested.
 pub(crate) fn change(txn: &mut CtrlerTxn<'_, '_, '_>, request: &AccessChange, now_ms: u64) -> CommandResult {
-    let unknown = || Refusal::invalid("change: it is missing or unknown; set one of its fields");
+    let unknown = || Refusal::invalid("change: the request names no known change to users or roles; set one");
     let change = request.change.as_ref().ok_or_else(unknown)?;
     if matches!(change, Change::ImportRules(_)) && !txn.latest_restore.as_ref().is_some_and(|it| it.is_open())
     {
