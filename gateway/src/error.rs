@@ -1,6 +1,7 @@
 //! The error of a gateway operation, and its form as a gRPC status.
 
 use flotilla_client::{AdminCode, ClientError, Code, ErrorKind};
+use flotilla_proto::identity::Rejection;
 pub use flotilla_proto::v1::ErrorReason as Reason;
 use tonic::Status;
 use tonic::metadata::{MetadataMap, MetadataValue};
@@ -145,7 +146,9 @@ impl From<Error> for Status {
         metadata.insert(OUTCOME_METADATA, MetadataValue::from_static(outcome));
         let details =
             ErrorDetails::with_error_info(reason, ERROR_DOMAIN, [("outcome".to_owned(), outcome.to_owned())]);
-        Self::with_error_details_and_metadata(error.code(), error.message, details, metadata)
+        let is_denial = matches!(error.reason, Reason::Unauthenticated | Reason::PermissionDenied);
+        let status = Self::with_error_details_and_metadata(error.code(), error.message, details, metadata);
+        if is_denial { Rejection::Denied.mark(status) } else { status }
     }
 }
 

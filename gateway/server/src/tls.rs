@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use flotilla_env::tls::{
     self, Accepted, Certificate, ClientAuth, HandshakeFailure, Socket, Subject, Tls, buffered,
 };
+use flotilla_proto::identity::Rejection;
 use http::header::{CONNECTION, CONTENT_TYPE};
 use http::{HeaderValue, Request, Response, StatusCode};
 use hyper::body::Incoming;
@@ -94,10 +95,7 @@ async fn refuse(socket: Box<dyn Socket>, version: HttpVersion, reason: String, r
     let service = hyper::service::service_fn(move |request: Request<Incoming>| {
         let content_type = request.headers().get(CONTENT_TYPE);
         let response = if content_type.is_some_and(|it| it.as_bytes().starts_with(b"application/grpc")) {
-            let mut response = Status::unavailable(message.clone()).into_http::<Body>();
-            // This is `Rejection::Tls` of `flotilla-proto`: the request was not executed.
-            response.headers_mut().insert("flotilla-rejection", HeaderValue::from_static("tls"));
-            response
+            Rejection::Tls.mark(Status::unavailable(message.clone())).into_http::<Body>()
         } else {
             let mut response = Response::new(Body::new(format!("{message}\n")));
             *response.status_mut() = StatusCode::BAD_REQUEST;

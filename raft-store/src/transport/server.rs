@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::tls::{Certificate, Subject};
-use flotilla_proto::identity::check_protocol;
+use flotilla_proto::identity::{Rejection, check_protocol};
 use flotilla_proto::raft_v1 as pb;
 use flotilla_proto::raft_v1::raft_service_server::{RaftService, RaftServiceServer};
 use flotilla_types::{ClusterId, MemberId, NodeId, StateMachine};
@@ -182,7 +182,7 @@ impl Recipient {
     fn check_vote(&self, vote: Option<pb::Vote>) -> Result<pb::Vote, Status> {
         let vote = vote.ok_or_else(|| Status::invalid_argument("the request has no vote"))?;
         if vote.member != self.from.get() {
-            return Err(Status::permission_denied(format!(
+            return Err(denied(format!(
                 "member {} named member {} in its vote; a member may only name itself as leader or candidate",
                 self.from, vote.member
             )));
@@ -212,8 +212,12 @@ fn certified_node<T>(request: &Request<T>) -> Result<Option<NodeId>, Status> {
     match request.extensions().get::<Certificate>().map(|certificate| &certificate.subject) {
         None => Ok(None),
         Some(Subject::Node(node)) => Ok(Some(NodeId(*node))),
-        Some(Subject::User(_)) => Err(Status::permission_denied("Raft requires a node's certificate")),
+        Some(Subject::User(_)) => Err(denied("Raft requires a node's certificate")),
     }
+}
+
+fn denied(message: impl Into<String>) -> Status {
+    Rejection::Denied.mark(Status::permission_denied(message))
 }
 
 /// Checks that `member` is on the node `certified`. A member that the replica does not know passes, because a
@@ -223,7 +227,7 @@ fn check_node(handler: &GroupHandler, member: MemberId, certified: NodeId) -> Re
     let node =
         metrics.borrow_watched().membership_config.membership().get_node(&member).map(|peer| peer.node);
     match node {
-        Some(node) if node != certified => Err(Status::permission_denied(format!(
+        Some(node) if node != certified => Err(denied(format!(
             "member {member} is on node {node}, but the sender's certificate is that of node {certified}"
         ))),
         _ => Ok(()),
