@@ -11,19 +11,18 @@
 #   ycsb         the YCSB workloads A to F on the same three systems
 #   large        one long run with several times more data than a node's memory limit
 #   transactions transactions beside puts and gets on the same systems, and the cost of watchers
-#   redis        the Redis protocol beside the Rust client and a replicated Valkey; writes lost in a kill
 #   moves        shard moves in a cluster of nine groups; the results are only printed
 #
-# Each of the first six saves its raw results as performance/PART.json beside the page, and rewrites its own
-# section. `flotilla-lab bench page PAGE FILE...` draws them again without measuring; for `redis`, that is
-# `scripts/bench-redis.py page PAGE FILE`.
+# Each of the first five saves its raw results as PART.json, draws PART.svg and prints a table for the page.
+# `flotilla-lab bench plot FILE...` does the last two again without measuring. scripts/tool.sh provides the
+# peers.
 #
-#   BENCH_PAGE            Markdown file to update; "" for none (default: wiki/Performance.md)
+#   BENCH_RESULTS         directory for results and plots (default: wiki/performance)
 #   BENCH_DIR             directory for data; not on tmpfs (default: cargo's target directory)
 #   BENCH_BASE_PORT       first port; the script uses 400 for each cluster (default: 17100)
 #   BENCH_PEERS           systems to compare with; "" for none (default: "etcd redis")
-#   BENCH_ETCD            etcd's binary (default: Debian testing's, or else the one on the PATH)
-#   BENCH_SECONDS         length of each run, except in `large` (default: 3; in `redis`: 2)
+#   BENCH_ETCD            etcd's binary (default: that of scripts/tool.sh)
+#   BENCH_SECONDS         length of each run, except in `large` (default: 3)
 #   BENCH_WARM_UP         unmeasured load before each run (default: 1s)
 #   BENCH_ROUNDS          runs per system and workload; the median is reported (default: 3)
 #   BENCH_OPS             comparison: workloads (default: put,get,scan)
@@ -35,17 +34,16 @@
 #   BENCH_LARGE_MEMORY    large: memory limit of each node (default: 256MiB)
 #   BENCH_LARGE_SECONDS   large: length of the run (default: 600)
 #   BENCH_WATCHERS        transactions: number of watchers (default: 1000)
-#   BENCH_KILLS           redis: number of times that each system's primary is killed (default: 3)
 #   BENCH_MOVES           moves: number of moves (default: 4)
 #   BENCH_SHARD_BYTES     moves: size of the moving shard (default: 100MB)
 
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-readonly FLOTILLA=${1:-${CARGO_TARGET_DIR:-target}/release/flotilla}
-readonly ALL_PARTS="comparison groups ycsb large transactions redis moves"
+readonly FLOTILLA=${1:-${CARGO_TARGET_DIR:-target}/dist/flotilla}
+readonly ALL_PARTS="comparison groups ycsb large transactions moves"
 readonly PARTS=${BENCH_PARTS:-$ALL_PARTS} PEERS=${BENCH_PEERS-etcd redis}
-readonly PAGE=${BENCH_PAGE-wiki/Performance.md} PARENT=${BENCH_DIR:-${CARGO_TARGET_DIR:-target}}
+readonly RESULTS=${BENCH_RESULTS:-wiki/performance} PARENT=${BENCH_DIR:-${CARGO_TARGET_DIR:-target}}
 readonly BASE=${BENCH_BASE_PORT:-17100} PORTS_PER_CLUSTER=400
 readonly WARM_UP=${BENCH_WARM_UP:-1s}
 readonly TIMING=(--duration "${BENCH_SECONDS:-3}" --warm-up "$WARM_UP" --rounds "${BENCH_ROUNDS:-3}")
@@ -66,10 +64,9 @@ done
 for peer in ${PEERS//,/ }; do
     [[ $peer =~ ^(etcd|redis)$ ]] || fail "BENCH_PEERS contains '$peer'; the choices are etcd and redis"
 done
-[ -z "$PAGE" ] || [ -w "$PAGE" ] || fail "cannot write $PAGE: set BENCH_PAGE to a copy of wiki/Performance.md"
 [ -x "$FLOTILLA" ] && [ -x "$FLOTILLA-lab" ] ||
-    fail "$FLOTILLA or $FLOTILLA-lab is missing; build them with: make lab"
-mkdir -p "$PARENT"
+    fail "$FLOTILLA or $FLOTILLA-lab is missing; make bench builds them"
+mkdir -p "$PARENT" "$RESULTS"
 case $(stat -f -c %T "$PARENT") in
     tmpfs | ramfs)
         fail "$PARENT is in memory, where fsync does nothing: set BENCH_DIR to a directory on a disk" ;;
@@ -135,8 +132,8 @@ replication** and appendfsync always; clients use the redis crate")
 # find_peer PEER: prints the path of its server.
 find_peer() {
     case $1 in
-        etcd) [ -n "${BENCH_ETCD-}" ] && echo "$BENCH_ETCD" || scripts/tool.sh etcd || command -v etcd ;;
-        redis) command -v redis-server ;;
+        etcd) if [ -n "${BENCH_ETCD-}" ]; then echo "$BENCH_ETCD"; else scripts/tool.sh etcd; fi ;;
+        redis) scripts/tool.sh redis-server ;;
     esac
 }
 
@@ -153,20 +150,11 @@ wait_until_ready() {
     fail "$1 is not ready after $try attempts"
 }
 
-# publish PROGRAM...: writes the results of the current part into the page with `PROGRAM... page`.
-publish() {
-    if [ -n "$PAGE" ]; then
-        "$@" page "$PAGE" "$results"
-        mkdir -p "$(dirname "$PAGE")/performance"
-        mv "$results" "$(dirname "$PAGE")/performance/$part.json"
-    fi
-    log "wrote the results of $part to ${PAGE:-$results}"
-}
-
 # measure SUBCOMMAND [FLAG...]: runs the benchmark of the current part, and publishes valid results.
 measure() {
-    "$FLOTILLA-lab" bench "$@" "${descriptions[@]}" --results "$results"
-    publish "$FLOTILLA-lab" bench
+    "$FLOTILLA-lab" bench "$@" "${descriptions[@]}" --results "$results" >/dev/null
+    mv "$results" "$RESULTS/$part.json"
+    "$FLOTILLA-lab" bench plot "$RESULTS/$part.json"
 }
 
 # compare_with_peers SUBCOMMAND [FLAG...]: starts the default cluster and the peers, and measures them.
@@ -175,10 +163,7 @@ compare_with_peers() {
     start_cluster 0
     describe_flotilla "default settings, with 64 shards in 2 groups"
     for peer in ${PEERS//,/ }; do
-        program=$(find_peer "$peer") || {
-            log "SKIPPING $peer, which is not installed; as root, run: apt-get install -y $peer-server"
-            continue
-        }
+        program=$(find_peer "$peer") || fail "$peer is unavailable; remove it from BENCH_PEERS"
         "start_$peer" "$program"
         wait_until_ready "$peer"
         targets+=,$peer
@@ -224,25 +209,9 @@ run_transactions() {
         --watchers "${BENCH_WATCHERS:-1000}"
 }
 
-run_redis() {
-    local server benchmark
-    server=$(scripts/tool.sh redis-server) && benchmark=$(scripts/tool.sh redis-benchmark) &&
-        [[ $("$benchmark" --help || true) == *--duration* ]] || {
-        log "SKIPPING redis, which needs Valkey 9.1 or later; scripts/tool.sh installs it with micromamba"
-        return
-    }
-    start_cluster 0
-    scripts/bench-redis.py measure --flotilla "$FLOTILLA" --cluster "$dir/flotilla-0" --base-port "$BASE" \
-        --server "$server" --benchmark "$benchmark" --valkey-port "$REDIS_PORT" --results "$results" \
-        --seconds "${BENCH_SECONDS:-2}" --rounds "${BENCH_ROUNDS:-3}" --kills "${BENCH_KILLS:-3}"
-    publish scripts/bench-redis.py
-}
-
 run_moves() {
-    local flags=(--moves "${BENCH_MOVES:-4}" --shard-bytes "${BENCH_SHARD_BYTES:-100MB}")
     start_cluster 0 --groups 9
-    "$FLOTILLA-lab" bench move "${flags[@]}"
-    "$FLOTILLA-lab" bench move "${flags[@]}" --prefilled --idle --baseline 8s
+    "$FLOTILLA-lab" bench move --moves "${BENCH_MOVES:-4}" --shard-bytes "${BENCH_SHARD_BYTES:-100MB}"
 }
 
 for part in ${PARTS//,/ }; do

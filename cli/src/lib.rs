@@ -72,12 +72,8 @@ use migration::MigrationCommand;
 
 pub use args::GlobalArgs;
 pub use cluster_dir::ClusterDir;
-pub use connect::for_many_operations as connect_many;
 pub use ctl::spec::parse as parse_group_spec;
 pub use flotilla_client::health::assess as cluster_health;
-pub use migration::client::{MigrationClient, MigrationGrpc, ensure_accepted};
-pub use migration::restore::run_with_failover as drive_restore;
-pub use migration::target::to_exit_error as store_error;
 pub use process::find_running as running_node;
 pub use progress::Progress;
 pub use stop::{ShutdownSignals, stop as stop_nodes};

@@ -49,7 +49,6 @@
 //!   is buffered in memory. This keeps the order of events deterministic.
 
 mod address;
-mod bench_baseline;
 mod cpu_limit;
 mod credentials;
 mod download;
@@ -65,7 +64,6 @@ mod verify;
 mod xml;
 
 pub use address::{STORE_PATH, TargetAddress};
-pub use bench_baseline::BaselineClient;
 pub use cpu_limit::with_cpu_permit;
 pub use credentials::{Credentials, INSTANCE_PROFILE_VAR, STORE_TOKEN_VAR, STORE_URL_VAR};
 pub use download::{DumpItem, DumpStream};

@@ -1,4 +1,4 @@
-//! Prefills a Flotilla cluster, or one of its shards, with deterministic data.
+//! Prefills a shard with deterministic, incompressible data.
 
 use bytes::{Bytes, BytesMut};
 use flotilla_client::Client;
@@ -21,19 +21,6 @@ pub struct FillSpec {
     pub bytes: u64,
     /// The size of each value.
     pub value_bytes: usize,
-    /// The content of the values.
-    pub content: ValueContent,
-}
-
-/// The content of generated values, which determines the compression ratio and the CPU cost of compression.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ValueContent {
-    /// Random bytes, which are incompressible.
-    Random,
-    /// Random hexadecimal digits. They compress to half their size, and every byte must be entropy-coded.
-    HexDigits,
-    /// Random bytes written twice, as in RocksDB's `db_bench`. They compress to half their size cheaply.
-    Repeated,
 }
 
 /// Writes the data of `spec` under keys that start with `tag`. Keys and values are deterministic, so a second
@@ -92,30 +79,9 @@ impl FillSpec {
         let rng = Rng::new(number);
         let mut value = BytesMut::with_capacity(self.value_bytes + 16);
         while value.len() < self.value_bytes {
-            if self.content == ValueContent::HexDigits {
-                value.extend_from_slice(format!("{:016x}", rng.next_u64()).as_bytes());
-            } else {
-                value.extend_from_slice(&rng.next_u64().to_be_bytes());
-            }
+            value.extend_from_slice(&rng.next_u64().to_be_bytes());
         }
         value.truncate(self.value_bytes);
-        if self.content == ValueContent::Repeated {
-            value.copy_within(..self.value_bytes / 2, self.value_bytes.div_ceil(2));
-        }
         value.freeze()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn values_match_requested_content() {
-        let value = |content| FillSpec { bytes: 1, value_bytes: 33, content }.value(7);
-        let classify = |value: Bytes| (value.iter().all(u8::is_ascii_hexdigit), value[..16] == value[17..]);
-        let all =
-            [ValueContent::Random, ValueContent::HexDigits, ValueContent::Repeated].map(value).map(classify);
-        assert_eq!(all, [(false, false), (true, false), (false, true)]);
     }
 }

@@ -18,12 +18,10 @@
 //! * [`measure_group_curve`], which compares clusters with different numbers of groups.
 //! * [`measure_long_run`], which follows compaction and memory with more data than the cache holds.
 //! * [`measure_transactions`], which compares transactions, and puts with and without watchers.
-//! * [`Results`], which saves the results of these four and renders them as Markdown and SVG.
-//! * [`measure_moves`] and [`measure_idle_moves`], which measure shard moves.
-//! * [`measure_interference`], which measures how expensive requests and expiry affect another client.
+//! * [`Results`], which saves the results of these four and renders them as a table and a plot.
+//! * [`measure_moves`], which measures shard moves.
 //! * [`Watchers`], which watch the keys of a workload and measure how soon events arrive.
-//! * [`GapMonitor`], which measures write unavailability during leader changes and freezes.
-//! * [`ResourceSampler`], which tracks the servers' CPU time and peak memory.
+//! * [`GapMonitor`], which measures write unavailability during leader changes.
 //!
 //! # Method
 //!
@@ -47,20 +45,18 @@ mod error;
 mod fill;
 mod group_curve;
 mod host;
-mod interference;
 mod keys;
 mod long_run;
 mod matrix;
 mod op;
 mod pacer;
-mod page;
 mod plan;
 mod prefill;
 mod processes;
 mod progress;
 mod report;
+mod results;
 mod run;
-mod sampler;
 mod shard_move;
 mod stats;
 mod store;
@@ -77,22 +73,19 @@ mod ycsb;
 pub use compare::{BenchTarget, ComparisonRow, Ratio, compare_targets, median};
 pub use disk::{FsyncLatency, measure as measure_disk};
 pub use error::BenchError;
-pub use fill::{FillSpec, ValueContent, fill};
 pub use group_curve::{GroupCurve, IdleCost, LocalCluster, measure_group_curve};
 pub use host::HostInfo;
-pub use interference::{Disturbance, InterferenceReport, PutLatency, measure_interference};
 pub use keys::Distribution;
 pub use long_run::{LongRun, Sample, StorageMetrics, measure_long_run};
 pub use matrix::{Matrix, MatrixCell};
 pub use op::Op;
-pub use page::{Measurements, PLOT_DIR, Results, Section, today};
 pub use plan::{BenchPlan, LoadMode};
 pub use processes::{Processes, ResourceUsage};
 pub use progress::RunProgress;
 pub use report::BenchReport;
+pub use results::{Measurements, Results, today};
 pub use run::{ProgressCallback, run};
-pub use sampler::{ResourceSampler, UsageBaseline, UsageDelta};
-pub use shard_move::{IdleMoveReport, MovePlan, MoveReport, measure_idle_moves, measure_moves};
+pub use shard_move::{MovePlan, MoveReport, measure_moves};
 pub use store::{AnyStore, Store, StoreError};
 pub use target::Target;
 pub use target_state::TargetState;

@@ -14,9 +14,6 @@ const STRIPES: usize = 8;
 /// The length to which the first error message is truncated.
 const ERROR_CHARS_MAX: usize = 300;
 
-/// The threshold above which a gap is counted as long. That count is less noisy than the longest gap.
-const LONG_GAP_NS: u64 = 15_000_000;
-
 /// Returns an empty histogram for latencies in microseconds.
 pub fn histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1, LATENCY_MICROS_MAX, SIGNIFICANT_DIGITS).expect("these bounds are valid")
@@ -32,7 +29,6 @@ pub struct LatencyRecorder {
     /// The time of the latest acknowledgement.
     last_ack_ns: AtomicU64,
     longest_gap: AtomicU64,
-    long_gaps: AtomicU64,
 }
 
 impl LatencyRecorder {
@@ -44,7 +40,6 @@ impl LatencyRecorder {
             first_error: Mutex::new(None),
             last_ack_ns: AtomicU64::new(start),
             longest_gap: AtomicU64::new(0),
-            long_gaps: AtomicU64::new(0),
         }
     }
 
@@ -72,9 +67,6 @@ impl LatencyRecorder {
     pub fn record_gap_until(&self, now: u64) {
         let last = self.last_ack_ns.fetch_max(now, Ordering::Relaxed);
         let gap = now.saturating_sub(last);
-        if gap > LONG_GAP_NS {
-            self.long_gaps.fetch_add(1, Ordering::Relaxed);
-        }
         if gap > self.longest_gap.load(Ordering::Relaxed) {
             self.longest_gap.fetch_max(gap, Ordering::Relaxed);
         }
@@ -102,11 +94,6 @@ impl LatencyRecorder {
     /// Returns the error message of the first failed operation.
     pub fn first_error(&self) -> Option<String> {
         self.first_error.lock().clone()
-    }
-
-    /// Returns the number of gaps longer than [`LONG_GAP_NS`].
-    pub fn long_gaps(&self) -> u64 {
-        self.long_gaps.load(Ordering::Relaxed)
     }
 
     /// Returns the longest interval without an acknowledgement.
@@ -137,8 +124,6 @@ mod tests {
         assert_eq!(total.value_at_quantile(0.5), 100);
         assert!((49_900..=50_100).contains(&total.max()));
         assert_eq!(recorder.longest_gap(), Duration::from_millis(8));
-        [25, 40, 56].into_iter().for_each(|ms| recorder.record_gap_until(ms * 1_000_000));
-        assert_eq!(recorder.long_gaps(), 2);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_client::{Client, ClientError, ScanRange, Watch, WatchItem, WatchOptions};
+use flotilla_client::{Client, ClientError, ClientOptions, ScanRange, Watch, WatchItem, WatchOptions};
 use flotilla_env::Credentials;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -12,10 +12,10 @@ use tokio::time::{Instant, sleep};
 
 use crate::compare::median;
 use crate::error::BenchError;
-use crate::interference::connect;
 use crate::plan::BenchPlan;
 use crate::target_state::TargetState;
 
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(60);
 const WATCHERS_PER_CONNECTION: usize = 100;
 /// The pause between two puts of the prober.
 const PROBE_INTERVAL: Duration = Duration::from_millis(20);
@@ -124,4 +124,15 @@ async fn probe(
             result = next_event(&mut watch) => result?,
         }
     }
+}
+
+async fn connect(endpoints: &[String], credentials: &Credentials) -> Result<Client, BenchError> {
+    let options = ClientOptions::new(endpoints.iter().cloned());
+    let client = Box::pin(Client::connect_with(options, &credentials.environment())).await;
+    let client = client.map_err(|error| BenchError::Connect {
+        target: "flotilla",
+        endpoints: endpoints.join(","),
+        reason: error.to_string(),
+    })?;
+    Ok(client.with_timeout(OPERATION_TIMEOUT))
 }

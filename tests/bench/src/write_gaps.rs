@@ -1,4 +1,4 @@
-//! Measures write unavailability during leader changes and freezes.
+//! Measures write unavailability during leader changes.
 //!
 //! A few closed-loop writers per group each write increasing numbers to their own key. A gap is the time
 //! between two acknowledgements of the same writer. At the end, every key is read back to verify that no
@@ -129,20 +129,6 @@ impl GapMonitor {
             writes: self.shared.writes.load(Ordering::Relaxed),
             errors: self.shared.errors.load(Ordering::Relaxed),
         }
-    }
-
-    /// Waits until every writer has received a new acknowledgement, polling every millisecond. Returns false
-    /// after `timeout`.
-    pub async fn wait_all_acknowledged(&self, timeout: Duration) -> bool {
-        let from = self.shared.now();
-        let deadline = Instant::now() + timeout;
-        while self.shared.last_ack_ns.iter().any(|last| last.load(Ordering::Relaxed) <= from) {
-            if Instant::now() >= deadline {
-                return false;
-            }
-            tokio::time::sleep(RETRY_DELAY).await;
-        }
-        true
     }
 
     /// Stops the writers, reads back their keys, and returns a description of each violation.

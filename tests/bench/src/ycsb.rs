@@ -49,18 +49,6 @@ pub enum Request {
 }
 
 impl Ycsb {
-    /// Returns the workload's mix in words.
-    pub fn describe(self) -> &'static str {
-        match self {
-            Self::A => "50% reads, 50% updates",
-            Self::B => "95% reads, 5% updates",
-            Self::C => "only reads",
-            Self::D => "95% reads that prefer the latest keys, 5% inserts",
-            Self::E => "95% scans of 1 to 100 rows, 5% inserts",
-            Self::F => "50% reads, 50% reads followed by an update of the same key",
-        }
-    }
-
     /// Draws the next operation.
     pub(crate) fn draw(self, rng: &Rng) -> Request {
         let (permille, first, otherwise) = match self {

@@ -20,8 +20,6 @@
 //! compared with a baseline window of the same length. At the end, the watched keys and a sample of the
 //! prefilled rows are read back and verified.
 
-mod hiccups;
-mod idle;
 mod prober;
 mod report;
 
@@ -33,14 +31,11 @@ use flotilla_proto::ctrl_v1::{GroupRecord, Registry};
 use flotilla_types::{GroupId, ShardId, shard_of_key};
 use tokio::time::{Instant, timeout};
 
-pub use idle::{IdleMoveReport, measure_idle_moves};
 pub use report::MoveReport;
 
 use crate::error::BenchError;
-use crate::fill::{FillSpec, ValueContent, fill, read_back};
-use crate::sampler::{ResourceSampler, UsageBaseline};
+use crate::fill::{FillSpec, fill, read_back};
 use crate::target::Target;
-use hiccups::HiccupMeter;
 use prober::{Prober, Window};
 use report::MoveStats;
 
@@ -81,8 +76,7 @@ pub struct MovePlan {
     /// The value size of these writes.
     pub value_bytes: usize,
     /// The time after a move has settled that still belongs to its window, to cover the compactions that it
-    /// causes. This is also the wait after prefilling, the writers' warm-up, and the wait before each idle
-    /// move.
+    /// causes. This is also the wait after prefilling and the writers' warm-up.
     pub cooldown: Duration,
     /// Whether an earlier run has prefilled the shard.
     pub prefilled: bool,
@@ -121,7 +115,7 @@ impl MovePlan {
     /// Returns the shard's initial data. It is incompressible, so that compression does not inflate the
     /// speed.
     fn fill_spec(&self) -> FillSpec {
-        FillSpec { bytes: self.shard_bytes, value_bytes: FILL_VALUE_BYTES, content: ValueContent::Random }
+        FillSpec { bytes: self.shard_bytes, value_bytes: FILL_VALUE_BYTES }
     }
 
     /// Returns the number of keys in the moving shard that receive writes. With few keys the change log stays
@@ -171,8 +165,6 @@ struct ShardMover {
     client: Client,
     shard: ShardId,
     groups: [u64; 2],
-    /// The nodes' usage after prefilling, and its sampler. `None` if the nodes are not on this host.
-    memory: Option<(UsageBaseline, ResourceSampler)>,
 }
 
 impl ShardMover {
@@ -184,14 +176,13 @@ impl ShardMover {
         if !plan.prefilled {
             fill(&client, TAG, plan.fill_spec(), log).await?;
         }
-        let memory = ResourceSampler::start(&plan.endpoints).map(|sampler| (sampler.reset(), sampler));
-        Ok(Self { client, shard, groups, memory })
+        Ok(Self { client, shard, groups })
     }
 
     /// Requests a move to the group that does not own the shard. Returns that gid and the new config's
     /// number.
     async fn request_move(&self) -> Result<(u64, u64), BenchError> {
-        let Self { client, shard, groups, .. } = self;
+        let Self { client, shard, groups } = self;
         let owner = client.config().shards.get(shard.get() as usize).copied().unwrap_or(0);
         let to = if owner == groups[0] { groups[1] } else { groups[0] };
         let move_error = |error| BenchError::Move(format!("shard {shard} cannot be moved: {error}"));
@@ -223,15 +214,6 @@ impl ShardMover {
         let groups = nodes.flat_map(|node| node.replicas).filter_map(|replica| replica.group);
         let replicas = groups.flat_map(|group| group.shards).filter(|shard| shard.shard == self.shard.get());
         replicas.filter_map(|shard| shard.moving).map(|moving| moving.bytes_done).max().unwrap_or(0)
-    }
-
-    /// Returns the largest growth of any node's memory in MiB: its peak since the previous call, minus its
-    /// level after prefilling.
-    fn memory_mib(&self) -> Option<f64> {
-        let (base, sampler) = self.memory.as_ref()?;
-        let peak = sampler.usage_since(base).memory_mib();
-        sampler.reset();
-        Some(peak)
     }
 }
 
@@ -301,7 +283,7 @@ async fn measure_one_move(
     let close = |windows: [Window; 2]| windows.map(Window::close);
     // The cutover is timed from the source's last acknowledgement, so there must be one before the move.
     mover.wait_until("has acknowledged no write", || probers[0].served_by() != 0).await?;
-    let (during, hiccup_meter) = (windows(), HiccupMeter::start());
+    let during = windows();
     let start = Instant::now();
     let (to, config) = mover.request_move().await?;
     mover.wait_until("is not served by the target group", || probers[0].served_by() == to).await?;
@@ -311,21 +293,11 @@ async fn measure_one_move(
     let (cutover, writes) = (probers[0].cutover(), during[0].writes());
     // The cleanup after a move belongs to the move window, and must not inflate the baseline.
     tokio::time::sleep(plan.cooldown).await;
-    let (during, hiccups, observed_for) = (close(during), hiccup_meter.take(), start.elapsed());
-    let (baseline, memory_mib) = (windows(), mover.memory_mib());
+    let during = close(during);
+    let observed_for = start.elapsed();
+    let baseline = windows();
     tokio::time::sleep(observed_for).await;
-    Ok(MoveStats {
-        served_after: elapsed,
-        settled_after,
-        writes,
-        cutover,
-        baseline: close(baseline),
-        during,
-        hiccups,
-        baseline_hiccups: hiccup_meter.take(),
-        memory_mib,
-        between_memory_mib: mover.memory_mib(),
-    })
+    Ok(MoveStats { served_after: elapsed, settled_after, writes, cutover, baseline: close(baseline), during })
 }
 
 #[cfg(test)]

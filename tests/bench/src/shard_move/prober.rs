@@ -1,6 +1,5 @@
 //! Open-loop writers whose latencies and gaps are collected in time windows.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -46,16 +45,6 @@ struct ProberState {
     epoch: Instant,
     window: Mutex<Arc<LatencyRecorder>>,
     owner: Mutex<OwnerTracker>,
-    group_gaps: Mutex<GroupGaps>,
-}
-
-/// Tracks gaps per group, in nanoseconds. In the combined statistics, the acknowledgements of one group would
-/// hide a stall of another.
-#[derive(Default)]
-struct GroupGaps {
-    /// The time of each group's latest acknowledgement, by gid.
-    last_ack_ns: BTreeMap<u64, u64>,
-    longest: u64,
 }
 
 /// Tracks which group acknowledges the writes, in order to time the cutover.
@@ -77,10 +66,6 @@ pub struct WindowStats {
     pub errors: u64,
     /// The longest interval without an acknowledgement.
     pub longest_gap: Duration,
-    /// The number of gaps longer than 15 ms.
-    pub long_gaps: u64,
-    /// The longest gap of any single group. It is meaningful only for keys that do not move.
-    pub longest_group_gap: Duration,
     /// The p99 latency in microseconds.
     pub p99_us: u64,
 }
@@ -134,7 +119,6 @@ impl Prober {
             epoch,
             window: Mutex::new(Arc::new(LatencyRecorder::new(1))),
             owner: Mutex::default(),
-            group_gaps: Mutex::default(),
         });
         let mut writers = JoinSet::new();
         (1..=self::writer_count(rate)).for_each(|id| drop(writers.spawn(shared.clone().write_loop(id))));
@@ -145,7 +129,6 @@ impl Prober {
     pub fn open_window(&self) -> Window {
         let recorder = Arc::new(LatencyRecorder::new(self.shared.now()));
         *self.shared.window.lock() = recorder.clone();
-        self.shared.group_gaps.lock().take(self.shared.now());
         Window { shared: self.shared.clone(), recorder }
     }
 
@@ -182,18 +165,13 @@ impl Window {
     /// counts toward this one.
     pub fn close(self) -> WindowStats {
         self.recorder.record_gap_until(self.shared.now());
-        let longest_group_gap = self.shared.group_gaps.lock().take(self.shared.now());
         let mut latencies = histogram();
         self.recorder.drain_into(&mut latencies);
-        let (writes, p99_us) = (latencies.len(), latencies.value_at_quantile(0.99));
-        let (longest_gap, long_gaps) = (self.recorder.longest_gap(), self.recorder.long_gaps());
         WindowStats {
-            writes,
+            writes: latencies.len(),
             errors: self.recorder.errors(),
-            longest_gap,
-            long_gaps,
-            longest_group_gap,
-            p99_us,
+            longest_gap: self.recorder.longest_gap(),
+            p99_us: latencies.value_at_quantile(0.99),
         }
     }
 }
@@ -204,23 +182,6 @@ impl OwnerTracker {
             self.cutover = Duration::from_nanos(now.saturating_sub(self.last_ack_ns));
         }
         (self.gid, self.last_ack_ns) = (gid, now.max(self.last_ack_ns));
-    }
-}
-
-impl GroupGaps {
-    fn record_ack(&mut self, gid: u64, now: u64) {
-        let last_ack_ns = self.last_ack_ns.entry(gid).or_insert(now);
-        self.longest = self.longest.max(now.saturating_sub(*last_ack_ns));
-        *last_ack_ns = now.max(*last_ack_ns);
-    }
-
-    /// Returns the longest gap since the previous call, including gaps that are still open.
-    fn take(&mut self, now: u64) -> Duration {
-        let open = self
-            .last_ack_ns
-            .values_mut()
-            .map(|last_ack_ns| now.saturating_sub(std::mem::replace(last_ack_ns, now)));
-        Duration::from_nanos(open.fold(std::mem::take(&mut self.longest), u64::max))
     }
 }
 
@@ -239,7 +200,6 @@ impl ProberState {
             let outcome = match result {
                 Ok(written) => {
                     self.owner.lock().record_ack(written.gid, now);
-                    self.group_gaps.lock().record_ack(written.gid, now);
                     recorder.record_success(id as usize, due.elapsed(), now);
                     WriteOutcome::Acked
                 }
@@ -288,20 +248,5 @@ impl ProberState {
 
     fn now(&self) -> u64 {
         u64::try_from(self.epoch.elapsed().as_nanos()).unwrap_or(u64::MAX).max(1)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn busy_group_does_not_mask_a_stalled_group() {
-        let mut gaps = GroupGaps::default();
-        (100..200).for_each(|now| gaps.record_ack(1, now));
-        [100, 160, 190].into_iter().for_each(|now| gaps.record_ack(2, now));
-        assert_eq!(gaps.take(200).as_nanos(), 60);
-        (200..230).for_each(|now| gaps.record_ack(1, now));
-        assert_eq!(gaps.take(230).as_nanos(), 30, "a gap that is still open must count");
     }
 }

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::hiccups::Hiccups;
 use super::prober::{VerifyResult, WindowStats};
 use super::{MovePlan, mb_per_s};
 use crate::compare::median;
@@ -26,15 +25,6 @@ pub struct MoveStats {
     pub baseline: [WindowStats; 2],
     /// The statistics of the move window.
     pub during: [WindowStats; 2],
-    /// The host's stalls in the move window.
-    pub hiccups: Hiccups,
-    /// The host's stalls in the baseline window.
-    pub baseline_hiccups: Hiccups,
-    /// The largest growth of any node's memory in the move window, in MiB above its level after prefilling.
-    /// `None` if the nodes are not on this host.
-    pub memory_mib: Option<f64>,
-    /// Like `memory_mib`, for the baseline window. It includes data that the move left in caches.
-    pub between_memory_mib: Option<f64>,
 }
 
 impl fmt::Display for MoveStats {
@@ -44,8 +34,7 @@ impl fmt::Display for MoveStats {
             f,
             "served by target after {:.2} s, settled after {:.2} s, cutover {:.1} ms; \
              moving shard: longest gap {:.1} ms (baseline {:.1} ms); \
-             other shards: longest gap {:.1} ms ({:.1} ms), longest single-group gap {:.1} ms ({:.1} ms), \
-             p99 {:.1} ms ({:.1} ms), gaps over 15 ms {} ({}); longest host stall {:.1} ms ({:.1} ms)",
+             other shards: longest gap {:.1} ms ({:.1} ms), p99 {:.1} ms ({:.1} ms)",
             self.served_after.as_secs_f64(),
             self.settled_after.as_secs_f64(),
             ms(self.cutover),
@@ -53,19 +42,9 @@ impl fmt::Display for MoveStats {
             ms(self.baseline[0].longest_gap),
             ms(others.longest_gap),
             ms(self.baseline[1].longest_gap),
-            ms(others.longest_group_gap),
-            ms(self.baseline[1].longest_group_gap),
             others.p99_ms(),
             self.baseline[1].p99_ms(),
-            others.long_gaps,
-            self.baseline[1].long_gaps,
-            ms(self.hiccups.longest),
-            ms(self.baseline_hiccups.longest),
-        )?;
-        match self.memory_mib.zip(self.between_memory_mib) {
-            Some((during, after)) => write!(f, "; memory growth {during:.0} MiB ({after:.0} MiB)"),
-            None => Ok(()),
-        }
+        )
     }
 }
 
@@ -100,27 +79,6 @@ pub struct MoveReport {
     /// The number of moves in which the other shards' longest gap exceeded that of the following baseline
     /// window. If moves have no effect, this is about half of them.
     pub other_gap_longer_moves: u64,
-    /// The number of gaps over 15 ms on the other shards, in all moves.
-    pub other_long_gaps: u64,
-    /// The number of gaps over 15 ms on the other shards, in all baseline windows.
-    pub baseline_long_gaps: u64,
-    /// The number of host stalls in all moves. A stall is counted when a thread that only sleeps wakes up
-    /// more than 5 ms late, which means that the host was suspended or overloaded.
-    pub hiccups: u64,
-    /// The number of host stalls in all baseline windows.
-    pub baseline_hiccups: u64,
-    /// The longest wakeup delay in any move.
-    pub hiccup_max_ms: f64,
-    /// The longest wakeup delay in any baseline window.
-    pub baseline_hiccup_max_ms: f64,
-    /// The longest gap of a single group on the other shards, in any move.
-    pub group_gap_max_ms: f64,
-    /// The longest gap of a single group on the other shards, in any baseline window.
-    pub baseline_group_gap_max_ms: f64,
-    /// The median of the longest single-group gap per move.
-    pub group_gap_p50_ms: f64,
-    /// The median of the longest single-group gap per baseline window.
-    pub baseline_group_gap_p50_ms: f64,
     /// The moving shard's longest gap in any baseline window.
     pub baseline_pause_max_ms: f64,
     /// The writes per second that the shard acknowledged while moving. This is below the planned rate if the
@@ -132,11 +90,6 @@ pub struct MoveReport {
     pub other_p99_ms: f64,
     /// The highest p99 write latency of the other shards in any baseline window.
     pub baseline_p99_ms: f64,
-    /// The largest growth of any node's memory in any move, in MiB above its level after prefilling. `None`
-    /// if the nodes are not on this host.
-    pub memory_mib: Option<f64>,
-    /// Like `memory_mib`, for the baseline windows. It includes data that the moves left in caches.
-    pub between_memory_mib: Option<f64>,
     /// The number of acknowledged writes in all windows.
     pub writes: u64,
     /// The number of failed writes in all windows.
@@ -155,7 +108,7 @@ impl MoveReport {
         let bytes = plan.shard_bytes * moves.len() as u64;
         let worst = |metric: fn(&MoveStats) -> f64| moves.iter().map(metric).fold(0.0, f64::max);
         let median = |metric: fn(&MoveStats) -> f64| median(moves.iter().map(metric).collect());
-        let sum = |metric: fn(&MoveStats) -> u64| moves.iter().map(metric).sum();
+
         let windows = || moves.iter().flat_map(|stats| stats.baseline.iter().chain(&stats.during));
         Self {
             moves: u32::try_from(moves.len()).unwrap_or(u32::MAX),
@@ -169,27 +122,16 @@ impl MoveReport {
             baseline_gap_max_ms: worst(|stats| ms(stats.baseline[1].longest_gap)),
             other_gap_p50_ms: median(|stats| ms(stats.during[1].longest_gap)),
             baseline_gap_p50_ms: median(|stats| ms(stats.baseline[1].longest_gap)),
-            other_gap_longer_moves: sum(|stats| {
-                u64::from(stats.during[1].longest_gap > stats.baseline[1].longest_gap)
-            }),
-            other_long_gaps: sum(|stats| stats.during[1].long_gaps),
-            baseline_long_gaps: sum(|stats| stats.baseline[1].long_gaps),
-            hiccups: sum(|stats| stats.hiccups.count),
-            baseline_hiccups: sum(|stats| stats.baseline_hiccups.count),
-            hiccup_max_ms: worst(|stats| ms(stats.hiccups.longest)),
-            baseline_hiccup_max_ms: worst(|stats| ms(stats.baseline_hiccups.longest)),
-            group_gap_max_ms: worst(|stats| ms(stats.during[1].longest_group_gap)),
-            baseline_group_gap_max_ms: worst(|stats| ms(stats.baseline[1].longest_group_gap)),
-            group_gap_p50_ms: median(|stats| ms(stats.during[1].longest_group_gap)),
-            baseline_group_gap_p50_ms: median(|stats| ms(stats.baseline[1].longest_group_gap)),
+            other_gap_longer_moves: moves
+                .iter()
+                .filter(|stats| stats.during[1].longest_gap > stats.baseline[1].longest_gap)
+                .count() as u64,
             baseline_pause_max_ms: worst(|stats| ms(stats.baseline[0].longest_gap)),
             moving_writes_per_s: moves.iter().map(|stats| stats.writes as f64).sum::<f64>()
                 / moves.iter().map(|stats| stats.settled_after.as_secs_f64()).sum::<f64>(),
             moving_p99_ms: worst(|stats| stats.during[0].p99_ms()),
             other_p99_ms: worst(|stats| stats.during[1].p99_ms()),
             baseline_p99_ms: worst(|stats| stats.baseline[1].p99_ms()),
-            memory_mib: moves.iter().filter_map(|stats| stats.memory_mib).reduce(f64::max),
-            between_memory_mib: moves.iter().filter_map(|stats| stats.between_memory_mib).reduce(f64::max),
             writes: windows().map(|window| window.writes).sum(),
             errors: windows().map(|window| window.errors).sum(),
             checks: verified.iter().map(|stats| stats.checks).sum(),
@@ -210,10 +152,8 @@ mod tests {
     /// Returns a move whose other shards have a longest gap of `during` ms, and of `after` ms in the
     /// baseline.
     fn move_stats((during, after): (u64, u64)) -> MoveStats {
-        let window = |gap| {
-            let (longest_gap, longest_group_gap) = (Duration::from_millis(gap), Duration::ZERO);
-            WindowStats { writes: 1, errors: 0, longest_gap, long_gaps: 0, longest_group_gap, p99_us: 1 }
-        };
+        let window =
+            |gap| WindowStats { writes: 1, errors: 0, longest_gap: Duration::from_millis(gap), p99_us: 1 };
         MoveStats {
             served_after: Duration::from_secs(1),
             settled_after: Duration::from_secs(1),
@@ -221,10 +161,6 @@ mod tests {
             cutover: Duration::ZERO,
             baseline: [window(1), window(after)],
             during: [window(500), window(during)],
-            hiccups: Hiccups::default(),
-            baseline_hiccups: Hiccups::default(),
-            memory_mib: None,
-            between_memory_mib: None,
         }
     }
 

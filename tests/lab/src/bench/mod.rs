@@ -6,18 +6,14 @@
 //! | `bench matrix` | [`matrix`] | the same for many workloads and client counts |
 //! | `bench groups` | [`local`] | idle cost and throughput by the number of groups |
 //! | `bench large` | [`local`] | throughput, write amplification and memory over one long run |
-//! | `bench page` | [`results`] | nothing; it renders the saved results of these three |
+//! | `bench plot` | [`results`] | nothing; it draws saved results |
 //! | `bench move` | [`shard_move`] | the speed of shard moves and their effect on clients |
 //! | `bench restart` | [`restart`] | write gaps during leader transfers, restarts and crashes |
-//! | `bench migration` | [`migration`] | freezes, cancellations, backups and restores |
 //! | `bench transactions` | [`transactions`] | transactions across groups, and the cost of watchers |
-//! | `bench interference` | [`interference`] | the effect of expensive requests and expiry on a writer |
 
-mod interference;
 mod load;
 mod local;
 mod matrix;
-mod migration;
 mod restart;
 mod results;
 mod shard_move;
@@ -58,16 +54,12 @@ enum BenchCommand {
     Large(Box<local::LargeArgs>),
     /// Compare targets on transactions, puts and gets, and measure the cost of watchers
     Transactions(Box<transactions::TransactionsArgs>),
-    /// Write the saved results of the four commands above into a Markdown page, with plots
-    Page(results::PageArgs),
+    /// Draw the saved results of the four commands above as SVG plots, and print their tables
+    Plot(results::PlotArgs),
     /// Measure the speed of shard moves and their effect on clients
     Move(shard_move::MoveArgs),
     /// Measure write gaps during leader transfers, restarts and crashes in a cluster started by `flotilla up`
     Restart(restart::RestartArgs),
-    /// Measure cloud migrations: freeze, cancellation, dump, upload and restore
-    Migration(Box<migration::MigrationBenchArgs>),
-    /// Measure how much expensive requests, or the expiry of many keys, slow down another client
-    Interference(interference::InterferenceArgs),
 }
 
 /// Runs `flotilla-lab bench` or one of its subcommands.
@@ -78,10 +70,8 @@ pub async fn run(global: &GlobalArgs, args: BenchArgs) -> Result<()> {
         Some(BenchCommand::Groups(args)) => Box::pin(local::run_groups(global, *args)).await,
         Some(BenchCommand::Large(args)) => Box::pin(local::run_large(global, *args)).await,
         Some(BenchCommand::Transactions(args)) => Box::pin(transactions::run(global, *args)).await,
-        Some(BenchCommand::Page(args)) => results::write_page(&args),
+        Some(BenchCommand::Plot(args)) => results::plot(&args),
         Some(BenchCommand::Restart(args)) => Box::pin(restart::run(global, args)).await,
-        Some(BenchCommand::Migration(args)) => Box::pin(migration::run(global, *args)).await,
-        Some(BenchCommand::Interference(args)) => Box::pin(interference::run(global, args)).await,
         Some(BenchCommand::Move(args)) => Box::pin(shard_move::run(global, args)).await,
     }
 }
@@ -96,9 +86,4 @@ fn to_exit_error(error: BenchError) -> anyhow::Error {
         | BenchError::Watch(_)
         | BenchError::ReadBack { .. } => exit::failure(error.to_string()),
     }
-}
-
-/// Formats the nodes' memory growth as a line suffix, which is empty if it was not measured.
-fn format_memory(mib: Option<f64>) -> String {
-    mib.map_or(String::new(), |mib| format!("; peak memory growth {mib:.0} MiB per node"))
 }

@@ -1,11 +1,11 @@
-//! Saves the results of a benchmark as JSON, and renders saved results into a page (`bench page`).
+//! Saves the results of a benchmark as JSON, and draws saved results (`bench plot`).
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use clap::Args;
-use flotilla_bench::{BenchError, BenchPlan, HostInfo, Measurements, PLOT_DIR, Results, Target, today};
+use flotilla_bench::{BenchError, BenchPlan, HostInfo, Measurements, Results, Target, today};
 use flotilla_cli::{GlobalArgs, exit, output};
 use serde_json::json;
 
@@ -15,7 +15,7 @@ use super::{show, to_exit_error};
 /// The flags that save a benchmark's results.
 #[derive(Args, Debug)]
 pub struct ResultsArgs {
-    /// Save the results of all runs in this JSON file, for `bench page`
+    /// Save the results of all runs in this JSON file, for `bench plot`
     #[arg(long, value_name = "FILE")]
     results: Option<PathBuf>,
     /// Description of a target's version and configuration to save with the results; repeat the flag for each
@@ -24,12 +24,10 @@ pub struct ResultsArgs {
     descriptions: Vec<(Target, String)>,
 }
 
-/// The flags of `bench page`.
+/// The flags of `bench plot`.
 #[derive(Args, Debug)]
-pub struct PageArgs {
-    /// Markdown file to update, such as wiki/Performance.md. Plots go into performance/ beside it
-    page: PathBuf,
-    /// Files that --results wrote. Each replaces only its own section of the page
+pub struct PlotArgs {
+    /// Files that --results wrote. The plot of NAME.json is written to NAME.svg
     #[arg(required = true)]
     results: Vec<PathBuf>,
 }
@@ -77,43 +75,24 @@ impl ResultsArgs {
             _ if global.json => output::json(&json!(results)),
             // A matrix prints each row when it is finished.
             Measurements::Matrix(_) => show::environment(&results.disks[1], &results.host),
-            _ => {
-                let markdown = results.to_section().markdown;
-                markdown.lines().skip_while(|line| line.starts_with("![")).try_for_each(output::line)
-            }
+            _ => output::line(results.render().text),
         }
     }
 }
 
-/// Runs `flotilla-lab bench page`. It writes nothing unless all results are valid and have their sections.
-pub fn write_page(args: &PageArgs) -> Result<()> {
-    let mut page = read_file(&args.page)?;
-    let mut sections = Vec::new();
+/// Runs `flotilla-lab bench plot`. It refuses results with a consistency violation.
+pub fn plot(args: &PlotArgs) -> Result<()> {
     for path in &args.results {
-        let results: Results = serde_json::from_str(&read_file(path)?).map_err(|error| {
+        let text = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+        let results: Results = serde_json::from_str(&text).map_err(|error| {
             exit::usage_error(format!("{} is not a file that --results wrote: {error}", path.display()))
         })?;
         check_runs(&results.runs())?;
-        let section = results.to_section();
-        page = section.replace_in(&page).ok_or_else(|| {
-            exit::usage_error(format!(
-                "{} has no section `{}`: copy its two `measured` markers from wiki/Performance.md",
-                args.page.display(),
-                section.name
-            ))
-        })?;
-        sections.push(section);
+        let rendered = results.render();
+        write_file(&path.with_extension("svg"), &rendered.svg)?;
+        output::line(rendered.text)?;
     }
-    let plot_dir = args.page.with_file_name(PLOT_DIR);
-    fs::create_dir_all(&plot_dir).with_context(|| format!("cannot create {}", plot_dir.display()))?;
-    for section in sections {
-        write_file(&plot_dir.join(format!("{}.svg", section.name)), &section.svg)?;
-    }
-    write_file(&args.page, &page)
-}
-
-fn read_file(path: &Path) -> Result<String> {
-    fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
+    Ok(())
 }
 
 fn write_file(path: &Path, text: &str) -> Result<()> {

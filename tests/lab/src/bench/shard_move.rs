@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Args;
-use flotilla_bench::{BenchError, IdleMoveReport, MovePlan, MoveReport, measure_idle_moves, measure_moves};
+use flotilla_bench::{MovePlan, MoveReport, measure_moves};
 use flotilla_cli::table::format_bytes;
 use flotilla_cli::{GlobalArgs, Progress, duration, exit, output, units};
 use serde_json::json;
 
-use super::{format_memory, to_exit_error};
+use super::to_exit_error;
 
 /// A baseline p99 latency above this means that the write rate overloads the cluster even without moves.
 const OVERLOAD_P99_MS: f64 = 1000.0;
@@ -44,9 +44,6 @@ pub struct MoveArgs {
     /// Skip prefilling, because an earlier run with the same --shard-bytes filled the shard
     #[arg(long)]
     prefilled: bool,
-    /// Measure only the speed of moves, without client writes; waits for --baseline before each move
-    #[arg(long, conflicts_with_all = ["rate", "keys", "other_rate", "value_size"])]
-    idle: bool,
 }
 
 /// Runs `flotilla-lab bench move`.
@@ -65,12 +62,7 @@ pub async fn run(global: &GlobalArgs, args: MoveArgs) -> Result<()> {
         run_id: rand::random(),
         connect_timeout: global.timeout,
     };
-    if args.idle {
-        let report =
-            run_with_progress(async |on_progress| measure_idle_moves(&plan, on_progress).await).await?;
-        return if global.json { output::json(&json!(report)) } else { show_idle(&report) };
-    }
-    let report = run_with_progress(async |on_progress| measure_moves(&plan, on_progress).await).await?;
+    let report = measure_with_spinner(&plan).await?;
     if global.json {
         output::json(&json!(report))?
     } else {
@@ -84,39 +76,23 @@ pub async fn run(global: &GlobalArgs, args: MoveArgs) -> Result<()> {
     Ok(())
 }
 
-/// Runs `measure` with a spinner until it finishes or Ctrl-C is pressed. Messages that start with "move" are
-/// per-move results and are printed permanently.
-async fn run_with_progress<R>(
-    measure: impl AsyncFnOnce(&dyn Fn(&str)) -> Result<R, BenchError>,
-) -> Result<R> {
+/// Runs the benchmark until it finishes or Ctrl-C is pressed. Messages that start with "move" are per-move
+/// results and are printed permanently.
+async fn measure_with_spinner(plan: &MovePlan) -> Result<MoveReport> {
     let progress = Progress::spinner();
     let on_progress = |message: &str| match message.starts_with("move") {
         true => progress.println(message),
         false => progress.set_label(message),
     };
     tokio::select! {
-        report = Box::pin(measure(&on_progress)) => report.map_err(to_exit_error),
+        report = Box::pin(measure_moves(plan, &on_progress)) => report.map_err(to_exit_error),
         _ = tokio::signal::ctrl_c() => Err(exit::failure("interrupted: no results")),
     }
 }
 
-fn show_speed(moves: u32, bytes: u64, mb_per_s: f64, memory_mib: Option<f64>) -> Result<()> {
-    let (bytes, memory) = (format_bytes(bytes), format_memory(memory_mib));
-    output::line(format_args!("{moves} moves, {bytes} in total, {mb_per_s:.0} MB/s{memory}"))
-}
-
-fn show_idle(report: &IdleMoveReport) -> Result<()> {
-    show_speed(report.moves, report.bytes, report.mb_per_s, report.memory_mib)?;
-    output::line(format_args!("no client load; {} checks passed", report.checks))
-}
-
 fn show(report: &MoveReport) -> Result<()> {
-    show_speed(report.moves, report.bytes, report.mb_per_s, report.memory_mib)?;
-    if let Some(mib) = report.between_memory_mib {
-        output::line(format_args!(
-            "between moves: peak memory growth {mib:.0} MiB per node, including caches"
-        ))?;
-    }
+    let bytes = format_bytes(report.bytes);
+    output::line(format_args!("{} moves, {bytes} in total, {:.0} MB/s", report.moves, report.mb_per_s))?;
     output::line(format_args!(
         "moving shard: cutover {:.1} ms (p50), {:.1} ms (worst); {:.0} writes/s while moving",
         report.cutover_p50_ms, report.cutover_max_ms, report.moving_writes_per_s
@@ -146,23 +122,9 @@ fn show_others(report: &MoveReport) -> Result<()> {
         report.moves
     ))?;
     output::line(format_args!(
-        "other shards: longest gap of one group {:.1} ms (p50), {:.1} ms (worst); without moves {:.1} ms, \
-         {:.1} ms",
-        report.group_gap_p50_ms,
-        report.group_gap_max_ms,
-        report.baseline_group_gap_p50_ms,
-        report.baseline_group_gap_max_ms
+        "other shards: p99 {:.1} ms, {:.1} ms without moves",
+        report.other_p99_ms, report.baseline_p99_ms
     ))?;
-    output::line(format_args!(
-        "other shards: p99 {:.1} ms, {:.1} ms without moves; {} gaps over 15 ms, {} without moves",
-        report.other_p99_ms, report.baseline_p99_ms, report.other_long_gaps, report.baseline_long_gaps
-    ))?;
-    if report.hiccups + report.baseline_hiccups > 0 {
-        output::line(format_args!(
-            "host stalls (included in the gaps): {}, longest {:.1} ms; without moves {}, longest {:.1} ms",
-            report.hiccups, report.hiccup_max_ms, report.baseline_hiccups, report.baseline_hiccup_max_ms
-        ))?;
-    }
     if report.baseline_p99_ms > OVERLOAD_P99_MS {
         output::line(
             "the cluster cannot sustain the write rate even without moves: lower --rate and --other-rate",

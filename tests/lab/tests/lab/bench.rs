@@ -54,12 +54,27 @@ fn unwritable_results_file_is_rejected_before_measuring() {
 }
 
 #[test]
-fn page_rejects_files_that_are_not_results() {
+fn plot_rejects_files_that_are_not_results() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let page = dir.path().join("Page.md");
     std::fs::write(&page, "# A page\n").expect("the page is writable");
     let page = page.to_str().expect("the path is UTF-8");
-    assert_fails(&["page", page, page], 2, &[page, "--results"]);
+    assert_fails(&["plot", page], 2, &[page, "--results"]);
+}
+
+#[test]
+fn published_plots_are_drawn_from_the_published_results() {
+    let published = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../wiki/performance");
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    for name in ["comparison", "groups", "large", "transactions", "ycsb"] {
+        let original = published.join(name).with_extension("json");
+        let copy = dir.path().join(name).with_extension("json");
+        std::fs::copy(&original, &copy).expect("the results can be copied");
+        let output = Command::new(crate::LAB).args(["bench", "plot"]).arg(&copy).output().expect("it runs");
+        assert!(output.status.success(), "{name}: {output:?}");
+        let plots = [original, copy].map(|path| std::fs::read(path.with_extension("svg")).expect("a plot"));
+        assert!(plots[0] == plots[1], "run `flotilla-lab bench plot wiki/performance/{name}.json`");
+    }
 }
 
 #[test]

@@ -51,9 +51,9 @@ async fn bench_measures_and_verifies_every_operation() {
     assert!(number(&report, "checks") > 0.0 && number(&report, "violations") == 0.0, "{report}");
 }
 
-/// Runs each benchmark of `make bench` at a tiny scale, and renders its results into a copy of the real page.
+/// Runs each benchmark of `make bench` at a tiny scale, and draws its results.
 #[tokio::test(flavor = "multi_thread")]
-async fn saved_results_replace_their_own_sections_of_the_performance_page() {
+async fn saved_results_are_drawn_as_tables_and_plots() {
     let _permit = limiter::acquire(Weight::Medium).await;
     let temp_dir = tempfile::tempdir().expect("a temporary directory");
     let dirs = ["one", "two"].map(|name| temp_dir.path().join(name));
@@ -65,9 +65,6 @@ async fn saved_results_replace_their_own_sections_of_the_performance_page() {
     }
     let root = temp_dir.path().display();
     let lab = async |command: String| binary::run_lab(&command.split(' ').collect::<Vec<_>>()).await;
-    let page = format!("{root}/Performance.md");
-    let read_page = || std::fs::read_to_string(&page).expect("the page is readable");
-    std::fs::write(&page, include_str!("../../../../../wiki/Performance.md")).expect("the page is writable");
     let matrix = format!("matrix --endpoints 127.0.0.1:{} --disk {root} --duration 1s", bases[1] + 1);
     let [one, two] = bases.map(|base| format!("127.0.0.1:{}", base + 1));
     let two_clusters = format!("--endpoints {two} --watched-cluster {one} --disk {root} --duration 1s");
@@ -85,14 +82,8 @@ async fn saved_results_replace_their_own_sections_of_the_performance_page() {
     for (name, command, row) in benchmarks {
         let flags = format!("--keys 300 --clients 4 --warm-up 0 --results {root}/{name}.json");
         lab(format!("bench {command} {flags}")).await.expect(0, &[]);
-        let before = read_page();
-        lab(format!("bench page {page} {root}/{name}.json")).await.expect(0, &[]);
-        let after = read_page();
-        let changed: Vec<_> =
-            before.split("\n## ").zip(after.split("\n## ")).filter(|(old, new)| old != new).collect();
-        assert!(matches!(changed[..], [(_, new)] if new.contains(row)), "{name}: {changed:?}");
-        assert!(after.lines().all(|line| line.starts_with('|') || line.chars().count() <= 120), "{after}");
-        let svg = std::fs::read_to_string(format!("{root}/performance/{name}.svg")).expect("a plot");
+        lab(format!("bench plot {root}/{name}.json")).await.expect(0, &[row]);
+        let svg = std::fs::read_to_string(format!("{root}/{name}.svg")).expect("a plot");
         assert!(svg.ends_with("</svg>\n") && !svg.contains("NaN"), "{svg}");
     }
     let read_results = |name: &str| -> Value {
@@ -110,9 +101,7 @@ async fn saved_results_replace_their_own_sections_of_the_performance_page() {
 
     large["report"]["violations"] = 1.into();
     std::fs::write(format!("{root}/invalid.json"), results.to_string()).expect("the file is writable");
-    lab(format!("bench page {page} {root}/invalid.json")).await.expect(1, &["its results are invalid"]);
-    std::fs::write(&page, "# Another page\n").expect("the page is writable");
-    lab(format!("bench page {page} {root}/large.json")).await.expect(2, &["no section `large`"]);
+    lab(format!("bench plot {root}/invalid.json")).await.expect(1, &["its results are invalid"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -139,7 +128,7 @@ async fn open_loop_bench_accounts_for_a_paused_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bench_move_reports_pauses_and_throughput() {
+async fn bench_move_reports_pauses_and_verifies_moved_rows() {
     let cluster = start_cluster().await;
     let arguments =
         ["bench", "move", "--json", "--moves", "2", "--shard-bytes", "2000000", "--baseline", "1s"];
@@ -148,29 +137,15 @@ async fn bench_move_reports_pauses_and_throughput() {
     assert_eq!((number(&report, "moves"), number(&report, "bytes")), (2.0, 4_000_000.0), "{report}");
     let positive = ["mb_per_s", "pause_p50_ms", "pause_max_ms", "other_gap_max_ms", "baseline_gap_max_ms"];
     assert!(positive.iter().all(|field| number(&report, field) > 0.0), "{report}");
-    let group_fields = ["group_gap_p50_ms", "group_gap_max_ms", "baseline_group_gap_max_ms"];
-    let hiccup_fields = ["hiccup_max_ms", "baseline_hiccup_max_ms"];
-    assert!(
-        hiccup_fields.iter().all(|field| number(&report, field) > 0.0),
-        "every sleep overshoots a little: {report}"
-    );
-    assert!(group_fields.iter().all(|field| number(&report, field) > 0.0), "{report}");
     assert!(number(&report, "pause_p50_ms") <= number(&report, "pause_max_ms"), "{report}");
     assert!(number(&report, "checks") > 1000.0 && number(&report, "violations") == 0.0, "{report}");
-}
 
-#[tokio::test(flavor = "multi_thread")]
-async fn idle_bench_move_verifies_moved_rows() {
-    let cluster = start_cluster().await;
-    let arguments =
-        ["bench", "move", "--idle", "--moves", "2", "--shard-bytes", "819200", "--baseline", "10ms"];
-    let run = async |extra_args| cluster.lab(&[&arguments[..], &[extra_args]].concat()).await;
-    let report = run("--json").await.expect(0, &[]).json();
-    assert_eq!((number(&report, "bytes"), number(&report, "checks")), (1_638_400.0, 100.0), "{report}");
-    assert!(number(&report, "mb_per_s") > 0.0 && number(&report, "memory_mib") >= 0.0, "{report}");
     let lost = "{bench-move}fill-0000000007";
     cluster.flotilla(&["delete", lost]).await.expect(0, &[]);
-    run("--prefilled").await.expect(1, &[lost, "the key is missing"]);
+    cluster
+        .lab(&[&arguments[..], &rates, &["--prefilled"]].concat())
+        .await
+        .expect(1, &[lost, "the key is missing"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,14 +1,10 @@
 //! Renders the results of several targets under the same workloads.
 
-use std::fmt::Write;
-
 use super::plot::{BLUE, GREEN, GREY, ORANGE, Panel, Series, XAxis, plot};
-use super::{describe_rounds, grouped, millis, wrap};
+use super::{Rendered, grouped, millis};
 use crate::compare::ComparisonRow;
-use crate::op::Op;
 use crate::report::BenchReport;
 use crate::target::Target;
-use crate::ycsb::SCAN_RANGE_KEYS;
 
 /// The title of a metric and a function that extracts it from a report.
 type Metric = (&'static str, fn(&BenchReport) -> f64);
@@ -18,7 +14,7 @@ const METRICS: [Metric; 2] =
 
 /// Returns a plot with one log-log panel per workload and metric, and the text. The plot omits the rows with
 /// one connection per client, because they are not comparable with the others.
-pub(super) fn by_clients(rows: &[ComparisonRow]) -> (String, String) {
+pub(super) fn by_clients(rows: &[ComparisonRow]) -> Rendered {
     let mut panels = Vec::new();
     for same_workload in rows.chunk_by(|a, b| workload(a) == workload(b)) {
         let shared = same_workload.iter().filter(|row| row.connections < row.clients || row.clients == 1);
@@ -30,11 +26,11 @@ pub(super) fn by_clients(rows: &[ComparisonRow]) -> (String, String) {
             series: series(&points, metric),
         }));
     }
-    (plot(&panels, 2), text(rows))
+    Rendered { text: text(rows), svg: plot(&panels, 2) }
 }
 
-/// Returns a plot with one bar per workload and target.
-pub(super) fn bars(rows: &[ComparisonRow]) -> String {
+/// Returns a plot with one bar per workload and target, and the text.
+pub(super) fn by_workload(rows: &[ComparisonRow]) -> Rendered {
     let points: Vec<_> = rows.iter().enumerate().map(|(index, row)| (index as f64, row)).collect();
     let panels = METRICS.map(|(title, metric)| Panel {
         title: title.to_owned(),
@@ -42,23 +38,7 @@ pub(super) fn bars(rows: &[ComparisonRow]) -> String {
         is_logarithmic: false,
         series: series(&points, metric),
     });
-    plot(&panels, 1)
-}
-
-/// Returns the plot and the text for the workloads of YCSB.
-pub(super) fn by_workload(rows: &[ComparisonRow]) -> (String, String) {
-    let mut mixes = String::new();
-    for same_workload in rows.chunk_by(|a, b| a.op == b.op) {
-        let op @ Op::Ycsb(mix) = same_workload[0].op else { continue };
-        let _ = writeln!(mixes, "- {op}: {}", mix.describe());
-    }
-    let method = format!(
-        "The load generator is `flotilla-lab`, not YCSB's Java client. A record is one value, and keys are \
-         inserted in key order. The range of a scan has {} keys, because etcd counts all keys in a range \
-         even beyond the limit. Redis has no ordered scans.",
-        grouped(f64::from(SCAN_RANGE_KEYS))
-    );
-    (bars(rows), format!("{mixes}\n{}\n{}", text(rows), wrap(&method, "")))
+    Rendered { text: text(rows), svg: plot(&panels, 1) }
 }
 
 fn workload(row: &ComparisonRow) -> String {
@@ -85,21 +65,14 @@ fn series(points: &[(f64, &ComparisonRow)], metric: fn(&BenchReport) -> f64) -> 
     Target::ALL.into_iter().map(series_of).filter(|series| !series.points.is_empty()).collect()
 }
 
-/// Returns the table of results and its legend.
-pub(super) fn text(rows: &[ComparisonRow]) -> String {
-    let mut text =
-        "| workload | clients | connections | target | ops/s | p50 | p99 | max | CPU | ratio |\n".to_owned();
+fn text(rows: &[ComparisonRow]) -> String {
+    let mut text = "| workload | clients | connections | target | ops/s | ".to_owned();
+    text.push_str("p50 ms | p99 ms | max ms | CPU us/op | ratio |\n");
     text.push_str("|---|---:|---:|---|---:|---:|---:|---:|---:|---:|\n");
     for row in rows {
         text.extend(row.results.iter().map(|report| table_row(row, report)));
     }
-    let legend = format!(
-        "Latencies (p50, p99, max) are in milliseconds. CPU is the CPU time per operation in microseconds: \
-         all servers + the load generator. The ratio is the first target's throughput divided by that of the \
-         row's target, and is bold where the first target is slower. {}",
-        describe_rounds(rows)
-    );
-    format!("{text}\n{}", wrap(&legend, ""))
+    text
 }
 
 fn table_row(row: &ComparisonRow, report: &BenchReport) -> String {

@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use super::plot::{BLUE, GREY, ORANGE, Panel, Series, XAxis, plot};
-use super::{grouped, megabytes, millis, wrap};
+use super::{Rendered, grouped, megabytes, millis};
 use crate::compare::median;
 use crate::long_run::{LongRun, Sample};
 
@@ -11,7 +11,7 @@ use crate::long_run::{LongRun, Sample};
 const PARTS: usize = 4;
 
 /// Returns the plot and the text.
-pub(super) fn render(run: &LongRun) -> (String, String) {
+pub(super) fn render(run: &LongRun) -> Rendered {
     let series = |name, colour, value: fn(&Sample) -> f64| {
         let points =
             run.samples.iter().enumerate().map(|(index, sample)| ((index + 1) as f64, value(sample)));
@@ -43,38 +43,7 @@ pub(super) fn render(run: &LongRun) -> (String, String) {
         panel("data of a node, MB", vec![ssts, pending]),
         panel("write stalls of a node so far, s", vec![stalls]),
     ];
-    (plot(&panels, 2), format!("{}\n{}", summary(run), table(run)))
-}
-
-fn summary(run: &LongRun) -> String {
-    let (Some(first), Some(last)) = (run.samples.first(), run.samples.last()) else { return String::new() };
-    let (report, storage) = (&run.report, last.storage);
-    let data_bytes = u64::from(report.keys) * run.row_bytes;
-    let per_limit = |bytes: u64| bytes as f64 / storage.memory_limit_bytes.max(1) as f64;
-    let hits = storage.cache_hits.saturating_sub(first.storage.cache_hits);
-    let lookups = hits + storage.cache_misses.saturating_sub(first.storage.cache_misses);
-    let paragraph = format!(
-        "Each node held {} MB of keys and values, {:.1} times its memory limit of {:.0} MB. {} clients sent \
-         {}% gets and {}% puts, and overwrote {:.1} times the size of the data. They reached {} operations \
-         per second with a p99 latency of {:.1} ms, and the longest time without an acknowledgement was \
-         {:.0} ms. The block cache answered {:.0}% of the lookups, including those of index and filter \
-         blocks. The kernel's page cache was not limited, so a miss need not have read the disk. The highest \
-         resident memory of a node, including the prefill, was {:.0} MB, or {:.2} times the limit.",
-        grouped(megabytes(data_bytes)),
-        per_limit(data_bytes),
-        megabytes(storage.memory_limit_bytes),
-        report.clients,
-        run.reads_percent,
-        100 - run.reads_percent,
-        run.put_bytes(report.ops) / data_bytes as f64,
-        grouped(report.ops_per_s),
-        millis(report.p99_us),
-        report.longest_gap_ms,
-        100.0 * hits as f64 / lookups.max(1) as f64,
-        megabytes(run.peak_resident_bytes),
-        per_limit(run.peak_resident_bytes),
-    );
-    wrap(&paragraph, "")
+    Rendered { text: table(run), svg: plot(&panels, 2) }
 }
 
 fn table(run: &LongRun) -> String {
@@ -99,8 +68,5 @@ fn table(run: &LongRun) -> String {
             megabytes(part.iter().map(|sample| sample.resident_bytes).max().unwrap_or(0)),
         );
     }
-    let legend = "The p99 latency is that of each second, in milliseconds. Write amplification is everything \
-                  that a node wrote to disk (its Raft log, flushes and compactions), divided by the size of \
-                  the keys and values that were put. Memory is the highest resident memory of any node.";
-    format!("{text}\n{}", wrap(legend, ""))
+    format!("{text}\nLatencies are in ms. Peak memory: {:.0} MB.\n", megabytes(run.peak_resident_bytes))
 }

@@ -3,12 +3,12 @@
 use std::fmt::Write;
 
 use super::plot::{BLUE, GREEN, ORANGE, Panel, Series, XAxis, plot};
-use super::{describe_rounds, grouped, megabytes, millis, wrap};
+use super::{Rendered, grouped, megabytes, millis};
 use crate::compare::ComparisonRow;
 use crate::group_curve::GroupCurve;
 
 /// Returns the plot and the text.
-pub(super) fn render(curve: &GroupCurve) -> (String, String) {
+pub(super) fn render(curve: &GroupCurve) -> Rendered {
     let GroupCurve { idle, rows, .. } = curve;
     let series = |name, colour, values: Vec<f64>| {
         let points = idle.iter().map(|cost| f64::from(cost.groups)).zip(values).collect();
@@ -35,7 +35,7 @@ pub(super) fn render(curve: &GroupCurve) -> (String, String) {
         panel("idle CPU of all nodes, % of a core", vec![cpu]),
         panel("size of an empty node, MB", vec![memory, disk]),
     ];
-    (plot(&panels, 2), text(curve))
+    Rendered { text: text(curve), svg: plot(&panels, 2) }
 }
 
 /// Returns each cluster's throughput divided by that of the first.
@@ -43,8 +43,8 @@ fn relative_throughput(row: &ComparisonRow) -> Vec<f64> {
     std::iter::once(1.0).chain(row.ratios.iter().map(|ratio| 1.0 / ratio.ops_per_s)).collect()
 }
 
-fn text(GroupCurve { idle_seconds, idle, rows }: &GroupCurve) -> String {
-    let headings: String = rows.iter().map(|row| format!(" {}s/s | ratio | p99 |", row.op)).collect();
+fn text(GroupCurve { idle, rows, .. }: &GroupCurve) -> String {
+    let headings: String = rows.iter().map(|row| format!(" {}s/s | ratio | p99 ms |", row.op)).collect();
     let mut text = format!("| groups | shards |{headings} idle CPU | memory | disk |\n");
     let _ = writeln!(text, "|{}", "---:|".repeat(5 + 3 * rows.len()));
     for (index, cost) in idle.iter().enumerate() {
@@ -59,12 +59,5 @@ fn text(GroupCurve { idle_seconds, idle, rows }: &GroupCurve) -> String {
         let (memory, disk) = (megabytes(cost.resident_bytes), megabytes(cost.disk_bytes));
         let _ = writeln!(text, " {:.1}% | {memory:.0} MB | {disk:.0} MB |", cost.cpu_percent);
     }
-    let (clients, connections) = rows.first().map_or((0, 0), |row| (row.clients, row.connections));
-    let legend = format!(
-        "The load is {clients} clients on {connections} connections. A ratio is relative to the first row, \
-         and p99 is in milliseconds. {} Idle CPU is that of all nodes together over {idle_seconds:.0} s, in \
-         percent of one core. Memory and disk are those of the largest node before the first write.",
-        describe_rounds(rows)
-    );
-    format!("{text}\n{}", wrap(&legend, ""))
+    text
 }
