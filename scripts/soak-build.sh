@@ -42,7 +42,7 @@ if [ ! -f "$PROFILE" ] && { has_profdata || { rustup component add llvm-tools &&
     build "-Cprofile-generate=$SOAK/counts"
     rm -rf "$SOAK/counts"
     # Filter out LLVM's warning that it cannot count all indirect call targets. The frequent ones suffice.
-    "$BUILT" --from 1 --seeds "$SEEDS" --no-shrink --pages "$SOAK/counts/pages" 2>&1 |
+    "$BUILT" --from 1 --seeds "$SEEDS" --no-shrink 2>&1 |
         sed '/Running out of static counters/d'
     "$PROFDATA" merge --output "$PROFILE.new" "$SOAK"/counts/*.profraw && mv "$PROFILE.new" "$PROFILE"
 fi

@@ -41,7 +41,7 @@ enum Command {
     Chaos(Box<chaos::ChaosArgs>),
     /// Check the history of a recorded run
     Check(check::CheckArgs),
-    /// Render recorded runs as HTML pages
+    /// Render a recorded run as an HTML page
     Report(report::ReportArgs),
 }
 

@@ -66,9 +66,6 @@ struct CliArgs {
     /// The directory for the histories of failed seeds.
     #[arg(long, default_value = "target/sim-failures")]
     failures: PathBuf,
-    /// The directory for a batch's HTML report: an index and one run in detail.
-    #[arg(long, conflicts_with = "seed", default_value = "target/sim-pages")]
-    pages: PathBuf,
     /// The real time in seconds after which a seed is reported as stuck.
     #[arg(long, default_value_t = 300, conflicts_with = "mutants")]
     timeout: u64,
@@ -128,10 +125,6 @@ fn run_many_seeds(arguments: &CliArgs) -> anyhow::Result<bool> {
     {
         print_smallest(&smallest);
     }
-    let dir = &arguments.pages;
-    let index = runner.write_report(&results, dir);
-    let index = index.with_context(|| format!("write the HTML report to {}", dir.display()))?;
-    output::line(format_args!("pages: {}", index.display()));
     Ok(results.passed())
 }
 

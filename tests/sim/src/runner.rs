@@ -6,15 +6,12 @@
 //! A batch fails if a seed fails, or if an event that should happen sometimes never does. Coverage is
 //! required only of batches that are large enough and have no overrides.
 
-mod html_report;
-
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use flotilla_checker::report;
 use flotilla_checker::sometimes::{self, SometimesAssertion};
 use flotilla_env::failpoints::failpoint;
 use parking_lot::Mutex;
@@ -153,8 +150,6 @@ pub struct RunnerResults {
     pub counts: BTreeMap<String, u64>,
     /// The failed seeds, in order.
     pub failed: Vec<SeedSummary>,
-    /// The HTML index entry of each seed.
-    pub runs: BTreeMap<u64, report::RunSummary>,
 }
 
 impl SeedRunner {
@@ -208,17 +203,6 @@ pub struct SeedProcess {
 impl SeedProcess {
     /// Runs a seed. A child that fails to start or prints no summary is reported as a `process` violation.
     pub fn run(&self, seed: u64, overrides: &Overrides, failures_dir: &Path) -> SeedSummary {
-        self.run_with_report(seed, overrides, failures_dir, None)
-    }
-
-    /// Runs a seed and, if `report_path` is given, writes its HTML report there.
-    fn run_with_report(
-        &self,
-        seed: u64,
-        overrides: &Overrides,
-        failures_dir: &Path,
-        report_path: Option<&Path>,
-    ) -> SeedSummary {
         let repro_command = format!("flotilla-sim --seed {seed}{}", overrides.to_flags());
         let mut command = Command::new(&self.program);
         command.args(["--seed", &seed.to_string(), "--summary"]);
@@ -227,9 +211,6 @@ impl SeedProcess {
         command.env("MIMALLOC_PURGE_DELAY", "-1");
         command.arg("--failures").arg(failures_dir);
         command.args(overrides.to_flags().split_whitespace());
-        if let Some(report_path) = report_path {
-            command.arg("--report").arg(report_path);
-        }
         Self::wait(command, seed, repro_command)
     }
 
@@ -271,7 +252,6 @@ impl RunnerResults {
         for (name, count) in &summary.counts {
             *self.counts.entry(name.clone()).or_default() += count;
         }
-        self.runs.insert(summary.seed, summary.to_index_entry());
         if !summary.violations.is_empty() {
             self.failed.push(summary);
         }

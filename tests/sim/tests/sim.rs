@@ -187,25 +187,6 @@ fn duplicate_ids_and_a_second_bootstrap_do_no_harm() {
     assert!(kept > 0, "no replaced node had a replica to keep");
 }
 
-/// A batch writes an HTML report and prints its path.
-#[test]
-fn runner_writes_html_report() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let pages = Path::new(env!("CARGO_TARGET_TMPDIR")).join("sim-pages");
-    let options = ["--seeds", "2", "--from", "11", "--faults-ms", "3000", "--pages"];
-    let mut command = Command::new(seed_process().program);
-    command.args(options).arg(&pages).arg("--failures").arg(failures_dir()).current_dir(root);
-    let output = command.output().expect("flotilla-sim runs");
-    let text = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success(), "{text}");
-    let index = text.lines().last().and_then(|line| line.strip_prefix("pages: ")).expect("a path");
-    let index = std::fs::read_to_string(index).expect("an index");
-    for part in ["2 of 2 runs passed", "href=\"run.html\"", "Bugs found", "<h2>Mutants"] {
-        assert!(index.contains(part), "{part} is missing");
-    }
-    assert!(pages.join("run.html").exists());
-}
-
 /// Covers `flotilla-sim | head`.
 #[test]
 fn closed_stdout_exits_silently_with_code_2() {

@@ -14,16 +14,12 @@
 //! * Text from the history is untrusted: it is escaped in HTML, and the script inserts it only as text.
 //! * A check is shown as passed only if the history records that it ran (see [`CHECKED_PREFIX`]).
 //! * The report runs no checks itself. It shows only the violations recorded in the history.
-//!
-//! [`page`] renders one run, and [`index()`] the overview of a soak test.
 
 mod annotations;
 mod check_statuses;
 mod counterexample;
 mod escaping;
 mod faults;
-mod index;
-mod markdown_table;
 mod messages;
 pub(crate) mod outage;
 mod outage_table;
@@ -43,8 +39,6 @@ use sorted_history::SortedHistory;
 use time::ms;
 
 pub use check_statuses::{CHECKED_PREFIX, checked_counts};
-pub use index::{RunSummary, SoakReport, index};
-pub use markdown_table::MarkdownTable;
 
 const CSS: &str = include_str!("../../assets/report.css");
 const SCRIPT: &str = include_str!("../../assets/report.js");

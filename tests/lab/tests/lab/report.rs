@@ -1,4 +1,4 @@
-//! Tests of `flotilla-lab report` with one history, several histories and invalid input.
+//! Tests of `flotilla-lab report` with complete, truncated and invalid histories.
 
 use std::path::Path;
 use std::process::Command;
@@ -8,8 +8,6 @@ const RUN: &str =
 const VIOLATION: &str =
     r#"{"line":"violation","at_ns":5,"check":"single-owner","message":"two groups serve shard 3"}"#;
 const END: &str = r#"{"line":"end","at_ns":1000,"counts":{"checked_single-owner":9}}"#;
-const LEDGER: &str =
-    "# Bugs found\n\n## The bug ledger\n\n| seed | what |\n|---|---|\n| 7 | a shard served twice |\n";
 
 fn report(arguments: &[&str]) -> (Option<i32>, String) {
     let output = Command::new(crate::LAB).arg("report").args(arguments).output();
@@ -38,37 +36,21 @@ fn earlier_report_is_replaced_but_foreign_page_is_not() {
     let directory = tempfile::tempdir().expect("a directory");
     let history = write_file(directory.path(), "run.jsonl", &[RUN, END].join("\n"));
     assert_eq!([report(&[&history]).0, report(&[&history]).0], [Some(0), Some(0)]);
-    let site = directory.path().display().to_string();
-    for (name, arguments) in [("index.html", &[&history, "--output", &site][..]), ("run.html", &[&history])] {
-        let page = write_file(directory.path(), name, "precious");
-        let (code, output) = report(arguments);
-        assert!(code == Some(2) && output.contains(name), "{output}");
-        assert_eq!(std::fs::read_to_string(page).expect("the page"), "precious");
-    }
+    let page = write_file(directory.path(), "run.html", "precious");
+    let (code, output) = report(&[&history]);
+    assert!(code == Some(2) && output.contains("run.html"), "{output}");
+    assert_eq!(std::fs::read_to_string(page).expect("the page"), "precious");
 }
 
 #[test]
-fn multiple_histories_get_index_with_bug_ledger() {
+fn truncated_history_is_rendered_as_inconclusive() {
     let directory = tempfile::tempdir().expect("a directory");
-    let broken = write_file(directory.path(), "7.jsonl", &[RUN, VIOLATION, END].join("\n"));
-    let truncated = write_file(directory.path(), "8.jsonl", &[RUN, &END[..20]].join("\n"));
-    let bugs = write_file(directory.path(), "Bugs-found.md", LEDGER);
-    let pages = directory.path().join("pages");
-    let (code, output) =
-        report(&[&broken, &truncated, "--output", &pages.display().to_string(), "--bugs", &bugs, "--soak"]);
-    assert_eq!(code, Some(0), "{output}");
-    assert!(output.contains("line 2 is truncated"), "{output}");
-    let index = std::fs::read_to_string(pages.join("index.html")).expect("an index");
-    for part in [
-        "1 failed, 1 inconclusive",
-        "href=\"7.html\"",
-        "href=\"8.html\"",
-        "a shard served twice",
-        "class=\"red\" data-probe=\"dedup_hits\"",
-    ] {
-        assert!(index.contains(part), "{part} is missing");
-    }
-    assert!(pages.join("7.html").exists() && pages.join("8.html").exists());
+    let history = write_file(directory.path(), "8.jsonl", &[RUN, &END[..20]].join("\n"));
+    let page = directory.path().join("page.html").display().to_string();
+    let (code, output) = report(&[&history, "--output", &page]);
+    assert!(code == Some(0) && output.contains("line 2 is truncated"), "{output}");
+    let page = std::fs::read_to_string(page).expect("a page");
+    assert!(page.contains("Inconclusive: the history is incomplete"));
 }
 
 #[test]
@@ -76,17 +58,9 @@ fn invalid_input_is_a_usage_error() {
     let directory = tempfile::tempdir().expect("a directory");
     let history = write_file(directory.path(), "a.jsonl", &format!("{RUN}\n{{\"line\":\"opp\"}}\n{END}\n"));
     let missing = directory.path().join("none.jsonl").display().to_string();
-    let no_table = write_file(directory.path(), "no-table.md", "# No table\n");
-    let pages = directory.path().display().to_string();
-    let good = write_file(directory.path(), "b.jsonl", END);
-    for (arguments, expected) in [
-        (&[&history[..]][..], "line 2 is not a valid history line"),
-        (&[&missing], "cannot read"),
-        (&[&good, &good], "--output"),
-        (&[&good, &good, "-o", &pages], "rename one"),
-        (&[&good, "--bugs", &no_table], "--output to a directory"),
-        (&[&good, "-o", &pages, "--bugs", &no_table], "contains no Markdown table"),
-    ] {
+    for (arguments, expected) in
+        [(&[&history[..]][..], "line 2 is not a valid history line"), (&[&missing], "cannot read")]
+    {
         let (code, output) = report(arguments);
         assert!(
             code == Some(2) && output.contains(expected),
