@@ -116,7 +116,7 @@ start_etcd() {
         pids+=($!)
     done
     descriptions+=(--describe "etcd=$("$1" --version | sed -n 1p); one Raft group of 3 members with default \
-settings; clients use the etcd-client crate and connect to the leader")
+settings; clients use gRPC through tonic and connect to the leader")
 }
 
 # start_redis PROGRAM

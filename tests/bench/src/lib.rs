@@ -1,8 +1,7 @@
 //! A load generator that benchmarks Flotilla, etcd and Redis with the same code and verifies their results.
 //! `flotilla-lab bench` is its command line.
 //!
-//! A run executes a [`BenchPlan`] against one target, through the target's own client library, and produces a
-//! [`BenchReport`]:
+//! A run executes a [`BenchPlan`] against one target and produces a [`BenchReport`]:
 //!
 //! ```text
 //!   prefill (read workloads only) --> warm up --> measure --> read back the watched keys

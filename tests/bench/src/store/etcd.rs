@@ -1,9 +1,17 @@
-//! The etcd adapter, based on the `etcd-client` crate. It uses etcd's default reads, which are linearizable.
+//! The etcd adapter, which calls etcd's gRPC API through tonic. It uses etcd's default reads, which are
+//! linearizable.
+//!
+//! The messages have the names and tags of etcd's `rpc.proto` and `kv.proto`, and only the fields that the
+//! benchmark uses.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd_client::{Client, ConnectOptions, Error, GetOptions, KvClient, SortOrder, SortTarget, Txn, TxnOp};
+use prost::Message;
+use tonic::client::Grpc;
+use tonic::codegen::http::uri::PathAndQuery;
+use tonic::transport::{Channel, Endpoint};
+use tonic_prost::ProstCodec;
 
 use super::{Store, StoreError};
 
@@ -11,42 +19,124 @@ use super::{Store, StoreError};
 const TXN_OPS_MAX: usize = 128;
 /// The most bytes of values in a transaction. etcd rejects requests above 1.5 MiB.
 const TXN_BYTES_MAX: usize = 1 << 20;
+/// `RangeRequest.SortOrder.ASCEND`. The default sort target is the key.
+const SORT_ASCENDING: i32 = 1;
+
+#[derive(Message)]
+struct PutRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    key: Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    value: Bytes,
+}
+
+#[derive(Message)]
+struct RangeRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    key: Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    range_end: Bytes,
+    #[prost(int64, tag = "3")]
+    limit: i64,
+    #[prost(int32, tag = "5")]
+    sort_order: i32,
+}
+
+#[derive(Message)]
+struct RangeResponse {
+    #[prost(message, repeated, tag = "2")]
+    kvs: Vec<KeyValue>,
+}
+
+#[derive(Message)]
+struct KeyValue {
+    #[prost(bytes = "bytes", tag = "1")]
+    key: Bytes,
+    #[prost(bytes = "bytes", tag = "5")]
+    value: Bytes,
+}
+
+#[derive(Message)]
+struct TxnRequest {
+    #[prost(message, repeated, tag = "2")]
+    success: Vec<RequestOp>,
+}
+
+#[derive(Message)]
+struct RequestOp {
+    #[prost(message, optional, tag = "2")]
+    request_put: Option<PutRequest>,
+}
+
+#[derive(Message)]
+struct StatusResponse {
+    #[prost(message, optional, tag = "1")]
+    header: Option<ResponseHeader>,
+    #[prost(uint64, tag = "4")]
+    leader: u64,
+}
+
+#[derive(Message)]
+struct ResponseHeader {
+    #[prost(uint64, tag = "2")]
+    member_id: u64,
+}
 
 /// A connection to one member.
 #[derive(Clone)]
-pub struct EtcdStore(Box<KvClient>);
+pub struct EtcdStore(Box<Grpc<Channel>>);
 
 /// Connects to the leader, or to any reachable member if no leader is found. The leader is etcd's best case,
 /// because followers forward requests to it.
 pub(super) async fn open(endpoints: &[String], timeout: Duration) -> Result<EtcdStore, String> {
-    let (mut follower, mut last_error) = (None, "no endpoint is given".to_owned());
-    for endpoint in endpoints {
-        match connect_member(endpoint, timeout).await {
-            Ok((client, true)) => return Ok(EtcdStore(Box::new(client.kv_client()))),
-            Ok((client, false)) => follower = Some(client),
-            Err(error) => last_error = error.to_string(),
+    let mut follower = None;
+    let mut last_error = "no endpoint is given".to_owned();
+    for address in endpoints {
+        let endpoint =
+            Endpoint::from_shared(format!("http://{address}")).map_err(|error| error.to_string())?;
+        let channel = endpoint.timeout(timeout).connect_timeout(timeout).connect_lazy();
+        let mut member = EtcdStore(Box::new(Grpc::new(channel)));
+        match member.is_leader().await {
+            Ok(true) => return Ok(member),
+            Ok(false) => follower = Some(member),
+            Err(error) => last_error = error.message,
         }
     }
-    follower.map(|client| EtcdStore(Box::new(client.kv_client()))).ok_or(last_error)
-}
-
-/// Connects to one member, and returns the client and whether the member is the leader.
-async fn connect_member(endpoint: &str, timeout: Duration) -> Result<(Client, bool), Error> {
-    let options = ConnectOptions::new().with_timeout(timeout).with_connect_timeout(timeout);
-    let mut client = Client::connect([endpoint], Some(options)).await?;
-    let status = client.status().await?;
-    let is_leader = status.header().is_some_and(|header| header.member_id() == status.leader());
-    Ok((client, is_leader))
+    follower.ok_or(last_error)
 }
 
 /// Treats every error as indeterminate, because etcd's errors do not say whether a write was applied.
-fn to_store_error(error: Error) -> StoreError {
+fn to_store_error(error: impl ToString) -> StoreError {
     StoreError { is_indeterminate: true, message: error.to_string() }
+}
+
+impl EtcdStore {
+    /// Makes a unary call. The message type `()` has no fields, and ignores those of a response.
+    async fn call<R: Message + Default + 'static>(
+        &mut self,
+        method: &'static str,
+        request: impl Message + 'static,
+    ) -> Result<R, StoreError> {
+        self.0.ready().await.map_err(to_store_error)?;
+        let path = PathAndQuery::from_static(method);
+        let response = self.0.unary(tonic::Request::new(request), path, ProstCodec::default()).await;
+        response.map(tonic::Response::into_inner).map_err(to_store_error)
+    }
+
+    async fn is_leader(&mut self) -> Result<bool, StoreError> {
+        let status: StatusResponse = self.call("/etcdserverpb.Maintenance/Status", ()).await?;
+        Ok(status.header.is_some_and(|header| header.member_id == status.leader))
+    }
+
+    async fn range(&mut self, request: RangeRequest) -> Result<Vec<KeyValue>, StoreError> {
+        let response: RangeResponse = self.call("/etcdserverpb.KV/Range", request).await?;
+        Ok(response.kvs)
+    }
 }
 
 impl Store for EtcdStore {
     async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), StoreError> {
-        self.0.put(key, value, None).await.map(drop).map_err(to_store_error)
+        self.call("/etcdserverpb.KV/Put", PutRequest { key, value }).await
     }
 
     async fn put_many(&mut self, rows: Vec<(Bytes, Bytes)>) -> Result<(), StoreError> {
@@ -58,13 +148,13 @@ impl Store for EtcdStore {
     }
 
     async fn txn(&mut self, rows: Vec<(Bytes, Bytes)>) -> Result<(), StoreError> {
-        let puts: Vec<_> = rows.into_iter().map(|(key, value)| TxnOp::put(key, value, None)).collect();
-        self.0.txn(Txn::new().and_then(puts)).await.map(drop).map_err(to_store_error)
+        let put = |(key, value)| RequestOp { request_put: Some(PutRequest { key, value }) };
+        self.call("/etcdserverpb.KV/Txn", TxnRequest { success: rows.into_iter().map(put).collect() }).await
     }
 
     async fn get(&mut self, key: Bytes) -> Result<Option<Bytes>, StoreError> {
-        let mut response = self.0.get(key, None).await.map_err(to_store_error)?;
-        Ok(response.take_kvs().pop().map(|found| found.into_key_value().1.into()))
+        let mut found = self.range(RangeRequest { key, ..RangeRequest::default() }).await?;
+        Ok(found.pop().map(|row| row.value))
     }
 
     async fn append(&mut self, _: Bytes, _: Bytes) -> Result<(), StoreError> {
@@ -78,10 +168,7 @@ impl Store for EtcdStore {
         rows: usize,
     ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         let limit = i64::try_from(rows).unwrap_or(i64::MAX);
-        let options =
-            GetOptions::new().with_range(end).with_limit(limit).with_sort(SortTarget::Key, SortOrder::Ascend);
-        let mut response = self.0.get(start, Some(options)).await.map_err(to_store_error)?;
-        let rows = response.take_kvs().into_iter().map(|found| found.into_key_value());
-        Ok(rows.map(|(key, value)| (key.into(), value.into())).collect())
+        let request = RangeRequest { key: start, range_end: end, limit, sort_order: SORT_ASCENDING };
+        Ok(self.range(request).await?.into_iter().map(|row| (row.key, row.value)).collect())
     }
 }

@@ -1,4 +1,4 @@
-//! The [`Store`] trait, and its implementation for each target on top of that target's own client library.
+//! The [`Store`] trait, and its implementation for each target.
 
 mod etcd;
 mod flotilla;

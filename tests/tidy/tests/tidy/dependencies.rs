@@ -50,13 +50,12 @@ const PURE_MAY_USE: &str =
     "prost bytes serde serde_json thiserror crc32c zstd blake3 xxhash-rust indexmap foldhash hex humantime";
 
 /// Libraries that only the named crates may use, so that replacing one changes little.
-const CONFINED: [(&str, &str); 8] = [
+const CONFINED: [(&str, &str); 7] = [
     ("openraft", "raft-store"),
     ("rocksdb", "raft-store"),
     ("bincode", "proto"),
     ("object_store", "objstore"),
     ("reqwest", "objstore"),
-    ("etcd-client", "bench"),
     ("redis", "bench workload"),
     ("porcupine-rs", "checker"),
 ];
