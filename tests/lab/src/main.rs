@@ -1,10 +1,9 @@
 //! `flotilla-lab`: benchmarks, chaos runs, history checks and reports.
 //!
-//! These commands are a separate binary so that the shipped `flotilla` contains no test harness and needs
-//! neither the etcd and Redis clients nor protoc. This crate parses flags and prints results; the work is
-//! done by `flotilla-bench`, `flotilla-chaos` and `flotilla-checker`. Global flags and exit codes are the
-//! same as in `flotilla`. Nodes never run in this process: commands that start them use the binary that
-//! [`node_binary`] finds.
+//! These commands are a separate binary so that the shipped `flotilla` contains no test harness. The
+//! benchmarks are in this crate; `flotilla-chaos` and `flotilla-checker` do the work of the other commands.
+//! Global flags and exit codes are the same as in `flotilla`. Nodes never run in this process: commands that
+//! start them use the binary that [`node_binary`] finds.
 
 mod bench;
 mod chaos;
@@ -36,7 +35,7 @@ struct Args {
 #[derive(Subcommand, Debug)]
 enum Command {
     /// Benchmark a cluster, alone or against etcd and Redis: throughput, latency, pauses during shard moves
-    Bench(Box<bench::BenchArgs>),
+    Bench(Box<bench::cli::BenchArgs>),
     /// Inject faults into a cluster of real processes on this host, and check its history
     Chaos(Box<chaos::ChaosArgs>),
     /// Check the history of a recorded run
@@ -57,7 +56,7 @@ async fn dispatch(Args { mut global, command }: Args) -> Result<()> {
         }
     }
     match command {
-        Command::Bench(args) => Box::pin(bench::run(&global, *args)).await,
+        Command::Bench(args) => Box::pin(bench::cli::run(&global, *args)).await,
         Command::Chaos(args) => Box::pin(chaos::run(&global, *args)).await,
         Command::Check(args) => check::run(&global, &args),
         Command::Report(args) => report::run(&global, &args),

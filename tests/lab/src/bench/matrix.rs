@@ -1,69 +1,107 @@
-//! `flotilla-lab bench matrix`: compares targets across workloads and client counts.
+//! The matrix of workloads and client counts on which targets are compared.
 
-use anyhow::Result;
-use clap::Args;
-use flotilla_bench::{BenchPlan, BenchTarget, ComparisonRow, Matrix, Measurements, Op};
-use flotilla_cli::{GlobalArgs, exit};
+use crate::bench::compare::{BenchTarget, ComparisonRow, compare_targets};
+use crate::bench::error::BenchError;
+use crate::bench::op::Op;
+use crate::bench::plan::BenchPlan;
+use crate::bench::run::ProgressCallback;
 
-use super::load::{TargetArgs, WorkloadArgs};
-use super::results::ResultsArgs;
-use super::status_line::StatusLine;
-use super::{show, to_exit_error};
+/// The default number of clients per connection. A single HTTP/2 connection for hundreds of clients would be
+/// the bottleneck of some targets.
+const CLIENTS_PER_CONNECTION: usize = 16;
 
-/// The flags of `bench matrix`.
-#[derive(Args, Debug)]
-pub struct MatrixArgs {
-    #[command(flatten)]
-    targets: TargetArgs,
-    #[command(flatten)]
-    workload: WorkloadArgs,
-    /// Workloads, separated by commas: put, get, append, mixed, scan, txn, ycsb-a to ycsb-f
-    #[arg(long, value_delimiter = ',', default_value = "put,get")]
-    ops: Vec<Op>,
-    /// Client counts, separated by commas. For puts and gets, the largest count below 100 is also measured
-    /// with one connection per client
-    #[arg(long, value_delimiter = ',', default_value = "1,16,64,256")]
-    clients: Vec<usize>,
-    /// Numbers of rows that each scan reads, separated by commas
-    #[arg(long, value_name = "N", value_delimiter = ',', default_value = "10,100")]
-    scan_rows: Vec<usize>,
-    #[command(flatten)]
-    output: ResultsArgs,
+/// One combination of workload and concurrency.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct MatrixCell {
+    /// The workload.
+    pub op: Op,
+    /// The number of concurrent clients.
+    pub clients: usize,
+    /// The number of connections that the clients share.
+    pub connections: usize,
+    /// The number of rows per scan, if the workload is [`Op::Scan`].
+    pub scan_rows: Option<usize>,
 }
 
-/// Runs `flotilla-lab bench matrix`.
-pub async fn run(global: &GlobalArgs, args: MatrixArgs) -> Result<()> {
-    let plan = args.workload.plan(1);
-    let matrix = Matrix::new(&args.ops, &args.clients, &args.scan_rows);
-    let mut bench_targets = args.targets.bench_targets(global, &plan)?;
-    validate(&matrix, &bench_targets, &plan)?;
-    let measuring = Box::pin(async {
-        let line = StatusLine::new();
-        let on_progress = |live: &_| line.show("matrix", live);
-        let mut on_row = |row: &ComparisonRow| {
-            let printed = if global.json { Ok(()) } else { show::row(row) };
-            // Continue if stdout is closed, so that the results are still saved.
-            printed.unwrap_or_else(|error| line.println(error));
-        };
-        let rows = matrix.run(&mut bench_targets, &plan, args.workload.rounds(), &on_progress, &mut on_row);
-        rows.await.map(Measurements::Matrix)
-    });
-    args.output.record(global, &plan, &args.targets.disk, measuring).await
-}
-
-/// Validates every cell up front, because a full matrix can run for hours.
-fn validate(matrix: &Matrix, bench_targets: &[BenchTarget], plan: &BenchPlan) -> Result<()> {
-    for cell in &matrix.cells {
-        let targets = bench_targets.iter().map(BenchTarget::target);
-        let supported: Vec<_> =
-            targets.filter(|target| target.unsupported_reason(cell.op).is_none()).collect();
-        supported.iter().try_for_each(|target| cell.plan(plan).validate(*target).map_err(to_exit_error))?;
-        if supported.is_empty() {
-            return Err(exit::usage_error(format!(
-                "none of the targets supports {}: remove it from --ops",
-                cell.op
-            )));
-        }
+impl MatrixCell {
+    /// Returns `base` with this cell's workload and concurrency.
+    pub fn plan(self, base: &BenchPlan) -> BenchPlan {
+        let Self { op, clients, connections, scan_rows } = self;
+        BenchPlan { op, clients, connections, scan_rows: scan_rows.unwrap_or(base.scan_rows), ..base.clone() }
     }
-    Ok(())
+}
+
+/// A list of load configurations to measure.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Matrix {
+    /// The configurations, in the order in which they run.
+    pub cells: Vec<MatrixCell>,
+}
+
+impl Matrix {
+    /// Combines every operation with every client count, using shared connections, and scans also with every
+    /// length in `scan_rows`. For puts and gets, the largest client count from 2 to 99 gets a second cell
+    /// with one connection per client.
+    pub fn new(ops: &[Op], clients: &[usize], scan_rows: &[usize]) -> Self {
+        let mut cells = Vec::new();
+        for &op in ops {
+            let lengths =
+                if op == Op::Scan { scan_rows.iter().copied().map(Some).collect() } else { vec![None] };
+            for scan_rows in lengths {
+                let cell = |clients, connections| MatrixCell { op, clients, connections, scan_rows };
+                cells.extend(clients.iter().map(|&clients| cell(clients, Self::connections(clients))));
+                if matches!(op, Op::Put | Op::Get) {
+                    let dedicated =
+                        clients.iter().copied().filter(|clients| (2..100).contains(clients)).max();
+                    cells.extend(dedicated.map(|clients| cell(clients, clients)));
+                }
+            }
+        }
+        Self { cells }
+    }
+
+    /// Returns the default number of connections for `clients` clients.
+    pub fn connections(clients: usize) -> usize {
+        clients.div_ceil(CLIENTS_PER_CONNECTION).max(1)
+    }
+
+    /// Compares the targets on every cell, calling `on_row` as each cell finishes.
+    ///
+    /// # Errors
+    /// Returns the first error of [`compare_targets`].
+    pub async fn run(
+        &self,
+        targets: &mut [BenchTarget],
+        plan: &BenchPlan,
+        rounds: usize,
+        on_progress: ProgressCallback<'_>,
+        on_row: &mut dyn FnMut(&ComparisonRow),
+    ) -> Result<Vec<ComparisonRow>, BenchError> {
+        let mut rows = Vec::with_capacity(self.cells.len());
+        for cell in &self.cells {
+            let result = compare_targets(targets, &cell.plan(plan), rounds, on_progress).await?;
+            on_row(&result);
+            rows.push(result);
+        }
+        Ok(rows)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn matrix_shares_connections_except_in_one_cell() {
+        let matrix = Matrix::new(&[Op::Put], &[1, 16, 64, 256], &[10, 100]);
+        let shapes: Vec<_> = matrix.cells.iter().map(|cell| (cell.clients, cell.connections)).collect();
+        assert_eq!(shapes, [(1, 1), (16, 1), (64, 4), (256, 16), (64, 64)]);
+    }
+
+    #[test]
+    fn only_scans_have_a_cell_for_each_length() {
+        let matrix = Matrix::new(&[Op::Mixed, Op::Scan], &[64], &[10, 100]);
+        let lengths: Vec<_> = matrix.cells.iter().map(|cell| cell.scan_rows).collect();
+        assert_eq!(lengths, [None, Some(10), Some(100)]);
+    }
 }

@@ -1,89 +1,71 @@
-//! `flotilla-lab bench`: flags and output of the benchmarks. `flotilla-bench` describes the method.
+//! A load generator that benchmarks Flotilla, etcd and Redis with the same code and verifies their results.
+//! [`cli`] is its command line, `flotilla-lab bench`.
 //!
-//! | command | module | measures |
-//! |---|---|---|
-//! | `bench` | [`load`] | throughput and latency of one workload, on one or more targets |
-//! | `bench matrix` | [`matrix`] | the same for many workloads and client counts |
-//! | `bench groups` | [`local`] | idle cost and throughput by the number of groups |
-//! | `bench large` | [`local`] | throughput, write amplification and memory over one long run |
-//! | `bench plot` | [`results`] | nothing; it draws saved results |
-//! | `bench move` | [`shard_move`] | the speed of shard moves and their effect on clients |
-//! | `bench restart` | [`restart`] | write gaps during leader transfers, restarts and crashes |
-//! | `bench transactions` | [`transactions`] | transactions across groups, and the cost of watchers |
+//! A run executes a [`plan`] against one target and produces a [`report`]:
+//!
+//! ```text
+//!   prefill (read workloads only) --> warm up --> measure --> read back the watched keys
+//!
+//!   Pacer --due time--> Worker, one per client --operation--> Store: Flotilla, etcd or Redis
+//!                         |--> LatencyRecorder: latency histogram, errors, gaps
+//!                         `--> verifiers: every write and read of a watched key
+//! ```
+//!
+//! The other benchmarks are:
+//!
+//! * [`compare`] and [`matrix`], which alternate between targets and compute their ratios.
+//! * [`group_curve`], which compares clusters with different numbers of groups.
+//! * [`long_run`], which follows compaction and memory with more data than the cache holds.
+//! * [`transactions`], which compares transactions, and puts with and without [`watchers`].
+//! * [`shard_move`], which measures shard moves.
+//! * [`write_gaps`], which measures write unavailability during leader changes.
+//!
+//! [`results`] holds what the first four have measured, and renders it as a table and a plot.
+//!
+//! # Method
+//!
+//! * Latency is measured from the time an operation was due, which avoids coordinated omission in open-loop
+//!   runs. Operations that were due but never sent are included.
+//! * A *gap* is an interval in which no operation is acknowledged. It measures unavailability as clients see
+//!   it.
+//! * Failed operations are counted separately and are not part of the latencies.
+//! * A sample of the keys is *watched*: their writes are recorded, and their reads are checked against that
+//!   record. A lost write or stale read is a *violation*, which invalidates the run and fails the command.
+//! * Results are reported with the disk's fsync latency, the host and the CPU time per operation.
+//!
+//! # Limits
+//!
+//! This module does not start servers; `scripts/bench.sh` does. It measures no throughput of
+//! deletes. Resource usage comes from `/proc`, so it is available only for servers on the same Linux host.
 
-mod load;
-mod local;
+pub mod cli;
+mod compare;
+mod disk;
+mod error;
+mod fill;
+mod group_curve;
+mod host;
+mod keys;
+mod long_run;
 mod matrix;
-mod restart;
+mod op;
+mod pacer;
+mod plan;
+mod prefill;
+mod processes;
+mod progress;
+mod report;
 mod results;
+mod run;
 mod shard_move;
-mod show;
-mod status_line;
+mod stats;
+mod store;
+mod target;
+mod target_state;
 mod transactions;
-
-use anyhow::Result;
-use clap::{Args, Subcommand};
-use flotilla_bench::BenchError;
-use flotilla_cli::{GlobalArgs, exit};
-
-const AFTER_HELP: &str = "\
-Latency is measured from the time an operation was due, so with --rate it includes queueing delay. A sample \
-of the keys is checked for lost writes and stale reads, and any violation fails the run.
-
-Exit codes: 0 success; 1 a check failed, no operation succeeded, or another failure; 2 usage error; 3 target \
-unreachable.";
-
-/// The flags of `bench`.
-#[derive(Args, Debug)]
-#[command(after_help = AFTER_HELP, args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
-pub struct BenchArgs {
-    #[command(flatten)]
-    load: load::LoadArgs,
-    #[command(subcommand)]
-    command: Option<BenchCommand>,
-}
-
-/// The subcommands of `bench`.
-#[derive(Subcommand, Debug)]
-enum BenchCommand {
-    /// Compare targets across workloads and client counts
-    Matrix(Box<matrix::MatrixArgs>),
-    /// Compare the idle cost and throughput of empty local clusters with different numbers of groups
-    Groups(Box<local::GroupsArgs>),
-    /// Follow throughput, write amplification and memory of a local cluster through one long mixed workload
-    Large(Box<local::LargeArgs>),
-    /// Compare targets on transactions, puts and gets, and measure the cost of watchers
-    Transactions(Box<transactions::TransactionsArgs>),
-    /// Draw the saved results of the four commands above as SVG plots, and print their tables
-    Plot(results::PlotArgs),
-    /// Measure the speed of shard moves and their effect on clients
-    Move(shard_move::MoveArgs),
-    /// Measure write gaps during leader transfers, restarts and crashes in a cluster started by `flotilla up`
-    Restart(restart::RestartArgs),
-}
-
-/// Runs `flotilla-lab bench` or one of its subcommands.
-pub async fn run(global: &GlobalArgs, args: BenchArgs) -> Result<()> {
-    match args.command {
-        None => Box::pin(load::run(global, args.load)).await,
-        Some(BenchCommand::Matrix(args)) => Box::pin(matrix::run(global, *args)).await,
-        Some(BenchCommand::Groups(args)) => Box::pin(local::run_groups(global, *args)).await,
-        Some(BenchCommand::Large(args)) => Box::pin(local::run_large(global, *args)).await,
-        Some(BenchCommand::Transactions(args)) => Box::pin(transactions::run(global, *args)).await,
-        Some(BenchCommand::Plot(args)) => results::plot(&args),
-        Some(BenchCommand::Restart(args)) => Box::pin(restart::run(global, args)).await,
-        Some(BenchCommand::Move(args)) => Box::pin(shard_move::run(global, args)).await,
-    }
-}
-
-/// Attaches the matching exit code to a benchmark error.
-fn to_exit_error(error: BenchError) -> anyhow::Error {
-    match &error {
-        BenchError::InvalidPlan(message) => exit::usage_error(message),
-        BenchError::Connect { .. } | BenchError::Fill { .. } => exit::unreachable(error.to_string()),
-        BenchError::File { .. }
-        | BenchError::Move(_)
-        | BenchError::Watch(_)
-        | BenchError::ReadBack { .. } => exit::failure(error.to_string()),
-    }
-}
+mod value;
+mod verify;
+mod watchers;
+mod worker;
+mod write_gaps;
+mod ycsb;

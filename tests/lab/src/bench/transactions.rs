@@ -1,53 +1,70 @@
-//! `flotilla-lab bench transactions`: measures transactions beside puts and gets, and the cost of watchers.
+//! Measures transactions beside plain operations, and what watchers cost.
+//!
+//! A shard records events for some time after its last watcher has gone. Puts with and without watchers
+//! therefore take turns on two equal clusters, of which one is never watched.
 
-use anyhow::Result;
-use clap::Args;
-use flotilla_bench::{BenchTarget, Measurements, Processes, Target, measure_transactions};
-use flotilla_cli::endpoints::{self, Endpoints};
-use flotilla_cli::{GlobalArgs, exit};
+use serde::{Deserialize, Serialize};
 
-use super::load::{TargetArgs, WorkloadArgs};
-use super::results::ResultsArgs;
-use super::status_line::StatusLine;
+use crate::bench::compare::{BenchTarget, ComparisonRow, compare_targets};
+use crate::bench::error::BenchError;
+use crate::bench::op::Op;
+use crate::bench::plan::BenchPlan;
+use crate::bench::report::BenchReport;
+use crate::bench::run::ProgressCallback;
+use crate::bench::watchers::WatchReport;
 
-/// The flags of `bench transactions`.
-#[derive(Args, Debug)]
-pub struct TransactionsArgs {
-    /// Endpoints of a second, equal Flotilla cluster, which gets the watchers
-    #[arg(long, value_name = "ENDPOINTS", value_parser = endpoints::parse)]
-    watched_cluster: Endpoints,
-    /// Number of keys that each have a watcher there
-    #[arg(long, value_name = "N", default_value_t = 1000)]
-    #[arg(value_parser = clap::value_parser!(u32).range(..=10_000))]
-    watchers: u32,
-    /// Number of concurrent clients
-    #[arg(long, value_name = "N", default_value_t = 64)]
-    clients: usize,
-    #[command(flatten)]
-    targets: TargetArgs,
-    #[command(flatten)]
-    workload: WorkloadArgs,
-    #[command(flatten)]
-    output: ResultsArgs,
+/// The results of [`measure_transactions`].
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct TxnResults {
+    /// Puts, gets and transactions on all targets.
+    pub rows: Vec<ComparisonRow>,
+    /// The number of watchers in `watch_rounds`.
+    pub watchers: u32,
+    /// The latency of events without any load.
+    pub idle: WatchReport,
+    /// Puts without and with watchers.
+    pub watch_rounds: Vec<WatchRound>,
 }
 
-/// Runs `flotilla-lab bench transactions`.
-pub async fn run(global: &GlobalArgs, args: TransactionsArgs) -> Result<()> {
-    let plan = args.workload.plan(args.clients);
-    let mut targets = args.targets.bench_targets(global, &plan)?;
-    if targets.first().map(BenchTarget::target) != Some(Target::Flotilla) {
-        return Err(exit::usage_error("--target must begin with flotilla"));
+/// One run of puts on each of the two clusters.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct WatchRound {
+    /// The run without watchers.
+    pub unwatched: BenchReport,
+    /// The run with watchers.
+    pub watched: BenchReport,
+    /// What the watchers measured during that run.
+    pub events: WatchReport,
+}
+
+/// Compares puts on the first of `targets`, which must be Flotilla, with puts on `watched` while `watchers`
+/// of the keys have a watcher each. Then compares `targets` on puts, gets and transactions.
+///
+/// # Errors
+/// Returns the first error of [`BenchTarget::run`] or of a watcher.
+pub async fn measure_transactions(
+    targets: &mut [BenchTarget],
+    watched: &mut BenchTarget,
+    plan: &BenchPlan,
+    watchers: u32,
+    rounds: usize,
+    on_progress: ProgressCallback<'_>,
+) -> Result<TxnResults, BenchError> {
+    let prober = watched.start_watchers(plan, 0).await?;
+    tokio::time::sleep(plan.duration).await;
+    let mut results =
+        TxnResults { rows: Vec::new(), watchers, idle: prober.stop()?, watch_rounds: Vec::new() };
+    let puts = BenchPlan { op: Op::Put, ..plan.clone() };
+    for _ in 0..rounds.max(1) {
+        let unwatched = targets[0].run(&puts, on_progress).await?;
+        let running = watched.start_watchers(plan, watchers).await?;
+        let watched = watched.run(&puts, on_progress).await?;
+        results.watch_rounds.push(WatchRound { unwatched, watched, events: running.stop()? });
     }
-    let mut watched =
-        BenchTarget::new(Target::Flotilla, args.watched_cluster.0, Processes::new([]), rand::random(), &plan)
-            .with_credentials(global.credentials.clone())
-            .with_timeout(global.timeout);
-    let measuring = Box::pin(async {
-        let (line, rounds) = (StatusLine::new(), args.workload.rounds());
-        let on_progress = |live: &_| line.show("transactions", live);
-        let results =
-            measure_transactions(&mut targets, &mut watched, &plan, args.watchers, rounds, &on_progress);
-        results.await.map(Measurements::Transactions)
-    });
-    args.output.record(global, &plan, &args.targets.disk, measuring).await
+    for op in [Op::Put, Op::Get, Op::Txn] {
+        results
+            .rows
+            .push(compare_targets(targets, &BenchPlan { op, ..plan.clone() }, rounds, on_progress).await?);
+    }
+    Ok(results)
 }

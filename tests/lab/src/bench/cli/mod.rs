@@ -1,0 +1,90 @@
+//! `flotilla-lab bench`: flags and output of the benchmarks. The parent module describes the method.
+//!
+//! | command | module | measures |
+//! |---|---|---|
+//! | `bench` | [`load`] | throughput and latency of one workload, on one or more targets |
+//! | `bench matrix` | [`matrix`] | the same for many workloads and client counts |
+//! | `bench groups` | [`local`] | idle cost and throughput by the number of groups |
+//! | `bench large` | [`local`] | throughput, write amplification and memory over one long run |
+//! | `bench plot` | [`results`] | nothing; it draws saved results |
+//! | `bench move` | [`shard_move`] | the speed of shard moves and their effect on clients |
+//! | `bench restart` | [`restart`] | write gaps during leader transfers, restarts and crashes |
+//! | `bench transactions` | [`transactions`] | transactions across groups, and the cost of watchers |
+
+mod load;
+mod local;
+mod matrix;
+mod restart;
+mod results;
+mod shard_move;
+mod show;
+mod status_line;
+mod transactions;
+
+use anyhow::Result;
+use clap::{Args, Subcommand};
+use flotilla_cli::{GlobalArgs, exit};
+
+use crate::bench::error::BenchError;
+
+const AFTER_HELP: &str = "\
+Latency is measured from the time an operation was due, so with --rate it includes queueing delay. A sample \
+of the keys is checked for lost writes and stale reads, and any violation fails the run.
+
+Exit codes: 0 success; 1 a check failed, no operation succeeded, or another failure; 2 usage error; 3 target \
+unreachable.";
+
+/// The flags of `bench`.
+#[derive(Args, Debug)]
+#[command(after_help = AFTER_HELP, args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+pub struct BenchArgs {
+    #[command(flatten)]
+    load: load::LoadArgs,
+    #[command(subcommand)]
+    command: Option<BenchCommand>,
+}
+
+/// The subcommands of `bench`.
+#[derive(Subcommand, Debug)]
+enum BenchCommand {
+    /// Compare targets across workloads and client counts
+    Matrix(Box<matrix::MatrixArgs>),
+    /// Compare the idle cost and throughput of empty local clusters with different numbers of groups
+    Groups(Box<local::GroupsArgs>),
+    /// Follow throughput, write amplification and memory of a local cluster through one long mixed workload
+    Large(Box<local::LargeArgs>),
+    /// Compare targets on transactions, puts and gets, and measure the cost of watchers
+    Transactions(Box<transactions::TransactionsArgs>),
+    /// Draw the saved results of the four commands above as SVG plots, and print their tables
+    Plot(results::PlotArgs),
+    /// Measure the speed of shard moves and their effect on clients
+    Move(shard_move::MoveArgs),
+    /// Measure write gaps during leader transfers, restarts and crashes in a cluster started by `flotilla up`
+    Restart(restart::RestartArgs),
+}
+
+/// Runs `flotilla-lab bench` or one of its subcommands.
+pub async fn run(global: &GlobalArgs, args: BenchArgs) -> Result<()> {
+    match args.command {
+        None => Box::pin(load::run(global, args.load)).await,
+        Some(BenchCommand::Matrix(args)) => Box::pin(matrix::run(global, *args)).await,
+        Some(BenchCommand::Groups(args)) => Box::pin(local::run_groups(global, *args)).await,
+        Some(BenchCommand::Large(args)) => Box::pin(local::run_large(global, *args)).await,
+        Some(BenchCommand::Transactions(args)) => Box::pin(transactions::run(global, *args)).await,
+        Some(BenchCommand::Plot(args)) => results::plot(&args),
+        Some(BenchCommand::Restart(args)) => Box::pin(restart::run(global, args)).await,
+        Some(BenchCommand::Move(args)) => Box::pin(shard_move::run(global, args)).await,
+    }
+}
+
+/// Attaches the matching exit code to a benchmark error.
+fn to_exit_error(error: BenchError) -> anyhow::Error {
+    match &error {
+        BenchError::InvalidPlan(message) => exit::usage_error(message),
+        BenchError::Connect { .. } | BenchError::Fill { .. } => exit::unreachable(error.to_string()),
+        BenchError::File { .. }
+        | BenchError::Move(_)
+        | BenchError::Watch(_)
+        | BenchError::ReadBack { .. } => exit::failure(error.to_string()),
+    }
+}

@@ -1,0 +1,66 @@
+//! The state that is kept between runs, so that a run can verify values written by an earlier one.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use crate::bench::keys::KeySpace;
+use crate::bench::plan::BenchPlan;
+use crate::bench::target::Target;
+use crate::bench::value::ValueCodec;
+use crate::bench::verify::RegisterVerifier;
+use crate::bench::ycsb::Inserts;
+
+/// The state of one target across several runs on the same keys.
+#[derive(Clone, Debug)]
+pub struct TargetState {
+    /// The system under test.
+    pub target: Target,
+    /// The id that distinguishes this process's values from those of other processes.
+    pub run_id: u32,
+    /// The origin of the verifiers' timestamps.
+    pub epoch: Instant,
+    /// The codec for the values of all runs.
+    pub codec: Arc<ValueCodec>,
+    /// The record of puts to watched keys.
+    pub register_verifier: Arc<RegisterVerifier>,
+    /// Whether every key has been written at least once.
+    pub filled: bool,
+    /// The keys that workloads have added after the prefilled ones.
+    pub(crate) inserts: Arc<Inserts>,
+    last_client_id: u32,
+}
+
+impl TargetState {
+    /// Creates the initial state. `run_id` must differ from that of any earlier process that wrote to the
+    /// target.
+    pub fn new(target: Target, run_id: u32, plan: &BenchPlan) -> Self {
+        Self {
+            target,
+            run_id,
+            epoch: Instant::now(),
+            codec: Arc::new(ValueCodec::new(run_id, plan.value_bytes)),
+            register_verifier: Arc::new(RegisterVerifier::new(plan.keys, plan.watched_keys)),
+            filled: plan.prefilled,
+            inserts: Arc::new(Inserts::new(plan.keys)),
+            last_client_id: 0,
+        }
+    }
+
+    /// Returns a client id that is unique across the runs on this target.
+    pub fn allocate_client_id(&mut self) -> u32 {
+        self.last_client_id += 1;
+        self.last_client_id
+    }
+
+    /// Returns the key space for puts, gets and scans.
+    pub fn keys(plan: &BenchPlan) -> KeySpace {
+        KeySpace::new(&plan.prefix, plan.keys, plan.key_distribution())
+    }
+
+    /// Returns a fresh key space for an append run, so that its keys start empty and have no other writers.
+    pub fn append_keys(&mut self, plan: &BenchPlan) -> KeySpace {
+        let id = self.allocate_client_id();
+        let prefix = format!("{}a{:08x}-{id}:", plan.prefix, self.run_id);
+        KeySpace::new(&prefix, plan.keys, plan.distribution)
+    }
+}

@@ -1,0 +1,277 @@
+//! The benchmark client, which sends one operation at a time.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use flotilla_env::Rng;
+
+use crate::bench::keys::KeySpace;
+use crate::bench::op::Op;
+use crate::bench::pacer::Pacer;
+use crate::bench::plan::BenchPlan;
+use crate::bench::stats::LatencyRecorder;
+use crate::bench::store::{Store, StoreError};
+use crate::bench::value::{DecodedValue, ValueCodec, WriteTag};
+use crate::bench::verify::{AppendVerifier, RegisterVerifier, WriteOutcome};
+use crate::bench::ycsb::{self, Inserts, Request};
+
+/// The delay after a failed operation, which prevents a busy loop against a server that is down.
+const FAILURE_BACKOFF: Duration = Duration::from_millis(10);
+/// How often the second key of a transaction is drawn at most, in search of one in another group.
+const TXN_KEY_DRAWS_MAX: usize = 32;
+
+/// The state that all clients of a run share.
+#[derive(Debug)]
+pub struct RunState {
+    /// The parameters of the run.
+    pub plan: BenchPlan,
+    /// The keys that the clients use.
+    pub keys: KeySpace,
+    /// The keys that have been added to them.
+    pub inserts: Arc<Inserts>,
+    /// The codec for written values.
+    pub values: Arc<ValueCodec>,
+    /// The verifier for puts and gets. It also counts the checks of scans.
+    pub register_verifier: Arc<RegisterVerifier>,
+    /// The verifier for appends.
+    pub append_verifier: AppendVerifier,
+    /// The latencies, errors and gaps of the measured operations.
+    pub recorder: LatencyRecorder,
+    /// The schedule of operations.
+    pub pacer: Pacer,
+    /// The origin of all timestamps.
+    pub epoch: Instant,
+    /// The end of the warm-up. Operations that are due earlier are not measured.
+    pub measured_from: Instant,
+    /// The number of acknowledged operations, including those of the warm-up.
+    pub acknowledged: AtomicU64,
+}
+
+impl RunState {
+    /// Returns the current time in nanoseconds since `epoch`, at least 1.
+    pub fn now(&self) -> u64 {
+        self.nanos_since_epoch(Instant::now())
+    }
+
+    /// Converts `instant` to nanoseconds since `epoch`, at least 1.
+    pub fn nanos_since_epoch(&self, instant: Instant) -> u64 {
+        let nanos = instant.saturating_duration_since(self.epoch).as_nanos();
+        u64::try_from(nanos).unwrap_or(u64::MAX).max(1)
+    }
+}
+
+/// A benchmark client.
+#[derive(Debug)]
+pub struct Worker<S> {
+    store: S,
+    shared: Arc<RunState>,
+    /// The client's index within this run.
+    index: usize,
+    /// The client's id, which is unique across runs.
+    id: u32,
+    /// The number of writes sent, which is also the latest sequence number.
+    writes: u32,
+    rng: Rng,
+}
+
+impl<S: Store> Worker<S> {
+    /// Creates a client on the connection `store`. `id` must be unique across the runs on this target.
+    pub fn new(store: S, shared: Arc<RunState>, index: usize, id: u32) -> Self {
+        let rng = Rng::new(shared.plan.seed).fork("worker", u64::from(id));
+        Self { store, shared, index, id, writes: 0, rng }
+    }
+
+    /// Sends operations until the run ends.
+    pub async fn run(mut self) {
+        while let Some(due) = self.shared.pacer.next().await {
+            let result = self.run_operation().await;
+            let now = Instant::now();
+            if result.is_ok() {
+                self.shared.acknowledged.fetch_add(1, Ordering::Relaxed);
+            }
+            let is_measured = due >= self.shared.measured_from;
+            match result {
+                Ok(()) if is_measured => {
+                    let latency = now.saturating_duration_since(due);
+                    self.shared.recorder.record_success(
+                        self.index,
+                        latency,
+                        self.shared.nanos_since_epoch(now),
+                    );
+                }
+                Ok(()) => {}
+                Err(error) => {
+                    if is_measured {
+                        self.shared.recorder.record_failure(&error.message);
+                    }
+                    tokio::time::sleep(FAILURE_BACKOFF).await;
+                }
+            }
+        }
+    }
+
+    async fn run_operation(&mut self) -> Result<(), StoreError> {
+        let key = self.shared.keys.sample(&self.rng);
+        match self.shared.plan.op {
+            Op::Put => self.put(key).await,
+            Op::Get => self.get(key).await,
+            Op::Append => self.append(key).await,
+            Op::Scan => self.scan(key..self.shared.keys.count(), self.shared.plan.scan_rows).await,
+            Op::Mixed if self.rng.permille(u64::from(self.shared.plan.reads_percent) * 10) => {
+                self.get(key).await
+            }
+            Op::Mixed => self.put(key).await,
+            Op::Txn => {
+                let keys = std::iter::once(key).chain(self.key_in_other_group(key));
+                self.write_rows(keys, true).await
+            }
+            Op::Ycsb(workload) => self.run_request(workload.draw(&self.rng), key).await,
+        }
+    }
+
+    async fn run_request(&mut self, request: Request, key: u32) -> Result<(), StoreError> {
+        match request {
+            Request::Read => self.get(key).await,
+            Request::ReadLatest => {
+                let latest = self.shared.keys.sample_latest(&self.rng, self.shared.inserts.existing());
+                self.get(latest).await
+            }
+            Request::Update => self.put(key).await,
+            Request::Insert => {
+                let new_key = self.shared.inserts.begin();
+                let result = self.put(new_key).await;
+                self.shared.inserts.end(new_key, result.is_ok());
+                result
+            }
+            Request::Scan => {
+                let end = key.saturating_add(ycsb::SCAN_RANGE_KEYS).min(self.shared.inserts.existing());
+                self.scan(key..end, 1 + self.rng.index(ycsb::SCAN_ROWS_MAX)).await
+            }
+            Request::ReadModifyWrite => {
+                self.get(key).await?;
+                self.put(key).await
+            }
+        }
+    }
+
+    /// Writes new values to `keys` in bulk, and records the writes for verification.
+    pub async fn put_many(&mut self, keys: Range<u32>) -> Result<(), StoreError> {
+        self.write_rows(keys, false).await
+    }
+
+    /// Draws a key that is not in the group of `key`, or else any other key.
+    fn key_in_other_group(&self, key: u32) -> Option<u32> {
+        let group_of = |key: u32| self.store.group_of(&self.shared.keys.name(key));
+        let (group, mut last) = (group_of(key), None);
+        let draws = (0..TXN_KEY_DRAWS_MAX).map(|_| self.shared.keys.sample(&self.rng));
+        let mut others = draws.filter(|other| *other != key).inspect(|other| last = Some(*other));
+        others.find(|other| group.is_none() || group_of(*other) != group).or(last)
+    }
+
+    async fn write_rows(
+        &mut self,
+        keys: impl Iterator<Item = u32>,
+        is_atomic: bool,
+    ) -> Result<(), StoreError> {
+        let (mut rows, mut pending_writes, start) = (Vec::new(), Vec::new(), self.shared.now());
+        for key in keys {
+            let tag = self.next_tag(key);
+            rows.push((self.shared.keys.name(key), self.shared.values.encode(tag)));
+            pending_writes.extend(self.shared.register_verifier.begin_write(tag, start));
+        }
+        let result = if is_atomic { self.store.txn(rows).await } else { self.store.put_many(rows).await };
+        // A bulk write that fails may have set some of its keys.
+        let outcome =
+            if is_atomic || result.is_ok() { write_outcome(&result) } else { WriteOutcome::Unknown };
+        for pending_write in pending_writes {
+            self.shared.register_verifier.end_write(pending_write, outcome, self.shared.now());
+        }
+        result
+    }
+
+    /// Writes a new value to `key` and records the write for verification.
+    async fn put(&mut self, key: u32) -> Result<(), StoreError> {
+        let tag = self.next_tag(key);
+        let (name, value) = (self.shared.keys.name(key), self.shared.values.encode(tag));
+        let pending_write = self.shared.register_verifier.begin_write(tag, self.shared.now());
+        let result = self.store.put(name, value).await;
+        if let Some(pending_write) = pending_write {
+            self.shared.register_verifier.end_write(pending_write, write_outcome(&result), self.shared.now());
+        }
+        result
+    }
+
+    /// Reads `key` and verifies the result.
+    pub async fn get(&mut self, key: u32) -> Result<(), StoreError> {
+        let pending_read = self.shared.register_verifier.begin_read(key);
+        let found = self.store.get(self.shared.keys.name(key)).await?;
+        let decoded = found.map(|value| self.shared.values.decode(&value, pending_read.is_some()));
+        match pending_read {
+            Some(pending_read) => self.shared.register_verifier.end_read(pending_read, decoded),
+            None => self.check_unwatched(key, decoded),
+        }
+        Ok(())
+    }
+
+    async fn append(&mut self, key: u32) -> Result<(), StoreError> {
+        let tag = self.next_tag(key);
+        let (name, value) = (self.shared.keys.name(key), self.shared.values.encode(tag));
+        let start = self.shared.now();
+        let result = self.store.append(name, value).await;
+        self.shared.append_verifier.record_append(tag, start, write_outcome(&result), self.shared.now());
+        result
+    }
+
+    /// Reads up to `rows` keys of `range`, all of whose keys must exist.
+    async fn scan(&mut self, range: Range<u32>, rows: usize) -> Result<(), StoreError> {
+        let (keys, from) = (&self.shared.keys, range.start);
+        let found = self.store.scan(keys.name(from), keys.name(range.end), rows).await?;
+        let expected = rows.min(range.len());
+        self.shared.register_verifier.findings().record_check();
+        if !are_consecutive(keys, from, expected, &found) {
+            let got = found.len();
+            let violation = format!(
+                "a scan from key {from} returned {got} rows that differ from the {expected} expected keys"
+            );
+            self.shared.register_verifier.findings().record_violation(violation);
+        }
+        Ok(())
+    }
+
+    /// Checks that an unwatched key exists, and that its value is not corrupt and belongs to it.
+    fn check_unwatched(&self, key: u32, decoded: Option<DecodedValue>) {
+        let is_violation = match decoded {
+            Some(DecodedValue::Corrupt(_)) | None => true,
+            Some(DecodedValue::Valid(tag)) => tag.key != key,
+            Some(DecodedValue::Foreign) => false,
+        };
+        if is_violation {
+            self.shared
+                .register_verifier
+                .findings()
+                .record_violation(format_args!("a read of key {key} returned {decoded:?}"));
+        }
+    }
+
+    fn next_tag(&mut self, key: u32) -> WriteTag {
+        self.writes += 1;
+        WriteTag { key, client: self.id, seq: self.writes }
+    }
+}
+
+/// Returns whether `found` consists of exactly `expected` consecutive keys, starting at `from`.
+fn are_consecutive(keys: &KeySpace, from: u32, expected: usize, found: &[(Bytes, Bytes)]) -> bool {
+    let numbers = found.iter().map(|(key, _)| keys.number(key));
+    found.len() == expected && numbers.eq((from..).take(expected).map(Some))
+}
+
+fn write_outcome(result: &Result<(), StoreError>) -> WriteOutcome {
+    match result {
+        Ok(()) => WriteOutcome::Acked,
+        Err(StoreError { is_indeterminate: true, .. }) => WriteOutcome::Unknown,
+        Err(_) => WriteOutcome::Failed,
+    }
+}
