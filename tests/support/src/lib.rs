@@ -5,6 +5,7 @@
 pub mod cpu_time;
 pub mod locks;
 pub mod ports;
+pub mod process;
 pub mod rpc_methods;
 pub mod seaweed;
 pub mod tools;

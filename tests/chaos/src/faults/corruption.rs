@@ -54,7 +54,7 @@ async fn wipe_disk(ctx: &RunContext, node: u64, hold: Duration) -> Result<Option
 
 async fn corrupt(ctx: &RunContext, node: u64, rng: &Rng, hold: Duration) -> Result<Option<InjectedFault>> {
     let kill_evidence = ctx.nodes.kill(&[node])?;
-    let data = &ctx.nodes.node(node)?.process.spec().data;
+    let data = &ctx.nodes.node(node)?.spec.data;
     let damage = if ctx.is_observed() { corrupt_replica(data)? } else { corrupt_random_file(data, rng)? };
     let Some(damage) = damage else {
         ctx.start_node(node)?;
@@ -92,7 +92,7 @@ async fn corrupt(ctx: &RunContext, node: u64, rng: &Rng, hold: Duration) -> Resu
 /// Before that restart the node stays down for [`STALE_DISK_DOWNTIME`]. The other replicas commit without it
 /// during this time, so they hold every acknowledged entry, including those that the node loses.
 async fn restore_stale_disk(ctx: &RunContext, node: u64, hold: Duration) -> Result<Option<InjectedFault>> {
-    let data = ctx.nodes.node(node)?.process.spec().data.clone();
+    let data = ctx.nodes.node(node)?.spec.data.clone();
     let copy = data.with_extension("old");
     ctx.nodes.kill(&[node])?;
     run(&["cp", "-a", &path_string(&data), &path_string(&copy)]).await?;
@@ -116,7 +116,7 @@ async fn restore_stale_disk(ctx: &RunContext, node: u64, hold: Duration) -> Resu
 
 /// Removes the node's data directory and returns the number of non-empty files that it held.
 fn remove_data_dir(ctx: &RunContext, node: u64) -> Result<usize> {
-    let data = &ctx.nodes.node(node)?.process.spec().data;
+    let data = &ctx.nodes.node(node)?.spec.data;
     let count = list_files(data).len();
     fs::remove_dir_all(data).with_context(|| format!("cannot remove {}", data.display()))?;
     Ok(count)

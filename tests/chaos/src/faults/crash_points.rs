@@ -38,7 +38,8 @@ pub(super) async fn kill_at_syscall(
     };
     let inject_spec = format!("signal=KILL:when={}", rng.within(1..calls_max + 1));
     ctx.nodes.allow_exit(node);
-    let tracer = Tracer::attach(pid, calls, &inject_spec, process.spec().dir.join("strace")).await?;
+    let tracer =
+        Tracer::attach(pid, calls, &inject_spec, ctx.nodes.node(node)?.spec.dir.join("strace")).await?;
     let hits = RunContext::wait_for_hits(async || Ok(tracer.injected_count())).await;
     let last_syscall = tracer.killed_syscall();
     if tracer.detach().await?.max(hits?) == 0 {
@@ -69,7 +70,7 @@ pub(super) async fn kill_during_snapshot_install(
     let mut evidence = ctx.nodes.kill(&[node])?;
     let needs_snapshot = timeout(LOG_PURGE_TIMEOUT, wait_until_log_purged(ctx, node)).await.is_ok();
     ctx.start_node(node)?;
-    let data = &ctx.nodes.node(node)?.process.spec().data;
+    let data = &ctx.nodes.node(node)?.spec.data;
     let mut installed = Vec::new();
     if needs_snapshot && timeout(INSTALL_START_TIMEOUT, wait_for_snapshot_install(data)).await.is_ok() {
         sleep(rng.duration(KILL_DELAY)).await;

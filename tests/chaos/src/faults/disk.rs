@@ -127,7 +127,9 @@ async fn inject_sync_fault(
     if fatal {
         ctx.nodes.allow_exit(node);
     }
-    let tracer = Tracer::attach(pid, SYNC_SYSCALLS, inject_spec, process.spec().dir.join("strace")).await?;
+    let tracer =
+        Tracer::attach(pid, SYNC_SYSCALLS, inject_spec, ctx.nodes.node(node)?.spec.dir.join("strace"))
+            .await?;
     let hits = ctx.hold_fault(hold, async || Ok(tracer.injected_count())).await;
     let calls = tracer.detach().await?.max(hits?);
     if fatal {

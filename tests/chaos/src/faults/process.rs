@@ -8,6 +8,7 @@ use rustix::process::Signal;
 use tokio::time::sleep;
 
 use super::{FaultClass, InjectedFault, crash_points};
+use crate::node::process::SHUTDOWN_TIMEOUT;
 use crate::run::context::RunContext;
 
 /// The longest pause, about ten election timeouts.
@@ -75,7 +76,7 @@ async fn rolling_restart(ctx: &RunContext) -> Result<Option<InjectedFault>> {
     let mut evidence = Vec::new();
     for node in ctx.nodes.ids() {
         ctx.nodes.allow_exit(node);
-        let stopped = ctx.nodes.node(node)?.process.stop().await?;
+        let stopped = ctx.nodes.node(node)?.process.stop(SHUTDOWN_TIMEOUT).await?;
         ctx.start_node(node)?;
         evidence.push(format!("node {node}: {stopped}"));
         // Like an operator, wait for this node to catch up before restarting the next one.

@@ -9,10 +9,11 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use flotilla_test_support::process::ServerProcess;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::process::{NodeProcess, ProcessSpec};
+use super::process::ProcessSpec;
 use super::resources::ResourceUsage;
 use crate::host::disk::{Disk, path_string};
 use crate::net::link_faults::Links;
@@ -51,7 +52,8 @@ pub(crate) struct Node {
     pub addresses: NodeAddresses,
     /// The addresses of the Redis port, if the node has one.
     redis: Option<NodeAddresses>,
-    pub process: NodeProcess,
+    pub process: ServerProcess,
+    pub spec: ProcessSpec,
     /// The node's loop disk. `None` if its data is stored directly in the run directory.
     pub disk: Option<Disk>,
 }
@@ -174,11 +176,10 @@ impl NodeSet {
 
     /// Starts a stopped node with additional environment variables.
     pub fn restart_with(&self, node: u64, env_vars: &[(OsString, OsString)]) -> Result<()> {
-        let process = &self.node(node)?.process;
-        process.clear_exited();
+        let Node { process, spec, .. } = self.node(node)?;
         let mut all = self.env_vars.lock().unwrap_or_else(PoisonError::into_inner).clone();
         all.extend_from_slice(env_vars);
-        let pid = process.start(&all)?;
+        let pid = process.start(spec.command()?, &all)?;
         self.network.record_pid(node, pid);
         self.lock().remove(&node);
         Ok(())
@@ -254,15 +255,15 @@ async fn create_node(
     let disk = if options.disks { Some(Disk::create(&dir).await?) } else { None };
     let data = disk.as_ref().map_or(dir.as_path(), Disk::path).join("data");
     write_settings(&dir, &options.settings)?;
-    let process = NodeProcess::new(ProcessSpec {
-        node,
+    let process = ServerProcess::new(node, dir.join("log"));
+    let spec = ProcessSpec {
         binary: options.binary.clone(),
         arguments: arguments(options, node, addresses, peers, redis.as_ref(), &dir, &data),
         netns: network.netns(node).map(|netns| netns.file()),
         dir,
         data,
-    });
-    Ok(Node { addresses: addresses.clone(), redis, process, disk })
+    };
+    Ok(Node { addresses: addresses.clone(), redis, process, spec, disk })
 }
 
 fn write_settings(dir: &Path, settings: &[(String, String)]) -> Result<()> {

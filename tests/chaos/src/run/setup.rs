@@ -26,6 +26,7 @@ use crate::host::cleanup::RunTag;
 use crate::net::network::Network;
 use crate::node::node_set::{NodeSet, NodeSetOptions};
 use crate::node::poller::{ClusterStatus, StatusPoller};
+use crate::node::process::SHUTDOWN_TIMEOUT;
 use crate::node::resources::ResourceUsage;
 
 /// How long a new cluster may take to start serving.
@@ -285,7 +286,7 @@ fn node_set_options(options: &ChaosOptions, params: &RunParams, dir: PathBuf) ->
 async fn disable_fsync(ctx: &RunContext) -> Result<()> {
     for node in ctx.nodes.ids() {
         ctx.nodes.allow_exit(node);
-        ctx.nodes.node(node)?.process.stop().await?;
+        ctx.nodes.node(node)?.process.stop(SHUTDOWN_TIMEOUT).await?;
         if let Some(disk) = &ctx.nodes.node(node)?.disk {
             disk.sync().await?;
         }

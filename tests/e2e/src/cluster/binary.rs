@@ -1,9 +1,10 @@
 //! Runs the binaries under test, `flotilla` and `flotilla-lab`, and captures their output.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+pub use flotilla_test_support::process::env_vars_to_remove;
 use tokio::process::Command as AsyncCommand;
 
 /// Returns the path of the `flotilla` binary.
@@ -45,16 +46,6 @@ pub fn command_with_pdeathsig(program: &Path) -> Command {
     let mut command = Command::new(setpriv);
     command.args(["--pdeathsig", "KILL"]).arg(program);
     command
-}
-
-/// Returns the inherited environment variables that must not reach a process under test: Flotilla settings
-/// and AWS credentials.
-pub fn env_vars_to_remove() -> Vec<OsString> {
-    let is_setting = |name: &OsString| {
-        let name = name.to_string_lossy();
-        name.starts_with("FLOTILLA_") || name.starts_with("AWS_")
-    };
-    std::env::vars_os().map(|(name, _)| name).filter(is_setting).collect()
 }
 
 /// The exit code and output of one run of a binary.

@@ -1,22 +1,20 @@
 //! A node process and its directory. Tests can kill, stop, pause, restart and wipe it.
 
-use std::fs::{self, File};
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, ExitStatus, Stdio};
-use std::sync::Mutex;
+use std::process::ExitStatus;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
+use flotilla_test_support::process::ServerProcess;
+use rustix::process::{Pid, Signal};
 use tokio::time::{Instant, sleep};
 
 use super::binary;
 
 /// How long a graceful shutdown may take.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
-/// How often to check whether a process has exited.
+/// How often to check whether a node has started.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The number of log lines printed when a test fails.
-const TAIL_LINES: usize = 40;
 
 /// The arguments, settings and environment of a node process.
 #[derive(Clone, Debug)]
@@ -49,11 +47,11 @@ pub struct NodeSpec {
     pub env_vars: Vec<(String, String)>,
 }
 
-/// A node process, running or not. Dropping it kills the process.
+/// A node's [`ServerProcess`] with its arguments and directory. Every failure panics.
 pub struct NodeProcess {
     spec: NodeSpec,
     dir: PathBuf,
-    child: Mutex<Option<Child>>,
+    process: ServerProcess,
 }
 
 impl NodeProcess {
@@ -62,7 +60,8 @@ impl NodeProcess {
         let dir = parent.join(format!("node-{}", spec.node));
         fs::create_dir_all(&dir).expect("the node directory can be created");
         fs::write(dir.join("settings.toml"), &spec.settings).expect("the settings file can be written");
-        Self { spec, dir, child: Mutex::new(None) }
+        let process = ServerProcess::new(spec.node, dir.join("log"));
+        Self { spec, dir, process }
     }
 
     /// Returns the spec that the node was created with.
@@ -77,7 +76,7 @@ impl NodeProcess {
 
     /// Returns the file that receives the node's stdout and stderr, across restarts.
     pub fn log_path(&self) -> PathBuf {
-        self.dir.join("log")
+        self.process.log_path()
     }
 
     /// Starts the process.
@@ -87,21 +86,17 @@ impl NodeProcess {
 
     /// Starts the process with additional environment variables, for this run only.
     pub fn start_with_env(&self, env_vars: &[(&str, &str)]) {
-        let mut child = self.child.lock().expect("the lock is not poisoned");
-        assert!(child.is_none(), "node {} is already running", self.spec.node);
-        let log =
-            File::options().create(true).append(true).open(self.log_path()).expect("a log can be opened");
+        assert!(self.exit_status().is_none(), "node {} has exited: call `restart`", self.spec.node);
+        self.spawn(env_vars);
+    }
+
+    fn spawn(&self, env_vars: &[(&str, &str)]) {
         let mut command = binary::command_with_pdeathsig(&binary::flotilla_path());
         command.args(self.arguments());
-        for name in binary::env_vars_to_remove() {
-            command.env_remove(name);
-        }
-        command.envs(self.spec.env_vars.iter().cloned()).envs(env_vars.iter().copied());
-        command
-            .stdin(Stdio::null())
-            .stdout(log.try_clone().expect("the log handle can be cloned"))
-            .stderr(log);
-        *child = Some(command.spawn().expect("the binary can be started"));
+        let mut all: Vec<_> =
+            self.spec.env_vars.iter().map(|(name, value)| (name.into(), value.into())).collect();
+        all.extend(env_vars.iter().map(|(name, value)| (name.into(), value.into())));
+        self.process.start(command, &all).expect("the node starts");
     }
 
     /// Returns the arguments to `flotilla` that start this node.
@@ -136,33 +131,23 @@ impl NodeProcess {
 
     /// Returns whether the process is alive. A paused process counts as running.
     pub fn is_running(&self) -> bool {
-        self.exit_status().is_none() && self.pid().is_some()
+        self.process.pid().is_some()
     }
 
     /// Returns the exit status if the process has exited on its own. A node ended by [`Self::kill9`] or
     /// [`Self::stop`] has none.
     pub fn exit_status(&self) -> Option<ExitStatus> {
-        let mut child = self.child.lock().expect("the lock is not poisoned");
-        child.as_mut().and_then(|child| child.try_wait().expect("the child can be waited for"))
+        self.process.exit_status()
     }
 
-    /// Returns the process id, if the node has been started and not killed or stopped since.
+    /// Returns the process id, if the node is running or paused.
     pub fn pid(&self) -> Option<Pid> {
-        self.child.lock().expect("the lock is not poisoned").as_ref().map(Pid::from_child)
-    }
-
-    fn signal(&self, signal: Signal) {
-        let pid = self.pid().unwrap_or_else(|| panic!("node {} was not started", self.spec.node));
-        assert!(self.is_running(), "node {} exited unexpectedly:\n{}", self.spec.node, self.log_tail());
-        kill_process(pid, signal).expect("the signal can be sent");
+        Pid::from_raw(self.process.pid()?.try_into().ok()?)
     }
 
     /// Sends SIGKILL and waits until the process has exited.
     pub fn kill9(&self) {
-        self.signal(Signal::KILL);
-        let child = self.child.lock().expect("the lock is not poisoned").take();
-        let status = child.expect("the node was running").wait().expect("the child can be waited for");
-        assert!(!status.success(), "node {} was killed but exited successfully", self.spec.node);
+        self.process.kill().expect("the node can be killed");
     }
 
     /// Sends SIGTERM, waits until the process has exited, and asserts that it exited successfully.
@@ -173,30 +158,15 @@ impl NodeProcess {
         while !self.log_text().contains(&started) && self.is_running() && Instant::now() < deadline {
             sleep(POLL_INTERVAL).await;
         }
-        self.signal(Signal::TERM);
-        let deadline = Instant::now() + STOP_TIMEOUT;
-        let status = loop {
-            if let Some(status) = self.exit_status() {
-                break status;
-            }
-            let node = self.spec.node;
-            assert!(
-                Instant::now() < deadline,
-                "node {node} did not stop in {STOP_TIMEOUT:?}:\n{}",
-                self.log_tail()
-            );
-            sleep(POLL_INTERVAL).await;
-        };
-        assert!(status.success(), "node {} stopped with {status}:\n{}", self.spec.node, self.log_tail());
-        self.clear_child();
+        self.process.stop(STOP_TIMEOUT).await.expect("the node stops gracefully");
     }
 
     /// Sends SIGSTOP and waits until the process is in the stopped state.
     pub fn pause(&self) {
-        self.signal(Signal::STOP);
-        let state = self.process_state();
+        self.process.signal(Signal::STOP).expect("the signal can be sent");
+        let state = self.process.state();
         for _ in 0..500 {
-            if self.process_state() == Some('T') {
+            if self.process.state() == Some('T') {
                 return;
             }
             std::thread::sleep(Duration::from_millis(2));
@@ -206,26 +176,12 @@ impl NodeProcess {
 
     /// Sends SIGCONT.
     pub fn resume(&self) {
-        self.signal(Signal::CONT);
-    }
-
-    /// Returns the state from `/proc/<pid>/stat`: R, S, D, T (stopped) or Z.
-    fn process_state(&self) -> Option<char> {
-        let pid = self.pid()?.as_raw_nonzero();
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        stat.rsplit_once(") ")?.1.chars().next()
-    }
-
-    /// Forgets an exited process, so that the node can be started again.
-    fn clear_child(&self) {
-        *self.child.lock().expect("the lock is not poisoned") = None;
+        self.process.signal(Signal::CONT).expect("the signal can be sent");
     }
 
     /// Starts the node again after it was stopped or killed.
     pub fn restart(&self) {
-        assert!(!self.is_running(), "node {} is still running", self.spec.node);
-        self.clear_child();
-        self.start();
+        self.spawn(&[]);
     }
 
     /// Removes the data directory. The node must not be running.
@@ -236,14 +192,12 @@ impl NodeProcess {
 
     /// Returns the whole log, including earlier runs of the node.
     pub fn log_text(&self) -> String {
-        String::from_utf8_lossy(&fs::read(self.log_path()).unwrap_or_default()).into_owned()
+        self.process.log_text()
     }
 
     /// Returns the last lines of the log.
     pub fn log_tail(&self) -> String {
-        let text = self.log_text();
-        let lines: Vec<_> = text.lines().collect();
-        lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n")
+        self.process.log_tail()
     }
 }
 
@@ -251,12 +205,6 @@ impl Drop for NodeProcess {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("--- log of node {} ---\n{}", self.spec.node, self.log_tail());
-        }
-        let child = self.child.get_mut().ok().and_then(Option::take);
-        if let Some(mut child) = child {
-            // Killing fails only if the process has already exited.
-            let _ = child.kill();
-            let _ = child.wait();
         }
     }
 }
