@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use anyhow::Result;
 use flotilla_env::Rng;
+use flotilla_test_support::link::LinkFault;
 
 use super::{FaultClass, InjectedFault};
 use crate::net::CLIENTS;
 use crate::net::filter::{FilterAction, PacketFilter};
-use crate::net::link_faults::LinkFault;
 use crate::run::context::RunContext;
 
 /// Directed links as `(from, to)` pairs of node ids or [`CLIENTS`].

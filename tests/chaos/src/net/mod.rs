@@ -19,7 +19,6 @@ pub(crate) mod netns;
 pub(crate) mod network;
 mod peer_process;
 pub(crate) mod proxy;
-mod pump;
 
 /// The id that stands for all clients as one end of a link. Node ids start at 1.
 pub(crate) const CLIENTS: u64 = 0;

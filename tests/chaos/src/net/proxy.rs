@@ -3,13 +3,13 @@
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use flotilla_test_support::link::{LinkFault, LinkPair, relay};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 use super::CLIENTS;
-use super::link_faults::{LinkFault, Links};
+use super::link_faults::Links;
 use super::network::{Network, NodeAddresses, NodePort};
-use super::pump::{LinkPair, relay};
 
 /// The proxy of one port of a node.
 #[derive(Debug)]
@@ -74,7 +74,7 @@ impl Proxy {
                     return;
                 }
             }
-            LinkFault::Healthy | LinkFault::Delayed(_) => {}
+            LinkFault::Healthy | LinkFault::Delayed(_) | LinkFault::Unreliable { .. } => {}
         }
         match self.network.connect(self.node, self.addresses.listen).await {
             Ok(upstream) => {
