@@ -84,6 +84,11 @@ pub fn check_history_with_limits(history: &[Operation], limits: &CheckLimits) ->
     Verdicts { per_checker, disagreements }
 }
 
+/// Runs only the `append` checker, which needs neither versions nor a search.
+pub fn check_appends(history: &[Operation]) -> Verdict {
+    timed(|| append::check(&group_by_key(history)))
+}
+
 fn timed(check: impl FnOnce() -> Verdict) -> Verdict {
     let started = Instant::now();
     let verdict = check();

@@ -60,7 +60,7 @@ mod version;
 mod wgl;
 
 pub use check::{
-    CHECKER_NAMES, SEARCH_CHECKER_NAMES, Verdicts, check_enough_decided, check_history,
+    CHECKER_NAMES, SEARCH_CHECKER_NAMES, Verdicts, check_appends, check_enough_decided, check_history,
     check_history_with_limits,
 };
 pub use verdict::{CheckLimits, Verdict};

@@ -2,7 +2,7 @@
 //! crate's `tests/e2e` directory.
 //!
 //! * [`cluster`] starts clusters of real processes, and [`proxy`] injects network faults between them.
-//! * [`load`] generates traffic and [`oracle`] checks its results; [`rows`] and [`datasets`] provide data.
+//! * [`load`] generates traffic and checks its results; [`rows`] and [`datasets`] provide data.
 //! * [`move_fixture`] sets up a slow shard move.
 //! * [`raw_requests`] builds requests with chosen write ids, and [`hostile`] builds malformed ones.
 //!
@@ -35,7 +35,6 @@ pub mod datasets;
 pub mod hostile;
 pub mod load;
 pub mod move_fixture;
-pub mod oracle;
 pub mod proxy;
 pub mod raw_requests;
 pub mod rows;

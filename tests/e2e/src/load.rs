@@ -1,19 +1,20 @@
 //! Background traffic that records a history for checking: appenders with one key each, and random clients on
-//! shared keys.
+//! shared keys. `flotilla-workload` runs and records each operation, and `flotilla-checker` checks them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use flotilla_checker::history::{Action, ByteString, Expected, OpOutcome, OpReply, Operation};
-use flotilla_client::{CasResult, Client, ClientError, WriteResult};
+use flotilla_checker::check_appends;
+use flotilla_checker::history::{Action, ByteString, Expected, OpOutcome, Operation};
+use flotilla_client::Client;
+use flotilla_workload::{Stopwatch, execute};
 use rand::Rng;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::Cluster;
-use crate::oracle::{AppendHistory, AppendOutcome, encode_token};
 
 /// The delay between two operations of one client. Ten clients still make thousands of operations in a test,
 /// and leave most of the CPU to the cluster.
@@ -23,11 +24,15 @@ const OPERATION_INTERVAL: Duration = Duration::from_millis(3);
 pub struct Appenders {
     stop: CancellationToken,
     acked: Arc<AtomicU64>,
-    tasks: JoinSet<(String, AppendHistory)>,
+    tasks: JoinSet<AppendHistory>,
 }
 
-/// Each appender's key and history.
-pub type AppendHistories = Vec<(String, AppendHistory)>;
+/// The appends of one appender.
+pub struct AppendHistory {
+    key: String,
+    stopwatch: Stopwatch,
+    operations: Vec<Operation>,
+}
 
 impl Appenders {
     /// Starts `count` appenders, which run until they are stopped.
@@ -72,32 +77,33 @@ impl Appenders {
     }
 
     /// Stops the appenders and returns their histories.
-    pub async fn stop(self) -> AppendHistories {
+    pub async fn stop(self) -> Vec<AppendHistory> {
         self.stop.cancel();
         self.tasks.join_all().await
     }
 
     /// Stops the appenders and asserts that every acknowledged append was applied once and in order.
     pub async fn stop_and_verify(self, client: &Client) {
-        let histories = self.stop().await;
-        let acked: usize = histories.iter().map(|(_, history)| history.count(AppendOutcome::Acked)).sum();
-        let unknown: usize = histories.iter().map(|(_, history)| history.count(AppendOutcome::Unknown)).sum();
-        println!("{} appenders: {acked} appends acknowledged, {unknown} of unknown outcome", histories.len());
-        verify_appends(client, &histories).await;
+        verify_appends(client, &self.stop().await).await;
     }
 }
 
 /// Reads each appender's key and checks the value against its history.
-pub async fn verify_appends(client: &Client, histories: &AppendHistories) {
-    for (key, history) in histories {
+pub async fn verify_appends(client: &Client, histories: &[AppendHistory]) {
+    for AppendHistory { key, stopwatch, operations } in histories {
         assert!(
-            history.count(AppendOutcome::Acked) > 0,
-            "{key}: no append was acknowledged, so the check would be vacuous"
+            operations.iter().any(is_acked),
+            "{key}: no append was acknowledged, so the check is vacuous"
         );
-        let found = client.get(key.clone()).await.unwrap_or_else(|error| panic!("get {key}: {error}"));
-        let value = found.map(|found| found.value).unwrap_or_default();
-        history.verify(&value).unwrap_or_else(|reason| panic!("{key}: {reason}"));
+        let read = Box::pin(execute(client, stopwatch, 0, key, Action::Get)).await;
+        assert!(is_acked(&read), "get {key}: {:?}", read.outcome);
+        let verdict = check_appends(&[&operations[..], &[read]].concat());
+        assert!(verdict.passed() && verdict.keys == 1 && verdict.undecided.is_empty(), "{key}: {verdict:?}");
     }
+}
+
+fn is_acked(operation: &Operation) -> bool {
+    matches!(operation.outcome, OpOutcome::Ok(_))
 }
 
 struct Appender {
@@ -107,26 +113,23 @@ struct Appender {
 }
 
 impl Appender {
-    async fn run(self, stop: CancellationToken, acked: Arc<AtomicU64>) -> (String, AppendHistory) {
+    async fn run(self, stop: CancellationToken, acked: Arc<AtomicU64>) -> AppendHistory {
         let Self { client, key, interval } = self;
-        let mut history = AppendHistory::default();
+        let stopwatch = Stopwatch::start();
+        let mut operations = Vec::new();
         for index in 0.. {
             if stop.is_cancelled() {
                 break;
             }
-            let token = format!("{key}.{index}");
-            let outcome = match client.append(key.clone(), encode_token(&token)).await {
-                Ok(_) => AppendOutcome::Acked,
-                Err(error) if error.is_indeterminate() => AppendOutcome::Unknown,
-                Err(_) => AppendOutcome::Refused,
-            };
-            if outcome == AppendOutcome::Acked {
+            let append = Action::Append { value: format!("{key}.{index};").into() };
+            let operation = Box::pin(execute(&client, &stopwatch, 0, &key, append)).await;
+            if is_acked(&operation) {
                 acked.fetch_add(1, Ordering::Relaxed);
             }
-            history.record(token, outcome);
+            operations.push(operation);
             sleep(interval).await;
         }
-        (key, history)
+        AppendHistory { key, stopwatch, operations }
     }
 }
 
@@ -141,11 +144,15 @@ impl RandomClients {
     /// checking grows with the length of the history.
     pub async fn start(cluster: &Cluster, clients: usize, keys: &[String], ops_per_client: usize) -> Self {
         let stop = CancellationToken::new();
-        let started = Instant::now();
+        let stopwatch = Stopwatch::start();
         let mut tasks = JoinSet::new();
         for id in 0..clients {
-            let random_client =
-                RandomClient { client: cluster.client().await, id, started, keys: keys.to_vec() };
+            let random_client = RandomClient {
+                client: cluster.client().await,
+                id,
+                stopwatch: stopwatch.clone(),
+                keys: keys.to_vec(),
+            };
             tasks.spawn(random_client.run(ops_per_client, stop.clone()));
         }
         Self { stop, tasks }
@@ -166,7 +173,7 @@ impl RandomClients {
 struct RandomClient {
     client: Client,
     id: usize,
-    started: Instant,
+    stopwatch: Stopwatch,
     keys: Vec<String>,
 }
 
@@ -184,7 +191,8 @@ impl RandomClient {
                 (self.keys[rng.random_range(0..self.keys.len())].clone(), rng.random_range(0..100))
             };
             let action = choose_action(roll, format!("{}.{index};", self.id), &last_read);
-            let operation = self.run_operation(key, action).await;
+            let operation =
+                Box::pin(execute(&self.client, &self.stopwatch, self.id as u64, &key, action)).await;
             if let (Action::Get, OpOutcome::Ok(response)) = (&operation.action, &operation.outcome) {
                 last_read.clone_from(&response.value);
             }
@@ -192,53 +200,6 @@ impl RandomClient {
             sleep(OPERATION_INTERVAL).await;
         }
         history
-    }
-
-    /// Runs one operation and returns its history entry.
-    async fn run_operation(&self, key: String, action: Action) -> Operation {
-        let called_ns = self.now();
-        let response = self.execute(key.clone(), &action).await;
-        let returned_ns = Some(self.now());
-        let (returned_ns, outcome) = match response {
-            Ok(response) => (returned_ns, OpOutcome::Ok(response)),
-            Err(error) if error.is_indeterminate() => {
-                (None, OpOutcome::Unknown { reason: error.to_string() })
-            }
-            Err(error) => (returned_ns, OpOutcome::Fail { reason: error.to_string() }),
-        };
-        Operation { client: self.id as u64, key: key.into(), action, called_ns, returned_ns, outcome }
-    }
-
-    fn now(&self) -> u64 {
-        u64::try_from(self.started.elapsed().as_nanos()).expect("the elapsed time fits in u64")
-    }
-
-    async fn execute(&self, key: String, action: &Action) -> Result<OpReply, ClientError> {
-        match action {
-            Action::Get => {
-                let read = self.client.read(key).await?;
-                let (value, version) = (read.value.map(ByteString), Some(read.version));
-                Ok(OpReply {
-                    value,
-                    done: true,
-                    version,
-                    config: Some(read.config),
-                    gid: Some(read.gid),
-                    ..OpReply::default()
-                })
-            }
-            Action::Put { value } => Ok(write_response(self.client.put(key, value.0.clone()).await?)),
-            Action::Append { value } => Ok(write_response(self.client.append(key, value.0.clone()).await?)),
-            Action::Delete => Ok(self.client.delete(key).await?.map(write_response).unwrap_or_default()),
-            Action::Increment { .. } | Action::Expire { .. } => unreachable!("this load has no counters"),
-            Action::Swap { expected, new } => {
-                let (expected, new) = (to_client_expected(expected), new.as_ref().map(|text| text.0.clone()));
-                Ok(match self.client.compare_and_set(key, expected, new).await? {
-                    CasResult::Done(done) => write_response(done),
-                    CasResult::Failed { version } => OpReply { version: Some(version), ..OpReply::default() },
-                })
-            }
-        }
     }
 }
 
@@ -254,17 +215,4 @@ fn choose_action(roll: u32, text: String, last_read: &Option<ByteString>) -> Act
             Action::Swap { expected, new: Some(value) }
         }
     }
-}
-
-fn to_client_expected(expected: &Expected) -> flotilla_client::Expected {
-    match expected {
-        Expected::Absent => flotilla_client::Expected::Absent,
-        Expected::Value(text) => flotilla_client::Expected::Value(text.0.clone()),
-        Expected::Version(version) => flotilla_client::Expected::Version(*version),
-    }
-}
-
-fn write_response(write_response: WriteResult) -> OpReply {
-    let WriteResult { version, config, gid } = write_response;
-    OpReply { done: true, version: Some(version), config: Some(config), gid: Some(gid), ..OpReply::default() }
 }

@@ -13,7 +13,7 @@ use flotilla_proto::kv_v1::{Append, Op};
 use crate::stopwatch::Stopwatch;
 
 /// Executes `action` on `key` and returns it as a history operation.
-pub(crate) async fn execute(
+pub async fn execute(
     client: &Client,
     stopwatch: &Stopwatch,
     client_id: u64,

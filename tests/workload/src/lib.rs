@@ -63,6 +63,7 @@ mod worker_pool;
 pub use self::redis::RedisTarget;
 pub use admins::{AdminOpCounts, AdminOptions, AdminWorkload};
 pub use context::WorkloadContext;
+pub use execute::execute;
 pub use final_reads::{FinalReadError, final_reads};
 pub use options::{OPS_PER_KEY_MAX, OpMix, WORKERS_PER_KEY_MAX, WorkloadOptions};
 pub use sink::{HistorySink, MemorySink};
