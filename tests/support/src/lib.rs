@@ -8,5 +8,6 @@ pub mod locks;
 pub mod ports;
 pub mod process;
 pub mod rpc_methods;
+pub mod s3;
 pub mod seaweed;
 pub mod tools;

@@ -241,8 +241,10 @@ async fn resume_reuses_valid_parts_and_resends_corrupt_ones() {
         let (result, ()) = futures::join!(sending, watching);
         assert_eq!(result.unwrap_err().code(), "cancelled");
         // Corrupt part 2 at the store. The listing shows its new size and ETag.
-        let corrupted = fake.store.lock().uploads.values_mut().next().map(|(_, parts)| {
-            parts.insert(2, (b"other".to_vec(), "\"00\"".to_owned()));
+        let corrupted = fake.store.lock().uploads.values_mut().next().map(|upload| {
+            let part = upload.parts.get_mut(&2).unwrap();
+            part.bytes = "other".into();
+            part.etag = "00".to_owned();
         });
         assert!(corrupted.is_some(), "{mode:?}: no upload at the store");
         proxy.set_plan(|_| Fault::Pass);

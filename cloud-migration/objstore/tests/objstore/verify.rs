@@ -111,7 +111,9 @@ pub async fn upload_dump(target: &Target) -> Manifest {
 fn corrupt_object(fake: &FakeS3, key: &str, change: impl FnOnce(&mut Vec<u8>)) {
     let mut store = fake.store.lock();
     let found = store.objects.iter_mut().find(|(name, _)| name.ends_with(key)).expect("the object exists");
-    change(&mut found.1.0);
+    let mut bytes = found.1.bytes.to_vec();
+    change(&mut bytes);
+    found.1.bytes = bytes.into();
 }
 
 #[derive(Default)]
@@ -233,7 +235,7 @@ async fn copy_with_different_etags_passes_deep_verify() {
     upload_dump(&target).await;
     let copied =
         fake.store.lock().objects.iter_mut().find(|(name, _)| name.ends_with(&key(1))).map(|(_, object)| {
-            object.1 = "\"0123-2\"".to_owned();
+            object.etag = "0123-2".to_owned();
         });
     assert!(copied.is_some());
     assert_eq!(target.verify(VerifyDepth::Shallow, &NoopVerifyEvents).await.unwrap().damaged.len(), 1);
@@ -323,7 +325,7 @@ async fn missing_bucket_is_reported_before_any_write() {
     .unwrap();
     let error = target.check_writable().await.unwrap_err();
     assert_eq!((error.code(), error.is_retryable()), ("target_no_bucket", false), "{error}");
-    assert!(fake.store.lock().log.iter().all(|line| !line.starts_with("PUT")));
+    assert!(fake.log.lock().iter().all(|line| !line.starts_with("PUT")));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -12,8 +12,6 @@
 //! Not modelled: bandwidth, signature verification, eventually consistent listings, and corruption of stored
 //! objects.
 
-mod s3;
-
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
@@ -21,6 +19,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_env::net::ObjectStoreService;
+use flotilla_test_support::s3::{self, Bucket};
 use http::{Request, Response, StatusCode};
 use parking_lot::Mutex;
 use tokio::time::sleep;
@@ -30,8 +29,6 @@ use tower::util::BoxCloneSyncService;
 use crate::net::HostId;
 use crate::trace::Trace;
 use flotilla_env::Rng;
-
-use s3::Bucket;
 
 /// The faults of the object store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -1,4 +1,7 @@
-//! The subset of the S3 API that dumps need: objects, multipart uploads and listings.
+//! An in-memory bucket with the subset of the S3 API that dumps need: objects, multipart uploads and
+//! listings. It does no I/O, so the simulator calls it directly and other tests put it behind a port.
+//!
+//! It validates the ETags and the order of parts, but not signatures.
 
 use std::collections::BTreeMap;
 
@@ -6,22 +9,32 @@ use bytes::{Bytes, BytesMut};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, header};
 use md5::{Digest, Md5};
 
-/// The objects and multipart uploads of one bucket.
+/// The number of objects or parts per page of a listing.
+const PAGE_ENTRIES_MAX: usize = 100;
+
+/// The objects and multipart uploads of one bucket. Tests may change them to simulate corruption.
 #[derive(Default)]
 pub struct Bucket {
-    objects: BTreeMap<String, Object>,
-    uploads: BTreeMap<String, Upload>,
+    /// The objects, by key.
+    pub objects: BTreeMap<String, Object>,
+    /// The incomplete uploads, by upload id.
+    pub uploads: BTreeMap<String, Upload>,
     last_upload_id: u64,
 }
 
-struct Object {
-    bytes: Bytes,
-    etag: String,
+/// An object, or a part of an upload.
+pub struct Object {
+    /// The contents.
+    pub bytes: Bytes,
+    /// The ETag, without quotes.
+    pub etag: String,
 }
 
-struct Upload {
+/// An incomplete multipart upload.
+pub struct Upload {
     key: String,
-    parts: BTreeMap<u32, Object>,
+    /// The parts, by number.
+    pub parts: BTreeMap<u32, Object>,
 }
 
 /// The query parameters of a request, excluding those of the signature.
@@ -98,15 +111,17 @@ fn no_such_upload() -> Response<Bytes> {
     error(StatusCode::NOT_FOUND, "NoSuchUpload")
 }
 
-/// Returns a response with the object's ETag and, if `body` is set, its contents.
-fn object_response(object: &Object, body: bool) -> Response<Bytes> {
-    let mut response = Response::new(if body { object.bytes.clone() } else { Bytes::new() });
+fn no_content() -> Response<Bytes> {
+    let mut response = Response::default();
+    *response.status_mut() = StatusCode::NO_CONTENT;
+    response
+}
+
+/// Returns an empty response with the object's ETag.
+fn etag_response(object: &Object) -> Response<Bytes> {
+    let mut response = Response::default();
     let etag = HeaderValue::from_str(&quoted(&object.etag)).expect("an ETag is a valid header value");
     response.headers_mut().insert(header::ETAG, etag);
-    if body {
-        let length = HeaderValue::from(object.bytes.len());
-        response.headers_mut().insert(header::CONTENT_LENGTH, length);
-    }
     response
 }
 
@@ -132,39 +147,42 @@ impl Bucket {
         let upload = query.get("uploadId").to_owned();
         match (parts.method, key.is_empty()) {
             (Method::GET, true) if query.has("uploads") => self.list_uploads(query.get("prefix")),
-            (Method::GET, true) => self.list(query.get("prefix")),
+            (Method::GET, true) => self.list(query.get("prefix"), query.get("continuation-token")),
             (Method::POST, false) if query.has("uploads") => self.create_upload(key),
             (Method::POST, false) => self.complete_upload(&key, &upload, &body),
             (Method::PUT, false) if query.has("partNumber") => {
                 self.upload_part(&upload, query.get("partNumber"), &parts.headers, body)
             }
             (Method::PUT, false) => self.put(key, &parts.headers, body),
-            (Method::GET, false) if query.has("uploadId") => self.list_parts(&upload),
-            (Method::GET, false) => self.get(&key, true),
-            (Method::HEAD, false) => self.head(&key),
+            (Method::GET, false) if query.has("uploadId") => {
+                self.list_parts(&upload, query.get("part-number-marker").parse().unwrap_or(0))
+            }
+            (Method::GET, false) => self.get(&key, &parts.headers),
+            (Method::HEAD, false) => self.get(&key, &parts.headers).map(|_| Bytes::new()),
             (Method::DELETE, false) if query.has("uploadId") => match self.uploads.remove(&upload) {
-                Some(_) => xml(StatusCode::NO_CONTENT, String::new()),
+                Some(_) => no_content(),
                 None => no_such_upload(),
             },
             (Method::DELETE, false) => {
                 self.objects.remove(&key);
-                xml(StatusCode::NO_CONTENT, String::new())
+                no_content()
             }
             _ => error(StatusCode::NOT_IMPLEMENTED, "NotImplemented"),
         }
     }
 
-    fn get(&self, key: &str, body: bool) -> Response<Bytes> {
-        let missing = || error(StatusCode::NOT_FOUND, "NoSuchKey");
-        self.objects.get(key).map_or_else(missing, |object| object_response(object, body))
-    }
-
-    fn head(&self, key: &str) -> Response<Bytes> {
-        let mut response = self.get(key, false);
-        let length = self.objects.get(key).map_or(0, |object| object.bytes.len());
-        *response.body_mut() = Bytes::new();
-        response.headers_mut().insert(header::CONTENT_LENGTH, HeaderValue::from(length));
-        response
+    fn get(&self, key: &str, headers: &http::HeaderMap) -> Response<Bytes> {
+        let Some(object) = self.objects.get(key) else { return error(StatusCode::NOT_FOUND, "NoSuchKey") };
+        let range = headers.get(header::RANGE).and_then(|range| range.to_str().ok());
+        let from: Option<usize> =
+            range.and_then(|range| range.strip_prefix("bytes=")?.strip_suffix('-')?.parse().ok());
+        let body = object.bytes.slice(from.unwrap_or(0)..);
+        let mut response = etag_response(object);
+        response.headers_mut().insert(header::CONTENT_LENGTH, HeaderValue::from(body.len()));
+        if from.is_some() {
+            *response.status_mut() = StatusCode::PARTIAL_CONTENT;
+        }
+        response.map(|_| body)
     }
 
     fn put(&mut self, key: String, headers: &http::HeaderMap, body: Bytes) -> Response<Bytes> {
@@ -172,7 +190,7 @@ impl Bucket {
             return error(StatusCode::PRECONDITION_FAILED, "PreconditionFailed");
         }
         let object = Object::new(body);
-        let response = object_response(&object, false);
+        let response = etag_response(&object);
         self.objects.insert(key, object);
         response
     }
@@ -202,12 +220,12 @@ impl Bucket {
             return error(StatusCode::BAD_REQUEST, "InvalidDigest");
         }
         let object = Object::new(body);
-        let response = object_response(&object, false);
+        let response = etag_response(&object);
         upload.parts.insert(number, object);
         response
     }
 
-    fn list_parts(&self, upload: &str) -> Response<Bytes> {
+    fn list_parts(&self, upload: &str, after: u32) -> Response<Bytes> {
         let Some(upload) = self.uploads.get(upload) else { return no_such_upload() };
         let part = |(number, part): (&u32, &Object)| {
             let (etag, size) = (&part.etag, part.bytes.len());
@@ -216,8 +234,15 @@ impl Bucket {
                  <Size>{size}</Size></Part>"
             )
         };
-        let parts: String = upload.parts.iter().map(part).collect();
-        let body = format!("<ListPartsResult>{parts}<IsTruncated>false</IsTruncated></ListPartsResult>");
+        let mut remaining = upload.parts.range(after + 1..);
+        let page: Vec<_> = remaining.by_ref().take(PAGE_ENTRIES_MAX).collect();
+        let is_truncated = remaining.next().is_some();
+        let marker = page.last().map_or(0, |(number, _)| **number);
+        let parts: String = page.into_iter().map(part).collect();
+        let body = format!(
+            "<ListPartsResult>{parts}<IsTruncated>{is_truncated}</IsTruncated>\
+             <NextPartNumberMarker>{marker}</NextPartNumberMarker></ListPartsResult>"
+        );
         xml(StatusCode::OK, body)
     }
 
@@ -225,13 +250,14 @@ impl Bucket {
         let Some(found) = self.uploads.get(upload).filter(|upload| upload.key == key) else {
             return no_such_upload();
         };
-        let text = String::from_utf8_lossy(body);
+        let text = String::from_utf8_lossy(body).replace("&quot;", "\"");
         let mut assembled = BytesMut::new();
         let mut digests = Md5::new();
-        for (number, part) in &found.parts {
-            if !text.contains(&format!("<PartNumber>{number}</PartNumber>")) || !text.contains(&part.etag) {
-                return error(StatusCode::BAD_REQUEST, "InvalidPart");
-            }
+        for (number, listed) in (1..).zip(text.split("<Part>").skip(1)) {
+            let is_in_order = listed.contains(&format!("<PartNumber>{number}</PartNumber>"));
+            let part =
+                found.parts.get(&number).filter(|part| is_in_order && listed.contains(&quoted(&part.etag)));
+            let Some(part) = part else { return error(StatusCode::BAD_REQUEST, "InvalidPart") };
             assembled.extend_from_slice(&part.bytes);
             digests.update(Md5::digest(&part.bytes));
         }
@@ -247,14 +273,21 @@ impl Bucket {
         xml(StatusCode::OK, body)
     }
 
-    fn list(&self, prefix: &str) -> Response<Bytes> {
+    fn list(&self, prefix: &str, after: &str) -> Response<Bytes> {
         let entry = |(key, object): (&String, &Object)| {
             let (etag, size) = (&object.etag, object.bytes.len());
             format!("<Contents><Key>{key}</Key><Size>{size}</Size><ETag>&quot;{etag}&quot;</ETag></Contents>")
         };
-        let entries = self.objects.iter().filter(|(key, _)| key.starts_with(prefix)).map(entry);
-        let entries: String = entries.collect();
-        let body = format!("<ListBucketResult>{entries}<IsTruncated>false</IsTruncated></ListBucketResult>");
+        let mut remaining =
+            self.objects.iter().filter(|(key, _)| key.starts_with(prefix) && key.as_str() > after);
+        let page: Vec<_> = remaining.by_ref().take(PAGE_ENTRIES_MAX).collect();
+        let is_truncated = remaining.next().is_some();
+        let token = page.last().map_or("", |&(key, _)| key.as_str());
+        let entries: String = page.into_iter().map(entry).collect();
+        let body = format!(
+            "<ListBucketResult>{entries}<IsTruncated>{is_truncated}</IsTruncated>\
+             <NextContinuationToken>{token}</NextContinuationToken></ListBucketResult>"
+        );
         xml(StatusCode::OK, body)
     }
 
