@@ -20,6 +20,15 @@ const SUPERVISOR_INTERVAL: Duration = Duration::from_secs(1);
 /// tests nothing more.
 const FULL_OUTAGE_DURATION_MAX: Duration = Duration::from_millis(500);
 
+/// What a fault of fsync does to a node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Severity {
+    /// The node may exit, and is restarted afterwards.
+    Fatal,
+    /// The node must keep running.
+    Tolerated,
+}
+
 pub(super) async fn inject(
     class: FaultClass,
     ctx: &RunContext,
@@ -35,9 +44,11 @@ pub(super) async fn inject(
         FaultClass::FullDisk => fill_disk(ctx, node, hold).await,
         FaultClass::IoError => {
             let after = rng.within(1..6);
-            inject_sync_fault(ctx, node, &format!("error=EIO:when={after}+"), hold, true).await
+            inject_sync_fault(ctx, node, &format!("error=EIO:when={after}+"), hold, Severity::Fatal).await
         }
-        FaultClass::SlowDisk => inject_sync_fault(ctx, node, "delay_enter=100000", hold, false).await,
+        FaultClass::SlowDisk => {
+            inject_sync_fault(ctx, node, "delay_enter=100000", hold, Severity::Tolerated).await
+        }
         _ => corruption::inject(class, ctx, rng, hold).await,
     }
 }
@@ -112,19 +123,18 @@ async fn supervise(ctx: &RunContext, node: u64) -> anyhow::Error {
     }
 }
 
-/// Applies the strace injection `inject_spec` to the node's fsync calls. If `fatal` is set, the node is
-/// allowed to exit and is restarted afterwards.
+/// Applies the strace injection `inject_spec` to the node's fsync calls.
 async fn inject_sync_fault(
     ctx: &RunContext,
     node: u64,
     inject_spec: &str,
     hold: Duration,
-    fatal: bool,
+    severity: Severity,
 ) -> Result<Option<InjectedFault>> {
     let Some(_claim) = ctx.claim(&[node]) else { return Ok(None) };
     let process = &ctx.nodes.node(node)?.process;
     let Some(pid) = process.pid() else { return Ok(None) };
-    if fatal {
+    if severity == Severity::Fatal {
         ctx.nodes.allow_exit(node);
     }
     let tracer =
@@ -132,7 +142,7 @@ async fn inject_sync_fault(
             .await?;
     let hits = ctx.hold_fault(hold, async || Ok(tracer.injected_count())).await;
     let calls = tracer.detach().await?.max(hits?);
-    if fatal {
+    if severity == Severity::Fatal {
         ctx.force_restart(node).await?;
     }
     let evidence = if calls == 0 { String::new() } else { format!("{calls} fsync calls were affected") };

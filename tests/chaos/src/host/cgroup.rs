@@ -19,8 +19,15 @@ pub(crate) enum CgroupKind {
 /// The period of the CPU quota.
 const PERIOD_US: u64 = 100_000;
 
-/// Returns the directory in which to create cgroups of this kind, and whether it is cgroup v2. Prefers v2.
-fn parent(kind: CgroupKind) -> Result<(PathBuf, bool)> {
+/// The version of the kernel's cgroup interface.
+#[derive(Clone, Copy, Debug)]
+enum Version {
+    V1,
+    V2,
+}
+
+/// Returns the directory in which to create cgroups of this kind, and its version. Prefers v2.
+fn parent(kind: CgroupKind) -> Result<(PathBuf, Version)> {
     let root = Path::new("/sys/fs/cgroup");
     let name = match kind {
         CgroupKind::Cpu => "cpu",
@@ -28,11 +35,11 @@ fn parent(kind: CgroupKind) -> Result<(PathBuf, bool)> {
     };
     let enabled = fs::read_to_string(root.join("cgroup.subtree_control")).unwrap_or_default();
     if enabled.split_whitespace().any(|controller| controller == name) {
-        return Ok((root.to_owned(), true));
+        return Ok((root.to_owned(), Version::V2));
     }
     let v1_dir = root.join(name);
     if v1_dir.join("cgroup.procs").exists() {
-        return Ok((v1_dir, false));
+        return Ok((v1_dir, Version::V1));
     }
     bail!("the cgroup {name} controller is not available")
 }
@@ -43,19 +50,19 @@ fn parent(kind: CgroupKind) -> Result<(PathBuf, bool)> {
 pub(crate) struct Cgroup {
     kind: CgroupKind,
     path: PathBuf,
-    is_v2: bool,
+    version: Version,
 }
 
 impl Cgroup {
     /// Creates the cgroup, or opens it if it exists.
     pub fn create(kind: CgroupKind, name: &str) -> Result<Self> {
-        let (parent, is_v2) = parent(kind)?;
+        let (parent, version) = parent(kind)?;
         let path = parent.join(name);
         match fs::create_dir(&path) {
             Err(error) if error.kind() != std::io::ErrorKind::AlreadyExists => {
                 Err(error).with_context(|| format!("cannot create {}", path.display()))
             }
-            _ => Ok(Self { kind, path, is_v2 }),
+            _ => Ok(Self { kind, path, version }),
         }
     }
 
@@ -66,35 +73,35 @@ impl Cgroup {
 
     /// Sets the limit, in millicores for CPU and in bytes for memory.
     pub fn set_limit(&self, limit: u64) -> Result<()> {
-        match (self.kind, self.is_v2) {
-            (CgroupKind::Cpu, true) => {
+        match (self.kind, self.version) {
+            (CgroupKind::Cpu, Version::V2) => {
                 self.write("cpu.max", &format!("{} {PERIOD_US}", PERIOD_US * limit / 1000))
             }
-            (CgroupKind::Cpu, false) => {
+            (CgroupKind::Cpu, Version::V1) => {
                 self.write("cpu.cfs_period_us", &PERIOD_US.to_string())?;
                 self.write("cpu.cfs_quota_us", &(PERIOD_US * limit / 1000).to_string())
             }
-            (CgroupKind::Memory, true) => self.write("memory.max", &limit.to_string()),
-            (CgroupKind::Memory, false) => self.write("memory.limit_in_bytes", &limit.to_string()),
+            (CgroupKind::Memory, Version::V2) => self.write("memory.max", &limit.to_string()),
+            (CgroupKind::Memory, Version::V1) => self.write("memory.limit_in_bytes", &limit.to_string()),
         }
     }
 
     pub fn remove_limit(&self) -> Result<()> {
-        match (self.kind, self.is_v2) {
-            (CgroupKind::Cpu, true) => self.write("cpu.max", "max"),
-            (CgroupKind::Cpu, false) => self.write("cpu.cfs_quota_us", "-1"),
-            (CgroupKind::Memory, true) => self.write("memory.max", "max"),
-            (CgroupKind::Memory, false) => self.write("memory.limit_in_bytes", "-1"),
+        match (self.kind, self.version) {
+            (CgroupKind::Cpu, Version::V2) => self.write("cpu.max", "max"),
+            (CgroupKind::Cpu, Version::V1) => self.write("cpu.cfs_quota_us", "-1"),
+            (CgroupKind::Memory, Version::V2) => self.write("memory.max", "max"),
+            (CgroupKind::Memory, Version::V1) => self.write("memory.limit_in_bytes", "-1"),
         }
     }
 
     /// Returns how often the limit was hit: the number of throttled periods for CPU, or of allocations that
     /// reached the limit for memory.
     pub fn limit_hits(&self) -> u64 {
-        let (file, name) = match (self.kind, self.is_v2) {
+        let (file, name) = match (self.kind, self.version) {
             (CgroupKind::Cpu, _) => ("cpu.stat", "nr_throttled"),
-            (CgroupKind::Memory, true) => ("memory.events", "max"),
-            (CgroupKind::Memory, false) => ("memory.failcnt", ""),
+            (CgroupKind::Memory, Version::V2) => ("memory.events", "max"),
+            (CgroupKind::Memory, Version::V1) => ("memory.failcnt", ""),
         };
         let text = fs::read_to_string(self.path.join(file)).unwrap_or_default();
         let parse_line = |line: &str| line.strip_prefix(name).and_then(|rest| rest.trim().parse().ok());

@@ -201,7 +201,7 @@ impl ModelStore {
             return None;
         };
         let row = now.row.filter(|row| matches_expected(expected, Some(row)))?;
-        Some(OpReply { version: Some(row.version), ..self.make_reply(&request.key, false) })
+        Some(OpReply { version: Some(row.version), ..self.make_reply(&request.key) })
     }
 
     fn regress_version(&mut self, request: &PendingRequest) -> Option<OpReply> {

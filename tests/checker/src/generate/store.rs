@@ -85,14 +85,14 @@ impl ModelStore {
                 self.write(key, action, Some(new.into()), returned_ns)
             }
             Action::Increment { .. } | Action::Expire { .. } => unreachable!("counters are not generated"),
-            Action::Delete if row.is_none() => OpReply { version: None, ..self.make_reply(key, false) },
+            Action::Delete if row.is_none() => OpReply { version: None, ..self.make_reply(key) },
             Action::Delete => self.write(key, action, None, returned_ns),
             Action::Swap { expected, new } => match (matches_expected(expected, row.as_ref()), new) {
                 (false, _) => {
-                    let version = row.map(|row| row.version).or(self.make_reply(key, false).version);
-                    OpReply { version, ..self.make_reply(key, false) }
+                    let version = row.map(|row| row.version).or(self.make_reply(key).version);
+                    OpReply { version, ..self.make_reply(key) }
                 }
-                (true, None) if row.is_none() => self.make_reply(key, true),
+                (true, None) if row.is_none() => OpReply { done: true, ..self.make_reply(key) },
                 (true, new) => self.write(key, action, new.as_ref().map(|text| text.0.clone()), returned_ns),
             },
         }
@@ -100,7 +100,7 @@ impl ModelStore {
 
     /// Returns the reply to a get that finds `row`.
     pub(super) fn read(&self, key: &ByteString, row: Option<&Row>) -> OpReply {
-        let reply = self.make_reply(key, true);
+        let reply = OpReply { done: true, ..self.make_reply(key) };
         match row {
             None => reply,
             Some(row) => {
@@ -109,11 +109,11 @@ impl ModelStore {
         }
     }
 
-    /// Returns a reply that carries the shard's write counter, config and owner.
-    pub(super) fn make_reply(&self, key: &ByteString, done: bool) -> OpReply {
+    /// Returns a reply that is not `done` and carries the shard's write counter, config and owner.
+    pub(super) fn make_reply(&self, key: &ByteString) -> OpReply {
         let shard = self.shard(key);
         OpReply {
-            done,
+            done: false,
             version: Some(self.counters[shard]),
             config: Some(self.config),
             gid: Some(self.owners[shard]),
@@ -144,7 +144,7 @@ impl ModelStore {
             states.remove(0);
         }
         states.push(state);
-        self.make_reply(key, true)
+        OpReply { done: true, ..self.make_reply(key) }
     }
 }
 

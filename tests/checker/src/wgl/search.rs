@@ -10,6 +10,15 @@ use crate::model::Value;
 /// The maximum total size of the values in the cache of visited states.
 const CACHE_BYTES_MAX: usize = 128 << 20;
 
+/// The direction of a step of the search.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Step {
+    /// Adds an operation to the linearization.
+    Linearize,
+    /// Removes it again.
+    Backtrack,
+}
+
 /// A bit set of the entries that have been linearized.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct LinearizedSet(Vec<u64>);
@@ -79,24 +88,27 @@ impl Search<'_, '_> {
                 return None;
             }
             if let Some((candidate, after)) = self.next(from, &value) {
-                self.set_linearized(candidate, true);
+                self.take_step(candidate, Step::Linearize);
                 stack.push(StackFrame { candidate, before: std::mem::replace(&mut value, after) });
                 from = 0;
                 continue;
             }
             let Some(StackFrame { candidate, before }) = stack.pop() else { return Some(false) };
-            self.set_linearized(candidate, false);
+            self.take_step(candidate, Step::Backtrack);
             value = before;
             from = candidate + 1;
         }
         Some(true)
     }
 
-    fn set_linearized(&mut self, candidate: usize, forward: bool) {
+    fn take_step(&mut self, candidate: usize, step: Step) {
         let at = candidate % self.entries.len();
         self.linearized.flip(at);
         if self.entries[at].reply.is_some() {
-            self.remaining = if forward { self.remaining - 1 } else { self.remaining + 1 };
+            match step {
+                Step::Linearize => self.remaining -= 1,
+                Step::Backtrack => self.remaining += 1,
+            }
         }
     }
 

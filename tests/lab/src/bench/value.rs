@@ -75,8 +75,18 @@ impl ValueCodec {
         Bytes::from([header.as_flattened(), self.padding(tag)].concat())
     }
 
-    /// Identifies the write that produced `value`. The padding is compared only if `verify_padding` is set.
-    pub fn decode(&self, value: &[u8], verify_padding: bool) -> DecodedValue {
+    /// Identifies the write that produced `value`, and verifies all its bytes.
+    pub fn decode(&self, value: &[u8]) -> DecodedValue {
+        match self.decode_header(value) {
+            DecodedValue::Valid(tag) if value[VALUE_BYTES_MIN..] != *self.padding(tag) => {
+                DecodedValue::Corrupt(tag)
+            }
+            decoded => decoded,
+        }
+    }
+
+    /// Like [`Self::decode`], but does not compare the padding.
+    pub fn decode_header(&self, value: &[u8]) -> DecodedValue {
         let read_u32 = |offset: usize| {
             let bytes: [u8; 4] = value.get(offset..offset + 4)?.try_into().ok()?;
             Some(u32::from_be_bytes(bytes))
@@ -88,9 +98,7 @@ impl ValueCodec {
             return DecodedValue::Foreign;
         }
         let tag = WriteTag { key, client, seq };
-        let is_intact =
-            value.len() == self.length && (!verify_padding || value[VALUE_BYTES_MIN..] == *self.padding(tag));
-        if is_intact { DecodedValue::Valid(tag) } else { DecodedValue::Corrupt(tag) }
+        if value.len() == self.length { DecodedValue::Valid(tag) } else { DecodedValue::Corrupt(tag) }
     }
 
     fn padding(&self, tag: WriteTag) -> &[u8] {
@@ -110,19 +118,19 @@ mod tests {
         let tag = WriteTag { key: 1, client: 2, seq: 3 };
         let value = values.encode(tag);
         assert_eq!(value.len(), 64);
-        assert_eq!(values.decode(&value, true), DecodedValue::Valid(tag));
+        assert_eq!(values.decode(&value), DecodedValue::Valid(tag));
         let mut corrupt = value.to_vec();
         corrupt[40] ^= 1;
-        assert_eq!(values.decode(&corrupt, true), DecodedValue::Corrupt(tag));
-        assert_eq!(values.decode(&value[..63], false), DecodedValue::Corrupt(tag));
-        assert_eq!(values.decode(b"unrelated value", true), DecodedValue::Foreign);
-        assert_eq!(ValueCodec::new(8, 64).decode(&value, true), DecodedValue::Foreign);
+        assert_eq!(values.decode(&corrupt), DecodedValue::Corrupt(tag));
+        assert_eq!(values.decode_header(&value[..63]), DecodedValue::Corrupt(tag));
+        assert_eq!(values.decode(b"unrelated value"), DecodedValue::Foreign);
+        assert_eq!(ValueCodec::new(8, 64).decode(&value), DecodedValue::Foreign);
     }
 
     #[test]
     fn shortest_value_is_just_the_header() {
         let values = ValueCodec::new(7, VALUE_BYTES_MIN);
         let tag = WriteTag { key: u32::MAX, client: 0, seq: u32::MAX };
-        assert_eq!(values.decode(&values.encode(tag), true), DecodedValue::Valid(tag));
+        assert_eq!(values.decode(&values.encode(tag)), DecodedValue::Valid(tag));
     }
 }

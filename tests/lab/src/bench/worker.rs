@@ -23,6 +23,15 @@ const FAILURE_BACKOFF: Duration = Duration::from_millis(10);
 /// How often the second key of a transaction is drawn at most, in search of one in another group.
 const TXN_KEY_DRAWS_MAX: usize = 32;
 
+/// How several rows are written.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum WriteMode {
+    /// In one transaction.
+    Atomic,
+    /// In any way that is fast.
+    Bulk,
+}
+
 /// The state that all clients of a run share.
 #[derive(Debug)]
 pub struct RunState {
@@ -126,7 +135,7 @@ impl<S: Store> Worker<S> {
             Op::Mixed => self.put(key).await,
             Op::Txn => {
                 let keys = std::iter::once(key).chain(self.key_in_other_group(key));
-                self.write_rows(keys, true).await
+                self.write_rows(keys, WriteMode::Atomic).await
             }
             Op::Ycsb(workload) => self.run_request(workload.draw(&self.rng), key).await,
         }
@@ -143,7 +152,7 @@ impl<S: Store> Worker<S> {
             Request::Insert => {
                 let new_key = self.shared.inserts.begin();
                 let result = self.put(new_key).await;
-                self.shared.inserts.end(new_key, result.is_ok());
+                self.shared.inserts.end(new_key, write_outcome(&result));
                 result
             }
             Request::Scan => {
@@ -159,7 +168,7 @@ impl<S: Store> Worker<S> {
 
     /// Writes new values to `keys` in bulk, and records the writes for verification.
     pub async fn put_many(&mut self, keys: Range<u32>) -> Result<(), StoreError> {
-        self.write_rows(keys, false).await
+        self.write_rows(keys, WriteMode::Bulk).await
     }
 
     /// Draws a key that is not in the group of `key`, or else any other key.
@@ -174,7 +183,7 @@ impl<S: Store> Worker<S> {
     async fn write_rows(
         &mut self,
         keys: impl Iterator<Item = u32>,
-        is_atomic: bool,
+        mode: WriteMode,
     ) -> Result<(), StoreError> {
         let (mut rows, mut pending_writes, start) = (Vec::new(), Vec::new(), self.shared.now());
         for key in keys {
@@ -182,10 +191,16 @@ impl<S: Store> Worker<S> {
             rows.push((self.shared.keys.name(key), self.shared.values.encode(tag)));
             pending_writes.extend(self.shared.register_verifier.begin_write(tag, start));
         }
-        let result = if is_atomic { self.store.txn(rows).await } else { self.store.put_many(rows).await };
+        let result = match mode {
+            WriteMode::Atomic => self.store.txn(rows).await,
+            WriteMode::Bulk => self.store.put_many(rows).await,
+        };
         // A bulk write that fails may have set some of its keys.
-        let outcome =
-            if is_atomic || result.is_ok() { write_outcome(&result) } else { WriteOutcome::Unknown };
+        let outcome = if mode == WriteMode::Atomic || result.is_ok() {
+            write_outcome(&result)
+        } else {
+            WriteOutcome::Unknown
+        };
         for pending_write in pending_writes {
             self.shared.register_verifier.end_write(pending_write, outcome, self.shared.now());
         }
@@ -208,7 +223,10 @@ impl<S: Store> Worker<S> {
     pub async fn get(&mut self, key: u32) -> Result<(), StoreError> {
         let pending_read = self.shared.register_verifier.begin_read(key);
         let found = self.store.get(self.shared.keys.name(key)).await?;
-        let decoded = found.map(|value| self.shared.values.decode(&value, pending_read.is_some()));
+        let decoded = found.map(|value| match pending_read {
+            Some(_) => self.shared.values.decode(&value),
+            None => self.shared.values.decode_header(&value),
+        });
         match pending_read {
             Some(pending_read) => self.shared.register_verifier.end_read(pending_read, decoded),
             None => self.check_unwatched(key, decoded),

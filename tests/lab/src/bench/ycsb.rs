@@ -8,6 +8,8 @@ use std::collections::BTreeSet;
 use flotilla_env::Rng;
 use parking_lot::Mutex;
 
+use crate::bench::verify::WriteOutcome;
+
 /// The longest scan of workload E. Lengths are uniformly distributed from 1 to this number.
 pub const SCAN_ROWS_MAX: usize = 100;
 /// The number of keys in the range of a scan. etcd counts all keys in a range, even beyond the limit, so an
@@ -94,9 +96,9 @@ impl Inserts {
     }
 
     /// Records the outcome of the insert of `key`.
-    pub fn end(&self, key: u32, is_acknowledged: bool) {
+    pub fn end(&self, key: u32, outcome: WriteOutcome) {
         let mut state = self.0.lock();
-        if is_acknowledged {
+        if matches!(outcome, WriteOutcome::Acked) {
             state.unacknowledged.remove(&key);
         } else {
             state.failed.push(key);
@@ -118,10 +120,10 @@ mod tests {
     fn key_exists_once_all_inserts_up_to_it_are_acknowledged() {
         let inserts = Inserts::new(10);
         assert_eq!([inserts.begin(), inserts.begin()], [10, 11]);
-        inserts.end(11, true);
-        inserts.end(10, false);
+        inserts.end(11, WriteOutcome::Acked);
+        inserts.end(10, WriteOutcome::Failed);
         assert_eq!((inserts.existing(), inserts.begin()), (10, 10), "a failed insert is repeated");
-        inserts.end(10, true);
+        inserts.end(10, WriteOutcome::Acked);
         assert_eq!((inserts.existing(), inserts.begin()), (12, 12));
     }
 }

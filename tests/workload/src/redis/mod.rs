@@ -32,6 +32,15 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 /// The share of requests, per mille, before which a client leaves a working connection for the next node.
 const SWITCH_PER_MILLE: u64 = 20;
 
+/// Whether a request can change data, which decides its outcome if there is no reply.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Access {
+    /// It has failed.
+    Read,
+    /// Its outcome is unknown.
+    Write,
+}
+
 /// The Redis ports of a cluster, and counts of the requests to them.
 #[derive(Debug)]
 pub struct RedisTarget {
@@ -93,8 +102,9 @@ impl RedisClient {
         let form = if actions.len() == 1 { "single" } else { "pipelined" };
         let (called_ns, connection) = (stopwatch.now_ns(), &self.connection(deadline).await);
         let execute = |(key, action): KeyAction| async move {
+            let access = if action == Action::Get { Access::Read } else { Access::Write };
             let result = match connection {
-                Ok(open) => self.send(open, to_command(&key, &action), action != Action::Get, deadline).await,
+                Ok(open) => self.send(open, to_command(&key, &action), access, deadline).await,
                 Err(outcome) => Err(outcome.clone()),
             };
             let timestamps = (called_ns, stopwatch.now_ns());
@@ -117,24 +127,30 @@ impl RedisClient {
         short_timeout: Option<Duration>,
     ) -> Result<TxnReply, OpOutcome> {
         let deadline = Instant::now() + short_timeout.unwrap_or(TIMEOUT);
-        let (connection, writes) = (self.connection(deadline).await?, !request.is_read_only());
+        let connection = self.connection(deadline).await?;
+        let access = if request.is_read_only() { Access::Read } else { Access::Write };
         let (form, succeeded, replies) = if self.rng.permille(400) {
-            let reply = self.send(&connection, to_script(request), writes, deadline).await?;
+            let reply = self.send(&connection, to_script(request), access, deadline).await?;
             let (succeeded, replies) = redis::from_redis_value(reply).expect("the script returns a pair");
             ("eval", succeeded, replies)
         } else if !request.compares.is_empty() {
             let keys: Vec<&String> = request.compares.iter().map(|(key, _)| key).collect();
-            self.send(&connection, cmd("WATCH").arg(&keys).clone(), false, deadline).await?;
-            let values = self.send(&connection, cmd("MGET").arg(&keys).clone(), false, deadline).await?;
+            self.send(&connection, cmd("WATCH").arg(&keys).clone(), Access::Read, deadline).await?;
+            let values =
+                self.send(&connection, cmd("MGET").arg(&keys).clone(), Access::Read, deadline).await?;
             // The else branch starts with a get of each compared key.
             let seen = to_txn_reply(false, &request.otherwise[..keys.len()], values);
             let succeeded = request.failed_compare(&seen).is_none();
-            ("watch", succeeded, self.exec(&connection, request.branch(succeeded), writes, deadline).await?)
-        } else if !writes && self.rng.permille(600) {
+            ("watch", succeeded, self.exec(&connection, request.branch(succeeded), access, deadline).await?)
+        } else if access == Access::Read && self.rng.permille(600) {
             let keys: Vec<&String> = request.then.iter().map(|(key, _)| key).collect();
-            ("mget", true, self.send(&connection, cmd("MGET").arg(&keys).clone(), false, deadline).await?)
+            (
+                "mget",
+                true,
+                self.send(&connection, cmd("MGET").arg(&keys).clone(), Access::Read, deadline).await?,
+            )
         } else {
-            ("multi", true, self.exec(&connection, &request.then, writes, deadline).await?)
+            ("multi", true, self.exec(&connection, &request.then, access, deadline).await?)
         };
         lock(&self.idle).1 = Some(connection);
         if replies == Value::Nil && form == "watch" {
@@ -150,12 +166,12 @@ impl RedisClient {
         &self,
         connection: &MultiplexedConnection,
         actions: &[KeyAction],
-        writes: bool,
+        access: Access,
         deadline: Instant,
     ) -> Result<Value, OpOutcome> {
         let queued = actions.iter().map(|(key, action)| to_command(key, action));
         let commands = [vec![cmd("MULTI")], queued.collect(), vec![cmd("EXEC")]].concat();
-        let sending = commands.into_iter().map(|command| self.send(connection, command, writes, deadline));
+        let sending = commands.into_iter().map(|command| self.send(connection, command, access, deadline));
         join_all(sending).await.pop().expect("the outcome of EXEC")
     }
 
@@ -165,7 +181,7 @@ impl RedisClient {
         &self,
         connection: &MultiplexedConnection,
         command: Cmd,
-        writes: bool,
+        access: Access,
         deadline: Instant,
     ) -> Result<Value, OpOutcome> {
         let reason = match timeout_at(deadline, connection.clone().send_packed_command(&command)).await {
@@ -178,7 +194,7 @@ impl RedisClient {
             Err(_) => "redis: no reply".to_owned(),
         };
         self.target.count("lost_replies");
-        Err(if writes { OpOutcome::Unknown { reason } } else { OpOutcome::Fail { reason } })
+        Err(if access == Access::Write { OpOutcome::Unknown { reason } } else { OpOutcome::Fail { reason } })
     }
 
     /// Takes the idle connection, or connects to the next node with RESP2 or RESP3. The caller puts the

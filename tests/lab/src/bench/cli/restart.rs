@@ -27,6 +27,15 @@ const QUIET_PERIOD: Duration = Duration::from_millis(1500);
 /// quiet period, because the longest gap grows with the length of the window.
 const OBSERVATION_WINDOW: Duration = Duration::from_millis(500);
 
+/// How a node is stopped.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Shutdown {
+    /// With SIGTERM.
+    Graceful,
+    /// With SIGKILL.
+    Kill,
+}
+
 /// The flags of `bench restart`.
 #[derive(Args, Debug)]
 pub struct RestartArgs {
@@ -121,7 +130,7 @@ pub async fn run(global: &GlobalArgs, args: RestartArgs) -> Result<()> {
     let nodes: Vec<u32> = bench.dir.nodes().collect();
     for node in nodes.iter().cycle().take(nodes.len() * args.rounds as usize) {
         baseline.add(bench.measure_baseline().await);
-        restarted.add(bench.restart(*node, false).await?);
+        restarted.add(bench.restart(*node, Shutdown::Graceful).await?);
     }
     for _ in 0..args.kills {
         baseline.add(bench.measure_baseline().await);
@@ -184,12 +193,12 @@ impl RestartBench<'_> {
 
     /// Stops a node, gracefully or with SIGKILL, and starts it again. Returns the longest gap until the
     /// cluster is healthy.
-    async fn restart(&self, node: u32, kill: bool) -> Result<WriteGapStats> {
+    async fn restart(&self, node: u32, shutdown: Shutdown) -> Result<WriteGapStats> {
         let running =
             running_node(&self.dir.node_dir(node)).with_context(|| format!("node {node} is not running"))?;
-        self.progress.set_status(format!("{} node {node}", if kill { "killing" } else { "restarting" }));
+        self.progress.set_status(format!("restarting node {node}"));
         self.gaps.reset_window();
-        if kill {
+        if shutdown == Shutdown::Kill {
             running.kill()?;
             tokio::time::sleep(QUIET_PERIOD).await;
         } else {
@@ -209,7 +218,7 @@ impl RestartBench<'_> {
         let leader = groups.filter_map(|group| view.leader(group.gid)).map(|(node, _)| node).next();
         let node = u32::try_from(leader.context("no group has a leader")?)
             .context("the leader's node was not started by `flotilla up`")?;
-        self.restart(node, true).await
+        self.restart(node, Shutdown::Kill).await
     }
 
     /// Waits until the cluster's health check reports no problems.

@@ -218,7 +218,7 @@ impl ProberState {
         let pending_read = self.registers.begin_read(key).expect("the key is watched");
         match self.client.get(self.keys.name(key)).await {
             Ok(found) => {
-                let observed = found.map(|found| self.values.decode(&found.value, true));
+                let observed = found.map(|found| self.values.decode(&found.value));
                 self.registers.end_read(pending_read, observed);
             }
             Err(error) => {

@@ -61,7 +61,7 @@ impl AppendVerifier {
         // have been acknowledged before that time.
         let mut latest_start = 0;
         for chunk in chunks {
-            let decoded = values.decode(chunk, true);
+            let decoded = values.decode(chunk);
             let DecodedValue::Valid(tag) = decoded else {
                 self.findings.record_violation(format_args!(
                     "key {key} contains {decoded:?}, which was never appended"
