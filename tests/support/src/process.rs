@@ -129,7 +129,7 @@ impl ServerProcess {
         String::from_utf8_lossy(&fs::read(self.log_path()).unwrap_or_default()).into_owned()
     }
 
-    /// Returns the last [`TAIL_LINES`] lines of the log.
+    /// Returns the last lines of the log.
     pub fn log_tail(&self) -> String {
         let text = self.log_text();
         let lines: Vec<_> = text.lines().collect();

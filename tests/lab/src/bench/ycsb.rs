@@ -16,7 +16,7 @@ pub const SCAN_ROWS_MAX: usize = 100;
 /// open range would measure little else. The limit still ends every scan long before its range does.
 pub const SCAN_RANGE_KEYS: u32 = 1000;
 
-/// A core workload of YCSB. [`Ycsb::describe`] gives its mix.
+/// A core workload of YCSB. [`Ycsb::draw`] defines its mix.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Ycsb {
     /// Update heavy.
