@@ -121,7 +121,8 @@ mod full {
         let cluster = Cluster::builder().secure().nodes(1).controllers(1).shards(1).start().await;
         let node = cluster.node(1);
         let limit = Rlimit { current: Some(OPEN_FILES), maximum: Some(OPEN_FILES) };
-        prlimit(node.pid(), Resource::Nofile, limit).expect("a limit can be lowered");
+        let pid = node.pid().expect("the node is running");
+        prlimit(Some(pid), Resource::Nofile, limit).expect("a limit can be lowered");
         let mut stalled = Vec::new();
         for count in 1..=OPEN_FILES {
             let mut socket = TcpStream::connect(&node.spec().listen).await.unwrap();

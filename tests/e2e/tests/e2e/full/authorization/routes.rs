@@ -186,7 +186,8 @@ async fn anonymous_connections_neither_keep_a_client_out_nor_displace_one() {
     let mut watch =
         controller.watch_config(WatchConfigRequest::default()).await.expect("a stream").into_inner();
     let limit = Rlimit { current: Some(OPEN_FILES), maximum: Some(OPEN_FILES) };
-    prlimit(fixture.cluster.node(1).pid(), Resource::Nofile, limit).expect("a limit can be lowered");
+    let pid = fixture.cluster.node(1).pid().expect("the node is running");
+    prlimit(Some(pid), Resource::Nofile, limit).expect("a limit can be lowered");
 
     // The port takes a third of the limit. Neither a public nor a denied call makes a connection safe.
     let mut held = Vec::new();
