@@ -1,7 +1,7 @@
 //! Short handwritten histories, each with the exact set of checkers that must flag it.
 
 use flotilla_checker::history::{Action, ByteString, Expected, OpOutcome, OpReply, Operation};
-use flotilla_checker::{CHECKER_NAMES, SEARCH_CHECKER_NAMES, check_history, expiry};
+use flotilla_checker::{CHECKER_NAMES, SEARCH_CHECKER_NAMES, check_appends, check_history, expiry};
 
 /// The checkers that apply to a key that is not append-only.
 const ALL_BUT_APPEND: &[&str] = &["version", "wgl", "porcupine"];
@@ -103,6 +103,8 @@ fn unknown_outcome_may_apply_late_or_never() {
     assert_flagged_by(&[], &with("a;b;c;"));
     let late = [before.clone(), lost.clone(), append(4, "c;", 2), get(6, Some("a;c;b;"), 3)];
     assert_flagged_by(&[], &late);
+    let early = [before.clone(), lost.clone(), get(6, Some("b;a;"), 2)];
+    assert!(!check_appends(&early).passed(), "an append cannot apply before it is called");
     let seen_then_gone = [lost.clone(), get(4, Some("b;"), 1), get(6, None, 1)];
     assert_flagged_by(&CHECKER_NAMES, &seen_then_gone);
     assert_flagged_by(&CHECKER_NAMES, &[lost.clone(), get(4, Some("b;b;"), 2)]);
