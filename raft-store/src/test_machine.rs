@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use flotilla_types::state_machine::Sideloaded;
-use flotilla_types::{EngineError, PerformanceHints, Reader, StateMachine, Txn, Wire};
+use flotilla_types::{EngineError, IndexedWriteBatch, PerformanceHints, Reader, StateMachine, Wire};
 
 /// A write command of [`TestKv`].
 #[derive(Clone, PartialEq, prost::Message)]
@@ -105,8 +105,8 @@ impl TestKv {
         self.applied
     }
 
-    fn save(&self, txn: &mut Txn<'_>) {
-        txn.put(STATE_KEY, [self.applied.to_be_bytes(), self.gc_epoch.to_be_bytes()].concat());
+    fn save(&self, writes: &mut IndexedWriteBatch<'_>) {
+        writes.put(STATE_KEY, [self.applied.to_be_bytes(), self.gc_epoch.to_be_bytes()].concat());
     }
 }
 
@@ -149,23 +149,27 @@ impl StateMachine for TestKv {
         Ok(Self { applied: number(0), gc_epoch: number(8) })
     }
 
-    fn apply(&mut self, txn: &mut Txn<'_>, command: Command) -> Result<Response, EngineError> {
+    fn apply(
+        &mut self,
+        writes: &mut IndexedWriteBatch<'_>,
+        command: Command,
+    ) -> Result<Response, EngineError> {
         self.applied += 1;
         let key = storage_key(&command.key);
         let mut value = command.value.clone();
         match command.op {
-            PUT => txn.put(key, value.clone()),
+            PUT => writes.put(key, value.clone()),
             APPEND => {
-                let before = txn.get(&key)?.unwrap_or_default();
+                let before = writes.get(&key)?.unwrap_or_default();
                 value = [before, value].concat().into();
-                txn.put(key, value.clone());
+                writes.put(key, value.clone());
             }
             MARK_GARBAGE => self.gc_epoch += 1,
-            FILL => fill_pairs(&command).into_iter().for_each(|(key, value)| txn.put(key, value)),
-            FILL_SIDELOADED => txn.accept_sideloaded(key)?,
+            FILL => fill_pairs(&command).into_iter().for_each(|(key, value)| writes.put(key, value)),
+            FILL_SIDELOADED => writes.accept_sideloaded(key)?,
             _ => return Err(EngineError::corrupt("told to fail")),
         }
-        self.save(txn);
+        self.save(writes);
         Ok(Response { applied: self.applied, bytes: value.len() as u64 })
     }
 

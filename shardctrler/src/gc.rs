@@ -3,7 +3,7 @@
 
 use crate::api::GroupState;
 use crate::state_machine::ShardCtrler;
-use crate::txn::CtrlerTxn;
+use crate::write_batch::CtrlerWriteBatch;
 
 /// Returns the highest config that every active group has settled, or the latest config if there is no active
 /// group.
@@ -15,17 +15,18 @@ pub(crate) fn min_settled_config(state: &ShardCtrler) -> u64 {
 }
 
 /// Deletes the configs and group records that are no longer needed and are beyond the retention limits.
-pub(crate) fn run(txn: &mut CtrlerTxn<'_, '_, '_>) {
-    let settled = min_settled_config(txn);
-    compact_configs(txn, settled);
-    remove_torn_down_groups(txn, settled);
+pub(crate) fn run(batch: &mut CtrlerWriteBatch<'_, '_, '_>) {
+    let settled = min_settled_config(batch);
+    compact_configs(batch, settled);
+    remove_torn_down_groups(batch, settled);
 }
 
-fn compact_configs(txn: &mut CtrlerTxn<'_, '_, '_>, settled: u64) {
-    let retention_start = (txn.counters.config + 1).saturating_sub(txn.options.retained_configs_min.max(1));
+fn compact_configs(batch: &mut CtrlerWriteBatch<'_, '_, '_>, settled: u64) {
+    let retention_start =
+        (batch.counters.config + 1).saturating_sub(batch.options.retained_configs_min.max(1));
     let oldest = settled.min(retention_start);
-    if oldest > txn.counters.oldest_config {
-        txn.compact_configs(oldest);
+    if oldest > batch.counters.oldest_config {
+        batch.compact_configs(oldest);
     }
 }
 
@@ -34,17 +35,17 @@ fn compact_configs(txn: &mut CtrlerTxn<'_, '_, '_>, settled: u64) {
 ///
 /// A record is also kept until every active group has settled its Leave, because such a group may still need
 /// the record to conclude that its deletion request succeeded (see `Registry::has_departed`).
-fn remove_torn_down_groups(txn: &mut CtrlerTxn<'_, '_, '_>, settled: u64) {
-    let groups = txn.registry.groups.iter();
+fn remove_torn_down_groups(batch: &mut CtrlerWriteBatch<'_, '_, '_>, settled: u64) {
+    let groups = batch.registry.groups.iter();
     let mut torn_down: Vec<_> = groups
         .filter(|group| group.state() == GroupState::TornDown)
         .map(|group| (group.teardown_revision, group.leave_config, group.gid, group.incarnation))
         .collect();
     torn_down.sort_unstable();
-    let excess = torn_down.len().saturating_sub(txn.options.retained_torn_down_groups.max(1));
+    let excess = torn_down.len().saturating_sub(batch.options.retained_torn_down_groups.max(1));
     for (_, leave_config, gid, incarnation) in torn_down.into_iter().take(excess) {
         if leave_config <= settled {
-            txn.remove_group(gid, incarnation);
+            batch.remove_group(gid, incarnation);
         }
     }
 }

@@ -38,8 +38,8 @@
 //!
 //! # Code map
 //!
-//! - `apply` has one module per family of commands. `txn` updates the in-memory state and the rows together.
-//!   `gc` deletes old configs and the records of torn-down groups.
+//! - `apply` has one module per family of commands. `batch` updates the in-memory state and the rows
+//!   together. `gc` deletes old configs and the records of torn-down groups.
 //! - [`placement`], [`leader_balance`] and [`load_balance`] are pure planners that the scheduler on the
 //!   controller's leader calls. They propose replica changes ([`api::ReplicaChange`]), leader transfers and
 //!   shard moves from the registry and from the health and load that the leader has observed. [`growth`]
@@ -70,7 +70,7 @@ mod rebalance;
 mod refusal;
 mod rows;
 mod state_machine;
-mod txn;
+mod write_batch;
 
 pub use address::is_wildcard as is_wildcard_address;
 pub use api::{Code, Command, ConfigLookup, ControllerStatus, Query, QueryResult, Response};

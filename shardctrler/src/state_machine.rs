@@ -6,7 +6,8 @@ use std::sync::Arc;
 use flotilla_cloud_migration::{Backups, Job, RestoreRecord};
 use flotilla_types::engine::prefix_end;
 use flotilla_types::{
-    Bytes, ConfigNum, EngineError, PerformanceHints, Reader, ShardConfig, StateMachine, Txn, Wire,
+    Bytes, ConfigNum, EngineError, IndexedWriteBatch, PerformanceHints, Reader, ShardConfig, StateMachine,
+    Wire,
 };
 
 use crate::api::command::Bootstrap;
@@ -191,7 +192,7 @@ impl StateMachine for ShardCtrler {
         })
     }
 
-    fn apply(&mut self, rows: &mut Txn<'_>, command: Command) -> Result<Response, EngineError> {
+    fn apply(&mut self, rows: &mut IndexedWriteBatch<'_>, command: Command) -> Result<Response, EngineError> {
         apply::apply(self, rows, &command)
     }
 

@@ -10,11 +10,11 @@ use flotilla_types::{EngineError, Reader};
 
 use crate::api::RowKind;
 use crate::rows::RowKey;
-use crate::shard_txn::ShardTxn;
 use crate::state::Phase;
 use crate::values::{ChangeRow, decode_u64, or_corrupt};
+use crate::write_batch::ShardWriteBatch;
 
-impl ShardTxn<'_, '_> {
+impl ShardWriteBatch<'_, '_> {
     /// Returns whether the shard is moving out, so that changes must be logged.
     pub(crate) fn is_moving_out(&self) -> bool {
         matches!(self.state.phase, Some(Phase::BePulling(_)))

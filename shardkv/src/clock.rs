@@ -34,7 +34,7 @@
 //! expired range, and its replies name a timestamp that it accepts.
 
 use flotilla_types::clock::{ResetRefusal, check_reset, excursion_ms};
-use flotilla_types::{ShardId, Txn};
+use flotilla_types::{IndexedWriteBatch, ShardId};
 
 use crate::api::{Code, Reply, ResetClock, ShardClock, TimeRange};
 use crate::state::ShardState;
@@ -57,7 +57,7 @@ impl ShardKv {
             .collect()
     }
 
-    pub(crate) fn reset_clock(&mut self, rows: &mut Txn<'_>, reset: ResetClock) -> Reply {
+    pub(crate) fn reset_clock(&mut self, rows: &mut IndexedWriteBatch<'_>, reset: ResetClock) -> Reply {
         let ResetClock { now_ms, clock_ms, .. } = reset;
         let shard = ShardId(reset.shard);
         if let Some(refusal) = self.refuse_unless_serving(shard) {

@@ -1,19 +1,19 @@
 //! The `Tick` and `Expire` commands, which advance a shard's replicated time and remove expired keys.
 
 use flotilla_types::mutants::{self, Mutant};
-use flotilla_types::{EngineError, Reader, ShardId, Txn};
+use flotilla_types::{EngineError, IndexedWriteBatch, Reader, ShardId};
 
 use crate::api::command::Tick;
 use crate::api::feed::{Event, EventKind};
 use crate::api::{Code, Reply, RowKind};
 use crate::rows::{KeySpace, RowKey};
-use crate::shard_txn::ShardTxn;
 use crate::state_machine::{ShardKv, ok_reply};
 use crate::txn::OpenTxns;
+use crate::write_batch::ShardWriteBatch;
 
 impl ShardKv {
     /// Advances a shard's replicated time, so that a read can report a key as expired.
-    pub(crate) fn tick(&mut self, rows: &mut Txn<'_>, tick: Tick) -> Reply {
+    pub(crate) fn tick(&mut self, rows: &mut IndexedWriteBatch<'_>, tick: Tick) -> Reply {
         let shard = ShardId(tick.shard);
         if let Some(refusal) = self.refuse_unless_serving(shard) {
             return refusal;
@@ -23,9 +23,9 @@ impl ShardKv {
         if self.is_frozen() {
             return self.served_reply(shard, ok_reply());
         }
-        let mut txn = self.begin_txn(rows, shard);
-        txn.advance_time(tick.now_ms);
-        let state = txn.state;
+        let mut batch = self.shard_batch(rows, shard);
+        batch.advance_time(tick.now_ms);
+        let state = batch.state;
         self.store_shard(rows, shard, state);
         self.served_reply(shard, ok_reply())
     }
@@ -35,24 +35,28 @@ impl ShardKv {
     /// Reads ignore an expired key whether or not its row still exists, so the write counter changes only if
     /// the shard has a change feed: each removed key then takes a version for its event. This command also
     /// ends a feed whose lease is over.
-    pub(crate) fn expire(&mut self, rows: &mut Txn<'_>, tick: Tick) -> Result<Reply, EngineError> {
+    pub(crate) fn expire(
+        &mut self,
+        rows: &mut IndexedWriteBatch<'_>,
+        tick: Tick,
+    ) -> Result<Reply, EngineError> {
         let shard = ShardId(tick.shard);
         match self.refuse_unless_serving(shard) {
             Some(refusal) if refusal.code() == Code::Invalid => return Ok(refusal),
             Some(_) => return Ok(ok_reply()),
             None => {}
         }
-        let mut txn = self.begin_txn(rows, shard);
-        txn.advance_time(tick.now_ms);
-        txn.end_lapsed_feed();
-        txn.remove_expired(self.served_txns(shard))?;
-        let state = txn.state;
+        let mut batch = self.shard_batch(rows, shard);
+        batch.advance_time(tick.now_ms);
+        batch.end_lapsed_feed();
+        batch.remove_expired(self.served_txns(shard))?;
+        let state = batch.state;
         self.store_shard(rows, shard, state);
         Ok(ok_reply())
     }
 }
 
-impl ShardTxn<'_, '_> {
+impl ShardWriteBatch<'_, '_> {
     // Skips locked keys, which an intent may have seen before they expired. They do not count towards the
     // limit, or enough of them would hide all later keys.
     fn remove_expired(&mut self, open: Option<&OpenTxns>) -> Result<(), EngineError> {

@@ -21,7 +21,7 @@
 use std::sync::Arc;
 
 use flotilla_types::mutants::{self, Mutant};
-use flotilla_types::{EngineError, Reader, Txn, Wire};
+use flotilla_types::{EngineError, IndexedWriteBatch, Reader, Wire};
 
 use crate::api::command::{Kind, Write};
 use crate::api::freeze::{ExpireFreeze, FREEZE_LEASE_MS_MAX, Freeze, FreezeProof, RenewFreeze, Thaw};
@@ -161,7 +161,7 @@ impl ShardKv {
         })
     }
 
-    pub(crate) fn freeze(&mut self, rows: &mut Txn<'_>, freeze: Freeze) -> Reply {
+    pub(crate) fn freeze(&mut self, rows: &mut IndexedWriteBatch<'_>, freeze: Freeze) -> Reply {
         if let Some(existing) = self.freezes.get(&freeze.freeze) {
             let is_same = (existing.migration, existing.config) == (freeze.migration, freeze.config);
             let conflict =
@@ -224,16 +224,16 @@ impl ShardKv {
 
     // Advances the shards that have TTL keys to the leader's clock, so that keys which expired before the
     // freeze are not dumped. Time then stays constant until the thaw.
-    fn advance_all_times(&mut self, rows: &mut Txn<'_>, now_ms: u64) {
+    fn advance_all_times(&mut self, rows: &mut IndexedWriteBatch<'_>, now_ms: u64) {
         for shard in self.expiring.iter().copied().collect::<Vec<_>>() {
-            let mut txn = self.begin_txn(rows, shard);
-            txn.advance_time(now_ms);
-            let state = txn.state;
+            let mut batch = self.shard_batch(rows, shard);
+            batch.advance_time(now_ms);
+            let state = batch.state;
             self.store_shard(rows, shard, state);
         }
     }
 
-    pub(crate) fn thaw(&mut self, rows: &mut Txn<'_>, thaw: Thaw) -> Reply {
+    pub(crate) fn thaw(&mut self, rows: &mut IndexedWriteBatch<'_>, thaw: Thaw) -> Reply {
         if thaw.freeze == 0 {
             return Reply::refused(Code::Invalid, "the id of the freeze to thaw must be greater than 0");
         }
@@ -249,7 +249,7 @@ impl ShardKv {
         ok_reply()
     }
 
-    pub(crate) fn renew_freeze(&mut self, rows: &mut Txn<'_>, renew: RenewFreeze) -> Reply {
+    pub(crate) fn renew_freeze(&mut self, rows: &mut IndexedWriteBatch<'_>, renew: RenewFreeze) -> Reply {
         let Some(row) = self.freezes.get(&renew.freeze).copied() else {
             let message = format!("freeze {} is not active in this group", renew.freeze);
             return Reply::refused(Code::OutDated, message);
@@ -258,14 +258,14 @@ impl ShardKv {
         ok_reply()
     }
 
-    pub(crate) fn expire_freeze(&mut self, rows: &mut Txn<'_>, expiry: ExpireFreeze) -> Reply {
+    pub(crate) fn expire_freeze(&mut self, rows: &mut IndexedWriteBatch<'_>, expiry: ExpireFreeze) -> Reply {
         match self.freezes.get(&expiry.freeze) {
             Some(row) if row.renewals == expiry.renewals => self.thaw(rows, Thaw { freeze: expiry.freeze }),
             _ => ok_reply(),
         }
     }
 
-    fn store_freeze(&mut self, rows: &mut Txn<'_>, freeze: u64, row: Option<FreezeRow>) {
+    fn store_freeze(&mut self, rows: &mut IndexedWriteBatch<'_>, freeze: u64, row: Option<FreezeRow>) {
         let key = RowKey::Freeze { freeze }.encode();
         let freezes = Arc::make_mut(&mut self.freezes);
         match row {

@@ -34,10 +34,10 @@ use flotilla_types::{EngineError, Reader, ShardId};
 use crate::KvLimits;
 use crate::api::{Code, IdempotencyKey, Reply, RowKind};
 use crate::rows::{IdempotencyId, KeySpace, RowKey};
-use crate::shard_txn::ShardTxn;
 use crate::state::ShardState;
 use crate::validate::ValidatedWrite;
 use crate::values::{SessionRow, or_corrupt};
+use crate::write_batch::ShardWriteBatch;
 
 /// The maximum number of expired records that one write removes.
 const EVICT_BATCH_ROWS: usize = 64;
@@ -110,7 +110,7 @@ pub(crate) fn answer_repeat(
     }))
 }
 
-impl ShardTxn<'_, '_> {
+impl ShardWriteBatch<'_, '_> {
     /// Checks a write whose id is new against the record of its idempotency key, if it has one.
     pub(crate) fn lookup_idempotency_key(
         &self,
@@ -188,7 +188,7 @@ impl ShardTxn<'_, '_> {
         if let Some(stored) = self.rows.get(&key)? {
             let at_ms = or_corrupt(SessionRow::decode(&stored), "idempotency")?.issued_at_ms;
             self.rows.delete(RowKey::IdempotencyExpiry { prefix, at_ms, id }.encode());
-            crate::shard_txn::subtract(&mut self.state.idempotency_bytes, (id.len() + stored.len()) as u64);
+            crate::write_batch::subtract(&mut self.state.idempotency_bytes, (id.len() + stored.len()) as u64);
         }
         let Some(new) = new else {
             self.rows.delete(key);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use flotilla_types::mutants::{self, Mutant};
-use flotilla_types::{ConfigNum, EngineError, GroupId, ShardId, Txn, shard_of_key};
+use flotilla_types::{ConfigNum, EngineError, GroupId, IndexedWriteBatch, ShardId, shard_of_key};
 
 use crate::api::feed::Event;
 use crate::api::{Chunk, Code, FinalShardState, Reply, Row, RowKind, TransferCursor, TransferPhase};
@@ -15,7 +15,6 @@ use crate::feed::check_moved_events;
 use crate::idempotency::decode_record;
 use crate::rows::{IdempotencyId, RowKey};
 use crate::session::decode_session;
-use crate::shard_txn::{SessionId, ShardTxn};
 use crate::sideload::NewRow;
 use crate::state::{Phase, Pulling, Serving};
 use crate::state_machine::{ShardKv, ok_reply};
@@ -23,6 +22,7 @@ use crate::transfer::row_size;
 use crate::txn::check_moved_txns;
 use crate::validate::check_key;
 use crate::values::{DataRow, SessionRow};
+use crate::write_batch::{SessionId, ShardWriteBatch};
 
 /// The row count from which a chunk counts as blocking: looking up this many rows on disk takes longer than a
 /// Raft commit.
@@ -39,7 +39,11 @@ enum CheckedRow {
 }
 
 impl ShardKv {
-    pub(crate) fn insert_shards(&mut self, rows: &mut Txn<'_>, chunk: Chunk) -> Result<Reply, EngineError> {
+    pub(crate) fn insert_shards(
+        &mut self,
+        rows: &mut IndexedWriteBatch<'_>,
+        chunk: Chunk,
+    ) -> Result<Reply, EngineError> {
         let (shard, config) = (ShardId(chunk.shard), ConfigNum(chunk.config));
         let Some(pulling) = self.pulling_at(shard, config, chunk.cursor.as_ref()) else {
             return Ok(ok_reply());
@@ -58,21 +62,21 @@ impl ShardKv {
             None => chunk.rows.iter().map(|row| row_size(&row.key, row.value.as_ref()) as u64).sum(),
         };
         let bytes = bytes.saturating_add(chunk.events.iter().map(Event::size).sum::<usize>() as u64);
-        let mut txn = self.begin_txn(rows, shard);
+        let mut batch = self.shard_batch(rows, shard);
         match &chunk.sideloaded {
-            Some(sideloaded) => txn.accept_sideloaded(sideloaded)?,
-            None => checked_rows.into_iter().try_for_each(|checked_row| txn.install(checked_row))?,
+            Some(sideloaded) => batch.accept_sideloaded(sideloaded)?,
+            None => checked_rows.into_iter().try_for_each(|checked_row| batch.install(checked_row))?,
         }
         if ends_data_rows(&chunk) {
-            txn.wait_for_ingest()?;
+            batch.wait_for_ingest()?;
         }
-        txn.install_events(&chunk.events);
+        batch.install_events(&chunk.events);
         if let Some(last) = &chunk.last {
-            txn.install_feed(last.feed, txn.state.counter.max(last.counter));
-            self.import_txns(&mut txn, last);
+            batch.install_feed(last.feed, batch.state.counter.max(last.counter));
+            self.import_txns(&mut batch, last);
         }
-        let copied_events = txn.take_copied_events();
-        let mut state = txn.state;
+        let copied_events = batch.take_copied_events();
+        let mut state = batch.state;
         let from = GroupId(pulling.from);
         let Some(last) = chunk.last else {
             state.phase = Some(Phase::Pulling(Pulling {
@@ -116,7 +120,7 @@ impl ShardKv {
 
     fn add_pending_source_gc(
         &mut self,
-        rows: &mut Txn<'_>,
+        rows: &mut IndexedWriteBatch<'_>,
         config: ConfigNum,
         shard: ShardId,
         from: GroupId,
@@ -242,7 +246,7 @@ fn is_behind_rows(next: &TransferCursor, last: Option<&CheckedRow>) -> bool {
         }
 }
 
-impl ShardTxn<'_, '_> {
+impl ShardWriteBatch<'_, '_> {
     fn install(&mut self, checked_row: CheckedRow) -> Result<(), EngineError> {
         match checked_row {
             CheckedRow::New(key, row, stored) => {

@@ -164,7 +164,7 @@
 //!
 //! - [`api`]: commands, queries and replies.
 //! - [`rows`], [`values`], [`state`]: the storage layout.
-//! - `write`, `validate`, `session`, `idempotency`, `write_stager`, `shard_txn`: the write path.
+//! - `write`, `validate`, `session`, `idempotency`, `write_stager`, `write_batch`: the write path.
 //! - `txn`: transactions, their locks and their two-phase commit.
 //! - `read` and `scan`: gets, and the merge of shards into a page.
 //! - `feed`: change feeds, which watchers read.
@@ -197,7 +197,6 @@ pub mod rows;
 mod scan;
 mod session;
 mod shard_table;
-mod shard_txn;
 mod sideload;
 pub mod state;
 mod state_machine;
@@ -207,6 +206,7 @@ mod txn;
 mod validate;
 pub mod values;
 mod write;
+mod write_batch;
 mod write_stager;
 
 pub use actions::{Action, Outcome};

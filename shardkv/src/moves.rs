@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use flotilla_types::{ConfigNum, ShardId, Txn};
+use flotilla_types::{ConfigNum, IndexedWriteBatch, ShardId};
 
 use crate::api::command::{MoveId, Seal, SettledReported};
 use crate::api::{Code, Reply, TransferPhase};
@@ -39,7 +39,7 @@ impl ShardKv {
 
     /// Stops serving a shard that is moving out. Refused before the delta phase, because the shard would be
     /// unavailable for the whole copy. A repeated seal succeeds, since the first reply may have been lost.
-    pub(crate) fn seal(&mut self, rows: &mut Txn<'_>, seal: Seal) -> Reply {
+    pub(crate) fn seal(&mut self, rows: &mut IndexedWriteBatch<'_>, seal: Seal) -> Reply {
         let shard = ShardId(seal.shard);
         let moving = match self.source_position(shard, ConfigNum(seal.config)) {
             SourcePosition::NotStarted => return not_ready(seal.shard, seal.config),
@@ -67,7 +67,7 @@ impl ShardKv {
 
     /// Marks a sealed shard absent, once the target has all of it. The rows become garbage, which each
     /// replica deletes in the background.
-    pub(crate) fn delete_shards(&mut self, rows: &mut Txn<'_>, request: MoveId) -> Reply {
+    pub(crate) fn delete_shards(&mut self, rows: &mut IndexedWriteBatch<'_>, request: MoveId) -> Reply {
         let (shard, config) = (ShardId(request.shard), ConfigNum(request.config));
         match self.source_position(shard, config) {
             SourcePosition::NotStarted => not_ready(request.shard, request.config),
@@ -94,7 +94,7 @@ impl ShardKv {
     /// The target proposes this when the source replies `OutDated` while the shard is still `Pulling` here.
     /// That implies a rollback: the source completes a move only on the target's request, after the final
     /// chunk.
-    pub(crate) fn abandon_move(&mut self, rows: &mut Txn<'_>, request: MoveId) -> Reply {
+    pub(crate) fn abandon_move(&mut self, rows: &mut IndexedWriteBatch<'_>, request: MoveId) -> Reply {
         let (shard, config) = (ShardId(request.shard), ConfigNum(request.config));
         let Some(state) = self.shards.get(shard) else { return ok_reply() };
         let Some(Phase::Pulling(pulling)) = &state.phase else { return ok_reply() };
@@ -111,7 +111,7 @@ impl ShardKv {
     }
 
     /// Records that the source group has deleted the shard.
-    pub(crate) fn ack_source_gc(&mut self, rows: &mut Txn<'_>, request: MoveId) -> Reply {
+    pub(crate) fn ack_source_gc(&mut self, rows: &mut IndexedWriteBatch<'_>, request: MoveId) -> Reply {
         let (config, shard) = (ConfigNum(request.config), ShardId(request.shard));
         if self.pending_source_gcs.contains_key(&(config, shard)) {
             rows.delete(RowKey::PendingSourceGc { config, shard }.encode());
@@ -121,7 +121,11 @@ impl ShardKv {
     }
 
     /// Records that the controller has committed a report, capped at the config that is really settled.
-    pub(crate) fn record_report(&mut self, rows: &mut Txn<'_>, reported: SettledReported) -> Reply {
+    pub(crate) fn record_report(
+        &mut self,
+        rows: &mut IndexedWriteBatch<'_>,
+        reported: SettledReported,
+    ) -> Reply {
         let config = reported.settled.min(self.settled().get());
         if config > self.group.reported {
             self.store_group(rows, GroupRow { reported: config, ..self.group });

@@ -7,10 +7,10 @@ use flotilla_types::{EngineError, Reader, ShardId, shard_of_key};
 use crate::api::txn::{Intent, LockConflict};
 use crate::api::{Code, LockMode, QueryResult, Reply};
 use crate::rows::KeySpace;
-use crate::shard_txn::read_data;
 use crate::state_machine::ShardKv;
 use crate::validate::check_key;
 use crate::values::DataRow;
+use crate::write_batch::read_data;
 
 /// Whether a read may return a data row.
 pub(crate) enum Visibility {

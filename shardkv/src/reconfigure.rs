@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use flotilla_types::mutants::{self, Mutant};
-use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId, Txn, Wire};
+use flotilla_types::{ConfigNum, GroupId, IndexedWriteBatch, ShardConfig, ShardId, Wire};
 
 use crate::api::{Code, Reply};
 use crate::rows::RowKey;
@@ -23,7 +23,7 @@ impl ShardKv {
 
     /// Adopts `config` if it is the next one. No config may be skipped: other groups would wait forever for
     /// this group's part in the moves of that config.
-    pub(crate) fn reconfigure(&mut self, rows: &mut Txn<'_>, config: ShardConfig) -> Reply {
+    pub(crate) fn reconfigure(&mut self, rows: &mut IndexedWriteBatch<'_>, config: ShardConfig) -> Reply {
         let (num, next) = (config.number(), self.next_config());
         if num < next {
             return ok_reply();
@@ -70,7 +70,7 @@ impl ShardKv {
     /// `processed` has ended.
     pub(crate) fn resume_reconfiguration(
         &mut self,
-        rows: &mut Txn<'_>,
+        rows: &mut IndexedWriteBatch<'_>,
         shard: ShardId,
         processed: ConfigNum,
     ) {
@@ -80,7 +80,12 @@ impl ShardKv {
 
     // Steps through the configs after `processed` until the shard starts a move or reaches the latest config.
     // An unsealed move that a later config reverses is rolled back on the way.
-    fn process_configs_after(&mut self, rows: &mut Txn<'_>, shard: ShardId, processed: ConfigNum) {
+    fn process_configs_after(
+        &mut self,
+        rows: &mut IndexedWriteBatch<'_>,
+        shard: ShardId,
+        processed: ConfigNum,
+    ) {
         let mut processed = processed;
         loop {
             if let Some(rollback) = self.rollback_config(shard) {
@@ -115,7 +120,7 @@ impl ShardKv {
     // Starts a move if config `num` assigns the shard to this group or takes it away.
     fn apply_owner_change(
         &mut self,
-        rows: &mut Txn<'_>,
+        rows: &mut IndexedWriteBatch<'_>,
         shard: ShardId,
         num: ConfigNum,
         before: GroupId,
@@ -139,7 +144,7 @@ impl ShardKv {
     }
 
     // Deletes the configs that every shard has already compared with their successors.
-    fn compact_configs(&mut self, rows: &mut Txn<'_>) {
+    fn compact_configs(&mut self, rows: &mut IndexedWriteBatch<'_>) {
         let needed =
             self.moving.iter().map(|shard| self.processed_config(*shard)).min().unwrap_or(self.config());
         while let Some((&num, _)) = self.configs.first_key_value()

@@ -21,7 +21,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use flotilla_types::engine::prefix_end;
-use flotilla_types::{ConfigNum, EngineError, GroupId, Reader, ShardConfig, ShardId, Txn, Wire};
+use flotilla_types::{
+    ConfigNum, EngineError, GroupId, IndexedWriteBatch, Reader, ShardConfig, ShardId, Wire,
+};
 
 use crate::api::command::Kind;
 use crate::api::freeze::Thaw;
@@ -101,7 +103,7 @@ impl ShardKv {
 
     pub(crate) fn recovery_step(
         &mut self,
-        rows: &mut Txn<'_>,
+        rows: &mut IndexedWriteBatch<'_>,
         step: RecoveryStep,
     ) -> Result<Reply, EngineError> {
         let RecoveryStep { recovery, now_ms, kind } = step;
@@ -129,7 +131,7 @@ impl ShardKv {
 
     fn reset(
         &mut self,
-        rows: &mut Txn<'_>,
+        rows: &mut IndexedWriteBatch<'_>,
         recovery: u64,
         reset: &Reset,
         now_ms: u64,
@@ -150,12 +152,12 @@ impl ShardKv {
         self.forget_moves(rows, config)?;
         let mut refilling = false;
         for (shard, owner) in config.owners() {
-            let mut txn = self.begin_txn(rows, shard);
+            let mut batch = self.shard_batch(rows, shard);
             // Watchers may have seen versions that this copy has lost. The version floor is above them all.
             if reset.damaged.binary_search(&shard.get()).is_ok() {
-                txn.discard_feed();
+                batch.discard_feed();
             }
-            let mut state = txn.state;
+            let mut state = batch.state;
             if owner == self.options.gid {
                 keep_copy(&mut state, shard, config.number(), reset, now_ms);
             } else {
@@ -179,7 +181,11 @@ impl ShardKv {
     }
 
     /// Replaces the adopted configs by `config`, and deletes all that refers to the earlier ones.
-    fn forget_moves(&mut self, rows: &mut Txn<'_>, config: &ShardConfig) -> Result<(), EngineError> {
+    fn forget_moves(
+        &mut self,
+        rows: &mut IndexedWriteBatch<'_>,
+        config: &ShardConfig,
+    ) -> Result<(), EngineError> {
         self.configs.keys().for_each(|&num| rows.delete(RowKey::Config { num }.encode()));
         rows.put(RowKey::Config { num: config.number() }.encode(), config.to_bytes());
         self.configs = Arc::new(BTreeMap::from([(config.number(), Arc::new(config.clone()))]));
@@ -193,7 +199,7 @@ impl ShardKv {
         delete_refill_progress(rows)
     }
 
-    fn finish_refill(&mut self, rows: &mut Txn<'_>) -> Result<(), EngineError> {
+    fn finish_refill(&mut self, rows: &mut IndexedWriteBatch<'_>) -> Result<(), EngineError> {
         for shard in self.moving.iter().copied().collect::<Vec<_>>() {
             let mut state = self.state(shard).clone();
             state.phase = Some(Phase::Serving(Serving {}));
@@ -233,7 +239,7 @@ fn keep_copy(state: &mut ShardState, shard: ShardId, config: ConfigNum, reset: &
 }
 
 // Uses point deletes, because a later refill in the same apply batch would still see a deleted range.
-fn delete_refill_progress(rows: &mut Txn<'_>) -> Result<(), EngineError> {
+fn delete_refill_progress(rows: &mut IndexedWriteBatch<'_>) -> Result<(), EngineError> {
     let end = prefix_end(&RowKey::RESTORE_PROGRESS);
     let progress: Result<Vec<_>, _> = rows.scan(&RowKey::RESTORE_PROGRESS, &end).collect();
     progress?.into_iter().for_each(|(key, _)| rows.delete(key));

@@ -20,7 +20,7 @@
 //! then the restored rows are verified against the dump, and one dumped shard's time must not expire the keys
 //! of another.
 
-use flotilla_types::{ConfigNum, EngineError, Reader, ShardId, Txn, shard_of_key};
+use flotilla_types::{ConfigNum, EngineError, IndexedWriteBatch, Reader, ShardId, shard_of_key};
 
 #[cfg(doc)]
 use crate::actions::Action;
@@ -30,12 +30,12 @@ use crate::api::{Code, Reply, Row, RowKind};
 use crate::idempotency::{decode_record, shard_of_record};
 use crate::rows::{IdempotencyId, RowKey};
 use crate::session::decode_session;
-use crate::shard_txn::{SessionId, ShardTxn};
 use crate::sideload::NewRow;
 use crate::state::{GroupRow, ShardState};
 use crate::state_machine::{ShardKv, ok_reply};
 use crate::validate::check_key;
 use crate::values::{DataRow, SessionRow, decode_u64, or_corrupt};
+use crate::write_batch::{SessionId, ShardWriteBatch};
 
 /// The retry delay suggested to clients while the group is restoring.
 const RESTORE_RETRY_MS: u64 = 500;
@@ -102,7 +102,7 @@ impl ShardKv {
         self.restoring_reply().filter(|_| !is_allowed)
     }
 
-    pub(crate) fn open_restore(&mut self, rows: &mut Txn<'_>, open: OpenRestore) -> Reply {
+    pub(crate) fn open_restore(&mut self, rows: &mut IndexedWriteBatch<'_>, open: OpenRestore) -> Reply {
         let OpenRestore { restore, config } = open;
         if self.is_restoring() && self.group.open_restore_id == restore {
             return ok_reply();
@@ -140,7 +140,7 @@ impl ShardKv {
 
     pub(crate) fn restore_rows(
         &mut self,
-        rows: &mut Txn<'_>,
+        rows: &mut IndexedWriteBatch<'_>,
         batch: RestoreRows,
     ) -> Result<Reply, EngineError> {
         let shard = ShardId(batch.shard);
@@ -183,12 +183,12 @@ impl ShardKv {
                 return Ok(Reply::refused(Code::Invalid, message));
             }
         };
-        let mut txn = self.begin_txn(rows, shard);
+        let mut writes = self.shard_batch(rows, shard);
         match &batch.sideloaded {
-            Some(sideloaded) => txn.accept_sideloaded(sideloaded)?,
-            None => checked_rows.into_iter().try_for_each(|row| txn.restore_row(row))?,
+            Some(sideloaded) => writes.accept_sideloaded(sideloaded)?,
+            None => checked_rows.into_iter().try_for_each(|row| writes.restore_row(row))?,
         }
-        let mut state = txn.state;
+        let mut state = writes.state;
         state.counter = state.counter.max(batch.counter);
         // A dump does not say which keys were removed.
         state.removed = state.counter;
@@ -242,7 +242,11 @@ impl ShardKv {
         Ok(RestoreState::Open { batches, complete: batches == FILE_COMPLETE })
     }
 
-    pub(crate) fn publish_restore(&mut self, rows: &mut Txn<'_>, publish: PublishRestore) -> Reply {
+    pub(crate) fn publish_restore(
+        &mut self,
+        rows: &mut IndexedWriteBatch<'_>,
+        publish: PublishRestore,
+    ) -> Reply {
         let restore = publish.restore;
         if restore != 0 && self.group.published_restore_id == restore {
             return ok_reply();
@@ -271,7 +275,7 @@ impl ShardKv {
     /// has seen them, so the write counters restart at 0.
     pub(crate) fn abandon_restore(
         &mut self,
-        rows: &mut Txn<'_>,
+        rows: &mut IndexedWriteBatch<'_>,
         abandon: AbandonRestore,
     ) -> Result<Reply, EngineError> {
         if !self.is_restoring() || self.group.open_restore_id != abandon.restore {
@@ -331,7 +335,7 @@ fn validate_row(row: &Row, shard: ShardId, shards: u32) -> Result<CheckedRow, &'
     }
 }
 
-impl ShardTxn<'_, '_> {
+impl ShardWriteBatch<'_, '_> {
     fn restore_row(&mut self, checked_row: CheckedRow) -> Result<(), EngineError> {
         match checked_row {
             CheckedRow::Data(key, row, stored) => {

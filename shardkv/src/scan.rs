@@ -24,10 +24,10 @@ use crate::api::txn::Intent;
 use crate::api::{Code, QueryResult, Reply, ScanPage, ScanQuery, ScanRow, ShardPhase};
 use crate::read::{Visibility, time_under_lock, visibility};
 use crate::rows::{KEY_SPACE_PREFIX_BYTES, KeySpace, ShardPrefix};
-use crate::shard_txn::read_data;
 use crate::state::ShardState;
 use crate::state_machine::ShardKv;
 use crate::values::{DataRow, or_corrupt};
+use crate::write_batch::read_data;
 
 /// The maximum number of expired rows that one page skips. It bounds the cost of a page.
 const SKIPPED_ROWS_MAX: usize = 4 * SCAN_ROWS_MAX;

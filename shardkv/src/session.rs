@@ -22,8 +22,8 @@ use flotilla_types::{EngineError, Reader};
 
 use crate::api::{Code, Reply, RowKind, WriteId};
 use crate::rows::{KeySpace, RowKey};
-use crate::shard_txn::{SessionId, ShardTxn, bucket_end};
 use crate::values::SessionRow;
+use crate::write_batch::{SessionId, ShardWriteBatch, bucket_end};
 
 /// The maximum number of sessions that one write evicts. Sessions are evicted in batches because finding the
 /// oldest one has to skip the tombstones of earlier evictions.
@@ -55,7 +55,7 @@ impl SessionRow {
     }
 }
 
-impl ShardTxn<'_, '_> {
+impl ShardWriteBatch<'_, '_> {
     /// Raises the session floor to the start of the retry window, then checks the write against its session.
     pub(crate) fn lookup_session(&mut self, id: WriteId) -> Result<SessionLookup, EngineError> {
         let stored = self.session(id.into())?;

@@ -8,7 +8,8 @@ use bytes::Bytes;
 use flotilla_types::engine::prefix_end;
 use flotilla_types::state_machine::Sideloaded;
 use flotilla_types::{
-    ConfigNum, EngineError, GroupId, PerformanceHints, Reader, ShardConfig, ShardId, StateMachine, Txn, Wire,
+    ConfigNum, EngineError, GroupId, IndexedWriteBatch, PerformanceHints, Reader, ShardConfig, ShardId,
+    StateMachine, Wire,
 };
 
 use crate::actions::{Action, Outcome};
@@ -19,10 +20,10 @@ use crate::invariants::{group_violation, shard_violation};
 use crate::options::Options;
 use crate::rows::RowKey;
 use crate::shard_table::ShardTable;
-use crate::shard_txn::ShardTxn;
 use crate::state::{FreezeRow, GroupRow, ShardState};
 use crate::txn::OpenTxns;
 use crate::values::{decode_u64, or_corrupt};
+use crate::write_batch::ShardWriteBatch;
 
 /// The number of keys up to which a `ReadTxn` counts as a point read, for which apply waits.
 const POINT_READ_KEYS_MAX: usize = 8;
@@ -88,19 +89,33 @@ impl ShardKv {
     }
 
     /// Starts changing one shard. The caller must pass the resulting state to [`ShardKv::store_shard`].
-    pub(crate) fn begin_txn<'w, 't>(&self, rows: &'w mut Txn<'t>, shard: ShardId) -> ShardTxn<'w, 't> {
+    pub(crate) fn shard_batch<'w, 't>(
+        &self,
+        rows: &'w mut IndexedWriteBatch<'t>,
+        shard: ShardId,
+    ) -> ShardWriteBatch<'w, 't> {
         let (state, limits) = (self.state(shard).clone(), self.options.limits);
-        ShardTxn { rows, shard, state, has_timestamp: false, limits }
+        ShardWriteBatch { rows, shard, state, has_timestamp: false, limits }
     }
 
     /// Replaces a shard's state, in memory and in its row.
-    pub(crate) fn store_shard(&mut self, rows: &mut Txn<'_>, shard: ShardId, state: ShardState) {
+    pub(crate) fn store_shard(
+        &mut self,
+        rows: &mut IndexedWriteBatch<'_>,
+        shard: ShardId,
+        state: ShardState,
+    ) {
         self.assert_legal_change(shard, &state);
         self.overwrite_shard(rows, shard, state);
     }
 
     /// Like [`Self::store_shard`], without the check of the phase transition. Only a recovery may skip it.
-    pub(crate) fn overwrite_shard(&mut self, rows: &mut Txn<'_>, shard: ShardId, state: ShardState) {
+    pub(crate) fn overwrite_shard(
+        &mut self,
+        rows: &mut IndexedWriteBatch<'_>,
+        shard: ShardId,
+        state: ShardState,
+    ) {
         write_state(rows, shard, &state);
         self.cache_state(shard, state);
     }
@@ -136,7 +151,7 @@ impl ShardKv {
     }
 
     /// Replaces the group-wide state, in memory and in its row.
-    pub(crate) fn store_group(&mut self, rows: &mut Txn<'_>, group: GroupRow) {
+    pub(crate) fn store_group(&mut self, rows: &mut IndexedWriteBatch<'_>, group: GroupRow) {
         debug_assert_eq!(group_violation(&self.group, &group), None, "{:?} -> {group:?}", self.group);
         rows.put(RowKey::Group.encode(), group.to_bytes());
         self.group = group;
@@ -196,7 +211,7 @@ impl StateMachine for ShardKv {
         Ok(kv)
     }
 
-    fn apply(&mut self, rows: &mut Txn<'_>, command: Command) -> Result<Response, EngineError> {
+    fn apply(&mut self, rows: &mut IndexedWriteBatch<'_>, command: Command) -> Result<Response, EngineError> {
         let refusal = |kind| {
             let refusal = self.refuse_if_frozen(kind).or_else(|| self.refuse_if_restoring(kind));
             refusal.or_else(|| self.refuse_if_recovering(kind))
@@ -237,7 +252,7 @@ impl StateMachine for ShardKv {
         Ok(reply.into())
     }
 
-    fn finish_batch(&mut self, rows: &mut Txn<'_>) {
+    fn finish_batch(&mut self, rows: &mut IndexedWriteBatch<'_>) {
         for shard in std::mem::take(&mut self.dirty_shards) {
             write_state(rows, shard, self.state(shard));
         }
@@ -361,7 +376,7 @@ pub(crate) fn ok_reply() -> Reply {
     Reply::ok()
 }
 
-fn write_state(rows: &mut Txn<'_>, shard: ShardId, state: &ShardState) {
+fn write_state(rows: &mut IndexedWriteBatch<'_>, shard: ShardId, state: &ShardState) {
     let key = RowKey::Shard { shard }.encode();
     if *state == ShardState::default() {
         rows.delete(key);

@@ -11,7 +11,7 @@
 //! that a retry gets the original reply whatever has happened to the key since.
 
 use flotilla_types::mutants::{self, Mutant};
-use flotilla_types::{EngineError, Reader, Txn};
+use flotilla_types::{EngineError, IndexedWriteBatch, Reader};
 
 use crate::api::command::{TxnResult, Write};
 use crate::api::op::Kind;
@@ -19,18 +19,22 @@ use crate::api::{Code, Reply, Response, WriteId};
 use crate::fingerprint::fingerprint;
 use crate::idempotency::IdempotencyLookup;
 use crate::session::SessionLookup;
-use crate::shard_txn::{ShardTxn, read_session};
 use crate::state_machine::ShardKv;
 use crate::txn::OpenTxns;
 use crate::validate::{ValidatedWrite, validate_write};
 use crate::values::SessionRow;
+use crate::write_batch::{ShardWriteBatch, read_session};
 use crate::write_stager::{StagedWrite, WriteStager};
 
 /// The retry delay suggested to a write whose log entry has no budget left.
 const RETRY_AFTER_MS: u64 = 10;
 
 impl ShardKv {
-    pub(crate) fn write(&mut self, rows: &mut Txn<'_>, write: Write) -> Result<Response, EngineError> {
+    pub(crate) fn write(
+        &mut self,
+        rows: &mut IndexedWriteBatch<'_>,
+        write: Write,
+    ) -> Result<Response, EngineError> {
         let write = match validate_write(write, self.options.shards) {
             Ok(write) => write,
             Err(refusal) => return Ok(self.with_gid(refusal).into()),
@@ -40,25 +44,29 @@ impl ShardKv {
         Ok(Response { reply: Some(reply), txn: decision.map(|it| TxnResult::Committed(Box::new(it))) })
     }
 
-    fn write_validated(&mut self, rows: &mut Txn<'_>, write: &ValidatedWrite) -> Result<Reply, EngineError> {
+    fn write_validated(
+        &mut self,
+        rows: &mut IndexedWriteBatch<'_>,
+        write: &ValidatedWrite,
+    ) -> Result<Reply, EngineError> {
         let shard = write.shard;
         if let Some(refusal) = self.refuse_unless_serving(shard) {
             return Ok(refusal);
         }
         if self.is_frozen() && !mutants::is_injected(Mutant::FreezeAtProposeOnly) {
             return if write.op.is_read_only() && write.commit.is_none() {
-                let reply = self.begin_txn(rows, shard).stage(write, self.served_txns(shard))?.0;
+                let reply = self.shard_batch(rows, shard).stage(write, self.served_txns(shard))?.0;
                 Ok(self.served_reply(shard, reply))
             } else {
                 self.write_while_frozen(&*rows, write)
             };
         }
-        let mut txn = self.begin_txn(rows, shard);
-        let (reply, is_executed) = txn.write(write, self.served_txns(shard))?;
+        let mut batch = self.shard_batch(rows, shard);
+        let (reply, is_executed) = batch.write(write, self.served_txns(shard))?;
         if let Some(commit) = write.commit.as_ref().filter(|_| is_executed) {
-            self.record_decision(&mut txn, commit, &reply);
+            self.record_decision(&mut batch, commit, &reply);
         }
-        self.store_shard_deferred(shard, txn.state);
+        self.store_shard_deferred(shard, batch.state);
         Ok(self.served_reply(shard, reply))
     }
 
@@ -78,7 +86,7 @@ impl ShardKv {
     }
 }
 
-impl ShardTxn<'_, '_> {
+impl ShardWriteBatch<'_, '_> {
     // Returns the reply, and whether this command executed the write. If not, the reply is a refusal or that
     // of an earlier command. `open` are the shard's open transactions.
     fn write(

@@ -11,9 +11,9 @@ use crate::api::feed::{Event, EventKind};
 use crate::api::op::{Append, CompareAndSet, Expected, Expire, Increment, Kind, Put};
 use crate::api::txn::Condition;
 use crate::api::{Code, Reply, RowKind, Txn};
-use crate::shard_txn::{RowLocation, ShardTxn};
 use crate::validate::too_large;
 use crate::values::DataRow;
+use crate::write_batch::{RowLocation, ShardWriteBatch};
 
 /// The maximum length of a value that an increment reads or writes.
 pub(crate) const INTEGER_BYTES_MAX: usize = "-9223372036854775808".len();
@@ -21,7 +21,7 @@ pub(crate) const INTEGER_BYTES_MAX: usize = "-9223372036854775808".len();
 /// A write in progress: the keys that it has touched, and the resulting write counter.
 #[derive(Clone)]
 pub(crate) struct WriteStager<'s, 'w, 't> {
-    txn: &'s ShardTxn<'w, 't>,
+    batch: &'s ShardWriteBatch<'w, 't>,
     keys: StagedKeys,
     counter: u64,
     touched_bytes: usize,
@@ -85,8 +85,8 @@ impl StagedKeys {
 }
 
 impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
-    pub(crate) fn new(txn: &'s ShardTxn<'w, 't>) -> Self {
-        Self { txn, keys: StagedKeys::default(), counter: txn.state.counter, touched_bytes: 0 }
+    pub(crate) fn new(batch: &'s ShardWriteBatch<'w, 't>) -> Self {
+        Self { batch, keys: StagedKeys::default(), counter: batch.state.counter, touched_bytes: 0 }
     }
 
     /// Returns the total size of the stored values of the keys staged so far.
@@ -98,7 +98,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
     // delete costs the size of the old value.
     fn touch(&mut self, key: &Bytes, location: RowLocation, row: Option<DataRow>) {
         self.touched_bytes += location.value_bytes();
-        self.txn.rows.charge(location.value_bytes());
+        self.batch.rows.charge(location.value_bytes());
         self.keys.insert(
             key.clone(),
             StagedKey { location, row, exists: None, version: 0, expired_version: None },
@@ -116,7 +116,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
 
     /// Returns whether all comparisons of `txn` hold. It must be called before any operation runs.
     pub(crate) fn all_hold(&mut self, txn: &Txn) -> Result<bool, EngineError> {
-        let (time_ms, removed) = (self.txn.state.time_ms, self.txn.state.removed);
+        let (time_ms, removed) = (self.batch.state.time_ms, self.batch.state.removed);
         for compare in &txn.compares {
             let stored = self.stored_row(&compare.key)?;
             let holds = match (&compare.condition, stored.filter(|row| !row.is_expired(time_ms))) {
@@ -156,7 +156,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
     }
 
     fn get(&mut self, key: &Bytes) -> Result<Reply, EngineError> {
-        let (time_ms, offset_ms) = (self.txn.state.time_ms, self.txn.state.clock.offset_ms);
+        let (time_ms, offset_ms) = (self.batch.state.time_ms, self.batch.state.clock.offset_ms);
         Ok(match self.live_row(key)? {
             None => self.no_key(),
             Some(row) => row.read_at(time_ms, offset_ms),
@@ -170,7 +170,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
         };
         // A put needs only the length and expiry of the old row, so its value is not loaded.
         if self.keys.get(&put.key).is_none() {
-            let location = self.txn.locate(&put.key)?;
+            let location = self.batch.locate(&put.key)?;
             self.touch(&put.key, location, None);
         }
         Ok(self.set(&put.key, Some((put.value.clone(), expires_at_ms))))
@@ -263,8 +263,8 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
     fn expiry(&self, ttl_ms: u64, unix_ms: u64) -> Result<u64, Reply> {
         match (ttl_ms, unix_ms) {
             (0, 0) => Ok(0),
-            (0, at) if self.txn.has_timestamp => Ok(self.txn.state.to_replicated_ms(at)),
-            (ttl, _) if self.txn.has_timestamp => Ok(self.txn.state.time_ms.saturating_add(ttl)),
+            (0, at) if self.batch.has_timestamp => Ok(self.batch.state.to_replicated_ms(at)),
+            (ttl, _) if self.batch.has_timestamp => Ok(self.batch.state.time_ms.saturating_add(ttl)),
             _ => Err(Reply::refused(
                 Code::NotReady,
                 "cannot set a TTL during clock skew: the leader's clock has jumped or differs from a quorum's; \
@@ -280,7 +280,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
     /// Returns the key's row including staged changes, even if it has expired.
     pub(crate) fn stored_row(&mut self, key: &Bytes) -> Result<Option<&DataRow>, EngineError> {
         if self.keys.get(key).is_none() {
-            let (location, row) = self.txn.read_for_update(key)?;
+            let (location, row) = self.batch.read_for_update(key)?;
             self.touch(key, location, row);
         }
         Ok(self.keys.get(key).and_then(|staged| staged.row.as_ref()))
@@ -288,7 +288,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
 
     // Returns the key's row including staged changes, or `None` if the key is absent or expired.
     fn live_row(&mut self, key: &Bytes) -> Result<Option<&DataRow>, EngineError> {
-        let time_ms = self.txn.state.time_ms;
+        let time_ms = self.batch.state.time_ms;
         Ok(self.stored_row(key)?.filter(|row| !row.is_expired(time_ms)))
     }
 
@@ -296,9 +296,9 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
     // expired is staged as a deletion. The key must already be staged.
     fn set(&mut self, key: &Bytes, to: Option<(Bytes, u64)>) -> Reply {
         let staged = self.keys.get_mut(key).expect("callers stage the key first");
-        if self.txn.is_watched()
+        if self.batch.is_watched()
             && staged.exists.is_none()
-            && staged.location.is_expired(self.txn.state.time_ms)
+            && staged.location.is_expired(self.batch.state.time_ms)
         {
             self.counter = self.counter.saturating_add(1);
             staged.expired_version = Some(self.counter);
@@ -306,9 +306,9 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
         self.counter = self.counter.saturating_add(1);
         let version = self.counter;
         staged.version = version;
-        let existed = staged.exists.unwrap_or_else(|| staged.location.is_live(self.txn.state.time_ms));
+        let existed = staged.exists.unwrap_or_else(|| staged.location.is_live(self.batch.state.time_ms));
         let row = to.map(|(value, expires_at_ms)| DataRow { version, expires_at_ms, value });
-        staged.row = row.filter(|row| !row.is_expired(self.txn.state.time_ms));
+        staged.row = row.filter(|row| !row.is_expired(self.batch.state.time_ms));
         staged.exists = Some(staged.row.is_some());
         Reply { version, created: !existed && staged.row.is_some(), ..Reply::ok() }
     }
@@ -344,22 +344,26 @@ impl StagedKey {
 
 impl StagedWrite {
     /// Writes the final row of each changed key, the write counter, and the events if the shard is watched.
-    pub(crate) fn commit(self, txn: &mut ShardTxn<'_, '_>) -> Result<(), EngineError> {
-        self.commit_with(txn, true)
+    pub(crate) fn commit(self, batch: &mut ShardWriteBatch<'_, '_>) -> Result<(), EngineError> {
+        self.commit_with(batch, true)
     }
 
     /// Like [`Self::commit`]. Only an injected bug passes false for `has_events`.
-    pub(crate) fn commit_with(self, txn: &mut ShardTxn<'_, '_>, has_events: bool) -> Result<(), EngineError> {
-        let (previous, mut events) = (std::mem::replace(&mut txn.state.counter, self.counter), Vec::new());
+    pub(crate) fn commit_with(
+        self,
+        batch: &mut ShardWriteBatch<'_, '_>,
+        has_events: bool,
+    ) -> Result<(), EngineError> {
+        let (previous, mut events) = (std::mem::replace(&mut batch.state.counter, self.counter), Vec::new());
         for (key, staged) in self.keys.into_sorted().filter(|(_, staged)| staged.exists.is_some()) {
-            if has_events && txn.is_watched() {
-                events.extend(staged.events(&key, txn.state.clock.offset_ms));
+            if has_events && batch.is_watched() {
+                events.extend(staged.events(&key, batch.state.clock.offset_ms));
             }
-            txn.set_data(&key, staged.location, staged.row.as_ref());
+            batch.set_data(&key, staged.location, staged.row.as_ref());
             let value = staged.row.map_or(0, |row| DataRow::HEADER_BYTES + row.value.len());
-            txn.log_change(RowKind::Data, &key, key.len() + value)?;
+            batch.log_change(RowKind::Data, &key, key.len() + value)?;
         }
-        txn.record_events(previous, events);
+        batch.record_events(previous, events);
         Ok(())
     }
 }

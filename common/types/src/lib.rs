@@ -11,7 +11,7 @@
 //! * [`clock`]: what counts as a clock excursion.
 //! * [`state_machine`]: the trait that a Raft group replicates.
 //! * [`engine`]: the ordered key-value store that holds a state machine's data.
-//! * [`txn`]: the write buffer through which `apply` reads its own writes.
+//! * [`indexed_write_batch`]: the write buffer through which `apply` reads its own writes.
 //! * [`wire`]: the encoding of replicated values.
 //! * [`mutants`]: deliberate bugs for mutation testing, compiled out of production builds.
 //!
@@ -23,11 +23,11 @@ pub mod clock;
 pub mod config;
 pub mod engine;
 pub mod ids;
+pub mod indexed_write_batch;
 pub mod limits;
 pub mod mutants;
 pub mod slot;
 pub mod state_machine;
-pub mod txn;
 pub mod wire;
 
 pub use bytes::Bytes;
@@ -36,7 +36,7 @@ pub use engine::{Engine, EngineError, MemEngine, Reader, WriteBatch, WriteOp};
 pub use ids::{
     ClientId, ClusterId, ConfigNum, DiskId, GroupId, Incarnation, MemberId, NodeId, ShardId, Version,
 };
+pub use indexed_write_batch::IndexedWriteBatch;
 pub use slot::{Slot, shard_of_key, slot_of_key};
 pub use state_machine::{PerformanceHints, StateMachine};
-pub use txn::Txn;
 pub use wire::{Wire, WireError};

@@ -21,7 +21,7 @@ use std::fmt::Debug;
 use bytes::Bytes;
 
 use crate::engine::{EngineError, KvPair, Reader};
-use crate::txn::Txn;
+use crate::indexed_write_batch::IndexedWriteBatch;
 use crate::wire::Wire;
 
 /// The state machine that a Raft group replicates.
@@ -71,10 +71,14 @@ pub trait StateMachine:
     /// # Errors
     /// Returns an [`EngineError`] if the stored data cannot be read or is corrupt. The replica then stops. A
     /// refused command is not an error.
-    fn apply(&mut self, txn: &mut Txn<'_>, command: Self::Command) -> Result<Self::Response, EngineError>;
+    fn apply(
+        &mut self,
+        rows: &mut IndexedWriteBatch<'_>,
+        command: Self::Command,
+    ) -> Result<Self::Response, EngineError>;
 
     /// Ends an apply batch. Writes the keys that `apply` deferred because nearly every command changes them.
-    fn finish_batch(&mut self, _txn: &mut Txn<'_>) {}
+    fn finish_batch(&mut self, _rows: &mut IndexedWriteBatch<'_>) {}
 
     /// Answers a query from `self` and a read snapshot at the same applied index.
     ///
@@ -172,8 +176,8 @@ pub trait PerformanceHints<Command, Query> {
 /// The SST becomes durable on its own. After a crash its pairs may be present while the effects of the
 /// command, and of earlier commands, are lost and applied again. Readers must tolerate that.
 pub struct Sideloaded<C> {
-    /// The command without the pairs. Applying it accepts them with [`Txn::accept_sideloaded`], or ignores
-    /// them.
+    /// The command without the pairs. Applying it accepts them with [`IndexedWriteBatch::accept_sideloaded`],
+    /// or ignores them.
     pub command: C,
     /// The pairs in ascending key order. None of the keys may have been written or deleted before.
     pub pairs: Vec<KvPair>,

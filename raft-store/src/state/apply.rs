@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_proto::raft_v1 as pb;
-use flotilla_types::{EngineError, StateMachine, Txn, Wire};
+use flotilla_types::{EngineError, IndexedWriteBatch, StateMachine, Wire};
 use openraft::storage::EntryResponder;
 use prost::Message;
 use tokio::time::Instant;
@@ -148,7 +148,7 @@ impl<M: StateMachine> Replica<M> {
         let mut replies = Vec::with_capacity(entries.len());
         let reader = StateMachineReader(before.db.engine.latest_reader());
         let meter = MeteredReader::new(&reader, is_inline);
-        let mut txn = Txn::new(&meter);
+        let mut writes = IndexedWriteBatch::new(&meter);
         let mut sst = None;
         for (entry, _) in entries.iter().take_while(|_| meter.bytes() < BATCH_WORK_BYTES_MAX) {
             if !self.allows_gaps {
@@ -164,16 +164,16 @@ impl<M: StateMachine> Replica<M> {
                 }
                 Payload::Normal(Commands { batch, sst: entry_sst }) => {
                     if !entry_sst.is_empty() {
-                        txn.offer_sideloaded();
+                        writes.offer_sideloaded();
                     }
-                    let responses = apply_commands(&mut machine, &mut txn, &meter, batch);
+                    let responses = apply_commands(&mut machine, &mut writes, &meter, batch);
                     if is_small && meter.is_expensive() {
                         *self.expensive_apply_at.lock() = Some(Instant::now());
                     }
                     if meter.is_interrupted() {
                         return Ok(Vec::new());
                     }
-                    if let Some(prefix) = txn.accepted_sideload_prefix() {
+                    if let Some(prefix) = writes.accepted_sideload_prefix() {
                         let (index, term) = (entry.log_id.index, entry.log_id.leader_id.term);
                         sst = Some((entry_sst, prefix.clone(), LogKey::Sst(self.id, index, term).encode()));
                     }
@@ -183,8 +183,8 @@ impl<M: StateMachine> Replica<M> {
             applied.last = Some(entry.log_id);
             replies.push(responses);
         }
-        machine.finish_batch(&mut txn);
-        let mut batch = txn.into_batch();
+        machine.finish_batch(&mut writes);
+        let mut batch = writes.into_batch();
         drop(reader);
         check_keys(&batch)?;
         applied.write_to(&mut batch);
@@ -232,23 +232,23 @@ fn check_order(applied: &AppliedPosition, index: u64) -> Result<(), EngineError>
 
 fn apply_commands<M: StateMachine>(
     machine: &mut M,
-    txn: &mut Txn<'_>,
+    writes: &mut IndexedWriteBatch<'_>,
     meter: &MeteredReader<'_>,
     batch: Bytes,
 ) -> Result<Responses, EngineError> {
     let commands = decode_batch(batch)?;
-    txn.begin_entry();
-    txn.reserve(WRITES_PER_COMMAND * commands.len());
+    writes.begin_entry();
+    writes.reserve(WRITES_PER_COMMAND * commands.len());
     let mut responses = Vec::with_capacity(commands.len());
     for command in commands {
         let command = decode_strict(command)?;
-        let charged = txn.entry_bytes();
+        let charged = writes.entry_bytes();
         responses.push(match M::may_block(&command) {
-            true => meter.run_blocking(|| machine.apply(txn, command))?,
-            false => machine.apply(txn, command)?,
+            true => meter.run_blocking(|| machine.apply(writes, command))?,
+            false => machine.apply(writes, command)?,
         });
         // The meter does not see the values that a command finds in the write buffer.
-        meter.add(txn.entry_bytes() - charged)?;
+        meter.add(writes.entry_bytes() - charged)?;
     }
     Ok(Responses::new(responses))
 }
@@ -299,7 +299,12 @@ mod tests {
         let (mut machine, reader) = (TestKv::default(), MemEngine::default().view());
         let batch = pb::CommandBatch { commands: vec![command] };
         let meter = MeteredReader::new(&reader, false);
-        apply_commands(&mut machine, &mut Txn::new(&meter), &meter, batch.encode_to_vec().into())?;
+        apply_commands(
+            &mut machine,
+            &mut IndexedWriteBatch::new(&meter),
+            &meter,
+            batch.encode_to_vec().into(),
+        )?;
         Ok(machine.applied())
     }
 

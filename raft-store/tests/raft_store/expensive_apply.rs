@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 use flotilla_env::Environment;
 use flotilla_raft_store::test_machine::{APPEND, Command, PUT, Response, command};
 use flotilla_raft_store::{Group, GroupOptions, Peer, Store, StoreOptions};
-use flotilla_types::{EngineError, MemberId, NodeId, PerformanceHints, Reader, StateMachine, Txn};
+use flotilla_types::{
+    EngineError, IndexedWriteBatch, MemberId, NodeId, PerformanceHints, Reader, StateMachine,
+};
 
 use crate::common::{CLUSTER, TEST_TIMEOUT, eventually, replica};
 
@@ -38,15 +40,19 @@ impl StateMachine for Waiter {
         Ok(Self { ticks: ticks.clone(), applied: 0 })
     }
 
-    fn apply(&mut self, txn: &mut Txn<'_>, command: Command) -> Result<Response, EngineError> {
+    fn apply(
+        &mut self,
+        writes: &mut IndexedWriteBatch<'_>,
+        command: Command,
+    ) -> Result<Response, EngineError> {
         self.applied += 1;
         match command.op {
             PUT => {
-                txn.put(command.key, command.value);
+                writes.put(command.key, command.value);
                 return Ok(Response { applied: self.applied, bytes: 0 });
             }
-            SCAN => drop(txn.scan(&command.key, b"").next().transpose()?),
-            _ => drop(txn.get(&command.key)?),
+            SCAN => drop(writes.scan(&command.key, b"").next().transpose()?),
+            _ => drop(writes.get(&command.key)?),
         }
         let deadline = Instant::now() + Duration::from_millis(command.value.len() as u64);
         let before = self.ticks.load(Ordering::SeqCst);

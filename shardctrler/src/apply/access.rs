@@ -15,24 +15,29 @@ use crate::api::access::{
 };
 use crate::api::{AccessRules, Code};
 use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
-use crate::txn::CtrlerTxn;
+use crate::write_batch::CtrlerWriteBatch;
 
 /// Applies one change. Writes nothing if the rules already are as requested.
-pub(crate) fn change(txn: &mut CtrlerTxn<'_, '_, '_>, request: &AccessChange, now_ms: u64) -> CommandResult {
+pub(crate) fn change(
+    batch: &mut CtrlerWriteBatch<'_, '_, '_>,
+    request: &AccessChange,
+    now_ms: u64,
+) -> CommandResult {
     let unknown = || Refusal::invalid("change: the request names no known change to users or roles; set one");
     let change = request.change.as_ref().ok_or_else(unknown)?;
-    if matches!(change, Change::ImportRules(_)) && !txn.latest_restore.as_ref().is_some_and(|it| it.is_open())
+    if matches!(change, Change::ImportRules(_))
+        && !batch.latest_restore.as_ref().is_some_and(|it| it.is_open())
     {
         return Err(Refusal::refused("users are imported only by an open restore; run flotilla restore"));
     }
-    let mut rules = (*txn.access).clone();
+    let mut rules = (*batch.access).clone();
     edit(&mut rules, change, now_ms)?;
     check_limits(&rules)?;
-    if rules != *txn.access {
+    if rules != *batch.access {
         rules.revision += 1;
-        txn.put_access(rules);
+        batch.put_access(rules);
     }
-    Ok(CommandOutput { token: txn.access.revision, ..CommandOutput::default() })
+    Ok(CommandOutput { token: batch.access.revision, ..CommandOutput::default() })
 }
 
 fn edit(rules: &mut AccessRules, change: &Change, now_ms: u64) -> Result<(), Refusal> {

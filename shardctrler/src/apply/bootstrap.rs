@@ -9,26 +9,26 @@ use flotilla_types::{ClusterId, ShardConfig};
 use crate::api::command::Bootstrap;
 use crate::api::{Code, GroupRecord, GroupState};
 use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
-use crate::txn::CtrlerTxn;
+use crate::write_batch::CtrlerWriteBatch;
 
 /// The first member id that the controller issues. Lower ids are reserved for the controller's initial
 /// members, which need ids before the controller exists.
 pub(crate) const FIRST_ISSUED_MEMBER_ID: u64 = 1000;
 
 /// Creates the cluster with config 0, in which no shard has an owner. Repeating the same request is a no-op.
-pub(crate) fn bootstrap(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Bootstrap) -> CommandResult {
+pub(crate) fn bootstrap(batch: &mut CtrlerWriteBatch<'_, '_, '_>, request: &Bootstrap) -> CommandResult {
     check(request)?;
     // Normalize the case of the hexadecimal cluster id, so that ids can be compared as strings.
     let request = &Bootstrap { cluster: parse_cluster_id(&request.cluster)?.to_string(), ..request.clone() };
-    if let Some(existing) = &txn.bootstrap {
+    if let Some(existing) = &batch.bootstrap {
         check_same_bootstrap(existing, request)?;
         return Ok(CommandOutput::default());
     }
-    txn.put_bootstrap(request);
-    txn.counters_mut().next_member = FIRST_ISSUED_MEMBER_ID;
-    txn.put_config(ShardConfig { num: 0, shards: vec![0; request.shards as usize] });
+    batch.put_bootstrap(request);
+    batch.counters_mut().next_member = FIRST_ISSUED_MEMBER_ID;
+    batch.put_config(ShardConfig { num: 0, shards: vec![0; request.shards as usize] });
     // This command was committed in the controller's own Raft log, so that group is already initialised.
-    txn.put_group(GroupRecord {
+    batch.put_group(GroupRecord {
         gid: 0,
         replicas: request.controllers.clone(),
         state: GroupState::Live.into(),

@@ -11,34 +11,38 @@ use crate::api::Code;
 use crate::api::command::ResetClock;
 use crate::refusal::{CommandOutput, CommandResult, Refusal};
 use crate::rows::LockRecord;
-use crate::txn::CtrlerTxn;
+use crate::write_batch::CtrlerWriteBatch;
 
 /// Sets the controller's time back to `now_ms` if it is an excursion ahead. Returns that excursion as
 /// `count`.
-pub(crate) fn reset(txn: &mut CtrlerTxn<'_, '_, '_>, request: &ResetClock, now_ms: u64) -> CommandResult {
+pub(crate) fn reset(
+    batch: &mut CtrlerWriteBatch<'_, '_, '_>,
+    request: &ResetClock,
+    now_ms: u64,
+) -> CommandResult {
     check_reset(now_ms, request.clock_ms).map_err(|refusal| {
         let code = if refusal == ResetRefusal::Untrusted { Code::Paused } else { Code::Invalid };
         Refusal::new(code, refusal.to_string())
     })?;
-    let Some(ahead_ms) = excursion_ms(txn.time_ms(), now_ms) else { return Ok(CommandOutput::default()) };
-    shift_locks(txn, now_ms);
-    let jobs: Vec<Job> = txn.migrations.values().filter(|job| job.updated_ms > now_ms).cloned().collect();
-    jobs.into_iter().for_each(|job| txn.put_migration(clamp_job(job, now_ms)));
-    if let Some(restore) = txn.latest_restore.as_deref().cloned() {
+    let Some(ahead_ms) = excursion_ms(batch.time_ms(), now_ms) else { return Ok(CommandOutput::default()) };
+    shift_locks(batch, now_ms);
+    let jobs: Vec<Job> = batch.migrations.values().filter(|job| job.updated_ms > now_ms).cloned().collect();
+    jobs.into_iter().for_each(|job| batch.put_migration(clamp_job(job, now_ms)));
+    if let Some(restore) = batch.latest_restore.as_deref().cloned() {
         let (opened_ms, ended_ms) = (restore.opened_ms.min(now_ms), restore.ended_ms.min(now_ms));
-        txn.put_restore(RestoreRecord { opened_ms, ended_ms, ..restore });
+        batch.put_restore(RestoreRecord { opened_ms, ended_ms, ..restore });
     }
     Ok(CommandOutput { count: ahead_ms, ..CommandOutput::default() })
 }
 
 /// Moves the time and all leases back together. A held lock keeps the rest of its lease and its token, and an
 /// expired lock stays expired.
-fn shift_locks(txn: &mut CtrlerTxn<'_, '_, '_>, now_ms: u64) {
-    let shift_ms = txn.counters.time_ms.saturating_sub(now_ms);
-    txn.counters_mut().time_ms -= shift_ms;
-    for (name, lock) in txn.locks.clone().iter() {
+fn shift_locks(batch: &mut CtrlerWriteBatch<'_, '_, '_>, now_ms: u64) {
+    let shift_ms = batch.counters.time_ms.saturating_sub(now_ms);
+    batch.counters_mut().time_ms -= shift_ms;
+    for (name, lock) in batch.locks.clone().iter() {
         let expires_at_ms = lock.expires_at_ms.saturating_sub(shift_ms);
-        txn.put_lock(name, LockRecord { expires_at_ms, ..lock.clone() });
+        batch.put_lock(name, LockRecord { expires_at_ms, ..lock.clone() });
     }
 }
 

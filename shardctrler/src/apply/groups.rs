@@ -13,58 +13,58 @@ use crate::gc;
 use crate::rebalance::rebalance;
 use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
 use crate::state_machine::ShardCtrler;
-use crate::txn::CtrlerTxn;
+use crate::write_batch::CtrlerWriteBatch;
 
 /// Adds the requested groups atomically and rebalances the shards over all `Live` groups.
-pub(crate) fn join(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Join) -> CommandResult {
+pub(crate) fn join(batch: &mut CtrlerWriteBatch<'_, '_, '_>, request: &Join) -> CommandResult {
     ensure(!request.groups.is_empty(), || "groups: the list is empty; specify at least one".to_owned())?;
-    check_counts(txn, request.groups.len())?;
+    check_counts(batch, request.groups.len())?;
     let mut groups = BTreeSet::new();
     for group in &request.groups {
-        check_gid(txn, group.gid)?;
+        check_gid(batch, group.gid)?;
         ensure(groups.insert(group.gid), || format!("groups: group {} is listed twice", group.gid))?;
-        check_nodes(txn, group)?;
+        check_nodes(batch, group)?;
     }
-    check_not_paused(txn)?;
-    check_config_capacity(txn)?;
+    check_not_paused(batch)?;
+    check_config_capacity(batch)?;
     // Issue member ids in gid order, so that the result does not depend on the order in the request.
     let mut groups: Vec<_> = request.groups.iter().collect();
     groups.sort_by_key(|group| group.gid);
-    let incarnation = txn.counters.config + 1;
+    let incarnation = batch.counters.config + 1;
     for group in groups {
-        create_group(txn, group, incarnation);
+        create_group(batch, group, incarnation);
     }
-    rebalance_shards(txn);
+    rebalance_shards(batch);
     Ok(CommandOutput::default())
 }
 
 /// Like [`join`], provided that the nodes, groups and settings are still those that the scheduler has seen.
-pub(crate) fn auto_join(txn: &mut CtrlerTxn<'_, '_, '_>, request: &AutoJoin) -> CommandResult {
-    if request.revision != txn.registry.revision {
+pub(crate) fn auto_join(batch: &mut CtrlerWriteBatch<'_, '_, '_>, request: &AutoJoin) -> CommandResult {
+    if request.revision != batch.registry.revision {
         return Err(Refusal::refused("revision: the registry has changed since the groups were planned"));
     }
-    join(txn, request.join.as_ref().ok_or_else(|| Refusal::invalid("join: the groups are missing"))?)
+    join(batch, request.join.as_ref().ok_or_else(|| Refusal::invalid("join: the groups are missing"))?)
 }
 
 /// Marks the requested groups as leaving, atomically, and reassigns their shards to the remaining groups.
-pub(crate) fn leave(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Leave) -> CommandResult {
+pub(crate) fn leave(batch: &mut CtrlerWriteBatch<'_, '_, '_>, request: &Leave) -> CommandResult {
     ensure(!request.gids.is_empty(), || "gids: the list is empty; specify at least one".to_owned())?;
     let mut leaving = BTreeSet::new();
     for gid in &request.gids {
-        check_live(txn, *gid)?;
+        check_live(batch, *gid)?;
         ensure(leaving.insert(*gid), || format!("gids: group {gid} is listed twice"))?;
     }
-    if txn.live_groups().count() == leaving.len() {
+    if batch.live_groups().count() == leaving.len() {
         return Err(Refusal::refused("gids: no group would remain; join another one first, then retry"));
     }
-    check_not_paused(txn)?;
-    check_config_capacity(txn)?;
-    let leave_config = txn.counters.config + 1;
-    let records: Vec<_> = txn.live_groups().filter(|group| leaving.contains(&group.gid)).cloned().collect();
+    check_not_paused(batch)?;
+    check_config_capacity(batch)?;
+    let leave_config = batch.counters.config + 1;
+    let records: Vec<_> = batch.live_groups().filter(|group| leaving.contains(&group.gid)).cloned().collect();
     for record in records {
-        txn.put_group(GroupRecord { state: GroupState::Leaving.into(), leave_config, ..record });
+        batch.put_group(GroupRecord { state: GroupState::Leaving.into(), leave_config, ..record });
     }
-    rebalance_shards(txn);
+    rebalance_shards(batch);
     Ok(CommandOutput::default())
 }
 
@@ -164,13 +164,13 @@ pub(crate) fn describe_slowest_group(state: &ShardCtrler) -> String {
     }
 }
 
-fn create_group(txn: &mut CtrlerTxn<'_, '_, '_>, group: &NewGroup, incarnation: u64) {
+fn create_group(batch: &mut CtrlerWriteBatch<'_, '_, '_>, group: &NewGroup, incarnation: u64) {
     let mut replicas: Vec<Replica> = Vec::with_capacity(group.nodes.len());
     for node in &group.nodes {
-        let disk = txn.registry.node(*node).expect("check_nodes verified that the node exists").disk;
-        replicas.push(txn.allocate_member(*node, disk));
+        let disk = batch.registry.node(*node).expect("check_nodes verified that the node exists").disk;
+        replicas.push(batch.allocate_member(*node, disk));
     }
-    txn.put_group(GroupRecord {
+    batch.put_group(GroupRecord {
         gid: group.gid,
         incarnation,
         initial_members: replicas.clone(),
@@ -182,10 +182,10 @@ fn create_group(txn: &mut CtrlerTxn<'_, '_, '_>, group: &NewGroup, incarnation: 
     });
 }
 
-fn rebalance_shards(txn: &mut CtrlerTxn<'_, '_, '_>) {
-    let live = txn.live_groups().map(|group| group.gid).collect();
-    let shards = rebalance(&txn.latest_config.shards, &live);
-    let num = txn.counters.config + 1;
-    txn.put_config(ShardConfig { num, shards });
-    gc::run(txn);
+fn rebalance_shards(batch: &mut CtrlerWriteBatch<'_, '_, '_>) {
+    let live = batch.live_groups().map(|group| group.gid).collect();
+    let shards = rebalance(&batch.latest_config.shards, &live);
+    let num = batch.counters.config + 1;
+    batch.put_config(ShardConfig { num, shards });
+    gc::run(batch);
 }

@@ -9,7 +9,7 @@ use crate::api::access::MIGRATION_LOCK;
 use crate::api::command::{Lock, Unlock};
 use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
 use crate::rows::LockRecord;
-use crate::txn::CtrlerTxn;
+use crate::write_batch::CtrlerWriteBatch;
 
 /// The maximum length of a lock name or a holder name.
 const NAME_BYTES_MAX: usize = 256;
@@ -18,7 +18,7 @@ const TTL_MS_MAX: u64 = 3_600_000;
 
 /// Acquires a free or expired lock, or renews a lock that the requester holds. A renewal keeps the token and
 /// never shortens the expiry time.
-pub(crate) fn lock(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Lock, now_ms: u64) -> CommandResult {
+pub(crate) fn lock(batch: &mut CtrlerWriteBatch<'_, '_, '_>, request: &Lock, now_ms: u64) -> CommandResult {
     check_name("name", &request.name)?;
     check_name("holder", &request.holder)?;
     ensure((1..=TTL_MS_MAX).contains(&request.ttl_ms), || {
@@ -33,24 +33,24 @@ pub(crate) fn lock(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Lock, now_ms: u64)
                        if this persists";
         return Err(Refusal::new(Code::Paused, message));
     }
-    let now_ms = txn.counters.time_ms.max(now_ms);
+    let now_ms = batch.counters.time_ms.max(now_ms);
     let expires_at_ms = now_ms.saturating_add(request.ttl_ms);
-    let held = txn.locks.get(&request.name).filter(|lock| lock.expires_at_ms > now_ms).cloned();
+    let held = batch.locks.get(&request.name).filter(|lock| lock.expires_at_ms > now_ms).cloned();
     let record = match held {
         Some(lock) if lock.holder != request.holder => return Err(held_refusal(&request.name, lock)),
         Some(lock) => LockRecord { expires_at_ms: lock.expires_at_ms.max(expires_at_ms), ..lock },
         None => {
-            evict_expired_locks(txn, &request.name, now_ms)?;
-            txn.counters_mut().last_fencing_token += 1;
+            evict_expired_locks(batch, &request.name, now_ms)?;
+            batch.counters_mut().last_fencing_token += 1;
             LockRecord {
                 holder: request.holder.clone(),
-                token: txn.counters.last_fencing_token,
+                token: batch.counters.last_fencing_token,
                 expires_at_ms,
             }
         }
     };
-    txn.counters_mut().time_ms = now_ms;
-    txn.put_lock(&request.name, record.clone());
+    batch.counters_mut().time_ms = now_ms;
+    batch.put_lock(&request.name, record.clone());
     Ok(CommandOutput {
         token: record.token,
         holder: record.holder,
@@ -61,9 +61,13 @@ pub(crate) fn lock(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Lock, now_ms: u64)
 
 /// Releases a lock if the token matches. An expired lock can be released until it is acquired again or
 /// evicted.
-pub(crate) fn unlock(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Unlock, now_ms: u64) -> CommandResult {
+pub(crate) fn unlock(
+    batch: &mut CtrlerWriteBatch<'_, '_, '_>,
+    request: &Unlock,
+    now_ms: u64,
+) -> CommandResult {
     check_name("name", &request.name)?;
-    let Some(lock) = txn.locks.get(&request.name).cloned() else {
+    let Some(lock) = batch.locks.get(&request.name).cloned() else {
         return Err(Refusal::not_found(format!("name: lock {:?} is not held", request.name)));
     };
     if lock.token != request.token {
@@ -73,8 +77,8 @@ pub(crate) fn unlock(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Unlock, now_ms: 
             ..Refusal::refused(message)
         });
     }
-    txn.counters_mut().time_ms = txn.counters.time_ms.max(now_ms);
-    txn.remove_lock(&request.name);
+    batch.counters_mut().time_ms = batch.counters.time_ms.max(now_ms);
+    batch.remove_lock(&request.name);
     Ok(CommandOutput::default())
 }
 
@@ -92,18 +96,22 @@ fn held_refusal(name: &str, lock: LockRecord) -> Refusal {
 }
 
 /// Frees capacity for a new lock. Expired locks are removed lazily, only when the limit is reached.
-fn evict_expired_locks(txn: &mut CtrlerTxn<'_, '_, '_>, name: &str, now_ms: u64) -> Result<(), Refusal> {
-    let limit = txn.options.locks_max;
+fn evict_expired_locks(
+    batch: &mut CtrlerWriteBatch<'_, '_, '_>,
+    name: &str,
+    now_ms: u64,
+) -> Result<(), Refusal> {
+    let limit = batch.options.locks_max;
     // Users who hold the maximum number of locks must not be able to prevent backups.
-    if txn.locks.contains_key(name) || txn.locks.len() < limit || name == MIGRATION_LOCK {
+    if batch.locks.contains_key(name) || batch.locks.len() < limit || name == MIGRATION_LOCK {
         return Ok(());
     }
-    let expired = txn.locks.iter().filter(|(_, lock)| lock.expires_at_ms <= now_ms);
+    let expired = batch.locks.iter().filter(|(_, lock)| lock.expires_at_ms <= now_ms);
     let expired: Vec<_> = expired.map(|(name, _)| name.clone()).collect();
     if expired.is_empty() {
         let message = format!("name: the limit of {limit} held locks is reached; retry when one is released");
         return Err(Refusal::too_many(message));
     }
-    expired.iter().for_each(|name| txn.remove_lock(name));
+    expired.iter().for_each(|name| batch.remove_lock(name));
     Ok(())
 }

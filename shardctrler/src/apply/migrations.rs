@@ -19,20 +19,20 @@ use crate::gc::min_settled_config;
 use crate::refusal::{CommandOutput, CommandResult, Refusal};
 use crate::rows::RowKey;
 use crate::state_machine::{ShardCtrler, read};
-use crate::txn::CtrlerTxn;
+use crate::write_batch::CtrlerWriteBatch;
 
 /// Applies a cloud migration or restore command.
 pub(crate) fn apply(
-    txn: &mut CtrlerTxn<'_, '_, '_>,
+    batch: &mut CtrlerWriteBatch<'_, '_, '_>,
     request: &Command,
     now_ms: u64,
 ) -> Result<CommandResult, EngineError> {
     if let Some(Kind::Create(_) | Kind::Retry(_) | Kind::Restore(_)) = &request.kind
-        && let Err(refusal) = check_not_recovering(txn)
+        && let Err(refusal) = check_not_recovering(batch)
     {
         return Ok(Err(Refusal { code: Code::Refused, ..refusal }));
     }
-    match flotilla_cloud_migration::apply(txn, request, now_ms) {
+    match flotilla_cloud_migration::apply(batch, request, now_ms) {
         Ok(ApplyResult { id, token, count }) => {
             Ok(Ok(CommandOutput { token, migration: id, count, ..CommandOutput::default() }))
         }
@@ -70,7 +70,7 @@ fn convert_refusal(job_refusal: JobRefusal, id: u64) -> Refusal {
     Refusal { migration, ..Refusal::new(code, job_refusal.message) }
 }
 
-impl JobStore for CtrlerTxn<'_, '_, '_> {
+impl JobStore for CtrlerWriteBatch<'_, '_, '_> {
     fn jobs(&self) -> &BTreeMap<u64, Job> {
         &self.migrations
     }

@@ -16,35 +16,35 @@ mod replicas;
 mod reports;
 mod settings;
 
-use flotilla_types::{EngineError, Txn, Wire};
+use flotilla_types::{EngineError, IndexedWriteBatch, Wire};
 
 use crate::api::command::{Command, Kind};
 use crate::api::{Code, Response};
 use crate::refusal::{CommandResult, Refusal, response};
 use crate::rows::{CachedResponse, RowKey};
 use crate::state_machine::{ShardCtrler, read};
-use crate::txn::CtrlerTxn;
+use crate::write_batch::CtrlerWriteBatch;
 
 pub(crate) use migrations::check_not_paused;
 
 /// Applies one command, or returns the cached response if its request id was seen before.
 pub(crate) fn apply(
     state: &mut ShardCtrler,
-    rows: &mut Txn<'_>,
+    rows: &mut IndexedWriteBatch<'_>,
     command: &Command,
 ) -> Result<Response, EngineError> {
     if let Some(reply) = cached_response(state, rows, command)? {
         return Ok(reply);
     }
-    let mut txn = CtrlerTxn::new(state, rows);
-    let result = dispatch(&mut txn, command)?;
-    txn.bump_registry_revision();
-    let reply = response(result, txn.counters.config, txn.counters.revision);
+    let mut batch = CtrlerWriteBatch::new(state, rows);
+    let result = dispatch(&mut batch, command)?;
+    batch.bump_registry_revision();
+    let reply = response(result, batch.counters.config, batch.counters.revision);
     // Nothing is stored before bootstrap, not even a cached refusal.
-    if command.request_id != 0 && txn.is_bootstrapped() && !is_transient_refusal(command, reply.code()) {
-        txn.cache_response(command.request_id, fingerprint(command), &reply)?;
+    if command.request_id != 0 && batch.is_bootstrapped() && !is_transient_refusal(command, reply.code()) {
+        batch.cache_response(command.request_id, fingerprint(command), &reply)?;
     }
-    txn.finish();
+    batch.finish();
     Ok(reply)
 }
 
@@ -73,7 +73,7 @@ fn fingerprint(command: &Command) -> u32 {
 /// was refused.
 fn cached_response(
     state: &ShardCtrler,
-    rows: &Txn<'_>,
+    rows: &IndexedWriteBatch<'_>,
     command: &Command,
 ) -> Result<Option<Response>, EngineError> {
     let request_id = command.request_id;
@@ -92,42 +92,45 @@ fn cached_response(
     cached.and_then(|cached| cached.response).ok_or_else(missing).map(Some)
 }
 
-fn dispatch(txn: &mut CtrlerTxn<'_, '_, '_>, command: &Command) -> Result<CommandResult, EngineError> {
+fn dispatch(
+    batch: &mut CtrlerWriteBatch<'_, '_, '_>,
+    command: &Command,
+) -> Result<CommandResult, EngineError> {
     match &command.kind {
-        Some(Kind::Migration(request)) if txn.is_bootstrapped() => {
-            migrations::apply(txn, request, command.now_ms)
+        Some(Kind::Migration(request)) if batch.is_bootstrapped() => {
+            migrations::apply(batch, request, command.now_ms)
         }
-        Some(Kind::CancelMove(request)) if txn.is_bootstrapped() => moves::cancel(txn, request),
+        Some(Kind::CancelMove(request)) if batch.is_bootstrapped() => moves::cancel(batch, request),
         // This needs no bootstrap, because it can rebuild a controller of which no replica is left.
-        Some(Kind::Recover(request)) => recovery::apply(txn, request, command.now_ms),
-        _ => Ok(dispatch_infallible(txn, command)),
+        Some(Kind::Recover(request)) => recovery::apply(batch, request, command.now_ms),
+        _ => Ok(dispatch_infallible(batch, command)),
     }
 }
 
-fn dispatch_infallible(txn: &mut CtrlerTxn<'_, '_, '_>, command: &Command) -> CommandResult {
+fn dispatch_infallible(batch: &mut CtrlerWriteBatch<'_, '_, '_>, command: &Command) -> CommandResult {
     let unknown = || Refusal::invalid("kind: unknown command; upgrade the controller's nodes, then retry");
     let kind = command.kind.as_ref().ok_or_else(unknown)?;
-    if !txn.is_bootstrapped() && !matches!(kind, Kind::Bootstrap(_)) {
+    if !batch.is_bootstrapped() && !matches!(kind, Kind::Bootstrap(_)) {
         return Err(Refusal::refused("the cluster is not bootstrapped yet: bootstrap it, then retry"));
     }
     match kind {
-        Kind::Bootstrap(bootstrap) => bootstrap::bootstrap(txn, bootstrap),
-        Kind::Register(register) => nodes::register(txn, register),
-        Kind::RemoveNode(request) => nodes::remove_node(txn, request.node),
-        Kind::Join(join) => groups::join(txn, join),
-        Kind::AutoJoin(request) => groups::auto_join(txn, request),
-        Kind::Leave(leave) => groups::leave(txn, leave),
-        Kind::Move(request) => moves::move_shard(txn, request),
-        Kind::Report(report) => reports::report(txn, report),
-        Kind::Lock(lock) => locks::lock(txn, lock, command.now_ms),
-        Kind::Unlock(unlock) => locks::unlock(txn, unlock, command.now_ms),
-        Kind::ResetClock(request) => clock::reset(txn, request, command.now_ms),
-        Kind::ChangeReplicas(request) => replicas::change_replicas(txn, request),
-        Kind::FinishReplicaChange(finished) => replicas::finish_replica_change(txn, finished),
-        Kind::Drain(request) => replicas::drain(txn, request),
-        Kind::MoveMany(request) => moves::move_many(txn, request),
-        Kind::Configure(request) => settings::configure(txn, request),
-        Kind::Access(request) => access::change(txn, request, command.now_ms),
+        Kind::Bootstrap(bootstrap) => bootstrap::bootstrap(batch, bootstrap),
+        Kind::Register(register) => nodes::register(batch, register),
+        Kind::RemoveNode(request) => nodes::remove_node(batch, request.node),
+        Kind::Join(join) => groups::join(batch, join),
+        Kind::AutoJoin(request) => groups::auto_join(batch, request),
+        Kind::Leave(leave) => groups::leave(batch, leave),
+        Kind::Move(request) => moves::move_shard(batch, request),
+        Kind::Report(report) => reports::report(batch, report),
+        Kind::Lock(lock) => locks::lock(batch, lock, command.now_ms),
+        Kind::Unlock(unlock) => locks::unlock(batch, unlock, command.now_ms),
+        Kind::ResetClock(request) => clock::reset(batch, request, command.now_ms),
+        Kind::ChangeReplicas(request) => replicas::change_replicas(batch, request),
+        Kind::FinishReplicaChange(finished) => replicas::finish_replica_change(batch, finished),
+        Kind::Drain(request) => replicas::drain(batch, request),
+        Kind::MoveMany(request) => moves::move_many(batch, request),
+        Kind::Configure(request) => settings::configure(batch, request),
+        Kind::Access(request) => access::change(batch, request, command.now_ms),
         Kind::CancelMove(_) => Err(Refusal::invalid("kind: internal error: misrouted CancelMove command")),
         Kind::Recover(_) => Err(Refusal::invalid("kind: internal error: misrouted Recover command")),
         Kind::Migration(_) => Err(Refusal::invalid("kind: internal error: misrouted Migration command")),

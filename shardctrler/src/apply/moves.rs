@@ -13,32 +13,32 @@ use crate::gc;
 use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
 use crate::rows::RowKey;
 use crate::state_machine::{ShardCtrler, read};
-use crate::txn::CtrlerTxn;
+use crate::write_batch::CtrlerWriteBatch;
 
 /// Assigns one shard to a group. Creates no config if the group already owns the shard.
-pub(crate) fn move_shard(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Move) -> CommandResult {
-    check_move(txn, request)?;
-    assign_shards(txn, std::slice::from_ref(request))
+pub(crate) fn move_shard(batch: &mut CtrlerWriteBatch<'_, '_, '_>, request: &Move) -> CommandResult {
+    check_move(batch, request)?;
+    assign_shards(batch, std::slice::from_ref(request))
 }
 
 /// Assigns several shards atomically in one config, provided that `request.base` is still the latest config.
-pub(crate) fn move_many(txn: &mut CtrlerTxn<'_, '_, '_>, request: &MoveMany) -> CommandResult {
+pub(crate) fn move_many(batch: &mut CtrlerWriteBatch<'_, '_, '_>, request: &MoveMany) -> CommandResult {
     ensure(!request.moves.is_empty(), || "moves: the list is empty; specify at least one".to_owned())?;
     let mut seen = BTreeSet::new();
     for shard_move in &request.moves {
         ensure(seen.insert(shard_move.shard), || {
             format!("moves: shard {} is listed twice", shard_move.shard)
         })?;
-        check_move(txn, shard_move)?;
+        check_move(batch, shard_move)?;
     }
-    let latest = txn.counters.config;
+    let latest = batch.counters.config;
     if request.base != latest {
         let base = request.base;
         let message =
             format!("base: the plan is based on config {base}, but the latest is {latest}; plan again");
         return Err(Refusal::refused(message));
     }
-    assign_shards(txn, &request.moves)
+    assign_shards(batch, &request.moves)
 }
 
 fn check_move(state: &ShardCtrler, request: &Move) -> Result<(), Refusal> {
@@ -55,18 +55,18 @@ fn check_shard(state: &ShardCtrler, shard: u32) -> Result<u64, Refusal> {
 }
 
 /// Creates a config with `moves` applied, unless no shard owner would change.
-fn assign_shards(txn: &mut CtrlerTxn<'_, '_, '_>, moves: &[Move]) -> CommandResult {
-    let mut shards = txn.latest_config.shards.clone();
+fn assign_shards(batch: &mut CtrlerWriteBatch<'_, '_, '_>, moves: &[Move]) -> CommandResult {
+    let mut shards = batch.latest_config.shards.clone();
     for Move { shard, gid } in moves {
         shards[*shard as usize] = *gid;
     }
-    if shards == txn.latest_config.shards {
+    if shards == batch.latest_config.shards {
         return Ok(CommandOutput::default());
     }
-    check_not_paused(txn)?;
-    check_config_capacity(txn)?;
-    txn.put_config(ShardConfig { num: txn.counters.config + 1, shards });
-    gc::run(txn);
+    check_not_paused(batch)?;
+    check_config_capacity(batch)?;
+    batch.put_config(ShardConfig { num: batch.counters.config + 1, shards });
+    gc::run(batch);
     Ok(CommandOutput::default())
 }
 
@@ -76,17 +76,17 @@ fn assign_shards(txn: &mut CtrlerTxn<'_, '_, '_>, moves: &[Move]) -> CommandResu
 /// serving) the shard yet, it keeps serving it as if the move had never started. Otherwise the move
 /// completes, and the shard then moves back.
 pub(crate) fn cancel(
-    txn: &mut CtrlerTxn<'_, '_, '_>,
+    batch: &mut CtrlerWriteBatch<'_, '_, '_>,
     request: &CancelMove,
 ) -> Result<CommandResult, EngineError> {
-    if let Err(refusal) = check_shard(txn, request.shard) {
+    if let Err(refusal) = check_shard(batch, request.shard) {
         return Ok(Err(refusal));
     }
-    let Some(change) = last_owner_change(txn, request.shard, txn.counters.config)? else {
+    let Some(change) = last_owner_change(batch, request.shard, batch.counters.config)? else {
         return Ok(Err(not_moving(request.shard)));
     };
-    let previous = last_owner_change(txn, request.shard, change.num - 1)?;
-    Ok(roll_back_move(txn, request.shard, change, previous))
+    let previous = last_owner_change(batch, request.shard, change.num - 1)?;
+    Ok(roll_back_move(batch, request.shard, change, previous))
 }
 
 /// A change of a shard's owner from group `from` to group `to` in config `num`.
@@ -99,7 +99,7 @@ struct OwnerChange {
 
 /// Returns the last change of the shard's owner at or before config `up_to`, among the retained configs.
 fn last_owner_change(
-    state: &CtrlerTxn<'_, '_, '_>,
+    state: &CtrlerWriteBatch<'_, '_, '_>,
     shard: u32,
     up_to: u64,
 ) -> Result<Option<OwnerChange>, EngineError> {
@@ -117,7 +117,7 @@ fn last_owner_change(
 }
 
 fn roll_back_move(
-    txn: &mut CtrlerTxn<'_, '_, '_>,
+    batch: &mut CtrlerWriteBatch<'_, '_, '_>,
     shard: u32,
     change: OwnerChange,
     previous: Option<OwnerChange>,
@@ -126,7 +126,7 @@ fn roll_back_move(
     // Settling is tracked per group, so the controller cannot tell that this shard has arrived while others
     // of the same group are still moving. The proposer checks that with the target group beforehand.
     let has_settled =
-        |gid: u64, num: u64| txn.registry.group(gid).is_none_or(|group: &GroupRecord| group.settled >= num);
+        |gid: u64, num: u64| batch.registry.group(gid).is_none_or(|group: &GroupRecord| group.settled >= num);
     if from == 0 || has_settled(to, num) {
         return Err(not_moving(shard));
     }
@@ -137,7 +137,7 @@ fn roll_back_move(
             "shard: the move of shard {shard} was already cancelled by config {num}"
         )));
     }
-    check_live(txn, from).map_err(|refusal| Refusal {
+    check_live(batch, from).map_err(|refusal| Refusal {
         message: format!(
             "shard: cannot return shard {shard} to its source: {}; let the move finish, or choose another \
              group: flotilla ctl move {shard} GID",
@@ -145,7 +145,7 @@ fn roll_back_move(
         ),
         ..refusal
     })?;
-    assign_shards(txn, &[Move { shard, gid: from }])
+    assign_shards(batch, &[Move { shard, gid: from }])
 }
 
 fn not_moving(shard: u32) -> Refusal {

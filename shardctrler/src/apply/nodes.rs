@@ -12,7 +12,7 @@ use crate::fencing::{REMOVED_DISKS_MAX, fence_reason};
 use crate::placement::has_disk;
 use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
 use crate::state_machine::ShardCtrler;
-use crate::txn::CtrlerTxn;
+use crate::write_batch::CtrlerWriteBatch;
 
 /// The maximum length of a zone name.
 const ZONE_BYTES_MAX: usize = 64;
@@ -22,17 +22,17 @@ const ZONE_BYTES_MAX: usize = 64;
 ///
 /// If the disk id has changed, the node's replicas get new member ids. The votes and acknowledged entries on
 /// the old disk are lost, so a replica that rejoined under its old member id could violate Raft's safety.
-pub(crate) fn register(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Register) -> CommandResult {
-    check(txn, request)?;
-    if let Some(reason) = fence_reason(&txn.registry, request.disk) {
+pub(crate) fn register(batch: &mut CtrlerWriteBatch<'_, '_, '_>, request: &Register) -> CommandResult {
+    check(batch, request)?;
+    if let Some(reason) = fence_reason(&batch.registry, request.disk) {
         return Err(Refusal::new(Code::Fenced, reason));
     }
-    let replaced = txn.registry.node(request.node).map(|old| old.disk).filter(|old| *old != request.disk);
+    let replaced = batch.registry.node(request.node).map(|old| old.disk).filter(|old| *old != request.disk);
     if let Some(old) = replaced {
-        check_quorums_remain(txn, request)?;
-        let mut removed = txn.registry.removed_disks.clone();
+        check_quorums_remain(batch, request)?;
+        let mut removed = batch.registry.removed_disks.clone();
         removed.retain(|removed| removed.disk != request.disk);
-        remember_disk(txn, removed, RemovedDisk { node: request.node, disk: old, replaced: true });
+        remember_disk(batch, removed, RemovedDisk { node: request.node, disk: old, replaced: true });
     }
     let record = NodeRecord {
         node: request.node,
@@ -41,30 +41,30 @@ pub(crate) fn register(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Register) -> C
         redis_address: request.redis_address.clone(),
         zone: request.zone.clone(),
         disk: request.disk,
-        drained: txn.registry.node(request.node).is_some_and(|known| known.drained),
+        drained: batch.registry.node(request.node).is_some_and(|known| known.drained),
     };
-    if txn.registry.node(request.node) == Some(&record) {
+    if batch.registry.node(request.node) == Some(&record) {
         return Ok(CommandOutput::default());
     }
-    txn.put_node(record);
+    batch.put_node(record);
     // Compare with each replica's disk id, not with the node's previous record: the controller's initial
     // replicas are recorded before any node has registered.
     let is_on_other_disk = |group: &&GroupRecord| {
         let mut replicas = group.replicas.iter();
         replicas.any(|replica| replica.node == request.node && replica.disk != request.disk)
     };
-    let groups = txn.registry.groups.iter();
+    let groups = batch.registry.groups.iter();
     let active = groups.filter(|group| group.state() != GroupState::TornDown);
     for group in active.filter(is_on_other_disk).cloned().collect::<Vec<_>>() {
-        replace_member(txn, group, request.node, request.disk);
+        replace_member(batch, group, request.node, request.disk);
     }
     Ok(CommandOutput::default())
 }
 
 /// Removes a node that hosts no replicas. The controller's leader has checked that it is dead or drained.
-pub(crate) fn remove_node(txn: &mut CtrlerTxn<'_, '_, '_>, node: u64) -> CommandResult {
-    if txn.registry.node(node).is_none() {
-        let was_removed = txn.registry.removed_disks.iter().any(|removed| removed.node == node);
+pub(crate) fn remove_node(batch: &mut CtrlerWriteBatch<'_, '_, '_>, node: u64) -> CommandResult {
+    if batch.registry.node(node).is_none() {
+        let was_removed = batch.registry.removed_disks.iter().any(|removed| removed.node == node);
         let unknown = Refusal::not_found(format!("node: {node} never registered; see flotilla ctl nodes"));
         return if was_removed { Ok(CommandOutput::default()) } else { Err(unknown) };
     }
@@ -72,7 +72,7 @@ pub(crate) fn remove_node(txn: &mut CtrlerTxn<'_, '_, '_>, node: u64) -> Command
         let mut replicas = group.replicas.iter().chain(group.removing_replicas());
         group.state() != GroupState::TornDown && replicas.any(|replica| replica.node == node)
     };
-    if let Some(GroupRecord { gid, .. }) = txn.registry.groups.iter().find(is_hosted) {
+    if let Some(GroupRecord { gid, .. }) = batch.registry.groups.iter().find(is_hosted) {
         let note = if *gid == 0 { " (the controller)" } else { "" };
         return Err(Refusal::refused(format!(
             "node: group {gid}{note} still has a replica on node {node}; move the node's replicas first, \
@@ -80,25 +80,29 @@ pub(crate) fn remove_node(txn: &mut CtrlerTxn<'_, '_, '_>, node: u64) -> Command
              quorum for good, see flotilla recover"
         )));
     }
-    forget_node(txn, node);
+    forget_node(batch, node);
     Ok(CommandOutput::default())
 }
 
 /// Deletes the record of `node`, if it has one, and fences every disk that it has had. The node id may
 /// register again with a new disk.
-pub(crate) fn forget_node(txn: &mut CtrlerTxn<'_, '_, '_>, node: u64) {
-    let Some(disk) = txn.registry.node(node).map(|record| record.disk) else { return };
-    txn.remove_node(node);
-    let mut removed = txn.registry.removed_disks.clone();
+pub(crate) fn forget_node(batch: &mut CtrlerWriteBatch<'_, '_, '_>, node: u64) {
+    let Some(disk) = batch.registry.node(node).map(|record| record.disk) else { return };
+    batch.remove_node(node);
+    let mut removed = batch.registry.removed_disks.clone();
     removed.iter_mut().filter(|earlier| earlier.node == node).for_each(|earlier| earlier.replaced = false);
-    remember_disk(txn, removed, RemovedDisk { node, disk, replaced: false });
+    remember_disk(batch, removed, RemovedDisk { node, disk, replaced: false });
 }
 
 /// Stores `earlier` followed by `latest` as the disks that have left, without the oldest beyond the limit.
-fn remember_disk(txn: &mut CtrlerTxn<'_, '_, '_>, mut earlier: Vec<RemovedDisk>, latest: RemovedDisk) {
+fn remember_disk(
+    batch: &mut CtrlerWriteBatch<'_, '_, '_>,
+    mut earlier: Vec<RemovedDisk>,
+    latest: RemovedDisk,
+) {
     earlier.push(latest);
     earlier.drain(..earlier.len().saturating_sub(REMOVED_DISKS_MAX));
-    txn.put_removed_disks(earlier);
+    batch.put_removed_disks(earlier);
 }
 
 /// Holds back a node's new disk while a shard group has no quorum without the old one.
@@ -132,8 +136,8 @@ fn has_quorum(group: &GroupRecord, is_present: impl Fn(&Replica) -> bool) -> boo
     2 * voters.clone().filter(|replica| is_present(replica)).count() > voters.count()
 }
 
-fn replace_member(txn: &mut CtrlerTxn<'_, '_, '_>, mut group: GroupRecord, node: u64, disk: u64) {
-    let first_new_member = txn.counters.next_member;
+fn replace_member(batch: &mut CtrlerWriteBatch<'_, '_, '_>, mut group: GroupRecord, node: u64, disk: u64) {
+    let first_new_member = batch.counters.next_member;
     // If an earlier disk returns while its member is still waiting to be removed, reinstate that member. Its
     // votes and acknowledged entries are intact.
     let reinstated = group.change.as_mut().and_then(|change| {
@@ -144,7 +148,7 @@ fn replace_member(txn: &mut CtrlerTxn<'_, '_, '_>, mut group: GroupRecord, node:
     let mut lost = Vec::new();
     for replica in group.replicas.iter_mut().filter(|replica| replica.node == node) {
         lost.push(*replica);
-        *replica = reinstated.unwrap_or_else(|| txn.allocate_member(node, disk));
+        *replica = reinstated.unwrap_or_else(|| batch.allocate_member(node, disk));
     }
     if group.initialised && !lost.is_empty() {
         let wiped = || ReplicaChange {
@@ -153,17 +157,17 @@ fn replace_member(txn: &mut CtrlerTxn<'_, '_, '_>, mut group: GroupRecord, node:
             ..ReplicaChange::default()
         };
         let change = group.change.get_or_insert_with(wiped);
-        change.revision = txn.counters.revision + 1;
+        change.revision = batch.counters.revision + 1;
         change.adding_node = if change.adding_node == 0 { node } else { change.adding_node };
         change.removing.extend(lost);
     }
     if !group.initialised && !has_initial_quorum(&group) {
         for replica in &mut group.replicas {
-            *replica = txn.allocate_member(replica.node, replica.disk);
+            *replica = batch.allocate_member(replica.node, replica.disk);
         }
         group.initial_members.clone_from(&group.replicas);
     }
-    txn.put_group(group);
+    batch.put_group(group);
 }
 
 /// Returns whether a quorum of the group's initial members still exists.

@@ -25,7 +25,7 @@ use crate::api::{
 use crate::apply::{access, migrations, nodes};
 use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
 use crate::state_machine::ShardCtrler;
-use crate::txn::CtrlerTxn;
+use crate::write_batch::CtrlerWriteBatch;
 
 /// How far a recovered controller raises the config number, the registry revision and the next member id
 /// above the highest values that any survivor knows. It must exceed what the lost log entries can have
@@ -53,17 +53,17 @@ pub(crate) fn check_not_recovering(state: &ShardCtrler) -> Result<(), Refusal> {
 
 /// Applies one step of a recovery.
 pub(crate) fn apply(
-    txn: &mut CtrlerTxn<'_, '_, '_>,
+    batch: &mut CtrlerWriteBatch<'_, '_, '_>,
     request: &Recover,
     now_ms: u64,
 ) -> Result<CommandResult, EngineError> {
     let result = match &request.step {
-        Some(Step::Begin(request)) => match check_begin(txn, request) {
-            Ok(Some(recovery)) => Ok(begin(txn, request, recovery, now_ms)?),
+        Some(Step::Begin(request)) => match check_begin(batch, request) {
+            Ok(Some(recovery)) => Ok(begin(batch, request, recovery, now_ms)?),
             checked => checked.map(drop),
         },
-        Some(Step::Assign(request)) => assign(txn, request, now_ms),
-        Some(Step::Advance(request)) => advance(txn, request),
+        Some(Step::Assign(request)) => assign(batch, request, now_ms),
+        Some(Step::Advance(request)) => advance(batch, request),
         None => Err(Refusal::invalid("the recovery command has no step")),
     };
     Ok(result.map(|()| CommandOutput::default()))
@@ -146,54 +146,54 @@ fn check_groups(registry: &Registry, recovery: &Recovery, is_offline: bool) -> R
 }
 
 fn begin(
-    txn: &mut CtrlerTxn<'_, '_, '_>,
+    batch: &mut CtrlerWriteBatch<'_, '_, '_>,
     request: &Begin,
     planned: &Recovery,
     now_ms: u64,
 ) -> Result<(), EngineError> {
     if let Some((registry, config)) = request.registry.as_ref().zip(request.config.as_ref()) {
-        adopt_topology(txn, registry, config, planned);
-        adopt_access(txn, request.access.as_ref(), planned);
+        adopt_topology(batch, registry, config, planned);
+        adopt_access(batch, request.access.as_ref(), planned);
     }
     // A dump that is in progress may lose its workers or its frozen groups, and cannot be trusted.
     let cancel = flotilla_cloud_migration::Command { id: 0, epoch: 0, kind: Some(JobKind::Cancel(Empty {})) };
-    drop(migrations::apply(txn, &cancel, now_ms)?);
+    drop(migrations::apply(batch, &cancel, now_ms)?);
     // The backups so far may hold the only copy of what this recovery loses, so retention forgets them.
     if planned.groups.iter().any(|entry| entry.gid != 0 && entry.action() != RecoveryAction::Keep) {
-        txn.put_backups(Backups { kept: Vec::new(), expired: Vec::new(), ..(*txn.backups).clone() });
+        batch.put_backups(Backups { kept: Vec::new(), expired: Vec::new(), ..(*batch.backups).clone() });
     }
     for entry in &planned.groups {
-        let Some(mut group) = txn.registry.group(entry.gid).cloned() else { continue };
+        let Some(mut group) = batch.registry.group(entry.gid).cloned() else { continue };
         match entry.action() {
-            RecoveryAction::Keep => remove_lost_replicas(txn, &mut group, &planned.lost_nodes),
-            RecoveryAction::Force => keep_only_survivor(txn, &mut group, entry.survivor),
+            RecoveryAction::Keep => remove_lost_replicas(batch, &mut group, &planned.lost_nodes),
+            RecoveryAction::Force => keep_only_survivor(batch, &mut group, entry.survivor),
             RecoveryAction::Abandon => {
                 group.set_state(GroupState::TornDown);
-                (group.leave_config, group.teardown_revision) = (planned.id, txn.counters.revision + 1);
+                (group.leave_config, group.teardown_revision) = (planned.id, batch.counters.revision + 1);
             }
         }
-        txn.put_group(group);
+        batch.put_group(group);
     }
-    if txn.live_groups().next().is_none() {
+    if batch.live_groups().next().is_none() {
         // Only leaving groups survive, so they have to stay.
-        for group in txn.active_groups().cloned().collect::<Vec<_>>() {
-            txn.put_group(GroupRecord { state: GroupState::Live.into(), leave_config: 0, ..group });
+        for group in batch.active_groups().cloned().collect::<Vec<_>>() {
+            batch.put_group(GroupRecord { state: GroupState::Live.into(), leave_config: 0, ..group });
         }
     }
     for node in &planned.lost_nodes {
-        if txn.registry.node(*node).is_some() {
-            nodes::forget_node(txn, *node);
+        if batch.registry.node(*node).is_some() {
+            nodes::forget_node(batch, *node);
         }
     }
-    if let Some(unfinished) = txn.registry.active_recovery().cloned() {
-        txn.put_recovery(Recovery { phase: RecoveryPhase::Replaced.into(), ..unfinished });
+    if let Some(unfinished) = batch.registry.active_recovery().cloned() {
+        batch.put_recovery(Recovery { phase: RecoveryPhase::Replaced.into(), ..unfinished });
     }
-    txn.put_recovery(Recovery {
+    batch.put_recovery(Recovery {
         phase: RecoveryPhase::Pausing.into(),
         started_ms: now_ms,
-        first_new_member: txn.counters.next_member,
+        first_new_member: batch.counters.next_member,
         losses: None,
-        version_floor: txn.registry.recoveries.last().map_or(0, |last| last.version_floor),
+        version_floor: batch.registry.recoveries.last().map_or(0, |last| last.version_floor),
         ..planned.clone()
     });
     Ok(())
@@ -202,18 +202,18 @@ fn begin(
 /// Replaces the registry by the one that the nodes have acted on, and raises every counter above the values
 /// that the lost part of the log may have issued.
 fn adopt_topology(
-    txn: &mut CtrlerTxn<'_, '_, '_>,
+    batch: &mut CtrlerWriteBatch<'_, '_, '_>,
     registry: &Registry,
     config: &ShardConfig,
     planned: &Recovery,
 ) {
-    if !txn.is_bootstrapped() || config.num > txn.counters.config {
-        txn.jump_to_config(config.clone());
+    if !batch.is_bootstrapped() || config.num > batch.counters.config {
+        batch.jump_to_config(config.clone());
     }
-    txn.replace_registry(registry);
+    batch.replace_registry(registry);
     // The counters that no node caches are derived from the recovery id, which is at least `RECOVERY_STEP`
     // above that of any earlier recovery, even one that this replica has missed.
-    let counters = txn.counters_mut();
+    let counters = batch.counters_mut();
     counters.revision = counters.revision.max(registry.revision) + RECOVERY_STEP;
     counters.next_member = counters.next_member.max(registry.next_member).max(planned.first_new_member);
     counters.last_migration_id = counters.last_migration_id.max(planned.id);
@@ -227,10 +227,10 @@ fn adopt_topology(
 ///
 /// The controller's own rules lose even if their revision is higher. They may come from the uncommitted
 /// entries of a deposed leader, which lack a revocation that its successor has committed.
-fn adopt_access(txn: &mut CtrlerTxn<'_, '_, '_>, known: Option<&AccessRules>, planned: &Recovery) {
-    let rules = known.unwrap_or(&txn.access).clone();
-    let revision = rules.revision.max(txn.access.revision).max(planned.id) + RECOVERY_STEP;
-    txn.put_access(AccessRules { revision, ..rules });
+fn adopt_access(batch: &mut CtrlerWriteBatch<'_, '_, '_>, known: Option<&AccessRules>, planned: &Recovery) {
+    let rules = known.unwrap_or(&batch.access).clone();
+    let revision = rules.revision.max(batch.access.revision).max(planned.id) + RECOVERY_STEP;
+    batch.put_access(AccessRules { revision, ..rules });
 }
 
 /// Starts a replica change that removes all replicas but `survivor`. Their nodes keep them until the survivor
@@ -281,27 +281,29 @@ fn find_in_phase(state: &ShardCtrler, id: u64, phase: RecoveryPhase) -> Result<O
     Ok((found.phase() == phase).then(|| found.clone()))
 }
 
-fn assign(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Assign, now_ms: u64) -> Result<(), Refusal> {
-    let Some(recovery) = find_in_phase(txn, request.recovery, RecoveryPhase::Pausing)? else { return Ok(()) };
-    let active: BTreeSet<u64> = txn.active_groups().map(|group| group.gid).collect();
-    let is_valid = request.holders.len() == txn.latest_config.shards.len()
+fn assign(batch: &mut CtrlerWriteBatch<'_, '_, '_>, request: &Assign, now_ms: u64) -> Result<(), Refusal> {
+    let Some(recovery) = find_in_phase(batch, request.recovery, RecoveryPhase::Pausing)? else {
+        return Ok(());
+    };
+    let active: BTreeSet<u64> = batch.active_groups().map(|group| group.gid).collect();
+    let is_valid = request.holders.len() == batch.latest_config.shards.len()
         && request.holders.iter().all(|gid| *gid == 0 || active.contains(gid))
         && request.counter_max < COUNTER_MAX
-        && recovery.id > txn.counters.config;
+        && recovery.id > batch.counters.config;
     ensure(is_valid, || "the reported copies do not match the groups; collect them again".to_owned())?;
-    let intended = intended_owners(txn, &request.holders);
+    let intended = intended_owners(batch, &request.holders);
     let owner = |(holder, intended): (&u64, &u64)| if *holder == 0 { *intended } else { *holder };
     let owners = request.holders.iter().zip(&intended).map(owner).collect();
-    txn.jump_to_config(ShardConfig { num: recovery.id, shards: owners });
-    txn.put_config(ShardConfig { num: recovery.id + 1, shards: intended });
-    for mut group in txn.active_groups().cloned().collect::<Vec<_>>() {
+    batch.jump_to_config(ShardConfig { num: recovery.id, shards: owners });
+    batch.put_config(ShardConfig { num: recovery.id + 1, shards: intended });
+    for mut group in batch.active_groups().cloned().collect::<Vec<_>>() {
         group.settled = recovery.id - 1;
         if group.state() == GroupState::Leaving {
             group.leave_config = recovery.id + 1;
         }
-        txn.put_group(group);
+        batch.put_group(group);
     }
-    txn.put_recovery(Recovery {
+    batch.put_recovery(Recovery {
         phase: RecoveryPhase::Resetting.into(),
         losses: Some(request.losses.clone().unwrap_or_default()),
         // The time covers a lost shard whose counter a recovery in another cluster has raised, before a
@@ -330,15 +332,15 @@ fn intended_owners(state: &ShardCtrler, holders: &[u64]) -> Vec<u64> {
     owners.into_iter().map(|owner| owner.or_else(&mut least_loaded).unwrap_or(0)).collect()
 }
 
-fn advance(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Advance) -> Result<(), Refusal> {
+fn advance(batch: &mut CtrlerWriteBatch<'_, '_, '_>, request: &Advance) -> Result<(), Refusal> {
     let next = match request.from() {
         RecoveryPhase::Resetting => RecoveryPhase::Refilling,
         RecoveryPhase::Refilling => RecoveryPhase::Replicating,
         RecoveryPhase::Replicating => RecoveryPhase::Done,
         phase => return Err(Refusal::invalid(format!("a recovery cannot advance from phase {phase:?}"))),
     };
-    if let Some(recovery) = find_in_phase(txn, request.recovery, request.from())? {
-        txn.put_recovery(Recovery { phase: next.into(), ..recovery });
+    if let Some(recovery) = find_in_phase(batch, request.recovery, request.from())? {
+        batch.put_recovery(Recovery { phase: next.into(), ..recovery });
     }
     Ok(())
 }

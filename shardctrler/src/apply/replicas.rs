@@ -33,11 +33,14 @@ use crate::api::{ChangeCause, Code, GroupRecord, GroupState, NodeRecord, Replica
 use crate::apply::groups::check_can_host_replica;
 use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
 use crate::state_machine::ShardCtrler;
-use crate::txn::CtrlerTxn;
+use crate::write_batch::CtrlerWriteBatch;
 
 /// Starts, amends or rolls back a change of a group's replicas. Repeating the in-flight change is a no-op.
-pub(crate) fn change_replicas(txn: &mut CtrlerTxn<'_, '_, '_>, request: &ChangeReplicas) -> CommandResult {
-    let group = find_group(txn, request)?.clone();
+pub(crate) fn change_replicas(
+    batch: &mut CtrlerWriteBatch<'_, '_, '_>,
+    request: &ChangeReplicas,
+) -> CommandResult {
+    let group = find_group(batch, request)?.clone();
     ensure(request.add != 0 || request.remove != 0, || {
         "add, remove: both are unset; specify a node to add or to remove".to_owned()
     })?;
@@ -47,35 +50,35 @@ pub(crate) fn change_replicas(txn: &mut CtrlerTxn<'_, '_, '_>, request: &ChangeR
     match &group.change {
         Some(in_flight) if is_same_change(in_flight, request) => return Ok(CommandOutput::default()),
         Some(in_flight)
-            if request.remove == 0 && cancellable_removal_node(txn, in_flight) == Some(request.add) =>
+            if request.remove == 0 && cancellable_removal_node(batch, in_flight) == Some(request.add) =>
         {
-            check_target_node(txn, request.add)?;
-            let next = cancel_removal(txn, &group, in_flight);
-            txn.put_group(next);
+            check_target_node(batch, request.add)?;
+            let next = cancel_removal(batch, &group, in_flight);
+            batch.put_group(next);
             return Ok(CommandOutput::default());
         }
         // Allow replacing a lost node, because the in-flight change might otherwise wait for it forever.
         Some(_) if request.cause() == ChangeCause::Lost && request.add != 0 && request.remove != 0 => {}
         Some(in_flight) if in_flight.adding_node == 0 || request.remove != in_flight.adding_node => {
-            return Err(change_in_progress(txn, &group, in_flight));
+            return Err(change_in_progress(batch, &group, in_flight));
         }
         Some(in_flight) if request.add == 0 => {
-            let next = reverse_change(txn, &group, in_flight)?;
-            txn.put_group(next);
+            let next = reverse_change(batch, &group, in_flight)?;
+            batch.put_group(next);
             return Ok(CommandOutput::default());
         }
         _ => {}
     }
-    check_add(txn, &group, request)?;
+    check_add(batch, &group, request)?;
     check_remove(&group, request)?;
     let mut next = group;
-    let new = ReplicaChange { first_new_member: txn.counters.next_member, ..ReplicaChange::default() };
+    let new = ReplicaChange { first_new_member: batch.counters.next_member, ..ReplicaChange::default() };
     let ReplicaChange { removing: mut removals, first_new_member, .. } = next.change.take().unwrap_or(new);
     removals.extend(next.replicas.extract_if(.., |replica| replica.node == request.remove));
-    if let Some(disk) = txn.registry.node(request.add).map(|node| node.disk) {
-        next.replicas.push(txn.allocate_member(request.add, disk));
+    if let Some(disk) = batch.registry.node(request.add).map(|node| node.disk) {
+        next.replicas.push(batch.allocate_member(request.add, disk));
     }
-    let revision = txn.counters.revision + 1;
+    let revision = batch.counters.revision + 1;
     let cause = ChangeCause::try_from(request.cause).unwrap_or(ChangeCause::Requested).into();
     next.change = Some(ReplicaChange {
         revision,
@@ -84,19 +87,19 @@ pub(crate) fn change_replicas(txn: &mut CtrlerTxn<'_, '_, '_>, request: &ChangeR
         removing: removals,
         first_new_member,
     });
-    txn.put_group(next);
+    batch.put_group(next);
     Ok(CommandOutput::default())
 }
 
 /// Ends a group's replica change if the reported voters match the desired replicas. A stale or mismatching
 /// report is ignored.
 pub(crate) fn finish_replica_change(
-    txn: &mut CtrlerTxn<'_, '_, '_>,
+    batch: &mut CtrlerWriteBatch<'_, '_, '_>,
     report: &FinishReplicaChange,
 ) -> CommandResult {
     let is_same_incarnation =
         |group: &&GroupRecord| (group.gid, group.incarnation) == (report.gid, report.incarnation);
-    let Some(group) = txn.registry.groups.iter().find(is_same_incarnation) else {
+    let Some(group) = batch.registry.groups.iter().find(is_same_incarnation) else {
         return Ok(CommandOutput::default());
     };
     let expected: BTreeSet<u64> = group.replicas.iter().map(|replica| replica.member).collect();
@@ -104,23 +107,23 @@ pub(crate) fn finish_replica_change(
     let is_current = group.change.as_ref().is_some_and(|change| report.revision >= change.revision);
     if is_current && expected == found {
         let done = GroupRecord { change: None, ..group.clone() };
-        txn.put_group(done);
+        batch.put_group(done);
     }
     Ok(CommandOutput::default())
 }
 
 /// Marks a node as drained, or clears the mark. The scheduler then moves a drained node's replicas away.
-pub(crate) fn drain(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Drain) -> CommandResult {
+pub(crate) fn drain(batch: &mut CtrlerWriteBatch<'_, '_, '_>, request: &Drain) -> CommandResult {
     let unknown =
         || Refusal::not_found(format!("node: {} never registered; see flotilla ctl nodes", request.node));
-    let known = txn.registry.node(request.node).ok_or_else(unknown)?.clone();
+    let known = batch.registry.node(request.node).ok_or_else(unknown)?.clone();
     if known.drained != request.undo {
         return Ok(CommandOutput::default());
     }
     if !request.undo {
-        check_drainable(txn, request.node)?;
+        check_drainable(batch, request.node)?;
     }
-    txn.put_node(NodeRecord { drained: !request.undo, ..known });
+    batch.put_node(NodeRecord { drained: !request.undo, ..known });
     Ok(CommandOutput::default())
 }
 

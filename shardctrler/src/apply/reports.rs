@@ -20,24 +20,24 @@ use crate::api::command::Report;
 use crate::api::{GroupRecord, GroupState};
 use crate::gc;
 use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
-use crate::txn::CtrlerTxn;
+use crate::write_batch::CtrlerWriteBatch;
 
 /// Records a group's progress. Progress never regresses, and a report from another incarnation is ignored.
-pub(crate) fn report(txn: &mut CtrlerTxn<'_, '_, '_>, report: &Report) -> CommandResult {
-    let latest = txn.counters.config;
+pub(crate) fn report(batch: &mut CtrlerWriteBatch<'_, '_, '_>, report: &Report) -> CommandResult {
+    let latest = batch.counters.config;
     ensure(report.settled <= latest, || {
         format!("settled: config {} does not exist yet, the latest is {latest}", report.settled)
     })?;
     let unknown = || Refusal::not_found(format!("gid: there is no group {}", report.gid));
-    let current = txn.registry.group(report.gid).ok_or_else(unknown)?;
+    let current = batch.registry.group(report.gid).ok_or_else(unknown)?;
     // The controller's own group settles no configs, and Bootstrap already marked it as initialised.
     if report.gid == 0 || current.incarnation != report.incarnation {
         return Ok(CommandOutput::default());
     }
-    let next = apply_report(current, report, txn.counters.revision + 1);
+    let next = apply_report(current, report, batch.counters.revision + 1);
     if next != *current {
-        txn.put_group(next);
-        gc::run(txn);
+        batch.put_group(next);
+        gc::run(batch);
     }
     Ok(CommandOutput::default())
 }

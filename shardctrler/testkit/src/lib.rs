@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use flotilla_shardctrler::api::command::{Bootstrap, Command, Kind, Register};
 use flotilla_shardctrler::api::{GroupState, Registry, Replica};
 use flotilla_shardctrler::{Code, ConfigLookup, Options, Query, QueryResult, Response, ShardCtrler};
-use flotilla_types::{ConfigNum, Engine, MemEngine, ShardConfig, StateMachine, Txn, Wire};
+use flotilla_types::{ConfigNum, Engine, IndexedWriteBatch, MemEngine, ShardConfig, StateMachine, Wire};
 
 /// The id of the test cluster.
 pub const CLUSTER: &str = "0123456789abcdef0123456789abcdef";
@@ -67,10 +67,10 @@ impl TestCtrler {
     fn write(&mut self, command: &Command) -> Response {
         let command = Command::decode_from(command.to_bytes()).expect("an encoded command decodes");
         let view = self.engine.view();
-        let mut txn = Txn::new(&view);
+        let mut writes = IndexedWriteBatch::new(&view);
         let response =
-            self.state_machine.apply(&mut txn, command).expect("the in-memory engine does not fail");
-        self.engine.write(txn.into_batch()).expect("the in-memory engine does not fail");
+            self.state_machine.apply(&mut writes, command).expect("the in-memory engine does not fail");
+        self.engine.write(writes.into_batch()).expect("the in-memory engine does not fail");
         response
     }
 

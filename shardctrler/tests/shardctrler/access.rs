@@ -13,7 +13,7 @@ use flotilla_shardctrler::api::recovery::{Begin, Recover, Step};
 use flotilla_shardctrler::api::{AccessRules, RecoveredGroup, Recovery, RecoveryAction};
 use flotilla_shardctrler::{Code, Options, RECOVERY_STEP, Response, ShardCtrler};
 use flotilla_shardctrler_testkit::TestCtrler;
-use flotilla_types::{Engine, StateMachine, Txn};
+use flotilla_types::{Engine, IndexedWriteBatch, StateMachine};
 
 /// A controller with one settled group.
 struct Cluster(TestCtrler);
@@ -92,9 +92,9 @@ impl Cluster {
         };
         let kind = Some(Kind::Recover(Recover { step: Some(Step::Begin(Box::new(begin))) }));
         let view = ctrler.engine.view();
-        let mut txn = Txn::new(&view);
-        let response = ctrler.state_machine.apply(&mut txn, Command { request_id: 0, now_ms: 1, kind });
-        ctrler.engine.write(txn.into_batch()).expect("a write");
+        let mut writes = IndexedWriteBatch::new(&view);
+        let response = ctrler.state_machine.apply(&mut writes, Command { request_id: 0, now_ms: 1, kind });
+        ctrler.engine.write(writes.into_batch()).expect("a write");
         let reopened = ShardCtrler::open(&Options::default(), &ctrler.engine.view()).expect("valid rows");
         assert_eq!(reopened.access(), ctrler.state_machine.access());
         response.expect("a response")

@@ -10,8 +10,8 @@ use std::ops::Range;
 use super::{delete_events, put_event};
 use crate::api::Chunk;
 use crate::api::feed::{Event, FeedState};
-use crate::shard_txn::ShardTxn;
 use crate::state::Phase;
+use crate::write_batch::ShardWriteBatch;
 
 /// Checks that the events of `chunk` are consecutive, and lie between its two cursors.
 pub(crate) fn check_moved_events(chunk: &Chunk) -> Result<(), &'static str> {
@@ -24,7 +24,7 @@ pub(crate) fn check_moved_events(chunk: &Chunk) -> Result<(), &'static str> {
     if is_valid { Ok(()) } else { Err("its events are not consecutive or not between its cursors") }
 }
 
-impl ShardTxn<'_, '_> {
+impl ShardWriteBatch<'_, '_> {
     /// Stores the events of a chunk that has passed [`check_moved_events`].
     pub(crate) fn install_events(&mut self, events: &[Event]) {
         let (Some(first), Some(last)) = (events.first(), events.last()) else { return };

@@ -34,16 +34,16 @@ mod read;
 
 use std::ops::Range;
 
-use flotilla_types::{ShardId, Txn, Wire};
+use flotilla_types::{IndexedWriteBatch, ShardId, Wire};
 
 pub(crate) use self::install::check_moved_events;
 pub(crate) use self::read::read_events;
 use crate::api::feed::{Event, FeedState, RenewFeeds};
 use crate::api::{Code, Reply};
 use crate::rows::{KeySpace, RowKey, ShardPrefix};
-use crate::shard_txn::ShardTxn;
 use crate::state::ShardState;
 use crate::state_machine::{ShardKv, ok_reply};
+use crate::write_batch::ShardWriteBatch;
 
 /// The number of discarded events that each new event deletes. The deletion keeps up unless the number of
 /// events per segment falls by this factor.
@@ -85,7 +85,7 @@ impl ShardKv {
         })
     }
 
-    pub(crate) fn renew_feeds(&mut self, rows: &mut Txn<'_>, renewal: RenewFeeds) -> Reply {
+    pub(crate) fn renew_feeds(&mut self, rows: &mut IndexedWriteBatch<'_>, renewal: RenewFeeds) -> Reply {
         let RenewFeeds { shards, now_ms, keep_ms, keep_bytes } = renewal;
         if keep_ms == 0 || keep_bytes == 0 || shards.len() > self.options.shards as usize {
             let message = "a feed's keep_ms and keep_bytes must be greater than 0, and no shard may repeat";
@@ -112,12 +112,12 @@ impl ShardKv {
     }
 
     /// Ends all feeds without taking versions. Only for a group whose shards have never been written to.
-    pub(crate) fn discard_feeds(&mut self, rows: &mut Txn<'_>) {
+    pub(crate) fn discard_feeds(&mut self, rows: &mut IndexedWriteBatch<'_>) {
         let watched = self.shards.iter().filter(|(_, state)| state.feed.is_some());
         for shard in watched.map(|(shard, _)| shard).collect::<Vec<_>>() {
-            let mut txn = self.begin_txn(rows, shard);
-            txn.discard_feed();
-            let state = txn.state;
+            let mut batch = self.shard_batch(rows, shard);
+            batch.discard_feed();
+            let state = batch.state;
             self.store_shard(rows, shard, state);
         }
     }
@@ -140,7 +140,7 @@ impl ShardState {
     }
 }
 
-impl ShardTxn<'_, '_> {
+impl ShardWriteBatch<'_, '_> {
     /// Returns whether the shard has a feed, so that every change needs a version and an event.
     pub(crate) fn is_watched(&self) -> bool {
         self.state.feed.is_some()
@@ -206,7 +206,7 @@ fn key_after(prefix: ShardPrefix, previous: u64) -> Vec<u8> {
     }
 }
 
-fn put_event(rows: &mut Txn<'_>, prefix: ShardPrefix, event: &Event) {
+fn put_event(rows: &mut IndexedWriteBatch<'_>, prefix: ShardPrefix, event: &Event) {
     rows.put(RowKey::Event { prefix, version: event.version }.encode(), event.to_bytes());
 }
 
@@ -214,7 +214,7 @@ fn put_event(rows: &mut Txn<'_>, prefix: ShardPrefix, event: &Event) {
 ///
 /// A range delete is safe in the middle of an apply batch, because `apply` never reads an event and later
 /// commands write only higher versions.
-fn delete_events(rows: &mut Txn<'_>, prefix: ShardPrefix, positions: Range<u64>) {
+fn delete_events(rows: &mut IndexedWriteBatch<'_>, prefix: ShardPrefix, positions: Range<u64>) {
     if positions.end.saturating_sub(positions.start) > POINT_DELETES_MAX {
         rows.discard_and_delete_range(key_after(prefix, positions.start), key_after(prefix, positions.end));
     } else {
@@ -222,6 +222,6 @@ fn delete_events(rows: &mut Txn<'_>, prefix: ShardPrefix, positions: Range<u64>)
     }
 }
 
-fn delete_each_event(rows: &mut Txn<'_>, prefix: ShardPrefix, positions: Range<u64>) {
+fn delete_each_event(rows: &mut IndexedWriteBatch<'_>, prefix: ShardPrefix, positions: Range<u64>) {
     positions.for_each(|previous| rows.delete(key_after(prefix, previous)));
 }

@@ -11,11 +11,11 @@ use crate::api::op::Kind;
 use crate::api::txn::Evaluation;
 use crate::api::{Code, Op, Reply, Txn};
 use crate::options::KvLimits;
-use crate::shard_txn::ShardTxn;
 use crate::validate::ValidatedCommit;
+use crate::write_batch::ShardWriteBatch;
 use crate::write_stager::{INTEGER_BYTES_MAX, StagedWrite, WriteStager};
 
-impl ShardTxn<'_, '_> {
+impl ShardWriteBatch<'_, '_> {
     /// Executes a transaction within this shard, or this shard's part of the one that `commit` commits.
     /// Returns the reply to the whole transaction and, unless that is a refusal, the effects on this shard.
     pub(crate) fn stage_txn(

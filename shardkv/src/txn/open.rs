@@ -13,10 +13,10 @@ use crate::api::op::Kind;
 use crate::api::txn::{AttemptId, Decision, Inquire, Intent, IntentId, LockConflict, Verdict};
 use crate::api::{Code, FinalShardState, IntentStatus, LockMode, Reply, Txn};
 use crate::rows::{KeySpace, RowKey};
-use crate::shard_txn::ShardTxn;
 use crate::state::ShardState;
 use crate::state_machine::ShardKv;
 use crate::validate::validate_part;
+use crate::write_batch::ShardWriteBatch;
 
 /// The intents and decisions of one shard.
 #[derive(Clone, PartialEq, Debug, Default)]
@@ -166,35 +166,37 @@ impl ShardKv {
     }
 
     /// Stores an intent, and takes its locks.
-    pub(super) fn put_intent(&mut self, txn: &mut ShardTxn<'_, '_>, intent: Intent) {
+    pub(super) fn put_intent(&mut self, batch: &mut ShardWriteBatch<'_, '_>, intent: Intent) {
         let stored = intent.to_bytes();
-        txn.rows.put(RowKey::Intent { prefix: txn.prefix(), number: intent.number }.encode(), stored.clone());
+        batch
+            .rows
+            .put(RowKey::Intent { prefix: batch.prefix(), number: intent.number }.encode(), stored.clone());
         // The keys and values of `intent` are slices of a log entry, which they would keep in memory.
         let intent = Intent::decode_from(stored).unwrap_or(intent);
-        self.change_txns(txn, |open| open.add_intent(intent));
+        self.change_txns(batch, |open| open.add_intent(intent));
     }
 
     /// Deletes an intent, and releases its locks.
-    pub(super) fn delete_intent(&mut self, txn: &mut ShardTxn<'_, '_>, number: u64) {
-        txn.rows.delete(RowKey::Intent { prefix: txn.prefix(), number }.encode());
-        self.change_txns(txn, |open| open.remove_intent(number));
+    pub(super) fn delete_intent(&mut self, batch: &mut ShardWriteBatch<'_, '_>, number: u64) {
+        batch.rows.delete(RowKey::Intent { prefix: batch.prefix(), number }.encode());
+        self.change_txns(batch, |open| open.remove_intent(number));
     }
 
-    pub(super) fn put_decision(&mut self, txn: &mut ShardTxn<'_, '_>, decision: Decision) {
-        txn.rows.put(decision_key(txn, decision.attempt), decision.to_bytes());
-        self.change_txns(txn, |open| drop(open.decisions.insert(decision.attempt, Arc::new(decision))));
+    pub(super) fn put_decision(&mut self, batch: &mut ShardWriteBatch<'_, '_>, decision: Decision) {
+        batch.rows.put(decision_key(batch, decision.attempt), decision.to_bytes());
+        self.change_txns(batch, |open| drop(open.decisions.insert(decision.attempt, Arc::new(decision))));
     }
 
-    pub(super) fn delete_decision(&mut self, txn: &mut ShardTxn<'_, '_>, attempt: AttemptId) {
-        txn.rows.delete(decision_key(txn, attempt));
-        self.change_txns(txn, |open| drop(open.decisions.remove(&attempt)));
+    pub(super) fn delete_decision(&mut self, batch: &mut ShardWriteBatch<'_, '_>, attempt: AttemptId) {
+        batch.rows.delete(decision_key(batch, attempt));
+        self.change_txns(batch, |open| drop(open.decisions.remove(&attempt)));
     }
 
     // The shard's entry is removed when a state with no `txn_rows` is stored.
-    fn change_txns(&mut self, txn: &mut ShardTxn<'_, '_>, change: impl FnOnce(&mut OpenTxns)) {
-        let open = Arc::make_mut(Arc::make_mut(&mut self.open_txns).entry(txn.shard).or_default());
+    fn change_txns(&mut self, batch: &mut ShardWriteBatch<'_, '_>, change: impl FnOnce(&mut OpenTxns)) {
+        let open = Arc::make_mut(Arc::make_mut(&mut self.open_txns).entry(batch.shard).or_default());
         change(open);
-        txn.state.txn_rows = (open.intents.len() + open.decisions.len()) as u64;
+        batch.state.txn_rows = (open.intents.len() + open.decisions.len()) as u64;
     }
 
     /// Reads a shard's intents and decisions into memory, when the state machine is opened.
@@ -228,16 +230,16 @@ impl ShardKv {
     }
 
     /// Installs the transaction state of a final chunk that has passed [`check_moved_txns`].
-    pub(crate) fn import_txns(&mut self, txn: &mut ShardTxn<'_, '_>, last: &FinalShardState) {
-        txn.state.prepares = txn.state.prepares.max(last.prepares);
-        txn.state.txn_epoch = txn.state.txn_epoch.max(last.txn_epoch);
-        txn.state.removed = txn.state.removed.max(last.removed);
-        last.intents.iter().for_each(|intent| self.put_intent(txn, intent.clone()));
-        last.decisions.iter().for_each(|decision| self.put_decision(txn, decision.clone()));
+    pub(crate) fn import_txns(&mut self, batch: &mut ShardWriteBatch<'_, '_>, last: &FinalShardState) {
+        batch.state.prepares = batch.state.prepares.max(last.prepares);
+        batch.state.txn_epoch = batch.state.txn_epoch.max(last.txn_epoch);
+        batch.state.removed = batch.state.removed.max(last.removed);
+        last.intents.iter().for_each(|intent| self.put_intent(batch, intent.clone()));
+        last.decisions.iter().for_each(|decision| self.put_decision(batch, decision.clone()));
     }
 }
 
-impl ShardTxn<'_, '_> {
+impl ShardWriteBatch<'_, '_> {
     /// Returns the refusal of a command that needs a key which `intent` has locked.
     pub(crate) fn key_locked(&self, intent: &Intent) -> Reply {
         let message = format!(
@@ -261,6 +263,6 @@ pub(crate) fn check_moved_txns(last: &FinalShardState, shard: u32, shards: u32) 
     if is_valid { Ok(()) } else { Err("an intent or a decision is invalid") }
 }
 
-fn decision_key(txn: &ShardTxn<'_, '_>, attempt: AttemptId) -> Vec<u8> {
-    RowKey::Decision { prefix: txn.prefix(), epoch: attempt.epoch, nonce: attempt.nonce }.encode()
+fn decision_key(batch: &ShardWriteBatch<'_, '_>, attempt: AttemptId) -> Vec<u8> {
+    RowKey::Decision { prefix: batch.prefix(), epoch: attempt.epoch, nonce: attempt.nonce }.encode()
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use flotilla_types::mutants::{self, Mutant};
-use flotilla_types::{EngineError, ShardId};
+use flotilla_types::{EngineError, IndexedWriteBatch, ShardId};
 use prost::Message;
 
 use super::{OpenTxns, retry_later};
@@ -12,15 +12,15 @@ use crate::api::command::TxnResult;
 use crate::api::op::Kind;
 use crate::api::txn::{Finish, Intent, Prepare, Verdict, Vote};
 use crate::api::{Code, Op, Reply, Response};
-use crate::shard_txn::ShardTxn;
 use crate::state_machine::ShardKv;
 use crate::validate::validate_part;
+use crate::write_batch::ShardWriteBatch;
 use crate::write_stager::{StagedWrite, WriteStager};
 
 impl ShardKv {
     pub(crate) fn prepare(
         &mut self,
-        rows: &mut flotilla_types::Txn<'_>,
+        rows: &mut IndexedWriteBatch<'_>,
         prepare: Prepare,
     ) -> Result<Response, EngineError> {
         let shard = ShardId(prepare.shard);
@@ -28,17 +28,17 @@ impl ShardKv {
         {
             return Ok(refusal.into());
         }
-        let mut txn = self.begin_txn(rows, shard);
+        let mut batch = self.shard_batch(rows, shard);
         let mut intents = self.served_txns(shard).into_iter().flat_map(|open| open.intents.values());
-        let vote = match (txn.refuse_if_entry_is_full(), intents.find(|it| it.attempt == prepare.attempt)) {
+        let vote = match (batch.refuse_if_entry_is_full(), intents.find(|it| it.attempt == prepare.attempt)) {
             (Some(refusal), _) => Err(refusal),
             (None, Some(intent)) if intent.part != prepare.part => {
                 Err(Reply::refused(Code::Invalid, "the attempt has already prepared other operations"))
             }
             (None, Some(intent)) => {
-                Ok(txn.at_time_of(intent, |txn| txn.vote(&WriteStager::new(txn), intent))?)
+                Ok(batch.at_time_of(intent, |batch| batch.vote(&WriteStager::new(batch), intent))?)
             }
-            (None, None) => self.prepare_new(txn, prepare)?,
+            (None, None) => self.prepare_new(batch, prepare)?,
         };
         Ok(match vote {
             Ok(vote) => Response {
@@ -61,25 +61,26 @@ impl ShardKv {
 
     fn prepare_new(
         &mut self,
-        mut txn: ShardTxn<'_, '_>,
+        mut batch: ShardWriteBatch<'_, '_>,
         prepare: Prepare,
     ) -> Result<Result<Vote, Reply>, EngineError> {
-        if let Some(blocker) = self.served_txns(txn.shard).and_then(|open| open.txn_blocker(&prepare.part)) {
-            return Ok(Err(txn.key_locked(blocker)));
+        if let Some(blocker) = self.served_txns(batch.shard).and_then(|open| open.txn_blocker(&prepare.part))
+        {
+            return Ok(Err(batch.key_locked(blocker)));
         }
-        txn.advance_time(prepare.now_ms);
-        let mut stager = WriteStager::new(&txn);
-        if let Some(refusal) = txn.load_keys(&mut stager, prepare.part.keys())? {
+        batch.advance_time(prepare.now_ms);
+        let mut stager = WriteStager::new(&batch);
+        if let Some(refusal) = batch.load_keys(&mut stager, prepare.part.keys())? {
             return Ok(Err(refusal));
         }
-        let intent = txn.new_intent(&mut stager, prepare)?;
-        if let Some(refusal) = self.refuse_if_too_many_intents(txn.shard, &intent) {
+        let intent = batch.new_intent(&mut stager, prepare)?;
+        if let Some(refusal) = self.refuse_if_too_many_intents(batch.shard, &intent) {
             return Ok(Err(refusal));
         }
-        let vote = txn.vote(&stager, &intent)?;
-        txn.state.prepares = intent.number;
-        self.put_intent(&mut txn, intent);
-        self.store_shard_deferred(txn.shard, txn.state);
+        let vote = batch.vote(&stager, &intent)?;
+        batch.state.prepares = intent.number;
+        self.put_intent(&mut batch, intent);
+        self.store_shard_deferred(batch.shard, batch.state);
         Ok(Ok(vote))
     }
 
@@ -107,7 +108,7 @@ impl ShardKv {
 
     pub(crate) fn finish(
         &mut self,
-        rows: &mut flotilla_types::Txn<'_>,
+        rows: &mut IndexedWriteBatch<'_>,
         finish: Finish,
     ) -> Result<Reply, EngineError> {
         let shard = ShardId(finish.shard);
@@ -117,7 +118,7 @@ impl ShardKv {
         if finish.resolutions.iter().any(|resolution| resolution.verdict() == Verdict::Undecided) {
             return Ok(self.with_gid(Reply::refused(Code::Invalid, "an intent to finish has no verdict")));
         }
-        let mut txn = self.begin_txn(rows, shard);
+        let mut batch = self.shard_batch(rows, shard);
         for resolution in finish.resolutions {
             let intent = self.served_txns(shard).and_then(|open| open.intents.get(&resolution.number));
             let Some(intent) = intent.filter(|it| it.attempt == resolution.attempt).map(Arc::clone) else {
@@ -125,25 +126,25 @@ impl ShardKv {
             };
             if resolution.verdict() != Verdict::Abort {
                 let ops = intent.part.branch(resolution.verdict() == Verdict::Then);
-                if let Some(staged) = txn.at_time_of(&intent, |txn| txn.stage_writes(ops))? {
-                    staged.commit_with(&mut txn, !mutants::is_injected(Mutant::FinishWritesNoEvents))?;
+                if let Some(staged) = batch.at_time_of(&intent, |batch| batch.stage_writes(ops))? {
+                    staged.commit_with(&mut batch, !mutants::is_injected(Mutant::FinishWritesNoEvents))?;
                 }
             }
             // `Expire` may have skipped the locked keys.
-            txn.lower_next_expiry(intent.next_expiry_ms);
-            self.delete_intent(&mut txn, intent.number);
+            batch.lower_next_expiry(intent.next_expiry_ms);
+            self.delete_intent(&mut batch, intent.number);
         }
         for attempt in finish.forget {
             if self.decision(shard, attempt).is_some() {
-                self.delete_decision(&mut txn, attempt);
+                self.delete_decision(&mut batch, attempt);
             }
         }
-        self.store_shard_deferred(shard, txn.state);
+        self.store_shard_deferred(shard, batch.state);
         Ok(self.served_reply(shard, Reply::ok()))
     }
 }
 
-impl ShardTxn<'_, '_> {
+impl ShardWriteBatch<'_, '_> {
     fn new_intent(
         &self,
         stager: &mut WriteStager<'_, '_, '_>,

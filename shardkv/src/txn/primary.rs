@@ -10,9 +10,9 @@ use crate::api::command::{TxnResult, Write};
 use crate::api::txn::{AttemptId, Commit, Decision, Evaluation, Inquire, Verdict, Vote};
 use crate::api::{Code, QueryResult, Reply, Response, Txn};
 use crate::options::KvLimits;
-use crate::shard_txn::ShardTxn;
 use crate::state_machine::ShardKv;
 use crate::validate::{ValidatedCommit, validate_request};
+use crate::write_batch::ShardWriteBatch;
 
 /// Returns the [`Commit`] of an attempt from the votes of all its participants, in any order.
 ///
@@ -58,13 +58,13 @@ impl ShardKv {
     /// Stores the decision of a commit that has been applied with `reply`.
     pub(crate) fn record_decision(
         &mut self,
-        txn: &mut ShardTxn<'_, '_>,
+        batch: &mut ShardWriteBatch<'_, '_>,
         commit: &ValidatedCommit,
         reply: &Reply,
     ) {
         let verdict = if reply.code() == Code::Ok { Verdict::Then } else { Verdict::Else };
         let intents = commit.votes.iter().map(|vote| vote.intent).collect();
-        self.put_decision(txn, Decision { attempt: commit.attempt, verdict: verdict.into(), intents });
+        self.put_decision(batch, Decision { attempt: commit.attempt, verdict: verdict.into(), intents });
     }
 
     pub(crate) fn inquire(&mut self, inquire: Inquire) -> Response {
@@ -91,7 +91,7 @@ impl ShardKv {
     }
 }
 
-impl ShardTxn<'_, '_> {
+impl ShardWriteBatch<'_, '_> {
     /// Returns a refusal unless `attempt` may commit now. `open` are the shard's open transactions.
     pub(crate) fn refuse_commit(&self, attempt: AttemptId, open: Option<&OpenTxns>) -> Option<Reply> {
         let (shard, epoch, max) = (self.shard, self.state.txn_epoch, self.limits.decisions_max);

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use flotilla_types::{EngineError, Reader, ShardId};
+use flotilla_types::{EngineError, IndexedWriteBatch, Reader, ShardId};
 
 use crate::api::txn::{Condition, ReadVote};
 use crate::api::{Code, Compare, LockMode, QueryResult, Reply, Txn};
@@ -29,17 +29,18 @@ impl ShardKv {
             return Ok(QueryResult::Locked(intent.conflict(shard)));
         }
         // The overlay is dropped, and so is the state. Its time is the leader's, by which TTLs are reported.
-        let mut overlay = flotilla_types::Txn::new(rows);
-        let mut txn = self.begin_txn(&mut overlay, shard);
-        txn.advance_time(self.read_time_ms(now_ms));
-        let mut stager = WriteStager::new(&txn);
-        if let Some(refusal) = txn.load_keys(&mut stager, part.keys())? {
+        let mut overlay = IndexedWriteBatch::new(rows);
+        let mut batch = self.shard_batch(&mut overlay, shard);
+        batch.advance_time(self.read_time_ms(now_ms));
+        let mut stager = WriteStager::new(&batch);
+        if let Some(refusal) = batch.load_keys(&mut stager, part.keys())? {
             return Ok(QueryResult::Reply(self.served_reply(shard, refusal)));
         }
         let (state, mut unchanged) = (self.state(shard), Vec::new());
         for key in part.keys().collect::<BTreeSet<_>>() {
             let found = stager.stored_row(key)?;
-            let condition = match found.map(|row| (visibility(row, state.time_ms, txn.state.time_ms), row)) {
+            let condition = match found.map(|row| (visibility(row, state.time_ms, batch.state.time_ms), row))
+            {
                 Some((Visibility::NeedsTick, _)) => return Ok(QueryResult::NeedsTick(vec![shard])),
                 Some((Visibility::Live, row)) => Condition::Version(row.version),
                 Some((Visibility::Expired, _)) | None => Condition::AbsentSince(state.counter),
@@ -47,7 +48,7 @@ impl ShardKv {
             unchanged.push(Compare { key: key.clone(), condition: Some(condition) });
         }
         let compares_hold = stager.all_hold(part)?;
-        let mut evaluation = txn.evaluate(&stager, part, compares_hold, state.counter)?;
+        let mut evaluation = batch.evaluate(&stager, part, compares_hold, state.counter)?;
         for reply in [&mut evaluation.then_reply, &mut evaluation.else_reply] {
             *reply = self.served_reply(shard, std::mem::take(reply));
         }

@@ -11,7 +11,8 @@ use flotilla_shardkv_testkit::cluster::{append, atomic, cas, delete, get, put};
 use flotilla_shardkv_testkit::steps::txn_of;
 use flotilla_types::limits::{TXN_OPS_MAX, VALUE_BYTES_MAX};
 use flotilla_types::{
-    Bytes, ConfigNum, Engine, GroupId, MemEngine, ShardConfig, ShardId, StateMachine, Txn, shard_of_key,
+    Bytes, ConfigNum, Engine, GroupId, IndexedWriteBatch, MemEngine, ShardConfig, ShardId, StateMachine,
+    shard_of_key,
 };
 
 const NOW_MS: u64 = 1_000_000;
@@ -45,16 +46,16 @@ impl Group {
     /// Applies log entries as one apply batch.
     fn apply_entries(&mut self, entries: Vec<Vec<Kind>>) -> Vec<Reply> {
         let view = self.engine.view();
-        let (mut txn, mut replies) = (Txn::new(&view), Vec::new());
+        let (mut writes, mut replies) = (IndexedWriteBatch::new(&view), Vec::new());
         for entry in entries {
-            txn.begin_entry();
+            writes.begin_entry();
             for kind in entry {
-                let response = self.kv.apply(&mut txn, Command { kind: Some(kind) });
+                let response = self.kv.apply(&mut writes, Command { kind: Some(kind) });
                 replies.extend(response.expect("MemEngine is infallible").reply);
             }
         }
-        self.kv.finish_batch(&mut txn);
-        self.engine.write(txn.into_batch()).expect("MemEngine is infallible");
+        self.kv.finish_batch(&mut writes);
+        self.engine.write(writes.into_batch()).expect("MemEngine is infallible");
         replies
     }
 

@@ -16,8 +16,8 @@ use flotilla_shardkv::{Action, Options, ShardKv};
 use flotilla_shardkv_testkit::cluster::{self, Replica};
 use flotilla_types::engine::KvPairs;
 use flotilla_types::{
-    ConfigNum, Engine, EngineError, GroupId, PerformanceHints, Reader, ShardConfig, ShardId, StateMachine,
-    Txn,
+    ConfigNum, Engine, EngineError, GroupId, IndexedWriteBatch, PerformanceHints, Reader, ShardConfig,
+    ShardId, StateMachine,
 };
 
 const NOW_MS: u64 = 1_000_000;
@@ -38,14 +38,14 @@ struct CopyStats {
 // Applies the commands as one apply batch.
 fn apply(replica: &mut Replica, kinds: impl IntoIterator<Item = Kind>) {
     let view = replica.engine.view();
-    let mut txn = Txn::new(&view);
+    let mut writes = IndexedWriteBatch::new(&view);
     for kind in kinds {
         let response =
-            replica.kv.apply(&mut txn, Command { kind: Some(kind) }).expect("MemEngine is infallible");
+            replica.kv.apply(&mut writes, Command { kind: Some(kind) }).expect("MemEngine is infallible");
         assert_eq!(response.reply.expect("a reply").code(), Code::Ok);
     }
-    replica.kv.finish_batch(&mut txn);
-    let batch = txn.into_batch();
+    replica.kv.finish_batch(&mut writes);
+    let batch = writes.into_batch();
     drop(view);
     replica.engine.write(batch).expect("MemEngine is infallible");
 }
@@ -277,7 +277,11 @@ fn chunk_that_reads_many_keys_is_marked_as_blocking() {
         let insert = Command { kind: Some(Kind::InsertShards(chunk)) };
         let view = target.engine.view();
         let reader = RecordingReader(&view, RefCell::default());
-        target.kv.clone().apply(&mut Txn::new(&reader), insert.clone()).expect("MemEngine is infallible");
+        target
+            .kv
+            .clone()
+            .apply(&mut IndexedWriteBatch::new(&reader), insert.clone())
+            .expect("MemEngine is infallible");
         let (may_block, read) = (ShardKv::may_block(&insert), reader.1.into_inner());
         assert!(may_block || read.len() < 32, "a non-blocking chunk read {} rows", read.len());
         blocking.push(may_block);

@@ -20,8 +20,8 @@ use flotilla_shardkv_testkit::cluster::{
     Replica, append, atomic, cas, delete, expire, get, invariants, put, put_until,
 };
 use flotilla_types::{
-    ConfigNum, Engine, GroupId, PerformanceHints, ShardConfig, ShardId, StateMachine, Txn, WriteBatch,
-    WriteOp, shard_of_key,
+    ConfigNum, Engine, GroupId, IndexedWriteBatch, PerformanceHints, ShardConfig, ShardId, StateMachine,
+    WriteBatch, WriteOp, shard_of_key,
 };
 use proptest::prelude::*;
 
@@ -130,7 +130,7 @@ impl Shard {
 /// Applies `commands` in one apply batch, and returns what it wrote.
 fn apply_together(replica: &mut Replica, commands: Vec<Kind>) -> Vec<WriteOp> {
     let view = replica.engine.view();
-    let mut rows = Txn::new(&view);
+    let mut rows = IndexedWriteBatch::new(&view);
     for kind in commands {
         replica.kv.apply(&mut rows, Command { kind: Some(kind) }).expect("MemEngine is infallible");
     }

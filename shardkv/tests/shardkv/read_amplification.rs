@@ -12,7 +12,8 @@ use flotilla_shardkv::{Options, ShardKv};
 use flotilla_shardkv_testkit::cluster;
 use flotilla_types::engine::{KvPairs, MemReader};
 use flotilla_types::{
-    Bytes, ConfigNum, Engine, EngineError, GroupId, MemEngine, Reader, ShardConfig, StateMachine, Txn,
+    Bytes, ConfigNum, Engine, EngineError, GroupId, IndexedWriteBatch, MemEngine, Reader, ShardConfig,
+    StateMachine,
 };
 
 /// A reader that counts point reads and scanned rows.
@@ -48,13 +49,13 @@ fn apply_batch_traced(
     kinds: impl Iterator<Item = Kind>,
 ) -> (u64, Vec<u8>) {
     let view = CountingReader { view: engine.view(), rows: Cell::new(0), start: RefCell::default() };
-    let mut txn = Txn::new(&view);
+    let mut writes = IndexedWriteBatch::new(&view);
     for kind in kinds {
-        let response = kv.apply(&mut txn, Command { kind: Some(kind) }).expect("MemEngine is infallible");
+        let response = kv.apply(&mut writes, Command { kind: Some(kind) }).expect("MemEngine is infallible");
         assert_eq!(response.reply.expect("a reply").code(), Code::Ok);
     }
-    kv.finish_batch(&mut txn);
-    let batch = txn.into_batch();
+    kv.finish_batch(&mut writes);
+    let batch = writes.into_batch();
     let seen = (view.rows.get(), view.start.take());
     drop(view);
     engine.write(batch).expect("MemEngine is infallible");

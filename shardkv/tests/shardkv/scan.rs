@@ -11,8 +11,8 @@ use flotilla_shardkv::{Options, ShardKv};
 use flotilla_shardkv_testkit::cluster::put;
 use flotilla_types::engine::{KvPairs, MemReader};
 use flotilla_types::{
-    Bytes, ConfigNum, Engine, EngineError, GroupId, MemEngine, Reader, ShardConfig, ShardId, StateMachine,
-    Txn, shard_of_key,
+    Bytes, ConfigNum, Engine, EngineError, GroupId, IndexedWriteBatch, MemEngine, Reader, ShardConfig,
+    ShardId, StateMachine, shard_of_key,
 };
 use proptest::prelude::*;
 
@@ -56,12 +56,12 @@ impl Group {
 
     fn apply(&mut self, kind: Kind) -> Code {
         let view = self.engine.view();
-        let mut txn = Txn::new(&view);
-        txn.begin_entry();
+        let mut writes = IndexedWriteBatch::new(&view);
+        writes.begin_entry();
         let response =
-            self.kv.apply(&mut txn, Command { kind: Some(kind) }).expect("MemEngine is infallible");
-        self.kv.finish_batch(&mut txn);
-        let batch = txn.into_batch();
+            self.kv.apply(&mut writes, Command { kind: Some(kind) }).expect("MemEngine is infallible");
+        self.kv.finish_batch(&mut writes);
+        let batch = writes.into_batch();
         drop(view);
         self.engine.write(batch).expect("MemEngine is infallible");
         response.reply.expect("a reply").code()

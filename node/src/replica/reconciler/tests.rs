@@ -7,8 +7,8 @@ use flotilla_env::Environment;
 use flotilla_raft_store::{Group, GroupOptions, Peer, ReplicaId, Role, Store, StoreOptions};
 use flotilla_types::engine::Reader;
 use flotilla_types::{
-    ClusterId, ConfigNum, EngineError, GroupId, MemberId, NodeId, PerformanceHints, StateMachine, Txn, Wire,
-    WireError,
+    ClusterId, ConfigNum, EngineError, GroupId, IndexedWriteBatch, MemberId, NodeId, PerformanceHints,
+    StateMachine, Wire, WireError,
 };
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -59,7 +59,7 @@ impl StateMachine for Counter {
         Ok(Self(0))
     }
 
-    fn apply(&mut self, _: &mut Txn<'_>, command: Command) -> Result<Command, EngineError> {
+    fn apply(&mut self, _: &mut IndexedWriteBatch<'_>, command: Command) -> Result<Command, EngineError> {
         match command {
             Command::Step(from) if from == self.0 => self.0 += 1,
             Command::Step(_) => {}

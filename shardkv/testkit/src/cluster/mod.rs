@@ -15,8 +15,8 @@ use flotilla_shardkv::api::{
 };
 use flotilla_shardkv::{Action, Options, Outcome, ShardKv};
 use flotilla_types::{
-    Engine, GroupId, MemEngine, PerformanceHints, Reader, ShardConfig, ShardId, StateMachine, Txn, Wire,
-    WriteBatch, shard_of_key,
+    Engine, GroupId, IndexedWriteBatch, MemEngine, PerformanceHints, Reader, ShardConfig, ShardId,
+    StateMachine, Wire, WriteBatch, shard_of_key,
 };
 
 /// One replica: a state machine and its in-memory engine.
@@ -52,15 +52,15 @@ impl Replica {
         let command = sideloaded.as_ref().map_or(command, |sideloaded| &sideloaded.command);
         let command = Command::decode_from(command.to_bytes()).expect("an encoded command decodes");
         let view = self.engine.view();
-        let mut txn = Txn::new(&view);
+        let mut writes = IndexedWriteBatch::new(&view);
         if sideloaded.is_some() {
-            txn.offer_sideloaded();
+            writes.offer_sideloaded();
         }
         let before = self.kv.clone();
-        let response = self.kv.apply(&mut txn, command).expect("MemEngine is infallible");
-        self.kv.finish_batch(&mut txn);
+        let response = self.kv.apply(&mut writes, command).expect("MemEngine is infallible");
+        self.kv.finish_batch(&mut writes);
         if let Some(sideloaded) = sideloaded
-            && let Some(prefix) = txn.accepted_sideload_prefix()
+            && let Some(prefix) = writes.accepted_sideload_prefix()
         {
             assert!(
                 sideloaded.pairs.iter().all(|(key, _)| key.starts_with(prefix)),
@@ -68,7 +68,7 @@ impl Replica {
             );
             self.ingest(&before, sideloaded.pairs);
         }
-        self.engine.write(txn.into_batch()).expect("MemEngine is infallible");
+        self.engine.write(writes.into_batch()).expect("MemEngine is infallible");
         response
     }
 

@@ -117,7 +117,7 @@ fn full_log_entry_refuses_prepare_but_not_finish() {
 
     let replica = &mut fixture.serving(0).leader;
     let view = replica.engine.view();
-    let mut rows = flotilla_types::Txn::new(&view);
+    let mut rows = flotilla_types::IndexedWriteBatch::new(&view);
     rows.charge(1500);
     let codes = entry.map(|kind| {
         let response = replica.kv.apply(&mut rows, Command { kind: Some(kind) });

@@ -14,8 +14,8 @@ use flotilla_raft_store::{
 };
 use flotilla_types::engine::Reader;
 use flotilla_types::{
-    ClusterId, ConfigNum, EngineError, GroupId, MemberId, NodeId, StateMachine, Txn, Wire, WireError,
-    WriteBatch,
+    ClusterId, ConfigNum, EngineError, GroupId, IndexedWriteBatch, MemberId, NodeId, StateMachine, Wire,
+    WireError, WriteBatch,
 };
 
 use super::{DiskFaults, FileKind, SimDisk};
@@ -58,9 +58,9 @@ impl StateMachine for ListStateMachine {
         Ok(Self(count))
     }
 
-    fn apply(&mut self, txn: &mut Txn<'_>, command: Item) -> Result<Item, EngineError> {
+    fn apply(&mut self, writes: &mut IndexedWriteBatch<'_>, command: Item) -> Result<Item, EngineError> {
         // Keys that start with a zero byte are reserved for raft-store.
-        txn.put((1 << 56 | self.0).to_be_bytes().to_vec(), command.0.clone());
+        writes.put((1 << 56 | self.0).to_be_bytes().to_vec(), command.0.clone());
         self.0 += 1;
         Ok(command)
     }

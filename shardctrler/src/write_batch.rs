@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use flotilla_cloud_migration::{Backups, Job, RestoreRecord};
 use flotilla_types::engine::prefix_end;
-use flotilla_types::{EngineError, Reader, ShardConfig, Txn, Wire};
+use flotilla_types::{EngineError, IndexedWriteBatch, Reader, ShardConfig, Wire};
 
 use crate::api::command::Bootstrap;
 use crate::api::{
@@ -18,14 +18,14 @@ use crate::state_machine::{ShardCtrler, read};
 const RECOVERIES_MAX: usize = 100;
 
 /// The changes of one command. Dereferences to the state, which includes the changes made so far.
-pub(crate) struct CtrlerTxn<'s, 'r, 'v> {
+pub(crate) struct CtrlerWriteBatch<'s, 'r, 'v> {
     state: &'s mut ShardCtrler,
-    rows: &'r mut Txn<'v>,
+    rows: &'r mut IndexedWriteBatch<'v>,
     initial_counters: Counters,
     registry_changed: bool,
 }
 
-impl std::ops::Deref for CtrlerTxn<'_, '_, '_> {
+impl std::ops::Deref for CtrlerWriteBatch<'_, '_, '_> {
     type Target = ShardCtrler;
 
     fn deref(&self) -> &ShardCtrler {
@@ -33,8 +33,8 @@ impl std::ops::Deref for CtrlerTxn<'_, '_, '_> {
     }
 }
 
-impl<'s, 'r, 'v> CtrlerTxn<'s, 'r, 'v> {
-    pub(crate) fn new(state: &'s mut ShardCtrler, rows: &'r mut Txn<'v>) -> Self {
+impl<'s, 'r, 'v> CtrlerWriteBatch<'s, 'r, 'v> {
+    pub(crate) fn new(state: &'s mut ShardCtrler, rows: &'r mut IndexedWriteBatch<'v>) -> Self {
         let initial_counters = state.counters;
         Self { state, rows, initial_counters, registry_changed: false }
     }
@@ -280,7 +280,7 @@ impl<'s, 'r, 'v> CtrlerTxn<'s, 'r, 'v> {
     }
 
     /// Returns the rows, including the pending writes of this command and of earlier ones in the apply batch.
-    pub(crate) fn rows(&self) -> &Txn<'v> {
+    pub(crate) fn rows(&self) -> &IndexedWriteBatch<'v> {
         self.rows
     }
 

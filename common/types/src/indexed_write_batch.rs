@@ -15,7 +15,7 @@ use crate::engine::{EngineError, KvPair, KvPairs, Reader, WriteBatch};
 
 /// The pending writes of one apply batch, on top of a read snapshot. Reads see pending point writes, but not
 /// pending range deletes.
-pub struct Txn<'a> {
+pub struct IndexedWriteBatch<'a> {
     base: &'a dyn Reader,
     /// The pending point writes in insertion order; `None` is a delete. The hash is used only for lookups, so
     /// its random seed cannot make replicas diverge.
@@ -38,7 +38,7 @@ enum SideloadState {
     Accepted(Bytes),
 }
 
-impl<'a> Txn<'a> {
+impl<'a> IndexedWriteBatch<'a> {
     /// Returns an empty overlay on top of `base`.
     pub fn new(base: &'a dyn Reader) -> Self {
         Self {
@@ -61,7 +61,8 @@ impl<'a> Txn<'a> {
         self.entry_bytes.set(self.entry_bytes.get().saturating_add(bytes));
     }
 
-    /// Returns the work that the commands of the current log entry have [charged](Txn::charge) so far.
+    /// Returns the work that the commands of the current log entry have [charged](IndexedWriteBatch::charge)
+    /// so far.
     pub fn entry_bytes(&self) -> usize {
         self.entry_bytes.get()
     }
@@ -129,8 +130,8 @@ impl<'a> Txn<'a> {
         self.range_deletes.push((start.into(), end.into()));
     }
 
-    /// Like [`Txn::defer_delete_range`], but also discards the pending point writes in the range. No later
-    /// command of the batch may read or write those keys.
+    /// Like [`IndexedWriteBatch::defer_delete_range`], but also discards the pending point writes in the
+    /// range. No later command of the batch may read or write those keys.
     pub fn discard_and_delete_range(&mut self, start: impl Into<Bytes>, end: impl Into<Bytes>) {
         let (start, end) = (start.into(), end.into());
         self.writes.retain(|key, _| *key < start || *key >= end);
@@ -166,8 +167,8 @@ impl<'a> Txn<'a> {
     }
 }
 
-// A `Txn` is a `Reader`, so `apply` and `query` can share their read code.
-impl Reader for Txn<'_> {
+// An `IndexedWriteBatch` is a `Reader`, so `apply` and `query` can share their read code.
+impl Reader for IndexedWriteBatch<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         match self.writes.get(key) {
             Some(written) => Ok(written.clone()),
@@ -238,26 +239,26 @@ mod tests {
         }
         engine.write(first).expect("MemEngine cannot fail");
         let view = engine.view();
-        let mut txn = Txn::new(&view);
-        txn.put("b", "new");
-        txn.put("c", "new");
-        txn.delete("e");
-        txn.put("f", "new");
-        let rows: Vec<_> = txn.scan(b"a", b"").map(|row| row.expect("MemEngine cannot fail").0).collect();
-        assert_eq!(rows, ["a", "b", "c", "f"]);
-        assert_eq!(txn.get(b"c").expect("MemEngine cannot fail").expect("present"), "new");
-        assert_eq!(txn.get(b"e").expect("MemEngine cannot fail"), None);
-        engine.write(txn.into_batch()).expect("MemEngine cannot fail");
+        let mut rows = IndexedWriteBatch::new(&view);
+        rows.put("b", "new");
+        rows.put("c", "new");
+        rows.delete("e");
+        rows.put("f", "new");
+        let values: Vec<_> = rows.scan(b"a", b"").map(|row| row.expect("MemEngine cannot fail").0).collect();
+        assert_eq!(values, ["a", "b", "c", "f"]);
+        assert_eq!(rows.get(b"c").expect("MemEngine cannot fail").expect("present"), "new");
+        assert_eq!(rows.get(b"e").expect("MemEngine cannot fail"), None);
+        engine.write(rows.into_batch()).expect("MemEngine cannot fail");
         assert_eq!(engine.view().scan(b"", b"").count(), 4);
     }
 
     #[test]
     fn batch_has_each_key_once_in_insertion_order() {
         let view = MemEngine::default().view();
-        let mut txn = Txn::new(&view);
+        let mut rows = IndexedWriteBatch::new(&view);
         let keys: Vec<Bytes> = (0..100u8).rev().map(|key| Bytes::from(vec![key])).collect();
-        keys.iter().chain(&keys).for_each(|key| txn.put(key.clone(), "value"));
+        keys.iter().chain(&keys).for_each(|key| rows.put(key.clone(), "value"));
         let put = |key: &Bytes| WriteOp::Put { key: key.clone(), value: "value".into() };
-        assert_eq!(txn.into_batch().ops, keys.iter().map(put).collect::<Vec<_>>());
+        assert_eq!(rows.into_batch().ops, keys.iter().map(put).collect::<Vec<_>>());
     }
 }

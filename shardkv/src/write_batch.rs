@@ -2,7 +2,7 @@
 //! their indexes and the shard's counts exact. The change log is written in `changelog`.
 
 use bytes::Bytes;
-use flotilla_types::{ClientId, EngineError, Reader, ShardId, Txn};
+use flotilla_types::{ClientId, EngineError, IndexedWriteBatch, Reader, ShardId};
 
 use crate::api::{SideloadedRows, WriteId};
 use crate::options::KvLimits;
@@ -10,9 +10,9 @@ use crate::rows::{KeySpace, RowKey, ShardPrefix};
 use crate::state::ShardState;
 use crate::values::{DataRow, SessionRow, or_corrupt};
 
-/// The changes of one command to one shard: a working copy of its state, and the apply batch's transaction.
-pub(crate) struct ShardTxn<'w, 't> {
-    pub(crate) rows: &'w mut Txn<'t>,
+/// The changes of one command to one shard: a working copy of its state, and the apply batch's writes.
+pub(crate) struct ShardWriteBatch<'w, 't> {
+    pub(crate) rows: &'w mut IndexedWriteBatch<'t>,
     pub(crate) shard: ShardId,
     pub(crate) state: ShardState,
     /// Whether the command carries a timestamp. A leader that does not trust its clock sends none.
@@ -63,7 +63,7 @@ pub(crate) fn bucket_end(bucket: u64) -> u64 {
     (bucket << BUCKET_BITS) | ((1 << BUCKET_BITS) - 1)
 }
 
-impl ShardTxn<'_, '_> {
+impl ShardWriteBatch<'_, '_> {
     pub(crate) fn prefix(&self) -> ShardPrefix {
         self.state.prefix(self.shard)
     }
