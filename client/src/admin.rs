@@ -15,10 +15,10 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::BACKOFF;
+use crate::attempt::{AttemptOutcome, redirect_to_leader};
 use crate::client::{Client, deadline_after};
 use crate::context::ClientContext;
 use crate::controller::{self, QueryCall};
-use crate::decision::{RetryDecision, redirect_to_leader};
 use crate::endpoint_error::{EndpointError, EndpointErrorKind};
 use crate::error::ClientError;
 use crate::retry::{ATTEMPT_TIMEOUT, AttemptTarget, CallOptions, Route};
@@ -464,19 +464,25 @@ impl RetryableRequest for PlanJoinCall {
         "the placement of new groups".to_owned()
     }
 
-    async fn attempt(&self, context: &ClientContext, target: &AttemptTarget) -> RetryDecision<Vec<NewGroup>> {
+    async fn attempt(
+        &self,
+        context: &ClientContext,
+        target: &AttemptTarget,
+    ) -> AttemptOutcome<Vec<NewGroup>> {
         let send = async || {
             let mut client = context.connections.ctrl(&target.address)?;
             rpc(target, client.plan_join(context.connections.request(self.0, target.remaining()))).await
         };
         match send().await {
             Ok(PlanJoinResponse { leader: Some(leader), .. }) => redirect_to_leader(leader),
-            Ok(PlanJoinResponse { refusal, groups, .. }) if refusal.is_empty() => RetryDecision::Done(groups),
-            Ok(response) => RetryDecision::AdminRefused { code: Code::Refused, message: response.refusal },
-            Err(failure) if failure.kind == EndpointErrorKind::Malformed => {
-                RetryDecision::AdminRefused { code: Code::Invalid, message: failure.detail }
+            Ok(PlanJoinResponse { refusal, groups, .. }) if refusal.is_empty() => {
+                AttemptOutcome::Done(groups)
             }
-            Err(failure) => RetryDecision::Failed(failure),
+            Ok(response) => AttemptOutcome::AdminRefused { code: Code::Refused, message: response.refusal },
+            Err(failure) if failure.kind == EndpointErrorKind::Malformed => {
+                AttemptOutcome::AdminRefused { code: Code::Invalid, message: failure.detail }
+            }
+            Err(failure) => AttemptOutcome::Failed(failure),
         }
     }
 }
@@ -497,7 +503,7 @@ impl RetryableRequest for PlanRebalanceCall {
         &self,
         context: &ClientContext,
         target: &AttemptTarget,
-    ) -> RetryDecision<PlanRebalanceResponse> {
+    ) -> AttemptOutcome<PlanRebalanceResponse> {
         let send = async || {
             let mut client = context.connections.ctrl(&target.address)?;
             rpc(target, client.plan_rebalance(context.connections.request(self.request, target.remaining())))
@@ -505,8 +511,8 @@ impl RetryableRequest for PlanRebalanceCall {
         };
         match send().await {
             Ok(PlanRebalanceResponse { leader: Some(leader), .. }) => redirect_to_leader(leader),
-            Ok(response) => RetryDecision::Done(response),
-            Err(failure) => RetryDecision::Failed(failure),
+            Ok(response) => AttemptOutcome::Done(response),
+            Err(failure) => AttemptOutcome::Failed(failure),
         }
     }
 }
@@ -525,7 +531,7 @@ impl RetryableRequest for SchedulerStatusCall {
         &self,
         context: &ClientContext,
         target: &AttemptTarget,
-    ) -> RetryDecision<GetSchedulerStatusResponse> {
+    ) -> AttemptOutcome<GetSchedulerStatusResponse> {
         let send = async || {
             let mut client = context.connections.ctrl(&target.address)?;
             rpc(
@@ -538,8 +544,8 @@ impl RetryableRequest for SchedulerStatusCall {
         };
         match send().await {
             Ok(GetSchedulerStatusResponse { leader: Some(leader), .. }) => redirect_to_leader(leader),
-            Ok(response) => RetryDecision::Done(response),
-            Err(failure) => RetryDecision::Failed(failure),
+            Ok(response) => AttemptOutcome::Done(response),
+            Err(failure) => AttemptOutcome::Failed(failure),
         }
     }
 }
@@ -573,37 +579,37 @@ impl RetryableRequest for AdminCall {
         }
     }
 
-    async fn attempt(&self, context: &ClientContext, target: &AttemptTarget) -> RetryDecision<Response> {
+    async fn attempt(&self, context: &ClientContext, target: &AttemptTarget) -> AttemptOutcome<Response> {
         let reply = match self.send(context, target).await {
             Ok(response) => response,
             Err(failure) if failure.kind == EndpointErrorKind::Malformed => {
-                return RetryDecision::AdminRefused { code: Code::Invalid, message: failure.detail };
+                return AttemptOutcome::AdminRefused { code: Code::Invalid, message: failure.detail };
             }
-            Err(failure) => return RetryDecision::Failed(failure),
+            Err(failure) => return AttemptOutcome::Failed(failure),
         };
         if let Some(leader) = reply.leader {
             context.topology.set_controllers(&leader.controllers);
             return redirect_to_leader(leader);
         }
         let Some(response) = reply.response else {
-            return RetryDecision::Unknown {
+            return AttemptOutcome::Unknown {
                 reason: "the reply has neither a result nor a leader".to_owned(),
             };
         };
         match response.code() {
-            Code::Unspecified => RetryDecision::unknown_code(response.code),
-            Code::Ok => RetryDecision::Done(response),
+            Code::Unspecified => AttemptOutcome::unknown_code(response.code),
+            Code::Ok => AttemptOutcome::Done(response),
             // This refusal is definite even after a lost attempt. The retry has `maybe_duplicate` set, so the
             // controller caches the refusal and also refuses the lost attempt if it arrives late.
-            Code::Refused if matches!(self.op, AdminOp::Lock(_)) => RetryDecision::Done(response),
+            Code::Refused if matches!(self.op, AdminOp::Lock(_)) => AttemptOutcome::Done(response),
             // The admin operation is blocked temporarily, for example by a cloud migration. Retry until the
             // deadline.
-            Code::Paused => RetryDecision::RetryLater {
+            Code::Paused => AttemptOutcome::RetryLater {
                 after: PAUSED_RETRY_DELAY,
                 try_other_replica: false,
                 reason: response.message,
             },
-            code => RetryDecision::AdminRefused { code, message: response.message },
+            code => AttemptOutcome::AdminRefused { code, message: response.message },
         }
     }
 }

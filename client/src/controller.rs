@@ -7,8 +7,8 @@ use flotilla_proto::ctrl_v1::{QueryRequest, QueryResponse, ShardConfig, WatchCon
 use flotilla_types::ShardId;
 use tokio::time::Instant;
 
+use crate::attempt::{AttemptOutcome, redirect_to_leader};
 use crate::context::ClientContext;
-use crate::decision::{RetryDecision, redirect_to_leader};
 use crate::endpoint_error::{EndpointError, EndpointErrorKind};
 use crate::error::ClientError;
 use crate::retry::{ATTEMPT_TIMEOUT, AttemptTarget, CallOptions, Route};
@@ -47,10 +47,14 @@ impl RetryableRequest for QueryCall {
         }
     }
 
-    async fn attempt(&self, context: &ClientContext, target: &AttemptTarget) -> RetryDecision<QueryResponse> {
+    async fn attempt(
+        &self,
+        context: &ClientContext,
+        target: &AttemptTarget,
+    ) -> AttemptOutcome<QueryResponse> {
         match self.send(context, target).await {
             Ok(response) => self.classify(context, target, response),
-            Err(failure) => RetryDecision::Failed(failure),
+            Err(failure) => AttemptOutcome::Failed(failure),
         }
     }
 }
@@ -71,23 +75,23 @@ impl QueryCall {
         context: &ClientContext,
         target: &AttemptTarget,
         response: QueryResponse,
-    ) -> RetryDecision<QueryResponse> {
+    ) -> AttemptOutcome<QueryResponse> {
         if let Some(leader) = response.leader {
             context.topology.set_controllers(&leader.controllers);
             return redirect_to_leader(leader);
         }
         if self.request.known.is_some() && response.registry.is_none() {
-            return RetryDecision::Done(response);
+            return AttemptOutcome::Done(response);
         }
         let bootstrapped = response.registry.as_ref().is_some_and(|registry| !registry.cluster.is_empty());
         if self.request.registry && !bootstrapped {
             let reason = "the cluster is not initialised yet; if it is new, run flotilla init".to_owned();
-            return RetryDecision::RetryLater { after: Duration::ZERO, try_other_replica: true, reason };
+            return AttemptOutcome::RetryLater { after: Duration::ZERO, try_other_replica: true, reason };
         }
         let cluster_check = response.registry.as_ref().map_or(Ok(()), |it| context.check_cluster(it));
         match cluster_check {
-            Ok(()) => RetryDecision::Done(response),
-            Err(detail) => RetryDecision::Failed(EndpointError::unsent(
+            Ok(()) => AttemptOutcome::Done(response),
+            Err(detail) => AttemptOutcome::Failed(EndpointError::unsent(
                 &target.address,
                 EndpointErrorKind::WrongCluster,
                 detail,

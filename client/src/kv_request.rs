@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Code, CommandRequest, Consistency, IdempotencyKey, Op, Reply, WriteId};
 
+use crate::attempt::{AttemptOutcome, classify_reply};
 use crate::clock::SessionClock;
 use crate::context::ClientContext;
-use crate::decision::{RetryDecision, classify_reply};
 use crate::endpoint_error::EndpointError;
 use crate::retry::AttemptTarget;
 use crate::retry_loop::RetryableRequest;
@@ -32,16 +32,16 @@ impl RetryableRequest for CommandCall<'_> {
         describe(&self.op)
     }
 
-    async fn attempt(&self, context: &ClientContext, target: &AttemptTarget) -> RetryDecision<Reply> {
+    async fn attempt(&self, context: &ClientContext, target: &AttemptTarget) -> AttemptOutcome<Reply> {
         match self.send(context, target).await {
-            Ok(reply) if reply.is_outcome() && !self.is_complete(&reply) => RetryDecision::Unknown {
+            Ok(reply) if reply.is_outcome() && !self.is_complete(&reply) => AttemptOutcome::Unknown {
                 reason: "the reply is missing the result of an operation".to_owned(),
             },
             Ok(reply) => {
                 self.sync_clock(&reply);
                 classify_reply(reply)
             }
-            Err(failure) => RetryDecision::Failed(failure),
+            Err(failure) => AttemptOutcome::Failed(failure),
         }
     }
 }

@@ -111,7 +111,7 @@
 //!
 //! * `client`, `counters`, `ttl`, `scan`, `txn`, `transact`, `watch`, `admin`, `users`, `lock` and `status`
 //!   implement the public operations.
-//! * `retry_loop` and `retry` run the retry loop, and `decision` classifies replies for it.
+//! * `retry_loop` and `retry` run the retry loop, and `attempt` classifies replies for it.
 //! * `stream` and `inflight` multiplex operations over one gRPC stream per node; `connections` creates the
 //!   gRPC clients.
 //! * `topology` caches the config, the registry and each group's leader, and `topology_updates` keeps the
@@ -125,6 +125,7 @@
 //! so the client is deterministic in a simulation.
 
 mod admin;
+mod attempt;
 mod client;
 mod clock;
 mod concurrency_limits;
@@ -133,7 +134,6 @@ mod context;
 mod controller;
 mod copies;
 mod counters;
-mod decision;
 mod discovery;
 mod endpoint_error;
 mod error;

@@ -100,8 +100,8 @@ impl Prober {
         };
         // An endpoint of another bootstrap may not be in the registry, but clients would still use it.
         for endpoint in &probed {
-            let is_stray = endpoint.status.as_ref().is_ok_and(|it| is_other_bootstrap(it, &view.registry));
-            if is_stray && view.nodes.iter().all(|node| node.address != endpoint.address) {
+            let is_foreign = endpoint.status.as_ref().is_ok_and(|it| is_other_bootstrap(it, &view.registry));
+            if is_foreign && view.nodes.iter().all(|node| node.address != endpoint.address) {
                 view.nodes.push(endpoint.clone());
             }
         }

@@ -8,9 +8,9 @@ use flotilla_types::{GroupId, ShardId};
 use futures::stream::{self, StreamExt};
 
 use crate::admin::Admin;
+use crate::attempt::{AttemptOutcome, classify_reply, redirect_to_leader};
 use crate::context::ClientContext;
 use crate::controller;
-use crate::decision::{RetryDecision, classify_reply, redirect_to_leader};
 use crate::error::ClientError;
 use crate::retry::{AttemptTarget, CallOptions};
 use crate::retry_loop::{RetryableRequest, call_with_retry, rpc};
@@ -68,7 +68,7 @@ impl RetryableRequest for ControllerCall {
         "the clock reset".to_owned()
     }
 
-    async fn attempt(&self, context: &ClientContext, target: &AttemptTarget) -> RetryDecision<Duration> {
+    async fn attempt(&self, context: &ClientContext, target: &AttemptTarget) -> AttemptOutcome<Duration> {
         let send = async || {
             let mut client = context.connections.ctrl(&target.address)?;
             let request = ctrl_v1::ResetClockRequest { clock_ms: context.env.clock.now_ms() };
@@ -77,17 +77,17 @@ impl RetryableRequest for ControllerCall {
         let response = match send().await {
             Ok(AdminResponse { leader: Some(leader), .. }) => return redirect_to_leader(leader),
             Ok(AdminResponse { response, .. }) => response.unwrap_or_default(),
-            Err(failure) => return RetryDecision::Failed(failure),
+            Err(failure) => return AttemptOutcome::Failed(failure),
         };
         match response.code() {
-            AdminCode::Unspecified => RetryDecision::unknown_code(response.code),
-            AdminCode::Ok => RetryDecision::Done(Duration::from_millis(response.count)),
-            AdminCode::Paused => RetryDecision::RetryLater {
+            AdminCode::Unspecified => AttemptOutcome::unknown_code(response.code),
+            AdminCode::Ok => AttemptOutcome::Done(Duration::from_millis(response.count)),
+            AdminCode::Paused => AttemptOutcome::RetryLater {
                 after: UNTRUSTED_RETRY_DELAY,
                 try_other_replica: false,
                 reason: response.message,
             },
-            code => RetryDecision::AdminRefused { code, message: response.message },
+            code => AttemptOutcome::AdminRefused { code, message: response.message },
         }
     }
 }
@@ -102,7 +102,7 @@ impl RetryableRequest for ShardCall {
         "the clock reset".to_owned()
     }
 
-    async fn attempt(&self, context: &ClientContext, target: &AttemptTarget) -> RetryDecision<Duration> {
+    async fn attempt(&self, context: &ClientContext, target: &AttemptTarget) -> AttemptOutcome<Duration> {
         let send = async || {
             let mut client = context.connections.kv(&target.address)?;
             let clock_ms = context.env.clock.now_ms();
@@ -111,10 +111,10 @@ impl RetryableRequest for ShardCall {
         };
         match send().await {
             Ok(response) => match response.refusal {
-                None => RetryDecision::Done(Duration::from_millis(response.ahead_ms)),
+                None => AttemptOutcome::Done(Duration::from_millis(response.ahead_ms)),
                 Some(refusal) => classify_reply(refusal).cast_refusal(),
             },
-            Err(failure) => RetryDecision::Failed(failure),
+            Err(failure) => AttemptOutcome::Failed(failure),
         }
     }
 }

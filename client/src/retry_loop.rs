@@ -8,8 +8,8 @@ use futures::FutureExt;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Response, Status};
 
+use crate::attempt::AttemptOutcome;
 use crate::context::ClientContext;
-use crate::decision::RetryDecision;
 use crate::endpoint_error::{EndpointError, EndpointErrorKind};
 use crate::error::ClientError;
 use crate::retry::{AttemptTarget, CallOptions, RetryState};
@@ -28,7 +28,7 @@ pub(crate) trait RetryableRequest: Sync {
         &self,
         context: &ClientContext,
         target: &AttemptTarget,
-    ) -> impl Future<Output = RetryDecision<Self::Response>> + Send;
+    ) -> impl Future<Output = AttemptOutcome<Self::Response>> + Send;
 }
 
 /// Retries `request` until it succeeds, is refused or reaches the deadline in `options`.
@@ -39,8 +39,8 @@ pub(crate) async fn call_with_retry<E: RetryableRequest>(
 ) -> Result<E::Response, ClientError> {
     let mut retry = RetryState::new(context, options);
     while let Some(target) = retry.next_target().await {
-        let decision = request.attempt(context, &target).await;
-        if let Some(result) = retry.on_decision(&target, decision, &|| request.describe()) {
+        let outcome = request.attempt(context, &target).await;
+        if let Some(result) = retry.on_outcome(&target, outcome, &|| request.describe()) {
             return result;
         }
     }

@@ -22,10 +22,10 @@ use flotilla_types::{Bytes, ShardId, shard_of_key};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use tokio::time::Instant;
 
+use crate::attempt::{AttemptOutcome, classify_reply};
 use crate::client::Client;
 use crate::context::ClientContext;
 use crate::copies::{self, ShardCopy};
-use crate::decision::{RetryDecision, classify_reply};
 use crate::endpoint_error::EndpointError;
 use crate::error::ClientError;
 use crate::failover::rpc_to_leader;
@@ -545,11 +545,11 @@ impl RetryableRequest for ScanPageCall {
         format!("the scan of shard {}", self.shard)
     }
 
-    async fn attempt(&self, context: &ClientContext, target: &AttemptTarget) -> RetryDecision<Fetched> {
+    async fn attempt(&self, context: &ClientContext, target: &AttemptTarget) -> AttemptOutcome<Fetched> {
         match self.send(context, target).await {
-            Err(failure) => RetryDecision::Failed(failure),
+            Err(failure) => AttemptOutcome::Failed(failure),
             Ok(mut response) => match response.refusal.take().map(classify_reply) {
-                None => RetryDecision::Done((target.gid, response)),
+                None => AttemptOutcome::Done((target.gid, response)),
                 Some(refusal) => refusal.cast_refusal(),
             },
         }

@@ -31,9 +31,9 @@ pub(crate) async fn run(context: ClientContext) {
     let mut backoff = BACKOFF;
     // Start at a random address to spread clients over the controller replicas.
     let first = usize::try_from(context.env.random.below(64)).unwrap_or(0);
-    for turn in first.. {
+    for round in first.. {
         let candidates = context.topology.candidates(0);
-        let address = candidates[turn % candidates.len()].clone();
+        let address = candidates[round % candidates.len()].clone();
         let started = Instant::now();
         if let Err(failure) = read_stream(&context, &address).await {
             tracing::debug!(%failure, "WatchConfig stream failed; reconnecting");

@@ -8,9 +8,9 @@ use flotilla_proto::ctrl_v1::{
 };
 
 use crate::admin::Admin;
+use crate::attempt::{AttemptOutcome, redirect_to_leader};
 use crate::context::ClientContext;
 use crate::controller;
-use crate::decision::{RetryDecision, redirect_to_leader};
 use crate::endpoint_error::EndpointErrorKind;
 use crate::error::ClientError;
 use crate::retry::{AttemptTarget, CallOptions};
@@ -139,7 +139,7 @@ impl RetryableRequest for ChangeCall {
         format!("the request to {}", self.change)
     }
 
-    async fn attempt(&self, context: &ClientContext, target: &AttemptTarget) -> RetryDecision<AccessUpdate> {
+    async fn attempt(&self, context: &ClientContext, target: &AttemptTarget) -> AttemptOutcome<AccessUpdate> {
         let request = ChangeAccessRequest {
             request_id: self.request_id,
             change: Some(self.change.clone().into()),
@@ -154,19 +154,19 @@ impl RetryableRequest for ChangeCall {
             Ok(ChangeAccessResponse { response, enforced, unconfirmed_nodes, .. }) => {
                 let response = response.unwrap_or_default();
                 match response.code() {
-                    Code::Unspecified => RetryDecision::unknown_code(response.code),
-                    Code::Ok => RetryDecision::Done(AccessUpdate {
+                    Code::Unspecified => AttemptOutcome::unknown_code(response.code),
+                    Code::Ok => AttemptOutcome::Done(AccessUpdate {
                         revision: response.token,
                         enforced,
                         unconfirmed_nodes,
                     }),
-                    code => RetryDecision::AdminRefused { code, message: response.message },
+                    code => AttemptOutcome::AdminRefused { code, message: response.message },
                 }
             }
             Err(failure) if failure.kind == EndpointErrorKind::Malformed => {
-                RetryDecision::AdminRefused { code: Code::Invalid, message: failure.detail }
+                AttemptOutcome::AdminRefused { code: Code::Invalid, message: failure.detail }
             }
-            Err(failure) => RetryDecision::Failed(failure),
+            Err(failure) => AttemptOutcome::Failed(failure),
         }
     }
 }
@@ -181,7 +181,7 @@ impl RetryableRequest for GetCall {
         "the query for the users and roles".to_owned()
     }
 
-    async fn attempt(&self, context: &ClientContext, target: &AttemptTarget) -> RetryDecision<AccessReport> {
+    async fn attempt(&self, context: &ClientContext, target: &AttemptTarget) -> AttemptOutcome<AccessReport> {
         let send = async || {
             let mut client = context.connections.ctrl(&target.address)?;
             let request = context.connections.request(GetAccessRequest {}, target.remaining());
@@ -191,10 +191,12 @@ impl RetryableRequest for GetCall {
             Ok(GetAccessResponse { leader: Some(leader), .. }) => redirect_to_leader(leader),
             Ok(GetAccessResponse { rules: Some(rules), enforced, unconfirmed_nodes, .. }) => {
                 let status = AccessUpdate { revision: rules.revision, enforced, unconfirmed_nodes };
-                RetryDecision::Done(AccessReport { rules, status })
+                AttemptOutcome::Done(AccessReport { rules, status })
             }
-            Ok(_) => RetryDecision::Unknown { reason: "the reply has neither rules nor a leader".to_owned() },
-            Err(failure) => RetryDecision::Failed(failure),
+            Ok(_) => {
+                AttemptOutcome::Unknown { reason: "the reply has neither rules nor a leader".to_owned() }
+            }
+            Err(failure) => AttemptOutcome::Failed(failure),
         }
     }
 }

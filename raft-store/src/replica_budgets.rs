@@ -78,8 +78,8 @@ impl ReplicaShare {
             && self.appended_bytes() > limit / self.node.replicas.load(Ordering::Relaxed)
     }
 
-    /// Waits for a turn to apply a large or expensive batch.
-    pub async fn large_apply_turn(&self) -> Option<SemaphorePermit<'_>> {
+    /// Waits for a permit to apply a large or expensive batch.
+    pub async fn large_apply_permit(&self) -> Option<SemaphorePermit<'_>> {
         // The semaphore is never closed.
         self.node.large_applies.acquire().await.ok()
     }

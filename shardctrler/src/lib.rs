@@ -38,7 +38,7 @@
 //!
 //! # Code map
 //!
-//! - `apply` has one module per family of commands. `batch` updates the in-memory state and the rows
+//! - `apply` has one module per family of commands. `write_batch` updates the in-memory state and the rows
 //!   together. `gc` deletes old configs and the records of torn-down groups.
 //! - [`placement`], [`leader_balance`] and [`load_balance`] are pure planners that the scheduler on the
 //!   controller's leader calls. They propose replica changes ([`api::ReplicaChange`]), leader transfers and

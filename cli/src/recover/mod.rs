@@ -182,7 +182,8 @@ fn read_plan(path: &Path) -> Result<Plan> {
 
 async fn apply(global: &GlobalArgs, operator: &Operator, args: ApplyArgs) -> Result<()> {
     let plan = read_plan(&args.plan)?;
-    let known = operator.survey().await.map(|survey| survey.registry.recoveries).unwrap_or_default();
+    let known =
+        operator.inspect_cluster().await.map(|inspection| inspection.registry.recoveries).unwrap_or_default();
     let has_ended =
         |known: &&Recovery| known.plan == plan.recovery.plan && known.phase() > RecoveryPhase::Replicating;
     if let Some(Recovery { id, .. }) = known.iter().find(has_ended) {
@@ -243,19 +244,24 @@ async fn wait_for(global: &GlobalArgs, operator: &Operator, phase: RecoveryPhase
     let progress = Progress::spinner();
     let (mut last_state, mut deadline) = (None, Instant::now());
     loop {
-        let survey = operator.survey().await;
+        let inspection = operator.inspect_cluster().await;
         // Data that is being copied counts as progress, as does any change of the registry.
-        let state = survey.as_ref().map_or((0, 0), |survey| {
-            let logs = survey.nodes.values().flat_map(|node| &node.replicas);
-            let is_refilling =
-                survey.registry.active_recovery().is_some_and(|it| it.phase() == RecoveryPhase::Refilling);
-            (survey.registry.revision, logs.filter(|_| is_refilling).map(|log| log.last_index).sum::<u64>())
+        let state = inspection.as_ref().map_or((0, 0), |inspection| {
+            let logs = inspection.nodes.values().flat_map(|node| &node.replicas);
+            let is_refilling = inspection
+                .registry
+                .active_recovery()
+                .is_some_and(|it| it.phase() == RecoveryPhase::Refilling);
+            (
+                inspection.registry.revision,
+                logs.filter(|_| is_refilling).map(|log| log.last_index).sum::<u64>(),
+            )
         });
         if last_state < Some(state) {
             (last_state, deadline) = (Some(state), Instant::now() + global.timeout);
         }
-        let error = match &survey {
-            Ok(survey) => match (survey.registry.recoveries.last(), survey.controller_leader()) {
+        let error = match &inspection {
+            Ok(inspection) => match (inspection.registry.recoveries.last(), inspection.controller_leader()) {
                 (Some(recovery), Some(_)) if recovery.phase() >= phase => return Ok(recovery.clone()),
                 (None, Some(_)) => return Err(exit::failure("this cluster has never been recovered")),
                 (Some(recovery), Some(leader)) => {

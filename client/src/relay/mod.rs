@@ -213,7 +213,7 @@ impl Paths {
         let mut states = destination.state.subscribe();
         let state = states.wait_for(|state| state.path.is_some()).await.expect("the sender is alive");
         match &state.first_error {
-            Some(status) => Err(CallError(Box::new(ProbeError(status.clone())))),
+            Some(status) => Err(CallError(Box::new(NoPathError(status.clone())))),
             None => Ok(state.path.clone().expect("the search has decided")),
         }
     }
@@ -304,15 +304,15 @@ fn as_connect_error(
 
 /// The transport error of a probe, with its original causes, from which callers classify it.
 #[derive(Debug)]
-struct ProbeError(Status);
+struct NoPathError(Status);
 
-impl std::fmt::Display for ProbeError {
+impl std::fmt::Display for NoPathError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(self.0.message())
     }
 }
 
-impl std::error::Error for ProbeError {
+impl std::error::Error for NoPathError {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         self.0.source()
     }

@@ -27,8 +27,8 @@ use flotilla_types::ShardId;
 use tokio::time::Instant;
 
 use crate::BACKOFF;
+use crate::attempt::AttemptOutcome;
 use crate::context::ClientContext;
-use crate::decision::RetryDecision;
 use crate::endpoint_error::{EndpointError, EndpointErrorKind};
 use crate::error::{ClientError, unreachable_advice};
 use flotilla_env::Backoff;
@@ -166,19 +166,19 @@ impl<'a> RetryState<'a> {
 
     /// Records the outcome of an attempt. Returns the call's result if the call is finished, or `None` to
     /// retry.
-    pub fn on_decision<T>(
+    pub fn on_outcome<T>(
         &mut self,
         target: &AttemptTarget,
-        decision: RetryDecision<T>,
+        outcome: AttemptOutcome<T>,
         operation: &dyn Fn() -> String,
     ) -> Option<Result<T, ClientError>> {
-        match decision {
-            RetryDecision::Done(response) => {
+        match outcome {
+            AttemptOutcome::Done(response) => {
                 self.on_success(target);
                 return Some(Ok(response));
             }
-            RetryDecision::Refused { code: Code::PermissionDenied, message: detail, .. }
-            | RetryDecision::Failed(EndpointError {
+            AttemptOutcome::Refused { code: Code::PermissionDenied, message: detail, .. }
+            | AttemptOutcome::Failed(EndpointError {
                 kind: EndpointErrorKind::Denied,
                 sent: false,
                 detail,
@@ -187,18 +187,18 @@ impl<'a> RetryState<'a> {
                 let denied = ClientError::Denied { endpoint: target.address.to_string(), detail };
                 return Some(Err(self.refusal_error(denied, operation())));
             }
-            RetryDecision::Refused { code, gid, message } => {
+            AttemptOutcome::Refused { code, gid, message } => {
                 let refused = ClientError::Refused { operation: operation(), code, gid, message };
                 return Some(Err(self.refusal_error(refused, operation())));
             }
-            RetryDecision::AdminRefused { code, message } => {
+            AttemptOutcome::AdminRefused { code, message } => {
                 return Some(Err(self.refusal_error(ClientError::Admin { code, message }, operation())));
             }
-            RetryDecision::WrongLeader { hint, reason } => self.on_wrong_leader(target, &hint, reason),
-            RetryDecision::WrongGroup { hint, config, reason } => {
+            AttemptOutcome::WrongLeader { hint, reason } => self.on_wrong_leader(target, &hint, reason),
+            AttemptOutcome::WrongGroup { hint, config, reason } => {
                 self.on_wrong_group(target, &hint, config, reason)
             }
-            RetryDecision::RetryLater { after, try_other_replica, reason } => {
+            AttemptOutcome::RetryLater { after, try_other_replica, reason } => {
                 if try_other_replica {
                     self.context.topology.clear_leader(target.gid, &target.address);
                 }
@@ -206,7 +206,7 @@ impl<'a> RetryState<'a> {
                 self.set_cause(self.last_error.clone());
                 self.end_round(after);
             }
-            RetryDecision::Frozen { after, gid, message } => {
+            AttemptOutcome::Frozen { after, gid, message } => {
                 self.on_response(target, message.clone(), true);
                 if !self.wait_for_thaw(after) {
                     let code = Code::ReadOnly;
@@ -214,17 +214,17 @@ impl<'a> RetryState<'a> {
                     return Some(Err(self.refusal_error(refused, operation())));
                 }
             }
-            RetryDecision::Unknown { reason } => {
+            AttemptOutcome::Unknown { reason } => {
                 self.on_response(target, reason, false);
                 self.outcome_unknown |= self.options.is_write;
                 self.context.topology.clear_leader(target.gid, &target.address);
             }
-            RetryDecision::NoQuorum { hint, is_outcome_unknown, reason } => {
+            AttemptOutcome::NoQuorum { hint, is_outcome_unknown, reason } => {
                 self.outcome_unknown |= is_outcome_unknown && self.options.is_write;
                 self.context.topology.set_no_quorum(target.gid, reason.clone());
                 self.on_wrong_leader(target, &hint, reason);
             }
-            RetryDecision::Failed(failure) => self.on_endpoint_error(target, failure),
+            AttemptOutcome::Failed(failure) => self.on_endpoint_error(target, failure),
         }
         None
     }

@@ -347,7 +347,7 @@ impl Poller {
         }
         if let Some((shard, after)) = self.back_off(&unread, elapsed) {
             let last_error = match changes.remove(&shard).and_then(|changes| changes.refusal) {
-                Some(refusal) => crate::decision::describe_refusal(&refusal),
+                Some(refusal) => crate::attempt::describe_refusal(&refusal),
                 None => "a transaction in the shard has not finished; see `flotilla status`".to_owned(),
             };
             let operation = format!("the watch of shard {shard}");

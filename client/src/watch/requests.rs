@@ -11,9 +11,9 @@ use prost::Message;
 use tokio::time::{Instant, sleep_until};
 
 use super::feed::NextPage;
+use crate::attempt::{AttemptOutcome, classify_reply};
 use crate::client::Client;
 use crate::context::ClientContext;
-use crate::decision::{RetryDecision, classify_reply};
 use crate::endpoint_error::{EndpointError, EndpointErrorKind};
 use crate::error::ClientError;
 use crate::failover::long_poll_to_leader;
@@ -74,7 +74,7 @@ pub(super) async fn poll(
     for position in &call.0.positions {
         let (shard, found) = (ShardId(position.shard), received.remove(&position.shard));
         match found.as_ref().and_then(|found| found.refusal.clone()).map(classify_reply) {
-            Some(RetryDecision::WrongGroup { hint, config, .. }) => {
+            Some(AttemptOutcome::WrongGroup { hint, config, .. }) => {
                 context.topology.clear_serving_group(shard, gid);
                 context.topology.on_redirect(shard, responder, hint.gid, config);
                 if hint.gid != 0 {
@@ -132,16 +132,16 @@ impl RetryableRequest for ChangesCall {
         &self,
         context: &ClientContext,
         target: &AttemptTarget,
-    ) -> RetryDecision<Self::Response> {
+    ) -> AttemptOutcome<Self::Response> {
         let mut response = match self.send(context, target).await {
             Ok(response) => response,
-            Err(failure) => return RetryDecision::Failed(failure),
+            Err(failure) => return AttemptOutcome::Failed(failure),
         };
         let refusals = response.shards.iter().filter_map(|shard| shard.refusal.clone());
         let permanent = refusals
             .filter(|refusal| refusal.code() != Code::Compacted)
             .map(classify_reply)
-            .find(|decision| matches!(decision, RetryDecision::Refused { .. }));
+            .find(|outcome| matches!(outcome, AttemptOutcome::Refused { .. }));
         if let Some(refusal) = response.refusal.take().map(classify_reply).or(permanent) {
             return refusal.cast_refusal();
         }
@@ -150,9 +150,9 @@ impl RetryableRequest for ChangesCall {
         if let Some(kind) = kinds.find(|kind| EventKind::try_from(*kind).is_err()) {
             let detail = format!("it sent an event of the unknown kind {kind}; upgrade this client");
             let failure = EndpointError::unsent(&target.address, EndpointErrorKind::Incompatible, detail);
-            return RetryDecision::Failed(failure);
+            return AttemptOutcome::Failed(failure);
         }
-        RetryDecision::Done((target.gid, response))
+        AttemptOutcome::Done((target.gid, response))
     }
 }
 

@@ -33,7 +33,7 @@ use crate::wire::Wire;
 /// 2. A refusal is a value in the response. `Err` means that the storage failed, and it stops the replica.
 /// 3. `self` mirrors the stored data: after `finish_batch`, `open` returns an equal state machine.
 /// 4. A command holds only fields that every replica knows. A replica that finds an unknown field stops.
-/// 5. `apply` changes nothing but `self` and the transaction. A replica may drop both and apply a command
+/// 5. `apply` changes nothing but `self` and the write batch. A replica may drop both and apply a command
 ///    again.
 ///
 /// Cloning must be cheap. The replica clones the state machine once per apply batch, so that readers keep

@@ -91,7 +91,7 @@ impl FenceChecks {
     async fn ask_other_nodes(&self, round: usize) -> Result<(), NodeError> {
         let registry = self.topology.current().registry;
         let others: Vec<_> = registry.nodes.iter().filter(|it| it.node != self.identity.node.get()).collect();
-        let turn = others.iter().cycle().skip(round * OTHER_NODES_MAX % others.len().max(1));
+        let rotated = others.iter().cycle().skip(round * OTHER_NODES_MAX % others.len().max(1));
         let ask = |address: String| async move {
             let peer = self.client.identify(&address, self.identity.disk.get()).await.ok()?;
             if !peer.initialised || peer.bootstrap != self.topology.bootstrap().id() {
@@ -111,8 +111,10 @@ impl FenceChecks {
             self.topology.update(newer.config, newer.registry);
             None
         };
-        let addresses: Vec<String> =
-            turn.take(others.len().min(OTHER_NODES_MAX)).map(|record| record.peer_address.clone()).collect();
+        let addresses: Vec<String> = rotated
+            .take(others.len().min(OTHER_NODES_MAX))
+            .map(|record| record.peer_address.clone())
+            .collect();
         let reason = join_all(addresses.into_iter().map(ask)).await.into_iter().flatten().next();
         reason.map_or(Ok(()), |reason| Err(NodeError::Fenced { reason }))
     }
@@ -168,7 +170,7 @@ impl FenceChecks {
         if own == 0 {
             return Ok(true);
         }
-        // Stray nodes must not stop a cluster. This node is the odd one if enough of its own controller's
+        // Foreign nodes must not stop a cluster. This node is the odd one if enough of its own controller's
         // nodes are foreign that no quorum remains, or if most of the nodes in `--controllers` are. That list
         // counts only while it is current, because hosts that the controller has left may be used for
         // anything.

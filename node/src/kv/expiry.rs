@@ -1,11 +1,11 @@
 //! Paces the removal of expired keys by all groups that this node leads.
 //!
 //! An expired key is invisible whether or not its row exists, so removing it is never urgent. A shard may
-//! commit an `Expire` command when it gets a turn from either of two sources:
+//! commit an `Expire` command when it gets a permit from either of two sources:
 //!
 //! - The node's base rate, which all shards share in order of arrival. It clears a backlog, such as a million
-//!   keys that expire together, slowly enough that clients do not notice. The next turn waits for the commit
-//!   of the last one, so commands cannot pile up on a slow host.
+//!   keys that expire together, slowly enough that clients do not notice. The next permit waits for the
+//!   commit of the last one, so commands cannot pile up on a slow host.
 //! - The shard's own rate, which is twice the rate at which clients are writing keys with a TTL to it. Expiry
 //!   therefore keeps up with any sustained load, at a cost proportional to that load.
 
@@ -24,9 +24,9 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::replica::reconciler::ActionError;
 
-/// The interval between two turns at the base rate, which makes about 5,000 small keys per second.
+/// The interval between two permits at the base rate, which makes about 5,000 small keys per second.
 const BASE_INTERVAL: Duration = Duration::from_millis(50);
-/// After a turn at the base rate, the node pauses for this multiple of the time that its commit took.
+/// After a permit at the base rate, the node pauses for this multiple of the time that its commit took.
 const PAUSE_FACTOR: u32 = 3;
 /// The longest wait for that commit, and the longest pause. A group without a quorum must not stop others.
 const BASE_INTERVAL_MAX: Duration = Duration::from_secs(1);
@@ -34,12 +34,12 @@ const BASE_INTERVAL_MAX: Duration = Duration::from_secs(1);
 const CATCH_UP_FACTOR: f64 = 2.0;
 /// The time constant of the decaying average of a shard's TTL writes, in seconds.
 const RATE_SECONDS: f64 = 2.0;
-/// The most commands in one turn. A shard that is written faster than it can commit single commands needs
-/// more than one.
-const TURN_COMMANDS_MAX: f64 = 16.0;
-/// The longest time for which a shard's own rate accumulates into one turn.
-const TURN_TIME_MAX: Duration = Duration::from_millis(100);
-/// Keeps the wait for a shard's own turn finite when its rate has decayed to zero.
+/// The most commands under one permit. A shard that is written faster than it can commit single commands
+/// needs more than one.
+const PERMIT_COMMANDS_MAX: f64 = 16.0;
+/// The longest time for which a shard's own rate accumulates into one permit.
+const PERMIT_TIME_MAX: Duration = Duration::from_millis(100);
+/// Keeps the wait for a shard's own permit finite when its rate has decayed to zero.
 const OWN_WAIT_SECONDS_MAX: f64 = 3600.0;
 /// The longest sleep until a shard's next key expires. The wall clock may be stepped meanwhile.
 const EXPIRY_SLEEP_MAX: Duration = Duration::from_secs(30);
@@ -47,17 +47,17 @@ const EXPIRY_SLEEP_MAX: Duration = Duration::from_secs(30);
 /// Paces the `Expire` commands of one node. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct ExpiryPacer {
-    /// The time of the next turn at the base rate.
+    /// The time of the next permit at the base rate.
     base: watch::Sender<Option<Instant>>,
-    /// The queue for that turn.
+    /// The queue for that permit.
     base_queue: Arc<tokio::sync::Mutex<()>>,
-    /// The shard that has had a turn at the base rate, and has not proposed its command yet.
+    /// The shard that has had a permit at the base rate, and has not proposed its command yet.
     base_holder: Arc<Mutex<Option<ShardId>>>,
     /// At most one entry for each shard of the cluster.
     shards: Arc<Mutex<BTreeMap<ShardId, ShardPace>>>,
 }
 
-/// A command at the base rate that is being committed. Dropping it schedules the next turn.
+/// A command at the base rate that is being committed. Dropping it schedules the next permit.
 pub struct BaseCommit {
     base: watch::Sender<Option<Instant>>,
     started: Instant,
@@ -74,7 +74,7 @@ struct ShardPace {
     /// The `Expire` commands per second that the shard's TTL writes called for at `measured_at`.
     rate: f64,
     measured_at: Instant,
-    last_turn: Instant,
+    last_permit: Instant,
 }
 
 impl ShardPace {
@@ -91,15 +91,15 @@ impl ExpiryPacer {
             return;
         }
         let (mut shards, now) = (self.shards.lock(), Instant::now());
-        let pace = shards.entry(shard).or_insert(ShardPace { rate: 0.0, measured_at: now, last_turn: now });
+        let pace = shards.entry(shard).or_insert(ShardPace { rate: 0.0, measured_at: now, last_permit: now });
         (pace.rate, pace.measured_at) = (pace.rate_at(now) + commands / RATE_SECONDS, now);
     }
 
     /// Executes [`Action::Expire`]. It sleeps until the shard's next key expires or the group applies an
-    /// entry, which may bring an earlier one. If the shard then has expired keys, it waits for its turn.
+    /// entry, which may bring an earlier one. If the shard then has expired keys, it waits for its permit.
     ///
     /// # Errors
-    /// Fails if the turn has several commands and they cannot be committed.
+    /// Fails if the permit covers several commands and they cannot be committed.
     pub async fn expire(&self, group: &Group<ShardKv>, shard: ShardId) -> Result<Outcome, ActionError> {
         let (mut raft_state, now_ms) = (group.watch(), group.command_timestamp().await);
         raft_state.mark_unchanged();
@@ -108,8 +108,8 @@ impl ExpiryPacer {
         }
         let due = |now_ms| group.machine().resolve(&Action::Expire { shard }, Outcome::Now(now_ms));
         if due(group.command_timestamp().await).is_some() {
-            // The reconciler commits the turn's last command.
-            let extra = self.turn(shard).await - 1;
+            // The reconciler commits the permit's last command.
+            let extra = self.permit(shard).await - 1;
             if extra > 0
                 && let Some(expire @ Command { kind: Some(command::Kind::Expire(_)) }) =
                     due(group.command_timestamp().await)
@@ -121,20 +121,20 @@ impl ExpiryPacer {
         Ok(Outcome::Now(group.command_timestamp().await))
     }
 
-    /// Reports that the last command of the shard's turn has been proposed. The caller must drop the result
+    /// Reports that the last command of the shard's permit has been proposed. The caller must drop the result
     /// when the proposal completes.
     pub fn on_proposed(&self, shard: ShardId) -> Option<BaseCommit> {
         self.base_holder.lock().take_if(|holder| *holder == shard)?;
         Some(BaseCommit { base: self.base.clone(), started: Instant::now() })
     }
 
-    /// Waits for the shard's turn, and returns how many commands it may commit, which is at least one.
-    async fn turn(&self, shard: ShardId) -> usize {
-        let own_turn = self.shards.lock().get(&shard).map(|pace| {
+    /// Waits for the shard's permit, and returns how many commands it may commit, which is at least one.
+    async fn permit(&self, shard: ShardId) -> usize {
+        let own_permit = self.shards.lock().get(&shard).map(|pace| {
             let seconds = 1.0 / (CATCH_UP_FACTOR * pace.rate_at(Instant::now()));
-            pace.last_turn + Duration::from_secs_f64(seconds.min(OWN_WAIT_SECONDS_MAX))
+            pace.last_permit + Duration::from_secs_f64(seconds.min(OWN_WAIT_SECONDS_MAX))
         });
-        let base_turn = async {
+        let base_permit = async {
             let _first = self.base_queue.lock().await;
             let mut next = self.base.subscribe();
             loop {
@@ -146,15 +146,15 @@ impl ExpiryPacer {
             self.base.send_replace(Some(Instant::now() + BASE_INTERVAL_MAX));
             *self.base_holder.lock() = Some(shard);
         };
-        match own_turn {
-            Some(at) => drop(timeout_at(at, base_turn).await),
-            None => base_turn.await,
+        match own_permit {
+            Some(at) => drop(timeout_at(at, base_permit).await),
+            None => base_permit.await,
         }
         let (mut shards, now) = (self.shards.lock(), Instant::now());
         let Some(pace) = shards.get_mut(&shard) else { return 1 };
-        let waited = (now - std::mem::replace(&mut pace.last_turn, now)).min(TURN_TIME_MAX);
+        let waited = (now - std::mem::replace(&mut pace.last_permit, now)).min(PERMIT_TIME_MAX);
         let commands = CATCH_UP_FACTOR * pace.rate_at(now) * waited.as_secs_f64();
-        commands.round().clamp(1.0, TURN_COMMANDS_MAX) as usize
+        commands.round().clamp(1.0, PERMIT_COMMANDS_MAX) as usize
     }
 }
 
@@ -188,7 +188,7 @@ mod tests {
         let removed = [Cell::new(0), Cell::new(0)];
         let expire = async |shard: u32| {
             loop {
-                let keys = pacer.turn(ShardId(shard)).await * KvLimits::default().expire_keys_max;
+                let keys = pacer.permit(ShardId(shard)).await * KvLimits::default().expire_keys_max;
                 removed[usize::from(shard > 0)].update(|removed| removed + keys as u64);
                 let _commit = pacer.on_proposed(ShardId(shard));
                 sleep(COMMIT_TIME).await;
@@ -215,17 +215,17 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn slow_commit_lengthens_the_pause_but_a_stuck_one_does_not_stop_other_shards() {
         let (pacer, started) = (ExpiryPacer::default(), Instant::now());
-        let next_turn = async |shard| {
-            pacer.turn(ShardId(shard)).await;
+        let next_permit = async |shard| {
+            pacer.permit(ShardId(shard)).await;
             (pacer.on_proposed(ShardId(shard)), started.elapsed().as_millis())
         };
-        let (commit, _) = next_turn(0).await;
+        let (commit, _) = next_permit(0).await;
         let finish_slowly = async {
             sleep(Duration::from_millis(200)).await;
             drop(commit);
         };
-        let ((), (_stuck, second_ms)) = tokio::join!(finish_slowly, next_turn(1));
-        assert_eq!((second_ms, next_turn(2).await.1), (800, 1800));
+        let ((), (_stuck, second_ms)) = tokio::join!(finish_slowly, next_permit(1));
+        assert_eq!((second_ms, next_permit(2).await.1), (800, 1800));
     }
 
     #[tokio::test(start_paused = true)]

@@ -29,7 +29,7 @@ use crate::probe;
 
 /// How often a ticket behind another checks whether it still has to wait.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// For this long, a request looks for the end of an intent after every apply. A normal commit takes less.
+/// For this long, a request checks for the end of an intent after every apply. A normal commit takes less.
 const PROMPT_WAIT: Duration = Duration::from_millis(100);
 /// The pause between its later checks. Thousands of requests may wait for a primary that is unavailable.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -81,7 +81,7 @@ pub(super) struct Ticket {
     /// For a `Prepare`, its shard and attempt.
     prepare: Option<(u32, AttemptId)>,
     wait_deadline: Instant,
-    has_had_turn: bool,
+    has_proceeded: bool,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -138,7 +138,7 @@ impl LockQueue {
             dropped,
             prepare: None,
             wait_deadline,
-            has_had_turn: false,
+            has_proceeded: false,
             _permit,
         })
     }
@@ -170,8 +170,8 @@ impl Ticket {
             let (ahead, conflict) = (self.ticket_ahead(), find_conflict(&group.machine()));
             let is_late = Instant::now() >= self.wait_deadline;
             let is_free = ahead.is_none() && conflict.is_none();
-            let has_turn = is_free || !group.is_leader() || self.has_own_intent(&group.machine());
-            if has_turn && !(is_late && self.has_had_turn) {
+            let may_proceed = is_free || !group.is_leader() || self.has_own_intent(&group.machine());
+            if may_proceed && !(is_late && self.has_proceeded) {
                 break Ok(());
             }
             if is_late {
@@ -187,7 +187,7 @@ impl Ticket {
                 let _ = timeout_at(self.wait_deadline, wait_for_intent(group, conflict.intent)).await;
             }
         };
-        self.has_had_turn = true;
+        self.has_proceeded = true;
         if has_waited {
             self.queue.0.waits.observe(started.elapsed());
         }
@@ -286,14 +286,14 @@ mod tests {
             reader(),
             writer("j".into()),
         ];
-        let mut turns = Vec::new();
+        let mut rounds = Vec::new();
         while !tickets.is_empty() {
             let (ready, waiting): (Vec<_>, _) =
                 tickets.into_iter().partition(|it| it.ticket_ahead().is_none());
             tickets = waiting;
-            turns.push(ready.iter().map(|ticket| ticket.number).collect::<Vec<_>>());
+            rounds.push(ready.iter().map(|ticket| ticket.number).collect::<Vec<_>>());
         }
-        assert_eq!(turns, [vec![1, 2, 8], vec![3, 4], vec![5], vec![6], vec![7]]);
+        assert_eq!(rounds, [vec![1, 2, 8], vec![3, 4], vec![5], vec![6], vec![7]]);
         assert_eq!((queue.tickets(), queue.0.claims.lock().by_key.len()), (0, 0));
     }
 

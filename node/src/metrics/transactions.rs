@@ -1,4 +1,4 @@
-//! The coordinators of transactions, their recovery, and the waits for their locks.
+//! The coordinators of transactions, intent resolution, and the waits for their locks.
 
 use std::fmt;
 
@@ -24,11 +24,11 @@ pub fn encode(page: &mut Page<'_>, transactions: &Transactions) -> fmt::Result {
         "Attempts of read-only transactions to read several shards without locks.",
         reads.map(|(outcome, counter)| (label("outcome", outcome), load(counter))),
     )?;
-    let recovered = [("intent", &counters.recovered_intents), ("decision", &counters.recovered_decisions)];
+    let resolved = [("intent", &counters.resolved_intents), ("decision", &counters.resolved_decisions)];
     page.counters(
         "flotilla_txn_recovered_total",
         "Intents and decisions that this node has resolved in place of their coordinator.",
-        recovered.map(|(kind, counter)| (label("kind", kind), load(counter))),
+        resolved.map(|(kind, counter)| (label("kind", kind), load(counter))),
     )?;
     page.histogram(
         "flotilla_txn_lock_wait_seconds",

@@ -5,8 +5,8 @@
 //! recovery and CockroachDB's loss-of-quorum recovery.
 //!
 //! ```text
-//!   operator   survey the nodes --> plan --> confirm --> Begin, in the controller's log
-//!                                                          | (forced offline if it has no quorum either)
+//!   operator   inspect the nodes --> plan --> confirm --> Begin, in the controller's log
+//!                                                           | (forced offline if it has no quorum either)
 //!   nodes      each survivor becomes the only voter of its group   (`replica::manager`)
 //!   driver     Pausing      every group stops its moves and reports its shard copies
 //!              Resetting    each shard goes to the group with its newest copy
@@ -32,7 +32,7 @@ pub(crate) mod service;
 
 pub use offline::{recover_controller, recover_controller_on};
 pub use operator::Operator;
-pub use plan::{Plan, PlannedGroup, Survey};
+pub use plan::{Inspection, Plan, PlannedGroup};
 
 /// The reason why a recovery cannot be planned or begun. Nothing has changed.
 #[derive(Debug, thiserror::Error)]

@@ -1,4 +1,4 @@
-//! The calls with which an operator's tool surveys a cluster and begins a recovery. None of them but `begin`
+//! The calls with which an operator's tool inspects a cluster and begins a recovery. None of them but `begin`
 //! and `finish` needs a controller quorum.
 
 use std::collections::BTreeSet;
@@ -17,7 +17,7 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
-use super::{Plan, RecoveryError, Survey};
+use super::{Inspection, Plan, RecoveryError};
 
 /// How long a node may take to respond before it counts as silent.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -51,17 +51,17 @@ impl Operator {
     ///
     /// # Errors
     /// Fails if no node that knows the cluster's topology responds, or if the endpoints are in two clusters.
-    pub async fn survey(&self) -> Result<Survey, RecoveryError> {
-        let (mut survey, mut errors) = (Survey::default(), Vec::new());
+    pub async fn inspect_cluster(&self) -> Result<Inspection, RecoveryError> {
+        let (mut inspection, mut errors) = (Inspection::default(), Vec::new());
         let (mut asked, mut next) = (BTreeSet::new(), self.endpoints.clone());
         while !next.is_empty() {
             let is_endpoint = asked.is_empty();
             let responses = join_all(next.iter().map(|address| self.inspect(address, None))).await;
             for (address, response) in next.iter().zip(responses) {
-                let cluster = survey.nodes.values().next().map(|first| first.cluster.clone());
+                let cluster = inspection.nodes.values().next().map(|first| first.cluster.clone());
                 // A node that has not joined yet has bootstrap id 0.
                 let ids = |response: &InspectResponse| {
-                    [survey.registry.bootstrap, response.registry.as_ref().map_or(0, |it| it.bootstrap)]
+                    [inspection.registry.bootstrap, response.registry.as_ref().map_or(0, |it| it.bootstrap)]
                 };
                 match response {
                     Ok(other) if matches!(ids(&other), [own, other] if own != 0 && other != 0 && own != other) => {
@@ -73,7 +73,7 @@ impl Operator {
                         }
                     }
                     Ok(response) if cluster.as_ref().is_none_or(|cluster| *cluster == response.cluster) => {
-                        add_response(&mut survey, response);
+                        add_response(&mut inspection, response);
                     }
                     Ok(other) if is_endpoint => {
                         return Err(RecoveryError::Refused(format!(
@@ -89,40 +89,41 @@ impl Operator {
                 }
             }
             asked.extend(next);
-            let addresses = survey.registry.nodes.iter().map(self.address_of).cloned();
+            let addresses = inspection.registry.nodes.iter().map(self.address_of).cloned();
             next = addresses.filter(|address| !asked.contains(address)).collect();
         }
-        if survey.registry.revision == 0 {
+        if inspection.registry.revision == 0 {
             let message = format!("no node that knows the cluster responds ({})", errors.join("; "));
             return Err(RecoveryError::Unreachable(message));
         }
-        Ok(survey)
+        Ok(inspection)
     }
 
-    /// Surveys the cluster and plans its recovery from the loss of the nodes in `lost`. With `refill`, checks
-    /// that the nodes can read that backup.
+    /// Inspects the cluster and plans its recovery from the loss of the nodes in `lost`. With `refill`,
+    /// checks that the nodes can read that backup.
     ///
     /// # Errors
-    /// Fails like [`Self::survey`] and [`Survey::plan`], or if the backup cannot be read.
+    /// Fails like [`Self::inspect_cluster`] and [`Inspection::plan`], or if the backup cannot be read.
     pub async fn plan(
         &self,
         lost: &BTreeSet<u64>,
         refill: Option<RefillSource>,
     ) -> Result<Plan, RecoveryError> {
         let deadline = Instant::now() + SETTLE_TIMEOUT;
-        let (survey, mut plan) = loop {
-            let survey = self.survey().await?;
-            match survey.plan(lost, refill.clone(), self.env.random.next_u64()) {
+        let (inspection, mut plan) = loop {
+            let inspection = self.inspect_cluster().await?;
+            match inspection.plan(lost, refill.clone(), self.env.random.next_u64()) {
                 Err(RecoveryError::Unsettled(_)) if Instant::now() < deadline => sleep(RETRY_INTERVAL).await,
-                planned => break (survey, planned?),
+                planned => break (inspection, planned?),
             }
         };
         let Some(refill) = refill else { return Ok(plan) };
         // The controller's leader reads the backup.
         let reader = plan.controller_survivor().map(|survivor| survivor.node);
-        let reader = reader.or(survey.controller_leader().map(|leader| leader.node));
-        let reader =
-            reader.or(survey.nodes.keys().next().copied()).and_then(|node| survey.registry.node(node));
+        let reader = reader.or(inspection.controller_leader().map(|leader| leader.node));
+        let reader = reader
+            .or(inspection.nodes.keys().next().copied())
+            .and_then(|node| inspection.registry.node(node));
         let address = reader.map_or(&self.endpoints[0], self.address_of);
         let checked = self.inspect(address, Some(refill)).await.map_err(|status| {
             RecoveryError::Refused(format!(
@@ -163,8 +164,8 @@ impl Operator {
     pub async fn begin(&self, plan: &Plan, deadline: Instant) -> Result<Recovery, RecoveryError> {
         let unavailable = plan.groups.iter().flat_map(|group| &group.unavailable_nodes);
         loop {
-            let survey = self.survey().await?;
-            let recoveries = &survey.registry.recoveries;
+            let inspection = self.inspect_cluster().await?;
+            let recoveries = &inspection.registry.recoveries;
             if let Some(begun) = recoveries.iter().find(|known| known.plan == plan.recovery.plan) {
                 return Ok(begun.clone());
             }
@@ -177,16 +178,17 @@ impl Operator {
             let rejoined = unavailable.clone().copied().filter(has_new_disk);
             let lost = rejoined.chain(plan.recovery.lost_nodes.iter().copied()).collect();
             // Plan again, because the config number and the revision may have moved on harmlessly.
-            let fresh = survey.plan(&lost, plan.recovery.refill.clone(), plan.recovery.plan)?;
-            if survey.registry.cluster != plan.registry.cluster
+            let fresh = inspection.plan(&lost, plan.recovery.refill.clone(), plan.recovery.plan)?;
+            if inspection.registry.cluster != plan.registry.cluster
                 || fresh.recovery.groups != plan.recovery.groups
             {
                 let message = "the cluster has changed since the plan was made; plan again";
                 return Err(RecoveryError::Refused(message.to_owned()));
             }
-            let request = BeginRequest { recovery: Some(fresh.recovery), revision: survey.registry.revision };
-            let result =
-                self.call_leader(&survey, async |mut grpc| grpc.begin(with_identity(request, None)).await);
+            let request =
+                BeginRequest { recovery: Some(fresh.recovery), revision: inspection.registry.revision };
+            let result = self
+                .call_leader(&inspection, async |mut grpc| grpc.begin(with_identity(request, None)).await);
             match result.await {
                 Err(error) if Instant::now() >= deadline => return Err(error),
                 _ => sleep(RETRY_INTERVAL).await,
@@ -199,20 +201,20 @@ impl Operator {
     /// # Errors
     /// Fails if no recovery is in its last phase, or if the controller does not respond.
     pub async fn finish(&self) -> Result<u64, RecoveryError> {
-        let survey = self.survey().await?;
+        let inspection = self.inspect_cluster().await?;
         let none = || RecoveryError::Refused("no recovery is in progress".to_owned());
-        let recovery = survey.registry.active_recovery().ok_or_else(none)?.id;
+        let recovery = inspection.registry.active_recovery().ok_or_else(none)?.id;
         let request = with_identity(FinishRequest { recovery }, None);
-        self.call_leader(&survey, async |mut grpc| grpc.finish(request).await).await.map(|()| recovery)
+        self.call_leader(&inspection, async |mut grpc| grpc.finish(request).await).await.map(|()| recovery)
     }
 
     async fn call_leader(
         &self,
-        survey: &Survey,
+        inspection: &Inspection,
         call: impl AsyncFnOnce(Grpc) -> Result<tonic::Response<CommitResponse>, Status>,
     ) -> Result<(), RecoveryError> {
         let unreachable = |reason: &str| RecoveryError::Unreachable(format!("the controller {reason}"));
-        let leader = survey.controller_leader().and_then(|leader| survey.registry.node(leader.node));
+        let leader = inspection.controller_leader().and_then(|leader| inspection.registry.node(leader.node));
         let leader = leader.ok_or_else(|| unreachable("has no leader"))?;
         let failed = |status: Status| unreachable(&format!("did not respond: {}", status.message()));
         let response =
@@ -242,20 +244,20 @@ impl Operator {
 
 type Grpc = RecoveryServiceClient<GrpcService>;
 
-fn add_response(survey: &mut Survey, mut response: InspectResponse) {
+fn add_response(inspection: &mut Inspection, mut response: InspectResponse) {
     let registry = response.registry.take().unwrap_or_default();
-    if registry.revision > survey.registry.revision {
-        survey.registry = registry;
+    if registry.revision > inspection.registry.revision {
+        inspection.registry = registry;
     }
-    if let Some(rules) = response.access.take().filter(|rules| rules.revision > survey.access.revision) {
-        survey.access = rules;
+    if let Some(rules) = response.access.take().filter(|rules| rules.revision > inspection.access.revision) {
+        inspection.access = rules;
     }
     let config = response.config.take().unwrap_or_default();
-    if config.num > survey.config.num || survey.config.shards.is_empty() {
-        survey.config = config;
+    if config.num > inspection.config.num || inspection.config.shards.is_empty() {
+        inspection.config = config;
     }
     // Of two processes with one node id, prefer the one that has data.
-    if !response.replicas.is_empty() || !survey.nodes.contains_key(&response.node) {
-        survey.nodes.insert(response.node, response);
+    if !response.replicas.is_empty() || !inspection.nodes.contains_key(&response.node) {
+        inspection.nodes.insert(response.node, response);
     }
 }

@@ -18,7 +18,7 @@ use super::{RecoveryError, copies};
 
 /// What the reachable nodes of a cluster report.
 #[derive(Clone, Debug, Default)]
-pub struct Survey {
+pub struct Inspection {
     /// The response of each reachable node, by node id.
     pub nodes: BTreeMap<u64, InspectResponse>,
     /// The newest registry that any of them knows.
@@ -92,13 +92,13 @@ fn refused<T>(message: String) -> Result<T, RecoveryError> {
 }
 
 /// One group's usable replica with the best log, and whether the group can still commit.
-struct GroupSurvey<'s> {
+struct GroupInspection<'s> {
     best: Option<(Replica, &'s InspectedReplica)>,
     has_quorum: bool,
     unavailable_nodes: Vec<u64>,
 }
 
-impl Survey {
+impl Inspection {
     /// Returns whether `node` responded from the disk with which it is registered.
     fn is_up(&self, node: u64) -> bool {
         let disk = self.registry.node(node).map(|record| record.disk);
@@ -133,7 +133,7 @@ impl Survey {
         }
         let mut reports = BTreeMap::new();
         for record in plan.registry.groups.iter().filter(|group| group.state() != GroupState::TornDown) {
-            let found = self.survey_group(record, lost)?;
+            let found = self.inspection_group(record, lost)?;
             let action = match found.best {
                 _ if found.has_quorum => RecoveryAction::Keep,
                 None if record.gid != 0 => RecoveryAction::Abandon,
@@ -232,11 +232,11 @@ impl Survey {
         }
     }
 
-    fn survey_group(
+    fn inspection_group(
         &self,
         record: &GroupRecord,
         lost: &BTreeSet<u64>,
-    ) -> Result<GroupSurvey<'_>, RecoveryError> {
+    ) -> Result<GroupInspection<'_>, RecoveryError> {
         let (gid, listed) = (record.gid, || record.replicas.iter().chain(record.removing_replicas()));
         let on_node = |replica: &Replica| {
             let response = self.nodes.get(&replica.node).filter(|response| response.disk == replica.disk)?;
@@ -291,7 +291,7 @@ impl Survey {
             }
         }
         let unavailable: BTreeSet<u64> = listed().filter(|it| !is_available(it)).map(|it| it.node).collect();
-        Ok(GroupSurvey { best, has_quorum, unavailable_nodes: unavailable.into_iter().collect() })
+        Ok(GroupInspection { best, has_quorum, unavailable_nodes: unavailable.into_iter().collect() })
     }
 
     fn check_worthwhile(

@@ -61,11 +61,12 @@ impl RecoveryHandler {
         overruled().next()?;
         let operator =
             super::Operator::on_node(self.driver.restorer.env.clone(), self.identity.peer_address.clone());
-        let survey = match operator.survey().await {
-            Ok(survey) => survey,
+        let inspection = match operator.inspect_cluster().await {
+            Ok(inspection) => inspection,
             Err(error) => return Some(error.to_string()),
         };
-        let leaders = || survey.nodes.values().flat_map(|node| &node.replicas).filter(|it| it.leads_quorum);
+        let leaders =
+            || inspection.nodes.values().flat_map(|node| &node.replicas).filter(|it| it.leads_quorum);
         let gid =
             overruled().map(|group| group.gid).find(|gid| leaders().any(|leader| leader.gid == *gid))?;
         Some(format!("group {gid} has a quorum, so it needs no recovery; plan again"))
@@ -171,7 +172,7 @@ impl RecoveryService for RecoveryHandler {
         };
         let step =
             RecoveryStep::decode_from(step).map_err(|error| Status::invalid_argument(error.to_string()))?;
-        // A stray step would stop the group's moves for good, so the controller must have recorded it.
+        // An unexpected step would stop the group's moves for good, so the controller must have recorded it.
         if restorer.topology.current().registry.active_recovery().is_none_or(|it| it.id != step.recovery) {
             let message = format!("this node does not know recovery {} to be in progress", step.recovery);
             return respond(Reply::refused(Code::NotReady, message), Default::default());

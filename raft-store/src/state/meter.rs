@@ -17,7 +17,7 @@ const INLINE_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// The time for which an apply batch may run on an async worker thread. It catches small reads that go to the
 /// disk, and is far below an election timeout.
 const INLINE_TIME_MAX: Duration = Duration::from_millis(20);
-/// The number of reads and commands between two looks at the clock.
+/// The number of reads and commands between two checks of the clock.
 const STEPS_PER_TIME_CHECK: u32 = 32;
 
 /// A reader that counts the bytes read through it. One that is *inline* fails once the work is too much for

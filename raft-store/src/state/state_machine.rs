@@ -48,13 +48,13 @@ impl RaftStateMachine<C> for RaftStateMachineImpl {
         loop {
             // Wait before reading the entries, which would take memory in every waiting replica.
             self.wait_for_memory().await;
-            let (mut batch, mut turn) = (ApplyBatch::default(), None);
+            let (mut batch, mut permit) = (ApplyBatch::default(), None);
             while !batch.is_full()
                 && let Some(item) = entries.next().await
             {
                 batch.push(item?);
-                if turn.is_none() && !batch.is_small() {
-                    turn = self.log.share.large_apply_turn().await;
+                if permit.is_none() && !batch.is_small() {
+                    permit = self.log.share.large_apply_permit().await;
                 }
             }
             if batch.entries.is_empty() {
@@ -68,14 +68,14 @@ impl RaftStateMachine<C> for RaftStateMachineImpl {
             let (is_full, started) = (batch.is_full(), tokio::time::Instant::now());
             self.replica.apply_inline(&mut batch).map_err(engine_error_to_io)?;
             if !batch.entries.is_empty() {
-                if turn.is_none() {
-                    turn = self.log.share.large_apply_turn().await;
+                if permit.is_none() {
+                    permit = self.log.share.large_apply_permit().await;
                 }
                 self.wait_for_memory().await;
                 self.replica.apply(batch).map_err(engine_error_to_io)?;
                 self.log.trim_entry_cache();
             }
-            drop(turn);
+            drop(permit);
             self.log.writer.metrics.apply.observe(started.elapsed());
             // A batch that is not full has ended the stream.
             if !is_full {

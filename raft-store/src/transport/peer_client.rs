@@ -147,10 +147,10 @@ pub(crate) struct PeerClient {
     pub peer: Peer,
     /// Whether this client sends heartbeats instead of entries.
     is_heartbeat: bool,
-    /// The delay before the next replication session. It doubles with each session that gets no reply, and
+    /// The delay before the next replication pipeline. It doubles with each pipeline that gets no reply, and
     /// unlike openraft's own backoff it ends when the member answers a heartbeat.
     pub backoff: Duration,
-    /// The last entry that the member has acknowledged in this client's sessions. openraft creates a
+    /// The last entry that the member has acknowledged in this client's pipelines. openraft creates a
     /// new client for each term, and when the member is added again.
     pub acknowledged: Option<LogId>,
 }

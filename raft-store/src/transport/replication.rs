@@ -1,10 +1,10 @@
 //! Replicates one group's entries to one follower, over the node's [shared streams](super::appends).
 //!
-//! AppendEntries requests are pipelined, and their results are returned in order. A session ends on an error,
-//! a log conflict or a higher vote, and openraft starts a new one. It runs entirely in openraft's replication
-//! task.
+//! AppendEntries requests are pipelined, and their results are returned in order. A pipeline ends on an
+//! error, a log conflict or a higher vote, and openraft starts a new one. It runs entirely in openraft's
+//! replication task.
 //!
-//! openraft sets no deadline on replies, so the session fails when the oldest unanswered request is older
+//! openraft sets no deadline on replies, so the pipeline fails when the oldest unanswered request is older
 //! than `append_ms_max`.
 
 use std::collections::VecDeque;
@@ -28,7 +28,7 @@ use tokio_util::sync::PollSemaphore;
 use tonic::Status;
 
 use super::appends::LARGE_APPEND_BYTES;
-use super::appends::sender::{AppendSender, Lane, Reply, refused_error, stream_ended_error};
+use super::appends::sender::{AppendSender, Reply, StreamKind, refused_error, stream_ended_error};
 use super::peer_client::{PeerClient, network_error, rpc_error};
 use super::read_index_acks::accepts_leader;
 use crate::log::replica_log::next_index;
@@ -36,7 +36,7 @@ use crate::raft_types::{C, LogId, Payload};
 
 type AppendResult = Result<StreamAppendResult<C>, RPCError<C>>;
 
-/// Bounds of the exponential backoff between sessions that get no reply.
+/// Bounds of the exponential backoff between pipelines that get no reply.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// No further request is sent while this many, or `IN_FLIGHT_BYTES_MAX` of entries, await their replies.
@@ -45,13 +45,13 @@ const IN_FLIGHT_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// A member that has not been sent more than this many entries is catching up.
 const UNSENT_ENTRIES_MAX: u64 = 4;
 
-/// Starts a session that sends the requests from `input` to the peer, and returns their results.
+/// Starts a pipeline that sends the requests from `input` to the peer, and returns their results.
 pub(super) async fn start<S>(client: &mut PeerClient, input: S) -> BoxStream<'_, AppendResult>
 where
     S: Stream<Item = AppendEntriesRequest<C>> + Send + Unpin + 'static,
 {
     // Skip the sleep entirely if there is no backoff. Even a zero sleep lasts until the timer's next
-    // millisecond, and clients are waiting for a new leader's first session.
+    // millisecond, and clients are waiting for a new leader's first pipeline.
     if !client.backoff.is_zero() {
         sleep(BACKOFF_MIN).await;
         // End the backoff early if the peer is back and acknowledges a heartbeat. A hibernating group waits
@@ -67,7 +67,7 @@ where
     client.backoff = (client.backoff * 2).clamp(BACKOFF_MIN, BACKOFF_MAX);
     let timeout = Duration::from_millis(client.timings().append_ms_max);
     let timeout = client.peers.faults.choose(failpoint::EARLY_APPEND_TIMEOUT, timeout, BACKOFF_MIN);
-    let mut session = Some(Session {
+    let mut pipeline = Some(Pipeline {
         catch_up_permits: PollSemaphore::new(client.peers.streams.catch_up_permits(client.peer.node)),
         next_permit: None,
         unread_index: next_index(&client.acknowledged),
@@ -80,16 +80,16 @@ where
         timeout,
         timer: Box::pin(sleep(timeout)),
     });
-    // The session ends after any result other than a match.
+    // The pipeline ends after any result other than a match.
     Box::pin(stream::poll_fn(move |cx| {
-        let Some(running) = &mut session else { return Poll::Ready(None) };
+        let Some(running) = &mut pipeline else { return Poll::Ready(None) };
         let result = ready!(running.poll_result(cx));
-        session.take_if(|_| !matches!(result, Some(Ok(Ok(_)))));
+        pipeline.take_if(|_| !matches!(result, Some(Ok(Ok(_)))));
         Poll::Ready(result)
     }))
 }
 
-struct Session<'s, S> {
+struct Pipeline<'s, S> {
     client: &'s mut PeerClient,
     input: Fuse<S>,
     /// The request that has been taken from `input` but cannot be sent yet.
@@ -102,7 +102,7 @@ struct Session<'s, S> {
     /// The requests that await a reply, oldest first.
     in_flight: VecDeque<SentRequest>,
     /// The stream of the latest request. All requests in flight are on it, so that they arrive in order.
-    stream: Option<(Lane, Arc<AppendSender>)>,
+    stream: Option<(StreamKind, Arc<AppendSender>)>,
     stall_detector: StallDetector,
     timeout: Duration,
     timer: Pin<Box<Sleep>>,
@@ -119,7 +119,7 @@ struct SentRequest {
     sequence: u64,
 }
 
-impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> Session<'_, S> {
+impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> Pipeline<'_, S> {
     /// Sends what can be sent, and returns the next result. Returns `None` once all requests are answered and
     /// the input has ended.
     fn poll_result(&mut self, cx: &mut Context<'_>) -> Poll<Option<AppendResult>> {
@@ -135,7 +135,8 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> Session<'_, S> {
                 // Both ends of a stream keep buffers as large as its largest message, which would add up over
                 // the groups.
                 if self.in_flight.is_empty()
-                    && let Some((_, sender)) = self.stream.take_if(|it| matches!(it.0, Lane::LargeEntries(_)))
+                    && let Some((_, sender)) =
+                        self.stream.take_if(|it| matches!(it.0, StreamKind::LargeEntries(_)))
                 {
                     sender.finish();
                 }
@@ -164,7 +165,7 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> Session<'_, S> {
             while self.next.as_ref().is_none_or(|next| next.entries.is_empty()) && self.read_request(cx) {}
             let Some(request) = self.next.take() else { return Ok(()) };
             let (bytes, is_large) = measure(&request);
-            let is_on_shared_stream = matches!(self.stream, Some((Lane::Entries, _)));
+            let is_on_shared_stream = matches!(self.stream, Some((StreamKind::Entries, _)));
             let must_wait = self.in_flight.len() >= IN_FLIGHT_MAX
                 || self.in_flight.iter().map(|sent| sent.bytes).sum::<usize>() >= IN_FLIGHT_BYTES_MAX
                 || (is_large && is_on_shared_stream && !self.in_flight.is_empty())
@@ -212,18 +213,18 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> Session<'_, S> {
         is_large: bool,
     ) -> Result<(), Status> {
         let (client, peers) = (&*self.client, &self.client.peers);
-        let lane = if is_large { Lane::LargeEntries(peers.local.gid) } else { Lane::Entries };
-        let (lane, sender) = match self.stream.take() {
-            Some(current) if !self.in_flight.is_empty() || current.0 == lane && current.1.is_usable() => {
+        let kind = if is_large { StreamKind::LargeEntries(peers.local.gid) } else { StreamKind::Entries };
+        let (kind, sender) = match self.stream.take() {
+            Some(current) if !self.in_flight.is_empty() || current.0 == kind && current.1.is_usable() => {
                 current
             }
-            _ => (lane, peers.streams.appends.get_or_open(client, lane)?.0),
+            _ => (kind, peers.streams.appends.get_or_open(client, kind)?.0),
         };
         let (term, sequence) = (request.vote.leader_id.term, peers.read_index_acks.next_sequence());
         let reply = sender.send(client.append_request(request), bytes);
         let (at, _permit) = (Instant::now(), self.next_permit.take());
         self.in_flight.push_back(SentRequest { reply, at, bytes, _permit, term, sequence });
-        self.stream = Some((lane, sender));
+        self.stream = Some((kind, sender));
         Ok(())
     }
 

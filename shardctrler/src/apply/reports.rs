@@ -30,7 +30,7 @@ pub(crate) fn report(batch: &mut CtrlerWriteBatch<'_, '_, '_>, report: &Report) 
     })?;
     let unknown = || Refusal::not_found(format!("gid: there is no group {}", report.gid));
     let current = batch.registry.group(report.gid).ok_or_else(unknown)?;
-    // The controller's own group settles no configs, and Bootstrap already marked it as initialised.
+    // Group 0 is the controller, which has no shards and therefore no progress to record.
     if report.gid == 0 || current.incarnation != report.incarnation {
         return Ok(CommandOutput::default());
     }

@@ -71,6 +71,7 @@ pub mod nemesis;
 pub mod net;
 pub mod objstore;
 pub mod observe;
+mod operator_errors;
 pub mod output;
 pub mod partition;
 #[cfg(test)]
@@ -85,7 +86,6 @@ pub mod runner;
 mod scale;
 mod schedule_workload;
 pub mod shrink;
-mod slips;
 mod stale_replay;
 pub mod tcp;
 pub mod trace;

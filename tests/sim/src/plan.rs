@@ -114,8 +114,8 @@ pub struct SimPlan {
     pub fake_fsync: bool,
     /// Whether the nodes use RocksDB instead of the in-memory engines.
     pub rocksdb: bool,
-    /// Whether an operator's slips replace the nemesis, and the run ends with a second bootstrap.
-    pub slips: bool,
+    /// Whether operator errors replace the nemesis, and the run ends with a second bootstrap.
+    pub operator_errors: bool,
     /// Whether the nodes enforce access rules, and a workload changes them.
     pub users: bool,
     /// Whether the cluster is a large one that shrinks and grows.
@@ -213,9 +213,9 @@ pub struct Overrides {
     pub loses_quorum: bool,
     /// Instead of random faults, start nodes with duplicate ids and addresses, and bootstrap a second time.
     #[arg(long, conflicts_with_all = ["tcp", "case", "loses_quorum"])]
-    pub slips: bool,
+    pub operator_errors: bool,
     /// Enforce access control, and add and revoke users and tokens alongside the workload.
-    #[arg(long, conflicts_with_all = ["tcp", "case", "slips"])]
+    #[arg(long, conflicts_with_all = ["tcp", "case", "operator_errors"])]
     pub users: bool,
     /// Run this many nodes and groups, measure their traffic, then remove most of them and add them again.
     #[arg(
@@ -223,13 +223,13 @@ pub struct Overrides {
         value_name = "NODES",
         value_parser = clap::value_parser!(u64).range(10..=500),
         conflicts_with_all = [
-            "tcp", "case", "slips", "users", "loses_quorum", "excursions", "admins", "migrates", "schedules",
-            "restores", "shards",
+            "tcp", "case", "operator_errors", "users", "loses_quorum", "excursions", "admins", "migrates",
+            "schedules", "restores", "shards",
         ]
     )]
     pub scale: Option<u64>,
     /// Let the controller create groups by itself, with the cluster setting `groups-per-node`.
-    #[arg(long, conflicts_with_all = ["tcp", "case", "slips"])]
+    #[arg(long, conflicts_with_all = ["tcp", "case", "operator_errors"])]
     pub auto_join: bool,
     /// Make fsync a no-op, to test that the checkers detect lost writes.
     #[arg(long)]
@@ -261,7 +261,7 @@ impl Overrides {
         let flags = [
             ("late-replies", self.late_replies),
             ("loses-quorum", self.loses_quorum),
-            ("slips", self.slips),
+            ("operator-errors", self.operator_errors),
             ("users", self.users),
             ("auto-join", self.auto_join),
             ("excursions", self.excursions),
@@ -402,7 +402,7 @@ impl SimPlan {
             small_parts: rng.fork("small parts", 0).permille(500),
             restores: migrates && overrides.restores.unwrap_or(rng.fork("restoring", 0).permille(400)),
             loses_quorum: overrides.loses_quorum,
-            slips: overrides.slips,
+            operator_errors: overrides.operator_errors,
             users: overrides.users,
             auto_join: overrides.auto_join,
             scale: false,

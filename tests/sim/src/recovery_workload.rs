@@ -220,7 +220,10 @@ pub async fn begin(
         let Err(error) = result else { return Ok(true) };
         let message = error.to_string();
         world.record_event("recovery_refused", None, &message);
-        let has_begun = operator.survey().await.is_ok_and(|survey| !survey.registry.recoveries.is_empty());
+        let has_begun = operator
+            .inspect_cluster()
+            .await
+            .is_ok_and(|inspection| !inspection.registry.recoveries.is_empty());
         if message.contains("nothing to recover") || message.contains("no shard group has a survivor") {
             return Ok(has_begun);
         }
@@ -256,13 +259,14 @@ async fn apply_offline(
 async fn wait_for_phase(operator: &Operator, phase: RecoveryPhase) -> Result<Recovery, RunError> {
     let (deadline, mut state) = (Instant::now() + STEP_TIMEOUT, String::new());
     while Instant::now() < deadline {
-        if let Ok(survey) = operator.survey().await {
-            let latest = survey.registry.recoveries.last();
+        if let Ok(inspection) = operator.inspect_cluster().await {
+            let latest = inspection.registry.recoveries.last();
             if let Some(recovery) = latest.filter(|recovery| recovery.phase() >= phase) {
                 return Ok(recovery.clone());
             }
-            let waiting_for = survey.controller_leader().map(|leader| &leader.waiting_for);
-            state = format!("{latest:?} is waiting for {waiting_for:?}, with {:?}", survey.registry.groups);
+            let waiting_for = inspection.controller_leader().map(|leader| &leader.waiting_for);
+            state =
+                format!("{latest:?} is waiting for {waiting_for:?}, with {:?}", inspection.registry.groups);
         }
         sleep(RETRY_INTERVAL).await;
     }

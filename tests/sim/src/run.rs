@@ -272,7 +272,7 @@ async fn inject_faults(
 ) -> Result<(), RunError> {
     let (plan, deadline) = (&world.plan, Instant::now() + world.plan.fault_duration);
     match case {
-        None if plan.slips => Box::pin(crate::slips::run(world, client)).await?,
+        None if plan.operator_errors => Box::pin(crate::operator_errors::run(world, client)).await?,
         None if plan.scale => Box::pin(crate::scale::shrink_and_grow(world, client)).await?,
         None if plan.excursions => {
             let excursions = Box::pin(crate::excursion::run(world.clone(), client.clone(), deadline));
@@ -295,8 +295,10 @@ async fn run_last_phase(
     client: &Client,
     users: &UserWorkload,
 ) -> Result<(), RunError> {
-    if world.plan.slips {
-        Box::pin(crate::slips::bootstrap_again(world, client)).await.map_err(crate::slips::violation)?;
+    if world.plan.operator_errors {
+        Box::pin(crate::operator_errors::bootstrap_again(world, client))
+            .await
+            .map_err(crate::operator_errors::violation)?;
     } else if world.plan.loses_quorum {
         let disaster = Box::pin(crate::recovery_workload::lose_quorum_and_recover(world, context, client));
         users.around_recovery(client, disaster).await?;

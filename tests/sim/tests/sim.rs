@@ -171,18 +171,19 @@ fn recovery_from_lost_quorum_reports_every_loss() {
     assert_seeds_reach(1..=16, "--loses-quorum --faults-ms 2000", &names);
 }
 
-/// The checks of each slip are in `slips.rs`.
+/// The checks of each operator error are in `operator_errors.rs`.
 #[test]
 fn duplicate_ids_and_a_second_bootstrap_do_no_harm() {
     let mut kept = 0;
     // In these seeds the controller stays on its first nodes, so the old node must refuse the new bootstrap.
     for seed in [1, 3, 4] {
-        let options = format!("--seed {seed} --slips --no-faults --migrates false --clients 1 --admins 1");
+        let options =
+            format!("--seed {seed} --operator-errors --no-faults --migrates false --clients 1 --admins 1");
         let summary = run_seed(options.split_whitespace(), &BTreeMap::new(), Path::new("."));
         assert_eq!(summary.violations, [], "{options}");
         let count = |name: &str| summary.counts.get(name).copied().unwrap_or(0);
-        assert_eq!((count("strays_refused"), count("second_bootstraps")), (8, 1), "{options}");
-        kept += count("replicas_kept_by_strays");
+        assert_eq!((count("unmanaged_nodes_refused"), count("second_bootstraps")), (8, 1), "{options}");
+        kept += count("replicas_kept_by_unmanaged_nodes");
     }
     assert!(kept > 0, "no replaced node had a replica to keep");
 }

@@ -34,7 +34,7 @@ use crate::probe;
 
 /// How long a `Prepare` of a parallel attempt waits for locks.
 const PARALLEL_LOCK_WAIT: Duration = Duration::from_millis(5);
-/// How long a `Finish` is retried before it is left to the recovery.
+/// How long a `Finish` is retried before it is left to the resolver.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(3);
 /// The retry delay suggested to a transaction that times out or is not admitted.
 const RETRY_AFTER_MS: u64 = 10;

@@ -4,7 +4,7 @@
 //!   leader of the primary's group                          leader of a participant's group
 //!   coordinator, read_only --+                                 +--> lock queue --> Prepare, or a read
 //!                            +--> routing --> outbox --RPC--> participant
-//!   recovery ----------------+       '---------- same node ----^  '--> Finish, Inquire
+//!   resolver ----------------+       '---------- same node ----^  '--> Finish, Inquire
 //! ```
 //!
 //! A transaction that writes within one shard is an ordinary write and does not come here. For any other, the
@@ -16,7 +16,7 @@ mod coordinator;
 mod outbox;
 mod participant;
 mod read_only;
-mod recovery;
+mod resolver;
 mod routing;
 
 use std::collections::BTreeSet;
@@ -59,7 +59,7 @@ struct Shared {
     counters: TxnCounters,
 }
 
-/// What the coordinators and the recovery on one node have done since it started.
+/// What the coordinators and the resolver on one node have done since it started.
 #[derive(Default)]
 pub struct TxnCounters {
     /// Attempts that committed, with either branch.
@@ -75,9 +75,9 @@ pub struct TxnCounters {
     /// Reads of several shards whose keys changed, or were locked again, before they were confirmed.
     pub reads_changed: AtomicU64,
     /// Intents that were finished after an inquiry.
-    pub recovered_intents: AtomicU64,
+    pub resolved_intents: AtomicU64,
     /// Decisions that were finished for a coordinator that had stopped.
-    pub recovered_decisions: AtomicU64,
+    pub resolved_decisions: AtomicU64,
 }
 
 fn count(counter: &AtomicU64) {

@@ -1,4 +1,4 @@
-//! Executes the steps that coordinators and recoveries send to a shard, and serves `TxnService`.
+//! Executes the steps that coordinators and resolvers send to a shard, and serves `TxnService`.
 
 use flotilla_env::failpoints::failpoint;
 use flotilla_proto::kv_v1::command::{self, TxnResult};

@@ -5,7 +5,7 @@
 //! them, as in the multi-Raft transports of TiKV and CockroachDB.
 //!
 //! ```text
-//!   group --> AppendSender (per peer node and lane) ==Appends=======> AppendReceiver --> replica
+//!   group --> AppendSender (per peer node and kind) ==Appends=======> AppendReceiver --> replica
 //!         <--                                       <=AppendReplies==                <--
 //! ```
 //!

@@ -27,7 +27,7 @@ pub(crate) type Reply = Result<Option<pb::AppendReply>, Status>;
 
 /// Selects one of the streams to a node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Lane {
+pub(crate) enum StreamKind {
     /// The heartbeats of all groups.
     Heartbeats,
     /// The entries of all groups, except for large appends.
@@ -36,23 +36,27 @@ pub(crate) enum Lane {
     LargeEntries(GroupId),
 }
 
-/// The open streams of a node, by peer node, lane and address.
+/// The open streams of a node, by peer node, kind and address.
 #[derive(Default)]
-pub(crate) struct AppendSenders(Mutex<BTreeMap<(NodeId, Lane, String), Arc<AppendSender>>>);
+pub(crate) struct AppendSenders(Mutex<BTreeMap<(NodeId, StreamKind, String), Arc<AppendSender>>>);
 
 impl AppendSenders {
     /// Returns a usable stream to the peer's node, and whether this call has opened it.
     ///
     /// # Errors
     /// Fails if the peer's address is malformed.
-    pub fn get_or_open(&self, peer: &PeerClient, lane: Lane) -> Result<(Arc<AppendSender>, bool), Status> {
-        let key = (peer.peer.node, lane, peer.address());
+    pub fn get_or_open(
+        &self,
+        peer: &PeerClient,
+        kind: StreamKind,
+    ) -> Result<(Arc<AppendSender>, bool), Status> {
+        let key = (peer.peer.node, kind, peer.address());
         let mut senders = self.0.lock();
         if let Some(sender) = senders.get(&key).filter(|sender| sender.is_usable()) {
             return Ok((sender.clone(), false));
         }
-        let (class, timeout_ms) = match lane {
-            Lane::Heartbeats => (ConnectionClass::Heartbeat, peer.timings().heartbeat_reply_ms_max()),
+        let (class, timeout_ms) = match kind {
+            StreamKind::Heartbeats => (ConnectionClass::Heartbeat, peer.timings().heartbeat_reply_ms_max()),
             _ => (ConnectionClass::Append, peer.timings().append_ms_max),
         };
         let client = peer.client_at(&key.2, class).map_err(|error| Status::unavailable(error.to_string()))?;
@@ -239,7 +243,7 @@ pub(crate) async fn send_heartbeat(
 ) -> Result<pb::AppendReply, Status> {
     let mut result = Err(stream_ended_error());
     for _ in 0..2 {
-        let (sender, is_new) = peer.peers.streams.appends.get_or_open(peer, Lane::Heartbeats)?;
+        let (sender, is_new) = peer.peers.streams.appends.get_or_open(peer, StreamKind::Heartbeats)?;
         result = sender.send(request.clone(), 0).await.unwrap_or_else(|_| Err(stream_ended_error()));
         // Retry once if an existing stream failed. It may have broken earlier, and the peer may be up again.
         if is_new || result.is_ok() {

@@ -1,9 +1,9 @@
-//! An operator's slips (`--slips`): duplicate node ids, a duplicate address, a replaced node that returns,
-//! and a second bootstrap.
+//! Operator errors (`--operator-errors`): duplicate node ids, a duplicate address, a replaced node that
+//! returns, and a second bootstrap.
 //!
-//! Each slip starts a *stray* node, which the world's operator and monitor do not know. The slips replace the
-//! nemesis, because a node that it keeps down for long enough may rightly be replaced. Clients keep running,
-//! so the history checkers see any damage.
+//! Each operator error starts an unmanaged node, which the world's operator and monitor do not know. The
+//! operator errors replace the nemesis, because a node that it keeps down for long enough may rightly be
+//! replaced. Clients keep running, so the history checkers see any damage.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,27 +25,27 @@ use crate::observe;
 use crate::run::RunError;
 use crate::world::World;
 
-/// The host of a stray that has an address of its own.
-const STRAY_HOST: HostId = 200;
+/// The host of an unmanaged node that has an address of its own.
+const UNMANAGED_HOST: HostId = 200;
 /// A host on which nothing listens.
 const UNUSED_HOST: HostId = 201;
-/// The first client number whose clock and RNG the strays use.
-const FIRST_STRAY_CLIENT: u64 = 700;
+/// The first client number whose clock and RNG the unmanaged nodes use.
+const FIRST_UNMANAGED_CLIENT: u64 = 700;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-struct Stray {
+struct UnmanagedNode {
     world: Arc<World>,
     host: HostId,
     alive: CancellationToken,
     node: Result<Node, String>,
 }
 
-impl Stray {
+impl UnmanagedNode {
     async fn start(world: &Arc<World>, host: HostId, options: NodeOptions, disk: Arc<dyn Disk>) -> Self {
         let alive = CancellationToken::new();
         let network = Arc::new(HostNetwork::new(world.net.clone(), host, alive.clone()));
-        let env = Environment { network, ..world.client_env(FIRST_STRAY_CLIENT + host) };
+        let env = Environment { network, ..world.client_env(FIRST_UNMANAGED_CLIENT + host) };
         let listen = address(host).parse().expect("a node's address is a valid socket address");
         let node = Node::start_on(NodeOptions { listen, ..options }, env, disk, LogWriterMode::Task).await;
         Self { world: world.clone(), host, alive, node: node.map_err(|error| error_chain(&error)) }
@@ -68,16 +68,16 @@ impl Stray {
             },
             Err(message) => message.clone(),
         };
-        self.world.count("strays_refused", 1);
+        self.world.count("unmanaged_nodes_refused", 1);
         self.stop().await;
-        let failure = || format!("a stray node should have exited with {cause:?}, but: {message}");
+        let failure = || format!("an unmanaged node should have exited with {cause:?}, but: {message}");
         message.contains(cause).then_some(()).ok_or_else(failure)
     }
 }
 
-/// Returns the error that ends a run after a slip had an effect.
+/// Returns the error that ends a run after an operator error had an effect.
 pub fn violation(message: String) -> RunError {
-    RunError::new("slips", message)
+    RunError::new("operator_errors", message)
 }
 
 fn empty_disk(rng: &Rng) -> Arc<dyn Disk> {
@@ -107,10 +107,10 @@ fn replica_dirs(world: &World, id: HostId) -> BTreeSet<String> {
     dirs.map(str::to_owned).collect()
 }
 
-/// Makes the slips that must not affect the running cluster.
+/// Makes the operator errors that must not affect the running cluster.
 ///
 /// # Errors
-/// Describes the first slip that was not refused as it should be.
+/// Describes the first operator error that was not refused as it should be.
 pub async fn run(world: &Arc<World>, client: &Client) -> Result<(), RunError> {
     let (rng, at_ns) = (world.rng.fork("slips", 0), world.stopwatch.now_ns());
     duplicate_identities(world, client, &rng).await.map_err(violation)?;
@@ -118,10 +118,10 @@ pub async fn run(world: &Arc<World>, client: &Client) -> Result<(), RunError> {
     world.record_fault(Fault {
         at_ns,
         until_ns: Some(world.stopwatch.now_ns()),
-        kind: "slips".to_owned(),
+        kind: "operator_errors".to_owned(),
         nodes: world.host_ids(),
         detail: "duplicate ids, a duplicate address and a replaced disk".to_owned(),
-        evidence: "every stray node exited".to_owned(),
+        evidence: "every unmanaged node exited".to_owned(),
     });
     Ok(())
 }
@@ -140,14 +140,16 @@ async fn duplicate_identities(world: &Arc<World>, client: &Client, rng: &Rng) ->
         world.crash(leader, true);
         world.start(leader);
     }
-    let stray = Stray::start(world, STRAY_HOST, world.node_options(victim), empty_disk(rng)).await;
-    stray.expect_exit("is already running").await?;
+    let unmanaged =
+        UnmanagedNode::start(world, UNMANAGED_HOST, world.node_options(victim), empty_disk(rng)).await;
+    unmanaged.expect_exit("is already running").await?;
 
     // The node's heartbeats arrive, but it is unreachable.
     let victim = other_than_leader();
     world.net.swap_names(Some((victim, UNUSED_HOST)));
-    let stray = Stray::start(world, STRAY_HOST, world.node_options(victim), empty_disk(rng)).await;
-    let refused = stray.expect_exit("is already running").await;
+    let unmanaged =
+        UnmanagedNode::start(world, UNMANAGED_HOST, world.node_options(victim), empty_disk(rng)).await;
+    let refused = unmanaged.expect_exit("is already running").await;
     world.net.swap_names(None);
     refused?;
 
@@ -155,25 +157,32 @@ async fn duplicate_identities(world: &Arc<World>, client: &Client, rng: &Rng) ->
     let disks = rng.fork("duplicate addresses", 0);
     for (client_host, peer_host, cause, rng) in [
         (victim, victim, "correct --advertise", rng),
-        (victim, STRAY_HOST, "correct --advertise", &disks),
-        (STRAY_HOST, victim, "correct --peer-advertise", &disks),
+        (victim, UNMANAGED_HOST, "correct --advertise", &disks),
+        (UNMANAGED_HOST, victim, "correct --peer-advertise", &disks),
     ] {
         let (advertise, peer_advertise) = (Some(address(client_host)), Some(peer_address(peer_host)));
-        let options =
-            NodeOptions { node: NodeId(STRAY_HOST), advertise, peer_advertise, ..world.node_options(victim) };
-        Stray::start(world, STRAY_HOST, options, empty_disk(rng)).await.expect_exit(cause).await?;
+        let options = NodeOptions {
+            node: NodeId(UNMANAGED_HOST),
+            advertise,
+            peer_advertise,
+            ..world.node_options(victim)
+        };
+        UnmanagedNode::start(world, UNMANAGED_HOST, options, empty_disk(rng))
+            .await
+            .expect_exit(cause)
+            .await?;
     }
 
     // The operator lists the controller nodes at their client addresses.
-    let mut options = NodeOptions { node: NodeId(STRAY_HOST), ..world.node_options(victim) };
+    let mut options = NodeOptions { node: NodeId(UNMANAGED_HOST), ..world.node_options(victim) };
     options.controllers.iter_mut().for_each(|(node, listed)| *listed = address(node.get()));
-    let stray = Stray::start(world, STRAY_HOST, options, empty_disk(&disks)).await;
-    stray.expect_exit("is the client address of node").await?;
+    let unmanaged = UnmanagedNode::start(world, UNMANAGED_HOST, options, empty_disk(&disks)).await;
+    unmanaged.expect_exit("is the client address of node").await?;
 
     let after = wait_for_registry(client, "the controller answers", |_| true).await?;
     let disks = |registry: &Registry| registry.nodes.iter().map(|it| (it.node, it.disk)).collect::<Vec<_>>();
     let changed =
-        || format!("a stray node changed the registry from {:?} to {:?}", before.nodes, after.nodes);
+        || format!("an unmanaged node changed the registry from {:?} to {:?}", before.nodes, after.nodes);
     (disks(&before) == disks(&after)).then_some(()).ok_or_else(changed)
 }
 
@@ -187,17 +196,18 @@ async fn return_after_replacement(world: &Arc<World>, client: &Client, rng: &Rng
     };
     let old_disk = disk_of(&wait_for_registry(client, "no replica is changing", has_no_changes).await?);
     world.crash(id, true);
-    let successor = Stray::start(world, STRAY_HOST, world.node_options(id), empty_disk(rng)).await;
+    let successor =
+        UnmanagedNode::start(world, UNMANAGED_HOST, world.node_options(id), empty_disk(rng)).await;
     let is_replaced = |registry: &Registry| disk_of(registry) != old_disk && has_no_changes(registry);
     wait_for_registry(client, "the dead node is replaced", is_replaced).await?;
 
     let replicas = replica_dirs(world, id);
-    let returned = Stray::start(world, id, world.node_options(id), world.host(id).disk.open()).await;
+    let returned = UnmanagedNode::start(world, id, world.node_options(id), world.host(id).disk.open()).await;
     returned.expect_exit("was replaced").await?;
     if !replicas.is_subset(&replica_dirs(world, id)) {
         return Err(format!("the replaced node deleted some of its replicas {replicas:?}"));
     }
-    world.count("replicas_kept_by_strays", replicas.len() as u64);
+    world.count("replicas_kept_by_unmanaged_nodes", replicas.len() as u64);
 
     successor.stop().await;
     world.host(id).disk.crash(false);
@@ -223,28 +233,29 @@ pub async fn bootstrap_again(world: &Arc<World>, client: &Client) -> Result<(), 
         world.crash(id, true);
     }
     let start_wiped = async |listed: u64| {
-        let mut strays = Vec::new();
+        let mut unmanaged_nodes = Vec::new();
         for id in 1..old {
             let mut options = world.node_options(id);
             options.controllers.retain(|(node, _)| node.get() <= listed);
-            strays.push(Stray::start(world, id, options, empty_disk(&rng)).await);
+            unmanaged_nodes.push(UnmanagedNode::start(world, id, options, empty_disk(&rng)).await);
         }
         sleep(POLL_INTERVAL).await;
-        let created = strays[0].node.as_ref()?.init(world.shards()).await;
-        Ok::<_, String>((strays, created))
+        let created = unmanaged_nodes[0].node.as_ref()?.init(world.shards()).await;
+        Ok::<_, String>((unmanaged_nodes, created))
     };
-    let (strays, created) = start_wiped(old).await?;
+    let (unmanaged_nodes, created) = start_wiped(old).await?;
     if created.is_ok() {
         return Err("init succeeded while a listed controller node was down".to_owned());
     }
-    futures::future::join_all(strays.into_iter().map(Stray::stop)).await;
-    let (strays, created) = start_wiped(old - 1).await?;
+    futures::future::join_all(unmanaged_nodes.into_iter().map(UnmanagedNode::stop)).await;
+    let (unmanaged_nodes, created) = start_wiped(old - 1).await?;
     created.map_err(|status| format!("init with the shorter list failed: {status}"))?;
 
     // The old node returns while the new cluster is still electing its first leader, or later.
     sleep(rng.millis(0, rng.one_of(&[10, 3_000]))).await;
     let replicas = replica_dirs(world, old);
-    let returned = Stray::start(world, old, world.node_options(old), world.host(old).disk.open()).await;
+    let returned =
+        UnmanagedNode::start(world, old, world.node_options(old), world.host(old).disk.open()).await;
     if keeps_quorum {
         if let Ok(result) = timeout(Duration::from_secs(20), returned.node.as_ref()?.stopped()).await {
             return Err(format!("the old node exited although its own cluster can continue: {result:?}"));
@@ -258,14 +269,14 @@ pub async fn bootstrap_again(world: &Arc<World>, client: &Client) -> Result<(), 
     }
     sleep(Duration::from_secs(10)).await;
     let mut digests = BTreeSet::new();
-    for stray in &strays {
-        let node = stray.node.as_ref()?;
+    for unmanaged in &unmanaged_nodes {
+        let node = unmanaged.node.as_ref()?;
         if node.stopped().now_or_never().is_some() || node.status().config != 0 {
-            return Err(format!("the old node affected new node {}", stray.host));
+            return Err(format!("the old node affected new node {}", unmanaged.host));
         }
         digests.insert(node.digest(GroupId::CONTROLLER));
     }
-    futures::future::join_all(strays.into_iter().map(Stray::stop)).await;
+    futures::future::join_all(unmanaged_nodes.into_iter().map(UnmanagedNode::stop)).await;
     world.count("second_bootstraps", 1);
     let differ = || format!("the new controller's replicas differ: {digests:?}");
     (digests.len() == 1 && !digests.contains(&None)).then_some(()).ok_or_else(differ)

@@ -8,7 +8,7 @@ use flotilla_proto::kv_v1::{Code, Hint, Reply};
 use crate::endpoint_error::EndpointError;
 
 /// The outcome of one attempt.
-pub(crate) enum RetryDecision<T> {
+pub(crate) enum AttemptOutcome<T> {
     /// The request was served. This includes "no such key" and "compare failed".
     Done(T),
     /// A shard group refused the request permanently and did not apply this attempt.
@@ -33,8 +33,8 @@ pub(crate) enum RetryDecision<T> {
     Failed(EndpointError),
 }
 
-impl<T> RetryDecision<T> {
-    /// Returns the decision for a missing or unrecognized code, which says neither that the request was
+impl<T> AttemptOutcome<T> {
+    /// Returns the outcome for a missing or unrecognized code, which says neither that the request was
     /// applied nor that it was refused.
     pub fn unknown_code(code: i32) -> Self {
         Self::Unknown { reason: format!("the reply has the unknown code {code}") }
@@ -42,73 +42,75 @@ impl<T> RetryDecision<T> {
 
     /// Converts a refusal to another response type. `Done` means that a response's `refusal` field held a
     /// success code, which is treated as a reason to retry.
-    pub fn cast_refusal<U>(self) -> RetryDecision<U> {
+    pub fn cast_refusal<U>(self) -> AttemptOutcome<U> {
         match self {
             Self::Done(_) => {
                 let reason = "the node sent a refusal with a success code".to_owned();
-                RetryDecision::RetryLater { after: Duration::ZERO, try_other_replica: true, reason }
+                AttemptOutcome::RetryLater { after: Duration::ZERO, try_other_replica: true, reason }
             }
-            Self::Refused { code, gid, message } => RetryDecision::Refused { code, gid, message },
-            Self::AdminRefused { code, message } => RetryDecision::AdminRefused { code, message },
-            Self::WrongLeader { hint, reason } => RetryDecision::WrongLeader { hint, reason },
-            Self::WrongGroup { hint, config, reason } => RetryDecision::WrongGroup { hint, config, reason },
+            Self::Refused { code, gid, message } => AttemptOutcome::Refused { code, gid, message },
+            Self::AdminRefused { code, message } => AttemptOutcome::AdminRefused { code, message },
+            Self::WrongLeader { hint, reason } => AttemptOutcome::WrongLeader { hint, reason },
+            Self::WrongGroup { hint, config, reason } => AttemptOutcome::WrongGroup { hint, config, reason },
             Self::RetryLater { after, try_other_replica, reason } => {
-                RetryDecision::RetryLater { after, try_other_replica, reason }
+                AttemptOutcome::RetryLater { after, try_other_replica, reason }
             }
-            Self::Frozen { after, gid, message } => RetryDecision::Frozen { after, gid, message },
-            Self::Unknown { reason } => RetryDecision::Unknown { reason },
+            Self::Frozen { after, gid, message } => AttemptOutcome::Frozen { after, gid, message },
+            Self::Unknown { reason } => AttemptOutcome::Unknown { reason },
             Self::NoQuorum { hint, is_outcome_unknown, reason } => {
-                RetryDecision::NoQuorum { hint, is_outcome_unknown, reason }
+                AttemptOutcome::NoQuorum { hint, is_outcome_unknown, reason }
             }
-            Self::Failed(failure) => RetryDecision::Failed(failure),
+            Self::Failed(failure) => AttemptOutcome::Failed(failure),
         }
     }
 }
 
 /// Classifies a shard group's reply.
-pub(crate) fn classify_reply(reply: Reply) -> RetryDecision<Reply> {
+pub(crate) fn classify_reply(reply: Reply) -> AttemptOutcome<Reply> {
     if reply.is_outcome() {
-        return RetryDecision::Done(reply);
+        return AttemptOutcome::Done(reply);
     }
     let reason = describe_refusal(&reply);
     let hint = reply.hint.clone().unwrap_or_default();
     match reply.code() {
         code @ (Code::WrongLeader | Code::Overloaded | Code::Timeout) if reply.no_quorum => {
-            RetryDecision::NoQuorum { hint, is_outcome_unknown: code == Code::Timeout, reason }
+            AttemptOutcome::NoQuorum { hint, is_outcome_unknown: code == Code::Timeout, reason }
         }
-        Code::WrongLeader => RetryDecision::WrongLeader { hint, reason },
-        Code::WrongGroup | Code::OutDated => RetryDecision::WrongGroup { hint, config: reply.config, reason },
+        Code::WrongLeader => AttemptOutcome::WrongLeader { hint, reason },
+        Code::WrongGroup | Code::OutDated => {
+            AttemptOutcome::WrongGroup { hint, config: reply.config, reason }
+        }
         // The shard is moving to this group, and the source group may still be serving it.
         Code::NotReady if hint.gid != 0 && hint.gid != reply.gid => {
-            RetryDecision::WrongGroup { hint, config: reply.config, reason }
+            AttemptOutcome::WrongGroup { hint, config: reply.config, reason }
         }
-        Code::NotReady | Code::Overloaded => RetryDecision::RetryLater {
+        Code::NotReady | Code::Overloaded => AttemptOutcome::RetryLater {
             after: Duration::from_millis(reply.retry_after_ms),
             try_other_replica: reply.code() == Code::NotReady,
             reason,
         },
-        Code::ReadOnly if reply.retry_after_ms > 0 => RetryDecision::Frozen {
+        Code::ReadOnly if reply.retry_after_ms > 0 => AttemptOutcome::Frozen {
             after: Duration::from_millis(reply.retry_after_ms),
             gid: reply.gid,
             message: reason,
         },
-        Code::Timeout => RetryDecision::Unknown { reason },
-        Code::Unspecified => RetryDecision::unknown_code(reply.code),
-        code => RetryDecision::Refused { code, gid: reply.gid, message: reason },
+        Code::Timeout => AttemptOutcome::Unknown { reason },
+        Code::Unspecified => AttemptOutcome::unknown_code(reply.code),
+        code => AttemptOutcome::Refused { code, gid: reply.gid, message: reason },
     }
 }
 
 /// Converts the controller's leader hint into a redirect.
-pub(crate) fn redirect_to_leader<T>(leader: LeaderHint) -> RetryDecision<T> {
+pub(crate) fn redirect_to_leader<T>(leader: LeaderHint) -> AttemptOutcome<T> {
     let hint = Hint { gid: 0, node: leader.node, address: leader.address };
     if !leader.no_quorum.is_empty() {
-        return RetryDecision::NoQuorum { hint, is_outcome_unknown: false, reason: leader.no_quorum };
+        return AttemptOutcome::NoQuorum { hint, is_outcome_unknown: false, reason: leader.no_quorum };
     }
     let reason = match leader.node {
         0 => "this node knows no leader of the controller".to_owned(),
         node => format!("the controller's leader is node {node}"),
     };
-    RetryDecision::WrongLeader { hint, reason }
+    AttemptOutcome::WrongLeader { hint, reason }
 }
 
 pub(crate) fn describe_refusal(reply: &Reply) -> String {

@@ -1,6 +1,6 @@
 //! Resolves the intents and decisions that their coordinator has left behind.
 //!
-//! The leader of each group looks at its own. It asks an intent's primary for the verdict and applies that.
+//! The leader of each group polls its own. It asks an intent's primary for the verdict and applies that.
 //! For a decision, it finishes the participants and deletes the decision. Both are safe at any time, even
 //! while the coordinator runs, so the delay before them only saves work.
 
@@ -23,9 +23,9 @@ use super::routing::StepLimits;
 use crate::kv::command_router::CommandRouter;
 use crate::probe;
 
-/// The interval between two looks at the group. What is open at both is resolved.
+/// The interval between two polls of the group. What is open at both is resolved.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a step is retried before the next look starts it again.
+/// How long a step is retried before the next poll starts it again.
 const STEP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Identifies an intent or a decision.
@@ -35,10 +35,10 @@ enum Open {
     Decision(AttemptId),
 }
 
-/// The recovery of one group. The state machine's limits on intents and decisions bound its size.
-struct Recovery<'r> {
+/// The intent resolver of one group. The state machine's limits on intents and decisions bound its size.
+struct Resolver<'r> {
     router: &'r CommandRouter,
-    /// What was open at the last look.
+    /// What was open at the last poll.
     seen: BTreeSet<Open>,
     /// What `running` is working on. An unavailable shard delays only what depends on it.
     in_flight: BTreeSet<Open>,
@@ -50,17 +50,17 @@ impl CommandRouter {
     /// no intents and no decisions.
     pub async fn resolve_txns(&self, group: &Group<ShardKv>) {
         let (seen, in_flight, running) = Default::default();
-        let mut recovery = Recovery { router: self, seen, in_flight, running };
+        let mut resolver = Resolver { router: self, seen, in_flight, running };
         loop {
-            recovery.poll(&group.machine());
-            if recovery.seen.is_empty() && recovery.in_flight.is_empty() {
+            resolver.poll(&group.machine());
+            if resolver.seen.is_empty() && resolver.in_flight.is_empty() {
                 return;
             }
             let poll_at = Instant::now() + POLL_INTERVAL;
             loop {
                 tokio::select! {
                     biased;
-                    Some(open) = recovery.running.next() => recovery.in_flight.remove(&open),
+                    Some(open) = resolver.running.next() => resolver.in_flight.remove(&open),
                     () = sleep_until(poll_at) => break,
                 };
             }
@@ -76,7 +76,7 @@ impl CommandRouter {
         let resolutions = vec![Resolution { number: intent.number, attempt, verdict: verdict.into() }];
         let finish = Finish { shard: intent.shard, resolutions, forget: Vec::new() };
         self.call_shard(ShardId(intent.shard), Kind::Finish(finish), limits()).await.ok()?;
-        count(&self.txns.counters().recovered_intents);
+        count(&self.txns.counters().resolved_intents);
         self.txns.hit(probe::TXN_RECOVERED);
         Some(())
     }
@@ -84,13 +84,13 @@ impl CommandRouter {
     async fn resolve_decision(&self, decision: Decision) {
         let (coordinator, effects) = Coordinator::resume(&decision);
         if self.finish(coordinator, effects).await {
-            count(&self.txns.counters().recovered_decisions);
+            count(&self.txns.counters().resolved_decisions);
             self.txns.hit(probe::TXN_RECOVERED);
         }
     }
 }
 
-impl Recovery<'_> {
+impl Resolver<'_> {
     fn poll(&mut self, machine: &ShardKv) {
         let (router, before) = (self.router, std::mem::take(&mut self.seen));
         for inquire in machine.open_intents() {
