@@ -12,6 +12,7 @@ use flotilla_client::Client;
 use flotilla_types::clock::excursion_ms;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::host::Crash;
 use crate::run::RunError;
 use crate::stale_replay;
 use crate::world::World;
@@ -49,7 +50,7 @@ async fn jump_and_return(world: &Arc<World>, rng: &Rng, deadline: Instant) {
     // A running node distrusts the jump for longer than it lasts. A node that restarts cannot notice it.
     let restarts = rng.permille(800);
     if restarts {
-        let killed: Vec<_> = nodes.iter().filter(|id| world.crash(**id, true)).collect();
+        let killed: Vec<_> = nodes.iter().filter(|id| world.crash(**id, Crash::Kill)).collect();
         sleep(rng.millis(20, 200)).await;
         killed.into_iter().for_each(|id| world.start(*id));
     }

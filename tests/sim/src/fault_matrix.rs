@@ -18,6 +18,7 @@ use flotilla_types::{GroupId, ShardId};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
+use crate::host::Crash;
 use crate::net::{HostId, LinkFaults};
 use crate::observe;
 use crate::plan::{Overrides, SimPlan};
@@ -277,7 +278,8 @@ fn inject(world: &Arc<World>, victim: HostId, case: MatrixCase) {
     let at_ns = world.stopwatch.now_ns();
     match case.fault {
         "pause" => world.pause(victim, true),
-        fault => drop(world.crash(victim, fault == "kill")),
+        "kill" => drop(world.crash(victim, Crash::Kill)),
+        _ => drop(world.crash(victim, Crash::PowerCut)),
     }
     let world = world.clone();
     tokio::spawn(async move {

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use flotilla_env::Environment;
 use flotilla_env::pausable_process::Process;
+use flotilla_env::{Environment, Rng};
 use flotilla_node::{Node, NodeError};
 use flotilla_proto::kv_v1::ReplicaStatus;
 use flotilla_types::GroupId;
@@ -13,6 +13,22 @@ use tokio_util::sync::CancellationToken;
 
 use crate::clock::SimClock;
 use crate::host_disk::HostDisk;
+
+/// How a node crashes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Crash {
+    /// The process is killed. Its connections are reset, and unsynced writes survive in the page cache.
+    Kill,
+    /// The host loses power. Its connections hang, and unsynced writes may be lost or torn.
+    PowerCut,
+}
+
+impl Crash {
+    /// Returns either kind with equal probability.
+    pub fn random(rng: &Rng) -> Self {
+        if rng.permille(500) { Self::Kill } else { Self::PowerCut }
+    }
+}
 
 /// A simulated host. Its lock is never held across an await.
 pub struct Host {

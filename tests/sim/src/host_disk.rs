@@ -6,6 +6,7 @@ use std::sync::Arc;
 use flotilla_raft_store::Disk;
 
 use crate::disk::{DiskFaults, DiskStats, FileKind, SimDisk};
+use crate::host::Crash;
 use crate::plan::SimPlan;
 use flotilla_env::Rng;
 
@@ -43,12 +44,9 @@ impl HostDisk {
         self.disk.open()
     }
 
-    /// Ends the current incarnation. With `power_loss`, unsynced writes may be lost.
-    pub fn crash(&self, power_loss: bool) {
-        match power_loss {
-            true => self.disk.power_cut(),
-            false => self.disk.kill(),
-        }
+    /// Ends the current incarnation. After a power cut, unsynced writes may be lost.
+    pub fn crash(&self, crash: Crash) {
+        self.disk.crash(crash);
     }
 
     /// Fences the disk after `operations` more modifications, to crash the node in the middle of an update.

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::host::NodeStatus;
+use crate::host::{Crash, NodeStatus};
 use crate::net::HostId;
 use crate::plan::{Overrides, SimPlan};
 use crate::trace::Trace;
@@ -256,7 +256,7 @@ async fn failover_takes_100ms_on_graceful_stop_and_under_1s_on_kill() {
         let [gap, _] = fixture.gaps_ms();
         assert!(gap <= 100, "a gap of {gap} ms in a restart");
     }
-    assert!(fixture.world.crash(fixture.leader(1).expect("the group has a leader"), true));
+    assert!(fixture.world.crash(fixture.leader(1).expect("the group has a leader"), Crash::Kill));
     sleep(Duration::from_secs(2)).await;
     let [gap, _] = fixture.gaps_ms();
     assert!(gap < 1000, "a gap of {gap} ms after a kill");

@@ -13,6 +13,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::clock::random_signed;
+use crate::host::Crash;
 use crate::net::{FIRST_CLIENT_HOST, HostId};
 use crate::observe;
 use crate::partition::{self, Partition};
@@ -147,12 +148,13 @@ impl FaultInjector {
         let since = self.world.stopwatch.now_ns();
         // Unsynced writes survive a kill, but may not survive a power cut.
         let killed = self.rng.permille(400) || self.world.plan.rocksdb;
+        let crash = if killed { Crash::Kill } else { Crash::PowerCut };
         if self.rng.permille(300) {
             // Crash in the middle of a sequence of disk operations.
             victims.iter().for_each(|id| self.world.host(*id).disk.fence_after(self.rng.range(0, 40)));
             sleep(self.rng.millis(1, 100)).await;
         }
-        let crashed: Vec<_> = victims.into_iter().filter(|id| self.world.crash(*id, killed)).collect();
+        let crashed: Vec<_> = victims.into_iter().filter(|id| self.world.crash(*id, crash)).collect();
         if crashed.is_empty() {
             return;
         }
@@ -352,7 +354,8 @@ impl FaultInjector {
         let since = self.world.stopwatch.now_ns();
         // Corruption uses a kill instead of a power cut. The sync marker is exact only after a kill; after a
         // power cut, a corrupt log tail may be indistinguishable from one that was never written.
-        if !self.world.crash(id, class == FaultClass::Corruption) {
+        let crash = if class == FaultClass::Corruption { Crash::Kill } else { Crash::PowerCut };
+        if !self.world.crash(id, crash) {
             return;
         }
         self.sleep_within_deadline(20, 1_000).await;

@@ -20,6 +20,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::disk::SimDisk;
+use crate::host::Crash;
 use crate::net::{HostId, HostNetwork, address, peer_address};
 use crate::observe;
 use crate::run::RunError;
@@ -55,7 +56,7 @@ impl UnmanagedNode {
         if let Ok(node) = self.node {
             node.stop().await;
         }
-        self.world.net.fence(self.host, true);
+        self.world.net.fence(self.host, Crash::Kill);
         self.alive.cancel();
     }
 
@@ -137,7 +138,7 @@ async fn duplicate_identities(world: &Arc<World>, client: &Client, rng: &Rng) ->
     // The registration reaches a new leader, which has heard from no node yet.
     let victim = other_than_leader();
     if let Some(leader) = leader() {
-        world.crash(leader, true);
+        world.crash(leader, Crash::Kill);
         world.start(leader);
     }
     let unmanaged =
@@ -195,7 +196,7 @@ async fn return_after_replacement(world: &Arc<World>, client: &Client, rng: &Rng
         registry.groups.iter().all(|group| group.change.is_none() || group.state() == GroupState::TornDown)
     };
     let old_disk = disk_of(&wait_for_registry(client, "no replica is changing", has_no_changes).await?);
-    world.crash(id, true);
+    world.crash(id, Crash::Kill);
     let successor =
         UnmanagedNode::start(world, UNMANAGED_HOST, world.node_options(id), empty_disk(rng)).await;
     let is_replaced = |registry: &Registry| disk_of(registry) != old_disk && has_no_changes(registry);
@@ -210,7 +211,7 @@ async fn return_after_replacement(world: &Arc<World>, client: &Client, rng: &Rng
     world.count("replicas_kept_by_unmanaged_nodes", replicas.len() as u64);
 
     successor.stop().await;
-    world.host(id).disk.crash(false);
+    world.host(id).disk.crash(Crash::Kill);
     world.wipe_disk(id);
     world.start(id);
     let is_back = |registry: &Registry| registry.node(id).is_some_and(|record| record.address == address(id));
@@ -230,7 +231,7 @@ pub async fn bootstrap_again(world: &Arc<World>, client: &Client) -> Result<(), 
     let keeps_quorum =
         2 * controllers.iter().filter(|replica| replica.node >= old).count() > controllers.len();
     for id in world.host_ids() {
-        world.crash(id, true);
+        world.crash(id, Crash::Kill);
     }
     let start_wiped = async |listed: u64| {
         let mut unmanaged_nodes = Vec::new();

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
+use crate::host::Crash;
 use crate::net::HostId;
 use crate::observe;
 use crate::plan::{Overrides, SimPlan};
@@ -71,7 +72,7 @@ async fn pause_a_leader() {
 
     // A paused node can be killed, and its next incarnation is not paused.
     world.pause(new, true);
-    assert!(world.crash(new, true));
+    assert!(world.crash(new, Crash::Kill));
     world.start(new);
     sleep(Duration::from_secs(5)).await;
     assert!(world.host(new).with_node(|_| ()).is_some());

@@ -28,6 +28,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::growth::undrain_all;
+use crate::host::Crash;
 use crate::net::{HostId, address};
 use crate::recovery_txns::RecoveryTxns;
 use crate::restore_workload::last_dump;
@@ -100,7 +101,7 @@ pub(crate) async fn lose_quorum_and_recover(
         for _ in 0..rng.below(3) {
             sleep(rng.millis(0, 1_200)).await;
             let victim = rng.one_of(&survivors);
-            world.crash(victim, rng.permille(500));
+            world.crash(victim, Crash::random(&rng));
             sleep(rng.millis(20, 1_000)).await;
             world.start(victim);
         }
@@ -188,7 +189,7 @@ async fn strike(world: &Arc<World>, client: &Client, rng: &Rng) -> (BTreeSet<Hos
         token = lock.token;
     }
     for host in &lost {
-        world.crash(*host, rng.permille(500));
+        world.crash(*host, Crash::random(rng));
     }
     world.net.heal_all();
     world.ignore_hosts(lost.clone());
@@ -241,7 +242,7 @@ async fn apply_offline(
     plan: &flotilla_node::recovery::Plan,
     rng: &Rng,
 ) -> Result<(), RecoveryError> {
-    world.crash(node, rng.permille(500));
+    world.crash(node, Crash::random(rng));
     let disk = &world.host(node).disk;
     let mut result = Ok(());
     for is_interrupted in [rng.permille(400), false] {
@@ -250,7 +251,7 @@ async fn apply_offline(
             disk.fence_after(rng.range(0, 12));
         }
         result = recover_controller_on(disk.dir(), plan, env, opened, LogWriterMode::Task).await;
-        disk.crash(true);
+        disk.crash(Crash::PowerCut);
     }
     world.start(node);
     result
@@ -283,7 +284,7 @@ async fn return_and_expect_exit(world: &Arc<World>, node: HostId) -> Result<(), 
         }
         sleep(Duration::from_millis(20)).await;
     }
-    world.crash(node, true);
+    world.crash(node, Crash::Kill);
     host.state.lock().start_failures = 0;
     Ok(())
 }

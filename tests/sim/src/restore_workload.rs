@@ -34,6 +34,7 @@ use flotilla_types::{EngineError, GroupId, Reader};
 use flotilla_workload::{WorkloadContext, has_short_ttl};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::host::Crash;
 use crate::migration_workload::{self, read_dump};
 use crate::net::{HostId, address};
 use crate::run::{RunError, bootstrap, heal, wait_for_convergence, write_to_every_shard};
@@ -172,7 +173,7 @@ impl RestoreWorkload {
             self.world.host(node).disk.fence_after(self.rng.range(0, 40));
             sleep(self.rng.millis(1, 100)).await;
         }
-        if self.world.crash(node, self.rng.permille(500)) {
+        if self.world.crash(node, Crash::random(&self.rng)) {
             self.world.count("drivers_killed", 1);
         }
         sleep(self.rng.millis(20, 3_000)).await;

@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::fault_matrix::MatrixCase;
+use crate::host::Crash;
 use crate::migration_workload::MigrationWorkload;
 use crate::monitor::Monitor;
 use crate::net::LinkFaults;
@@ -124,7 +125,7 @@ pub fn run(options: &RunOptions) -> anyhow::Result<RunOutcome> {
 /// because its background threads would use destroyed statics.
 async fn shut_down_nodes(world: &World) {
     for id in world.host_ids() {
-        world.crash(id, true);
+        world.crash(id, Crash::Kill);
     }
     sleep(TASK_EXIT_DELAY).await;
 }

@@ -18,6 +18,7 @@ use flotilla_proto::ctrl_v1::GroupRecord;
 use flotilla_types::Wire as _;
 use tokio::time::{Instant, sleep};
 
+use crate::host::Crash;
 use crate::migration_workload::MigrationWorkload;
 use crate::plan::{FaultClass, SimPlan};
 use crate::run::{RunError, heal};
@@ -89,7 +90,7 @@ pub(crate) async fn measure(world: &Arc<World>, client: &Client) -> Result<(), R
     let registry = count_traffic(world, "move", move_shard).await?;
     world.count("registry_bytes", registry.to_bytes().len() as u64);
     let restart = async {
-        world.crash(world.plan.nodes, true);
+        world.crash(world.plan.nodes, Crash::Kill);
         world.start(world.plan.nodes);
         sleep(QUIET_DURATION).await;
     };

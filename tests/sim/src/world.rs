@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::clock::SimClock;
 use crate::counters::with_aliases;
-use crate::host::{Host, NodeIncarnation, NodeStatus};
+use crate::host::{Crash, Host, NodeIncarnation, NodeStatus};
 use crate::host_disk::HostDisk;
 use crate::migration_workload::StartedMigration;
 use crate::net::{FIRST_CLIENT_HOST, HostId, HostNetwork, SimNet, address, peer_address};
@@ -132,7 +132,7 @@ impl World {
     /// not polled, not chosen for faults and not started.
     pub fn set_absent(&self, id: HostId, is_absent: bool) {
         if is_absent {
-            self.crash(id, true);
+            self.crash(id, Crash::Kill);
             self.absent_hosts.lock().insert(id);
         } else {
             self.absent_hosts.lock().remove(&id);
@@ -259,9 +259,9 @@ impl World {
             Err(error) if is_current => {
                 (state.status, state.start_failures) = (NodeStatus::Down, state.start_failures + 1);
                 drop(state);
-                self.net.fence(id, true);
+                self.net.fence(id, Crash::Kill);
                 handle.token.cancel();
-                self.host(id).disk.crash(false);
+                self.host(id).disk.crash(Crash::Kill);
                 self.record_event("start_failed", Some(id), &error_chain(&error));
             }
             Err(_) => {}
@@ -269,10 +269,7 @@ impl World {
     }
 
     /// Crashes a node, and returns `false` if it was already down.
-    ///
-    /// If `killed` is set, the process is killed: its connections are reset and the page cache survives.
-    /// Otherwise the host loses power: its connections hang and unsynced writes may be lost.
-    pub fn crash(&self, id: HostId, killed: bool) -> bool {
+    pub fn crash(&self, id: HostId, crash: Crash) -> bool {
         let host = self.host(id);
         let status = std::mem::replace(&mut host.state.lock().status, NodeStatus::Down);
         let handle = match &status {
@@ -283,13 +280,13 @@ impl World {
         };
         // A paused node can be killed. Its next incarnation must not be paused.
         self.pause(id, false);
-        self.net.fence(id, killed);
+        self.net.fence(id, crash);
         handle.token.cancel();
-        host.disk.crash(!killed);
+        host.disk.crash(crash);
         if let NodeStatus::Up(node, _) = status {
             spawn_crash(*node);
         }
-        self.record_event("crashed", Some(id), if killed { "killed" } else { "lost power" });
+        self.record_event("crashed", Some(id), if crash == Crash::Kill { "killed" } else { "lost power" });
         true
     }
 
@@ -324,9 +321,9 @@ impl World {
                 is_current
             };
             if ended {
-                world.net.fence(id, true);
+                world.net.fence(id, Crash::Kill);
                 handle.token.cancel();
-                host.disk.crash(false);
+                host.disk.crash(Crash::Kill);
                 world.record_event("stopped", Some(id), "");
             }
         });
@@ -370,7 +367,7 @@ impl World {
         if let Some(reason) = host.exit_result() {
             let reason = reason.err().map(|error| error_chain(&error)).unwrap_or_default();
             self.record_event("exited", Some(id), &reason);
-            self.crash(id, true);
+            self.crash(id, Crash::Kill);
             host.state.lock().start_failures += 1;
             if reason.contains("corrupt") && self.can_lose_disk(id) {
                 self.replace_disk(id);
@@ -398,7 +395,7 @@ impl World {
     fn restart_unhealthy(self: &Arc<Self>, id: HostId) {
         let problems = self.host(id).problems(self.can_lose_disk(id));
         self.record_event("restarted_by_operator", Some(id), &problems);
-        self.crash(id, true);
+        self.crash(id, Crash::Kill);
         if problems.contains("corrupt") && self.can_lose_disk(id) {
             self.replace_disk(id);
         }
@@ -439,7 +436,7 @@ impl World {
     /// shards.
     pub fn reset_cluster(&self, shards: u32) {
         for (id, host) in self.hosts() {
-            self.crash(id, true);
+            self.crash(id, Crash::Kill);
             host.disk.wipe();
         }
         *self.reset.lock() = Some(ClusterReset { cluster: ClusterId(CLUSTER.0 + 1), shards });

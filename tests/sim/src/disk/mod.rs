@@ -7,8 +7,8 @@
 //!      |    |-- log         a WAL and SSTs; every write is fsynced     \  stored as files in the same image,
 //!      |    '-- data        a memtable until a flush or a checkpoint   /  so copies and corruption apply
 //!      | fence()            every later call of the incarnation fails
-//!      | kill()             fence; the page cache survives, the process's memory does not
-//!      | power_cut()        fence; each file and directory keeps a prefix of its unsynced changes
+//!      | crash(Kill)        fence; the page cache survives, the process's memory does not
+//!      | crash(PowerCut)    fence; each file and directory keeps a prefix of its unsynced changes
 //!      '-- corruption, wipes, older images, and I/O faults while the node runs
 //! ```
 //!
@@ -52,6 +52,7 @@ use incarnation_dir::IncarnationDir;
 use log::LogDatabase;
 use rocks::RocksIncarnation;
 
+use crate::host::Crash;
 use flotilla_env::Rng;
 
 pub use corruption::FileKind;
@@ -122,24 +123,20 @@ impl SimDisk {
     }
 
     /// Fences the current incarnation after `operations` more modifications, to crash it in the middle of a
-    /// multi-step update. Call [`SimDisk::kill`] or [`SimDisk::power_cut`] afterwards.
+    /// multi-step update. Call [`SimDisk::crash`] afterwards.
     pub fn fence_after(&self, operations: u64) {
         self.state.lock().operations_left = Some(operations);
     }
 
-    /// Simulates a killed process. Unsynced writes survive in the page cache.
-    pub fn kill(&self) {
-        let mut state = self.state.lock();
-        state.fence();
-        state.image.collect_garbage();
-    }
-
-    /// Simulates a power cut. Unsynced writes may be lost or torn.
-    pub fn power_cut(&self) {
+    /// Ends the current incarnation. A power cut may lose or tear its unsynced writes.
+    pub fn crash(&self, crash: Crash) {
         let mut state = self.state.lock();
         state.fence();
         let DiskState { image, rng, stats, .. } = &mut *state;
-        stats.torn_writes += image.power_cut(rng);
+        match crash {
+            Crash::Kill => image.collect_garbage(),
+            Crash::PowerCut => stats.torn_writes += image.power_cut(rng),
+        }
     }
 
     /// Replaces the active faults.

@@ -17,6 +17,7 @@ use tonic::service::Routes;
 use tower::util::BoxCloneSyncService;
 
 use super::{DiskFaults, FileKind, SimDisk};
+use crate::host::Crash;
 use flotilla_env::Rng;
 
 /// A network on which every call fails.
@@ -109,8 +110,8 @@ async fn crash_and_restart(seed: u64) {
             spawner.stop().await;
         }
         match rng.permille(500) {
-            true => disk.power_cut(),
-            false => disk.kill(),
+            true => disk.crash(Crash::PowerCut),
+            false => disk.crash(Crash::Kill),
         }
         disk.set_faults(DiskFaults { stalled: false, ..disk.faults() });
         // openraft's tasks exit asynchronously after their handles are dropped.

@@ -7,6 +7,7 @@ use flotilla_raft_store::{DataEngine, LogEngine, OpenMode};
 use flotilla_types::WriteBatch;
 
 use super::{DiskFaults, FileKind, SimDisk};
+use crate::host::Crash;
 use flotilla_env::Rng;
 
 type Databases = (Arc<dyn LogEngine>, Arc<dyn DataEngine>);
@@ -52,7 +53,7 @@ fn kill_loses_only_unflushed_data() {
     data.flush().expect("a flush");
     data.write(put_batch(2)).expect("a write");
     let old = root_dir(&disk);
-    disk.kill();
+    disk.crash(Crash::Kill);
     assert!(log.write(put_batch(9)).is_err() && data.write(put_batch(9)).is_err() && data.flush().is_err());
     let next = open(&disk);
     assert_eq!(keys(&next), (vec![1, 2, 3], vec![1]));
@@ -70,7 +71,7 @@ fn write_can_persist_without_being_acknowledged() {
     disk.fence_after(1);
     log.write(put_batch(1)).expect_err("the sync is the second operation");
     log.write(put_batch(2)).expect_err("the incarnation is fenced");
-    disk.power_cut();
+    disk.crash(Crash::PowerCut);
     drop((log, data));
     assert_eq!(keys(&open(&disk)).0, [1]);
 }
@@ -88,7 +89,7 @@ fn disk_full_fails_writes_and_corruption_is_unsupported() {
     let file = incarnation.files().open("/file".as_ref(), OpenMode::Create).expect("a file");
     file.write_all_at(b"x", 0).expect("a write");
     drop((file, log, incarnation));
-    disk.kill();
+    disk.crash(Crash::Kill);
     assert_eq!((disk.flip_bit(FileKind::Any), disk.truncate(FileKind::Any)), (None, None));
     let paths = disk.paths();
     assert_eq!(paths[..2], ["/file", "/log/CURRENT"], "{paths:?}");

@@ -19,6 +19,7 @@ use flotilla_types::{
 };
 
 use super::{DiskFaults, FileKind, SimDisk};
+use crate::host::Crash;
 use flotilla_env::Rng;
 
 /// A state machine that appends items to a list, one row per item.
@@ -211,8 +212,8 @@ async fn crash_repeatedly(disk: SimDisk, seed: u64, fake_fsync: bool, times: usi
             running.crash().await;
         }
         match rng.permille(700) {
-            true => disk.power_cut(),
-            false => disk.kill(),
+            true => disk.crash(Crash::PowerCut),
+            false => disk.crash(Crash::Kill),
         }
     }
     let running = RunningNode::start(&disk).await.map_err(|error| error.to_string())?;
@@ -279,7 +280,7 @@ async fn filled_disk(seed: u64) -> (SimDisk, WriteOracle) {
     assert_eq!(oracle.acknowledged.len(), 150);
     disk.fence();
     running.crash().await;
-    disk.kill();
+    disk.crash(Crash::Kill);
     (disk, oracle)
 }
 
@@ -359,7 +360,7 @@ fn destroyed_replica_stays_destroyed_after_power_cut() {
             assert_eq!(store.replicas().expect("a list"), [REPLICA]);
             store.destroy_replica(REPLICA).await.expect("destroyed");
             drop(store);
-            disk.power_cut();
+            disk.crash(Crash::PowerCut);
             let reopened = Store::open(options(disk.open()), &env).expect("opens");
             assert!(reopened.replicas().expect("a list").is_empty());
             assert!(reopened.is_destroyed(REPLICA).expect("a readable log"), "seed {seed}");
@@ -393,7 +394,7 @@ fn full_or_failing_disk_stops_replica_without_ack() {
             disk.set_faults(DiskFaults::default());
             running.group.stopped().await;
             running.crash().await;
-            disk.power_cut();
+            disk.crash(Crash::PowerCut);
             assert_eq!(is_corruption_detected(&disk, &oracle).await, Ok(false), "{faults:?}");
         });
     }

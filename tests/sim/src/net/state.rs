@@ -15,6 +15,7 @@ use super::HostId;
 use super::link_faults::LinkFaults;
 use super::message_log::MessageLog;
 use super::write_capture::WriteCapture;
+use crate::host::Crash;
 use crate::trace::Trace;
 use flotilla_env::Rng;
 
@@ -254,9 +255,9 @@ impl SimNet {
         }
     }
 
-    /// Stops all delivery to and from a host's current incarnation. Its calls are reset within 20 ms if
-    /// `reset_connections` is set (a kill), and after 2 to 8 seconds otherwise (a power cut).
-    pub fn fence(&self, host: HostId, reset_connections: bool) {
+    /// Stops all delivery to and from a host's current incarnation. Its calls are reset within 20 ms after a
+    /// kill, and after 2 to 8 seconds after a power cut.
+    pub fn fence(&self, host: HostId, crash: Crash) {
         let mut state = self.state.lock();
         state.servers.retain(|_, server| server.host != host);
         for call in state.calls.values_mut().filter(|call| call.from == host || call.to == host) {
@@ -264,9 +265,9 @@ impl SimNet {
                 continue;
             }
             call.dead = true;
-            let wait = match reset_connections {
-                true => self.rng.micros(100, 20_000),
-                false => self.rng.millis(2_000, 8_000),
+            let wait = match crash {
+                Crash::Kill => self.rng.micros(100, 20_000),
+                Crash::PowerCut => self.rng.millis(2_000, 8_000),
             };
             let broken = call.broken.clone();
             tokio::spawn(async move {

@@ -7,6 +7,7 @@ use flotilla_checker::history;
 use super::net::write_count;
 use super::{GracefulStop, NODES, RunPhase, SharedState, host_name, nanos};
 use crate::disk::SimDisk;
+use crate::host::Crash;
 use crate::nemesis::evidence_of;
 use flotilla_env::Rng;
 
@@ -125,7 +126,7 @@ impl Nemesis<'_> {
                 return if now < deadline { Ok(()) } else { Err(late) };
             }
             self.stopping = None;
-            self.crash_host(sim, node, false);
+            self.crash_host(sim, node, Crash::Kill);
             self.shared.count("event_stopped");
         }
         if now < self.next && now < self.end {
@@ -172,20 +173,17 @@ impl Nemesis<'_> {
                 Fault::Down(node, "stop")
             }
             kind => {
-                self.crash_host(sim, node, kind == 9);
+                self.crash_host(sim, node, if kind == 9 { Crash::PowerCut } else { Crash::Kill });
                 self.shared.count("event_crashed");
                 Fault::Down(node, if kind == 9 { "power_loss" } else { "kill" })
             }
         }
     }
 
-    /// Crashes a host and all its tasks. With `power_loss`, unsynced writes may be lost.
-    fn crash_host(&self, sim: &mut turmoil::Sim<'_>, node: u64, power_loss: bool) {
+    /// Crashes a host and all its tasks. After a power cut, unsynced writes may be lost.
+    fn crash_host(&self, sim: &mut turmoil::Sim<'_>, node: u64, crash: Crash) {
         let disk = &self.disks[usize::try_from(node - 1).unwrap_or_default()];
-        match power_loss {
-            true => disk.power_cut(),
-            false => disk.kill(),
-        }
+        disk.crash(crash);
         sim.crash(host_name(node));
     }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_client::{Client, ClientOptions};
+use flotilla_sim::host::Crash;
 use flotilla_sim::net::address;
 use flotilla_sim::plan::SimPlan;
 use flotilla_sim::world::World;
@@ -77,7 +78,7 @@ fn groups_are_created_once_if_the_controller_fails_over_while_it_creates_them() 
             let before = world.host(leader).with_node(|node| node.status().config);
             assert_eq!(before, Some(node - 3), "the unapplied entry is the one that creates group {node}");
             match node {
-                4 => assert!(world.crash(leader, false)),
+                4 => assert!(world.crash(leader, Crash::PowerCut)),
                 5 => world.pause(leader, true),
                 // The followers get the entry, but the leader never learns that.
                 _ => (1..=NODES).filter(|it| *it != leader).for_each(|it| world.net.block(it, leader)),
@@ -105,7 +106,7 @@ fn nodes_that_arrive_together_get_their_groups_in_one_config_and_restarts_add_no
         let registry = client.admin().registry().await.expect("the registry");
         assert!(registry.groups[4..].iter().flat_map(|group| &group.replicas).all(|it| it.node >= 4));
 
-        assert!(world.crash(NODES, true));
+        assert!(world.crash(NODES, Crash::Kill));
         sleep(Duration::from_secs(12)).await;
         let status = client.admin().scheduler_status().await.expect("a status").auto_join;
         assert!(status.contains("asks for 5 groups on 5 nodes, and the cluster has 6"), "{status}");

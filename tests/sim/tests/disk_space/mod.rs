@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use flotilla_client::{Client, Code, ErrorKind, Expected, GroupId, Ops, ShardId};
 use flotilla_node::NodeSettings;
+use flotilla_sim::host::Crash;
 use flotilla_sim::plan::SimPlan;
 use flotilla_sim::world::World;
 use tokio::time::sleep;
@@ -67,7 +68,7 @@ fn full_disk_of_follower_refuses_only_new_data_until_the_high_watermark() {
         client.put("new", "value").await.expect("writes resume");
 
         fill(&world, node, 100 * KIB).await;
-        world.crash(node, true);
+        world.crash(node, Crash::Kill);
         sleep(SETTLE).await;
         client.put("new", "value").await.expect("a node that is down holds nothing up");
     });
@@ -78,7 +79,7 @@ fn reserve_lets_nodes_restart_on_disks_filled_to_the_last_byte() {
     for (disk_reserve_bytes, restarts) in [(0, true), (1, false)] {
         simulate(NodeSettings { disk_reserve_bytes, ..NodeSettings::default() }, async |world, client| {
             for node in 1..=3 {
-                world.crash(node, true);
+                world.crash(node, Crash::Kill);
                 world.host(node).disk.fill(0);
                 world.start(node);
             }

@@ -16,6 +16,7 @@ use flotilla_raft_store::{
 };
 use flotilla_sim::clock::SimClock;
 use flotilla_sim::disk::{DiskFaults, SimDisk};
+use flotilla_sim::host::Crash;
 use flotilla_sim::net::{FIRST_CLIENT_HOST, HostNetwork, LinkFaults, SimNet, peer_address};
 use flotilla_sim::trace::Trace;
 use flotilla_sim::world::CLUSTER;
@@ -145,20 +146,20 @@ impl Cluster {
 
     /// Kills a node. Its peers see their connections close.
     pub async fn kill(&mut self, node: u64) {
-        self.crash(node, true).await;
+        self.crash(node, Crash::Kill).await;
     }
 
-    /// Stops a node without any sign to its peers.
+    /// Stops a node without any sign to its peers. Its disk may lose unsynced writes.
     pub async fn cut_power(&mut self, node: u64) {
         self.isolate(node);
-        self.crash(node, false).await;
+        self.crash(node, Crash::PowerCut).await;
     }
 
-    async fn crash(&mut self, node: u64, killed: bool) {
+    async fn crash(&mut self, node: u64, crash: Crash) {
         let Node { replicas, alive, env, .. } = self.nodes.remove(&node).expect("a running node");
-        self.net.fence(node, killed);
+        self.net.fence(node, crash);
         alive.cancel();
-        self.disks[&node].kill();
+        self.disks[&node].crash(crash);
         join_all(replicas.iter().map(Group::crash)).await;
         env.spawner.stop().await;
     }

@@ -4,7 +4,7 @@ use flotilla_raft_store::RaftTimings;
 use flotilla_raft_store::test_machine::{PUT, command};
 use tokio::time::{Instant, sleep};
 
-use super::cluster::{Cluster, MS, wait_until};
+use super::cluster::{Cluster, MS, SECOND, wait_until};
 
 /// Returns the number of messages, and of fsyncs on each node, for 20 writes to each group.
 async fn cost_of_writes(groups: u64) -> [u64; 4] {
@@ -99,4 +99,20 @@ async fn missing_replica_does_not_disturb_the_groups_that_share_its_streams() {
     }
     cluster.server(2).register(cluster.replica(2));
     refused_write.await.expect("the replica is back");
+}
+
+/// The groups share fsyncs, and each must wait for the one that covers its own entry.
+#[tokio::test(start_paused = true)]
+async fn acknowledged_writes_of_all_groups_survive_a_power_cut_of_all_nodes() {
+    let mut cluster = Cluster::start(8).await;
+    cluster.write_all("new").await;
+    for node in 1..=3 {
+        cluster.cut_power(node).await;
+    }
+    cluster.net.heal_all();
+    for node in 1..=3 {
+        cluster.start_node(node).await;
+    }
+    let has_writes = || (1..=3).flat_map(|node| cluster.replicas(node)).all(|it| it.machine().applied() == 2);
+    wait_until("every replica has applied both writes", 20 * SECOND, has_writes).await;
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use flotilla_client::{Client, ClientError, ClientOptions};
 use flotilla_proto::kv_v1::ReplicaStatus;
+use flotilla_sim::host::Crash;
 use flotilla_sim::net::address;
 use flotilla_sim::world::World;
 use futures::future::join_all;
@@ -124,17 +125,19 @@ fn leader_reports_the_lag_of_a_member_that_gets_no_entries() {
 #[test]
 fn every_call_names_the_missing_nodes_even_if_it_waited_for_a_permit() {
     simulate(3, async |world, client| {
-        for (survivor, killed) in [(0, true), (1, true), (0, false), (1, false)] {
+        for (survivor, crash) in
+            [(0, Crash::Kill), (1, Crash::Kill), (0, Crash::PowerCut), (1, Crash::PowerCut)]
+        {
             let mut down = leader_first(&world, 3);
             let survivor = down.remove(survivor);
             down.sort_unstable();
-            down.iter().for_each(|node| assert!(world.crash(*node, killed)));
+            down.iter().for_each(|node| assert!(world.crash(*node, crash)));
             sleep(Duration::from_secs(2)).await;
             let check = |group: &str, error: ClientError| {
                 let text = error.to_string();
                 let cause = format!("node {survivor} gets no answer from nodes {}, {}", down[0], down[1]);
                 let parts = [&format!("{group} has had no quorum for "), &cause, "flotilla status"];
-                assert!(parts.iter().all(|part| text.contains(part)), "killed {killed}: {text}");
+                assert!(parts.iter().all(|part| text.contains(part)), "{crash:?}: {text}");
                 assert!(!text.contains("increase the timeout"), "{text}");
             };
             // There are more calls than lanes and permits, and the later ones give up first.
@@ -163,7 +166,7 @@ fn replica_that_is_cut_off_does_not_fail_a_call_that_the_others_can_serve() {
         // The client still takes the isolated node for the leader.
         client.put("key", "new").await.expect("the other two replicas are a quorum");
 
-        NODES[..3].iter().for_each(|node| assert!(world.crash(*node, true)));
+        NODES[..3].iter().for_each(|node| assert!(world.crash(*node, Crash::Kill)));
         let error = client.get("key").await.expect_err("no replica is left").to_string();
         assert!(error.contains("group 1 is on these nodes") && !error.contains("no quorum"), "{error}");
     });

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_client::{Client, ClientOptions, Relay};
+use flotilla_sim::host::Crash;
 use flotilla_sim::net::{FIRST_CLIENT_HOST, address};
 use flotilla_sim::world::World;
 use tokio::time::{Instant, sleep};
@@ -114,7 +115,7 @@ fn busy_client_moves_to_a_relay_and_back_and_applies_each_write_once() {
 
 #[test]
 fn failover_from_a_dead_leader_is_as_fast_as_without_relays() {
-    for is_killed in [true, false] {
+    for crash in [Crash::Kill, Crash::PowerCut] {
         simulate(async |world| {
             black_hole(&world, 3, &REPLICAS);
             let never = connect(&world, 1, &[1, 2, 3, 4], Relay::Never).await;
@@ -122,14 +123,14 @@ fn failover_from_a_dead_leader_is_as_fast_as_without_relays() {
             let relayed = connect(&world, 3, &[4], Relay::Auto).await;
             let all_ms = async || tokio::join!(append_ms(&never), append_ms(&auto), append_ms(&relayed));
             all_ms().await;
-            assert!(world.crash(scripted::leader(&world, 1), is_killed));
+            assert!(world.crash(scripted::leader(&world, 1), crash));
             let times = Box::pin(all_ms()).await;
             // The clients differ by up to one backoff.
-            assert!(times.1.max(times.2) <= times.0 + 400, "{times:?} ms, killed: {is_killed}");
+            assert!(times.1.max(times.2) <= times.0 + 400, "{times:?} ms, {crash:?}");
 
             let started = Instant::now();
             append_ms(&connect(&world, 4, &[1, 2, 3, 4], Relay::Auto).await).await;
-            let limit_ms = if is_killed { 60 } else { 1200 };
+            let limit_ms = if crash == Crash::Kill { 60 } else { 1200 };
             assert!(started.elapsed().as_millis() < limit_ms, "a new client took {:?}", started.elapsed());
         });
     }

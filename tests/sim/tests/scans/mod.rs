@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_client::{Client, ScanOptions, ScanRange, VersionedValue};
+use flotilla_sim::host::Crash;
 use flotilla_sim::world::World;
 use flotilla_types::{GroupId, ShardId, shard_of_key};
 use futures::future::try_join_all;
@@ -75,8 +76,9 @@ fn scans_return_every_key_once_and_see_earlier_writes_while_shards_move_and_node
                 let (shard, gid) = (ShardId(rng.below(SHARDS.into()) as u32), GroupId(1 + rng.below(3)));
                 // The controller may refuse a move. The scans check that enough of them happen.
                 let _ = Box::pin(client.admin().move_shard(shard, gid)).await;
-                let crashed =
-                    (round % 10 == 9).then(|| 1 + rng.below(3)).filter(|node| world.crash(*node, true));
+                let crashed = (round % 10 == 9)
+                    .then(|| 1 + rng.below(3))
+                    .filter(|node| world.crash(*node, Crash::Kill));
                 sleep(Duration::from_millis(150)).await;
                 crashed.into_iter().for_each(|node| world.start(node));
                 if is_done.get() {

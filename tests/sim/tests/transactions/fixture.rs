@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use flotilla_client::{Client, ClientError, GroupId, Ops, ShardId, TxnResult};
 use flotilla_proto::kv_v1::{ShardPhase, ShardStatus};
+use flotilla_sim::host::Crash;
 use flotilla_sim::liveness::key_in_shard;
 use flotilla_sim::net::{FIRST_CLIENT_HOST, HostId};
 use flotilla_sim::plan::SimPlan;
@@ -139,6 +140,6 @@ impl Running {
     /// Kills the client, which closes its connections and never retries.
     pub fn kill_client(self, world: &World) {
         self.call.abort();
-        world.net.fence(FIRST_CLIENT_HOST + WRITER, true);
+        world.net.fence(FIRST_CLIENT_HOST + WRITER, Crash::Kill);
     }
 }

@@ -11,6 +11,7 @@ use flotilla_checker::history::ByteString;
 use flotilla_client::{ErrorKind, ScanRange, WatchOptions};
 use flotilla_node::probe;
 use flotilla_node::recovery::Operator;
+use flotilla_sim::host::Crash;
 use flotilla_sim::liveness::key_in_shard;
 use flotilla_sim::migration_workload::MigrationWorkload;
 use flotilla_sim::net::address;
@@ -49,7 +50,8 @@ fn transaction_is_applied_and_watched_once_if_a_leader_fails_at_any_step() {
                 let (name, node) = (format!("{fault}-{gid}-{step}"), leader(&fixture.world, gid));
                 let running = fixture.start_at(name.clone(), step, move |world| match fault {
                     "pause" => world.pause(node, true),
-                    _ => assert!(world.crash(node, fault == "kill")),
+                    "kill" => assert!(world.crash(node, Crash::Kill)),
+                    _ => assert!(world.crash(node, Crash::PowerCut)),
                 });
                 Box::pin(running).await.expect_success().await;
                 assert!(fixture.is_applied(&name).await, "{name} was acknowledged");
@@ -86,7 +88,7 @@ fn participants_resolve_their_locks_if_client_and_coordinator_die_at_any_step() 
         for (step, is_committed) in STEPS {
             let node = leader(&fixture.world, PRIMARY.gid);
             let running =
-                fixture.start_at(step.to_owned(), step, move |world| assert!(world.crash(node, true)));
+                fixture.start_at(step.to_owned(), step, move |world| assert!(world.crash(node, Crash::Kill)));
             running.await.kill_client(&fixture.world);
             let is_applied = fixture.is_applied(step).await;
             assert_eq!(is_applied, is_committed.unwrap_or(is_applied), "{step}");
@@ -130,7 +132,7 @@ fn backup_waits_for_open_intents_and_holds_all_or_none_of_their_transaction() {
             let node = leader(world, PRIMARY.gid);
             let running = fixture.start_at(step.to_owned(), step, move |world| {
                 separate(world, PRIMARY.nodes, PARTICIPANT.nodes);
-                world.crash(node, true);
+                world.crash(node, Crash::Kill);
             });
             running.await.kill_client(world);
             sleep(OUTAGE).await;
@@ -162,7 +164,7 @@ fn only_the_locked_keys_are_unavailable_while_the_primary_has_no_quorum() {
         for (step, is_committed) in LOCKED_STEPS {
             let running = fixture.start_at(step.to_owned(), step, |world| {
                 separate(world, PRIMARY.nodes, PARTICIPANT.nodes);
-                PRIMARY.nodes.iter().for_each(|node| assert!(world.crash(*node, true)));
+                PRIMARY.nodes.iter().for_each(|node| assert!(world.crash(*node, Crash::Kill)));
             });
             running.await.kill_client(&fixture.world);
             let [_, locked, _] = keys(step);
@@ -198,7 +200,7 @@ fn recovery_that_loses_nothing_keeps_a_transaction_atomic_and_ends_the_feed() {
             let lost: BTreeSet<_> = owner.nodes.iter().copied().filter(|node| *node != survivor).collect();
             let victims: Vec<_> = lost.iter().copied().chain([coordinator]).collect();
             let running = fixture.start_at(name.clone(), step, move |world| {
-                victims.iter().for_each(|node| assert!(world.crash(*node, true)));
+                victims.iter().for_each(|node| assert!(world.crash(*node, Crash::Kill)));
             });
             running.await.kill_client(world);
             world.start(coordinator);

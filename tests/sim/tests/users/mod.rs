@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use flotilla_client::Client;
 use flotilla_client::access::Change;
+use flotilla_sim::host::Crash;
 use flotilla_sim::plan::{Overrides, SimPlan};
 use flotilla_sim::user_workload::admits;
 use flotilla_sim::world::World;
@@ -70,7 +71,7 @@ fn isolate(world: &World) {
 
 /// Cuts the node's power, and starts it where it reaches no other node.
 async fn restart_alone(world: &Arc<World>) {
-    world.crash(NODE, false);
+    world.crash(NODE, Crash::PowerCut);
     isolate(world);
     world.start(NODE);
     sleep(SETTLE).await;
@@ -109,9 +110,9 @@ fn node_that_misses_a_revocation_is_named_and_catches_up() {
 #[test]
 fn node_without_rules_admits_no_user_and_takes_none_from_a_stale_replica() {
     simulate(async |world, client, tokens| {
-        world.crash(3, true);
+        world.crash(3, Crash::Kill);
         assert_eq!(revoke(&client).await, [3]);
-        [1, 2, NODE].into_iter().for_each(|node| assert!(world.crash(node, true)));
+        [1, 2, NODE].into_iter().for_each(|node| assert!(world.crash(node, Crash::Kill)));
         world.wipe_disk(NODE);
         [3, NODE].into_iter().for_each(|node| world.start(node));
         sleep(SETTLE).await;

@@ -7,6 +7,7 @@ use flotilla_client::{
     Client, ClientError, ErrorKind, GroupId, ScanRange, ShardId, Watch, WatchCursor, WatchEvent,
     WatchEventKind, WatchItem, WatchOptions,
 };
+use flotilla_sim::host::Crash;
 use flotilla_sim::plan::SimPlan;
 use flotilla_sim::run;
 use flotilla_sim::world::World;
@@ -91,13 +92,13 @@ fn cursor_stays_valid_across_a_move_a_snapshot_and_a_power_cut() {
         let from = watch_from(&client, None).await.cursor();
         let ttl = client.put_with_ttl("short", "value", Duration::from_secs(1)).await.expect("a write");
         let (target, mut versions) = (3 - ttl.gid, vec![ttl.version]);
-        world.crash(NODES[0], true);
+        world.crash(NODES[0], Crash::Kill);
         client.admin().move_shard(ShardId(0), GroupId(target)).await.expect("a move");
         for round in 0..60 {
             versions.push(client.put("key", round.to_string()).await.expect("a write").version);
             sleep(Duration::from_millis(50)).await;
         }
-        NODES.iter().for_each(|node| assert_eq!(world.crash(*node, false), *node != NODES[0]));
+        NODES.iter().for_each(|node| assert_eq!(world.crash(*node, Crash::PowerCut), *node != NODES[0]));
         run::heal(&world);
         Box::pin(run::wait_for_convergence(&world, &client))
             .await
