@@ -7,9 +7,11 @@
 //! if mutants::is_injected(Mutant::StaleRead) { return Ok(()); }
 //! ```
 //!
-//! Without the `mutants` feature the condition is a constant `false`, and the compiler removes the branch.
-//! Only `flotilla-sim` enables the feature. Where possible the faulty behaviour is implemented in this
-//! module, which keeps the production code readable. `wiki/Bugs-found.md` has the results.
+//! In a release build the condition is a constant `false`, and the compiler removes the branch. The mutants
+//! exist only with debug assertions, or with the `mutants` feature, which the simulator's soak build enables.
+//! Even then they do nothing until the simulator calls [`inject`]. Where possible the faulty behaviour is
+//! implemented in this module, which keeps the production code readable. `wiki/Bugs-found.md` has the
+//! results.
 
 use crate::Engine;
 
@@ -215,11 +217,16 @@ impl Mutant {
 /// Identifies a write at a node: node id, client id, lane and sequence number.
 pub type DedupKey = [u64; 4];
 
-#[cfg(not(feature = "mutants"))]
+#[cfg(not(any(debug_assertions, feature = "mutants")))]
 mod imp {
     use super::*;
 
-    /// Returns whether the mutant is injected, which is never the case without the `mutants` feature.
+    /// Returns `false`, because this build has no mutants to inject.
+    pub const fn inject(_mutant: Mutant) -> bool {
+        false
+    }
+
+    /// Returns whether the mutant is injected, which is never the case in this build.
     #[inline(always)]
     pub const fn is_injected(_mutant: Mutant) -> bool {
         false
@@ -246,7 +253,7 @@ mod imp {
     }
 }
 
-#[cfg(feature = "mutants")]
+#[cfg(any(debug_assertions, feature = "mutants"))]
 mod imp {
     use std::collections::BTreeMap;
     use std::hash::BuildHasher;
@@ -260,12 +267,15 @@ mod imp {
     static INJECTED: AtomicU8 = AtomicU8::new(0);
     static DEDUP_CACHE: Mutex<BTreeMap<DedupKey, Vec<u8>>> = Mutex::new(BTreeMap::new());
 
-    /// Injects `mutant` into the whole process, replacing any earlier one.
-    pub fn inject(mutant: Mutant) {
+    /// Injects `mutant` into the whole process, replacing any earlier one. Returns whether this build has
+    /// mutants.
+    pub fn inject(mutant: Mutant) -> bool {
         INJECTED.store(mutant as u8, Ordering::Relaxed);
+        true
     }
 
     /// Returns whether `mutant` is injected.
+    #[inline]
     pub fn is_injected(mutant: Mutant) -> bool {
         INJECTED.load(Ordering::Relaxed) == mutant as u8
     }
@@ -303,7 +313,7 @@ mod imp {
     /// Returns a nondeterministic boolean under [`Mutant::HashOrder`], and `false` otherwise.
     #[expect(clippy::disallowed_types, reason = "this mutant must differ between replicas")]
     pub fn hash_order() -> bool {
-        is_injected(Mutant::HashOrder) && std::hash::RandomState::new().hash_one(0) % 2 == 0
+        is_injected(Mutant::HashOrder) && std::hash::RandomState::new().hash_one(0).is_multiple_of(2)
     }
 }
 
