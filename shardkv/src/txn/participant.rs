@@ -119,6 +119,7 @@ impl ShardKv {
             return Ok(self.with_gid(Reply::refused(Code::Invalid, "an intent to finish has no verdict")));
         }
         let mut batch = self.shard_batch(rows, shard);
+        let mut reply = Reply::ok();
         for resolution in finish.resolutions {
             let intent = self.served_txns(shard).and_then(|open| open.intents.get(&resolution.number));
             let Some(intent) = intent.filter(|it| it.attempt == resolution.attempt).map(Arc::clone) else {
@@ -126,9 +127,18 @@ impl ShardKv {
             };
             if resolution.verdict() != Verdict::Abort {
                 let ops = intent.part.branch(resolution.verdict() == Verdict::Then);
-                if let Some(staged) = batch.at_time_of(&intent, |batch| batch.stage_writes(ops))? {
-                    staged.commit_with(&mut batch, !mutants::is_injected(Mutant::FinishWritesNoEvents))?;
-                }
+                let Some(staged) = batch.at_time_of(&intent, |batch| batch.stage_writes(ops))? else {
+                    // Deleting the intent would drop committed writes. The verdict comes from another node,
+                    // so it must not stop the replica either: every replica would stop at this entry for
+                    // good.
+                    let message = format!(
+                        "intent {} of shard {shard} cannot apply the committed branch, and keeps its locks",
+                        intent.number
+                    );
+                    reply = Reply::refused(Code::Invalid, message);
+                    continue;
+                };
+                staged.commit_with(&mut batch, !mutants::is_injected(Mutant::FinishWritesNoEvents))?;
             }
             // `Expire` may have skipped the locked keys.
             batch.lower_next_expiry(intent.next_expiry_ms);
@@ -140,7 +150,7 @@ impl ShardKv {
             }
         }
         self.store_shard_deferred(shard, batch.state);
-        Ok(self.served_reply(shard, Reply::ok()))
+        Ok(self.served_reply(shard, reply))
     }
 }
 

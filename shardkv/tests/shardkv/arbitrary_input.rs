@@ -11,7 +11,7 @@ use flotilla_shardkv::api::op::{self, Op};
 use flotilla_shardkv::api::restore::{AbandonRestore, OpenRestore, PublishRestore, RestoreRows};
 use flotilla_shardkv::api::txn::{
     AttemptId, Commit, Condition, Decision, Evaluation, Finish, Inquire, Intent, IntentId, Prepare,
-    Resolution, Vote,
+    Resolution, Verdict, Vote,
 };
 use flotilla_shardkv::api::{
     Chunk, Code, Command, Compare, FinalShardState, LockMode, Query, Reply, Row, ScanQuery, TransferCursor,
@@ -347,7 +347,10 @@ proptest! {
         prop_assert!(group.leader.kv.is_frozen());
         for intent in group.leader.kv.open_intents().collect::<Vec<_>>() {
             prop_assert_eq!(group.leader.kv.freeze_proof(freeze.freeze), None);
-            group.commit(cluster::txn::finish_command(intent, flotilla_shardkv::api::txn::Verdict::Then));
+            // An intent whose vote refused the branch can only be aborted.
+            if !group.commit(cluster::txn::finish_command(intent, Verdict::Then)).is_outcome() {
+                group.commit(cluster::txn::finish_command(intent, Verdict::Abort));
+            }
         }
         let first = group.leader.kv.freeze_proof(freeze.freeze).expect("the freeze is active");
         for kind in frozen {

@@ -208,6 +208,20 @@ fn finish_needs_a_verdict_and_the_intents_attempt() {
 }
 
 #[test]
+fn finish_that_cannot_apply_its_branch_is_refused_and_keeps_the_intent() {
+    let mut fixture = Fixture::new();
+    fixture.write(put(A, b"text", 0));
+    let intent = fixture.prepared(ops(vec![put(A2, b"new", 0), increment(A, 1, 0), get(P)])).intent(0);
+    assert_eq!(fixture.serving(0).commit(finish_command(intent, Verdict::Then)).code(), Code::Invalid);
+    assert!(fixture.serving(0).leader.kv.has_intent(intent.intent));
+    assert_eq!(fixture.write(put(A2, b"other", 0)).code(), Code::KeyLocked);
+
+    // The primary has not committed the transaction, so its real verdict releases the locks.
+    fixture.cluster.resolve_txns();
+    assert_eq!([A, A2].map(|key| fixture.value(key)), ["text", "-"]);
+}
+
+#[test]
 fn commit_with_votes_that_do_not_match_is_refused() {
     let mut fixture = Fixture::new();
     let attempt = fixture.prepared(append_to_all("x"));
