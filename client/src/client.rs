@@ -667,6 +667,7 @@ impl Client {
                     // The write was definitely not applied and the session clock has been corrected since it
                     // was issued. Reissue it with a new id.
                     Err(error) if corrected && reissues < REISSUES_MAX && may_be_clock_error(&error) => {
+                        assert!(!error.is_indeterminate(), "a write that may have been applied keeps its id");
                         reissues += 1;
                         lane.advance();
                     }

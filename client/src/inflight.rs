@@ -100,7 +100,9 @@ impl InFlight {
         }
         let tag = self.next_tag;
         self.next_tag += 1;
-        self.pending.insert(tag, PendingCommand { gid: command.gid, enqueued_at, deadline, reply });
+        let pending = PendingCommand { gid: command.gid, enqueued_at, deadline, reply };
+        let replaced = self.pending.insert(tag, pending);
+        assert!(replaced.is_none(), "a reused tag would deliver a reply to the wrong caller");
         self.batch_bytes += message_bytes(&command);
         self.batch.push(TaggedCommand { tag, command: Some(command) });
     }

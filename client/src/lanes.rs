@@ -60,7 +60,10 @@ impl Lane<'_> {
 
 impl Drop for Lane<'_> {
     fn drop(&mut self) {
-        self.lanes.0.lock().free.entry(self.shard).or_default().push((self.id, self.seq));
+        let mut pool = self.lanes.0.lock();
+        let free = pool.free.entry(self.shard).or_default();
+        debug_assert!(free.iter().all(|(id, _)| *id != self.id), "two writes have shared lane {}", self.id);
+        free.push((self.id, self.seq));
     }
 }
 

@@ -218,7 +218,8 @@ impl Drop for Ticket {
     fn drop(&mut self) {
         let mut all = self.queue.0.claims.lock();
         for key in std::mem::take(&mut self.claims).into_keys() {
-            all.by_key.remove(&(key, self.number));
+            let claim = all.by_key.remove(&(key, self.number));
+            assert!(claim.is_some(), "only a ticket removes its own claims");
         }
         drop(all);
         self.dropped.cancel();

@@ -91,6 +91,14 @@ impl OpenTxns {
         }
         self.intent_bytes -= intent.encoded_len() as u64;
         self.touched_bytes -= u64::from(intent.touched_bytes);
+        if self.intents.is_empty() {
+            assert!(self.locks.is_empty(), "a lock has outlived its intent");
+            assert_eq!(
+                (self.intent_bytes, self.touched_bytes),
+                (0, 0),
+                "bytes are counted without an intent"
+            );
+        }
     }
 }
 

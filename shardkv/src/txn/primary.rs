@@ -62,6 +62,7 @@ impl ShardKv {
         commit: &ValidatedCommit,
         reply: &Reply,
     ) {
+        assert!(reply.is_outcome(), "a refused commit must leave no decision");
         let verdict = if reply.code() == Code::Ok { Verdict::Then } else { Verdict::Else };
         let intents = commit.votes.iter().map(|vote| vote.intent).collect();
         self.put_decision(batch, Decision { attempt: commit.attempt, verdict: verdict.into(), intents });

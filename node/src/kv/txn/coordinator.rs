@@ -131,6 +131,7 @@ impl CommandRouter {
     pub(super) async fn finish(&self, mut coordinator: Coordinator, mut effects: Vec<Effect>) -> bool {
         let (mut sending, mut is_forgotten) = (FuturesUnordered::new(), false);
         loop {
+            assert!(!effects.contains(&Effect::Commit), "an attempt that has ended must not commit");
             sending.extend(effects.drain(..).map(|effect| self.send_effect(effect)));
             match sending.next().await {
                 Some(Some(Effect::Finish(finish))) => {
@@ -225,7 +226,12 @@ impl Request {
         let mut coordinator = Coordinator::new(attempt, self.participants.len());
         let effects: Vec<_> =
             votes.iter().flat_map(|vote| coordinator.step(Event::Voted(vote.intent))).collect();
-        let (reply, event) = match effects.contains(&Effect::Commit) {
+        let may_commit = effects.contains(&Effect::Commit);
+        assert!(
+            !may_commit || votes.len() == self.participants.len(),
+            "a commit needs every participant's vote"
+        );
+        let (reply, event) = match may_commit {
             true => self.commit(build_commit(&self.txn, attempt, votes)).await,
             false => (from_participant(refusal.unwrap_or_else(missing_result)), Event::PrepareFailed),
         };

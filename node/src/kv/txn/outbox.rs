@@ -90,6 +90,8 @@ impl Outbox {
 
     async fn send_batch(&self, address: &str, batch: Batch) {
         let Batch { steps, mut senders, deadline, .. } = batch;
+        assert_eq!(steps.len(), senders.len(), "results find their senders by index");
+        assert!(steps.len() <= MESSAGE_COMMANDS_MAX, "the peer would refuse the whole message");
         if let Ok(Err(status)) = timeout_at(deadline, self.call(address, steps, &mut senders)).await {
             for sender in senders.into_iter().flatten() {
                 // The caller may have stopped waiting.

@@ -53,6 +53,7 @@ impl CommandRouter {
         let mut resolver = Resolver { router: self, seen, in_flight, running };
         loop {
             resolver.poll(&group.machine());
+            assert_eq!(resolver.in_flight.len(), resolver.running.len(), "each resolution runs once");
             if resolver.seen.is_empty() && resolver.in_flight.is_empty() {
                 return;
             }
