@@ -242,15 +242,13 @@ impl Inner {
         {
             return Err(ActionError("a recovery is pausing all shard moves".to_owned()));
         }
-        // A group starts from the config before its Join, in which it owns no shards.
-        let own_incarnation = self.replica.incarnation.get();
-        let record = registry.group_at(self.replica.gid.get(), config.num.max(own_incarnation));
-        match record.filter(|record| record.incarnation == own_incarnation) {
-            Some(_) => Ok(Outcome::Config(Some(config))),
-            None => {
-                Err(ActionError(format!("config {} is for another incarnation of this group", config.num)))
-            }
+        if !is_config_for(self.replica, config.num, registry) {
+            return Err(ActionError(format!(
+                "config {} is for another incarnation of this group",
+                config.num
+            )));
         }
+        Ok(Outcome::Config(Some(config)))
     }
 
     // Waits until the restore is published or abandoned. The job cache is updated by a watch, so no polling
@@ -292,4 +290,35 @@ impl Inner {
 
 fn is_restore_finished(latest: &RestoreRecord, restore: u64) -> bool {
     latest.id == restore && !latest.is_open()
+}
+
+/// Returns whether the gid of `replica` means that replica's incarnation of the group in config `num`.
+fn is_config_for(replica: ReplicaId, num: u64, registry: &Registry) -> bool {
+    let incarnation = replica.incarnation.get();
+    // A group starts from the config before its Join, in which it owns no shards.
+    let record = registry.group_at(replica.gid.get(), num.max(incarnation));
+    record.is_some_and(|record| record.incarnation == incarnation)
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_proto::ctrl_v1::GroupRecord;
+    use flotilla_types::{GroupId, MemberId};
+
+    use super::*;
+
+    #[test]
+    fn earlier_incarnation_adopts_no_config_of_a_rejoined_group() {
+        let record = |incarnation| GroupRecord { gid: 7, incarnation, ..GroupRecord::default() };
+        let replica = |num| ReplicaId { gid: GroupId(7), incarnation: ConfigNum(num), member: MemberId(1) };
+        let mut registry = Registry { groups: vec![record(3), record(9)], ..Registry::default() };
+        assert_eq!(
+            [2, 8, 9, 10].map(|num| is_config_for(replica(3), num, &registry)),
+            [true, true, false, false]
+        );
+        assert_eq!([8, 9, 10].map(|num| is_config_for(replica(9), num, &registry)), [true; 3]);
+
+        registry.groups.remove(0);
+        assert!(!is_config_for(replica(3), 9, &registry), "the earlier record has been deleted");
+    }
 }

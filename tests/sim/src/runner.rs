@@ -262,6 +262,11 @@ impl RunnerResults {
         self.failed.is_empty() && self.missing_coverage().is_empty()
     }
 
+    /// Returns whether the batch must cover every event that is not rare.
+    pub fn checks_coverage(&self) -> bool {
+        self.is_default_run && self.seeds >= COVERAGE_SEEDS_MIN
+    }
+
     /// Returns the name and description of each required event that never happened.
     fn missing_coverage(&self) -> Vec<(String, &'static str)> {
         let events = sometimes::missing(&self.counts).into_iter().filter(|event| self.is_required(event));
@@ -311,6 +316,11 @@ impl RunnerResults {
         let mut text = self.headline() + "\n";
         for (name, count) in &self.counts {
             text += &format!("  {name} {count}\n");
+        }
+        if !self.checks_coverage() {
+            text += &format!(
+                "full coverage was not checked: that needs {COVERAGE_SEEDS_MIN} seeds without overrides\n"
+            );
         }
         for (name, description) in self.missing_coverage() {
             text += &format!("NEVER {name}: {description}\n");

@@ -1,15 +1,15 @@
 //! The model checking tests (see `wiki/Model-checking.md`). Each schedule must satisfy all properties, and
 //! each mutation must violate the property that its test names.
 //!
-//! - [`schedules`], [`long`], [`redundant_guards`], [`mutations`]: the shard move protocol.
+//! - [`schedules`], [`full`], [`long`], [`mutations`]: the shard move protocol.
 //! - [`migration`]: the cloud migration job.
 //! - [`txn`], [`watch`]: transactions and watch. Their larger configurations are in [`long`] too.
 
 mod configuration;
+mod full;
 mod long;
 mod migration;
 mod mutations;
-mod redundant_guards;
 mod schedules;
 mod txn;
 mod watch;

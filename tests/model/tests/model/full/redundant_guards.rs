@@ -3,7 +3,7 @@
 use flotilla_model::schedule::{S, T, U};
 use flotilla_model::{MoveMutation, Schedule};
 
-use super::{assert_holds_with, with_three_writes};
+use crate::{assert_holds_with, with_three_writes};
 
 /// The target sends `DeleteShardsData` only after installing the final chunk, which only a sealed source (one
 /// that has stopped serving the shard) sends.
