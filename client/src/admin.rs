@@ -10,6 +10,7 @@ use flotilla_proto::ctrl_v1::{
     Registry, RemoveNode, RemoveNodeRequest, Response, ShardConfig, TransferLeaderRequest, Unlock,
     UnlockRequest,
 };
+use flotilla_proto::kv_v1::Consistency;
 use flotilla_types::{GroupId, ShardId};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -113,7 +114,7 @@ impl Admin {
     /// replicas. [`ClientError::Timeout`] or [`ClientError::Unreachable`] if the controller's leader is
     /// unavailable.
     pub async fn plan_join(&self, count: u32) -> Result<Vec<NewGroup>, ClientError> {
-        let options = controller::call_options(false, self.client.deadline());
+        let options = controller::call_options(Consistency::Linearizable, self.client.deadline());
         call_with_retry(self.client.context(), &PlanJoinCall(PlanJoinRequest { count }), options).await
     }
 
@@ -218,7 +219,7 @@ impl Admin {
         call_with_retry(
             self.client.context(),
             &PlanRebalanceCall { request },
-            controller::call_options(false, deadline),
+            controller::call_options(Consistency::Linearizable, deadline),
         )
         .await
     }
@@ -254,7 +255,7 @@ impl Admin {
         self.op(AdminOp::TransferLeader(transfer)).await.map(AdminResult::from)
     }
 
-    /// Marks `node` as drained, or clears the mark if `undo` is true.
+    /// Marks `node` as drained.
     ///
     /// The call returns when the mark is committed. The scheduler then moves the node's replicas to other
     /// nodes, and the node gets no new ones.
@@ -262,8 +263,17 @@ impl Admin {
     /// # Errors
     /// [`ClientError::Admin`] if the node is not registered or cannot be drained. See also the [common
     /// errors](Admin#common-errors). The call is safe to repeat.
-    pub async fn drain(&self, node: u64, undo: bool) -> Result<AdminResult, ClientError> {
-        self.op(AdminOp::Drain(Drain { node, undo })).await.map(AdminResult::from)
+    pub async fn drain(&self, node: u64) -> Result<AdminResult, ClientError> {
+        self.op(AdminOp::Drain(Drain { node, undo: false })).await.map(AdminResult::from)
+    }
+
+    /// Undoes [`Admin::drain`], so that `node` may host replicas again.
+    ///
+    /// # Errors
+    /// [`ClientError::Admin`] if the node is not registered. See also the [common
+    /// errors](Admin#common-errors). The call is safe to repeat.
+    pub async fn undrain(&self, node: u64) -> Result<AdminResult, ClientError> {
+        self.op(AdminOp::Drain(Drain { node, undo: true })).await.map(AdminResult::from)
     }
 
     /// Removes a dead or drained node from the registry, and fences its disk: if the node is running or
@@ -286,7 +296,7 @@ impl Admin {
         call_with_retry(
             self.client.context(),
             &SchedulerStatusCall,
-            controller::call_options(false, deadline),
+            controller::call_options(Consistency::Linearizable, deadline),
         )
         .await
     }
@@ -404,7 +414,7 @@ impl Admin {
         &self,
         request: QueryRequest,
     ) -> Result<flotilla_proto::ctrl_v1::QueryResponse, ClientError> {
-        let options = controller::call_options(false, self.client.deadline());
+        let options = controller::call_options(Consistency::Linearizable, self.client.deadline());
         let response = call_with_retry(self.client.context(), &QueryCall { request }, options).await?;
         if request.num.is_none() {
             drop(self.client.context().update_topology(&response));

@@ -132,7 +132,7 @@ impl Client {
         if let Some(leader) = leader {
             client.context().topology.set_leader(0, &leader.into());
         }
-        controller::refresh_topology(client.context(), true, deadline).await?;
+        controller::refresh_topology(client.context(), Consistency::Stale, deadline).await?;
         client.context().env.spawner.spawn(topology_updates::run(client.inner.context.clone()));
         if let Some(tls) = options.tls {
             client.context().env.spawner.spawn(tls.watch());

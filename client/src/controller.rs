@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_proto::ctrl_v1::{QueryRequest, QueryResponse, ShardConfig, WatchConfigRequest};
+use flotilla_proto::kv_v1::Consistency;
 use flotilla_types::ShardId;
 use tokio::time::Instant;
 
@@ -28,11 +29,12 @@ pub(crate) struct QueryCall {
 
 impl QueryCall {
     /// Creates a query for the latest config and registry, unless `context` has them already. During an
-    /// outage every client repeats it, so it must be cheap. If `stale` is true, any replica may serve it.
-    fn newer(context: &ClientContext, stale: bool) -> Self {
+    /// outage every client repeats it, so it must be cheap.
+    fn newer(context: &ClientContext, consistency: Consistency) -> Self {
         let TopologyView { config, registry } = context.topology.view();
         let known = WatchConfigRequest { config: config.num, revision: registry.revision, deltas: false };
         let known = (!config.shards.is_empty() && !registry.cluster.is_empty()).then_some(known);
+        let stale = consistency == Consistency::Stale;
         Self { request: QueryRequest { num: None, registry: true, stale, known } }
     }
 }
@@ -101,20 +103,20 @@ impl QueryCall {
 }
 
 /// Returns the call options for a read-only request to the controller.
-pub(crate) fn call_options(stale: bool, deadline: Instant) -> CallOptions {
+pub(crate) fn call_options(consistency: Consistency, deadline: Instant) -> CallOptions {
+    let stale = consistency == Consistency::Stale;
     let attempt_timeout = if stale { STALE_ATTEMPT_TIMEOUT } else { ATTEMPT_TIMEOUT };
     CallOptions { route: Route::Controller, is_write: false, any_replica: stale, attempt_timeout, deadline }
 }
 
-/// Fetches the latest config and registry into the topology cache. If `stale` is true, any replica may
-/// respond, not only the leader.
+/// Fetches the latest config and registry into the topology cache. Any replica may serve a stale query.
 pub(crate) async fn refresh_topology(
     context: &ClientContext,
-    stale: bool,
+    consistency: Consistency,
     deadline: Instant,
 ) -> Result<(), ClientError> {
-    let query = QueryCall::newer(context, stale);
-    let response = call_with_retry(context, &query, call_options(stale, deadline)).await?;
+    let query = QueryCall::newer(context, consistency);
+    let response = call_with_retry(context, &query, call_options(consistency, deadline)).await?;
     // This cannot fail: `QueryCall::classify` has already checked the cluster id.
     drop(context.update_topology(&response));
     Ok(())
@@ -150,7 +152,7 @@ async fn fetch_config(context: &ClientContext, num: u64, deadline: Instant) -> O
         return Some(config);
     }
     let query = QueryCall { request: QueryRequest { num: Some(num), stale: true, ..Default::default() } };
-    let response = call_with_retry(context, &query, call_options(true, deadline)).await.ok()?;
+    let response = call_with_retry(context, &query, call_options(Consistency::Stale, deadline)).await.ok()?;
     let config = Arc::new(response.config?);
     context.topology.cache_config(config.clone());
     Some(config)

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use flotilla_proto::ctrl_v1::{self, AdminResponse, Code as AdminCode};
-use flotilla_proto::kv_v1::ResetClockRequest;
+use flotilla_proto::kv_v1::{Consistency, ResetClockRequest};
 use flotilla_types::{GroupId, ShardId};
 use futures::stream::{self, StreamExt};
 
@@ -42,7 +42,10 @@ impl Admin {
     /// that of the leader by more than a minute, or if a backup has frozen the group.
     pub async fn reset_clock(&self) -> Vec<ClockReset> {
         let (client, context) = (&self.client, self.client.context());
-        let options = CallOptions { is_write: true, ..controller::call_options(false, client.deadline()) };
+        let options = CallOptions {
+            is_write: true,
+            ..controller::call_options(Consistency::Linearizable, client.deadline())
+        };
         let result = call_with_retry(context, &ControllerCall, options).await;
         let mut resets = vec![ClockReset { shard: None, result }];
         let config = context.topology.view().config;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_proto::ctrl_v1::{Registry, ShardConfig};
-use flotilla_proto::kv_v1::{GetDigestRequest, GetStatusRequest, GetStatusResponse};
+use flotilla_proto::kv_v1::{Consistency, GetDigestRequest, GetStatusRequest, GetStatusResponse};
 use flotilla_types::ClusterId;
 use futures::stream::{self, StreamExt};
 use tokio::time::Instant;
@@ -73,10 +73,14 @@ pub(crate) async fn cluster_status(client: &Client) -> ClusterStatus {
     let context = client.context();
     let deadline = Instant::now() + client.timeout().min(NODE_TIMEOUT);
     // If the controller has no leader, fall back to a stale read, and then to the cached registry.
-    if controller::refresh_topology(context, false, deadline).await.is_err() {
+    if controller::refresh_topology(context, Consistency::Linearizable, deadline).await.is_err() {
         drop(
-            controller::refresh_topology(context, true, Instant::now() + client.timeout().min(NODE_TIMEOUT))
-                .await,
+            controller::refresh_topology(
+                context,
+                Consistency::Stale,
+                Instant::now() + client.timeout().min(NODE_TIMEOUT),
+            )
+            .await,
         );
     }
     let view = context.topology.view();

@@ -183,14 +183,16 @@ impl TopologyCache {
         }
     }
 
-    /// Records whether `address` has answered or failed, if it is one of the endpoints.
-    pub fn record_answer(&self, address: &Arc<str>, answered: bool) {
-        let answering = &mut self.cache.lock().answering_endpoint;
-        if answered && self.endpoints.contains(address) {
-            *answering = Some(address.clone());
-        } else if answering.as_ref() == Some(address) {
-            *answering = None;
+    /// Records that `address` has answered, if it is one of the endpoints.
+    pub fn record_answer(&self, address: &Arc<str>) {
+        if self.endpoints.contains(address) {
+            self.cache.lock().answering_endpoint = Some(address.clone());
         }
+    }
+
+    /// Records that a call to `address` has failed.
+    pub fn record_failure(&self, address: &Arc<str>) {
+        self.cache.lock().answering_endpoint.take_if(|answering| answering == address);
     }
 
     /// Returns an endpoint whose latest call was answered.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_proto::ctrl_v1::{QueryResponse, Registry, WatchConfigRequest, WatchConfigResponse};
+use flotilla_proto::kv_v1::Consistency;
 use tokio::time::{Instant, timeout};
 use tonic::{Status, Streaming};
 
@@ -117,9 +118,11 @@ fn apply_update(
 
 /// Queries the controller's leader, and falls back to any replica if that fails.
 async fn refresh(context: &ClientContext) {
-    let latest = controller::refresh_topology(context, false, Instant::now() + QUERY_TIMEOUT).await;
+    let latest =
+        controller::refresh_topology(context, Consistency::Linearizable, Instant::now() + QUERY_TIMEOUT)
+            .await;
     if latest.is_err() {
         // A failure is ignored, because the next refresh tries again.
-        drop(controller::refresh_topology(context, true, Instant::now() + QUERY_TIMEOUT).await);
+        drop(controller::refresh_topology(context, Consistency::Stale, Instant::now() + QUERY_TIMEOUT).await);
     }
 }

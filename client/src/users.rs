@@ -6,6 +6,7 @@ use flotilla_proto::ctrl_v1::access::{Change, Grant, NewToken, NewUser, Role, fo
 use flotilla_proto::ctrl_v1::{
     AccessRules, ChangeAccessRequest, ChangeAccessResponse, Code, GetAccessRequest, GetAccessResponse,
 };
+use flotilla_proto::kv_v1::Consistency;
 
 use crate::admin::Admin;
 use crate::attempt::{AttemptOutcome, redirect_to_leader};
@@ -66,7 +67,7 @@ impl Admin {
         let options = CallOptions {
             is_write: true,
             attempt_timeout: CHANGE_ATTEMPT_TIMEOUT,
-            ..controller::call_options(false, self.client.deadline())
+            ..controller::call_options(Consistency::Linearizable, self.client.deadline())
         };
         // Request id 0 would disable deduplication.
         let call = ChangeCall { request_id: context.env.random.next_u64().max(1), change };
@@ -109,7 +110,7 @@ impl Admin {
     /// # Errors
     /// [`ClientError::Timeout`] or [`ClientError::Unreachable`] if the controller's leader is unavailable.
     pub async fn access_rules(&self) -> Result<AccessReport, ClientError> {
-        let options = controller::call_options(false, self.client.deadline());
+        let options = controller::call_options(Consistency::Linearizable, self.client.deadline());
         call_with_retry(self.client.context(), &GetCall, options).await
     }
 

@@ -98,5 +98,5 @@ pub use scrub::Scrubber;
 pub use space::{DiskPressure, DiskSpace, SpaceLimits, SpaceReport};
 pub use state::engine::{DataEngine, EngineHints};
 pub use state::export_checkpoint::ExportCheckpoint;
-pub use store::{DiskIdentity, Store, StoreOptions};
+pub use store::{DiskIdentity, LogCompaction, Store, StoreOptions};
 pub use transport::server::RaftServer;

@@ -113,6 +113,15 @@ struct StoredIdentity {
     disk: u64,
 }
 
+/// When [`Store::compact_log`] compacts the log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum LogCompaction {
+    /// Only if that frees enough space.
+    IfWorthwhile,
+    /// Always, even if that needs the reserved disk space.
+    Forced,
+}
+
 /// A node's open data directory, shared by all of the node's groups.
 pub struct Store {
     dir: PathBuf,
@@ -362,12 +371,12 @@ impl Store {
         &self.space
     }
 
-    /// Gives back the space of purged log entries: with `force` always, and otherwise if it is worthwhile.
-    /// Must not run concurrently with itself.
+    /// Gives back the space of purged log entries. Must not run concurrently with itself.
     ///
     /// # Errors
     /// [`StoreError::Io`] if the log cannot be written.
-    pub async fn compact_log(&self, force: bool) -> Result<(), StoreError> {
+    pub async fn compact_log(&self, compaction: LogCompaction) -> Result<(), StoreError> {
+        let force = compaction == LogCompaction::Forced;
         let failed = |source| StoreError::io("compact the Raft log", source);
         if force {
             // Wait for the purges in the queue.

@@ -55,7 +55,7 @@ impl ShardKv {
             return Ok(QueryResult::Reply(self.with_gid(refusal)));
         }
         let state = self.state(shard);
-        let lock = self.locks_for_read(shard, mode).and_then(|open| open.blocker(key, false));
+        let lock = self.locks_for_read(shard, mode).and_then(|open| open.read_blocker(key));
         let (time_ms, now_ms) = match lock.map(|intent| time_under_lock(intent, shard, mode)) {
             None => (state.time_ms, state.to_replicated_ms(self.read_time_ms(now_ms))),
             Some(Ok(time_ms)) => (time_ms, 0),

@@ -37,7 +37,7 @@ pub(crate) struct ValidatedCommit {
 
 /// Validates a write for a cluster of `shards` shards. The error is an `Invalid` or `TooLarge` refusal.
 pub(crate) fn validate_write(mut write: Write, shards: u32) -> Result<ValidatedWrite, Reply> {
-    let Some(commit) = write.commit.take() else { return validate_fields(write, shards, false) };
+    let Some(commit) = write.commit.take() else { return validate_fields(write, shards, Scope::OneShard) };
     let write = validate_request(write, shards)?;
     let Commit { attempt, votes } = *commit;
     let mut parts = match &write.op {
@@ -55,10 +55,19 @@ pub(crate) fn validate_write(mut write: Write, shards: u32) -> Result<ValidatedW
 
 /// Like [`validate_write`], for a client's request at its primary shard. It ignores `write.commit`.
 pub(crate) fn validate_request(write: Write, shards: u32) -> Result<ValidatedWrite, Reply> {
-    validate_fields(write, shards, true)
+    validate_fields(write, shards, Scope::AnyShards)
 }
 
-fn validate_fields(write: Write, shards: u32, may_span_shards: bool) -> Result<ValidatedWrite, Reply> {
+/// Where the keys of a transaction may be.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Scope {
+    /// All are in the write's shard.
+    OneShard,
+    /// They may be in any shards, of which the write's is the primary.
+    AnyShards,
+}
+
+fn validate_fields(write: Write, shards: u32, scope: Scope) -> Result<ValidatedWrite, Reply> {
     let shard = ShardId(write.shard);
     if write.shard >= shards {
         return invalid(format!("shard {shard} does not exist: this cluster has shards 0 to {}", shards - 1));
@@ -71,7 +80,7 @@ fn validate_fields(write: Write, shards: u32, may_span_shards: bool) -> Result<V
     }
     let Some(op) = write.op.and_then(|op| op.kind) else { return invalid("the write has no operation") };
     match &op {
-        Kind::Txn(txn) if may_span_shards => {
+        Kind::Txn(txn) if scope == Scope::AnyShards => {
             validate_txn(txn, shards)?;
             check_shard(txn.primary_key(), shard, shards)?;
         }

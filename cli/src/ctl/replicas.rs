@@ -65,7 +65,7 @@ pub async fn transfer(global: &GlobalArgs, client: &Client, gid: GroupId, node: 
 
 /// Runs `flotilla ctl drain`.
 pub async fn drain(global: &GlobalArgs, client: &Client, node: NodeId, wait: &WaitArgs) -> Result<()> {
-    let revision = client.admin().drain(node.get(), false).await?.revision;
+    let revision = client.admin().drain(node.get()).await?.revision;
     if wait.wait {
         let subject = format!("node {node}");
         wait_until_done(global, &subject, revision, wait, |view| pending_drain(view, node.get())).await?;
@@ -88,7 +88,7 @@ pub async fn drain(global: &GlobalArgs, client: &Client, node: NodeId, wait: &Wa
 
 /// Runs `flotilla ctl undrain`.
 pub async fn undrain(global: &GlobalArgs, client: &Client, node: NodeId) -> Result<()> {
-    client.admin().drain(node.get(), true).await?;
+    client.admin().undrain(node.get()).await?;
     if global.json {
         return output::json(&json!({ "node": node, "drained": false }));
     }

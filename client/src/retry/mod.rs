@@ -67,13 +67,20 @@ pub(crate) struct AttemptTarget {
     pub maybe_duplicate: bool,
 }
 
+/// What an unsuccessful attempt has shown about its group.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum GroupHealth {
+    /// The group redirected to another group, or asked for a later retry.
+    Working,
+    /// The attempt ended with a leader redirect, a timeout or a failed RPC.
+    Unknown,
+}
+
 /// An unsuccessful attempt in the current round.
 struct Attempt {
     gid: u64,
     address: Arc<str>,
-    /// Whether the reply showed that the group is working: it redirected to another group or asked for a
-    /// later retry. False after a leader redirect, a timeout or a failed RPC.
-    knows_shard: bool,
+    health: GroupHealth,
     error: Option<EndpointErrorKind>,
 }
 
@@ -202,12 +209,12 @@ impl<'a> RetryState<'a> {
                 if try_other_replica {
                     self.context.topology.clear_leader(target.gid, &target.address);
                 }
-                self.on_response(target, reason, true);
+                self.on_response(target, reason, GroupHealth::Working);
                 self.set_cause(self.last_error.clone());
                 self.end_round(after);
             }
             AttemptOutcome::Frozen { after, gid, message } => {
-                self.on_response(target, message.clone(), true);
+                self.on_response(target, message.clone(), GroupHealth::Working);
                 if !self.wait_for_thaw(after) {
                     let code = Code::ReadOnly;
                     let refused = ClientError::Refused { operation: operation(), code, gid, message };
@@ -215,7 +222,7 @@ impl<'a> RetryState<'a> {
                 }
             }
             AttemptOutcome::Unknown { reason } => {
-                self.on_response(target, reason, false);
+                self.on_response(target, reason, GroupHealth::Unknown);
                 self.outcome_unknown |= self.options.is_write;
                 self.context.topology.clear_leader(target.gid, &target.address);
             }

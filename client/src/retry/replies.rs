@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use flotilla_proto::kv_v1::Hint;
 
-use super::{Attempt, AttemptTarget, RetryState, Route};
+use super::{Attempt, AttemptTarget, GroupHealth, RetryState, Route};
 use crate::endpoint_error::{EndpointError, EndpointErrorKind};
 use crate::error::ClientError;
 
@@ -18,7 +18,7 @@ impl RetryState<'_> {
         }
         match self.options.route {
             Route::Shard(shard) => topology.set_serving_group(shard, target.gid),
-            Route::Controller => topology.record_answer(&target.address, true),
+            Route::Controller => topology.record_answer(&target.address),
         }
     }
 
@@ -31,23 +31,23 @@ impl RetryState<'_> {
         ClientError::Unknown { operation, after: self.started.elapsed(), last_error: refused.to_string() }
     }
 
-    pub(super) fn on_response(&mut self, target: &AttemptTarget, reason: String, knows_shard: bool) {
+    pub(super) fn on_response(&mut self, target: &AttemptTarget, reason: String, health: GroupHealth) {
         self.got_response = true;
         let topology = &self.context.topology;
-        topology.record_answer(&target.address, true);
+        topology.record_answer(&target.address);
         let is_advertised = || topology.view().registry.nodes.iter().any(|it| *it.address == *target.address);
         self.reached_node =
             self.reached_node || !topology.endpoints.contains(&target.address) || is_advertised();
         self.endpoint_errors.remove(&target.address);
         self.last_error = format!("{}: {reason}", target.address);
-        if knows_shard && !self.options.any_replica {
+        if health == GroupHealth::Working && !self.options.any_replica {
             topology.clear_no_quorum(target.gid);
         }
-        self.record_attempt(target, knows_shard, None);
+        self.record_attempt(target, health, None);
     }
 
     pub(super) fn on_wrong_leader(&mut self, target: &AttemptTarget, hint: &Hint, reason: String) {
-        self.on_response(target, reason, false);
+        self.on_response(target, reason, GroupHealth::Unknown);
         let topology = &self.context.topology;
         match self.hint_address(hint) {
             Some(leader) if leader != target.address => {
@@ -65,7 +65,7 @@ impl RetryState<'_> {
         config: u64,
         reason: String,
     ) {
-        self.on_response(target, reason, true);
+        self.on_response(target, reason, GroupHealth::Working);
         let Route::Shard(shard) = self.options.route else { return };
         let topology = &self.context.topology;
         topology.on_redirect(shard, target.gid, hint.gid, config);
@@ -96,11 +96,11 @@ impl RetryState<'_> {
     pub(super) fn on_endpoint_error(&mut self, target: &AttemptTarget, failure: EndpointError) {
         self.outcome_unknown |= failure.sent && self.options.is_write;
         self.last_error = failure.to_string();
-        self.record_attempt(target, false, Some(failure.kind));
+        self.record_attempt(target, GroupHealth::Unknown, Some(failure.kind));
         self.endpoint_errors.insert(target.address.clone(), failure);
         let topology = &self.context.topology;
         topology.clear_leader(target.gid, &target.address);
-        topology.record_answer(&target.address, false);
+        topology.record_failure(&target.address);
         // The node's address or the group's replicas may have changed.
         topology.refresh_needed.notify_one();
     }
@@ -113,13 +113,13 @@ impl RetryState<'_> {
     fn record_attempt(
         &mut self,
         target: &AttemptTarget,
-        knows_shard: bool,
+        health: GroupHealth,
         error: Option<EndpointErrorKind>,
     ) {
         if !self.tried_gids.contains(&target.gid) {
             self.tried_gids.push(target.gid);
         }
-        self.attempts.push(Attempt { gid: target.gid, address: target.address.clone(), knows_shard, error });
+        self.attempts.push(Attempt { gid: target.gid, address: target.address.clone(), health, error });
     }
 
     fn hint_address(&self, hint: &Hint) -> Option<Arc<str>> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 
-use super::{RetryState, Route};
+use super::{GroupHealth, RetryState, Route};
 use crate::controller;
 use crate::endpoint_error::EndpointErrorKind;
 use crate::error::ClientError;
@@ -138,9 +138,10 @@ impl RetryState<'_> {
     /// Clears the shard's owner override if no replica of `gid` replied about the shard in this round. The
     /// group may have left the cluster, so routing falls back to the shard's owner in the config.
     pub(super) fn clear_stale_override(&self, gid: u64) {
-        let knows_shard = self.attempts.iter().any(|attempt| attempt.gid == gid && attempt.knows_shard);
+        let is_working =
+            self.attempts.iter().any(|attempt| attempt.gid == gid && attempt.health == GroupHealth::Working);
         if let Route::Shard(shard) = self.options.route
-            && !knows_shard
+            && !is_working
         {
             self.context.topology.clear_serving_group(shard, gid);
         }
@@ -155,7 +156,7 @@ impl RetryState<'_> {
         let of_gid = || self.attempts.iter().filter(|attempt| attempt.gid == gid);
         let silent = of_gid().all(|attempt| attempt.error.is_some());
         let rounds_min = if silent { 1 } else { 3 };
-        if self.rounds < rounds_min || of_gid().any(|attempt| attempt.knows_shard) {
+        if self.rounds < rounds_min || of_gid().any(|attempt| attempt.health == GroupHealth::Working) {
             return None;
         }
         let start_config =

@@ -143,7 +143,7 @@ impl Client {
     /// # }
     /// ```
     pub async fn watch(&self, range: ScanRange, options: WatchOptions) -> Result<Watch, ClientError> {
-        Watch::open(self, range, options, false).await
+        Watch::open(self, range, options, Mode::Watch).await
     }
 
     /// Lists the keys in `range` and then watches them, so that a cache that applies every item in order
@@ -161,7 +161,7 @@ impl Client {
         range: ScanRange,
         options: WatchOptions,
     ) -> Result<Watch, ClientError> {
-        Watch::open(self, range, options, true).await
+        Watch::open(self, range, options, Mode::ListAndWatch).await
     }
 }
 
@@ -195,6 +195,15 @@ pub struct Watch {
     error: Option<ClientError>,
 }
 
+/// What a watch returns.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Mode {
+    /// Only changes.
+    Watch,
+    /// The current keys first, and again for a shard whose changes were lost.
+    ListAndWatch,
+}
+
 enum Step {
     /// Moves the cursor in one shard, together with the next item.
     Advance(ShardId, u64),
@@ -206,8 +215,9 @@ impl Watch {
         client: &Client,
         range: ScanRange,
         options: WatchOptions,
-        relists: bool,
+        mode: Mode,
     ) -> Result<Self, ClientError> {
+        let relists = mode == Mode::ListAndWatch;
         let registry = client.registry();
         let shards = range.shards(registry.shards);
         validate(&range, &options, &shards)?;

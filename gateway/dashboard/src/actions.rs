@@ -89,7 +89,10 @@ pub async fn drain(
     body: Body<Drain>,
 ) -> Outcome {
     let (admin, Drain { node, drain }) = begin(&dashboard, &caller, body).await?;
-    Box::pin(admin.drain(node, !drain)).await.map_err(refusal)?;
+    match drain {
+        true => Box::pin(admin.drain(node)).await.map_err(refusal)?,
+        false => Box::pin(admin.undrain(node)).await.map_err(refusal)?,
+    };
     done(&match drain {
         true => format!("Node {node} is being drained. It is safe to stop once it hosts no replicas."),
         false => format!("Node {node} may host replicas again."),

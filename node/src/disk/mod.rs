@@ -22,7 +22,7 @@ use std::time::Duration;
 use flotilla_env::Spawner;
 use flotilla_env::failpoints::{Failpoints, failpoint};
 use flotilla_proto::kv_v1::{Code, CompactResponse, DiskStatus, Op, Reply, ShardPhase, Txn};
-use flotilla_raft_store::{DiskPressure, Group, ReplicaId, Store, StoreError, blocking};
+use flotilla_raft_store::{DiskPressure, Group, LogCompaction, ReplicaId, Store, StoreError, blocking};
 use flotilla_shardkv::ShardKv;
 use flotilla_types::{GroupId, ShardId};
 use tokio::sync::{Mutex, Semaphore};
@@ -119,7 +119,7 @@ impl DiskUpkeep {
         for (_, hosted) in replicas {
             errors.extend(compact(&hosted).await.err());
         }
-        errors.extend(self.store.compact_log(true).await.err());
+        errors.extend(self.store.compact_log(LogCompaction::Forced).await.err());
         Ok(CompactResponse {
             before_bytes,
             after_bytes: self.store.directory_bytes(),
@@ -142,7 +142,7 @@ impl DiskUpkeep {
             if self.store.space().pressure() != DiskPressure::None {
                 unchanged.clear();
                 // This is the quickest way to free space, also for the compactions that follow.
-                errors.extend(self.store.compact_log(false).await.err());
+                errors.extend(self.store.compact_log(LogCompaction::IfWorthwhile).await.err());
             }
             let running = self.replicas.all().into_iter().filter(|(_, hosted)| !hosted.has_stopped());
             // One blocking section covers all replicas, so that an unchanged one costs no thread switch.
@@ -165,7 +165,7 @@ impl DiskUpkeep {
                 }
             }
             if is_quiet {
-                errors.extend(self.store.compact_log(false).await.err());
+                errors.extend(self.store.compact_log(LogCompaction::IfWorthwhile).await.err());
             }
             if let Some(error) = errors.first()
                 && warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL)

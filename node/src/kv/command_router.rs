@@ -24,7 +24,7 @@ use super::test_hooks::TestHooks;
 use super::txn::Transactions;
 use crate::controller::topology::Topology;
 use crate::replica::Replicas;
-use crate::scheduler::load::LoadTracker;
+use crate::scheduler::load::{LoadTracker, OpClass};
 use crate::shard_move::{Cutovers, ShardMoves, WriteThrottle};
 
 /// The timeout of a request that does not set one.
@@ -264,7 +264,7 @@ impl CommandRouter {
             reply,
             version_before,
         };
-        self.loads.record_op(shard, routed.is_write());
+        self.loads.record_op(shard, if routed.is_write() { OpClass::Write } else { OpClass::Read });
         Ok(routed)
     }
 

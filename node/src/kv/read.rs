@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use super::command_router::{CommandRouter, RoutedCommand, WAIT_TENTHS, timeout};
 use super::lock_queue::hide_key_locked;
 use super::reply::{denied, propose_refusal, read_refusal};
+use crate::scheduler::load::OpClass;
 
 impl CommandRouter {
     pub(super) async fn get(&self, routed: &RoutedCommand, key: &Bytes) -> Reply {
@@ -42,7 +43,7 @@ impl CommandRouter {
         let checked = self.caller.check_range(Permission::Read, &scan.start, &scan.end);
         checked.map_err(|status| denied(gid, &status))?;
         let group = self.group(gid)?;
-        scan.shards.iter().for_each(|shard| self.loads.record_op(*shard, false));
+        scan.shards.iter().for_each(|shard| self.loads.record_op(*shard, OpClass::Read));
         let query = |now_ms, locks| Query::Scan { scan: ScanQuery { locks, ..scan.clone() }, now_ms };
         let wait_deadline = Instant::now() + timeout(timeout_ms) * WAIT_TENTHS / 10;
         let read = self.read_unlocked(&group, query, consistency, || wait_deadline);

@@ -24,6 +24,15 @@ const SAMPLES_PER_REPORT: u32 = 5;
 /// The time constant of the exponentially weighted moving averages.
 const EWMA_WINDOW: Duration = Duration::from_secs(30);
 
+/// The rate that an operation counts towards.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum OpClass {
+    /// It cannot change the shard.
+    Read,
+    /// It can change the shard.
+    Write,
+}
+
 /// The operation counters and average rates of each shard. Cheap to clone.
 #[derive(Clone)]
 pub struct LoadTracker(Arc<Inner>);
@@ -74,12 +83,15 @@ impl Inner {
 
 impl LoadTracker {
     /// Counts one operation on a shard. A scan page counts as one read.
-    pub fn record_op(&self, shard: ShardId, is_write: bool) {
+    pub fn record_op(&self, shard: ShardId, class: OpClass) {
         self.0.total.fetch_add(1, Ordering::Relaxed);
         let shard = shard.get() as usize;
         if let Some(count) = self.0.counts.get(shard) {
             self.0.extend_used(shard + 1);
-            let count = if is_write { &count.writes } else { &count.reads };
+            let count = match class {
+                OpClass::Read => &count.reads,
+                OpClass::Write => &count.writes,
+            };
             count.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -197,7 +209,7 @@ mod tests {
 
     fn simulate_writes(loads: &LoadTracker, shard: ShardId, seconds: u32, per_second: u32) {
         for _ in 0..seconds {
-            (0..per_second).for_each(|_| loads.record_op(shard, true));
+            (0..per_second).for_each(|_| loads.record_op(shard, OpClass::Write));
             loads.sample(SECOND);
         }
     }
@@ -216,7 +228,7 @@ mod tests {
         assert_eq!((loads.rate(ShardId(4)), loads.total_ops()), (Some(0.0), 100_000));
         simulate_writes(&loads, shard, 300, 0);
         assert_near(loads.rate(shard), 0.0, 0.1);
-        loads.record_op(ShardId(SHARDS_MAX), true);
+        loads.record_op(ShardId(SHARDS_MAX), OpClass::Write);
     }
 
     #[test]
@@ -242,7 +254,7 @@ mod tests {
     fn reads_count_toward_rate_but_not_write_rate() {
         let (loads, shard) = (LoadTracker::default(), ShardId(3));
         loads.set_led_shards(&[3].into());
-        (0..990).for_each(|_| loads.record_op(shard, false));
+        (0..990).for_each(|_| loads.record_op(shard, OpClass::Read));
         simulate_writes(&loads, shard, 1, 10);
         assert_near(loads.rate(shard), 1000.0, 0.1);
         assert_near(Some(loads.write_rate(shard)), 10.0, 0.1);

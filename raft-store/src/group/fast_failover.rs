@@ -25,7 +25,7 @@ use crate::ids::Peer;
 use crate::log::replica_log::ReplicaLog;
 use crate::raft_types::{C, LogId, Raft};
 use crate::transport::handler::LastContact;
-use crate::transport::peer_client::PeerClients;
+use crate::transport::peer_client::{PeerClients, Traffic};
 
 /// The delay between the campaigns of successive voters, which is longer than a normal election. Also the
 /// timeout of this module's RPCs.
@@ -84,7 +84,8 @@ fn voters(server_metrics: &RaftServerMetrics<C>) -> Vec<MemberId> {
 /// Returns whether connections to the leader's address are refused.
 async fn is_leader_down(peers: &PeerClients, leader: MemberId, peer: &Peer, term: u64) -> bool {
     for _ in 0..CONNECT_ATTEMPTS {
-        match peers.client_for(leader, peer, true).query_last_log_id(term, ELECTION_STAGGER).await {
+        match peers.client_for(leader, peer, Traffic::Control).query_last_log_id(term, ELECTION_STAGGER).await
+        {
             Err(status) if is_connection_refused(&status) => return true,
             Err(status) if status.code() != tonic::Code::DeadlineExceeded => sleep(CONNECT_RETRY_DELAY).await,
             _ => return false,
@@ -108,7 +109,8 @@ async fn election_rank(
     let key = |last: Option<LogId>| last.map(|id| (id.leader_id.term, id.index));
     let others = voters.iter().filter(|voter| ![local_id, leader].contains(voter));
     let requests = others.filter_map(|voter| {
-        let peer_client = peers.client_for(*voter, server_metrics.membership_config.get_node(voter)?, true);
+        let peer_client =
+            peers.client_for(*voter, server_metrics.membership_config.get_node(voter)?, Traffic::Control);
         Some(async move {
             let last = peer_client
                 .query_last_log_id(server_metrics.vote.leader_id.term, ELECTION_STAGGER)

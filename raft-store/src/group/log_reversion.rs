@@ -23,7 +23,7 @@ use tokio::time::sleep_until;
 use super::heartbeat::aligned_deadline;
 use crate::ids::Peer;
 use crate::raft_types::{LogId, Raft, Vote};
-use crate::transport::peer_client::PeerClients;
+use crate::transport::peer_client::{PeerClients, Traffic, VoteKind};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -87,7 +87,11 @@ pub(crate) async fn query_member_log(
     // A pre-vote changes no state on the member, and its reply carries the last log id whether or not it is
     // granted.
     let request = VoteRequest::new(Vote::new(vote.leader_id.term, peers.local.member), None);
-    let (reply, unapplied) = peers.client_for(member, peer, true).request_vote(request, true).await.ok()?;
+    let (reply, unapplied) = peers
+        .client_for(member, peer, Traffic::Control)
+        .request_vote(request, VoteKind::PreVote)
+        .await
+        .ok()?;
     // While the member follows this leader, it never legitimately truncates entries that it acknowledged to
     // it.
     (reply.vote == vote).then_some(MemberLog { last: reply.last_log_id, unapplied })

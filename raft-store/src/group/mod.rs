@@ -38,7 +38,7 @@ use crate::error::{LeaderInfo, ProposeError, ReadError, StoreError, error_chain}
 use crate::ids::{Peer, ReplicaId};
 use crate::log::replica_log::ReplicaLog;
 use crate::raft_types::Raft;
-use crate::state::meter::MeteredReader;
+use crate::state::meter::{Execution, MeteredReader};
 use crate::state::view::Replica;
 use crate::store::{ReplicaClaim, Store};
 use crate::transport::clock_skew::{PeerClocks, SkewStatus};
@@ -212,7 +212,7 @@ impl<M: StateMachine> Group<M> {
     fn query(&self, query: M::Query) -> Result<(u64, M::QueryResult, usize), ReadError> {
         let replica = &self.inner.replica;
         let run = |applied: u64, machine: &M, reader: &dyn flotilla_types::Reader, query: M::Query| {
-            let reader = MeteredReader::new(reader, false);
+            let reader = MeteredReader::new(reader, Execution::Unlimited);
             read::run_query(replica, machine, &reader, query).map(|result| (applied, result, reader.bytes()))
         };
         let point_read = replica.read_point(|applied, machine, reader| match machine.is_point_read(&query) {

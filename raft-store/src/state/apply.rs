@@ -17,7 +17,7 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::engine::closed_error;
-use super::meter::MeteredReader;
+use super::meter::{Execution, MeteredReader};
 use super::view::{AppliedPosition, AppliedView, Replica, STATE_MACHINE_KEYS, StateMachineReader};
 use crate::blocking::blocking;
 use crate::invariants;
@@ -97,9 +97,9 @@ impl<M: StateMachine> Replica<M> {
     /// Like [`Replica::apply`], but on the async worker thread, and only if that is cheap. Leaves the entries
     /// that it has not applied in `pending`.
     pub fn apply_inline(&self, pending: &mut ApplyBatch) -> Result<(), EngineError> {
-        if pending.is_small() && self.expensive_apply_at.lock().is_none_or(|at| at.elapsed() >= INLINE_PAUSE)
-        {
-            self.apply_some(&mut pending.entries, true, true)?;
+        let is_small = pending.is_small();
+        if is_small && self.expensive_apply_at.lock().is_none_or(|at| at.elapsed() >= INLINE_PAUSE) {
+            self.apply_some(&mut pending.entries, is_small, Execution::Inline)?;
         }
         Ok(())
     }
@@ -112,7 +112,7 @@ impl<M: StateMachine> Replica<M> {
     pub fn apply(&self, pending: ApplyBatch) -> Result<(), EngineError> {
         let (is_small, mut entries) = (pending.is_small(), pending.entries);
         while !entries.is_empty() {
-            blocking(|| self.apply_some(&mut entries, is_small, false))?;
+            blocking(|| self.apply_some(&mut entries, is_small, Execution::Unlimited))?;
         }
         Ok(())
     }
@@ -122,10 +122,10 @@ impl<M: StateMachine> Replica<M> {
         &self,
         entries: &mut Vec<EntryResponder<C>>,
         is_small: bool,
-        is_inline: bool,
+        execution: Execution,
     ) -> Result<(), EngineError> {
         let responses =
-            self.apply_batch(entries, is_small, is_inline).inspect_err(|error| self.fail(error))?;
+            self.apply_batch(entries, is_small, execution).inspect_err(|error| self.fail(error))?;
         for ((_, responder), responses) in entries.drain(..responses.len()).zip(responses) {
             if let Some(responder) = responder {
                 responder.send(responses);
@@ -139,7 +139,7 @@ impl<M: StateMachine> Replica<M> {
         &self,
         entries: &[EntryResponder<C>],
         is_small: bool,
-        is_inline: bool,
+        execution: Execution,
     ) -> Result<Vec<Responses>, EngineError> {
         let before = self.view.read().clone();
         let mut machine = M::clone(&before.machine);
@@ -147,7 +147,7 @@ impl<M: StateMachine> Replica<M> {
         let mut applied = before.applied;
         let mut replies = Vec::with_capacity(entries.len());
         let reader = StateMachineReader(before.db.engine.latest_reader());
-        let meter = MeteredReader::new(&reader, is_inline);
+        let meter = MeteredReader::new(&reader, execution);
         let mut writes = IndexedWriteBatch::new(&meter);
         let mut sst = None;
         for (entry, _) in entries.iter().take_while(|_| meter.bytes() < BATCH_WORK_BYTES_MAX) {
@@ -298,7 +298,7 @@ mod tests {
     fn apply(command: Bytes) -> Result<u64, EngineError> {
         let (mut machine, reader) = (TestKv::default(), MemEngine::default().view());
         let batch = pb::CommandBatch { commands: vec![command] };
-        let meter = MeteredReader::new(&reader, false);
+        let meter = MeteredReader::new(&reader, Execution::Unlimited);
         apply_commands(
             &mut machine,
             &mut IndexedWriteBatch::new(&meter),

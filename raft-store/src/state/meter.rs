@@ -20,6 +20,15 @@ const INLINE_TIME_MAX: Duration = Duration::from_millis(20);
 /// The number of reads and commands between two checks of the clock.
 const STEPS_PER_TIME_CHECK: u32 = 32;
 
+/// Whether a [`MeteredReader`] limits the work done through it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Execution {
+    /// The work runs on an async worker thread, and is interrupted if it is expensive.
+    Inline,
+    /// The work is only counted.
+    Unlimited,
+}
+
 /// A reader that counts the bytes read through it. One that is *inline* fails once the work is too much for
 /// an async worker thread.
 pub(crate) struct MeteredReader<'a> {
@@ -33,12 +42,12 @@ pub(crate) struct MeteredReader<'a> {
 }
 
 impl<'a> MeteredReader<'a> {
-    pub fn new(inner: &'a dyn Reader, is_inline: bool) -> Self {
+    pub fn new(inner: &'a dyn Reader, execution: Execution) -> Self {
         Self {
             inner,
             bytes: Cell::new(0),
             steps: Cell::new(0),
-            deadline: Cell::new(is_inline.then(|| Instant::now() + INLINE_TIME_MAX)),
+            deadline: Cell::new((execution == Execution::Inline).then(|| Instant::now() + INLINE_TIME_MAX)),
             is_late: Cell::new(false),
             is_interrupted: Cell::new(false),
         }

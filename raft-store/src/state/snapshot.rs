@@ -115,10 +115,19 @@ fn read_meta(files: &dyn FileSystem, path: &Path) -> io::Result<SnapshotMeta> {
     convert::snapshot_meta_from_pb(meta).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
+/// What to do if the current snapshot is at the same index as a new checkpoint.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum SameIndex {
+    /// Keep the current snapshot.
+    Reuse,
+    /// Build a new snapshot from the checkpoint.
+    Replace,
+}
+
 impl<M: StateMachine> Replica<M> {
     /// Builds a snapshot at some applied index between the call and its return. Apply continues meanwhile.
     pub fn build_snapshot(&self) -> io::Result<SnapshotHandle> {
-        self.checkpoint_as_snapshot(false)
+        self.checkpoint_as_snapshot(SameIndex::Reuse)
     }
 
     /// Replaces the current snapshot, if there is one, even if nothing was applied since it was built. The
@@ -130,10 +139,10 @@ impl<M: StateMachine> Replica<M> {
         if self.snapshot.lock().is_none() {
             return Ok(());
         }
-        self.checkpoint_as_snapshot(true).map(drop)
+        self.checkpoint_as_snapshot(SameIndex::Replace).map(drop)
     }
 
-    fn checkpoint_as_snapshot(&self, is_rebuild: bool) -> io::Result<SnapshotHandle> {
+    fn checkpoint_as_snapshot(&self, same_index: SameIndex) -> io::Result<SnapshotHandle> {
         let freed = *self.space_freed.borrow();
         let db = self.view.read().db.clone();
         let path = self.dir.temp_path();
@@ -144,7 +153,7 @@ impl<M: StateMachine> Replica<M> {
         let applied = self.read_applied_position(&path).map_err(crate::error::engine_error_to_io)?;
         let meta = SnapshotMeta { last_log_id: applied.last, last_membership: applied.membership };
         let mut name = StoredSnapshot::dir_name(&meta);
-        if is_rebuild {
+        if same_index == SameIndex::Replace {
             // An earlier snapshot at the same index keeps its directory for as long as it is being sent.
             let is_unused = |name: &String| !self.dir.disk().files().is_dir(&self.dir.path().join(name));
             let unused = (1..u32::MAX).map(|number| format!("{name}-{number}")).find(is_unused);

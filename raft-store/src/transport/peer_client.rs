@@ -113,9 +113,9 @@ pub(crate) struct PeerState {
 }
 
 impl PeerClients {
-    pub fn client_for(&self, target: MemberId, peer: &Peer, is_heartbeat: bool) -> PeerClient {
+    pub fn client_for(&self, target: MemberId, peer: &Peer, traffic: Traffic) -> PeerClient {
         let (peers, peer) = (self.clone(), peer.clone());
-        PeerClient { peers, target, peer, is_heartbeat, backoff: Duration::ZERO, acknowledged: None }
+        PeerClient { peers, target, peer, traffic, backoff: Duration::ZERO, acknowledged: None }
     }
 
     /// Returns the peer's latest known address, falling back to the one in the Raft membership.
@@ -132,12 +132,30 @@ impl RaftNetworkFactory<C> for PeerClients {
     type Network = PeerClient;
 
     async fn new_client(&mut self, target: MemberId, node: &Peer) -> PeerClient {
-        self.client_for(target, node, false)
+        self.client_for(target, node, Traffic::Entries)
     }
 
     async fn new_heartbeat_client(&mut self, target: MemberId, node: &Peer) -> PeerClient {
-        self.client_for(target, node, true)
+        self.client_for(target, node, Traffic::Control)
     }
+}
+
+/// What a [`PeerClient`] sends.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Traffic {
+    /// Log entries, which it pipelines.
+    Entries,
+    /// Heartbeats and other small requests, one at a time.
+    Control,
+}
+
+/// The phase of an election that a request belongs to.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum VoteKind {
+    /// Asks whether the member would grant its vote, and changes nothing.
+    PreVote,
+    /// Asks for the vote.
+    Vote,
 }
 
 /// The RPC client for one other member of the group.
@@ -145,8 +163,7 @@ pub(crate) struct PeerClient {
     pub peers: PeerClients,
     pub target: MemberId,
     pub peer: Peer,
-    /// Whether this client sends heartbeats instead of entries.
-    is_heartbeat: bool,
+    traffic: Traffic,
     /// The delay before the next replication pipeline. It doubles with each pipeline that gets no reply, and
     /// unlike openraft's own backoff it ends when the member answers a heartbeat.
     pub backoff: Duration,
@@ -220,13 +237,13 @@ impl PeerClient {
         }
     }
 
-    fn vote_request(&self, rpc: &VoteRequest<C>, pre_vote: bool) -> pb::VoteRequest {
+    fn vote_request(&self, rpc: &VoteRequest<C>, kind: VoteKind) -> pb::VoteRequest {
         pb::VoteRequest {
             route: Some(self.route().into()),
             vote: Some(convert::vote_to_pb(&rpc.vote)),
             last_log_id: rpc.last_log_id.as_ref().map(convert::log_id_to_pb),
             leadership_transfer: rpc.leadership_transfer,
-            pre_vote,
+            pre_vote: kind == VoteKind::PreVote,
         }
     }
 
@@ -234,7 +251,7 @@ impl PeerClient {
     pub async fn query_last_log_id(&self, term: u64, timeout: Duration) -> Result<Option<LogId>, Status> {
         // A pre-vote has no side effects, and its reply carries the last log id whether or not it is granted.
         let rpc = VoteRequest::<C>::new(Vote::new(term, self.peers.local.member), None);
-        let request = self.vote_request(&rpc, true);
+        let request = self.vote_request(&rpc, VoteKind::PreVote);
         let client = self.client(ConnectionClass::Heartbeat);
         let mut client = client.map_err(|error| Status::unavailable(error.to_string()))?;
         let call: BoxFuture<'static, _> = Box::pin(async move { client.vote(request).await });
@@ -247,9 +264,9 @@ impl PeerClient {
     pub async fn request_vote(
         &self,
         rpc: VoteRequest<C>,
-        pre_vote: bool,
+        kind: VoteKind,
     ) -> Result<(VoteResponse<C>, u64), RPCError<C>> {
-        let request = self.vote_request(&rpc, pre_vote);
+        let request = self.vote_request(&rpc, kind);
         let sent_at = Instant::now();
         self.peers.quorum.on_request(self.target, sent_at);
         let mut client = self.client(ConnectionClass::Heartbeat)?;
@@ -325,9 +342,9 @@ impl RaftNetworkV2<C> for PeerClient {
     where
         S: Stream<Item = AppendEntriesRequest<C>> + Send + Unpin + 'static,
     {
-        match self.is_heartbeat {
-            true => stream_append_sequential(self, input, option),
-            false => Box::pin(async { Ok(super::replication::start(self, input).await) }),
+        match self.traffic {
+            Traffic::Control => stream_append_sequential(self, input, option),
+            Traffic::Entries => Box::pin(async { Ok(super::replication::start(self, input).await) }),
         }
     }
 
@@ -336,7 +353,7 @@ impl RaftNetworkV2<C> for PeerClient {
         rpc: VoteRequest<C>,
         _option: RPCOption,
     ) -> Result<VoteResponse<C>, RPCError<C>> {
-        self.request_vote(rpc, false).await.map(|(result, _)| result)
+        self.request_vote(rpc, VoteKind::Vote).await.map(|(result, _)| result)
     }
 
     async fn pre_vote(
@@ -344,7 +361,7 @@ impl RaftNetworkV2<C> for PeerClient {
         rpc: VoteRequest<C>,
         _option: RPCOption,
     ) -> Result<VoteResponse<C>, RPCError<C>> {
-        self.request_vote(rpc, true).await.map(|(result, _)| result)
+        self.request_vote(rpc, VoteKind::PreVote).await.map(|(result, _)| result)
     }
 
     async fn full_snapshot(

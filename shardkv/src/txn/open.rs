@@ -33,11 +33,17 @@ pub(crate) struct OpenTxns {
 }
 
 impl OpenTxns {
-    /// Returns the intent that keeps a request from reading `key`, or from writing it if `writes` is set.
-    pub(crate) fn blocker(&self, key: &Bytes, writes: bool) -> Option<&Intent> {
+    /// Returns the intent that keeps a request from reading `key`.
+    pub(crate) fn read_blocker(&self, key: &Bytes) -> Option<&Intent> {
         // An exclusive lock has one holder, so the first holder decides.
         let ((locked, number), is_exclusive) = self.locks.range((key.clone(), 0)..).next()?;
-        (locked == key && (writes || *is_exclusive)).then(|| &*self.intents[number])
+        (locked == key && *is_exclusive).then(|| &*self.intents[number])
+    }
+
+    /// Returns an intent that keeps a request from writing `key`.
+    pub(crate) fn write_blocker(&self, key: &Bytes) -> Option<&Intent> {
+        let ((locked, number), _) = self.locks.range((key.clone(), 0)..).next()?;
+        (locked == key).then(|| &*self.intents[number])
     }
 
     /// Returns the first key from `start` on that is locked exclusively, and its intent.
@@ -50,14 +56,16 @@ impl OpenTxns {
     ///
     /// It does not matter here that a key with a TTL needs an exclusive lock: any lock on it is exclusive.
     pub(super) fn txn_blocker(&self, txn: &Txn) -> Option<&Intent> {
-        txn.accesses().find_map(|(key, writes)| self.blocker(key, writes))
+        txn.accesses()
+            .find_map(|(key, writes)| if writes { self.write_blocker(key) } else { self.read_blocker(key) })
     }
 
     /// Returns an intent that keeps `op` from being applied.
     pub(crate) fn op_blocker(&self, op: &Kind) -> Option<&Intent> {
         match op {
             Kind::Txn(txn) => self.txn_blocker(txn),
-            single => self.blocker(single.key()?, !matches!(single, Kind::Get(_))),
+            Kind::Get(get) => self.read_blocker(&get.key),
+            write => self.write_blocker(write.key()?),
         }
     }
 

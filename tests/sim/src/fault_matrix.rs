@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::host::Crash;
 use crate::net::{HostId, LinkFaults};
-use crate::observe;
+use crate::observe::{self, Digests};
 use crate::plan::{Overrides, SimPlan};
 use crate::runner::{SeedProcess, SeedSummary};
 use crate::world::World;
@@ -260,7 +260,7 @@ async fn fill_source_shard(client: &Client, shards: u32) -> Result<ShardId, Stri
 
 /// Returns a host that currently has `role`.
 fn find_victim(world: &World, role: &str) -> Option<HostId> {
-    let views = observe::poll_nodes(world, false);
+    let views = observe::poll_nodes(world, Digests::Skip);
     let gid = match role.split('-').next() {
         Some("source") => SOURCE,
         Some("target") => TARGET,
@@ -277,7 +277,7 @@ fn find_victim(world: &World, role: &str) -> Option<HostId> {
 fn inject(world: &Arc<World>, victim: HostId, case: MatrixCase) {
     let at_ns = world.stopwatch.now_ns();
     match case.fault {
-        "pause" => world.pause(victim, true),
+        "pause" => world.pause(victim),
         "kill" => drop(world.crash(victim, Crash::Kill)),
         _ => drop(world.crash(victim, Crash::PowerCut)),
     }
@@ -285,7 +285,7 @@ fn inject(world: &Arc<World>, victim: HostId, case: MatrixCase) {
     tokio::spawn(async move {
         sleep(OUTAGE_DURATION).await;
         match case.fault {
-            "pause" => world.pause(victim, false),
+            "pause" => world.resume(victim),
             _ => world.start(victim),
         }
         let until_ns = Some(world.stopwatch.now_ns());

@@ -7,7 +7,7 @@ use flotilla_client::{Client, ClientError};
 use flotilla_proto::ctrl_v1::{GroupRecord, GroupState, Registry};
 use tokio::time::{Instant, sleep};
 
-use crate::observe;
+use crate::observe::{self, Digests};
 use crate::run::RunError;
 use crate::world::World;
 
@@ -32,7 +32,7 @@ fn is_automatic(world: &World, gid: u64) -> bool {
 pub(crate) fn count_created(world: &World) {
     if world.plan.auto_join {
         let replicas =
-            observe::poll_nodes(world, false).into_iter().filter_map(|view| view.replicas).flatten();
+            observe::poll_nodes(world, Digests::Skip).into_iter().filter_map(|view| view.replicas).flatten();
         let gids: BTreeSet<u64> = replicas.map(|it| it.gid).filter(|gid| is_automatic(world, *gid)).collect();
         world.count("auto_joins_under_faults", gids.len() as u64);
     }
@@ -70,7 +70,7 @@ pub(crate) async fn finish(world: &World, client: &Client) -> Result<(), RunErro
 pub(crate) async fn undrain_all(client: &Client) -> Result<Registry, ClientError> {
     let registry = client.admin().registry().await?;
     for record in registry.nodes.iter().filter(|record| record.drained) {
-        client.admin().drain(record.node, true).await?;
+        client.admin().undrain(record.node).await?;
     }
     Ok(registry)
 }

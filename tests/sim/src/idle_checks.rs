@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::disk::FileKind;
 use crate::host::Host;
-use crate::observe;
+use crate::observe::{self, Digests};
 use crate::plan::{FaultClass, SimPlan};
 use crate::world::World;
 
@@ -106,7 +106,7 @@ pub async fn wait_for_polls_to_end(world: &World) {
 
 /// Checks a converged cluster for leaked tasks and files, and for excessive disk usage.
 pub fn check_leaks(world: &World) {
-    let views = observe::poll_nodes(world, false);
+    let views = observe::poll_nodes(world, Digests::Skip);
     let replicas = views.iter().flat_map(|view| &view.replicas).flatten().count() as u64;
     let tasks = Handle::current().metrics().num_alive_tasks() as u64;
     let files: Vec<_> = world.hosts().map(|(id, host)| (id, host.disk.paths())).collect();

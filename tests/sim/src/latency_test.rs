@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::host::{Crash, NodeStatus};
 use crate::net::HostId;
+use crate::observe::Digests;
 use crate::plan::{Overrides, SimPlan};
 use crate::trace::Trace;
 use crate::world::World;
@@ -111,7 +112,7 @@ impl Fixture {
     }
 
     fn leader(&self, gid: u64) -> Option<HostId> {
-        observe::find_leader(&observe::poll_nodes(&self.world, false), gid).map(|(node, _)| node)
+        observe::find_leader(&observe::poll_nodes(&self.world, Digests::Skip), gid).map(|(node, _)| node)
     }
 
     /// Returns the replica status of group 2's leader.
@@ -266,7 +267,7 @@ async fn failover_takes_100ms_on_graceful_stop_and_under_1s_on_kill() {
 async fn slow_fsync_causes_no_elections_or_failed_writes() {
     let fixture = Fixture::start(100, NodeSettings::default()).await;
     let terms = || -> BTreeMap<u64, Option<u64>> {
-        let views = observe::poll_nodes(&fixture.world, false);
+        let views = observe::poll_nodes(&fixture.world, Digests::Skip);
         (0..=2).map(|gid| (gid, observe::find_leader(&views, gid).map(|(_, leader)| leader.term))).collect()
     };
     let before = terms();

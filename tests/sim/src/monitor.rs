@@ -14,7 +14,7 @@ use futures::FutureExt as _;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-use crate::observe;
+use crate::observe::{self, Digests};
 use crate::world::World;
 
 /// The interval between periodic polls.
@@ -70,7 +70,7 @@ impl Monitor {
     }
 
     fn poll_after_probe(&self) {
-        observe::poll_nodes(&self.world, false).iter().for_each(|view| self.world.check_view(view));
+        observe::poll_nodes(&self.world, Digests::Skip).iter().for_each(|view| self.world.check_view(view));
         self.world.count("polls_after_probes", 1);
     }
 
@@ -84,7 +84,8 @@ impl Monitor {
             let stats = host.disk.stats();
             self.world.trace.record(&("disk", id, stats.syncs, stats.errors, stats.hash));
         }
-        for view in observe::poll_nodes(&self.world, should_record) {
+        let digests = if should_record { Digests::Compute } else { Digests::Skip };
+        for view in observe::poll_nodes(&self.world, digests) {
             self.world.trace.record(&view);
             self.world.check_view(&view);
             if should_record {

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use crate::clock::random_signed;
 use crate::host::Crash;
 use crate::net::{FIRST_CLIENT_HOST, HostId};
-use crate::observe;
+use crate::observe::{self, Digests};
 use crate::partition::{self, Partition};
 use crate::plan::FaultClass;
 use crate::stale_replay;
@@ -115,7 +115,7 @@ impl FaultInjector {
 
     /// Chooses hosts by role, and returns them with a description of the choice.
     fn choose_victims(&self) -> (Vec<HostId>, &'static str) {
-        let views = observe::poll_nodes(&self.world, false);
+        let views = observe::poll_nodes(&self.world, Digests::Skip);
         let gids: Vec<u64> = (0..=self.world.plan.groups.len() as u64).collect();
         let gid = self.rng.one_of(&gids);
         let leader = observe::find_leader(&views, gid).map(|(node, _)| node);
@@ -203,20 +203,20 @@ impl FaultInjector {
         let held = || self.world.net.held_count(|from, to| victims.contains(&from) || victims.contains(&to));
         let (before, since) = (held(), self.world.stopwatch.now_ns());
         for id in &victims {
-            self.world.pause(*id, true);
+            self.world.pause(*id);
         }
         let election = self.world.plan.settings.election_max_ms;
         let times = self.rng.one_of(&[1, 4, 20]);
         self.sleep_within_deadline(election * times / 2, election * times / 2 + 50).await;
         for id in &victims {
-            self.world.pause(*id, false);
+            self.world.resume(*id);
         }
         let evidence = evidence_of(held() - before, "messages delayed");
         self.record_fault(since, "pause", &victims, victim_description.to_owned(), evidence);
     }
 
     async fn partition(&self) {
-        let views = observe::poll_nodes(&self.world, false);
+        let views = observe::poll_nodes(&self.world, Digests::Skip);
         let clients: Vec<_> = (FIRST_CLIENT_HOST..).take(self.world.plan.all_clients()).collect();
         let partition = partition::random(&self.rng, &views, &self.world.plan, &clients);
         let held = || self.world.net.held_count(|from, to| partition.links.contains(&(from, to)));

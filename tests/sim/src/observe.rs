@@ -11,25 +11,34 @@ use crate::host::NodeStatus;
 use crate::net::HostId;
 use crate::world::World;
 
-/// Returns a view of every node at the same instant. With `digests`, also hashes each replica's data.
-pub fn poll_nodes(world: &World, digests: bool) -> Vec<NodeView> {
+/// Whether a view includes the digest of each replica's data.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Digests {
+    /// Hash all data, which is slow.
+    Compute,
+    /// Leave the digests out.
+    Skip,
+}
+
+/// Returns a view of every node at the same instant.
+pub fn poll_nodes(world: &World, digests: Digests) -> Vec<NodeView> {
     let at_ns = world.stopwatch.now_ns();
     world.host_ids().into_iter().map(|id| node_view(world, id, at_ns, digests)).collect()
 }
 
-fn node_view(world: &World, id: HostId, at_ns: u64, digests: bool) -> NodeView {
+fn node_view(world: &World, id: HostId, at_ns: u64, digests: Digests) -> NodeView {
     NodeView { at_ns, node: id, replicas: world.host(id).with_node(|node| replica_views(node, digests)) }
 }
 
 /// Returns a view of each of the node's replicas.
-pub fn replica_views(node: &Node, digests: bool) -> Vec<ReplicaView> {
+pub fn replica_views(node: &Node, digests: Digests) -> Vec<ReplicaView> {
     let GetStatusResponse { replicas, config, .. } = node.status();
     let mut views: Vec<ReplicaView> =
         replicas.iter().map(|replica| status_views::replica_view(replica, config)).collect();
     for view in &mut views {
         add_migrations(node, view);
     }
-    for view in views.iter_mut().filter(|view| digests && view.problem.is_empty()) {
+    for view in views.iter_mut().filter(|view| digests == Digests::Compute && view.problem.is_empty()) {
         // The digest's index should equal the status's, because no task runs in between.
         if let Some((applied, digest)) = node.digest(GroupId(view.gid))
             && applied == view.applied

@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use crate::disk::SimDisk;
 use crate::host::Crash;
 use crate::net::{HostId, HostNetwork, address, peer_address};
-use crate::observe;
+use crate::observe::{self, Digests};
 use crate::run::RunError;
 use crate::world::World;
 
@@ -129,7 +129,7 @@ pub async fn run(world: &Arc<World>, client: &Client) -> Result<(), RunError> {
 
 async fn duplicate_identities(world: &Arc<World>, client: &Client, rng: &Rng) -> Result<(), String> {
     let before = wait_for_registry(client, "the controller answers", |_| true).await?;
-    let leader = || observe::find_leader(&observe::poll_nodes(world, false), 0).map(|(node, _)| node);
+    let leader = || observe::find_leader(&observe::poll_nodes(world, Digests::Skip), 0).map(|(node, _)| node);
     let other_than_leader = || {
         let others: Vec<HostId> = world.host_ids().into_iter().filter(|id| Some(*id) != leader()).collect();
         rng.one_of(&others)

@@ -8,7 +8,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::host::Crash;
 use crate::net::HostId;
-use crate::observe;
+use crate::observe::{self, Digests};
 use crate::plan::{Overrides, SimPlan};
 use crate::trace::Trace;
 use crate::world::World;
@@ -19,7 +19,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 async fn wait_for_leader(world: &World, excluded: HostId) -> (HostId, u64) {
     let elected = async {
         loop {
-            let views = observe::poll_nodes(world, false);
+            let views = observe::poll_nodes(world, Digests::Skip);
             match observe::find_leader(&views, 0) {
                 Some((node, replica)) if node != excluded => return (node, replica.term),
                 _ => sleep(Duration::from_millis(20)).await,
@@ -31,7 +31,7 @@ async fn wait_for_leader(world: &World, excluded: HostId) -> (HostId, u64) {
 
 /// Returns the role and term of a node's controller replica.
 fn role_and_term(world: &World, id: HostId) -> Option<(String, u64)> {
-    let view = observe::poll_nodes(world, false).into_iter().find(|view| view.node == id)?;
+    let view = observe::poll_nodes(world, Digests::Skip).into_iter().find(|view| view.node == id)?;
     let replica = view.replicas?.into_iter().find(|replica| replica.gid == 0)?;
     Some((replica.role, replica.term))
 }
@@ -45,7 +45,7 @@ async fn pause_a_leader() {
     sleep(Duration::from_secs(5)).await;
     let (old, term) = wait_for_leader(&world, 0).await;
 
-    world.pause(old, true);
+    world.pause(old);
     let started = trace.now_ns();
     let (new, new_term) = wait_for_leader(&world, old).await;
     sleep(Duration::from_secs(2)).await;
@@ -57,7 +57,7 @@ async fn pause_a_leader() {
     );
 
     let ended = trace.now_ns();
-    world.pause(old, false);
+    world.resume(old);
     // Any message sent during the pause would be delivered now.
     sleep(Duration::from_millis(500)).await;
     let messages = world.net.messages.up_to(Some(ended - 1)).into_iter();
@@ -71,7 +71,7 @@ async fn pause_a_leader() {
     timeout(WAIT_TIMEOUT, follows).await.expect("the old leader follows");
 
     // A paused node can be killed, and its next incarnation is not paused.
-    world.pause(new, true);
+    world.pause(new);
     assert!(world.crash(new, Crash::Kill));
     world.start(new);
     sleep(Duration::from_secs(5)).await;

@@ -37,6 +37,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::host::Crash;
 use crate::migration_workload::{self, read_dump};
 use crate::net::{HostId, address};
+use crate::observe::Digests;
 use crate::run::{RunError, bootstrap, heal, wait_for_convergence, write_to_every_shard};
 use crate::world::World;
 use crate::{observe, run_status};
@@ -230,7 +231,7 @@ impl RestoreWorkload {
 
 /// Describes the first difference between the cluster's rows and the dump's.
 fn find_mismatch(world: &World, dump: &DumpContents) -> Option<String> {
-    let views = observe::poll_nodes(world, false);
+    let views = observe::poll_nodes(world, Digests::Skip);
     let actual = match read_all_rows(world, &views) {
         Ok(actual) => actual,
         Err(reason) => return Some(reason),

@@ -22,6 +22,7 @@ use crate::migration_workload::MigrationWorkload;
 use crate::monitor::Monitor;
 use crate::net::LinkFaults;
 use crate::objstore::ObjectStoreFaults;
+use crate::observe::Digests;
 use crate::plan::{Overrides, SimPlan};
 use crate::schedule_workload::ScheduleWorkload;
 use crate::trace::Trace;
@@ -381,7 +382,7 @@ pub fn heal(world: &Arc<World>) {
     world.failpoints.set_quiet(true);
     world.plan.forced_failpoints.iter().for_each(|name| world.failpoints.unforce(name));
     for (id, host) in world.hosts() {
-        world.pause(id, false);
+        world.resume(id);
         host.disk.heal();
         host.clock.reset_skew();
         world.start(id);
@@ -421,7 +422,7 @@ async fn convergence_problem(world: &Arc<World>, client: &Client) -> Option<Stri
         Ok(registry) => registry,
         Err(error) => return Some(format!("the controller is unavailable: {error}")),
     };
-    let views = observe::poll_nodes(world, true);
+    let views = observe::poll_nodes(world, Digests::Compute);
     liveness::convergence_problems(&views, &config, &registry)
         .or_else(|| liveness::unfinished_migration(&views))
         .or_else(|| liveness::unfinished_transaction(world))
@@ -485,7 +486,7 @@ fn finish(world: &Arc<World>, healed_ns: Option<u64>) -> RunOutcome {
 /// Counts the controller's migration jobs by state and error code, and records a violation for each job that
 /// failed with `freeze_broken`.
 fn count_jobs(world: &World) {
-    let views = observe::poll_nodes(world, false);
+    let views = observe::poll_nodes(world, Digests::Skip);
     let jobs = views.iter().flat_map(|view| view.replicas.iter().flatten()).map(|replica| &replica.jobs);
     // Use the replica with the most jobs, because a restarted one may be behind.
     for job in jobs.max_by_key(|jobs| jobs.len()).into_iter().flatten() {

@@ -127,7 +127,7 @@ async fn shrink(world: &Arc<World>, client: &Client) -> Result<(), RunError> {
         let counts = replica_counts(registry);
         for record in &surplus {
             if !record.drained {
-                drop(admin.drain(record.node, false).await);
+                drop(admin.drain(record.node).await);
             } else if counts[&record.node] == 0 {
                 world.set_absent(record.node, true);
                 drop(admin.remove_node(record.node).await);

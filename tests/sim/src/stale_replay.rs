@@ -16,7 +16,7 @@ use flotilla_proto::kv_v1::{Code, CommandRequest};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::net::{FIRST_CLIENT_HOST, HostId, address, peer_address};
-use crate::observe;
+use crate::observe::{self, Digests};
 use crate::world::{CLUSTER, World};
 use flotilla_env::Rng;
 
@@ -81,7 +81,7 @@ async fn replay_loop(world: &Arc<World>, rng: &Rng) {
 }
 
 async fn replay_write(world: &Arc<World>, write: CommandRequest) {
-    let views = observe::poll_nodes(world, false);
+    let views = observe::poll_nodes(world, Digests::Skip);
     let env = world.client_env(WRITE_REPLAY_CLIENT);
     // The shard may have moved, so try every group. Those that do not own it refuse.
     for (gid, _) in &world.plan.groups {

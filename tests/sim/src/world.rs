@@ -279,7 +279,7 @@ impl World {
             }
         };
         // A paused node can be killed. Its next incarnation must not be paused.
-        self.pause(id, false);
+        self.resume(id);
         self.net.fence(id, crash);
         handle.token.cancel();
         host.disk.crash(crash);
@@ -330,11 +330,16 @@ impl World {
         true
     }
 
-    /// Pauses or resumes a node, like `SIGSTOP` and `SIGCONT`. While it is paused, its tasks do not run and
-    /// its messages are held back.
-    pub fn pause(&self, id: HostId, paused: bool) {
-        self.net.pause(id, paused);
-        self.host(id).process.set_paused(paused);
+    /// Pauses a node, like `SIGSTOP`. Its tasks do not run and its messages are held back.
+    pub fn pause(&self, id: HostId) {
+        self.net.set_paused(id, true);
+        self.host(id).process.set_paused(true);
+    }
+
+    /// Resumes a paused node, like `SIGCONT`.
+    pub fn resume(&self, id: HostId) {
+        self.net.set_paused(id, false);
+        self.host(id).process.set_paused(false);
     }
 
     /// Injects a random fault into a host's disk and returns its kind and a description.

@@ -75,8 +75,8 @@ impl AdminOp {
             Self::RemoveReplica(gid, node) => admin.change_replicas(GroupId(*gid), 0, *node).await,
             Self::ReplaceReplica(gid, from, to) => admin.change_replicas(GroupId(*gid), *to, *from).await,
             Self::TransferLeader(gid, node) => admin.transfer_leader(GroupId(*gid), *node).await,
-            Self::Drain(node) => admin.drain(*node, false).await,
-            Self::Undrain(node) => admin.drain(*node, true).await,
+            Self::Drain(node) => admin.drain(*node).await,
+            Self::Undrain(node) => admin.undrain(*node).await,
         };
         result.map(|result| result.config)
     }

@@ -25,6 +25,7 @@ use crate::kv::command_router::{CommandRouter, TIMEOUT_MAX};
 use crate::kv::read::read;
 use crate::kv::reply::{applied_reply, invalid, wrong_leader};
 use crate::probe;
+use crate::scheduler::load::OpClass;
 
 /// The timeout that a `Prepare` passes to the write throttle, which delays it by at most half of that.
 const THROTTLE_TIME: Duration = Duration::from_millis(200);
@@ -121,7 +122,7 @@ impl CommandRouter {
             }
         };
         let Some(TxnResult::Vote(vote)) = result else { return Err(missing_result()) };
-        self.loads.record_op(shard, is_write);
+        self.loads.record_op(shard, if is_write { OpClass::Write } else { OpClass::Read });
         prepare.part.ops().for_each(|op| self.expiry.record_write(shard, op));
         self.txns.hit(probe::TXN_VOTED);
         Ok(*vote)
@@ -155,7 +156,7 @@ impl CommandRouter {
         loop {
             let conflict = match read(self, group, query, Consistency::Linearizable).await? {
                 QueryResult::ReadTxn(vote) => {
-                    self.loads.record_op(shard, false);
+                    self.loads.record_op(shard, OpClass::Read);
                     return Ok(vote);
                 }
                 QueryResult::Locked(conflict) => conflict,

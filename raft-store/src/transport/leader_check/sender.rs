@@ -21,7 +21,7 @@ use crate::probe;
 use crate::raft_types::{LogId, Vote};
 use crate::transport::STREAM_IDLE_INTERVAL;
 use crate::transport::appends::sender::stream_ended_error;
-use crate::transport::peer_client::PeerClients;
+use crate::transport::peer_client::{PeerClients, Traffic};
 
 /// The pause after a failed exchange, so that reads do not make the node dial a dead peer in a loop.
 const FAILURE_PAUSE: Duration = Duration::from_millis(20);
@@ -135,7 +135,7 @@ impl CheckSender {
             }
             None => {
                 let any = checks.first().ok_or_else(stream_ended_error)?;
-                let client = any.peers.client_for(any.member, &self.peer, true);
+                let client = any.peers.client_for(any.member, &self.peer, Traffic::Control);
                 let client = client.client_at(&self.peer.address, ConnectionClass::Heartbeat);
                 let mut client = client.map_err(|error| Status::unavailable(error.to_string()))?;
                 let (requests, outbound) = mpsc::unbounded();

@@ -45,6 +45,15 @@ pub(super) struct Caller {
     pub wrong_server: Arc<parking_lot::Mutex<Option<(String, CancellationToken)>>>,
 }
 
+/// The direction in which a message of a call travels.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Direction {
+    /// A request.
+    ToServer,
+    /// A reply.
+    ToClient,
+}
+
 /// The connection of one call. It stays registered with the network until the last task that carries its
 /// frames drops it.
 pub(super) struct Connection {
@@ -65,48 +74,49 @@ impl Drop for Connection {
 
 impl Connection {
     /// Waits until a frame can be delivered, or fails if the connection breaks first.
-    pub async fn wait_deliverable(&self, to_server: bool) -> Result<(), CallError> {
+    pub async fn wait_deliverable(&self, direction: Direction) -> Result<(), CallError> {
         tokio::select! {
             biased;
             () = self.broken.cancelled() => Err(reset_error()),
-            () = self.wait_unblocked(to_server) => Ok(()),
+            () = self.wait_unblocked(direction) => Ok(()),
         }
     }
 
     /// Waits until a frame can be delivered. The caller must watch `broken` itself.
-    pub async fn wait_unblocked(&self, to_server: bool) {
-        match to_server {
-            true => self.net.wait_unblocked(self.id, self.client, self.server).await,
-            false => self.net.wait_unblocked(self.id, self.server, self.client).await,
+    pub async fn wait_unblocked(&self, direction: Direction) {
+        match direction {
+            Direction::ToServer => self.net.wait_unblocked(self.id, self.client, self.server).await,
+            Direction::ToClient => self.net.wait_unblocked(self.id, self.server, self.client).await,
         }
     }
 
     /// Draws the latency of the next frame.
-    pub fn latency(&self, to_server: bool) -> Duration {
-        match to_server {
-            true => self.net.latency(self.client, self.server),
-            false => self.net.latency(self.server, self.client),
+    pub fn latency(&self, direction: Direction) -> Duration {
+        match direction {
+            Direction::ToServer => self.net.latency(self.client, self.server),
+            Direction::ToClient => self.net.latency(self.server, self.client),
         }
     }
 
     /// Records the arrival of a frame in the trace, the message log and the write capture.
-    pub fn record_arrival(&self, to_server: bool, sent_ns: u64, data: &[u8]) {
+    pub fn record_arrival(&self, direction: Direction, sent_ns: u64, data: &[u8]) {
         if &*self.method == "CommandStream" {
-            self.net.writes.on_frame(self.client, self.id, to_server, data);
+            self.net.writes.on_frame(self.client, self.id, direction, data);
         }
-        let arrow = if to_server { ">" } else { "<" };
+        let arrow = if direction == Direction::ToServer { ">" } else { "<" };
         let Self { client, server, method, .. } = self;
         let (bytes, crc) = (data.len(), crc32c::crc32c(data));
         self.net.trace.record(&(client, arrow, server, method, bytes, crc));
-        self.record(to_server, sent_ns, Some(self.net.trace.now_ns()), bytes);
+        self.record(direction, sent_ns, Some(self.net.trace.now_ns()), bytes);
     }
 
     /// Adds a message to the message log. All clients are logged as node 0.
-    fn record(&self, to_server: bool, sent_ns: u64, arrived_ns: Option<u64>, bytes: usize) {
+    fn record(&self, direction: Direction, sent_ns: u64, arrived_ns: Option<u64>, bytes: usize) {
         let node = |host: HostId| if host >= super::FIRST_CLIENT_HOST { 0 } else { host };
-        let (from, to) = if to_server { (self.client, self.server) } else { (self.server, self.client) };
+        let is_request = direction == Direction::ToServer;
+        let (from, to) = if is_request { (self.client, self.server) } else { (self.server, self.client) };
         let (from, to, method) = (node(from), node(to), self.method.clone());
-        let message = LoggedMessage { sent_ns, arrived_ns, from, to, method, is_request: to_server, bytes };
+        let message = LoggedMessage { sent_ns, arrived_ns, from, to, method, is_request, bytes };
         self.net.messages.record(message);
     }
 }
@@ -243,16 +253,16 @@ async fn unary(
     let (parts, body) = request.into_parts();
     let data = body.collect().await.map_err(|status| CallError(status.into()))?.to_bytes();
     let sent_ns = conn.net.trace.now_ns();
-    sleep(conn.latency(true)).await;
-    conn.wait_deliverable(true).await?;
-    if conn.net.should_drop(conn.client, conn.server, false) {
-        return drop_message(&conn, true, sent_ns).await;
+    sleep(conn.latency(Direction::ToServer)).await;
+    conn.wait_deliverable(Direction::ToServer).await?;
+    if conn.net.should_drop(conn.client, conn.server, Direction::ToServer) {
+        return drop_message(&conn, Direction::ToServer, sent_ns).await;
     }
     // A duplicate stands for a retry by Flotilla's own code. Nothing repeats an application's gateway call.
     if !parts.uri.path().starts_with("/flotilla.v1.") && conn.net.should_duplicate() {
         send_duplicate(conn.clone(), server.clone(), parts.clone(), data.clone());
     }
-    conn.record_arrival(true, sent_ns, &data);
+    conn.record_arrival(Direction::ToServer, sent_ns, &data);
     let mut served = AbortOnDrop(serve(server, Request::from_parts(parts, Body::new(Full::new(data)))));
     let reply = tokio::select! {
         biased;
@@ -265,19 +275,23 @@ async fn unary(
         return Err(reset_error());
     };
     let sent_ns = conn.net.trace.now_ns();
-    sleep(conn.latency(false)).await;
-    conn.wait_deliverable(false).await?;
-    if conn.net.should_drop(conn.server, conn.client, true) {
-        return drop_message(&conn, false, sent_ns).await;
+    sleep(conn.latency(Direction::ToClient)).await;
+    conn.wait_deliverable(Direction::ToClient).await?;
+    if conn.net.should_drop(conn.server, conn.client, Direction::ToClient) {
+        return drop_message(&conn, Direction::ToClient, sent_ns).await;
     }
-    conn.record_arrival(false, sent_ns, reply.data());
+    conn.record_arrival(Direction::ToClient, sent_ns, reply.data());
     Ok(reply.into_response())
 }
 
 /// Drops a message. The caller gets a connection reset after a random delay, unless it times out first.
-async fn drop_message(conn: &Connection, to_server: bool, sent_ns: u64) -> Result<Response<Body>, CallError> {
-    conn.net.count(if to_server { "lost_request" } else { "lost_reply" });
-    conn.record(to_server, sent_ns, None, 0);
+async fn drop_message(
+    conn: &Connection,
+    direction: Direction,
+    sent_ns: u64,
+) -> Result<Response<Body>, CallError> {
+    conn.net.count(if direction == Direction::ToServer { "lost_request" } else { "lost_reply" });
+    conn.record(direction, sent_ns, None, 0);
     let wait = conn.net.rng.millis(20, 6_000);
     tokio::select! {
         () = conn.broken.cancelled() => {}
@@ -293,11 +307,11 @@ fn send_duplicate(conn: Arc<Connection>, server: Server, parts: http::request::P
     tokio::spawn(async move {
         let sent_ns = conn.net.trace.now_ns();
         sleep(wait).await;
-        if conn.wait_deliverable(true).await.is_err() {
+        if conn.wait_deliverable(Direction::ToServer).await.is_err() {
             return;
         }
         conn.net.count("duplicated");
-        conn.record_arrival(true, sent_ns, &data);
+        conn.record_arrival(Direction::ToServer, sent_ns, &data);
         drop(serve(server, Request::from_parts(parts, Body::new(Full::new(data)))).await);
     });
 }

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::DropGuard;
 use tonic::body::Body;
 
-use super::call::{Connection, reset_error};
+use super::call::{Connection, Direction, reset_error};
 
 /// A frame that has been sent but not delivered.
 pub(super) struct InFlightFrame {
@@ -56,7 +56,7 @@ impl BufferedResponse {
 pub(super) struct FrameReceiver {
     pub conn: Arc<Connection>,
     pub frames: mpsc::Receiver<InFlightFrame>,
-    pub to_server: bool,
+    pub direction: Direction,
     /// Resets the call when the receiver is dropped.
     pub guard: Option<DropGuard>,
 }
@@ -76,11 +76,11 @@ impl FrameReceiver {
     }
 
     async fn next(&mut self) -> Option<Result<Frame<Bytes>, CallError>> {
-        let Self { conn, frames, to_server, .. } = self;
+        let Self { conn, frames, direction, .. } = self;
         let delivery = async {
             let arrival = frames.recv().await?;
             sleep_until(arrival.deliver_at).await;
-            conn.wait_unblocked(*to_server).await;
+            conn.wait_unblocked(*direction).await;
             Some(arrival)
         };
         let arrival = tokio::select! {
@@ -89,7 +89,7 @@ impl FrameReceiver {
             arrival = delivery => arrival?,
         };
         let data = arrival.frame.data_ref().map_or(&[][..], |data| &data[..]);
-        self.conn.record_arrival(self.to_server, arrival.sent_ns, data);
+        self.conn.record_arrival(self.direction, arrival.sent_ns, data);
         Some(Ok(arrival.frame))
     }
 }

@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 use super::HostId;
+use super::call::Direction;
 use super::link_faults::LinkFaults;
 use super::message_log::MessageLog;
 use super::write_capture::WriteCapture;
@@ -212,7 +213,7 @@ impl SimNet {
     }
 
     /// Holds back or releases all traffic to and from a host.
-    pub fn pause(&self, host: HostId, paused: bool) {
+    pub fn set_paused(&self, host: HostId, paused: bool) {
         let mut state = self.state.lock();
         match paused {
             true => state.paused.insert(host),
@@ -344,11 +345,11 @@ impl SimNet {
     }
 
     /// Draws whether a unary message is lost.
-    pub(super) fn should_drop(&self, from: HostId, to: HostId, is_reply: bool) -> bool {
+    pub(super) fn should_drop(&self, from: HostId, to: HostId, direction: Direction) -> bool {
         let state = self.state.lock();
-        let base_loss = match is_reply {
-            true => state.link_faults.lose_reply_permille,
-            false => state.link_faults.lose_request_permille,
+        let base_loss = match direction {
+            Direction::ToClient => state.link_faults.lose_reply_permille,
+            Direction::ToServer => state.link_faults.lose_request_permille,
         };
         let link = state.links.get(&(from, to)).map_or(0, |link| link.loss_permille);
         self.rng.permille(base_loss + link)

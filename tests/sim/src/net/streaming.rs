@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use tonic::body::Body;
 use tower::ServiceExt as _;
 
-use super::call::{Connection, reset_error};
+use super::call::{Connection, Direction, reset_error};
 use super::receive::{FrameReceiver, InFlightFrame};
 use super::state::Server;
 
@@ -27,11 +27,11 @@ pub(super) async fn stream(
     // Reset the call if this future, or later the response body, is dropped.
     let guard = conn.broken.clone().drop_guard();
     let sent_ns = conn.net.trace.now_ns();
-    sleep(conn.latency(true)).await;
-    conn.wait_deliverable(true).await?;
-    conn.record_arrival(true, sent_ns, b"open");
+    sleep(conn.latency(Direction::ToServer)).await;
+    conn.wait_deliverable(Direction::ToServer).await?;
+    conn.record_arrival(Direction::ToServer, sent_ns, b"open");
     let (parts, body) = request.into_parts();
-    let request = Request::from_parts(parts, spawn_pump(&conn, body, true).into_body());
+    let request = Request::from_parts(parts, spawn_pump(&conn, body, Direction::ToServer).into_body());
     let (response_tx, response_rx) = oneshot::channel();
     server.process.spawn(serve_stream(conn.clone(), server, request, response_tx));
     let response_rx = tokio::select! {
@@ -43,8 +43,8 @@ pub(super) async fn stream(
         conn.broken.cancelled().await;
         return Err(reset_error());
     };
-    sleep(conn.latency(false)).await;
-    conn.wait_deliverable(false).await?;
+    sleep(conn.latency(Direction::ToClient)).await;
+    conn.wait_deliverable(Direction::ToClient).await?;
     let (parts, mut receiver) = response;
     receiver.guard = Some(guard);
     Ok(Response::from_parts(parts, receiver.into_body()))
@@ -64,9 +64,10 @@ async fn serve_stream(
         let Ok(response) = routes.oneshot(request).await;
         let (parts, body) = response.into_parts();
         let (sender, frames) = mpsc::channel(IN_FLIGHT_FRAMES_MAX);
-        let receiver = FrameReceiver { conn: conn.clone(), frames, to_server: false, guard: None };
+        let receiver =
+            FrameReceiver { conn: conn.clone(), frames, direction: Direction::ToClient, guard: None };
         if response_tx.send((parts, receiver)).is_ok() {
-            pump(&conn, body, &sender, false).await;
+            pump(&conn, body, &sender, Direction::ToClient).await;
         }
     };
     tokio::select! {
@@ -78,7 +79,7 @@ async fn serve_stream(
 }
 
 /// Spawns a task that sends `body`, and returns the receiving end.
-fn spawn_pump(conn: &Arc<Connection>, body: Body, to_server: bool) -> FrameReceiver {
+fn spawn_pump(conn: &Arc<Connection>, body: Body, direction: Direction) -> FrameReceiver {
     let (sender, frames) = mpsc::channel(IN_FLIGHT_FRAMES_MAX);
     let pump_conn = conn.clone();
     // Polling the body runs the sender's code, so the task belongs to the sender's process.
@@ -86,14 +87,19 @@ fn spawn_pump(conn: &Arc<Connection>, body: Body, to_server: bool) -> FrameRecei
         tokio::select! {
             biased;
             () = pump_conn.broken.cancelled() => {}
-            () = pump(&pump_conn, body, &sender, to_server) => {}
+            () = pump(&pump_conn, body, &sender, direction) => {}
         }
     });
-    FrameReceiver { conn: conn.clone(), frames, to_server, guard: None }
+    FrameReceiver { conn: conn.clone(), frames, direction, guard: None }
 }
 
 /// Sends frames until the body ends, the receiver is dropped, or the stream is reset.
-async fn pump(conn: &Arc<Connection>, mut body: Body, to: &mpsc::Sender<InFlightFrame>, to_server: bool) {
+async fn pump(
+    conn: &Arc<Connection>,
+    mut body: Body,
+    to: &mpsc::Sender<InFlightFrame>,
+    direction: Direction,
+) {
     let mut deliver_at = Instant::now();
     while let Some(frame) = body.frame().await {
         let Ok(frame) = frame else {
@@ -105,7 +111,7 @@ async fn pump(conn: &Arc<Connection>, mut body: Body, to: &mpsc::Sender<InFlight
         }
         let bytes = frame.data_ref().map_or(0, |data| u32::try_from(data.len()).unwrap_or(u32::MAX));
         let transfer_time = conn.net.state.lock().byte_time * bytes;
-        deliver_at = deliver_at.max(Instant::now() + conn.latency(to_server)) + transfer_time;
+        deliver_at = deliver_at.max(Instant::now() + conn.latency(direction)) + transfer_time;
         let arrival = InFlightFrame { deliver_at, sent_ns: conn.net.trace.now_ns(), frame };
         if to.send(arrival).await.is_err() {
             return;

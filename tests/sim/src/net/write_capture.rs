@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use flotilla_env::Rng;
 
 use super::HostId;
+use super::call::Direction;
 
 /// The number of most recent acknowledged writes that are kept, a few seconds' worth.
 const ACKED_MAX: usize = 300;
@@ -45,13 +46,13 @@ impl WriteCapture {
     }
 
     /// Inspects a delivered frame of a `CommandStream` call that `client` has made.
-    pub(super) fn on_frame(&self, client: HostId, call: u64, to_server: bool, frame: &[u8]) {
+    pub(super) fn on_frame(&self, client: HostId, call: u64, direction: Direction, frame: &[u8]) {
         let mut state = self.0.lock();
         let Some(state) = state.as_mut().filter(|state| client >= state.first_host) else { return };
         for message in split_messages(frame) {
-            match to_server {
-                true => state.on_request(call, message),
-                false => state.on_response(call, message),
+            match direction {
+                Direction::ToServer => state.on_request(call, message),
+                Direction::ToClient => state.on_response(call, message),
             }
         }
     }
@@ -119,15 +120,15 @@ mod tests {
         let request = frame(&CommandStreamRequest { commands }.to_bytes());
         let replies = vec![reply(1, Code::Ok), reply(2, Code::Ok), reply(3, Code::NotReady)];
         let response = frame(&CommandStreamResponse { replies }.to_bytes());
-        writes.on_frame(1, 9, true, &request);
-        writes.on_frame(1, 9, false, &response);
+        writes.on_frame(1, 9, Direction::ToServer, &request);
+        writes.on_frame(1, 9, Direction::ToClient, &response);
         assert_eq!(writes.take_random(&rng), None, "capturing is disabled");
         writes.enable(1);
-        writes.on_frame(1, 9, true, b"open");
-        writes.on_frame(1, 9, true, &request);
-        writes.on_frame(1, 8, false, &response);
+        writes.on_frame(1, 9, Direction::ToServer, b"open");
+        writes.on_frame(1, 9, Direction::ToServer, &request);
+        writes.on_frame(1, 8, Direction::ToClient, &response);
         assert_eq!(writes.take_random(&rng), None, "the replies belong to another call");
-        writes.on_frame(1, 9, false, &[response.clone(), response].concat());
+        writes.on_frame(1, 9, Direction::ToClient, &[response.clone(), response].concat());
         let seq = |write: CommandRequest| write.id.map(|id| id.seq);
         assert_eq!(writes.take_random(&rng).and_then(seq), Some(1));
         assert_eq!(writes.take_random(&rng), None);

@@ -11,7 +11,7 @@ use flotilla_workload::{HistorySink as _, MemorySink};
 use parking_lot::Mutex;
 
 use super::{SharedState, elapsed_ns};
-use crate::observe;
+use crate::observe::{self, Digests};
 
 /// The interval between polls of a node.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -45,8 +45,11 @@ impl Monitor {
 
     /// Polls a node and checks the invariants.
     pub(super) fn poll(&self, id: u64, node: &Node) {
-        let view =
-            NodeView { at_ns: elapsed_ns(), node: id, replicas: Some(observe::replica_views(node, true)) };
+        let view = NodeView {
+            at_ns: elapsed_ns(),
+            node: id,
+            replicas: Some(observe::replica_views(node, Digests::Compute)),
+        };
         self.shared.polls.fetch_add(1, Ordering::SeqCst);
         self.shared.violations.lock().extend(self.invariants.lock().observe(&view));
         self.history.put(HistoryLine::View(view));

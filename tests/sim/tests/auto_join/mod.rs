@@ -79,13 +79,13 @@ fn groups_are_created_once_if_the_controller_fails_over_while_it_creates_them() 
             assert_eq!(before, Some(node - 3), "the unapplied entry is the one that creates group {node}");
             match node {
                 4 => assert!(world.crash(leader, Crash::PowerCut)),
-                5 => world.pause(leader, true),
+                5 => world.pause(leader),
                 // The followers get the entry, but the leader never learns that.
                 _ => (1..=NODES).filter(|it| *it != leader).for_each(|it| world.net.block(it, leader)),
             }
             sleep(Duration::from_secs(8)).await;
             world.net.heal_all();
-            world.pause(leader, false);
+            world.resume(leader);
             world.start(leader);
             wait_for_groups(&client, usize::try_from(node).expect("it is small")).await;
             // A second creation would be due by now.

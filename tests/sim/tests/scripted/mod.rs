@@ -6,6 +6,7 @@ use std::sync::Arc;
 use flotilla_client::Client;
 use flotilla_node::NodeSettings;
 use flotilla_sim::net::HostId;
+use flotilla_sim::observe::Digests;
 use flotilla_sim::plan::{Overrides, SimPlan};
 use flotilla_sim::trace::Trace;
 use flotilla_sim::world::World;
@@ -42,7 +43,7 @@ pub fn with_cluster(plan: SimPlan, script: impl AsyncFnOnce(Arc<World>, Client))
 
 /// Returns the node that leads a group. Panics if there is none.
 pub fn leader(world: &World, gid: u64) -> HostId {
-    observe::find_leader(&observe::poll_nodes(world, false), gid).expect("a leader").0
+    observe::find_leader(&observe::poll_nodes(world, Digests::Skip), gid).expect("a leader").0
 }
 
 /// Returns the number of requests and replies of the RPC `method` so far.

@@ -49,7 +49,7 @@ fn transaction_is_applied_and_watched_once_if_a_leader_fails_at_any_step() {
             {
                 let (name, node) = (format!("{fault}-{gid}-{step}"), leader(&fixture.world, gid));
                 let running = fixture.start_at(name.clone(), step, move |world| match fault {
-                    "pause" => world.pause(node, true),
+                    "pause" => world.pause(node),
                     "kill" => assert!(world.crash(node, Crash::Kill)),
                     _ => assert!(world.crash(node, Crash::PowerCut)),
                 });
@@ -107,8 +107,7 @@ fn intents_and_decisions_move_with_their_shard_at_any_step() {
             let mut open_after_move = 0;
             for (step, _) in STEPS {
                 let name = format!("{}-{step}", moved.gid);
-                let pause =
-                    move |world: &Arc<World>| paused.nodes.iter().for_each(|node| world.pause(*node, true));
+                let pause = move |world: &Arc<World>| paused.nodes.iter().for_each(|node| world.pause(*node));
                 let running = fixture.start_at(name.clone(), step, pause).await;
                 fixture.move_shard(moved.shard, SPARE.gid).await;
                 let status = fixture.shard_status(moved.shard, SPARE.gid).expect("the shard has moved");

@@ -109,7 +109,7 @@ async fn shrink(cluster: &Cluster, client: &Client) {
     leave.extend(leaving.iter().map(String::as_str));
     cluster.flotilla(&leave).await.expect(0, &["settled"]);
     for node in REMOVED {
-        client.admin().drain(node, false).await.expect("the node can be drained");
+        client.admin().drain(node).await.expect("the node can be drained");
     }
     for node in REMOVED {
         let drain = ["ctl", "drain", &node.to_string(), "--wait", "--wait-timeout=10m"];
