@@ -133,7 +133,7 @@ impl Inspection {
         }
         let mut reports = BTreeMap::new();
         for record in plan.registry.groups.iter().filter(|group| group.state() != GroupState::TornDown) {
-            let found = self.inspection_group(record, lost)?;
+            let found = self.inspect_group(record, lost)?;
             let action = match found.best {
                 _ if found.has_quorum => RecoveryAction::Keep,
                 None if record.gid != 0 => RecoveryAction::Abandon,
@@ -232,7 +232,7 @@ impl Inspection {
         }
     }
 
-    fn inspection_group(
+    fn inspect_group(
         &self,
         record: &GroupRecord,
         lost: &BTreeSet<u64>,
