@@ -2,7 +2,7 @@
 
 use flotilla_env::failpoints::failpoint;
 use flotilla_proto::kv_v1::command::{self, TxnResult};
-use flotilla_proto::kv_v1::txn::{Inquire, Prepare, ReadVote, Verdict, Vote};
+use flotilla_proto::kv_v1::txn::{Finish, Inquire, Prepare, ReadVote, Verdict, Vote};
 use flotilla_proto::kv_v1::txn_service_server::TxnService;
 use flotilla_proto::kv_v1::txn_step::Kind;
 use flotilla_proto::kv_v1::{
@@ -87,7 +87,7 @@ impl CommandRouter {
             Kind::Prepare(prepare) => {
                 TxnStepsResponse { vote: Some(self.prepare(&group, prepare, lock_wait).await?), ..empty }
             }
-            Kind::Finish(finish) => propose(&group, command::Kind::Finish(finish)).await.map(|_| empty)?,
+            Kind::Finish(finish) => propose_finish(&group, finish).await.map(|()| empty)?,
             Kind::Inquire(inquire) => {
                 TxnStepsResponse { verdict: self.inquire(&group, inquire).await?.into(), ..empty }
             }
@@ -192,4 +192,13 @@ pub(super) async fn apply(group: &Group<ShardKv>, kind: command::Kind) -> (Reply
 async fn propose(group: &Group<ShardKv>, kind: command::Kind) -> Result<Option<TxnResult>, Reply> {
     let (reply, result) = apply(group, kind).await;
     if reply.code() == Code::Ok { Ok(result) } else { Err(reply) }
+}
+
+// Senders retry a refused `Finish` silently, so only this log line says why the keys stay locked.
+async fn propose_finish(group: &Group<ShardKv>, finish: Finish) -> Result<(), Reply> {
+    propose(group, command::Kind::Finish(finish)).await.map(drop).inspect_err(|refusal| {
+        if refusal.code() == Code::Invalid {
+            tracing::error!(gid = group.id().gid.get(), "cannot finish a transaction: {}", refusal.message);
+        }
+    })
 }
