@@ -43,7 +43,7 @@ async fn connect(global: &GlobalArgs, options: ClientOptions) -> Result<Client> 
     let endpoints = global.endpoints.0.clone();
     let options = ClientOptions { endpoints, timeout: global.timeout, relay: global.relay, ..options };
     let environment = global.credentials.environment();
-    let connecting = Box::pin(Client::connect_with(options, &environment));
+    let connecting = Client::connect_with(options, &environment);
     match tokio::time::timeout(global.timeout + TIMEOUT_GRACE, connecting).await {
         Ok(client) => Ok(client?),
         Err(_) => Err(exit::unreachable(format!(

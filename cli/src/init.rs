@@ -64,7 +64,7 @@ pub async fn run(global: &GlobalArgs, args: InitArgs) -> Result<()> {
     let options = ClientOptions::new([address]).timeout(global.timeout).relay(global.relay);
     let not_ready = "the cluster exists, but its controller is not ready yet; see `flotilla status`";
     let env = global.credentials.environment();
-    let client = Box::pin(Client::connect_with(options, &env)).await.context(not_ready)?;
+    let client = Client::connect_with(options, &env).await.context(not_ready)?;
     if let Some(created) = &created {
         wait_for_nodes(global, &client, &created.controllers).await.context(not_ready)?;
     }
@@ -140,7 +140,7 @@ async fn enable_auto_join(global: &GlobalArgs, client: &Client, groups_per_node:
 async fn create<'g>(global: &'g GlobalArgs, args: &InitArgs) -> Result<(&'g str, Option<InitResponse>)> {
     let (progress, started, prober) = (Progress::spinner(), Instant::now(), prober(global));
     let (endpoints, env) = (&global.endpoints.0, global.environment());
-    Box::pin(flotilla_client::discover(endpoints, args.cluster, global.timeout, &env)).await?;
+    flotilla_client::discover(endpoints, args.cluster, global.timeout, &env).await?;
     loop {
         let statuses = join_all(endpoints.iter().map(|address| prober.status(address))).await;
         // A node of an existing cluster refuses. Prefer one, because the controller nodes may have been

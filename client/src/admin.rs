@@ -12,6 +12,7 @@ use flotilla_proto::ctrl_v1::{
 };
 use flotilla_proto::kv_v1::Consistency;
 use flotilla_types::{GroupId, ShardId};
+use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -113,9 +114,11 @@ impl Admin {
     /// [`ClientError::Admin`] if `count` is not from 1 to 1024, or if too few nodes or zones can take
     /// replicas. [`ClientError::Timeout`] or [`ClientError::Unreachable`] if the controller's leader is
     /// unavailable.
-    pub async fn plan_join(&self, count: u32) -> Result<Vec<NewGroup>, ClientError> {
-        let options = controller::call_options(Consistency::Linearizable, self.client.deadline());
-        call_with_retry(self.client.context(), &PlanJoinCall(PlanJoinRequest { count }), options).await
+    pub fn plan_join(&self, count: u32) -> BoxFuture<'_, Result<Vec<NewGroup>, ClientError>> {
+        Box::pin(async move {
+            let options = controller::call_options(Consistency::Linearizable, self.client.deadline());
+            call_with_retry(self.client.context(), &PlanJoinCall(PlanJoinRequest { count }), options).await
+        })
     }
 
     /// Removes groups and reassigns their shards to the remaining groups.
@@ -213,15 +216,20 @@ impl Admin {
     ///
     /// # Errors
     /// [`ClientError::Timeout`] or [`ClientError::Unreachable`] if the controller's leader is unavailable.
-    pub async fn plan_rebalance(&self, tolerance_percent: u64) -> Result<PlanRebalanceResponse, ClientError> {
-        let request = PlanRebalanceRequest { tolerance_percent };
-        let deadline = self.client.deadline();
-        call_with_retry(
-            self.client.context(),
-            &PlanRebalanceCall { request },
-            controller::call_options(Consistency::Linearizable, deadline),
-        )
-        .await
+    pub fn plan_rebalance(
+        &self,
+        tolerance_percent: u64,
+    ) -> BoxFuture<'_, Result<PlanRebalanceResponse, ClientError>> {
+        Box::pin(async move {
+            let request = PlanRebalanceRequest { tolerance_percent };
+            let deadline = self.client.deadline();
+            call_with_retry(
+                self.client.context(),
+                &PlanRebalanceCall { request },
+                controller::call_options(Consistency::Linearizable, deadline),
+            )
+            .await
+        })
     }
 
     /// Adds a replica of group `gid` on node `add`, removes the replica on node `remove`, or both. Pass 0 to
@@ -291,14 +299,16 @@ impl Admin {
     ///
     /// # Errors
     /// [`ClientError::Timeout`] or [`ClientError::Unreachable`] if the controller's leader is unavailable.
-    pub async fn scheduler_status(&self) -> Result<GetSchedulerStatusResponse, ClientError> {
-        let deadline = self.client.deadline();
-        call_with_retry(
-            self.client.context(),
-            &SchedulerStatusCall,
-            controller::call_options(Consistency::Linearizable, deadline),
-        )
-        .await
+    pub fn scheduler_status(&self) -> BoxFuture<'_, Result<GetSchedulerStatusResponse, ClientError>> {
+        Box::pin(async move {
+            let deadline = self.client.deadline();
+            call_with_retry(
+                self.client.context(),
+                &SchedulerStatusCall,
+                controller::call_options(Consistency::Linearizable, deadline),
+            )
+            .await
+        })
     }
 
     /// Reads config number `num` from the controller's leader, or the latest config if `num` is `None`.
@@ -410,35 +420,39 @@ impl Admin {
         self.op(AdminOp::Unlock(Unlock { name: name.to_owned(), token })).await.map(drop)
     }
 
-    async fn send_query(
+    fn send_query(
         &self,
         request: QueryRequest,
-    ) -> Result<flotilla_proto::ctrl_v1::QueryResponse, ClientError> {
-        let options = controller::call_options(Consistency::Linearizable, self.client.deadline());
-        let response = call_with_retry(self.client.context(), &QueryCall { request }, options).await?;
-        if request.num.is_none() {
-            drop(self.client.context().update_topology(&response));
-        }
-        Ok(response)
+    ) -> BoxFuture<'_, Result<flotilla_proto::ctrl_v1::QueryResponse, ClientError>> {
+        Box::pin(async move {
+            let options = controller::call_options(Consistency::Linearizable, self.client.deadline());
+            let response = call_with_retry(self.client.context(), &QueryCall { request }, options).await?;
+            if request.num.is_none() {
+                drop(self.client.context().update_topology(&response));
+            }
+            Ok(response)
+        })
     }
 
-    async fn op(&self, op: AdminOp) -> Result<Response, ClientError> {
-        let context = self.client.context();
-        let deadline = self.client.deadline();
-        let options = CallOptions {
-            route: Route::Controller,
-            is_write: true,
-            any_replica: false,
-            attempt_timeout: ATTEMPT_TIMEOUT,
-            deadline,
-        };
-        // Request id 0 would disable deduplication.
-        let request_id = context.env.random.next_u64().max(1);
-        let response = call_with_retry(context, &AdminCall { request_id, op }, options).await?;
-        if response.code() == Code::Ok {
-            context.topology.refresh_needed.notify_one();
-        }
-        Ok(response)
+    fn op(&self, op: AdminOp) -> BoxFuture<'_, Result<Response, ClientError>> {
+        Box::pin(async move {
+            let context = self.client.context();
+            let deadline = self.client.deadline();
+            let options = CallOptions {
+                route: Route::Controller,
+                is_write: true,
+                any_replica: false,
+                attempt_timeout: ATTEMPT_TIMEOUT,
+                deadline,
+            };
+            // Request id 0 would disable deduplication.
+            let request_id = context.env.random.next_u64().max(1);
+            let response = call_with_retry(context, &AdminCall { request_id, op }, options).await?;
+            if response.code() == Code::Ok {
+                context.topology.refresh_needed.notify_one();
+            }
+            Ok(response)
+        })
     }
 }
 

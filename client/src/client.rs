@@ -89,7 +89,7 @@ impl Client {
         endpoints: impl IntoIterator<Item = E>,
     ) -> Result<Self, ClientError> {
         let (options, env) = (ClientOptions::new(endpoints), Environment::real());
-        Box::pin(Self::connect_with(options, &env)).await
+        Self::connect_with(options, &env).await
     }
 
     /// Like [`Client::connect`], with explicit options and environment.
@@ -113,31 +113,36 @@ impl Client {
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn connect_with(options: ClientOptions, env: &Environment) -> Result<Self, ClientError> {
-        let (endpoints, deadline) = (options.validate()?, deadline_after(options.timeout));
-        let env = &env.with_credentials(options.tls.as_ref(), options.token.as_ref());
-        let (env, paths) = Paths::install(options.relay, env, &endpoints);
-        let Discovery { endpoints, cluster, leader } = match endpoints.len() {
-            1 => Discovery { endpoints, cluster: options.cluster, leader: None },
-            _ => Box::pin(discover(&endpoints, options.cluster, options.timeout, &env)).await?,
-        };
-        let inner = ClientInner {
-            context: ClientContext::new(env.clone(), endpoints, cluster, paths),
-            id: env.random.next_u64(),
-            lanes: Lanes::default(),
-            limits: Limits::new(options.lanes, options.max_in_flight),
-            clock: SessionClock::new(&*env.clock),
-        };
-        let client = Self { inner: Arc::new(inner), timeout: options.timeout, idempotency_key: None };
-        if let Some(leader) = leader {
-            client.context().topology.set_leader(0, &leader.into());
-        }
-        controller::refresh_topology(client.context(), Consistency::Stale, deadline).await?;
-        client.context().env.spawner.spawn(topology_updates::run(client.inner.context.clone()));
-        if let Some(tls) = options.tls {
-            client.context().env.spawner.spawn(tls.watch());
-        }
-        Ok(client)
+    pub fn connect_with(
+        options: ClientOptions,
+        env: &Environment,
+    ) -> BoxFuture<'_, Result<Self, ClientError>> {
+        Box::pin(async move {
+            let (endpoints, deadline) = (options.validate()?, deadline_after(options.timeout));
+            let env = &env.with_credentials(options.tls.as_ref(), options.token.as_ref());
+            let (env, paths) = Paths::install(options.relay, env, &endpoints);
+            let Discovery { endpoints, cluster, leader } = match endpoints.len() {
+                1 => Discovery { endpoints, cluster: options.cluster, leader: None },
+                _ => discover(&endpoints, options.cluster, options.timeout, &env).await?,
+            };
+            let inner = ClientInner {
+                context: ClientContext::new(env.clone(), endpoints, cluster, paths),
+                id: env.random.next_u64(),
+                lanes: Lanes::default(),
+                limits: Limits::new(options.lanes, options.max_in_flight),
+                clock: SessionClock::new(&*env.clock),
+            };
+            let client = Self { inner: Arc::new(inner), timeout: options.timeout, idempotency_key: None };
+            if let Some(leader) = leader {
+                client.context().topology.set_leader(0, &leader.into());
+            }
+            controller::refresh_topology(client.context(), Consistency::Stale, deadline).await?;
+            client.context().env.spawner.spawn(topology_updates::run(client.inner.context.clone()));
+            if let Some(tls) = options.tls {
+                client.context().env.spawner.spawn(tls.watch());
+            }
+            Ok(client)
+        })
     }
 
     /// Creates a client for a process that follows the topology itself, as a node does. The client contacts

@@ -12,6 +12,7 @@ use std::time::Duration;
 use flotilla_env::Environment;
 use flotilla_proto::ctrl_v1::{GetStatusRequest, GetStatusResponse};
 use flotilla_types::ClusterId;
+use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, timeout_at};
 
@@ -48,62 +49,67 @@ pub struct Discovery {
 /// * [`ClientError::WrongCluster`] if two endpoints belong to different clusters.
 /// * [`ClientError::Incompatible`] if the only nodes that respond have another protocol version.
 /// * [`ClientError::Tls`] if no node responds and a TLS handshake has failed.
-pub async fn discover(
-    endpoints: &[String],
+pub fn discover<'a>(
+    endpoints: &'a [String],
     cluster: Option<ClusterId>,
     timeout: Duration,
-    env: &Environment,
-) -> Result<Discovery, ClientError> {
-    let connections = Connections::new(env, cluster);
-    let mut deadline = Instant::now() + FIRST_RESPONSE_TIMEOUT.min(timeout / 2);
-    let mut requests: FuturesUnordered<_> =
-        endpoints.iter().map(|address| ask(&connections, address)).collect();
-    let mut awaited: Vec<&String> = endpoints.iter().collect();
-    let mut responses: Vec<(&String, GetStatusResponse)> = Vec::new();
-    let mut incompatible = None;
-    let mut tls_failure = None;
-    let mut denied = None;
-    while !awaited.is_empty()
-        && let Ok(Some((address, response))) = timeout_at(deadline, requests.next()).await
-    {
-        awaited.retain(|other| *other != address);
-        match response {
-            Ok(status) => {
-                if let Some((first, known)) = responses.first() {
-                    ensure_same_cluster((first, &known.cluster), (address, &status.cluster))?;
+    env: &'a Environment,
+) -> BoxFuture<'a, Result<Discovery, ClientError>> {
+    Box::pin(async move {
+        let connections = Connections::new(env, cluster);
+        let mut deadline = Instant::now() + FIRST_RESPONSE_TIMEOUT.min(timeout / 2);
+        let mut requests: FuturesUnordered<_> =
+            endpoints.iter().map(|address| ask(&connections, address)).collect();
+        let mut awaited: Vec<&String> = endpoints.iter().collect();
+        let mut responses: Vec<(&String, GetStatusResponse)> = Vec::new();
+        let mut incompatible = None;
+        let mut tls_failure = None;
+        let mut denied = None;
+        while !awaited.is_empty()
+            && let Ok(Some((address, response))) = timeout_at(deadline, requests.next()).await
+        {
+            awaited.retain(|other| *other != address);
+            match response {
+                Ok(status) => {
+                    if let Some((first, known)) = responses.first() {
+                        ensure_same_cluster((first, &known.cluster), (address, &status.cluster))?;
+                    }
+                    let controllers = status.leader.as_ref().map_or(&[][..], |hint| &hint.controllers);
+                    awaited.retain(|other| !controllers.contains(other));
+                    deadline = deadline.min(Instant::now() + STRAGGLER_TIMEOUT);
+                    responses.push((address, status));
                 }
-                let controllers = status.leader.as_ref().map_or(&[][..], |hint| &hint.controllers);
-                awaited.retain(|other| !controllers.contains(other));
-                deadline = deadline.min(Instant::now() + STRAGGLER_TIMEOUT);
-                responses.push((address, status));
+                Err(error) if error.kind == EndpointErrorKind::Incompatible => incompatible = Some(error),
+                Err(error) if error.kind == EndpointErrorKind::PeerPort => {
+                    return Err(ClientError::Invalid(error.detail));
+                }
+                Err(error) if error.kind == EndpointErrorKind::Denied => {
+                    deadline = deadline.min(Instant::now() + STRAGGLER_TIMEOUT);
+                    denied = error.denial();
+                }
+                Err(error) if error.kind == EndpointErrorKind::Tls => tls_failure = Some(error),
+                Err(_) => {}
             }
-            Err(error) if error.kind == EndpointErrorKind::Incompatible => incompatible = Some(error),
-            Err(error) if error.kind == EndpointErrorKind::PeerPort => {
-                return Err(ClientError::Invalid(error.detail));
-            }
-            Err(error) if error.kind == EndpointErrorKind::Denied => {
-                deadline = deadline.min(Instant::now() + STRAGGLER_TIMEOUT);
-                denied = error.denial();
-            }
-            Err(error) if error.kind == EndpointErrorKind::Tls => tls_failure = Some(error),
-            Err(_) => {}
         }
-    }
-    if let Some(error) = incompatible.filter(|_| responses.is_empty()) {
-        return Err(ClientError::Incompatible { endpoint: error.endpoint.to_string(), detail: error.detail });
-    }
-    if let Some(error) = denied.filter(|_| responses.is_empty()) {
-        return Err(error);
-    }
-    if let Some(error) = tls_failure.filter(|_| responses.is_empty()) {
-        return Err(ClientError::Tls { endpoint: error.endpoint.to_string(), detail: error.detail });
-    }
-    let mut endpoints = endpoints.to_vec();
-    endpoints.sort_by_key(|endpoint| !responses.iter().any(|(address, _)| *address == endpoint));
-    let mut leaders = responses.iter().filter_map(|(_, status)| Some(&status.leader.as_ref()?.address));
-    let leader = leaders.find(|address| !address.is_empty()).cloned();
-    let cluster = cluster.or_else(|| responses.first()?.1.cluster.parse().ok());
-    Ok(Discovery { endpoints, cluster, leader })
+        if let Some(error) = incompatible.filter(|_| responses.is_empty()) {
+            return Err(ClientError::Incompatible {
+                endpoint: error.endpoint.to_string(),
+                detail: error.detail,
+            });
+        }
+        if let Some(error) = denied.filter(|_| responses.is_empty()) {
+            return Err(error);
+        }
+        if let Some(error) = tls_failure.filter(|_| responses.is_empty()) {
+            return Err(ClientError::Tls { endpoint: error.endpoint.to_string(), detail: error.detail });
+        }
+        let mut endpoints = endpoints.to_vec();
+        endpoints.sort_by_key(|endpoint| !responses.iter().any(|(address, _)| *address == endpoint));
+        let mut leaders = responses.iter().filter_map(|(_, status)| Some(&status.leader.as_ref()?.address));
+        let leader = leaders.find(|address| !address.is_empty()).cloned();
+        let cluster = cluster.or_else(|| responses.first()?.1.cluster.parse().ok());
+        Ok(Discovery { endpoints, cluster, leader })
+    })
 }
 
 /// Checks that two endpoints, each given as its address and its cluster id, belong to the same cluster.

@@ -27,7 +27,7 @@ use flotilla_proto::migration_v1::{GetBackupsRequest, GetBackupsResponse};
 use flotilla_proto::relay::RELAY_METADATA;
 use flotilla_types::ClusterId;
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
-use futures::future::{join, join_all};
+use futures::future::{BoxFuture, join, join_all};
 use parking_lot::Mutex;
 use tonic::{Code, Response, Status};
 
@@ -87,78 +87,93 @@ impl Prober {
     ///
     /// # Errors
     /// Fails if no endpoint responds as a node, or if the endpoints belong to different clusters.
-    pub async fn view(&self, endpoints: &[String]) -> Result<ClusterView, ProbeError> {
-        let probe = Probe::new(self);
-        let unidentified = endpoints.iter().map(|address| (0, address.clone())).collect();
-        let probed = probe.status_all(unidentified).await;
-        let cluster = common_cluster(&probed)?;
-        let (config, registry) = probe.newest_topology(&newest_first(&probed), cluster.parse().ok()).await;
-        let mut view = ClusterView { cluster, config, registry, now_ms: self.now_ms(), ..Default::default() };
-        view.nodes = match view.registry.nodes.is_empty() {
-            true => probed.clone(),
-            false => probe.status_all(registered(&view.registry)).await,
-        };
-        // An endpoint of another bootstrap may not be in the registry, but clients would still use it.
-        for endpoint in &probed {
-            let is_foreign = endpoint.status.as_ref().is_ok_and(|it| is_other_bootstrap(it, &view.registry));
-            if is_foreign && view.nodes.iter().all(|node| node.address != endpoint.address) {
-                view.nodes.push(endpoint.clone());
-            }
-        }
-        verify_identities(&mut view);
-        for node in view.nodes.iter().filter(|node| node.status.is_err()) {
-            let is_same_node = |endpoint: &&ProbedNode| {
-                let is_it =
-                    |it: &GetStatusResponse| it.node == node.node && !is_other_bootstrap(it, &view.registry);
-                endpoint.address != node.address && endpoint.status.as_ref().is_ok_and(is_it)
+    pub fn view<'a>(&'a self, endpoints: &'a [String]) -> BoxFuture<'a, Result<ClusterView, ProbeError>> {
+        Box::pin(async move {
+            let probe = Probe::new(self);
+            let unidentified = endpoints.iter().map(|address| (0, address.clone())).collect();
+            let probed = probe.status_all(unidentified).await;
+            let cluster = common_cluster(&probed)?;
+            let (config, registry) =
+                probe.newest_topology(&newest_first(&probed), cluster.parse().ok()).await;
+            let mut view =
+                ClusterView { cluster, config, registry, now_ms: self.now_ms(), ..Default::default() };
+            view.nodes = match view.registry.nodes.is_empty() {
+                true => probed.clone(),
+                false => probe.status_all(registered(&view.registry)).await,
             };
-            view.found_at.extend(probed.iter().find(is_same_node).map(|it| (node.node, it.address.clone())));
-        }
-        probe.confirm_relayed(&mut view).await;
-        Ok(view)
+            // An endpoint of another bootstrap may not be in the registry, but clients would still use it.
+            for endpoint in &probed {
+                let is_foreign =
+                    endpoint.status.as_ref().is_ok_and(|it| is_other_bootstrap(it, &view.registry));
+                if is_foreign && view.nodes.iter().all(|node| node.address != endpoint.address) {
+                    view.nodes.push(endpoint.clone());
+                }
+            }
+            verify_identities(&mut view);
+            for node in view.nodes.iter().filter(|node| node.status.is_err()) {
+                let is_same_node = |endpoint: &&ProbedNode| {
+                    let is_it = |it: &GetStatusResponse| {
+                        it.node == node.node && !is_other_bootstrap(it, &view.registry)
+                    };
+                    endpoint.address != node.address && endpoint.status.as_ref().is_ok_and(is_it)
+                };
+                view.found_at
+                    .extend(probed.iter().find(is_same_node).map(|it| (node.node, it.address.clone())));
+            }
+            probe.confirm_relayed(&mut view).await;
+            Ok(view)
+        })
     }
 
     /// Queries the nodes in `registry`, in one round of calls. If one of them knows a newer config or
     /// registry than the given ones, the view has those instead.
-    pub async fn view_from(&self, config: &ShardConfig, registry: &Registry) -> ClusterView {
-        let probe = Probe::new(self);
-        let mut view = ClusterView {
-            cluster: registry.cluster.clone(),
-            now_ms: self.now_ms(),
-            config: (registry.revision > 0).then(|| config.clone()),
-            registry: registry.clone(),
-            nodes: probe.status_all(registered(registry)).await,
-            ..ClusterView::default()
-        };
-        verify_identities(&mut view);
-        let versions = view.nodes.iter().filter_map(|probed| {
-            let status = probed.status.as_ref().ok()?;
-            Some(((status.revision, status.config), probed.address.clone()))
-        });
-        let newest = versions.max().filter(|(known, _)| *known > (registry.revision, config.num));
-        if let Some((_, address)) = newest {
-            let (config, newer) = probe.newest_topology(&[address], view.cluster.parse().ok()).await;
-            if config.is_some()
-                && newer.bootstrap == registry.bootstrap
-                && newer.revision >= registry.revision
-            {
-                let mut unasked: BTreeSet<(u64, String)> = registered(&newer).into_iter().collect();
-                view.nodes.retain(|probed| unasked.remove(&(probed.node, probed.address.clone())));
-                view.nodes.extend(probe.status_all(Vec::from_iter(unasked)).await);
-                view.nodes.sort_by_key(|probed| probed.node);
-                (view.config, view.registry) = (config, newer);
-                verify_identities(&mut view);
+    pub fn view_from<'a>(
+        &'a self,
+        config: &'a ShardConfig,
+        registry: &'a Registry,
+    ) -> BoxFuture<'a, ClusterView> {
+        Box::pin(async move {
+            let probe = Probe::new(self);
+            let mut view = ClusterView {
+                cluster: registry.cluster.clone(),
+                now_ms: self.now_ms(),
+                config: (registry.revision > 0).then(|| config.clone()),
+                registry: registry.clone(),
+                nodes: probe.status_all(registered(registry)).await,
+                ..ClusterView::default()
+            };
+            verify_identities(&mut view);
+            let versions = view.nodes.iter().filter_map(|probed| {
+                let status = probed.status.as_ref().ok()?;
+                Some(((status.revision, status.config), probed.address.clone()))
+            });
+            let newest = versions.max().filter(|(known, _)| *known > (registry.revision, config.num));
+            if let Some((_, address)) = newest {
+                let (config, newer) = probe.newest_topology(&[address], view.cluster.parse().ok()).await;
+                if config.is_some()
+                    && newer.bootstrap == registry.bootstrap
+                    && newer.revision >= registry.revision
+                {
+                    let mut unasked: BTreeSet<(u64, String)> = registered(&newer).into_iter().collect();
+                    view.nodes.retain(|probed| unasked.remove(&(probed.node, probed.address.clone())));
+                    view.nodes.extend(probe.status_all(Vec::from_iter(unasked)).await);
+                    view.nodes.sort_by_key(|probed| probed.node);
+                    (view.config, view.registry) = (config, newer);
+                    verify_identities(&mut view);
+                }
             }
-        }
-        probe.confirm_relayed(&mut view).await;
-        view
+            probe.confirm_relayed(&mut view).await;
+            view
+        })
     }
 
     /// Adds the status of the scheduler and of the backups to `view`, in one round of calls. Each stays
     /// `None` if the controller cannot supply it or the caller may not see it.
-    pub async fn add_details(&self, view: &mut ClusterView) {
-        let (scheduler, backups) = Box::pin(join(self.scheduler(view), self.backups(view))).await;
-        (view.scheduler, view.backups) = (scheduler, backups);
+    pub fn add_details<'a>(&'a self, view: &'a mut ClusterView) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let (scheduler, backups) = Box::pin(join(self.scheduler(view), self.backups(view))).await;
+            (view.scheduler, view.backups) = (scheduler, backups);
+        })
     }
 
     async fn scheduler(&self, view: &ClusterView) -> Option<GetSchedulerStatusResponse> {
@@ -186,10 +201,15 @@ impl Prober {
         self.status_response(address).await.map(Response::into_inner)
     }
 
-    async fn status_response(&self, address: &str) -> Result<Response<GetStatusResponse>, String> {
-        let mut node = self.kv_client(address)?;
-        let call = node.get_status(with_identity(GetStatusRequest { gid: None }, None));
-        with_timeout(self.rpc_timeout, call).await
+    fn status_response<'a>(
+        &'a self,
+        address: &'a str,
+    ) -> BoxFuture<'a, Result<Response<GetStatusResponse>, String>> {
+        Box::pin(async move {
+            let mut node = self.kv_client(address)?;
+            let call = node.get_status(with_identity(GetStatusRequest { gid: None }, None));
+            with_timeout(self.rpc_timeout, call).await
+        })
     }
 
     /// Fetches the digest of the node's replica of group `gid`. The node scans the whole replica, so the
@@ -197,11 +217,18 @@ impl Prober {
     ///
     /// # Errors
     /// Returns the root cause if the call fails or times out.
-    pub async fn digest(&self, address: &str, gid: u64, bytes: u64) -> Result<GetDigestResponse, String> {
-        let mut node = self.kv_client(address)?;
-        let timeout = self.rpc_timeout + Duration::from_secs(bytes / DIGEST_BYTES_PER_SECOND_MIN);
-        let call = node.get_digest(with_identity(GetDigestRequest { gid }, None));
-        with_timeout(timeout, call).await.map(Response::into_inner)
+    pub fn digest<'a>(
+        &'a self,
+        address: &'a str,
+        gid: u64,
+        bytes: u64,
+    ) -> BoxFuture<'a, Result<GetDigestResponse, String>> {
+        Box::pin(async move {
+            let mut node = self.kv_client(address)?;
+            let timeout = self.rpc_timeout + Duration::from_secs(bytes / DIGEST_BYTES_PER_SECOND_MIN);
+            let call = node.get_digest(with_identity(GetDigestRequest { gid }, None));
+            with_timeout(timeout, call).await.map(Response::into_inner)
+        })
     }
 
     /// Compacts the node's replica of group `gid`, or all its replicas. There is no timeout, because the node
@@ -209,11 +236,18 @@ impl Prober {
     ///
     /// # Errors
     /// Returns the root cause if the call fails.
-    pub async fn compact(&self, address: &str, gid: Option<u64>) -> Result<CompactResponse, String> {
-        let response = self.kv_client(address)?.compact(with_identity(CompactRequest { gid }, None)).await;
-        response.map(Response::into_inner).map_err(|status| match status.code() {
-            Code::NotFound => status.message().to_owned(),
-            _ => describe_status(&status),
+    pub fn compact<'a>(
+        &'a self,
+        address: &'a str,
+        gid: Option<u64>,
+    ) -> BoxFuture<'a, Result<CompactResponse, String>> {
+        Box::pin(async move {
+            let response =
+                self.kv_client(address)?.compact(with_identity(CompactRequest { gid }, None)).await;
+            response.map(Response::into_inner).map_err(|status| match status.code() {
+                Code::NotFound => status.message().to_owned(),
+                _ => describe_status(&status),
+            })
         })
     }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use flotilla_proto::ctrl_v1::{self, AdminResponse, Code as AdminCode};
 use flotilla_proto::kv_v1::{Consistency, ResetClockRequest};
 use flotilla_types::{GroupId, ShardId};
+use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
 
 use crate::admin::Admin;
@@ -40,24 +41,26 @@ impl Admin {
     /// Returns one outcome for the controller and one for each assigned shard, because an unavailable group
     /// must not keep the others from being reset. A request is refused if the clock of this host differs from
     /// that of the leader by more than a minute, or if a backup has frozen the group.
-    pub async fn reset_clock(&self) -> Vec<ClockReset> {
-        let (client, context) = (&self.client, self.client.context());
-        let options = CallOptions {
-            is_write: true,
-            ..controller::call_options(Consistency::Linearizable, client.deadline())
-        };
-        let result = call_with_retry(context, &ControllerCall, options).await;
-        let mut resets = vec![ClockReset { shard: None, result }];
-        let config = context.topology.view().config;
-        let assigned = config.owners().filter(|(_, gid)| *gid != GroupId::UNASSIGNED);
-        let shards: Vec<ShardId> = assigned.map(|(shard, _)| shard).collect();
-        let calls = stream::iter(shards).map(|shard| async move {
-            let options = CallOptions { is_write: true, ..client.call_options(shard, client.deadline()) };
-            let result = call_with_retry(context, &ShardCall(shard), options).await;
-            ClockReset { shard: Some(shard), result }
-        });
-        resets.extend(calls.buffered(CONCURRENT_SHARDS_MAX).collect::<Vec<_>>().await);
-        resets
+    pub fn reset_clock(&self) -> BoxFuture<'_, Vec<ClockReset>> {
+        Box::pin(async move {
+            let (client, context) = (&self.client, self.client.context());
+            let options = CallOptions {
+                is_write: true,
+                ..controller::call_options(Consistency::Linearizable, client.deadline())
+            };
+            let result = call_with_retry(context, &ControllerCall, options).await;
+            let mut resets = vec![ClockReset { shard: None, result }];
+            let config = context.topology.view().config;
+            let assigned = config.owners().filter(|(_, gid)| *gid != GroupId::UNASSIGNED);
+            let shards: Vec<ShardId> = assigned.map(|(shard, _)| shard).collect();
+            let calls = stream::iter(shards).map(|shard| async move {
+                let options = CallOptions { is_write: true, ..client.call_options(shard, client.deadline()) };
+                let result = call_with_retry(context, &ShardCall(shard), options).await;
+                ClockReset { shard: Some(shard), result }
+            });
+            resets.extend(calls.buffered(CONCURRENT_SHARDS_MAX).collect::<Vec<_>>().await);
+            resets
+        })
     }
 }
 

@@ -19,6 +19,7 @@ use flotilla_types::engine::prefix_end;
 use flotilla_types::limits::{KEY_BYTES_MAX, SCAN_BYTES_MAX, SCAN_ROWS_MAX};
 use flotilla_types::slot::shard_of_range;
 use flotilla_types::{Bytes, ShardId, shard_of_key};
+use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use tokio::time::Instant;
 
@@ -281,20 +282,23 @@ impl Scan {
     }
 
     /// Fetches once from every source whose buffer is empty or low. A source may still be empty afterwards.
-    async fn refill(&mut self, deadline: Instant) -> Result<(), ClientError> {
-        let due = self.plan_refill();
-        if self.options.stale {
-            return Box::pin(self.refill_stale(due)).await;
-        }
-        let this = &*self;
-        let pages = due.into_iter().map(|(index, rows)| async move {
-            Ok::<_, ClientError>((index, this.fetch(&this.sources[index], rows, deadline).await?))
-        });
-        // Update the sources only after every fetch has succeeded, so that an error leaves the scan
-        // unchanged.
-        let pages: Vec<_> = stream::iter(pages).buffer_unordered(CONCURRENT_READS_MAX).try_collect().await?;
-        pages.into_iter().for_each(|(index, fetched)| self.store(index, fetched));
-        Ok(())
+    fn refill(&mut self, deadline: Instant) -> BoxFuture<'_, Result<(), ClientError>> {
+        Box::pin(async move {
+            let due = self.plan_refill();
+            if self.options.stale {
+                return Box::pin(self.refill_stale(due)).await;
+            }
+            let this = &*self;
+            let pages = due.into_iter().map(|(index, rows)| async move {
+                Ok::<_, ClientError>((index, this.fetch(&this.sources[index], rows, deadline).await?))
+            });
+            // Update the sources only after every fetch has succeeded, so that an error leaves the scan
+            // unchanged.
+            let pages: Vec<_> =
+                stream::iter(pages).buffer_unordered(CONCURRENT_READS_MAX).try_collect().await?;
+            pages.into_iter().for_each(|(index, fetched)| self.store(index, fetched));
+            Ok(())
+        })
     }
 
     /// Takes one step towards refilling the sources `due` from the best copies of their shards. Fails only if

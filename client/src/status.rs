@@ -7,6 +7,7 @@ use std::time::Duration;
 use flotilla_proto::ctrl_v1::{Registry, ShardConfig};
 use flotilla_proto::kv_v1::{Consistency, GetDigestRequest, GetStatusRequest, GetStatusResponse};
 use flotilla_types::ClusterId;
+use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
 use tokio::time::Instant;
 
@@ -69,34 +70,36 @@ pub struct Digest {
     pub digest: u64,
 }
 
-pub(crate) async fn cluster_status(client: &Client) -> ClusterStatus {
-    let context = client.context();
-    let deadline = Instant::now() + client.timeout().min(NODE_TIMEOUT);
-    // If the controller has no leader, fall back to a stale read, and then to the cached registry.
-    if controller::refresh_topology(context, Consistency::Linearizable, deadline).await.is_err() {
-        drop(
-            controller::refresh_topology(
-                context,
-                Consistency::Stale,
-                Instant::now() + client.timeout().min(NODE_TIMEOUT),
-            )
-            .await,
-        );
-    }
-    let view = context.topology.view();
-    let deadline = Instant::now() + client.timeout().min(NODE_TIMEOUT);
-    let nodes = view.registry.nodes.clone().into_iter().map(|record| async move {
-        let target = AttemptTarget {
-            gid: 0,
-            address: record.address.as_str().into(),
-            deadline,
-            maybe_duplicate: false,
-        };
-        let response = fetch_node_status(context, &target).await;
-        NodeStatus { node: record.node, address: record.address, zone: record.zone, response }
-    });
-    let nodes = stream::iter(nodes).buffered(CONCURRENT_NODES_MAX).collect().await;
-    ClusterStatus { cluster: client.cluster(), config: view.config, registry: view.registry, nodes }
+pub(crate) fn cluster_status(client: &Client) -> BoxFuture<'_, ClusterStatus> {
+    Box::pin(async move {
+        let context = client.context();
+        let deadline = Instant::now() + client.timeout().min(NODE_TIMEOUT);
+        // If the controller has no leader, fall back to a stale read, and then to the cached registry.
+        if controller::refresh_topology(context, Consistency::Linearizable, deadline).await.is_err() {
+            drop(
+                controller::refresh_topology(
+                    context,
+                    Consistency::Stale,
+                    Instant::now() + client.timeout().min(NODE_TIMEOUT),
+                )
+                .await,
+            );
+        }
+        let view = context.topology.view();
+        let deadline = Instant::now() + client.timeout().min(NODE_TIMEOUT);
+        let nodes = view.registry.nodes.clone().into_iter().map(|record| async move {
+            let target = AttemptTarget {
+                gid: 0,
+                address: record.address.as_str().into(),
+                deadline,
+                maybe_duplicate: false,
+            };
+            let response = fetch_node_status(context, &target).await;
+            NodeStatus { node: record.node, address: record.address, zone: record.zone, response }
+        });
+        let nodes = stream::iter(nodes).buffered(CONCURRENT_NODES_MAX).collect().await;
+        ClusterStatus { cluster: client.cluster(), config: view.config, registry: view.registry, nodes }
+    })
 }
 
 pub(crate) async fn fetch_node_status(
@@ -107,32 +110,36 @@ pub(crate) async fn fetch_node_status(
     rpc(target, context.connections.kv(&target.address)?.get_status(request)).await
 }
 
-pub(crate) async fn led_groups(client: &Client) -> BTreeMap<u64, Vec<u64>> {
-    let (context, deadline) = (client.context(), client.deadline());
-    let requests = client.registry().nodes.clone().into_iter().map(|record| async move {
-        let target =
-            AttemptTarget { gid: 0, address: record.address.into(), deadline, maybe_duplicate: false };
-        Some((record.node, list_leaders(context, &target).await.ok()?))
-    });
-    let responses = stream::iter(requests).buffer_unordered(CONCURRENT_NODES_MAX);
-    responses.filter_map(std::future::ready).collect().await
+pub(crate) fn led_groups(client: &Client) -> BoxFuture<'_, BTreeMap<u64, Vec<u64>>> {
+    Box::pin(async move {
+        let (context, deadline) = (client.context(), client.deadline());
+        let requests = client.registry().nodes.clone().into_iter().map(|record| async move {
+            let target =
+                AttemptTarget { gid: 0, address: record.address.into(), deadline, maybe_duplicate: false };
+            Some((record.node, list_leaders(context, &target).await.ok()?))
+        });
+        let responses = stream::iter(requests).buffer_unordered(CONCURRENT_NODES_MAX);
+        responses.filter_map(std::future::ready).collect().await
+    })
 }
 
-pub(crate) async fn digests(client: &Client, gid: u64) -> Vec<ReplicaDigest> {
-    let context = client.context();
-    let view = context.topology.view();
-    let deadline = client.deadline();
-    let replicas = view.registry.group(gid).map(|group| group.replicas.clone()).unwrap_or_default();
-    let requests = replicas.into_iter().map(|replica| {
-        let address = view.address(replica.node).unwrap_or_default();
-        async move {
-            let response =
-                fetch_digest(context, &AttemptTarget { gid, address, deadline, maybe_duplicate: false })
-                    .await;
-            ReplicaDigest { node: replica.node, response }
-        }
-    });
-    stream::iter(requests).buffered(CONCURRENT_NODES_MAX).collect().await
+pub(crate) fn digests(client: &Client, gid: u64) -> BoxFuture<'_, Vec<ReplicaDigest>> {
+    Box::pin(async move {
+        let context = client.context();
+        let view = context.topology.view();
+        let deadline = client.deadline();
+        let replicas = view.registry.group(gid).map(|group| group.replicas.clone()).unwrap_or_default();
+        let requests = replicas.into_iter().map(|replica| {
+            let address = view.address(replica.node).unwrap_or_default();
+            async move {
+                let response =
+                    fetch_digest(context, &AttemptTarget { gid, address, deadline, maybe_duplicate: false })
+                        .await;
+                ReplicaDigest { node: replica.node, response }
+            }
+        });
+        stream::iter(requests).buffered(CONCURRENT_NODES_MAX).collect().await
+    })
 }
 
 async fn fetch_digest(context: &ClientContext, target: &AttemptTarget) -> Result<Digest, EndpointError> {

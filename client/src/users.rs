@@ -7,6 +7,7 @@ use flotilla_proto::ctrl_v1::{
     AccessRules, ChangeAccessRequest, ChangeAccessResponse, Code, GetAccessRequest, GetAccessResponse,
 };
 use flotilla_proto::kv_v1::Consistency;
+use futures::future::BoxFuture;
 
 use crate::admin::Admin;
 use crate::attempt::{AttemptOutcome, redirect_to_leader};
@@ -62,16 +63,18 @@ impl Admin {
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn change_access(&self, change: Change) -> Result<AccessUpdate, ClientError> {
-        let context = self.client.context();
-        let options = CallOptions {
-            is_write: true,
-            attempt_timeout: CHANGE_ATTEMPT_TIMEOUT,
-            ..controller::call_options(Consistency::Linearizable, self.client.deadline())
-        };
-        // Request id 0 would disable deduplication.
-        let call = ChangeCall { request_id: context.env.random.next_u64().max(1), change };
-        call_with_retry(context, &call, options).await
+    pub fn change_access(&self, change: Change) -> BoxFuture<'_, Result<AccessUpdate, ClientError>> {
+        Box::pin(async move {
+            let context = self.client.context();
+            let options = CallOptions {
+                is_write: true,
+                attempt_timeout: CHANGE_ATTEMPT_TIMEOUT,
+                ..controller::call_options(Consistency::Linearizable, self.client.deadline())
+            };
+            // Request id 0 would disable deduplication.
+            let call = ChangeCall { request_id: context.env.random.next_u64().max(1), change };
+            call_with_retry(context, &call, options).await
+        })
     }
 
     /// Creates a role with these grants.
@@ -109,9 +112,11 @@ impl Admin {
     ///
     /// # Errors
     /// [`ClientError::Timeout`] or [`ClientError::Unreachable`] if the controller's leader is unavailable.
-    pub async fn access_rules(&self) -> Result<AccessReport, ClientError> {
-        let options = controller::call_options(Consistency::Linearizable, self.client.deadline());
-        call_with_retry(self.client.context(), &GetCall, options).await
+    pub fn access_rules(&self) -> BoxFuture<'_, Result<AccessReport, ClientError>> {
+        Box::pin(async move {
+            let options = controller::call_options(Consistency::Linearizable, self.client.deadline());
+            call_with_retry(self.client.context(), &GetCall, options).await
+        })
     }
 
     /// Returns a new token and its hash. The real environment's generator is cryptographically secure.

@@ -97,7 +97,7 @@ pub struct ApplyArgs {
 /// Runs `flotilla recover`.
 pub async fn run(global: &GlobalArgs, command: RecoverCommand) -> Result<()> {
     let env = global.environment();
-    let found = Box::pin(flotilla_client::discover(&global.endpoints.0, None, global.timeout, &env)).await?;
+    let found = flotilla_client::discover(&global.endpoints.0, None, global.timeout, &env).await?;
     let operator = Operator::new(env, found.endpoints);
     match command {
         RecoverCommand::Plan(args) => Box::pin(plan(global, &operator, args)).await,

@@ -22,6 +22,7 @@ use std::time::Duration;
 use flotilla_proto::kv_v1::feed::{Event, EventKind, ShardChanges};
 use flotilla_types::{Bytes, ShardId, shard_of_key};
 use futures::Stream;
+use futures::future::BoxFuture;
 
 pub use self::cursor::WatchCursor;
 use self::feed::Feed;
@@ -211,59 +212,63 @@ enum Step {
 }
 
 impl Watch {
-    async fn open(
+    fn open(
         client: &Client,
         range: ScanRange,
         options: WatchOptions,
         mode: Mode,
-    ) -> Result<Self, ClientError> {
-        let relists = mode == Mode::ListAndWatch;
-        let registry = client.registry();
-        let shards = range.shards(registry.shards);
-        validate(&range, &options, &shards)?;
-        let WatchOptions { from, keys_only, progress_interval: wait, fail_when_unavailable } = options;
-        let failure_time_max = fail_when_unavailable.then(|| client.timeout().saturating_add(wait));
-        let options = PollOptions { range, keys_only, wait, failure_time_max };
-        let (mut cursor, mut steps) = (WatchCursor::new(&registry, &shards), VecDeque::new());
-        let resumed = from.as_ref().filter(|from| from.has_same_cluster(&cursor));
-        if from.is_some() && resumed.is_none() {
-            if !relists {
-                let detail = "the cursor is from another cluster, or from before a restore".to_owned();
-                return Err(ClientError::Compacted { detail });
+    ) -> BoxFuture<'_, Result<Self, ClientError>> {
+        Box::pin(async move {
+            let relists = mode == Mode::ListAndWatch;
+            let registry = client.registry();
+            let shards = range.shards(registry.shards);
+            validate(&range, &options, &shards)?;
+            let WatchOptions { from, keys_only, progress_interval: wait, fail_when_unavailable } = options;
+            let failure_time_max = fail_when_unavailable.then(|| client.timeout().saturating_add(wait));
+            let options = PollOptions { range, keys_only, wait, failure_time_max };
+            let (mut cursor, mut steps) = (WatchCursor::new(&registry, &shards), VecDeque::new());
+            let resumed = from.as_ref().filter(|from| from.has_same_cluster(&cursor));
+            if from.is_some() && resumed.is_none() {
+                if !relists {
+                    let detail = "the cursor is from another cluster, or from before a restore".to_owned();
+                    return Err(ClientError::Compacted { detail });
+                }
+                steps.extend(shards.iter().map(|shard| Step::Return(WatchItem::Reset { shard: *shard })));
             }
-            steps.extend(shards.iter().map(|shard| Step::Return(WatchItem::Reset { shard: *shard })));
-        }
-        let positions = match resumed {
-            Some(from) => from.positions(),
-            None => Poller::current_positions(client, &options, shards.clone()).await?,
-        };
-        let (is_listing, mut feeds) = (relists && resumed.is_none(), Feeds::new());
-        for shard in &shards {
-            let position = *positions.get(shard).ok_or_else(|| {
-                ClientError::Invalid(format!(
-                    "the cursor has no position in shard {shard}: resume with the range that it came from"
-                ))
-            })?;
-            feeds
-                .insert(*shard, if is_listing { Feed::unlisted(Some(position)) } else { Feed::at(position) });
-            cursor.set(*shard, position);
-        }
-        let (poller, shards) = (Poller::new(client.clone(), options, shards), registry.shards);
-        let mut watch = Self {
-            poller,
-            feeds,
-            shards,
-            cursor,
-            steps,
-            relists,
-            is_listing,
-            is_syncing: false,
-            error: None,
-        };
-        if fail_when_unavailable && resumed.is_some() {
-            watch.check_positions().await?;
-        }
-        Ok(watch)
+            let positions = match resumed {
+                Some(from) => from.positions(),
+                None => Poller::current_positions(client, &options, shards.clone()).await?,
+            };
+            let (is_listing, mut feeds) = (relists && resumed.is_none(), Feeds::new());
+            for shard in &shards {
+                let position = *positions.get(shard).ok_or_else(|| {
+                    ClientError::Invalid(format!(
+                        "the cursor has no position in shard {shard}: resume with the range that it came from"
+                    ))
+                })?;
+                feeds.insert(
+                    *shard,
+                    if is_listing { Feed::unlisted(Some(position)) } else { Feed::at(position) },
+                );
+                cursor.set(*shard, position);
+            }
+            let (poller, shards) = (Poller::new(client.clone(), options, shards), registry.shards);
+            let mut watch = Self {
+                poller,
+                feeds,
+                shards,
+                cursor,
+                steps,
+                relists,
+                is_listing,
+                is_syncing: false,
+                error: None,
+            };
+            if fail_when_unavailable && resumed.is_some() {
+                watch.check_positions().await?;
+            }
+            Ok(watch)
+        })
     }
 
     /// Polls each shard once, to learn whether it can be read from its position.
@@ -317,15 +322,17 @@ impl Watch {
     ///
     /// # Errors
     /// The errors of [`Client::watch`] without a cursor. They do not end the watch.
-    pub async fn sync(&mut self) -> Result<(), ClientError> {
-        let (client, shards) = (self.poller.client(), self.feeds.keys().copied().collect());
-        let positions = Poller::current_positions(client, self.poller.options(), shards).await?;
-        for (shard, feed) in &mut self.feeds {
-            feed.sync_version = positions[shard];
-        }
-        self.is_syncing = true;
-        self.poller.interrupt(&self.feeds);
-        Ok(())
+    pub fn sync(&mut self) -> BoxFuture<'_, Result<(), ClientError>> {
+        Box::pin(async move {
+            let (client, shards) = (self.poller.client(), self.feeds.keys().copied().collect());
+            let positions = Poller::current_positions(client, self.poller.options(), shards).await?;
+            for (shard, feed) in &mut self.feeds {
+                feed.sync_version = positions[shard];
+            }
+            self.is_syncing = true;
+            self.poller.interrupt(&self.feeds);
+            Ok(())
+        })
     }
 
     /// Returns the shard of `key`, which tells a cache whether a [`WatchItem::Reset`] discards the key.

@@ -148,21 +148,23 @@ impl Poller {
     /// polled.
     ///
     /// The caller must apply each response to `feeds` before it calls again. The method is cancel-safe.
-    pub async fn next(&mut self, feeds: &Feeds) -> Result<Response, ClientError> {
-        loop {
-            let retry_at = self.schedule(feeds);
-            let completed = poll_fn(|cx| self.poll_requests(cx));
-            let (gid, completion) = match retry_at {
-                None => completed.await,
-                Some(retry_at) => match timeout_at(retry_at, completed).await {
-                    Ok(completed) => completed,
-                    Err(_) => continue,
-                },
-            };
-            if let Some(response) = self.complete(gid, completion, feeds)? {
-                return Ok(response);
+    pub fn next<'a>(&'a mut self, feeds: &'a Feeds) -> BoxFuture<'a, Result<Response, ClientError>> {
+        Box::pin(async move {
+            loop {
+                let retry_at = self.schedule(feeds);
+                let completed = poll_fn(|cx| self.poll_requests(cx));
+                let (gid, completion) = match retry_at {
+                    None => completed.await,
+                    Some(retry_at) => match timeout_at(retry_at, completed).await {
+                        Ok(completed) => completed,
+                        Err(_) => continue,
+                    },
+                };
+                if let Some(response) = self.complete(gid, completion, feeds)? {
+                    return Ok(response);
+                }
             }
-        }
+        })
     }
 
     /// Cancels the long polls of the groups in which a shard is behind, so that they are sent without a wait.

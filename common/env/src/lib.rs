@@ -34,6 +34,7 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 pub use flotilla_tls as tls;
+use futures::future::BoxFuture;
 use rand::RngCore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -78,6 +79,11 @@ impl Spawner {
     where
         F: Future<Output = ()> + Send + 'static,
     {
+        self.spawn_boxed(Box::pin(future));
+    }
+
+    /// This function is not generic, so that it is compiled once rather than for every future.
+    fn spawn_boxed(&self, future: BoxFuture<'static, ()>) {
         let token = self.token.clone();
         let task = async move {
             tokio::select! {

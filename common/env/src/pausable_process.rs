@@ -2,8 +2,7 @@
 //!
 //! A task started with [`Process::spawn`] belongs to that process. While a process is paused none of its
 //! tasks is polled; when it resumes, they see all the timers and messages that came due in the meantime. In
-//! production every task belongs to the real process, futures are not wrapped, and a spawn costs one extra
-//! thread-local read.
+//! production every task belongs to the real process, which is never paused.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -49,10 +48,7 @@ impl Process {
         F: Future + Send + 'static,
         F::Output: Send + 'static,
     {
-        match self.0 {
-            None => tokio::spawn(future),
-            Some(state) => tokio::spawn(PausableTask { state, future: Box::pin(future) }),
-        }
+        tokio::spawn(PausableTask { process: self, future: Box::pin(future) })
     }
 
     /// Pauses or resumes all tasks of a simulated process. Does nothing for the real process.
@@ -68,9 +64,9 @@ impl Process {
     }
 }
 
-/// A task of a simulated process.
+/// A task of a process. The future is boxed so that tokio's task is compiled only once per output type.
 struct PausableTask<T> {
-    state: &'static PauseState,
+    process: Process,
     future: Pin<Box<dyn Future<Output = T> + Send>>,
 }
 
@@ -78,7 +74,7 @@ impl<T> Future for PausableTask<T> {
     type Output = T;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
-        let state = self.state;
+        let Some(state) = self.process.0 else { return self.future.as_mut().poll(cx) };
         if state.paused.load(Ordering::Relaxed) {
             state.wakers.lock().push(cx.waker().clone());
             return Poll::Pending;

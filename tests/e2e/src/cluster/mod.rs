@@ -121,7 +121,7 @@ impl Cluster {
     pub async fn client_with_timeout(&self, timeout: Duration) -> Client {
         let options = ClientOptions::new(self.endpoints()).timeout(timeout);
         // A separate environment, so that the client shares no connection with other clients.
-        let connected = Box::pin(Client::connect_with(options, &self.credentials.environment())).await;
+        let connected = Client::connect_with(options, &self.credentials.environment()).await;
         connected.unwrap_or_else(|error| panic!("the client cannot connect: {error}"))
     }
 

@@ -48,7 +48,7 @@ async fn ca_is_rotated_without_a_restart_and_the_old_one_is_then_worthless() {
     let options = ClientOptions::new(cluster.endpoints()).timeout(WAIT_TIMEOUT);
     let tls = load_tls(&certs, "client-root");
     let (options, first) = (options.tls(tls.clone()), tls.certificate());
-    let client = Box::pin(Client::connect_with(options, &Environment::real())).await.unwrap();
+    let client = Client::connect_with(options, &Environment::real()).await.unwrap();
     let old = ["crt", "key"].map(|extension| {
         let copy = cluster.dir().join(format!("old.{extension}"));
         std::fs::copy(certs.join(format!("client-root.{extension}")), &copy).unwrap();

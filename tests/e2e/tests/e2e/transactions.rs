@@ -138,7 +138,7 @@ async fn check_permissions(cluster: &Cluster, root: &Client) {
     let token = secure::add_user(root, "ada", grants).await;
     let options = ClientOptions::new(cluster.endpoints()).timeout(WAIT_TIMEOUT).tls(cluster.anonymous_tls());
     let options = options.token(token.parse().unwrap());
-    let ada = Box::pin(Client::connect_with(options, &Environment::real())).await.unwrap();
+    let ada = Client::connect_with(options, &Environment::real()).await.unwrap();
     let own: Vec<String> = (0..20).map(|number| format!("own/{number}")).collect();
     let allowed = |value| Txn::new().then(put_each(&own, value).put("inbox/1", value));
     ada.txn(allowed("yes")).await.unwrap();

@@ -128,7 +128,7 @@ async fn probe(
 
 async fn connect(endpoints: &[String], credentials: &Credentials) -> Result<Client, BenchError> {
     let options = ClientOptions::new(endpoints.iter().cloned());
-    let client = Box::pin(Client::connect_with(options, &credentials.environment())).await;
+    let client = Client::connect_with(options, &credentials.environment()).await;
     let client = client.map_err(|error| BenchError::Connect {
         target: "flotilla",
         endpoints: endpoints.join(","),

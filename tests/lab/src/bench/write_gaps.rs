@@ -79,7 +79,7 @@ impl GapMonitor {
         connect_timeout: Duration,
     ) -> Result<Self, BenchError> {
         let options = ClientOptions::new(endpoints.iter().cloned()).timeout(connect_timeout);
-        let connected = Box::pin(Client::connect_with(options, &credentials.environment())).await;
+        let connected = Client::connect_with(options, &credentials.environment()).await;
         let client = connected.map_err(|error| BenchError::Connect {
             target: "flotilla",
             endpoints: endpoints.join(","),

@@ -24,7 +24,7 @@ fn simulate(script: impl AsyncFnOnce(Arc<World>, Client)) {
         (1..=3).for_each(|node| world.start(node));
         sleep(Duration::from_secs(3)).await;
         let options = ClientOptions::new([1, 2, 3].map(address)).timeout(TIMEOUT);
-        let client = Box::pin(Client::connect_with(options, &world.client_env(1))).await.expect("a client");
+        let client = Client::connect_with(options, &world.client_env(1)).await.expect("a client");
         client.admin().configure("groups-per-node", "1").await.expect("the setting exists");
         wait_for_groups(&client, 3).await;
         for key in 0..24 {

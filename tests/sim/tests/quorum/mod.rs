@@ -23,7 +23,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(6);
 fn simulate(replicas: usize, script: impl AsyncFnOnce(Arc<World>, Client)) {
     scripted::with_cluster(scripted::plan(5, 1, vec![(1, NODES[..replicas].to_vec())]), async |world, _| {
         let options = ClientOptions::new(NODES.map(address)).lanes(2).max_in_flight(2);
-        let client = Box::pin(Client::connect_with(options, &world.client_env(1))).await.expect("a client");
+        let client = Client::connect_with(options, &world.client_env(1)).await.expect("a client");
         client.put("key", "value").await.expect("a write");
         sleep(Duration::from_secs(3)).await;
         script(world, client).await;

@@ -26,7 +26,7 @@ fn simulate(script: impl AsyncFnOnce(Arc<World>)) {
 
 async fn connect(world: &World, number: u64, endpoints: &[u64], relay: Relay) -> Client {
     let options = ClientOptions::new(endpoints.iter().copied().map(address)).relay(relay);
-    Box::pin(Client::connect_with(options, &world.client_env(number))).await.expect("the client connects")
+    Client::connect_with(options, &world.client_env(number)).await.expect("the client connects")
 }
 
 /// Silently drops everything between client `number` and `nodes`.

@@ -166,7 +166,7 @@ async fn node_of_an_earlier_bootstrap_exits_and_keeps_its_data() {
     assert!(stray_write.is_err(), "{stray_write:?}");
     let endpoints = wiped.each_ref().map(|process| process.spec().listen.clone());
     let options = ClientOptions::new(endpoints.clone()).timeout(WAIT_TIMEOUT);
-    let new_client = Box::pin(Client::connect_with(options, &Environment::real())).await.unwrap();
+    let new_client = Client::connect_with(options, &Environment::real()).await.unwrap();
     assert_eq!((new_client.get("old").await.unwrap(), new_client.get("stray").await.unwrap()), (None, None));
     binary::run(&["--endpoints", &endpoints.join(","), "--timeout", "60s", "check"]).await.expect(0, &[]);
     assert!(wiped.iter().all(NodeProcess::is_running));

@@ -65,7 +65,7 @@ async fn connect_behind_nat(env: Environment, endpoint: &str, elsewhere: &str) -
     let nat = Nat { inner: env.network.clone(), endpoint: endpoint.into(), elsewhere: elsewhere.into() };
     let env = Environment { network: Arc::new(nat), ..env };
     let options = ClientOptions::new([endpoint]).timeout(TIMEOUT);
-    Box::pin(Client::connect_with(options, &env)).await.expect("the client connects")
+    Client::connect_with(options, &env).await.expect("the client connects")
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -111,7 +111,7 @@ async fn client_returns_to_direct_connections_and_dead_nodes_are_still_reported(
     let endpoint = forwarded.address();
     let connect = async |relay| {
         let options = ClientOptions::new([&endpoint]).timeout(TIMEOUT).relay(relay);
-        Box::pin(Client::connect_with(options, &Environment::real())).await.expect("the client connects")
+        Client::connect_with(options, &Environment::real()).await.expect("the client connects")
     };
     let is_relayed = async |client: &Client| {
         let before = forwarded.bytes_sent();

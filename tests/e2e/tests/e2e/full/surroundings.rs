@@ -124,7 +124,7 @@ async fn cluster_and_client_recover_after_two_nodes_swap_addresses() {
     // A relay would hide whether the client resolves the names again.
     let options = flotilla_client::ClientOptions::new(cluster.endpoints()).timeout(WAIT_TIMEOUT);
     let (options, env) = (options.relay(flotilla_client::Relay::Never), cluster.credentials().environment());
-    let client = Box::pin(flotilla_client::Client::connect_with(options, &env)).await.unwrap();
+    let client = flotilla_client::Client::connect_with(options, &env).await.unwrap();
     cluster.join(&client, &[(1, &[2, 3])]).await;
     client.put("key", "before").await.unwrap();
     let point = |name: u64, node: u64| {

@@ -247,8 +247,7 @@ async fn connect(plan: &MovePlan) -> Result<Client, BenchError> {
     let options = ClientOptions::new(plan.endpoints.iter().cloned()).timeout(OPERATION_TIMEOUT);
     let options = options.lanes(writers).max_in_flight(writers);
     let environment = plan.credentials.environment();
-    let connecting =
-        timeout(plan.connect_timeout, Box::pin(Client::connect_with(options, &environment))).await;
+    let connecting = timeout(plan.connect_timeout, Client::connect_with(options, &environment)).await;
     let connected = match connecting {
         Ok(connected) => connected.map_err(|error| error.to_string()),
         Err(_) => Err(format!("no response within {:?}", plan.connect_timeout)),

@@ -29,7 +29,7 @@ pub(super) async fn open(
         // Prefilling and the final read-back run 64 operations at a time, regardless of the client count.
         .max_in_flight(lanes.max(64));
     let environment = credentials.environment();
-    let connecting = Box::pin(Client::connect_with(options, &environment));
+    let connecting = Client::connect_with(options, &environment);
     connecting.await.map(FlotillaStore).map_err(|error| error.to_string())
 }
 

@@ -70,7 +70,7 @@ async fn request_for_another_cluster_is_rejected() {
 
     let other: ClusterId = other.parse().expect("an id");
     let options = ClientOptions::new(cluster.endpoints()).cluster(other).timeout(Duration::from_secs(3));
-    let refused = Box::pin(Client::connect_with(options, &Environment::real()))
+    let refused = Client::connect_with(options, &Environment::real())
         .await
         .map(drop)
         .expect_err("the cluster id is wrong");

@@ -44,7 +44,7 @@ impl Fixture {
     async fn client(&self, token: &str) -> Client {
         let options = ClientOptions::new(self.cluster.endpoints()).timeout(Duration::from_secs(3600));
         let options = options.tls(self.cluster.anonymous_tls()).token(token.parse().expect("a token"));
-        Box::pin(Client::connect_with(options, &Environment::real())).await.expect("the user is admitted")
+        Client::connect_with(options, &Environment::real()).await.expect("the user is admitted")
     }
 }
 
