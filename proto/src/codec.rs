@@ -47,18 +47,23 @@ impl<T, U: Message + Default> Decoder for ReservingCodec<T, U> {
     type Error = Status;
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
-        // Clients and servers share the codec, and only the name of a message tells its direction.
-        let is_response = std::any::type_name::<U>().ends_with("Response");
-        // A field takes two steps: its tag, and its value or length.
-        let steps = if is_response { usize::MAX } else { 2 * REQUEST_FIELDS_MAX + 1 };
-        let mut limited = StepLimit { buffer, steps };
-        match U::decode(&mut limited) {
-            _ if limited.steps == 0 => Err(Status::invalid_argument(format!(
-                "the request has more than the limit of {REQUEST_FIELDS_MAX} fields: send several requests"
-            ))),
-            Ok(message) => Ok(Some(message)),
-            Err(error) => Err(Status::internal(error.to_string())),
-        }
+        decode(buffer).map(Some)
+    }
+}
+
+/// Decodes a message, and refuses a request that has too many fields.
+pub(crate) fn decode<U: Message + Default>(buffer: &mut DecodeBuf<'_>) -> Result<U, Status> {
+    // Clients and servers share the codec, and only the name of a message tells its direction.
+    let is_response = std::any::type_name::<U>().ends_with("Response");
+    // A field takes two steps: its tag, and its value or length.
+    let steps = if is_response { usize::MAX } else { 2 * REQUEST_FIELDS_MAX + 1 };
+    let mut limited = StepLimit { buffer, steps };
+    match U::decode(&mut limited) {
+        _ if limited.steps == 0 => Err(Status::invalid_argument(format!(
+            "the request has more than the limit of {REQUEST_FIELDS_MAX} fields: send several requests"
+        ))),
+        Ok(message) => Ok(message),
+        Err(error) => Err(Status::internal(error.to_string())),
     }
 }
 
@@ -94,8 +99,13 @@ impl<T: Message, U> Encoder for ReservingCodec<T, U> {
     type Error = Status;
 
     fn encode(&mut self, message: T, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        buffer.reserve(message.encoded_len());
-        message.encode_raw(buffer);
+        encode(&message, buffer);
         Ok(())
     }
+}
+
+/// Reserves space for a message and encodes it.
+pub(crate) fn encode(message: &impl Message, buffer: &mut EncodeBuf<'_>) {
+    buffer.reserve(message.encoded_len());
+    message.encode_raw(buffer);
 }

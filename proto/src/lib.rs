@@ -26,6 +26,7 @@ mod codec;
 pub mod cursor;
 pub mod identity;
 pub mod relay;
+mod unary;
 
 /// `Kv`: the gateway's service, for applications that know nothing of groups.
 pub mod v1 {
