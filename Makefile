@@ -1,8 +1,8 @@
-# `make up` and `make test` work on a bare Debian host that has Rust, make and a C++ compiler.
+# `make up` and `make test` need only Rust, make, a C++ compiler and libclang, and do not need root.
 #
-# `up`, `lab` and `soak` use the release profile. Tests, lints, `sim` and `mutants` use the dev profile, which
-# has debug assertions on. Both profiles share one RocksDB library (scripts/rocksdb.sh). Once a target has
-# built anything, plain cargo uses that library too.
+# `up` and `lab` use the release profile, and `dist` and `bench` the dist profile. Tests, lints and `sim` use
+# the dev profile, which has debug assertions on. RocksDB is compiled once per host (scripts/rocksdb.sh).
+# Once a target has built anything, plain cargo uses that library too.
 #
 # CARGO_TARGET_DIR is honoured. CARGO_FLAGS (for example --locked) go to the cargo commands that compile.
 # FLAGS go to the program that a target runs, as in: make up FLAGS="--nodes 5 --groups 4"
@@ -19,21 +19,37 @@ CARGO_FLAGS ?=
 FLAGS ?=
 
 # Most end-to-end tests wait rather than compute, so there are more test threads than CPUs.
-TEST_THREADS ?= $(shell echo $$((3 * $$(nproc))))
+TEST_THREADS ?= $(shell echo $$((3 * $$(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN))))
 FUZZ_SECONDS ?= 10
-SIM_MINUTES ?= 5
 SOAK_MINUTES ?= 480
 
-# Every dev build selects the whole workspace. Cargo chooses the features of dependencies by the selected
-# packages, so a narrower selection would compile the dependencies again.
-TEST := cargo test --workspace $(CARGO_FLAGS)
+# Cargo chooses the features of dependencies by the selected packages. Every build in a profile therefore
+# selects the same packages, so that nothing is compiled twice.
+WORKSPACE := --workspace $(CARGO_FLAGS)
+PROGRAMS := -p flotilla-cli -p flotilla-lab $(CARGO_FLAGS)
 
-.PHONY: help up down build lab test-fast test test-long test-large check check-long fmt-check clippy docs \
-	dist test-dist deny audit fuzz sim mutants soak chaos bench clean bootstrap bootstrap-lab bootstrap-tests
+# Packages and benchmarks link a RocksDB that is optimised further. The version marks uncommitted changes,
+# which cli/build.rs cannot watch cheaply.
+BUILD_DIST := scripts/bootstrap.sh --check && rocksdb=$$(scripts/rocksdb.sh 2) && ROCKSDB_LIB_DIR=$$rocksdb \
+	FLOTILLA_COMMIT=$${FLOTILLA_COMMIT:-$$([ ! -e .git ] || \
+		git describe --always --abbrev=9 --exclude='*' --dirty=.dirty)} \
+	cargo build --profile dist $(PROGRAMS)
+
+# Runs the tests whose names match the filters that follow it. A test's module path selects its target
+# (wiki/Testing.md). cargo-nextest is used if it is installed, because it runs several executables at once.
+NEXTEST ?= $(shell PATH="$(PATH)" command -v cargo-nextest)
+ifeq ($(NEXTEST),)
+RUN_TESTS := cargo test $(WORKSPACE) --tests --no-fail-fast -- --test-threads $(TEST_THREADS)
+else
+RUN_TESTS := cargo nextest run $(WORKSPACE) --tests --
+endif
+
+.PHONY: help up down build lab dist test-dist test test-full test-interop test-root test-all test-long test-large \
+	deps check fmt-check clippy docs deny workflows audit fuzz sim mutants soak chaos bench clean bootstrap
 
 help: ## list the targets
 	@echo "Flotilla: make <target>"
-	@awk -F ':[^#]*## ' '/^[a-z-]+:[^#]*## / { printf "  %-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':[^#]*## ' '/^[a-z-]+:[^#]*## / { printf "  %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 up: build ## build, start a three-node cluster on this host, and print some commands to try
 	@$(FLOTILLA) up --detach $(FLAGS)
@@ -43,57 +59,65 @@ down: ## stop that cluster gracefully; its data is kept
 		echo "$(FLOTILLA) is not built; there is no cluster to stop"; fi
 
 build: bootstrap ## build the flotilla binary
-	@cargo build --release -p flotilla-cli $(CARGO_FLAGS)
+	@cargo build --release $(PROGRAMS) --bin flotilla
 
-lab: bootstrap-lab ## build flotilla and flotilla-lab (bench, chaos, history check, report)
-	@cargo build --release -p flotilla-cli -p flotilla-lab $(CARGO_FLAGS)
+lab: bootstrap ## build flotilla and flotilla-lab (bench, chaos, history check, report)
+	@cargo build --release $(PROGRAMS)
 
-# The version marks uncommitted changes, which cli/build.rs cannot watch cheaply.
-dist: ## build a tarball and a Debian package into target/dist; compiles RocksDB
-	@FLOTILLA_ROCKSDB=source scripts/bootstrap.sh --dist
-	@FLOTILLA_COMMIT=$${FLOTILLA_COMMIT:-$$([ ! -e .git ] || \
-		git describe --always --abbrev=9 --exclude='*' --dirty=.dirty)} \
-		cargo build --release -p flotilla-cli $(CARGO_FLAGS)
-	@scripts/dist.sh $(FLOTILLA) $(TARGET)/dist
+dist: ## build a tarball and a Debian package into target/dist; needs dpkg-dev and Python 3.11
+	@scripts/dist.sh --check
+	@$(BUILD_DIST) --bin flotilla
+	@scripts/dist.sh $(TARGET)/dist/flotilla $(TARGET)/dist
 
 test-dist: ## check those files with lintian, and run them under systemd in a Debian tree, as root
 	@lintian --fail-on error,warning $(TARGET)/dist/flotilla_*.deb
 	@scripts/test-package.sh $(TARGET)/dist
 
-test-fast: bootstrap-lab ## test the state machines, the storage layer and a few simulator seeds
-	@$(TEST) --test shardkv --test shardctrler --test raft_store
-	@FLOTILLA_SIM_SECONDS=10 $(TEST) --test sim -- --exact random_seeds_pass
+test: bootstrap ## test every part of Flotilla, with real processes and in the simulator
+	@$(RUN_TESTS) --skip full:: --skip interop:: --skip root::
 
-test: bootstrap-tests ## run all tests except those of test-long and test-large
-	@$(TEST) --no-fail-fast -- --test-threads $(TEST_THREADS)
+test-full: bootstrap ## run the other tests that need nothing but the build, and the documentation's examples
+	@$(RUN_TESTS) full::
+	@cargo test $(WORKSPACE) --doc
 
-test-long: bootstrap-tests ## run the slow tests: larger models, a million keys, every chaos fault
-	@$(TEST) --no-fail-fast --test model --test sim --test e2e --test cli --test lab \
+test-interop: bootstrap ## test with third-party clients and servers; run `make deps` first
+	@$(RUN_TESTS) interop::
+
+test-root: bootstrap ## test network namespaces, deployments and the package, as root; run `make deps` first
+	@$(RUN_TESTS) root::
+
+test-all: test ## run the four targets above
+	@$(RUN_TESTS) full:: interop:: root::
+	@cargo test $(WORKSPACE) --doc
+
+deps: ## install the programs that test-interop and test-root use; as root, also Debian packages
+	@scripts/tool.sh --all
+
+test-long: bootstrap ## run the slow tests: larger models, a million keys, every chaos fault
+	@cargo test $(WORKSPACE) --no-fail-fast --test model --test sim --test e2e --test cli --test lab \
 		-- --ignored --skip two_gigabytes --test-threads 1
 
-test-large: bootstrap-tests ## dump 2 GB under load to an S3 server and restore it (long)
-	@$(TEST) --release --test e2e --test cli --test lab two_gigabytes \
-		-- --ignored --nocapture --test-threads 1
+test-large: bootstrap ## dump 2 GB under load to an S3 server and restore it (long)
+	@cargo test $(WORKSPACE) --release --test e2e --test cli --test lab --test checker \
+		-- two_gigabytes checks_million --ignored --nocapture --test-threads 1
 
-check: fmt-check clippy docs deny ## check formatting, lints, documentation and the dependencies' licences
+check: fmt-check clippy docs deny workflows ## check formatting, lints, documentation and the dependencies' licences
 	@echo "check: all passed"
 
-check-long: check ## run check and fuzz, then simulate for SIM_MINUTES (5); needs cargo-fuzz
-	@$(MAKE) --no-print-directory fuzz
-	@$(MAKE) --no-print-directory sim FLAGS="--minutes $(SIM_MINUTES)"
-	@echo "check-long: all passed"
-
-fmt-check: bootstrap-lab
+fmt-check:
 	@cargo fmt --all --check
 
-clippy: bootstrap-lab
+clippy: bootstrap
 	@cargo clippy --workspace --all-targets $(CARGO_FLAGS) -- -D warnings
 
-docs: bootstrap-lab
+docs: bootstrap
 	@RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --document-private-items $(CARGO_FLAGS)
 
 deny:
 	@deny=$$(scripts/tool.sh cargo-deny) && $$deny check bans licenses sources
+
+workflows:
+	@actionlint=$$(scripts/tool.sh actionlint) && $$actionlint .github/workflows/*.yml
 
 audit: ## check the dependencies for security advisories; downloads the RustSec database from GitHub
 	@deny=$$(scripts/tool.sh cargo-deny) && $$deny check advisories
@@ -102,11 +126,11 @@ fuzz: bootstrap ## run each fuzz target for FUZZ_SECONDS (10); needs cargo-fuzz
 	@scripts/fuzz.sh $(FUZZ_SECONDS)
 
 # Selecting the simulator's test builds its binary with the same features as `make test`.
-sim: bootstrap-lab ## run the simulator for a minute, or with FLAGS="--seed N", "--minutes M"
+sim: bootstrap ## run the simulator for a minute, or with FLAGS="--seed N", "--minutes M"
 	@cargo build --workspace --test sim $(CARGO_FLAGS)
 	@$(TARGET)/debug/flotilla-sim $(or $(FLAGS),--minutes 1)
 
-mutants: bootstrap-lab ## inject each known bug and count the seeds needed to detect it (long)
+mutants: bootstrap ## inject each known bug and count the seeds needed to detect it (long)
 	@cargo build --workspace --test sim --features flotilla-sim/mutants $(CARGO_FLAGS)
 	@$(TARGET)/debug/flotilla-sim --mutants $(FLAGS)
 
@@ -121,19 +145,12 @@ soak: bootstrap ## simulate mutants, TCP, RocksDB, the fault matrix, then seeds 
 chaos: lab ## inject faults into real processes, as root; FLAGS go to `flotilla-lab chaos`
 	@$(FLOTILLA)-lab chaos $(FLAGS)
 
-bench: ## run the benchmarks into wiki/Performance.md; compiles RocksDB; see scripts/bench.sh
-	@FLOTILLA_ROCKSDB=source $(MAKE) --no-print-directory lab
-	@FLOTILLA_ROCKSDB=source scripts/bootstrap.sh --bench
-	@scripts/bench.sh $(FLOTILLA)
+bench: ## run the benchmarks and draw their plots; see scripts/bench.sh
+	@$(BUILD_DIST)
+	@scripts/bench.sh $(TARGET)/dist/flotilla
 
 clean: ## remove target/ and .tools/; the RocksDB cache and any other CARGO_TARGET_DIR are kept
 	rm -rf target .tools
 
 bootstrap:
 	@scripts/bootstrap.sh
-
-bootstrap-lab:
-	@scripts/bootstrap.sh --lab
-
-bootstrap-tests:
-	@scripts/bootstrap.sh --tests

@@ -2,9 +2,9 @@
 # Packages a flotilla binary as a tarball and a Debian package, and prints their paths. `make dist` runs it.
 #
 #   scripts/dist.sh [--for-test] BINARY OUTPUT_DIR
+#   scripts/dist.sh --check     only checks that the tools are installed
 #
-# A binary that finds its libraries through an rpath would not run on another host, and is refused.
-# --for-test accepts it, marks the package's version with `~test` and skips compression.
+# --for-test marks the package's version with `~test` and skips compression.
 #
 # The timestamps in the files are SOURCE_DATE_EPOCH, by default the time of the last commit. DEBFULLNAME and
 # DEBEMAIL name the package's maintainer. Exits with code 3 if a tool is missing.
@@ -16,22 +16,19 @@ export LC_ALL=C.UTF-8
 # fail CODE MESSAGE...
 fail() { echo "dist: ${*:2}" >&2 && exit "$1"; }
 
+for tool in strip dpkg-deb dpkg-shlibdeps; do
+    command -v "$tool" >/dev/null || fail 3 "$tool is missing; install it with: apt-get install dpkg-dev"
+done
+python3 -c 'import tomllib' 2>/dev/null || fail 3 "Python 3.11 or newer is missing"
+[ "$*" != --check ] || exit 0
+
 for_test=false
 if [ "${1-}" = --for-test ]; then for_test=true && shift; fi
 [ $# = 2 ] || fail 2 "usage: scripts/dist.sh [--for-test] BINARY OUTPUT_DIR"
 [ -f "$1" ] && [ -x "$1" ] || fail 2 "$1 is not an executable file"
-for tool in strip readelf dpkg-deb dpkg-shlibdeps; do
-    command -v "$tool" >/dev/null || fail 3 "$tool is missing; install it with: apt-get install dpkg-dev"
-done
-python3 -c 'import tomllib' 2>/dev/null || fail 3 "Python 3.11 or newer is missing"
 BINARY=$(realpath "$1")
 OUTPUT=$(realpath -m "$2")
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
-
-RPATH=$(readelf --dynamic "$BINARY" | sed -n 's/.*(R[UN]*PATH).*\[\(.*\)\]/\1/p')
-[ -z "$RPATH" ] || $for_test ||
-    fail 2 "$BINARY loads libraries from $RPATH, so it runs only on this host;" \
-        "\`make dist\` builds one with a static RocksDB"
 
 : "${SOURCE_DATE_EPOCH:=$(git --git-dir=.git log -1 --format=%ct 2>/dev/null || date +%s)}"
 export SOURCE_DATE_EPOCH
@@ -43,7 +40,7 @@ if $for_test; then DEB_VERSION+='~test'; fi
 MAINTAINER="${DEBFULLNAME:-The Flotilla authors} <${DEBEMAIL:-maintainers@flotilla.invalid}>"
 WORK=$(mktemp -d)
 trap 'rm -rf "$WORK"' EXIT
-readonly BINARY OUTPUT RPATH VERSION DEB_VERSION MAINTAINER WORK
+readonly BINARY OUTPUT VERSION DEB_VERSION MAINTAINER WORK
 
 # stage PREFIX: writes the files that both formats have.
 stage() {
@@ -82,7 +79,7 @@ library_dependencies() {
     # dpkg-shlibdeps insists on a source package.
     mkdir "$WORK/debian"
     touch "$WORK/debian/control"
-    env -C "$WORK" dpkg-shlibdeps -O --warnings=0 ${RPATH:+--ignore-missing-info} deb/usr/bin/flotilla |
+    env -C "$WORK" dpkg-shlibdeps -O --warnings=0 deb/usr/bin/flotilla |
         sed 's/^shlibs:Depends=//'
 }
 

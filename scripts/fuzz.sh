@@ -26,13 +26,6 @@ fi
 
 root=$PWD
 target=${CARGO_TARGET_DIR:-$root/target}
-# RocksDB is not instrumented: .tools/cargo.toml names the prebuilt library. cargo-fuzz sets RUSTFLAGS, which
-# makes cargo ignore the rustflags of that file, so its linker arguments are passed on here.
-if [ -f .tools/cargo.toml ]; then
-    for flag in $(grep -o 'link-arg=[^"]*' .tools/cargo.toml || true); do
-        export RUSTFLAGS="${RUSTFLAGS-} -C $flag"
-    done
-fi
 # Some targets create and delete thousands of small files per second, so prefer tmpfs.
 [ ! -w /dev/shm ] || export TMPDIR=${TMPDIR:-/dev/shm}
 

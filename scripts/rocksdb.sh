@@ -1,105 +1,89 @@
 #!/usr/bin/env bash
-# Provides the RocksDB library, once per host for all clones and build profiles. Prints the library's
-# directory on stdout, and its origin on stderr. scripts/bootstrap.sh passes the directory on to cargo.
+# Compiles RocksDB as a static library, once per host for all clones, and prints the library's directory.
 #
-# FLOTILLA_ROCKSDB chooses the origin:
-#   auto    (default) conda if it is cached or micromamba, mamba or conda can install it; otherwise source
-#   conda   conda-forge's shared library. It is ready in seconds, but computes CRC32C without SSE4.2, and
-#           binaries find it through an rpath, so they do not run on other hosts
-#   source  a static library compiled from the sources in librocksdb-sys; for packages and benchmarks
+#   scripts/rocksdb.sh [LEVEL]    LEVEL is the C++ optimisation level (default: 1)
 #
-# Both are kept under FLOTILLA_CACHE (default: ~/.cache/flotilla).
+# The sources are those in the librocksdb-sys crate, and the definitions are those of its build script. That
+# script compiles each of the 343 files separately, and spends most of its time on their headers. This one
+# includes them into a few translation units (a unity build; see wiki/decisions/0004-build-profiles.md).
+# The library is kept under FLOTILLA_CACHE (default: ~/.cache/flotilla).
 
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-# The library's version must match the bindings: librocksdb-sys 0.19.0+11.8.1 wraps RocksDB 11.8.1.
-VERSION=$(sed -n '/^name = "librocksdb-sys"$/ { n; s/.*+\(.*\)"/\1/p; }' Cargo.lock)
-CACHE=$(realpath -m "${FLOTILLA_CACHE:-$HOME/.cache/flotilla}")
-readonly VERSION CACHE
-readonly CONDA="$CACHE/rocksdb-$VERSION-conda" SOURCE="$CACHE/rocksdb-$VERSION-source"
-readonly SOURCE_FILES=343 PROGRESS_SECONDS=30
+readonly LEVEL=${1:-1}
+readonly CXX=${CXX:-c++}
+readonly UNITS=8
+readonly UNIT_MEMORY_MIB=2560
 
 log() { echo "rocksdb: $*" >&2; }
 
-conda_tool() { type -P micromamba || type -P mamba || type -P conda; }
+locked_version() { sed -n "/^name = \"$1\"\$/ { n; s/.*\"\(.*\)\"/\1/p; }" Cargo.lock; }
 
-# The marker is written last, so an interrupted installation is started again.
-install_from_conda() {
-    [ ! -e "$CONDA/.complete" ] || return 0
-    local tool
-    tool=$(conda_tool) || { log "none of micromamba, mamba and conda is on the PATH" && return 1; }
-    log "installing $VERSION from conda-forge with ${tool##*/}"
-    rm -rf "$CONDA"
-    "$tool" create --quiet --yes --prefix "$CONDA" --override-channels --channel conda-forge \
-        "rocksdb==$VERSION" </dev/null >&2 && [ -e "$CONDA/lib/librocksdb.so" ] && touch "$CONDA/.complete"
+flags=(-std=c++20 "-O$LEVEL" -w -fPIC -ffunction-sections -fdata-sections -include cstdint
+    -DNDEBUG -DLZ4 -DZSTD -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION
+    -DROCKSDB_PLATFORM_POSIX -DROCKSDB_LIB_IO_POSIX)
+case $(uname -s) in
+    Linux)
+        flags+=(-DOS_LINUX -DROCKSDB_SCHED_GETCPU_PRESENT -DROCKSDB_AUXV_GETAUXVAL_PRESENT
+            -DROCKSDB_FALLOCATE_PRESENT -DROCKSDB_RANGESYNC_PRESENT)
+        ;;
+    # On macOS, only F_FULLFSYNC flushes the drive's write cache.
+    Darwin) flags+=(-DOS_MACOSX -DHAVE_FULLFSYNC) ;;
+    *) log "$(uname -s) is not supported; build on Linux" && exit 1 ;;
+esac
+# The same CPU level as in .cargo/config.toml. It includes the CRC32C instruction.
+[ "$(uname -m)" != x86_64 ] || flags+=(-march=x86-64-v2)
+
+# Prints how many compilers may run at once: one per CPU, as far as the memory allows.
+parallel_jobs() {
+    local jobs=${CARGO_BUILD_JOBS:-$(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)}
+    local fitting=$(($(getconf _PHYS_PAGES) * $(getconf PAGESIZE) / 1024 / 1024 / UNIT_MEMORY_MIB))
+    [ "$jobs" -le "$fitting" ] || jobs=$fitting
+    echo $((jobs > 0 ? jobs : 1))
 }
 
-# Logs the number of compiled object files periodically, because cargo prints nothing during the C++ build.
-report_progress() {
-    local started=$SECONDS tick=0
-    while sleep 1 && kill -0 $$ 2>/dev/null; do
-        [ $((++tick % PROGRESS_SECONDS)) = 0 ] || continue
-        log "$(find "$1"/release/build/librocksdb-sys-*/out -name '*.o' 2>/dev/null | wc -l)" \
-            "of about $SOURCE_FILES files compiled, $((SECONDS - started)) s"
+# crate_dir NAME: prints the directory into which cargo has unpacked a dependency.
+crate_dir() {
+    grep -oE "\"manifest_path\":\"[^\"]*/$1(-[0-9][^\"/]*)?/Cargo.toml" "$work/metadata.json" |
+        sed 's/.*"//; s|/Cargo.toml$||'
+}
+
+# Neighbouring files stay in one unit, because they include the same headers.
+write_units() {
+    local files index
+    read -r -a files <<<"$(sed 's|^util/build_version|build_version|' "$1/rocksdb_lib_sources.txt" | tr '\n' ' ')"
+    for index in "${!files[@]}"; do
+        echo "#include \"${files[index]}\"" >>"$work/unit$((index * UNITS / ${#files[@]} + 1)).cc"
     done
 }
 
-# Builds librocksdb-sys in a scratch directory, so that its own compiler flags apply. Keeps only the archive.
-compile_from_source() {
-    [ ! -e "$SOURCE/lib/librocksdb.a" ] || return 0
-    local build="$SOURCE/build" status=0 reporter
-    log "compiling $VERSION from source. This takes 10 to 60 minutes on two cores, once per host."
-    report_progress "$build" >&2 9>&- &
-    reporter=$!
-    ROCKSDB_COMPILE=1 cargo build --release --locked -p librocksdb-sys --target-dir "$build" >&2 || status=$?
-    kill "$reporter"
-    [ "$status" = 0 ] || exit "$status"
-    mkdir -p "$SOURCE/lib"
-    mv "$(ls -t "$build"/release/build/librocksdb-sys-*/out/librocksdb.a | sed -n 1p)" "$SOURCE/lib/"
-    rm -rf "$build"
+# compile DIR: the library is renamed into DIR when it is complete, so concurrent builds are safe.
+compile() {
+    local crate
+    mkdir -p "$1"
+    work=$(mktemp -d "$1/build.XXXXXX")
+    trap 'rm -rf "$work"' EXIT
+    cargo metadata --locked --format-version 1 --filter-platform "$(rustc --print host-tuple)" \
+        >"$work/metadata.json"
+    crate=$(crate_dir librocksdb-sys)
+    write_units "$crate"
+    flags+=(-I "$crate/rocksdb/include" -I "$crate/rocksdb" -I "$crate"
+        -I "$crate/rocksdb/third-party/gtest-1.8.1/fused-src"
+        -I "$(crate_dir lz4-sys)/liblz4/lib" -I "$(crate_dir zstd-sys)/zstd/lib")
+    log "compiling $UNITS units into $1. This takes a few minutes, once per host."
+    cd "$work"
+    # shellcheck disable=SC2016
+    seq "$UNITS" | xargs -P "$(parallel_jobs)" -I '{}' \
+        sh -c '"$@" -c "unit$0.cc" || exit 255; echo "rocksdb: compiled unit $0" >&2' '{}' "$CXX" "${flags[@]}"
+    ar crs librocksdb.a unit*.o
+    mv librocksdb.a "$1/"
 }
 
-use_conda() {
-    log "using conda-forge's prebuilt $VERSION in $CONDA (FLOTILLA_ROCKSDB=source compiles it instead)"
-    echo "$CONDA/lib"
-}
-
-use_source() {
-    compile_from_source
-    log "using $VERSION compiled from source in $SOURCE"
-    echo "$SOURCE/lib"
-}
-
-mkdir -p "$CACHE"
-# lock NAME: keeps two builds on one host from writing the same cache entry.
-lock() {
-    exec 9>"$CACHE/rocksdb-$1.lock"
-    flock -n 9 || { log "waiting for another build that is preparing RocksDB in $CACHE" && flock 9; }
-}
-
-case "${FLOTILLA_ROCKSDB:-auto}" in
-    auto)
-        if [ -e "$CONDA/.complete" ] || conda_tool >/dev/null; then
-            lock conda
-            install_from_conda && use_conda && exit
-            log "conda-forge's $VERSION could not be installed; falling back to the sources"
-        fi
-        lock source
-        use_source
-        ;;
-    conda)
-        lock conda
-        install_from_conda ||
-            { log "cannot install conda-forge's $VERSION; try FLOTILLA_ROCKSDB=source" && exit 1; }
-        use_conda
-        ;;
-    source)
-        lock source
-        use_source
-        ;;
-    *)
-        log "FLOTILLA_ROCKSDB is '$FLOTILLA_ROCKSDB'; it must be auto, conda or source"
-        exit 2
-        ;;
-esac
+cache=${FLOTILLA_CACHE:-$HOME/.cache/flotilla}
+[[ $cache == /* ]] || cache=$PWD/$cache
+version=$(locked_version librocksdb-sys)
+inputs="$version $(locked_version lz4-sys) $(locked_version zstd-sys) ${flags[*]} $("$CXX" -dumpversion)"
+dir="$cache/rocksdb-${version#*+}-O$LEVEL-$(cksum <<<"$inputs" | cut -d ' ' -f 1)"
+[ -e "$dir/librocksdb.a" ] || compile "$dir"
+echo "$dir"

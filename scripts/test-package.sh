@@ -6,9 +6,6 @@
 #   scripts/test-package.sh DIR
 #
 # It needs root, mmdebstrap and a Debian mirror (DEBIAN_MIRROR).
-#
-# A package from `dist.sh --for-test` may load RocksDB from a directory of this host. The libraries are then
-# copied into the tree, so only a package from `make dist` proves that its dependencies are complete.
 
 set -euo pipefail
 export LC_ALL=C.UTF-8 PATH=$PATH:/usr/sbin:/sbin
@@ -202,7 +199,7 @@ check_host() {
 build_tree() {
     /usr/lib/apt/apt-helper download-file "$MIRROR/dists/$SUITE/InRelease" "$WORK/InRelease" >/dev/null 2>&1 ||
         fail "it cannot reach $MIRROR; set DEBIAN_MIRROR"
-    local depends rpath library
+    local depends
     depends=$(dpkg-deb --field "$1"/flotilla_*.deb Depends | sed 's/ ([^)]*)//g')
     step "build a Debian $SUITE tree with systemd, $depends"
     # mmdebstrap mounts file systems, which must not outlive an interrupted run.
@@ -212,21 +209,6 @@ build_tree() {
     cp "$0" "$1"/flotilla_*.deb "$1"/flotilla-*.tar.gz "$TREE/test"
     echo "127.0.0.1 localhost" >"$TREE/etc/hosts"
     ln -s /dev/null "$TREE/etc/systemd/system/console-getty.service"
-
-    [[ $(dpkg-deb --field "$1"/flotilla_*.deb Version) == *~test ]] || return 0
-    dpkg-deb --extract "$1"/flotilla_*.deb "$WORK/files"
-    rpath=$(readelf --dynamic "$WORK/files/usr/bin/flotilla" | sed -n 's/.*(R[UN]*PATH).*\[\(.*\)\]/\1/p')
-    [ -n "$rpath" ] || return 0
-    step "copy the libraries of this test build from $rpath"
-    expect "runs only on this host" bash -c '! "$@"' - "${0%/*}/dist.sh" "$WORK/files/usr/bin/flotilla" "$WORK"
-    # The unit hides home directories, where the rpath usually points.
-    for library in $(ldd "$WORK/files/usr/bin/flotilla" | awk -v dir="$rpath" 'index($3, dir) == 1 { print $3 }')
-    do
-        cp --dereference "$library" "$TREE/usr/local/lib"
-    done
-    chmod a+r "$TREE"/usr/local/lib/*
-    echo /usr/local/lib >"$TREE/etc/ld.so.conf.d/00-test.conf"
-    chroot "$TREE" ldconfig
 }
 
 clean_up() {

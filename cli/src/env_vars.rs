@@ -11,15 +11,14 @@ use crate::args::Args;
 const PREFIX: &str = "FLOTILLA_";
 /// An empty value of this variable is meaningful: it keeps `flotilla up` from supplying a default.
 const MAY_BE_EMPTY: &str = "FLOTILLA_BACKUP_DIRS";
-/// The variables that belong to no flag. The last three configure the build.
-const WITHOUT_FLAG: [&str; 7] = [
+/// The variables that belong to no flag. The last two configure the build.
+const WITHOUT_FLAG: [&str; 6] = [
     "FLOTILLA_LOG",
     STORE_TOKEN_VAR,
     STORE_URL_VAR,
     INSTANCE_PROFILE_VAR,
     "FLOTILLA_CACHE",
     "FLOTILLA_COMMIT",
-    "FLOTILLA_ROCKSDB",
 ];
 
 /// Returns a warning for each variable that no command reads, or that gives a flag an empty value. Values are

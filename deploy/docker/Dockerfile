@@ -1,4 +1,4 @@
-# Build from the root of the repository. The first build compiles RocksDB, which takes 10 to 60 minutes on two cores.
+# Build from the root of the repository. The first build also compiles RocksDB.
 #
 #   docker build -f deploy/docker/Dockerfile --build-arg FLOTILLA_COMMIT=$(git rev-parse --short HEAD) -t flotilla .
 

@@ -126,17 +126,8 @@ class Host:
         for directory in ("dev", "proc", "sys"):
             run("mount", "--rbind", f"/{directory}", self.root / directory)
         bind(SCRATCH / "hosts", self.root / "etc/hosts")
-        self._expose_libraries()
         _names[name] = self.address
         _write_hosts_file()
-
-    def _expose_libraries(self):
-        """A test binary may load RocksDB from a home directory, which a service's user cannot enter."""
-        for library in re.findall(r"librocksdb\S* => (/\S+)", run("ldd", BIN / "flotilla")):
-            directory = self.root / Path(library).parent.relative_to("/")
-            bind(Path(library).parent, directory)
-            for parent in directory.parents[: len(Path(library).parents) - 1]:
-                parent.chmod(parent.stat().st_mode | 0o001)
 
     def enter(self):
         """Returns the prefix that runs a command on this host."""
