@@ -6,6 +6,7 @@ use std::sync::{Arc, Once, OnceLock};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use http::header::{CONTENT_LENGTH, ETAG, HeaderName, HeaderValue};
@@ -185,40 +186,51 @@ impl HttpClient {
     }
 
     /// Sends a request and reads the whole response. An S3 error in the body of a 200 response is a failure.
-    pub async fn send(&self, request: Request) -> Result<HttpResponse, RequestFailure> {
-        let (activity, mode, is_head) = (request.activity(), request.mode, request.method == Method::HEAD);
-        let bytes_max = request.response_bytes_max;
-        let work = async {
-            let response = self.execute(request).await?;
-            let (status, etag, length) =
-                (response.status(), header(&response, &ETAG), content_length(&response));
-            let body = if is_head { Bytes::new() } else { read_body(response, &activity, bytes_max).await? };
-            check_response(status, etag, length, body, mode)
-        };
-        tokio::select! {
-            result = work => result,
-            () = activity.wait_until_idle(self.idle_timeout) => {
-                Err(RequestFailure::no_response(format!("no data transferred for {:?}", self.idle_timeout)))
+    pub fn send(&self, request: Request) -> BoxFuture<'_, Result<HttpResponse, RequestFailure>> {
+        Box::pin(async move {
+            let (activity, mode, is_head) =
+                (request.activity(), request.mode, request.method == Method::HEAD);
+            let bytes_max = request.response_bytes_max;
+            let work = async {
+                let response = self.execute(request).await?;
+                let (status, etag, length) =
+                    (response.status(), header(&response, &ETAG), content_length(&response));
+                let body =
+                    if is_head { Bytes::new() } else { read_body(response, &activity, bytes_max).await? };
+                check_response(status, etag, length, body, mode)
+            };
+            tokio::select! {
+                result = work => result,
+                () = activity.wait_until_idle(self.idle_timeout) => {
+                    Err(RequestFailure::no_response(format!("no data transferred for {:?}", self.idle_timeout)))
+                }
             }
-        }
+        })
     }
 
     /// Sends a request and returns once the headers of a successful response arrive. The caller streams the
     /// body and must apply the idle timeout to it.
-    pub async fn send_streaming(&self, request: Request) -> Result<reqwest::Response, RequestFailure> {
-        let send = async {
-            let response = self.execute(request).await?;
-            let status = response.status();
-            if status.is_success() {
-                return Ok(response);
+    pub fn send_streaming(
+        &self,
+        request: Request,
+    ) -> BoxFuture<'_, Result<reqwest::Response, RequestFailure>> {
+        Box::pin(async move {
+            let send = async {
+                let response = self.execute(request).await?;
+                let status = response.status();
+                if status.is_success() {
+                    return Ok(response);
+                }
+                let body = read_body(response, &ActivityTracker::default(), RESPONSE_BYTES_MAX).await?;
+                Err(RequestFailure::from_response(status, &body, WriteMode::Overwrite))
+            };
+            match tokio::time::timeout(self.idle_timeout, send).await {
+                Ok(result) => result,
+                Err(_) => {
+                    Err(RequestFailure::no_response(format!("timed out after {:?}", self.idle_timeout)))
+                }
             }
-            let body = read_body(response, &ActivityTracker::default(), RESPONSE_BYTES_MAX).await?;
-            Err(RequestFailure::from_response(status, &body, WriteMode::Overwrite))
-        };
-        match tokio::time::timeout(self.idle_timeout, send).await {
-            Ok(result) => result,
-            Err(_) => Err(RequestFailure::no_response(format!("timed out after {:?}", self.idle_timeout))),
-        }
+        })
     }
 
     /// Returns how long a request may go without transferring data.

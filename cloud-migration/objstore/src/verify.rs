@@ -2,6 +2,7 @@
 
 use flotilla_dump::{Manifest, ManifestFile, Sums};
 use futures::StreamExt;
+use futures::future::BoxFuture;
 
 use crate::download::DumpItem;
 use crate::error::ObjstoreError;
@@ -65,44 +66,49 @@ impl Target {
     /// # Errors
     /// Fails only if verification cannot be carried out: with an error of [`Self::get_manifest`], or with an
     /// error for which [`ObjstoreError::is_corruption`] is false. Damaged files are listed in the report.
-    pub async fn verify(
-        &self,
+    pub fn verify<'a>(
+        &'a self,
         depth: VerifyDepth,
-        events: &dyn VerifyEvents,
-    ) -> Result<VerifyReport, ObjstoreError> {
-        let deep = depth == VerifyDepth::Deep;
-        let manifest = self.get_manifest().await?;
-        let (mut damaged, mut sums) = (Vec::new(), Sums::default());
-        // Each future owns its `ManifestFile`. If it borrowed one, the enclosing future would not be `Send`.
-        let check = |file: ManifestFile| async move {
-            let result = self.verify_file(&file, depth, events).await;
-            (file, result)
-        };
-        let checks: Vec<_> = manifest.files.iter().cloned().map(check).collect();
-        let mut checks =
-            futures::stream::iter(checks).buffered(if deep { READ_CONCURRENCY } else { HEAD_CONCURRENCY });
-        while let Some((file, result)) = checks.next().await {
-            match result {
-                Ok(result) => {
-                    sums.add(&result);
-                    events.file_valid(&file);
+        events: &'a dyn VerifyEvents,
+    ) -> BoxFuture<'a, Result<VerifyReport, ObjstoreError>> {
+        Box::pin(async move {
+            let deep = depth == VerifyDepth::Deep;
+            let manifest = self.get_manifest().await?;
+            let (mut damaged, mut sums) = (Vec::new(), Sums::default());
+            // Each future owns its `ManifestFile`. If it borrowed one, the enclosing future would not be `Send`.
+            let check = |file: ManifestFile| async move {
+                let result = self.verify_file(&file, depth, events).await;
+                (file, result)
+            };
+            let checks: Vec<_> = manifest.files.iter().cloned().map(check).collect();
+            let mut checks = futures::stream::iter(checks).buffered(if deep {
+                READ_CONCURRENCY
+            } else {
+                HEAD_CONCURRENCY
+            });
+            while let Some((file, result)) = checks.next().await {
+                match result {
+                    Ok(result) => {
+                        sums.add(&result);
+                        events.file_valid(&file);
+                    }
+                    Err(error) if error.is_corruption() => {
+                        events.file_damaged(&file, &error);
+                        damaged.push((file.key.clone(), error));
+                    }
+                    Err(error) => return Err(error),
                 }
-                Err(error) if error.is_corruption() => {
-                    events.file_damaged(&file, &error);
-                    damaged.push((file.key.clone(), error));
-                }
-                Err(error) => return Err(error),
             }
-        }
-        drop(checks);
-        if deep && damaged.is_empty() && sums != manifest.sums {
-            let detail = "the total row counts or checksums do not match the manifest".to_owned();
-            damaged.push((
-                "MANIFEST.json".to_owned(),
-                ObjstoreError::ManifestMismatch { key: "MANIFEST.json".to_owned(), detail },
-            ));
-        }
-        Ok(VerifyReport { manifest, damaged, sums: deep.then_some(sums) })
+            drop(checks);
+            if deep && damaged.is_empty() && sums != manifest.sums {
+                let detail = "the total row counts or checksums do not match the manifest".to_owned();
+                damaged.push((
+                    "MANIFEST.json".to_owned(),
+                    ObjstoreError::ManifestMismatch { key: "MANIFEST.json".to_owned(), detail },
+                ));
+            }
+            Ok(VerifyReport { manifest, damaged, sums: deep.then_some(sums) })
+        })
     }
 
     /// Checks that every file in `manifest` exists with the listed size. This also works for a dump that was

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::tls::Tls;
+use futures::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
@@ -65,13 +66,21 @@ impl KeepAlive {
 ///
 /// Every request carries the [`ClientQuota`](crate::quota::ClientQuota) of its connection as an extension,
 /// and with `tls` also the client's [`Certificate`](flotilla_env::tls::Certificate), if it presented one.
-pub async fn serve(socket: TcpListener, tls: Option<Tls>, routes: Routes, quota: Arc<NodeQuota>) {
-    let mut acceptor = Acceptor::new(socket, accept::HTTP_LIMITS).with_quota(quota).with_tls(tls, Port::Http);
-    let (routes, mut connections) = (routes.prepare(), JoinSet::new());
-    while let Some(Ok(connection)) = acceptor.next().await {
-        while connections.try_join_next().is_some() {}
-        connections.spawn(serve_connection(connection, routes.clone()));
-    }
+pub fn serve(
+    socket: TcpListener,
+    tls: Option<Tls>,
+    routes: Routes,
+    quota: Arc<NodeQuota>,
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let mut acceptor =
+            Acceptor::new(socket, accept::HTTP_LIMITS).with_quota(quota).with_tls(tls, Port::Http);
+        let (routes, mut connections) = (routes.prepare(), JoinSet::new());
+        while let Some(Ok(connection)) = acceptor.next().await {
+            while connections.try_join_next().is_some() {}
+            connections.spawn(serve_connection(connection, routes.clone()));
+        }
+    })
 }
 
 async fn serve_connection(mut connection: Connection, routes: Routes) {

@@ -33,6 +33,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::routing::{get, post, put};
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -121,9 +122,15 @@ impl MigrationStore {
     ///
     /// # Errors
     /// Currently never fails: accept errors are retried, and a connection error closes only that connection.
-    pub async fn serve(self, listener: TcpListener, stop: CancellationToken) -> std::io::Result<()> {
-        accept::serve(listener, self.router(), &stop).await;
-        Ok(())
+    pub fn serve(
+        self,
+        listener: TcpListener,
+        stop: CancellationToken,
+    ) -> BoxFuture<'static, std::io::Result<()>> {
+        Box::pin(async move {
+            accept::serve(listener, self.router(), &stop).await;
+            Ok(())
+        })
     }
 
     fn router(self) -> Router {

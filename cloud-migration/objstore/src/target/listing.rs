@@ -1,6 +1,7 @@
 //! Lists objects and incomplete multipart uploads, and cleans up a migration directory.
 
 use flotilla_dump::MANIFEST_NAME;
+use futures::future::BoxFuture;
 
 use super::{S3Op, Target, UrlSource};
 use crate::error::ObjstoreError;
@@ -20,25 +21,30 @@ impl Target {
     /// # Errors
     /// Returns a [request error](ObjstoreError#request-errors), or [`ObjstoreError::Protocol`] if a response
     /// is not a valid listing.
-    pub async fn list_objects(&self, prefix: &str) -> Result<Vec<ListedObject>, ObjstoreError> {
-        if let Some(directory) = self.directory() {
-            return directory.list_objects(prefix).await;
-        }
-        let mut found = Vec::new();
-        let mut token = String::new();
-        loop {
-            let op = S3Op::ListObjects { token: &token };
-            let page: xml::ListBucketResult = self.list_page(op, prefix).await?;
-            let relative = page.objects.into_iter().filter_map(|object| {
-                let key = self.relative_key(&object.key, prefix)?;
-                Some(ListedObject { key, ..object })
-            });
-            found.extend(relative);
-            match page.next_continuation_token.filter(|next| page.is_truncated && *next != token) {
-                Some(next) => token = next,
-                None => return Ok(found),
+    pub fn list_objects<'a>(
+        &'a self,
+        prefix: &'a str,
+    ) -> BoxFuture<'a, Result<Vec<ListedObject>, ObjstoreError>> {
+        Box::pin(async move {
+            if let Some(directory) = self.directory() {
+                return directory.list_objects(prefix).await;
             }
-        }
+            let mut found = Vec::new();
+            let mut token = String::new();
+            loop {
+                let op = S3Op::ListObjects { token: &token };
+                let page: xml::ListBucketResult = self.list_page(op, prefix).await?;
+                let relative = page.objects.into_iter().filter_map(|object| {
+                    let key = self.relative_key(&object.key, prefix)?;
+                    Some(ListedObject { key, ..object })
+                });
+                found.extend(relative);
+                match page.next_continuation_token.filter(|next| page.is_truncated && *next != token) {
+                    Some(next) => token = next,
+                    None => return Ok(found),
+                }
+            }
+        })
     }
 
     /// Lists all incomplete multipart uploads whose keys start with `prefix`.
@@ -46,27 +52,34 @@ impl Target {
     /// # Errors
     /// Returns a [request error](ObjstoreError#request-errors), or [`ObjstoreError::Protocol`] if a response
     /// is not a valid listing.
-    pub async fn list_uploads(&self, prefix: &str) -> Result<Vec<ListedUpload>, ObjstoreError> {
-        if let Some(directory) = self.directory() {
-            return directory.list_uploads(prefix).await;
-        }
-        let mut found = Vec::new();
-        let (mut key, mut upload) = (String::new(), String::new());
-        loop {
-            let op = S3Op::ListUploads { key: &key, upload: &upload };
-            let page: xml::ListMultipartUploadsResult = self.list_page(op, prefix).await?;
-            let relative = page.uploads.into_iter().filter_map(|upload| {
-                let key = self.relative_key(&upload.key, prefix)?;
-                Some(ListedUpload { key, ..upload })
-            });
-            found.extend(relative);
-            let next =
-                (page.next_key_marker.unwrap_or_default(), page.next_upload_id_marker.unwrap_or_default());
-            if !page.is_truncated || next.0.is_empty() || next == (key.clone(), upload.clone()) {
-                return Ok(found);
+    pub fn list_uploads<'a>(
+        &'a self,
+        prefix: &'a str,
+    ) -> BoxFuture<'a, Result<Vec<ListedUpload>, ObjstoreError>> {
+        Box::pin(async move {
+            if let Some(directory) = self.directory() {
+                return directory.list_uploads(prefix).await;
             }
-            (key, upload) = next;
-        }
+            let mut found = Vec::new();
+            let (mut key, mut upload) = (String::new(), String::new());
+            loop {
+                let op = S3Op::ListUploads { key: &key, upload: &upload };
+                let page: xml::ListMultipartUploadsResult = self.list_page(op, prefix).await?;
+                let relative = page.uploads.into_iter().filter_map(|upload| {
+                    let key = self.relative_key(&upload.key, prefix)?;
+                    Some(ListedUpload { key, ..upload })
+                });
+                found.extend(relative);
+                let next = (
+                    page.next_key_marker.unwrap_or_default(),
+                    page.next_upload_id_marker.unwrap_or_default(),
+                );
+                if !page.is_truncated || next.0.is_empty() || next == (key.clone(), upload.clone()) {
+                    return Ok(found);
+                }
+                (key, upload) = next;
+            }
+        })
     }
 
     /// Checks that the bucket exists and that the credentials allow listing it.

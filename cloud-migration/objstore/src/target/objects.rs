@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use flotilla_dump::{MANIFEST_NAME, Manifest, PLAN_NAME};
+use futures::future::BoxFuture;
 use http::header::{ETAG, HeaderName, HeaderValue, IF_NONE_MATCH};
 use rand::Rng;
 
@@ -83,23 +84,30 @@ impl Target {
     /// Returns [`ObjstoreError::Exists`] if `mode` is `CreateOnly` and the object exists, which includes the
     /// case that an attempt whose response was lost created it. Otherwise returns a [request
     /// error](ObjstoreError#request-errors).
-    pub async fn put(&self, key: &str, bytes: Bytes, mode: WriteMode) -> Result<ObjectMeta, ObjstoreError> {
-        let length = bytes.len() as u64;
-        if let Some(directory) = self.directory() {
-            directory.put(key, bytes, mode).await?;
-            return Ok(ObjectMeta { length, etag: String::new() });
-        }
-        let customize = |request: Request| {
-            let request = Request { mode, ..request }.body(Body::Bytes(bytes.clone()));
-            if mode == WriteMode::CreateOnly {
-                request.header(IF_NONE_MATCH, HeaderValue::from_static("*"))
-            } else {
-                request
+    pub fn put<'a>(
+        &'a self,
+        key: &'a str,
+        bytes: Bytes,
+        mode: WriteMode,
+    ) -> BoxFuture<'a, Result<ObjectMeta, ObjstoreError>> {
+        Box::pin(async move {
+            let length = bytes.len() as u64;
+            if let Some(directory) = self.directory() {
+                directory.put(key, bytes, mode).await?;
+                return Ok(ObjectMeta { length, etag: String::new() });
             }
-        };
-        let response = self.request(S3Op::Put, key, customize).await;
-        let response = response.map_err(|failure| self.to_error(failure, &S3Op::Put, key))?;
-        Ok(ObjectMeta { length, etag: response.etag })
+            let customize = |request: Request| {
+                let request = Request { mode, ..request }.body(Body::Bytes(bytes.clone()));
+                if mode == WriteMode::CreateOnly {
+                    request.header(IF_NONE_MATCH, HeaderValue::from_static("*"))
+                } else {
+                    request
+                }
+            };
+            let response = self.request(S3Op::Put, key, customize).await;
+            let response = response.map_err(|failure| self.to_error(failure, &S3Op::Put, key))?;
+            Ok(ObjectMeta { length, etag: response.etag })
+        })
     }
 
     /// Reads an object of up to 256 MiB into memory.
@@ -107,14 +115,16 @@ impl Target {
     /// # Errors
     /// Returns [`ObjstoreError::NotFound`] if the object does not exist, or a [request
     /// error](ObjstoreError#request-errors).
-    pub async fn get(&self, key: &str) -> Result<Bytes, ObjstoreError> {
-        if let Some(directory) = self.directory() {
-            return directory.get(key, BUFFERED_OBJECT_BYTES_MAX).await;
-        }
-        let customize =
-            |request: Request| Request { response_bytes_max: BUFFERED_OBJECT_BYTES_MAX, ..request };
-        let response = self.request(S3Op::Get, key, customize).await;
-        Ok(response.map_err(|failure| self.to_error(failure, &S3Op::Get, key))?.body)
+    pub fn get<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Bytes, ObjstoreError>> {
+        Box::pin(async move {
+            if let Some(directory) = self.directory() {
+                return directory.get(key, BUFFERED_OBJECT_BYTES_MAX).await;
+            }
+            let customize =
+                |request: Request| Request { response_bytes_max: BUFFERED_OBJECT_BYTES_MAX, ..request };
+            let response = self.request(S3Op::Get, key, customize).await;
+            Ok(response.map_err(|failure| self.to_error(failure, &S3Op::Get, key))?.body)
+        })
     }
 
     /// Starts to stream an object from byte offset `from`. Failures are not retried.
@@ -122,61 +132,72 @@ impl Target {
     /// # Errors
     /// Returns [`ObjstoreError::NotFound`] if the object does not exist, [`ObjstoreError::Protocol`] if the
     /// store ignores the `Range` header, or a [request error](ObjstoreError#request-errors).
-    pub async fn download(&self, key: &str, from: u64) -> Result<Download, ObjstoreError> {
-        if let Some(directory) = self.directory() {
-            let reader = directory.open(key, from).await?;
-            let source = Source::File { length: reader.remaining, reader };
-            return Ok(Download { source, target: self.clone(), key: key.to_owned() });
-        }
-        let op = S3Op::Get;
-        let url =
-            self.url(&op, key, UrlCache::Use).await.map_err(|failure| self.to_error(failure, &op, key))?;
-        let mut request = Request::new(op.method(), url);
-        if from > 0 {
-            let range = HeaderValue::from_str(&format!("bytes={from}-"))
-                .expect("a byte range is a valid header value");
-            request = request.header(HeaderName::from_static("range"), range);
-        }
-        let response =
-            self.http().send_streaming(request).await.map_err(|failure| self.to_error(failure, &op, key))?;
-        if from > 0 && response.status() != http::StatusCode::PARTIAL_CONTENT {
-            let detail = "the store ignored the Range header".to_owned();
-            return Err(ObjstoreError::Protocol { operation: op.describe(key), detail });
-        }
-        Ok(Download { source: Source::Http(response), target: self.clone(), key: key.to_owned() })
+    pub fn download<'a>(&'a self, key: &'a str, from: u64) -> BoxFuture<'a, Result<Download, ObjstoreError>> {
+        Box::pin(async move {
+            if let Some(directory) = self.directory() {
+                let reader = directory.open(key, from).await?;
+                let source = Source::File { length: reader.remaining, reader };
+                return Ok(Download { source, target: self.clone(), key: key.to_owned() });
+            }
+            let op = S3Op::Get;
+            let url = self
+                .url(&op, key, UrlCache::Use)
+                .await
+                .map_err(|failure| self.to_error(failure, &op, key))?;
+            let mut request = Request::new(op.method(), url);
+            if from > 0 {
+                let range = HeaderValue::from_str(&format!("bytes={from}-"))
+                    .expect("a byte range is a valid header value");
+                request = request.header(HeaderName::from_static("range"), range);
+            }
+            let response = self
+                .http()
+                .send_streaming(request)
+                .await
+                .map_err(|failure| self.to_error(failure, &op, key))?;
+            if from > 0 && response.status() != http::StatusCode::PARTIAL_CONTENT {
+                let detail = "the store ignored the Range header".to_owned();
+                return Err(ObjstoreError::Protocol { operation: op.describe(key), detail });
+            }
+            Ok(Download { source: Source::Http(response), target: self.clone(), key: key.to_owned() })
+        })
     }
 
     /// Returns an object's metadata, or `None` if the object or the bucket does not exist.
     ///
     /// # Errors
     /// Returns a [request error](ObjstoreError#request-errors).
-    pub async fn head(&self, key: &str) -> Result<Option<ObjectMeta>, ObjstoreError> {
-        if let Some(directory) = self.directory() {
-            return directory.head(key).await;
-        }
-        match self.request(S3Op::Head, key, |request| request).await {
-            Ok(response) => {
-                Ok(Some(ObjectMeta { length: response.length.unwrap_or(0), etag: response.etag }))
+    pub fn head<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Option<ObjectMeta>, ObjstoreError>> {
+        Box::pin(async move {
+            if let Some(directory) = self.directory() {
+                return directory.head(key).await;
             }
-            // A HEAD response has no body with an error code, so every 404 is classified as `NoSuchKey`.
-            Err(failure) if failure.class == FailureClass::NoSuchKey => Ok(None),
-            Err(failure) => Err(self.to_error(failure, &S3Op::Head, key)),
-        }
+            match self.request(S3Op::Head, key, |request| request).await {
+                Ok(response) => {
+                    Ok(Some(ObjectMeta { length: response.length.unwrap_or(0), etag: response.etag }))
+                }
+                // A HEAD response has no body with an error code, so every 404 is classified as `NoSuchKey`.
+                Err(failure) if failure.class == FailureClass::NoSuchKey => Ok(None),
+                Err(failure) => Err(self.to_error(failure, &S3Op::Head, key)),
+            }
+        })
     }
 
     /// Deletes an object. Succeeds if the object does not exist.
     ///
     /// # Errors
     /// Returns a [request error](ObjstoreError#request-errors).
-    pub async fn delete(&self, key: &str) -> Result<(), ObjstoreError> {
-        if let Some(directory) = self.directory() {
-            return directory.delete(key).await;
-        }
-        match self.request(S3Op::Delete, key, |request| request).await {
-            Ok(_) => Ok(()),
-            Err(failure) if failure.class == FailureClass::NoSuchKey => Ok(()),
-            Err(failure) => Err(self.to_error(failure, &S3Op::Delete, key)),
-        }
+    pub fn delete<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<(), ObjstoreError>> {
+        Box::pin(async move {
+            if let Some(directory) = self.directory() {
+                return directory.delete(key).await;
+            }
+            match self.request(S3Op::Delete, key, |request| request).await {
+                Ok(_) => Ok(()),
+                Err(failure) if failure.class == FailureClass::NoSuchKey => Ok(()),
+                Err(failure) => Err(self.to_error(failure, &S3Op::Delete, key)),
+            }
+        })
     }
 
     /// Checks that the target holds no dump yet and that the credentials allow listing, writing, reading and

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use object_store::aws::AmazonS3;
 use object_store::path::Path;
 use object_store::signer::{SignedUrlOptions, Signer};
@@ -59,33 +60,40 @@ impl Bucket {
     }
 
     /// Returns a presigned URL for `op` that is valid for `ttl`. For a listing, `key` is the prefix to list.
-    pub async fn sign(&self, op: &S3Op<'_>, key: &str, ttl: Duration) -> Result<Url, RequestFailure> {
-        let full = self.full_key(key);
-        let is_listing = matches!(op, S3Op::ListUploads { .. } | S3Op::ListObjects { .. });
-        // `Path::from` would percent-encode characters such as `~` and `*` in the key itself, and a listing
-        // by the original prefix would then miss the object.
-        let path = Path::parse(if is_listing { "" } else { &full }).map_err(|error| RequestFailure {
-            class: FailureClass::Refused,
-            message: error.to_string(),
-            no_response: false,
-        })?;
-        let signer = match &self.signer {
-            Signing::Keys(signer) => signer,
-            Signing::Unsigned(bucket) => return unsigned_url(bucket, path.as_ref(), &query(op, &full)),
-        };
-        let options = SignedUrlOptions::new().with_query(query(op, &full));
-        let signed = signer.signed_url_opts(op.method(), &path, ttl, &options).await;
-        // Signing fails mainly when a credential provider, such as the instance metadata service, is
-        // unavailable. Discard the error text, because it may contain secrets.
-        signed.map_err(|error| match error {
-            object_store::Error::Generic { .. } => {
-                RequestFailure::no_response("cannot fetch credentials to sign the request")
-            }
-            _ => RequestFailure {
-                class: FailureClass::Denied,
-                message: "cannot sign the request with these credentials".to_owned(),
+    pub fn sign<'a>(
+        &'a self,
+        op: &'a S3Op<'a>,
+        key: &'a str,
+        ttl: Duration,
+    ) -> BoxFuture<'a, Result<Url, RequestFailure>> {
+        Box::pin(async move {
+            let full = self.full_key(key);
+            let is_listing = matches!(op, S3Op::ListUploads { .. } | S3Op::ListObjects { .. });
+            // `Path::from` would percent-encode characters such as `~` and `*` in the key itself, and a listing
+            // by the original prefix would then miss the object.
+            let path = Path::parse(if is_listing { "" } else { &full }).map_err(|error| RequestFailure {
+                class: FailureClass::Refused,
+                message: error.to_string(),
                 no_response: false,
-            },
+            })?;
+            let signer = match &self.signer {
+                Signing::Keys(signer) => signer,
+                Signing::Unsigned(bucket) => return unsigned_url(bucket, path.as_ref(), &query(op, &full)),
+            };
+            let options = SignedUrlOptions::new().with_query(query(op, &full));
+            let signed = signer.signed_url_opts(op.method(), &path, ttl, &options).await;
+            // Signing fails mainly when a credential provider, such as the instance metadata service, is
+            // unavailable. Discard the error text, because it may contain secrets.
+            signed.map_err(|error| match error {
+                object_store::Error::Generic { .. } => {
+                    RequestFailure::no_response("cannot fetch credentials to sign the request")
+                }
+                _ => RequestFailure {
+                    class: FailureClass::Denied,
+                    message: "cannot sign the request with these credentials".to_owned(),
+                    no_response: false,
+                },
+            })
         })
     }
 }

@@ -44,6 +44,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use flotilla_dump::Digest;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
@@ -182,17 +183,19 @@ impl Uploader {
     /// * A [request error](ObjstoreError#request-errors).
     ///
     /// After an error, the uploaded parts remain at the store. The caller must resume or abort the upload.
-    pub async fn upload(
-        &self,
-        job: &UploadJob,
+    pub fn upload<'a>(
+        &'a self,
+        job: &'a UploadJob,
         events: Arc<dyn UploadEvents>,
-        cancel: &CancellationToken,
-    ) -> Result<UploadedObject, ObjstoreError> {
-        tokio::select! {
-            biased;
-            () = cancel.cancelled() => Err(ObjstoreError::Cancelled),
-            done = Box::pin(self.send(job, events)) => done,
-        }
+        cancel: &'a CancellationToken,
+    ) -> BoxFuture<'a, Result<UploadedObject, ObjstoreError>> {
+        Box::pin(async move {
+            tokio::select! {
+                biased;
+                () = cancel.cancelled() => Err(ObjstoreError::Cancelled),
+                done = Box::pin(self.send(job, events)) => done,
+            }
+        })
     }
 
     async fn send(
