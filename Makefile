@@ -131,7 +131,7 @@ sim: bootstrap ## run the simulator for a minute, or with FLAGS="--seed N", "--m
 	@$(TARGET)/debug/flotilla-sim $(or $(FLAGS),--minutes 1)
 
 mutants: bootstrap ## inject each known bug and count the seeds needed to detect it (long)
-	@cargo build --workspace --test sim --features flotilla-sim/mutants $(CARGO_FLAGS)
+	@cargo build --workspace --test sim $(CARGO_FLAGS)
 	@$(TARGET)/debug/flotilla-sim --mutants $(FLAGS)
 
 soak: bootstrap ## simulate mutants, TCP, RocksDB, the fault matrix, then seeds for SOAK_MINUTES (480)
