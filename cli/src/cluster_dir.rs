@@ -69,7 +69,8 @@ impl ClusterRecord {
     /// Returns the record of a cluster that is yet to be created.
     pub fn new(cluster: ClusterId, nodes: u32, groups: u32, shards: u32, base_port: u16) -> Self {
         let stage = CreationStage::New;
-        let (format, groups_per_node) = (FORMAT_VERSION, 0);
+        let format = FORMAT_VERSION;
+        let groups_per_node = 0;
         Self { format, cluster, nodes, groups, groups_per_node, shards, base_port, secure: false, stage }
     }
 

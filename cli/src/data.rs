@@ -262,7 +262,8 @@ pub async fn cas(global: &GlobalArgs, args: CasArgs) -> Result<()> {
     if args.old == "-" && args.new == "-" {
         return Err(exit::usage_error("only one of OLD and NEW can be read from stdin"));
     }
-    let (old, new) = (read_value(args.old)?, read_value(args.new)?);
+    let old = read_value(args.old)?;
+    let new = read_value(args.new)?;
     let (key, client) = args.key.connect(global).await?;
     let outcome = client.compare_and_set(key.clone(), Expected::Value(old), Some(new)).await?;
     // The result does not say whether the key exists, so its version may be the shard's write counter.

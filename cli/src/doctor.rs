@@ -85,7 +85,8 @@ pub async fn run(global: &GlobalArgs, args: DoctorArgs) -> Result<()> {
         ErrorKind::AlreadyExists => exists(),
         _ => anyhow::Error::new(failed.error).context(cannot_write()),
     })?;
-    let (total, collected) = (view.nodes.len(), view.nodes.len() - missing.len());
+    let total = view.nodes.len();
+    let collected = view.nodes.len() - missing.len();
     if global.json {
         let file = path.to_string_lossy();
         return output::json(&json!({ "file": file, "nodes": collected, "missing": missing }));
@@ -100,7 +101,8 @@ pub async fn run(global: &GlobalArgs, args: DoctorArgs) -> Result<()> {
 }
 
 fn add_cluster(archive: &mut Archive<impl Write>, view: &ClusterView) -> io::Result<()> {
-    let (health, registry) = (flotilla_client::health::assess(view), &view.registry);
+    let health = flotilla_client::health::assess(view);
+    let registry = &view.registry;
     archive.add("status.txt", &status::render_text(view, &health))?;
     archive.add("status.json", &format!("{:#}\n", status::render_json(view, &health)))?;
     let settings = registry.settings.unwrap_or_default();
@@ -121,7 +123,8 @@ async fn add_nodes(
     global: &GlobalArgs,
     view: &ClusterView,
 ) -> io::Result<Vec<(String, String)>> {
-    let (environment, cluster) = (global.environment(), view.cluster.parse().ok());
+    let environment = global.environment();
+    let cluster = view.cluster.parse().ok();
     let calls = view.nodes.iter().map(async |node| {
         let request = with_identity(GetDiagnosticsRequest {}, cluster);
         let rpc = async |mut grpc: MonitorGrpc| grpc.get_diagnostics(request).await;

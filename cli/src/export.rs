@@ -70,7 +70,8 @@ pub async fn run(global: &GlobalArgs, args: ExportArgs) -> Result<()> {
 /// Writes the export under a new temporary name, and renames it once it is durable. An error or a signal
 /// deletes the temporary file.
 async fn copy_to_file(scan: &mut Scan, expected: Option<u64>, args: &ExportArgs) -> Result<Totals> {
-    let (path, name) = (&args.file, args.file.display().to_string());
+    let path = &args.file;
+    let name = args.file.display().to_string();
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let existing = if args.overwrite { Existing::Replace } else { Existing::Keep };
     let permissions = check_destination(path, existing)?;
@@ -116,7 +117,8 @@ fn check_destination(path: &Path, existing: Existing) -> Result<Permissions> {
 fn publish(file: NamedTempFile, path: &Path, existing: Existing) -> Result<()> {
     let Err(failed) = existing.persist(file, path) else { return Ok(()) };
     let (_, kept) = failed.file.keep()?;
-    let (path, kept) = (path.display(), kept.display());
+    let path = path.display();
+    let kept = kept.display();
     Err(exit::failure(format!("{path} was left unchanged ({}), and the export is in {kept}", failed.error)))
 }
 
@@ -126,7 +128,8 @@ async fn copy(scan: &mut Scan, expected: Option<u64>, out: &mut impl Write, name
         let written = out.write_all(text).and_then(|()| out.flush());
         written.with_context(|| format!("the export failed: cannot write to {name}"))
     };
-    let (mut totals, mut text) = (Totals { keys: 0, bytes: 0 }, Vec::new());
+    let mut totals = Totals { keys: 0, bytes: 0 };
+    let mut text = Vec::new();
     write(format!("{HEADER}\n").as_bytes())?;
     while let Some(page) = scan.next_page_with_expiry().await? {
         text.clear();
@@ -157,7 +160,8 @@ async fn expected_keys(global: &GlobalArgs) -> Option<u64> {
 
 fn summary(global: &GlobalArgs, Totals { keys, bytes }: &Totals, scan: &Scan, elapsed: Duration) -> String {
     if global.json {
-        let (seconds, missing) = (elapsed.as_secs_f64(), data::missing_shards(scan));
+        let seconds = elapsed.as_secs_f64();
+        let missing = data::missing_shards(scan);
         return json!({ "exported": keys, "bytes": bytes, "seconds": seconds, "missing_shards": missing })
             .to_string();
     }

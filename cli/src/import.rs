@@ -210,7 +210,8 @@ impl Importer {
     }
 
     fn check_result(&mut self, lines: &LineReader, read_result: Result<()>) -> Result<()> {
-        let (name, imported) = (lines.name(), self.imported);
+        let name = lines.name();
+        let imported = self.imported;
         if let Some((line, error)) = self.first_failure.take() {
             let message = format!(
                 "{name}, line {line}: the put was not acknowledged ({imported} lines were imported, \
@@ -227,7 +228,9 @@ impl Importer {
     }
 
     fn print_summary(&self, global: &GlobalArgs, elapsed: Duration) -> Result<()> {
-        let (lines, bytes, expired) = (self.imported, self.imported_bytes, self.expired);
+        let lines = self.imported;
+        let bytes = self.imported_bytes;
+        let expired = self.expired;
         if global.json {
             let seconds = elapsed.as_secs_f64();
             let summary =

@@ -75,7 +75,8 @@ pub async fn run(global: &GlobalArgs, args: InitArgs) -> Result<()> {
     let joined = joined
         .context("the cluster exists, but its groups are not ready; repeat the command with --if-needed")?;
     let registry = client.admin().registry().await.context(not_ready)?;
-    let (cluster, shards) = (&registry.cluster, registry.shards);
+    let cluster = &registry.cluster;
+    let shards = registry.shards;
     let replicas = registry.group(0).into_iter().flat_map(|group| &group.replicas);
     let controllers: Vec<u64> = replicas.map(|replica| replica.node).collect();
     if global.json {
@@ -85,7 +86,8 @@ pub async fn run(global: &GlobalArgs, args: InitArgs) -> Result<()> {
         }));
     }
     let list = |ids: &[u64]| ids.iter().map(u64::to_string).collect::<Vec<_>>().join(",");
-    let (nodes, gids) = (list(&controllers), list(&joined));
+    let nodes = list(&controllers);
+    let gids = list(&joined);
     let outcome = match created {
         Some(_) => {
             format!("initialised cluster {cluster} with {shards} shards and the controller on nodes {nodes}")
@@ -138,8 +140,11 @@ async fn enable_auto_join(global: &GlobalArgs, client: &Client, groups_per_node:
 /// Calls `Init` until it succeeds, is refused or `--timeout` has passed. Returns the address that served it,
 /// and its response unless the cluster existed.
 async fn create<'g>(global: &'g GlobalArgs, args: &InitArgs) -> Result<(&'g str, Option<InitResponse>)> {
-    let (progress, started, prober) = (Progress::spinner(), Instant::now(), prober(global));
-    let (endpoints, env) = (&global.endpoints.0, global.environment());
+    let progress = Progress::spinner();
+    let started = Instant::now();
+    let prober = prober(global);
+    let endpoints = &global.endpoints.0;
+    let env = global.environment();
     flotilla_client::discover(endpoints, args.cluster, global.timeout, &env).await?;
     loop {
         let statuses = join_all(endpoints.iter().map(|address| prober.status(address))).await;

@@ -117,7 +117,8 @@ impl Parser {
         const TTL: &str = "a duration from 1ms to 3650d, such as 10s";
         let Branch { mut ops, mut keys } = Branch::default();
         while !(self.words.is_empty() || until.is_some_and(|word| self.skip(word))) {
-            let (name, key) = (self.one_of("an operation", NAMES)?, self.key()?);
+            let name = self.one_of("an operation", NAMES)?;
+            let key = self.key()?;
             keys.push(key.clone());
             ops = match name {
                 "get" => ops.get(key),

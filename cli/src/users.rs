@@ -360,8 +360,8 @@ fn list_users(global: &GlobalArgs, AccessReport { rules, status }: &AccessReport
         let mut users = table(["user", "state", "roles", "tokens"]);
         users.add_row([ROOT, "enabled", "(built-in admin)", "none"]);
         for user in &rules.users {
-            let (roles, tokens) =
-                (join(user.roles.iter().cloned()), join(user.tokens.iter().map(token_text)));
+            let roles = join(user.roles.iter().cloned());
+            let tokens = join(user.tokens.iter().map(token_text));
             users.add_row([user.name.as_str(), state_name(user), &roles, &tokens]);
         }
         let mut text = table::render(&users);

@@ -93,14 +93,16 @@ struct Line {
 /// Runs `flotilla watch`.
 pub async fn run(global: &GlobalArgs, args: WatchArgs) -> Result<()> {
     let mut saved = args.cursor_file.as_deref().map(load_cursor).transpose()?.flatten();
-    let (from, keys_only) = (args.cursor.clone().or(saved.clone()), args.keys_only);
+    let from = args.cursor.clone().or(saved.clone());
+    let keys_only = args.keys_only;
     let options = WatchOptions { from, keys_only, fail_when_unavailable: true, ..WatchOptions::default() };
     let client = connect::for_many_operations(global, 2).await?;
     let started = match args.list {
         true => Box::pin(client.list_and_watch(args.range(), options)).await,
         false => Box::pin(client.watch(args.range(), options)).await,
     };
-    let (mut watch, mut remaining) = (started.map_err(explain)?, args.count.unwrap_or(u64::MAX));
+    let mut watch = started.map_err(explain)?;
+    let mut remaining = args.count.unwrap_or(u64::MAX);
     let is_done = |watch: &Watch, remaining| remaining == 0 && watch.cursor().is_some();
     let mut printed = Ok(());
     loop {

@@ -88,7 +88,8 @@ impl Client {
     pub async fn connect<E: Into<String>>(
         endpoints: impl IntoIterator<Item = E>,
     ) -> Result<Self, ClientError> {
-        let (options, env) = (ClientOptions::new(endpoints), Environment::real());
+        let options = ClientOptions::new(endpoints);
+        let env = Environment::real();
         Self::connect_with(options, &env).await
     }
 
@@ -118,7 +119,8 @@ impl Client {
         env: &Environment,
     ) -> BoxFuture<'_, Result<Self, ClientError>> {
         Box::pin(async move {
-            let (endpoints, deadline) = (options.validate()?, deadline_after(options.timeout));
+            let endpoints = options.validate()?;
+            let deadline = deadline_after(options.timeout);
             let env = &env.with_credentials(options.tls.as_ref(), options.token.as_ref());
             let (env, paths) = Paths::install(options.relay, env, &endpoints);
             let Discovery { endpoints, cluster, leader } = match endpoints.len() {

@@ -30,7 +30,8 @@ impl Limits {
 
     pub fn for_group(&self, gid: u64) -> Arc<GroupLimits> {
         let create = || {
-            let (lanes, calls) = (Semaphore::new(self.lanes), Semaphore::new(self.max_in_flight));
+            let lanes = Semaphore::new(self.lanes);
+            let calls = Semaphore::new(self.max_in_flight);
             Arc::new(GroupLimits { gid, lanes, calls })
         };
         self.by_group.lock().entry(gid).or_insert_with(create).clone()

@@ -75,7 +75,8 @@ mod tests {
     fn lanes_are_exclusive_and_sequence_numbers_increase() {
         let lanes = Lanes::default();
         let take = |shard| lanes.acquire(ShardId(shard));
-        let (first, second) = (take(7), take(7));
+        let first = take(7);
+        let second = take(7);
         assert_eq!(((first.id, first.seq), (second.id, second.seq)), ((0, 1), (1, 1)));
         drop(second);
         let third = take(7);

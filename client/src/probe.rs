@@ -158,7 +158,8 @@ impl Prober {
                     view.nodes.retain(|probed| unasked.remove(&(probed.node, probed.address.clone())));
                     view.nodes.extend(probe.status_all(Vec::from_iter(unasked)).await);
                     view.nodes.sort_by_key(|probed| probed.node);
-                    (view.config, view.registry) = (config, newer);
+                    view.config = config;
+                    view.registry = newer;
                     verify_identities(&mut view);
                 }
             }
@@ -172,7 +173,8 @@ impl Prober {
     pub fn add_details<'a>(&'a self, view: &'a mut ClusterView) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let (scheduler, backups) = Box::pin(join(self.scheduler(view), self.backups(view))).await;
-            (view.scheduler, view.backups) = (scheduler, backups);
+            view.scheduler = scheduler;
+            view.backups = backups;
         })
     }
 

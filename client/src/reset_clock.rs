@@ -43,7 +43,8 @@ impl Admin {
     /// that of the leader by more than a minute, or if a backup has frozen the group.
     pub fn reset_clock(&self) -> BoxFuture<'_, Vec<ClockReset>> {
         Box::pin(async move {
-            let (client, context) = (&self.client, self.client.context());
+            let client = &self.client;
+            let context = self.client.context();
             let options = CallOptions {
                 is_write: true,
                 ..controller::call_options(Consistency::Linearizable, client.deadline())

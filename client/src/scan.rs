@@ -265,7 +265,8 @@ impl Scan {
 
     /// Returns the index of every source whose buffer is empty or low, with the number of rows to fetch.
     fn plan_refill(&self) -> Vec<(usize, usize)> {
-        let (page, allowed) = (self.options.page, self.remaining - self.page.len());
+        let page = self.options.page;
+        let allowed = self.remaining - self.page.len();
         // Many scans end after one page. One that has gone on reads ahead.
         let (wanted, rows_min) =
             if self.is_first_page { (page - self.page.len(), 1) } else { (2 * page, SOURCE_ROWS_MIN) };
@@ -365,7 +366,8 @@ impl Scan {
     fn split(&mut self, index: usize, mut parts: impl Iterator<Item = (Option<ShardCopy>, Vec<ShardId>)>) {
         let source = &mut self.sources[index];
         (source.copy, source.shards) = parts.next().unwrap_or_default();
-        let (cursor, failures) = (source.cursor.clone(), source.failures);
+        let cursor = source.cursor.clone();
+        let failures = source.failures;
         let new =
             |(copy, shards)| Source { shards, cursor: cursor.clone(), copy, failures, ..Source::default() };
         self.sources.extend(parts.map(new));

@@ -112,7 +112,8 @@ pub(crate) async fn fetch_node_status(
 
 pub(crate) fn led_groups(client: &Client) -> BoxFuture<'_, BTreeMap<u64, Vec<u64>>> {
     Box::pin(async move {
-        let (context, deadline) = (client.context(), client.deadline());
+        let context = client.context();
+        let deadline = client.deadline();
         let requests = client.registry().nodes.clone().into_iter().map(|record| async move {
             let target =
                 AttemptTarget { gid: 0, address: record.address.into(), deadline, maybe_duplicate: false };

@@ -69,7 +69,9 @@ impl Client {
                            that names the request, and do nothing if that key exists";
             return Err(ClientError::Invalid(message.to_owned()).into());
         }
-        let (started, deadline, mut backoff) = (Instant::now(), self.deadline(), BACKOFF);
+        let started = Instant::now();
+        let deadline = self.deadline();
+        let mut backoff = BACKOFF;
         let mut attempts = 0u32;
         loop {
             let transaction = Transaction::new(self.clone());

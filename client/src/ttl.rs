@@ -73,7 +73,9 @@ impl Client {
         new: impl Into<Bytes>,
         ttl: Duration,
     ) -> Result<CasResult, ClientError> {
-        let (key, expected, new) = (key.into(), expected.into(), Some(new.into()));
+        let key = key.into();
+        let expected = expected.into();
+        let new = Some(new.into());
         self.send_cas(CompareAndSet { key, expected, new, ttl_ms: validate::ttl_ms(ttl)? }).await
     }
 

@@ -238,12 +238,15 @@ impl Client {
         let Some(Kind::Txn(txn)) = op.kind else { unreachable!("the op is returned unchanged") };
         let view = self.context().topology.view();
         let shard = |key: Option<&Bytes>| view.shard(key?);
-        let (primary, written) = (shard(txn.primary_key()), WriteResult::from(&reply));
-        let (succeeded, ops) = (reply.code() == Code::Ok, applied_ops(&txn, &reply));
+        let primary = shard(txn.primary_key());
+        let written = WriteResult::from(&reply);
+        let succeeded = reply.code() == Code::Ok;
+        let ops = applied_ops(&txn, &reply);
         let to_result = |(op, mut reply): (&Op, Reply)| {
             // The results from the primary omit the fields that the outer reply has.
             if shard(op.key()) == primary {
-                (reply.gid, reply.config) = (written.gid, written.config);
+                reply.gid = written.gid;
+                reply.config = written.config;
             }
             op_result(op, reply)
         };

@@ -110,7 +110,8 @@ fn ttl(reply: &Reply) -> Option<Duration> {
 
 impl From<Reply> for ReadResult {
     fn from(reply: Reply) -> Self {
-        let (exists, ttl) = (reply.code() == Code::Ok, ttl(&reply));
+        let exists = reply.code() == Code::Ok;
+        let ttl = ttl(&reply);
         let value = exists.then(|| reply.value.unwrap_or_default());
         let expires_at_ms = (reply.expires_at_ms != 0).then_some(reply.expires_at_ms);
         Self { value, version: reply.version, ttl, expires_at_ms, config: reply.config, gid: reply.gid }

@@ -160,7 +160,9 @@ mod tests {
 
     #[test]
     fn only_an_indeterminate_client_error_has_an_unknown_outcome() {
-        let (operation, after, last_error) = (String::new, Duration::ZERO, String::new);
+        let operation = String::new;
+        let after = Duration::ZERO;
+        let last_error = String::new;
         let errors = [
             ClientError::Unknown { operation: operation(), after, last_error: last_error() },
             ClientError::Timeout { operation: operation(), after, last_error: last_error(), no_quorum: true },

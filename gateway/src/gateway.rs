@@ -94,8 +94,10 @@ impl Gateway {
     /// node's topology, so it needs neither a cluster nor the controller to start.
     pub fn new(options: GatewayOptions, env: &Environment) -> Self {
         let GatewayOptions { cluster, node, topology: mut updates } = options;
-        let (node_spawner, env) = (env.spawner.clone(), env.child());
-        let (local, (sender, topology)) = (Arc::default(), watch::channel(TopologyView::default()));
+        let node_spawner = env.spawner.clone();
+        let env = env.child();
+        let local = Arc::default();
+        let (sender, topology) = watch::channel(TopologyView::default());
         let options = ClientOptions::default().cluster(cluster).lanes(LANES).max_in_flight(IN_FLIGHT_MAX);
         let client_env = |class, value_bytes_max, scanned_value_bytes_max| {
             let network = Arc::new(GatewayNetwork {
@@ -123,7 +125,8 @@ impl Gateway {
                 sender.send_replace(view);
             }
         });
-        let (calls, metrics) = (TaskTracker::new(), GatewayMetrics::default());
+        let calls = TaskTracker::new();
+        let metrics = GatewayMetrics::default();
         let env = small_env;
         Self(Arc::new(Inner { small, large, watches, env, node_spawner, local, topology, calls, metrics }))
     }
@@ -180,8 +183,8 @@ impl Gateway {
     pub async fn begin(&self, deadline: Instant) -> Result<TaskTrackerToken, Error> {
         let is_known = |view: &TopologyView| view.registry.shards > 0;
         if !is_known(&self.0.topology.borrow()) {
-            let (mut topology, deadline) =
-                (self.0.topology.clone(), deadline.min(Instant::now() + TOPOLOGY_TIMEOUT));
+            let mut topology = self.0.topology.clone();
+            let deadline = deadline.min(Instant::now() + TOPOLOGY_TIMEOUT);
             if !matches!(Box::pin(timeout_at(deadline, topology.wait_for(is_known))).await, Ok(Ok(_))) {
                 let message = "this node is not part of a cluster yet: run flotilla init if the cluster is \
                                new, or send the request to another node";

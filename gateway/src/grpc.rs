@@ -301,7 +301,8 @@ mod tests {
     async fn unfinished_requests_take_bounded_memory_and_only_of_their_connection() {
         const LENGTH: usize = 8 * 1024 * 1024;
         let node = std::sync::Arc::new(flotilla_server::quota::NodeQuota::default());
-        let (flood, other) = (node.connect(), node.connect());
+        let flood = node.connect();
+        let other = node.connect();
         let mut admitted = Vec::new();
         for _ in 0..4 {
             admitted.push(admit(stalled_request(&flood, LENGTH)).await.expect("within the limit"));

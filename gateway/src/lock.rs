@@ -26,7 +26,8 @@ impl Gateway {
     /// [`Reason::LockHeld`] if another holder still has the lock after the wait. After an unknown outcome,
     /// repeating the request returns the token.
     pub async fn lock(&self, call: &Call, request: v1::LockRequest) -> Result<v1::LockResponse, Error> {
-        let (now, wait) = (Instant::now(), Duration::from_millis(request.wait_ms).min(WAIT_MAX));
+        let now = Instant::now();
+        let wait = Duration::from_millis(request.wait_ms).min(WAIT_MAX);
         let deadline = call.deadline.unwrap_or(now + wait + TIMEOUT_DEFAULT);
         let total = deadline.saturating_duration_since(now);
         let wait_until = now + wait.min(total - LAST_ATTEMPT_TIME.min(total / 4));
@@ -52,8 +53,8 @@ impl Gateway {
         check_length("holder", &request.holder)?;
         let _in_flight = self.begin(deadline).await?;
         let _permit = call.permit(Work::GatewayLock, deadline).await?;
-        let (admin, ttl) =
-            (self.client(Size::Small, deadline)?.admin(), Duration::from_millis(request.ttl_ms));
+        let admin = self.client(Size::Small, deadline)?.admin();
+        let ttl = Duration::from_millis(request.ttl_ms);
         let grant = Box::pin(admin.lock(&request.name, &request.holder, ttl, Duration::ZERO)).await?;
         Ok(v1::LockResponse { token: grant.token, expires_at_ms: grant.expires_at_ms })
     }

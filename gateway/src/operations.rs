@@ -98,7 +98,8 @@ impl Gateway {
         size: Size,
         deadline: Instant,
     ) -> Result<Result<ReadResult, ClientError>, Error> {
-        let (client, key) = (self.client(size, deadline)?, request.key.clone());
+        let client = self.client(size, deadline)?;
+        let key = request.key.clone();
         Ok(if request.stale { client.read_stale(key).await } else { client.read(key).await })
     }
 

@@ -69,7 +69,8 @@ impl Relay {
 
     /// Sends `request` to the peer port of `target`.
     async fn forward(&self, target: &NodeRecord, calls: Arc<Semaphore>, request: Request) -> Response {
-        let (own, node) = (self.node, target.node);
+        let own = self.node;
+        let node = target.node;
         let Ok(permit) = calls.try_acquire_owned() else {
             return failure(UNREACHABLE, format!("node {own} is relaying its maximum of {CALLS_MAX} calls"));
         };

@@ -110,7 +110,8 @@ impl Scan {
         if std::mem::replace(&mut self.is_finished, true) {
             return Ok(None);
         }
-        let (call, deadline) = (self.call.clone(), self.call.deadline());
+        let call = self.call.clone();
+        let deadline = self.call.deadline();
         call.caller.check_range(Permission::Read, &self.start, &self.end)?;
         let _in_flight = self.gateway.begin_on_keys(deadline).await?;
         // Only a new scan needs memory to start.
@@ -163,7 +164,9 @@ impl Scan {
         let rows = self.pending.iter().take(fitting.count().max(1));
         let reads: Vec<_> = rows.map(|row| self.entry(row, deadline)).collect();
         let mut reads = stream::iter(reads).buffered(CONCURRENT_GETS_MAX);
-        let (mut entries, mut taken, mut bytes) = (Vec::new(), 0, 0);
+        let mut entries = Vec::new();
+        let mut taken = 0;
+        let mut bytes = 0;
         // The values may have grown since they were scanned.
         while bytes <= SCAN_BYTES_MAX
             && let Some(entry) = reads.try_next().await?

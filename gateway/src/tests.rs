@@ -36,7 +36,8 @@ impl Network for SilentPeer {
         assert_eq!(address, "peer:2", "the gateway dials only peer addresses");
         let counts = self.0.clone();
         Ok(GrpcService::new(tower::service_fn(move |request: http::Request<Body>| {
-            let (counts, mut body) = (counts.clone(), request.into_body());
+            let counts = counts.clone();
+            let mut body = request.into_body();
             async move {
                 while let Some(Ok(frame)) = body.frame().await {
                     let bytes = frame.data_ref().map_or(0, bytes::Bytes::len);
@@ -87,7 +88,8 @@ async fn failed_get(gateway: &Gateway, call: &Call) -> Reason {
 
 #[tokio::test(start_paused = true)]
 async fn unanswered_write_is_unknown_and_unanswered_read_is_not_at_the_deadline() {
-    let ((gateway, _), started) = (gateway(Duration::ZERO), Instant::now());
+    let (gateway, _) = gateway(Duration::ZERO);
+    let started = Instant::now();
     let call = call(3 * SECOND);
     let reasons = tokio::join!(failed_put(&gateway, &call, 1), failed_get(&gateway, &call));
     assert_eq!(reasons, (Reason::OutcomeUnknown, Reason::Unavailable));
@@ -106,7 +108,8 @@ async fn call_before_init_is_refused_and_call_just_after_it_waits_for_the_topolo
 #[tokio::test(start_paused = true)]
 async fn stuck_calls_of_one_connection_leave_lanes_for_the_others() {
     let (gateway, _) = gateway(Duration::ZERO);
-    let (flood, limit) = (call(10 * SECOND), Work::GatewayWrite.connection_permits_max());
+    let flood = call(10 * SECOND);
+    let limit = Work::GatewayWrite.connection_permits_max();
     let stuck = join_all((0..3000).map(|_| failed_put(&gateway, &flood, 1)));
     let others = async {
         sleep(SECOND).await;
@@ -163,7 +166,8 @@ async fn watches_are_limited_for_each_connection_and_for_the_node() {
 
 #[tokio::test(start_paused = true)]
 async fn drain_refuses_new_calls_and_ends_stuck_ones() {
-    let ((gateway, _), started) = (gateway(Duration::ZERO), Instant::now());
+    let (gateway, _) = gateway(Duration::ZERO);
+    let started = Instant::now();
     let long_call = call(3600 * SECOND);
     let shutdown = async {
         sleep(SECOND).await;

@@ -55,7 +55,9 @@ impl Operation for v1::GetRequest {
     }
 
     fn response(reply: Reply) -> v1::GetResponse {
-        let (found, version, ttl_ms) = (is_ok(&reply), version(&reply), reply.ttl_ms);
+        let found = is_ok(&reply);
+        let version = version(&reply);
+        let ttl_ms = reply.ttl_ms;
         v1::GetResponse { found, value: reply.value.unwrap_or_default(), version, ttl_ms }
     }
 }

@@ -176,14 +176,16 @@ impl Watcher {
         if let Ok(permit) = timeout(PAUSE_DELAY, &mut ready).await {
             return permit;
         }
-        (self.source, self.reservation) = (None, None);
+        self.source = None;
+        self.reservation = None;
         ready.await
     }
 
     /// Waits for an event until the next progress response is due, and adds it and those that are ready after
     /// it to `events`. The events stay valid after an error.
     async fn collect(&mut self, events: &mut Vec<v1::Event>) -> Result<(), Error> {
-        let (call, events_max) = (self.call.clone(), self.events_max);
+        let call = self.call.clone();
+        let events_max = self.events_max;
         let _permit = match self.cursor {
             None => {
                 let wait_for =
@@ -193,7 +195,8 @@ impl Watcher {
             Some(_) => None,
         };
         let progress_at = Instant::now() + PROGRESS_INTERVAL;
-        let (source, mut bytes) = (self.source().await?, 0);
+        let source = self.source().await?;
+        let mut bytes = 0;
         while events.len() < events_max && bytes < RESPONSE_BYTES_MAX {
             let item = match events.is_empty() {
                 true => timeout_at(progress_at, source.next()).await.ok(),
@@ -227,7 +230,8 @@ impl Watcher {
     /// Takes the cursor of the client's watch, and counts its buffers against the connection's memory.
     fn record_source(&mut self) {
         if let Some(source) = &self.source {
-            (self.cursor, self.reservation) = (source.cursor(), None);
+            self.cursor = source.cursor();
+            self.reservation = None;
             self.reservation = self.call.quota.reserve(source.buffered_bytes().min(RESERVED_BYTES_MAX));
         }
     }

@@ -68,7 +68,8 @@ async fn find_excursion(hosted: &HostedReplica) -> Option<(String, u64)> {
 
 /// Serves `ShardKvService.ResetClock` on a replica of the request's group.
 pub async fn reset_shard(group: &Group<ShardKv>, request: ResetClockRequest) -> ResetClockResponse {
-    let (gid, now_ms) = (group.id().gid, group.command_timestamp().await);
+    let gid = group.id().gid;
+    let now_ms = group.command_timestamp().await;
     let ResetClockRequest { shard, clock_ms, .. } = request;
     let kind = Some(command::Kind::ResetClock(ResetClock { shard, now_ms, clock_ms }));
     let reply = applied_reply(gid, group.propose(Command { kind }).await);

@@ -126,8 +126,11 @@ impl Node {
             Some(address) => Some(RedisListener::bind(address).await?),
             None => None,
         };
-        let (local_addr, peer_addr) = (listener.address(), peer_listener.address());
-        let (dir, cluster, node) = (options.dir.clone(), options.cluster, options.node);
+        let local_addr = listener.address();
+        let peer_addr = peer_listener.address();
+        let dir = options.dir.clone();
+        let cluster = options.cluster;
+        let node = options.node;
         let space_limits = Some(flotilla_raft_store::SpaceLimits {
             reserve_bytes: options.settings.disk_reserve_bytes,
             free_bytes_min: options.settings.disk_free_bytes_min,

@@ -294,7 +294,8 @@ impl NodeSettings {
         let stall_ok = s.disk_stall_ms == 0 || s.disk_stall_ms >= 1000;
         check("disk_stall_ms", s.disk_stall_ms, stall_ok, "must be at least 1s, or 0 to never exit")?;
         check("moves_max", s.moves_max, (1..=1024).contains(&s.moves_max), "must be from 1 to 1024")?;
-        let (memory, cache) = (s.memory_limit_bytes, s.block_cache_bytes);
+        let memory = s.memory_limit_bytes;
+        let cache = s.block_cache_bytes;
         let memory_ok = memory == 0 || memory >= crate::limits::MEMORY_LIMIT_BYTES_MIN;
         check("memory_limit_bytes", memory, memory_ok, "must be at least 256MiB, or 0 to detect it")?;
         let cache_ok = cache == 0 || cache >= 1024 * 1024;

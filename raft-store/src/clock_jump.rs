@@ -85,7 +85,8 @@ impl Offsets {
                 return seconds < 0;
             }
         }
-        (self.accepted_ms, self.on_probation) = (offset_ms, None);
+        self.accepted_ms = offset_ms;
+        self.on_probation = None;
         true
     }
 }

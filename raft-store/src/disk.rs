@@ -128,7 +128,8 @@ impl RocksDisk {
 
 impl Disk for RocksDisk {
     fn open_log(&self, dir: &Path) -> io::Result<Arc<dyn LogEngine>> {
-        let (counters, open_files) = (self.log_counters.clone(), self.shared.open_files.take());
+        let counters = self.log_counters.clone();
+        let open_files = self.shared.open_files.take();
         let log =
             RocksLog::open(dir, self.fsync, &self.sideload_dir, counters, self.log_buffer_bytes, open_files);
         Ok(Arc::new(log?))

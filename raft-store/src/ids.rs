@@ -35,7 +35,9 @@ impl FromStr for ReplicaId {
         let parse = || {
             let mut parts = text.split('-');
             let mut number = |letter: char| parts.next()?.strip_prefix(letter)?.parse::<u64>().ok();
-            let (gid, incarnation, member) = (number('g')?, number('i')?, number('m')?);
+            let gid = number('g')?;
+            let incarnation = number('i')?;
+            let member = number('m')?;
             let id = Self { gid: gid.into(), incarnation: incarnation.into(), member: member.into() };
             (id.to_string() == text).then_some(id)
         };

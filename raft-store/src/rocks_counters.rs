@@ -55,7 +55,8 @@ impl RocksCounters {
 fn count<T>(metric: PerfMetric, counter: &AtomicU64, work: impl FnOnce() -> T) -> T {
     // A database may be closed, and so written to, while its thread's local values are being destroyed.
     let read = || PERF_CONTEXT.try_with(|context| context.metric(metric)).unwrap_or(0);
-    let (before, result) = (read(), work());
+    let before = read();
+    let result = work();
     let added = read().saturating_sub(before);
     if added > 0 {
         counter.fetch_add(added, Ordering::Relaxed);
@@ -69,7 +70,8 @@ mod tests {
 
     #[test]
     fn only_writes_that_rocksdb_delays_count_as_a_stall() {
-        let (dir, counters) = (tempfile::tempdir().unwrap(), RocksCounters::default());
+        let dir = tempfile::tempdir().unwrap();
+        let counters = RocksCounters::default();
         let mut options = crate::rocks::common_options();
         // RocksDB delays writes from every second flush until the compaction that follows it has ended.
         options.set_level_zero_file_num_compaction_trigger(2);

@@ -63,7 +63,8 @@ impl Scrubber {
     pub async fn scrub_log(&self, store: &Store) -> Result<(), StoreError> {
         let mut next = Some(Bytes::new());
         while let Some(start) = next {
-            let (mut step, bytes_max) = (Step::default(), self.step_bytes());
+            let mut step = Step::default();
+            let bytes_max = self.step_bytes();
             let visit =
                 &mut |key: &[u8], value: &[u8]| -> io::Result<bool> { Ok(step.visit(key, value, bytes_max)) };
             blocking(|| store.log.scan(&start, &[u8::MAX], visit))
@@ -120,7 +121,8 @@ impl Scrubber {
     ) -> Result<Option<Bytes>, EngineError> {
         let until = self.bytes() + CHECKPOINT_BYTES_MAX;
         loop {
-            let (mut step, bytes_max) = (Step::default(), self.step_bytes());
+            let mut step = Step::default();
+            let bytes_max = self.step_bytes();
             blocking(|| {
                 let reader = checkpoint.engine.snapshot_no_fill_cache();
                 for pair in reader.scan(&start, b"") {

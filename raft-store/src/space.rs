@@ -264,7 +264,8 @@ impl DiskSpace {
         if bytes == before {
             return false;
         }
-        let (files, path) = (self.disk.files(), self.dir.join(RESERVE_FILE));
+        let files = self.disk.files();
+        let path = self.dir.join(RESERVE_FILE);
         let resized = blocking(|| -> io::Result<()> {
             let file =
                 files.open(&path, if files.is_file(&path) { OpenMode::Update } else { OpenMode::Create })?;
@@ -287,7 +288,8 @@ impl DiskSpace {
 }
 
 fn log_pressure(pressure: DiskPressure, report: &SpaceReport) {
-    let (free_bytes, bytes_to_free) = (report.free_bytes, report.shortfall_bytes());
+    let free_bytes = report.free_bytes;
+    let bytes_to_free = report.shortfall_bytes();
     match pressure {
         DiskPressure::None => {
             tracing::info!(event = "disk_ok", free_bytes, "the disk has enough free space again");

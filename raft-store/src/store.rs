@@ -473,7 +473,8 @@ impl Drop for ReplicaClaim {
 fn heartbeat_origin(clock: &dyn Clock) -> Instant {
     // Take the wall clock modulo ten default intervals, a period that many other intervals also divide.
     let elapsed = clock.now_ms() % (10 * heartbeat::IDLE_INTERVAL.as_millis() as u64);
-    let (now, elapsed) = (Instant::now(), Duration::from_millis(elapsed));
+    let now = Instant::now();
+    let elapsed = Duration::from_millis(elapsed);
     now.checked_sub(elapsed).unwrap_or(now)
 }
 
@@ -649,7 +650,8 @@ mod tests {
             let options = StoreOptions::new(dir.path(), ClusterId(7), NodeId(1));
             create_identity(dir.path(), &options, DiskId(5)).expect("a new directory");
             let log = options.disk.open_log(&dir.path().join("log")).expect("its log");
-            let (key, mut batch) = (LogKey::Format.encode(), flotilla_types::WriteBatch::default());
+            let key = LogKey::Format.encode();
+            let mut batch = flotilla_types::WriteBatch::default();
             let format = encode_record(&key, &FormatVersion { version });
             batch.put(key, format);
             log.write(batch).expect("write");

@@ -154,7 +154,8 @@ impl NodeLoads {
 
     /// Returns the higher load of the two nodes after `transfer` has moved `load`.
     fn peak_after(&self, transfer: &LeaderTransfer, load: u64) -> u64 {
-        let (from, to) = (self.get(transfer.from).1, self.get(transfer.to).1);
+        let from = self.get(transfer.from).1;
+        let to = self.get(transfer.to).1;
         from.saturating_sub(load).max(to.saturating_add(load))
     }
 

@@ -90,7 +90,8 @@ pub fn plan(
     let before = balancer.spread();
     let limit =
         |percent: u64| balancer.average.saturating_add(balancer.average.saturating_mul(percent) / 100);
-    let (start, stop) = (limit(tolerance_percent), limit(tolerance_percent / 2));
+    let start = limit(tolerance_percent);
+    let stop = limit(tolerance_percent / 2);
     // Continue down to `stop` only if a move from a group above `start` is possible. An overloaded group that
     // no move can relieve must not trigger moves between other groups.
     let mut order: Vec<u32> = balancer.step(start).into_iter().collect();
@@ -175,7 +176,8 @@ impl Balancer {
     /// shard. Returns `None` if no such group weighs more than `stop`.
     fn step(&mut self, stop: u64) -> Option<u32> {
         loop {
-            let (&heavy, &light) = (self.by_weight.last()?, self.by_weight.first()?);
+            let &heavy = self.by_weight.last()?;
+            let &light = self.by_weight.first()?;
             if heavy.0 <= stop || heavy.1 == light.1 {
                 return None;
             }

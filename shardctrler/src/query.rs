@@ -21,11 +21,13 @@ pub(crate) fn execute(
         Query::Digest => QueryResult::Digest(digest(rows)?),
         Query::Migrations => QueryResult::Migrations(Arc::clone(&state.migrations)),
         Query::MigrationFiles(id, from, max) => {
-            let (from, end) = (RowKey::MigrationFile(id, from), RowKey::MigrationFile(id, u32::MAX));
+            let from = RowKey::MigrationFile(id, from);
+            let end = RowKey::MigrationFile(id, u32::MAX);
             QueryResult::MigrationFiles(scan_values(rows, &from, &end, max)?)
         }
         Query::MigrationParts(id, file) => {
-            let (from, end) = (RowKey::MigrationPart(id, file, 0), RowKey::MigrationPart(id, file, u32::MAX));
+            let from = RowKey::MigrationPart(id, file, 0);
+            let end = RowKey::MigrationPart(id, file, u32::MAX);
             QueryResult::MigrationParts(scan_values(rows, &from, &end, u32::MAX)?)
         }
     })
@@ -36,7 +38,8 @@ fn config(
     rows: &dyn Reader,
     num: Option<ConfigNum>,
 ) -> Result<ConfigLookup, EngineError> {
-    let (oldest, latest) = (state.counters.oldest_config, state.counters.config);
+    let oldest = state.counters.oldest_config;
+    let latest = state.counters.config;
     let num = num.map_or(latest, ConfigNum::get);
     if num > latest || !state.is_bootstrapped() {
         return Ok(ConfigLookup::NotYet(ConfigNum(latest)));

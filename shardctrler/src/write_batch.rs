@@ -50,7 +50,8 @@ impl<'s, 'r, 'v> CtrlerWriteBatch<'s, 'r, 'v> {
         self.state.bootstrap = Some(Arc::new(bootstrap.clone()));
         let registry = self.registry_mut();
         registry.cluster.clone_from(&bootstrap.cluster);
-        (registry.shards, registry.bootstrap) = (bootstrap.shards, bootstrap.id);
+        registry.shards = bootstrap.shards;
+        registry.bootstrap = bootstrap.id;
     }
 
     /// Stores `config` and makes it the latest config.
@@ -78,7 +79,8 @@ impl<'s, 'r, 'v> CtrlerWriteBatch<'s, 'r, 'v> {
     /// Replaces the whole registry except its revision and its next member id, which are counters.
     pub(crate) fn replace_registry(&mut self, registry: &Registry) {
         if !self.is_bootstrapped() {
-            let (cluster, shards) = (registry.cluster.clone(), registry.shards);
+            let cluster = registry.cluster.clone();
+            let shards = registry.shards;
             self.put_bootstrap(&Bootstrap {
                 cluster,
                 shards,
@@ -195,7 +197,8 @@ impl<'s, 'r, 'v> CtrlerWriteBatch<'s, 'r, 'v> {
             self.state.counters.revision += 1;
             let counters = self.state.counters;
             let registry = Arc::make_mut(&mut self.state.registry);
-            (registry.revision, registry.next_member) = (counters.revision, counters.next_member);
+            registry.revision = counters.revision;
+            registry.next_member = counters.next_member;
         }
     }
 

@@ -144,7 +144,8 @@ impl ShardState {
     pub(crate) fn restore_clock(&mut self, dumped: &ShardClock) {
         if self.clock.offset_ms != 0 {
             self.time_ms = self.unix_time_ms();
-            (self.clock.offset_ms, self.clock.resets) = (0, self.clock.resets.wrapping_add(1));
+            self.clock.offset_ms = 0;
+            self.clock.resets = self.clock.resets.wrapping_add(1);
         }
         add_ranges(&mut self.clock.used, dumped.used.iter().copied());
         add_ranges(&mut self.clock.expired, dumped.expired.iter().copied());
@@ -166,7 +167,8 @@ fn add_ranges(ranges: &mut Vec<TimeRange>, more: impl IntoIterator<Item = TimeRa
         // If a gap is a jump of the clocks, the true time leaves it when the wrong clocks have advanced by
         // its length. Drop the gap for which that happens first.
         let useful_until_ms = |index: &usize| {
-            let (start_ms, end_ms) = (ranges[index - 1].last_ms, ranges[*index].first_ms);
+            let start_ms = ranges[index - 1].last_ms;
+            let end_ms = ranges[*index].first_ms;
             end_ms.saturating_add(end_ms - start_ms)
         };
         let index = (1..ranges.len()).min_by_key(useful_until_ms).expect("there are several ranges");

@@ -136,7 +136,8 @@ impl Coordinator {
     }
 
     fn forget(&self) -> Effect {
-        let (shard, forget) = (self.attempt.primary, vec![self.attempt]);
+        let shard = self.attempt.primary;
+        let forget = vec![self.attempt];
         Effect::Forget(Finish { shard, resolutions: Vec::new(), forget })
     }
 }

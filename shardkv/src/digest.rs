@@ -59,7 +59,8 @@ impl ShardKv {
     // although its command has yet to be applied again.
     fn digest_range(&self, shard: ShardId, state: &ShardState) -> Option<(Vec<u8>, Vec<u8>)> {
         let prefix = state.prefix(shard);
-        let (start, end) = (prefix.encode(), prefix_end(&prefix.encode()));
+        let start = prefix.encode();
+        let end = prefix_end(&prefix.encode());
         match state.phase.as_ref()? {
             _ if self.is_restoring() => None,
             Phase::Pulling(Pulling { cursor, .. }) => match cursor.as_ref()? {

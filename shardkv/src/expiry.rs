@@ -63,7 +63,8 @@ impl ShardWriteBatch<'_, '_> {
         if self.state.next_expiry_ms == 0 || self.state.next_expiry_ms > self.state.time_ms {
             return Ok(());
         }
-        let (prefix, mut bytes) = (self.prefix(), 0);
+        let prefix = self.prefix();
+        let mut bytes = 0;
         let max = self.limits.expire_keys_max;
         // No key expires before `next_expiry_ms`. A scan from the start of the index would have to skip the
         // tombstones of all entries removed earlier.
@@ -91,7 +92,8 @@ impl ShardWriteBatch<'_, '_> {
             if self.is_watched() && !mutants::is_injected(Mutant::ExpiryTakesNoVersion) {
                 let previous = self.state.counter;
                 self.state.counter = previous.saturating_add(1);
-                let (kind, version) = (EventKind::Expired.into(), self.state.counter);
+                let kind = EventKind::Expired.into();
+                let version = self.state.counter;
                 self.record_events(previous, vec![Event { kind, key, version, ..Event::default() }]);
             }
         }

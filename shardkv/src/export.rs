@@ -77,7 +77,8 @@ impl ExportRow {
 pub fn overlapping_shards(shard: ShardId, shards: u32, new_shards: u32) -> impl Iterator<Item = ShardId> {
     let first_slot = |shard: u32| (shard * SLOTS).div_ceil(shards);
     let new_shard = move |slot: u32| slot * new_shards / SLOTS;
-    let (first, last) = (first_slot(shard.get()), first_slot(shard.get() + 1) - 1);
+    let first = first_slot(shard.get());
+    let last = first_slot(shard.get() + 1) - 1;
     (new_shard(first)..=new_shard(last)).map(ShardId)
 }
 
@@ -111,7 +112,9 @@ impl ShardKv {
                 [] => prefix.key_space_end(KeySpace::Session),
                 end => [&prefix.encode()[..], end].concat().min(prefix.key_space_end(KeySpace::Session)),
             };
-            let (time_ms, floor_ms, offset_ms) = (state.time_ms, state.floor_ms, state.clock.offset_ms);
+            let time_ms = state.time_ms;
+            let floor_ms = state.floor_ms;
+            let offset_ms = state.clock.offset_ms;
             rows.scan(&start.concat(), &end).filter_map(move |row| {
                 row.and_then(|row| decode_visible_row(row, time_ms, floor_ms, offset_ms)).transpose()
             })
@@ -134,7 +137,8 @@ fn decode_visible_row(
     floor_ms: u64,
     offset_ms: u64,
 ) -> Result<Option<ExportRow>, EngineError> {
-    let (key_space, key) = (key[KEY_SPACE_PREFIX_BYTES - 1], key.slice(KEY_SPACE_PREFIX_BYTES..));
+    let key_space = key[KEY_SPACE_PREFIX_BYTES - 1];
+    let key = key.slice(KEY_SPACE_PREFIX_BYTES..);
     if key_space == KeySpace::Data as u8 {
         let row = or_corrupt(DataRow::decode(&value), "data")?;
         let DataRow { version, expires_at_ms, value } = row;
@@ -149,7 +153,8 @@ fn decode_visible_row(
     }
     let row = or_corrupt(SessionRow::decode(&value), "session")?;
     let (live, value) = if key.len() == size_of::<IdempotencyId>() {
-        let (live, unix_ms) = (row.issued_at_ms > time_ms, row.issued_at_ms.saturating_sub(offset_ms));
+        let live = row.issued_at_ms > time_ms;
+        let unix_ms = row.issued_at_ms.saturating_sub(offset_ms);
         (live, SessionRow { issued_at_ms: unix_ms, ..row }.encode().into())
     } else {
         (row.issued_at_ms > floor_ms, value)

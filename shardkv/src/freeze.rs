@@ -187,7 +187,9 @@ impl ShardKv {
     }
 
     fn freeze_refusal(&self, freeze: &Freeze) -> Option<Reply> {
-        let (id, max_thawed, config) = (freeze.freeze, self.group.max_thawed_id, self.config().get());
+        let id = freeze.freeze;
+        let max_thawed = self.group.max_thawed_id;
+        let config = self.config().get();
         let (code, message) = if id == 0 || freeze.lease_ms == 0 {
             (Code::Invalid, "the freeze id and lease_ms must be greater than 0".to_owned())
         } else if freeze.lease_ms > FREEZE_LEASE_MS_MAX {
@@ -204,7 +206,8 @@ impl ShardKv {
                 format!("freeze {id} is for config {}, but the group is at config {config}", freeze.config),
             )
         } else if freeze.config > config || self.settled().get() != config {
-            let (moving, pending_gcs) = (self.moving.len(), self.pending_source_gcs.len());
+            let moving = self.moving.len();
+            let pending_gcs = self.pending_source_gcs.len();
             let expected = freeze.config;
             let message = format!(
                 "cannot freeze until config {expected} is settled: the group is at config {config} with \
@@ -238,8 +241,8 @@ impl ShardKv {
             return Reply::refused(Code::Invalid, "the id of the freeze to thaw must be greater than 0");
         }
         let is_held = self.freezes.contains_key(&thaw.freeze);
-        let (max_thawed_id, thaw_count) =
-            (self.group.max_thawed_id.max(thaw.freeze), self.group.thaw_count + u64::from(is_held));
+        let max_thawed_id = self.group.max_thawed_id.max(thaw.freeze);
+        let thaw_count = self.group.thaw_count + u64::from(is_held);
         if (max_thawed_id, thaw_count) != (self.group.max_thawed_id, self.group.thaw_count) {
             self.store_group(rows, GroupRow { max_thawed_id, thaw_count, ..self.group });
         }

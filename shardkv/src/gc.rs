@@ -14,7 +14,8 @@ impl ShardKv {
     // Seeks from one shard prefix to the next, so the cost does not depend on the number of rows.
     pub(crate) fn garbage_ranges(&self, rows: &dyn Reader) -> Result<Vec<(Bytes, Bytes)>, EngineError> {
         let mut ranges = Vec::new();
-        let (mut start, end) = (RowKey::SHARD_ROWS.to_vec(), prefix_end(&RowKey::SHARD_ROWS));
+        let mut start = RowKey::SHARD_ROWS.to_vec();
+        let end = prefix_end(&RowKey::SHARD_ROWS);
         while let Some(row) = rows.scan(&start, &end).next() {
             let key = row?.0;
             let Some(prefix) = RowKey::prefix_of(&key) else {

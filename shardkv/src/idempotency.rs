@@ -194,7 +194,9 @@ impl ShardWriteBatch<'_, '_> {
             self.rows.delete(key);
             return Ok(());
         };
-        let (at_ms, stored, state) = (new.issued_at_ms, new.encode(), &mut self.state);
+        let at_ms = new.issued_at_ms;
+        let stored = new.encode();
+        let state = &mut self.state;
         if state.idempotency_bytes == 0 || at_ms < state.next_idempotency_expiry_ms {
             state.next_idempotency_expiry_ms = at_ms;
         }
@@ -207,14 +209,16 @@ impl ShardWriteBatch<'_, '_> {
     /// Removes up to [`EVICT_BATCH_ROWS`] expired records: once per log entry, and whenever a write that
     /// `has_key` finds no capacity.
     pub(crate) fn evict_idempotency_records(&mut self, has_key: bool) -> Result<(), EngineError> {
-        let (next_ms, time_ms) = (self.state.next_idempotency_expiry_ms, self.state.time_ms);
+        let next_ms = self.state.next_idempotency_expiry_ms;
+        let time_ms = self.state.time_ms;
         if self.state.idempotency_bytes == 0 || next_ms > time_ms {
             return Ok(());
         }
         if !(has_key && self.is_full() || time_ms - next_ms >= EVICT_DELAY_MS && self.rows.claim_cleanup()) {
             return Ok(());
         }
-        let (prefix, space) = (self.prefix(), KeySpace::IdempotencyExpiry);
+        let prefix = self.prefix();
+        let space = KeySpace::IdempotencyExpiry;
         let start = prefix.key(space, &[&next_ms.to_be_bytes()]);
         let rows = self.rows.scan(&start, &prefix.key_space_end(space)).take(EVICT_BATCH_ROWS + 1);
         let oldest = rows.map(|row| Ok(RowKey::decode(&row?.0))).collect::<Result<Vec<_>, EngineError>>()?;

@@ -44,7 +44,8 @@ impl ShardKv {
         rows: &mut IndexedWriteBatch<'_>,
         chunk: Chunk,
     ) -> Result<Reply, EngineError> {
-        let (shard, config) = (ShardId(chunk.shard), ConfigNum(chunk.config));
+        let shard = ShardId(chunk.shard);
+        let config = ConfigNum(chunk.config);
         let Some(pulling) = self.pulling_at(shard, config, chunk.cursor.as_ref()) else {
             return Ok(ok_reply());
         };
@@ -113,7 +114,8 @@ impl ShardKv {
         }
         let Some(Phase::Pulling(pulling)) = &state.phase else { return None };
         let start = TransferCursor::default();
-        let (current, requested) = (pulling.cursor.as_ref().unwrap_or(&start), cursor.unwrap_or(&start));
+        let current = pulling.cursor.as_ref().unwrap_or(&start);
+        let requested = cursor.unwrap_or(&start);
         let is_match = current == requested || mutants::is_injected(Mutant::InstallTwice);
         (state.acquired_config == config.get() && is_match).then(|| pulling.clone())
     }
@@ -154,7 +156,8 @@ fn start_serving(state: &mut crate::state::ShardState, last: FinalShardState) {
     let clock = last.clock.unwrap_or_default();
     if clock.resets != state.clock.resets {
         // This group's values are from an earlier stay of the shard, and a clock reset has superseded them.
-        (state.time_ms, state.floor_ms) = (0, 0);
+        state.time_ms = 0;
+        state.floor_ms = 0;
     }
     state.clock = clock;
     state.time_ms = state.time_ms.max(last.time_ms);
@@ -174,7 +177,8 @@ fn validate_chunk(chunk: &Chunk, shards: u32) -> Result<Vec<CheckedRow>, &'stati
             Ok(RowKind::Data) => check_data_row(row, chunk.shard, shards, &mut new_keys_from)?,
             Ok(RowKind::Session) => {
                 new_keys_from = None;
-                let (key, value) = (&row.key, row.value.as_ref());
+                let key = &row.key;
+                let value = row.value.as_ref();
                 let session = decode_session(key, value).map(|(id, row)| CheckedRow::Session(id, row));
                 let record = || decode_record(key, value).map(|(id, row)| CheckedRow::Idempotency(id, row));
                 session.or_else(record).ok_or("cannot decode a session row")?

@@ -68,7 +68,8 @@ impl ShardKv {
     /// Marks a sealed shard absent, once the target has all of it. The rows become garbage, which each
     /// replica deletes in the background.
     pub(crate) fn delete_shards(&mut self, rows: &mut IndexedWriteBatch<'_>, request: MoveId) -> Reply {
-        let (shard, config) = (ShardId(request.shard), ConfigNum(request.config));
+        let shard = ShardId(request.shard);
+        let config = ConfigNum(request.config);
         match self.source_position(shard, config) {
             SourcePosition::NotStarted => not_ready(request.shard, request.config),
             // This must succeed: if the first reply was lost, the target would otherwise retry forever.
@@ -95,13 +96,15 @@ impl ShardKv {
     /// That implies a rollback: the source completes a move only on the target's request, after the final
     /// chunk.
     pub(crate) fn abandon_move(&mut self, rows: &mut IndexedWriteBatch<'_>, request: MoveId) -> Reply {
-        let (shard, config) = (ShardId(request.shard), ConfigNum(request.config));
+        let shard = ShardId(request.shard);
+        let config = ConfigNum(request.config);
         let Some(state) = self.shards.get(shard) else { return ok_reply() };
         let Some(Phase::Pulling(pulling)) = &state.phase else { return ok_reply() };
         if state.acquired_config != config.get() {
             return ok_reply();
         }
-        let (mut state, from) = (state.clone(), pulling.from);
+        let mut state = state.clone();
+        let from = pulling.from;
         state.mark_deleted(from);
         self.store_shard(rows, shard, state);
         let gc_epoch = self.group.gc_epoch.saturating_add(1);
@@ -112,7 +115,8 @@ impl ShardKv {
 
     /// Records that the source group has deleted the shard.
     pub(crate) fn ack_source_gc(&mut self, rows: &mut IndexedWriteBatch<'_>, request: MoveId) -> Reply {
-        let (config, shard) = (ConfigNum(request.config), ShardId(request.shard));
+        let config = ConfigNum(request.config);
+        let shard = ShardId(request.shard);
         if self.pending_source_gcs.contains_key(&(config, shard)) {
             rows.delete(RowKey::PendingSourceGc { config, shard }.encode());
             Arc::make_mut(&mut self.pending_source_gcs).remove(&(config, shard));

@@ -24,7 +24,8 @@ impl ShardKv {
     /// Adopts `config` if it is the next one. No config may be skipped: other groups would wait forever for
     /// this group's part in the moves of that config.
     pub(crate) fn reconfigure(&mut self, rows: &mut IndexedWriteBatch<'_>, config: ShardConfig) -> Reply {
-        let (num, next) = (config.number(), self.next_config());
+        let num = config.number();
+        let next = self.next_config();
         if num < next {
             return ok_reply();
         }
@@ -52,7 +53,9 @@ impl ShardKv {
 
     // Refuses configs that a correct controller never produces. Adopting one would leave shards unreachable.
     fn config_refusal(&self, config: &ShardConfig) -> Option<Reply> {
-        let (num, found, expected) = (config.num, config.shards.len(), self.options.shards);
+        let num = config.num;
+        let found = config.shards.len();
+        let expected = self.options.shards;
         if found != expected as usize {
             let message = format!("config {num} has {found} shards, but this cluster has {expected}");
             return Some(Reply::refused(Code::Invalid, message));
@@ -97,7 +100,8 @@ impl ShardKv {
             if processed >= self.config() || self.state(shard).move_config().is_some() {
                 return;
             }
-            let (before, after) = (self.owner(processed, shard), self.owner(processed.next(), shard));
+            let before = self.owner(processed, shard);
+            let after = self.owner(processed.next(), shard);
             processed = processed.next();
             self.apply_owner_change(rows, shard, processed, before, after);
         }
@@ -111,7 +115,8 @@ impl ShardKv {
         if moving.sealed {
             return None;
         }
-        let (to, move_config) = (GroupId(moving.to), ConfigNum(moving.config));
+        let to = GroupId(moving.to);
+        let move_config = ConfigNum(moving.config);
         let mut later = self.configs.range(move_config.next()..);
         let (num, config) = later.find(|(_, config)| config.owner(shard) != to)?;
         (config.owner(shard) == self.options.gid).then_some(*num)

@@ -216,7 +216,8 @@ fn keep_copy(state: &mut ShardState, shard: ShardId, config: ConfigNum, reset: &
     if reset.refill.binary_search(&shard.get()).is_ok() {
         state.start_pulling(config, GroupId::UNASSIGNED);
         // The expiry times in a backup are in Unix time.
-        (state.time_ms, state.clock.offset_ms) = (state.unix_time_ms(), 0);
+        state.time_ms = state.unix_time_ms();
+        state.clock.offset_ms = 0;
     } else if state.phase.is_none() || state.is_refilling() {
         state.start_empty(config);
     } else {
@@ -224,7 +225,8 @@ fn keep_copy(state: &mut ShardState, shard: ShardId, config: ConfigNum, reset: &
         state.roll_back_move();
         state.phase = Some(Phase::Serving(Serving {}));
     }
-    (state.moved_to, state.restored_time_ms) = (0, 0);
+    state.moved_to = 0;
+    state.restored_time_ms = 0;
     if reset.damaged.binary_search(&shard.get()).is_ok() {
         // Lost writes used versions and write ids that this copy does not know. No version may be issued
         // again, or a stale compare-and-set would succeed, and a retry of a lost write must not look new.

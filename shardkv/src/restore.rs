@@ -254,8 +254,8 @@ impl ShardKv {
         if !self.is_restoring() || self.group.open_restore_id != restore {
             return Reply::refused(Code::OutDated, "this restore is not open in this group");
         }
-        let (start, end) =
-            (RowKey::RESTORE_PROGRESS, flotilla_types::engine::prefix_end(&RowKey::RESTORE_PROGRESS));
+        let start = RowKey::RESTORE_PROGRESS;
+        let end = flotilla_types::engine::prefix_end(&RowKey::RESTORE_PROGRESS);
         // Later commands of this apply batch may still see the rows of a deleted range. That is safe here: a
         // group publishes at most one restore, so the progress rows are never read again.
         rows.discard_and_delete_range(start.to_vec(), end);

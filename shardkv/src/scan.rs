@@ -51,7 +51,8 @@ impl ShardKv {
             return Ok(QueryResult::Reply(refusal));
         }
         let first = query.shards[0];
-        let (config, version) = (self.served_reply(first, Reply::ok()).config, self.state(first).counter);
+        let config = self.served_reply(first, Reply::ok()).config;
+        let version = self.state(first).counter;
         let mut page = ScanPage { config, version, ..ScanPage::default() };
         let rows_max = if query.rows_max == 0 { SCAN_ROWS_MAX } else { query.rows_max.min(SCAN_ROWS_MAX) };
         let mut merge = Merge::new(rows, query, rows_max);
@@ -74,7 +75,10 @@ impl ShardKv {
         }
         let locked_key = lock.map(|(key, ..)| key);
 
-        let (mut bytes, mut taken_bytes, mut skipped, mut needs_tick) = (0, 0, 0, BTreeSet::new());
+        let mut bytes = 0;
+        let mut taken_bytes = 0;
+        let mut skipped = 0;
+        let mut needs_tick = BTreeSet::new();
         while let Some(found) = merge.pop_before(locked_key)? {
             let MergedShard { prefix, config, .. } = merge.shards[found.shard_index];
             let state = self.state(prefix.shard);
@@ -134,7 +138,8 @@ impl ShardKv {
             Ok(time_ms) => time_ms,
             Err(conflict) => return Ok(QueryResult::Locked(conflict)),
         };
-        let (state, key) = (self.state(shard), &query.start);
+        let state = self.state(shard);
+        let key = &query.start;
         let stored = read_data(rows, &state.prefix(shard).key(KeySpace::Data, &[key]))?;
         if let Some(mut row) = stored.filter(|row| !row.is_expired(time_ms)) {
             if query.keys_only {

@@ -110,7 +110,8 @@ impl ShardWriteBatch<'_, '_> {
     // clients with correct clocks. The check is skipped while the shard has no time, that is, until a leader
     // trusts its clock.
     fn refuse_if_future(&self, id: WriteId) -> Option<Reply> {
-        let (time, skew) = (self.state.id_time_ms(), self.limits.future_skew_max_ms);
+        let time = self.state.id_time_ms();
+        let skew = self.limits.future_skew_max_ms;
         if time == 0 || id.issued_at_ms <= time.saturating_add(skew) {
             return None;
         }

@@ -45,7 +45,8 @@ impl ShardKv {
     }
 
     fn split_chunk(&self, chunk: &Chunk, bytes_min: usize) -> Option<(Kind, Vec<KvPair>)> {
-        let (shard, config) = (ShardId(chunk.shard), ConfigNum(chunk.config));
+        let shard = ShardId(chunk.shard);
+        let config = ConfigNum(chunk.config);
         let is_base = chunk.next.as_ref().is_some_and(|next| next.phase() == TransferPhase::Rows);
         if chunk.last.is_some() || !chunk.events.is_empty() || !is_base || total_size(&chunk.rows) < bytes_min
         {

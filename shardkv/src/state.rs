@@ -249,7 +249,8 @@ impl ShardState {
 
     /// Serving -> BePulling.
     pub(crate) fn start_be_pulling(&mut self, config: ConfigNum, to: GroupId) {
-        let (last_change, base_change) = (self.last_change, self.last_change);
+        let last_change = self.last_change;
+        let base_change = self.last_change;
         let moving =
             BePulling { config: config.get(), to: to.get(), sealed: false, last_change, base_change };
         self.phase = Some(Phase::BePulling(moving));
@@ -281,7 +282,9 @@ impl ShardState {
     /// seen.
     pub(crate) fn reset(&mut self, config: ConfigNum) {
         self.start_empty(config);
-        (self.counter, self.removed, self.restored_time_ms) = (0, 0, 0);
+        self.counter = 0;
+        self.removed = 0;
+        self.restored_time_ms = 0;
     }
 
     /// Returns whether the shard has data rows. If not, reads must skip the engine: after a crash it may hold
@@ -300,8 +303,14 @@ impl ShardState {
 
     fn reset_counts(&mut self) {
         self.feed = None;
-        (self.keys, self.bytes, self.sessions, self.txn_rows) = (0, 0, 0, 0);
-        (self.oldest_bucket, self.next_expiry_ms, self.last_change) = (0, 0, 0);
-        (self.idempotency_bytes, self.next_idempotency_expiry_ms) = (0, 0);
+        self.keys = 0;
+        self.bytes = 0;
+        self.sessions = 0;
+        self.txn_rows = 0;
+        self.oldest_bucket = 0;
+        self.next_expiry_ms = 0;
+        self.last_change = 0;
+        self.idempotency_bytes = 0;
+        self.next_idempotency_expiry_ms = 0;
     }
 }

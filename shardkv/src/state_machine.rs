@@ -94,7 +94,8 @@ impl ShardKv {
         rows: &'w mut IndexedWriteBatch<'t>,
         shard: ShardId,
     ) -> ShardWriteBatch<'w, 't> {
-        let (state, limits) = (self.state(shard).clone(), self.options.limits);
+        let state = self.state(shard).clone();
+        let limits = self.options.limits;
         ShardWriteBatch { rows, shard, state, has_timestamp: false, limits }
     }
 

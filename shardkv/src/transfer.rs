@@ -159,7 +159,8 @@ impl<'r> ChunkBuilder<'r> {
             if next.phase() != phase {
                 continue;
             }
-            let (before, resume_key) = (self.bytes, self.add_base_rows(key_space, kind, &next.key)?);
+            let before = self.bytes;
+            let resume_key = self.add_base_rows(key_space, kind, &next.key)?;
             next.counter = next.counter.saturating_add((self.bytes - before) as u64);
             if let Some(key) = resume_key {
                 next.key = key;
@@ -171,7 +172,8 @@ impl<'r> ChunkBuilder<'r> {
                 self.bytes_max = self.bytes_max.min(MIXED_CHUNK_BYTES);
                 TransferCursor { phase: TransferPhase::Sessions.into(), counter: next.counter, ..start }
             } else {
-                let (phase, counter) = (TransferPhase::Delta.into(), self.moving.base_change);
+                let phase = TransferPhase::Delta.into();
+                let counter = self.moving.base_change;
                 TransferCursor { phase, counter, rounds: 1, ..start }
             };
         }
@@ -246,13 +248,16 @@ impl<'r> ChunkBuilder<'r> {
         if !is_round_over(next) {
             return;
         }
-        let (sent, before) = (next.round_bytes, next.previous_round_bytes);
+        let sent = next.round_bytes;
+        let before = next.previous_round_bytes;
         let is_small = sent <= self.seal_threshold_bytes && !self.is_far_behind(next);
         let fits_cutover = is_small && self.bytes_max as u64 > self.seal_threshold_bytes;
         let is_stalled = before > 0 && !fits_cutover && sent >= before - before / 4;
         next.rounds = next.rounds.saturating_add(u32::from(is_stalled));
-        (next.round_until, next.round_until_event) = (self.moving.last_change, self.state.counter);
-        (next.round_bytes, next.previous_round_bytes) = (0, sent);
+        next.round_until = self.moving.last_change;
+        next.round_until_event = self.state.counter;
+        next.round_bytes = 0;
+        next.previous_round_bytes = sent;
     }
 
     // Adds the current values of the rows that changed after the cursor, and moves the cursor exactly past
@@ -283,7 +288,8 @@ impl<'r> ChunkBuilder<'r> {
         let positions = next.event..until.min(self.state.counter);
         for event in read_events(self.rows, self.prefix, positions, use_point_reads) {
             let mut event = event?;
-            let (version, bytes) = (event.version, event.size());
+            let version = event.version;
+            let bytes = event.size();
             if !self.has_space(bytes) {
                 let average = self.state.feed_bytes() / (self.state.counter - self.state.compacted());
                 return Ok(average.saturating_mul(self.state.counter - version).saturating_add(bytes as u64));
@@ -303,7 +309,8 @@ impl<'r> ChunkBuilder<'r> {
 
     // Returns the change-log entries after the cursor, in order.
     fn changes_after(&self, cursor: &TransferCursor) -> KvPairs<'r> {
-        let (rows, prefix) = (self.rows, self.prefix);
+        let rows = self.rows;
+        let prefix = self.prefix;
         let key_after =
             move |number: u64| RowKey::Change { prefix, number: number.saturating_add(1) }.encode();
         if !can_use_point_reads(&self.moving, cursor) {
@@ -322,14 +329,16 @@ impl<'r> ChunkBuilder<'r> {
         change: &ChangeRow,
         more: KvPairs<'_>,
     ) -> Result<u64, EngineError> {
-        let (mut seen, mut bytes) = (first, u64::from(change.bytes).max(1));
+        let mut seen = first;
+        let mut bytes = u64::from(change.bytes).max(1);
         for row in more {
             if bytes > self.seal_threshold_bytes {
                 let all = u128::from(bytes) * u128::from(self.moving.last_change.saturating_sub(first) + 1);
                 return Ok(u64::try_from(all / u128::from(seen - first + 1)).unwrap_or(u64::MAX).max(bytes));
             }
             let (number, change) = decode_change(row?)?;
-            (seen, bytes) = (number, bytes.saturating_add(u64::from(change.bytes)));
+            seen = number;
+            bytes = bytes.saturating_add(u64::from(change.bytes));
         }
         Ok(bytes)
     }

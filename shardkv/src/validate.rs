@@ -246,7 +246,8 @@ mod tests {
     #[test]
     fn oversized_compare_and_set_is_refused() {
         let cas = |old: usize, new: usize| {
-            let (expected, new) = (Some(Expected::Value(vec![0; old].into())), Some(vec![0; new].into()));
+            let expected = Some(Expected::Value(vec![0; old].into()));
+            let new = Some(vec![0; new].into());
             check_op(&Kind::CompareAndSet(CompareAndSet { key: "k".into(), expected, new, ttl_ms: 0 }))
         };
         assert!(cas(VALUE_BYTES_MAX, 1024).is_ok());

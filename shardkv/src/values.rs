@@ -63,7 +63,8 @@ impl DataRow {
         if input.byte()? != FORMAT {
             return None;
         }
-        let (version, expires_at_ms) = (input.u64()?, input.u64()?);
+        let version = input.u64()?;
+        let expires_at_ms = input.u64()?;
         Some((version, expires_at_ms, (bytes.len() - Self::HEADER_BYTES) as u64))
     }
 
@@ -135,7 +136,8 @@ pub struct OpResult {
 impl OpResult {
     fn from_reply(reply: &Reply) -> Self {
         let Reply { version, ttl_ms, created, expires_at_ms, length, .. } = *reply;
-        let (code, value) = (reply.code(), reply.value.clone());
+        let code = reply.code();
+        let value = reply.value.clone();
         Self { code, version, value, ttl_ms, created, expires_at_ms, length }
     }
 
@@ -166,14 +168,16 @@ impl OpResult {
     }
 
     fn decode(input: &mut Decoder<'_>, has_value: bool, has_ttl: bool) -> Option<Self> {
-        let (byte, version) = (input.byte()?, input.u64()?);
+        let byte = input.byte()?;
+        let version = input.u64()?;
         let code = code_from_byte(byte & !(CREATED_BIT | EXPIRY_BIT | LENGTH_BIT))?;
         let len = if has_value { input.u32()? } else { NO_VALUE_LEN };
         let value = if len == NO_VALUE_LEN { None } else { Some(input.slice(len as usize)?) };
         let ttl_ms = if has_ttl { input.u64()? } else { 0 };
         let mut optional =
             |bit: u8| if byte & bit == 0 { Some(0) } else { input.u64().filter(|number| *number != 0) };
-        let (expires_at_ms, length) = (optional(EXPIRY_BIT)?, optional(LENGTH_BIT)?);
+        let expires_at_ms = optional(EXPIRY_BIT)?;
+        let length = optional(LENGTH_BIT)?;
         Some(Self { code, version, value, ttl_ms, created: byte & CREATED_BIT != 0, expires_at_ms, length })
     }
 }
@@ -220,7 +224,8 @@ impl SessionRow {
             FORMAT_FINGERPRINTED | FORMAT_FULL => Some(input.u32()?),
             _ => return None,
         };
-        let (seq, issued_at_ms) = (input.u64()?, input.u64()?);
+        let seq = input.u64()?;
+        let issued_at_ms = input.u64()?;
         let is_full = format == FORMAT_FULL;
         let result = OpResult::decode(&mut input, is_full, is_full)?;
         let len = input.u16()?;

@@ -79,7 +79,8 @@ impl ShardKv {
         if write.op.is_read_only() {
             return Ok(None);
         }
-        let (state, id) = (self.state(write.shard), write.id);
+        let state = self.state(write.shard);
+        let id = write.id;
         let stored = read_session(rows, state.prefix(write.shard), id.into())?;
         let row = stored.filter(|row| row.issued_at_ms > state.floor_ms && row.seq == id.seq);
         Ok(row.map(|row| self.served_reply(write.shard, row.answer(id, fingerprint(&write.op)))))

@@ -173,7 +173,9 @@ impl ShardWriteBatch<'_, '_> {
         before: Option<&SessionRow>,
         new_row: Option<&SessionRow>,
     ) {
-        let (prefix, client, number) = (self.prefix(), lane.client, lane.lane);
+        let prefix = self.prefix();
+        let client = lane.client;
+        let number = lane.lane;
         let key = RowKey::Session { prefix, client, lane: number }.encode();
         match new_row {
             Some(row) => self.rows.put(key, row.encode()),

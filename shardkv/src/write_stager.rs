@@ -116,7 +116,8 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
 
     /// Returns whether all comparisons of `txn` hold. It must be called before any operation runs.
     pub(crate) fn all_hold(&mut self, txn: &Txn) -> Result<bool, EngineError> {
-        let (time_ms, removed) = (self.batch.state.time_ms, self.batch.state.removed);
+        let time_ms = self.batch.state.time_ms;
+        let removed = self.batch.state.removed;
         for compare in &txn.compares {
             let stored = self.stored_row(&compare.key)?;
             let holds = match (&compare.condition, stored.filter(|row| !row.is_expired(time_ms))) {
@@ -156,7 +157,8 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
     }
 
     fn get(&mut self, key: &Bytes) -> Result<Reply, EngineError> {
-        let (time_ms, offset_ms) = (self.batch.state.time_ms, self.batch.state.clock.offset_ms);
+        let time_ms = self.batch.state.time_ms;
+        let offset_ms = self.batch.state.clock.offset_ms;
         Ok(match self.live_row(key)? {
             None => self.no_key(),
             Some(row) => row.read_at(time_ms, offset_ms),
@@ -209,7 +211,8 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
             return Ok(Reply::refused(Code::NotAnInteger, message));
         };
         let Some(new) = old.checked_add(*delta) else {
-            let (min, max) = (i64::MIN, i64::MAX);
+            let min = i64::MIN;
+            let max = i64::MAX;
             let message = format!("adding {delta} would leave the range {min} to {max}; reset the key");
             return Ok(Reply::refused(Code::Overflow, message));
         };
@@ -354,7 +357,8 @@ impl StagedWrite {
         batch: &mut ShardWriteBatch<'_, '_>,
         has_events: bool,
     ) -> Result<(), EngineError> {
-        let (previous, mut events) = (std::mem::replace(&mut batch.state.counter, self.counter), Vec::new());
+        let previous = std::mem::replace(&mut batch.state.counter, self.counter);
+        let mut events = Vec::new();
         for (key, staged) in self.keys.into_sorted().filter(|(_, staged)| staged.exists.is_some()) {
             if has_events && batch.is_watched() {
                 events.extend(staged.events(&key, batch.state.clock.offset_ms));

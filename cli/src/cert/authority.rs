@@ -79,7 +79,8 @@ impl CertsDir {
 
     /// Adds a new current CA to the bundle. The previous key is kept under another name.
     pub fn rotate_ca(&self, lifetime: Duration) -> Result<Vec<PathBuf>> {
-        let (previous, bundle) = (self.current_ca()?, read(&self.ca_cert())?);
+        let previous = self.current_ca()?;
+        let bundle = read(&self.ca_cert())?;
         let (cert, key) = new_ca(lifetime)?;
         let kept = self.ca_key.with_added_extension(&previous.serial);
         // After an interruption at any point, the key belongs to a CA in the bundle.
@@ -139,7 +140,8 @@ impl CertsDir {
     }
 
     fn current_ca(&self) -> Result<CurrentCa> {
-        let (bundle_path, key_path) = (self.ca_cert(), self.ca_key.display());
+        let bundle_path = self.ca_cert();
+        let key_path = self.ca_key.display();
         let bundle = read(&bundle_path).context("there is no usable CA; see `flotilla cert create-ca`")?;
         let key = read(&self.ca_key).context("signing needs the CA's key; pass it as --ca-key")?;
         let key = KeyPair::from_pem(&key).map_err(|_| {
@@ -150,7 +152,8 @@ impl CertsDir {
             let Ok((_, parsed)) = parse_x509_pem(pem.as_bytes()) else { continue };
             let Ok(ca) = parsed.parse_x509() else { continue };
             if *ca.public_key().subject_public_key.data == *key.public_key_raw() {
-                let (name, serial) = (ca.subject().to_string(), ca.tbs_certificate.serial.to_str_radix(16));
+                let name = ca.subject().to_string();
+                let serial = ca.tbs_certificate.serial.to_str_radix(16);
                 return Ok(CurrentCa {
                     pem,
                     name,
@@ -182,7 +185,8 @@ fn params(common_name: &str, hosts: &[String], lifetime: Duration) -> Result<Cer
     let serial = (rand::random::<u128>() >> 2) | (1 << 126);
     params.serial_number = Some(SerialNumber::from_slice(&serial.to_be_bytes()));
     let now = OffsetDateTime::now_utc();
-    (params.not_before, params.not_after) = (now - BACKDATING, now + lifetime);
+    params.not_before = now - BACKDATING;
+    params.not_after = now + lifetime;
     Ok(params)
 }
 

@@ -79,7 +79,8 @@ async fn check_group(
     view: &ClusterView,
     group: &GroupRecord,
 ) -> Result<(Comparison, Vec<ReplicaDigests>)> {
-    let (registry, started) = (&view.registry, Instant::now());
+    let registry = &view.registry;
+    let started = Instant::now();
     let bytes = |node: u64| {
         view.replicas(group.gid)
             .find(|(replica_node, _)| *replica_node == node)

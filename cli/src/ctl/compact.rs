@@ -12,7 +12,8 @@ use crate::{GlobalArgs, exit, output};
 /// Compacts the replicas of `gid`, or all, on `node` or on every node, and prints the nodes' sizes.
 pub async fn run(global: &GlobalArgs, gid: Option<GroupId>, node: Option<NodeId>) -> Result<()> {
     let view = probe::cluster_view(global).await?;
-    let (gid, node) = (gid.map(GroupId::get), node.map(NodeId::get));
+    let gid = gid.map(GroupId::get);
+    let node = node.map(NodeId::get);
     let hosts = |node, gid| view.registry.group(gid).is_some_and(|group| group.has_replica_on(node));
     let is_selected = |probed: &&ProbedNode| {
         node.is_none_or(|node| probed.node == node) && gid.is_none_or(|gid| hosts(probed.node, gid))
@@ -29,8 +30,10 @@ pub async fn run(global: &GlobalArgs, gid: Option<GroupId>, node: Option<NodeId>
             }
         }));
     }
-    let (prober, progress) = (probe::prober(global), Progress::count(Some(selected.len() as u64)));
-    let (mut sizes, mut errors) = (Vec::new(), Vec::new());
+    let prober = probe::prober(global);
+    let progress = Progress::count(Some(selected.len() as u64));
+    let mut sizes = Vec::new();
+    let mut errors = Vec::new();
     for ProbedNode { node, address, status } in selected {
         progress.set_label(format!("node {node}"));
         let result = match status {

@@ -35,7 +35,8 @@ pub struct JoinArgs {
 /// Runs `flotilla ctl join`.
 pub async fn run(global: &GlobalArgs, client: &Client, args: JoinArgs) -> Result<()> {
     let JoinArgs { groups, count, nodes, wait } = args;
-    let (admin, count) = (client.admin(), count.unwrap_or(1));
+    let admin = client.admin();
+    let count = count.unwrap_or(1);
     if !groups.is_empty() {
         let config = admin.join(groups).await?.config;
         return settle::report_committed(global, config, &[], &wait).await;

@@ -44,7 +44,8 @@ pub async fn run(global: &GlobalArgs, args: &LogLevelArgs) -> Result<()> {
              with flotilla_, as in flotilla_node"
         ));
     }
-    let (view, environment) = (probe::cluster_view(global).await?, global.environment());
+    let view = probe::cluster_view(global).await?;
+    let environment = global.environment();
     let selected = view.nodes.iter().filter(|it| args.node.is_none_or(|node| it.node == node.get()));
     let cluster = view.cluster.parse().ok();
     let calls = selected.map(async |node| {
@@ -58,7 +59,8 @@ pub async fn run(global: &GlobalArgs, args: &LogLevelArgs) -> Result<()> {
     if let Some(node) = args.node.filter(|_| results.is_empty()) {
         return Err(exit::failure(format!("node {node} does not exist: see `flotilla status`")));
     }
-    let (mut filters, mut errors) = (Vec::new(), Vec::new());
+    let mut filters = Vec::new();
+    let mut errors = Vec::new();
     for (node, result) in &results {
         match result {
             Ok(response) => filters.push((node.node, &response.filter)),

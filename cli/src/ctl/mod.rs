@@ -238,7 +238,8 @@ async fn nodes(global: &GlobalArgs, client: &Client) -> Result<()> {
     let registry = client.admin().registry().await?;
     let scheduler = client.admin().scheduler_status().await?;
     if global.json {
-        let (nodes, auto_join) = (show::nodes_json(&registry, &scheduler), show::auto_join(&scheduler));
+        let nodes = show::nodes_json(&registry, &scheduler);
+        let auto_join = show::auto_join(&scheduler);
         output::json(&json!({ "nodes": nodes, "blockers": scheduler.blockers, "auto_join": auto_join }))
     } else {
         output::raw(&[show::nodes_text(&registry, &scheduler).as_bytes()])

@@ -43,11 +43,13 @@ pub async fn run(global: &GlobalArgs, client: &Client, args: RebalanceArgs) -> R
     if !global.json {
         output::raw(&[format_plan(&plan)?.as_bytes()])?;
     }
-    let (mut base, mut moved) = (plan.config, 0);
+    let mut base = plan.config;
+    let mut moved = 0;
     for batch in plan.moves.chunks(usize::try_from(args.batch_size)?) {
         let moves = batch.iter().map(|planned| Move { shard: planned.shard, gid: planned.to }).collect();
         let committed = client.admin().move_many(base, moves).await.map_err(|error| {
-            let (remaining, total) = (plan.moves.len() - moved, plan.moves.len());
+            let remaining = plan.moves.len() - moved;
+            let total = plan.moves.len();
             exit::failure(format!("stopped with {remaining} of {total} moves left: {error}"))
         })?;
         base = committed.config;
@@ -79,7 +81,8 @@ fn spreads(plan: &PlanRebalanceResponse) -> Result<(LoadSpread, LoadSpread)> {
 fn plan_json(plan: &PlanRebalanceResponse, moved: usize) -> Result<Value> {
     let (before, after) = spreads(plan)?;
     let spread = |spread: LoadSpread| {
-        let (heaviest, lightest) = (spread.heaviest as f64 / 1000.0, spread.lightest as f64 / 1000.0);
+        let heaviest = spread.heaviest as f64 / 1000.0;
+        let lightest = spread.lightest as f64 / 1000.0;
         json!({ "heaviest": heaviest, "lightest": lightest })
     };
     let move_json = |planned: &PlannedMove| {

@@ -35,7 +35,8 @@ pub async fn run(global: &GlobalArgs, client: &Client) -> Result<()> {
         let entries = |resets: &[&ClockReset]| resets.iter().map(|reset| entry(reset)).collect::<Vec<_>>();
         output::json(&json!({ "reset": entries(&done), "failed": entries(&failed) }))?;
     } else if let Some(most) = done.iter().map(|reset| ahead(reset)).max() {
-        let (subject, most) = (subject(&done), duration::format(most));
+        let subject = subject(&done);
+        let most = duration::format(most);
         output::raw(&[format!("reset the time of {subject}, which was up to {most} ahead\n").as_bytes()])?;
         if done.iter().any(|reset| reset.shard.is_some()) {
             output::raw(&[b"keys that got their TTL before the excursion will expire early by that much\n"])?;

@@ -52,14 +52,16 @@ pub fn parse(text: &str) -> Result<SettingChange, String> {
     if value == UNSET {
         return Ok(SettingChange { name: setting.name, value: UNSET.to_owned() });
     }
-    let (unit, (min, max)) = (Unit::of(name), setting.range);
+    let unit = Unit::of(name);
+    let (min, max) = setting.range;
     let number = unit.parse(value).map_err(|error| format!("{name}: {error}"))?;
     if !(min..=max).contains(&number) {
         let example = match setting.fallback {
             Fallback::BuiltIn(value) => value,
             _ => setting.value(&NodeSettings::default().cluster_fallbacks()).unwrap_or(min),
         };
-        let (range, example) = (unit.format_range(min, max), unit.format(example));
+        let range = unit.format_range(min, max);
+        let example = unit.format(example);
         return Err(format!("{name} must be {range}, for example {name}={example}"));
     }
     // The controller runs the same check, which includes rules other than the range.

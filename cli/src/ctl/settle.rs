@@ -76,7 +76,8 @@ pub async fn wait_until_settled(
     timeout: Option<Duration>,
 ) -> Result<()> {
     let progress = Progress::bytes_with_changing_total();
-    let (started, mut copied) = (Instant::now(), CopyProgress::default());
+    let started = Instant::now();
+    let mut copied = CopyProgress::default();
     let mut poller = probe::Poller::new(global, POLL_INTERVAL);
     loop {
         let waiting = match poller.next_view().await {

@@ -70,7 +70,9 @@ pub fn groups_json(registry: &Registry) -> Vec<Value> {
 
 fn group_json(group: &GroupRecord) -> Value {
     let replica = |replica: &flotilla_proto::ctrl_v1::Replica| {
-        let (node, member, disk) = (replica.node, replica.member, replica.disk);
+        let node = replica.node;
+        let member = replica.member;
+        let disk = replica.disk;
         json!({ "node": node, "member": member, "disk": disk })
     };
     json!({

@@ -95,7 +95,8 @@ impl MigrationClient {
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let deadline = Instant::now() + self.timeout;
-        let (call, endpoints) = (&call, self.endpoints().await?);
+        let call = &call;
+        let endpoints = self.endpoints().await?;
         let attempt = |address: String| async move {
             let timeout = deadline.saturating_duration_since(Instant::now()).min(ATTEMPT_TIMEOUT);
             let response = self.call_node(&address, call, timeout).await;
@@ -133,7 +134,8 @@ impl MigrationClient {
                 }
             }
             if Instant::now() + RETRY_INTERVAL >= deadline {
-                let (waited, (_, last_error)) = (duration::format(self.timeout), last_error);
+                let waited = duration::format(self.timeout);
+                let (_, last_error) = last_error;
                 return Err(exit::unreachable(format!("no response within {waited}: {last_error}")));
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
@@ -157,7 +159,8 @@ impl MigrationClient {
 /// # Errors
 /// Returns the refusal, with exit code 2 if the request was invalid and 1 otherwise.
 pub fn ensure_accepted(response: ChangeResponse) -> Result<ChangeResponse> {
-    let (code, mut message) = (response.code(), response.message.clone());
+    let code = response.code();
+    let mut message = response.message.clone();
     if let Some(failure) = &response.failure {
         let retry_hint = if failure.retryable { "; a retry may succeed" } else { "" };
         message = format!("{message} ({}, in {}{retry_hint})", failure.code, failure.phase());

@@ -76,7 +76,9 @@ fn print_orphans(global: &GlobalArgs, orphans: &Orphans, deleted: bool) -> Resul
             "its parts may hold the backup's data; it becomes an orphan when the manifest is deleted";
         output::line(format!("skipped {}  {}: {reason}", upload.key, upload.upload_id))?;
     }
-    let (objects, uploads, size) = (orphans.objects.len(), orphans.uploads.len(), table::format_bytes(bytes));
+    let objects = orphans.objects.len();
+    let uploads = orphans.uploads.len();
+    let size = table::format_bytes(bytes);
     match (objects + uploads, deleted) {
         (0, _) => output::line("no orphans"),
         (_, true) => output::line(format!("deleted {objects} objects ({size}) and {uploads} uploads")),

@@ -87,7 +87,8 @@ pub async fn run_with_failover(
     request: &RunRequest,
     bar: &Progress,
 ) -> Result<RestoreProgress> {
-    let (mut deadline, mut most_files) = (None, None);
+    let mut deadline = None;
+    let mut most_files = None;
     loop {
         let mut last_error = "no endpoints given".to_owned();
         for address in endpoints {
@@ -99,7 +100,8 @@ pub async fn run_with_failover(
                     ));
                     // Only progress restarts the timeout, so nodes that keep failing cannot prolong it.
                     if most_files < Some(files) {
-                        (deadline, most_files) = (Some(Instant::now() + client.timeout()), Some(files));
+                        deadline = Some(Instant::now() + client.timeout());
+                        most_files = Some(files);
                     }
                     last_error = format!(
                         "restore on {address} was interrupted: {reason}; run the same command again to resume"
@@ -171,7 +173,8 @@ async fn attempt_on_node(
 }
 
 fn format_progress(progress: &RestoreProgress) -> String {
-    let (bytes, total) = (table::format_bytes(progress.bytes), table::format_bytes(progress.bytes_total));
+    let bytes = table::format_bytes(progress.bytes);
+    let total = table::format_bytes(progress.bytes_total);
     format!("{}  {}/{} files  {bytes}/{total}", progress.phase, progress.files, progress.files_total)
 }
 

@@ -58,17 +58,17 @@ pub fn text(job: &Job, workers: &[GetWorkerStatusResponse]) -> String {
             "  reuses the files of migration {id}, which do not include writes made after that freeze"
         ));
     }
-    let (dumped, sent) = (table::format_bytes(view.bytes_dumped), table::format_bytes(view.bytes_uploaded));
-    let (planned, files) = (table::format_bytes(view.bytes_planned), table::format_bytes(view.bytes_files));
+    let dumped = table::format_bytes(view.bytes_dumped);
+    let sent = table::format_bytes(view.bytes_uploaded);
+    let planned = table::format_bytes(view.bytes_planned);
+    let files = table::format_bytes(view.bytes_files);
     push_line(format!("  dumped {} of {} files, {dumped} of {planned}", view.files_dumped, view.files));
     push_line(format!("  uploaded {} of {} files, {sent} of {files}", view.files_done, view.files));
     for node in workers {
         let problem =
             if node.last_error.is_empty() { String::new() } else { format!("; {}", node.last_error) };
-        let (dump, send) = (
-            table::format_bytes(node.dump_bytes_per_second),
-            table::format_bytes(node.upload_bytes_per_second),
-        );
+        let dump = table::format_bytes(node.dump_bytes_per_second);
+        let send = table::format_bytes(node.upload_bytes_per_second);
         push_line(format!(
             "  node {}: dump {dump}/s, upload {send}/s, {} retries{problem}",
             node.node, node.part_retries

@@ -114,7 +114,8 @@ fn check_bounds(options: &JobOptions) -> Result<()> {
     for ((field, value, min, max), (_, default, ..)) in options.bounds().into_iter().zip(defaults().bounds())
     {
         if !(min..=max).contains(&value) {
-            let (flag, unit) = (field.replace('_', "-"), Unit::of(field));
+            let flag = field.replace('_', "-");
+            let unit = Unit::of(field);
             return Err(exit::usage_error(format!(
                 "--{flag} {} is out of range: must be {} (the default is --{flag} {})",
                 unit.format(value),

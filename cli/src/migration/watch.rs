@@ -151,7 +151,8 @@ impl ProgressPrinter {
         let (speed, eta) = self.rate_and_eta(state, done, total);
         let retries: u64 = workers.iter().map(|node| node.part_retries).sum();
         let retries = if retries > 0 { format!("  {retries} retries") } else { String::new() };
-        let (done, total) = (table::format_bytes(done), table::format_bytes(total));
+        let done = table::format_bytes(done);
+        let total = table::format_bytes(total);
         format!(
             "[{bar}] {:>3} %  {state}  {done}/{total}  {}/s  eta {eta}{retries}",
             job.progress,

@@ -142,7 +142,8 @@ pub async fn run(args: NodeArgs) -> Result<()> {
     for warning in crate::env_vars::warnings() {
         tracing::warn!("{warning}");
     }
-    let (dir, stall_limit) = (options.dir.clone(), Duration::from_millis(options.settings.disk_stall_ms));
+    let dir = options.dir.clone();
+    let stall_limit = Duration::from_millis(options.settings.disk_stall_ms);
     let id = options.node;
     let mut signals = ShutdownSignals::listen()?;
     let env = Environment::real().with_credentials(tls.as_ref(), None);
@@ -156,7 +157,9 @@ pub async fn run(args: NodeArgs) -> Result<()> {
             return Err(exit::failure(format!("received {signal} while node {id} was starting")));
         }
     };
-    let (address, peer_address, pid) = (node.address(), node.peer_address(), std::process::id());
+    let address = node.address();
+    let peer_address = node.peer_address();
+    let pid = std::process::id();
     logging::stdout_line(json!({ "node": id, "address": address, "peer_address": peer_address, "pid": pid }));
     systemd::notify_started();
     node.start_disk_watchdog(stall_limit, dir, exit_after_disk_stall)

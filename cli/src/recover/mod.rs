@@ -134,7 +134,8 @@ async fn plan(global: &GlobalArgs, operator: &Operator, args: PlanArgs) -> Resul
         let message = format!("{} exists and is not a recovery plan; choose another --plan", path.display());
         return Err(exit::usage_error(message));
     }
-    let (credentials, external_id) = (credentials.unwrap_or_default(), external_id.unwrap_or_default());
+    let credentials = credentials.unwrap_or_default();
+    let external_id = external_id.unwrap_or_default();
     let refill = from.map(|url| RefillSource { url, credentials, external_id });
     let plan = operator.plan(&BTreeSet::from_iter(lost), refill).await.map_err(to_exit_error)?;
     write_plan(&path, &plan).with_context(|| format!("cannot write the plan to {}", path.display()))?;
@@ -216,7 +217,8 @@ async fn apply(global: &GlobalArgs, operator: &Operator, args: ApplyArgs) -> Res
         return print_recovery(global, &recovery);
     };
     recover_controller(&dir, &plan).await.map_err(to_exit_error)?;
-    let (id, node) = (plan.recovery.id, survivor.node);
+    let id = plan.recovery.id;
+    let node = survivor.node;
     if global.json {
         return output::json(&json!({ "id": id, "start_node": node }));
     }
@@ -242,7 +244,8 @@ fn confirm(plan: &Plan) -> Result<()> {
 /// Waits until the latest recovery has reached `phase`. Fails after `--timeout` without any progress.
 async fn wait_for(global: &GlobalArgs, operator: &Operator, phase: RecoveryPhase) -> Result<Recovery> {
     let progress = Progress::spinner();
-    let (mut last_state, mut deadline) = (None, Instant::now());
+    let mut last_state = None;
+    let mut deadline = Instant::now();
     loop {
         let inspection = operator.inspect_cluster().await;
         // Data that is being copied counts as progress, as does any change of the registry.
@@ -258,7 +261,8 @@ async fn wait_for(global: &GlobalArgs, operator: &Operator, phase: RecoveryPhase
             )
         });
         if last_state < Some(state) {
-            (last_state, deadline) = (Some(state), Instant::now() + global.timeout);
+            last_state = Some(state);
+            deadline = Instant::now() + global.timeout;
         }
         let error = match &inspection {
             Ok(inspection) => match (inspection.registry.recoveries.last(), inspection.controller_leader()) {

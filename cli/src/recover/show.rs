@@ -58,7 +58,8 @@ pub fn plan_text(plan: &Plan) -> String {
     text += &losses_text(&plan.losses, plan.recovery.refill.is_some());
     if let Some((source, backup)) = plan.recovery.refill.as_ref().zip(plan.backup.as_ref()) {
         let other = if backup.cluster == plan.registry.cluster { "" } else { " of ANOTHER CLUSTER" };
-        let (time, keys) = (format_time(backup.frozen_at_ms), backup.keys);
+        let time = format_time(backup.frozen_at_ms);
+        let keys = backup.keys;
         text += &format!("The backup{other} at {} holds {keys} keys as of {time}.\n", source.url);
     } else if !plan.losses.incomplete().is_empty() {
         text += "To refill those shards from a backup instead, plan again with --from URL.\n";
@@ -102,7 +103,8 @@ fn losses_text(losses: &ShardLosses, is_refilled: bool) -> String {
 
 /// Describes a recovery and what it may have lost, in complete lines.
 pub fn recovery_text(recovery: &Recovery) -> String {
-    let (time, nodes) = (format_time(recovery.started_ms), format_nodes(&recovery.lost_nodes));
+    let time = format_time(recovery.started_ms);
+    let nodes = format_nodes(&recovery.lost_nodes);
     let losses = recovery.losses.as_ref().map(|losses| losses_text(losses, recovery.refill.is_some()));
     let is_forced = recovery.group(0, 0).is_some_and(|group| group.action() == RecoveryAction::Force);
     let texts = losses.as_deref().into_iter().chain(is_forced.then_some(ACCESS_LOSS));

@@ -15,7 +15,8 @@ fn running_job(response: &GetBackupsResponse) -> Option<&Job> {
 
 /// Formats the last good backup, the schedule and the running job, with one line for each.
 pub fn text(response: &GetBackupsResponse) -> String {
-    let (backups, now_ms) = (response.backups.clone().unwrap_or_default(), response.now_ms);
+    let backups = response.backups.clone().unwrap_or_default();
+    let now_ms = response.now_ms;
     let mut text = match &backups.last_good {
         None => "last good backup: none\n".to_owned(),
         Some(last) => {
@@ -32,7 +33,8 @@ pub fn text(response: &GetBackupsResponse) -> String {
                 at_ms if at_ms <= now_ms => "the next one is due now".to_owned(),
                 at_ms => format!("the next one starts at {}", format_time(at_ms)),
             };
-            let (every, url) = (format_span(schedule.interval_ms), schedule.url());
+            let every = format_span(schedule.interval_ms);
+            let url = schedule.url();
             format!("backup schedule: every {every} to {url}, keeping {}; {next}\n", schedule.keep)
         }
     };
@@ -50,7 +52,8 @@ pub fn text(response: &GetBackupsResponse) -> String {
 
 /// Returns the same facts as [`text`] as JSON, with the backups that the schedule keeps.
 pub fn json(response: &GetBackupsResponse) -> Value {
-    let (backups, now_ms) = (response.backups.clone().unwrap_or_default(), response.now_ms);
+    let backups = response.backups.clone().unwrap_or_default();
+    let now_ms = response.now_ms;
     let record = |record: &BackupRecord| {
         json!({
             "migration": record.job,

@@ -55,8 +55,10 @@ fn node_table(view: &ClusterView) -> String {
         match status {
             Ok(status) => {
                 let uptime = duration::format(Duration::from_millis(status.uptime_ms));
-                let (memory, disk) = (format_bytes(status.memory_bytes), format_bytes(status.storage_bytes));
-                let (state, version) = (node_state(view, *node, Contact::Reachable), status.version.clone());
+                let memory = format_bytes(status.memory_bytes);
+                let disk = format_bytes(status.storage_bytes);
+                let state = node_state(view, *node, Contact::Reachable);
+                let version = status.version.clone();
                 let [free, scrubbed] = super::disks::cells(status.disk_status.as_ref());
                 nodes.add_row([id, address.clone(), state, uptime, memory, disk, free, scrubbed, version]);
             }
@@ -141,8 +143,11 @@ fn replica_summary(group: &GroupHealth) -> String {
 
 fn shard_line(view: &ClusterView, health: &Health) -> String {
     let Some(config) = &view.config else { return "shards: unknown\n".to_owned() };
-    let (served, total, moving) = (health.served_count(), health.shards.len(), health.moves.len());
-    let (at_least, keys) = (if health.is_key_count_partial() { "at least " } else { "" }, health.key_count());
+    let served = health.served_count();
+    let total = health.shards.len();
+    let moving = health.moves.len();
+    let at_least = if health.is_key_count_partial() { "at least " } else { "" };
+    let keys = health.key_count();
     let mut text = format!("shards: {served} of {total} served, {moving} moving, {at_least}{keys} keys");
     let sealed: Vec<u32> = health.shards.iter().filter(|it| it.in_cutover).map(|it| it.shard).collect();
     if !sealed.is_empty() {

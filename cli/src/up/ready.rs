@@ -217,7 +217,8 @@ async fn join(dir: &ClusterDir, global: &GlobalArgs, groups: Vec<NewGroup>) -> R
 }
 
 fn readiness(health: &Health, shards: u32) -> Readiness {
-    let (served, problem) = (health.served_count(), health.worst_problem().map(|it| it.message.clone()));
+    let served = health.served_count();
+    let problem = health.worst_problem().map(|it| it.message.clone());
     if served + health.shards.iter().filter(|shard| shard.in_cutover).count() < shards as usize {
         let reason = problem.map(|reason| format!(" ({reason})")).unwrap_or_default();
         return Readiness::Waiting(format!("{served} of {shards} shards are served{reason}"));

@@ -25,7 +25,8 @@ pub fn prepare(dir: &ClusterDir) -> Result<Credentials> {
     if dir.record.stage == CreationStage::New && !certs.path().exists() {
         create_certificates(dir)?;
     }
-    let (ca_cert, (cert, key)) = (certs.ca_cert(), certs.files_of(&Subject::User(ROOT.to_owned())));
+    let ca_cert = certs.ca_cert();
+    let (cert, key) = certs.files_of(&Subject::User(ROOT.to_owned()));
     let tls = Tls::client(&ca_cert, Some((&cert, &key)))?;
     let exports = [
         ("ENDPOINTS", super::suggested_endpoints(dir)),

@@ -46,7 +46,8 @@ impl Certs {
 
     /// Loads `<stem>.crt` without the checks that a node makes on its own certificate.
     pub fn load(&self, stem: &str) -> Tls {
-        let (cert, key) = (self.file(&format!("{stem}.crt")), self.file(&format!("{stem}.key")));
+        let cert = self.file(&format!("{stem}.crt"));
+        let key = self.file(&format!("{stem}.key"));
         Tls::client(&self.file("ca.crt"), Some((&cert, &key))).expect("the files are valid")
     }
 
@@ -154,7 +155,8 @@ fn node_without_tls_listens_beyond_loopback_only_with_insecure() {
 
 #[test]
 fn node_refuses_to_start_with_a_certificate_that_others_would_reject() {
-    let (certs, other) = (Certs::new(), Certs::new());
+    let certs = Certs::new();
+    let other = Certs::new();
     certs.run("create-node 2 --hosts 127.0.0.1 --lifetime 1ms");
     certs.run("create-node 3 --hosts 127.0.0.1");
     other.run("create-node 4 --hosts 127.0.0.1");

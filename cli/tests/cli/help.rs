@@ -50,7 +50,8 @@ pub fn help(command: &str) -> String {
 
 /// Returns every visible command with its help, parents first. The top-level command is the empty string.
 pub fn all_commands() -> Vec<(String, String)> {
-    let (mut commands, mut pending) = (Vec::new(), vec![String::new()]);
+    let mut commands = Vec::new();
+    let mut pending = vec![String::new()];
     while let Some(command) = pending.pop() {
         let text = help(&command);
         let section = text.lines().skip_while(|line| *line != "Commands:").skip(1);

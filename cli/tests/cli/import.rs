@@ -10,7 +10,8 @@ type Row = (Vec<u8>, Vec<u8>, Option<u64>);
 
 /// Returns all rows, or the number of the first refused line and the reason.
 async fn read(file: &[u8], format: Format) -> Result<Vec<Row>, (u64, LineError)> {
-    let (mut lines, mut rows) = (LineReader::new(Cursor::new(file.to_vec()), "test", format), Vec::new());
+    let mut lines = LineReader::new(Cursor::new(file.to_vec()), "test", format);
+    let mut rows = Vec::new();
     while let Some(line) = lines.next().await.expect("memory can be read") {
         let line = line.map_err(|error| (lines.number(), error))?;
         rows.push((line.key.to_vec(), line.value.to_vec(), line.expires_at_ms));

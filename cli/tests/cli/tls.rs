@@ -67,7 +67,8 @@ fn served(tls: &Tls) -> String {
 /// A command that had waited for its timeout would exit with 3.
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_name_the_cause_of_a_failed_handshake_without_waiting() {
-    let (certs, other) = (Certs::new(), Certs::new());
+    let certs = Certs::new();
+    let other = Certs::new();
     certs.run("create-node 2 --hosts 127.0.0.1 --lifetime 1ms");
     certs.run("create-client late --lifetime 1ms");
     certs.run("create-node 3 --hosts db3,10.0.0.3");
@@ -76,7 +77,8 @@ async fn commands_name_the_cause_of_a_failed_handshake_without_waiting() {
     let user = |certs: &Certs, name: &str| {
         format!("{ca} --cert={dir}/client-{name}.crt --key={dir}/client-{name}.key", dir = certs.dir())
     };
-    let (good, root) = (Some(certs.load("node-1")), user(&certs, "root"));
+    let good = Some(certs.load("node-1"));
+    let root = user(&certs, "root");
     let cases = [
         (
             good.clone(),
@@ -131,7 +133,8 @@ async fn commands_name_the_cause_of_a_failed_handshake_without_waiting() {
 async fn requests_carry_the_callers_certificate_and_reach_only_the_node_that_they_name() {
     let certs = Certs::new();
     certs.run("create-node 2 --hosts 127.0.0.1");
-    let (node, root) = (certs.load("node-2"), certs.load("client-root"));
+    let node = certs.load("node-2");
+    let root = certs.load("client-root");
     let client_port = Stub::start(Some(&certs.load("node-1")), Port::Client).await;
     assert_eq!(call(&client_port.connect(&root)).await, served(&root));
     let anonymous = Tls::client(&certs.file("ca.crt"), None).unwrap();
@@ -158,8 +161,10 @@ async fn reload_keeps_the_last_good_files_and_closes_the_connections_of_a_retire
     certs.run("rotate-ca");
     assert_eq!((server.reload(), server.reload()), (Ok(true), Ok(false)));
     // Both clients trust both CAs. Only one of them will renew its certificate.
-    let (renewed, stale) = (certs.load("client-root"), certs.load("client-root"));
-    let (renewed_connection, stale_connection) = (stub.connect(&renewed), stub.connect(&stale));
+    let renewed = certs.load("client-root");
+    let stale = certs.load("client-root");
+    let renewed_connection = stub.connect(&renewed);
+    let stale_connection = stub.connect(&stale);
     assert_eq!(call(&renewed_connection).await, served(&stale));
 
     certs.run("create-node 1 --hosts elsewhere --overwrite");
@@ -208,7 +213,8 @@ async fn open_connection_ends_when_its_certificate_expires() {
 async fn node_does_not_call_a_revoked_or_removed_node() {
     let certs = Certs::new();
     certs.run("create-node 2 --hosts 127.0.0.1");
-    let (server, node) = (certs.load("node-1"), certs.load("node-2"));
+    let server = certs.load("node-1");
+    let node = certs.load("node-2");
     let stub = Stub::start(Some(&server), Port::Peer).await;
     let connection = stub.connect(&node);
     node.set_revoked_serials(["1".to_owned()].into());

@@ -28,7 +28,9 @@ pub(super) fn freezes(groups: &Groups) -> Vec<ActiveFreeze> {
     for group in groups.values() {
         for proof in group.state().into_iter().flat_map(|state| &state.freezes) {
             let freeze = by_id.entry(proof.freeze).or_default();
-            (freeze.id, freeze.migration, freeze.lease_ms) = (proof.freeze, proof.migration, proof.lease_ms);
+            freeze.id = proof.freeze;
+            freeze.migration = proof.migration;
+            freeze.lease_ms = proof.lease_ms;
             freeze.since_ms =
                 freeze.since_ms.into_iter().chain((proof.at_ms > 0).then_some(proof.at_ms)).min();
             freeze.groups.insert(group.gid);
@@ -75,7 +77,8 @@ fn freeze_problem(view: &ClusterView, freeze: &ActiveFreeze) -> Problem {
         }
         false => (Severity::Critical, "lift the freeze with `flotilla migration thaw`"),
     };
-    let (gids, verb) = (freeze.groups.iter().copied(), if freeze.groups.len() == 1 { "has" } else { "have" });
+    let gids = freeze.groups.iter().copied();
+    let verb = if freeze.groups.len() == 1 { "has" } else { "have" };
     let message = format!("{} {verb} been frozen (read-only) {cause}", format::groups(gids.clone()));
     let age_ms = freeze.since_ms.map(|since_ms| view.median_clock_ms().saturating_sub(since_ms));
     let problem = Problem { severity, ..Problem::new(ProblemKind::Frozen, message, next_step) };

@@ -25,7 +25,8 @@ pub(super) fn problems(view: &ClusterView, groups: &Groups, statuses: &Statuses)
                 Some(_) => return None,
                 None => obstacle(view, group, record, change, statuses, age_ms)?,
             };
-        let (name, change) = (format::group(group.gid), format::change(change));
+        let name = format::group(group.gid);
+        let change = format::change(change);
         let message = format!("the replica change of {name}, {change}, is stuck: {cause}");
         let problem = Problem::new(ProblemKind::ReplicaChangeStuck, message, next_step);
         Some(problem.in_groups([group.gid]).aged(view.now_ms, age_ms))
@@ -47,7 +48,8 @@ fn obstacle(
     statuses: &Statuses,
     age_ms: u64,
 ) -> Option<(String, String)> {
-    let (gid, (leader, _)) = (group.gid, group.leader?);
+    let gid = group.gid;
+    let (leader, _) = group.leader?;
     let is_new = |replica: &&Replica| group.seen_by_leader(replica.member).is_none_or(|it| !it.voter);
     let mut is_copying = false;
     for replica in record.replicas.iter().filter(is_new) {

@@ -44,7 +44,8 @@ pub(super) fn problems(view: &ClusterView, groups: &Groups, excursions: &[Excurs
     let now_ms = view.median_clock_ms();
     let skewed = view.statuses().filter(|it| it.clock_ms != 0 && it.clock_ms.abs_diff(now_ms) > SKEW_MS_MAX);
     let skewed = skewed.map(|status| {
-        let (node, by) = (status.node, format::millis(status.clock_ms.abs_diff(now_ms)));
+        let node = status.node;
+        let by = format::millis(status.clock_ms.abs_diff(now_ms));
         let direction = if status.clock_ms > now_ms { "ahead of" } else { "behind" };
         let message = format!(
             "the clock of node {node} is {by} {direction} the nodes' median, so TTLs and locks may not \
@@ -59,7 +60,8 @@ pub(super) fn problems(view: &ClusterView, groups: &Groups, excursions: &[Excurs
             0 => "locks do not expire",
             _ => "keys do not expire and write ids from correct clocks may be refused",
         };
-        let (subject, by) = (found.subject(), format::millis(found.ahead_ms));
+        let subject = found.subject();
+        let by = format::millis(found.ahead_ms);
         let problem = Problem::new(
             ProblemKind::ClockExcursion,
             format!("the time of {subject} is {by} ahead of the clocks, so {effect}"),

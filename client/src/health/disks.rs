@@ -32,7 +32,9 @@ fn free(disk: &DiskStatus) -> String {
 }
 
 fn space(node: u64, disk: &DiskStatus, or_drain: &str) -> Option<Problem> {
-    let (free, minimum, shortfall) = (free(disk), bytes(disk.free_bytes_min), bytes(disk.shortfall_bytes));
+    let free = free(disk);
+    let minimum = bytes(disk.free_bytes_min);
+    let shortfall = bytes(disk.shortfall_bytes);
     match disk.state.as_str() {
         "full" => Some(Problem::new(
             ProblemKind::DiskFull,

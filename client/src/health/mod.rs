@@ -92,7 +92,8 @@ impl Health {
 pub fn assess(view: &ClusterView) -> Health {
     let statuses: groups::Statuses = view.statuses().map(|status| (status.node, status)).collect();
     let groups = groups::index(view, &statuses);
-    let (moves, freezes) = (moves::active(&groups), backups::freezes(&groups));
+    let moves = moves::active(&groups);
+    let freezes = backups::freezes(&groups);
     let clock_excursions = clocks::excursions(view, &groups);
     let (shards, mut problems) = shards::assess(view, &groups, &moves);
     problems.extend(controller_problem(view).into_iter().chain(recovery_problem(view)));

@@ -77,7 +77,8 @@ pub(super) fn active(groups: &Groups) -> Vec<ActiveMove> {
         }
     }
     let describe = |(shard, (config, from, to))| {
-        let (source, target) = (sides.get(&(from, shard)).copied(), sides.get(&(to, shard)).copied());
+        let source = sides.get(&(from, shard)).copied();
+        let target = sides.get(&(to, shard)).copied();
         with_progress(ActiveMove { shard, config, from, to, ..ActiveMove::default() }, source, target)
     };
     moving.into_iter().map(describe).collect()
@@ -85,7 +86,8 @@ pub(super) fn active(groups: &Groups) -> Vec<ActiveMove> {
 
 fn with_progress(mut moving: ActiveMove, source: Option<Side>, target: Option<Side>) -> ActiveMove {
     let phase = |side: Option<Side>| side.map_or(ShardPhase::Absent, |side| side.status.phase());
-    (moving.source_phase, moving.target_phase) = (phase_name(phase(source)), phase_name(phase(target)));
+    moving.source_phase = phase_name(phase(source));
+    moving.target_phase = phase_name(phase(target));
     let incoming = target.filter(|_| matches!(phase(target), ShardPhase::Pulling | ShardPhase::Gcing));
     let state = incoming.and_then(|target| target.status.moving.clone()).unwrap_or_default();
     moving.step = match (phase(source), phase(target)) {
@@ -101,7 +103,8 @@ fn with_progress(mut moving: ActiveMove, source: Option<Side>, target: Option<Si
         (0, 0) => (0, source.map_or(0, |source| source.status.bytes)),
         known => known,
     };
-    let (done, remaining) = (u128::from(moving.bytes_done), u128::from(moving.bytes_remaining));
+    let done = u128::from(moving.bytes_done);
+    let remaining = u128::from(moving.bytes_remaining);
     let percent = (done * 100).checked_div(done + remaining).and_then(|percent| u64::try_from(percent).ok());
     moving.percent = if has_arrived { Some(100) } else { percent };
     moving.throttled_ms = source.and_then(|source| source.progress).map_or(0, |it| it.throttled_ms);
@@ -110,7 +113,8 @@ fn with_progress(mut moving: ActiveMove, source: Option<Side>, target: Option<Si
         // The target's own estimate counts the chunk in flight as copied, and would contradict these figures.
         moving.eta_ms = (moving.bytes_remaining > 0 && progress.bytes_per_second > 0)
             .then(|| moving.bytes_remaining.saturating_mul(1000).div_ceil(progress.bytes_per_second));
-        (moving.retries, moving.failing_ms) = (progress.retries, progress.failing_ms);
+        moving.retries = progress.retries;
+        moving.failing_ms = progress.failing_ms;
         moving.last_error.clone_from(&progress.last_error);
     }
     moving
@@ -151,7 +155,8 @@ pub(super) fn problems(view: &ClusterView, groups: &Groups, moves: &[ActiveMove]
             }
         };
         let shards: Vec<u32> = moves.iter().map(|moving| moving.shard).collect();
-        let (noun, verb) = (agree(&shards, "move", "moves"), agree(&shards, "is", "are"));
+        let noun = agree(&shards, "move", "moves");
+        let verb = agree(&shards, "is", "are");
         let shards = format::shards(&shards);
         let message = format!("the {noun} of {shards} from group {from} to group {to} {verb} stuck: {cause}");
         let problem = Problem::new(ProblemKind::MoveStuck, message, next_step);

@@ -16,7 +16,8 @@ pub(super) fn problems(view: &ClusterView, groups: &Groups, drainable: &BTreeSet
     let mut problems = unreachable(view, groups, drainable);
     for probed in &view.nodes {
         let Ok(status) = &probed.status else { continue };
-        let (node, address) = (status.node, &probed.address);
+        let node = status.node;
+        let address = &probed.address;
         if !status.waiting_reason.is_empty() {
             // Such a node cannot know that the cluster exists, and so suggests `flotilla init`.
             let is_left_out = status.bootstrap == 0 && !view.registry.nodes.is_empty();

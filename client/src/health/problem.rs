@@ -140,7 +140,9 @@ pub struct Problem {
 impl Problem {
     /// Creates a problem with the usual severity of `kind`.
     pub fn new(kind: ProblemKind, message: impl Into<String>, next_step: impl Into<String>) -> Self {
-        let (severity, message, next_step) = (kind.severity(), message.into(), next_step.into());
+        let severity = kind.severity();
+        let message = message.into();
+        let next_step = next_step.into();
         Self { kind, severity, message, next_step, since_ms: None, nodes: Vec::new(), groups: Vec::new() }
     }
 

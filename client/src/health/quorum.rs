@@ -32,7 +32,8 @@ enum Leaderless {
 }
 
 pub(super) fn problems(view: &ClusterView, groups: &Groups, statuses: &Statuses) -> Vec<Problem> {
-    let (mut outages, mut unreachable_leaders) = (ByCause::new(), ByCause::new());
+    let mut outages = ByCause::new();
+    let mut unreachable_leaders = ByCause::new();
     for group in groups.values().filter(|group| group.leader.is_none()) {
         match group.unreachable_leader {
             Some(node) => unreachable_leaders.add(node, group.gid, None),
@@ -71,7 +72,8 @@ fn voters(group: &GroupView) -> Vec<(u64, u64)> {
 impl Outage {
     fn of(group: &GroupView, statuses: &Statuses) -> Self {
         let mut outage = Self { is_shard_group: group.gid != 0, ..Self::default() };
-        let (voters, mut running) = (voters(group), Vec::new());
+        let voters = voters(group);
+        let mut running = Vec::new();
         for &(node, member) in &voters {
             let disk = group.registered().find(|replica| replica.member == member).map(|it| it.disk);
             let replica = group.reported(node, member).filter(|replica| replica.role != "stopped");
@@ -126,7 +128,8 @@ impl Outage {
             }
             Some(_) => String::new(),
         };
-        let (groups, has) = (format::groups(gids.iter().copied()), agree(gids, "has", "have"));
+        let groups = format::groups(gids.iter().copied());
+        let has = agree(gids, "has", "have");
         let effect = if self.is_shard_group { "" } else { "; locks, administration and repairs do not work" };
         let message = format!("{groups} {has} no quorum{count}: {}{effect}", causes.join(", and "));
         let is_cut_off = self.leaderless.is_some_and(|leaderless| leaderless != Leaderless::Electing);

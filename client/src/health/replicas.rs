@@ -28,7 +28,8 @@ pub(super) fn fault(
     replica: &Replica,
     statuses: &Statuses,
 ) -> Option<(Fault, Option<u64>)> {
-    let (node, reported) = (statuses.get(&replica.node)?, group.reported(replica.node, replica.member));
+    let node = statuses.get(&replica.node)?;
+    let reported = group.reported(replica.node, replica.member);
     if let Some(stopped) = reported.filter(|it| it.role == "stopped" || !it.last_error.is_empty()) {
         let reason = if stopped.last_error.is_empty() { "no reason given" } else { &stopped.last_error };
         return Some((Fault::Stopped(reason.to_owned()), None));
@@ -73,8 +74,10 @@ pub(super) fn describe(view: &ClusterView, node: u64, fault: &Fault, gids: &[u64
         Some(address) if !address.is_empty() => format!("node {node} at {address}"),
         _ => format!("node {node}"),
     };
-    let (groups, replicas) = (format::groups(gids.iter().copied()), agree(gids, "replica", "replicas"));
-    let (has, is) = (agree(gids, "has", "have"), agree(gids, "is", "are"));
+    let groups = format::groups(gids.iter().copied());
+    let replicas = agree(gids, "replica", "replicas");
+    let has = agree(gids, "has", "have");
+    let is = agree(gids, "is", "are");
     let subject = format!("the {replicas} of {groups} on node {node}");
     let wait =
         "wait, and do not stop another node; if it does not catch up, check the node's disk and network";

@@ -128,7 +128,8 @@ fn describe(cause: Cause, shards: &[u32], gids: &[u64], readable: &[u64]) -> Pro
             format::groups(readable.iter().copied())
         ),
     };
-    let (groups, has) = (format::groups(gids.iter().copied()), agree(gids, "has", "have"));
+    let groups = format::groups(gids.iter().copied());
+    let has = agree(gids, "has", "have");
     let them = agree(shards, "it", "them");
     let (reason, next_step) = match cause {
         Cause::NoGroup => {

@@ -48,7 +48,10 @@ fn cluster(groups: u64) -> ClusterView {
     };
     let probed = |node| {
         let replicas = (0..=groups).filter(|_| node <= 3).map(|gid| replica(gid, node)).collect();
-        let (disk, bootstrap, clock_ms, uptime_ms) = (node, 1, NOW, HOUR);
+        let disk = node;
+        let bootstrap = 1;
+        let clock_ms = NOW;
+        let uptime_ms = HOUR;
         let status =
             GetStatusResponse { node, disk, bootstrap, clock_ms, uptime_ms, replicas, ..Default::default() };
         ProbedNode { node, address: format!("db{node}:7101"), status: Ok(status) }
@@ -85,7 +88,9 @@ fn kill(view: &mut ClusterView, nodes: &[usize]) {
 
 /// Makes `replica` report that it has had no quorum, and no answer from the `silent` nodes, for `age_ms`.
 fn lose_quorum(replica: &mut ReplicaStatus, silent: &[u64], age_ms: u64) {
-    (replica.has_quorum, replica.quorum_missing_ms, replica.leader_node) = (false, age_ms, 0);
+    replica.has_quorum = false;
+    replica.quorum_missing_ms = age_ms;
+    replica.leader_node = 0;
     replica.role = replica.role.replace("leader", "isolated");
     replica.members.iter_mut().filter(|it| silent.contains(&it.node)).for_each(|it| it.silent_ms = age_ms);
 }
@@ -131,7 +136,8 @@ fn lost_disks_are_not_mistaken_for_an_election() {
     let mut view = cluster(0);
     lose_quorum(replica(&mut view, 1, 0), &[], 100);
     for id in [2, 3] {
-        (node(&mut view, id).disk, node(&mut view, id).replicas) = (99, Vec::new());
+        node(&mut view, id).disk = 99;
+        node(&mut view, id).replicas = Vec::new();
     }
     let health = expect(&view, &[(NoQuorum, "nodes 2, 3 run with another data directory")]);
     assert!(health.problems[0].next_step.contains("flotilla recover"));
@@ -284,7 +290,8 @@ fn changing(age_ms: u64) -> ClusterView {
 
 #[test]
 fn replica_change_is_stuck_if_blocked_but_not_while_it_copies() {
-    let (mut young, mut old) = (changing(9999), changing(10_000));
+    let mut young = changing(9999);
+    let mut old = changing(10_000);
     expect(&old, &[]);
     kill(&mut young, &[4]);
     kill(&mut old, &[4]);
@@ -338,9 +345,11 @@ fn one_wrong_clock_is_blamed_on_its_node_and_not_on_the_shards() {
     expect(&view, &[]);
     node(&mut view, 4).clock_ms = NOW + 11_000;
     expect(&view, &[(ClockSkew, "the clock of node 4 is 11.0 s ahead")]);
-    (node(&mut view, 4).clock_ms, node(&mut view, 1).clock_ms) = (NOW, NOW - HOUR);
+    node(&mut view, 4).clock_ms = NOW;
+    node(&mut view, 1).clock_ms = NOW - HOUR;
     expect(&view, &[(ClockSkew, "the clock of node 1 is 1 h 0 min behind")]);
-    (node(&mut view, 1).clock_ms, node(&mut view, 2).clock_ms) = (NOW + HOUR, NOW + HOUR);
+    node(&mut view, 1).clock_ms = NOW + HOUR;
+    node(&mut view, 2).clock_ms = NOW + HOUR;
     expect(&view, &[(ClockSkew, "node 1"), (ClockSkew, "node 2")]);
 }
 
@@ -358,7 +367,10 @@ fn clock_reset_is_suggested_only_if_it_would_help() {
 fn failing_disks_are_critical() {
     let mut view = cluster(1);
     let scrub = Some(ScrubStatus { corrupt: true, error: "an SST is corrupt".into(), ..Default::default() });
-    let (state, state_ms, stalled_ms, refused_snapshot_bytes) = ("full".into(), 7000, 5000, 1 << 20);
+    let state = "full".into();
+    let state_ms = 7000;
+    let stalled_ms = 5000;
+    let refused_snapshot_bytes = 1 << 20;
     node(&mut view, 2).disk_status =
         Some(DiskStatus { state, state_ms, stalled_ms, refused_snapshot_bytes, scrub, ..Default::default() });
     let expected = [
@@ -428,7 +440,8 @@ fn drain_is_suggested_only_if_the_controller_would_accept_it() {
 #[test]
 fn empty_node_of_a_live_cluster_is_not_told_to_initialise_it() {
     let mut view = cluster(1);
-    (node(&mut view, 4).bootstrap, node(&mut view, 4).waiting_reason) = (0, "run flotilla init".to_owned());
+    node(&mut view, 4).bootstrap = 0;
+    node(&mut view, 4).waiting_reason = "run flotilla init".to_owned();
     let health = expect(&view, &[(NodeWaiting, "not reached the controller; check that its --controllers")]);
     assert!(!health.problems[0].to_string().contains("flotilla init"));
 }
@@ -453,7 +466,8 @@ fn time_left_of_a_move_follows_from_its_remaining_bytes_and_rate() {
     let eta_ms = |target, bytes_per_second| {
         let mut view = moving(ShardPhase::Sealed, target, 0);
         let progress = &mut replica(&mut view, 1, 2).moves[0];
-        (progress.bytes_per_second, progress.eta_ms) = (bytes_per_second, 1);
+        progress.bytes_per_second = bytes_per_second;
+        progress.eta_ms = 1;
         assess(&view).moves[0].eta_ms
     };
     assert_eq!(eta_ms(ShardPhase::Pulling, 4), Some(2500));
@@ -469,7 +483,8 @@ fn missing_controller_and_missing_groups_are_explained() {
     let mut view = ClusterView { config: None, registry: Default::default(), ..cluster(1) };
     assert_eq!(expect(&view, &[(ControllerUnreachable, "unknown")]).groups.len(), 2);
     view.nodes.drain(..3);
-    (node(&mut view, 1).bootstrap, node(&mut view, 1).waiting_reason) = (0, "not initialised".to_owned());
+    node(&mut view, 1).bootstrap = 0;
+    node(&mut view, 1).waiting_reason = "not initialised".to_owned();
     expect(&view, &[(NodeWaiting, "node 4 (db4:7101) is waiting: not initialised")]);
 }
 
@@ -500,8 +515,8 @@ fn old_transaction_lock_is_reported_with_its_primary() {
     let mut view = cluster(2);
     let lock = |view: &mut ClusterView, prepared_at_ms| {
         let shard = &mut state(view, 1).shards[0];
-        (shard.intents, shard.oldest_intent) =
-            (2, Some(IntentStatus { primary: 1, prepared_at_ms, keys: 3 }));
+        shard.intents = 2;
+        shard.oldest_intent = Some(IntentStatus { primary: 1, prepared_at_ms, keys: 3 });
     };
     for (prepared_at_ms, age_ms) in [(NOW - 40, Some(40)), (0, None)] {
         lock(&mut view, prepared_at_ms);

@@ -186,7 +186,8 @@ impl Paths {
     }
 
     fn search_if_due(&self, destination: &Arc<Destination>) {
-        let (mut is_due, mut is_first) = (false, false);
+        let mut is_due = false;
+        let mut is_first = false;
         destination.update(|state| {
             let interval = match &state.path {
                 Some(Path::Direct) if !state.is_suspect => return,
@@ -273,9 +274,11 @@ impl Network for Paths {
     fn connect(&self, address: &str, class: ConnectionClass) -> Result<GrpcService, NetworkError> {
         // This rejects a malformed address and opens no connection.
         self.0.network.connect(address, class)?;
-        let (paths, destination) = (self.clone(), self.destination(address));
+        let paths = self.clone();
+        let destination = self.destination(address);
         Ok(GrpcService::new(tower::service_fn(move |request| {
-            let (paths, destination) = (paths.clone(), destination.clone());
+            let paths = paths.clone();
+            let destination = destination.clone();
             async move { paths.call(&destination, class, request).await }
         })))
     }

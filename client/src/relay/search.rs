@@ -82,7 +82,9 @@ impl Destination {
                 tracing::debug!(address = %self.address, ?path, "calls to the node take another path");
                 state.changes += u64::from(state.path.is_some());
             }
-            (state.path, state.is_suspect, state.first_error) = (Some(path), false, None);
+            state.path = Some(path);
+            state.is_suspect = false;
+            state.first_error = None;
         });
     }
 }
@@ -146,7 +148,8 @@ impl Paths {
         destination.state.send_if_modified(|state| {
             let is_waiting = state.path.is_none();
             if is_waiting {
-                (state.path, state.is_suspect) = (Some(path), true);
+                state.path = Some(path);
+                state.is_suspect = true;
                 // A status without a source is an answer, and each call gets its own.
                 state.first_error = Some(failure).filter(|status| status.source().is_some());
             }
@@ -215,9 +218,12 @@ impl Paths {
         address: &Arc<str>,
         class: ConnectionClass,
     ) -> Result<Response<GetStatusResponse>, Status> {
-        let (paths, address) = (self.clone(), address.clone());
+        let paths = self.clone();
+        let address = address.clone();
         let service = GrpcService::new(tower::service_fn(move |mut request: Request<Body>| {
-            let (paths, path, address) = (paths.clone(), path.clone(), address.clone());
+            let paths = paths.clone();
+            let path = path.clone();
+            let address = address.clone();
             for (name, known) in &paths.0.identity {
                 if let Some(value) = known.get() {
                     request.headers_mut().insert(*name, value.clone());

@@ -81,7 +81,8 @@ impl RetryState<'_> {
             // probably in progress, so back off.
             None => {
                 if hint.gid != 0 {
-                    let (first, second) = (target.gid.min(hint.gid), target.gid.max(hint.gid));
+                    let first = target.gid.min(hint.gid);
+                    let second = target.gid.max(hint.gid);
                     self.set_cause(format!(
                         "shard {shard} is moving between groups {first} and {second}, and neither serves it \
                          until the cutover ends; `flotilla status` shows why the move is stuck"

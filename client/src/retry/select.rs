@@ -200,7 +200,8 @@ impl RetryState<'_> {
         else {
             return ClientError::Stopped;
         };
-        let (endpoint, detail) = (failure.endpoint.to_string(), failure.detail.clone());
+        let endpoint = failure.endpoint.to_string();
+        let detail = failure.detail.clone();
         match failure.kind {
             EndpointErrorKind::WrongCluster => ClientError::WrongCluster { endpoint, detail },
             EndpointErrorKind::Incompatible => ClientError::Incompatible { endpoint, detail },

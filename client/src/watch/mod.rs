@@ -226,7 +226,8 @@ impl Watch {
             let WatchOptions { from, keys_only, progress_interval: wait, fail_when_unavailable } = options;
             let failure_time_max = fail_when_unavailable.then(|| client.timeout().saturating_add(wait));
             let options = PollOptions { range, keys_only, wait, failure_time_max };
-            let (mut cursor, mut steps) = (WatchCursor::new(&registry, &shards), VecDeque::new());
+            let mut cursor = WatchCursor::new(&registry, &shards);
+            let mut steps = VecDeque::new();
             let resumed = from.as_ref().filter(|from| from.has_same_cluster(&cursor));
             if from.is_some() && resumed.is_none() {
                 if !relists {
@@ -239,7 +240,8 @@ impl Watch {
                 Some(from) => from.positions(),
                 None => Poller::current_positions(client, &options, shards.clone()).await?,
             };
-            let (is_listing, mut feeds) = (relists && resumed.is_none(), Feeds::new());
+            let is_listing = relists && resumed.is_none();
+            let mut feeds = Feeds::new();
             for shard in &shards {
                 let position = *positions.get(shard).ok_or_else(|| {
                     ClientError::Invalid(format!(
@@ -252,7 +254,8 @@ impl Watch {
                 );
                 cursor.set(*shard, position);
             }
-            let (poller, shards) = (Poller::new(client.clone(), options, shards), registry.shards);
+            let poller = Poller::new(client.clone(), options, shards);
+            let shards = registry.shards;
             let mut watch = Self {
                 poller,
                 feeds,
@@ -324,7 +327,8 @@ impl Watch {
     /// The errors of [`Client::watch`] without a cursor. They do not end the watch.
     pub fn sync(&mut self) -> BoxFuture<'_, Result<(), ClientError>> {
         Box::pin(async move {
-            let (client, shards) = (self.poller.client(), self.feeds.keys().copied().collect());
+            let client = self.poller.client();
+            let shards = self.feeds.keys().copied().collect();
             let positions = Poller::current_positions(client, self.poller.options(), shards).await?;
             for (shard, feed) in &mut self.feeds {
                 feed.sync_version = positions[shard];

@@ -129,7 +129,8 @@ impl Poller {
         options: &PollOptions,
         mut pending: Feeds,
     ) -> Result<BTreeMap<ShardId, ShardChanges>, ClientError> {
-        let (range, failure_time_max) = (options.range.clone(), Some(client.timeout()));
+        let range = options.range.clone();
+        let failure_time_max = Some(client.timeout());
         let options = PollOptions { range, keys_only: true, wait: Duration::ZERO, failure_time_max };
         let mut poller = Self::new(client.clone(), options, pending.keys().copied().collect());
         let mut results = BTreeMap::new();
@@ -195,7 +196,8 @@ impl Poller {
 
     /// Starts requests for the idle shards that are due. Returns when the next backoff ends, if there is one.
     fn schedule(&mut self, feeds: &Feeds) -> Option<Instant> {
-        let (now, mut next_retry_at) = (Instant::now(), None::<Instant>);
+        let now = Instant::now();
+        let mut next_retry_at = None::<Instant>;
         let mut due: BTreeMap<u64, Vec<ShardId>> = BTreeMap::new();
         for shard in std::mem::take(&mut self.idle).into_iter().filter(|shard| feeds.contains_key(shard)) {
             match self.failures.get(&shard).and_then(|failures| failures.retry_at) {
@@ -227,7 +229,8 @@ impl Poller {
         let page = shards.iter().find_map(|shard| Some((*shard, feeds[shard].page_to_read()?)));
         let needs_poll =
             shards.iter().any(|shard| feeds[shard].is_behind() || feeds[shard].position.is_none());
-        let (pages, deadline) = (self.pages_since_poll.remove(&gid).unwrap_or(0), self.deadline(&shards));
+        let pages = self.pages_since_poll.remove(&gid).unwrap_or(0);
+        let deadline = self.deadline(&shards);
         let (kind, call) = match page {
             Some((shard, next)) if pages == 0 || (pages < PAGES_PER_POLL_MAX && !needs_poll) => {
                 self.pages_since_poll.insert(gid, pages + 1);
@@ -239,7 +242,8 @@ impl Poller {
             _ => (RequestKind::ShortPoll, self.poll_call(gid, &shards, feeds, Duration::ZERO, deadline)),
         };
         let response_bytes = Arc::new(OnceLock::new());
-        let (size, started) = (response_bytes.clone(), Instant::now());
+        let size = response_bytes.clone();
+        let started = Instant::now();
         let task = self.client.context().env.spawner.run(async move {
             let result = call.await;
             size.get_or_init(|| result.as_ref().map_or(0, Response::bytes));
@@ -275,8 +279,10 @@ impl Poller {
         deadline: Instant,
     ) -> Call {
         let position = |shard: &ShardId| FeedPosition { shard: shard.get(), after: feeds[shard].position };
-        let (positions, (start, end)) = (shards.iter().map(position).collect(), self.options.range.bounds());
-        let (keys_only, wait_ms) = (self.options.keys_only, to_wait_ms(wait));
+        let positions = shards.iter().map(position).collect();
+        let (start, end) = self.options.range.bounds();
+        let keys_only = self.options.keys_only;
+        let wait_ms = to_wait_ms(wait);
         let request = ChangesRequest { gid, positions, start, end, keys_only, wait_ms };
         let client = self.client.clone();
         async move { requests::poll(&client, gid, request, deadline).await }.boxed()

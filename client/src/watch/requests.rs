@@ -56,7 +56,8 @@ pub(super) async fn poll(
     request: ChangesRequest,
     deadline: Instant,
 ) -> Result<Response, ClientError> {
-    let (context, started) = (client.context(), Instant::now());
+    let context = client.context();
+    let started = Instant::now();
     let call = ChangesCall(request);
     let attempt_timeout = ATTEMPT_TIMEOUT + call.wait();
     let options = CallOptions { attempt_timeout, ..client.call_options(call.first_shard(), deadline) };
@@ -70,9 +71,11 @@ pub(super) async fn poll(
         }
     };
     let mut received: BTreeMap<u32, _> = response.shards.into_iter().map(|it| (it.shard, it)).collect();
-    let (mut changes, mut made_progress) = (BTreeMap::new(), false);
+    let mut changes = BTreeMap::new();
+    let mut made_progress = false;
     for position in &call.0.positions {
-        let (shard, found) = (ShardId(position.shard), received.remove(&position.shard));
+        let shard = ShardId(position.shard);
+        let found = received.remove(&position.shard);
         match found.as_ref().and_then(|found| found.refusal.clone()).map(classify_reply) {
             Some(AttemptOutcome::WrongGroup { hint, config, .. }) => {
                 context.topology.clear_serving_group(shard, gid);

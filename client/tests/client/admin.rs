@@ -20,7 +20,8 @@ fn refused(code: Code, message: &str) -> AdminResponse {
 #[tokio::test]
 async fn admin_retries_reach_leader_with_one_request_id() {
     let cluster = FakeCluster::new();
-    let (follower, leader) = (cluster.start_node(1).await, cluster.start_node(2).await);
+    let follower = cluster.start_node(1).await;
+    let leader = cluster.start_node(2).await;
     let address = leader.address.clone();
     follower.on_admin(move |_, _| {
         let leader = LeaderHint { node: 2, address: address.clone(), ..LeaderHint::default() };

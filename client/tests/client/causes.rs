@@ -13,7 +13,8 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 async fn groups_that_redirect_to_each_other_are_a_stuck_move() {
     let (cluster, source, target) = FakeCluster::pair().await;
     cluster.assign_all_shards(2);
-    let (to_source, to_target) = (source.hint(1), target.hint(2));
+    let to_source = source.hint(1);
+    let to_target = target.hint(2);
     source.on_command(move |_, _| Behavior::Reply(hinted(Code::WrongGroup, 1, to_target.clone())));
     target.on_command(move |_, _| Behavior::Reply(hinted(Code::NotReady, 2, to_source.clone())));
     let error = connect(&[&source]).await.with_timeout(TIMEOUT).get("k").await.unwrap_err().to_string();

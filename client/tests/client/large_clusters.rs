@@ -30,7 +30,8 @@ async fn client_fetches_the_registry_during_an_outage_only_when_it_has_changed()
 
 #[tokio::test]
 async fn status_fetches_the_registry_from_few_endpoints_but_finds_the_newest() {
-    let (cluster, ahead) = (FakeCluster::new(), FakeCluster::new());
+    let cluster = FakeCluster::new();
+    let ahead = FakeCluster::new();
     let mut endpoints = Vec::new();
     for id in 1..=12 {
         endpoints.push(cluster.start_node(id).await.address);

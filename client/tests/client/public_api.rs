@@ -48,7 +48,8 @@ async fn api_is_usable_without_other_crates() -> Result<(), ClientError> {
     admin.unlock("l", grant.token).await?;
     admin.join(vec![NewGroup { gid: 2, nodes: vec![1] }]).await?;
     admin.move_shard(ShardId(0), GroupId(2)).await?;
-    let (config, registry): (&ShardConfig, Registry) = (&client.config(), admin.registry().await?);
+    let config: &ShardConfig = &client.config();
+    let registry: Registry = admin.registry().await?;
     admin.move_many(config.num, vec![Move { shard: 0, gid: registry.groups[0].gid }]).await?;
 
     node.on_command(|_, _| Behavior::Reply(refuse(Code::ReadOnly, 1)));

@@ -13,7 +13,8 @@ use flotilla_proto::kv_v1::{Code, Hint};
 #[tokio::test]
 async fn leader_hint_is_followed_and_cached() {
     let cluster = FakeCluster::new();
-    let (follower, leader) = (cluster.start_node(1).await, cluster.start_node(2).await);
+    let follower = cluster.start_node(1).await;
+    let leader = cluster.start_node(2).await;
     cluster.add_group(1, &[&follower, &leader]);
     cluster.assign_all_shards(1);
     let hint = leader.hint(1);
@@ -118,7 +119,8 @@ async fn call_waits_for_first_join() {
 /// Returns the leader and the follower of a two-node group, and a client that has cached the leader.
 async fn group_with_known_leader() -> (FakeNode, FakeNode, Client) {
     let cluster = FakeCluster::new();
-    let (old, new) = (cluster.start_node(1).await, cluster.start_node(2).await);
+    let old = cluster.start_node(1).await;
+    let new = cluster.start_node(2).await;
     cluster.add_group(1, &[&old, &new]);
     cluster.assign_all_shards(1);
     let hint = old.hint(1);
@@ -145,7 +147,8 @@ async fn fails_over_from_dead_leader() {
 #[tokio::test]
 async fn fails_over_from_hung_leader() {
     let cluster = FakeCluster::new();
-    let (old, new) = (cluster.start_node(1).await, cluster.start_node(2).await);
+    let old = cluster.start_node(1).await;
+    let new = cluster.start_node(2).await;
     cluster.add_group(1, &[&old, &new]);
     cluster.assign_all_shards(1);
     for node in [&old, &new] {
@@ -194,7 +197,8 @@ async fn unreachable_new_owner_falls_back_to_previous_owner() {
     cluster.assign_all_shards(2);
     cluster.topology.send_modify(|(_, registry)| {
         let mut dead = registry.groups[0].clone();
-        (dead.gid, dead.replicas[0].node) = (2, 2);
+        dead.gid = 2;
+        dead.replicas[0].node = 2;
         registry.groups.push(dead);
         registry.revision += 1;
     });
@@ -252,7 +256,8 @@ async fn overloaded_reply_delays_retry() {
 #[tokio::test]
 async fn stale_reads_use_any_replica() {
     let cluster = FakeCluster::new();
-    let (one, two) = (cluster.start_node(1).await, cluster.start_node(2).await);
+    let one = cluster.start_node(1).await;
+    let two = cluster.start_node(2).await;
     cluster.add_group(1, &[&one, &two]);
     cluster.assign_all_shards(1);
     let client = try_connect(options(&[&one])).await.unwrap();
@@ -279,7 +284,8 @@ async fn fails_over_from_stalled_leader_once_new_leader_exists() {
     new.on_command(|_, command| Behavior::Reply(ok(command)));
     new.state.led_gids.lock().push(1);
     waiting.await.unwrap().unwrap();
-    let (first, second) = (old.received()[1].id, new.received().last().unwrap().id);
+    let first = old.received()[1].id;
+    let second = new.received().last().unwrap().id;
     assert!(first.is_some() && first == second, "the retry has the same write id");
 }
 

@@ -177,7 +177,8 @@ async fn failed_or_cancelled_page_loses_no_rows() {
     for timeout_ms in [10_000, 100] {
         let mut scan = client.scan(ScanRange::All, ScanOptions { page: 120, ..ScanOptions::default() });
         let mut got = Vec::new();
-        let (mut failed, mut cancelled) = (0, 0);
+        let mut failed = 0;
+        let mut cancelled = 0;
         for turn in 0.. {
             node.state.refuses_scans.store(turn % 2 == 1, Ordering::SeqCst);
             match timeout(Duration::from_millis(timeout_ms), scan.next_page()).await {

@@ -59,7 +59,8 @@ async fn scripted(conflicts: u32) -> (FakeNode, Client) {
 #[tokio::test]
 async fn txn_goes_to_its_highest_shard_and_returns_the_results_of_the_branch_that_ran() {
     let (cluster, one, two) = FakeCluster::pair().await;
-    let (low, high) = (shard_of_key(b"b", SHARDS).get(), shard_of_key(b"a", SHARDS).get());
+    let low = shard_of_key(b"b", SHARDS).get();
+    let high = shard_of_key(b"a", SHARDS).get();
     assert!(low < high);
     cluster.assign_shards(|shard| if shard == high { 2 } else { 1 });
     two.on_command(|nth, command| {
@@ -123,7 +124,8 @@ async fn txn_limits_are_inclusive_and_checked_before_sending() {
     };
     let at_limit = |excess: u32| {
         let more = excess as usize;
-        let (one_shard, two_shards) = (TXN_BYTES_MAX + more, CROSS_SHARD_TXN_BYTES_MAX + more);
+        let one_shard = TXN_BYTES_MAX + more;
+        let two_shards = CROSS_SHARD_TXN_BYTES_MAX + more;
         [
             count(TXN_OPS_MAX + more),
             size("a", VALUE_BYTES_MAX, one_shard),

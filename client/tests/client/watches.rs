@@ -217,7 +217,8 @@ async fn progress_moves_the_cursor_past_other_keys() {
 #[tokio::test]
 async fn events_that_a_node_repeats_are_dropped() {
     let (cluster, node) = FakeCluster::single().await;
-    let (client, key) = (connect(&[&node]).await, key_in(0, 0));
+    let client = connect(&[&node]).await;
+    let key = key_in(0, 0);
     let mut watch = client.watch(ScanRange::Key(key.clone()), WatchOptions::default()).await.unwrap();
     let event =
         |version| Event { kind: EventKind::Put.into(), key: key.clone(), version, ..Event::default() };
@@ -265,7 +266,8 @@ async fn moved_shard_joins_the_waiting_poll_of_its_new_group() {
 #[tokio::test]
 async fn watch_follows_the_leader_through_redirects_errors_and_silence() {
     let cluster = FakeCluster::new();
-    let (one, two) = (cluster.start_node(1).await, cluster.start_node(2).await);
+    let one = cluster.start_node(1).await;
+    let two = cluster.start_node(2).await;
     cluster.add_group(1, &[&one, &two]);
     cluster.assign_all_shards(1);
     let redirect = |to: &FakeNode| {
@@ -500,7 +502,8 @@ async fn compacted_shard_alone_is_reset_and_listed_again() {
 #[tokio::test]
 async fn embedded_client_watches_in_a_spawned_task_until_it_is_stopped() {
     let (cluster, node) = FakeCluster::single().await;
-    let (connected, env) = (connect(&[&node]).await, Environment::real());
+    let connected = connect(&[&node]).await;
+    let env = Environment::real();
     let client = Client::embedded(&ClientOptions::default(), &env);
     client.set_topology(&TopologyView { config: connected.config(), registry: connected.registry() });
     let cursor = connected.watch(ScanRange::All, WatchOptions::default()).await.unwrap().cursor();

@@ -91,7 +91,8 @@ impl BlockHeader {
     /// Wraps `bytes` after checking that the lengths in them are within bounds.
     pub fn new(bytes: [u8; BLOCK_HEADER_BYTES]) -> Result<Self, String> {
         let header = Self { bytes };
-        let (raw, stored) = (header.raw_bytes(), header.stored_bytes());
+        let raw = header.raw_bytes();
+        let stored = header.stored_bytes();
         if raw > BLOCK_BYTES_MAX || stored > raw {
             return Err(format!("invalid block lengths: {raw} bytes raw, {stored} bytes stored"));
         }

@@ -32,8 +32,9 @@ pub fn decode(mut input: &[u8]) -> Option<Vec<IndexEntry>> {
     let count = varint::take(&mut input)?;
     let mut entries = Vec::new();
     for _ in 0..count {
-        let (offset, raw_bytes, rows) =
-            (varint::take(&mut input)?, varint::take(&mut input)?, varint::take(&mut input)?);
+        let offset = varint::take(&mut input)?;
+        let raw_bytes = varint::take(&mut input)?;
+        let rows = varint::take(&mut input)?;
         let length = usize::try_from(varint::take(&mut input)?).ok()?;
         let first = Position(input.split_off(..length)?.to_vec());
         entries.push(IndexEntry { offset, raw_bytes, rows, first });

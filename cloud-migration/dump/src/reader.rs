@@ -125,7 +125,8 @@ impl<R: Read> DumpReader<R> {
         if self.smallest.is_none() {
             self.smallest = Some(first.clone());
         }
-        let (raw_bytes, rows_count) = (raw.len() as u64, rows.len() as u64);
+        let raw_bytes = raw.len() as u64;
+        let rows_count = rows.len() as u64;
         self.raw_bytes += raw_bytes;
         self.index.push(IndexEntry { offset, raw_bytes, rows: rows_count, first });
         Ok(Block { number, rows })

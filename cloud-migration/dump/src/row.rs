@@ -92,7 +92,8 @@ pub(super) fn decode(block: &Bytes, offset: usize) -> Option<(Row, usize)> {
     let mut input = block.get(offset..)?;
     let kind = RowKind::from_byte(*input.split_off_first()?)?;
     let key = take_bytes(block, &mut input)?;
-    let (version, expires_at_ms) = (varint::take(&mut input)?, varint::take(&mut input)?);
+    let version = varint::take(&mut input)?;
+    let expires_at_ms = varint::take(&mut input)?;
     let value = take_bytes(block, &mut input)?;
     Some((Row { kind, key, version, expires_at_ms, value }, block.len() - input.len()))
 }

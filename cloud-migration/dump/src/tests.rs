@@ -29,7 +29,8 @@ fn header(codec: Codec, block_bytes: u32) -> FileHeader {
 fn write(header: FileHeader, rows: &Rows) -> (Vec<u8>, FileSummary) {
     let mut writer = DumpWriter::new(Vec::new(), "f.kvd", header).unwrap();
     for ((kind, key), (version, expires_at_ms, value)) in rows {
-        let (version, expires_at_ms) = (*version, *expires_at_ms);
+        let version = *version;
+        let expires_at_ms = *expires_at_ms;
         writer.push(RowRef { kind: *kind, key, version, expires_at_ms, value }).unwrap();
     }
     writer.finish().unwrap()

@@ -82,7 +82,8 @@ impl<W: Write> DumpWriter<W> {
     pub fn new(out: W, name: impl Into<String>, header: FileHeader) -> Result<Self, DumpError> {
         let mut out = HashingWriter { out, name: name.into(), length: 0, hasher: FileHasher::default() };
         if header.format != FORMAT || !(1..=BLOCK_TARGET_BYTES_MAX).contains(&header.block_bytes) {
-            let (format, size) = (header.format, header.block_bytes);
+            let format = header.format;
+            let size = header.block_bytes;
             return Err(out.invalid_input(format!(
                 "cannot write format {format} with blocks of {size} bytes: \
                  expected format {FORMAT} and 1 to {BLOCK_TARGET_BYTES_MAX} bytes"

@@ -43,7 +43,8 @@ mod tests {
 
     #[test]
     fn limits_concurrency_and_runs_all_work() {
-        let (running, peak) = (AtomicUsize::new(0), AtomicUsize::new(0));
+        let running = AtomicUsize::new(0);
+        let peak = AtomicUsize::new(0);
         let work = || {
             peak.fetch_max(running.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
             std::thread::sleep(Duration::from_millis(1));

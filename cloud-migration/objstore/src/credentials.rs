@@ -61,7 +61,8 @@ impl Credentials {
             name.starts_with("AWS_") || [STORE_TOKEN_VAR, STORE_URL_VAR, INSTANCE_PROFILE_VAR].contains(&name)
         };
         let settings = std::env::vars_os().filter_map(|(name, value)| {
-            let (name, value) = (name.into_string().ok()?, value.into_string().ok()?);
+            let name = name.into_string().ok()?;
+            let value = value.into_string().ok()?;
             (is_relevant(&name) && !value.is_empty()).then_some((name, value))
         });
         Self { settings: settings.collect() }

@@ -77,7 +77,8 @@ impl Target {
         } else {
             // Decode on a dedicated thread. Tokio's threads are shared by all kinds of work, so each of them
             // would end up retaining allocator memory for the decoder's buffers.
-            let (error_tx, key) = (items_tx.clone(), file.key.clone());
+            let error_tx = items_tx.clone();
+            let key = file.key.clone();
             let started = std::thread::Builder::new().name("flotilla-dump".to_owned()).spawn(move || {
                 let bytes = ChannelReader { chunks: bytes_rx, pending: Bytes::new() };
                 let mut emit = |item| items_tx.blocking_send(Ok(item)).map_err(|_| ObjstoreError::Cancelled);
@@ -124,7 +125,8 @@ async fn decode_in_memory(
 /// Downloads `file` into `tx`, resuming at the current offset after each retryable error.
 async fn fetch(target: Target, file: ManifestFile, tx: mpsc::Sender<Result<Bytes, ObjstoreError>>) {
     let retries = target.retries();
-    let (mut offset, mut attempts) = (0, 0);
+    let mut offset = 0;
+    let mut attempts = 0;
     loop {
         let before = offset;
         match fetch_from(&target, &file, &mut offset, &tx).await {

@@ -44,7 +44,8 @@ impl Target {
         objects.retain(|object| is_collectable(&object.key) && !referenced.contains(&object.key));
         let mut found = self.list_uploads("").await?;
         found.retain(|upload| is_collectable(&upload.key));
-        let (mut uploads, mut skipped) = (Vec::new(), Vec::new());
+        let mut uploads = Vec::new();
+        let mut skipped = Vec::new();
         for upload in found {
             if referenced.contains(&upload.key) && !self.is_upload_empty(&upload).await? {
                 skipped.push(upload);

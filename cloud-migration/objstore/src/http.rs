@@ -145,7 +145,9 @@ pub struct HttpResponse {
 impl Request {
     /// Creates a request without a body.
     pub fn new(method: Method, url: Url) -> Self {
-        let (headers, body, response_bytes_max) = (Vec::new(), Body::Empty, RESPONSE_BYTES_MAX);
+        let headers = Vec::new();
+        let body = Body::Empty;
+        let response_bytes_max = RESPONSE_BYTES_MAX;
         Self { method, url, headers, body, mode: WriteMode::Overwrite, response_bytes_max }
     }
 
@@ -188,13 +190,15 @@ impl HttpClient {
     /// Sends a request and reads the whole response. An S3 error in the body of a 200 response is a failure.
     pub fn send(&self, request: Request) -> BoxFuture<'_, Result<HttpResponse, RequestFailure>> {
         Box::pin(async move {
-            let (activity, mode, is_head) =
-                (request.activity(), request.mode, request.method == Method::HEAD);
+            let activity = request.activity();
+            let mode = request.mode;
+            let is_head = request.method == Method::HEAD;
             let bytes_max = request.response_bytes_max;
             let work = async {
                 let response = self.execute(request).await?;
-                let (status, etag, length) =
-                    (response.status(), header(&response, &ETAG), content_length(&response));
+                let status = response.status();
+                let etag = header(&response, &ETAG);
+                let length = content_length(&response);
                 let body =
                     if is_head { Bytes::new() } else { read_body(response, &activity, bytes_max).await? };
                 check_response(status, etag, length, body, mode)

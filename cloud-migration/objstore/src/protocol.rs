@@ -145,7 +145,8 @@ impl UrlRequest {
 
     /// Returns the requested operation, or `None` if the `ListParts` marker is not a number.
     pub(crate) fn op(&self) -> Option<S3Op<'_>> {
-        let (upload, marker) = (&self.upload[..], &self.marker[..]);
+        let upload = &self.upload[..];
+        let marker = &self.marker[..];
         Some(match self.op {
             OpKind::Put => S3Op::Put,
             OpKind::Get => S3Op::Get,

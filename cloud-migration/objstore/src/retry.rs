@@ -74,7 +74,9 @@ impl RequestFailure {
 
     /// Converts the failure to the error that the caller sees when no more retries will be made.
     pub fn into_error(self, operation: &str, key: &str, host: &str) -> ObjstoreError {
-        let (operation, key, message) = (operation.to_owned(), key.to_owned(), self.message);
+        let operation = operation.to_owned();
+        let key = key.to_owned();
+        let message = self.message;
         match self.class {
             FailureClass::Busy if self.no_response => {
                 ObjstoreError::Unreachable { operation, host: host.to_owned(), detail: message }
@@ -125,7 +127,8 @@ fn classify(status: StatusCode, code: &str, mode: WriteMode) -> FailureClass {
 /// The other fields of an S3 error are never used, because they echo the request and its signature.
 fn safe_message(status: StatusCode, error: &StoreError) -> String {
     let clean = |text: &str| -> String { text.chars().filter(|c| !c.is_control()).take(200).collect() };
-    let (code, message) = (clean(&error.code), clean(&error.message));
+    let code = clean(&error.code);
+    let message = clean(&error.message);
     let fields = [status.as_str(), &code, &message];
     let fields: Vec<&str> =
         fields.into_iter().filter(|field| !field.is_empty() && !field.contains("X-Amz-")).collect();

@@ -74,7 +74,8 @@ impl Target {
         Box::pin(async move {
             let deep = depth == VerifyDepth::Deep;
             let manifest = self.get_manifest().await?;
-            let (mut damaged, mut sums) = (Vec::new(), Sums::default());
+            let mut damaged = Vec::new();
+            let mut sums = Sums::default();
             // Each future owns its `ManifestFile`. If it borrowed one, the enclosing future would not be `Send`.
             let check = |file: ManifestFile| async move {
                 let result = self.verify_file(&file, depth, events).await;

@@ -183,7 +183,8 @@ impl Connection {
             return;
         }
         let Ok(service) = (self.dial)(&self.address) else { return };
-        (current.service, current.opened_at) = (Some(service), Instant::now());
+        current.service = Some(service);
+        current.opened_at = Instant::now();
         if current.warned_at.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
             current.warned_at = Some(Instant::now());
             tracing::warn!(address = self.address, "the wrong server answered; resolving the address again");
@@ -207,7 +208,8 @@ mod tests {
     /// Returns connections, and a function that counts the open ones.
     fn connections() -> (Connections, impl Fn() -> usize) {
         let token = Arc::new(());
-        let (weak, counted) = (Arc::downgrade(&token), token);
+        let weak = Arc::downgrade(&token);
+        let counted = token;
         let connections = Connections::new(move |_| {
             let open = weak.upgrade();
             Ok(GrpcService::new(tower::service_fn(move |_| {
@@ -231,7 +233,8 @@ mod tests {
     async fn idle_connection_is_closed_and_reopened_by_the_next_call() {
         let (connections, open) = connections();
         let get = |address| connections.get(address, ConnectionClass::Client).unwrap();
-        let (busy, kept) = (get("busy:1"), get("kept:1"));
+        let busy = get("busy:1");
+        let kept = get("kept:1");
         call(&kept).await;
         call(&get("removed:1")).await;
         connections.close_idle();

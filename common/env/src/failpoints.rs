@@ -311,7 +311,8 @@ mod tests {
 
     #[test]
     fn hooks_run_in_registration_order() {
-        let (failpoints, called) = (Failpoints::probes_only(), Arc::new(Mutex::new(Vec::new())));
+        let failpoints = Failpoints::probes_only();
+        let called = Arc::new(Mutex::new(Vec::new()));
         for number in 0..3 {
             let called = called.clone();
             failpoints.on_probe(move |probe| called.lock().push((number, probe)));

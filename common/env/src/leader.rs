@@ -45,7 +45,9 @@ where
     Fut: Future<Output = Result<T, FailedAttempt<A, E>>>,
 {
     let mut queue = VecDeque::from(candidates);
-    let (mut tried, mut errors, mut hints) = (Vec::new(), Vec::new(), 0);
+    let mut tried = Vec::new();
+    let mut errors = Vec::new();
+    let mut hints = 0;
     while let Some(candidate) = queue.pop_front() {
         if tried.contains(&candidate) {
             continue;

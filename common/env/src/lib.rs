@@ -173,7 +173,8 @@ impl Environment {
     pub fn with_credentials(&self, tls: Option<&Tls>, token: Option<&Token>) -> Self {
         let mut env = self.clone();
         if let Some(tls) = tls {
-            (env.network, env.tls) = (Arc::new(TcpNetwork::new(Some(tls.clone()))), Some(tls.clone()));
+            env.network = Arc::new(TcpNetwork::new(Some(tls.clone())));
+            env.tls = Some(tls.clone());
         }
         if let Some(token) = token {
             env.network = Arc::new(TokenNetwork { inner: env.network, token: token.clone() });

@@ -215,7 +215,8 @@ fn connect_tcp(address: &str, tls: Option<&Tls>) -> Result<GrpcService, NetworkE
 /// recipient before any of them is sent. After a reload, new calls use new connections, and the old ones
 /// close when their calls have ended.
 fn connect_tls(tls: &Tls, endpoint: Endpoint, address: &str) -> GrpcService {
-    let (tls, address) = (tls.clone(), Arc::<str>::from(address));
+    let tls = tls.clone();
+    let address = Arc::<str>::from(address);
     let channels = Arc::new(Mutex::new((tls.generation(), HashMap::<Option<u64>, Channel>::new())));
     GrpcService::new(tower::service_fn(move |request: Request<Body>| {
         let node = request.headers().get(NODE_METADATA).and_then(|node| node.to_str().ok()?.parse().ok());

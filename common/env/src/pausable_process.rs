@@ -96,7 +96,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn paused_process_runs_no_tasks_until_resumed() {
-        let (process, started) = (Process::simulated(), Instant::now());
+        let process = Process::simulated();
+        let started = Instant::now();
         // The inner task inherits the process of the outer task.
         let outer = process.spawn(async move {
             let inner = Process::current().spawn(async move {

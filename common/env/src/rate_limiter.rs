@@ -100,7 +100,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn clones_share_rate_and_idle_time_does_not_accumulate() {
-        let (limiter, started) = (RateLimiter::new(1_000_000), Instant::now());
+        let limiter = RateLimiter::new(1_000_000);
+        let started = Instant::now();
         let mut tasks = tokio::task::JoinSet::new();
         for limiter in vec![limiter.clone(); 4] {
             tasks.spawn(async move {
@@ -122,7 +123,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn rate_change_applies_to_waiting_caller() {
         for (new_rate, expected_seconds) in [(0, 1), (500, 3)] {
-            let (limiter, started) = (RateLimiter::new(1), Instant::now());
+            let limiter = RateLimiter::new(1);
+            let started = Instant::now();
             let raise = async {
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 limiter.set_rate(new_rate);
@@ -134,7 +136,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn no_wait_exceeds_the_cap() {
-        let (limiter, started) = (RateLimiter::new(1).with_max_wait(Duration::from_secs(3)), Instant::now());
+        let limiter = RateLimiter::new(1).with_max_wait(Duration::from_secs(3));
+        let started = Instant::now();
         tokio::join!(limiter.acquire(1 << 20), limiter.acquire(1 << 20));
         assert_eq!(started.elapsed().as_secs(), 3);
     }

@@ -62,7 +62,8 @@ impl Dialer {
         let certificate = Certificate::from_der(leaf).map_err(HandshakeFailure)?;
         self.check_subject(&certificate.subject)?;
         if self.tls.refuses_server(&certificate) {
-            let (address, subject) = (&self.address, &certificate.subject);
+            let address = &self.address;
+            let subject = &certificate.subject;
             let message =
                 format!("{subject} answered at {address}, but it was removed or its certificate was revoked");
             failure::warn(&message, None);
@@ -71,7 +72,8 @@ impl Dialer {
         // In TLS 1.3 the server checks the client's certificate after the client has finished the handshake.
         // Its verdict is an alert or its HTTP/2 settings. Later, an alert would be just a broken connection.
         stream.fill_buf().await.map_err(explain)?;
-        let (tls, not_after_ms) = (self.tls.clone(), certificate.not_after_ms);
+        let tls = self.tls.clone();
+        let not_after_ms = certificate.not_after_ms;
         Ok(Box::new(Verified { stream, tls, generation, chain, not_after_ms, host: Some(host) }))
     }
 

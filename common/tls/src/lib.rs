@@ -129,7 +129,8 @@ impl Tls {
     /// Fails like [`Tls::client`], and also if others would reject the certificate: it is not this node's,
     /// has expired, is not signed by a CA in `ca.crt`, or does not name every advertised host.
     pub fn node(dir: &Path, node: u64, advertised: &[String]) -> Result<Self, TlsError> {
-        let (own, shared) = (dir.join(format!("node-{node}.crt")), dir.join("node.crt"));
+        let own = dir.join(format!("node-{node}.crt"));
+        let shared = dir.join("node.crt");
         let cert = if !own.exists() && shared.exists() { shared } else { own };
         let hosts = advertised.iter().map(|address| server_name(address).map_err(|it| unusable(&cert, it)));
         let node = Some((node, hosts.collect::<Result<_, _>>()?));
@@ -215,7 +216,8 @@ impl Tls {
     /// Calls [`Tls::reload`] every second and logs the outcome, and warns before the own certificate expires.
     /// It never returns.
     pub async fn watch(self) {
-        let (mut last_error, mut warned_at) = (None, None::<Instant>);
+        let mut last_error = None;
+        let mut warned_at = None::<Instant>;
         loop {
             tokio::time::sleep(RELOAD_INTERVAL).await;
             let tls = self.clone();
@@ -237,7 +239,8 @@ impl Tls {
                 && warned_at.is_none_or(|at| at.elapsed() >= EXPIRY_WARNING_INTERVAL)
             {
                 warned_at = Some(Instant::now());
-                let (subject, end) = (own.subject, failure::format_time(own.not_after_ms / 1000));
+                let subject = own.subject;
+                let end = failure::format_time(own.not_after_ms / 1000);
                 tracing::warn!(
                     event = "certificate_expiring",
                     "the certificate of {subject} is valid only until {end}; renew it"

@@ -70,7 +70,8 @@ impl<S: Socket> AsyncRead for Verified<S> {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let (this, before) = (self.get_mut(), buffer.filled().len());
+        let this = self.get_mut();
+        let before = buffer.filled().len();
         ready!(Pin::new(&mut this.stream).poll_read(cx, buffer))?;
         Poll::Ready(this.check().inspect_err(|_| buffer.set_filled(before)))
     }

@@ -53,7 +53,8 @@ impl<'a> IndexedWriteBatch<'a> {
 
     /// Declares that the next command is the first of a log entry.
     pub fn begin_entry(&mut self) {
-        (self.entry_bytes, self.entry_has_cleaned_up) = (Cell::new(0), false);
+        self.entry_bytes = Cell::new(0);
+        self.entry_has_cleaned_up = false;
     }
 
     /// Adds `bytes` to the work of the current log entry. The amount must be the same on every replica.
@@ -133,7 +134,8 @@ impl<'a> IndexedWriteBatch<'a> {
     /// Like [`IndexedWriteBatch::defer_delete_range`], but also discards the pending point writes in the
     /// range. No later command of the batch may read or write those keys.
     pub fn discard_and_delete_range(&mut self, start: impl Into<Bytes>, end: impl Into<Bytes>) {
-        let (start, end) = (start.into(), end.into());
+        let start = start.into();
+        let end = end.into();
         self.writes.retain(|key, _| *key < start || *key >= end);
         self.defer_delete_range(start, end);
     }

@@ -98,7 +98,8 @@ impl Source {
 
         let mut histories = self.histories.lock();
         histories.retain(|node, _| topology.registry.node(*node).is_some());
-        let (mut shard_rates, mut complete_until_ms) = (BTreeMap::new(), view.now_ms);
+        let mut shard_rates = BTreeMap::new();
+        let mut complete_until_ms = view.now_ms;
         for (node, received_ms, activity) in activities.into_iter().flatten() {
             let history = histories.entry(node).or_default();
             if let Some(latest) = activity.traffic.last() {
@@ -130,7 +131,9 @@ impl Source {
     async fn view(&self, topology: &TopologyView) -> ClusterView {
         if topology.registry.nodes.is_empty() {
             let status = self.host.status();
-            let (cluster, node, address) = (status.cluster.clone(), status.node, status.address.clone());
+            let cluster = status.cluster.clone();
+            let node = status.node;
+            let address = status.address.clone();
             let nodes = vec![ProbedNode { node, address, status: Ok(status) }];
             return ClusterView { cluster, now_ms: self.env.clock.now_ms(), nodes, ..ClusterView::default() };
         }

@@ -93,7 +93,8 @@ fn render(dashboard: &Dashboard, caller: &Caller, collection: &Collection) -> Re
 
 /// Describes a node. The figures of an unreachable one are null.
 fn node(view: &ClusterView, probed: &ProbedNode) -> Value {
-    let (record, status) = (view.registry.node(probed.node), probed.status.as_ref().ok());
+    let record = view.registry.node(probed.node);
+    let status = probed.status.as_ref().ok();
     let disk = status.and_then(|status| status.disk_status.as_ref());
     json!({
         "node": probed.node,

@@ -62,7 +62,9 @@ pub fn combine<'a>(nodes: impl Iterator<Item = &'a NodeTraffic> + Clone, until_m
 }
 
 fn point<'a>(at_ms: u64, samples: impl Iterator<Item = &'a TrafficSample>) -> Point {
-    let (mut reads, mut writes, mut errors) = ([0.0; BUCKETS], [0.0; BUCKETS], 0.0);
+    let mut reads = [0.0; BUCKETS];
+    let mut writes = [0.0; BUCKETS];
+    let mut errors = 0.0;
     for sample in samples {
         let rate = |count: u64| count as f64 * 1000.0 / sample.duration_ms.max(1) as f64;
         reads.iter_mut().zip(&sample.read_buckets).for_each(|(sum, count)| *sum += rate(*count));
@@ -94,7 +96,8 @@ fn quantile_ms(buckets: &[f64; BUCKETS], quantile: f64) -> Option<f64> {
         if rank <= *count {
             return Some(rounded(lower_ms + (upper_ms - lower_ms) * rank / count));
         }
-        (rank, lower_ms) = (rank - count, upper_ms);
+        rank -= count;
+        lower_ms = upper_ms;
     }
     Some(lower_ms)
 }

@@ -70,7 +70,9 @@ pub(super) fn run(
     batches: &[Arc<AtomicBatch>],
     deadline: Instant,
 ) -> Result<Run, Error> {
-    let (started, mut size, mut all) = (Instant::now(), 0, Vec::with_capacity(batches.len()));
+    let started = Instant::now();
+    let mut size = 0;
+    let mut all = Vec::with_capacity(batches.len());
     for (index, batch) in batches.iter().enumerate() {
         overlay.set_caller(&batch.call.caller);
         let mut replies = Vec::with_capacity(batch.actions.len());

@@ -116,9 +116,11 @@ impl RedisServer {
 
     async fn serve_connection(self, mut socket: Socket, stop: CancellationToken) {
         let _open = self.metrics.open_connection();
-        let (quota, certificate) = (socket.quota().clone(), socket.certificate().cloned());
+        let quota = socket.quota().clone();
+        let certificate = socket.certificate().cloned();
         let mut state = ConnectionState::new(&self.server, quota, socket.local_address(), certificate);
-        let (executor, killed) = (state.executor().clone(), state.killed());
+        let executor = state.executor().clone();
+        let killed = state.killed();
         {
             let mut connection = Connection::new(&mut socket, &executor, &self.metrics, stop);
             tokio::select! {
@@ -218,7 +220,8 @@ impl<'a> Connection<'a> {
                     let barrier = Box::pin(dispatch::run(state, request));
                     let Some(reply) = self.meanwhile(barrier).await else { return };
                     self.pipeline.complete(ticket, reply.into_iter().collect());
-                    (self.call, self.protocol) = (None, state.protocol());
+                    self.call = None;
+                    self.protocol = state.protocol();
                     if state.is_closing() {
                         self.stop_admitting();
                     }
@@ -285,7 +288,9 @@ impl<'a> Connection<'a> {
     }
 
     fn stop_admitting(&mut self) {
-        (self.admitting_until, self.input, self.parser) = (None, VecDeque::new(), Parser::default());
+        self.admitting_until = None;
+        self.input = VecDeque::new();
+        self.parser = Parser::default();
     }
 
     /// Ends the connection with `error` as its last reply.
@@ -348,7 +353,8 @@ impl<'a> Connection<'a> {
 
     /// Parses and admits commands while the limits allow. Returns whether it consumed any input.
     fn admit(&mut self, state: &mut ConnectionState) -> bool {
-        let (mut input, mut consumed) = (std::mem::take(&mut self.input), 0);
+        let mut input = std::mem::take(&mut self.input);
+        let mut consumed = 0;
         let available = input.as_slices().0;
         let mut rest = available.get(..READ_BYTES).unwrap_or(available);
         while !rest.is_empty() && self.can_admit() {
@@ -405,7 +411,8 @@ impl<'a> Connection<'a> {
         while let Some(call) = &self.call
             && let Some(Batch { requests, ticket }) = self.pipeline.next_batch()
         {
-            let (executor, call) = (self.executor, call.clone());
+            let executor = self.executor;
+            let call = call.clone();
             // Two futures, because the common one is much smaller.
             self.in_flight.push(match <[Request; 1]>::try_from(requests) {
                 Ok([request]) => {
@@ -448,7 +455,8 @@ impl<'a> Connection<'a> {
 
     /// Ends a pipeline that can make no progress, and returns whether it did so.
     fn check_stall(&mut self, cx: &mut Context<'_>) -> bool {
-        let (is_full, sent_bytes) = (self.is_input_full() && self.is_output_full(), self.output.sent_bytes());
+        let is_full = self.is_input_full() && self.is_output_full();
+        let sent_bytes = self.output.sent_bytes();
         self.stall.take_if(|(sent_before, _)| !is_full || *sent_before != sent_bytes);
         if !is_full {
             return false;

@@ -70,6 +70,7 @@ pub(super) async fn run(state: &mut ConnectionState, request: Request) -> Result
             Err(reply) => return Ok(reply),
         },
     };
-    let (executor, call) = (state.executor().clone(), state.call());
+    let executor = state.executor().clone();
+    let call = state.call();
     Box::pin(executor.run_action(&call, Action { request, script })).await
 }

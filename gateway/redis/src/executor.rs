@@ -132,7 +132,8 @@ impl Executor {
             }
             _ => {}
         }
-        let (mut replies, mut bytes) = (Vec::new(), 0);
+        let mut replies = Vec::new();
+        let mut bytes = 0;
         for action in &batch.actions {
             if bytes >= SEPARATE_REPLY_BYTES_MAX {
                 let message = "TRYAGAIN the replies to the pipelined commands on this key exceed 32 MiB: \
@@ -161,7 +162,9 @@ impl Executor {
         if !batch.actions.iter().any(|action| action.request.command.may_write()) {
             return None;
         }
-        let (now_ms, mut ops, mut parts) = (self.now_ms(), Vec::new(), Vec::new());
+        let now_ms = self.now_ms();
+        let mut ops = Vec::new();
+        let mut parts = Vec::new();
         for Action { request, .. } in &batch.actions {
             let direct = request.direct(now_ms).filter(|_| request.check(&batch.call.caller).is_ok())?;
             parts.push((direct.ops.len(), direct.reply));
@@ -241,8 +244,10 @@ impl Executor {
     /// Fails if the batches together exceed a limit, or if a read or the commit fails.
     pub async fn attempt(&self, batches: Vec<Arc<AtomicBatch>>) -> Result<Attempt, Error> {
         let Some(first) = batches.first().cloned() else { return Ok(Attempt::Conflict) };
-        let (batches, deadline) = (Arc::<[_]>::from(batches), Instant::now() + TIMEOUT_DEFAULT);
-        let (mut overlay, mut memory) = (Overlay::new(self.now_ms()), Vec::new());
+        let batches = Arc::<[_]>::from(batches);
+        let deadline = Instant::now() + TIMEOUT_DEFAULT;
+        let mut overlay = Overlay::new(self.now_ms());
+        let mut memory = Vec::new();
         for action in batches.iter().flat_map(|batch| &batch.actions).filter(|action| action.script.is_some())
         {
             let _ = overlay.prefetch(action.request.keys(), Need::Value);
@@ -354,7 +359,8 @@ impl Executor {
     }
 
     async fn send_txn(&self, call: &Call, txn: Txn) -> Result<Reply, Error> {
-        let (is_read_only, op) = (txn.is_read_only(), Op { kind: Some(Kind::Txn(txn)) });
+        let is_read_only = txn.is_read_only();
+        let op = Op { kind: Some(Kind::Txn(txn)) };
         Box::pin(self.gateway().execute(call, op, String::new(), Memory::Preferred)).await.map_err(|error| {
             let has_no_effect = is_read_only && error.is_outcome_unknown();
             if has_no_effect { Error { reason: Reason::Unavailable, ..error } } else { error }

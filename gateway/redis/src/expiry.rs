@@ -78,8 +78,8 @@ impl Expiry {
 
     /// Returns the expiry in `form`, rounded to the nearest unit.
     pub fn to(self, form: TimeForm) -> i64 {
-        let (ms, unit) =
-            (if form.is_relative() { self.ttl_ms } else { self.at_ms }, form.unit_ms().unsigned_abs());
+        let ms = if form.is_relative() { self.ttl_ms } else { self.at_ms };
+        let unit = form.unit_ms().unsigned_abs();
         i64::try_from(ms.saturating_add(unit / 2) / unit).unwrap_or(i64::MAX)
     }
 }

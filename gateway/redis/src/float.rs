@@ -80,7 +80,9 @@ impl LongDouble {
         let unit = BigUint::from(10_u32).pow(DECIMAL_PLACES);
         let units = shift_rounding(&(round(&sum)? * &unit), FRACTION_BITS);
         let sign = if sign == Sign::Minus && units != BigUint::ZERO { "-" } else { "" };
-        let (whole, fraction, places) = (&units / &unit, &units % &unit, DECIMAL_PLACES as usize);
+        let whole = &units / &unit;
+        let fraction = &units % &unit;
+        let places = DECIMAL_PLACES as usize;
         let text = format!("{sign}{whole}.{fraction:0places$}");
         Some(text.trim_end_matches('0').trim_end_matches('.').to_owned())
     }

@@ -138,7 +138,8 @@ impl Worker {
                 }
                 return;
             }
-            let (started, count) = (Instant::now(), batches.len());
+            let started = Instant::now();
+            let count = batches.len();
             let attempt = Box::pin(self.executor.attempt(batches)).await;
             round = round_since(started);
             match attempt {
@@ -169,7 +170,8 @@ impl Worker {
 
     /// Returns the batches of the next attempt, which are the first in `waiting`.
     fn next_batches(&mut self) -> Vec<Arc<AtomicBatch>> {
-        let (now, mut batches) = (Instant::now(), Vec::new());
+        let now = Instant::now();
+        let mut batches = Vec::new();
         let mut earlier = std::mem::take(&mut self.waiting);
         while batches.len() < self.commit_batches_max
             && let Some(waiter) = earlier.pop_front().or_else(|| self.arrivals.try_recv().ok())
@@ -211,6 +213,7 @@ impl Worker {
         } else {
             return;
         }
-        (self.paused_at, self.commits) = (Instant::now(), 0);
+        self.paused_at = Instant::now();
+        self.commits = 0;
     }
 }

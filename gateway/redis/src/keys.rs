@@ -99,7 +99,8 @@ fn copy_key(
     if_exists: IfExists,
     transfer: Transfer,
 ) -> Result<Option<bool>, Stop> {
-    let (source, target) = (&args[1], &args[2]);
+    let source = &args[1];
+    let target = &args[2];
     // Both keys are asked for before either is used, so that they are loaded together.
     let asked_for_target = overlay.prefetch((if_exists == IfExists::Keep).then_some(target), Need::Metadata);
     let value = overlay.get(source)?;
@@ -153,7 +154,8 @@ fn copy(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
 /// `EXPIRE`, `PEXPIRE`, `EXPIREAT` and `PEXPIREAT`.
 fn expire(overlay: &mut Overlay, args: &[Bytes], form: TimeForm) -> Result<Value, Stop> {
     const OPTIONS: [&str; 4] = ["nx", "xx", "gt", "lt"];
-    let (key, options) = (&args[1], &args[3..]);
+    let key = &args[1];
+    let options = &args[3..];
     let is = |option: &Bytes, name: &str| option.eq_ignore_ascii_case(name.as_bytes());
     if let Some(unknown) = options.iter().find(|option| !OPTIONS.iter().any(|name| is(option, name))) {
         return Err(

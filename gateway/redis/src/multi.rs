@@ -152,7 +152,8 @@ fn watch<'a>(
     args: &'a [Bytes],
 ) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
     Box::pin(async move {
-        let (executor, call) = (state.executor().clone(), state.call());
+        let executor = state.executor().clone();
+        let call = state.call();
         let call = Call { deadline: Some(call.deadline()), ..call };
         let result = state.transaction.watch(&executor, &call, args.get(1..).unwrap_or_default()).await;
         state.transaction.has_failed_watch |= result.is_err();
@@ -180,7 +181,8 @@ fn exec<'a>(state: &'a mut ConnectionState, _: &'a [Bytes]) -> BoxFuture<'a, Res
         if has_failed_watch {
             return Ok(Value::NullArray);
         }
-        let (executor, call) = (state.executor().clone(), state.call());
+        let executor = state.executor().clone();
+        let call = state.call();
         if let Err(status) = watches.keys().try_for_each(|key| call.caller.check_key(Permission::Read, key)) {
             return Ok(discarded(error::reply(status)));
         }

@@ -35,7 +35,8 @@ pub(super) struct Output {
 
 impl Output {
     pub fn new(quota: ClientQuota) -> Self {
-        let (chunks, tail) = (VecDeque::new(), BytesMut::new());
+        let chunks = VecDeque::new();
+        let tail = BytesMut::new();
         Self { quota, chunks, chunks_bytes: 0, tail, needs_flush: false, sent_bytes: 0 }
     }
 
@@ -133,7 +134,9 @@ impl Output {
     /// Drops the unsent replies as if they had been sent.
     pub fn discard(&mut self) {
         self.sent_bytes += self.unsent_bytes() as u64;
-        (self.chunks, self.chunks_bytes, self.tail) = (VecDeque::new(), 0, BytesMut::new());
+        self.chunks = VecDeque::new();
+        self.chunks_bytes = 0;
+        self.tail = BytesMut::new();
     }
 
     /// Writes to `socket` until everything has been sent.
@@ -183,7 +186,8 @@ mod tests {
     async fn encode(value: Value, protocol: Protocol) -> String {
         let mut output = Output::new(ClientQuota::standalone());
         output.push(value, protocol);
-        let ((mut server, mut client), mut text) = (tokio::io::duplex(1000), String::new());
+        let (mut server, mut client) = tokio::io::duplex(1000);
+        let mut text = String::new();
         let send = async move {
             poll_fn(|cx| output.poll_send(cx, &mut server)).await.expect("send");
             assert_eq!((output.chunks.capacity(), output.tail.capacity()), (0, 0));

@@ -200,7 +200,8 @@ impl Overlay {
     /// Changes the value of `key` and keeps its expiry. A missing key counts as empty. Returns the new
     /// length. Only the first of several changes copies the value.
     pub fn update(&mut self, key: &Bytes, change: impl FnOnce(&mut BytesMut)) -> Result<usize, Stop> {
-        let (value, expiry) = (self.get(key)?.unwrap_or_default(), self.expiry(key)?);
+        let value = self.get(key)?.unwrap_or_default();
+        let expiry = self.expiry(key)?;
         self.forget_write(key);
         let mut value = BytesMut::from(value);
         change(&mut value);

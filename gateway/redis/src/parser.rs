@@ -175,7 +175,8 @@ impl Parser {
                 }
                 if length > 0 {
                     self.arguments.reserve_exact(length.min(PREALLOCATED_ARGUMENTS_MAX));
-                    (self.arguments_missing, self.expected) = (length, Expected::Length);
+                    self.arguments_missing = length;
+                    self.expected = Expected::Length;
                 }
             }
             (Expected::Request, _) => self.arguments = split_inline(line)?,
@@ -293,7 +294,8 @@ mod tests {
     /// one. The result must not depend on how the input is split.
     fn parse(input: &str, sender: Sender) -> Vec<String> {
         let [whole, bytewise, uneven] = [usize::MAX, 1, 5].map(|chunk_bytes| {
-            let (mut parser, mut results) = (Parser::default(), Vec::new());
+            let mut parser = Parser::default();
+            let mut results = Vec::new();
             for mut chunk in input.as_bytes().chunks(chunk_bytes) {
                 while let Some(result) = parser.parse(&mut chunk, sender).transpose() {
                     match result {

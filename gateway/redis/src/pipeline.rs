@@ -269,7 +269,8 @@ mod tests {
 
     /// Returns the replies that are due, and whether the connection may stay open.
     fn replies(pipeline: &mut Pipeline<'_>) -> (String, bool) {
-        let (mut output, mut sent) = (Output::new(ClientQuota::standalone()), Vec::new());
+        let mut output = Output::new(ClientQuota::standalone());
+        let mut sent = Vec::new();
         let is_open = pipeline.reply(&mut output, Protocol::Resp2).is_ok();
         std::future::poll_fn(|cx| output.poll_send(cx, &mut sent)).now_or_never();
         (String::from_utf8_lossy(&sent).replace("\r\n", ""), is_open)
@@ -279,7 +280,8 @@ mod tests {
     fn commands_on_one_key_run_in_order_and_together_and_replies_keep_their_order() {
         let pipeline = &mut Pipeline::default();
         push(pipeline, &["incr a", "incr b", "incr a"]);
-        let (a, b) = (start(pipeline, 2), start(pipeline, 1));
+        let a = start(pipeline, 2);
+        let b = start(pipeline, 1);
         push(pipeline, &["incr b", "incr b"]);
         assert!(pipeline.next_batch().is_none());
         complete(pipeline, b, &[2]);
@@ -314,7 +316,9 @@ mod tests {
     fn unknown_outcome_lets_only_earlier_commands_finish() {
         let pipeline = &mut Pipeline::default();
         push(pipeline, &["incr a", "incr b", "incr b", "incr c"]);
-        let (a, b, c) = (start(pipeline, 1), start(pipeline, 2), start(pipeline, 1));
+        let a = start(pipeline, 1);
+        let b = start(pipeline, 2);
+        let c = start(pipeline, 1);
         push(pipeline, &["incr b"]);
         complete(pipeline, b, &[2]);
         complete(pipeline, c, &[4]);

@@ -110,7 +110,8 @@ impl<'a> Options<'a> {
             ("pxat", TimeForm::UnixMilliseconds),
         ];
         let is_set = command == OptionsOf::Set;
-        let (mut options, mut words) = (Self::default(), words.iter());
+        let mut options = Self::default();
+        let mut words = words.iter();
         while let Some(word) = words.next() {
             let is = |name: &str| word.eq_ignore_ascii_case(name.as_bytes());
             if is_set && (is("nx") || is("xx")) && options.must_exist != Some(is("nx")) {
@@ -138,7 +139,8 @@ impl<'a> Options<'a> {
 }
 
 fn set(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
-    let (key, options) = (&args[1], Options::parse(&args[3..], OptionsOf::Set)?);
+    let key = &args[1];
+    let options = Options::parse(&args[3..], OptionsOf::Set)?;
     let expiry = options.expiry(&args[0], overlay.now_ms())?;
     let old = if options.returns_old { Some(Value::from(overlay.get(key)?)) } else { None };
     if let Some(must_exist) = options.must_exist
@@ -170,7 +172,8 @@ fn set_direct(args: &[Bytes], now_ms: u64) -> Option<Direct> {
 }
 
 fn put_if(args: &[Bytes], expected: Expected, ttl_ms: u64) -> Kind {
-    let (key, new) = (args[1].clone(), Some(args[2].clone()));
+    let key = args[1].clone();
+    let new = Some(args[2].clone());
     Kind::CompareAndSet(CompareAndSet { key, expected: Some(expected), new, ttl_ms })
 }
 
@@ -214,7 +217,8 @@ fn getdel_direct(args: &[Bytes], _: u64) -> Option<Direct> {
 }
 
 fn getex(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
-    let (key, options) = (&args[1], Options::parse(&args[2..], OptionsOf::GetEx)?);
+    let key = &args[1];
+    let options = Options::parse(&args[2..], OptionsOf::GetEx)?;
     let Some(value) = overlay.get(key)? else { return Ok(Value::Null) };
     let expiry = options.expiry(&args[0], overlay.now_ms())?;
     if expiry.is_some() || options.has_ttl_flag && overlay.expiry(key)?.is_some() {
@@ -230,7 +234,8 @@ fn getex_direct(args: &[Bytes], now_ms: u64) -> Option<Direct> {
 }
 
 fn append(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
-    let (key, suffix) = (&args[1], &args[2]);
+    let key = &args[1];
+    let suffix = &args[2];
     let length = overlay.get(key)?.map_or(0, |value| value.len());
     check_value_length(length + suffix.len())?;
     Ok(Value::count(overlay.update(key, |value| value.extend_from_slice(suffix))?))
@@ -251,7 +256,8 @@ fn strlen(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
 }
 
 fn getrange(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
-    let (first, last) = (error::integer(&args[2])?, error::integer(&args[3])?);
+    let first = error::integer(&args[2])?;
+    let last = error::integer(&args[3])?;
     let value = overlay.get(&args[1])?.unwrap_or_default();
     // A negative position counts from the end, and one before the start means the first byte.
     let index = |position: i64| {
@@ -266,7 +272,8 @@ fn getrange(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
 }
 
 fn setrange(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
-    let (key, part) = (&args[1], &args[3]);
+    let key = &args[1];
+    let part = &args[3];
     let start =
         usize::try_from(error::integer(&args[2])?).map_err(|_| Value::error("ERR offset is out of range"))?;
     if part.is_empty() {
@@ -298,7 +305,8 @@ fn incr_delta(args: &[Bytes], sign: Sign) -> Result<i64, Value> {
 
 /// `INCR`, `DECR`, `INCRBY` and `DECRBY`.
 fn incr(overlay: &mut Overlay, args: &[Bytes], sign: Sign) -> Result<Value, Stop> {
-    let (key, delta) = (&args[1], incr_delta(args, sign)?);
+    let key = &args[1];
+    let delta = incr_delta(args, sign)?;
     let old = overlay.get(key)?.map_or(Ok(0), |value| error::integer(&value))?;
     let new =
         old.checked_add(delta).ok_or_else(|| Value::error("ERR increment or decrement would overflow"))?;
@@ -319,11 +327,13 @@ fn incr_direct(args: &[Bytes], sign: Sign) -> Option<Direct> {
 fn incrbyfloat(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
     let parse =
         |text: &[u8]| LongDouble::parse(text).ok_or_else(|| Value::error("ERR value is not a valid float"));
-    let (key, delta) = (&args[1], parse(&args[2])?);
+    let key = &args[1];
+    let delta = parse(&args[2])?;
     let old = parse(overlay.get(key)?.as_deref().unwrap_or(b"0"))?;
     let new =
         old.format_sum(&delta).ok_or_else(|| Value::error("ERR increment would produce NaN or Infinity"))?;
-    let (new, expiry) = (Bytes::from(new), overlay.expiry(key)?);
+    let new = Bytes::from(new);
+    let expiry = overlay.expiry(key)?;
     overlay.put(key, new.clone(), expiry)?;
     Ok(Value::Bulk(new))
 }

@@ -67,7 +67,9 @@ fn batch(commands: &[&str]) -> Arc<AtomicBatch> {
 /// Runs `commands` at the time 1000. A key whose name begins with `old` holds `x`, has the version 7 and
 /// expires at 5000. Returns the replies, the number of loads and a summary of the commit.
 fn run(commands: &[&str]) -> Result<(Vec<Value>, usize, String), Error> {
-    let (mut overlay, batches, mut loads) = (Overlay::new(1000), [batch(commands)], 0);
+    let mut overlay = Overlay::new(1000);
+    let batches = [batch(commands)];
+    let mut loads = 0;
     loop {
         if let Run::Done(mut replies) =
             batch::run(&mut overlay, &batches, Instant::now() + Duration::from_secs(3600))?

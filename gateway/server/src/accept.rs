@@ -170,7 +170,8 @@ impl Acceptor {
         let permit = ConnectionPermit::acquire(&self.open, quota, self.needs_credentials);
         self.pending.push_back(Arc::downgrade(&permit));
         self.prune_pending();
-        let (limits, local_address) = (self.limits, stream.local_addr().ok());
+        let limits = self.limits;
+        let local_address = stream.local_addr().ok();
         let Some((tls, port)) = self.tls.clone() else {
             return Some(Connection::new(Box::new(stream), local_address, permit, limits));
         };
@@ -277,8 +278,10 @@ struct ConnectionPermit {
 impl ConnectionPermit {
     fn acquire(open: &Arc<AtomicUsize>, quota: ClientQuota, needs_credentials: bool) -> Arc<Self> {
         open.fetch_add(1, Ordering::AcqRel);
-        let (counted, handshake_done) = (AtomicBool::new(true), AtomicBool::new(false));
-        let (used, evicted) = (AtomicBool::new(false), CancellationToken::new());
+        let counted = AtomicBool::new(true);
+        let handshake_done = AtomicBool::new(false);
+        let used = AtomicBool::new(false);
+        let evicted = CancellationToken::new();
         let open = open.clone();
         Arc::new(Self { open, counted, handshake_done, needs_credentials, quota, used, evicted })
     }
@@ -512,8 +515,8 @@ mod tests {
     async fn secure_connection_is_evictable_until_authenticated_but_does_not_time_out() {
         let limits = ConnectionLimits { connections: 4, ..GRPC_LIMITS };
         let mut acceptor = Acceptor { needs_credentials: true, ..acceptor(limits).await };
-        let ((mut first, mut user), (mut second, mut anonymous)) =
-            (pair(&mut acceptor).await, pair(&mut acceptor).await);
+        let (mut first, mut user) = pair(&mut acceptor).await;
+        let (mut second, mut anonymous) = pair(&mut acceptor).await;
         for (client, connection) in [(&mut first, &mut user), (&mut second, &mut anonymous)] {
             client.write_all(&[7; GRPC_LIMITS.handshake_bytes]).await.expect("write");
             connection.read_exact(&mut [0; GRPC_LIMITS.handshake_bytes]).await.expect("read the preface");

@@ -75,7 +75,8 @@ pub fn serve(
     Box::pin(async move {
         let mut acceptor =
             Acceptor::new(socket, accept::HTTP_LIMITS).with_quota(quota).with_tls(tls, Port::Http);
-        let (routes, mut connections) = (routes.prepare(), JoinSet::new());
+        let routes = routes.prepare();
+        let mut connections = JoinSet::new();
         while let Some(Ok(connection)) = acceptor.next().await {
             while connections.try_join_next().is_some() {}
             connections.spawn(serve_connection(connection, routes.clone()));

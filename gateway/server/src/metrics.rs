@@ -201,8 +201,9 @@ impl<M: Deref<Target = RequestMetrics>> Drop for RequestTimer<M> {
         self.metrics.record(self.operation, self.outcome, elapsed);
         // A scan lasts as long as its client reads, and a lock request may ask to wait.
         if elapsed >= SLOW_REQUEST && !matches!(self.operation, Operation::Scan | Operation::Lock) {
-            let (operation, outcome, seconds) =
-                (self.operation.name(), self.outcome.name(), elapsed.as_secs_f64());
+            let operation = self.operation.name();
+            let outcome = self.outcome.name();
+            let seconds = elapsed.as_secs_f64();
             tracing::warn!(
                 event = "slow_request",
                 operation,

@@ -348,7 +348,8 @@ impl ClientQuota {
         if self.has_memory(bytes) {
             return true;
         }
-        let (node, deadline) = (&self.0.node, Instant::now() + MEMORY_WAIT_TIMEOUT);
+        let node = &self.0.node;
+        let deadline = Instant::now() + MEMORY_WAIT_TIMEOUT;
         let wait = async {
             let _first = self.0.memory_queue.lock().await;
             loop {
@@ -410,7 +411,8 @@ impl ClientQuota {
 
     /// Counts one more watch. Returns `None` if the connection has [`CLIENT_WATCHES_MAX`] already.
     pub fn watch_slot(&self) -> Option<WatchSlot> {
-        let (others, slot) = (self.0.watches.fetch_add(1, Ordering::AcqRel), WatchSlot(self.0.clone()));
+        let others = self.0.watches.fetch_add(1, Ordering::AcqRel);
+        let slot = WatchSlot(self.0.clone());
         (others < CLIENT_WATCHES_MAX).then_some(slot)
     }
 
@@ -478,7 +480,8 @@ struct LeakyBucket {
 
 impl LeakyBucket {
     fn add(&self, bytes: usize) {
-        let (mut empty_at, now) = (self.empty_at.lock(), Instant::now());
+        let mut empty_at = self.empty_at.lock();
+        let now = Instant::now();
         let drain_time = Duration::from_secs_f64(bytes as f64 / LARGE_READ_BYTES_PER_SECOND);
         *empty_at = Some((empty_at.map_or(now, |at| at.max(now)) + drain_time).min(now + LARGE_READ_MEMORY));
         self.is_used.store(true, Ordering::Relaxed);
@@ -517,7 +520,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn unread_replies_block_only_their_own_connection() {
         let node = Arc::new(NodeQuota::default());
-        let (slow, other) = (node.connect(), node.connect());
+        let slow = node.connect();
+        let other = node.connect();
         let mut unread = fill(&slow);
         assert_eq!(unread.len() * VALUE_BYTES, CLIENT_BYTES_MAX);
         sleep(2 * STALL_TIMEOUT).await;
@@ -548,7 +552,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn hard_limit_evicts_only_the_largest_connection() {
         let node = Arc::new(NodeQuota::default());
-        let (large, small) = (node.connect(), node.connect());
+        let large = node.connect();
+        let small = node.connect();
         let _unread = large.reserve(2 * NODE_BYTES_SOFT_MAX);
         assert!(!large.is_evicted());
         let replies = [(); 3].map(|()| small.track(vec![0; COUNTED_BYTES_MIN].into()));
@@ -563,7 +568,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn flood_of_expensive_requests_leaves_permits_for_other_connections() {
         let node = Arc::new(NodeQuota::default());
-        let (flood, other) = (node.connect(), node.connect());
+        let flood = node.connect();
+        let other = node.connect();
         let permits: Vec<_> = (0..1000).filter_map(|_| flood.permit(Work::Read).now_or_never()).collect();
         assert_eq!(permits.len(), 2);
         assert!(other.permit(Work::Read).now_or_never().is_some());
@@ -573,7 +579,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_the_reader_of_large_values_keeps_taking_permits() {
         let node = Arc::new(NodeQuota::default());
-        let (large, small) = (node.connect(), node.connect());
+        let large = node.connect();
+        let small = node.connect();
         (0..100_000).for_each(|_| small.record_read(1000, ReadPath::Inline));
         assert!(!small.reads_need_permit());
         large.record_read(VALUE_BYTES, ReadPath::Inline);

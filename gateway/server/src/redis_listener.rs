@@ -59,8 +59,8 @@ impl RedisListener {
         serve: impl Fn(Connection) -> F,
     ) {
         let acceptor = Acceptor::new(self.socket, accept::REDIS_LIMITS);
-        let (mut acceptor, mut connections) =
-            (acceptor.with_quota(quota).with_tls(tls, Port::Redis), JoinSet::new());
+        let mut acceptor = acceptor.with_quota(quota).with_tls(tls, Port::Redis);
+        let mut connections = JoinSet::new();
         loop {
             tokio::select! {
                 () = stop.cancelled() => break,

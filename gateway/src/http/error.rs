@@ -74,7 +74,8 @@ impl From<Error> for ApiError {
             Reason::OutcomeUnknown => StatusCode::GATEWAY_TIMEOUT,
             Reason::DiskFull => StatusCode::INSUFFICIENT_STORAGE,
         };
-        let (code, retryable) = (error.reason.as_str_name(), error.is_retryable());
+        let code = error.reason.as_str_name();
+        let retryable = error.is_retryable();
         Self { status, code, message: error.message, retryable }
     }
 }

@@ -47,7 +47,8 @@ pub(super) async fn get(gateway: &Gateway, request: ApiRequest) -> Answer {
 /// `PUT /v1/kv/{key}`.
 pub(super) async fn put(gateway: &Gateway, request: ApiRequest, body: Body) -> Answer {
     let [ttl] = request.query(["ttl"])?;
-    let (ttl_ms, idempotency_key) = (ttl.ttl_ms()?.unwrap_or(0), request.idempotency_key()?);
+    let ttl_ms = ttl.ttl_ms()?.unwrap_or(0);
+    let idempotency_key = request.idempotency_key()?;
     let preconditions = Preconditions::parse(request.headers())?;
     let (value, _reservation) = request.read_value(body).await?;
     let key = request.key.clone();
@@ -66,7 +67,8 @@ pub(super) async fn put(gateway: &Gateway, request: ApiRequest, body: Body) -> A
 /// `DELETE /v1/kv/{key}`.
 pub(super) async fn delete(gateway: &Gateway, request: ApiRequest, body: Body) -> Answer {
     request.query([])?;
-    let (key, idempotency_key) = (request.key.clone(), request.idempotency_key()?);
+    let key = request.key.clone();
+    let idempotency_key = request.idempotency_key()?;
     let preconditions = Preconditions::parse(request.headers())?;
     refuse_body(body).await?;
     let existed = if preconditions.plan() == Plan::Unconditional {
@@ -155,7 +157,8 @@ pub(super) async fn increment(gateway: &Gateway, request: ApiRequest, body: Body
     let delta = delta.parse("a signed 64-bit integer", |text| text.parse().ok())?;
     request.refuse_preconditions()?;
     refuse_body(body).await?;
-    let (ttl_ms, idempotency_key) = (ttl.ttl_ms()?.unwrap_or(0), request.idempotency_key()?);
+    let ttl_ms = ttl.ttl_ms()?.unwrap_or(0);
+    let idempotency_key = request.idempotency_key()?;
     let increment = v1::IncrementRequest { key: request.key, delta, ttl_ms, idempotency_key };
     let v1::IncrementResponse { value, version, ttl_ms } =
         gateway.increment(&request.call, increment).await?;

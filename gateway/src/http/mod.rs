@@ -61,7 +61,8 @@ async fn serve(State(gateway): State<Gateway>, request: Request) -> Response {
 
 async fn dispatch(gateway: &Gateway, request: Request) -> Result<Response, ApiError> {
     let (parts, body) = request.into_parts();
-    let (uri, method) = (parts.uri.clone(), parts.method.clone());
+    let uri = parts.uri.clone();
+    let method = parts.method.clone();
     let found = ROUTES.iter().find_map(|&(route, methods)| match route.strip_suffix("{key}") {
         Some(prefix) => Some((route, methods, Some(uri.path().strip_prefix(prefix)?))),
         None => (route == uri.path()).then_some((route, methods, None)),
@@ -76,7 +77,8 @@ async fn dispatch(gateway: &Gateway, request: Request) -> Result<Response, ApiEr
         let error = ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "METHOD_NOT_ALLOWED", message);
         return Ok(([(ALLOW, methods)], error).into_response());
     }
-    let (method, metrics) = (method.as_str(), &*gateway.metrics().http);
+    let method = method.as_str();
+    let metrics = &*gateway.metrics().http;
     let timer = operation(route, method).map(|operation| RequestTimer::start(metrics, operation));
     let response = match ApiRequest::new(parts, key) {
         Ok(request) => handle(gateway, route, method, request, body).await,

@@ -110,7 +110,9 @@ fn parse_tags(text: &[u8], comparison: Comparison) -> Option<Tags> {
     if text.trim_ascii() == b"*" {
         return Some(Tags::Any);
     }
-    let (mut rest, mut versions, mut is_empty) = (text.trim_ascii(), Vec::new(), true);
+    let mut rest = text.trim_ascii();
+    let mut versions = Vec::new();
+    let mut is_empty = true;
     while !rest.is_empty() {
         // A list may have empty elements.
         if let Some(after) = rest.strip_prefix(b",") {
@@ -156,8 +158,10 @@ mod tests {
             (r#""07", "+7", "8", """#, false, false),
         ];
         for (value, strongly, weakly) in cases {
-            let (if_match, if_none_match) = (parse(&[(IF_MATCH, value)]), parse(&[(IF_NONE_MATCH, value)]));
-            let (if_match, if_none_match) = (if_match.unwrap(), if_none_match.unwrap());
+            let if_match = parse(&[(IF_MATCH, value)]);
+            let if_none_match = parse(&[(IF_NONE_MATCH, value)]);
+            let if_match = if_match.unwrap();
+            let if_none_match = if_none_match.unwrap();
             assert_eq!((if_match.hold(Some(7)), if_none_match.hold(Some(7))), (strongly, !weakly), "{value}");
             assert_eq!((if_match.hold(None), if_none_match.hold(None)), (false, true), "{value}");
         }

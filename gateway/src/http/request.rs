@@ -129,7 +129,8 @@ impl ApiRequest {
         let declared = body.size_hint().exact().map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
         let mut capacity = limit.check(declared.unwrap_or(UNKNOWN_BODY_BYTES))?;
         let mut reservation = self.call.reserve_request(capacity).await?;
-        let (mut value, mut chunks) = (Vec::with_capacity(capacity), body.into_data_stream());
+        let mut value = Vec::with_capacity(capacity);
+        let mut chunks = body.into_data_stream();
         while let Some(chunk) = chunks.next().await {
             // The authorisation layer ends the body of a caller who has lost access.
             let chunk = chunk.or_else(|error| {

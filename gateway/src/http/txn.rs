@@ -168,7 +168,8 @@ impl CompareBody {
 
 impl OpBody {
     fn convert(self) -> Result<v1::Operation, Error> {
-        let (key, idempotency_key) = (decode_key(self.key, self.key_base64)?, String::new());
+        let key = decode_key(self.key, self.key_base64)?;
+        let idempotency_key = String::new();
         if self.ttl_ms == Some(0) {
             return Err(Error::invalid("ttl_ms is 0: use at least 1"));
         }

@@ -33,7 +33,8 @@ pub(super) async fn watch(gateway: &Gateway, request: ApiRequest) -> Result<Resp
     let cursor =
         String::from_utf8_lossy(last_id.or(cursor.value.as_deref()).unwrap_or_default()).into_owned();
     let [key, prefix, start, end] = [key, prefix, start, end].map(|bound| bound.value.unwrap_or_default());
-    let (keys_only, list) = (keys_only.flag()?, list.flag()?);
+    let keys_only = keys_only.flag()?;
+    let list = list.flag()?;
     let watch = v1::WatchRequest { key, prefix, start, end, cursor, keys_only, list };
     let responses = gateway.watch(&request.call, watch, 1).await?;
     let quota = request.call.quota;

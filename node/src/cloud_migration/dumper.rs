@@ -214,7 +214,9 @@ impl Dumper {
         file: &DumpFile,
         stop: &CancellationToken,
     ) -> Result<FileMeta, DumpError> {
-        let (gid, id, staging) = (GroupId(file.gid), job.dump_id(), &self.staging);
+        let gid = GroupId(file.gid);
+        let id = job.dump_id();
+        let staging = &self.staging;
         let existing = file.meta.as_ref().filter(|meta| staging.has_file(id, file.index, meta.length));
         if let Some(meta) = existing {
             return Ok(meta.clone());
@@ -231,7 +233,8 @@ impl Dumper {
             Some(first) => verify_identical(file.index, first, &meta).map(|()| meta),
             None => Ok(meta),
         });
-        let (staging, index) = (staging.clone(), file.index);
+        let staging = staging.clone();
+        let index = file.index;
         if written.is_err() {
             // Best effort: a leftover partial file is removed later with the job's directory.
             let _ = run_blocking(move || staging.files().remove_file(&staging.partial_path(id, index))).await;
@@ -284,9 +287,11 @@ fn split_shard(
             let row = row?;
             if current_bytes >= bytes_per_file {
                 let last = files.last_mut().expect("the plan starts with one file");
-                let (begin, file_number) = (bytes::Bytes::from(row.position()), last.file_number + 1);
+                let begin = bytes::Bytes::from(row.position());
+                let file_number = last.file_number + 1;
                 let remaining = last.bytes.saturating_sub(current_bytes);
-                (last.end, last.bytes) = (begin.clone(), current_bytes);
+                last.end = begin.clone();
+                last.bytes = current_bytes;
                 files.push(FilePlan {
                     shard: shard.get(),
                     file_number,

@@ -40,7 +40,8 @@ pub async fn freeze(
     let FreezeSpec { freeze, migration, lease_ms, writes_wait } = spec;
     let step = Freeze { freeze, migration, config: config.get(), lease_ms, now_ms: 0, writes_wait };
     let response = send_step(peers, gid, config, Step::Freeze(step)).await?;
-    let (index, term) = (response.index, response.term);
+    let index = response.index;
+    let term = response.term;
     let proof = extract_proof(gid, response)?;
     Ok(FreezeAck { index, term, write_counter_sum: proof.writes })
 }

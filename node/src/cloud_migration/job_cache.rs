@@ -108,7 +108,8 @@ pub async fn watch_jobs(
         match replicas.controller() {
             Some(group) if group.leader().is_some() => watch_local_replica(&group, &jobs).await,
             _ => {
-                let (polled_at, mut interval) = (Instant::now(), REMOTE_POLL_INTERVAL);
+                let polled_at = Instant::now();
+                let mut interval = REMOTE_POLL_INTERVAL;
                 let cached = jobs.current();
                 let known = cached.jobs.iter().map(|(id, job)| (*id, version(job))).collect();
                 let request = ListRequest { stale: true, after_revision: cached.revision, wait_ms, known };

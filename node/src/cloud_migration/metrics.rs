@@ -119,7 +119,8 @@ impl MigrationMetrics {
         let seconds = before.at.elapsed().as_secs_f64();
         if seconds >= THROUGHPUT_WINDOW_SECONDS {
             let speed = |now: u64, earlier: u64| ((now - earlier) as f64 / seconds) as u64;
-            let (dump_speed, send_speed) = (speed(dumped, before.dumped), speed(sent, before.sent));
+            let dump_speed = speed(dumped, before.dumped);
+            let send_speed = speed(sent, before.sent);
             *sample = Some(ThroughputSample { dump_speed, send_speed, ..fresh });
         }
         sample.map_or((0, 0), |sample| (sample.dump_speed, sample.send_speed))

@@ -180,7 +180,8 @@ fn check_disks(
 /// Summarizes a replica for the preflight checks. Returns `None` if its status has no shard state, as for the
 /// controller.
 pub fn describe_replica(replica: &ReplicaStatus, moves: &MoveTracker) -> Option<HostedGroup> {
-    let (gid, shards) = (replica.gid, &replica.group.as_ref()?.shards);
+    let gid = replica.gid;
+    let shards = &replica.group.as_ref()?.shards;
     let is_stuck = |progress: &&MoveProgress| {
         let key =
             MoveKey { gid: GroupId(gid), config: ConfigNum(progress.config), shard: ShardId(progress.shard) };

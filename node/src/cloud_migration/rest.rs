@@ -74,7 +74,8 @@ async fn start(
                 let mut body = json!({ "error": response.message, "id": response.id });
                 if let Some(failure) = response.failure {
                     body["phase"] = failure.phase().name().into();
-                    (body["code"], body["retryable"]) = (failure.code.into(), failure.retryable.into());
+                    body["code"] = failure.code.into();
+                    body["retryable"] = failure.retryable.into();
                 }
                 (http_status(code), Json(body)).into_response()
             }

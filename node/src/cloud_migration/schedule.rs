@@ -78,7 +78,8 @@ async fn start_backups(node: &OwnerSupervisor, store: &Store) {
         let kind = Some(Kind::RunSchedule(RunSchedule { failed_check: failed_check.clone() }));
         match (node.job_client.propose(Command { id: 0, epoch: 0, kind }).await, failed_check) {
             (Ok(_), Some(failure)) => {
-                let (code, reason) = (failure.code, failure.message);
+                let code = failure.code;
+                let reason = failure.message;
                 warn!(event = "migration_failed", code, "cannot start the scheduled backup: {reason}");
             }
             (Ok(response), None) if response.id > 0 => {

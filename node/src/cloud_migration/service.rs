@@ -132,8 +132,8 @@ impl MigrationHandler {
 
     fn leader_hint(&self) -> LeaderHint {
         let peer = self.replicas.controller().and_then(|group| group.leader()).map(|(_, peer)| peer);
-        let (node, no_quorum) =
-            (peer.map_or(0, |peer| peer.node.get()), self.replicas.controller_no_quorum());
+        let node = peer.map_or(0, |peer| peer.node.get());
+        let no_quorum = self.replicas.controller_no_quorum();
         LeaderHint { node, address: self.topology.hint_address(node), no_quorum }
     }
 
@@ -313,7 +313,8 @@ impl MigrationService for MigrationHandler {
     }
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
-        let (quota, GetRequest { id, stale }) = (ClientQuota::of(&request)?, request.into_inner());
+        let quota = ClientQuota::of(&request)?;
+        let GetRequest { id, stale } = request.into_inner();
         let Some(cached) = self.read_jobs(Consistency::stale_if(stale)).await? else {
             let redirect = Some(self.leader_hint());
             return Ok(Response::new(GetResponse { leader: redirect, ..GetResponse::default() }));
@@ -364,11 +365,15 @@ impl MigrationService for MigrationHandler {
         } else {
             find_job(&jobs_rx.borrow(), 0).map_or(0, |job| job.id)
         };
-        let (job_client, stop) = (self.job_client.clone(), self.replicas.shutdown_token().clone());
-        let (quota, spawner) = (ClientQuota::of(&request)?, self.env.spawner.clone());
+        let job_client = self.job_client.clone();
+        let stop = self.replicas.shutdown_token().clone();
+        let quota = ClientQuota::of(&request)?;
+        let spawner = self.env.spawner.clone();
         let updates = stream::unfold((jobs_rx, true), move |(mut jobs_rx, first)| {
-            let (job_client, stop) = (job_client.clone(), stop.clone());
-            let (quota, spawner) = (quota.clone(), spawner.clone());
+            let job_client = job_client.clone();
+            let stop = stop.clone();
+            let quota = quota.clone();
+            let spawner = spawner.clone();
             async move {
                 if !first {
                     let changed = timeout(WATCH_INTERVAL, jobs_rx.changed());
@@ -422,7 +427,8 @@ impl MigrationService for MigrationHandler {
         // Validate first, so that an oversized request never reaches the log.
         if let Some(Err(refusal)) = schedule.as_ref().map(|schedule| schedule.validate()) {
             audit::outcome(format_args!("Invalid"));
-            let (code, message) = (ChangeCode::Invalid.into(), refusal.message);
+            let code = ChangeCode::Invalid.into();
+            let message = refusal.message;
             return Ok(Response::new(ChangeResponse { code, message, ..ChangeResponse::default() }));
         }
         let kind = Some(Kind::SetSchedule(SetSchedule { schedule }));

@@ -24,10 +24,12 @@ pub async fn check_on_all_nodes(
 ) -> Result<Vec<u64>, JobFailure> {
     let to_failure = |error| target::job_failure(&error, JobState::Init);
     let request = CheckDirectoryRequest { url: url.to_owned(), probe: env.random.next_u64() };
-    let (directory, name) = (open(env, url).map_err(to_failure)?, probe_name(&request));
+    let directory = open(env, url).map_err(to_failure)?;
+    let name = probe_name(&request);
     directory.put(&name, Bytes::new(), WriteMode::CreateOnly).await.map_err(to_failure)?;
     // A task of its own deletes the file, so that it also does if the caller goes away.
-    let (job_client, (done, result)) = (job_client.clone(), tokio::sync::oneshot::channel());
+    let job_client = job_client.clone();
+    let (done, result) = tokio::sync::oneshot::channel();
     env.spawner.spawn(async move {
         let responses = job_client.check_directory(&request).await;
         let _ = done.send(directory.delete(&name).await.map(|()| responses));

@@ -49,7 +49,8 @@ impl StagingArea {
     pub fn open(disk: Arc<dyn Disk>, dir: &Path) -> io::Result<Self> {
         let dir = dir.join("migration");
         let rate_limiter = Mutex::new((0, RateLimiter::new(0)));
-        let (checkpoints, closed_jobs) = (Mutex::default(), Mutex::default());
+        let checkpoints = Mutex::default();
+        let closed_jobs = Mutex::default();
         let staging = Self(Arc::new(Inner { disk, dir, checkpoints, closed_jobs, rate_limiter }));
         for id in staging.job_ids()? {
             for entry in staging.files().list(&staging.job_dir(id))? {
@@ -111,7 +112,8 @@ impl StagingArea {
     /// # Errors
     /// Fails on an I/O error, or after [`Self::close`].
     pub(super) fn create_job_dir(&self, id: u64) -> io::Result<()> {
-        let (files, dir) = (self.files(), self.job_dir(id));
+        let files = self.files();
+        let dir = self.job_dir(id);
         blocking(|| {
             let closed = self.0.closed_jobs.lock();
             if closed.contains(&id) {

@@ -98,7 +98,8 @@ impl MigrationWorker {
                 if !checkpointed.insert((job.id, gid)) {
                     continue;
                 }
-                let (dumper, job) = (self.dumper.clone(), job.clone());
+                let dumper = self.dumper.clone();
+                let job = job.clone();
                 self.env.spawner.spawn(async move {
                     if let Err(error) = dumper.get_or_create_checkpoint(&job, GroupId(gid)).await {
                         info!(
@@ -146,7 +147,8 @@ impl MigrationWorker {
 
     /// Removes the local files and checkpoints of finished migrations, and records that in their jobs.
     async fn clean_up(&self, cached: &JobsSnapshot) {
-        let (node, staging) = (self.node, &self.dumper.staging);
+        let node = self.node;
+        let staging = &self.dumper.staging;
         let pending_cleanup =
             cached.jobs.values().filter(|job| job.has_compensation(CompensationKind::CleanNode, node));
         pending_cleanup
@@ -321,7 +323,8 @@ impl Assignment {
             return WorkerError::Cancelled;
         }
         let node = self.worker.node;
-        let (code, message) = (error.code().to_owned(), format!("node {node}: {error}"));
+        let code = error.code().to_owned();
+        let message = format!("node {node}: {error}");
         WorkerError::Permanent(JobFailure {
             code,
             phase: job.state,
@@ -389,7 +392,8 @@ impl Assignment {
         let mut offset = from;
         loop {
             let files = batches.next().unwrap_or_default().to_vec();
-            let (count, last) = (files.len(), batches.peek().is_none());
+            let count = files.len();
+            let last = batches.peek().is_none();
             let planned =
                 FilesPlanned { gid, offset: u32::try_from(offset).unwrap_or(u32::MAX), files, last };
             self.propose(Kind::FilesPlanned(planned)).await?;
@@ -461,7 +465,8 @@ impl Assignment {
         job: &Job,
         file: &DumpFile,
     ) -> Result<(), WorkerError> {
-        let (id, assignment) = (job.dump_id(), self.key.2);
+        let id = job.dump_id();
+        let assignment = self.key.2;
         let staging = &self.worker.dumper.staging;
         let length = file.meta.as_ref().map_or(0, |meta| meta.length);
         if !staging.has_file(id, file.index, length) {
@@ -490,7 +495,8 @@ impl Assignment {
         self.worker.dumper.metrics.set_last_error("");
         if !job.options.as_ref().is_some_and(|options| options.keep_files) {
             // Free the disk space now that the file is uploaded. Even an unlink can block on a busy disk.
-            let (staging, index) = (staging.clone(), file.index);
+            let staging = staging.clone();
+            let index = file.index;
             let _ = dumper::run_blocking(move || staging.remove(id, index)).await;
         }
         Ok(())

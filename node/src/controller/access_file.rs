@@ -57,7 +57,8 @@ impl AccessFile {
     /// # Errors
     /// Returns [`NodeError::File`] if the file exists but cannot be read.
     pub fn load(&self, bootstrap: u64) -> Result<Option<AccessRules>, NodeError> {
-        let (files, path) = (self.disk.files(), self.path());
+        let files = self.disk.files();
+        let path = self.path();
         // The previous process may have crashed between the rename and the fsync of the directory.
         let bytes = match files.read(&path).and_then(|bytes| files.sync_dir(&self.dir).map(|()| bytes)) {
             Ok(bytes) => bytes,

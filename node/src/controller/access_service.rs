@@ -97,7 +97,8 @@ impl ControllerHandler {
         if self.topology.bootstrap().id() == 0 {
             return Err(Status::unavailable("this node is not initialised yet"));
         }
-        let (previous, stop) = (self.topology.current().registry, self.replicas.shutdown_token().clone());
+        let previous = self.topology.current().registry;
+        let stop = self.replicas.shutdown_token().clone();
         let state = (self.topology.watch(), position, previous, stop);
         Ok(Box::pin(stream::unfold(
             state,

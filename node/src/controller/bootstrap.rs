@@ -140,7 +140,8 @@ impl BootstrapHandler {
 
     /// Returns this node's identity, and whether its registry has fenced `caller_disk`.
     fn describe(&self, caller_disk: u64) -> IdentifyResponse {
-        let (registry, plan) = (self.topology.current().registry, self.topology.bootstrap().plan());
+        let registry = self.topology.current().registry;
+        let plan = self.topology.bootstrap().plan();
         // The topology cache may have been lost, so also look at what else only a working cluster leaves.
         let has_joined = plan.id != 0 && plan.controllers.is_empty();
         let has_state = self.replicas.controller().is_some_and(|group| group.machine().is_bootstrapped());

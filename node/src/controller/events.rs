@@ -30,7 +30,8 @@ pub async fn log_changes(topology: &Topology, replicas: &Replicas) {
 fn log_node_changes(before: &Registry, after: &Registry) {
     let mut known: BTreeMap<_, _> = before.nodes.iter().map(|record| (record.node, record)).collect();
     for record in &after.nodes {
-        let (node, address) = (record.node, &record.address);
+        let node = record.node;
+        let address = &record.address;
         match known.remove(&node) {
             None => info!(event = "node_added", node, "node {node} has joined the cluster at {address}"),
             Some(old) if record.drained && !old.drained => {
@@ -50,11 +51,13 @@ fn log_node_changes(before: &Registry, after: &Registry) {
 fn log_group_changes(before: &Registry, after: &Registry) {
     let known: BTreeMap<_, _> = before.groups.iter().map(|it| ((it.gid, it.incarnation), it)).collect();
     for record in &after.groups {
-        let (gid, old) = (record.gid, known.get(&(record.gid, record.incarnation)));
+        let gid = record.gid;
+        let old = known.get(&(record.gid, record.incarnation));
         if old.is_some_and(|old| *old == record) {
             continue;
         }
-        let (group, nodes) = (format::group(gid), format::nodes(record.replicas.iter().map(|it| it.node)));
+        let group = format::group(gid);
+        let nodes = format::nodes(record.replicas.iter().map(|it| it.node));
         match (old.map(|old| old.state()), record.state()) {
             (None, GroupState::Live) if gid != 0 => {
                 info!(event = "group_joined", gid, "{group} has joined the cluster on {nodes}");

@@ -50,7 +50,9 @@ impl FenceChecks {
         if bootstrap.id() == 0 && !self.store.replicas()?.is_empty() {
             return Err(NodeError::BootstrapFileCorrupt { path: bootstrap.path() });
         }
-        let (node, disk, cached) = (self.identity.node, self.identity.disk.get(), self.topology.current());
+        let node = self.identity.node;
+        let disk = self.identity.disk.get();
+        let cached = self.topology.current();
         if let Some(reason) = fence_reason(&cached.registry, disk) {
             return Err(NodeError::Fenced { reason });
         }
@@ -69,7 +71,9 @@ impl FenceChecks {
     /// Asks the controller nodes who they are, at once and then periodically, until that shows that this node
     /// must stop. Returns the cause.
     pub async fn run(self) -> NodeError {
-        let (mut reported, mut wrong_ports, mut round) = (BTreeSet::new(), BTreeSet::new(), 0);
+        let mut reported = BTreeSet::new();
+        let mut wrong_ports = BTreeSet::new();
+        let mut round = 0;
         let mut log = ReachabilityLog::default();
         loop {
             let checked = self.check_controllers(&mut reported, &mut wrong_ports, &mut log).await;
@@ -127,7 +131,8 @@ impl FenceChecks {
         wrong_ports: &mut BTreeSet<String>,
         log: &mut ReachabilityLog,
     ) -> Result<bool, NodeError> {
-        let (own, cached) = (self.topology.bootstrap().id(), self.topology.current());
+        let own = self.topology.bootstrap().id();
+        let cached = self.topology.current();
         let replicas = cached.registry.group(0).map_or(&[][..], |group| &group.replicas);
         let registered: Vec<&str> =
             replicas.iter().filter_map(|replica| cached.peer_address(NodeId(replica.node))).collect();
@@ -136,7 +141,8 @@ impl FenceChecks {
         addresses.remove(self.identity.peer_address.as_str());
         let identify = async |address: &&str| self.client.identify(address, self.identity.disk.get()).await;
         let answers = join_all(addresses.iter().map(identify)).await;
-        let (mut foreign, mut missing) = (BTreeSet::new(), 0);
+        let mut foreign = BTreeSet::new();
+        let mut missing = 0;
         for (address, answer) in addresses.into_iter().zip(answers) {
             // The node finds the controller through the registry, until the day that it needs the list.
             if let Err(status) = &answer

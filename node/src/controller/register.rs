@@ -43,10 +43,14 @@ pub async fn keep_registered(
     random: Arc<dyn Random>,
 ) -> Result<(), NodeError> {
     let NodeIdentity { cluster, node, disk, address, peer_address, redis_address, .. } = identity;
-    let (cluster, node, disk) = (cluster.to_string(), node.get(), disk.get());
+    let cluster = cluster.to_string();
+    let node = node.get();
+    let disk = disk.get();
     let register = Register { cluster, node, disk, address, peer_address, redis_address, zone };
     let mut topology_rx = topology.watch();
-    let (mut backoff, mut first_refusal, mut logged) = (BACKOFF, None, None);
+    let mut backoff = BACKOFF;
+    let mut first_refusal = None;
+    let mut logged = None;
     loop {
         match controller.register(&register).await {
             Ok(response) if response.code() == Code::Ok => {

@@ -61,7 +61,8 @@ impl ControllerHandler {
             Some(record.address.clone())
         };
         let controllers = self.controller.addresses().iter().filter_map(client_address).collect();
-        let (address, no_quorum) = (self.topology.hint_address(node), self.replicas.controller_no_quorum());
+        let address = self.topology.hint_address(node);
+        let no_quorum = self.replicas.controller_no_quorum();
         LeaderHint { node, address, controllers, peer_address, no_quorum }
     }
 
@@ -153,7 +154,8 @@ impl ControllerHandler {
             Err(error) => return self.read_error_response(error),
         }
         let machine = group.machine();
-        (response.latest, response.oldest) = (machine.latest_config().num, machine.oldest_config().get());
+        response.latest = machine.latest_config().num;
+        response.oldest = machine.oldest_config().get();
         if is_known(request, response.latest, machine.registry().revision) {
             response.config = None;
         } else if request.registry {
@@ -257,7 +259,8 @@ impl ShardCtrlerService for ControllerHandler {
             let leader = Some(self.leader_hint());
             return Ok(Response::new(PlanJoinResponse { leader, ..PlanJoinResponse::default() }));
         };
-        let (quota, count) = (ClientQuota::of(&request)?, request.into_inner().count);
+        let quota = ClientQuota::of(&request)?;
+        let count = request.into_inner().count;
         let _permit = quota.permit(Work::Report).await;
         flotilla_raft_store::blocking(|| {
             auto_join::plan_join(&self.scheduler.liveness, &group.machine(), count).map(Response::new)
@@ -344,9 +347,11 @@ impl ShardCtrlerService for ControllerHandler {
         let Some(group) = self.leader_replica() else {
             return Ok(Response::new(ReportLoadsResponse { leader: Some(self.leader_hint()) }));
         };
-        let (machine, request) = (group.machine(), request.into_inner());
+        let machine = group.machine();
+        let request = request.into_inner();
         // Accept only registered groups and at most one entry per shard, which bounds the stored reports.
-        let (registry, shards) = (machine.registry(), machine.latest_config().shards.len());
+        let registry = machine.registry();
+        let shards = machine.latest_config().shards.len();
         let reports = request.groups.into_iter().take(registry.groups.len()).filter(|report| {
             let incarnation = registry.group(report.gid).map(|group| group.incarnation);
             incarnation == Some(report.incarnation) && report.shards.len() <= shards
@@ -363,19 +368,22 @@ impl ShardCtrlerService for ControllerHandler {
             let leader = Some(self.leader_hint());
             return Ok(Response::new(PlanRebalanceResponse { leader, ..PlanRebalanceResponse::default() }));
         };
-        let (quota, tolerance) = (ClientQuota::of(&request)?, request.into_inner().tolerance_percent);
+        let quota = ClientQuota::of(&request)?;
+        let tolerance = request.into_inner().tolerance_percent;
         let _permit = quota.permit(Work::Report).await;
         let plan = || rebalance::plan(&group.machine(), &self.scheduler.reports, tolerance);
         Ok(Response::new(flotilla_raft_store::blocking(plan)))
     }
 
     async fn register(&self, request: Request<RegisterRequest>) -> Result<Response<AdminResponse>, Status> {
-        let (caller, register) = (Caller::of(&request)?, request.into_inner().register);
+        let caller = Caller::of(&request)?;
+        let register = request.into_inner().register;
         if let Some(request) = &register {
             caller.check_node(request.node)?;
             self.learn_peer_address(request);
             let Some(registry) = self.confirmed_registry().await else { return Ok(self.redirect()) };
-            let (liveness, client) = (&self.scheduler.liveness, &self.controller);
+            let liveness = &self.scheduler.liveness;
+            let client = &self.controller;
             if let Err(refusal) = node_admission::check_register(liveness, client, &registry, request).await {
                 return Ok(refusal_response(&registry, refusal));
             }
@@ -400,7 +408,8 @@ impl ShardCtrlerService for ControllerHandler {
     }
 
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<AdminResponse>, Status> {
-        let (caller, request) = (Caller::of(&request)?, request.into_inner());
+        let caller = Caller::of(&request)?;
+        let request = request.into_inner();
         caller.check_lock(request.lock.as_ref().map_or("", |lock| &lock.name))?;
         if let Some(lock) = &request.lock
             && let Some(refusal) = refuse_long("name", &lock.name).or(refuse_long("holder", &lock.holder))
@@ -411,7 +420,8 @@ impl ShardCtrlerService for ControllerHandler {
     }
 
     async fn unlock(&self, request: Request<UnlockRequest>) -> Result<Response<AdminResponse>, Status> {
-        let (caller, request) = (Caller::of(&request)?, request.into_inner());
+        let caller = Caller::of(&request)?;
+        let request = request.into_inner();
         caller.check_lock(request.unlock.as_ref().map_or("", |unlock| &unlock.name))?;
         if let Some(refusal) = request.unlock.as_ref().and_then(|unlock| refuse_long("name", &unlock.name)) {
             return Ok(refusal);
@@ -547,7 +557,9 @@ impl ShardCtrlerService for ControllerHandler {
         let position = WatchTopologyRequest { config, revision, access_revision: u64::MAX };
         Ok(Response::new(Box::pin(self.topology_stream(position, deltas)?.map_ok(move |mut update| {
             update.registry.iter_mut().filter(|_| !caller.is_admin()).for_each(redact::registry);
-            let (config, registry, registry_delta) = (update.config, update.registry, update.registry_delta);
+            let config = update.config;
+            let registry = update.registry;
+            let registry_delta = update.registry_delta;
             WatchConfigResponse { config, registry, registry_delta }
         }))))
     }
@@ -568,14 +580,18 @@ impl ShardCtrlerService for ControllerHandler {
         if let Some(group) = self.replicas.controller() {
             let raft = group.status();
             response.role = role_name(raft.raft_state.role).to_owned();
-            (response.term, response.applied) = (raft.raft_state.term, raft.raft_state.applied.unwrap_or(0));
+            response.term = raft.raft_state.term;
+            response.applied = raft.raft_state.applied.unwrap_or(0);
             response.committed = raft.raft_state.committed.unwrap_or(0);
             response.last_log = raft.last_log.unwrap_or(0);
             if let Ok(QueryResult::Status(status)) = group.read_local(Query::Status) {
                 let ControllerStatus { config, config_oldest, revision, groups, nodes, locks } = status;
-                (response.config, response.config_oldest, response.revision) =
-                    (config, config_oldest, revision);
-                (response.groups, response.nodes, response.locks) = (groups, nodes, locks);
+                response.config = config;
+                response.config_oldest = config_oldest;
+                response.revision = revision;
+                response.groups = groups;
+                response.nodes = nodes;
+                response.locks = locks;
             }
         }
         Ok(Response::new(response))

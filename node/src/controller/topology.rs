@@ -128,7 +128,8 @@ impl Topology {
     /// Makes `access` enforce the cached rules and registry, and all later ones. Call it once, before the
     /// first update.
     pub fn enforce_with(&self, access: Access) {
-        let (access, cached) = (self.enforcer.get_or_init(|| access), self.current());
+        let access = self.enforcer.get_or_init(|| access);
+        let cached = self.current();
         access.set_registry(&cached.registry);
         match &cached.access {
             Some(rules) => access.set_rules(rules),

@@ -177,7 +177,8 @@ impl TopologyWatcher {
 }
 
 async fn watch_local_replica(group: &Group<ShardCtrler>, topology: &Topology) {
-    let (mut raft_state, mut next_update) = (group.watch(), Instant::now());
+    let mut raft_state = group.watch();
+    let mut next_update = Instant::now();
     loop {
         raft_state.mark_unchanged();
         let mut deadline = group.store().aligned_deadline(POLL_INTERVAL);

@@ -59,7 +59,8 @@ pub struct DiskUpkeep {
 
 impl DiskUpkeep {
     pub fn new(store: Arc<Store>, replicas: Replicas, settings: &NodeSettings) -> Self {
-        let (scrub, requested) = (Arc::new(Scrub::new(settings)), Arc::new(Semaphore::new(1)));
+        let scrub = Arc::new(Scrub::new(settings));
+        let requested = Arc::new(Semaphore::new(1));
         Self { store, replicas, scrub, reclaiming: Arc::default(), requested }
     }
 
@@ -137,7 +138,8 @@ impl DiskUpkeep {
         loop {
             let _ = timeout_at(self.store.aligned_deadline(RECLAIM_INTERVAL), pressure.changed()).await;
             let _reclaiming = self.reclaiming.lock().await;
-            let (mut is_quiet, mut errors) = (true, Vec::new());
+            let mut is_quiet = true;
+            let mut errors = Vec::new();
             let mut unchanged = std::mem::take(&mut checked);
             if self.store.space().pressure() != DiskPressure::None {
                 unchanged.clear();
@@ -192,7 +194,8 @@ impl StoredState {
             HostedReplica::Controller(group) => group.status(),
             HostedReplica::Shards(group) => group.status(),
         };
-        let (applied, snapshot) = (status.raft_state.applied, status.snapshot);
+        let applied = status.raft_state.applied;
+        let snapshot = status.snapshot;
         Self { replica, applied, snapshot, data_bytes: status.data_bytes }
     }
 }

@@ -40,7 +40,8 @@ pub fn watch(
                 ));
             }
             if stalled == WARN_AFTER {
-                let (dir, stalled) = (dir.display(), format::duration(stalled));
+                let dir = dir.display();
+                let stalled = format::duration(stalled);
                 tracing::warn!(
                     event = "disk_stalled",
                     %dir,

@@ -90,7 +90,8 @@ impl RoutedCommand {
 
     /// Returns the command for the log.
     pub fn to_write(&self, now_ms: u64) -> Write {
-        let (op, idempotency_key) = (Some(self.op.clone()), self.idempotency_key.clone());
+        let op = Some(self.op.clone());
+        let idempotency_key = self.idempotency_key.clone();
         Write { shard: self.shard.get(), id: self.id, op, now_ms, idempotency_key, commit: None }
     }
 
@@ -119,9 +120,12 @@ impl CommandRouter {
         txns: Transactions,
         env: &Environment,
     ) -> Self {
-        let (faults, spawner) = (env.failpoints.clone(), env.spawner.clone());
-        let (expiry, quota) = (ExpiryPacer::default(), ClientQuota::standalone());
-        let (parked, hooks) = (ParkedRequests::default(), TestHooks { node, faults });
+        let faults = env.failpoints.clone();
+        let spawner = env.spawner.clone();
+        let expiry = ExpiryPacer::default();
+        let quota = ClientQuota::standalone();
+        let parked = ParkedRequests::default();
+        let hooks = TestHooks { node, faults };
         Self {
             node,
             replicas,
@@ -197,8 +201,10 @@ impl CommandRouter {
     pub(super) fn record(&self, gid: GroupId, operation: Operation, outcome: Outcome, elapsed: Duration) {
         self.metrics.record(operation, outcome, elapsed);
         if elapsed >= flotilla_server::metrics::SLOW_REQUEST {
-            let (gid, seconds) = (gid.get(), elapsed.as_secs_f64());
-            let (operation, outcome) = (operation.name(), outcome.name());
+            let gid = gid.get();
+            let seconds = elapsed.as_secs_f64();
+            let operation = operation.name();
+            let outcome = outcome.name();
             tracing::warn!(
                 event = "slow_request",
                 gid,
@@ -249,7 +255,9 @@ impl CommandRouter {
             0 => return Err(self.not_hosted(gid)),
             shards => shard_of_key(key, shards),
         };
-        let (deadline, reply, version_before) = (now + timeout(timeout_ms), None, None);
+        let deadline = now + timeout(timeout_ms);
+        let reply = None;
+        let version_before = None;
         let routed = RoutedCommand {
             tag,
             group,
@@ -289,7 +297,8 @@ impl CommandRouter {
         if let Some(leader) = self.replicas.last_leader(gid) {
             return wrong_leader(gid, Some(leader));
         }
-        let (node, registry) = (self.node, self.topology.current().registry);
+        let node = self.node;
+        let registry = self.topology.current().registry;
         let message = match registry.group(gid.get()) {
             _ if self.topology.waiting_reason().is_some() => {
                 format!("node {node} is not part of the cluster yet: `flotilla status` shows why")
@@ -308,7 +317,9 @@ impl CommandRouter {
     }
 
     async fn execute_with_retry(&self, routed: &mut RoutedCommand) -> Reply {
-        let (gid, shard, is_write) = (routed.gid(), routed.shard, routed.is_write());
+        let gid = routed.gid();
+        let shard = routed.shard;
+        let is_write = routed.is_write();
         if is_write {
             self.throttle.wait(gid, shard, routed.deadline).await;
         }

@@ -90,9 +90,11 @@ impl ExpiryPacer {
         if commands == 0.0 {
             return;
         }
-        let (mut shards, now) = (self.shards.lock(), Instant::now());
+        let mut shards = self.shards.lock();
+        let now = Instant::now();
         let pace = shards.entry(shard).or_insert(ShardPace { rate: 0.0, measured_at: now, last_permit: now });
-        (pace.rate, pace.measured_at) = (pace.rate_at(now) + commands / RATE_SECONDS, now);
+        pace.rate = pace.rate_at(now) + commands / RATE_SECONDS;
+        pace.measured_at = now;
     }
 
     /// Executes [`Action::Expire`]. It sleeps until the shard's next key expires or the group applies an
@@ -101,7 +103,8 @@ impl ExpiryPacer {
     /// # Errors
     /// Fails if the permit covers several commands and they cannot be committed.
     pub async fn expire(&self, group: &Group<ShardKv>, shard: ShardId) -> Result<Outcome, ActionError> {
-        let (mut raft_state, now_ms) = (group.watch(), group.command_timestamp().await);
+        let mut raft_state = group.watch();
+        let now_ms = group.command_timestamp().await;
         raft_state.mark_unchanged();
         if let Some(wait_ms) = group.machine().next_expiry_in_ms(shard, now_ms) {
             let _ = timeout(Duration::from_millis(wait_ms).min(EXPIRY_SLEEP_MAX), raft_state.changed()).await;
@@ -150,7 +153,8 @@ impl ExpiryPacer {
             Some(at) => drop(timeout_at(at, base_permit).await),
             None => base_permit.await,
         }
-        let (mut shards, now) = (self.shards.lock(), Instant::now());
+        let mut shards = self.shards.lock();
+        let now = Instant::now();
         let Some(pace) = shards.get_mut(&shard) else { return 1 };
         let waited = (now - std::mem::replace(&mut pace.last_permit, now)).min(PERMIT_TIME_MAX);
         let commands = CATCH_UP_FACTOR * pace.rate_at(now) * waited.as_secs_f64();
@@ -214,7 +218,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn slow_commit_lengthens_the_pause_but_a_stuck_one_does_not_stop_other_shards() {
-        let (pacer, started) = (ExpiryPacer::default(), Instant::now());
+        let pacer = ExpiryPacer::default();
+        let started = Instant::now();
         let next_permit = async |shard| {
             pacer.permit(ShardId(shard)).await;
             (pacer.on_proposed(ShardId(shard)), started.elapsed().as_millis())

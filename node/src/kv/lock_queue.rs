@@ -126,9 +126,11 @@ impl LockQueue {
                            and see `flotilla status` if it lasts";
             Reply { retry_after_ms: RETRY_AFTER_MS, ..Reply::refused(Code::Overloaded, message) }
         })?;
-        let (mut all, dropped) = (self.0.claims.lock(), CancellationToken::new());
+        let mut all = self.0.claims.lock();
+        let dropped = CancellationToken::new();
         all.tickets += 1;
-        let (queue, number) = (self.clone(), all.tickets);
+        let queue = self.clone();
+        let number = all.tickets;
         all.by_key
             .extend(claims.iter().map(|(key, claim)| ((key.clone(), number), (*claim, dropped.clone()))));
         Ok(Ticket {
@@ -165,9 +167,11 @@ impl Ticket {
         group: &Group<ShardKv>,
         find_conflict: impl Fn(&ShardKv) -> Option<LockConflict>,
     ) -> Result<(), Reply> {
-        let (started, mut has_waited) = (Instant::now(), false);
+        let started = Instant::now();
+        let mut has_waited = false;
         let result = loop {
-            let (ahead, conflict) = (self.ticket_ahead(), find_conflict(&group.machine()));
+            let ahead = self.ticket_ahead();
+            let conflict = find_conflict(&group.machine());
             let is_late = Instant::now() >= self.wait_deadline;
             let is_free = ahead.is_none() && conflict.is_none();
             let may_proceed = is_free || !group.is_leader() || self.has_own_intent(&group.machine());
@@ -228,7 +232,8 @@ impl Drop for Ticket {
 
 /// Waits until the intent has finished or left with its shard, or the replica has stopped leading.
 async fn wait_for_intent(group: &Group<ShardKv>, intent: IntentId) {
-    let (mut raft_state, started) = (group.watch(), Instant::now());
+    let mut raft_state = group.watch();
+    let started = Instant::now();
     raft_state.mark_unchanged();
     while group.is_leader() && group.machine().has_intent(intent) {
         if raft_state.changed().await.is_err() || started.elapsed() > PROMPT_WAIT {
@@ -253,7 +258,8 @@ fn key_locked(conflict: Option<LockConflict>) -> Reply {
 /// Turns `KeyLocked`, which no client may see, into `Overloaded`.
 pub(super) fn hide_key_locked(mut reply: Reply) -> Reply {
     if reply.code() == Code::KeyLocked {
-        (reply.code, reply.retry_after_ms) = (Code::Overloaded.into(), RETRY_AFTER_MS);
+        reply.code = Code::Overloaded.into();
+        reply.retry_after_ms = RETRY_AFTER_MS;
     }
     reply
 }

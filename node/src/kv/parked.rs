@@ -131,7 +131,8 @@ impl ParkedRequests {
         }
         let Ok(_permit) = self.0.try_acquire() else { return false };
         let may_queue_behind_cutover = is_write && !std::mem::replace(&mut state.queued_behind_cutover, true);
-        let (mut raft_state, mut cutover) = (group.watch(), cutovers.watch());
+        let mut raft_state = group.watch();
+        let mut cutover = cutovers.watch();
         let arrived = async {
             while is_arriving(group, shard)
                 && !(may_queue_behind_cutover && cutovers.contains(group.id().gid, shard))
@@ -189,7 +190,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn request_refused_just_before_election_win_retries_at_once() {
-        let (parked, mut state, started) = (ParkedRequests::default(), ParkState::default(), Instant::now());
+        let parked = ParkedRequests::default();
+        let mut state = ParkState::default();
+        let started = Instant::now();
         let leader = raft_state(Role::Leader, 4, Some(1));
         let (sender, receiver) = watch::channel(leader.clone());
         assert!(parked.wait_for_raft_change(receiver.clone(), || false, &mut state).await);
@@ -213,7 +216,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn contact_from_new_leader_unparks_request() {
-        let (parked, mut state, started) = (ParkedRequests::default(), ParkState::default(), Instant::now());
+        let parked = ParkedRequests::default();
+        let mut state = ParkState::default();
+        let started = Instant::now();
         // The follower knows the new leader's id, but has not heard from it yet.
         let follower = raft_state(Role::Follower, 5, Some(2));
         let (sender, receiver) = watch::channel(follower.clone());

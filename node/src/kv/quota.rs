@@ -36,7 +36,9 @@ pub(super) async fn read_local(
         }
     }
     // The caller is not polled while its client does not read, so it must not hold a permit itself.
-    let (gid, quota, group) = (group.id().gid, quota.clone(), group.clone());
+    let gid = group.id().gid;
+    let quota = quota.clone();
+    let group = group.clone();
     let task = spawner.run(async move { read_with_permit(&quota, &group, query, reply_bytes).await });
     let result = task.await.unwrap_or_else(|| Err(wrong_leader(gid, None)));
     result.map(|(result, _reservation)| result)

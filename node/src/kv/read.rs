@@ -22,7 +22,8 @@ impl CommandRouter {
             Ok(QueryResult::Reply(Reply { value: Some(value), gid, .. }))
                 if value.len() > self.value_bytes_max =>
             {
-                let (bytes, bytes_max) = (value.len(), self.value_bytes_max);
+                let bytes = value.len();
+                let bytes_max = self.value_bytes_max;
                 let message =
                     format!("the value of {bytes} bytes exceeds the requested limit of {bytes_max}");
                 Reply { gid, ..Reply::refused(Code::TooLarge, message) }

@@ -26,7 +26,8 @@ pub fn complete_for_client(reply: &mut Reply, topology: &Topology, replicas: &Re
         && let Some(group) = replicas.shard_group(GroupId(reply.gid))
         && let Some(message) = no_quorum_message(&group)
     {
-        (reply.message, reply.no_quorum) = (message, true);
+        reply.message = message;
+        reply.no_quorum = true;
     }
 }
 

@@ -72,7 +72,8 @@ impl ShardKvService for KvHandler {
             request.into_inner(),
             self.stream_in_flight_max,
         );
-        let (topology, replicas) = (self.status.topology.clone(), self.replicas.clone());
+        let topology = self.status.topology.clone();
+        let replicas = self.replicas.clone();
         let responses = responses.map_ok(move |mut response| {
             let replies = response.replies.iter_mut().filter_map(|tagged| tagged.reply.as_mut());
             replies.for_each(|reply| complete_for_client(reply, &topology, &replicas));
@@ -83,7 +84,8 @@ impl ShardKvService for KvHandler {
 
     async fn scan(&self, request: Request<ScanRequest>) -> Result<Response<ScanResponse>, Status> {
         let _in_flight = self.replicas.in_flight_calls().token();
-        let (router, request) = (self.commands.for_request(&request)?, request.into_inner());
+        let router = self.commands.for_request(&request)?;
+        let request = request.into_inner();
         let received_at = tokio::time::Instant::now();
         let mut response = match parse_scan(&request) {
             Ok(scan) => {

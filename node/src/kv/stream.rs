@@ -76,10 +76,12 @@ async fn run(
 ) {
     let mut pending = VecDeque::new();
     // The single commands and batches in flight, and the number of commands in them.
-    let (mut in_flight, mut running) = (FuturesUnordered::new(), 0);
+    let mut in_flight = FuturesUnordered::new();
+    let mut running = 0;
     let one = |routed| Either::Left(execute_one(&commands, routed));
     let mut window = FlowWindow { reply_bytes: INITIAL_REPLY_BYTES, in_flight_max };
-    let (mut open, mut stopped) = (true, pin!(stop.cancelled()));
+    let mut open = true;
+    let mut stopped = pin!(stop.cancelled());
     while open || running > 0 {
         tokio::select! {
             message = requests.message(), if open && pending.is_empty() && running < window.capacity()
@@ -191,7 +193,9 @@ async fn coalesce<F: Future<Output = Finished>>(
     if !in_flight.is_empty() {
         tokio::task::yield_now().await;
     }
-    let (mut replies, mut retries, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let mut replies = Vec::new();
+    let mut retries = Vec::new();
+    let mut bytes = 0;
     let mut next = Some(first);
     while let Some(finished) = next {
         let before = replies.len();

@@ -64,9 +64,11 @@ impl CommandRouter {
     /// Proposes writes to one group as one proposal, and stores each reply in its write.
     pub(super) async fn write(&self, writes: &mut [RoutedCommand]) {
         let Some(group) = writes.first().map(|routed| routed.group.clone()) else { return };
-        let (gid, now_ms) = (group.id().gid, group.command_timestamp().await);
+        let gid = group.id().gid;
+        let now_ms = group.command_timestamp().await;
         let mut commands = Vec::with_capacity(writes.len());
-        let (machine, disk_full) = (group.machine(), crate::disk::write_refusal(&group));
+        let machine = group.machine();
+        let disk_full = crate::disk::write_refusal(&group);
         for routed in writes.iter_mut() {
             let write = routed.to_write(now_ms);
             routed.reply = self.cutover_refusal(&machine, routed);
@@ -105,7 +107,9 @@ impl CommandRouter {
     /// Holds a write that was refused with `KeyLocked`, and proposes it again when its keys are unlocked. It
     /// runs in a task of its own, because the caller is not polled while its client does not read.
     pub(super) fn write_when_unlocked(&self, routed: &RoutedCommand) -> BoxFuture<'static, Reply> {
-        let (router, mut routed, gid) = (self.clone(), routed.clone(), routed.gid());
+        let router = self.clone();
+        let gid = routed.gid();
+        let mut routed = routed.clone();
         let task = self.spawner.run(async move { router.wait_and_write(&mut routed).await });
         task.map(move |result| match result {
             Some(Ok(reply)) => reply,
@@ -116,14 +120,16 @@ impl CommandRouter {
     }
 
     async fn wait_and_write(&self, routed: &mut RoutedCommand) -> Result<Reply, Reply> {
-        let (locks, bytes, wait_deadline) =
-            (self.txns.locks(), routed.op.encoded_len(), routed.wait_deadline());
+        let locks = self.txns.locks();
+        let bytes = routed.op.encoded_len();
+        let wait_deadline = routed.wait_deadline();
         let mut ticket = match &routed.op.kind {
             Some(OpKind::Txn(txn)) => locks.enter(txn.keys(), bytes, wait_deadline)?,
             _ => locks.enter(routed.op.key(), bytes, wait_deadline)?,
         };
         loop {
-            let (shard, op) = (routed.shard, routed.op.kind.as_ref());
+            let shard = routed.shard;
+            let op = routed.op.kind.as_ref();
             ticket.wait(&routed.group, |machine| machine.op_lock_conflict(shard, op?)).await?;
             self.write(std::slice::from_mut(routed)).await;
             let reply = routed.take_reply();
@@ -138,7 +144,8 @@ impl CommandRouter {
     /// The write is proposed anyway if the shard's final chunk is already queued, because it will be applied
     /// after that chunk; or if this replica's leadership is uncertain, because its state may be stale.
     fn cutover_refusal(&self, machine: &ShardKv, routed: &RoutedCommand) -> Option<Reply> {
-        let (group, shard) = (&routed.group, routed.shard);
+        let group = &routed.group;
+        let shard = routed.shard;
         let moving = matches!(machine.phase(shard), ShardPhase::Pulling | ShardPhase::Sealed);
         if !moving || self.cutovers.contains(routed.gid(), shard) {
             return None;
@@ -203,7 +210,8 @@ mod tests {
 
     #[test]
     fn writes_to_one_group_with_similar_timeouts_share_a_batch() {
-        let (put, get) = (OpKind::Put(Put::default()), OpKind::Get(Get::default()));
+        let put = OpKind::Put(Put::default());
+        let get = OpKind::Get(Get::default());
         let requests = [(7, &put, 1800), (7, &get, 1800), (7, &put, 1799), (8, &put, 1800), (7, &put, 100)];
         let key = |index: &usize| {
             let (gid, op, timeout_ms) = requests[*index];

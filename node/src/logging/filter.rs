@@ -49,7 +49,8 @@ impl Filter {
                 text.len()
             ));
         }
-        let (mut own_level, mut named) = (LevelFilter::INFO, Vec::new());
+        let mut own_level = LevelFilter::INFO;
+        let mut named = Vec::new();
         for directive in directives(text) {
             match parse_directive(directive) {
                 Some((Some(target), level)) => named.push((target, level)),

@@ -61,7 +61,8 @@ impl Line {
     /// Returns the text form, with a newline. Control characters are escaped, so that a value which a client
     /// chose can neither forge a line nor control a terminal.
     pub fn to_text(&self) -> String {
-        let (at, level) = (humantime::format_rfc3339_micros(self.at), self.level.as_str());
+        let at = humantime::format_rfc3339_micros(self.at);
+        let level = self.level.as_str();
         let mut text = String::new();
         let mut out = Escaping(&mut text);
         // Writing to a string cannot fail.
@@ -84,7 +85,8 @@ impl Line {
             self.fields.iter().map(|(name, value, _)| ((*name).to_owned(), value.clone())).collect();
         fields.insert("message".to_owned(), self.message.clone().into());
         fields.extend(self.event.clone().map(|event| (EVENT_FIELD.to_owned(), event.into())));
-        let (timestamp, level) = (humantime::format_rfc3339_micros(self.at).to_string(), self.level.as_str());
+        let timestamp = humantime::format_rfc3339_micros(self.at).to_string();
+        let level = self.level.as_str();
         let line = json!({ "timestamp": timestamp, "level": level, "target": self.target, "fields": fields });
         format!("{line}\n")
     }

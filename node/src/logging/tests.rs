@@ -142,7 +142,8 @@ fn recent_lines_and_events_are_bounded_and_keep_the_newest() {
     capture("", Format::Text, |logger| {
         let long = "x".repeat(2 * TEXT_BYTES_MAX);
         (0..=RECENT_EVENTS_MAX).for_each(|index| info!(target: "audit", event = "e", index, "{long}"));
-        let (events, lines) = (logger.recent_events(usize::MAX), logger.recent_lines());
+        let events = logger.recent_events(usize::MAX);
+        let lines = logger.recent_lines();
         assert_eq!((events.len(), events[0].message.len()), (RECENT_EVENTS_MAX, TEXT_BYTES_MAX + 3));
         assert!((RECENT_LINES_BYTES_MAX / 2..=RECENT_LINES_BYTES_MAX).contains(&lines.len()));
         assert!(lines.ends_with(&format!("index={RECENT_EVENTS_MAX}\n")));

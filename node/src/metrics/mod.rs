@@ -72,7 +72,8 @@ pub struct Traffic {
 
 impl Metrics {
     pub fn new(sources: Sources) -> Self {
-        let (mut registry, requests) = (Registry::default(), sources.requests.clone());
+        let mut registry = Registry::default();
+        let requests = sources.requests.clone();
         registry.register_collector(Box::new(sources));
         Self { registry: Arc::new(registry), requests }
     }

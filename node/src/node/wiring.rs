@@ -110,7 +110,8 @@ impl Wiring {
         let redis_address = redis_address.unwrap_or_default();
         let env = options.settings.with_backup_paths(env);
         let cluster = options.cluster;
-        let (disk, process) = (store.identity().disk, env.random.next_u64());
+        let disk = store.identity().disk;
+        let process = env.random.next_u64();
         let NodeOptions { node, version, .. } = options;
         let identity =
             NodeIdentity { cluster, node, disk, process, address, peer_address, redis_address, version };
@@ -346,7 +347,8 @@ impl Wiring {
             faults: self.env.failpoints.clone(),
         };
         self.spawn_essential("the topology watcher", &fatal, watcher.run());
-        let (topology, replicas) = (self.topology.clone(), self.replicas.clone());
+        let topology = self.topology.clone();
+        let replicas = self.replicas.clone();
         let poll = config_poll::run(topology, replicas, self.controller.clone(), self.store.clone());
         self.spawn_essential("the config poll", &fatal, poll);
         let registration = register::keep_registered(
@@ -367,7 +369,8 @@ impl Wiring {
     }
 
     fn start_scheduler_tasks(&self, fatal: &FatalErrorSender) {
-        let (replicas, store) = (&self.replicas, &self.store);
+        let replicas = &self.replicas;
+        let store = &self.store;
         self.spawn_essential("the heartbeat sender", fatal, self.heartbeat().run());
         let loads =
             report_loads(self.loads.clone(), replicas.clone(), self.controller.clone(), store.clone());
@@ -377,7 +380,10 @@ impl Wiring {
     }
 
     fn start_migration_tasks(&self, fatal: &FatalErrorSender) {
-        let (env, jobs, client, node) = (&self.env, &self.jobs, &self.job_client, self.identity.node);
+        let env = &self.env;
+        let jobs = &self.jobs;
+        let client = &self.job_client;
+        let node = self.identity.node;
         let address = self.identity.peer_address.clone();
         let watcher =
             watch_jobs(jobs.clone(), self.replicas.clone(), self.topology.clone(), client.clone(), address);
@@ -406,7 +412,8 @@ impl Wiring {
     }
 
     fn replica_manager(&self) -> ReplicaManager {
-        let (scheduler, recovery) = (self.scheduler.clone(), self.recovery_driver());
+        let scheduler = self.scheduler.clone();
+        let recovery = self.recovery_driver();
         ReplicaManager {
             identity: self.identity.clone(),
             settings: self.options.settings.clone(),
@@ -418,8 +425,8 @@ impl Wiring {
             controller: self.controller.clone(),
             executor: self.executor_factory(),
             controller_task: Box::new(move |group| {
-                let (scheduler, recovery) =
-                    (scheduler.clone().run(group.clone()), recovery.clone().run(group));
+                let scheduler = scheduler.clone().run(group.clone());
+                let recovery = recovery.clone().run(group);
                 Box::pin(async move {
                     tokio::join!(biased; scheduler, recovery);
                 })
@@ -428,18 +435,26 @@ impl Wiring {
     }
 
     fn recovery_driver(&self) -> RecoveryDriver {
-        let (liveness, blocker) = (self.scheduler.liveness.clone(), self.recovery_blocker.clone());
+        let liveness = self.scheduler.liveness.clone();
+        let blocker = self.recovery_blocker.clone();
         RecoveryDriver { restorer: self.restorer(), liveness, blocker }
     }
 
     fn executor_factory(&self) -> ExecutorFactory {
-        let (env, topology, peers) = (self.env.clone(), self.topology.clone(), self.peers.clone());
-        let (moves, controller, jobs) = (self.moves.clone(), self.controller.clone(), self.jobs.clone());
-        let (expiry, commands) = (self.expiry.clone(), self.commands());
+        let env = self.env.clone();
+        let topology = self.topology.clone();
+        let peers = self.peers.clone();
+        let moves = self.moves.clone();
+        let controller = self.controller.clone();
+        let jobs = self.jobs.clone();
+        let expiry = self.expiry.clone();
+        let commands = self.commands();
         Box::new(move |group| {
             let target =
                 MoveTarget::new(group.clone(), env.clone(), topology.clone(), peers.clone(), moves.clone());
-            let (topology, controller, jobs) = (topology.clone(), controller.clone(), jobs.clone());
+            let topology = topology.clone();
+            let controller = controller.clone();
+            let jobs = jobs.clone();
             Arc::new(ShardKvExecutor::new(
                 group,
                 topology,

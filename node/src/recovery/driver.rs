@@ -75,7 +75,8 @@ impl RecoveryDriver {
         while raft_state.wait_for(|state| state.role == Role::Leader && current().is_some()).await.is_ok() {
             let registry = group.machine().registry().clone();
             let Some(recovery) = registry.active_recovery() else { continue };
-            let (id, phase) = (recovery.id, recovery.phase());
+            let id = recovery.id;
+            let phase = recovery.phase();
             let is_over = async {
                 drop(
                     raft_state
@@ -214,7 +215,9 @@ impl RecoveryDriver {
         let mut blockers = Vec::new();
         for group in registry.groups.iter().filter(|group| group.state() == GroupState::Live) {
             let Some(entry) = recovery.group(group.gid, group.incarnation) else { continue };
-            let (gid, count, wanted) = (group.gid, group.replicas.len(), entry.replicas_wanted as usize);
+            let gid = group.gid;
+            let count = group.replicas.len();
+            let wanted = entry.replicas_wanted as usize;
             if group.change.is_some() {
                 blockers.push((1, format!("group {gid} is changing its replicas; see flotilla ctl groups")));
             }
@@ -239,7 +242,9 @@ impl RecoveryDriver {
                 continue;
             };
             *load.entry(add.node).or_default() += 1;
-            let (incarnation, add, cause) = (group.incarnation, add.node, api::ChangeCause::Lost.into());
+            let incarnation = group.incarnation;
+            let add = add.node;
+            let cause = api::ChangeCause::Lost.into();
             let kind = Some(Kind::ChangeReplicas(ChangeReplicas { gid, incarnation, add, remove: 0, cause }));
             let added = accepted(controller.propose(Command { request_id: 0, now_ms: 0, kind }).await);
             blockers

@@ -52,8 +52,10 @@ impl Operator {
     /// # Errors
     /// Fails if no node that knows the cluster's topology responds, or if the endpoints are in two clusters.
     pub async fn inspect_cluster(&self) -> Result<Inspection, RecoveryError> {
-        let (mut inspection, mut errors) = (Inspection::default(), Vec::new());
-        let (mut asked, mut next) = (BTreeSet::new(), self.endpoints.clone());
+        let mut inspection = Inspection::default();
+        let mut errors = Vec::new();
+        let mut asked = BTreeSet::new();
+        let mut next = self.endpoints.clone();
         while !next.is_empty() {
             let is_endpoint = asked.is_empty();
             let responses = join_all(next.iter().map(|address| self.inspect(address, None))).await;

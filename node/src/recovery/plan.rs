@@ -209,7 +209,8 @@ impl Inspection {
         let next_member = registry.next_member;
         for response in self.nodes.values().filter(|response| self.is_up(response.node)) {
             for found in response.replicas.iter().filter(|found| found.member >= next_member) {
-                let (gid, incarnation) = (found.gid, found.incarnation);
+                let gid = found.gid;
+                let incarnation = found.incarnation;
                 if registry.group(gid).is_none_or(|group| group.incarnation < incarnation) {
                     registry.groups.push(GroupRecord { gid, incarnation, ..GroupRecord::default() });
                     registry.groups.sort_by_key(|group| (group.gid, group.incarnation));
@@ -237,7 +238,8 @@ impl Inspection {
         record: &GroupRecord,
         lost: &BTreeSet<u64>,
     ) -> Result<GroupInspection<'_>, RecoveryError> {
-        let (gid, listed) = (record.gid, || record.replicas.iter().chain(record.removing_replicas()));
+        let gid = record.gid;
+        let listed = || record.replicas.iter().chain(record.removing_replicas());
         let on_node = |replica: &Replica| {
             let response = self.nodes.get(&replica.node).filter(|response| response.disk == replica.disk)?;
             Some(response.replicas.iter().find(|found| found.gid == gid))

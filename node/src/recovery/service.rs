@@ -44,8 +44,9 @@ impl RecoveryHandler {
         let _permit = self.backup_checks.try_acquire().map_err(busy)?;
         let opened = Box::pin(refill::check_backup(&self.driver.restorer, source)).await;
         let manifest = opened.map_err(|error| Status::failed_precondition(error.to_string()))?;
-        let (cluster, frozen_at_ms, keys) =
-            (manifest.cluster, manifest.frozen_at_ms, manifest.sums.data.rows);
+        let cluster = manifest.cluster;
+        let frozen_at_ms = manifest.frozen_at_ms;
+        let keys = manifest.sums.data.rows;
         Ok(BackupSummary { cluster, frozen_at_ms, keys })
     }
 
@@ -90,8 +91,8 @@ impl RecoveryService for RecoveryHandler {
             Some(source) => Some(self.check_backup(source).await?),
             None => None,
         };
-        let (replicas, mut topology) =
-            (&self.driver.restorer.replicas, self.driver.restorer.topology.current());
+        let replicas = &self.driver.restorer.replicas;
+        let mut topology = self.driver.restorer.topology.current();
         // The cache is not updated from a controller replica that has no leader, so the replica may be newer.
         if let Some(machine) = replicas.controller().map(|group| group.machine())
             && machine.registry().revision > topology.registry.revision
@@ -103,7 +104,8 @@ impl RecoveryService for RecoveryHandler {
         }
         let applied = replicas.controller().map(|group| group.machine().access().clone());
         let access = topology.access.iter().chain(&applied).max_by_key(|rules| rules.revision);
-        let (mut errors, open) = (replicas.errors(), replicas.all());
+        let mut errors = replicas.errors();
+        let open = replicas.all();
         for replica in self.store.replicas().map_err(|error| Status::unavailable(error.to_string()))? {
             if open.iter().all(|(id, _)| id.gid != replica.gid) {
                 errors.entry(replica.gid).or_insert_with(|| "it is not open yet".to_owned());
@@ -121,7 +123,8 @@ impl RecoveryService for RecoveryHandler {
                 InspectedReplica { restore_open, ..inspect_log(group) }
             }
             HostedReplica::Shards(group) => {
-                let (copies, restore_open) = (group.machine().copy_report(), group.machine().is_restoring());
+                let copies = group.machine().copy_report();
+                let restore_open = group.machine().is_restoring();
                 InspectedReplica { copies: copies.to_bytes(), restore_open, ..inspect_log(group) }
             }
         });
@@ -190,7 +193,8 @@ impl RecoveryService for RecoveryHandler {
 }
 
 fn inspect_log<M: StateMachine>(group: &Group<M>) -> InspectedReplica {
-    let (id, (last_term, last_index)) = (group.id(), group.last_log_id().unwrap_or_default());
+    let id = group.id();
+    let (last_term, last_index) = group.last_log_id().unwrap_or_default();
     let voter_set = |voters: Vec<flotilla_types::MemberId>| VoterSet {
         members: voters.into_iter().map(|member| member.get()).collect(),
     };

@@ -297,7 +297,8 @@ impl GroupClient {
         F: Fn(NodeClient) -> Fut,
         Fut: Future<Output = Result<T, Status>>,
     {
-        let (limit, call) = (self.attempt_timeout(gid), &call);
+        let limit = self.attempt_timeout(gid);
+        let call = &call;
         let attempt = |address: String| async move {
             let response = self.attempt(gid, &address, limit, call).await;
             response.inspect_err(|_| drop(self.preferred.lock().remove(&gid)))
@@ -311,7 +312,8 @@ impl GroupClient {
             Err(errors) => errors,
         };
         self.record_outcome(gid, errors.iter().any(|(kind, _)| *kind == AttemptErrorKind::Timeout));
-        let (mut failures, mut fallback) = (Vec::new(), format!("no replica of group {gid} is known"));
+        let mut failures = Vec::new();
+        let mut fallback = format!("no replica of group {gid} is known");
         for (kind, message) in errors {
             match kind {
                 AttemptErrorKind::Redirect => fallback = message,

@@ -94,7 +94,8 @@ impl ReplicaManager {
 
     /// Keeps the open replicas in sync with the registry until the node stops.
     pub async fn run(self) {
-        let (mut topology_rx, mut plan_rx) = (self.topology.watch(), self.topology.bootstrap().watch());
+        let mut topology_rx = self.topology.watch();
+        let mut plan_rx = self.topology.bootstrap().watch();
         loop {
             let current = topology_rx.borrow_and_update().clone();
             if current.registry.revision == 0 {
@@ -221,7 +222,8 @@ impl ReplicaManager {
             return;
         }
         if let Err(error) = self.try_open(replica).await {
-            let (gid, reason) = (replica.gid.get(), error_chain(&error));
+            let gid = replica.gid.get();
+            let reason = error_chain(&error);
             // The manager retries for as long as the error lasts, so only a new error is logged.
             if self.replicas.errors.borrow().get(&replica.gid) != Some(&reason) {
                 let group = flotilla_client::health::format::group(gid);
@@ -255,7 +257,8 @@ impl ReplicaManager {
             let running =
                 self.start_tasks(replica, &group, Arc::new(NoopExecutor), HostedReplica::Controller);
             if self.topology.current().registry.revision == 0 {
-                let (plan, clock) = (self.topology.bootstrap().plan(), self.env.clock.clone());
+                let plan = self.topology.bootstrap().plan();
+                let clock = self.env.clock.clone();
                 running.tasks.spawn(commit_plan(group.clone(), self.identity.cluster, plan, clock));
             }
             running.tasks.spawn((self.controller_task)(group));
@@ -266,11 +269,12 @@ impl ReplicaManager {
                 && let Some(machine) = self.replicas.controller().map(|group| group.machine())
                 && machine.is_bootstrapped()
             {
-                let (config, registry) =
-                    ((**machine.latest_config()).clone(), (**machine.registry()).clone());
+                let config = (**machine.latest_config()).clone();
+                let registry = (**machine.registry()).clone();
                 self.topology.update(Some(config), Some(registry));
             }
-            let (ReplicaId { gid, incarnation, .. }, shards) = (replica, self.topology.shard_count());
+            let ReplicaId { gid, incarnation, .. } = replica;
+            let shards = self.topology.shard_count();
             if shards == 0 {
                 warn!(
                     %replica,
@@ -337,10 +341,12 @@ impl ReplicaManager {
             self.env.failpoints.clone(),
         );
         tasks.spawn(reconcile_members.instrument(span));
-        let (replicas, watched) = (self.replicas.clone(), group.clone());
+        let replicas = self.replicas.clone();
+        let watched = group.clone();
         tasks.spawn(async move {
             let reason = watched.stopped().await;
-            let (gid, group) = (replica.gid.get(), flotilla_client::health::format::group(replica.gid.get()));
+            let gid = replica.gid.get();
+            let group = flotilla_client::health::format::group(replica.gid.get());
             error!(event = "replica_stopped", gid, "this node's replica of {group} has stopped: {reason}");
             replicas.set_error(replica.gid, reason);
         });
@@ -393,7 +399,8 @@ fn obsolete_replicas(
             || record.replicas.iter().chain(record.removing_replicas()).any(|it| it.member == member);
         member < next_member && (record.state() == GroupState::TornDown || !is_listed())
     };
-    let (gid, incarnation) = (GroupId(record.gid), ConfigNum(record.incarnation));
+    let gid = GroupId(record.gid);
+    let incarnation = ConfigNum(record.incarnation);
     let id = |member| ReplicaId { gid, incarnation, member: MemberId(member) };
     on_disk.range(id(0)..=id(u64::MAX)).copied().filter(is_obsolete).collect()
 }

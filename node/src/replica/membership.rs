@@ -34,7 +34,8 @@ pub async fn reconcile<M: StateMachine>(
     mut recheck: watch::Receiver<()>,
     faults: Failpoints,
 ) {
-    let (mut topology_rx, mut role) = (topology.watch(), group.watch_role());
+    let mut topology_rx = topology.watch();
+    let mut role = group.watch_role();
     loop {
         let is_leader = role.borrow_and_update().role == Role::Leader;
         topology_rx.mark_unchanged();

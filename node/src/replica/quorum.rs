@@ -17,7 +17,8 @@ const MISSING_MIN: Duration = Duration::from_secs(1);
 /// The message names the reporting node, because that node may be the one that is cut off.
 pub fn no_quorum_message<M: StateMachine>(group: &Group<M>) -> Option<String> {
     let missing_for = format::duration(group.quorum_missing_for().filter(|time| *time >= MISSING_MIN)?);
-    let (name, node) = (format::group(group.id().gid.get()), group.store().identity().node);
+    let name = format::group(group.id().gid.get());
+    let node = group.store().identity().node;
     let silent = group.contacts().into_iter().filter(|it| it.is_voter && it.silent_for.is_some());
     let silent: BTreeSet<u64> = silent.map(|it| it.node.get()).collect();
     let cause = match silent.is_empty() {

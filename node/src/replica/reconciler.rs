@@ -131,7 +131,8 @@ pub async fn reconcile<M: StateMachine>(
     mut recheck: watch::Receiver<()>,
     env: Environment,
 ) {
-    let (mut role, mut actions) = (group.watch_role(), group.watch_actions());
+    let mut role = group.watch_role();
+    let mut actions = group.watch_actions();
     let faults = env.failpoints.clone();
     let mut reconciler = Reconciler {
         group,
@@ -212,7 +213,9 @@ impl<M: StateMachine> Reconciler<M> {
 
     fn start(&mut self, action: M::Action) {
         self.in_flight.push(action.clone());
-        let (group, executor, env) = (self.group.clone(), self.executor.clone(), self.env.clone());
+        let group = self.group.clone();
+        let executor = self.executor.clone();
+        let env = self.env.clone();
         self.running.push(Box::pin(async move {
             let result = run_action(&group, &*executor, action.clone(), &env).await;
             (action, result)
@@ -253,7 +256,8 @@ async fn run_action<M: StateMachine>(
     while let Some(step) = next {
         let executed = executor.execute(step.clone()).await;
         next = executed.as_ref().ok().and_then(|outcome| executor.next_action(&step, outcome));
-        let (action, is_pipelined) = (step.clone(), !commits.is_empty());
+        let action = step.clone();
+        let is_pipelined = !commits.is_empty();
         let mut commit: BoxFuture<'_, ActionResult<M>> = Box::pin(async move {
             let result = match executed {
                 Ok(outcome) => commit_outcome(group, executor, &action, outcome, env).await,

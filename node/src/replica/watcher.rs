@@ -45,7 +45,8 @@ struct PeerContact {
 
 /// Logs the changes until the node stops. It is silent during a shutdown, which causes changes on purpose.
 pub async fn watch(replicas: Replicas, topology: Topology, store: Arc<Store>) {
-    let (mut logged, mut unreachable) = (BTreeMap::<ReplicaId, Logged>::new(), BTreeMap::new());
+    let mut logged = BTreeMap::<ReplicaId, Logged>::new();
+    let mut unreachable = BTreeMap::new();
     let mut skewed = BTreeSet::new();
     loop {
         sleep_until(store.aligned_deadline(POLL_INTERVAL)).await;
@@ -55,7 +56,8 @@ pub async fn watch(replicas: Replicas, topology: Topology, store: Arc<Store>) {
         let registry = topology.current().registry;
         let records: BTreeMap<_, _> =
             registry.groups.iter().map(|it| ((it.gid, it.incarnation), it)).collect();
-        let (mut previous, mut peers) = (std::mem::take(&mut logged), BTreeMap::new());
+        let mut previous = std::mem::take(&mut logged);
+        let mut peers = BTreeMap::new();
         for (id, hosted) in replicas.all() {
             // A replica that is leaving its group loses its leader and its quorum as planned.
             let is_placed_here = records.get(&(id.gid.get(), id.incarnation.get())).is_none_or(|record| {
@@ -94,7 +96,8 @@ fn poll_replica<M: StateMachine>(
 }
 
 fn log_leader<M: StateMachine>(group: &Group<M>, leader: Option<NodeId>, logged: &mut Logged) {
-    let (gid, term) = (group.id().gid.get(), group.watch().borrow().term);
+    let gid = group.id().gid.get();
+    let term = group.watch().borrow().term;
     let name = || format::group(gid);
     let was_leaderless = std::mem::replace(&mut logged.was_leaderless, leader.is_none());
     match (leader, logged.leader) {
@@ -139,7 +142,8 @@ fn log_quorum<M: StateMachine>(group: &Group<M>, logged: &mut Logged) {
             }
         }
         (None, Some(lost_at)) => {
-            let (name, outage) = (format::group(gid), format::duration(lost_at.elapsed()));
+            let name = format::group(gid);
+            let outage = format::duration(lost_at.elapsed());
             info!(event = "quorum_restored", gid, "{name} has a quorum again, after {outage}");
             logged.quorum_lost_at = None;
         }

@@ -45,7 +45,8 @@ fn quorum_blocker(liveness: &Liveness, gid: u64, nodes: &[u64]) -> Option<(u64, 
 }
 
 fn refused(machine: &ShardCtrler, message: String) -> Response {
-    let (config, revision) = (machine.latest_config().num, machine.registry().revision);
+    let config = machine.latest_config().num;
+    let revision = machine.registry().revision;
     Response { code: Code::Refused.into(), message, config, revision, ..Response::default() }
 }
 
@@ -142,7 +143,8 @@ pub async fn check_cancel_move(
     if machine.has_cached_response(request_id) {
         return None;
     }
-    let (latest, shard) = (machine.latest_config(), ShardId(command.shard));
+    let latest = machine.latest_config();
+    let shard = ShardId(command.shard);
     let gid = latest.owner(shard);
     if gid == GroupId::UNASSIGNED {
         return None;
@@ -226,7 +228,9 @@ pub fn check_change_replicas(
     let machine = controller.machine();
     let registry = machine.registry();
     let group = registry.group(change.gid)?;
-    let (gid, add, remove) = (change.gid, change.add, change.remove);
+    let gid = change.gid;
+    let add = change.add;
+    let remove = change.remove;
     if add != 0 && registry.node(add).is_some() && !group.has_replica_on(add) && liveness.is_down(add) {
         let message = format!(
             "add: {}; bring that node back, or choose another node",
@@ -271,7 +275,8 @@ pub fn check_drain(
     command: &Drain,
 ) -> Option<Response> {
     let machine = controller.machine();
-    let (registry, node) = (machine.registry(), command.node);
+    let registry = machine.registry();
+    let node = command.node;
     if command.undo || registry.node(node)?.drained {
         return None;
     }

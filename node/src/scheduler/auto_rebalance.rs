@@ -66,7 +66,8 @@ impl Cooldown {
 
 /// Rebalances whenever this node leads the controller. Runs until the node stops.
 pub async fn run(scheduler: Scheduler, replicas: Replicas) {
-    let (mut cooldown, mut recent) = (Cooldown::default(), RecentMoves::default());
+    let mut cooldown = Cooldown::default();
+    let mut recent = RecentMoves::default();
     loop {
         sleep(POLL_INTERVAL).await;
         let leader = replicas.controller().filter(Group::is_leader);
@@ -102,7 +103,8 @@ async fn step(
     if moves.is_empty() {
         return;
     }
-    let (planned, proposed) = (planned.moves.len(), moves.len());
+    let planned = planned.moves.len();
+    let proposed = moves.len();
     let command = MoveMany { base: machine.latest_config().num, moves: moves.clone() };
     if let Some(refusal) = admission::check_move_many(&scheduler.liveness, group, &command) {
         return debug!(reason = refusal.message, "auto-rebalance skipped: a target group has no quorum");
@@ -132,7 +134,9 @@ mod tests {
 
     /// Counts the moves in one hour if, at each step, the shards of the group with more shards are hot.
     async fn moves_in_an_hour(shard_cooldown: Duration) -> usize {
-        let (mut owners, mut recent, mut count) = (vec![1, 1, 2, 2], RecentMoves::default(), 0);
+        let mut owners = vec![1, 1, 2, 2];
+        let mut recent = RecentMoves::default();
+        let mut count = 0;
         for _ in 0..SHARD_COOLDOWN_FACTOR {
             let fuller = if owners.iter().filter(|owner| **owner == 1).count() >= 2 { 1 } else { 2 };
             let load = |owner: &u64| ShardUsage { bytes: 0, milli_ops: u64::from(*owner == fuller) << 30 };

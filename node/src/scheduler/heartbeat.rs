@@ -81,7 +81,8 @@ fn group_heartbeat<M: StateMachine>(id: ReplicaId, group: &Group<M>) -> node_hea
     if !group.is_leader() {
         return follower;
     }
-    let (active, voters) = (group.active_members(group.member_timeout()), group.members().voters);
+    let active = group.active_members(group.member_timeout());
+    let voters = group.members().voters;
     let lags = group.lag().into_iter();
     let lags = lags.filter(|(member, _)| active.contains(member) && voters.contains_key(member));
     let lags = lags.filter_map(|(member, lag)| Some((member.get(), lag?)));

@@ -88,7 +88,8 @@ pub async fn handle_request(
 ) -> Response {
     let machine = controller.machine();
     let registry = machine.registry();
-    let (gid, node) = (request.gid, request.node);
+    let gid = request.gid;
+    let node = request.node;
     let respond = |code: Code, message: String| Response {
         code: code.into(),
         message,

@@ -220,7 +220,8 @@ mod tests {
 
     #[test]
     fn average_converges_to_rate_and_decays() {
-        let (loads, shard) = (LoadTracker::default(), ShardId(3));
+        let loads = LoadTracker::default();
+        let shard = ShardId(3);
         loads.set_led_shards(&[3, 4].into());
         simulate_writes(&loads, shard, 200, 500);
         assert_near(loads.rate(shard), 500.0, 5.0);
@@ -233,7 +234,8 @@ mod tests {
 
     #[test]
     fn rate_is_known_only_for_led_shards_after_one_sample() {
-        let (loads, shard) = (LoadTracker::default(), ShardId(3));
+        let loads = LoadTracker::default();
+        let shard = ShardId(3);
         // Requests that arrive before this node leads the shard are redirected, and do not count.
         simulate_writes(&loads, shard, 20, 100);
         loads.set_led_shards(&[3].into());
@@ -252,7 +254,8 @@ mod tests {
 
     #[test]
     fn reads_count_toward_rate_but_not_write_rate() {
-        let (loads, shard) = (LoadTracker::default(), ShardId(3));
+        let loads = LoadTracker::default();
+        let shard = ShardId(3);
         loads.set_led_shards(&[3].into());
         (0..990).for_each(|_| loads.record_op(shard, OpClass::Read));
         simulate_writes(&loads, shard, 1, 10);

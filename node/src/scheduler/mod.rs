@@ -108,7 +108,8 @@ pub struct Scheduler {
 
 impl Scheduler {
     pub fn new(topology: Topology, controller: ControllerClient, settings: &NodeSettings) -> Self {
-        let (liveness, reports) = (Liveness::default(), LoadReports::default());
+        let liveness = Liveness::default();
+        let reports = LoadReports::default();
         Self { liveness, reports, topology, controller, settings: Arc::new(settings.clone()) }
     }
 
@@ -197,7 +198,9 @@ impl SchedulerLoop {
         let term = self.group.watch().borrow().term;
         if self.term != term {
             // Liveness data from an earlier term is stale: heartbeats went to another leader in between.
-            (self.term, self.leaders_unbalanced_since, self.replicas_unbalanced_since) = (term, None, None);
+            self.term = term;
+            self.leaders_unbalanced_since = None;
+            self.replicas_unbalanced_since = None;
             (self.stopped_replicas, self.auto_joiner) = Default::default();
             self.scheduler.liveness.enter_term(term);
         }
@@ -282,8 +285,8 @@ impl SchedulerLoop {
 
     async fn balance_leaders(&mut self, machine: &ShardCtrler) {
         let registry = machine.registry();
-        let (policy, liveness) =
-            (SchedulerPolicy::resolve(registry, &self.scheduler.settings), &self.scheduler.liveness);
+        let policy = SchedulerPolicy::resolve(registry, &self.scheduler.settings);
+        let liveness = &self.scheduler.liveness;
         let active_groups = registry.groups.iter().filter(|group| group.state() != GroupState::TornDown);
         let cost = self.scheduler.reports.leader_costs(&machine.latest_config().shards);
         let pinned = liveness.groups_with_pinned_leader(

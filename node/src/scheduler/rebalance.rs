@@ -44,7 +44,8 @@ pub struct LoadReports(Arc<Mutex<BTreeMap<u64, LoadReport>>>);
 impl LoadReports {
     /// Stores the reports of some groups, and drops expired ones.
     pub fn record(&self, groups: Vec<GroupLoadReport>) {
-        let (mut reports, at) = (self.0.lock(), Instant::now());
+        let mut reports = self.0.lock();
+        let at = Instant::now();
         reports.retain(|_, report| at.duration_since(report.at) < REPORT_MAX_AGE);
         for GroupLoadReport { gid, incarnation, shards } in groups {
             reports.insert(gid, LoadReport { incarnation, at, shards });

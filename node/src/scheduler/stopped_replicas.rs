@@ -23,7 +23,8 @@ impl StoppedReplicas {
         liveness: &Liveness,
         lost_after: Duration,
     ) -> StoppedReplicaHealth {
-        let (before, mut stopped) = (std::mem::take(&mut self.0), StoppedReplicaHealth::new());
+        let before = std::mem::take(&mut self.0);
+        let mut stopped = StoppedReplicaHealth::new();
         for group in registry.groups.iter().filter(|group| group.state() != GroupState::TornDown) {
             let replicas = group
                 .replicas
@@ -53,8 +54,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn replica_is_lost_only_after_being_stopped_continuously() {
-        let (liveness, mut tracker) = (Liveness::default(), StoppedReplicas::default());
-        let (suspect, lost) = (Some(Health::Suspect), Some(Health::Lost));
+        let liveness = Liveness::default();
+        let mut tracker = StoppedReplicas::default();
+        let suspect = Some(Health::Suspect);
+        let lost = Some(Health::Lost);
         for (step, member, is_stopped, lost_after, expected) in [
             ("the replica stops", 11, true, LOST_AFTER, suspect),
             ("the replica recovers", 11, false, LOST_AFTER, None),

@@ -67,10 +67,12 @@ impl TrafficHistory {
 
     /// Samples `metrics` until the node stops.
     pub async fn record(self, metrics: Metrics, store: Arc<Store>) {
-        let (mut start, mut before) = (Instant::now(), metrics.traffic());
+        let mut start = Instant::now();
+        let mut before = metrics.traffic();
         loop {
             sleep_until(store.aligned_deadline(SAMPLE_INTERVAL)).await;
-            let (end, after) = (Instant::now(), metrics.traffic());
+            let end = Instant::now();
+            let after = metrics.traffic();
             let sample = TrafficSample {
                 age_ms: 0,
                 duration_ms: millis(end - start),
@@ -81,7 +83,8 @@ impl TrafficHistory {
             let mut samples = self.0.lock();
             samples.retain(|(sampled, _)| end - *sampled < HISTORY);
             samples.push_back((end, sample));
-            (start, before) = (end, after);
+            start = end;
+            before = after;
         }
     }
 }

@@ -54,7 +54,8 @@ pub fn services(node: NodeStatus, spawner: &Spawner) -> RoutesBuilder {
     routes.add_service(health.max_decoding_message_size(HEALTH_REQUEST_BYTES_MAX));
     spawner.spawn(async move {
         let status = |is_up| if is_up { ServingStatus::Serving } else { ServingStatus::NotServing };
-        let (mut was_ready, mut was_serving) = (None, None);
+        let mut was_ready = None;
+        let mut was_serving = None;
         loop {
             let is_ready = node.not_ready_reason().is_none();
             let is_serving = is_ready || node.not_serving_reason().is_none();

@@ -48,7 +48,9 @@ pub async fn bind(
 ) -> Result<impl Future<Output = ()> + Send + 'static, NetworkError> {
     let fail = |source| NetworkError::Listen { address, source };
     let listener = TcpListener::bind(address).await.map_err(fail)?;
-    let (hosts, quota, access) = (server.hosts.clone(), server.quota.clone(), server.access.clone());
+    let hosts = server.hosts.clone();
+    let quota = server.quota.clone();
+    let access = server.access.clone();
     let tls = server.env.tls.clone();
     let routes = Router::new()
         .route("/healthz", get(|| async { "ok\n" }))

@@ -103,7 +103,8 @@ impl Services {
         self.gateway.set_local_routes(routes.clone());
         let gateway = flotilla_gateway::KvService::new(self.gateway);
         let routes = routes.add_service(InterceptedService::new(gateway, check));
-        let (client, peer) = (self.relay.wrap(routes.clone()), routes);
+        let client = self.relay.wrap(routes.clone());
+        let peer = routes;
         // Access control comes last, so that it covers every route.
         PortRoutes {
             client: self.access.guard(Port::Client, client),
@@ -136,7 +137,8 @@ impl Interceptor for IdentityInterceptor {
         }
         let (identity, topology) = &*self.0;
         if let Some(requested) = request.metadata().get(CLUSTER_METADATA) {
-            let (requested, own) = (requested.to_str().unwrap_or("(not text)"), identity.cluster.to_string());
+            let requested = requested.to_str().unwrap_or("(not text)");
+            let own = identity.cluster.to_string();
             if requested != own {
                 let message =
                     format!("wrong cluster: this node belongs to {own}, the request is for {requested}");

@@ -42,7 +42,8 @@ impl MonitorService for MonitorHandler {
         // Events may quote paths, errors and the locations of backups.
         let count = if Caller::of(&request)?.is_admin() { request.get_ref().events_max as usize } else { 0 };
         let events = self.options.log.as_ref().map(|log| log.recent_events(count)).unwrap_or_default();
-        let (traffic, shard_ops_per_second) = (self.traffic.samples(), self.loads.rates());
+        let traffic = self.traffic.samples();
+        let shard_ops_per_second = self.loads.rates();
         Ok(Response::new(GetActivityResponse { events, traffic, shard_ops_per_second }))
     }
 
@@ -67,7 +68,8 @@ impl MonitorService for MonitorHandler {
         &self,
         request: Request<SetLogFilterRequest>,
     ) -> Result<Response<LogFilter>, Status> {
-        let (log, filter) = (self.log()?, &request.get_ref().filter);
+        let log = self.log()?;
+        let filter = &request.get_ref().filter;
         audit::detail(format_args!("log filter {filter:?}"));
         log.set_filter(filter).map_err(Status::invalid_argument)?;
         Ok(Response::new(LogFilter { filter: log.filter() }))

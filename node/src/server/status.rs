@@ -197,8 +197,11 @@ fn move_progress(
 
 fn raft_status<M: StateMachine>(group: &Group<M>, id: ReplicaId) -> ReplicaStatus {
     let raft = group.status();
-    let (quorum_missing_for, contacts, lags) = (group.quorum_missing_for(), group.contacts(), group.lag());
-    let (contacts, lags) = (&contacts, &lags);
+    let quorum_missing_for = group.quorum_missing_for();
+    let contacts = group.contacts();
+    let lags = group.lag();
+    let contacts = &contacts;
+    let lags = &lags;
     let to_ms = |time: Option<Duration>| time.map_or(0, |it| it.as_millis().try_into().unwrap_or(u64::MAX));
     let member = |voter: bool| {
         move |(member, peer): (&flotilla_types::MemberId, &flotilla_raft_store::Peer)| MemberStatus {

@@ -17,7 +17,8 @@ use crate::options::NodeIdentity;
 /// Returns the client port's `routes`, which now refuse calls from other nodes.
 pub fn refuse_nodes(routes: Routes, identity: &NodeIdentity) -> Routes {
     // The caller is not authenticated yet, so it learns the peer port but not the peer host.
-    let (node, port) = (identity.node, identity.peer_address.rsplit(':').next().unwrap_or_default());
+    let node = identity.node;
+    let port = identity.peer_address.rsplit(':').next().unwrap_or_default();
     let explanation = format!(
         "is the client address of node {node}, but nodes call each other at their peer addresses; \
          --controllers and --peer-advertise must name the peer port, which is {port} on node {node}"
@@ -33,7 +34,8 @@ pub fn refuse_clients(routes: Routes, identity: &NodeIdentity) -> Routes {
         identity.node, identity.address
     );
     refuse_if(routes, explanation, |request| {
-        let (headers, path) = (request.headers(), request.uri().path());
+        let headers = request.headers();
+        let path = request.uri().path();
         !headers.contains_key(FROM_NODE_METADATA)
             && headers.contains_key(PROTOCOL_METADATA)
             && (path.ends_with("/GetStatus") || path.ends_with("/Query"))

@@ -55,7 +55,8 @@ impl ShardKvExecutor {
         expiry: ExpiryPacer,
         commands: CommandRouter,
     ) -> Self {
-        let (replica, was_frozen) = (group.id(), AtomicBool::new(group.machine().is_frozen()));
+        let replica = group.id();
+        let was_frozen = AtomicBool::new(group.machine().is_frozen());
         Self(Arc::new(Inner {
             replica,
             group,
@@ -153,7 +154,8 @@ impl ActionExecutor<ShardKv> for ShardKvExecutor {
     // Followers track the state too, so that a new leader logs the end of a freeze that it did not begin.
     fn on_polled(&self) {
         let Inner { group, replica, was_frozen, .. } = &*self.0;
-        let (gid, machine) = (replica.gid.get(), group.machine());
+        let gid = replica.gid.get();
+        let machine = group.machine();
         let is_frozen = machine.is_frozen();
         if was_frozen.swap(is_frozen, Ordering::Relaxed) == is_frozen || !group.is_leader() {
             return;
@@ -192,7 +194,8 @@ impl Inner {
     // The timer of a lease also ends if the freeze has been renewed or thawed meanwhile.
     fn log_freeze_expiry(&self, freeze: u64, renewals: u64) {
         if let Some(proof) = self.group.machine().active_freeze(freeze).filter(|it| it.renewals == renewals) {
-            let (gid, migration) = (self.replica.gid.get(), proof.migration);
+            let gid = self.replica.gid.get();
+            let migration = proof.migration;
             warn!(
                 event = "freeze_expired",
                 gid, migration, "migration {migration} did not renew its freeze of group {gid}, so it ends"

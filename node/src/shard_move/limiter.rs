@@ -140,7 +140,8 @@ impl MoveLimiter {
 
     /// Waits until `bytes` more bytes fit the rate limit.
     pub(super) async fn acquire_bytes(&self, bytes: u64) {
-        let (mut topology, mut remaining) = (self.0.topology.watch(), bytes);
+        let mut topology = self.0.topology.watch();
+        let mut remaining = bytes;
         while remaining > 0 {
             let rate = self.limits().bytes_per_second;
             self.0.rate.set_rate(rate);
@@ -210,7 +211,8 @@ mod tests {
         let (dir, topology) = topology("sizes");
         let delta =
             |rounds| TransferCursor { phase: TransferPhase::Delta.into(), rounds, ..Default::default() };
-        let (base, unlimited) = (TransferCursor::default(), limiter(&topology, 2, 0));
+        let base = TransferCursor::default();
+        let unlimited = limiter(&topology, 2, 0);
         assert_eq!(unlimited.chunk_bytes(&base, true), 4 << 20);
         assert_eq!(unlimited.chunk_bytes(&base, false), BUSY_BASE_CHUNK_BYTES);
         let sizes = [1, 2, u32::MAX].map(|rounds| unlimited.chunk_bytes(&delta(rounds), false));

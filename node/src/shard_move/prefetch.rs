@@ -72,7 +72,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_the_requested_chunk_is_returned() {
-        let (prefetcher, spawner) = (Prefetcher::default(), Spawner::default());
+        let prefetcher = Prefetcher::default();
+        let spawner = Spawner::default();
         let prefetch = |shard, counter| {
             prefetcher.start(&spawner, request(shard, counter, 100), |_| true, async move {
                 Ok(response(counter))

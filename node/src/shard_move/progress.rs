@@ -65,7 +65,8 @@ struct MoveEntry {
 
 impl MoveEntry {
     fn new(key: MoveKey, now_ms: u64) -> Self {
-        let (shard, config) = (key.shard.get(), key.config.get());
+        let shard = key.shard.get();
+        let config = key.config.get();
         let progress = MoveProgress { shard, config, started_ms: now_ms, ..MoveProgress::default() };
         Self {
             progress,
@@ -133,7 +134,9 @@ impl MoveTracker {
         let mut entries = self.entries.lock();
         let entry = get_or_insert_entry(&mut entries, key, now_ms);
         if entry.progress.from == 0 {
-            let (shard, from, gid) = (key.shard.get(), from.get(), key.gid.get());
+            let shard = key.shard.get();
+            let from = from.get();
+            let gid = key.gid.get();
             tracing::info!(
                 event = "shard_move_started",
                 shard,
@@ -158,7 +161,8 @@ impl MoveTracker {
         entry.progress.bytes_remaining = chunk.remaining_bytes;
         entry.update_speed(bytes);
         entry.progress.last_error.clear();
-        (entry.failures, entry.failed_at) = (0, None);
+        entry.failures = 0;
+        entry.failed_at = None;
         entry.complete = chunk.last.is_some();
         // The source may have declined to seal because too many changes remain.
         entry.seal_requested_at = entry.seal_requested_at.filter(|_| chunk.is_sealed());
@@ -215,7 +219,8 @@ impl MoveTracker {
         entry.failed_at = Some((entry.recent_failures().map_or(now, |(first, _)| first), now));
         error.clone_into(&mut entry.progress.last_error);
         if entry.failures == FAILURES_LOGGED {
-            let (shard, gid) = (key.shard.get(), key.gid.get());
+            let shard = key.shard.get();
+            let gid = key.gid.get();
             tracing::warn!(
                 event = "shard_move_failing",
                 shard,
@@ -230,7 +235,8 @@ impl MoveTracker {
     pub fn on_delete_failed(&self, key: MoveKey, from: GroupId, error: &str, now_ms: u64) {
         self.on_failure(key, error, now_ms);
         if let Some(entry) = self.entries.lock().get_mut(&key) {
-            (entry.progress.from, entry.progress.step) = (from.get(), STEP_DELETING.to_owned());
+            entry.progress.from = from.get();
+            entry.progress.step = STEP_DELETING.to_owned();
         }
     }
 
@@ -287,7 +293,9 @@ fn get_or_insert_entry(
 }
 
 fn log_end(key: MoveKey, ended: &MoveProgress, has_arrived: bool) {
-    let (shard, gid, MoveProgress { from, bytes, pause_ms, .. }) = (key.shard.get(), key.gid.get(), ended);
+    let shard = key.shard.get();
+    let gid = key.gid.get();
+    let MoveProgress { from, bytes, pause_ms, .. } = ended;
     if has_arrived {
         let size = flotilla_client::health::format::bytes(*bytes);
         let seconds = Duration::from_millis(ended.elapsed_ms).as_secs_f64();

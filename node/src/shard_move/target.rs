@@ -174,8 +174,8 @@ impl MoveTarget {
         cursor: TransferCursor,
         seal: bool,
     ) -> GetShardsDataRequest {
-        let (local_ops, is_copying_rows) =
-            (self.moves.loads.total_ops(), cursor.phase() == TransferPhase::Rows);
+        let local_ops = self.moves.loads.total_ops();
+        let is_copying_rows = cursor.phase() == TransferPhase::Rows;
         let (pause, is_idle) = self.with_state(key.shard, |state| {
             state.has_final_chunk = false;
             (state.duty_cycle.begin_chunk(local_ops, is_copying_rows), state.duty_cycle.is_idle())
@@ -235,7 +235,8 @@ impl MoveTarget {
         from: GroupId,
         request: GetShardsDataRequest,
     ) -> impl Future<Output = Result<GetShardsDataResponse, ActionError>> + Send + use<> {
-        let (peers, config) = (self.peers.clone(), ConfigNum(request.config).previous());
+        let peers = self.peers.clone();
+        let config = ConfigNum(request.config).previous();
         async move { peers.call(from, config, |peer| peer.get_shards_data(request.clone())).await }
     }
 
@@ -387,7 +388,8 @@ mod tests {
 
     #[test]
     fn chunks_are_large_only_after_a_fast_fetch() {
-        let (mut state, large) = (PullState::default(), 4 * SLOW_LINK_CHUNK_BYTES);
+        let mut state = PullState::default();
+        let large = 4 * SLOW_LINK_CHUNK_BYTES;
         assert_eq!(state.limit_chunk(large), SLOW_LINK_CHUNK_BYTES, "the first request");
         state.observe_fetch(SLOW_LINK_CHUNK_BYTES, Duration::from_millis(600));
         assert_eq!(state.limit_chunk(large), SLOW_LINK_CHUNK_BYTES, "after a slow fetch");

@@ -196,7 +196,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn seal_wakes_delayed_writers() {
-        let (throttle, start) = (WriteThrottle::default(), Instant::now());
+        let throttle = WriteThrottle::default();
+        let start = Instant::now();
         throttle.on_delta_round(MOVE.0, MOVE.1, MOVE.2, UNTHROTTLED_ROUNDS + HALVINGS_MAX, RATE_MIN);
         let waits =
             futures::future::join_all((0..20).map(|_| throttle.wait(MOVE.0, MOVE.1, start + THROTTLE_TTL)));

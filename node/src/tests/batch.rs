@@ -27,7 +27,8 @@ async fn send(cluster: &TestCluster, to_leader: bool, commands: Vec<Option<Comma
     let commands = commands.into_iter().zip(0..).map(|(command, tag)| TaggedCommand { tag, command });
     let requests = futures::stream::iter([CommandStreamRequest { commands: commands.collect() }]);
     let stream = ShardKvServiceClient::new(service).command_stream(requests).await;
-    let (mut stream, mut replies) = (stream.expect("open the stream").into_inner(), BTreeMap::new());
+    let mut stream = stream.expect("open the stream").into_inner();
+    let mut replies = BTreeMap::new();
     while let Some(message) = stream.message().await.expect("a message") {
         for tagged in message.replies {
             assert_eq!(
@@ -48,7 +49,8 @@ fn codes(replies: &[Reply]) -> Vec<Code> {
 async fn each_write_of_a_batch_gets_its_own_reply() {
     let cluster = TestCluster::start(1, 1).await;
     assert_eq!(cluster.put("warm-up", "v").await.code(), Code::Ok);
-    let (one, two) = (write(1), write(2));
+    let one = write(1);
+    let two = write(2);
 
     let first = send(&cluster, true, vec![one.clone(), None, two.clone()]).await;
     assert_eq!(codes(&first), [Code::Ok, Code::Invalid, Code::Ok]);

@@ -51,7 +51,8 @@ fn free_addresses(count: usize) -> Vec<SocketAddr> {
 }
 
 async fn start_nodes(dirs: &[TempDir]) -> Vec<Node> {
-    let (addresses, peer_addresses) = (free_addresses(dirs.len()), free_addresses(dirs.len()));
+    let addresses = free_addresses(dirs.len());
+    let peer_addresses = free_addresses(dirs.len());
     let controllers: Vec<_> =
         peer_addresses.iter().zip(1..).map(|(address, id)| (NodeId(id), address.to_string())).collect();
     let nodes = (0..dirs.len()).map(|index| {
@@ -160,7 +161,8 @@ impl TestCluster {
     }
 
     pub fn dumper(&self, node: usize) -> Dumper {
-        let (replicas, staging) = (self.nodes[node].replicas().clone(), self.staging(node).clone());
+        let replicas = self.nodes[node].replicas().clone();
+        let staging = self.staging(node).clone();
         let store = replicas.controller().expect("every node hosts the controller").store().clone();
         Dumper { store, replicas, staging, metrics: Default::default() }
     }

@@ -34,7 +34,8 @@ pub fn planned_files(job: &Job, gid: GroupId, planned_files: Vec<FilePlan>) -> V
 
 /// Dumps every group on `node`, and reads the files into memory.
 pub async fn dump_on_node(cluster: &TestCluster, node: usize, job: &Job) -> Dump {
-    let (staging, stop) = (cluster.staging(node), CancellationToken::new());
+    let staging = cluster.staging(node);
+    let stop = CancellationToken::new();
     let dumper = cluster.dumper(node);
     let mut all = BTreeMap::new();
     for gid in &cluster.groups {

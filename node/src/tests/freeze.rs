@@ -107,7 +107,8 @@ async fn dump_has_all_acknowledged_writes_and_is_identical_on_replicas() {
 
     let written = Arc::new(AtomicUsize::new(0));
     let writers = (0..8).map(|writer| {
-        let (cluster, written) = (cluster.clone(), written.clone());
+        let cluster = cluster.clone();
+        let written = written.clone();
         tokio::spawn(async move { write_until_refused(&cluster, writer, &written).await })
     });
     let writers: Vec<_> = writers.collect();

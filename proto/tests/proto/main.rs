@@ -82,7 +82,8 @@ fn collect_messages(parent: &Element, field: i32, messages: &[DescriptorProto], 
 
 /// Returns the services, RPCs, messages, fields, oneofs, enums and enum values that have no leading comment.
 fn undocumented(file: &FileDescriptorProto) -> Vec<String> {
-    let (root, mut found) = ((file.package().to_owned(), Vec::new()), Vec::new());
+    let root = (file.package().to_owned(), Vec::new());
+    let mut found = Vec::new();
     for (element, service) in children(&root, 6, &file.service, |item| item.name()) {
         let methods = children(&element, 2, &service.method, |item| item.name());
         found.push(element);

@@ -105,7 +105,8 @@ impl<M: StateMachine> Group<M> {
         if peers.lock().values().all(|reported| *reported < pressure) {
             return None;
         }
-        let (active, members) = (self.active_members(self.member_timeout()), self.members());
+        let active = self.active_members(self.member_timeout());
+        let members = self.members();
         let mut peers = peers.lock();
         peers.retain(|member, _| active.contains(member));
         let mut short = peers.iter().filter(|(_, reported)| **reported >= pressure);
@@ -191,7 +192,8 @@ impl<M: StateMachine> Group<M> {
 
     fn stored_and_dead_bytes(&self) -> (u64, u64) {
         let db = self.inner.replica.view.read().db.clone();
-        let (stored, live) = (blocking(move || db.engine.size_bytes()), self.machine().live_bytes());
+        let stored = blocking(move || db.engine.size_bytes());
+        let live = self.machine().live_bytes();
         (stored, self.inner.dead_data.lock().dead_bytes(stored, live))
     }
 
@@ -220,7 +222,8 @@ impl<M: StateMachine> Group<M> {
         T: Send + 'static,
         F: Future<Output = Result<T, StoreError>> + Send + 'static,
     {
-        let ((mut sender, receiver), work) = (oneshot::channel(), Box::pin(work(self.clone())));
+        let (mut sender, receiver) = oneshot::channel();
+        let work = Box::pin(work(self.clone()));
         if !self.inner.spawner.token().is_cancelled() {
             self.inner.spawner.spawn(async move {
                 tokio::select! {

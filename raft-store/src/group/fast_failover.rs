@@ -44,9 +44,11 @@ pub(crate) async fn run(
     leader_contact: LastContact,
     mut closed_streams: watch::Receiver<u64>,
 ) {
-    let (local_id, mut server_metrics) = (peers.local.member, raft.server_metrics());
+    let local_id = peers.local.member;
+    let mut server_metrics = raft.server_metrics();
     while closed_streams.changed().await.is_ok() {
-        let (started, metrics) = (Instant::now(), server_metrics.borrow_watched().clone());
+        let started = Instant::now();
+        let metrics = server_metrics.borrow_watched().clone();
         let Some(leader) = metrics.current_leader.filter(|leader| *leader != local_id) else { continue };
         let Some(peer) = metrics.membership_config.get_node(&leader) else { continue };
         if !voters(&metrics).contains(&local_id)
@@ -104,7 +106,9 @@ async fn election_rank(
     leader: MemberId,
 ) -> u32 {
     let voters = voters(server_metrics);
-    let (local_id, gid, count) = (peers.local.member, peers.local.gid.get(), voters.len().max(1) as u64);
+    let local_id = peers.local.member;
+    let gid = peers.local.gid.get();
+    let count = voters.len().max(1) as u64;
     let tie_break = |member: MemberId| (member.get().wrapping_add(gid) % count, member);
     let key = |last: Option<LogId>| last.map(|id| (id.leader_id.term, id.index));
     let others = voters.iter().filter(|voter| ![local_id, leader].contains(voter));

@@ -29,7 +29,9 @@ pub(crate) async fn run(raft: Raft, peers: PeerClients) {
     let origin = peers.heartbeat_origin;
     let [interval, idle_interval] =
         [peers.timings.heartbeat_ms, peers.timings.idle_heartbeat_ms()].map(Duration::from_millis);
-    let (mut deadline, mut active_at, mut last_entry) = (origin, Instant::now(), None);
+    let mut deadline = origin;
+    let mut active_at = Instant::now();
+    let mut last_entry = None;
     // Server metrics change only with the role, vote or membership, so a follower sleeps from one election to
     // the next.
     let mut server_metrics = raft.server_metrics();
@@ -47,7 +49,8 @@ pub(crate) async fn run(raft: Raft, peers: PeerClients) {
         }
         // The heartbeats tell the followers whether this leader has a quorum.
         peers.quorum.refresh(&raft);
-        let (start_sequence, now) = (peers.read_index_acks.next_sequence(), Instant::now());
+        let start_sequence = peers.read_index_acks.next_sequence();
+        let now = Instant::now();
         deadline = next_tick(origin, interval, now);
         let last = peers.log.bounds().last;
         if peers.hibernation.take_activity() | (std::mem::replace(&mut last_entry, last) != last) {
@@ -89,9 +92,13 @@ fn ready_to_hibernate(
     start_sequence: u64,
     since: Instant,
 ) -> Option<HibernatingLeader> {
-    let (metrics, bounds) = (raft.server_metrics().borrow_watched().clone(), peers.log.bounds());
-    let (vote, last, membership) = (bounds.vote?, bounds.last?, metrics.membership_config);
-    let (voters, term) = (membership.get_joint_config(), vote.leader_id.term);
+    let metrics = raft.server_metrics().borrow_watched().clone();
+    let bounds = peers.log.bounds();
+    let vote = bounds.vote?;
+    let last = bounds.last?;
+    let membership = metrics.membership_config;
+    let voters = membership.get_joint_config();
+    let term = vote.leader_id.term;
     // The checks of reads count as acknowledgements too. They must not let a leader hibernate whose transfer
     // has failed: it accepts no writes, and its followers have to miss it.
     let is_ready = (metrics.state, metrics.vote) == (ServerState::Leader, vote)
@@ -132,7 +139,8 @@ mod tests {
 
     #[test]
     fn heartbeats_align_to_node_wide_ticks() {
-        let (origin, interval) = (Instant::now(), Duration::from_millis(100));
+        let origin = Instant::now();
+        let interval = Duration::from_millis(100);
         let at = |ms| next_tick(origin, interval, origin + Duration::from_millis(ms)) - origin;
         for (now, expected) in [(0, 100), (99, 100), (100, 200), (101, 200), (1999, 2000)] {
             assert_eq!(at(now), Duration::from_millis(expected), "at {now} ms");

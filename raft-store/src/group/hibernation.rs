@@ -182,7 +182,9 @@ impl PeerClients {
             return;
         }
         leader.checked_at = now;
-        let (vote, hibernating_at, membership) = (leader.vote, Some(leader.last), leader.membership.clone());
+        let vote = leader.vote;
+        let hibernating_at = Some(leader.last);
+        let membership = leader.membership.clone();
         drop(state);
         for (&member, peer) in membership.nodes().filter(|(member, _)| **member != self.local.member) {
             self.streams.checks.send(peer, Check { peers: self.clone(), member, vote, hibernating_at });
@@ -199,7 +201,8 @@ impl HibernatingGroups {
     async fn run(self: Arc<Self>, origin: Instant, interval: Duration) {
         loop {
             sleep_until(next_tick(origin, interval, Instant::now())).await;
-            let (mut groups, now) = (self.0.lock(), Instant::now());
+            let mut groups = self.0.lock();
+            let now = Instant::now();
             groups.take_if(|groups| groups.is_empty());
             let Some(groups) = &*groups else { return };
             groups.values().for_each(|peers| peers.check_members(now, interval));

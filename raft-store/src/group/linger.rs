@@ -114,8 +114,10 @@ impl Linger {
         if now < deadline && !is_full && state.commands_waiting < state.peak / 2 {
             return Some(deadline);
         }
-        (state.releases, state.released_at) = (releases + 1, now);
-        (state.groups_waiting, state.commands_waiting) = (0, 0);
+        state.releases = releases + 1;
+        state.released_at = now;
+        state.groups_waiting = 0;
+        state.commands_waiting = 0;
         self.node.released.notify_waiters();
         None
     }
@@ -130,7 +132,8 @@ impl Linger {
         self.commands_in_flight += commands;
         state.commands_in_flight += commands;
         if state.commands_in_flight >= state.peak || now - state.peak_at > PEAK_AGE_MAX {
-            (state.peak, state.peak_at) = (state.commands_in_flight, now);
+            state.peak = state.commands_in_flight;
+            state.peak_at = now;
         }
     }
 

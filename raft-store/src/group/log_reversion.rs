@@ -30,7 +30,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Polls the other members' logs while this replica is the leader. Runs until the replica stops.
 pub(crate) async fn run(raft: Raft, peers: PeerClients) {
     let mut server_metrics = raft.server_metrics();
-    let (mut previous_joint, mut reported) = (None, BTreeSet::new());
+    let mut previous_joint = None;
+    let mut reported = BTreeSet::new();
     loop {
         while server_metrics.borrow_and_update().state != ServerState::Leader {
             reported.clear();

@@ -243,7 +243,8 @@ impl<M: StateMachine> Group<M> {
     /// A former leader calls this before it shuts down. All writes wait for that first commit, which may take
     /// longer without this replica's acknowledgement.
     pub async fn wait_for_new_leader_commit(&self, timeout: Duration) {
-        let (mut committed, term) = (self.raft().watch_commit_progress(), self.watch().borrow().term);
+        let mut committed = self.raft().watch_commit_progress();
+        let term = self.watch().borrow().term;
         let committed_in_term = async {
             while committed.get().is_none_or(|id| id.leader_id.term < term) {
                 if committed.changed().await.is_err() {
@@ -257,7 +258,8 @@ impl<M: StateMachine> Group<M> {
 
     /// Returns the active member of `members` with the least lag, excluding this replica.
     pub fn best_transfer_target(&self, members: &BTreeSet<MemberId>) -> Option<MemberId> {
-        let (lag, active) = (self.lag(), self.active_members(self.member_timeout()));
+        let lag = self.lag();
+        let active = self.active_members(self.member_timeout());
         let is_eligible = |id: &&MemberId| **id != self.id().member && active.contains(id);
         let lag_of = |id: &&MemberId| lag.get(id).copied().flatten().unwrap_or(u64::MAX);
         // The tie-break depends on the gid, so that a node that shuts down spreads its leaders over its

@@ -53,7 +53,8 @@ impl<M: StateMachine> Group<M> {
     ) -> Result<Self, StoreError> {
         let GroupOptions { replica: id, machine_options, timings, limits, forced } = options;
         let config = Arc::new(raft_config(id.to_string(), &timings)?);
-        let (claim, faults) = (store.claim(id)?, env.failpoints.clone());
+        let claim = store.claim(id)?;
+        let faults = env.failpoints.clone();
         let (log, replica) =
             open_storage::<M>(id, machine_options, store, limits.entry_cache_bytes_max, &faults).await?;
         if let Some(forced) = forced {
@@ -100,7 +101,8 @@ impl<M: StateMachine> Group<M> {
             closed_streams: watch::Sender::new(0),
         });
         spawn_peer_tasks(&handler, env, &spawner);
-        let (store, claim) = (store.clone(), Mutex::new(Some(claim)));
+        let store = store.clone();
+        let claim = Mutex::new(Some(claim));
         let inner = GroupInner {
             dead_data: Mutex::new(DeadDataEstimator::new(replica.machine().live_bytes())),
             raft,
@@ -210,7 +212,8 @@ fn spawn_status_tasks<M: StateMachine>(
     let (raft_state_sender, raft_state) = watch::channel(RaftState::default());
     let (role_sender, role) = watch::channel(RaftState::default());
     let (stopped_sender, stopped) = watch::channel(None);
-    let (failure, faults) = (replica.failure.subscribe(), env.failpoints.clone());
+    let failure = replica.failure.subscribe();
+    let faults = env.failpoints.clone();
     let publish = publish_raft_state(
         raft.clone(),
         (raft_state_sender, role_sender),
@@ -226,7 +229,8 @@ fn spawn_status_tasks<M: StateMachine>(
 
 /// Shuts Raft down when the data database fails, so that the replica neither serves nor votes.
 async fn stop_on_storage_failure<M: StateMachine>(raft: Raft, replica: Arc<Replica<M>>) {
-    let (id, mut failure) = (replica.id, replica.failure.subscribe());
+    let id = replica.id;
+    let mut failure = replica.failure.subscribe();
     // Do not keep the replica alive: dropping it closes the channel and ends this task.
     drop(replica);
     if let Ok(failure) = failure.wait_for(Option::is_some).await.map(|failure| failure.clone())
@@ -276,7 +280,8 @@ async fn open_storage<M: StateMachine>(
         return Err(StoreError::corrupt(name(), "its data exists but the Raft log has no record of it"));
     }
     let mut log = ReplicaLog::open(id, store.log.clone(), store.writer.clone(), entry_cache_bytes_max)?;
-    (log.faults, log.share) = (faults.clone(), store.replica_budgets.add_replica());
+    log.faults = faults.clone();
+    log.share = store.replica_budgets.add_replica();
     let purged = log.bounds().purged;
     if purged.is_some() && !store.has_data(id) {
         return Err(StoreError::corrupt(

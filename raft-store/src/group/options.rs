@@ -26,7 +26,8 @@ pub struct GroupOptions<M: StateMachine> {
 impl<M: StateMachine> GroupOptions<M> {
     /// Returns options with the default timings and limits.
     pub fn new(replica: ReplicaId, machine_options: M::Options) -> Self {
-        let (timings, limits) = (RaftTimings::default(), GroupLimits::default());
+        let timings = RaftTimings::default();
+        let limits = GroupLimits::default();
         Self { replica, machine_options, timings, limits, forced: None }
     }
 }

@@ -81,7 +81,9 @@ impl<M: StateMachine> ProposalQueue<M> {
         let (queue, receiver) = mpsc::channel(limits.queue_proposals_max.max(1));
         let byte_permits = Arc::new(Semaphore::new(limits.queue_bytes_max.min(Semaphore::MAX_PERMITS)));
         let timeout = Duration::from_millis(peers.timings.propose_ms_max);
-        let (limits, writer, faults) = (limits.clone(), store.writer.clone(), peers.faults.clone());
+        let limits = limits.clone();
+        let writer = store.writer.clone();
+        let faults = peers.faults.clone();
         let node_byte_permits = store.replica_budgets.proposal_bytes(limits.queue_bytes_max);
         let proposals = Self {
             queue,
@@ -218,7 +220,8 @@ impl<M: StateMachine> ProposalBatcher<M> {
                     tokio::task::yield_now().await;
                     self.peers.wake(&self.raft).await;
                     let entry = self.next_entry();
-                    let (commands, now) = (count_commands(&entry), Instant::now());
+                    let commands = count_commands(&entry);
+                    let now = Instant::now();
                     linger.on_sent(commands, now);
                     if !entry.is_empty() {
                         let written = propose_entry(self.raft.clone(), entry, self.timeout);
@@ -250,7 +253,9 @@ impl<M: StateMachine> ProposalBatcher<M> {
     /// Takes queued proposals up to the limits of one entry. Rejects those that timed out in the queue, and
     /// drops those whose caller has cancelled.
     fn next_entry(&mut self) -> Vec<Proposal<M>> {
-        let (mut entry, mut bytes, mut commands) = (Vec::new(), 0, 0);
+        let mut entry = Vec::new();
+        let mut bytes = 0;
+        let mut commands = 0;
         let tiny = self.peers.faults.fires(failpoint::TINY_ENTRY);
         let now = Instant::now();
         while let Some(proposal) = self.pending.pop_front().or_else(|| self.receiver.try_recv().ok()) {

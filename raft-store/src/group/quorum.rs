@@ -138,7 +138,8 @@ impl QuorumTracker {
     /// Records any answer of `member`.
     pub fn on_answer(&self, member: MemberId) {
         if let Some(exchange) = self.state.lock().members.get_mut(&member) {
-            (exchange.unanswered_since, exchange.answered_at) = (None, Some(Instant::now()));
+            exchange.unanswered_since = None;
+            exchange.answered_at = Some(Instant::now());
         }
     }
 

@@ -79,7 +79,8 @@ async fn run<M: StateMachine>(
     mut receiver: mpsc::Receiver<PendingRead>,
     spawner: Spawner,
 ) {
-    let (mut batch, mut lease) = (Vec::new(), None);
+    let mut batch = Vec::new();
+    let mut lease = None;
     while receiver.recv_many(&mut batch, usize::MAX).await > 0 {
         let confirmed = match mutants::is_injected(Mutant::LateAckConfirmsRead) {
             true => executor.mutant_confirm_by_lease(&mut lease).await,
@@ -198,7 +199,8 @@ impl LeadershipCheck {
     /// Waits until a quorum has acknowledged requests of `term` that were sent after `start_sequence` was
     /// taken. Fails if this replica loses leadership or stops.
     async fn wait_for_quorum_acks(&self, term: u64, start_sequence: u64) -> Result<(), ReadError> {
-        let (mut acks, mut server_metrics) = (self.peers.read_index_acks.watch(), self.raft.server_metrics());
+        let mut acks = self.peers.read_index_acks.watch();
+        let mut server_metrics = self.raft.server_metrics();
         let mut deposed = std::pin::pin!(self.deposed(term));
         loop {
             let membership = server_metrics.borrow_and_update().membership_config.clone();

@@ -103,11 +103,14 @@ pub(crate) async fn publish_raft_state(
     quorum: Arc<QuorumTracker>,
     faults: Failpoints,
 ) {
-    let (mut server_metrics, metrics) = (raft.server_metrics(), raft.metrics());
-    let (mut applied, committed) = (raft.watch_apply_progress(), raft.watch_commit_progress());
+    let mut server_metrics = raft.server_metrics();
+    let metrics = raft.metrics();
+    let mut applied = raft.watch_apply_progress();
+    let committed = raft.watch_commit_progress();
     // Do not keep Raft alive: this task ends when Raft's channels close.
     drop(raft);
-    let (mut last_term_with_leader, mut leader_changes) = (None, 0);
+    let mut last_term_with_leader = None;
+    let mut leader_changes = 0;
     let mut published_metrics = None;
     loop {
         let current_metrics = server_metrics.borrow_watched().clone();

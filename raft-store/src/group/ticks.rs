@@ -19,7 +19,8 @@ use crate::transport::handler::GroupHandler;
 /// openraft does not see the heartbeats of a hibernating leader, and would campaign at its first tick. After
 /// such a heartbeat, ticks therefore stay paused for the whole lease and a random election timeout.
 pub(crate) async fn run(handler: Arc<GroupHandler>, random: Arc<dyn Random>) {
-    let (raft, timings) = (&handler.raft, &handler.peers.timings);
+    let raft = &handler.raft;
+    let timings = &handler.peers.timings;
     let [election_min, lease, idle_interval] =
         [timings.election_ms_min, timings.election_ms_max, timings.idle_heartbeat_ms()]
             .map(Duration::from_millis);

@@ -140,7 +140,8 @@ mod tests {
             (LogKey::Sst(REPLICA, u64::MAX, u64::MAX), LogKey::Sst(other, 0, 0)),
         ];
         for ((start, end), (inside, outside)) in LogKey::entry_ranges(REPLICA).into_iter().zip(ends) {
-            let (inside, outside) = (inside.encode(), outside.encode());
+            let inside = inside.encode();
+            let outside = outside.encode();
             assert!(start <= inside && inside < end && end <= outside);
         }
     }

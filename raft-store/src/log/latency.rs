@@ -40,7 +40,8 @@ impl RecentWrites {
 
     /// Returns the duration of the write.
     pub fn end(&self) -> Duration {
-        let (mut writes, now) = (self.0.lock(), Instant::now());
+        let mut writes = self.0.lock();
+        let now = Instant::now();
         let Some(started) = writes.started.take() else { return Duration::ZERO };
         if writes.finished.len() == SAMPLES_MAX {
             writes.finished.pop_front();

@@ -117,7 +117,9 @@ impl ReplicaLog {
             fence: stored.fence,
             ..ReplicaLogState::default()
         };
-        let (state, durable_sequence, faults) = (state.into(), Arc::default(), Failpoints::none());
+        let state = state.into();
+        let durable_sequence = Arc::default();
+        let faults = Failpoints::none();
         let share = Arc::<ReplicaBudgets>::default().add_replica();
         let log = Self { id, engine, writer, entry_cache_bytes_max, state, durable_sequence, faults, share };
         log.verify_bounds()?;
@@ -127,7 +129,8 @@ impl ReplicaLog {
     /// Checks that the first and last entries named by the state record exist.
     fn verify_bounds(&self) -> Result<(), StoreError> {
         let LogBounds { purged, last, .. } = self.bounds();
-        let (first, end) = (next_index(&purged), next_index(&last));
+        let first = next_index(&purged);
+        let end = next_index(&last);
         if first >= end {
             return Ok(());
         }
@@ -213,7 +216,8 @@ impl ReplicaLog {
             done = done.mutant_complete_early();
         }
         let mut ops = Vec::new();
-        let (mut cached, mut appended_bytes) = (Vec::new(), 0);
+        let mut cached = Vec::new();
+        let mut appended_bytes = 0;
         for mut entry in entries {
             let key = LogKey::Entry(self.id, entry.log_id.index).encode();
             let mut stored = convert::entry_to_pb(&entry);
@@ -276,7 +280,8 @@ impl ReplicaLog {
     ) -> io::Result<()> {
         {
             let mut state = self.state.lock();
-            (state.vote, state.fence) = (Some(vote), Some(fence));
+            state.vote = Some(vote);
+            state.fence = Some(fence);
         }
         let (done, receiver) = tokio::sync::oneshot::channel();
         self.append(entries, Completion::Signal(done));
@@ -293,7 +298,8 @@ impl ReplicaLog {
     /// Removes the entries after `last`.
     pub fn truncate_after(&self, last: Option<LogId>) {
         let mut state = self.state.lock();
-        let (first, end) = (next_index(&last).max(next_index(&state.purged)), next_index(&state.last));
+        let first = next_index(&last).max(next_index(&state.purged));
+        let end = next_index(&state.last);
         let ops = self.delete_ops(first..end);
         state.entry_cache.truncate(first);
         state.ssts.retain(|(index, _)| *index < first);
@@ -307,7 +313,8 @@ impl ReplicaLog {
     /// Removes the entries up to and including `upto`, which may be beyond the end of the log.
     pub fn purge(&self, upto: LogId) {
         let mut state = self.state.lock();
-        let (first, end) = (next_index(&state.purged), (upto.index + 1).min(next_index(&state.last)));
+        let first = next_index(&state.purged);
+        let end = (upto.index + 1).min(next_index(&state.last));
         let ops = self.delete_ops(first..end);
         state.entry_cache.purge(upto.index);
         state.ssts.retain(|(index, _)| *index > upto.index);
@@ -392,7 +399,8 @@ impl ReplicaLog {
     fn read_from_engine(&self, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<Entry>> {
         let start = LogKey::Entry(self.id, range.start).encode();
         let end = LogKey::Entry(self.id, range.end).encode();
-        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
         let mut full = false;
         self.engine.scan(&start, &end, &mut |key, value| {
             bytes += value.len();

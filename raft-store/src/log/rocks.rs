@@ -96,7 +96,8 @@ impl RocksLog {
         };
         let ssts = SideloadedSsts::open(dir, fsync, sideload_dir, has_entry)?;
         let removal = Mutex::new(RemovalCheck::new(dir)?);
-        let (writing, has_purged) = (Mutex::default(), AtomicBool::new(true));
+        let writing = Mutex::default();
+        let has_purged = AtomicBool::new(true);
         Ok(Self { ssts, db, removal, fsync, writing, has_purged, counters, _open_files: open_files })
     }
 

@@ -175,7 +175,8 @@ impl SideloadedSsts {
     /// Returns the keys of the SSTs that the batch deletes. The caller must pass them to [`Self::remove`]
     /// after the rest of the batch is durable, so that no entry ever lacks its SST.
     pub fn write_from_batch(&self, batch: &mut WriteBatch) -> io::Result<BTreeSet<Bytes>> {
-        let (mut added, mut obsolete) = (BTreeMap::new(), BTreeSet::new());
+        let mut added = BTreeMap::new();
+        let mut obsolete = BTreeSet::new();
         let is_sst_op = |op: &WriteOp| match op {
             WriteOp::Put { key, .. } | WriteOp::Delete { key } => is_sst_key(key),
             WriteOp::DeleteRange { start, .. } => is_sst_key(start),
@@ -392,7 +393,8 @@ mod tests {
         let read_all = |ssts: &SideloadedSsts| {
             (1..=4).map(|last| ssts.get(&key(last)).expect("reads")).collect::<Vec<_>>()
         };
-        let (first, second) = (Some(Bytes::from("first")), Some(Bytes::from("again")));
+        let first = Some(Bytes::from("first"));
+        let second = Some(Bytes::from("again"));
         assert_eq!(read_all(&ssts), [first.clone(), None, second.clone(), first.clone()]);
         assert_eq!(ssts.bytes(), 15);
         let linked = dir.path().join("linked");

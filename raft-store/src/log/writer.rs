@@ -195,7 +195,8 @@ impl LogWriter {
                 None
             }
         };
-        let (queue_bytes_max, entry_cache_bytes_max) = (QUEUE_BYTES_MAX.into(), usize::MAX.into());
+        let queue_bytes_max = QUEUE_BYTES_MAX.into();
+        let entry_cache_bytes_max = usize::MAX.into();
         Ok(Self { shared, thread: Mutex::new(thread), metrics, queue_bytes_max, entry_cache_bytes_max })
     }
 
@@ -212,7 +213,8 @@ impl LogWriter {
 
     /// Queues an operation. If the writer is closed, completes the operation with an error instead.
     pub fn submit(&self, op: LogOp) {
-        let (bytes, is_append) = (op.bytes(), matches!(op.done, Completion::Flushed(_)));
+        let bytes = op.bytes();
+        let is_append = matches!(op.done, Completion::Flushed(_));
         {
             let mut queue = self.shared.queue.lock();
             if queue.closed {
@@ -381,7 +383,8 @@ impl WriterShared {
 
     /// Takes operations from the queue until it is empty or they reach [`BATCH_BYTES_MAX`].
     fn take_batch(&self, queue: &mut OpQueue) -> Vec<LogOp> {
-        let (mut taken, mut bytes) = (Vec::new(), 0);
+        let mut taken = Vec::new();
+        let mut bytes = 0;
         while bytes < BATCH_BYTES_MAX
             && let Some((op, size)) = queue.ops.pop_front()
         {

@@ -110,7 +110,8 @@ impl<M: StateMachine> Replica<M> {
     /// Fails if the engine fails, an entry is out of order or does not decode, the state machine fails,
     /// or the replica is closed. The new state is not published then, and the replica must stop.
     pub fn apply(&self, pending: ApplyBatch) -> Result<(), EngineError> {
-        let (is_small, mut entries) = (pending.is_small(), pending.entries);
+        let is_small = pending.is_small();
+        let mut entries = pending.entries;
         while !entries.is_empty() {
             blocking(|| self.apply_some(&mut entries, is_small, Execution::Unlimited))?;
         }
@@ -174,7 +175,8 @@ impl<M: StateMachine> Replica<M> {
                         return Ok(Vec::new());
                     }
                     if let Some(prefix) = writes.accepted_sideload_prefix() {
-                        let (index, term) = (entry.log_id.index, entry.log_id.leader_id.term);
+                        let index = entry.log_id.index;
+                        let term = entry.log_id.leader_id.term;
                         sst = Some((entry_sst, prefix.clone(), LogKey::Sst(self.id, index, term).encode()));
                     }
                     responses?
@@ -189,7 +191,8 @@ impl<M: StateMachine> Replica<M> {
         check_keys(&batch)?;
         applied.write_to(&mut batch);
         let next_index = crate::log::replica_log::next_index(&applied.last);
-        let (gc_epoch, has_same_actions) = (machine.gc_epoch(), machine.has_same_actions(&before.machine));
+        let gc_epoch = machine.gc_epoch();
+        let has_same_actions = machine.has_same_actions(&before.machine);
         debug_assert!(!has_same_actions || machine.actions() == before.machine.actions());
         before.db.engine.set_bulk_loading(machine.is_bulk_loading());
         if let Some((sst, prefix, log_key)) = sst {
@@ -296,7 +299,8 @@ mod tests {
     use crate::test_machine::{Command, PUT, TestKv, command};
 
     fn apply(command: Bytes) -> Result<u64, EngineError> {
-        let (mut machine, reader) = (TestKv::default(), MemEngine::default().view());
+        let mut machine = TestKv::default();
+        let reader = MemEngine::default().view();
         let batch = pb::CommandBatch { commands: vec![command] };
         let meter = MeteredReader::new(&reader, Execution::Unlimited);
         apply_commands(

@@ -58,7 +58,8 @@ struct SstSpan<'a> {
 /// Skips L0, as `DeleteFilesInRange` does.
 fn ssts_within<'a>(files: &'a [LiveFile], start: &'a [u8], end: &[u8]) -> Option<SstSpan<'a>> {
     let if_within = |file: &'a LiveFile| {
-        let (first, last) = (file.start_key.as_deref()?, file.end_key.as_deref()?);
+        let first = file.start_key.as_deref()?;
+        let last = file.end_key.as_deref()?;
         (file.level > 0 && start <= first && last < end).then_some((last, file))
     };
     let contained: Vec<_> = files.iter().filter_map(if_within).collect();

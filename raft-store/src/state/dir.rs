@@ -244,7 +244,8 @@ fn read_current(files: &dyn FileSystem, path: &Path) -> io::Result<Option<u64>> 
 pub(crate) fn copy_database(files: &dyn FileSystem, from: &Path, to: &Path) -> io::Result<()> {
     files.create_dir(to)?;
     for entry in files.list(from)? {
-        let (source, target) = (from.join(&entry.name), to.join(&entry.name));
+        let source = from.join(&entry.name);
+        let target = to.join(&entry.name);
         let is_sst = source.extension().is_some_and(|extension| extension == "sst");
         if !(is_sst && files.hard_link(&source, &target).is_ok()) {
             files.copy(&source, &target)?;

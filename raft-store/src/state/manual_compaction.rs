@@ -88,12 +88,14 @@ struct PendingWork {
 
 impl ManualCompactor {
     pub fn new(db: Arc<DB>, shared: &SharedResources) -> Arc<Self> {
-        let (compaction_lock, open_databases) =
-            (shared.compaction_lock.clone(), shared.open_databases.clone());
+        let compaction_lock = shared.compaction_lock.clone();
+        let open_databases = shared.open_databases.clone();
         // Make the first ingestion after a restart trigger a check, to find small SSTs from before the
         // restart.
         let unchecked_ssts = AtomicUsize::new(SSTS_BETWEEN_CHECKS - 1);
-        let (work, changed, closing) = (Mutex::default(), Condvar::new(), AtomicBool::new(false));
+        let work = Mutex::default();
+        let changed = Condvar::new();
+        let closing = AtomicBool::new(false);
         Arc::new(Self { db, compaction_lock, open_databases, work, changed, closing, unchecked_ssts })
     }
 
@@ -185,7 +187,8 @@ impl ManualCompactor {
         let files = || self.db.live_files().unwrap_or_default();
         let names = || files().into_iter().map(|file| file.name).collect::<Vec<_>>();
         let errors = || self.db.property_int_value("rocksdb.background-errors").ok().flatten().unwrap_or(0);
-        let (names_before, errors_before) = (names(), errors());
+        let names_before = names();
+        let errors_before = errors();
         let end = slice_end(files(), start, SLICE_BYTES);
         self.db.compact_range_opt(Some(start), end.as_ref(), &full_compaction_options());
         // The call reports no errors. After an earlier one, RocksDB may also skip the compaction.
@@ -299,7 +302,8 @@ fn small_sst_runs(mut files: Vec<LiveFile>, threshold: usize) -> Ranges {
     files.sort_unstable_by(|file, other| file.start_key.cmp(&other.start_key));
     let runs = files.chunk_by(|file, next| file.size < SMALL_SST_BYTES && next.size < SMALL_SST_BYTES);
     let range = |run: &[LiveFile]| {
-        let (first, last) = (run.first()?.start_key.clone()?, run.last()?.end_key.clone()?);
+        let first = run.first()?.start_key.clone()?;
+        let last = run.last()?.end_key.clone()?;
         Some((first.into(), last.into()))
     };
     runs.filter(|run| run.len() >= threshold).filter_map(range).collect()
@@ -330,7 +334,8 @@ mod tests {
             data.write(batch).expect("write");
         }
         data.flush().expect("flush");
-        let (start, end) = ("dead-".into(), "dead.".into());
+        let start = "dead-".into();
+        let end = "dead.".into();
         let mut batch = WriteBatch::default();
         batch.delete_range("dead-", "dead.");
         data.write(batch).expect("delete");

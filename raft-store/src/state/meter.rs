@@ -85,7 +85,8 @@ impl<'a> MeteredReader<'a> {
     /// Runs `work` off the async worker thread, where it does not count against the inline limits.
     pub fn run_blocking<T>(&self, work: impl FnOnce() -> T) -> T {
         let Some(deadline) = self.deadline.take() else { return work() };
-        let (bytes, started) = (self.bytes(), Instant::now());
+        let bytes = self.bytes();
+        let started = Instant::now();
         let result = crate::blocking::blocking(work);
         self.bytes.set(bytes);
         self.deadline.set(Some(deadline + started.elapsed()));

@@ -57,7 +57,9 @@ fn delete_garbage_ranges<M: StateMachine>(replica: &Replica<M>) -> Result<(), En
     let (db, mut ranges) = replica.garbage_ranges()?;
     for (start, end) in &mut ranges {
         let clamped = clamp_to_state_machine_keys(start, end);
-        (*start, *end) = (Bytes::copy_from_slice(clamped.start), Bytes::copy_from_slice(clamped.end));
+        let clamped_start = Bytes::copy_from_slice(clamped.start);
+        *end = Bytes::copy_from_slice(clamped.end);
+        *start = clamped_start;
     }
     // Drop whole SSTs first. Once the range tombstone is flushed, RocksDB starts compactions that read the
     // SSTs it covers.

@@ -69,7 +69,8 @@ impl RocksDataEngine {
         shared: &SharedResources,
         sideload_dir: &SideloadDir,
     ) -> Result<Self, EngineError> {
-        let (mut options, open_files) = (shared.options(), shared.open_files.take());
+        let mut options = shared.options();
+        let open_files = shared.open_files.take();
         open_files.apply(&mut options);
         let db = open_with_retry(|| DB::open(&options, dir));
         let db = db.map_err(rocks_error_context("open a data database"))?;
@@ -79,7 +80,8 @@ impl RocksDataEngine {
     }
 
     pub fn open_read_only(dir: &Path, shared: &SharedResources) -> Result<Self, EngineError> {
-        let (mut options, open_files) = (shared.options(), shared.open_files.take());
+        let mut options = shared.options();
+        let open_files = shared.open_files.take();
         // With a limit, RocksDB also does not open and validate every SST up front.
         open_files.apply(&mut options);
         let db = DB::open_for_read_only(&options, dir, false);
@@ -99,7 +101,8 @@ impl RocksDataEngine {
         let compactor = ManualCompactor::new(db.clone(), shared);
         let ingest_queue = IngestQueue::new(db.clone(), compactor.clone());
         let (cache, writeback_lock) = Default::default();
-        let (fill_cache, counters) = (is_live, shared.counters.clone());
+        let fill_cache = is_live;
+        let counters = shared.counters.clone();
         let cached_db = Arc::new(CachedDb { db, cache, ingest_queue, writeback_lock, fill_cache, counters });
         let bulk_loading = AtomicBool::new(false);
         Self {
@@ -576,7 +579,8 @@ mod tests {
         }
         let all: Vec<KvPair> = reader.scan(b"", b"").map(Result::unwrap).collect();
         assert_eq!(all, model.clone().into_iter().collect::<Vec<KvPair>>());
-        let (start, end) = (key(20), key(90));
+        let start = key(20);
+        let end = key(90);
         let subset: Vec<KvPair> = reader.scan(&start, &end).map(Result::unwrap).collect();
         let expected = model.range(start..end).map(|(key, value)| (key.clone(), value.clone()));
         assert_eq!(subset, expected.collect::<Vec<KvPair>>());
@@ -604,7 +608,8 @@ mod tests {
                     }
                     Step::DeleteRange(..) => {}
                     Step::Snapshot => {
-                        let (snapshot, model_then) = (data.snapshot(), model.clone());
+                        let snapshot = data.snapshot();
+                        let model_then = model.clone();
                         data.write(batch(&[(1, Some(7)), (2, None)], &mut model)).unwrap();
                         assert_matches_model(&*snapshot, &model_then);
                     }

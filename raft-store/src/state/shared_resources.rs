@@ -31,8 +31,8 @@ pub(super) const WRITE_CACHE_BYTES_RANGE: std::ops::RangeInclusive<usize> = 256 
 
 impl SharedResources {
     pub fn new(cache_bytes: usize, buffer_bytes: usize) -> Self {
-        let (block_cache, write_buffers) =
-            (Cache::new_lru_cache(cache_bytes), WriteBuffers::new(buffer_bytes));
+        let block_cache = Cache::new_lru_cache(cache_bytes);
+        let write_buffers = WriteBuffers::new(buffer_bytes);
         let (counters, open_databases, compaction_lock) = Default::default();
         let open_files = OpenFiles::new(u32::MAX);
         Self { block_cache, write_buffers, counters, open_files, open_databases, compaction_lock }

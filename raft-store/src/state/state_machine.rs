@@ -48,7 +48,8 @@ impl RaftStateMachine<C> for RaftStateMachineImpl {
         loop {
             // Wait before reading the entries, which would take memory in every waiting replica.
             self.wait_for_memory().await;
-            let (mut batch, mut permit) = (ApplyBatch::default(), None);
+            let mut batch = ApplyBatch::default();
+            let mut permit = None;
             while !batch.is_full()
                 && let Some(item) = entries.next().await
             {
@@ -65,7 +66,8 @@ impl RaftStateMachine<C> for RaftStateMachineImpl {
             if let Some(index) = batch.sst_index() {
                 self.log.wait_durable(index).await?;
             }
-            let (is_full, started) = (batch.is_full(), tokio::time::Instant::now());
+            let is_full = batch.is_full();
+            let started = tokio::time::Instant::now();
             self.replica.apply_inline(&mut batch).map_err(engine_error_to_io)?;
             if !batch.entries.is_empty() {
                 if permit.is_none() {

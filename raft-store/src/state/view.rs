@@ -217,7 +217,8 @@ impl<M: StateMachine> Replica<M> {
     /// snapshot of its data at that index. A bulk scan does not fill the block cache.
     pub fn read_at<T>(&self, is_bulk_scan: bool, read: impl FnOnce(u64, &M, &dyn Reader) -> T) -> T {
         let view = self.lock_for_read_snapshot();
-        let (machine, db) = (view.machine.clone(), view.db.clone());
+        let machine = view.machine.clone();
+        let db = view.db.clone();
         let applied = view.applied.last.as_ref().map_or(0, |id| id.index);
         let reader = StateMachineReader(if is_bulk_scan {
             db.engine.snapshot_no_fill_cache()
@@ -255,7 +256,8 @@ impl<M: StateMachine> Replica<M> {
     /// Returns the key ranges that the state machine reports as garbage, and the database that they apply to.
     pub fn garbage_ranges(&self) -> Result<(Arc<DataDb>, Vec<(Bytes, Bytes)>), EngineError> {
         let view = self.lock_for_read_snapshot();
-        let (machine, db) = (view.machine.clone(), view.db.clone());
+        let machine = view.machine.clone();
+        let db = view.db.clone();
         let reader = StateMachineReader(db.engine.snapshot());
         drop(view);
         let ranges = machine.garbage(&reader)?;

@@ -111,7 +111,8 @@ impl WriteBuffers {
     pub fn wake(&self, outdated: Option<Arc<Generation>>) -> bool {
         let mut wake = self.wake.lock();
         if wake.is_none() {
-            let ((sender, wakeups), usage) = (sync_channel(1), self.usage.clone());
+            let (sender, wakeups) = sync_channel(1);
+            let usage = self.usage.clone();
             let run = move || {
                 for outdated in wakeups {
                     drop(outdated);

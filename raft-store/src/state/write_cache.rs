@@ -251,7 +251,8 @@ mod tests {
 
     #[test]
     fn large_map_rotates_before_rehash_and_shrinks_when_idle() {
-        let (mut map, mut taken) = (Generation::default(), 0);
+        let mut map = Generation::default();
+        let mut taken = 0;
         for key in 0..100_000u32 {
             let capacity = map.pairs.capacity();
             map.insert(key.to_be_bytes().to_vec().into(), None);

@@ -66,11 +66,14 @@ impl PeerClocks {
         local_ms: u64,
     ) -> SkewStatus {
         let samples = self.samples.lock();
-        let (mut count, mut known, mut agree) = (0, 0, 0);
+        let mut count = 0;
+        let mut known = 0;
+        let mut agree = 0;
         for voter in voters {
             count += 1;
             if voter == local_id {
-                (known, agree) = (known + 1, agree + 1);
+                known += 1;
+                agree += 1;
             } else if let Some(estimated_now_ms) = samples.get(&voter).and_then(ClockSample::estimated_now_ms)
             {
                 known += 1;

@@ -188,7 +188,8 @@ impl GroupHandler {
         response.vote_granted &= !is_leased;
         let same_term = response.vote.leader_id.term == requested_vote.leader_id.term;
         if mutants::is_injected(Mutant::VotesTwice) && same_term && !pre_vote {
-            (response.vote, response.vote_granted) = (requested_vote, true);
+            response.vote = requested_vote;
+            response.vote_granted = true;
         }
         Ok(pb::VoteReply {
             vote: Some(convert::vote_to_pb(&response.vote)),

@@ -114,7 +114,8 @@ pub(crate) struct PeerState {
 
 impl PeerClients {
     pub fn client_for(&self, target: MemberId, peer: &Peer, traffic: Traffic) -> PeerClient {
-        let (peers, peer) = (self.clone(), peer.clone());
+        let peers = self.clone();
+        let peer = peer.clone();
         PeerClient { peers, target, peer, traffic, backoff: Duration::ZERO, acknowledged: None }
     }
 
@@ -314,7 +315,8 @@ impl RaftNetworkV2<C> for PeerClient {
         let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
         let timeout = Duration::from_millis(self.peers.timings.append_ms_max);
         let timeout_error = self.timeout_error(RPCTypes::AppendEntries, timeout);
-        let (term, sequence) = (rpc.vote.leader_id.term, self.peers.read_index_acks.next_sequence());
+        let term = rpc.vote.leader_id.term;
+        let sequence = self.peers.read_index_acks.next_sequence();
         let sent_at = Instant::now();
         let request = self.append_request(&rpc);
         self.peers.quorum.on_request(self.target, sent_at);

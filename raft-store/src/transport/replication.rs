@@ -146,7 +146,8 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> Pipeline<'_, S> {
                 return Poll::Ready(None);
             }
             let Some(oldest) = self.in_flight.front() else { return Poll::Pending };
-            let (deadline, now) = (oldest.at + self.timeout, Instant::now());
+            let deadline = oldest.at + self.timeout;
+            let now = Instant::now();
             if deadline <= now {
                 let error = self.client.timeout_error(RPCTypes::AppendEntries, self.timeout);
                 return Poll::Ready(Some(Err(error.into())));
@@ -212,7 +213,8 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> Pipeline<'_, S> {
         bytes: usize,
         is_large: bool,
     ) -> Result<(), Status> {
-        let (client, peers) = (&*self.client, &self.client.peers);
+        let client = &*self.client;
+        let peers = &self.client.peers;
         let kind = if is_large { StreamKind::LargeEntries(peers.local.gid) } else { StreamKind::Entries };
         let (kind, sender) = match self.stream.take() {
             Some(current) if !self.in_flight.is_empty() || current.0 == kind && current.1.is_usable() => {
@@ -220,9 +222,11 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> Pipeline<'_, S> {
             }
             _ => (kind, peers.streams.appends.get_or_open(client, kind)?.0),
         };
-        let (term, sequence) = (request.vote.leader_id.term, peers.read_index_acks.next_sequence());
+        let term = request.vote.leader_id.term;
+        let sequence = peers.read_index_acks.next_sequence();
         let reply = sender.send(client.append_request(request), bytes);
-        let (at, _permit) = (Instant::now(), self.next_permit.take());
+        let at = Instant::now();
+        let _permit = self.next_permit.take();
         self.in_flight.push_back(SentRequest { reply, at, bytes, _permit, term, sequence });
         self.stream = Some((kind, sender));
         Ok(())
@@ -231,7 +235,8 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> Pipeline<'_, S> {
     fn handle_reply(&mut self, sent: &SentRequest, reply: Reply) -> AppendResult {
         let reply = reply.and_then(|reply| reply.ok_or_else(|| refused_error(self.client)));
         let reply: pb::AppendReply = reply.map_err(|status| rpc_error(&status))?;
-        let (peers, member) = (&self.client.peers, self.client.target);
+        let peers = &self.client.peers;
+        let member = self.client.target;
         if self.stall_detector.is_stuck || peers.snapshot_progress.take_abandoned(member) {
             return Err(network_error("the entries to send were purged; restarting replication"));
         }
@@ -266,7 +271,8 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> Pipeline<'_, S> {
 /// Returns the size of the request's entries, and whether it needs a stream of its own. An SST always does,
 /// because the follower writes it to disk before it reads the next message.
 fn measure(request: &AppendEntriesRequest<C>) -> (usize, bool) {
-    let (mut bytes, mut has_sst) = (0, false);
+    let mut bytes = 0;
+    let mut has_sst = false;
     for entry in &request.entries {
         if let Payload::Normal(commands) = &entry.payload {
             bytes += commands.len();

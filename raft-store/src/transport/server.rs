@@ -123,7 +123,8 @@ pub(crate) struct IncomingStream {
 
 impl IncomingStream {
     fn new<T>(server: &RaftServer, request: &Request<T>) -> Result<Self, Status> {
-        let (certified, hello_deadline) = (certified_node(request)?, Instant::now() + HELLO_TIMEOUT);
+        let certified = certified_node(request)?;
+        let hello_deadline = Instant::now() + HELLO_TIMEOUT;
         Ok(Self { server: server.clone(), certified, hello_deadline, last_request: BTreeMap::new() })
     }
 

@@ -38,7 +38,8 @@ mod tests {
     #[test]
     fn staging_is_skipped_while_too_many_writes_are_in_flight() {
         let dir = tempfile::tempdir().expect("temporary directory");
-        let (disk, stager) = (RocksDisk::new(&RocksOptions::default()), SstStager::default());
+        let disk = RocksDisk::new(&RocksOptions::default());
+        let stager = SstStager::default();
         let _log = disk.open_log(dir.path()).expect("a log");
         let files = || std::fs::read_dir(dir.path().join("tables")).expect("list").count();
         let hung = stager.0.try_acquire_many(CONCURRENT_WRITES_MAX as u32).expect("all permits");

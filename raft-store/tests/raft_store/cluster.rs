@@ -92,7 +92,9 @@ async fn slow_fsync_causes_no_election() {
     // cause, every attempt would see one.
     let mut is_stable = false;
     for _ in 0..3 {
-        let (leader, before, started) = (cluster.leader().await, terms(), Instant::now());
+        let leader = cluster.leader().await;
+        let before = terms();
+        let started = Instant::now();
         let mut written = true;
         for _ in 0..WRITES {
             // Concurrent writers keep an fsync in progress on some node at all times.

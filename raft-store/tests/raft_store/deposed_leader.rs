@@ -66,13 +66,14 @@ fn start_proxy(to: String) -> Arc<Proxy> {
     let socket = TcpListener::from_std(socket).expect("socket");
     let address = socket.local_addr().expect("address");
     let proxy = Arc::new(Proxy { address, requests: Gate::new(true), replies: Gate::new(true) });
-    let (requests, replies) = (proxy.requests.subscribe(), proxy.replies.subscribe());
+    let requests = proxy.requests.subscribe();
+    let replies = proxy.replies.subscribe();
     tokio::spawn(async move {
         while let Ok((downstream, _)) = socket.accept().await {
             let Ok(upstream) = TcpStream::connect(&to).await else { continue };
             let _ = (downstream.set_nodelay(true), upstream.set_nodelay(true));
-            let ((downstream_in, downstream_out), (upstream_in, upstream_out)) =
-                (downstream.into_split(), upstream.into_split());
+            let (downstream_in, downstream_out) = downstream.into_split();
+            let (upstream_in, upstream_out) = upstream.into_split();
             tokio::spawn(forward(downstream_in, upstream_out, requests.clone()));
             tokio::spawn(forward(upstream_in, downstream_out, replies.clone()));
         }
@@ -122,7 +123,8 @@ async fn start(n: u64, dir: &Path, proxies: &Arc<Proxies>) -> Node {
         .expect("listen");
     let address = listener.address().to_string();
     let server = RaftServer::new(CLUSTER);
-    let (routes, stop) = (Routes::new(server.service()), env.spawner.token().clone());
+    let routes = Routes::new(server.service());
+    let stop = env.spawner.token().clone();
     env.spawner.spawn(async move { listener.serve(routes, stop).await.expect("serve") });
     // The election must finish before the HTTP/2 keepalive closes the silent connections (4 s). The append
     // timeout is long, so that the held responses are still accepted.
@@ -162,7 +164,8 @@ async fn write_via_other_than(nodes: &BTreeMap<u64, Node>, old: Option<u64>, val
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn replies_from_before_election_do_not_confirm_read() {
-    let (dir, proxies) = (tempfile::tempdir().expect("temporary directory"), Arc::new(Proxies::default()));
+    let dir = tempfile::tempdir().expect("temporary directory");
+    let proxies = Arc::new(Proxies::default());
     let mut nodes = BTreeMap::new();
     for n in 1..=3 {
         nodes.insert(n, start(n, &dir.path().join(n.to_string()), &proxies).await);

@@ -45,7 +45,8 @@ async fn no_write_is_acknowledged_after_the_log_is_removed_or_replaced() {
 async fn keys_and_values_are_stored_in_private_directories() {
     let mode = |path: &Path| path.metadata().expect("metadata").permissions().mode() & 0o777;
     let parent = tempfile::tempdir().expect("temporary directory");
-    let (created, existing) = (parent.path().join("created"), parent.path().join("existing"));
+    let created = parent.path().join("created");
+    let existing = parent.path().join("existing");
     fs::create_dir(&existing).expect("create");
     fs::set_permissions(&existing, fs::Permissions::from_mode(0o755)).expect("chmod");
     // A directory that the administrator made keeps its mode.

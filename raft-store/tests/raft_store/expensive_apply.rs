@@ -78,7 +78,8 @@ impl StateMachine for Waiter {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn other_tasks_run_while_a_small_command_scans_or_reads_a_large_value() {
-    let (dir, env) = (tempfile::tempdir().expect("temporary directory"), Environment::real());
+    let dir = tempfile::tempdir().expect("temporary directory");
+    let env = Environment::real();
     let store = Store::open(StoreOptions::new(dir.path(), CLUSTER, NodeId(1)), &env).expect("store");
     let ticks = Arc::new(AtomicU64::new(0));
     let group = Group::<Waiter>::open(GroupOptions::new(replica(1), ticks.clone()), &store, &env).await;

@@ -29,10 +29,8 @@ async fn export_checkpoint_is_stable_and_cleaned_up() {
     for _ in 0..30 {
         node.group.propose(command(APPEND, "a", "x")).await.expect("a write");
     }
-    let (checkpoint, second) = (
-        node.group.export_checkpoint().expect("checkpoint"),
-        node.group.export_checkpoint().expect("second checkpoint"),
-    );
+    let checkpoint = node.group.export_checkpoint().expect("checkpoint");
+    let second = node.group.export_checkpoint().expect("second checkpoint");
     for _ in 0..100 {
         node.group.propose(command(APPEND, "a", "y")).await.expect("a write");
     }

@@ -36,7 +36,8 @@ fn directory_with_foreign_files_is_refused_and_left_unchanged() {
         write(&dir.path().join(name));
         assert_refused_and_unchanged(dir.path(), &dir.path().join(name));
     }
-    let (dir, elsewhere) = (tempfile::tempdir().expect("directory"), tempfile::tempdir().expect("directory"));
+    let dir = tempfile::tempdir().expect("directory");
+    let elsewhere = tempfile::tempdir().expect("directory");
     write(&elsewhere.path().join("access.log"));
     std::os::unix::fs::symlink(elsewhere.path(), dir.path().join("log")).expect("link");
     assert_refused_and_unchanged(dir.path(), &dir.path().join("log/access.log"));

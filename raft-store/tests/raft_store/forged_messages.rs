@@ -20,7 +20,9 @@ const TERM: u64 = 1000;
 
 fn route(from_member: u64, to: &Node) -> Option<pb::Route> {
     let protocol = flotilla_proto::identity::PROTOCOL;
-    let (gid, incarnation, to_member) = (1, 1, to.n);
+    let gid = 1;
+    let incarnation = 1;
+    let to_member = to.n;
     Some(pb::Route { cluster_high: 0, cluster_low: 42, gid, incarnation, from_member, to_member, protocol })
 }
 
@@ -78,7 +80,8 @@ async fn absurd_terms_and_undecodable_entries_are_rejected_before_they_are_store
     let valid = command(PUT, "forged", "1").to_bytes();
     for node in cluster.nodes.values() {
         eventually("the node has the write", || node.group.machine().applied() == 1).await;
-        let (route, mut client) = (route(FORGER, node), connect(node).await);
+        let route = route(FORGER, node);
+        let mut client = connect(node).await;
         let request = pb::VoteRequest { route, vote: vote(u64::MAX, false), ..Default::default() };
         assert_eq!(client.vote(request).await.expect_err("an absurd term").code(), Code::InvalidArgument);
         let from_leader = vote(u64::MAX, true);
@@ -117,7 +120,8 @@ async fn group_elects_leaders_after_the_highest_accepted_term() {
     cluster.propose(command(PUT, "a", "1")).await;
     let highest = (1 << 32) + cluster.nodes[&1].env.clock.now_ms();
     for node in cluster.nodes.values() {
-        let (route, vote) = (route(FORGER, node), vote(highest, true));
+        let route = route(FORGER, node);
+        let vote = vote(highest, true);
         assert!(reaches_raft(node, pb::AppendRequest { route, vote, ..Default::default() }).await);
     }
     restart_and_write(&mut cluster).await;
@@ -128,7 +132,8 @@ async fn group_elects_leaders_after_the_highest_accepted_term() {
 async fn node_cannot_speak_for_a_member_on_another_node() {
     let cluster = Cluster::start(3, GroupLimits::default()).await;
     cluster.propose(command(PUT, "a", "1")).await;
-    let (node, server) = (&cluster.nodes[&1], RaftServer::new(CLUSTER));
+    let node = &cluster.nodes[&1];
+    let server = RaftServer::new(CLUSTER);
     server.register(&node.group);
     let as_member_2 = async |subject| {
         let vote = Some(pb::Vote { term: TERM, member: 2, committed: false });

@@ -43,7 +43,8 @@ fn files(dir: &Path) -> impl Iterator<Item = std::fs::DirEntry> + use<> {
 #[test]
 fn empty_databases_take_little_memory_and_disk_space() {
     const DATABASES: usize = 32;
-    let (dir, disk) = (tempfile::tempdir().unwrap(), RocksDisk::new(&RocksOptions::default()));
+    let dir = tempfile::tempdir().unwrap();
+    let disk = RocksDisk::new(&RocksOptions::default());
     let _databases = open_databases(&disk, dir.path(), DATABASES);
     let memory = disk.stats().write_buffer_bytes as usize;
     assert!((1..DATABASES * 256 * KIB).contains(&memory), "{memory} bytes of memtables");
@@ -55,7 +56,8 @@ fn empty_databases_take_little_memory_and_disk_space() {
 #[tokio::test]
 async fn large_values_in_many_databases_stay_within_the_write_buffer_budget() {
     const BUDGET: usize = 4 * MIB;
-    let (dir, disk) = (tempfile::tempdir().unwrap(), disk_with_write_buffers(BUDGET));
+    let dir = tempfile::tempdir().unwrap();
+    let disk = disk_with_write_buffers(BUDGET);
     let databases = open_databases(&disk, dir.path(), 24);
     for (key, db) in (0..).zip(&databases) {
         put(&**db, key, MIB).await;
@@ -76,7 +78,8 @@ async fn large_values_in_many_databases_stay_within_the_write_buffer_budget() {
 
 #[tokio::test]
 async fn idle_databases_do_not_make_a_busy_one_flush_small_ssts() {
-    let (dir, disk) = (tempfile::tempdir().unwrap(), disk_with_write_buffers(16 * MIB));
+    let dir = tempfile::tempdir().unwrap();
+    let disk = disk_with_write_buffers(16 * MIB);
     let databases = open_databases(&disk, dir.path(), 5);
     // These fill the memtables' half of the budget, and then get no more writes.
     for db in &databases[1..] {
@@ -98,7 +101,8 @@ async fn idle_databases_do_not_make_a_busy_one_flush_small_ssts() {
 
 #[tokio::test]
 async fn writers_do_not_wait_for_memtables_that_only_a_scan_holds() {
-    let (dir, disk) = (tempfile::tempdir().unwrap(), disk_with_write_buffers(2 * MIB));
+    let dir = tempfile::tempdir().unwrap();
+    let disk = disk_with_write_buffers(2 * MIB);
     let databases = open_databases(&disk, dir.path(), 8);
     let mut readers = Vec::new();
     for db in &databases[1..] {
@@ -176,7 +180,8 @@ async fn replicas_snapshot_early_when_their_logs_together_exceed_the_limit() {
 
 #[tokio::test(start_paused = true)]
 async fn recent_directory_size_is_measured_again_only_when_it_is_old() {
-    let (dir, env) = (tempfile::tempdir().unwrap(), Environment::real());
+    let dir = tempfile::tempdir().unwrap();
+    let env = Environment::real();
     let store = Store::open(StoreOptions::new(dir.path(), CLUSTER, NodeId(1)), &env).unwrap();
     let before = store.recent_directory_bytes();
     std::fs::write(dir.path().join("extra"), vec![1; MIB]).unwrap();

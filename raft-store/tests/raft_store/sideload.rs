@@ -51,7 +51,8 @@ async fn every_replica_writes_sideloaded_sst_once() {
     let leader = cluster.leader().await.n;
     let propose =
         async |key| cluster.nodes[&leader].group.propose_bulk(fill(key, PAIRS)).await.expect("applied");
-    let (big, response) = (PAIRS as u64, propose("a").await);
+    let big = PAIRS as u64;
+    let response = propose("a").await;
     assert_eq!((response.applied, response.bytes), (2, big));
     // The next command sees the ingested keys.
     let grown = cluster.propose(command(APPEND, "a/000007", "more")).await;
@@ -99,7 +100,8 @@ async fn replica_with_slow_log_writes_sst_once() {
     cluster.wait_caught_up(slow, leader).await;
 
     let closed = gate.lock().await;
-    let (leading, lagging) = (&cluster.nodes[&leader].group, &cluster.nodes[&slow].group);
+    let leading = &cluster.nodes[&leader].group;
+    let lagging = &cluster.nodes[&slow].group;
     leading.propose_bulk(fill("a", PAIRS)).await.expect("the other two replicas form a quorum");
     let sst_index = leading.status().last_log;
     cluster.propose(command(PUT, "after", "1")).await;

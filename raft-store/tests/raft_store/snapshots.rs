@@ -78,7 +78,8 @@ async fn new_member_catches_up_under_writes() {
     // At this rate a snapshot transfer takes two seconds, during which the leader builds many newer
     // snapshots.
     cluster.nodes.values().for_each(|node| node.store.set_snapshot_rate_limit(1 << 20));
-    let (leader, new) = (cluster.leader().await, &cluster.nodes[&4]);
+    let leader = cluster.leader().await;
+    let new = &cluster.nodes[&4];
     leader.group.add_learner(MemberId(4), new.peer()).await.expect("a learner");
     let started = std::time::Instant::now();
     while new.group.machine().applied() + 10 < leader.group.machine().applied() {
@@ -147,7 +148,8 @@ async fn log_retention_for_slow_snapshot_is_bounded() {
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_with_corrupt_snapshot_transfers_leadership() {
     let cluster = filled_cluster_with_spare_node(tiny_limits()).await;
-    let (corrupt, new) = (cluster.leader().await, &cluster.nodes[&4]);
+    let corrupt = cluster.leader().await;
+    let new = &cluster.nodes[&4];
     let dir = cluster.dir(corrupt.n).join("data").join(crate::common::replica(corrupt.n).to_string());
     let list = |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
     let large = |file: &PathBuf| file.metadata().is_ok_and(|file| file.len() > 500_000);

@@ -38,7 +38,8 @@ async fn replica_whose_live_database_is_missing_keeps_its_other_database() {
     let dir = populated_dir().await;
     let replica_dir = dir.path().join("data").join(replica(1).to_string());
     std::fs::rename(replica_dir.join("db-1"), replica_dir.join("db-2")).expect("rename");
-    let (store, options) = (open(dir.path()).expect("open"), GroupOptions::<TestKv>::new(replica(1), ()));
+    let store = open(dir.path()).expect("open");
+    let options = GroupOptions::<TestKv>::new(replica(1), ());
     let error = Group::open(options, &store, &Environment::real()).await.expect_err("the replica is corrupt");
     assert!(error.to_string().contains("db-1 is missing"), "{error}");
     assert!(replica_dir.join("db-2/CURRENT").exists(), "the only copy of the data was deleted");
@@ -286,7 +287,8 @@ async fn groups_sharing_a_log_are_isolated() {
     group.initialize([(MemberId(7), node.peer())].into()).await.expect("initialize");
     eventually("the replica is the leader", || group.is_leader()).await;
     for _ in 0..30 {
-        let (one, two) = (node.group.clone(), group.clone());
+        let one = node.group.clone();
+        let two = group.clone();
         let (one, two) =
             tokio::join!(one.propose(command(APPEND, "a", "1")), two.propose(command(APPEND, "a", "2")));
         one.and(two).expect("both writes");

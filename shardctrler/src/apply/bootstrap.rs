@@ -52,7 +52,8 @@ fn check(request: &Bootstrap) -> Result<(), Refusal> {
     ensure((1..=REPLICAS_MAX).contains(&replicas.len()), || {
         format!("controllers: got {} replicas; specify 1 to {REPLICAS_MAX} nodes", replicas.len())
     })?;
-    let (mut nodes, mut members) = (BTreeSet::new(), BTreeSet::new());
+    let mut nodes = BTreeSet::new();
+    let mut members = BTreeSet::new();
     for replica in replicas {
         ensure(replica.node >= 1 && nodes.insert(replica.node), || {
             format!("controllers: node {} is 0 or listed twice; use distinct ids from 1", replica.node)

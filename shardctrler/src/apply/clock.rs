@@ -29,7 +29,8 @@ pub(crate) fn reset(
     let jobs: Vec<Job> = batch.migrations.values().filter(|job| job.updated_ms > now_ms).cloned().collect();
     jobs.into_iter().for_each(|job| batch.put_migration(clamp_job(job, now_ms)));
     if let Some(restore) = batch.latest_restore.as_deref().cloned() {
-        let (opened_ms, ended_ms) = (restore.opened_ms.min(now_ms), restore.ended_ms.min(now_ms));
+        let opened_ms = restore.opened_ms.min(now_ms);
+        let ended_ms = restore.ended_ms.min(now_ms);
         batch.put_restore(RestoreRecord { opened_ms, ended_ms, ..restore });
     }
     Ok(CommandOutput { count: ahead_ms, ..CommandOutput::default() })

@@ -157,7 +157,8 @@ pub(crate) fn check_can_host_replica(state: &ShardCtrler, node: u64) -> Result<(
 pub(crate) fn describe_slowest_group(state: &ShardCtrler) -> String {
     match state.active_groups().min_by_key(|group| group.settled) {
         Some(group) => {
-            let (gid, settled) = (group.gid, group.settled);
+            let gid = group.gid;
+            let settled = group.settled;
             format!("group {gid} has only settled config {settled}: let it catch up, then retry")
         }
         None => "retry later".to_owned(),

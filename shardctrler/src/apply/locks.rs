@@ -89,7 +89,8 @@ fn check_name(field: &str, text: &str) -> Result<(), Refusal> {
 }
 
 fn held_refusal(name: &str, lock: LockRecord) -> Refusal {
-    let (holder, expires_at_ms) = (lock.holder, lock.expires_at_ms);
+    let holder = lock.holder;
+    let expires_at_ms = lock.expires_at_ms;
     let message =
         format!("lock {name:?} is held by {holder:?} until Unix time {expires_at_ms} ms; retry later");
     Refusal { lock_holder: Some((holder, expires_at_ms)), ..Refusal::refused(message) }

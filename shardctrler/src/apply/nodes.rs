@@ -110,7 +110,8 @@ fn remember_disk(
 /// Such a group could never add a replica on the new disk. The likely cause is a disk that is not mounted,
 /// and giving up its data is a decision for the operator.
 fn check_quorums_remain(state: &ShardCtrler, request: &Register) -> Result<(), Refusal> {
-    let (registry, node): (&Registry, u64) = (&state.registry, request.node);
+    let registry: &Registry = &state.registry;
+    let node: u64 = request.node;
     let is_present_now = |replica: &Replica| has_disk(registry, replica);
     let is_present_after = |replica: &Replica| match replica.node == node {
         true => replica.disk == request.disk,

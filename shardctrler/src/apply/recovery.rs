@@ -169,7 +169,8 @@ fn begin(
             RecoveryAction::Force => keep_only_survivor(batch, &mut group, entry.survivor),
             RecoveryAction::Abandon => {
                 group.set_state(GroupState::TornDown);
-                (group.leave_config, group.teardown_revision) = (planned.id, batch.counters.revision + 1);
+                group.leave_config = planned.id;
+                group.teardown_revision = batch.counters.revision + 1;
             }
         }
         batch.put_group(group);
@@ -244,7 +245,8 @@ fn keep_only_survivor(state: &ShardCtrler, group: &mut GroupRecord, survivor: Op
         removing: others.copied().collect(),
         first_new_member: state.counters.next_member,
     });
-    (group.replicas, group.initialised) = (Vec::from_iter(survivor), true);
+    group.replicas = Vec::from_iter(survivor);
+    group.initialised = true;
 }
 
 /// Starts or extends a replica change that removes the group's replicas on `lost` nodes.

@@ -179,7 +179,8 @@ fn reverse_change(
             group.gid
         )));
     }
-    let (revision, first_new_member) = (state.counters.revision + 1, in_flight.first_new_member);
+    let revision = state.counters.revision + 1;
+    let first_new_member = in_flight.first_new_member;
     next.change = Some(ReplicaChange {
         revision,
         cause: ChangeCause::Rollback.into(),
@@ -205,7 +206,8 @@ fn cancellable_removal_node(state: &ShardCtrler, in_flight: &ReplicaChange) -> O
 fn cancel_removal(state: &ShardCtrler, group: &GroupRecord, in_flight: &ReplicaChange) -> GroupRecord {
     let mut next = group.clone();
     next.replicas.extend(&in_flight.removing);
-    let (revision, first_new_member) = (state.counters.revision + 1, in_flight.first_new_member);
+    let revision = state.counters.revision + 1;
+    let first_new_member = in_flight.first_new_member;
     let addition = in_flight.removing.first().map_or(0, |replica| replica.node);
     next.change = Some(ReplicaChange {
         revision,
@@ -251,7 +253,8 @@ fn check_target_node(state: &ShardCtrler, node: u64) -> Result<(), Refusal> {
 }
 
 fn check_add(state: &ShardCtrler, group: &GroupRecord, request: &ChangeReplicas) -> Result<(), Refusal> {
-    let (gid, node) = (group.gid, request.add);
+    let gid = group.gid;
+    let node = request.add;
     if node == 0 {
         return Ok(());
     }
@@ -275,7 +278,8 @@ fn check_add(state: &ShardCtrler, group: &GroupRecord, request: &ChangeReplicas)
 }
 
 fn check_remove(group: &GroupRecord, request: &ChangeReplicas) -> Result<(), Refusal> {
-    let (gid, node) = (group.gid, request.remove);
+    let gid = group.gid;
+    let node = request.remove;
     if node == 0 {
         return Ok(());
     }

@@ -52,7 +52,8 @@ impl TestCtrler {
 
     /// Applies a command. Panics if an invariant no longer holds.
     pub fn apply_command(&mut self, command: Command) -> Response {
-        let (before, digest) = (self.state_machine.clone(), self.digest());
+        let before = self.state_machine.clone();
+        let digest = self.digest();
         let response = self.write(&command);
         if response.code() != Code::Ok && command.request_id == 0 {
             assert_eq!(self.digest(), digest, "a refused command changed the stored rows: {command:?}");
@@ -108,7 +109,8 @@ impl TestCtrler {
     }
 
     fn check_step(&mut self, before: &ShardCtrler, command: &Command) {
-        let (old, new) = (before.latest_config(), self.state_machine.latest_config());
+        let old = before.latest_config();
+        let new = self.state_machine.latest_config();
         let just_bootstrapped = self.state_machine.is_bootstrapped() && !before.is_bootstrapped();
         assert!(
             new.num == old.num || new.num == old.num + 1,
@@ -130,7 +132,8 @@ impl TestCtrler {
     }
 
     fn check_owners(&self) {
-        let (live, latest) = (self.live_groups(), self.state_machine.latest_config());
+        let live = self.live_groups();
+        let latest = self.state_machine.latest_config();
         let legal = |gid: &u64| if latest.num == 0 { *gid == 0 } else { live.contains(gid) };
         assert!(latest.shards.iter().all(legal), "a shard has no live owner: {latest:?}");
         assert_eq!(latest.shards.len(), self.state_machine.registry().shards as usize);
@@ -271,7 +274,8 @@ fn check_migrations(before: &ShardCtrler, after: &ShardCtrler, forced: bool) {
             assert!(may_be_removed, "migration {id} was removed while it had pending work");
             continue;
         };
-        let (old_state, new_state) = (old.state(), new.state());
+        let old_state = old.state();
+        let new_state = new.state();
         assert!(
             old_state == new_state
                 || old_state.transition_to(new_state) == flotilla_shardctrler::migration::Transition::Forward,

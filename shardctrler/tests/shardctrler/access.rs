@@ -23,7 +23,8 @@ impl Cluster {
         let mut ctrler = TestCtrler::bootstrapped(Options::default(), 1, 1);
         ctrler.apply(Kind::Join(Join { groups: vec![NewGroup { gid: 1, nodes: vec![1] }] }));
         let group = ctrler.state_machine.live_groups().next().expect("the group has joined");
-        let (incarnation, member) = (group.incarnation, group.replicas[0].member);
+        let incarnation = group.incarnation;
+        let member = group.replicas[0].member;
         ctrler.apply(Kind::Report(Report { gid: 1, incarnation, initialised: true, settled: 1, member }));
         Self(ctrler)
     }
@@ -67,7 +68,8 @@ impl Cluster {
     }
 
     fn open_restore(&mut self) {
-        let (step, url) = (RestoreStep::Open.into(), "s3://b/p".to_owned());
+        let step = RestoreStep::Open.into();
+        let url = "s3://b/p".to_owned();
         self.job(JobKind::Restore(RestoreAction { restore: 1, step, url, ..RestoreAction::default() }));
     }
 
@@ -227,7 +229,8 @@ fn invalid_changes_are_refused_with_their_reason() {
 
 #[test]
 fn misplaced_token_and_hashes_reach_no_message() {
-    let (mut cluster, token) = (Cluster::with_alice(), format_token([0xab; 32]));
+    let mut cluster = Cluster::with_alice();
+    let token = format_token([0xab; 32]);
     let changes = [
         add_user(&token, &[], "b"),
         add_user("bob", &[&token], "b"),
@@ -292,7 +295,8 @@ fn manifest_gets_the_rules_from_the_start_of_its_job() {
     let mut cluster = Cluster::with_alice();
     let target = Some(JobTarget { url: "s3://b/p".to_owned(), ..JobTarget::default() });
     let create = JobKind::Create(job::Create { target, options: None });
-    let (first, before) = (cluster.job(create), cluster.rules());
+    let first = cluster.job(create);
+    let before = cluster.rules();
     cluster.change(Change::DeleteUser("alice".into()));
     let dumped = |cluster: &Cluster, id| cluster.0.state_machine.dump_access(id).map(|it| (**it).clone());
     assert_eq!(dumped(&cluster, first), Some(before));

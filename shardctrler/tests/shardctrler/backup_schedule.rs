@@ -48,7 +48,8 @@ impl Cluster {
         let mut ctrler = TestCtrler::bootstrapped(Options::default(), 1, 1);
         ctrler.apply(command::Kind::Join(Join { groups: vec![NewGroup { gid: 1, nodes: vec![1] }] }));
         let group = ctrler.state_machine.live_groups().next().expect("the group has joined");
-        let (incarnation, member) = (group.incarnation, group.replicas[0].member);
+        let incarnation = group.incarnation;
+        let member = group.replicas[0].member;
         let report = Report { gid: 1, incarnation, initialised: true, settled: 1, member };
         assert_eq!(ctrler.apply(command::Kind::Report(report)).code(), Code::Ok);
         let mut cluster = Self { ctrler, now_ms: MIDNIGHT };
@@ -97,7 +98,8 @@ impl Cluster {
         self.apply(id, Kind::Claim(NodeRef { node: 1 }));
         self.apply(id, enter(JobState::Setup));
         let freeze = self.apply(id, Kind::PinConfig(Empty {})).token;
-        let (blake3, row_checksum) = (vec![1; 32].into(), vec![1; 64].into());
+        let blake3 = vec![1; 32].into();
+        let row_checksum = vec![1; 64].into();
         let meta = FileMeta { length: 9, rows: 1, raw_bytes: 9, blake3, row_checksum, ..FileMeta::default() };
         for kind in [
             Kind::GroupFrozen(GroupFrozen { gid: 1, freeze, ack: Some(FreezeAck::default()) }),
@@ -181,7 +183,8 @@ fn failed_backup_is_retried_with_backoff_and_cancelled_one_is_skipped() {
         } else {
             cluster.apply(0, Kind::RunSchedule(RunSchedule { failed_check: Some(failure()) }));
         }
-        let (failed_ms, retry_ms) = (cluster.now_ms, cluster.backups().retry_ms);
+        let failed_ms = cluster.now_ms;
+        let retry_ms = cluster.backups().retry_ms;
         assert_eq!(cluster.run_at(retry_ms - 1), None);
         delays.push((retry_ms - failed_ms) / 1000);
         cluster.now_ms = retry_ms;

@@ -52,7 +52,9 @@ impl Cluster {
     fn settle(&mut self) {
         let state = self.ctrler.state_machine.clone();
         for group in state.registry().groups.iter().filter(|group| group.state() != GroupState::TornDown) {
-            let (gid, incarnation, member) = (group.gid, group.incarnation, group.replicas[0].member);
+            let gid = group.gid;
+            let incarnation = group.incarnation;
+            let member = group.replicas[0].member;
             let settled = state.latest_config().num;
             self.apply(Kind::Report(Report { gid, incarnation, initialised: true, settled, member }));
         }
@@ -258,7 +260,8 @@ fn first_groups_need_neither_repair_nor_balancing() {
             (1..=nodes).zip(zones.iter().cycle()).for_each(|(node, zone)| cluster.add_node(node, zone));
             assert_eq!(cluster.grow().len() as u64, 2 * nodes);
             let registry = cluster.ctrler.state_machine.registry();
-            let (health, stopped) = ((1..=nodes).map(|node| (node, Health::Alive)).collect(), [].into());
+            let health = (1..=nodes).map(|node| (node, Health::Alive)).collect();
+            let stopped = [].into();
             let repairs = placement::plan(registry, &health, &stopped, 8, |_| None).changes;
             let balancing = placement::balance(registry, &health, &stopped, |_, _| false);
             assert_eq!((repairs, balancing), (vec![], None), "{nodes} nodes in {zones:?}");

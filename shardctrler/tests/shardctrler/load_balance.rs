@@ -33,7 +33,9 @@ fn cluster() -> impl Strategy<Value = (Vec<u64>, Vec<ShardUsage>, BTreeSet<u64>)
 /// Computes a group's weight in floating point, independently of the planner's implementation.
 fn weight_of(gid: u64, groups: usize, shards: &[u64], loads: &[ShardUsage]) -> f64 {
     let total = |part: fn(&ShardUsage) -> u64| loads.iter().map(part).sum::<u64>() as f64;
-    let (bytes, ops, count) = (total(|load| load.bytes), total(|load| load.milli_ops), shards.len() as f64);
+    let bytes = total(|load| load.bytes);
+    let ops = total(|load| load.milli_ops);
+    let count = shards.len() as f64;
     let ops = ops.max(200_000.0 * groups as f64);
     let share = |part: u64, total: f64| if total > 0.0 { part as f64 / total } else { 0.0 };
     let shard_weight =
@@ -78,8 +80,8 @@ proptest! {
         apply_plan(&mut shards, &first);
         let moved: BTreeSet<u32> = first.moves.iter().map(|planned| planned.shard).collect();
         prop_assert_eq!(moved.len(), first.moves.len(), "a shard must move at most once");
-        let (before, after) =
-            (sum_of_squares(&initial, &loads, &live), sum_of_squares(&shards, &loads, &live));
+        let before = sum_of_squares(&initial, &loads, &live);
+        let after = sum_of_squares(&shards, &loads, &live);
         prop_assert!(first.moves.is_empty() || after < before, "{before} -> {after}");
         prop_assert!(heaviest(&shards, &loads, &live) <= heaviest(&initial, &loads, &live) + 1e-9);
         prop_assert!(!has_helpful_move(&shards, &loads, &live), "{:?}", first);
@@ -118,7 +120,8 @@ proptest! {
         let first = plan(&shards, &loads, &live, TOLERANCE);
         apply_plan(&mut shards, &first);
         let balanced = shards.clone();
-        let (mut rounds, mut moved) = (0, BTreeSet::new());
+        let mut rounds = 0;
+        let mut moved = BTreeSet::new();
         for seed in seeds {
             let jitter = |value: u64, at: usize| {
                 let noise = seed.wrapping_mul(2 * at as u64 + 1).wrapping_add(seed >> 7) % 61;

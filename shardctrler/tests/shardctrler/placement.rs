@@ -225,7 +225,8 @@ proptest! {
             let shared = |registry: &Registry| {
                 zone_conflicts(registry, registry.group(change.gid).expect("in the registry"))
             };
-            let (loads, before) = (replica_counts(&registry), shared(&registry));
+            let loads = replica_counts(&registry);
+            let before = shared(&registry);
             let load = |node: u64| loads[node as usize - 1];
             prop_assert!(
                 change.gid != 0 && load(change.remove) >= load(change.add) + 2,
@@ -245,7 +246,8 @@ proptest! {
         }
         if !zones {
             let total: usize = before.iter().sum();
-            let (min, max) = (total / before.len(), total.div_ceil(before.len()));
+            let min = total / before.len();
+            let max = total.div_ceil(before.len());
             let after = replica_counts(&registry);
             prop_assert!(after.iter().all(|count| (min..=max).contains(count)), "{:?}", after);
             let too_many: usize = before.iter().map(|count| count.saturating_sub(max)).sum();
@@ -297,8 +299,8 @@ proptest! {
             let heavier = |leaders: &BTreeMap<u64, GroupLeader>| {
                 Some(leader_load(leaders, first.from)?.max(leader_load(leaders, first.to)?))
             };
-            let (before, is_swap) =
-                (heavier(&leaders), next.len() == 2 && (next[1].to, next[1].from) == (first.from, first.to));
+            let before = heavier(&leaders);
+            let is_swap = next.len() == 2 && (next[1].to, next[1].from) == (first.from, first.to);
             for transfer in &next {
                 leaders.get_mut(&transfer.gid).expect("the group has a leader").node = transfer.to;
             }
@@ -310,7 +312,8 @@ proptest! {
             let group = registry.group(*gid).expect("in the registry");
             let others = group.replicas.iter().map(|replica| replica.node);
             for other in others.filter(|node| !registry.node(*node).expect("in the registry").drained) {
-                let (from_count, to_count) = (leader_count(&leaders, *node), leader_count(&leaders, other));
+                let from_count = leader_count(&leaders, *node);
+                let to_count = leader_count(&leaders, other);
                 prop_assert!(
                     from_count <= to_count + 1,
                     "the leader of group {} should have moved to node {}",
@@ -412,7 +415,8 @@ fn busy_leaders_are_separated_by_a_swap() {
         initialised: true,
         ..GroupRecord::default()
     };
-    let (nodes, groups) = (vec![node(1), node(2)], (1..=4).map(group).collect());
+    let nodes = vec![node(1), node(2)];
+    let groups = (1..=4).map(group).collect();
     let registry = Registry { nodes, groups, ..Registry::default() };
     let next = |second, pinned: &[u64], max| {
         let leaders = [(1, 1, 900), (2, 1, second), (3, 2, 30), (4, 2, 10)];
@@ -428,7 +432,8 @@ fn busy_leaders_are_separated_by_a_swap() {
 }
 
 fn node(node: u64) -> NodeRecord {
-    let (address, peer_address) = (format!("h{node}:1"), format!("h{node}:2"));
+    let address = format!("h{node}:1");
+    let peer_address = format!("h{node}:2");
     NodeRecord { node, disk: node, address, peer_address, ..NodeRecord::default() }
 }
 
@@ -483,7 +488,8 @@ fn group_with_wiped_disks(gid: u64, nodes: &[u64]) -> GroupRecord {
 
 #[test]
 fn change_is_not_rolled_back_to_a_wiped_disk() {
-    let (nodes, groups) = ((1..=3).map(node).collect(), vec![group_with_wiped_disks(1, &[3])]);
+    let nodes = (1..=3).map(node).collect();
+    let groups = vec![group_with_wiped_disks(1, &[3])];
     let registry = Registry { nodes, groups, ..Registry::default() };
     let health = [(1, Health::Alive), (2, Health::Alive), (3, Health::Lost)].into();
     assert!(plan(&registry, &health, 2).changes.is_empty(), "the disk of the old replica is gone");
@@ -506,7 +512,8 @@ fn change_blocked_by_lost_node_gets_replacement_or_reports_blocker() {
     let mut addition = group_with_wiped_disks(1, &[2]);
     addition.change.as_mut().expect("a change is in flight").adding_node = 3;
     let next = |group: &GroupRecord, nodes, node_health| {
-        let (nodes, groups) = ((1..=nodes).map(node).collect(), vec![group.clone()]);
+        let nodes = (1..=nodes).map(node).collect();
+        let groups = vec![group.clone()];
         let health =
             (1..=4).map(|node| (node, if node == 2 { node_health } else { Health::Alive })).collect();
         plan(&Registry { nodes, groups, ..Registry::default() }, &health, 1)
@@ -608,7 +615,8 @@ fn deferred_change_is_not_counted_and_lost_node_is_never_deferred() {
 
 #[test]
 fn stopped_replica_affects_only_its_group() {
-    let (nodes, groups) = ((1..=4).map(node).collect(), vec![group(1, &[1, 2, 3]), group(2, &[1, 2, 3])]);
+    let nodes = (1..=4).map(node).collect();
+    let groups = vec![group(1, &[1, 2, 3]), group(2, &[1, 2, 3])];
     let mut registry = Registry { nodes, groups, next_member: 10, ..Registry::default() };
     let health = (1..=4).map(|node| (node, Health::Alive)).collect();
     let next = |registry: &Registry, stopped: &[(u64, Health)]| {
@@ -658,10 +666,8 @@ fn stopped_replica_affects_only_its_group() {
 fn groups_without_quorum_do_not_block_other_repairs() {
     let replicas = [1, 2, 4].map(replica_on).into();
     let healthy = GroupRecord { gid: 3, replicas, initialised: true, ..GroupRecord::default() };
-    let (nodes, groups) = (
-        (1..=5).map(node).collect(),
-        vec![group_with_wiped_disks(1, &[1, 2]), group_with_wiped_disks(2, &[1, 2]), healthy],
-    );
+    let nodes = (1..=5).map(node).collect();
+    let groups = vec![group_with_wiped_disks(1, &[1, 2]), group_with_wiped_disks(2, &[1, 2]), healthy];
     let mut registry = Registry { nodes, groups, ..Registry::default() };
     let mut health: BTreeMap<u64, Health> = (1..=5).map(|node| (node, Health::Alive)).collect();
     health.insert(4, Health::Lost);

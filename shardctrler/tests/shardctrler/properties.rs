@@ -72,7 +72,10 @@ fn migration() -> impl Strategy<Value = Kind> {
     let empty = c::Empty {};
     // Ids and epochs are mostly 1. Otherwise nearly all commands would be refused and no job would advance.
     let first = |rest: std::ops::Range<u64>| prop_oneof![9 => Just(1u64), 1 => rest];
-    let (id, gid, node, file) = (first(0..4), first(1..9), 1u64..4, 0u32..3);
+    let id = first(0..4);
+    let gid = first(1..9);
+    let node = 1u64..4;
+    let file = 0u32..3;
     let create = Just(M::Create(c::Create {
         target: Some(JobTarget { url: "s3://b".to_owned(), credentials: String::new() }),
         options: None,
@@ -106,7 +109,8 @@ fn migration() -> impl Strategy<Value = Kind> {
             })
         });
     let dumped = (file.clone(), 0u64..3).prop_map(|(file, length)| {
-        let (blake3, rows) = (vec![1; 32].into(), 1);
+        let blake3 = vec![1; 32].into();
+        let rows = 1;
         let dumped = flotilla_cloud_migration::FileMeta { length, rows, blake3, ..Default::default() };
         M::FileDumped(c::FileDumped { file, meta: Some(dumped) })
     });
@@ -204,7 +208,8 @@ fn settle_all(ctrler: &mut TestCtrler) {
     let settled = ctrler.state_machine.latest_config().num;
     for group in ctrler.state_machine.registry().groups.clone() {
         if group.state() != GroupState::TornDown {
-            let (gid, incarnation) = (group.gid, group.incarnation);
+            let gid = group.gid;
+            let incarnation = group.incarnation;
             let report =
                 Report { gid, incarnation, initialised: true, settled, member: group.replicas[0].member };
             assert_eq!(ctrler.apply(Kind::Report(report)).code(), Code::Ok);

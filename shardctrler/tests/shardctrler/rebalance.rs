@@ -12,7 +12,8 @@ use proptest::prelude::*;
 /// exponential in the number of groups.
 fn min_moves_brute_force(shards: &[u64], live: &BTreeSet<u64>) -> usize {
     let counts: Vec<usize> = shard_counts(shards, live).into_values().collect();
-    let (floor, larger) = (shards.len() / live.len(), shards.len() % live.len());
+    let floor = shards.len() / live.len();
+    let larger = shards.len() % live.len();
     let choices = (0u32..1 << counts.len()).filter(|choice| choice.count_ones() as usize == larger);
     let kept = |choice: u32| -> usize {
         let quota = |group: usize| floor + usize::from(choice & (1 << group) != 0);
@@ -24,7 +25,8 @@ fn min_moves_brute_force(shards: &[u64], live: &BTreeSet<u64>) -> usize {
 /// Returns the minimum number of moves by the formula in the `rebalance` module's documentation.
 fn min_moves_formula(shards: &[u64], live: &BTreeSet<u64>) -> usize {
     let counts = shard_counts(shards, live);
-    let (floor, larger) = (shards.len() / live.len(), shards.len() % live.len());
+    let floor = shards.len() / live.len();
+    let larger = shards.len() % live.len();
     let orphans = shards.len() - counts.values().sum::<usize>();
     let excess: usize = counts.values().map(|count| count.saturating_sub(floor)).sum();
     orphans + excess - larger.min(counts.values().filter(|count| **count > floor).count())
@@ -51,7 +53,8 @@ proptest! {
         prop_assert_eq!(moves, min_moves_brute_force(&shards, &live));
         prop_assert_eq!(moves, min_moves_formula(&shards, &live));
         prop_assert_eq!(rebalance(&next, &live), next.clone(), "balanced shards stay where they are");
-        let (before, after) = (shard_counts(&shards, &live), shard_counts(&next, &live));
+        let before = shard_counts(&shards, &live);
+        let after = shard_counts(&next, &live);
         for (from, to) in moved(&shards, &next) {
             prop_assert!(after[&to] > before[&to], "g{} received a shard, so its count must grow", to);
             prop_assert!(!live.contains(&from) || after[&from] < before[&from]);

@@ -225,7 +225,9 @@ fn parse_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Kind, Bo
             member: keyword_arg(args, "member", 0)?,
         }),
         "lock" => {
-            let (name, holder, ttl_ms) = (required_arg(args)?, required_arg(args)?, required_arg(args)?);
+            let name = required_arg(args)?;
+            let holder = required_arg(args)?;
+            let ttl_ms = required_arg(args)?;
             Kind::Lock(Lock {
                 name,
                 holder,

@@ -32,7 +32,8 @@ impl ShardWriteBatch<'_, '_> {
         let prefix = self.prefix();
         events.iter().for_each(|event| put_event(self.rows, prefix, event));
         if let Some(Phase::Pulling(pulling)) = &mut self.state.phase {
-            (pulling.events_after, pulling.events_through) = (start, last.version);
+            pulling.events_after = start;
+            pulling.events_through = last.version;
         }
     }
 
@@ -49,7 +50,8 @@ impl ShardWriteBatch<'_, '_> {
     // Deletes the copied events unless the last of them has version `end`. Returns the position after which
     // the shard has every event up to `end`.
     fn keep_copied_events_ending_at(&mut self, end: u64) -> u64 {
-        let (copied, prefix) = (self.take_copied_events(), self.prefix());
+        let copied = self.take_copied_events();
+        let prefix = self.prefix();
         if copied.end == end {
             return copied.start;
         }

@@ -96,12 +96,16 @@ impl ShardKv {
                 continue;
             }
             let mut state = self.state(shard).clone();
-            let (counter, time_ms) = (state.counter, state.time_at(now_ms));
+            let counter = state.counter;
+            let time_ms = state.time_at(now_ms);
             let feed = state.feed.get_or_insert_with(|| {
-                let (deleted, compacted, mark) = (counter, counter, counter);
+                let deleted = counter;
+                let compacted = counter;
+                let mark = counter;
                 Box::new(FeedState { deleted, compacted, mark, mark_ms: time_ms, ..FeedState::default() })
             });
-            (feed.keep_ms, feed.keep_bytes) = (keep_ms, keep_bytes);
+            feed.keep_ms = keep_ms;
+            feed.keep_bytes = keep_bytes;
             // Without a timestamp the shard's time may be hours old, and the lease would end too early.
             if now_ms != 0 {
                 feed.until_ms = lease_end_ms(feed, time_ms);
@@ -149,12 +153,18 @@ impl ShardWriteBatch<'_, '_> {
     /// Writes a row for each version after `previous` up to the counter, if the shard has a feed. A version
     /// that is not among `events` is recorded as skipped.
     pub(crate) fn record_events(&mut self, previous: u64, mut events: Vec<Event>) {
-        let (prefix, counter, time_ms) = (self.prefix(), self.state.counter, self.state.time_ms);
+        let prefix = self.prefix();
+        let counter = self.state.counter;
+        let time_ms = self.state.time_ms;
         let Some(feed) = self.state.feed.as_deref_mut().filter(|_| counter > previous) else { return };
         if feed.newer_bytes >= feed.keep_bytes || time_ms.saturating_sub(feed.mark_ms) >= feed.keep_ms {
             delete_events(self.rows, prefix, feed.deleted..feed.compacted);
-            (feed.deleted, feed.compacted, feed.mark) = (feed.compacted, feed.mark, previous);
-            (feed.older_bytes, feed.newer_bytes, feed.mark_ms) = (feed.newer_bytes, 0, time_ms);
+            feed.deleted = feed.compacted;
+            feed.compacted = feed.mark;
+            feed.mark = previous;
+            feed.older_bytes = feed.newer_bytes;
+            feed.newer_bytes = 0;
+            feed.mark_ms = time_ms;
         }
         events.sort_unstable_by_key(|event| event.version);
         let mut events = events.into_iter().peekable();

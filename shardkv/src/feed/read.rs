@@ -67,7 +67,8 @@ impl ShardKv {
                 break;
             }
             let shard = ShardId(changes.shard);
-            let (prefix, positions) = (self.state(shard).prefix(shard), changes.through..changes.latest);
+            let prefix = self.state(shard).prefix(shard);
+            let positions = changes.through..changes.latest;
             examine(read_events(rows, prefix, positions, use_point_reads), query, &mut budget, changes)?;
             if mutants::is_injected(Mutant::ThroughSkipsEvents) {
                 changes.through = changes.latest;
@@ -93,7 +94,8 @@ impl ShardKv {
             return Err(refusal);
         }
         let state = self.state(shard);
-        let (counter, compacted) = (state.counter, state.compacted());
+        let counter = state.counter;
+        let compacted = state.compacted();
         let refusal = match after {
             None if state.feed.is_none() => Reply::refused(
                 Code::NotReady,
@@ -129,12 +131,14 @@ fn examine(
     for event in events {
         let mut event = event?;
         changes.through = event.version;
-        (budget.events, budget.bytes) = (budget.events - 1, budget.bytes.saturating_sub(event.size()));
+        budget.events -= 1;
+        budget.bytes = budget.bytes.saturating_sub(event.size());
         let is_in_range = event.key >= query.start && (query.end.is_empty() || event.key < query.end);
         if is_in_range && event.kind() != EventKind::Skipped {
             if query.keys_only {
                 // The key is copied, because it shares its memory with the value.
-                (event.key, event.value) = (Bytes::copy_from_slice(&event.key), Bytes::new());
+                event.key = Bytes::copy_from_slice(&event.key);
+                event.value = Bytes::new();
             }
             budget.result_bytes = budget.result_bytes.saturating_sub(event.size());
             changes.events.push(event);
@@ -161,7 +165,8 @@ pub(crate) fn read_events(
             Some(scan) => scan.next().transpose()?.map(|(_, value)| value),
             None => rows.get(&key_after(prefix, previous))?,
         };
-        let (shard, version) = (prefix.shard, previous + 1);
+        let shard = prefix.shard;
+        let version = previous + 1;
         let event = stored.map(Event::decode_from).transpose()?.filter(|event| event.version == version);
         event.ok_or_else(|| EngineError::corrupt(format!("event {version} of shard {shard} is missing")))
     })

@@ -91,7 +91,8 @@ impl ShardWriteBatch<'_, '_> {
         succeeded: bool,
     ) -> Result<Reply, EngineError> {
         let max = reads_bytes_max(part, READ_ONLY_TXN_SHARD_BYTES_MAX, &self.limits);
-        let (mut results, mut read_bytes) = (Vec::with_capacity(part.branch(succeeded).len()), 0);
+        let mut results = Vec::with_capacity(part.branch(succeeded).len());
+        let mut read_bytes = 0;
         for op in part.branch(succeeded) {
             let Some(kind) = &op.kind else { continue };
             let result = stager.run(kind)?;
@@ -140,7 +141,8 @@ fn merge_branch(
     let max = reads_bytes_max(txn, READ_ONLY_TXN_BYTES_MAX, limits);
     let mut unread: BTreeMap<_, _> =
         replies.iter().map(|(shard, reply)| (*shard, (*reply, reply.results.iter()))).collect();
-    let (mut results, mut read_bytes) = (Vec::with_capacity(txn.branch(succeeded).len()), 0);
+    let mut results = Vec::with_capacity(txn.branch(succeeded).len());
+    let mut read_bytes = 0;
     for (index, op) in txn.branch(succeeded).iter().enumerate() {
         let Some((reply, rest)) = op.key().and_then(|key| unread.get_mut(&shard_of_key(key, shards))) else {
             return mismatch();

@@ -221,7 +221,8 @@ impl ShardKv {
         if state.txn_rows == 0 {
             return Ok(());
         }
-        let (prefix, mut open) = (state.prefix(shard), OpenTxns::default());
+        let prefix = state.prefix(shard);
+        let mut open = OpenTxns::default();
         let scan = |space| rows.scan(&prefix.key(space, &[]), &prefix.key_space_end(space));
         for row in scan(KeySpace::Intent) {
             open.add_intent(Intent::decode_from(row?.1)?);
@@ -237,7 +238,9 @@ impl ShardKv {
     /// Adds the transaction state of a sealed shard to its final chunk.
     pub(crate) fn export_txns(&self, shard: ShardId, last: &mut FinalShardState) {
         let state = self.state(shard);
-        (last.prepares, last.txn_epoch, last.removed) = (state.prepares, state.txn_epoch, state.removed);
+        last.prepares = state.prepares;
+        last.txn_epoch = state.txn_epoch;
+        last.removed = state.removed;
         let Some(open) = self.open_txns.get(&shard) else { return };
         if !mutants::is_injected(Mutant::IntentsNotMoved) {
             last.intents = open.intents.values().map(|intent| Intent::clone(intent)).collect();

@@ -50,7 +50,9 @@ impl ShardKv {
     }
 
     fn refuse_if_invalid(&self, prepare: &Prepare) -> Option<Reply> {
-        let (shard, primary, shards) = (prepare.shard, prepare.attempt.primary, self.options.shards);
+        let shard = prepare.shard;
+        let primary = prepare.attempt.primary;
+        let shards = self.options.shards;
         if primary <= shard || primary >= shards {
             let message =
                 format!("the primary of a transaction is its highest shard, which {primary} is not");
@@ -87,9 +89,11 @@ impl ShardKv {
     // The limits of a shard keep its final chunk within one message. That of the group bounds its memory, and
     // the values that the `Finish` commands of one log entry touch, which cannot be refused.
     fn refuse_if_too_many_intents(&self, shard: ShardId, new: &Intent) -> Option<Reply> {
-        let (limits, none) = (&self.options.limits, OpenTxns::default());
+        let limits = &self.options.limits;
+        let none = OpenTxns::default();
         let open = self.served_txns(shard).unwrap_or(&none);
-        let (bytes, keys) = (new.encoded_len() as u64, new.part.keys().count());
+        let bytes = new.encoded_len() as u64;
+        let keys = new.part.keys().count();
         let held: u64 = self.open_txns.values().map(|open| open.intent_bytes + open.touched_bytes).sum();
         let (max, unit) = [
             (open.intents.len() as u64 + 1, limits.intents_max, "transactions per shard"),
@@ -161,7 +165,8 @@ impl ShardWriteBatch<'_, '_> {
         prepare: Prepare,
     ) -> Result<Intent, EngineError> {
         let Prepare { attempt, part, now_ms, .. } = prepare;
-        let (mut expiring_keys, mut expiries) = (BTreeSet::new(), Vec::new());
+        let mut expiring_keys = BTreeSet::new();
+        let mut expiries = Vec::new();
         for key in part.keys() {
             let Some(row) = stager.stored_row(key)?.filter(|row| row.expires_at_ms != 0) else { continue };
             expiries.push(row.expires_at_ms);
@@ -193,7 +198,8 @@ impl ShardWriteBatch<'_, '_> {
     // or after a clock reset a Unix expiry time that had passed for the vote could be in the future.
     fn at_time_of<T>(&mut self, intent: &Intent, stage: impl FnOnce(&Self) -> T) -> T {
         let current = (self.state.time_ms, self.state.clock.offset_ms, self.has_timestamp);
-        (self.state.time_ms, self.state.clock.offset_ms) = (intent.time_ms, intent.offset_ms);
+        self.state.time_ms = intent.time_ms;
+        self.state.clock.offset_ms = intent.offset_ms;
         self.has_timestamp = intent.prepared_at_ms != 0;
         let staged = stage(self);
         (self.state.time_ms, self.state.clock.offset_ms, self.has_timestamp) = current;

@@ -95,7 +95,9 @@ impl ShardKv {
 impl ShardWriteBatch<'_, '_> {
     /// Returns a refusal unless `attempt` may commit now. `open` are the shard's open transactions.
     pub(crate) fn refuse_commit(&self, attempt: AttemptId, open: Option<&OpenTxns>) -> Option<Reply> {
-        let (shard, epoch, max) = (self.shard, self.state.txn_epoch, self.limits.decisions_max);
+        let shard = self.shard;
+        let epoch = self.state.txn_epoch;
+        let max = self.limits.decisions_max;
         if attempt.epoch != epoch {
             let message = format!(
                 "the attempt began in epoch {} of shard {shard}, which is now in epoch {epoch}; start another",

@@ -36,7 +36,8 @@ impl ShardKv {
         if let Some(refusal) = batch.load_keys(&mut stager, part.keys())? {
             return Ok(QueryResult::Reply(self.served_reply(shard, refusal)));
         }
-        let (state, mut unchanged) = (self.state(shard), Vec::new());
+        let state = self.state(shard);
+        let mut unchanged = Vec::new();
         for key in part.keys().collect::<BTreeSet<_>>() {
             let found = stager.stored_row(key)?;
             let condition = match found.map(|row| (visibility(row, state.time_ms, batch.state.time_ms), row))

@@ -145,7 +145,9 @@ pub enum TxnStep {
 /// Returns a transaction that applies `ops`. A compare-and-set among them becomes a comparison, and a write
 /// in the else branch.
 pub fn txn_of(ops: Vec<OpKind>) -> Txn {
-    let (mut compares, mut then_ops, mut else_ops) = (Vec::new(), Vec::new(), Vec::new());
+    let mut compares = Vec::new();
+    let mut then_ops = Vec::new();
+    let mut else_ops = Vec::new();
     for op in ops {
         let OpKind::CompareAndSet(cas) = op else {
             then_ops.push(op);

@@ -166,11 +166,13 @@ fn cursor() -> impl Strategy<Value = Option<TransferCursor>> {
 // Generates valid, nearly valid and random rows.
 fn row() -> BoxedStrategy<Row> {
     let data = (number(), number(), bytes()).prop_map(|(version, expiry, value)| {
-        let (version, expiry) = (version.to_be_bytes(), expiry.to_be_bytes());
+        let version = version.to_be_bytes();
+        let expiry = expiry.to_be_bytes();
         Bytes::from([&[1][..], &version, &expiry, &value].concat())
     });
     let session = (number(), number(), 0u8..4, 0u8..2).prop_map(|(seq, issued, code, batch)| {
-        let (seq, issued) = (seq.to_be_bytes(), issued.to_be_bytes());
+        let seq = seq.to_be_bytes();
+        let issued = issued.to_be_bytes();
         Bytes::from([&[1][..], &seq, &issued, &[code], &[0; 8], &[0, batch]].concat())
     });
     // The key of a session or of an idempotency record.
@@ -259,7 +261,8 @@ fn kind() -> BoxedStrategy<Kind> {
         1 => number().prop_map(|settled| Kind::SettledReported(SettledReported { settled })),
         4 => (small_number(), number(), number(), number(), number())
             .prop_map(|(freeze, migration, config, lease_ms, now_ms)| {
-                let (freeze, writes_wait) = (freeze.into(), now_ms % 2 == 0);
+                let freeze = freeze.into();
+                let writes_wait = now_ms % 2 == 0;
                 Kind::Freeze(Freeze { freeze, migration, config, lease_ms, now_ms, writes_wait })
             }),
         1 => small_number().prop_map(|freeze| Kind::Thaw(Thaw { freeze: freeze.into() })),
@@ -401,12 +404,16 @@ proptest! {
         for kind in without_duplicate_restore_keys(kinds) {
             group.commit(kind);
         }
-        let (shard, config) = (ShardId(shard), ConfigNum(config));
+        let shard = ShardId(shard);
+        let config = ConfigNum(config);
         group.leader.query(Query::Transfer { shard, config, cursor, seal, bytes_max });
         let locks = if now_ms % 2 == 0 { LockMode::Wait } else { LockMode::WaitUpTo(0) };
         for shards in [vec![], vec![shard], vec![ShardId(0), shard]] {
-            let (start, end, rows_max) = (start.clone(), end.clone(), bytes_max);
-            let (keys_only, include_sealed) = (seal, seal);
+            let start = start.clone();
+            let end = end.clone();
+            let rows_max = bytes_max;
+            let keys_only = seal;
+            let include_sealed = seal;
             let scan = ScanQuery { shards, start, end, rows_max, keys_only, include_sealed, locks };
             group.leader.query(Query::Scan { scan, now_ms });
         }

@@ -46,7 +46,8 @@ impl Group {
     /// Applies log entries as one apply batch.
     fn apply_entries(&mut self, entries: Vec<Vec<Kind>>) -> Vec<Reply> {
         let view = self.engine.view();
-        let (mut writes, mut replies) = (IndexedWriteBatch::new(&view), Vec::new());
+        let mut writes = IndexedWriteBatch::new(&view);
+        let mut replies = Vec::new();
         for entry in entries {
             writes.begin_entry();
             for kind in entry {
@@ -123,7 +124,8 @@ fn txn_that_touches_too_much_stored_data_is_refused_and_changes_nothing() {
 #[test]
 fn entry_budget_refuses_the_same_writes_however_entries_are_batched() {
     let entry = || (100..140).map(|client| write(client, append(&[0], b""))).collect::<Vec<_>>();
-    let (mut together, mut apart) = (Group::with_large_values(1, 0), Group::with_large_values(1, 0));
+    let mut together = Group::with_large_values(1, 0);
+    let mut apart = Group::with_large_values(1, 0);
     let replies = together.apply_entries(vec![entry(), entry()]);
     assert_eq!(replies, [apart.apply_entries(vec![entry()]), apart.apply_entries(vec![entry()])].concat());
     assert_eq!(together.query(Query::Digest), apart.query(Query::Digest));
@@ -173,7 +175,8 @@ fn log_entry_evicts_one_batch_of_expired_sessions() {
 
 #[test]
 fn leader_attends_to_the_shards_that_expire_first() {
-    let (shards, mut group) = (200, Group::new(200));
+    let shards = 200;
+    let mut group = Group::new(200);
     for shard in 0..shards {
         let mut keys = (0u32..).map(|number| number.to_string());
         let key = keys.find(|key| shard_of_key(key.as_bytes(), shards).get() == shard).expect("a key");

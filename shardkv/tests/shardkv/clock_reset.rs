@@ -28,7 +28,8 @@ pub struct Shard {
 impl Shard {
     pub fn new(limits: KvLimits) -> Self {
         let mut cluster = TestCluster::new(1);
-        (cluster.now_ms, cluster.chunk_bytes) = (START, 100);
+        cluster.now_ms = START;
+        cluster.chunk_bytes = 100;
         cluster.configs.push(ShardConfig { num: 1, shards: vec![1] });
         let group = |gid| Group::new(Options { limits, ..Options::new(GroupId(gid), ConfigNum(1), 1) });
         cluster.groups = vec![group(1), group(2)];
@@ -112,7 +113,8 @@ impl Shard {
     /// Replaces the cluster by a new one into which its dump was restored.
     pub fn dump_and_restore(&mut self) {
         let mut new = Self::new(self.cluster.groups[0].leader.options.limits).cluster;
-        (new.now_ms, new.next_client) = (self.cluster.now_ms, self.cluster.next_client);
+        new.now_ms = self.cluster.now_ms;
+        new.next_client = self.cluster.next_client;
         restore(&self.cluster, &mut new);
         for group in &mut new.groups {
             group.commit(Kind::PublishRestore(PublishRestore { restore: RESTORE_ID }));
@@ -258,7 +260,9 @@ fn evicting_sessions_from_the_excursion_does_not_block_correct_clocks_again() {
 #[test]
 fn older_dump_without_used_timestamps_keeps_all_of_them_expired() {
     let mut cluster = new_cluster(1, 1);
-    let (restore, time_ms, floor_ms) = (RESTORE_ID, START + DAY, START + DAY - HOUR);
+    let restore = RESTORE_ID;
+    let time_ms = START + DAY;
+    let floor_ms = START + DAY - HOUR;
     let rows = RestoreRows { restore, last: true, time_ms, floor_ms, ..RestoreRows::default() };
     for kind in [
         Kind::OpenRestore(OpenRestore { restore, config: 1 }),
@@ -323,7 +327,9 @@ fn step() -> impl Strategy<Value = Step> {
 /// retries that were refused although they were above the session floor.
 fn run_steps(steps: &[Step], session_rows_max: u64) -> usize {
     let mut shard = Shard::new(KvLimits { session_rows_max, ..KvLimits::default() });
-    let (mut true_ms, mut skew_ms, mut refused_above_floor) = (START, 0, 0);
+    let mut true_ms = START;
+    let mut skew_ms = 0;
+    let mut refused_above_floor = 0;
     let mut acknowledged: Vec<WriteId> = Vec::new();
     for (seq, step) in (1..).zip(steps) {
         match *step {
@@ -335,7 +341,8 @@ fn run_steps(steps: &[Step], session_rows_max: u64) -> usize {
             Step::Wait(ms) => true_ms += ms,
             Step::Skew(ms) => skew_ms = ms,
             Step::Reset => {
-                (skew_ms, shard.cluster.now_ms) = (0, true_ms);
+                skew_ms = 0;
+                shard.cluster.now_ms = true_ms;
                 shard.reset();
             }
             Step::Move => shard.start_move(),

@@ -63,7 +63,8 @@ fn writes(numbers: std::ops::Range<u64>, keys: u64) -> impl Iterator<Item = Kind
 /// Starts moving a shard with `keys` keys. Returns the source and the target.
 fn start_move(keys: u64) -> (Replica, Replica) {
     let replica = |gid| Replica::new(Options::new(GroupId(gid), ConfigNum(1), 1));
-    let (mut source, mut target) = (replica(1), replica(2));
+    let mut source = replica(1);
+    let mut target = replica(2);
     let config = |num, gid| Kind::Reconfigure(ShardConfig { num, shards: vec![gid] });
     apply(&mut source, [config(1, 1)]);
     apply(&mut source, writes(0..keys, keys));
@@ -98,7 +99,9 @@ fn read_chunk(source: &Replica, cursor: TransferCursor, bytes_max: usize) -> Chu
 /// Copies a shard until the target asks for the seal, with `writes_per_chunk` writes after each chunk.
 fn copy_under_writes(keys: u64, writes_per_chunk: u64, bytes_max: usize) -> CopyStats {
     let (mut source, mut target) = start_move(keys);
-    let (mut written, mut chunks, mut remaining_bytes) = (keys, 0, 0);
+    let mut written = keys;
+    let mut chunks = 0;
+    let mut remaining_bytes = 0;
     let mut chunk_shapes = Vec::new();
     loop {
         let (cursor, seal) = next_pull(&target);
@@ -109,7 +112,8 @@ fn copy_under_writes(keys: u64, writes_per_chunk: u64, bytes_max: usize) -> Copy
         assert!(chunks < 1000, "the copy does not converge");
         let chunk = read_chunk(&source, cursor, bytes_max);
         remaining_bytes = chunk.remaining_bytes;
-        let (rows, insert) = (chunk.rows.len(), Command { kind: Some(Kind::InsertShards(chunk)) });
+        let rows = chunk.rows.len();
+        let insert = Command { kind: Some(Kind::InsertShards(chunk)) };
         chunk_shapes.push((rows, target.kv.split_sideloaded(&insert, 1).is_some()));
         apply(&mut target, insert.kind);
         apply(&mut source, writes(written..written + writes_per_chunk, keys));
@@ -223,7 +227,8 @@ fn small_final_chunk_uses_point_reads() {
             &mut source,
             [Kind::Seal(Seal { shard: 0, config: 2, cursor: cursor.clone(), now_ms: NOW_MS })],
         );
-        let (shard, config) = (ShardId(0), ConfigNum(2));
+        let shard = ShardId(0);
+        let config = ConfigNum(2);
         let query = Query::Transfer { shard, config, cursor, seal: true, bytes_max: 1 << 20 };
         assert_eq!(source.kv.is_point_read(&query), is_point_read, "{count} writes");
         let view = source.engine.view();
@@ -243,8 +248,10 @@ fn unfinished_delta_round_is_not_a_point_read() {
     apply(&mut source, writes(10..510, 600));
     let mut point_reads = Vec::new();
     while !point_reads.contains(&true) {
-        let (shard, config, bytes_max, cursor) =
-            (ShardId(0), ConfigNum(2), CHUNK_BYTES, next_pull(&target).0);
+        let shard = ShardId(0);
+        let config = ConfigNum(2);
+        let bytes_max = CHUNK_BYTES;
+        let cursor = next_pull(&target).0;
         let query = Query::Transfer { shard, config, cursor: Some(cursor.clone()), seal: false, bytes_max };
         point_reads.push(source.kv.is_point_read(&query));
         assert!(point_reads.len() < 100, "no request became a point read");
@@ -282,7 +289,8 @@ fn chunk_that_reads_many_keys_is_marked_as_blocking() {
             .clone()
             .apply(&mut IndexedWriteBatch::new(&reader), insert.clone())
             .expect("MemEngine is infallible");
-        let (may_block, read) = (ShardKv::may_block(&insert), reader.1.into_inner());
+        let may_block = ShardKv::may_block(&insert);
+        let read = reader.1.into_inner();
         assert!(may_block || read.len() < 32, "a non-blocking chunk read {} rows", read.len());
         blocking.push(may_block);
         drop(view);

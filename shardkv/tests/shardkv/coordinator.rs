@@ -28,8 +28,10 @@ fn run<const N: usize>(events: [Event; N]) -> [String; N] {
 
 #[test]
 fn commit_needs_every_vote_and_forget_needs_every_finish() {
-    let (first, second) = (Event::Finished(ShardId(1)), Event::Finished(ShardId(2)));
-    let (voted, committed) = (Event::Voted, Event::Committed(Verdict::Else));
+    let first = Event::Finished(ShardId(1));
+    let second = Event::Finished(ShardId(2));
+    let voted = Event::Voted;
+    let committed = Event::Committed(Verdict::Else);
     assert_eq!(
         run([voted(FIRST), voted(FIRST), voted(SECOND), committed, first, first, second, second]),
         ["", "", "commit", "Else 1/10, Else 2/20", "", "", "forget at 9", ""]
@@ -38,7 +40,8 @@ fn commit_needs_every_vote_and_forget_needs_every_finish() {
 
 #[test]
 fn attempt_is_aborted_only_if_its_commit_cannot_be_applied() {
-    let (first, second) = (Event::Voted(FIRST), Event::Voted(SECOND));
+    let first = Event::Voted(FIRST);
+    let second = Event::Voted(SECOND);
     assert_eq!(run([first, Event::PrepareFailed, second]), ["", "Abort 1/10", "Abort 2/20"]);
     assert_eq!(run([first, second, Event::NotCommitted]), ["", "commit", "Abort 1/10, Abort 2/20"]);
     assert_eq!(

@@ -94,7 +94,8 @@ fn expiry_time_that_has_passed_deletes_the_key_within_its_txn() {
 fn expiry_time_is_refused_together_with_a_ttl_or_during_clock_skew() {
     let mut shard = Shard::new(KvLimits::default());
     write(&mut shard, put(b"k", b"v", 0));
-    let (key, expires_at_ms) = (to_bytes(b"k"), shard.cluster.now_ms + 100);
+    let key = to_bytes(b"k");
+    let expires_at_ms = shard.cluster.now_ms + 100;
     let both_put = OpKind::Put(Put { key: key.clone(), ttl_ms: 1, expires_at_ms, ..Put::default() });
     let both_expire = OpKind::Expire(Expire { key, ttl_ms: 1, expires_at_ms });
     for op in [both_put.clone(), both_expire, atomic(vec![both_put])] {

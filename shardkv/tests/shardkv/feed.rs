@@ -122,7 +122,8 @@ impl Shard {
     }
 
     fn write_command(&mut self, op: OpKind) -> Kind {
-        let (id, op) = (Some(self.cluster.fresh_id()), Some(Op { kind: Some(op) }));
+        let id = Some(self.cluster.fresh_id());
+        let op = Some(Op { kind: Some(op) });
         Kind::Write(Write { id, op, now_ms: self.cluster.now_ms, ..Write::default() })
     }
 }

@@ -108,8 +108,8 @@ fn repeat_from_the_end_of_the_window_is_never_applied_however_late_it_arrives() 
     let mut shard = Shard::new(limits);
     let start_ms = shard.cluster.now_ms;
     assert_eq!(count(&mut shard, "a"), Ok(1));
-    let (issued_at_ms, retention_ms) =
-        (start_ms + WINDOW_MS + issue_delay_ms, limits.idempotency_retention_ms);
+    let issued_at_ms = start_ms + WINDOW_MS + issue_delay_ms;
+    let retention_ms = limits.idempotency_retention_ms;
     for (age_ms, expected) in [
         (WINDOW_MS + issue_delay_ms, Ok(1)),
         (retention_ms - 1, Ok(1)),
@@ -141,7 +141,8 @@ fn evicted_sessions_take_no_idempotency_key_with_them() {
 fn full_shard_refuses_new_keys_and_neither_forgets_one_nor_evicts_a_session() {
     let limits = KvLimits { session_rows_max: 4, idempotency_bytes_max: 1000, ..KvLimits::default() };
     let mut shard = Shard::new(limits);
-    let (ordinary, gateway) = (shard.cluster.fresh_id(), shard.cluster.fresh_id());
+    let ordinary = shard.cluster.fresh_id();
+    let gateway = shard.cluster.fresh_id();
     shard.write(ordinary, increment(b"other", 1, 0));
     let mut results = Vec::new();
     for seq in 1..=40 {

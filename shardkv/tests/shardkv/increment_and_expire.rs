@@ -22,7 +22,8 @@ fn ttl_ms(shard: &mut Shard) -> u64 {
 
 #[test]
 fn increment_accepts_only_plain_decimal_integers_and_never_wraps() {
-    let (min, max) = (i64::MIN.to_string(), i64::MAX.to_string());
+    let min = i64::MIN.to_string();
+    let max = i64::MAX.to_string();
     let mut cases = vec![
         ("0", 0, Ok("0")),
         ("9", 1, Ok("10")),

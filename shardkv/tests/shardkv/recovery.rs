@@ -47,8 +47,8 @@ fn chosen_copy_serves_alone_whatever_step_the_move_was_at() {
     let mut kinds = std::collections::BTreeSet::new();
     for (steps, holder) in (0..32).flat_map(|steps| [(steps, 1), (steps, 2)]) {
         let mut shard = moving_shard(steps);
-        let (old_id, late) =
-            (shard.cluster.fresh_id(), shard.cluster.groups[1].leader.kv.actions().remove(0));
+        let old_id = shard.cluster.fresh_id();
+        let late = shard.cluster.groups[1].leader.kv.actions().remove(0);
         for gid in [1, 2] {
             let pause = StepKind::Pause(Pause { lost_quorum: gid == holder });
             assert_eq!(commit(&mut shard, gid, RECOVERY, pause), Code::Ok);

@@ -37,7 +37,8 @@ fn owner(cluster: &TestCluster, key: &[u8]) -> GroupId {
 }
 
 fn export(group: &Group) -> Vec<(ShardId, Vec<ExportRow>)> {
-    let (kv, view) = (&group.leader.kv, group.leader.engine.view());
+    let kv = &group.leader.kv;
+    let view = group.leader.engine.view();
     let shards = kv.exportable_shards().into_iter().map(|info| info.shard);
     let rows =
         |shard| kv.export(&view, shard, b"", b"").map(|row| row.expect("MemEngine is infallible")).collect();
@@ -127,7 +128,8 @@ fn overlapping_shards_cover_every_slot() {
     for (old, new) in [(1, 1), (3, 5), (5, 3), (64, 64), (64, 100), (SLOTS, 7), (7, SLOTS)] {
         let mut slots = 0;
         for slot in 0..SLOTS {
-            let (shard, target) = (slot * old / SLOTS, slot * new / SLOTS);
+            let shard = slot * old / SLOTS;
+            let target = slot * new / SLOTS;
             slots +=
                 u32::from(overlapping_shards(ShardId(shard), old, new).any(|found| found.get() == target));
         }
@@ -139,7 +141,8 @@ fn overlapping_shards_cover_every_slot() {
 
 #[test]
 fn restore_needs_empty_group_and_serves_only_after_publish() {
-    let (old, mut new) = (new_cluster(1, 1), new_cluster(2, 1));
+    let old = new_cluster(1, 1);
+    let mut new = new_cluster(2, 1);
     restore(&old, &mut new);
     let group = &mut new.groups[0];
     assert_eq!(group.get(&Bytes::from_static(b"a"), 5).code(), Code::NotReady);
@@ -169,7 +172,8 @@ fn restore_needs_empty_group_and_serves_only_after_publish() {
 
 #[test]
 fn abandoned_restore_leaves_no_rows() {
-    let (mut old, mut new) = (new_cluster(1, 1), new_cluster(2, 1));
+    let mut old = new_cluster(1, 1);
+    let mut new = new_cluster(2, 1);
     let id = WriteId { client: 1, lane: 0, seq: 1, issued_at_ms: 1_000_000 };
     for key in [&b"a"[..], b"b", b"c"] {
         old.write(GroupId(1), key, Some(id), put(key, b"old", 0));
@@ -203,7 +207,8 @@ fn abandoned_restore_leaves_no_rows() {
 /// Sideloaded SSTs become durable on their own, so a crash can keep them and lose even `OpenRestore`.
 #[test]
 fn rows_ingested_ahead_of_the_log_are_invisible_after_crash() {
-    let (mut old, mut new) = (new_cluster(1, 1), new_cluster(1, 1));
+    let mut old = new_cluster(1, 1);
+    let mut new = new_cluster(1, 1);
     let keys = [&b"a"[..], b"b", b"c", b"d"];
     keys.iter().for_each(|key| drop(old.write(GroupId(1), key, None, put(key, &[7; 50], 0))));
     let mut crashed = new.groups[0].leader.clone_from_rows();
@@ -235,8 +240,10 @@ proptest! {
         (old_groups, new_groups) in (1u64..4, 1u64..4),
         writes in prop::collection::vec((0u8..12, 0u8..5, 0u64..3, 0u64..200), 1..60),
     ) {
-        let (old_groups, new_groups) = (old_groups.min(old_shards.into()), new_groups.min(new_shards.into()));
-        let (mut old, mut new) = (new_cluster(old_shards, old_groups), new_cluster(new_shards, new_groups));
+        let old_groups = old_groups.min(old_shards.into());
+        let new_groups = new_groups.min(new_shards.into());
+        let mut old = new_cluster(old_shards, old_groups);
+        let mut new = new_cluster(new_shards, new_groups);
         let mut last = BTreeMap::new();
         for (index, (key, op_kind, client, delay_ms)) in writes.into_iter().enumerate() {
             old.now_ms += delay_ms;

@@ -81,7 +81,8 @@ proptest! {
 
     #[test]
     fn keys_round_trip_and_sort(a in key(), b in key()) {
-        let (left, right) = (Bytes::from(a.encode()), Bytes::from(b.encode()));
+        let left = Bytes::from(a.encode());
+        let right = Bytes::from(b.encode());
         prop_assert_eq!(RowKey::decode(&left), Some(a.clone()));
         if std::mem::discriminant(&a) == std::mem::discriminant(&b) {
             prop_assert_eq!(left.cmp(&right), a.cmp(&b));
@@ -105,7 +106,8 @@ proptest! {
         let mut row = SessionRow { seq, issued_at_ms, fingerprint, result: last, results };
         if fingerprint.is_none() {
             // The oldest format has no TTLs, and values only inside a transaction.
-            (row.result.value, row.result.ttl_ms) = (None, 0);
+            row.result.value = None;
+            row.result.ttl_ms = 0;
             row.results.iter_mut().for_each(|result| result.ttl_ms = 0);
         }
         prop_assert_eq!(SessionRow::decode(&row.encode().into()), Some(row));

@@ -47,7 +47,8 @@ impl Reader for CountingReader {
 impl Group {
     /// `owners` is the first config.
     fn new(owners: Vec<u64>) -> Self {
-        let (engine, shards) = (MemEngine::default(), owners.len() as u32);
+        let engine = MemEngine::default();
+        let shards = owners.len() as u32;
         let kv = ShardKv::open(&Options::new(GroupId(1), ConfigNum(1), shards), &engine.view());
         let mut group = Self { kv: kv.expect("an empty engine opens"), engine, shards, writes: 0 };
         group.apply(Kind::Reconfigure(ShardConfig { num: 1, shards: owners }));
@@ -71,8 +72,8 @@ impl Group {
     fn put(&mut self, key: &[u8], value: &[u8], ttl_ms: u64) -> bool {
         self.writes += 1;
         let id = Some(WriteId { client: 1, lane: 0, seq: self.writes, issued_at_ms: NOW_MS });
-        let (shard, op) =
-            (shard_of_key(key, self.shards).get(), Some(Op { kind: Some(put(key, value, ttl_ms)) }));
+        let shard = shard_of_key(key, self.shards).get();
+        let op = Some(Op { kind: Some(put(key, value, ttl_ms)) });
         self.apply(Kind::Write(Write { shard, id, op, now_ms: NOW_MS, ..Write::default() })) == Code::Ok
     }
 
@@ -192,7 +193,8 @@ fn one_round_of_ticks_covers_every_shard_whose_expiry_the_page_observes() {
     assert!(
         (0..100).all(|number| group.put(format!("a{number}").as_bytes(), b"", 10)) && group.put(b"b", b"", 0)
     );
-    let (scan, now_ms) = (ScanQuery { rows_max: 1, ..group.all_shards() }, NOW_MS + 10);
+    let scan = ScanQuery { rows_max: 1, ..group.all_shards() };
+    let now_ms = NOW_MS + 10;
     assert_eq!(group.page(scan.clone(), NOW_MS).rows[0].key, "a0");
     assert_eq!(group.scan(scan.clone(), now_ms).0, QueryResult::NeedsTick(scan.shards.clone()));
     for shard in 0..8 {

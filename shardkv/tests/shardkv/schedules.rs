@@ -122,8 +122,10 @@ fn moving_shards_match_reference_model() {
     let steps = prop::collection::vec(step(), 1..350);
     let chunk_bytes = prop_oneof![Just(1usize), Just(80), Just(1 << 20)];
     let seal_threshold_bytes = prop_oneof![Just(0u64), Just(100), Just(1 << 16)];
-    let (completed, rolled_back, frozen, sideloaded) =
-        (Cell::new(0), Cell::new(0), Cell::new(0), Cell::new(0));
+    let completed = Cell::new(0);
+    let rolled_back = Cell::new(0);
+    let frozen = Cell::new(0);
+    let sideloaded = Cell::new(0);
     let repeats = Cell::new(0);
     let result = TestRunner::new(config(64)).run(
         &(steps, chunk_bytes, seal_threshold_bytes),

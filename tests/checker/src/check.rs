@@ -116,10 +116,13 @@ fn disagreements(history: &[Operation], per_checker: &[Verdict]) -> Vec<Violatio
         .filter(|op| matches!(op.outcome, OpOutcome::Unknown { .. }))
         .map(|op| &op.key)
         .collect();
-    let (in_version, in_wgl, in_porcupine, in_append) =
-        (flagged_keys(version), flagged_keys(wgl), flagged_keys(porcupine), flagged_keys(append));
-    let (undecided_version, undecided_wgl, undecided_porcupine) =
-        (undecided_keys(version), undecided_keys(wgl), undecided_keys(porcupine));
+    let in_version = flagged_keys(version);
+    let in_wgl = flagged_keys(wgl);
+    let in_porcupine = flagged_keys(porcupine);
+    let in_append = flagged_keys(append);
+    let undecided_version = undecided_keys(version);
+    let undecided_wgl = undecided_keys(wgl);
+    let undecided_porcupine = undecided_keys(porcupine);
     let decided = |key: &&&ByteString| !undecided_wgl.contains(**key) && !undecided_porcupine.contains(**key);
     let mut found = Vec::new();
     found.extend(

@@ -37,7 +37,8 @@ pub fn value(text: &ByteString) -> String {
     if bytes.len() <= SHOWN_BYTES_MAX {
         return format!("{text:?}");
     }
-    let (head, tail) = (&bytes[..SHOWN_BYTES_MAX / 3], &bytes[bytes.len() - 2 * SHOWN_BYTES_MAX / 3..]);
+    let head = &bytes[..SHOWN_BYTES_MAX / 3];
+    let tail = &bytes[bytes.len() - 2 * SHOWN_BYTES_MAX / 3..];
     format!("\"{}...{}\" ({} bytes)", head.escape_ascii(), tail.escape_ascii(), bytes.len())
 }
 

@@ -155,7 +155,8 @@ fn random_history(rng: &Rng) -> Vec<Operation> {
     let token = |rng: &Rng| ByteString::from(["a", "b", "ab", "ba"][rng.index(4)].as_bytes());
     let count = 1 + rng.index(6);
     let mut random_op = |client: usize| {
-        let (first, second) = (token(rng), token(rng));
+        let first = token(rng);
+        let second = token(rng);
         let read = rng.permille(500).then(|| first.clone());
         let action = match rng.below(5) {
             0 => Action::Put { value: first },
@@ -192,7 +193,8 @@ fn passed(verdict: &crate::Verdict) -> bool {
 #[test]
 fn wgl_and_porcupine_agree_with_brute_force() {
     let rng = Rng::new(1);
-    let (mut linearizable, mut not_linearizable) = (0, 0);
+    let mut linearizable = 0;
+    let mut not_linearizable = 0;
     for _ in 0..20_000 {
         let operations = random_history(&rng);
         let expected = is_linearizable_by_values(&operations);
@@ -267,7 +269,10 @@ fn tamper(rng: &Rng, operations: &mut [Operation]) {
 
 #[test]
 fn version_checker_agrees_with_brute_force() {
-    let (mut linearizable, mut not_linearizable, mut lenient, mut found_by_append) = (0, 0, 0, 0);
+    let mut linearizable = 0;
+    let mut not_linearizable = 0;
+    let mut lenient = 0;
+    let mut found_by_append = 0;
     for seed in 0..20_000 {
         let operations = small_history(seed);
         if relevant_ops(&operations).len() > 9 {

@@ -48,9 +48,12 @@ impl CheckedRun {
 pub fn check_lines(
     lines: impl Iterator<Item = Result<HistoryLine, ReadError>>,
 ) -> Result<CheckedRun, ReadError> {
-    let (mut nodes, mut txn_lines) = (NodeChecker::default(), Vec::new());
-    let (mut run, mut history, mut faults, mut recorded) =
-        (None, Vec::new(), Vec::<Fault>::new(), Vec::new());
+    let mut nodes = NodeChecker::default();
+    let mut txn_lines = Vec::new();
+    let mut run = None;
+    let mut history = Vec::new();
+    let mut faults = Vec::<Fault>::new();
+    let mut recorded = Vec::new();
     for line in lines {
         match line? {
             HistoryLine::Run(info) => run = Some(info),
@@ -178,7 +181,8 @@ mod tests {
             check(lines.concat()).invariants.len()
         };
         let started = |name: &str| {
-            let (name, detail) = (name.to_owned(), String::new());
+            let name = name.to_owned();
+            let detail = String::new();
             HistoryLine::Event(Event { at_ns: 20, name, node: Some(1), gid: None, shard: None, detail })
         };
         assert_eq!(violation_count(&[]), 1);

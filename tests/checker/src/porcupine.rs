@@ -40,7 +40,8 @@ pub fn check(keys: &OpsByKey<'_>, limits: &CheckLimits) -> Verdict {
 }
 
 fn search(key: &ByteString, entries: &[SearchEntry<'_>], limits: &CheckLimits, verdict: &mut Verdict) {
-    let (pruner, budget) = (PrefixPruner::new(entries), TimeBudget::new(limits.search_time_max));
+    let pruner = PrefixPruner::new(entries);
+    let budget = TimeBudget::new(limits.search_time_max);
     let unknown = entries.iter().filter(|entry| entry.reply.is_none()).count();
     if unknown > limits.search_unknown_max && !pruner.is_active() {
         return verdict.add_undecided(key, format!("{unknown} unknown outcomes are too many to search"));

@@ -67,7 +67,7 @@ impl Appenders {
         let expected = self.acked() + count;
         let deadline = Instant::now() + Duration::from_secs(60);
         while self.acked() < expected {
-            let (acked, count) = (self.acked(), count);
+            let acked = self.acked();
             assert!(
                 Instant::now() < deadline,
                 "{acked} appends acknowledged, {count} more were expected within 60 s"

@@ -19,7 +19,8 @@ pub fn write_id(client: u64, seq: u64) -> WriteId {
 
 /// Builds an append with the given write id.
 pub fn append(id: WriteId, key: &str, suffix: &str) -> CommandRequest {
-    let (key, suffix) = (bytes_of(key), bytes_of(suffix));
+    let key = bytes_of(key);
+    let suffix = bytes_of(suffix);
     command(Some(id), Kind::Append(Append { key, suffix }))
 }
 

@@ -56,13 +56,16 @@ fn new_group() -> Group {
 fn run_queries(group: &Group, command: &Command, frame: &[u8]) {
     let mut choices = Choices::new(frame);
     let shard = ShardId(choices.below(4) as u32);
-    let (seal, bytes_max, now_ms) = (choices.flag(), choices.index(256), choices.below(16));
+    let seal = choices.flag();
+    let bytes_max = choices.index(256);
+    let now_ms = choices.below(16);
     let key = Bytes::copy_from_slice(choices.slice(8));
     let cursor = match &command.kind {
         Some(Kind::Seal(seal)) => seal.cursor.clone(),
         Some(Kind::InsertShards(chunk)) => chunk.next.clone(),
         _ => {
-            let (counter, rounds) = (u64::MAX, u32::MAX);
+            let counter = u64::MAX;
+            let rounds = u32::MAX;
             Some(TransferCursor { key: key.clone(), counter, rounds, ..TransferCursor::default() })
         }
     };
@@ -70,7 +73,8 @@ fn run_queries(group: &Group, command: &Command, frame: &[u8]) {
     let end = Bytes::copy_from_slice(choices.slice(8));
     let locks = LockMode::WaitUpTo(choices.below(3));
     for shards in [vec![shard], vec![ShardId(0), shard]] {
-        let (start, end) = (key.clone(), end.clone());
+        let start = key.clone();
+        let end = end.clone();
         let scan = ScanQuery {
             shards,
             start,

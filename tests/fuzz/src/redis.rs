@@ -27,7 +27,8 @@ pub fn run(data: &[u8]) {
 
 /// Returns the requests in `input` up to the first error, and that error.
 fn parse(input: &[u8], chunk_bytes: usize, sender: Sender) -> (Vec<Vec<Bytes>>, Option<ProtocolError>) {
-    let (mut parser, mut requests) = (Parser::default(), Vec::new());
+    let mut parser = Parser::default();
+    let mut requests = Vec::new();
     for mut chunk in input.chunks(chunk_bytes) {
         while let Some(result) = parser.parse(&mut chunk, sender).transpose() {
             match result {

@@ -158,7 +158,8 @@ fn kv_commands() -> Vec<Kind> {
         })
         .collect();
     for (op, seq) in [cluster::increment(b"n", -3, 5), cluster::expire(b"n", 2)].into_iter().zip(20..) {
-        let (shard, id) = (flotilla_types::shard_of_key(b"n", 3).get(), Some(WriteId { seq, ..write_id() }));
+        let shard = flotilla_types::shard_of_key(b"n", 3).get();
+        let id = Some(WriteId { seq, ..write_id() });
         let key = kv_v1::IdempotencyKey { key: seq.to_string().into(), user: "ada".to_owned() };
         let op = Some(kv_v1::Op { kind: Some(op) });
         examples.push(Kind::Write(Write {

@@ -264,7 +264,8 @@ fn print_outcome(
 
 /// Prints the power cut rate, the throughput and the operation counts.
 fn print_totals(outcome: &ChaosReport) -> Result<()> {
-    let (done, service) = (&outcome.load_stats, &outcome.availability);
+    let done = &outcome.load_stats;
+    let service = &outcome.availability;
     let (cuts, hourly) = outcome.power_cuts();
     if cuts > 0 {
         output::line(format_args!("{cuts} power cuts ({hourly:.0} per hour)"))?;
@@ -331,7 +332,8 @@ fn as_json(options: &ChaosOptions, outcome: &ChaosReport, skipped: &[String]) ->
 
 /// Removes the run directory if the run passed. Otherwise keeps it and returns an error that names it.
 fn conclude(global: &GlobalArgs, args: &ChaosArgs, outcome: &ChaosReport) -> Result<()> {
-    let (dir, violation_count) = (outcome.run_dir.display(), outcome.violations.len());
+    let dir = outcome.run_dir.display();
+    let violation_count = outcome.violations.len();
     let lost = outcome.violations.iter().any(|violation| CHECKER_NAMES.contains(&&violation.check[..]));
     let message = match (args.self_check, violation_count) {
         (true, _) if lost => "self-check passed: the lost writes were detected",

@@ -29,8 +29,8 @@ impl MoveModel {
     }
 
     fn track_source_states(&self, last: &MoveState, next: &mut MoveState, gid: Gid, shard_id: usize) {
-        let (old, new) =
-            (last.shard(gid, shard_id).transfer_state(), next.shard(gid, shard_id).transfer_state());
+        let old = last.shard(gid, shard_id).transfer_state();
+        let new = next.shard(gid, shard_id).transfer_state();
         if old.is_source() && old != new && !next.stale_sources[shard_id].contains(&(gid, old)) {
             next.stale_sources[shard_id].push((gid, old));
         }

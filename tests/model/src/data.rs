@@ -112,7 +112,8 @@ impl ShardData {
     /// Removes all data and session rows. The counter, time and floor are kept because they must never
     /// decrease.
     pub fn clear_rows(&mut self) {
-        (self.rows, self.sessions) = ([None; KEYS], [0; CLIENTS]);
+        self.rows = [None; KEYS];
+        self.sessions = [0; CLIENTS];
     }
 
     /// Applies `op`. The caller must already have incremented the write counter.

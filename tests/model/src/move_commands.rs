@@ -113,7 +113,8 @@ impl MoveModel {
         let mut next = state.clone();
         next.oracles[shard_id].aborted |= config_bit(num);
         let shard = next.shard_mut(source, shard_id);
-        (shard.phase, shard.config) = (ShardPhase::Serving, rollback_num);
+        shard.phase = ShardPhase::Serving;
+        shard.config = rollback_num;
         shard.clear_change_log();
         self.advance(&mut next, source, shard_id);
         Some(next)
@@ -122,7 +123,8 @@ impl MoveModel {
     /// Drops the target's partial copy when it learns that the source is past config `num`. The move must
     /// have been aborted: had it completed, the target would no longer be pulling.
     pub(super) fn drop_aborted(&self, state: &MoveState, shard_id: usize, num: u8) -> Option<MoveState> {
-        let (source, target) = (self.owner(shard_id, num - 1), self.owner(shard_id, num));
+        let source = self.owner(shard_id, num - 1);
+        let target = self.owner(shard_id, num);
         let shard = state.shard(target, shard_id);
         let ShardPhase::Pulling { from } = shard.phase else { return None };
         let num_matches =
@@ -137,7 +139,9 @@ impl MoveModel {
         if self.has_mutation(MoveMutation::DropKeepsRows) {
             shard.data.rows = rows;
         }
-        (shard.phase, shard.cursor, shard.next_owner) = (ShardPhase::Absent, Cursor::Base(0), Some(from));
+        shard.phase = ShardPhase::Absent;
+        shard.cursor = Cursor::Base(0);
+        shard.next_owner = Some(from);
         self.advance(&mut next, target, shard_id);
         Some(next)
     }
@@ -145,7 +149,8 @@ impl MoveModel {
     /// Clears the target's pending source GC once a retried `DeleteShardsData` finds the shard deleted. The
     /// reply to the request that caused the deletion is always treated as lost.
     pub(super) fn acknowledge(&self, state: &MoveState, shard_id: usize, num: u8) -> Option<MoveState> {
-        let (source, target) = (self.owner(shard_id, num - 1), self.owner(shard_id, num));
+        let source = self.owner(shard_id, num - 1);
+        let target = self.owner(shard_id, num);
         let shard = state.shard(target, shard_id);
         let was_requested = shard.installed & config_bit(num) != 0;
         let is_done = state.shard(source, shard_id).is_past(num)

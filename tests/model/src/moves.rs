@@ -55,7 +55,8 @@ impl MoveModel {
             }
             let next =
                 if self.has_mutation(MoveMutation::SkipConfigs) { group_config } else { shard.config + 1 };
-            let (before, after) = (self.owner(shard_id, shard.config), self.owner(shard_id, next));
+            let before = self.owner(shard_id, shard.config);
+            let after = self.owner(shard_id, next);
             shard.config = next;
             let can_hand_off =
                 shard.phase == ShardPhase::Serving || self.has_mutation(MoveMutation::DroppedShardHandedOff);

@@ -146,7 +146,8 @@ impl Schedule {
     /// Returns the config that rolls back the move of `shard` at `num`, that is, the next change of owner if
     /// it returns the shard to the source.
     pub fn rollback_config(&self, shard: usize, num: u8) -> Option<u8> {
-        let (from, to) = (self.owner(shard, num - 1), self.owner(shard, num));
+        let from = self.owner(shard, num - 1);
+        let to = self.owner(shard, num);
         let end = (num..=self.last_config()).find(|n| self.owner(shard, *n) != to)?;
         (self.owner(shard, end) == from).then_some(end)
     }
@@ -159,7 +160,8 @@ impl Schedule {
     /// Returns the configs at which `shard` moves from one group to another.
     pub fn moves(&self, shard: usize) -> impl Iterator<Item = u8> + '_ {
         (2..=self.last_config()).filter(move |n| {
-            let (from, to) = (self.owner(shard, n - 1), self.owner(shard, *n));
+            let from = self.owner(shard, n - 1);
+            let to = self.owner(shard, *n);
             from != to && from != UNASSIGNED
         })
     }

@@ -90,7 +90,8 @@ impl Shard {
 
     /// Clears the change log at the end of a move.
     pub fn clear_change_log(&mut self) {
-        (self.change_log, self.last_change_seq) = (Default::default(), 0);
+        self.change_log = Default::default();
+        self.last_change_seq = 0;
     }
 
     /// Returns a copy without the fields that cannot affect a `GetShardsData` response.

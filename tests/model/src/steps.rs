@@ -156,7 +156,8 @@ impl MoveModel {
             );
         }
         for num in self.schedule.moves(shard) {
-            let (from, to) = (self.schedule.owner(shard, num - 1), self.schedule.owner(shard, num));
+            let from = self.schedule.owner(shard, num - 1);
+            let to = self.schedule.owner(shard, num);
             let installed = state.shard(to, shard).installed & config_bit(num) != 0;
             if self.is_alive(state, from) && state.seals_sent[shard] & config_bit(num) != 0 {
                 steps.push(MoveStep::Seal(shard, num, START_TIME));

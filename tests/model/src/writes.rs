@@ -73,7 +73,8 @@ impl MoveModel {
         for client in 0..self.schedule.scripts.len() {
             let seq = shard.data.sessions[client];
             if seq != 0 && self.issued_at(client, seq) <= shard.data.floor {
-                (shard.data.sessions[client], shard.change_log[KEYS + client]) = (0, 0);
+                shard.data.sessions[client] = 0;
+                shard.change_log[KEYS + client] = 0;
             }
         }
     }

@@ -44,7 +44,8 @@ pub async fn run(world: Arc<World>, client: Client, deadline: Instant) {
 }
 
 async fn jump_and_return(world: &Arc<World>, rng: &Rng, deadline: Instant) {
-    let (at_ns, nodes) = (world.stopwatch.now_ns(), world.host_ids());
+    let at_ns = world.stopwatch.now_ns();
+    let nodes = world.host_ids();
     let by_ms = rng.one_of(&JUMP_MS).cast_signed();
     nodes.iter().for_each(|id| world.host(*id).clock.jump(by_ms));
     // A running node distrusts the jump for longer than it lasts. A node that restarts cannot notice it.

@@ -223,7 +223,8 @@ fn inject_at_step(
     case: MatrixCase,
 ) -> Arc<Mutex<MoveTracker>> {
     let tracker = Arc::new(Mutex::new(MoveTracker::default()));
-    let (weak, shared_tracker) = (Arc::downgrade(world), tracker.clone());
+    let weak = Arc::downgrade(world);
+    let shared_tracker = tracker.clone();
     world.failpoints.on_probe(move |probe| {
         let Some(world) = weak.upgrade().filter(|_| STEPS.iter().any(|(_, step)| *step == probe)) else {
             return;
@@ -289,7 +290,8 @@ fn inject(world: &Arc<World>, victim: HostId, case: MatrixCase) {
             _ => world.start(victim),
         }
         let until_ns = Some(world.stopwatch.now_ns());
-        let (kind, nodes) = (case.fault.to_owned(), vec![victim]);
+        let kind = case.fault.to_owned();
+        let nodes = vec![victim];
         let evidence = format!("injected at {}", case.step);
         world.record_fault(Fault { at_ns, until_ns, kind, nodes, detail: case.name(), evidence });
     });

@@ -57,7 +57,8 @@ pub(crate) async fn finish(world: &World, client: &Client) -> Result<(), RunErro
         }
     };
     for group in registry.groups.iter().filter(|group| is_automatic(world, group.gid)) {
-        let (gid, groups) = (group.gid, groups_at(&registry, group.incarnation));
+        let gid = group.gid;
+        let groups = groups_at(&registry, group.incarnation);
         if groups > wanted {
             let message = format!("group {gid} joined as one of {groups} groups, but the target is {wanted}");
             return Err(RunError::new("convergence", message));

@@ -72,8 +72,8 @@ fn check_disk_usage(world: &World) {
 }
 
 fn disk_usage_violation(nodes: u64, data_bytes: u64, log_bytes: u64, other_bytes: u64) -> Option<String> {
-    let (logs_max, others_max) =
-        (nodes * LOG_BYTES_MAX, nodes * NODE_OVERHEAD_BYTES_MAX + SPACE_AMPLIFICATION_MAX * data_bytes);
+    let logs_max = nodes * LOG_BYTES_MAX;
+    let others_max = nodes * NODE_OVERHEAD_BYTES_MAX + SPACE_AMPLIFICATION_MAX * data_bytes;
     (log_bytes > logs_max || other_bytes > others_max).then(|| {
         format!(
             "{nodes} nodes have {log_bytes} bytes of Raft logs (limit {logs_max}) and {other_bytes} bytes \
@@ -193,7 +193,8 @@ mod tests {
     #[test]
     fn excess_disk_usage_is_detected() {
         // Three replicas with a megabyte each.
-        let (nodes, data_bytes) = (3, 3 << 20);
+        let nodes = 3;
+        let data_bytes = 3 << 20;
         assert_eq!(disk_usage_violation(nodes, data_bytes, 100 << 20, 20 * data_bytes), None);
         assert!(
             disk_usage_violation(nodes, data_bytes, 0, 50 * data_bytes)

@@ -90,7 +90,8 @@ impl Fixture {
             1,
             &Overrides { no_faults: true, ..Overrides::default() },
         ));
-        (plan.sync_ms, plan.controllers) = ((sync_ms, sync_ms), 3);
+        plan.sync_ms = (sync_ms, sync_ms);
+        plan.controllers = 3;
         plan.settings = NodeSettings { block_cache_bytes: 1 << 20, balance_leaders_after_ms: 0, ..settings };
         let world =
             World::new(plan, Arc::new(Trace::new(None).expect("no trace file")), PathBuf::from("/sim"));
@@ -136,7 +137,8 @@ impl Fixture {
 
     /// Partitions group 1's nodes from group 2's when a move first hits the probe `step`.
     fn partition_at(&self, step: &'static str) {
-        let (net, fired) = (self.world.net.clone(), Mutex::new(false));
+        let net = self.world.net.clone();
+        let fired = Mutex::new(false);
         self.world.failpoints.on_probe(move |probe| {
             if probe == step && !std::mem::replace(&mut *fired.lock(), true) {
                 for (source, target) in
@@ -194,10 +196,13 @@ async fn staggered_writes_are_batched_into_shared_entries() {
     let applied = || fixture.target_status().expect("the group has a leader").applied;
     let keys = (0..).map(|number| format!("single-{number}"));
     let keys = keys.filter(|key| shard_of_key(key.as_bytes(), 2) == fixture.shards[1].shard);
-    let (before, started, mut writes) = (applied(), Instant::now(), JoinSet::new());
+    let before = applied();
+    let started = Instant::now();
+    let mut writes = JoinSet::new();
     for (number, key) in (0..3000).zip(keys) {
         sleep_until(started + Duration::from_millis(number / 3)).await;
-        let (client, sent) = (fixture.client.clone(), Instant::now());
+        let client = fixture.client.clone();
+        let sent = Instant::now();
         writes.spawn(async move { client.put(key, "x").await.map(|_| sent.elapsed()).expect("a write") });
     }
     let slowest = writes.join_all().await.into_iter().max().expect("at least one write").as_millis();

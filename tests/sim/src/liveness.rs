@@ -31,7 +31,9 @@ pub fn unfinished_migration(views: &[NodeView]) -> Option<String> {
         || views.iter().flat_map(|view| view.replicas.iter().flatten().map(|replica| (view.node, replica)));
     let job = all().find_map(|(node, replica)| {
         let job = replica.jobs.iter().find(|job| !job.is_terminal() || job.pending_cleanups > 0)?;
-        let (id, state, pending) = (job.id, &job.state, job.pending_cleanups);
+        let id = job.id;
+        let state = &job.state;
+        let pending = job.pending_cleanups;
         Some(format!("migration {id} is {state} on node {node} with {pending} pending cleanups"))
     });
     let frozen = || {
@@ -59,7 +61,8 @@ fn membership_mismatch(views: &[NodeView], record: &GroupRecord) -> Option<Strin
         let voters: BTreeSet<u64> = replica.voters.iter().copied().collect();
         let ok = voters == members && replica.digest.is_some() && replica.has_quorum;
         (!ok).then(|| {
-            let (digest, has_quorum) = (replica.digest, replica.has_quorum);
+            let digest = replica.digest;
+            let has_quorum = replica.has_quorum;
             format!(
                 "group {gid} on node {node} has voters {voters:?} (expected {members:?}), \
                  digest {digest:x?} and has_quorum {has_quorum}"

@@ -213,7 +213,8 @@ fn print_outcome(arguments: &CliArgs, seed: u64, outcome: &RunOutcome) -> anyhow
     for violation in &outcome.violations {
         output::line(format_args!("VIOLATION {}: {}", violation.check, violation.message));
     }
-    let (acked, simulated) = (outcome.acked, outcome.simulated.as_secs_f64());
+    let acked = outcome.acked;
+    let simulated = outcome.simulated.as_secs_f64();
     output::line(format_args!(
         "seed {seed}: {acked} operations acknowledged in {simulated:.1} simulated seconds, trace {}",
         summary.hash

@@ -88,7 +88,8 @@ impl MigrationWorkload {
         let prefix = format!("j{}", self.migrations_started);
         let target = JobTarget { url: url(&prefix), credentials: String::new() };
         let request_id = self.rng.next_u64();
-        let (target, options) = (Some(target), Some(options(&self.rng)));
+        let target = Some(target);
+        let options = Some(options(&self.rng));
         (prefix, StartRequest { request_id, target, options, skip_preflight: true })
     }
 

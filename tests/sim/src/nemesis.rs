@@ -201,7 +201,8 @@ impl FaultInjector {
     async fn pause(&self) {
         let (victims, victim_description) = self.choose_victims();
         let held = || self.world.net.held_count(|from, to| victims.contains(&from) || victims.contains(&to));
-        let (before, since) = (held(), self.world.stopwatch.now_ns());
+        let before = held();
+        let since = self.world.stopwatch.now_ns();
         for id in &victims {
             self.world.pause(*id);
         }
@@ -220,7 +221,8 @@ impl FaultInjector {
         let clients: Vec<_> = (FIRST_CLIENT_HOST..).take(self.world.plan.all_clients()).collect();
         let partition = partition::random(&self.rng, &views, &self.world.plan, &clients);
         let held = || self.world.net.held_count(|from, to| partition.links.contains(&(from, to)));
-        let (before, since) = (held(), self.world.stopwatch.now_ns());
+        let before = held();
+        let since = self.world.stopwatch.now_ns();
         for (from, to) in &partition.early_links {
             self.world.net.block(*from, *to);
         }
@@ -272,7 +274,8 @@ impl FaultInjector {
     async fn degrade_links(self) {
         let slowed = || self.world.net.counts().get("slowed").copied().unwrap_or(0);
         while Instant::now() < self.deadline {
-            let (before, since) = (slowed(), self.world.stopwatch.now_ns());
+            let before = slowed();
+            let since = self.world.stopwatch.now_ns();
             let ids = self.world.host_ids();
             let victim = self.rng.one_of(&ids);
             let others = ids.iter().filter(|id| **id != victim);
@@ -295,7 +298,8 @@ impl FaultInjector {
     async fn swap_names(self) {
         self.sleep_within_deadline(500, 8_000).await;
         let misled = || self.world.net.counts().get("wrong_server").copied().unwrap_or(0);
-        let (before, since) = (misled(), self.world.stopwatch.now_ns());
+        let before = misled();
+        let since = self.world.stopwatch.now_ns();
         let mut ids = self.world.host_ids();
         self.rng.shuffle(&mut ids);
         let [a, b, ..] = ids[..] else { return };
@@ -339,7 +343,8 @@ impl FaultInjector {
     /// Makes the object store unavailable for a while, sometimes for longer than a request is retried.
     async fn store_outage(&self) {
         let refused = || self.world.object_store.counts().get("store_refused").copied().unwrap_or(0);
-        let (before, since) = (refused(), self.world.stopwatch.now_ns());
+        let before = refused();
+        let since = self.world.stopwatch.now_ns();
         self.world.object_store.set_unavailable(true);
         self.sleep_within_deadline(100, self.rng.one_of(&[500, 3_000, 15_000])).await;
         self.world.object_store.set_unavailable(false);

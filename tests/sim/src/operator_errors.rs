@@ -113,7 +113,8 @@ fn replica_dirs(world: &World, id: HostId) -> BTreeSet<String> {
 /// # Errors
 /// Describes the first operator error that was not refused as it should be.
 pub async fn run(world: &Arc<World>, client: &Client) -> Result<(), RunError> {
-    let (rng, at_ns) = (world.rng.fork("slips", 0), world.stopwatch.now_ns());
+    let rng = world.rng.fork("slips", 0);
+    let at_ns = world.stopwatch.now_ns();
     duplicate_identities(world, client, &rng).await.map_err(violation)?;
     return_after_replacement(world, client, &rng).await.map_err(violation)?;
     world.record_fault(Fault {
@@ -161,7 +162,8 @@ async fn duplicate_identities(world: &Arc<World>, client: &Client, rng: &Rng) ->
         (victim, UNMANAGED_HOST, "correct --advertise", &disks),
         (UNMANAGED_HOST, victim, "correct --peer-advertise", &disks),
     ] {
-        let (advertise, peer_advertise) = (Some(address(client_host)), Some(peer_address(peer_host)));
+        let advertise = Some(address(client_host));
+        let peer_advertise = Some(peer_address(peer_host));
         let options = NodeOptions {
             node: NodeId(UNMANAGED_HOST),
             advertise,
@@ -224,7 +226,8 @@ async fn return_after_replacement(world: &Arc<World>, client: &Client, rng: &Rng
 /// # Errors
 /// Describes how the two bootstraps mixed, or that the old node lost data.
 pub async fn bootstrap_again(world: &Arc<World>, client: &Client) -> Result<(), String> {
-    let (rng, old) = (world.rng.fork("second bootstrap", 0), world.plan.controllers);
+    let rng = world.rng.fork("second bootstrap", 0);
+    let old = world.plan.controllers;
     // The admins may have moved the controller to nodes that are not wiped.
     let registry = wait_for_registry(client, "the controller answers", |_| true).await?;
     let controllers = registry.group(0).map_or(&[][..], |group| &group.replicas);

@@ -65,7 +65,8 @@ pub fn random(rng: &Rng, views: &[NodeView], plan: &SimPlan, clients: &[HostId])
         5 => ("leader cannot receive", one_way(&others(leader_node), &[leader_node])),
         6 => {
             let other = rng.one_of(&gids);
-            let (a, b) = (replica_hosts(views, gid), replica_hosts(views, other));
+            let a = replica_hosts(views, gid);
+            let b = replica_hosts(views, other);
             let b: Vec<_> = b.into_iter().filter(|node| !a.contains(node)).collect();
             ("between two groups", both_ways(&a, &b))
         }
@@ -77,8 +78,8 @@ pub fn random(rng: &Rng, views: &[NodeView], plan: &SimPlan, clients: &[HostId])
         _ => {
             // The old leader keeps some clients and does not learn of its successor, to which the other
             // clients write.
-            let (mut leader_side, mut other_side): (Vec<HostId>, Vec<HostId>) =
-                (vec![leader_node], others(leader_node));
+            let mut leader_side: Vec<HostId> = vec![leader_node];
+            let mut other_side: Vec<HostId> = others(leader_node);
             for client in clients {
                 if rng.permille(500) { leader_side.push(*client) } else { other_side.push(*client) }
             }

@@ -128,7 +128,8 @@ async fn write(client: Client, rng: Rng, stop: CancellationToken) -> Vec<Issued>
     while !stop.is_cancelled() {
         let first = rng.below(KEYS);
         let keys = [first, (first + rng.range(1, KEYS - 1)) % KEYS].map(|key| format!("{PREFIX}{key}"));
-        let (token, at) = (format!("{:x}", rng.next_u64()), Instant::now());
+        let token = format!("{:x}", rng.next_u64());
+        let at = Instant::now();
         let ops = keys.iter().fold(Ops::new(), |ops, key| ops.append(key.clone(), format!("{token};")));
         let is_acked = Box::pin(client.txn(ops)).await.is_ok();
         issued.push(Issued { keys, token, at, is_acked });

@@ -73,7 +73,8 @@ pub(crate) async fn lose_quorum_and_recover(
         client.put(format!("recovery-{key}"), "base;").await.map_err(violation)?;
     }
     wait_for_convergence(world, client).await?;
-    let (acked, stop) = (Arc::new(Mutex::new(Vec::new())), CancellationToken::new());
+    let acked = Arc::new(Mutex::new(Vec::new()));
+    let stop = CancellationToken::new();
     let txns = Box::pin(RecoveryTxns::start(world, context, &stop)).await?;
     let mut writers = Vec::new();
     for number in FIRST_WRITER_CLIENT..FIRST_WRITER_CLIENT + WRITERS {
@@ -155,7 +156,8 @@ pub(crate) async fn lose_quorum_and_recover(
 async fn write(client: Client, rng: Rng, acked: Arc<Mutex<Vec<Acked>>>, stop: CancellationToken) {
     let client = client.with_timeout(Duration::from_millis(rng.one_of(&[300, 3_000, 20_000])));
     while !stop.is_cancelled() {
-        let (key, token) = (format!("recovery-{}", rng.below(KEYS)), format!("{:x}", rng.next_u64()));
+        let key = format!("recovery-{}", rng.below(KEYS));
+        let token = format!("{:x}", rng.next_u64());
         let issued = Instant::now();
         if let Ok(written) = client.append(key.clone(), format!("{token};")).await {
             acked.lock().push(Acked {
@@ -246,7 +248,8 @@ async fn apply_offline(
     let disk = &world.host(node).disk;
     let mut result = Ok(());
     for is_interrupted in [rng.permille(400), false] {
-        let (env, opened) = (world.client_env(OPERATOR_CLIENT), disk.open());
+        let env = world.client_env(OPERATOR_CLIENT);
+        let opened = disk.open();
         if is_interrupted {
             disk.fence_after(rng.range(0, 12));
         }
@@ -258,7 +261,8 @@ async fn apply_offline(
 }
 
 async fn wait_for_phase(operator: &Operator, phase: RecoveryPhase) -> Result<Recovery, RunError> {
-    let (deadline, mut state) = (Instant::now() + STEP_TIMEOUT, String::new());
+    let deadline = Instant::now() + STEP_TIMEOUT;
+    let mut state = String::new();
     while Instant::now() < deadline {
         if let Ok(inspection) = operator.inspect_cluster().await {
             let latest = inspection.registry.recoveries.last();
@@ -276,7 +280,8 @@ async fn wait_for_phase(operator: &Operator, phase: RecoveryPhase) -> Result<Rec
 
 /// Starts a lost node on its old disk. It must exit by itself.
 async fn return_and_expect_exit(world: &Arc<World>, node: HostId) -> Result<(), RunError> {
-    let (host, deadline) = (world.host(node), Instant::now() + STEP_TIMEOUT);
+    let host = world.host(node);
+    let deadline = Instant::now() + STEP_TIMEOUT;
     world.start(node);
     while host.exit_result().is_none() && host.state.lock().start_failures == 0 {
         if Instant::now() > deadline {

@@ -247,7 +247,8 @@ fn find_mismatch(world: &World, dump: &DumpContents) -> Option<String> {
 /// Exports the rows of every shard from the group leaders.
 fn read_all_rows(world: &World, views: &[NodeView]) -> Result<Rows, String> {
     let mut rows = Rows::new();
-    let (mut shards, mut wrong_expiries) = (0, Vec::new());
+    let mut shards = 0;
+    let mut wrong_expiries = Vec::new();
     for (gid, _) in &world.plan.groups {
         let Some((node, _)) = observe::find_leader(views, *gid) else { continue };
         let group = world.host(node).with_node(|node| node.replicas().shard_group(GroupId(*gid))).flatten();

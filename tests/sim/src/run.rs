@@ -191,7 +191,8 @@ async fn run_phases(
     let mut txns = TxnWorkload::start(plan.txn_options(), context);
     let admins = AdminWorkload::start(admin_options(plan), context);
     let users = UserWorkload::start(world, &client);
-    let (stop, migrations) = (CancellationToken::new(), MigrationWorkload::new(world.clone()));
+    let stop = CancellationToken::new();
+    let migrations = MigrationWorkload::new(world.clone());
     let schedule = match plan.migrates && plan.schedules {
         true => Some(ScheduleWorkload::start(world.clone(), &migrations).await),
         false => None,
@@ -217,7 +218,8 @@ async fn run_phases(
     Box::pin(users.finish()).await?;
     if plan.excursions {
         // The lock of a migration expires only after a reset. A freeze may delay it, so do not wait for it.
-        let (world, client) = (world.clone(), client.clone());
+        let world = world.clone();
+        let client = client.clone();
         tokio::spawn(async move { crate::excursion::reset(&world, &client).await });
     }
     if let Some(migrations) = migrations {
@@ -272,7 +274,8 @@ async fn inject_faults(
     client: &Client,
     case: Option<MatrixCase>,
 ) -> Result<(), RunError> {
-    let (plan, deadline) = (&world.plan, Instant::now() + world.plan.fault_duration);
+    let plan = &world.plan;
+    let deadline = Instant::now() + world.plan.fault_duration;
     match case {
         None if plan.operator_errors => Box::pin(crate::operator_errors::run(world, client)).await?,
         None if plan.scale => Box::pin(crate::scale::shrink_and_grow(world, client)).await?,

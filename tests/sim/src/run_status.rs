@@ -66,7 +66,8 @@ fn describe_panic(info: &PanicHookInfo<'_>) -> String {
 /// Returns the recorded panics as violations. Those without a time get `now_ns`.
 pub fn panic_violations(now_ns: u64) -> Vec<Violation> {
     let to_violation = |(at_ns, message): &(Option<u64>, String)| {
-        let (at_ns, message) = (at_ns.unwrap_or(now_ns), message.clone());
+        let at_ns = at_ns.unwrap_or(now_ns);
+        let message = message.clone();
         Violation { at_ns, check: "panic".to_owned(), message, key: None }
     };
     RUN_STATUS.lock().panics.iter().map(to_violation).collect()
@@ -75,7 +76,8 @@ pub fn panic_violations(now_ns: u64) -> Vec<Violation> {
 /// Describes the current phase, what it is waiting for, and the state of each node.
 pub fn describe() -> String {
     let status = RUN_STATUS.lock();
-    let (name, waiting_for) = (status.phase, status.waiting_for.clone());
+    let name = status.phase;
+    let waiting_for = status.waiting_for.clone();
     let world = status.world.as_ref().and_then(Weak::upgrade);
     drop(status);
     let mut text = format!("in phase {name}: {waiting_for}\n");

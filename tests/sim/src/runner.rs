@@ -155,7 +155,8 @@ pub struct RunnerResults {
 impl SeedRunner {
     /// Runs the batch, printing each failure as it occurs.
     pub fn run(&self) -> RunnerResults {
-        let (started, next) = (Instant::now(), AtomicU64::new(0));
+        let started = Instant::now();
+        let next = AtomicU64::new(0);
         let is_default_run = self.overrides == Overrides::default();
         let is_tcp_run = self.overrides == Overrides { tcp: true, ..Overrides::default() };
         let results = Mutex::new(RunnerResults { is_default_run, is_tcp_run, ..RunnerResults::default() });

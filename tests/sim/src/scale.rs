@@ -61,7 +61,9 @@ pub(crate) fn plan(base: SimPlan, nodes: u64) -> SimPlan {
     };
     plan.classes.remove(&FaultClass::Store);
     // Many keys with short lives reach most shards.
-    (plan.workload.append_keys, plan.workload.shared_keys, plan.workload.ops_per_key) = (16, 16, 20);
+    plan.workload.append_keys = 16;
+    plan.workload.shared_keys = 16;
+    plan.workload.ops_per_key = 20;
     plan.workload.think_time = Duration::ZERO..Duration::from_millis(200);
     plan
 }
@@ -110,7 +112,8 @@ pub(crate) async fn shrink_and_grow(world: &Arc<World>, client: &Client) -> Resu
 }
 
 async fn shrink(world: &Arc<World>, client: &Client) -> Result<(), RunError> {
-    let (admin, nodes) = (client.admin(), world.plan.nodes);
+    let admin = client.admin();
+    let nodes = world.plan.nodes;
     let is_surplus = |group: &&GroupRecord| !group.gid.is_multiple_of(SHRINK_FACTOR);
     repeat_until(client, "the surplus groups have left", async |registry| {
         let live = active_groups(registry).filter(is_surplus).filter(|it| it.state() == GroupState::Live);
@@ -141,7 +144,8 @@ async fn shrink(world: &Arc<World>, client: &Client) -> Result<(), RunError> {
 }
 
 async fn grow(world: &Arc<World>, client: &Client) -> Result<(), RunError> {
-    let (admin, nodes) = (client.admin(), world.plan.nodes);
+    let admin = client.admin();
+    let nodes = world.plan.nodes;
     let present = world.host_ids();
     for id in (1..=nodes).filter(|id| !present.contains(id)) {
         world.set_absent(id, false);
@@ -241,7 +245,8 @@ async fn wait_until_leaders_rest(world: &World) -> Result<(), RunError> {
 
 /// Runs `work`, and adds its duration and the traffic meanwhile to the counters of `phase`.
 async fn count_traffic<T>(world: &World, phase: &str, work: impl Future<Output = T>) -> T {
-    let (started, before) = (Instant::now(), world.net.messages.totals());
+    let started = Instant::now();
+    let before = world.net.messages.totals();
     let result = work.await;
     let elapsed_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
     world.count(&format!("traffic_{phase}_ms"), elapsed_ms);

@@ -51,7 +51,8 @@ impl ScheduleWorkload {
             offset_ms: rng.range(0, 1_999),
             keep: rng.one_of(&[1, 1, 2, 3]) as u32,
         };
-        let (set_ns, done_ns) = (world.stopwatch.now_ns(), Arc::default());
+        let set_ns = world.stopwatch.now_ns();
+        let done_ns = Arc::default();
         set(client, rng.next_u64(), Some(schedule.clone())).await?;
         let watcher = tokio::spawn(watch(world.clone(), schedule.keep as usize, Arc::clone(&done_ns)));
         Ok(Self { world, schedule, set_ns, done_ns, _watcher: AbortOnDropHandle::new(watcher) })
@@ -62,7 +63,8 @@ impl ScheduleWorkload {
     /// # Errors
     /// Fails if any of that does not happen in time.
     pub async fn finish(self, client: &MigrationWorkload) -> Result<(), String> {
-        let (world, rng) = (&self.world, self.world.rng.fork("backup schedule", 1));
+        let world = &self.world;
+        let rng = self.world.rng.fork("backup schedule", 1);
         let newest = |backups: &Backups| backups.kept.last().map(|record| record.job);
         let before = newest(&controller_state(world).0);
         self.wait_until("a scheduled backup succeeds", |backups, _| newest(backups) > before).await?;
@@ -98,7 +100,8 @@ impl ScheduleWorkload {
     }
 
     fn check(&self, backups: &Backups) {
-        let (world, now_ns) = (&self.world, self.world.stopwatch.now_ns());
+        let world = &self.world;
+        let now_ns = self.world.stopwatch.now_ns();
         let mut done_ns = self.done_ns.lock();
         let mut kept = BTreeSet::new();
         for record in &backups.kept {
@@ -120,7 +123,8 @@ impl ScheduleWorkload {
         if !leftovers.is_empty() || kept.len() > self.schedule.keep as usize {
             violation(world, format!("the schedule keeps {kept:?}, and has left {leftovers:?}"));
         }
-        let (done, elapsed_ms) = (done_ns.len() as u64, (now_ns - self.set_ns) / 1_000_000);
+        let done = done_ns.len() as u64;
+        let elapsed_ms = (now_ns - self.set_ns) / 1_000_000;
         if done > 2 + 2 * elapsed_ms / self.schedule.interval_ms {
             violation(world, format!("{done} backups succeeded in {elapsed_ms} ms: {:?}", self.schedule));
         }
@@ -134,7 +138,8 @@ async fn set(
     request_id: u64,
     schedule: Option<BackupSchedule>,
 ) -> Result<(), String> {
-    let (request, never) = (SetScheduleRequest { request_id, schedule }, CancellationToken::new());
+    let request = SetScheduleRequest { request_id, schedule };
+    let never = CancellationToken::new();
     let call = client.call_leader(&never, |mut grpc| {
         let request = request.clone();
         async move { grpc.set_schedule(with_identity(request, Some(CLUSTER))).await }
@@ -150,7 +155,8 @@ async fn set(
 fn controller_state(world: &World) -> (Backups, bool) {
     let state = |node: &flotilla_node::Node| {
         let group = node.replicas().controller()?;
-        let (applied, machine) = (group.watch().borrow().applied, group.machine());
+        let applied = group.watch().borrow().applied;
+        let machine = group.machine();
         let is_busy = machine.migrations().values().any(|job| job.has_pending_work());
         Some((applied, machine.backups().clone(), is_busy))
     };
@@ -163,7 +169,8 @@ fn controller_state(world: &World) -> (Backups, bool) {
 async fn watch(world: Arc<World>, keep: usize, done_ns: Arc<parking_lot::Mutex<BTreeMap<u64, u64>>>) {
     loop {
         sleep(POLL_INTERVAL).await;
-        let (backups, mut done_ns) = (controller_state(&world).0, done_ns.lock());
+        let backups = controller_state(&world).0;
+        let mut done_ns = done_ns.lock();
         for record in backups.kept.iter().chain(&backups.expired) {
             done_ns.entry(record.job).or_insert(world.stopwatch.now_ns());
         }

@@ -46,7 +46,8 @@ fn minimize(
     failures_dir: &Path,
     deadline: Option<Instant>,
 ) -> Option<SeedSummary> {
-    let (seed, mut best) = (failed.seed, failed);
+    let seed = failed.seed;
+    let mut best = failed;
     let run = |overrides: &Overrides| {
         let remaining = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         let timeout = remaining
@@ -69,7 +70,8 @@ fn minimize(
             }
             if summary.failed_checkers().contains(&target_checker) {
                 crate::output::line(format_args!("still fails: {}", summary.repro_command));
-                (smallest, best) = (candidate, summary);
+                smallest = candidate;
+                best = summary;
                 break;
             }
         }

@@ -82,7 +82,8 @@ pub async fn admits(world: &World, node: HostId, secret: &str) -> Option<bool> {
         grpc(&world.anonymous_env(PROBE_CLIENT).with_credentials(None, Some(&token)), &address(node));
     let query = grpc.query(QueryRequest { stale: true, ..QueryRequest::default() });
     let misled = || world.net.counts().get("wrong_server").copied();
-    let (misled_before, result) = (misled(), timeout(PROBE_TIMEOUT, query).await.ok()?);
+    let misled_before = misled();
+    let result = timeout(PROBE_TIMEOUT, query).await.ok()?;
     // While names are swapped, the answer may be that of another node, which has other rules.
     if misled() != misled_before {
         return None;
@@ -96,7 +97,8 @@ pub async fn admits(world: &World, node: HostId, secret: &str) -> Option<bool> {
 /// Creates the admin of a new cluster, and waits until all nodes admit it. The peer port stands in for the
 /// root certificate.
 pub async fn create_admin(world: &World) {
-    let (name, token_hash) = (ADMIN.to_owned(), hash_token(ADMIN_TOKEN).to_vec());
+    let name = ADMIN.to_owned();
+    let token_hash = hash_token(ADMIN_TOKEN).to_vec();
     let changes = [
         Change::AddRole(Role { name: name.clone(), grants: vec![Grant::new(Permission::Admin, "")] }),
         Change::AddUser(NewUser { roles: vec![name.clone()], name, token_hash }),
@@ -163,7 +165,8 @@ impl UserWorkload {
                 self.record(secret, token.user.clone(), &update);
             }
             (1, Some(token)) => {
-                let (user, id) = (token.user.clone(), token_id(&hash_token(&token.secret)));
+                let user = token.user.clone();
+                let id = token_id(&hash_token(&token.secret));
                 self.revoke(Change::RevokeToken(UserToken { user, id }), |it| it.secret == token.secret)
                     .await?;
             }

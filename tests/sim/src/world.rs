@@ -250,14 +250,16 @@ impl World {
         let is_current = state.incarnation == incarnation && matches!(state.status, NodeStatus::Starting(_));
         match started {
             Ok(node) if is_current => {
-                (state.status, state.start_failures) = (NodeStatus::Up(Box::new(node), handle), 0);
+                state.status = NodeStatus::Up(Box::new(node), handle);
+                state.start_failures = 0;
             }
             Ok(node) => {
                 drop(state);
                 spawn_crash(node);
             }
             Err(error) if is_current => {
-                (state.status, state.start_failures) = (NodeStatus::Down, state.start_failures + 1);
+                state.status = NodeStatus::Down;
+                state.start_failures += 1;
                 drop(state);
                 self.net.fence(id, Crash::Kill);
                 handle.token.cancel();
@@ -489,7 +491,8 @@ impl World {
         self.count(&format!("event_{name}"), 1);
         let at_ns = self.stopwatch.now_ns();
         self.trace.record(&("event", name, node, detail));
-        let (name, detail) = (name.to_owned(), detail.to_owned());
+        let name = name.to_owned();
+        let detail = detail.to_owned();
         self.history.put(HistoryLine::Event(Event { at_ns, name, node, gid: None, shard: None, detail }));
     }
 

@@ -150,7 +150,8 @@ pub struct LinkPair {
 /// [`LinkFault::Reset`].
 pub async fn relay(mut downstream: TcpStream, mut upstream: TcpStream, links: &LinkPair, seed: u64) {
     let closed = CancellationToken::new();
-    let (mut forward_fault, mut reverse_fault) = (links.forward.fault(), links.reverse.fault());
+    let mut forward_fault = links.forward.fault();
+    let mut reverse_fault = links.reverse.fault();
     let was_reset = {
         let (downstream_read, downstream_write) = downstream.split();
         let (upstream_read, upstream_write) = upstream.split();

@@ -23,7 +23,9 @@ pub fn methods() -> Vec<Method> {
 }
 
 fn parse_methods(text: &str) -> Vec<Method> {
-    let (mut package, mut service, mut found) = ("", "", Vec::new());
+    let mut package = "";
+    let mut service = "";
+    let mut found = Vec::new();
     for line in text.lines() {
         let code = line.split("//").next().unwrap_or_default();
         let tokens = code.split(|c: char| !c.is_alphanumeric() && c != '.' && c != '_');

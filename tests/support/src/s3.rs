@@ -228,7 +228,8 @@ impl Bucket {
     fn list_parts(&self, upload: &str, after: u32) -> Response<Bytes> {
         let Some(upload) = self.uploads.get(upload) else { return no_such_upload() };
         let part = |(number, part): (&u32, &Object)| {
-            let (etag, size) = (&part.etag, part.bytes.len());
+            let etag = &part.etag;
+            let size = part.bytes.len();
             format!(
                 "<Part><PartNumber>{number}</PartNumber><ETag>&quot;{etag}&quot;</ETag>\
                  <Size>{size}</Size></Part>"
@@ -275,7 +276,8 @@ impl Bucket {
 
     fn list(&self, prefix: &str, after: &str) -> Response<Bytes> {
         let entry = |(key, object): (&String, &Object)| {
-            let (etag, size) = (&object.etag, object.bytes.len());
+            let etag = &object.etag;
+            let size = object.bytes.len();
             format!("<Contents><Key>{key}</Key><Size>{size}</Size><ETag>&quot;{etag}&quot;</ETag></Contents>")
         };
         let mut remaining =

@@ -156,7 +156,8 @@ fn random_leader_transfer(registry: &Registry, rng: &Rng) -> Option<AdminOp> {
 fn random_replica_change(registry: &Registry, rng: &Rng) -> Option<AdminOp> {
     let groups: Vec<_> = live_groups(registry).collect();
     let group = rng.pick(&groups)?;
-    let (gid, count) = (group.gid, group.replicas.len());
+    let gid = group.gid;
+    let count = group.replicas.len();
     let free = registry.nodes.iter().filter(|record| !record.drained && !group.has_replica_on(record.node));
     let free: Vec<u64> = free.map(|record| record.node).collect();
     match (count.cmp(&REPLICAS_MIN), rng.below(3)) {

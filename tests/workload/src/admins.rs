@@ -62,7 +62,8 @@ pub struct AdminWorkload {
 impl AdminWorkload {
     /// Spawns one task per admin.
     pub fn start(options: AdminOptions, context: &WorkloadContext) -> Self {
-        let (options, stop) = (Arc::new(options), CancellationToken::new());
+        let options = Arc::new(options);
+        let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
         for index in 0..options.admins as u64 {
             let worker = AdminWorker {
@@ -96,7 +97,8 @@ struct AdminWorker {
 impl AdminWorker {
     async fn run(self, stop: CancellationToken) -> AdminOpCounts {
         let rng = Rng::new(self.options.seed).fork("admins", self.number);
-        let (mut client, mut committed) = (None, AdminOpCounts::new());
+        let mut client = None;
+        let mut committed = AdminOpCounts::new();
         loop {
             tokio::select! {
                 () = stop.cancelled() => return committed,

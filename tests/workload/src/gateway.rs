@@ -105,7 +105,8 @@ impl GatewayClient {
         let idempotency_key = if has_key { token } else { "" };
         let calls = if idempotency_key.is_empty() { 1 } else { CALLS_MAX };
         let deadline = Instant::now() + time_limit;
-        let (mut reason, mut may_be_applied) = (String::new(), false);
+        let mut reason = String::new();
+        let mut may_be_applied = false;
         for call in 1..=calls {
             let mut limit = deadline.saturating_duration_since(Instant::now()).min(CALL_TIMEOUT);
             if call < calls && self.rng.permille(200) {
@@ -129,8 +130,10 @@ impl GatewayClient {
 
     /// Reads the keys with `prefix`, resuming the scan after every `page_size` keys.
     pub async fn scan(&self, prefix: &str, page_size: usize) -> Result<Vec<(Bytes, OpReply)>, Status> {
-        let (prefix, limit) = (Bytes::from(prefix.to_owned()), page_size as u64);
-        let (mut found, mut more) = (Vec::<(Bytes, OpReply)>::new(), true);
+        let prefix = Bytes::from(prefix.to_owned());
+        let limit = page_size as u64;
+        let mut found = Vec::<(Bytes, OpReply)>::new();
+        let mut more = true;
         while std::mem::take(&mut more) {
             let after = found.last().map(|(key, _)| key.clone()).unwrap_or_default();
             let request = v1::ScanRequest { prefix: prefix.clone(), after, limit, ..Default::default() };
@@ -227,7 +230,8 @@ fn swap_request(
 }
 
 fn op_request(key: &str, action: &Action, idempotency_key: &str) -> Request {
-    let (key, idempotency_key) = (Bytes::from(key.to_owned()), idempotency_key.to_owned());
+    let key = Bytes::from(key.to_owned());
+    let idempotency_key = idempotency_key.to_owned();
     match action.clone() {
         Action::Get => Request::Get(v1::GetRequest { key, stale: false }),
         Action::Put { value } => {

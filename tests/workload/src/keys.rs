@@ -107,7 +107,8 @@ impl KeyPool {
     pub fn random_range(&self, rng: &Rng) -> KeyRange {
         let entries = self.entries();
         let index = usize::try_from(rng.below(self.regular_keys as u64 + 1)).unwrap_or(0);
-        let (kind, generation) = (self.kind(index), entries[index].generation);
+        let kind = self.kind(index);
+        let generation = entries[index].generation;
         let same_kind = (0..entries.len()).filter(|index| self.kind(*index) == kind);
         KeyRange {
             prefix: self.range_prefix(kind, generation),
@@ -165,7 +166,8 @@ mod tests {
             WorkloadOptions { append_keys: 1, shared_keys: 2, ops_per_key: 7, ..WorkloadOptions::default() };
         let keys = KeyPool::new(&options, 3);
         assert!(keys.used_keys().is_empty());
-        let (rng, mut op_counts) = (Rng::new(5), BTreeMap::<String, u64>::new());
+        let rng = Rng::new(5);
+        let mut op_counts = BTreeMap::<String, u64>::new();
         for _ in 0..1000 {
             let key = keys.random_key(&rng);
             assert_eq!(key.append_only, key.name.starts_with('a'));
@@ -182,7 +184,9 @@ mod tests {
         let options =
             WorkloadOptions { append_keys: 4, shared_keys: 4, ops_per_key: 5, ..WorkloadOptions::default() };
         let keys = KeyPool::new(&options, 0);
-        let (rng, mut op_counts, mut found) = (Rng::new(3), BTreeMap::<String, u64>::new(), 0);
+        let rng = Rng::new(3);
+        let mut op_counts = BTreeMap::<String, u64>::new();
+        let mut found = 0;
         for _ in 0..200 {
             let key = keys.random_key(&rng);
             let same_shard_keys = keys.same_shard_keys(&key, 2, &rng);

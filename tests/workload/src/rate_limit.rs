@@ -77,10 +77,9 @@ mod tests {
     async fn unthrottle_wakes_waiting_worker() {
         let ms = Duration::from_millis;
         let waited_ms = async |think_time, unthrottle_after| {
-            let (rate_limiter, started) = (
-                RateLimiter::new(&WorkloadOptions { clients: 10, ..WorkloadOptions::default() }),
-                Instant::now(),
-            );
+            let rate_limiter =
+                RateLimiter::new(&WorkloadOptions { clients: 10, ..WorkloadOptions::default() });
+            let started = Instant::now();
             rate_limiter.throttle_from(started, 20);
             let waiting = async {
                 rate_limiter.wait(started, think_time).await;

@@ -26,7 +26,8 @@ pub(crate) async fn execute_shard_txn(
 
 /// Returns the transaction that applies `actions` if the conditions of all swaps hold.
 pub(crate) fn to_request(actions: &[KeyAction]) -> TxnRequest {
-    let (mut compares, mut then) = (Vec::new(), Vec::new());
+    let mut compares = Vec::new();
+    let mut then = Vec::new();
     for (key, mut action) in actions.iter().cloned() {
         if let Action::Swap { expected, new } = action {
             compares.push((key.clone(), expected));

@@ -59,12 +59,14 @@ impl Worker {
     /// so that it is recorded in the history.
     pub async fn run(self) -> WorkloadStats {
         let rng = Rng::new(self.options.seed).fork("worker", self.number);
-        let (mut client_id, mut last_values, mut stats) =
-            (self.context.new_client_id(), LastValues::default(), WorkloadStats::default());
+        let mut client_id = self.context.new_client_id();
+        let mut last_values = LastValues::default();
+        let mut stats = WorkloadStats::default();
         let mut client = self.connect().await;
         for op_index in 0..self.options.ops_per_client.unwrap_or(u64::MAX) {
             let Some(connected) = &client else { break };
-            let (started, think_time) = (Instant::now(), rng.duration(self.options.think_time.clone()));
+            let started = Instant::now();
+            let think_time = rng.duration(self.options.think_time.clone());
             let (kind, operations) =
                 self.run_one_op(connected, client_id, op_index, &last_values, &rng).await;
             if operations.iter().any(is_unknown) {
@@ -94,7 +96,8 @@ impl Worker {
         last_values: &LastValues,
         rng: &Rng,
     ) -> (OpKind, Vec<Operation>) {
-        let (options, stopwatch) = (&self.options, self.context.stopwatch());
+        let options = &self.options;
+        let stopwatch = self.context.stopwatch();
         // Use the worker's number, because logical client ids depend on the interleaving of workers.
         let token = format!("{}{}.{op_index}", options.prefix, self.number);
         let short_timeout = rng
@@ -118,11 +121,13 @@ impl Worker {
         // A separate generator, so that these choices do not shift the others.
         let extra = &Rng::new(options.seed).fork("counters and repeats", (self.number << 32) ^ op_index);
         if extra.permille(options.counter_per_mille.into()) {
-            let (key, action) = (self.keys.counter_key(), random_counter_action(extra));
+            let key = self.keys.counter_key();
+            let action = random_counter_action(extra);
             return self.run_single(client, client_id, &key.name, action, &token, extra).await;
         }
         if rng.permille(options.scan_per_mille.into()) {
-            let (range, page_size) = (self.keys.random_range(rng), rng.within(1..6));
+            let range = self.keys.random_range(rng);
+            let page_size = rng.within(1..6);
             let page_size = usize::try_from(page_size).unwrap_or(1);
             return (
                 OpKind::Scan,
@@ -172,13 +177,15 @@ impl Worker {
     ) -> Vec<Operation> {
         let length =
             if rng.permille(REDIS_PIPELINE_PER_MILLE) { rng.range(2, PIPELINE_COMMANDS_MAX) } else { 1 };
-        let (mut actions, mut append_only) = (Vec::new(), Vec::<ByteString>::new());
+        let mut actions = Vec::new();
+        let mut append_only = Vec::<ByteString>::new();
         for index in 0..length {
             let (key, action) = if rng.permille(150) {
                 (self.keys.counter_key(), random_counter_action(rng))
             } else {
                 // Without earlier values, every swap expects an absent key.
-                let (key, token) = (self.keys.random_key(rng), format!("{token}-{index}"));
+                let key = self.keys.random_key(rng);
+                let token = format!("{token}-{index}");
                 let action = random_action(&self.options, &key, &token, &LastValues::default(), rng);
                 (key, action)
             };
@@ -192,7 +199,8 @@ impl Worker {
         if let Some(pair) = find_reordered(&operations, |key| append_only.contains(key)) {
             let message =
                 format!("a get and a write of one pipeline were reordered:{}", describe::operations(pair));
-            let (at_ns, key) = (self.context.stopwatch().now_ns(), Some(pair[0].key.clone()));
+            let at_ns = self.context.stopwatch().now_ns();
+            let key = Some(pair[0].key.clone());
             let violation = Violation { at_ns, check: "pipeline-order".to_owned(), message, key };
             self.context.sink().put(HistoryLine::Violation(violation));
         }
@@ -210,7 +218,8 @@ impl Worker {
         rng: &Rng,
     ) -> (OpKind, Vec<Operation>) {
         if let Some(gateway) = &self.gateway {
-            let (stopwatch, actions) = (self.context.stopwatch(), vec![(key.to_owned(), action)]);
+            let stopwatch = self.context.stopwatch();
+            let actions = vec![(key.to_owned(), action)];
             let executed = gateway.execute(stopwatch, client_id, actions, token, client.timeout()).await;
             return (
                 if executed.was_repeated { OpKind::Repeated } else { OpKind::Single },

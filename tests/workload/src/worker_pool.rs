@@ -107,7 +107,8 @@ impl Workload {
         keys: Vec<Arc<KeyPool>>,
         new_worker: impl Fn(usize, WorkerControl) -> F,
     ) -> Self {
-        let (rate_limiter, stop) = (Arc::new(RateLimiter::new(options)), CancellationToken::new());
+        let rate_limiter = Arc::new(RateLimiter::new(options));
+        let stop = CancellationToken::new();
         let (counter, acks) = watch::channel(0);
         let control = WorkerControl { rate_limiter: rate_limiter.clone(), stop: stop.clone(), acks: counter };
         let workers = (0..options.clients).map(|number| new_worker(number, control.clone())).collect();

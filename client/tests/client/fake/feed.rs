@@ -49,7 +49,8 @@ pub struct FakeShard {
 impl FakeCluster {
     /// Changes `key` as a shard does. An expiry takes no version while the feed is off.
     pub fn write(&self, kind: EventKind, key: impl Into<Bytes>, value: impl Into<Bytes>) {
-        let (key, value) = (key.into(), value.into());
+        let key = key.into();
+        let value = value.into();
         self.update_shard(shard_of_key(&key, SHARDS), |shard| {
             match kind {
                 EventKind::Put => self.rows.lock().insert(key.clone(), value.clone()),
@@ -89,7 +90,9 @@ impl FakeCluster {
 
 impl FakeShard {
     fn changes(&mut self, owner: u64, request: &ChangesRequest, at: FeedPosition) -> Option<ShardChanges> {
-        let (shard, latest, gid) = (at.shard, self.counter, self.served_by.unwrap_or(owner));
+        let shard = at.shard;
+        let latest = self.counter;
+        let gid = self.served_by.unwrap_or(owner);
         let changes = ShardChanges { shard, through: latest, latest, ..ShardChanges::default() };
         let refused = |refusal| Some(ShardChanges { shard, refusal: Some(refusal), ..Default::default() });
         if gid != request.gid {

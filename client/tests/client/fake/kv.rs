@@ -126,7 +126,8 @@ async fn serve(state: Arc<FakeNodeState>, mut requests: Streaming<CommandStreamR
         for TaggedCommand { tag, command } in message.commands {
             let command = command.expect("every tag has a command");
             let behavior = decide(&state, command);
-            let (state, replies) = (state.clone(), replies.clone());
+            let state = state.clone();
+            let replies = replies.clone();
             match behavior {
                 Behavior::BreakStream => {
                     return drop(replies.send(Err(Status::unavailable("stream broken by the test"))).await);
@@ -181,7 +182,8 @@ fn scan_page(state: &FakeNodeState, request: &ScanRequest) -> ScanResponse {
             shards[shard_of_key(key, SHARDS).get() as usize].versions.get(key).copied().unwrap_or(1);
         ScanRow { key: key.clone(), value, version, ..ScanRow::default() }
     };
-    let (mut taken, mut bytes) = (Vec::new(), 0);
+    let mut taken = Vec::new();
+    let mut bytes = 0;
     while taken.len() < state.page_rows_max.load(Ordering::SeqCst).min(request.limit as usize)
         && bytes < SCAN_BYTES_MAX
         && let Some(row) = found.next().map(row)

@@ -231,7 +231,8 @@ impl FakeCluster {
     /// Starts a cluster in which node 1 hosts group 1 and node 2 hosts group 2. No shards are assigned.
     pub async fn pair() -> (Arc<Self>, FakeNode, FakeNode) {
         let cluster = Self::new();
-        let (one, two) = (cluster.start_node(1).await, cluster.start_node(2).await);
+        let one = cluster.start_node(1).await;
+        let two = cluster.start_node(2).await;
         cluster.add_group(1, &[&one]);
         cluster.add_group(2, &[&two]);
         (cluster, one, two)

@@ -76,7 +76,8 @@ pub(super) fn record_planned_files(
         return Ok(result);
     }
     check_plan(&job, &group, plan)?;
-    let (dir, mut totals) = (job.directory(), job.totals());
+    let dir = job.directory();
+    let mut totals = job.totals();
     for planned in &plan.files {
         let file = new_file(&dir, plan.gid, totals.files, planned);
         job.plan_digest = crc32c::crc32c_append(job.plan_digest, &file.encode_to_vec());
@@ -87,7 +88,8 @@ pub(super) fn record_planned_files(
     job.totals = Some(totals);
     let group = freeze::group_mut(&mut job, plan.gid)?;
     group.files_planned += u32::try_from(plan.files.len()).unwrap_or(u32::MAX);
-    (group.pinned, group.plan_complete) = (true, plan.last);
+    group.pinned = true;
+    group.plan_complete = plan.last;
     save_job(store, job, now_ms);
     Ok(result)
 }
@@ -105,7 +107,8 @@ fn check_plan(job: &Job, group: &JobGroup, plan: &FilesPlanned) -> Result<(), Re
             group.files_planned, plan.offset
         )
     })?;
-    let (count, max) = (plan.files.len(), limits::FILES_PER_COMMAND_MAX);
+    let count = plan.files.len();
+    let max = limits::FILES_PER_COMMAND_MAX;
     ensure(count <= max, || format!("files: {count} in one command, the limit is {max}; split the command"))?;
     let position_ok = |at: &Bytes| at.len() <= limits::POSITION_BYTES_MAX;
     for file in &plan.files {

@@ -33,7 +33,8 @@ pub(super) fn pin_config(
     }
     let cluster = store.cluster();
     if cluster.settled < cluster.config {
-        let (config, settled) = (cluster.config, cluster.settled);
+        let config = cluster.config;
+        let settled = cluster.settled;
         return Err(Refusal::refused(format!(
             "config {config} is not settled yet (all groups have settled {settled}); wait for the moves"
         )));

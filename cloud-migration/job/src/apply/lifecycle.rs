@@ -64,7 +64,8 @@ pub(super) fn forget(store: &mut impl JobStore, id: u64, force: bool) -> Result<
 /// Refuses if a job is active or a restore is open.
 pub(super) fn check_idle(store: &impl JobStore) -> Result<(), Refusal> {
     if let Some(active) = store.jobs().values().find(|job| !job.state().is_terminal()) {
-        let (id, state) = (active.id, active.state());
+        let id = active.id;
+        let state = active.state();
         let message = format!("migration {id} is still running ({state}); wait for it, or cancel it");
         return Err(Refusal::new(RefusalKind::Conflict(id), message));
     }

@@ -41,7 +41,8 @@ pub(super) fn release(job: &mut Job, epoch: u64) -> Result<u64, Refusal> {
 }
 
 fn current_owner(job: &mut Job, epoch: u64) -> Result<&mut JobOwner, Refusal> {
-    let (id, current_epoch) = (job.id, job.epoch());
+    let id = job.id;
+    let current_epoch = job.epoch();
     let owner = job.owner.as_mut().filter(|owner| owner.epoch == epoch && owner.leased);
     let fenced = || {
         Refusal::new(

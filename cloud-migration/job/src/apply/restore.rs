@@ -22,7 +22,8 @@ pub(super) fn apply_step(
         Ok(RestoreStep::Abandon) => abandon(store, request, latest, now_ms)?,
         Err(_) => return Err(Refusal::invalid(format!("step: {} is unknown", request.step)).into()),
     };
-    let (token, count) = (updated.config, u64::from(updated.outcome() == RestoreOutcome::Published));
+    let token = updated.config;
+    let count = u64::from(updated.outcome() == RestoreOutcome::Published);
     if store.latest_restore() != Some(&updated) {
         store.set_latest_restore(updated);
     }
@@ -36,7 +37,8 @@ fn open(
     now_ms: u64,
 ) -> Result<RestoreRecord, Refusal> {
     ensure(request.restore != 0, || "restore: the id must not be 0".to_owned())?;
-    let (url, max) = (&request.url, limits::URL_BYTES_MAX);
+    let url = &request.url;
+    let max = limits::URL_BYTES_MAX;
     ensure(url.len() <= max, || format!("url: {} bytes, the limit is {max}", url.len()))?;
     match latest {
         Some(latest) if latest.outcome() == RestoreOutcome::Abandoned => {}
@@ -62,7 +64,8 @@ fn open(
     }
     // Groups may still be frozen, and abandoning the restore would create a config in spite of the pause.
     if let Some(ended) = store.jobs().values().find(|job| job.pauses_moves) {
-        let (id, state) = (ended.id, ended.state());
+        let id = ended.id;
+        let state = ended.state();
         let message = format!("migration {id} has ended ({state}), but its freeze has not; retry shortly");
         return Err(Refusal::refused(message));
     }
@@ -71,7 +74,8 @@ fn open(
         return Err(Refusal::invalid("no group has joined, so the data has nowhere to go; join one first"));
     }
     if cluster.settled < cluster.config {
-        let (config, settled) = (cluster.config, cluster.settled);
+        let config = cluster.config;
+        let settled = cluster.settled;
         let message =
             format!("config {config} is not settled yet (all groups have settled {settled}); retry shortly");
         return Err(Refusal::refused(message));

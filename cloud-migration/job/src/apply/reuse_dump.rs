@@ -54,7 +54,8 @@ pub(super) fn inherit_dump(
     now_ms: u64,
 ) {
     job.reuses_dump_of = old.dump_id();
-    (job.freeze, job.plan_digest) = (old.freeze, old.plan_digest);
+    job.freeze = old.freeze;
+    job.plan_digest = old.plan_digest;
     job.groups = old.groups.iter().map(|group| JobGroup { files_done: 0, ..group.clone() }).collect();
     job.totals = Some(JobTotals { files_done: 0, bytes_uploaded: 0, ..old.totals() });
     let dir = job.directory();

@@ -70,7 +70,8 @@ pub(super) fn run(
     let schedule = backups.schedule.clone().ok_or_else(|| Refusal::refused("there is no backup schedule"))?;
     check_clock(now_ms)?;
     if backups.is_ahead_of_clock(now_ms) {
-        (backups.due_ms, backups.retry_ms) = (schedule.next_due_ms(now_ms), 0);
+        backups.due_ms = schedule.next_due_ms(now_ms);
+        backups.retry_ms = 0;
         store.set_backups(backups);
         return Ok(ApplyResult::default());
     }
@@ -127,7 +128,8 @@ pub(super) fn record_job_end(store: &mut impl JobStore, id: u64, now_ms: u64) {
             (Some(record), _) => record_success(&mut backups, &schedule, record.clone(), now_ms),
             (None, Some(failure)) => record_failure(&mut backups, &schedule, failure, now_ms),
             (None, None) => {
-                let (code, message) = ("cancelled".to_owned(), format!("migration {id} was cancelled"));
+                let code = "cancelled".to_owned();
+                let message = format!("migration {id} was cancelled");
                 let failure = JobFailure { code, message, ..JobFailure::default() };
                 record_failure(&mut backups, &schedule, failure, now_ms);
                 // The operator wanted this backup stopped, so skip it instead of freezing the cluster again.
@@ -157,7 +159,9 @@ fn backup_record(job: &Job, now_ms: u64) -> BackupRecord {
 
 fn record_success(backups: &mut Backups, schedule: &BackupSchedule, record: BackupRecord, now_ms: u64) {
     backups.due_ms = due_after(schedule, &record, now_ms);
-    (backups.retry_ms, backups.failures, backups.last_failure) = (0, 0, None);
+    backups.retry_ms = 0;
+    backups.failures = 0;
+    backups.last_failure = None;
     backups.kept.push(record);
     let surplus = backups.kept.len().saturating_sub(schedule.keep as usize);
     backups.expired.extend(backups.kept.drain(..surplus));

@@ -20,7 +20,8 @@ pub(super) fn set_progress(
     now_ms: u64,
 ) -> Result<u64, Refusal> {
     check_owner(job, epoch)?;
-    let (from, next) = (job.state(), request.state());
+    let from = job.state();
+    let next = request.state();
     ensure(JobState::try_from(request.state).is_ok(), || format!("state: {} is unknown", request.state))?;
     ensure(!matches!(next, JobState::Error | JobState::Cancelled), || {
         format!("state: {next} cannot be set directly; fail or cancel the migration instead")

@@ -56,7 +56,8 @@ pub(super) fn record_parts_done(
     now_ms: u64,
 ) -> Result<ApplyResult, CommandError> {
     let (mut job, mut file) = uploadable_file(store, command, report.file)?;
-    let (length, stage) = (dumped_length(&file), file.stage());
+    let length = dumped_length(&file);
+    let stage = file.stage();
     let upload = file.upload.as_mut().filter(|upload| upload.id == report.upload);
     let fenced = || {
         Refusal::new(RefusalKind::Fenced, "upload: not the file's current upload id; reload the file's state")
@@ -141,7 +142,8 @@ fn part_count(length: u64, part_bytes: u64) -> Result<u32, Refusal> {
 }
 
 fn check_parts(upload: &MultipartUpload, report: &PartsDone) -> Result<(), Refusal> {
-    let (count, max) = (report.parts.len(), limits::PARTS_PER_COMMAND_MAX);
+    let count = report.parts.len();
+    let max = limits::PARTS_PER_COMMAND_MAX;
     ensure(count <= max, || format!("parts: {count} in one command, the limit is {max}; split the command"))?;
     for part in &report.parts {
         check_identifier("etag", &part.etag)?;

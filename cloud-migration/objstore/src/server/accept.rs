@@ -41,7 +41,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Serves `router` until `stop` is cancelled, then waits for all connections to close.
 pub async fn serve(mut socket: TcpListener, router: Router, stop: &CancellationToken) {
-    let (mut connections, mut close) = (JoinSet::new(), stop.child_token());
+    let mut connections = JoinSet::new();
+    let mut close = stop.child_token();
     while let Some((stream, _)) = stop.run_until_cancelled(Listener::accept(&mut socket)).await {
         while connections.try_join_next().is_some() {}
         if connections.len() >= CONNECTIONS_MAX {

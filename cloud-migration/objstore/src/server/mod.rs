@@ -113,7 +113,8 @@ impl MigrationStore {
         let target = Target::with_credentials(&location, credentials, options.requests)?;
         let bucket = Bucket::new(credentials.signer(&bucket)?, prefix);
         let token = credentials.store_token().map(|token| Token(token.to_owned()));
-        let (known_ids, sealed_ids) = (Mutex::default(), Mutex::default());
+        let known_ids = Mutex::default();
+        let sealed_ids = Mutex::default();
         let inner = Inner { target, bucket, url_ttl: options.url_ttl, token, known_ids, sealed_ids };
         Ok(Self { inner: Arc::new(inner) })
     }

@@ -84,7 +84,8 @@ impl Directory {
         key: &str,
         work: impl FnOnce(&Path, PathBuf) -> io::Result<T> + Send + 'static,
     ) -> Result<T, ObjstoreError> {
-        let (this, relative) = (self.clone(), PathBuf::from(key));
+        let this = self.clone();
+        let relative = PathBuf::from(key);
         self.run(verb, key, move || {
             let root = this.resolve().map_err(io::Error::other)?;
             work(&root, join_without_links(&root, &relative)?)
@@ -221,7 +222,8 @@ impl Directory {
     }
 
     async fn list(&self, prefix: &str) -> Result<Vec<(String, u64)>, ObjstoreError> {
-        let (dir, prefix) = (prefix.rsplit_once('/').map_or("", |(dir, _)| dir), prefix.to_owned());
+        let dir = prefix.rsplit_once('/').map_or("", |(dir, _)| dir);
+        let prefix = prefix.to_owned();
         self.run_at("list", dir, move |root, dir| {
             let mut found = Vec::new();
             ignore_missing(walk(root, &dir, LIST_DEPTH_MAX, &mut found))?;
@@ -247,7 +249,9 @@ pub struct FileReader {
 impl FileReader {
     /// Returns the next chunk, or `None` at the end of the file.
     pub async fn next(&mut self) -> Result<Option<Bytes>, ObjstoreError> {
-        let (file, offset, length) = (self.file.clone(), self.offset, self.remaining.min(READ_BYTES));
+        let file = self.file.clone();
+        let offset = self.offset;
+        let length = self.remaining.min(READ_BYTES);
         if length == 0 {
             return Ok(None);
         }
@@ -319,7 +323,8 @@ impl PartialFile {
 
 impl Drop for PartialFile {
     fn drop(&mut self) {
-        let (file, temporary) = (self.file.take(), std::mem::take(&mut self.temporary));
+        let file = self.file.take();
+        let temporary = std::mem::take(&mut self.temporary);
         if let (Some(file), Ok(runtime)) = (file, tokio::runtime::Handle::try_current()) {
             // If this fails, the cleanup of the cloud migration or `flotilla migration gc` deletes the file.
             runtime.spawn_blocking(move || {

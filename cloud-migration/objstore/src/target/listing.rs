@@ -61,7 +61,8 @@ impl Target {
                 return directory.list_uploads(prefix).await;
             }
             let mut found = Vec::new();
-            let (mut key, mut upload) = (String::new(), String::new());
+            let mut key = String::new();
+            let mut upload = String::new();
             loop {
                 let op = S3Op::ListUploads { key: &key, upload: &upload };
                 let page: xml::ListMultipartUploadsResult = self.list_page(op, prefix).await?;

@@ -211,7 +211,8 @@ impl Target {
     /// # Errors
     /// Returns [`ObjstoreError::Invalid`] if the URL is invalid.
     pub fn in_process(location: &Location, service: InProcessService) -> Result<Self, ObjstoreError> {
-        let (address, options) = (location.url.parse()?, RequestOptions::default());
+        let address = location.url.parse()?;
+        let options = RequestOptions::default();
         let urls = match &address {
             TargetAddress::S3 { bucket, prefix } => {
                 UrlSource::S3(s3::Bucket::unsigned(bucket, prefix.clone()))

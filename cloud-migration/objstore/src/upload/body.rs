@@ -23,7 +23,8 @@ pub struct FileRange {
 
 /// Returns a request body that streams `range` and reports each chunk to `events`.
 pub fn body(range: FileRange, rate: RateLimiter, events: Arc<dyn UploadEvents>) -> Body {
-    let (length, activity) = (range.length, ActivityTracker::default());
+    let length = range.length;
+    let activity = ActivityTracker::default();
     let stream = chunks(range, rate, events, activity.clone());
     Body::Stream(stream.boxed(), length, activity)
 }
@@ -37,7 +38,9 @@ pub fn chunks(
 ) -> impl Stream<Item = io::Result<Bytes>> {
     let chunk_bytes = rate.chunk_bytes(CHUNK_BYTES);
     futures::stream::try_unfold(range, move |mut range| {
-        let (rate, events, activity) = (rate.clone(), events.clone(), activity.clone());
+        let rate = rate.clone();
+        let events = events.clone();
+        let activity = activity.clone();
         async move {
             activity.touch();
             let bytes = usize::try_from(range.length).unwrap_or(chunk_bytes).min(chunk_bytes);

@@ -54,7 +54,8 @@ impl ConcurrencyLimit {
         let fewer = state.limit - limit;
         let forgotten = self.permits.forget_permits(fewer);
         state.permits_to_forget += fewer - forgotten;
-        (state.limit, state.successes) = (limit, 0);
+        state.limit = limit;
+        state.successes = 0;
     }
 
     /// Records a successful request, and raises the limit by one after `limit` successes.
@@ -64,7 +65,8 @@ impl ConcurrencyLimit {
         if state.limit >= state.limit_max || state.successes < state.limit {
             return;
         }
-        (state.limit, state.successes) = (state.limit + 1, 0);
+        state.limit += 1;
+        state.successes = 0;
         if state.permits_to_forget > 0 {
             state.permits_to_forget -= 1;
         } else {

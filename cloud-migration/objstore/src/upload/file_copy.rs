@@ -33,7 +33,8 @@ impl Uploader {
         let local_error = |source| ObjstoreError::Local { path: job.path.clone(), source };
         let range = FileRange { length: file.size().map_err(local_error)?, offset: 0, file };
         let mut chunks = pin!(chunks(range, self.rate.clone(), events, ActivityTracker::default()));
-        let (mut partial, mut hasher) = (directory.create(&job.key).await?, Box::<FileHasher>::default());
+        let mut partial = directory.create(&job.key).await?;
+        let mut hasher = Box::<FileHasher>::default();
         while let Some(chunk) = chunks.next().await {
             let chunk = chunk.map_err(local_error)?;
             hasher.update(&chunk);
@@ -53,7 +54,8 @@ async fn has_copy(directory: &Directory, job: &UploadJob) -> Result<bool, Objsto
     if directory.head(&job.key).await?.is_none_or(|found| found.length != job.length) {
         return Ok(false);
     }
-    let (mut reader, mut hasher) = (directory.open(&job.key, 0).await?, Box::<FileHasher>::default());
+    let mut reader = directory.open(&job.key, 0).await?;
+    let mut hasher = Box::<FileHasher>::default();
     while let Some(chunk) = reader.next().await? {
         hasher.update(&chunk);
     }

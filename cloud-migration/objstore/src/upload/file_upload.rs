@@ -74,7 +74,8 @@ impl FileUpload<'_> {
     /// the PUT creates the object immediately.
     pub async fn put_single(&self) -> Result<String, ObjstoreError> {
         self.hasher.fingerprint().await?.check(self.job)?;
-        let (op, md5) = (S3Op::Put, self.hasher.part_md5(1).await?);
+        let op = S3Op::Put;
+        let md5 = self.hasher.part_md5(1).await?;
         let sent = Box::pin(self.put_with_retries(op, md5, 0, self.job.length)).await;
         let etag = sent.map_err(|failure| self.to_error(failure, &op))?;
         self.check_object().await?;
@@ -133,7 +134,8 @@ impl FileUpload<'_> {
                 .for_each(|(number, etag)| self.events.part_done(*number, etag, self.part_range(*number).1));
             return Ok((resume.upload_id.clone(), reusable));
         }
-        let (target, key) = (&self.uploader.target, &self.job.key);
+        let target = &self.uploader.target;
+        let key = &self.job.key;
         let parts = self.part_count();
         let upload_id = target.create_upload(key, parts).await?;
         let started = MultipartUpload { upload_id, part_bytes: self.part_bytes, parts };
@@ -299,7 +301,8 @@ impl FileUpload<'_> {
         upload: &str,
         etags: &BTreeMap<u32, String>,
     ) -> Result<AttemptOutcome, ObjstoreError> {
-        let (target, op) = (&self.uploader.target, S3Op::Complete { upload });
+        let target = &self.uploader.target;
+        let op = S3Op::Complete { upload };
         let retries = target.retries();
         for attempts in 1.. {
             let failure = match target.complete_upload(&self.job.key, upload, etags).await {

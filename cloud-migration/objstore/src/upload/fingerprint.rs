@@ -113,8 +113,10 @@ impl Fingerprint {
         tx: &watch::Sender<HashProgress>,
     ) -> std::io::Result<Option<Self>> {
         let mut buffer = vec![0; BUFFER_BYTES];
-        let (mut whole, mut part) = (FileHasher::default(), Md5::new());
-        let (mut length, mut in_part) = (0, 0);
+        let mut whole = FileHasher::default();
+        let mut part = Md5::new();
+        let mut length = 0;
+        let mut in_part = 0;
         let publish_part = |part: Md5| tx.send_modify(|progress| progress.parts.push(part.finalize().into()));
         while length < size {
             if tx.is_closed() {
@@ -184,7 +186,8 @@ mod tests {
 
     fn job(path: &Path, content: &[u8]) -> UploadJob {
         std::fs::write(path, content).unwrap();
-        let (length, blake3) = (content.len() as u64, Blake3::of(content));
+        let length = content.len() as u64;
+        let blake3 = Blake3::of(content);
         UploadJob { key: String::new(), path: path.to_owned(), length, blake3, resume: None }
     }
 

@@ -59,9 +59,12 @@ async fn dump_in_directory_verifies_and_damage_is_found() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn copy_reuses_intact_file_and_never_publishes_a_partial_or_corrupt_one() {
-    let (local, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (target, content) = (open(dir.path()), random_bytes(600_000));
-    let (job, cancel) = (job(local.path(), KEY, &content), CancellationToken::new());
+    let local = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let target = open(dir.path());
+    let content = random_bytes(600_000);
+    let job = job(local.path(), KEY, &content);
+    let cancel = CancellationToken::new();
 
     let slow = Uploader::new(target.clone(), UploadLimits { bytes_per_second: 1000, ..Default::default() });
     let events = recorder();
@@ -76,8 +79,8 @@ async fn copy_reuses_intact_file_and_never_publishes_a_partial_or_corrupt_one() 
     assert_eq!(interrupted.unwrap_err().code(), "cancelled");
     assert_eq!(target.head(KEY).await.unwrap(), None);
 
-    let (uploader, cancel) =
-        (Uploader::new(target.clone(), UploadLimits::default()), CancellationToken::new());
+    let uploader = Uploader::new(target.clone(), UploadLimits::default());
+    let cancel = CancellationToken::new();
     let upload = async || uploader.upload(&job, recorder(), &cancel).await;
     fs::write(&job.path, vec![0; content.len()]).unwrap();
     assert_eq!(upload().await.unwrap_err().code(), "local_damaged");
@@ -93,7 +96,8 @@ async fn copy_reuses_intact_file_and_never_publishes_a_partial_or_corrupt_one() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cleanup_and_gc_delete_only_files_of_dumps() {
-    let (dir, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let outside = tempfile::tempdir().unwrap();
     for name in ["notes.txt", "m1-a1/notes.txt", "m1-a1/g1/a.kvd", "m2-a1/x.0123456789abcdef.partial"] {
         write(&dir.path().join(name), "foreign");
     }

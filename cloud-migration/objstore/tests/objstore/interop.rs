@@ -94,7 +94,9 @@ async fn upload_survives_store_restart() {
         let events = recorder();
         let cancel = CancellationToken::new();
         let sending = tokio::spawn({
-            let (uploader, job, events) = (uploader.clone(), job.clone(), events.clone());
+            let uploader = uploader.clone();
+            let job = job.clone();
+            let events = events.clone();
             async move { uploader.upload(&job, events, &cancel).await }
         });
         while events.completion_order.lock().len() < 4 {
@@ -125,7 +127,8 @@ async fn another_node_resumes_interrupted_upload() {
     let _lock = locks::exclusive(LARGE_UPLOAD_LOCK);
     let server = Seaweed::start(BUCKET);
     for mode in MODES {
-        let (first_dir, second_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let first_dir = tempfile::tempdir().unwrap();
+        let second_dir = tempfile::tempdir().unwrap();
         let proxy = crate::support::proxy::start(&server.endpoint(), |_| Fault::Pass).await;
         let target = open(mode, &proxy.endpoint).await;
         proxy.set_plan(
@@ -135,8 +138,9 @@ async fn another_node_resumes_interrupted_upload() {
         let first = job(first_dir.path(), "m1-a1/f.kvd", &content);
         let events = recorder();
         let sending = tokio::spawn({
-            let (uploader, first, events) =
-                (Uploader::new(target.clone(), multipart_limits(2)), first.clone(), events.clone());
+            let uploader = Uploader::new(target.clone(), multipart_limits(2));
+            let first = first.clone();
+            let events = events.clone();
             async move { uploader.upload(&first, events, &CancellationToken::new()).await }
         });
         while events.completion_order.lock().len() < 6 || proxy.faults_injected() < 2 {

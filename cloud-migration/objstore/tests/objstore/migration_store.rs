@@ -24,7 +24,8 @@ async fn idle_connections_do_not_block_clients() {
     let options = ServerOptions::new(format!("s3://{BUCKET}/store"));
     let store = MigrationStore::new(&options, &credentials(&fake.endpoint)).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (address, stop) = (listener.local_addr().unwrap(), CancellationToken::new());
+    let address = listener.local_addr().unwrap();
+    let stop = CancellationToken::new();
     let serving = tokio::spawn(store.serve(listener, stop.clone()));
     let location = Location { url: format!("http://{address}"), ..Location::default() };
     let client = Target::with_credentials(&location, &Credentials::default(), fast_retries()).unwrap();
@@ -159,8 +160,8 @@ mod interop {
             if multipart {
                 let initiated =
                     call(Method::PUT, &format!("/{id}/multipart"), json!({ "part_count": 2 })).await;
-                let (urls, (first, second)) =
-                    (&initiated["multipart_urls"], dump.split_at(5 * crate::support::MIB));
+                let urls = &initiated["multipart_urls"];
+                let (first, second) = dump.split_at(5 * crate::support::MIB);
                 let etags =
                     json!({ "2": send(&urls["2"], second).await, "1": send(&urls["1"], first).await });
                 let all = json!({ "multipart_upload_id": initiated["multipart_upload_id"], "multipart_etags": etags });

@@ -18,7 +18,8 @@ const PART_BYTES: usize = 100_000;
 #[tokio::test]
 async fn small_file_is_uploaded_once_in_one_request() {
     for mode in MODES {
-        let (fake, dir) = (crate::support::fake_s3::start().await, tempfile::tempdir().unwrap());
+        let fake = crate::support::fake_s3::start().await;
+        let dir = tempfile::tempdir().unwrap();
         let proxy = crate::support::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
         let uploader = Uploader::new(open(mode, &proxy.endpoint).await, UploadLimits::default());
         for content in [&random_bytes(0)[..], &random_bytes(1), &random_bytes(300_000)] {
@@ -38,7 +39,8 @@ async fn small_file_is_uploaded_once_in_one_request() {
 #[tokio::test]
 async fn parts_may_complete_in_any_order() {
     for mode in MODES {
-        let (fake, dir) = (crate::support::fake_s3::start().await, tempfile::tempdir().unwrap());
+        let fake = crate::support::fake_s3::start().await;
+        let dir = tempfile::tempdir().unwrap();
         let delay = |part: u32| Duration::from_millis(20 * u64::from(13_u32.saturating_sub(part)));
         let plan = move |request: &crate::support::proxy::RequestInfo| {
             request.part().map_or(Fault::Pass, |part| Fault::Delay(delay(part)))
@@ -59,7 +61,8 @@ async fn parts_may_complete_in_any_order() {
 #[tokio::test]
 async fn resumes_upload_with_over_a_thousand_parts() {
     for mode in MODES {
-        let (fake, dir) = (crate::support::fake_s3::start().await, tempfile::tempdir().unwrap());
+        let fake = crate::support::fake_s3::start().await;
+        let dir = tempfile::tempdir().unwrap();
         let proxy = crate::support::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
         let uploader = Uploader::new(open(mode, &proxy.endpoint).await, limits(300, 8));
         let mut job = job(dir.path(), "m1-a1/f.kvd", &random_bytes(300 * 1_204 + 1));
@@ -101,7 +104,8 @@ async fn part_upload_retries_every_transient_fault() {
     ];
     let all = faults.into_iter().flat_map(|fault| MODES.map(|mode| (mode, fault.clone())));
     futures::future::join_all(all.map(|(mode, (fault, class))| async move {
-        let (fake, dir) = (crate::support::fake_s3::start().await, tempfile::tempdir().unwrap());
+        let fake = crate::support::fake_s3::start().await;
+        let dir = tempfile::tempdir().unwrap();
         let proxy = crate::support::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
         // Use a short idle timeout only for the hang, so that a loaded host causes no spurious timeouts.
         let idle_timeout = Duration::from_secs(if matches!(fault, Fault::Hang) { 4 } else { 60 });
@@ -109,7 +113,8 @@ async fn part_upload_retries_every_transient_fault() {
             open_with(mode, &proxy.endpoint, RequestOptions { idle_timeout, ..fast_retries() }).await;
         let uploader = Uploader::new(target, limits(PART_BYTES as u64, 3));
         let job = job(dir.path(), "m1-a1/f.kvd", &random_bytes(PART_BYTES * 5 + 7));
-        let (hits, injected) = (std::sync::atomic::AtomicUsize::new(0), fault.clone());
+        let hits = std::sync::atomic::AtomicUsize::new(0);
+        let injected = fault.clone();
         proxy.set_plan(move |request| {
             let inject = request.part() == Some(3) && hits.fetch_add(1, Ordering::SeqCst) < 2;
             if inject { injected.clone() } else { Fault::Pass }
@@ -125,7 +130,8 @@ async fn part_upload_retries_every_transient_fault() {
 #[tokio::test]
 async fn expired_url_is_refreshed_once() {
     for mode in MODES {
-        let (fake, dir) = (crate::support::fake_s3::start().await, tempfile::tempdir().unwrap());
+        let fake = crate::support::fake_s3::start().await;
+        let dir = tempfile::tempdir().unwrap();
         let proxy = crate::support::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
         let uploader = Uploader::new(open(mode, &proxy.endpoint).await, limits(PART_BYTES as u64, 3));
         let expired = std::sync::Mutex::new(std::collections::BTreeSet::new());
@@ -160,11 +166,13 @@ async fn completion_survives_errors_and_lost_responses() {
     ];
     for mode in MODES {
         for (fault, times) in faults.clone() {
-            let (fake, dir) = (crate::support::fake_s3::start().await, tempfile::tempdir().unwrap());
+            let fake = crate::support::fake_s3::start().await;
+            let dir = tempfile::tempdir().unwrap();
             let proxy = crate::support::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
             let uploader = Uploader::new(open(mode, &proxy.endpoint).await, limits(PART_BYTES as u64, 3));
             let job = job(dir.path(), "m1-a1/f.kvd", &random_bytes(PART_BYTES * 5 + 7));
-            let (hits, injected) = (std::sync::atomic::AtomicUsize::new(0), fault.clone());
+            let hits = std::sync::atomic::AtomicUsize::new(0);
+            let injected = fault.clone();
             proxy.set_plan(move |request| {
                 let inject = request.is_complete() && hits.fetch_add(1, Ordering::SeqCst) < times;
                 if inject { injected.clone() } else { Fault::Pass }
@@ -180,7 +188,8 @@ async fn completion_survives_errors_and_lost_responses() {
 #[tokio::test]
 async fn lost_upload_is_restarted() {
     for mode in MODES {
-        let (fake, dir) = (crate::support::fake_s3::start().await, tempfile::tempdir().unwrap());
+        let fake = crate::support::fake_s3::start().await;
+        let dir = tempfile::tempdir().unwrap();
         let proxy = crate::support::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
         let uploader = Uploader::new(open(mode, &proxy.endpoint).await, limits(PART_BYTES as u64, 2));
         let store = fake.store.clone();
@@ -220,7 +229,8 @@ async fn lost_upload_is_restarted_even_if_no_listing_shows_the_loss() {
 #[tokio::test]
 async fn resume_reuses_valid_parts_and_resends_corrupt_ones() {
     for mode in MODES {
-        let (fake, dir) = (crate::support::fake_s3::start().await, tempfile::tempdir().unwrap());
+        let fake = crate::support::fake_s3::start().await;
+        let dir = tempfile::tempdir().unwrap();
         let proxy = crate::support::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
         let uploader = Uploader::new(open(mode, &proxy.endpoint).await, limits(PART_BYTES as u64, 2));
         let mut job = job(dir.path(), "m1-a1/f.kvd", &random_bytes(PART_BYTES * 9 + 7));
@@ -259,7 +269,8 @@ async fn resume_reuses_valid_parts_and_resends_corrupt_ones() {
 #[tokio::test]
 async fn cancellation_interrupts_part_in_flight() {
     for mode in MODES {
-        let (fake, dir) = (crate::support::fake_s3::start().await, tempfile::tempdir().unwrap());
+        let fake = crate::support::fake_s3::start().await;
+        let dir = tempfile::tempdir().unwrap();
         let proxy = crate::support::proxy::start(&fake.endpoint, |request| {
             if request.part().is_some() { Fault::Hang } else { Fault::Pass }
         })
@@ -277,7 +288,8 @@ async fn cancellation_interrupts_part_in_flight() {
 
 #[tokio::test]
 async fn busy_store_reduces_concurrency() {
-    let (fake, dir) = (crate::support::fake_s3::start().await, tempfile::tempdir().unwrap());
+    let fake = crate::support::fake_s3::start().await;
+    let dir = tempfile::tempdir().unwrap();
     let proxy = crate::support::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
     let uploader = Uploader::new(open(Mode::Bucket, &proxy.endpoint).await, limits(PART_BYTES as u64, 8));
     let busy = |request: &crate::support::proxy::RequestInfo| match request.part() {
@@ -312,7 +324,8 @@ async fn busy_store_reduces_concurrency() {
 #[tokio::test]
 async fn upload_is_aborted_if_it_cannot_be_recorded() {
     for mode in MODES {
-        let (fake, dir) = (crate::support::fake_s3::start().await, tempfile::tempdir().unwrap());
+        let fake = crate::support::fake_s3::start().await;
+        let dir = tempfile::tempdir().unwrap();
         let uploader = Uploader::new(open(mode, &fake.endpoint).await, limits(PART_BYTES as u64, 3));
         let job = job(dir.path(), "m1-a1/f.kvd", &random_bytes(PART_BYTES * 3));
         let refusing = Arc::new(EventRecorder { reject_created: true, ..EventRecorder::default() });
@@ -324,7 +337,8 @@ async fn upload_is_aborted_if_it_cannot_be_recorded() {
 
 #[tokio::test]
 async fn corrupt_local_file_is_not_uploaded() {
-    let (fake, dir) = (crate::support::fake_s3::start().await, tempfile::tempdir().unwrap());
+    let fake = crate::support::fake_s3::start().await;
+    let dir = tempfile::tempdir().unwrap();
     let uploader = Uploader::new(open(Mode::Bucket, &fake.endpoint).await, limits(PART_BYTES as u64, 3));
     let job = job(dir.path(), "m1-a1/f.kvd", &random_bytes(PART_BYTES * 3));
     for content in [random_bytes(PART_BYTES * 3 - 1), {
@@ -347,10 +361,12 @@ async fn corrupt_local_file_is_not_uploaded() {
 #[tokio::test(flavor = "multi_thread")]
 async fn parts_of_corrupt_file_never_become_an_object() {
     for mode in MODES {
-        let (fake, dir) = (crate::support::fake_s3::start().await, tempfile::tempdir().unwrap());
+        let fake = crate::support::fake_s3::start().await;
+        let dir = tempfile::tempdir().unwrap();
         let proxy = crate::support::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
         let uploader = Uploader::new(open(mode, &proxy.endpoint).await, limits(PART_BYTES as u64, 3));
-        let (intact, mut torn) = (random_bytes(PART_BYTES * 5), random_bytes(PART_BYTES * 5));
+        let intact = random_bytes(PART_BYTES * 5);
+        let mut torn = random_bytes(PART_BYTES * 5);
         torn[PART_BYTES * 4] ^= 1;
         let mut job = job(dir.path(), "m1-a1/f.kvd", &intact);
         std::fs::write(&job.path, torn).unwrap();
@@ -388,7 +404,8 @@ fn corrupt_small_job(dir: &std::path::Path) -> flotilla_objstore::UploadJob {
 
 #[tokio::test]
 async fn upload_respects_rate_limit() {
-    let (fake, dir) = (crate::support::fake_s3::start().await, tempfile::tempdir().unwrap());
+    let fake = crate::support::fake_s3::start().await;
+    let dir = tempfile::tempdir().unwrap();
     let rate = 2_000_000;
     let limits = UploadLimits { bytes_per_second: rate, ..limits(PART_BYTES as u64, 4) };
     let uploader = Uploader::new(open(Mode::Bucket, &fake.endpoint).await, limits);

@@ -45,7 +45,8 @@ fn dump_file_of_migration(shard: u32, migration: u64) -> (Vec<u8>, ManifestFile)
     };
     let mut writer = DumpWriter::new(Vec::new(), key(shard), header).unwrap();
     for number in 0..3_000_u32 {
-        let (name, value) = (format!("shard {shard} key {number:06}"), crate::support::random_bytes(60));
+        let name = format!("shard {shard} key {number:06}");
+        let value = crate::support::random_bytes(60);
         let row = RowRef {
             kind: RowKind::Data,
             key: name.as_bytes(),
@@ -440,8 +441,9 @@ async fn futures_are_send() {
     let uploader = Uploader::new(target.clone(), UploadLimits::default());
     let (bytes, listed) = dump_file(0);
     let job = crate::support::job(tempfile::tempdir().unwrap().path(), "x", &bytes);
-    let (active, orphans, cancel) =
-        (BTreeSet::new(), flotilla_objstore::Orphans::default(), CancellationToken::new());
+    let active = BTreeSet::new();
+    let orphans = flotilla_objstore::Orphans::default();
+    let cancel = CancellationToken::new();
     is_send(uploader.upload(&job, recorder(), &cancel));
     is_send(target.verify(VerifyDepth::Deep, &NoopVerifyEvents));
     is_send(target.find_orphans(&active));

@@ -91,7 +91,8 @@ mod tests {
         assert_eq!(memory_limit("0::/pod/app\n", V2_MOUNT, &nested), 2 * GIB);
 
         // Version 1, in a container that has only its own cgroup mounted.
-        let (cgroups, unlimited) = ("5:cpu:/x\n4:memory:/docker/abc\n0::/\n", "9223372036854771712\n");
+        let cgroups = "5:cpu:/x\n4:memory:/docker/abc\n0::/\n";
+        let unlimited = "9223372036854771712\n";
         let mount = "40 36 0:36 /docker/abc /sys/fs/cgroup/memory ro - cgroup cgroup rw,memory\n";
         let limit = "memory/memory.limit_in_bytes";
         assert_eq!(memory_limit(cgroups, mount, &[(limit, unlimited)]), 16 * GIB);

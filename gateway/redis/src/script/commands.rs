@@ -89,7 +89,8 @@ fn load<'a>(
     state: &'a mut ConnectionState,
     args: &'a [Bytes],
 ) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
-    let (scripts, permission) = (state.scripts().clone(), state.caller().check_script());
+    let scripts = state.scripts().clone();
+    let permission = state.caller().check_script();
     let load = async move {
         permission.map_err(error::reply)?;
         let permit = Arc::clone(&scripts.0.loads).acquire_owned().await;

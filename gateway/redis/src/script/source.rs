@@ -63,7 +63,8 @@ impl Source {
 
     /// Reads the shebang line of `text`, and copies `text` so that it does not keep a request's buffer.
     pub fn new(sha: Sha, text: &[u8]) -> Result<Self, Value> {
-        let (mut writes, mut shebang_bytes) = (Writes::Undeclared, 0);
+        let mut writes = Writes::Undeclared;
+        let mut shebang_bytes = 0;
         if text.starts_with(b"#!") {
             let end = text.iter().position(|&byte| byte == b'\n');
             shebang_bytes = end.ok_or_else(|| Value::error("ERR Invalid script shebang"))?;

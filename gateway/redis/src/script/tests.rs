@@ -17,7 +17,8 @@ fn scripts() -> Scripts {
 
 /// Runs `text` as the engine does, and returns its result and the number of its runs.
 fn run(scripts: &Scripts, text: &str, time_max: Duration) -> (Result<Value, Stop>, usize) {
-    let (caller, mut overlay) = (Caller::unrestricted(), Overlay::new(1_000_000));
+    let caller = Caller::unrestricted();
+    let mut overlay = Overlay::new(1_000_000);
     let args = ["eval", text, "0"].map(|arg| Bytes::from(arg.to_owned()));
     let eval = match scripts.prepare(&caller, &args, NamedBy::Text, Mode::ReadWrite) {
         Ok(eval) => Eval { time_max, ..eval },
@@ -136,7 +137,8 @@ fn recursion_does_not_overflow_the_native_stack() {
     let nested = |call: &str| format!("local function f() {call} end f()");
     // The parser's limit of 1,000 levels counts the parentheses around a chain, but not the chains in them.
     let chains = |link: &str| {
-        let (chain, count) = (link.repeat(900) + ")", SOURCE_BYTES_MAX / (900 * link.len() + 2));
+        let chain = link.repeat(900) + ")";
+        let count = SOURCE_BYTES_MAX / (900 * link.len() + 2);
         format!("local a return {}a{}", "(".repeat(count), chain.repeat(count))
     };
     check(

@@ -89,7 +89,8 @@ impl Vm {
     }
 
     fn call(&self, script: Function, eval: &Eval, overlay: &mut Overlay) -> mlua::Result<Outcome> {
-        let (lua, control) = (&self.lua, &*self.control);
+        let lua = &self.lua;
+        let control = &*self.control;
         let writer = Writer { lua, control };
         let arguments = |list: &Table| Reader::new(control, "a command").arguments(list);
         lua.scope(|scope| {

@@ -75,7 +75,9 @@ impl Clients {
     /// Lists a new connection.
     pub fn add(&self, remote: Option<SocketAddr>, local: Option<SocketAddr>) -> Arc<ClientRecord> {
         let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
-        let (details, killed, opened) = (Mutex::default(), CancellationToken::new(), Instant::now());
+        let details = Mutex::default();
+        let killed = CancellationToken::new();
+        let opened = Instant::now();
         let record = Arc::new(ClientRecord { id, local, details, killed, remote, opened });
         self.open.lock().insert(id, record.clone());
         record
@@ -114,8 +116,11 @@ impl ClientRecord {
 
     /// Returns the connection's line of `CLIENT LIST`, without the line feed.
     fn describe(&self) -> String {
-        let (id, age, user) = (self.id, self.opened.elapsed().as_secs(), self.user());
-        let (remote, local) = (address_text(self.remote), address_text(self.local));
+        let id = self.id;
+        let age = self.opened.elapsed().as_secs();
+        let user = self.user();
+        let remote = address_text(self.remote);
+        let local = address_text(self.local);
         let Details { name, protocol, library_name, library_version, .. } = &*self.details.lock();
         format!(
             "id={id} addr={remote} laddr={local} name={name} age={age} db=0 sub=0 psub=0 ssub=0 user={user} \
@@ -156,7 +161,8 @@ fn get_name(state: &mut ConnectionState, _: &[Bytes]) -> Value {
 }
 
 fn set_info(state: &mut ConnectionState, args: &[Bytes]) -> Result<Value, Value> {
-    let (attribute, mut details) = (quote(&args[2]), state.record().details.lock());
+    let attribute = quote(&args[2]);
+    let mut details = state.record().details.lock();
     let field = match attribute.to_ascii_lowercase().as_str() {
         "lib-name" => &mut details.library_name,
         "lib-ver" => &mut details.library_version,

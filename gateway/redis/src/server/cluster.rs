@@ -132,7 +132,8 @@ impl Layout {
         let mut nodes: BTreeMap<u64, Node> = addresses.into_iter().map(node).collect();
         let leaders: BTreeMap<u64, u64> =
             led.iter().flat_map(|(node, gids)| gids.iter().map(move |gid| (*gid, *node))).collect();
-        let (shards, mut leaderless_slots) = (view.registry.shards, 0);
+        let shards = view.registry.shards;
+        let mut leaderless_slots = 0;
         for (shard, gid) in (0..shards).zip(&view.config.shards).filter(|(_, gid)| **gid != 0) {
             let [first, end] = [shard, shard + 1].map(|shard| (shard * SLOTS).div_ceil(shards));
             let leader = leaders.get(gid).copied();
@@ -152,7 +153,8 @@ impl Layout {
             self.nodes.iter().flat_map(|node| node.slots.iter().map(move |range| (*range, node))).collect();
         ranges.sort_by_key(|(range, _)| *range);
         let entry = |((first, last), node): ((u32, u32), &Node)| {
-            let (host, id) = (Value::bulk(node.host.clone()), Value::bulk(node.id.clone()));
+            let host = Value::bulk(node.host.clone());
+            let id = Value::bulk(node.id.clone());
             let primary = Value::Array(vec![host, number(node.port.into()), id, map([])]);
             Value::Array(vec![number(first.into()), number(last.into()), primary])
         };

@@ -79,7 +79,8 @@ fn fixed_parameters(server: &Server) -> [(&'static str, String); 8] {
 }
 
 fn get(state: &mut ConnectionState, args: &[Bytes]) -> Value {
-    let (server, patterns) = (state.server(), &args[2..]);
+    let server = state.server();
+    let patterns = &args[2..];
     if patterns.iter().map(|pattern| pattern.len() + 1).sum::<usize>() > PATTERNS_BYTES_MAX {
         return Value::error(format!(
             "ERR the patterns exceed {PATTERNS_BYTES_MAX} bytes: ask for * instead"
@@ -104,7 +105,8 @@ fn set<'a>(
 /// Sets all of the parameters in `pairs`, or none.
 fn set_all(server: &Server, pairs: &[Bytes]) -> Result<Value, Value> {
     let (pairs, []) = pairs.as_chunks::<2>() else { return Err(error::syntax()) };
-    let (fixed, mut changes) = (fixed_parameters(server), BTreeMap::new());
+    let fixed = fixed_parameters(server);
+    let mut changes = BTreeMap::new();
     for [name, value] in pairs {
         let failed = |reason: &str| {
             let name = quote(name);

@@ -39,7 +39,8 @@ impl Glob {
                 [] => break,
                 [b'*', rest @ ..] => {
                     glob.words[glob.steps / 64].stars |= 1 << (glob.steps % 64);
-                    (is_in_prefix, pattern) = (false, rest);
+                    is_in_prefix = false;
+                    pattern = rest;
                     continue;
                 }
                 [b'?', rest @ ..] => ([true; 256], None, rest),

@@ -39,7 +39,8 @@ fn echo(_: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
 }
 
 fn select(_: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
-    let (min, max) = (i32::MIN, i32::MAX);
+    let min = i32::MIN;
+    let max = i32::MAX;
     let message = match i32::try_from(error::integer(&args[1])?) {
         Ok(0) => return Ok(Value::OK),
         Ok(_) => "ERR DB index is out of range".to_owned(),
@@ -91,16 +92,19 @@ fn hello(state: &mut ConnectionState, args: &[Bytes]) -> Result<Value, Value> {
         Some(Some(_)) => return Err(Value::error("NOPROTO unsupported protocol version")),
         Some(None) => return Err(Value::error("ERR Protocol version is not an integer or out of range")),
     };
-    let (mut credential, mut name) = (None, None);
+    let mut credential = None;
+    let mut name = None;
     let mut options = args.get(2..).unwrap_or_default();
     loop {
         match options {
             [] => break,
             [option, user, token, rest @ ..] if is(option, "auth") => {
-                (credential, options) = (Some((user, token)), rest);
+                credential = Some((user, token));
+                options = rest;
             }
             [option, value, rest @ ..] if is(option, "setname") => {
-                (name, options) = (Some(parse_name(value)?), rest);
+                name = Some(parse_name(value)?);
+                options = rest;
             }
             [option, ..] => {
                 return Err(Value::error(format!("ERR Syntax error in HELLO option '{}'", quote(option))));

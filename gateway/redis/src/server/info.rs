@@ -62,7 +62,8 @@ pub(super) fn field_lines(fields: &[(&str, String)]) -> String {
 
 fn local_sections(state: &ConnectionState) -> Vec<(&'static str, Vec<(&'static str, String)>)> {
     let server = state.server();
-    let (uptime, (scripts, script_bytes)) = (server.started.elapsed().as_secs(), server.scripts.cached());
+    let uptime = server.started.elapsed().as_secs();
+    let (scripts, script_bytes) = server.scripts.cached();
     let fixed = |name, value: &str| (name, value.to_owned());
     let node = vec![
         fixed("redis_version", REDIS_VERSION),

@@ -110,7 +110,8 @@ fn keys<'a>(
 }
 
 async fn find_keys(gateway: &Gateway, call: &Call, glob: &Glob) -> Result<Value, Error> {
-    let (prefixes, mut matches) = (readable_prefixes(call, glob.prefix())?, Matches::default());
+    let prefixes = readable_prefixes(call, glob.prefix())?;
+    let mut matches = Matches::default();
     let mut reservations = Vec::new();
     let mut reserved = 0;
     let visit = |key: &[u8]| {
@@ -187,7 +188,8 @@ fn flush<'a>(
     state: &'a mut ConnectionState,
     args: &'a [Bytes],
 ) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
-    let (gateway, call) = (state.server().gateway().clone(), state.call());
+    let gateway = state.server().gateway().clone();
+    let call = state.call();
     let command = async move {
         if !is_flush_mode(&args[1..]) {
             return Ok(error::syntax());

@@ -108,7 +108,9 @@ impl Arguments {
     fn parse(args: &[Bytes]) -> Result<Self, Value> {
         let cursor = str::from_utf8(&args[1]).ok().and_then(|cursor| cursor.parse().ok());
         let cursor = cursor.ok_or_else(|| Value::error("ERR invalid cursor"))?;
-        let (mut pattern, mut count, mut wants_strings) = (&b"*"[..], COUNT_DEFAULT, true);
+        let mut pattern = &b"*"[..];
+        let mut count = COUNT_DEFAULT;
+        let mut wants_strings = true;
         for option in args[2..].chunks(2) {
             match option {
                 [name, value] if is(name, "match") => pattern = value,
@@ -155,7 +157,8 @@ async fn step(server: &Server, call: &Call, arguments: &Arguments) -> Result<(u6
     drop(server.gateway().begin_on_keys(call.deadline()).await?);
     if *cursor == 0 {
         // One merged scan of all shards ends a small iteration, which would otherwise read each shard.
-        let (mut matches, limit) = (Matches::default(), SINGLE_CALL_KEYS.max(*count));
+        let mut matches = Matches::default();
+        let limit = SINGLE_CALL_KEYS.max(*count);
         let visit = |key: &[u8]| {
             matches.offer(glob, key);
             if matches.bytes < RETURNED_BYTES_MAX {
@@ -265,7 +268,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_unfinished_iterations_evict_a_cursor() {
-        let (cursors, random) = (Cursors::default(), Environment::real().random);
+        let cursors = Cursors::default();
+        let random = Environment::real().random;
         let slow = cursors.insert(&*random, SHARDS_MAX - 1, b"slow");
         assert!(slow < 1 << 53 && slow % u64::from(SHARDS_MAX) == u64::from(SHARDS_MAX - 1));
         (0..2 * CURSORS_MAX).for_each(|_| cursors.remove(cursors.insert(&*random, 0, b"fast")));

@@ -119,7 +119,8 @@ impl DenialLog {
         }
         let mut window = self.0.lock();
         if window.started.is_none_or(|started| started.elapsed() >= DENIALS_INTERVAL) {
-            (window.started, window.logged) = (Some(Instant::now()), 0);
+            window.started = Some(Instant::now());
+            window.logged = 0;
         }
         if window.logged == DENIALS_MAX {
             window.skipped += 1;
@@ -128,7 +129,9 @@ impl DenialLog {
         window.logged += 1;
         let skipped = std::mem::take(&mut window.skipped);
         drop(window);
-        let (credential, client, reason) = (credential.to_string(), client.map(display), status.message());
+        let credential = credential.to_string();
+        let client = client.map(display);
+        let reason = status.message();
         tracing::info!(target: TARGET, credential, client, action, reason, skipped, "request denied");
     }
 }

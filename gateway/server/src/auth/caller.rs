@@ -94,7 +94,8 @@ impl Caller {
 
     /// Returns the caller of a public route, who passes no check.
     pub(crate) fn anonymous(access: &Access) -> Self {
-        let (access, name) = (access.clone(), "anonymous".to_owned());
+        let access = access.clone();
+        let name = "anonymous".to_owned();
         let principal =
             Principal { access, name, credential: Credential::Anonymous, relay: None, level: Level::User };
         Self { principal: Some(Arc::new(principal)), is_node: false, address: None }
@@ -169,7 +170,8 @@ impl Caller {
     /// Runs `check` on the rights of a caller who is not an admin. Its error says what the caller may not do.
     fn check(&self, action: &str, check: impl FnOnce(&Rights) -> Result<(), String>) -> Result<(), Status> {
         let Some(principal) = &self.principal else { return Ok(()) };
-        let (name, shared) = (&principal.name, &principal.access.0);
+        let name = &principal.name;
+        let shared = &principal.access.0;
         let policy = shared.policy.borrow();
         let checked =
             principal.admit(&policy).map(|rights| if rights.is_admin { Ok(()) } else { check(rights) });

@@ -85,10 +85,12 @@ impl Users {
         };
         let roles: BTreeMap<_, _> =
             rules.roles.iter().map(|role| (&role.name, Arc::new(index(role)))).collect();
-        let (mut by_name, mut by_token) = (BTreeMap::new(), BTreeMap::new());
+        let mut by_name = BTreeMap::new();
+        let mut by_token = BTreeMap::new();
         for user in &rules.users {
             let roles: Vec<_> = user.roles.iter().filter_map(|name| roles.get(name).cloned()).collect();
-            let (name, is_admin) = (user.name.clone(), roles.iter().any(|role| role.is_admin));
+            let name = user.name.clone();
+            let is_admin = roles.iter().any(|role| role.is_admin);
             let rights = Arc::new(Rights { name, is_admin, state: user.state(), roles });
             let hashes = user.tokens.iter().filter_map(|token| token.hash.as_slice().try_into().ok());
             by_token.extend(hashes.map(|hash| (hash, rights.clone())));

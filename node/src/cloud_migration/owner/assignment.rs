@@ -94,8 +94,10 @@ impl WorkerMonitor {
         for group in job.groups.iter().filter(|group| group.node != 0 && group.has_work()) {
             let now = Instant::now();
             let since = *self.last_seen.lock().entry(group.node).or_insert(now);
-            let (owner, last_seen, job, group) =
-                (self.owner.clone(), self.last_seen.clone(), job.clone(), group.clone());
+            let owner = self.owner.clone();
+            let last_seen = self.last_seen.clone();
+            let job = job.clone();
+            let group = group.clone();
             let spawner = self.owner.env.spawner.clone();
             let stalls = self.stalls.clone();
             spawner.spawn(async move {

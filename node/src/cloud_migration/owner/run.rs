@@ -74,7 +74,9 @@ async fn release_lease(owner: Arc<JobOwner>) {
 /// Waits until the previous lease is released or can be revoked, claims the job, and returns the new epoch.
 /// Returns `None` if this node no longer leads, the job needs no job owner, or the claim fails.
 async fn claim(supervisor: &OwnerSupervisor, id: u64) -> Option<u64> {
-    let (node, replicas, job_client) = (supervisor.node.get(), &supervisor.replicas, &supervisor.job_client);
+    let node = supervisor.node.get();
+    let replicas = &supervisor.replicas;
+    let job_client = &supervisor.job_client;
     let mut observed: Option<(u64, u64, Instant)> = None;
     loop {
         let job = leader_job(replicas, id)?;
@@ -171,7 +173,8 @@ fn is_thaw(task: &OwnerTask) -> bool {
 impl OwnerLoop {
     async fn run(&mut self, replicas: &Replicas) {
         let mut lease = interval(RENEW_INTERVAL);
-        let (mut renewals, mut renewed) = (FuturesUnordered::new(), Instant::now());
+        let mut renewals = FuturesUnordered::new();
+        let mut renewed = Instant::now();
         let monitor = WorkerMonitor::new(self.owner.clone());
         let mut raft_state = replicas.controller().map(|group| group.watch());
         loop {
@@ -266,7 +269,9 @@ impl OwnerLoop {
                 continue;
             }
             self.started.push(task.clone());
-            let (owner, job, waited) = (self.owner.clone(), job.clone(), self.failing.failing_for(&task));
+            let owner = self.owner.clone();
+            let job = job.clone();
+            let waited = self.failing.failing_for(&task);
             self.running.push(Box::pin(async move {
                 let outcome = owner.execute(&job, &task, waited).await;
                 (task, outcome)
@@ -336,7 +341,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn task_timeout_counts_from_first_failure() {
-        let (mut failing, task) = (FailingTasks::default(), OwnerTask::Finish);
+        let mut failing = FailingTasks::default();
+        let task = OwnerTask::Finish;
         // Time that passed before the first failure, such as a long upload, does not count.
         sleep(Duration::from_secs(3600)).await;
         assert_eq!(failing.failing_for(&task), Duration::ZERO);

@@ -85,10 +85,8 @@ mod tests {
         let options = Some(JobOptions { dump_bytes_per_second, ..JobOptions::default() });
         let job = Job { state: JobState::Dump.into(), options, groups: groups.to_vec(), ..Job::default() };
         let hosted = vec![HostedGroup { bytes: 2_000_000_000, ..HostedGroup::default() }];
-        let (stalls, status) = (
-            StallDetector::default(),
-            GetWorkerStatusResponse { groups: hosted, ..GetWorkerStatusResponse::default() },
-        );
+        let stalls = StallDetector::default();
+        let status = GetWorkerStatusResponse { groups: hosted, ..GetWorkerStatusResponse::default() };
         assert_eq!(stalls.check(&job, &groups[0], &status), None);
         tokio::time::advance(Duration::from_secs(400)).await;
         stalls.check(&job, &groups[0], &GetWorkerStatusResponse { bytes_dumped, ..status }).is_some()

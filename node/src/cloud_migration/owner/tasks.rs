@@ -92,7 +92,8 @@ impl JobOwner {
 
     /// Logs the job's new state, and updates the metrics if the state is terminal.
     pub fn on_state_entered(&self, job: &Job) {
-        let (migration, state) = (job.id, job.state());
+        let migration = job.id;
+        let state = job.state();
         let seconds = job.updated_ms.saturating_sub(job.created_ms) as f64 / 1000.0;
         match job.error.as_ref().filter(|_| state == JobState::Error) {
             Some(error) => warn!(
@@ -404,7 +405,8 @@ impl JobOwner {
     pub fn renew_freezes(&self, job: &Job) {
         let Some(job_freeze) = job.freeze.filter(|_| job.needs_freeze()) else { return };
         for group in job.groups.iter().filter(|group| JobGroup::is_frozen(group)) {
-            let (peers, gid) = (self.peers.clone(), GroupId(group.gid));
+            let peers = self.peers.clone();
+            let gid = GroupId(group.gid);
             self.env.spawner.spawn(async move {
                 if let Err(reason) =
                     freeze::renew(&peers, gid, ConfigNum(job_freeze.config), job_freeze.id).await
@@ -438,10 +440,8 @@ mod tests {
 
     #[test]
     fn thaw_of_dead_group_is_skipped_after_one_minute() {
-        let (thaw, store) = (
-            Compensation::new(CompensationKind::Thaw, 2),
-            Compensation::new(CompensationKind::CleanStore, 0),
-        );
+        let thaw = Compensation::new(CompensationKind::Thaw, 2);
+        let store = Compensation::new(CompensationKind::CleanStore, 0);
         let minute = Duration::from_secs(60);
         assert!(is_freeze_lease_expired(&thaw, minute) && !is_freeze_lease_expired(&thaw, FREEZE_LEASE));
         assert!(

@@ -37,7 +37,8 @@ pub fn start(
             if request.abandon { abandon(&restorer).await } else { run(&restorer, request, &reporter).await };
         let last = result.unwrap_or_else(|error| {
             tracing::warn!(event = "restore_failed", code = error.code(), "the restore failed: {error}");
-            let (failure_code, failure) = (error.code().to_owned(), error.to_string());
+            let failure_code = error.code().to_owned();
+            let failure = error.to_string();
             RestoreProgress { failure_code, failure, retryable: error.is_retryable(), ..reporter.current() }
         });
         let _ = progress.send(last).await;
@@ -128,7 +129,8 @@ async fn import_and_publish(
     reporter: &ProgressReporter,
 ) -> Result<RestoreProgress, RestoreError> {
     reporter.enter_phase("restore").await;
-    let (cluster, files) = (&restore.manifest().cluster, restore.manifest().files.len());
+    let cluster = &restore.manifest().cluster;
+    let files = restore.manifest().files.len();
     tracing::info!(event = "restore_started", files, "a restore started from a backup of cluster {cluster}");
     import_all_files(restore, readers, reporter).await?;
     reporter.enter_phase("count").await;
@@ -186,7 +188,8 @@ impl ProgressReporter {
     fn set_totals(&self, manifest: &Manifest) {
         let mut progress = self.progress.lock();
         progress.files_total = manifest.files.len() as u64;
-        (progress.bytes_total, progress.keys) = (manifest.bytes, manifest.sums.data.rows);
+        progress.bytes_total = manifest.bytes;
+        progress.keys = manifest.sums.data.rows;
     }
 
     fn current(&self) -> RestoreProgress {

@@ -100,7 +100,8 @@ impl Importer {
     pub(super) async fn send_step(&self, gid: GroupId, step: Step) -> Result<StepResponse, RestoreError> {
         let crc32c = if let Step::Rows(rows) = &step { crc32c::crc32c(rows) } else { 0 };
         let request = StepRequest { gid: gid.get(), restore: self.id, step: Some(step), crc32c };
-        let (config, peers) = (ConfigNum(self.config.num), &self.restorer.peers);
+        let config = ConfigNum(self.config.num);
+        let peers = &self.restorer.peers;
         let mut last_error = ActionError(format!("no request was sent to group {gid}"));
         for attempt in 1..=ATTEMPTS_MAX {
             match peers.call(gid, config, |peer| peer.restore(request.clone())).await {

@@ -128,7 +128,9 @@ impl<'r> Repartitioner<'r> {
                 RowKind::Data => (KvRowKind::Data, vec![shard_of_key(&row.key, self.shards)]),
                 RowKind::Session => (KvRowKind::Session, self.buffers.keys().copied().collect()),
             };
-            let (key, version, expires_at_ms) = (row.key, row.version, row.expires_at_ms);
+            let key = row.key;
+            let version = row.version;
+            let expires_at_ms = row.expires_at_ms;
             let stored = ExportRow { kind, key, version, expires_at_ms, value: row.value }.into_stored();
             for shard in shards {
                 self.add_row(shard, stored.clone()).await?;
@@ -174,10 +176,12 @@ impl<'r> Repartitioner<'r> {
 
     async fn send(&mut self, shard: ShardId, position: BatchPosition) -> Result<(), RestoreError> {
         let Some(buffer) = self.buffers.get_mut(&shard) else { return Ok(()) };
-        let (mut encoded, batch_index, gid) =
-            (std::mem::take(&mut buffer.encoded), buffer.batch_index, buffer.gid);
+        let mut encoded = std::mem::take(&mut buffer.encoded);
+        let batch_index = buffer.batch_index;
+        let gid = buffer.gid;
         self.buffered_bytes -= buffer.bytes;
-        (buffer.bytes, buffer.batch_index) = (0, batch_index + 1);
+        buffer.bytes = 0;
+        buffer.batch_index = batch_index + 1;
         if batch_index < buffer.imported_batches {
             return Ok(());
         }

@@ -88,7 +88,8 @@ impl RestoreService for RestoreHandler {
     }
 
     async fn step(&self, request: Request<StepRequest>) -> Result<Response<StepResponse>, Status> {
-        let (quota, request) = (ClientQuota::of(&request)?, request.into_inner());
+        let quota = ClientQuota::of(&request)?;
+        let request = request.into_inner();
         let _permit = match request.step {
             Some(Step::Checksum(_)) => Some(quota.permit(Work::Checksum).await),
             _ => None,
@@ -207,7 +208,8 @@ fn checksum_rows(
     rows: &dyn Reader,
     page: ChecksumCursor,
 ) -> Result<(Sums, Option<ChecksumCursor>), EngineError> {
-    let (mut sums, mut bytes) = (Sums::default(), 0);
+    let mut sums = Sums::default();
+    let mut bytes = 0;
     for exported in
         machine.exportable_shards().into_iter().filter(|exported| exported.shard.get() >= page.shard)
     {

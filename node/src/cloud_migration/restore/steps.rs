@@ -52,7 +52,8 @@ impl RestoreRun {
         if !restore.is_already_open() {
             restore.check_groups_empty().await?;
         }
-        let (source, url) = (restore.manifest.cluster.clone(), url.to_owned());
+        let source = restore.manifest.cluster.clone();
+        let url = url.to_owned();
         let step_command = RestoreCommand {
             restore: id,
             step: RestoreStep::Open.into(),
@@ -65,7 +66,8 @@ impl RestoreRun {
         restore.published = opened.count > 0;
         // The config cannot change while the restore is open, but it can once the restore is published.
         if !restore.published {
-            let (num, opened_at) = (restore.importer.config.num, opened.token);
+            let num = restore.importer.config.num;
+            let opened_at = opened.token;
             if num > opened_at {
                 let message = format!(
                     "the restore opened at config {opened_at} has ended, and the cluster is now at config \
@@ -164,7 +166,8 @@ impl RestoreRun {
         }
         // Compare only the data rows. With a different shard count, session rows are copied to several shards
         // or merged into one, so their checksum changes.
-        let (actual, expected) = (actual.data, self.manifest.sums.data);
+        let actual = actual.data;
+        let expected = self.manifest.sums.data;
         if actual != expected {
             return Err(RestoreError::ChecksumMismatch {
                 expected: format!("{expected:?}"),

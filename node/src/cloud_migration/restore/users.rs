@@ -34,7 +34,8 @@ pub fn rules_of(manifest: &Manifest) -> Result<Option<AccessRules>, RestoreError
 /// # Errors
 /// Fails if the controller is unreachable, if the rules are invalid, or if the result would exceed a limit.
 pub async fn import(restorer: &Restorer, rules: &AccessRules) -> Result<(), RestoreError> {
-    let (change, mut attempt) = (Change::ImportRules(rules.clone()).into(), 0);
+    let change = Change::ImportRules(rules.clone()).into();
+    let mut attempt = 0;
     let response = loop {
         attempt += 1;
         match restorer.controller.change_access(&change).await {

@@ -82,7 +82,8 @@ impl CommandRouter {
 
     /// Runs such a transaction in a task of its own, which releases its locks even if the caller is dropped.
     pub(in crate::kv) async fn coordinate(&self, routed: &RoutedCommand) -> Reply {
-        let (gid, (sender, receiver)) = (routed.gid(), oneshot::channel());
+        let gid = routed.gid();
+        let (sender, receiver) = oneshot::channel();
         let reply = match self.admit(routed) {
             Ok(request) => {
                 self.spawner.spawn(async move {
@@ -111,7 +112,8 @@ impl CommandRouter {
         let permit = self.txns.0.coordinators.try_admit(txn.encoded_len());
         let _permit = permit.ok_or_else(|| overloaded("this node is coordinating too many transactions"))?;
         let mut parts = txn.split(shards);
-        let (lock_deadline, deadline) = (routed.time_at(8), routed.wait_deadline());
+        let lock_deadline = routed.time_at(8);
+        let deadline = routed.wait_deadline();
         Ok(Arc::new(Request {
             router: self.clone(),
             routed: routed.clone(),
@@ -129,7 +131,8 @@ impl CommandRouter {
     /// Sends the `Finish` commands among `effects`, and those that follow from their answers. Returns whether
     /// a decision was deleted.
     pub(super) async fn finish(&self, mut coordinator: Coordinator, mut effects: Vec<Effect>) -> bool {
-        let (mut sending, mut is_forgotten) = (FuturesUnordered::new(), false);
+        let mut sending = FuturesUnordered::new();
+        let mut is_forgotten = false;
         loop {
             assert!(!effects.contains(&Effect::Commit), "an attempt that has ended must not commit");
             sending.extend(effects.drain(..).map(|effect| self.send_effect(effect)));
@@ -243,7 +246,8 @@ impl Request {
             (_, Code::KeyLocked | Code::OutDated) => &counters.conflicts,
             _ => &counters.aborted,
         });
-        let (effects, request) = (coordinator.step(event), self.clone());
+        let effects = coordinator.step(event);
+        let request = self.clone();
         self.router.spawner.spawn(async move {
             request.router.finish(coordinator, effects).await;
             drop(running);
@@ -259,7 +263,8 @@ impl Request {
                 return (Vec::new(), Some(refusal));
             }
         }
-        let (mut votes, mut refusals) = (Vec::new(), Vec::new());
+        let mut votes = Vec::new();
+        let mut refusals = Vec::new();
         let (step, lock_wait) = match is_parallel {
             true => (self.participants.len(), PARALLEL_LOCK_WAIT),
             false => (1, self.limits.lock_wait),
@@ -295,7 +300,8 @@ impl Request {
     }
 
     async fn commit(&self, commit: Commit) -> (Reply, Event) {
-        let (txns, shard) = (&self.router.txns, self.routed.shard);
+        let txns = &self.router.txns;
+        let shard = self.routed.shard;
         txns.hit(probe::TXN_PREPARED);
         txns.inject_delay().await;
         if txns.fires(failpoint::ABANDONED_TXN) {
@@ -316,7 +322,8 @@ impl Request {
     // Proposes the commit once the primary's own keys are unlocked, and again only after `KeyLocked`. The
     // error is the refusal of the lock queue.
     async fn propose_commit(&self, commit: Commit) -> Result<(Reply, Option<TxnResult>), Reply> {
-        let (RoutedCommand { group, shard, .. }, part) = (&self.routed, &self.primary_part);
+        let RoutedCommand { group, shard, .. } = &self.routed;
+        let part = &self.primary_part;
         let find_conflict = |machine: &ShardKv| machine.part_lock_conflict(*shard, part);
         let propose = || async {
             let write = self.routed.to_write(group.command_timestamp().await);

@@ -64,7 +64,8 @@ impl Outbox {
         sender: oneshot::Sender<StepResult>,
         deadline: Instant,
     ) -> bool {
-        let (bytes, mut queued) = (step.encoded_len(), self.0.queued.lock());
+        let bytes = step.encoded_len();
+        let mut queued = self.0.queued.lock();
         let batches = queued.entry(address.to_owned()).or_default();
         let is_first = batches.is_empty();
         let has_space = |batch: &&mut Batch| {
@@ -74,7 +75,8 @@ impl Outbox {
             Some(batch) => {
                 batch.steps.push(step);
                 batch.senders.push(Some(sender));
-                (batch.bytes, batch.deadline) = (batch.bytes + bytes, batch.deadline.max(deadline));
+                batch.bytes += bytes;
+                batch.deadline = batch.deadline.max(deadline);
             }
             None => batches.push(Batch { steps: vec![step], senders: vec![Some(sender)], bytes, deadline }),
         }

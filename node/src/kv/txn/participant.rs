@@ -38,7 +38,8 @@ impl TxnService for TxnHandler {
     type StepsStream = ReceiverStream<Result<TxnStepsResponse, Status>>;
 
     async fn steps(&self, request: Request<TxnStepsRequest>) -> Result<Response<Self::StepsStream>, Status> {
-        let (router, steps) = (self.0.for_request(&request)?, request.into_inner().steps);
+        let router = self.0.for_request(&request)?;
+        let steps = request.into_inner().steps;
         if steps.len() > MESSAGE_COMMANDS_MAX {
             return Err(crate::kv::stream::too_many_commands(steps.len()));
         }
@@ -79,7 +80,8 @@ async fn serve(
 impl CommandRouter {
     /// Executes a step once on the local replica of its group, which must be the leader.
     pub(super) async fn execute_step(&self, step: TxnStep) -> StepResult {
-        let (gid, empty) = (GroupId(step.gid), TxnStepsResponse::default());
+        let gid = GroupId(step.gid);
+        let empty = TxnStepsResponse::default();
         let group = self.group(gid)?;
         check_leader(&group)?;
         let lock_wait = Duration::from_millis(step.lock_wait_ms.into()).min(TIMEOUT_MAX);
@@ -104,7 +106,8 @@ impl CommandRouter {
         prepare: Prepare,
         lock_wait: Duration,
     ) -> Result<Vote, Reply> {
-        let (shard, is_write) = (ShardId(prepare.shard), !prepare.part.is_read_only());
+        let shard = ShardId(prepare.shard);
+        let is_write = !prepare.part.is_read_only();
         let wait_deadline = Instant::now() + lock_wait;
         if let Some(refusal) = crate::disk::txn_refusal(group, shard, &prepare.part) {
             return Err(refusal);
@@ -150,8 +153,10 @@ impl CommandRouter {
         round: ReadRound,
         lock_wait: Duration,
     ) -> Result<ReadVote, Reply> {
-        let (shard, part) = (ShardId(round.shard), round.part.unwrap_or_default());
-        let (wait_deadline, mut ticket) = (Instant::now() + lock_wait, None);
+        let shard = ShardId(round.shard);
+        let part = round.part.unwrap_or_default();
+        let wait_deadline = Instant::now() + lock_wait;
+        let mut ticket = None;
         let query = |now_ms| Query::ReadTxn { shard, part: part.clone(), now_ms };
         loop {
             let conflict = match read(self, group, query, Consistency::Linearizable).await? {

@@ -55,7 +55,8 @@ impl Request {
     async fn read_twice(&self, lock_wait: Duration) -> Result<Option<Reply>, Reply> {
         let mut parts = self.participants.clone();
         parts.push((self.routed.shard, self.primary_part.clone()));
-        let (mut evaluations, mut checks) = (BTreeMap::new(), Vec::new());
+        let mut evaluations = BTreeMap::new();
+        let mut checks = Vec::new();
         let Some(votes) = self.round(parts, lock_wait).await? else { return Ok(None) };
         for (shard, ReadVote { evaluation, unchanged }) in votes {
             evaluations.insert(shard, evaluation);

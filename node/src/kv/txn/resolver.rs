@@ -70,7 +70,8 @@ impl CommandRouter {
 
     // Returns `None` if the intent is still open.
     async fn resolve_intent(&self, inquire: Inquire) -> Option<()> {
-        let (Inquire { attempt, intent }, limits) = (inquire, || StepLimits::within(STEP_TIMEOUT));
+        let Inquire { attempt, intent } = inquire;
+        let limits = || StepLimits::within(STEP_TIMEOUT);
         let answer =
             self.call_shard(ShardId(attempt.primary), Kind::Inquire(inquire), limits()).await.ok()?;
         let verdict = Some(answer.verdict()).filter(|verdict| *verdict != Verdict::Undecided)?;
@@ -93,7 +94,8 @@ impl CommandRouter {
 
 impl Resolver<'_> {
     fn poll(&mut self, machine: &ShardKv) {
-        let (router, before) = (self.router, std::mem::take(&mut self.seen));
+        let router = self.router;
+        let before = std::mem::take(&mut self.seen);
         for inquire in machine.open_intents() {
             let open = Open::Intent(inquire.intent);
             self.seen.insert(open);

@@ -71,7 +71,9 @@ impl CommandRouter {
     pub(super) async fn call_shard(&self, shard: ShardId, kind: Kind, limits: StepLimits) -> StepResult {
         let cached = self.txns.0.routes.lock().serving.get(&shard).copied();
         let mut gid = cached.unwrap_or_else(|| self.owner(shard));
-        let (mut node, mut failures, mut group_failures) = (self.likely_leader(gid, None), 0, 0);
+        let mut node = self.likely_leader(gid, None);
+        let mut failures = 0;
+        let mut group_failures = 0;
         loop {
             let step =
                 TxnStep { gid: gid.get(), lock_wait_ms: limits.lock_wait_ms(), kind: Some(kind.clone()) };
@@ -85,7 +87,8 @@ impl CommandRouter {
                 }
             };
             self.forget_route(shard, gid);
-            (failures, group_failures) = (failures + 1, group_failures + 1);
+            failures += 1;
+            group_failures += 1;
             let hint = refusal.hint.clone().unwrap_or_default();
             let next_gid = match refusal.code() {
                 Code::WrongGroup | Code::NotReady if hint.gid != 0 => GroupId(hint.gid),
@@ -106,7 +109,8 @@ impl CommandRouter {
             }
             node = match refusal.code() {
                 _ if next_gid != gid => {
-                    (gid, group_failures) = (next_gid, 0);
+                    gid = next_gid;
+                    group_failures = 0;
                     self.likely_leader(gid, None)
                 }
                 Code::WrongLeader if hint.node != 0 => Some(NodeId(hint.node)),

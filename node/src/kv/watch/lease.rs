@@ -35,7 +35,8 @@ impl WatchedGroup {
         renewal: RenewFeeds,
     ) -> Result<(), Reply> {
         let due = || -> Vec<u32> {
-            let (machine, shards) = (group.machine(), positions.iter().map(|position| position.shard));
+            let machine = group.machine();
+            let shards = positions.iter().map(|position| position.shard);
             shards.filter(|shard| machine.needs_renewal(ShardId(*shard), &renewal)).collect()
         };
         if due().is_empty() {

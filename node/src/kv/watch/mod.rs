@@ -94,10 +94,12 @@ impl Watches {
         router: &CommandRouter,
         request: ChangesRequest,
     ) -> Result<Vec<ShardChanges>, Reply> {
-        let (gid, wait) = (GroupId(request.gid), Duration::from_millis(request.wait_ms.into()));
+        let gid = GroupId(request.gid);
+        let wait = Duration::from_millis(request.wait_ms.into());
         let query =
             parse(request, router.topology.shard_count()).map_err(|message| invalid(gid, &message))?;
-        let (start, end) = (query.start.clone(), query.end.clone());
+        let start = query.start.clone();
+        let end = query.end.clone();
         let authorize = || {
             router.caller.check_range(Permission::Read, &start, &end).map_err(|status| denied(gid, &status))
         };
@@ -153,7 +155,8 @@ fn parse(request: ChangesRequest, shards: u32) -> Result<ChangesQuery, String> {
         return Err(format!("the poll has two positions in shard {}: give only one", pair[0].shard));
     }
     // Copied, because the bounds share their memory with the whole request, which may be large.
-    let (start, end) = (Bytes::copy_from_slice(&start), Bytes::copy_from_slice(&end));
+    let start = Bytes::copy_from_slice(&start);
+    let end = Bytes::copy_from_slice(&end);
     Ok(ChangesQuery { positions, start, end, keys_only, bytes_max: SCAN_BYTES_MAX })
 }
 

@@ -38,7 +38,8 @@ pub(super) struct Poll<'a> {
 impl Poll<'_> {
     /// Returns as soon as a shard has a matching event or a refusal, and with progress alone after `wait`.
     pub async fn run(mut self, wait: Duration) -> Result<Vec<ShardChanges>, Reply> {
-        let (started, keep_ms) = (Instant::now(), self.renew_feeds().await?);
+        let started = Instant::now();
+        let keep_ms = self.renew_feeds().await?;
         // The lease must outlast the wait, and the watcher's own position must not fall behind retention.
         let deadline = started + wait.min(Duration::from_millis(keep_ms / 2));
         let asked = self.query.positions.clone();
@@ -67,8 +68,8 @@ impl Poll<'_> {
         self.check_leader()?;
         let registry = self.router.topology.current().registry;
         let settings = registry.settings.unwrap_or_default();
-        let (keep_ms, keep_bytes) =
-            (settings.watch_keep_ms(), settings.watch_keep_bytes_per_shard(registry.shards));
+        let keep_ms = settings.watch_keep_ms();
+        let keep_bytes = settings.watch_keep_bytes_per_shard(registry.shards);
         let renewal = RenewFeeds {
             shards: Vec::new(),
             now_ms: self.group.command_timestamp().await,
@@ -115,9 +116,11 @@ impl Poll<'_> {
             self.query.positions.iter_mut().for_each(|position| position.after = through(position));
             return self.read().await;
         }
-        let (machine, positions) = (self.group.machine(), &self.query.positions);
+        let machine = self.group.machine();
+        let positions = &self.query.positions;
         let progress = |position: &FeedPosition| {
-            let (shard, through) = (position.shard, through(position).unwrap_or_default());
+            let shard = position.shard;
+            let through = through(position).unwrap_or_default();
             let latest = machine.feed_head(ShardId(shard)).unwrap_or(through).max(through);
             ShardChanges { shard, through, latest, ..ShardChanges::default() }
         };
@@ -140,7 +143,8 @@ impl Poll<'_> {
     /// they remain.
     async fn read_from_now(&mut self, deadline: Instant) -> Result<Vec<ShardChanges>, Reply> {
         self.barrier().await?;
-        let (started, machine) = (Instant::now(), self.group.machine());
+        let started = Instant::now();
+        let machine = self.group.machine();
         let absent = self.query.positions.iter().filter(|position| position.after.is_none());
         let absent: Vec<_> = absent.map(|position| ShardId(position.shard)).collect();
         let mut open: Vec<_> = absent.iter().filter_map(|shard| machine.newest_intent(*shard)).collect();

@@ -155,7 +155,8 @@ impl Tail {
         let machine = group.machine();
         let mut added = Vec::new();
         for &FeedPosition { shard, after } in &query.positions {
-            let (head, tail) = (machine.feed_head(ShardId(shard))?, state.positions.get(&shard).copied());
+            let head = machine.feed_head(ShardId(shard))?;
+            let tail = state.positions.get(&shard).copied();
             if !(tail.unwrap_or(head)..=head).contains(&after?) {
                 return None;
             }
@@ -164,7 +165,8 @@ impl Tail {
         if !added.is_empty() {
             Arc::make_mut(&mut state.positions).extend(added);
         }
-        let ((wake, woken), id) = (oneshot::channel(), state.next_id);
+        let (wake, woken) = oneshot::channel();
+        let id = state.next_id;
         state.next_id += 1;
         state.waiters.insert(id, Waiter { start: query.start.clone(), end: query.end.clone(), wake });
         if !std::mem::replace(&mut state.has_task, true) {
@@ -206,7 +208,8 @@ impl Tail {
         }
         let pass = state.pass_without_events();
         state.wake(&pass, true);
-        (state.positions, state.has_task) = (Positions::default(), false);
+        state.positions = Positions::default();
+        state.has_task = false;
         None
     }
 
@@ -215,7 +218,8 @@ impl Tail {
         let NewEvents { mut events, through, lost, .. } = new;
         events.sort_unstable_by(|(_, event), (_, other)| event.key.cmp(&other.key));
         let mut state = self.state.lock();
-        let (mut checks, mut wakes) = (state.positions.len(), 0);
+        let mut checks = state.positions.len();
+        let mut wakes = 0;
         if !through.is_empty() || !lost.is_empty() {
             let before = state.positions.clone();
             Arc::make_mut(&mut state.positions).extend(through);
@@ -234,7 +238,9 @@ impl Tail {
 
 /// Reads the events from `tail` to at least the current write counters, or until they fill a pass.
 async fn read_new_events(group: &Group<ShardKv>, tail: Positions) -> NewEvents {
-    let (machine, mut new, mut bytes) = (group.machine(), NewEvents::default(), 0);
+    let machine = group.machine();
+    let mut new = NewEvents::default();
+    let mut bytes = 0;
     let head = |shard: u32| machine.feed_head(ShardId(shard));
     let behind = tail.iter().filter(|(shard, after)| head(**shard) != Some(**after));
     let mut positions: Vec<_> =
@@ -275,7 +281,8 @@ mod tests {
 
     /// Adds a waiter for the keys from `start` to `end`, without a task.
     fn subscribe<'t>(tail: &'t Tail, start: &'static str, end: &'static str) -> Subscription<'t> {
-        let (mut state, (wake, woken)) = (tail.state.lock(), oneshot::channel());
+        let mut state = tail.state.lock();
+        let (wake, woken) = oneshot::channel();
         state.next_id += 1;
         let id = state.next_id;
         state.waiters.insert(id, Waiter { start: start.into(), end: end.into(), wake });
@@ -294,7 +301,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn progress_stops_at_the_first_pass_that_matches() {
         let tail = Tail::default();
-        let (matched, quiet) = (subscribe(&tail, "b", "c"), subscribe(&tail, "x", ""));
+        let matched = subscribe(&tail, "b", "c");
+        let quiet = subscribe(&tail, "x", "");
         for (after, keys) in [(0, ["c", "a"]), (2, ["c", "b"]), (4, ["b", "w"])] {
             assert!(tail.publish(new_events(after, &keys)) < PAUSE_MIN, "few watchers cause no pause");
         }

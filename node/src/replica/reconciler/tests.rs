@@ -92,7 +92,8 @@ struct StepExecutor {
 impl ActionExecutor<Counter> for StepExecutor {
     fn execute(&self, step: u64) -> BoxFuture<'static, Result<(), ActionError>> {
         self.done.lock().push(step);
-        let (group, is_preempted) = (self.group.clone(), step == self.preempt_at);
+        let group = self.group.clone();
+        let is_preempted = step == self.preempt_at;
         Box::pin(async move {
             if is_preempted {
                 group.propose(Command::End).await.map_err(|error| ActionError(error.to_string()))?;

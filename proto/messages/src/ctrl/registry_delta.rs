@@ -15,7 +15,8 @@ impl RegistryDelta {
     pub fn between(base: &Registry, new: &Registry) -> Option<Self> {
         let removed_disks = new.removed_disks.strip_prefix(&base.removed_disks[..])?.to_vec();
         let mut delta = Self { base_revision: base.revision, ..Self::default() };
-        let (mut groups, mut known) = (Vec::new(), (0..).zip(&base.groups).peekable());
+        let mut groups = Vec::new();
+        let mut known = (0..).zip(&base.groups).peekable();
         for group in &new.groups {
             match known.next_if(|(_, old)| group_key(old) == group_key(group)) {
                 Some((_, old)) if old == group => {}

@@ -79,7 +79,8 @@ impl JobTarget {
     /// Returns an invalid-field [`Refusal`] if the URL is malformed, too long or may contain credentials, or
     /// if [`validate_credentials_name`] fails.
     pub fn validate(&self) -> Result<(), Refusal> {
-        let (url, max) = (&self.url, limits::URL_BYTES_MAX);
+        let url = &self.url;
+        let max = limits::URL_BYTES_MAX;
         ensure(!url.is_empty(), || {
             "target.url: is empty; use s3://bucket/prefix, file:///path or the HTTP URL of a migration store"
                 .to_owned()

@@ -35,7 +35,8 @@ impl BackupSchedule {
     /// Returns an invalid-field [`Refusal`] for the first field that is missing or out of range.
     pub fn validate(&self) -> Result<(), Refusal> {
         self.target.clone().unwrap_or_default().validate()?;
-        let (url, max) = (self.url(), limits::URL_BYTES_MAX - NAME_BYTES_MAX);
+        let url = self.url();
+        let max = limits::URL_BYTES_MAX - NAME_BYTES_MAX;
         ensure(url.len() <= max, || format!("target.url: {} bytes, the limit is {max}", url.len()))?;
         ensure(!url.starts_with("http"), || {
             "target.url: a migration store cannot delete old backups; schedule them to a bucket or directory"

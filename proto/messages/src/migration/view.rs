@@ -144,7 +144,8 @@ fn owner_view(job: &Job) -> Option<OwnerView> {
 fn freeze_view(job: &Job) -> Option<FreezeView> {
     let freeze = job.freeze?;
     let since = |at_ms: u64| (at_ms > 0).then(|| at_ms.saturating_sub(freeze.started_ms));
-    let (barrier_ms, read_only_ms) = (since(freeze.complete_ms), since(freeze.thawed_ms));
+    let barrier_ms = since(freeze.complete_ms);
+    let read_only_ms = since(freeze.thawed_ms);
     Some(FreezeView { id: freeze.id, config: freeze.config, barrier_ms, read_only_ms })
 }
 

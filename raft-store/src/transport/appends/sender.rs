@@ -153,7 +153,8 @@ impl AppendSender {
     /// queue would otherwise grow until no append is answered in time.
     fn take_unsent(&self) -> Option<Vec<pb::TaggedAppend>> {
         let mut state = self.state.lock();
-        let (mut appends, mut bytes) = (Vec::with_capacity(state.unsent.len()), 0);
+        let mut appends = Vec::with_capacity(state.unsent.len());
+        let mut bytes = 0;
         while bytes < LARGE_APPEND_BYTES
             && appends.len() < MESSAGE_APPENDS_MAX
             && let Some((append, size)) = state.unsent.pop_front()

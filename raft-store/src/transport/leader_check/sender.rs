@@ -62,7 +62,8 @@ impl CheckSenders {
             checks.insert(to, check);
             return queue.has_checks.notify_one();
         }
-        let (spawner, timeout_ms) = (check.peers.spawner.clone(), check.peers.timings.election_ms_max);
+        let spawner = check.peers.spawner.clone();
+        let timeout_ms = check.peers.timings.election_ms_max;
         let checks = Mutex::new(Some(BTreeMap::from([(to, check)])));
         let queue = Arc::new(CheckQueue { checks, has_checks: Notify::new() });
         queue.has_checks.notify_one();

@@ -102,7 +102,8 @@ impl SnapshotReceiver {
                 None => self.new_file(&expected.name)?,
             };
             file.sync()?;
-            (self.current, self.offset) = (self.current + 1, 0);
+            self.current += 1;
+            self.offset = 0;
         }
         Ok(())
     }

@@ -41,9 +41,11 @@ pub(crate) async fn send(
     vote: Vote,
     snapshot: SnapshotHandle,
 ) -> Result<SnapshotResponse<C>, StreamingError<C>> {
-    let (started, progress) = (Instant::now(), Arc::new(TransferProgress::default()));
+    let started = Instant::now();
+    let progress = Arc::new(TransferProgress::default());
     let result = send_frames(peer_client, vote, snapshot, progress.clone()).await;
-    let (gid, peer) = (peer_client.peers.local.gid.get(), peer_client.peer.node.get());
+    let gid = peer_client.peers.local.gid.get();
+    let peer = peer_client.peer.node.get();
     let seconds = started.elapsed().as_secs_f64();
     match &result {
         Ok(response) if response.vote == vote => tracing::info!(
@@ -82,8 +84,8 @@ async fn send_frames(
             .map(|(name, bytes)| pb::SnapshotFile { name: name.clone(), bytes: *bytes })
             .collect(),
     };
-    let (faults, snapshot_progress) =
-        (peer_client.peers.faults.clone(), &peer_client.peers.snapshot_progress);
+    let faults = peer_client.peers.faults.clone();
+    let snapshot_progress = &peer_client.peers.snapshot_progress;
     let index = snapshot.meta.last_log_id.map_or(0, |id| id.index);
     let reader = ChunkReader { snapshot, files, file: 0, offset: 0, open_file: None, faults };
     let transfer = snapshot_progress.start_transfer(peer_client.target, index);
@@ -175,7 +177,8 @@ fn frames(
     limiter: RateLimiter,
 ) -> impl Stream<Item = pb::SnapshotFrame> + Send + 'static {
     let step = move |state: SendState| {
-        let (progress, limiter) = (progress.clone(), limiter.clone());
+        let progress = progress.clone();
+        let limiter = limiter.clone();
         async move {
             if let SendState::Chunks(reader) = &state
                 && reader.faults.fires(failpoint::SLOW_SNAPSHOT_CHUNK)
@@ -212,7 +215,9 @@ impl ChunkReader {
 
     fn next_chunk(&mut self) -> io::Result<Option<pb::SnapshotChunk>> {
         while self.files.get(self.file).is_some_and(|(_, bytes)| self.offset >= *bytes) {
-            (self.file, self.offset, self.open_file) = (self.file + 1, 0, None);
+            self.file += 1;
+            self.offset = 0;
+            self.open_file = None;
         }
         let Some((name, bytes)) = self.files.get(self.file) else { return Ok(None) };
         let file = match &mut self.open_file {

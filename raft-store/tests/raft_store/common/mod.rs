@@ -48,8 +48,8 @@ impl Node {
 
     /// Like [`Node::start`], with the given store options.
     pub async fn start_on(store: StoreOptions, address: Option<String>, limits: &GroupLimits) -> Self {
-        let (n, env) =
-            (store.node.get(), Environment { failpoints: Failpoints::probes_only(), ..Environment::real() });
+        let n = store.node.get();
+        let env = Environment { failpoints: Failpoints::probes_only(), ..Environment::real() };
         let store = Store::open(store, &env).expect("store");
         let address =
             address.unwrap_or_else(|| format!("127.0.0.1:{}", flotilla_test_support::ports::allocate()));
@@ -61,7 +61,8 @@ impl Node {
         let server = RaftServer::new(CLUSTER);
         let stop = CancellationToken::new();
         let serving = tokio::spawn({
-            let (routes, stop) = (Routes::new(server.service()), stop.clone());
+            let routes = Routes::new(server.service());
+            let stop = stop.clone();
             async move { listener.serve(routes, stop).await.expect("serve") }
         });
         let options = GroupOptions {

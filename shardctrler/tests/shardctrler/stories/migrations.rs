@@ -54,7 +54,8 @@ pub fn parse_command(name: &str, args: &mut ArgumentConsumer<'_>) -> ParseResult
         | "group-failed" => name,
         _ => return Ok(None),
     };
-    let (id, epoch) = (required_arg(args)?, required_arg(args)?);
+    let id = required_arg(args)?;
+    let epoch = required_arg(args)?;
     Ok(Some(Command { id, epoch, kind: Some(parse_job_command(kind, args)?) }))
 }
 
@@ -73,7 +74,9 @@ fn parse_job_command(name: &str, args: &mut ArgumentConsumer<'_>) -> ParseResult
         }
         "pin-config" => Kind::PinConfig(Empty {}),
         "group-frozen" => {
-            let (gid, freeze, index) = (required_arg(args)?, required_arg(args)?, required_arg(args)?);
+            let gid = required_arg(args)?;
+            let freeze = required_arg(args)?;
+            let index = required_arg(args)?;
             Kind::GroupFrozen(GroupFrozen {
                 gid,
                 freeze,
@@ -114,7 +117,8 @@ fn parse_file_command(name: &str, args: &mut ArgumentConsumer<'_>) -> ParseResul
     Ok(match name {
         "files-planned" => plan(args)?,
         "file-dumped" => {
-            let (file, length) = (required_arg(args)?, required_arg(args)?);
+            let file = required_arg(args)?;
+            let length = required_arg(args)?;
             let digest: u8 = keyword_arg(args, "digest", 1)?;
             let dumped = FileMeta {
                 length,
@@ -127,12 +131,15 @@ fn parse_file_command(name: &str, args: &mut ArgumentConsumer<'_>) -> ParseResul
             Kind::FileDumped(FileDumped { file, meta: Some(dumped) })
         }
         "upload-created" => {
-            let (file, upload, part_bytes) = (required_arg(args)?, required_arg(args)?, required_arg(args)?);
+            let file = required_arg(args)?;
+            let upload = required_arg(args)?;
+            let part_bytes = required_arg(args)?;
             let replaces = keyword_arg(args, "replaces", String::new())?;
             Kind::UploadCreated(UploadCreated { file, replaces, upload, part_bytes })
         }
         "parts-done" => {
-            let (file, upload) = (required_arg(args)?, required_arg(args)?);
+            let file = required_arg(args)?;
+            let upload = required_arg(args)?;
             let mut parts = Vec::new();
             while let Some(number) = args.next_pos() {
                 parts.push(UploadedPart { number: number.parse()?, etag: format!("e{number}") });
@@ -189,8 +196,10 @@ fn failure(args: &mut ArgumentConsumer<'_>) -> ParseResult<JobFailure> {
 
 /// Parses `GID OFFSET SHARD-BYTES... [more]`. With `more`, these are not the group's last files.
 fn plan(args: &mut ArgumentConsumer<'_>) -> ParseResult<Kind> {
-    let (gid, offset) = (required_arg(args)?, required_arg(args)?);
-    let (mut files, mut last) = (Vec::new(), true);
+    let gid = required_arg(args)?;
+    let offset = required_arg(args)?;
+    let mut files = Vec::new();
+    let mut last = true;
     while let Some(arg) = args.next_pos() {
         match arg.split_once('-') {
             Some((shard, bytes)) => {
@@ -229,7 +238,8 @@ pub fn show_job(job: &Job) -> String {
     fields.extend(job.freeze.map(|freeze| format!("freeze {} at config {}", freeze.id, freeze.config)));
     let groups = job.groups.iter().map(|group| {
         let flag = |is_set: bool, flag: &str| if is_set { format!(" {flag}") } else { String::new() };
-        let (frozen, verified) = (flag(group.is_frozen(), "frozen"), flag(group.freeze_verified, "verified"));
+        let frozen = flag(group.is_frozen(), "frozen");
+        let verified = flag(group.freeze_verified, "verified");
         let node = flag(group.node > 0, &format!("n{}#{}", group.node, group.assignment));
         format!(
             "g{}{frozen}{verified}{node} {}/{}/{}",

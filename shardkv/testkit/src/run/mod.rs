@@ -157,8 +157,8 @@ impl ScheduleRunner {
             Step::Pull { gid, shard, lagging } => self.pull(gid, ShardId(shard), lagging),
             Step::Deliver { message } if !self.cluster.messages.is_empty() => {
                 let index = message % self.cluster.messages.len();
-                let (to, chunk) =
-                    (self.cluster.messages[index].to, self.cluster.messages[index].chunk.clone());
+                let to = self.cluster.messages[index].to;
+                let chunk = self.cluster.messages[index].chunk.clone();
                 self.group(to.get()).commit(Kind::InsertShards(chunk));
             }
             Step::Progress { index } => self.progress(index),
@@ -219,7 +219,8 @@ impl ScheduleRunner {
 
     // Commits a seal. If the seal takes effect, it also advances the shard's time.
     fn seal(&mut self, to: GroupId, seal: Seal) {
-        let (shard, now_ms) = (ShardId(seal.shard), seal.now_ms);
+        let shard = ShardId(seal.shard);
+        let now_ms = seal.now_ms;
         let before = self.is_serving(to.get(), shard);
         self.group(to.get()).commit(Kind::Seal(seal));
         if before && !self.is_serving(to.get(), shard) {
@@ -274,7 +275,8 @@ impl ScheduleRunner {
 
     pub fn read(&mut self, gid: u64, key: &[u8]) {
         let shard = shard_of_key(key, SHARDS);
-        let (serves, now_ms) = (self.is_serving(gid, shard), self.clock(gid));
+        let serves = self.is_serving(gid, shard);
+        let now_ms = self.clock(gid);
         if serves && self.models[shard.get() as usize].is_locked(key, false) {
             let query = Query::Get { shard, key: cluster::to_bytes(key), now_ms, locks: LockMode::Wait };
             let result = self.group(gid).leader.query(query);
@@ -311,7 +313,8 @@ impl ScheduleRunner {
             return self.step_move(Step::Delete { gid: *gid, acknowledged: true });
         };
         self.step_move(Step::Seal { gid: *gid, shard: shard.get() });
-        let (messages, abandons) = (self.cluster.messages.len(), self.abandons.len());
+        let messages = self.cluster.messages.len();
+        let abandons = self.abandons.len();
         self.pull(*gid, *shard, false);
         if self.cluster.messages.len() > messages {
             self.step_move(Step::Deliver { message: messages });
@@ -406,7 +409,9 @@ impl ScheduleRunner {
         let Some(freeze) = self.freeze_id(age) else { return };
         let now_ms = self.clock(gid);
         let kv = &self.group(gid).leader.kv;
-        let (is_thawed, before, config) = (kv.is_thawed(freeze), kv.active_freeze(freeze), kv.config().get());
+        let is_thawed = kv.is_thawed(freeze);
+        let before = kv.active_freeze(freeze);
+        let config = kv.config().get();
         let request =
             Freeze { freeze, migration: freeze, config, lease_ms: 1000, now_ms, writes_wait: false };
         let reply = self.group(gid).commit(Kind::Freeze(request));
@@ -461,7 +466,8 @@ impl ScheduleRunner {
 }
 
 fn scan(group: &Group, shard: ShardId, now_ms: u64) -> Vec<(Vec<u8>, Vec<u8>, u64)> {
-    let (mut rows, mut start) = (Vec::new(), Bytes::new());
+    let mut rows = Vec::new();
+    let mut start = Bytes::new();
     loop {
         let scan = ScanQuery { shards: vec![shard], start, rows_max: 2, ..ScanQuery::default() };
         let query = Query::Scan { scan, now_ms };

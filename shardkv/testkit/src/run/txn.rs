@@ -103,7 +103,8 @@ impl ScheduleRunner {
         let Some(is_frozen) = self.is_shard_frozen(PRIMARY) else { return };
         let attempt = self.coordinators[index].attempt.clone();
         let participant = self.models[PARTICIPANT as usize].as_prepared(attempt.votes[0].intent.number);
-        let (model, op) = (&mut self.models[PRIMARY as usize], OpKind::Txn(attempt.txn.clone()));
+        let model = &mut self.models[PRIMARY as usize];
+        let op = OpKind::Txn(attempt.txn.clone());
         let (reply, verdict) = self.cluster.commit_attempt(&attempt);
         let mut is_executed = false;
         let expected = if is_frozen {

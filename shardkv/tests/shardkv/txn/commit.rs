@@ -169,7 +169,8 @@ fn repeat_under_an_idempotency_key_aborts_its_attempt() {
 
 #[test]
 fn write_id_of_one_transaction_is_refused_for_any_other() {
-    let (put, absent) = (put(P, b"", 0), compare(P2, Condition::Exists(false)));
+    let put = put(P, b"", 0);
+    let absent = compare(P2, Condition::Exists(false));
     let conditions = [
         Condition::Exists(true),
         Condition::Version(0),

@@ -49,7 +49,8 @@ impl Fixture {
     /// Lets group `gid` forget all that it has applied since `survivor` was copied from it.
     fn force(&mut self, gid: u64, survivor: Replica) {
         let group = self.group(gid);
-        (group.follower, group.leader) = (survivor.clone_from_rows(), survivor);
+        group.follower = survivor.clone_from_rows();
+        group.leader = survivor;
     }
 
     /// Recovers from the lost quorum of the group that first served `shard`, and gives the shard back to it.

@@ -30,7 +30,9 @@ impl Fixture {
     /// Scans shards 0 and 1 in the group of shard 0. Returns the page's keys and `next`, or `None` if it
     /// waits.
     fn scan(&mut self, start: &[u8], end: &[u8], locks: LockMode) -> Option<(Vec<Bytes>, Option<Bytes>)> {
-        let (shards, start, end) = (vec![ShardId(0), ShardId(1)], to_bytes(start), to_bytes(end));
+        let shards = vec![ShardId(0), ShardId(1)];
+        let start = to_bytes(start);
+        let end = to_bytes(end);
         let scan = ScanQuery { shards, start, end, locks, ..ScanQuery::default() };
         match self.serving(0).leader.query(Query::Scan { scan, now_ms: 0 }) {
             QueryResult::Page(page) => Some((page.rows.into_iter().map(|row| row.key).collect(), page.next)),
@@ -140,7 +142,8 @@ fn get_waits_for_one_intent_and_then_reads_at_the_time_of_the_next() {
 #[test]
 fn page_ends_before_a_locked_key_of_any_of_its_shards() {
     let mut fixture = Fixture::new();
-    let (before_b, after_b) = (b"{c}a".as_slice(), b"{c}c".as_slice());
+    let before_b = b"{c}a".as_slice();
+    let after_b = b"{c}c".as_slice();
     for key in [A, A3, before_b, after_b] {
         fixture.write(put(key, b"", 0));
     }

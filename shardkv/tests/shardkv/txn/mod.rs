@@ -71,7 +71,8 @@ impl Fixture {
     }
 
     fn read(&mut self, key: &[u8], locks: LockMode) -> QueryResult {
-        let (shard, now_ms) = (shard_of(key), self.cluster.now_ms);
+        let shard = shard_of(key);
+        let now_ms = self.cluster.now_ms;
         self.serving(shard).leader.query(Query::Get {
             shard: ShardId(shard),
             key: to_bytes(key),

@@ -153,7 +153,8 @@ fn cut_move_links(ctx: &RunContext, rng: &Rng) -> Option<(LinkList, String)> {
     rng.shuffle(&mut groups);
     let mut pairs = groups.iter().flat_map(|source| groups.iter().map(move |target| (*source, *target)));
     pairs.find_map(|(source, target)| {
-        let (source_nodes, target_nodes) = (status.nodes_of(source), status.nodes_of(target));
+        let source_nodes = status.nodes_of(source);
+        let target_nodes = status.nodes_of(target);
         let left: Vec<u64> = source_nodes.difference(&target_nodes).copied().collect();
         let right: Vec<u64> = target_nodes.difference(&source_nodes).copied().collect();
         if left.is_empty() || right.is_empty() {

@@ -153,7 +153,8 @@ impl FaultClass {
             FaultFamily::Host => Box::pin(host::inject(self, ctx, rng, hold)).await?,
         };
         Ok(injected.map(|InjectedFault { nodes, detail, evidence, downgraded_to }| {
-            let (class, until_ns) = (downgraded_to.unwrap_or(self), Some(ctx.stopwatch.now_ns()));
+            let class = downgraded_to.unwrap_or(self);
+            let until_ns = Some(ctx.stopwatch.now_ns());
             (class, Fault { at_ns, until_ns, kind: class.name().to_owned(), nodes, detail, evidence })
         }))
     }

@@ -84,7 +84,8 @@ impl PacketFilter {
 
     async fn packets(&self, network: &Network, link: (u64, u64)) -> Result<u64> {
         let (netns, rule) = self.rule(network, link)?;
-        let (chain, address) = (&rule[0], &rule[2]);
+        let chain = &rule[0];
+        let address = &rule[2];
         let listing = run(&["nsenter", &netns, "iptables", "-w", "-nvxL", chain]).await?;
         let target = if self.action == FilterAction::Reset { "REJECT" } else { "DROP" };
         let rows = listing.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());

@@ -61,7 +61,8 @@ impl NetNamespace {
     /// Creates the namespace of `node` and connects it to the bridge with a veth pair.
     pub async fn create(tag: &RunTag, subnet: Subnet, node: u64) -> Result<Self> {
         let name = tag.node_name(node);
-        let (host_veth, address) = (format!("{name}v"), format!("{}/24", subnet.node(node)));
+        let host_veth = format!("{name}v");
+        let address = format!("{}/24", subnet.node(node));
         run(&["ip", "netns", "add", &name]).await?;
         run(&["ip", "link", "add", &host_veth, "type", "veth", "peer", "name", "eth0", "netns", &name])
             .await?;

@@ -122,7 +122,9 @@ mod tests {
 
     /// Starts an echo server behind a proxy. Returns the links, the proxy's address and the tasks.
     async fn start() -> (Links, SocketAddr, JoinSet<()>) {
-        let (network, links, mut tasks) = (Network::loopback(), Links::default(), JoinSet::new());
+        let network = Network::loopback();
+        let links = Links::default();
+        let mut tasks = JoinSet::new();
         let (addresses, listener) = network.bind_proxy(NODE, NodePort::Client).await.expect("free ports");
         tasks.spawn(echo(TcpListener::bind(addresses.listen).await.expect("a free port")));
         let address = addresses.proxy;

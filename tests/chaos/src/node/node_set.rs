@@ -82,7 +82,9 @@ impl NodeSet {
     pub async fn start(options: &NodeSetOptions, network: Network) -> Result<Self> {
         let links = Links::default();
         let mut proxies = JoinSet::new();
-        let (mut addresses, mut peers, mut redis) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let mut addresses = BTreeMap::new();
+        let mut peers = BTreeMap::new();
+        let mut redis = BTreeMap::new();
         for node in 1..=options.nodes {
             let grpc_ports = [(NodePort::Client, &mut addresses), (NodePort::Peer, &mut peers)];
             for (port, all) in
@@ -90,7 +92,8 @@ impl NodeSet {
             {
                 let (bound, listener) = network.bind_proxy(node, port).await?;
                 all.insert(node, bound.clone());
-                let (network, links) = (network.clone(), links.clone());
+                let network = network.clone();
+                let links = links.clone();
                 let proxy = Proxy { node, port, addresses: bound, network, links };
                 proxies.spawn(proxy.run(listener));
             }
@@ -223,7 +226,8 @@ impl NodeSet {
     /// Waits until `node` accepts connections. If it exits or times out, the error includes the tail of its
     /// log.
     pub async fn wait_until_listening(&self, node: u64) -> Result<()> {
-        let (deadline, entry) = (Instant::now() + LISTEN_TIMEOUT, self.node(node)?);
+        let deadline = Instant::now() + LISTEN_TIMEOUT;
+        let entry = self.node(node)?;
         while self.network.connect(node, entry.addresses.listen).await.is_err() {
             let has_exited = entry.process.pid().is_none();
             ensure!(!has_exited, "node {node} exited during startup:\n{}", entry.process.log_tail());

@@ -91,7 +91,8 @@ impl ClusterStatus {
                 ));
             }
             if replica.applied + LAG_ENTRIES_MAX < leader.committed {
-                let (applied, committed) = (replica.applied, leader.committed);
+                let applied = replica.applied;
+                let committed = leader.committed;
                 return Err(format!("node {node}, group {gid}: applied {applied} of {committed}"));
             }
         }
@@ -136,7 +137,8 @@ impl StatusPoller {
     pub async fn run(self, statuses: watch::Sender<ClusterStatus>) {
         let mut ticker = interval(POLL_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut elections, mut usage_checker) = (ElectionTracker::default(), UsageChecker::default());
+        let mut elections = ElectionTracker::default();
+        let mut usage_checker = UsageChecker::default();
         loop {
             ticker.tick().await;
             let guard = self.poll_lock.lock().await;
@@ -175,7 +177,8 @@ impl StatusPoller {
                     None => None,
                 };
                 if let Some((applied, digest)) = digest {
-                    (replica.applied, replica.digest) = (applied, Some(digest));
+                    replica.applied = applied;
+                    replica.digest = Some(digest);
                     replica.committed = replica.committed.max(applied);
                 }
             }

@@ -133,7 +133,8 @@ pub(crate) fn unexplained_outages(context: &mut Vec<HistoryLine>, history: Vec<O
 /// used, because the cluster is usually still recovering during them.
 fn baseline_rate(acks: &[u64], faults: &[&Fault]) -> Option<f64> {
     let fault = faults.iter().map(|fault| fault.at_ns).min().unwrap_or(u64::MAX);
-    let (from, to) = (acks.first()? / SECOND + 1, fault.min(*acks.last()?) / SECOND);
+    let from = acks.first()? / SECOND + 1;
+    let to = fault.min(*acks.last()?) / SECOND;
     let seconds = to.saturating_sub(from);
     let within = acks.iter().filter(|ack| (from..to).contains(&(*ack / SECOND))).count();
     (seconds >= BASELINE_SECONDS_MIN).then(|| within as f64 / seconds as f64)
@@ -156,7 +157,8 @@ fn one_node_down_rate(acks: &[u64], faults: &[&Fault]) -> Option<f64> {
     };
     let alone = (0..spans.len()).filter(|at| spans[*at].2 && is_alone(*at)).map(|at| spans[at]);
     let before = |at: u64| acks.partition_point(|ack| *ack < at);
-    let (mut time, mut within) = (0, 0);
+    let mut time = 0;
+    let mut within = 0;
     for (from, to, _) in alone {
         time += to - from;
         within += before(to) - before(from);

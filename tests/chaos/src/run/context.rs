@@ -180,7 +180,8 @@ impl RunContext {
 
     /// Waits until [`ClusterStatus::check_health`] passes. Returns `false` if it does not within `limit`.
     pub async fn wait_healthy(&self, limit: Duration) -> bool {
-        let (mut statuses, nodes) = (self.statuses.clone(), self.nodes.ids());
+        let mut statuses = self.statuses.clone();
+        let nodes = self.nodes.ids();
         // Skip one status update: its poll may have started before the caller's last action.
         statuses.mark_unchanged();
         let fresh = async {

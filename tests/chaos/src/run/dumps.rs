@@ -37,8 +37,9 @@ pub(super) async fn read(requested: &RequestedMigration, credentials: &Path) -> 
     };
     let target = Target::open(&location, RequestOptions::default())?;
     let manifest = target.get_manifest().await?;
-    let (migration, shards, done_ns) =
-        (manifest.migration, manifest.shards, requested.done_ns.unwrap_or(u64::MAX));
+    let migration = manifest.migration;
+    let shards = manifest.shards;
+    let done_ns = requested.done_ns.unwrap_or(u64::MAX);
     let mut dump = DumpContents {
         migration,
         shards,

@@ -279,7 +279,8 @@ impl MigrationCli {
             }
         };
         ensure!(state == "done", "it ended in state {state}: {}", self.command(&["status"]).await?.trim());
-        let (url, file) = (format!("{}/last", self.url), self.credentials.display().to_string());
+        let url = format!("{}/last", self.url);
+        let file = self.credentials.display().to_string();
         self.command(&["verify", &url, "--deep", "--credentials-file", &file]).await.map(drop)
     }
 }

@@ -124,7 +124,8 @@ async fn run_workload(
     };
     let started = Instant::now();
     Box::pin(nemesis.run(started + options.duration)).await;
-    let (fault_duration, injected) = (started.elapsed(), std::mem::take(&mut nemesis.injected));
+    let fault_duration = started.elapsed();
+    let injected = std::mem::take(&mut nemesis.injected);
     (options.progress)("all faults are healed; waiting for the cluster to recover and converge");
     final_checks::wait_for_recovery(ctx).await;
     let healed_ns = ctx.stopwatch.now_ns();

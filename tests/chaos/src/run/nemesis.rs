@@ -82,7 +82,8 @@ impl Nemesis<'_> {
     }
 
     async fn run_episode(&mut self) {
-        let (started, acked) = (Instant::now(), self.load.acked());
+        let started = Instant::now();
+        let acked = self.load.acked();
         let classes = self.pick_classes();
         let injections = classes.iter().map(|class| {
             let rng = Rng::new(self.rng.next_u64());
@@ -111,7 +112,8 @@ impl Nemesis<'_> {
         }
         self.ctx.restart_stopped_nodes();
         self.check_progress(&descriptions).await;
-        let (acks, elapsed) = (self.load.acked() - acked, started.elapsed().as_secs_f64());
+        let acks = self.load.acked() - acked;
+        let elapsed = started.elapsed().as_secs_f64();
         (self.progress)(&format!("{:6.1} s: {}; {acks} acknowledged", elapsed, descriptions.join("; ")));
     }
 

@@ -140,7 +140,8 @@ impl ObservedCluster {
     /// Fails if the cluster is not healthy beforehand, the fault cannot be injected or leaves no evidence
     /// that it took effect, or a node panics or exits without a reason.
     pub async fn inject<T>(&self, class: FaultClass, observe: impl Future<Output = T>) -> Result<T> {
-        let (ctx, mut active_faults) = (&self.cluster.ctx, self.active_faults.lock().await);
+        let ctx = &self.cluster.ctx;
+        let mut active_faults = self.active_faults.lock().await;
         for attempt in 0..ATTEMPTS_MAX {
             Box::pin(self.place_leaders()).await?;
             *self.log_offsets.lock() = self.logs().iter().map(String::len).collect();
@@ -175,7 +176,8 @@ impl ObservedCluster {
 
     /// Waits until the cluster is healthy and has the [`LEADERS`].
     async fn place_leaders(&self) -> Result<()> {
-        let (ctx, deadline) = (&self.cluster.ctx, Instant::now() + RECOVERY_TIMEOUT);
+        let ctx = &self.cluster.ctx;
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
         loop {
             let is_healthy = ctx.wait_healthy(RECOVERY_TIMEOUT).await;
             let status = ctx.cluster_status();

@@ -61,7 +61,9 @@ impl HistoryRecorder {
             "{} must be a regular file, because the history is read back for checking",
             path.display()
         );
-        let (file, lines, op_counts) = (BufWriter::new(file), Vec::new(), OpCounts::default());
+        let file = BufWriter::new(file);
+        let lines = Vec::new();
+        let op_counts = OpCounts::default();
         let inner = Mutex::new(Inner { file, lines, op_counts, write_error: None });
         Ok(Self { stopwatch, path: path.to_owned(), inner })
     }

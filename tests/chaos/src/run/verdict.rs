@@ -110,10 +110,11 @@ impl CheckerResults {
     /// different shards. It does weaken the dump check: that a dump reflects a single point in time is
     /// verified only among the shards of each part.
     fn compute(recorder: &HistoryRecorder, shards: u32, dumps: &[DumpContents], parts: u32) -> Result<Self> {
-        let (parts, limits) =
-            (parts.clamp(1, shards), CheckLimits { shards: Some(shards), ..CheckLimits::default() });
+        let parts = parts.clamp(1, shards);
+        let limits = CheckLimits { shards: Some(shards), ..CheckLimits::default() };
         let mut context = recorder.with_lines(availability::context_lines);
-        let (mut all, mut read) = (Self::default(), 0);
+        let mut all = Self::default();
+        let mut read = 0;
         for part in 0..parts {
             let is_in_part = |key: &ByteString| shard_of_key(key.bytes(), shards).get() % parts == part;
             let history = recorder.operations(|operation| is_in_part(&operation.key))?;
@@ -175,7 +176,8 @@ enum Observation {
 /// Observations are sorted by timestamp, so a status that was requested before a restart is processed before
 /// it, even if the response was recorded later.
 fn faults_and_observations(lines: &[HistoryLine]) -> (Vec<Fault>, Vec<(u64, Observation)>) {
-    let (mut faults, mut observations) = (Vec::new(), Vec::new());
+    let mut faults = Vec::new();
+    let mut observations = Vec::new();
     for line in lines {
         match line {
             HistoryLine::Fault(fault) => faults.push(fault.clone()),
@@ -200,7 +202,8 @@ fn count_checks(observations: &[(u64, Observation)]) -> BTreeMap<&'static str, u
         Observation::View(view) => view.replicas.as_ref(),
         Observation::Restarted(_) | Observation::DiskRolledBack(_) => None,
     });
-    let (mut digests, mut counts) = (BTreeSet::new(), BTreeMap::new());
+    let mut digests = BTreeSet::new();
+    let mut counts = BTreeMap::new();
     let mut add = |check: &'static str, count: u64| *counts.entry(check).or_insert(0) += count;
     for replicas in responses {
         ["single-owner", "config-order", "resource-bounds"].into_iter().for_each(|check| add(check, 1));
@@ -214,7 +217,8 @@ fn count_checks(observations: &[(u64, Observation)]) -> BTreeMap<&'static str, u
 }
 
 fn check_invariants(observations: Vec<(u64, Observation)>) -> Vec<Violation> {
-    let (mut invariants, mut found) = (Invariants::default(), Vec::new());
+    let mut invariants = Invariants::default();
+    let mut found = Vec::new();
     for (_, observation) in observations {
         match observation {
             Observation::View(view) => found.extend(invariants.observe(&view)),

@@ -239,7 +239,8 @@ impl Generator {
             self.now += 10;
             let row = self.store.rows.get(&key).cloned();
             let outcome = OpOutcome::Ok(self.store.read(&key, row.as_ref()));
-            let (called_ns, returned_ns) = (self.now, Some(self.now + 5));
+            let called_ns = self.now;
+            let returned_ns = Some(self.now + 5);
             self.history.push(Operation {
                 client,
                 key,

@@ -92,7 +92,8 @@ fn waited_ns(history: &SortedHistory<'_>, shard: u32, outage: Outage) -> u64 {
         .filter(|(from, to)| from < to)
         .collect();
     waits.sort_unstable();
-    let (mut longest, mut span) = (0, (0, 0));
+    let mut longest = 0;
+    let mut span = (0, 0);
     for (from, to) in waits {
         span = if from <= span.1 + RETRY_INTERVAL_NS_MAX && span.1 > 0 {
             (span.0, span.1.max(to))
@@ -221,7 +222,8 @@ mod tests {
 
     fn fault(from: u64, to: u64) -> HistoryLine {
         let [kind, detail, evidence] = ["pause", "", ""].map(str::to_owned);
-        let (at_ns, until_ns) = (from * SECOND, Some(to * SECOND));
+        let at_ns = from * SECOND;
+        let until_ns = Some(to * SECOND);
         HistoryLine::Fault(Fault { at_ns, until_ns, kind, nodes: vec![1], detail, evidence })
     }
 

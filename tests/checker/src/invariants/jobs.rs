@@ -37,7 +37,9 @@ fn is_terminal(state: &str) -> bool {
 impl JobStateOrder {
     fn check_job(&mut self, job: &JobView) -> Option<String> {
         let states = self.states.entry(job.id).or_default();
-        let (id, state, revision) = (job.id, &job.state, job.revision);
+        let id = job.id;
+        let state = &job.state;
+        let revision = job.revision;
         let conflict = |other: u64, other_state: &str| {
             format!("migration {id} is {state} at revision {revision} and {other_state} at revision {other}")
         };

@@ -31,7 +31,8 @@ pub fn check(history: &[Operation], faults: &[Fault], minimum: MinimumActivity) 
         violations.push(Violation { at_ns, check: "non-vacuity".to_owned(), message, key: None })
     };
     if acknowledged < minimum.acknowledged {
-        let (least, all) = (minimum.acknowledged, history.len());
+        let least = minimum.acknowledged;
+        let all = history.len();
         add(0, format!("only {acknowledged} of {all} operations were acknowledged; the minimum is {least}"));
     }
     if faults.len() < minimum.faults {

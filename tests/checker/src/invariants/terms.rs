@@ -33,14 +33,16 @@ impl Invariant for TermMonotonicity {
         for (member, replica) in running_replicas(view) {
             let state = self.members.entry(member).or_default();
             if replica.open_id != state.open_id {
-                (state.open_id, state.latest) = (replica.open_id, state.last_led);
+                state.open_id = replica.open_id;
+                state.latest = state.last_led;
             }
             if replica.term < state.latest {
                 let message =
                     format!("the term of {member} went back from {} to {}", state.latest, replica.term);
                 violations.push(violation("terms", view, message));
             }
-            (state.node, state.latest) = (view.node, replica.term);
+            state.node = view.node;
+            state.latest = replica.term;
             if replica.role == "leader" {
                 state.last_led = replica.term;
             }

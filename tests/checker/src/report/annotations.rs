@@ -75,13 +75,15 @@ fn from_event(event: &Event) -> Annotation {
 
 fn inferred_election((at, node, gid, term): (f64, u64, u64, u64)) -> Annotation {
     let detail = format!("term {term}; inferred from node views; the actual time is slightly earlier");
-    let (kind, name) = (AnnotationKind::Election, "elected".to_owned());
+    let kind = AnnotationKind::Election;
+    let name = "elected".to_owned();
     Annotation { at, kind, name, node: Some(node), gid: Some(gid), shard: None, detail }
 }
 
 fn inferred_move((at, shard, gid): (f64, u32, u64)) -> Annotation {
     let detail = "inferred from node views; the actual time is slightly earlier".to_owned();
-    let (kind, name) = (AnnotationKind::Move, "moved".to_owned());
+    let kind = AnnotationKind::Move;
+    let name = "moved".to_owned();
     Annotation { at, kind, name, node: None, gid: Some(gid), shard: Some(shard), detail }
 }
 

@@ -228,7 +228,8 @@ mod tests {
 
     fn get(client: u64, called_ns: u64, value: &'static str) -> HistoryLine {
         let reply = OpReply { value: Some(value.into()), done: true, version: Some(4), ..OpReply::default() };
-        let (action, outcome) = (Action::Get, OpOutcome::Ok(reply));
+        let action = Action::Get;
+        let outcome = OpOutcome::Ok(reply);
         let returned_ns = Some(called_ns + 10);
         HistoryLine::Op(Operation { client, key: "k".into(), action, called_ns, returned_ns, outcome })
     }

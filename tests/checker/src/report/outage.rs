@@ -198,7 +198,8 @@ mod tests {
             None => OpOutcome::Unknown { reason: "timed out".into() },
         };
         let at = |ms: u64| ms * 1_000_000;
-        let (called_ns, returned_ns) = (at(called), returned.map(at));
+        let called_ns = at(called);
+        let returned_ns = returned.map(at);
         HistoryLine::Op(Operation {
             client: 1,
             key: "k".into(),
@@ -210,7 +211,8 @@ mod tests {
     }
 
     fn fault(from: u64, to: Option<u64>) -> HistoryLine {
-        let (at_ns, until_ns) = (from * SECOND, to.map(|to| to * SECOND));
+        let at_ns = from * SECOND;
+        let until_ns = to.map(|to| to * SECOND);
         let [kind, detail, evidence] = ["pause", "", ""].map(str::to_owned);
         HistoryLine::Fault(Fault { at_ns, until_ns, kind, nodes: vec![1], detail, evidence })
     }

@@ -102,7 +102,8 @@ fn check_balances(entry: &IndexedTxn<'_>, keys: &[[ByteString; 2]]) -> Result<bo
             _ => {}
         }
     }
-    let (sum, expected) = (balances.iter().sum::<i64>(), OPENING_BALANCE * ACCOUNTS as i64);
+    let sum = balances.iter().sum::<i64>();
+    let expected = OPENING_BALANCE * ACCOUNTS as i64;
     match balances.len() == ACCOUNTS {
         true if sum != expected => {
             Err(format!("the balances {balances:?} add up to {sum} instead of {expected}"))

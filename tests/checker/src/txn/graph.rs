@@ -71,7 +71,8 @@ impl<'a> DependencyGraph<'a> {
 
     /// Returns the nodes of a cycle, by depth-first search.
     fn any_cycle(&self) -> Option<Vec<usize>> {
-        let (mut is_visited, mut is_on_path) = (vec![false; self.edges.len()], vec![false; self.edges.len()]);
+        let mut is_visited = vec![false; self.edges.len()];
+        let mut is_on_path = vec![false; self.edges.len()];
         for root in 0..self.edges.len() {
             if std::mem::replace(&mut is_visited[root], true) {
                 continue;

@@ -59,7 +59,8 @@ impl<'a> KeyEffect<'a> {
             Access::Put(token) => (self.replaces, self.written) = (true, token.bytes().to_vec()),
             Access::Delete => (self.replaces, self.written) = (true, Vec::new()),
         }
-        (self.writes, self.version_after) = (true, version);
+        self.writes = true;
+        self.version_after = version;
         true
     }
 }
@@ -129,13 +130,14 @@ impl<'a> TxnIndex<'a> {
     /// # Errors
     /// Describes why `key` can never have had this value.
     pub fn writers_of(&self, key: &ByteString, value: &[u8]) -> Result<Vec<usize>, String> {
-        let (mut writers, mut rest) = (Vec::new(), value);
+        let mut writers = Vec::new();
+        let mut rest = value;
         while let Some(token) = tokens(rest).next() {
             let Some(writer) = self.writer(key, token) else {
                 return Err(format!("no transaction wrote {}", quote(token)));
             };
-            let (entry, problem) =
-                (&self.txns[writer], |text| Err(format!("{text}{}", self.describe([writer]))));
+            let entry = &self.txns[writer];
+            let problem = |text| Err(format!("{text}{}", self.describe([writer])));
             let effect = &entry.effects[key];
             if entry.is_aborted() {
                 return problem("it has a write that was never committed:");

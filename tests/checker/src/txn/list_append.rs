@@ -114,9 +114,12 @@ fn check_not_lost(
 }
 
 fn describe_cycle(index: &TxnIndex<'_>, cycle: &[CycleStep<'_>]) -> String {
-    let (mut txns, mut reasons) = (String::new(), String::new());
+    let mut txns = String::new();
+    let mut reasons = String::new();
     for (position, (txn, dependency)) in cycle.iter().enumerate() {
-        let (this, next, entry) = (position + 1, (position + 1) % cycle.len() + 1, &index.txns[*txn]);
+        let this = position + 1;
+        let next = (position + 1) % cycle.len() + 1;
+        let entry = &index.txns[*txn];
         let reason = match *dependency {
             Dependency::WriteWrite(key) => format!("T{next} appended to {key} after T{this} (ww)"),
             Dependency::WriteRead(key) => format!("T{next} read the append of T{this} to {key} (wr)"),

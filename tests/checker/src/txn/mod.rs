@@ -70,7 +70,8 @@ impl TxnVerdicts {
 /// Checks the transactions and watch records in `lines`, and the rows of `dumps` that have [`KEY_PREFIX`].
 /// Each watcher's records must be in the order in which it wrote them.
 pub fn check(lines: &[HistoryLine], dumps: &[DumpContents]) -> TxnVerdicts {
-    let (mut txns, mut records) = (Vec::new(), Vec::new());
+    let mut txns = Vec::new();
+    let mut records = Vec::new();
     for line in lines {
         match line {
             HistoryLine::Txn(txn) => txns.push(txn),

@@ -146,8 +146,8 @@ impl<'a> KnownChanges<'a> {
             let new = || KnownChange { key, change: change.clone(), at_ns };
             let old = known.entry((shard_of(key, shards), version)).or_insert_with(new);
             if old.key != key || (old.change.is_some() && change.is_some() && old.change != change) {
-                let (first, second) =
-                    (describe_change(old.change.as_ref()), describe_change(change.as_ref()));
+                let first = describe_change(old.change.as_ref());
+                let second = describe_change(change.as_ref());
                 let message =
                     format!("version {version} was seen as {first} of {} and as {second} of {key}", old.key);
                 findings.violation(at_ns, message);
@@ -268,8 +268,9 @@ impl<'a> Replay<'_, 'a> {
         let state = &mut self.state;
         match &record.item {
             Watched::Opened { called_ns, prefix, lists, retention_ns, .. } => {
-                (state.prefix, state.retention_ns, state.caught_up_ns) =
-                    (prefix.clone(), *retention_ns, *called_ns);
+                state.prefix = prefix.clone();
+                state.retention_ns = *retention_ns;
+                state.caught_up_ns = *called_ns;
                 state.events_from_ns = if *lists { u64::MAX } else { record.at_ns };
             }
             Watched::Changed { key, version, change } => self.check_event(key, *version, change)?,
@@ -297,14 +298,16 @@ impl<'a> Replay<'_, 'a> {
     }
 
     fn check_event(&mut self, key: &'a ByteString, version: u64, change: &Change) -> Result<(), String> {
-        let (state, index) = (&mut self.state, self.index);
+        let state = &mut self.state;
+        let index = self.index;
         let problem = |text: String| {
             Err(format!("{} of {key} at version {version} {text}", describe_change(Some(change))))
         };
         if !state.covers(key) {
             return problem("is out of range".to_owned());
         }
-        let (shard, previous) = (shard_of(key, state.view.shards), state.view.keys.get(key));
+        let shard = shard_of(key, state.view.shards);
+        let previous = state.view.keys.get(key);
         let highest = state.highest.insert(shard, version).max(previous.map(|(version, _)| *version));
         if let Some(highest) = highest.filter(|highest| *highest >= version) {
             return problem(format!("is a duplicate or out of order, as it follows version {highest}"));
@@ -371,7 +374,8 @@ impl<'a> Replay<'_, 'a> {
                 let deletes = state.deletes.entry(key).or_default();
                 *deletes -= i64::from(effect.deletes());
                 if *deletes < 0 || !(effect.deletes() || state.puts.contains(&(key, txn))) {
-                    let (time, txn) = (describe::time(called_ns), self.index.describe([txn]));
+                    let time = describe::time(called_ns);
+                    let txn = self.index.describe([txn]);
                     return Err(format!("the sync at {time} completed without this write to {key}:{txn}"));
                 }
             }
@@ -389,7 +393,8 @@ impl WatcherState<'_> {
         if at_ns.saturating_sub(self.caught_up_ns) >= self.retention_ns {
             return Ok(());
         }
-        let (caught_up, retention) = (describe::time(self.caught_up_ns), describe::time(self.retention_ns));
+        let caught_up = describe::time(self.caught_up_ns);
+        let retention = describe::time(self.retention_ns);
         Err(format!(
             "its events were trimmed, but it had caught up at {caught_up} and retention is {retention}"
         ))

@@ -82,7 +82,8 @@ impl<'a> ShardWrites<'a> {
 
     /// Reports a foreign write between two writes of `txn`.
     fn check_not_interleaved(&self, txn: &[Position<'a>]) -> Option<OpViolation<'a>> {
-        let ((first, last), first_op) = (span(txn)?, txn[0].op);
+        let (first, last) = span(txn)?;
+        let first_op = txn[0].op;
         let later = &self.all[self.all.partition_point(|(version, _)| *version <= first)..];
         let mut within = later.iter().take_while(|(version, _)| *version < last);
         let (version, other) = within.find(|(_, op)| txn_id(op) != txn_id(first_op))?;

@@ -51,7 +51,8 @@ pub(super) fn check_key<'a>(operations: &[&'a Operation]) -> KeyResult<'a> {
     result.positions.sort_by_key(|position| (position.version, position.kind != PositionKind::Write));
     let unknown = operations.iter().filter(|op| matches!(op.outcome, OpOutcome::Unknown { .. }));
     let unknown = unknown.copied().filter(|op| is_relevant(op)).collect();
-    let (mut counter, mut presence) = (Counter { unknown, ..Counter::default() }, Presence::default());
+    let mut counter = Counter { unknown, ..Counter::default() };
+    let mut presence = Presence::default();
     for position in &result.positions {
         match counter.step(position) {
             Ok(()) => presence.record(position.version, counter.exists),
@@ -127,7 +128,8 @@ impl Counter<'_> {
             let needs_one = kind != PositionKind::Write && is_new_version && !(existed && has_unknown_expire);
             self.use_unknown_increments(missing, until, needs_one)?;
         }
-        (self.value, self.value_version) = (value, version);
+        self.value = value;
+        self.value_version = version;
         Ok(())
     }
 

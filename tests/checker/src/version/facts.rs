@@ -53,8 +53,9 @@ pub(super) struct KeyFacts<'a> {
 impl<'a> KeyFacts<'a> {
     /// Returns `None` if an acknowledged write has no version and therefore cannot be ordered.
     pub(super) fn new(operations: &[&'a Operation]) -> Option<Self> {
-        let (mut facts, mut unknown, mut unversioned) =
-            (Vec::with_capacity(operations.len()), Vec::new(), Vec::new());
+        let mut facts = Vec::with_capacity(operations.len());
+        let mut unknown = Vec::new();
+        let mut unversioned = Vec::new();
         for op in operations.iter().copied() {
             match &op.outcome {
                 OpOutcome::Fail { .. } => {}

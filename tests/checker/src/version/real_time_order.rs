@@ -81,7 +81,8 @@ impl<'a> MaxAcknowledged<'a> {
         all.sort_by_key(|(returned, number, _)| (*returned, *number));
         for at in 1..all.len() {
             if all[at - 1].1 > all[at].1 {
-                (all[at].1, all[at].2) = (all[at - 1].1, all[at - 1].2);
+                all[at].1 = all[at - 1].1;
+                all[at].2 = all[at - 1].2;
             }
         }
         Self(all)

@@ -27,7 +27,8 @@ pub(super) fn check_key(facts: KeyFacts<'_>) -> KeyResult<'_> {
     let is_unambiguous = unknown_ops.is_unambiguous;
     let positions = facts.iter().map(position).collect();
     let mut replay = Replay { state: KeyState::new(), last_version: 0, effect: None, unknown_ops, positions };
-    let (mut violation, mut presence) = (None, Presence::default());
+    let mut violation = None;
+    let mut presence = Presence::default();
     for at_version in facts.chunk_by(|fact, next| fact.version == next.version) {
         violation = replay.check_version(at_version).err();
         if violation.is_some() {
@@ -93,7 +94,8 @@ impl<'a> Replay<'a> {
             Fact::Changed(effect) => {
                 self.check_precondition(&facts[0])?;
                 self.state.apply(effect);
-                (self.last_version, self.effect) = (version, Some(effect));
+                self.last_version = version;
+                self.effect = Some(effect);
             }
             _ if is_present => self.attribute_to_unknown_op(facts, version)?,
             _ => {}
@@ -138,7 +140,8 @@ impl<'a> Replay<'a> {
         let until = by_return(&first);
         let read =
             facts.iter().find_map(|fact| if let Fact::Present(value) = fact.fact { value } else { None });
-        (self.last_version, self.effect) = (version, None);
+        self.last_version = version;
+        self.effect = None;
         let Some(value) = read else {
             if !self.unknown_ops.any_write_before(until) {
                 let message =
@@ -171,7 +174,8 @@ impl<'a> Replay<'a> {
         seen_by: &'a Operation,
     ) -> Result<(), OpViolation<'a>> {
         let unknown = &mut self.unknown_ops.all[writer];
-        let (op, effect) = (unknown.op, unknown.effect);
+        let op = unknown.op;
+        let effect = unknown.effect;
         if std::mem::replace(&mut unknown.used, true) {
             let message = format!("an operation took effect twice:{}", describe::operations([op, seen_by]));
             return Err((seen_by, message));
@@ -184,7 +188,8 @@ impl<'a> Replay<'a> {
 
     /// Checks that the precondition of a successful swap or delete held just before it.
     fn check_precondition(&mut self, fact: &VersionedFact<'a>) -> Result<(), OpViolation<'a>> {
-        let (op, until) = (fact.op, fact.op.returned_ns.unwrap_or(u64::MAX));
+        let op = fact.op;
+        let until = fact.op.returned_ns.unwrap_or(u64::MAX);
         match &op.action {
             Action::Delete => self.check_present(op, until),
             Action::Swap { expected: Expected::Absent, .. } => self.check_absent(op, until),
@@ -240,7 +245,8 @@ impl<'a> Replay<'a> {
         fact: &VersionedFact<'a>,
         version: u64,
     ) -> Result<(), OpViolation<'a>> {
-        let (op, until) = (fact.op, fact.op.returned_ns.unwrap_or(u64::MAX));
+        let op = fact.op;
+        let until = fact.op.returned_ns.unwrap_or(u64::MAX);
         if !self.state.may_equal(value) {
             let Some(used) = self.state.explain(value, &self.unknown_ops, until) else {
                 let message = format!(
@@ -262,7 +268,8 @@ impl<'a> Replay<'a> {
 
     /// Checks a read, a miss or a refused swap against the state at its version.
     fn check_fact(&mut self, fact: &VersionedFact<'a>) -> Result<(), OpViolation<'a>> {
-        let (op, until) = (fact.op, fact.op.returned_ns.unwrap_or(u64::MAX));
+        let op = fact.op;
+        let until = fact.op.returned_ns.unwrap_or(u64::MAX);
         match fact.fact {
             Fact::Present(None) if self.effect == Some(WriteEffect::Remove) => {
                 let message =

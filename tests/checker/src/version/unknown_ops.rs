@@ -78,7 +78,8 @@ fn are_unambiguous<'a>(
     unknown: &[(&Operation, WriteEffect<'a>)],
     appended: impl Iterator<Item = &'a ByteString>,
 ) -> bool {
-    let (mut set, mut tokens) = (Vec::new(), Vec::new());
+    let mut set = Vec::new();
+    let mut tokens = Vec::new();
     for (_, effect) in unknown {
         match effect {
             WriteEffect::Set(text) => set.push(text.bytes()),

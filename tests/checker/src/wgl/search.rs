@@ -71,7 +71,8 @@ struct StackFrame {
 pub(crate) fn is_linearizable(entries: &[SearchEntry<'_>], steps_max: usize) -> Option<bool> {
     let linearized = LinearizedSet::empty(entries.len());
     let remaining = entries.iter().filter(|entry| entry.reply.is_some()).count();
-    let (unobserved, pruner) = (UnobservedOps::new(entries), PrefixPruner::new(entries));
+    let unobserved = UnobservedOps::new(entries);
+    let pruner = PrefixPruner::new(entries);
     // Usually each operation is placed once. Preallocate, because growing would rehash every value.
     let visited = HashSet::with_capacity(entries.len());
     Search { entries, unobserved, pruner, linearized, remaining, visited, steps_max, cached_bytes: 0 }.run()
@@ -118,7 +119,8 @@ impl Search<'_, '_> {
     /// An acknowledged entry's candidate number is its index; an unknown entry's is its index plus the number
     /// of entries. Unknown operations are thus assumed to take effect only as a last resort.
     fn next(&mut self, from: usize, value: &Value) -> Option<(usize, Value)> {
-        let (candidates, count) = (self.candidates(), self.entries.len());
+        let candidates = self.candidates();
+        let count = self.entries.len();
         let order = candidates.clone().chain(candidates.start + count..candidates.end + count);
         for candidate in order.filter(|candidate| *candidate >= from) {
             let at = candidate % count;

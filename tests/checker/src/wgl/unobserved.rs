@@ -28,7 +28,8 @@ impl UnobservedOps {
     pub(super) fn new(entries: &[SearchEntry<'_>]) -> Self {
         let texts = observed_values(entries);
         let has_increments = entries.iter().any(|entry| is_increment(entry.op));
-        let (mut writes, mut removals) = (Vec::new(), Vec::new());
+        let mut writes = Vec::new();
+        let mut removals = Vec::new();
         for (at, entry) in entries.iter().enumerate().filter(|(_, entry)| entry.reply.is_none()) {
             match &entry.op.action {
                 Action::Put { value } | Action::Append { value }

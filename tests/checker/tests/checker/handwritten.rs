@@ -97,7 +97,9 @@ fn valid_histories_pass() {
 
 #[test]
 fn unknown_outcome_may_apply_late_or_never() {
-    let (before, lost, after) = (append(0, "a;", 1), unknown_append(2, "b;"), append(4, "c;", 3));
+    let before = append(0, "a;", 1);
+    let lost = unknown_append(2, "b;");
+    let after = append(4, "c;", 3);
     let with = |read: &'static str| [before.clone(), lost.clone(), after.clone(), get(6, Some(read), 3)];
     assert_flagged_by(&[], &with("a;c;"));
     assert_flagged_by(&[], &with("a;b;c;"));
@@ -127,7 +129,8 @@ fn impossible_values_are_flagged() {
 
 #[test]
 fn lost_duplicated_or_reordered_appends_are_flagged() {
-    let (a, b) = (append(0, "a;", 1), append(2, "b;", 2));
+    let a = append(0, "a;", 1);
+    let b = append(2, "b;", 2);
     let read = |value| [a.clone(), b.clone(), get(4, Some(value), 2)];
     assert_flagged_by(&[], &read("a;b;"));
     assert_flagged_by(&CHECKER_NAMES, &read("a;"));
@@ -171,7 +174,8 @@ fn lost_or_duplicated_increments_are_flagged() {
 #[test]
 fn expire_must_find_the_key_and_keep_its_value() {
     let expire = |at, outcome| op(at, Action::Expire { ttl_ms: 0 }, outcome);
-    let (first, not_found) = (|| increment(2, 5, "5", 1), || OpOutcome::Ok(OpReply::default()));
+    let first = || increment(2, 5, "5", 1);
+    let not_found = || OpOutcome::Ok(OpReply::default());
     assert_flagged_by(&[], &[expire(0, not_found()), first(), expire(4, done(2)), get(6, Some("5"), 2)]);
     assert_flagged_by(&[], &[first(), expire(4, unknown()), get(6, Some("5"), 2)]);
     assert_flagged_by(ALL_BUT_APPEND, &[expire(0, done(1))]);
@@ -222,7 +226,8 @@ fn read_of_failed_write_is_flagged() {
 fn early_expiry_and_resurrection_are_flagged() {
     let expires = |from| expiry::operation("k".into(), "a".into(), from, 99);
     let gone = |at, version| get(at, None, version);
-    let (a, b) = (put(0, "a", 1), put(6, "b", 4));
+    let a = put(0, "a", 1);
+    let b = put(6, "b", 4);
     // Expiry is not a write, so a miss may carry the same version as the expired value.
     let valid = [a.clone(), expires(0), gone(4, 1), get(2, Some("a"), 1), b.clone(), get(8, Some("b"), 4)];
     assert_flagged_by(&[], &valid);

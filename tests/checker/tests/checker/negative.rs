@@ -145,8 +145,10 @@ const LAST_TXN: u64 = 30;
 /// Neighbouring transactions overlap in time, so each key on its own is linearizable. Each value equals its
 /// version.
 fn txns(seed: u64, torn: Torn) -> Vec<Operation> {
-    let (rng, mut history) = (Rng::new(seed), Vec::new());
-    let (mut rows, mut before) = ([0; 3], [0; 3]);
+    let rng = Rng::new(seed);
+    let mut history = Vec::new();
+    let mut rows = [0; 3];
+    let mut before = [0; 3];
     for at in 0..=LAST_TXN {
         let reads = at == LAST_TXN || (at > 0 && at < LAST_TXN - 1 && rng.permille(500));
         if !reads {

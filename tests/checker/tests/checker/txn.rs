@@ -264,11 +264,14 @@ fn cache_must_equal_final_state() {
 /// Executes random transactions one after the other, with calls that overlap and a watcher. Ends with a read
 /// of all lists that is called after all else has returned.
 fn generated(seed: u64) -> Vec<HistoryLine> {
-    let (rng, mut lists) =
-        (Rng::new(seed), BTreeMap::from(["w", "x", "y", "z"].map(|name| (name, String::new()))));
-    let (mut txns, mut items) = (Vec::new(), vec![cursor(0)]);
+    let rng = Rng::new(seed);
+    let mut lists = BTreeMap::from(["w", "x", "y", "z"].map(|name| (name, String::new())));
+    let mut txns = Vec::new();
+    let mut items = vec![cursor(0)];
     for at in 1..60 {
-        let (mut staged, mut steps, fate) = (lists.clone(), Vec::new(), rng.below(10));
+        let mut staged = lists.clone();
+        let mut steps = Vec::new();
+        let fate = rng.below(10);
         for position in 0..rng.range(1, 4) {
             let (name, list) = staged.iter_mut().nth(rng.index(4)).expect("four lists");
             if rng.permille(600) {
@@ -279,7 +282,8 @@ fn generated(seed: u64) -> Vec<HistoryLine> {
             }
         }
         // The call times are distinct, because they identify requests.
-        let (called_ns, steps) = (100 * (at + 5 - rng.below(5)) + at, steps.join(" "));
+        let called_ns = 100 * (at + 5 - rng.below(5)) + at;
+        let steps = steps.join(" ");
         txns.push(match fate {
             0 => aborted(called_ns, &steps),
             1 | 2 => unknown(called_ns, &steps),

@@ -198,7 +198,8 @@ impl ClusterBuilder {
         let allocate = || -> BTreeMap<u64, String> {
             ids.clone().map(|node| (node, format!("{}:{}", self.host, ports::allocate()))).collect()
         };
-        let (listen, peer_listen) = (allocate(), allocate());
+        let listen = allocate();
+        let peer_listen = allocate();
         let mut proxies = BTreeMap::new();
         if let Some(link_faults) = self.link_faults {
             for (node, address) in &listen {
@@ -248,9 +249,11 @@ impl Cluster {
     /// Starts a node with the next id and the settings of node 1, but without a zone or a proxy. Returns the
     /// id at once; the node then joins by itself.
     pub fn add_node(&mut self) -> u64 {
-        let (node, first) = (self.nodes().last().map_or(1, |last| last + 1), self.node(1).spec());
+        let node = self.nodes().last().map_or(1, |last| last + 1);
+        let first = self.node(1).spec();
         let address = || format!("127.0.0.1:{}", ports::allocate());
-        let (listen, peer_listen) = (address(), address());
+        let listen = address();
+        let peer_listen = address();
         let spec = NodeSpec {
             node,
             advertise: listen.clone(),

@@ -69,7 +69,8 @@ impl Cluster {
 
     /// Returns the certificate of the user `name`, and creates it if necessary. It does not add the user.
     pub async fn user_tls(&self, name: &str) -> Tls {
-        let (dir, stem) = (self.certs_dir(), format!("client-{name}"));
+        let dir = self.certs_dir();
+        let stem = format!("client-{name}");
         if !dir.join(format!("{stem}.crt")).exists() {
             cert(&dir, &["create-client", name]).await.expect(0, &[]);
         }
@@ -88,7 +89,8 @@ impl Cluster {
 
     /// Runs `flotilla` with the cluster's CA and `credentials`, such as `["--token", token]`, not as root.
     pub async fn flotilla_as(&self, credentials: &[&str], arguments: &[&str]) -> CommandOutput {
-        let (endpoints, ca_cert) = (self.endpoints().join(","), self.certs_dir().join("ca.crt"));
+        let endpoints = self.endpoints().join(",");
+        let ca_cert = self.certs_dir().join("ca.crt");
         let global =
             ["--endpoints", &endpoints, "--timeout", "60s", "--ca-cert", &ca_cert.display().to_string()];
         binary::run(&[&global, credentials, arguments].concat()).await

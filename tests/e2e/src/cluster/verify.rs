@@ -92,7 +92,8 @@ pub fn check_single_owner(view: &ClusterView) -> Result<(), String> {
                 continue;
             }
             if let Some(other) = owners.insert((shard.shard, shard.config), gid) {
-                let (shard, config) = (shard.shard, shard.config);
+                let config = shard.config;
+                let shard = shard.shard;
                 return Err(format!("groups {other} and {gid} both serve shard {shard} at config {config}"));
             }
         }

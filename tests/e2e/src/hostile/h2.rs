@@ -131,7 +131,8 @@ impl RawConnection {
     /// Reads and discards data until nothing arrives for `idle_timeout` or the server closes the connection.
     /// Returns the number of bytes read and whether the connection was closed.
     pub async fn drain(&mut self, idle_timeout: Duration) -> (usize, bool) {
-        let (mut total, mut buffer) = (0, vec![0; 16_384]);
+        let mut total = 0;
+        let mut buffer = vec![0; 16_384];
         loop {
             match timeout(idle_timeout, self.0.read(&mut buffer)).await {
                 Ok(Ok(0) | Err(_)) => return (total, true),

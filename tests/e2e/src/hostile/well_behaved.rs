@@ -27,7 +27,8 @@ impl WellBehavedClient {
                 if stopped.load(Ordering::Relaxed) {
                     break;
                 }
-                let (key, value) = (format!("honest-{}", nth % 16), format!("{nth}"));
+                let key = format!("honest-{}", nth % 16);
+                let value = format!("{nth}");
                 let started = Instant::now();
                 client
                     .put(key.clone(), value.clone())

@@ -38,7 +38,8 @@ fn assert_balanced(config: &ShardConfig, gids: &[u64]) {
     }
     let named: BTreeSet<u64> = counts.keys().copied().collect();
     assert_eq!(named, gids.iter().copied().collect(), "{config:?}");
-    let (min, max) = (counts.values().min(), counts.values().max());
+    let min = counts.values().min();
+    let max = counts.values().max();
     assert!(max.zip(min).is_some_and(|(max, min)| max - min <= 1), "{counts:?}");
 }
 
@@ -140,7 +141,8 @@ async fn concurrent_joins_and_leaves_each_create_one_config() {
         async move {
             let client = cluster.client().await;
             let node = 1 + admin % 3;
-            let (staying_gid, leaving_gid) = (admin, 100 + admin);
+            let staying_gid = admin;
+            let leaving_gid = 100 + admin;
             cluster.join_no_wait(&client, &[(staying_gid, &[node])]).await;
             cluster.join_no_wait(&client, &[(leaving_gid, &[node])]).await;
             cluster.leave_no_wait(&client, &[leaving_gid]).await;

@@ -114,7 +114,8 @@ mod full {
     #[tokio::test]
     async fn deleted_and_expired_keys_give_their_space_back_on_an_idle_node() {
         let cluster = single_node().setting("snapshot_log_bytes", 4 * MIB).start().await;
-        let (client, data_dir) = (cluster.client().await, cluster.node(1).data_dir());
+        let client = cluster.client().await;
+        let data_dir = cluster.node(1).data_dir();
         cluster.join(&client, &[(1, &[1])]).await;
         load(&client, "deleted", 16).await;
         load(&client, "few", 1).await;
@@ -125,7 +126,8 @@ mod full {
         delete(&client, "deleted", 16).await;
         // The SSTs are counted in the snapshot too. The log keeps up to 8 MiB of entries for followers.
         eventually("the space is back", WAIT_TIMEOUT, async || {
-            let (data, log) = (file_bytes(&data_dir.join("data")), file_bytes(&data_dir.join("log")));
+            let data = file_bytes(&data_dir.join("data"));
+            let log = file_bytes(&data_dir.join("log"));
             (data < 12 * MIB && log < 10 * MIB).then_some(()).ok_or(format!("{:#?}", files(&data_dir)))
         })
         .await;

@@ -140,8 +140,11 @@ mod full {
         wait_for_line(|| node.log_text(), &parts).await;
 
         let listen = format!("127.0.0.1:{}", ports::allocate());
-        (spec.node, spec.listen, spec.advertise) = (2, listen.clone(), listen);
-        (spec.peer_listen, spec.peer_advertise) = (unused.clone(), unused.clone());
+        spec.node = 2;
+        spec.listen = listen.clone();
+        spec.advertise = listen;
+        spec.peer_listen = unused.clone();
+        spec.peer_advertise = unused.clone();
         let second = NodeProcess::new(spec, cluster.dir());
         second.start();
         wait_for_line(|| node.log_text(), &["event=controller_reachable", &unused]).await;
@@ -166,7 +169,8 @@ mod full {
         cluster.http_as(1, &cluster.anonymous_tls(), Some(&admin), "POST /api/cloud-migration", body).await;
 
         for (token, sees_events) in [(&admin, true), (&user, false)] {
-            let (tls, token) = (cluster.anonymous_tls(), token.parse().expect("a token"));
+            let tls = cluster.anonymous_tls();
+            let token = token.parse().expect("a token");
             let network = Environment::real().with_credentials(Some(&tls), Some(&token)).network;
             let service =
                 network.connect(&cluster.endpoints()[0], ConnectionClass::Client).expect("an address");
@@ -226,7 +230,8 @@ mod root {
     async fn slow_fsync_and_the_request_that_it_delays_are_logged_without_the_key() {
         tools::require_root();
         let cluster = Cluster::builder().nodes(1).controllers(1).shards(1).start().await;
-        let (client, node) = (cluster.client().await, cluster.node(1));
+        let client = cluster.client().await;
+        let node = cluster.node(1);
         cluster.join(&client, &[(1, &[1])]).await;
         let pid = node.pid().expect("the node is running").as_raw_nonzero().to_string();
         let mut strace: Command = binary::command_with_pdeathsig(&tools::system("strace"));

@@ -234,7 +234,8 @@ mod full {
             let page = Page::scrape(&cluster, 1).await;
             ["hits", "misses"].map(|kind| page.get(&format!("rocksdb_block_cache_{kind}_total")))
         };
-        let ([cold_hits, cold_misses], [hits, misses]) = (read_all().await, read_all().await);
+        let [cold_hits, cold_misses] = read_all().await;
+        let [hits, misses] = read_all().await;
         // A scan at startup may have cached a few of the blocks.
         assert!(cold_misses >= 10.0, "{cold_misses}");
         assert!(hits - cold_hits >= 20.0 && misses - cold_misses < 10.0, "{hits} hits and {misses} misses");
@@ -270,8 +271,8 @@ mod full {
         positive.push("replica_no_quorum_seconds{gid=1}".to_owned());
         positive.extend(others.iter().map(|peer| format!("follower_silent_seconds{{gid=1,peer={peer}}}")));
         eventually("the missing nodes and an abandoned request are reported", WAIT_TIMEOUT, async || {
-            let (mut gateway, request) =
-                (cluster.gateway(leader), v1::GetRequest { key: "key".into(), stale: false });
+            let mut gateway = cluster.gateway(leader);
+            let request = v1::GetRequest { key: "key".into(), stale: false };
             let _ = tokio::time::timeout(Duration::from_millis(200), gateway.get(request)).await;
             let page = Page::scrape(&cluster, leader).await;
             positive
@@ -299,7 +300,8 @@ mod full {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn thousands_of_moving_shards_add_no_series() {
-        let (few, many) = (series_during_moves(2).await, series_during_moves(4096).await);
+        let few = series_during_moves(2).await;
+        let many = series_during_moves(4096).await;
         assert_eq!(few.symmetric_difference(&many).collect::<Vec<_>>(), [""; 0]);
         assert!(
             (500..1200).contains(&many.len()),
@@ -323,7 +325,8 @@ mod interop {
         })
         .await;
         assert_promtool_accepts(&page);
-        let (served, documented) = (page.families(), documented_families());
+        let served = page.families();
+        let documented = documented_families();
         assert!(documented.len() > 50, "the table was not found");
         for name in served.keys().chain(documented.keys()) {
             assert_eq!(served.get(name), documented.get(name), "{name} on the page and in wiki/Metrics.md");

@@ -20,7 +20,9 @@ const ALL_NODES: &[u64] = &[1, 2, 3];
 
 /// Writes one key in a loop. Returns the longest gap between two acknowledgements, and all errors.
 async fn write_loop(client: Client, key: String, stop: Arc<AtomicBool>) -> (Duration, Vec<String>) {
-    let (mut longest, mut failed, mut last) = (Duration::ZERO, Vec::new(), Instant::now());
+    let mut longest = Duration::ZERO;
+    let mut failed = Vec::new();
+    let mut last = Instant::now();
     while !stop.load(Ordering::Relaxed) {
         match client.put(key.clone(), "value").await {
             Ok(_) => {
@@ -41,7 +43,8 @@ async fn rolling_restart_transfers_leaders_and_loses_no_writes() {
     cluster.join(&client, &[(1, ALL_NODES), (2, ALL_NODES), (3, ALL_NODES)]).await;
     let config = cluster.config(&client).await;
     let appenders = Appenders::start(&cluster, 3).await;
-    let (stop, mut writers) = (Arc::<AtomicBool>::default(), JoinSet::new());
+    let stop = Arc::<AtomicBool>::default();
+    let mut writers = JoinSet::new();
     for gid in [1, 2, 3] {
         let key = key_in_shard(shards_of(&config, gid)[0], 6, 0);
         writers.spawn(write_loop(cluster.client().await, key, stop.clone()));
@@ -92,12 +95,15 @@ async fn graceful_shutdown_completes_in_flight_calls() {
     let leader = cluster.wait_leader(1).await;
     let transfer = cluster.flotilla(&["ctl", "transfer-leader", "1", &leader.to_string()]).await;
     transfer.expect(0, &[]);
-    let (total_acked, mut callers) = (Arc::<AtomicU64>::default(), JoinSet::new());
+    let total_acked = Arc::<AtomicU64>::default();
+    let mut callers = JoinSet::new();
     for caller in 1..=CALLERS {
-        let (mut kv, total_acked, key) =
-            (cluster.kv_client(leader), total_acked.clone(), format!("caller-{caller}"));
+        let mut kv = cluster.kv_client(leader);
+        let total_acked = total_acked.clone();
+        let key = format!("caller-{caller}");
         callers.spawn(async move {
-            let (mut acked, mut is_unknown) = (0, false);
+            let mut acked = 0;
+            let mut is_unknown = false;
             loop {
                 let append = raw_requests::append(raw_requests::write_id(caller, acked + 1), &key, "x");
                 let Ok(response) = kv.command(CommandRequest { gid: 1, ..append }).await else {
@@ -105,7 +111,8 @@ async fn graceful_shutdown_completes_in_flight_calls() {
                 };
                 match response.into_inner().reply.expect("a reply").code() {
                     Code::Ok => {
-                        (acked, is_unknown) = (acked + 1, false);
+                        acked += 1;
+                        is_unknown = false;
                         total_acked.fetch_add(1, Ordering::Relaxed);
                     }
                     code => is_unknown |= code == Code::Timeout,

@@ -35,7 +35,8 @@ async fn wait_until_healthy(cluster: &Cluster) -> String {
 async fn surviving_leader_does_not_make_shards_count_as_served() {
     let cluster = Cluster::builder().shards(4).start().await;
     let client = cluster.client().await;
-    let (old_config, old_registry) = (cluster.config(&client).await, cluster.registry(&client).await);
+    let old_config = cluster.config(&client).await;
+    let old_registry = cluster.registry(&client).await;
     cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[1, 2, 3])]).await;
     client.put("key", "value").await.unwrap();
     assert!(wait_until_healthy(&cluster).await.contains("4 of 4 served, 0 moving, 1 keys"));

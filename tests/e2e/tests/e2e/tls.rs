@@ -47,7 +47,8 @@ async fn ca_is_rotated_without_a_restart_and_the_old_one_is_then_worthless() {
     cluster.flotilla(&["ctl", "join", "1=1,2,3", "--wait"]).await.expect(0, &[]);
     let options = ClientOptions::new(cluster.endpoints()).timeout(WAIT_TIMEOUT);
     let tls = load_tls(&certs, "client-root");
-    let (options, first) = (options.tls(tls.clone()), tls.certificate());
+    let options = options.tls(tls.clone());
+    let first = tls.certificate();
     let client = Client::connect_with(options, &Environment::real()).await.unwrap();
     let old = ["crt", "key"].map(|extension| {
         let copy = cluster.dir().join(format!("old.{extension}"));
@@ -182,7 +183,8 @@ mod interop {
         tools::system("openssl");
         let _permit = limiter::acquire(Weight::Light).await;
         let temporary = tempfile::tempdir().unwrap();
-        let (dir, base) = (temporary.path().join("it's secure"), ports::allocate_base(1));
+        let dir = temporary.path().join("it's secure");
+        let base = ports::allocate_base(1);
         let _down = DownGuard(&dir);
         let flags =
             ["--secure", "--detach", "--nodes", "1", "--shards", "4", "--base-port", &base.to_string()];

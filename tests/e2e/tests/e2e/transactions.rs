@@ -159,7 +159,8 @@ async fn every_request_on_hot_keys_completes_and_all_keys_agree_on_the_order() {
     let cluster = Cluster::builder().controllers(1).shards(3).start().await;
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1]), (2, &[2]), (3, &[3])]).await;
-    let (keys, client) = (&keys::<3>(), &client);
+    let keys = &keys::<3>();
+    let client = &client;
     // The writers name the keys in different orders. A plain append adds a dot.
     let write = async |writer: usize| {
         for round in 0..ROUNDS {
@@ -212,7 +213,8 @@ impl Crashes {
     async fn interrupt(&self, id: u64, value: &'static str, then: impl Future<Output = ()>) -> Option<Reply> {
         self.cluster.kill9(&[self.gids[1] + 1]);
         let interrupt = async {
-            let (gid, node) = (self.gids[0], self.gids[0] + 1);
+            let gid = self.gids[0];
+            let node = self.gids[0] + 1;
             eventually("shard 0 is locked", WAIT_TIMEOUT, async || {
                 let intents = self.cluster.metric(node, &format!("replica_intents{{gid=\"{gid}\"}}")).await;
                 if intents == 1.0 { Ok(()) } else { Err(format!("{intents} intents")) }
@@ -255,7 +257,9 @@ impl Crashes {
     }
 
     async fn assert_locked(&self) {
-        let (key, gid, node) = (&self.keys[0], self.gids[0], self.gids[0] + 1);
+        let key = &self.keys[0];
+        let gid = self.gids[0];
+        let node = self.gids[0] + 1;
         let unary = async |request| Vec::from_iter(self.send(0, 300, request).await);
         let write =
             |id| CommandRequest { gid, timeout_ms: 300, ..put(write_id(id, 1), key.clone(), "plain") };
@@ -288,8 +292,8 @@ async fn locks_of_a_killed_coordinator_block_only_their_keys_and_resolve_by_them
     cluster.join(&client, &[(1, &[2]), (2, &[3]), (3, &[4])]).await;
     let gids: [u64; 3] = cluster.config(&client).await.shards.try_into().unwrap();
     let fixture = Crashes { cluster, client, keys: keys(), gids };
-    let (Crashes { cluster, client, keys, .. }, [locked, late, primary]) =
-        (&fixture, gids.map(|gid| gid + 1));
+    let Crashes { cluster, client, keys, .. } = &fixture;
+    let [locked, late, primary] = gids.map(|gid| gid + 1);
     client.txn(put_each(keys, "old")).await.unwrap();
     wait_unlocked(cluster, &gids).await;
 
@@ -347,11 +351,14 @@ impl Bank {
     }
 
     async fn transfer(&self, client: &Client, writer: usize) {
-        let (counter, mut done) = (format!("transfers-{writer}"), 0);
+        let counter = format!("transfers-{writer}");
+        let mut done = 0;
         while !self.stop.load(Ordering::Relaxed) {
             let from = (writer * 5 + done) % ACCOUNTS;
             let to = (from + 1 + done / ACCOUNTS % (ACCOUNTS - 1)) % ACCOUNTS;
-            let (from, to, counter) = (&self.accounts[from], &self.accounts[to], &counter);
+            let from = &self.accounts[from];
+            let to = &self.accounts[to];
+            let counter = &counter;
             if writer.is_multiple_of(2) {
                 let ops = Ops::new().increment(from.clone(), -3).increment(to.clone(), 3);
                 client.txn(ops.increment(counter.clone(), 1)).await.unwrap();

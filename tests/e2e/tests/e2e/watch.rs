@@ -63,7 +63,8 @@ type History = BTreeMap<Bytes, Vec<(u64, Bytes)>>;
 /// Writes one key in each shard several times.
 async fn write_round(client: &Client, label: &str, written: &mut History) {
     for index in 0..3 * SHARDS {
-        let (key, value) = (key_in_shard(index % SHARDS, SHARDS, 0), format!("{label} {index}"));
+        let key = key_in_shard(index % SHARDS, SHARDS, 0);
+        let value = format!("{label} {index}");
         let version = client.put(key.clone(), value.clone()).await.unwrap().version;
         written.entry(key.into()).or_default().push((version, value.into()));
     }
@@ -95,7 +96,8 @@ async fn watch_has_every_write_once_across_crashes_restarts_and_moves() {
     let cluster = Cluster::builder().nodes(3).shards(SHARDS).tiny_snapshots().start().await;
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1, 2, 3])]).await;
-    let (mut written, mut received) = (History::new(), History::new());
+    let mut written = History::new();
+    let mut received = History::new();
     let mut live = watch(&client, ScanRange::All, None).await;
     let start = live.cursor();
     let mut check = async |label: &str| {
@@ -118,7 +120,8 @@ async fn watch_has_every_write_once_across_crashes_restarts_and_moves() {
     check("after all nodes' crash").await;
 
     // A consumer that stops after any event resumes with the next one.
-    let (mut replayed, mut cursor) = (History::new(), start);
+    let mut replayed = History::new();
+    let mut cursor = start;
     for _ in 0..7 {
         let mut resumed = watch(&client, ScanRange::All, cursor).await;
         record(&mut replayed, [next_event(&mut resumed).await]);
@@ -137,7 +140,8 @@ async fn watch_reports_expiry_transactions_and_only_its_own_keys() {
     let mut lease = watch(&client, ScanRange::Key("lease".into()), None).await;
     client.put("lease2", "other").await.unwrap();
     client.txn(Ops::new().put_with_ttl("lease", "me", Duration::from_millis(100))).await.unwrap();
-    let (put, expired) = (next_event(&mut lease).await, next_event(&mut lease).await);
+    let put = next_event(&mut lease).await;
+    let expired = next_event(&mut lease).await;
     assert_eq!(
         (put.kind, &put.value[..], put.expires_at_ms.is_some()),
         (WatchEventKind::Put, &b"me"[..], true)
@@ -201,13 +205,15 @@ async fn stalled_consumer_holds_nothing_back_and_hears_compacted_or_lists_again(
     client.txn(Ops::new().put("deleted", "1").put("kept", "2")).await.unwrap();
     let mut stalled = watch(&client, ScanRange::All, None).await;
     let mut cached = client.list_and_watch(ScanRange::All, WatchOptions::default()).await.unwrap();
-    let (mut cache, items) = (BTreeMap::new(), catch_up(&mut cached).await);
+    let mut cache = BTreeMap::new();
+    let items = catch_up(&mut cached).await;
     assert_eq!((update_cache(&mut cache, &cached, items), cache.len()), (0, 2));
 
     // The watcher of a quiet key keeps up, although the shard discards its events many times over.
     let after = client.delete("deleted").await.unwrap().map(|written| written.version);
     wait_for_polls(&cluster, 1, 0.0).await;
-    let (positions, mut kv) = (vec![FeedPosition { shard: 0, after }], cluster.kv_client(1));
+    let positions = vec![FeedPosition { shard: 0, after }];
+    let mut kv = cluster.kv_client(1);
     let quiet =
         ChangesRequest { gid: 1, positions, start: "q".into(), wait_ms: 60_000, ..ChangesRequest::default() };
     let writes = async {

@@ -72,10 +72,8 @@ async fn import_under_faults(word_list: Rows) {
     let appenders = Appenders::start(&cluster, 10).await;
     appenders.wait_for_acks(20).await;
     let edge_cases = edge_case_rows();
-    let (word_file, edge_case_file) = (
-        write_import_file(&cluster, "words.tsv", &word_list),
-        write_import_file(&cluster, "edge-cases.tsv", &edge_cases),
-    );
+    let word_file = write_import_file(&cluster, "words.tsv", &word_list);
+    let edge_case_file = write_import_file(&cluster, "edge-cases.tsv", &edge_cases);
 
     let started = Instant::now();
     let importer = cluster.clone();

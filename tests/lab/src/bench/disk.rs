@@ -48,7 +48,9 @@ pub fn measure(dir: &Path, duration: Duration) -> Result<FsyncLatency, BenchErro
 }
 
 fn time_syncs(mut file: File, duration: Duration) -> std::io::Result<hdrhistogram::Histogram<u64>> {
-    let (started, mut latencies, entry) = (Instant::now(), histogram(), [b'.'; WRITE_BYTES]);
+    let started = Instant::now();
+    let mut latencies = histogram();
+    let entry = [b'.'; WRITE_BYTES];
     while started.elapsed() < duration || latencies.len() < SYNCS_MIN {
         let start = Instant::now();
         file.write_all(&entry)?;
@@ -64,7 +66,8 @@ fn file_system_type(dir: &Path) -> String {
     let mounts = fs::read_to_string("/proc/mounts").unwrap_or_default();
     let mount = |line: &str| {
         let mut fields = line.split_whitespace().skip(1);
-        let (mount_point, kind) = (fields.next()?, fields.next()?);
+        let mount_point = fields.next()?;
+        let kind = fields.next()?;
         dir.starts_with(mount_point).then(|| (mount_point.len(), kind.to_owned()))
     };
     mounts.lines().filter_map(mount).max().map_or_else(|| "unknown".to_owned(), |(_, kind)| kind)

@@ -67,7 +67,8 @@ pub async fn measure_group_curve(
     rounds: usize,
     on_progress: ProgressCallback<'_>,
 ) -> Result<GroupCurve, BenchError> {
-    let (started, before) = (Instant::now(), clusters.iter().map(LocalCluster::cpu).collect::<Vec<_>>());
+    let started = Instant::now();
+    let before = clusters.iter().map(LocalCluster::cpu).collect::<Vec<_>>();
     tokio::time::sleep(idle_time).await;
     let after: Vec<_> = clusters.iter().map(LocalCluster::cpu).collect();
     let idle_seconds = started.elapsed().as_secs_f64();

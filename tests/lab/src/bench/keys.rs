@@ -82,7 +82,8 @@ impl KeySpace {
     /// Returns the key with the given number.
     pub fn name(&self, number: u32) -> Bytes {
         // Formatted by hand, because `format!` would cost more CPU than generating the value.
-        let (mut digits, mut rest) = ([b'0'; DIGITS], number);
+        let mut digits = [b'0'; DIGITS];
+        let mut rest = number;
         for digit in digits.iter_mut().rev() {
             *digit += (rest % 10) as u8;
             rest /= 10;
@@ -178,14 +179,17 @@ mod tests {
     #[test]
     fn uniform_samples_are_evenly_distributed() {
         let keys = KeySpace::new("", 10, Distribution::Uniform);
-        let (rng, mut counts) = (Rng::new(1), [0_u32; 10]);
+        let rng = Rng::new(1);
+        let mut counts = [0_u32; 10];
         (0..10_000).for_each(|_| counts[keys.sample(&rng) as usize] += 1);
         assert!(counts.iter().all(|count| (850..1150).contains(count)), "{counts:?}");
     }
 
     #[test]
     fn zipfian_rank_frequencies_follow_zipfs_law() {
-        let (zipf, rng, mut counts) = (Zipf::new(1000), Rng::new(1), vec![0_u32; 1000]);
+        let zipf = Zipf::new(1000);
+        let rng = Rng::new(1);
+        let mut counts = vec![0_u32; 1000];
         let draws = 1_000_000;
         (0..draws).for_each(|_| counts[zipf.rank(random_unit(&rng)) as usize] += 1);
         let zeta = zeta_exact(1000);

@@ -81,7 +81,8 @@ pub async fn measure_long_run(
 ) -> Result<LongRun, BenchError> {
     let LocalCluster { nodes, mut target, .. } = cluster;
     let plan = BenchPlan { op: Op::Mixed, ..plan.clone() };
-    let (storage, samples) = (Cell::new(scrape_all(http_addresses).await?), RefCell::new(Vec::new()));
+    let storage = Cell::new(scrape_all(http_addresses).await?);
+    let samples = RefCell::new(Vec::new());
     let record = |progress: &RunProgress| {
         on_progress(progress);
         let RunProgress::Measuring { ops_per_s, p99_us, .. } = *progress else { return };

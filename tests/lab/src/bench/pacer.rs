@@ -46,8 +46,10 @@ impl Pacer {
     /// Creates a pacer for the period from `start` to `end`.
     pub fn new(load_mode: LoadMode, start: Instant, end: Instant) -> Self {
         let LoadMode::OpenLoop(rate) = load_mode else { return Self { end, schedule: None } };
-        let (issued, taken) = (AtomicU64::new(0), AtomicU64::new(0));
-        let (due, stopped) = (Semaphore::new(0), AtomicBool::new(false));
+        let issued = AtomicU64::new(0);
+        let taken = AtomicU64::new(0);
+        let due = Semaphore::new(0);
+        let stopped = AtomicBool::new(false);
         let schedule = Arc::new(Schedule { start, rate, due, issued, taken, stopped });
         let issuer = schedule.clone();
         // Tokio's timers have only millisecond resolution, so use a thread. It exits when the run ends.

@@ -33,7 +33,8 @@ pub async fn prefill<S: Store>(
     servers: &Processes,
     on_progress: ProgressCallback<'_>,
 ) -> Result<(), BenchError> {
-    let (started, next) = (Instant::now(), Arc::new(AtomicU64::new(0)));
+    let started = Instant::now();
+    let next = Arc::new(AtomicU64::new(0));
     let chunk_keys = (CHUNK_BYTES_MAX / plan.value_bytes).clamp(1, CHUNK_KEYS_MAX) as u32;
     let mut tasks: JoinSet<_> =
         workers.into_iter().map(|worker| write_chunks(worker, next.clone(), plan.keys, chunk_keys)).collect();

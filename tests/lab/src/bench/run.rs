@@ -113,7 +113,8 @@ async fn measure(
     shared.pacer.skip_backlog(shared.measured_from);
     let this_process = Processes::current();
     let before = (this_process.usage(), servers.usage());
-    let (mut latencies, mut ops_by_second) = (histogram(), Vec::new());
+    let mut latencies = histogram();
+    let mut ops_by_second = Vec::new();
     let end = begin + shared.plan.duration;
     let mut tick = begin;
     while tick < end {
@@ -182,7 +183,8 @@ fn collect_results(shared: &RunState, measurement: Measurement, before: (u64, u6
     let mut latencies = measurement.latencies;
     shared.recorder.drain_into(&mut latencies);
     let (checks, violations) = check_counts(shared);
-    let (checks, violations) = (checks - before.0, violations - before.1);
+    let checks = checks - before.0;
+    let violations = violations - before.1;
     let first_violations = if violations == 0 { Vec::new() } else { findings(shared).first_violations() };
     RawResults {
         latencies,
@@ -208,7 +210,8 @@ async fn read_back<S: Store>(target_state: &mut TargetState, stores: &[S], share
     };
     let id = target_state.allocate_client_id();
     let verify_key = |(index, key): (usize, u32)| {
-        let (mut store, shared) = (stores[index % stores.len()].clone(), shared.clone());
+        let mut store = stores[index % stores.len()].clone();
+        let shared = shared.clone();
         async move {
             let result = if is_append {
                 let found = store.get(shared.keys.name(key)).await;

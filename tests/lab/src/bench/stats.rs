@@ -113,7 +113,8 @@ mod tests {
 
     #[test]
     fn latencies_are_drained_exactly_once() {
-        let (recorder, mut total) = (LatencyRecorder::new(0), histogram());
+        let recorder = LatencyRecorder::new(0);
+        let mut total = histogram();
         for client in 0..100 {
             recorder.record_success(client, Duration::from_micros(100), 1_000_000);
         }

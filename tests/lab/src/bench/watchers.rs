@@ -54,13 +54,13 @@ impl Watchers {
         plan: &BenchPlan,
         count: u32,
     ) -> Result<Self, BenchError> {
-        let (keys, mut watchers) =
-            (TargetState::keys(plan), Self { tasks: JoinSet::new(), samples: Arc::default() });
+        let keys = TargetState::keys(plan);
+        let mut watchers = Self { tasks: JoinSet::new(), samples: Arc::default() };
         for first in (0..count).step_by(WATCHERS_PER_CONNECTION) {
             let client = connect(endpoints, credentials).await?;
             for number in (first..count).take(WATCHERS_PER_CONNECTION) {
-                let (mut watch, samples) =
-                    (open(&client, keys.name(number)).await?, watchers.samples.clone());
+                let mut watch = open(&client, keys.name(number)).await?;
+                let samples = watchers.samples.clone();
                 watchers.tasks.spawn(async move {
                     loop {
                         next_event(&mut watch).await?;
@@ -69,7 +69,8 @@ impl Watchers {
                 });
             }
         }
-        let (client, key) = (connect(endpoints, credentials).await?, format!("{}watch-probe", plan.prefix));
+        let client = connect(endpoints, credentials).await?;
+        let key = format!("{}watch-probe", plan.prefix);
         let watch = open(&client, key.clone().into()).await?;
         watchers.tasks.spawn(probe(client, key, watch, watchers.samples.clone()));
         Ok(watchers)

@@ -174,7 +174,8 @@ impl<S: Store> Worker<S> {
     /// Draws a key that is not in the group of `key`, or else any other key.
     fn key_in_other_group(&self, key: u32) -> Option<u32> {
         let group_of = |key: u32| self.store.group_of(&self.shared.keys.name(key));
-        let (group, mut last) = (group_of(key), None);
+        let group = group_of(key);
+        let mut last = None;
         let draws = (0..TXN_KEY_DRAWS_MAX).map(|_| self.shared.keys.sample(&self.rng));
         let mut others = draws.filter(|other| *other != key).inspect(|other| last = Some(*other));
         others.find(|other| group.is_none() || group_of(*other) != group).or(last)
@@ -185,7 +186,9 @@ impl<S: Store> Worker<S> {
         keys: impl Iterator<Item = u32>,
         mode: WriteMode,
     ) -> Result<(), StoreError> {
-        let (mut rows, mut pending_writes, start) = (Vec::new(), Vec::new(), self.shared.now());
+        let mut rows = Vec::new();
+        let mut pending_writes = Vec::new();
+        let start = self.shared.now();
         for key in keys {
             let tag = self.next_tag(key);
             rows.push((self.shared.keys.name(key), self.shared.values.encode(tag)));
@@ -210,7 +213,8 @@ impl<S: Store> Worker<S> {
     /// Writes a new value to `key` and records the write for verification.
     async fn put(&mut self, key: u32) -> Result<(), StoreError> {
         let tag = self.next_tag(key);
-        let (name, value) = (self.shared.keys.name(key), self.shared.values.encode(tag));
+        let name = self.shared.keys.name(key);
+        let value = self.shared.values.encode(tag);
         let pending_write = self.shared.register_verifier.begin_write(tag, self.shared.now());
         let result = self.store.put(name, value).await;
         if let Some(pending_write) = pending_write {
@@ -236,7 +240,8 @@ impl<S: Store> Worker<S> {
 
     async fn append(&mut self, key: u32) -> Result<(), StoreError> {
         let tag = self.next_tag(key);
-        let (name, value) = (self.shared.keys.name(key), self.shared.values.encode(tag));
+        let name = self.shared.keys.name(key);
+        let value = self.shared.values.encode(tag);
         let start = self.shared.now();
         let result = self.store.append(name, value).await;
         self.shared.append_verifier.record_append(tag, start, write_outcome(&result), self.shared.now());
@@ -245,7 +250,8 @@ impl<S: Store> Worker<S> {
 
     /// Reads up to `rows` keys of `range`, all of whose keys must exist.
     async fn scan(&mut self, range: Range<u32>, rows: usize) -> Result<(), StoreError> {
-        let (keys, from) = (&self.shared.keys, range.start);
+        let keys = &self.shared.keys;
+        let from = range.start;
         let found = self.store.scan(keys.name(from), keys.name(range.end), rows).await?;
         let expected = rows.min(range.len());
         self.shared.register_verifier.findings().record_check();

@@ -148,7 +148,8 @@ impl GapMonitor {
 
 /// Returns `writers_per_group` keys for each group that currently owns shards.
 fn keys_for_groups(client: &Client, writers_per_group: u32, run_id: u32) -> Vec<String> {
-    let (config, registry): (_, Arc<Registry>) = (client.config(), client.registry());
+    let config = client.config();
+    let registry: Arc<Registry> = client.registry();
     let mut found: BTreeMap<u64, Vec<String>> = config.shards.iter().map(|gid| (*gid, Vec::new())).collect();
     let per_group = writers_per_group as usize;
     for number in 0u32.. {

@@ -143,7 +143,8 @@ fn compensation_done(undo: CompensationKind, subject: u64) -> Kind {
 impl MigrationModel {
     /// Applies `command` and returns the new store, or `None` if the command is refused or changes nothing.
     pub(super) fn apply_command(&self, last: &MemJobStore, command: JobCommand) -> Option<MemJobStore> {
-        let (mut next, mut command) = (last.clone(), command);
+        let mut next = last.clone();
+        let mut command = command;
         if !self.mutate_input(&mut next, &mut command) {
             return None;
         }

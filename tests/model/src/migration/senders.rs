@@ -34,7 +34,8 @@ impl MigrationModel {
                 OwnerTask::Start => messages.push(command(JobCommandKind::Advance(JobState::Setup))),
                 OwnerTask::PinConfig => messages.push(command(JobCommandKind::PinConfig)),
                 OwnerTask::Freeze(gid) => {
-                    let (group_index, freeze) = (group_index_of(gid), freeze_id(job));
+                    let group_index = group_index_of(gid);
+                    let freeze = freeze_id(job);
                     messages.push(Message::Freeze(group_index, freeze));
                     let frozen_counter = state.groups[group_index].frozen_counter(freeze);
                     messages.extend(

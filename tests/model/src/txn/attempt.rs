@@ -22,7 +22,8 @@ impl TxnModel {
         }
         let coordinator = Coordinator::new(self.attempt_id(state, attempt), participants);
         let own = &mut state.attempts[attempt];
-        (own.stage, own.coordinator) = (Stage::Preparing, Some(coordinator));
+        own.stage = Stage::Preparing;
+        own.coordinator = Some(coordinator);
         let at_once = if self.ordered_attempts.contains(&attempt) { 1 } else { participants };
         (0..at_once).for_each(|_| self.send_next_prepare(own, attempt));
         Some(())
@@ -112,7 +113,8 @@ impl TxnModel {
 
     fn decide(&self, state: &mut TxnState, attempt: usize, event: Event) {
         let own = &mut state.attempts[attempt];
-        (own.stage, own.votes) = (Stage::Decided, Default::default());
+        own.stage = Stage::Decided;
+        own.votes = Default::default();
         state.waiters.retain(|(waiter, _)| *waiter != attempt);
         self.notify(state, attempt, event);
     }
@@ -135,7 +137,8 @@ impl TxnModel {
                 Effect::Commit => state.attempts[attempt].stage = Stage::Proposed,
                 Effect::Finish(finish) => {
                     for resolution in finish.resolutions {
-                        let (shard, number) = (finish.shard as usize, resolution.number as u8);
+                        let shard = finish.shard as usize;
+                        let number = resolution.number as u8;
                         state.send(Message::Finish(
                             IntentRef { attempt, shard, number },
                             resolution.verdict(),
@@ -144,14 +147,16 @@ impl TxnModel {
                 }
                 Effect::Forget(_) => {
                     let own = &mut state.attempts[attempt];
-                    (own.is_forgetting, own.coordinator) = (true, None);
+                    own.is_forgetting = true;
+                    own.coordinator = None;
                 }
             }
         }
     }
 
     fn skips_commit(&self, state: &TxnState, attempt: usize) -> bool {
-        let (request, votes) = (self.request(attempt), state.attempts[attempt].votes);
+        let request = self.request(attempt);
+        let votes = state.attempts[attempt].votes;
         let compared = request.if_absent.and_then(|key| votes[key.shard]?.values[key.index]);
         self.has_mutation(TxnMutation::FailedCompareSkipsSession)
             && compared.is_some()

@@ -102,8 +102,9 @@ impl TxnModel {
 
     /// Applies the commit of an attempt, or a write within one shard.
     pub(super) fn commit(&self, state: &mut TxnState, attempt: usize) -> CommitResult {
-        let (request, index, shard) =
-            (self.request(attempt), self.request_index(attempt), self.primary(attempt));
+        let request = self.request(attempt);
+        let index = self.request_index(attempt);
+        let shard = self.primary(attempt);
         let Some(primary) = state.served(shard) else { return CommitResult::Refused };
         if let Some(stored) = primary.sessions[index] {
             return CommitResult::Stored(stored);
@@ -140,7 +141,8 @@ impl TxnModel {
         seen: [Values; SHARDS],
         decision: Decision,
     ) {
-        let (oracle, index) = (&mut state.oracle, self.request_index(attempt));
+        let oracle = &mut state.oracle;
+        let index = self.request_index(attempt);
         oracle.wrong_reply |=
             seen != array::from_fn(|shard| self.used_values(attempt, shard, oracle.store[shard]));
         let is_repeat = oracle.outcomes[index].replace(decision.verdict).is_some();
@@ -279,7 +281,8 @@ impl TxnModel {
 
     /// Takes the next step of a move: the seal, the final chunk, or the deletion at the source.
     pub(super) fn advance_move(&self, state: &mut TxnState) -> Option<()> {
-        let (latest, other) = (&mut state.shards[self.moving_shard], state.other_copy.as_deref_mut()?);
+        let latest = &mut state.shards[self.moving_shard];
+        let other = state.other_copy.as_deref_mut()?;
         state.move_steps += 1;
         if other.phase == Phase::Sealed {
             let keeps = self.has_mutation(TxnMutation::SourceKeepsIntents);

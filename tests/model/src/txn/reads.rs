@@ -114,7 +114,8 @@ impl TxnModel {
 
     /// Evaluates `Version` for a key that was present, and `AbsentSince` for one that was missing.
     fn is_unchanged(&self, shard: &Shard, index: usize, observation: Observation) -> bool {
-        let (is_live, stored) = (shard.values()[index].is_some(), shard.rows[index].map(|row| row.version));
+        let is_live = shard.values()[index].is_some();
+        let stored = shard.rows[index].map(|row| row.version);
         if observation.value.is_some() {
             return is_live && stored == Some(observation.version);
         }

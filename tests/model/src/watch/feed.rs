@@ -37,7 +37,8 @@ impl WatchModel {
             Self::trim(state)?;
         }
         state.applied += 1;
-        let (shard, value) = (&mut state.shard, state.applied);
+        let shard = &mut state.shard;
+        let value = state.applied;
         let mut is_late = shard.is_late;
         match command {
             Command::Put(key) | Command::PutWithTtl(key) | Command::PutTwice(key) => {

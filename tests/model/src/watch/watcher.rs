@@ -65,7 +65,8 @@ impl WatchModel {
         (may_list && watcher.page.is_none() && !shard.is_locked(key)).then_some(())?;
         watcher.forget_list_versions();
         let index = usize::from(key);
-        (watcher.listed_at[index], watcher.cache[index]) = (Some(shard.counter), shard.get(key));
+        watcher.listed_at[index] = Some(shard.counter);
+        watcher.cache[index] = shard.get(key);
         state.oracle.is_tracked[index] = true;
         Some(())
     }

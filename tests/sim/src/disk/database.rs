@@ -58,7 +58,8 @@ impl Manifest {
         if crc32c::crc32c(&bytes) != crc || bytes.len() < 16 || !bytes.len().is_multiple_of(8) {
             return None;
         }
-        let (wal, next_file_number) = (bytes.get_u64_le(), bytes.get_u64_le());
+        let wal = bytes.get_u64_le();
+        let next_file_number = bytes.get_u64_le();
         let ssts = std::iter::from_fn(|| bytes.try_get_u64_le().ok()).collect();
         Some(Self { ssts, wal, next_file_number })
     }
@@ -103,7 +104,8 @@ impl ReadSnapshot {
     }
 
     fn apply(&mut self, (key, value): SstEntry) {
-        let (pairs, key_bytes) = (Arc::make_mut(&mut self.pairs), key.len());
+        let pairs = Arc::make_mut(&mut self.pairs);
+        let key_bytes = key.len();
         let (new, old) = match value {
             Some(value) => (key_bytes + value.len(), pairs.insert(key, value)),
             None => (0, pairs.remove(&key)),

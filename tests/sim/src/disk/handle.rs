@@ -228,7 +228,8 @@ impl FileSystem for DiskHandle {
                 }
             }
         };
-        let (disk, path) = (self.clone(), path.to_owned());
+        let disk = self.clone();
+        let path = path.to_owned();
         Ok(Box::new(FileHandle { disk, path, inode, writable: mode != OpenMode::Read }))
     }
 

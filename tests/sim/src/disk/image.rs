@@ -173,11 +173,13 @@ impl DiskImage {
     /// Fails if `from` or the parent of `to` does not exist, or if `to` is a directory.
     pub fn rename(&mut self, from: &Path, to: &Path) -> io::Result<()> {
         let entry = self.find(from)?;
-        let (source, target) = (self.parent(from)?, self.parent(to)?);
+        let source = self.parent(from)?;
+        let target = self.parent(to)?;
         if matches!(self.find(to), Ok(Entry::Dir(_))) {
             return Err(already_exists(to));
         }
-        let (old, new) = (file_name(from)?, file_name(to)?);
+        let old = file_name(from)?;
+        let new = file_name(to)?;
         if source == target {
             self.change_dir(source, DirChange::Rename(old, new));
         } else {

@@ -52,7 +52,8 @@ impl IncarnationDir {
     }
 
     fn create() -> io::Result<Self> {
-        let (parent, number) = (temp_root(), NEXT_DIR_NUMBER.fetch_add(1, Ordering::Relaxed));
+        let parent = temp_root();
+        let number = NEXT_DIR_NUMBER.fetch_add(1, Ordering::Relaxed);
         if number == 0 {
             remove_stale_dirs(&parent);
         }
@@ -67,7 +68,8 @@ impl IncarnationDir {
 
     fn copy(&self) -> io::Result<Self> {
         loop {
-            let (before, copy) = (list_tree(&self.0)?, Self::create()?);
+            let before = list_tree(&self.0)?;
+            let copy = Self::create()?;
             match copy.copy_from(&self.0, &before) {
                 // A kill is instantaneous but a copy is not. Retry if RocksDB's threads changed any file in
                 // the meantime.
@@ -82,7 +84,8 @@ impl IncarnationDir {
         // The tree is sorted, so a directory precedes its contents. Hard links would not work, because the
         // fenced incarnation may still write to its files.
         for (path, bytes) in tree {
-            let (from, to) = (from.join(path), self.0.join(path));
+            let from = from.join(path);
+            let to = self.0.join(path);
             match bytes {
                 Some(_) => fs::copy(from, to).map(drop)?,
                 None => fs::create_dir(to)?,
@@ -93,7 +96,8 @@ impl IncarnationDir {
 }
 
 fn list_tree(root: &Path) -> io::Result<Tree> {
-    let (mut tree, mut stack) = (Tree::new(), vec![PathBuf::new()]);
+    let mut tree = Tree::new();
+    let mut stack = vec![PathBuf::new()];
     while let Some(dir) = stack.pop() {
         let entries = OsFileSystem.list(&root.join(&dir))?.into_iter();
         // Skip RocksDB's info logs (LOG, LOG.old.*), which are not part of the database.

@@ -112,7 +112,8 @@ fn decode_records(mut wal: Bytes) -> Vec<WriteBatch> {
 }
 
 fn next_record(wal: &mut Bytes) -> Option<WriteBatch> {
-    let (length, crc) = (wal.try_get_u32_le().ok()?, wal.try_get_u32_le().ok()?);
+    let length = wal.try_get_u32_le().ok()?;
+    let crc = wal.try_get_u32_le().ok()?;
     if length == 0 || length as usize > wal.remaining() {
         return None;
     }
@@ -122,7 +123,8 @@ fn next_record(wal: &mut Bytes) -> Option<WriteBatch> {
     }
     let mut batch = WriteBatch::default();
     while body.has_remaining() {
-        let (kind, length) = (body.get_u8(), body.get_u32_le() as usize);
+        let kind = body.get_u8();
+        let length = body.get_u32_le() as usize;
         let (key, value) = sst::get_entries(body.split_to(length))?.pop()?;
         match (kind, value) {
             (0, Some(value)) => batch.put(key, value),

@@ -91,7 +91,8 @@ async fn crash_and_restart(seed: u64) {
     disk.set_faults(DiskFaults { sync_ms: (0, 4), ..DiskFaults::default() });
     for _ in 0..4 {
         let env = environment(rng.range(1, u64::MAX - 1));
-        let (spawner, uptime) = (env.spawner.clone(), rng.millis(0, 3000));
+        let spawner = env.spawner.clone();
+        let uptime = rng.millis(0, 3000);
         disk.set_faults(DiskFaults { stalled: rng.permille(300), ..disk.faults() });
         let starting = Node::start_on(options(), env, disk.open(), LogWriterMode::Task);
         // The crash may interrupt the startup, which never finishes if the disk is stalled.
@@ -154,7 +155,8 @@ fn replica_recovers_after_transient_data_write_errors() {
     simulate(async {
         let disk = SimDisk::new(Rng::new(3));
         let env = environment(3);
-        let (failing, once) = (disk.clone(), std::sync::Once::new());
+        let failing = disk.clone();
+        let once = std::sync::Once::new();
         // Fail data writes once the replica is leader, so that its first snapshot fails. The log is
         // unaffected.
         env.failpoints.on_probe(move |name| {

@@ -16,10 +16,12 @@ const MAGIC: u32 = 0x5f10_7ab1;
 
 /// Encodes `entries`, which must be sorted by key, as an SST.
 pub fn encode<'r>(entries: impl Iterator<Item = (&'r Bytes, Option<&'r Bytes>)>) -> Vec<u8> {
-    let (mut file, mut index) = (Vec::new(), Vec::new());
+    let mut file = Vec::new();
+    let mut index = Vec::new();
     let mut entries = entries.peekable();
     while let Some((first, _)) = entries.peek().copied() {
-        let (start, mut last) = (file.len(), first);
+        let start = file.len();
+        let mut last = first;
         while file.len() - start < BLOCK_BYTES
             && let Some((key, value)) = entries.next()
         {
@@ -46,8 +48,10 @@ pub fn encode<'r>(entries: impl Iterator<Item = (&'r Bytes, Option<&'r Bytes>)>)
 pub fn decode(file: &Bytes) -> Option<(Vec<SstEntry>, Vec<CorruptRange>)> {
     let footer_offset = file.len().checked_sub(FOOTER_BYTES)?;
     let mut footer = file.slice(footer_offset..);
-    let (index_offset, index_len) = (footer.get_u32_le() as usize, footer.get_u32_le() as usize);
-    let (crc, magic) = (footer.get_u32_le(), footer.get_u32_le());
+    let index_offset = footer.get_u32_le() as usize;
+    let index_len = footer.get_u32_le() as usize;
+    let crc = footer.get_u32_le();
+    let magic = footer.get_u32_le();
     if magic != MAGIC || index_offset.checked_add(index_len) != Some(footer_offset) {
         return None;
     }
@@ -55,9 +59,12 @@ pub fn decode(file: &Bytes) -> Option<(Vec<SstEntry>, Vec<CorruptRange>)> {
     if crc32c::crc32c(&index) != crc {
         return None;
     }
-    let (mut entries, mut corrupt_ranges, mut offset) = (Vec::new(), Vec::new(), 0);
+    let mut entries = Vec::new();
+    let mut corrupt_ranges = Vec::new();
+    let mut offset = 0;
     while index.has_remaining() {
-        let (first, last) = (get_bytes(&mut index)?, get_bytes(&mut index)?);
+        let first = get_bytes(&mut index)?;
+        let last = get_bytes(&mut index)?;
         let length = index.get_u32_le() as usize;
         let block = file.slice(offset..offset + length);
         offset += length;

@@ -466,7 +466,9 @@ fn disk_is_deterministic_per_seed() {
 fn removed_files_are_freed() {
     const MEGABYTE: usize = 1 << 20;
     let disk = SimDisk::new(Rng::new(1));
-    let (node, path, root) = (disk.open(), Path::new("/file"), Path::new("/"));
+    let node = disk.open();
+    let path = Path::new("/file");
+    let root = Path::new("/");
     let files = node.files();
     for _ in 0..64 {
         let file = files.open(path, OpenMode::CreateNew).expect("a new file");

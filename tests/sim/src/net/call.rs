@@ -105,7 +105,8 @@ impl Connection {
         }
         let arrow = if direction == Direction::ToServer { ">" } else { "<" };
         let Self { client, server, method, .. } = self;
-        let (bytes, crc) = (data.len(), crc32c::crc32c(data));
+        let bytes = data.len();
+        let crc = crc32c::crc32c(data);
         self.net.trace.record(&(client, arrow, server, method, bytes, crc));
         self.record(direction, sent_ns, Some(self.net.trace.now_ns()), bytes);
     }
@@ -115,7 +116,9 @@ impl Connection {
         let node = |host: HostId| if host >= super::FIRST_CLIENT_HOST { 0 } else { host };
         let is_request = direction == Direction::ToServer;
         let (from, to) = if is_request { (self.client, self.server) } else { (self.server, self.client) };
-        let (from, to, method) = (node(from), node(to), self.method.clone());
+        let from = node(from);
+        let to = node(to);
+        let method = self.method.clone();
         let message = LoggedMessage { sent_ns, arrived_ns, from, to, method, is_request, bytes };
         self.net.messages.record(message);
     }
@@ -172,7 +175,8 @@ impl Caller {
     }
 
     fn open(&self, server: &Server, method: &Arc<str>) -> Arc<Connection> {
-        let (net, broken) = (self.net.clone(), CancellationToken::new());
+        let net = self.net.clone();
+        let broken = CancellationToken::new();
         let id = net.open_call(self.host, server.host, broken.clone());
         Arc::new(Connection {
             net,
@@ -225,7 +229,8 @@ impl Caller {
 fn host_at(address: &str) -> HostId {
     let host = address.split(':').next().unwrap_or_default();
     let mut parts = host.rsplit('.').map(|part| part.parse::<u64>().unwrap_or(0));
-    let (low, high) = (parts.next().unwrap_or(0), parts.next().unwrap_or(0));
+    let low = parts.next().unwrap_or(0);
+    let high = parts.next().unwrap_or(0);
     (high * 250 + low).saturating_sub(1)
 }
 

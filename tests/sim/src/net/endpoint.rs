@@ -27,9 +27,11 @@ pub struct HostNetwork {
 impl HostNetwork {
     /// Creates an interface for `host`, which stops working once `alive` is cancelled.
     pub fn new(net: Arc<SimNet>, host: HostId, alive: CancellationToken) -> Self {
-        let (caller_net, caller_alive) = (net.clone(), alive.clone());
+        let caller_net = net.clone();
+        let caller_alive = alive.clone();
         let connections = Connections::new(move |address| {
-            let (net, alive) = (caller_net.clone(), caller_alive.clone());
+            let net = caller_net.clone();
+            let alive = caller_alive.clone();
             let caller = Caller { net, host, alive, address: address.into(), wrong_server: Arc::default() };
             Ok(BoxCloneSyncService::new(tower::service_fn(move |request| caller.clone().call(request))))
         });
@@ -53,7 +55,9 @@ impl Network for HostNetwork {
             let source = std::io::Error::from(std::io::ErrorKind::AddrInUse);
             return Err(NetworkError::Listen { address, source });
         }
-        let (net, host, alive) = (self.net.clone(), self.host, self.alive.clone());
+        let net = self.net.clone();
+        let host = self.host;
+        let alive = self.alive.clone();
         Ok(Some(Box::new(SimListener { net, host, alive, address })))
     }
 
@@ -77,7 +81,8 @@ impl Listener for SimListener {
 
     async fn serve(self: Box<Self>, routes: Routes, stop: CancellationToken) -> Result<(), NetworkError> {
         let address = self.address.to_string();
-        let (host, alive) = (self.host, self.alive.clone());
+        let host = self.host;
+        let alive = self.alive.clone();
         let server = Server { host, routes: routes.prepare(), process: Process::current(), alive };
         if self.alive.is_cancelled() || !self.net.listen(address.clone(), server) {
             let source = std::io::Error::from(std::io::ErrorKind::AddrInUse);

@@ -121,7 +121,9 @@ impl SimNet {
             held: BTreeMap::new(),
         };
         let retransmit_rng = rng.fork("resends", 0);
-        let (state, messages, changed) = (Mutex::new(state), MessageLog::default(), Notify::new());
+        let state = Mutex::new(state);
+        let messages = MessageLog::default();
+        let changed = Notify::new();
         Arc::new(Self {
             state,
             rng,
@@ -184,14 +186,16 @@ impl SimNet {
     pub fn degrade(&self, from: HostId, to: HostId, extra_delay: Duration, loss_permille: u64) {
         let mut state = self.state.lock();
         let link = state.links.entry((from, to)).or_default();
-        (link.extra_delay, link.loss_permille) = (extra_delay, loss_permille);
+        link.extra_delay = extra_delay;
+        link.loss_permille = loss_permille;
     }
 
     /// Unblocks a link.
     pub fn heal(&self, from: HostId, to: HostId) {
         let mut state = self.state.lock();
         let link = state.links.entry((from, to)).or_default();
-        (link.blocked, link.allow_replies) = (false, false);
+        link.blocked = false;
+        link.allow_replies = false;
         drop(state);
         self.changed.notify_waiters();
     }

@@ -107,7 +107,8 @@ mod tests {
 
     #[test]
     fn only_acked_writes_are_captured() {
-        let (writes, rng) = (WriteCapture::default(), Rng::new(1));
+        let writes = WriteCapture::default();
+        let rng = Rng::new(1);
         let command = |tag: u64, is_write: bool| {
             let id = is_write.then_some(WriteId { seq: tag, ..WriteId::default() });
             TaggedCommand { tag, command: Some(CommandRequest { id, ..CommandRequest::default() }) }

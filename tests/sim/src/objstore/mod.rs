@@ -100,7 +100,8 @@ impl SimObjectStore {
     pub fn connect(self: &Arc<Self>, host: HostId, alive: CancellationToken) -> ObjectStoreService {
         let store = self.clone();
         BoxCloneSyncService::new(tower::service_fn(move |request| {
-            let (store, alive) = (store.clone(), alive.clone());
+            let store = store.clone();
+            let alive = alive.clone();
             async move {
                 tokio::select! {
                     biased;

@@ -273,13 +273,15 @@ fn finish(
     mut counts: BTreeMap<String, u64>,
 ) -> RunOutcome {
     let history: Vec<Operation> = lines.iter().filter_map(as_operation).collect();
-    let (acked, polls) = (shared.acked.load(Ordering::SeqCst), shared.polls.load(Ordering::SeqCst));
+    let acked = shared.acked.load(Ordering::SeqCst);
+    let polls = shared.polls.load(Ordering::SeqCst);
     let verdicts =
         check_history_with_limits(&history, &CheckLimits { shards: Some(SHARDS), ..CheckLimits::default() });
     let mut violations = std::mem::take(&mut *shared.violations.lock());
     violations.extend(verdicts.violations().cloned());
     let healed_ns = Some(shared.healed_ns.load(Ordering::SeqCst)).filter(|at_ns| *at_ns > 0);
-    let (faults, mut other_checks) = (std::mem::take(&mut *shared.faults.lock()), vec!["liveness", "panic"]);
+    let faults = std::mem::take(&mut *shared.faults.lock());
+    let mut other_checks = vec!["liveness", "panic"];
     if violations.is_empty() {
         other_checks.push("non-vacuity");
         let returned = non_vacuity::returned_before(&history, healed_ns.unwrap_or_default());

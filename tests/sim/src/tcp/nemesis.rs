@@ -67,7 +67,8 @@ impl Fault {
             Self::OneWay(a, b) => (a, b, false),
             Self::Down(..) => return 0,
         };
-        let (a, b) = (sim.lookup(&a[..]), sim.lookup(&b[..]));
+        let a = sim.lookup(&a[..]);
+        let b = sim.lookup(&b[..]);
         write_count(a, b) + if both_ways { write_count(b, a) } else { 0 }
     }
 }
@@ -194,8 +195,11 @@ impl Nemesis<'_> {
             Fault::Down(..) => "the node went down".to_owned(),
             link_fault => evidence_of(link_fault.write_count(sim) - writes_before, "socket writes affected"),
         };
-        let ((kind, nodes), detail) = (fault.kind_and_nodes(), format!("{fault:?}"));
-        let (at_ns, until_ns, kind) = (nanos(since), Some(nanos(now)), kind.to_owned());
+        let (kind, nodes) = fault.kind_and_nodes();
+        let detail = format!("{fault:?}");
+        let at_ns = nanos(since);
+        let until_ns = Some(nanos(now));
+        let kind = kind.to_owned();
         self.shared.record_fault(history::Fault { at_ns, until_ns, kind, nodes, detail, evidence });
         match fault {
             Fault::Partition(a, b) => sim.repair(a, b),

@@ -74,7 +74,8 @@ fn connect(address: &str) -> Result<GrpcService, NetworkError> {
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES);
     let connector = tower::service_fn(|uri: Uri| async move {
-        let (host, port) = (uri.host().unwrap_or_default().to_owned(), uri.port_u16().unwrap_or_default());
+        let host = uri.host().unwrap_or_default().to_owned();
+        let port = uri.port_u16().unwrap_or_default();
         Ok::<_, io::Error>(TokioIo::new(CountingStream::new(TcpStream::connect((host, port)).await?)))
     });
     let channel = endpoint.connect_with_connector_lazy(connector);

@@ -27,7 +27,9 @@ pub(super) struct NodeHosts {
 impl NodeHosts {
     /// Adds the host of `node` to the simulation.
     pub(super) fn add_host(&self, sim: &mut turmoil::Sim<'_>, node: u64, disk: &SimDisk, rng: &Rng) {
-        let (node_hosts, disk, rng) = (self.clone(), disk.clone(), rng.fork("node", node));
+        let node_hosts = self.clone();
+        let disk = disk.clone();
+        let rng = rng.fork("node", node);
         let incarnations = AtomicU64::new(0);
         sim.host(host_name(node), move || {
             let incarnation = incarnations.fetch_add(1, Ordering::SeqCst);

@@ -129,7 +129,8 @@ fn disk_that_is_low_on_space_takes_no_shard_and_no_replica() {
         assert_eq!(serving_group().await, 1);
         client.admin().cancel_move(ShardId(0)).await.expect("a rollback");
         sleep(SETTLE).await;
-        let (config, registry) = (client.admin().query(None).await, client.admin().registry().await);
+        let config = client.admin().query(None).await;
+        let registry = client.admin().registry().await;
         let settled = registry.expect("the registry").group(2).expect("group 2").settled;
         assert_eq!(settled, config.expect("the config").latest, "the rollback needs no space");
 

@@ -44,7 +44,8 @@ impl ScaleRun {
 
 fn assert_cost_per_node_is_flat(small: &ScaleRun, large: &ScaleRun) {
     let assert_flat = |what: &str, cost: &dyn Fn(&ScaleRun) -> f64| {
-        let (before, after) = (cost(small), cost(large));
+        let before = cost(small);
+        let after = cost(large);
         println!("{what}: {before:.0} with {} nodes, {after:.0} with {}", small.nodes, large.nodes);
         assert!(before > 0.0 && after <= 1.3 * before, "{what} grows: {:#?}", large.counts);
     };
@@ -55,7 +56,8 @@ fn assert_cost_per_node_is_flat(small: &ScaleRun, large: &ScaleRun) {
     // Every group reports the move's config, and each report is a revision of the registry.
     let updates = large.per_watcher("move_WatchTopology_messages");
     assert!((1.0..=10.0).contains(&updates), "a move sends each node {updates} topology updates");
-    let (sent, whole) = (large.per_watcher("move_WatchTopology_bytes"), large.count("registry_bytes"));
+    let sent = large.per_watcher("move_WatchTopology_bytes");
+    let whole = large.count("registry_bytes");
     assert!(sent < whole / 2.0, "a move sends each node {sent} bytes; the registry has {whole}");
 }
 

@@ -121,7 +121,8 @@ fn ordinary_writes_wake_no_reconciler_and_their_replies_share_messages() {
     simulate(async |world, client| {
         // This failpoint counts wake-ups: it fires on half of them.
         world.failpoints.force(failpoint::LOST_WAKE_UP);
-        let (rounds, before) = (10, messages(&world, "CommandStream"));
+        let rounds = 10;
+        let before = messages(&world, "CommandStream");
         for _ in 0..rounds {
             let keys = (0..GROUPS).flat_map(|shard| ["a", "b"].map(|prefix| key(shard, prefix)));
             try_join_all(keys.map(|key| client.put(key, "value"))).await.expect("the writes");

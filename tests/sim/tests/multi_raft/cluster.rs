@@ -87,7 +87,9 @@ impl Cluster {
         net.set_link_faults(LinkFaults { latency_us_min: 1_000, ..LinkFaults::none() });
         tokio::spawn(net.clone().keep_alive());
         let disks = (1..=4).map(|node| (node, SimDisk::new(rng.fork("disk", node)))).collect();
-        let (nodes, probes, started) = (BTreeMap::new(), Failpoints::probes_only(), Instant::now());
+        let nodes = BTreeMap::new();
+        let probes = Failpoints::probes_only();
+        let started = Instant::now();
         let mut cluster = Self { net, disks, nodes, groups, timings, probes, rng, started };
         cluster.set_fsync_ms(2);
         for node in 1..=3 {
@@ -126,7 +128,8 @@ impl Cluster {
             writer_mode: LogWriterMode::Task,
             space_limits: None,
         };
-        let (store, server) = (Store::open(options, &env).expect("a store"), RaftServer::new(CLUSTER));
+        let store = Store::open(options, &env).expect("a store");
+        let server = RaftServer::new(CLUSTER);
         let mut replicas = Vec::new();
         for gid in 1..=self.groups {
             let id = ReplicaId { gid: GroupId(gid), incarnation: ConfigNum(1), member: MemberId(node) };

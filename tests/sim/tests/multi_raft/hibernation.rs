@@ -132,7 +132,8 @@ async fn failover_time(failure: Failure, is_hibernating: bool) -> Duration {
 async fn failover_of_a_hibernating_group_is_as_fast_as_that_of_an_awake_one() {
     use Failure::{CannotReceive, CannotSend, Kill, PowerCut, ReplicasStop};
     for failure in [Kill, PowerCut, ReplicasStop, CannotSend, CannotReceive] {
-        let (awake, hibernating) = (failover_time(failure, false).await, failover_time(failure, true).await);
+        let awake = failover_time(failure, false).await;
+        let hibernating = failover_time(failure, true).await;
         // Election timeouts are random. After a kill there is none.
         let tolerance = if failure == Kill { 25 * MS } else { 150 * MS };
         println!("{failure:?}: {awake:?} awake, {hibernating:?} hibernating");
@@ -171,7 +172,8 @@ async fn member_that_does_not_hear_the_hibernating_leader_cannot_depose_it() {
 #[tokio::test(start_paused = true)]
 async fn hibernating_leader_transfers_its_leadership_at_once() {
     let cluster = Cluster::start_hibernating(1).await;
-    let (started, term) = (Instant::now(), cluster.terms()[0]);
+    let started = Instant::now();
+    let term = cluster.terms()[0];
     assert_eq!(cluster.replica(1).transfer_leader(MemberId(2)).await, Ok(true));
     assert!(started.elapsed() < 30 * MS, "{:?}", started.elapsed());
     assert_stays_hibernating(&cluster, &[1, 2, 3]).await;
@@ -192,7 +194,8 @@ async fn leader_whose_transfer_has_failed_does_not_hibernate_although_it_serves_
         cluster.block_requests(3, 1);
     };
     assert_eq!(tokio::join!(leader.transfer_leader(MemberId(2)), fail).0, Ok(false));
-    let (started, mut reads) = (Instant::now(), 0);
+    let started = Instant::now();
+    let mut reads = 0;
     while started.elapsed() < 20 * SECOND {
         reads += u32::from(leader.read_barrier().await.is_ok());
         assert!(!leader.is_hibernating());
@@ -207,7 +210,8 @@ async fn leader_whose_transfer_has_failed_does_not_hibernate_although_it_serves_
 async fn members_of_a_hibernating_group_can_be_changed_without_retries() {
     let mut cluster = Cluster::start_hibernating(1).await;
     cluster.start_node(4).await;
-    let (leader, terms) = (cluster.replica(1).clone(), cluster.terms());
+    let leader = cluster.replica(1).clone();
+    let terms = cluster.terms();
     leader.add_learner(MemberId(4), peer(4)).await.expect("add a learner");
     assert_stays_hibernating(&cluster, &[1, 2, 3, 4]).await;
     leader.change_members(members(&[1, 2, 4])).await.expect("replace a voter");

@@ -19,7 +19,8 @@ fn value(text: &'static str) -> QueryResponse {
 async fn messages_for_reads(groups: u64) -> u64 {
     let cluster = Cluster::start_hibernating(groups).await;
     let others = || (cluster.messages("StreamAppends"), cluster.hits(probe::GROUP_WOKEN));
-    let (checks_before, others_before) = (cluster.messages("CheckLeaders"), others());
+    let checks_before = cluster.messages("CheckLeaders");
+    let others_before = others();
     for _ in 0..200 {
         for result in join_all(cluster.replicas(1).iter().map(|it| it.read(Query::Get("key")))).await {
             assert_eq!(result, Ok(value("old")));
@@ -95,7 +96,8 @@ async fn send(
 
 /// Returns altered copies of `good`, which is from member 1, and the answer to each.
 fn altered_checks(good: pb::LeaderCheck) -> Vec<(pb::LeaderCheck, pb::LeaderCheckResult)> {
-    let (to, last) = (good.route.expect("a route"), good.hibernating_at.expect("a log id"));
+    let to = good.route.expect("a route");
+    let last = good.hibernating_at.expect("a log id");
     let vote = |term, member| Some(pb::Vote { term, member, committed: true });
     let from_non_member = Some(pb::Route { from_member: 9, ..to });
     vec![
@@ -116,7 +118,8 @@ fn altered_checks(good: pb::LeaderCheck) -> Vec<(pb::LeaderCheck, pb::LeaderChec
 #[tokio::test(start_paused = true)]
 async fn each_forged_check_gets_its_own_answer_and_changes_no_term() {
     let cluster = Cluster::start_hibernating(1).await;
-    let (good, terms) = (hibernation_check(&cluster, 2), cluster.terms());
+    let good = hibernation_check(&cluster, 2);
+    let terms = cluster.terms();
     let (checks, expected): (Vec<_>, Vec<_>) =
         altered_checks(good).into_iter().chain([(good, Confirmed)]).unzip();
     assert_eq!(send(&cluster, 2, checks).await, Some(expected));

@@ -21,7 +21,8 @@ async fn cost_of_writes(groups: u64) -> [u64; 4] {
 
 #[tokio::test(start_paused = true)]
 async fn writes_to_32_groups_need_about_as_many_messages_and_fsyncs_as_to_one() {
-    let (one, many) = (cost_of_writes(1).await, cost_of_writes(32).await);
+    let one = cost_of_writes(1).await;
+    let many = cost_of_writes(32).await;
     assert!(one.iter().all(|count| *count >= 20), "{one:?}");
     assert!(
         one.iter().zip(many).all(|(one, many)| many <= 2 * one),
@@ -89,7 +90,8 @@ async fn missing_replica_does_not_disturb_the_groups_that_share_its_streams() {
         assert!(futures::poll!(&mut refused_write).is_pending());
         let begun = Instant::now();
         other.propose(command(PUT, "key", "new")).await.expect("a write");
-        let (read, refused_read) = (other.read_barrier(), refused.read_barrier());
+        let read = other.read_barrier();
+        let refused_read = refused.read_barrier();
         tokio::select! {
             biased;
             result = refused_read => panic!("a read without a quorum ended early with {result:?}"),

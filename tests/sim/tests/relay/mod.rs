@@ -80,7 +80,8 @@ fn busy_client_moves_to_a_relay_and_back_and_applies_each_write_once() {
         let client = connect(&world, 1, &[4, 5], Relay::Auto).await;
         let mut appends = 0;
         let mut slowest_ms = async |seconds| {
-            let (started, mut slowest) = (Instant::now(), 0);
+            let started = Instant::now();
+            let mut slowest = 0;
             while started.elapsed() < Duration::from_secs(seconds) {
                 slowest = slowest.max(append_ms(&client).await);
                 appends += 1;

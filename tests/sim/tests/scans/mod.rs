@@ -41,7 +41,8 @@ async fn scan(
     options: ScanOptions,
     pause: Duration,
 ) -> Vec<(Bytes, VersionedValue)> {
-    let (mut scan, mut rows) = (client.scan(range, options), Vec::new());
+    let mut scan = client.scan(range, options);
+    let mut rows = Vec::new();
     while let Some(page) = Box::pin(scan.next_page()).await.expect("a page") {
         rows.extend(page);
         sleep(pause).await;
@@ -58,8 +59,8 @@ fn scan_asks_each_group_once_and_a_hashtag_only_one() {
         for (prefix, stale, rows, requests) in
             [("key", false, 10, 3), ("key", true, 10, 3), ("{tag}", false, 1, 1)]
         {
-            let (before, options) =
-                (messages(), ScanOptions { limit: Some(10), stale, ..ScanOptions::default() });
+            let before = messages();
+            let options = ScanOptions { limit: Some(10), stale, ..ScanOptions::default() };
             let found = scan(&client, ScanRange::Prefix(prefix.into()), options, Duration::ZERO).await;
             assert_eq!((found.len(), messages() - before), (rows, 2 * requests), "{prefix}, stale: {stale}");
         }
@@ -73,7 +74,8 @@ fn scans_return_every_key_once_and_see_earlier_writes_while_shards_move_and_node
         let disturb = async {
             let rng = world.rng.fork("scan moves", 0);
             for round in 0u64.. {
-                let (shard, gid) = (ShardId(rng.below(SHARDS.into()) as u32), GroupId(1 + rng.below(3)));
+                let shard = ShardId(rng.below(SHARDS.into()) as u32);
+                let gid = GroupId(1 + rng.below(3));
                 // The controller may refuse a move. The scans check that enough of them happen.
                 let _ = Box::pin(client.admin().move_shard(shard, gid)).await;
                 let crashed = (round % 10 == 9)
@@ -90,7 +92,8 @@ fn scans_return_every_key_once_and_see_earlier_writes_while_shards_move_and_node
             // The number of times that one scan read a shard from two groups, by whether it was stale.
             let mut followed = BTreeMap::from([(false, 0), (true, 0)]);
             for round in 0..12 {
-                let (stale, written) = (round % 3 == 2, (round..KEYS).step_by(10));
+                let stale = round % 3 == 2;
+                let written = (round..KEYS).step_by(10);
                 let writes = try_join_all(written.clone().map(|number| client.put(key(number), "new"))).await;
                 let options = ScanOptions { page: 3 + round, stale, ..ScanOptions::default() };
                 let rows = scan(&client, ScanRange::All, options, Duration::from_millis(80)).await;
@@ -120,7 +123,8 @@ fn keys_that_expire_together_in_all_shards_vanish_without_a_retry() {
         let messages = || scripted::messages(&world, "Scan");
         let mut counts = Vec::new();
         while counts.last() != Some(&0) {
-            let (before, range) = (messages(), ScanRange::Prefix("ttl".into()));
+            let before = messages();
+            let range = ScanRange::Prefix("ttl".into());
             counts.push(scan(&client, range, ScanOptions::default(), Duration::from_millis(20)).await.len());
             assert_eq!(messages() - before, 2 * 3, "{counts:?}");
         }

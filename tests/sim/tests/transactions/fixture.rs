@@ -80,8 +80,10 @@ impl Fixture {
         fault: impl Fn(&Arc<World>) + Send + Sync + 'static,
     ) -> Running {
         let writer = Box::pin(self.world.workload_context().connect(WRITER)).await.expect("a client");
-        let (world, reached) = (Arc::downgrade(&self.world), Arc::new(Notify::new()));
-        let (notify, has_fired) = (reached.clone(), AtomicBool::new(false));
+        let world = Arc::downgrade(&self.world);
+        let reached = Arc::new(Notify::new());
+        let notify = reached.clone();
+        let has_fired = AtomicBool::new(false);
         self.world.failpoints.on_probe(move |probe| {
             if probe == step && !has_fired.swap(true, Ordering::Relaxed) {
                 world.upgrade().iter().for_each(&fault);

@@ -47,7 +47,8 @@ fn transaction_is_applied_and_watched_once_if_a_leader_fails_at_any_step() {
             for (gid, (step, _)) in
                 [PRIMARY.gid, PARTICIPANT.gid].map(|gid| STEPS.map(|it| (gid, it))).concat()
             {
-                let (name, node) = (format!("{fault}-{gid}-{step}"), leader(&fixture.world, gid));
+                let name = format!("{fault}-{gid}-{step}");
+                let node = leader(&fixture.world, gid);
                 let running = fixture.start_at(name.clone(), step, move |world| match fault {
                     "pause" => world.pause(node),
                     "kill" => assert!(world.crash(node, Crash::Kill)),
@@ -126,7 +127,8 @@ fn intents_and_decisions_move_with_their_shard_at_any_step() {
 #[test]
 fn backup_waits_for_open_intents_and_holds_all_or_none_of_their_transaction() {
     simulate(async |fixture| {
-        let (world, mut backups) = (&fixture.world, MigrationWorkload::new(fixture.world.clone()));
+        let world = &fixture.world;
+        let mut backups = MigrationWorkload::new(fixture.world.clone());
         for (step, is_committed) in LOCKED_STEPS {
             let node = leader(world, PRIMARY.gid);
             let running = fixture.start_at(step.to_owned(), step, move |world| {
@@ -190,12 +192,14 @@ fn recovery_that_loses_nothing_keeps_a_transaction_atomic_and_ends_the_feed() {
         [PRIMARY, PARTICIPANT].map(|it| LOCKED_STEPS.map(|step| (it, step))).concat()
     {
         simulate(async |fixture| {
-            let (world, name) = (&fixture.world, format!("{}-{step}", owner.gid));
+            let world = &fixture.world;
+            let name = format!("{}-{step}", owner.gid);
             let key = keys(&name)[owner.shard as usize].clone();
             let watch =
                 fixture.client.watch(ScanRange::Key(key.clone().into()), WatchOptions::default()).await;
             let from = watch.expect("a watch").cursor();
-            let (coordinator, survivor) = (leader(world, PRIMARY.gid), leader(world, owner.gid));
+            let coordinator = leader(world, PRIMARY.gid);
+            let survivor = leader(world, owner.gid);
             let lost: BTreeSet<_> = owner.nodes.iter().copied().filter(|node| *node != survivor).collect();
             let victims: Vec<_> = lost.iter().copied().chain([coordinator]).collect();
             let running = fixture.start_at(name.clone(), step, move |world| {

@@ -21,7 +21,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Runs `script` on one shard and two groups, which are on nodes 2 to 4. Node 1 hosts the controller.
 fn simulate(script: impl AsyncFnOnce(Arc<World>, Client)) {
     let mut plan = scripted::plan(4, 1, vec![(1, NODES.to_vec()), (2, NODES.to_vec())]);
-    (plan.settings.snapshot_log_entries, plan.settings.balance_replicas_after_ms) = (10, 0);
+    plan.settings.snapshot_log_entries = 10;
+    plan.settings.balance_replicas_after_ms = 0;
     scripted::with_cluster(SimPlan { controllers: 1, ..plan }, async |world, client| {
         Box::pin(script(world, client.with_timeout(TIMEOUT))).await;
     });
@@ -91,7 +92,8 @@ fn cursor_stays_valid_across_a_move_a_snapshot_and_a_power_cut() {
     simulate(async |world, client| {
         let from = watch_from(&client, None).await.cursor();
         let ttl = client.put_with_ttl("short", "value", Duration::from_secs(1)).await.expect("a write");
-        let (target, mut versions) = (3 - ttl.gid, vec![ttl.version]);
+        let target = 3 - ttl.gid;
+        let mut versions = vec![ttl.version];
         world.crash(NODES[0], Crash::Kill);
         client.admin().move_shard(ShardId(0), GroupId(target)).await.expect("a move");
         for round in 0..60 {

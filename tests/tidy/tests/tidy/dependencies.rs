@@ -188,7 +188,8 @@ fn pure_crates_ban_what_would_make_replicas_diverge() {
 fn every_package_comes_from_this_repository_or_crates_io() {
     let lock: Table = read(&root().join("Cargo.lock")).parse().expect("Cargo.lock is TOML");
     for package in lock["package"].as_array().expect("a list of packages") {
-        let (name, source) = (package["name"].as_str(), package.get("source").and_then(Value::as_str));
+        let name = package["name"].as_str();
+        let source = package.get("source").and_then(Value::as_str);
         let ours = name.is_some_and(|name| name.starts_with("flotilla-"));
         let known = source == Some("registry+https://github.com/rust-lang/crates.io-index");
         assert!(ours || known, "{name:?} comes from {source:?}");

@@ -21,8 +21,10 @@ fn mismatched_seeds<'a>(page: &'a str, corpus: &'a str) -> Vec<&'a str> {
 
 #[test]
 fn ledger_and_corpus_have_the_same_seeds() {
-    let (page, corpus) = (root().join("wiki/Bugs-found.md"), root().join("tests/sim/corpus/seeds.txt"));
-    let (page, corpus) = (read(&page), read(&corpus));
+    let page = root().join("wiki/Bugs-found.md");
+    let corpus = root().join("tests/sim/corpus/seeds.txt");
+    let page = read(&page);
+    let corpus = read(&corpus);
     assert!(seeds(&page).len() > 10, "wiki/Bugs-found.md has too few `| sim seed` rows");
     let found = mismatched_seeds(&page, &corpus);
     assert!(

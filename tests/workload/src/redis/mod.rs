@@ -66,7 +66,8 @@ impl RedisTarget {
         let txns = ["keys", "lists", "bank"]
             .into_iter()
             .flat_map(|workload| ["mget", "multi", "watch", "eval"].map(|form| format!("{workload}_{form}")));
-        let (all, counts) = (txns.chain(["keys_single", "keys_pipelined"].map(str::to_owned)), self.counts());
+        let all = txns.chain(["keys_single", "keys_pipelined"].map(str::to_owned));
+        let counts = self.counts();
         all.filter(|name| !counts.contains_key(name)).collect()
     }
 
@@ -98,9 +99,11 @@ impl RedisClient {
         actions: Vec<KeyAction>,
         short_timeout: Option<Duration>,
     ) -> Vec<Operation> {
-        let (deadline, stopwatch) = (Instant::now() + short_timeout.unwrap_or(TIMEOUT), context.stopwatch());
+        let deadline = Instant::now() + short_timeout.unwrap_or(TIMEOUT);
+        let stopwatch = context.stopwatch();
         let form = if actions.len() == 1 { "single" } else { "pipelined" };
-        let (called_ns, connection) = (stopwatch.now_ns(), &self.connection(deadline).await);
+        let called_ns = stopwatch.now_ns();
+        let connection = &self.connection(deadline).await;
         let execute = |(key, action): KeyAction| async move {
             let access = if action == Action::Get { Access::Read } else { Access::Write };
             let result = match connection {

@@ -24,7 +24,8 @@ pub(super) fn all_keys() -> Vec<String> {
 pub(super) async fn run_one(session: &Session, rng: &Rng) -> bool {
     let first = rng.index(ACCOUNTS);
     let second = (first + 1 + rng.index(ACCOUNTS - 1)) % ACCOUNTS;
-    let (is_rename, amount) = (rng.permille(450), rng.range(1, 20).cast_signed());
+    let is_rename = rng.permille(450);
+    let amount = rng.range(1, 20).cast_signed();
     let accounts = if is_rename { &[first][..] } else { &[first, second][..] };
     let keys: Vec<String> = accounts.iter().copied().flat_map(account_keys).collect();
     let decide = |values: &[Option<Bytes>]| rename_or_transfer(session, &keys, values, amount);
@@ -97,7 +98,8 @@ fn lease_key(rng: &Rng) -> String {
 /// Returns actions that write a lease and read it back. The value after an append shows whether the lease had
 /// expired, and the watchers must see the same.
 fn write_lease(session: &Session, rng: &Rng) -> Vec<KeyAction> {
-    let (key, value) = (lease_key(rng), format!("{}{SHORT_TTL_SUFFIX}", session.unique()).into());
+    let key = lease_key(rng);
+    let value = format!("{}{SHORT_TTL_SUFFIX}", session.unique()).into();
     let write = if rng.permille(300) { Action::Put { value } } else { Action::Append { value } };
     [write, Action::Expire { ttl_ms: rng.within(LEASE_TTL_MS) }, Action::Get]
         .map(|action| (key.clone(), action))

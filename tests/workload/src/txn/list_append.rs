@@ -30,11 +30,13 @@ pub(super) async fn run_one(session: &Session, lists: &KeyPool, rng: &Rng) -> bo
         25..42 => {
             let compared = keys(1, 2);
             let Some(seen) = session.read(&compared).await else { return false };
-            let (then, otherwise) = (actions(keys(1, 3)), actions(keys(0, 2)));
+            let then = actions(keys(1, 3));
+            let otherwise = actions(keys(0, 2));
             session.one_shot(&compared, &seen, then, otherwise).await.is_some()
         }
         42..54 => {
-            let (read, used) = (keys(1, 2), keys(1, 3));
+            let read = keys(1, 2);
+            let used = keys(1, 3);
             session.closure(&read, &|_| actions(used.clone())).await
         }
         54..72 => session.read(&keys(2, 4)).await.is_some(),

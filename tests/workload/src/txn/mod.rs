@@ -120,11 +120,13 @@ impl TxnWorkload {
             ops_per_key: OPS_PER_LIST,
             ..WorkloadOptions::new(options.seed)
         };
-        let (options, lists) = (Arc::new(options), Arc::new(KeyPool::new(&pool_options, 0)));
+        let options = Arc::new(options);
+        let lists = Arc::new(KeyPool::new(&pool_options, 0));
         let writers = Workload::spawn(&pool_options, Vec::new(), |number, control| {
             run_writer(options.clone(), context.clone(), lists.clone(), number, control)
         });
-        let (finishing, mut watchers) = (CancellationToken::new(), JoinSet::new());
+        let finishing = CancellationToken::new();
+        let mut watchers = JoinSet::new();
         for number in 0..options.watchers {
             watchers.spawn(Watcher::new(&options, context, number, finishing.clone()).run());
         }
@@ -180,11 +182,13 @@ impl TxnWorkload {
     async fn read_all_keys(&self) {
         let options =
             TxnOptions { short_timeout_per_mille: 0, uses_gateway: false, ..(*self.options).clone() };
-        let (number, never) = (options.writers() + options.watchers, CancellationToken::new());
+        let number = options.writers() + options.watchers;
+        let never = CancellationToken::new();
         let Some(session) = Session::connect(Arc::new(options), &self.context, number, &never).await else {
             return;
         };
-        let (lists, accounts) = (self.lists.used_keys(), bank::all_keys());
+        let lists = self.lists.used_keys();
+        let accounts = bank::all_keys();
         for keys in lists.chunks(FINAL_READ_KEYS).chain([&accounts[..]]) {
             while session.read(keys).await.is_none() {
                 sleep(RETRY_INTERVAL).await;

@@ -59,7 +59,8 @@ impl Session {
         number: usize,
         stop: &CancellationToken,
     ) -> Option<Self> {
-        let (client_number, rng) = (options.first_client + number as u64, Rng::new(options.seed));
+        let client_number = options.first_client + number as u64;
+        let rng = Rng::new(options.seed);
         let workload = if number < options.list_clients { "lists" } else { "bank" };
         let redis = context.redis(workload, number, options.seed).filter(|_| options.uses_gateway);
         let gateway = (options.uses_gateway && number % 2 == 1).then(|| {
@@ -121,7 +122,8 @@ impl Session {
         then: Vec<KeyAction>,
         otherwise: Vec<KeyAction>,
     ) -> Option<TxnReply> {
-        let (mut compares, mut then_steps) = (Vec::new(), Vec::new());
+        let mut compares = Vec::new();
+        let mut then_steps = Vec::new();
         for (key, read) in keys.iter().zip(seen) {
             let expected = match (&read.value, read.version) {
                 (None, _) => Expected::Absent,
@@ -166,7 +168,8 @@ impl Session {
     /// Runs a closure that reads `keys` and then executes the actions of `decide`. Returns whether it ended
     /// without an error of the client.
     pub async fn closure(&self, keys: &[String], decide: Decide<'_>) -> bool {
-        let (runs, rolls_back) = (Mutex::new(Vec::<Vec<Step>>::new()), self.rng.permille(100));
+        let runs = Mutex::new(Vec::<Vec<Step>>::new());
+        let rolls_back = self.rng.permille(100);
         let (client, drop_after) = self.impatient_client();
         let called_ns = self.context.stopwatch().now_ns();
         let transacting = async {
@@ -233,8 +236,8 @@ impl Session {
     /// Records an operation on one key, and returns whether it was acknowledged.
     fn record_operation(&self, operation: Operation) -> bool {
         let Operation { client, key, action, called_ns, returned_ns, outcome } = operation;
-        let (mut steps, reply) =
-            (Vec::new(), if let OpOutcome::Ok(reply) = &outcome { Some(reply) } else { None });
+        let mut steps = Vec::new();
+        let reply = if let OpOutcome::Ok(reply) = &outcome { Some(reply) } else { None };
         push_step(&mut steps, key, &action, reply);
         self.record(
             client,

@@ -115,7 +115,8 @@ impl Watcher {
             self.saved_cursor.as_ref().map(|bytes| WatchCursor::from_bytes(bytes).expect("a valid cursor"));
         let progress_interval = Duration::from_millis(self.rng.one_of(&[300, 1000, 5000]));
         let options = WatchOptions { from, progress_interval, ..WatchOptions::default() };
-        let (range, called_ns) = (self.range.clone(), self.context.stopwatch().now_ns());
+        let range = self.range.clone();
+        let called_ns = self.context.stopwatch().now_ns();
         let watch = match self.lists {
             true => client.list_and_watch(range, options).await?,
             false => client.watch(range, options).await?,
@@ -203,7 +204,8 @@ impl Watcher {
                 self.record(Watched::Changed { key: ByteString(event.key), version: event.version, change });
             }
             WatchItem::Listed(row) => {
-                let (key, value) = (ByteString(row.key), ByteString(row.found.value));
+                let key = ByteString(row.key);
+                let value = ByteString(row.found.value);
                 self.record(Watched::Listed { key, version: row.found.version, value });
             }
             WatchItem::ListDone => {

@@ -9,7 +9,8 @@ use super::*;
 
 #[tokio::test]
 async fn client_address_survives_a_relay_and_cannot_be_forged() {
-    let (access, path) = (secure(), "/flotilla.ctrl.v1.ShardCtrlerService/Drain");
+    let access = secure();
+    let path = "/flotilla.ctrl.v1.ShardCtrlerService/Drain";
     let quota = std::sync::Arc::new(crate::quota::NodeQuota::default());
     let from = |sender: As, address: &str| {
         let mut request = sender.request(path);
@@ -36,12 +37,15 @@ fn strings(len: usize) -> Vec<Vec<u8>> {
 #[test]
 fn key_and_range_checks_agree_with_testing_every_key() {
     // The prefixes and bounds avoid 2, so that every gap between them holds one of the keys.
-    let (keys, mut bounds, rng) = (strings(3), strings(2), Rng::new(1));
+    let keys = strings(3);
+    let mut bounds = strings(2);
+    let rng = Rng::new(1);
     bounds.retain(|bound| !bound.contains(&2));
     let mut verdicts = [0; 2];
     for _ in 0..100 {
         let pick = || (Permission::Read, &bounds[rng.index(bounds.len())][..]);
-        let (first, second) = ([pick(), pick(), pick()], [pick(), pick(), (Permission::Write, &b""[..])]);
+        let first = [pick(), pick(), pick()];
+        let second = [pick(), pick(), (Permission::Write, &b""[..])];
         let mut rules = rules(&[("first", &first), ("second", &second)]);
         rules.users[0].roles.push("second".to_owned());
         let access = Access::new(Enforcement::On);

@@ -122,7 +122,8 @@ fn table_lists_each_rpc_exactly_once() {
 
 #[tokio::test]
 async fn every_rpc_admits_exactly_the_callers_that_it_should() {
-    let (access, open) = (secure(), Access::new(Enforcement::Off));
+    let access = secure();
+    let open = Access::new(Enforcement::Off);
     for (path, needed) in expected_ranks() {
         for (credentials, rank) in CALLERS {
             let direct = call(&access, Port::Client, credentials.request(&path)).await.map(drop);
@@ -242,8 +243,8 @@ async fn node_without_rules_admits_only_root_and_nodes() {
 
 #[test]
 fn reflection_omits_calls_between_nodes_and_keeps_the_other_comments() {
-    let (mut expected, ranks) =
-        (comments(FileDescriptorSet::decode(DESCRIPTORS).expect("descriptors")), expected_ranks());
+    let mut expected = comments(FileDescriptorSet::decode(DESCRIPTORS).expect("descriptors"));
+    let ranks = expected_ranks();
     expected.retain(|path, _| ranks[path] != Rank::Node);
     assert!(expected.contains_key(JOIN) && !expected.contains_key(VOTE));
     assert_eq!(comments(crate::auth::client_descriptors()), expected);

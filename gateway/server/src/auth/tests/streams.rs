@@ -77,7 +77,8 @@ async fn streams_of_a_node_end_when_it_is_removed() {
 #[tokio::test]
 async fn body_that_is_held_back_until_after_a_revocation_does_not_reach_the_handler() {
     for is_revoked in [false, true] {
-        let (access, (sender, body)) = (secure(), channel_body());
+        let access = secure();
+        let (sender, body) = channel_body();
         let handler = async |request: Request| axum::Extension(request.into_body().collect().await.is_ok());
         let routes = access.guard(Port::Client, Router::new().fallback(handler).into());
         let request = As::Token("admin").request("/flotilla.ctrl.v1.ShardCtrlerService/Leave");

@@ -30,7 +30,9 @@ pub fn open(chromium: &Path, name: &str, html: &str) -> RenderedPage {
 /// Makes one attempt to render a page. Returns `None` if the browser timed out and was killed.
 fn try_open(chromium: &Path, dir: &Path, html: &str) -> Option<RenderedPage> {
     std::fs::create_dir_all(dir).expect("create the temporary directory");
-    let (page, dom, log) = (dir.join("page.html"), dir.join("dom"), dir.join("log"));
+    let page = dir.join("page.html");
+    let dom = dir.join("dom");
+    let log = dir.join("log");
     std::fs::write(&page, html).expect("write the page");
     let mut browser = Command::new(chromium)
         .args([

@@ -144,7 +144,8 @@ fn traffic(operations: u64) -> Vec<HistoryLine> {
         while at < 39 * SECOND {
             let key = format!("key-{}", rng.next(300));
             let gid = owner(shard_of_key(key.as_bytes(), SHARDS).0, at);
-            let (latency, tail) = (MS / 2 + rng.next(2 * MS), rng.next(100));
+            let latency = MS / 2 + rng.next(2 * MS);
+            let tail = rng.next(100);
             let returned = at + if tail == 0 { latency * 20 } else { latency };
             let value = ByteString::from(format!("v{}", lines.len()));
             let action = if rng.next(2) == 0 { Action::Get } else { Action::Put { value } };
@@ -325,11 +326,13 @@ pub fn history(operations: u64, broken: bool) -> Vec<HistoryLine> {
 
 /// Returns a long history with many nodes, shards and faults, to test that the page stays small and readable.
 pub fn large_history() -> Vec<HistoryLine> {
-    let (mut rng, mut lines) = (Lcg(11), Vec::new());
+    let mut rng = Lcg(11);
+    let mut lines = Vec::new();
     let kinds =
         ["kill", "pause", "partition_halves", "slow_disk", "delay", "power_loss", "cut_clients", "clock"];
     for at in 0..120 {
-        let (from, kind) = (at * 5 * SECOND + rng.next(SECOND), kinds[rng.next(8) as usize]);
+        let from = at * 5 * SECOND + rng.next(SECOND);
+        let kind = kinds[rng.next(8) as usize];
         let until_ns = Some(from + rng.next(6 * SECOND));
         let [detail, evidence] = ["drawn", "seen"].map(str::to_owned);
         let nodes = vec![1 + rng.next(9)];
@@ -381,8 +384,10 @@ pub fn large_history() -> Vec<HistoryLine> {
         }
     }
     for at in 0..200_000 {
-        let (called_ns, client) = (at * 3 * MS, at % 16);
-        let (key, action) = (format!("k{}", rng.next(5_000)).into(), Action::Get);
+        let called_ns = at * 3 * MS;
+        let client = at % 16;
+        let key = format!("k{}", rng.next(5_000)).into();
+        let action = Action::Get;
         let returned_ns = Some(called_ns + MS + rng.next(30 * MS));
         let outcome = OpOutcome::Ok(OpReply { done: true, ..OpReply::default() });
         lines.push(HistoryLine::Op(Operation { client, key, action, called_ns, returned_ns, outcome }));

@@ -44,7 +44,9 @@ fn shard_requests() -> Vec<SampleRequest> {
 }
 
 fn node_requests() -> Vec<SampleRequest> {
-    let (cluster, address, zone) = ("f".repeat(32), "h:1".to_owned(), "z".to_owned());
+    let cluster = "f".repeat(32);
+    let address = "h:1".to_owned();
+    let zone = "z".to_owned();
     let register = Register {
         cluster,
         node: UNUSED_ID,

@@ -6,7 +6,9 @@ use flotilla_proto::v1::{self, compare_and_set_request as cas, expire_request, o
 use super::{SampleRequest, UNUSED_ID, sample};
 
 pub fn requests() -> Vec<SampleRequest> {
-    let (service, key, value) = ("v1.Kv", || Bytes::from_static(b"wild"), || Bytes::from_static(b"7"));
+    let service = "v1.Kv";
+    let key = || Bytes::from_static(b"wild");
+    let value = || Bytes::from_static(b"7");
     let get = v1::GetRequest { key: key(), stale: false };
     let put = v1::PutRequest { key: key(), value: value(), ttl_ms: 900, idempotency_key: String::new() };
     let append = v1::AppendRequest { key: key(), value: value(), idempotency_key: "once".to_owned() };

@@ -122,7 +122,8 @@ fn restore_requests() -> Vec<SampleRequest> {
         raw_bytes: 1,
         sums: Sums::default(),
     };
-    let (dump, file) = (Some(run.clone()), file.to_json().into());
+    let dump = Some(run.clone());
+    let file = file.to_json().into();
     let read = ReadFileRequest {
         dump,
         restore: UNUSED_ID,

@@ -177,7 +177,8 @@ impl Operator {
         let problems = match status.exit_code {
             0 | 1 => status.json()["problems"].as_array().unwrap().iter().map(problem).collect(),
             code => {
-                let (name, text) = (format!("exit code {code}"), status.stdout + &status.stderr);
+                let name = format!("exit code {code}");
+                let text = status.stdout + &status.stderr;
                 vec![Signal { name, text, is_critical: true }]
             }
         };

@@ -28,7 +28,9 @@ fn between<'a>(text: &'a str, start: &'a str, end: char) -> impl Iterator<Item =
 
 #[test]
 fn every_alert_has_a_runbook_a_test_and_documentation() {
-    let (rules, tests, page) = (read(RULES), read(RULE_TESTS), read(PAGE));
+    let rules = read(RULES);
+    let tests = read(RULE_TESTS);
+    let page = read(PAGE);
     let names: BTreeSet<&str> = between(&rules, "- alert: Flotilla", '\n').collect();
     assert!(names.contains("NoQuorum"), "{names:?}");
     assert_eq!(between(&tests, "alertname=\"Flotilla", '"').collect::<BTreeSet<_>>(), names, "{RULE_TESTS}");

@@ -136,7 +136,8 @@ fn group_and_session(pid: &str) -> (String, String) {
 async fn repeated_up_is_idempotent_and_rejects_conflicts() {
     let _permit = limiter::acquire(Weight::Light).await;
     let temp_dir = TempDir::new().expect("a temporary directory");
-    let (first, second) = (temp_dir.path().join("first"), temp_dir.path().join("second"));
+    let first = temp_dir.path().join("first");
+    let second = temp_dir.path().join("second");
     let base = ports::allocate_base(3).to_string();
     let port: u16 = base.parse().expect("a port");
     let endpoints = format!("127.0.0.1:{},127.0.0.1:{}", port + 1, port + 2);
@@ -145,7 +146,8 @@ async fn repeated_up_is_idempotent_and_rejects_conflicts() {
     run_local("up", &first, up).await.expect(0, &[&format!("127.0.0.1:{}", port + 1)]);
     binary::run(&["--endpoints", &endpoints, "put", "kept", "x"]).await.expect(0, &[]);
     let pid = std::fs::read_to_string(first.join("node-1/pid")).expect("`up` wrote the file");
-    let ((group, session), (_, own_session)) = (group_and_session(pid.trim()), group_and_session("self"));
+    let (group, session) = group_and_session(pid.trim());
+    let (_, own_session) = group_and_session("self");
     assert_eq!(group, pid.trim(), "the node needs its own process group, or terminal signals would reach it");
     assert_eq!(session, own_session, "thread priorities only apply within one session");
 

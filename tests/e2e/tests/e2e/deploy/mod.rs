@@ -22,7 +22,8 @@ async fn run_script(name: &str, arguments: &[&Path]) {
     let mut script = Command::from(command_with_pdeathsig(&python));
     script.arg("-B").arg(in_repository("tests/e2e/tests/e2e/deploy").join(name));
     let output = script.args(arguments).stdin(Stdio::null()).output().await.expect("Python runs");
-    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{stderr}\n{stdout}");
 }
 

@@ -37,7 +37,8 @@ async fn bench_measures_and_verifies_every_operation() {
         let report = bench(&cluster, &["--op", op, "--duration", "1s"]).await;
         assert_eq!((report["target"].as_str(), report["op"].as_str()), (Some("flotilla"), Some(op)));
         assert_eq!((number(&report, "clients"), number(&report, "errors")), (8.0, 0.0), "{report}");
-        let (ops, seconds) = (number(&report, "ops"), number(&report, "seconds"));
+        let ops = number(&report, "ops");
+        let seconds = number(&report, "seconds");
         assert!(ops > 0.0 && (0.9..10.0).contains(&seconds), "{report}");
         assert!((number(&report, "ops_per_s") * seconds / ops - 1.0).abs() < 0.01, "{report}");
         let latencies = ["p50_us", "p99_us", "max_us"].map(|field| number(&report, field));

@@ -17,7 +17,8 @@ use flotilla_types::Wire;
 /// Returns a process like `node` of the cluster, with ports and a directory of its own. It is not started.
 pub fn twin(cluster: &Cluster, node: u64, name: &str, change: impl FnOnce(&mut NodeSpec)) -> NodeProcess {
     let [listen, peer_listen] = [(); 2].map(|()| format!("127.0.0.1:{}", ports::allocate()));
-    let (advertise, peer_advertise) = (listen.clone(), peer_listen.clone());
+    let advertise = listen.clone();
+    let peer_advertise = peer_listen.clone();
     let original = cluster.node(node).spec().clone();
     let mut spec = NodeSpec { listen, advertise, peer_listen, peer_advertise, http: None, ..original };
     change(&mut spec);
@@ -178,7 +179,8 @@ async fn one_node_that_was_initialised_alone_does_not_stop_the_cluster() {
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1, 2, 3])]).await;
     cluster.kill9(&[1]);
-    let (spec, parent) = (cluster.node(1).spec().clone(), cluster.dir().join("second"));
+    let spec = cluster.node(1).spec().clone();
+    let parent = cluster.dir().join("second");
     let alone = NodeSpec { controllers: spec.controllers[..1].to_vec(), ..spec.clone() };
     let alone = NodeProcess::new(alone, &parent);
     alone.start();
@@ -218,7 +220,8 @@ async fn duplicate_id_copied_directory_and_duplicate_address_are_refused() {
     wait_for_replicas(&cluster, &client, 1, 3).await;
     let rows = make_rows("row-", 20, 10);
     put_all(&client, &rows).await;
-    let (before, replicas) = (cluster.registry(&client).await, replicas_on_disk(cluster.node(3)));
+    let before = cluster.registry(&client).await;
+    let replicas = replicas_on_disk(cluster.node(3));
     let address = cluster.node(3).spec().advertise.clone();
 
     let same_id = twin(&cluster, 3, "same id", |_| {});
@@ -253,7 +256,8 @@ async fn empty_directory_does_not_replace_the_only_replica_of_a_group() {
     client.put("key", "kept").await.unwrap();
 
     // The node starts while its disk is not mounted.
-    let (mounted, unmounted) = (cluster.node(2).data_dir(), cluster.dir().join("unmounted"));
+    let mounted = cluster.node(2).data_dir();
+    let unmounted = cluster.dir().join("unmounted");
     cluster.stop(&[2]).await;
     fs::rename(&mounted, &unmounted).expect("the directory can be moved");
     cluster.restart(&[2]);

@@ -61,7 +61,8 @@ async fn export_and_import_keep_bytes_and_expiry_and_destroy_nothing() {
     let expiry = async || scan_json(&cluster, "ttl").await[0]["expires_at_ms"].as_u64().expect("an expiry");
     let expires_at_ms = expiry().await;
 
-    let (file, foreign) = (path_in(&cluster, "all.tsv"), path_in(&cluster, "all.tsv.tmp"));
+    let file = path_in(&cluster, "all.tsv");
+    let foreign = path_in(&cluster, "all.tsv.tmp");
     [&file, &foreign].iter().for_each(|path| fs::write(path, "precious").expect("written"));
     cluster.flotilla(&["export", &file]).await.expect(2, &["already exists", "--overwrite"]);
     assert_eq!(fs::read(&file).expect("exists"), b"precious");
@@ -120,7 +121,8 @@ async fn stale_export_reads_everything_from_a_restarted_lone_survivor_in_mid_mov
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[2]), (3, &[1, 2, 3])]).await;
     let config = cluster.config(&client).await;
-    let (moving, lost) = (shards_of(&config, 1), shards_of(&config, 2));
+    let moving = shards_of(&config, 1);
+    let lost = shards_of(&config, 2);
     let mut rows = make_rows("row", 300, 500);
     put_all(&client, &rows).await;
     let whole = cluster.flotilla(&["scan", "--stale", "--keys-only", "none"]).await.expect(0, &[]);

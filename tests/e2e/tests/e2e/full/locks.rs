@@ -13,7 +13,8 @@ const TTL: Duration = Duration::from_secs(60);
 async fn named_lock_is_mutually_exclusive() {
     let cluster = Cluster::builder().start().await;
     let client = cluster.client().await;
-    let (first, second) = (cluster.client().await.admin(), cluster.client().await.admin());
+    let first = cluster.client().await.admin();
+    let second = cluster.client().await.admin();
     let options = LockOptions::default();
     let admin = client.admin();
 

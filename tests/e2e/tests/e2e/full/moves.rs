@@ -177,8 +177,8 @@ async fn move_reports_progress_and_applies_rate_limit_changes() {
     assert!(metric("move_remaining_bytes{gid=\"2\"}").await > 0.0);
     assert!(metric("move_received_bytes_total").await > 0.0);
     let arrived = "moves_finished_total{outcome=\"arrived\"}";
-    let (moves_before, pauses_before) =
-        (metric(arrived).await, metric("move_pause_duration_seconds_sum").await);
+    let moves_before = metric(arrived).await;
+    let pauses_before = metric("move_pause_duration_seconds_sum").await;
     // At the old rate, the rest of the move would take more than ten seconds.
     let started = std::time::Instant::now();
     fixture.set_move_rate(0).await;
@@ -226,7 +226,8 @@ async fn move_converges_by_throttling_faster_writers() {
     let _permit = limiter::acquire(Weight::Heavy).await;
     let builder = Cluster::builder().setting("chunk_bytes", 8_000).setting("move_bytes_per_second", 150_000);
     let fixture = TwoGroupFixture::start(builder, 20).await;
-    let (stop, mut writers) = (Arc::new(AtomicU64::new(0)), JoinSet::new());
+    let stop = Arc::new(AtomicU64::new(0));
+    let mut writers = JoinSet::new();
     for id in 0..24 {
         writers.spawn(write_continuously(fixture.client.clone(), fixture.tag.clone(), id, stop.clone()));
     }
@@ -324,7 +325,8 @@ async fn rebalance_plan_moves_shards_off_a_hot_group() {
         let shard_rows = |shard| make_rows(&format!("{}row-", hashtag_for_shard(shard, 8)), 10, 1000);
         shards_of(&config, gid).into_iter().flat_map(shard_rows).collect()
     };
-    let (hot, cold) = (group_rows(1), group_rows(2));
+    let hot = group_rows(1);
+    let cold = group_rows(2);
     put_all(&client, &hot).await;
     put_all(&client, &cold).await;
     flotilla_e2e::cluster::eventually(

@@ -12,7 +12,8 @@ use crate::full::identity::{expect_exit, twin};
 
 /// Returns the replies of `node` to a read of group 1 by each RPC that clients route with hints.
 async fn read_replies(cluster: &Cluster, node: u64) -> Vec<Option<Reply>> {
-    let (mut kv, get) = (cluster.kv_client(node), CommandRequest { gid: 1, ..raw_requests::get("key") });
+    let mut kv = cluster.kv_client(node);
+    let get = CommandRequest { gid: 1, ..raw_requests::get("key") };
     let single = kv.command(get.clone()).await.expect("a response").into_inner().reply;
     let message = CommandStreamRequest { commands: vec![TaggedCommand { tag: 1, command: Some(get) }] };
     let mut stream =
@@ -61,7 +62,8 @@ async fn hints_name_client_addresses_and_raft_members_have_peer_addresses() {
 #[tokio::test(flavor = "multi_thread")]
 async fn client_address_in_controllers_and_peer_address_in_endpoints_are_named() {
     let cluster = Cluster::builder().nodes(2).controllers(1).shards(1).start().await;
-    let (address, peer_address) = (cluster.node(1).spec().advertise.clone(), cluster.peer_address(1));
+    let address = cluster.node(1).spec().advertise.clone();
+    let peer_address = cluster.peer_address(1);
 
     // A client checks a single endpoint and a list in different ways.
     let explanation =
@@ -106,7 +108,8 @@ async fn client_address_in_controllers_and_peer_address_in_endpoints_are_named()
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_replicate_and_move_shards_while_no_client_address_is_reachable() {
     let cluster = Cluster::builder().shards(2).link_faults(LinkFaults::default()).start().await;
-    let (client, rows) = (cluster.client().await, make_rows("row-", 20, 10));
+    let client = cluster.client().await;
+    let rows = make_rows("row-", 20, 10);
     cluster.join(&client, &[(1, &[1, 2])]).await;
     put_all(&client, &rows).await;
     for node in cluster.nodes() {

@@ -119,7 +119,8 @@ async fn client_returns_to_direct_connections_and_dead_nodes_are_still_reported(
         forwarded.bytes_sent() - before >= 50_000
     };
     redirect(&cluster, |_| "127.0.0.1:1".to_owned());
-    let (auto, always) = (connect(Relay::Auto).await, connect(Relay::Always).await);
+    let auto = connect(Relay::Auto).await;
+    let always = connect(Relay::Always).await;
     assert!(is_relayed(&auto).await && is_relayed(&always).await);
     redirect(&cluster, |node| listen_address(&cluster, node));
     eventually("writes bypass the endpoint", TIMEOUT, async || {
@@ -151,7 +152,8 @@ async fn relayed_calls_over_tls_have_the_rights_of_their_caller() {
     let root = cluster.client().await;
     cluster.join(&root, &[(1, &[2])]).await;
     let token = secure::add_user(&root, "ada", vec![Grant::new(Permission::Write, "app/")]).await;
-    let (endpoint, closed) = (listen_address(&cluster, 1), format!("127.0.0.1:{}", ports::allocate()));
+    let endpoint = listen_address(&cluster, 1);
+    let closed = format!("127.0.0.1:{}", ports::allocate());
     let with_token = Environment::real()
         .with_credentials(Some(&cluster.anonymous_tls()), Some(&token.parse().expect("a token")));
     let with_certificate = Environment::real().with_credentials(Some(&cluster.user_tls("ada").await), None);

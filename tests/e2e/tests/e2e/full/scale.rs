@@ -122,7 +122,8 @@ async fn shrink(cluster: &Cluster, client: &Client) {
 /// Waits until the cluster is healthy and settled with `nodes` nodes, and its replicas are spread evenly.
 /// Asserts that no node then has more files open than the documentation allows for.
 async fn wait_balanced(cluster: &Cluster, nodes: usize) {
-    let (started, prober) = (Instant::now(), Prober::new(cluster.env().clone(), Duration::from_secs(10)));
+    let started = Instant::now();
+    let prober = Prober::new(cluster.env().clone(), Duration::from_secs(10));
     let view = eventually(&format!("{nodes} nodes are balanced"), STEP_TIMEOUT, async || {
         // A view of 15 nodes takes CPU from them.
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -132,7 +133,8 @@ async fn wait_balanced(cluster: &Cluster, nodes: usize) {
     .await;
     println!("{nodes} nodes are balanced after {:.0?}", started.elapsed());
     for status in view.statuses() {
-        let (node, replicas) = (status.node, status.replicas.len());
+        let node = status.node;
+        let replicas = status.replicas.len();
         let pid = cluster.node(node).pid().expect("the node runs").as_raw_nonzero();
         let [files, threads] = ["fd", "task"]
             .map(|dir| std::fs::read_dir(format!("/proc/{pid}/{dir}")).expect("this is Linux").count());
@@ -149,7 +151,8 @@ fn check_balanced(view: &ClusterView, nodes: usize) -> Result<(), String> {
     let config = view.config.as_ref().map_or(0, |config| config.num);
     let groups = || view.active_groups().filter(|group| group.gid != 0);
     let changing = view.active_groups().filter(|group| group.change.is_some()).count();
-    let (count, unsettled) = (groups().count(), groups().filter(|group| group.settled < config).count());
+    let count = groups().count();
+    let unsettled = groups().filter(|group| group.settled < config).count();
     let hosted: Vec<usize> = view.statuses().map(|status| status.replicas.len()).collect();
     let is_even = hosted.iter().all(|one| hosted.iter().all(|other| one.abs_diff(*other) <= 1));
     let is_done = (hosted.len(), count, unsettled, changing) == (nodes, nodes * GROUPS_PER_NODE, 0, 0);

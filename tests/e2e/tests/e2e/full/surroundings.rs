@@ -123,7 +123,8 @@ async fn cluster_and_client_recover_after_two_nodes_swap_addresses() {
     let cluster = Cluster::builder().shards(4).link_faults(LinkFaults::default()).start().await;
     // A relay would hide whether the client resolves the names again.
     let options = flotilla_client::ClientOptions::new(cluster.endpoints()).timeout(WAIT_TIMEOUT);
-    let (options, env) = (options.relay(flotilla_client::Relay::Never), cluster.credentials().environment());
+    let options = options.relay(flotilla_client::Relay::Never);
+    let env = cluster.credentials().environment();
     let client = flotilla_client::Client::connect_with(options, &env).await.unwrap();
     cluster.join(&client, &[(1, &[2, 3])]).await;
     client.put("key", "before").await.unwrap();
@@ -158,7 +159,8 @@ async fn client_without_relay_that_reaches_only_its_endpoint_is_told_about_adver
     cluster.join(&client, &[(1, &[1])]).await;
     // The node advertises its proxy, so from now on only its listen address works.
     cluster.proxy(1).close().await;
-    let (endpoint, advertised) = (&cluster.node(1).spec().listen, &cluster.node(1).spec().advertise);
+    let endpoint = &cluster.node(1).spec().listen;
+    let advertised = &cluster.node(1).spec().advertise;
     let run = async |command: &[&str]| {
         binary::run(&[&["--endpoints", endpoint, "--timeout", "2s", "--relay", "never"], command].concat())
             .await

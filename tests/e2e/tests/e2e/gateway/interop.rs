@@ -30,7 +30,8 @@ async fn grpcurl_needs_only_an_address() {
     assert!(description.contains("// Reads a key.") && description.contains("rpc Scan"), "{description}");
 
     // In JSON, bytes are base64: "greeting" and "hello".
-    let (key, value) = ("Z3JlZXRpbmc=", "aGVsbG8=");
+    let key = "Z3JlZXRpbmc=";
+    let value = "aGVsbG8=";
     let version = call("Put", json!({"key": key, "value": value})).await["version"].clone();
     let found = call("Get", json!({"key": key})).await;
     assert_eq!(found, json!({"found": true, "value": value, "version": version}));

@@ -17,7 +17,8 @@ async fn any_node_serves_every_operation() {
     let cluster = Cluster::builder().controllers(1).shards(4).weight(Weight::Medium).start().await;
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1]), (2, &[2])]).await;
-    let (mut leader, mut outsider) = (cluster.gateway(1), cluster.gateway(3));
+    let mut leader = cluster.gateway(1);
+    let mut outsider = cluster.gateway(3);
     single_keys(&mut leader, "a").await;
     single_keys(&mut outsider, "b").await;
     counters_and_ttls(&mut outsider, &mut leader).await;
@@ -202,7 +203,9 @@ async fn scans(kv: &mut Kv, rows: &[(Bytes, Bytes)]) {
         (v1::ScanRequest { after: key(1199), ..all() }, 0..0, false),
         (v1::ScanRequest { start: "t".into(), ..all() }, 0..0, false),
     ] {
-        let (mut pages, mut found, mut more) = (ok(kv.scan(request.clone()).await), Vec::new(), false);
+        let mut pages = ok(kv.scan(request.clone()).await);
+        let mut found = Vec::new();
+        let mut more = false;
         while let Some(page) = pages.message().await.expect("a page") {
             let bytes: usize = page.entries.iter().map(|entry| entry.value.len()).sum();
             assert!(page.entries.len() <= 1000 && bytes <= 1 << 20, "{request:?}");

@@ -21,7 +21,8 @@ async fn user_of_a_secure_gateway_reaches_only_its_own_keys_and_idempotency_keys
     let token = secure::add_user(&client, "shop", grants).await.parse().expect("a token");
     let env = Environment::real().with_credentials(Some(&cluster.anonymous_tls()), Some(&token));
     let service = env.network.connect(&cluster.endpoints()[0], ConnectionClass::Client).expect("an address");
-    let (mut shop, mut root) = (Kv::new(service), cluster.gateway(1));
+    let mut shop = Kv::new(service);
+    let mut root = cluster.gateway(1);
 
     for key in (0..8).map(|index| format!("shop/{index}")) {
         let once =
@@ -45,7 +46,8 @@ async fn user_of_a_secure_gateway_reaches_only_its_own_keys_and_idempotency_keys
     refused(shop.scan(v1::ScanRequest { after: "shop/".into(), ..Default::default() }).await, denied);
     refused(shop.lock(lock("bank/job", "root", 0)).await, denied);
     refused(shop.unlock(v1::UnlockRequest { name: "bank/job".into(), token }).await, denied);
-    let (own, foreign) = (|| vec![Request::Put(put("shop/0", ""))], || vec![Request::Get(get("bank/{t}"))]);
+    let own = || vec![Request::Put(put("shop/0", ""))];
+    let foreign = || vec![Request::Get(get("bank/{t}"))];
     // The denial does not depend on the branch that would run.
     for request in [
         txn("bank/{t}", Expected::ExpectedValue("secret".into()), own(), own()),

@@ -65,7 +65,8 @@ impl Reader {
 /// Returns each event as `KIND key value`, with the start of its value.
 fn summary(events: &[v1::Event]) -> Vec<String> {
     let describe = |event: &v1::Event| {
-        let (key, value) = (event.key.escape_ascii(), String::from_utf8_lossy(&event.value));
+        let key = event.key.escape_ascii();
+        let value = String::from_utf8_lossy(&event.value);
         format!("{} {key} {value:.8}", event.kind().as_str_name()).trim_end().to_owned()
     };
     events.iter().map(describe).collect()
@@ -80,7 +81,8 @@ async fn watch_reports_each_change_once_and_resumes_on_another_node_after_a_shut
     let cluster = Cluster::builder().controllers(1).shards(4).http().weight(Weight::Medium).start().await;
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1]), (2, &[2])]).await;
-    let (mut leader, mut outsider) = (cluster.gateway(1), cluster.gateway(3));
+    let mut leader = cluster.gateway(1);
+    let mut outsider = cluster.gateway(3);
     invalid_requests(&mut outsider).await;
     selections(&mut outsider, &mut leader).await;
     slow_reader(&mut cluster.gateway(3), &mut leader).await;
@@ -128,7 +130,8 @@ async fn selections(kv: &mut Kv, writer: &mut Kv) {
     ok(writer.put(put("{s}a", "before")).await);
     let range = v1::WatchRequest { start: "{s}ab".into(), end: "{s}c".into(), keys_only: true, ..prefix("") };
     let mut key = Reader::open(kv, v1::WatchRequest { key: "{s}a".into(), ..prefix("") }).await;
-    let (mut range, mut all) = (Reader::open(kv, range).await, Reader::open(kv, prefix("")).await);
+    let mut range = Reader::open(kv, range).await;
+    let mut all = Reader::open(kv, prefix("")).await;
     let mut quiet = Reader::open(kv, prefix("{s}quiet")).await;
     for key in ["{s}c", "{s}ab", "{s}a"] {
         ok(writer.put(put(key, "1")).await);

@@ -68,7 +68,8 @@ async fn schedule_survives_restart_and_deletes_only_its_own_old_backups() {
     let (cluster, dir) = start(Cluster::builder(), &[1, 2]).await;
     fill(&cluster, 20).await;
     cluster.flotilla(&["status"]).await.expect(0, &["last good backup: none", "backup schedule: none"]);
-    let (base, path) = (url(&dir, "auto"), dir.path().join("auto"));
+    let base = url(&dir, "auto");
+    let path = dir.path().join("auto");
     let manual = format!("{base}/00000000T000000Z-m1-a1-manual");
     cluster.flotilla(&["backup", &manual, "--wait"]).await.expect(0, &[]);
     assert_eq!(
@@ -94,7 +95,8 @@ async fn schedule_survives_restart_and_deletes_only_its_own_old_backups() {
         let shown = cluster.flotilla(&["--json", "backup", "schedule", "show"]).await.json();
         let kept = shown["schedule"]["kept"].as_array().into_iter().flatten();
         let kept = kept.filter_map(|backup| Some(backup["url"].as_str()?.rsplit_once('/')?.1.to_owned()));
-        let (kept, found) = (kept.collect::<BTreeSet<_>>(), names_in(&path));
+        let kept = kept.collect::<BTreeSet<_>>();
+        let found = names_in(&path);
         let is_done = kept.len() == 2 && shown["running"].is_null() && found == &kept | &foreign;
         if is_done { Ok(kept) } else { Err(format!("{found:?}, {shown}")) }
     })
@@ -134,7 +136,8 @@ fn raw_put(seq: u64) -> CommandRequest {
 async fn no_write_fails_during_a_backup() {
     let (cluster, dir) = start(single_node(), &[1]).await;
     fill(&cluster, 200).await;
-    let (client, stop) = (cluster.client_with_timeout(TIMEOUT).await, AtomicBool::new(false));
+    let client = cluster.client_with_timeout(TIMEOUT).await;
+    let stop = AtomicBool::new(false);
     let library = async {
         let mut appends = 0;
         while !stop.load(Ordering::Relaxed) {

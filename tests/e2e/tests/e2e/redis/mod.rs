@@ -94,7 +94,8 @@ impl Connection {
     }
 
     async fn read_frame(&mut self) -> Option<Vec<u8>> {
-        let (mut frame, mut missing) = (Vec::new(), 1);
+        let mut frame = Vec::new();
+        let mut missing = 1;
         while missing > 0 {
             missing -= 1;
             let start = frame.len();

@@ -53,7 +53,8 @@ async fn concurrent_scripts_on_three_nodes_are_atomic_also_on_undeclared_keys() 
         return n";
     let cluster = start(Cluster::builder()).await;
     let clients = (0..CLIENTS).map(async |client| {
-        let (mut connection, mut replies) = (Connection::open(&cluster, client % 3 + 1).await, Vec::new());
+        let mut connection = Connection::open(&cluster, client % 3 + 1).await;
+        let mut replies = Vec::new();
         for _ in 0..CALLS {
             let reply = eval(&mut connection, transfer, &["transfers"]).await;
             replies.push(reply[1..].parse::<u64>().unwrap_or_else(|_| panic!("{reply}")));
@@ -65,7 +66,8 @@ async fn concurrent_scripts_on_three_nodes_are_atomic_also_on_undeclared_keys() 
     assert_eq!(numbers, (1..=CLIENTS * CALLS).collect::<Vec<_>>());
 
     // Each node has a cache of its own.
-    let (mut first, mut second) = (Connection::open(&cluster, 1).await, Connection::open(&cluster, 2).await);
+    let mut first = Connection::open(&cluster, 1).await;
+    let mut second = Connection::open(&cluster, 2).await;
     let sha = first.call(&["SCRIPT", "LOAD", "return 7"]).await.replace("$40\r\n", "");
     first.expect(&format!("EVALSHA {sha} 0"), ":7").await;
     second.expect(&format!("EVALSHA {sha} 0"), "-NOSCRIPT").await;
@@ -75,7 +77,8 @@ async fn concurrent_scripts_on_three_nodes_are_atomic_also_on_undeclared_keys() 
 #[tokio::test(flavor = "multi_thread")]
 async fn stopped_script_writes_nothing_and_a_failed_one_keeps_its_earlier_writes() {
     let cluster = start(one_node()).await;
-    let (mut client, mut other) = (Connection::open(&cluster, 1).await, Connection::open(&cluster, 1).await);
+    let mut client = Connection::open(&cluster, 1).await;
+    let mut other = Connection::open(&cluster, 1).await;
     let failed = eval(&mut client, "redis.call('set', KEYS[1], 'kept') error('late')", &["k"]).await;
     assert!(failed.starts_with("-ERR user_script:1: late script: "), "{failed}");
 
@@ -125,8 +128,9 @@ async fn script_has_its_callers_permissions_and_only_its_user_or_an_admin_kills_
         connection.expect(&format!("AUTH {token}"), "+OK").await;
         connection
     };
-    let (mut ada, mut bob, mut eve) =
-        (log_in("ada", true).await, log_in("bob", true).await, log_in("eve", false).await);
+    let mut ada = log_in("ada", true).await;
+    let mut bob = log_in("bob", true).await;
+    let mut eve = log_in("eve", false).await;
     let mut root = Connection::open(&cluster, 1).await;
     for command in ["EVAL return 0", "EVALSHA x 0", "SCRIPT LOAD return", "SCRIPT EXISTS x", "SCRIPT KILL"] {
         eve.expect(command, "-NOPERM").await;

@@ -29,7 +29,8 @@ async fn exec(connection: &mut Connection, commands: &[&str]) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_and_transactions_keep_their_semantics_limits_and_permissions() {
     let cluster = start(one_node().secure()).await;
-    let (mut first, mut second) = (Connection::open(&cluster, 1).await, Connection::open(&cluster, 1).await);
+    let mut first = Connection::open(&cluster, 1).await;
+    let mut second = Connection::open(&cluster, 1).await;
     check_that_all_paths_agree(&mut first).await;
     check_watch(&mut first, &mut second).await;
     check_many_keys(&mut first).await;
@@ -89,7 +90,8 @@ async fn check_that_all_paths_agree(connection: &mut Connection) {
 }
 
 async fn check_watch(watcher: &mut Connection, other: &mut Connection) {
-    let (watched, written) = (key_in_shard(0, SHARDS, 0), key_in_shard(SHARDS - 1, SHARDS, 0));
+    let watched = key_in_shard(0, SHARDS, 0);
+    let written = key_in_shard(SHARDS - 1, SHARDS, 0);
     let cases: [(&str, &[&str], bool); 8] = [
         ("SET @ 1", &[], true),
         ("SET @ 1", &["SET @ 1"], false),
@@ -147,7 +149,8 @@ async fn check_large_values(connection: &mut Connection) {
     assert!(connection.run("GETDEL large3").await == bulk);
     assert!(exec(connection, &["GET large1", "DEL large1"]).await == format!("*2\r\n{bulk}\r\n:1"));
     connection.expect(&format!("SETRANGE large2 {} x", 8 * MIB), "-ERR string exceeds maximum").await;
-    let (left, right) = (key_in_shard(0, SHARDS, 1), key_in_shard(1, SHARDS, 1));
+    let left = key_in_shard(0, SHARDS, 1);
+    let right = key_in_shard(1, SHARDS, 1);
     let reply = exec(connection, &[&format!("SETRANGE {left} {MIB} x"), &format!("SET {right} x")]).await;
     assert!(reply.starts_with("-EXECABORT") && reply.contains("across shards"), "{reply}");
     connection.expect(&format!("EXISTS {left} {right}"), ":0").await;
@@ -177,7 +180,8 @@ async fn check_that_a_batch_survives_its_members(cluster: &Cluster) {
 }
 
 async fn check_permissions(cluster: &Cluster, root: &mut Connection) {
-    let (read, write) = (Permission::Read, Permission::Write);
+    let read = Permission::Read;
+    let write = Permission::Write;
     let grants = [(read, "own/"), (write, "own/"), (write, "inbox/"), (read, "news/")];
     let grants = grants.map(|(permission, prefix)| Grant::new(permission, prefix)).into();
     let token = secure::add_user(&cluster.client().await, "ada", grants).await;
@@ -215,15 +219,18 @@ async fn gateways_that_contend_for_hot_keys_all_make_progress_and_lose_no_update
     const CLIENTS_PER_NODE: usize = 8;
     const ROUNDS: usize = 10;
     let cluster = start(Cluster::builder()).await;
-    let (up, down) = (key_in_shard(0, SHARDS, 0), key_in_shard(SHARDS - 1, SHARDS, 0));
+    let up = key_in_shard(0, SHARDS, 0);
+    let down = key_in_shard(SHARDS - 1, SHARDS, 0);
     let transfer = [format!("INCRBYFLOAT {down} -1"), format!("INCRBYFLOAT {up} 1")];
-    let (finished, cluster_ref) = (&[(); 3].map(|()| AtomicBool::new(false)), &cluster);
+    let finished = &[(); 3].map(|()| AtomicBool::new(false));
+    let cluster_ref = &cluster;
     let is_finished = || finished.iter().all(|node| node.load(Ordering::Relaxed));
-    let (transfer, is_finished) = (&transfer, &is_finished);
+    let transfer = &transfer;
+    let is_finished = &is_finished;
     // Every gateway stays busy until all have made progress, so one that always won would starve the others.
     let writers = (0..3 * CLIENTS_PER_NODE).map(|index| async move {
-        let (mut connection, mut seen) =
-            (Connection::open(cluster_ref, 1 + index as u64 % 3).await, Vec::new());
+        let mut connection = Connection::open(cluster_ref, 1 + index as u64 % 3).await;
+        let mut seen = Vec::new();
         while !is_finished() {
             seen.push(integer(&exec(&mut connection, &[&transfer[0], &transfer[1]]).await));
             finished[index % 3].fetch_or(seen.len() >= ROUNDS, Ordering::Relaxed);

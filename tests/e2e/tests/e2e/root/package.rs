@@ -14,7 +14,8 @@ async fn run_script(name: &str, arguments: &[&Path]) {
         command.env_remove(name);
     }
     let output = command.args(arguments).output().await.expect("the script runs");
-    let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let out = String::from_utf8_lossy(&output.stdout);
+    let err = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{name} failed:\n{out}{err}");
 }
 

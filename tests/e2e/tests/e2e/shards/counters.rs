@@ -52,7 +52,8 @@ async fn user_cannot_reach_the_idempotency_key_of_another() {
         let options = ClientOptions::new(cluster.endpoints()).tls(cluster.anonymous_tls());
         Client::connect_with(options.token(token.parse().unwrap()), &Environment::real()).await.unwrap()
     };
-    let (ada, eve) = (connect("ada").await, connect("eve").await);
+    let ada = connect("ada").await;
+    let eve = connect("eve").await;
     let count = async |client: Client| client.increment("n", 1).await.unwrap().value;
     assert_eq!(count(eve.with_idempotency_key_of("ada", "order-1")).await, 1);
     assert_eq!(count(ada.with_idempotency_key("order-1")).await, 2, "another user took the key");

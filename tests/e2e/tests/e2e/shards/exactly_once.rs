@@ -100,7 +100,8 @@ async fn retry_of_expired_session_is_refused() {
     let found = cluster.command(&[1], &get(KEY)).await;
     assert_eq!(found.value.as_deref(), Some(&b"once"[..]), "the late retry was applied");
     // A write that was overtaken by a newer write on the same lane is refused too.
-    let (old, new) = (write_id(79, 1), write_id(79, 2));
+    let old = write_id(79, 1);
+    let new = write_id(79, 2);
     assert_eq!(cluster.command(&[1], &put(new, KEY, "newer")).await.code(), Code::Ok);
     assert_eq!(cluster.command(&[1], &put(old, KEY, "older")).await.code(), Code::SessionExpired);
     let found = cluster.command(&[1], &get(KEY)).await;

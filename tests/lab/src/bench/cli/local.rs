@@ -88,7 +88,8 @@ pub async fn run_large(global: &GlobalArgs, args: LargeArgs) -> Result<()> {
             args.dir.display()
         )));
     }
-    let (cluster, http_addresses) = (find_nodes(global, &dir, &plan)?, addresses(&dir, HTTP_PORT_OFFSET));
+    let cluster = find_nodes(global, &dir, &plan)?;
+    let http_addresses = addresses(&dir, HTTP_PORT_OFFSET);
     let measuring = Box::pin(async {
         let line = StatusLine::new();
         let on_progress = |live: &_| line.show("large", live);
@@ -110,7 +111,8 @@ fn addresses(dir: &ClusterDir, port_offset: u32) -> Vec<String> {
 }
 
 fn find_nodes(global: &GlobalArgs, dir: &ClusterDir, plan: &BenchPlan) -> Result<LocalCluster> {
-    let (endpoints, mut nodes) = (addresses(dir, 0), Vec::new());
+    let endpoints = addresses(dir, 0);
+    let mut nodes = Vec::new();
     for (node, endpoint) in dir.nodes().zip(&endpoints) {
         let process = Processes::listening_on(std::slice::from_ref(endpoint));
         if process.is_empty() {

@@ -87,7 +87,9 @@ impl GapStats {
         if self.gaps.is_empty() {
             return Ok(());
         }
-        let (count, median, max) = (self.gaps.len(), self.median(), self.max());
+        let count = self.gaps.len();
+        let median = self.median();
+        let max = self.max();
         output::line(format_args!(
             "{label:<22} {count:>4} samples: longest gap {median:.1} ms (p50), {max:.1} ms (worst)"
         ))
@@ -121,8 +123,10 @@ pub async fn run(global: &GlobalArgs, args: RestartArgs) -> Result<()> {
         gaps: gaps.map_err(to_exit_error)?,
         progress: Progress::spinner(),
     };
-    let (mut baseline, mut transferred, mut restarted, mut killed) =
-        (GapStats::default(), GapStats::default(), GapStats::default(), GapStats::default());
+    let mut baseline = GapStats::default();
+    let mut transferred = GapStats::default();
+    let mut restarted = GapStats::default();
+    let mut killed = GapStats::default();
     for number in 0..args.transfers {
         baseline.add(bench.measure_baseline().await);
         transferred.add(bench.transfer(number).await?);

@@ -57,7 +57,8 @@ impl ResultsArgs {
             let opened = fs::File::options().create(true).append(true).open(path);
             opened.with_context(|| format!("cannot write {}", path.display()))?;
         }
-        let (host, before) = (HostInfo::detect(), probe_disk(disk_dir)?);
+        let host = HostInfo::detect();
+        let before = probe_disk(disk_dir)?;
         let measurements = tokio::select! {
             measurements = measuring => measurements.map_err(to_exit_error)?,
             _ = tokio::signal::ctrl_c() => return Err(exit::failure("interrupted: no results were saved")),

@@ -69,8 +69,9 @@ pub async fn run(global: &GlobalArgs, args: MoveArgs) -> Result<()> {
         show(&report)?
     }
     if report.violations > 0 {
-        let (violations, checks, first) =
-            (report.violations, report.checks, report.first_violations.join("; "));
+        let violations = report.violations;
+        let checks = report.checks;
+        let first = report.first_violations.join("; ");
         return Err(exit::failure(format!("{violations} of {checks} checks failed: {first}")));
     }
     Ok(())

@@ -47,7 +47,8 @@ pub async fn run(global: &GlobalArgs, args: TransactionsArgs) -> Result<()> {
             .with_credentials(global.credentials.clone())
             .with_timeout(global.timeout);
     let measuring = Box::pin(async {
-        let (line, rounds) = (StatusLine::new(), args.workload.rounds());
+        let line = StatusLine::new();
+        let rounds = args.workload.rounds();
         let on_progress = |live: &_| line.show("transactions", live);
         let results =
             measure_transactions(&mut targets, &mut watched, &plan, args.watchers, rounds, &on_progress);

@@ -56,7 +56,8 @@ fn text(GroupCurve { idle, rows, .. }: &GroupCurve) -> String {
             let _ =
                 write!(text, " {} | {ratio:.2} | {:.1} |", grouped(report.ops_per_s), millis(report.p99_us));
         }
-        let (memory, disk) = (megabytes(cost.resident_bytes), megabytes(cost.disk_bytes));
+        let memory = megabytes(cost.resident_bytes);
+        let disk = megabytes(cost.disk_bytes);
         let _ = writeln!(text, " {:.1}% | {memory:.0} MB | {disk:.0} MB |", cost.cpu_percent);
     }
     text

@@ -50,8 +50,8 @@ pub(super) struct Series {
 
 /// Returns an SVG image with `columns` panels in each row.
 pub(super) fn plot(panels: &[Panel], columns: usize) -> String {
-    let (panel_width, height) =
-        (IMAGE_WIDTH / columns as f64, PANEL_HEIGHT * panels.len().div_ceil(columns) as f64);
+    let panel_width = IMAGE_WIDTH / columns as f64;
+    let height = PANEL_HEIGHT * panels.len().div_ceil(columns) as f64;
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {IMAGE_WIDTH} {height}\" \
          font-family=\"sans-serif\" font-size=\"12\">\n\
@@ -84,7 +84,8 @@ impl Panel {
             XAxis::Categories(names) => self.draw_bars(svg, names, &y_scale, width),
         }
         if self.series.len() > 1 {
-            let (mut x, y) = (5.0, PLOT_HEIGHT + 34.0);
+            let mut x = 5.0;
+            let y = PLOT_HEIGHT + 34.0;
             for Series { name, colour, .. } in &self.series {
                 let _ = writeln!(svg, "<circle cx=\"{x}\" cy=\"{}\" r=\"5\" fill=\"{colour}\"/>", y - 4.0);
                 text(svg, (x + 9.0, y), "start", name);

@@ -136,7 +136,8 @@ pub async fn measure_moves(plan: &MovePlan, log: &dyn Fn(&str)) -> Result<MoveRe
     let mover = ShardMover::prepare(plan, log).await?;
     // Let the compactions caused by prefilling finish, so that they are not attributed to the first move.
     tokio::time::sleep(plan.cooldown).await;
-    let (client, shard) = (&mover.client, mover.shard);
+    let client = &mover.client;
+    let shard = mover.shard;
     let moving = Prober::start(client, plan, (plan.rate, plan.moving_keys()), TAG, None);
     let others = Prober::start(client, plan, (plan.other_rate, KEYS_MIN), "bench-other:", Some(shard));
     // Warm up the caches. Otherwise only the first move would see cold caches, and no baseline would.
@@ -155,7 +156,8 @@ pub async fn measure_moves(plan: &MovePlan, log: &dyn Fn(&str)) -> Result<MoveRe
         log(&format!("move {number} of {}: {stats}", plan.moves));
         move_stats.push(stats);
     }
-    let (mut moving, others) = (moving.finish().await, others.finish().await);
+    let mut moving = moving.finish().await;
+    let others = others.finish().await;
     moving.checks += read_back(client, TAG, plan.fill_spec()).await?;
     Ok(MoveReport::new(plan, &move_stats, [moving, others]))
 }
@@ -201,7 +203,8 @@ impl ShardMover {
         if wait_while_progressing(is_done, || self.bytes_copied()).await {
             return Ok(());
         }
-        let (shard, seconds) = (self.shard, STALL_TIMEOUT.as_secs());
+        let shard = self.shard;
+        let seconds = STALL_TIMEOUT.as_secs();
         Err(BenchError::Move(format!(
             "shard {shard} {problem}, and no data was copied for {seconds} s: \
              run `flotilla status` to find the cause"
@@ -223,14 +226,16 @@ async fn wait_while_progressing<F: Future<Output = u64>>(
     is_done: impl Fn() -> bool,
     copied: impl Fn() -> F,
 ) -> bool {
-    let (mut last_polled, mut before) = (Instant::now(), 0);
+    let mut last_polled = Instant::now();
+    let mut before = 0;
     while !is_done() {
         if last_polled.elapsed() > STALL_TIMEOUT {
             let now = copied().await;
             if now <= before {
                 return is_done();
             }
-            (last_polled, before) = (Instant::now(), now);
+            last_polled = Instant::now();
+            before = now;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -289,7 +294,8 @@ async fn measure_one_move(
     let elapsed = start.elapsed();
     mover.wait_settled(config).await?;
     let settled_after = start.elapsed();
-    let (cutover, writes) = (probers[0].cutover(), during[0].writes());
+    let cutover = probers[0].cutover();
+    let writes = during[0].writes();
     // The cleanup after a move belongs to the move window, and must not inflate the baseline.
     tokio::time::sleep(plan.cooldown).await;
     let during = close(during);

@@ -150,7 +150,8 @@ impl Prober {
         let findings = self.shared.registers.findings();
         let reads = self.shared.watched_keys().into_iter().map(|key| self.shared.read_back(key));
         stream::iter(reads).buffer_unordered(READ_BACK_CONCURRENCY).collect::<()>().await;
-        let (checks, violations) = (findings.checks(), findings.violations());
+        let checks = findings.checks();
+        let violations = findings.violations();
         VerifyResult { checks, violations, first_violations: findings.first_violations() }
     }
 }
@@ -181,7 +182,8 @@ impl OwnerTracker {
         if self.gid != gid {
             self.cutover = Duration::from_nanos(now.saturating_sub(self.last_ack_ns));
         }
-        (self.gid, self.last_ack_ns) = (gid, now.max(self.last_ack_ns));
+        self.gid = gid;
+        self.last_ack_ns = now.max(self.last_ack_ns);
     }
 }
 
@@ -192,7 +194,8 @@ impl ProberState {
         while let Some(due) = self.pacer.next().await {
             seq += 1;
             let tag = WriteTag { key: self.sample_key(&rng), client: id, seq };
-            let (key, value) = (self.keys.name(tag.key), self.values.encode(tag));
+            let key = self.keys.name(tag.key);
+            let value = self.values.encode(tag);
             let pending_write = self.registers.begin_write(tag, self.now());
             let result = self.client.put(key, value).await;
             let now = self.now();

@@ -44,13 +44,15 @@ impl Store for FlotillaStore {
 
     /// Sends the keys of each shard in transactions.
     async fn put_many(&mut self, rows: Vec<(Bytes, Bytes)>) -> Result<(), StoreError> {
-        let (shards, mut by_shard) = (self.0.registry().shards, BTreeMap::<_, Vec<_>>::new());
+        let shards = self.0.registry().shards;
+        let mut by_shard = BTreeMap::<_, Vec<_>>::new();
         for (key, value) in rows {
             by_shard.entry(shard_of_key(&key, shards)).or_default().push((key, value));
         }
         let mut requests = Vec::new();
         for chunk in by_shard.values().flat_map(|rows| rows.chunks(TXN_OPS_MAX)) {
-            let (mut store, rows) = (self.clone(), chunk.to_vec());
+            let mut store = self.clone();
+            let rows = chunk.to_vec();
             requests.push(async move { store.txn(rows).await });
         }
         run_concurrently(requests).await

@@ -100,7 +100,8 @@ mod tests {
     /// Returns the number of violations if the value contains the appends in `order`. Appends 1 and 2 were
     /// acknowledged, 3 has an unknown outcome, and 4 failed.
     fn count_violations(order: &[u32]) -> u64 {
-        let (verifier, values) = (AppendVerifier::new(1, 1), ValueCodec::new(3, 24));
+        let verifier = AppendVerifier::new(1, 1);
+        let values = ValueCodec::new(3, 24);
         verifier.record_append(tag(1), 10, WriteOutcome::Acked, 20);
         verifier.record_append(tag(2), 30, WriteOutcome::Acked, 40);
         verifier.record_append(tag(3), 50, WriteOutcome::Unknown, 60);
@@ -124,7 +125,8 @@ mod tests {
 
     #[test]
     fn truncated_append_is_detected() {
-        let (verifier, values) = (AppendVerifier::new(1, 1), ValueCodec::new(3, 24));
+        let verifier = AppendVerifier::new(1, 1);
+        let values = ValueCodec::new(3, 24);
         verifier.record_append(tag(1), 10, WriteOutcome::Acked, 20);
         let value = values.encode(tag(1));
         verifier.verify(0, Some(&value[..20]), &values);

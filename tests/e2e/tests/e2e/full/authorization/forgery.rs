@@ -184,7 +184,8 @@ async fn check_forgeries_have_no_effect(builder: ClusterBuilder) {
         Box::pin(attack_move(&cluster, node, shard, config)).await;
     }
 
-    let (key, value) = (format!("{tag}during"), "the move");
+    let key = format!("{tag}during");
+    let value = "the move";
     client.put(key.clone(), value).await.expect("the shard is not sealed");
     assert_eq!(client.get(key).await.expect("a read").expect("a value").gid, 1, "the source still serves");
     assert_get_all(&client, &rows).await;

@@ -127,8 +127,8 @@ async fn check_ids_of_another_user(fixture: &Fixture, alice: &str, bob: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn user_can_neither_read_nor_disturb_another_prefix() {
     let fixture = Fixture::start(Cluster::builder().nodes(1)).await;
-    let (alice, bob) =
-        (fixture.add_user("alice", READ_WRITE, "a/").await, fixture.add_user("bob", READ_WRITE, "b/").await);
+    let alice = fixture.add_user("alice", READ_WRITE, "a/").await;
+    let bob = fixture.add_user("bob", READ_WRITE, "b/").await;
     for key in ["0", "a/1", "a/2", "b/secret"] {
         fixture.root.put(key, "hidden").await.expect("root writes");
     }

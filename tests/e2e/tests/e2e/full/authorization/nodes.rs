@@ -16,7 +16,8 @@ async fn node_certificate_speaks_only_for_its_node_and_dies_with_it() {
     let Fixture { cluster, .. } = Fixture::start(Cluster::builder().nodes(2)).await;
     let as_node_2 =
         |address: &str| ShardCtrlerServiceClient::new(connect(address, &cluster.node_tls(2), None));
-    let (mut peer, mut client) = (as_node_2(&cluster.peer_address(1)), as_node_2(&cluster.endpoints()[0]));
+    let mut peer = as_node_2(&cluster.peer_address(1));
+    let mut client = as_node_2(&cluster.endpoints()[0]);
     let heartbeat =
         |node| NodeHeartbeatRequest { heartbeat: Some(NodeHeartbeat { node, ..Default::default() }) };
     let register =

@@ -34,13 +34,15 @@ async fn call(service: &mut GrpcService, path: &str) -> Option<Code> {
 #[tokio::test(flavor = "multi_thread")]
 async fn node_enforces_the_level_of_every_rpc_and_route() {
     let fixture = Fixture::start(Cluster::builder().nodes(1).http()).await;
-    let (cluster, guess) = (&fixture.cluster, format_token([7; 32]));
+    let cluster = &fixture.cluster;
+    let guess = format_token([7; 32]);
     let user = fixture.add_user("user", &[Permission::Read, Permission::Write], "").await;
     let admin = fixture.add_user("admin", &[Permission::Admin], "").await;
     let tokens = [None, Some(&*guess), Some(&*user), Some(&*admin)];
     let mut services = tokens.map(|token| fixture.service(token));
     let mut peer = connect(&cluster.peer_address(1), &cluster.node_tls(1), None);
-    let (unknown, forbidden) = (Some(Code::Unauthenticated), Some(Code::PermissionDenied));
+    let unknown = Some(Code::Unauthenticated);
+    let forbidden = Some(Code::PermissionDenied);
     for path in methods().into_iter().map(|method| method.path) {
         let expected = match rpc_level(&path).expect("every RPC has a rule") {
             Level::Public => [None; 4],
@@ -88,7 +90,8 @@ async fn node_enforces_the_level_of_every_rpc_and_route() {
 async fn cli_exits_with_5_when_denied_and_admin_actions_are_audited_without_secrets() {
     let verbose = [("FLOTILLA_LOG", "warn,flotilla=trace,tonic=trace")];
     let fixture = Fixture::start(Cluster::builder().nodes(1).http().env_vars(&verbose)).await;
-    let (cluster, guess) = (&fixture.cluster, format_token([7; 32]));
+    let cluster = &fixture.cluster;
+    let guess = format_token([7; 32]);
     let user = fixture.add_user("alice", &[Permission::Read], "a/").await;
     let admin = fixture.add_user("operator", &[Permission::Admin], "").await;
     let mut output = String::new();
@@ -98,8 +101,8 @@ async fn cli_exits_with_5_when_denied_and_admin_actions_are_audited_without_secr
         let run = cluster.flotilla_as(&credentials, &arguments).await.expect(code, expected);
         output += &(run.stdout + &run.stderr);
     };
-    let (backup, restore) =
-        (format!("backup {}", cluster.backup_url("b")), format!("restore {}", cluster.backup_url("b")));
+    let backup = format!("backup {}", cluster.backup_url("b"));
+    let restore = format!("restore {}", cluster.backup_url("b"));
     let for_admins =
         ["ctl drain 1", "ctl compact", "check", "init", "user list", "migration status", &backup, &restore];
     for command in for_admins.into_iter().chain(["recover plan --lost 2"]) {

@@ -49,7 +49,8 @@ async fn unread_gets(fixture: &AttackFixture, client: &Client) {
     };
     let commands = (0..10).map(|tag| TaggedCommand { tag, command: Some(get.clone()) }).collect();
     let streamed = CommandStreamRequest { commands }.to_bytes();
-    let (mut open, started) = (Vec::new(), Instant::now());
+    let mut open = Vec::new();
+    let started = Instant::now();
     for (method, body, streams) in [("Command", get.to_bytes(), 250), ("CommandStream", streamed, 25)] {
         let headers = h2::grpc_headers(&format!("{SERVICE}/{method}"), &[]);
         for _ in 0..4 {

@@ -44,7 +44,8 @@ impl AttackFixture {
         let client = cluster.client().await;
         cluster.join(&client, &[(1, &[1, 2, 3])]).await;
         cluster.wait_settled(&client).await;
-        let (node, controller) = (cluster.wait_leader(1).await, cluster.wait_leader(0).await);
+        let node = cluster.wait_leader(1).await;
+        let controller = cluster.wait_leader(0).await;
         let target = cluster.node(node).spec().listen.clone();
         let initial_memory_bytes = max_memory_bytes(&cluster).await;
         Self {
@@ -100,7 +101,8 @@ impl AttackFixture {
     pub async fn finish(self) {
         let latencies = self.well_behaved.stop().await;
         assert!(latencies.len() > 10, "only {} operations ran, so the test is vacuous", latencies.len());
-        let (p95, worst) = (latencies[latencies.len() * 95 / 100], latencies[latencies.len() - 1]);
+        let p95 = latencies[latencies.len() * 95 / 100];
+        let worst = latencies[latencies.len() - 1];
         println!("{} put-and-get pairs: p95 {p95:?}, worst {worst:?}", latencies.len());
         assert!(
             p95 <= LATENCY_P95_MAX && worst <= LATENCY_MAX,
@@ -114,7 +116,8 @@ impl AttackFixture {
 async fn max_memory_bytes(cluster: &Cluster) -> u64 {
     eventually("every node responds", RECOVERY_TIMEOUT, async || {
         let view = cluster.view().await;
-        let (found, expected) = (view.nodes.len(), cluster.nodes().len());
+        let found = view.nodes.len();
+        let expected = cluster.nodes().len();
         let max = view.nodes.values().map(|status| status.memory_bytes).max().unwrap_or_default();
         if found == expected { Ok(max) } else { Err(format!("{found} of {expected} nodes responded")) }
     })

@@ -48,7 +48,8 @@ async fn endless_requests(address: &str) {
     for start in [PARTIAL_HEADERS, PARTIAL_BODY, chunked] {
         let mut connection = RawConnection::connect(address).await;
         connection.write(start.as_bytes()).await;
-        let (mut sent, filler) = (0, vec![b'x'; 1 << 16]);
+        let mut sent = 0;
+        let filler = vec![b'x'; 1 << 16];
         while connection.write(&filler).await {
             sent += filler.len();
             assert!(sent < REQUEST_BYTES_MAX, "the node accepted {sent} bytes of one request: {start:?}");

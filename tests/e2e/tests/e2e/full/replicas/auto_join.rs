@@ -55,7 +55,8 @@ async fn join_chooses_gids_and_nodes() {
 async fn up_creates_the_groups_and_turns_the_policy_on() {
     let _permit = limiter::acquire(Weight::Light).await;
     let temp_dir = TempDir::new().expect("a temporary directory");
-    let (dir, base) = (temp_dir.path(), ports::allocate_base(3));
+    let dir = temp_dir.path();
+    let base = ports::allocate_base(3);
     let _down = DownGuard(dir);
     let up = ["--base-port", &base.to_string(), "--shards", "4", "--groups-per-node", "2", "--detach"];
     run_local("up", dir, &up).await.expect(0, &[]);

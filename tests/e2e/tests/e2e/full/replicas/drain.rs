@@ -73,8 +73,8 @@ async fn keep_busy(
 async fn wait_leaders_balanced(cluster: &Cluster, busy: &[u64]) -> ClusterView {
     eventually("every node leads two groups, at most one busy", Duration::from_secs(30), async || {
         let view = cluster.view().await;
-        let (all, busy_counts) =
-            (leaders_per_node(&view, &GIDS, NODES), leaders_per_node(&view, busy, NODES));
+        let all = leaders_per_node(&view, &GIDS, NODES);
+        let busy_counts = leaders_per_node(&view, busy, NODES);
         if all == [2, 2, 2] && busy_counts.iter().all(|count| *count <= 1) {
             Ok(view)
         } else {

@@ -116,7 +116,8 @@ async fn orphaned_replica_directory_is_removed() {
         |member| cluster.node(3).data_dir().join(format!("data/g1-i{}-m{member}", group.incarnation));
     // Member id 1 belongs to the controller, so that directory is certainly an orphan. Member 1 000 000 could
     // be a new replica that this node has not learned of yet, so its directory must stay.
-    let (orphan, unknown) = (replica_path(1), replica_path(1_000_000));
+    let orphan = replica_path(1);
+    let unknown = replica_path(1_000_000);
     [&unknown, &orphan].into_iter().for_each(|dir| std::fs::create_dir(dir).expect("mkdir succeeds"));
     eventually("the orphaned directory is removed", Duration::from_secs(30), async || {
         (!orphan.exists()).then_some(()).ok_or_else(|| format!("{} exists", orphan.display()))

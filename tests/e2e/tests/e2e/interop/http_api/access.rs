@@ -89,7 +89,8 @@ async fn secure_node_serves_each_user_its_prefixes_and_refuses_in_the_common_sha
         "DELETE /v1/ttl/KEY",
     ];
     for request in requests {
-        let (own, foreign) = (request.replace("KEY", "app/n"), request.replace("KEY", "secret/n"));
+        let own = request.replace("KEY", "app/n");
+        let foreign = request.replace("KEY", "secret/n");
         let refused = anonymous.send(&own).await.expect_error(401, "UNAUTHENTICATED");
         assert!(refused.header("www-authenticate").starts_with("Bearer"));
         ada.send(&foreign).await.expect_error(403, "PERMISSION_DENIED");

@@ -117,7 +117,8 @@ impl Curl {
 impl Response {
     fn parse(request: String, output: &[u8]) -> Self {
         let end = output.windows(4).position(|bytes| bytes == b"\r\n\r\n").expect("a complete head");
-        let (head, body) = (String::from_utf8_lossy(&output[..end]), &output[end + 4..]);
+        let head = String::from_utf8_lossy(&output[..end]);
+        let body = &output[end + 4..];
         let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("a status line");
         if status == 100 {
             return Self::parse(request, body);

@@ -19,8 +19,10 @@ fn encode(bytes: &[u8]) -> String {
 async fn keys_and_values_hold_any_bytes_up_to_their_limits() {
     let (cluster, client) = start(Cluster::builder().weight(Weight::Medium), 1).await;
     let curl = Curl::new(&cluster, 1, "http");
-    let (all_bytes, longest): (Vec<u8>, _) = ((0..=255).collect(), vec![0xff; KEY_BYTES_MAX]);
-    let (all_bytes_path, longest_path) = (encode(&all_bytes), encode(&longest));
+    let all_bytes: Vec<u8> = (0..=255).collect();
+    let longest = vec![0xff; KEY_BYTES_MAX];
+    let all_bytes_path = encode(&all_bytes);
+    let longest_path = encode(&longest);
     let keys: [(&str, &[u8]); 7] = [
         ("a/b", b"a/b"),
         ("/a//b/", b"/a//b/"),
@@ -135,7 +137,8 @@ async fn listing_returns_each_key_once_and_counters_and_ttls_work() {
     for key in [&b"a a"[..], b"a b/1", b"a b/2", b"a b/3\xff", b"a b/4", b"a c"] {
         client.put(key, key).await.unwrap();
     }
-    let (mut token, mut pages) = (Some(String::new()), Vec::new());
+    let mut token = Some(String::new());
+    let mut pages = Vec::new();
     while let Some(page_token) = token {
         let page = curl.send(&format!("GET /v1/kv?prefix=a+b%2F&limit=3&page_token={page_token}")).await;
         let mut page = page.expect(200).json();

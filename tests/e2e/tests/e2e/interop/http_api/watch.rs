@@ -46,7 +46,8 @@ impl EventStream {
         let lines = self.paragraph().await;
         let field = |name: &str| lines.iter().find_map(|line| Some(line.strip_prefix(name)?.to_owned()));
         self.last_id = field("id: ").or(self.last_id.take());
-        let (name, data) = (field("event: ").unwrap(), field("data: ").unwrap().parse().unwrap());
+        let name = field("event: ").unwrap();
+        let data = field("data: ").unwrap().parse().unwrap();
         let schema = if name == "failure" { "Error" } else { "Event" };
         check_schema(&name, &OPENAPI["components"]["schemas"][schema], &data);
         (name, data)

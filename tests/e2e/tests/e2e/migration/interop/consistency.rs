@@ -60,10 +60,12 @@ fn account(number: usize) -> String {
 /// Transfers money between accounts with a transaction, which fails if a balance has changed since it was
 /// read. Returns the number of transfers.
 async fn transfer(client: Client, seed: usize, stop: &AtomicBool) -> u64 {
-    let (mut done, mut turn) = (0, seed);
+    let mut done = 0;
+    let mut turn = seed;
     while !stop.load(Ordering::Relaxed) {
         turn += 1;
-        let (from, to) = (account(turn % ACCOUNTS), account((turn / ACCOUNTS + turn + 1) % ACCOUNTS));
+        let from = account(turn % ACCOUNTS);
+        let to = account((turn / ACCOUNTS + turn + 1) % ACCOUNTS);
         if from == to {
             continue;
         }
@@ -73,7 +75,8 @@ async fn transfer(client: Client, seed: usize, stop: &AtomicBool) -> u64 {
         }
         let parse_balance =
             |value: &[u8]| std::str::from_utf8(value).expect("text").parse::<u64>().expect("a number");
-        let (from_balance, to_balance) = (parse_balance(&found[0].value), parse_balance(&found[1].value));
+        let from_balance = parse_balance(&found[0].value);
+        let to_balance = parse_balance(&found[1].value);
         if from_balance == 0 {
             continue;
         }

@@ -34,7 +34,8 @@ async fn invalid_targets_and_credentials_report_error_codes() {
     let fixture = MigrationFixture::empty(store, 8, &[(1, &[1, 2, 3])]).await;
     fixture.fill(4000).await;
     migrate_over_flaky_network(&fixture).await;
-    let (store, client) = (&fixture.store, fixture.cluster.client().await);
+    let store = &fixture.store;
+    let client = fixture.cluster.client().await;
     let cases = ErrorFixture {
         existing_url: store.url("taken"),
         unused_url: store.url("free"),
@@ -99,7 +100,8 @@ async fn stuck_move_fails_preflight_and_times_out_the_job() {
     let store = TestStore::start();
     let cluster = store.share_with(Cluster::builder()).nodes(4).shards(2).start().await;
     let fixture = MigrationFixture { store, cluster };
-    let (cluster, client) = (&fixture.cluster, fixture.cluster.client().await);
+    let cluster = &fixture.cluster;
+    let client = fixture.cluster.client().await;
     cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[4])]).await;
     let url = fixture.store.url("stuck");
     let preflight =

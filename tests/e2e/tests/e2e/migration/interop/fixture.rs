@@ -78,7 +78,8 @@ impl TestStore {
             "AWS_ACCESS_KEY_ID={ACCESS_KEY}\nAWS_SECRET_ACCESS_KEY={secret}\n\
              AWS_ENDPOINT_URL=http://{address}\nAWS_ALLOW_HTTP=true\n"
         );
-        let (new, path) = (self.dir.path().join("new"), self.dir.path().join(name));
+        let new = self.dir.path().join("new");
+        let path = self.dir.path().join(name);
         let mut options = std::fs::OpenOptions::new();
         let opened = options.write(true).create_new(true).mode(0o600).open(&new);
         std::io::Write::write_all(&mut opened.expect("a new file"), text.as_bytes())
@@ -252,7 +253,8 @@ impl MigrationFixture {
     }
 
     pub async fn verify(&self, prefix: &str) {
-        let (url, credentials) = (self.store.target(prefix), self.store.credentials_file());
+        let url = self.store.target(prefix);
+        let credentials = self.store.credentials_file();
         let args = ["migration", "verify", &url, "--deep", "--credentials-file", &credentials];
         self.cluster.flotilla(&args).await.expect(0, &["backup is valid"]);
     }
@@ -281,7 +283,8 @@ impl MigrationFixture {
     }
 
     async fn orphans(&self, prefix: &str, extra_args: &[&str]) -> Value {
-        let (url, credentials) = (self.store.url(prefix), self.store.credentials_file());
+        let url = self.store.url(prefix);
+        let credentials = self.store.credentials_file();
         let args = ["--json", "migration", "gc", &url, "--credentials-file", &credentials];
         self.cluster.flotilla(&[&args[..], extra_args].concat()).await.json()
     }

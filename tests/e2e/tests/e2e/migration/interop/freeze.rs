@@ -84,7 +84,8 @@ async fn freeze_timeout_without_quorum_thaws_all_groups() {
         let shard = (0..4).find(|shard| config.owner(ShardId(*shard)).get() == gid).expect("a shard");
         key_in_shard(shard, 4, 0)
     };
-    let (group1_key, group2_key) = (key(1), key(2));
+    let group1_key = key(1);
+    let group2_key = key(2);
     client.put(group2_key.clone(), "before").await.expect("writes");
     let fixture = MigrationFixture { store, cluster };
     fixture.cluster.kill9(&[4, 5]);

@@ -100,8 +100,8 @@ async fn unrecorded_multipart_upload_is_aborted() {
     fixture.try_start("first", FAST_ARGS).await.expect(0, &[]);
     let first = fixture.store.manifest("first");
     let key = first["files"][0]["key"].as_str().expect("a file").replacen("m1-", "m2-", 1);
-    let (url, credentials_file) =
-        (fixture.store.url("second"), Some(fixture.store.credentials_file().into()));
+    let url = fixture.store.url("second");
+    let credentials_file = Some(fixture.store.credentials_file().into());
     let target =
         Target::open(&Location { url, credentials_file, external_id: None }, RequestOptions::default());
     let target = target.expect("the credentials are valid");
@@ -118,8 +118,8 @@ async fn unrecorded_multipart_upload_is_aborted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn migration_fails_if_an_uploaded_object_is_missing() {
     let fixture = MigrationFixture::new().await;
-    let (url, credentials_file) =
-        (fixture.store.url("missing"), Some(fixture.store.credentials_file().into()));
+    let url = fixture.store.url("missing");
+    let credentials_file = Some(fixture.store.credentials_file().into());
     let target =
         Target::open(&Location { url, credentials_file, external_id: None }, RequestOptions::default());
     let target = target.expect("the credentials are valid");

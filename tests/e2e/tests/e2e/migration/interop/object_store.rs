@@ -26,7 +26,8 @@ impl MigrationStore {
     /// file.
     pub fn start(store: &TestStore) -> Self {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let (log, address) = (dir.path().join("log"), format!("127.0.0.1:{}", ports::allocate()));
+        let log = dir.path().join("log");
+        let address = format!("127.0.0.1:{}", ports::allocate());
         let mut credentials = std::fs::read_to_string(store.credentials_file()).expect("reads");
         credentials += &format!("FLOTILLA_STORE_TOKEN={TOKEN}\nFLOTILLA_STORE_URL=http://{address}\n");
         std::fs::write(store.credentials_file(), credentials).expect("writes");

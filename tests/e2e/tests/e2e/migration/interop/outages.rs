@@ -79,7 +79,8 @@ async fn freeze_until_done_times_out_during_store_outage() {
 #[tokio::test(flavor = "multi_thread")]
 async fn migration_succeeds_with_env_credentials_and_one_node_down() {
     let store = TestStore::start();
-    let (url, endpoint) = (store.url("plain"), format!("http://{}", store.address()));
+    let url = store.url("plain");
+    let endpoint = format!("http://{}", store.address());
     let credentials = [
         ("AWS_ACCESS_KEY_ID", ACCESS_KEY),
         ("AWS_SECRET_ACCESS_KEY", SECRET_KEY),
@@ -100,7 +101,8 @@ async fn migration_succeeds_with_env_credentials_and_one_node_down() {
     let status = fixture.status().await;
     let number = |value: &Value| value.as_f64().filter(|number| *number > 0.0).expect("a positive number");
     let read_only = number(&status["freeze"]["read_only_ms"]) / 1000.0;
-    let (dumped, uploaded) = (number(&status["bytes_dumped"]), number(&status["bytes_files"]));
+    let dumped = number(&status["bytes_dumped"]);
+    let uploaded = number(&status["bytes_files"]);
     wait_metric(&fixture, &[1], "migration_read_only_seconds", |seconds| seconds == read_only).await;
     wait_metric(&fixture, &[1, 2], "migration_last_duration_seconds", |seconds| seconds >= read_only).await;
     wait_metric(&fixture, &[1], "migration_progress_ratio", |ratio| ratio == 1.0).await;

@@ -63,7 +63,8 @@ impl RestFixture {
         let cluster = store.share_with(Cluster::builder()).shards(8).http().start().await;
         let leader = cluster.wait_leader(0).await;
         let others: Vec<u64> = cluster.nodes().into_iter().filter(|node| *node != leader).collect();
-        let (group2_node, other_node) = (others[0], others[1]);
+        let group2_node = others[0];
+        let other_node = others[1];
         let client = cluster.client().await;
         cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[group2_node])]).await;
         let key = key_in_shard(shards_of(&cluster.config(&client).await, 1)[0], 8, 0);
@@ -75,12 +76,15 @@ impl RestFixture {
     /// Holds the migration lock, so that the winning job stays in `init` until all requests have been
     /// answered.
     async fn assert_one_concurrent_start_wins(&self) {
-        let (store, cluster) = (&self.fixture.store, &self.fixture.cluster);
+        let store = &self.fixture.store;
+        let cluster = &self.fixture.cluster;
         assert_eq!(cluster.http(1, GET_LATEST, "").await, (204, String::new()));
-        let (admin, ttl) = (self.client.admin(), Duration::from_secs(60));
+        let admin = self.client.admin();
+        let ttl = Duration::from_secs(60);
         let held = admin.lock("cloud-migration", "an operator", ttl, Duration::ZERO).await;
         let held = held.expect("the lock is free");
-        let (url, credentials) = (store.url("many"), super::fixture::CREDENTIALS);
+        let url = store.url("many");
+        let credentials = super::fixture::CREDENTIALS;
         let body = json!({ "target": url, "credentials": credentials, "skip_preflight": true }).to_string();
         let requests = (0..100).map(|i| cluster.http(i % 3 + 1, START, &body));
         let responses = futures::future::join_all(requests).await;
@@ -107,7 +111,8 @@ impl RestFixture {
         let waited = started.elapsed();
         assert!(waited < Duration::from_secs(5), "in {state}: writes waited {waited:?}");
         let status = self.fixture.status().await;
-        let (expected_event, events) = (format!("cancelled in {state}"), status["timeline"].as_array());
+        let expected_event = format!("cancelled in {state}");
+        let events = status["timeline"].as_array();
         let is_in_timeline =
             events.is_some_and(|events| events.iter().any(|event| event["description"] == expected_event));
         assert!(is_in_timeline && status["state"] == "cancelled", "not {expected_event}: {status}");

@@ -52,7 +52,8 @@ async fn assert_upload_resumes(wrap_store: fn(TestStore) -> TestStore) {
     let final_status = fixture.wait_finished().await;
     assert_eq!(final_status["state"], "done", "{final_status}");
     // Allow for one part in flight, and 500 kB for the plan, the manifest and the request headers.
-    let (sent, limit) = (proxy.bytes_sent(), length + PART_BYTES + 500_000);
+    let sent = proxy.bytes_sent();
+    let limit = length + PART_BYTES + 500_000;
     assert!((length..limit).contains(&sent), "{sent} bytes were sent for a file of {length}");
     let mut resumes = 0.0;
     for node in fixture.cluster.nodes() {
@@ -82,7 +83,8 @@ async fn another_replica_dumps_identical_files() {
     fixture.start("again", &["--node-timeout-ms=1000", "--dump-bytes-per-second=1000000"]).await;
     let has_dumped_file = |status: &Value| status["groups"][0]["files_dumped"].as_u64() > Some(0);
     let observed = fixture.wait_status("a file is dumped", has_dumped_file).await;
-    let (group, id) = (&observed["groups"][0], observed["id"].as_u64().expect("a number"));
+    let group = &observed["groups"][0];
+    let id = observed["id"].as_u64().expect("a number");
     assert!(group["files_dumped"].as_u64() < group["files"].as_u64(), "killed too late: {observed}");
     let dead = group["node"].as_u64().expect("assigned");
     fixture.cluster.kill9(&[dead]);
@@ -173,7 +175,8 @@ async fn corrupt_local_files_are_dumped_again() {
 /// Flips a bit in the middle of a file.
 fn flip_bit(path: &Path) -> std::io::Result<()> {
     let file = File::options().read(true).write(true).open(path)?;
-    let (middle, mut byte) = (file.metadata()?.len() / 2, [0]);
+    let middle = file.metadata()?.len() / 2;
+    let mut byte = [0];
     file.read_exact_at(&mut byte, middle)?;
     file.write_all_at(&[byte[0] ^ 1], middle)
 }

@@ -70,12 +70,16 @@ async fn commands_are_counted(cluster: &Cluster) {
 }
 
 async fn half_closed_pipeline_is_answered_in_order(cluster: &Cluster) {
-    let (mut input, mut expected, mut counters) = (String::new(), Vec::new(), [0; 7]);
+    let mut input = String::new();
+    let mut expected = Vec::new();
+    let mut counters = [0; 7];
     for step in 0..1500 {
-        let (key, other) = (step * step % 7, step % 3 + 4);
+        let key = step * step % 7;
+        let other = step % 3 + 4;
         let (command, reply) = match step % 100 {
             13 if key != other => {
-                (counters[key], counters[other]) = (step, step);
+                counters[key] = step;
+                counters[other] = step;
                 (format!("MSET k{key} {step} k{other} {step}"), "+OK".to_owned())
             }
             40 => ("CLIENT GETNAME".to_owned(), "$-1".to_owned()),
@@ -118,7 +122,8 @@ async fn idle_connections_release_their_buffers(cluster: &Cluster) {
     const CONNECTIONS: usize = 500;
     let value = "x".repeat(40 * KIB);
     let burst = [encode(&["ECHO", &value]), b"ECHO x\r\n".repeat(200)].concat();
-    let (mut connections, mut resident) = (Vec::new(), Vec::new());
+    let mut connections = Vec::new();
+    let mut resident = Vec::new();
     // The first round lets the allocator reach its working size.
     for count in [50, CONNECTIONS] {
         for _ in 0..count {
@@ -138,7 +143,9 @@ async fn idle_connections_release_their_buffers(cluster: &Cluster) {
 
 async fn reset_connection_runs_its_writes_but_not_its_reads(cluster: &Cluster) {
     let gets = async || cluster.metric(1, r#"redis_commands_total{command="get"}"#).await;
-    let (mut connection, value, before) = (Connection::open(cluster, 1).await, "v".repeat(MIB), gets().await);
+    let mut connection = Connection::open(cluster, 1).await;
+    let value = "v".repeat(MIB);
+    let before = gets().await;
     assert_eq!(connection.call(&["SET", "large", &value]).await, "+OK");
     connection.write(("GET large\r\n".repeat(500) + "SET after-reset 1\r\n").as_bytes()).await;
     read_copies(&mut connection, &value, 1).await;
@@ -155,7 +162,8 @@ async fn reset_connection_runs_its_writes_but_not_its_reads(cluster: &Cluster) {
 }
 
 async fn shutdown_loses_no_acknowledged_write(cluster: &Cluster) {
-    let (idle, mut busy) = (Connection::open(cluster, 1).await, Connection::open(cluster, 1).await);
+    let idle = Connection::open(cluster, 1).await;
+    let mut busy = Connection::open(cluster, 1).await;
     busy.write(&b"INCR last\r\n".repeat(5000)).await;
     assert_eq!(busy.read().await.as_deref(), Some(":1"));
     let (replies, ()) = tokio::join!(replies_until_closed(busy, b""), cluster.stop(&[1]));
@@ -170,7 +178,8 @@ async fn shutdown_loses_no_acknowledged_write(cluster: &Cluster) {
 #[tokio::test(flavor = "multi_thread")]
 async fn client_that_reads_late_gets_every_reply_or_one_clear_error() {
     let cluster = start(one_node()).await;
-    let (large, echoed) = ("v".repeat(MIB), "e".repeat(64 * KIB));
+    let large = "v".repeat(MIB);
+    let echoed = "e".repeat(64 * KIB);
     assert_eq!(Connection::open(&cluster, 1).await.call(&["SET", "large", &large]).await, "+OK");
     let echoes = |bytes: usize| encode(&["ECHO", &echoed]).repeat(bytes / echoed.len());
     // The replies exceed the connection's quota, and the commands after them exceed the kernel's buffers.
@@ -209,7 +218,8 @@ async fn secure_port_refuses_plaintext_and_large_commands_before_authentication(
         assert_eq!(replies_until_closed(connection, input.as_bytes()).await, [error]);
     }
 
-    let (mut connection, value) = (Connection::open(&cluster, 1).await, "v".repeat(MIB));
+    let mut connection = Connection::open(&cluster, 1).await;
+    let value = "v".repeat(MIB);
     assert_eq!(connection.call(&["SET", "k", &value]).await, "+OK");
     connection.write(b"GET k\r\nGET k\r\n").await;
     connection.stream.shutdown().await.expect("the socket is open");

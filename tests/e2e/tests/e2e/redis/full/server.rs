@@ -32,7 +32,8 @@ async fn scan(connection: &mut Connection, cursor: &str, options: &str) -> (Stri
 
 /// Runs an iteration from `cursor` to its end, with each call on the next of `connections`.
 async fn scan_rest(connections: &mut [&mut Connection], cursor: &str, options: &str) -> Vec<String> {
-    let (mut cursor, mut found) = (cursor.to_owned(), Vec::new());
+    let mut cursor = cursor.to_owned();
+    let mut found = Vec::new();
     for call in 0..1000 {
         let (next, keys) = scan(connections[call % connections.len()], &cursor, options).await;
         found.extend(keys);
@@ -52,12 +53,14 @@ fn sorted(keys: &[&BTreeSet<String>]) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread")]
 async fn scan_keys_dbsize_and_flush_cover_all_shards_of_a_node_that_admits_it_does_not_fsync() {
     let cluster = start(one_node().env_vars(&[("FLOTILLA_UNSAFE_NO_FSYNC", "true")])).await;
-    let (mut first, mut second) = (Connection::open(&cluster, 1).await, Connection::open(&cluster, 1).await);
+    let mut first = Connection::open(&cluster, 1).await;
+    let mut second = Connection::open(&cluster, 1).await;
     assert_eq!(strings(&first.run("CONFIG GET APPENDF*").await), ["appendfsync", "no"]);
     first.expect("CONFIG SET appendfsync always", "-ERR CONFIG SET failed").await;
     first.expect("WAITAOF 1 0 0", "*2\r\n:0\r\n:0").await;
 
-    let (plain, tagged) = (populate(&mut first, "k", 300).await, populate(&mut first, "{t}", 150).await);
+    let plain = populate(&mut first, "k", 300).await;
+    let tagged = populate(&mut first, "{t}", 150).await;
     let both = &mut [&mut first, &mut second];
     assert_eq!(scan_rest(both, "0", "COUNT 7").await, sorted(&[&plain, &tagged]), "each key appears once");
     assert_eq!(scan_rest(both, "0", "MATCH {t}* COUNT 50").await, sorted(&[&tagged]));
@@ -65,13 +68,15 @@ async fn scan_keys_dbsize_and_flush_cover_all_shards_of_a_node_that_admits_it_do
     assert_eq!(scan(&mut first, "0", "MATCH k29? COUNT 1").await.0, "0", "the prefix narrows the range");
     assert_eq!(strings(&first.run("KEYS k*").await), sorted(&[&plain]));
 
-    let (mut cursor, mut deleted) = ("0".to_owned(), 0);
+    let mut cursor = "0".to_owned();
+    let mut deleted = 0;
     while deleted == 0 || cursor != "0" {
         let (next, keys) = scan(&mut first, &cursor, "MATCH k* COUNT 25").await;
         if !keys.is_empty() {
             first.expect(&format!("DEL {}", keys.join(" ")), &format!(":{}", keys.len())).await;
         }
-        (cursor, deleted) = (next, deleted + keys.len());
+        cursor = next;
+        deleted += keys.len();
     }
     first.expect("DBSIZE", ":150").await;
 
@@ -98,7 +103,8 @@ async fn user_sees_only_its_keys_and_changes_of_its_rights_reach_an_open_connect
     let grants = ["a/", "a/1", "c/"].map(|prefix| Grant::new(Permission::Read, prefix));
     let token = secure::add_user(&admin, "ada", grants.into()).await;
     let mut root = Connection::open(&cluster, 1).await;
-    let (a, c) = (populate(&mut root, "a/", 80).await, populate(&mut root, "c/", 80).await);
+    let a = populate(&mut root, "a/", 80).await;
+    let c = populate(&mut root, "c/", 80).await;
     populate(&mut root, "b/", 20).await;
 
     let mut ada = Connection::open_with(&cluster, 1, Some(&cluster.anonymous_tls())).await;
@@ -117,7 +123,8 @@ async fn user_sees_only_its_keys_and_changes_of_its_rights_reach_an_open_connect
     {
         ada.expect(command, "-NOPERM").await;
     }
-    let (own, all) = (ada.run("CLIENT LIST").await, root.run("CLIENT LIST").await);
+    let own = ada.run("CLIENT LIST").await;
+    let all = root.run("CLIENT LIST").await;
     assert!(own.contains("name=app") && !own.contains("user=root"), "{own}");
     assert!(all.contains("user=ada") && all.contains("user=root"), "{all}");
 

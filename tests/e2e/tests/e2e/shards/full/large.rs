@@ -51,8 +51,10 @@ fn file_sizes(dir: &Path) -> BTreeMap<u64, (PathBuf, u64)> {
 /// Returns the total size of a group's SSTs on a node, including its snapshot, and whether any contains
 /// `prefix`.
 fn inspect_ssts(cluster: &Cluster, node: u64, gid: u64, prefix: &str) -> Result<(u64, bool), String> {
-    let (data, replica) = (cluster.node(node).data_dir().join("data"), format!("g{gid}-"));
-    let (mut size, mut found) = (0, false);
+    let data = cluster.node(node).data_dir().join("data");
+    let replica = format!("g{gid}-");
+    let mut size = 0;
+    let mut found = false;
     for (path, bytes) in file_sizes(&data).into_values() {
         let relative = path.strip_prefix(&data).expect("the path is under the data directory");
         // An SST that is waiting for deletion has a hard link with the extension `obsolete`.
@@ -225,7 +227,8 @@ async fn disk_usage_stays_bounded_under_overwrites() {
     for node in CONTROLLER_NODES {
         let size =
             |part| file_sizes(&cluster.node(*node).data_dir().join(part)).values().map(|file| file.1).sum();
-        let (log, data): (u64, u64) = (size("log"), size("data"));
+        let log: u64 = size("log");
+        let data: u64 = size("data");
         println!("node {node}: {written} bytes written, {log} in the log, {data} in rows");
         // The log store has about six recycled WAL files of 16 MiB, plus SSTs with the entries not yet
         // purged. Without purging, those SSTs alone would hold everything that was written.

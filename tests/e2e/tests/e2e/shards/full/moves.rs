@@ -66,7 +66,8 @@ async fn status_matches_reads_throughout_a_move() {
     let key = fixture.early_key("watched");
     fixture.client.put(key.clone(), "x").await.unwrap();
     fixture.request_move().await;
-    let (mut phases, mut bytes) = (Vec::new(), Vec::new());
+    let mut phases = Vec::new();
+    let mut bytes = Vec::new();
     let mut rewritten = false;
     loop {
         let before = fixture.cluster.view().await;
@@ -191,8 +192,9 @@ async fn stale_move_requests_have_no_effect() {
 async fn key_deleted_during_move_stays_deleted() {
     let mut fixture = MoveFixture::prepare().await;
     let client = fixture.client.clone();
-    let (deleted, expiring, recreated) =
-        (fixture.early_key("deleted"), fixture.early_key("expiring"), fixture.early_key("recreated"));
+    let deleted = fixture.early_key("deleted");
+    let expiring = fixture.early_key("expiring");
+    let recreated = fixture.early_key("recreated");
     for key in [&deleted, &recreated] {
         client.put(key.clone(), "copied early").await.unwrap();
     }

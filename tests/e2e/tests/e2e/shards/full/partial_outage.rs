@@ -83,8 +83,8 @@ async fn shards_from_live_groups_are_served_while_another_source_is_dead() {
     cluster.kill9(OTHER_NODES);
     cluster.join_no_wait(&client, &[(3, CONTROLLER_NODES)]).await;
     let after = cluster.config(&client).await;
-    let (from_live_group, from_dead_group) =
-        (shards_moved_from(&before, &after, 1), shards_moved_from(&before, &after, 2));
+    let from_live_group = shards_moved_from(&before, &after, 1);
+    let from_dead_group = shards_moved_from(&before, &after, 2);
     assert!(
         !from_live_group.is_empty() && !from_dead_group.is_empty(),
         "group 3 must get shards from both groups: {from_live_group:?}, {from_dead_group:?}"
