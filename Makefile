@@ -19,7 +19,7 @@ CARGO_FLAGS ?=
 FLAGS ?=
 
 # Most end-to-end tests wait rather than compute, so there are more test threads than CPUs.
-TEST_THREADS ?= $(shell echo $$((3 * $$(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN))))
+TEST_THREADS ?= $(shell echo $$((3 * $$(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN) + 1)))
 FUZZ_SECONDS ?= 10
 SOAK_MINUTES ?= 480
 
@@ -41,7 +41,7 @@ NEXTEST ?= $(shell PATH="$(PATH)" command -v cargo-nextest)
 ifeq ($(NEXTEST),)
 RUN_TESTS := cargo test $(WORKSPACE) --tests --no-fail-fast -- --test-threads $(TEST_THREADS)
 else
-RUN_TESTS := cargo nextest run $(WORKSPACE) --tests --
+RUN_TESTS := cargo nextest run $(WORKSPACE) --tests --test-threads $(TEST_THREADS) --
 endif
 
 .PHONY: help up down build lab dist test-dist test test-full test-interop test-root test-all test-long test-large \

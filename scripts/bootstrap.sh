@@ -70,8 +70,8 @@ provide_rocksdb() {
     dir=${ROCKSDB_LIB_DIR:-$(scripts/rocksdb.sh)}
     mkdir -p .tools
     printf '%s\n' "# Written by scripts/bootstrap.sh and included by .cargo/config.toml." \
-        "env.ROCKSDB_LIB_DIR = '''$dir'''" >".tools/cargo.toml.$$"
-    mv ".tools/cargo.toml.$$" .tools/cargo.toml
+        "env.ROCKSDB_LIB_DIR = '''$dir'''" >".tools/rocksdb.toml.$$"
+    mv ".tools/rocksdb.toml.$$" .tools/rocksdb.toml
 }
 
 case "$*" in

@@ -38,7 +38,10 @@ esac
 # Prints how many compilers may run at once: one per CPU, as far as the memory allows.
 parallel_jobs() {
     local jobs=${CARGO_BUILD_JOBS:-$(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)}
-    local fitting=$(($(getconf _PHYS_PAGES) * $(getconf PAGESIZE) / 1024 / 1024 / UNIT_MEMORY_MIB))
+    local bytes=$(($(getconf _PHYS_PAGES) * $(getconf PAGESIZE))) cgroup_limit
+    cgroup_limit=$(cat /sys/fs/cgroup/memory.max 2>/dev/null || echo max)
+    [ "$cgroup_limit" = max ] || [ "$cgroup_limit" -ge "$bytes" ] || bytes=$cgroup_limit
+    local fitting=$((bytes / 1024 / 1024 / UNIT_MEMORY_MIB))
     [ "$jobs" -le "$fitting" ] || jobs=$fitting
     echo $((jobs > 0 ? jobs : 1))
 }

@@ -22,8 +22,7 @@ readonly PROFDATA="${LLVM_PROFDATA:-$(rustc --print sysroot)/lib/rustlib/$HOST/b
 readonly SEEDS=40
 
 export CARGO_TARGET_DIR="$SOAK"
-export CARGO_PROFILE_RELEASE_LTO=thin CARGO_PROFILE_RELEASE_CODEGEN_UNITS=1
-export CARGO_PROFILE_RELEASE_DEBUG=false
+export CARGO_PROFILE_RELEASE_LTO=thin CARGO_PROFILE_RELEASE_OPT_LEVEL=3
 
 # build [FLAG [FINAL_FLAGS...]]: passes FLAG to rustc for every crate, and FINAL_FLAGS only for the binary,
 # where LTO generates all machine code. The explicit --target keeps FLAG away from build scripts and
