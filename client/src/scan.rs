@@ -50,7 +50,7 @@ const STALE_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// A key returned by [`Scan::next_page_with_expiry`], or listed by a [`Watch`](crate::Watch).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ScannedKey {
-    /// The key.
+    /// The full key, including any prefix that was scanned.
     pub key: Bytes,
     /// The key's value and version.
     pub found: VersionedValue,

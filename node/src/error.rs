@@ -60,7 +60,7 @@ pub enum NodeError {
         path.display()
     )]
     BootstrapFileCorrupt {
-        /// The file.
+        /// The file that caused the error.
         path: PathBuf,
     },
     /// A file in the data directory cannot be read or written.

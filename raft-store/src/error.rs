@@ -41,7 +41,7 @@ pub enum StoreError {
          it was changed: choose a new or empty directory, such as {dir}/flotilla"
     )]
     NotEmpty {
-        /// The directory.
+        /// The directory that caused the error.
         dir: PathBuf,
         /// The name of one of its entries.
         entry: String,

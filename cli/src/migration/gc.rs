@@ -21,7 +21,7 @@ use crate::{output, table};
         parts and whose key MANIFEST.json lists is skipped, because the parts may hold the backup's data."
 )]
 pub struct GcArgs {
-    /// The target.
+    /// Where the backups to clean up are stored.
     #[command(flatten)]
     target: TargetArgs,
     /// Delete the orphans instead of only listing them

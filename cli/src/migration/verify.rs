@@ -13,7 +13,7 @@ use crate::{exit, output, table};
 /// Arguments of `flotilla migration verify`.
 #[derive(clap::Args, Debug)]
 pub struct VerifyArgs {
-    /// The target.
+    /// Where the backup to verify is stored.
     #[command(flatten)]
     target: TargetArgs,
     /// Download every file and verify its blocks, digests, row counts and checksum. By default, only sizes

@@ -76,7 +76,7 @@ pub enum WatchItem {
     /// The changes of a shard were lost, so it is listed again, which ends with another `ListDone`. Discard
     /// every key for which [`Watch::shard_of`] returns this shard, because it may have been deleted.
     Reset {
-        /// The shard.
+        /// The shard whose changes were lost.
         shard: ShardId,
     },
     /// Every write that was acknowledged before the latest call of [`Watch::sync`] has been returned.
@@ -88,7 +88,7 @@ pub enum WatchItem {
 pub struct WatchEvent {
     /// The kind of the change.
     pub kind: WatchEventKind,
-    /// The key.
+    /// The full key, including any prefix that is watched.
     pub key: Bytes,
     /// The whole new value of a put. Empty for the other kinds, and in a `keys_only` watch.
     pub value: Bytes,

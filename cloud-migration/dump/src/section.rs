@@ -13,7 +13,7 @@ pub enum Tag {
     Block = b'B',
     /// The block index.
     Index = b'I',
-    /// The footer.
+    /// The last section of a file.
     Footer = b'F',
 }
 

@@ -41,7 +41,7 @@ impl fmt::Display for Subject {
 /// The parts of a certificate that access control uses. As the extension of a request, it has been verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificate {
-    /// The holder.
+    /// The identity to which the certificate was issued.
     pub subject: Subject,
     /// The serial number, in lowercase hexadecimal without leading zeros.
     pub serial: String,

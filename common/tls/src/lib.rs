@@ -63,7 +63,7 @@ static PROVIDER: LazyLock<Arc<CryptoProvider>> =
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("cannot use {}: {problem}", path.display())]
 pub struct TlsError {
-    /// The file.
+    /// The file that could not be used.
     pub path: PathBuf,
     /// What is wrong with it, and the next step.
     pub problem: String,

@@ -22,7 +22,7 @@ pub enum Value {
     Simple(Bytes),
     /// An error, which begins with a code such as `ERR`. Line breaks are sent as spaces.
     Error(Bytes),
-    /// An integer.
+    /// A signed 64-bit integer (`:` in RESP).
     Integer(i64),
     /// A string of any bytes.
     Bulk(Bytes),
@@ -30,7 +30,7 @@ pub enum Value {
     Null,
     /// A missing array, such as the reply of an aborted `EXEC`. Only RESP2 tells it from [`Value::Null`].
     NullArray,
-    /// An array.
+    /// An ordered list of values of any types (`*` in RESP).
     Array(Vec<Self>),
     /// A map. In RESP2 it is an array of alternating keys and values.
     Map(Vec<(Self, Self)>),
@@ -46,7 +46,7 @@ pub enum Value {
     Verbatim {
         /// The format of the text, such as `txt`.
         format: [u8; 3],
-        /// The text.
+        /// The content, without the format prefix.
         text: Bytes,
     },
 }

@@ -42,7 +42,7 @@ pub enum DumpError {
     /// group.
     #[error("cannot take a checkpoint of group {gid} on this node: {reason}")]
     CheckpointLost {
-        /// The group.
+        /// The group whose checkpoint is unavailable.
         gid: GroupId,
         /// A description of the cause.
         reason: String,
@@ -51,7 +51,7 @@ pub enum DumpError {
     /// state at the freeze.
     #[error("group {gid} did not stay read-only: {reason}")]
     FreezeBroken {
-        /// The group.
+        /// The group whose freeze did not hold.
         gid: GroupId,
         /// A description of the violation.
         reason: String,
@@ -67,7 +67,7 @@ pub enum DumpError {
     /// The disk is full.
     #[error("not enough disk space to dump group {gid}: {reason}; free some space on this node, then retry")]
     NoSpace {
-        /// The group.
+        /// The group whose dump did not fit.
         gid: GroupId,
         /// The underlying error.
         reason: String,
@@ -75,7 +75,7 @@ pub enum DumpError {
     /// The disk or the storage engine failed.
     #[error("cannot dump group {gid}: {reason}")]
     Failed {
-        /// The group.
+        /// The group that was being dumped.
         gid: GroupId,
         /// The underlying error.
         reason: String,

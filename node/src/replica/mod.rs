@@ -110,7 +110,7 @@ impl Replicas {
 /// An open replica of either kind of state machine.
 #[derive(Clone)]
 pub enum HostedReplica {
-    /// The controller.
+    /// A replica of the controller group.
     Controller(Group<ShardCtrler>),
     /// A shard group.
     Shards(Group<ShardKv>),

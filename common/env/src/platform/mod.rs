@@ -22,7 +22,7 @@ pub use portable::*;
 /// The memory that a process may use.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MemoryLimit {
-    /// The limit.
+    /// The most memory that the process may use.
     pub bytes: usize,
     /// The file that states it.
     pub source: PathBuf,

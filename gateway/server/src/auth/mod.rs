@@ -57,7 +57,7 @@ pub use crate::auth::table::Level;
 /// What a caller presents to [`Access::authenticate`].
 #[derive(Clone, Copy)]
 pub enum Login<'a> {
-    /// A token.
+    /// The caller presented a user's token.
     Token {
         /// The name that the token's user must have. `None` accepts any.
         user: Option<&'a [u8]>,

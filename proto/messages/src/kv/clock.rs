@@ -4,7 +4,7 @@
 /// The `time_ms` of a successful reply is the shard's time before the command.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct ResetClock {
-    /// The shard.
+    /// The shard whose time is reset.
     #[prost(uint32, tag = "1")]
     pub shard: u32,
     /// The leader's Unix time in milliseconds, or 0 if it does not trust its clock.

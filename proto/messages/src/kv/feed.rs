@@ -51,7 +51,7 @@ pub struct FeedState {
 /// Starts the change feeds of shards, or extends their lifetime. Shards that are not served are skipped.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct RenewFeeds {
-    /// The shards.
+    /// The shards whose feeds are to stay on.
     #[prost(uint32, repeated, tag = "1")]
     pub shards: Vec<u32>,
     /// The leader's Unix time in milliseconds, or 0 if it does not trust its clock.

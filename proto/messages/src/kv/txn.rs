@@ -90,7 +90,7 @@ pub struct Intent {
     /// The prepare number.
     #[prost(uint64, tag = "1")]
     pub number: u64,
-    /// The attempt.
+    /// The attempt whose `Prepare` created this intent.
     #[prost(message, required, tag = "2")]
     pub attempt: AttemptId,
     /// The participant's comparisons and operations.
@@ -137,7 +137,7 @@ impl Intent {
 /// The part of a write that makes it the commit of a transaction across shards.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Commit {
-    /// The attempt.
+    /// The attempt that collected the votes.
     #[prost(message, required, tag = "1")]
     pub attempt: AttemptId,
     /// The vote of each participant, in ascending order of shards.
@@ -148,7 +148,7 @@ pub struct Commit {
 /// The primary's record of a committed attempt. It is kept until every participant has finished.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Decision {
-    /// The attempt.
+    /// The attempt that was committed.
     #[prost(message, required, tag = "1")]
     pub attempt: AttemptId,
     /// `Then` or `Else`.
@@ -162,7 +162,7 @@ pub struct Decision {
 /// An intent whose lock a request must wait for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LockConflict {
-    /// The intent.
+    /// The intent that holds the lock.
     pub intent: IntentId,
     /// The shard that decides it.
     pub primary: ShardId,
