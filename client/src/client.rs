@@ -660,7 +660,7 @@ impl Client {
             let options = CallOptions { is_write, ..self.call_options(shard, deadline) };
             let mut reissues = 0;
             loop {
-                // A reissued write takes the time of the shard that refused it. After a clock excursion the
+                // A reissued write takes the time of the shard that refused it. After a clock jump the
                 // shards' times differ, and a reply from another shard may have set the session clock since.
                 let issued_at_ms = match *command.shard_time_ms.get_mut() {
                     0 => self.inner.clock.now_ms(),

@@ -1,4 +1,4 @@
-//! [`Admin::reset_clock`], which undoes a clock excursion in the controller and in every shard.
+//! [`Admin::reset_clock`], which undoes a clock jump in the controller and in every shard.
 
 use std::time::Duration;
 
@@ -35,8 +35,8 @@ impl Admin {
     /// corrected. Until then no TTL or lock expires, and shards refuse write ids from correct clocks.
     ///
     /// No expired key or lock returns, and no retried write is applied twice. A key that got its TTL before
-    /// the excursion expires early by the size of the excursion. Whatever is not ahead is left unchanged, so
-    /// the call is safe to repeat.
+    /// the clock jump expires early by the size of the clock jump. Whatever is not ahead is left unchanged,
+    /// so the call is safe to repeat.
     ///
     /// Returns one outcome for the controller and one for each assigned shard, because an unavailable group
     /// must not keep the others from being reset. A request is refused if the clock of this host differs from

@@ -296,7 +296,7 @@ groups:
             Repair the time synchronisation of that host, or of the Prometheus host if all nodes are reported. No key
             expires in a group whose leader has a wrong clock.
 
-      - alert: FlotillaClockExcursion
+      - alert: FlotillaClockJump
         expr: max by (job, gid) (flotilla_replica_time_ahead_seconds and flotilla_replica_leader == 1) > 0
         for: 5m
         labels: {severity: critical}

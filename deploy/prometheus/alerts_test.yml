@@ -403,7 +403,7 @@ tests:
           - {labels: '{alertname="FlotillaClockSkew", severity="warning", instance="a"}', value: 1}
           - {labels: '{alertname="FlotillaClockSkew", severity="warning", instance="b"}', value: 1}
 
-  - name: a clock excursion is reported, but not by a follower whose own clock is behind
+  - name: a clock jump is reported, but not by a follower whose own clock is behind
     interval: 1m
     input_series:
       - {series: 'up{job="flotilla", instance="a"}', values: '1x600'}
@@ -416,7 +416,7 @@ tests:
       - expr: *firing
         eval_time: 5m
         exp_samples:
-          - {labels: '{alertname="FlotillaClockExcursion", severity="critical", gid="1"}', value: 1}
+          - {labels: '{alertname="FlotillaClockJump", severity="critical", gid="1"}', value: 1}
       - {expr: *firing, eval_time: 7m, exp_samples: []}
 
   - name: a certificate is reported 14 days and again 2 days before it expires

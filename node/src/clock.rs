@@ -1,4 +1,4 @@
-//! Clock excursions: logs replicated time that is ahead of the clock, and serves the requests that reset it.
+//! Clock jumps: logs replicated time that is ahead of the clock, and serves the requests that reset it.
 //!
 //! The state machines decide what a reset does; see the `clock` modules of `shardkv` and `shardctrler`.
 
@@ -9,7 +9,7 @@ use std::time::Duration;
 use flotilla_proto::kv_v1::{Code, Command, ResetClock, ResetClockRequest, ResetClockResponse, command};
 use flotilla_raft_store::{Group, Store};
 use flotilla_shardkv::ShardKv;
-use flotilla_types::clock::excursion_ms;
+use flotilla_types::clock::clock_jump_ms;
 use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
@@ -33,11 +33,11 @@ pub async fn watch(replicas: Replicas, store: Arc<Store>) {
         warned.retain(|_, at: &mut Instant| at.elapsed() < WARNING_INTERVAL);
         for (id, hosted) in replicas.all() {
             if !warned.contains_key(&id.gid)
-                && let Some((subject, ahead_ms)) = find_excursion(&hosted).await
+                && let Some((subject, ahead_ms)) = find_clock_jump(&hosted).await
             {
                 warned.insert(id.gid, Instant::now());
                 warn!(
-                    event = "clock_excursion",
+                    event = "clock_jump",
                     gid = id.gid.get(),
                     "the time of {subject} is {} s ahead of the clock, so TTLs and locks do not expire. \
                      Check that the nodes' clocks are correct now, then run `flotilla ctl reset-clock`",
@@ -49,11 +49,11 @@ pub async fn watch(replicas: Replicas, store: Arc<Store>) {
 }
 
 /// Returns what is ahead and by how much. Only a leader that trusts its clock finds anything.
-async fn find_excursion(hosted: &HostedReplica) -> Option<(String, u64)> {
+async fn find_clock_jump(hosted: &HostedReplica) -> Option<(String, u64)> {
     match hosted {
         HostedReplica::Controller(group) => {
             let now_ms = group.command_timestamp().await;
-            Some(("the controller".to_owned(), excursion_ms(group.machine().time_ms(), now_ms)?))
+            Some(("the controller".to_owned(), clock_jump_ms(group.machine().time_ms(), now_ms)?))
         }
         HostedReplica::Shards(group) => {
             let now_ms = group.command_timestamp().await;
@@ -76,7 +76,7 @@ pub async fn reset_shard(group: &Group<ShardKv>, request: ResetClockRequest) -> 
     if reply.code() != Code::Ok {
         return ResetClockResponse { refusal: Some(reply), ahead_ms: 0 };
     }
-    let ahead_ms = excursion_ms(reply.time_ms, now_ms).unwrap_or(0);
+    let ahead_ms = clock_jump_ms(reply.time_ms, now_ms).unwrap_or(0);
     if ahead_ms != 0 {
         info!(gid = gid.get(), shard, ahead_ms, "reset the shard's time to the clock");
     }

@@ -33,7 +33,7 @@
 //! | `disk` | watches the free space, reclaims the space of deleted data, scrubs, detects stalls |
 //! | `shard_move` | moves shards between groups |
 //! | `scheduler` | on the controller's leader: repairs groups and balances replicas, leaders and shards |
-//! | `clock` | reports clock excursions and resets the shards' time |
+//! | `clock` | reports clock jumps and resets the shards' time |
 //! | `cloud_migration` | dumps the cluster to an object store, and restores it |
 //! | [`recovery`] | recovers from a lost quorum |
 //!

@@ -2,16 +2,16 @@
 //!
 //! The comparison with a quorum (`transport::clock_skew`) cannot help if all clocks jump together, as they do
 //! when they share a bad time server. A node therefore trusts a forward jump only after it has lasted for
-//! [`PROBATION`], and a shorter excursion never reaches replicated time. A jump can also be right, for
-//! example after the host was suspended, so it cannot be distrusted forever.
+//! [`PROBATION`], and a jump that is corrected sooner never reaches replicated time. A jump can also be
+//! right, for example after the host was suspended, so it cannot be distrusted forever.
 //!
 //! A clock that has jumped backwards stays trusted, because an old timestamp does not change replicated time.
-//! A node that starts during an excursion has nothing to compare its clock with.
+//! A node that starts while its clock is ahead has nothing to compare its clock with.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use flotilla_types::clock::EXCURSION_MS_MIN;
+use flotilla_types::clock::CLOCK_JUMP_MS_MIN;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::{info, warn};
@@ -57,12 +57,12 @@ impl JumpDetector {
 
 impl Offsets {
     fn observe(&mut self, offset_ms: i128) -> bool {
-        let is_near = |other_ms: i128| offset_ms.abs_diff(other_ms) <= EXCURSION_MS_MIN.into();
+        let is_near = |other_ms: i128| offset_ms.abs_diff(other_ms) <= CLOCK_JUMP_MS_MIN.into();
         let seconds = (offset_ms - self.accepted_ms) / 1000;
         match self.on_probation {
             None if is_near(self.accepted_ms) => {}
             Some(_) if is_near(self.accepted_ms) => {
-                info!(event = "clock_jumped", "this node's clock has jumped back to where it was")
+                info!(event = "local_clock_jump", "this node's clock has jumped back to where it was")
             }
             Some((jumped_ms, since)) if is_near(jumped_ms) => {
                 if since.elapsed() < PROBATION {
@@ -79,7 +79,7 @@ impl Offsets {
                     }
                 };
                 warn!(
-                    event = "clock_jumped",
+                    event = "local_clock_jump",
                     "this node's clock has jumped by {seconds:+} s; {effect}. Check its time server"
                 );
                 return seconds < 0;

@@ -1,4 +1,4 @@
-//! The `ResetClock` command, which undoes the effects of a clock excursion on one shard.
+//! The `ResetClock` command, which undoes the effects of a clock jump on one shard.
 //!
 //! If a quorum's clocks are a day ahead for a moment, the shard's replicated time and its session floor jump
 //! by a day and stay there. No key expires for a day, and write ids from correct clocks are refused. Neither
@@ -6,10 +6,10 @@
 //!
 //! # Time
 //!
-//! The replicated time is not set back. The reset adds the excursion to [`ShardClock::offset_ms`], and the
-//! time continues from its current value as `leader's clock + offset`. No row changes, so an expired key
-//! stays expired, and a key that got its TTL during or after the excursion keeps what remains of it. For a
-//! key that got its TTL earlier, the excursion counts as time that has passed. That also holds if the
+//! The replicated time is not set back. The reset adds the size of the jump to [`ShardClock::offset_ms`], and
+//! the time continues from its current value as `leader's clock + offset`. No row changes, so an expired key
+//! stays expired, and a key that got its TTL during or after the clock jump keeps what remains of it. For a
+//! key that got its TTL earlier, the clock jump counts as time that has passed. That also holds if the
 //! key was given a Unix expiry time, which then moves earlier. Only stored expiry times are in this shifted
 //! time. Operations, write ids, replies, the status and dumps use Unix time.
 //!
@@ -28,12 +28,12 @@
 //!             after:  .....|                 ...........|
 //! ```
 //!
-//! Every timestamp of an applied write that was expired thus stays expired. An excursion that is shorter than
-//! the retry window leaves no expired range, because the floor has not reached the writes of the excursion.
+//! Every timestamp of an applied write that was expired thus stays expired. A jump that lasts for less than
+//! the retry window leaves no expired range, because the floor has not reached the writes of the clock jump.
 //! After a longer one, the shard refuses timestamps from correct clocks once more when they pass through the
 //! expired range, and its replies name a timestamp that it accepts.
 
-use flotilla_types::clock::{ResetRefusal, check_reset, excursion_ms};
+use flotilla_types::clock::{ResetRefusal, check_reset, clock_jump_ms};
 use flotilla_types::{IndexedWriteBatch, ShardId};
 
 use crate::api::{Code, Reply, ResetClock, ShardClock, TimeRange};
@@ -49,11 +49,11 @@ const GAP_MS_MIN: u64 = 60_000;
 const LOOKAHEAD_MS: u64 = 10_000;
 
 impl ShardKv {
-    /// Returns the serving shards whose time is an excursion ahead of the clock `now_ms`, and by how much.
+    /// Returns the serving shards whose time has jumped ahead of the clock `now_ms`, and by how much.
     pub fn shards_ahead_of(&self, now_ms: u64) -> Vec<(ShardId, u64)> {
         let serving = self.shards.iter().filter(|(_, state)| state.is_serving());
         serving
-            .filter_map(|(shard, state)| Some((shard, excursion_ms(state.unix_time_ms(), now_ms)?)))
+            .filter_map(|(shard, state)| Some((shard, clock_jump_ms(state.unix_time_ms(), now_ms)?)))
             .collect()
     }
 
@@ -69,7 +69,7 @@ impl ShardKv {
         }
         let mut state = self.state(shard).clone();
         let time_ms = state.unix_time_ms();
-        if excursion_ms(time_ms.max(state.floor_ms), now_ms).is_some() {
+        if clock_jump_ms(time_ms.max(state.floor_ms), now_ms).is_some() {
             state.clock.offset_ms += time_ms.saturating_sub(now_ms);
             state.lower_floor(now_ms);
             self.store_shard(rows, shard, state);

@@ -60,7 +60,7 @@ impl ShardWriteBatch<'_, '_> {
     pub(crate) fn lookup_session(&mut self, id: WriteId) -> Result<SessionLookup, EngineError> {
         let stored = self.session(id.into())?;
         if let Some(refusal) = self.refuse_if_future(id) {
-            // After a clock reset, a retry of a write from the excursion is in the future.
+            // After a clock reset, a retry of a write from the clock jump is in the future.
             let row = stored.filter(|row| row.seq == id.seq && row.issued_at_ms > self.state.floor_ms);
             return Ok(row.map_or(SessionLookup::Refused(refusal), SessionLookup::Duplicate));
         }
@@ -96,7 +96,7 @@ impl ShardWriteBatch<'_, '_> {
     fn session_expired_reply(&self, id: WriteId) -> Reply {
         let expired = match id.issued_at_ms <= self.state.floor_ms {
             true => format!("up to {} ms", self.state.floor_ms),
-            false => "with that timestamp, from a clock excursion,".to_owned(),
+            false => "with that timestamp, from a clock jump,".to_owned(),
         };
         let message = format!(
             "write {} of lane {} was issued at {} ms, but sessions {expired} have expired; this attempt was \
@@ -175,7 +175,7 @@ impl ShardWriteBatch<'_, '_> {
             return Err(EngineError::corrupt("the session age index refers to a missing session row"));
         };
         self.raise_floor(row.issued_at_ms);
-        // A row from a clock excursion that has been reset must not lift the floor into the future again.
+        // A row from a clock jump that has been reset must not lift the floor into the future again.
         let limit_ms = self.state.id_time_ms().saturating_add(self.limits.future_skew_max_ms);
         if self.state.time_ms != 0 && row.issued_at_ms > limit_ms {
             self.state.lower_floor(self.state.unix_time_ms());

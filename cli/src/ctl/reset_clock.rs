@@ -1,4 +1,4 @@
-//! `flotilla ctl reset-clock`: undoes a clock excursion.
+//! `flotilla ctl reset-clock`: undoes a clock jump.
 
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ pub const AFTER_HELP: &str = "If the nodes' clocks were ahead and have been corr
     reports this. Check that the clocks are correct, then run this command. It is refused if the clock of \
     this host differs from the nodes' clocks by more than a minute, and it is safe to repeat.\n\n\
     No expired key returns, and no retried write is applied twice. A key that got its TTL during or after \
-    the excursion keeps the rest of it. A key that got its TTL earlier expires early by the size of the \
-    excursion.";
+    the clock jump keeps the rest of it. A key that got its TTL earlier expires early by the size of the \
+    jump.";
 
 /// Resets the controller and every shard, and prints what was ahead. Fails if any of them was not reached.
 pub async fn run(global: &GlobalArgs, client: &Client) -> Result<()> {
@@ -39,7 +39,9 @@ pub async fn run(global: &GlobalArgs, client: &Client) -> Result<()> {
         let most = duration::format(most);
         output::raw(&[format!("reset the time of {subject}, which was up to {most} ahead\n").as_bytes()])?;
         if done.iter().any(|reset| reset.shard.is_some()) {
-            output::raw(&[b"keys that got their TTL before the excursion will expire early by that much\n"])?;
+            output::raw(&[
+                b"keys that got their TTL before the clock jump will expire early by that much\n",
+            ])?;
         }
     } else if failed.is_empty() {
         output::raw(&[b"nothing to reset: no time is ahead of the clocks\n"])?;

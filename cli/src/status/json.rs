@@ -22,7 +22,7 @@ pub fn render(view: &ClusterView, health: &Health) -> Value {
         "cluster": view.cluster,
         "healthy": health.is_healthy(),
         "problems": health.problems,
-        "clock_excursions": health.clock_excursions,
+        "clock_jumps": health.clock_jumps,
         "recoveries": view.registry.recoveries.iter().map(crate::recover::show::recovery_json).collect::<Vec<_>>(),
         "blockers": view.scheduler.as_ref().map(|scheduler| &scheduler.blockers),
         "config": view.config.as_ref().map(|config| show::config_json(config, &view.registry)),

@@ -29,7 +29,7 @@ mod transactions;
 mod view;
 
 pub use backups::{ActiveFreeze, schedule_problems};
-pub use clocks::Excursion;
+pub use clocks::ClockJump;
 pub use disks::SLOW_DISK_MS_MIN;
 pub use groups::{GroupHealth, ReplicaHealth};
 pub use moves::ActiveMove;
@@ -58,7 +58,7 @@ pub struct Health {
     /// The freezes that each group's leader reports or, without one, its most recent replica.
     pub freezes: Vec<ActiveFreeze>,
     /// What `flotilla ctl reset-clock` would reset.
-    pub clock_excursions: Vec<Excursion>,
+    pub clock_jumps: Vec<ClockJump>,
 }
 
 impl Health {
@@ -94,7 +94,7 @@ pub fn assess(view: &ClusterView) -> Health {
     let groups = groups::index(view, &statuses);
     let moves = moves::active(&groups);
     let freezes = backups::freezes(&groups);
-    let clock_excursions = clocks::excursions(view, &groups);
+    let clock_jumps = clocks::clock_jumps(view, &groups);
     let (shards, mut problems) = shards::assess(view, &groups, &moves);
     problems.extend(controller_problem(view).into_iter().chain(recovery_problem(view)));
     let drainable = nodes::drainable(view, &groups);
@@ -105,7 +105,7 @@ pub fn assess(view: &ClusterView) -> Health {
     problems.extend(changes::problems(view, &groups, &statuses));
     problems.extend(moves::problems(view, &groups, &moves));
     problems.extend(transactions::problem(view, &groups, &statuses, &shards));
-    problems.extend(clocks::problems(view, &groups, &clock_excursions));
+    problems.extend(clocks::problems(view, &groups, &clock_jumps));
     problems.extend(backups::problems(view, &freezes));
     problems.sort_by_key(|problem| (problem.severity, problem.kind));
     let mut groups: Vec<GroupHealth> = groups.values().map(|group| group.health(&statuses)).collect();
@@ -117,7 +117,7 @@ pub fn assess(view: &ClusterView) -> Health {
         group.keys = group.keys.saturating_add(shard.keys);
         group.bytes = group.bytes.saturating_add(shard.bytes);
     }
-    Health { problems, groups, shards, moves, freezes, clock_excursions }
+    Health { problems, groups, shards, moves, freezes, clock_jumps }
 }
 
 fn controller_problem(view: &ClusterView) -> Option<Problem> {

@@ -64,7 +64,7 @@ kinds! {
     /// A restore blocks all requests.
     RestoreOpen "restore_open" Critical false;
     /// Replicated time is ahead of the clocks.
-    ClockExcursion "clock_excursion" Critical false;
+    ClockJump "clock_jump" Critical false;
     /// No group with a quorum serves some shards.
     ShardsUnserved "shards_unserved" Critical false;
     /// A node does not respond.

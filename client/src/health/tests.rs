@@ -357,9 +357,9 @@ fn one_wrong_clock_is_blamed_on_its_node_and_not_on_the_shards() {
 fn clock_reset_is_suggested_only_if_it_would_help() {
     let mut view = cluster(1);
     state(&mut view, 1).shards[0].id_time_ms = NOW + HOUR;
-    assert_eq!(expect(&view, &[(ClockExcursion, "for another 1 h 0 min")]).clock_excursions, []);
+    assert_eq!(expect(&view, &[(ClockJump, "for another 1 h 0 min")]).clock_jumps, []);
     state(&mut view, 1).shards[0].time_ms = NOW + HOUR;
-    let health = expect(&view, &[(ClockExcursion, "the time of shard 0 of group 1 is 1 h 0 min ahead")]);
+    let health = expect(&view, &[(ClockJump, "the time of shard 0 of group 1 is 1 h 0 min ahead")]);
     assert!(health.problems[0].next_step.ends_with("`flotilla ctl reset-clock`"));
 }
 

@@ -57,7 +57,7 @@ pub struct ShardMetadata {
     /// refuses a write that is this old and has no live session.
     pub floor_ms: u64,
     /// Inclusive ranges that contain the timestamps of all write ids that the shard has applied. With them,
-    /// the floor of a dump from a clock excursion can be lowered. Older dumps have none.
+    /// the floor of a dump from a clock jump can be lowered. Older dumps have none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub used_ids_ms: Vec<(u64, u64)>,
     /// Inclusive ranges of timestamps above the floor whose sessions may have been evicted too.

@@ -1,17 +1,17 @@
-//! What counts as a *clock excursion*, and when it may be undone.
+//! What counts as a *clock jump*, and when it may be undone.
 //!
 //! Replicated time follows the leaders' clocks and never goes back. If the clocks of a quorum jump forward
 //! and are then corrected, it stays ahead of them until an operator resets it. The shard groups, the
 //! controller and `flotilla status` all use these rules.
 
-/// The largest difference between two times that is not an excursion. It exceeds the skew that a group
+/// The largest difference between two times that is not a clock jump. It exceeds the skew that a group
 /// tolerates between its members, and a smaller difference soon ends by itself.
-pub const EXCURSION_MS_MIN: u64 = 60_000;
+pub const CLOCK_JUMP_MS_MIN: u64 = 60_000;
 
-/// Returns by how much `time_ms` is ahead of the clock `now_ms`, or `None` if that is not an excursion or the
+/// Returns by how much `time_ms` is ahead of the clock `now_ms`, or `None` if that is not a clock jump or the
 /// clock is unknown (0).
-pub fn excursion_ms(time_ms: u64, now_ms: u64) -> Option<u64> {
-    time_ms.checked_sub(now_ms).filter(|ahead_ms| now_ms != 0 && *ahead_ms > EXCURSION_MS_MIN)
+pub fn clock_jump_ms(time_ms: u64, now_ms: u64) -> Option<u64> {
+    time_ms.checked_sub(now_ms).filter(|ahead_ms| now_ms != 0 && *ahead_ms > CLOCK_JUMP_MS_MIN)
 }
 
 /// The reason why replicated time must not be reset to the leader's clock.
@@ -27,7 +27,7 @@ pub enum ResetRefusal {
     #[error(
         "the leader's clock and the clock of this host differ by {0} s, and the limit is {max} s; correct \
          the one that is wrong and retry",
-        max = EXCURSION_MS_MIN / 1000
+        max = CLOCK_JUMP_MS_MIN / 1000
     )]
     Disagrees(u64),
 }
@@ -42,7 +42,7 @@ pub enum ResetRefusal {
 pub fn check_reset(now_ms: u64, clock_ms: u64) -> Result<(), ResetRefusal> {
     match now_ms.abs_diff(clock_ms) {
         _ if now_ms == 0 => Err(ResetRefusal::Untrusted),
-        difference_ms if difference_ms > EXCURSION_MS_MIN => {
+        difference_ms if difference_ms > CLOCK_JUMP_MS_MIN => {
             Err(ResetRefusal::Disagrees(difference_ms / 1000))
         }
         _ => Ok(()),

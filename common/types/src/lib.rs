@@ -8,7 +8,7 @@
 //! * [`slot`]: the mapping from keys to shards.
 //! * [`config`]: the mapping from shards to groups.
 //! * [`limits`]: the size limits that clients and nodes enforce.
-//! * [`clock`]: what counts as a clock excursion.
+//! * [`clock`]: what counts as a clock jump.
 //! * [`state_machine`]: the trait that a Raft group replicates.
 //! * [`engine`]: the ordered key-value store that holds a state machine's data.
 //! * [`indexed_write_batch`]: the write buffer through which `apply` reads its own writes.

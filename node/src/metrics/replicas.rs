@@ -5,7 +5,7 @@ use std::fmt;
 use flotilla_proto::kv_v1::{
     GetStatusResponse, GroupStatus, MemberStatus, MoveProgress, ReplicaStatus, ShardPhase,
 };
-use flotilla_types::clock::excursion_ms;
+use flotilla_types::clock::clock_jump_ms;
 use prometheus_client::encoding::EncodeGaugeValue;
 
 use super::page::{Labels, Page, label, load, ms_to_seconds, seconds};
@@ -100,11 +100,11 @@ fn encode_raft(page: &mut Page<'_>, report: &GetStatusResponse) -> fmt::Result {
     )?;
     page.gauges(
         "flotilla_replica_time_ahead_seconds",
-        "How far the replicated time is ahead of the clock after a clock excursion, or 0.",
+        "How far the replicated time is ahead of the clock after a clock jump, or 0.",
         by_replica(report, |replica| {
             let shards = replica.group.iter().flat_map(|group| &group.shards);
             let time_ms = shards.map(|shard| shard.time_ms).max().unwrap_or(replica.controller_time_ms);
-            ms_to_seconds(excursion_ms(time_ms, report.clock_ms).unwrap_or(0))
+            ms_to_seconds(clock_jump_ms(time_ms, report.clock_ms).unwrap_or(0))
         }),
     )
 }

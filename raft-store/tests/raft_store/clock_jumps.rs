@@ -33,7 +33,7 @@ async fn forward_jump_is_trusted_only_after_it_has_lasted_a_minute() {
     let store = Store::open(StoreOptions::new(dir.path(), CLUSTER, NodeId(1)), &env).expect("a new store");
     for (started_ms, wait_seconds, is_trusted, step) in [
         (START + 30_000, 1, true, "a small step"),
-        (START + DAY, 1, false, "an excursion begins"),
+        (START + DAY, 1, false, "a clock jump begins"),
         (START + DAY, 59, false, "it continues"),
         (START, 1, true, "it ends"),
         (START - DAY, 1, true, "a jump backwards"),

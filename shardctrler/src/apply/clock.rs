@@ -1,11 +1,11 @@
-//! The `ResetClock` command, which undoes the effects of a clock excursion on the controller.
+//! The `ResetClock` command, which undoes the effects of a clock jump on the controller.
 //!
 //! Two things depend on the controller's time: the leases of named locks, and the timestamps of cloud
 //! migrations. Request deduplication counts requests, and the leases of freezes and job owners are timed by
 //! monotonic clocks.
 
 use flotilla_cloud_migration::{Job, RestoreRecord};
-use flotilla_types::clock::{ResetRefusal, check_reset, excursion_ms};
+use flotilla_types::clock::{ResetRefusal, check_reset, clock_jump_ms};
 
 use crate::api::Code;
 use crate::api::command::ResetClock;
@@ -13,7 +13,7 @@ use crate::refusal::{CommandOutput, CommandResult, Refusal};
 use crate::rows::LockRecord;
 use crate::write_batch::CtrlerWriteBatch;
 
-/// Sets the controller's time back to `now_ms` if it is an excursion ahead. Returns that excursion as
+/// Sets the controller's time back to `now_ms` if it has jumped ahead. Returns the size of the jump as
 /// `count`.
 pub(crate) fn reset(
     batch: &mut CtrlerWriteBatch<'_, '_, '_>,
@@ -24,7 +24,7 @@ pub(crate) fn reset(
         let code = if refusal == ResetRefusal::Untrusted { Code::Paused } else { Code::Invalid };
         Refusal::new(code, refusal.to_string())
     })?;
-    let Some(ahead_ms) = excursion_ms(batch.time_ms(), now_ms) else { return Ok(CommandOutput::default()) };
+    let Some(ahead_ms) = clock_jump_ms(batch.time_ms(), now_ms) else { return Ok(CommandOutput::default()) };
     shift_locks(batch, now_ms);
     let jobs: Vec<Job> = batch.migrations.values().filter(|job| job.updated_ms > now_ms).cloned().collect();
     jobs.into_iter().for_each(|job| batch.put_migration(clamp_job(job, now_ms)));

@@ -1,4 +1,4 @@
-//! The controller's time can be reset after a clock excursion, and a request id serves only one request.
+//! The controller's time can be reset after a clock jump, and a request id serves only one request.
 
 use flotilla_cloud_migration::command::{Create, Empty, Kind as JobKind};
 use flotilla_cloud_migration::{Command as JobCommand, JobTarget};

@@ -1,4 +1,4 @@
-//! A clock excursion can be undone, without reviving an expired key or applying a write twice.
+//! A clock jump can be undone, without reviving an expired key or applying a write twice.
 
 use std::collections::BTreeSet;
 
@@ -123,8 +123,8 @@ impl Shard {
     }
 }
 
-/// Runs an excursion of one day, then `before_reset`, the reset and `after_reset`, and checks TTLs and ids.
-fn check_short_excursion(before_reset: impl Fn(&mut Shard), after_reset: impl Fn(&mut Shard)) {
+/// Runs a clock jump of one day, then `before_reset`, the reset and `after_reset`, and checks TTLs and ids.
+fn check_short_clock_jump(before_reset: impl Fn(&mut Shard), after_reset: impl Fn(&mut Shard)) {
     let mut shard = Shard::new(KvLimits::default());
     let before = shard.append_new();
     shard.put("expired", HOUR);
@@ -137,7 +137,7 @@ fn check_short_excursion(before_reset: impl Fn(&mut Shard), after_reset: impl Fn
     shard.cluster.now_ms = START + 300 * SECOND;
     before_reset(&mut shard);
     let refused = shard.cluster.fresh_id();
-    assert_eq!(shard.retry(refused), Code::SessionExpired, "the excursion did no damage");
+    assert_eq!(shard.retry(refused), Code::SessionExpired, "the clock jump did no damage");
     assert_eq!(shard.reset(), Code::Ok);
     after_reset(&mut shard);
     assert_eq!(shard.reset(), Code::Ok, "a second reset changes nothing");
@@ -156,7 +156,7 @@ fn check_short_excursion(before_reset: impl Fn(&mut Shard), after_reset: impl Fn
     shard.cluster.settle();
     assert!(!shard.has("during") && shard.has("long"));
 
-    // The clocks reach the time of the excursion.
+    // The clocks reach the time of the clock jump.
     shard.cluster.now_ms = START + DAY;
     shard.append_new();
     assert_eq!(shard.retry(during), Code::Ok);
@@ -165,7 +165,7 @@ fn check_short_excursion(before_reset: impl Fn(&mut Shard), after_reset: impl Fn
 
 #[test]
 fn reset_restores_ttls_and_write_ids() {
-    check_short_excursion(|_| {}, |_| {});
+    check_short_clock_jump(|_| {}, |_| {});
 }
 
 #[test]
@@ -176,23 +176,23 @@ fn reset_during_a_move_reaches_the_target_and_returns_with_the_shard() {
         assert_eq!(shard.cluster.groups[0].leader.kv.phase(ShardId(0)), ShardPhase::BePulling);
     };
     let finish = |shard: &mut Shard| assert!(shard.cluster.settle() > 0);
-    check_short_excursion(begin, finish);
-    // Group 1 remembers the time and the floor of the excursion, which must not win when the shard returns.
+    check_short_clock_jump(begin, finish);
+    // Group 1 remembers the time and the floor of the clock jump, which must not win when the shard returns.
     let move_now = |shard: &mut Shard| {
         shard.start_move();
         shard.cluster.settle();
     };
-    check_short_excursion(move_now, move_now);
+    check_short_clock_jump(move_now, move_now);
 }
 
 #[test]
 fn dump_from_before_or_after_the_reset_restores_correctly() {
-    check_short_excursion(Shard::dump_and_restore, |_| {});
-    check_short_excursion(|_| {}, Shard::dump_and_restore);
+    check_short_clock_jump(Shard::dump_and_restore, |_| {});
+    check_short_clock_jump(|_| {}, Shard::dump_and_restore);
 }
 
 #[test]
-fn write_evicted_during_a_long_excursion_is_refused_when_the_clocks_reach_its_timestamp() {
+fn write_evicted_during_a_long_clock_jump_is_refused_when_the_clocks_reach_its_timestamp() {
     let mut shard = Shard::new(KvLimits::default());
     shard.append_new();
     shard.cluster.now_ms = START + DAY;
@@ -241,7 +241,7 @@ fn outdated_copy_of_an_evicted_session_is_not_trusted_after_the_floor_was_lowere
 }
 
 #[test]
-fn evicting_sessions_from_the_excursion_does_not_block_correct_clocks_again() {
+fn evicting_sessions_from_the_clock_jump_does_not_block_correct_clocks_again() {
     let mut shard = Shard::new(KvLimits { session_rows_max: 8, ..KvLimits::default() });
     shard.cluster.now_ms = START + DAY;
     let ids: Vec<_> = (0..8).map(|_| shard.append_new()).collect();
@@ -356,7 +356,7 @@ fn run_steps(steps: &[Step], session_rows_max: u64) -> usize {
         if matches!(step, Step::Wait(_) | Step::Skew(_) | Step::Reset) {
             for id in &acknowledged {
                 let reply = shard.write(*id, append(b"log", b"x"));
-                refused_above_floor += usize::from(reply.message.contains("from a clock excursion"));
+                refused_above_floor += usize::from(reply.message.contains("from a clock jump"));
             }
         }
     }
@@ -367,7 +367,7 @@ fn run_steps(steps: &[Step], session_rows_max: u64) -> usize {
 }
 
 #[test]
-fn no_write_is_applied_twice_under_random_excursions_resets_moves_and_restores() {
+fn no_write_is_applied_twice_under_random_clock_jumps_resets_moves_and_restores() {
     let mut runner = TestRunner::deterministic();
     let mut refused_above_floor = 0;
     for run in 0..150 {

@@ -90,7 +90,7 @@ pub fn matrix_plan(base: SimPlan) -> SimPlan {
     plan.initial_groups = 2;
     plan.shards = 2;
     plan.classes.clear();
-    plan.excursions = false;
+    plan.clock_jumps = false;
     plan.link_faults = LinkFaults::none();
     plan.migrates = false;
     plan.clients = 4;

@@ -99,7 +99,7 @@ pub fn check(
     let verdicts = check_history_with_limits(history, &limits);
     violations.extend(verdicts.violations().cloned());
     violations.extend(check_enough_decided(&verdicts.per_checker));
-    let replies = reply_fields::check(history, world.plan.excursions);
+    let replies = reply_fields::check(history, world.plan.clock_jumps);
     world.count("lengths_checked", replies.lengths);
     world.count("expiry_times_checked", replies.expiry_times);
     violations.extend(replies.violations);

@@ -52,9 +52,9 @@
 //! be paused, as with `SIGSTOP`. [`net`], [`disk`] and [`objstore`] list what they do not model.
 
 pub mod clock;
+pub mod clock_jump;
 pub mod counters;
 pub mod disk;
-pub mod excursion;
 pub mod fault_matrix;
 pub mod final_checks;
 mod growth;

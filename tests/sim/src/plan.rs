@@ -91,7 +91,7 @@ pub struct SimPlan {
     /// of its successor.
     pub late_replies: bool,
     /// Whether all clocks jump far ahead and back, and an operator then resets the cluster's time.
-    pub excursions: bool,
+    pub clock_jumps: bool,
     /// The length of the fault phase.
     pub fault_duration: Duration,
     /// The minimum and maximum interval between the starts of two faults.
@@ -177,7 +177,7 @@ pub struct Overrides {
     pub late_replies: bool,
     /// Let all clocks jump far ahead and back, if clock faults are enabled. A third of such seeds do anyway.
     #[arg(long, conflicts_with = "tcp")]
-    pub excursions: bool,
+    pub clock_jumps: bool,
     /// The length of the fault phase in simulated milliseconds.
     #[arg(long)]
     pub faults_ms: Option<u64>,
@@ -223,7 +223,7 @@ pub struct Overrides {
         value_name = "NODES",
         value_parser = clap::value_parser!(u64).range(10..=500),
         conflicts_with_all = [
-            "tcp", "case", "operator_errors", "users", "loses_quorum", "excursions", "admins", "migrates",
+            "tcp", "case", "operator_errors", "users", "loses_quorum", "clock_jumps", "admins", "migrates",
             "schedules", "restores", "shards",
         ]
     )]
@@ -264,7 +264,7 @@ impl Overrides {
             ("operator-errors", self.operator_errors),
             ("users", self.users),
             ("auto-join", self.auto_join),
-            ("excursions", self.excursions),
+            ("clock-jumps", self.clock_jumps),
             ("no-faults", self.no_faults),
             ("tcp", self.tcp),
             ("fake-fsync", self.fake_fsync),
@@ -379,8 +379,8 @@ impl SimPlan {
             initial_groups,
             shards: overrides.shards.unwrap_or(shards),
             settings,
-            excursions: classes.contains(&FaultClass::Clock)
-                && (overrides.excursions || rng.fork("excursions", 0).permille(333)),
+            clock_jumps: classes.contains(&FaultClass::Clock)
+                && (overrides.clock_jumps || rng.fork("excursions", 0).permille(333)),
             classes,
             forced_failpoints: overrides.failpoints.clone(),
             link_faults,
@@ -434,8 +434,8 @@ impl SimPlan {
             watcher_pause: Duration::ZERO..Duration::from_millis(rng.one_of(&[200, 2_000, 8_000])),
             retention: if may_compact { Duration::ZERO } else { DEFAULT_RETENTION },
             uses_gateway: self.workload.uses_gateway,
-            // Idempotency keys expire by the shard's time, which an excursion moves hours ahead.
-            uses_idempotency_keys: !self.excursions,
+            // Idempotency keys expire by the shard's time, which a clock jump moves hours ahead.
+            uses_idempotency_keys: !self.clock_jumps,
             ..workload::TxnOptions::new(rng.next_u64())
         }
     }

@@ -85,7 +85,7 @@ pub async fn wipe_and_restore(
             format!("after the restore of migration {}: {mismatch}", dump.migration),
         );
     }
-    crate::excursion::reset_and_check(world, &client).await?;
+    crate::clock_jump::reset_and_check(world, &client).await?;
     world.count("dumps_restored", 1);
     world.count("rows_restored", dump.rows.len() as u64);
     write_to_every_shard(world, &client).await?;
@@ -259,7 +259,7 @@ fn read_all_rows(world: &World, views: &[NodeView]) -> Result<Rows, String> {
         shards += read.map_err(|error| error.to_string())?;
     }
     // A clock reset moves expiry times earlier.
-    if let Some(row) = wrong_expiries.first().filter(|_| !world.plan.excursions) {
+    if let Some(row) = wrong_expiries.first().filter(|_| !world.plan.clock_jumps) {
         return Err(format!("a row does not have the expiry time that its value names: {row:?}"));
     }
     match shards == world.shards() {

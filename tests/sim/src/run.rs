@@ -183,8 +183,8 @@ async fn run_phases(
 
     run_status::enter_phase("safety");
     let mut workload = flotilla_workload::WorkloadOptions { clients: plan.clients, ..plan.workload.clone() };
-    if plan.excursions {
-        // Idempotency keys expire by the shard's time, which an excursion moves hours ahead.
+    if plan.clock_jumps {
+        // Idempotency keys expire by the shard's time, which a clock jump moves hours ahead.
         workload.repeat_per_mille = 0;
     }
     let workload = Workload::start(workload, context);
@@ -216,11 +216,11 @@ async fn run_phases(
     admin_op_counts.iter().for_each(|(name, count)| world.count(&format!("admin_{name}"), *count));
     stop.cancel();
     Box::pin(users.finish()).await?;
-    if plan.excursions {
+    if plan.clock_jumps {
         // The lock of a migration expires only after a reset. A freeze may delay it, so do not wait for it.
         let world = world.clone();
         let client = client.clone();
-        tokio::spawn(async move { crate::excursion::reset(&world, &client).await });
+        tokio::spawn(async move { crate::clock_jump::reset(&world, &client).await });
     }
     if let Some(migrations) = migrations {
         let migrations = timeout(RECOVERY_TIMEOUT, migrations).await.ok().and_then(Result::ok);
@@ -251,7 +251,7 @@ async fn run_phases(
     run_status::enter_phase("convergence");
     Box::pin(crate::growth::finish(world, &client)).await?;
     wait_for_convergence(world, &client).await?;
-    crate::excursion::reset_and_check(world, &client).await?;
+    crate::clock_jump::reset_and_check(world, &client).await?;
     run_status::enter_phase("final writes");
     write_to_every_shard(world, &client).await?;
     run_status::enter_phase("final reads");
@@ -279,9 +279,9 @@ async fn inject_faults(
     match case {
         None if plan.operator_errors => Box::pin(crate::operator_errors::run(world, client)).await?,
         None if plan.scale => Box::pin(crate::scale::shrink_and_grow(world, client)).await?,
-        None if plan.excursions => {
-            let excursions = Box::pin(crate::excursion::run(world.clone(), client.clone(), deadline));
-            tokio::join!(nemesis::run(world.clone(), deadline), excursions);
+        None if plan.clock_jumps => {
+            let clock_jumps = Box::pin(crate::clock_jump::run(world.clone(), client.clone(), deadline));
+            tokio::join!(nemesis::run(world.clone(), deadline), clock_jumps);
         }
         None => nemesis::run(world.clone(), deadline).await,
         Some(case) => {

@@ -53,7 +53,7 @@ pub(crate) fn plan(base: SimPlan, nodes: u64) -> SimPlan {
             ..NodeSettings::default()
         },
         admins: 0,
-        excursions: false,
+        clock_jumps: false,
         migrates: false,
         schedules: false,
         restores: false,

@@ -146,7 +146,7 @@ fn backup_record(job: &Job, now_ms: u64) -> BackupRecord {
     if !job.external_id.is_empty() && !url.contains("/api/v2/migration/") {
         url = format!("{}/api/v2/migration/{}", url.trim_end_matches('/'), job.external_id);
     }
-    // A job's timestamps never go back, so they stay ahead after a clock excursion. Use only a difference.
+    // A job's timestamps never go back, so they stay ahead after a clock jump. Use only a difference.
     let age_ms = job.freeze.map_or(0, |freeze| job.updated_ms.saturating_sub(freeze.started_ms));
     BackupRecord {
         job: job.id,

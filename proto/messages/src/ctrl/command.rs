@@ -66,7 +66,7 @@ pub enum Kind {
     /// Changes a user, a role or the revoked certificates.
     #[prost(message, tag = "15")]
     Access(super::access::AccessChange),
-    /// Undoes the effects of a clock excursion on the controller.
+    /// Undoes the effects of a clock jump on the controller.
     #[prost(message, tag = "18")]
     ResetClock(ResetClock),
     /// Starts a change of a group's replicas.
@@ -117,8 +117,8 @@ pub struct AutoJoin {
     pub join: Option<Join>,
 }
 
-/// Sets the controller's time back to the leader's clock if it is an excursion ahead. Idempotent. The
-/// response's `count` is the excursion in milliseconds.
+/// Sets the controller's time back to the leader's clock if it has jumped ahead. Idempotent. The
+/// response's `count` is the size of the jump in milliseconds.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct ResetClock {
     /// The requester's Unix time in milliseconds. The command is refused unless it confirms the leader's.

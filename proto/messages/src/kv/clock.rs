@@ -1,4 +1,4 @@
-//! The command and the state with which a shard recovers from a clock excursion.
+//! The command and the state with which a shard recovers from a clock jump.
 
 /// Makes a shard whose replicated time is ahead of the leader's clock follow that clock again. Idempotent.
 /// The `time_ms` of a successful reply is the shard's time before the command.
@@ -18,7 +18,7 @@ pub struct ResetClock {
 /// How a shard's replicated time and session floor relate to Unix time. It moves with the shard.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct ShardClock {
-    /// The replicated time minus Unix time, in milliseconds: the sum of the excursions that were reset.
+    /// The replicated time minus Unix time, in milliseconds: the sum of the clock jumps that were reset.
     #[prost(uint64, tag = "1")]
     pub offset_ms: u64,
     /// The number of times that the offset was changed or the session floor was lowered.

@@ -73,7 +73,7 @@ pub enum Kind {
     /// Aborts the restore. The group discards the imported rows and is empty again.
     #[prost(message, tag = "17")]
     AbandonRestore(AbandonRestore),
-    /// Undoes the effects of a clock excursion on a shard.
+    /// Undoes the effects of a clock jump on a shard.
     #[prost(message, tag = "18")]
     ResetClock(super::ResetClock),
     /// Discards the partial copy at the target, after the source has rolled the move back.

@@ -53,7 +53,7 @@ mod full {
 
 mod interop {
     mod browser;
-    mod clock_excursion;
+    mod clock_jump;
     mod http_api;
 }
 

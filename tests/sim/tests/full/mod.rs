@@ -84,8 +84,8 @@ fn backup_schedule_takes_and_deletes_backups_under_faults() {
 
 /// All clocks jump ahead and back, and the reset runs among shard moves, replayed writes and other faults.
 #[test]
-fn clock_excursions_are_undone_under_faults_and_moves() {
-    let flags = "--with clock --excursions --admins 2 --faults-ms 12000";
+fn clock_jumps_are_undone_under_faults_and_moves() {
+    let flags = "--with clock --clock-jumps --admins 2 --faults-ms 12000";
     assert_seeds_reach(1..=4, flags, &["shard_clock_resets", "late_writes", "moves"]);
 }
 

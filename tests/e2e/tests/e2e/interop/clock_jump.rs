@@ -1,4 +1,4 @@
-//! A clock excursion of all nodes is reported, and `flotilla ctl reset-clock` undoes it.
+//! A clock jump of all nodes is reported, and `flotilla ctl reset-clock` undoes it.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -20,7 +20,7 @@ fn datefudge() -> Option<PathBuf> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clock_excursion_is_reported_and_reset_clock_undoes_it() {
+async fn clock_jump_is_reported_and_reset_clock_undoes_it() {
     let library = datefudge().unwrap_or_else(|| tools::missing("datefudge"));
     let cluster = Cluster::builder().shards(SHARDS).start().await;
     let client = cluster.client().await;
@@ -78,15 +78,15 @@ async fn put_with_short_ttl(client: &flotilla_client::Client, key: &str) {
 
 /// Waits until `status` and the logs name the controller and shard 1, and no other shard.
 async fn expect_report(cluster: &Cluster) {
-    let found = eventually("status lists the excursion", WAIT_TIMEOUT, async || {
-        let found = cluster.flotilla(&["--json", "status"]).await.json()["clock_excursions"].clone();
+    let found = eventually("status lists the clock jump", WAIT_TIMEOUT, async || {
+        let found = cluster.flotilla(&["--json", "status"]).await.json()["clock_jumps"].clone();
         if found[1].is_null() { Err(found.to_string()) } else { Ok(found) }
     })
     .await;
     assert_eq!((&found[0]["gid"], &found[1]["shards"]), (&0.into(), &serde_json::json!([1])), "{found}");
     assert!(found[1]["ahead_ms"].as_u64().is_some_and(|ms| (DAY_MS / 2..=DAY_MS).contains(&ms)), "{found}");
     cluster.flotilla(&["status"]).await.expect(1, &["shard 1 of group 1 is 23 h", "ctl reset-clock"]);
-    eventually("the logs name the excursion", WAIT_TIMEOUT, async || {
+    eventually("the logs name the clock jump", WAIT_TIMEOUT, async || {
         let logs: String = NODES.iter().map(|node| cluster.node(*node).log_text()).collect();
         let parts = ["the time of shards [1] is 86", "the time of the controller is 86", "ctl reset-clock"];
         parts.iter().find(|part| !logs.contains(**part)).map_or(Ok(()), |part| Err((*part).to_owned()))

@@ -1,4 +1,4 @@
-//! Clock excursions: all nodes' clocks jump hours ahead for a few seconds, and an operator then resets the
+//! Clock jumps: all nodes' clocks jump hours ahead for a few seconds, and an operator then resets the
 //! cluster's time while the other faults and the shard moves continue.
 //!
 //! The history checkers find an expired key that returns, or a replayed write that is applied twice. The
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use flotilla_checker::history::Fault;
 use flotilla_client::Client;
-use flotilla_types::clock::excursion_ms;
+use flotilla_types::clock::clock_jump_ms;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::host::Crash;
@@ -25,11 +25,11 @@ const JUMP_MS: [u64; 3] = [300_000, 2 * 3_600_000, 10 * 3_600_000];
 const RESET_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 
-/// Runs up to two excursions that start before `deadline`, and returns with the clocks corrected.
+/// Runs up to two clock jumps that start before `deadline`, and returns with the clocks corrected.
 pub async fn run(world: Arc<World>, client: Client, deadline: Instant) {
     let rng = world.rng.fork("excursions", 0);
     let replays = stale_replay::replay_writes(world.clone(), rng.fork("late writes", 0), deadline);
-    let excursions = async {
+    let clock_jumps = async {
         for _ in 0..rng.range(1, 2) {
             sleep(rng.millis(1_000, 5_000)).await;
             if Instant::now() >= deadline {
@@ -40,7 +40,7 @@ pub async fn run(world: Arc<World>, client: Client, deadline: Instant) {
             let _ = tokio::time::timeout_at(deadline, reset(&world, &client)).await;
         }
     };
-    tokio::join!(replays, excursions);
+    tokio::join!(replays, clock_jumps);
 }
 
 async fn jump_and_return(world: &Arc<World>, rng: &Rng, deadline: Instant) {
@@ -60,7 +60,7 @@ async fn jump_and_return(world: &Arc<World>, rng: &Rng, deadline: Instant) {
     world.record_fault(Fault {
         at_ns,
         until_ns: Some(world.stopwatch.now_ns()),
-        kind: "clock_excursion".to_owned(),
+        kind: "clock_jump".to_owned(),
         nodes,
         detail: format!("{by_ms} ms ahead, {}", if restarts { "with restarts" } else { "without restarts" }),
         evidence: "clocks changed".to_owned(),
@@ -84,10 +84,10 @@ pub async fn reset(world: &World, client: &Client) {
     }
 }
 
-/// If the plan has excursions, resets a healed cluster and checks that every group's leader is back at the
+/// If the plan has clock jumps, resets a healed cluster and checks that every group's leader is back at the
 /// present and accepts write ids from correct clocks.
 pub(crate) async fn reset_and_check(world: &World, client: &Client) -> Result<(), RunError> {
-    if !world.plan.excursions {
+    if !world.plan.clock_jumps {
         return Ok(());
     }
     let finished = timeout(RESET_TIMEOUT, reset(world, client)).await;
@@ -97,7 +97,7 @@ pub(crate) async fn reset_and_check(world: &World, client: &Client) -> Result<()
             let shards = leader.group.iter().flat_map(|group| &group.shards);
             let times = shards.map(|shard| shard.time_ms.max(shard.id_time_ms));
             let latest_ms = times.fold(leader.controller_time_ms, u64::max);
-            if let Some(ahead_ms) = excursion_ms(latest_ms, node.clock_ms) {
+            if let Some(ahead_ms) = clock_jump_ms(latest_ms, node.clock_ms) {
                 let message = format!("group {} is {ahead_ms} ms ahead after the clock reset", leader.gid);
                 return Err(RunError::new("liveness", message));
             }
