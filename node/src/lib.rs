@@ -46,6 +46,7 @@
 
 mod clock;
 mod cloud_migration;
+pub mod code_probe;
 mod controller;
 mod disk;
 mod error;
@@ -55,7 +56,6 @@ pub mod logging;
 mod metrics;
 mod node;
 mod options;
-pub mod probe;
 pub mod recovery;
 mod replica;
 mod scheduler;

@@ -65,7 +65,7 @@ pub struct Node {
     /// Cancels the node's tasks when the node, or the future that starts it, is dropped.
     _tasks: DropGuard,
     #[cfg(test)]
-    pub(crate) commands: crate::kv::command_router::CommandRouter,
+    pub(crate) commands: crate::kv::command_handler::CommandHandler,
     #[cfg(test)]
     pub(crate) restorer: crate::cloud_migration::restore::Restorer,
 }

@@ -47,6 +47,7 @@
 
 mod blocking;
 mod clock_jump;
+pub mod code_probe;
 mod convert;
 mod disk;
 mod error;
@@ -61,7 +62,6 @@ mod log;
 mod metrics;
 mod new_dir;
 mod open_files;
-pub mod probe;
 mod raft_types;
 mod replica_budgets;
 mod rocks;

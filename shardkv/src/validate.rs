@@ -10,7 +10,7 @@ use flotilla_types::{ShardId, shard_of_key};
 
 use crate::api::command::Write;
 use crate::api::op::{Expire, Kind, Put};
-use crate::api::txn::{AttemptId, Commit, Condition, Vote};
+use crate::api::txn::{AttemptId, Commit, Condition, PrepareVote};
 use crate::api::{Code, IDEMPOTENCY_KEY_BYTES_MAX, Reply, Txn, WriteId};
 use crate::idempotency::idempotency_id;
 use crate::rows::IdempotencyId;
@@ -28,7 +28,7 @@ pub(crate) struct ValidatedWrite {
 /// The commit of a transaction across shards, with one vote for each participant.
 pub(crate) struct ValidatedCommit {
     pub(crate) attempt: AttemptId,
-    pub(crate) votes: Vec<Vote>,
+    pub(crate) votes: Vec<PrepareVote>,
     /// The primary's comparisons and operations.
     pub(crate) part: Txn,
     /// The number of shards in the cluster.

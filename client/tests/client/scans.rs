@@ -179,8 +179,8 @@ async fn failed_or_cancelled_page_loses_no_rows() {
         let mut got = Vec::new();
         let mut failed = 0;
         let mut cancelled = 0;
-        for turn in 0.. {
-            node.state.refuses_scans.store(turn % 2 == 1, Ordering::SeqCst);
+        for iteration in 0.. {
+            node.state.refuses_scans.store(iteration % 2 == 1, Ordering::SeqCst);
             match timeout(Duration::from_millis(timeout_ms), scan.next_page()).await {
                 Ok(Ok(Some(page))) => got.extend(page.into_iter().map(|(key, _)| key)),
                 Ok(Ok(None)) => break,

@@ -6,12 +6,12 @@
 //!
 //! ```text
 //! if failpoints.fires(failpoint::LOST_WAKE_UP) { return; }
-//! failpoints.hit(probe::MOVE_SEALED);
+//! failpoints.hit(code_probe::MOVE_SEALED);
 //! ```
 //!
 //! A seed enables each failpoint with probability 1/4, and an enabled failpoint fires on 1 in 20 calls. A
 //! failpoint may only cause what could happen anyway: a delay, an early timeout, a tiny batch, or a lost
-//! message. Failpoints are declared in [`failpoint`], and probes in the `probe` module of their crate.
+//! message. Failpoints are declared in [`failpoint`], and probes in the `code_probe` module of their crate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

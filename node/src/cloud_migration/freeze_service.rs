@@ -16,8 +16,8 @@ use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 
 use super::job_cache::JobCache;
+use crate::code_probe;
 use crate::kv::reply::{commit, read_refusal};
-use crate::probe;
 use crate::replica::Replicas;
 
 /// How far a freeze id may exceed the latest migration id. A group refuses all ids up to the highest that it
@@ -82,7 +82,7 @@ impl FreezeHandler {
             let is_freeze = matches!(kind, command::Kind::Freeze(_));
             commit(group, kind).await?;
             if is_freeze {
-                self.faults.hit(probe::GROUP_FROZEN);
+                self.faults.hit(code_probe::GROUP_FROZEN);
             }
         }
         wait_for_intents(group, freeze).await?;

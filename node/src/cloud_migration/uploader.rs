@@ -26,7 +26,7 @@ use super::job_client::{JobClient, JobRpcError};
 use super::metrics::MigrationMetrics;
 use super::staging::StagingArea;
 use super::target;
-use crate::probe;
+use crate::code_probe;
 
 /// How often finished parts are recorded in the job, as one batch.
 const RECORD_INTERVAL: Duration = Duration::from_millis(250);
@@ -122,7 +122,7 @@ impl FileUploader {
         };
         if upload_job.resume.is_some() {
             self.metrics.inc_resumes();
-            self.faults.hit(probe::UPLOAD_RESUMED);
+            self.faults.hit(code_probe::UPLOAD_RESUMED);
         }
         let recorder = Arc::new(UploadRecorder {
             job_client: self.job_client.clone(),

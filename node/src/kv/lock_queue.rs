@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::admission::Admission;
-use crate::probe;
+use crate::code_probe;
 
 /// How often a ticket behind another checks whether it still has to wait.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -182,7 +182,7 @@ impl Ticket {
                 break Err(key_locked(conflict));
             }
             if !std::mem::replace(&mut has_waited, true) && self.prepare.is_none() {
-                self.queue.0.failpoints.hit(probe::TXN_LOCK_WAIT);
+                self.queue.0.failpoints.hit(code_probe::TXN_LOCK_WAIT);
             }
             if let Some(ahead) = ahead {
                 let recheck_at = self.wait_deadline.min(Instant::now() + RECHECK_INTERVAL);

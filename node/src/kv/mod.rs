@@ -6,7 +6,7 @@
 //!   stream -----------+    retry, park           +-- write: one proposal for a batch of one or more writes
 //! ```
 //!
-//! A command names its group. The router hashes the key to a shard and passes the command to the local
+//! A command names its group. The handler hashes the key to a shard and passes the command to the local
 //! replica of that group. A replica that is not the leader replies `WrongLeader` with a leader hint. Requests
 //! are not forwarded between nodes: the client retries.
 //!
@@ -26,7 +26,7 @@
 //! removal of expired keys.
 
 mod admission;
-pub mod command_router;
+pub mod command_handler;
 pub mod expiry;
 mod lock_queue;
 mod parked;

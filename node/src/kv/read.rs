@@ -10,12 +10,12 @@ use flotilla_shardkv::api::{LockMode, Query, QueryResult, ScanQuery};
 use flotilla_types::{GroupId, ShardId};
 use tokio::time::Instant;
 
-use super::command_router::{CommandRouter, RoutedCommand, WAIT_TENTHS, timeout};
+use super::command_handler::{CommandHandler, RoutedCommand, WAIT_TENTHS, timeout};
 use super::lock_queue::hide_key_locked;
 use super::reply::{denied, propose_refusal, read_refusal};
 use crate::scheduler::load::OpClass;
 
-impl CommandRouter {
+impl CommandHandler {
     pub(super) async fn get(&self, routed: &RoutedCommand, key: &Bytes) -> Reply {
         let query = |now_ms, locks| Query::Get { shard: routed.shard, key: key.clone(), now_ms, locks };
         match self.read_unlocked(&routed.group, query, routed.consistency, || routed.wait_deadline()).await {
@@ -107,7 +107,7 @@ pub(super) fn value_bytes_max<T>(request: &tonic::Request<T>) -> usize {
 /// shard's replicated time, so that every later read sees the expiry too. One for each shard is enough,
 /// because that time never goes back.
 pub(super) async fn read(
-    router: &CommandRouter,
+    handler: &CommandHandler,
     group: &Group<ShardKv>,
     query: impl Fn(u64) -> Query,
     consistency: Consistency,
@@ -119,7 +119,7 @@ pub(super) async fn read(
         if !stale {
             group.read_barrier().await.map_err(|error| read_refusal(gid, error))?;
         }
-        super::quota::read_local(&router.quota, &router.spawner, group, query(now_ms)).await
+        super::quota::read_local(&handler.quota, &handler.spawner, group, query(now_ms)).await
     };
     let shards = match run_query().await? {
         QueryResult::NeedsTick(shards) => shards,

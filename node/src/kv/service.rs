@@ -23,7 +23,7 @@ use futures::stream::{self, StreamExt, TryStreamExt};
 use prost::Message;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::command_router::CommandRouter;
+use super::command_handler::CommandHandler;
 use super::reply::complete_for_client;
 use super::watch::Watches;
 use crate::replica::Replicas;
@@ -40,7 +40,7 @@ pub struct KvHandler {
     pub replicas: Replicas,
     pub status: NodeStatus,
     pub spawner: Spawner,
-    pub commands: CommandRouter,
+    pub commands: CommandHandler,
     pub watches: Watches,
     /// Serves the requests of groups that pull a shard from this node.
     pub move_source: MoveSource,
@@ -84,19 +84,19 @@ impl ShardKvService for KvHandler {
 
     async fn scan(&self, request: Request<ScanRequest>) -> Result<Response<ScanResponse>, Status> {
         let _in_flight = self.replicas.in_flight_calls().token();
-        let router = self.commands.for_request(&request)?;
+        let handler = self.commands.for_request(&request)?;
         let request = request.into_inner();
         let received_at = tokio::time::Instant::now();
         let mut response = match parse_scan(&request) {
             Ok(scan) => {
                 let gid = GroupId(request.gid);
-                let page = router.scan(gid, scan, request.consistency(), request.timeout_ms).await;
+                let page = handler.scan(gid, scan, request.consistency(), request.timeout_ms).await;
                 page.map_or_else(refusal_response, page_response)
             }
             Err(reply) => refusal_response(reply),
         };
         let outcome = response.refusal.as_ref().map_or(Outcome::Ok, Outcome::of_reply);
-        router.record(GroupId(request.gid), Operation::Scan, outcome, received_at.elapsed());
+        handler.record(GroupId(request.gid), Operation::Scan, outcome, received_at.elapsed());
         response
             .refusal
             .iter_mut()
@@ -106,8 +106,8 @@ impl ShardKvService for KvHandler {
 
     async fn changes(&self, request: Request<ChangesRequest>) -> Result<Response<ChangesResponse>, Status> {
         let _in_flight = self.replicas.in_flight_calls().token();
-        let router = self.commands.for_request(&request)?;
-        let mut response = match self.watches.poll(&router, request.into_inner()).await {
+        let handler = self.commands.for_request(&request)?;
+        let mut response = match self.watches.poll(&handler, request.into_inner()).await {
             Ok(shards) => ChangesResponse { refusal: None, shards },
             Err(refusal) => ChangesResponse { refusal: Some(refusal), shards: Vec::new() },
         };
@@ -233,7 +233,7 @@ fn parse_scan(request: &ScanRequest) -> Result<ScanQuery, Reply> {
         rows_max: limit.min(SCAN_ROWS_MAX),
         keys_only: request.keys_only,
         include_sealed: request.include_sealed && request.consistency() == Consistency::Stale,
-        // `CommandRouter::scan` chooses the mode of each read.
+        // `CommandHandler::scan` chooses the mode of each read.
         locks: LockMode::default(),
     })
 }

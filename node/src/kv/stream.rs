@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
-use super::command_router::{CommandRouter, RoutedCommand};
+use super::command_handler::{CommandHandler, RoutedCommand};
 use super::reply::invalid;
 use super::write::{BatchOutcome, into_batches};
 use crate::replica::Replicas;
@@ -40,7 +40,7 @@ const COALESCE_BYTES: usize = 1024 * 1024;
 
 /// Serves one stream until the client ends it.
 pub fn serve(
-    commands: CommandRouter,
+    commands: CommandHandler,
     replicas: &Replicas,
     spawner: &Spawner,
     requests: Streaming<CommandStreamRequest>,
@@ -68,7 +68,7 @@ enum Finished {
 }
 
 async fn run(
-    commands: CommandRouter,
+    commands: CommandHandler,
     mut requests: Streaming<CommandStreamRequest>,
     in_flight_max: usize,
     responses: ResponseSender,
@@ -150,7 +150,7 @@ impl FlowWindow {
 }
 
 fn route(
-    commands: &CommandRouter,
+    commands: &CommandHandler,
     tagged: TaggedCommand,
     now: Instant,
 ) -> Result<RoutedCommand, TaggedReply> {
@@ -162,7 +162,7 @@ fn route(
 
 #[expect(clippy::manual_async_fn, reason = "an `async fn` would store the command twice")]
 fn execute_one(
-    commands: &CommandRouter,
+    commands: &CommandHandler,
     mut routed: Result<RoutedCommand, TaggedReply>,
 ) -> impl Future<Output = Finished> {
     async move {

@@ -1,12 +1,12 @@
-//! The simulator's coverage probes and injected bugs on the data path. In production they do nothing.
+//! The simulator's code probes and injected bugs on the data path. In production they do nothing.
 
 use flotilla_env::failpoints::Failpoints;
 use flotilla_proto::kv_v1::{Code, Reply};
 use flotilla_shardkv::api::{LockMode, Query, QueryResult};
 use flotilla_types::{NodeId, Wire, mutants};
 
-use super::command_router::RoutedCommand;
-use crate::probe;
+use super::command_handler::RoutedCommand;
+use crate::code_probe;
 
 #[derive(Clone)]
 pub(super) struct TestHooks {
@@ -31,7 +31,7 @@ impl TestHooks {
     /// Counts a deduplicated write, which is one whose reply carries no new version.
     pub fn on_applied(&self, write: &RoutedCommand, reply: &Reply) {
         if write.version_before.is_some_and(|before| reply.code() == Code::Ok && reply.version <= before) {
-            self.faults.hit(probe::DEDUP_HIT);
+            self.faults.hit(code_probe::DEDUP_HIT);
         }
         mutants::cache_reply(self.dedup_key(write), || reply.to_bytes().to_vec());
     }
@@ -39,8 +39,8 @@ impl TestHooks {
     /// Counts a final reply and returns it.
     pub fn on_reply(&self, reply: Reply) -> Reply {
         match reply.code() {
-            Code::WrongGroup => self.faults.hit(probe::WRONG_GROUP_RETURNED),
-            Code::SessionExpired => self.faults.hit(probe::SESSION_EXPIRED_REFUSED),
+            Code::WrongGroup => self.faults.hit(code_probe::WRONG_GROUP_RETURNED),
+            Code::SessionExpired => self.faults.hit(code_probe::SESSION_EXPIRED_REFUSED),
             _ => {}
         }
         reply

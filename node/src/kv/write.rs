@@ -1,4 +1,5 @@
-//! The write path. [`CommandRouter::write`] proposes a batch of writes, and a single write is a batch of one.
+//! The write path. [`CommandHandler::write`] proposes a batch of writes, and a single write is a batch of
+//! one.
 //!
 //! A stream batches the writes that arrive together, so that they share one timer, one entry in the proposal
 //! queue and one response channel. Without batching, that overhead costs the leader almost as much as
@@ -16,7 +17,7 @@ use futures::future::BoxFuture;
 use prost::Message;
 use tokio::time::{Instant, timeout_at};
 
-use super::command_router::{CommandRouter, RoutedCommand, is_transient};
+use super::command_handler::{CommandHandler, RoutedCommand, is_transient};
 use super::lock_queue::hide_key_locked;
 use super::reply::{applied_reply, propose_refusal, timed_out};
 
@@ -31,7 +32,7 @@ pub(super) struct BatchOutcome {
     pub retries: Vec<RoutedCommand>,
 }
 
-impl CommandRouter {
+impl CommandHandler {
     /// Returns the key of the batch that a command may join, or `None` if it must run on its own.
     pub(super) fn batch_key(&self, routed: &RoutedCommand) -> Option<BatchKey> {
         let key = batch_key(routed.gid(), routed.op.kind.as_ref()?, routed.timeout_ms)?;
@@ -107,10 +108,10 @@ impl CommandRouter {
     /// Holds a write that was refused with `KeyLocked`, and proposes it again when its keys are unlocked. It
     /// runs in a task of its own, because the caller is not polled while its client does not read.
     pub(super) fn write_when_unlocked(&self, routed: &RoutedCommand) -> BoxFuture<'static, Reply> {
-        let router = self.clone();
+        let handler = self.clone();
         let gid = routed.gid();
         let mut routed = routed.clone();
-        let task = self.spawner.run(async move { router.wait_and_write(&mut routed).await });
+        let task = self.spawner.run(async move { handler.wait_and_write(&mut routed).await });
         task.map(move |result| match result {
             Some(Ok(reply)) => reply,
             Some(Err(refusal)) => Reply { gid: gid.get(), ..refusal },

@@ -40,7 +40,7 @@ use crate::controller::topology::Topology;
 use crate::controller::topology_watch::TopologyWatcher;
 use crate::disk::DiskUpkeep;
 use crate::error::NodeError;
-use crate::kv::command_router::CommandRouter;
+use crate::kv::command_handler::CommandHandler;
 use crate::kv::expiry::ExpiryPacer;
 use crate::kv::service::KvHandler;
 use crate::kv::txn::{Transactions, TxnHandler};
@@ -478,8 +478,8 @@ impl Wiring {
         }
     }
 
-    pub fn commands(&self) -> CommandRouter {
-        CommandRouter::new(
+    pub fn commands(&self) -> CommandHandler {
+        CommandHandler::new(
             self.identity.node,
             self.replicas.clone(),
             self.topology.clone(),

@@ -30,7 +30,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tracing::debug;
 
 use crate::BACKOFF;
-use crate::probe;
+use crate::code_probe;
 
 /// The maximum number of concurrent actions of one group: a move of every possible shard, plus the other
 /// actions. The executor applies its own, tighter limits to network transfers.
@@ -77,7 +77,7 @@ pub trait ActionExecutor<M: StateMachine>: Send + Sync + 'static {
         false
     }
 
-    /// Returns the coverage probe to hit once `outcome` is applied.
+    /// Returns the code probe to hit once `outcome` is applied.
     fn probe(&self, action: &M::Action, outcome: &M::Outcome) -> Option<&'static str> {
         let _ = (action, outcome);
         None
@@ -264,7 +264,7 @@ async fn run_action<M: StateMachine>(
                 Err(failure) => Err(failure),
             };
             if is_pipelined && result.is_ok() {
-                env.failpoints.hit(probe::STEP_PIPELINED);
+                env.failpoints.hit(code_probe::STEP_PIPELINED);
             }
             result.map_err(|failure| (action, failure))
         });

@@ -17,11 +17,11 @@ use tracing::{info, warn};
 
 use super::MoveTarget;
 use crate::cloud_migration::job_cache::JobCache;
+use crate::code_probe;
 use crate::controller::client::ControllerClient;
 use crate::controller::topology::Topology;
-use crate::kv::command_router::CommandRouter;
+use crate::kv::command_handler::CommandHandler;
 use crate::kv::expiry::ExpiryPacer;
-use crate::probe;
 use crate::replica::reconciler::{ActionError, ActionExecutor};
 
 /// How long one `AwaitRestore` action waits before it fails and is started again.
@@ -39,7 +39,7 @@ struct Inner {
     jobs: JobCache,
     target: MoveTarget,
     expiry: ExpiryPacer,
-    commands: CommandRouter,
+    commands: CommandHandler,
     /// Whether the group was frozen when the reconciler last polled it.
     was_frozen: AtomicBool,
 }
@@ -53,7 +53,7 @@ impl ShardKvExecutor {
         jobs: JobCache,
         target: MoveTarget,
         expiry: ExpiryPacer,
-        commands: CommandRouter,
+        commands: CommandHandler,
     ) -> Self {
         let replica = group.id();
         let was_frozen = AtomicBool::new(group.machine().is_frozen());
@@ -126,11 +126,11 @@ impl ActionExecutor<ShardKv> for ShardKvExecutor {
 
     fn probe(&self, action: &Action, outcome: &Outcome) -> Option<&'static str> {
         match (action, outcome) {
-            (Action::FetchConfig { .. }, Outcome::Config(Some(_))) => Some(probe::CONFIG_APPLIED),
+            (Action::FetchConfig { .. }, Outcome::Config(Some(_))) => Some(code_probe::CONFIG_APPLIED),
             (Action::Pull { cursor, .. }, Outcome::Transfer(TransferReply::Chunk(chunk))) => {
                 Some(chunk_probe(cursor, chunk))
             }
-            (Action::DeleteAtSource { .. }, Outcome::SourceDeleted) => Some(probe::MOVE_ACKNOWLEDGED),
+            (Action::DeleteAtSource { .. }, Outcome::SourceDeleted) => Some(code_probe::MOVE_ACKNOWLEDGED),
             _ => None,
         }
     }
@@ -180,13 +180,13 @@ impl ActionExecutor<ShardKv> for ShardKvExecutor {
     }
 }
 
-// Returns the coverage probe for the step of the move that `chunk` belongs to.
+// Returns the code probe for the step of the move that `chunk` belongs to.
 fn chunk_probe(cursor: &TransferCursor, chunk: &Chunk) -> &'static str {
     match cursor.phase() {
-        _ if chunk.last.is_some() => probe::MOVE_INSTALLED,
-        TransferPhase::Delta => probe::MOVE_DELTA,
-        TransferPhase::Rows if cursor.key.is_empty() => probe::MOVE_FIRST_CHUNK,
-        TransferPhase::Rows | TransferPhase::Sessions => probe::MOVE_MID_COPY,
+        _ if chunk.last.is_some() => code_probe::MOVE_INSTALLED,
+        TransferPhase::Delta => code_probe::MOVE_DELTA,
+        TransferPhase::Rows if cursor.key.is_empty() => code_probe::MOVE_FIRST_CHUNK,
+        TransferPhase::Rows | TransferPhase::Sessions => code_probe::MOVE_MID_COPY,
     }
 }
 

@@ -12,8 +12,8 @@ use flotilla_types::limits::{CHUNK_BYTES, MESSAGE_BYTES_MAX};
 use flotilla_types::{ConfigNum, GroupId, ShardId, Wire};
 
 use super::ShardMoves;
+use crate::code_probe;
 use crate::kv::reply::{commit, leader_hint};
-use crate::probe;
 
 /// Serves the requests of target groups. Cheap to clone.
 ///
@@ -72,7 +72,7 @@ impl MoveSource {
                 }
             }
             Ok(TransferReply::OutDated) => {
-                self.env.failpoints.hit(probe::STALE_CONFIG_REFUSED);
+                self.env.failpoints.hit(code_probe::STALE_CONFIG_REFUSED);
                 refusal_response(Code::OutDated, "the move has already finished or was rolled back")
             }
             Ok(TransferReply::NotReady) => {
@@ -106,7 +106,7 @@ impl MoveSource {
         };
         commit(group, command::Kind::Seal(seal))
             .await
-            .inspect(|()| self.env.failpoints.hit(probe::MOVE_SEALED))
+            .inspect(|()| self.env.failpoints.hit(code_probe::MOVE_SEALED))
     }
 
     /// Deletes a shard that the target has installed. Idempotent.
@@ -122,7 +122,7 @@ impl MoveSource {
         let at = command::MoveId { shard: request.shard, config: request.config };
         match commit(&group, command::Kind::DeleteShards(at)).await {
             Ok(()) => {
-                self.env.failpoints.hit(probe::MOVE_DELETED);
+                self.env.failpoints.hit(code_probe::MOVE_DELETED);
                 DeleteShardsDataResponse { code: Code::Ok.into(), hint: None, message: String::new() }
             }
             Err(reply) => {

@@ -31,8 +31,8 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::Group;
 use super::heartbeat::next_tick;
+use crate::code_probe;
 use crate::ids::ReplicaId;
-use crate::probe;
 use crate::raft_types::{LogId, Raft, StoredMembership, Vote};
 use crate::transport::leader_check::sender::Check;
 use crate::transport::peer_client::PeerClients;
@@ -143,9 +143,9 @@ impl PeerClients {
             state.leader = Some(leader);
         }
         let _registration = Registration::new(self);
-        self.faults.hit(probe::GROUP_HIBERNATED);
+        self.faults.hit(code_probe::GROUP_HIBERNATED);
         interrupted.await;
-        self.faults.hit(probe::GROUP_WOKEN);
+        self.faults.hit(code_probe::GROUP_WOKEN);
     }
 
     /// Records that `member` is in sync with the hibernating leader with `vote`, as of a check sent at `at`.
@@ -176,7 +176,7 @@ impl PeerClients {
             let has_waited = now - leader.checked_at >= interval / 2;
             drop(state);
             if has_waited {
-                self.faults.hit(probe::HIBERNATION_LOST_QUORUM);
+                self.faults.hit(code_probe::HIBERNATION_LOST_QUORUM);
                 self.hibernation.interrupt();
             }
             return;

@@ -13,10 +13,10 @@ use super::log_reversion::MemberLog;
 use super::propose::leader_hint;
 use super::status::Role;
 use super::{Group, log_reversion};
+use crate::code_probe;
 use crate::error::MembershipError;
 use crate::ids::Peer;
 use crate::log::replica_log::{ReplicaLog, next_index};
-use crate::probe;
 use crate::raft_types::{C, Raft};
 use crate::transport::peer_client::PeerClients;
 
@@ -99,7 +99,7 @@ impl<M: StateMachine> Group<M> {
         self.inner.peers.wake(self.raft()).await;
         let change = ChangeMembers::ReplaceAllVoters(voters);
         let changed = self.raft().change_membership(change, false).await.map(drop).map_err(membership_error);
-        changed.inspect(|()| self.inner.faults.hit(probe::REPLICA_REPLACED))
+        changed.inspect(|()| self.inner.faults.hit(code_probe::REPLICA_REPLACED))
     }
 
     /// Removes learners from the group.
@@ -213,7 +213,7 @@ impl<M: StateMachine> Group<M> {
             Err(_) => false,
         };
         if transferred {
-            self.inner.faults.hit(probe::LEADER_TRANSFERRED);
+            self.inner.faults.hit(code_probe::LEADER_TRANSFERRED);
         }
         Ok(transferred)
     }

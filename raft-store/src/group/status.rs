@@ -10,8 +10,8 @@ use openraft::metrics::RaftServerMetrics;
 use tokio::sync::watch;
 
 use super::quorum::QuorumTracker;
+use crate::code_probe;
 use crate::error::LeaderInfo;
-use crate::probe;
 use crate::raft_types::{C, LogId, Raft};
 use crate::state::view::StorageFailure;
 
@@ -126,7 +126,7 @@ pub(crate) async fn publish_raft_state(
             let changed = *previous != current;
             if current.role == Role::Leader && previous.role != Role::Leader {
                 quorum.on_elected();
-                faults.hit(probe::ELECTION_WON);
+                faults.hit(code_probe::ELECTION_WON);
             }
             *previous = current;
             changed

@@ -27,10 +27,10 @@ use super::entry_cache::{ENTRY_OVERHEAD_BYTES, EntryCache};
 use super::keys::LogKey;
 use super::record::{RecoveryFence, ReplicaLogRecord, decode_record, encode_record};
 use super::writer::{Completion, LogOp, LogWriter};
+use crate::code_probe;
 use crate::convert;
 use crate::error::StoreError;
 use crate::ids::ReplicaId;
-use crate::probe;
 use crate::raft_types::{Entry, LogId, Payload, Vote};
 use crate::replica_budgets::{ReplicaBudgets, ReplicaShare};
 
@@ -326,7 +326,7 @@ impl ReplicaLog {
         state.generation += 1;
         self.submit(&mut state, ops, Completion::None);
         drop(state);
-        self.faults.hit(probe::LOG_PURGED);
+        self.faults.hit(code_probe::LOG_PURGED);
     }
 
     fn sst_key(&self, id: &LogId) -> Vec<u8> {

@@ -20,9 +20,9 @@ use super::engine::closed_error;
 use super::meter::{Execution, MeteredReader};
 use super::view::{AppliedPosition, AppliedView, Replica, STATE_MACHINE_KEYS, StateMachineReader};
 use crate::blocking::blocking;
+use crate::code_probe;
 use crate::invariants;
 use crate::log::keys::LogKey;
-use crate::probe;
 use crate::raft_types::{C, Commands, Payload, Responses, StoredMembership};
 
 /// An apply batch takes no more entries once it has reached this size, or `BATCH_ENTRIES_MAX` entries.
@@ -199,7 +199,7 @@ impl<M: StateMachine> Replica<M> {
             // Ingest before the batch that records the entry as applied. This needs no view lock, because the
             // published state does not refer to these keys yet.
             before.db.engine.ingest_sst(&sst, prefix, &log_key)?;
-            self.faults.hit(probe::SST_INGESTED);
+            self.faults.hit(code_probe::SST_INGESTED);
         }
         let db = before.db.clone();
         let after = AppliedView { machine: Arc::new(machine), db: before.db, applied };

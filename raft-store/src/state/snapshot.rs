@@ -17,12 +17,12 @@ use tokio_util::sync::CancellationToken;
 
 use super::dir::{DirGuard, ReplicaDir, TEMP_PREFIX, copy_database, remove_dir_atomically};
 use super::view::{AppliedPosition, Replica, StateMachineReader};
+use crate::code_probe;
 use crate::convert;
 use crate::error::StoreError;
 use crate::files::{FileSystem, sync_parent_dir, write_durably};
 use crate::invariants;
 use crate::log::record::{decode_record, encode_record};
-use crate::probe;
 use crate::raft_types::SnapshotMeta;
 
 /// The file in a snapshot's directory that holds its last log id and membership.
@@ -163,7 +163,7 @@ impl<M: StateMachine> Replica<M> {
         }
         let snapshot = StoredSnapshot::persist(&self.dir, &path, meta, &name)?;
         temp_dir.keep();
-        self.faults.hit(probe::SNAPSHOT_BUILT);
+        self.faults.hit(code_probe::SNAPSHOT_BUILT);
         let snapshot = self.set_current_snapshot(snapshot);
         // Subtract only the compactions that finished before the build started. This snapshot may still link
         // the files that a later one freed, so a nonzero remainder asks log compaction for another snapshot.
@@ -242,7 +242,7 @@ impl<M: StateMachine> Replica<M> {
         old.guard.mark_for_removal();
         drop(old);
         self.set_current_snapshot(snapshot);
-        self.faults.hit(probe::SNAPSHOT_INSTALLED);
+        self.faults.hit(code_probe::SNAPSHOT_INSTALLED);
         Ok(())
     }
 

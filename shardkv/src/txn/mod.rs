@@ -8,7 +8,7 @@
 //!   participant                 coordinator                    primary
 //!      |<--- Prepare(part) ---------|<------- txn_epoch ----------|
 //!   stores an intent                |                             |
-//!      |---- Vote ----------------->|--- Write(txn, votes) ------>|  the commit point: its own writes,
+//!      |---- PrepareVote ---------->|--- Write(txn, votes) ------>|  the commit point: its own writes,
 //!      |                            |<------- Decision -----------|  the session and the decision
 //!      |                     replies to the client                |
 //!      |<--- Finish(verdict) -------|                             |

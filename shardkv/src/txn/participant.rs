@@ -10,7 +10,7 @@ use prost::Message;
 use super::{OpenTxns, retry_later};
 use crate::api::command::TxnResult;
 use crate::api::op::Kind;
-use crate::api::txn::{Finish, Intent, Prepare, Verdict, Vote};
+use crate::api::txn::{Finish, Intent, Prepare, PrepareVote, Verdict};
 use crate::api::{Code, Op, Reply, Response};
 use crate::state_machine::ShardKv;
 use crate::validate::validate_part;
@@ -65,7 +65,7 @@ impl ShardKv {
         &mut self,
         mut batch: ShardWriteBatch<'_, '_>,
         prepare: Prepare,
-    ) -> Result<Result<Vote, Reply>, EngineError> {
+    ) -> Result<Result<PrepareVote, Reply>, EngineError> {
         if let Some(blocker) = self.served_txns(batch.shard).and_then(|open| open.txn_blocker(&prepare.part))
         {
             return Ok(Err(batch.key_locked(blocker)));
@@ -189,9 +189,9 @@ impl ShardWriteBatch<'_, '_> {
         })
     }
 
-    fn vote(&self, stager: &WriteStager<'_, '_, '_>, intent: &Intent) -> Result<Vote, EngineError> {
+    fn vote(&self, stager: &WriteStager<'_, '_, '_>, intent: &Intent) -> Result<PrepareVote, EngineError> {
         let evaluation = self.evaluate(stager, &intent.part, intent.compares_hold, intent.counter)?;
-        Ok(Vote { intent: intent.id(self.shard), evaluation })
+        Ok(PrepareVote { intent: intent.id(self.shard), evaluation })
     }
 
     // Calls `stage` with the shard's time set back to when `intent` was prepared. The offset is set back too,

@@ -7,7 +7,7 @@ use flotilla_types::{EngineError, Reader, ShardId};
 use super::evaluate::{reads_bytes_max, reads_too_large};
 use super::{OpenTxns, retry_later};
 use crate::api::command::{TxnResult, Write};
-use crate::api::txn::{AttemptId, Commit, Decision, Evaluation, Inquire, Verdict, Vote};
+use crate::api::txn::{AttemptId, Commit, Decision, Evaluation, Inquire, PrepareVote, Verdict};
 use crate::api::{Code, QueryResult, Reply, Response, Txn};
 use crate::options::KvLimits;
 use crate::state_machine::ShardKv;
@@ -18,7 +18,7 @@ use crate::write_batch::ShardWriteBatch;
 ///
 /// If the results of a branch exceed every limit on reads, they are replaced by the refusal that the primary
 /// would give. That keeps the commit within one message.
-pub fn build_commit(txn: &Txn, attempt: AttemptId, mut votes: Vec<Vote>) -> Commit {
+pub fn build_commit(txn: &Txn, attempt: AttemptId, mut votes: Vec<PrepareVote>) -> Commit {
     votes.sort_unstable_by_key(|vote| vote.intent);
     let branches: [fn(&mut Evaluation) -> &mut Reply; 2] = [|it| &mut it.then_reply, |it| &mut it.else_reply];
     for branch in branches {

@@ -11,7 +11,7 @@ use flotilla_shardkv::api::op::{self, Op};
 use flotilla_shardkv::api::restore::{AbandonRestore, OpenRestore, PublishRestore, RestoreRows};
 use flotilla_shardkv::api::txn::{
     AttemptId, Commit, Condition, Decision, Evaluation, Finish, Inquire, Intent, IntentId, Prepare,
-    Resolution, Verdict, Vote,
+    PrepareVote, Resolution, Verdict,
 };
 use flotilla_shardkv::api::{
     Chunk, Code, Command, Compare, FinalShardState, LockMode, Query, Reply, Row, ScanQuery, TransferCursor,
@@ -114,7 +114,8 @@ fn txn_kind() -> BoxedStrategy<Kind> {
         3 => (any_txn(), attempt(), id(), evaluation, number()).prop_map(|(txn, attempt, id, evaluation, now_ms)| {
             let mut shards: Vec<u32> = txn.split(3).keys().map(|shard| shard.get()).collect();
             let shard = shards.pop().unwrap_or(0);
-            let vote = |shard| Vote { intent: IntentId { shard, number: 1 }, evaluation: evaluation.clone() };
+            let vote =
+                |shard| PrepareVote { intent: IntentId { shard, number: 1 }, evaluation: evaluation.clone() };
             let commit = Some(Box::new(Commit { attempt, votes: shards.into_iter().map(vote).collect() }));
             let op = Some(Op { kind: Some(op::Kind::Txn(txn)) });
             Kind::Write(Write { shard, id, op, now_ms, idempotency_key: None, commit })

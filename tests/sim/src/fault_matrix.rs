@@ -12,7 +12,7 @@ use std::time::Duration;
 use flotilla_checker::history::Fault;
 use flotilla_client::Client;
 use flotilla_node::Node;
-use flotilla_node::probe;
+use flotilla_node::code_probe;
 use flotilla_shardkv::api::{Query, QueryResult, ShardPhase, ShardStatus};
 use flotilla_types::{GroupId, ShardId};
 use parking_lot::Mutex;
@@ -30,14 +30,14 @@ const ROLES: [&str; 5] =
     ["source-leader", "source-follower", "target-leader", "target-follower", "controller-leader"];
 /// The steps of a move, each with the probe that signals it.
 const STEPS: [(&str, &str); 8] = [
-    ("adopt", probe::CONFIG_APPLIED),
-    ("first-chunk", probe::MOVE_FIRST_CHUNK),
-    ("mid-copy", probe::MOVE_MID_COPY),
-    ("delta", probe::MOVE_DELTA),
-    ("seal", probe::MOVE_SEALED),
-    ("install", probe::MOVE_INSTALLED),
-    ("delete", probe::MOVE_DELETED),
-    ("acknowledge", probe::MOVE_ACKNOWLEDGED),
+    ("adopt", code_probe::CONFIG_APPLIED),
+    ("first-chunk", code_probe::MOVE_FIRST_CHUNK),
+    ("mid-copy", code_probe::MOVE_MID_COPY),
+    ("delta", code_probe::MOVE_DELTA),
+    ("seal", code_probe::MOVE_SEALED),
+    ("install", code_probe::MOVE_INSTALLED),
+    ("delete", code_probe::MOVE_DELETED),
+    ("acknowledge", code_probe::MOVE_ACKNOWLEDGED),
 ];
 /// The faults injected into the participant. A kill resets the node's connections and keeps its unsynced
 /// writes. In a power cut, the connections hang and unsynced writes may be lost.
@@ -206,7 +206,7 @@ pub async fn run_case(world: &Arc<World>, client: &Client, case: MatrixCase) -> 
     tracker.check_monotonic()?;
     completed
         .map_err(|_| format!("the move did not complete: {:?} after {MOVE_TIMEOUT:?}", tracker.latest()))?;
-    if case.probe != probe::CONFIG_APPLIED && tracker.at_injection <= Some(MoveProgress::Bytes(0)) {
+    if case.probe != code_probe::CONFIG_APPLIED && tracker.at_injection <= Some(MoveProgress::Bytes(0)) {
         return Err(format!(
             "no progress was recorded before step {}, so this case proves nothing",
             case.step

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use flotilla_client::Client;
 use flotilla_node::NodeSettings;
-use flotilla_node::probe;
+use flotilla_node::code_probe;
 use flotilla_proto::kv_v1::{MoveProgress, ReplicaStatus};
 use flotilla_types::{GroupId, ShardId, shard_of_key};
 use parking_lot::Mutex;
@@ -215,7 +215,7 @@ async fn staggered_writes_are_batched_into_shared_entries() {
 #[tokio::test(start_paused = true)]
 async fn groups_partitioned_mid_move_keep_serving_and_resume() {
     let fixture = Fixture::start(1, small_chunks()).await;
-    fixture.partition_at(probe::MOVE_MID_COPY);
+    fixture.partition_at(code_probe::MOVE_MID_COPY);
     fixture.start_move().await;
     let stuck = fixture.wait_for_move("the move reports an error", |progress| progress.retries >= 2).await;
     assert!(stuck.bytes > 0 && stuck.step == "rows" && stuck.last_error.contains("group 1"), "{stuck:?}");
@@ -230,7 +230,7 @@ async fn groups_partitioned_mid_move_keep_serving_and_resume() {
 #[tokio::test(start_paused = true)]
 async fn stuck_source_deletion_reports_source_and_error() {
     let fixture = Fixture::start(1, small_chunks()).await;
-    fixture.partition_at(probe::MOVE_INSTALLED);
+    fixture.partition_at(code_probe::MOVE_INSTALLED);
     fixture.start_move().await;
     let stuck =
         fixture.wait_for_move("the move reports an error", |progress| progress.step == "deleting").await;

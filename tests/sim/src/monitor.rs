@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_checker::history::HistoryLine;
-use flotilla_node::probe;
+use flotilla_node::code_probe;
 use flotilla_workload::HistorySink as _;
 use futures::FutureExt as _;
 use tokio::sync::Notify;
@@ -23,14 +23,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RECORD_EVERY_POLLS: u64 = 5;
 /// The probes that signal a change of leader, shard ownership, replica data or freeze state.
 const TRIGGER_PROBES: [&str; 8] = [
-    probe::ELECTION_WON,
-    probe::SNAPSHOT_INSTALLED,
-    probe::CONFIG_APPLIED,
-    probe::MOVE_SEALED,
-    probe::MOVE_INSTALLED,
-    probe::MOVE_DELETED,
-    probe::MOVE_ACKNOWLEDGED,
-    probe::GROUP_FROZEN,
+    code_probe::ELECTION_WON,
+    code_probe::SNAPSHOT_INSTALLED,
+    code_probe::CONFIG_APPLIED,
+    code_probe::MOVE_SEALED,
+    code_probe::MOVE_INSTALLED,
+    code_probe::MOVE_DELETED,
+    code_probe::MOVE_ACKNOWLEDGED,
+    code_probe::GROUP_FROZEN,
 ];
 
 /// The task that polls the nodes.

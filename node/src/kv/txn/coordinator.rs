@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use flotilla_env::failpoints::failpoint;
 use flotilla_proto::kv_v1::command::{self, TxnResult};
-use flotilla_proto::kv_v1::txn::{AttemptId, Commit, Prepare, Vote};
+use flotilla_proto::kv_v1::txn::{AttemptId, Commit, Prepare, PrepareVote};
 use flotilla_proto::kv_v1::txn_step::Kind;
 use flotilla_proto::kv_v1::{Code, Query, QueryResult, Reply, Txn, op};
 use flotilla_server::quota::Reservation;
@@ -28,9 +28,9 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use super::participant::{apply, check_leader};
 use super::routing::StepLimits;
 use super::{Transactions, count, missing_result};
-use crate::kv::command_router::{CommandRouter, RoutedCommand};
+use crate::code_probe;
+use crate::kv::command_handler::{CommandHandler, RoutedCommand};
 use crate::kv::reply::{invalid, read_refusal, timed_out};
-use crate::probe;
 
 /// How long a `Prepare` of a parallel attempt waits for locks.
 const PARALLEL_LOCK_WAIT: Duration = Duration::from_millis(5);
@@ -41,7 +41,7 @@ const RETRY_AFTER_MS: u64 = 10;
 
 /// A client's transaction, from its arrival until its last attempt has ended.
 pub(super) struct Request {
-    pub router: CommandRouter,
+    pub handler: CommandHandler,
     pub routed: RoutedCommand,
     pub txn: Txn,
     /// The number of shards in the cluster.
@@ -73,7 +73,7 @@ impl Drop for RunningAttempt {
     }
 }
 
-impl CommandRouter {
+impl CommandHandler {
     /// Returns whether a command is a transaction that is not a single write to the log.
     pub(in crate::kv) fn needs_coordinator(&self, routed: &RoutedCommand) -> bool {
         matches!(&routed.op.kind, Some(op::Kind::Txn(txn))
@@ -115,7 +115,7 @@ impl CommandRouter {
         let lock_deadline = routed.time_at(8);
         let deadline = routed.wait_deadline();
         Ok(Arc::new(Request {
-            router: self.clone(),
+            handler: self.clone(),
             routed: routed.clone(),
             txn: txn.clone(),
             shards,
@@ -152,7 +152,7 @@ impl CommandRouter {
         let (Effect::Finish(finish) | Effect::Forget(finish)) = &effect else { return None };
         let is_forget = matches!(effect, Effect::Forget(_));
         if is_forget {
-            self.txns.hit(probe::TXN_FINISHED);
+            self.txns.hit(code_probe::TXN_FINISHED);
         }
         self.txns.inject_delay().await;
         if self.txns.fires(failpoint::ABANDONED_TXN) {
@@ -161,7 +161,7 @@ impl CommandRouter {
         let limits = StepLimits::within(FINISH_TIMEOUT);
         self.call_shard(ShardId(finish.shard), Kind::Finish(finish.clone()), limits).await.ok()?;
         if is_forget {
-            self.txns.hit(probe::TXN_FORGOTTEN);
+            self.txns.hit(code_probe::TXN_FORGOTTEN);
         }
         Some(effect)
     }
@@ -185,7 +185,7 @@ impl Request {
                 }
                 _ => return reply,
             }
-            self.router.txns.hit(probe::TXN_CONFLICT);
+            self.handler.txns.hit(code_probe::TXN_CONFLICT);
             is_parallel = false;
         }
     }
@@ -197,7 +197,7 @@ impl Request {
 
     /// Counts a vote in the client's quota, until [`Request::release_votes`].
     pub fn hold_vote(&self, vote: &impl Message) {
-        self.votes_memory.lock().extend(self.router.quota.reserve(vote.encoded_len()));
+        self.votes_memory.lock().extend(self.handler.quota.reserve(vote.encoded_len()));
     }
 
     pub fn release_votes(&self) {
@@ -217,14 +217,14 @@ impl Request {
         if let Some(refusal) = crate::disk::txn_refusal(group, *shard, &self.primary_part) {
             return Err(refusal);
         }
-        Ok(AttemptId { primary: shard.get(), epoch, nonce: self.router.txns.0.env.random.next_u64() })
+        Ok(AttemptId { primary: shard.get(), epoch, nonce: self.handler.txns.0.env.random.next_u64() })
     }
 
     // Returns the reply as soon as it is known. The participants are finished in the background.
     async fn attempt(self: &Arc<Self>, attempt: AttemptId, is_parallel: bool) -> Reply {
-        let txns = &self.router.txns;
+        let txns = &self.handler.txns;
         let running = RunningAttempt::new(txns, attempt);
-        txns.hit(probe::TXN_BEGAN);
+        txns.hit(code_probe::TXN_BEGAN);
         let (votes, refusal) = self.collect_votes(attempt, is_parallel).await;
         let mut coordinator = Coordinator::new(attempt, self.participants.len());
         let effects: Vec<_> =
@@ -248,8 +248,8 @@ impl Request {
         });
         let effects = coordinator.step(event);
         let request = self.clone();
-        self.router.spawner.spawn(async move {
-            request.router.finish(coordinator, effects).await;
+        self.handler.spawner.spawn(async move {
+            request.handler.finish(coordinator, effects).await;
             drop(running);
         });
         reply
@@ -257,9 +257,13 @@ impl Request {
 
     // Returns the votes, and the refusal that kept a participant from voting. A lock conflict, which another
     // attempt may overcome, is returned only if there is no other refusal.
-    async fn collect_votes(&self, attempt: AttemptId, is_parallel: bool) -> (Vec<Vote>, Option<Reply>) {
+    async fn collect_votes(
+        &self,
+        attempt: AttemptId,
+        is_parallel: bool,
+    ) -> (Vec<PrepareVote>, Option<Reply>) {
         for (shard, part) in &self.participants {
-            if let Err(refusal) = self.router.probe_if_suspect(*shard, part, self.limits).await {
+            if let Err(refusal) = self.handler.probe_if_suspect(*shard, part, self.limits).await {
                 return (Vec::new(), Some(refusal));
             }
         }
@@ -292,25 +296,25 @@ impl Request {
         shard: ShardId,
         part: &Txn,
         limits: StepLimits,
-    ) -> Result<Vote, Reply> {
-        self.router.txns.inject_delay().await;
+    ) -> Result<PrepareVote, Reply> {
+        self.handler.txns.inject_delay().await;
         let prepare = Prepare { shard: shard.get(), attempt, part: part.clone(), now_ms: 0 };
-        let vote = self.router.call_shard(shard, Kind::Prepare(prepare), limits).await?.vote;
+        let vote = self.handler.call_shard(shard, Kind::Prepare(prepare), limits).await?.vote;
         vote.inspect(|vote| self.hold_vote(vote)).ok_or_else(missing_result)
     }
 
     async fn commit(&self, commit: Commit) -> (Reply, Event) {
-        let txns = &self.router.txns;
+        let txns = &self.handler.txns;
         let shard = self.routed.shard;
-        txns.hit(probe::TXN_PREPARED);
+        txns.hit(code_probe::TXN_PREPARED);
         txns.inject_delay().await;
         if txns.fires(failpoint::ABANDONED_TXN) {
             return (timed_out(self.routed.gid()), Event::OutcomeUnknown);
         }
         match self.propose_commit(commit).await {
             Ok((reply, Some(TxnResult::Committed(decision)))) => {
-                self.primary_part.ops().for_each(|op| self.router.expiry.record_write(shard, op));
-                txns.hit(probe::TXN_COMMITTED);
+                self.primary_part.ops().for_each(|op| self.handler.expiry.record_write(shard, op));
+                txns.hit(code_probe::TXN_COMMITTED);
                 (reply, Event::Committed(decision.verdict()))
             }
             // Atomicity relies on `Group::propose`: after any other error the commit is never applied.
@@ -329,7 +333,7 @@ impl Request {
             let write = self.routed.to_write(group.command_timestamp().await);
             let write = command::Write { commit: Some(Box::new(commit.clone())), ..write };
             // The first poll queues the proposal.
-            let proposed = async { self.router.txns.hit(probe::TXN_COMMIT_PROPOSED) };
+            let proposed = async { self.handler.txns.hit(code_probe::TXN_COMMIT_PROPOSED) };
             let (applied, ()) =
                 futures::future::join(apply(group, command::Kind::Write(write)), proposed).await;
             Some(applied).filter(|(reply, _)| reply.code() != Code::KeyLocked)
@@ -338,7 +342,7 @@ impl Request {
         if !is_locked && let Some(applied) = propose().await {
             return Ok(applied);
         }
-        let mut ticket = self.router.txns.locks().enter(part.keys(), 0, self.limits.lock_deadline)?;
+        let mut ticket = self.handler.txns.locks().enter(part.keys(), 0, self.limits.lock_deadline)?;
         loop {
             ticket.wait(group, find_conflict).await?;
             if let Some(applied) = propose().await {

@@ -2,7 +2,7 @@
 
 use flotilla_env::failpoints::failpoint;
 use flotilla_proto::kv_v1::command::{self, TxnResult};
-use flotilla_proto::kv_v1::txn::{Finish, Inquire, Prepare, ReadVote, Verdict, Vote};
+use flotilla_proto::kv_v1::txn::{Finish, Inquire, Prepare, PrepareVote, ReadVote, Verdict};
 use flotilla_proto::kv_v1::txn_service_server::TxnService;
 use flotilla_proto::kv_v1::txn_step::Kind;
 use flotilla_proto::kv_v1::{
@@ -21,44 +21,44 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::{StepResult, missing_result};
-use crate::kv::command_router::{CommandRouter, TIMEOUT_MAX};
+use crate::code_probe;
+use crate::kv::command_handler::{CommandHandler, TIMEOUT_MAX};
 use crate::kv::read::read;
 use crate::kv::reply::{applied_reply, invalid, wrong_leader};
-use crate::probe;
 use crate::scheduler::load::OpClass;
 
 /// The timeout that a `Prepare` passes to the write throttle, which delays it by at most half of that.
 const THROTTLE_TIME: Duration = Duration::from_millis(200);
 
 /// Implements `TxnService`.
-pub struct TxnHandler(pub CommandRouter);
+pub struct TxnHandler(pub CommandHandler);
 
 #[tonic::async_trait]
 impl TxnService for TxnHandler {
     type StepsStream = ReceiverStream<Result<TxnStepsResponse, Status>>;
 
     async fn steps(&self, request: Request<TxnStepsRequest>) -> Result<Response<Self::StepsStream>, Status> {
-        let router = self.0.for_request(&request)?;
+        let handler = self.0.for_request(&request)?;
         let steps = request.into_inner().steps;
         if steps.len() > MESSAGE_COMMANDS_MAX {
             return Err(crate::kv::stream::too_many_commands(steps.len()));
         }
         // The channel holds every result, so that a slow peer cannot stall a step that has a ticket.
         let (sender, receiver) = mpsc::channel(steps.len().max(1));
-        let serve = router.replicas.in_flight_calls().track_future(serve(router.clone(), steps, sender));
-        router.spawner.spawn(serve);
+        let serve = handler.replicas.in_flight_calls().track_future(serve(handler.clone(), steps, sender));
+        handler.spawner.spawn(serve);
         Ok(Response::new(ReceiverStream::new(receiver)))
     }
 }
 
 async fn serve(
-    router: CommandRouter,
+    handler: CommandHandler,
     steps: Vec<TxnStep>,
     sender: mpsc::Sender<Result<TxnStepsResponse, Status>>,
 ) {
-    let router = &router;
+    let handler = &handler;
     let respond = |(index, step)| async move {
-        match router.execute_step(step).await {
+        match handler.execute_step(step).await {
             Ok(response) => TxnStepsResponse { index, reply: Some(Reply::ok()), ..response },
             Err(refusal) => TxnStepsResponse { index, reply: Some(refusal), ..TxnStepsResponse::default() },
         }
@@ -77,7 +77,7 @@ async fn serve(
     }
 }
 
-impl CommandRouter {
+impl CommandHandler {
     /// Executes a step once on the local replica of its group, which must be the leader.
     pub(super) async fn execute_step(&self, step: TxnStep) -> StepResult {
         let gid = GroupId(step.gid);
@@ -105,7 +105,7 @@ impl CommandRouter {
         group: &Group<ShardKv>,
         prepare: Prepare,
         lock_wait: Duration,
-    ) -> Result<Vote, Reply> {
+    ) -> Result<PrepareVote, Reply> {
         let shard = ShardId(prepare.shard);
         let is_write = !prepare.part.is_read_only();
         let wait_deadline = Instant::now() + lock_wait;
@@ -127,7 +127,7 @@ impl CommandRouter {
         let Some(TxnResult::Vote(vote)) = result else { return Err(missing_result()) };
         self.loads.record_op(shard, if is_write { OpClass::Write } else { OpClass::Read });
         prepare.part.ops().for_each(|op| self.expiry.record_write(shard, op));
-        self.txns.hit(probe::TXN_VOTED);
+        self.txns.hit(code_probe::TXN_VOTED);
         Ok(*vote)
     }
 
@@ -141,7 +141,7 @@ impl CommandRouter {
         };
         let verdict = Verdict::try_from(verdict).map_err(|_| missing_result())?;
         if verdict == Verdict::Abort {
-            self.txns.hit(probe::TXN_INQUIRY_ABORTED);
+            self.txns.hit(code_probe::TXN_INQUIRY_ABORTED);
         }
         Ok(verdict)
     }

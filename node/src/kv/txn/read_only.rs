@@ -20,7 +20,7 @@ use futures::stream::{FuturesUnordered, TryStreamExt};
 use super::coordinator::{Request, from_participant, overloaded};
 use super::routing::StepLimits;
 use super::{count, missing_result};
-use crate::probe;
+use crate::code_probe;
 
 /// How long the rounds after the first wait for locks. On a hot key, each would otherwise wait for the whole
 /// queue, only to find that the key has changed. The first waits long, so that a transaction takes no locks
@@ -37,8 +37,8 @@ impl Request {
                 match result {
                     Ok(Some(reply)) | Err(reply) => return reply,
                     Ok(None) => {
-                        count(&self.router.txns.counters().reads_changed);
-                        self.router.txns.hit(probe::TXN_READ_RETRIED);
+                        count(&self.handler.txns.counters().reads_changed);
+                        self.handler.txns.hit(code_probe::TXN_READ_RETRIED);
                     }
                 }
             }
@@ -63,7 +63,7 @@ impl Request {
             checks.push((shard, Txn { compares: unchanged, ..Txn::default() }));
         }
         if checks.len() > 1 && !mutants::is_injected(Mutant::ReadTxnSkipsValidation) {
-            let txns = &self.router.txns;
+            let txns = &self.handler.txns;
             txns.inject_delay().await;
             let votes = self.round(checks, LATER_LOCK_WAIT).await?;
             if !votes.is_some_and(|votes| votes.iter().all(|(_, vote)| vote.evaluation.compares_hold)) {
@@ -96,13 +96,13 @@ impl Request {
         part: Txn,
         limits: StepLimits,
     ) -> Result<(ShardId, ReadVote), Reply> {
-        self.router.txns.inject_delay().await;
+        self.handler.txns.inject_delay().await;
         let round = ReadRound { shard: shard.get(), part: Some(part) };
         let vote = if shard == self.routed.shard {
             let lock_wait = Duration::from_millis(limits.lock_wait_ms().into());
-            self.router.read_round(&self.routed.group, round, lock_wait).await?
+            self.handler.read_round(&self.routed.group, round, lock_wait).await?
         } else {
-            let result = self.router.call_shard(shard, Kind::Read(round), limits).await;
+            let result = self.handler.call_shard(shard, Kind::Read(round), limits).await;
             result.map_err(from_participant)?.read_vote.ok_or_else(missing_result)?
         };
         self.hold_vote(&vote);

@@ -20,8 +20,8 @@ use tokio::time::{Instant, sleep_until};
 
 use super::count;
 use super::routing::StepLimits;
-use crate::kv::command_router::CommandRouter;
-use crate::probe;
+use crate::code_probe;
+use crate::kv::command_handler::CommandHandler;
 
 /// The interval between two polls of the group. What is open at both is resolved.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -37,7 +37,7 @@ enum Open {
 
 /// The intent resolver of one group. The state machine's limits on intents and decisions bound its size.
 struct Resolver<'r> {
-    router: &'r CommandRouter,
+    handler: &'r CommandHandler,
     /// What was open at the last poll.
     seen: BTreeSet<Open>,
     /// What `running` is working on. An unavailable shard delays only what depends on it.
@@ -45,12 +45,12 @@ struct Resolver<'r> {
     running: FuturesUnordered<BoxFuture<'r, Open>>,
 }
 
-impl CommandRouter {
+impl CommandHandler {
     /// Executes [`Action::ResolveTxns`](flotilla_shardkv::Action::ResolveTxns). It returns once the group has
     /// no intents and no decisions.
     pub async fn resolve_txns(&self, group: &Group<ShardKv>) {
         let (seen, in_flight, running) = Default::default();
-        let mut resolver = Resolver { router: self, seen, in_flight, running };
+        let mut resolver = Resolver { handler: self, seen, in_flight, running };
         loop {
             resolver.poll(&group.machine());
             assert_eq!(resolver.in_flight.len(), resolver.running.len(), "each resolution runs once");
@@ -79,7 +79,7 @@ impl CommandRouter {
         let finish = Finish { shard: intent.shard, resolutions, forget: Vec::new() };
         self.call_shard(ShardId(intent.shard), Kind::Finish(finish), limits()).await.ok()?;
         count(&self.txns.counters().resolved_intents);
-        self.txns.hit(probe::TXN_RECOVERED);
+        self.txns.hit(code_probe::TXN_RECOVERED);
         Some(())
     }
 
@@ -87,30 +87,30 @@ impl CommandRouter {
         let (coordinator, effects) = Coordinator::resume(&decision);
         if self.finish(coordinator, effects).await {
             count(&self.txns.counters().resolved_decisions);
-            self.txns.hit(probe::TXN_RECOVERED);
+            self.txns.hit(code_probe::TXN_RECOVERED);
         }
     }
 }
 
 impl Resolver<'_> {
     fn poll(&mut self, machine: &ShardKv) {
-        let router = self.router;
+        let handler = self.handler;
         let before = std::mem::take(&mut self.seen);
         for inquire in machine.open_intents() {
             let open = Open::Intent(inquire.intent);
             self.seen.insert(open);
             if before.contains(&open) && self.in_flight.insert(open) {
-                self.running.push(router.resolve_intent(inquire).map(move |_| open).boxed());
+                self.running.push(handler.resolve_intent(inquire).map(move |_| open).boxed());
             }
         }
         for decision in machine.open_decisions() {
             let open = Open::Decision(decision.attempt);
             self.seen.insert(open);
             if before.contains(&open)
-                && !router.txns.is_running(&decision.attempt)
+                && !handler.txns.is_running(&decision.attempt)
                 && self.in_flight.insert(open)
             {
-                self.running.push(router.resolve_decision(decision.clone()).map(move |()| open).boxed());
+                self.running.push(handler.resolve_decision(decision.clone()).map(move |()| open).boxed());
             }
         }
     }

@@ -15,7 +15,7 @@ use flotilla_types::{GroupId, NodeId, ShardId};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::StepResult;
-use crate::kv::command_router::CommandRouter;
+use crate::kv::command_handler::CommandHandler;
 use crate::replica::HostedReplica;
 
 /// How long a node may take to answer, beyond the time for which the step may wait for locks.
@@ -63,7 +63,7 @@ impl StepLimits {
     }
 }
 
-impl CommandRouter {
+impl CommandHandler {
     /// Sends a step to `shard` until it succeeds or is refused for a reason other than its route.
     ///
     /// # Errors

@@ -13,8 +13,8 @@ use flotilla_types::ShardId;
 use tokio::time::sleep_until;
 
 use super::WatchedGroup;
+use crate::code_probe;
 use crate::kv::reply::commit;
-use crate::probe;
 use crate::replica::{HostedReplica, Replicas};
 
 /// How often a node looks for feeds whose lease is over.
@@ -65,7 +65,7 @@ pub async fn end_lapsed_feeds(replicas: Replicas, store: Arc<Store>, failpoints:
                 group.machine().lapsed_feeds(now_ms).take(ENDS_PER_CHECK_MAX).map(expire).collect();
             // After a failure, the next check finds the same feeds.
             if !commands.is_empty() && group.propose_many(commands).await.is_ok() {
-                failpoints.hit(probe::FEED_ENDED);
+                failpoints.hit(code_probe::FEED_ENDED);
             }
         }
     }

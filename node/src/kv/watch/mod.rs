@@ -32,7 +32,7 @@ pub use self::lease::end_lapsed_feeds;
 use self::poll::Poll;
 use self::tail::Tail;
 use super::admission::Admission;
-use super::command_router::{CommandRouter, TIMEOUT_MAX};
+use super::command_handler::{CommandHandler, TIMEOUT_MAX};
 use super::reply::{denied, invalid, wrong_leader};
 
 /// The memory that a poll takes for each of its positions. [`Admission`] counts at least 16 KiB in all.
@@ -84,43 +84,43 @@ impl Watches {
         self.0.compacted.load(Ordering::Relaxed)
     }
 
-    /// Serves one poll for the caller of `router`. Returns the shards that have events, progress or a
+    /// Serves one poll for the caller of `handler`. Returns the shards that have events, progress or a
     /// refusal.
     ///
     /// # Errors
     /// Returns the refusal of the whole poll, such as `WrongLeader`.
     pub(super) async fn poll(
         &self,
-        router: &CommandRouter,
+        handler: &CommandHandler,
         request: ChangesRequest,
     ) -> Result<Vec<ShardChanges>, Reply> {
         let gid = GroupId(request.gid);
         let wait = Duration::from_millis(request.wait_ms.into());
         let query =
-            parse(request, router.topology.shard_count()).map_err(|message| invalid(gid, &message))?;
+            parse(request, handler.topology.shard_count()).map_err(|message| invalid(gid, &message))?;
         let start = query.start.clone();
         let end = query.end.clone();
         let authorize = || {
-            router.caller.check_range(Permission::Read, &start, &end).map_err(|status| denied(gid, &status))
+            handler.caller.check_range(Permission::Read, &start, &end).map_err(|status| denied(gid, &status))
         };
         authorize()?;
-        let group = router.group(gid)?;
+        let group = handler.group(gid)?;
         // A node polls for all users of its gateway, which has limits of its own.
-        let _permit = match router.caller.is_node() {
+        let _permit = match handler.caller.is_node() {
             true => None,
             false => {
-                let permit = timeout(PERMIT_TIMEOUT, router.quota.permit(Work::Poll)).await;
+                let permit = timeout(PERMIT_TIMEOUT, handler.quota.permit(Work::Poll)).await;
                 Some(permit.map_err(|_| too_many_polls(gid, "connection"))?)
             }
         };
         let bytes = POSITION_BYTES * query.positions.len();
         let _admitted = self.0.admission.try_admit(bytes).ok_or_else(|| too_many_polls(gid, "node"))?;
         let watched = self.0.groups.lock().entry(gid).or_default().clone();
-        let poll = Poll { router, group, watched: &watched, failpoints: &self.0.failpoints, query };
+        let poll = Poll { handler, group, watched: &watched, failpoints: &self.0.failpoints, query };
         let shards = tokio::select! {
             biased;
-            () = router.replicas.shutdown_token().cancelled() => {
-                return Err(wrong_leader(gid, router.replicas.last_leader(gid)));
+            () = handler.replicas.shutdown_token().cancelled() => {
+                return Err(wrong_leader(gid, handler.replicas.last_leader(gid)));
             }
             shards = poll.run(wait.min(TIMEOUT_MAX)) => shards?,
         };

@@ -15,10 +15,10 @@ use tokio::time::{Instant, sleep_until};
 
 use super::WatchedGroup;
 use super::tail::Pass;
-use crate::kv::command_router::CommandRouter;
+use crate::code_probe;
+use crate::kv::command_handler::CommandHandler;
 use crate::kv::quota::read_local;
 use crate::kv::reply::{read_refusal, wrong_leader};
-use crate::probe;
 
 /// How long a position for "now" waits for intents if the poll itself allows less.
 const INTENT_WAIT_MIN: Duration = Duration::from_secs(1);
@@ -27,7 +27,7 @@ const INTENT_WAIT_SHORT: Duration = Duration::from_millis(100);
 
 /// A valid and admitted request.
 pub(super) struct Poll<'a> {
-    pub router: &'a CommandRouter,
+    pub handler: &'a CommandHandler,
     pub group: Group<ShardKv>,
     pub watched: &'a WatchedGroup,
     pub failpoints: &'a Failpoints,
@@ -66,7 +66,7 @@ impl Poll<'_> {
     /// Starts or renews the feeds of the poll's shards where needed, and returns their `keep_ms`.
     async fn renew_feeds(&self) -> Result<u64, Reply> {
         self.check_leader()?;
-        let registry = self.router.topology.current().registry;
+        let registry = self.handler.topology.current().registry;
         let settings = registry.settings.unwrap_or_default();
         let keep_ms = settings.watch_keep_ms();
         let keep_bytes = settings.watch_keep_bytes_per_shard(registry.shards);
@@ -82,7 +82,7 @@ impl Poll<'_> {
     async fn wait_for_events(&mut self, deadline: Instant) -> Result<Vec<ShardChanges>, Reply> {
         while Instant::now() < deadline {
             self.check_leader()?;
-            let shards = match self.watched.tail.subscribe(&self.group, &self.query, &self.router.spawner) {
+            let shards = match self.watched.tail.subscribe(&self.group, &self.query, &self.handler.spawner) {
                 Some(subscription) => {
                     let pass = subscription.wait(deadline).await;
                     self.take_from(&pass).await?
@@ -108,7 +108,7 @@ impl Poll<'_> {
     async fn take_from(&mut self, pass: &Pass) -> Result<Vec<ShardChanges>, Reply> {
         let matching = pass.matching(&self.query.start, &self.query.end);
         let bytes = matching.iter().map(|(_, event)| event.size()).sum();
-        let fits = bytes <= self.query.bytes_max && self.router.quota.has_memory(bytes);
+        let fits = bytes <= self.query.bytes_max && self.handler.quota.has_memory(bytes);
         let reached = if fits { &pass.through } else { &pass.before };
         let through = |position: &FeedPosition| position.after.max(reached.get(&position.shard).copied());
         if !fits {
@@ -193,9 +193,9 @@ impl Poll<'_> {
         let bytes_max = self.failpoints.choose(failpoint::TINY_CHANGES_PAGE, self.query.bytes_max, 1);
         let query = Query::Changes(ChangesQuery { bytes_max, ..self.query.clone() });
         if self.failpoints.is_enabled() && !self.group.machine().is_point_read(&query) {
-            self.failpoints.hit(probe::FEED_SCANNED);
+            self.failpoints.hit(code_probe::FEED_SCANNED);
         }
-        match read_local(&self.router.quota, &self.router.spawner, &self.group, query).await? {
+        match read_local(&self.handler.quota, &self.handler.spawner, &self.group, query).await? {
             QueryResult::Changes(shards) => Ok(shards),
             _ => Err(Reply::refused(Code::NotReady, "the events are not ready: retry")),
         }

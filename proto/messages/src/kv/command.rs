@@ -5,7 +5,7 @@ use flotilla_types::ShardConfig;
 use super::feed::RenewFeeds;
 use super::freeze::{ExpireFreeze, Freeze, RenewFreeze, Thaw};
 use super::restore::{AbandonRestore, OpenRestore, PublishRestore, RestoreRows};
-use super::txn::{Commit, Decision, Finish, Inquire, Prepare, Verdict, Vote};
+use super::txn::{Commit, Decision, Finish, Inquire, Prepare, PrepareVote, Verdict};
 use super::{Chunk, Op, Reply, TransferCursor, WriteId};
 
 /// One replicated command.
@@ -190,7 +190,7 @@ impl From<Reply> for Response {
 pub enum TxnResult {
     /// The result of `Prepare`.
     #[prost(message, tag = "2")]
-    Vote(Box<Vote>),
+    Vote(Box<PrepareVote>),
     /// The result of a write whose own attempt committed. If a write with `commit` has no such result, its
     /// attempt did not commit, even if the reply is the stored outcome of an earlier attempt.
     #[prost(message, tag = "3")]

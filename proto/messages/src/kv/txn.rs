@@ -14,8 +14,8 @@ use flotilla_types::{ShardId, shard_of_key};
 
 pub use super::generated::compare::Condition;
 pub use super::generated::{
-    AttemptId, Compare, Evaluation, Finish, Inquire, IntentId, Prepare, ReadVote, Resolution, Txn, Verdict,
-    Vote,
+    AttemptId, Compare, Evaluation, Finish, Inquire, IntentId, Prepare, PrepareVote, ReadVote, Resolution,
+    Txn, Verdict,
 };
 use super::op::Kind;
 use super::{Op, Reply};
@@ -142,7 +142,7 @@ pub struct Commit {
     pub attempt: AttemptId,
     /// The vote of each participant, in ascending order of shards.
     #[prost(message, repeated, tag = "2")]
-    pub votes: Vec<Vote>,
+    pub votes: Vec<PrepareVote>,
 }
 
 /// The primary's record of a committed attempt. It is kept until every participant has finished.

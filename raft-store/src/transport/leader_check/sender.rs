@@ -15,9 +15,9 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::{Status, Streaming};
 
 use super::receiver::MESSAGE_CHECKS_MAX;
+use crate::code_probe;
 use crate::convert;
 use crate::ids::{Peer, ReplicaId};
-use crate::probe;
 use crate::raft_types::{LogId, Vote};
 use crate::transport::STREAM_IDLE_INTERVAL;
 use crate::transport::appends::sender::stream_ended_error;
@@ -186,7 +186,7 @@ impl Check {
             peers.read_index_acks.record(*member, vote.leader_id.term, sequence);
         }
         if hibernating_at.is_none() && result == Deposed {
-            peers.faults.hit(probe::READ_CHECK_REFUSED);
+            peers.faults.hit(code_probe::READ_CHECK_REFUSED);
         }
         if hibernating_at.is_some() && result != NoAnswer {
             peers.quorum.on_answer(*member);

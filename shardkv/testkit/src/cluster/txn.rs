@@ -2,7 +2,9 @@
 
 use flotilla_shardkv::api::command::{Kind, TxnResult, Write};
 use flotilla_shardkv::api::op::Kind as OpKind;
-use flotilla_shardkv::api::txn::{AttemptId, Condition, Finish, Inquire, Prepare, Resolution, Verdict, Vote};
+use flotilla_shardkv::api::txn::{
+    AttemptId, Condition, Finish, Inquire, Prepare, PrepareVote, Resolution, Verdict,
+};
 use flotilla_shardkv::api::{Compare, Op, Reply, Response, Txn, WriteId};
 use flotilla_shardkv::build_commit;
 use flotilla_types::{ShardId, shard_of_key};
@@ -16,7 +18,7 @@ pub struct Attempt {
     pub write_id: WriteId,
     pub txn: Txn,
     /// The first vote of each participant that has voted.
-    pub votes: Vec<Vote>,
+    pub votes: Vec<PrepareVote>,
 }
 
 impl TestCluster {
@@ -50,13 +52,13 @@ impl TestCluster {
     ///
     /// # Errors
     /// Returns the participant's refusal.
-    pub fn prepare(&mut self, attempt: &mut Attempt, shard: u32) -> Result<Vote, Box<Reply>> {
+    pub fn prepare(&mut self, attempt: &mut Attempt, shard: u32) -> Result<PrepareVote, Box<Reply>> {
         let response = self.send_to_shard(shard, self.prepare_command(attempt, shard));
         let Some(TxnResult::Vote(vote)) = response.txn else {
             return Err(response.reply.expect("every response has a reply").into());
         };
         if attempt.votes.iter().all(|first| first.intent.shard != shard) {
-            attempt.votes.push(Vote::clone(&vote));
+            attempt.votes.push(PrepareVote::clone(&vote));
         }
         Ok(*vote)
     }

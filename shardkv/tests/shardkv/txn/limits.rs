@@ -1,7 +1,7 @@
 //! The limits on one transaction, and on those that are open at a time.
 
 use flotilla_shardkv::api::op::Kind as OpKind;
-use flotilla_shardkv::api::txn::{AttemptId, Condition, Evaluation, IntentId, Verdict, Vote};
+use flotilla_shardkv::api::txn::{AttemptId, Condition, Evaluation, IntentId, PrepareVote, Verdict};
 use flotilla_shardkv::api::{Code, Command, Compare, Reply, Txn};
 use flotilla_shardkv::{KvLimits, build_commit, validate_txn};
 use flotilla_shardkv_testkit::cluster::txn::{compare, finish_command, txn};
@@ -62,7 +62,8 @@ fn commit_stays_small_however_much_the_participants_read() {
     let reply = Reply { results: vec![Reply { value, ..Reply::ok() }], ..Reply::ok() };
     let evaluation = Evaluation { compares_hold: true, then_reply: reply.clone(), else_reply: Reply::ok() };
     let commit = |shards: u32| {
-        let vote = |shard| Vote { intent: IntentId { shard, number: 1 }, evaluation: evaluation.clone() };
+        let vote =
+            |shard| PrepareVote { intent: IntentId { shard, number: 1 }, evaluation: evaluation.clone() };
         build_commit(&ops(vec![get(A)]), AttemptId::default(), (0..shards).map(vote).collect())
     };
     assert!(commit(16).votes.iter().all(|vote| vote.evaluation == evaluation));

@@ -1,6 +1,6 @@
-//! Runs the terminal sessions in the README and the tutorial, and compares their output with the page.
+//! Runs the terminal transcripts in the README and the tutorial, and compares their output with the page.
 //!
-//! A session is a `console` code block. A line that starts with `$ ` is a command, which must exit with 0,
+//! A transcript is a `console` code block. A line that starts with `$ ` is a command, which must exit with 0,
 //! and the lines after it are its output. In the output, `...` stands for any text within a line, or for
 //! any number of lines if it is alone on its line. Runs of spaces are equivalent, because column widths vary.
 //!
@@ -47,16 +47,16 @@ fn repository_root() -> PathBuf {
 
 fn parse_steps(page: &str) -> Vec<Step<'_>> {
     let mut steps: Vec<Step<'_>> = Vec::new();
-    let mut in_session = false;
+    let mut in_transcript = false;
     for line in page.lines() {
         if line.starts_with("```") {
-            in_session = line == "```console";
-        } else if !in_session {
+            in_transcript = line == "```console";
+        } else if !in_transcript {
             assert!(!line.trim_start().starts_with("flotilla "), "put this into a console block: {line}");
         } else if let Some(command) = line.strip_prefix("$ ") {
             steps.push(Step { command, output: Vec::new() });
         } else if !line.is_empty() {
-            steps.last_mut().expect("a session starts with a command").output.push(line);
+            steps.last_mut().expect("a transcript starts with a command").output.push(line);
         }
     }
     steps
@@ -124,7 +124,7 @@ async fn run_page(path: &str) {
 }
 
 #[tokio::test]
-async fn transactions_session_runs_as_written() {
+async fn transactions_transcript_runs_as_written() {
     run_page("wiki/Transactions.md").await;
 }
 
@@ -141,7 +141,7 @@ mod full {
     use super::*;
 
     #[tokio::test]
-    async fn watch_session_runs_as_written() {
+    async fn watch_transcript_runs_as_written() {
         run_page("wiki/Watch.md").await;
     }
 
@@ -155,7 +155,7 @@ mod interop {
     use super::*;
 
     #[tokio::test]
-    async fn readme_session_runs_as_written() {
+    async fn readme_transcript_runs_as_written() {
         run_page("README.md").await;
     }
 
@@ -165,12 +165,12 @@ mod interop {
     }
 
     #[tokio::test]
-    async fn http_api_session_runs_as_written() {
+    async fn http_api_transcript_runs_as_written() {
         run_page("wiki/HTTP-API.md").await;
     }
 
     #[tokio::test]
-    async fn redis_session_runs_as_written() {
+    async fn redis_transcript_runs_as_written() {
         run_page("wiki/Redis.md").await;
     }
 }

@@ -5,7 +5,7 @@ use flotilla_shardkv::coordinator::{Coordinator, Effect, Event};
 use flotilla_types::ShardId;
 
 use super::commands::CommitResult;
-use super::state::{Attempt, IntentRef, Message, Stage, TxnState, Vote};
+use super::state::{Attempt, IntentRef, Message, PrepareVote, Stage, TxnState};
 use super::{TxnModel, TxnMutation};
 
 impl TxnModel {
@@ -43,7 +43,7 @@ impl TxnModel {
         AttemptId { primary: self.primary(attempt) as u32, epoch, nonce: attempt as u64 }
     }
 
-    pub(super) fn receive_vote(&self, state: &mut TxnState, id: IntentRef, vote: Vote) {
+    pub(super) fn receive_vote(&self, state: &mut TxnState, id: IntentRef, vote: PrepareVote) {
         let own = &mut state.attempts[id.attempt];
         if own.needs_vote(id.shard) {
             own.votes[id.shard] = Some(vote);

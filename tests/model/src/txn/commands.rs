@@ -5,7 +5,7 @@ use std::array;
 use flotilla_shardkv::api::txn::Verdict;
 
 use super::request::{Lock, Locks, Op, conflict};
-use super::state::{Decision, Intent, IntentRef, Message, Phase, Row, Shard, TxnState, Values, Vote};
+use super::state::{Decision, Intent, IntentRef, Message, Phase, PrepareVote, Row, Shard, TxnState, Values};
 use super::steps::Route;
 use super::{SHARD_KEYS, SHARDS, TxnModel, TxnMutation};
 
@@ -77,7 +77,7 @@ impl TxnModel {
         state.waiters.retain(|waiter| *waiter != (attempt, shard));
         if votes {
             let values = self.used_values(attempt, shard, state.shards[shard].values_at(intent.is_late));
-            self.receive_vote(state, intent.id, Vote { number: intent.id.number, values });
+            self.receive_vote(state, intent.id, PrepareVote { number: intent.id.number, values });
         }
         Some(())
     }

@@ -135,7 +135,7 @@ pub enum Stage {
 
 /// A participant's answer to `Prepare`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub struct Vote {
+pub struct PrepareVote {
     /// The prepare number.
     pub number: u8,
     /// The values of the keys that the request uses.
@@ -156,7 +156,7 @@ pub struct Attempt {
     /// The shards in which it has ever had an intent.
     pub was_prepared: [bool; SHARDS],
     /// The votes, until it is decided.
-    pub votes: [Option<Vote>; SHARDS],
+    pub votes: [Option<PrepareVote>; SHARDS],
     /// Whether the command that deletes its decision is in the network.
     pub is_forgetting: bool,
 }

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use flotilla_env::Environment;
 use flotilla_env::failpoints::Failpoints;
 use flotilla_env::net::{CallError, ConnectionClass, GrpcService, Listener, Network, NetworkError};
-use flotilla_node::probe;
+use flotilla_node::code_probe;
 use flotilla_node::{Node, NodeOptions, NodeSettings};
 use flotilla_raft_store::LogWriterMode;
 use flotilla_types::{ClusterId, GroupId, NodeId};
@@ -127,7 +127,7 @@ async fn crash_and_restart(seed: u64) {
     tokio::time::sleep(Duration::from_secs(20)).await;
     let (applied, digest) = node.digest(GroupId::CONTROLLER).expect("a controller");
     assert!(applied > 0 && digest != 0 && node.digest(GroupId(7)).is_none());
-    assert!(faults.probes().contains_key(probe::ELECTION_WON), "{:?}", faults.probes());
+    assert!(faults.probes().contains_key(code_probe::ELECTION_WON), "{:?}", faults.probes());
     node.stop().await;
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert_eq!(alive_tasks(), 0, "seed {seed}: a stopped node leaked tasks");
@@ -160,7 +160,7 @@ fn replica_recovers_after_transient_data_write_errors() {
         // Fail data writes once the replica is leader, so that its first snapshot fails. The log is
         // unaffected.
         env.failpoints.on_probe(move |name| {
-            if name == probe::ELECTION_WON {
+            if name == code_probe::ELECTION_WON {
                 once.call_once(|| {
                     let only_kind = Some(FileKind::Data);
                     failing.set_faults(DiskFaults {

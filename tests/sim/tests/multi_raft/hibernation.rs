@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use flotilla_raft_store::Group;
-use flotilla_raft_store::probe;
+use flotilla_raft_store::code_probe;
 use flotilla_raft_store::test_machine::{PUT, TestKv, command};
 use flotilla_types::MemberId;
 use tokio::time::{Instant, sleep};
@@ -19,8 +19,9 @@ fn members(nodes: &[u64]) -> BTreeSet<MemberId> {
 /// Checks that the groups on `nodes` hibernate for good: there are no Raft messages, and no replica wakes.
 async fn assert_stays_hibernating(cluster: &Cluster, nodes: &[u64]) {
     cluster.wait_for_hibernation(nodes).await;
-    let activity =
-        || (cluster.messages("StreamAppends"), cluster.messages("Vote"), cluster.hits(probe::GROUP_WOKEN));
+    let activity = || {
+        (cluster.messages("StreamAppends"), cluster.messages("Vote"), cluster.hits(code_probe::GROUP_WOKEN))
+    };
     let before = activity();
     sleep(12 * SECOND).await;
     assert_eq!(activity(), before, "appends, votes and wake-ups");
@@ -149,7 +150,7 @@ async fn isolated_leader_wakes_and_reports_no_quorum() {
     cluster.isolate(1);
     assert!(leader.read_barrier().await.is_err());
     wait_until("it has no quorum", SECOND, || !leader.has_quorum() && leader.leader().is_none()).await;
-    assert!(!leader.is_hibernating() && cluster.hits(probe::HIBERNATION_LOST_QUORUM) > 0);
+    assert!(!leader.is_hibernating() && cluster.hits(code_probe::HIBERNATION_LOST_QUORUM) > 0);
     cluster.net.heal_all();
     wait_until("it follows the new leader", 5 * SECOND, || leader.has_quorum() && !leader.is_leader()).await;
     assert_stays_hibernating(&cluster, &[1, 2, 3]).await;
@@ -158,7 +159,7 @@ async fn isolated_leader_wakes_and_reports_no_quorum() {
 #[tokio::test(start_paused = true)]
 async fn member_that_does_not_hear_the_hibernating_leader_cannot_depose_it() {
     let cluster = Cluster::start_hibernating(1).await;
-    let before = (cluster.terms(), cluster.hits(probe::GROUP_WOKEN));
+    let before = (cluster.terms(), cluster.hits(code_probe::GROUP_WOKEN));
     // Both the leader and the other follower get its requests for votes, and can answer them.
     cluster.block_requests(1, 3);
     let votes = cluster.messages("Vote");
@@ -166,7 +167,7 @@ async fn member_that_does_not_hear_the_hibernating_leader_cannot_depose_it() {
     assert!(cluster.messages("Vote") > votes + 40, "it has not campaigned");
     cluster.net.heal_all();
     assert_stays_hibernating(&cluster, &[1, 2, 3]).await;
-    assert_eq!((cluster.terms(), cluster.hits(probe::GROUP_WOKEN)), before);
+    assert_eq!((cluster.terms(), cluster.hits(code_probe::GROUP_WOKEN)), before);
 }
 
 #[tokio::test(start_paused = true)]
@@ -286,7 +287,7 @@ fn histories_are_linearizable_when_groups_hibernate_early_under_faults() {
         assert_eq!(summary.violations, [], "{options}");
         summary.counts.into_iter().for_each(|(name, count)| *counts.entry(name).or_default() += count);
     }
-    for name in [probe::GROUP_WOKEN, probe::HIBERNATION_LOST_QUORUM] {
+    for name in [code_probe::GROUP_WOKEN, code_probe::HIBERNATION_LOST_QUORUM] {
         assert!(counts.get(name) > Some(&0), "no {name}: {counts:?}");
     }
 }

@@ -2,7 +2,7 @@
 
 use flotilla_proto::raft_v1 as pb;
 use flotilla_proto::raft_v1::LeaderCheckResult::{Confirmed, Deposed, NoAnswer, OutOfSync};
-use flotilla_raft_store::probe;
+use flotilla_raft_store::code_probe;
 use flotilla_raft_store::test_machine::{PUT, Query, QueryResponse, command};
 use flotilla_types::limits::GROUPS_MAX;
 use futures::future::join_all;
@@ -18,7 +18,7 @@ fn value(text: &'static str) -> QueryResponse {
 /// Returns the number of messages for 200 reads of each hibernating group.
 async fn messages_for_reads(groups: u64) -> u64 {
     let cluster = Cluster::start_hibernating(groups).await;
-    let others = || (cluster.messages("StreamAppends"), cluster.hits(probe::GROUP_WOKEN));
+    let others = || (cluster.messages("StreamAppends"), cluster.hits(code_probe::GROUP_WOKEN));
     let checks_before = cluster.messages("CheckLeaders");
     let others_before = others();
     for _ in 0..200 {
@@ -59,7 +59,7 @@ async fn replaced_leader_that_reaches_all_members_serves_no_read() {
     assert!(cluster.replica(1).is_leader(), "node 1 must not know of its successor");
     let read = cluster.replica(1).read(Query::Get("key")).await;
     assert!(read.is_err(), "{read:?}");
-    assert!(cluster.hits(probe::READ_CHECK_REFUSED) > 0 && !cluster.replica(1).is_leader());
+    assert!(cluster.hits(code_probe::READ_CHECK_REFUSED) > 0 && !cluster.replica(1).is_leader());
 }
 
 #[tokio::test(start_paused = true)]

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use flotilla_checker::history::ByteString;
 use flotilla_client::{ErrorKind, ScanRange, WatchOptions};
-use flotilla_node::probe;
+use flotilla_node::code_probe;
 use flotilla_node::recovery::Operator;
 use flotilla_sim::host::Crash;
 use flotilla_sim::liveness::key_in_shard;
@@ -26,16 +26,17 @@ use crate::watch::{events_until_synced, resume};
 /// The steps of the protocol, and whether a transaction is committed if its coordinator dies there and its
 /// client does not retry. `None` allows both outcomes.
 const STEPS: [(&str, Option<bool>); 7] = [
-    (probe::TXN_BEGAN, Some(false)),
-    (probe::TXN_VOTED, Some(false)),
-    (probe::TXN_PREPARED, Some(false)),
-    (probe::TXN_COMMIT_PROPOSED, None),
-    (probe::TXN_COMMITTED, Some(true)),
-    (probe::TXN_FINISHED, Some(true)),
-    (probe::TXN_FORGOTTEN, Some(true)),
+    (code_probe::TXN_BEGAN, Some(false)),
+    (code_probe::TXN_VOTED, Some(false)),
+    (code_probe::TXN_PREPARED, Some(false)),
+    (code_probe::TXN_COMMIT_PROPOSED, None),
+    (code_probe::TXN_COMMITTED, Some(true)),
+    (code_probe::TXN_FINISHED, Some(true)),
+    (code_probe::TXN_FORGOTTEN, Some(true)),
 ];
 /// The steps just before and after the commit point. The participants hold their locks at both.
-const LOCKED_STEPS: [(&str, bool); 2] = [(probe::TXN_PREPARED, false), (probe::TXN_COMMITTED, true)];
+const LOCKED_STEPS: [(&str, bool); 2] =
+    [(code_probe::TXN_PREPARED, false), (code_probe::TXN_COMMITTED, true)];
 /// Longer than an election, and than the time after which a participant inquires.
 const OUTAGE: Duration = Duration::from_secs(3);
 
@@ -96,7 +97,7 @@ fn participants_resolve_their_locks_if_client_and_coordinator_die_at_any_step() 
             fixture.heal(step).await;
             assert_eq!(fixture.is_applied(step).await, is_applied, "{step}, after the restart");
         }
-        assert!(fixture.world.counts().contains_key(probe::TXN_INQUIRY_ABORTED));
+        assert!(fixture.world.counts().contains_key(code_probe::TXN_INQUIRY_ABORTED));
     });
 }
 
@@ -138,7 +139,7 @@ fn backup_waits_for_open_intents_and_holds_all_or_none_of_their_transaction() {
             running.await.kill_client(world);
             sleep(OUTAGE).await;
             world.start(node);
-            let freezes = || world.counts().get(probe::GROUP_FROZEN).copied();
+            let freezes = || world.counts().get(code_probe::GROUP_FROZEN).copied();
             let freezes_before = freezes();
             let reconnect = async {
                 while freezes() == freezes_before {
@@ -215,7 +216,7 @@ fn recovery_that_loses_nothing_keeps_a_transaction_atomic_and_ends_the_feed() {
             assert_eq!(fixture.is_applied(&name).await, is_committed, "{name}");
             let resumed = resume(&fixture.client, ScanRange::Key(key.into()), from).await;
             assert_eq!(resumed.expect_err("the shard may have lost events").kind(), ErrorKind::Compacted);
-            let again = fixture.start_at(format!("{name}-again"), probe::TXN_COMMITTED, |_| ());
+            let again = fixture.start_at(format!("{name}-again"), code_probe::TXN_COMMITTED, |_| ());
             again.await.expect_success().await;
         });
     }

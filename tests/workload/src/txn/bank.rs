@@ -8,7 +8,7 @@ use flotilla_checker::history::Action;
 use flotilla_checker::txn::{ACCOUNTS, LEASE_PREFIX, OPENING_BALANCE, account_keys, balance};
 use flotilla_env::Rng;
 
-use super::session::Session;
+use super::client::TxnClient;
 use crate::ttl::{LONG_TTL, SHORT_TTL_SUFFIX};
 use crate::txn_request::KeyAction;
 
@@ -21,52 +21,52 @@ pub(super) fn all_keys() -> Vec<String> {
 }
 
 /// Executes one random operation, and returns whether it was acknowledged.
-pub(super) async fn run_one(session: &Session, rng: &Rng) -> bool {
+pub(super) async fn run_one(client: &TxnClient, rng: &Rng) -> bool {
     let first = rng.index(ACCOUNTS);
     let second = (first + 1 + rng.index(ACCOUNTS - 1)) % ACCOUNTS;
     let is_rename = rng.permille(450);
     let amount = rng.range(1, 20).cast_signed();
     let accounts = if is_rename { &[first][..] } else { &[first, second][..] };
     let keys: Vec<String> = accounts.iter().copied().flat_map(account_keys).collect();
-    let decide = |values: &[Option<Bytes>]| rename_or_transfer(session, &keys, values, amount);
+    let decide = |values: &[Option<Bytes>]| rename_or_transfer(client, &keys, values, amount);
     match rng.below(100) {
         0..40 => {
-            let Some(seen) = session.read(&keys).await else { return false };
+            let Some(seen) = client.read(&keys).await else { return false };
             let values: Vec<_> = seen.iter().map(|read| read.value.clone().map(|value| value.0)).collect();
             if values.iter().all(Option::is_none) {
-                return open(session).await;
+                return open(client).await;
             }
             let mut then = decide(&values);
             if let Some((key, _)) = then.last().filter(|_| rng.permille(300)).cloned() {
                 then.push((key, Action::Expire { ttl_ms: LONG_TTL.as_secs() * 1000 }));
             }
-            let lease = || if rng.permille(300) { write_lease(session, rng) } else { Vec::new() };
-            session.one_shot(&keys, &seen, [then, lease()].concat(), lease()).await.is_some()
+            let lease = || if rng.permille(300) { write_lease(client, rng) } else { Vec::new() };
+            client.one_shot(&keys, &seen, [then, lease()].concat(), lease()).await.is_some()
         }
-        40..58 => session.closure(&keys, &decide).await,
-        58..72 => session.read(&all_keys()).await.is_some(),
-        72..75 => session.closure(&all_keys(), &|_| Vec::new()).await,
-        75..84 => session.read(&keys).await.is_some(),
+        40..58 => client.closure(&keys, &decide).await,
+        58..72 => client.read(&all_keys()).await.is_some(),
+        72..75 => client.closure(&all_keys(), &|_| Vec::new()).await,
+        75..84 => client.read(&keys).await.is_some(),
         84..94 => {
-            let then = [write_lease(session, rng), vec![(keys[0].clone(), Action::Get)]].concat();
-            session.one_shot(&[], &[], then, Vec::new()).await.is_some()
+            let then = [write_lease(client, rng), vec![(keys[0].clone(), Action::Get)]].concat();
+            client.one_shot(&[], &[], then, Vec::new()).await.is_some()
         }
-        94..97 => session.plain(&lease_key(rng), Action::Get).await,
-        _ => session.plain(&keys[0], Action::Get).await,
+        94..97 => client.plain(&lease_key(rng), Action::Get).await,
+        _ => client.plain(&keys[0], Action::Get).await,
     }
 }
 
 /// Opens all accounts, unless another client has.
-async fn open(session: &Session) -> bool {
+async fn open(client: &TxnClient) -> bool {
     let keys = all_keys();
-    let puts = keys.iter().step_by(2).map(|key| put(session, key, OPENING_BALANCE)).collect();
-    session.one_shot(&keys, &vec![Default::default(); keys.len()], puts, Vec::new()).await.is_some()
+    let puts = keys.iter().step_by(2).map(|key| put(client, key, OPENING_BALANCE)).collect();
+    client.one_shot(&keys, &vec![Default::default(); keys.len()], puts, Vec::new()).await.is_some()
 }
 
 /// Returns the writes that rename one account or transfer `amount` between two. `keys` has both keys of each.
 /// There are none if an account is missing, as it may seem to a closure.
 fn rename_or_transfer(
-    session: &Session,
+    client: &TxnClient,
     keys: &[String],
     values: &[Option<Bytes>],
     amount: i64,
@@ -78,17 +78,17 @@ fn rename_or_transfer(
     };
     match (find(0), find(1)) {
         (Some((old, balance)), _) if keys.len() == 2 => {
-            vec![(keys[old].clone(), Action::Delete), put(session, &keys[1 - old], balance)]
+            vec![(keys[old].clone(), Action::Delete), put(client, &keys[1 - old], balance)]
         }
         (Some((from, source)), Some((to, target))) => {
-            vec![put(session, &keys[from], source - amount), put(session, &keys[to], target + amount)]
+            vec![put(client, &keys[from], source - amount), put(client, &keys[to], target + amount)]
         }
         _ => Vec::new(),
     }
 }
 
-fn put(session: &Session, key: &str, balance: i64) -> KeyAction {
-    (key.to_owned(), Action::Put { value: format!("{balance}@{};", session.unique()).into() })
+fn put(client: &TxnClient, key: &str, balance: i64) -> KeyAction {
+    (key.to_owned(), Action::Put { value: format!("{balance}@{};", client.unique()).into() })
 }
 
 fn lease_key(rng: &Rng) -> String {
@@ -97,9 +97,9 @@ fn lease_key(rng: &Rng) -> String {
 
 /// Returns actions that write a lease and read it back. The value after an append shows whether the lease had
 /// expired, and the watchers must see the same.
-fn write_lease(session: &Session, rng: &Rng) -> Vec<KeyAction> {
+fn write_lease(client: &TxnClient, rng: &Rng) -> Vec<KeyAction> {
     let key = lease_key(rng);
-    let value = format!("{}{SHORT_TTL_SUFFIX}", session.unique()).into();
+    let value = format!("{}{SHORT_TTL_SUFFIX}", client.unique()).into();
     let write = if rng.permille(300) { Action::Put { value } } else { Action::Append { value } };
     [write, Action::Expire { ttl_ms: rng.within(LEASE_TTL_MS) }, Action::Get]
         .map(|action| (key.clone(), action))

@@ -4,14 +4,14 @@
 //! TxnWorkload::start   list clients: append to a few hot lists and read them     (list_append)
 //!                      bank clients: transfer, rename, audit and write leases    (bank)
 //!                        `-> send one-shot transactions and closures, abandon
-//!                            some of them, and record their steps                (session)
+//!                            some of them, and record their steps                (client)
 //!                      watchers: follow those keys, stop and resume              (watcher)
 //! TxnWorkload::finish  reads every key, and lets the watchers catch up
 //! ```
 
 mod bank;
+mod client;
 mod list_append;
-mod session;
 mod watcher;
 
 use std::ops::Range;
@@ -28,7 +28,7 @@ use crate::context::WorkloadContext;
 use crate::keys::KeyPool;
 use crate::options::WorkloadOptions;
 use crate::worker_pool::{StalledError, WorkerControl, Workload, WorkloadStats};
-use session::Session;
+use client::TxnClient;
 use watcher::Watcher;
 
 /// The number of lists in use at a time.
@@ -184,13 +184,13 @@ impl TxnWorkload {
             TxnOptions { short_timeout_per_mille: 0, uses_gateway: false, ..(*self.options).clone() };
         let number = options.writers() + options.watchers;
         let never = CancellationToken::new();
-        let Some(session) = Session::connect(Arc::new(options), &self.context, number, &never).await else {
+        let Some(client) = TxnClient::connect(Arc::new(options), &self.context, number, &never).await else {
             return;
         };
         let lists = self.lists.used_keys();
         let accounts = bank::all_keys();
         for keys in lists.chunks(FINAL_READ_KEYS).chain([&accounts[..]]) {
-            while session.read(keys).await.is_none() {
+            while client.read(keys).await.is_none() {
                 sleep(RETRY_INTERVAL).await;
             }
         }
@@ -205,12 +205,12 @@ async fn run_writer(
     control: WorkerControl,
 ) -> WorkloadStats {
     let rng = Rng::new(options.seed).fork("txn writer", number as u64);
-    if let Some(session) = Session::connect(options.clone(), &context, number, &control.stop).await {
+    if let Some(client) = TxnClient::connect(options.clone(), &context, number, &control.stop).await {
         while !control.stop.is_cancelled() {
             let started = Instant::now();
             let is_acknowledged = match number < options.list_clients {
-                true => Box::pin(list_append::run_one(&session, &lists, &rng)).await,
-                false => Box::pin(bank::run_one(&session, &rng)).await,
+                true => Box::pin(list_append::run_one(&client, &lists, &rng)).await,
+                false => Box::pin(bank::run_one(&client, &rng)).await,
             };
             control.acks.send_modify(|acks| *acks += u64::from(is_acknowledged));
             // A call that is refused at once must not turn this into a busy loop.

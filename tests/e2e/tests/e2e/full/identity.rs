@@ -163,12 +163,16 @@ async fn node_of_an_earlier_bootstrap_exits_and_keeps_its_data() {
     assert_eq!((replicas.len(), replicas_on_disk(cluster.node(3))), (2, replicas));
 
     // A client of the first cluster does not write to the second one either.
-    let stray_write = old_client.with_timeout(std::time::Duration::from_secs(2)).put("stray", "x").await;
-    assert!(stray_write.is_err(), "{stray_write:?}");
+    let misdirected_write =
+        old_client.with_timeout(std::time::Duration::from_secs(2)).put("misdirected", "x").await;
+    assert!(misdirected_write.is_err(), "{misdirected_write:?}");
     let endpoints = wiped.each_ref().map(|process| process.spec().listen.clone());
     let options = ClientOptions::new(endpoints.clone()).timeout(WAIT_TIMEOUT);
     let new_client = Client::connect_with(options, &Environment::real()).await.unwrap();
-    assert_eq!((new_client.get("old").await.unwrap(), new_client.get("stray").await.unwrap()), (None, None));
+    assert_eq!(
+        (new_client.get("old").await.unwrap(), new_client.get("misdirected").await.unwrap()),
+        (None, None)
+    );
     binary::run(&["--endpoints", &endpoints.join(","), "--timeout", "60s", "check"]).await.expect(0, &[]);
     assert!(wiped.iter().all(NodeProcess::is_running));
 }
@@ -191,7 +195,7 @@ async fn one_node_that_was_initialised_alone_does_not_stop_the_cluster() {
     // Node 2 tries to register at node 1 first.
     cluster.stop(&[2]).await;
     cluster.restart(&[2]);
-    eventually("node 2 reports the stray node", WAIT_TIMEOUT, async || {
+    eventually("node 2 reports the foreign node", WAIT_TIMEOUT, async || {
         let log = cluster.node(2).log_text();
         log.contains("created by another flotilla init, so it is ignored").then_some(()).ok_or(log)
     })
@@ -199,7 +203,7 @@ async fn one_node_that_was_initialised_alone_does_not_stop_the_cluster() {
     wait_for_status(&cluster, 1, "another flotilla init").await;
     client.put("key", "value").await.unwrap();
 
-    // With its usual list, the stray node finds that it is the odd one.
+    // With its usual list, the foreign node finds that it is the odd one.
     alone.kill9();
     let usual = NodeProcess::new(spec, &parent);
     usual.start();

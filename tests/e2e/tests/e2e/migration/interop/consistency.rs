@@ -61,11 +61,11 @@ fn account(number: usize) -> String {
 /// read. Returns the number of transfers.
 async fn transfer(client: Client, seed: usize, stop: &AtomicBool) -> u64 {
     let mut done = 0;
-    let mut turn = seed;
+    let mut iteration = seed;
     while !stop.load(Ordering::Relaxed) {
-        turn += 1;
-        let from = account(turn % ACCOUNTS);
-        let to = account((turn / ACCOUNTS + turn + 1) % ACCOUNTS);
+        iteration += 1;
+        let from = account(iteration % ACCOUNTS);
+        let to = account((iteration / ACCOUNTS + iteration + 1) % ACCOUNTS);
         if from == to {
             continue;
         }

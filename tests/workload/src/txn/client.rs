@@ -25,7 +25,7 @@ use crate::txn_request::{KeyAction, TxnReply, TxnRequest};
 /// Chooses a closure's further actions from the values that it has read. It is called for each run.
 pub(super) type Decide<'a> = &'a (dyn Fn(&[Option<Bytes>]) -> Vec<KeyAction> + Sync);
 
-pub(super) struct Session {
+pub(super) struct TxnClient {
     options: Arc<TxnOptions>,
     context: WorkloadContext,
     client: Client,
@@ -51,7 +51,7 @@ impl From<ClientError> for ClosureError {
     }
 }
 
-impl Session {
+impl TxnClient {
     /// Connects as the workload's client `number`. Returns `None` if `stop` is cancelled first.
     pub async fn connect(
         options: Arc<TxnOptions>,

@@ -34,9 +34,9 @@ pub(super) const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// How many tenths of its timeout a request may spend on waiting for locks and on retries.
 pub(super) const WAIT_TENTHS: u32 = 9;
 
-/// Executes clients' commands on this node's replicas. Cheap to clone.
+/// Executes clients' commands on this node's replicas, and coordinates their transactions. Cheap to clone.
 #[derive(Clone)]
-pub struct CommandRouter {
+pub struct CommandHandler {
     pub(super) node: NodeId,
     pub(super) replicas: Replicas,
     pub(super) topology: Topology,
@@ -50,11 +50,11 @@ pub struct CommandRouter {
     pub(super) expiry: ExpiryPacer,
     pub(super) txns: Transactions,
     pub(super) spawner: Spawner,
-    /// The quota of the connection that this clone serves; see [`CommandRouter::for_request`].
+    /// The quota of the connection that this clone serves; see [`CommandHandler::for_request`].
     pub(super) quota: ClientQuota,
     /// The size of the largest value that this clone's client wants from a get or a scan.
     pub(super) value_bytes_max: usize,
-    /// The caller whom this clone serves. Every key is denied until [`CommandRouter::for_request`] sets it.
+    /// The caller whom this clone serves. Every key is denied until [`CommandHandler::for_request`] sets it.
     pub(super) caller: Caller,
 }
 
@@ -110,7 +110,7 @@ impl RoutedCommand {
     }
 }
 
-impl CommandRouter {
+impl CommandHandler {
     pub fn new(
         node: NodeId,
         replicas: Replicas,
@@ -146,17 +146,17 @@ impl CommandRouter {
         }
     }
 
-    /// Returns a router that reports TTL writes to `expiry`.
+    /// Returns a handler that reports TTL writes to `expiry`.
     pub fn with_expiry(self, expiry: ExpiryPacer) -> Self {
         Self { expiry, ..self }
     }
 
-    /// Returns a router that records its requests in `metrics`.
+    /// Returns a handler that records its requests in `metrics`.
     pub fn with_metrics(self, metrics: Arc<RequestMetrics>) -> Self {
         Self { metrics, ..self }
     }
 
-    /// Returns a router that acts for the caller of `request`, and counts its work against the quota of that
+    /// Returns a handler that acts for the caller of `request`, and counts its work against the quota of that
     /// connection.
     pub fn for_request<T>(&self, request: &tonic::Request<T>) -> Result<Self, tonic::Status> {
         Ok(Self {

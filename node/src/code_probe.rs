@@ -1,6 +1,6 @@
 //! The names of the [code probes](flotilla_env::failpoints) in a node, including those of its Raft groups.
 
-pub use flotilla_raft_store::probe::*;
+pub use flotilla_raft_store::code_probe::*;
 
 flotilla_env::names! {
     /// Every probe that this crate declares.
@@ -71,7 +71,8 @@ mod tests {
     #[test]
     fn names_are_unique() {
         let all =
-            [flotilla_env::failpoints::failpoint::ALL, flotilla_raft_store::probe::ALL, super::ALL].concat();
+            [flotilla_env::failpoints::failpoint::ALL, flotilla_raft_store::code_probe::ALL, super::ALL]
+                .concat();
         assert_eq!(std::collections::BTreeSet::from_iter(&all).len(), all.len());
     }
 }
