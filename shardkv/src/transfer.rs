@@ -165,7 +165,7 @@ impl<'r> ChunkBuilder<'r> {
             if let Some(key) = resume_key {
                 next.key = key;
                 let remaining = self.estimate_base_remaining(next.counter);
-                return Ok(self.finish(cursor, next, remaining, false));
+                return Ok(self.finish(cursor, next, remaining, None));
             }
             let start = TransferCursor::default();
             next = if phase == TransferPhase::Rows {
@@ -189,7 +189,7 @@ impl<'r> ChunkBuilder<'r> {
         if self.moving.sealed {
             next.rounds = ROUNDS_SEALED;
         }
-        let last = self.moving.sealed && remaining == 0;
+        let last = (self.moving.sealed && remaining == 0).then(|| Box::new(self.final_state()));
         let remaining = remaining.max(self.expected_backlog());
         Ok(self.finish(cursor, next, remaining, last))
     }
@@ -386,21 +386,30 @@ impl<'r> ChunkBuilder<'r> {
             .max(1)
     }
 
-    fn finish(self, cursor: TransferCursor, next: TransferCursor, remaining_bytes: u64, last: bool) -> Chunk {
-        let metadata = FinalShardState {
+    fn final_state(&self) -> FinalShardState {
+        FinalShardState {
             counter: self.state.counter,
             time_ms: self.state.time_ms,
             floor_ms: self.state.floor_ms,
             clock: Some(self.state.clock.clone()),
             feed: self.state.feed.as_deref().copied(),
             ..FinalShardState::default()
-        };
+        }
+    }
+
+    fn finish(
+        self,
+        cursor: TransferCursor,
+        next: TransferCursor,
+        remaining_bytes: u64,
+        last: Option<Box<FinalShardState>>,
+    ) -> Chunk {
         Chunk {
             cursor: Some(cursor),
             next: Some(next),
             rows: self.chunk_rows,
             events: self.events,
-            last: last.then(|| Box::new(metadata)),
+            last,
             remaining_bytes,
             ..Chunk::default()
         }

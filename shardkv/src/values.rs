@@ -133,6 +133,17 @@ pub struct OpResult {
     pub length: u64,
 }
 
+/// Which of its value and its TTL an encoded [`OpResult`] includes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum ResultFields {
+    /// The write's own result, unless the row has the full format.
+    Neither,
+    /// The result of a transaction's operation, unless the row has the full format.
+    Value,
+    /// Every result of a row in the full format.
+    ValueAndTtl,
+}
+
 impl OpResult {
     fn from_reply(reply: &Reply) -> Self {
         let Reply { version, ttl_ms, created, expires_at_ms, length, .. } = *reply;
@@ -147,19 +158,19 @@ impl OpResult {
         Reply { code, version, value, ttl_ms, created, expires_at_ms, length, ..Reply::default() }
     }
 
-    fn encode(&self, out: &mut Vec<u8>, has_value: bool, has_ttl: bool) {
+    fn encode(&self, out: &mut Vec<u8>, fields: ResultFields) {
         let bit = |bit: u8, is_set: bool| if is_set { bit } else { 0 };
         let optional = bit(EXPIRY_BIT, self.expires_at_ms != 0) | bit(LENGTH_BIT, self.length != 0);
         out.push(code_byte(self.code) | bit(CREATED_BIT, self.created) | optional);
         out.extend_from_slice(&self.version.to_be_bytes());
-        if has_value {
+        if fields != ResultFields::Neither {
             let value = self.value.as_deref();
             let len =
                 value.map_or(NO_VALUE_LEN, |v| u32::try_from(v.len()).expect("a value has at most 8 MiB"));
             out.extend_from_slice(&len.to_be_bytes());
             out.extend_from_slice(value.unwrap_or_default());
         }
-        if has_ttl {
+        if fields == ResultFields::ValueAndTtl {
             out.extend_from_slice(&self.ttl_ms.to_be_bytes());
         }
         for number in [self.expires_at_ms, self.length].into_iter().filter(|number| *number != 0) {
@@ -167,13 +178,13 @@ impl OpResult {
         }
     }
 
-    fn decode(input: &mut Decoder<'_>, has_value: bool, has_ttl: bool) -> Option<Self> {
+    fn decode(input: &mut Decoder<'_>, fields: ResultFields) -> Option<Self> {
         let byte = input.byte()?;
         let version = input.u64()?;
         let code = code_from_byte(byte & !(CREATED_BIT | EXPIRY_BIT | LENGTH_BIT))?;
-        let len = if has_value { input.u32()? } else { NO_VALUE_LEN };
+        let len = if fields == ResultFields::Neither { NO_VALUE_LEN } else { input.u32()? };
         let value = if len == NO_VALUE_LEN { None } else { Some(input.slice(len as usize)?) };
-        let ttl_ms = if has_ttl { input.u64()? } else { 0 };
+        let ttl_ms = if fields == ResultFields::ValueAndTtl { input.u64()? } else { 0 };
         let mut optional =
             |bit: u8| if byte & bit == 0 { Some(0) } else { input.u64().filter(|number| *number != 0) };
         let expires_at_ms = optional(EXPIRY_BIT)?;
@@ -208,10 +219,12 @@ impl SessionRow {
         }
         out.extend_from_slice(&self.seq.to_be_bytes());
         out.extend_from_slice(&self.issued_at_ms.to_be_bytes());
-        self.result.encode(&mut out, is_full, is_full);
+        let fields = if is_full { ResultFields::ValueAndTtl } else { ResultFields::Neither };
+        self.result.encode(&mut out, fields);
         let len = u16::try_from(self.results.len()).expect("a branch has at most 1024 operations");
         out.extend_from_slice(&len.to_be_bytes());
-        self.results.iter().for_each(|result| result.encode(&mut out, true, is_full));
+        let op_fields = if is_full { ResultFields::ValueAndTtl } else { ResultFields::Value };
+        self.results.iter().for_each(|result| result.encode(&mut out, op_fields));
         out
     }
 
@@ -227,9 +240,11 @@ impl SessionRow {
         let seq = input.u64()?;
         let issued_at_ms = input.u64()?;
         let is_full = format == FORMAT_FULL;
-        let result = OpResult::decode(&mut input, is_full, is_full)?;
+        let fields = if is_full { ResultFields::ValueAndTtl } else { ResultFields::Neither };
+        let result = OpResult::decode(&mut input, fields)?;
         let len = input.u16()?;
-        let results = (0..len).map(|_| OpResult::decode(&mut input, true, is_full)).collect::<Option<_>>()?;
+        let op_fields = if is_full { ResultFields::ValueAndTtl } else { ResultFields::Value };
+        let results = (0..len).map(|_| OpResult::decode(&mut input, op_fields)).collect::<Option<_>>()?;
         let row = Self { seq, issued_at_ms, fingerprint, result, results };
         (input.is_exhausted() && row.format() == format).then_some(row)
     }

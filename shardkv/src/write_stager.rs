@@ -345,22 +345,31 @@ impl StagedKey {
     }
 }
 
+/// Whether a write adds its events to a watched shard's feed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum FeedEvents {
+    /// Watchers see the write.
+    Record,
+    /// Watchers miss the write. Only an injected bug uses this.
+    Omit,
+}
+
 impl StagedWrite {
     /// Writes the final row of each changed key, the write counter, and the events if the shard is watched.
     pub(crate) fn commit(self, batch: &mut ShardWriteBatch<'_, '_>) -> Result<(), EngineError> {
-        self.commit_with(batch, true)
+        self.commit_with(batch, FeedEvents::Record)
     }
 
-    /// Like [`Self::commit`]. Only an injected bug passes false for `has_events`.
+    /// Like [`Self::commit`], but can omit the events.
     pub(crate) fn commit_with(
         self,
         batch: &mut ShardWriteBatch<'_, '_>,
-        has_events: bool,
+        feed_events: FeedEvents,
     ) -> Result<(), EngineError> {
         let previous = std::mem::replace(&mut batch.state.counter, self.counter);
         let mut events = Vec::new();
         for (key, staged) in self.keys.into_sorted().filter(|(_, staged)| staged.exists.is_some()) {
-            if has_events && batch.is_watched() {
+            if feed_events == FeedEvents::Record && batch.is_watched() {
                 events.extend(staged.events(&key, batch.state.clock.offset_ms));
             }
             batch.set_data(&key, staged.location, staged.row.as_ref());

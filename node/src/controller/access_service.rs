@@ -25,6 +25,15 @@ const CONFIRM_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 /// How often it checks their heartbeats meanwhile.
 const CONFIRM_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+/// How a topology stream sends a changed registry.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum RegistryUpdates {
+    /// Always the whole registry.
+    Full,
+    /// Only the changes, where possible.
+    Deltas,
+}
+
 /// The stream of `WatchTopology`.
 pub type TopologyStream = Pin<Box<dyn Stream<Item = Result<WatchTopologyResponse, Status>> + Send>>;
 
@@ -86,12 +95,11 @@ impl ControllerHandler {
         })
     }
 
-    /// Streams whatever in this node's cache is newer than `position`, until the node shuts down. With
-    /// `deltas`, it sends only the changes to the registry where it can.
+    /// Streams whatever in this node's cache is newer than `position`, until the node shuts down.
     pub(super) fn topology_stream(
         &self,
         position: WatchTopologyRequest,
-        deltas: bool,
+        updates: RegistryUpdates,
     ) -> Result<TopologyStream, Status> {
         // The stream would outlast the check of the caller's bootstrap id.
         if self.topology.bootstrap().id() == 0 {
@@ -115,7 +123,8 @@ impl ControllerHandler {
                     Some(cached.await.ok()?.clone())
                 };
                 let cached = stop.run_until_cancelled(changed).await??;
-                let update = advance(&mut position, deltas.then_some(&previous), &cached);
+                let base = (updates == RegistryUpdates::Deltas).then_some(&previous);
+                let update = advance(&mut position, base, &cached);
                 Some((Ok(update), (topology_rx, position, cached.registry, stop)))
             },
         )))

@@ -28,7 +28,7 @@ use flotilla_types::{ConfigNum, NodeId};
 use futures::{Stream, TryStreamExt};
 use tonic::{Request, Response, Status};
 
-use crate::controller::access_service::{TopologyStream, confirm_deadline};
+use crate::controller::access_service::{RegistryUpdates, TopologyStream, confirm_deadline};
 use crate::controller::client::ControllerClient;
 use crate::controller::topology::Topology;
 use crate::options::NodeIdentity;
@@ -337,7 +337,7 @@ impl ShardCtrlerService for ControllerHandler {
         &self,
         request: Request<WatchTopologyRequest>,
     ) -> Result<Response<TopologyStream>, Status> {
-        self.topology_stream(request.into_inner(), true).map(Response::new)
+        self.topology_stream(request.into_inner(), RegistryUpdates::Deltas).map(Response::new)
     }
 
     async fn report_loads(
@@ -555,7 +555,8 @@ impl ShardCtrlerService for ControllerHandler {
         let caller = Caller::of(&request)?;
         let WatchConfigRequest { config, revision, deltas } = request.into_inner();
         let position = WatchTopologyRequest { config, revision, access_revision: u64::MAX };
-        Ok(Response::new(Box::pin(self.topology_stream(position, deltas)?.map_ok(move |mut update| {
+        let updates = if deltas { RegistryUpdates::Deltas } else { RegistryUpdates::Full };
+        Ok(Response::new(Box::pin(self.topology_stream(position, updates)?.map_ok(move |mut update| {
             update.registry.iter_mut().filter(|_| !caller.is_admin()).for_each(redact::registry);
             let config = update.config;
             let registry = update.registry;

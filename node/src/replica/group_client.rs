@@ -253,12 +253,12 @@ impl GroupClient {
         ATTEMPT_TIMEOUT.saturating_mul(1 << count.min(4))
     }
 
-    fn record_outcome(&self, gid: GroupId, timed_out: bool) {
+    fn clear_timeouts(&self, gid: GroupId) {
+        self.timeouts.lock().remove(&gid);
+    }
+
+    fn record_timeout(&self, gid: GroupId) {
         let mut timeouts = self.timeouts.lock();
-        if !timed_out {
-            timeouts.remove(&gid);
-            return;
-        }
         let count = timeouts.get(&gid).map_or(0, |streak| streak.count).saturating_add(1);
         timeouts.insert(gid, TimeoutStreak { count, unresponsive_until: Instant::now() + ATTEMPT_TIMEOUT });
     }
@@ -306,12 +306,16 @@ impl GroupClient {
         let errors = match find_leader(self.addresses(gid, config), attempt).await {
             Ok((address, response)) => {
                 self.preferred.lock().insert(gid, address);
-                self.record_outcome(gid, false);
+                self.clear_timeouts(gid);
                 return Ok(response);
             }
             Err(errors) => errors,
         };
-        self.record_outcome(gid, errors.iter().any(|(kind, _)| *kind == AttemptErrorKind::Timeout));
+        if errors.iter().any(|(kind, _)| *kind == AttemptErrorKind::Timeout) {
+            self.record_timeout(gid);
+        } else {
+            self.clear_timeouts(gid);
+        }
         let mut failures = Vec::new();
         let mut fallback = format!("no replica of group {gid} is known");
         for (kind, message) in errors {

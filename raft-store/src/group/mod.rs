@@ -38,6 +38,7 @@ use crate::error::{LeaderInfo, ProposeError, ReadError, StoreError, error_chain}
 use crate::ids::{Peer, ReplicaId};
 use crate::log::replica_log::ReplicaLog;
 use crate::raft_types::Raft;
+use crate::state::engine::CachePolicy;
 use crate::state::meter::{Execution, MeteredReader};
 use crate::state::view::Replica;
 use crate::store::{ReplicaClaim, Store};
@@ -220,8 +221,8 @@ impl<M: StateMachine> Group<M> {
             false => Err(query),
         });
         point_read.unwrap_or_else(|query| {
-            let is_bulk = M::is_bulk_scan(&query);
-            blocking(|| replica.read_at(is_bulk, |applied, machine, rows| run(applied, machine, rows, query)))
+            let policy = if M::is_bulk_scan(&query) { CachePolicy::NoFill } else { CachePolicy::Fill };
+            blocking(|| replica.read_at(policy, |applied, machine, rows| run(applied, machine, rows, query)))
         })
     }
 

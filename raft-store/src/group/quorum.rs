@@ -113,8 +113,8 @@ impl QuorumTracker {
     }
 
     /// Records whether the sender of an append or a heartbeat says that it has no quorum.
-    pub fn on_leader_request(&self, no_quorum: bool) {
-        self.state.lock().is_leader_isolated = no_quorum;
+    pub fn set_leader_isolated(&self, is_isolated: bool) {
+        self.state.lock().is_leader_isolated = is_isolated;
     }
 
     /// Records that this replica has accepted an append or a heartbeat at `now`.

@@ -132,6 +132,15 @@ struct PlainPair {
     value: Bytes,
 }
 
+/// Whether the scans of a read snapshot add the blocks that they read to the block cache.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum CachePolicy {
+    /// For data that is likely to be read again.
+    Fill,
+    /// For a large one-time scan, which would evict more useful blocks.
+    NoFill,
+}
+
 /// The placeholder for a closed replica's database. All reads and writes fail.
 pub(crate) struct ClosedEngine;
 

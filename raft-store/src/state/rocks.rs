@@ -14,7 +14,7 @@ use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{DB, Direction, FlushOptions, IteratorMode, ReadOptions, Snapshot};
 
 use super::delete_files_in_range::delete_ssts_in_ranges;
-use super::engine::{DataEngine, EngineHints};
+use super::engine::{CachePolicy, DataEngine, EngineHints};
 use super::ingest_queue::IngestQueue;
 use super::manual_compaction::ManualCompactor;
 use super::shared_iterator::SharedIterator;
@@ -57,9 +57,9 @@ pub(super) struct CachedDb {
     ingest_queue: Arc<IngestQueue>,
     /// Held during a write-back, so that generations reach RocksDB in order.
     writeback_lock: Mutex<()>,
-    /// Whether scans of read snapshots fill the block cache. False for a checkpoint, which is scanned only
-    /// once.
-    fill_cache: bool,
+    /// Whether scans of read snapshots fill the block cache. Those of a checkpoint do not, because it is
+    /// scanned only once.
+    cache_policy: CachePolicy,
     counters: Arc<RocksCounters>,
 }
 
@@ -76,7 +76,7 @@ impl RocksDataEngine {
         let db = db.map_err(rocks_error_context("open a data database"))?;
         IngestQueue::remove_leftovers(dir)
             .map_err(|error| EngineError::new("open a data database", error))?;
-        Ok(Self::new(db, shared, sideload_dir.clone(), open_files, true))
+        Ok(Self::new(db, shared, sideload_dir.clone(), open_files, CachePolicy::Fill))
     }
 
     pub fn open_read_only(dir: &Path, shared: &SharedResources) -> Result<Self, EngineError> {
@@ -86,7 +86,7 @@ impl RocksDataEngine {
         open_files.apply(&mut options);
         let db = DB::open_for_read_only(&options, dir, false);
         let db = db.map_err(rocks_error_context("open a checkpoint read-only"))?;
-        Ok(Self::new(db, shared, SideloadDir::default(), open_files, false))
+        Ok(Self::new(db, shared, SideloadDir::default(), open_files, CachePolicy::NoFill))
     }
 
     fn new(
@@ -94,16 +94,16 @@ impl RocksDataEngine {
         shared: &SharedResources,
         sideload_dir: SideloadDir,
         open_files: OpenFilesShare,
-        is_live: bool,
+        cache_policy: CachePolicy,
     ) -> Self {
         shared.open_databases.fetch_add(1, Ordering::Relaxed);
         let db = Arc::new(db);
         let compactor = ManualCompactor::new(db.clone(), shared);
         let ingest_queue = IngestQueue::new(db.clone(), compactor.clone());
         let (cache, writeback_lock) = Default::default();
-        let fill_cache = is_live;
         let counters = shared.counters.clone();
-        let cached_db = Arc::new(CachedDb { db, cache, ingest_queue, writeback_lock, fill_cache, counters });
+        let cached_db =
+            Arc::new(CachedDb { db, cache, ingest_queue, writeback_lock, cache_policy, counters });
         let bulk_loading = AtomicBool::new(false);
         Self {
             registration: shared.write_buffers.register(cached_db.clone()),
@@ -264,7 +264,8 @@ impl CachedDb {
         self.write_back()
     }
 
-    fn drained_snapshot(&self, fill_cache: bool) -> Box<dyn Reader + '_> {
+    fn drained_snapshot(&self, cache_policy: CachePolicy) -> Box<dyn Reader + '_> {
+        let fill_cache = cache_policy == CachePolicy::Fill;
         let _writeback = self.writeback_lock.lock();
         match self.drain_locked() {
             Ok(()) => {
@@ -278,7 +279,7 @@ impl CachedDb {
 
 impl Engine for RocksDataEngine {
     fn snapshot(&self) -> Box<dyn Reader + '_> {
-        self.cached_db.drained_snapshot(self.cached_db.fill_cache)
+        self.cached_db.drained_snapshot(self.cached_db.cache_policy)
     }
 
     fn write(&self, batch: WriteBatch) -> Result<(), EngineError> {
@@ -348,7 +349,7 @@ impl EngineHints for RocksDataEngine {
     }
 
     fn snapshot_no_fill_cache(&self) -> Box<dyn Reader + '_> {
-        self.cached_db.drained_snapshot(false)
+        self.cached_db.drained_snapshot(CachePolicy::NoFill)
     }
 
     fn prepare_read_snapshot(&self) {

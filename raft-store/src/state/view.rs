@@ -17,7 +17,7 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::watch;
 
 use super::dir::{DataDb, ReplicaDir};
-use super::engine::closed_error;
+use super::engine::{CachePolicy, closed_error};
 use super::snapshot::StoredSnapshot;
 use crate::convert;
 use crate::error::{StoreError, error_chain, is_corrupt};
@@ -210,20 +210,19 @@ impl<M: StateMachine> Replica<M> {
 
     /// Like [`Replica::read_at`], for a large one-time scan that should not fill the block cache.
     pub fn read_no_fill_cache<T>(&self, read: impl FnOnce(&M, &dyn Reader) -> T) -> T {
-        self.read_at(true, |_, machine, reader| read(machine, reader))
+        self.read_at(CachePolicy::NoFill, |_, machine, reader| read(machine, reader))
     }
 
     /// Calls `read` with the last applied index (0 if there is none), and with the state machine and a read
-    /// snapshot of its data at that index. A bulk scan does not fill the block cache.
-    pub fn read_at<T>(&self, is_bulk_scan: bool, read: impl FnOnce(u64, &M, &dyn Reader) -> T) -> T {
+    /// snapshot of its data at that index.
+    pub fn read_at<T>(&self, policy: CachePolicy, read: impl FnOnce(u64, &M, &dyn Reader) -> T) -> T {
         let view = self.lock_for_read_snapshot();
         let machine = view.machine.clone();
         let db = view.db.clone();
         let applied = view.applied.last.as_ref().map_or(0, |id| id.index);
-        let reader = StateMachineReader(if is_bulk_scan {
-            db.engine.snapshot_no_fill_cache()
-        } else {
-            db.engine.snapshot()
+        let reader = StateMachineReader(match policy {
+            CachePolicy::Fill => db.engine.snapshot(),
+            CachePolicy::NoFill => db.engine.snapshot_no_fill_cache(),
         });
         drop(view);
         read(applied, &machine, &reader)

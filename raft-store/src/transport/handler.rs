@@ -142,7 +142,7 @@ impl GroupHandler {
             }
             let now = Instant::now();
             self.peers.hibernation.renew_lease(vote, now);
-            self.peers.quorum.on_leader_request(false);
+            self.peers.quorum.set_leader_isolated(false);
             self.on_leader_accepted(now);
         }
         pb::LeaderCheckResult::Confirmed

@@ -194,7 +194,7 @@ impl Recipient {
 
     fn decode_append(&self, request: pb::AppendRequest) -> Result<AppendEntriesRequest<C>, Status> {
         self.check_vote(request.vote)?;
-        self.handler.peers.quorum.on_leader_request(request.no_quorum);
+        self.handler.peers.quorum.set_leader_isolated(request.no_quorum);
         let request = convert::append_request_from_pb(request).map_err(|error| self.reject(&error))?;
         validate::check_append(&request, &*self.handler.replica).map_err(|error| self.reject(&error))?;
         Ok(request)

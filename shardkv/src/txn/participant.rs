@@ -15,7 +15,7 @@ use crate::api::{Code, Op, Reply, Response};
 use crate::state_machine::ShardKv;
 use crate::validate::validate_part;
 use crate::write_batch::ShardWriteBatch;
-use crate::write_stager::{StagedWrite, WriteStager};
+use crate::write_stager::{FeedEvents, StagedWrite, WriteStager};
 
 impl ShardKv {
     pub(crate) fn prepare(
@@ -142,7 +142,9 @@ impl ShardKv {
                     reply = Reply::refused(Code::Invalid, message);
                     continue;
                 };
-                staged.commit_with(&mut batch, !mutants::is_injected(Mutant::FinishWritesNoEvents))?;
+                let is_mutant = mutants::is_injected(Mutant::FinishWritesNoEvents);
+                staged
+                    .commit_with(&mut batch, if is_mutant { FeedEvents::Omit } else { FeedEvents::Record })?;
             }
             // `Expire` may have skipped the locked keys.
             batch.lower_next_expiry(intent.next_expiry_ms);

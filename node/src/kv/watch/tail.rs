@@ -57,6 +57,15 @@ struct State {
     has_task: bool,
 }
 
+/// Which waiters a pass wakes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Wake {
+    /// Every waiter, with or without events.
+    All,
+    /// The waiters whose key range has an event in the pass.
+    Matching,
+}
+
 struct Waiter {
     start: Bytes,
     end: Bytes,
@@ -116,8 +125,9 @@ impl State {
     }
 
     /// Wakes the waiters that `pass` matches, or all of them. Returns their number.
-    fn wake(&mut self, pass: &Arc<Pass>, wakes_all: bool) -> usize {
-        let is_woken = |waiter: &Waiter| wakes_all || !pass.matching(&waiter.start, &waiter.end).is_empty();
+    fn wake(&mut self, pass: &Arc<Pass>, which: Wake) -> usize {
+        let is_woken =
+            |waiter: &Waiter| which == Wake::All || !pass.matching(&waiter.start, &waiter.end).is_empty();
         let woken: Vec<u64> = self.waiters.iter().filter(|(_, it)| is_woken(it)).map(|(id, _)| *id).collect();
         for waiter in woken.iter().filter_map(|id| self.waiters.remove(id)) {
             // The poll may have been cancelled.
@@ -207,7 +217,7 @@ impl Tail {
             return Some(state.positions.clone());
         }
         let pass = state.pass_without_events();
-        state.wake(&pass, true);
+        state.wake(&pass, Wake::All);
         state.positions = Positions::default();
         state.has_task = false;
         None
@@ -226,7 +236,7 @@ impl Tail {
             checks += state.waiters.len();
             let pass = Arc::new(Pass { before, through: state.positions.clone(), events });
             // Losing a shard is rare, and the polls of other shards just wait again.
-            wakes = state.wake(&pass, !lost.is_empty());
+            wakes = state.wake(&pass, if lost.is_empty() { Wake::Matching } else { Wake::All });
         }
         for shard in lost {
             Arc::make_mut(&mut state.positions).remove(&shard);
