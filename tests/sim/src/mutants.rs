@@ -163,10 +163,10 @@ fn search_seeds(arguments: &MutantArguments, bug: Mutant) -> anyhow::Result<Muta
             if enough || seed >= end {
                 return Ok(());
             }
-            let with_mutant = failed_checkers(seed, bug, true)?;
+            let with_mutant = failed_checkers(seed, sim_flags(bug), Some(bug))?;
             let without_mutant = match with_mutant.is_empty() {
                 true => BTreeSet::new(),
-                false => self::failed_checkers(seed, bug, false)?,
+                false => self::failed_checkers(seed, sim_flags(bug), None)?,
             };
             let caused_by_mutant: Vec<String> = with_mutant.difference(&without_mutant).cloned().collect();
             let mut result = lock(&result);
@@ -189,11 +189,11 @@ fn lock(result: &Mutex<MutantResult>) -> std::sync::MutexGuard<'_, MutantResult>
     result.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
-/// Runs `seed` in a child process with the flags for `bug`, and returns the checkers that failed.
-fn failed_checkers(seed: u64, bug: Mutant, mutant_enabled: bool) -> anyhow::Result<BTreeSet<String>> {
+/// Runs `seed` in a child process with `flags` and `mutant`, and returns the checkers that failed.
+fn failed_checkers(seed: u64, flags: &str, mutant: Option<Mutant>) -> anyhow::Result<BTreeSet<String>> {
     let mut command = Command::new(std::env::current_exe()?);
-    command.args(["--seed", &seed.to_string()]).args(sim_flags(bug).split_whitespace());
-    if mutant_enabled {
+    command.args(["--seed", &seed.to_string()]).args(flags.split_whitespace());
+    if let Some(bug) = mutant {
         command.args(["--mutant", bug.name(), "--timeout", &MUTANT_TIMEOUT_SECONDS.to_string()]);
     }
     let output = command.output().context("start a child process")?;

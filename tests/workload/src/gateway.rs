@@ -141,7 +141,7 @@ impl GatewayClient {
             while let Some(page) = pages.message().await? {
                 more = page.more;
                 let rows = page.entries.into_iter();
-                found.extend(rows.map(|row| (row.key, reply(true, row.version, Some(row.value)))));
+                found.extend(rows.map(|row| (row.key, reply(row.version, Some(row.value)))));
             }
         }
         Ok(found)
@@ -171,7 +171,7 @@ async fn send(
     let txn = match request {
         GatewayRequest::Single((key, Action::Swap { expected, new })) => {
             let response = call!(compare_and_set, swap_request(key, expected, new.as_ref(), idempotency_key));
-            let replies = vec![reply(response.succeeded, response.version, None)];
+            let replies = vec![OpReply { done: response.succeeded, ..reply(response.version, None) }];
             return Ok(TxnReply { succeeded: true, replies, counter: None });
         }
         GatewayRequest::Single((key, action)) => {
@@ -257,17 +257,17 @@ fn op_request(key: &str, action: &Action, idempotency_key: &str) -> Request {
 
 fn op_reply(response: Response) -> OpReply {
     match response {
-        Response::Get(get) => reply(true, get.version, get.found.then_some(get.value)),
-        Response::Put(put) => reply(true, put.version, None),
-        Response::Append(append) => reply(true, append.version, None),
-        Response::Delete(delete) => reply(delete.found, delete.version, None),
-        Response::Increment(sum) => reply(true, sum.version, Some(sum.value.to_string().into())),
-        Response::Expire(expire) => reply(expire.found, expire.version, None),
+        Response::Get(get) => reply(get.version, get.found.then_some(get.value)),
+        Response::Put(put) => reply(put.version, None),
+        Response::Append(append) => reply(append.version, None),
+        Response::Delete(delete) => OpReply { done: delete.found, ..reply(delete.version, None) },
+        Response::Increment(sum) => reply(sum.version, Some(sum.value.to_string().into())),
+        Response::Expire(expire) => OpReply { done: expire.found, ..reply(expire.version, None) },
     }
 }
 
 /// The gateway names no group or config, and no version for an absent key or a failed comparison.
-fn reply(done: bool, version: u64, value: Option<Bytes>) -> OpReply {
+fn reply(version: u64, value: Option<Bytes>) -> OpReply {
     let version = (version != 0).then_some(version);
-    OpReply { value: value.map(ByteString), done, version, ..OpReply::default() }
+    OpReply { value: value.map(ByteString), done: true, version, ..OpReply::default() }
 }

@@ -162,6 +162,15 @@ fn bank_anomalies_are_detected() {
     assert_found(&bank(&[aborted(3, "0a:5@i;"), ok(7, 8, "0a=5@i;")]), &["bank", "never committed"]);
 }
 
+/// What a watcher receives first.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum WatchStart {
+    /// The existing keys.
+    List,
+    /// The first change.
+    Events,
+}
+
 fn opened(lists: bool) -> Watched {
     Watched::Opened { called_ns: 0, prefix: value(KEY_PREFIX), lists, shards: 1, retention_ns: 1000 }
 }
@@ -186,10 +195,10 @@ fn final_state(versions: &[(&str, u64)]) -> Watched {
 }
 
 /// Returns `txns`, and a watcher that opens at time 0 and receives `items` at time 100.
-fn watched(txns: &[HistoryLine], lists: bool, items: &[Watched]) -> Vec<HistoryLine> {
+fn watched(txns: &[HistoryLine], start: WatchStart, items: &[Watched]) -> Vec<HistoryLine> {
     let record = |at_ns, item| HistoryLine::Watch(WatchRecord { watcher: 1, at_ns, item });
     let records = items.iter().map(|item| record(100, item.clone()));
-    txns.iter().cloned().chain([record(0, opened(lists))]).chain(records).collect()
+    txns.iter().cloned().chain([record(0, opened(start == WatchStart::List))]).chain(records).collect()
 }
 
 #[test]
@@ -197,8 +206,9 @@ fn gaps_and_duplicates_in_a_watch_are_detected() {
     let txns = [ok(1, 2, "x+1;"), ok(3, 4, "x+2;"), ok(5, 6, "y+3;#4"), ok(7, 8, "L:4!"), ok(9, 10, "L~")];
     let [x1, x2, y, put, delete] = ["x:1;#1", "x:1;2;#2", "y:3;#4", "L:4!#5", "L~#7"].map(event);
     let synced = Watched::Synced { called_ns: 50 };
-    let history =
-        |items: &[&Watched]| watched(&txns, false, &items.iter().copied().cloned().collect::<Vec<_>>());
+    let history = |items: &[&Watched]| {
+        watched(&txns, WatchStart::Events, &items.iter().copied().cloned().collect::<Vec<_>>())
+    };
     let end = final_state(&[("x", 2), ("y", 4)]);
     let valid = history(&[&cursor(0), &x1, &cursor(1), &x2, &y, &put, &delete, &synced, &cursor(9), &end]);
     assert_eq!(violations(&valid, &[]), "");
@@ -221,7 +231,7 @@ fn gaps_and_duplicates_in_a_watch_are_detected() {
 fn wrong_events_are_detected() {
     let found = |txns: &[HistoryLine], events: &str, expected: &str| {
         let events: Vec<_> = events.split_whitespace().map(event).collect();
-        assert_found(&watched(txns, false, &events), &["watch", expected]);
+        assert_found(&watched(txns, WatchStart::Events, &events), &["watch", expected]);
     };
     found(&[aborted(1, "x+1;")], "x:1;#1", "never committed");
     found(&[ok(1, 2, "x+1; x+2;")], "x:1;#1", "only part of");
@@ -237,7 +247,10 @@ fn wrong_events_are_detected() {
         "L:1!#1 L=#2 L:2!#3",
         "its transaction left \"1!2!\"",
     );
-    assert_eq!(violations(&watched(&appends, false, &["L:1!#1", "L=#2", "L:2!#3"].map(event)), &[]), "");
+    assert_eq!(
+        violations(&watched(&appends, WatchStart::Events, &["L:1!#1", "L=#2", "L:2!#3"].map(event)), &[]),
+        ""
+    );
 }
 
 #[test]
@@ -245,13 +258,16 @@ fn cache_must_equal_final_state() {
     let txns = [ok(1, 2, "x+1; y+2;")];
     let listed = || Watched::Listed { key: key("x"), version: 1, value: value("1;") };
     let end = || final_state(&[("x", 1), ("y", 2)]);
-    assert_eq!(violations(&watched(&txns, true, &[listed(), event("y:2;#2"), end()]), &[]), "");
-    assert_found(&watched(&txns, true, &[listed(), end()]), &["the watcher has it absent"]);
-    assert_found(&watched(&txns, true, &[listed(), event("x:1;#1")]), &["a duplicate"]);
-    assert_found(&watched(&txns, true, &[listed(), listed()]), &["known already"]);
+    assert_eq!(violations(&watched(&txns, WatchStart::List, &[listed(), event("y:2;#2"), end()]), &[]), "");
+    assert_found(&watched(&txns, WatchStart::List, &[listed(), end()]), &["the watcher has it absent"]);
+    assert_found(&watched(&txns, WatchStart::List, &[listed(), event("x:1;#1")]), &["a duplicate"]);
+    assert_found(&watched(&txns, WatchStart::List, &[listed(), listed()]), &["known already"]);
 
-    let mut reset =
-        watched(&txns, true, &[listed(), cursor(1), Watched::Reset { shard: 0 }, listed(), cursor(9)]);
+    let mut reset = watched(
+        &txns,
+        WatchStart::List,
+        &[listed(), cursor(1), Watched::Reset { shard: 0 }, listed(), cursor(9)],
+    );
     assert_found(&reset, &["its events were trimmed"]);
     for line in &mut reset {
         if let HistoryLine::Watch(record) = line {
@@ -302,7 +318,7 @@ fn generated(seed: u64) -> Vec<HistoryLine> {
         &lists.iter().map(|(name, list)| format!("{name}={list} ")).collect::<String>(),
     ));
     items.extend([Watched::Synced { called_ns: 10_002 }, cursor(1000)]);
-    watched(&txns, false, &items)
+    watched(&txns, WatchStart::Events, &items)
 }
 
 #[test]
@@ -310,7 +326,9 @@ fn generated_histories_pass_and_survive_serialization() {
     for seed in 0..100 {
         assert_eq!(violations(&generated(seed), &[]), "", "seed {seed}");
     }
-    let history = [generated(0), watched(&[], true, &[final_state(&[("x", 1)]), Watched::ListDone])].concat();
+    let history =
+        [generated(0), watched(&[], WatchStart::List, &[final_state(&[("x", 1)]), Watched::ListDone])]
+            .concat();
     let text: String = history.iter().map(|line| serde_json::to_string(line).expect("JSON") + "\n").collect();
     let parsed: Result<Vec<_>, _> = flotilla_checker::read::lines(text.as_bytes()).collect();
     assert_eq!(parsed.expect("valid lines"), history);

@@ -86,6 +86,15 @@ pub fn valid_grpc_message(body: &[u8]) -> Vec<u8> {
     grpc_message(0, u32::try_from(body.len()).expect("messages are short"), body)
 }
 
+/// What becomes of a request's stream after its body.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum AfterBody {
+    /// The last `DATA` frame ends the stream.
+    EndStream,
+    /// The stream stays open, so the server waits for more.
+    KeepOpen,
+}
+
 /// A raw TCP connection. Failed writes do not fail the test, because the server may close the connection of a
 /// misbehaving client at any time.
 pub struct RawConnection(TcpStream);
@@ -110,8 +119,9 @@ impl RawConnection {
     }
 
     /// Opens a stream and sends `body` in frames of at most 16 KiB, the size that every server must accept.
-    /// With `end_stream`, the last `DATA` frame ends the stream. Returns false if the write fails.
-    pub async fn send_request(&mut self, stream: u32, headers: &[u8], body: &[u8], end_stream: bool) -> bool {
+    /// Returns false if the write fails.
+    pub async fn send_request(&mut self, stream: u32, headers: &[u8], body: &[u8], after: AfterBody) -> bool {
+        let end_stream = after == AfterBody::EndStream;
         let mut bytes = frame(HEADERS, END_HEADERS, stream, headers);
         let mut chunks = body.chunks(16_384).peekable();
         while let Some(chunk) = chunks.next() {

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use flotilla_e2e::cluster::binary::CommandOutput;
-use flotilla_e2e::cluster::{Cluster, eventually};
+use flotilla_e2e::cluster::{Cluster, ClusterBuilder, eventually};
 use serde_json::{Value, json};
 
 const DENIED: i32 = 5;
@@ -35,9 +35,8 @@ async fn change(cluster: &Cluster, command: &str) -> String {
     output.stdout.trim_end().to_owned()
 }
 
-async fn one_node(is_secure: bool) -> Cluster {
-    let builder = Cluster::builder().nodes(1).controllers(1).shards(1);
-    let cluster = if is_secure { builder.secure() } else { builder }.start().await;
+async fn one_node(builder: ClusterBuilder) -> Cluster {
+    let cluster = builder.nodes(1).controllers(1).shards(1).start().await;
     cluster.join(&cluster.client().await, &[(1, &[1])]).await;
     cluster
 }
@@ -52,7 +51,7 @@ fn any_file_contains(path: &Path, needle: &[u8]) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn users_survive_a_restart_and_a_restore_which_admits_no_user() {
-    let source = one_node(true).await;
+    let source = one_node(Cluster::builder().secure()).await;
     change(&source, "role add shop --read-write shop/").await;
     let first = change(&source, "user add alice --role shop").await;
     let second = change(&source, "user add-token alice").await;
@@ -79,7 +78,7 @@ async fn users_survive_a_restart_and_a_restore_which_admits_no_user() {
     let backup = source.backup_url("users");
     source.flotilla(&["backup", "--wait", &backup]).await.expect(0, &[]);
 
-    let target = one_node(true).await;
+    let target = one_node(Cluster::builder().secure()).await;
     let announced = ["restored 1 keys", "restored, but not enabled: alice", "user enable --restored"];
     target.flotilla(&["restore", &backup]).await.expect(0, &announced);
     let list = confirmed(&target).await;
@@ -96,7 +95,7 @@ async fn users_survive_a_restart_and_a_restore_which_admits_no_user() {
     assert_eq!(confirmed(&target).await["users"], json!([]), "repeating a restore brought a user back");
     target.finish().await;
 
-    let open = one_node(false).await;
+    let open = one_node(Cluster::builder()).await;
     run(&open, "role add shop --read shop/").await.expect(0, &[]);
     let announced = ["This cluster is open", "different roles of these names, also for restored users: shop"];
     open.flotilla(&["restore", &backup]).await.expect(0, &announced);

@@ -9,7 +9,7 @@ use flotilla_types::engine::KvPairs;
 use flotilla_types::{Engine, EngineError, Reader, WriteBatch};
 use parking_lot::Mutex;
 
-use super::database::{ReadSnapshot, SimDatabase};
+use super::database::{Access, ReadSnapshot, SimDatabase, Wal};
 use super::handle::DiskHandle;
 
 /// On average one in this many write batches triggers a background flush.
@@ -29,13 +29,14 @@ pub fn engine_error(operation: &str) -> impl Fn(io::Error) -> EngineError + '_ {
 impl DataDatabase {
     /// Opens the database in `dir`, creating it if necessary.
     pub fn open(handle: &DiskHandle, dir: &Path) -> Result<Self, EngineError> {
-        let db = SimDatabase::open(handle, dir, true).map_err(engine_error("open a data database"))?;
+        let db = SimDatabase::open(handle, dir, Access::ReadWrite)
+            .map_err(engine_error("open a data database"))?;
         Ok(Self { db: Mutex::new(db), read_only: false })
     }
 
     /// Opens an existing database without modifying any file.
     pub fn open_read_only(handle: &DiskHandle, dir: &Path) -> Result<Self, EngineError> {
-        let db = SimDatabase::open(handle, dir, false).map_err(engine_error("open a snapshot"))?;
+        let db = SimDatabase::open(handle, dir, Access::ReadOnly).map_err(engine_error("open a snapshot"))?;
         Ok(Self { db: Mutex::new(db), read_only: true })
     }
 
@@ -67,7 +68,7 @@ impl Engine for DataDatabase {
         let mut db = self.db.lock();
         if db.handle.one_in(BACKGROUND_FLUSH_ONE_IN) {
             // A background flush reports its failure only through the next write.
-            let flushed = db.with_sticky_error(|db| db.flush(false));
+            let flushed = db.with_sticky_error(|db| db.flush(Wal::Keep));
             if let Err(error) = flushed {
                 tracing::debug!(%error, "background flush failed; later writes will fail");
             }
@@ -78,7 +79,7 @@ impl Engine for DataDatabase {
 
 impl DataEngine for DataDatabase {
     fn flush(&self) -> Result<(), EngineError> {
-        self.with_writable("flush the memtable", |db| db.flush(false))
+        self.with_writable("flush the memtable", |db| db.flush(Wal::Keep))
     }
 
     fn checkpoint(&self, dir: &Path) -> Result<(), EngineError> {

@@ -141,6 +141,24 @@ impl CachedCheckpoint {
     }
 }
 
+/// Whether opening a database may change its directory.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Access {
+    /// The database must exist, and no file changes.
+    ReadOnly,
+    /// A missing database is created, and orphan files are removed.
+    ReadWrite,
+}
+
+/// What a flush does with the WAL.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Wal {
+    /// Leaves it as it is.
+    Keep,
+    /// Switches to a new one.
+    Rotate,
+}
+
 /// The state common to the log and data engines.
 pub(super) struct SimDatabase {
     pub handle: DiskHandle,
@@ -153,8 +171,9 @@ pub(super) struct SimDatabase {
 }
 
 impl SimDatabase {
-    /// Opens the database in `dir`. If `create` is set, creates a missing database and removes orphan files.
-    pub fn open(handle: &DiskHandle, dir: &Path, create: bool) -> io::Result<Self> {
+    /// Opens the database in `dir`.
+    pub fn open(handle: &DiskHandle, dir: &Path, access: Access) -> io::Result<Self> {
+        let create = access == Access::ReadWrite;
         let path = dir.join(MANIFEST);
         let found = match handle.read(&path) {
             Ok(bytes) => {
@@ -285,8 +304,8 @@ impl SimDatabase {
         self.snapshot.apply(pair);
     }
 
-    /// Flushes the memtable to a new SST. If `wal` is set, also switches to a new WAL.
-    pub fn flush(&mut self, wal: bool) -> io::Result<()> {
+    /// Flushes the memtable to a new SST.
+    pub fn flush(&mut self, wal: Wal) -> io::Result<()> {
         let mut manifest = self.manifest.clone();
         let old = manifest.clone();
         if !self.unflushed_keys.is_empty() {
@@ -308,7 +327,7 @@ impl SimDatabase {
             manifest.ssts.push(number);
             manifest.next_file_number += 1;
         }
-        if wal {
+        if wal == Wal::Rotate {
             self.handle.write_new(&self.wal_path(manifest.next_file_number), &[])?;
             manifest.wal = manifest.next_file_number;
             manifest.next_file_number += 1;

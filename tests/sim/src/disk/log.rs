@@ -8,7 +8,7 @@ use flotilla_raft_store::{File, FileSystem, LogEngine, OpenMode, ScanVisitor};
 use flotilla_types::{WriteBatch, WriteOp};
 use parking_lot::Mutex;
 
-use super::database::SimDatabase;
+use super::database::{Access, SimDatabase, Wal};
 use super::handle::DiskHandle;
 use super::sst;
 
@@ -30,13 +30,13 @@ struct LogState {
 impl LogDatabase {
     /// Opens or creates the database, replaying the WAL up to its first corrupt record.
     pub fn open(handle: &DiskHandle, dir: &Path) -> io::Result<Self> {
-        let mut db = SimDatabase::open(handle, dir, true)?;
+        let mut db = SimDatabase::open(handle, dir, Access::ReadWrite)?;
         let wal = db.wal_path(db.manifest.wal);
         // Like RocksDB, treat a missing WAL as empty.
         for batch in decode_records(handle.read(&wal).unwrap_or_default().into()) {
             db.apply(batch);
         }
-        db.flush(true)?;
+        db.flush(Wal::Rotate)?;
         let wal = handle.open(&db.wal_path(db.manifest.wal), OpenMode::Update)?;
         Ok(Self(Mutex::new(LogState { db, wal, length: 0 })))
     }
@@ -67,7 +67,7 @@ impl LogEngine for LogDatabase {
             *length += record.len() as u64;
             db.apply(batch);
             if *length > WAL_BYTES_MAX {
-                db.flush(true)?;
+                db.flush(Wal::Rotate)?;
                 *wal = db.handle.open(&db.wal_path(db.manifest.wal), OpenMode::Update)?;
                 *length = 0;
             }

@@ -195,9 +195,9 @@ impl WriteOracle {
 
 /// Writes, crashes at a random disk operation and restarts, `times` times. Returns the first durability
 /// violation as an error.
-async fn crash_repeatedly(disk: SimDisk, seed: u64, fake_fsync: bool, times: usize) -> Result<(), String> {
+async fn crash_repeatedly(disk: SimDisk, seed: u64, faults: DiskFaults, times: usize) -> Result<(), String> {
     let rng = Rng::new(seed);
-    disk.set_faults(DiskFaults { sync_ms: (0, 3), fake_fsync, ..DiskFaults::default() });
+    disk.set_faults(DiskFaults { sync_ms: (0, 3), ..faults });
     let mut oracle = WriteOracle::default();
     for _ in 0..times {
         disk.fence_after(rng.range(5, 900));
@@ -247,7 +247,7 @@ fn crash_at_any_operation_loses_no_acked_write() {
     // Regression seed 1036: a removed snapshot reappeared empty after its replacement had been lost.
     for seed in seeds().chain([1036]) {
         let disk = SimDisk::new(disk_rng(seed));
-        let outcome = runtime().block_on(crash_repeatedly(disk, seed, false, 12));
+        let outcome = runtime().block_on(crash_repeatedly(disk, seed, DiskFaults::default(), 12));
         assert_eq!(outcome, Ok(()), "seed {seed}");
     }
 }
@@ -256,14 +256,21 @@ fn crash_at_any_operation_loses_no_acked_write() {
 fn crash_at_any_operation_loses_no_acked_write_on_rocksdb() {
     for seed in seeds().take(3) {
         let disk = SimDisk::on_rocksdb(disk_rng(seed));
-        let outcome = runtime().block_on(crash_repeatedly(disk, seed, false, 8));
+        let outcome = runtime().block_on(crash_repeatedly(disk, seed, DiskFaults::default(), 8));
         assert_eq!(outcome, Ok(()), "seed {seed}");
     }
 }
 
 #[test]
 fn fake_fsync_is_detected() {
-    let run_with_fake_fsync = |seed: u64| crash_repeatedly(SimDisk::new(disk_rng(seed)), seed, true, 12);
+    let run_with_fake_fsync = |seed: u64| {
+        crash_repeatedly(
+            SimDisk::new(disk_rng(seed)),
+            seed,
+            DiskFaults { fake_fsync: true, ..DiskFaults::default() },
+            12,
+        )
+    };
     let caught = seeds().filter(|seed| runtime().block_on(run_with_fake_fsync(*seed)).is_err());
     let caught = caught.count() as u64;
     let count = seeds().end - seeds().start;

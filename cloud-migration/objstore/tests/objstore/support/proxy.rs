@@ -158,7 +158,7 @@ impl Shared {
             self.faults_injected.fetch_add(1, Ordering::SeqCst);
         }
         match fault {
-            Fault::Pass => self.forward(request, false).await,
+            Fault::Pass => self.forward(request).await,
             Fault::Status(status, code) => {
                 discard_body(request, usize::MAX).await;
                 Some(full_reply(status, error_xml(code)))
@@ -168,12 +168,12 @@ impl Shared {
                 None
             }
             Fault::LoseReply => {
-                self.forward(request, false).await?.into_body().collect().await.ok();
+                self.forward(request).await?.into_body().collect().await.ok();
                 None
             }
             Fault::TruncateReply => self.forward_truncated(request).await,
             Fault::WrongEtag => {
-                let mut reply = self.forward(request, false).await?;
+                let mut reply = self.forward(request).await?;
                 reply.headers_mut().insert("etag", "\"00000000000000000000000000000000\"".parse().unwrap());
                 Some(reply)
             }
@@ -183,10 +183,10 @@ impl Shared {
             }
             Fault::Delay(time) => {
                 tokio::time::sleep(time).await;
-                self.forward(request, false).await
+                self.forward(request).await
             }
             Fault::Hang => std::future::pending().await,
-            Fault::FlipByte => self.forward(request, true).await,
+            Fault::FlipByte => self.forward_xor(request, 1).await,
         }
     }
 
@@ -208,14 +208,19 @@ impl Shared {
         info
     }
 
-    async fn forward(&self, request: Request<Incoming>, flip: bool) -> Option<Reply> {
+    async fn forward(&self, request: Request<Incoming>) -> Option<Reply> {
+        self.forward_xor(request, 0).await
+    }
+
+    /// Forwards `request` with the bits of `mask` flipped in the first byte of each chunk.
+    async fn forward_xor(&self, request: Request<Incoming>, mask: u8) -> Option<Reply> {
         let (parts, body) = request.into_parts();
         let url = format!("{}{}", self.upstream, parts.uri);
         let chunks = body.into_data_stream().map(move |chunk| {
             chunk.map(|bytes| {
                 let mut bytes = bytes.to_vec();
-                if flip && let Some(byte) = bytes.first_mut() {
-                    *byte ^= 1;
+                if let Some(byte) = bytes.first_mut() {
+                    *byte ^= mask;
                 }
                 Bytes::from(bytes)
             })
@@ -232,7 +237,7 @@ impl Shared {
     }
 
     async fn forward_truncated(&self, request: Request<Incoming>) -> Option<Reply> {
-        let (parts, body) = self.forward(request, false).await?.into_parts();
+        let (parts, body) = self.forward(request).await?.into_parts();
         let bytes = body.collect().await.ok()?.to_bytes();
         let half = bytes.slice(..bytes.len() / 2);
         let cut =

@@ -260,9 +260,17 @@ fn events() -> Vec<HistoryLine> {
     ]
 }
 
-/// Returns a history with about `operations` operations. If `broken`, it includes the stale read and its
-/// violations.
-pub fn history(operations: u64, broken: bool) -> Vec<HistoryLine> {
+/// What is wrong with a generated history.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Anomaly {
+    /// The history is correct.
+    None,
+    /// The history includes a stale read and its violations.
+    StaleRead,
+}
+
+/// Returns a history with about `operations` operations.
+pub fn history(operations: u64, anomaly: Anomaly) -> Vec<HistoryLine> {
     let params = [
         ("nodes", "5"),
         ("groups", "3"),
@@ -281,7 +289,7 @@ pub fn history(operations: u64, broken: bool) -> Vec<HistoryLine> {
     })];
     lines.extend(faults().into_iter().map(HistoryLine::Fault));
     lines.extend([views(), traffic(operations), messages(), events()].concat());
-    if broken {
+    if anomaly == Anomaly::StaleRead {
         lines.extend(stale_read());
         let message = format!(
             "key {KEY}: client 103 read \"blue\" (version 13), \

@@ -47,7 +47,11 @@ mod interop {
     #[test]
     fn browser_renders_all_sections() {
         let chromium = flotilla_test_support::tools::system("chromium");
-        let rendered = browser::open(&chromium, "all", &report::page(&fixture::history(20_000, true)));
+        let rendered = browser::open(
+            &chromium,
+            "all",
+            &report::page(&fixture::history(20_000, fixture::Anomaly::StaleRead)),
+        );
         let missing = missing_elements(&rendered);
         assert!(missing.is_empty(), "missing:\n{}", missing.join("\n"));
         assert!(
@@ -60,7 +64,7 @@ mod interop {
     #[test]
     fn page_without_data_fails_browser_check() {
         let chromium = flotilla_test_support::tools::system("chromium");
-        let page = report::page(&fixture::history(2_000, true));
+        let page = report::page(&fixture::history(2_000, fixture::Anomaly::StaleRead));
         let (before, rest) = page.split_once("id=\"data\">").expect("the data element");
         let after = rest.split_once("</script>").expect("the end of the data element").1;
         let rendered = browser::open(&chromium, "empty", &format!("{before}id=\"data\"></script>{after}"));
@@ -75,14 +79,14 @@ mod interop {
 
 #[test]
 fn passing_run_shows_no_failures() {
-    let page = report::page(&fixture::history(2_000, false));
+    let page = report::page(&fixture::history(2_000, fixture::Anomaly::None));
     assert!(page.contains("Passed: no violations found"));
     assert!(!page.contains("<li class=\"red\"") && !page.contains("id=\"violations\""));
 }
 
 #[test]
 fn long_run_produces_small_page() {
-    for lines in [fixture::history(100_000, true), fixture::large_history()] {
+    for lines in [fixture::history(100_000, fixture::Anomaly::StaleRead), fixture::large_history()] {
         let page = report::page(&lines);
         assert!(page.len() < 2_000_000, "{} bytes", page.len());
     }
@@ -90,7 +94,7 @@ fn long_run_produces_small_page() {
 
 #[test]
 fn history_text_is_never_rendered_as_markup() {
-    let mut lines = fixture::history(100, true);
+    let mut lines = fixture::history(100, fixture::Anomaly::StaleRead);
     let evil = "</script><script>alert(1)</script><!--";
     for line in &mut lines {
         use flotilla_checker::history::HistoryLine;

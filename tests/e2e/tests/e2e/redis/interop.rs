@@ -31,12 +31,21 @@ async fn run(program: &Path, arguments: &[&str], stdin: Stdio) -> CommandOutput 
     output.unwrap_or_else(|_| panic!("{} {arguments:?} did not end", program.display())).expect(0, &[])
 }
 
+/// How the reference server runs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum ServerMode {
+    /// Without Redis Cluster.
+    Standalone,
+    /// As a node of Redis Cluster.
+    Cluster,
+}
+
 /// Starts a real server without persistence. Returns its process, which ends when dropped, and its address.
-async fn start_reference(program: &Path, dir: &Path, is_cluster: bool) -> (Child, String) {
+async fn start_reference(program: &Path, dir: &Path, mode: ServerMode) -> (Child, String) {
     let [port, bus_port] = [(); 2].map(|()| ports::allocate().to_string());
     let mut command = Command::from(command_with_pdeathsig(program));
     command.args(["--bind", "127.0.0.1", "--port", &port, "--save", "", "--loglevel", "warning"]);
-    if is_cluster {
+    if mode == ServerMode::Cluster {
         command.args(["--cluster-enabled", "yes", "--cluster-port", &bus_port]);
     }
     let child = command.current_dir(dir).stdout(Stdio::null()).kill_on_drop(true).spawn();
@@ -53,8 +62,8 @@ async fn replies_equal_those_of_a_real_server() {
     let server = tools::pinned("redis-server");
     let python = tools::pinned("python");
     let cluster = start(one_node().weight(Weight::Medium)).await;
-    let (_plain, plain) = start_reference(&server, cluster.dir(), false).await;
-    let (_clustered, clustered) = start_reference(&server, cluster.dir(), true).await;
+    let (_plain, plain) = start_reference(&server, cluster.dir(), ServerMode::Standalone).await;
+    let (_clustered, clustered) = start_reference(&server, cluster.dir(), ServerMode::Cluster).await;
     let [program, script, page] = ["compare.py", "commands.txt", "../../../../../wiki/Redis.md"].map(file);
     let node = address(&cluster, 1);
     let arguments = [&program, &script, &page, &node, &plain, &clustered].map(String::as_str);

@@ -56,7 +56,9 @@ async fn unread_gets(fixture: &AttackFixture, client: &Client) {
         for _ in 0..4 {
             let mut connection = RawConnection::handshake(&fixture.target, &NO_WINDOW).await;
             for stream in (1..).step_by(2).take(streams) {
-                connection.send_request(stream, &headers, &h2::valid_grpc_message(&body), true).await;
+                connection
+                    .send_request(stream, &headers, &h2::valid_grpc_message(&body), h2::AfterBody::EndStream)
+                    .await;
             }
             open.push(connection);
         }

@@ -77,7 +77,7 @@ async fn wrong_content_types(address: &str) {
                 1,
                 &h2::grpc_headers(COMMAND_PATH, &[("content-type", kind)]),
                 &h2::valid_grpc_message(b"{}"),
-                true,
+                h2::AfterBody::EndStream,
             )
             .await;
         connection.drain(IDLE_TIMEOUT).await;
@@ -96,7 +96,7 @@ async fn wrong_content_types(address: &str) {
                 1,
                 &h2::grpc_headers(COMMAND_PATH, extra_headers),
                 &h2::valid_grpc_message(b""),
-                true,
+                h2::AfterBody::EndStream,
             )
             .await;
         connection.drain(IDLE_TIMEOUT).await;
@@ -121,7 +121,12 @@ async fn unknown_methods(address: &str) {
     ];
     for (path, stream) in paths.iter().zip((1..).step_by(2)) {
         connection
-            .send_request(stream, &h2::grpc_headers(path, &[]), &h2::valid_grpc_message(b""), true)
+            .send_request(
+                stream,
+                &h2::grpc_headers(path, &[]),
+                &h2::valid_grpc_message(b""),
+                h2::AfterBody::EndStream,
+            )
             .await;
     }
     let received_bytes = connection.read_response(IDLE_TIMEOUT).await;
@@ -132,14 +137,14 @@ async fn unknown_methods(address: &str) {
 async fn wrong_message_lengths(address: &str) {
     for path in [COMMAND_PATH, STREAM_PATH, "/flotilla.raft.v1.RaftService/InstallSnapshot"] {
         for length in [u32::MAX, 1 << 31, 16 * 1024 * 1024 + 1, 100, 0] {
-            for end in [true, false] {
+            for after in [h2::AfterBody::EndStream, h2::AfterBody::KeepOpen] {
                 let mut connection = RawConnection::handshake(address, &[]).await;
                 connection
                     .send_request(
                         1,
                         &h2::grpc_headers(path, &[]),
                         &h2::grpc_message(0, length, b"short"),
-                        end,
+                        after,
                     )
                     .await;
                 connection.drain(IDLE_TIMEOUT).await;
@@ -149,7 +154,9 @@ async fn wrong_message_lengths(address: &str) {
         let mut connection = RawConnection::handshake(address, &[]).await;
         let body = h2::grpc_message(0, 16 * 1024 * 1024, &vec![0; 1 << 20]);
         for stream in (1..16).step_by(2) {
-            connection.send_request(stream, &h2::grpc_headers(path, &[]), &body, false).await;
+            connection
+                .send_request(stream, &h2::grpc_headers(path, &[]), &body, h2::AfterBody::KeepOpen)
+                .await;
         }
         connection.drain(IDLE_TIMEOUT).await;
     }
@@ -163,7 +170,9 @@ async fn compression_bombs(address: &str) {
             let mut connection = RawConnection::handshake(address, &[]).await;
             let headers = h2::grpc_headers(path, &[("grpc-encoding", "gzip")]);
             let length = u32::try_from(bomb.len()).expect("the compressed data is small");
-            connection.send_request(1, &headers, &h2::grpc_message(flag, length, &bomb), true).await;
+            connection
+                .send_request(1, &headers, &h2::grpc_message(flag, length, &bomb), h2::AfterBody::EndStream)
+                .await;
             connection.drain(IDLE_TIMEOUT).await;
         }
     }
@@ -185,7 +194,12 @@ async fn bogus_load_reports(address: &str) {
             let groups = vec![GroupLoadReport { gid, incarnation: 1, shards: shards.clone() }];
             let report = ReportLoadsRequest { groups };
             connection
-                .send_request(stream, &headers, &h2::valid_grpc_message(&report.to_bytes()), true)
+                .send_request(
+                    stream,
+                    &headers,
+                    &h2::valid_grpc_message(&report.to_bytes()),
+                    h2::AfterBody::EndStream,
+                )
                 .await;
         }
         let received_bytes = connection.read_response(IDLE_TIMEOUT).await;
@@ -212,7 +226,9 @@ async fn send_mutations(address: &str, sample: &SampleRequest, seed: u64) -> usi
         // Half of the streams start with a valid message before the mutated one.
         let mut body = if rng.random() { h2::valid_grpc_message(&sample.body) } else { Vec::new() };
         body.extend(h2::valid_grpc_message(&samples::mutate(&sample.body, &mut rng)));
-        connection.send_request(stream, &headers, &body, rng.random_range(0..4) > 0).await;
+        let after =
+            if rng.random_range(0..4) > 0 { h2::AfterBody::EndStream } else { h2::AfterBody::KeepOpen };
+        connection.send_request(stream, &headers, &body, after).await;
     }
     connection.read_response(IDLE_TIMEOUT).await
 }

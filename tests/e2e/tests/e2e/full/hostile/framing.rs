@@ -140,7 +140,7 @@ async fn huge_headers(address: &str) {
                 1 + 2 * nth,
                 &h2::grpc_headers(STATUS_PATH, &fields),
                 &h2::valid_grpc_message(&[]),
-                true,
+                h2::AfterBody::EndStream,
             )
             .await
         {
@@ -148,7 +148,7 @@ async fn huge_headers(address: &str) {
         }
     }
     let path = format!("/{huge}");
-    connection.send_request(9999, &h2::grpc_headers(&path, &[]), &[], true).await;
+    connection.send_request(9999, &h2::grpc_headers(&path, &[]), &[], h2::AfterBody::EndStream).await;
     connection.drain(IDLE_TIMEOUT).await;
 }
 

@@ -77,7 +77,7 @@ async fn unread_responses(address: &str) {
     for _ in 0..4 {
         let mut connection = RawConnection::handshake(address, &no_window).await;
         let headers = h2::grpc_headers("/flotilla.kv.v1.ShardKvService/CommandStream", &[]);
-        connection.send_request(1, &headers, &message, false).await;
+        connection.send_request(1, &headers, &message, h2::AfterBody::KeepOpen).await;
         open.push(connection);
     }
     sleep(Duration::from_secs(5)).await;
@@ -95,7 +95,10 @@ async fn idle_streams(address: &str) {
         let headers = h2::grpc_headers(&format!("/flotilla.{path}"), &[]);
         let mut connection = RawConnection::handshake(address, &[]).await;
         for stream in (1..4000).step_by(2) {
-            if !connection.send_request(stream, &headers, &h2::valid_grpc_message(&[]), false).await {
+            if !connection
+                .send_request(stream, &headers, &h2::valid_grpc_message(&[]), h2::AfterBody::KeepOpen)
+                .await
+            {
                 break;
             }
         }
