@@ -5,6 +5,9 @@
 //!   gracefully: idle ones almost immediately, busy ones after their response. Clients reconnect
 //!   automatically, so a flood of idle connections cannot lock them out.
 //! * Server shutdown closes connections in the same way.
+//!
+//! The server of a node's HTTP port cannot replace this one. It has no graceful shutdown, and it takes its
+//! memory limits from the node's quota.
 
 use std::convert::Infallible;
 use std::pin::pin;
