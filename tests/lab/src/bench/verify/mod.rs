@@ -14,6 +14,10 @@
 //! that the value exists, has the right length and belongs to the key. This is weaker than linearizability:
 //! two reads may disagree on the order of concurrent writes without being caught. `flotilla-checker` checks
 //! that.
+//!
+//! The benchmark does not use that checker, which needs the whole history in memory, because a run makes
+//! millions of operations. Here, reads are checked as they return and overwritten puts are pruned. The
+//! benchmark also has to verify its own load, on etcd too, which `flotilla-workload` cannot drive.
 
 mod appends;
 mod findings;
