@@ -204,9 +204,18 @@ async fn unreachable_new_owner_falls_back_to_previous_owner() {
     });
     let client = connect(&[&node]).await;
     assert_eq!(client.put("k", "v").await.unwrap().gid, 1);
-    let started = Instant::now();
+
+    // The new owner becomes reachable, so it would serve the next write if the client tried it first.
+    let new_owner = cluster.start_node(3).await;
+    cluster.topology.send_modify(|(_, registry)| {
+        registry.groups[1].replicas[0].node = new_owner.id;
+        registry.revision += 1;
+    });
+    let revision = cluster.topology.borrow().1.revision;
+    let mut views = client.admin().watch();
+    views.wait_for(|view| view.registry.revision == revision).await.unwrap();
     assert_eq!(client.put("k", "v").await.unwrap().gid, 1);
-    assert!(started.elapsed() < Duration::from_secs(2), "the previous owner is cached");
+    assert!(new_owner.received().is_empty(), "the previous owner is cached");
 }
 
 /// A group that once moved a shard away redirects to that move's target until it has received the shard

@@ -48,10 +48,8 @@ async fn frozen_group_refuses_all_writes_and_serves_reads() {
     let prove = || freeze::verify(cluster.peers(1), GroupId(1), ConfigNum(1), SPEC.freeze, acks[0]);
     assert_eq!(prove().await, Ok(true));
 
-    let started = Instant::now();
     cluster.thaw_all(SPEC.freeze).await;
     assert_eq!(cluster.put("k", "after").await.code(), Code::Ok);
-    assert!(started.elapsed() < Duration::from_secs(1), "thawed in {:?}", started.elapsed());
     assert_eq!(prove().await, Ok(false));
     let late = freeze::freeze(cluster.peers(0), GroupId(1), ConfigNum(1), SPEC).await;
     assert!(late.expect_err("a thawed freeze cannot restart").0.contains("OutDated"));

@@ -110,6 +110,11 @@ impl Proxy {
         self.state.links.forward.bytes()
     }
 
+    /// Like [`Proxy::hold_responses_after`], for the bytes that clients send.
+    pub fn hold_requests_after(&self, bytes: u64) {
+        self.state.links.forward.hold_after(bytes);
+    }
+
     /// Holds back responses once their total over all connections reaches `bytes`, until [`Proxy::heal`] is
     /// called.
     pub fn hold_responses_after(&self, bytes: u64) {
@@ -127,7 +132,7 @@ impl Proxy {
         self.state.links.reverse.corrupt_chunks_containing(bytes);
     }
 
-    /// Stops injecting faults and releases any held responses.
+    /// Stops injecting faults and releases any held data.
     pub fn heal(&self) {
         self.state.links.forward.heal();
         self.state.links.reverse.heal();

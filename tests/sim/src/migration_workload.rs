@@ -83,7 +83,7 @@ impl MigrationWorkload {
     }
 
     /// Returns the prefix and the start request of the next migration.
-    fn next_start_request(&mut self, options: fn(&Rng) -> JobOptions) -> (String, StartRequest) {
+    fn next_start_request(&mut self, options: impl FnOnce(&Rng) -> JobOptions) -> (String, StartRequest) {
         self.migrations_started += 1;
         let prefix = format!("j{}", self.migrations_started);
         let target = JobTarget { url: url(&prefix), credentials: String::new() };
@@ -99,6 +99,14 @@ impl MigrationWorkload {
             async move { grpc.start(with_identity(start, Some(CLUSTER))).await }
         });
         call.await
+    }
+
+    /// Starts a migration with `options` and returns its id, or `None` if the controller refuses it.
+    pub async fn start_with(&mut self, options: JobOptions) -> Option<u64> {
+        let (prefix, start) = self.next_start_request(|_| options);
+        let requested_ns = self.world.stopwatch.now_ns();
+        let response = self.start(start, &CancellationToken::new()).await;
+        self.record_start(response, &prefix, requested_ns)
     }
 
     async fn run_migration(&mut self, stop: &CancellationToken) {
@@ -191,7 +199,8 @@ impl MigrationWorkload {
         }
     }
 
-    async fn cancel(&self, id: u64, stop: &CancellationToken) {
+    /// Cancels a job. Retries until the controller responds or `stop` is cancelled.
+    pub async fn cancel(&self, id: u64, stop: &CancellationToken) {
         let call = self.call_leader(stop, |mut grpc| async move {
             grpc.cancel(with_identity(CancelRequest { id }, Some(CLUSTER))).await
         });
@@ -199,7 +208,7 @@ impl MigrationWorkload {
     }
 
     /// Reads the job from a random controller replica. The result may be stale.
-    async fn get_job(&self, id: u64) -> Option<Job> {
+    pub async fn get_job(&self, id: u64) -> Option<Job> {
         let node = self.rng.range(1, self.world.plan.controllers);
         let request = GetRequest { id, stale: true };
         let address = address(node);

@@ -22,6 +22,7 @@ mod quorum;
 mod relay;
 mod scans;
 mod scripted;
+mod timing;
 mod transactions;
 mod users;
 mod watch;

@@ -157,7 +157,7 @@ async fn move_to_a_dead_group_can_be_cancelled() {
 #[tokio::test(flavor = "multi_thread")]
 async fn move_reports_progress_and_applies_rate_limit_changes() {
     let builder = Cluster::builder().setting("chunk_bytes", 8_000).setting("move_bytes_per_second", 8_000);
-    let fixture = TwoGroupFixture::start(builder.http(), 120).await;
+    let fixture = TwoGroupFixture::start(builder.http(), 1200).await;
     fixture.move_to_mid_copy().await;
     let shard = fixture.shard;
     let running = fixture
@@ -179,15 +179,10 @@ async fn move_reports_progress_and_applies_rate_limit_changes() {
     let arrived = "moves_finished_total{outcome=\"arrived\"}";
     let moves_before = metric(arrived).await;
     let pauses_before = metric("move_pause_duration_seconds_sum").await;
-    // At the old rate, the rest of the move would take more than ten seconds.
-    let started = std::time::Instant::now();
+    // At the old rate, the rest of the move would take over two minutes, and `wait_settled` would fail. The
+    // limiter's own test checks in paused time that a new rate applies at once.
     fixture.set_move_rate(0).await;
     fixture.cluster.wait_settled(&fixture.client).await;
-    assert!(
-        started.elapsed() < Duration::from_secs(6),
-        "the new rate limit must apply immediately: {:?}",
-        started.elapsed()
-    );
     let finished =
         move_progress(&fixture.cluster.view().await, 2, shard).pop().expect("the move is still listed");
     assert!(

@@ -219,39 +219,6 @@ async fn stale_leader_accepts_no_writes_during_freeze() {
     assert!(found.is_none_or(|found| found.value != "late"), "a refused write was applied");
 }
 
-/// TTLs are suspended during the freeze and continue after it.
-#[tokio::test(flavor = "multi_thread")]
-async fn keys_do_not_expire_during_freeze() {
-    let fixture = MigrationFixture::new().await;
-    let client = fixture.cluster.client().await;
-    client.put_with_ttl("expired", "x", Duration::from_millis(1)).await.expect("puts");
-    client.put_with_ttl("expiring", "x", Duration::from_secs(8)).await.expect("puts");
-    let put_at = Instant::now();
-    // At this rate the dump outlasts the key's TTL, even if two nodes share the work.
-    fixture.start("ttl", &["--freeze-until=done", "--dump-bytes-per-second=250000"]).await;
-    fixture.wait_status("frozen", is_frozen).await;
-    assert!(put_at.elapsed() < Duration::from_secs(8), "the freeze began after the TTL had passed");
-    let mut read_after_ttl = false;
-    loop {
-        let found = client.get("expiring").await.expect("reads");
-        // The groups were frozen before the read. If they still are, the read happened during the freeze.
-        if !is_frozen(&fixture.status().await) {
-            break;
-        }
-        assert!(found.is_some(), "the key expired in the freeze, {:?} after the put", put_at.elapsed());
-        read_after_ttl |= put_at.elapsed() > Duration::from_millis(8500);
-    }
-    assert!(read_after_ttl, "the freeze ended before the TTL had passed");
-    assert_eq!(fixture.wait_finished().await["state"], "done");
-    let thawed = Instant::now();
-    while client.get("expiring").await.expect("reads").is_some() {
-        assert!(thawed.elapsed() < Duration::from_secs(10), "the key does not expire after the thaw");
-    }
-    // The 8000 rows and the live key. The other key expired before the freeze.
-    let manifest = fixture.store.manifest("ttl");
-    assert_eq!(manifest["sums"]["data"]["rows"], 8001, "{}", manifest["sums"]);
-}
-
 /// With `--freeze-until=pinned`, every replica keeps a checkpoint of the frozen state. When a group's worker
 /// dies after the thaw, another replica dumps the files.
 #[tokio::test(flavor = "multi_thread")]

@@ -2,13 +2,15 @@
 
 use std::path::PathBuf;
 use std::process::{Child, Stdio};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use flotilla_e2e::cluster::binary::{command_with_pdeathsig, flotilla_path};
 use flotilla_e2e::cluster::ports;
+use flotilla_e2e::proxy::{LinkFaults, Proxy};
+use flotilla_test_support::seaweed::SECRET_KEY;
 use serde_json::Value;
 
-use super::fixture::{MigrationFixture, TIMEOUT, TestStore, is_in_state};
+use super::fixture::{CREDENTIALS, MigrationFixture, TIMEOUT, TestStore, is_in_state};
 
 /// The token that the migration store requires from its clients.
 pub const TOKEN: &str = "store-token-of-the-test";
@@ -76,33 +78,29 @@ async fn dump_round_trips_via_migration_store() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn upload_survives_object_store_restart() {
-    let store = TestStore::start();
-    let mut fixture = MigrationFixture::with_store(store).await;
-    // The upload takes eight seconds. If this test is stalled for that long, the kill comes too late,
-    // which proves nothing, so the test starts another job.
-    for prefix in ["killed-1", "killed-2", "killed-3"] {
-        fixture.start(prefix, &["--codec=none", "--upload-bytes-per-second=500000"]).await;
-        let has_reached_upload =
-            |status: &Value| is_in_state(status, "upload") || is_in_state(status, "done");
-        let before = fixture.wait_status("upload", has_reached_upload).await;
-        fixture.store.kill();
-        let killed_ms = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis() as u64;
-        tokio::time::sleep(Duration::from_secs(2)).await;
-        let during_outage = fixture.status().await;
-        fixture.store.restart();
-        if during_outage["state"] == "done" && event_time_ms(&during_outage, "done") <= killed_ms {
-            continue;
-        }
-        assert_eq!(during_outage["state"], "upload", "the store died at {killed_ms}: {during_outage}");
-        let final_status = fixture.wait_finished().await;
-        assert_eq!(final_status["state"], "done", "{final_status}");
-        assert!(final_status["bytes_uploaded"].as_u64() >= before["bytes_uploaded"].as_u64());
-        fixture.verify(prefix).await;
-        if during_outage["bytes_uploaded"].as_u64() < during_outage["bytes_files"].as_u64() {
-            return fixture.assert_cleaned_up(prefix).await;
-        }
-    }
-    panic!("three uploads in a row finished before the store was killed");
+    const BYTES_BEFORE_KILL: u64 = 3_000_000;
+    let mut fixture = MigrationFixture::new().await;
+    // The proxy holds back the rest of the upload, so the kill cannot come too late.
+    let proxy = Proxy::start(fixture.store.address(), LinkFaults::default()).await;
+    proxy.hold_requests_after(BYTES_BEFORE_KILL);
+    fixture.store.write_credentials(CREDENTIALS, SECRET_KEY, &proxy.address());
+    // Each worker sends one file of 1 MB at a time, so at least one is complete by then.
+    fixture.start("killed", &["--codec=none", "--parallel-parts=1"]).await;
+    let is_held = |status: &Value| is_in_state(status, "upload") && proxy.bytes_sent() >= BYTES_BEFORE_KILL;
+    let before = fixture.wait_status("the upload is held back", is_held).await;
+    assert!(before["bytes_files"].as_u64() > Some(2 * BYTES_BEFORE_KILL), "the dump is too small: {before}");
+    fixture.store.kill();
+    proxy.heal();
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    let during_outage = fixture.status().await;
+    assert_eq!(during_outage["state"], "upload", "{during_outage}");
+    assert!(during_outage["bytes_uploaded"].as_u64() < during_outage["bytes_files"].as_u64());
+    fixture.store.restart();
+    let final_status = fixture.wait_finished().await;
+    assert_eq!(final_status["state"], "done", "{final_status}");
+    assert!(final_status["bytes_uploaded"].as_u64() >= before["bytes_uploaded"].as_u64());
+    fixture.verify("killed").await;
+    fixture.assert_cleaned_up("killed").await;
 }
 
 /// Returns the time of an event in the job's timeline, in milliseconds.
