@@ -76,7 +76,7 @@ impl Target {
             let manifest = self.get_manifest().await?;
             let mut damaged = Vec::new();
             let mut sums = Sums::default();
-            // Each future owns its `ManifestFile`. If it borrowed one, the enclosing future would not be `Send`.
+            // Each future owns its `ManifestFile`. Otherwise the enclosing future would not be `Send`.
             let check = |file: ManifestFile| async move {
                 let result = self.verify_file(&file, depth, events).await;
                 (file, result)

@@ -42,10 +42,12 @@ async fn export_checkpoint_is_stable_and_cleaned_up() {
 
     // Crash with both checkpoints open. The next start removes their directories.
     let image = crash_image(dir.path());
-    assert!(temp_dirs(image.path()).len() >= 2, "two checkpoints, and possibly a snapshot being built");
+    let left_behind = temp_dirs(image.path());
+    assert!(left_behind.len() >= 2, "two checkpoints, and possibly a snapshot being built");
     let restarted = Node::start(1, image.path(), None, &limits).await;
     restarted.group.wait_for_leader(TEST_TIMEOUT).await.expect("a leader");
-    assert_eq!(temp_dirs(image.path()), Vec::<PathBuf>::new());
+    // The restarted replica may be building a snapshot in a new temporary directory.
+    assert_eq!(left_behind.iter().find(|dir| dir.exists()), None);
     restarted.stop().await;
 
     drop(checkpoint);

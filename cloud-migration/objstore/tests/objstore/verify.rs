@@ -378,7 +378,8 @@ async fn gc_spares_uploads_with_parts_under_manifest_keys() {
     for key in [&key(0), "m1-a1/g1/left.kvd"] {
         let upload = target.create_upload(key, 1).await.unwrap();
         let url = target.presign_part(key, &upload, 1).await.unwrap();
-        client.put(url).body("part").send().await.unwrap().error_for_status().unwrap();
+        let request = client.put(url).header("content-md5", "9Mk4XxkC9zNLALm07NFk3g==").body("part");
+        request.send().await.unwrap().error_for_status().unwrap();
     }
     target.create_upload(&key(1), 1).await.unwrap();
     assert_eq!(target.abort_empty_uploads("m1-a1").await.unwrap(), 1);

@@ -307,6 +307,8 @@ async fn locks_of_a_killed_coordinator_block_only_their_keys_and_resolve_by_them
     assert!(status.contains("transactions: 1 prepared") && status.contains("(primary shard 2)"), "{status}");
     cluster.restart(&[late, primary]);
     assert_eq!(read(client, keys).await, ["old"; 3]);
+    // If the coordinator was back first, it suspects shard 1, and locks nothing until a write has reached it.
+    client.txn(put_each(keys, "old")).await.unwrap();
     wait_unlocked(cluster, &gids).await;
 
     // The coordinator dies after the commit, before it reaches a participant. A graceful stop of that
