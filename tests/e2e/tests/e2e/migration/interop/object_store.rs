@@ -78,17 +78,17 @@ async fn dump_round_trips_via_migration_store() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn upload_survives_object_store_restart() {
-    const BYTES_BEFORE_KILL: u64 = 3_000_000;
+    const BYTES_BEFORE_KILL: u64 = 5_000_000;
     let mut fixture = MigrationFixture::new().await;
     // The proxy holds back the rest of the upload, so the kill cannot come too late.
     let proxy = Proxy::start(fixture.store.address(), LinkFaults::default()).await;
     proxy.hold_requests_after(BYTES_BEFORE_KILL);
     fixture.store.write_credentials(CREDENTIALS, SECRET_KEY, &proxy.address());
-    // Each worker sends one file of 1 MB at a time, so at least one is complete by then.
+    // Each of the two workers has at most two unfinished files of 1 MB, so one file is complete by then.
     fixture.start("killed", &["--codec=none", "--parallel-parts=1"]).await;
     let is_held = |status: &Value| is_in_state(status, "upload") && proxy.bytes_sent() >= BYTES_BEFORE_KILL;
     let before = fixture.wait_status("the upload is held back", is_held).await;
-    assert!(before["bytes_files"].as_u64() > Some(2 * BYTES_BEFORE_KILL), "the dump is too small: {before}");
+    assert!(before["bytes_files"].as_u64() > Some(BYTES_BEFORE_KILL), "the dump is too small: {before}");
     fixture.store.kill();
     proxy.heal();
     tokio::time::sleep(Duration::from_secs(2)).await;
