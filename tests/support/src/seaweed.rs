@@ -144,7 +144,7 @@ fn spawn_server(weed: &Path, dir: &Path, [master, volume, filer, s3]: [u16; 4]) 
             "-master.telemetry=false",
             "-master.volumeSizeLimitMB=512",
         ])
-        .args(["-master.peers=none", "-s3.port.iceberg=0"])
+        .args(["-master.peers=none", "-s3.port.iceberg=0", "-s3.port.lance=0"])
         .stdin(Stdio::null())
         .stdout(log.try_clone().unwrap())
         .stderr(log)
