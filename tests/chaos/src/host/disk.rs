@@ -48,6 +48,10 @@ impl Disk {
     /// Unmounts and mounts the disk, which replays the journal as a reboot would.
     pub async fn remount(&self) -> Result<()> {
         run(&["umount", &path_string(&self.mount)]).await?;
+        // A mount namespace that another program has created meanwhile has a copy of the mount, which would
+        // keep the file system in its failed state. Removing the mount point unmounts all copies.
+        fs::remove_dir(&self.mount)?;
+        fs::create_dir(&self.mount)?;
         self.mount().await
     }
 

@@ -104,7 +104,12 @@ async fn run_final_writes(ctx: &RunContext, client_factory: &WorkloadContext, sh
         ..WorkloadOptions::default()
     };
     let expected = ops_per_client * plan.clients as u64;
-    let stats = Workload::start(plan, client_factory).join().await;
+    let workload = Workload::start(plan, client_factory);
+    // Without a limit, the clients would wait forever for a cluster that has not recovered.
+    let stats = match workload.wait_for_acks(expected - workload.acked(), ctx.recovery_timeout).await {
+        Ok(()) => workload.join().await,
+        Err(_) => workload.stop().await,
+    };
     if stats.ok < expected {
         let message = format!(
             "of {expected} final writes to the healed cluster, {} were acknowledged, \
