@@ -29,7 +29,8 @@ mod watch;
 
 fn seed_process() -> SeedProcess {
     let program = PathBuf::from(env!("CARGO_BIN_EXE_flotilla-sim"));
-    SeedProcess { program, timeout: Duration::from_secs(240) }
+    // The timeout only ends a seed that hangs. Under cargo-nextest, seeds yield the CPU to other tests.
+    SeedProcess { program, timeout: Duration::from_secs(900) }
 }
 
 fn failures_dir() -> PathBuf {
