@@ -72,8 +72,10 @@ const RECOVERED_ACKS: u64 = 20;
 const RECOVERED_TXN_ACKS: u64 = 5;
 /// How long the healed cluster runs under full load. The load then drops to `THROTTLED_RATE` operations per
 /// second while earlier migrations finish: a rate-limited one may take a minute, and full load without faults
-/// is expensive and finds few bugs. The final migration runs under full load again.
+/// is expensive and finds few bugs.
 const FULL_LOAD_DURATION: Duration = Duration::from_secs(3);
+/// How long the final migration runs under full load. It may have to wait minutes for moves with tiny chunks.
+const FINAL_LOAD_DURATION: Duration = Duration::from_secs(10);
 const THROTTLED_RATE: u32 = 20;
 const THROTTLED_TXN_RATE: u32 = 5;
 /// The client numbers of the run's own client and of the first client that does the final reads.
@@ -227,8 +229,8 @@ async fn run_phases(
         let mut migrations =
             migrations.ok_or_else(|| RunError::new("liveness", "a migration call hung after healing"))?;
         let unthrottle = || {
-            workload.unthrottle();
-            txns.unthrottle();
+            workload.throttle_after(FINAL_LOAD_DURATION, THROTTLED_RATE);
+            txns.throttle_after(FINAL_LOAD_DURATION, THROTTLED_TXN_RATE);
         };
         migrations
             .run_final_migration(MIGRATION_TIMEOUT, schedule, unthrottle)

@@ -82,7 +82,10 @@ pub fn describe() -> String {
     drop(status);
     let mut text = format!("in phase {name}: {waiting_for}\n");
     if let Some(world) = world {
-        text += &format!("  at {} ms of simulated time\n", world.trace.now_ns() / 1_000_000);
+        // Simulated time is available only inside the runtime, and the watchdog runs outside it.
+        if Handle::try_current().is_ok() {
+            text += &format!("  at {} ms of simulated time\n", world.trace.now_ns() / 1_000_000);
+        }
         // The simulation thread may be deadlocked while holding a lock, so this must not block.
         for description in observe::try_describe_nodes(&world) {
             text += &format!("  {description}\n");

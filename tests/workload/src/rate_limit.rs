@@ -21,14 +21,10 @@ impl RateLimiter {
         Self { workers, rate: options.rate, throttle: watch::Sender::new(None) }
     }
 
-    /// Limits all workers together to `rate` operations per second, starting at `from`.
+    /// Limits all workers together to `rate` operations per second, starting at `from`. Replaces
+    /// any earlier throttle.
     pub fn throttle_from(&self, from: Instant, rate: u32) {
         self.throttle.send_replace(Some((from, rate)));
-    }
-
-    /// Removes the throttle. The configured rate still applies.
-    pub fn unthrottle(&self) {
-        self.throttle.send_replace(None);
     }
 
     /// Waits until a worker whose last operation began at `started` may begin the next one. The interval is
@@ -65,7 +61,7 @@ mod tests {
                 RateLimiter::new(&WorkloadOptions { clients: 10, rate, ..WorkloadOptions::default() });
             rate_limiter.throttle_from(later, 20);
             let [before, throttle] = [now, later].map(|at| rate_limiter.interval(at).as_millis());
-            rate_limiter.unthrottle();
+            rate_limiter.throttle_from(later + Duration::from_secs(1), 20);
             [before, throttle, rate_limiter.interval(later).as_millis()]
         };
         assert_eq!(intervals_ms(None), [0, 500, 0]);
@@ -87,7 +83,7 @@ mod tests {
             };
             let unthrottling = async {
                 sleep_until(started + unthrottle_after).await;
-                rate_limiter.unthrottle();
+                rate_limiter.throttle_from(started + ms(10_000), 20);
             };
             tokio::join!(waiting, unthrottling).0
         };

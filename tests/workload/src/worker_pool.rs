@@ -116,14 +116,9 @@ impl Workload {
     }
 
     /// Limits all workers together to `rate` operations per second, from `after` from now until
-    /// [`Workload::unthrottle`] is called.
+    /// the next call.
     pub fn throttle_after(&self, after: Duration, rate: u32) {
         self.rate_limiter.throttle_from(Instant::now() + after, rate);
-    }
-
-    /// Removes the limit set by [`Workload::throttle_after`] and wakes the workers that it delayed.
-    pub fn unthrottle(&self) {
-        self.rate_limiter.unthrottle();
     }
 
     /// Returns the number of operations acknowledged so far.

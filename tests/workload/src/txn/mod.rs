@@ -138,11 +138,6 @@ impl TxnWorkload {
         self.writers.iter().for_each(|writers| writers.throttle_after(after, rate));
     }
 
-    /// See [`Workload::unthrottle`].
-    pub fn unthrottle(&self) {
-        self.writers.iter().for_each(Workload::unthrottle);
-    }
-
     /// Waits until `count` more operations have been acknowledged. Returns at once if no client is running.
     ///
     /// # Errors
