@@ -122,7 +122,7 @@ workflows:
 audit: ## check the dependencies for security advisories; downloads the RustSec database from GitHub
 	@deny=$$(scripts/tool.sh cargo-deny) && $$deny check advisories
 
-fuzz: bootstrap ## run each fuzz target for FUZZ_SECONDS (10); needs cargo-fuzz
+fuzz: bootstrap ## run each fuzz target for FUZZ_SECONDS (10)
 	@scripts/fuzz.sh $(FUZZ_SECONDS)
 
 # Selecting the simulator's test builds its binary with the same features as `make test`.

@@ -4,7 +4,7 @@
 #
 #   scripts/fuzz.sh [seconds for each target, default 10] [target ...]
 #
-# Crashing inputs are saved in tests/fuzz/libfuzzer/artifacts. After fixing the bug, add the input to
+# Crashing inputs are saved in target/fuzz. After fixing the bug, add the input to
 # tests/fuzz/corpus/<target>/ under a name that describes the bug.
 
 set -euo pipefail
@@ -19,33 +19,32 @@ case $seconds in
         ;;
 esac
 
-if ! cargo fuzz --version >/dev/null 2>&1; then
-    echo "fuzz: cargo-fuzz is not installed: cargo install --locked cargo-fuzz" >&2
-    exit 1
-fi
+# shellcheck disable=SC2046
+[ $# -gt 0 ] || set -- $(ls tests/fuzz/corpus)
+for name in "$@"; do
+    [ -d "tests/fuzz/corpus/$name" ] || {
+        echo "fuzz: '$name' is not a target; the targets are the directories in tests/fuzz/corpus" >&2
+        exit 2
+    }
+done
 
-root=$PWD
-target=${CARGO_TARGET_DIR:-$root/target}
+# Cargo keeps the output of each workspace wrapper apart, so this does not replace the build of `make test`.
+RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/rustc-fuzz-wrapper \
+    cargo build --workspace --example libfuzzer --features flotilla-fuzz/libfuzzer
+
+target=${CARGO_TARGET_DIR:-target}
+output=$target/fuzz
 # Some targets create and delete thousands of small files per second, so prefer tmpfs.
 [ ! -w /dev/shm ] || export TMPDIR=${TMPDIR:-/dev/shm}
 
-export CARGO_TARGET_DIR=$target/fuzz
-fuzz_dir=$root/tests/fuzz/libfuzzer
-# Start from the dependency versions that the product is built with; cargo adds libfuzzer-sys.
-cp Cargo.lock "$fuzz_dir/Cargo.lock"
-cd tests/fuzz
-cargo fuzz build --fuzz-dir "$fuzz_dir" -s none
-[ $# -gt 0 ] || read -r -a all_targets <<<"$(cargo fuzz list --fuzz-dir "$fuzz_dir" | tr '\n' ' ')"
-[ $# -gt 0 ] || set -- "${all_targets[@]}"
-
 failed=()
 for name in "$@"; do
-    mkdir -p "$CARGO_TARGET_DIR/corpus/$name" "corpus/$name"
-    log=$CARGO_TARGET_DIR/$name.log
+    mkdir -p "$output/corpus/$name"
+    log=$output/$name.log
     # libFuzzer writes new inputs only to the first corpus directory, so the checked-in corpus is unchanged.
-    if cargo fuzz run --fuzz-dir "$fuzz_dir" -s none "$name" "$CARGO_TARGET_DIR/corpus/$name" "corpus/$name" \
-        -- -max_total_time="$seconds" -timeout=10 -rss_limit_mb=2048 -max_len=4096 -use_value_profile=1 \
-        >"$log" 2>&1; then
+    if FUZZ_TARGET=$name "$target/debug/examples/libfuzzer" "$output/corpus/$name" "tests/fuzz/corpus/$name" \
+        -max_total_time="$seconds" -timeout=10 -rss_limit_mb=2048 -max_len=4096 -use_value_profile=1 \
+        -artifact_prefix="$output/$name-" >"$log" 2>&1; then
         echo "fuzz: $name: $(grep -ao 'Done [0-9]* runs' "$log" | tail -n 1 || true), no failures"
     else
         failed+=("$name")
@@ -53,8 +52,7 @@ for name in "$@"; do
     fi
 done
 if [ ${#failed[@]} -gt 0 ]; then
-    echo "fuzz: FAILED: ${failed[*]}; the inputs are in tests/fuzz/libfuzzer/artifacts," \
-        "the logs in $CARGO_TARGET_DIR" >&2
+    echo "fuzz: FAILED: ${failed[*]}; the inputs and logs are in $output" >&2
     exit 1
 fi
 echo "fuzz: $# targets, no failures"

@@ -49,7 +49,5 @@ jobs:
       - uses: taiki-e/install-action@v2
         with:
           tool: cargo-nextest@0.9.143
-      - if: matrix.command == 'make fuzz'
-        run: cargo install --locked cargo-fuzz
       - run: git config --global --add safe.directory "$PWD"
       - run: ${{ matrix.command }}

@@ -1,8 +1,8 @@
 //! Fuzz targets. Each module has a `run` function that accepts arbitrary bytes and panics only if it finds a
 //! bug.
 //!
-//! This crate's tests replay `corpus/` through the targets. The libFuzzer entry points that search for new
-//! inputs (`make fuzz`) are in `libfuzzer/`, and [`seeds`] builds the initial corpus.
+//! This crate's tests replay `corpus/` through the targets. The libFuzzer entry point that searches for new
+//! inputs (`make fuzz`) is in `examples/`, and [`seeds`] builds the initial corpus.
 //!
 //! | target | input |
 //! |---|---|
