@@ -188,7 +188,8 @@ groups:
           summary: A transaction has held locks in group {{ $labels.gid }} for {{ $value | humanizeDuration }}.
           runbook: >-
             `flotilla status` names the transaction's primary shard. Restore the quorum of that shard's group, or the
-            network to it. The locks are then released automatically.
+            network to it. The locks are then released automatically, unless the leader of the locked group logs
+            "cannot finish a transaction". Report that as a bug.
 
       - alert: FlotillaReplicaChangeStuck
         expr: max by (job, gid) (flotilla_replica_change_seconds) > 0

@@ -40,19 +40,20 @@ pub(super) fn problem(
     let oldest = groups.values().filter_map(|group| Some((group.gid, oldest_intent(group, statuses)?)));
     let stuck: Vec<_> = oldest.filter(|(_, intent)| intent.age_ms >= Some(STUCK_MS_MIN)).collect();
     let &(_, OldestIntent { shard, primary, age_ms, .. }) = stuck.iter().max_by_key(|(_, it)| it.age_ms)?;
+    // A status does not show whether the decision has not arrived or the participant has refused it.
     let next_step = match shards.get(primary as usize) {
-        Some(ShardHealth { served: true, owner, .. }) => {
-            format!("check that the leaders of these groups can reach the peer addresses of group {owner}")
-        }
-        _ => format!("restore the service of shard {primary}"),
+        Some(ShardHealth { served: true, owner, .. }) => format!(
+            "check that the leaders of these groups can reach the peer addresses of group {owner}; if they \
+             log `cannot finish a transaction`, report it as a bug"
+        ),
+        _ => format!("restore the service of shard {primary}; the locks are then released automatically"),
     };
     let gids = || stuck.iter().map(|(gid, _)| *gid);
     let message = format!(
-        "transactions keep keys locked in {}: the oldest, in shard {shard}, waits for the decision of its \
-         primary shard {primary}",
+        "transactions keep keys locked in {}: the oldest, in shard {shard}, has not applied a decision of \
+         its primary shard {primary}",
         format::groups(gids())
     );
-    let next_step = format!("{next_step}; the locks are then released automatically");
     let problem = Problem::new(ProblemKind::TransactionStuck, message, next_step);
     Some(problem.in_groups(gids()).aged(view.now_ms, age_ms))
 }
