@@ -372,7 +372,8 @@ impl Admin {
     /// use std::time::Duration;
     ///
     /// let admin = client.admin();
-    /// let (ttl, wait) = (Duration::from_secs(30), Duration::from_secs(5));
+    /// let ttl = Duration::from_secs(30);
+    /// let wait = Duration::from_secs(5);
     /// let grant = admin.lock("maintenance", "worker-1", ttl, wait).await?;
     /// println!("working with fencing token {}", grant.token);
     /// admin.unlock("maintenance", grant.token).await?;

@@ -177,7 +177,9 @@ impl Policy {
                 )));
             }
             Credential::Certificate { subject: Subject::User(name), .. } if name == ROOT => {
- if self.had_rules { users()?; }
+                if self.had_rules {
+                    users()?;
+                }
                 return Ok(&ALL_RIGHTS);
             }
             Credential::Certificate { subject: Subject::User(name), .. } => {

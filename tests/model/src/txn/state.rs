@@ -33,7 +33,7 @@ pub struct Row {
 /// Names an intent in a message.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct IntentRef {
-    /// The attempt.
+    /// The attempt that prepared the intent.
     pub attempt: usize,
     /// The participant.
     pub shard: usize,
