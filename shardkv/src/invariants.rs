@@ -107,14 +107,15 @@ mod tests {
     use super::*;
     use crate::state::{BePulling, Serving};
 
-    fn be_pulling(sealed: bool) -> Option<Phase> {
-        Some(Phase::BePulling(BePulling { sealed, ..BePulling::default() }))
+    fn sealed_phase() -> Option<Phase> {
+        Some(Phase::BePulling(BePulling { sealed: true, ..BePulling::default() }))
     }
 
     #[test]
     fn only_the_documented_phase_transitions_are_legal() {
         let pulling = Some(Phase::Pulling(Pulling::default()));
-        let phases = [None, pulling, Some(Phase::Serving(Serving {})), be_pulling(false), be_pulling(true)];
+        let unsealed = Some(Phase::BePulling(BePulling::default()));
+        let phases = [None, pulling, Some(Phase::Serving(Serving {})), unsealed, sealed_phase()];
         let successors = |old: &Option<Phase>| -> String {
             let legal = phases.iter().zip("APSBX".chars());
             legal
@@ -129,7 +130,7 @@ mod tests {
     #[test]
     fn regressions_and_writes_to_a_sealed_shard_are_violations() {
         let old =
-            ShardState { phase: be_pulling(true), counter: 5, time_ms: 5, floor_ms: 5, ..Default::default() };
+            ShardState { phase: sealed_phase(), counter: 5, time_ms: 5, floor_ms: 5, ..Default::default() };
         assert_eq!(shard_violation(&old, &old, false), None);
         for new in [
             ShardState { counter: 4, ..old.clone() },

@@ -340,11 +340,9 @@ mod tests {
 
     const KEY: MoveKey = MoveKey { gid: GroupId(2), config: ConfigNum(5), shard: ShardId(7) };
 
-    fn chunk(remaining_bytes: u64, last: bool) -> Chunk {
-        let last = last.then(Box::default);
+    fn chunk(remaining_bytes: u64) -> Chunk {
         Chunk {
             remaining_bytes,
-            last,
             next: Some(flotilla_proto::kv_v1::TransferCursor::default()),
             ..Chunk::default()
         }
@@ -356,7 +354,7 @@ mod tests {
         moves.on_chunk_requested(KEY, GroupId(1), false, 42);
         for remaining in [900_000, 800_000] {
             tokio::time::advance(Duration::from_millis(100)).await;
-            moves.on_chunk_received(KEY, &chunk(remaining, false), 100_000);
+            moves.on_chunk_received(KEY, &chunk(remaining), 100_000);
             moves.on_chunk_committed(KEY);
         }
         let current = moves.moves_into(GroupId(2), |_, _| ShardPhase::Pulling).remove(0);
@@ -371,7 +369,7 @@ mod tests {
         assert_eq!((current.bytes_per_second, current.eta_ms), (0, 0), "a failing move has no estimate");
         moves.on_chunk_requested(KEY, GroupId(1), true, 0);
         tokio::time::advance(Duration::from_millis(7)).await;
-        moves.on_chunk_received(KEY, &chunk(0, true), 100);
+        moves.on_chunk_received(KEY, &Chunk { last: Some(Box::default()), ..chunk(0) }, 100);
         tokio::time::advance(Duration::from_millis(3)).await;
         assert_eq!(
             moves.moves_into(GroupId(2), |_, _| ShardPhase::Gcing),

@@ -18,8 +18,16 @@ fn write(number: u64) -> Option<CommandRequest> {
     Some(CommandRequest { gid: 1, id, op, timeout_ms: 5000, ..CommandRequest::default() })
 }
 
+/// The replica that receives a message.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Recipient {
+    Leader,
+    Follower,
+}
+
 /// Sends the commands in one message to the leader, or to a follower, and returns the replies in their order.
-async fn send(cluster: &TestCluster, to_leader: bool, commands: Vec<Option<CommandRequest>>) -> Vec<Reply> {
+async fn send(cluster: &TestCluster, to: Recipient, commands: Vec<Option<CommandRequest>>) -> Vec<Reply> {
+    let to_leader = to == Recipient::Leader;
     let node = (0..3).find(|node| cluster.replica(*node, GroupId(1)).is_leader() == to_leader);
     let address = cluster.nodes[node.expect("a replica with the requested role")].address().to_string();
     let env = Environment::real();
@@ -52,16 +60,16 @@ async fn each_write_of_a_batch_gets_its_own_reply() {
     let one = write(1);
     let two = write(2);
 
-    let first = send(&cluster, true, vec![one.clone(), None, two.clone()]).await;
+    let first = send(&cluster, Recipient::Leader, vec![one.clone(), None, two.clone()]).await;
     assert_eq!(codes(&first), [Code::Ok, Code::Invalid, Code::Ok]);
     assert!(first[0].version < first[2].version, "a batch is applied in order");
 
-    let redirected = send(&cluster, false, vec![write(3), write(4)]).await;
+    let redirected = send(&cluster, Recipient::Follower, vec![write(3), write(4)]).await;
     assert_eq!(codes(&redirected), [Code::WrongLeader; 2]);
 
     // A frozen group rejects new writes before it proposes, and still answers a retry.
     cluster.freeze_all(FreezeSpec { freeze: 1, migration: 1, lease_ms: 60_000, writes_wait: false }).await;
-    let mixed = send(&cluster, true, vec![write(5), two, write(6), one]).await;
+    let mixed = send(&cluster, Recipient::Leader, vec![write(5), two, write(6), one]).await;
     assert_eq!(codes(&mixed), [Code::ReadOnly, Code::Ok, Code::ReadOnly, Code::Ok]);
     assert_eq!((mixed[1].version, mixed[3].version), (first[2].version, first[0].version));
 

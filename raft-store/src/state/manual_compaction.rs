@@ -321,9 +321,15 @@ mod tests {
     use crate::state::shared_resources::SharedResources;
     use crate::test_machine::incompressible_bytes;
 
-    /// Closes a database whose manual compaction has just started or, if `is_lock_held`, is waiting for the
-    /// lock.
-    fn close_early(is_lock_held: bool) {
+    /// How far a manual compaction has progressed.
+    #[derive(Clone, Copy, PartialEq, Eq)]
+    enum CompactionStage {
+        WaitingForLock,
+        Started,
+    }
+
+    /// Closes a database whose manual compaction is at `stage`.
+    fn close_early(stage: CompactionStage) {
         let dir = tempfile::tempdir().expect("temporary directory");
         let memory = SharedResources::new(1 << 20, 64 << 20);
         let data = RocksDataEngine::open(dir.path(), &memory, &SideloadDir::default()).expect("open");
@@ -339,7 +345,7 @@ mod tests {
         let mut batch = WriteBatch::default();
         batch.delete_range("dead-", "dead.");
         data.write(batch).expect("delete");
-        let guard = is_lock_held.then(|| memory.compaction_lock.lock());
+        let guard = (stage == CompactionStage::WaitingForLock).then(|| memory.compaction_lock.lock());
         data.compact_deleted(vec![(start, end)], Box::new(|| ()));
         drop(data);
         drop(guard);
@@ -375,8 +381,8 @@ mod tests {
 
     #[test]
     fn close_does_not_wait_for_compaction() {
-        close_early(true);
-        close_early(false);
+        close_early(CompactionStage::WaitingForLock);
+        close_early(CompactionStage::Started);
     }
 
     #[test]

@@ -26,8 +26,12 @@ fn route(from_member: u64, to: &Node) -> Option<pb::Route> {
     Some(pb::Route { cluster_high: 0, cluster_low: 42, gid, incarnation, from_member, to_member, protocol })
 }
 
-fn vote(term: u64, committed: bool) -> Option<pb::Vote> {
-    Some(pb::Vote { term, member: FORGER, committed })
+fn leader_vote(term: u64) -> Option<pb::Vote> {
+    Some(pb::Vote { term, member: FORGER, committed: true })
+}
+
+fn candidate_vote(term: u64) -> Option<pb::Vote> {
+    Some(pb::Vote { term, member: FORGER, committed: false })
 }
 
 async fn connect(node: &Node) -> RaftServiceClient<Channel> {
@@ -41,7 +45,7 @@ fn append(node: &Node, payload: pb::entry::Payload) -> pb::AppendRequest {
     let log_id = Some(pb::LogId { term: TERM, index: index + 1 });
     pb::AppendRequest {
         route: route(FORGER, node),
-        vote: vote(TERM, true),
+        vote: leader_vote(TERM),
         prev_log_id: Some(pb::LogId { term, index }),
         entries: vec![pb::Entry { log_id, payload: Some(payload), ..pb::Entry::default() }],
         leader_commit: log_id,
@@ -82,9 +86,9 @@ async fn absurd_terms_and_undecodable_entries_are_rejected_before_they_are_store
         eventually("the node has the write", || node.group.machine().applied() == 1).await;
         let route = route(FORGER, node);
         let mut client = connect(node).await;
-        let request = pb::VoteRequest { route, vote: vote(u64::MAX, false), ..Default::default() };
+        let request = pb::VoteRequest { route, vote: candidate_vote(u64::MAX), ..Default::default() };
         assert_eq!(client.vote(request).await.expect_err("an absurd term").code(), Code::InvalidArgument);
-        let from_leader = vote(u64::MAX, true);
+        let from_leader = leader_vote(u64::MAX);
         let transfer = pb::TransferLeaderRequest { route, from_leader, last_log_id: None, to_leader: node.n };
         assert_eq!(
             client.transfer_leader(transfer).await.expect_err("the same").code(),
@@ -95,8 +99,8 @@ async fn absurd_terms_and_undecodable_entries_are_rejected_before_they_are_store
         let mut future_entry = good.clone();
         future_entry.entries[0].log_id.as_mut().expect("an id").term = u64::MAX;
         let forged = [
-            ("an absurd term", pb::AppendRequest { vote: vote(u64::MAX, true), ..good.clone() }),
-            ("no election", pb::AppendRequest { vote: vote(TERM, false), ..good }),
+            ("an absurd term", pb::AppendRequest { vote: leader_vote(u64::MAX), ..good.clone() }),
+            ("no election", pb::AppendRequest { vote: candidate_vote(TERM), ..good }),
             ("an entry of a later term", future_entry),
             ("an undecodable batch", append(node, pb::entry::Payload::Commands(Bytes::from_static(&[0xff])))),
             ("an undecodable command", append(node, commands(Bytes::from_static(&[0xff])))),
@@ -121,7 +125,7 @@ async fn group_elects_leaders_after_the_highest_accepted_term() {
     let highest = (1 << 32) + cluster.nodes[&1].env.clock.now_ms();
     for node in cluster.nodes.values() {
         let route = route(FORGER, node);
-        let vote = vote(highest, true);
+        let vote = leader_vote(highest);
         assert!(reaches_raft(node, pb::AppendRequest { route, vote, ..Default::default() }).await);
     }
     restart_and_write(&mut cluster).await;

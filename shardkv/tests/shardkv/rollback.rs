@@ -47,9 +47,17 @@ fn write(cluster: &mut TestCluster, gid: GroupId, value: &[u8]) {
     assert_eq!(cluster.write(gid, KEY, None, put(KEY, value, 0)).code(), Code::Ok);
 }
 
-/// Crashes the target after the seal: before it commits the final chunk or, if `has_served`, after it has
+/// When the target of a move crashes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CrashPoint {
+    AfterServing,
+    BeforeFinalChunk,
+}
+
+/// Crashes the target after the seal: before it commits the final chunk or after it has
 /// committed that chunk and served a write.
-fn assert_shard_returns(has_served: bool) {
+fn assert_shard_returns(crash: CrashPoint) {
+    let has_served = crash == CrashPoint::AfterServing;
     let mut cluster = round_trip_cluster();
     reconfigure(&mut cluster, 1);
     write(&mut cluster, SOURCE, b"before");
@@ -87,12 +95,12 @@ fn assert_shard_returns(has_served: bool) {
 
 #[test]
 fn shard_returns_after_target_crash_before_final_chunk() {
-    assert_shard_returns(false);
+    assert_shard_returns(CrashPoint::BeforeFinalChunk);
 }
 
 #[test]
 fn shard_returns_with_writes_after_target_crash_while_serving() {
-    assert_shard_returns(true);
+    assert_shard_returns(CrashPoint::AfterServing);
 }
 
 /// After each command, `Group::commit` checks that the key has at most one change-log entry and that the

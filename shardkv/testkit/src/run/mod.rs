@@ -19,6 +19,13 @@ use crate::cluster::model::{IDEMPOTENCY_RETENTION_MS, ModelReply, ShardModel, is
 use crate::cluster::{ChunkInFlight, Group, TestCluster};
 use crate::steps::{GROUPS, KEYS, SHARDS, Step, key_of, shard_of};
 
+/// The replica of the source group that answers a pull.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PullSource {
+    Lagging,
+    Leader,
+}
+
 /// The cluster, one model per shard, and all messages sent so far, which later steps can deliver again.
 pub struct ScheduleRunner {
     cluster: TestCluster,
@@ -154,7 +161,10 @@ impl ScheduleRunner {
     // Executes the steps that pass messages between groups.
     fn step_move(&mut self, step: Step) {
         match step {
-            Step::Pull { gid, shard, lagging } => self.pull(gid, ShardId(shard), lagging),
+            Step::Pull { gid, shard, lagging } => {
+                let source = if lagging { PullSource::Lagging } else { PullSource::Leader };
+                self.pull(gid, ShardId(shard), source);
+            }
             Step::Deliver { message } if !self.cluster.messages.is_empty() => {
                 let index = message % self.cluster.messages.len();
                 let to = self.cluster.messages[index].to;
@@ -277,7 +287,7 @@ impl ScheduleRunner {
         let shard = shard_of_key(key, SHARDS);
         let serves = self.is_serving(gid, shard);
         let now_ms = self.clock(gid);
-        if serves && self.models[shard.get() as usize].is_locked(key, false) {
+        if serves && self.models[shard.get() as usize].blocks_read(key) {
             let query = Query::Get { shard, key: cluster::to_bytes(key), now_ms, locks: LockMode::Wait };
             let result = self.group(gid).leader.query(query);
             return assert!(matches!(result, QueryResult::Locked(_)), "{key:?} is locked: {result:?}");
@@ -315,7 +325,7 @@ impl ScheduleRunner {
         self.step_move(Step::Seal { gid: *gid, shard: shard.get() });
         let messages = self.cluster.messages.len();
         let abandons = self.abandons.len();
-        self.pull(*gid, *shard, false);
+        self.pull(*gid, *shard, PullSource::Leader);
         if self.cluster.messages.len() > messages {
             self.step_move(Step::Deliver { message: messages });
         }
@@ -325,13 +335,14 @@ impl ScheduleRunner {
         self.completed_moves += usize::from(self.group(*gid).leader.kv.phase(*shard) != ShardPhase::Pulling);
     }
 
-    fn pull(&mut self, gid: u64, shard: ShardId, lagging: bool) {
+    fn pull(&mut self, gid: u64, shard: ShardId, pull_source: PullSource) {
         let Some(action) = self.cluster.pull_action(GroupId(gid), shard) else { return };
         let Action::Pull { from, config, .. } = &action else { return };
         let move_id = MoveId { shard: shard.get(), config: config.get() };
         let source =
             self.cluster.groups.iter().find(|group| group.leader.kv.gid() == *from).expect("a source");
-        let replica = source.lagging.as_ref().filter(|_| lagging).unwrap_or(&source.leader);
+        let replica =
+            source.lagging.as_ref().filter(|_| pull_source == PullSource::Lagging).unwrap_or(&source.leader);
         match self.cluster.query_transfer(replica, &action) {
             TransferReply::Chunk(chunk) => {
                 let open = chunk.last.as_ref().map_or(0, |last| last.intents.len() + last.decisions.len());

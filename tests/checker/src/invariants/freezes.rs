@@ -111,11 +111,14 @@ mod tests {
     use super::*;
     use crate::history::JobView;
 
-    fn frozen(writes: u64, thawed: bool) -> NodeView {
-        view(ReplicaView {
-            freezes: vec![FreezeView { freeze: 3, migration: 7, writes, thawed }],
-            ..replica()
-        })
+    const FREEZE: FreezeView = FreezeView { freeze: 3, migration: 7, writes: 0, thawed: false };
+
+    fn frozen(writes: u64) -> NodeView {
+        view(ReplicaView { freezes: vec![FreezeView { writes, ..FREEZE }], ..replica() })
+    }
+
+    fn frozen_after_thaw(writes: u64) -> NodeView {
+        view(ReplicaView { freezes: vec![FreezeView { writes, thawed: true, ..FREEZE }], ..replica() })
     }
 
     fn ended(at_ns: u64) -> NodeView {
@@ -125,16 +128,13 @@ mod tests {
 
     #[test]
     fn freeze_without_writes_passes() {
-        let later = NodeView { at_ns: 30_000_000_000, ..frozen(40, false) };
-        assert_eq!(
-            violation_messages(FreezeSafety::default(), &[frozen(40, false), ended(1_000), later]),
-            ""
-        );
+        let later = NodeView { at_ns: 30_000_000_000, ..frozen(40) };
+        assert_eq!(violation_messages(FreezeSafety::default(), &[frozen(40), ended(1_000), later]), "");
     }
 
     #[test]
     fn write_during_freeze_is_detected() {
-        let messages = violation_messages(FreezeSafety::default(), &[frozen(40, false), frozen(41, false)]);
+        let messages = violation_messages(FreezeSafety::default(), &[frozen(40), frozen(41)]);
         assert!(messages.contains("written to during freeze 3"), "{messages}");
     }
 
@@ -142,7 +142,7 @@ mod tests {
     fn writes_may_grow_only_until_the_last_intent_is_finished() {
         let messages = |states: [(u64, u64); 3]| {
             let views = states.map(|(writes, intents)| {
-                let mut view = frozen(writes, false);
+                let mut view = frozen(writes);
                 view.replicas.iter_mut().flatten().for_each(|replica| replica.shards[0].intents = intents);
                 view
             });
@@ -156,7 +156,7 @@ mod tests {
     fn reactivated_freeze_is_detected() {
         let none = || view(replica());
         let reactivated =
-            violation_messages(FreezeSafety::default(), &[frozen(40, false), none(), frozen(40, true)]);
+            violation_messages(FreezeSafety::default(), &[frozen(40), none(), frozen_after_thaw(40)]);
         assert!(
             reactivated
                 .contains("freeze 3 had ended on member 11 of group 1 (incarnation 1) but is active again"),
@@ -164,19 +164,20 @@ mod tests {
         );
         let down = NodeView { at_ns: 0, node: 1, replicas: None };
         let mut replayed = FreezeSafety::default();
-        [frozen(40, false), none(), down].iter().for_each(|view| drop(replayed.observe(view)));
+        [frozen(40), none(), down].iter().for_each(|view| drop(replayed.observe(view)));
         replayed.on_restart(1);
-        assert!(replayed.observe(&frozen(40, false)).is_empty(), "a restarted replica replays its log");
+        assert!(replayed.observe(&frozen(40)).is_empty(), "a restarted replica replays its log");
     }
 
     #[test]
     fn freeze_after_thaw_or_outliving_job_is_detected() {
         assert!(
-            violation_messages(FreezeSafety::default(), &[frozen(40, true)]).contains("after it was thawed")
+            violation_messages(FreezeSafety::default(), &[frozen_after_thaw(40)])
+                .contains("after it was thawed")
         );
-        let earlier = [frozen(40, false), frozen(40, true)];
+        let earlier = [frozen(40), frozen_after_thaw(40)];
         assert_eq!(violation_messages(FreezeSafety::default(), &earlier), "", "a later freeze was thawed");
-        let later = NodeView { at_ns: 90_000_000_000, ..frozen(40, false) };
+        let later = NodeView { at_ns: 90_000_000_000, ..frozen(40) };
         let messages = violation_messages(FreezeSafety::default(), &[ended(1_000), later]);
         assert!(messages.contains("still read-only for migration 7"), "{messages}");
     }

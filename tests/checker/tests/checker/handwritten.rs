@@ -49,7 +49,15 @@ fn delete(at: u64, version: Option<u64>) -> Operation {
     op(at, Action::Delete, OpOutcome::Ok(OpReply { done: version.is_some(), version, ..OpReply::default() }))
 }
 
-fn swap(at: u64, expected: Expected, new: &'static str, done: bool, version: u64) -> Operation {
+/// Whether a compare-and-swap reported that it wrote.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Swapped {
+    Yes,
+    No,
+}
+
+fn swap(at: u64, expected: Expected, new: &'static str, swapped: Swapped, version: u64) -> Operation {
+    let done = swapped == Swapped::Yes;
     let reply = OpReply { done, version: Some(version), ..OpReply::default() };
     op(at, Action::Swap { expected, new: Some(new.into()) }, OpOutcome::Ok(reply))
 }
@@ -81,17 +89,17 @@ fn valid_histories_pass() {
         &[],
         &[
             put(0, "a", 1),
-            swap(2, expect_value("a"), "b", true, 2),
-            swap(4, expect_value("a"), "c", false, 2),
+            swap(2, expect_value("a"), "b", Swapped::Yes, 2),
+            swap(4, expect_value("a"), "c", Swapped::No, 2),
         ],
     );
     assert_flagged_by(
         &[],
-        &[put(0, "a", 3), swap(2, Expected::Version(3), "b", true, 4), get(4, Some("b"), 4)],
+        &[put(0, "a", 3), swap(2, Expected::Version(3), "b", Swapped::Yes, 4), get(4, Some("b"), 4)],
     );
     assert_flagged_by(
         &[],
-        &[swap(0, Expected::Absent, "a", true, 1), swap(2, Expected::Absent, "b", false, 1)],
+        &[swap(0, Expected::Absent, "a", Swapped::Yes, 1), swap(2, Expected::Absent, "b", Swapped::No, 1)],
     );
 }
 
@@ -121,10 +129,10 @@ fn impossible_values_are_flagged() {
     assert_flagged_by(ALL_BUT_APPEND, &[put(0, "a", 1), delete(2, Some(2)), get(4, Some("a"), 1)]);
     assert_flagged_by(ALL_BUT_APPEND, &[put(0, "a", 1), delete(2, None)]);
     assert_flagged_by(ALL_BUT_APPEND, &[delete(0, Some(1))]);
-    assert_flagged_by(ALL_BUT_APPEND, &[put(0, "a", 1), swap(2, expect_value("q"), "b", true, 2)]);
-    assert_flagged_by(ALL_BUT_APPEND, &[put(0, "a", 1), swap(2, expect_value("a"), "b", false, 1)]);
-    assert_flagged_by(ALL_BUT_APPEND, &[put(0, "a", 1), swap(2, Expected::Absent, "b", true, 2)]);
-    assert_flagged_by(ALL_BUT_APPEND, &[swap(0, Expected::Absent, "b", false, 0)]);
+    assert_flagged_by(ALL_BUT_APPEND, &[put(0, "a", 1), swap(2, expect_value("q"), "b", Swapped::Yes, 2)]);
+    assert_flagged_by(ALL_BUT_APPEND, &[put(0, "a", 1), swap(2, expect_value("a"), "b", Swapped::No, 1)]);
+    assert_flagged_by(ALL_BUT_APPEND, &[put(0, "a", 1), swap(2, Expected::Absent, "b", Swapped::Yes, 2)]);
+    assert_flagged_by(ALL_BUT_APPEND, &[swap(0, Expected::Absent, "b", Swapped::No, 0)]);
 }
 
 #[test]
@@ -189,8 +197,8 @@ fn impossible_versions_are_flagged_by_version_checker() {
     assert_flagged_by(&["version"], &[put(0, "a", 5), put(2, "b", 5)]);
     assert_flagged_by(&["version"], &[put(0, "a", 5), get(2, Some("a"), 4)]);
     assert_flagged_by(&["version"], &[put(0, "a", 5), put(2, "b", 4), get(4, Some("b"), 4)]);
-    assert_flagged_by(&["version"], &[put(0, "a", 5), swap(2, Expected::Version(4), "b", true, 6)]);
-    assert_flagged_by(&["version"], &[put(0, "a", 5), swap(2, Expected::Version(5), "b", false, 5)]);
+    assert_flagged_by(&["version"], &[put(0, "a", 5), swap(2, Expected::Version(4), "b", Swapped::Yes, 6)]);
+    assert_flagged_by(&["version"], &[put(0, "a", 5), swap(2, Expected::Version(5), "b", Swapped::No, 5)]);
     assert_flagged_by(&["version"], &[get(0, None, 7), put(2, "a", 7)]);
     let with_config_and_group = |operation: Operation, config: u64, gid: u64| {
         let OpOutcome::Ok(reply) = operation.outcome else { unreachable!("the operation was acknowledged") };

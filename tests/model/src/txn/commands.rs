@@ -9,6 +9,13 @@ use super::state::{Decision, Intent, IntentRef, Message, Phase, PrepareVote, Row
 use super::steps::Route;
 use super::{SHARD_KEYS, SHARDS, TxnModel, TxnMutation};
 
+/// Whether the reply to a prepare reaches the coordinator.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum VoteDelivery {
+    Delivered,
+    Lost,
+}
+
 /// What the primary answers to a commit.
 pub(super) enum CommitResult {
     /// This attempt has committed with this branch.
@@ -57,7 +64,7 @@ impl TxnModel {
         state: &mut TxnState,
         attempt: usize,
         shard: usize,
-        votes: bool,
+        delivery: VoteDelivery,
     ) -> Option<()> {
         let served = state.served(shard)?;
         (!served.is_frozen || self.has_mutation(TxnMutation::FreezeAllowsPrepare)).then_some(())?;
@@ -75,7 +82,7 @@ impl TxnModel {
         (!is_locked).then_some(())?;
         let intent = existing.or_else(|| self.create_intent(state, attempt, shard))?;
         state.waiters.retain(|waiter| *waiter != (attempt, shard));
-        if votes {
+        if delivery == VoteDelivery::Delivered {
             let values = self.used_values(attempt, shard, state.shards[shard].values_at(intent.is_late));
             self.receive_vote(state, intent.id, PrepareVote { number: intent.id.number, values });
         }

@@ -3,6 +3,7 @@
 use flotilla_shardkv::api::txn::Verdict;
 use stateright::{Model, Property};
 
+use super::commands::VoteDelivery;
 use super::request::Read;
 use super::state::{IntentRef, Message, Phase, Row, Shard, Stage, Value};
 use super::{SHARD_KEYS, SHARDS, TxnModel, TxnMutation, TxnState, properties};
@@ -87,8 +88,12 @@ impl Model for TxnModel {
         let state = &mut next;
         match step {
             TxnStep::Begin(attempt) => self.begin(state, attempt)?,
-            TxnStep::Prepare(attempt, shard) => self.prepare(state, attempt, shard, true)?,
-            TxnStep::PrepareUnanswered(attempt, shard) => self.prepare(state, attempt, shard, false)?,
+            TxnStep::Prepare(attempt, shard) => {
+                self.prepare(state, attempt, shard, VoteDelivery::Delivered)?
+            }
+            TxnStep::PrepareUnanswered(attempt, shard) => {
+                self.prepare(state, attempt, shard, VoteDelivery::Lost)?
+            }
             TxnStep::Commit(attempt) => self.apply_commit(state, attempt)?,
             TxnStep::TimeOut(attempt) => self.time_out(state, attempt)?,
             TxnStep::LoseOutcome(attempt) => self.lose_outcome(state, attempt),

@@ -97,7 +97,7 @@ impl WatchModel {
         if before.feed.is_some() && !self.has_mutation(WatchMutation::ExpireTakesNoVersion) {
             state.shard.take_version(Some(Event::Expired(key)));
         }
-        state.oracle.observe(&before, &state.shard, true);
+        state.oracle.observe(&before, &state.shard, before.is_late);
         Some(())
     }
 

@@ -104,9 +104,17 @@ enum Failure {
     CannotReceive,
 }
 
+/// The state of the groups at the time of a failure.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Activity {
+    Hibernating,
+    Awake,
+}
+
 /// Returns the median time from a failure of node 1 until a group has a new leader.
-async fn failover_time(failure: Failure, is_hibernating: bool) -> Duration {
+async fn failover_time(failure: Failure, activity: Activity) -> Duration {
     const GROUPS: usize = 15;
+    let is_hibernating = activity == Activity::Hibernating;
     let mut cluster = Cluster::start(GROUPS as u64).await;
     sleep(if is_hibernating { 6 * SECOND } else { SECOND }).await;
     cluster.wait_for_tick().await;
@@ -133,8 +141,8 @@ async fn failover_time(failure: Failure, is_hibernating: bool) -> Duration {
 async fn failover_of_a_hibernating_group_is_as_fast_as_that_of_an_awake_one() {
     use Failure::{CannotReceive, CannotSend, Kill, PowerCut, ReplicasStop};
     for failure in [Kill, PowerCut, ReplicasStop, CannotSend, CannotReceive] {
-        let awake = failover_time(failure, false).await;
-        let hibernating = failover_time(failure, true).await;
+        let awake = failover_time(failure, Activity::Awake).await;
+        let hibernating = failover_time(failure, Activity::Hibernating).await;
         // Election timeouts are random. After a kill there is none.
         let tolerance = if failure == Kill { 25 * MS } else { 150 * MS };
         println!("{failure:?}: {awake:?} awake, {hibernating:?} hibernating");

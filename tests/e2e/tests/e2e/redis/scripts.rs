@@ -120,17 +120,17 @@ async fn stopped_script_writes_nothing_and_a_failed_one_keeps_its_earlier_writes
 async fn script_has_its_callers_permissions_and_only_its_user_or_an_admin_kills_it() {
     let cluster = start(one_node().secure()).await;
     let admin = cluster.client().await;
-    let log_in = async |name, may_script: bool| {
+    let log_in = async |name, extra: Option<Permission>| {
         let mut grants = vec![Grant::new(Permission::Read, "a/"), Grant::new(Permission::Write, "a/")];
-        grants.extend(may_script.then(|| Grant::new(Permission::Script, "")));
+        grants.extend(extra.map(|permission| Grant::new(permission, "")));
         let token = secure::add_user(&admin, name, grants).await;
         let mut connection = Connection::open_with(&cluster, 1, Some(&cluster.anonymous_tls())).await;
         connection.expect(&format!("AUTH {token}"), "+OK").await;
         connection
     };
-    let mut ada = log_in("ada", true).await;
-    let mut bob = log_in("bob", true).await;
-    let mut eve = log_in("eve", false).await;
+    let mut ada = log_in("ada", Some(Permission::Script)).await;
+    let mut bob = log_in("bob", Some(Permission::Script)).await;
+    let mut eve = log_in("eve", None).await;
     let mut root = Connection::open(&cluster, 1).await;
     for command in ["EVAL return 0", "EVALSHA x 0", "SCRIPT LOAD return", "SCRIPT EXISTS x", "SCRIPT KILL"] {
         eve.expect(command, "-NOPERM").await;

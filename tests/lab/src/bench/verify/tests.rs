@@ -89,8 +89,8 @@ impl MemoryStore {
     }
 }
 
-fn failure(is_indeterminate: bool) -> Result<(), StoreError> {
-    Err(StoreError { is_indeterminate, message: "the disk is full".to_owned() })
+fn disk_full() -> StoreError {
+    StoreError { is_indeterminate: false, message: "the disk is full".to_owned() }
 }
 
 impl Store for MemoryStore {
@@ -100,10 +100,10 @@ impl Store for MemoryStore {
             (_, StoreBug::IgnoresOverwrites)
                 if key.ends_with(b"0") && self.rows.lock().contains_key(&key) => {}
             (_, StoreBug::IgnoresInserts) if key[..] >= b"bench:0000000040"[..] => {}
-            (true, StoreBug::Fails(_)) => return failure(false),
+            (true, StoreBug::Fails(_)) => return Err(disk_full()),
             (true, StoreBug::FailsButApplies(_)) => {
                 self.insert(key, value);
-                return failure(true);
+                return Err(StoreError { is_indeterminate: true, ..disk_full() });
             }
             (true, StoreBug::CorruptsValues(_)) => {
                 let mut corrupt = value.to_vec();

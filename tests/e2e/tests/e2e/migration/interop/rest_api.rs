@@ -21,6 +21,13 @@ const LONG_FREEZE_ARGS: &[&str] = &[
     "--upload-bytes-per-second=200000",
 ];
 
+/// The expected value of a gauge.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Gauge {
+    Nonzero,
+    Zero,
+}
+
 struct RestFixture {
     fixture: MigrationFixture,
     client: Client,
@@ -41,10 +48,10 @@ async fn any_node_starts_and_cancels_via_rest() {
     for (node, state) in [(api.other_node, "dump"), (api.group2_node, "upload")] {
         api.fixture.start(state, LONG_FREEZE_ARGS).await;
         api.fixture.wait_status(state, |status| status["state"] == state).await;
-        api.wait_parts_in_flight(state == "upload").await;
+        api.wait_parts_in_flight(if state == "upload" { Gauge::Nonzero } else { Gauge::Zero }).await;
         api.cancel(node, state).await;
         assert_eq!(api.fixture.wait_finished().await["paused"], false);
-        api.wait_parts_in_flight(false).await;
+        api.wait_parts_in_flight(Gauge::Zero).await;
         api.fixture.assert_cleaned_up(state).await;
     }
     api.fixture.cluster.kill9(&[api.group2_node]);
@@ -116,16 +123,12 @@ impl RestFixture {
         assert_eq!(cluster.http(node, CANCEL, "").await, (200, "0".to_owned()), "in {state}");
     }
 
-    /// Waits until the in-flight parts gauge of group 2's worker is nonzero, or zero if `expect_in_flight` is
-    /// false.
-    async fn wait_parts_in_flight(&self, expect_in_flight: bool) {
+    /// Waits until the in-flight parts gauge of group 2's worker is as expected.
+    async fn wait_parts_in_flight(&self, expected: Gauge) {
         eventually("the in-flight parts gauge has the expected value", TIMEOUT, async || {
             let (_, metrics) = self.fixture.cluster.http(self.group2_node, "GET /metrics", "").await;
-            if metrics.contains("flotilla_migration_upload_requests_in_flight 0\n") == expect_in_flight {
-                Err(metrics)
-            } else {
-                Ok(())
-            }
+            let is_zero = metrics.contains("flotilla_migration_upload_requests_in_flight 0\n");
+            if is_zero == (expected == Gauge::Zero) { Ok(()) } else { Err(metrics) }
         })
         .await;
     }
