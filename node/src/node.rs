@@ -274,7 +274,7 @@ impl Node {
         info!(event = "node_stopping", node, "node {node} is shutting down gracefully");
         self.replicas.begin_shutdown();
         // The heartbeat announces the shutdown, so that the scheduler does not transfer leaderships to this
-        // node while the node gives up its own.
+        // node while the node transfers its own to other nodes.
         let heartbeat = timeout(LAST_HEARTBEAT_TIMEOUT, self.heartbeat.send());
         let _ = tokio::join!(heartbeat, self.replicas.transfer_leaderships(), self.gateway.drain());
         self.replicas.stop().await;

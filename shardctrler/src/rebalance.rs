@@ -7,7 +7,7 @@
 //!   orphans + sum over groups of max(0, owned - floor) - min(S mod G, number of groups with owned > floor)
 //! ```
 //!
-//! An orphan is a shard without a `Live` owner, and must move in any case. Each group must give up the shards
+//! An orphan is a shard without a `Live` owner, and must move in any case. Each group must release the shards
 //! above its quota. Each of the `S mod G` quotas of `floor + 1` saves one move exactly if it goes to a group
 //! that owns more than `floor`, so the larger quotas go to the groups that own the most shards.
 //!

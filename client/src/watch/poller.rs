@@ -33,7 +33,7 @@ use crate::scan::ScanRange;
 
 /// The time limit of one request, retries included. Its shards are then routed again.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// The least time that is worth another request before giving up, capped at a quarter of the time limit. A
+/// The least time that is worth another request before timing out, capped at a quarter of the time limit. A
 /// request that is cut short would report its own timeout instead of the cause.
 const LAST_REQUEST_TIME_MIN: Duration = Duration::from_millis(500);
 /// The maximum number of pages that are read from a group between two polls of it.

@@ -142,7 +142,7 @@ impl CommandHandler {
             spawner,
             quota,
             value_bytes_max: usize::MAX,
-            caller: Caller::nobody(),
+            caller: Caller::without_rights(),
         }
     }
 

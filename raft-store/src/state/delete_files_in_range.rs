@@ -19,7 +19,7 @@ use rocksdb::{DB, LiveFile, properties};
 
 use crate::rocks::rocks_error_context;
 
-/// The number of polls for older read snapshots before giving up. Most are released within a few
+/// The maximum number of polls for older read snapshots. Most are released within a few
 /// milliseconds.
 const READER_POLLS_MAX: usize = 50;
 const READER_POLL_INTERVAL: Duration = Duration::from_millis(10);

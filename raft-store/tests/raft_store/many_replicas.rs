@@ -96,7 +96,7 @@ async fn idle_databases_do_not_make_a_busy_one_flush_small_ssts() {
     eventually("the busy database flushes", || databases[0].stats().level0_files > 0).await;
     assert!(ssts().len() <= 6, "{:?}", ssts());
     let flushed = databases[1..].iter().filter(|db| db.stats().level0_files > 0).count();
-    assert!(flushed > 0, "no idle database gave up its memory");
+    assert!(flushed > 0, "no idle database released its memory");
 }
 
 #[tokio::test]

@@ -108,7 +108,7 @@ fn remember_disk(
 /// Holds back a node's new disk while a shard group has no quorum without the old one.
 ///
 /// Such a group could never add a replica on the new disk. The likely cause is a disk that is not mounted,
-/// and giving up its data is a decision for the operator.
+/// and discarding its data is a decision for the operator.
 fn check_quorums_remain(state: &ShardCtrler, request: &Register) -> Result<(), Refusal> {
     let registry: &Registry = &state.registry;
     let node: u64 = request.node;

@@ -78,7 +78,7 @@ impl Caller {
     }
 
     /// Returns a caller who passes no check, even on a node that does not enforce access control.
-    pub fn nobody() -> Self {
+    pub fn without_rights() -> Self {
         Self::anonymous(&Access::new(Enforcement::On))
     }
 

@@ -140,7 +140,7 @@ fn every_call_names_the_missing_nodes_even_if_it_waited_for_a_permit() {
                 assert!(parts.iter().all(|part| text.contains(part)), "{crash:?}: {text}");
                 assert!(!text.contains("increase the timeout"), "{text}");
             };
-            // There are more calls than lanes and permits, and the later ones give up first.
+            // There are more calls than lanes and permits, and the later ones time out first.
             let put =
                 async |seconds| client.with_timeout(Duration::from_secs(seconds)).put("key", "new").await;
             for result in join_all([20, 20, 15, 15].map(put)).await {

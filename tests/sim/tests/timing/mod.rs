@@ -111,6 +111,6 @@ fn with_lock_gives_up_after_five_attempts_and_four_pauses() {
         let refused = admin.with_lock("held", "two", LockOptions::default(), async |_| Ok::<_, ()>(())).await;
         assert!(matches!(refused, Err(LockError::NotAcquired(_))), "{refused:?}");
         let elapsed = started.elapsed().as_secs_f64();
-        assert!((8.5..10.0).contains(&elapsed), "the client gave up after {elapsed} s");
+        assert!((8.5..10.0).contains(&elapsed), "the client stopped retrying after {elapsed} s");
     });
 }

@@ -36,7 +36,7 @@ async fn named_lock_is_mutually_exclusive() {
     }
     // Five attempts of 1 s each, and four pauses of 1 s with 10% jitter. The simulator checks both bounds.
     let elapsed = started.elapsed().as_secs_f64();
-    assert!(elapsed >= 8.5, "the client gave up after {elapsed} s");
+    assert!(elapsed >= 8.5, "the client stopped retrying after {elapsed} s");
 
     // An error from the work is not retried, and the lock is released afterwards.
     let attempts = AtomicU64::new(0);
