@@ -67,13 +67,13 @@ fn restore_batches(
             |row: &&ExportRow| row.kind == RowKind::Session || shard_of_key(&row.key, shards.1) == target;
         let rows: Vec<Row> = rows.iter().filter(belongs).cloned().map(ExportRow::into_stored).collect();
         let count = rows.chunks(2).count();
-        let mut push_batch = |number: usize, last: bool, rows: &[Row]| {
+        let mut push_batch = |number: usize, rows: &[Row]| {
             all.push(RestoreRows {
                 restore: RESTORE_ID,
                 shard: target.get(),
                 file: shard.get(),
                 batch: number as u64,
-                last,
+                last: number == count,
                 rows: rows.to_vec(),
                 counter: info.counter,
                 time_ms: info.time_ms,
@@ -82,8 +82,8 @@ fn restore_batches(
                 ..RestoreRows::default()
             });
         };
-        rows.chunks(2).enumerate().for_each(|(index, rows)| push_batch(index, false, rows));
-        push_batch(count, true, &[]);
+        rows.chunks(2).enumerate().for_each(|(index, rows)| push_batch(index, rows));
+        push_batch(count, &[]);
     }
     all
 }

@@ -280,13 +280,8 @@ impl ShardModel {
         }
     }
 
-    /// Returns whether a lock keeps a request from reading `key`.
-    pub fn blocks_read(&self, key: &[u8]) -> bool {
-        self.is_locked(key, false)
-    }
-
     /// Returns whether a lock keeps a request from reading `key`, or from writing it if `writes` is set.
-    fn is_locked(&self, key: &[u8], writes: bool) -> bool {
+    pub fn is_locked(&self, key: &[u8], writes: bool) -> bool {
         self.prepared.values().any(|prepared| {
             let expires = self.keys.get(key).is_some_and(|value| value.expires_at_ms > prepared.time_ms);
             prepared

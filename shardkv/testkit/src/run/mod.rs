@@ -287,7 +287,7 @@ impl ScheduleRunner {
         let shard = shard_of_key(key, SHARDS);
         let serves = self.is_serving(gid, shard);
         let now_ms = self.clock(gid);
-        if serves && self.models[shard.get() as usize].blocks_read(key) {
+        if serves && self.models[shard.get() as usize].is_locked(key, false) {
             let query = Query::Get { shard, key: cluster::to_bytes(key), now_ms, locks: LockMode::Wait };
             let result = self.group(gid).leader.query(query);
             return assert!(matches!(result, QueryResult::Locked(_)), "{key:?} is locked: {result:?}");
