@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use flotilla_raft_store::test_machine::{APPEND, Command, PUT, Query, QueryResponse, command, round_trips};
-use flotilla_raft_store::{Disk, GroupLimits, MembershipError, ProposeError, ReadError};
+use flotilla_raft_store::{Disk, GroupLimits, MembershipError, ProposeError, ReadError, code_probe};
 use flotilla_types::{MemberId, NodeId};
 
 use crate::common::disk::HookedDisk;
@@ -184,10 +184,10 @@ async fn graceful_shutdown_transfers_leadership() {
     cluster.propose(command(PUT, "a", "1")).await;
     let old = cluster.leader().await.n;
     let leader = cluster.nodes.remove(&old).expect("the leader");
-    let started = std::time::Instant::now();
     leader.group.shutdown().await;
+    let probes = leader.env.failpoints.probes();
+    assert_eq!(probes.get(code_probe::LEADER_TRANSFERRED), Some(&1), "no leader transfer: {probes:?}");
     cluster.propose(command(PUT, "a", "2")).await;
-    assert!(started.elapsed().as_millis() < 5000, "no leader transfer: {:?}", started.elapsed());
     leader.stop().await;
     let next = cluster.leader().await;
     let other = *cluster.nodes.keys().find(|n| **n != next.n).expect("a follower");
