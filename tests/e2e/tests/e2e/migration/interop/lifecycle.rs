@@ -1,6 +1,6 @@
 //! The life cycle of a migration: success, cancellation in every state, and node crashes in every state.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use flotilla_objstore::{Location, RequestOptions, Target};
 use serde_json::Value;
@@ -83,9 +83,10 @@ async fn cancel_in_state(fixture: &MigrationFixture, state: &str) {
         fixture.wait_status(state, |status| is_in_state(status, state) || status["state"] == "upload").await;
     }
     fixture.cluster.flotilla(&["migration", "cancel"]).await.expect(0, &["cancelled 1"]);
+    let started = Instant::now();
+    fixture.wait_writable().await;
+    assert!(started.elapsed() < Duration::from_secs(5), "writes waited {:?}", started.elapsed());
     let final_status = fixture.wait_finished().await;
-    // The cleanup includes the thaw, so the first write must succeed. The simulator times the thaw.
-    fixture.cluster.flotilla(&["put", "after", "x"]).await.expect(0, &[]);
     assert_eq!(final_status["state"], "cancelled", "{final_status}");
     assert_eq!(final_status["paused"], false, "{final_status}");
     fixture.assert_cleaned_up(state).await;
