@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use crate::files::{FileSystem, OsFileSystem};
 use crate::log::engine::LogEngine;
 use crate::log::rocks::RocksLog;
-use crate::log::sideload::SideloadDir;
+use crate::log::sideload::{Fsync, SideloadDir};
 use crate::metrics::DiskStats;
 use crate::open_files::OpenFiles;
 use crate::rocks_counters::RocksCounters;
@@ -106,7 +106,7 @@ pub struct RocksDisk {
     shared: SharedResources,
     log_counters: Arc<RocksCounters>,
     log_buffer_bytes: usize,
-    fsync: bool,
+    fsync: Fsync,
     sideload_dir: SideloadDir,
 }
 
@@ -120,7 +120,7 @@ impl RocksDisk {
             shared,
             log_counters: Arc::default(),
             log_buffer_bytes: options.log_buffer_bytes,
-            fsync: !options.unsafe_no_fsync,
+            fsync: if options.unsafe_no_fsync { Fsync::Never } else { Fsync::Always },
             sideload_dir: SideloadDir::default(),
         }
     }

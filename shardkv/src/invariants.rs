@@ -9,18 +9,14 @@ use crate::state::{GroupRow, Phase, Pulling, ShardState};
 
 /// Returns the invariant that is violated if a shard's state changes from `old` to `new`, if any.
 ///
-/// `is_restoring` says whether the group is restoring a dump. Abandoning a restore resets its shards.
-pub(crate) fn shard_violation(
-    old: &ShardState,
-    new: &ShardState,
-    is_restoring: bool,
-) -> Option<&'static str> {
+/// `group` says whether the group is restoring a dump. Abandoning a restore resets its shards.
+pub(crate) fn shard_violation(old: &ShardState, new: &ShardState, group: &GroupRow) -> Option<&'static str> {
     // This injected bug installs chunks into a serving shard. The history checkers must be the ones to find
     // it.
     if mutants::is_injected(Mutant::InstallTwice) {
         return None;
     }
-    let is_reset = is_restoring && new.counter == 0;
+    let is_reset = group.is_restoring() && new.counter == 0;
     let is_clock_reset = new.clock.resets != old.clock.resets;
     let accepts_rows = old.is_serving() || matches!(old.phase, Some(Phase::Pulling(_)));
     let counts = |state: &ShardState| {
@@ -131,7 +127,7 @@ mod tests {
     fn regressions_and_writes_to_a_sealed_shard_are_violations() {
         let old =
             ShardState { phase: sealed_phase(), counter: 5, time_ms: 5, floor_ms: 5, ..Default::default() };
-        assert_eq!(shard_violation(&old, &old, false), None);
+        assert_eq!(shard_violation(&old, &old, &GroupRow::default()), None);
         for new in [
             ShardState { counter: 4, ..old.clone() },
             ShardState { counter: 6, ..old.clone() },
@@ -141,7 +137,7 @@ mod tests {
             ShardState { acquired_config: 1, ..old.clone() },
             ShardState { phase: None, keys: 1, ..old.clone() },
         ] {
-            assert!(shard_violation(&old, &new, false).is_some(), "{new:?}");
+            assert!(shard_violation(&old, &new, &GroupRow::default()).is_some(), "{new:?}");
         }
     }
 

@@ -56,7 +56,7 @@ enum CheckedRow {
 impl ShardKv {
     /// Returns whether a restore is open. The group serves no clients while it is.
     pub fn is_restoring(&self) -> bool {
-        self.group.open_restore_id != 0
+        self.group.is_restoring()
     }
 
     /// Returns the id of the open restore, or 0 if there is none.

@@ -43,6 +43,13 @@ pub struct GroupRow {
     pub refilling: bool,
 }
 
+impl GroupRow {
+    /// Returns whether a restore is open.
+    pub(crate) fn is_restoring(&self) -> bool {
+        self.open_restore_id != 0
+    }
+}
+
 /// An active freeze.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct FreezeRow {
@@ -235,11 +242,10 @@ impl ShardState {
         }
     }
 
-    /// Returns the phase as clients see it. A serving shard is `Gcing` while its source has yet to delete it.
-    pub fn shard_phase(&self, is_source_gc_pending: bool) -> ShardPhase {
+    /// Returns the phase that this state records. It is never `Gcing`, which depends on the group's state.
+    pub fn shard_phase(&self) -> ShardPhase {
         match &self.phase {
             None => ShardPhase::Absent,
-            Some(Phase::Serving(_)) if is_source_gc_pending => ShardPhase::Gcing,
             Some(Phase::Serving(_)) => ShardPhase::Serving,
             Some(Phase::Pulling(_)) => ShardPhase::Pulling,
             Some(Phase::BePulling(moving)) if moving.sealed => ShardPhase::Sealed,

@@ -71,10 +71,15 @@ impl ShardKv {
     }
 
     /// Returns the phase of `shard` in this group, or `Absent` if the id is out of range.
+    /// A serving shard is `Gcing` while its source has yet to delete it.
     pub fn phase(&self, shard: ShardId) -> ShardPhase {
         self.shards.get(shard).map_or(ShardPhase::Absent, |state| {
             let acquired_config = ConfigNum(state.acquired_config);
-            state.shard_phase(self.pending_source_gcs.contains_key(&(acquired_config, shard)))
+            let is_source_gc_pending = self.pending_source_gcs.contains_key(&(acquired_config, shard));
+            match state.shard_phase() {
+                ShardPhase::Serving if is_source_gc_pending => ShardPhase::Gcing,
+                phase => phase,
+            }
         })
     }
 
@@ -135,11 +140,7 @@ impl ShardKv {
 
     fn assert_legal_change(&self, shard: ShardId, new: &ShardState) {
         let old = self.state(shard);
-        debug_assert_eq!(
-            shard_violation(old, new, self.is_restoring()),
-            None,
-            "shard {shard}: {old:?} -> {new:?}"
-        );
+        debug_assert_eq!(shard_violation(old, new, &self.group), None, "shard {shard}: {old:?} -> {new:?}");
     }
 
     fn cache_state(&mut self, shard: ShardId, state: ShardState) {

@@ -7,12 +7,22 @@
 
 use std::time::Duration;
 
+use flotilla_proto::kv_v1::TransferPhase;
 use tokio::time::Instant;
 
 /// The share of time during which the base phase works while there is client traffic.
 const DUTY_PERCENT: u32 = 80;
 /// The longest pause. It is shorter than the rate limiter's burst, so the two delays do not add up.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
+
+/// Whether a move competes with client traffic.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ClientTraffic {
+    /// Neither this node nor the source group has client traffic.
+    Idle,
+    /// One of them has client traffic, or nothing is known yet.
+    Busy,
+}
 
 /// The duty cycle of one move. It assumes client traffic until two consecutive chunks show none.
 #[derive(Default)]
@@ -31,10 +41,10 @@ impl DutyCycle {
     /// Begins the next chunk, and returns how long to pause before requesting it.
     ///
     /// `local_ops` is the number of client operations that this node has received so far.
-    pub fn begin_chunk(&mut self, local_ops: u64, is_copying_rows: bool) -> Duration {
+    pub fn begin_chunk(&mut self, local_ops: u64, phase: TransferPhase) -> Duration {
         self.local_is_idle = self.local_ops.replace(local_ops) == Some(local_ops);
         let pause = match self.resumed_at {
-            Some(resumed_at) if is_copying_rows && !self.is_idle() => {
+            Some(resumed_at) if phase == TransferPhase::Rows && self.traffic() == ClientTraffic::Busy => {
                 (resumed_at.elapsed() * (100 - DUTY_PERCENT) / DUTY_PERCENT).min(PAUSE_MAX)
             }
             _ => Duration::ZERO,
@@ -48,9 +58,9 @@ impl DutyCycle {
         self.source_has_writes = self.source_applied.replace(applied).is_some_and(|before| applied > before);
     }
 
-    /// Returns whether neither this node nor the source group had client traffic during the last chunk.
-    pub fn is_idle(&self) -> bool {
-        self.local_is_idle && !self.source_has_writes
+    /// Returns whether this node or the source group had client traffic during the last chunk.
+    pub fn traffic(&self) -> ClientTraffic {
+        if self.local_is_idle && !self.source_has_writes { ClientTraffic::Idle } else { ClientTraffic::Busy }
     }
 }
 
@@ -61,20 +71,20 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_base_phase_with_client_traffic_pauses() {
         let mut cycle = DutyCycle::default();
-        assert_eq!(cycle.begin_chunk(0, true), Duration::ZERO);
-        assert!(!cycle.is_idle(), "nothing is known about traffic yet");
-        let mut pause_ms_after = async |work_ms, local_ops, source_applied, is_copying_rows| {
+        assert_eq!(cycle.begin_chunk(0, TransferPhase::Rows), Duration::ZERO);
+        assert_eq!(cycle.traffic(), ClientTraffic::Busy, "nothing is known about traffic yet");
+        let mut pause_ms_after = async |work_ms, local_ops, source_applied, phase| {
             tokio::time::advance(Duration::from_millis(work_ms)).await;
             cycle.observe_source(source_applied);
-            let pause = cycle.begin_chunk(local_ops, is_copying_rows);
+            let pause = cycle.begin_chunk(local_ops, phase);
             tokio::time::advance(pause).await;
             pause.as_millis()
         };
-        assert_eq!(pause_ms_after(40, 0, 7, true).await, 0, "no traffic");
-        assert_eq!(pause_ms_after(40, 1, 7, true).await, 10, "traffic on this node");
-        assert_eq!(pause_ms_after(40, 1, 8, true).await, 10, "writes at the source");
-        assert_eq!(pause_ms_after(40, 1, 8, true).await, 0, "the traffic has ended");
-        assert_eq!(pause_ms_after(9000, 2, 9, true).await, PAUSE_MAX.as_millis());
-        assert_eq!(pause_ms_after(40, 3, 10, false).await, 0, "the delta phase");
+        assert_eq!(pause_ms_after(40, 0, 7, TransferPhase::Rows).await, 0, "no traffic");
+        assert_eq!(pause_ms_after(40, 1, 7, TransferPhase::Rows).await, 10, "traffic on this node");
+        assert_eq!(pause_ms_after(40, 1, 8, TransferPhase::Rows).await, 10, "writes at the source");
+        assert_eq!(pause_ms_after(40, 1, 8, TransferPhase::Rows).await, 0, "the traffic has ended");
+        assert_eq!(pause_ms_after(9000, 2, 9, TransferPhase::Rows).await, PAUSE_MAX.as_millis());
+        assert_eq!(pause_ms_after(40, 3, 10, TransferPhase::Delta).await, 0, "the delta phase");
     }
 }

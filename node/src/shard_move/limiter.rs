@@ -20,6 +20,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
 use super::MoveKey;
+use super::duty_cycle::ClientTraffic;
 use crate::controller::topology::Topology;
 
 /// The size of a chunk of data rows in the base phase while there is client traffic. Writes to the target
@@ -161,11 +162,11 @@ impl MoveLimiter {
         }
     }
 
-    /// Returns the size of the chunk to request at `cursor`. `is_idle` means that there is no client traffic.
-    pub(super) fn chunk_bytes(&self, cursor: &TransferCursor, is_idle: bool) -> usize {
+    /// Returns the size of the chunk to request at `cursor`.
+    pub(super) fn chunk_bytes(&self, cursor: &TransferCursor, traffic: ClientTraffic) -> usize {
         let MoveLimits { moves_max, bytes_per_second, chunk_bytes } = self.limits();
         let target = match cursor.phase() {
-            _ if is_idle => chunk_bytes,
+            _ if traffic == ClientTraffic::Idle => chunk_bytes,
             TransferPhase::Rows => BUSY_BASE_CHUNK_BYTES,
             // A round has failed to shrink, or the shard is sealed.
             _ if cursor.rounds > 1 => CATCH_UP_CHUNK_BYTES,
@@ -213,15 +214,19 @@ mod tests {
             |rounds| TransferCursor { phase: TransferPhase::Delta.into(), rounds, ..Default::default() };
         let base = TransferCursor::default();
         let unlimited = limiter(&topology, 2, 0);
-        assert_eq!(unlimited.chunk_bytes(&base, true), 4 << 20);
-        assert_eq!(unlimited.chunk_bytes(&base, false), BUSY_BASE_CHUNK_BYTES);
-        let sizes = [1, 2, u32::MAX].map(|rounds| unlimited.chunk_bytes(&delta(rounds), false));
+        assert_eq!(unlimited.chunk_bytes(&base, ClientTraffic::Idle), 4 << 20);
+        assert_eq!(unlimited.chunk_bytes(&base, ClientTraffic::Busy), BUSY_BASE_CHUNK_BYTES);
+        let sizes = [1, 2, u32::MAX].map(|rounds| unlimited.chunk_bytes(&delta(rounds), ClientTraffic::Busy));
         assert_eq!(sizes, [BUSY_DELTA_CHUNK_BYTES, CATCH_UP_CHUNK_BYTES, CATCH_UP_CHUNK_BYTES]);
-        let limited =
-            [1000, 2_000_000, u64::MAX].map(|rate| limiter(&topology, 2, rate).chunk_bytes(&delta(2), false));
+        let limited = [1000, 2_000_000, u64::MAX]
+            .map(|rate| limiter(&topology, 2, rate).chunk_bytes(&delta(2), ClientTraffic::Busy));
         assert_eq!(limited, [BUSY_DELTA_CHUNK_BYTES, 500_000, CATCH_UP_CHUNK_BYTES]);
         let small = MoveLimiter::new(topology, MoveLimits { chunk_bytes: 100, ..unlimited.limits() });
-        assert_eq!(small.chunk_bytes(&delta(2), false), 100, "never more than the node's setting");
+        assert_eq!(
+            small.chunk_bytes(&delta(2), ClientTraffic::Busy),
+            100,
+            "never more than the node's setting"
+        );
         std::fs::remove_dir_all(&dir).expect("remove the temporary directory");
     }
 

@@ -129,8 +129,8 @@ pub struct MoveTracker {
 }
 
 impl MoveTracker {
-    /// Records that a chunk is being requested. A request with `seal` starts the cutover pause.
-    pub fn on_chunk_requested(&self, key: MoveKey, from: GroupId, seal: bool, now_ms: u64) {
+    /// Records that a chunk is being requested.
+    pub fn on_chunk_requested(&self, key: MoveKey, from: GroupId, now_ms: u64) {
         let mut entries = self.entries.lock();
         let entry = get_or_insert_entry(&mut entries, key, now_ms);
         if entry.progress.from == 0 {
@@ -146,7 +146,11 @@ impl MoveTracker {
             );
         }
         entry.progress.from = from.get();
-        if seal {
+    }
+
+    /// Records that the current chunk request also asks for the seal, which starts the cutover pause.
+    pub fn on_seal_requested(&self, key: MoveKey) {
+        if let Some(entry) = self.entries.lock().get_mut(&key) {
             entry.seal_requested_at.get_or_insert_with(Instant::now);
             STEP_SEALING.clone_into(&mut entry.progress.step);
         }
@@ -351,7 +355,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn move_is_tracked_from_first_chunk_to_history() {
         let moves = MoveTracker::default();
-        moves.on_chunk_requested(KEY, GroupId(1), false, 42);
+        moves.on_chunk_requested(KEY, GroupId(1), 42);
         for remaining in [900_000, 800_000] {
             tokio::time::advance(Duration::from_millis(100)).await;
             moves.on_chunk_received(KEY, &chunk(remaining), 100_000);
@@ -367,7 +371,8 @@ mod tests {
         let current = moves.moves_into(GroupId(2), |_, _| ShardPhase::Pulling).remove(0);
         assert_eq!((current.step.as_str(), current.retries, current.finished), ("rows", 1, false));
         assert_eq!((current.bytes_per_second, current.eta_ms), (0, 0), "a failing move has no estimate");
-        moves.on_chunk_requested(KEY, GroupId(1), true, 0);
+        moves.on_chunk_requested(KEY, GroupId(1), 0);
+        moves.on_seal_requested(KEY);
         tokio::time::advance(Duration::from_millis(7)).await;
         moves.on_chunk_received(KEY, &Chunk { last: Some(Box::default()), ..chunk(0) }, 100);
         tokio::time::advance(Duration::from_millis(3)).await;
@@ -388,10 +393,10 @@ mod tests {
         let moves = MoveTracker::default();
         for config in 0..200 {
             let key = MoveKey { config: ConfigNum(config), ..KEY };
-            moves.on_chunk_requested(key, GroupId(1), false, 0);
+            moves.on_chunk_requested(key, GroupId(1), 0);
             moves.finish(key, "rolled back");
         }
-        moves.on_chunk_requested(KEY, GroupId(1), false, 0);
+        moves.on_chunk_requested(KEY, GroupId(1), 0);
         assert_eq!(moves.moves_into(GroupId(2), |_, _| ShardPhase::Pulling).len(), HISTORY_MAX + 1);
         moves.remove_group(GroupId(2));
         assert_eq!(

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::cutover::CutoverGuard;
-use super::duty_cycle::DutyCycle;
+use super::duty_cycle::{ClientTraffic, DutyCycle};
 use super::limiter::MoveSlot;
 use super::prefetch::Prefetcher;
 use super::{MoveKey, ShardMoves};
@@ -175,15 +175,14 @@ impl MoveTarget {
         seal: bool,
     ) -> GetShardsDataRequest {
         let local_ops = self.moves.loads.total_ops();
-        let is_copying_rows = cursor.phase() == TransferPhase::Rows;
-        let (pause, is_idle) = self.with_state(key.shard, |state| {
+        let (pause, traffic) = self.with_state(key.shard, |state| {
             state.has_final_chunk = false;
-            (state.duty_cycle.begin_chunk(local_ops, is_copying_rows), state.duty_cycle.is_idle())
+            (state.duty_cycle.begin_chunk(local_ops, cursor.phase()), state.duty_cycle.traffic())
         });
         if !pause.is_zero() {
             sleep(pause).await;
         }
-        let chunk_bytes = self.moves.limiter.chunk_bytes(&cursor, is_idle);
+        let chunk_bytes = self.moves.limiter.chunk_bytes(&cursor, traffic);
         let chunk_bytes = self.with_state(key.shard, |state| state.limit_chunk(chunk_bytes)) as u64;
         GetShardsDataRequest {
             gid: from.get(),
@@ -204,7 +203,10 @@ impl MoveTarget {
         from: GroupId,
         request: GetShardsDataRequest,
     ) -> Result<Option<Chunk>, ActionError> {
-        self.moves.progress.on_chunk_requested(key, from, request.seal, self.env.clock.now_ms());
+        self.moves.progress.on_chunk_requested(key, from, self.env.clock.now_ms());
+        if request.seal {
+            self.moves.progress.on_seal_requested(key);
+        }
         let started = Instant::now();
         let response = match self.prefetcher.take(&request).await {
             Some(response) => response?,
@@ -264,10 +266,11 @@ impl MoveTarget {
     /// chunk, and several moves saturate the disk without pipelining.
     pub(super) fn pipelined_cursor(&self, chunk: &Chunk) -> Option<TransferCursor> {
         let cursor = next_base_cursor(chunk)?;
-        let is_idle = self.with_state(ShardId(chunk.shard), |state| state.duty_cycle.is_idle());
+        let traffic = self.with_state(ShardId(chunk.shard), |state| state.duty_cycle.traffic());
         let is_alone = self.moves.limiter.slots_in_use() <= 1;
-        (is_idle && is_alone || self.env.failpoints.fires(failpoint::FORCED_MOVE_PIPELINING))
-            .then_some(cursor)
+        (traffic == ClientTraffic::Idle && is_alone
+            || self.env.failpoints.fires(failpoint::FORCED_MOVE_PIPELINING))
+        .then_some(cursor)
     }
 
     /// Called when a chunk has been proposed. If it is the final one, lets the shard's writes queue behind

@@ -17,7 +17,7 @@ use rocksdb::{
 use super::engine::{LogEngine, ScanVisitor};
 use super::keys::LogKey;
 use super::removal::RemovalCheck;
-use super::sideload::{SideloadDir, SideloadedSsts, is_sst_key};
+use super::sideload::{Fsync, SideloadDir, SideloadedSsts, is_sst_key};
 use super::wal_corruption;
 use crate::files::{FileSystem, OpenMode, OsFileSystem};
 use crate::open_files::OpenFilesShare;
@@ -57,7 +57,7 @@ pub(crate) struct RocksLog {
     ssts: SideloadedSsts,
     db: DB,
     removal: Mutex<RemovalCheck>,
-    fsync: bool,
+    fsync: Fsync,
     /// Held during a write, which may switch to a recycled WAL file.
     writing: Mutex<()>,
     /// Whether entries may have been purged since the last [`LogEngine::compact`].
@@ -67,11 +67,10 @@ pub(crate) struct RocksLog {
 }
 
 impl RocksLog {
-    /// Opens or creates the log database in `dir`. Without `fsync`, a power loss can lose acknowledged
-    /// writes. All memtables together take at most about `memtable_bytes`.
+    /// Opens or creates the log database in `dir`. Its memtables take at most about `memtable_bytes`.
     pub fn open(
         dir: &Path,
-        fsync: bool,
+        fsync: Fsync,
         sideload_dir: &SideloadDir,
         counters: Arc<RocksCounters>,
         memtable_bytes: usize,
@@ -80,7 +79,7 @@ impl RocksLog {
         OsFileSystem.create_private_dir(dir)?;
         // Without fsync, pages may reach the disk in any order, so a hole in the WAL does not prove
         // corruption.
-        if fsync {
+        if fsync == Fsync::Always {
             wal_corruption::check(dir)?;
         }
         let mean = (memtable_bytes / WRITE_BUFFERS_MAX as usize).clamp(ARENA_BLOCK_BYTES, WRITE_BUFFER_BYTES);
@@ -183,7 +182,7 @@ impl LogEngine for RocksLog {
         let purges = batch.ops.iter().any(|op| matches!(op, WriteOp::DeleteRange { .. }));
         let obsolete = self.ssts.write_from_batch(&mut batch)?;
         let mut options = WriteOptions::default();
-        options.set_sync(self.fsync);
+        options.set_sync(self.fsync == Fsync::Always);
         let writing = self.writing.lock();
         let written = self.counters.count_write(|| self.db.write_opt(to_rocks_batch(&batch), &options));
         written.map_err(rocks_error_to_io)?;

@@ -33,6 +33,15 @@ const SUFFIX: &str = ".sst";
 /// sectors larger than this.
 const SECTOR_BYTES: usize = 4096;
 
+/// Whether writes to the Raft log and its SSTs are fsynced.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fsync {
+    /// A write is durable when it returns.
+    Always,
+    /// A power loss can lose acknowledged writes.
+    Never,
+}
+
 /// A handle to the directory of a node's sideloaded SSTs. Cheap to clone.
 #[derive(Clone, Default)]
 pub(crate) struct SideloadDir {
@@ -135,7 +144,7 @@ impl SideloadedSsts {
     /// returns `false`.
     pub fn open(
         log_dir: &Path,
-        fsync: bool,
+        fsync: Fsync,
         sideload_dir: &SideloadDir,
         has_entry: impl Fn(&[u8]) -> io::Result<bool>,
     ) -> io::Result<Self> {
@@ -151,6 +160,7 @@ impl SideloadedSsts {
                 _ => fs::remove_file(file.path())?,
             }
         }
+        let fsync = fsync == Fsync::Always;
         sideload_dir.staging.fsync.store(fsync, Ordering::Relaxed);
         sideload_dir.dir.lock().clone_from(&dir);
         Ok(Self { dir, fsync, sideload_dir: sideload_dir.clone(), sizes: Mutex::new(bytes) })
@@ -314,7 +324,8 @@ mod tests {
         use std::os::unix::fs::MetadataExt;
         let dir = tempfile::tempdir().expect("temporary directory");
         let sideload_dir = SideloadDir::default();
-        let open = || SideloadedSsts::open(dir.path(), true, &sideload_dir, |_| Ok(false)).expect("opens");
+        let open =
+            || SideloadedSsts::open(dir.path(), Fsync::Always, &sideload_dir, |_| Ok(false)).expect("opens");
         let files = || {
             let files = fs::read_dir(dir.path().join(DIR_NAME)).expect("list").flatten();
             files.map(|file| file.metadata().expect("a file").ino()).collect::<Vec<_>>()
@@ -348,7 +359,8 @@ mod tests {
     fn failed_staging_falls_back_to_log_writer() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let sideload_dir = SideloadDir::default();
-        let ssts = SideloadedSsts::open(dir.path(), true, &sideload_dir, |_| Ok(false)).expect("opens");
+        let ssts =
+            SideloadedSsts::open(dir.path(), Fsync::Always, &sideload_dir, |_| Ok(false)).expect("opens");
         fs::remove_dir(dir.path().join(DIR_NAME)).expect("remove the empty directory");
         let sst = sideload_dir.stage(Bytes::from(vec![1; 100]));
         let mut batch = WriteBatch::default();
@@ -363,7 +375,8 @@ mod tests {
     fn direct_io_round_trips_unaligned_sizes() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let sideload_dir = SideloadDir::default();
-        let ssts = SideloadedSsts::open(dir.path(), true, &sideload_dir, |_| Ok(false)).expect("opens");
+        let ssts =
+            SideloadedSsts::open(dir.path(), Fsync::Always, &sideload_dir, |_| Ok(false)).expect("opens");
         for length in [1, SECTOR_BYTES - 1, SECTOR_BYTES, 3 * SECTOR_BYTES + 1] {
             let sst: Bytes = (1..=250).cycle().take(length).collect();
             let staged = sideload_dir.stage(sst.clone());
@@ -381,7 +394,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("temporary directory");
         let sideload_dir = SideloadDir::default();
         let open = |known: &[u8]| {
-            SideloadedSsts::open(dir.path(), true, &sideload_dir, |key| Ok(known.contains(&key[2])))
+            SideloadedSsts::open(dir.path(), Fsync::Always, &sideload_dir, |key| Ok(known.contains(&key[2])))
                 .expect("opens")
         };
         let ssts = open(&[]);

@@ -40,7 +40,7 @@ fn check_key(bytes: &Bytes) {
 fn check_shard_state(bytes: Bytes) {
     let Ok(state) = ShardState::decode_from(bytes) else { return };
     assert_eq!(ShardState::decode_from(state.to_bytes()), Ok(state.clone()));
-    let _ = (state.is_serving(), state.move_config(), state.shard_phase(true));
+    let _ = (state.is_serving(), state.move_config(), state.shard_phase());
 }
 
 fn check_group_row(bytes: Bytes) {
