@@ -119,7 +119,7 @@ impl Permission {
 
 /// Returns the token that consists of these random bytes.
 pub fn format_token(random: [u8; 32]) -> String {
-    random.iter().fold(TOKEN_PREFIX.to_owned(), |token, byte| format!("{token}{byte:02x}"))
+    format!("{TOKEN_PREFIX}{}", hex::encode(random))
 }
 
 /// Returns the BLAKE3 hash of the whole text of a token.
