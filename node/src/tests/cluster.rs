@@ -1,4 +1,6 @@
 //! A cluster of three nodes in this process, over loopback, with real disks.
+//!
+//! These tests call private parts of a node, such as its dumper, so they cannot use node processes.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -5,6 +5,7 @@
 pub mod cpu_time;
 pub mod link;
 pub mod locks;
+pub mod node;
 pub mod ports;
 pub mod process;
 pub mod rpc_methods;

@@ -2,20 +2,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitStatus;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use flotilla_test_support::node::NodeSpec;
 use flotilla_test_support::process::ServerProcess;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::process::ProcessSpec;
 use super::resources::ResourceUsage;
-use crate::host::disk::{Disk, path_string};
+use crate::host::disk::Disk;
 use crate::net::link_faults::Links;
 use crate::net::network::{Network, NodeAddresses, NodePort};
 use crate::net::proxy::Proxy;
@@ -254,56 +254,35 @@ async fn create_node(
     redis: Option<NodeAddresses>,
     network: &Network,
 ) -> Result<Node> {
+    let controllers = peers.range(..=CONTROLLERS).map(|(id, peer)| (*id, peer.proxy.to_string()));
+    let settings: String =
+        options.settings.iter().map(|(name, value)| format!("{name} = {value}\n")).collect();
+    let node_spec = NodeSpec {
+        node,
+        cluster: options.cluster.clone(),
+        listen: addresses.listen.to_string(),
+        advertise: addresses.proxy.to_string(),
+        peer_listen: peers[&node].listen.to_string(),
+        peer_advertise: peers[&node].proxy.to_string(),
+        http: options.http_addresses.get(&node).cloned(),
+        redis: redis.as_ref().map(|redis| redis.listen.to_string()),
+        controllers: controllers.collect(),
+        shards: options.shards,
+        zone: String::new(),
+        settings: format!("[settings]\n{settings}"),
+        env_vars: Vec::new(),
+    };
     let dir = options.dir.join(format!("node-{node}"));
-    fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    let process = node_spec.create(&dir)?;
     let disk = if options.disks { Some(Disk::create(&dir).await?) } else { None };
     let data = disk.as_ref().map_or(dir.as_path(), Disk::path).join("data");
-    write_settings(&dir, &options.settings)?;
-    let process = ServerProcess::new(node, dir.join("log"));
-    let spec = ProcessSpec {
-        binary: options.binary.clone(),
-        arguments: arguments(options, node, addresses, peers, redis.as_ref(), &dir, &data),
-        netns: network.netns(node).map(|netns| netns.file()),
-        dir,
-        data,
-    };
+    let mut arguments = node_spec.arguments(&dir, &data);
+    // In a network namespace, a node does not listen on loopback.
+    arguments.extend(["--insecure", "true"].map(String::from));
+    if let Some(redis) = &redis {
+        arguments.extend(["--redis-advertise".to_owned(), redis.proxy.to_string()]);
+    }
+    let netns = network.netns(node).map(|netns| netns.file());
+    let spec = ProcessSpec { binary: options.binary.clone(), dir, data, arguments, netns };
     Ok(Node { addresses: addresses.clone(), redis, process, spec, disk })
-}
-
-fn write_settings(dir: &Path, settings: &[(String, String)]) -> Result<()> {
-    let lines: String = settings.iter().map(|(name, value)| format!("{name} = {value}\n")).collect();
-    fs::write(dir.join("settings.toml"), format!("[settings]\n{lines}"))?;
-    Ok(())
-}
-
-fn arguments(
-    options: &NodeSetOptions,
-    node: u64,
-    addresses: &NodeAddresses,
-    peers: &BTreeMap<u64, NodeAddresses>,
-    redis: Option<&NodeAddresses>,
-    dir: &Path,
-    data: &Path,
-) -> Vec<String> {
-    let controllers = peers.iter().filter(|(id, _)| **id <= CONTROLLERS);
-    let controllers: Vec<_> =
-        controllers.map(|(id, node_addresses)| format!("{id}={}", node_addresses.proxy)).collect();
-    let pairs = [
-        ("--node", node.to_string()),
-        ("--cluster", options.cluster.clone()),
-        ("--dir", path_string(data)),
-        ("--listen", addresses.listen.to_string()),
-        ("--advertise", addresses.proxy.to_string()),
-        ("--peer-listen", peers[&node].listen.to_string()),
-        ("--peer-advertise", peers[&node].proxy.to_string()),
-        ("--controllers", controllers.join(",")),
-        ("--settings", path_string(&dir.join("settings.toml"))),
-        // In a network namespace, a node does not listen on loopback.
-        ("--insecure", true.to_string()),
-    ];
-    let http = options.http_addresses.get(&node).map(|address| ("--http", address.clone()));
-    let redis = redis.into_iter().flat_map(|redis| {
-        [("--redis", redis.listen.to_string()), ("--redis-advertise", redis.proxy.to_string())]
-    });
-    pairs.into_iter().chain(http).chain(redis).flat_map(|(flag, value)| [flag.to_owned(), value]).collect()
 }

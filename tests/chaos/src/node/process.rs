@@ -21,7 +21,7 @@ pub(crate) struct ProcessSpec {
     pub dir: PathBuf,
     /// The node's data directory.
     pub data: PathBuf,
-    /// The arguments after `flotilla node`.
+    /// The arguments to `flotilla`.
     pub arguments: Vec<String>,
     /// The path of the node's network namespace, if it has one.
     pub netns: Option<PathBuf>,
@@ -40,7 +40,6 @@ impl ProcessSpec {
         // The parent-death signal kills the node if the harness is killed.
         line.extend(["setpriv", "--pdeathsig", "KILL"].map(OsString::from));
         line.push(self.binary.clone().into());
-        line.push("node".into());
         let program = find_program(&line[0].to_string_lossy())
             .context("setpriv or nsenter not found: install util-linux")?;
         let mut command = Command::new(program);

@@ -6,11 +6,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use flotilla_env::Credentials;
+use flotilla_test_support::node::NodeSpec;
 use rand::Rng;
 use tokio::time::{Instant, sleep};
 
 use super::limiter::{self, Weight};
-use super::process::{NodeProcess, NodeSpec};
+use super::process::NodeProcess;
 use super::{Cluster, ports};
 use crate::proxy::{LinkFaults, Proxy};
 

@@ -43,9 +43,10 @@ use tempfile::TempDir;
 pub use admin::{GroupSpecs, key_in_shard, new_groups, shards_of};
 pub use builder::{ClusterBuilder, TINY_SNAPSHOT_ENTRIES};
 pub use eventually::eventually;
+pub use flotilla_test_support::node::NodeSpec;
 pub use flotilla_test_support::ports;
 pub use grpc::AdminRequest;
-pub use process::{NodeProcess, NodeSpec};
+pub use process::NodeProcess;
 pub use view::{ClusterView, NodeReplica};
 
 use crate::proxy::Proxy;

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::Duration;
 
+use flotilla_test_support::node::NodeSpec;
 use flotilla_test_support::process::ServerProcess;
 use rustix::process::{Pid, Signal};
 use tokio::time::{Instant, sleep};
@@ -15,37 +16,6 @@ use super::binary;
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often to check whether a node has started.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-
-/// The arguments, settings and environment of a node process.
-#[derive(Clone, Debug)]
-pub struct NodeSpec {
-    /// The node id.
-    pub node: u64,
-    /// The cluster id, as 32 hex digits.
-    pub cluster: String,
-    /// The gRPC listen address for clients.
-    pub listen: String,
-    /// The address that clients use: the listen address, or a proxy in front of it.
-    pub advertise: String,
-    /// The gRPC listen address for other nodes.
-    pub peer_listen: String,
-    /// The address that other nodes use: the peer listen address, or a proxy in front of it.
-    pub peer_advertise: String,
-    /// The HTTP listen address, if HTTP is enabled.
-    pub http: Option<String>,
-    /// The listen address for Redis clients, if the node serves them.
-    pub redis: Option<String>,
-    /// The node ids and peer addresses of the controller's initial replicas.
-    pub controllers: Vec<(u64, String)>,
-    /// The number of shards, for `flotilla init`.
-    pub shards: u32,
-    /// The failure domain, or empty for none.
-    pub zone: String,
-    /// The contents of the TOML settings file.
-    pub settings: String,
-    /// Additional environment variables.
-    pub env_vars: Vec<(String, String)>,
-}
 
 /// A node's [`ServerProcess`] with its arguments and directory. Every failure panics.
 pub struct NodeProcess {
@@ -58,9 +28,7 @@ impl NodeProcess {
     /// Creates the node's directory under `parent` and writes its settings file. Does not start the node.
     pub fn new(spec: NodeSpec, parent: &Path) -> Self {
         let dir = parent.join(format!("node-{}", spec.node));
-        fs::create_dir_all(&dir).expect("the node directory can be created");
-        fs::write(dir.join("settings.toml"), &spec.settings).expect("the settings file can be written");
-        let process = ServerProcess::new(spec.node, dir.join("log"));
+        let process = spec.create(&dir).expect("the node directory can be created");
         Self { spec, dir, process }
     }
 
@@ -101,32 +69,7 @@ impl NodeProcess {
 
     /// Returns the arguments to `flotilla` that start this node.
     pub fn arguments(&self) -> Vec<String> {
-        let spec = &self.spec;
-        let controllers: Vec<_> =
-            spec.controllers.iter().map(|(node, address)| format!("{node}={address}")).collect();
-        let pairs = [
-            ("--node", spec.node.to_string()),
-            ("--cluster", spec.cluster.clone()),
-            ("--dir", self.data_dir().display().to_string()),
-            ("--listen", spec.listen.clone()),
-            ("--advertise", spec.advertise.clone()),
-            ("--peer-listen", spec.peer_listen.clone()),
-            ("--peer-advertise", spec.peer_advertise.clone()),
-            ("--controllers", controllers.join(",")),
-            ("--settings", self.dir.join("settings.toml").display().to_string()),
-        ];
-        let mut arguments = vec!["node".to_owned()];
-        arguments.extend(pairs.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]));
-        if let Some(redis) = &spec.redis {
-            arguments.extend(["--redis".to_owned(), redis.clone()]);
-        }
-        if let Some(http) = &spec.http {
-            arguments.extend(["--http".to_owned(), http.clone()]);
-        }
-        if !spec.zone.is_empty() {
-            arguments.extend(["--zone".to_owned(), spec.zone.clone()]);
-        }
-        arguments
+        self.spec.arguments(&self.dir, &self.data_dir())
     }
 
     /// Returns whether the process is alive. A paused process counts as running.

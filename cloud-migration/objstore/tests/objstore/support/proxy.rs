@@ -1,4 +1,6 @@
 //! A fault-injecting reverse proxy. A function chosen by the test decides the [`Fault`] for each request.
+//!
+//! Its faults depend on the S3 request, which the TCP relay in `tests/support` does not parse.
 
 use std::convert::Infallible;
 use std::sync::Arc;
