@@ -6,7 +6,6 @@
 //! is dropped. Durations are parsed by [`crate::duration`].
 
 use std::fmt;
-use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 use serde::Serialize;
@@ -126,17 +125,6 @@ pub(crate) fn parse_positive(text: &str) -> Result<u64, &'static str> {
     text.parse().ok().filter(|number| *number > 0).ok_or("expected a whole number of at least 1")
 }
 
-/// Returns a parser like [`parse_size`] that also rejects sizes outside `range`.
-pub fn size_in<T: TryFrom<u64>>(range: RangeInclusive<u64>) -> impl Fn(&str) -> Result<T, String> + Clone {
-    move |text| {
-        if range.contains(&Unit::Bytes.parse(text)?) {
-            parse_size(text)
-        } else {
-            Err(format!("expected a size {}", Unit::Bytes.format_range(*range.start(), *range.end())))
-        }
-    }
-}
-
 /// Parses a size whose suffix ends in `B`, so that `10m` cannot be taken for ten minutes, nor `50Mb`
 /// (megabits) for megabytes. A fraction of one byte is rejected rather than truncated, because 0 means
 /// unlimited for rates.
@@ -222,8 +210,6 @@ mod tests {
             assert_eq!(unit.format(value), text);
         }
         assert_eq!(Unit::BytesPerSecond.parse("1.5KiB"), Ok(1536));
-        assert_eq!(size_in::<u32>(16..=1024)("1KiB"), Ok(1024));
-        assert_eq!(size_in::<u32>(16..=1024)("2KiB"), Err("expected a size from 16B to 1KiB".to_owned()));
     }
 
     #[test]

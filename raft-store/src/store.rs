@@ -336,11 +336,6 @@ impl Store {
         self.writer.write(ops).await.map_err(failed)
     }
 
-    /// Returns the approximate size of the log database.
-    pub fn log_bytes(&self) -> u64 {
-        self.log.size_bytes()
-    }
-
     /// Returns the state of the log database. May block on the disk.
     pub fn log_stats(&self) -> crate::DatabaseStats {
         blocking(|| self.log.stats())

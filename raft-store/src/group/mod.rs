@@ -408,15 +408,6 @@ impl<M: StateMachine> Group<M> {
         }
     }
 
-    /// Starts an election, beginning with a pre-vote. Does not wait for the result.
-    ///
-    /// # Errors
-    /// [`StoreError::Stopped`] if the replica has stopped.
-    pub async fn campaign(&self) -> Result<(), StoreError> {
-        let stopped = |_| StoreError::Stopped { replica: self.id(), reason: self.stop_reason() };
-        self.raft().trigger().elect(true).await.map_err(stopped)
-    }
-
     /// Waits until the replica has stopped and returns the reason: a shutdown or a storage failure. A stopped
     /// replica neither serves requests nor votes.
     pub async fn stopped(&self) -> String {

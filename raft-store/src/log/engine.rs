@@ -31,9 +31,6 @@ pub trait LogEngine: Send + Sync + 'static {
     /// not write to the engine again.
     fn write(&self, batch: WriteBatch) -> io::Result<()>;
 
-    /// Returns the approximate size on disk.
-    fn size_bytes(&self) -> u64;
-
     /// Returns the state of the database, for the metrics. May block on the disk.
     fn stats(&self) -> crate::DatabaseStats {
         crate::DatabaseStats::default()

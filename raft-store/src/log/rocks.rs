@@ -193,10 +193,6 @@ impl LogEngine for RocksLog {
         Ok(())
     }
 
-    fn size_bytes(&self) -> u64 {
-        crate::rocks::size_bytes(&self.db) + self.ssts.bytes()
-    }
-
     fn stats(&self) -> crate::DatabaseStats {
         crate::rocks::database_stats(&self.db)
     }

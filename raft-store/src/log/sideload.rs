@@ -176,6 +176,7 @@ impl SideloadedSsts {
     }
 
     /// Returns the total size of all SSTs.
+    #[cfg(test)]
     pub fn bytes(&self) -> u64 {
         self.sizes.lock().values().sum()
     }

@@ -126,11 +126,6 @@ impl Workload {
         *self.acks.borrow()
     }
 
-    /// Returns a watch on the number of acknowledged operations.
-    pub fn acks(&self) -> watch::Receiver<u64> {
-        self.acks.clone()
-    }
-
     /// Waits until `count` more operations have been acknowledged.
     ///
     /// # Errors

@@ -20,11 +20,3 @@ pub struct ExpireFreeze {
     #[prost(uint64, tag = "2")]
     pub renewals: u64,
 }
-
-impl FreezeProof {
-    /// Returns whether the group stayed frozen, with no writes, between `earlier` and this proof.
-    pub fn is_continuation_of(&self, earlier: &Self) -> bool {
-        (self.freeze, self.migration, self.config) == (earlier.freeze, earlier.migration, earlier.config)
-            && (self.thaws, self.writes) == (earlier.thaws, earlier.writes)
-    }
-}

@@ -62,12 +62,6 @@ impl JobOptions {
 }
 
 impl JobTarget {
-    /// Returns whether the target is a migration store, which issues presigned URLs, rather than an S3
-    /// bucket or a directory.
-    pub fn is_migration_store(&self) -> bool {
-        !self.url.starts_with("s3://") && !self.is_directory()
-    }
-
     /// Returns whether the target is a directory that the nodes share.
     pub fn is_directory(&self) -> bool {
         self.url.starts_with("file://")

@@ -55,8 +55,4 @@ impl LogEngine for HookedLog {
         (self.before_write)()?;
         self.log.write(batch)
     }
-
-    fn size_bytes(&self) -> u64 {
-        self.log.size_bytes()
-    }
 }

@@ -74,11 +74,6 @@ impl LogEngine for LogDatabase {
             Ok(())
         })
     }
-
-    fn size_bytes(&self) -> u64 {
-        let log = self.0.lock();
-        log.db.bytes() + log.length
-    }
 }
 
 /// Encodes a batch as a WAL record. A range deletion is stored as its bounds and expanded on replay.

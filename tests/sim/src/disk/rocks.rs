@@ -143,10 +143,6 @@ impl LogEngine for FaultyDatabase<dyn LogEngine> {
         self.written.fetch_add(record.len() as u64, Ordering::Relaxed);
         self.files.sync(&self.dir)
     }
-
-    fn size_bytes(&self) -> u64 {
-        self.bytes_written()
-    }
 }
 
 impl FaultyDatabase<dyn DataEngine> {
