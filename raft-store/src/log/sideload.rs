@@ -135,8 +135,8 @@ pub(crate) struct SideloadedSsts {
     dir: PathBuf,
     fsync: bool,
     sideload_dir: SideloadDir,
-    /// The size in bytes of each SST, by key.
-    sizes: Mutex<BTreeMap<Bytes, u64>>,
+    /// The keys of the stored SSTs.
+    keys: Mutex<BTreeSet<Bytes>>,
 }
 
 impl SideloadedSsts {
@@ -150,20 +150,22 @@ impl SideloadedSsts {
     ) -> io::Result<Self> {
         let dir = log_dir.join(DIR_NAME);
         fs::create_dir_all(&dir)?;
-        let mut bytes = BTreeMap::new();
+        let mut keys = BTreeSet::new();
         for file in fs::read_dir(&dir)? {
             let file = file?;
             let name = file.file_name().to_string_lossy().into_owned();
             match key_from_file_name(&name) {
                 None if name != TEMP_FILE_NAME && !name.starts_with(STAGED_PREFIX) => {}
-                Some(key) if has_entry(&key)? => drop(bytes.insert(key, file.metadata()?.len())),
+                Some(key) if has_entry(&key)? => {
+                    keys.insert(key);
+                }
                 _ => fs::remove_file(file.path())?,
             }
         }
         let fsync = fsync == Fsync::Always;
         sideload_dir.staging.fsync.store(fsync, Ordering::Relaxed);
         sideload_dir.dir.lock().clone_from(&dir);
-        Ok(Self { dir, fsync, sideload_dir: sideload_dir.clone(), sizes: Mutex::new(bytes) })
+        Ok(Self { dir, fsync, sideload_dir: sideload_dir.clone(), keys: Mutex::new(keys) })
     }
 
     /// Reads the SST stored under `key`, if any.
@@ -173,12 +175,6 @@ impl SideloadedSsts {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         }
-    }
-
-    /// Returns the total size of all SSTs.
-    #[cfg(test)]
-    pub fn bytes(&self) -> u64 {
-        self.sizes.lock().values().sum()
     }
 
     /// Removes the SST operations from `batch` and durably writes the new SSTs.
@@ -210,7 +206,7 @@ impl SideloadedSsts {
                 }
                 WriteOp::DeleteRange { start, end } => {
                     added.retain(|key, _| *key < start || *key >= end);
-                    obsolete.extend(self.sizes.lock().range(start..end).map(|(key, _)| key.clone()));
+                    obsolete.extend(self.keys.lock().range(start..end).cloned());
                 }
             }
         }
@@ -232,7 +228,7 @@ impl SideloadedSsts {
         if self.sideload_dir.staging.take(sst).is_none_or(|staged: PathBuf| rename(staged).is_err()) {
             fs::rename(self.write_temp_file(sst)?, name)?;
         }
-        self.sizes.lock().insert(key.clone(), sst.len() as u64);
+        self.keys.lock().insert(key.clone());
         Ok(())
     }
 
@@ -245,7 +241,7 @@ impl SideloadedSsts {
     /// Deletes SSTs whose entries are gone. Files that cannot be deleted now are deleted at the next start.
     pub fn remove(&self, keys: BTreeSet<Bytes>) {
         for key in keys {
-            self.sizes.lock().remove(&key);
+            self.keys.lock().remove(&key);
             if let Err(error) = fs::remove_file(self.dir.join(file_name(&key)))
                 && error.kind() != io::ErrorKind::NotFound
             {
@@ -410,7 +406,7 @@ mod tests {
         let first = Some(Bytes::from("first"));
         let second = Some(Bytes::from("again"));
         assert_eq!(read_all(&ssts), [first.clone(), None, second.clone(), first.clone()]);
-        assert_eq!(ssts.bytes(), 15);
+        assert_eq!(ssts.keys.lock().len(), 3);
         let linked = dir.path().join("linked");
         assert!(sideload_dir.hard_link(&key(3), &linked) && !sideload_dir.hard_link(&key(2), &linked));
         // Truncated, and appended again in the same batch.
@@ -432,7 +428,7 @@ mod tests {
         );
         fs::write(dir.path().join(DIR_NAME).join(TEMP_FILE_NAME), "half").expect("write");
         let ssts = open(&[3]);
-        assert_eq!((read_all(&ssts)[2].is_some(), ssts.bytes()), (true, 5));
+        assert_eq!((read_all(&ssts)[2].is_some(), ssts.keys.lock().len()), (true, 1));
         assert!(read_all(&open(&[])).iter().all(Option::is_none));
         assert_eq!(fs::read_dir(dir.path().join(DIR_NAME)).expect("list").count(), 0);
     }
