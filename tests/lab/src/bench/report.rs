@@ -80,7 +80,7 @@ pub struct BenchReport {
 pub struct RawResults {
     /// The latencies in microseconds, including those of operations that were never sent.
     pub latencies: Histogram<u64>,
-    /// The number of acknowledgements in each second of the measurement.
+    /// The number of acknowledgements in each whole second of the measurement.
     pub ops_by_second: Vec<u64>,
     /// The number of operations that were due but never sent.
     pub unstarted: u64,

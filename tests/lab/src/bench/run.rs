@@ -123,7 +123,9 @@ async fn measure(
         let mut latest = histogram();
         shared.recorder.drain_into(&mut latest);
         on_progress(&measuring_progress(shared, &latest));
-        ops_by_second.push(latest.len());
+        if (ops_by_second.len() as u64) < shared.plan.duration.as_secs() {
+            ops_by_second.push(latest.len());
+        }
         latencies.add(&latest).expect("the histograms have the same bounds");
     }
     let after = (this_process.usage(), servers.usage());

@@ -19,8 +19,6 @@ use super::{Store, StoreError};
 const TXN_OPS_MAX: usize = 128;
 /// The most bytes of values in a transaction. etcd rejects requests above 1.5 MiB.
 const TXN_BYTES_MAX: usize = 1 << 20;
-/// `RangeRequest.SortOrder.ASCEND`. The default sort target is the key.
-const SORT_ASCENDING: i32 = 1;
 
 #[derive(Message)]
 struct PutRequest {
@@ -38,8 +36,6 @@ struct RangeRequest {
     range_end: Bytes,
     #[prost(int64, tag = "3")]
     limit: i64,
-    #[prost(int32, tag = "5")]
-    sort_order: i32,
 }
 
 #[derive(Message)]
@@ -168,7 +164,8 @@ impl Store for EtcdStore {
         rows: usize,
     ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         let limit = i64::try_from(rows).unwrap_or(i64::MAX);
-        let request = RangeRequest { key: start, range_end: end, limit, sort_order: SORT_ASCENDING };
+        // Rows arrive in key order. With an explicit sort order, etcd would read the whole range first.
+        let request = RangeRequest { key: start, range_end: end, limit };
         Ok(self.range(request).await?.into_iter().map(|row| (row.key, row.value)).collect())
     }
 }
