@@ -22,8 +22,8 @@ check_rust() {
 }
 
 check_compiler() {
-    # RocksDB uses this feature of C++20.
-    echo 'enum class E {}; using enum E;' | "${CXX:-c++}" -std=c++20 -fsyntax-only -x c++ - ||
+    # RocksDB uses this feature of C++20. CXX is unquoted because it may have several words.
+    echo 'enum class E {}; using enum E;' | ${CXX:-c++} -std=c++20 -fsyntax-only -x c++ - ||
         fail "RocksDB needs a C++20 compiler, such as g++ 11 or newer. As root, run: apt-get install g++"
 }
 

@@ -12,7 +12,8 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 readonly LEVEL=${1:-1}
-readonly CXX=${CXX:-c++}
+# As for make and cargo, CXX may have several words, such as "ccache g++".
+read -r -a compiler <<<"${CXX:-c++}"
 readonly UNITS=8
 readonly UNIT_MEMORY_MIB=2560
 
@@ -78,7 +79,8 @@ compile() {
     cd "$work"
     # shellcheck disable=SC2016
     seq "$UNITS" | xargs -P "$(parallel_jobs)" -I '{}' \
-        sh -c '"$@" -c "unit$0.cc" || exit 255; echo "rocksdb: compiled unit $0" >&2' '{}' "$CXX" "${flags[@]}"
+        sh -c '"$@" -c "unit$0.cc" || exit 255; echo "rocksdb: compiled unit $0" >&2' '{}' \
+        "${compiler[@]}" "${flags[@]}"
     ar crs librocksdb.a unit*.o
     mv librocksdb.a "$1/"
 }
@@ -86,7 +88,8 @@ compile() {
 cache=${FLOTILLA_CACHE:-$HOME/.cache/flotilla}
 [[ $cache == /* ]] || cache=$PWD/$cache
 version=$(locked_version librocksdb-sys)
-inputs="$version $(locked_version lz4-sys) $(locked_version zstd-sys) ${flags[*]} $("$CXX" -dumpversion)"
+inputs="$version $(locked_version lz4-sys) $(locked_version zstd-sys) ${flags[*]}"
+inputs+=" $("${compiler[@]}" -dumpversion)"
 dir="$cache/rocksdb-${version#*+}-O$LEVEL-$(cksum <<<"$inputs" | cut -d ' ' -f 1)"
 [ -e "$dir/librocksdb.a" ] || compile "$dir"
 echo "$dir"
