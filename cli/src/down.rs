@@ -39,7 +39,11 @@ pub async fn run(global: &GlobalArgs, args: &DownArgs) -> Result<()> {
     let killed = stop::stop(&dir, &running).await?;
     let stopped: Vec<u32> = running.iter().map(|(node, _)| *node).collect();
     let count = stopped.len();
-    print_result(global, &stopped, &killed, format!("stopped {count} nodes; their data remains in {name}"))
+    let text = match count {
+        1 => format!("stopped 1 node; its data remains in {name}"),
+        _ => format!("stopped {count} nodes; their data remains in {name}"),
+    };
+    print_result(global, &stopped, &killed, text)
 }
 
 fn print_result(global: &GlobalArgs, stopped: &[u32], killed: &[u32], text: String) -> Result<()> {

@@ -29,8 +29,9 @@ pub fn print(global: &GlobalArgs, dir: &ClusterDir, nodes: &[LocalNode], detache
             relative_path(&log_file(&dir.node_dir(local.node))),
         ]);
     }
+    let noun = if record.nodes == 1 { "node" } else { "nodes" };
     output::line(format_args!(
-        "cluster {} is up: {} nodes, {} shards, in {}\n\n{}\ndashboard: {}\n\ntry:\n{}",
+        "cluster {} is up: {} {noun}, {} shards, in {}\n\n{}\ndashboard: {}\n\ntry:\n{}",
         record.cluster,
         record.nodes,
         record.shards,
