@@ -38,7 +38,7 @@ fn cells(report: &BenchReport) -> [String; 11] {
     let servers = report.server_cpu_us_per_op.map_or_else(|| "?".to_owned(), |us| format!("{us:.0}"));
     [
         report.target.to_string(),
-        report.op.to_string(),
+        report.scan_rows.map_or_else(|| report.op.to_string(), |rows| format!("scan of {rows} rows")),
         report.clients.to_string(),
         format!("{:.0}", report.ops_per_s),
         ms(report.p50_us),
