@@ -63,8 +63,9 @@ fn all_exited_result(dir: &ClusterDir) -> Result<()> {
 async fn stop_all(dir: &ClusterDir, mut signals: ShutdownSignals) -> Result<()> {
     let running: Vec<_> =
         dir.nodes().filter_map(|node| Some((node, process::find_running(&dir.node_dir(node))?))).collect();
+    let noun = if running.len() == 1 { "node" } else { "nodes" };
     output::stderr_line(format_args!(
-        "stopping {} nodes; press Ctrl-C again to exit without waiting",
+        "stopping {} {noun}; press Ctrl-C again to exit without waiting",
         running.len()
     ));
     tokio::select! {

@@ -116,7 +116,7 @@ impl EtcdStore {
         self.0.ready().await.map_err(to_store_error)?;
         let path = PathAndQuery::from_static(method);
         let response = self.0.unary(tonic::Request::new(request), path, ProstCodec::default()).await;
-        response.map(tonic::Response::into_inner).map_err(to_store_error)
+        response.map(tonic::Response::into_inner).map_err(|status| to_store_error(status.message()))
     }
 
     async fn is_leader(&mut self) -> Result<bool, StoreError> {
