@@ -107,11 +107,12 @@ impl Importer {
             match peers.call(gid, config, |peer| peer.restore(request.clone())).await {
                 Ok(response) if response.code() == Code::Ok => return Ok(response),
                 Ok(response) => {
-                    let message = format!("group {gid} replied {:?}: {}", response.code(), response.message);
-                    if matches!(response.code(), Code::Invalid | Code::OutDated | Code::TooLarge) {
-                        return Err(RestoreError::Refused(message));
+                    let code = response.code();
+                    let message = response.message;
+                    if matches!(code, Code::Invalid | Code::OutDated | Code::TooLarge) {
+                        return Err(RestoreError::Refused(format!("group {gid} refused: {message}")));
                     }
-                    last_error = ActionError(message);
+                    last_error = ActionError(format!("group {gid} replied {code:?}: {message}"));
                 }
                 Err(failure) => last_error = failure,
             }
