@@ -362,12 +362,11 @@ impl<M: StateMachine> Group<M> {
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched().clone();
         let index = |id: &Option<crate::raft_types::LogId>| id.as_ref().map(|id| id.index);
+        let raft_state = self.inner.raft_state.borrow().clone();
+        // The two sources are published separately, so the metrics may be older than the applied index.
+        let committed = raft_state.committed.max(index(&metrics.local_committed));
         ReplicaStatus {
-            raft_state: RaftState {
-                leader: self.leader(),
-                committed: index(&metrics.local_committed),
-                ..self.inner.raft_state.borrow().clone()
-            },
+            raft_state: RaftState { leader: self.leader(), committed, ..raft_state },
             last_log: metrics.last_log_index,
             snapshot: index(&metrics.snapshot),
             purged: index(&metrics.purged),

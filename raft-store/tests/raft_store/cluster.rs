@@ -41,6 +41,25 @@ async fn writes_are_readable_and_followers_return_leader_hint() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn status_never_reports_more_applied_than_committed() {
+    let cluster = Cluster::start(1, GroupLimits::default()).await;
+    let group = cluster.leader().await.group.clone();
+    let (stop, stopped) = std::sync::mpsc::channel::<()>();
+    let poller = std::thread::spawn(move || {
+        while stopped.try_recv() == Err(std::sync::mpsc::TryRecvError::Empty) {
+            let state = group.status().raft_state;
+            assert!(state.applied <= state.committed, "{state:?}");
+        }
+    });
+    for _ in 0..1000 {
+        cluster.propose(command(PUT, "a", "1")).await;
+    }
+    drop(stop);
+    poller.join().expect("every status is consistent");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn concurrent_proposals_share_log_entries() {
     let cluster = Cluster::start(3, GroupLimits::default()).await;
     cluster.propose(command(PUT, "warm", "up")).await;
