@@ -26,6 +26,15 @@ pub(crate) async fn wait_for_recovery(ctx: &RunContext) {
     ctx.expect_healthy(ctx.recovery_timeout, "all faults were healed").await;
 }
 
+/// Removes the rate limit on moves. It exists so that faults hit moves in progress, and at that rate the
+/// backlog of a long run would outlast the recovery timeout.
+async fn remove_move_rate_limit(ctx: &RunContext) {
+    let admin = ctx.client.with_timeout(ctx.recovery_timeout).admin();
+    if let Err(error) = admin.configure("move-bytes-per-second", "0").await {
+        ctx.recorder.violation("convergence", &format!("cannot remove the rate limit on moves: {error}"));
+    }
+}
+
 /// Waits until every form of Redis request has been acknowledged, so that the run does not pass vacuously.
 pub(crate) async fn wait_for_redis_coverage(ctx: &RunContext, redis: &RedisTarget) {
     let deadline = Instant::now() + ctx.recovery_timeout;
@@ -47,6 +56,7 @@ pub(crate) async fn check_final_state(
     shards: u32,
     mut keys: Vec<String>,
 ) {
+    remove_move_rate_limit(ctx).await;
     keys.append(&mut run_final_writes(ctx, client_factory, shards).await);
     let recovery_timeout = ctx.recovery_timeout;
     if let Err(missing) = wait_for_convergence(ctx, poller).await {

@@ -89,8 +89,8 @@ impl RunParams {
         let pick = |rng: &Rng, from: &[u64]| rng.pick(from).copied().unwrap_or(1).to_string();
         let value_bytes = rng.pick(&[100, 100, 2000, 4000]).copied().unwrap_or(100);
         // Slow enough that faults hit moves in progress, but fast enough that a move catches up with the
-        // writes.
-        let slow_move_rate = (16 * 1024).max(32 * value_bytes);
+        // writes. The shards are watched, so a move copies every write, and not only the last one to a key.
+        let slow_move_rate = 1024 * value_bytes;
         let settings = vec![
             ("block_cache_bytes".to_owned(), (8 << 20).to_string()),
             // Each group appends a few hundred entries per second, so a node that is down for long needs a

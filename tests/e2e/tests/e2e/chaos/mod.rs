@@ -23,6 +23,25 @@ const SMALL_CLUSTER: [&str; 4] = ["--nodes", "3", "--groups", "2"];
 /// Runs all nodes on 127.0.0.1 with a light load.
 const LOOPBACK: [&str; 3] = ["--loopback", "--clients", "6"];
 
+/// A temporary directory that is kept if the test fails, because a chaos run cannot be replayed exactly.
+struct RunDir(tempfile::TempDir);
+
+impl RunDir {
+    fn new() -> Self {
+        Self(tempfile::tempdir().expect("a temporary directory"))
+    }
+
+    fn path(&self) -> &Path {
+        self.0.path()
+    }
+}
+
+impl Drop for RunDir {
+    fn drop(&mut self) {
+        self.0.disable_cleanup(std::thread::panicking());
+    }
+}
+
 /// Runs `flotilla-lab --json chaos` in `dir`.
 async fn run_chaos(dir: &Path, extra_args: &[&[&str]]) -> CommandOutput {
     run_chaos_with_env(dir, extra_args, &[]).await
@@ -47,7 +66,7 @@ fn remaining_files(dir: &Path) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn short_run_passes_and_cleans_up() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = RunDir::new();
     let faults =
         "kill,kill_all,pause,partition_halves,partition_one_way,cut_clients,reset,delay,half_open,wipe";
     let run = run_chaos(
@@ -86,7 +105,7 @@ mod full {
     /// its directory.
     #[tokio::test(flavor = "multi_thread")]
     async fn violation_fails_the_run_and_keeps_its_history() {
-        let dir = tempfile::tempdir().expect("a temporary directory");
+        let dir = RunDir::new();
         let extra_args = ["--seconds", "1", "--faults", "", "--no-moves", "--min-throughput", "1e9"];
         run_chaos(dir.path(), &[&SMALL_CLUSTER, &LOOPBACK, &extra_args])
             .await
@@ -120,7 +139,7 @@ mod interop {
     #[tokio::test(flavor = "multi_thread")]
     async fn continuous_migrations_under_faults_produce_consistent_dumps() {
         let store = Seaweed::start("dumps");
-        let dir = tempfile::tempdir().expect("a temporary directory");
+        let dir = RunDir::new();
         let endpoint = store.endpoint();
         let env_vars = [
             ("AWS_ENDPOINT_URL", &endpoint[..]),

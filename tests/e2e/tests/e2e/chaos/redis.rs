@@ -2,13 +2,13 @@
 
 use serde_json::Value;
 
-use super::run_chaos;
+use super::{RunDir, run_chaos};
 
 /// Runs the chaos harness with Redis clients, and returns its report after checking that the run did real
 /// work. The harness waits for 500 replies after each fault and for every form of request, so a slow host
 /// only takes longer.
 async fn run_with_redis_clients(faults: &str, args: &[&str]) -> Value {
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = RunDir::new();
     let common = ["--redis", "--loopback", "--groups", "2", "--clients", "10", "--min-throughput", "5"];
     let fault_args = ["--require-all-faults", "--faults", faults];
     let report = run_chaos(dir.path(), &[&common, &fault_args, args]).await.expect(0, &["running"]).json();

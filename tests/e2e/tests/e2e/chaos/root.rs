@@ -14,7 +14,7 @@ use serde_json::Value;
 use tokio::process::{Child, Command};
 
 use super::leftovers::find_leftovers;
-use super::{CLEANUP_LOCK, SMALL_CLUSTER, remaining_files, run_chaos};
+use super::{CLEANUP_LOCK, RunDir, SMALL_CLUSTER, remaining_files, run_chaos};
 
 const NETWORK_NAMESPACES: &str = "network namespaces";
 const PACKET_FILTERS: &str = "packet filters";
@@ -48,7 +48,7 @@ async fn require_capabilities(needs: &[&str]) {
 #[tokio::test(flavor = "multi_thread")]
 async fn cluster_survives_power_loss_and_partitions() {
     require_capabilities(&[NETWORK_NAMESPACES, PACKET_FILTERS, PER_NODE_DISKS]).await;
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = RunDir::new();
     let extra_args = [
         "--seconds",
         "15",
@@ -85,7 +85,7 @@ async fn cluster_survives_every_fault() {
         faults.lines().filter_map(|line| line.split_whitespace().next()).collect();
     // `all` excludes this fault because losing acknowledged entries is outside Raft's failure model.
     expected.remove("stale_disk");
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = RunDir::new();
     let history = dir.path().join("history.jsonl");
     // Four nodes are needed: with three, `partition_ring` and `cut_move_links` have no link to cut.
     let cluster_args =
@@ -111,7 +111,7 @@ fn faults_with_evidence(history: &Path) -> BTreeSet<String> {
 #[tokio::test(flavor = "multi_thread")]
 async fn self_check_detects_lost_synced_writes() {
     require_capabilities(&[NETWORK_NAMESPACES, PER_NODE_DISKS, NOOP_FSYNC]).await;
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = RunDir::new();
     let report = run_chaos(dir.path(), &[&SMALL_CLUSTER, &["--self-check", "--no-moves"]])
         .await
         .expect(0, &["running"])
@@ -128,7 +128,7 @@ async fn self_check_detects_lost_synced_writes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn next_run_cleans_up_after_a_killed_run() {
     require_capabilities(&[NETWORK_NAMESPACES, PER_NODE_DISKS]).await;
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = RunDir::new();
     let _cleanup_guard = locks::exclusive(CLEANUP_LOCK);
     let _permit = limiter::acquire(Weight::Medium).await;
     let (mut harness, pid) = start_and_wait_for_load(dir.path()).await;
@@ -151,7 +151,7 @@ async fn next_run_cleans_up_after_a_killed_run() {
 #[tokio::test(flavor = "multi_thread")]
 async fn run_cleans_up_on_sighup() {
     require_capabilities(&[NETWORK_NAMESPACES, PER_NODE_DISKS]).await;
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = RunDir::new();
     let _cleanup_guard = locks::shared(CLEANUP_LOCK);
     let _permit = limiter::acquire(Weight::Medium).await;
     let (mut harness, pid) = start_and_wait_for_load(dir.path()).await;
