@@ -359,10 +359,10 @@ impl<M: StateMachine> Group<M> {
     pub fn status(&self) -> ReplicaStatus {
         let db = self.inner.replica.view.read().db.clone();
         let data_bytes = blocking(move || db.engine.size_bytes());
+        let raft_state = self.inner.raft_state.borrow().clone();
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched().clone();
         let index = |id: &Option<crate::raft_types::LogId>| id.as_ref().map(|id| id.index);
-        let raft_state = self.inner.raft_state.borrow().clone();
         // The two sources are published separately, so the metrics may be older than the applied index.
         let committed = raft_state.committed.max(index(&metrics.local_committed));
         ReplicaStatus {

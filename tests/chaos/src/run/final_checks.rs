@@ -24,6 +24,7 @@ const FINAL_READER_ID_BASE: u64 = 3_000_000;
 pub(crate) async fn wait_for_recovery(ctx: &RunContext) {
     ctx.restart_stopped_nodes();
     ctx.expect_healthy(ctx.recovery_timeout, "all faults were healed").await;
+    remove_move_rate_limit(ctx).await;
 }
 
 /// Removes the rate limit on moves. It exists so that faults hit moves in progress, and at that rate the
@@ -56,7 +57,6 @@ pub(crate) async fn check_final_state(
     shards: u32,
     mut keys: Vec<String>,
 ) {
-    remove_move_rate_limit(ctx).await;
     keys.append(&mut run_final_writes(ctx, client_factory, shards).await);
     let recovery_timeout = ctx.recovery_timeout;
     if let Err(missing) = wait_for_convergence(ctx, poller).await {

@@ -97,7 +97,7 @@ impl RunParams {
             // snapshot.
             ("snapshot_log_entries".to_owned(), pick(&rng, &[200, 1000, 2000])),
             ("chunk_bytes".to_owned(), pick(&rng, &[1024, 16 * 1024, 1 << 20])),
-            ("move_bytes_per_second".to_owned(), pick(&rng, &[0, slow_move_rate, 256 * 1024])),
+            ("move_bytes_per_second".to_owned(), pick(&rng, &[0, slow_move_rate, 4 * slow_move_rate])),
             ("bulk_bytes_min".to_owned(), pick(&rng, &[300, 1 << 20])),
         ];
         let groups = (1..=options.groups + 1).map(|gid| (gid, group_nodes(gid, options.nodes))).collect();
