@@ -200,7 +200,7 @@ impl Mutant {
             Mutant::FreezeIgnoresIntents => "freeze-ignores-intents",
             Mutant::AbortAfterUnknownCommit => "abort-after-unknown-commit",
             Mutant::ForgetBeforeFinish => "forget-before-finish",
-            Mutant::ReadTxnSkipsValidation => "read-rows-skips-validation",
+            Mutant::ReadTxnSkipsValidation => "read-txn-skips-validation",
             Mutant::EventsNotMoved => "events-not-moved",
             Mutant::FinishWritesNoEvents => "finish-writes-no-events",
             Mutant::ThroughSkipsEvents => "through-skips-events",
