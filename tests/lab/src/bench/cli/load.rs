@@ -106,7 +106,7 @@ pub struct WorkloadArgs {
     /// Number of keys to check for lost writes and stale reads; 0 disables these checks
     #[arg(long, value_name = "N", default_value_t = 500)]
     verify_keys: u32,
-    /// Skip prefilling, because a run that reads, with the same --keys, --prefix and --value-size, did it
+    /// Reuse the keys that an earlier run prefilled; --keys, --prefix and --value-size must be the same
     #[arg(long)]
     prefilled: bool,
     /// Prefix of all keys
