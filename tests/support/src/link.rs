@@ -14,8 +14,8 @@ use rand::{Rng, SeedableRng};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{ReadHalf, WriteHalf};
-use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep_until};
+use tokio::sync::{Mutex, mpsc, watch};
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 /// The size of one read from the sender. Delays apply per chunk.
@@ -41,6 +41,11 @@ pub enum LinkFault {
         /// the chunk is forwarded, which loses a request, and half after, which loses its reply.
         cut_per_mille: u32,
     },
+    /// The link has a limited bandwidth, which its connections share.
+    Throttled {
+        /// The bandwidth, which must not be zero.
+        bytes_per_second: u32,
+    },
     /// Data is held until the fault changes. New connections are accepted but not forwarded.
     Stalled,
     /// Existing and new connections are reset.
@@ -55,6 +60,8 @@ pub struct Link {
     fault: watch::Sender<LinkFault>,
     bytes_max: watch::Sender<Option<u64>>,
     corrupt_pattern: watch::Sender<Option<&'static [u8]>>,
+    /// Held while a chunk occupies a throttled link. It is fair, so the connections take turns.
+    transmitter: Mutex<()>,
     hits: AtomicU64,
     cuts: AtomicU64,
     bytes: AtomicU64,
@@ -111,6 +118,14 @@ impl Link {
     /// Records that the fault affected a chunk or a connection.
     pub fn record_hit(&self) {
         self.hits.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Waits until a throttled link has transmitted `length` bytes.
+    async fn throttle(&self, length: usize) {
+        let LinkFault::Throttled { bytes_per_second } = *self.fault.borrow() else { return };
+        self.record_hit();
+        let _transmitter = self.transmitter.lock().await;
+        sleep(Duration::from_secs(length as u64) / bytes_per_second).await;
     }
 
     fn corrupt(&self, chunk: &mut [u8]) {
@@ -224,6 +239,7 @@ async fn read(
         };
         let before = link.bytes.fetch_add(length as u64, Ordering::Relaxed);
         drop(bytes_max.wait_for(|limit| limit.is_none_or(|limit| before < limit)).await);
+        link.throttle(length).await;
         link.corrupt(&mut buffer[..length]);
         let (delay, delivery) = link.draw_fault(&mut rng);
         if delivery == Delivery::CutBefore {

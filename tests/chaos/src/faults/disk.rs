@@ -1,6 +1,7 @@
-//! Disk faults: power loss, a full disk, fsync errors and slow fsyncs.
+//! Disk faults: power loss, a full disk, and fsyncs that fail, are slow or hang.
 
 use std::fs;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -49,6 +50,7 @@ pub(super) async fn inject(
         FaultClass::SlowDisk => {
             inject_sync_fault(ctx, node, "delay_enter=100000", hold, Severity::Tolerated).await
         }
+        FaultClass::HungDisk | FaultClass::HungDataDisk => hang_syncs(class, ctx, node, hold).await,
         _ => corruption::inject(class, ctx, rng, hold).await,
     }
 }
@@ -147,4 +149,34 @@ async fn inject_sync_fault(
     }
     let evidence = if calls == 0 { String::new() } else { format!("{calls} fsync calls were affected") };
     Ok(InjectedFault::new([node], inject_spec, evidence))
+}
+
+/// Blocks the node's fsync calls until the fault is healed.
+async fn hang_syncs(
+    class: FaultClass,
+    ctx: &RunContext,
+    node: u64,
+    hold: Duration,
+) -> Result<Option<InjectedFault>> {
+    let Some(_claim) = ctx.claim(&[node]) else { return Ok(None) };
+    let entry = ctx.nodes.node(node)?;
+    let Some(pid) = entry.process.pid() else { return Ok(None) };
+    // strace cannot select files that are created later, but every flush also syncs its directory.
+    let paths = match class {
+        FaultClass::HungDataDisk => paths_under(&entry.spec.data.join("data")),
+        _ => Vec::new(),
+    };
+    let output_path = entry.spec.dir.join("strace");
+    let tracer =
+        Tracer::attach_to_paths(pid, SYNC_SYSCALLS, &paths, "delay_enter=3600s", output_path).await?;
+    let calls = ctx.hold_and_check(class, hold, async || Ok(tracer.started_sync_count())).await?;
+    tracer.detach().await?;
+    let evidence = if calls == 0 { String::new() } else { format!("{calls} fsync calls were blocked") };
+    Ok(InjectedFault::new([node], "", evidence))
+}
+
+/// Returns `path` and everything below it.
+fn paths_under(path: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(path).into_iter().flatten().flatten();
+    entries.flat_map(|entry| paths_under(&entry.path())).chain([path.to_owned()]).collect()
 }

@@ -1,5 +1,5 @@
-//! Network faults between nodes and between nodes and clients: partitions, resets, delay, packet loss and
-//! half-open connections.
+//! Network faults between nodes and between nodes and clients: partitions, resets, delay, packet loss, slow
+//! links and half-open connections.
 //!
 //! Partitions use iptables rules when the nodes run in network namespaces. Otherwise the proxies emulate them
 //! by holding back data until the fault is healed.
@@ -15,6 +15,8 @@ use super::{FaultClass, InjectedFault};
 use crate::net::CLIENTS;
 use crate::net::filter::{FilterAction, PacketFilter};
 use crate::run::context::RunContext;
+
+const SLOW_LINK: LinkFault = LinkFault::Throttled { bytes_per_second: 125_000 };
 
 /// Directed links as `(from, to)` pairs of node ids or [`CLIENTS`].
 type LinkList = Vec<(u64, u64)>;
@@ -35,6 +37,7 @@ pub(super) async fn inject(
     let evidence = match class {
         FaultClass::Delay => {
             inject_with_proxy(
+                class,
                 ctx,
                 &links,
                 LinkFault::Delayed(Duration::ZERO..Duration::from_millis(150)),
@@ -42,23 +45,25 @@ pub(super) async fn inject(
             )
             .await
         }
-        FaultClass::HalfOpen => inject_with_proxy(ctx, &links, LinkFault::HalfOpen, hold).await,
+        FaultClass::SlowLink => inject_with_proxy(class, ctx, &links, SLOW_LINK, hold).await,
+        FaultClass::HalfOpen => inject_with_proxy(class, ctx, &links, LinkFault::HalfOpen, hold).await,
         FaultClass::Reset if !ctx.use_packet_filters => {
-            inject_with_proxy(ctx, &links, LinkFault::Reset, hold).await
+            inject_with_proxy(class, ctx, &links, LinkFault::Reset, hold).await
         }
-        FaultClass::Reset => inject_with_packet_filter(ctx, links, FilterAction::Reset, hold).await?,
+        FaultClass::Reset => inject_with_packet_filter(class, ctx, links, FilterAction::Reset, hold).await?,
         FaultClass::PacketLoss => {
-            inject_with_packet_filter(ctx, links, FilterAction::RandomLoss, hold).await?
+            inject_with_packet_filter(class, ctx, links, FilterAction::RandomLoss, hold).await?
         }
         _ if ctx.use_packet_filters => {
-            inject_with_packet_filter(ctx, links, FilterAction::Drop, hold).await?
+            inject_with_packet_filter(class, ctx, links, FilterAction::Drop, hold).await?
         }
-        _ => inject_with_proxy(ctx, &links, LinkFault::Stalled, hold).await,
+        _ => inject_with_proxy(class, ctx, &links, LinkFault::Stalled, hold).await,
     };
     Ok(InjectedFault::new(nodes.into_iter().collect::<Vec<_>>(), detail, evidence))
 }
 
 async fn inject_with_packet_filter(
+    class: FaultClass,
     ctx: &RunContext,
     links: LinkList,
     action: FilterAction,
@@ -66,17 +71,23 @@ async fn inject_with_packet_filter(
 ) -> Result<String> {
     let filter = PacketFilter::install(ctx.nodes.network(), links, action).await?;
     let network = ctx.nodes.network();
-    let hits = ctx.hold_fault(hold, async || filter.matched_packets(network).await).await;
+    let hits = ctx.hold_and_check(class, hold, async || filter.matched_packets(network).await).await;
     filter.remove(network).await?;
     let packets = hits?;
     Ok(if packets == 0 { String::new() } else { format!("{packets} packets matched the filters") })
 }
 
-async fn inject_with_proxy(ctx: &RunContext, links: &LinkList, fault: LinkFault, hold: Duration) -> String {
+async fn inject_with_proxy(
+    class: FaultClass,
+    ctx: &RunContext,
+    links: &LinkList,
+    fault: LinkFault,
+    hold: Duration,
+) -> String {
     let all = ctx.nodes.links();
     let before = all.hits(links);
     all.set(links, &fault);
-    let hits = ctx.hold_fault(hold, async || Ok(all.hits(links) - before)).await;
+    let hits = ctx.hold_and_check(class, hold, async || Ok(all.hits(links) - before)).await;
     all.set(links, &LinkFault::Healthy);
     let hits = hits.unwrap_or(0);
     if hits == 0 { String::new() } else { format!("{hits} chunks or connections were affected") }
@@ -111,6 +122,14 @@ fn choose_links(class: FaultClass, ctx: &RunContext, rng: &Rng) -> Option<(LinkL
         FaultClass::CutPeers => {
             (between(&[victim], &others.collect::<Vec<_>>()), format!("node {victim} | other nodes"))
         }
+        FaultClass::CutLink | FaultClass::SlowLink => {
+            let peer = pick_peer(ctx, rng, victim)?;
+            if class == FaultClass::CutLink && rng.permille(500) {
+                (between(&[victim], &[peer]), format!("node {victim} | node {peer}"))
+            } else {
+                (vec![(victim, peer)], format!("from node {victim} to node {peer}"))
+            }
+        }
         FaultClass::CutMoveLinks => cut_move_links(ctx, rng)?,
         FaultClass::Delay => (all_links(&nodes), "0 to 150 ms on every link".to_owned()),
         FaultClass::PacketLoss => (all_links(&nodes), "10% packet loss on every link".to_owned()),
@@ -119,6 +138,20 @@ fn choose_links(class: FaultClass, ctx: &RunContext, rng: &Rng) -> Option<(LinkL
             (between(&[victim], &peers), format!("every link of node {victim}"))
         }
     })
+}
+
+/// Picks a node that leads `node` in some group or follows it, so that the link between them is in use.
+fn pick_peer(ctx: &RunContext, rng: &Rng, node: u64) -> Option<u64> {
+    let status = ctx.cluster_status();
+    let mut peers = Vec::new();
+    for gid in status.members.keys().copied().filter(|gid| status.nodes_of(*gid).contains(&node)) {
+        match status.leader(gid) {
+            Some(leader) if leader == node => peers.extend(status.nodes_of(gid)),
+            leader => peers.extend(leader),
+        }
+    }
+    peers.retain(|peer| *peer != node);
+    rng.pick(&peers).copied()
 }
 
 /// Returns the links in both directions between every member of `left` and every member of `right`.

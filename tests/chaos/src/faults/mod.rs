@@ -91,6 +91,8 @@ classes! {
     PartitionOneWay "partition_one_way" Network [] "block one node's traffic to its peers, or from its peers";
     CutClients "cut_clients" Network [] "partition one node, usually a leader, from the clients";
     CutPeers "cut_peers" Network [] "partition one node from its peers but not from the clients";
+    CutLink "cut_link" Network [] "block the link between two nodes, in one direction or both";
+    SlowLink "slow_link" Network [] "limit the link from one node to another to 1 Mbit/s";
     CutMoveLinks "cut_move_links" Network [] "partition the source of a shard move from its target";
     Reset "reset" Network [] "reset all existing and new TCP connections of one node";
     PacketLoss "packet_loss" Network [NetworkNamespaces, PacketLoss] "drop 10% of the packets on every link";
@@ -101,6 +103,8 @@ classes! {
     FullDisk "full_disk" Disk [LoopDisks] "fill one node's disk";
     IoError "io_error" Disk [SyscallInjection] "fail one node's fsync calls with EIO";
     SlowDisk "slow_disk" Disk [SyscallInjection] "add 100 ms to each fsync of one node";
+    HungDisk "hung_disk" Disk [SyscallInjection] "block every fsync of one node";
+    HungDataDisk "hung_data_disk" Disk [SyscallInjection] "block the fsyncs of one node's data, but not of its Raft log";
     Corruption "corruption" Disk [] "flip a bit in, or truncate, a file of a stopped node";
     StaleDisk "stale_disk" Disk [] "restart a node from an old copy of its disk (unsafe for Raft, so not in `all`)";
     Wipe "wipe" Disk [] "restart a node with an empty disk";
@@ -118,6 +122,12 @@ impl FaultClass {
     /// leader or sends it a snapshot.
     pub fn is_exclusive(self) -> bool {
         self == Self::StaleDisk
+    }
+
+    /// Returns whether this fault makes one disk or link useless while every node keeps running. Such a fault
+    /// runs alone, and every node must serve before it is healed.
+    pub fn is_partial(self) -> bool {
+        matches!(self, Self::CutLink | Self::SlowLink | Self::HungDisk | Self::HungDataDisk)
     }
 
     /// Returns whether this fault takes down at most one node, in a way that its peers notice immediately.

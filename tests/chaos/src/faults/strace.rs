@@ -47,12 +47,26 @@ impl Tracer {
     /// Attaches to process `pid` and applies `inject_spec` to the system calls in `calls`. Both use strace
     /// syntax.
     pub async fn attach(pid: u32, calls: &str, inject_spec: &str, output_path: PathBuf) -> Result<Self> {
+        Self::attach_to_paths(pid, calls, &[], inject_spec, output_path).await
+    }
+
+    /// Like [`Self::attach`], but affects only the calls on `paths`, unless that list is empty.
+    pub async fn attach_to_paths(
+        pid: u32,
+        calls: &str,
+        paths: &[PathBuf],
+        inject_spec: &str,
+        output_path: PathBuf,
+    ) -> Result<Self> {
         // Output from an earlier tracer must not count as evidence.
         drop(std::fs::remove_file(&output_path));
         let mut command =
             Command::new(find_program("setpriv").context("setpriv not found: install util-linux")?);
         command.args(["--pdeathsig", "KILL", "strace", "-f", "-qq", "-o"]).arg(&output_path);
         command.args(["-e", &format!("trace={calls}"), "-e", &format!("inject={calls}:{inject_spec}")]);
+        for path in paths {
+            command.arg("-P").arg(path);
+        }
         command.args(["-p", &pid.to_string()]);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true);
         let child = command.spawn().context("cannot start strace")?;
@@ -68,6 +82,11 @@ impl Tracer {
     pub fn injected_count(&self) -> u64 {
         let is_injected = |line: &&str| INJECTION_MARKERS.iter().any(|marker| line.contains(marker));
         self.read_output().lines().filter(is_injected).count() as u64
+    }
+
+    /// Returns the number of [`SYNC_SYSCALLS`] that have started, whether or not they have returned.
+    pub fn started_sync_count(&self) -> u64 {
+        self.read_output().matches("sync(").count() as u64
     }
 
     /// Returns the strace line of the call at which the process was killed.

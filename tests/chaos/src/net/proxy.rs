@@ -74,7 +74,10 @@ impl Proxy {
                     return;
                 }
             }
-            LinkFault::Healthy | LinkFault::Delayed(_) | LinkFault::Unreliable { .. } => {}
+            LinkFault::Healthy
+            | LinkFault::Delayed(_)
+            | LinkFault::Throttled { .. }
+            | LinkFault::Unreliable { .. } => {}
         }
         match self.network.connect(self.node, self.addresses.listen).await {
             Ok(upstream) => {

@@ -13,8 +13,10 @@ use flotilla_workload::{Stopwatch, WorkloadContext};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::liveness;
 use super::observed::{Observer, VICTIM};
 use super::recorder::HistoryRecorder;
+use crate::faults::FaultClass;
 use crate::host::cleanup::RunTag;
 use crate::node::node_set::{EnvVars, NodeSet};
 use crate::node::poller::ClusterStatus;
@@ -164,6 +166,21 @@ impl RunContext {
     pub async fn hold_fault(&self, hold: Duration, count_hits: impl AsyncFn() -> Result<u64>) -> Result<u64> {
         self.hold(hold).await;
         Self::wait_for_hits(count_hits).await
+    }
+
+    /// Like [`Self::hold_fault`], but holds a [partial](FaultClass::is_partial) fault until every node serves
+    /// in spite of it.
+    pub async fn hold_and_check(
+        &self,
+        class: FaultClass,
+        hold: Duration,
+        count_hits: impl AsyncFn() -> Result<u64>,
+    ) -> Result<u64> {
+        let hits = self.hold_fault(hold, count_hits).await;
+        if class.is_partial() {
+            Box::pin(liveness::check(self, class.name())).await;
+        }
+        hits
     }
 
     /// Waits for up to [`HOLD_EXTENSION_MAX`] until `count_hits` is nonzero. Returns the number of hits.

@@ -138,7 +138,7 @@ impl Nemesis<'_> {
                 picked.entry(class.family()).or_insert(class);
             }
         }
-        let exclusive = picked.values().copied().find(|class| class.is_exclusive());
+        let exclusive = picked.values().copied().find(|class| class.is_exclusive() || class.is_partial());
         exclusive.map_or_else(|| picked.into_values().collect(), |class| vec![class])
     }
 

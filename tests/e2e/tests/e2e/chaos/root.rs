@@ -70,6 +70,18 @@ async fn cluster_survives_power_loss_and_partitions() {
     assert_eq!(remaining_files(dir.path()), Vec::<String>::new());
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn every_node_serves_during_a_hung_disk_and_a_broken_or_slow_link() {
+    require_capabilities(&[NETWORK_NAMESPACES, PACKET_FILTERS]).await;
+    let dir = RunDir::new();
+    let faults = ["cut_link", "slow_link", "hung_disk", "hung_data_disk"];
+    let fault_args = ["--seconds", "1", "--faults", &faults.join(","), "--require-all-faults"];
+    let load_args = ["--no-moves", "--clients", "6", "--rate", "300", "--min-throughput", THROUGHPUT_FLOOR];
+    let run = run_chaos(dir.path(), &[&SMALL_CLUSTER, &fault_args, &load_args]).await;
+    let report = run.expect(0, &["running"]).json();
+    assert_eq!(report["faults"].as_array().expect("a list of faults").len(), faults.len(), "{report}");
+}
+
 /// Every fault must be injected, with evidence that it took effect.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: run by make test-long"]

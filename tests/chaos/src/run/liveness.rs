@@ -1,0 +1,64 @@
+//! Checks that the cluster serves while a partial fault is still in effect.
+//!
+//! A partial fault leaves every group a working, connected quorum. Every node must therefore commit a
+//! transaction that spans all shards. The simulation checks how soon that happens. This check only has to tell
+//! a busy host from a cluster that waits for the fault to end.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use flotilla_env::net::ConnectionClass;
+use flotilla_proto::v1::kv_client::KvClient;
+use flotilla_proto::v1::operation::Request;
+use flotilla_proto::v1::{DeleteRequest, Operation, TxnRequest};
+use flotilla_types::slot::shard_of_key;
+use futures::future::join_all;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::context::RunContext;
+
+/// Shorter than the time after which a node with a hung disk exits, which would end the fault.
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(30);
+const CALL_TIMEOUT: Duration = Duration::from_secs(8);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Records a violation for each node through which no transaction across all shards commits.
+pub(super) async fn check(ctx: &RunContext, fault: &str) {
+    let deadline = Instant::now() + LIVENESS_TIMEOUT;
+    let check_node = async |(node, address): (u64, String)| {
+        while let Err(error) = write_to_every_shard(ctx, node, &address).await {
+            if !every_group_can_lose_a_voter(ctx) {
+                return;
+            }
+            if Instant::now() >= deadline {
+                let message =
+                    format!("during {fault}, node {node} did not serve within {LIVENESS_TIMEOUT:?}: {error}");
+                return ctx.recorder.violation("availability", &message);
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    };
+    join_all(ctx.nodes.addresses().into_iter().map(check_node)).await;
+}
+
+/// The admin workload may have shrunk a group, whose quorum then depends on the faulty disk or link.
+fn every_group_can_lose_a_voter(ctx: &RunContext) -> bool {
+    let groups = ctx.cluster_status().members;
+    groups.values().all(|members| members.iter().filter(|(_, _, is_voter)| *is_voter).count() >= 3)
+}
+
+/// Deletes one absent key in each shard. That passes through the log of every group, but leaves no data that
+/// the history would have to explain.
+async fn write_to_every_shard(ctx: &RunContext, node: u64, address: &str) -> Result<()> {
+    let shards = u32::try_from(ctx.client.config().shards.len())?;
+    let delete_in = |shard: u32| {
+        let mut keys = (0..u32::MAX).map(|number| format!("liveness-{node}-{number}"));
+        let key = keys.find(|key| shard_of_key(key.as_bytes(), shards).0 == shard)?;
+        let delete = DeleteRequest { key: key.into(), ..DeleteRequest::default() };
+        Some(Operation { request: Some(Request::Delete(delete)) })
+    };
+    let txn = TxnRequest { then_ops: (0..shards).filter_map(delete_in).collect(), ..TxnRequest::default() };
+    let mut gateway = KvClient::new(ctx.env.network.connect(address, ConnectionClass::Client)?);
+    timeout(CALL_TIMEOUT, gateway.txn(txn)).await??;
+    Ok(())
+}
