@@ -79,4 +79,10 @@ impl Network for GatewayNetwork {
             async move { target.0.call(&target.1, request).await }
         })))
     }
+
+    fn last_progress(&self, address: &str, _: ConnectionClass) -> Option<tokio::time::Instant> {
+        let registry = self.topology.borrow().registry.clone();
+        let holders = registry.nodes.iter().filter(|record| record.address == address);
+        holders.filter_map(|record| self.peers.last_progress(&record.peer_address, self.class)).max()
+    }
 }

@@ -282,6 +282,14 @@ impl Network for Paths {
             async move { paths.call(&destination, class, request).await }
         })))
     }
+
+    fn last_progress(&self, address: &str, class: ConnectionClass) -> Option<Instant> {
+        let path = self.destination(address).state.borrow().path.clone()?;
+        match path {
+            Path::Direct => self.0.network.last_progress(address, class),
+            Path::Via(endpoint) => self.0.network.last_progress(&endpoint, class),
+        }
+    }
 }
 
 /// Returns the error of a call that was provably not sent to its node.

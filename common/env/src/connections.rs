@@ -60,7 +60,7 @@ pub fn with_metadata(service: GrpcService, name: &'static str, value: &str) -> G
     }))
 }
 
-type Dial = dyn Fn(&str) -> Result<GrpcService, NetworkError> + Send + Sync;
+type Dial = dyn Fn(&str, ConnectionClass) -> Result<GrpcService, NetworkError> + Send + Sync;
 
 /// One shared connection for each address and class of traffic. It implements
 /// [`Network::connect`](crate::net::Network::connect) in production and in the simulator.
@@ -79,7 +79,9 @@ struct Entry {
 
 impl Connections {
     /// Creates an empty set. `dial` returns a new connection to an address, which it opens on first use.
-    pub fn new(dial: impl Fn(&str) -> Result<GrpcService, NetworkError> + Send + Sync + 'static) -> Self {
+    pub fn new(
+        dial: impl Fn(&str, ConnectionClass) -> Result<GrpcService, NetworkError> + Send + Sync + 'static,
+    ) -> Self {
         Self { dial: Arc::new(dial), entries: Mutex::default(), checked_at: Mutex::default() }
     }
 
@@ -93,10 +95,11 @@ impl Connections {
         if let Some(entry) = entries.get(&(address.to_owned(), class)) {
             return Ok(entry.service.clone());
         }
-        let service = Some((self.dial)(address)?);
+        let service = Some((self.dial)(address, class)?);
         let current = Current { service, opened_at: Instant::now(), warned_at: None, was_used: true };
         let connection = Arc::new(Connection {
             address: address.to_owned(),
+            class,
             dial: self.dial.clone(),
             current: Mutex::new(current),
             calls: Arc::default(),
@@ -124,6 +127,7 @@ impl Connections {
 
 struct Connection {
     address: String,
+    class: ConnectionClass,
     dial: Arc<Dial>,
     current: Mutex<Current>,
     /// Every call in flight holds a clone, until its response body is dropped.
@@ -163,7 +167,7 @@ impl Connection {
             return Ok(service.clone());
         }
         current.opened_at = Instant::now();
-        Ok(current.service.insert((self.dial)(&self.address)?).clone())
+        Ok(current.service.insert((self.dial)(&self.address, self.class)?).clone())
     }
 
     /// Closes the connection if it has not been used since the previous check. Returns whether it is closed.
@@ -182,7 +186,7 @@ impl Connection {
         if current.opened_at.elapsed() < RECONNECT_INTERVAL {
             return;
         }
-        let Ok(service) = (self.dial)(&self.address) else { return };
+        let Ok(service) = (self.dial)(&self.address, self.class) else { return };
         current.service = Some(service);
         current.opened_at = Instant::now();
         if current.warned_at.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
@@ -210,7 +214,7 @@ mod tests {
         let token = Arc::new(());
         let weak = Arc::downgrade(&token);
         let counted = token;
-        let connections = Connections::new(move |_| {
+        let connections = Connections::new(move |_, _| {
             let open = weak.upgrade();
             Ok(GrpcService::new(tower::service_fn(move |_| {
                 let _held = &open;

@@ -81,6 +81,10 @@ impl Network for TokenNetwork {
         self.inner.listen_simulated(address).await
     }
 
+    fn last_progress(&self, address: &str, class: ConnectionClass) -> Option<tokio::time::Instant> {
+        self.inner.last_progress(address, class)
+    }
+
     fn object_store_service(&self) -> Option<ObjectStoreService> {
         self.inner.object_store_service()
     }

@@ -6,6 +6,7 @@
 //!
 //! * [`net`] carries gRPC calls: over TCP in production, and in memory in the simulator.
 //! * [`connections`] shares outgoing connections, and replaces those on which the wrong node answers.
+//! * [`keepalive`] tells a slow connection from a dead one, and [`progress`] has the timeouts that use this.
 //! * [`tls`] encrypts and authenticates the connections over TCP.
 //! * [`failpoints`] lets the simulator force rare behaviour and count the code paths that a run covers.
 //! * [`pausable_process`] lets the simulator pause all tasks of one simulated process.
@@ -22,10 +23,12 @@ mod credentials;
 pub mod duration;
 pub mod failpoints;
 pub mod histogram;
+pub mod keepalive;
 pub mod leader;
 pub mod net;
 pub mod pausable_process;
 pub mod platform;
+pub mod progress;
 mod rate_limiter;
 pub mod rng;
 

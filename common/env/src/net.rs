@@ -17,6 +17,7 @@ use http::{Request, Uri};
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tonic::service::Routes;
@@ -25,6 +26,8 @@ use tower::ServiceExt;
 use tower::util::BoxCloneSyncService;
 
 use crate::connections::{Connections, NODE_METADATA};
+use crate::keepalive::{KeepaliveSocket, Remote};
+use crate::progress::TRANSFER_TIME_MAX;
 
 /// A type-erased transport error.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -134,6 +137,12 @@ pub trait Network: Send + Sync + 'static {
     /// instead.
     fn connect(&self, address: &str, class: ConnectionClass) -> Result<GrpcService, NetworkError>;
 
+    /// Returns when a slow transfer last advanced on that connection, in either direction. A connection that
+    /// keeps up with its traffic reports nothing. A network that wraps another must pass the question on.
+    fn last_progress(&self, _address: &str, _class: ConnectionClass) -> Option<Instant> {
+        None
+    }
+
     /// Binds `address` on a simulated network. Returns `None` if servers listen on real TCP sockets.
     ///
     /// # Errors
@@ -154,11 +163,30 @@ pub trait Network: Send + Sync + 'static {
 /// HTTP/2 over TCP, with or without TLS.
 pub struct TcpNetwork {
     connections: Connections,
+    progress: Arc<Mutex<ProgressTimes>>,
 }
+
+/// When each connection last reported progress, if that was recently.
+type ProgressTimes = HashMap<(String, ConnectionClass), Instant>;
+/// Records the progress of one connection.
+type OnProgress = Arc<dyn Fn() + Send + Sync>;
 
 impl TcpNetwork {
     pub(crate) fn new(tls: Option<Tls>) -> Self {
-        Self { connections: Connections::new(move |address| connect_tcp(address, tls.as_ref())) }
+        let progress = Arc::new(Mutex::new(ProgressTimes::new()));
+        let times = progress.clone();
+        let connections = Connections::new(move |address, class| {
+            let times = times.clone();
+            let key = (address.to_owned(), class);
+            let on_progress = move || {
+                let mut times = times.lock();
+                if times.insert(key.clone(), Instant::now()).is_none() {
+                    times.retain(|_, at| at.elapsed() < TRANSFER_TIME_MAX);
+                }
+            };
+            connect_tcp(address, tls.as_ref(), Arc::new(on_progress))
+        });
+        Self { connections, progress }
     }
 }
 
@@ -173,7 +201,8 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a client connection with calls in flight may be silent before it sends an HTTP/2 ping. Idle
 /// connections are not pinged.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
-/// The timeout for the reply to a ping. With [`KEEPALIVE_INTERVAL`], a client detects a dead server in 4 s.
+/// How long the other side may stay silent after a ping; see [`crate::keepalive`]. With
+/// [`KEEPALIVE_INTERVAL`], a client detects a dead server in 4 s.
 pub const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a server pings its clients. Until it is detected, a dead client counts against the connection
 /// limit, and a dead leader's half-sent snapshot blocks the next leader's snapshot.
@@ -191,21 +220,29 @@ impl Network for TcpNetwork {
         self.connections.close_idle();
         self.connections.get(address, class)
     }
+
+    fn last_progress(&self, address: &str, class: ConnectionClass) -> Option<Instant> {
+        self.progress.lock().get(&(address.to_owned(), class)).copied()
+    }
 }
 
-fn connect_tcp(address: &str, tls: Option<&Tls>) -> Result<GrpcService, NetworkError> {
+fn connect_tcp(
+    address: &str,
+    tls: Option<&Tls>,
+    on_progress: OnProgress,
+) -> Result<GrpcService, NetworkError> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|source| NetworkError::Address { address: address.to_owned(), source: source.into() })?
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
-        .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+        .keep_alive_timeout(TRANSFER_TIME_MAX)
         .keep_alive_while_idle(false)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_frame_size(FRAME_BYTES);
     if let Some(tls) = tls {
-        return Ok(connect_tls(tls, endpoint, address));
+        return Ok(connect_tls(tls, endpoint, address, on_progress));
     }
-    let channel = endpoint.connect_timeout(CONNECT_TIMEOUT).tcp_nodelay(true).connect_lazy();
+    let channel = lazy_channel(&endpoint, None, on_progress);
     Ok(BoxCloneSyncService::new(channel.map_err(|error| CallError(error.into()))))
 }
 
@@ -214,7 +251,7 @@ fn connect_tcp(address: &str, tls: Option<&Tls>) -> Result<GrpcService, NetworkE
 /// Requests that name different recipients use different connections, so the handshake has checked the
 /// recipient before any of them is sent. After a reload, new calls use new connections, and the old ones
 /// close when their calls have ended.
-fn connect_tls(tls: &Tls, endpoint: Endpoint, address: &str) -> GrpcService {
+fn connect_tls(tls: &Tls, endpoint: Endpoint, address: &str, on_progress: OnProgress) -> GrpcService {
     let tls = tls.clone();
     let address = Arc::<str>::from(address);
     let channels = Arc::new(Mutex::new((tls.generation(), HashMap::<Option<u64>, Channel>::new())));
@@ -227,16 +264,32 @@ fn connect_tls(tls: &Tls, endpoint: Endpoint, address: &str) -> GrpcService {
         }
         let channel = channels.1.entry(node).or_insert_with(|| {
             let dialer = Dialer { tls: tls.clone(), address: address.clone(), node };
-            endpoint.connect_with_connector_lazy(tower::service_fn(move |uri| dial_tls(dialer.clone(), uri)))
+            lazy_channel(&endpoint, Some(dialer), on_progress.clone())
         });
         channel.clone().oneshot(request).map_err(|error| CallError(error.into()))
     }))
 }
 
-async fn dial_tls(dialer: Dialer, uri: Uri) -> Result<TokioIo<Box<dyn Socket>>, BoxError> {
+fn lazy_channel(endpoint: &Endpoint, tls: Option<Dialer>, on_progress: OnProgress) -> Channel {
+    endpoint.connect_with_connector_lazy(tower::service_fn(move |uri| {
+        dial(uri, tls.clone(), on_progress.clone())
+    }))
+}
+
+async fn dial(
+    uri: Uri,
+    tls: Option<Dialer>,
+    on_progress: OnProgress,
+) -> Result<TokioIo<Box<dyn Socket>>, BoxError> {
     let mut tcp = HttpConnector::new();
     tcp.set_nodelay(true);
     tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
     let socket = tcp.oneshot(uri).await?.into_inner();
-    dialer.connect(socket).await.map(TokioIo::new)
+    let socket: Box<dyn Socket> = match tls {
+        Some(dialer) => dialer.connect(socket).await?,
+        None => Box::new(socket),
+    };
+    let socket: Box<dyn Socket> =
+        Box::new(KeepaliveSocket::new(socket, Remote::Server, move || on_progress()));
+    Ok(TokioIo::new(socket))
 }

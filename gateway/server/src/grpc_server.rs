@@ -4,12 +4,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use flotilla_env::Environment;
+use flotilla_env::keepalive::{KeepaliveSocket, Remote};
 use flotilla_env::net::{
-    CONNECTION_WINDOW_BYTES, FRAME_BYTES, KEEPALIVE_TIMEOUT, Listener, NetworkError,
-    SERVER_KEEPALIVE_INTERVAL, STREAM_WINDOW_BYTES,
+    CONNECTION_WINDOW_BYTES, FRAME_BYTES, Listener, NetworkError, SERVER_KEEPALIVE_INTERVAL,
+    STREAM_WINDOW_BYTES,
 };
+use flotilla_env::progress::TRANSFER_TIME_MAX;
 use flotilla_env::tls::Tls;
-use futures::TryFutureExt;
+use futures::{TryFutureExt, TryStreamExt};
 use http_body_util::BodyExt;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -95,14 +97,16 @@ impl Listener for TcpGrpcListener {
             info.add_to(request.extensions_mut());
             routes.clone().oneshot(request).map_ok(|response| response.map(|body| track_body(body, quota)))
         });
+        let remote = if port == Port::Peer { Remote::Node } else { Remote::Client };
+        let sockets = acceptor.map_ok(move |connection| KeepaliveSocket::new(connection, remote, || {}));
         Server::builder()
             .http2_keepalive_interval(Some(SERVER_KEEPALIVE_INTERVAL))
-            .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
+            .http2_keepalive_timeout(Some(TRANSFER_TIME_MAX))
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_frame_size(FRAME_BYTES)
             .max_concurrent_streams(CONCURRENT_STREAMS_MAX)
-            .serve_with_incoming_shutdown(service, acceptor, stop.cancelled_owned())
+            .serve_with_incoming_shutdown(service, sockets, stop.cancelled_owned())
             .await
             .map_err(|source| NetworkError::Serve { address, source: source.into() })
     }

@@ -141,6 +141,10 @@ impl Network for BootstrapNetwork {
         Ok(GrpcService::new(self.inner.connect(address, class)?.map_request(add_id)))
     }
 
+    fn last_progress(&self, address: &str, class: ConnectionClass) -> Option<tokio::time::Instant> {
+        self.inner.last_progress(address, class)
+    }
+
     fn object_store_service(&self) -> Option<ObjectStoreService> {
         self.inner.object_store_service()
     }

@@ -29,7 +29,7 @@ impl HostNetwork {
     pub fn new(net: Arc<SimNet>, host: HostId, alive: CancellationToken) -> Self {
         let caller_net = net.clone();
         let caller_alive = alive.clone();
-        let connections = Connections::new(move |address| {
+        let connections = Connections::new(move |address, _| {
             let net = caller_net.clone();
             let alive = caller_alive.clone();
             let caller = Caller { net, host, alive, address: address.into(), wrong_server: Arc::default() };

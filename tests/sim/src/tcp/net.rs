@@ -47,7 +47,7 @@ pub struct TurmoilNetwork {
 
 impl Default for TurmoilNetwork {
     fn default() -> Self {
-        Self { connections: Connections::new(connect) }
+        Self { connections: Connections::new(|address, _| connect(address)) }
     }
 }
 
