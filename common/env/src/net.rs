@@ -236,6 +236,9 @@ fn connect_tcp(
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(TRANSFER_TIME_MAX)
         .keep_alive_while_idle(false)
+        // A late response to a cancelled call counts as an error, and by default the 1025th in the life of a
+        // connection closes it.
+        .http2_max_local_error_reset_streams(None::<usize>)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_frame_size(FRAME_BYTES);

@@ -106,6 +106,9 @@ impl Listener for TcpGrpcListener {
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_frame_size(FRAME_BYTES)
             .max_concurrent_streams(CONCURRENT_STREAMS_MAX)
+            // The calls that time out while this process is stalled arrive together with their resets. By
+            // default, 20 of those close the connection. Each costs no more than an open call.
+            .http2_max_pending_accept_reset_streams(Some(CONCURRENT_STREAMS_MAX as usize))
             .serve_with_incoming_shutdown(service, sockets, stop.cancelled_owned())
             .await
             .map_err(|source| NetworkError::Serve { address, source: source.into() })
@@ -118,4 +121,53 @@ fn track_body(body: Body, quota: ClientQuota) -> Body {
     Body::new(body.map_frame(move |frame| {
         frame.map_data(|data| if quota.is_evicted() { bytes::Bytes::new() } else { quota.track(data) })
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpStream;
+
+    use super::*;
+
+    const HEADERS: u8 = 1;
+    const RST_STREAM: u8 = 3;
+    const SETTINGS: u8 = 4;
+    const GOAWAY: u8 = 7;
+
+    fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+        let length = u8::try_from(payload.len()).expect("a short payload");
+        [&[0, 0, length, kind, flags][..], &stream.to_be_bytes(), payload].concat()
+    }
+
+    #[tokio::test]
+    async fn calls_that_were_cancelled_during_a_stall_do_not_close_the_connection() {
+        const LAST_STREAM: u32 = 1001;
+        let address = SocketAddr::from(([127, 0, 0, 1], 0));
+        let listener =
+            bind(&Environment::real(), address, Port::Client, Arc::default()).await.expect("a port");
+        let mut client = TcpStream::connect(listener.address()).await.expect("connect");
+        // A complete request for `POST http://a/`.
+        let call = |stream| frame(HEADERS, 5, stream, &[0x83, 0x86, 0x84, 1, 1, b'a']);
+        let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
+        bytes.extend(frame(SETTINGS, 0, 0, &[]));
+        for stream in (1..LAST_STREAM).step_by(2) {
+            bytes.extend(call(stream));
+            bytes.extend(frame(RST_STREAM, 0, stream, &[0, 0, 0, 8]));
+        }
+        bytes.extend(call(LAST_STREAM));
+        client.write_all(&bytes).await.expect("write");
+
+        tokio::spawn(listener.serve(Routes::default(), CancellationToken::new()));
+        loop {
+            let mut header = [0; 9];
+            client.read_exact(&mut header).await.expect("the connection stays open");
+            assert_ne!(header[3], GOAWAY);
+            if header[3] == HEADERS && header[5..] == LAST_STREAM.to_be_bytes() {
+                break;
+            }
+            let mut payload = vec![0; usize::from(u16::from_be_bytes([header[1], header[2]]))];
+            client.read_exact(&mut payload).await.expect("a payload");
+        }
+    }
 }
