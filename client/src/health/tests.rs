@@ -525,7 +525,7 @@ fn old_transaction_lock_is_reported_with_its_primary() {
         assert_eq!((group.intents, group.oldest_intent), (2, Some(oldest)));
     }
     lock(&mut view, NOW - 30_000);
-    let text = "group 1: the oldest, in shard 0, has not applied a decision of its primary shard 1; check";
+    let text = "in group 1: the oldest, in shard 0, has not applied a decision of its primary shard 1; check";
     assert_eq!(expect(&view, &[(TransactionStuck, text)]).problems[0].since_ms, Some(NOW - 30_000));
     expect(&view, &[(TransactionStuck, "addresses of group 2; if they log `cannot finish a transaction`")]);
     (1..=3).for_each(|node| lose_quorum(replica(&mut view, node, 2), &[], 30_000));
