@@ -47,6 +47,7 @@ const PAUSED_RETRY_DELAY: Duration = Duration::from_millis(200);
 #[derive(Clone, Debug)]
 pub struct Admin {
     pub(crate) client: Client,
+    force: bool,
 }
 
 /// The result of an admin operation that the controller has committed.
@@ -81,7 +82,14 @@ pub struct LockGrant {
 
 impl Admin {
     pub(crate) fn new(client: Client) -> Self {
-        Self { client }
+        Self { client, force: false }
+    }
+
+    /// Returns a handle whose [`Admin::change_replicas`], [`Admin::drain`] and [`Admin::configure`] may lower
+    /// the fault tolerance of a group. The controller otherwise refuses that with [`ClientError::Admin`].
+    #[must_use]
+    pub fn forced(&self) -> Self {
+        Self { client: self.client.clone(), force: true }
     }
 
     /// Creates new Raft groups on the given nodes and rebalances shards onto them.
@@ -205,7 +213,7 @@ impl Admin {
     /// # }
     /// ```
     pub async fn configure(&self, name: &str, value: &str) -> Result<AdminResult, ClientError> {
-        let change = Configure { name: name.to_owned(), value: value.to_owned() };
+        let change = Configure { name: name.to_owned(), value: value.to_owned(), force: self.force };
         self.op(AdminOp::Configure(change)).await.map(AdminResult::from)
     }
 
@@ -248,7 +256,8 @@ impl Admin {
         add: u64,
         remove: u64,
     ) -> Result<AdminResult, ClientError> {
-        let change = ChangeReplicas { gid: gid.get(), add, remove, ..ChangeReplicas::default() };
+        let change =
+            ChangeReplicas { gid: gid.get(), add, remove, force: self.force, ..ChangeReplicas::default() };
         self.op(AdminOp::ChangeReplicas(change)).await.map(AdminResult::from)
     }
 
@@ -272,7 +281,7 @@ impl Admin {
     /// [`ClientError::Admin`] if the node is not registered or cannot be drained. See also the [common
     /// errors](Admin#common-errors). The call is safe to repeat.
     pub async fn drain(&self, node: u64) -> Result<AdminResult, ClientError> {
-        self.op(AdminOp::Drain(Drain { node, undo: false })).await.map(AdminResult::from)
+        self.op(AdminOp::Drain(Drain { node, undo: false, force: self.force })).await.map(AdminResult::from)
     }
 
     /// Undoes [`Admin::drain`], so that `node` may host replicas again.
@@ -281,7 +290,7 @@ impl Admin {
     /// [`ClientError::Admin`] if the node is not registered. See also the [common
     /// errors](Admin#common-errors). The call is safe to repeat.
     pub async fn undrain(&self, node: u64) -> Result<AdminResult, ClientError> {
-        self.op(AdminOp::Drain(Drain { node, undo: true })).await.map(AdminResult::from)
+        self.op(AdminOp::Drain(Drain { node, undo: true, force: false })).await.map(AdminResult::from)
     }
 
     /// Removes a dead or drained node from the registry, and fences its disk: if the node is running or

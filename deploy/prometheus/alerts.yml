@@ -148,8 +148,8 @@ groups:
         annotations:
           summary: The replica of group {{ $labels.gid }} on {{ $labels.instance }} has stopped.
           runbook: >-
-            `flotilla status` shows the error. Rebuild a corrupt replica with `flotilla ctl remove-replica` and
-            `flotilla ctl add-replica`, and drain the node if its disk is bad.
+            `flotilla status` shows the error. Rebuild a corrupt replica with `flotilla ctl remove-replica --force`,
+            after which the scheduler adds a new one. Drain the node if its disk is bad.
 
       - alert: FlotillaFollowerLagging
         expr: max by (job, gid, peer) (flotilla_follower_lag_entries) > 1000

@@ -14,12 +14,10 @@ use flotilla_cloud_migration::JobState;
 use flotilla_types::limits::GROUPS_MAX;
 
 use crate::api::command::NewGroup;
-use crate::api::{ChangeCause, GroupRecord, GroupState, NodeRecord, Registry};
+use crate::api::{ChangeCause, FAULT_TOLERANT_REPLICAS_MIN, GroupRecord, GroupState, NodeRecord, Registry};
 use crate::apply::check_not_paused;
+use crate::redundancy::attainable_replicas;
 use crate::state_machine::ShardCtrler;
-
-/// The fewest replicas that [`place`] gives a group.
-const REPLICAS_MIN: usize = 3;
 
 /// What the controller's leader has observed about a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -154,8 +152,7 @@ fn present(registry: &Registry) -> impl Iterator<Item = &GroupRecord> {
 /// Chooses the gids and nodes of `count` new groups.
 ///
 /// Each replica goes to the zone with the fewest of its group's replicas, and there to the node with the
-/// fewest replicas, as in [`crate::placement`]. A new group tolerates as many failures of nodes and of zones
-/// as the weakest `Live` group, and has at least three replicas.
+/// fewest replicas, as in [`crate::placement`]. A new group spans as many zones as the weakest `Live` group.
 ///
 /// # Errors
 /// Returns a message for the operator if too few nodes or zones can take replicas.
@@ -165,9 +162,7 @@ pub fn place(
     availability: impl Fn(u64) -> Availability,
 ) -> Result<Vec<NewGroup>, String> {
     let registry = state.registry();
-    let fewest = state.live_groups().map(|group| group.replicas.len()).min().unwrap_or(0);
-    // An even number of replicas tolerates no more failures than the odd number below it.
-    let replicas = (fewest.saturating_sub(1) | 1).max(REPLICAS_MIN);
+    let replicas = new_group_replicas(state);
     let is_usable = |record: &&NodeRecord| !record.drained && availability(record.node) == Availability::Up;
     let usable: Vec<&NodeRecord> = registry.nodes.iter().filter(is_usable).collect();
     let spread = |group: &GroupRecord| zones(group.replicas.iter().filter_map(|it| registry.node(it.node)));
@@ -193,6 +188,19 @@ pub fn place(
         NewGroup { gid, nodes }
     });
     Ok(groups.collect())
+}
+
+/// Returns the size of a new group: the cluster setting `replicas` or, if that is off, a size that tolerates
+/// as many failures as the weakest `Live` group, and at least one.
+fn new_group_replicas(state: &ShardCtrler) -> usize {
+    let fewest = state.live_groups().map(|group| group.replicas.len()).min();
+    match state.registry().replicas_setting() {
+        // An even number of replicas tolerates no more failures than the odd number below it.
+        0 => (fewest.unwrap_or(0).saturating_sub(1) | 1).max(FAULT_TOLERANT_REPLICAS_MIN),
+        // The first groups start on the nodes that there are, so that a small cluster can serve.
+        _ if fewest.is_none() => attainable_replicas(state.registry()).max(1),
+        setting => setting,
+    }
 }
 
 /// Chooses `replicas` of the `usable` nodes for one group, and adds them to `loads`.

@@ -43,7 +43,7 @@
 //! - [`placement`], [`leader_balance`] and [`load_balance`] are pure planners that the scheduler on the
 //!   controller's leader calls. They propose replica changes ([`api::ReplicaChange`]), leader transfers and
 //!   shard moves from the registry and from the health and load that the leader has observed. [`growth`]
-//!   plans new groups in the same way.
+//!   plans new groups in the same way. [`redundancy`] decides their sizes, and which commands need `force`.
 //! - The `flotilla-cloud-migration` crate implements the cloud migration commands, and this crate stores
 //!   their jobs. While a migration or a restore has paused config changes, Join, Leave and Move are refused
 //!   with [`Code::Paused`].
@@ -67,6 +67,7 @@ mod options;
 pub mod placement;
 mod query;
 mod rebalance;
+pub mod redundancy;
 mod refusal;
 mod rows;
 mod state_machine;

@@ -1,9 +1,9 @@
 //! Plans replica changes: which replica to move to which node.
 //!
-//! [`plan`] repairs placement. It replaces lost replicas first, then replicas on drained nodes and replicas
-//! that share a zone. The preferred target is a node in a zone that the group does not use yet, and among
-//! those the node with the fewest replicas. When nothing needs repair, [`balance`] evens out the replica
-//! counts of the nodes.
+//! [`plan`] repairs placement. It removes a group's surplus replicas, replaces lost ones and those on drained
+//! nodes, adds missing ones, and then spreads them over the zones. The preferred target is a node in the zone
+//! with the fewest of the group's replicas, and among those the node with the fewest replicas. When nothing
+//! needs repair, [`balance`] evens out the replica counts of the nodes.
 //!
 //! The scheduler on the controller's leader calls both periodically and proposes the result. The state
 //! machine validates each change again when it applies it. The planner keeps no state, so a new leader
@@ -23,6 +23,7 @@ use std::collections::BTreeMap;
 
 use crate::api::command::ChangeReplicas;
 use crate::api::{ChangeCause, GroupRecord, GroupState, NodeRecord, Registry, Replica};
+use crate::redundancy::wanted_replicas;
 
 /// The health of a node or a replica, ordered from best to worst.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -73,8 +74,8 @@ pub struct PlacementPlan {
 /// that is missing from `health` counts as suspect.
 ///
 /// `defer_reason` can postpone a replica change by returning a reason, which is reported as a blocker. A
-/// deferred change does not count toward `changes_max`. Changes that are already in flight and removals from
-/// lost nodes are never deferred.
+/// deferred change does not count toward `changes_max`. Changes that are already in flight, plain additions
+/// and removals from lost nodes are never deferred.
 pub fn plan(
     registry: &Registry,
     health: &BTreeMap<u64, Health>,
@@ -121,7 +122,7 @@ pub fn plan(
         let change = view.next_change(group, &counts).and_then(|change| {
             let deferred = change
                 .as_ref()
-                .filter(|change| view.health(change.remove) != Health::Lost)
+                .filter(|change| change.remove != 0 && view.health(change.remove) != Health::Lost)
                 .and_then(&defer_reason);
             deferred.map_or(Ok(change), Err)
         });
@@ -170,6 +171,7 @@ pub fn balance(
         group.gid != 0
             && group.state() == GroupState::Live
             && group.change.is_none()
+            && group.replicas.len() == wanted_replicas(registry, group)
             && group.replicas.iter().all(|member| view.replica_health(group, member.node) == Health::Alive)
     };
     let replicas = || {
@@ -400,6 +402,9 @@ impl PlacementView<'_> {
         group: &GroupRecord,
         counts: &BTreeMap<u64, usize>,
     ) -> Result<Option<ChangeReplicas>, String> {
+        if let Some(change) = self.remove_surplus_replica(group, counts) {
+            return Ok(Some(change));
+        }
         let urgent = |cause: ChangeCause| {
             let mut replicas = group.replicas.iter();
             replicas
@@ -407,7 +412,9 @@ impl PlacementView<'_> {
                 .map(|replica| (replica.node, cause))
         };
         let Some((node, cause)) = urgent(ChangeCause::Lost).or_else(|| urgent(ChangeCause::Drain)) else {
-            return Ok(self.fix_zone_conflict(group, counts));
+            return Ok(self
+                .add_missing_replica(group, counts)
+                .or_else(|| self.fix_zone_conflict(group, counts)));
         };
         let gid = group.gid;
         if self.fault_tolerance(group) < 0 {
@@ -425,6 +432,46 @@ impl PlacementView<'_> {
         self.replace_replica(group, node, cause, counts).map(Some).ok_or_else(no_target)
     }
 
+    /// Returns a replica change that removes the least useful replica of a group that has too many.
+    fn remove_surplus_replica(
+        &self,
+        group: &GroupRecord,
+        counts: &BTreeMap<u64, usize>,
+    ) -> Option<ChangeReplicas> {
+        if group.replicas.len() <= wanted_replicas(self.registry, group) || self.fault_tolerance(group) < 0 {
+            return None;
+        }
+        let nodes = group.nodes();
+        let outgoing = group.replicas.iter().max_by_key(|replica| {
+            let node = replica.node;
+            let in_zone = self.registry.count_in_zone_of(node, &nodes).max(1);
+            // The controller keeps its oldest replicas, because nodes are configured with their addresses.
+            let load = counts.get(&node).copied().filter(|_| group.gid != 0);
+            (self.replica_health(group, node), self.is_drained(node), in_zone, load, replica.member)
+        })?;
+        // A suspect replica may hold data that an operator needs, and removing another one risks the quorum.
+        let is_suspect = self.replica_health(group, outgoing.node) == Health::Suspect;
+        (!is_suspect).then(|| change_request(group, 0, outgoing.node, ChangeCause::Resize))
+    }
+
+    /// Returns a replica change that adds a replica to a group that has too few.
+    fn add_missing_replica(
+        &self,
+        group: &GroupRecord,
+        counts: &BTreeMap<u64, usize>,
+    ) -> Option<ChangeReplicas> {
+        let wanted = wanted_replicas(self.registry, group);
+        if group.replicas.len() >= wanted || self.fault_tolerance(group) < 0 {
+            return None;
+        }
+        // Two replicas stop if either fails, so a single one waits until the group can go on to three.
+        if group.replicas.len() == 1 && wanted > 2 && self.candidates(group).count() < 2 {
+            return None;
+        }
+        let to = self.best_target(group, &group.replicas, counts)?;
+        Some(change_request(group, to, 0, ChangeCause::Resize))
+    }
+
     /// Returns the candidate whose zone has the fewest of the `remaining` replicas. Ties go to the node with
     /// the fewest replicas.
     fn best_target(
@@ -439,26 +486,23 @@ impl PlacementView<'_> {
         self.candidates(group).min_by_key(order).map(|record| record.node)
     }
 
-    /// Returns a replica change that moves a replica out of a shared zone, to a node that shares a zone with
-    /// none of the group's replicas.
+    /// Returns a replica change that moves a replica from the zone with the most of the group's replicas to
+    /// one with at least two fewer.
     fn fix_zone_conflict(
         &self,
         group: &GroupRecord,
         counts: &BTreeMap<u64, usize>,
     ) -> Option<ChangeReplicas> {
         let load = |node: u64| counts.get(&node).copied().unwrap_or(0);
-        let conflicts = group.replicas.iter().filter(|replica| {
-            let others: Vec<_> = group.replicas.iter().filter(|other| other != replica).copied().collect();
-            self.registry.node(replica.node).is_some_and(|record| self.replicas_in_zone(&others, record) > 0)
-        });
-        let outgoing = conflicts.max_by_key(|replica| (load(replica.node), replica.node))?;
-        let healthy =
-            self.fault_tolerance(group) >= 0 && self.replica_health(group, outgoing.node) == Health::Alive;
-        let conflict_free =
-            self.candidates(group).filter(|record| self.replicas_in_zone(&group.replicas, record) == 0);
-        let found =
-            conflict_free.min_by_key(|record| (load(record.node), record.node)).filter(|_| healthy)?;
-        Some(change_request(group, found.node, outgoing.node, ChangeCause::Zone))
+        let nodes = group.nodes();
+        let in_zone = |node: u64| self.registry.count_in_zone_of(node, &nodes);
+        let conflicts = nodes.iter().copied().filter(|node| in_zone(*node) > 1);
+        let from = conflicts.max_by_key(|node| (in_zone(*node), load(*node), *node))?;
+        let to = self.best_target(group, &group.replicas, counts)?;
+        let is_healthy =
+            self.fault_tolerance(group) >= 0 && self.replica_health(group, from) == Health::Alive;
+        (is_healthy && in_zone(to) + 2 <= in_zone(from))
+            .then(|| change_request(group, to, from, ChangeCause::Zone))
     }
 
     /// Returns whether `replica` would share a zone with no more of the group's replicas on `to` than it does
@@ -491,6 +535,15 @@ impl PlacementView<'_> {
     }
 }
 
+/// Returns a forced change: a replica in a shared zone is better than a lost one, and the operator has
+/// already accepted what a drain or a lower `replicas` costs.
 fn change_request(group: &GroupRecord, add: u64, remove: u64, cause: ChangeCause) -> ChangeReplicas {
-    ChangeReplicas { gid: group.gid, incarnation: group.incarnation, add, remove, cause: cause.into() }
+    ChangeReplicas {
+        gid: group.gid,
+        incarnation: group.incarnation,
+        add,
+        remove,
+        cause: cause.into(),
+        force: true,
+    }
 }

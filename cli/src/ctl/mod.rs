@@ -13,7 +13,7 @@ pub mod spec;
 
 use anyhow::Result;
 use clap::Subcommand;
-use flotilla_client::{Client, ConfigQueryResult};
+use flotilla_client::{Admin, Client, ConfigQueryResult};
 use flotilla_types::{GroupId, NodeId, ShardId};
 use serde_json::json;
 
@@ -28,6 +28,20 @@ pub struct CtlArgs {
     /// The subcommand to run.
     #[command(subcommand)]
     pub command: CtlCommand,
+}
+
+/// The flag of the commands that can lower fault tolerance.
+#[derive(clap::Args, Debug)]
+pub struct ForceArgs {
+    /// Proceed even if a group then survives fewer failures of nodes or zones
+    #[arg(long)]
+    force: bool,
+}
+
+impl ForceArgs {
+    fn admin(&self, client: &Client) -> Admin {
+        if self.force { client.admin().forced() } else { client.admin() }
+    }
 }
 
 /// The subcommands of `flotilla ctl`.
@@ -85,6 +99,8 @@ pub enum CtlCommand {
         /// Settings to change
         #[arg(value_name = "NAME=VALUE", value_parser = settings::parse)]
         changes: Vec<settings::SettingChange>,
+        #[command(flatten)]
+        force: ForceArgs,
     },
     /// Add a replica of a group on a node
     #[command(
@@ -99,9 +115,12 @@ pub enum CtlCommand {
         node: NodeId,
         #[command(flatten)]
         wait: replicas::WaitArgs,
+        #[command(flatten)]
+        force: ForceArgs,
     },
     /// Remove a group's replica from a node
-    #[command(after_help = "With --to, the replica moves to another node in a single membership change.")]
+    #[command(after_help = "With --to, the replica moves to another node in a single membership change. \
+        Without it, the scheduler adds a replica again if the group has fewer than the setting `replicas`.")]
     RemoveReplica {
         /// Group id; 0 is the controller
         gid: GroupId,
@@ -112,6 +131,8 @@ pub enum CtlCommand {
         to: Option<NodeId>,
         #[command(flatten)]
         wait: replicas::WaitArgs,
+        #[command(flatten)]
+        force: ForceArgs,
     },
     /// Transfer the leadership of a group to a node, and wait until that node leads
     #[command(
@@ -134,6 +155,8 @@ pub enum CtlCommand {
         node: NodeId,
         #[command(flatten)]
         wait: replicas::WaitArgs,
+        #[command(flatten)]
+        force: ForceArgs,
     },
     /// Allow a drained node to host replicas again
     Undrain {
@@ -199,16 +222,20 @@ pub async fn run(global: &GlobalArgs, command: CtlCommand) -> Result<()> {
             settle::report_committed(global, committed.config, &[], &wait).await
         }
         CtlCommand::Rebalance(args) => rebalance::run(global, &client, args).await,
-        CtlCommand::Settings { changes } => settings::run(global, &client, changes).await,
-        CtlCommand::AddReplica { gid, node, wait } => {
-            replicas::change(global, &client, gid, node.get(), 0, &wait).await
+        CtlCommand::Settings { changes, force } => {
+            settings::run(global, &force.admin(&client), changes).await
         }
-        CtlCommand::RemoveReplica { gid, node, to, wait } => {
+        CtlCommand::AddReplica { gid, node, wait, force } => {
+            replicas::change(global, &force.admin(&client), gid, node.get(), 0, &wait).await
+        }
+        CtlCommand::RemoveReplica { gid, node, to, wait, force } => {
             let to = to.map_or(0, NodeId::get);
-            replicas::change(global, &client, gid, to, node.get(), &wait).await
+            replicas::change(global, &force.admin(&client), gid, to, node.get(), &wait).await
         }
         CtlCommand::TransferLeader { gid, node } => replicas::transfer(global, &client, gid, node).await,
-        CtlCommand::Drain { node, wait } => replicas::drain(global, &client, node, &wait).await,
+        CtlCommand::Drain { node, wait, force } => {
+            replicas::drain(global, &force.admin(&client), node, &wait).await
+        }
         CtlCommand::Undrain { node } => replicas::undrain(global, &client, node).await,
         CtlCommand::ResetClock => reset_clock::run(global, &client).await,
         CtlCommand::RemoveNode { node } => replicas::remove_node(global, &client, node).await,

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use flotilla_client::Client;
+use flotilla_client::{Admin, Client};
 use flotilla_proto::ctrl_v1::{GroupRecord, GroupState, Registry};
 use flotilla_types::{GroupId, NodeId};
 use serde_json::json;
@@ -29,19 +29,19 @@ pub struct WaitArgs {
 /// Adds a replica of `gid` on node `add` and removes the one on node `remove`. Either may be 0 for none.
 pub async fn change(
     global: &GlobalArgs,
-    client: &Client,
+    admin: &Admin,
     gid: GroupId,
     add: u64,
     remove: u64,
     wait: &WaitArgs,
 ) -> Result<()> {
-    let revision = client.admin().change_replicas(gid, add, remove).await?.revision;
+    let revision = admin.change_replicas(gid, add, remove).await?.revision;
     if wait.wait {
         let subject = format!("group {gid}");
         wait_until_done(global, &subject, revision, wait, |view| pending_group_change(view, gid.get()))
             .await?;
     }
-    let registry = client.admin().registry().await?;
+    let registry = admin.registry().await?;
     let group = registry.group(gid.get());
     let nodes: Vec<u64> =
         group.into_iter().flat_map(|group| &group.replicas).map(|replica| replica.node).collect();
@@ -64,13 +64,13 @@ pub async fn transfer(global: &GlobalArgs, client: &Client, gid: GroupId, node: 
 }
 
 /// Runs `flotilla ctl drain`.
-pub async fn drain(global: &GlobalArgs, client: &Client, node: NodeId, wait: &WaitArgs) -> Result<()> {
-    let revision = client.admin().drain(node.get()).await?.revision;
+pub async fn drain(global: &GlobalArgs, admin: &Admin, node: NodeId, wait: &WaitArgs) -> Result<()> {
+    let revision = admin.drain(node.get()).await?.revision;
     if wait.wait {
         let subject = format!("node {node}");
         wait_until_done(global, &subject, revision, wait, |view| pending_drain(view, node.get())).await?;
     }
-    let registry = client.admin().registry().await?;
+    let registry = admin.registry().await?;
     let remaining = groups_on_node(&registry, node.get());
     if global.json {
         return output::json(

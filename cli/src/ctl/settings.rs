@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result};
-use flotilla_client::Client;
+use flotilla_client::Admin;
 use flotilla_node::NodeSettings;
 use flotilla_proto::ctrl_v1::ClusterSettings;
 use flotilla_proto::ctrl_v1::settings::{Fallback, SETTINGS, Setting};
@@ -71,13 +71,13 @@ pub fn parse(text: &str) -> Result<SettingChange, String> {
 }
 
 /// Commits `changes` one at a time, then prints every setting.
-pub async fn run(global: &GlobalArgs, client: &Client, changes: Vec<SettingChange>) -> Result<()> {
+pub async fn run(global: &GlobalArgs, admin: &Admin, changes: Vec<SettingChange>) -> Result<()> {
     for (applied, SettingChange { name, value }) in changes.iter().enumerate() {
-        client.admin().configure(name, value).await.with_context(|| {
+        admin.configure(name, value).await.with_context(|| {
             format!("failed to set {name} after applying {applied} of {} changes", changes.len())
         })?;
     }
-    let configured = client.admin().registry().await?.settings.unwrap_or_default();
+    let configured = admin.registry().await?.settings.unwrap_or_default();
     // The changes are committed, so a failed probe must not fail the command. Node settings are then unknown.
     let view = probe::cluster_view(global).await.unwrap_or_default();
     let resolved = SETTINGS.iter().map(|setting| (setting, Effective::resolve(setting, &configured, &view)));

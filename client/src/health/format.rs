@@ -115,6 +115,7 @@ pub fn change_cause(cause: ChangeCause) -> &'static str {
         ChangeCause::Rollback => "rollback",
         ChangeCause::Wiped => "wiped",
         ChangeCause::Balance => "balance",
+        ChangeCause::Resize => "resize",
     }
 }
 

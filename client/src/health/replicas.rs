@@ -87,7 +87,8 @@ pub(super) fn describe(view: &ClusterView, node: u64, fault: &Fault, gids: &[u64
             format!("{subject} {has} stopped: {reason}"),
             format!(
                 "remove the cause and restart the node, or rebuild the replica with `flotilla ctl \
-                 remove-replica {gid} {node} --wait` and `flotilla ctl add-replica {gid} {node}`",
+                 remove-replica {gid} {node} --force`; the scheduler then adds one, up to the setting \
+                 replicas",
                 gid = if let [gid] = gids { gid.to_string() } else { "GID".to_owned() }
             ),
         ),

@@ -245,7 +245,8 @@ impl RecoveryDriver {
             let incarnation = group.incarnation;
             let add = add.node;
             let cause = api::ChangeCause::Lost.into();
-            let kind = Some(Kind::ChangeReplicas(ChangeReplicas { gid, incarnation, add, remove: 0, cause }));
+            let change = ChangeReplicas { gid, incarnation, add, remove: 0, cause, force: true };
+            let kind = Some(Kind::ChangeReplicas(change));
             let added = accepted(controller.propose(Command { request_id: 0, now_ms: 0, kind }).await);
             blockers
                 .push((1, added.err().unwrap_or(format!("group {gid} is getting a replica on node {add}"))));

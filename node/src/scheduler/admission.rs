@@ -12,7 +12,7 @@ use flotilla_proto::ctrl_v1::{
 };
 use flotilla_raft_store::Group;
 use flotilla_shardctrler::api::{ChangeCause, ConfigLookup, Query, QueryResult};
-use flotilla_shardctrler::{ShardCtrler, placement, rebalance};
+use flotilla_shardctrler::{ShardCtrler, placement, rebalance, redundancy};
 use flotilla_types::limits::{GROUPS_MAX, REPLICAS_MAX};
 use flotilla_types::{ConfigNum, GroupId, ShardId};
 
@@ -263,12 +263,13 @@ pub fn check_change_replicas(
     let (first, reason) = quorum_blocker(liveness, gid, &remaining)?;
     let message = format!(
         "remove: without node {remove} group {gid} would have no quorum: {reason}; bring that node back, or \
-         remove its replica instead: flotilla ctl remove-replica {gid} {first}"
+         remove its replica instead: flotilla ctl remove-replica {gid} {first} --force"
     );
     Some(refused(&machine, message))
 }
 
-/// Refuses a `Drain` if, for one of the node's replicas, every node that could take it is down.
+/// Refuses a `Drain` if, for one of the node's replicas, every node that could take it is down. Without
+/// `force`, also refuses if the nodes that would keep a group spread over the zones cannot take replicas.
 pub fn check_drain(
     liveness: &Liveness,
     controller: &Group<ShardCtrler>,
@@ -280,6 +281,12 @@ pub fn check_drain(
     if command.undo || registry.node(node)?.drained {
         return None;
     }
+    let can_host = |node: u64| !liveness.is_down(node) && !liveness.is_disk_low(node);
+    if !command.force
+        && let Some(loss) = redundancy::drain_loss(registry, node, can_host)
+    {
+        return Some(refused(&machine, loss));
+    }
     let active_groups = registry.groups.iter().filter(|group| group.state() != GroupState::TornDown);
     let (gid, candidate) = active_groups.filter(|group| group.has_replica_on(node)).find_map(|group| {
         let candidates: Vec<u64> = registry.candidate_nodes(group).map(|record| record.node).collect();
@@ -289,8 +296,8 @@ pub fn check_drain(
     let note = if gid == 0 { " (the controller)" } else { "" };
     let message = format!(
         "node: no live node can take the replica of group {gid}{note} on node {node}: {}; bring that node \
-         back or start a new one and retry, or remove the replica first, which reduces fault tolerance: \
-         flotilla ctl remove-replica {gid} {node}",
+         back or start a new one and retry, or first lower the setting replicas, which reduces fault \
+         tolerance",
         describe_down_node(liveness, candidate)
     );
     Some(refused(&machine, message))

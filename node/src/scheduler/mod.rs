@@ -1,7 +1,8 @@
 //! The scheduler, which runs on the leader of the controller.
 //!
-//! It moves replicas off lost and drained nodes, replaces replicas that have stopped, and balances replicas,
-//! leaders and (if enabled) shards. If enabled, it also creates groups for new nodes (`auto_join`).
+//! It keeps the number of replicas that the cluster setting `replicas` asks for, moves them off lost and
+//! drained nodes, replaces those that have stopped, and balances replicas, leaders and (if enabled) shards.
+//! If enabled, it also creates groups for new nodes (`auto_join`).
 //!
 //! ```text
 //!   every node --heartbeat, 1 s--> liveness --+                  +--> ChangeReplicas (proposed)
@@ -36,6 +37,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_client::health::format;
 use flotilla_cloud_migration::{Job, JobState, tasks};
 use flotilla_proto::ctrl_v1::{
     GetSchedulerStatusResponse, GroupRecord, Registry, get_scheduler_status_response,
@@ -46,6 +48,7 @@ use flotilla_shardctrler::api::command::{ChangeReplicas, Kind};
 use flotilla_shardctrler::api::{Code, Command, GroupState};
 use flotilla_shardctrler::leader_balance::{self, LeaderTransfer};
 use flotilla_shardctrler::placement::{self, Health, StoppedReplicaHealth};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
@@ -104,13 +107,22 @@ pub struct Scheduler {
     controller: ControllerClient,
     /// The node settings, which apply where the cluster settings are unset.
     settings: Arc<NodeSettings>,
+    /// Describes the next move of replica balancing, as of the latest poll. Empty if there is none.
+    balancing: Arc<Mutex<String>>,
 }
 
 impl Scheduler {
     pub fn new(topology: Topology, controller: ControllerClient, settings: &NodeSettings) -> Self {
         let liveness = Liveness::default();
         let reports = LoadReports::default();
-        Self { liveness, reports, topology, controller, settings: Arc::new(settings.clone()) }
+        Self {
+            liveness,
+            reports,
+            topology,
+            controller,
+            settings: Arc::new(settings.clone()),
+            balancing: Arc::default(),
+        }
     }
 
     /// Schedules whenever the local controller replica `group` leads. Runs until that replica stops.
@@ -160,6 +172,7 @@ impl Scheduler {
             blockers: self.liveness.blockers(),
             auto_join: auto_join::assess(&self.liveness, &machine)
                 .map_or_else(String::new, |it| it.to_string()),
+            balancing: self.balancing.lock().clone(),
             node_lost_after_ms: u64::try_from(policy.node_lost_after.as_millis()).unwrap_or(u64::MAX),
             replica_changes_max: u32::try_from(policy.replica_changes_max).unwrap_or(u32::MAX),
         }
@@ -201,6 +214,7 @@ impl SchedulerLoop {
             self.term = term;
             self.leaders_unbalanced_since = None;
             self.replicas_unbalanced_since = None;
+            self.scheduler.balancing.lock().clear();
             (self.stopped_replicas, self.auto_joiner) = Default::default();
             self.scheduler.liveness.enter_term(term);
         }
@@ -259,15 +273,30 @@ impl SchedulerLoop {
         // Do not balance during a migration or a restore, which depend on the current placement.
         let is_migrating = machine.migrations().values().any(|record| !record.state().is_terminal())
             || machine.latest_restore().is_some_and(|restore| restore.is_open());
-        let enabled = !after.is_zero() && !is_migrating;
+        let enabled = !after.is_zero();
         let Some(change) =
             enabled.then(|| placement::balance(machine.registry(), health, stopped, is_leader)).flatten()
         else {
             self.replicas_unbalanced_since = None;
+            self.scheduler.balancing.lock().clear();
             return None;
         };
+        if is_migrating {
+            self.replicas_unbalanced_since = None;
+        }
         let since = *self.replicas_unbalanced_since.get_or_insert_with(Instant::now);
-        (since.elapsed() >= after).then_some(change)
+        let remaining = after.saturating_sub(since.elapsed());
+        let when = if is_migrating {
+            "after the backup or restore".to_owned()
+        } else if remaining.is_zero() {
+            "as soon as replica-changes-max allows".to_owned()
+        } else {
+            format!("in {} (balance-replicas-after-ms)", format::duration(remaining))
+        };
+        let ChangeReplicas { gid, add, remove, .. } = change;
+        *self.scheduler.balancing.lock() =
+            format!("balancing is pending: group {gid} moves from node {remove} to node {add} {when}");
+        (!is_migrating && remaining.is_zero()).then_some(change)
     }
 
     /// Returns whether the change was accepted.

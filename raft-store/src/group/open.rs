@@ -242,7 +242,7 @@ async fn stop_on_storage_failure<M: StateMachine>(raft: Raft, replica: Arc<Repli
             }
             true => {
                 "the replica's data is corrupt: it is replaced automatically after node-lost-after-ms, or at \
-                 once with `flotilla ctl remove-replica` and `add-replica`; drain the node if its disk is bad"
+                 once with `flotilla ctl remove-replica --force`; drain the node if its disk is bad"
             }
             false => "the node will reopen the replica",
         };

@@ -11,6 +11,7 @@ use crate::apply::migrations::check_not_paused;
 use crate::apply::moves::check_config_capacity;
 use crate::gc;
 use crate::rebalance::rebalance;
+use crate::redundancy;
 use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
 use crate::state_machine::ShardCtrler;
 use crate::write_batch::CtrlerWriteBatch;
@@ -171,9 +172,11 @@ fn create_group(batch: &mut CtrlerWriteBatch<'_, '_, '_>, group: &NewGroup, inca
         let disk = batch.registry.node(*node).expect("check_nodes verified that the node exists").disk;
         replicas.push(batch.allocate_member(*node, disk));
     }
+    let explicit_replicas = redundancy::explicit_after_join(&batch.registry, replicas.len());
     batch.put_group(GroupRecord {
         gid: group.gid,
         incarnation,
+        explicit_replicas,
         initial_members: replicas.clone(),
         replicas,
         state: GroupState::Live.into(),

@@ -31,6 +31,7 @@ use flotilla_types::limits::REPLICAS_MAX;
 use crate::api::command::{ChangeReplicas, Drain, FinishReplicaChange};
 use crate::api::{ChangeCause, Code, GroupRecord, GroupState, NodeRecord, Replica, ReplicaChange};
 use crate::apply::groups::check_can_host_replica;
+use crate::redundancy;
 use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
 use crate::state_machine::ShardCtrler;
 use crate::write_batch::CtrlerWriteBatch;
@@ -54,7 +55,7 @@ pub(crate) fn change_replicas(
         {
             check_target_node(batch, request.add)?;
             let next = cancel_removal(batch, &group, in_flight);
-            batch.put_group(next);
+            put_changed_group(batch, next, request);
             return Ok(CommandOutput::default());
         }
         // Allow replacing a lost node, because the in-flight change might otherwise wait for it forever.
@@ -64,13 +65,14 @@ pub(crate) fn change_replicas(
         }
         Some(in_flight) if request.add == 0 => {
             let next = reverse_change(batch, &group, in_flight)?;
-            batch.put_group(next);
+            put_changed_group(batch, next, request);
             return Ok(CommandOutput::default());
         }
         _ => {}
     }
     check_add(batch, &group, request)?;
     check_remove(&group, request)?;
+    check_fault_tolerance(batch, &group, request)?;
     let mut next = group;
     let new = ReplicaChange { first_new_member: batch.counters.next_member, ..ReplicaChange::default() };
     let ReplicaChange { removing: mut removals, first_new_member, .. } = next.change.take().unwrap_or(new);
@@ -87,8 +89,22 @@ pub(crate) fn change_replicas(
         removing: removals,
         first_new_member,
     });
-    batch.put_group(next);
+    put_changed_group(batch, next, request);
     Ok(CommandOutput::default())
+}
+
+/// Stores `group`. If an operator has changed its size, records the size that the scheduler is to keep.
+fn put_changed_group(
+    batch: &mut CtrlerWriteBatch<'_, '_, '_>,
+    mut group: GroupRecord,
+    request: &ChangeReplicas,
+) {
+    let is_resized =
+        batch.registry.group(group.gid).is_some_and(|old| old.replicas.len() != group.replicas.len());
+    if is_resized && request.cause() == ChangeCause::Requested {
+        group.explicit_replicas = redundancy::explicit_after_resize(&batch.registry, &group);
+    }
+    batch.put_group(group);
 }
 
 /// Ends a group's replica change if the reported voters match the desired replicas. A stale or mismatching
@@ -122,6 +138,11 @@ pub(crate) fn drain(batch: &mut CtrlerWriteBatch<'_, '_, '_>, request: &Drain) -
     }
     if !request.undo {
         check_drainable(batch, request.node)?;
+        if !request.force
+            && let Some(loss) = redundancy::drain_loss(&batch.registry, request.node, |_| true)
+        {
+            return Err(Refusal::refused(loss));
+        }
     }
     batch.put_node(NodeRecord { drained: !request.undo, ..known });
     Ok(CommandOutput::default())
@@ -298,6 +319,21 @@ fn check_remove(group: &GroupRecord, request: &ChangeReplicas) -> Result<(), Ref
     Ok(())
 }
 
+fn check_fault_tolerance(
+    state: &ShardCtrler,
+    group: &GroupRecord,
+    request: &ChangeReplicas,
+) -> Result<(), Refusal> {
+    let before = group.nodes();
+    let mut after = before.clone();
+    after.retain(|node| *node != request.remove);
+    after.extend((request.add != 0).then_some(request.add));
+    match redundancy::tolerance_loss(&state.registry, group.gid, &before, &after) {
+        Some(loss) if !request.force => Err(Refusal::refused(loss)),
+        _ => Ok(()),
+    }
+}
+
 /// Refuses to drain a node if no other node could take one of its replicas.
 fn check_drainable(state: &ShardCtrler, node: u64) -> Result<(), Refusal> {
     let hosts = |group: &&GroupRecord| group.state() != GroupState::TornDown && group.has_replica_on(node);
@@ -307,8 +343,7 @@ fn check_drainable(state: &ShardCtrler, node: u64) -> Result<(), Refusal> {
             let note = if gid == 0 { " (the controller)" } else { "" };
             return Err(Refusal::refused(format!(
                 "node: no other node can take the replica of group {gid}{note} on node {node}; start another \
-                 node and retry, or remove the replica first, which reduces fault tolerance: flotilla ctl \
-                 remove-replica {gid} {node}"
+                 node and retry, or first lower the setting replicas, which reduces fault tolerance"
             )));
         }
     }

@@ -2,10 +2,11 @@
 
 use crate::api::command::Configure;
 use crate::api::settings::{SETTINGS, Setting};
+use crate::api::{GroupRecord, GroupState};
 use crate::refusal::{CommandOutput, CommandResult, Refusal};
 use crate::write_batch::CtrlerWriteBatch;
 
-/// Changes a cluster setting. Writes nothing if it already has the requested value.
+/// Changes a cluster setting. Repeating the command writes nothing.
 pub(crate) fn configure(batch: &mut CtrlerWriteBatch<'_, '_, '_>, request: &Configure) -> CommandResult {
     let Some(setting) = Setting::from_name(&request.name) else {
         let names: Vec<_> = SETTINGS.iter().map(|setting| setting.name).collect();
@@ -18,8 +19,38 @@ pub(crate) fn configure(batch: &mut CtrlerWriteBatch<'_, '_, '_>, request: &Conf
     let before = batch.registry.settings.unwrap_or_default();
     let mut settings = before;
     setting.set_from_str(&mut settings, &request.value).map_err(Refusal::invalid)?;
+    if setting.name == "replicas" {
+        apply_replicas(batch, request, settings.replicas.unwrap_or(0))?;
+    }
     if settings != before {
         batch.put_settings(settings);
     }
     Ok(CommandOutput::default())
+}
+
+/// Makes the groups follow `replicas`, the new value of that setting. Without `force`, no group gets smaller.
+fn apply_replicas(
+    batch: &mut CtrlerWriteBatch<'_, '_, '_>,
+    request: &Configure,
+    replicas: u64,
+) -> Result<(), Refusal> {
+    let before = batch.registry.replicas_setting() as u64;
+    if replicas < before && !request.force {
+        return Err(Refusal::refused(format!(
+            "replicas: the cluster would no longer keep {before} replicas of each group; to accept the lower \
+             fault tolerance, repeat with --force"
+        )));
+    }
+    let live = batch.registry.groups.iter().filter(|group| group.state() == GroupState::Live);
+    let groups: Vec<GroupRecord> = live.cloned().collect();
+    for group in groups {
+        // While the setting was off, the operator chose every size.
+        let chosen = if before == 0 { group.replicas.len() as u64 } else { group.explicit_replicas };
+        let stays_larger = replicas > 0 && chosen > replicas && !request.force;
+        let explicit_replicas = if stays_larger { chosen } else { 0 };
+        if explicit_replicas != group.explicit_replicas {
+            batch.put_group(GroupRecord { explicit_replicas, ..group });
+        }
+    }
+    Ok(())
 }

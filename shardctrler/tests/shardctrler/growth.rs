@@ -36,7 +36,11 @@ impl Cluster {
     }
 
     fn configure(&mut self, value: u64) {
-        self.apply(Kind::Configure(Configure { name: "groups-per-node".into(), value: value.to_string() }));
+        self.apply(Kind::Configure(Configure {
+            name: "groups-per-node".into(),
+            value: value.to_string(),
+            force: false,
+        }));
     }
 
     fn add_node(&mut self, node: u64, zone: &str) {
@@ -125,7 +129,7 @@ fn nodes_that_are_down_or_drained_add_no_group_and_remove_none() {
     cluster.add_node(4, "");
     cluster.add_node(5, "");
     cluster.unavailable = vec![(4, Availability::Down)];
-    cluster.apply(Kind::Drain(Drain { node: 5, undo: false }));
+    cluster.apply(Kind::Drain(Drain { node: 5, undo: false, force: false }));
     assert_eq!(cluster.grow(), [1, 2, 3]);
     for _ in 0..3 {
         cluster.unavailable.clear();
@@ -195,12 +199,13 @@ fn repairs_and_drains_come_first_but_balancing_does_not() {
     cluster.unavailable = vec![(2, Availability::Down)];
     cluster.assert_waits("group 1 has a replica on node 2, which is down");
     cluster.unavailable.clear();
-    cluster.apply(Kind::Drain(Drain { node: 3, undo: false }));
+    cluster.apply(Kind::Drain(Drain { node: 3, undo: false, force: false }));
     cluster.assert_waits("node 3, which is being drained");
 
     for (cause, waits) in [(ChangeCause::Lost, true), (ChangeCause::Balance, false)] {
         let mut cluster = ready_to_grow();
-        let change = ChangeReplicas { gid: 1, incarnation: 0, add: 4, remove: 3, cause: cause.into() };
+        let change =
+            ChangeReplicas { gid: 1, incarnation: 0, add: 4, remove: 3, cause: cause.into(), force: false };
         cluster.apply(Kind::ChangeReplicas(change));
         assert_eq!(cluster.proposal().is_none(), waits, "{cause:?}");
     }

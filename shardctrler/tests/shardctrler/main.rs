@@ -8,4 +8,5 @@ mod load_balance;
 mod placement;
 mod properties;
 mod rebalance;
+mod redundancy;
 mod stories;

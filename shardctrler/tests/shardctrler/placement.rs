@@ -102,6 +102,7 @@ fn apply_change(registry: &mut Registry, change: &ChangeReplicas) {
     });
 }
 
+/// Counts the pairs of replicas that share a zone.
 fn zone_conflicts(registry: &Registry, group: &GroupRecord) -> usize {
     let zones: Vec<&str> = group
         .replicas
@@ -109,7 +110,7 @@ fn zone_conflicts(registry: &Registry, group: &GroupRecord) -> usize {
         .map(|r| registry.node(r.node).expect("in the registry").zone.as_str())
         .collect();
     let named: Vec<_> = zones.iter().filter(|zone| !zone.is_empty()).collect();
-    named.len() - named.iter().collect::<BTreeSet<_>>().len()
+    named.iter().enumerate().map(|(at, zone)| named[..at].iter().filter(|other| *other == zone).count()).sum()
 }
 
 proptest! {

@@ -162,7 +162,7 @@ fn migration() -> impl Strategy<Value = Kind> {
 fn replicas() -> impl Strategy<Value = Kind> {
     let change = (0u64..4, prop_oneof![4 => Just(0u64), 1 => 0u64..40], 0u64..6, 0u64..6, 0i32..6).prop_map(
         |(gid, incarnation, add, remove, cause)| {
-            Kind::ChangeReplicas(ChangeReplicas { gid, incarnation, add, remove, cause })
+            Kind::ChangeReplicas(ChangeReplicas { gid, incarnation, add, remove, cause, force: true })
         },
     );
     let finished = (0u64..9, 0u64..30, 0u64..60, vec(1000u64..1040, 0..4)).prop_map(
@@ -170,8 +170,8 @@ fn replicas() -> impl Strategy<Value = Kind> {
             Kind::FinishReplicaChange(FinishReplicaChange { gid, incarnation, revision, members })
         },
     );
-    let drain =
-        (0u64..6, prop::bool::weighted(0.2)).prop_map(|(node, undo)| Kind::Drain(Drain { node, undo }));
+    let drain = (0u64..6, prop::bool::weighted(0.2))
+        .prop_map(|(node, undo)| Kind::Drain(Drain { node, undo, force: true }));
     let remove = (0u64..6).prop_map(|node| Kind::RemoveNode(RemoveNode { node }));
     prop_oneof![6 => change, 2 => finished, 2 => drain, 1 => remove]
 }

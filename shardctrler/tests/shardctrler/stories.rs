@@ -197,6 +197,7 @@ fn parse_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Kind, Bo
         "join" => Kind::Join(join(args)?),
         "leave" => Kind::Leave(Leave { gids: numbers(args)? }),
         "change-replicas" => Kind::ChangeReplicas(ChangeReplicas {
+            force: true,
             gid: required_arg(args)?,
             add: keyword_arg(args, "add", 0)?,
             remove: keyword_arg(args, "remove", 0)?,
@@ -210,13 +211,15 @@ fn parse_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Kind, Bo
             revision: required_arg(args)?,
             members: numbers(args)?,
         }),
-        "drain" => Kind::Drain(Drain { node: required_arg(args)?, undo: false }),
-        "undrain" => Kind::Drain(Drain { node: required_arg(args)?, undo: true }),
+        "drain" => Kind::Drain(Drain { node: required_arg(args)?, undo: false, force: true }),
+        "undrain" => Kind::Drain(Drain { node: required_arg(args)?, undo: true, force: true }),
         "remove-node" => Kind::RemoveNode(RemoveNode { node: required_arg(args)? }),
         "move" => Kind::Move(Move { shard: required_arg(args)?, gid: required_arg(args)? }),
         "cancel-move" => Kind::CancelMove(CancelMove { shard: required_arg(args)? }),
         "move-many" => Kind::MoveMany(MoveMany { base: required_arg(args)?, moves: moves(args)? }),
-        "configure" => Kind::Configure(Configure { name: required_arg(args)?, value: required_arg(args)? }),
+        "configure" => {
+            Kind::Configure(Configure { name: required_arg(args)?, value: required_arg(args)?, force: true })
+        }
         "report" => Kind::Report(Report {
             gid: required_arg(args)?,
             incarnation: required_arg(args)?,

@@ -72,7 +72,7 @@ impl AdminOp {
                 Ok(admin.cancel_move(ShardId(*shard)).await.unwrap_or(moved))
             }
             Self::AddReplica(gid, node) => admin.change_replicas(GroupId(*gid), *node, 0).await,
-            Self::RemoveReplica(gid, node) => admin.change_replicas(GroupId(*gid), 0, *node).await,
+            Self::RemoveReplica(gid, node) => admin.forced().change_replicas(GroupId(*gid), 0, *node).await,
             Self::ReplaceReplica(gid, from, to) => admin.change_replicas(GroupId(*gid), *to, *from).await,
             Self::TransferLeader(gid, node) => admin.transfer_leader(GroupId(*gid), *node).await,
             Self::Drain(node) => admin.drain(*node).await,

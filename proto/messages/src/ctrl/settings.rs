@@ -4,6 +4,8 @@
 //! within milliseconds, and a node that was down sees it when it reconnects. A setting that is unset takes
 //! the value of its [`Fallback`].
 
+use flotilla_types::limits::REPLICAS_MAX;
+
 pub use super::generated::ClusterSettings;
 
 impl ClusterSettings {
@@ -151,6 +153,14 @@ pub const SETTINGS: &[Setting] = &[
         range: (0, u64::MAX),
         get: |settings| settings.balance_replicas_after_ms,
         set: |settings, value| settings.balance_replicas_after_ms = value,
+    },
+    Setting {
+        name: "replicas",
+        description: "replicas of each group and the controller (0: manual; init sets 3)",
+        fallback: Fallback::BuiltIn(0),
+        range: (0, REPLICAS_MAX as u64),
+        get: |settings| settings.replicas,
+        set: |settings, value| settings.replicas = value,
     },
     Setting {
         name: "groups-per-node",

@@ -176,7 +176,7 @@ mod full {
         corrupt_sst(&cluster, 3);
         status_shows("group 1 on node 3 has stopped").await;
         status_shows("the scrub found corrupt data").await;
-        cluster.flotilla(&["ctl", "remove-replica", "1", "3", "--wait"]).await.expect(0, &[]);
+        cluster.flotilla(&["ctl", "remove-replica", "1", "3", "--force", "--wait"]).await.expect(0, &[]);
 
         corrupt_sst(&cluster, 2);
         status_shows("not healthy: the scrub of node 2 found that replica g1-").await;

@@ -82,15 +82,27 @@ fn node_requests() -> Vec<SampleRequest> {
         sample(bootstrap, "Identify", &IdentifyRequest { disk: 3 }),
         ctrl("RemoveNode", &RemoveNodeRequest { request_id: 25, remove }),
         ctrl("Register", &RegisterRequest { register: Some(register) }),
-        ctrl("Drain", &DrainRequest { request_id: 6, drain: Some(Drain { node: UNUSED_ID, undo: false }) }),
+        ctrl(
+            "Drain",
+            &DrainRequest {
+                request_id: 6,
+                drain: Some(Drain { node: UNUSED_ID, undo: false, force: false }),
+            },
+        ),
         ctrl("NodeHeartbeat", &NodeHeartbeatRequest { heartbeat: Some(heartbeat) }),
         ctrl("GetSchedulerStatus", &GetSchedulerStatusRequest {}),
     ]
 }
 
 fn replica_requests() -> Vec<SampleRequest> {
-    let change =
-        ChangeReplicas { gid: UNUSED_ID, incarnation: 1, add: UNUSED_ID, remove: UNUSED_ID + 1, cause: 1 };
+    let change = ChangeReplicas {
+        gid: UNUSED_ID,
+        incarnation: 1,
+        add: UNUSED_ID,
+        remove: UNUSED_ID + 1,
+        cause: 1,
+        force: false,
+    };
     let finish_change =
         FinishReplicaChange { gid: UNUSED_ID, incarnation: 1, revision: 2, members: vec![3, 4] };
     let report = Report { gid: UNUSED_ID, ..Default::default() };
@@ -108,7 +120,7 @@ fn replica_requests() -> Vec<SampleRequest> {
 
 fn other_requests() -> Vec<SampleRequest> {
     let name = || "wild".to_owned();
-    let configure = Configure { name: name(), value: "1".to_owned() };
+    let configure = Configure { name: name(), value: "1".to_owned(), force: false };
     let lock = Lock { name: name(), holder: "h".to_owned(), ttl_ms: 50, maybe_duplicate: false };
     let user = NewUser { name: name(), roles: vec![name()], token_hash: vec![7; 32] };
     let change = Some(Change::AddUser(user).into());

@@ -27,6 +27,7 @@ async fn invalid_replica_changes_are_refused_with_a_remedy() {
         (&["add-replica", "7", "4"], 1, &["no group 7", "ctl groups"]),
         (&["add-replica", "1", "2"], 1, &["on node 2 already", "another node"]),
         (&["remove-replica", "1", "4"], 1, &["no replica on node 4", "1, 2, 3"]),
+        (&["remove-replica", "1", "3"], 1, &["would have 2 replicas", "--force"]),
         (&["remove-replica", "2", "1"], 1, &["only replica", "add-replica 2"]),
         (&["remove-replica", "1", "1", "--to", "1"], 2, &["both name node 1"]),
         (&["transfer-leader", "1", "4"], 1, &["no replica on node 4", "add-replica 1 4"]),
@@ -89,7 +90,10 @@ async fn changes_that_would_lose_quorum_are_refused() {
     ];
     cluster.flotilla(&["ctl", "drain", "1"]).await.expect(1, &no_capacity_text);
     // The remedy that the first refusal suggested works.
-    cluster.flotilla(&["ctl", "remove-replica", "1", "4", "--wait"]).await.expect(0, &["is on nodes 2, 3"]);
+    cluster
+        .flotilla(&["ctl", "remove-replica", "1", "4", "--force", "--wait"])
+        .await
+        .expect(0, &["is on nodes 2, 3"]);
     client.put(key_in_shard(shard, 2, 0), "value").await.expect("both remaining replicas are up");
     cluster.restart(&[4]);
     // The restarted node learns that its replica was removed, and deletes it.

@@ -147,7 +147,7 @@ async fn stopped_replica_without_spare_node_is_reported_and_can_be_recreated() {
     })
     .await;
     for command in ["remove-replica", "add-replica"] {
-        cluster.flotilla(&["ctl", command, "1", "3", "--wait"]).await.expect(0, &[]);
+        cluster.flotilla(&["ctl", command, "1", "3", "--force", "--wait"]).await.expect(0, &[]);
     }
     wait_group_on_nodes(&cluster, 1, &[1, 2, 3]).await;
     appenders.wait_for_acks(20).await;

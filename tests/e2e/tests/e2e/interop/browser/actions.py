@@ -77,7 +77,7 @@ def drain(page):
     button(page, "Drain node").click()
     expect(page.locator("dialog").get_by_role("alert")).to_contain_text("no other node can take", ignore_case=True)
     for gid in (0, 1, 2):
-        flotilla("ctl", "remove-replica", gid, 3, "--wait")
+        flotilla("ctl", "remove-replica", gid, 3, "--force", "--wait")
     confirm(page, "Drain node")
     expect(row(page, "nodes", "Node 3")).to_contain_text("Draining")
     button(page, "Undrain node 3").click()
