@@ -160,6 +160,16 @@ groups:
           runbook: >-
             Check the node's disk, CPU and network. If it is receiving a snapshot, raise `snapshot-bytes-per-second`.
 
+      - alert: FlotillaRedundancyLow
+        expr: max by (job, reason) (flotilla_cluster_groups_at_risk) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Some groups survive fewer failures than they should ({{ $labels.reason }}).
+          runbook: >-
+            `flotilla status` names the groups and the next step. The scheduler needs as many nodes as the setting
+            `replicas` asks for and, if they have zones, at least three zones.
+
       - alert: FlotillaFrequentLeaderChanges
         expr: max by (job, gid) (increase(flotilla_replica_leader_changes_total[15m])) > 10
         for: 5m

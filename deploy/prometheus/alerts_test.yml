@@ -220,6 +220,19 @@ tests:
         exp_samples:
           - {labels: '{alertname="FlotillaDataCorrupt", severity="critical", instance="a"}', value: 1}
 
+  - name: missing redundancy is reported unless the scheduler restores it
+    interval: 1m
+    input_series:
+      - {series: 'up{job="flotilla", instance="a"}', values: '1x600'}
+      - {series: 'flotilla_cluster_groups_at_risk{job="flotilla", reason="under_replicated"}', values: '2x5 0x6'}
+      - {series: 'flotilla_cluster_groups_at_risk{job="flotilla", reason="quorum_in_one_zone"}', values: '1x12'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 9m, exp_samples: []}
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="FlotillaRedundancyLow", severity="warning", reason="quorum_in_one_zone"}', value: 1}
+
   - name: a follower that stays far behind is reported
     interval: 1m
     input_series:

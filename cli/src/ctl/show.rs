@@ -137,6 +137,11 @@ fn blockers_text(scheduler: &GetSchedulerStatusResponse) -> String {
     scheduler.blockers.iter().map(|blocker| format!("the scheduler is blocked: {blocker}\n")).collect()
 }
 
+/// Returns the scheduler's account of the next move of replica balancing, if one is pending.
+pub fn balancing(scheduler: &GetSchedulerStatusResponse) -> Option<&str> {
+    Some(scheduler.balancing.as_str()).filter(|text| !text.is_empty())
+}
+
 /// Returns the scheduler's account of the cluster setting `groups-per-node`, unless that is off.
 pub fn auto_join(scheduler: &GetSchedulerStatusResponse) -> Option<&str> {
     Some(scheduler.auto_join.as_str()).filter(|text| !text.is_empty())

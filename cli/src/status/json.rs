@@ -27,6 +27,7 @@ pub fn render(view: &ClusterView, health: &Health) -> Value {
         "blockers": view.scheduler.as_ref().map(|scheduler| &scheduler.blockers),
         "config": view.config.as_ref().map(|config| show::config_json(config, &view.registry)),
         "auto_join": view.scheduler.as_ref().and_then(show::auto_join),
+        "balancing": view.scheduler.as_ref().and_then(show::balancing),
         "revision": view.registry.revision,
         "groups": show::groups_json(&view.registry),
         "group_health": health.groups,
@@ -54,6 +55,7 @@ fn node(view: &ClusterView, probed: &ProbedNode) -> Value {
     };
     let liveness = view.scheduler.as_ref().and_then(|scheduler| show::node_liveness(scheduler, probed.node));
     value["peer_address"] = json!(view.registry.node(probed.node).map(|record| &record.peer_address));
+    value["zone"] = json!(view.registry.zone(probed.node));
     value["drained"] = json!(view.registry.node(probed.node).map(|record| record.drained));
     value["health"] = json!(liveness.map(|liveness| &liveness.health));
     value["silent_ms"] = json!(liveness.map(|liveness| liveness.silent_ms));

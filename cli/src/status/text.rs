@@ -1,8 +1,11 @@
 //! The text output of `flotilla status`: tables of nodes, groups and moves, followed by the health verdict.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flotilla_client::health::{ActiveMove, ClusterView, GroupHealth, Health, ProbedNode, Problem, format};
+use flotilla_client::health::{
+    ActiveMove, ClusterView, GroupHealth, Health, ProbedNode, Problem, ProblemKind, format,
+};
 use flotilla_proto::kv_v1::MoveProgress;
 
 use super::backups;
@@ -17,11 +20,13 @@ const FINISHED_MOVES_SHOWN: usize = 5;
 /// Formats the whole status.
 pub fn render(view: &ClusterView, health: &Health) -> String {
     let mut text = format!("cluster {}\n\n{}", view.cluster, node_table(view));
+    text.extend(zone_line(view));
     if !view.registry.groups.is_empty() {
         text += &format!("\n{}", group_table(&health.groups));
     }
     text += &replica_change_lines(view);
     text.extend(view.scheduler.as_ref().and_then(show::auto_join).map(|line| format!("{line}\n")));
+    text.extend(view.scheduler.as_ref().and_then(show::balancing).map(|line| format!("{line}\n")));
     text += &format!("\n{}", shard_line(view, health));
     text.extend(transaction_line(&health.groups));
     text.extend(view.backups.iter().map(backups::text));
@@ -33,7 +38,8 @@ pub fn render(view: &ClusterView, health: &Health) -> String {
     text.push('\n');
     text.extend(health.problems.iter().map(|problem| problem_lines(problem, view.now_ms)));
     if health.is_healthy() {
-        text += "healthy\n";
+        let is_redundant = health.problems.iter().all(|problem| problem.kind != ProblemKind::NoRedundancy);
+        text += if is_redundant { "healthy\n" } else { "healthy, but with a single point of failure\n" };
     }
     text
 }
@@ -68,6 +74,17 @@ fn node_table(view: &ClusterView) -> String {
         }
     }
     table::render(&nodes)
+}
+
+/// Lists the nodes of each zone, if any node has one: `zones: a (nodes 1, 3), b (node 2)`.
+fn zone_line(view: &ClusterView) -> Option<String> {
+    let mut zones: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
+    for record in view.registry.nodes.iter().filter(|record| !record.zone.is_empty()) {
+        zones.entry(&record.zone).or_default().push(record.node);
+    }
+    let zones: Vec<String> =
+        zones.into_iter().map(|(zone, nodes)| format!("{zone} ({})", format::nodes(nodes))).collect();
+    (!zones.is_empty()).then(|| format!("zones: {}\n", zones.join(", ")))
 }
 
 /// Whether a node has answered this command's request for its status.

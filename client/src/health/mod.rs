@@ -21,6 +21,7 @@ mod moves;
 mod nodes;
 mod problem;
 mod quorum;
+mod redundancy;
 mod replicas;
 mod shards;
 #[cfg(test)]
@@ -102,6 +103,7 @@ pub fn assess(view: &ClusterView) -> Health {
     problems.extend(disks::problems(view, &drainable));
     problems.extend(quorum::problems(view, &groups, &statuses));
     problems.extend(replicas::problems(view, &groups, &statuses));
+    problems.extend(redundancy::problems(view));
     problems.extend(changes::problems(view, &groups, &statuses));
     problems.extend(moves::problems(view, &groups, &moves));
     problems.extend(transactions::problem(view, &groups, &statuses, &shards));

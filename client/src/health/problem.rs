@@ -95,6 +95,12 @@ kinds! {
     BackupFailing "backup_failing" Warning false;
     /// A recovery from a lost quorum has not finished.
     RecoveryIncomplete "recovery_incomplete" Warning false;
+    /// A group has fewer replicas than the cluster setting `replicas`.
+    UnderReplicated "under_replicated" Warning false;
+    /// A group has no quorum without one of the cluster's zones.
+    QuorumInOneZone "quorum_in_one_zone" Warning false;
+    /// The operator has chosen one node, one zone or fewer than three replicas.
+    NoRedundancy "no_redundancy" Warning true;
     /// A node takes no bulk data.
     DiskLow "disk_low" Warning true;
     /// A node's fsyncs are slow.

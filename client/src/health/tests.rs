@@ -132,6 +132,38 @@ fn outage_of_many_groups_is_one_problem_with_the_missing_nodes_and_its_start() {
 }
 
 #[test]
+fn missing_replica_is_unhealthy_until_its_replacement_votes_unless_the_operator_wants_none() {
+    let mut view = cluster(2);
+    let removed = view.registry.groups[1].replicas.pop();
+    assert!(expect(&view, &[(NoRedundancy, "group 1 has fewer than 3 replicas")]).is_healthy());
+    view.registry.settings.get_or_insert_default().replicas = Some(3);
+    assert!(!expect(&view, &[(UnderReplicated, "group 1 has 2 of 3 replicas; wait")]).is_healthy());
+    view.registry.groups[1].explicit_replicas = 2;
+    expect(&view, &[(UnderReplicated, "ctl add-replica")]);
+    view.registry.groups[1].replicas.extend(removed);
+    view.registry.groups[1].change = Some(ReplicaChange { adding_node: 3, ..ReplicaChange::default() });
+    expect(&view, &[(UnderReplicated, "2 of 3")]);
+    view.registry.groups[1].change = None;
+    expect(&view, &[]);
+    view.registry.settings.get_or_insert_default().replicas = Some(5);
+    expect(&view, &[(UnderReplicated, "the controller and groups 1, 2 have 3 of 5 replicas; run 5 nodes")]);
+}
+
+#[test]
+fn quorum_in_one_of_several_zones_is_unhealthy() {
+    let in_zones = |zones: [&str; 4]| {
+        let mut view = cluster(1);
+        view.registry.nodes.iter_mut().zip(zones).for_each(|(record, zone)| record.zone.push_str(zone));
+        view
+    };
+    expect(&in_zones(["a", "b", "c", "a"]), &[]);
+    let text = "the controller and group 1 would stop if zone \"a\" failed";
+    let health = expect(&in_zones(["a", "b", "a", "b"]), &[(QuorumInOneZone, text)]);
+    assert!(!health.is_healthy() && health.problems[0].nodes == [1, 3]);
+    assert!(expect(&in_zones(["a"; 4]), &[(NoRedundancy, "all nodes are in zone")]).is_healthy());
+}
+
+#[test]
 fn lost_disks_are_not_mistaken_for_an_election() {
     let mut view = cluster(0);
     lose_quorum(replica(&mut view, 1, 0), &[], 100);

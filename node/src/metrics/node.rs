@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use flotilla_proto::ctrl_v1::GroupState;
+use flotilla_proto::ctrl_v1::{GroupState, Registry, Weakness};
 use flotilla_proto::kv_v1::GetStatusResponse;
 
 use super::Sources;
@@ -63,5 +63,20 @@ pub fn encode(
         "Shard groups, including those that are leaving.",
         groups.filter(|group| group.gid != 0).count(),
     )?;
+    encode_redundancy(page, &cached.registry)?;
     page.gauge("flotilla_cluster_config_number", "Latest config that this node knows.", cached.config.num)
+}
+
+fn encode_redundancy(page: &mut Page<'_>, registry: &Registry) -> fmt::Result {
+    let weaknesses: Vec<_> = registry.groups.iter().filter_map(|group| registry.weakness(group)).collect();
+    let too_small = weaknesses.iter().filter(|it| matches!(it, Weakness::UnderReplicated(_))).count();
+    let in_one_zone = weaknesses.iter().filter(|it| matches!(it, Weakness::DependsOnZone(_))).count();
+    page.gauges(
+        "flotilla_cluster_groups_at_risk",
+        "Groups, including the controller, that have too few replicas or whose quorum depends on one zone.",
+        [
+            (label("reason", "under_replicated"), too_small),
+            (label("reason", "quorum_in_one_zone"), in_one_zone),
+        ],
+    )
 }

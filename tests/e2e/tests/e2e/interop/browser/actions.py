@@ -83,6 +83,9 @@ def drain(page):
     button(page, "Undrain node 3").click()
     confirm(page, "Undrain node")
     expect(row(page, "nodes", "Node 3").locator(".badge")).to_have_text("Up")
+    expect(page.locator(".problems")).to_contain_text("fewer than 3 replicas")
+    flotilla("ctl", "settings", "replicas=3")
+    expect(page.locator("#state")).to_have_text("Healthy")
 
 
 def backups(page):
