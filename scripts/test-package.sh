@@ -85,7 +85,6 @@ check_service() {
     # The start has returned, so the port must be open.
     (: </dev/tcp/127.0.0.1/7101)
     flotilla init --shards 4
-    flotilla ctl join 1=1 --wait
     flotilla put greeting hello
     has_data
     expect "$(flotilla --version | cut -d' ' -f2)" flotilla status --json

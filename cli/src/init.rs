@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use flotilla_client::{Client, ClientOptions};
+use flotilla_client::{Admin, Client, ClientOptions};
 use flotilla_env::net::ConnectionClass;
 use flotilla_proto::bootstrap_v1::bootstrap_service_client::BootstrapServiceClient;
 use flotilla_proto::bootstrap_v1::{InitRequest, InitResponse};
@@ -11,7 +11,7 @@ use flotilla_proto::ctrl_v1::NewGroup;
 use flotilla_proto::ctrl_v1::settings::{GROUPS_PER_NODE_DELAY_SECONDS, GROUPS_PER_NODE_MAX};
 use flotilla_proto::identity::with_identity;
 use flotilla_types::ClusterId;
-use flotilla_types::limits::SHARDS_MAX;
+use flotilla_types::limits::{REPLICAS_MAX, SHARDS_MAX};
 use futures::future::join_all;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
@@ -23,7 +23,12 @@ use crate::{GlobalArgs, duration, exit, output};
 
 /// The number of shards of a new cluster, unless `--shards` is given.
 pub const SHARDS_DEFAULT: u32 = 64;
+/// The cluster setting `replicas` of a new cluster, unless `--replicas` is given.
+pub const REPLICAS_DEFAULT: u32 = 3;
 
+/// The delay of replica balancing where the controller places the groups. It lets the groups for a new node
+/// join first, so that no replica moves needlessly.
+const BALANCE_REPLICAS_AFTER_MS: u64 = 2 * GROUPS_PER_NODE_DELAY_SECONDS * 1000;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout of one `Init` call, during which the node calls every controller node twice.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -34,7 +39,8 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
     after_help = "Start the nodes first. The controller is created on the nodes in their --controllers \
     list, which must all be running with an empty data directory. Run the command once in the life of a \
     cluster: it is refused if the cluster exists, and it is safe to repeat after an interruption. \
-    Create groups with --groups-per-node or --join, or afterwards with `flotilla ctl join`."
+    Without arguments, the cluster serves when the command returns, and uses the nodes that you start later \
+    by itself. No flag changes a cluster that has ever had a group; use `flotilla ctl settings`."
 )]
 pub struct InitArgs {
     /// Number of shards, from 1 to 16384; cannot be changed later
@@ -48,11 +54,16 @@ pub struct InitArgs {
     /// [default: none]
     #[arg(long, value_name = "GID=NODE,NODE,...", value_parser = crate::ctl::spec::parse)]
     join: Vec<NewGroup>,
-    /// Let the controller create this many groups per node, now and as nodes are added, unless the cluster
-    /// has ever had a group. It needs three nodes [default: none]
-    #[arg(long, value_name = "N", conflicts_with = "join")]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(GROUPS_PER_NODE_MAX)))]
-    groups_per_node: Option<u32>,
+    /// Without --join, let the controller create this many groups per node, now and as nodes are added; 0
+    /// creates none
+    #[arg(long, value_name = "N", conflicts_with = "join", default_value_t = 1)]
+    #[arg(value_parser = clap::value_parser!(u32).range(0..=i64::from(GROUPS_PER_NODE_MAX)))]
+    groups_per_node: u32,
+    /// Replicas that the scheduler gives each group and the controller once there are enough nodes, up to 9;
+    /// 0 leaves their number to you
+    #[arg(long, value_name = "N", default_value_t = REPLICAS_DEFAULT)]
+    #[arg(value_parser = clap::value_parser!(u32).range(0..=i64::try_from(REPLICAS_MAX).unwrap_or(i64::MAX)))]
+    replicas: u32,
     /// Succeed if the cluster exists, for jobs that may run more than once
     #[arg(long)]
     if_needed: bool,
@@ -68,11 +79,8 @@ pub async fn run(global: &GlobalArgs, args: InitArgs) -> Result<()> {
     if let Some(created) = &created {
         wait_for_nodes(global, &client, &created.controllers).await.context(not_ready)?;
     }
-    let joined = match args.groups_per_node {
-        Some(groups_per_node) => Box::pin(enable_auto_join(global, &client, groups_per_node)).await,
-        None => Box::pin(join_first_groups(global, &client, args.join)).await,
-    };
-    let joined = joined
+    let joined = Box::pin(set_up(global, &client, args))
+        .await
         .context("the cluster exists, but its groups are not ready; repeat the command with --if-needed")?;
     let registry = client.admin().registry().await.context(not_ready)?;
     let cluster = &registry.cluster;
@@ -103,12 +111,28 @@ pub async fn run(global: &GlobalArgs, args: InitArgs) -> Result<()> {
     output::line(format_args!("{outcome}\n{groups}"))
 }
 
-/// Creates `groups` and returns their ids, unless a group has ever joined. A repeated command therefore
-/// finishes an interrupted one, but does not bring back a group that has left.
-async fn join_first_groups(global: &GlobalArgs, client: &Client, groups: Vec<NewGroup>) -> Result<Vec<u64>> {
-    if groups.is_empty() || client.admin().query(None).await?.latest > 0 {
+/// Applies the settings, creates the first groups and returns their ids, unless a group has ever joined. A
+/// repeated command therefore finishes an interrupted one, but undoes nothing that an operator did since.
+async fn set_up(global: &GlobalArgs, client: &Client, args: InitArgs) -> Result<Vec<u64>> {
+    let admin = client.admin();
+    if admin.query(None).await?.latest > 0 {
         return Ok(Vec::new());
     }
+    if args.replicas > 0 && admin.registry().await?.settings.is_none_or(|it| it.replicas.is_none()) {
+        admin.configure("replicas", &args.replicas.to_string()).await?;
+    }
+    if !args.join.is_empty() {
+        return Box::pin(join_first_groups(global, client, args.join)).await;
+    }
+    if args.groups_per_node == 0 {
+        return Ok(Vec::new());
+    }
+    enable_auto_join(&admin, args.groups_per_node).await?;
+    Box::pin(wait_for_first_groups(global, &admin)).await
+}
+
+/// Creates `groups` and returns their ids.
+async fn join_first_groups(global: &GlobalArgs, client: &Client, groups: Vec<NewGroup>) -> Result<Vec<u64>> {
     let nodes: Vec<u64> = groups.iter().flat_map(|group| group.nodes.clone()).collect();
     wait_for_nodes(global, client, &nodes).await?;
     let gids = groups.iter().map(|group| group.gid).collect();
@@ -117,14 +141,15 @@ async fn join_first_groups(global: &GlobalArgs, client: &Client, groups: Vec<New
     Ok(gids)
 }
 
-/// Sets `groups-per-node`, waits for the first groups and returns their ids, unless a group has ever joined.
-/// A repeated command therefore does not undo a later change of the setting.
-async fn enable_auto_join(global: &GlobalArgs, client: &Client, groups_per_node: u32) -> Result<Vec<u64>> {
-    let admin = client.admin();
-    if admin.query(None).await?.latest > 0 {
-        return Ok(Vec::new());
-    }
+/// Makes the cluster use new nodes by itself: it creates groups for them, and soon moves replicas to them.
+pub(crate) async fn enable_auto_join(admin: &Admin, groups_per_node: u32) -> Result<()> {
+    admin.configure("balance-replicas-after-ms", &BALANCE_REPLICAS_AFTER_MS.to_string()).await?;
     admin.configure("groups-per-node", &groups_per_node.to_string()).await?;
+    Ok(())
+}
+
+/// Waits until the controller has created the first groups, and returns their ids.
+async fn wait_for_first_groups(global: &GlobalArgs, admin: &Admin) -> Result<Vec<u64>> {
     let started = Instant::now();
     let timeout = global.timeout.saturating_add(Duration::from_secs(GROUPS_PER_NODE_DELAY_SECONDS));
     while admin.query(None).await?.latest == 0 {

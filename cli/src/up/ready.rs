@@ -11,6 +11,7 @@ use flotilla_proto::ctrl_v1::NewGroup;
 use super::log_tail::tail;
 use super::node::{LocalNode, log_file};
 use crate::cluster_dir::{ClusterDir, ClusterRecord, CreationStage};
+use crate::init::{REPLICAS_DEFAULT, enable_auto_join};
 use crate::probe::{self, ClusterView};
 use crate::progress::Progress;
 use crate::{GlobalArgs, duration, exit};
@@ -22,8 +23,6 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time to wait for an existing cluster to become fully healthy once it serves all shards.
 const DEGRADED_WAIT_MAX: Duration = Duration::from_secs(10);
-/// The number of replicas of each initial group, if there are enough nodes.
-const REPLICATION_FACTOR: u32 = 3;
 
 /// Waits until the cluster is healthy, or serves all shards and is not expected to improve. Fails on timeout
 /// or if a node exits.
@@ -185,13 +184,12 @@ fn missing_nodes(view: &ClusterView, nodes: u32) -> usize {
 /// node `g` and wrapping around.
 fn missing_groups(view: &ClusterView, record: &ClusterRecord) -> Vec<NewGroup> {
     let node = |group: u32, replica: u32| u64::from((group - 1 + replica) % record.nodes + 1);
-    let nodes =
-        |group| (0..REPLICATION_FACTOR.min(record.nodes)).map(|replica| node(group, replica)).collect();
+    let nodes = |group| (0..REPLICAS_DEFAULT.min(record.nodes)).map(|replica| node(group, replica)).collect();
     let groups = (1..=record.groups).map(|group| NewGroup { gid: u64::from(group), nodes: nodes(group) });
     groups.filter(|group| view.registry.group(group.gid).is_none()).collect()
 }
 
-/// Joins `groups`, if there are any, and then sets `groups-per-node`, if the cluster is to have it.
+/// Sets `replicas` and joins `groups`, if there are any. Then sets `groups-per-node`, if that was requested.
 async fn join(dir: &ClusterDir, global: &GlobalArgs, groups: Vec<NewGroup>) -> Result<()> {
     let options = ClientOptions {
         endpoints: global.endpoints.0.clone(),
@@ -203,13 +201,17 @@ async fn join(dir: &ClusterDir, global: &GlobalArgs, groups: Vec<NewGroup>) -> R
         .await
         .context("cannot join the initial groups yet")?;
     if !groups.is_empty() {
+        // Two nodes would be under-replicated for ever. A single node is not, and grows when others arrive.
+        let replicas = if dir.record.nodes == 2 { 2 } else { REPLICAS_DEFAULT };
+        client
+            .admin()
+            .configure("replicas", &replicas.to_string())
+            .await
+            .context("cannot set replicas yet")?;
         client.admin().join(groups).await.context("cannot join the initial groups yet")?;
     }
     if dir.record.groups_per_node > 0 {
-        let value = dir.record.groups_per_node.to_string();
-        client
-            .admin()
-            .configure("groups-per-node", &value)
+        enable_auto_join(&client.admin(), dir.record.groups_per_node)
             .await
             .context("cannot set groups-per-node yet")?;
     }

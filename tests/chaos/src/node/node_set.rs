@@ -119,7 +119,7 @@ impl NodeSet {
             nodes.wait_until_listening(node).await?;
         }
         let mut init = tokio::process::Command::new(&options.binary);
-        init.args(["init", "--timeout", "60s", "--cluster", &options.cluster]);
+        init.args(["init", "--groups-per-node=0", "--timeout", "60s", "--cluster", &options.cluster]);
         init.args(["--shards", &options.shards.to_string(), "--endpoints", &nodes.endpoints().join(",")]);
         let output = init.output().await.context("cannot run flotilla init")?;
         let error = String::from_utf8_lossy(&output.stderr);

@@ -151,11 +151,12 @@ impl ClusterBuilder {
     }
 
     /// Acquires a [`limiter`] permit, starts the nodes, runs `flotilla init`, and waits until the controller
-    /// has a leader and has registered every node.
+    /// has a leader and has registered every node. The test chooses the groups and their sizes.
     pub async fn start(self) -> Cluster {
         let shards = self.shards.to_string();
         let cluster = self.start_uninitialised().await;
-        let init = cluster.flotilla(&["init", "--shards", &shards]).await;
+        let init =
+            cluster.flotilla(&["init", "--shards", &shards, "--groups-per-node=0", "--replicas=0"]).await;
         // If a response is lost, the retry finds the cluster initialised.
         assert!(init.exit_code == 0 || init.stderr.contains("already initialised"), "{init:?}");
         cluster.wait_bootstrapped().await;

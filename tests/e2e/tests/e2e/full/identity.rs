@@ -82,7 +82,10 @@ async fn nodes_wait_for_init_which_needs_all_controllers_and_works_once() {
     cluster.restart(&[3]);
     cluster.flotilla(&["init", "--cluster", &"f".repeat(32)]).await.expect(1, &["wrong cluster"]);
     cluster.flotilla(&["init", "--shards", "0"]).await.expect(2, &["--shards"]);
-    cluster.flotilla(&["init", "--shards", "4"]).await.expect(0, &["4 shards", "nodes 1,2,3"]);
+    cluster
+        .flotilla(&["init", "--shards", "4", "--groups-per-node=0"])
+        .await
+        .expect(0, &["4 shards", "nodes 1,2,3"]);
     // `--if-needed` finishes a command that was interrupted before its groups joined, and then does nothing.
     let repeated = ["init", "--if-needed", "--shards", "9", "--join"];
     let bad_group = cluster.flotilla(&[&repeated[..], &["0=1,2,3"]].concat()).await;
@@ -134,7 +137,7 @@ async fn interrupted_init_is_finished_by_running_it_again() {
         .flotilla(&["init", "--shards", "5"])
         .await
         .expect(1, &["finish it with flotilla init --shards 4"]);
-    cluster.flotilla(&["init", "--shards", "4"]).await.expect(0, &["initialised"]);
+    cluster.flotilla(&["init", "--shards", "4", "--groups-per-node=0"]).await.expect(0, &["initialised"]);
     assert_eq!(cluster.registry(&cluster.client().await).await.shards, 4);
     cluster.finish().await;
 }
@@ -156,7 +159,7 @@ async fn node_of_an_earlier_bootstrap_exits_and_keeps_its_data() {
         NodeProcess::new(spec, &cluster.dir().join("second"))
     });
     wiped.iter().for_each(NodeProcess::start);
-    cluster.flotilla(&["init", "--shards", "2"]).await.expect(0, &["nodes 1,2"]);
+    cluster.flotilla(&["init", "--shards", "2", "--groups-per-node=0"]).await.expect(0, &["nodes 1,2"]);
     cluster.flotilla(&["ctl", "join", "1=1,2", "--wait"]).await.expect(0, &[]);
     cluster.restart(&[3]);
     expect_exit(cluster.node(3), &["another flotilla init", "data is left in place"]).await;
@@ -190,7 +193,9 @@ async fn one_node_that_was_initialised_alone_does_not_stop_the_cluster() {
     alone.start();
     // It is refused as long as one of the endpoints belongs to the cluster.
     cluster.flotilla(&["init"]).await.expect(1, &["already initialised"]);
-    binary::run(&["--endpoints", &spec.listen, "--timeout", "60s", "init"]).await.expect(0, &["nodes 1\n"]);
+    binary::run(&["--endpoints", &spec.listen, "--timeout", "60s", "init", "--groups-per-node=0"])
+        .await
+        .expect(0, &["nodes 1\n"]);
 
     // Node 2 tries to register at node 1 first.
     cluster.stop(&[2]).await;

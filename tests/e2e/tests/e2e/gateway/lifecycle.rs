@@ -14,7 +14,7 @@ async fn gateway_works_from_before_init_until_shutdown_and_without_a_controller(
     let cluster = Cluster::builder().controllers(1).start_uninitialised().await;
     let mut kv = cluster.gateway(3);
     assert!(refused(kv.put(put("k", "early")).await, ErrorReason::NotInitialized).contains("flotilla init"));
-    cluster.flotilla(&["init", "--shards", "4"]).await.expect(0, &[]);
+    cluster.flotilla(&["init", "--shards", "4", "--groups-per-node=0", "--replicas=0"]).await.expect(0, &[]);
     let client = cluster.client().await;
     eventually("all nodes have registered", TIMEOUT, async || {
         let nodes = cluster.registry(&client).await.nodes.len();

@@ -9,12 +9,39 @@ use flotilla_e2e::load::Appenders;
 use serde_json::json;
 use tempfile::TempDir;
 
+/// Waits until `flotilla status` exits with `code` and prints `text`.
+async fn wait_for_status(cluster: &Cluster, code: i32, text: &str) {
+    eventually(text, Duration::from_secs(90), async || {
+        let status = cluster.flotilla(&["status"]).await;
+        (status.exit_code == code && status.stdout.contains(text)).then_some(()).ok_or(status.stdout)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_node_after_a_plain_init_grows_to_three_and_survives_losing_the_first() {
+    let cluster = Cluster::builder().controllers(1).zones(&["a", "b", "c"]).start_uninitialised().await;
+    cluster.kill9(&[2, 3]);
+    cluster.flotilla_with_timeout("60s", &["init"]).await.expect(0, &["created group 1"]);
+    cluster.flotilla(&["put", "key", "kept"]).await.expect(0, &[]);
+    wait_for_status(&cluster, 0, "healthy, but with a single point of failure").await;
+    cluster.restart(&[2]);
+    wait_for_status(&cluster, 1, "the controller and group 1 have 1 of 3 replicas").await;
+    cluster.restart(&[3]);
+    wait_for_status(&cluster, 0, "zones: a (node 1), b (node 2), c (node 3)").await;
+    cluster.flotilla(&["ctl", "settings", "replicas=1"]).await.expect(1, &["--force"]);
+    cluster.kill9(&[1]);
+    cluster.flotilla(&["get", "key"]).await.expect(0, &["kept"]);
+    cluster.flotilla(&["ctl", "settings", "replicas=2", "--force"]).await.expect(0, &[]);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn new_node_gets_a_group_and_shards_under_load() {
     let cluster = Cluster::builder().nodes(4).shards(8).start_uninitialised().await;
     cluster.kill9(&[4]);
-    let init = ["init", "--shards", "8", "--groups-per-node", "1", "--if-needed"];
+    let init = ["init", "--shards", "8", "--if-needed"];
     cluster.flotilla_with_timeout("60s", &init).await.expect(0, &["created groups 1,2,3"]);
+    cluster.flotilla(&["ctl", "settings", "balance-replicas-after-ms=1h"]).await.expect(0, &[]);
     let client = cluster.client().await;
     let appenders = Appenders::start(&cluster, 3).await;
 
@@ -30,6 +57,7 @@ async fn new_node_gets_a_group_and_shards_under_load() {
     appenders.wait_for_acks(20).await;
     appenders.stop_and_verify(&client).await;
     cluster.flotilla(&["ctl", "nodes"]).await.expect(0, &["groups-per-node=1 asks", "the cluster has 4"]);
+    wait_for_status(&cluster, 0, "balancing is pending").await;
 
     // A repeated `init` does not undo what the operator has changed since.
     cluster.flotilla(&["ctl", "settings", "groups-per-node=0"]).await.expect(0, &[]);
