@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::Result;
+use flotilla_client::health::format::agree;
 use serde_json::json;
 
 use crate::GlobalArgs;
@@ -38,11 +39,9 @@ pub async fn run(global: &GlobalArgs, args: &DownArgs) -> Result<()> {
     }
     let killed = stop::stop(&dir, &running).await?;
     let stopped: Vec<u32> = running.iter().map(|(node, _)| *node).collect();
-    let count = stopped.len();
-    let text = match count {
-        1 => format!("stopped 1 node; its data remains in {name}"),
-        _ => format!("stopped {count} nodes; their data remains in {name}"),
-    };
+    let noun = agree(&stopped, "node", "nodes");
+    let their = agree(&stopped, "its", "their");
+    let text = format!("stopped {} {noun}; {their} data remains in {name}", stopped.len());
     print_result(global, &stopped, &killed, text)
 }
 

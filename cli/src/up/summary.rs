@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use anyhow::Result;
+use flotilla_client::health::format::agree;
 use serde_json::json;
 
 use super::node::{LocalNode, log_file};
@@ -29,7 +30,7 @@ pub fn print(global: &GlobalArgs, dir: &ClusterDir, nodes: &[LocalNode], detache
             relative_path(&log_file(&dir.node_dir(local.node))),
         ]);
     }
-    let noun = if record.nodes == 1 { "node" } else { "nodes" };
+    let noun = agree(nodes, "node", "nodes");
     output::line(format_args!(
         "cluster {} is up: {} {noun}, {} shards, in {}\n\n{}\ndashboard: {}\n\ntry:\n{}",
         record.cluster,

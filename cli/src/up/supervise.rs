@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Result;
+use flotilla_client::health::format::agree;
 
 use super::log_tail::tail;
 use super::node::{LocalNode, log_file};
@@ -63,7 +64,7 @@ fn all_exited_result(dir: &ClusterDir) -> Result<()> {
 async fn stop_all(dir: &ClusterDir, mut signals: ShutdownSignals) -> Result<()> {
     let running: Vec<_> =
         dir.nodes().filter_map(|node| Some((node, process::find_running(&dir.node_dir(node))?))).collect();
-    let noun = if running.len() == 1 { "node" } else { "nodes" };
+    let noun = agree(&running, "node", "nodes");
     output::stderr_line(format_args!(
         "stopping {} {noun}; press Ctrl-C again to exit without waiting",
         running.len()

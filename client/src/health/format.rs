@@ -92,7 +92,7 @@ pub fn groups(gids: impl IntoIterator<Item = u64>) -> String {
 }
 
 /// Returns the form of a word that agrees with `items`.
-pub(super) fn agree<'a, T>(items: &[T], singular: &'a str, plural: &'a str) -> &'a str {
+pub fn agree<'a, T>(items: &[T], singular: &'a str, plural: &'a str) -> &'a str {
     if items.len() == 1 { singular } else { plural }
 }
 
