@@ -79,6 +79,7 @@ mod pause_test;
 pub mod plan;
 mod recovery_txns;
 pub mod recovery_workload;
+mod resize;
 mod restore_workload;
 pub mod run;
 pub mod run_status;

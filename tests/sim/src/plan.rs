@@ -122,6 +122,8 @@ pub struct SimPlan {
     pub scale: bool,
     /// Whether the controller creates groups by itself.
     pub auto_join: bool,
+    /// Whether the cluster setting `replicas` rises and falls during the faults.
+    pub resize: bool,
     /// The only host whose disk may be wiped or corrupted.
     pub disk_loss_host: u64,
     /// Whether cloud migrations run alongside the workload.
@@ -231,6 +233,9 @@ pub struct Overrides {
     /// Let the controller create groups by itself, with the cluster setting `groups-per-node`.
     #[arg(long, conflicts_with_all = ["tcp", "case", "operator_errors"])]
     pub auto_join: bool,
+    /// Raise the cluster setting `replicas` when the faults begin, and lower it halfway through them.
+    #[arg(long, conflicts_with_all = ["tcp", "case", "operator_errors"])]
+    pub resize: bool,
     /// Make fsync a no-op, to test that the checkers detect lost writes.
     #[arg(long)]
     pub fake_fsync: bool,
@@ -264,6 +269,7 @@ impl Overrides {
             ("operator-errors", self.operator_errors),
             ("users", self.users),
             ("auto-join", self.auto_join),
+            ("resize", self.resize),
             ("clock-jumps", self.clock_jumps),
             ("no-faults", self.no_faults),
             ("tcp", self.tcp),
@@ -405,6 +411,7 @@ impl SimPlan {
             operator_errors: overrides.operator_errors,
             users: overrides.users,
             auto_join: overrides.auto_join,
+            resize: overrides.resize,
             scale: false,
             disk_loss_host: rng.range(1, nodes),
             admin_interval: Duration::from_millis(50)

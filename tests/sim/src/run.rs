@@ -176,6 +176,7 @@ async fn run_phases(
     world.host_ids().into_iter().for_each(|id| world.start(id));
     let client = bootstrap(world, context, plan.initial_groups).await?;
     Box::pin(crate::growth::start(world, &client)).await;
+    Box::pin(crate::resize::start(world, &client)).await;
     if plan.short_retention && plan.watchers > 0 {
         Box::pin(shorten_retention(world, &client)).await;
     }
@@ -251,6 +252,7 @@ async fn run_phases(
     stats.counters.iter().for_each(|(name, count)| world.count(name, *count));
 
     run_status::enter_phase("convergence");
+    Box::pin(crate::resize::finish(world, &client)).await?;
     Box::pin(crate::growth::finish(world, &client)).await?;
     wait_for_convergence(world, &client).await?;
     crate::clock_jump::reset_and_check(world, &client).await?;

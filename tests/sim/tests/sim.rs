@@ -19,6 +19,7 @@ mod initial_members;
 mod many_groups;
 mod multi_raft;
 mod quorum;
+mod redundancy;
 mod relay;
 mod scans;
 mod scripted;

@@ -1,0 +1,121 @@
+//! The scheduler converges to the cluster setting `replicas`, and the cluster then survives what it should.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_client::{Client, ClientOptions, GroupId, Registry};
+use flotilla_node::NodeOptions;
+use flotilla_sim::host::Crash;
+use flotilla_sim::net::address;
+use flotilla_sim::plan::SimPlan;
+use flotilla_sim::world::World;
+use tokio::time::{Instant, sleep};
+
+use crate::scripted;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+const KEYS: u32 = 24;
+
+fn start(world: &Arc<World>, node: u64, zone: &str) {
+    world.start_with(node, NodeOptions { zone: zone.to_owned(), ..world.node_options(node) });
+}
+
+/// Runs `script` on a cluster of node 1 in `zone`, with the settings of a plain `flotilla init`. Afterwards
+/// the earlier keys must exist and be writable.
+fn simulate(zone: &str, script: impl AsyncFnOnce(Arc<World>, Client)) {
+    let plan = SimPlan { controllers: 1, ..scripted::plan(5, 6, Vec::new()) };
+    scripted::with_world(plan, async |world| {
+        start(&world, 1, zone);
+        world.clone().init_cluster(1).await;
+        sleep(Duration::from_secs(3)).await;
+        let options = ClientOptions::new([address(1)]).timeout(TIMEOUT);
+        let client = Client::connect_with(options, &world.client_env(1)).await.expect("a client");
+        for (name, value) in
+            [("replicas", "3"), ("balance-replicas-after-ms", "10000"), ("groups-per-node", "1")]
+        {
+            client.admin().configure(name, value).await.expect("the setting exists");
+        }
+        wait_for(&client, |registry| sizes(registry) == [1, 1]).await;
+        for key in 0..KEYS {
+            client.put(key.to_string(), "old").await.expect("a write");
+        }
+        Box::pin(script(world.clone(), client.clone())).await;
+        for key in 0..KEYS {
+            assert!(client.get(key.to_string()).await.expect("a read").is_some(), "key {key} is lost");
+            client.put(key.to_string(), "new").await.expect("a write");
+        }
+        client.admin().configure("moves-max", "2").await.expect("the controller has a quorum");
+    });
+}
+
+/// Returns the number of replicas of the controller and of each group.
+fn sizes(registry: &Registry) -> Vec<usize> {
+    registry.groups.iter().map(|group| group.replicas.len()).collect()
+}
+
+/// Waits until all groups have started, none changes its replicas, and the registry `is_done`.
+async fn wait_for(client: &Client, is_done: impl Fn(&Registry) -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let registry = client.admin().registry().await.expect("the registry");
+        if is_done(&registry) && registry.groups.iter().all(|it| it.initialised && it.change.is_none()) {
+            return;
+        }
+        assert!(Instant::now() < deadline, "{registry:?}\n{:?}", client.admin().scheduler_status().await);
+        sleep(Duration::from_millis(200)).await;
+    }
+}
+
+#[test]
+fn one_node_grows_to_three_and_then_evenly_to_five() {
+    simulate("", async |world, client| {
+        (2..=3).for_each(|node| start(&world, node, ""));
+        wait_for(&client, |registry| sizes(registry) == [3; 4]).await;
+        client.admin().change_replicas(GroupId(1), 0, 3).await.expect_err("it lowers fault tolerance");
+        client.admin().forced().change_replicas(GroupId(1), 0, 3).await.expect("it is forced");
+        wait_for(&client, |registry| sizes(registry) == [3; 4]).await;
+
+        (4..=5).for_each(|node| start(&world, node, ""));
+        sleep(Duration::from_secs(4)).await;
+        let balancing = client.admin().scheduler_status().await.expect("a status").balancing;
+        assert!(balancing.contains("to node 4 in "), "{balancing}");
+        wait_for(&client, |registry| {
+            let hosted = |node| registry.groups.iter().filter(|group| group.has_replica_on(node)).count();
+            sizes(registry) == [3; 6] && (1..=5).all(|node| (3..=4).contains(&hosted(node)))
+        })
+        .await;
+        assert!(world.crash(1, Crash::PowerCut));
+    });
+}
+
+#[test]
+fn cluster_survives_a_zone_after_growing_and_shrinking() {
+    simulate("a", async |world, client| {
+        client.admin().configure("groups-per-node", "0").await.expect("the setting exists");
+        start(&world, 2, "a");
+        start(&world, 3, "b");
+        wait_for(&client, |registry| sizes(registry) == [3, 3]).await;
+        start(&world, 4, "b");
+        start(&world, 5, "c");
+        wait_for(&client, |registry| registry.groups.iter().all(|it| registry.weakness(it).is_none())).await;
+        client.admin().drain(5).await.expect_err("it is the only node in its zone");
+
+        client.admin().configure("replicas", "5").await.expect("it raises fault tolerance");
+        wait_for(&client, |registry| sizes(registry) == [5, 5]).await;
+        client.admin().forced().configure("replicas", "3").await.expect("it is forced");
+        wait_for(&client, |registry| sizes(registry) == [3, 3]).await;
+        (1..=2).for_each(|node| assert!(world.crash(node, Crash::PowerCut)));
+    });
+}
+
+/// The check is in `resize.rs`. The seed has five nodes.
+#[test]
+fn groups_follow_the_setting_under_faults() {
+    let faults = "crash,partition";
+    let flags = "--resize --migrates false --clients 2 --faults-ms 16000";
+    let options = format!("--seed 1058 --classes {faults} --with {faults} {flags}");
+    let summary = crate::run_seed(options.split_whitespace(), &BTreeMap::new(), Path::new("."));
+    assert_eq!(summary.violations, [], "{options}");
+}
