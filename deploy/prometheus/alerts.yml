@@ -279,6 +279,15 @@ groups:
             `flotilla status` names the data. Take a backup, check the hardware, and replace the node with one that
             has an empty data directory.
 
+      - alert: FlotillaReplicaDiverged
+        expr: flotilla_replica_diverged == 1
+        labels: {severity: critical}
+        annotations:
+          summary: The replica of group {{ $labels.gid }} on {{ $labels.instance }} differs from another replica.
+          runbook: >-
+            Acknowledged writes may be missing on some replicas. `flotilla status` names the nodes. Copy their data
+            directories before you remove a replica.
+
       - alert: FlotillaBackupFailing
         expr: max by (job) (flotilla_backup_schedule_failures) > 0
         for: 30m

@@ -233,6 +233,18 @@ tests:
         exp_samples:
           - {labels: '{alertname="FlotillaRedundancyLow", severity="warning", reason="quorum_in_one_zone"}', value: 1}
 
+  - name: a diverged replica is reported at once
+    interval: 1m
+    input_series:
+      - {series: 'up{job="flotilla", instance="a"}', values: '1x600'}
+      - {series: 'flotilla_replica_diverged{job="flotilla", instance="a", gid="1"}', values: '0 0 1'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 1m, exp_samples: []}
+      - expr: *firing
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{alertname="FlotillaReplicaDiverged", severity="critical", gid="1", instance="a"}', value: 1}
+
   - name: a follower that stays far behind is reported
     interval: 1m
     input_series:

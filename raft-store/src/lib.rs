@@ -37,6 +37,7 @@
 //! * Every request between members carries the cluster id, the group, its incarnation and both member ids.
 //!   The receiver rejects a request that is not addressed to one of its replicas.
 //! * A disk that has lost fsynced data is refused ([`StoreError::LogCorrupted`], [`StoreError::Corrupt`]).
+//! * A replica whose committed log conflicts with a leader's stops for good ([`StoreError::Diverged`]).
 //!
 //! # Limits
 //!
@@ -83,6 +84,7 @@ pub use error::{LeaderInfo, MembershipError, ProposeError, ReadError, StoreError
 pub use files::{
     DirEntry, File, FileLock, FileSystem, FileSystemSpace, OpenMode, OsFileSystem, write_durably,
 };
+pub use group::divergence::is_divergence;
 pub use group::force::ForcedMembership;
 pub use group::members::{LEADER_LAG_MAX, Members};
 pub use group::options::{GroupLimits, GroupOptions, RaftTimings};

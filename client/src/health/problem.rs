@@ -59,6 +59,10 @@ kinds! {
     DiskStalled "disk_stalled" Critical false;
     /// The scrub found corruption that the cluster cannot repair by itself.
     DataCorrupt "data_corrupt" Critical false;
+    /// A replica has stopped because it has committed entries that a leader lacks.
+    ReplicaDiverged "replica_diverged" Critical false;
+    /// A voter has lost entries that it acknowledged, and its leader cannot remove it.
+    ReplicaReverted "replica_reverted" Critical false;
     /// Groups are read-only. This is only a warning while a backup needs it.
     Frozen "frozen" Critical false;
     /// A restore blocks all requests.

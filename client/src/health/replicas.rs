@@ -13,6 +13,10 @@ use crate::health::{ClusterView, LAG_MAX, Problem, ProblemKind};
 pub(super) enum Fault {
     /// The replica has stopped or could not be opened, for this reason.
     Stopped(String),
+    /// The replica has stopped because of this conflict with a leader's log.
+    Diverged(String),
+    /// The replica has lost entries that it acknowledged to the leader on this node.
+    Reverted(u64),
     Wiped,
     NotOpened,
     /// The replica has no contact with the leader on this node.
@@ -30,9 +34,18 @@ pub(super) fn fault(
 ) -> Option<(Fault, Option<u64>)> {
     let node = statuses.get(&replica.node)?;
     let reported = group.reported(replica.node, replica.member);
+    if let Some(diverged) = reported.filter(|it| it.diverged) {
+        return Some((Fault::Diverged(diverged.last_error.clone()), None));
+    }
     if let Some(stopped) = reported.filter(|it| it.role == "stopped" || !it.last_error.is_empty()) {
         let reason = if stopped.last_error.is_empty() { "no reason given" } else { &stopped.last_error };
         return Some((Fault::Stopped(reason.to_owned()), None));
+    }
+    // A leader that cannot remove a reverted voter usually has no quorum.
+    for (reporter, status) in &group.replicas {
+        if status.members.iter().any(|it| it.member == replica.member && it.reverted) {
+            return Some((Fault::Reverted(*reporter), None));
+        }
     }
     let (leader_node, leader) = group.leader?;
     let silent_ms = group.seen_by_leader(replica.member).map(|it| it.silent_ms).filter(|ms| *ms > 0);
@@ -90,6 +103,30 @@ pub(super) fn describe(view: &ClusterView, node: u64, fault: &Fault, gids: &[u64
                  remove-replica {gid} {node} --force`; the scheduler then adds one, up to the setting \
                  replicas",
                 gid = if let [gid] = gids { gid.to_string() } else { "GID".to_owned() }
+            ),
+        ),
+        Fault::Diverged(reason) => Problem::new(
+            ProblemKind::ReplicaDiverged,
+            format!(
+                "{subject} {has} stopped and may hold the only copy of acknowledged writes, probably because \
+                 another node was started from an old copy of its disk: {reason}"
+            ),
+            format!(
+                "copy the data directory of node {node} to save those writes (see wiki/Recovery.md), then \
+                 run `flotilla ctl remove-replica {gid} {node} --wait` and `flotilla ctl add-replica {gid} \
+                 {node}`",
+                gid = if let [gid] = gids { gid.to_string() } else { "GID".to_owned() }
+            ),
+        ),
+        Fault::Reverted(leader) => Problem::new(
+            ProblemKind::ReplicaReverted,
+            format!(
+                "{subject} {has} lost acknowledged entries, probably because the disk is an old copy, and \
+                 too few other voters answer the leader on node {leader} to repair that"
+            ),
+            format!(
+                "keep node {leader} running and start the other voters; if there are none, restart node \
+                 {leader}, which then sends the entries again"
             ),
         ),
         Fault::Wiped => Problem::new(

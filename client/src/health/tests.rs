@@ -242,6 +242,14 @@ fn replica_must_run_and_have_caught_up() {
     with(|it| it.replicas.truncate(1), &[(ReplicaMissing, "node 2 has not opened its replica of group 1")]);
     with(|it| (it.disk, it.replicas) = (99, Vec::new()), &[(ReplicaMissing, "another data directory")]);
     with(|it| it.replicas[1].last_error = "corrupt".into(), &[(ReplicaStopped, "has stopped: corrupt")]);
+    with(|it| it.replicas[1].diverged = true, &[(ProblemKind::ReplicaDiverged, "the only copy")]);
+}
+
+#[test]
+fn reverted_voter_that_cannot_be_removed_is_reported() {
+    let mut view = cluster(1);
+    replica(&mut view, 1, 1).members[1].reverted = true;
+    expect(&view, &[(ProblemKind::ReplicaReverted, "on node 2 has lost acknowledged entries")]);
 }
 
 #[test]

@@ -94,6 +94,11 @@ fn encode_raft(page: &mut Page<'_>, report: &GetStatusResponse) -> fmt::Result {
         by_replica(report, |replica| u64::from(!replica.last_error.is_empty())),
     )?;
     page.gauges(
+        "flotilla_replica_diverged",
+        "1 if the replica's committed log or data differs from another replica's.",
+        by_replica(report, |replica| u64::from(replica.diverged)),
+    )?;
+    page.gauges(
         "flotilla_replica_change_seconds",
         "Age of the group's replica change in progress, or 0.",
         by_replica(report, |replica| ms_to_seconds(replica.change_ms.unwrap_or(0))),

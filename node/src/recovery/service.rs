@@ -131,7 +131,8 @@ impl RecoveryService for RecoveryHandler {
         let stopped = |(gid, error): (&GroupId, &String)| InspectedReplica {
             gid: gid.get(),
             error: error.clone(),
-            corrupt: is_corrupt(gid, error),
+            // Like a corrupt replica, a diverged one cannot be repaired by a restart.
+            corrupt: is_corrupt(gid, error) || flotilla_raft_store::is_divergence(error),
             ..InspectedReplica::default()
         };
         Ok(Response::new(InspectResponse {

@@ -29,7 +29,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use flotilla_env::Spawner;
-use flotilla_raft_store::{Group, LeaderInfo, RaftServer, ReplicaId, Role};
+use flotilla_raft_store::{Group, LeaderInfo, RaftServer, ReplicaId, Role, is_divergence};
 use flotilla_shardctrler::ShardCtrler;
 use flotilla_shardkv::ShardKv;
 use flotilla_types::GroupId;
@@ -86,6 +86,12 @@ impl Replicas {
         self.errors.borrow().clone()
     }
 
+    /// Returns the groups whose replica has stopped because its committed log conflicts with a leader's.
+    pub(crate) fn diverged_gids(&self) -> Vec<u64> {
+        let errors = self.errors.borrow();
+        errors.iter().filter(|(_, error)| is_divergence(error)).map(|(gid, _)| gid.get()).collect()
+    }
+
     fn set_error(&self, gid: GroupId, error: String) {
         self.errors.send_modify(|errors| drop(errors.insert(gid, error)));
     }
@@ -95,11 +101,14 @@ impl Replicas {
     }
 
     /// Resolves with one of the errors when at least one replica is open and all open replicas have stopped.
+    /// It does not while a replica has diverged, because the node must keep reporting that.
     pub(crate) async fn wait_all_stopped(&self) -> String {
         let mut errors = self.errors.subscribe();
         let are_all_stopped = |errors: &BTreeMap<GroupId, String>| {
             let running = self.running.read();
-            !running.is_empty() && running.keys().all(|gid| errors.contains_key(gid))
+            !running.is_empty()
+                && running.keys().all(|gid| errors.contains_key(gid))
+                && !errors.values().any(|error| is_divergence(error))
         };
         let reason =
             errors.wait_for(are_all_stopped).await.map(|errors| errors.values().next_back().cloned());

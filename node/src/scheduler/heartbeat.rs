@@ -66,6 +66,7 @@ impl HeartbeatSender {
             stopping: replicas.is_shutting_down(),
             disk_low: self.store.space().pressure() != DiskPressure::None,
             stopped_gids: replicas.errors().keys().map(|gid| gid.get()).collect(),
+            diverged_gids: replicas.diverged_gids(),
         }
     }
 }

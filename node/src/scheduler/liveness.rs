@@ -169,6 +169,11 @@ impl Liveness {
         self.0.lock().live_heartbeat(node).is_some_and(|heartbeat| heartbeat.stopped_gids.contains(&gid))
     }
 
+    /// Returns whether the node reports that its replica of `gid` has committed entries that a leader lacks.
+    pub fn has_diverged(&self, node: u64, gid: u64) -> bool {
+        self.0.lock().live_heartbeat(node).is_some_and(|heartbeat| heartbeat.diverged_gids.contains(&gid))
+    }
+
     /// Returns the node that leads the group, according to the heartbeats.
     pub fn leader(&self, group: &GroupRecord) -> Option<u64> {
         self.0.lock().leader(group.gid, group.incarnation).map(|(node, _)| node)

@@ -16,7 +16,8 @@ pub struct StoppedReplicas(BTreeMap<(u64, u64), Instant>);
 
 impl StoppedReplicas {
     /// Returns the health of the replicas that are stopped now. A replica is lost once it has been stopped
-    /// for `lost_after`; zero means never.
+    /// for `lost_after`; zero means never. A diverged replica is never lost, because replacing it may delete
+    /// the only copy of acknowledged writes.
     pub fn update(
         &mut self,
         registry: &Registry,
@@ -35,7 +36,9 @@ impl StoppedReplicas {
                 let id = (group.gid, replica.member);
                 let since = before.get(&id).copied().unwrap_or_else(Instant::now);
                 self.0.insert(id, since);
-                let is_lost = !lost_after.is_zero() && since.elapsed() >= lost_after;
+                let is_lost = !lost_after.is_zero()
+                    && since.elapsed() >= lost_after
+                    && !liveness.has_diverged(replica.node, group.gid);
                 stopped
                     .insert((group.gid, replica.node), if is_lost { Health::Lost } else { Health::Suspect });
             }
@@ -51,6 +54,7 @@ mod tests {
     use super::*;
 
     const LOST_AFTER: Duration = Duration::from_secs(10);
+    const DIVERGED_MEMBER: u64 = 13;
 
     #[tokio::test(start_paused = true)]
     async fn replica_is_lost_only_after_being_stopped_continuously() {
@@ -65,6 +69,8 @@ mod tests {
             ("the timeout is disabled", 11, true, Duration::ZERO, suspect),
             ("the replica stays stopped", 11, true, LOST_AFTER, lost),
             ("its replacement stops", 12, true, LOST_AFTER, suspect),
+            ("a replica diverges", DIVERGED_MEMBER, true, LOST_AFTER, suspect),
+            ("it stays diverged", DIVERGED_MEMBER, true, LOST_AFTER, suspect),
         ] {
             let replicas = vec![Replica { node: 1, member, disk: 1 }];
             let groups = vec![GroupRecord { gid: 7, replicas, ..GroupRecord::default() }];
@@ -72,6 +78,7 @@ mod tests {
             liveness.record_heartbeat(NodeHeartbeat {
                 node: 1,
                 stopped_gids: vec![if is_stopped { 7 } else { 8 }],
+                diverged_gids: vec![if member == DIVERGED_MEMBER { 7 } else { 8 }],
                 ..NodeHeartbeat::default()
             });
             let stopped =

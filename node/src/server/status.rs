@@ -9,7 +9,7 @@ use flotilla_proto::kv_v1::{
     GetDigestResponse, GetStatusResponse, GroupStatus, ListLeadersResponse, MemberStatus, MoveProgress,
     ReplicaStatus, ShardPhase,
 };
-use flotilla_raft_store::{Group, ReplicaId, Role, Store};
+use flotilla_raft_store::{Group, ReplicaId, Role, Store, is_divergence};
 use flotilla_shardkv::api::{Query, QueryResult};
 use flotilla_types::{ConfigNum, GroupId, ShardId, StateMachine};
 use tokio::time::Instant;
@@ -150,6 +150,7 @@ impl NodeStatus {
         status.change_ms = self.topology.change_ms(id.gid.get());
         if !error.is_empty() {
             "stopped".clone_into(&mut status.role);
+            status.diverged = is_divergence(&error);
             status.last_error = error;
         }
         status
@@ -157,7 +158,13 @@ impl NodeStatus {
 }
 
 fn stopped_status(gid: GroupId, last_error: String) -> ReplicaStatus {
-    ReplicaStatus { gid: gid.get(), role: "stopped".to_owned(), last_error, ..ReplicaStatus::default() }
+    ReplicaStatus {
+        gid: gid.get(),
+        role: "stopped".to_owned(),
+        diverged: is_divergence(&last_error),
+        last_error,
+        ..ReplicaStatus::default()
+    }
 }
 
 /// Returns the progress of moves into the group, and the write throttling of moves out of it. Also drops the
@@ -211,6 +218,7 @@ fn raft_status<M: StateMachine>(group: &Group<M>, id: ReplicaId) -> ReplicaStatu
             voter,
             silent_ms: to_ms(contacts.iter().find(|it| it.member == *member).and_then(|it| it.silent_for)),
             lag: lags.get(member).copied().flatten(),
+            reverted: group.is_reverted_voter(*member),
         }
     };
     let voters = raft.members.voters.iter().map(member(true));

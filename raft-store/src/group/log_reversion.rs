@@ -7,25 +7,34 @@
 //! Without this, openraft would keep sending entries whose predecessor the member lacks. Resending the lost
 //! entries is not enough either: the member may also have forgotten votes, so two leaders could each find a
 //! quorum. The removal is therefore committed by the other members alone, and fails if one of them knows of a
-//! newer leader.
+//! newer leader. A voter without which they are no quorum stays, and is reported.
 //!
 //! The same task completes a joint membership change that an earlier leader left unfinished.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use flotilla_types::MemberId;
+use flotilla_types::{MemberId, StateMachine};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::VoteRequest;
 use openraft::{ChangeMembers, ServerState};
 use tokio::time::sleep_until;
 
+use super::Group;
 use super::heartbeat::aligned_deadline;
 use crate::ids::Peer;
 use crate::raft_types::{LogId, Raft, Vote};
 use crate::transport::peer_client::{PeerClients, Traffic, VoteKind};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+impl<M: StateMachine> Group<M> {
+    /// Returns whether `member` is a voter that has lost entries which it acknowledged to this leader, and
+    /// that cannot be removed because the other voters that answer are no quorum.
+    pub fn is_reverted_voter(&self, member: MemberId) -> bool {
+        self.is_leader() && self.inner.peers.reverted_voters.lock().contains(&member)
+    }
+}
 
 /// Polls the other members' logs while this replica is the leader. Runs until the replica stops.
 pub(crate) async fn run(raft: Raft, peers: PeerClients) {
@@ -35,6 +44,7 @@ pub(crate) async fn run(raft: Raft, peers: PeerClients) {
     loop {
         while server_metrics.borrow_and_update().state != ServerState::Leader {
             reported.clear();
+            peers.reverted_voters.lock().clear();
             if server_metrics.changed().await.is_err() {
                 return;
             }
@@ -42,6 +52,7 @@ pub(crate) async fn run(raft: Raft, peers: PeerClients) {
         sleep_until(aligned_deadline(peers.heartbeat_origin, POLL_INTERVAL)).await;
         // The checks of a hibernating leader compare the logs too, and wake it within this time.
         if peers.hibernation.duration() > Some(peers.timings.quorum_timeout()) {
+            peers.reverted_voters.lock().clear();
             continue;
         }
         let members = raft.server_metrics().borrow_watched().membership_config.clone();
@@ -51,7 +62,9 @@ pub(crate) async fn run(raft: Raft, peers: PeerClients) {
             finish_joint_change(&raft, &peers).await;
         }
         previous_joint = current_joint;
-        for member in find_reverted_members(&raft, &peers).await {
+        let (removable, needed) = find_reverted_members(&raft, &peers).await;
+        *peers.reverted_voters.lock() = needed;
+        for member in removable {
             remove_reverted_member(&raft, &peers, member, reported.insert(member)).await;
         }
     }
@@ -98,11 +111,12 @@ pub(crate) async fn query_member_log(
     (reply.vote == vote).then_some(MemberLog { last: reply.last_log_id, unapplied })
 }
 
-/// Returns the members whose log is shorter than what they acknowledged and that can be removed safely.
+/// Returns the members whose log is shorter than what they acknowledged: those that can be removed safely,
+/// and the others.
 ///
-/// A voter is returned only if the leader and the intact voters form a quorum, because a membership change
+/// A voter is removable only if the leader and the intact voters form a quorum, because a membership change
 /// that cannot commit would block the group.
-async fn find_reverted_members(raft: &Raft, peers: &PeerClients) -> Vec<MemberId> {
+async fn find_reverted_members(raft: &Raft, peers: &PeerClients) -> (Vec<MemberId>, Vec<MemberId>) {
     let metrics = raft.metrics().borrow_watched().clone();
     let acknowledged =
         metrics.replication.iter().flatten().filter(|(member, _)| **member != peers.local.member);
@@ -120,7 +134,7 @@ async fn find_reverted_members(raft: &Raft, peers: &PeerClients) -> Vec<MemberId
     let intact = replies.iter().filter(|(member, intact)| *intact && voters.contains(member)).count();
     let has_quorum = 2 * (intact + 1) > voters.len();
     let reverted = replies.into_iter().filter(|(_, intact)| !intact).map(|(member, _)| member);
-    reverted.filter(|member| has_quorum || !voters.contains(member)).collect()
+    reverted.partition(|member| has_quorum || !voters.contains(member))
 }
 
 /// Removes `member` from the group. `should_log` is false if this leader has already reported its reversion.

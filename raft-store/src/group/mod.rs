@@ -20,7 +20,8 @@
 //!   [`quorum`].
 //! * Log compaction: [`log_compaction`], [`retention`]. Free space and dead data: [`disk_space`].
 //! * Heartbeats and elections: [`heartbeat`], [`hibernation`], [`ticks`], [`fast_failover`].
-//! * Recovery from damaged disks: [`log_reversion`], [`corrupt_snapshot`]. From a lost quorum: [`force`].
+//! * Recovery from damaged disks: [`log_reversion`], [`divergence`], [`corrupt_snapshot`].
+//! * Recovery from a lost quorum: [`force`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,6 +51,7 @@ mod actions;
 mod commit_index;
 mod corrupt_snapshot;
 pub(crate) mod disk_space;
+pub(crate) mod divergence;
 mod fast_failover;
 pub mod force;
 pub(crate) mod heartbeat;

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
 use super::disk_space::DeadDataEstimator;
+use super::divergence::{check_marker, is_divergence};
 use super::log_compaction::{LogCompactor, stagger_phase};
 use super::options::{GroupOptions, RaftTimings, raft_config};
 use super::propose::ProposalQueue;
@@ -44,6 +45,7 @@ impl<M: StateMachine> Group<M> {
     /// - [`StoreError::AlreadyOpen`] if the replica is already open.
     /// - [`StoreError::Destroyed`] if it was destroyed on this disk.
     /// - [`StoreError::Corrupt`] if its log or data is damaged, or the two do not match.
+    /// - [`StoreError::Diverged`] if it has found that its committed log conflicts with a leader's.
     /// - [`StoreError::Io`] on an I/O failure.
     /// - [`StoreError::Stopped`] if openraft fails to start.
     pub async fn open(
@@ -60,6 +62,7 @@ impl<M: StateMachine> Group<M> {
         if let Some(forced) = forced {
             super::force::force_membership(id, &log, forced).await?;
         }
+        let applied_at_open = replica.view.read().applied.last;
         let peers = new_peer_clients(id, log.clone(), store, env, &timings);
         let clocks = peers.clocks.clone();
         let raft =
@@ -92,6 +95,7 @@ impl<M: StateMachine> Group<M> {
             append_permits: Semaphore::new(PENDING_APPENDS_MAX),
             stop: spawner.token().child_token(),
             first_member: log.fence().first_new_member.into(),
+            applied_at_open,
             stager: SstStager::default(),
             space: store.space.clone(),
             snapshot_permit: Semaphore::new(1),
@@ -167,6 +171,7 @@ fn new_peer_clients(
         read_index_acks: Arc::default(),
         quorum: Arc::new(QuorumTracker::new(timings)),
         snapshot_progress: Arc::default(),
+        reverted_voters: Mutex::default(),
         hibernation: Default::default(),
         hibernating_groups: store.hibernating_groups.clone(),
         faults: env.failpoints.clone(),
@@ -237,6 +242,7 @@ async fn stop_on_storage_failure<M: StateMachine>(raft: Raft, replica: Arc<Repli
         && let Some(failure) = failure
     {
         let advice = match failure.corrupt {
+            _ if is_divergence(&failure.reason) => "its data is kept; `flotilla status` has the next step",
             _ if failure.needs_upgrade() => {
                 "upgrade this node to the version that the other nodes run; its disk is intact"
             }
@@ -276,6 +282,7 @@ async fn open_storage<M: StateMachine>(
     if store.is_destroyed(id)? {
         return Err(StoreError::Destroyed(id));
     }
+    check_marker(store, id)?;
     if !is_registered && store.has_data(id) {
         return Err(StoreError::corrupt(name(), "its data exists but the Raft log has no record of it"));
     }

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::apply::{ApplyBatch, decode_batch, decode_strict};
 use super::dir::{DataDb, ReplicaDir};
 use super::snapshot::{SnapshotHandle, StoredSnapshot};
-use super::view::{AppliedPosition, Replica};
+use super::view::{AppliedPosition, Replica, StorageFailure};
 use crate::ids::ReplicaId;
 use crate::raft_types::SnapshotMeta;
 
@@ -31,6 +31,9 @@ pub(crate) trait ErasedReplica: Send + Sync {
 
     /// Returns the index after the last applied entry.
     fn applied_next(&self) -> u64;
+
+    /// Stops the replica. Returns `false` if it has already failed or is closed.
+    fn stop(&self, cause: StorageFailure) -> bool;
 
     /// Returns the newest snapshot on disk.
     fn latest_snapshot(&self) -> Option<SnapshotHandle>;
@@ -68,6 +71,10 @@ impl<M: StateMachine> ErasedReplica for Replica<M> {
 
     fn applied_next(&self) -> u64 {
         *self.applied_next.borrow()
+    }
+
+    fn stop(&self, cause: StorageFailure) -> bool {
+        Replica::stop(self, cause)
     }
 
     fn latest_snapshot(&self) -> Option<SnapshotHandle> {

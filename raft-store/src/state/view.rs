@@ -267,14 +267,19 @@ impl<M: StateMachine> Replica<M> {
     /// Records a storage failure, which stops the replica: neither a response nor a vote may depend on broken
     /// storage. Only the first failure is kept, and failures after [`Replica::close`] are ignored.
     pub fn fail(&self, error: &EngineError) {
+        self.stop(StorageFailure::from_error(error));
+    }
+
+    /// Like [`Replica::fail`], and returns whether `cause` was kept.
+    pub fn stop(&self, cause: StorageFailure) -> bool {
         if self.is_closed() {
-            return;
+            return false;
         }
         self.failure.send_if_modified(|failure| {
             let is_first = failure.is_none();
-            failure.get_or_insert_with(|| StorageFailure::from_error(error));
+            failure.get_or_insert(cause);
             is_first
-        });
+        })
     }
 
     /// Releases the database, which closes when its last reader finishes. Later reads and writes fail.

@@ -44,6 +44,8 @@ pub(crate) struct GroupHandler {
     pub stop: CancellationToken,
     /// The lowest member id whose requests are accepted. A recovery has fenced the members below it.
     pub first_member: flotilla_types::MemberId,
+    /// The last applied entry when the replica was opened. The log's commit index may be behind it.
+    pub applied_at_open: Option<LogId>,
     pub stager: SstStager,
     /// The disk whose pressure is reported in append replies, and on which a snapshot must fit.
     pub space: Arc<DiskSpace>,
@@ -86,11 +88,19 @@ fn stopped_status(error: impl std::fmt::Display) -> Status {
 
 impl GroupHandler {
     /// Passes an append or a heartbeat to Raft when it is first polled, and returns the reply. Returns `None`
-    /// if the replica has stopped or is stuck.
+    /// if the replica has stopped or is stuck, or if its history conflicts with the sender's.
     pub async fn append(&self, request: AppendEntriesRequest<C>) -> Option<pb::AppendReply> {
         let _permit = self.append_permits.try_acquire().ok()?;
         let previous = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(previous);
+        let conflict = {
+            let ids = request.entries.iter().map(|entry| entry.log_id).chain(previous);
+            self.find_conflict(request.vote, request.leader_commit, ids)
+        };
+        if let Some(conflict) = conflict {
+            Box::pin(self.on_conflict(request.vote, conflict)).await;
+            return None;
+        }
         let result = match self.mutant_acks_before_append(&request) {
             true => {
                 let raft = self.raft.clone();
@@ -246,6 +256,11 @@ impl GroupHandler {
             );
             Status::data_loss(format!("the snapshot failed verification: {error}"))
         })?;
+        let membership_id = *data.meta.last_membership.log_id();
+        if let Some(conflict) = self.find_conflict(vote, data.meta.last_log_id, membership_id.into_iter()) {
+            self.on_conflict(vote, conflict).await;
+            return Err(Status::unavailable("the snapshot conflicts with the replica's committed log"));
+        }
         if self.commit_from_log(vote, data.meta.last_log_id).await? {
             tracing::info!(replica = %self.replica.id(), "ignored a snapshot whose entries are in the log");
             return Ok(pb::SnapshotReply { vote: begin.vote });

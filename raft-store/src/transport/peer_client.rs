@@ -107,6 +107,8 @@ pub(crate) struct PeerState {
     pub read_index_acks: Arc<ReadIndexAcks>,
     pub quorum: Arc<QuorumTracker>,
     pub snapshot_progress: Arc<SnapshotProgress>,
+    /// The voters that have lost acknowledged entries and that this leader cannot remove.
+    pub reverted_voters: parking_lot::Mutex<Vec<MemberId>>,
     pub hibernation: Hibernation,
     pub hibernating_groups: Arc<HibernatingGroups>,
     pub faults: Failpoints,

@@ -69,6 +69,7 @@ fn node_requests() -> Vec<SampleRequest> {
         groups: vec![group],
         stopping: true,
         stopped_gids: vec![1],
+        diverged_gids: vec![1],
         disk_low: true,
         access_revision: Some(u64::MAX),
     };
