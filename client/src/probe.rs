@@ -228,7 +228,7 @@ impl Prober {
         Box::pin(async move {
             let mut node = self.kv_client(address)?;
             let timeout = self.rpc_timeout + Duration::from_secs(bytes / DIGEST_BYTES_PER_SECOND_MIN);
-            let call = node.get_digest(with_identity(GetDigestRequest { gid }, None));
+            let call = node.get_digest(with_identity(GetDigestRequest { gid, slice: None }, None));
             with_timeout(timeout, call).await.map(Response::into_inner)
         })
     }

@@ -144,7 +144,8 @@ pub(crate) fn digests(client: &Client, gid: u64) -> BoxFuture<'_, Vec<ReplicaDig
 }
 
 async fn fetch_digest(context: &ClientContext, target: &AttemptTarget) -> Result<Digest, EndpointError> {
-    let request = context.connections.request(GetDigestRequest { gid: target.gid }, target.remaining());
+    let request =
+        context.connections.request(GetDigestRequest { gid: target.gid, slice: None }, target.remaining());
     let response = rpc(target, context.connections.kv(&target.address)?.get_digest(request)).await?;
     Ok(Digest { found: response.found, applied: response.applied, digest: response.digest })
 }

@@ -100,5 +100,6 @@ pub use scrub::Scrubber;
 pub use space::{DiskPressure, DiskSpace, SpaceLimits, SpaceReport};
 pub use state::engine::{DataEngine, EngineHints};
 pub use state::export_checkpoint::ExportCheckpoint;
+pub use state::slice::Slice;
 pub use store::{DiskIdentity, LogCompaction, Store, StoreOptions};
 pub use transport::server::RaftServer;

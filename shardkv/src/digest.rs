@@ -46,10 +46,12 @@ impl ShardKv {
     pub(crate) fn digest(&self, rows: &dyn Reader) -> Result<u64, EngineError> {
         let mut hasher = RowHasher(SEED);
         hasher.write_range(rows, b"", &RowKey::SHARD_ROWS)?;
-        for (shard, state) in self.shards.iter() {
-            if let Some((start, end)) = self.digest_range(shard, state) {
-                hasher.write_range(rows, &start, &end)?;
-            }
+        let mut ranges: Vec<_> =
+            self.shards.iter().filter_map(|(shard, state)| self.digest_range(shard, state)).collect();
+        // The background comparison hashes one slice at a time, and continues at a key.
+        ranges.sort_unstable();
+        for (start, end) in ranges {
+            hasher.write_range(rows, &start, &end)?;
         }
         Ok(hasher.0)
     }

@@ -89,7 +89,7 @@ pub struct SettingFlags {
     #[arg(long, env = "FLOTILLA_DISK_FREE_BYTES_MIN", value_name = "SIZE")]
     disk_free_bytes_min: Option<Size>,
     /// Pause between two passes of the scrub, which verifies the checksums of all data; 0 disables it. The
-    /// first pass starts within 10 minutes
+    /// first pass starts within 10 minutes. Also the longest pause between two comparisons of replicas
     #[arg(long, env = "FLOTILLA_SCRUB_INTERVAL_MS", value_name = "DURATION")]
     scrub_interval_ms: Option<Millis>,
     /// Rate limit for the scrub; 0 is unlimited

@@ -104,6 +104,7 @@ pub fn assess(view: &ClusterView) -> Health {
     problems.extend(quorum::problems(view, &groups, &statuses));
     problems.extend(replicas::problems(view, &groups, &statuses));
     problems.extend(redundancy::problems(view));
+    problems.extend(groups.values().filter_map(replicas::mismatch_problem));
     problems.extend(changes::problems(view, &groups, &statuses));
     problems.extend(moves::problems(view, &groups, &moves));
     problems.extend(transactions::problem(view, &groups, &statuses, &shards));

@@ -61,6 +61,8 @@ kinds! {
     DataCorrupt "data_corrupt" Critical false;
     /// A replica has stopped because it has committed entries that a leader lacks.
     ReplicaDiverged "replica_diverged" Critical false;
+    /// Replicas hold different data at the same applied index.
+    DigestMismatch "digest_mismatch" Critical false;
     /// A voter has lost entries that it acknowledged, and its leader cannot remove it.
     ReplicaReverted "replica_reverted" Critical false;
     /// Groups are read-only. This is only a warning while a backup needs it.

@@ -81,6 +81,26 @@ pub(super) fn problems(view: &ClusterView, groups: &Groups, statuses: &Statuses)
     })
 }
 
+/// Reports the pairs of the group's replicas that the background comparison has found to differ.
+pub(super) fn mismatch_problem(group: &GroupView) -> Option<Problem> {
+    let pairs = group.replicas.iter().filter_map(|(node, status)| Some([*node, status.mismatch?.node]));
+    let pairs: Vec<[u64; 2]> = pairs.collect();
+    if pairs.is_empty() {
+        return None;
+    }
+    let gid = group.gid;
+    let texts: Vec<String> = pairs.iter().map(|[a, b]| format!("node {a} differs from node {b}")).collect();
+    let problem = Problem::new(
+        ProblemKind::DigestMismatch,
+        format!("the replicas of {} hold different data: {}", format::group(gid), texts.join(", ")),
+        format!(
+            "copy the data directory of the node that differs from the others (see wiki/Recovery.md), then \
+             run `flotilla ctl remove-replica {gid} NODE --wait` and `flotilla ctl add-replica {gid} NODE`"
+        ),
+    );
+    Some(problem.on_nodes(pairs.into_iter().flatten()).in_groups([gid]))
+}
+
 /// Describes the same fault of the replicas of the groups `gids` on `node`.
 pub(super) fn describe(view: &ClusterView, node: u64, fault: &Fault, gids: &[u64]) -> Problem {
     let at_peer_address = |node: u64| match view.registry.node(node).map(|record| &record.peer_address) {

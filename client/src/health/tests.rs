@@ -253,6 +253,16 @@ fn reverted_voter_that_cannot_be_removed_is_reported() {
 }
 
 #[test]
+fn digest_mismatches_of_a_group_are_one_problem() {
+    let mut view = cluster(1);
+    for (reporter, node) in [(1, 2), (2, 3)] {
+        replica(&mut view, reporter, 1).mismatch =
+            Some(flotilla_proto::kv_v1::DigestMismatch { node, ..Default::default() });
+    }
+    expect(&view, &[(ProblemKind::DigestMismatch, "node 1 differs from node 2, node 2 differs from node 3")]);
+}
+
+#[test]
 fn replica_of_an_earlier_incarnation_does_not_serve_for_its_successor() {
     let mut view = cluster(1);
     view.registry.groups[1].incarnation = 7;

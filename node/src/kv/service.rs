@@ -194,7 +194,12 @@ impl ShardKvService for KvHandler {
     ) -> Result<Response<GetDigestResponse>, Status> {
         let quota = ClientQuota::of(&request)?;
         let _permit = quota.permit(Work::Checksum).await;
-        self.status.digest(GroupId(request.get_ref().gid)).map(Response::new)
+        let GetDigestRequest { gid, slice } = request.into_inner();
+        let response = match slice {
+            Some(slice) => self.status.replicas.digest_slice(GroupId(gid), slice).await?,
+            None => self.status.digest(GroupId(gid))?,
+        };
+        Ok(Response::new(response))
     }
 }
 

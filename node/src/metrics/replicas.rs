@@ -96,7 +96,7 @@ fn encode_raft(page: &mut Page<'_>, report: &GetStatusResponse) -> fmt::Result {
     page.gauges(
         "flotilla_replica_diverged",
         "1 if the replica's committed log or data differs from another replica's.",
-        by_replica(report, |replica| u64::from(replica.diverged)),
+        by_replica(report, |replica| u64::from(replica.diverged || replica.mismatch.is_some())),
     )?;
     page.gauges(
         "flotilla_replica_change_seconds",

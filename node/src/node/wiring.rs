@@ -51,6 +51,7 @@ use crate::options::{NodeIdentity, NodeOptions};
 use crate::recovery::driver::RecoveryDriver;
 use crate::recovery::service::RecoveryHandler;
 use crate::replica::Replicas;
+use crate::replica::comparison::Comparison;
 use crate::replica::group_client::GroupClient;
 use crate::replica::manager::{ExecutorFactory, ReplicaManager};
 use crate::scheduler::heartbeat::HeartbeatSender;
@@ -261,6 +262,7 @@ impl Wiring {
     ) -> Result<(), NodeError> {
         self.fence_checks().before_opening(peer_addr).await?;
         self.status.disk.start(&self.env.spawner, self.env.failpoints.clone());
+        self.env.spawner.spawn(self.comparison().run());
         let manager = self.replica_manager();
         manager.open_existing().await?;
         if let Some((server, listener)) = self.redis.clone().zip(self.redis_listener.take()) {
@@ -409,6 +411,16 @@ impl Wiring {
         let schedule = crate::cloud_migration::schedule::run(supervisor.clone(), self.store.clone());
         self.spawn_essential("the backup schedule", fatal, schedule);
         self.spawn_essential("the cloud migration owner", fatal, supervisor.run(self.store.clone()));
+    }
+
+    fn comparison(&self) -> Comparison {
+        Comparison {
+            replicas: self.replicas.clone(),
+            topology: self.topology.clone(),
+            peers: self.peers.clone(),
+            interval: std::time::Duration::from_millis(self.options.settings.scrub_interval_ms),
+            limiter: flotilla_env::RateLimiter::new(self.options.settings.scrub_bytes_per_second),
+        }
     }
 
     fn replica_manager(&self) -> ReplicaManager {

@@ -17,8 +17,8 @@ use flotilla_proto::freeze_v1::{FreezeRequest, FreezeResponse};
 use flotilla_proto::identity::with_identity;
 use flotilla_proto::kv_v1::shard_kv_service_client::ShardKvServiceClient;
 use flotilla_proto::kv_v1::{
-    Code, Consistency, DeleteShardsDataRequest, DeleteShardsDataResponse, GetShardsDataRequest,
-    GetShardsDataResponse, Hint, ScanRequest,
+    Code, Consistency, DeleteShardsDataRequest, DeleteShardsDataResponse, GetDigestRequest,
+    GetDigestResponse, GetShardsDataRequest, GetShardsDataResponse, Hint, ScanRequest,
 };
 use flotilla_proto::recovery_v1::{self, recovery_service_client::RecoveryServiceClient};
 use flotilla_proto::restore_v1;
@@ -166,6 +166,14 @@ impl NodeClient {
             .step(with_identity(request, Some(self.cluster)))
             .await
             .map(tonic::Response::into_inner)
+    }
+
+    /// Returns a digest of the node's replica of a group.
+    ///
+    /// # Errors
+    /// Fails if the RPC fails.
+    pub async fn get_digest(mut self, request: GetDigestRequest) -> Result<GetDigestResponse, Status> {
+        self.kv.get_digest(with_identity(request, Some(self.cluster))).await.map(tonic::Response::into_inner)
     }
 
     /// Sends one step of a recovery from a lost quorum.

@@ -9,12 +9,14 @@
 //! * `recheck` is the one timer that backs up those two, which otherwise sleep until an event wakes them.
 //! * `shutdown` transfers leaderships and closes the replicas gracefully.
 //! * `watcher` logs changes of leaders, quorums and reachability, and `quorum` explains a missing quorum.
+//! * `comparison` compares the digests of each replica with another member's, in the background.
 //! * `group_client` is the client by which one group calls another.
 //!
 //! A replica is identified by its gid, the group's incarnation and its member id, and is bound to one disk
 //! id. A wiped node gets a new disk id and rejoins as a new member, so no member ever forgets a vote or an
 //! acknowledged entry.
 
+pub mod comparison;
 pub mod group_client;
 pub mod manager;
 mod membership;
@@ -29,6 +31,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use flotilla_env::Spawner;
+use flotilla_proto::kv_v1::DigestMismatch;
 use flotilla_raft_store::{Group, LeaderInfo, RaftServer, ReplicaId, Role, is_divergence};
 use flotilla_shardctrler::ShardCtrler;
 use flotilla_shardkv::ShardKv;
@@ -43,6 +46,8 @@ use tokio_util::task::TaskTracker;
 pub struct Replicas {
     running: Arc<RwLock<BTreeMap<GroupId, RunningReplica>>>,
     errors: Arc<watch::Sender<BTreeMap<GroupId, String>>>,
+    /// The differences that [`comparison`] has found.
+    mismatches: Arc<RwLock<BTreeMap<ReplicaId, DigestMismatch>>>,
     stopping: CancellationToken,
     in_flight_calls: TaskTracker,
     shutting_down: Arc<AtomicBool>,

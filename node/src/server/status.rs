@@ -117,7 +117,7 @@ impl NodeStatus {
         if let Some(group) = self.replicas.shard_group(gid) {
             let (applied, result) = group.read_local_at(Query::Digest).map_err(failed)?;
             if let QueryResult::Digest(digest) = result {
-                return Ok(GetDigestResponse { found: true, applied, digest });
+                return Ok(GetDigestResponse { found: true, applied, digest, ..Default::default() });
             }
         }
         if gid == GroupId::CONTROLLER
@@ -126,7 +126,7 @@ impl NodeStatus {
             let query = flotilla_shardctrler::Query::Digest;
             let (applied, result) = group.read_local_at(query).map_err(failed)?;
             if let flotilla_shardctrler::QueryResult::Digest(digest) = result {
-                return Ok(GetDigestResponse { found: true, applied, digest });
+                return Ok(GetDigestResponse { found: true, applied, digest, ..Default::default() });
             }
         }
         Ok(GetDigestResponse::default())
@@ -147,6 +147,8 @@ impl NodeStatus {
                 ReplicaStatus { group: group_status, moves, ..raft_status(group, id) }
             }
         };
+        let mismatch = self.replicas.mismatch(id);
+        status.mismatch = mismatch.filter(|other| status.members.iter().any(|it| it.member == other.member));
         status.change_ms = self.topology.change_ms(id.gid.get());
         if !error.is_empty() {
             "stopped".clone_into(&mut status.role);

@@ -56,9 +56,15 @@ pub(crate) struct ApplyBatch {
     /// readable only after ingestion.
     ends_with_sst: bool,
     has_large_command: bool,
+    /// The index after which the batch takes no more entries.
+    last_index: Option<u64>,
 }
 
 impl ApplyBatch {
+    pub fn ending_at(last_index: Option<u64>) -> Self {
+        Self { last_index, ..Self::default() }
+    }
+
     pub fn push(&mut self, item: EntryResponder<C>) {
         self.bytes += match &item.0.payload {
             Payload::Normal(commands) => {
@@ -72,7 +78,10 @@ impl ApplyBatch {
     }
 
     pub fn is_full(&self) -> bool {
-        self.ends_with_sst || self.bytes >= BATCH_BYTES_MAX || self.entries.len() >= BATCH_ENTRIES_MAX
+        self.ends_with_sst
+            || self.bytes >= BATCH_BYTES_MAX
+            || self.entries.len() >= BATCH_ENTRIES_MAX
+            || self.entries.last().is_some_and(|(entry, _)| Some(entry.log_id.index) == self.last_index)
     }
 
     /// Returns the index of the entry with a sideloaded SST, if there is one.

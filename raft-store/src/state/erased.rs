@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::apply::{ApplyBatch, decode_batch, decode_strict};
 use super::dir::{DataDb, ReplicaDir};
+use super::slice::ApplyPauses;
 use super::snapshot::{SnapshotHandle, StoredSnapshot};
 use super::view::{AppliedPosition, Replica, StorageFailure};
 use crate::ids::ReplicaId;
@@ -23,6 +24,8 @@ pub(crate) trait ErasedReplica: Send + Sync {
     fn id(&self) -> ReplicaId;
 
     fn dir(&self) -> &ReplicaDir;
+
+    fn pauses(&self) -> &ApplyPauses;
 
     /// Returns the live data database.
     fn db(&self) -> Arc<DataDb>;
@@ -59,6 +62,10 @@ impl<M: StateMachine> ErasedReplica for Replica<M> {
 
     fn dir(&self) -> &ReplicaDir {
         &self.dir
+    }
+
+    fn pauses(&self) -> &ApplyPauses {
+        &self.pauses
     }
 
     fn db(&self) -> Arc<DataDb> {

@@ -52,6 +52,7 @@ pub(crate) mod range_gc;
 pub(crate) mod rocks;
 mod shared_iterator;
 pub(crate) mod shared_resources;
+pub(crate) mod slice;
 pub(crate) mod snapshot;
 mod sst_builder;
 pub(crate) mod state_machine;

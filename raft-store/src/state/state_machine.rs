@@ -48,7 +48,8 @@ impl RaftStateMachine<C> for RaftStateMachineImpl {
         loop {
             // Wait before reading the entries, which would take memory in every waiting replica.
             self.wait_for_memory().await;
-            let mut batch = ApplyBatch::default();
+            let pause_index = self.replica.pauses().next_index();
+            let mut batch = ApplyBatch::ending_at(pause_index);
             let mut permit = None;
             while !batch.is_full()
                 && let Some(item) = entries.next().await
@@ -79,6 +80,9 @@ impl RaftStateMachine<C> for RaftStateMachineImpl {
             }
             drop(permit);
             self.log.writer.metrics.apply.observe(started.elapsed());
+            if pause_index.is_some() {
+                self.replica.pauses().pause(self.replica.applied_next()).await;
+            }
             // A batch that is not full has ended the stream.
             if !is_full {
                 return Ok(());

@@ -18,6 +18,7 @@ use tokio::sync::watch;
 
 use super::dir::{DataDb, ReplicaDir};
 use super::engine::{CachePolicy, closed_error};
+use super::slice::ApplyPauses;
 use super::snapshot::StoredSnapshot;
 use crate::convert;
 use crate::error::{StoreError, error_chain, is_corrupt};
@@ -161,6 +162,7 @@ pub(crate) struct Replica<M: StateMachine> {
     pub allows_gaps: bool,
     /// When a small apply batch last turned out to be expensive.
     pub expensive_apply_at: Mutex<Option<tokio::time::Instant>>,
+    pub pauses: ApplyPauses,
     pub faults: Failpoints,
     /// The first storage failure, set by [`Replica::fail`]. Setting it stops the replica.
     pub failure: watch::Sender<Option<StorageFailure>>,
@@ -197,6 +199,7 @@ impl<M: StateMachine> Replica<M> {
             space_freed: watch::Sender::new(0),
             allows_gaps: false,
             expensive_apply_at: Mutex::new(None),
+            pauses: ApplyPauses::default(),
             faults: Failpoints::none(),
             failure: watch::Sender::default(),
             closed: AtomicBool::new(false),

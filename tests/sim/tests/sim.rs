@@ -21,6 +21,7 @@ mod multi_raft;
 mod quorum;
 mod redundancy;
 mod relay;
+mod replica_copies;
 mod scans;
 mod scripted;
 mod timing;

@@ -90,7 +90,7 @@ impl ShardKvService for FakeService {
         request: Request<GetDigestRequest>,
     ) -> Result<Response<GetDigestResponse>, Status> {
         self.0.check_cluster(&request)?;
-        Ok(Response::new(GetDigestResponse { found: true, applied: 3, digest: 4 }))
+        Ok(Response::new(GetDigestResponse { found: true, applied: 3, digest: 4, ..Default::default() }))
     }
 
     async fn compact(&self, _: Request<CompactRequest>) -> Result<Response<CompactResponse>, Status> {

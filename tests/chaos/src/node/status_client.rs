@@ -44,7 +44,7 @@ pub(crate) async fn list_jobs(env: &Environment, address: &str) -> Result<Vec<Jo
 pub(crate) async fn get_digest(env: &Environment, address: &str, gid: u64) -> Result<(u64, u64), String> {
     let service = env.network.connect(address, ConnectionClass::Client).map_err(|error| error.to_string())?;
     let mut node = ShardKvServiceClient::new(service);
-    match timeout(DIGEST_TIMEOUT, node.get_digest(GetDigestRequest { gid })).await {
+    match timeout(DIGEST_TIMEOUT, node.get_digest(GetDigestRequest { gid, slice: None })).await {
         Ok(Ok(response)) => {
             let response = response.into_inner();
             let not_found = || format!("{address} has no replica of group {gid}");

@@ -146,7 +146,7 @@ async fn fetch_status(env: &Environment, address: &str) -> Result<GetStatusRespo
 pub async fn fetch_digest(env: &Environment, address: &str, gid: u64) -> Result<(u64, u64), String> {
     let service = env.network.connect(address, ConnectionClass::Client).map_err(|error| error.to_string())?;
     let mut node = ShardKvServiceClient::new(service);
-    match timeout(STATUS_TIMEOUT * 5, node.get_digest(GetDigestRequest { gid })).await {
+    match timeout(STATUS_TIMEOUT * 5, node.get_digest(GetDigestRequest { gid, slice: None })).await {
         Ok(Ok(response)) if response.get_ref().found => {
             Ok((response.get_ref().applied, response.get_ref().digest))
         }

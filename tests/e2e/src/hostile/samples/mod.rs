@@ -105,7 +105,7 @@ fn kv_requests() -> Vec<SampleRequest> {
         sample(service, "GetStatus", &kv::GetStatusRequest { gid: Some(1) }),
         sample(service, "ListLeaders", &kv::ListLeadersRequest {}),
         sample(service, "ResetClock", &kv::ResetClockRequest { gid: 1, shard: 1, clock_ms: 9 }),
-        sample(service, "GetDigest", &kv::GetDigestRequest { gid: 1 }),
+        sample(service, "GetDigest", &kv::GetDigestRequest { gid: 1, slice: None }),
         sample(service, "Compact", &kv::CompactRequest { gid: Some(1) }),
     ]
 }
