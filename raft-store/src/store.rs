@@ -49,7 +49,7 @@ use crate::transport::peer_client::{NodeAddresses, PeerStreams};
 use flotilla_env::RateLimiter;
 
 /// The only data format that this build reads and writes. Formats 1 to 6 were never released.
-const FORMAT_VERSION: u32 = 7;
+const FORMAT_VERSION: u32 = 8;
 const IDENTITY_FILE: &str = "identity";
 /// Holds one subdirectory per replica.
 const DATA_DIR: &str = "data";

@@ -98,8 +98,8 @@ pub enum Outcome {
     Now(u64),
     /// `AwaitFreezeExpiry`: the lease duration has elapsed.
     LeaseExpired,
-    /// `AwaitRestore`: the controller has published the restore.
-    RestorePublished,
+    /// `AwaitRestore`: the controller has published the restore, at this Unix time in milliseconds.
+    RestorePublished(u64),
     /// `AwaitRestore`: the controller has abandoned the restore. The shards restart empty under this config.
     RestoreAbandoned(ConfigNum),
     /// The action failed, or there is nothing to record.
@@ -227,8 +227,8 @@ impl ShardKv {
                 let is_due = (1..=state.to_replicated_ms(now_ms)).contains(&state.next_expiry_ms);
                 is_due.then_some(Kind::Expire(Tick { shard: shard.get(), now_ms }))
             }
-            (Action::AwaitRestore { restore }, Outcome::RestorePublished) => {
-                Some(Kind::PublishRestore(PublishRestore { restore: *restore }))
+            (Action::AwaitRestore { restore }, Outcome::RestorePublished(now_ms)) => {
+                Some(Kind::PublishRestore(PublishRestore { restore: *restore, now_ms }))
             }
             (Action::AwaitRestore { restore }, Outcome::RestoreAbandoned(fresh_config)) => {
                 Some(Kind::AbandonRestore(AbandonRestore {

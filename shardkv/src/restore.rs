@@ -20,6 +20,7 @@
 //! then the restored rows are verified against the dump, and one dumped shard's time must not expire the keys
 //! of another.
 
+use flotilla_types::clock::raised_counter;
 use flotilla_types::{ConfigNum, EngineError, IndexedWriteBatch, Reader, ShardId, shard_of_key};
 
 #[cfg(doc)]
@@ -261,8 +262,11 @@ impl ShardKv {
         rows.discard_and_delete_range(start.to_vec(), end);
         self.store_group(rows, GroupRow { open_restore_id: 0, published_restore_id: restore, ..self.group });
         let states: Vec<_> = self.shards.iter().map(|(shard, state)| (shard, state.clone())).collect();
-        let was_restored = |state: &ShardState| state.restored_time_ms != 0;
-        for (shard, mut state) in states.into_iter().filter(|(_, state)| was_restored(state)) {
+        for (shard, mut state) in states.into_iter().filter(|(_, state)| state.is_serving()) {
+            // The dumped cluster went on to issue versions, also in shards that were empty. Issuing one of
+            // them again would let a stale compare-and-set succeed.
+            state.counter = raised_counter(state.counter, publish.now_ms);
+            state.removed = state.counter;
             state.time_ms = state.time_ms.max(std::mem::take(&mut state.restored_time_ms));
             self.store_shard(rows, shard, state);
         }

@@ -20,6 +20,8 @@ use crate::error::ClientError;
 const FORMAT: u8 = 1;
 /// The maximum size of an encoded cursor: a varint of 10 bytes for each shard, and the other fields.
 const CURSOR_BYTES_MAX: usize = 10 * SHARDS_MAX as usize + 64;
+/// The lowest base that is worth encoding. After a restore, all versions are far above it.
+const BASE_MIN: u64 = 1 << 40;
 
 /// The position of a [`Watch`](crate::Watch), from which another can resume.
 ///
@@ -41,6 +43,9 @@ struct Encoded {
     first_shard: u32,
     #[prost(uint64, repeated, tag = "4")]
     versions: Vec<u64>,
+    /// What the encoding has subtracted from each version. Always 0 in a [`WatchCursor`].
+    #[prost(uint64, tag = "5")]
+    base: u64,
 }
 
 impl WatchCursor {
@@ -51,6 +56,7 @@ impl WatchCursor {
             bootstrap: registry.bootstrap,
             first_shard: shards.first().map_or(0, |shard| shard.get()),
             versions: vec![0; shards.len()],
+            base: 0,
         })
     }
 
@@ -71,7 +77,10 @@ impl WatchCursor {
     /// Encodes the cursor for [`WatchCursor::from_bytes`].
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = vec![FORMAT];
-        bytes.extend(self.0.encode_to_vec());
+        let base = self.0.versions.iter().copied().min().filter(|min| *min >= BASE_MIN).unwrap_or(0);
+        let mut encoded = Encoded { base, ..self.0.clone() };
+        encoded.versions.iter_mut().for_each(|version| *version -= base);
+        bytes.extend(encoded.encode_to_vec());
         bytes.extend(crc32c::crc32c(&bytes).to_be_bytes());
         bytes
     }
@@ -82,7 +91,9 @@ impl WatchCursor {
     /// [`ClientError::Invalid`] unless `bytes` is the unchanged result of [`WatchCursor::to_bytes`].
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, ClientError> {
         let body = bytes.get(1..bytes.len().saturating_sub(4)).filter(|_| bytes.len() <= CURSOR_BYTES_MAX);
-        let decoded = body.and_then(|body| Encoded::decode(body).ok()).ok_or_else(malformed)?;
+        let mut decoded = body.and_then(|body| Encoded::decode(body).ok()).ok_or_else(malformed)?;
+        let base = std::mem::take(&mut decoded.base);
+        decoded.versions.iter_mut().for_each(|version| *version = version.saturating_add(base));
         let end_shard = u64::from(decoded.first_shard) + decoded.versions.len() as u64;
         let is_valid = decoded.cluster.len() == size_of::<ClusterId>()
             && !decoded.versions.is_empty()
@@ -110,4 +121,18 @@ impl FromStr for WatchCursor {
 fn malformed() -> ClientError {
     let message = "the watch cursor is malformed or truncated: pass a cursor exactly as a watch returned it";
     ClientError::Invalid(message.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cursor_of_a_restored_cluster_stays_short() {
+        let versions = (0..64_u64).map(|writes| 1_800_000_000_000_000 + writes).collect();
+        let cursor = WatchCursor(Encoded { cluster: vec![1; 16], versions, ..Encoded::default() });
+        let bytes = cursor.to_bytes();
+        assert!(bytes.len() < 128, "{} bytes", bytes.len());
+        assert_eq!(WatchCursor::from_bytes(&bytes).expect("a valid cursor"), cursor);
+    }
 }

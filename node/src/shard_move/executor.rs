@@ -263,10 +263,12 @@ impl Inner {
         });
         let finished = timeout(RESTORE_TIMEOUT, finished).await;
         let latest = finished.ok().and_then(Result::ok).and_then(|cached| cached.latest_restore.clone());
-        match latest.map(|latest| (latest.outcome(), latest.fresh_config)) {
-            Some((restore::RestoreOutcome::Published, _)) => Ok(Outcome::RestorePublished),
-            Some((restore::RestoreOutcome::Abandoned, fresh)) => {
-                Ok(Outcome::RestoreAbandoned(ConfigNum(fresh)))
+        match latest.map(|latest| (latest.outcome(), latest)) {
+            Some((restore::RestoreOutcome::Published, latest)) => {
+                Ok(Outcome::RestorePublished(latest.ended_ms))
+            }
+            Some((restore::RestoreOutcome::Abandoned, latest)) => {
+                Ok(Outcome::RestoreAbandoned(ConfigNum(latest.fresh_config)))
             }
             Some((restore::RestoreOutcome::Open, _)) | None => {
                 Err(ActionError("the restore is still in progress".to_owned()))

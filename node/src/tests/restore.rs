@@ -94,6 +94,12 @@ async fn restores_into_different_group_and_shard_counts() {
     let manifest = Manifest::from_job(&job, &files).expect("a complete dump");
     assert_eq!(manifest.sums.data.rows, KEYS as u64 + 1);
     let first = old.execute("key7", op::Kind::Get(Get { key: to_bytes("key7") })).await;
+    old.thaw_all(SPEC.freeze).await;
+    let mut lost = old.put("key7", "lost").await;
+    for _ in 0..50 {
+        lost = old.put("key7", "lost").await;
+    }
+    assert!(lost.version > first.version, "{lost:?}");
     old.stop().await;
 
     let new = TestCluster::start(5, 20).await;
@@ -126,7 +132,7 @@ async fn restores_into_different_group_and_shard_counts() {
     let reply = new.execute("key7", op::Kind::Get(Get { key: to_bytes("key7") })).await;
     assert_eq!(reply.version, first.version, "a restore must preserve versions");
     let written = new.put("key7", "later").await;
-    assert!(written.code() == Code::Ok && written.version > first.version, "{written:?}");
+    assert!(written.code() == Code::Ok && written.version > lost.version, "{written:?}");
     move_a_shard(&new).await;
     let done = restore_into(&new, 2, &manifest).await.expect("open a restore published at an older config");
     assert!(done.was_published());

@@ -9,12 +9,12 @@ use flotilla_cloud_migration::command::Kind;
 use flotilla_cloud_migration::store::ClusterGroup;
 use flotilla_cloud_migration::{
     ApplyResult, Backups, ClusterInfo, Command, CommandError, DumpFile, Job, JobStore, Refusal as JobRefusal,
-    RefusalKind, RestoreRecord, UploadedPart,
+    RefusalKind, RestoreOutcome, RestoreRecord, UploadedPart,
 };
 use flotilla_types::{EngineError, ShardConfig};
 
 use crate::api::Code;
-use crate::apply::recovery::check_not_recovering;
+use crate::apply::recovery::{check_not_recovering, raise_fencing_tokens};
 use crate::gc::min_settled_config;
 use crate::refusal::{CommandOutput, CommandResult, Refusal};
 use crate::rows::RowKey;
@@ -134,6 +134,9 @@ impl JobStore for CtrlerWriteBatch<'_, '_, '_> {
     }
 
     fn set_latest_restore(&mut self, restore: RestoreRecord) {
+        if restore.outcome() == RestoreOutcome::Published {
+            raise_fencing_tokens(self, restore.ended_ms);
+        }
         self.put_restore(restore);
     }
 

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_cloud_migration::Backups;
 use flotilla_cloud_migration::command::{Empty, Kind as JobKind};
+use flotilla_types::clock::raised_counter;
 use flotilla_types::limits::{GROUPS_MAX, NODES_MAX, REPLICAS_MAX, SHARDS_MAX};
 use flotilla_types::{EngineError, ShardConfig};
 
@@ -31,11 +32,6 @@ use crate::write_batch::CtrlerWriteBatch;
 /// above the highest values that any survivor knows. It must exceed what the lost log entries can have
 /// issued.
 pub const RECOVERY_STEP: u64 = 1_000_000;
-/// How far the write counters of damaged shards are raised above every known counter. A shard that takes
-/// 100,000 writes a second needs four months to issue this many versions.
-const VERSION_STEP: u64 = 1 << 40;
-/// More versions than any shard issues in a millisecond. Times the Unix time, it stays exact in JSON (2^53).
-const VERSIONS_PER_MS_MAX: u64 = 1000;
 /// The limit of the numbers in a plan, far below the point where raising them could overflow.
 const NUMBER_MAX: u64 = 1 << 40;
 /// The limit of the write counter that a report may claim.
@@ -153,6 +149,7 @@ fn begin(
 ) -> Result<(), EngineError> {
     if let Some((registry, config)) = request.registry.as_ref().zip(request.config.as_ref()) {
         adopt_topology(batch, registry, config, planned);
+        raise_fencing_tokens(batch, now_ms);
         adopt_access(batch, request.access.as_ref(), planned);
     }
     // A dump that is in progress may lose its workers or its frozen groups, and cannot be trusted.
@@ -219,8 +216,16 @@ fn adopt_topology(
     counters.next_member = counters.next_member.max(registry.next_member).max(planned.first_new_member);
     counters.last_migration_id = counters.last_migration_id.max(planned.id);
     counters.last_freeze_id = counters.last_freeze_id.max(planned.id);
-    counters.last_fencing_token = counters.last_fencing_token.max(planned.id * RECOVERY_STEP);
     counters.migrations_revision = counters.migrations_revision.max(planned.id * RECOVERY_STEP);
+}
+
+/// Makes new fencing tokens exceed those that lost log entries, or the source of a backup, may have issued.
+pub(crate) fn raise_fencing_tokens(batch: &mut CtrlerWriteBatch<'_, '_, '_>, now_ms: u64) {
+    // This replica may have missed earlier recoveries, whose clocks may have been ahead of this one.
+    let recoveries = batch.registry.recoveries.iter();
+    let missed = recoveries.fold(0, |token, recovery| raised_counter(token, recovery.started_ms));
+    let known = batch.counters.last_fencing_token.max(missed);
+    batch.counters_mut().last_fencing_token = raised_counter(known, now_ms);
 }
 
 /// Continues from the newest access rules that a survivor had applied, and raises their revision above those
@@ -308,10 +313,7 @@ fn assign(batch: &mut CtrlerWriteBatch<'_, '_, '_>, request: &Assign, now_ms: u6
     batch.put_recovery(Recovery {
         phase: RecoveryPhase::Resetting.into(),
         losses: Some(request.losses.clone().unwrap_or_default()),
-        // The time covers a lost shard whose counter a recovery in another cluster has raised, before a
-        // backup of that cluster was restored into this one.
-        version_floor: (recovery.version_floor.max(request.counter_max) + VERSION_STEP)
-            .max(now_ms.saturating_mul(VERSIONS_PER_MS_MAX).min(COUNTER_MAX)),
+        version_floor: raised_counter(recovery.version_floor.max(request.counter_max), now_ms),
         ..recovery
     });
     Ok(())

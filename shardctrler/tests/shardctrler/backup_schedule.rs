@@ -331,3 +331,17 @@ fn migration_ids_follow_skipped_freeze_ids() {
     let id = cluster.back_up_at(MIDNIGHT);
     assert!(cluster.ctrler.state_machine.last_freeze_id() - id < 1 << 32, "nodes would refuse the freeze");
 }
+
+#[test]
+fn later_restore_of_a_backup_issues_greater_fencing_tokens() {
+    let first_token = |now_ms| {
+        let mut cluster = Cluster { now_ms, ..Cluster::new(1) };
+        let open = RestoreAction { restore: 7, ..Default::default() };
+        let config = cluster.apply(0, Kind::Restore(open.clone())).token;
+        cluster.apply(0, Kind::Restore(RestoreAction { step: 1, config, ..open }));
+        let lock = command::Lock { name: "a".into(), holder: "b".into(), ttl_ms: 1000, ..Default::default() };
+        let kind = Some(command::Kind::Lock(lock));
+        cluster.ctrler.apply_command(command::Command { request_id: 0, now_ms, kind }).token
+    };
+    assert!(first_token(MIDNIGHT + MINUTE) > first_token(MIDNIGHT) + 1_000_000);
+}

@@ -271,7 +271,7 @@ fn kind() -> BoxedStrategy<Kind> {
         2 => (small_number(), number())
             .prop_map(|(restore, config)| Kind::OpenRestore(OpenRestore { restore: restore.into(), config })),
         1 => small_number()
-            .prop_map(|restore| Kind::PublishRestore(PublishRestore { restore: restore.into() })),
+            .prop_map(|restore| Kind::PublishRestore(PublishRestore { restore: restore.into(), now_ms: 0 })),
         1 => (small_number(), small_number()).prop_map(|(restore, fresh)| {
             Kind::AbandonRestore(AbandonRestore { restore: restore.into(), fresh_config: fresh.into() })
         }),

@@ -465,12 +465,14 @@ fn restore_compacts_the_positions_of_the_empty_cluster() {
     assert_eq!(new.serving().leader.kv.first_written_shard(), None, "a feed that has ended is not a write");
     new.renew(UNLIMITED);
     restore(&old.cluster, &mut new.cluster);
-    new.serving().commit(Kind::PublishRestore(PublishRestore { restore: RESTORE_ID }));
+    new.serving().commit(Kind::PublishRestore(PublishRestore { restore: RESTORE_ID, now_ms: 0 }));
     assert_eq!(new.feed(), None);
     new.renew(UNLIMITED);
     new.cluster.next_client = old.cluster.next_client;
     assert_eq!(new.run(put(b"k", b"v", 0)).code(), Code::Ok);
-    assert_eq!([new.events(0), new.events(3)], [Err(Code::Compacted), Ok("4:k=v".to_owned())]);
+    let raised = flotilla_types::clock::raised_counter(3, 0);
+    assert_eq!([new.events(0), new.events(3)], [Err(Code::Compacted), Err(Code::Compacted)]);
+    assert_eq!(new.events(raised), Ok(format!("{}:k=v", raised + 1)));
 }
 
 #[test]

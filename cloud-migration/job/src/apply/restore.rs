@@ -122,6 +122,10 @@ fn publish(
 ) -> Result<RestoreRecord, Refusal> {
     let restore = matching_restore(request, latest)?;
     match restore.outcome() {
+        // New versions and fencing tokens are derived from `ended_ms`.
+        RestoreOutcome::Open if now_ms == 0 => Err(Refusal::refused(
+            "the controller's leader does not trust its clock; synchronize the clocks and retry",
+        )),
         RestoreOutcome::Open => {
             Ok(RestoreRecord { outcome: RestoreOutcome::Published.into(), ended_ms: now_ms, ..restore })
         }

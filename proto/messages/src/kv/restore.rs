@@ -62,6 +62,9 @@ pub struct PublishRestore {
     /// The restore id.
     #[prost(fixed64, tag = "1")]
     pub restore: u64,
+    /// When the controller published the restore, as Unix milliseconds. New versions are derived from it.
+    #[prost(uint64, tag = "2")]
+    pub now_ms: u64,
 }
 
 /// Aborts a restore. The group discards the imported rows and serves again, empty.
