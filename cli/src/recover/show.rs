@@ -16,6 +16,10 @@ const TIME_MS_MAX: u64 = 253_402_300_799_999;
 const ACCESS_LOSS: &str = "A change of users or roles that no surviving node had applied is undone, even a \
     revocation; check flotilla user list.\n";
 
+/// What the loss of any shard's writes means for the other shards.
+const TORN_TRANSACTIONS: &str = "Transactions with a key in these shards may be torn (applied in part); check \
+    invariants that span shards.\n";
+
 fn format_time(unix_ms: u64) -> String {
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(unix_ms.min(TIME_MS_MAX)))
         .to_string()
@@ -98,7 +102,7 @@ fn losses_text(losses: &ShardLosses, is_refilled: bool) -> String {
         text += &line(&losses.partial, "only part of an interrupted move is left; SOME KEYS MAY BE LOST");
         text += &line(&losses.missing, "no copy is left; ALL KEYS ARE LOST");
     }
-    if text.is_empty() { "No shard loses a write.\n".to_owned() } else { text }
+    if text.is_empty() { "No shard loses a write.\n".to_owned() } else { text + TORN_TRANSACTIONS }
 }
 
 /// Describes a recovery and what it may have lost, in complete lines.

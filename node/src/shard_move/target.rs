@@ -31,6 +31,9 @@ const SLOW_LINK_CHUNK_BYTES: usize = 1024 * 1024;
 /// A link is fast if it delivers [`SLOW_LINK_CHUNK_BYTES`] within this time.
 const FAST_LINK_TIME: Duration = Duration::from_millis(250);
 
+/// The longest time for which a lagging voter of the target delays the deletion at the source.
+const REPLICATION_WAIT_MAX: Duration = Duration::from_secs(10);
+
 /// Pulls shards into one replica while it leads its group.
 pub struct MoveTarget {
     group: Group<ShardKv>,
@@ -311,6 +314,9 @@ impl MoveTarget {
         if self.topology.current().registry.has_departed(from.get(), config.previous().get()) {
             return Ok(Outcome::SourceDeleted);
         }
+        // A node with replicas of both groups could otherwise delete its old copy before it has the new one.
+        // A recovery from that node alone would then lose the whole shard.
+        self.group.wait_replicated(REPLICATION_WAIT_MAX).await;
         let request = DeleteShardsDataRequest { gid: from.get(), shard: shard.get(), config: config.get() };
         let response =
             self.peers.call(from, config.previous(), |peer| peer.delete_shards_data(request)).await?;

@@ -25,7 +25,11 @@ use tokio::time::Instant;
 use super::Group;
 use super::options::RaftTimings;
 use super::status::Role;
+use crate::log::replica_log::next_index;
 use crate::raft_types::Raft;
+
+/// The shortest pause between two checks of [`Group::wait_replicated`].
+const REPLICATION_POLL_MIN: Duration = Duration::from_millis(5);
 
 /// What a replica knows of its contact with another member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -175,6 +179,22 @@ impl<M: StateMachine> Group<M> {
         tracker.refresh(self.raft());
         let has_stopped = self.inner.raft_state.borrow().role == Role::Stopped;
         tracker.missing_for().or(has_stopped.then_some(Duration::ZERO))
+    }
+
+    /// Waits for about `limit` at most, until each voter that is not silent has stored the entries that this
+    /// leader has applied so far.
+    pub async fn wait_replicated(&self, limit: Duration) {
+        let started = Instant::now();
+        let applied_next = *self.inner.replica.applied_next.borrow();
+        while started.elapsed() < limit && self.has_live_voter_before(applied_next) {
+            tokio::time::sleep(REPLICATION_POLL_MIN.max(started.elapsed() / 10)).await;
+        }
+    }
+
+    fn has_live_voter_before(&self, end: u64) -> bool {
+        let replication = self.raft().metrics().borrow_watched().replication.clone().unwrap_or_default();
+        let is_behind = |member: MemberId| replication.get(&member).is_some_and(|id| next_index(id) < end);
+        self.contacts().iter().any(|it| it.is_voter && it.silent_for.is_none() && is_behind(it.member))
     }
 
     /// Returns this replica's contact with each other member.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use flotilla_client::Client;
+use flotilla_client::{Client, GroupId, ShardId};
 use flotilla_sim::host::Crash;
 use flotilla_sim::world::World;
 use futures::future::join_all;
@@ -54,5 +54,21 @@ fn comparison_skips_idle_groups_and_finds_a_differing_replica_under_load() {
         write_for(&client, Duration::from_secs(5)).await;
         let pairs = mismatches(&world);
         assert!(pairs.len() == 2 && pairs.iter().all(|pair| pair.contains(&odd)), "{pairs:?}");
+    });
+}
+
+#[test]
+fn source_keeps_a_moved_shard_until_a_lagging_voter_of_the_target_counts_as_down() {
+    let plan = scripted::plan(5, 1, vec![(1, vec![1]), (2, vec![3, 4, 5])]);
+    scripted::with_cluster(plan, async |world, client| {
+        client.put("key", "value").await.expect("a write");
+        sleep(Duration::from_secs(5)).await;
+        world.pause(if leader(&world, 2) == 5 { 4 } else { 5 });
+        client.admin().move_shard(ShardId(0), GroupId(2)).await.expect("a move");
+        sleep(Duration::from_secs(1)).await;
+        assert!(messages(&world, "GetShardsData") > 0);
+        assert_eq!(messages(&world, "DeleteShardsData"), 0);
+        sleep(Duration::from_secs(5)).await;
+        assert!(messages(&world, "DeleteShardsData") > 0);
     });
 }
