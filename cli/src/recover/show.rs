@@ -17,8 +17,8 @@ const ACCESS_LOSS: &str = "A change of users or roles that no surviving node had
     revocation; check flotilla user list.\n";
 
 /// What the loss of any shard's writes means for the other shards.
-const TORN_TRANSACTIONS: &str = "Transactions with a key in these shards may be torn (applied in part); check \
-    invariants that span shards.\n";
+const TORN_TRANSACTIONS: &str = "Transactions with a key in these shards may be torn (applied in part); \
+    check invariants that span shards.\n";
 
 fn format_time(unix_ms: u64) -> String {
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(unix_ms.min(TIME_MS_MAX)))
