@@ -45,7 +45,7 @@ pub struct RaftTimings {
     /// The upper bound of the randomized election timeout, and the duration of the leader lease. Followers
     /// reject vote requests during the lease; reads never rely on it.
     pub election_ms_max: u64,
-    /// The timeout of an AppendEntries request. When it expires, replication to that member starts again.
+    /// For how long an AppendEntries request may make no progress. Replication then starts again.
     pub append_ms_max: u64,
     /// The longest gap between two chunks before a snapshot transfer is aborted.
     pub snapshot_chunk_ms_max: u64,
@@ -53,7 +53,7 @@ pub struct RaftTimings {
     /// proportional to its size, is added.
     pub snapshot_install_ms_max: u64,
     /// The timeout of a proposal. It applies separately to the time in the queue and to the wait for the
-    /// commit.
+    /// commit. The latter is extended while large entries are on their way to the followers.
     pub propose_ms_max: u64,
     /// The timeout for a read to confirm leadership with a quorum and for its read index to be applied.
     pub read_ms_max: u64,

@@ -224,7 +224,8 @@ impl<M: StateMachine> ProposalBatcher<M> {
                     let now = Instant::now();
                     linger.on_sent(commands, now);
                     if !entry.is_empty() {
-                        let written = propose_entry(self.raft.clone(), entry, self.timeout);
+                        let peers = self.peers.clone();
+                        let written = propose_entry(self.raft.clone(), peers, entry, self.timeout);
                         in_flight.push(written.map(move |is_applied| (commands, now.elapsed(), is_applied)));
                     }
                 }
@@ -289,14 +290,26 @@ fn count_commands<'p, M: StateMachine>(proposals: impl IntoIterator<Item = &'p P
 
 /// Proposes one entry, waits until it is applied, and sends each proposal its result. Returns whether it is
 /// known to have been applied.
-async fn propose_entry<M: StateMachine>(raft: Raft, mut entry: Vec<Proposal<M>>, timeout: Duration) -> bool {
+async fn propose_entry<M: StateMachine>(
+    raft: Raft,
+    peers: PeerClients,
+    mut entry: Vec<Proposal<M>>,
+    timeout: Duration,
+) -> bool {
     let commands = entry.iter_mut().flat_map(|proposal| {
         let commands = proposal.commands.iter_mut();
         commands.map(std::mem::take)
     });
     let batch = pb::CommandBatch { commands: commands.collect() };
     let sst = entry.first_mut().map(|proposal| std::mem::take(&mut proposal.sst)).unwrap_or_default();
-    let written = tokio::time::timeout(timeout, write_to_raft::<M>(raft, batch, sst)).await;
+    let mut write = std::pin::pin!(write_to_raft::<M>(raft, batch, sst));
+    let written = loop {
+        let written = tokio::time::timeout(timeout, &mut write).await;
+        // A retry would send the entry over the slow link a second time.
+        if written.is_ok() || !peers.streams.appends.is_transferring(peers.local.gid, timeout / 4) {
+            break written;
+        }
+    };
     let timed_out = || Err(ProposeError::Unknown("timed out waiting for the commit".to_owned()));
     let is_applied = matches!(written, Ok(Ok(_)));
     match written.unwrap_or_else(|_| timed_out()) {

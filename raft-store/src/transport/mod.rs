@@ -9,9 +9,10 @@
 //! ```
 //!
 //! Each peer node gets three connections: one for entries, one for snapshots, and one for heartbeats, leader
-//! checks and votes. Bulk data therefore cannot delay a heartbeat, a read or an election. Every request has a
-//! route that identifies the cluster, the group's incarnation, the sender and the recipient. The transport
-//! enforces its own timeouts, and openraft retries after a failure.
+//! checks and votes. Bulk data stays within a [`window`], so that it does not delay a heartbeat, a read or an
+//! election even on a slow link. Every request has a route that identifies the cluster, the group's
+//! incarnation, the sender and the recipient. A transfer times out when it makes no progress, and openraft
+//! retries after a failure.
 //!
 //! * Sending: [`peer_client`] is openraft's network client, and [`replication`] sends it one group's entries.
 //! * Receiving: [`server`] routes requests, [`validate`] checks them, [`handler`] serves them, and
@@ -31,6 +32,7 @@ pub(crate) mod snapshot;
 pub(crate) mod snapshot_progress;
 pub(crate) mod sst_staging;
 pub(crate) mod validate;
+mod window;
 
 /// A stream to another node is closed when it has been unused for between one and two of these intervals.
 const STREAM_IDLE_INTERVAL: std::time::Duration = std::time::Duration::from_secs(30);

@@ -4,8 +4,8 @@
 //! error, a log conflict or a higher vote, and openraft starts a new one. It runs entirely in openraft's
 //! replication task.
 //!
-//! openraft sets no deadline on replies, so the pipeline fails when the oldest unanswered request is older
-//! than `append_ms_max`.
+//! openraft sets no deadline on replies, so the pipeline fails when a request is unanswered and neither a
+//! reply nor the acknowledgement of a fragment has arrived for `append_ms_max`.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -78,6 +78,7 @@ where
         stream: None,
         stall_detector: StallDetector::default(),
         timeout,
+        progress_at: Instant::now(),
         timer: Box::pin(sleep(timeout)),
     });
     // The pipeline ends after any result other than a match.
@@ -105,6 +106,8 @@ struct Pipeline<'s, S> {
     stream: Option<(StreamKind, Arc<AppendSender>)>,
     stall_detector: StallDetector,
     timeout: Duration,
+    /// The latest time at which the pipeline is known to have made progress.
+    progress_at: Instant,
     timer: Pin<Box<Sleep>>,
 }
 
@@ -132,6 +135,7 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> Pipeline<'_, S> {
                 && let Some(sent) = self.in_flight.pop_front()
             {
                 let reply = reply.unwrap_or_else(|_| Err(stream_ended_error()));
+                self.progress_at = Instant::now();
                 // Both ends of a stream keep buffers as large as its largest message, which would add up over
                 // the groups.
                 if self.in_flight.is_empty()
@@ -146,9 +150,16 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> Pipeline<'_, S> {
                 return Poll::Ready(None);
             }
             let Some(oldest) = self.in_flight.front() else { return Poll::Pending };
-            let deadline = oldest.at + self.timeout;
+            let deadline = oldest.at.max(self.progress_at) + self.timeout;
             let now = Instant::now();
             if deadline <= now {
+                if let Some(at) = self.stream.as_ref().and_then(|(_, sender)| sender.progress_at())
+                    && at > self.progress_at
+                    && !self.client.peers.snapshot_progress.take_abandoned(self.client.target)
+                {
+                    self.progress_at = at;
+                    continue;
+                }
                 let error = self.client.timeout_error(RPCTypes::AppendEntries, self.timeout);
                 return Poll::Ready(Some(Err(error.into())));
             }

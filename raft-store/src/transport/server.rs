@@ -137,6 +137,11 @@ impl IncomingStream {
         }
     }
 
+    /// Restarts the wait for the first request, of which a part has arrived.
+    pub fn extend_hello_deadline(&mut self) {
+        self.hello_deadline = Instant::now() + HELLO_TIMEOUT;
+    }
+
     /// Validates and decodes an append, finds its recipient, and stages its SSTs.
     pub fn route_append(
         &mut self,

@@ -59,7 +59,8 @@ fn commands(command: Bytes) -> pb::entry::Payload {
 
 /// Sends `request` on an append stream, and returns whether Raft answered it.
 async fn reaches_raft(node: &Node, request: pb::AppendRequest) -> bool {
-    let message = pb::Appends { appends: vec![pb::TaggedAppend { id: 1, request: Some(request) }] };
+    let message =
+        pb::Appends { appends: vec![pb::TaggedAppend { id: 1, request: Some(request) }], fragment: None };
     let messages = futures::stream::iter([message]).chain(futures::stream::pending());
     let mut client = connect(node).await;
     let mut replies = client.stream_appends(messages).await.expect("open the stream").into_inner();

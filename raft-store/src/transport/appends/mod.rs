@@ -10,8 +10,9 @@
 //! ```
 //!
 //! Each append has an id that its reply repeats. Replies can therefore arrive out of order, and a slow
-//! replica does not delay the others.
+//! replica does not delay the others. A long message is sent in [`fragments`].
 
+mod fragments;
 pub(crate) mod receiver;
 pub(crate) mod sender;
 

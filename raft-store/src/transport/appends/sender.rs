@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::LARGE_APPEND_BYTES;
+use super::fragments::{Link, Outgoing, WHOLE_BYTES_MAX};
 use super::receiver::MESSAGE_APPENDS_MAX;
 use crate::transport::STREAM_IDLE_INTERVAL;
 use crate::transport::peer_client::{PeerClient, RaftClient};
@@ -36,9 +37,13 @@ pub(crate) enum StreamKind {
     LargeEntries(GroupId),
 }
 
-/// The open streams of a node, by peer node, kind and address.
+/// The outgoing append streams of a node.
 #[derive(Default)]
-pub(crate) struct AppendSenders(Mutex<BTreeMap<(NodeId, StreamKind, String), Arc<AppendSender>>>);
+pub(crate) struct AppendSenders {
+    /// The open streams, by peer node, kind and address.
+    senders: Mutex<BTreeMap<(NodeId, StreamKind, String), Arc<AppendSender>>>,
+    links: Mutex<BTreeMap<NodeId, Arc<Mutex<Link>>>>,
+}
 
 impl AppendSenders {
     /// Returns a usable stream to the peer's node, and whether this call has opened it.
@@ -51,7 +56,7 @@ impl AppendSenders {
         kind: StreamKind,
     ) -> Result<(Arc<AppendSender>, bool), Status> {
         let key = (peer.peer.node, kind, peer.address());
-        let mut senders = self.0.lock();
+        let mut senders = self.senders.lock();
         if let Some(sender) = senders.get(&key).filter(|sender| sender.is_usable()) {
             return Ok((sender.clone(), false));
         }
@@ -62,11 +67,20 @@ impl AppendSenders {
         let client = peer.client_at(&key.2, class).map_err(|error| Status::unavailable(error.to_string()))?;
         // The stream expires before a request does, so that the group's next attempt gets a new one.
         let sender = Arc::new(AppendSender::new(Duration::from_millis(timeout_ms * 9 / 10)));
+        let link = self.links.lock().entry(key.0).or_default().clone();
+        sender.state.lock().fragments = Outgoing::new(link);
         peer.peers.spawner.spawn(run_stream(CloseOnDrop(sender.clone()), client));
         // Nodes may restart at new addresses, so the map would otherwise keep growing.
         senders.retain(|_, sender| !sender.closed.is_cancelled());
         senders.insert(key, sender.clone());
         Ok((sender, true))
+    }
+
+    /// Returns whether a large append of group `gid` has made progress within `time`.
+    pub fn is_transferring(&self, gid: GroupId, time: Duration) -> bool {
+        let senders = self.senders.lock();
+        let mut large = senders.iter().filter(|((_, kind, _), _)| *kind == StreamKind::LargeEntries(gid));
+        large.any(|(_, sender)| sender.progress_at().is_some_and(|at| at.elapsed() < time))
     }
 }
 
@@ -87,6 +101,9 @@ struct State {
     /// The reply channels of all unanswered appends, by id.
     waiters: BTreeMap<u64, oneshot::Sender<Reply>>,
     last_id: u64,
+    fragments: Outgoing,
+    /// When the peer last acknowledged a fragment.
+    progress_at: Option<Instant>,
     /// Since when appends have been waiting without any reply arriving.
     silent_since: Option<Instant>,
     /// Why the stream has ended.
@@ -106,6 +123,11 @@ impl AppendSender {
             self.close(&mut state, Status::deadline_exceeded("the append stream to the peer node timed out"));
         }
         state.error.is_none()
+    }
+
+    /// Returns when the peer last acknowledged a fragment.
+    pub fn progress_at(&self) -> Option<Instant> {
+        self.state.lock().progress_at
     }
 
     /// Queues `request`, whose entries have `bytes` bytes, and returns the channel of its reply.
@@ -136,23 +158,49 @@ impl AppendSender {
     fn messages(self: Arc<Self>) -> impl Stream<Item = pb::Appends> + Send + 'static {
         stream::unfold(self, |sender| async move {
             loop {
+                if let Some(fragment) = sender.next_fragment() {
+                    return Some((pb::Appends { appends: Vec::new(), fragment: Some(fragment) }, sender));
+                }
                 sender.has_unsent.notified().await;
                 // Let the other groups that are ready to run queue their appends too.
                 tokio::task::yield_now().await;
                 let appends = sender.take_unsent()?;
                 if !appends.is_empty() {
-                    return Some((pb::Appends { appends }, sender));
+                    return Some((pb::Appends { appends, fragment: None }, sender));
                 }
             }
         })
     }
 
-    /// Takes the appends for one message. Returns `None` if the sender is closed.
+    /// Returns the next fragment of a long message, if one may be sent now. Closes the stream instead if all
+    /// callers have given up, because the rest of the message would only occupy the link.
+    fn next_fragment(&self) -> Option<pb::Fragment> {
+        let mut state = self.state.lock();
+        if !state.fragments.has_unsent() {
+            return None;
+        }
+        if state.waiters.values().all(oneshot::Sender::is_closed) {
+            self.close(&mut state, stream_ended_error());
+            return None;
+        }
+        state.silent_since.get_or_insert_with(Instant::now);
+        let fragment = state.fragments.next_fragment()?;
+        if fragment.is_last && !state.unsent.is_empty() {
+            self.has_unsent.notify_one();
+        }
+        Some(fragment)
+    }
+
+    /// Takes the appends for one message, unless they have to be sent in fragments or wait for fragments.
+    /// Returns `None` if the sender is closed.
     ///
     /// Drops those whose caller has timed out. The caller sends their entries again, so on a slow link the
     /// queue would otherwise grow until no append is answered in time.
     fn take_unsent(&self) -> Option<Vec<pb::TaggedAppend>> {
         let mut state = self.state.lock();
+        if state.fragments.has_unsent() {
+            return Some(Vec::new());
+        }
         let mut appends = Vec::with_capacity(state.unsent.len());
         let mut bytes = 0;
         while bytes < LARGE_APPEND_BYTES
@@ -169,6 +217,9 @@ impl AppendSender {
         if !state.unsent.is_empty() {
             self.has_unsent.notify_one();
         }
+        if bytes > WHOLE_BYTES_MAX {
+            state.fragments.start(&pb::Appends { appends: std::mem::take(&mut appends), fragment: None });
+        }
         state.error.is_none().then_some(appends)
     }
 
@@ -181,6 +232,10 @@ impl AppendSender {
             }
         }
         state.silent_since = None;
+        if state.fragments.on_ack(message.fragment) {
+            state.progress_at = Some(Instant::now());
+            self.has_unsent.notify_one();
+        }
     }
 
     /// Ends the stream, and fails all unanswered appends with `error`.
@@ -189,6 +244,7 @@ impl AppendSender {
             drop(waiter.send(Err(error.clone())));
         }
         (state.unsent, state.silent_since) = Default::default();
+        state.fragments.close();
         state.error.get_or_insert(error);
         self.has_unsent.notify_one();
         self.closed.cancel();
@@ -270,11 +326,17 @@ mod tests {
     use tokio::time::advance;
 
     use super::*;
+    use crate::transport::appends::fragments::Incoming;
 
     const SILENCE_MAX: Duration = Duration::from_millis(200);
 
     fn ids(message: Option<pb::Appends>) -> Vec<u64> {
-        message.expect("a message").appends.iter().map(|append| append.id).collect()
+        let message = message.expect("a message");
+        let appends = match &message.fragment {
+            Some(fragment) => Incoming::default().push(fragment).expect("a valid fragment"),
+            None => message.appends,
+        };
+        appends.iter().map(|append| append.id).collect()
     }
 
     #[tokio::test(start_paused = true)]
@@ -301,7 +363,10 @@ mod tests {
         let sender = AppendSender::new(SILENCE_MAX);
         let [mut first, mut second] = [(); 2].map(|()| sender.send(Default::default(), 0));
         advance(SILENCE_MAX).await;
-        sender.deliver(pb::AppendReplies { replies: vec![pb::TaggedAppendReply { id: 2, reply: None }] });
+        sender.deliver(pb::AppendReplies {
+            replies: vec![pb::TaggedAppendReply { id: 2, reply: None }],
+            fragment: 0,
+        });
         assert!(matches!(second.try_recv(), Ok(Ok(None))));
         assert!(first.try_recv().is_err(), "the first append is still pending");
 

@@ -1,5 +1,6 @@
 //! Sends the files of a snapshot in checksummed chunks. Chunks are read as the peer accepts them, so HTTP/2
-//! flow control provides back-pressure and no whole file is held in memory.
+//! flow control provides back-pressure and no whole file is held in memory. On a slow link, the chunks are
+//! small and paced, so that each arrives within the timeout and heartbeats do not queue behind them.
 
 use std::io;
 use std::sync::Arc;
@@ -24,10 +25,13 @@ use crate::convert;
 use crate::files::{File, OpenMode};
 use crate::raft_types::{C, Vote};
 use crate::state::snapshot::SnapshotHandle;
-use crate::transport::peer_client::{PeerClient, network_error, rpc_error};
+use crate::transport::peer_client::{PeerClient, RaftClient, network_error, rpc_error};
+use crate::transport::window::Window;
 use flotilla_env::RateLimiter;
 
 const CHUNK_BYTES: u64 = 512 * 1024;
+/// The longest wait for one round trip of the [`Pacer`].
+const ROUND_TRIP_MAX: Duration = Duration::from_secs(2);
 /// The assumed minimum rate at which a follower verifies a snapshot before installing it. Extends the install
 /// timeout.
 const VERIFY_BYTES_PER_SECOND: u64 = 5_000_000;
@@ -87,12 +91,14 @@ async fn send_frames(
     let faults = peer_client.peers.faults.clone();
     let snapshot_progress = &peer_client.peers.snapshot_progress;
     let index = snapshot.meta.last_log_id.map_or(0, |id| id.index);
-    let reader = ChunkReader { snapshot, files, file: 0, offset: 0, open_file: None, faults };
+    let mut client = peer_client.client(ConnectionClass::Bulk)?;
+    let pacer = Pacer { client: client.clone(), window: Window::default(), sent_bytes: 0 };
+    let reader =
+        ChunkReader { snapshot, files, file: 0, offset: 0, open_file: None, faults, pacer, prepaid_bytes: 0 };
     let transfer = snapshot_progress.start_transfer(peer_client.target, index);
     let install_timeout = Duration::from_millis(peer_client.timings().snapshot_install_ms_max)
         + Duration::from_secs(reader.bytes() / VERIFY_BYTES_PER_SECOND);
     let frames = frames(reader, begin, progress.clone(), peer_client.peers.snapshot_limiter.clone());
-    let mut client = peer_client.client(ConnectionClass::Bulk)?;
     let stalled = wait_for_stall(peer_client, &progress, install_timeout);
     let sending: BoxFuture<'static, _> = Box::pin(async move { client.install_snapshot(frames).await });
     let sent = tokio::select! {
@@ -162,6 +168,41 @@ struct ChunkReader {
     offset: u64,
     open_file: Option<Box<dyn File>>,
     faults: Failpoints,
+    pacer: Pacer,
+    /// The bytes that the rate limiter has granted and that are not sent yet.
+    prepaid_bytes: u64,
+}
+
+/// Keeps a transfer within its [`Window`]. Chunks are not acknowledged, so after each window it waits for an
+/// empty call, which queues behind them on the same connection.
+struct Pacer {
+    client: RaftClient,
+    window: Window,
+    sent_bytes: usize,
+}
+
+impl Pacer {
+    async fn wait(&mut self) {
+        if self.sent_bytes >= self.window.bytes() {
+            let loaded = self.round_trip().await;
+            let unloaded = self.round_trip().await;
+            self.window.on_ack(0, unloaded);
+            self.window.on_ack(std::mem::take(&mut self.sent_bytes), loaded);
+        }
+    }
+
+    fn round_trip(&self) -> BoxFuture<'static, Duration> {
+        let mut client = self.client.clone();
+        Box::pin(async move {
+            let started = Instant::now();
+            let call = async move {
+                client.check_leaders(stream::empty::<pb::LeaderChecks>()).await?.into_inner().message().await
+            };
+            // If the link has failed, the transfer notices that itself.
+            drop(tokio::time::timeout(ROUND_TRIP_MAX, call).await);
+            started.elapsed()
+        })
+    }
 }
 
 enum SendState {
@@ -176,7 +217,7 @@ fn frames(
     progress: Arc<TransferProgress>,
     limiter: RateLimiter,
 ) -> impl Stream<Item = pb::SnapshotFrame> + Send + 'static {
-    let step = move |state: SendState| {
+    let step = move |mut state: SendState| {
         let progress = progress.clone();
         let limiter = limiter.clone();
         async move {
@@ -185,7 +226,10 @@ fn frames(
             {
                 tokio::time::sleep(FAILPOINT_CHUNK_DELAY).await;
             }
-            let (frame, state) = match state {
+            if let SendState::Chunks(reader) = &mut state {
+                reader.pacer.wait().await;
+            }
+            let (frame, mut state) = match state {
                 SendState::Begin(reader, begin) => (Frame::Begin(*begin), SendState::Chunks(reader)),
                 SendState::Chunks(mut reader) => match blocking(|| reader.next_chunk()) {
                     Ok(Some(chunk)) => (Frame::Chunk(chunk), SendState::Chunks(reader)),
@@ -198,8 +242,15 @@ fn frames(
                 },
                 SendState::Done => return None,
             };
-            if let Frame::Chunk(chunk) = &frame {
-                limiter.acquire(chunk.data.len() as u64).await;
+            if let (Frame::Chunk(chunk), SendState::Chunks(reader)) = (&frame, &mut state) {
+                // The limiter caps each wait, so its lowest rate would depend on the size of the chunks.
+                let bytes = chunk.data.len() as u64;
+                if reader.prepaid_bytes < bytes {
+                    let rest = reader.files[reader.file].1 - chunk.offset - reader.prepaid_bytes;
+                    reader.prepaid_bytes += rest.min(CHUNK_BYTES);
+                    limiter.acquire(rest.min(CHUNK_BYTES)).await;
+                }
+                reader.prepaid_bytes -= bytes;
             }
             progress.record_frame(matches!(state, SendState::Done));
             Some((pb::SnapshotFrame { frame: Some(frame) }, state))
@@ -228,9 +279,10 @@ impl ChunkReader {
             }
         };
         let size_max = self.faults.choose(failpoint::TINY_SNAPSHOT_CHUNK, CHUNK_BYTES, FAILPOINT_CHUNK_BYTES);
-        let size = (bytes - self.offset).min(size_max);
+        let size = (bytes - self.offset).min(size_max).min(self.pacer.window.bytes() as u64 / 2);
         let mut data = vec![0; usize::try_from(size).map_err(io::Error::other)?];
         file.read_exact_at(&mut data, self.offset)?;
+        self.pacer.sent_bytes += data.len();
         let checksum = crc32c::crc32c(&data);
         let index = u32::try_from(self.file).map_err(io::Error::other)?;
         let chunk = pb::SnapshotChunk { file: index, offset: self.offset, data: Bytes::from(data), checksum };

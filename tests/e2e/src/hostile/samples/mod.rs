@@ -191,7 +191,7 @@ fn raft_requests() -> Vec<SampleRequest> {
     let begin = raft::SnapshotBegin { route, vote, files, ..Default::default() };
     let frame = raft::SnapshotFrame { frame: Some(raft::snapshot_frame::Frame::Begin(begin)) };
     vec![
-        sample(service, "StreamAppends", &raft::Appends { appends }),
+        sample(service, "StreamAppends", &raft::Appends { appends, fragment: None }),
         sample(service, "CheckLeaders", &raft::LeaderChecks { checks }),
         sample(service, "Vote", &raft::VoteRequest { route, vote, last_log_id, ..Default::default() }),
         sample(

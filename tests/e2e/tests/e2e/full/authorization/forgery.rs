@@ -41,7 +41,7 @@ impl Forgery {
             Self::Vote(request) => Box::pin(raft.vote(request)).await.map(drop),
             Self::Append(request) => {
                 let appends = vec![raft::TaggedAppend { id: 1, request: Some(request) }];
-                let messages = futures::stream::iter([raft::Appends { appends }]);
+                let messages = futures::stream::iter([raft::Appends { appends, fragment: None }]);
                 Box::pin(raft.stream_appends(messages)).await.map(drop)
             }
             Self::Check(check) => {
