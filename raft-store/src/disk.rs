@@ -67,6 +67,11 @@ pub trait Disk: Send + Sync + 'static {
         DiskStats::default()
     }
 
+    /// Identifies the oldest point read that is waiting for the disk, if any. Never blocks.
+    fn oldest_read(&self) -> Option<u64> {
+        None
+    }
+
     /// Returns a simulated I/O delay, to model a slow or stalled fsync. In [`crate::LogWriterMode::Task`]
     /// mode the log writer awaits it before each write and again before acknowledging the write.
     fn io_delay(&self) -> BoxFuture<'static, ()> {
@@ -149,6 +154,10 @@ impl Disk for RocksDisk {
 
     fn stage_sst(&self, sst: Bytes) -> Bytes {
         self.sideload_dir.stage(sst)
+    }
+
+    fn oldest_read(&self) -> Option<u64> {
+        self.shared.counters.oldest_read()
     }
 
     fn stats(&self) -> DiskStats {

@@ -3,9 +3,11 @@
 //! RocksDB maintains that context anyway. Its `Statistics` object would count the same, but makes a cached
 //! point read 5 % slower, and would mix the misses of compactions and scans with those of clients.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 
 thread_local! {
@@ -18,6 +20,9 @@ pub(crate) struct RocksCounters {
     cache_hits: AtomicU64,
     cache_misses: AtomicU64,
     stall_nanos: AtomicU64,
+    disk_reads: AtomicU64,
+    /// The numbers of the reads from the disk that have not returned.
+    disk_reads_in_flight: Mutex<BTreeSet<u64>>,
 }
 
 impl RocksCounters {
@@ -25,6 +30,20 @@ impl RocksCounters {
     pub fn count_read<T>(&self, read: impl FnOnce() -> T) -> T {
         let read = || count(PerfMetric::BlockReadCount, &self.cache_misses, read);
         count(PerfMetric::BlockCacheHitCount, &self.cache_hits, read)
+    }
+
+    /// Like [`Self::count_read`], for a read that may wait for the disk.
+    pub fn count_disk_read<T>(&self, read: impl FnOnce() -> T) -> T {
+        let number = self.disk_reads.fetch_add(1, Ordering::Relaxed);
+        self.disk_reads_in_flight.lock().insert(number);
+        let result = self.count_read(read);
+        self.disk_reads_in_flight.lock().remove(&number);
+        result
+    }
+
+    /// See [`crate::Disk::oldest_read`].
+    pub fn oldest_read(&self) -> Option<u64> {
+        self.disk_reads_in_flight.lock().first().copied()
     }
 
     /// Runs a write, and counts the time for which RocksDB delays it.

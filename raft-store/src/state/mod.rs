@@ -58,5 +58,6 @@ mod sst_builder;
 pub(crate) mod state_machine;
 mod tuning;
 pub(crate) mod view;
+mod view_lock;
 mod write_buffers;
 pub(crate) mod write_cache;

@@ -11,7 +11,7 @@ use flotilla_types::{Engine, EngineError, Reader, WriteBatch, WriteOp};
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 use rocksdb::checkpoint::Checkpoint;
-use rocksdb::{DB, Direction, FlushOptions, IteratorMode, ReadOptions, Snapshot};
+use rocksdb::{DB, Direction, FlushOptions, IteratorMode, ReadOptions, ReadTier, Snapshot};
 
 use super::delete_files_in_range::delete_ssts_in_ranges;
 use super::engine::{CachePolicy, DataEngine, EngineHints};
@@ -36,6 +36,15 @@ const BULK_LOAD_CACHE_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// How often a waiting writer checks whether a write stall has ended.
 const WRITE_STALL_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+thread_local! {
+    /// The options of a read that fails instead of going to the disk.
+    static MEMORY_ONLY: ReadOptions = {
+        let mut options = ReadOptions::default();
+        options.set_read_tier(ReadTier::BlockCache);
+        options
+    };
+}
 
 /// A replica's data database on RocksDB.
 pub(crate) struct RocksDataEngine {
@@ -134,7 +143,7 @@ impl RocksDataEngine {
             if cache.immutable.is_some() {
                 let is_over_limit = cache.active.bytes() > 2 * max;
                 drop(cache);
-                return if is_over_limit { self.cached_db.drain() } else { Ok(()) };
+                return if is_over_limit { self.cached_db.drain_from_task() } else { Ok(()) };
             }
             cache.rotate()
         };
@@ -200,7 +209,8 @@ impl CachedDb {
     fn write(&self, batch: rocksdb::WriteBatch) -> Result<(), EngineError> {
         let mut options = rocksdb::WriteOptions::default();
         options.disable_wal(true);
-        let written = self.counters.count_write(|| self.db.write_opt(batch, &options));
+        // A write stall blocks this call until a flush has finished, which on a hung disk is never.
+        let written = blocking(|| self.counters.count_write(|| self.db.write_opt(batch, &options)));
         written.map_err(rocks_error_context("write to the data database"))
     }
 
@@ -223,12 +233,18 @@ impl CachedDb {
         written
     }
 
-    /// Reads a key from RocksDB, bypassing the write cache.
+    /// Reads a key from RocksDB, bypassing the write cache. Only a read from memory stays on the async
+    /// worker thread.
     fn get_from_db(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         if self.ingest_queue.may_contain(key) {
             blocking(|| self.ingest_queue.ingest())?;
         }
-        let value = self.counters.count_read(|| self.db.get(key));
+        let cached = self.counters.count_read(|| MEMORY_ONLY.with(|options| self.db.get_opt(key, options)));
+        let value = match cached {
+            // RocksDB reports a block that is not cached with an error or with an empty value.
+            Ok(value) if value.as_ref().is_none_or(|value| !value.is_empty()) => Ok(value),
+            _ => blocking(|| self.counters.count_disk_read(|| self.db.get(key))),
+        };
         Ok(value.map_err(rocks_error_context("read a key"))?.map(Bytes::from))
     }
 
@@ -286,10 +302,12 @@ impl Engine for RocksDataEngine {
         // The cache holds only point writes, so a range delete goes directly to RocksDB, after all earlier
         // writes.
         if has_range_delete(&batch) {
-            let _writeback = self.cached_db.writeback_lock.lock();
-            self.cached_db.drain_locked()?;
-            let _outdated = self.cached_db.cache.write().flushed.take();
-            return self.cached_db.write(to_rocks_batch(&batch));
+            return blocking(|| {
+                let _writeback = self.cached_db.writeback_lock.lock();
+                self.cached_db.drain_locked()?;
+                let _outdated = self.cached_db.cache.write().flushed.take();
+                self.cached_db.write(to_rocks_batch(&batch))
+            });
         }
         self.cached_db.ingest_queue.check_healthy()?;
         {

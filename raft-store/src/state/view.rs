@@ -13,13 +13,14 @@ use flotilla_env::failpoints::Failpoints;
 use flotilla_proto::raft_v1 as pb;
 use flotilla_types::engine::{KvPairs, PairVisitor, Reader};
 use flotilla_types::{EngineError, StateMachine, WriteBatch};
-use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use parking_lot::{Mutex, RwLockReadGuard};
 use tokio::sync::watch;
 
 use super::dir::{DataDb, ReplicaDir};
 use super::engine::{CachePolicy, closed_error};
 use super::slice::ApplyPauses;
 use super::snapshot::StoredSnapshot;
+use super::view_lock::ViewLock;
 use crate::convert;
 use crate::error::{StoreError, error_chain, is_corrupt};
 use crate::ids::ReplicaId;
@@ -144,7 +145,7 @@ pub(crate) struct Replica<M: StateMachine> {
     pub options: M::Options,
     pub dir: ReplicaDir,
     /// Write-locked only to write a batch and publish its state machine, or to replace the database.
-    pub view: RwLock<AppliedView<M>>,
+    pub view: ViewLock<AppliedView<M>>,
     /// The newest snapshot on disk.
     pub snapshot: Mutex<Option<Arc<StoredSnapshot>>>,
     /// The index after the last applied entry.
@@ -191,7 +192,7 @@ impl<M: StateMachine> Replica<M> {
             id,
             options,
             dir,
-            view: RwLock::new(view),
+            view: ViewLock::new(view),
             snapshot: Mutex::new(snapshot),
             applied_next: watch::Sender::new(next_index),
             actions_changed: watch::Sender::new(()),
