@@ -51,6 +51,7 @@ mod clock_jump;
 pub mod code_probe;
 mod convert;
 mod disk;
+mod disk_probe;
 mod error;
 mod files;
 #[cfg(any(test, feature = "fuzzing"))]
@@ -88,6 +89,7 @@ pub use group::divergence::is_divergence;
 pub use group::force::ForcedMembership;
 pub use group::members::{LEADER_LAG_MAX, Members};
 pub use group::options::{GroupLimits, GroupOptions, RaftTimings};
+pub use group::progress::{Stall, StallCause};
 pub use group::quorum::MemberContact;
 pub use group::status::{RaftState, Role};
 pub use group::{Group, ReplicaStatus};

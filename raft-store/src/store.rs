@@ -35,6 +35,7 @@ use crate::files::{FileLock, FileSystem, OsFileSystem, create_dir_durably, sync_
 use crate::group::heartbeat;
 use crate::group::hibernation::HibernatingGroups;
 use crate::group::linger::NodeLinger;
+use crate::group::progress::ProgressMonitor;
 use crate::ids::ReplicaId;
 use crate::log::engine::LogEngine;
 use crate::log::keys::LogKey;
@@ -135,6 +136,7 @@ pub struct Store {
     pub(crate) addresses: Arc<NodeAddresses>,
     pub(crate) streams: Arc<PeerStreams>,
     pub(crate) hibernating_groups: Arc<HibernatingGroups>,
+    pub(crate) progress: Arc<ProgressMonitor>,
     pub(crate) linger: Arc<NodeLinger>,
     /// The origin of the node-wide heartbeat ticks.
     pub(crate) heartbeat_origin: Instant,
@@ -210,6 +212,7 @@ impl Store {
             addresses: Arc::default(),
             streams: Arc::default(),
             hibernating_groups: Arc::default(),
+            progress: Arc::default(),
             linger: Arc::new(NodeLinger::new(Instant::now())),
             heartbeat_origin: heartbeat_origin(&*env.clock),
             clock: env.clock.clone(),
@@ -336,8 +339,11 @@ impl Store {
         self.writer.write(ops).await.map_err(failed)
     }
 
-    /// Returns the state of the log database. May block on the disk.
+    /// Returns the state of the log database, or zeros if the disk has stalled. May block on the disk.
     pub fn log_stats(&self) -> crate::DatabaseStats {
+        if self.progress.is_disk_stuck() {
+            return crate::DatabaseStats::default();
+        }
         blocking(|| self.log.stats())
     }
 
@@ -355,8 +361,12 @@ impl Store {
         bytes
     }
 
-    /// Like [`Store::directory_bytes`], but returns its last result if that is less than 10 seconds old.
+    /// Like [`Store::directory_bytes`], but returns its last result if that is less than 10 seconds old or
+    /// the disk has stalled.
     pub fn recent_directory_bytes(&self) -> u64 {
+        if self.progress.is_disk_stuck() {
+            return self.directory_size.lock().map_or(0, |(_, bytes)| bytes);
+        }
         let recent = self.directory_size.lock().filter(|(at, _)| at.elapsed() < DIRECTORY_SIZE_AGE_MAX);
         recent.map_or_else(|| self.directory_bytes(), |(_, bytes)| bytes)
     }
@@ -387,6 +397,17 @@ impl Store {
     /// number, the disk has made no progress. It never blocks, and does not keep the store open.
     pub fn log_write_in_flight(&self) -> impl Fn() -> Option<u64> + Send + use<> {
         self.writer.write_in_flight()
+    }
+
+    /// Starts a thread that fsyncs a few bytes every two seconds, so that an idle node notices a hung disk.
+    /// Returns a function like that of [`Store::log_write_in_flight`] for those writes.
+    ///
+    /// # Errors
+    /// Fails if the thread cannot be started.
+    pub fn start_disk_probe(&self) -> io::Result<impl Fn() -> Option<u64> + Send + use<>> {
+        crate::disk_probe::start(&self.progress, ["log", DATA_DIR].map(|name| self.dir.join(name)))?;
+        let monitor = Arc::downgrade(&self.progress);
+        Ok(move || monitor.upgrade()?.probe_in_flight())
     }
 
     /// Returns how long the latest writes to the Raft log took.

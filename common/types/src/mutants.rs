@@ -41,6 +41,8 @@ pub enum Mutant {
     ReadBeforeFirstCommit,
     /// The task that served a batch of reads never ends.
     ReadTasksLeak,
+    /// A leader that makes no progress keeps its leadership.
+    StalledLeaderStays,
     /// A snapshot is installed without its session rows.
     SessionsNotInSnapshot,
     /// After installing a snapshot, a replica keeps its old in-memory state machine on top of the new data.
@@ -115,7 +117,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// All mutants, in declaration order.
-    pub const ALL: [Mutant; 42] = [
+    pub const ALL: [Mutant; 43] = [
         Mutant::AckBeforeQuorum,
         Mutant::VoteNotSynced,
         Mutant::VotesTwice,
@@ -126,6 +128,7 @@ impl Mutant {
         Mutant::CheckIgnoresTerm,
         Mutant::ReadBeforeFirstCommit,
         Mutant::ReadTasksLeak,
+        Mutant::StalledLeaderStays,
         Mutant::SessionsNotInSnapshot,
         Mutant::StaleAfterSnapshot,
         Mutant::PurgeBeforeSnapshot,
@@ -173,6 +176,7 @@ impl Mutant {
             Mutant::CheckIgnoresTerm => "check-ignores-term",
             Mutant::ReadBeforeFirstCommit => "read-before-first-commit",
             Mutant::ReadTasksLeak => "read-tasks-leak",
+            Mutant::StalledLeaderStays => "stalled-leader-stays",
             Mutant::SessionsNotInSnapshot => "sessions-not-in-snapshot",
             Mutant::StaleAfterSnapshot => "stale-after-snapshot",
             Mutant::PurgeBeforeSnapshot => "purge-before-snapshot",

@@ -166,9 +166,9 @@ async fn change_voters<M: StateMachine>(
     // change.
     let is_leaving = !voters.contains(&group.id().member) && !current.is_joint;
     match group.best_transfer_target(&remaining) {
-        Some(next) if is_leaving && is_ready => {
-            info!(replica = %group.id(), %next, "transferring leadership before this replica is removed");
-            log_member_error(group, group.transfer_leader(next).await.map(drop));
+        Some(_) if is_leaving && is_ready => {
+            info!(replica = %group.id(), "transferring leadership before this replica is removed");
+            log_member_error(group, group.transfer_leader_among(remaining).await.map(drop));
         }
         _ if is_ready => {
             info!(replica = %group.id(), ?desired, "changing voters");

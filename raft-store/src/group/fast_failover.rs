@@ -52,6 +52,7 @@ pub(crate) async fn run(
         let Some(leader) = metrics.current_leader.filter(|leader| *leader != local_id) else { continue };
         let Some(peer) = metrics.membership_config.get_node(&leader) else { continue };
         if !voters(&metrics).contains(&local_id)
+            || peers.progress.stall().is_some()
             || !is_leader_down(&peers, leader, peer, metrics.vote.leader_id.term).await
         {
             continue;

@@ -24,7 +24,7 @@ use super::Group;
 use super::heartbeat::aligned_deadline;
 use crate::ids::Peer;
 use crate::raft_types::{LogId, Raft, Vote};
-use crate::transport::peer_client::{PeerClients, Traffic, VoteKind};
+use crate::transport::peer_client::{MemberProgress, PeerClients, Traffic, VoteKind};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -86,8 +86,7 @@ async fn finish_joint_change(raft: &Raft, peers: &PeerClients) {
 pub(crate) struct MemberLog {
     /// The id of its last entry, or `None` if its log is empty.
     pub last: Option<LogId>,
-    /// The number of entries in its log that it has not applied yet.
-    pub unapplied: u64,
+    pub progress: MemberProgress,
 }
 
 /// Queries a member's log position. Returns `None` if the member does not reply, or does not follow the
@@ -101,14 +100,14 @@ pub(crate) async fn query_member_log(
     // A pre-vote changes no state on the member, and its reply carries the last log id whether or not it is
     // granted.
     let request = VoteRequest::new(Vote::new(vote.leader_id.term, peers.local.member), None);
-    let (reply, unapplied) = peers
+    let (reply, progress) = peers
         .client_for(member, peer, Traffic::Control)
         .request_vote(request, VoteKind::PreVote)
         .await
         .ok()?;
     // While the member follows this leader, it never legitimately truncates entries that it acknowledged to
     // it.
-    (reply.vote == vote).then_some(MemberLog { last: reply.last_log_id, unapplied })
+    (reply.vote == vote).then_some(MemberLog { last: reply.last_log_id, progress })
 }
 
 /// Returns the members whose log is shorter than what they acknowledged: those that can be removed safely,

@@ -184,8 +184,8 @@ impl<M: StateMachine> Group<M> {
     ///
     /// # Errors
     /// - [`MembershipError::NotLeader`] if this replica is not the leader.
-    /// - [`MembershipError::Refused`] if `member` is not a voter, does not reply, has lost entries, or is
-    ///   more than [`LEADER_LAG_MAX`] entries behind.
+    /// - [`MembershipError::Refused`] if `member` is not a voter, does not reply, has lost entries, has
+    ///   stalled, or is more than [`LEADER_LAG_MAX`] entries behind.
     /// - [`MembershipError::Stopped`] if the replica stops.
     pub async fn transfer_leader(&self, member: MemberId) -> Result<bool, MembershipError> {
         let mut raft_state = self.watch();
@@ -225,7 +225,17 @@ impl<M: StateMachine> Group<M> {
     /// The same as [`Group::transfer_leader`]. [`MembershipError::Refused`] means that every active voter was
     /// ineligible.
     pub async fn transfer_leader_to_best(&self) -> Result<bool, MembershipError> {
-        let mut candidates = self.members().voters.into_keys().collect();
+        self.transfer_leader_among(self.members().voters.into_keys().collect()).await
+    }
+
+    /// Like [`Group::transfer_leader_to_best`], but considers only `candidates`.
+    ///
+    /// # Errors
+    /// The same as [`Group::transfer_leader_to_best`].
+    pub async fn transfer_leader_among(
+        &self,
+        mut candidates: BTreeSet<MemberId>,
+    ) -> Result<bool, MembershipError> {
         let mut outcome = Ok(true);
         // Inactive voters are skipped, because they could not take over.
         while let Some(target) = self.best_transfer_target(&candidates) {
@@ -297,14 +307,15 @@ pub(super) async fn transfer_blocker(
     let Some(peer) = Members::from_metrics(&metrics).voters.remove(&member) else {
         return Some("it is not a voter".to_owned());
     };
-    let Some(MemberLog { last, unapplied }) =
+    let Some(MemberLog { last, progress }) =
         log_reversion::query_member_log(peers, member, &peer, metrics.vote).await
     else {
         return Some("it does not reply to this leader; retry when it is reachable".to_owned());
     };
     let acknowledged = metrics.replication.and_then(|all| all.get(&member).copied().flatten());
-    match local_next.saturating_sub(next_index(&last)).saturating_add(unapplied) {
+    match local_next.saturating_sub(next_index(&last)).saturating_add(progress.unapplied) {
         _ if last < acknowledged => Some("it has lost entries that it acknowledged".to_owned()),
+        _ if progress.is_stalled => Some("it has stalled; flotilla status shows why".to_owned()),
         lag if lag > LEADER_LAG_MAX => {
             Some(format!("it is {lag} entries behind; retry when it has caught up"))
         }

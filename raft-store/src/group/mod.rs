@@ -22,6 +22,7 @@
 //! * Heartbeats and elections: [`heartbeat`], [`hibernation`], [`ticks`], [`fast_failover`].
 //! * Recovery from damaged disks: [`log_reversion`], [`divergence`], [`corrupt_snapshot`].
 //! * Recovery from a lost quorum: [`force`].
+//! * Hung disks and slow links: [`progress`], [`step_down`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,12 +63,14 @@ mod log_reversion;
 pub mod members;
 mod open;
 pub mod options;
+pub mod progress;
 mod propose;
 pub mod quorum;
 mod read;
 mod retention;
 mod sideload;
 pub mod status;
+mod step_down;
 mod ticks;
 
 use log_compaction::{LogCompactor, PurgeOutcome};
@@ -116,6 +119,8 @@ pub(crate) struct GroupInner<M: StateMachine> {
     faults: Failpoints,
     store: Arc<Store>,
     claim: Mutex<Option<ReplicaClaim>>,
+    /// The last known size of the data database, which a stalled replica does not ask for.
+    data_bytes: Mutex<u64>,
     dead_data: Mutex<disk_space::DeadDataEstimator>,
 }
 
@@ -359,8 +364,11 @@ impl<M: StateMachine> Group<M> {
     /// Returns a full status report. It queries the database for its size, so prefer [`Group::watch`] on hot
     /// paths.
     pub fn status(&self) -> ReplicaStatus {
-        let db = self.inner.replica.view.read().db.clone();
-        let data_bytes = blocking(move || db.engine.size_bytes());
+        if self.stall().is_none() {
+            let db = self.inner.replica.view.read().db.clone();
+            *self.inner.data_bytes.lock() = blocking(move || db.engine.size_bytes());
+        }
+        let data_bytes = *self.inner.data_bytes.lock();
         let raft_state = self.inner.raft_state.borrow().clone();
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched().clone();
@@ -377,8 +385,11 @@ impl<M: StateMachine> Group<M> {
         }
     }
 
-    /// Returns the state of the replica's data database. May block on the disk.
+    /// Returns the state of the replica's data database, or zeros if it has stalled. May block on the disk.
     pub fn database_stats(&self) -> crate::DatabaseStats {
+        if self.stall().is_some() {
+            return crate::DatabaseStats::default();
+        }
         let db = self.inner.replica.view.read().db.clone();
         blocking(move || db.engine.stats())
     }

@@ -68,7 +68,7 @@ impl<M: StateMachine> Group<M> {
         let raft =
             start_raft(config, peers.clone(), log.clone(), replica.clone(), env.random.next_u64()).await;
         let raft = raft.map_err(|error| StoreError::Stopped { replica: id, reason: error_chain(&error) })?;
-        let (raft_state, role, stop_reason) = spawn_status_tasks(env, &raft, &replica, peers.quorum.clone());
+        let (raft_state, role, stop_reason) = spawn_status_tasks(env, &raft, &replica, &peers);
         let spawner = env.spawner.child();
         let (proposals, proposal_task) =
             ProposalQueue::new(raft.clone(), raft_state.clone(), &limits, store, peers.clone());
@@ -105,9 +105,11 @@ impl<M: StateMachine> Group<M> {
             closed_streams: watch::Sender::new(0),
         });
         spawn_peer_tasks(&handler, env, &spawner);
+        store.progress.register(&handler);
         let store = store.clone();
         let claim = Mutex::new(Some(claim));
         let inner = GroupInner {
+            data_bytes: Mutex::default(),
             dead_data: Mutex::new(DeadDataEstimator::new(replica.machine().live_bytes())),
             raft,
             replica,
@@ -172,6 +174,7 @@ fn new_peer_clients(
         quorum: Arc::new(QuorumTracker::new(timings)),
         snapshot_progress: Arc::default(),
         reverted_voters: Mutex::default(),
+        progress: Default::default(),
         hibernation: Default::default(),
         hibernating_groups: store.hibernating_groups.clone(),
         faults: env.failpoints.clone(),
@@ -192,6 +195,7 @@ fn spawn_peer_tasks(handler: &Arc<GroupHandler>, env: &Environment, spawner: &Sp
         handler.stop.clone(),
     ));
     spawner.spawn(heartbeat::run(raft.clone(), peers.clone()));
+    spawner.spawn(super::step_down::run(raft.clone(), peers.clone()));
     spawner.spawn(ticks::run(handler.clone(), env.random.clone()));
     spawner.spawn(fast_failover::run(
         raft.clone(),
@@ -212,7 +216,7 @@ fn spawn_status_tasks<M: StateMachine>(
     env: &Environment,
     raft: &Raft,
     replica: &Arc<Replica<M>>,
-    quorum: Arc<QuorumTracker>,
+    peers: &PeerClients,
 ) -> StatusWatchers {
     let (raft_state_sender, raft_state) = watch::channel(RaftState::default());
     let (role_sender, role) = watch::channel(RaftState::default());
@@ -224,7 +228,8 @@ fn spawn_status_tasks<M: StateMachine>(
         (raft_state_sender, role_sender),
         stopped_sender,
         failure,
-        quorum,
+        peers.progress.deposed_in.subscribe(),
+        peers.quorum.clone(),
         faults,
     );
     env.spawner.spawn(publish);

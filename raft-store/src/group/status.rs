@@ -100,6 +100,7 @@ pub(crate) async fn publish_raft_state(
     (sender, role_sender): (watch::Sender<RaftState>, watch::Sender<RaftState>),
     stopped: watch::Sender<Option<String>>,
     failure: watch::Receiver<Option<StorageFailure>>,
+    mut deposed_in: watch::Receiver<Option<u64>>,
     quorum: Arc<QuorumTracker>,
     faults: Failpoints,
 ) {
@@ -113,7 +114,13 @@ pub(crate) async fn publish_raft_state(
     let mut leader_changes = 0;
     let mut published_metrics = None;
     loop {
-        let current_metrics = server_metrics.borrow_watched().clone();
+        let mut current_metrics = server_metrics.borrow_watched().clone();
+        if current_metrics.state == ServerState::Leader
+            && *deposed_in.borrow() == Some(current_metrics.vote.leader_id.term)
+        {
+            current_metrics.state = ServerState::Follower;
+            current_metrics.current_leader = None;
+        }
         let mut current = raft_state(&current_metrics, applied.get(), committed.get());
         if current.leader.is_some() {
             let last_term = last_term_with_leader.replace(current.term);
@@ -138,6 +145,7 @@ pub(crate) async fn publish_raft_state(
             biased;
             changed = server_metrics.changed() => changed,
             changed = applied.changed() => changed,
+            Ok(()) = deposed_in.changed() => Ok(()),
         };
         if changed.is_err() {
             break;

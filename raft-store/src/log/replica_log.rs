@@ -158,6 +158,16 @@ impl ReplicaLog {
         next_index(&self.state.lock().last)
     }
 
+    /// Returns how many of this replica's writes have become durable since it was opened.
+    pub fn durable_writes(&self) -> u64 {
+        self.durable_sequence.load(Ordering::Acquire)
+    }
+
+    /// Returns whether a write of this replica is not durable yet.
+    pub fn has_pending_writes(&self) -> bool {
+        self.state.lock().op_sequence > self.durable_writes()
+    }
+
     /// Returns the corruption error for an entry that should be in the log but is not.
     pub fn missing_entry_error(&self, index: u64) -> io::Error {
         missing_entry_error(self.id, index)

@@ -207,6 +207,8 @@ impl GroupHandler {
             last_log_id: response.last_log_id.as_ref().map(convert::log_id_to_pb),
             clock_ms: self.clock.now_ms(),
             unapplied: next_index(&response.last_log_id).saturating_sub(self.replica.applied_next()),
+            stalled: self.peers.progress.stall().is_some(),
+            recent_delay_ms: self.peers.progress.recent_delay().as_millis().try_into().unwrap_or(u64::MAX),
         })
     }
 

@@ -24,6 +24,7 @@ pub(crate) mod appends;
 pub(crate) mod clock_skew;
 pub(crate) mod handler;
 pub(crate) mod leader_check;
+pub(crate) mod link_probe;
 pub(crate) mod peer_client;
 pub(crate) mod read_index_acks;
 mod replication;

@@ -30,6 +30,7 @@ use tonic::{Code, Status};
 use super::appends::sender::{AppendSenders, send_heartbeat};
 use super::clock_skew::PeerClocks;
 use super::leader_check::sender::CheckSenders;
+use super::link_probe::LinkProbes;
 use super::read_index_acks::{ReadIndexAcks, accepts_leader};
 use super::snapshot_progress::SnapshotProgress;
 use super::validate;
@@ -37,6 +38,7 @@ use crate::convert::{self, Route};
 use crate::group::disk_space::PeerDisks;
 use crate::group::hibernation::{HibernatingGroups, Hibernation};
 use crate::group::options::RaftTimings;
+use crate::group::progress::Progress;
 use crate::group::quorum::QuorumTracker;
 use crate::ids::{Peer, ReplicaId};
 use crate::log::replica_log::ReplicaLog;
@@ -61,6 +63,7 @@ pub(crate) type NodeAddresses = RwLock<BTreeMap<NodeId, String>>;
 pub(crate) struct PeerStreams {
     pub appends: AppendSenders,
     pub checks: CheckSenders,
+    pub probes: LinkProbes,
     catch_up_permits: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
 }
 
@@ -109,6 +112,7 @@ pub(crate) struct PeerState {
     pub snapshot_progress: Arc<SnapshotProgress>,
     /// The voters that have lost acknowledged entries and that this leader cannot remove.
     pub reverted_voters: parking_lot::Mutex<Vec<MemberId>>,
+    pub progress: Progress,
     pub hibernation: Hibernation,
     pub hibernating_groups: Arc<HibernatingGroups>,
     pub faults: Failpoints,
@@ -159,6 +163,16 @@ pub(crate) enum VoteKind {
     PreVote,
     /// Asks for the vote.
     Vote,
+}
+
+/// What a member says about its own progress in a vote reply.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct MemberProgress {
+    /// The number of entries in its log that it has not applied yet.
+    pub unapplied: u64,
+    pub is_stalled: bool,
+    /// See [`Progress::recent_delay`].
+    pub recent_delay: Duration,
 }
 
 /// The RPC client for one other member of the group.
@@ -263,12 +277,12 @@ impl PeerClient {
         Ok(result?.into_inner().last_log_id.as_ref().map(convert::log_id_from_pb))
     }
 
-    /// Sends a vote or pre-vote request. Returns the response and the member's number of unapplied entries.
+    /// Sends a vote or pre-vote request. Returns the response and the member's progress.
     pub async fn request_vote(
         &self,
         rpc: VoteRequest<C>,
         kind: VoteKind,
-    ) -> Result<(VoteResponse<C>, u64), RPCError<C>> {
+    ) -> Result<(VoteResponse<C>, MemberProgress), RPCError<C>> {
         let request = self.vote_request(&rpc, kind);
         let sent_at = Instant::now();
         self.peers.quorum.on_request(self.target, sent_at);
@@ -283,7 +297,9 @@ impl PeerClient {
         let vote = reply.vote.ok_or_else(|| network_error("a vote reply without a vote"))?;
         validate::check_term(vote.term, &*self.peers.clock).map_err(network_error)?;
         let last = reply.last_log_id.as_ref().map(convert::log_id_from_pb);
-        Ok((VoteResponse::new(convert::vote_from_pb(&vote), last, reply.granted), reply.unapplied))
+        let recent_delay = Duration::from_millis(reply.recent_delay_ms);
+        let progress = MemberProgress { unapplied: reply.unapplied, is_stalled: reply.stalled, recent_delay };
+        Ok((VoteResponse::new(convert::vote_from_pb(&vote), last, reply.granted), progress))
     }
 }
 

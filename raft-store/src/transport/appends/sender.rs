@@ -35,6 +35,8 @@ pub(crate) enum StreamKind {
     Entries,
     /// One group's large appends, and the appends that follow while those are in flight.
     LargeEntries(GroupId),
+    /// A [probe](crate::transport::link_probe) of the link.
+    Probe,
 }
 
 /// The outgoing append streams of a node.
@@ -74,6 +76,11 @@ impl AppendSenders {
         senders.retain(|_, sender| !sender.closed.is_cancelled());
         senders.insert(key, sender.clone());
         Ok((sender, true))
+    }
+
+    /// Returns the most bytes of fragments that one node has acknowledged since the previous call.
+    pub fn take_busiest_link_bytes(&self) -> usize {
+        self.links.lock().values().map(|link| std::mem::take(&mut link.lock().acked_bytes)).max().unwrap_or(0)
     }
 
     /// Returns whether a large append of group `gid` has made progress within `time`.

@@ -1,0 +1,49 @@
+//! Fsyncs a few bytes beside the log and beside the replicas' data at an interval.
+//!
+//! An idle node writes nothing, and a data database writes only when a memtable is full. Without the probe, a
+//! hung disk would be noticed only when the cluster depends on it.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use crate::files::{FileSystem, OpenMode, OsFileSystem};
+use crate::group::progress::ProgressMonitor;
+
+const INTERVAL: Duration = Duration::from_secs(2);
+/// The name of the probe's files. They are unlinked as soon as they are open.
+const FILE_NAME: &str = ".flotilla-probe";
+
+/// Starts a thread that probes `dirs` until `monitor` is dropped.
+pub(crate) fn start(monitor: &Arc<ProgressMonitor>, dirs: [PathBuf; 2]) -> io::Result<()> {
+    let monitor = Arc::downgrade(monitor);
+    std::thread::Builder::new()
+        .name("flotilla-probe".to_owned())
+        .spawn(move || run(&monitor, &dirs))
+        .map(drop)
+}
+
+fn run(monitor: &Weak<ProgressMonitor>, dirs: &[PathBuf]) {
+    // Only the duration matters. The databases report errors, such as that of a full disk, themselves.
+    let open = |dir: &PathBuf| {
+        let path = dir.join(FILE_NAME);
+        let file = OsFileSystem.open(&path, OpenMode::Create).ok();
+        drop(std::fs::remove_file(path));
+        file
+    };
+    let files: Vec<_> = dirs.iter().filter_map(open).collect();
+    loop {
+        std::thread::sleep(INTERVAL);
+        let Some(monitor) = monitor.upgrade() else { return };
+        let step = monitor.probe_steps.fetch_add(1, Ordering::Relaxed);
+        for file in &files {
+            drop(file.write_all_at(&step.to_le_bytes(), 0).and_then(|()| file.sync()));
+        }
+        for dir in dirs {
+            drop(OsFileSystem.sync_dir(dir));
+        }
+        monitor.probe_steps.fetch_add(1, Ordering::Relaxed);
+    }
+}
