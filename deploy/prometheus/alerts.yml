@@ -262,6 +262,23 @@ groups:
           summary: A write to the Raft log on {{ $labels.instance }} is unfinished after {{ $value | humanizeDuration }}.
           runbook: Read the kernel's log on that host. Repair the disk, or replace the node.
 
+      - alert: FlotillaReplicaStalled
+        expr: max by (job, instance, cause) (flotilla_replica_stalled) == 1
+        for: 30s
+        labels: {severity: warning}
+        annotations:
+          summary: Replicas on {{ $labels.instance }} make no progress ({{ $labels.cause }}).
+          runbook: Run `flotilla status`. Check the disk and the network of that node, and do not stop another one.
+
+      - alert: FlotillaReplicationSlow
+        expr: >-
+          max by (job, instance, peer) (flotilla_follower_delay_seconds and flotilla_follower_silent_seconds == 0) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Entries from {{ $labels.instance }} take seconds to reach node {{ $labels.peer }}.
+          runbook: Run `flotilla status`. Unless a replica is being copied, check the link between the two nodes.
+
       - alert: FlotillaWriteStalls
         expr: rate(flotilla_rocksdb_write_stall_seconds_total[5m]) > 0.1
         for: 10m

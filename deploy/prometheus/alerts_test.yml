@@ -382,6 +382,22 @@ tests:
           - {labels: '{alertname="FlotillaDiskStalled", severity="critical", instance="a"}', value: 1}
       - {expr: *firing, eval_time: 3m, exp_samples: []}
 
+  - name: a stalled replica and a slow link are reported
+    interval: 1m
+    input_series:
+      - {series: 'up{job="flotilla", instance="a"}', values: '1x600'}
+      - {series: 'flotilla_replica_stalled{job="flotilla", instance="a", gid="2", cause="disk"}', values: '1x2 0'}
+      - {series: 'flotilla_follower_delay_seconds{job="flotilla", instance="a", gid="1", peer="2"}', values: '5x2 0'}
+      - {series: 'flotilla_follower_silent_seconds{job="flotilla", instance="a", gid="1", peer="2"}', values: '0x3'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 0m, exp_samples: []}
+      - expr: *firing
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{alertname="FlotillaReplicaStalled", severity="warning", instance="a", cause="disk"}', value: 1}
+          - {labels: '{alertname="FlotillaReplicationSlow", severity="warning", instance="a", peer="2"}', value: 1}
+      - {expr: *firing, eval_time: 3m, exp_samples: []}
+
   - name: long write stalls are reported
     interval: 1m
     input_series:

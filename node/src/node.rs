@@ -214,13 +214,14 @@ impl Node {
         error.map_or(Ok(()), |error| Err(NodeError::Fatal(error)))
     }
 
-    /// Starts a thread that calls `exit` with the reason if a write to the Raft log in `dir` has not finished
-    /// after `limit`. With a limit of zero, the thread only logs a warning.
+    /// Starts a thread that calls `exit` with the reason if a write to the Raft log in `dir`, or a probe of
+    /// the disk, has not finished after `limit`. With a limit of zero, the thread only logs a warning.
     ///
     /// # Errors
     /// Fails if the thread cannot be started.
     pub fn start_disk_watchdog(&self, limit: Duration, dir: PathBuf, exit: fn(&str) -> !) -> io::Result<()> {
-        crate::disk::stall::watch(self.store.log_write_in_flight(), limit, dir, exit)
+        let probe_in_flight = self.store.start_disk_probe()?;
+        crate::disk::stall::watch(self.store.log_write_in_flight(), probe_in_flight, limit, dir, exit)
     }
 
     /// Returns roughly how many transactions the node is coordinating and how many requests wait for locks.

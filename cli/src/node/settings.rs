@@ -110,8 +110,7 @@ pub struct SettingFlags {
     /// all. IP addresses, localhost and the advertised host are always allowed
     #[arg(long, env = "FLOTILLA_HTTP_HOSTS", value_name = "NAMES", value_delimiter = ',')]
     http_hosts: Option<Vec<String>>,
-    /// Time after which the node exits if a write to the Raft log has not finished: at least 1s, or 0 for
-    /// never
+    /// Time after which the node exits if a write to its disk has not finished: at least 1s, or 0 for never
     #[arg(long, env = "FLOTILLA_DISK_STALL_MS", value_name = "DURATION")]
     disk_stall_ms: Option<Millis>,
     /// FOR TESTS ONLY: acknowledge writes without fsync. A power failure can lose acknowledged writes

@@ -61,7 +61,7 @@ fn obstacle(
                 format!("node {node} has no space for the snapshot")
             }
             (_, None) => continue,
-            (_, Some((Fault::NeedsSnapshot | Fault::Behind, _))) => {
+            (_, Some((Fault::NeedsSnapshot | Fault::Behind | Fault::Delayed(_), _))) => {
                 is_copying = true;
                 continue;
             }

@@ -8,7 +8,7 @@ use crate::health::format::{bytes, millis};
 use crate::health::{ClusterView, Problem, ProblemKind};
 
 /// The age from which a Raft log write in flight counts as a stall.
-const STALLED_MS_MIN: u64 = 5000;
+pub(super) const STALLED_MS_MIN: u64 = 5000;
 /// The median duration of Raft log writes from which a disk counts as slow.
 pub const SLOW_DISK_MS_MIN: u64 = 50;
 

@@ -55,7 +55,7 @@ kinds! {
     LeaderUnreachable "leader_unreachable" Critical false;
     /// A node's groups refuse writes that add data.
     DiskFull "disk_full" Critical false;
-    /// A write to a node's Raft log does not return.
+    /// A node's disk does not finish reads or writes.
     DiskStalled "disk_stalled" Critical false;
     /// The scrub found corruption that the cluster cannot repair by itself.
     DataCorrupt "data_corrupt" Critical false;
@@ -83,6 +83,8 @@ kinds! {
     PeerUnreachable "peer_unreachable" Warning false;
     /// A replica has stopped with an error.
     ReplicaStopped "replica_stopped" Warning false;
+    /// A replica runs, but does not apply entries, or its links are too slow for it to lead.
+    ReplicaStalled "replica_stalled" Warning false;
     /// A node does not run a replica that the registry places on it.
     ReplicaMissing "replica_missing" Warning false;
     /// A node has no space for a snapshot that it needs.

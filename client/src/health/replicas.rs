@@ -1,8 +1,9 @@
-//! Finds replicas that have stopped, are cut off from their leader or are far behind it. A rolling restart
-//! must wait for these before it stops the next node.
+//! Finds replicas that have stopped or stalled, are cut off from their leader or are far behind it. A rolling
+//! restart must wait for these before it stops the next node.
 
 use flotilla_proto::ctrl_v1::Replica;
 
+use crate::health::disks::STALLED_MS_MIN;
 use crate::health::format::{self, agree};
 use crate::health::groups::{GroupView, Groups, Statuses};
 use crate::health::problem::ByCause;
@@ -23,6 +24,11 @@ pub(super) enum Fault {
     CutOff(u64),
     NeedsSnapshot,
     Behind,
+    DiskStalled,
+    ApplyStalled,
+    SlowLinks,
+    /// The entries of the leader on this node take seconds to reach the replica.
+    Delayed(u64),
 }
 
 /// Returns what is wrong with `replica`, and for how long if that is known. Without a leader there is nothing
@@ -47,6 +53,15 @@ pub(super) fn fault(
             return Some((Fault::Reverted(*reporter), None));
         }
     }
+    // A leader that cannot commit is reported through the followers that it waits for.
+    if let Some(stalled) = reported.filter(|it| !matches!(it.stall.as_str(), "" | "commit")) {
+        let fault = match stalled.stall.as_str() {
+            "apply" => Fault::ApplyStalled,
+            "links" => Fault::SlowLinks,
+            _ => Fault::DiskStalled,
+        };
+        return Some((fault, Some(stalled.stalled_ms)));
+    }
     let (leader_node, leader) = group.leader?;
     let silent_ms = group.seen_by_leader(replica.member).map(|it| it.silent_ms).filter(|ms| *ms > 0);
     let Some(reported) = reported else {
@@ -63,15 +78,22 @@ pub(super) fn fault(
         let unreplicated = group.seen_by_leader(replica.member).and_then(|it| it.lag).unwrap_or(u64::MAX);
         let bound = unreplicated.saturating_add(reported.last_log.saturating_sub(reported.applied));
         let behind = leader.committed.saturating_sub(reported.applied).min(bound);
-        (behind > LAG_MAX).then_some((Fault::Behind, None))
+        let delay_ms = group.seen_by_leader(replica.member).map(|it| it.delay_ms).filter(|ms| *ms > 0);
+        let delayed = delay_ms.map(|_| (Fault::Delayed(leader_node), delay_ms));
+        (behind > LAG_MAX).then_some((Fault::Behind, None)).or(delayed)
     }
 }
 
 pub(super) fn problems(view: &ClusterView, groups: &Groups, statuses: &Statuses) -> Vec<Problem> {
     let mut faults = ByCause::new();
+    let is_disk_reported = |node: u64| {
+        statuses[&node].disk_status.as_ref().is_some_and(|disk| disk.stalled_ms >= STALLED_MS_MIN)
+    };
     for group in groups.values() {
         for replica in group.record.into_iter().flat_map(|record| &record.replicas) {
-            if let Some((fault, age_ms)) = fault(group, replica, statuses) {
+            if let Some((fault, age_ms)) = fault(group, replica, statuses)
+                && !(fault == Fault::DiskStalled && is_disk_reported(replica.node))
+            {
                 faults.add((replica.node, fault), group.gid, age_ms);
             }
         }
@@ -174,6 +196,30 @@ pub(super) fn describe(view: &ClusterView, node: u64, fault: &Fault, gids: &[u64
             ProblemKind::ReplicaLagging,
             format!("{subject} {} a snapshot", agree(gids, "needs", "need")),
             format!("{wait}, and raise snapshot-bytes-per-second"),
+        ),
+        Fault::DiskStalled => Problem::new(
+            ProblemKind::DiskStalled,
+            format!("the disk of node {node} has stalled: reads or writes take seconds, or do not finish"),
+            "check the disk, and do not stop another node; the other replicas take over",
+        ),
+        Fault::ApplyStalled => Problem::new(
+            ProblemKind::ReplicaStalled,
+            format!("{subject} {has} stalled: committed entries are not applied to the data on disk"),
+            format!("check the disk and the load of node {node}, and do not stop another node"),
+        ),
+        Fault::SlowLinks => Problem::new(
+            ProblemKind::ReplicaStalled,
+            format!("the links from node {node} to the other nodes are too slow for it to lead {groups}"),
+            format!("check the network of {}", at_peer_address(node)),
+        ),
+        Fault::Delayed(leader) => Problem::new(
+            ProblemKind::ReplicaLagging,
+            format!("{subject} {is} seconds behind the leader on node {leader}"),
+            format!(
+                "do not stop another node; if this persists, check for a slow link from {} to {}",
+                at_peer_address(*leader),
+                at_peer_address(node)
+            ),
         ),
         Fault::Behind => Problem::new(
             ProblemKind::ReplicaLagging,

@@ -414,6 +414,19 @@ fn clock_reset_is_suggested_only_if_it_would_help() {
 }
 
 #[test]
+fn stalled_or_delayed_replica_is_one_problem_that_names_the_cause() {
+    let mut view = cluster(1);
+    replica(&mut view, 1, 1).members[1].delay_ms = 3000;
+    expect(&view, &[(ReplicaLagging, "slow link from node 1 to node 2")]);
+    for (stall, kind) in [("apply", ReplicaStalled), ("links", ReplicaStalled), ("log", DiskStalled)] {
+        replica(&mut view, 2, 1).stall = stall.to_owned();
+        assert_eq!(expect(&view, &[(kind, "node 2")]).problems[0].nodes, [2]);
+    }
+    node(&mut view, 2).disk_status = Some(DiskStatus { stalled_ms: 5000, ..Default::default() });
+    expect(&view, &[(DiskStalled, "Raft log")]);
+}
+
+#[test]
 fn failing_disks_are_critical() {
     let mut view = cluster(1);
     let scrub = Some(ScrubStatus { corrupt: true, error: "an SST is corrupt".into(), ..Default::default() });

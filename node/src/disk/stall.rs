@@ -1,9 +1,8 @@
-//! Ends the process if a write to the Raft log does not return.
+//! Ends the process if a write to the Raft log or a probe of the disk does not return.
 //!
-//! A stalled disk reports no error. The node keeps sending heartbeats, and its leaders even keep committing
-//! through their followers, so the cluster looks healthy while it has one replica fewer than it seems. The
-//! node cannot shut down either, because that writes to the disk. Exiting turns the stall into a crash, which
-//! the cluster reports and repairs.
+//! A stalled disk reports no error. The node's leaders step down, but its groups have one working replica
+//! fewer, and the node cannot shut down, because that writes to the disk. Exiting turns the stall into a
+//! crash, which the cluster repairs.
 //!
 //! The watchdog is a thread, because the stall may have blocked every thread of the runtime.
 
@@ -18,22 +17,24 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The duration of a stall after which a warning is logged.
 const WARN_AFTER: Duration = Duration::from_secs(5);
 
-/// Starts the watchdog. `write_in_flight` identifies the log write in progress, if any. With a `limit` of
-/// zero, the watchdog only warns.
+/// Starts the watchdog. `write_in_flight` identifies the log write in progress, if any, and `probe_in_flight`
+/// the probe. With a `limit` of zero, the watchdog only warns.
 pub fn watch(
     write_in_flight: impl Fn() -> Option<u64> + Send + 'static,
+    probe_in_flight: impl Fn() -> Option<u64> + Send + 'static,
     limit: Duration,
     dir: PathBuf,
     exit: fn(&str) -> !,
 ) -> io::Result<()> {
     let run = move || {
         let mut stall = Stall::default();
+        let mut probe_stall = Stall::default();
         loop {
             thread::sleep(POLL_INTERVAL);
-            let stalled = stall.observe(write_in_flight());
+            let stalled = stall.observe(write_in_flight()).max(probe_stall.observe(probe_in_flight()));
             if !limit.is_zero() && stalled >= limit {
                 exit(&format!(
-                    "the disk has stalled: a write to the Raft log in {} has not finished after {} \
+                    "the disk has stalled: a write in {} has not finished after {} \
                      (--disk-stall-ms); check the disk, then restart the node",
                     dir.display(),
                     format::duration(stalled),
@@ -45,7 +46,7 @@ pub fn watch(
                 tracing::warn!(
                     event = "disk_stalled",
                     %dir,
-                    "a Raft log write has not finished after {stalled}; check the disk"
+                    "a write to the disk has not finished after {stalled}; check the disk"
                 );
             }
         }

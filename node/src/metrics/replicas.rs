@@ -99,6 +99,15 @@ fn encode_raft(page: &mut Page<'_>, report: &GetStatusResponse) -> fmt::Result {
         by_replica(report, |replica| u64::from(replica.diverged || replica.mismatch.is_some())),
     )?;
     page.gauges(
+        "flotilla_replica_stalled",
+        "1 if the replica runs but makes no progress.",
+        report.replicas.iter().map(|replica| {
+            let is_stalled = !replica.stall.is_empty();
+            let cause = if is_stalled { replica.stall.as_str() } else { "none" };
+            ([("gid", replica.gid.to_string()), ("cause", cause.to_owned())], u64::from(is_stalled))
+        }),
+    )?;
+    page.gauges(
         "flotilla_replica_change_seconds",
         "Age of the group's replica change in progress, or 0.",
         by_replica(report, |replica| ms_to_seconds(replica.change_ms.unwrap_or(0))),
@@ -133,6 +142,11 @@ fn encode_followers(page: &mut Page<'_>, report: &GetStatusResponse) -> fmt::Res
         "flotilla_follower_lag_entries",
         "Log entries of this leader that the member on the peer node lacks.",
         followers(report).filter_map(|(labels, member)| Some((labels, member.lag?))),
+    )?;
+    page.gauges(
+        "flotilla_follower_delay_seconds",
+        "Time that the member on the peer node takes to acknowledge entries, or 0 unless it is seconds.",
+        followers(report).map(|(labels, member)| (labels, ms_to_seconds(member.delay_ms))),
     )?;
     page.gauges(
         "flotilla_follower_silent_seconds",

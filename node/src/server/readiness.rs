@@ -82,6 +82,10 @@ impl NodeStatus {
 }
 
 fn replica_reason<M: StateMachine>(group: &Group<M>, member: u64) -> Option<String> {
+    if let Some(stall) = group.stall() {
+        let reason = stall.cause.description();
+        return Some(format!("the replica of group {} has stalled: {reason}", group.id().gid));
+    }
     let role = group.watch().borrow().role;
     let reason = match group.apply_lag() {
         _ if group.id().member.get() != member => "is not open yet".to_owned(),

@@ -134,6 +134,8 @@ impl NodeStatus {
 
     fn replica_status(&self, id: ReplicaId, hosted: &HostedReplica, error: String) -> ReplicaStatus {
         let mut status = match hosted {
+            HostedReplica::Controller(group) if group.is_read_blocked() => raft_status(group, id),
+            HostedReplica::Shards(group) if group.is_read_blocked() => raft_status(group, id),
             HostedReplica::Controller(group) => {
                 ReplicaStatus { controller_time_ms: group.machine().time_ms(), ..raft_status(group, id) }
             }
@@ -209,6 +211,7 @@ fn raft_status<M: StateMachine>(group: &Group<M>, id: ReplicaId) -> ReplicaStatu
     let quorum_missing_for = group.quorum_missing_for();
     let contacts = group.contacts();
     let lags = group.lag();
+    let stall = group.stall();
     let contacts = &contacts;
     let lags = &lags;
     let to_ms = |time: Option<Duration>| time.map_or(0, |it| it.as_millis().try_into().unwrap_or(u64::MAX));
@@ -221,6 +224,7 @@ fn raft_status<M: StateMachine>(group: &Group<M>, id: ReplicaId) -> ReplicaStatu
             silent_ms: to_ms(contacts.iter().find(|it| it.member == *member).and_then(|it| it.silent_for)),
             lag: lags.get(member).copied().flatten(),
             reverted: group.is_reverted_voter(*member),
+            delay_ms: to_ms(group.replication_delay(*member).filter(|_| lags.get(member) != Some(&Some(0)))),
         }
     };
     let voters = raft.members.voters.iter().map(member(true));
@@ -241,6 +245,8 @@ fn raft_status<M: StateMachine>(group: &Group<M>, id: ReplicaId) -> ReplicaStatu
         has_quorum,
         quorum_missing_ms: to_ms(quorum_missing_for),
         hibernating: has_quorum && group.is_hibernating(),
+        stall: stall.map_or("", |stall| stall.cause.name()).to_owned(),
+        stalled_ms: to_ms(stall.map(|stall| stall.since.elapsed())),
         term: raft.raft_state.term,
         leader_member,
         leader_node,
