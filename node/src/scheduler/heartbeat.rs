@@ -77,6 +77,7 @@ fn group_heartbeat<M: StateMachine>(id: ReplicaId, group: &Group<M>) -> node_hea
         incarnation: id.incarnation.get(),
         member: id.member.get(),
         term: group.watch().borrow().term,
+        stalled: group.stall().is_some(),
         ..node_heartbeat::Group::default()
     };
     if !group.is_leader() {

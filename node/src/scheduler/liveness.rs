@@ -219,7 +219,9 @@ impl Liveness {
         is_caught_up
             && !in_cooldown
             && !leader.catching_up_member
-            && state.live_heartbeat(node).is_some_and(|heartbeat| !heartbeat.stopping)
+            && state.live_heartbeat(node).is_some_and(|heartbeat| {
+                !heartbeat.stopping && !heartbeat.groups.iter().any(|it| it.gid == group.gid && it.stalled)
+            })
     }
 
     /// Records a successful leader transfer of group `gid` to `node`.
