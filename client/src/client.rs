@@ -7,6 +7,7 @@ use flotilla_env::Environment;
 use flotilla_proto::ctrl_v1::{Registry, ShardConfig};
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{self as kv, Code, Consistency, IDEMPOTENCY_CALL_MAX, IdempotencyKey, Op, Reply};
+use flotilla_types::shares::{Account, UNMETERED};
 use flotilla_types::{Bytes, ClusterId, ShardId};
 use futures::future::BoxFuture;
 use tokio::sync::SemaphorePermit;
@@ -40,6 +41,7 @@ pub struct Client {
     inner: Arc<ClientInner>,
     timeout: Duration,
     idempotency_key: Option<Arc<IdempotencyKey>>,
+    pub(crate) account: Account,
 }
 
 /// The state shared by all clones of a [`Client`].
@@ -134,7 +136,12 @@ impl Client {
                 limits: Limits::new(options.lanes, options.max_in_flight),
                 clock: SessionClock::new(&*env.clock),
             };
-            let client = Self { inner: Arc::new(inner), timeout: options.timeout, idempotency_key: None };
+            let client = Self {
+                inner: Arc::new(inner),
+                timeout: options.timeout,
+                idempotency_key: None,
+                account: UNMETERED,
+            };
             if let Some(leader) = leader {
                 client.context().topology.set_leader(0, &leader.into());
             }
@@ -159,7 +166,7 @@ impl Client {
             limits: Limits::new(options.lanes, options.max_in_flight),
             clock: SessionClock::new(&*env.clock),
         };
-        Self { inner: Arc::new(inner), timeout: options.timeout, idempotency_key: None }
+        Self { inner: Arc::new(inner), timeout: options.timeout, idempotency_key: None, account: UNMETERED }
     }
 
     /// Updates the cached config and registry of a [`Client::embedded`], if those in `view` are newer.
@@ -201,6 +208,12 @@ impl Client {
     pub fn with_idempotency_key_of(&self, user: impl Into<String>, key: impl Into<Bytes>) -> Self {
         let key = IdempotencyKey { key: key.into(), user: user.into() };
         Self { idempotency_key: Some(Arc::new(key)), ..self.clone() }
+    }
+
+    /// Returns a client whose calls take the shares of `account`, for a node that calls on behalf of a user.
+    /// The cluster ignores `account` if the caller is not a node.
+    pub fn with_account(self, account: Account) -> Self {
+        Self { account, ..self }
     }
 
     /// Returns the time limit of each call, retries included.
@@ -545,7 +558,7 @@ impl Client {
 
     /// Returns the concurrency limits of the group that is expected to serve `shard`.
     pub(crate) fn group_limits(&self, shard: ShardId) -> Arc<GroupLimits> {
-        self.inner.limits.for_group(self.context().topology.owner(shard).unwrap_or_default())
+        self.inner.limits.for_group(self.context().topology.owner(shard).unwrap_or_default(), self.account)
     }
 
     /// Waits until `deadline` for one of the group's `max_in_flight` permits.
@@ -607,6 +620,7 @@ impl Client {
         CommandCall {
             op: Op { kind: Some(kind) },
             id: None,
+            account: self.account,
             idempotency_key: None,
             consistency,
             clock: &self.inner.clock,

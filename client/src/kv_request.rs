@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Code, CommandRequest, Consistency, IdempotencyKey, Op, Reply, WriteId};
+use flotilla_types::shares::Account;
 
 use crate::attempt::{AttemptOutcome, classify_reply};
 use crate::clock::SessionClock;
@@ -19,6 +20,7 @@ pub(crate) struct CommandCall<'a> {
     /// The write id, which is the same in every attempt. `None` for a get.
     pub id: Option<WriteId>,
     pub idempotency_key: Option<&'a IdempotencyKey>,
+    pub account: Account,
     pub consistency: Consistency,
     pub clock: &'a SessionClock,
     /// The shard's time in the latest reply, or 0 if that had none.
@@ -55,6 +57,7 @@ impl CommandCall<'_> {
             op: Some(self.op.clone()),
             consistency: self.consistency.into(),
             timeout_ms: target.server_timeout_ms(now),
+            account: self.account,
         };
         context.stream(&target.address)?.call(request, target.deadline).await
     }

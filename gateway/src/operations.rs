@@ -76,7 +76,7 @@ impl Gateway {
             if memory == Memory::Required || size == Size::Large {
                 memory.wait(call, value_bytes, deadline).await?;
             }
-            let read = match self.read(request, size, deadline).await? {
+            let read = match self.read(call, request, size, deadline).await? {
                 Err(error) if size == Size::Small && error.kind() == ErrorKind::Refused(Code::TooLarge) => {
                     size = Size::Large;
                     continue;
@@ -94,11 +94,12 @@ impl Gateway {
 
     async fn read(
         &self,
+        call: &Call,
         request: &v1::GetRequest,
         size: Size,
         deadline: Instant,
     ) -> Result<Result<ReadResult, ClientError>, Error> {
-        let client = self.client(size, deadline)?;
+        let client = self.client(size, deadline)?.with_account(call.caller.account());
         let key = request.key.clone();
         Ok(if request.stale { client.read_stale(key).await } else { client.read(key).await })
     }
@@ -219,7 +220,7 @@ impl Gateway {
         if reads {
             memory.wait(call, 0, deadline).await?;
         }
-        let mut client = self.client(size, deadline)?;
+        let mut client = self.client(size, deadline)?.with_account(call.caller.account());
         if !idempotency_key.is_empty() {
             client = client.with_idempotency_key_of(call.caller.name(), idempotency_key);
         }

@@ -107,7 +107,7 @@ impl Gateway {
         let lists_all = request.list && cursor.is_none();
         let _in_flight = self.begin_on_keys(call.deadline()).await?;
         let mut watcher = Box::new(Watcher {
-            client: self.watch_client(),
+            client: self.watch_client().with_account(call.caller.account()),
             call: call.clone(),
             range,
             keys_only: request.keys_only,

@@ -7,7 +7,8 @@
 //! refused at the session floor. A repeat has a fresh timestamp, so it would be applied again. Therefore:
 //!
 //! - A record is never removed before it expires. A shard whose records fill
-//!   [`KvLimits::idempotency_bytes_max`] refuses new keys instead.
+//!   [`KvLimits::idempotency_bytes_max`] refuses new keys instead, and so it does for a user whose records
+//!   fill that user's [share](shares).
 //! - Records have their own limit and their own index. They do not count as sessions and never raise the
 //!   session floor, so neither kind of row can displace the other.
 //! - A write without a record is refused if its id is older than
@@ -27,6 +28,7 @@
 //! removal is lazy, and needs no tombstone during a move: the time moves with the shard.
 
 use bytes::Bytes;
+use flotilla_types::shares::{self, Account};
 use flotilla_types::slot::{SLOTS, slot_of_key};
 use flotilla_types::{EngineError, Reader, ShardId};
 
@@ -122,21 +124,21 @@ impl ShardWriteBatch<'_, '_> {
         }
         Ok(match answer_repeat(&*self.rows, &self.state, write, fingerprint)? {
             Some(reply) if reply.is_outcome() => IdempotencyLookup::Repeat(reply),
-            refusal => match refusal.or_else(|| self.refuse_new_key(write.id.issued_at_ms)) {
+            refusal => match refusal.or_else(|| self.refuse_new_key(write)) {
                 Some(refusal) => IdempotencyLookup::Refused(refusal),
                 None => IdempotencyLookup::New(write.idempotency_id),
             },
         })
     }
 
-    fn refuse_new_key(&self, issued_at_ms: u64) -> Option<Reply> {
+    fn refuse_new_key(&self, write: &ValidatedWrite) -> Option<Reply> {
         // Without a timestamp the shard's time may be hours old, and the record would expire too early.
         if !self.has_timestamp {
             let message = "cannot store an idempotency key during clock skew: the leader's clock has jumped or \
                            differs from a quorum's; check NTP on the nodes that `flotilla status` names";
             return Some(Reply::refused(Code::NotReady, message));
         }
-        let age_ms = self.state.unix_time_ms().saturating_sub(issued_at_ms);
+        let age_ms = self.state.unix_time_ms().saturating_sub(write.id.issued_at_ms);
         if age_ms >= self.limits.idempotency_attempt_age_max_ms {
             let message = format!(
                 "the write was issued {age_ms} ms ago, and the limit with an idempotency key is {} ms; this \
@@ -145,34 +147,38 @@ impl ShardWriteBatch<'_, '_> {
             );
             return Some(Reply::refused(Code::SessionExpired, message));
         }
-        if !self.is_full() {
-            return None;
-        }
+        let (limit, bytes) = self.reached_limit(write.account)?;
         // The client retries `Overloaded` by itself. It must not do so for minutes, because a write that is
         // being retried holds one of the client's lanes, which writes without a key need too.
         let retry_after_ms = self.state.next_idempotency_expiry_ms.saturating_sub(self.state.time_ms);
         let code = if retry_after_ms == 0 { Code::Overloaded } else { Code::IdempotencyKeysFull };
         let message = format!(
-            "the idempotency keys of shard {} have reached the limit of {} bytes; retry in {retry_after_ms} \
+            "the idempotency keys of shard {} have reached {limit} of {bytes} bytes; retry in {retry_after_ms} \
              ms, when the oldest expires, or write without an idempotency key",
-            self.shard, self.limits.idempotency_bytes_max
+            self.shard
         );
         Some(Reply { retry_after_ms, ..Reply::refused(code, message) })
     }
 
-    fn is_full(&self) -> bool {
-        self.state.idempotency_bytes >= self.limits.idempotency_bytes_max
+    /// Returns the name and the size of the limit that keeps `account` from adding a record, if any does.
+    fn reached_limit(&self, account: Account) -> Option<(&'static str, u64)> {
+        let capacity = self.limits.idempotency_bytes_max;
+        match shares::check(&self.state.idempotency_ledger, account, capacity) {
+            Err(usage) => Some(("this user's share", usage.share)),
+            Ok(()) => (self.state.idempotency_bytes >= capacity).then_some(("the limit", capacity)),
+        }
     }
 
     /// Stores the record of a write that has just been applied.
     pub(crate) fn record_idempotency_key(
         &mut self,
         id: IdempotencyId,
+        account: Account,
         fingerprint: u32,
         reply: &Reply,
     ) -> Result<(), EngineError> {
         let expires_at_ms = self.state.time_ms.saturating_add(self.limits.idempotency_retention_ms);
-        let record = SessionRow::from_reply(0, expires_at_ms, reply);
+        let record = SessionRow { account, ..SessionRow::from_reply(0, expires_at_ms, reply) };
         self.set_idempotency_record(id, Some(&SessionRow { fingerprint: Some(fingerprint), ..record }))?;
         self.log_change(RowKind::Session, &Bytes::copy_from_slice(&id), SessionRow::TYPICAL_BYTES)
     }
@@ -186,9 +192,12 @@ impl ShardWriteBatch<'_, '_> {
         let prefix = self.prefix();
         let key = RowKey::Idempotency { prefix, id }.encode();
         if let Some(stored) = self.rows.get(&key)? {
-            let at_ms = or_corrupt(SessionRow::decode(&stored), "idempotency")?.issued_at_ms;
+            let old = or_corrupt(SessionRow::decode(&stored), "idempotency")?;
+            let at_ms = old.issued_at_ms;
+            let bytes = (id.len() + stored.len()) as u64;
             self.rows.delete(RowKey::IdempotencyExpiry { prefix, at_ms, id }.encode());
-            crate::write_batch::subtract(&mut self.state.idempotency_bytes, (id.len() + stored.len()) as u64);
+            crate::write_batch::subtract(&mut self.state.idempotency_bytes, bytes);
+            shares::release(&mut self.state.idempotency_ledger, old.account, bytes);
         }
         let Some(new) = new else {
             self.rows.delete(key);
@@ -200,21 +209,24 @@ impl ShardWriteBatch<'_, '_> {
         if state.idempotency_bytes == 0 || at_ms < state.next_idempotency_expiry_ms {
             state.next_idempotency_expiry_ms = at_ms;
         }
-        state.idempotency_bytes += (id.len() + stored.len()) as u64;
+        let bytes = (id.len() + stored.len()) as u64;
+        state.idempotency_bytes += bytes;
+        shares::charge(&mut state.idempotency_ledger, new.account, bytes);
         self.rows.put(key, stored);
         self.rows.put(RowKey::IdempotencyExpiry { prefix, at_ms, id }.encode(), Bytes::new());
         Ok(())
     }
 
     /// Removes up to [`EVICT_BATCH_ROWS`] expired records: once per log entry, and whenever a write that
-    /// `has_key` finds no capacity.
-    pub(crate) fn evict_idempotency_records(&mut self, has_key: bool) -> Result<(), EngineError> {
+    /// has a key finds no capacity.
+    pub(crate) fn evict_idempotency_records(&mut self, write: &ValidatedWrite) -> Result<(), EngineError> {
         let next_ms = self.state.next_idempotency_expiry_ms;
         let time_ms = self.state.time_ms;
         if self.state.idempotency_bytes == 0 || next_ms > time_ms {
             return Ok(());
         }
-        if !(has_key && self.is_full() || time_ms - next_ms >= EVICT_DELAY_MS && self.rows.claim_cleanup()) {
+        let needs_room = write.idempotency_id.is_some() && self.reached_limit(write.account).is_some();
+        if !(needs_room || time_ms - next_ms >= EVICT_DELAY_MS && self.rows.claim_cleanup()) {
             return Ok(());
         }
         let prefix = self.prefix();

@@ -35,7 +35,7 @@ pub struct KvLimits {
     /// minute.
     pub future_skew_max_ms: u64,
     /// The total size of a shard's idempotency records at which it refuses new idempotency keys. Default:
-    /// 64 MiB, which is about a million records of single operations.
+    /// 256 MiB, which is about four million records of single operations.
     pub idempotency_bytes_max: u64,
     /// How long a shard keeps an idempotency record, in milliseconds. Default: 15 minutes.
     pub idempotency_retention_ms: u64,
@@ -78,7 +78,7 @@ impl Default for KvLimits {
             session_rows_max: 100_000,
             session_window_ms: 60 * 60 * 1000,
             future_skew_max_ms: 60 * 1000,
-            idempotency_bytes_max: 64 * 1024 * 1024,
+            idempotency_bytes_max: 256 * 1024 * 1024,
             idempotency_retention_ms: 15 * 60 * 1000,
             idempotency_attempt_age_max_ms: 2 * 60 * 1000,
             txn_reads_bytes_max: 16 * 1024,

@@ -18,6 +18,7 @@
 
 use bytes::Bytes;
 use flotilla_types::mutants::{self, Mutant};
+use flotilla_types::shares::{self, Account};
 use flotilla_types::{EngineError, Reader};
 
 use crate::api::{Code, Reply, RowKind, WriteId};
@@ -28,6 +29,9 @@ use crate::write_batch::{SessionId, ShardWriteBatch, bucket_end};
 /// The maximum number of sessions that one write evicts. Sessions are evicted in batches because finding the
 /// oldest one has to skip the tombstones of earlier evictions.
 const EVICT_BATCH_ROWS: usize = 64;
+/// The age below which no session is evicted to make room in a user's share. Other clients' writes are refused
+/// if they are older than an evicted session.
+const PROTECTED_AGE_MS: u64 = 5 * 60 * 1000;
 
 /// The result of checking a write against its session.
 pub(crate) enum SessionLookup {
@@ -91,6 +95,24 @@ impl ShardWriteBatch<'_, '_> {
             _ if is_complete || !self.state.is_expired_id(id.issued_at_ms) => SessionLookup::New(stored),
             _ => SessionLookup::Refused(self.session_expired_reply(id)),
         })
+    }
+
+    /// Evicts old sessions if `account` has used up its share, and returns a refusal if it then still has.
+    pub(crate) fn make_room_for_session(&mut self, account: Account) -> Result<Option<Reply>, EngineError> {
+        let capacity = self.limits.session_rows_max;
+        if shares::check(&self.state.session_ledger, account, capacity).is_ok() {
+            return Ok(None);
+        }
+        self.raise_floor(self.state.unix_time_ms().saturating_sub(PROTECTED_AGE_MS));
+        self.evict_sessions()?;
+        Ok(shares::check(&self.state.session_ledger, account, capacity).err().map(|usage| {
+            let message = format!(
+                "this user has reached its share of {} sessions in shard {}; retry, and reuse clients instead \
+                 of creating one for each write",
+                usage.share, self.shard
+            );
+            Reply::refused(Code::Overloaded, message)
+        }))
     }
 
     fn session_expired_reply(&self, id: WriteId) -> Reply {

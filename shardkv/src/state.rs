@@ -1,6 +1,7 @@
 //! The state of the group and of each shard. The same types are stored in the engine and cached in memory.
 
 use flotilla_types::mutants::{self, Mutant};
+use flotilla_types::shares::Ledger;
 use flotilla_types::{ConfigNum, GroupId, ShardId};
 
 use crate::api::feed::FeedState;
@@ -130,6 +131,12 @@ pub struct ShardState {
     /// A lower bound on the expiry times of those records, if there are any.
     #[prost(uint64, tag = "17")]
     pub next_idempotency_expiry_ms: u64,
+    /// The part of `sessions` that each user holds.
+    #[prost(btree_map = "fixed64, uint64", tag = "50")]
+    pub session_ledger: Ledger,
+    /// The part of `idempotency_bytes` that each user holds.
+    #[prost(btree_map = "fixed64, uint64", tag = "51")]
+    pub idempotency_ledger: Ledger,
     /// How `time_ms` and `floor_ms` relate to Unix time.
     #[prost(message, required, tag = "25")]
     pub clock: ShardClock,
@@ -317,6 +324,8 @@ impl ShardState {
         self.next_expiry_ms = 0;
         self.last_change = 0;
         self.idempotency_bytes = 0;
+        self.session_ledger.clear();
+        self.idempotency_ledger.clear();
         self.next_idempotency_expiry_ms = 0;
     }
 }

@@ -1,5 +1,6 @@
 //! Builds the reply to `Query::Status`: the group's config, and each shard's phase, size and move progress.
 
+use flotilla_types::shares::{Resource, Usage};
 use flotilla_types::{ConfigNum, ShardId};
 
 use crate::api::{GroupStatus, MoveStatus, ShardStatus, TransferPhase};
@@ -17,6 +18,25 @@ impl ShardKv {
             pending_source_gcs: self.pending_source_gcs.len() as u64,
             freezes: self.active_freezes(),
         }
+    }
+
+    /// Returns the usage of the largest user of each table of each shard. Only writes remove expired rows, so it
+    /// omits the shards that have been idle for the lifetime of an idempotency record at Unix time `now_ms`.
+    pub fn largest_usages(&self, now_ms: u64) -> Vec<(Resource, Usage)> {
+        let limits = &self.options.limits;
+        let idle_since_ms = now_ms.saturating_sub(limits.idempotency_retention_ms);
+        let active = self.shards.iter().filter(|(_, state)| state.unix_time_ms() > idle_since_ms);
+        let usages = active.flat_map(|(shard, state)| {
+            [
+                (Resource::Sessions, Usage::largest(&state.session_ledger, limits.session_rows_max)),
+                (
+                    Resource::IdempotencyBytes,
+                    Usage::largest(&state.idempotency_ledger, limits.idempotency_bytes_max),
+                ),
+                (Resource::PreparedTransactions, self.largest_intent_usage(shard)),
+            ]
+        });
+        usages.filter_map(|(resource, usage)| Some((resource, usage?))).collect()
     }
 
     fn shard_status(&self, shard: ShardId, state: &ShardState) -> ShardStatus {

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use flotilla_types::limits::{
     CROSS_SHARD_TXN_BYTES_MAX, KEY_BYTES_MAX, TXN_BYTES_MAX, TXN_OPS_MAX, TXN_SHARDS_MAX, VALUE_BYTES_MAX,
 };
+use flotilla_types::shares::Account;
 use flotilla_types::{ShardId, shard_of_key};
 
 use crate::api::command::Write;
@@ -19,6 +20,7 @@ use crate::rows::IdempotencyId;
 pub(crate) struct ValidatedWrite {
     pub(crate) shard: ShardId,
     pub(crate) id: WriteId,
+    pub(crate) account: Account,
     pub(crate) idempotency_id: Option<IdempotencyId>,
     pub(crate) op: Kind,
     pub(crate) now_ms: u64,
@@ -100,7 +102,15 @@ fn validate_fields(write: Write, shards: u32, scope: Scope) -> Result<ValidatedW
         }
         Some((key, written_key)) => Some(idempotency_id(key, written_key)),
     };
-    Ok(ValidatedWrite { shard, id, idempotency_id, op, now_ms: write.now_ms, commit: None })
+    Ok(ValidatedWrite {
+        shard,
+        id,
+        account: write.account,
+        idempotency_id,
+        op,
+        now_ms: write.now_ms,
+        commit: None,
+    })
 }
 
 /// Validates a whole transaction, on keys of any shards, for a cluster of `shards` shards.

@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use flotilla_types::EngineError;
+use flotilla_types::shares::{Account, UNMETERED};
 
 use crate::api::{Code, Reply, RowKind};
 use crate::rows::Decoder;
@@ -90,7 +91,7 @@ impl DataRow {
 ///
 /// ```text
 /// format(1) [fingerprint(4)] seq(8) issued_at(8) code(1) version(8) results_len(2)
-///     { code(1) version(8) value_len(4) value }*
+///     { code(1) version(8) value_len(4) value }* [account(8)]
 /// ```
 ///
 /// Format 3 is used only if the reply does not fit that layout. It adds `value_len(4) value` after the first
@@ -112,6 +113,8 @@ pub struct SessionRow {
     pub result: OpResult,
     /// The result of each operation, if the last write was a transaction.
     pub results: Vec<OpResult>,
+    /// The account whose share the row takes. It is not stored if it is [`UNMETERED`].
+    pub account: Account,
 }
 
 /// The stored result of one operation.
@@ -200,7 +203,14 @@ impl SessionRow {
     /// Returns the session row that records `reply` for write `seq`, without a fingerprint.
     pub fn from_reply(seq: u64, issued_at_ms: u64, reply: &Reply) -> Self {
         let results = reply.results.iter().map(OpResult::from_reply).collect();
-        Self { seq, issued_at_ms, fingerprint: None, result: OpResult::from_reply(reply), results }
+        Self {
+            seq,
+            issued_at_ms,
+            fingerprint: None,
+            result: OpResult::from_reply(reply),
+            results,
+            account: UNMETERED,
+        }
     }
 
     /// Rebuilds the recorded reply, to answer a retry.
@@ -225,6 +235,9 @@ impl SessionRow {
         out.extend_from_slice(&len.to_be_bytes());
         let op_fields = if is_full { ResultFields::ValueAndTtl } else { ResultFields::Value };
         self.results.iter().for_each(|result| result.encode(&mut out, op_fields));
+        if self.account != UNMETERED {
+            out.extend_from_slice(&self.account.to_be_bytes());
+        }
         out
     }
 
@@ -245,7 +258,9 @@ impl SessionRow {
         let len = input.u16()?;
         let op_fields = if is_full { ResultFields::ValueAndTtl } else { ResultFields::Value };
         let results = (0..len).map(|_| OpResult::decode(&mut input, op_fields)).collect::<Option<_>>()?;
-        let row = Self { seq, issued_at_ms, fingerprint, result, results };
+        let account =
+            if input.is_exhausted() { UNMETERED } else { input.u64().filter(|it| *it != UNMETERED)? };
+        let row = Self { seq, issued_at_ms, fingerprint, result, results, account };
         (input.is_exhausted() && row.format() == format).then_some(row)
     }
 

@@ -15,7 +15,7 @@ use flotilla_types::{EngineError, IndexedWriteBatch, Reader};
 
 use crate::api::command::{TxnResult, Write};
 use crate::api::op::Kind;
-use crate::api::{Code, Reply, Response, WriteId};
+use crate::api::{Code, Reply, Response};
 use crate::fingerprint::fingerprint;
 use crate::idempotency::IdempotencyLookup;
 use crate::session::SessionLookup;
@@ -104,7 +104,12 @@ impl ShardWriteBatch<'_, '_> {
         let fingerprint = fingerprint(&write.op);
         match self.lookup_session(write.id)? {
             SessionLookup::New(before) => {
-                self.evict_idempotency_records(write.idempotency_id.is_some())?;
+                if before.is_none()
+                    && let Some(refusal) = self.make_room_for_session(write.account)?
+                {
+                    return Ok((refusal, false));
+                }
+                self.evict_idempotency_records(write)?;
                 let lookup = self.lookup_idempotency_key(write, fingerprint)?;
                 let is_new = matches!(lookup, IdempotencyLookup::New(_));
                 let (reply, staged, new_record) = match lookup {
@@ -127,14 +132,14 @@ impl ShardWriteBatch<'_, '_> {
                 // Without it, `record_first` is false.
                 let record_first = mutants::hash_order();
                 if record_first {
-                    self.record_session(write.id, fingerprint, before.clone(), &reply)?;
+                    self.record_session(write, fingerprint, before.clone(), &reply)?;
                 }
                 staged.commit(self)?;
                 if !record_first {
-                    self.record_session(write.id, fingerprint, before, &reply)?;
+                    self.record_session(write, fingerprint, before, &reply)?;
                 }
                 if let Some(id) = new_record {
-                    self.record_idempotency_key(id, fingerprint, &reply)?;
+                    self.record_idempotency_key(id, write.account, fingerprint, &reply)?;
                 }
                 self.evict_sessions()?;
                 Ok((reply, is_new))
@@ -187,15 +192,16 @@ impl ShardWriteBatch<'_, '_> {
 
     fn record_session(
         &mut self,
-        id: WriteId,
+        write: &ValidatedWrite,
         fingerprint: u32,
         before: Option<SessionRow>,
         reply: &Reply,
     ) -> Result<(), EngineError> {
+        let ValidatedWrite { id, account, .. } = *write;
         let issued_at_ms = before.as_ref().map_or(0, |row| row.issued_at_ms).max(id.issued_at_ms);
         let row = SessionRow::from_reply(id.seq, issued_at_ms, reply);
         self.state.record_id_time(id.issued_at_ms);
-        self.put_session(id, before.as_ref(), &SessionRow { fingerprint: Some(fingerprint), ..row })
+        self.put_session(id, before.as_ref(), &SessionRow { fingerprint: Some(fingerprint), account, ..row })
     }
 }
 

@@ -2,7 +2,7 @@
 //! their indexes and the shard's counts exact. The change log is written in `changelog`.
 
 use bytes::Bytes;
-use flotilla_types::{ClientId, EngineError, IndexedWriteBatch, Reader, ShardId};
+use flotilla_types::{ClientId, EngineError, IndexedWriteBatch, Reader, ShardId, shares};
 
 use crate::api::{SideloadedRows, WriteId};
 use crate::options::KvLimits;
@@ -180,6 +180,11 @@ impl ShardWriteBatch<'_, '_> {
         match new_row {
             Some(row) => self.rows.put(key, row.encode()),
             None => self.rows.delete(key),
+        }
+        if before.map(|row| row.account) != new_row.map(|row| row.account) {
+            let ledger = &mut self.state.session_ledger;
+            before.iter().for_each(|row| shares::release(ledger, row.account, 1));
+            new_row.iter().for_each(|row| shares::charge(ledger, row.account, 1));
         }
         let old = before.map(|row| bucket_of(row.issued_at_ms));
         let new = new_row.map(|row| bucket_of(row.issued_at_ms));

@@ -283,7 +283,8 @@ impl Poller {
         let (start, end) = self.options.range.bounds();
         let keys_only = self.options.keys_only;
         let wait_ms = to_wait_ms(wait);
-        let request = ChangesRequest { gid, positions, start, end, keys_only, wait_ms };
+        let request =
+            ChangesRequest { gid, positions, start, end, keys_only, wait_ms, account: self.client.account };
         let client = self.client.clone();
         async move { requests::poll(&client, gid, request, deadline).await }.boxed()
     }

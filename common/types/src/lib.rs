@@ -8,6 +8,7 @@
 //! * [`slot`]: the mapping from keys to shards.
 //! * [`config`]: the mapping from shards to groups.
 //! * [`limits`]: the size limits that clients and nodes enforce.
+//! * [`shares`]: how users share what is limited.
 //! * [`clock`]: what counts as a clock jump.
 //! * [`state_machine`]: the trait that a Raft group replicates.
 //! * [`engine`]: the ordered key-value store that holds a state machine's data.
@@ -26,6 +27,7 @@ pub mod ids;
 pub mod indexed_write_batch;
 pub mod limits;
 pub mod mutants;
+pub mod shares;
 pub mod slot;
 pub mod state_machine;
 pub mod wire;

@@ -13,6 +13,7 @@ use flotilla_server::auth::Caller;
 use flotilla_server::metrics::{Operation, Outcome, RequestMetrics};
 use flotilla_server::quota::ClientQuota;
 use flotilla_shardkv::ShardKv;
+use flotilla_types::shares::Account;
 use flotilla_types::{GroupId, NodeId, ShardId, shard_of_key};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
@@ -67,6 +68,7 @@ pub(super) struct RoutedCommand {
     pub shard: ShardId,
     pub id: Option<WriteId>,
     pub idempotency_key: Option<IdempotencyKey>,
+    pub account: Account,
     pub op: Op,
     pub consistency: Consistency,
     pub timeout_ms: u32,
@@ -92,7 +94,15 @@ impl RoutedCommand {
     pub fn to_write(&self, now_ms: u64) -> Write {
         let op = Some(self.op.clone());
         let idempotency_key = self.idempotency_key.clone();
-        Write { shard: self.shard.get(), id: self.id, op, now_ms, idempotency_key, commit: None }
+        Write {
+            shard: self.shard.get(),
+            id: self.id,
+            op,
+            now_ms,
+            idempotency_key,
+            commit: None,
+            account: self.account,
+        }
     }
 
     /// Returns when `tenths` of the command's timeout have passed.
@@ -234,7 +244,7 @@ impl CommandHandler {
 
     fn try_route(&self, tag: u64, request: CommandRequest, now: Instant) -> Result<RoutedCommand, Reply> {
         let consistency = request.consistency();
-        let CommandRequest { gid, id, op, timeout_ms, idempotency_key, .. } = request;
+        let CommandRequest { gid, id, op, timeout_ms, idempotency_key, account, .. } = request;
         let gid = GroupId(gid);
         // This comes first, so that any node denies the command and the client need not find the leader.
         op.iter().try_for_each(|op| self.caller.check_op(op)).map_err(|status| denied(gid, &status))?;
@@ -264,6 +274,7 @@ impl CommandHandler {
             shard,
             id,
             idempotency_key,
+            account: self.caller.account_for(account),
             op,
             consistency,
             timeout_ms,

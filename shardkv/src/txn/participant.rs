@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use flotilla_types::mutants::{self, Mutant};
+use flotilla_types::shares::{self, Ledger, UNMETERED, Usage};
 use flotilla_types::{EngineError, IndexedWriteBatch, ShardId};
 use prost::Message;
 
@@ -92,22 +93,40 @@ impl ShardKv {
         let limits = &self.options.limits;
         let none = OpenTxns::default();
         let open = self.served_txns(shard).unwrap_or(&none);
-        let bytes = new.encoded_len() as u64;
-        let keys = new.part.keys().count();
         let held: u64 = self.open_txns.values().map(|open| open.intent_bytes + open.touched_bytes).sum();
-        let (max, unit) = [
-            (open.intents.len() as u64 + 1, limits.intents_max, "transactions per shard"),
-            ((open.locks.len() + keys) as u64, limits.locks_max, "locks per shard"),
-            (open.intent_bytes + bytes, limits.intent_bytes_max, "bytes per shard"),
-            (held + bytes + u64::from(new.touched_bytes), limits.group_intent_bytes_max, "bytes per group"),
+        let in_shard = || open.intents.values();
+        let in_group = self.open_txns.values().flat_map(|open| open.intents.values());
+        let keys = |intent: &Intent| intent.part.keys().count() as u64;
+        let bytes = |intent: &Intent| intent.encoded_len() as u64;
+        let all_bytes = |intent: &Intent| bytes(intent) + u64::from(intent.touched_bytes);
+        let intents = open.intents.len() as u64;
+        let (limit, unit) = [
+            (reached_limit(new, in_shard(), |_| 1, intents, limits.intents_max), "transactions per shard"),
+            (
+                reached_limit(new, in_shard(), keys, open.locks.len() as u64, limits.locks_max),
+                "locks per shard",
+            ),
+            (
+                reached_limit(new, in_shard(), bytes, open.intent_bytes, limits.intent_bytes_max),
+                "bytes per shard",
+            ),
+            (reached_limit(new, in_group, all_bytes, held, limits.group_intent_bytes_max), "bytes per group"),
         ]
         .into_iter()
-        .find_map(|(used, max, unit)| (used > max).then_some((max, unit)))?;
+        .find_map(|(limit, unit)| Some((limit?, unit)))?;
         let message = format!(
-            "the prepared transactions of shard {shard} have reached the limit of {max} {unit}; retry, and see \
+            "the prepared transactions of shard {shard} have reached {limit} {unit}; retry, and see \
              `flotilla status` if it lasts"
         );
         Some(retry_later(Code::Overloaded, message))
+    }
+
+    /// Returns the usage of the user with the most intents in `shard`.
+    pub(crate) fn largest_intent_usage(&self, shard: ShardId) -> Option<Usage> {
+        Usage::largest(
+            &ledger(self.served_txns(shard)?.intents.values(), |_| 1),
+            self.options.limits.intents_max,
+        )
     }
 
     pub(crate) fn finish(
@@ -166,7 +185,7 @@ impl ShardWriteBatch<'_, '_> {
         stager: &mut WriteStager<'_, '_, '_>,
         prepare: Prepare,
     ) -> Result<Intent, EngineError> {
-        let Prepare { attempt, part, now_ms, .. } = prepare;
+        let Prepare { attempt, part, now_ms, account, .. } = prepare;
         let mut expiring_keys = BTreeSet::new();
         let mut expiries = Vec::new();
         for key in part.keys() {
@@ -188,6 +207,7 @@ impl ShardWriteBatch<'_, '_> {
             next_expiry_ms: expiries.into_iter().min().unwrap_or(0),
             touched_bytes: u32::try_from(stager.touched_bytes()).unwrap_or(u32::MAX),
             offset_ms: self.state.clock.offset_ms,
+            account,
         })
     }
 
@@ -219,4 +239,29 @@ impl ShardWriteBatch<'_, '_> {
         }
         Ok(Some(stager.finish()))
     }
+}
+
+/// Describes the limit that keeps `new` from joining the `open` intents, whose sizes add up to `used`.
+fn reached_limit<'a>(
+    new: &Intent,
+    open: impl Iterator<Item = &'a Arc<Intent>>,
+    size: impl Fn(&Intent) -> u64,
+    used: u64,
+    capacity: u64,
+) -> Option<String> {
+    if used + size(new) > capacity {
+        return Some(format!("the limit of {capacity}"));
+    }
+    // Usually all intents together are within one share, and need not be counted.
+    if new.account == UNMETERED || used < shares::share(capacity, 0) {
+        return None;
+    }
+    let usage = shares::check(&ledger(open, size), new.account, capacity).err()?;
+    Some(format!("this user's share of {}", usage.share))
+}
+
+fn ledger<'a>(intents: impl Iterator<Item = &'a Arc<Intent>>, size: impl Fn(&Intent) -> u64) -> Ledger {
+    let mut ledger = Ledger::new();
+    intents.for_each(|intent| shares::charge(&mut ledger, intent.account, size(intent)));
+    ledger
 }

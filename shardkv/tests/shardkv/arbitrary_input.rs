@@ -109,7 +109,7 @@ fn txn_kind() -> BoxedStrategy<Kind> {
     prop_oneof![
         4 => (any_txn(), attempt(), number()).prop_map(|(txn, attempt, now_ms)| {
             let (shard, part) = txn.split(3).pop_first().unwrap_or((ShardId(0), txn));
-            Kind::Prepare(Prepare { shard: shard.get(), attempt, part, now_ms })
+            Kind::Prepare(Prepare { shard: shard.get(), attempt, part, now_ms, account: 0 })
         }),
         3 => (any_txn(), attempt(), id(), evaluation, number()).prop_map(|(txn, attempt, id, evaluation, now_ms)| {
             let mut shards: Vec<u32> = txn.split(3).keys().map(|shard| shard.get()).collect();
@@ -118,7 +118,7 @@ fn txn_kind() -> BoxedStrategy<Kind> {
                 |shard| PrepareVote { intent: IntentId { shard, number: 1 }, evaluation: evaluation.clone() };
             let commit = Some(Box::new(Commit { attempt, votes: shards.into_iter().map(vote).collect() }));
             let op = Some(Op { kind: Some(op::Kind::Txn(txn)) });
-            Kind::Write(Write { shard, id, op, now_ms, idempotency_key: None, commit })
+            Kind::Write(Write { shard, id, op, now_ms, idempotency_key: None, commit, account: 0 })
         }),
         3 => (small_number(), prop::collection::vec(resolution, 0..4), prop::collection::vec(attempt(), 0..2))
             .prop_map(|(shard, resolutions, forget)| Kind::Finish(Finish { resolutions, forget, shard })),
@@ -241,7 +241,7 @@ fn kind() -> BoxedStrategy<Kind> {
             |(shard, id, op, now_ms, key)| {
                 let idempotency_key =
                     key.map(|key| flotilla_shardkv::api::IdempotencyKey { key, user: String::new() });
-                Kind::Write(Write { shard, id, op, now_ms, idempotency_key, commit: None })
+                Kind::Write(Write { shard, id, op, now_ms, idempotency_key, commit: None, account: 0 })
             }
         ),
         3 => (number(), prop::collection::vec(0u64..3, 0..4))

@@ -257,3 +257,57 @@ fn record_identities_are_stable() {
     let hex: String = records(shard.serving())[0].iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(hex, "1dcd5bd99c1026399efb24fb0765f9167b5a");
 }
+
+#[test]
+fn user_fills_only_its_share_of_the_records_also_after_a_move_and_a_restore() {
+    let mut shard = Shard::new(KvLimits { idempotency_bytes_max: 1000, ..KvLimits::default() });
+    shard.cluster.account = 1;
+    let accepted = (0..20).filter(|name| count(&mut shard, &name.to_string()).is_ok()).count();
+    assert!((5..9).contains(&accepted), "{accepted}");
+    shard.start_move();
+    shard.cluster.settle();
+    assert_eq!(count(&mut shard, "new"), Err(Code::IdempotencyKeysFull));
+    assert_eq!(count(&mut shard, "0"), Ok(1), "a repeat is still answered");
+    shard.cluster.account = 2;
+    assert!(count(&mut shard, "other").is_ok());
+
+    let held = |shard: &mut Shard| -> Vec<_> {
+        let usages = shard.serving().leader.kv.largest_usages(0);
+        usages.into_iter().map(|(resource, usage)| (resource, usage.account, usage.held)).collect()
+    };
+    let before = held(&mut shard);
+    assert_eq!(before.len(), 2, "{before:?}");
+    shard.dump_and_restore();
+    assert_eq!(held(&mut shard), before);
+}
+
+#[test]
+fn share_holds_five_of_the_largest_replies_per_second() {
+    let limits = KvLimits::default();
+    let bytes = 5 * (limits.txn_reads_bytes_max as u64 + 1024) * limits.idempotency_retention_ms / 1000;
+    assert!(bytes < flotilla_types::shares::share(limits.idempotency_bytes_max, 0));
+}
+
+#[test]
+fn flood_of_sessions_from_the_future_neither_expires_nor_blocks_another_user() {
+    let mut shard = Shard::new(KvLimits { session_rows_max: 16, ..KvLimits::default() });
+    shard.cluster.account = 1;
+    let first = shard.cluster.fresh_id();
+    assert_eq!(value(&shard.write(first, increment(b"k", 1, 0))), Ok(1));
+
+    shard.cluster.account = 2;
+    for index in 0..40 {
+        let id = WriteId { issued_at_ms: first.issued_at_ms + 59_000, ..shard.cluster.fresh_id() };
+        let expected = if index < 7 { Code::Ok } else { Code::Overloaded };
+        assert_eq!(shard.write(id, put(b"other", b"", 0)).code(), expected, "write {index}");
+    }
+    shard.cluster.account = 1;
+    assert_eq!(value(&shard.write(first, increment(b"k", 1, 0))), Ok(1));
+    assert_eq!(value(&send(&mut shard, None, increment(b"k", 1, 0))), Ok(2));
+
+    // Old sessions make room long before their hour is over, and a late retry is not applied again.
+    shard.cluster.now_ms += WINDOW_MS;
+    shard.cluster.account = 2;
+    assert_eq!(send(&mut shard, None, put(b"other", b"", 0)).code(), Code::Ok);
+    assert_eq!(shard.write(first, increment(b"k", 1, 0)).code(), Code::SessionExpired);
+}

@@ -100,10 +100,11 @@ proptest! {
         seq: u64,
         issued_at_ms: u64,
         fingerprint: Option<u32>,
+        account in 0..3u64,
         last in op_result(),
         results in prop::collection::vec(op_result(), 0..5),
     ) {
-        let mut row = SessionRow { seq, issued_at_ms, fingerprint, result: last, results };
+        let mut row = SessionRow { seq, issued_at_ms, fingerprint, result: last, results, account };
         if fingerprint.is_none() {
             // The oldest format has no TTLs, and values only inside a transaction.
             row.result.value = None;

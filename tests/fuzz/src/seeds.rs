@@ -169,6 +169,7 @@ fn kv_commands() -> Vec<Kind> {
             now_ms: seq,
             idempotency_key: Some(key),
             commit: None,
+            account: 0,
         }));
     }
     examples.push(Kind::InsertShards(chunk()));

@@ -8,6 +8,7 @@ use flotilla_env::tls::Subject;
 use flotilla_proto::ctrl_v1::access::{MIGRATION_LOCK, Permission, ROOT};
 use flotilla_proto::kv_v1::Op;
 use flotilla_proto::kv_v1::op::Kind;
+use flotilla_types::shares::{Account, UNMETERED, account_of};
 use http::header::{AUTHORIZATION, CONNECTION};
 use http::{Extensions, HeaderMap};
 use tonic::Status;
@@ -165,6 +166,17 @@ impl Caller {
         self.principal.as_ref().is_none_or(|principal| {
             principal.admit(&principal.access.0.policy.borrow()).is_ok_and(|rights| rights.is_admin)
         })
+    }
+
+    /// Returns the account whose shares the caller's requests take.
+    pub fn account(&self) -> Account {
+        if self.is_admin() { UNMETERED } else { account_of(self.name()) }
+    }
+
+    /// Returns the account of a request that names the account `named`. Only a node, on behalf of its
+    /// gateway's user, may choose it.
+    pub fn account_for(&self, named: Account) -> Account {
+        if self.is_node { named } else { self.account() }
     }
 
     /// Runs `check` on the rights of a caller who is not an admin. Its error says what the caller may not do.

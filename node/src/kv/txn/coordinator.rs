@@ -298,7 +298,13 @@ impl Request {
         limits: StepLimits,
     ) -> Result<PrepareVote, Reply> {
         self.handler.txns.inject_delay().await;
-        let prepare = Prepare { shard: shard.get(), attempt, part: part.clone(), now_ms: 0 };
+        let prepare = Prepare {
+            shard: shard.get(),
+            attempt,
+            part: part.clone(),
+            now_ms: 0,
+            account: self.routed.account,
+        };
         let vote = self.handler.call_shard(shard, Kind::Prepare(prepare), limits).await?.vote;
         vote.inspect(|vote| self.hold_vote(vote)).ok_or_else(missing_result)
     }

@@ -118,6 +118,9 @@ pub struct Write {
     /// For a transaction across shards, the attempt that this write commits. `op` is the whole transaction.
     #[prost(message, optional, boxed, tag = "6")]
     pub commit: Option<Box<Commit>>,
+    /// The account of the user whose share the session and the idempotency record take, or 0.
+    #[prost(fixed64, tag = "7")]
+    pub account: u64,
 }
 
 /// Identifies a shard move.

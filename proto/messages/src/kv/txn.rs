@@ -120,6 +120,9 @@ pub struct Intent {
     /// The shard's replicated time minus Unix time when the locks were taken, in milliseconds.
     #[prost(uint64, tag = "11")]
     pub offset_ms: u64,
+    /// [`Prepare::account`].
+    #[prost(fixed64, tag = "12")]
+    pub account: u64,
 }
 
 impl Intent {

@@ -12,6 +12,7 @@ use flotilla_shardkv::api::{GroupStatus, Query, QueryResult, RowKind};
 use flotilla_shardkv::rows::{IdempotencyId, RowKey, ShardPrefix};
 use flotilla_shardkv::state::{Phase, ShardState};
 use flotilla_shardkv::values::{ChangeRow, DataRow, SessionRow};
+use flotilla_types::shares::{self, Ledger};
 use flotilla_types::{Reader, ShardId, StateMachine, Wire};
 
 use super::Replica;
@@ -32,6 +33,8 @@ struct RowCounts {
     sessions: BTreeMap<(u64, u32), u64>,
     session_index: BTreeMap<(u64, u32), u64>,
     record_bytes: u64,
+    session_ledger: Ledger,
+    idempotency_ledger: Ledger,
     records: BTreeMap<IdempotencyId, u64>,
     record_index: BTreeMap<IdempotencyId, u64>,
     changes: BTreeMap<(RowKind, Bytes), u64>,
@@ -67,6 +70,7 @@ impl RowCounts {
             RowKey::Session { client, lane, .. } => {
                 let row = SessionRow::decode(value).expect("a session row");
                 self.sessions.insert((client.get(), lane), row.issued_at_ms >> 11);
+                shares::charge(&mut self.session_ledger, row.account, 1);
             }
             RowKey::SessionAge { bucket, client, lane, .. } => {
                 let old = self.session_index.insert((client.get(), lane), bucket);
@@ -74,7 +78,9 @@ impl RowCounts {
             }
             RowKey::Idempotency { id, .. } => {
                 self.record_bytes += (id.len() + value.len()) as u64;
-                self.records.insert(id, SessionRow::decode(value).expect("a record").issued_at_ms);
+                let record = SessionRow::decode(value).expect("a record");
+                self.records.insert(id, record.issued_at_ms);
+                shares::charge(&mut self.idempotency_ledger, record.account, (id.len() + value.len()) as u64);
             }
             RowKey::IdempotencyExpiry { at_ms, id, .. } => {
                 assert!(self.record_index.insert(id, at_ms).is_none(), "a record has two index entries");
@@ -123,6 +129,8 @@ fn check_shard(replica: &Replica, shard: ShardId, state: &ShardState) {
     assert_eq!(counts.expiries, counts.expiry_index, "the expiry index does not match the keys");
     assert_eq!(counts.changes, counts.change_index, "the change index does not match the change log");
     assert_eq!(state.idempotency_bytes, counts.record_bytes, "idempotency records of shard {shard}");
+    assert_eq!(state.session_ledger, counts.session_ledger, "the users' sessions in shard {shard}");
+    assert_eq!(state.idempotency_ledger, counts.idempotency_ledger, "the users' records in shard {shard}");
     assert_eq!(counts.records, counts.record_index, "the index does not match the idempotency records");
     let is_bound = |at_ms: &u64| state.next_idempotency_expiry_ms <= *at_ms;
     assert!(counts.records.values().all(is_bound), "next_idempotency_expiry_ms is too late");

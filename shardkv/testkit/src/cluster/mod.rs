@@ -226,6 +226,8 @@ pub struct TestCluster {
     pub next_client: u64,
     /// The idempotency key of the next write only.
     pub next_idempotency_key: Option<IdempotencyKey>,
+    /// The account of all writes and prepares.
+    pub account: u64,
 }
 
 impl TestCluster {
@@ -241,6 +243,7 @@ impl TestCluster {
             chunk_bytes: 1024 * 1024,
             next_client: 1000,
             next_idempotency_key: None,
+            account: 0,
         }
     }
 
@@ -270,6 +273,7 @@ impl TestCluster {
             now_ms,
             idempotency_key,
             commit: None,
+            account: self.account,
         };
         self.group(gid).expect("the group exists").commit(Kind::Write(write))
     }

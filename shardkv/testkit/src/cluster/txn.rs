@@ -45,7 +45,13 @@ impl TestCluster {
     /// Returns the `Prepare` of an attempt for one of its participants.
     pub fn prepare_command(&self, attempt: &Attempt, shard: u32) -> Kind {
         let part = attempt.txn.split(self.shards).remove(&ShardId(shard)).expect("the shard takes part");
-        Kind::Prepare(Prepare { shard, attempt: attempt.id, part, now_ms: self.timestamp() })
+        Kind::Prepare(Prepare {
+            shard,
+            attempt: attempt.id,
+            part,
+            now_ms: self.timestamp(),
+            account: self.account,
+        })
     }
 
     /// Prepares an attempt in one participant, and returns its vote.
@@ -72,6 +78,7 @@ impl TestCluster {
             now_ms: self.timestamp(),
             idempotency_key: self.next_idempotency_key.take(),
             commit: Some(Box::new(build_commit(&attempt.txn, attempt.id, attempt.votes.clone()))),
+            account: self.account,
         }
     }
 

@@ -95,6 +95,24 @@ fn prepare_beyond_a_limit_on_intents_succeeds_once_another_has_finished() {
 }
 
 #[test]
+fn user_who_has_its_share_of_the_intents_leaves_room_for_another() {
+    let defaults = KvLimits::default();
+    for limits in [
+        KvLimits { intents_max: 4, ..defaults },
+        KvLimits { locks_max: 4, ..defaults },
+        KvLimits { intent_bytes_max: 4000, ..defaults },
+        KvLimits { group_intent_bytes_max: 4000, ..defaults },
+    ] {
+        let mut fixture = Fixture::with_limits(limits);
+        let codes = [(1, A), (1, A2), (1, A3), (2, A3)].map(|(account, key)| {
+            fixture.cluster.account = account;
+            fixture.try_prepare(ops(vec![put(key, &[1; 1000], 0), get(P)]))
+        });
+        assert_eq!(codes, [Code::Ok, Code::Ok, Code::Overloaded, Code::Ok], "{limits:?}");
+    }
+}
+
+#[test]
 fn commit_beyond_the_limit_on_decisions_succeeds_once_one_is_deleted() {
     let mut fixture = Fixture::with_limits(KvLimits { decisions_max: 1, ..KvLimits::default() });
     let first = fixture.committed(ops(vec![put(A, b"", 0), get(P)]));

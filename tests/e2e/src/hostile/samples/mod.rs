@@ -119,7 +119,7 @@ fn txn_requests() -> Vec<SampleRequest> {
     let part = kv::Txn { then_ops: vec![get], ..Default::default() };
     let resolutions = vec![Resolution { number: UNUSED_ID, attempt, verdict: Verdict::Abort.into() }];
     let steps = [
-        Step::Prepare(Prepare { shard: 0, attempt, part: part.clone(), now_ms: 9 }),
+        Step::Prepare(Prepare { shard: 0, attempt, part: part.clone(), now_ms: 9, account: 0 }),
         Step::Finish(Finish { shard: 0, resolutions, forget: vec![attempt] }),
         Step::Inquire(Inquire { attempt, intent: IntentId { shard: 0, number: UNUSED_ID } }),
         Step::Read(kv::ReadRound { shard: 0, part: Some(part) }),
@@ -131,7 +131,15 @@ fn txn_requests() -> Vec<SampleRequest> {
 fn changes_request() -> kv::ChangesRequest {
     let position = |shard, after| kv::feed::FeedPosition { shard, after };
     let positions = vec![position(0, Some(1)), position(1, None)];
-    kv::ChangesRequest { gid: 1, positions, start: "w".into(), end: "x".into(), keys_only: true, wait_ms: 9 }
+    kv::ChangesRequest {
+        gid: 1,
+        positions,
+        start: "w".into(),
+        end: "x".into(),
+        keys_only: true,
+        wait_ms: 9,
+        account: 0,
+    }
 }
 
 fn recovery_requests() -> Vec<SampleRequest> {
