@@ -369,7 +369,8 @@ impl Admin {
     ///
     /// # Errors
     /// [`ClientError::Admin`] with [`Code::Refused`] if the lock is still held after `wait`, and with other
-    /// codes if an argument is out of range or the cluster already has 1024 held locks. See also the [common
+    /// codes if an argument is out of range, the cluster already has 1024 held locks, or the user its share
+    /// of them. See also the [common
     /// errors](Admin#common-errors).
     ///
     /// If [`ClientError::is_indeterminate`] is true, `holder` may hold the lock without knowing the token.
@@ -396,9 +397,31 @@ impl Admin {
         ttl: Duration,
         wait: Duration,
     ) -> Result<LockGrant, ClientError> {
+        self.lock_for_user("", name, holder, ttl, wait).await
+    }
+
+    /// Like [`Admin::lock`], for a node that acts on behalf of `user`. The cluster ignores `user` if the caller
+    /// is not a node.
+    ///
+    /// # Errors
+    /// The same as [`Admin::lock`].
+    pub async fn lock_for_user(
+        &self,
+        user: &str,
+        name: &str,
+        holder: &str,
+        ttl: Duration,
+        wait: Duration,
+    ) -> Result<LockGrant, ClientError> {
         let deadline = deadline_after(wait);
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-        let lock = Lock { name: name.to_owned(), holder: holder.to_owned(), ttl_ms, maybe_duplicate: false };
+        let lock = Lock {
+            name: name.to_owned(),
+            holder: holder.to_owned(),
+            ttl_ms,
+            maybe_duplicate: false,
+            user: user.to_owned(),
+        };
         let mut backoff = BACKOFF;
         loop {
             let response = self.op(AdminOp::Lock(lock.clone())).await?;

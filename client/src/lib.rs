@@ -172,8 +172,8 @@ pub use flotilla_env::{Environment, InvalidToken, Token};
 pub use flotilla_proto as proto;
 pub use flotilla_proto::ctrl_v1::access;
 pub use flotilla_proto::ctrl_v1::{
-    ClusterSettings, Code as AdminCode, GroupRecord, GroupState, Move, NewGroup, NodeRecord, Registry,
-    Replica,
+    ClusterSettings, Code as AdminCode, GroupRecord, GroupState, HeldLock, Move, NewGroup, NodeRecord,
+    Registry, Replica,
 };
 pub use flotilla_proto::kv_v1::{Code, IDEMPOTENCY_KEY_BYTES_MAX, IDEMPOTENCY_WINDOW, Op, Reply};
 pub use flotilla_types::{Bytes, ClusterId, GroupId, ShardConfig, ShardId};

@@ -1,4 +1,4 @@
-//! Runs a closure while holding a distributed lock.
+//! Runs a closure while holding a distributed lock, and lists the locks.
 //!
 //! A lock expires after its TTL regardless of what its holder is doing. The closure must therefore either
 //! finish within the TTL or pass the fencing token to the resource it changes, which must reject lower tokens
@@ -6,8 +6,17 @@
 
 use std::time::Duration;
 
+use flotilla_proto::ctrl_v1::{HeldLock, ListLocksRequest, ListLocksResponse};
+use flotilla_proto::kv_v1::Consistency;
+use futures::future::BoxFuture;
+
 use crate::admin::{Admin, LockGrant};
+use crate::attempt::{AttemptOutcome, redirect_to_leader};
+use crate::context::ClientContext;
+use crate::controller;
 use crate::error::{ClientError, ErrorKind};
+use crate::retry::AttemptTarget;
+use crate::retry_loop::{RetryableRequest, call_with_retry, rpc};
 
 /// Options for [`Admin::with_lock`].
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -90,6 +99,17 @@ impl Admin {
         result.map_err(LockError::Work)
     }
 
+    /// Returns the locks that are held, in name order. To break one, pass its token to [`Admin::unlock`].
+    ///
+    /// # Errors
+    /// Fails if the caller is not an admin. See also the [common errors](Admin#common-errors).
+    pub fn locks(&self) -> BoxFuture<'_, Result<Vec<HeldLock>, ClientError>> {
+        Box::pin(async move {
+            let options = controller::call_options(Consistency::Linearizable, self.client.deadline());
+            call_with_retry(self.client.context(), &ListCall, options).await
+        })
+    }
+
     async fn acquire_with_retry(
         &self,
         name: &str,
@@ -105,6 +125,34 @@ impl Admin {
             attempt += 1;
             tracing::debug!(name, holder, attempt, %error, "failed to acquire the lock; retrying");
             tokio::time::sleep(options.jittered_delay(self.random_below(1001))).await;
+        }
+    }
+}
+
+/// The `ListLocks` RPC.
+struct ListCall;
+
+impl RetryableRequest for ListCall {
+    type Response = Vec<HeldLock>;
+
+    fn describe(&self) -> String {
+        "the query for the locks".to_owned()
+    }
+
+    async fn attempt(
+        &self,
+        context: &ClientContext,
+        target: &AttemptTarget,
+    ) -> AttemptOutcome<Vec<HeldLock>> {
+        let send = async || {
+            let mut client = context.connections.ctrl(&target.address)?;
+            let request = context.connections.request(ListLocksRequest {}, target.remaining());
+            rpc(target, client.list_locks(request)).await
+        };
+        match send().await {
+            Ok(ListLocksResponse { leader: Some(leader), .. }) => redirect_to_leader(leader),
+            Ok(ListLocksResponse { locks, .. }) => AttemptOutcome::Done(locks),
+            Err(failure) => AttemptOutcome::Failed(failure),
         }
     }
 }

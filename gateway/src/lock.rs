@@ -55,7 +55,9 @@ impl Gateway {
         let _permit = call.permit(Work::GatewayLock, deadline).await?;
         let admin = self.client(Size::Small, deadline)?.admin();
         let ttl = Duration::from_millis(request.ttl_ms);
-        let grant = Box::pin(admin.lock(&request.name, &request.holder, ttl, Duration::ZERO)).await?;
+        let user = if call.caller.is_node() { "" } else { call.caller.name() };
+        let grant =
+            Box::pin(admin.lock_for_user(user, &request.name, &request.holder, ttl, Duration::ZERO)).await?;
         Ok(v1::LockResponse { token: grant.token, expires_at_ms: grant.expires_at_ms })
     }
 

@@ -267,6 +267,9 @@ pub struct LockRecord {
     /// The replicated time, in Unix milliseconds, at which the lock becomes free.
     #[prost(uint64, tag = "3")]
     pub expires_at_ms: u64,
+    /// The user who acquired it. Empty for a node, and in a cluster without access control.
+    #[prost(string, tag = "4")]
+    pub user: String,
 }
 
 /// An entry of the response cache, which deduplicates retried requests.

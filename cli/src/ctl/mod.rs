@@ -2,6 +2,7 @@
 
 mod compact;
 mod join;
+mod locks;
 mod log_level;
 mod rebalance;
 pub mod replicas;
@@ -195,6 +196,14 @@ pub enum CtlCommand {
     Nodes,
     /// List the groups and their replicas
     Groups,
+    /// List the locks that are held, with their holders and users
+    Locks,
+    /// Release a lock, whoever holds it
+    #[command(after_help = "The holder is not told. The next holder gets a higher fencing token.")]
+    BreakLock {
+        /// Name of the lock
+        name: String,
+    },
 }
 
 /// Runs a subcommand of `flotilla ctl`.
@@ -237,6 +246,8 @@ pub async fn run(global: &GlobalArgs, command: CtlCommand) -> Result<()> {
             replicas::drain(global, &force.admin(&client), node, &wait).await
         }
         CtlCommand::Undrain { node } => replicas::undrain(global, &client, node).await,
+        CtlCommand::Locks => locks::list(global, &client).await,
+        CtlCommand::BreakLock { name } => locks::break_lock(global, &client, &name).await,
         CtlCommand::ResetClock => reset_clock::run(global, &client).await,
         CtlCommand::RemoveNode { node } => replicas::remove_node(global, &client, node).await,
         CtlCommand::Compact { gid, node } => compact::run(global, gid, node).await,

@@ -11,12 +11,12 @@ use flotilla_proto::ctrl_v1::{
     AdminResponse, CancelMoveRequest, ChangeAccessRequest, ChangeAccessResponse, ChangeReplicasRequest, Code,
     ConfigureRequest, DrainRequest, FinishReplicaChangeRequest, GetAccessRequest, GetAccessResponse,
     GetSchedulerStatusRequest, GetSchedulerStatusResponse, GetStatusRequest, GetStatusResponse, JoinRequest,
-    LeaderHint, LeaveRequest, LockRequest, MoveManyRequest, MoveRequest, NodeHeartbeat, NodeHeartbeatRequest,
-    NodeHeartbeatResponse, PlanJoinRequest, PlanJoinResponse, PlanRebalanceRequest, PlanRebalanceResponse,
-    QueryRequest, QueryResponse, Register, RegisterRequest, Registry, RemoveNodeRequest, ReportLoadsRequest,
-    ReportLoadsResponse, ReportRequest, ResetClockRequest, TransferLeaderRequest, TransferLocalLeaderRequest,
-    TransferLocalLeaderResponse, UnlockRequest, WatchConfigRequest, WatchConfigResponse,
-    WatchTopologyRequest,
+    LeaderHint, LeaveRequest, ListLocksRequest, ListLocksResponse, LockRequest, MoveManyRequest, MoveRequest,
+    NodeHeartbeat, NodeHeartbeatRequest, NodeHeartbeatResponse, PlanJoinRequest, PlanJoinResponse,
+    PlanRebalanceRequest, PlanRebalanceResponse, QueryRequest, QueryResponse, Register, RegisterRequest,
+    Registry, RemoveNodeRequest, ReportLoadsRequest, ReportLoadsResponse, ReportRequest, ResetClockRequest,
+    TransferLeaderRequest, TransferLocalLeaderRequest, TransferLocalLeaderResponse, UnlockRequest,
+    WatchConfigRequest, WatchConfigResponse, WatchTopologyRequest,
 };
 use flotilla_raft_store::{Group, ProposeError, ReadError, Store};
 use flotilla_server::auth::{Caller, audit};
@@ -409,12 +409,16 @@ impl ShardCtrlerService for ControllerHandler {
 
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<AdminResponse>, Status> {
         let caller = Caller::of(&request)?;
-        let request = request.into_inner();
+        let mut request = request.into_inner();
         caller.check_lock(request.lock.as_ref().map_or("", |lock| &lock.name))?;
         if let Some(lock) = &request.lock
             && let Some(refusal) = refuse_long("name", &lock.name).or(refuse_long("holder", &lock.holder))
         {
             return Ok(refusal);
+        }
+        // Only a node, on behalf of its gateway's caller, may name the user.
+        if let Some(lock) = request.lock.as_mut().filter(|_| !caller.is_node()) {
+            caller.name().clone_into(&mut lock.user);
         }
         self.propose_admin(caller.scope_id(request.request_id), request.lock.map(Kind::Lock)).await
     }
@@ -427,6 +431,17 @@ impl ShardCtrlerService for ControllerHandler {
             return Ok(refusal);
         }
         self.propose_admin(caller.scope_id(request.request_id), request.unlock.map(Kind::Unlock)).await
+    }
+
+    async fn list_locks(&self, _: Request<ListLocksRequest>) -> Result<Response<ListLocksResponse>, Status> {
+        let Some((_, group)) = self.confirmed_registry().await.zip(self.leader_replica()) else {
+            return Ok(Response::new(ListLocksResponse {
+                leader: Some(self.leader_hint()),
+                locks: Vec::new(),
+            }));
+        };
+        let locks = group.machine().held_locks(self.store.clock_ms());
+        Ok(Response::new(ListLocksResponse { leader: None, locks }))
     }
 
     async fn reset_clock(

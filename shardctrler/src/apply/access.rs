@@ -36,6 +36,7 @@ pub(crate) fn change(
     if rules != *batch.access {
         rules.revision += 1;
         batch.put_access(rules);
+        super::locks::release_orphaned(batch);
     }
     Ok(CommandOutput { token: batch.access.revision, ..CommandOutput::default() })
 }

@@ -4,11 +4,16 @@
 //! greatest token it has seen can therefore reject a holder that has not noticed that its lock expired. See
 //! M. Kleppmann, "How to do distributed locking" (2016).
 
-use crate::api::Code;
-use crate::api::access::MIGRATION_LOCK;
+use std::collections::BTreeMap;
+
+use flotilla_types::shares::{self, Account, Ledger, UNMETERED, Usage};
+
+use crate::api::access::{MIGRATION_LOCK, Permission, ROOT, User};
 use crate::api::command::{Lock, Unlock};
+use crate::api::{Code, HeldLock};
 use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
 use crate::rows::LockRecord;
+use crate::state_machine::ShardCtrler;
 use crate::write_batch::CtrlerWriteBatch;
 
 /// The maximum length of a lock name or a holder name.
@@ -23,6 +28,10 @@ pub(crate) fn lock(batch: &mut CtrlerWriteBatch<'_, '_, '_>, request: &Lock, now
     check_name("holder", &request.holder)?;
     ensure((1..=TTL_MS_MAX).contains(&request.ttl_ms), || {
         format!("ttl_ms: {} is not in 1..={TTL_MS_MAX}; choose a time in that range", request.ttl_ms)
+    })?;
+    // The user may have lost its access since a node admitted the request.
+    ensure(batch.may_hold_locks(&request.user), || {
+        format!("user: {} is disabled or does not exist; ask an admin", request.user)
     })?;
     // A timestamp of 0 means that the leader does not trust its clock. Counting the TTL from the last
     // replicated time instead would be unsafe: that time may be old, so the lock could expire as soon as time
@@ -40,10 +49,12 @@ pub(crate) fn lock(batch: &mut CtrlerWriteBatch<'_, '_, '_>, request: &Lock, now
         Some(lock) if lock.holder != request.holder => return Err(held_refusal(&request.name, lock)),
         Some(lock) => LockRecord { expires_at_ms: lock.expires_at_ms.max(expires_at_ms), ..lock },
         None => {
+            check_share(batch, &request.user, now_ms)?;
             evict_expired_locks(batch, &request.name, now_ms)?;
             batch.counters_mut().last_fencing_token += 1;
             LockRecord {
                 holder: request.holder.clone(),
+                user: request.user.clone(),
                 token: batch.counters.last_fencing_token,
                 expires_at_ms,
             }
@@ -80,6 +91,61 @@ pub(crate) fn unlock(
     batch.counters_mut().time_ms = batch.counters.time_ms.max(now_ms);
     batch.remove_lock(&request.name);
     Ok(CommandOutput::default())
+}
+
+/// Releases the locks of the users who are disabled or deleted.
+pub(crate) fn release_orphaned(batch: &mut CtrlerWriteBatch<'_, '_, '_>) {
+    let orphaned = batch.locks.iter().filter(|(_, lock)| !batch.may_hold_locks(&lock.user));
+    let orphaned: Vec<_> = orphaned.map(|(name, _)| name.clone()).collect();
+    orphaned.iter().for_each(|name| batch.remove_lock(name));
+}
+
+impl ShardCtrler {
+    /// Returns the locks that are held at Unix time `now_ms`, in name order.
+    pub fn held_locks(&self, now_ms: u64) -> Vec<HeldLock> {
+        let now_ms = self.counters.time_ms.max(now_ms);
+        let held = self.locks.iter().filter(|(_, lock)| lock.expires_at_ms > now_ms);
+        held.map(|(name, lock)| {
+            let LockRecord { holder, user, token, expires_at_ms } = lock.clone();
+            HeldLock { name: name.clone(), holder, user, token, ttl_ms: expires_at_ms - now_ms }
+        })
+        .collect()
+    }
+
+    /// Returns the usage of the user who holds the most locks at Unix time `now_ms`.
+    pub fn largest_lock_usage(&self, now_ms: u64) -> Option<Usage> {
+        Usage::largest(&self.lock_ledger(now_ms), self.options.locks_max as u64)
+    }
+
+    fn lock_ledger(&self, now_ms: u64) -> Ledger {
+        let mut counts = BTreeMap::<&str, u64>::new();
+        for lock in self.locks.values().filter(|lock| lock.expires_at_ms > now_ms) {
+            *counts.entry(&lock.user).or_default() += 1;
+        }
+        let mut ledger = Ledger::new();
+        counts.into_iter().for_each(|(user, count)| shares::charge(&mut ledger, self.account(user), count));
+        ledger
+    }
+
+    fn account(&self, name: &str) -> Account {
+        let Some(user) = self.access.user(name) else { return UNMETERED };
+        let is_admin = self.access.grants(user).any(|grant| grant.permission() == Permission::Admin);
+        if is_admin { UNMETERED } else { shares::account_of(name) }
+    }
+
+    fn may_hold_locks(&self, user: &str) -> bool {
+        user.is_empty() || user == ROOT || self.access.user(user).is_some_and(User::is_enabled)
+    }
+}
+
+fn check_share(state: &ShardCtrler, user: &str, now_ms: u64) -> Result<(), Refusal> {
+    let capacity = state.options.locks_max as u64;
+    shares::check(&state.lock_ledger(now_ms), state.account(user), capacity).map_err(|usage| {
+        let share = usage.share;
+        Refusal::too_many(format!(
+            "name: user {user} has reached its share of {share} locks; release one first"
+        ))
+    })
 }
 
 fn check_name(field: &str, text: &str) -> Result<(), Refusal> {

@@ -29,6 +29,7 @@ fn lock(name: &str, holder: &str) -> Kind {
         holder: holder.to_owned(),
         ttl_ms: 1000,
         maybe_duplicate: false,
+        user: String::new(),
     })
 }
 

@@ -61,7 +61,7 @@ fn lock() -> impl Strategy<Value = Kind> {
     let ttl = prop_oneof![0u64..100, any::<u64>()];
     (name_string(), name_string(), ttl).prop_map(|(name, holder, ttl_ms)| {
         let is_retry = ttl_ms % 2 == 1;
-        Kind::Lock(Lock { name, holder, ttl_ms, maybe_duplicate: is_retry })
+        Kind::Lock(Lock { name, holder, ttl_ms, maybe_duplicate: is_retry, user: String::new() })
     })
 }
 

@@ -236,6 +236,7 @@ fn parse_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Kind, Bo
                 holder,
                 ttl_ms,
                 maybe_duplicate: keyword_arg(args, "maybe_duplicate", false)?,
+                user: String::new(),
             })
         }
         "unlock" => Kind::Unlock(Unlock { name: required_arg(args)?, token: required_arg(args)? }),

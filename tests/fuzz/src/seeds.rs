@@ -207,6 +207,7 @@ fn controller_commands() -> Vec<ctrl::Command> {
             holder: "h".into(),
             ttl_ms: 9,
             maybe_duplicate: false,
+            user: String::new(),
         }),
         ctrl::Kind::Unlock(ctrl::Unlock { name: "l".into(), token: 1 }),
         ctrl::Kind::Register(ctrl::Register {

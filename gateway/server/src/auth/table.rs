@@ -63,7 +63,7 @@ pub const RPCS: &[(&str, Methods)] = &[
         "flotilla.ctrl.v1.ShardCtrlerService",
         &[
             (User, &["Query", "WatchConfig", "Lock", "Unlock", "GetStatus", "GetSchedulerStatus"]),
-            (AdminRead, &["PlanJoin", "PlanRebalance", "GetAccess"]),
+            (AdminRead, &["PlanJoin", "PlanRebalance", "GetAccess", "ListLocks"]),
             (Admin, &["Join", "Leave", "Move", "CancelMove", "MoveMany", "Configure", "ResetClock"]),
             (Admin, &["ChangeReplicas", "Drain", "RemoveNode", "TransferLeader", "ChangeAccess"]),
             (Node, &["Register", "Report", "ReportLoads", "NodeHeartbeat"]),

@@ -48,7 +48,8 @@ impl JobOwner {
         let ttl_ms = u64::try_from(LOCK_TTL.as_millis()).unwrap_or(u64::MAX);
         // The holder is the migration and not this node, so that the next owner can renew the lock.
         let holder = format!("migration {}", self.id);
-        let lock = Lock { name: LOCK_NAME.to_owned(), holder, ttl_ms, maybe_duplicate: false };
+        let lock =
+            Lock { name: LOCK_NAME.to_owned(), holder, ttl_ms, maybe_duplicate: false, user: String::new() };
         self.propose_lock_command(Kind::Lock(lock)).await.map(|response| response.token)
     }
 

@@ -26,8 +26,13 @@ impl Fixture {
     }
 
     async fn lock(&self, token: &str, request_id: u64, name: &str) -> Result<ctrl_v1::Code, tonic::Code> {
-        let lock =
-            Lock { name: name.to_owned(), holder: "me".to_owned(), ttl_ms: 60_000, maybe_duplicate: false };
+        let lock = Lock {
+            name: name.to_owned(),
+            holder: "me".to_owned(),
+            ttl_ms: 60_000,
+            maybe_duplicate: false,
+            user: String::new(),
+        };
         let mut controller = ShardCtrlerServiceClient::new(self.service(Some(token)));
         let response = controller.lock(LockRequest { request_id, lock: Some(lock) }).await;
         Ok(response.map_err(|status| status.code())?.into_inner().response.expect("the leader").code())
