@@ -90,6 +90,18 @@ fn no_script_escapes_the_time_limit() {
 }
 
 #[test]
+fn script_without_loops_or_calls_is_stopped_before_its_end() {
+    for statement in ["x = a < b ", "x = a .. 1 ", "x = a + 0 "] {
+        // The last of these takes minutes if the script is interrupted only when it returns.
+        let work = statement.repeat(10_000);
+        let text = format!("local a, x = ('0'):rep(2^23) local b = a .. '1' {work}");
+        let started = std::time::Instant::now();
+        check(Duration::from_millis(100), &[(&text, "the time limit of 100ms")]);
+        assert!(started.elapsed() < Duration::from_secs(60), "{statement}");
+    }
+}
+
+#[test]
 fn search_that_could_not_be_interrupted_is_refused() {
     let refused = "ERR user_script:1: the lengths of a text and a pattern may multiply to at most 1073741824";
     check(

@@ -1,10 +1,13 @@
 //! [`Vm`]: a Luau VM that runs one script at a time and keeps nothing of it but its code.
 
+use std::cell::Cell;
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use mlua::chunk::ChunkMode;
-use mlua::{Function, Lua, LuaOptions, LuaString, MultiValue, StdLib, Table, Value as LuaValue, VmState};
+use mlua::{
+    Function, Lua, LuaOptions, LuaString, MultiValue, StdLib, Table, Value as LuaValue, VmState, ffi,
+};
 
 use super::Eval;
 use super::control::{Control, MEMORY_BYTES_MAX, out_of_memory};
@@ -17,6 +20,8 @@ use crate::{Protocol, Value};
 const IDLE_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// The bytes of a message that `redis.log` writes.
 const LOG_BYTES_MAX: usize = 1024;
+/// The most instructions between two interrupts. One on huge strings takes tens of milliseconds.
+const INSTRUCTIONS_PER_INTERRUPT: u8 = 32;
 
 /// The libraries that `sandbox.luau` loads. They are written in Lua so that the limits apply to them.
 const LIBRARIES: [(&str, &str); 5] = [
@@ -59,6 +64,7 @@ impl Vm {
         let (globals, runner) = sandbox.call((native_functions(&lua, &control)?, load_library))?;
         let interrupt = Arc::clone(&control);
         lua.set_interrupt(move |_| interrupt.check().map(|()| VmState::Continue));
+        interrupt_between_instructions(&lua)?;
         Ok(Self { control, globals, runner, loaded: HashMap::new(), lua })
     }
 
@@ -119,6 +125,38 @@ impl Vm {
             error.extend(format!(" script: {}, on @user_script:{line}.", eval.source.sha).bytes());
         }
         Ok(Value::Error(error.into()))
+    }
+}
+
+/// Makes the VM call its interrupt after every few instructions. By itself it does so only in loops and
+/// calls, and a script without either can compare or concatenate huge strings for minutes.
+#[allow(unsafe_code, reason = "mlua has no instruction hook for Luau")]
+fn interrupt_between_instructions(lua: &Lua) -> mlua::Result<()> {
+    thread_local! {
+        static INSTRUCTIONS: Cell<u8> = const { Cell::new(0) };
+    }
+    unsafe extern "C-unwind" fn step(state: *mut ffi::lua_State, _: *mut ffi::lua_Debug) {
+        /// The argument of an interrupt that does not come from the garbage collector.
+        const NOT_COLLECTING: std::ffi::c_int = -1;
+        INSTRUCTIONS.set((INSTRUCTIONS.get() + 1) % INSTRUCTIONS_PER_INTERRUPT);
+        if INSTRUCTIONS.get() != 0 {
+            return;
+        }
+        // SAFETY: Luau passes its running thread, with the position saved as for an interrupt. It lets this
+        // hook raise an error, and this frame has nothing to drop.
+        unsafe {
+            if let Some(interrupt) = (*ffi::lua_callbacks(state)).interrupt {
+                interrupt(state, NOT_COLLECTING);
+            }
+        }
+    }
+    // SAFETY: the closure only sets two fields of the VM, which `exec_raw` has locked. Scripts have no
+    // coroutines, so all of them run on this Lua thread.
+    unsafe {
+        lua.exec_raw((), |state| {
+            (*ffi::lua_callbacks(state)).debugstep = Some(step);
+            ffi::lua_singlestep(state, 1);
+        })
     }
 }
 
