@@ -25,6 +25,7 @@ use flotilla_proto::identity::{BOOTSTRAP_METADATA, format_bootstrap_id, other_bo
 use flotilla_proto::relay::{BROKEN, RELAY_METADATA, RELAY_TO_METADATA, RELAYED, UNREACHABLE};
 use flotilla_server::auth::Caller;
 use flotilla_server::quota::ClientQuota;
+use flotilla_server::shares::Resource;
 use flotilla_types::NodeId;
 use futures::{StreamExt, TryStreamExt, stream};
 use http::{HeaderMap, HeaderValue};
@@ -80,10 +81,15 @@ impl Relay {
             Ok(quota) => quota,
             Err(status) => return status.into_http(),
         };
-        match Caller::from_extensions(&extensions) {
-            Ok(caller) => caller.delegate(&mut head.headers),
+        let caller = match Caller::from_extensions(&extensions) {
+            Ok(caller) => caller,
             Err(denial) => return denial.into_http(),
-        }
+        };
+        let charge = match quota.shares().try_charge(Resource::RelayedCalls, caller.account(), 1, CALLS_MAX) {
+            Ok(charge) => charge,
+            Err(refusal) => return failure(UNREACHABLE, refusal.to_string()),
+        };
+        caller.delegate(&mut head.headers);
         let unreachable =
             |cause| failure(UNREACHABLE, format!("node {own} cannot reach node {node}: {cause}"));
         let service = match self.env.network.connect(&target.peer_address, ConnectionClass::Relay) {
@@ -116,7 +122,7 @@ impl Relay {
         }
         let (sender, mut frames) = mpsc::channel(FRAMES_MAX);
         let reading = self.env.spawner.run(async move {
-            let _held = (permit, is_open);
+            let _held = (permit, charge, is_open);
             tokio::select! {
                 biased;
                 message = stopping => Err(message),

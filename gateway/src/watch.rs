@@ -13,6 +13,7 @@ use flotilla_proto::v1;
 use flotilla_proto::v1::event::Kind;
 use flotilla_server::auth::Permission;
 use flotilla_server::quota::{CLIENT_WATCHES_MAX, Reservation, WatchSlot};
+use flotilla_server::shares::{Charge, Resource};
 use futures::FutureExt;
 use futures::stream::{self, BoxStream, StreamExt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -57,7 +58,7 @@ impl OpenWatches {
         NODE_WATCHES_MAX - self.0.available_permits()
     }
 
-    fn admit(&self, call: &Call) -> Result<(WatchSlot, OwnedSemaphorePermit), Error> {
+    fn admit(&self, call: &Call) -> Result<(WatchSlot, Charge, OwnedSemaphorePermit), Error> {
         let full = |owner, limit| {
             let message = format!(
                 "this {owner} has reached its limit of {limit} watches: watch a common prefix instead of \
@@ -66,7 +67,10 @@ impl OpenWatches {
             Error::new(Reason::Overloaded, message)
         };
         let slot = call.quota.watch_slot().ok_or_else(|| full("connection", CLIENT_WATCHES_MAX))?;
-        Ok((slot, self.0.clone().try_acquire_owned().map_err(|_| full("node", NODE_WATCHES_MAX))?))
+        let charge =
+            call.quota.shares().try_charge(Resource::Watches, call.caller.account(), 1, NODE_WATCHES_MAX);
+        let charge = charge.map_err(|refusal| Error::new(Reason::Overloaded, refusal.to_string()))?;
+        Ok((slot, charge, self.0.clone().try_acquire_owned().map_err(|_| full("node", NODE_WATCHES_MAX))?))
     }
 }
 
@@ -84,7 +88,7 @@ struct Watcher {
     source: Option<flotilla_client::Watch>,
     /// The memory that `source` holds.
     reservation: Option<Reservation>,
-    _slots: (WatchSlot, OwnedSemaphorePermit),
+    _slots: (WatchSlot, Charge, OwnedSemaphorePermit),
 }
 
 impl Gateway {

@@ -137,7 +137,7 @@ impl Node {
         });
         let store = Store::open(StoreOptions { disk, writer_mode, dir, cluster, node, space_limits }, &env)?;
         let spawner = env.spawner.clone();
-        let wiring = Wiring::new(options, env, store.clone(), local_addr, peer_addr, redis)?;
+        let wiring = Wiring::new(options, env, store.clone(), local_addr, peer_addr, redis, &quota)?;
         let (fatal_sender, fatal) = watch::channel(None);
         let stop_serving = spawner.token().child_token();
         // Serve first: the check for a copied data directory may call this node itself.

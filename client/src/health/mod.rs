@@ -24,6 +24,7 @@ mod quorum;
 mod redundancy;
 mod replicas;
 mod shards;
+mod shares;
 #[cfg(test)]
 mod tests;
 mod transactions;
@@ -108,6 +109,7 @@ pub fn assess(view: &ClusterView) -> Health {
     problems.extend(changes::problems(view, &groups, &statuses));
     problems.extend(moves::problems(view, &groups, &moves));
     problems.extend(transactions::problem(view, &groups, &statuses, &shards));
+    problems.extend(shares::problems(view));
     problems.extend(clocks::problems(view, &groups, &clock_jumps));
     problems.extend(backups::problems(view, &freezes));
     problems.sort_by_key(|problem| (problem.severity, problem.kind));

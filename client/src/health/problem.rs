@@ -117,6 +117,8 @@ kinds! {
     ScrubFailed "scrub_failed" Warning true;
     /// A node's certificate expires soon.
     CertificateExpiring "certificate_expiring" Warning true;
+    /// A user holds nearly all of its share of a resource. Other users are still served.
+    ShareExhausted "share_exhausted" Warning true;
     /// A node responds only through a relay.
     NodeRelayed "node_relayed" Warning true;
     /// The nodes run different versions.

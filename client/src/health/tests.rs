@@ -597,6 +597,22 @@ fn old_transaction_lock_is_reported_with_its_primary() {
 }
 
 #[test]
+fn user_near_its_share_is_named_once_and_the_cluster_stays_healthy() {
+    let mut view = cluster(1);
+    for (id, held) in [(1, 448), (2, 440), (3, 400)] {
+        let usage = flotilla_proto::kv_v1::ShareUsage {
+            resource: "locks".into(),
+            user: "ada".into(),
+            held,
+            share: 448,
+        };
+        node(&mut view, id).shares.push(usage);
+    }
+    let health = expect(&view, &[(ShareExhausted, "user ada holds 448 locks")]);
+    assert!(health.is_healthy() && health.problems[0].nodes == [1, 2]);
+}
+
+#[test]
 fn group_that_has_just_been_torn_down_is_not_an_outage() {
     let mut view = cluster(2);
     view.config = Some(ShardConfig { num: 2, shards: vec![1] });

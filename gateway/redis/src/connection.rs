@@ -214,6 +214,10 @@ impl<'a> Connection<'a> {
 
     /// Serves commands until the socket is to be closed.
     async fn run(&mut self, state: &mut ConnectionState) {
+        // A certificate logs its user in before the first command.
+        if let Some(refusal) = state.refusal.take() {
+            self.refuse(refusal);
+        }
         loop {
             match poll_fn(|cx| self.poll(cx, Some(&mut *state))).await {
                 Event::Barrier(request, ticket) => {

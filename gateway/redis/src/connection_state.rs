@@ -21,6 +21,8 @@ use super::value::Protocol;
 pub(super) struct ConnectionState {
     /// The state of `MULTI` and `WATCH`.
     pub transaction: Transaction,
+    /// The error reply to a user who had its share of the connections already.
+    pub refusal: Option<String>,
     server: Arc<Server>,
     record: Arc<ClientRecord>,
     /// Until the connection has logged in, the caller is one who passes no check.
@@ -40,6 +42,7 @@ impl ConnectionState {
     ) -> Self {
         let mut state = Self {
             transaction: Transaction::default(),
+            refusal: None,
             server: server.clone(),
             record: server.clients.add(quota.address(), local),
             call: Call { caller: server.access.anonymous(quota.address()), quota, deadline: None },
@@ -90,11 +93,18 @@ impl ConnectionState {
     ///
     /// # Errors
     /// Fails if the credential is refused. The connection then has no user, so that the commands that follow
-    /// in its pipeline do not run as the previous one.
+    /// in its pipeline do not run as the previous one. If the user has its share of the connections already,
+    /// the connection is also closed.
     pub fn log_in(&mut self, login: Login<'_>) -> Result<(), Status> {
         self.log_out();
-        self.call.caller = self.server.access.authenticate(login, self.call.quota.address())?;
-        self.call.quota.set_authenticated();
+        let caller = self.server.access.authenticate(login, self.call.quota.address())?;
+        if let Err(refusal) = self.call.quota.log_in(&caller) {
+            let reply = format!("ERR max number of clients reached: {refusal}");
+            self.close();
+            self.refusal = Some(reply.clone());
+            return Err(Status::resource_exhausted(reply));
+        }
+        self.call.caller = caller;
         self.call.caller.name().clone_into(&mut self.record.details.lock().user);
         Ok(())
     }

@@ -23,6 +23,7 @@ use flotilla_proto::kv_v1::op::{Get, Kind};
 use flotilla_proto::kv_v1::{Compare, Txn};
 use flotilla_proto::v1::GetRequest;
 use flotilla_server::quota::Reservation;
+use flotilla_server::shares::{Resource, UserQueue};
 use futures::stream::{self, StreamExt};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -55,6 +56,7 @@ struct Inner {
     gateway: Gateway,
     queues: Queues,
     script_threads: Arc<Semaphore>,
+    script_users: UserQueue,
 }
 
 /// The result of one attempt.
@@ -71,7 +73,12 @@ pub(super) enum Attempt {
 impl Executor {
     pub fn new(gateway: Gateway) -> Self {
         let script_threads = Arc::new(Semaphore::new(SCRIPT_THREADS));
-        Self(Arc::new(Inner { gateway, queues: Queues::default(), script_threads }))
+        Self(Arc::new(Inner {
+            gateway,
+            queues: Queues::default(),
+            script_threads,
+            script_users: UserQueue::new(SCRIPT_THREADS),
+        }))
     }
 
     pub fn gateway(&self) -> &Gateway {
@@ -278,21 +285,30 @@ impl Executor {
         batches: &Arc<[Arc<AtomicBatch>]>,
         deadline: Instant,
     ) -> Result<(Overlay, Run), Error> {
-        let has_script =
-            batches.iter().any(|batch| batch.actions.iter().any(|action| action.script.is_some()));
+        let with_script =
+            batches.iter().find(|batch| batch.actions.iter().any(|action| action.script.is_some()));
         let commands: usize = batches.iter().map(|batch| batch.actions.len()).sum();
         let batches = Arc::clone(batches);
         let run = move || batch::run(&mut overlay, &batches, deadline).map(|run| (overlay, run));
-        if !has_script && commands <= INLINE_COMMANDS_MAX {
+        if with_script.is_none() && commands <= INLINE_COMMANDS_MAX {
             return run();
         }
         let mut permit = None;
-        if has_script {
-            let acquired = timeout_at(deadline, Arc::clone(&self.0.script_threads).acquire_owned()).await;
-            permit = Some(acquired.ok().and_then(Result::ok).ok_or_else(|| {
+        if let Some(batch) = with_script {
+            let account = batch.call.caller.account();
+            let acquire = async {
+                let turn = self.0.script_users.turn(account).await;
+                let thread = Arc::clone(&self.0.script_threads).acquire_owned().await;
+                (
+                    batch.call.quota.shares().charge(Resource::ScriptThreads, account, 1, SCRIPT_THREADS),
+                    thread,
+                    turn,
+                )
+            };
+            permit = Some(timeout_at(deadline, acquire).await.map_err(|_| {
                 let message = format!(
-                    "the script waited too long, because a node runs {SCRIPT_THREADS} scripts at a time: \
-                     retry, and look for slow scripts"
+                    "the script waited too long, because a node runs {SCRIPT_THREADS} scripts at a time, of \
+                     which a user has only its share: retry, and look for slow scripts"
                 );
                 Error::new(Reason::Overloaded, message)
             })?);

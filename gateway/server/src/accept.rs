@@ -9,12 +9,14 @@
 //!   On the Redis port the handshake is the first byte. It has no timeout, because clients open the
 //!   connections of a pool long before they use them.
 //! * At the limit, the [`Acceptor`] evicts the oldest connection that has not completed its handshake. If
-//!   there is none, it refuses the new connection. Idle sockets therefore cannot lock clients out.
+//!   there is none, it refuses the new connection. Idle sockets therefore cannot lock clients out. A connection
+//!   with a watch is never evicted.
 //! * Each connection gets a [`ClientQuota`], and is closed if the quota says so.
 //! * A TLS handshake comes first and has the same timeout. It runs in a task of its own, and its connection
 //!   counts against the limit and can be evicted meanwhile.
 //! * With TLS, a client's connection also stays evictable, and does not count as in use, until one of its
-//!   requests has been authenticated. That has no timeout, because health checks need no credentials.
+//!   requests has been authenticated. That has no timeout, because health checks need no credentials. From
+//!   then on it is not evicted, on any port, and counts against its user's [share](crate::shares) instead.
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
@@ -27,8 +29,9 @@ use std::time::Duration;
 
 use flotilla_env::tls::{Certificate, Socket, Tls};
 use rustix::process::{Resource, getrlimit};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, Sleep, sleep, timeout};
 use tokio_stream::Stream;
@@ -37,6 +40,7 @@ use tonic::transport::server::Connected;
 
 use crate::http_server::KeepAlive;
 use crate::quota::{ClientQuota, NodeQuota};
+use crate::shares;
 use crate::{Port, tls};
 
 /// The limits on the connections to one port.
@@ -52,8 +56,10 @@ pub(crate) struct ConnectionLimits {
     handshake_timeout: Duration,
     /// What `handshake_timeout` applies to, besides the TLS handshake.
     timed: Timed,
-    /// What a port without TLS sends to a client that it refuses.
+    /// What the port sends to a client that it refuses.
     refusal: &'static [u8],
+    /// What a connection counts as in its user's share.
+    resource: shares::Resource,
 }
 
 /// What a port's handshake timeout limits.
@@ -75,6 +81,7 @@ pub(crate) const GRPC_LIMITS: ConnectionLimits = ConnectionLimits {
     handshake_timeout: Duration::from_secs(10),
     timed: Timed::Handshake,
     refusal: b"",
+    resource: shares::Resource::GrpcConnections,
 };
 /// The limits of the peer port, to which each other node opens one connection per class of traffic. Clients
 /// that use up their port's connections therefore cannot keep nodes apart.
@@ -87,7 +94,14 @@ pub(crate) const HTTP_LIMITS: ConnectionLimits = ConnectionLimits {
     handshake_bytes: usize::MAX,
     handshake_timeout: Duration::from_secs(30),
     timed: Timed::Progress,
-    refusal: b"",
+    refusal: concat!(
+        "HTTP/1.1 429 Too Many Requests\r\n",
+        "content-type: application/json\r\nretry-after: 1\r\nconnection: close\r\n\r\n",
+        r#"{"error":"the node has reached its limit of HTTP connections: retry, or use another node","#,
+        r#""code":"OVERLOADED","retryable":true}"#,
+    )
+    .as_bytes(),
+    resource: shares::Resource::HttpConnections,
 };
 /// The limits of the Redis port.
 pub(crate) const REDIS_LIMITS: ConnectionLimits = ConnectionLimits {
@@ -95,6 +109,7 @@ pub(crate) const REDIS_LIMITS: ConnectionLimits = ConnectionLimits {
     handshake_bytes: 1,
     timed: Timed::Nothing,
     refusal: b"-ERR max number of clients reached\r\n",
+    resource: shares::Resource::RedisConnections,
     ..GRPC_LIMITS
 };
 
@@ -108,6 +123,9 @@ impl ConnectionLimits {
 
 /// The delay after a failed `accept`, which would otherwise fail again at once.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The most refused connections that stay open until their clients have read the reason, and for how long.
+const REFUSALS_MAX: usize = 16;
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The stream of a socket's accepted connections. It never ends, and it logs errors instead of yielding them.
 pub(crate) struct Acceptor {
@@ -120,8 +138,9 @@ pub(crate) struct Acceptor {
     tls: Option<(Tls, Port)>,
     /// Whether a connection is anonymous until a request has been authenticated.
     needs_credentials: bool,
-    /// The TLS handshakes in progress. Each holds a permit.
+    /// The TLS handshakes in progress, each of which holds a permit, and the refusals.
     tls_handshakes: JoinSet<Option<Connection>>,
+    refusals: Arc<Semaphore>,
     retry_delay: Option<Pin<Box<Sleep>>>,
 }
 
@@ -136,6 +155,7 @@ impl Acceptor {
             tls: None,
             needs_credentials: false,
             tls_handshakes: JoinSet::new(),
+            refusals: Arc::new(Semaphore::new(REFUSALS_MAX)),
             retry_delay: None,
         }
     }
@@ -158,15 +178,13 @@ impl Acceptor {
                 false => "",
             };
             self.warn(&format!("connection limit reached: refusing a new connection{hint}"), None);
-            if self.tls.is_none() {
-                // The socket does not block, and its buffer is empty.
-                drop(stream.into_std().and_then(|mut stream| stream.write(self.limits.refusal)));
-            }
+            self.refuse(stream);
             return None;
         }
         // Nagle's algorithm would delay small responses by 40 ms.
         drop(stream.set_nodelay(true));
         let quota = self.quota.connect_from(stream.peer_addr().ok());
+        quota.set_port(self.limits.resource, self.limits.connections_max());
         let permit = ConnectionPermit::acquire(&self.open, quota, self.needs_credentials);
         self.pending.push_back(Arc::downgrade(&permit));
         self.prune_pending();
@@ -182,6 +200,35 @@ impl Acceptor {
             Some(Connection { certificate, expects_plaintext: false, ..connection })
         });
         None
+    }
+
+    // Tells a client that the port is full, if its protocol has a way to.
+    fn refuse(&mut self, stream: TcpStream) {
+        let refusal = self.limits.refusal;
+        let tls = self.tls.clone();
+        let Some(permit) = self.refusals.clone().try_acquire_owned().ok().filter(|_| !refusal.is_empty())
+        else {
+            if tls.is_none() {
+                // The socket does not block, and its buffer is empty.
+                drop(stream.into_std().and_then(|mut stream| stream.write(refusal)));
+            }
+            return;
+        };
+        let answer = async move {
+            let mut stream: Box<dyn Socket> = match tls {
+                Some((tls, port)) => tls::accept(tls, port, stream).await?.0,
+                None => Box::new(stream),
+            };
+            stream.write_all(refusal).await.ok()?;
+            stream.shutdown().await.ok()?;
+            // Closing a socket with unread data resets it, and the client could lose the refusal.
+            tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.ok()
+        };
+        self.tls_handshakes.spawn(async move {
+            let _ = timeout(REFUSAL_TIMEOUT, Box::pin(answer)).await;
+            drop(permit);
+            None
+        });
     }
 
     // Drops the leading entries that can no longer be evicted, because they are closed or established.
@@ -204,8 +251,13 @@ impl Acceptor {
     // A connection that was used since it was last considered gets a second chance, as in the CLOCK cache.
     fn evict(&mut self) -> bool {
         let mut second_chances = self.pending.len();
-        while let Some(permit) = self.pending.pop_front() {
+        for _ in 0..2 * self.pending.len() {
+            let Some(permit) = self.pending.pop_front() else { break };
             if let Some(permit) = permit.upgrade().filter(|permit| !permit.is_established_or_released()) {
+                if permit.quota.has_watches() {
+                    self.pending.push_back(Arc::downgrade(&permit));
+                    continue;
+                }
                 if permit.used.swap(false, Ordering::Relaxed) && !permit.is_anonymous() && second_chances > 0
                 {
                     second_chances -= 1;
@@ -291,7 +343,11 @@ impl ConnectionPermit {
     }
 
     fn is_established(&self) -> bool {
-        self.handshake_done.load(Ordering::Acquire) && !self.is_anonymous()
+        if self.needs_credentials {
+            self.quota.is_authenticated()
+        } else {
+            self.handshake_done.load(Ordering::Acquire)
+        }
     }
 
     fn is_established_or_released(&self) -> bool {
@@ -308,6 +364,7 @@ impl ConnectionPermit {
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         self.release();
+        self.quota.disconnect();
     }
 }
 
@@ -475,7 +532,7 @@ impl Connected for Connection {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::io::AsyncReadExt;
     use tokio_stream::StreamExt;
 
     use super::*;
@@ -619,13 +676,31 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn http_connection_beyond_the_limit_gets_429_and_ends_no_watch() {
+        let mut acceptor = acceptor(ConnectionLimits { connections: 1, ..HTTP_LIMITS }).await;
+        let (client, mut watching) = pair(&mut acceptor).await;
+        let watch = watching.quota().watch_slot();
+        let mut refused = TcpStream::connect(client.peer_addr().expect("connected")).await.expect("connect");
+        refused.write_all(b"GET /v1 HTTP/1.1\r\n\r\n").await.expect("write");
+        let mut reply = String::new();
+        tokio::select! {
+            _ = acceptor.next() => panic!("a connection above the limit was admitted"),
+            read = refused.read_to_string(&mut reply) => assert!(read.is_ok(), "{read:?}"),
+        }
+        assert!(reply.starts_with("HTTP/1.1 429 "), "{reply}");
+        watching.write_u8(1).await.expect("the connection is still open");
+        drop(watch);
+        assert!(acceptor.evict());
+    }
+
+    #[tokio::test]
     async fn http_connection_stays_evictable() {
         let mut acceptor = acceptor(HTTP_LIMITS).await;
         let (mut client, mut connection) = pair(&mut acceptor).await;
         client.write_all(&[7; 1000]).await.expect("write");
         connection.read_exact(&mut [0; 1000]).await.expect("read");
         connection.write_all(b"response").await.expect("write before the timeout");
-        assert!(acceptor.evict(), "an HTTP connection is always evictable");
+        assert!(acceptor.evict(), "an HTTP connection without a watch is evictable");
         assert_eq!(connection.write_u8(1).await.expect_err("evicted").kind(), io::ErrorKind::TimedOut);
     }
 }

@@ -17,6 +17,7 @@ pub mod http_server;
 pub mod metrics;
 pub mod quota;
 pub mod redis_listener;
+pub mod shares;
 mod tls;
 
 /// A node's listener.

@@ -22,6 +22,11 @@
 //! **Large values.** A get normally runs on an async worker thread, and its cost is known only afterwards. A
 //! connection that reads large values at a high rate is told to wait for permits too
 //! ([`ClientQuota::reads_need_permit`]).
+//!
+//! **Users.** All connections of one user together have only its [share](crate::shares) of the memory and of
+//! the permits.
+
+mod users;
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -35,6 +40,9 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Status;
+
+use self::users::ConnectionUser;
+use crate::shares::{Charge, Resource, Shares, Turn, UserQueue};
 
 /// The unsent replies of one connection at which its reads wait.
 const CLIENT_BYTES_MAX: usize = 32 * 1024 * 1024;
@@ -148,7 +156,8 @@ pub struct NodeQuota {
     released: Notify,
     clients: Mutex<Vec<Weak<Client>>>,
     stalls_checked_at: Mutex<Instant>,
-    permits: [Option<Semaphore>; Work::ALL.len()],
+    permits: [Option<(UserQueue, Semaphore)>; Work::ALL.len()],
+    shares: Shares,
     /// The large reads that ran on async worker threads.
     large_reads: LeakyBucket,
 }
@@ -170,6 +179,7 @@ struct Client {
     evicted: AtomicBool,
     on_evicted: AtomicWaker,
     authenticated: AtomicBool,
+    user: ConnectionUser,
     watches: AtomicUsize,
     permits: [Semaphore; Work::ALL.len()],
     large_reads: LeakyBucket,
@@ -179,6 +189,7 @@ struct Client {
 pub struct Reservation {
     client: Arc<Client>,
     bytes: usize,
+    charge: Option<Charge>,
 }
 
 /// Counts as a watch of a connection until it is dropped.
@@ -193,6 +204,7 @@ impl Drop for WatchSlot {
 /// The right to run one expensive request, until it is dropped.
 pub struct Permit<'a> {
     _permits: [Option<SemaphorePermit<'a>>; 2],
+    _turn: Turn,
 }
 
 impl Default for NodeQuota {
@@ -203,7 +215,9 @@ impl Default for NodeQuota {
             clients: Mutex::default(),
             stalls_checked_at: Mutex::new(Instant::now()),
             soft_max: NODE_BYTES_SOFT_MAX,
-            permits: Work::ALL.map(|work| work.node_permits_max().map(Semaphore::new)),
+            permits: Work::ALL
+                .map(|work| work.node_permits_max().map(|max| (UserQueue::new(max), Semaphore::new(max)))),
+            shares: Shares::default(),
             large_reads: LeakyBucket::default(),
         }
     }
@@ -231,6 +245,7 @@ impl NodeQuota {
             evicted: AtomicBool::new(false),
             on_evicted: AtomicWaker::new(),
             authenticated: AtomicBool::new(false),
+            user: ConnectionUser::default(),
             watches: AtomicUsize::new(0),
             permits: Work::ALL.map(|work| Semaphore::new(work.connection_permits_max())),
             large_reads: LeakyBucket::default(),
@@ -256,24 +271,28 @@ impl NodeQuota {
     fn evict_largest(&self) {
         let clients = self.open_clients();
         if clients.iter().map(|client| client.unsent()).sum::<usize>() > 2 * self.soft_max
-            && let Some(largest) = clients.iter().max_by_key(|client| client.unsent())
+            && let Some(largest) =
+                clients.iter().max_by_key(|client| (client.unsent_of_user(), client.unsent()))
         {
             largest.evict();
         }
     }
 
     fn evict_stalled(&self) {
+        let is_full = self.unsent.load(Ordering::Acquire) >= self.soft_max;
         {
             let mut checked_at = self.stalls_checked_at.lock();
-            let is_full = self.unsent.load(Ordering::Acquire) >= self.soft_max;
-            if !is_full || checked_at.elapsed() < STALL_CHECK_INTERVAL {
+            if checked_at.elapsed() < STALL_CHECK_INTERVAL {
                 return;
             }
             *checked_at = Instant::now();
         }
         for client in self.open_clients() {
             let has_stalled = client.progress.lock().0.elapsed() >= STALL_TIMEOUT;
-            if has_stalled && client.unsent() > CLIENT_BYTES_GUARANTEED {
+            if has_stalled
+                && client.unsent() > CLIENT_BYTES_GUARANTEED
+                && (is_full || !client.is_within_share())
+            {
                 client.evict();
             }
         }
@@ -283,6 +302,15 @@ impl NodeQuota {
 impl Client {
     fn unsent(&self) -> usize {
         self.unsent.load(Ordering::Acquire)
+    }
+
+    /// Returns the unsent replies of all connections of this one's user, or its own if it is unmetered.
+    fn unsent_of_user(&self) -> usize {
+        self.node.shares.held(Resource::ConnectionBytes, self.user.account()).max(self.unsent())
+    }
+
+    fn is_within_share(&self) -> bool {
+        self.node.shares.has_room(Resource::ConnectionBytes, self.user.account(), self.node.soft_max)
     }
 
     fn evict(&self) {
@@ -340,7 +368,9 @@ impl ClientQuota {
     pub fn has_memory(&self, bytes: usize) -> bool {
         let own = self.0.unsent();
         own + bytes <= CLIENT_BYTES_GUARANTEED
-            || own < CLIENT_BYTES_MAX && self.0.node.unsent.load(Ordering::Acquire) < self.0.node.soft_max
+            || own < CLIENT_BYTES_MAX
+                && self.0.node.unsent.load(Ordering::Acquire) < self.0.node.soft_max
+                && self.0.is_within_share()
     }
 
     /// Waits until [`ClientQuota::has_memory`]. Returns false if that takes more than a second.
@@ -374,10 +404,16 @@ impl ClientQuota {
         if client.unsent.fetch_add(bytes, Ordering::AcqRel) <= CLIENT_BYTES_GUARANTEED {
             *client.progress.lock() = (Instant::now(), 0);
         }
+        let charge = self.shares().charge(
+            Resource::ConnectionBytes,
+            client.user.account(),
+            bytes,
+            client.node.soft_max,
+        );
         if client.node.unsent.fetch_add(bytes, Ordering::AcqRel) + bytes > 2 * client.node.soft_max {
             client.node.evict_largest();
         }
-        Some(Reservation { client, bytes })
+        Some(Reservation { client, bytes, charge: Some(charge) })
     }
 
     /// Returns `buffer`, which counts as an unsent reply until its last clone is dropped.
@@ -405,8 +441,11 @@ impl ClientQuota {
     pub async fn permit(&self, work: Work) -> Permit<'_> {
         // The semaphores are never closed.
         let own = self.0.permits[work as usize].acquire().await.ok();
-        let Some(node) = &self.0.node.permits[work as usize] else { return Permit { _permits: [own, None] } };
-        Permit { _permits: [own, node.acquire().await.ok()] }
+        let Some((users, node)) = &self.0.node.permits[work as usize] else {
+            return Permit { _permits: [own, None], _turn: Turn::default() };
+        };
+        let _turn = users.turn(self.0.user.account()).await;
+        Permit { _permits: [own, node.acquire().await.ok()], _turn }
     }
 
     /// Counts one more watch. Returns `None` if the connection has [`CLIENT_WATCHES_MAX`] already.
@@ -414,6 +453,10 @@ impl ClientQuota {
         let others = self.0.watches.fetch_add(1, Ordering::AcqRel);
         let slot = WatchSlot(self.0.clone());
         (others < CLIENT_WATCHES_MAX).then_some(slot)
+    }
+
+    pub(crate) fn has_watches(&self) -> bool {
+        self.0.watches.load(Ordering::Acquire) > 0
     }
 
     /// Returns whether this connection has recently read many large values.
@@ -456,7 +499,8 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        let Self { client, bytes } = self;
+        let Self { client, bytes, charge } = self;
+        drop(charge.take());
         client.unsent.fetch_sub(*bytes, Ordering::AcqRel);
         client.node.unsent.fetch_sub(*bytes, Ordering::AcqRel);
         {

@@ -13,6 +13,7 @@ mod page;
 mod process;
 mod replicas;
 mod requests;
+mod shares;
 mod storage;
 mod transactions;
 mod watches;
@@ -109,6 +110,7 @@ impl Collector for Sources {
         let page = &mut Page::new(encoder);
         requests::encode(page, &self.requests, &self.gateway, self.redis.as_deref())?;
         transactions::encode(page, &self.transactions)?;
+        shares::encode(page, &report.shares)?;
         watches::encode(page, &self.watches)?;
         replicas::encode(page, &self.status, &report)?;
         storage::encode(page, &self.status, &report)?;

@@ -105,6 +105,7 @@ impl Wiring {
         local_addr: SocketAddr,
         peer_addr: SocketAddr,
         redis_listener: Option<RedisListener>,
+        quota: &NodeQuota,
     ) -> Result<Self, NodeError> {
         let (address, peer_address) = options.advertised(local_addr, peer_addr);
         let redis_address = redis_listener.as_ref().map(|it| options.advertised_for_redis(it.address()));
@@ -142,6 +143,8 @@ impl Wiring {
         let status = NodeStatus {
             identity: identity.clone(),
             started: Instant::now(),
+            access: access.clone(),
+            shares: quota.shares().clone(),
             tls: env.tls.clone(),
             disk: DiskUpkeep::new(store.clone(), replicas.clone(), &options.settings),
             store: store.clone(),
@@ -265,6 +268,9 @@ impl Wiring {
         self.env.spawner.spawn(self.comparison().run());
         let manager = self.replica_manager();
         manager.open_existing().await?;
+        if self.access.is_enforced() {
+            self.env.spawner.spawn(quota.clone().close_revoked(self.access.clone()));
+        }
         if let Some((server, listener)) = self.redis.clone().zip(self.redis_listener.take()) {
             let stop = self.replicas.shutdown_token().clone();
             self.env.spawner.spawn(server.serve(listener, self.env.tls.clone(), quota.clone(), stop));

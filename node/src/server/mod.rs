@@ -12,6 +12,7 @@ pub mod monitor;
 mod readiness;
 mod recipient;
 pub mod redact;
+mod shares;
 pub mod status;
 pub mod wrong_port;
 

@@ -3,8 +3,10 @@
 use flotilla_proto::ctrl_v1::Registry;
 use flotilla_proto::kv_v1::GetStatusResponse;
 
-/// Hides the texts of errors, which may quote keys and paths. That there is an error stays visible.
+/// Hides the texts of errors, which may quote keys and paths. That there is an error stays visible. Also hides
+/// the names of users.
 pub fn status(report: &mut GetStatusResponse) {
+    report.shares.clear();
     let scrub = report.disk_status.as_mut().and_then(|disk| disk.scrub.as_mut());
     let replicas = report.replicas.iter_mut().flat_map(|replica| {
         replica.moves.iter_mut().map(|progress| &mut progress.last_error).chain([&mut replica.last_error])

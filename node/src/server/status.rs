@@ -10,6 +10,8 @@ use flotilla_proto::kv_v1::{
     ReplicaStatus, ShardPhase,
 };
 use flotilla_raft_store::{Group, ReplicaId, Role, Store, is_divergence};
+use flotilla_server::auth::Access;
+use flotilla_server::shares::Shares;
 use flotilla_shardkv::api::{Query, QueryResult};
 use flotilla_types::{ConfigNum, GroupId, ShardId, StateMachine};
 use tokio::time::Instant;
@@ -25,6 +27,8 @@ use crate::shard_move::{MoveTracker, WriteThrottle};
 pub struct NodeStatus {
     pub identity: NodeIdentity,
     pub started: Instant,
+    pub access: Access,
+    pub shares: Shares,
     pub tls: Option<flotilla_env::tls::Tls>,
     pub store: Arc<Store>,
     pub disk: crate::disk::DiskUpkeep,
@@ -46,6 +50,7 @@ impl NodeStatus {
             memory_bytes: flotilla_env::platform::resident_bytes().unwrap_or(0),
             budgets: (*self.budgets).clone(),
             storage_bytes: self.store.recent_directory_bytes(),
+            shares: self.share_usages(),
             setting_fallbacks: SETTINGS
                 .iter()
                 .filter_map(|setting| {

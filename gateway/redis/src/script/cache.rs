@@ -1,7 +1,9 @@
 //! [`Cache`]: the scripts that `EVALSHA` can name on this node.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
+
+use flotilla_types::shares::{self, Account, Ledger, UNMETERED};
 
 use super::source::{Sha, Source};
 
@@ -21,10 +23,13 @@ pub(super) enum Origin {
 /// A script's place in the order of eviction: its origin, and the number of its last use.
 type Rank = (Origin, u64);
 
-/// A cache of scripts that evicts the least recently used one.
+/// A cache of scripts that evicts the least recently used one. A user who has its share evicts its own.
 #[derive(Default)]
 pub(super) struct Cache {
-    ranks: HashMap<Sha, Rank>,
+    /// The rank of each script, and the account that added it.
+    ranks: HashMap<Sha, (Rank, Account)>,
+    by_account: BTreeSet<(Account, Rank)>,
+    ledger: Ledger,
     sources: BTreeMap<Rank, Arc<Source>>,
     uses: u64,
     text_bytes: usize,
@@ -38,28 +43,54 @@ impl Cache {
 
     /// Returns a script, and counts that as a use.
     pub fn get(&mut self, sha: Sha) -> Option<Arc<Source>> {
-        let source = Arc::clone(self.sources.get(self.ranks.get(&sha)?)?);
-        self.insert(&source, Origin::Eval);
+        let source = Arc::clone(self.sources.get(&self.ranks.get(&sha)?.0)?);
+        self.insert(&source, Origin::Eval, UNMETERED);
         Some(source)
     }
 
-    /// Adds a script or counts a use of it. A script that was once loaded stays a loaded one.
-    pub fn insert(&mut self, source: &Arc<Source>, origin: Origin) {
-        let origin = self.remove(source.sha).map_or(origin, |earlier| earlier.max(origin));
+    /// Adds a script or counts a use of it. A script that was once loaded stays a loaded one, and it stays
+    /// with its first account.
+    pub fn insert(&mut self, source: &Arc<Source>, origin: Origin, account: Account) {
+        let (origin, account) = match self.remove(source.sha) {
+            Some((earlier, first_account)) => (earlier.max(origin), first_account),
+            None => {
+                self.make_room_in_share(account);
+                (origin, account)
+            }
+        };
         while self.sources.len() >= SCRIPTS_MAX || self.text_bytes + source.text.len() > TEXT_BYTES_MAX {
             let Some(evicted) = self.sources.values().next() else { break };
             self.remove(evicted.sha);
         }
         self.uses += 1;
         self.text_bytes += source.text.len();
-        self.ranks.insert(source.sha, (origin, self.uses));
+        self.ranks.insert(source.sha, ((origin, self.uses), account));
+        self.by_account.insert((account, (origin, self.uses)));
+        shares::charge(&mut self.ledger, account, cost(source));
         self.sources.insert((origin, self.uses), Arc::clone(source));
     }
 
-    /// Removes a script and returns its origin.
-    pub fn remove(&mut self, sha: Sha) -> Option<Origin> {
-        let rank = self.ranks.remove(&sha)?;
-        self.text_bytes -= self.sources.remove(&rank)?.text.len();
-        Some(rank.0)
+    fn make_room_in_share(&mut self, account: Account) {
+        while shares::check(&self.ledger, account, TEXT_BYTES_MAX as u64).is_err() {
+            let own = (account, (Origin::Eval, 0))..=(account, (Origin::Load, u64::MAX));
+            let Some(&(_, rank)) = self.by_account.range(own).next() else { break };
+            let sha = self.sources[&rank].sha;
+            self.remove(sha);
+        }
     }
+
+    /// Removes a script and returns its origin and its account.
+    pub fn remove(&mut self, sha: Sha) -> Option<(Origin, Account)> {
+        let (rank, account) = self.ranks.remove(&sha)?;
+        let source = self.sources.remove(&rank)?;
+        self.text_bytes -= source.text.len();
+        self.by_account.remove(&(account, rank));
+        shares::release(&mut self.ledger, account, cost(&source));
+        Some((rank.0, account))
+    }
+}
+
+/// Returns the bytes that a script counts as in a share, which thereby also bounds the number of scripts.
+fn cost(source: &Source) -> u64 {
+    source.text.len().max(TEXT_BYTES_MAX / SCRIPTS_MAX) as u64
 }

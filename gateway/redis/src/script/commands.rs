@@ -91,10 +91,12 @@ fn load<'a>(
 ) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
     let scripts = state.scripts().clone();
     let permission = state.caller().check_script();
+    let account = state.caller().account();
     let load = async move {
         permission.map_err(error::reply)?;
+        let _turn = scripts.0.load_users.turn(account).await;
         let permit = Arc::clone(&scripts.0.loads).acquire_owned().await;
-        let source = scripts.add(&args[2], Origin::Load)?;
+        let source = scripts.add(&args[2], Origin::Load, account)?;
         // The thread keeps the permit, because it goes on if this future is dropped.
         let thread = tokio::task::spawn_blocking(move || {
             let _permit = permit;

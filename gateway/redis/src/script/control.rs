@@ -16,6 +16,8 @@ pub(super) const MEMORY_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// How long a script must have run before `SCRIPT KILL` ends it. The short scripts that happen to run at that
 /// moment are not meant.
 const KILLABLE_AFTER: Duration = Duration::from_millis(100);
+/// How often a run checks that its user may still run scripts.
+const PERMISSION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns the end of a run that has exceeded a limit.
 pub(super) fn exceeded(what: &str, bytes_max: usize) -> Stop {
@@ -39,6 +41,8 @@ struct Run {
     /// This is real time also in a simulation, because it limits the use of a real thread.
     started: Instant,
     time_max: Duration,
+    /// How long the run had lasted when its permission was last checked.
+    checked_after: Duration,
     random: Rng,
     /// Why the run must end. Once this is set, every interrupt raises an error, so a script that catches one
     /// meets the next before it can loop, call or return.
@@ -48,7 +52,14 @@ struct Run {
 impl Control {
     /// Starts a run.
     pub fn begin(&self, caller: Caller, seed: u64, time_max: Duration) {
-        let run = Run { caller, started: Instant::now(), time_max, random: Rng::new(seed), stop: None };
+        let run = Run {
+            caller,
+            started: Instant::now(),
+            time_max,
+            checked_after: Duration::ZERO,
+            random: Rng::new(seed),
+            stop: None,
+        };
         *self.0.lock() = Some(run);
     }
 
@@ -57,11 +68,16 @@ impl Control {
         self.0.lock().take()?.stop
     }
 
-    /// Fails if the run was stopped or has exceeded its time.
+    /// Fails if the run was stopped, has exceeded its time or has lost its permission.
     pub fn check(&self) -> mlua::Result<()> {
         let mut run = self.0.lock();
         let Some(run) = run.as_mut() else { return Ok(()) };
-        if run.stop.is_none() && run.started.elapsed() > run.time_max {
+        let elapsed = run.started.elapsed();
+        if run.stop.is_none() && elapsed > run.checked_after + PERMISSION_CHECK_INTERVAL {
+            run.checked_after = elapsed;
+            run.stop = run.caller.check_script().err().map(|denial| Stop::Abort(crate::error::reply(denial)));
+        }
+        if run.stop.is_none() && elapsed > run.time_max {
             run.stop = Some(Stop::Abort(Value::error(format!(
                 "ERR the script exceeded the time limit of {:?}, and nothing was written: split its work",
                 run.time_max

@@ -29,6 +29,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_env::{Environment, Random};
 use flotilla_server::auth::Caller;
+use flotilla_server::shares::{Account, UserQueue};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -54,6 +55,7 @@ struct Inner {
     controls: Mutex<Vec<Weak<Control>>>,
     /// Lets one `SCRIPT LOAD` compile at a time.
     loads: Arc<Semaphore>,
+    load_users: UserQueue,
     random: Arc<dyn Random>,
 }
 
@@ -79,6 +81,7 @@ impl Scripts {
             idle: Mutex::default(),
             controls: Mutex::default(),
             loads: Arc::new(Semaphore::new(1)),
+            load_users: UserQueue::new(1),
             random: Arc::clone(&env.random),
         }))
     }
@@ -98,11 +101,11 @@ impl Scripts {
     }
 
     /// Caches the script `text`, without compiling it.
-    fn add(&self, text: &[u8], origin: Origin) -> Result<Arc<Source>, Value> {
+    fn add(&self, text: &[u8], origin: Origin, account: Account) -> Result<Arc<Source>, Value> {
         let sha = Source::identify(text)?;
         let mut cache = self.0.cache.lock();
         let source = cache.get(sha).map_or_else(|| Source::new(sha, text).map(Arc::new), Ok)?;
-        cache.insert(&source, origin);
+        cache.insert(&source, origin, account);
         Ok(source)
     }
 
@@ -122,7 +125,7 @@ impl Scripts {
             return Err(Value::error("ERR Number of keys can't be greater than number of args"));
         };
         let source = match named_by {
-            NamedBy::Text => self.add(script, Origin::Eval)?,
+            NamedBy::Text => self.add(script, Origin::Eval, caller.account())?,
             NamedBy::Sha => self.find(script)?,
         };
         if mode == Mode::ReadOnly && source.writes == Writes::Allowed {

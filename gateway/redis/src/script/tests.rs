@@ -2,6 +2,7 @@
 //! the replies of ordinary scripts with those of Redis.
 
 use flotilla_client::Reply;
+use flotilla_server::shares::UNMETERED;
 
 use super::cache::{SCRIPTS_MAX, TEXT_BYTES_MAX};
 use super::convert::REPLY_DEPTH_MAX;
@@ -304,7 +305,7 @@ fn cmsgpack_and_struct_read_what_they_wrote() {
 #[test]
 fn cache_is_bounded_and_evicts_unused_scripts_of_eval_first() {
     let scripts = scripts();
-    let add = |text: String, origin| scripts.add(text.as_bytes(), origin).unwrap().sha.to_string();
+    let add = |text: String, origin| scripts.add(text.as_bytes(), origin, UNMETERED).unwrap().sha.to_string();
     let is_cached = |name: &str| scripts.find(name.as_bytes()).is_ok();
     let loaded = add("return 'loaded'".into(), Origin::Load);
     let [used, unused] = ["used", "unused"].map(|name| add(format!("return '{name}'"), Origin::Eval));
@@ -322,4 +323,25 @@ fn cache_is_bounded_and_evicts_unused_scripts_of_eval_first() {
     assert!(outcome(&scripts, "return (", AMPLE).starts_with("ERR Error compiling script"));
     assert!(!is_cached(&sha(b"return (").to_string()));
     assert!(!is_cached(&format!("a{}a", "é".repeat(19))));
+}
+
+#[test]
+fn user_who_floods_the_cache_evicts_only_its_own_scripts() {
+    let scripts = scripts();
+    let other = scripts.add(b"return 'other'", Origin::Eval, 1).unwrap().sha.to_string();
+    for number in 0..SCRIPTS_MAX {
+        scripts.add(format!("return {number}").as_bytes(), Origin::Load, 2).unwrap();
+    }
+    assert!(scripts.find(other.as_bytes()).is_ok() && scripts.cached().0 < SCRIPTS_MAX / 2);
+}
+
+#[test]
+fn script_ends_when_its_user_has_lost_access() {
+    let args = ["eval", "while true do end", "0"].map(Bytes::from);
+    let eval = scripts().prepare(&Caller::without_rights(), &args, NamedBy::Text, Mode::ReadWrite).unwrap();
+    let result = eval.run(&mut Overlay::new(1));
+    assert!(
+        matches!(&result, Err(Stop::Abort(Value::Error(text))) if text.starts_with(b"NOAUTH")),
+        "{result:?}"
+    );
 }

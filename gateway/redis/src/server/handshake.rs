@@ -78,6 +78,8 @@ fn log_in(state: &mut ConnectionState, user: &[u8], token: &[u8]) -> Result<(), 
     state.log_in(Login::Token { user, token }).map_err(|status| {
         if is_denial(&status) {
             Value::error("WRONGPASS invalid username-password pair or user is disabled.")
+        } else if status.code() == tonic::Code::ResourceExhausted {
+            Value::error(status.message().to_owned())
         } else {
             error::reply(status)
         }

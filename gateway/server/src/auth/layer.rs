@@ -65,7 +65,12 @@ impl Access {
             let token = token.as_ref().map(Credential::from_authorization);
             (token.or(certificate.map(Credential::certificate)).unwrap_or(Credential::Anonymous), None)
         };
-        Ok((Caller::admit(self, credential, relay, address, level, action(request))?, level))
+        let caller = Caller::admit(self, credential, relay, address, level, action(request))?;
+        // A connection to the peer port belongs to a node, also while it carries the calls of users.
+        if let Some(quota) = request.extensions().get::<ClientQuota>().filter(|_| port != Port::Peer) {
+            quota.log_in(&caller).map_err(|refusal| Status::resource_exhausted(refusal.to_string()))?;
+        }
+        Ok((caller, level))
     }
 }
 
@@ -108,9 +113,6 @@ async fn authorize(
         Err(status) => return status.into_http(),
     };
     let principal = caller.principal().filter(|_| level != Level::Public).cloned();
-    if let Some(quota) = request.extensions().get::<ClientQuota>().filter(|_| level != Level::Public) {
-        quota.set_authenticated();
-    }
     if let Some(principal) = &principal {
         request = request.map(|body| guard(body, BodyKind::Request, principal.clone()));
     }
@@ -141,10 +143,12 @@ fn http_refusal(status: &Status) -> Response {
     let (http_status, code) = match status.code() {
         Code::Unauthenticated => (StatusCode::UNAUTHORIZED, "UNAUTHENTICATED"),
         Code::PermissionDenied => (StatusCode::FORBIDDEN, "PERMISSION_DENIED"),
+        Code::ResourceExhausted => (StatusCode::TOO_MANY_REQUESTS, "OVERLOADED"),
         Code::NotFound => (StatusCode::NOT_FOUND, "NOT_FOUND"),
         _ => (StatusCode::SERVICE_UNAVAILABLE, "UNAVAILABLE"),
     };
-    let body = json!({ "error": status.message(), "code": code, "retryable": http_status.is_server_error() });
+    let is_retryable = http_status.is_server_error() || http_status == StatusCode::TOO_MANY_REQUESTS;
+    let body = json!({ "error": status.message(), "code": code, "retryable": is_retryable });
     let mut response = (http_status, Json(body)).into_response();
     if http_status == StatusCode::UNAUTHORIZED {
         response

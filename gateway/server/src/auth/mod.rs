@@ -143,6 +143,16 @@ impl Access {
         });
     }
 
+    /// Returns a receiver that is notified whenever the rules change.
+    pub(crate) fn changes(&self) -> watch::Receiver<Policy> {
+        self.0.policy.subscribe()
+    }
+
+    /// Returns the name of the user who has `account`, unless that user has been deleted.
+    pub fn user_of(&self, account: crate::shares::Account) -> Option<String> {
+        self.0.policy.borrow().users.as_ref()?.name_of(account).cloned()
+    }
+
     /// Returns whether callers need credentials.
     pub fn is_enforced(&self) -> bool {
         self.0.enforce

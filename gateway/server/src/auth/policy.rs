@@ -8,6 +8,7 @@ use flotilla_proto::ctrl_v1::AccessRules;
 use flotilla_proto::ctrl_v1::access::{Permission, ROOT, Role, TOKEN_HASH_BYTES, UserState};
 use flotilla_proto::identity::{ACCESS_DENIED, Rejection};
 use flotilla_types::engine::prefix_end;
+use flotilla_types::shares::{Account, account_of};
 use tonic::Status;
 
 use crate::auth::credential::Credential;
@@ -97,6 +98,10 @@ impl Users {
             by_name.insert(user.name.clone(), rights);
         }
         Self { by_name, by_token, revoked_serials: rules.revoked_serials.iter().cloned().collect() }
+    }
+
+    pub fn name_of(&self, account: Account) -> Option<&String> {
+        self.by_name.keys().find(|name| account_of(name) == account)
     }
 }
 

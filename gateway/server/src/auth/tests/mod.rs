@@ -1,6 +1,7 @@
 //! The layer and the checks, without a network. Requests carry the extension that TLS would add.
 
 mod checks;
+mod connections;
 mod routes;
 mod streams;
 

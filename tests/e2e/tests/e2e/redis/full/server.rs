@@ -146,7 +146,8 @@ async fn user_sees_only_its_keys_and_changes_of_its_rights_reach_an_open_connect
     root.expect("RESET", "+RESET").await;
     root.expect("FLUSHDB", "+OK").await;
     secure::change_access(&admin, Change::DisableUser("ada".into())).await;
-    ada.expect("PING", "-NOAUTH").await;
+    assert_eq!(ada.read().await, None, "the idle connection is closed");
+    let mut ada = Connection::open_with(&cluster, 1, Some(&cluster.anonymous_tls())).await;
     ada.expect(&format!("AUTH {token}"), "-WRONGPASS").await;
 
     for parts in [["request denied", "belongs to another user"], ["redis FLUSHDB", "deleted 180 keys"]] {

@@ -1,0 +1,33 @@
+//! Reports how close users are to their shares of the node's resources and of its replicas' tables.
+
+use flotilla_proto::kv_v1::ShareUsage;
+use flotilla_types::shares::{Resource, Usage};
+
+use super::status::NodeStatus;
+use crate::replica::HostedReplica;
+
+impl NodeStatus {
+    /// Returns, for each resource, the user who is closest to its share.
+    pub(super) fn share_usages(&self) -> Vec<ShareUsage> {
+        if !self.access.is_enforced() {
+            return Vec::new();
+        }
+        let now_ms = self.store.clock_ms();
+        let mut usages = self.shares.largest_usages();
+        for (_, hosted, _) in self.replicas.all_with_open_seq() {
+            match hosted {
+                HostedReplica::Controller(group) => {
+                    usages.extend(group.machine().largest_lock_usage(now_ms).map(|it| (Resource::Locks, it)));
+                }
+                HostedReplica::Shards(group) => usages.extend(group.machine().largest_usages(now_ms)),
+            }
+        }
+        usages.sort_by_key(|(resource, usage)| (*resource, usage.share.saturating_sub(usage.held)));
+        usages.dedup_by_key(|(resource, _)| *resource);
+        let describe = |(resource, Usage { account, held, share }): (Resource, Usage)| {
+            let user = self.access.user_of(account).unwrap_or_else(|| "(deleted)".to_owned());
+            ShareUsage { resource: resource.name().to_owned(), user, held, share }
+        };
+        usages.into_iter().map(describe).collect()
+    }
+}
