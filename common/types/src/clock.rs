@@ -54,6 +54,8 @@ pub fn check_reset(now_ms: u64, clock_ms: u64) -> Result<(), ResetRefusal> {
 const COUNTS_PER_MS_MAX: u64 = 1000;
 /// How far a counter is raised if the clock is no bound. At 100,000 a second, this many take four months.
 const COUNTER_STEP: u64 = 1 << 40;
+/// The least by which a counter is raised. The clock passes this margin within a second.
+const COUNTER_STEP_MIN: u64 = 1000 * COUNTS_PER_MS_MAX;
 /// The limit of the bound that a clock gives. It keeps the counters far from overflow.
 const CLOCK_BOUND_MAX: u64 = 1 << 59;
 
@@ -61,12 +63,12 @@ const CLOCK_BOUND_MAX: u64 = 1 << 59;
 /// which know the counter only up to `known`.
 ///
 /// The result is the Unix time in microseconds. No counter grows that fast, so it exceeds all that any
-/// cluster has issued, including one that was restored from the same backup. Adding a margin would break that
-/// for the next restore. A margin is used only if some clock must be wrong, or `now_ms` is unknown (0).
+/// cluster has issued, including one that was restored from the same backup. A large margin would break that
+/// for the next restore, so it is used only if some clock must be wrong, or `now_ms` is unknown (0).
 pub fn raised_counter(known: u64, now_ms: u64) -> u64 {
     let bound = now_ms.saturating_mul(COUNTS_PER_MS_MAX).min(CLOCK_BOUND_MAX);
     if bound > known.max(COUNTER_STEP) {
-        return bound;
+        return bound.max(known + COUNTER_STEP_MIN);
     }
     // The remainder keeps two restores of one backup apart.
     known.saturating_add(COUNTER_STEP + bound % COUNTER_STEP)

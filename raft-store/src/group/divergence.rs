@@ -114,15 +114,16 @@ impl GroupHandler {
         if term.ok() != Some(own_vote.leader_id.term) {
             return;
         }
-        let reason = StoreError::Diverged(description.clone()).to_string();
-        if !self.replica.stop(StorageFailure { reason, corrupt: false }) {
-            return;
-        }
         let dir = self.replica.dir();
         let path = dir.path().join(MARKER_FILE);
-        if let Err(error) = blocking(|| write_durably(dir.disk().files(), &path, description.as_bytes())) {
+        let files = dir.disk().files();
+        if !files.is_file(&path)
+            && let Err(error) = blocking(|| write_durably(files, &path, description.as_bytes()))
+        {
             tracing::error!(path = %path.display(), %error, "cannot record that the replica has diverged");
         }
+        let reason = StoreError::Diverged(description).to_string();
+        self.replica.stop(StorageFailure { reason, corrupt: false });
     }
 }
 

@@ -35,8 +35,8 @@ pub(crate) trait ErasedReplica: Send + Sync {
     /// Returns the index after the last applied entry.
     fn applied_next(&self) -> u64;
 
-    /// Stops the replica. Returns `false` if it has already failed or is closed.
-    fn stop(&self, cause: StorageFailure) -> bool;
+    /// Stops the replica, unless it has already failed or is closed.
+    fn stop(&self, cause: StorageFailure);
 
     /// Returns the newest snapshot on disk.
     fn latest_snapshot(&self) -> Option<SnapshotHandle>;
@@ -80,8 +80,8 @@ impl<M: StateMachine> ErasedReplica for Replica<M> {
         *self.applied_next.borrow()
     }
 
-    fn stop(&self, cause: StorageFailure) -> bool {
-        Replica::stop(self, cause)
+    fn stop(&self, cause: StorageFailure) {
+        Replica::stop(self, cause);
     }
 
     fn latest_snapshot(&self) -> Option<SnapshotHandle> {

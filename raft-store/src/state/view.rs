@@ -274,16 +274,16 @@ impl<M: StateMachine> Replica<M> {
         self.stop(StorageFailure::from_error(error));
     }
 
-    /// Like [`Replica::fail`], and returns whether `cause` was kept.
-    pub fn stop(&self, cause: StorageFailure) -> bool {
+    /// Like [`Replica::fail`], for any cause.
+    pub fn stop(&self, cause: StorageFailure) {
         if self.is_closed() {
-            return false;
+            return;
         }
         self.failure.send_if_modified(|failure| {
             let is_first = failure.is_none();
             failure.get_or_insert(cause);
             is_first
-        })
+        });
     }
 
     /// Releases the database, which closes when its last reader finishes. Later reads and writes fail.
