@@ -246,6 +246,11 @@ fn sample(handler: &GroupHandler, node: &NodeStages, limit: u32) {
     let peers = &handler.peers;
     let progress = &peers.progress;
     let mut state = progress.state.lock();
+    // A failed replica stays open with unapplied entries, and reports its own error.
+    if handler.raft.metrics().borrow_watched().running_state.is_err() {
+        *state = State::default();
+        return;
+    }
     state.observe_indexes(handler, node, limit);
     let links = Stage { has_stalled: progress.has_slow_links.load(Ordering::Relaxed), ..Stage::default() };
     let stages = [
