@@ -113,7 +113,11 @@ impl StreamWorker {
     fn request<T>(&self, body: T) -> tonic::Request<T> {
         let mut request = self.context.connections.streaming_request(body);
         let registry = self.context.topology.view().registry;
-        if let Some(record) = registry.nodes.iter().find(|record| *record.address == *self.address) {
+        let mut holders = registry.nodes.iter().filter(|record| *record.address == *self.address);
+        // If a node has taken over the address of one that is gone, the stream is for whichever answers.
+        if let Some(record) = holders.next()
+            && holders.next().is_none()
+        {
             request.metadata_mut().insert(NODE_METADATA, record.node.into());
         }
         request

@@ -106,6 +106,7 @@ impl Gateway {
                 quota: ClientQuota::standalone(),
                 peers: env.network.clone(),
                 class,
+                recipients: Arc::default(),
                 topology: topology.clone(),
                 value_bytes_max,
                 scanned_value_bytes_max,

@@ -36,6 +36,7 @@ pub mod http;
 mod lock;
 mod network;
 mod operations;
+mod recipients;
 pub mod relay;
 mod scan;
 #[cfg(test)]

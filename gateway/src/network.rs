@@ -6,7 +6,7 @@
 use std::sync::{Arc, OnceLock};
 
 use flotilla_client::TopologyView;
-use flotilla_env::connections::{NODE_METADATA, misdirected};
+use flotilla_env::connections::misdirected;
 use flotilla_env::net::{CallError, ConnectionClass, GrpcService, Network, NetworkError};
 use flotilla_proto::identity::VALUE_BYTES_MAX_METADATA;
 use flotilla_server::auth::Caller;
@@ -18,6 +18,8 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::service::Routes;
 use tower::ServiceExt;
+
+use crate::recipients::Recipients;
 
 /// The method that scans the shards of one group.
 const SCAN_PATH: &str = "/flotilla.kv.v1.ShardKvService/Scan";
@@ -33,6 +35,7 @@ pub(crate) struct GatewayNetwork {
     /// The node's network, and the connection to each peer that this client uses.
     pub peers: Arc<dyn Network>,
     pub class: ConnectionClass,
+    pub recipients: Arc<Recipients>,
     pub topology: watch::Receiver<TopologyView>,
     /// The size above which a leader refuses to send a value to this client.
     pub value_bytes_max: usize,
@@ -48,15 +51,17 @@ impl GatewayNetwork {
         let value_bytes_max = if is_scan { self.scanned_value_bytes_max } else { self.value_bytes_max };
         request.headers_mut().insert(VALUE_BYTES_MAX_METADATA, value_bytes_max.into());
         let registry = self.topology.borrow().registry.clone();
-        let Some(record) = registry.nodes.iter().find(|record| record.address == address) else {
-            return Ok(not_sent("this node has not learned of a node with that address yet".to_owned()));
-        };
-        if record.node != self.node.get() {
-            request.headers_mut().insert(NODE_METADATA, record.node.into());
-            return match self.peers.connect(&record.peer_address, self.class) {
+        let holders: Vec<_> = registry.nodes.iter().filter(|record| record.address == address).collect();
+        if holders.iter().all(|record| record.node != self.node.get()) {
+            let Some(record) = self.recipients.choose(&holders, request.headers_mut()) else {
+                return Ok(not_sent("this node has not learned of a node with that address yet".to_owned()));
+            };
+            let result = match self.peers.connect(&record.peer_address, self.class) {
                 Ok(peer) => peer.oneshot(request).await,
                 Err(error) => Ok(not_sent(error.to_string())),
             };
+            self.recipients.record(record.node, &result);
+            return result;
         }
         let Some(routes) = self.local.get() else { return Ok(not_sent("this node is starting".to_owned())) };
         request.extensions_mut().insert(Caller::unrestricted());

@@ -39,6 +39,8 @@ use tonic::body::Body;
 use tonic::service::Routes;
 use tower::ServiceExt;
 
+use crate::recipients::Recipients;
+
 /// The maximum number of calls that a node relays at a time. A connection to a target can carry them all.
 const CALLS_MAX: usize = 4096;
 /// The maximum number of frames of one response that are read ahead.
@@ -60,19 +62,27 @@ pub struct Relay {
     pub stop: CancellationToken,
 }
 
+/// The state of the relay on one port.
+struct PortRelay {
+    relay: Relay,
+    calls: Arc<Semaphore>,
+    recipients: Recipients,
+}
+
 impl Relay {
     /// Returns the client port's `routes`, which now relay the calls that ask for it. The result must be put
     /// behind access control, which supplies the [`Caller`].
     pub fn wrap(self, routes: Routes) -> Routes {
-        let state = (Arc::new(self), Arc::new(Semaphore::new(CALLS_MAX)));
+        let calls = Arc::new(Semaphore::new(CALLS_MAX));
+        let state = Arc::new(PortRelay { relay: self, calls, recipients: Recipients::default() });
         routes.into_axum_router().layer(from_fn_with_state(state, route)).into()
     }
 
     /// Sends `request` to the peer port of `target`.
-    async fn forward(&self, target: &NodeRecord, calls: Arc<Semaphore>, request: Request) -> Response {
+    async fn forward(&self, target: &NodeRecord, state: &PortRelay, request: Request) -> Response {
         let own = self.node;
         let node = target.node;
-        let Ok(permit) = calls.try_acquire_owned() else {
+        let Ok(permit) = state.calls.clone().try_acquire_owned() else {
             return failure(UNREACHABLE, format!("node {own} is relaying its maximum of {CALLS_MAX} calls"));
         };
         let (mut head, body) = request.into_parts();
@@ -111,6 +121,7 @@ impl Relay {
             response = service.oneshot(http::Request::from_parts(head, body)) => response,
             message = &mut stopping => return failure(BROKEN, message),
         };
+        state.recipients.record(node, &response);
         let (head, body) = match response.map_err(|error| connect_failure(&error)) {
             Ok(response) => response.into_parts(),
             Err(Some(cause)) => return unreachable(cause),
@@ -140,11 +151,7 @@ impl Relay {
     }
 }
 
-async fn route(
-    State((relay, calls)): State<(Arc<Relay>, Arc<Semaphore>)>,
-    mut request: Request,
-    next: Next,
-) -> Response {
+async fn route(State(state): State<Arc<PortRelay>>, mut request: Request, next: Next) -> Response {
     let Some(address) = request.headers_mut().remove(RELAY_TO_METADATA) else {
         return next.run(request).await;
     };
@@ -156,12 +163,13 @@ async fn route(
     // These describe the first hop.
     headers.remove(ADDRESS_METADATA);
     headers.remove(NODE_METADATA);
+    let relay = &state.relay;
     let registry = (relay.registry)();
     let holders: Vec<&NodeRecord> = registry.nodes.iter().filter(|it| address == it.address).collect();
     if holders.iter().any(|record| record.node == relay.node.get()) {
         return marked(RELAYED, next.run(request).await);
     }
-    let Some(target) = holders.last() else {
+    let Some(target) = state.recipients.choose(&holders, headers) else {
         return failure(
             UNREACHABLE,
             format!("node {} knows no node that advertises this address", relay.node),
@@ -171,11 +179,7 @@ async fn route(
     if headers.get(BOOTSTRAP_METADATA).is_some_and(|id| *id != format_bootstrap_id(registry.bootstrap)) {
         return misdirected(other_bootstrap_status(registry.bootstrap)).into_http();
     }
-    // If a node has taken over the addresses of one that is gone, the call is for whichever answers.
-    if holders.len() == 1 {
-        headers.insert(NODE_METADATA, target.node.into());
-    }
-    Box::pin(relay.forward(target, calls, request)).await
+    Box::pin(relay.forward(target, &state, request)).await
 }
 
 /// Moves the frames of a response into `frames`, and counts them against `quota`.

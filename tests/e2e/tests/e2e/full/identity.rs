@@ -7,7 +7,7 @@ use std::process::Command;
 
 use flotilla_client::{Client, ClientOptions, Environment, ErrorKind};
 use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
-use flotilla_e2e::cluster::{Cluster, NodeProcess, NodeSpec, binary, eventually, ports};
+use flotilla_e2e::cluster::{Cluster, NodeProcess, NodeSpec, binary, eventually, ports, secure};
 use flotilla_e2e::rows::{assert_get_all, make_rows, put_all};
 use flotilla_env::net::ConnectionClass;
 use flotilla_proto::bootstrap_v1::bootstrap_service_client::BootstrapServiceClient;
@@ -350,4 +350,33 @@ async fn remove_node_forgets_and_fences_a_dead_or_drained_node() {
         registry.node(3).filter(|record| !record.drained).map(drop).ok_or(format!("{registry:?}"))
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_node_at_the_addresses_of_a_dead_one_is_reachable_over_tls() {
+    let cluster = Cluster::builder().nodes(2).controllers(1).shards(1).secure().http().start().await;
+    let client = cluster.client_with_timeout(WAIT_TIMEOUT).await;
+    let wait_until_registered = async |node: u64| {
+        eventually("the node registers", WAIT_TIMEOUT, async || {
+            cluster.registry(&client).await.node(node).map(drop).ok_or(format!("no node {node}"))
+        })
+        .await;
+    };
+    wait_until_registered(2).await;
+    cluster.kill9(&[2]);
+    secure::cert(&cluster.certs_dir(), &["create-node", "3", "--hosts", "127.0.0.1"]).await.expect(0, &[]);
+    let successor = NodeProcess::new(NodeSpec { node: 3, ..cluster.node(2).spec().clone() }, cluster.dir());
+    successor.start();
+    wait_until_registered(3).await;
+    cluster.join_no_wait(&client, &[(1, &[3])]).await;
+
+    cluster.flotilla(&["--relay", "never", "put", "key", "stored"]).await.expect(0, &[]);
+    // The second gateway is the successor's own.
+    for node in [1, 2] {
+        eventually("the gateway serves the key", WAIT_TIMEOUT, async || {
+            let page = cluster.http(node, "GET /v1/kv/key", "").await;
+            (page.0 == 200).then_some(()).ok_or(format!("{page:?}"))
+        })
+        .await;
+    }
 }
