@@ -130,7 +130,7 @@ impl Client {
                 _ => discover(&endpoints, options.cluster, options.timeout, &env).await?,
             };
             let inner = ClientInner {
-                context: ClientContext::new(env.clone(), endpoints, cluster, paths),
+                context: ClientContext::new(env.clone(), endpoints, cluster),
                 id: env.random.next_u64(),
                 lanes: Lanes::default(),
                 limits: Limits::new(options.lanes, options.max_in_flight),
@@ -142,6 +142,12 @@ impl Client {
                 idempotency_key: None,
                 account: UNMETERED,
             };
+            if let Some(paths) = paths {
+                let views = client.context().topology.subscribe();
+                paths.set_nodes(move || {
+                    views.borrow().registry.nodes.iter().map(|it| it.address.clone()).collect()
+                });
+            }
             if let Some(leader) = leader {
                 client.context().topology.set_leader(0, &leader.into());
             }
@@ -160,7 +166,7 @@ impl Client {
     #[doc(hidden)]
     pub fn embedded(options: &ClientOptions, env: &Environment) -> Self {
         let inner = ClientInner {
-            context: ClientContext::new(env.child(), Vec::new(), options.cluster, None),
+            context: ClientContext::new(env.child(), Vec::new(), options.cluster),
             id: env.random.next_u64(),
             lanes: Lanes::default(),
             limits: Limits::new(options.lanes, options.max_in_flight),

@@ -10,7 +10,6 @@ use parking_lot::Mutex;
 
 use crate::connections::Connections;
 use crate::endpoint_error::EndpointError;
-use crate::relay::Paths;
 use crate::stream::NodeStream;
 use crate::topology::TopologyCache;
 
@@ -21,23 +20,16 @@ pub(crate) struct ClientContext {
     pub env: Environment,
     pub connections: Arc<Connections>,
     pub topology: Arc<TopologyCache>,
-    /// The network of `env`, unless the client never uses a relay.
-    pub paths: Option<Paths>,
     /// The command stream to each node, by address.
     streams: Arc<Mutex<BTreeMap<Arc<str>, Arc<NodeStream>>>>,
 }
 
 impl ClientContext {
-    pub fn new(
-        env: Environment,
-        endpoints: Vec<String>,
-        cluster: Option<ClusterId>,
-        paths: Option<Paths>,
-    ) -> Self {
+    pub fn new(env: Environment, endpoints: Vec<String>, cluster: Option<ClusterId>) -> Self {
         let connections = Arc::new(Connections::new(&env, cluster));
         let endpoints = endpoints.into_iter().map(Arc::from).collect();
         let topology = Arc::new(TopologyCache::new(endpoints));
-        Self { env, connections, topology, paths, streams: Arc::default() }
+        Self { env, connections, topology, streams: Arc::default() }
     }
 
     /// Returns the command stream to `address`, creating it on first use.
@@ -54,14 +46,6 @@ impl ClientContext {
     /// Sends later operations for `address` on a new stream. The old one ends when its callers have returned.
     pub fn retire_stream(&self, address: &str) {
         self.streams.lock().remove(address);
-    }
-
-    /// Resolves when calls to `address` take another path, to whether that path is a relay.
-    pub async fn path_changed(&self, address: &str) -> bool {
-        match &self.paths {
-            Some(paths) => Box::pin(paths.changed(address)).await,
-            None => std::future::pending().await,
-        }
     }
 
     /// Updates the topology cache from a controller's response. Fails if the response is from another

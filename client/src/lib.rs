@@ -180,6 +180,8 @@ pub use flotilla_types::{Bytes, ClusterId, GroupId, ShardConfig, ShardId};
 pub use lock::{LockError, LockOptions};
 pub use options::{ClientOptions, IN_FLIGHT_MAX, LANES_MAX};
 pub use probe::{ProbeError, Prober};
+#[doc(hidden)]
+pub use relay::Paths;
 pub use relay::Relay;
 pub use reset_clock::ClockReset;
 pub use scan::{Scan, ScanOptions, ScanRange, ScannedKey};

@@ -139,7 +139,7 @@ impl StreamWorker {
         // The state of the search for new leaders while this node is unresponsive.
         let mut last_probe = None;
         let mut leader_probe = Fuse::terminated();
-        let mut path_changed = pin!(self.context.path_changed(&self.address).fuse());
+        let mut path_changed = pin!(self.context.env.network.path_changed(&self.address).fuse());
         let status = loop {
             // `biased` keeps simulations deterministic. Replies are handled first because they unblock
             // callers. Sending comes after queueing, so that each message includes all queued operations.
@@ -180,9 +180,7 @@ impl StreamWorker {
                     in_flight.fill_batch(&mut self.queue);
                     if leader_probe.is_terminated() && should_probe(in_flight.silent_for(), last_probe) {
                         last_probe = Some(Instant::now());
-                        if let Some(paths) = &self.context.paths {
-                            paths.suspect(&self.address);
-                        }
+                        self.context.env.network.suspect(&self.address);
                         leader_probe =
                             find_new_leaders(&self.context, &self.address, in_flight.groups()).boxed().fuse();
                     }

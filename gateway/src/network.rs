@@ -12,7 +12,8 @@ use flotilla_proto::identity::VALUE_BYTES_MAX_METADATA;
 use flotilla_server::auth::Caller;
 use flotilla_server::quota::ClientQuota;
 use flotilla_types::NodeId;
-use http::{Request, Response};
+use futures::future::BoxFuture;
+use http::{HeaderMap, Request, Response};
 use tokio::sync::watch;
 use tonic::Status;
 use tonic::body::Body;
@@ -44,6 +45,14 @@ pub(crate) struct GatewayNetwork {
 }
 
 impl GatewayNetwork {
+    /// Returns the peer address to which calls for `address` go, unless they stay in this node.
+    fn peer_address(&self, address: &str) -> Option<String> {
+        let registry = self.topology.borrow().registry.clone();
+        let holders: Vec<_> = registry.nodes.iter().filter(|record| record.address == address).collect();
+        let record = self.recipients.choose(&holders, &mut HeaderMap::new())?;
+        (record.node != self.node.get()).then(|| record.peer_address.clone())
+    }
+
     /// Sends `request` to the node with the client address `address`. The node is looked up for every call,
     /// because its peer address may change.
     async fn call(&self, address: &str, mut request: Request<Body>) -> Result<Response<Body>, CallError> {
@@ -89,5 +98,18 @@ impl Network for GatewayNetwork {
         let registry = self.topology.borrow().registry.clone();
         let holders = registry.nodes.iter().filter(|record| record.address == address);
         holders.filter_map(|record| self.peers.last_progress(&record.peer_address, self.class)).max()
+    }
+
+    fn suspect(&self, address: &str) {
+        if let Some(peer) = self.peer_address(address) {
+            self.peers.suspect(&peer);
+        }
+    }
+
+    fn path_changed(&self, address: &str) -> BoxFuture<'static, bool> {
+        match self.peer_address(address) {
+            Some(peer) => self.peers.path_changed(&peer),
+            None => Box::pin(std::future::pending()),
+        }
     }
 }

@@ -1,11 +1,11 @@
-//! Relays a client's gRPC call to another node, for clients that cannot reach that node's advertised address.
+//! Relays a gRPC call to another node, for a client or a node that cannot reach that node's address.
 //!
 //! The call names its target in [`RELAY_TO_METADATA`]. The relay passes its frames to the target's peer port
 //! and back, without decoding or retrying anything.
 //!
 //! * The target must be in the registry, so a caller cannot make a node connect to anything else.
-//! * A peer port does not relay, so a call takes at most one extra hop.
-//! * The call is made on behalf of the caller. The target authorises it as if it had come to its client port.
+//! * The second hop is always direct, so a call takes at most one extra hop.
+//! * The call is made on behalf of the caller. The target authorises it as if it had come directly.
 //! * All calls to one target share a connection, which the node uses for nothing else. Responses are read
 //!   ahead into the memory quota of the caller's connection, and a caller that stops reading loses its call,
 //!   so that it cannot keep the flow control window that the others need.
@@ -23,6 +23,7 @@ use flotilla_env::net::{ConnectionClass, connect_failure};
 use flotilla_proto::ctrl_v1::{NodeRecord, Registry};
 use flotilla_proto::identity::{BOOTSTRAP_METADATA, format_bootstrap_id, other_bootstrap_status};
 use flotilla_proto::relay::{BROKEN, RELAY_METADATA, RELAY_TO_METADATA, RELAYED, UNREACHABLE};
+use flotilla_server::Port;
 use flotilla_server::auth::Caller;
 use flotilla_server::quota::ClientQuota;
 use flotilla_server::shares::Resource;
@@ -41,7 +42,8 @@ use tower::ServiceExt;
 
 use crate::recipients::Recipients;
 
-/// The maximum number of calls that a node relays at a time. A connection to a target can carry them all.
+/// The maximum number of calls that each of the two ports relays at a time. A connection to a target can
+/// carry them all.
 const CALLS_MAX: usize = 4096;
 /// The maximum number of frames of one response that are read ahead.
 const FRAMES_MAX: usize = 64;
@@ -51,13 +53,14 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 const SHUTDOWN_GRACE: Duration = Duration::from_millis(200);
 
 /// What a node needs in order to relay calls.
+#[derive(Clone)]
 pub struct Relay {
     /// The id of this node.
     pub node: NodeId,
-    /// The node's environment, whose network calls peer ports as this node.
+    /// The node's environment, whose network calls peer ports as this node, and never through a relay.
     pub env: Environment,
     /// Returns the newest registry that the node knows.
-    pub registry: Box<dyn Fn() -> Arc<Registry> + Send + Sync>,
+    pub registry: Arc<dyn Fn() -> Arc<Registry> + Send + Sync>,
     /// Cancelled when the node shuts down.
     pub stop: CancellationToken,
 }
@@ -65,16 +68,17 @@ pub struct Relay {
 /// The state of the relay on one port.
 struct PortRelay {
     relay: Relay,
+    port: Port,
     calls: Arc<Semaphore>,
     recipients: Recipients,
 }
 
 impl Relay {
-    /// Returns the client port's `routes`, which now relay the calls that ask for it. The result must be put
+    /// Returns the `routes` of `port`, which now relay the calls that ask for it. The result must be put
     /// behind access control, which supplies the [`Caller`].
-    pub fn wrap(self, routes: Routes) -> Routes {
+    pub fn wrap(self, port: Port, routes: Routes) -> Routes {
         let calls = Arc::new(Semaphore::new(CALLS_MAX));
-        let state = Arc::new(PortRelay { relay: self, calls, recipients: Recipients::default() });
+        let state = Arc::new(PortRelay { relay: self, port, calls, recipients: Recipients::default() });
         routes.into_axum_router().layer(from_fn_with_state(state, route)).into()
     }
 
@@ -99,7 +103,10 @@ impl Relay {
             Ok(charge) => charge,
             Err(refusal) => return failure(UNREACHABLE, refusal.to_string()),
         };
-        caller.delegate(&mut head.headers);
+        match state.port {
+            Port::Peer if caller.is_node() => caller.delegate_as_node(&mut head.headers),
+            _ => caller.delegate(&mut head.headers),
+        }
         let unreachable =
             |cause| failure(UNREACHABLE, format!("node {own} cannot reach node {node}: {cause}"));
         let service = match self.env.network.connect(&target.peer_address, ConnectionClass::Relay) {
@@ -165,7 +172,11 @@ async fn route(State(state): State<Arc<PortRelay>>, mut request: Request, next: 
     headers.remove(NODE_METADATA);
     let relay = &state.relay;
     let registry = (relay.registry)();
-    let holders: Vec<&NodeRecord> = registry.nodes.iter().filter(|it| address == it.address).collect();
+    let is_holder = |record: &&NodeRecord| match state.port {
+        Port::Peer => address == record.peer_address,
+        _ => address == record.address,
+    };
+    let holders: Vec<&NodeRecord> = registry.nodes.iter().filter(is_holder).collect();
     if holders.iter().any(|record| record.node == relay.node.get()) {
         return marked(RELAYED, next.run(request).await);
     }

@@ -35,6 +35,7 @@
 //! | `scheduler` | on the controller's leader: repairs groups and balances replicas, leaders and shards |
 //! | `clock` | reports clock jumps and resets the shards' time |
 //! | `cloud_migration` | dumps the cluster to an object store, and restores it |
+//! | `links` | finds broken links to other nodes, and relays calls around them |
 //! | [`recovery`] | recovers from a lost quorum |
 //!
 //! [`Node`] creates all of them and gives each service or task the handles that it needs. There is no shared
@@ -52,6 +53,7 @@ mod disk;
 mod error;
 mod kv;
 mod limits;
+mod links;
 pub mod logging;
 mod metrics;
 mod node;

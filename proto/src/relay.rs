@@ -1,6 +1,7 @@
-//! The gRPC metadata with which a client asks a node to relay a call to another node.
+//! The gRPC metadata with which a client or a node asks a node to relay a call to another node.
 
-/// The request metadata that holds the advertised client address of the node that the call is for.
+/// The request metadata that holds the advertised address of the node that the call is for: its client
+/// address on a client port, and its peer address on a peer port.
 pub const RELAY_TO_METADATA: &str = "flotilla-relay-to";
 
 /// The response metadata that says what the relaying node did: [`RELAYED`], [`UNREACHABLE`] or [`BROKEN`].
@@ -12,3 +13,15 @@ pub const RELAYED: &str = "relayed";
 pub const UNREACHABLE: &str = "unreachable";
 /// The target did not respond, but may have executed the call.
 pub const BROKEN: &str = "broken";
+
+/// Returns whether the RPC at `path` is never relayed. Raft deals with broken links itself, and the other
+/// calls establish which process runs at an address, for which a relay's word is not enough.
+pub fn is_direct_only(path: &str) -> bool {
+    path.starts_with("/flotilla.raft.")
+        || matches!(
+            path,
+            "/flotilla.ctrl.v1.ShardCtrlerService/Register"
+                | "/flotilla.bootstrap.v1.BootstrapService/Identify"
+                | "/flotilla.bootstrap.v1.BootstrapService/AcceptPlan"
+        )
+}

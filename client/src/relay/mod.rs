@@ -15,6 +15,9 @@
 //! * Later calls never wait. One that fails starts a search in the background and returns its error as it
 //!   would without a relay, so failover from a dead node takes no longer.
 //! * While a relay is in use, the direct path is probed every [`DIRECT_PROBE_INTERVAL`].
+//! * If a link breaks later, any node of the cluster can be the relay, not only an endpoint.
+//!
+//! A node uses the same paths for its calls to other nodes ([`Paths::between_nodes`]).
 
 mod search;
 
@@ -23,10 +26,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use flotilla_env::connections::{NODE_METADATA, is_from_wrong_server};
-use flotilla_env::net::{CallError, ConnectionClass, GrpcService, Network, NetworkError, connect_failure};
-use flotilla_env::{Environment, Spawner};
+use flotilla_env::net::{
+    CallError, ConnectionClass, GrpcService, Network, NetworkError, ObjectStoreService, connect_failure,
+};
+use flotilla_env::{Environment, Random, Spawner};
 use flotilla_proto::identity::{BOOTSTRAP_METADATA, CLUSTER_METADATA};
-use flotilla_proto::relay::{RELAY_METADATA, RELAY_TO_METADATA, RELAYED, UNREACHABLE};
+use flotilla_proto::relay::{RELAY_METADATA, RELAY_TO_METADATA, RELAYED, UNREACHABLE, is_direct_only};
+use futures::future::BoxFuture;
 use http::{HeaderValue, Request, Response};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -39,11 +45,16 @@ use tower::ServiceExt;
 const DIRECT_PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// The minimum interval between two searches for one address.
 const SEARCH_INTERVAL_MIN: Duration = Duration::from_millis(500);
+/// How long a node must answer only through a relay before its link counts as broken. A relayed probe may
+/// also win a single race, against a node that is starting or was paused.
+const BROKEN_MIN: Duration = Duration::from_secs(4);
+/// How long an answer through a relay shows that the node is running. It outlasts one lost probe.
+const RELAYED_ANSWER_AGE_MAX: Duration = Duration::from_secs(7);
 
 /// Whether a client asks its endpoints to relay calls to the other nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Relay {
-    /// Calls a node through an endpoint for as long as the node does not answer at its advertised address.
+    /// Calls a node through another one for as long as the node does not answer at its advertised address.
     #[default]
     Auto,
     /// Connects only to the endpoints, and calls every other node through one of them.
@@ -79,12 +90,29 @@ struct State {
     /// Whether a call has failed, or no probe has succeeded, since `path` last worked.
     is_suspect: bool,
     searched_at: Option<Instant>,
+    /// Whether a call has been dropped without an answer since then.
+    has_dropped_call: bool,
+    /// The first and the latest answer to a relayed probe since the node last answered a direct one.
+    relayed_answers: Option<(Instant, Instant)>,
     /// If the first search found no path, the transport error of its direct probe. The calls that waited for
     /// the search fail with it, instead of waiting for the same error again.
     first_error: Option<Status>,
 }
 
 impl State {
+    /// Returns `relayed_answers`, unless the node has stopped answering through relays too.
+    fn recent_relayed_answers(&self) -> Option<(Instant, Instant)> {
+        self.relayed_answers.filter(|(_, latest)| latest.elapsed() <= RELAYED_ANSWER_AGE_MAX)
+    }
+
+    /// Records that a probe on the path in use has been answered.
+    fn confirm(&mut self) {
+        let now = Instant::now();
+        let first = self.recent_relayed_answers().map_or(now, |(first, _)| first);
+        self.relayed_answers = self.is_relayed().then_some((first, now));
+        self.is_suspect = false;
+    }
+
     fn is_relayed(&self) -> bool {
         matches!(self.path, Some(Path::Via(_)))
     }
@@ -112,20 +140,34 @@ struct Unanswered<'a>(Option<&'a Destination>);
 impl Drop for Unanswered<'_> {
     fn drop(&mut self) {
         if let Some(destination) = self.0 {
-            destination.update(|state| state.is_suspect = true);
+            destination.update(|state| {
+                state.is_suspect = true;
+                state.has_dropped_call = true;
+            });
         }
     }
 }
 
-/// The path to every address that a client calls. Cheap to clone.
+/// The path to every address that a client or a node calls. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Paths(Arc<Shared>);
+pub struct Paths(Arc<Shared>);
+
+/// The kind of process that makes the calls.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Origin {
+    Client,
+    Node,
+}
 
 struct Shared {
+    origin: Origin,
     relay: Relay,
     network: Arc<dyn Network>,
     spawner: Spawner,
+    random: Arc<dyn Random>,
     endpoints: Vec<Arc<str>>,
+    /// Returns the addresses of the cluster's nodes, which can relay too.
+    nodes: OnceLock<Box<dyn Fn() -> Vec<String> + Send + Sync>>,
     destinations: Mutex<BTreeMap<Arc<str>, Arc<Destination>>>,
     /// The cluster id and the bootstrap id that the calls carry. Probes carry them too.
     identity: [(&'static str, OnceLock<HeaderValue>); 2],
@@ -135,12 +177,32 @@ struct Shared {
 
 impl Paths {
     /// Returns a child of `env` that uses the paths as its network. There are none if nothing can be relayed.
-    pub fn install(relay: Relay, env: &Environment, endpoints: &[String]) -> (Environment, Option<Self>) {
+    pub(crate) fn install(
+        relay: Relay,
+        env: &Environment,
+        endpoints: &[String],
+    ) -> (Environment, Option<Self>) {
         let env = env.child();
         if relay == Relay::Never || endpoints.is_empty() {
             return (env, None);
         }
-        let paths = Self(Arc::new(Shared {
+        let paths = Self::new(Origin::Client, relay, &env, endpoints);
+        (Environment { network: Arc::new(paths.clone()), ..env }, Some(paths))
+    }
+
+    /// Returns the paths of a node. `peers` returns the peer addresses of the other nodes. Every path is
+    /// direct at first, so no call ever waits for a search.
+    pub fn between_nodes(env: &Environment, peers: impl Fn() -> Vec<String> + Send + Sync + 'static) -> Self {
+        let paths = Self::new(Origin::Node, Relay::Auto, env, &[]);
+        paths.set_nodes(peers);
+        paths
+    }
+
+    fn new(origin: Origin, relay: Relay, env: &Environment, endpoints: &[String]) -> Self {
+        Self(Arc::new(Shared {
+            origin,
+            random: env.random.clone(),
+            nodes: OnceLock::new(),
             relay,
             network: env.network.clone(),
             spawner: env.spawner.clone(),
@@ -148,20 +210,38 @@ impl Paths {
             destinations: Mutex::default(),
             identity: [CLUSTER_METADATA, BOOTSTRAP_METADATA].map(|name| (name, OnceLock::new())),
             endpoint_cluster: OnceLock::new(),
-        }));
-        (Environment { network: Arc::new(paths.clone()), ..env }, Some(paths))
+        }))
     }
 
-    /// Reports that a stream to `address` has fallen silent, which starts a search.
-    pub fn suspect(&self, address: &str) {
-        let destination = self.destination(address);
-        destination.update(|state| state.is_suspect = true);
-        self.search_if_due(&destination);
+    /// Sets the function that returns the addresses of the cluster's nodes.
+    pub(crate) fn set_nodes(&self, nodes: impl Fn() -> Vec<String> + Send + Sync + 'static) {
+        self.0.nodes.get_or_init(|| Box::new(nodes));
+    }
+
+    /// Starts the searches that would otherwise wait for the next call: after a call that has timed out, and
+    /// for the way back from a relay.
+    pub fn search_where_due(&self) {
+        let needs_search = |destination: &&Arc<Destination>| {
+            let state = destination.state.borrow();
+            state.has_dropped_call || state.recent_relayed_answers().is_some()
+        };
+        let due: Vec<_> = self.0.destinations.lock().values().filter(needs_search).cloned().collect();
+        due.iter().for_each(|destination| self.search_if_due(destination));
+    }
+
+    /// Returns the addresses that keep answering only through a relay, and for how long they have. It is
+    /// accurate for a node that calls [`Self::search_where_due`] about once a second.
+    pub fn broken(&self) -> BTreeMap<Arc<str>, Duration> {
+        let broken = |destination: &Arc<Destination>| {
+            let (first, latest) = destination.state.borrow().recent_relayed_answers()?;
+            (latest - first >= BROKEN_MIN).then(|| (destination.address.clone(), first.elapsed()))
+        };
+        self.0.destinations.lock().values().filter_map(broken).collect()
     }
 
     /// Resolves when the path to `address` has changed, to whether the new one is a relay. The holder of a
     /// long-lived stream awaits this, which also keeps the direct path probed while there are no new calls.
-    pub async fn changed(&self, address: &str) -> bool {
+    async fn changed(&self, address: &str) -> bool {
         let destination = self.destination(address);
         let mut states = destination.state.subscribe();
         let changes = states.borrow().changes;
@@ -180,7 +260,9 @@ impl Paths {
         if let Some(destination) = destinations.get(address) {
             return destination.clone();
         }
-        let destination = Arc::new(Destination { address: address.into(), state: watch::Sender::default() });
+        let path = (self.0.origin == Origin::Node).then_some(Path::Direct);
+        let state = watch::Sender::new(State { path, ..State::default() });
+        let destination = Arc::new(Destination { address: address.into(), state });
         destinations.insert(destination.address.clone(), destination.clone());
         destination
     }
@@ -194,10 +276,11 @@ impl Paths {
                 Some(Path::Via(_)) if !state.is_suspect => DIRECT_PROBE_INTERVAL,
                 _ => SEARCH_INTERVAL_MIN,
             };
-            is_first = state.searched_at.is_none();
+            is_first = state.searched_at.is_none() && state.path.is_none();
             is_due = state.searched_at.is_none_or(|at| at.elapsed() >= interval);
             if is_due {
                 state.searched_at = Some(Instant::now());
+                state.has_dropped_call = false;
             }
         });
         if is_due {
@@ -225,6 +308,9 @@ impl Paths {
         class: ConnectionClass,
         request: Request<Body>,
     ) -> Result<Response<Body>, CallError> {
+        if is_direct_only(request.uri().path()) {
+            return self.send(&Path::Direct, &destination.address, class, request).await;
+        }
         for (name, known) in self.0.identity.iter().filter(|(_, known)| known.get().is_none()) {
             if let Some(value) = request.headers().get(*name) {
                 known.get_or_init(|| value.clone());
@@ -289,6 +375,22 @@ impl Network for Paths {
             Path::Direct => self.0.network.last_progress(address, class),
             Path::Via(endpoint) => self.0.network.last_progress(&endpoint, class),
         }
+    }
+
+    fn suspect(&self, address: &str) {
+        let destination = self.destination(address);
+        destination.update(|state| state.is_suspect = true);
+        self.search_if_due(&destination);
+    }
+
+    fn path_changed(&self, address: &str) -> BoxFuture<'static, bool> {
+        let paths = self.clone();
+        let address = address.to_owned();
+        Box::pin(async move { paths.changed(&address).await })
+    }
+
+    fn object_store_service(&self) -> Option<ObjectStoreService> {
+        self.0.network.object_store_service()
     }
 }
 

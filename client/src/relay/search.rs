@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::body::Body;
 use tonic::{Response, Status};
 
-use super::{Destination, Path, Paths, Relay};
+use super::{Destination, Origin, Path, Paths, Relay, State};
 
 /// The head start of the first direct probe of an address. It is all that a black-holed address costs.
 const FIRST_HEAD_START: Duration = Duration::from_millis(50);
@@ -35,12 +35,17 @@ const FIRST_HEAD_START: Duration = Duration::from_millis(50);
 const ENDPOINT_HEAD_START: Duration = Duration::from_secs(1);
 /// The head start of the path that is already in use.
 const HEAD_START: Duration = Duration::from_millis(250);
+/// Replaces [`HEAD_START`] between nodes, so that a busy cluster does not begin to relay.
+const NODE_HEAD_START: Duration = Duration::from_millis(750);
 /// How long the first calls wait for the endpoints, if the direct probe fails earlier.
 const ENDPOINT_WAIT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The timeout of a probe. It is longer than those of the transport, whose errors say more.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of endpoints that one search asks.
 const ENDPOINTS_MAX: usize = 16;
+/// The number of relays up to which a search adds other nodes to the endpoints. It is small, because all
+/// callers of a dead node search at once.
+const RELAYS_MIN: usize = 4;
 
 type DirectProbe = Shared<BoxFuture<'static, Result<(), Status>>>;
 
@@ -83,7 +88,7 @@ impl Destination {
                 state.changes += u64::from(state.path.is_some());
             }
             state.path = Some(path);
-            state.is_suspect = false;
+            state.confirm();
             state.first_error = None;
         });
     }
@@ -98,14 +103,19 @@ impl Paths {
             let state = destination.state.borrow();
             (state.path.clone(), state.is_suspect)
         };
+        let head_start = match self.0.origin {
+            Origin::Client => HEAD_START,
+            Origin::Node => NODE_HEAD_START,
+        };
         match path {
-            Some(Path::Via(_)) if !is_suspect => return,
+            // A node reports the link, so it has to know whether the other end still runs.
+            Some(Path::Via(_)) if !is_suspect && self.0.origin == Origin::Client => return,
             Some(Path::Via(endpoint)) => {
-                if timeout(HEAD_START, self.probe_via(&endpoint, address)).await == Ok(Verdict::Reached) {
-                    return destination.update(|state| state.is_suspect = false);
+                if timeout(head_start, self.probe_via(&endpoint, address)).await == Ok(Verdict::Reached) {
+                    return destination.update(State::confirm);
                 }
             }
-            Some(Path::Direct) => drop(timeout(HEAD_START, direct.clone()).await),
+            Some(Path::Direct) => drop(timeout(head_start, direct.clone()).await),
             None if self.0.endpoints.contains(address) => tokio::select! {
                 biased;
                 _ = timeout(ENDPOINT_HEAD_START, direct.clone()) => {}
@@ -127,7 +137,7 @@ impl Paths {
                 (self.probe_via(&endpoint, address).await, endpoint)
             }
         };
-        let mut probes: FuturesUnordered<_> = self.best_endpoints().into_iter().map(probe).collect();
+        let mut probes: FuturesUnordered<_> = self.relays_for(destination).into_iter().map(probe).collect();
         let mut verdict = Some(verdict);
         while let Some((result, endpoint)) = probes.next().await {
             match result {
@@ -253,7 +263,25 @@ impl Paths {
     /// Returns the connection for a probe through `endpoint`. A connection attempt that hangs would delay the
     /// calls behind it, so the probe shares their connection only if that works.
     fn class_for(&self, endpoint: &str) -> ConnectionClass {
-        if self.is_known_to_work(endpoint) { ConnectionClass::Client } else { ConnectionClass::Relay }
+        // A node assumes that its paths work, and does not know it.
+        let is_shared = self.0.origin == Origin::Client && self.is_known_to_work(endpoint);
+        if is_shared { ConnectionClass::Client } else { ConnectionClass::Relay }
+    }
+
+    /// Returns the endpoints and, after the first search, some other nodes. Those are random, so that
+    /// repeated searches find a relay if there is one.
+    fn relays_for(&self, destination: &Destination) -> Vec<Arc<str>> {
+        let mut relays = self.best_endpoints();
+        let may_add = self.0.relay == Relay::Auto && destination.state.borrow().path.is_some();
+        let mut nodes = self.0.nodes.get().filter(|_| may_add).map(|nodes| nodes()).unwrap_or_default();
+        while relays.len() < RELAYS_MIN && !nodes.is_empty() {
+            let index = self.0.random.below(nodes.len() as u64) as usize;
+            let node: Arc<str> = nodes.swap_remove(index).into();
+            if node != destination.address && !relays.contains(&node) {
+                relays.push(node);
+            }
+        }
+        relays
     }
 
     /// Returns the endpoints to ask, beginning with those that are known to work.

@@ -13,6 +13,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use flotilla_tls::{Dialer, Socket, Tls};
 use futures::TryFutureExt;
+use futures::future::BoxFuture;
 use http::{Request, Uri};
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
@@ -70,7 +71,7 @@ pub enum ConnectionClass {
     Append,
     /// Snapshots and the chunks of shard moves.
     Bulk,
-    /// The calls that a node relays for clients, and the probes with which a client decides to use a relay.
+    /// The calls that a node relays, and the probes with which a caller decides to use a relay.
     Relay,
     /// Client requests and all other calls.
     Client,
@@ -141,6 +142,16 @@ pub trait Network: Send + Sync + 'static {
     /// keeps up with its traffic reports nothing. A network that wraps another must pass the question on.
     fn last_progress(&self, _address: &str, _class: ConnectionClass) -> Option<Instant> {
         None
+    }
+
+    /// Reports that a stream to `address` has fallen silent. A network that can relay calls then searches
+    /// for a path that works.
+    fn suspect(&self, _address: &str) {}
+
+    /// Resolves when new calls to `address` take another path, to whether that path is a relay. The holder
+    /// of a long-lived stream then opens a new one.
+    fn path_changed(&self, _address: &str) -> BoxFuture<'static, bool> {
+        Box::pin(std::future::pending())
     }
 
     /// Binds `address` on a simulated network. Returns `None` if servers listen on real TCP sockets.

@@ -519,8 +519,9 @@ impl ShardCtrlerService for ControllerHandler {
         &self,
         request: Request<NodeHeartbeatRequest>,
     ) -> Result<Response<NodeHeartbeatResponse>, Status> {
+        let caller = Caller::of(&request)?;
         if let Some(heartbeat) = &request.get_ref().heartbeat {
-            Caller::of(&request)?.check_node(heartbeat.node)?;
+            caller.check_node(heartbeat.node)?;
         }
         let Some(group) = self.leader_replica() else {
             return Ok(Response::new(NodeHeartbeatResponse { leader: Some(self.leader_hint()) }));
@@ -532,7 +533,10 @@ impl ShardCtrlerService for ControllerHandler {
         // Accept only registered nodes, which bounds the liveness table.
         let cached = self.topology.current();
         if cached.registry.node(heartbeat.node).is_some_and(|record| record.disk == heartbeat.disk) {
-            self.scheduler.liveness.record_heartbeat(heartbeat);
+            match caller.is_relayed() {
+                true => self.scheduler.liveness.record_relayed_heartbeat(heartbeat),
+                false => self.scheduler.liveness.record_heartbeat(heartbeat),
+            }
         }
         // The sender takes an answer to mean that it is in contact with a quorum.
         let leader = (!group.has_quorum()).then(|| self.leader_hint());

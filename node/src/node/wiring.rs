@@ -46,6 +46,7 @@ use crate::kv::service::KvHandler;
 use crate::kv::txn::{Transactions, TxnHandler};
 use crate::kv::watch::{Watches, end_lapsed_feeds};
 use crate::limits::{self, Budgets};
+use crate::links::Links;
 use crate::metrics::{Metrics, Sources};
 use crate::options::{NodeIdentity, NodeOptions};
 use crate::recovery::driver::RecoveryDriver;
@@ -70,6 +71,8 @@ pub(super) struct Wiring {
     options: NodeOptions,
     identity: NodeIdentity,
     env: Environment,
+    /// The same as `env`, but its calls are never relayed.
+    direct: Environment,
     store: Arc<Store>,
     raft: RaftServer,
     pub replicas: Replicas,
@@ -125,7 +128,9 @@ impl Wiring {
         register::mark_if_unregistered(&identity, &topology);
         let network =
             BootstrapNetwork { inner: env.network.clone(), bootstrap: topology.bootstrap().clone() };
-        let env = Environment { network: Arc::new(network), ..env };
+        let direct = Environment { network: Arc::new(network), ..env };
+        let links = Links::new(node, &topology, &direct);
+        let env = Environment { network: links.network(), ..direct.clone() };
         let controller = ControllerClient::new(env.clone(), topology.clone(), &options.controllers, cluster);
         let staging =
             StagingArea::open(store.disk().clone(), &options.dir).map_err(|source| NodeError::File {
@@ -145,6 +150,7 @@ impl Wiring {
             started: Instant::now(),
             access: access.clone(),
             shares: quota.shares().clone(),
+            links,
             tls: env.tls.clone(),
             disk: DiskUpkeep::new(store.clone(), replicas.clone(), &options.settings),
             store: store.clone(),
@@ -184,6 +190,7 @@ impl Wiring {
             options,
             identity,
             env,
+            direct,
             store,
             replicas,
             status,
@@ -249,7 +256,12 @@ impl Wiring {
                 metrics: Box::new(move || metrics.render()),
             },
             raft: self.raft.clone(),
-            relay: crate::server::gateway::relay(&self.identity, &self.topology, &self.replicas, &self.env),
+            relay: crate::server::gateway::relay(
+                &self.identity,
+                &self.topology,
+                &self.replicas,
+                &self.direct,
+            ),
             access: self.access.clone(),
             bootstrap: self.bootstrap(),
             gateway: self.gateway.clone(),
@@ -300,8 +312,12 @@ impl Wiring {
         self.spawn_essential("the clock check", &fatal, clock_watch);
         let feeds = end_lapsed_feeds(self.replicas.clone(), self.store.clone(), self.env.failpoints.clone());
         self.spawn_essential("the check for unused change feeds", &fatal, feeds);
-        let quorum_watch =
-            crate::replica::watcher::watch(self.replicas.clone(), self.topology.clone(), self.store.clone());
+        let quorum_watch = crate::replica::watcher::watch(
+            self.replicas.clone(),
+            self.topology.clone(),
+            self.store.clone(),
+            self.status.links.clone(),
+        );
         self.spawn_essential("the quorum watcher", &fatal, quorum_watch);
         let sampler = self.traffic.clone().record(self.metrics(), self.store.clone());
         self.spawn_essential("the traffic sampler", &fatal, sampler);
@@ -435,7 +451,7 @@ impl Wiring {
         ReplicaManager {
             identity: self.identity.clone(),
             settings: self.options.settings.clone(),
-            env: self.env.clone(),
+            env: self.direct.clone(),
             store: self.store.clone(),
             raft: self.raft.clone(),
             replicas: self.replicas.clone(),

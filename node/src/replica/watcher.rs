@@ -1,7 +1,8 @@
 //! Logs the changes of each group's leader and quorum, and of the other nodes' reachability and clocks.
 //!
 //! One task polls all replicas at a heartbeat tick, when the node is awake anyway. A leader that lasts for
-//! less than one poll is not logged, but leaves a gap in the logged terms.
+//! less than one poll is not logged, but leaves a gap in the logged terms. Each poll also tells the
+//! [`LinkMonitor`] which nodes Raft has no contact with.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use tracing::{info, warn};
 use super::quorum::no_quorum_message;
 use super::{HostedReplica, Replicas};
 use crate::controller::topology::Topology;
+use crate::links::{LinkMonitor, Links};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(600);
 /// How long a quorum must be missing before that is logged. An ordinary failover takes less.
@@ -44,7 +46,8 @@ struct PeerContact {
 }
 
 /// Logs the changes until the node stops. It is silent during a shutdown, which causes changes on purpose.
-pub async fn watch(replicas: Replicas, topology: Topology, store: Arc<Store>) {
+pub async fn watch(replicas: Replicas, topology: Topology, store: Arc<Store>, links: Links) {
+    let mut monitor = LinkMonitor::new(links);
     let mut logged = BTreeMap::<ReplicaId, Logged>::new();
     let mut unreachable = BTreeMap::new();
     let mut skewed = BTreeSet::new();
@@ -72,6 +75,12 @@ pub async fn watch(replicas: Replicas, topology: Topology, store: Arc<Store>) {
                 }
             }
         }
+        let quiet = peers.iter().filter(|(_, contact)| {
+            !contact.has_answered && (!contact.is_leading || contact.silent_for.is_some())
+        });
+        let (silent, unused): (Vec<NodeId>, Vec<NodeId>) =
+            quiet.map(|(peer, _)| *peer).partition(|peer| peers[peer].silent_for.is_some());
+        monitor.poll(&silent, &unused);
         log_reachability(&peers, &mut unreachable);
         skewed = log_clock_skew(&peers, &skewed);
         unreachable.retain(|peer, _| peers.contains_key(peer) || registry.node(peer.get()).is_some());

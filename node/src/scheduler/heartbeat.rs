@@ -45,7 +45,8 @@ impl HeartbeatSender {
     /// Sends one heartbeat.
     pub async fn send(&self) {
         let heartbeat = self.message();
-        if self.replicas.controller().is_some_and(|group| group.is_leader()) {
+        // A leader that is cut off from its followers keeps its role, and may reach its successor by a relay.
+        if self.replicas.controller().is_some_and(|group| group.is_leader() && group.has_quorum()) {
             self.liveness.record_heartbeat(heartbeat);
         } else if let Err(status) = self.controller.node_heartbeat(&heartbeat).await {
             debug!(message = status.message(), "heartbeat not delivered to the controller's leader");

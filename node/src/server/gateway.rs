@@ -1,5 +1,7 @@
 //! Connects the gateway to the node's topology.
 
+use std::sync::Arc;
+
 use flotilla_client::TopologyView;
 use flotilla_env::Environment;
 use flotilla_gateway::relay::Relay;
@@ -11,13 +13,13 @@ use crate::controller::topology::Topology;
 use crate::options::NodeIdentity;
 use crate::replica::Replicas;
 
-/// Creates the relay, through which clients call the nodes in this node's cached registry.
+/// Creates the relay, through which others call the nodes in this node's cached registry.
 pub fn relay(identity: &NodeIdentity, topology: &Topology, replicas: &Replicas, env: &Environment) -> Relay {
     let topology = topology.clone();
     Relay {
         node: identity.node,
         env: env.clone(),
-        registry: Box::new(move || topology.current().registry),
+        registry: Arc::new(move || topology.current().registry),
         stop: replicas.shutdown_token().clone(),
     }
 }

@@ -104,8 +104,8 @@ impl Services {
         self.gateway.set_local_routes(routes.clone());
         let gateway = flotilla_gateway::KvService::new(self.gateway);
         let routes = routes.add_service(InterceptedService::new(gateway, check));
-        let client = self.relay.wrap(routes.clone());
-        let peer = routes;
+        let client = self.relay.clone().wrap(Port::Client, routes.clone());
+        let peer = self.relay.wrap(Port::Peer, routes);
         // Access control comes last, so that it covers every route.
         PortRoutes {
             client: self.access.guard(Port::Client, client),

@@ -13,7 +13,7 @@ use http::header::{AUTHORIZATION, CONNECTION};
 use http::{Extensions, HeaderMap};
 use tonic::Status;
 
-use crate::auth::credential::{CLIENT_ADDRESS, Credential, ON_BEHALF_OF};
+use crate::auth::credential::{CLIENT_ADDRESS, Credential, ON_BEHALF_OF, ON_BEHALF_OF_NODE};
 use crate::auth::policy::{Policy, Rights, forbidden};
 use crate::auth::table::Level;
 use crate::auth::{Access, Enforcement};
@@ -337,6 +337,19 @@ impl Caller {
             Some(address) => headers.insert(CLIENT_ADDRESS, address),
             None => headers.remove(CLIENT_ADDRESS),
         };
+    }
+
+    /// Like [`Self::delegate`], for a node that has called this node's peer port. The other node then treats
+    /// the request as if it had come to its own peer port.
+    pub fn delegate_as_node(&self, headers: &mut HeaderMap) {
+        self.delegate(headers);
+        headers.remove(ON_BEHALF_OF);
+        headers.insert(ON_BEHALF_OF_NODE, self.credential().to_header());
+    }
+
+    /// Returns whether access control knows the caller only from the word of the node that relayed the call.
+    pub fn is_relayed(&self) -> bool {
+        self.principal.as_ref().is_some_and(|principal| principal.relay.is_some())
     }
 }
 

@@ -10,6 +10,9 @@ use http::HeaderValue;
 /// ignore it.
 pub(crate) const ON_BEHALF_OF: &str = "flotilla-on-behalf-of";
 
+/// Replaces [`ON_BEHALF_OF`] if the caller is a node that has called the relay's peer port.
+pub(crate) const ON_BEHALF_OF_NODE: &str = "flotilla-on-behalf-of-node";
+
 /// The header that accompanies [`ON_BEHALF_OF`] with the caller's address, for the audit log.
 pub(crate) const CLIENT_ADDRESS: &str = "flotilla-client-address";
 

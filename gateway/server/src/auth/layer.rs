@@ -5,6 +5,7 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::{Json, Router};
 use flotilla_env::tls::{Certificate, Subject};
+use flotilla_proto::relay::is_direct_only;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, ORIGIN, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderValue, StatusCode};
 use serde_json::json;
@@ -12,7 +13,7 @@ use tonic::service::Routes;
 use tonic::{Code, Status};
 
 use crate::Port;
-use crate::auth::credential::{CLIENT_ADDRESS, Credential, ON_BEHALF_OF};
+use crate::auth::credential::{CLIENT_ADDRESS, Credential, ON_BEHALF_OF, ON_BEHALF_OF_NODE};
 use crate::auth::guarded_body::{BodyKind, guard};
 use crate::auth::policy::forbidden;
 use crate::auth::table::{Level, http_level, rpc_level};
@@ -32,6 +33,11 @@ impl Access {
         let token = request.headers_mut().remove(AUTHORIZATION);
         let on_behalf_of = request.headers_mut().remove(ON_BEHALF_OF).filter(|_| port == Port::Peer);
         let is_node = port == Port::Peer && on_behalf_of.is_none();
+        let relayed_node = request.headers_mut().remove(ON_BEHALF_OF_NODE).filter(|_| is_node);
+        if relayed_node.is_some() && is_direct_only(request.uri().path()) {
+            return Err(forbidden("this call cannot be relayed; send it to the node's own peer address"));
+        }
+        let on_behalf_of = on_behalf_of.or(relayed_node);
         let address = match on_behalf_of {
             Some(_) => request.headers().get(CLIENT_ADDRESS).and_then(|it| it.to_str().ok()?.parse().ok()),
             None => request.extensions().get::<ClientQuota>().and_then(ClientQuota::address),
@@ -56,8 +62,15 @@ impl Access {
                     return Err(forbidden("the peer port is for nodes; use the node's client address"));
                 }
             };
-            match on_behalf_of {
-                Some(value) => (Credential::from_header(&value), Some(node)),
+            match on_behalf_of.as_ref().map(Credential::from_header) {
+                Some(caller) if !is_node => (caller, Some(node)),
+                Some(caller @ Credential::Certificate { subject: Subject::Node(_), .. }) => {
+                    (caller, Some(node))
+                }
+                Some(_) if node == Credential::SimulatedNode => (Credential::SimulatedNode, Some(node)),
+                Some(_) => {
+                    return Err(forbidden("the call was relayed as a node's, but its caller is no node"));
+                }
                 None => (node, None),
             }
         } else {

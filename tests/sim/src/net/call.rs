@@ -157,7 +157,11 @@ impl Caller {
         let server = self.connect().await?;
         let method: Arc<str> = request.uri().path().rsplit('/').next().unwrap_or_default().into();
         let is_streaming = STREAMING_METHODS.contains(&&*method);
-        if is_streaming && request.headers().contains_key(flotilla_proto::relay::RELAY_TO_METADATA) {
+        let is_relayed = request.headers().contains_key(flotilla_proto::relay::RELAY_TO_METADATA);
+        if is_relayed && self.net.state.lock().refuses_relays {
+            return Err(refused_error());
+        }
+        if is_streaming && is_relayed {
             self.net.count("relayed_stream");
         }
         // The steps of transactions are one request with a streamed response, and their senders repeat them.

@@ -48,6 +48,8 @@ pub(super) struct NetState {
     swapped_names: Option<(HostId, HostId)>,
     links: BTreeMap<(HostId, HostId), Link>,
     paused: BTreeSet<HostId>,
+    /// Whether the calls that ask for a relay are refused.
+    pub refuses_relays: bool,
     pub link_faults: LinkFaults,
     /// The time for which each byte of a frame occupies its stream.
     pub byte_time: Duration,
@@ -113,6 +115,7 @@ impl SimNet {
             swapped_names: None,
             links: BTreeMap::new(),
             paused: BTreeSet::new(),
+            refuses_relays: false,
             link_faults: LinkFaults::none(),
             byte_time: Duration::ZERO,
             calls: BTreeMap::new(),
@@ -214,6 +217,11 @@ impl SimNet {
         state.paused.clear();
         drop(state);
         self.changed.notify_waiters();
+    }
+
+    /// Refuses all later calls that ask for a relay, so that a blocked link keeps its two hosts apart.
+    pub fn refuse_relays(&self) {
+        self.state.lock().refuses_relays = true;
     }
 
     /// Holds back or releases all traffic to and from a host.

@@ -115,6 +115,17 @@ fn busy_client_moves_to_a_relay_and_back_and_applies_each_write_once() {
 }
 
 #[test]
+fn client_that_loses_its_link_to_its_only_endpoint_uses_another_node_as_the_relay() {
+    simulate(async |world| {
+        let leader = scripted::leader(&world, 1);
+        let client = connect(&world, 1, &[leader], Relay::Auto).await;
+        append_ms(&client).await;
+        black_hole(&world, 1, &[leader]);
+        assert!(append_ms(&client).await < 3000 && append_ms(&client).await < 30);
+    });
+}
+
+#[test]
 fn failover_from_a_dead_leader_is_as_fast_as_without_relays() {
     for crash in [Crash::Kill, Crash::PowerCut] {
         simulate(async |world| {

@@ -129,6 +129,8 @@ fn intents_and_decisions_move_with_their_shard_at_any_step() {
 fn backup_waits_for_open_intents_and_holds_all_or_none_of_their_transaction() {
     simulate(async |fixture| {
         let world = &fixture.world;
+        // The intent must stay open although the controller reaches both groups.
+        world.net.refuse_relays();
         let mut backups = MigrationWorkload::new(fixture.world.clone());
         for (step, is_committed) in LOCKED_STEPS {
             let node = leader(world, PRIMARY.gid);

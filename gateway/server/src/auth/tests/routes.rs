@@ -220,6 +220,40 @@ async fn only_a_node_in_good_standing_can_act_for_another_caller() {
 }
 
 #[tokio::test]
+async fn call_that_is_relayed_between_nodes_gains_no_rights() {
+    const STEPS: &str = "/flotilla.kv.v1.TxnService/Steps";
+    const REGISTER: &str = "/flotilla.ctrl.v1.ShardCtrlerService/Register";
+    let access = secure();
+    // The relay has not heard of any removal or revocation.
+    let outdated = Access::new(Enforcement::On);
+    let request = async |origin: As, relay: As, path: &str| {
+        let caller = call(&outdated, Port::Client, origin.request(GET)).await.expect("a caller");
+        let mut request = relay.request(path);
+        caller.delegate_as_node(request.headers_mut());
+        request
+    };
+    let node =
+        call(&access, Port::Peer, request(As::Node(2), As::Node(1), STEPS).await).await.expect("a node");
+    assert!(node.is_relayed() && node.check_node(2).is_ok() && node.check_node(1).is_err());
+    for (origin, relay, port, path, code) in [
+        (As::Node(2), As::Node(1), Port::Peer, VOTE, PermissionDenied),
+        (As::Node(2), As::Node(1), Port::Peer, REGISTER, PermissionDenied),
+        (As::User("root"), As::Node(1), Port::Peer, STEPS, PermissionDenied),
+        (As::Node(REMOVED_NODE), As::Node(1), Port::Peer, STEPS, PermissionDenied),
+        (As::Revoked(&As::Node(2)), As::Node(1), Port::Peer, STEPS, Unauthenticated),
+        (As::Node(2), As::Node(REMOVED_NODE), Port::Peer, STEPS, Unavailable),
+        (As::Node(2), As::User("root"), Port::Client, STEPS, Unimplemented),
+        (As::Node(2), As::User("reader"), Port::Client, JOIN, PermissionDenied),
+    ] {
+        let result = call(&access, port, request(origin, relay, path).await).await;
+        assert_eq!(result.err(), Some(code), "{origin:?} through {relay:?}: {path}");
+    }
+    let mut smuggled = request(As::Node(2), As::Node(1), JOIN).await;
+    caller(&access, "reader").delegate(smuggled.headers_mut());
+    assert_eq!(call(&access, Port::Peer, smuggled).await.err(), Some(PermissionDenied));
+}
+
+#[tokio::test]
 async fn bad_token_does_not_fall_back_to_the_certificate() {
     let access = secure();
     for (header, expected) in

@@ -1,0 +1,94 @@
+//! This node's links to the other nodes.
+//!
+//! A link is *broken* if the other node answers through a third one, but not directly. That tells it from a
+//! node that is down. The node's calls then take that relay, except for Raft's. [`Paths`] chooses the path,
+//! and this module tells it which links to probe although no call has failed.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_client::Paths;
+use flotilla_env::Environment;
+use flotilla_env::net::Network;
+use flotilla_types::NodeId;
+use tokio::time::Instant;
+
+use crate::controller::topology::Topology;
+
+/// How often a node probes one of its unused links. The cost does not grow with the number of its peers.
+const UNUSED_PROBE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The paths to the other nodes. Cheap to clone.
+#[derive(Clone)]
+pub struct Links {
+    node: NodeId,
+    paths: Paths,
+    topology: Topology,
+}
+
+impl Links {
+    /// Creates the links of `node`, over the network of `direct`.
+    pub fn new(node: NodeId, topology: &Topology, direct: &Environment) -> Self {
+        let cached = topology.watch();
+        let paths = Paths::between_nodes(direct, move || {
+            let registry = cached.borrow().registry.clone();
+            registry
+                .nodes
+                .iter()
+                .filter(|it| it.node != node.get())
+                .map(|it| it.peer_address.clone())
+                .collect()
+        });
+        Self { node, paths, topology: topology.clone() }
+    }
+
+    /// Returns the network that relays calls around broken links.
+    pub fn network(&self) -> Arc<dyn Network> {
+        Arc::new(self.paths.clone())
+    }
+
+    /// Returns for how many milliseconds each broken link has been broken, by the node at its other end.
+    pub fn broken_ms(&self) -> BTreeMap<u64, u64> {
+        let broken = self.paths.broken();
+        let registry = self.topology.current().registry;
+        let others = registry.nodes.iter().filter(|record| record.node != self.node.get());
+        let ages = others.filter_map(|record| Some((record.node, broken.get(record.peer_address.as_str())?)));
+        ages.map(|(node, age)| (node, u64::try_from(age.as_millis()).unwrap_or(u64::MAX))).collect()
+    }
+
+    fn probe(&self, peer: NodeId) {
+        if let Some(address) = self.topology.current().peer_address(peer) {
+            self.paths.suspect(address);
+        }
+    }
+}
+
+/// Probes the links to the nodes with which this node shares a group.
+pub struct LinkMonitor {
+    links: Links,
+    /// The unused link that was probed last, and when.
+    probed: NodeId,
+    probed_at: Instant,
+}
+
+impl LinkMonitor {
+    /// Creates a monitor that begins with the next higher node id, so that the two ends of a link take turns.
+    pub fn new(links: Links) -> Self {
+        Self { probed: links.node, probed_at: Instant::now(), links }
+    }
+
+    /// Probes the `silent` nodes, which do not answer Raft, and in turn the `unused` ones, which
+    /// must be in ascending order. Two followers exchange nothing, but need their link once the leader fails.
+    pub fn poll(&mut self, silent: &[NodeId], unused: &[NodeId]) {
+        self.links.paths.search_where_due();
+        silent.iter().for_each(|peer| self.links.probe(*peer));
+        if self.probed_at.elapsed() >= UNUSED_PROBE_INTERVAL
+            && let Some(&next) = unused.iter().find(|peer| **peer > self.probed).or(unused.first())
+        {
+            self.probed = next;
+            self.probed_at = Instant::now();
+            self.links.probe(next);
+        }
+    }
+}
