@@ -199,6 +199,7 @@ pub fn describe_replica(replica: &ReplicaStatus, moves: &MoveTracker) -> Option<
     Some(HostedGroup {
         gid,
         is_leader: replica.role == "leader",
+        is_cut_off: !replica.has_quorum,
         bytes,
         stuck_move: stuck.unwrap_or_default(),
     })

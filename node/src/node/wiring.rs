@@ -503,6 +503,7 @@ impl Wiring {
 
     pub fn heartbeat(&self) -> HeartbeatSender {
         HeartbeatSender {
+            links: self.status.links.clone(),
             topology: self.topology.clone(),
             store: self.store.clone(),
             identity: self.identity.clone(),

@@ -12,6 +12,7 @@ use tracing::debug;
 use super::liveness::Liveness;
 use crate::controller::client::ControllerClient;
 use crate::controller::topology::Topology;
+use crate::links::Links;
 use crate::options::NodeIdentity;
 use crate::replica::{HostedReplica, Replicas};
 
@@ -25,6 +26,7 @@ pub struct HeartbeatSender {
     pub replicas: Replicas,
     pub controller: ControllerClient,
     pub topology: Topology,
+    pub links: Links,
     /// Receives the heartbeat directly while this node leads the controller.
     pub liveness: Liveness,
 }
@@ -63,6 +65,7 @@ impl HeartbeatSender {
             node: self.identity.node.get(),
             disk: self.identity.disk.get(),
             groups: groups.collect(),
+            broken_links: self.links.broken_ms().into_keys().collect(),
             access_revision: self.topology.confirmed_access_revision(),
             stopping: replicas.is_shutting_down(),
             disk_low: self.store.space().pressure() != DiskPressure::None,

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use flotilla_proto::ctrl_v1::{GroupRecord, NodeHeartbeat, node_heartbeat};
 use flotilla_raft_store::LEADER_LAG_MAX;
-use flotilla_shardctrler::leader_balance::GroupLeader;
+use flotilla_shardctrler::leader_balance::{GroupLeader, LeaderTransfer};
 use flotilla_shardctrler::placement::Health;
 use flotilla_types::GroupId;
 use parking_lot::Mutex;
@@ -68,6 +68,13 @@ impl LivenessState {
             .get(&node)
             .filter(|(at, _)| at.elapsed() <= HEARTBEAT_TIMEOUT)
             .map(|(_, heartbeat)| heartbeat)
+    }
+
+    /// Returns the number of the group's replicas whose link to `node` either end reports as broken.
+    fn broken_links(&self, group: &GroupRecord, node: u64) -> usize {
+        let reports =
+            |from: u64, to: u64| self.live_heartbeat(from).is_some_and(|it| it.broken_links.contains(&to));
+        group.replicas.iter().filter(|it| reports(node, it.node) || reports(it.node, node)).count()
     }
 
     /// Returns the node that leads a group, and its report. If several claim to, the highest term wins.
@@ -219,14 +226,15 @@ impl Liveness {
 
     /// Returns whether the group's replica on `node` is a good target for a leader transfer: the leader
     /// reports it as active and nearly caught up, no transfer to it failed recently, and its node is not
-    /// shutting down.
+    /// shutting down. It must reach all replicas, or more of them than the leader does.
     ///
     /// No replica qualifies while the leader is catching up a member, because a new leader would have to
     /// start that again.
     pub fn can_lead(&self, group: &GroupRecord, node: u64) -> bool {
         let state = self.0.lock();
         let member = group.replicas.iter().find(|replica| replica.node == node).map(|replica| replica.member);
-        let Some((member, (_, leader))) = member.zip(state.leader(group.gid, group.incarnation)) else {
+        let Some((member, (leader_node, leader))) = member.zip(state.leader(group.gid, group.incarnation))
+        else {
             return false;
         };
         let is_caught_up = leader.lags.get(&member).is_some_and(|lag| *lag <= LEADER_LAG_MAX);
@@ -235,11 +243,26 @@ impl Liveness {
             .get(&(group.gid, node))
             .is_some_and(|at| at.elapsed() <= TRANSFER_COOLDOWN);
         is_caught_up
+            && state.broken_links(group, node) < state.broken_links(group, leader_node).max(1)
             && !in_cooldown
             && !leader.catching_up_member
             && state.live_heartbeat(node).is_some_and(|heartbeat| {
                 !heartbeat.stopping && !heartbeat.groups.iter().any(|it| it.gid == group.gid && it.stalled)
             })
+    }
+
+    /// If the group's leader has broken links to its replicas, returns the transfer to the node in `nodes`
+    /// that has the fewest. Each such transfer lowers their number, so leaders do not flap.
+    pub fn transfer_to_better_connected(
+        &self,
+        group: &GroupRecord,
+        from: u64,
+        nodes: impl Iterator<Item = u64>,
+    ) -> Option<LeaderTransfer> {
+        let broken = |node: u64| self.0.lock().broken_links(group, node);
+        let current = Some(broken(from)).filter(|count| *count > 0)?;
+        let better = nodes.filter(|node| broken(*node) < current && self.can_lead(group, *node));
+        Some(LeaderTransfer { gid: group.gid, from, to: better.min_by_key(|node| broken(*node))? })
     }
 
     /// Records a successful leader transfer of group `gid` to `node`.

@@ -321,7 +321,7 @@ impl SchedulerLoop {
         let pinned = liveness.groups_with_pinned_leader(
             active_groups.clone().flat_map(|group| &group.replicas).map(|replica| replica.node),
         );
-        let leaders = liveness.leaders(active_groups, cost);
+        let leaders = liveness.leaders(active_groups.clone(), cost);
         let can_lead = |group: &_, node| liveness.can_lead(group, node);
         let transfers = leader_balance::plan_transfers(registry, &leaders, &pinned, can_lead, TRANSFERS_MAX);
         let drained = |node| registry.node(node).is_some_and(|record| record.drained);
@@ -334,6 +334,14 @@ impl SchedulerLoop {
         if !balancing.is_empty() && !policy.balance_leaders_after.is_zero() {
             let since = *self.leaders_unbalanced_since.get_or_insert_with(Instant::now);
             due.extend(balancing.into_iter().filter(|_| since.elapsed() >= policy.balance_leaders_after));
+        }
+        if due.is_empty() && !policy.balance_leaders_after.is_zero() {
+            // A replica that its leader cannot reach gets no writes. That outweighs the balance and a pin.
+            let reconnections = active_groups.filter_map(|group| {
+                let nodes = group.replicas.iter().map(|replica| replica.node).filter(|node| !drained(*node));
+                liveness.transfer_to_better_connected(group, leaders.get(&group.gid)?.node, nodes)
+            });
+            due.extend(reconnections.take(TRANSFERS_MAX));
         }
         let results = due.iter().map(|transfer| self.transfer(registry, transfer));
         futures::future::join_all(results).await;

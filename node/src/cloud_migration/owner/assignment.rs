@@ -28,8 +28,8 @@ impl JobOwner {
 
     /// Assigns group `gid` to the best responsive node other than `excluded_node` (0 excludes none).
     ///
-    /// In order of priority, it prefers a node whose replica is not newly added, that has the replica open,
-    /// that does not lead the group, and that has the fewest groups assigned.
+    /// In order of priority, it prefers a node whose replica is not newly added, is open and in contact with
+    /// a quorum, that does not lead the group, and that has the fewest groups assigned.
     pub async fn assign(&self, job: &Job, gid: u64, excluded_node: u64) -> TaskOutcome {
         let Some(group) = job.group(gid) else { return TaskOutcome::Done };
         let mut best: Option<(bool, bool, bool, usize, u64, u64)> = None;
@@ -44,7 +44,7 @@ impl JobOwner {
             let tiebreak = node.wrapping_add(gid) % group.nodes.len().max(1) as u64;
             let rank = (
                 !has_established_replica(&cached.registry, gid, node),
-                hosted.is_none(),
+                hosted.is_none_or(|hosted| hosted.is_cut_off),
                 is_leader,
                 load,
                 tiebreak,
@@ -105,6 +105,8 @@ impl WorkerMonitor {
                     last_seen.lock().insert(group.node, Instant::now());
                     if let Some(message) = stalls.check(&job, &group, &status) {
                         owner.fail_node_lost(&job, message).await;
+                    } else if status.groups.iter().any(|it| it.gid == group.gid && it.is_cut_off) {
+                        owner.reassign_cut_off(&job, &group).await;
                     }
                 } else if since.elapsed() > node_timeout {
                     owner.reassign(&job, &group, since.elapsed()).await;
@@ -115,6 +117,23 @@ impl WorkerMonitor {
 }
 
 impl JobOwner {
+    /// Moves `group` from a replica that is cut off and has no checkpoint to one that has a quorum, if any.
+    /// The former may never apply the freeze, which blocks writes meanwhile.
+    async fn reassign_cut_off(&self, job: &Job, group: &JobGroup) {
+        if group.is_pinned() || !job.needs_freeze() {
+            return;
+        }
+        let others: Vec<u64> = group.readers().filter(|node| *node != group.node).collect();
+        for node in others {
+            let Some(status) = self.worker_status(node).await else { continue };
+            if status.groups.iter().any(|it| it.gid == group.gid && !it.is_cut_off) {
+                // After a failure, the next poll tries again.
+                self.assign(job, group.gid, group.node).await;
+                return;
+            }
+        }
+    }
+
     /// Moves `group` from its unresponsive node to another one, if possible.
     ///
     /// Another replica can produce the same files while the group is frozen, or if every replica took a

@@ -67,6 +67,7 @@ fn node_requests() -> Vec<SampleRequest> {
         node: UNUSED_ID,
         disk: 3,
         groups: vec![group],
+        broken_links: vec![1],
         stopping: true,
         stopped_gids: vec![1],
         diverged_gids: vec![1],
