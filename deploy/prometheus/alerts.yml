@@ -129,6 +129,16 @@ groups:
             Read the node's log before each `node_started` event. If it gives no reason, search the kernel's log for
             the OOM killer.
 
+      - alert: FlotillaLinkBroken
+        expr: flotilla_node_link_broken_seconds > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: The link from {{ $labels.instance }} to node {{ $labels.peer }} is broken.
+          runbook: >-
+            Both nodes run, and others relay their calls. Repair the network or the firewall between their peer
+            ports. `flotilla status` names the groups that may not survive the loss of a node until then.
+
       - alert: FlotillaPeerUnreachable
         # A leader that has lost its quorum may be the one that is cut off, so its reports do not count.
         expr: |

@@ -185,6 +185,20 @@ tests:
           - {labels: '{alertname="FlotillaNodeRestarting", severity="warning", instance="a"}', value: 1}
       - {expr: *firing, eval_time: 40m, exp_samples: []}
 
+  - name: a broken link is reported with both of its ends
+    interval: 1m
+    input_series:
+      - {series: 'up{job="flotilla", instance="a"}', values: '1x600'}
+      - {series: 'flotilla_node_link_broken_seconds{job="flotilla", instance="a", peer="2"}', values: '0 5 65 0'}
+      - {series: 'flotilla_node_link_broken_seconds{job="flotilla", instance="a", peer="3"}', values: '0x3'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 1m, exp_samples: []}
+      - expr: *firing
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{alertname="FlotillaLinkBroken", severity="warning", instance="a", peer="2"}', value: 1}
+      - {expr: *firing, eval_time: 3m, exp_samples: []}
+
   - name: only a leader with a quorum reports a silent peer
     interval: 1m
     input_series:

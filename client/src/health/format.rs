@@ -139,3 +139,11 @@ pub fn recovery_phase(recovery: &Recovery) -> &'static str {
         RecoveryPhase::Replaced => "replaced by a later recovery",
     }
 }
+
+/// Says that the links between `node` and each of `peers` are broken.
+pub fn broken_links(node: u64, peers: impl ExactSizeIterator<Item = u64>) -> String {
+    match peers.len() {
+        1 => format!("the link between node {node} and {} is broken", nodes(peers)),
+        _ => format!("the links between node {node} and {} are broken", nodes(peers)),
+    }
+}

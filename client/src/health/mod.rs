@@ -17,6 +17,7 @@ mod clocks;
 mod disks;
 pub mod format;
 mod groups;
+mod links;
 mod moves;
 mod nodes;
 mod problem;
@@ -101,6 +102,7 @@ pub fn assess(view: &ClusterView) -> Health {
     problems.extend(controller_problem(view).into_iter().chain(recovery_problem(view)));
     let drainable = nodes::drainable(view, &groups);
     problems.extend(nodes::problems(view, &groups, &drainable));
+    problems.extend(links::problems(view, &groups, &statuses));
     problems.extend(disks::problems(view, &drainable));
     problems.extend(quorum::problems(view, &groups, &statuses));
     problems.extend(replicas::problems(view, &groups, &statuses));

@@ -79,7 +79,7 @@ kinds! {
     WrongAdvertise "wrong_advertise" Warning false;
     /// A node runs, but is not part of the cluster.
     NodeWaiting "node_waiting" Warning false;
-    /// A replica runs, but has no contact with its leader.
+    /// The link between two nodes is broken, or a replica runs but has no contact with its leader.
     PeerUnreachable "peer_unreachable" Warning false;
     /// A replica has stopped with an error.
     ReplicaStopped "replica_stopped" Warning false;

@@ -7,7 +7,7 @@ use crate::health::disks::STALLED_MS_MIN;
 use crate::health::format::{self, agree};
 use crate::health::groups::{GroupView, Groups, Statuses};
 use crate::health::problem::ByCause;
-use crate::health::{ClusterView, LAG_MAX, Problem, ProblemKind};
+use crate::health::{ClusterView, LAG_MAX, Problem, ProblemKind, links};
 
 /// What is wrong with a replica on a reachable node.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -93,6 +93,7 @@ pub(super) fn problems(view: &ClusterView, groups: &Groups, statuses: &Statuses)
         for replica in group.record.into_iter().flat_map(|record| &record.replicas) {
             if let Some((fault, age_ms)) = fault(group, replica, statuses)
                 && !(fault == Fault::DiskStalled && is_disk_reported(replica.node))
+                && !matches!(fault, Fault::CutOff(leader) if links::is_broken(statuses, replica.node, leader))
             {
                 faults.add((replica.node, fault), group.gid, age_ms);
             }

@@ -217,6 +217,19 @@ fn cut_off_node_is_blamed_and_its_group_keeps_serving() {
 }
 
 #[test]
+fn broken_link_is_one_problem_that_names_both_ends() {
+    let mut view = cluster(1);
+    replica(&mut view, 1, 1).members[2].silent_ms = 9000;
+    node(&mut view, 1).broken_links_ms.insert(3, 8000);
+    node(&mut view, 3).broken_links_ms.insert(1, 7000);
+    let problem =
+        expect(&view, &[(PeerUnreachable, "between node 1 and node 3 is broken")]).problems.remove(0);
+    assert_eq!((problem.nodes, problem.groups, problem.since_ms), (vec![1, 3], vec![0, 1], Some(NOW - 8000)));
+    kill(&mut view, &[3]);
+    expect(&view, &[(NodeUnreachable, "node 3")]);
+}
+
+#[test]
 fn leader_that_only_its_followers_reach_is_not_a_lost_quorum() {
     let mut view = cluster(1);
     kill(&mut view, &[1]);

@@ -1,5 +1,6 @@
 //! The node's identity, readiness, clock and certificates, and its view of the cluster.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use flotilla_proto::ctrl_v1::{GroupState, Registry, Weakness};
@@ -35,6 +36,15 @@ pub fn encode(
         "flotilla_node_waiting",
         "1 if the node is not part of a cluster yet.",
         u64::from(!report.waiting_reason.is_empty()),
+    )?;
+    let members = report.replicas.iter().flat_map(|replica| &replica.members);
+    let mut links: BTreeMap<u64, u64> =
+        members.filter(|it| it.node != report.node).map(|it| (it.node, 0)).collect();
+    links.extend(&report.broken_links_ms);
+    page.gauges(
+        "flotilla_node_link_broken_seconds",
+        "Time for which the peer has answered this node only through a third one, or 0.",
+        links.into_iter().map(|(peer, ms)| (label("peer", peer), ms_to_seconds(ms))),
     )?;
     page.gauge("flotilla_node_time_seconds", "The node's clock, as Unix time.", ms_to_seconds(now_ms))?;
     page.gauge(

@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use flotilla_client::health::format;
 use flotilla_env::Spawner;
 use flotilla_server::auth::Caller;
 use tokio::time::sleep_until;
@@ -86,9 +87,14 @@ pub fn readyz(node: &NodeStatus, caller: &Caller, query: Option<&str>) -> (Statu
             return (StatusCode::BAD_REQUEST, message.to_owned());
         }
     };
+    let broken = node.links.broken_ms();
+    let warning = match caller.is_admin() && !broken.is_empty() {
+        true => format!("warning: {}\n", format::broken_links(node.identity.node.get(), broken.into_keys())),
+        false => String::new(),
+    };
     let page = match reason {
-        None => return (StatusCode::OK, "ready\n".to_owned()),
-        Some(reason) if caller.is_admin() => format!("not ready: {reason}\n"),
+        None => return (StatusCode::OK, format!("ready\n{warning}")),
+        Some(reason) if caller.is_admin() => format!("not ready: {reason}\n{warning}"),
         Some(_) => "not ready; see flotilla status\n".to_owned(),
     };
     (StatusCode::SERVICE_UNAVAILABLE, page)
