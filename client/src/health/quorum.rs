@@ -20,6 +20,9 @@ struct Outage {
     /// These nodes respond, but the replica has stopped or is not open.
     stopped: Vec<u64>,
     running: Vec<u64>,
+    /// Whether too many voters for a quorum are known to be down. Those that are only silent may have one on
+    /// the other side of a partition.
+    is_certain: bool,
     /// Why the running voters have no leader, if they are enough for a quorum.
     leaderless: Option<Leaderless>,
 }
@@ -37,7 +40,7 @@ pub(super) fn problems(view: &ClusterView, groups: &Groups, statuses: &Statuses)
     for group in groups.values().filter(|group| group.leader.is_none()) {
         match group.unreachable_leader {
             Some(node) => unreachable_leaders.add(node, group.gid, None),
-            None => outages.add(Outage::of(group, statuses), group.gid, group.no_quorum_ms),
+            None => outages.add(Outage::of(view, group, statuses), group.gid, group.no_quorum_ms),
         }
     }
     let mut problems = outages.into_problems(view.now_ms, Outage::describe);
@@ -70,7 +73,7 @@ fn voters(group: &GroupView) -> Vec<(u64, u64)> {
 }
 
 impl Outage {
-    fn of(group: &GroupView, statuses: &Statuses) -> Self {
+    fn of(view: &ClusterView, group: &GroupView, statuses: &Statuses) -> Self {
         let mut outage = Self { is_shard_group: group.gid != 0, ..Self::default() };
         let voters = voters(group);
         let mut running = Vec::new();
@@ -88,6 +91,14 @@ impl Outage {
             };
             nodes.push(node);
         }
+        let is_down = |&&(node, member): &&(u64, u64)| {
+            let mut errors =
+                view.nodes.iter().filter(|it| it.node == node).filter_map(|it| it.status.as_ref().err());
+            outage.wiped.contains(&node)
+                || group.reported(node, member).is_some_and(|replica| replica.role == "stopped")
+                || errors.any(|error| error.to_lowercase().contains("connection refused"))
+        };
+        outage.is_certain = 2 * voters.iter().filter(is_down).count() >= voters.len();
         let mut members = running.iter().flat_map(|replica| &replica.members);
         outage.leaderless = if 2 * running.len() <= voters.len() {
             None
@@ -155,6 +166,11 @@ impl Outage {
             ],
         };
         let steps: Vec<String> = steps.into_iter().filter(|(it, _)| !it.is_empty()).map(|it| it.1).collect();
-        format!("{}; if the data is gone for good, see `flotilla recover --help`", steps.join(", and "))
+        let otherwise = match self.is_certain {
+            true => "; if the data is gone for good, see `flotilla recover --help`",
+            false if self.unreachable.is_empty() => "",
+            false => "; the others may have a quorum behind a partition, so check their hosts",
+        };
+        format!("{}{otherwise}", steps.join(", and "))
     }
 }

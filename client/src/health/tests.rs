@@ -176,6 +176,16 @@ fn lost_disks_are_not_mistaken_for_an_election() {
 }
 
 #[test]
+fn recovery_is_not_suggested_while_silent_nodes_may_have_a_quorum() {
+    let mut view = cluster(0);
+    lose_quorum(replica(&mut view, 1, 0), &[2, 3], 25_000);
+    kill(&mut view, &[2, 3]);
+    assert!(assess(&view).problems[0].next_step.contains("flotilla recover"));
+    view.nodes[2].status = Err("no response within 3s".to_owned());
+    assert!(assess(&view).problems.iter().all(|problem| !problem.to_string().contains("recover")));
+}
+
+#[test]
 fn running_voters_without_a_leader_are_electing_only_at_first() {
     let cases: [(&[u64], u64, &str); 4] = [
         (&[], 1000, "nodes 1, 2, 3 are electing a leader"),

@@ -92,7 +92,7 @@ fn replica_reason<M: StateMachine>(group: &Group<M>, member: u64) -> Option<Stri
         None => "is receiving a snapshot".to_owned(),
         Some(_) if !group.has_quorum() => match no_quorum_message(group) {
             Some(message) => return Some(message),
-            None => "has no leader yet".to_owned(),
+            None => "has no contact with a leader".to_owned(),
         },
         Some(lag) if lag > flotilla_client::health::LAG_MAX => format!("is {lag} entries behind"),
         Some(_) if matches!(role, Role::Starting | Role::Learner) => "is not a voter yet".to_owned(),

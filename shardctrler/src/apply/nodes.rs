@@ -76,8 +76,7 @@ pub(crate) fn remove_node(batch: &mut CtrlerWriteBatch<'_, '_, '_>, node: u64) -
         let note = if *gid == 0 { " (the controller)" } else { "" };
         return Err(Refusal::refused(format!(
             "node: group {gid}{note} still has a replica on node {node}; move the node's replicas first, \
-             which also works while it is down: flotilla ctl drain {node} --wait; if a group has lost its \
-             quorum for good, see flotilla recover"
+             which also works while it is down: flotilla ctl drain {node} --wait"
         )));
     }
     forget_node(batch, node);
