@@ -6,6 +6,9 @@
 //!
 //! A Flotilla node leads some groups and follows others, whereas clients assume that a node has one role.
 //! Every node is therefore a primary, and no replicas are listed.
+//!
+//! An isolated node gives the slots that it cannot serve to the nodes that it cannot reach. An error would
+//! not make a client leave: ioredis keeps its old slots then, and knows only the nodes that have any.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -82,6 +85,8 @@ struct Layout {
     nodes: Vec<Node>,
     /// The number of slots whose group has no known leader.
     leaderless_slots: u32,
+    /// Whether the node has such slots, and reaches neither most nodes nor the controller's leader.
+    is_isolated: bool,
 }
 
 struct Node {
@@ -111,7 +116,7 @@ fn describe(
 
 impl Layout {
     /// Gives each shard to its leader. If that is unknown or has no Redis address, the node `own` takes the
-    /// shard. `local` is the address of `own` until the registry has one.
+    /// shard, unless it is isolated. `local` is the address of `own` until the registry has one.
     fn new(view: &TopologyView, led: &LedGroups, own: u64, local: &str) -> Self {
         let advertised = view.registry.nodes.iter().filter(|record| !record.redis_address.is_empty());
         let mut addresses: BTreeMap<u64, &str> =
@@ -132,20 +137,30 @@ impl Layout {
         let mut nodes: BTreeMap<u64, Node> = addresses.into_iter().map(node).collect();
         let leaders: BTreeMap<u64, u64> =
             led.iter().flat_map(|(node, gids)| gids.iter().map(move |gid| (*gid, *node))).collect();
+        let is_silent = |node: &u64| *node != own && !led.contains_key(node);
+        let silent_count = view.registry.nodes.iter().filter(|record| is_silent(&record.node)).count();
+        let is_isolated = 2 * silent_count >= view.registry.nodes.len()
+            && !leaders.contains_key(&0)
+            && view.config.shards.iter().any(|gid| !leaders.contains_key(gid));
+        let other_side: Vec<u64> =
+            nodes.keys().copied().filter(|node| is_isolated && is_silent(node)).collect();
+        // Clients avoid a node that is flagged as failing, and this node's view of the others means nothing.
+        nodes.values_mut().for_each(|node| node.is_responding |= is_isolated);
         let shards = view.registry.shards;
         let mut leaderless_slots = 0;
         for (shard, gid) in (0..shards).zip(&view.config.shards).filter(|(_, gid)| **gid != 0) {
             let [first, end] = [shard, shard + 1].map(|shard| (shard * SLOTS).div_ceil(shards));
             let leader = leaders.get(gid).copied();
             leaderless_slots += if leader.is_none() { end - first } else { 0 };
-            let target = leader.filter(|leader| nodes.contains_key(leader)).unwrap_or(own);
+            let substitute = other_side.get(shard as usize * other_side.len() / shards as usize).copied();
+            let target = leader.or(substitute).filter(|leader| nodes.contains_key(leader)).unwrap_or(own);
             let Some(Node { slots, .. }) = nodes.get_mut(&target) else { continue };
             match slots.last_mut() {
                 Some((_, last)) if *last + 1 == first => *last = end - 1,
                 _ => slots.push((first, end - 1)),
             }
         }
-        Self { epoch: view.config.num, nodes: nodes.into_values().collect(), leaderless_slots }
+        Self { epoch: view.config.num, nodes: nodes.into_values().collect(), leaderless_slots, is_isolated }
     }
 
     fn slots(&self) -> Value {
@@ -199,11 +214,12 @@ impl Layout {
     }
 
     /// The state stays `ok` while a group has no leader. Clients would otherwise stop using the other groups.
+    /// As in Redis Cluster, it is `fail` on the minority side of a partition.
     fn info(&self) -> Value {
         let ranges = self.nodes.iter().flat_map(|node| &node.slots);
         let assigned: u32 = ranges.map(|(first, last)| last - first + 1).sum();
         Value::text(field_lines(&[
-            ("cluster_state", if assigned == SLOTS { "ok" } else { "fail" }.to_owned()),
+            ("cluster_state", if assigned == SLOTS && !self.is_isolated { "ok" } else { "fail" }.to_owned()),
             ("cluster_slots_assigned", assigned.to_string()),
             ("cluster_slots_ok", (assigned - self.leaderless_slots).to_string()),
             ("cluster_slots_pfail", self.leaderless_slots.to_string()),
@@ -239,6 +255,10 @@ mod tests {
 
     /// Returns the layout that node 1 reports. Node 3 has no Redis address, and node 4 does not respond.
     fn layout(owners: Vec<u64>) -> Layout {
+        layout_with(owners, &[(1, vec![10]), (2, vec![0, 20]), (3, vec![30])].into())
+    }
+
+    fn layout_with(owners: Vec<u64>, led: &LedGroups) -> Layout {
         let node = |(node, address): (u64, &str)| NodeRecord {
             node,
             redis_address: address.to_owned(),
@@ -248,7 +268,7 @@ mod tests {
         let registry = Registry { shards: owners.len().try_into().unwrap(), nodes, ..Registry::default() };
         let view =
             TopologyView { config: ShardConfig { num: 7, shards: owners }.into(), registry: registry.into() };
-        Layout::new(&view, &[(1, vec![10]), (2, vec![0, 20]), (3, vec![30])].into(), 1, "")
+        Layout::new(&view, led, 1, "")
     }
 
     #[test]
@@ -264,6 +284,18 @@ mod tests {
         );
         let layout = layout(vec![20, 10, 30, 40]);
         assert_eq!((layout.nodes(), layout.leaderless_slots), (Value::text(expected), 4096));
+    }
+
+    #[test]
+    fn isolated_node_reports_failure_and_sends_clients_to_the_other_nodes() {
+        let isolated = layout_with(vec![10, 20], &[(1, vec![])].into());
+        let slots: Vec<_> = isolated.nodes.iter().map(|node| node.slots.clone()).collect();
+        assert_eq!(slots, [vec![], vec![(0, 8191)], vec![(8192, 16383)]]);
+        assert!(format!("{:?}", isolated.info()).contains("cluster_state:fail"));
+
+        let electing = layout_with(vec![10, 20], &[(1, vec![]), (2, vec![]), (3, vec![])].into());
+        assert_eq!(electing.nodes[0].slots, [(0, 16383)]);
+        assert!(format!("{:?}", electing.info()).contains("cluster_state:ok"));
     }
 
     #[test]
