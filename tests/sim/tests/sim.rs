@@ -13,6 +13,7 @@ use flotilla_sim::runner::{RunnerResults, SUMMARY_PREFIX, SeedProcess, SeedRunne
 use flotilla_sim::shrink;
 
 mod auto_join;
+mod broken_links;
 mod disk_space;
 mod full;
 mod initial_members;

@@ -1,0 +1,84 @@
+//! Scripted runs in which some pairs of nodes reach each other only through a third node.
+
+use std::time::Duration;
+
+use flotilla_client::health::ProblemKind;
+use flotilla_node::NodeSettings;
+use flotilla_sim::availability::{diagnose, shard_of_each_group, wait_until_healthy, wait_until_serving};
+use flotilla_sim::migration_workload::MigrationWorkload;
+use flotilla_sim::plan::SimPlan;
+use flotilla_types::{GroupId, ShardId};
+use tokio::time::{Instant, sleep};
+
+use crate::scripted;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Each node reaches only its two neighbours, so no placement of the leaders would help.
+#[test]
+fn everything_works_in_a_ring_of_five_nodes_and_is_direct_again_afterwards() {
+    let nodes = [1, 2, 3, 4, 5];
+    let plan = scripted::plan(5, 4, vec![(1, vec![1, 2, 3]), (2, vec![3, 4, 5])]);
+    scripted::with_cluster(plan, async |world, client| {
+        sleep(5 * SECOND).await;
+        for (gid, node) in [(0, 1), (1, 3), (2, 5)] {
+            scripted::place_leader(&world, &client, gid, node).await;
+        }
+        wait_until_serving(&world, &nodes).await.expect("there is no fault yet");
+        for (node, other) in [(1, 3), (2, 4), (3, 5), (4, 1), (5, 2)] {
+            scripted::separate(&world, &[node], &[other]);
+        }
+        wait_until_serving(&world, &nodes).await.expect("every group has a quorum");
+
+        let admin = client.admin();
+        let update = admin.add_role("role", Vec::new()).await.expect("a change of the rules");
+        assert!(update.unconfirmed_nodes.is_empty(), "{update:?}");
+        admin.move_shard(ShardId(shard_of_each_group(&world)[&1]), GroupId(2)).await.expect("a move");
+        let started = Instant::now();
+        Box::pin(MigrationWorkload::new(world.clone()).take_backup()).await.expect("a backup");
+        assert!(started.elapsed() < 20 * SECOND, "the move and the backup took {:?}", started.elapsed());
+        sleep(8 * SECOND).await;
+        let health = diagnose(&world).await;
+        assert_eq!(health.groups[2].shards, 3);
+        assert!(health.problems.iter().any(|it| it.message.contains("node 1 and nodes 3, 4")), "{health:?}");
+        let scheduler = admin.scheduler_status().await.expect("a status");
+        assert!(scheduler.nodes.iter().all(|node| node.health == "alive"), "{scheduler:?}");
+        assert_eq!([0, 1, 2].map(|gid| scripted::leader(&world, gid)), [1, 3, 5]);
+
+        world.net.heal_all();
+        wait_until_healthy(&world, 10 * SECOND).await.expect("the links work");
+        let relayed_streams = || world.counts()["net_relayed_stream"];
+        let before = relayed_streams();
+        wait_until_serving(&world, &nodes).await.expect("the links work");
+        assert_eq!(relayed_streams(), before);
+    });
+}
+
+#[test]
+fn leaders_settle_on_the_node_that_reaches_all_and_an_unused_link_is_reported() {
+    let plan = scripted::plan(3, 2, vec![(1, vec![1, 2, 3]), (2, vec![1, 2, 3])]);
+    scripted::with_cluster(SimPlan { settings: NodeSettings::default(), ..plan }, async |world, client| {
+        sleep(5 * SECOND).await;
+        for (gid, node) in [(0, 1), (1, 1), (2, 2)] {
+            scripted::place_leader(&world, &client, gid, node).await;
+        }
+        // The second time, the link breaks between two followers.
+        for _ in 0..2 {
+            scripted::separate(&world, &[1], &[2]);
+            sleep(20 * SECOND).await;
+            for _ in 0..15 {
+                assert_eq!([0, 1, 2].map(|gid| scripted::leader(&world, gid)), [3; 3]);
+                sleep(SECOND).await;
+            }
+            let problems = diagnose(&world).await.problems;
+            let reported: Vec<_> = problems.into_iter().map(|it| (it.kind, it.nodes)).collect();
+            assert_eq!(reported, [(ProblemKind::PeerUnreachable, vec![1, 2])]);
+            // This pins the leaders.
+            for gid in [1, 2] {
+                client.admin().transfer_leader(GroupId(gid), 3).await.expect("node 3 leads");
+            }
+            world.net.heal_all();
+            wait_until_healthy(&world, 10 * SECOND).await.expect("the link works");
+        }
+    });
+}
