@@ -58,10 +58,13 @@ pub struct GlobalArgs {
     #[arg(long, global = true, env = "FLOTILLA_ENDPOINTS", help_heading = GLOBAL_HEADING)]
     #[arg(default_value = DEFAULT_ENDPOINTS, value_parser = endpoints::parse)]
     pub endpoints: Endpoints,
-    /// Timeout for each operation, including retries
+    /// Timeout for each operation, including retries. Unless it is set, slow transfers do not count
     #[arg(long, global = true, env = "FLOTILLA_TIMEOUT", help_heading = GLOBAL_HEADING)]
     #[arg(value_name = "DURATION", default_value = "10s", value_parser = duration::parse)]
     pub timeout: Duration,
+    /// Whether neither the flag nor the environment has set `timeout`.
+    #[arg(skip)]
+    pub(crate) has_default_timeout: bool,
     /// When to call a node through an endpoint instead of at its advertised address: auto (while that address
     /// does not work, as behind NAT or a forwarded port), always or never
     #[arg(long, global = true, env = "FLOTILLA_RELAY", help_heading = GLOBAL_HEADING)]

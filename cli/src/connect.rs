@@ -27,7 +27,11 @@ pub fn parse_relay(text: &str) -> Result<Relay, String> {
 pub async fn for_one_operation(global: &GlobalArgs) -> Result<Client> {
     let started = Instant::now();
     let client = connect(global, ClientOptions::default()).await?;
-    Ok(client.with_timeout(global.timeout.saturating_sub(started.elapsed()).max(OPERATION_TIMEOUT_MIN)))
+    Ok(with_timeout(
+        global,
+        &client,
+        global.timeout.saturating_sub(started.elapsed()).max(OPERATION_TIMEOUT_MIN),
+    ))
 }
 
 /// Returns a client that runs up to `in_flight` operations concurrently, each with the full `--timeout`.
@@ -39,13 +43,18 @@ pub async fn for_many_operations(global: &GlobalArgs, in_flight: usize) -> Resul
     connect(global, options).await
 }
 
+/// Only a `--timeout` that the user has set cuts a slow transfer short.
+fn with_timeout(global: &GlobalArgs, client: &Client, timeout: Duration) -> Client {
+    if global.has_default_timeout { client.with_idle_timeout(timeout) } else { client.with_timeout(timeout) }
+}
+
 async fn connect(global: &GlobalArgs, options: ClientOptions) -> Result<Client> {
     let endpoints = global.endpoints.0.clone();
-    let options = ClientOptions { endpoints, timeout: global.timeout, relay: global.relay, ..options };
+    let options = ClientOptions { endpoints, timeout: Some(global.timeout), relay: global.relay, ..options };
     let environment = global.credentials.environment();
     let connecting = Client::connect_with(options, &environment);
     match tokio::time::timeout(global.timeout + TIMEOUT_GRACE, connecting).await {
-        Ok(client) => Ok(client?),
+        Ok(client) => Ok(with_timeout(global, &client?, global.timeout)),
         Err(_) => Err(exit::unreachable(format!(
             "no response from {} within {}",
             global.endpoints.0.join(", "),

@@ -64,7 +64,8 @@ mod watch;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
-use clap::Parser;
+use clap::parser::ValueSource;
+use clap::{CommandFactory, FromArgMatches};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use args::{Args, Command};
@@ -89,7 +90,7 @@ const OPEN_FILES_MAX: u64 = 1 << 20;
 /// Runs the `flotilla` command with the arguments of this process.
 pub fn main() -> ExitCode {
     panic::exit_on_panic();
-    let args = Args::try_parse();
+    let args = parse_args();
     // A node writes the warnings to its log instead.
     if args.as_ref().map_or_else(clap::Error::use_stderr, |args| !matches!(args.command, Command::Node(_))) {
         env_vars::warnings().iter().for_each(|text| output::stderr_line(format_args!("warning: {text}")));
@@ -106,6 +107,13 @@ pub fn main() -> ExitCode {
     }
     flotilla_node::logging::flush();
     ExitCode::from(code)
+}
+
+fn parse_args() -> Result<Args, clap::Error> {
+    let matches = Args::command().try_get_matches()?;
+    let mut args = Args::from_arg_matches(&matches).map_err(|error| error.format(&mut Args::command()))?;
+    args.global.has_default_timeout = matches.value_source("timeout") == Some(ValueSource::DefaultValue);
+    Ok(args)
 }
 
 /// Runs `command` on a new runtime with `workers` threads (default: one per CPU), after raising the limit on

@@ -477,6 +477,7 @@ impl Admin {
                 any_replica: false,
                 attempt_timeout: ATTEMPT_TIMEOUT,
                 deadline,
+                limit: deadline,
             };
             // Request id 0 would disable deduplication.
             let request_id = context.env.random.next_u64().max(1);

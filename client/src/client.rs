@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::Environment;
+use flotilla_env::progress::TRANSFER_TIME_MAX;
 use flotilla_proto::ctrl_v1::{Registry, ShardConfig};
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{self as kv, Code, Consistency, IDEMPOTENCY_CALL_MAX, IdempotencyKey, Op, Reply};
@@ -22,7 +23,7 @@ use crate::discovery::{Discovery, discover};
 use crate::error::{ClientError, ErrorKind};
 use crate::kv_request::CommandCall;
 use crate::lanes::{Lane, Lanes};
-use crate::options::ClientOptions;
+use crate::options::{ClientOptions, Timeout};
 use crate::relay::Paths;
 use crate::retry::{ATTEMPT_TIMEOUT, CallOptions, Route};
 use crate::retry_loop::{call_with_retry, wait_until};
@@ -39,7 +40,7 @@ use crate::values::{CasResult, Expected, ReadResult, VersionedValue, WriteResult
 #[derive(Clone)]
 pub struct Client {
     inner: Arc<ClientInner>,
-    timeout: Duration,
+    timeout: Timeout,
     idempotency_key: Option<Arc<IdempotencyKey>>,
     pub(crate) account: Account,
 }
@@ -122,12 +123,13 @@ impl Client {
     ) -> BoxFuture<'_, Result<Self, ClientError>> {
         Box::pin(async move {
             let endpoints = options.validate()?;
-            let deadline = deadline_after(options.timeout);
+            let timeout = Timeout::of(&options);
+            let deadline = deadline_after(timeout.duration());
             let env = &env.with_credentials(options.tls.as_ref(), options.token.as_ref());
             let (env, paths) = Paths::install(options.relay, env, &endpoints);
             let Discovery { endpoints, cluster, leader } = match endpoints.len() {
                 1 => Discovery { endpoints, cluster: options.cluster, leader: None },
-                _ => discover(&endpoints, options.cluster, options.timeout, &env).await?,
+                _ => discover(&endpoints, options.cluster, timeout.duration(), &env).await?,
             };
             let inner = ClientInner {
                 context: ClientContext::new(env.clone(), endpoints, cluster),
@@ -136,12 +138,7 @@ impl Client {
                 limits: Limits::new(options.lanes, options.max_in_flight),
                 clock: SessionClock::new(&*env.clock),
             };
-            let client = Self {
-                inner: Arc::new(inner),
-                timeout: options.timeout,
-                idempotency_key: None,
-                account: UNMETERED,
-            };
+            let client = Self { inner: Arc::new(inner), timeout, idempotency_key: None, account: UNMETERED };
             if let Some(paths) = paths {
                 let views = client.context().topology.subscribe();
                 paths.set_nodes(move || {
@@ -172,7 +169,12 @@ impl Client {
             limits: Limits::new(options.lanes, options.max_in_flight),
             clock: SessionClock::new(&*env.clock),
         };
-        Self { inner: Arc::new(inner), timeout: options.timeout, idempotency_key: None, account: UNMETERED }
+        Self {
+            inner: Arc::new(inner),
+            timeout: Timeout::of(options),
+            idempotency_key: None,
+            account: UNMETERED,
+        }
     }
 
     /// Updates the cached config and registry of a [`Client::embedded`], if those in `view` are newer.
@@ -183,7 +185,14 @@ impl Client {
 
     /// Returns a clone of this client that uses `timeout` for each call. `self` keeps its own timeout.
     pub fn with_timeout(&self, timeout: Duration) -> Self {
-        Self { timeout, ..self.clone() }
+        Self { timeout: Timeout::Total(timeout), ..self.clone() }
+    }
+
+    /// Like [`Client::with_timeout`], but the time of slow transfers does not count, so a value of 8 MiB can
+    /// cross a link of 1 Mbit/s. A call on keys goes on while its connection is busy and makes progress, and
+    /// a large write gets time to be replicated. That adds at most five minutes.
+    pub fn with_idle_timeout(&self, timeout: Duration) -> Self {
+        Self { timeout: Timeout::Idle(timeout), ..self.clone() }
     }
 
     /// Returns a clone of this client whose writes carry the idempotency key `key`, of 1 to 255 bytes.
@@ -224,7 +233,7 @@ impl Client {
 
     /// Returns the time limit of each call, retries included.
     pub fn timeout(&self) -> Duration {
-        self.timeout
+        self.timeout.duration()
     }
 
     /// Returns the value and version of `key`, or `None` if the key does not exist or has expired.
@@ -559,7 +568,15 @@ impl Client {
     }
 
     pub(crate) fn deadline(&self) -> Instant {
-        deadline_after(self.timeout)
+        deadline_after(self.timeout())
+    }
+
+    /// Returns the latest time to which slow transfers may postpone `deadline`.
+    pub(crate) fn limit(&self, deadline: Instant) -> Instant {
+        match self.timeout {
+            Timeout::Total(_) => deadline,
+            Timeout::Idle(_) => deadline + TRANSFER_TIME_MAX,
+        }
     }
 
     /// Returns the concurrency limits of the group that is expected to serve `shard`.
@@ -586,6 +603,7 @@ impl Client {
             any_replica: false,
             attempt_timeout: ATTEMPT_TIMEOUT,
             deadline,
+            limit: self.limit(deadline),
         }
     }
 
@@ -596,7 +614,7 @@ impl Client {
         let busy = || format!("{reason}; `flotilla status` shows whether group {gid} is available");
         ClientError::Timeout {
             operation: "the call".to_owned(),
-            after: self.timeout,
+            after: self.timeout(),
             no_quorum: report.is_some(),
             last_error: report.unwrap_or_else(busy),
         }
@@ -657,6 +675,7 @@ impl Client {
     pub(crate) fn send_write(&self, kind: Kind) -> BoxFuture<'_, Result<(Op, Reply), ClientError>> {
         Box::pin(async move {
             let mut deadline = self.deadline();
+            let mut limit = self.limit(deadline);
             let mut command = self.command(kind, Consistency::Linearizable);
             let is_write = !command.op.is_read_only();
             if let Some(key) = self.idempotency_key.as_deref().filter(|_| is_write) {
@@ -664,7 +683,8 @@ impl Client {
                 command.idempotency_key = Some(key);
                 // The write id is issued after a wait and may be reissued. That must not happen so late that
                 // the shard has forgotten the key.
-                deadline = deadline.min(deadline_after(IDEMPOTENCY_CALL_MAX));
+                limit = limit.min(deadline_after(IDEMPOTENCY_CALL_MAX));
+                deadline = deadline.min(limit);
             }
             let shard = self.validate_and_route(&command.op)?;
             let limits = self.group_limits(shard);
@@ -677,7 +697,7 @@ impl Client {
             // The lane is declared after its permit and thus dropped before it, so the next holder of the
             // permit can reuse the lane.
             let mut lane = self.inner.lanes.acquire(shard);
-            let options = CallOptions { is_write, ..self.call_options(shard, deadline) };
+            let options = CallOptions { is_write, limit, ..self.call_options(shard, deadline) };
             let mut reissues = 0;
             loop {
                 // A reissued write takes the time of the shard that refused it. After a clock jump the

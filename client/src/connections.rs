@@ -10,6 +10,7 @@ use flotilla_proto::identity::{BOOTSTRAP_METADATA, format_bootstrap_id, with_ide
 use flotilla_proto::kv_v1::shard_kv_service_client::ShardKvServiceClient;
 use flotilla_types::ClusterId;
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
+use tokio::time::Instant;
 
 use crate::endpoint_error::{EndpointError, EndpointErrorKind};
 
@@ -72,6 +73,11 @@ impl Connections {
             request.metadata_mut().insert(BOOTSTRAP_METADATA, value);
         }
         request
+    }
+
+    /// Returns when a slow transfer to or from `address` last advanced.
+    pub fn last_progress(&self, address: &str) -> Option<Instant> {
+        self.network.last_progress(address, ConnectionClass::Client)
     }
 
     fn service(&self, address: &str) -> Result<GrpcService, EndpointError> {

@@ -106,7 +106,14 @@ impl QueryCall {
 pub(crate) fn call_options(consistency: Consistency, deadline: Instant) -> CallOptions {
     let stale = consistency == Consistency::Stale;
     let attempt_timeout = if stale { STALE_ATTEMPT_TIMEOUT } else { ATTEMPT_TIMEOUT };
-    CallOptions { route: Route::Controller, is_write: false, any_replica: stale, attempt_timeout, deadline }
+    CallOptions {
+        route: Route::Controller,
+        is_write: false,
+        any_replica: stale,
+        attempt_timeout,
+        deadline,
+        limit: deadline,
+    }
 }
 
 /// Fetches the latest config and registry into the topology cache. Any replica may serve a stale query.

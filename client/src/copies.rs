@@ -68,7 +68,7 @@ async fn ask(
     deadline: Instant,
 ) -> (Arc<str>, Result<GetStatusResponse, crate::endpoint_error::EndpointError>) {
     let deadline = deadline.min(Instant::now() + NODE_TIMEOUT);
-    let target = AttemptTarget { gid: 0, address, deadline, maybe_duplicate: false };
+    let target = AttemptTarget::new(0, address, deadline);
     let status = fetch_node_status(context, &target).await;
     (target.address, status)
 }

@@ -21,7 +21,7 @@ use tonic::{Response, Status};
 use crate::context::ClientContext;
 use crate::endpoint_error::{EndpointError, EndpointErrorKind};
 use crate::retry::AttemptTarget;
-use crate::retry_loop::rpc;
+use crate::retry_loop::{large_rpc, rpc};
 
 /// The time without a reply after which the other replicas are probed. It is longer than almost every write
 /// and shorter than the election timeout.
@@ -48,7 +48,7 @@ pub(crate) async fn find_new_leaders(
     let others: BTreeSet<_> = others.filter(|address| **address != *silent).collect();
     let deadline = Instant::now() + PROBE_TIMEOUT;
     let probes = others.into_iter().map(|address| async move {
-        let target = AttemptTarget { gid: 0, address, deadline, maybe_duplicate: false };
+        let target = AttemptTarget::new(0, address, deadline);
         let led_gids = list_leaders(context, &target).await.unwrap_or_default();
         (target.address, led_gids)
     });
@@ -103,7 +103,7 @@ pub(crate) async fn long_poll_to_leader<T>(
     };
     tokio::select! {
         biased;
-        response = rpc(target, call) => response,
+        response = large_rpc(context, target, call) => response,
         failure = leader_probe => Err(failure),
     }
 }

@@ -24,6 +24,9 @@ const MESSAGE_FULL_BYTES: usize = 1024 * 1024;
 /// keeps a message of many tiny operations below the node's limit on the number of fields in a request.
 const TXN_OP_BYTES_MIN: usize = 128;
 
+/// A transfer is assumed to go on for this long after it has reported progress.
+const PROGRESS_GAP_MAX: Duration = Duration::from_secs(1);
+
 /// Returns how much `command` counts towards `MESSAGE_FULL_BYTES`.
 fn message_bytes(command: &CommandRequest) -> usize {
     let ops = match command.op.as_ref().and_then(|op| op.kind.as_ref()) {
@@ -125,15 +128,14 @@ impl InFlight {
         }
     }
 
-    /// Returns whether an operation timed out with no reply to any operation since it was queued, which means
-    /// that the node or the connection is hung. Otherwise drops the operations whose callers have stopped
-    /// waiting.
-    pub fn is_stuck(&mut self) -> bool {
+    /// Returns whether an operation timed out with no reply to any operation and no progress of a transfer
+    /// since it was queued, which means that the node or the connection is hung. Otherwise drops the
+    /// operations whose callers have stopped waiting.
+    pub fn is_stuck(&mut self, last_progress: Option<Instant>) -> bool {
         let now = Instant::now();
-        let last_reply_at = self.last_reply_at;
-        let silent = |pending: &PendingCommand| {
-            last_reply_at.is_none_or(|last_reply_at| last_reply_at < pending.enqueued_at)
-        };
+        let active_at = self.last_reply_at.max(last_progress.map(|at| at + PROGRESS_GAP_MAX));
+        let silent =
+            |pending: &PendingCommand| active_at.is_none_or(|active_at| active_at < pending.enqueued_at);
         if self.pending.values().any(|pending| pending.deadline <= now && silent(pending)) {
             return true;
         }

@@ -1,7 +1,9 @@
 //! The [`RetryableRequest`] for a single key-value operation or transaction.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
+use flotilla_env::progress;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Code, CommandRequest, Consistency, IdempotencyKey, Op, Reply, WriteId};
 use flotilla_types::shares::Account;
@@ -34,6 +36,10 @@ impl RetryableRequest for CommandCall<'_> {
         describe(&self.op)
     }
 
+    fn replication_time(&self) -> Duration {
+        progress::allowance(prost::Message::encoded_len(&self.op) as u64)
+    }
+
     async fn attempt(&self, context: &ClientContext, target: &AttemptTarget) -> AttemptOutcome<Reply> {
         match self.send(context, target).await {
             Ok(reply) if reply.is_outcome() && !self.is_complete(&reply) => AttemptOutcome::Unknown {
@@ -59,7 +65,7 @@ impl CommandCall<'_> {
             timeout_ms: target.server_timeout_ms(now),
             account: self.account,
         };
-        context.stream(&target.address)?.call(request, target.deadline).await
+        context.stream(&target.address)?.call(context, target, request).await
     }
 
     /// Returns whether the reply to a transaction has an outcome for each operation of its branch, and

@@ -14,8 +14,9 @@ use crate::relay::Relay;
 pub struct ClientOptions {
     /// The `host:port` addresses of one or more nodes. The client discovers the other nodes from them.
     pub endpoints: Vec<String>,
-    /// The time limit of each call, retries included. Must not be zero. Default: 10 seconds.
-    pub timeout: Duration,
+    /// The time limit of each call, retries included. Must not be zero. The default, `None`, allows 10 s
+    /// apart from slow transfers; see [`Client::with_idle_timeout`](crate::Client::with_idle_timeout).
+    pub timeout: Option<Duration>,
     /// The maximum number of concurrent writes to one group, from 1 to [`LANES_MAX`]. Further writes wait.
     /// Default: 64.
     ///
@@ -39,6 +40,26 @@ pub struct ClientOptions {
     pub token: Option<Token>,
 }
 
+/// The time limit of a call.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Timeout {
+    /// All of the call's time counts.
+    Total(Duration),
+    /// The time of slow transfers does not count.
+    Idle(Duration),
+}
+
+impl Timeout {
+    pub fn of(options: &ClientOptions) -> Self {
+        options.timeout.map_or(Self::Idle(Duration::from_secs(10)), Self::Total)
+    }
+
+    pub fn duration(self) -> Duration {
+        let (Self::Total(duration) | Self::Idle(duration)) = self;
+        duration
+    }
+}
+
 /// The largest allowed value of `lanes` in [`ClientOptions`].
 pub const LANES_MAX: usize = 4096;
 /// The largest allowed value of `max_in_flight` in [`ClientOptions`].
@@ -48,7 +69,7 @@ impl Default for ClientOptions {
     fn default() -> Self {
         Self {
             endpoints: Vec::new(),
-            timeout: Duration::from_secs(10),
+            timeout: None,
             lanes: 64,
             max_in_flight: 1024,
             cluster: None,
@@ -67,7 +88,7 @@ impl ClientOptions {
 
     /// Sets the time limit of each call.
     pub fn timeout(self, timeout: Duration) -> Self {
-        Self { timeout, ..self }
+        Self { timeout: Some(timeout), ..self }
     }
 
     /// Sets the maximum number of concurrent writes to one group.
@@ -107,7 +128,7 @@ impl ClientOptions {
         }
         check_range("lanes", self.lanes, LANES_MAX)?;
         check_range("max_in_flight", self.max_in_flight, IN_FLIGHT_MAX)?;
-        if self.timeout.is_zero() {
+        if self.timeout == Some(Duration::ZERO) {
             return Err(ClientError::Invalid("timeout is 0: it must be positive, for example 10 s".into()));
         }
         // The scheme must not contradict `tls`, so `https://` never leads to a connection without TLS.

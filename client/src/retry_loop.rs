@@ -2,8 +2,10 @@
 
 use std::future::Future;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_env::progress::Deadline;
 use futures::FutureExt;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Response, Status};
@@ -23,6 +25,11 @@ pub(crate) trait RetryableRequest: Sync {
     /// Describes the request for error messages, for example `put "key"`.
     fn describe(&self) -> String;
 
+    /// Returns the extra time that each attempt gets, in which the node passes the request on to other nodes.
+    fn replication_time(&self) -> Duration {
+        Duration::ZERO
+    }
+
     /// Sends the request to `target` once and classifies the result.
     fn attempt(
         &self,
@@ -38,7 +45,8 @@ pub(crate) async fn call_with_retry<E: RetryableRequest>(
     options: CallOptions,
 ) -> Result<E::Response, ClientError> {
     let mut retry = RetryState::new(context, options);
-    while let Some(target) = retry.next_target().await {
+    while let Some(mut target) = retry.next_target().await {
+        target.deadline = target.limit.min(target.deadline + request.replication_time());
         let outcome = request.attempt(context, &target).await;
         if let Some(result) = retry.on_outcome(&target, outcome, &|| request.describe()) {
             return result;
@@ -62,14 +70,42 @@ pub(crate) async fn rpc<T>(
     target: &AttemptTarget,
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, EndpointError> {
-    match timeout_at(target.deadline, call).await {
-        Ok(Ok(response)) => Ok(response.into_inner()),
-        Ok(Err(status)) => Err(EndpointError::from_status(&target.address, &status)),
-        Err(_) => Err(EndpointError::sent(&target.address, EndpointErrorKind::TimedOut, "request timed out")),
+    rpc_result(target, timeout_at(target.deadline, call).await.ok())
+}
+
+/// Like [`rpc`], but progress postpones the deadline. The request must have no gRPC timeout.
+pub(crate) async fn large_rpc<T>(
+    context: &ClientContext,
+    target: &AttemptTarget,
+    call: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<T, EndpointError> {
+    let last_progress = || context.connections.last_progress(&target.address);
+    let call = pin!(call);
+    rpc_result(target, target.deadline_from(Instant::now()).run(last_progress, call).await)
+}
+
+fn rpc_result<T>(
+    target: &AttemptTarget,
+    result: Option<Result<Response<T>, Status>>,
+) -> Result<T, EndpointError> {
+    match result {
+        Some(Ok(response)) => Ok(response.into_inner()),
+        Some(Err(status)) => Err(EndpointError::from_status(&target.address, &status)),
+        None => Err(EndpointError::sent(&target.address, EndpointErrorKind::TimedOut, "request timed out")),
     }
 }
 
 impl AttemptTarget {
+    /// Returns the target of a single RPC with a fixed deadline.
+    pub fn new(gid: u64, address: Arc<str>, deadline: Instant) -> Self {
+        Self { gid, address, deadline, limit: deadline, maybe_duplicate: false }
+    }
+
+    /// Returns the deadline of a request that is sent at `start`.
+    pub fn deadline_from(&self, start: Instant) -> Deadline {
+        Deadline { start, at: self.deadline, limit: self.limit }
+    }
+
     /// Returns the time left until the attempt's deadline.
     pub fn remaining(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())

@@ -31,7 +31,7 @@ use crate::endpoint_error::EndpointError;
 use crate::error::ClientError;
 use crate::failover::rpc_to_leader;
 use crate::retry::AttemptTarget;
-use crate::retry_loop::{RetryableRequest, call_with_retry, rpc};
+use crate::retry_loop::{RetryableRequest, call_with_retry, large_rpc};
 use crate::validate::validate_key;
 use crate::values::VersionedValue;
 
@@ -199,6 +199,12 @@ impl Scan {
         self.client = self.client.with_timeout(timeout);
     }
 
+    /// Makes later calls for a page with `client`, which must be a clone of the scan's, and with its timeout.
+    #[doc(hidden)]
+    pub fn set_client(&mut self, client: Client) {
+        self.client = client;
+    }
+
     /// Returns the approximate memory that the scan holds between pages.
     pub fn buffered_bytes(&self) -> usize {
         let source_bytes = |source: &Source| {
@@ -214,10 +220,10 @@ impl Scan {
     /// The same as [`Scan::next_page`].
     pub async fn next_page_with_expiry(&mut self) -> Result<Option<Vec<ScannedKey>>, ClientError> {
         self.validate()?;
-        let deadline = self.client.deadline();
+        let limit = self.client.limit(self.client.deadline());
         while self.page_has_capacity() {
             if self.sources.iter().any(Source::needs_refill) {
-                self.refill(deadline).await?;
+                self.refill(self.client.deadline().min(limit)).await?;
             } else if !self.merge() {
                 break;
             }
@@ -381,9 +387,13 @@ impl Scan {
         let consistency = Consistency::Stale.into();
         let request = ScanRequest { gid, consistency, include_sealed: true, ..self.request(source, rows) };
         let Ok(mut kv) = context.connections.kv(&address) else { return Ok(None) };
-        let target = AttemptTarget { gid, address, deadline: self.client.deadline(), maybe_duplicate: false };
-        let call = kv.scan(context.connections.request(request, target.remaining()));
-        let response = match rpc(&target, call).await {
+        let deadline = self.client.deadline();
+        let target = AttemptTarget {
+            limit: self.client.limit(deadline),
+            ..AttemptTarget::new(gid, address, deadline)
+        };
+        let call = kv.scan(context.connections.streaming_request(request));
+        let response = match large_rpc(context, &target, call).await {
             Ok(response) => response,
             Err(error) => return error.denial().map_or(Ok(None), Err),
         };
@@ -571,7 +581,6 @@ impl ScanPageCall {
         let mut client = context.connections.kv(&target.address)?;
         let timeout_ms = target.server_timeout_ms(Instant::now());
         let request = ScanRequest { gid: target.gid, timeout_ms, ..self.request.clone() };
-        rpc_to_leader(context, target, client.scan(context.connections.request(request, target.remaining())))
-            .await
+        rpc_to_leader(context, target, client.scan(context.connections.streaming_request(request))).await
     }
 }

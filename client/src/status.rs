@@ -88,12 +88,7 @@ pub(crate) fn cluster_status(client: &Client) -> BoxFuture<'_, ClusterStatus> {
         let view = context.topology.view();
         let deadline = Instant::now() + client.timeout().min(NODE_TIMEOUT);
         let nodes = view.registry.nodes.clone().into_iter().map(|record| async move {
-            let target = AttemptTarget {
-                gid: 0,
-                address: record.address.as_str().into(),
-                deadline,
-                maybe_duplicate: false,
-            };
+            let target = AttemptTarget::new(0, record.address.as_str().into(), deadline);
             let response = fetch_node_status(context, &target).await;
             NodeStatus { node: record.node, address: record.address, zone: record.zone, response }
         });
@@ -115,8 +110,7 @@ pub(crate) fn led_groups(client: &Client) -> BoxFuture<'_, BTreeMap<u64, Vec<u64
         let context = client.context();
         let deadline = client.deadline();
         let requests = client.registry().nodes.clone().into_iter().map(|record| async move {
-            let target =
-                AttemptTarget { gid: 0, address: record.address.into(), deadline, maybe_duplicate: false };
+            let target = AttemptTarget::new(0, record.address.into(), deadline);
             Some((record.node, list_leaders(context, &target).await.ok()?))
         });
         let responses = stream::iter(requests).buffer_unordered(CONCURRENT_NODES_MAX);
@@ -133,9 +127,7 @@ pub(crate) fn digests(client: &Client, gid: u64) -> BoxFuture<'_, Vec<ReplicaDig
         let requests = replicas.into_iter().map(|replica| {
             let address = view.address(replica.node).unwrap_or_default();
             async move {
-                let response =
-                    fetch_digest(context, &AttemptTarget { gid, address, deadline, maybe_duplicate: false })
-                        .await;
+                let response = fetch_digest(context, &AttemptTarget::new(gid, address, deadline)).await;
                 ReplicaDigest { node: replica.node, response }
             }
         });

@@ -22,7 +22,7 @@ use flotilla_proto::kv_v1::{CommandRequest, CommandStreamRequest, CommandStreamR
 use futures::future::{Fuse, FusedFuture};
 use futures::{FutureExt, StreamExt};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, MissedTickBehavior, timeout_at};
+use tokio::time::{Instant, MissedTickBehavior};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
@@ -31,6 +31,7 @@ use crate::context::ClientContext;
 use crate::endpoint_error::{EndpointError, EndpointErrorKind};
 use crate::failover::{find_new_leaders, should_probe, superseded_error};
 use crate::inflight::{InFlight, QueuedCommand};
+use crate::retry::AttemptTarget;
 use crate::retry_loop::wait_until;
 
 /// The capacity of the worker's queue. Callers wait when it is full.
@@ -56,13 +57,15 @@ impl NodeStream {
         Self { address, queue }
     }
 
-    /// Sends one operation and waits for its reply until `deadline`. `command` is called with the current
-    /// time once the queue has capacity, so that the server-side timeout excludes that wait.
+    /// Sends one operation and waits for its reply until the target's deadline. `command` is called with the
+    /// current time once the queue has capacity, so that the server-side timeout excludes that wait.
     pub async fn call(
         &self,
+        context: &ClientContext,
+        target: &AttemptTarget,
         command: impl FnOnce(Instant) -> CommandRequest,
-        deadline: Instant,
     ) -> Result<Reply, EndpointError> {
+        let deadline = target.deadline;
         let unsent = |kind, detail: &str| Err(EndpointError::unsent(&self.address, kind, detail));
         let permit = match wait_until(deadline, self.queue.reserve()).await {
             None => return unsent(EndpointErrorKind::TimedOut, "the send queue for this node is full"),
@@ -73,10 +76,11 @@ impl NodeStream {
         let enqueued_at = Instant::now();
         permit.send(QueuedCommand { command: command(enqueued_at), enqueued_at, deadline, reply });
         let lost = |kind, detail: &str| Err(EndpointError::sent(&self.address, kind, detail));
-        match timeout_at(deadline, reply_rx).await {
-            Err(_) => lost(EndpointErrorKind::TimedOut, "request timed out"),
-            Ok(Err(_)) => lost(EndpointErrorKind::Broken, "the client was stopped"),
-            Ok(Ok(result)) => result,
+        let last_progress = || context.connections.last_progress(&self.address);
+        match target.deadline_from(enqueued_at).run(last_progress, reply_rx).await {
+            None => lost(EndpointErrorKind::TimedOut, "request timed out"),
+            Some(Err(_)) => lost(EndpointErrorKind::Broken, "the client was stopped"),
+            Some(Ok(result)) => result,
         }
     }
 }
@@ -172,7 +176,7 @@ impl StreamWorker {
                     Err(_) => break Status::unavailable("the node reset the stream"),
                 },
                 _ = check.tick(), if in_flight.has_batch() || in_flight.len() > 0 => {
-                    if in_flight.is_stuck() {
+                    if in_flight.is_stuck(self.context.connections.last_progress(&self.address)) {
                         break Status::deadline_exceeded("request timed out and the stream is unresponsive");
                     }
                     // Even if sending is blocked, track the queued operations so that `is_stuck` sees their

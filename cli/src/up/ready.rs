@@ -193,7 +193,7 @@ fn missing_groups(view: &ClusterView, record: &ClusterRecord) -> Vec<NewGroup> {
 async fn join(dir: &ClusterDir, global: &GlobalArgs, groups: Vec<NewGroup>) -> Result<()> {
     let options = ClientOptions {
         endpoints: global.endpoints.0.clone(),
-        timeout: JOIN_TIMEOUT,
+        timeout: Some(JOIN_TIMEOUT),
         cluster: Some(dir.record.cluster),
         ..ClientOptions::default()
     };

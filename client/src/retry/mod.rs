@@ -3,7 +3,7 @@
 //! A call proceeds in *rounds*. Within a round, each replica is tried at most once and redirects are followed
 //! without delay. When no untried replica remains, the round ends with a jittered exponential backoff. Two
 //! nodes that redirect to each other therefore cause one backoff per cycle, not a busy loop. The attempt
-//! timeout doubles with each round.
+//! timeout doubles with each round. It starts again while a slow transfer makes progress.
 //!
 //! During a shard move, the config already names the target group while the source group still serves the
 //! shard. The target normally redirects to the source. If the target is down or has no leader, the call looks
@@ -22,6 +22,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_env::progress::Deadline;
 use flotilla_proto::kv_v1::Code;
 use flotilla_types::ShardId;
 use tokio::time::Instant;
@@ -51,6 +52,8 @@ pub(crate) struct CallOptions {
     /// The timeout of each attempt in the first round. It doubles in each later round.
     pub attempt_timeout: Duration,
     pub deadline: Instant,
+    /// The latest time to which slow transfers may postpone `deadline`.
+    pub limit: Instant,
 }
 
 /// The default attempt timeout in the first round.
@@ -62,6 +65,8 @@ pub(crate) struct AttemptTarget {
     pub gid: u64,
     pub address: Arc<str>,
     pub deadline: Instant,
+    /// The latest time to which slow transfers may postpone `deadline`.
+    pub limit: Instant,
     /// Whether an earlier attempt of this call got no definite reply. That attempt may still arrive, even
     /// after this one.
     pub maybe_duplicate: bool,
@@ -88,6 +93,7 @@ pub(crate) struct RetryState<'a> {
     context: &'a ClientContext,
     options: CallOptions,
     started: Instant,
+    attempt_started: Instant,
     backoff: Backoff,
     rounds: u32,
     delay: Duration,
@@ -120,10 +126,12 @@ impl<'a> RetryState<'a> {
     pub fn new(context: &'a ClientContext, options: CallOptions) -> Self {
         // Controller candidates are tried in list order. Shard replicas start at a random index.
         let rotation = (options.route == Route::Controller).then_some(0);
+        let started = Instant::now();
         Self {
             context,
             options,
-            started: Instant::now(),
+            started,
+            attempt_started: started,
             backoff: BACKOFF,
             rounds: 0,
             delay: Duration::ZERO,
@@ -153,10 +161,12 @@ impl<'a> RetryState<'a> {
                 continue;
             };
             if let Some(address) = self.pick_replica(gid) {
+                self.attempt_started = now;
                 return Some(AttemptTarget {
                     gid,
                     address,
                     deadline: self.attempt_deadline(now),
+                    limit: self.options.limit,
                     maybe_duplicate: self.outcome_unknown,
                 });
             }
@@ -233,6 +243,10 @@ impl<'a> RetryState<'a> {
             }
             AttemptOutcome::Failed(failure) => self.on_endpoint_error(target, failure),
         }
+        // A slow transfer must not use up the time for the next attempt.
+        let deadline =
+            Deadline { start: self.attempt_started, at: self.options.deadline, limit: self.options.limit };
+        self.options.deadline = deadline.after(self.context.connections.last_progress(&target.address));
         None
     }
 

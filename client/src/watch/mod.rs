@@ -254,7 +254,8 @@ impl Watch {
                 );
                 cursor.set(*shard, position);
             }
-            let poller = Poller::new(client.clone(), options, shards);
+            // A watch has no time limit, so an event may take long to arrive.
+            let poller = Poller::new(client.with_idle_timeout(client.timeout()), options, shards);
             let shards = registry.shards;
             let mut watch = Self {
                 poller,

@@ -178,7 +178,7 @@ impl ChangesCall {
         let is_leader = context.topology.leader(target.gid).as_ref() == Some(&target.address);
         let wait = if is_leader { self.wait().min(target.remaining() * 3 / 4) } else { Duration::ZERO };
         let request = ChangesRequest { gid: target.gid, wait_ms: to_wait_ms(wait), ..self.0.clone() };
-        let call = client.changes(context.connections.request(request, target.remaining()));
+        let call = client.changes(context.connections.streaming_request(request));
         long_poll_to_leader(context, target, wait, call).await
     }
 }

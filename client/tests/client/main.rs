@@ -11,6 +11,7 @@ mod large_clusters;
 mod public_api;
 mod routing;
 mod scans;
+mod slow_links;
 mod transactions;
 mod watches;
 mod writes;
