@@ -29,7 +29,7 @@ pub struct Call {
     pub caller: Caller,
     /// The limits of the connection on which the call arrived.
     pub quota: ClientQuota,
-    /// When the operation must have ended. `None` allows it 10 seconds.
+    /// When the operation must have ended. `None` allows it 10 seconds, apart from slow transfers.
     pub deadline: Option<Instant>,
 }
 

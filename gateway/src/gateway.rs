@@ -19,7 +19,7 @@ use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tonic::service::Routes;
 
-use crate::call::TIMEOUT_DEFAULT;
+use crate::call::{Call, TIMEOUT_DEFAULT};
 use crate::error::{Error, Reason};
 use crate::network::GatewayNetwork;
 use crate::scan::SCANNED_VALUE_BYTES_MAX;
@@ -215,7 +215,13 @@ impl Gateway {
 
     /// Returns the client for watches, which has the default time limit.
     pub(crate) fn watch_client(&self) -> Client {
-        self.0.watches.with_timeout(TIMEOUT_DEFAULT)
+        self.0.watches.with_idle_timeout(TIMEOUT_DEFAULT)
+    }
+
+    /// Like [`Self::client`], but slow transfers postpone `deadline` unless the user has set it.
+    pub(crate) fn client_for(&self, call: &Call, size: Size, deadline: Instant) -> Result<Client, Error> {
+        let client = self.client(size, deadline)?;
+        Ok(if call.deadline.is_some() { client } else { client.with_idle_timeout(client.timeout()) })
     }
 
     /// Returns a client whose next call ends by `deadline`.

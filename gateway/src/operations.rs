@@ -99,7 +99,7 @@ impl Gateway {
         size: Size,
         deadline: Instant,
     ) -> Result<Result<ReadResult, ClientError>, Error> {
-        let client = self.client(size, deadline)?.with_account(call.caller.account());
+        let client = self.client_for(call, size, deadline)?.with_account(call.caller.account());
         let key = request.key.clone();
         Ok(if request.stale { client.read_stale(key).await } else { client.read(key).await })
     }
@@ -220,7 +220,7 @@ impl Gateway {
         if reads {
             memory.wait(call, 0, deadline).await?;
         }
-        let mut client = self.client(size, deadline)?.with_account(call.caller.account());
+        let mut client = self.client_for(call, size, deadline)?.with_account(call.caller.account());
         if !idempotency_key.is_empty() {
             client = client.with_idempotency_key_of(call.caller.name(), idempotency_key);
         }

@@ -15,7 +15,6 @@ use flotilla_types::ShardId;
 use flotilla_types::engine::prefix_end;
 use flotilla_types::limits::{KEY_BYTES_MAX, SCAN_BYTES_MAX};
 use futures::stream::{self, StreamExt, TryStreamExt};
-use tokio::time::Instant;
 
 use crate::call::{Call, WaitFor};
 use crate::error::Error;
@@ -118,10 +117,10 @@ impl Scan {
         let wait_for = if self.rows.is_none() { WaitFor::PermitAndMemory } else { WaitFor::Permit };
         let _permit = call.scan_permit(wait_for, deadline).await?;
         let mut entries = Vec::new();
-        while entries.is_empty() && self.fill(deadline).await? {
-            entries = self.take_entries(deadline).await?;
+        while entries.is_empty() && self.fill().await? {
+            entries = self.take_entries().await?;
         }
-        let more = !entries.is_empty() && self.fill(deadline).await?;
+        let more = !entries.is_empty() && self.fill().await?;
         self.remaining -= entries.len();
         self.is_finished = !more || self.remaining == 0;
         let pending: usize = self.pending.iter().map(|row| size_of_val(row) + inline_bytes(row)).sum();
@@ -131,9 +130,9 @@ impl Scan {
     }
 
     /// Merges more rows if none is pending. Returns false at the end of the range.
-    async fn fill(&mut self, deadline: Instant) -> Result<bool, Error> {
+    async fn fill(&mut self) -> Result<bool, Error> {
         while self.pending.is_empty() {
-            let client = self.gateway.client(Size::Large, deadline)?;
+            let client = self.gateway.client_for(&self.call, Size::Large, self.call.deadline())?;
             let rows = self.rows.get_or_insert_with(|| {
                 // One row may be `after`, and one more tells whether the range goes on.
                 let page = if self.remaining <= PAGE_ROWS_MAX { self.remaining + 2 } else { PAGE_ROWS_MAX };
@@ -145,7 +144,7 @@ impl Scan {
                     None => rows,
                 }
             });
-            rows.set_timeout(client.timeout());
+            rows.set_client(client);
             let Some(page) = Box::pin(rows.next_page_with_expiry()).await? else { return Ok(false) };
             self.pending.extend(page.into_iter().filter(|row| row.key != self.after));
         }
@@ -154,7 +153,7 @@ impl Scan {
 
     /// Removes the pending rows that fit into one response, and reads their omitted values. A key that has
     /// been deleted since it was scanned is left out.
-    async fn take_entries(&mut self, deadline: Instant) -> Result<Vec<v1::Entry>, Error> {
+    async fn take_entries(&mut self) -> Result<Vec<v1::Entry>, Error> {
         let mut bytes = 0;
         let rows = self.pending.iter().take(self.remaining.min(PAGE_ROWS_MAX));
         let fitting = rows.take_while(|row| {
@@ -162,7 +161,7 @@ impl Scan {
             bytes <= SCAN_BYTES_MAX
         });
         let rows = self.pending.iter().take(fitting.count().max(1));
-        let reads: Vec<_> = rows.map(|row| self.entry(row, deadline)).collect();
+        let reads: Vec<_> = rows.map(|row| self.entry(row)).collect();
         let mut reads = stream::iter(reads).buffered(CONCURRENT_GETS_MAX);
         let mut entries = Vec::new();
         let mut taken = 0;
@@ -180,13 +179,14 @@ impl Scan {
         Ok(entries)
     }
 
-    async fn entry(&self, row: &ScannedKey, deadline: Instant) -> Result<Option<v1::Entry>, Error> {
+    async fn entry(&self, row: &ScannedKey) -> Result<Option<v1::Entry>, Error> {
         let key = row.key.clone();
         if row.omitted_bytes == 0 {
             return Ok(Some(v1::Entry { key, value: row.found.value.clone(), version: row.found.version }));
         }
+        let deadline = self.call.deadline();
         self.call.wait_for_memory(row.omitted_bytes, deadline).await?;
-        let found = self.gateway.client(Size::Large, deadline)?.get(key.clone()).await?;
+        let found = self.gateway.client_for(&self.call, Size::Large, deadline)?.get(key.clone()).await?;
         let track = |value| self.call.quota.track(value);
         Ok(found.map(|found| v1::Entry { key, value: track(found.value), version: found.version }))
     }

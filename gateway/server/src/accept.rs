@@ -38,7 +38,7 @@ use tokio_stream::Stream;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::transport::server::Connected;
 
-use crate::http_server::KeepAlive;
+use crate::http_server::{Handling, KeepAlive};
 use crate::quota::{ClientQuota, NodeQuota};
 use crate::shares;
 use crate::{Port, tls};
@@ -86,8 +86,7 @@ pub(crate) const GRPC_LIMITS: ConnectionLimits = ConnectionLimits {
 /// The limits of the peer port, to which each other node opens one connection per class of traffic. Clients
 /// that use up their port's connections therefore cannot keep nodes apart.
 pub(crate) const PEER_LIMITS: ConnectionLimits = ConnectionLimits { fd_limit_divisor: 6, ..GRPC_LIMITS };
-/// The limits of the HTTP port. The timeout leaves a handler enough time to try every controller replica,
-/// even if none responds.
+/// The limits of the HTTP port. The timeout does not apply while a handler works on a complete request.
 pub(crate) const HTTP_LIMITS: ConnectionLimits = ConnectionLimits {
     connections: 1024,
     fd_limit_divisor: 8,
@@ -380,6 +379,8 @@ pub struct Connection {
     evicted: Pin<Box<WaitForCancellationFutureOwned>>,
     /// `None` once the handshake is complete.
     handshake: Option<Handshake>,
+    /// Set only on the HTTP port.
+    pub(crate) handling: Option<Arc<Handling>>,
 }
 
 /// A handshake in progress.
@@ -403,7 +404,16 @@ impl Connection {
             timeout: (limits.timed != Timed::Nothing).then(|| Box::pin(sleep(limits.handshake_timeout))),
             keep_alive: (limits.timed == Timed::Progress).then(KeepAlive::default),
         });
-        Self { stream, local_address, certificate: None, expects_plaintext: true, permit, evicted, handshake }
+        Self {
+            stream,
+            local_address,
+            certificate: None,
+            expects_plaintext: true,
+            permit,
+            evicted,
+            handshake,
+            handling: None,
+        }
     }
 
     /// Returns the connection's share of the node's memory and CPU.
@@ -436,7 +446,12 @@ impl Connection {
     // because a server that is blocked on writing a response does not read.
     fn check_handshake(&mut self, cx: &mut Context<'_>) -> io::Result<&mut Box<dyn Socket>> {
         let timeout = self.handshake.as_mut().and_then(|handshake| handshake.timeout.as_mut());
-        let expired = timeout.is_some_and(|timeout| timeout.as_mut().poll(cx).is_ready());
+        let expired = timeout.is_some_and(|timeout| {
+            if timeout.is_elapsed() && self.handling.as_ref().is_some_and(|it| it.is_waiting_for_handler()) {
+                timeout.as_mut().reset(Instant::now() + HTTP_LIMITS.handshake_timeout);
+            }
+            timeout.as_mut().poll(cx).is_ready()
+        });
         // Polling takes a lock. An established connection skips it, unless its eviction had already begun.
         let is_safe = self.permit.is_established() && self.permit.counted.load(Ordering::Acquire);
         let evicted = !is_safe && self.evicted.as_mut().poll(cx).is_ready();

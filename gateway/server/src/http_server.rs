@@ -7,8 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::tls::Tls;
+use futures::FutureExt;
 use futures::future::BoxFuture;
-use hyper::body::Incoming;
+use http_body_util::BodyExt;
+use hyper::body::{Body as _, Incoming};
 use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -62,6 +64,22 @@ impl KeepAlive {
     }
 }
 
+/// Tells whether a connection is waiting for the node, which does not count towards its timeout. A handler
+/// has its own time limit, and may need long to move a large value between nodes.
+#[derive(Default)]
+pub(crate) struct Handling {
+    /// A request holds a clone until its response begins.
+    handlers: Arc<()>,
+    /// A request holds a clone until its body has been read or dropped.
+    bodies: Arc<()>,
+}
+
+impl Handling {
+    pub(crate) fn is_waiting_for_handler(&self) -> bool {
+        Arc::strong_count(&self.handlers) > 1 && Arc::strong_count(&self.bodies) == 1
+    }
+}
+
 /// Serves `routes` until the future is dropped, which also closes the connections.
 ///
 /// Every request carries the [`ClientQuota`](crate::quota::ClientQuota) of its connection as an extension,
@@ -86,9 +104,18 @@ pub fn serve(
 
 async fn serve_connection(mut connection: Connection, routes: Routes) {
     let info = connection.connect_info();
+    let handling = Arc::new(Handling::default());
+    connection.handling = Some(handling.clone());
     let service = hyper::service::service_fn(move |mut request: http::Request<Incoming>| {
         info.clone().add_to(request.extensions_mut());
-        routes.clone().oneshot(request.map(Body::new))
+        let handler = handling.handlers.clone();
+        let unread = (!request.body().is_end_stream()).then(|| handling.bodies.clone());
+        let hold = move |error: hyper::Error| {
+            let _held = &unread;
+            error
+        };
+        let request = request.map(|body| Body::new(body.map_err(hold)));
+        routes.clone().oneshot(request).inspect(move |_| drop(handler))
     });
     let mut builder = http1::Builder::new();
     // The connection has its own timeout. Without `writev`, hyper would copy each response into a buffer that
@@ -104,4 +131,36 @@ async fn serve_connection(mut connection: Connection, routes: Routes) {
         tokio::io::copy(&mut (&mut connection).take(LINGER_BYTES_MAX), &mut tokio::io::sink()).await
     };
     drop(tokio::time::timeout(LINGER_TIMEOUT, linger).await);
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpStream;
+    use tokio::sync::Notify;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn slow_handler_outlives_the_timeout_and_an_unfinished_body_does_not() {
+        for (body, is_answered) in [("ab", true), ("a", false)] {
+            let started = Arc::new(Notify::new());
+            let signal = started.clone();
+            let handler = move |body: axum::body::Body| async move {
+                signal.notify_one();
+                if axum::body::to_bytes(body, 2).await.is_ok() {
+                    tokio::time::sleep(Duration::from_secs(100)).await;
+                }
+            };
+            let routes = axum::Router::new().route("/", axum::routing::put(handler));
+            let socket = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+            let mut client = TcpStream::connect(socket.local_addr().expect("bound")).await.expect("connect");
+            let request = format!("PUT / HTTP/1.1\r\nhost: a\r\ncontent-length: 2\r\n\r\n{body}");
+            client.write_all(request.as_bytes()).await.expect("write");
+            tokio::spawn(serve(socket, None, routes.into(), Arc::default()));
+            started.notified().await;
+            tokio::time::pause();
+            assert_eq!(client.read_u8().await.is_ok(), is_answered);
+            tokio::time::resume();
+        }
+    }
 }

@@ -105,7 +105,7 @@ async fn write_if(
         let existed = !matches!(expected, Expected::ExpectedAbsent(_));
         let write = v1::CompareAndSetRequest { expected: Some(expected), ..write.clone() };
         async move {
-            let response = gateway.compare_and_set(call, write).await?;
+            let response = gateway.compare_and_set(&request.call, write).await?;
             Ok::<_, Error>(response.succeeded.then_some(Written { existed, version: response.version }))
         }
     };
