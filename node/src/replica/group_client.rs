@@ -5,13 +5,14 @@
 //! timed out.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_env::Environment;
 use flotilla_env::failpoints::failpoint;
 use flotilla_env::leader::{FailedAttempt, find_leader};
 use flotilla_env::net::{ConnectionClass, GrpcService};
+use flotilla_env::{Environment, progress};
 use flotilla_proto::freeze_v1::freeze_service_client::FreezeServiceClient;
 use flotilla_proto::freeze_v1::{FreezeRequest, FreezeResponse};
 use flotilla_proto::identity::with_identity;
@@ -33,7 +34,7 @@ use tonic::Status;
 use crate::controller::topology::Topology;
 use crate::replica::reconciler::ActionError;
 
-/// The initial timeout of an RPC to one replica. It has to cover a Raft commit or the transfer of a chunk.
+/// The initial timeout of an RPC to one replica. It has to cover a Raft commit, but no slow transfer.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout when the `EARLY_PEER_TIMEOUT` failpoint fires.
 const EARLY_TIMEOUT: Duration = Duration::from_millis(8);
@@ -248,14 +249,19 @@ impl GroupClient {
         Ok(NodeClient { kv, freeze_client, restore_client, recovery_client, cluster: self.cluster })
     }
 
+    /// Returns when a slow transfer on the connection of [`Self::connect`] last advanced.
+    pub fn last_progress(&self, address: &str) -> Option<Instant> {
+        self.env.network.last_progress(address, ConnectionClass::Bulk)
+    }
+
     /// Returns whether a call to `gid` failed with a timeout within the last `ATTEMPT_TIMEOUT`.
     pub fn is_unresponsive(&self, gid: GroupId) -> bool {
         self.timeouts.lock().get(&gid).is_some_and(|streak| streak.unresponsive_until > Instant::now())
     }
 
     // Returns the per-attempt timeout of every `call` to `gid`, not only of chunk pulls. It doubles with each
-    // consecutive call that timed out, up to 16-fold, because a large row on a slow link might never fit into
-    // the initial timeout.
+    // consecutive call that timed out, up to 16-fold, because a replica with slow links to its followers
+    // might never commit a large batch within the initial timeout.
     fn attempt_timeout(&self, gid: GroupId) -> Duration {
         let count = self.timeouts.lock().get(&gid).map_or(0, |streak| streak.count);
         ATTEMPT_TIMEOUT.saturating_mul(1 << count.min(4))
@@ -352,9 +358,10 @@ impl GroupClient {
         let limit = self.env.failpoints.choose(failpoint::EARLY_PEER_TIMEOUT, limit, EARLY_TIMEOUT);
         let peer =
             self.connect(address).map_err(|failure| failed_attempt(AttemptErrorKind::Other, &failure.0))?;
-        match timeout(limit, call(peer)).await {
-            Ok(Ok(response)) if !response.should_try_other_replica() => Ok(response),
-            Ok(Ok(response)) => {
+        let response = pin!(call(peer));
+        match progress::timeout(limit, || self.last_progress(address), response).await {
+            Some(Ok(response)) if !response.should_try_other_replica() => Ok(response),
+            Some(Ok(response)) => {
                 let (code, _, message) = response.status_parts();
                 let kind = if code == Code::WrongLeader {
                     AttemptErrorKind::Redirect
@@ -366,8 +373,8 @@ impl GroupClient {
                 let hint = response.leader_node().and_then(|node| cached.peer_address(node));
                 Err(FailedAttempt { error: (kind, message), hint: hint.map(str::to_owned) })
             }
-            Ok(Err(status)) => Err(failed_attempt(AttemptErrorKind::Other, status.message())),
-            Err(_) => Err(failed_attempt(
+            Some(Err(status)) => Err(failed_attempt(AttemptErrorKind::Other, status.message())),
+            None => Err(failed_attempt(
                 AttemptErrorKind::Timeout,
                 &format!("timed out after {} s", limit.as_secs()),
             )),

@@ -26,7 +26,7 @@ use crate::controller::topology::Topology;
 use crate::replica::group_client::GroupClient;
 use crate::replica::reconciler::ActionError;
 
-/// The chunk size until the link has proved fast. On a slow link, larger chunks would hit the peer timeout.
+/// The chunk size until the link has proved fast. On a slow link, larger chunks would delay other calls.
 const SLOW_LINK_CHUNK_BYTES: usize = 1024 * 1024;
 /// A link is fast if it delivers [`SLOW_LINK_CHUNK_BYTES`] within this time.
 const FAST_LINK_TIME: Duration = Duration::from_millis(250);

@@ -66,10 +66,11 @@ impl Importer {
     /// # Errors
     /// Fails like [`Self::send_step`].
     pub(super) async fn commit_batch(&self, gid: GroupId, encoded: Bytes) -> Result<(), RestoreError> {
+        let limit = LOCAL_PROPOSE_TIMEOUT + flotilla_env::progress::allowance(encoded.len() as u64);
         if let Some(group) = self.restorer.replicas.shard_group(gid).filter(Group::is_leader)
             && crate::disk::bulk_refusal(&group).is_none()
             && let Ok(command) = decode_batch(self.id, encoded.clone())
-            && let Ok(Ok(response)) = timeout(LOCAL_PROPOSE_TIMEOUT, group.propose_bulk(command)).await
+            && let Ok(Ok(response)) = timeout(limit, group.propose_bulk(command)).await
             && response.reply.is_some_and(|reply| reply.code() == Code::Ok)
         {
             return Ok(());

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use flotilla_dump::ManifestFile;
+use flotilla_env::progress;
 use flotilla_objstore::Target;
 use flotilla_proto::restore_v1::{KeepAlive, ReadFileRequest, RunRequest};
 use flotilla_types::limits::{KEY_BYTES_MAX, SHARDS_MAX};
@@ -137,13 +138,17 @@ impl<'r> ReaderPool<'r> {
             index,
             file: file.to_json().into(),
         };
-        let timed_out = |_| ActionError(format!("no heartbeat for {} s", HEARTBEAT_TIMEOUT.as_secs()));
+        let last_progress = || self.importer.restorer.peers.last_progress(address);
+        let timed_out = || ActionError(format!("no heartbeat for {} s", HEARTBEAT_TIMEOUT.as_secs()));
         let failed = |status: Status| ActionError(status.message().to_owned());
         let call = self.importer.restorer.peers.connect(address)?.read_file(request);
-        let mut heartbeats = timeout(HEARTBEAT_TIMEOUT, call).await.map_err(timed_out)?.map_err(failed)?;
-        while timeout(HEARTBEAT_TIMEOUT, heartbeats.message())
+        let mut heartbeats = progress::timeout(HEARTBEAT_TIMEOUT, last_progress, Box::pin(call))
             .await
-            .map_err(timed_out)?
+            .ok_or_else(timed_out)?
+            .map_err(failed)?;
+        while progress::timeout(HEARTBEAT_TIMEOUT, last_progress, heartbeats.message())
+            .await
+            .ok_or_else(timed_out)?
             .map_err(failed)?
             .is_some()
         {}

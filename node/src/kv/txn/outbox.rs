@@ -47,7 +47,7 @@ impl Outbox {
         Self(Arc::new(Shared { env, cluster, queued: Mutex::default() }))
     }
 
-    /// Sends `step` once to the node at `address`. The caller stops waiting at `deadline`.
+    /// Sends `step` once to the node at `address`. The caller stops waiting by `deadline`.
     pub async fn send(&self, address: &str, step: TxnStep, deadline: Instant) -> StepResult {
         let (sender, receiver) = oneshot::channel();
         if self.enqueue(address, step, sender, deadline) {

@@ -4,10 +4,13 @@
 //! because only the group that serves a shard answers for it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::time::Duration;
 
 use flotilla_env::Backoff;
 use flotilla_env::failpoints::failpoint;
+use flotilla_env::net::ConnectionClass;
+use flotilla_env::progress::{self, Deadline};
 use flotilla_proto::kv_v1::txn::Condition;
 use flotilla_proto::kv_v1::txn_step::Kind;
 use flotilla_proto::kv_v1::{Code, Compare, ReadRound, Reply, ShardPhase, Txn, TxnStep};
@@ -148,20 +151,26 @@ impl CommandHandler {
     }
 
     async fn call_node(&self, node: Option<NodeId>, step: TxnStep, deadline: Instant) -> StepResult {
-        let unanswered = |_| Err(Reply::refused(Code::Timeout, "its leader did not answer in time"));
+        let unanswered = || Err(Reply::refused(Code::Timeout, "its leader did not answer in time"));
         if node == Some(self.node) {
-            return timeout_at(deadline, Box::pin(self.execute_step(step))).await.unwrap_or_else(unanswered);
+            return timeout_at(deadline, Box::pin(self.execute_step(step)))
+                .await
+                .unwrap_or_else(|_| unanswered());
         }
         let Some(address) =
             node.and_then(|node| self.topology.current().peer_address(node).map(str::to_owned))
         else {
             return Err(Reply::refused(Code::WrongGroup, "no replica of it is known"));
         };
-        let timeout = ANSWER_TIMEOUT + Duration::from_millis(step.lock_wait_ms.into());
+        let replication_time = progress::allowance(prost::Message::encoded_len(&step) as u64);
+        let timeout = ANSWER_TIMEOUT + replication_time + Duration::from_millis(step.lock_wait_ms.into());
         let timeout =
             self.txns.0.env.failpoints.choose(failpoint::EARLY_PEER_TIMEOUT, timeout, EARLY_TIMEOUT);
-        let deadline = deadline.min(Instant::now() + timeout);
-        timeout_at(deadline, self.txns.0.outbox.send(&address, step, deadline))
+        let start = Instant::now();
+        let last_progress = || self.txns.0.env.network.last_progress(&address, ConnectionClass::Client);
+        let result = pin!(self.txns.0.outbox.send(&address, step, deadline));
+        Deadline { start, at: start + timeout, limit: deadline }
+            .run(last_progress, result)
             .await
             .unwrap_or_else(unanswered)
     }
