@@ -21,6 +21,7 @@ use flotilla_env::connections::NODE_METADATA;
 use flotilla_proto::kv_v1::{CommandRequest, CommandStreamRequest, CommandStreamResponse, Reply};
 use futures::future::{Fuse, FusedFuture};
 use futures::{FutureExt, StreamExt};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_stream::wrappers::ReceiverStream;
@@ -45,16 +46,26 @@ const SILENCE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct NodeStream {
     address: Arc<str>,
     queue: mpsc::Sender<QueuedCommand>,
+    has_sent: Arc<Mutex<HasSent>>,
 }
+
+/// Whether a stream has handed a message to the transport. Once it is set to false, the stream never does.
+type HasSent = Arc<OnceLock<bool>>;
 
 impl NodeStream {
     /// Spawns the worker, which connects when the first operation is queued.
     pub fn open(address: Arc<str>, client: KvClient, context: &ClientContext) -> Self {
         let (queue, incoming) = mpsc::channel(QUEUE_CAPACITY);
-        let worker =
-            StreamWorker { address: address.clone(), client, context: context.clone(), queue: incoming };
+        let has_sent = Arc::new(Mutex::new(HasSent::default()));
+        let worker = StreamWorker {
+            address: address.clone(),
+            client,
+            context: context.clone(),
+            queue: incoming,
+            has_sent: has_sent.clone(),
+        };
         context.env.spawner.spawn(worker.run());
-        Self { address, queue }
+        Self { address, queue, has_sent }
     }
 
     /// Sends one operation and waits for its reply until the target's deadline. `command` is called with the
@@ -72,13 +83,26 @@ impl NodeStream {
             Some(Err(_)) => return unsent(EndpointErrorKind::Broken, "the client was stopped"),
             Some(Ok(permit)) => permit,
         };
-        let (reply, reply_rx) = oneshot::channel();
+        let (reply, mut reply_rx) = oneshot::channel();
         let enqueued_at = Instant::now();
         permit.send(QueuedCommand { command: command(enqueued_at), enqueued_at, deadline, reply });
         let lost = |kind, detail: &str| Err(EndpointError::sent(&self.address, kind, detail));
         let last_progress = || context.connections.last_progress(&self.address);
-        match target.deadline_from(enqueued_at).run(last_progress, reply_rx).await {
-            None => lost(EndpointErrorKind::TimedOut, "request timed out"),
+        let result = target.deadline_from(enqueued_at).run(last_progress, &mut reply_rx).await;
+        match result {
+            None => {
+                // While the lock is held, no new stream begins. An earlier one that took the operation has
+                // answered it, and a later one skips it once the channel is closed.
+                let has_sent = self.has_sent.lock();
+                reply_rx.close();
+                match reply_rx.try_recv() {
+                    Ok(result) => result,
+                    Err(_) if *has_sent.get_or_init(|| false) => {
+                        lost(EndpointErrorKind::TimedOut, "request timed out")
+                    }
+                    Err(_) => unsent(EndpointErrorKind::TimedOut, "request timed out before it was sent"),
+                }
+            }
             Some(Err(_)) => lost(EndpointErrorKind::Broken, "the client was stopped"),
             Some(Ok(result)) => result,
         }
@@ -92,11 +116,14 @@ struct StreamWorker {
     /// Otherwise the worker stops when the client's spawner is cancelled.
     context: ClientContext,
     queue: mpsc::Receiver<QueuedCommand>,
+    /// The state of the current stream.
+    has_sent: Arc<Mutex<HasSent>>,
 }
 
 impl StreamWorker {
     async fn run(mut self) {
         while let Some(first) = self.queue.recv().await {
+            *self.has_sent.lock() = HasSent::default();
             let mut in_flight = InFlight::new(self.address.clone());
             in_flight.add(first);
             let failure = self.run_stream(&mut in_flight).await;
@@ -132,7 +159,7 @@ impl StreamWorker {
         let (outbox, body) = mpsc::channel::<CommandStreamRequest>(OUTBOX_CAPACITY);
         // The transport may poll the body after this function has returned. Whichever comes first decides, so
         // a message that has been reported as not sent is never handed out.
-        let sent = Arc::new(OnceLock::new());
+        let sent = self.has_sent.lock().clone();
         let may_send = sent.clone();
         let body = ReceiverStream::new(body).take_while(move |_| ready(*may_send.get_or_init(|| true)));
         let mut client = self.client.clone();

@@ -36,7 +36,8 @@ impl RetryState<'_> {
     pub(super) async fn wait(&mut self) -> Option<Instant> {
         let delay = std::mem::take(&mut self.delay);
         let stopping = self.context.env.spawner.token();
-        if !delay.is_zero() {
+        let is_first_attempt = self.attempts.is_empty() && self.rounds == 0;
+        if !is_first_attempt {
             let remaining = self.options.deadline.saturating_duration_since(Instant::now());
             let total = self.options.deadline.saturating_duration_since(self.started);
             let delay = if self.options.is_write {
@@ -48,12 +49,11 @@ impl RetryState<'_> {
                 let mut views = self.context.topology.subscribe();
                 // Wake up after the delay or on a topology update, whichever comes first.
                 let _ = timeout(delay, views.changed()).await;
-            } else {
+            } else if !delay.is_zero() {
                 tokio::time::sleep(delay).await;
             }
         }
         // The first attempt directly follows `RetryState::new`, so it can skip reading the clock.
-        let is_first_attempt = self.attempts.is_empty() && self.rounds == 0;
         let now = if is_first_attempt { self.started } else { Instant::now() };
         (now < self.options.deadline && !stopping.is_cancelled()).then_some(now)
     }

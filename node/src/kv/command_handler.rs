@@ -355,14 +355,20 @@ impl CommandHandler {
                 return reply;
             }
             let group = &routed.group;
-            let retry = match reply.code() {
-                Code::WrongLeader => match group.pending_leader() {
-                    Some(next) => return wrong_leader(gid, Some(next)),
-                    None => self.parked.wait_for_leader(group, &mut state).await,
-                },
-                _ => self.parked.wait_for_shard(group, shard, &self.cutovers, is_write, &mut state).await,
+            let code = reply.code();
+            if code == Code::WrongLeader
+                && let Some(next) = group.pending_leader()
+            {
+                return wrong_leader(gid, Some(next));
+            }
+            let should_retry = async {
+                match code {
+                    Code::WrongLeader => self.parked.wait_for_leader(group, &mut state).await,
+                    _ => self.parked.wait_for_shard(group, shard, &self.cutovers, is_write, &mut state).await,
+                }
             };
-            if !retry {
+            // The refusal says that nothing was applied, which a timeout would not.
+            if timeout_at(routed.wait_deadline(), Box::pin(should_retry)).await != Ok(true) {
                 return reply;
             }
         }

@@ -24,6 +24,8 @@ use crate::shard_move::Cutovers;
 const CUTOVER_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a request waits for an election or a leader transfer to make progress.
 const ELECTION_WAIT_TIMEOUT: Duration = Duration::from_millis(900);
+/// A replica that has had no quorum for this long is not about to get a leader, and refuses at once.
+const ELECTION_TIME_MAX: Duration = Duration::from_secs(4);
 /// The maximum number of parked requests on this node. Further requests get their refusal at once.
 const PARKED_MAX: usize = 4096;
 
@@ -83,10 +85,11 @@ impl ParkedRequests {
     /// Parks a request that was refused with `WrongLeader` until the Raft state changes, if an election or a
     /// leader transfer is in progress or the leader has stopped sending heartbeats.
     ///
-    /// Returns whether to retry. It returns false if the group has a stable leader elsewhere, the wait timed
-    /// out, or too many requests are parked.
+    /// Returns whether to retry. It returns false if the group has a stable leader elsewhere or has long
+    /// had no quorum, the wait timed out, or too many requests are parked.
     pub async fn wait_for_leader(&self, group: &Group<ShardKv>, state: &mut ParkState) -> bool {
-        self.wait_for_raft_change(group.watch(), || group.is_leader_silent(), state).await
+        group.quorum_missing_for().is_none_or(|time| time < ELECTION_TIME_MAX)
+            && self.wait_for_raft_change(group.watch(), || group.is_leader_silent(), state).await
     }
 
     async fn wait_for_raft_change(

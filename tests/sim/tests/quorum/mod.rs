@@ -158,6 +158,22 @@ fn every_call_names_the_missing_nodes_even_if_it_waited_for_a_permit() {
 }
 
 #[test]
+fn write_that_no_leader_has_seen_is_reported_as_not_applied() {
+    for crash in [Crash::Kill, Crash::PowerCut] {
+        simulate(3, async |world, client| {
+            leader_first(&world, 3)[..2].iter().for_each(|node| assert!(world.crash(*node, crash)));
+            // The client's streams to those nodes break meanwhile.
+            client.get("key").await.expect_err("there is no quorum");
+            for timeout_ms in [300, 700, 1500, 2500, 10_000] {
+                let client = client.with_timeout(Duration::from_millis(timeout_ms));
+                let error = client.put("key", "new").await.expect_err("there is no quorum");
+                assert!(!error.is_indeterminate(), "{crash:?}, {timeout_ms} ms: {error}");
+            }
+        });
+    }
+}
+
+#[test]
 fn replica_that_is_cut_off_does_not_fail_a_call_that_the_others_can_serve() {
     simulate(3, async |world, client| {
         let nodes = leader_first(&world, 5);
