@@ -103,7 +103,7 @@ pub async fn run(global: &GlobalArgs, args: WatchArgs) -> Result<()> {
     };
     let mut watch = started.map_err(explain)?;
     let mut remaining = args.count.unwrap_or(u64::MAX);
-    let is_done = |watch: &Watch, remaining| remaining == 0 && watch.cursor().is_some();
+    let is_done = |watch: &Watch, remaining| remaining == 0 && !watch.is_listing();
     let mut printed = Ok(());
     loop {
         if let Some(path) = &args.cursor_file

@@ -82,7 +82,7 @@ struct Watcher {
     keys_only: bool,
     list: bool,
     events_max: usize,
-    /// The position after the last response, or `None` while a list is incomplete.
+    /// The position after the last response, or `None` during the first list.
     cursor: Option<WatchCursor>,
     /// The client's watch, or `None` while the watch is paused.
     source: Option<flotilla_client::Watch>,
@@ -167,8 +167,8 @@ impl Watcher {
         &mut self,
         sender: &'a mpsc::Sender<Queued>,
     ) -> Option<mpsc::Permit<'a, Queued>> {
-        // An incomplete list cannot be resumed, so it keeps its memory and must not wait for more.
-        if self.cursor.is_none() {
+        // An incomplete list would start again, so it keeps its memory and must not wait for more.
+        if self.is_listing() {
             return sender.reserve().await.ok();
         }
         let quota = &self.call.quota;
@@ -190,13 +190,13 @@ impl Watcher {
     async fn collect(&mut self, events: &mut Vec<v1::Event>) -> Result<(), Error> {
         let call = self.call.clone();
         let events_max = self.events_max;
-        let _permit = match self.cursor {
-            None => {
+        let _permit = match self.is_listing() {
+            true => {
                 let wait_for =
                     if self.reservation.is_none() { WaitFor::PermitAndMemory } else { WaitFor::Permit };
                 Some(call.scan_permit(wait_for, Instant::now() + TIMEOUT_DEFAULT).await?)
             }
-            Some(_) => None,
+            false => None,
         };
         let progress_at = Instant::now() + PROGRESS_INTERVAL;
         let source = self.source().await?;
@@ -229,6 +229,10 @@ impl Watcher {
             None => Box::pin(self.client.watch(self.range.clone(), options())).await?,
         };
         Ok(self.source.insert(source))
+    }
+
+    fn is_listing(&self) -> bool {
+        self.source.as_ref().is_some_and(flotilla_client::Watch::is_listing)
     }
 
     /// Takes the cursor of the client's watch, and counts its buffers against the connection's memory.

@@ -14,7 +14,7 @@ mod feed;
 mod poller;
 mod requests;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -181,8 +181,13 @@ pub struct Watch {
     feeds: Feeds,
     /// The number of shards in the cluster.
     shards: u32,
-    /// The position after the items that were returned. It is meaningless while `is_listing` is set.
+    /// The position after the items that were returned. It is meaningless unless `is_resumable` is set.
     cursor: WatchCursor,
+    /// Whether the first list, if there is one, is complete.
+    is_resumable: bool,
+    /// The shards that are being listed again. The cursor stays at their lost positions until the list is
+    /// complete, so a watch that resumes from it resets them again.
+    reset_shards: BTreeSet<ShardId>,
     /// The rest of the latest response. It never ends with a `Step::Advance`, so the cursor changes only
     /// when an item is returned.
     steps: VecDeque<Step>,
@@ -262,6 +267,8 @@ impl Watch {
                 feeds,
                 shards,
                 cursor,
+                is_resumable: !is_listing,
+                reset_shards: BTreeSet::new(),
                 steps,
                 relists,
                 is_listing,
@@ -311,11 +318,16 @@ impl Watch {
         }
     }
 
-    /// Returns the position after the items that [`Watch::next`] has returned, or `None` while a list is
-    /// incomplete. A consumer that stores it atomically with the effects of those items processes each change
-    /// exactly once.
+    /// Returns the position after the items that [`Watch::next`] has returned, or `None` while the first
+    /// list is incomplete. A consumer that stores it atomically with the effects of those items processes
+    /// each change exactly once. If it resumes while a shard is listed again, that shard is reset again.
     pub fn cursor(&self) -> Option<WatchCursor> {
-        (!self.is_listing).then(|| self.cursor.clone())
+        self.is_resumable.then(|| self.cursor.clone())
+    }
+
+    /// Returns whether a list is incomplete, so that a [`WatchItem::ListDone`] is still to come.
+    pub fn is_listing(&self) -> bool {
+        self.is_listing
     }
 
     /// Makes [`Watch::next`] return [`WatchItem::Synced`] once it has returned every write that was
@@ -367,6 +379,7 @@ impl Watch {
     fn take_item(&mut self) -> Option<WatchItem> {
         while let Some(step) = self.steps.pop_front() {
             match step {
+                Step::Advance(shard, _) if self.reset_shards.contains(&shard) => {}
                 Step::Advance(shard, version) => self.cursor.set(shard, version),
                 Step::Return(item) => return Some(item),
             }
@@ -379,6 +392,8 @@ impl Watch {
                 self.cursor.set(*shard, feed.position.expect("a listed shard has a position"));
             }
             self.is_listing = false;
+            self.is_resumable = true;
+            self.reset_shards.clear();
             return Some(WatchItem::ListDone);
         }
         if self.is_syncing && !self.feeds.values().any(Feed::is_behind) {
@@ -413,6 +428,7 @@ impl Watch {
         // This also satisfies a pending sync, because the shard's new position is requested after it.
         *self.feed(shard) = Feed::unlisted(None);
         self.is_listing = true;
+        self.reset_shards.insert(shard);
         self.steps.push_back(Step::Return(WatchItem::Reset { shard }));
         Ok(())
     }
@@ -436,7 +452,7 @@ impl Watch {
             self.steps.extend([through, Step::Return(WatchItem::Event(last))]);
             has_events = true;
         }
-        if self.is_listing {
+        if self.is_listing && !has_events {
             self.steps.retain(|step| matches!(step, Step::Return(_)));
         } else if !has_events {
             self.steps.push_back(Step::Return(WatchItem::Progress));

@@ -89,6 +89,8 @@ struct Cache {
     rows: BTreeMap<Bytes, Bytes>,
     versions: BTreeMap<Bytes, u64>,
     resets: Vec<ShardId>,
+    /// The position at which each shard was reset.
+    lost: BTreeMap<ShardId, u64>,
 }
 
 impl Cache {
@@ -98,7 +100,13 @@ impl Cache {
             let (key, value, version) = match item {
                 _ if item == last => return,
                 WatchItem::Listed(row) => {
-                    assert_eq!(watch.cursor(), None, "a cursor would skip the rest of the list");
+                    let shard = watch.shard_of(&row.key);
+                    let position = watch.cursor().map(|cursor| cursor.positions()[&shard]);
+                    assert_eq!(
+                        position,
+                        self.lost.get(&shard).copied(),
+                        "the cursor would skip the rest of the list"
+                    );
                     (row.key, Some(row.found.value), row.found.version)
                 }
                 WatchItem::Event(WatchEvent { kind, key, value, version, .. }) => {
@@ -108,6 +116,7 @@ impl Cache {
                     self.rows.retain(|key, _| watch.shard_of(key) != shard);
                     self.versions.retain(|key, _| watch.shard_of(key) != shard);
                     self.resets.push(shard);
+                    self.lost.extend(watch.cursor().map(|cursor| (shard, cursor.positions()[&shard])));
                     continue;
                 }
                 _ => continue,
@@ -497,6 +506,27 @@ async fn compacted_shard_alone_is_reset_and_listed_again() {
     assert_eq!(cache.resets, [ShardId(2)]);
     assert!(node.state.scans.lock().iter().all(|scan| scan.shards == [2]));
     cache.assert_converges(&mut watch, &cluster).await;
+}
+
+#[tokio::test]
+async fn watch_that_is_cut_off_while_a_shard_is_listed_again_repeats_no_event() {
+    let (cluster, node) = FakeCluster::single().await;
+    let client = connect(&[&node]).await;
+    let start = client.watch(ScanRange::All, WatchOptions::default()).await.unwrap().cursor();
+    cluster.put(key_in(2, 0), "lost");
+    cluster.put(key_in(3, 0), "once");
+    cluster.update_shard(ShardId(2), |shard| shard.compacted = Some(shard.counter));
+    let mut watch = client.list_and_watch(ScanRange::All, from(start)).await.unwrap();
+    let reset = WatchItem::Reset { shard: ShardId(2) };
+    assert_eq!(next(&mut watch).await.unwrap(), reset);
+    assert_eq!(next_event(&mut watch).await.unwrap().key, key_in(3, 0));
+    assert!(matches!(next(&mut watch).await.unwrap(), WatchItem::Listed(_)) && watch.is_listing());
+
+    let mut resumed = client.list_and_watch(ScanRange::All, from(watch.cursor())).await.unwrap();
+    assert_eq!(next(&mut resumed).await.unwrap(), reset);
+    assert!(matches!(next(&mut resumed).await.unwrap(), WatchItem::Listed(_)));
+    assert_eq!(next(&mut resumed).await.unwrap(), WatchItem::ListDone);
+    assert!(drain(&mut resumed).await.is_empty());
 }
 
 #[tokio::test]

@@ -106,7 +106,7 @@ impl Watcher {
             result = Box::pin(self.settle(client, &mut watch)).await.map(|()| true);
         }
         self.record_cursor(&watch);
-        self.saved_cursor = watch.cursor().map(|cursor| cursor.to_bytes());
+        self.saved_cursor = watch.cursor().filter(|_| !watch.is_listing()).map(|cursor| cursor.to_bytes());
         result
     }
 
@@ -145,7 +145,7 @@ impl Watcher {
             if std::mem::take(&mut syncs) {
                 self.sync(watch).await?;
             }
-            let can_stop = watch.cursor().is_some();
+            let can_stop = !watch.is_listing();
             if can_stop && self.rng.permille(10) {
                 return Ok(());
             }
@@ -218,7 +218,7 @@ impl Watcher {
     }
 
     fn record_cursor(&mut self, watch: &Watch) {
-        if let Some(cursor) = watch.cursor() {
+        if let Some(cursor) = watch.cursor().filter(|_| !watch.is_listing()) {
             let positions = cursor.positions().into_iter().map(|(shard, version)| (shard.get(), version));
             self.record(Watched::Cursor { positions: positions.collect() });
         }
