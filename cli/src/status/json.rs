@@ -74,6 +74,7 @@ fn node_status(status: &GetStatusResponse, address: &str) -> Value {
         "uptime_ms": status.uptime_ms,
         "clock_ms": status.clock_ms,
         "certificate_expires_ms": status.certificate_expires_ms,
+        "ca_expires_ms": status.ca_expires_ms,
         "memory_bytes": status.memory_bytes,
         "disk_status": status.disk_status.as_ref().map(super::disks::json),
         "storage_bytes": status.storage_bytes,

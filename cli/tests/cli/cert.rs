@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use flotilla_env::tls::Tls;
 use flotilla_env::{Clock, SystemClock};
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, date_time_ymd};
 use tempfile::TempDir;
 
 use super::{EXIT_FAILURE, EXIT_SUCCESS, EXIT_USAGE, assert_fails, run};
@@ -62,6 +63,37 @@ impl Certs {
     fn contents(&self) -> BTreeMap<PathBuf, Vec<u8>> {
         let paths = std::fs::read_dir(self.0.path()).expect("it exists").map(|it| it.expect("listed").path());
         paths.map(|path| (path.clone(), std::fs::read(path).unwrap_or_default())).collect()
+    }
+}
+
+#[test]
+fn expiry_of_the_chain_is_that_of_its_first_ca_to_expire() {
+    let params = |name: &str, year| {
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.not_after = date_time_ymd(year, 1, 1);
+        params
+    };
+    let key = KeyPair::generate().unwrap();
+    let issue = |name: &str, year, issuer: &str| {
+        params(name, year).signed_by(&key, &Issuer::new(params(issuer, year), &key)).unwrap().pem()
+    };
+    for (intermediate_year, root_year) in [(2100, 2200), (2200, 2100), (2000, 2200)] {
+        let certs = Certs(tempfile::tempdir().unwrap());
+        let bundle = [issue("root", root_year, "root"), issue("other", 2400, "other")];
+        let chain = [
+            issue("ada", 2300, "middle"),
+            issue("middle", intermediate_year, "root"),
+            issue("unused", 1990, "root"),
+        ];
+        std::fs::write(certs.file("ca.crt"), bundle.concat()).unwrap();
+        std::fs::write(certs.file("ada.crt"), chain.concat()).unwrap();
+        std::fs::write(certs.file("ada.key"), key.serialize_pem()).unwrap();
+        let tls = certs.load("ada");
+        let seconds = date_time_ymd(i32::min(intermediate_year, root_year), 1, 1).unix_timestamp();
+        assert_eq!(tls.ca_not_after_ms(), Some(seconds.unsigned_abs() * 1000));
+        assert_eq!(tls.problem().is_some(), intermediate_year == 2000);
     }
 }
 

@@ -40,6 +40,8 @@ pub(super) fn problems(view: &ClusterView, groups: &Groups, drainable: &BTreeSet
         }
         let left_ms = status.certificate_expires_ms.map(|at_ms| at_ms.saturating_sub(status.clock_ms));
         problems.extend(left_ms.and_then(|left_ms| certificate(node, left_ms)));
+        let left_ms = status.ca_expires_ms.map(|at_ms| at_ms.saturating_sub(status.clock_ms));
+        problems.extend(left_ms.and_then(|left_ms| certificate_authority(node, left_ms)));
         if let Some(reason) = view.relayed.get(&node) {
             let problem = Problem::new(
                 ProblemKind::NodeRelayed,
@@ -136,12 +138,28 @@ fn unreachable(view: &ClusterView, groups: &Groups, drainable: &BTreeSet<u64>) -
     view.nodes.iter().filter_map(problem).collect()
 }
 
+/// Formats the remaining lifetime of a certificate, if it is short enough for a warning.
+fn short_lifetime(left_ms: u64) -> Option<String> {
+    match left_ms / DAY_MS {
+        _ if left_ms >= CERTIFICATE_WARNING_MS => None,
+        0 | 1 => Some(format::millis(left_ms)),
+        days => Some(format!("{days} days")),
+    }
+}
+
+fn certificate_authority(node: u64, left_ms: u64) -> Option<Problem> {
+    let left = short_lifetime(left_ms)?;
+    let problem = Problem::new(
+        ProblemKind::CertificateExpiring,
+        format!("a CA in the certificate chain of node {node} expires in {left}"),
+        "replace the intermediate CA in the node's certificate file; if it is the CA in ca.crt, see \
+         `flotilla cert rotate-ca --help`",
+    );
+    Some(problem.on_nodes([node]))
+}
+
 fn certificate(node: u64, left_ms: u64) -> Option<Problem> {
-    let left = match left_ms / DAY_MS {
-        _ if left_ms >= CERTIFICATE_WARNING_MS => return None,
-        0 | 1 => format::millis(left_ms),
-        days => format!("{days} days"),
-    };
+    let left = short_lifetime(left_ms)?;
     let problem = Problem::new(
         ProblemKind::CertificateExpiring,
         format!("the certificate of node {node} expires in {left}, which cuts the node off"),

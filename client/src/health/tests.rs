@@ -469,6 +469,14 @@ fn failing_disks_are_critical() {
 }
 
 #[test]
+fn expiring_ca_is_reported_although_the_certificate_lasts() {
+    let mut view = cluster(1);
+    node(&mut view, 2).certificate_expires_ms = Some(NOW + 300 * 24 * HOUR);
+    node(&mut view, 2).ca_expires_ms = Some(NOW + 3 * 24 * HOUR);
+    expect(&view, &[(CertificateExpiring, "a CA in the certificate chain of node 2 expires in 3 days")]);
+}
+
+#[test]
 fn advisory_problems_leave_the_cluster_healthy() {
     let mut view = cluster(1);
     node(&mut view, 2).certificate_expires_ms = Some(NOW + 14 * 24 * HOUR);

@@ -2,6 +2,9 @@
 
 use std::fmt;
 
+use rustls::pki_types::CertificateDer;
+use x509_parser::certificate::X509Certificate;
+
 /// The start of the common name of a node's certificate. A user's name cannot contain a colon.
 const NODE_PREFIX: &str = "node:";
 
@@ -63,13 +66,52 @@ impl Certificate {
                         name of a user"
                 .to_owned());
         };
-        let not_after = u64::try_from(x509.validity().not_after.timestamp()).unwrap_or(0);
         Ok(Self {
             subject: Subject::from_common_name(name),
             serial: x509.tbs_certificate.serial.to_str_radix(16),
-            not_after_ms: not_after.saturating_mul(1000),
+            not_after_ms: not_after_ms(&x509),
         })
     }
+}
+
+fn not_after_ms(x509: &X509Certificate<'_>) -> u64 {
+    u64::try_from(x509.validity().not_after.timestamp()).unwrap_or(0).saturating_mul(1000)
+}
+
+/// When the CAs on which a certificate depends expire, as Unix times in milliseconds.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct IssuerExpiry {
+    /// The first of the intermediate CAs to expire. Every handshake fails from then on.
+    pub intermediate_ms: Option<u64>,
+    /// The trusted CA. Some TLS libraries check it, but rustls does not.
+    pub trusted_ms: Option<u64>,
+}
+
+impl IssuerExpiry {
+    /// Follows the issuers from the first certificate of `chain` to one of `trusted`. Of several certificates
+    /// with the same name, the one that lasts longest counts.
+    pub fn of(chain: &[CertificateDer<'_>], trusted: &[CertificateDer<'_>]) -> Self {
+        let chain = parse_all(chain);
+        let trusted = parse_all(trusted);
+        let mut expiry = Self::default();
+        let Some(mut current) = chain.first() else { return expiry };
+        for _ in &chain {
+            let name = current.issuer().as_raw();
+            expiry.trusted_ms =
+                trusted.iter().filter(|ca| ca.subject().as_raw() == name).map(not_after_ms).max();
+            let issuer =
+                chain.iter().filter(|ca| ca.subject().as_raw() == name).max_by_key(|ca| not_after_ms(ca));
+            let (Some(issuer), None) = (issuer, expiry.trusted_ms) else { break };
+            expiry.intermediate_ms =
+                Some(expiry.intermediate_ms.unwrap_or(u64::MAX).min(not_after_ms(issuer)));
+            current = issuer;
+        }
+        expiry
+    }
+}
+
+fn parse_all<'a>(certificates: &'a [CertificateDer<'_>]) -> Vec<X509Certificate<'a>> {
+    certificates.iter().filter_map(|der| Some(x509_parser::parse_x509_certificate(der).ok()?.1)).collect()
 }
 
 #[cfg(test)]

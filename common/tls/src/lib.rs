@@ -41,6 +41,7 @@ use rustls::sign::CertifiedKey;
 use tokio::time::Instant;
 
 pub use self::accept::{Accepted, ClientAuth};
+use self::certificate::IssuerExpiry;
 pub use self::certificate::{Certificate, Subject};
 pub use self::dial::Dialer;
 pub use self::failure::{HandshakeFailure, is_tls_failure, mentions_tls_failure, warn};
@@ -109,6 +110,7 @@ struct Loaded {
     contents: Contents,
     roots: Arc<RootCertStore>,
     identity: Option<(Arc<CertifiedKey>, Certificate)>,
+    issuers: IssuerExpiry,
 }
 
 impl Tls {
@@ -174,20 +176,18 @@ impl Tls {
         self.loaded().identity.as_ref().map(|(_, certificate)| certificate.clone())
     }
 
-    /// Returns the Unix time in milliseconds at which the last of the trusted CA certificates expires.
+    /// Returns the Unix time in milliseconds at which the first CA on which the own certificate depends
+    /// expires, whether it is an intermediate CA or the trusted one.
     pub fn ca_not_after_ms(&self) -> Option<u64> {
-        let bundle = parse_certificates(self.ca_cert(), &self.loaded().contents.ca_cert).ok()?;
-        let not_after = |der: &CertificateDer<'_>| {
-            let (_, x509) = x509_parser::parse_x509_certificate(der).ok()?;
-            u64::try_from(x509.validity().not_after.timestamp()).ok()
-        };
-        bundle.iter().filter_map(not_after).max().map(|seconds| seconds.saturating_mul(1000))
+        let IssuerExpiry { intermediate_ms, trusted_ms } = self.loaded().issuers;
+        intermediate_ms.into_iter().chain(trusted_ms).min()
     }
 
     /// Returns why nodes refuse the own certificate, if this process knows of a reason.
     pub fn problem(&self) -> Option<String> {
         let own = self.certificate()?;
         let cause = match self.has_expired(now_ms()) {
+            true if now_ms() < own.not_after_ms => "depends on an intermediate CA that has expired",
             true => "has expired",
             false if self.0.revoked_serials.lock().contains(&own.serial) => "has been revoked",
             false => return None,
@@ -196,7 +196,9 @@ impl Tls {
     }
 
     fn has_expired(&self, now_ms: u64) -> bool {
-        self.0.loaded.lock().identity.as_ref().is_some_and(|(_, own)| now_ms >= own.not_after_ms)
+        let loaded = self.0.loaded.lock();
+        loaded.identity.as_ref().is_some_and(|(_, own)| now_ms >= own.not_after_ms)
+            || loaded.issuers.intermediate_ms.is_some_and(|at_ms| now_ms >= at_ms)
     }
 
     /// Reads the files again, and returns whether they have changed. Later calls use new connections.
@@ -235,15 +237,20 @@ impl Tls {
                 _ => {}
             }
             last_error = reloaded.err();
-            if let Some(own) = own.filter(|own| own.not_after_ms < now_ms() + EXPIRY_WARNING_MS)
+            let Some(own) = own else { continue };
+            let (expiring, end_ms) = match self.ca_not_after_ms() {
+                Some(ca_ms) if ca_ms < own.not_after_ms => ("a CA in the certificate chain", ca_ms),
+                _ => ("the certificate", own.not_after_ms),
+            };
+            if end_ms < now_ms() + EXPIRY_WARNING_MS
                 && warned_at.is_none_or(|at| at.elapsed() >= EXPIRY_WARNING_INTERVAL)
             {
                 warned_at = Some(Instant::now());
                 let subject = own.subject;
-                let end = failure::format_time(own.not_after_ms / 1000);
+                let end = failure::format_time(end_ms / 1000);
                 tracing::warn!(
                     event = "certificate_expiring",
-                    "the certificate of {subject} is valid only until {end}; renew it"
+                    "{expiring} of {subject} is valid only until {end}; renew it"
                 );
             }
         }
@@ -288,15 +295,18 @@ impl Source {
 
     fn parse(&self, contents: Contents) -> Result<Loaded, TlsError> {
         let mut roots = RootCertStore::empty();
-        for ca in parse_certificates(&self.ca_cert, &contents.ca_cert)? {
-            roots.add(ca).map_err(|error| unusable(&self.ca_cert, error))?;
+        let trusted = parse_certificates(&self.ca_cert, &contents.ca_cert)?;
+        for ca in &trusted {
+            roots.add(ca.clone()).map_err(|error| unusable(&self.ca_cert, error))?;
         }
-        let mut loaded = Loaded { contents, roots: Arc::new(roots), identity: None };
+        let mut loaded =
+            Loaded { contents, roots: Arc::new(roots), identity: None, issuers: IssuerExpiry::default() };
         if let (Some((cert_path, key_path)), Some((cert, key))) = (&self.identity, &loaded.contents.identity)
         {
             let chain = parse_certificates(cert_path, cert)?;
             let own = Certificate::from_der(&chain[0]).map_err(|problem| unusable(cert_path, problem))?;
             self.check_node(&loaded, &chain, &own).map_err(|problem| unusable(cert_path, problem))?;
+            loaded.issuers = IssuerExpiry::of(&chain, &trusted);
             // The parser's error may quote the file.
             let key = PrivateKeyDer::from_pem_slice(key)
                 .map_err(|_| unusable(key_path, "it contains no unencrypted private key in PEM format"))?;

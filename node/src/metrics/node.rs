@@ -57,8 +57,7 @@ pub fn encode(
         "Log lines that could not be written.",
         load(&crate::logging::DROPPED_LINES),
     )?;
-    let ca_expires_ms = status.tls.as_ref().and_then(flotilla_env::tls::Tls::ca_not_after_ms);
-    let certificates = [("node", report.certificate_expires_ms), ("ca", ca_expires_ms)].into_iter();
+    let certificates = [("node", report.certificate_expires_ms), ("ca", report.ca_expires_ms)].into_iter();
     page.gauges(
         "flotilla_certificate_expiry_timestamp_seconds",
         "Unix time at which the certificate expires.",

@@ -93,6 +93,7 @@ impl NodeStatus {
             clock_ms: self.store.clock_ms(),
             replicas: statuses,
             disk_status: Some(self.disk.status()),
+            ca_expires_ms: self.tls.as_ref().and_then(flotilla_env::tls::Tls::ca_not_after_ms),
             certificate_expires_ms: self.tls.as_ref().and_then(|tls| Some(tls.certificate()?.not_after_ms)),
             config: cached.config.num,
             broken_links_ms: self.links.broken_ms(),
