@@ -33,6 +33,8 @@ const FAST_LINK_TIME: Duration = Duration::from_millis(250);
 
 /// The longest time for which a lagging voter of the target delays the deletion at the source.
 const REPLICATION_WAIT_MAX: Duration = Duration::from_secs(10);
+/// The least amount of new writes to which the rate limit applies, unless the shard is watched.
+const LIMITED_GROWTH_BYTES_MIN: u64 = 16 * 1024 * 1024;
 
 /// Pulls shards into one replica while it leads its group.
 pub struct MoveTarget {
@@ -53,9 +55,28 @@ struct PullState {
     has_final_chunk: bool,
     /// Whether the last fetch succeeded over a fast link.
     link_is_fast: bool,
+    /// What there was to copy when the first chunk arrived, and what has arrived since.
+    initial_bytes: Option<u64>,
+    received_bytes: u64,
+    /// Whether a chunk has had events of the change feed.
+    is_watched: bool,
 }
 
 impl PullState {
+    /// Records a chunk of `bytes`, and returns whether the rate limit applies to it.
+    ///
+    /// Writers that outrun the limit would make each round longer than the last, so it applies only to a
+    /// bounded amount beyond the shard's initial size. Overwrites of a row are copied once per round, so the
+    /// write throttle may suffice for them. A watched shard must copy every write, so it gets no such amount.
+    fn is_rate_limited(&mut self, chunk: &Chunk, bytes: u64) -> bool {
+        let initial_bytes = *self.initial_bytes.get_or_insert(chunk.remaining_bytes.saturating_add(bytes));
+        self.is_watched |= !chunk.events.is_empty();
+        let growth_bytes = if self.is_watched { 0 } else { initial_bytes.max(LIMITED_GROWTH_BYTES_MIN) };
+        let is_limited = self.received_bytes < initial_bytes.saturating_add(growth_bytes);
+        self.received_bytes += bytes;
+        is_limited
+    }
+
     /// Limits the size of the next chunk to what the link has shown that it can deliver in time.
     fn limit_chunk(&mut self, bytes: usize) -> usize {
         if std::mem::take(&mut self.link_is_fast) { bytes } else { bytes.min(SLOW_LINK_CHUNK_BYTES) }
@@ -222,8 +243,9 @@ impl MoveTarget {
         });
         let Some(chunk) = decode_chunk(from, response)? else { return Ok(None) };
         self.moves.progress.on_chunk_received(key, &chunk, bytes);
+        let is_limited = self.with_state(key.shard, |state| state.is_rate_limited(&chunk, bytes as u64));
         // After the seal the shard's writers are waiting, so the rate limit no longer applies.
-        if !request.seal {
+        if is_limited && !request.seal {
             self.unless_rolled_back(key, from, self.moves.limiter.acquire_bytes(bytes as u64)).await;
         }
         if let Some(next) = next_base_cursor(&chunk) {
@@ -405,5 +427,16 @@ mod tests {
         state.observe_fetch(large, Duration::from_millis(600));
         assert_eq!(state.limit_chunk(large), large, "after a fast fetch");
         assert_eq!(state.limit_chunk(large), SLOW_LINK_CHUNK_BYTES, "after a fetch that failed");
+    }
+
+    #[test]
+    fn rate_limit_covers_the_initial_size_and_a_bounded_amount_of_new_writes() {
+        const MIB: u64 = 1024 * 1024;
+        for (initial, events, limited) in [(4, 0, 20), (30, 0, 60), (4, 1, 4)] {
+            let mut state = PullState::default();
+            let events = vec![Default::default(); events];
+            let chunk = Chunk { remaining_bytes: (initial - 1) * MIB, events, ..Chunk::default() };
+            assert_eq!((0..100).filter(|_| state.is_rate_limited(&chunk, MIB)).count(), limited);
+        }
     }
 }

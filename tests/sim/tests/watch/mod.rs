@@ -119,6 +119,30 @@ fn cursor_stays_valid_across_a_move_a_snapshot_and_a_power_cut() {
 }
 
 #[test]
+fn watched_shard_moves_although_it_is_written_faster_than_the_rate_limit() {
+    simulate(async |_, client| {
+        client.admin().configure("move-bytes-per-second", "20000").await.expect("a setting");
+        let target = 3 - client.put("key", "value").await.expect("a write").gid;
+        let mut watch = watch_from(&client, None).await;
+        let mut versions = Vec::new();
+        loop {
+            let written = client.put("key", vec![7; 20_000]).await.expect("a write");
+            versions.push(written.version);
+            if written.gid == target {
+                break;
+            }
+            if versions.len() == 5 {
+                client.admin().move_shard(ShardId(0), GroupId(target)).await.expect("a move");
+            }
+            assert!(versions.len() < 200, "the move takes four times as long as the shard's size requires");
+            sleep(Duration::from_millis(100)).await;
+        }
+        let events = events_until_synced(&mut watch).await;
+        assert_eq!(events.iter().map(|event| event.version).collect::<Vec<_>>(), versions);
+    });
+}
+
+#[test]
 fn absent_watcher_hears_compacted_while_a_present_one_keeps_up_with_retention() {
     simulate(async |world, client| {
         run::shorten_retention(&world, &client).await;
