@@ -25,7 +25,7 @@ const MESSAGE_FULL_BYTES: usize = 1024 * 1024;
 const TXN_OP_BYTES_MIN: usize = 128;
 
 /// A transfer is assumed to go on for this long after it has reported progress.
-const PROGRESS_GAP_MAX: Duration = Duration::from_secs(1);
+pub(crate) const PROGRESS_GAP_MAX: Duration = Duration::from_secs(1);
 
 /// Returns how much `command` counts towards `MESSAGE_FULL_BYTES`.
 fn message_bytes(command: &CommandRequest) -> usize {
