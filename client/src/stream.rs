@@ -31,7 +31,7 @@ use crate::connections::KvClient;
 use crate::context::ClientContext;
 use crate::endpoint_error::{EndpointError, EndpointErrorKind};
 use crate::failover::{find_new_leaders, should_probe, superseded_error};
-use crate::inflight::{InFlight, PROGRESS_GAP_MAX, QueuedCommand};
+use crate::inflight::{InFlight, QueuedCommand};
 use crate::retry::AttemptTarget;
 use crate::retry_loop::wait_until;
 
@@ -154,14 +154,6 @@ impl StreamWorker {
         request
     }
 
-    /// Starts a search for another path, unless a slow transfer explains the silence and would start again.
-    fn suspect_path(&self) {
-        let last_progress = self.context.connections.last_progress(&self.address);
-        if last_progress.is_none_or(|at| at.elapsed() > PROGRESS_GAP_MAX) {
-            self.context.env.network.suspect(&self.address);
-        }
-    }
-
     /// Runs one stream until it fails, and returns the failure of the operations in flight.
     async fn run_stream(&mut self, in_flight: &mut InFlight) -> EndpointError {
         let (outbox, body) = mpsc::channel::<CommandStreamRequest>(OUTBOX_CAPACITY);
@@ -219,7 +211,7 @@ impl StreamWorker {
                     in_flight.fill_batch(&mut self.queue);
                     if leader_probe.is_terminated() && should_probe(in_flight.silent_for(), last_probe) {
                         last_probe = Some(Instant::now());
-                        self.suspect_path();
+                        self.context.env.network.suspect(&self.address);
                         leader_probe =
                             find_new_leaders(&self.context, &self.address, in_flight.groups()).boxed().fuse();
                     }

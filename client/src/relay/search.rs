@@ -27,6 +27,7 @@ use tonic::body::Body;
 use tonic::{Response, Status};
 
 use super::{Destination, Origin, Path, Paths, Relay, State};
+use crate::inflight::PROGRESS_GAP_MAX;
 
 /// The head start of the first direct probe of an address. It is all that a black-holed address costs.
 const FIRST_HEAD_START: Duration = Duration::from_millis(50);
@@ -115,7 +116,12 @@ impl Paths {
                     return destination.update(State::confirm);
                 }
             }
-            Some(Path::Direct) => drop(timeout(head_start, direct.clone()).await),
+            Some(Path::Direct) => {
+                drop(timeout(head_start, direct.clone()).await);
+                if self.is_transferring(address) {
+                    return;
+                }
+            }
             None if self.0.endpoints.contains(address) => tokio::select! {
                 biased;
                 _ = timeout(ENDPOINT_HEAD_START, direct.clone()) => {}
@@ -244,6 +250,14 @@ impl Paths {
         let mut node = ShardCtrlerServiceClient::new(service);
         let call = Box::pin(node.get_status(with_identity(GetStatusRequest::default(), None)));
         timeout(PROBE_TIMEOUT, call).await.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response")))
+    }
+
+    /// Returns whether a slow transfer advances on the direct path. It delays the probe, and would start
+    /// again on another path.
+    fn is_transferring(&self, address: &str) -> bool {
+        use ConnectionClass::{Append, Bulk, Client, Watch};
+        let times = [Append, Bulk, Client, Watch].map(|class| self.0.network.last_progress(address, class));
+        times.into_iter().flatten().any(|at| at.elapsed() <= PROGRESS_GAP_MAX)
     }
 
     fn may_connect(&self, address: &Arc<str>) -> bool {
