@@ -5,11 +5,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use flotilla_client::{Admin, Client, ClientOptions, TopologyView};
+use flotilla_env::memory::Share;
 use flotilla_env::net::ConnectionClass;
 use flotilla_env::{Environment, Spawner};
 use flotilla_server::auth::Caller;
 use flotilla_server::metrics::RequestMetrics;
-use flotilla_server::quota::ClientQuota;
+use flotilla_server::quota::NodeQuota;
 use flotilla_types::limits::VALUE_BYTES_MAX;
 use flotilla_types::{ClusterId, NodeId};
 use futures::stream::{BoxStream, StreamExt};
@@ -103,7 +104,7 @@ impl Gateway {
             let network = Arc::new(GatewayNetwork {
                 node,
                 local: Arc::clone(&local),
-                quota: ClientQuota::standalone(),
+                quota: Arc::new(NodeQuota::new(&env.memory, Share::GatewayReads)).connect(),
                 peers: env.network.clone(),
                 class,
                 recipients: Arc::default(),

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use flotilla_client::{ClientError, Code, ErrorKind, Op, ReadResult, Reply};
+use flotilla_env::memory::{MemoryPermit, Share};
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::v1;
 use flotilla_server::auth::Permission;
@@ -10,7 +11,7 @@ use prost::Message;
 use tokio::time::Instant;
 
 use crate::call::Call;
-use crate::error::Error;
+use crate::error::{Error, Reason};
 use crate::gateway::{Gateway, SMALL_BYTES_MAX, Size};
 use crate::translate::{Operation, txn_op};
 
@@ -208,7 +209,8 @@ impl Gateway {
             }
             _ => (0, false),
         };
-        let (work, size) = if op.encoded_len() + keys * TXN_OP_BYTES > SMALL_BYTES_MAX {
+        let bytes = op.encoded_len() + keys * TXN_OP_BYTES;
+        let (work, size) = if bytes > SMALL_BYTES_MAX {
             (Work::GatewayLarge, Size::Large)
         } else if reads {
             // The reply may be large, and a leader cannot refuse it once the transaction is applied.
@@ -220,10 +222,29 @@ impl Gateway {
         if reads {
             memory.wait(call, 0, deadline).await?;
         }
+        let _copy = match work {
+            Work::GatewayLarge => Some(Box::pin(self.reserve_write(bytes, deadline)).await?),
+            _ => None,
+        };
         let mut client = self.client_for(call, size, deadline)?.with_account(call.caller.account());
         if !idempotency_key.is_empty() {
             client = client.with_idempotency_key_of(call.caller.name(), idempotency_key);
         }
         Ok(client.execute(op).await?)
+    }
+
+    /// Waits for the memory to pass a write of `bytes` to its leader. The wait leaves the write half of its
+    /// time, because a write that times out after it was sent has an unknown outcome.
+    async fn reserve_write(&self, bytes: usize, deadline: Instant) -> Result<MemoryPermit, Error> {
+        let pool = self.env().memory.pool(Share::GatewayWrites);
+        let wait = deadline.saturating_duration_since(Instant::now()) / 2;
+        tokio::time::timeout(wait, pool.acquire(bytes)).await.map_err(|_| {
+            let message = format!(
+                "the node has reached its limit of {} MiB of large writes in progress, and this one had no \
+                 effect: send fewer at a time, and retry",
+                pool.usable() >> 20
+            );
+            Error::new(Reason::Overloaded, message)
+        })
     }
 }

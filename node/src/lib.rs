@@ -68,7 +68,7 @@ mod tests;
 
 pub use controller::topology::{TopologySnapshot, decode as decode_topology, encode as encode_topology};
 pub use error::{NodeError, error_chain};
-pub use limits::{MEMORY_LIMIT_BYTES_MIN, OpenFilesError, by_name as budgets};
+pub use limits::{OpenFilesError, by_name as budgets};
 pub use node::Node;
 pub use options::{NodeOptions, NodeSettings, OptionsError, PEER_PORT_OFFSET};
 pub use replica::Replicas;

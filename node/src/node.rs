@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_env::memory::Share;
 use flotilla_env::net::Listener;
 use flotilla_env::pausable_process::Process;
 use flotilla_env::{Environment, Spawner};
@@ -31,7 +32,7 @@ use crate::controller::bootstrap::BootstrapHandler;
 use crate::error::NodeError;
 use crate::kv::txn::Transactions;
 use crate::kv::watch::Watches;
-use crate::limits::{self, Budgets};
+use crate::limits;
 use crate::options::NodeOptions;
 use crate::replica::Replicas;
 use crate::scheduler::heartbeat::HeartbeatSender;
@@ -82,11 +83,11 @@ impl Node {
     /// bound, [`NodeError::Store`] or [`NodeError::File`] if the data directory cannot be used, and
     /// [`NodeError::Fenced`] if it belongs to a removed or replaced node or is a copy of a running node's.
     pub fn start(options: NodeOptions, env: Environment) -> BoxFuture<'static, Result<Self, NodeError>> {
-        let budgets = Budgets::new(&options.settings);
+        let memory = limits::memory_budget(&options.settings, &env.memory);
         let rocks = RocksOptions {
-            cache_bytes: budgets.block_cache_bytes,
-            write_buffer_bytes: budgets.write_buffer_bytes,
-            log_buffer_bytes: budgets.log_buffer_bytes,
+            cache_bytes: memory.bytes(Share::BlockCache),
+            write_buffer_bytes: memory.bytes(Share::WriteBuffer),
+            log_buffer_bytes: memory.bytes(Share::LogBuffer),
             open_files: limits::database_open_files(options.settings.open_files_limit),
             unsafe_no_fsync: options.settings.unsafe_no_fsync,
         };
@@ -117,7 +118,8 @@ impl Node {
         let replicas = Store::count_replica_dirs(&*disk, &options.dir);
         limits::check_open_files(options.settings.open_files_limit, replicas.max(1))?;
         let peer_listen = options.peer_listen_address().expect("validate() has checked the peer port");
-        let quota = Arc::new(NodeQuota::with_reply_bytes(Budgets::new(&options.settings).reply_bytes));
+        let env = Environment { memory: limits::memory_budget(&options.settings, &env.memory), ..env };
+        let quota = Arc::new(NodeQuota::new(&env.memory, Share::Connections));
         let listener = grpc_server::bind(&env, options.listen, Port::Client, quota.clone()).await?;
         let peer_listener = grpc_server::bind(&env, peer_listen, Port::Peer, quota.clone())
             .await

@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use flotilla_env::memory::MemoryBudget;
 use flotilla_env::{Clock, Environment};
 use flotilla_types::{ClusterId, DiskId, NodeId, WriteOp};
 use parking_lot::Mutex;
@@ -42,8 +43,8 @@ use crate::log::keys::LogKey;
 use crate::log::record::{BatchSequence, FormatVersion, ReplicaTombstone, decode_record, encode_record};
 use crate::log::sync_marker::SyncMarker;
 use crate::log::writer::{LogWriter, LogWriterMode};
+use crate::log_size::LogSize;
 use crate::new_dir;
-use crate::replica_budgets::ReplicaBudgets;
 use crate::space::{DiskSpace, SpaceLimits};
 use crate::state::dir::ReplicaDir;
 use crate::transport::peer_client::{NodeAddresses, PeerStreams};
@@ -143,7 +144,8 @@ pub struct Store {
     clock: Arc<dyn Clock>,
     clock_jumps: JumpDetector,
     open_replicas: Mutex<BTreeSet<ReplicaId>>,
-    pub(crate) replica_budgets: Arc<ReplicaBudgets>,
+    pub(crate) log_size: Arc<LogSize>,
+    memory: MemoryBudget,
     /// The time and the result of the last [`Store::directory_bytes`].
     directory_size: Mutex<Option<(Instant, u64)>>,
     _lock: FileLock,
@@ -218,7 +220,8 @@ impl Store {
             clock: env.clock.clone(),
             clock_jumps: JumpDetector::new(env.clock.now_ms()),
             open_replicas: Mutex::default(),
-            replica_budgets: Arc::default(),
+            log_size: Arc::default(),
+            memory: env.memory.clone(),
             directory_size: Mutex::default(),
             _lock: lock,
         }))
@@ -227,6 +230,16 @@ impl Store {
     /// Limits the total rate at which this node's replicas send snapshots. 0 means unlimited.
     pub fn set_snapshot_rate_limit(&self, bytes_per_second: u64) {
         self.snapshot_limiter.set_rate(bytes_per_second);
+    }
+
+    /// Returns the node's memory budget.
+    pub fn memory(&self) -> &MemoryBudget {
+        &self.memory
+    }
+
+    /// Returns the size of the Raft log's write queue.
+    pub fn log_queue_bytes(&self) -> usize {
+        self.writer.queued_bytes()
     }
 
     /// Limits the memory of the Raft log: the size of the write queue at which leaders refuse proposals, and

@@ -3,8 +3,9 @@
 use std::process::Command;
 
 use anyhow::Result;
+use flotilla_env::memory::LIMIT_BYTES_MIN;
 use flotilla_env::platform;
-use flotilla_node::{MEMORY_LIMIT_BYTES_MIN, NodeSettings, budgets};
+use flotilla_node::{NodeSettings, budgets};
 use rustix::process::{Resource, getrlimit};
 
 use crate::exit;
@@ -21,11 +22,11 @@ pub fn detect(settings: &mut NodeSettings) -> Result<()> {
     match platform::memory_limit() {
         Some(found) if settings.memory_limit_bytes == 0 => {
             source = found.source.display().to_string();
-            if found.bytes < MEMORY_LIMIT_BYTES_MIN {
+            if found.bytes < LIMIT_BYTES_MIN {
                 return Err(exit::failure(format!(
                     "the memory limit in {source} is {}, but a node needs at least {}: raise the limit",
                     format(found.bytes),
-                    format(MEMORY_LIMIT_BYTES_MIN)
+                    format(LIMIT_BYTES_MIN)
                 )));
             }
             settings.memory_limit_bytes = round_down(found.bytes);
@@ -50,12 +51,12 @@ pub fn share_memory(command: &mut Command, nodes: u32) {
     if std::env::var_os(MEMORY_LIMIT_VARIABLE).is_none()
         && let Some(found) = platform::memory_limit()
     {
-        let share = round_down(found.bytes / nodes.max(1) as usize).max(MEMORY_LIMIT_BYTES_MIN);
+        let share = round_down(found.bytes / nodes.max(1) as usize).max(LIMIT_BYTES_MIN);
         command.env(MEMORY_LIMIT_VARIABLE, share.to_string());
     }
 }
 
-/// Rounds a limit so that the budgets, which are fractions of it, are whole numbers of MiB.
+/// Rounds a limit so that the shares, which are fractions of it, are round numbers.
 fn round_down(bytes: usize) -> usize {
     bytes - bytes % (32 * MIB)
 }

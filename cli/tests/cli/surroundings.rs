@@ -2,22 +2,21 @@
 
 use std::fs;
 
+use flotilla_env::memory::Share;
 use flotilla_node::{NodeSettings, budgets};
 
 use crate::{EXIT_FAILURE, assert_fails};
 
-const GIB: usize = 1 << 30;
-
 #[test]
-fn caches_and_queues_leave_half_of_any_memory_limit_free() {
-    for limit in [GIB / 4, GIB / 2, GIB, 2 * GIB, 4 * GIB, 256 * GIB] {
-        let mut budgets = budgets(&NodeSettings { memory_limit_bytes: limit, ..NodeSettings::default() });
-        budgets.retain(|name, _| {
-            name.ends_with("-bytes")
-                && !["memory-limit-bytes", "reply-bytes", "poll-bytes"].contains(&&name[..])
+fn documented_shares_of_the_memory_limit_are_those_of_a_node() {
+    let page = include_str!("../../../wiki/Operations.md");
+    for share in Share::ALL.map(Share::name) {
+        let sizes = [256_usize << 20, 1 << 30, 16 << 30].map(|memory_limit_bytes| {
+            let budgets = budgets(&NodeSettings { memory_limit_bytes, ..NodeSettings::default() });
+            (budgets[&format!("{share}-bytes")] >> 20).to_string()
         });
-        let total = budgets.values().sum::<u64>() as usize;
-        assert!((limit / 4..=limit / 2 + limit / 64).contains(&total), "{limit}: {budgets:?}");
+        let row = format!("| `{share}` | {} |", sizes.join(" | "));
+        assert!(page.contains(&row), "wiki/Operations.md lacks the row {row}");
     }
 }
 

@@ -10,6 +10,7 @@
 //! * [`tls`] encrypts and authenticates the connections over TCP.
 //! * [`failpoints`] lets the simulator force rare behaviour and count the code paths that a run covers.
 //! * [`pausable_process`] lets the simulator pause all tasks of one simulated process.
+//! * [`memory`] divides a node's memory limit into shares.
 //! * [`histogram`] counts latencies for the metrics.
 //! * [`platform`] holds the calls that only Linux supports, and their fallbacks.
 //! * [`rng`] is the seeded random number generator of the test harnesses.
@@ -25,6 +26,7 @@ pub mod failpoints;
 pub mod histogram;
 pub mod keepalive;
 pub mod leader;
+pub mod memory;
 pub mod net;
 pub mod pausable_process;
 pub mod platform;
@@ -46,6 +48,7 @@ pub use crate::backoff::Backoff;
 use crate::credentials::TokenNetwork;
 pub use crate::credentials::{Credentials, InvalidToken, Token};
 use crate::failpoints::Failpoints;
+use crate::memory::MemoryBudget;
 use crate::net::{Network, TcpNetwork};
 use crate::pausable_process::Process;
 pub use crate::rate_limiter::RateLimiter;
@@ -147,6 +150,8 @@ pub struct Environment {
     pub spawner: Spawner,
     /// Failpoints and code probes. They are disabled in production.
     pub failpoints: Failpoints,
+    /// The memory budget. A node resizes it to its settings when it starts.
+    pub memory: MemoryBudget,
     /// The directories outside its data directory that a node may use, for backups. The simulator has none.
     pub backup_dirs: Arc<[std::path::PathBuf]>,
     /// The certificates of `network` and of a node's listeners, if any. See
@@ -165,6 +170,7 @@ impl Environment {
             network: Arc::new(TcpNetwork::default()),
             spawner: Spawner::default(),
             failpoints: Failpoints::none(),
+            memory: MemoryBudget::default(),
             backup_dirs: Arc::default(),
             backup_credentials_dir: None,
             tls: None,

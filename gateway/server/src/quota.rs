@@ -11,7 +11,7 @@
 //! | 128 MiB on the node | Large reads wait, and connections that have stalled for 5 s are closed. |
 //! | 256 MiB on the node | The connections with the most are closed, as with Redis's `maxmemory-clients`. |
 //!
-//! A node with less than 1 GiB of memory lowers its two limits.
+//! The node's limits follow from [`Share::Connections`], so they are lower with less than 1 GiB of memory.
 //!
 //! Only reads of keys wait. The last limit covers the responses of every other RPC. The gateway also counts
 //! its requests in progress and the rows that its scans buffer.
@@ -35,9 +35,10 @@ use std::task::Waker;
 use std::time::Duration;
 
 use bytes::Bytes;
+use flotilla_env::memory::{MemoryBudget, MemoryPermit, Pool, Share};
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, Semaphore, SemaphorePermit};
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Status;
 
@@ -46,9 +47,6 @@ use crate::shares::{Charge, Resource, Shares, Turn, UserQueue};
 
 /// The unsent replies of one connection at which its reads wait.
 const CLIENT_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// The default for the unsent replies of all connections at which large reads wait. Above twice as much,
-/// connections are closed at once.
-const NODE_BYTES_SOFT_MAX: usize = 128 * 1024 * 1024;
 /// The unsent replies that a connection may have whatever the others do.
 const CLIENT_BYTES_GUARANTEED: usize = 256 * 1024;
 /// The smallest buffer that is counted. Smaller ones cost less than the state of their HTTP/2 stream.
@@ -147,13 +145,10 @@ pub enum ReadPath {
     Queued,
 }
 
-/// The budgets that all connections to a node's gRPC ports share.
+/// Divides a share of the node's memory, and its permits for expensive requests, among connections.
 pub struct NodeQuota {
-    /// See `NODE_BYTES_SOFT_MAX`.
-    soft_max: usize,
-    unsent: AtomicUsize,
-    /// Notified whenever `unsent` decreases.
-    released: Notify,
+    /// The unsent replies of all connections.
+    memory: Pool,
     clients: Mutex<Vec<Weak<Client>>>,
     stalls_checked_at: Mutex<Instant>,
     permits: [Option<(UserQueue, Semaphore)>; Work::ALL.len()],
@@ -189,7 +184,9 @@ struct Client {
 pub struct Reservation {
     client: Arc<Client>,
     bytes: usize,
-    charge: Option<Charge>,
+    /// Dropped before the permit, which wakes the reads that wait.
+    _charge: Charge,
+    _memory: MemoryPermit,
 }
 
 /// Counts as a watch of a connection until it is dropped.
@@ -209,24 +206,32 @@ pub struct Permit<'a> {
 
 impl Default for NodeQuota {
     fn default() -> Self {
+        Self::new(&MemoryBudget::default(), Share::Connections)
+    }
+}
+
+impl NodeQuota {
+    /// Returns a quota whose connections use `share` of `budget`.
+    pub fn new(budget: &MemoryBudget, share: Share) -> Self {
         Self {
-            unsent: AtomicUsize::new(0),
-            released: Notify::new(),
+            memory: budget.pool(share).clone(),
             clients: Mutex::default(),
             stalls_checked_at: Mutex::new(Instant::now()),
-            soft_max: NODE_BYTES_SOFT_MAX,
             permits: Work::ALL
                 .map(|work| work.node_permits_max().map(|max| (UserQueue::new(max), Semaphore::new(max)))),
             shares: Shares::default(),
             large_reads: LeakyBucket::default(),
         }
     }
-}
 
-impl NodeQuota {
-    /// Returns a quota in which large reads wait while the node holds `reply_bytes` of unsent replies.
-    pub fn with_reply_bytes(reply_bytes: usize) -> Self {
-        Self { soft_max: reply_bytes, ..Self::default() }
+    /// Returns whether large reads and requests must wait.
+    fn is_full(&self) -> bool {
+        self.memory.used() >= self.memory.usable()
+    }
+
+    /// Returns the unsent replies above which connections are closed at once.
+    fn hard_max(&self) -> usize {
+        self.memory.capacity().max(CLIENT_BYTES_MAX) + self.memory.usable()
     }
 
     /// Returns the quota of a new connection that has no remote address.
@@ -270,7 +275,7 @@ impl NodeQuota {
     // The replies of a connection that was evicted earlier are about to be freed, so they do not count.
     fn evict_largest(&self) {
         let clients = self.open_clients();
-        if clients.iter().map(|client| client.unsent()).sum::<usize>() > 2 * self.soft_max
+        if clients.iter().map(|client| client.unsent()).sum::<usize>() > self.hard_max()
             && let Some(largest) =
                 clients.iter().max_by_key(|client| (client.unsent_of_user(), client.unsent()))
         {
@@ -279,7 +284,7 @@ impl NodeQuota {
     }
 
     fn evict_stalled(&self) {
-        let is_full = self.unsent.load(Ordering::Acquire) >= self.soft_max;
+        let is_full = self.is_full();
         {
             let mut checked_at = self.stalls_checked_at.lock();
             if checked_at.elapsed() < STALL_CHECK_INTERVAL {
@@ -310,7 +315,7 @@ impl Client {
     }
 
     fn is_within_share(&self) -> bool {
-        self.node.shares.has_room(Resource::ConnectionBytes, self.user.account(), self.node.soft_max)
+        self.node.shares.has_room(Resource::ConnectionBytes, self.user.account(), self.node.memory.usable())
     }
 
     fn evict(&self) {
@@ -368,9 +373,7 @@ impl ClientQuota {
     pub fn has_memory(&self, bytes: usize) -> bool {
         let own = self.0.unsent();
         own + bytes <= CLIENT_BYTES_GUARANTEED
-            || own < CLIENT_BYTES_MAX
-                && self.0.node.unsent.load(Ordering::Acquire) < self.0.node.soft_max
-                && self.0.is_within_share()
+            || own < CLIENT_BYTES_MAX && !self.0.node.is_full() && self.0.is_within_share()
     }
 
     /// Waits until [`ClientQuota::has_memory`]. Returns false if that takes more than a second.
@@ -384,7 +387,7 @@ impl ClientQuota {
             let _first = self.0.memory_queue.lock().await;
             loop {
                 // Created before the check, so that no release is missed.
-                let released = node.released.notified();
+                let released = node.memory.released();
                 if self.has_memory(bytes) {
                     return;
                 }
@@ -404,16 +407,17 @@ impl ClientQuota {
         if client.unsent.fetch_add(bytes, Ordering::AcqRel) <= CLIENT_BYTES_GUARANTEED {
             *client.progress.lock() = (Instant::now(), 0);
         }
-        let charge = self.shares().charge(
+        let _charge = self.shares().charge(
             Resource::ConnectionBytes,
             client.user.account(),
             bytes,
-            client.node.soft_max,
+            client.node.memory.usable(),
         );
-        if client.node.unsent.fetch_add(bytes, Ordering::AcqRel) + bytes > 2 * client.node.soft_max {
+        let _memory = client.node.memory.force_acquire(bytes);
+        if client.node.memory.used() > client.node.hard_max() {
             client.node.evict_largest();
         }
-        Some(Reservation { client, bytes, charge: Some(charge) })
+        Some(Reservation { client, bytes, _charge, _memory })
     }
 
     /// Returns `buffer`, which counts as an unsent reply until its last clone is dropped.
@@ -499,18 +503,13 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        let Self { client, bytes, charge } = self;
-        drop(charge.take());
+        let Self { client, bytes, .. } = self;
         client.unsent.fetch_sub(*bytes, Ordering::AcqRel);
-        client.node.unsent.fetch_sub(*bytes, Ordering::AcqRel);
-        {
-            let mut progress = client.progress.lock();
-            progress.1 += *bytes;
-            if progress.1 >= PROGRESS_BYTES {
-                *progress = (Instant::now(), 0);
-            }
+        let mut progress = client.progress.lock();
+        progress.1 += *bytes;
+        if progress.1 >= PROGRESS_BYTES {
+            *progress = (Instant::now(), 0);
         }
-        client.node.released.notify_waiters();
     }
 }
 
@@ -549,6 +548,7 @@ mod tests {
 
     use super::*;
 
+    const NODE_BYTES_SOFT_MAX: usize = 128 * 1024 * 1024;
     const VALUE_BYTES: usize = 8 * 1024 * 1024;
 
     /// Reserves large replies for as long as the quota allows.

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_env::memory::{Pool, Share};
 use flotilla_env::{Environment, Spawner};
 use flotilla_proto::kv_v1::command::Write;
 use flotilla_proto::kv_v1::op::Kind as OpKind;
@@ -19,7 +20,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::expiry::ExpiryPacer;
 use super::lock_queue::hide_key_locked;
-use super::parked::{ParkState, ParkedRequests, ThawWaiters};
+use super::parked::{ParkState, ParkedRequests, wait_for_thaw};
 use super::reply::{denied, invalid, timed_out, wrong_leader};
 use super::test_hooks::TestHooks;
 use super::txn::Transactions;
@@ -42,7 +43,7 @@ pub struct CommandHandler {
     pub(super) replicas: Replicas,
     pub(super) topology: Topology,
     parked: ParkedRequests,
-    thaw_waiters: ThawWaiters,
+    thaw_memory: Pool,
     metrics: Arc<RequestMetrics>,
     pub(super) loads: LoadTracker,
     pub(super) throttle: WriteThrottle,
@@ -141,7 +142,7 @@ impl CommandHandler {
             replicas,
             topology,
             parked,
-            thaw_waiters: ThawWaiters::default(),
+            thaw_memory: env.memory.pool(Share::ThawWaits).clone(),
             metrics: Arc::default(),
             loads,
             throttle: moves.write_throttle.clone(),
@@ -193,7 +194,9 @@ impl CommandHandler {
             }
             let should_wait = is_short_freeze && Instant::now() < routed.wait_deadline();
             let bytes = || prost::Message::encoded_len(&routed.op);
-            if !should_wait || !self.thaw_waiters.wait(&routed.group, bytes(), routed.deadline).await {
+            if !should_wait
+                || !wait_for_thaw(&self.thaw_memory, &routed.group, bytes(), routed.deadline).await
+            {
                 self.record_command(&routed, &reply, Instant::now());
                 return reply;
             }

@@ -14,17 +14,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_env::failpoints::Failpoints;
 use flotilla_env::histogram::{Histogram, HistogramSnapshot};
+use flotilla_env::memory::{MemoryBudget, MemoryPermit, Pool, Share};
 use flotilla_proto::kv_v1::txn::{AttemptId, IntentId, LockConflict, Prepare};
 use flotilla_proto::kv_v1::{Code, Reply};
 use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use super::admission::Admission;
+use super::REQUEST_BYTES_MIN;
 use crate::code_probe;
 
 /// How often a ticket behind another checks whether it still has to wait.
@@ -58,7 +58,7 @@ pub(super) struct LockQueue(Arc<Shared>);
 
 struct Shared {
     claims: Mutex<Claims>,
-    admission: Admission,
+    memory: Pool,
     waits: Histogram,
     failpoints: Failpoints,
 }
@@ -82,13 +82,13 @@ pub(super) struct Ticket {
     prepare: Option<(u32, AttemptId)>,
     wait_deadline: Instant,
     has_proceeded: bool,
-    _permit: OwnedSemaphorePermit,
+    _permit: MemoryPermit,
 }
 
 impl LockQueue {
-    pub fn new(failpoints: Failpoints) -> Self {
-        let (claims, admission, waits) = Default::default();
-        Self(Arc::new(Shared { claims, admission, waits, failpoints }))
+    pub fn new(budget: &MemoryBudget, failpoints: Failpoints) -> Self {
+        let memory = budget.pool(Share::LockWaits).clone();
+        Self(Arc::new(Shared { claims: Mutex::default(), memory, waits: Histogram::default(), failpoints }))
     }
 
     /// Queues a request of `bytes` that has met a lock. Later prepares of `keys` wait for it.
@@ -121,7 +121,7 @@ impl LockQueue {
         bytes: usize,
         wait_deadline: Instant,
     ) -> Result<Ticket, Reply> {
-        let _permit = self.0.admission.try_admit(bytes).ok_or_else(|| {
+        let _permit = self.0.memory.try_acquire(bytes.max(REQUEST_BYTES_MIN)).ok_or_else(|| {
             let message = "too many requests are waiting for the locks of transactions on this node: retry, \
                            and see `flotilla status` if it lasts";
             Reply { retry_after_ms: RETRY_AFTER_MS, ..Reply::refused(Code::Overloaded, message) }
@@ -147,7 +147,7 @@ impl LockQueue {
 
     /// Returns the number of tickets. A large request counts as several.
     pub fn tickets(&self) -> usize {
-        self.0.admission.admitted()
+        self.0.memory.used() / REQUEST_BYTES_MIN
     }
 
     /// Returns the durations of all waits so far.
@@ -279,7 +279,7 @@ mod tests {
 
     #[tokio::test]
     async fn tickets_wait_only_for_earlier_conflicting_tickets() {
-        let queue = LockQueue::new(Failpoints::none());
+        let queue = LockQueue::new(&MemoryBudget::default(), Failpoints::none());
         let reader = || prepare(&queue, op::Kind::Get(Get { key: KEY }));
         let writer = |key| prepare(&queue, op::Kind::Delete(Delete { key }));
         let plain = || queue.enter([&KEY], 0, Instant::now()).expect("space");
@@ -306,7 +306,7 @@ mod tests {
 
     #[tokio::test]
     async fn full_queue_refuses_further_requests() {
-        let queue = LockQueue::new(Failpoints::none());
+        let queue = LockQueue::new(&MemoryBudget::default(), Failpoints::none());
         let enter = || queue.enter([&KEY], 8 << 20, Instant::now());
         let tickets: Vec<Ticket> = std::iter::from_fn(|| enter().ok()).take(100).collect();
         assert_eq!((tickets.len(), enter().err().map(|refusal| refusal.code())), (8, Some(Code::Overloaded)));

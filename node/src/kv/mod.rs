@@ -25,7 +25,6 @@
 //! `quota` keeps one client's reads from taking the node's memory or CPU, and `expiry` does the same for the
 //! removal of expired keys.
 
-mod admission;
 pub mod command_handler;
 pub mod expiry;
 mod lock_queue;
@@ -39,3 +38,6 @@ mod test_hooks;
 pub mod txn;
 pub mod watch;
 mod write;
+
+/// The least memory that a waiting request counts as, which covers its task and its stream.
+const REQUEST_BYTES_MIN: usize = 16 * 1024;

@@ -11,6 +11,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_env::memory::Pool;
 use flotilla_proto::kv_v1::ShardPhase;
 use flotilla_raft_store::{Group, RaftState, Role};
 use flotilla_shardkv::{Action, ShardKv};
@@ -29,38 +30,22 @@ const ELECTION_TIME_MAX: Duration = Duration::from_secs(4);
 /// The maximum number of parked requests on this node. Further requests get their refusal at once.
 const PARKED_MAX: usize = 4096;
 
-/// The maximum total size of the writes that wait for a thaw on this node.
-const THAW_WAIT_BYTES_MAX: usize = 64 << 20;
-
-/// Parks writes during a short freeze, up to `PARKED_MAX` and `THAW_WAIT_BYTES_MAX`. Cheap to clone.
-#[derive(Clone)]
-pub struct ThawWaiters(Arc<Semaphore>);
-
-impl Default for ThawWaiters {
-    fn default() -> Self {
-        Self(Arc::new(Semaphore::new(THAW_WAIT_BYTES_MAX)))
-    }
-}
-
-impl ThawWaiters {
-    /// Parks a write of `bytes` until the group thaws or this replica stops leading it.
-    ///
-    /// Returns whether to retry. It returns false if too many writes are parked, or once only a tenth of the
-    /// time until `deadline` is left, so that the caller gets a definite refusal instead of a timeout.
-    pub async fn wait(&self, group: &Group<ShardKv>, bytes: usize, deadline: Instant) -> bool {
-        let cost = u32::try_from(bytes.max(THAW_WAIT_BYTES_MAX / PARKED_MAX)).unwrap_or(u32::MAX);
-        let Ok(_permit) = self.0.try_acquire_many(cost) else { return false };
-        let mut raft_state = group.watch();
-        let thawed = async {
-            while group.is_leader() && group.machine().is_frozen() {
-                if raft_state.changed().await.is_err() {
-                    return false;
-                }
+/// Parks a write of `bytes` until the group thaws or this replica stops leading it.
+///
+/// Returns whether to retry. It returns false if too many writes are parked, or once only a tenth of the
+/// time until `deadline` is left, so that the caller gets a definite refusal instead of a timeout.
+pub async fn wait_for_thaw(memory: &Pool, group: &Group<ShardKv>, bytes: usize, deadline: Instant) -> bool {
+    let Some(_permit) = memory.try_acquire(bytes.max(super::REQUEST_BYTES_MIN)) else { return false };
+    let mut raft_state = group.watch();
+    let thawed = async {
+        while group.is_leader() && group.machine().is_frozen() {
+            if raft_state.changed().await.is_err() {
+                return false;
             }
-            true
-        };
-        timeout(deadline.saturating_duration_since(Instant::now()) * 9 / 10, thawed).await.unwrap_or(false)
-    }
+        }
+        true
+    };
+    timeout(deadline.saturating_duration_since(Instant::now()) * 9 / 10, thawed).await.unwrap_or(false)
 }
 
 /// Parks requests, up to `PARKED_MAX` at a time. Cheap to clone.

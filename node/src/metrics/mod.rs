@@ -7,6 +7,7 @@
 //! The number of series depends only on the number of replicas and their members. No label may have a shard,
 //! a key, a user or an address as its value.
 
+mod memory;
 mod migrations;
 mod node;
 mod page;
@@ -114,6 +115,7 @@ impl Collector for Sources {
         watches::encode(page, &self.watches)?;
         replicas::encode(page, &self.status, &report)?;
         storage::encode(page, &self.status, &report)?;
+        memory::encode(page, &self.status)?;
         migrations::encode(page, self, now_ms)?;
         node::encode(page, self, &report, now_ms)?;
         process::encode(page)

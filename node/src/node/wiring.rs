@@ -45,7 +45,7 @@ use crate::kv::expiry::ExpiryPacer;
 use crate::kv::service::KvHandler;
 use crate::kv::txn::{Transactions, TxnHandler};
 use crate::kv::watch::{Watches, end_lapsed_feeds};
-use crate::limits::{self, Budgets};
+use crate::limits;
 use crate::links::Links;
 use crate::metrics::{Metrics, Sources};
 use crate::options::{NodeIdentity, NodeOptions};
@@ -142,7 +142,7 @@ impl Wiring {
         let move_limits = MoveLimits {
             moves_max: options.settings.moves_max,
             bytes_per_second: options.settings.move_bytes_per_second,
-            chunk_bytes: Budgets::new(&options.settings).chunk_bytes,
+            chunk_bytes: limits::chunk_bytes(&options.settings),
         };
         let moves = ShardMoves::new(topology.clone(), loads.clone(), move_limits);
         let status = NodeStatus {
@@ -173,7 +173,7 @@ impl Wiring {
             scheduler: Scheduler::new(topology.clone(), controller.clone(), &options.settings),
             expiry: ExpiryPacer::default(),
             transactions: Transactions::new(env.clone(), cluster),
-            watches: Watches::new(Budgets::new(&options.settings).poll_bytes, env.failpoints.clone()),
+            watches: Watches::new(&env.memory, env.failpoints.clone()),
             jobs: JobCache::default(),
             job_client: JobClient::new(
                 env.clone(),
@@ -551,7 +551,7 @@ impl Wiring {
             job_client: self.job_client.clone(),
             address: self.identity.peer_address.clone(),
             bulk_bytes_min: self.options.settings.bulk_bytes_min,
-            files_max: Budgets::new(&self.options.settings).restore_files,
+            files_max: limits::restore_files(&self.options.settings),
         }
     }
 }

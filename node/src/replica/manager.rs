@@ -16,6 +16,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use flotilla_env::Environment;
+use flotilla_env::memory::Share;
 use flotilla_proto::ctrl_v1::{GroupRecord, GroupState, RecoveryPhase, Replica};
 use flotilla_raft_store::{
     ForcedMembership, Group, GroupLimits, GroupOptions, Peer, RaftServer, RaftTimings, ReplicaId, Store,
@@ -35,7 +36,7 @@ use crate::controller::bootstrap::{commit_plan, initial_replicas};
 use crate::controller::client::ControllerClient;
 use crate::controller::topology::{Topology, TopologySnapshot};
 use crate::error::error_chain;
-use crate::limits::{self, Budgets};
+use crate::limits;
 use crate::options::{NodeIdentity, NodeSettings};
 
 /// How often replicas that have stopped or failed to open are retried while the topology does not change.
@@ -242,9 +243,10 @@ impl ReplicaManager {
         limits::check_open_files(self.settings.open_files_limit, replicas).map_err(|error| {
             StoreError::Io { what: format!("open replica {replica}"), source: std::io::Error::other(error) }
         })?;
-        let budgets = Budgets::new(&self.settings);
-        budgets.warn_if_outgrown(replicas);
-        self.store.set_log_memory_limits(budgets.log_queue_bytes, budgets.entry_cache_bytes / replicas);
+        let memory = self.store.memory();
+        limits::warn_if_outgrown(memory, replicas);
+        self.store
+            .set_log_memory_limits(memory.bytes(Share::LogQueue), memory.bytes(Share::EntryCache) / replicas);
         Ok(())
     }
 
@@ -431,7 +433,7 @@ fn group_options<M: StateMachine>(
         snapshot_entries: settings.snapshot_log_entries,
         snapshot_log_bytes: settings.snapshot_log_bytes,
         sideload_bytes_min: settings.bulk_bytes_min,
-        queue_bytes_max: Budgets::new(settings).proposal_queue_bytes,
+        queue_bytes_max: limits::proposal_queue_bytes(settings),
         keep_entries: GroupLimits::default().keep_entries.min(settings.snapshot_log_entries / 10),
         ..GroupLimits::default()
     };

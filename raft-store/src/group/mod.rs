@@ -394,6 +394,11 @@ impl<M: StateMachine> Group<M> {
         blocking(move || db.engine.stats())
     }
 
+    /// Returns the size of the log entries that this replica keeps in memory.
+    pub fn entry_cache_bytes(&self) -> usize {
+        self.inner.log.entry_cache_bytes()
+    }
+
     /// Builds a snapshot if any entry was applied since the last one, then purges the log according to the
     /// [`GroupLimits`].
     ///

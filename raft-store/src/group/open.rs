@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::failpoints::Failpoints;
+use flotilla_env::memory::{Pool, Share};
 use flotilla_env::{Environment, Spawner};
 use flotilla_types::StateMachine;
 use futures::future::BoxFuture;
@@ -65,8 +66,10 @@ impl<M: StateMachine> Group<M> {
         let applied_at_open = replica.view.read().applied.last;
         let peers = new_peer_clients(id, log.clone(), store, env, &timings);
         let clocks = peers.clocks.clone();
+        let memory = store.memory().pool(Share::Applies).clone();
         let raft =
-            start_raft(config, peers.clone(), log.clone(), replica.clone(), env.random.next_u64()).await;
+            start_raft(config, peers.clone(), log.clone(), replica.clone(), env.random.next_u64(), memory)
+                .await;
         let raft = raft.map_err(|error| StoreError::Stopped { replica: id, reason: error_chain(&error) })?;
         let (raft_state, role, stop_reason) = spawn_status_tasks(env, &raft, &replica, &peers);
         let spawner = env.spawner.child();
@@ -142,9 +145,10 @@ fn start_raft(
     log: Arc<ReplicaLog>,
     replica: Arc<dyn ErasedReplica>,
     seed: u64,
+    memory: Pool,
 ) -> BoxFuture<'static, Result<Raft, Fatal<C>>> {
     let log_store = LogStore { log: log.clone(), replica_for_invariants: Some(Arc::downgrade(&replica)) };
-    let state_machine = RaftStateMachineImpl { replica, log };
+    let state_machine = RaftStateMachineImpl { replica, log, memory };
     let raft = Raft::new(peers.local.member, config, peers, log_store, state_machine);
     Box::pin(Runtime::scope(seed, Box::pin(raft)))
 }
@@ -293,7 +297,7 @@ async fn open_storage<M: StateMachine>(
     }
     let mut log = ReplicaLog::open(id, store.log.clone(), store.writer.clone(), entry_cache_bytes_max)?;
     log.faults = faults.clone();
-    log.share = store.replica_budgets.add_replica();
+    log.share = store.log_size.add_replica();
     let purged = log.bounds().purged;
     if purged.is_some() && !store.has_data(id) {
         return Err(StoreError::corrupt(

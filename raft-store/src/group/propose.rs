@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_env::failpoints::{Failpoints, failpoint};
+use flotilla_env::memory::{MemoryPermit, Pool, Share};
 use flotilla_proto::raft_v1 as pb;
 use flotilla_types::{StateMachine, Wire};
 use futures::future::{FutureExt, OptionFuture};
@@ -23,7 +24,7 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use openraft::errors::{ClientWriteError, ForwardToLeader};
 use openraft::impls::ProgressResponder;
 use prost::Message;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
 use super::linger::{Linger, NodeLinger};
@@ -55,14 +56,14 @@ struct Proposal<M: StateMachine> {
     queued_at: Instant,
     reply: oneshot::Sender<ProposeResult<M>>,
     /// The proposal's part of the group's limit and of the node's.
-    _permits: (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>),
+    _permits: (MemoryPermit, Option<MemoryPermit>),
 }
 
 /// The sending side of a group's proposal queue, which is bounded by count and by bytes.
 pub(crate) struct ProposalQueue<M: StateMachine> {
     queue: mpsc::Sender<Proposal<M>>,
-    byte_permits: Arc<Semaphore>,
-    node_byte_permits: Arc<Semaphore>,
+    group_memory: Pool,
+    node_memory: Pool,
     raft_state: watch::Receiver<RaftState>,
     limits: GroupLimits,
     writer: Arc<LogWriter>,
@@ -79,21 +80,14 @@ impl<M: StateMachine> ProposalQueue<M> {
         peers: PeerClients,
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let (queue, receiver) = mpsc::channel(limits.queue_proposals_max.max(1));
-        let byte_permits = Arc::new(Semaphore::new(limits.queue_bytes_max.min(Semaphore::MAX_PERMITS)));
+        let group_memory = Pool::new(limits.queue_bytes_max);
         let timeout = Duration::from_millis(peers.timings.propose_ms_max);
         let limits = limits.clone();
         let writer = store.writer.clone();
         let faults = peers.faults.clone();
-        let node_byte_permits = store.replica_budgets.proposal_bytes(limits.queue_bytes_max);
-        let proposals = Self {
-            queue,
-            byte_permits,
-            node_byte_permits,
-            raft_state,
-            limits: limits.clone(),
-            writer,
-            faults,
-        };
+        let node_memory = store.memory().pool(Share::Proposals).clone();
+        let proposals =
+            Self { queue, group_memory, node_memory, raft_state, limits: limits.clone(), writer, faults };
         let batcher = ProposalBatcher { raft, receiver, pending: VecDeque::new(), limits, timeout, peers };
         (proposals, batcher.run(store.linger.clone(), store.writer.metrics.clone()))
     }
@@ -135,12 +129,9 @@ impl<M: StateMachine> ProposalQueue<M> {
         if self.writer.is_full() || self.faults.fires(failpoint::REFUSED_PROPOSAL) {
             return Err(overloaded());
         }
-        let permits = u32::try_from(bytes).unwrap_or(u32::MAX);
-        let acquire =
-            |from: &Arc<Semaphore>| from.clone().try_acquire_many_owned(permits).map_err(|_| overloaded());
-        let own = acquire(&self.byte_permits)?;
-        let queued_bytes = self.limits.queue_bytes_max - self.byte_permits.available_permits();
-        let shared = (queued_bytes > QUEUE_BYTES_GUARANTEED).then(|| acquire(&self.node_byte_permits));
+        let own = self.group_memory.try_acquire(bytes).ok_or_else(overloaded)?;
+        let shared = (self.group_memory.used() > QUEUE_BYTES_GUARANTEED)
+            .then(|| self.node_memory.try_acquire(bytes).ok_or_else(overloaded));
         let _permits = (own, shared.transpose()?);
         let (reply, reply_receiver) = oneshot::channel();
         let proposal =

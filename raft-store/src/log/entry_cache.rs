@@ -33,6 +33,11 @@ struct CachedEntry {
 }
 
 impl EntryCache {
+    /// Returns the size of the cached entries.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Returns the index of the first entry that the cache can serve.
     pub fn first_index(&self) -> Option<u64> {
         let first = self.entries.get(self.position(self.readable_from).unwrap_or(0))?;

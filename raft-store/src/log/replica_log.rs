@@ -31,8 +31,8 @@ use crate::code_probe;
 use crate::convert;
 use crate::error::StoreError;
 use crate::ids::ReplicaId;
+use crate::log_size::{LogSize, ReplicaShare};
 use crate::raft_types::{Entry, LogId, Payload, Vote};
-use crate::replica_budgets::{ReplicaBudgets, ReplicaShare};
 
 /// The default size limit of one read from the log.
 pub(crate) const READ_BYTES_MAX: usize = 1024 * 1024;
@@ -120,7 +120,7 @@ impl ReplicaLog {
         let state = state.into();
         let durable_sequence = Arc::default();
         let faults = Failpoints::none();
-        let share = Arc::<ReplicaBudgets>::default().add_replica();
+        let share = Arc::<LogSize>::default().add_replica();
         let log = Self { id, engine, writer, entry_cache_bytes_max, state, durable_sequence, faults, share };
         log.verify_bounds()?;
         Ok(log)
@@ -482,6 +482,11 @@ impl ReplicaLog {
     pub fn stored_bytes(&self) -> u64 {
         let sst_bytes: u64 = self.state.lock().ssts.iter().map(|(_, bytes)| bytes).sum();
         self.bytes_after(0) + sst_bytes
+    }
+
+    /// Returns the size of the entry cache.
+    pub fn entry_cache_bytes(&self) -> usize {
+        self.state.lock().entry_cache.bytes()
     }
 
     /// Returns the lower of this replica's and the node's limit on the entry cache.

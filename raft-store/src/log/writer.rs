@@ -200,6 +200,11 @@ impl LogWriter {
         Ok(Self { shared, thread: Mutex::new(thread), metrics, queue_bytes_max, entry_cache_bytes_max })
     }
 
+    /// Returns the size of the write queue.
+    pub fn queued_bytes(&self) -> usize {
+        self.shared.queued_bytes.load(Ordering::Relaxed)
+    }
+
     /// See [`crate::Store::set_log_memory_limits`].
     pub fn set_memory_limits(&self, queue_bytes: usize, entry_cache_bytes: usize) {
         self.queue_bytes_max.store(queue_bytes, Ordering::Relaxed);

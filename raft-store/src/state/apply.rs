@@ -40,7 +40,7 @@ const INLINE_COMMAND_BYTES_MAX: usize = 32 * 1024;
 const INLINE_PAUSE: Duration = Duration::from_secs(1);
 /// A batch is written once its work has reached this many bytes, and its remaining entries form another. That
 /// bounds the write buffer, which holds every value that the batch has changed.
-const BATCH_WORK_BYTES_MAX: usize = 16 * 1024 * 1024;
+pub(super) const BATCH_WORK_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The estimated writes per command, used to preallocate: the client's key, its session, and occasionally one
 /// more.
 const WRITES_PER_COMMAND: usize = 3;

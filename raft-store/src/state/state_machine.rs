@@ -3,12 +3,13 @@
 use std::io;
 use std::sync::Arc;
 
+use flotilla_env::memory::Pool;
 use futures::future::OptionFuture;
 use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{RaftSnapshotBuilder, Snapshot};
 
-use super::apply::ApplyBatch;
+use super::apply::{ApplyBatch, BATCH_WORK_BYTES_MAX};
 use super::erased::ErasedReplica;
 use super::snapshot::SnapshotHandle;
 use crate::blocking::blocking;
@@ -22,6 +23,8 @@ type RaftSnapshot = openraft::alias::SnapshotOf<C, SnapshotHandle>;
 pub(crate) struct RaftStateMachineImpl {
     pub replica: Arc<dyn ErasedReplica>,
     pub log: Arc<ReplicaLog>,
+    /// The memory for the large or expensive batches of all of the node's replicas.
+    pub memory: Pool,
 }
 
 impl RaftStateMachineImpl {
@@ -47,16 +50,21 @@ impl RaftStateMachine<C> for RaftStateMachineImpl {
     {
         loop {
             // Wait before reading the entries, which would take memory in every waiting replica.
-            self.wait_for_memory().await;
+            let mut permit = None;
+            let wait = self.replica.db().engine.wait_for_memory();
+            if let Some(wait) = wait {
+                wait.await;
+                // All waiting replicas wake together.
+                permit = Some(self.memory.acquire(BATCH_WORK_BYTES_MAX).await);
+            }
             let pause_index = self.replica.pauses().next_index();
             let mut batch = ApplyBatch::ending_at(pause_index);
-            let mut permit = None;
             while !batch.is_full()
                 && let Some(item) = entries.next().await
             {
                 batch.push(item?);
                 if permit.is_none() && !batch.is_small() {
-                    permit = self.log.share.large_apply_permit().await;
+                    permit = Some(self.memory.acquire(BATCH_WORK_BYTES_MAX).await);
                 }
             }
             if batch.entries.is_empty() {
@@ -72,7 +80,7 @@ impl RaftStateMachine<C> for RaftStateMachineImpl {
             self.replica.apply_inline(&mut batch).map_err(engine_error_to_io)?;
             if !batch.entries.is_empty() {
                 if permit.is_none() {
-                    permit = self.log.share.large_apply_permit().await;
+                    permit = Some(self.memory.acquire(BATCH_WORK_BYTES_MAX).await);
                 }
                 self.wait_for_memory().await;
                 self.replica.apply(batch).map_err(engine_error_to_io)?;

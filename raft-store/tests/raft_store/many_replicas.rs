@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use flotilla_env::Environment;
+use flotilla_env::memory::MemoryBudget;
 use flotilla_raft_store::test_machine::{PUT, TestKv, command, incompressible_bytes};
 use flotilla_raft_store::{
     DataEngine, Disk, Group, GroupLimits, GroupOptions, Peer, ProposeError, ReplicaId, RocksDisk,
@@ -123,7 +124,8 @@ async fn writers_do_not_wait_for_memtables_that_only_a_scan_holds() {
 
 /// Starts `count` groups with one member each on one node, and waits until all have a leader.
 async fn start_groups(dir: &Path, count: u64, limits: GroupLimits) -> Vec<Group<TestKv>> {
-    let env = Environment::real();
+    // This leaves 2 MiB for proposals.
+    let env = Environment { memory: MemoryBudget::new(32 * MIB), ..Environment::real() };
     let store = Store::open(StoreOptions::new(dir, CLUSTER, NodeId(1)), &env).expect("a store");
     let mut groups = Vec::new();
     for gid in 1..=count {

@@ -109,7 +109,8 @@ impl CommandHandler {
         let shards = self.topology.shard_count();
         validate_txn(txn, shards)?;
         check_leader(&routed.group)?;
-        let permit = self.txns.0.coordinators.try_admit(txn.encoded_len());
+        let permit =
+            self.txns.0.coordinators.try_acquire(txn.encoded_len().max(crate::kv::REQUEST_BYTES_MIN));
         let _permit = permit.ok_or_else(|| overloaded("this node is coordinating too many transactions"))?;
         let mut parts = txn.split(shards);
         let lock_deadline = routed.time_at(8);

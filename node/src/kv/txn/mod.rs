@@ -27,6 +27,7 @@ use std::time::Duration;
 use flotilla_env::Environment;
 use flotilla_env::failpoints::failpoint;
 use flotilla_env::histogram::HistogramSnapshot;
+use flotilla_env::memory::{Pool, Share};
 use flotilla_proto::kv_v1::txn::AttemptId;
 use flotilla_proto::kv_v1::{Code, Reply, TxnStepsResponse};
 use flotilla_types::ClusterId;
@@ -35,7 +36,7 @@ use parking_lot::Mutex;
 use self::outbox::Outbox;
 pub use self::participant::TxnHandler;
 use self::routing::Routes;
-use super::admission::Admission;
+use super::REQUEST_BYTES_MIN;
 use super::lock_queue::LockQueue;
 
 /// The maximum delay that the `SLOW_TXN_STEP` failpoint injects.
@@ -51,7 +52,7 @@ pub struct Transactions(Arc<Shared>);
 struct Shared {
     env: Environment,
     locks: LockQueue,
-    coordinators: Admission,
+    coordinators: Pool,
     /// The attempts that a coordinator on this node is driving.
     running: Mutex<BTreeSet<AttemptId>>,
     routes: Mutex<Routes>,
@@ -87,8 +88,8 @@ fn count(counter: &AtomicU64) {
 impl Transactions {
     pub fn new(env: Environment, cluster: ClusterId) -> Self {
         Self(Arc::new(Shared {
-            locks: LockQueue::new(env.failpoints.clone()),
-            coordinators: Admission::default(),
+            locks: LockQueue::new(&env.memory, env.failpoints.clone()),
+            coordinators: env.memory.pool(Share::Transactions).clone(),
             running: Mutex::default(),
             routes: Mutex::default(),
             outbox: Outbox::new(env.clone(), cluster),
@@ -113,7 +114,7 @@ impl Transactions {
     /// Returns 0 if the node has no coordinator, no running attempt and no request that waits for a lock, and
     /// otherwise roughly their number.
     pub fn pending(&self) -> usize {
-        self.0.coordinators.admitted() + self.0.running.lock().len() + self.0.locks.tickets()
+        self.0.coordinators.used() / REQUEST_BYTES_MIN + self.0.running.lock().len() + self.0.locks.tickets()
     }
 
     fn is_running(&self, attempt: &AttemptId) -> bool {

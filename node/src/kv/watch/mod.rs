@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_env::failpoints::Failpoints;
+use flotilla_env::memory::{MemoryBudget, Pool, Share};
 use flotilla_proto::kv_v1::feed::{ChangesQuery, ShardChanges};
 use flotilla_proto::kv_v1::{ChangesRequest, Code, Reply};
 use flotilla_server::auth::Permission;
@@ -31,11 +32,11 @@ use tokio::time::timeout;
 pub use self::lease::end_lapsed_feeds;
 use self::poll::Poll;
 use self::tail::Tail;
-use super::admission::Admission;
+use super::REQUEST_BYTES_MIN;
 use super::command_handler::{CommandHandler, TIMEOUT_MAX};
 use super::reply::{denied, invalid, wrong_leader};
 
-/// The memory that a poll takes for each of its positions. [`Admission`] counts at least 16 KiB in all.
+/// The memory that a poll takes for each of its positions. A poll counts as at least 16 KiB in all.
 const POSITION_BYTES: usize = 64;
 /// How long a poll may wait for one of its connection's other polls to end.
 const PERMIT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -48,7 +49,7 @@ pub struct Watches(Arc<Shared>);
 
 struct Shared {
     groups: Mutex<BTreeMap<GroupId, Arc<WatchedGroup>>>,
-    admission: Admission,
+    memory: Pool,
     failpoints: Failpoints,
     events: AtomicU64,
     compacted: AtomicU64,
@@ -63,10 +64,11 @@ struct WatchedGroup {
 }
 
 impl Watches {
-    /// Returns the state of a node whose polls may take `bytes_max` of memory, not counting their replies.
-    pub fn new(bytes_max: usize, failpoints: Failpoints) -> Self {
+    /// Returns the state of a node without watchers.
+    pub fn new(budget: &MemoryBudget, failpoints: Failpoints) -> Self {
+        let memory = budget.pool(Share::Polls).clone();
         let (groups, events, compacted) = Default::default();
-        Self(Arc::new(Shared { groups, admission: Admission::new(bytes_max), failpoints, events, compacted }))
+        Self(Arc::new(Shared { groups, memory, failpoints, events, compacted }))
     }
 
     /// Returns the number of polls that are waiting for an event.
@@ -113,8 +115,8 @@ impl Watches {
                 Some(permit.map_err(|_| too_many_polls(gid, "connection"))?)
             }
         };
-        let bytes = POSITION_BYTES * query.positions.len();
-        let _admitted = self.0.admission.try_admit(bytes).ok_or_else(|| too_many_polls(gid, "node"))?;
+        let bytes = (POSITION_BYTES * query.positions.len()).max(REQUEST_BYTES_MIN);
+        let _admitted = self.0.memory.try_acquire(bytes).ok_or_else(|| too_many_polls(gid, "node"))?;
         let watched = self.0.groups.lock().entry(gid).or_default().clone();
         let poll = Poll { handler, group, watched: &watched, failpoints: &self.0.failpoints, query };
         let shards = tokio::select! {

@@ -169,6 +169,7 @@ fn environment(rng: Rng, faults: &Failpoints) -> Environment {
         clock: Arc::new(TurmoilClock),
         random: Arc::new(rng),
         network: Arc::new(TurmoilNetwork::default()),
+        memory: flotilla_env::memory::MemoryBudget::default(),
         backup_dirs: Arc::default(),
         tls: None,
         backup_credentials_dir: None,

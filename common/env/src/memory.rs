@@ -1,0 +1,326 @@
+//! A node's memory budget.
+//!
+//! The [`MemoryBudget`] divides the memory limit into named [`Share`]s, each of which is a [`Pool`] of bytes.
+//! The shares leave at least an eighth of the limit for what they do not count: the program, the replicas'
+//! own state, compactions, and temporary copies of large values.
+//!
+//! That rest has no fixed size, so the node also measures its memory and reports the [`Pressure`], like
+//! Envoy's overload manager. Under pressure, every pool admits only a quarter of its capacity.
+//!
+//! The shares cannot deadlock. A request waits for them in the order `Connections`, `GatewayWrites`,
+//! `GatewayReads`, `Applies`, and all of these waits but the last have a timeout. The other pools refuse a
+//! request instead of making it wait. An empty pool admits a request of any size.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, AtomicUsize, Ordering};
+
+use tokio::sync::{Mutex, Notify};
+
+const MIB: usize = 1024 * 1024;
+/// The lowest memory limit that a node can keep to.
+pub const LIMIT_BYTES_MIN: usize = 256 * MIB;
+/// The memory limit that is assumed if none is set or detected, as in the simulator.
+pub const LIMIT_BYTES_DEFAULT: usize = 4096 * MIB;
+
+/// A named part of the memory limit. The storage layer measures and enforces the first five itself.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Share {
+    /// RocksDB's block cache.
+    BlockCache,
+    /// The memtables and write caches of all replicas.
+    WriteBuffer,
+    /// The memtables of the Raft log.
+    LogBuffer,
+    /// The Raft log's write queue.
+    LogQueue,
+    /// The newest log entries of all replicas.
+    EntryCache,
+    /// The proposals of all groups, until they are applied.
+    Proposals,
+    /// The large batches that are being applied.
+    Applies,
+    /// The requests that clients are sending, and the replies that they have not received.
+    Connections,
+    /// The large writes that the gateway is passing to leaders.
+    GatewayWrites,
+    /// The replies that the node's replicas are passing to its gateway.
+    GatewayReads,
+    /// The Lua VMs.
+    Scripts,
+    /// The transactions that the node coordinates.
+    Transactions,
+    /// The requests that wait for the locks of transactions.
+    LockWaits,
+    /// The writes that wait for the end of a freeze.
+    ThawWaits,
+    /// The open polls of watchers, without their replies.
+    Polls,
+}
+
+impl Share {
+    /// All shares, in the order of their declaration.
+    pub const ALL: [Self; 15] = [
+        Self::BlockCache,
+        Self::WriteBuffer,
+        Self::LogBuffer,
+        Self::LogQueue,
+        Self::EntryCache,
+        Self::Proposals,
+        Self::Applies,
+        Self::Connections,
+        Self::GatewayWrites,
+        Self::GatewayReads,
+        Self::Scripts,
+        Self::Transactions,
+        Self::LockWaits,
+        Self::ThawWaits,
+        Self::Polls,
+    ];
+
+    /// Returns the name in metrics and settings.
+    pub fn name(self) -> &'static str {
+        self.name_and_bytes(0).0
+    }
+
+    fn name_and_bytes(self, limit: usize) -> (&'static str, usize) {
+        match self {
+            Self::BlockCache => ("block-cache", (limit.saturating_sub(1024 * MIB) / 4).max(limit / 16)),
+            Self::WriteBuffer => ("write-buffer", (limit / 8).min(512 * MIB)),
+            Self::LogBuffer => ("log-buffer", (limit / 16).min(192 * MIB)),
+            Self::LogQueue => ("log-queue", (limit / 32).min(256 * MIB)),
+            Self::EntryCache => ("entry-cache", (limit / 32).min(1024 * MIB)),
+            Self::Proposals => ("proposals", (limit / 16).min(128 * MIB)),
+            Self::Applies => ("applies", (limit / 16).min(64 * MIB)),
+            // The minimum exceeds what one connection may hold.
+            Self::Connections => ("connections", (limit / 8).clamp(48 * MIB, 128 * MIB)),
+            Self::GatewayWrites => ("gateway-writes", (limit / 32).min(256 * MIB)),
+            Self::GatewayReads => ("gateway-reads", (limit / 64).min(128 * MIB)),
+            Self::Scripts => ("scripts", (limit / 8).min(512 * MIB)),
+            Self::Transactions => ("transactions", (limit / 64).min(64 * MIB)),
+            Self::LockWaits => ("lock-waits", (limit / 64).min(64 * MIB)),
+            Self::ThawWaits => ("thaw-waits", (limit / 64).min(64 * MIB)),
+            Self::Polls => ("polls", (limit / 32).min(256 * MIB)),
+        }
+    }
+}
+
+/// How close the measured memory of the process is to its limit.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Pressure {
+    /// The shares apply in full.
+    Normal,
+    /// The pools admit a quarter of their capacity.
+    High,
+    /// The node also closes the client connections that hold the most memory.
+    Critical,
+}
+
+impl Pressure {
+    /// Returns the pressure of a process that uses `used_bytes` of `limit_bytes`.
+    pub fn of(used_bytes: usize, limit_bytes: usize) -> Self {
+        // A compaction of the largest values takes about 64 MiB without warning, and writing one takes 48.
+        match limit_bytes.saturating_sub(used_bytes) {
+            free if free < (limit_bytes / 16).max(64 * MIB) => Self::Critical,
+            free if free < (limit_bytes / 8).max(112 * MIB) => Self::High,
+            _ => Self::Normal,
+        }
+    }
+}
+
+/// The pools of one node. Cheap to clone.
+#[derive(Clone)]
+pub struct MemoryBudget {
+    limit_bytes: usize,
+    pools: Arc<[Pool; Share::ALL.len()]>,
+    pressure: Arc<AtomicU8>,
+}
+
+impl Default for MemoryBudget {
+    fn default() -> Self {
+        Self::new(LIMIT_BYTES_DEFAULT)
+    }
+}
+
+impl MemoryBudget {
+    /// Divides `limit_bytes` into shares.
+    pub fn new(limit_bytes: usize) -> Self {
+        Self::divide(limit_bytes, None, Arc::default())
+    }
+
+    /// Returns a budget with new pools for `limit_bytes`, which follows the pressure of this one.
+    /// `block_cache_bytes` replaces the size of that share.
+    pub fn resized(&self, limit_bytes: usize, block_cache_bytes: Option<usize>) -> Self {
+        Self::divide(limit_bytes, block_cache_bytes, self.pressure.clone())
+    }
+
+    fn divide(limit_bytes: usize, block_cache_bytes: Option<usize>, pressure: Arc<AtomicU8>) -> Self {
+        let pools = Share::ALL.map(|share| {
+            let chosen = block_cache_bytes.filter(|_| share == Share::BlockCache);
+            let capacity = chosen.unwrap_or(share.name_and_bytes(limit_bytes).1);
+            Pool(Arc::new(PoolState { capacity, pressure: pressure.clone(), ..PoolState::default() }))
+        });
+        Self { limit_bytes, pools: Arc::new(pools), pressure }
+    }
+
+    /// Returns the memory limit.
+    pub fn limit_bytes(&self) -> usize {
+        self.limit_bytes
+    }
+
+    /// Returns the pool of `share`.
+    pub fn pool(&self, share: Share) -> &Pool {
+        &self.pools[share as usize]
+    }
+
+    /// Returns the size of `share`.
+    pub fn bytes(&self, share: Share) -> usize {
+        self.pool(share).capacity()
+    }
+
+    /// Returns the pressure that was last set.
+    pub fn pressure(&self) -> Pressure {
+        match self.pressure.load(Ordering::Relaxed) {
+            0 => Pressure::Normal,
+            1 => Pressure::High,
+            _ => Pressure::Critical,
+        }
+    }
+
+    /// Records the result of a measurement.
+    pub fn set_pressure(&self, pressure: Pressure) {
+        self.pressure.store(pressure as u8, Ordering::Relaxed);
+    }
+}
+
+/// A semaphore of bytes. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Pool(Arc<PoolState>);
+
+#[derive(Default, Debug)]
+struct PoolState {
+    capacity: usize,
+    used: AtomicUsize,
+    pressure: Arc<AtomicU8>,
+    released: Notify,
+    /// Held by the first of the callers that wait, so that small requests do not overtake a large one.
+    queue: Mutex<()>,
+}
+
+/// Bytes of a [`Pool`], which are returned when this is dropped.
+#[derive(Debug)]
+pub struct MemoryPermit {
+    pool: Pool,
+    bytes: usize,
+}
+
+impl Pool {
+    /// Returns a pool outside any budget. It can limit one consumer's part of a share.
+    pub fn new(capacity: usize) -> Self {
+        Self(Arc::new(PoolState { capacity, ..PoolState::default() }))
+    }
+
+    /// Returns the size of the pool.
+    pub fn capacity(&self) -> usize {
+        self.0.capacity
+    }
+
+    /// Returns the part of the capacity that may be used at the current [`Pressure`].
+    pub fn usable(&self) -> usize {
+        let is_normal = self.0.pressure.load(Ordering::Relaxed) == Pressure::Normal as u8;
+        if is_normal { self.0.capacity } else { self.0.capacity / 4 }
+    }
+
+    /// Returns the bytes of all permits.
+    pub fn used(&self) -> usize {
+        self.0.used.load(Ordering::Acquire)
+    }
+
+    /// Takes `bytes` if they fit, or if the pool is empty.
+    pub fn try_acquire(&self, bytes: usize) -> Option<MemoryPermit> {
+        let mut used = self.used();
+        while used == 0 || used.saturating_add(bytes) <= self.usable() {
+            match self.0.used.compare_exchange(used, used + bytes, Ordering::AcqRel, Ordering::Acquire) {
+                Ok(_) => return Some(MemoryPermit { pool: self.clone(), bytes }),
+                Err(current) => used = current,
+            }
+        }
+        None
+    }
+
+    /// Waits until [`Self::try_acquire`] succeeds. Callers are served in order, and must hold no other permit
+    /// of this pool.
+    pub async fn acquire(&self, bytes: usize) -> MemoryPermit {
+        let _first = self.0.queue.lock().await;
+        loop {
+            // Created before the check, so that no release is missed.
+            let released = self.released();
+            if let Some(permit) = self.try_acquire(bytes) {
+                return permit;
+            }
+            released.await;
+        }
+    }
+
+    /// Takes `bytes` even if they do not fit, for memory that is allocated already.
+    pub fn force_acquire(&self, bytes: usize) -> MemoryPermit {
+        self.0.used.fetch_add(bytes, Ordering::AcqRel);
+        MemoryPermit { pool: self.clone(), bytes }
+    }
+
+    /// Returns a future that resolves once a permit has been dropped after this call.
+    pub fn released(&self) -> impl Future<Output = ()> + Send + '_ {
+        self.0.released.notified()
+    }
+}
+
+impl Drop for MemoryPermit {
+    fn drop(&mut self) {
+        self.pool.0.used.fetch_sub(self.bytes, Ordering::AcqRel);
+        self.pool.0.released.notify_waiters();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn shares_leave_an_eighth_of_every_supported_limit_free() {
+        assert!(Share::ALL.into_iter().enumerate().all(|(index, share)| share as usize == index));
+        for limit in (LIMIT_BYTES_MIN..=1024 * 1024 * MIB).step_by(8 * MIB) {
+            let total: usize = Share::ALL.iter().map(|share| share.name_and_bytes(limit).1).sum();
+            assert!((limit / 4..=limit - limit / 8).contains(&total), "{total} of {limit}");
+        }
+    }
+
+    #[tokio::test]
+    async fn request_above_the_capacity_runs_alone_and_is_not_overtaken() {
+        let pool = Pool::new(10);
+        let first = pool.try_acquire(4);
+        let mut large = Box::pin(pool.acquire(25));
+        let mut small = Box::pin(pool.acquire(1));
+        assert!(large.as_mut().now_or_never().is_none() && small.as_mut().now_or_never().is_none());
+        drop(first);
+        let large = large.await;
+        assert!(small.as_mut().now_or_never().is_none());
+        drop(large);
+        let _small = small.await;
+        assert_eq!(pool.used(), 1);
+    }
+
+    #[test]
+    fn pressure_shrinks_the_pools_while_it_lasts() {
+        let process = MemoryBudget::default();
+        let node = process.resized(LIMIT_BYTES_MIN, None);
+        let pool = node.pool(Share::Proposals);
+        let _quarter = pool.try_acquire(pool.capacity() / 4);
+        for (used_mib, pressure) in [(150, Pressure::High), (200, Pressure::Critical), (90, Pressure::Normal)]
+        {
+            process.set_pressure(Pressure::of(used_mib * MIB, LIMIT_BYTES_MIN));
+            assert_eq!(node.pressure(), pressure);
+            assert_eq!(pool.try_acquire(1).is_some(), pressure == Pressure::Normal);
+        }
+    }
+}
