@@ -73,6 +73,9 @@ const MANIFEST_PREALLOCATION_BYTES: usize = 64 * 1024;
 /// The size at which RocksDB starts a new `LOG` file. By default that file grows with every flush, forever.
 const INFO_LOG_BYTES_MAX: usize = 1024 * 1024;
 
+/// The budget of memtables that allows one flush or compaction at a time.
+const MEMTABLE_BYTES_PER_JOB: usize = 16 * 1024 * 1024;
+
 /// Returns the base options of every database.
 pub(crate) fn common_options() -> Options {
     // Make SST writers wait for their previous range to reach the disk. Otherwise dirty pages accumulate, and
@@ -101,6 +104,13 @@ fn background_jobs() -> i32 {
     i32::try_from(cores).unwrap_or(i32::MAX).clamp(2, 8)
 }
 
+/// Runs fewer compactions at a time on a node with little memory, which `memtable_bytes` indicates. Each one
+/// holds a block of every input SST, and a block is at least as large as a value.
+pub(crate) fn limit_background_jobs(options: &mut Options, memtable_bytes: usize) {
+    let affordable = i32::try_from(memtable_bytes / MEMTABLE_BYTES_PER_JOB).unwrap_or(i32::MAX);
+    options.set_max_background_jobs(background_jobs().min(affordable.max(2)));
+}
+
 /// Enlarges the process-wide flush thread pool. On a small host RocksDB has one flush thread, which mostly
 /// waits for the disk. The log's flushes would queue behind those of the data databases and stall writes for
 /// all groups.
@@ -126,7 +136,7 @@ pub(crate) fn full_compaction_options() -> rocksdb::CompactOptions {
 pub(crate) fn database_stats(db: &DB) -> DatabaseStats {
     let property = |name: &str| db.property_int_value(name).ok().flatten().unwrap_or(0);
     DatabaseStats {
-        sst_bytes: property("rocksdb.total-sst-files-size"),
+        sst_bytes: property("rocksdb.total-sst-files-size") + property("rocksdb.total-blob-file-size"),
         memtable_bytes: property("rocksdb.cur-size-all-mem-tables"),
         pending_compaction_bytes: property("rocksdb.estimate-pending-compaction-bytes"),
         level0_files: property("rocksdb.num-files-at-level0"),

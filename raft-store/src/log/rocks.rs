@@ -21,7 +21,9 @@ use super::sideload::{Fsync, SideloadDir, SideloadedSsts, is_sst_key};
 use super::wal_corruption;
 use crate::files::{FileSystem, OpenMode, OsFileSystem};
 use crate::open_files::OpenFilesShare;
-use crate::rocks::{common_options, open_with_retry, rocks_error_to_io, to_rocks_batch};
+use crate::rocks::{
+    common_options, limit_background_jobs, open_with_retry, rocks_error_to_io, to_rocks_batch,
+};
 use crate::rocks_counters::RocksCounters;
 
 /// The mean memtable size, if the memory budget allows it. It is small because RocksDB recycles a WAL file
@@ -35,9 +37,12 @@ const ARENA_BLOCK_BYTES: usize = 64 * 1024;
 /// The maximum number of memtables. When all but one are full, RocksDB throttles writes to 16 MB/s or less,
 /// which slows every group. This limit leaves a flush enough time to finish first.
 const WRITE_BUFFERS_MAX: i32 = 12;
-/// The number of memtables flushed together into one SST. Most of their entries are purged by then, and never
-/// reach an SST.
-const WRITE_BUFFERS_TO_MERGE: i32 = 4;
+/// With a small budget, the log has one memtable for this many bytes, but at least three. A memtable holds at
+/// least one entry, so more and smaller ones would not keep to the budget.
+const BUDGET_BYTES_PER_WRITE_BUFFER: usize = 8 * 1024 * 1024;
+/// Entries of this size are flushed to blob files. In SSTs, a compaction would hold one of them in memory for
+/// each of its input files.
+const BLOB_BYTES_MIN: u64 = 2 * 1024 * 1024;
 /// The number of L0 files that triggers a compaction. Most of their entries are purged by then, so the
 /// compaction copies little. Until then the files take up to about 512 MiB.
 const L0_COMPACTION_TRIGGER: i32 = 8;
@@ -82,8 +87,10 @@ impl RocksLog {
         if fsync == Fsync::Always {
             wal_corruption::check(dir)?;
         }
-        let mean = (memtable_bytes / WRITE_BUFFERS_MAX as usize).clamp(ARENA_BLOCK_BYTES, WRITE_BUFFER_BYTES);
-        let mut options = options(jittered_write_buffer_bytes(mean));
+        let buffers = (memtable_bytes / BUDGET_BYTES_PER_WRITE_BUFFER).clamp(3, WRITE_BUFFERS_MAX as usize);
+        let mean = (memtable_bytes / buffers).clamp(ARENA_BLOCK_BYTES, WRITE_BUFFER_BYTES);
+        let mut options = options(jittered_write_buffer_bytes(mean), buffers as i32);
+        limit_background_jobs(&mut options, memtable_bytes);
         open_files.apply(&mut options);
         let db = open_with_retry(|| DB::open(&options, dir)).map_err(rocks_error_to_io)?;
         let has_entry = |sst_key: &[u8]| match LogKey::decode(sst_key) {
@@ -133,7 +140,7 @@ fn jittered_write_buffer_bytes(mean: usize) -> usize {
     mean - mean / 4 + RandomState::new().hash_one(()) as usize % (mean / 2)
 }
 
-fn options(write_buffer_bytes: usize) -> Options {
+fn options(write_buffer_bytes: usize, write_buffers: i32) -> Options {
     let mut block_based = BlockBasedOptions::default();
     block_based.set_block_size(BLOCK_BYTES);
     // Entries are read once, and the other keys only when a replica opens.
@@ -142,8 +149,12 @@ fn options(write_buffer_bytes: usize) -> Options {
     options.set_block_based_table_factory(&block_based);
     options.set_write_buffer_size(write_buffer_bytes);
     options.set_arena_block_size(ARENA_BLOCK_BYTES);
-    options.set_max_write_buffer_number(WRITE_BUFFERS_MAX);
-    options.set_min_write_buffer_number_to_merge(WRITE_BUFFERS_TO_MERGE);
+    options.set_max_write_buffer_number(write_buffers);
+    // Most entries of the memtables that are flushed together are purged by then, and never reach an SST.
+    options.set_min_write_buffer_number_to_merge(write_buffers / 3);
+    options.set_enable_blob_files(true);
+    options.set_min_blob_size(BLOB_BYTES_MIN);
+    options.set_enable_blob_gc(true);
     options.set_max_bytes_for_level_base(LEVEL_BASE_BYTES);
     options.set_level_zero_file_num_compaction_trigger(L0_COMPACTION_TRIGGER);
     options.set_level_zero_slowdown_writes_trigger(4 * L0_COMPACTION_TRIGGER);
@@ -222,10 +233,27 @@ mod tests {
     use super::*;
 
     #[test]
+    fn large_entries_stay_out_of_ssts_and_a_purge_frees_their_space() {
+        let dir = tempfile::tempdir().unwrap();
+        let db = DB::open(&options(WRITE_BUFFER_BYTES, WRITE_BUFFERS_MAX), dir.path()).unwrap();
+        let entry = vec![7; BLOB_BYTES_MIN as usize];
+        db.put("b", &entry).unwrap();
+        db.flush().unwrap();
+        assert!(db.get("b").unwrap() == Some(entry));
+        assert!(db.live_files().unwrap().iter().all(|sst| sst.size < BLOCK_BYTES));
+        assert!(crate::rocks::database_stats(&db).sst_bytes > BLOB_BYTES_MIN);
+        let mut purge = rocksdb::WriteBatch::default();
+        purge.delete_range("a", "c");
+        db.write(purge).unwrap();
+        db.compact_range_opt(None::<&[u8]>, None::<&[u8]>, &crate::rocks::full_compaction_options());
+        assert_eq!(db.property_int_value("rocksdb.live-blob-file-size").unwrap(), Some(0));
+    }
+
+    #[test]
     fn jittered_memtables_fill_at_different_writes() {
         let writes_until_full = |extra: usize| {
             let dir = tempfile::tempdir().unwrap();
-            let options = options(WRITE_BUFFER_BYTES + extra * 200_000);
+            let options = options(WRITE_BUFFER_BYTES + extra * 200_000, WRITE_BUFFERS_MAX);
             let db = DB::open(&options, dir.path()).unwrap();
             (0..10_000u32).position(|key| {
                 db.put(key.to_be_bytes(), [7; 4000]).unwrap();

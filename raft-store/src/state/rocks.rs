@@ -419,7 +419,10 @@ impl EngineHints for RocksDataEngine {
         }
         self.sideload_dir.set_bulk_loading(bulk_loading);
         let _outdated = self.cached_db.cache.write().flushed.take();
-        if let Err(error) = blocking(|| tuning::defer_compaction(&self.cached_db.db, bulk_loading)) {
+        let memtable_bytes = self.shared.write_buffers.memtable_bytes_max();
+        if let Err(error) =
+            blocking(|| tuning::defer_compaction(&self.cached_db.db, memtable_bytes, bulk_loading))
+        {
             tracing::warn!(
                 %error,
                 "cannot change the L0 compaction trigger; reads or the restore may be slower"

@@ -57,7 +57,10 @@ impl SharedResources {
     pub(super) fn options(&self) -> rocksdb::Options {
         let memtable_bytes = tuning::WRITE_BUFFER_BYTES.min(self.write_buffers.memtable_bytes_max());
         let databases = self.open_databases.load(Ordering::Relaxed) + 1;
-        tuning::options(&self.block_cache, self.write_buffers.memtables(), memtable_bytes, databases)
+        let mut options =
+            tuning::options(&self.block_cache, self.write_buffers.memtables(), memtable_bytes, databases);
+        crate::rocks::limit_background_jobs(&mut options, self.write_buffers.memtable_bytes_max());
+        options
     }
 
     /// Returns one database's share of the write cache budget: the size at which it starts a write-back.

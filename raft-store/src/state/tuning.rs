@@ -82,8 +82,9 @@ pub(crate) fn options(
     options.set_arena_block_size(ARENA_BLOCK_BYTES);
     options.set_max_write_buffer_number(WRITE_BUFFERS_MAX);
     // Each compaction of L0 rewrites the base level, which therefore must not be much larger than L0.
-    options.set_max_bytes_for_level_base(memtable_bytes as u64 * L0_COMPACTION_TRIGGER as u64);
-    options.set_level_zero_file_num_compaction_trigger(L0_COMPACTION_TRIGGER);
+    options
+        .set_max_bytes_for_level_base(memtable_bytes as u64 * l0_compaction_trigger(memtable_bytes) as u64);
+    options.set_level_zero_file_num_compaction_trigger(l0_compaction_trigger(memtable_bytes));
     options.set_level_zero_slowdown_writes_trigger(L0_SLOWDOWN_TRIGGER);
     options.set_level_zero_stop_writes_trigger(L0_STOP_TRIGGER);
     // A key that misses the write cache usually misses the memtable too, and a bloom filter check is cheaper
@@ -101,10 +102,16 @@ pub(crate) fn options(
     options
 }
 
+/// Returns the number of L0 files that starts a compaction. It is lower if the node cannot afford a memtable
+/// of full size, because a compaction may hold a value of the maximum size from each of those files.
+fn l0_compaction_trigger(memtable_bytes: usize) -> i32 {
+    if memtable_bytes < WRITE_BUFFER_BYTES { L0_COMPACTION_TRIGGER / 2 } else { L0_COMPACTION_TRIGGER }
+}
+
 /// Raises the L0 compaction trigger for a bulk load, or resets it. After a reset, RocksDB compacts the
 /// backlog in the background.
-pub(crate) fn defer_compaction(db: &DB, defer: bool) -> Result<(), rocksdb::Error> {
-    let files = if defer { L0_BULK_LOAD_COMPACTION_TRIGGER } else { L0_COMPACTION_TRIGGER };
+pub(crate) fn defer_compaction(db: &DB, memtable_bytes: usize, defer: bool) -> Result<(), rocksdb::Error> {
+    let files = if defer { L0_BULK_LOAD_COMPACTION_TRIGGER } else { l0_compaction_trigger(memtable_bytes) };
     db.set_options(&[("level0_file_num_compaction_trigger", &files.to_string())])
 }
 
