@@ -35,7 +35,7 @@ const SMALL_VALUE_BYTES_MAX: usize = 4 * 1024;
 pub(super) enum Stop {
     /// It failed with this error reply. Its earlier writes are committed, and its reads are validated.
     Reply(Value),
-    /// It needs a key that is not loaded, and will run again.
+    /// It needs a key that is not loaded, or more memory, and will run again.
     Missing,
     /// It exceeded a limit or was killed, and nothing of it is committed. This error reply is sent without
     /// validation, so it must not depend on any value.

@@ -11,7 +11,7 @@ use crate::overlay::Stop;
 
 /// How long one run of a script may take. This is also when Redis calls a script busy.
 pub(super) const RUN_TIME_MAX: Duration = Duration::from_secs(5);
-/// The memory that one run may allocate in its VM, including garbage that is not collected yet.
+/// The most memory that one run may allocate in its VM, including garbage that is not collected yet.
 pub(super) const MEMORY_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// How long a script must have run before `SCRIPT KILL` ends it. The short scripts that happen to run at that
 /// moment are not meant.
@@ -27,9 +27,14 @@ pub(super) fn exceeded(what: &str, bytes_max: usize) -> Stop {
     )))
 }
 
-/// Returns the end of a run that has exceeded [`MEMORY_BYTES_MAX`].
+/// Returns the end of a run that has exceeded its memory. `Eval::run` replaces it by the limit that applies.
 pub(super) fn out_of_memory() -> Stop {
     exceeded("its memory", MEMORY_BYTES_MAX)
+}
+
+/// Returns whether `stop` is that of [`out_of_memory`].
+pub(super) fn is_out_of_memory(stop: &Stop) -> bool {
+    matches!((stop, &out_of_memory()), (Stop::Abort(reply), Stop::Abort(expected)) if reply == expected)
 }
 
 /// The state of a VM's current run, which the VM shares with its callbacks and with `SCRIPT KILL`.

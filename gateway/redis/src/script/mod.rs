@@ -23,10 +23,12 @@ mod source;
 mod tests;
 mod vm;
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use flotilla_env::memory::{Pool, Share};
 use flotilla_env::{Environment, Random};
 use flotilla_server::auth::Caller;
 use flotilla_server::shares::{Account, UserQueue};
@@ -35,11 +37,12 @@ use tokio::sync::Semaphore;
 
 use self::cache::{Cache, Origin};
 pub(super) use self::commands::COMMANDS;
-use self::control::{Control, RUN_TIME_MAX};
+use self::control::{Control, MEMORY_BYTES_MAX, RUN_TIME_MAX, exceeded, is_out_of_memory};
 use self::source::{Sha, Source, Writes};
 use self::vm::Vm;
 use super::command::{Flags, Request, Script};
 use super::error;
+use super::executor::SCRIPT_THREADS;
 use super::overlay::{Overlay, Stop};
 use super::value::Value;
 
@@ -57,6 +60,10 @@ struct Inner {
     loads: Arc<Semaphore>,
     load_users: UserQueue,
     random: Arc<dyn Random>,
+    /// Each run counts as the memory that it may allocate.
+    memory: Pool,
+    /// Held by the one run that may allocate [`Scripts::large_run_bytes`].
+    large_run: Mutex<()>,
 }
 
 /// How a command names its script.
@@ -83,6 +90,8 @@ impl Scripts {
             loads: Arc::new(Semaphore::new(1)),
             load_users: UserQueue::new(1),
             random: Arc::clone(&env.random),
+            memory: env.memory.pool(Share::Scripts).clone(),
+            large_run: Mutex::default(),
         }))
     }
 
@@ -140,7 +149,18 @@ impl Scripts {
             source,
             seed: self.0.random.next_u64(),
             time_max: RUN_TIME_MAX,
+            is_large: AtomicBool::new(false),
         })
+    }
+
+    /// Returns the memory that a run may allocate at first. All threads together get half of the share.
+    fn run_bytes(&self) -> usize {
+        (self.0.memory.capacity() / 2 / SCRIPT_THREADS).min(MEMORY_BYTES_MAX)
+    }
+
+    /// Returns the memory for a script that has exceeded [`Self::run_bytes`]. It adds the other half.
+    fn large_run_bytes(&self) -> usize {
+        (self.run_bytes() + self.0.memory.capacity() / 2).min(MEMORY_BYTES_MAX)
     }
 
     /// Returns an idle VM, or else a new one.
@@ -174,21 +194,49 @@ struct Eval {
     seed: u64,
     /// The time limit of each run.
     time_max: Duration,
+    /// Whether a run has exceeded [`Scripts::run_bytes`].
+    is_large: AtomicBool,
 }
 
 impl Script for Eval {
     fn run(&self, overlay: &mut Overlay) -> Result<Value, Stop> {
         let bytecode = self.scripts.compile(&self.source)?;
+        let bytes_max = self.memory_bytes_max();
+        let _large_run = if bytes_max > self.scripts.run_bytes() {
+            let busy = "TRYAGAIN other scripts are using this node's memory for scripts, and nothing was \
+                        written: retry, or raise --memory-limit-bytes";
+            let turn = self.scripts.0.large_run.try_lock_for(self.time_max);
+            Some(turn.ok_or_else(|| Stop::Abort(Value::error(busy)))?)
+        } else {
+            None
+        };
+        let _memory = self.scripts.0.memory.force_acquire(bytes_max);
         let mut vm = self.scripts.take_vm()?;
         let result = vm.run(self, bytecode, overlay);
-        if vm.is_reusable() {
+        if vm.is_reusable(self.scripts.run_bytes()) {
             self.scripts.0.idle.lock().push(vm);
         }
-        result
+        if !result.as_ref().is_err_and(is_out_of_memory) {
+            return result;
+        }
+        if bytes_max == self.scripts.large_run_bytes() {
+            return Err(exceeded("its memory", bytes_max));
+        }
+        self.is_large.store(true, Ordering::Relaxed);
+        Err(Stop::Missing)
     }
 }
 
 impl Eval {
+    /// Returns the memory that the next run may allocate.
+    fn memory_bytes_max(&self) -> usize {
+        if self.is_large.load(Ordering::Relaxed) {
+            self.scripts.large_run_bytes()
+        } else {
+            self.scripts.run_bytes()
+        }
+    }
+
     /// Runs a command for the script. An error reply is a result, which the script may handle.
     fn call(&self, overlay: &mut Overlay, args: Vec<Bytes>) -> Result<Value, Stop> {
         let request = match Request::resolve(args) {

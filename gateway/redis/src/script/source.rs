@@ -19,6 +19,8 @@ const STACK_BYTES_MIN: usize = 16 * 1024 * 1024;
 /// The further stack for each byte of a script. The parser's limit does not bound the depth of the syntax
 /// tree: long chains such as `a.b.c`, in nested parentheses, add a level for every two bytes.
 const STACK_BYTES_PER_BYTE: usize = 2 * 1024;
+/// Longer scripts are compiled one at a time, because their stacks may take many megabytes.
+const SHORT_BYTES_MAX: usize = 8 * 1024;
 
 /// The SHA-1 of a script's text, by which clients name it.
 pub(super) type Sha = sha1_smol::Digest;
@@ -109,6 +111,8 @@ fn parse_shebang(line: &str) -> Result<Writes, Value> {
 /// Compiles `text` on a thread whose stack suffices for any text of that length. Only the pages that the
 /// compiler touches take memory, and only until it ends.
 fn compile(text: &[u8]) -> Result<Vec<u8>, String> {
+    static LONG_SCRIPT: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+    let _alone = (text.len() > SHORT_BYTES_MAX).then(|| LONG_SCRIPT.lock());
     // Optimised code calls built-in functions without an interrupt, and folding string constants can take a
     // thousand times the memory of the text.
     let compiler = || Compiler::new().set_optimization_level(0).compile(text).map_err(describe);

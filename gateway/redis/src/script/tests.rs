@@ -2,6 +2,7 @@
 //! the replies of ordinary scripts with those of Redis.
 
 use flotilla_client::Reply;
+use flotilla_env::memory::{LIMIT_BYTES_MIN, MemoryBudget};
 use flotilla_server::shares::UNMETERED;
 
 use super::cache::{SCRIPTS_MAX, TEXT_BYTES_MAX};
@@ -113,6 +114,19 @@ fn search_that_could_not_be_interrupted_is_refused() {
             ("return tostring((('a'):rep(2^20) .. 'needle'):find('needle'))", "1048577"),
         ],
     );
+}
+
+#[test]
+fn scripts_on_a_small_node_take_turns_with_most_of_their_share() {
+    let memory = MemoryBudget::new(LIMIT_BYTES_MIN);
+    let scripts = Scripts::new(&Environment { memory, ..Environment::real() });
+    let largest_value = "local n = redis.call('incr', 'k') return n .. ' ' .. #('a'):rep(2^23)";
+    assert_eq!(outcome(&scripts, largest_value, AMPLE), "1 8388608");
+    assert!(outcome(&scripts, "return #('a'):rep(2^25)", AMPLE).contains("20 MiB for its memory"));
+    let _other = scripts.0.large_run.lock();
+    assert_eq!(outcome(&scripts, "return 'small'", AMPLE), "small");
+    assert!(outcome(&scripts, largest_value, Duration::from_millis(200)).starts_with("aborted"));
+    assert_eq!(scripts.0.memory.used(), 0);
 }
 
 #[test]

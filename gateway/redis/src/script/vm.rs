@@ -10,7 +10,7 @@ use mlua::{
 };
 
 use super::Eval;
-use super::control::{Control, MEMORY_BYTES_MAX, out_of_memory};
+use super::control::{Control, out_of_memory};
 use super::convert::{Reader, Writer};
 use super::source::{Sha, sha};
 use crate::overlay::{Overlay, Stop};
@@ -68,9 +68,9 @@ impl Vm {
         Ok(Self { control, globals, runner, loaded: HashMap::new(), lua })
     }
 
-    /// Returns whether the VM is small enough to be kept for another run.
-    pub fn is_reusable(&self) -> bool {
-        self.lua.used_memory() <= IDLE_BYTES_MAX
+    /// Returns whether the VM is small enough to be kept for another run, which may allocate `run_bytes`.
+    pub fn is_reusable(&self, run_bytes: usize) -> bool {
+        self.lua.used_memory() <= IDLE_BYTES_MAX.min(run_bytes / 2)
     }
 
     /// Runs `eval`, whose script compiles to `bytecode`, within its limits.
@@ -106,7 +106,7 @@ impl Vm {
             })?;
             let is_allowed =
                 scope.create_function(|_, list: Table| Ok(eval.is_allowed(arguments(&list)?)))?;
-            lua.set_memory_limit(lua.used_memory() + MEMORY_BYTES_MAX)?;
+            lua.set_memory_limit(lua.used_memory() + eval.memory_bytes_max())?;
             let outcome = writer.strings(&eval.keys).and_then(|keys| {
                 self.runner.call((script, keys, writer.strings(&eval.arguments)?, call, is_allowed))
             });
