@@ -1,4 +1,4 @@
-//! Returns the allocator's free memory to the operating system when the node nears its memory limit.
+//! Measures the node's memory. Near the limit, it purges the allocator and reports the [`Pressure`].
 //!
 //! jemalloc keeps freed pages for a minute, because faulting them back in is slow. After a burst of large
 //! requests those pages can exceed the memory that is in use, and a container's limit counts them.
@@ -10,25 +10,33 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use flotilla_env::memory::{MemoryBudget, Pressure};
 use flotilla_env::platform;
 
-/// How often the resident memory is measured while it is below half of the limit, and while it is above.
-const RELAXED_POLL_INTERVAL: Duration = Duration::from_millis(500);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The fastest growth that is expected. The memory is measured again before that could reach the limit.
+const GROWTH_BYTES_PER_MS: usize = 4 * 1024 * 1024;
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
-/// Starts the thread that purges the allocator while the resident memory exceeds three quarters of
-/// `limit_bytes`. Does nothing if the limit is 0, which means unknown.
-pub fn purge_near_limit(limit_bytes: usize) -> Result<()> {
+/// Starts the thread that sets the pressure of `budget`. Does nothing if `limit_bytes` is 0, which means
+/// unknown.
+pub fn watch_memory(limit_bytes: usize, budget: MemoryBudget) -> Result<()> {
     if limit_bytes == 0 {
         return Ok(());
     }
     let run = move || {
+        // The measurement fails while the process is out of file descriptors.
+        let measure = |previous| platform::anonymous_bytes().map_or(previous, |bytes| bytes as usize);
+        let mut used = 0;
         loop {
-            let resident = platform::resident_bytes().unwrap_or(0) as usize;
-            if resident > limit_bytes / 4 * 3 {
+            used = measure(used);
+            if used > limit_bytes / 4 * 3 || Pressure::of(used, limit_bytes) != Pressure::Normal {
                 purge();
+                used = measure(used);
             }
-            thread::sleep(if resident > limit_bytes / 2 { POLL_INTERVAL } else { RELAXED_POLL_INTERVAL });
+            budget.set_pressure(Pressure::of(used, limit_bytes));
+            let safe_ms = limit_bytes.saturating_sub(used) / GROWTH_BYTES_PER_MS;
+            thread::sleep(Duration::from_millis(safe_ms as u64).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX));
         }
     };
     let spawned = thread::Builder::new().name("flotilla-memory".to_owned()).spawn(run);

@@ -138,7 +138,6 @@ pub async fn run(args: NodeArgs) -> Result<()> {
     options.log = Some(start_logging(log_format)?);
     stop::ignore_harmless_signals()?;
     limits::detect(&mut options.settings)?;
-    allocator::purge_near_limit(options.settings.memory_limit_bytes)?;
     for warning in crate::env_vars::warnings() {
         tracing::warn!("{warning}");
     }
@@ -147,6 +146,7 @@ pub async fn run(args: NodeArgs) -> Result<()> {
     let id = options.node;
     let mut signals = ShutdownSignals::listen()?;
     let env = Environment::real().with_credentials(tls.as_ref(), None);
+    allocator::watch_memory(options.settings.memory_limit_bytes, env.memory.clone())?;
     if let Some(tls) = tls {
         env.spawner.spawn(tls.watch());
     }

@@ -160,7 +160,8 @@ impl Acceptor {
     }
 
     pub(crate) fn with_quota(self, quota: Arc<NodeQuota>) -> Self {
-        Self { quota, ..self }
+        let connections = self.limits.connections.min(quota.connections_max());
+        Self { quota, limits: ConnectionLimits { connections, ..self.limits }, ..self }
     }
 
     pub(crate) fn with_tls(self, tls: Option<Tls>, port: Port) -> Self {

@@ -23,11 +23,15 @@ use tower::util::MapRequestLayer;
 
 use crate::Port;
 use crate::accept::{self, Acceptor, ConnectionInfo};
-use crate::quota::{ClientQuota, NodeQuota};
+use crate::quota::{ClientQuota, Footprint, NodeQuota};
+use crate::request_memory;
 
 /// The maximum number of concurrent calls on one connection; further calls wait. Two nodes keep a few streams
 /// open for each group that both host, and a cluster has at most 1024 groups.
 const CONCURRENT_STREAMS_MAX: u32 = 8192;
+/// Below this memory limit, clients get smaller flow control windows. HTTP/2 buffers a whole window of a
+/// request that waits for memory.
+const FULL_WINDOWS_LIMIT_BYTES: usize = 2 << 30;
 
 /// Binds `address` on the network of `env`. Port 0 selects a free port. TCP connections share `quota`.
 ///
@@ -88,6 +92,11 @@ impl Listener for TcpGrpcListener {
     async fn serve(self: Box<Self>, routes: Routes, stop: CancellationToken) -> Result<(), NetworkError> {
         let TcpGrpcListener { socket, address, tls, quota, port } = *self;
         let limits = if port == Port::Peer { accept::PEER_LIMITS } else { accept::GRPC_LIMITS };
+        let window_divisor = if port == Port::Peer {
+            1
+        } else {
+            FULL_WINDOWS_LIMIT_BYTES.div_ceil(quota.limit_bytes()) as u32
+        };
         let acceptor = Acceptor::new(socket, limits).with_quota(quota).with_tls(tls, port);
         let routes = routes.prepare();
         let service = tower::service_fn(move |mut request: http::Request<Body>| {
@@ -95,15 +104,23 @@ impl Listener for TcpGrpcListener {
             let info = info.expect("the server adds it to every request");
             let quota = info.quota.clone();
             info.add_to(request.extensions_mut());
-            routes.clone().oneshot(request).map_ok(|response| response.map(|body| track_body(body, quota)))
+            // Other nodes bound what they send, and Raft must not wait for the memory of clients.
+            let footprint = (port != Port::Peer).then(|| quota.footprint());
+            if let Some(footprint) = &footprint {
+                request = request_memory::meter(request, quota.clone(), footprint.clone());
+            }
+            routes
+                .clone()
+                .oneshot(request)
+                .map_ok(|response| response.map(|body| track_body(body, quota, footprint)))
         });
         let remote = if port == Port::Peer { Remote::Node } else { Remote::Client };
         let sockets = acceptor.map_ok(move |connection| KeepaliveSocket::new(connection, remote, || {}));
         Server::builder()
             .http2_keepalive_interval(Some(SERVER_KEEPALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(TRANSFER_TIME_MAX))
-            .initial_stream_window_size(STREAM_WINDOW_BYTES)
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .initial_stream_window_size(STREAM_WINDOW_BYTES / window_divisor)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES / window_divisor)
             .max_frame_size(FRAME_BYTES)
             .max_concurrent_streams(CONCURRENT_STREAMS_MAX)
             // The calls that time out while this process is stalled arrive together with their resets. By
@@ -117,8 +134,11 @@ impl Listener for TcpGrpcListener {
 
 /// Counts the frames of a response against `quota` until HTTP/2 has written them to the socket. An evicted
 /// connection writes nothing more, so its frames are dropped at once.
-fn track_body(body: Body, quota: ClientQuota) -> Body {
+fn track_body(body: Body, quota: ClientQuota, footprint: Option<Arc<Footprint>>) -> Body {
     Body::new(body.map_frame(move |frame| {
+        if let Some((footprint, data)) = footprint.as_ref().zip(frame.data_ref()) {
+            footprint.record_message(data.len());
+        }
         frame.map_data(|data| if quota.is_evicted() { bytes::Bytes::new() } else { quota.track(data) })
     }))
 }

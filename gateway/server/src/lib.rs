@@ -17,6 +17,7 @@ pub mod http_server;
 pub mod metrics;
 pub mod quota;
 pub mod redis_listener;
+mod request_memory;
 pub mod shares;
 mod tls;
 

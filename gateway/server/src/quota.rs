@@ -16,6 +16,9 @@
 //! Only reads of keys wait. The last limit covers the responses of every other RPC. The gateway also counts
 //! its requests in progress and the rows that its scans buffer.
 //!
+//! The buffers of HTTP/2 and tonic can only be estimated ([`Footprint`]). If the node's measured memory
+//! becomes [critical](Pressure::Critical), it closes the connections that hold the most by both counts.
+//!
 //! **Expensive requests** wait for permits ([`ClientQuota::permit`]). A connection may queue only a few at
 //! the node, so a client with thousands of them delays another client's by only a few.
 //!
@@ -35,7 +38,7 @@ use std::task::Waker;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_env::memory::{MemoryBudget, MemoryPermit, Pool, Share};
+use flotilla_env::memory::{MemoryBudget, MemoryPermit, Pool, Pressure, Share};
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -56,6 +59,14 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 const PROGRESS_BYTES: usize = 1024 * 1024;
 /// How often waiting reads look for stalled connections.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The estimated memory of an open gRPC call without its messages.
+const CALL_BYTES: usize = 32 * 1024;
+/// A connection that holds no more than this stays open under memory pressure.
+const SHED_BYTES_MIN: usize = 128 * 1024;
+/// The time that closed connections get to free their memory, before more are closed.
+const SHED_INTERVAL: Duration = Duration::from_millis(20);
+/// The part of the memory limit that allows one connection on each port.
+const LIMIT_BYTES_PER_CONNECTION: usize = 256 * 1024;
 /// How long a read waits for memory before it is refused.
 const MEMORY_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of watches that one connection may have at the gateway.
@@ -149,6 +160,8 @@ pub enum ReadPath {
 pub struct NodeQuota {
     /// The unsent replies of all connections.
     memory: Pool,
+    budget: MemoryBudget,
+    shed_at: Mutex<Option<Instant>>,
     clients: Mutex<Vec<Weak<Client>>>,
     stalls_checked_at: Mutex<Instant>,
     permits: [Option<(UserQueue, Semaphore)>; Work::ALL.len()],
@@ -167,6 +180,8 @@ struct Client {
     node: Arc<NodeQuota>,
     address: Option<SocketAddr>,
     unsent: AtomicUsize,
+    /// The sum of the [`Footprint`]s of its calls.
+    footprint: AtomicUsize,
     /// When the connection last made progress, and the bytes that it has received since.
     progress: Mutex<(Instant, usize)>,
     /// Held by the first of the connection's reads that wait for memory, so that only that one is woken.
@@ -198,6 +213,29 @@ impl Drop for WatchSlot {
     }
 }
 
+/// The estimated memory of one gRPC call, until it is dropped. It includes the largest message so far,
+/// because tonic's buffers do not shrink.
+pub(crate) struct Footprint {
+    client: Arc<Client>,
+    bytes: AtomicUsize,
+}
+
+impl Footprint {
+    /// Records a message of `message_bytes` in either direction.
+    pub(crate) fn record_message(&self, message_bytes: usize) {
+        let bytes = CALL_BYTES + message_bytes;
+        let growth = bytes.saturating_sub(self.bytes.fetch_max(bytes, Ordering::AcqRel));
+        self.client.footprint.fetch_add(growth, Ordering::AcqRel);
+        self.client.node.shed_if_critical();
+    }
+}
+
+impl Drop for Footprint {
+    fn drop(&mut self) {
+        self.client.footprint.fetch_sub(*self.bytes.get_mut(), Ordering::AcqRel);
+    }
+}
+
 /// The right to run one expensive request, until it is dropped.
 pub struct Permit<'a> {
     _permits: [Option<SemaphorePermit<'a>>; 2],
@@ -215,6 +253,8 @@ impl NodeQuota {
     pub fn new(budget: &MemoryBudget, share: Share) -> Self {
         Self {
             memory: budget.pool(share).clone(),
+            budget: budget.clone(),
+            shed_at: Mutex::default(),
             clients: Mutex::default(),
             stalls_checked_at: Mutex::new(Instant::now()),
             permits: Work::ALL
@@ -245,6 +285,7 @@ impl NodeQuota {
             node: self.clone(),
             address,
             unsent: AtomicUsize::new(0),
+            footprint: AtomicUsize::new(0),
             progress: Mutex::new((Instant::now(), 0)),
             memory_queue: tokio::sync::Mutex::new(()),
             evicted: AtomicBool::new(false),
@@ -280,6 +321,39 @@ impl NodeQuota {
                 clients.iter().max_by_key(|client| (client.unsent_of_user(), client.unsent()))
         {
             largest.evict();
+        }
+    }
+
+    /// Returns the memory limit of the node.
+    pub(crate) fn limit_bytes(&self) -> usize {
+        self.budget.limit_bytes()
+    }
+
+    /// Returns the number of connections to one port that the memory limit allows.
+    pub(crate) fn connections_max(&self) -> usize {
+        self.limit_bytes() / LIMIT_BYTES_PER_CONNECTION
+    }
+
+    /// If the node is about to run out of memory, closes the TCP connections that hold more than half as much
+    /// as the largest one.
+    fn shed_if_critical(&self) {
+        if self.budget.pressure() != Pressure::Critical {
+            return;
+        }
+        {
+            let mut shed_at = self.shed_at.lock();
+            if shed_at.is_some_and(|at| at.elapsed() < SHED_INTERVAL) {
+                return;
+            }
+            *shed_at = Some(Instant::now());
+        }
+        let clients = self.open_clients();
+        let held = |client: &Arc<Client>| client.unsent() + client.footprint.load(Ordering::Acquire);
+        let bytes_max = (clients.iter().map(held).max().unwrap_or(0) / 2).max(SHED_BYTES_MIN);
+        for client in &clients {
+            if client.address.is_some() && held(client) > bytes_max {
+                client.evict();
+            }
         }
     }
 
@@ -417,6 +491,7 @@ impl ClientQuota {
         if client.node.memory.used() > client.node.hard_max() {
             client.node.evict_largest();
         }
+        client.node.shed_if_critical();
         Some(Reservation { client, bytes, _charge, _memory })
     }
 
@@ -426,6 +501,13 @@ impl ClientQuota {
             Some(reservation) => reservation.attach(buffer),
             None => buffer,
         }
+    }
+
+    /// Returns the footprint of a new gRPC call.
+    pub(crate) fn footprint(&self) -> Arc<Footprint> {
+        let footprint = Footprint { client: self.0.clone(), bytes: AtomicUsize::new(0) };
+        footprint.record_message(0);
+        Arc::new(footprint)
     }
 
     /// Returns whether the connection must be closed.
@@ -607,6 +689,26 @@ mod tests {
         assert_eq!(small.0.unsent(), COUNTED_BYTES_MIN);
         drop(clone);
         assert_eq!(small.0.unsent(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn critical_pressure_closes_the_largest_connections_first_and_spares_small_ones() {
+        let budget = MemoryBudget::default();
+        let node = Arc::new(NodeQuota::new(&budget, Share::Connections));
+        let clients = [(); 3].map(|()| node.connect_from("127.0.0.1:1".parse().ok()));
+        let _idle_calls: Vec<_> = (0..1000).map(|_| clients[0].footprint()).collect();
+        let _unread = clients[1].reserve(VALUE_BYTES);
+        for (pressure, evicted) in [
+            (Pressure::High, [false, false, false]),
+            (Pressure::Critical, [true, false, false]),
+            (Pressure::Critical, [true, true, false]),
+            (Pressure::Critical, [true, true, false]),
+        ] {
+            budget.set_pressure(pressure);
+            clients[2].footprint().record_message(1000);
+            assert_eq!(clients.each_ref().map(ClientQuota::is_evicted), evicted);
+            sleep(SHED_INTERVAL).await;
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -55,6 +55,7 @@ use flotilla_workload::WorkloadStats;
 
 pub use faults::{FaultClass, FaultFamily, parse_fault_classes};
 pub use host::capabilities::{Capability, HostCapabilities};
+pub use host::cgroup::{Cgroup, CgroupKind};
 pub use host::cleanup::{RunTag, clean_up_stale_runs};
 pub use run::availability::AvailabilityStats;
 pub use run::migrations::ObjectStoreOptions;

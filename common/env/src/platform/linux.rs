@@ -29,6 +29,12 @@ pub fn resident_bytes() -> Option<u64> {
     Some(StatM::from_file("/proc/self/statm").ok()?.resident * procfs::page_size())
 }
 
+/// Returns the resident memory without mapped files, which the kernel can drop when it needs the memory.
+pub fn anonymous_bytes() -> Option<u64> {
+    let pages = StatM::from_file("/proc/self/statm").ok()?;
+    Some(pages.resident.saturating_sub(pages.shared) * procfs::page_size())
+}
+
 /// Returns the resources that this process uses.
 pub fn process_stats() -> ProcessStats {
     let stat = own_stat();

@@ -24,6 +24,11 @@ pub fn resident_bytes() -> Option<u64> {
     None
 }
 
+/// Returns `None`, because the anonymous memory is unknown.
+pub fn anonymous_bytes() -> Option<u64> {
+    None
+}
+
 /// Returns only the limit on open files.
 pub fn process_stats() -> ProcessStats {
     ProcessStats { open_files_max: getrlimit(Resource::Nofile).current, ..ProcessStats::default() }

@@ -9,7 +9,7 @@ use super::cleanup::RunTag;
 
 /// The resource that a cgroup limits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum CgroupKind {
+pub enum CgroupKind {
     /// CPU time.
     Cpu,
     /// Memory.
@@ -47,7 +47,7 @@ fn parent(kind: CgroupKind) -> Result<(PathBuf, Version)> {
 /// A cgroup. Dropping this value does not remove it; the `cleanup` module does, after its processes have
 /// exited.
 #[derive(Debug)]
-pub(crate) struct Cgroup {
+pub struct Cgroup {
     kind: CgroupKind,
     path: PathBuf,
     version: Version,
@@ -55,6 +55,9 @@ pub(crate) struct Cgroup {
 
 impl Cgroup {
     /// Creates the cgroup, or opens it if it exists.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses, as it does without root.
     pub fn create(kind: CgroupKind, name: &str) -> Result<Self> {
         let (parent, version) = parent(kind)?;
         let path = parent.join(name);
@@ -67,11 +70,17 @@ impl Cgroup {
     }
 
     /// Moves a process and all its threads into the cgroup.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses, as it does without root.
     pub fn add(&self, pid: u32) -> Result<()> {
         self.write("cgroup.procs", &pid.to_string())
     }
 
     /// Sets the limit, in millicores for CPU and in bytes for memory.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses, as it does without root.
     pub fn set_limit(&self, limit: u64) -> Result<()> {
         match (self.kind, self.version) {
             (CgroupKind::Cpu, Version::V2) => {
@@ -86,7 +95,15 @@ impl Cgroup {
         }
     }
 
-    pub fn remove_limit(&self) -> Result<()> {
+    /// Removes the cgroup.
+    ///
+    /// # Errors
+    /// Fails if it still has a process.
+    pub fn remove(&self) -> Result<()> {
+        fs::remove_dir(&self.path).with_context(|| format!("cannot remove {}", self.path.display()))
+    }
+
+    pub(crate) fn remove_limit(&self) -> Result<()> {
         match (self.kind, self.version) {
             (CgroupKind::Cpu, Version::V2) => self.write("cpu.max", "max"),
             (CgroupKind::Cpu, Version::V1) => self.write("cpu.cfs_quota_us", "-1"),
@@ -118,7 +135,7 @@ impl Cgroup {
 pub(crate) fn check_support(kind: CgroupKind, tag: &RunTag) -> Result<()> {
     let group = Cgroup::create(kind, &tag.probe_name())?;
     let limited = group.set_limit(1 << 30).and_then(|()| group.remove_limit());
-    fs::remove_dir(&group.path).with_context(|| format!("cannot remove {}", group.path.display()))?;
+    group.remove()?;
     limited
 }
 

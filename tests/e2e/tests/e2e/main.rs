@@ -58,5 +58,6 @@ mod interop {
 }
 
 mod root {
+    mod memory;
     mod package;
 }

@@ -1,4 +1,4 @@
-//! The target that a node keeps to its memory limit with many groups, large values and more data than that.
+//! A node keeps to its memory limit with many groups, large values and more data than that.
 
 use bytes::Bytes;
 use flotilla_e2e::cluster::limiter::Weight;
@@ -19,7 +19,6 @@ fn peak_memory_bytes(cluster: &Cluster, node: u64) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "run by make test-long; the 4 MiB values exceed the bound in most runs (wiki/Performance.md)"]
 async fn leader_and_follower_of_many_groups_stay_within_a_quarter_above_the_memory_limit() {
     let builder = Cluster::builder().nodes(2).controllers(1).shards(GROUPS).weight(Weight::Heavy);
     let cluster = builder.setting("memory_limit_bytes", LIMIT_BYTES).start().await;

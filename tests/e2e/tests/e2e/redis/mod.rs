@@ -41,7 +41,7 @@ fn address(cluster: &Cluster, node: u64) -> String {
 }
 
 /// Encodes a request as an array of bulk strings.
-fn encode<A: AsRef<[u8]>>(arguments: &[A]) -> Vec<u8> {
+pub fn encode<A: AsRef<[u8]>>(arguments: &[A]) -> Vec<u8> {
     let mut request = format!("*{}\r\n", arguments.len()).into_bytes();
     for argument in arguments.iter().map(AsRef::as_ref) {
         request.extend_from_slice(format!("${}\r\n", argument.len()).as_bytes());
