@@ -724,6 +724,24 @@ mod tests {
     }
 
     #[test]
+    fn hung_database_does_not_keep_the_others_waiting_for_memory() {
+        let dir = tempfile::tempdir().unwrap();
+        let shared = SharedResources::new(1 << 20, 4 << 20);
+        let [hung, healthy] = ["hung", "healthy"].map(|name| {
+            RocksDataEngine::open(&dir.path().join(name), &shared, &SideloadDir::default()).unwrap()
+        });
+        let _hang = hung.cached_db.writeback_lock.lock();
+        for (data, bytes) in [(&hung, 1 << 20), (&healthy, 5 << 20)] {
+            let mut batch = WriteBatch::default();
+            batch.put(key(1), vec![7_u8; bytes]);
+            data.write(batch).unwrap();
+        }
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+        let wait = healthy.wait_for_memory().expect("the budget is exceeded");
+        runtime.block_on(async { tokio::time::timeout(Duration::from_secs(60), wait).await }).unwrap();
+    }
+
+    #[test]
     fn bulk_loading_shrinks_write_cache() {
         let dir = tempfile::tempdir().unwrap();
         let data = RocksDataEngine::open(

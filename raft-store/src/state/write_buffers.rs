@@ -12,22 +12,32 @@
 //!
 //! RocksDB's `WriteBufferManager` only measures the memtables. If it enforced the budget, it would flush
 //! whichever database is written next, so a busy group would write tiny SSTs while idle ones held the memory.
+//!
+//! If one database's files hang, the thread hangs with them. A new thread then takes over the other
+//! databases.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicIsize, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rocksdb::WriteBufferManager;
 use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
 
 use super::rocks::CachedDb;
 use super::write_cache::Generation;
 
 /// A budget that RocksDB never reaches. With 0 it would not measure the memtables.
 const UNLIMITED_BYTES: usize = usize::MAX / 16;
+/// The thread is replaced if writers are waiting and it has spent this long on one database.
+const HUNG_AFTER: Duration = Duration::from_secs(1);
+/// The most databases that are left to hung threads, with their memtables outside the budget. With more, the
+/// whole disk is the likely cause, and none of RocksDB's flush threads would be free.
+const HUNG_DATABASES_MAX: usize = 2;
 
 /// The write buffers of a node. The thread exits when this is dropped.
 pub(super) struct WriteBuffers {
@@ -53,6 +63,8 @@ struct Usage {
 pub(super) struct Registration {
     /// `None` once the database is closing. Locked while the thread works on the database.
     db: Mutex<Option<Arc<CachedDb>>>,
+    /// Since when a thread has been working on the database, and whether that thread has been replaced.
+    busy: Mutex<Option<(Instant, bool)>>,
     /// The last known size of its write cache.
     cache_bytes: AtomicIsize,
 }
@@ -86,7 +98,11 @@ impl WriteBuffers {
     }
 
     pub fn register(&self, db: Arc<CachedDb>) -> Arc<Registration> {
-        let registration = Arc::new(Registration { db: Mutex::new(Some(db)), cache_bytes: 0.into() });
+        let registration = Arc::new(Registration {
+            db: Mutex::new(Some(db)),
+            busy: Mutex::default(),
+            cache_bytes: 0.into(),
+        });
         self.usage.databases.lock().push(registration.clone());
         registration
     }
@@ -139,16 +155,43 @@ impl WriteBuffers {
                 if !buffers.usage.is_full() || !buffers.wake(None) {
                     return;
                 }
-                has_space.await;
+                if timeout(HUNG_AFTER / 4, has_space).await.is_err() {
+                    buffers.replace_hung_thread();
+                }
             }
         }))
+    }
+
+    /// Makes the next [`Self::wake`] start a new thread if the current one hangs. The old one exits when it
+    /// has finished its work.
+    fn replace_hung_thread(&self) {
+        let databases = self.usage.databases.lock();
+        if databases.iter().filter(|it| it.is_hung()).count() >= HUNG_DATABASES_MAX {
+            return;
+        }
+        for registration in databases.iter() {
+            if let Some((since, is_replaced)) = &mut *registration.busy.lock()
+                && since.elapsed() >= HUNG_AFTER
+                && !std::mem::replace(is_replaced, true)
+            {
+                *self.wake.lock() = None;
+            }
+        }
     }
 }
 
 impl Registration {
-    /// Calls `work`, unless the database is closing.
+    fn is_hung(&self) -> bool {
+        self.busy.lock().is_some_and(|(_, is_replaced)| is_replaced)
+    }
+
+    /// Calls `work`, unless the database is closing or another thread is working on it.
     fn with_db<T>(&self, work: impl FnOnce(&CachedDb) -> T) -> Option<T> {
-        self.db.lock().as_deref().map(work)
+        let db = self.db.try_lock()?;
+        *self.busy.lock() = Some((Instant::now(), false));
+        let result = db.as_deref().map(work);
+        *self.busy.lock() = None;
+        result
     }
 }
 
