@@ -5,7 +5,8 @@
 //! changed since it was planned. A stale or repeated proposal therefore creates nothing.
 //!
 //! The target is a minimum. No group is ever removed automatically, so a node that fails and returns, or that
-//! replaces another one, cannot make shards move back and forth.
+//! replaces another one, cannot make shards move back and forth. A Leave lowers the target, so that the
+//! scheduler does not undo it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -39,8 +40,11 @@ pub struct Growth {
     pub nodes: usize,
     /// The number of `Live` groups.
     pub groups: usize,
-    /// The target: `groups_per_node` for each of `nodes`, but at most one per shard and `GROUPS_MAX`.
+    /// The target: `groups_per_node` for each of `nodes`, but at most one per shard and `GROUPS_MAX`, less
+    /// `declined`.
     pub wanted: usize,
+    /// The number of groups by which Leave has lowered the target.
+    pub declined: usize,
     /// Why the missing groups cannot be created now. `None` if they can, or if none is missing.
     pub blocker: Option<String>,
 }
@@ -54,11 +58,13 @@ impl Growth {
 
 impl fmt::Display for Growth {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { groups_per_node, nodes, groups, wanted, .. } = *self;
+        let Self { groups_per_node, nodes, groups, wanted, declined, .. } = *self;
         let noun = |count| if count == 1 { "" } else { "s" };
         write!(f, "groups-per-node={groups_per_node} asks for {wanted} group{}", noun(wanted))?;
         write!(f, " on {nodes} node{}", noun(nodes))?;
-        if wanted < groups_per_node * nodes {
+        if declined > 0 {
+            write!(f, " ({declined} fewer after flotilla ctl leave; set it again to undo that)")?;
+        } else if wanted < groups_per_node * nodes {
             let limit = if wanted == GROUPS_MAX { "the limit" } else { "one per shard" };
             write!(f, " ({limit}, so more nodes get no more groups)")?;
         }
@@ -81,13 +87,19 @@ pub fn assess(
     has_stopped: impl Fn(&GroupRecord, u64) -> bool,
 ) -> Option<Growth> {
     let registry = state.registry();
-    let setting = registry.settings?.groups_per_node.filter(|value| *value > 0)?;
-    let groups_per_node = usize::try_from(setting).unwrap_or(GROUPS_MAX).min(GROUPS_MAX);
+    let groups_per_node = Some(groups_per_node(registry)).filter(|value| *value > 0)?;
     let counts = |record: &&NodeRecord| !record.drained && availability(record.node) != Availability::Down;
     let nodes = registry.nodes.iter().filter(counts).count();
-    let wanted = (groups_per_node * nodes).min(registry.shards as usize).min(GROUPS_MAX);
-    let mut growth =
-        Growth { groups_per_node, nodes, groups: state.live_groups().count(), wanted, blocker: None };
+    let declined = usize::try_from(registry.settings?.groups_declined).unwrap_or(GROUPS_MAX);
+    let wanted = full_target(registry, nodes).saturating_sub(declined);
+    let mut growth = Growth {
+        groups_per_node,
+        nodes,
+        groups: state.live_groups().count(),
+        wanted,
+        declined,
+        blocker: None,
+    };
     if growth.missing() > 0 {
         let work = pending_operation(state)
             .or_else(|| {
@@ -101,6 +113,17 @@ pub fn assess(
         };
     }
     Some(growth)
+}
+
+/// Returns the cluster setting `groups-per-node`, or 0 if it is off.
+pub(crate) fn groups_per_node(registry: &Registry) -> usize {
+    let setting = registry.settings.and_then(|settings| settings.groups_per_node).unwrap_or(0);
+    usize::try_from(setting).unwrap_or(GROUPS_MAX).min(GROUPS_MAX)
+}
+
+/// Returns the number of groups that `groups-per-node` asks for on `nodes` nodes, if none has left.
+pub(crate) fn full_target(registry: &Registry, nodes: usize) -> usize {
+    (groups_per_node(registry) * nodes).min(registry.shards as usize).min(GROUPS_MAX)
 }
 
 /// Describes a recovery, restore or backup that must not be disturbed by shard moves.

@@ -56,10 +56,8 @@ pub enum CtlCommand {
     /// Add groups and redistribute the shards, moving as few as possible
     Join(join::JoinArgs),
     /// Remove groups and move their shards to the remaining groups
-    #[command(
-        after_help = "If the cluster setting groups-per-node then asks for more groups, the controller \
-            creates new ones. To shrink the cluster, first lower that setting or drain nodes."
-    )]
+    #[command(after_help = "The controller does not replace the groups, until you set the cluster setting \
+            groups-per-node again.")]
     Leave {
         /// Group id
         #[arg(required = true, value_name = "GID")]

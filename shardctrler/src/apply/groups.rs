@@ -6,10 +6,11 @@ use flotilla_types::ShardConfig;
 use flotilla_types::limits::{GROUPS_MAX, REPLICAS_MAX};
 
 use crate::api::command::{AutoJoin, Join, Leave, NewGroup};
-use crate::api::{Code, GroupRecord, GroupState, Replica};
+use crate::api::{ClusterSettings, Code, GroupRecord, GroupState, Replica};
 use crate::apply::migrations::check_not_paused;
 use crate::apply::moves::check_config_capacity;
 use crate::gc;
+use crate::growth;
 use crate::rebalance::rebalance;
 use crate::redundancy;
 use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
@@ -35,6 +36,7 @@ pub(crate) fn join(batch: &mut CtrlerWriteBatch<'_, '_, '_>, request: &Join) -> 
     for group in groups {
         create_group(batch, group, incarnation);
     }
+    update_declined_groups(batch, 0);
     rebalance_shards(batch);
     Ok(CommandOutput::default())
 }
@@ -65,8 +67,21 @@ pub(crate) fn leave(batch: &mut CtrlerWriteBatch<'_, '_, '_>, request: &Leave) -
     for record in records {
         batch.put_group(GroupRecord { state: GroupState::Leaving.into(), leave_config, ..record });
     }
+    update_declined_groups(batch, leaving.len());
     rebalance_shards(batch);
     Ok(CommandOutput::default())
+}
+
+/// Lowers the target of `groups-per-node` by the groups that have just `left`, so that they are not replaced,
+/// but never by more than the cluster is short of the full target.
+fn update_declined_groups(batch: &mut CtrlerWriteBatch<'_, '_, '_>, left: usize) {
+    let settings = batch.registry.settings.unwrap_or_default();
+    let nodes = batch.registry.nodes.iter().filter(|record| !record.drained).count();
+    let shortfall = growth::full_target(&batch.registry, nodes).saturating_sub(batch.live_groups().count());
+    let groups_declined = settings.groups_declined.saturating_add(left as u64).min(shortfall as u64);
+    if groups_declined != settings.groups_declined {
+        batch.put_settings(ClusterSettings { groups_declined, ..settings });
+    }
 }
 
 /// Refuses unless `gid` is a `Live` shard group.
@@ -107,6 +122,12 @@ fn check_gid(state: &ShardCtrler, gid: u64) -> Result<(), Refusal> {
     ensure(gid >= 1, || "gid: 0 is reserved for the controller; groups start at 1".to_owned())?;
     match state.registry.group(gid).map(GroupRecord::state) {
         None | Some(GroupState::TornDown) => Ok(()),
+        Some(GroupState::Live) if growth::groups_per_node(&state.registry) > 0 => {
+            Err(already_exists(format!(
+                "gid: group {gid} already exists, and this cluster creates groups by itself (groups-per-node); \
+             see flotilla ctl groups, and choose another gid if you want one more"
+            )))
+        }
         Some(GroupState::Live) => {
             Err(already_exists(format!("gid: group {gid} already exists; choose another gid")))
         }

@@ -22,6 +22,9 @@ pub(crate) fn configure(batch: &mut CtrlerWriteBatch<'_, '_, '_>, request: &Conf
     if setting.name == "replicas" {
         apply_replicas(batch, request, settings.replicas.unwrap_or(0))?;
     }
+    if setting.name == "groups-per-node" {
+        settings.groups_declined = 0;
+    }
     if settings != before {
         batch.put_settings(settings);
     }

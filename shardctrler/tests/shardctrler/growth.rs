@@ -173,11 +173,26 @@ fn stale_or_repeated_proposal_creates_nothing() {
 }
 
 #[test]
-fn group_that_left_is_replaced_under_an_unused_gid_once_its_shards_have_moved() {
+fn leave_is_not_undone_but_new_nodes_still_get_groups() {
+    let mut cluster = Cluster::new(64, 3, 1);
+    cluster.grow();
+    cluster.apply(Kind::Leave(Leave { gids: vec![1] }));
+    cluster.settle();
+    cluster.assert_waits("asks for 2 groups on 3 nodes (1 fewer after flotilla ctl leave");
+    cluster.add_node(4, "");
+    assert_eq!(cluster.grow(), [2, 3, 4]);
+    cluster.join(1, &[1, 2, 3]);
+    cluster.add_node(5, "");
+    assert_eq!(cluster.grow(), [1, 2, 3, 4, 5]);
+}
+
+#[test]
+fn setting_the_policy_again_replaces_a_group_that_left_once_its_shards_have_moved() {
     let mut cluster = Cluster::new(64, 3, 1);
     cluster.join(u64::MAX, &[1, 2, 3]);
     assert_eq!(cluster.grow(), [1, 2, u64::MAX]);
     cluster.apply(Kind::Leave(Leave { gids: vec![1] }));
+    cluster.configure(1);
     cluster.assert_waits("the shard moves of config 3 have not finished");
     cluster.settle();
     assert_eq!(cluster.grow(), [2, 3, u64::MAX]);

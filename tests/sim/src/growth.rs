@@ -43,6 +43,8 @@ pub(crate) async fn finish(world: &World, client: &Client) -> Result<(), RunErro
     if !world.plan.auto_join {
         return Ok(());
     }
+    // Each Leave of the admins has lowered the target.
+    Box::pin(start(world, client)).await;
     let wanted = (GROUPS_PER_NODE * world.plan.nodes).min(world.plan.shards.into());
     let deadline = Instant::now() + TIMEOUT;
     let registry = loop {
