@@ -51,7 +51,7 @@ services:
   # Creates the cluster on the first start, and changes nothing on later ones.
   init:
     <<: *container
-    command: [init, --if-needed, --timeout=2m, "--join=1=1,2,3", "--join=2=1,2,3"]
+    command: [init, --if-needed, --timeout=2m]
     environment:
       FLOTILLA_ENDPOINTS: node1:7101,node2:7101,node3:7101
     depends_on: [node1, node2, node3]

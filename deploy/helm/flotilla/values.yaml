@@ -31,8 +31,8 @@ init:
   enabled: true
   # Number of shards. It cannot be changed later.
   shards: 64
-  # Number of groups, each with three replicas.
-  groups: 2
+  # Number of groups for each node, including those that you add later. Each group has three replicas.
+  groupsPerNode: 1
 
 # Each node's volume. Kubernetes keeps the volumes when the release is uninstalled. These values cannot change after
 # the installation; to enlarge a volume, edit its claim.

@@ -16,13 +16,7 @@ spec:
         - --timeout=5m
         - --cluster={{ include "flotilla.clusterId" . }}
         - --shards={{ .Values.init.shards }}
-        {{- range $group := until (int .Values.init.groups) }}
-        {{- $replicas := list }}
-        {{- range until 3 }}
-        {{- $replicas = append $replicas (mod (add (mul $group 3) .) $nodes | add1) }}
-        {{- end }}
-        - --join={{ add1 $group }}={{ join "," $replicas }}
-        {{- end }}
+        - --groups-per-node={{ .Values.init.groupsPerNode }}
         {{- /* With every node as an endpoint, any node that has data prevents a second cluster. */}}
         {{- $endpoints := list }}
         {{- range until $nodes }}

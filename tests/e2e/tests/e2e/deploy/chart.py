@@ -137,7 +137,7 @@ def test():
     kubernetes.update_nodes()
     kubernetes.wait_for("livenessProbe", pods)
     assert not kubernetes.passes(1, "readinessProbe"), "a pod is ready before the cluster exists"
-    assert "created groups 1,2" in kubernetes.run_job()
+    assert "created groups 1,2,3" in kubernetes.run_job()
     for port in (7101, 7201, 7301):
         forward_port(port, lambda port=port: (pods[1].address, port))
     page.run_section("Install")
