@@ -12,6 +12,8 @@
 //! Once an attempt of a write gets no definite reply, the call can end only in success or in
 //! [`ClientError::Unknown`], because that attempt may be applied at any time.
 //!
+//! A call without a total time limit gives up early if its group has lost its quorum and nothing was applied.
+//!
 //! The last attempt before a timeout is often a redirect or a refused connection, which explains nothing. The
 //! error therefore prefers a report of a missing quorum, and then a recent reason that the group has given.
 
@@ -77,6 +79,8 @@ pub(crate) struct AttemptTarget {
 enum GroupHealth {
     /// The group redirected to another group, or asked for a later retry.
     Working,
+    /// The replica has no quorum.
+    NoQuorum,
     /// The attempt ended with a leader redirect, a timeout or a failed RPC.
     Unknown,
 }
@@ -176,6 +180,7 @@ impl<'a> RetryState<'a> {
             self.clear_stale_override(gid);
             match self.find_previous_owner(gid).await {
                 Some(gid) => self.gid = Some(gid),
+                None if self.should_give_up() => return None,
                 None => self.end_round(Duration::ZERO),
             }
         }
@@ -240,6 +245,9 @@ impl<'a> RetryState<'a> {
                 self.outcome_unknown |= is_outcome_unknown && self.options.is_write;
                 self.context.topology.set_no_quorum(target.gid, reason.clone());
                 self.on_wrong_leader(target, &hint, reason);
+                if let Some(attempt) = self.attempts.last_mut() {
+                    attempt.health = GroupHealth::NoQuorum;
+                }
             }
             AttemptOutcome::Failed(failure) => self.on_endpoint_error(target, failure),
         }

@@ -18,6 +18,9 @@ const OWNER_SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// call's timeout.
 const WRITE_RETRY_TIME_MIN: Duration = Duration::from_millis(50);
 
+/// How long a call without a total time limit waits for a group that has lost its quorum.
+const LOST_QUORUM_WAIT: Duration = Duration::from_secs(2);
+
 /// The longest delay between two attempts of a write that waits for a thaw.
 const THAW_POLL_INTERVAL_MAX: Duration = Duration::from_millis(400);
 /// The time that a write which waits for a thaw leaves for its last attempt, capped at a quarter of the
@@ -156,7 +159,8 @@ impl RetryState<'_> {
         let of_gid = || self.attempts.iter().filter(|attempt| attempt.gid == gid);
         let silent = of_gid().all(|attempt| attempt.error.is_some());
         let rounds_min = if silent { 1 } else { 3 };
-        if self.rounds < rounds_min || of_gid().any(|attempt| attempt.health == GroupHealth::Working) {
+        let is_due = self.rounds >= rounds_min || self.should_give_up();
+        if !is_due || of_gid().any(|attempt| attempt.health == GroupHealth::Working) {
             return None;
         }
         let start_config =
@@ -170,6 +174,21 @@ impl RetryState<'_> {
         let found = Box::pin(search).await;
         self.owner_search_config = found.map(|(num, _)| num);
         found.map(|(_, owner)| owner).filter(|owner| !is_tried(*owner))
+    }
+
+    /// Returns whether the call should fail before its deadline: in this round, most replicas of its group
+    /// were unreachable and the others had no quorum. That is never so in an election or a rolling restart.
+    pub(super) fn should_give_up(&self) -> bool {
+        let Some(first) = self.attempts.first() else { return false };
+        let of_group = || self.attempts.iter().filter(|attempt| attempt.gid == first.gid);
+        let unreachable = of_group().filter(|attempt| attempt.error.is_some()).count();
+        let without_quorum = of_group().filter(|attempt| attempt.health == GroupHealth::NoQuorum).count();
+        let has_total_timeout = self.options.limit == self.options.deadline;
+        !has_total_timeout
+            && !self.outcome_unknown
+            && self.started.elapsed() >= LOST_QUORUM_WAIT
+            && (1..unreachable).contains(&without_quorum)
+            && unreachable + without_quorum == of_group().count()
     }
 
     /// Returns whether every endpoint tried in this round belongs to another cluster, has another protocol

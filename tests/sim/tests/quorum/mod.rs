@@ -169,6 +169,10 @@ fn write_that_no_leader_has_seen_is_reported_as_not_applied() {
                 let error = client.put("key", "new").await.expect_err("there is no quorum");
                 assert!(!error.is_indeterminate(), "{crash:?}, {timeout_ms} ms: {error}");
             }
+            let started = Instant::now();
+            let error = client.put("key", "new").await.expect_err("there is no quorum");
+            assert!(matches!(error, ClientError::Timeout { no_quorum: true, .. }), "{crash:?}: {error}");
+            assert!(started.elapsed() < Duration::from_secs(6), "{crash:?}: {error}");
         });
     }
 }
