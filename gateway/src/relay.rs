@@ -19,7 +19,8 @@ use axum::response::Response;
 use bytes::Bytes;
 use flotilla_env::Environment;
 use flotilla_env::connections::{ADDRESS_METADATA, NODE_METADATA, misdirected};
-use flotilla_env::net::{ConnectionClass, connect_failure};
+use flotilla_env::keepalive::ProgressReporter;
+use flotilla_env::net::{ConnectionClass, Network, connect_failure};
 use flotilla_proto::ctrl_v1::{NodeRecord, Registry};
 use flotilla_proto::identity::{BOOTSTRAP_METADATA, format_bootstrap_id, other_bootstrap_status};
 use flotilla_proto::relay::{BROKEN, RELAY_METADATA, RELAY_TO_METADATA, RELAYED, UNREACHABLE};
@@ -49,6 +50,8 @@ const CALLS_MAX: usize = 4096;
 const FRAMES_MAX: usize = 64;
 /// How long a caller may read nothing while [`FRAMES_MAX`] frames wait for it.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often the progress of a slow second hop is passed on to the caller.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 /// How long calls may continue once the node is shutting down. Streams would otherwise never end.
 const SHUTDOWN_GRACE: Duration = Duration::from_millis(200);
 
@@ -118,8 +121,10 @@ impl Relay {
         let frames = BodyStream::new(body).try_filter(|frame| std::future::ready(!is_empty(frame)));
         let body = Body::new(StreamBody::new(frames.take_until(ended)));
         let stop = self.stop.clone();
+        let reporter = extensions.get::<Arc<ProgressReporter>>().cloned();
+        let progress = pass_on_progress(self.env.network.clone(), target.peer_address.clone(), reporter);
         let mut stopping = Box::pin(async move {
-            stop.cancelled().await;
+            stop.run_until_cancelled(progress).await;
             sleep(SHUTDOWN_GRACE).await;
             format!("node {own}, which relays the call, is shutting down")
         });
@@ -191,6 +196,23 @@ async fn route(State(state): State<Arc<PortRelay>>, mut request: Request, next: 
         return misdirected(other_bootstrap_status(registry.bootstrap)).into_http();
     }
     Box::pin(relay.forward(target, &state, request)).await
+}
+
+/// Reports the progress of slow transfers between this node and `target` to the caller, whose timeouts would
+/// otherwise expire. It never returns. Only a TCP connection has a `reporter`.
+async fn pass_on_progress(
+    network: Arc<dyn Network>,
+    target: String,
+    reporter: Option<Arc<ProgressReporter>>,
+) {
+    let Some(reporter) = reporter else { return std::future::pending().await };
+    loop {
+        let since = tokio::time::Instant::now();
+        sleep(PROGRESS_INTERVAL).await;
+        if network.last_progress(&target, ConnectionClass::Relay) >= Some(since) {
+            reporter.report();
+        }
+    }
 }
 
 /// Moves the frames of a response into `frames`, and counts them against `quota`.

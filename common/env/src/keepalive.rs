@@ -13,10 +13,13 @@
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use flotilla_tls::Socket;
+use futures::task::AtomicWaker;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep_until};
 use tonic::transport::server::Connected;
@@ -49,6 +52,21 @@ pub enum Remote {
     Node,
     /// Any gRPC client. It may not send PROGRESS frames, so it gets time for the data ahead of a ping.
     Client,
+}
+
+/// Makes a connection send a PROGRESS frame. A relay passes on the progress of its second hop with it.
+#[derive(Default)]
+pub struct ProgressReporter {
+    is_due: AtomicBool,
+    writer: AtomicWaker,
+}
+
+impl ProgressReporter {
+    /// Tells the other side that a slow transfer has advanced.
+    pub fn report(&self) {
+        self.is_due.store(true, Ordering::Release);
+        self.writer.wake();
+    }
 }
 
 /// Finds the frame headers in one direction of a connection.
@@ -110,7 +128,7 @@ pub struct KeepaliveSocket<S> {
     /// The start of the current interval, and the part of it that was spent within DATA frames.
     interval_start: Instant,
     receiving_time: Duration,
-    is_progress_due: bool,
+    reporter: Arc<ProgressReporter>,
     /// The rest of a PROGRESS frame, which must be written before anything else.
     unsent: &'static [u8],
     read_ahead: Vec<u8>,
@@ -135,7 +153,7 @@ impl<S: Socket> KeepaliveSocket<S> {
             blocked_since: None,
             interval_start: now,
             receiving_time: Duration::ZERO,
-            is_progress_due: false,
+            reporter: Arc::default(),
             unsent: &[],
             read_ahead: Vec::new(),
             timer: Box::pin(sleep_until(now)),
@@ -152,7 +170,7 @@ impl<S: Socket> KeepaliveSocket<S> {
         if interval >= PROGRESS_INTERVAL {
             self.interval_start = now;
             if std::mem::take(&mut self.receiving_time) >= interval / 2 {
-                self.is_progress_due = true;
+                self.reporter.report();
                 (self.on_progress)();
             }
         }
@@ -284,9 +302,10 @@ impl<S: Socket> AsyncWrite for KeepaliveSocket<S> {
     // The HTTP/2 library flushes whenever it has nothing more to read, and never within a header block.
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
+        this.reporter.writer.register(cx.waker());
         if this.unsent.is_empty()
             && this.sent.is_between_frames()
-            && std::mem::take(&mut this.is_progress_due)
+            && this.reporter.is_due.swap(false, Ordering::AcqRel)
         {
             this.unsent = PROGRESS_FRAME;
         }
@@ -304,10 +323,10 @@ impl<S: Socket> AsyncWrite for KeepaliveSocket<S> {
 }
 
 impl<S: Connected> Connected for KeepaliveSocket<S> {
-    type ConnectInfo = S::ConnectInfo;
+    type ConnectInfo = (S::ConnectInfo, Arc<ProgressReporter>);
 
     fn connect_info(&self) -> Self::ConnectInfo {
-        self.socket.connect_info()
+        (self.socket.connect_info(), self.reporter.clone())
     }
 }
 

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use flotilla_env::Environment;
-use flotilla_env::keepalive::{KeepaliveSocket, Remote};
+use flotilla_env::keepalive::{KeepaliveSocket, ProgressReporter, Remote};
 use flotilla_env::net::{
     CONNECTION_WINDOW_BYTES, FRAME_BYTES, Listener, NetworkError, SERVER_KEEPALIVE_INTERVAL,
     STREAM_WINDOW_BYTES,
@@ -100,8 +100,9 @@ impl Listener for TcpGrpcListener {
         let acceptor = Acceptor::new(socket, limits).with_quota(quota).with_tls(tls, port);
         let routes = routes.prepare();
         let service = tower::service_fn(move |mut request: http::Request<Body>| {
-            let info = request.extensions_mut().remove::<ConnectionInfo>();
-            let info = info.expect("the server adds it to every request");
+            let info = request.extensions_mut().remove::<(ConnectionInfo, Arc<ProgressReporter>)>();
+            let (info, reporter) = info.expect("the server adds it to every request");
+            request.extensions_mut().insert(reporter);
             let quota = info.quota.clone();
             info.add_to(request.extensions_mut());
             // Other nodes bound what they send, and Raft must not wait for the memory of clients.
@@ -189,5 +190,30 @@ mod tests {
             let mut payload = vec![0; usize::from(u16::from_be_bytes([header[1], header[2]]))];
             client.read_exact(&mut payload).await.expect("a payload");
         }
+    }
+
+    #[tokio::test]
+    async fn progress_that_a_handler_reports_reaches_the_caller() {
+        use flotilla_env::net::ConnectionClass;
+
+        let env = Environment::real();
+        let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
+        let listener = bind(&env, any_port, Port::Client, Arc::default()).await.expect("a port");
+        let address = listener.address().to_string();
+        let handler = |reporter: axum::Extension<Arc<ProgressReporter>>| async move {
+            reporter.report();
+            std::future::pending::<()>().await;
+        };
+        tokio::spawn(listener.serve(axum::Router::new().fallback(handler).into(), CancellationToken::new()));
+        let service = env.network.connect(&address, ConnectionClass::Client).expect("an address");
+        let call = tokio::spawn(service.oneshot(http::Request::new(Body::empty())));
+        for _ in 0..6000 {
+            if env.network.last_progress(&address, ConnectionClass::Client).is_some() {
+                return;
+            }
+            assert!(!call.is_finished());
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        }
+        panic!("no progress was reported");
     }
 }
