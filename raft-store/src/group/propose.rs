@@ -116,7 +116,7 @@ impl<M: StateMachine> ProposalQueue<M> {
         self.check_leader()?;
         let skip_decode_check = commands.iter().all(M::skip_decode_check);
         let may_linger = !commands.is_empty() && commands.iter().all(M::may_linger);
-        let commands: Vec<Bytes> = commands.iter().map(Wire::to_bytes).collect();
+        let commands: Vec<Bytes> = commands.into_iter().map(|command| command.to_bytes()).collect();
         let bytes = sst.len() + commands.iter().map(|command| command.len() + 8).sum::<usize>();
         let limit = self.limits.command_bytes_max.min(self.limits.queue_bytes_max);
         if bytes > limit {
@@ -318,6 +318,8 @@ async fn write_to_raft<M: StateMachine>(raft: Raft, batch: pb::CommandBatch, sst
     let count = batch.commands.len();
     let (responder, applied) = ProgressResponder::<C, _>::complete_only();
     let commands = Commands { batch: batch.encode_to_vec().into(), sst };
+    // Otherwise this copy would stay in memory until the entry is applied.
+    drop(batch);
     if raft.write(commands).responder(responder).await.is_err() {
         return Err(ProposeError::Stopped);
     }
