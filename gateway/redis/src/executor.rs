@@ -252,7 +252,7 @@ impl Executor {
     pub async fn attempt(&self, batches: Vec<Arc<AtomicBatch>>) -> Result<Attempt, Error> {
         let Some(first) = batches.first().cloned() else { return Ok(Attempt::Conflict) };
         let batches = Arc::<[_]>::from(batches);
-        let deadline = Instant::now() + TIMEOUT_DEFAULT;
+        let mut deadline = Instant::now() + TIMEOUT_DEFAULT;
         let mut overlay = Overlay::new(self.now_ms());
         let mut memory = Vec::new();
         for action in batches.iter().flat_map(|batch| &batch.actions).filter(|action| action.script.is_some())
@@ -261,8 +261,10 @@ impl Executor {
             overlay.check_limits()?;
         }
         let replies = loop {
-            let call = Call { deadline: Some(deadline), ..first.call.clone() };
-            Box::pin(self.load(&call, &mut overlay, &mut memory)).await?;
+            let started = Instant::now();
+            let bytes = Box::pin(self.load(&first.call, &mut overlay, &mut memory)).await?;
+            // The time that large values take to arrive does not count.
+            deadline += started.elapsed().min(flotilla_env::progress::allowance(bytes as u64));
             let run;
             (overlay, run) = self.run_batches(overlay, &batches, deadline).await?;
             match run {
@@ -321,19 +323,23 @@ impl Executor {
         thread.await.map_err(|_| Error::shutting_down())?
     }
 
-    /// Loads the keys that `overlay` misses, and adds the reservations for their values to `memory`.
+    /// Loads the keys that `overlay` misses, and adds the reservations for their values to `memory`. Returns
+    /// their size.
     async fn load(
         &self,
         call: &Call,
         overlay: &mut Overlay,
         memory: &mut Vec<Reservation>,
-    ) -> Result<(), Error> {
+    ) -> Result<usize, Error> {
+        let mut total_bytes = 0;
         let missing = overlay.restart();
         let mut reads = self.read_keys(call, missing).await?;
         while let Some(gets) = reads.next().await {
-            memory.extend(call.quota.reserve(overlay.load(gets?)?));
+            let bytes = overlay.load(gets?)?;
+            memory.extend(call.quota.reserve(bytes));
+            total_bytes += bytes;
         }
-        Ok(())
+        Ok(total_bytes)
     }
 
     /// Reads `keys`, each of which comes with a tag. Each item of the stream is one atomic read. There is
