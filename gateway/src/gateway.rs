@@ -11,6 +11,7 @@ use flotilla_env::{Environment, Spawner};
 use flotilla_server::auth::Caller;
 use flotilla_server::metrics::RequestMetrics;
 use flotilla_server::quota::NodeQuota;
+use flotilla_server::shares::UserQueue;
 use flotilla_types::limits::VALUE_BYTES_MAX;
 use flotilla_types::{ClusterId, NodeId};
 use futures::stream::{BoxStream, StreamExt};
@@ -67,6 +68,7 @@ struct Inner {
     topology: watch::Receiver<TopologyView>,
     /// The calls in flight. It is closed when a shutdown begins.
     calls: TaskTracker,
+    large_writers: UserQueue,
     metrics: GatewayMetrics,
 }
 
@@ -130,7 +132,18 @@ impl Gateway {
         let calls = TaskTracker::new();
         let metrics = GatewayMetrics::default();
         let env = small_env;
-        Self(Arc::new(Inner { small, large, watches, env, node_spawner, local, topology, calls, metrics }))
+        Self(Arc::new(Inner {
+            small,
+            large,
+            watches,
+            env,
+            node_spawner,
+            local,
+            topology,
+            calls,
+            large_writers: UserQueue::new(1),
+            metrics,
+        }))
     }
 
     /// Returns the counts and durations of the users' requests, which the protocols record.
@@ -172,6 +185,11 @@ impl Gateway {
     /// through it have the node's authority, so they must not carry a user's request unchecked.
     pub fn env(&self) -> &Environment {
         &self.0.env
+    }
+
+    /// Returns the queue in which users take turns to wait for the memory of large writes.
+    pub(crate) fn large_writers(&self) -> &UserQueue {
+        &self.0.large_writers
     }
 
     pub(crate) fn node_spawner(&self) -> &Spawner {

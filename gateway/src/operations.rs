@@ -223,7 +223,7 @@ impl Gateway {
             memory.wait(call, 0, deadline).await?;
         }
         let _copy = match work {
-            Work::GatewayLarge => Some(Box::pin(self.reserve_write(bytes, deadline)).await?),
+            Work::GatewayLarge => Some(Box::pin(self.reserve_write(call, bytes, deadline)).await?),
             _ => None,
         };
         let mut client = self.client_for(call, size, deadline)?.with_account(call.caller.account());
@@ -235,10 +235,19 @@ impl Gateway {
 
     /// Waits for the memory to pass a write of `bytes` to its leader. The wait leaves the write half of its
     /// time, because a write that times out after it was sent has an unknown outcome.
-    async fn reserve_write(&self, bytes: usize, deadline: Instant) -> Result<MemoryPermit, Error> {
+    async fn reserve_write(
+        &self,
+        call: &Call,
+        bytes: usize,
+        deadline: Instant,
+    ) -> Result<MemoryPermit, Error> {
         let pool = self.env().memory.pool(Share::GatewayWrites);
         let wait = deadline.saturating_duration_since(Instant::now()) / 2;
-        tokio::time::timeout(wait, pool.acquire(bytes)).await.map_err(|_| {
+        let acquire = async {
+            let _turn = self.large_writers().turn(call.caller.account()).await;
+            pool.acquire(bytes).await
+        };
+        tokio::time::timeout(wait, acquire).await.map_err(|_| {
             let message = format!(
                 "the node has reached its limit of {} MiB of large writes in progress, and this one had no \
                  effect: send fewer at a time, and retry",

@@ -42,6 +42,8 @@ pub enum Resource {
     TransactionBytes,
     /// The requests that wait on a node for the locks of transactions.
     LockWaiterBytes,
+    /// The writes that wait on a node for the end of a freeze.
+    ThawWaiterBytes,
     /// The scripts that a node runs.
     ScriptThreads,
     /// The controller's named locks.
@@ -56,7 +58,7 @@ pub enum Resource {
 
 impl Resource {
     /// All resources, in the order of their declaration.
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 16] = [
         Self::GrpcConnections,
         Self::HttpConnections,
         Self::RedisConnections,
@@ -67,6 +69,7 @@ impl Resource {
         Self::WriteBytes,
         Self::TransactionBytes,
         Self::LockWaiterBytes,
+        Self::ThawWaiterBytes,
         Self::ScriptThreads,
         Self::Locks,
         Self::Sessions,
@@ -87,6 +90,7 @@ impl Resource {
             Self::WriteBytes => "write_bytes",
             Self::TransactionBytes => "transaction_bytes",
             Self::LockWaiterBytes => "lock_waiter_bytes",
+            Self::ThawWaiterBytes => "thaw_waiter_bytes",
             Self::ScriptThreads => "script_threads",
             Self::Locks => "locks",
             Self::Sessions => "sessions",

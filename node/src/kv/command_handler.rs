@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_env::memory::{Pool, Share};
+use flotilla_env::memory::Share;
 use flotilla_env::{Environment, Spawner};
 use flotilla_proto::kv_v1::command::Write;
 use flotilla_proto::kv_v1::op::Kind as OpKind;
@@ -13,8 +13,8 @@ use flotilla_raft_store::Group;
 use flotilla_server::auth::Caller;
 use flotilla_server::metrics::{Operation, Outcome, RequestMetrics};
 use flotilla_server::quota::ClientQuota;
+use flotilla_server::shares::{Account, Shares};
 use flotilla_shardkv::ShardKv;
-use flotilla_types::shares::Account;
 use flotilla_types::{GroupId, NodeId, ShardId, shard_of_key};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
@@ -22,6 +22,7 @@ use super::expiry::ExpiryPacer;
 use super::lock_queue::hide_key_locked;
 use super::parked::{ParkState, ParkedRequests, wait_for_thaw};
 use super::reply::{denied, invalid, timed_out, wrong_leader};
+use super::shares::{Activity, PoolShares};
 use super::test_hooks::TestHooks;
 use super::txn::Transactions;
 use crate::controller::topology::Topology;
@@ -43,7 +44,7 @@ pub struct CommandHandler {
     pub(super) replicas: Replicas,
     pub(super) topology: Topology,
     parked: ParkedRequests,
-    thaw_memory: Pool,
+    pub(super) pools: Arc<PoolShares>,
     metrics: Arc<RequestMetrics>,
     pub(super) loads: LoadTracker,
     pub(super) throttle: WriteThrottle,
@@ -142,7 +143,7 @@ impl CommandHandler {
             replicas,
             topology,
             parked,
-            thaw_memory: env.memory.pool(Share::ThawWaits).clone(),
+            pools: Arc::new(PoolShares { shares: Shares::default(), memory: env.memory.clone() }),
             metrics: Arc::default(),
             loads,
             throttle: moves.write_throttle.clone(),
@@ -160,6 +161,12 @@ impl CommandHandler {
     /// Returns a handler that reports TTL writes to `expiry`.
     pub fn with_expiry(self, expiry: ExpiryPacer) -> Self {
         Self { expiry, ..self }
+    }
+
+    /// Returns a handler that counts what its users hold in `shares`.
+    pub fn with_shares(self, shares: Shares) -> Self {
+        let pools = Arc::new(PoolShares { shares, memory: self.pools.memory.clone() });
+        Self { pools, ..self }
     }
 
     /// Returns a handler that records its requests in `metrics`.
@@ -193,14 +200,18 @@ impl CommandHandler {
                 sleep_until(retry_at.min(routed.wait_deadline())).await;
             }
             let should_wait = is_short_freeze && Instant::now() < routed.wait_deadline();
-            let bytes = || prost::Message::encoded_len(&routed.op);
-            if !should_wait
-                || !wait_for_thaw(&self.thaw_memory, &routed.group, bytes(), routed.deadline).await
-            {
+            if !should_wait || !self.park_until_thaw(&routed).await {
                 self.record_command(&routed, &reply, Instant::now());
                 return reply;
             }
         }
+    }
+
+    /// Parks a write until its group thaws, and returns whether to retry it.
+    async fn park_until_thaw(&self, routed: &RoutedCommand) -> bool {
+        let bytes = prost::Message::encoded_len(&routed.op);
+        let Ok(_charge) = self.pools.charge(Activity::ThawWait, routed.account, bytes) else { return false };
+        wait_for_thaw(self.pools.memory.pool(Share::ThawWaits), &routed.group, bytes, routed.deadline).await
     }
 
     /// Records the final reply to a command, which was ready at `now`.

@@ -33,6 +33,7 @@ mod quota;
 mod read;
 pub mod reply;
 pub mod service;
+mod shares;
 mod stream;
 mod test_hooks;
 pub mod txn;

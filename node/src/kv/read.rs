@@ -7,18 +7,25 @@ use flotilla_server::auth::Permission;
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::txn::LockConflict;
 use flotilla_shardkv::api::{LockMode, Query, QueryResult, ScanQuery};
+use flotilla_types::shares::Account;
 use flotilla_types::{GroupId, ShardId};
 use tokio::time::Instant;
 
 use super::command_handler::{CommandHandler, RoutedCommand, WAIT_TENTHS, timeout};
 use super::lock_queue::hide_key_locked;
 use super::reply::{denied, propose_refusal, read_refusal};
+use super::shares::Activity;
 use crate::scheduler::load::OpClass;
 
 impl CommandHandler {
     pub(super) async fn get(&self, routed: &RoutedCommand, key: &Bytes) -> Reply {
         let query = |now_ms, locks| Query::Get { shard: routed.shard, key: key.clone(), now_ms, locks };
-        match self.read_unlocked(&routed.group, query, routed.consistency, || routed.wait_deadline()).await {
+        match self
+            .read_unlocked(&routed.group, routed.account, query, routed.consistency, || {
+                routed.wait_deadline()
+            })
+            .await
+        {
             Ok(QueryResult::Reply(Reply { value: Some(value), gid, .. }))
                 if value.len() > self.value_bytes_max =>
             {
@@ -47,7 +54,7 @@ impl CommandHandler {
         scan.shards.iter().for_each(|shard| self.loads.record_op(*shard, OpClass::Read));
         let query = |now_ms, locks| Query::Scan { scan: ScanQuery { locks, ..scan.clone() }, now_ms };
         let wait_deadline = Instant::now() + timeout(timeout_ms) * WAIT_TENTHS / 10;
-        let read = self.read_unlocked(&group, query, consistency, || wait_deadline);
+        let read = self.read_unlocked(&group, self.caller.account(), query, consistency, || wait_deadline);
         match tokio::time::timeout(timeout(timeout_ms), read).await {
             Ok(Ok(QueryResult::Page(mut page))) => {
                 for row in page.rows.iter_mut().filter(|row| row.value.len() > self.value_bytes_max) {
@@ -68,6 +75,7 @@ impl CommandHandler {
     async fn read_unlocked(
         &self,
         group: &Group<ShardKv>,
+        account: Account,
         query: impl Fn(u64, LockMode) -> Query,
         consistency: Consistency,
         wait_deadline: impl Fn() -> Instant,
@@ -78,7 +86,7 @@ impl CommandHandler {
                 QueryResult::Locked(conflict) => conflict,
                 result => return Ok(result),
             };
-            let waited = Box::pin(self.wait_for_lock(group, conflict, wait_deadline())).await;
+            let waited = Box::pin(self.wait_for_lock(group, account, conflict, wait_deadline())).await;
             waited.map_err(|refusal| Reply { gid: group.id().gid.get(), ..hide_key_locked(refusal) })?;
             locks = LockMode::WaitUpTo(conflict.intent.number);
         }
@@ -88,9 +96,11 @@ impl CommandHandler {
     async fn wait_for_lock(
         &self,
         group: &Group<ShardKv>,
+        account: Account,
         conflict: LockConflict,
         wait_deadline: Instant,
     ) -> Result<(), Reply> {
+        let _charge = self.pools.charge(Activity::LockWait, account, 0)?;
         self.txns.locks().enter([], 0, wait_deadline)?.wait_for(group, conflict).await
     }
 }

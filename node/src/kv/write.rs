@@ -12,6 +12,7 @@ use flotilla_proto::kv_v1::{Code, Command, Reply, ShardPhase, TaggedReply, comma
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::{LockMode, Query, QueryResult};
 use flotilla_types::GroupId;
+use flotilla_types::shares::UNMETERED;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use prost::Message;
@@ -20,6 +21,7 @@ use tokio::time::{Instant, timeout_at};
 use super::command_handler::{CommandHandler, RoutedCommand, is_transient};
 use super::lock_queue::hide_key_locked;
 use super::reply::{applied_reply, propose_refusal, timed_out};
+use super::shares::Activity;
 
 /// Writes may share a batch if they go to the same group and their timeouts are within a factor of two.
 type BatchKey = (GroupId, Option<u32>);
@@ -68,6 +70,7 @@ impl CommandHandler {
         let gid = group.id().gid;
         let now_ms = group.command_timestamp().await;
         let mut commands = Vec::with_capacity(writes.len());
+        let mut charges = Vec::new();
         let machine = group.machine();
         let disk_full = crate::disk::write_refusal(&group);
         for routed in writes.iter_mut() {
@@ -76,6 +79,12 @@ impl CommandHandler {
             routed.reply = routed.reply.take().or_else(|| freeze_refusal(&machine, routed, &write));
             if routed.reply.is_none() && disk_full.is_some() && is_new_data(&machine, routed) {
                 routed.reply.clone_from(&disk_full);
+            }
+            if routed.reply.is_none() && routed.account != UNMETERED {
+                match self.pools.charge(Activity::Write, routed.account, routed.op.encoded_len()) {
+                    Ok(charge) => charges.push(charge),
+                    Err(refusal) => routed.reply = Some(Reply { gid: gid.get(), ..refusal }),
+                }
             }
             self.hooks.before_propose(routed);
             if routed.reply.is_none() {
@@ -124,6 +133,7 @@ impl CommandHandler {
         let locks = self.txns.locks();
         let bytes = routed.op.encoded_len();
         let wait_deadline = routed.wait_deadline();
+        let _charge = self.pools.charge(Activity::LockWait, routed.account, bytes)?;
         let mut ticket = match &routed.op.kind {
             Some(OpKind::Txn(txn)) => locks.enter(txn.keys(), bytes, wait_deadline)?,
             _ => locks.enter(routed.op.key(), bytes, wait_deadline)?,

@@ -524,6 +524,7 @@ impl Wiring {
             &self.env,
         )
         .with_expiry(self.expiry.clone())
+        .with_shares(self.status.shares.clone())
         .with_metrics(self.request_metrics.clone())
     }
 

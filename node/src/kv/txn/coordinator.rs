@@ -14,6 +14,7 @@ use flotilla_proto::kv_v1::txn::{AttemptId, Commit, Prepare, PrepareVote};
 use flotilla_proto::kv_v1::txn_step::Kind;
 use flotilla_proto::kv_v1::{Code, Query, QueryResult, Reply, Txn, op};
 use flotilla_server::quota::Reservation;
+use flotilla_server::shares::Charge;
 use flotilla_shardkv::coordinator::{Coordinator, Effect, Event};
 use flotilla_shardkv::{ShardKv, build_commit, validate_txn};
 use flotilla_types::ShardId;
@@ -31,6 +32,7 @@ use super::{Transactions, count, missing_result};
 use crate::code_probe;
 use crate::kv::command_handler::{CommandHandler, RoutedCommand};
 use crate::kv::reply::{invalid, read_refusal, timed_out};
+use crate::kv::shares::Activity;
 
 /// How long a `Prepare` of a parallel attempt waits for locks.
 const PARALLEL_LOCK_WAIT: Duration = Duration::from_millis(5);
@@ -54,6 +56,7 @@ pub(super) struct Request {
     /// The memory of the latest votes, in the client's quota.
     votes_memory: Mutex<Vec<Reservation>>,
     _permit: OwnedSemaphorePermit,
+    _charge: Charge,
     _in_flight: TaskTrackerToken,
 }
 
@@ -109,6 +112,7 @@ impl CommandHandler {
         let shards = self.topology.shard_count();
         validate_txn(txn, shards)?;
         check_leader(&routed.group)?;
+        let _charge = self.pools.charge(Activity::Transaction, routed.account, txn.encoded_len())?;
         let permit =
             self.txns.0.coordinators.try_acquire(txn.encoded_len().max(crate::kv::REQUEST_BYTES_MIN));
         let _permit = permit.ok_or_else(|| overloaded("this node is coordinating too many transactions"))?;
@@ -125,6 +129,7 @@ impl CommandHandler {
             limits: StepLimits { lock_wait: Duration::MAX, lock_deadline, deadline },
             votes_memory: Mutex::default(),
             _permit,
+            _charge,
             _in_flight: self.replicas.in_flight_calls().token(),
         }))
     }

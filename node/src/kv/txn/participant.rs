@@ -25,6 +25,7 @@ use crate::code_probe;
 use crate::kv::command_handler::{CommandHandler, TIMEOUT_MAX};
 use crate::kv::read::read;
 use crate::kv::reply::{applied_reply, invalid, wrong_leader};
+use crate::kv::shares::Activity;
 use crate::scheduler::load::OpClass;
 
 /// The timeout that a `Prepare` passes to the write throttle, which delays it by at most half of that.
@@ -115,6 +116,7 @@ impl CommandHandler {
         if is_write {
             self.throttle.wait(group.id().gid, shard, Instant::now() + THROTTLE_TIME).await;
         }
+        let _charge = self.pools.charge(Activity::LockWait, prepare.account, prepare.encoded_len())?;
         let mut ticket = self.txns.locks().enter_prepare(&prepare, wait_deadline)?;
         let result = loop {
             ticket.wait(group, |machine| machine.part_lock_conflict(shard, &prepare.part)).await?;

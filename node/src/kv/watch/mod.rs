@@ -35,6 +35,7 @@ use self::tail::Tail;
 use super::REQUEST_BYTES_MIN;
 use super::command_handler::{CommandHandler, TIMEOUT_MAX};
 use super::reply::{denied, invalid, wrong_leader};
+use super::shares::Activity;
 
 /// The memory that a poll takes for each of its positions. A poll counts as at least 16 KiB in all.
 const POSITION_BYTES: usize = 64;
@@ -97,6 +98,7 @@ impl Watches {
         request: ChangesRequest,
     ) -> Result<Vec<ShardChanges>, Reply> {
         let gid = GroupId(request.gid);
+        let account = handler.caller.account_for(request.account);
         let wait = Duration::from_millis(request.wait_ms.into());
         let query =
             parse(request, handler.topology.shard_count()).map_err(|message| invalid(gid, &message))?;
@@ -116,6 +118,8 @@ impl Watches {
             }
         };
         let bytes = (POSITION_BYTES * query.positions.len()).max(REQUEST_BYTES_MIN);
+        let charge = handler.pools.charge(Activity::Poll, account, bytes);
+        let _charge = charge.map_err(|refusal| Reply { gid: gid.get(), ..refusal })?;
         let _admitted = self.0.memory.try_acquire(bytes).ok_or_else(|| too_many_polls(gid, "node"))?;
         let watched = self.0.groups.lock().entry(gid).or_default().clone();
         let poll = Poll { handler, group, watched: &watched, failpoints: &self.0.failpoints, query };
