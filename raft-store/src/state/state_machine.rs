@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use flotilla_env::memory::Pool;
+use flotilla_env::memory::{MemoryPermit, Pool};
 use futures::future::OptionFuture;
 use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
@@ -28,6 +28,12 @@ pub(crate) struct RaftStateMachineImpl {
 }
 
 impl RaftStateMachineImpl {
+    /// Waits for the memory to apply a large or expensive batch. It takes at most half of the pool, so that
+    /// one replica whose storage hangs does not block the others.
+    async fn large_batch_permit(&self) -> MemoryPermit {
+        self.memory.acquire(BATCH_WORK_BYTES_MAX.min(self.memory.usable() / 2)).await
+    }
+
     /// Waits while the node's write buffers exceed their budget.
     async fn wait_for_memory(&self) {
         let wait = self.replica.db().engine.wait_for_memory();
@@ -55,7 +61,7 @@ impl RaftStateMachine<C> for RaftStateMachineImpl {
             if let Some(wait) = wait {
                 wait.await;
                 // All waiting replicas wake together.
-                permit = Some(self.memory.acquire(BATCH_WORK_BYTES_MAX).await);
+                permit = Some(self.large_batch_permit().await);
             }
             let pause_index = self.replica.pauses().next_index();
             let mut batch = ApplyBatch::ending_at(pause_index);
@@ -64,7 +70,7 @@ impl RaftStateMachine<C> for RaftStateMachineImpl {
             {
                 batch.push(item?);
                 if permit.is_none() && !batch.is_small() {
-                    permit = Some(self.memory.acquire(BATCH_WORK_BYTES_MAX).await);
+                    permit = Some(self.large_batch_permit().await);
                 }
             }
             if batch.entries.is_empty() {
@@ -80,7 +86,7 @@ impl RaftStateMachine<C> for RaftStateMachineImpl {
             self.replica.apply_inline(&mut batch).map_err(engine_error_to_io)?;
             if !batch.entries.is_empty() {
                 if permit.is_none() {
-                    permit = Some(self.memory.acquire(BATCH_WORK_BYTES_MAX).await);
+                    permit = Some(self.large_batch_permit().await);
                 }
                 self.wait_for_memory().await;
                 self.replica.apply(batch).map_err(engine_error_to_io)?;
