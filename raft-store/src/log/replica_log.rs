@@ -45,6 +45,9 @@ const POINT_DELETES_MAX: u64 = 64;
 /// the database.
 const SST_BYTES_DIVISOR: usize = 32;
 
+/// How long a replica must have been idle before it spends a write on the commit index alone.
+pub(crate) const COMMIT_IDLE_TIME: std::time::Duration = std::time::Duration::from_millis(200);
+
 /// One replica's log. Shared by openraft's tasks.
 pub(crate) struct ReplicaLog {
     id: ReplicaId,
@@ -63,6 +66,8 @@ pub(crate) struct ReplicaLog {
 struct ReplicaLogState {
     /// Whether `committed` has changed since the last queued operation.
     is_commit_unsaved: bool,
+    /// When `committed` last changed.
+    committed_at: Option<tokio::time::Instant>,
     vote: Option<Vote>,
     committed: Option<LogId>,
     purged: Option<LogId>,
@@ -200,10 +205,22 @@ impl ReplicaLog {
 
     /// Updates the commit index in memory. It is persisted with the replica's next write, or by
     /// [`Self::persist_committed_after`].
+    ///
+    /// A leader queues the first commit after an idle time at once, without waiting for it. If the leader is
+    /// killed right after it has acknowledged that write, it can then still detect its
+    /// [loss](crate::group::divergence).
     pub fn save_committed(&self, committed: Option<LogId>) {
         let mut state = self.state.lock();
-        state.is_commit_unsaved |= state.committed != committed;
-        state.committed = committed;
+        if std::mem::replace(&mut state.committed, committed) == committed {
+            return;
+        }
+        state.is_commit_unsaved = true;
+        let now = tokio::time::Instant::now();
+        let was_idle = state.committed_at.replace(now).is_some_and(|at| now - at >= COMMIT_IDLE_TIME);
+        let is_leader = state.vote.is_some_and(|vote| vote.leader_id.voted_for == self.id.member);
+        if was_idle && is_leader && committed <= state.last {
+            self.submit(&mut state, Vec::new(), Completion::None);
+        }
     }
 
     /// Returns once the commit index has been queued for the disk. Queues it itself if no other write does so
