@@ -199,6 +199,8 @@ impl<M: StateMachine> Replica<M> {
         drop(reader);
         check_keys(&batch)?;
         applied.write_to(&mut batch);
+        let ids = entries[..replies.len()].iter().map(|(entry, _)| entry.log_id);
+        super::term_changes::record(&mut batch, applied_before.into_iter().chain(ids));
         let next_index = crate::log::replica_log::next_index(&applied.last);
         let gc_epoch = machine.gc_epoch();
         let has_same_actions = machine.has_same_actions(&before.machine);

@@ -17,7 +17,7 @@ use super::slice::ApplyPauses;
 use super::snapshot::{SnapshotHandle, StoredSnapshot};
 use super::view::{AppliedPosition, Replica, StorageFailure};
 use crate::ids::ReplicaId;
-use crate::raft_types::SnapshotMeta;
+use crate::raft_types::{LogId, SnapshotMeta};
 
 /// The operations of a [`Replica`] that do not mention its state machine's types.
 pub(crate) trait ErasedReplica: Send + Sync {
@@ -50,7 +50,11 @@ pub(crate) trait ErasedReplica: Send + Sync {
 
     fn build_snapshot(&self) -> io::Result<SnapshotHandle>;
 
-    fn verify_snapshot(&self, data: &StoredSnapshot, stop: &CancellationToken) -> Result<(), EngineError>;
+    fn verify_snapshot(
+        &self,
+        data: &StoredSnapshot,
+        stop: &CancellationToken,
+    ) -> Result<Vec<LogId>, EngineError>;
 
     fn install_snapshot(&self, meta: &SnapshotMeta, data: &StoredSnapshot) -> io::Result<()>;
 }
@@ -106,7 +110,11 @@ impl<M: StateMachine> ErasedReplica for Replica<M> {
         Replica::build_snapshot(self)
     }
 
-    fn verify_snapshot(&self, data: &StoredSnapshot, stop: &CancellationToken) -> Result<(), EngineError> {
+    fn verify_snapshot(
+        &self,
+        data: &StoredSnapshot,
+        stop: &CancellationToken,
+    ) -> Result<Vec<LogId>, EngineError> {
         Replica::verify_snapshot(self, data, stop)
     }
 

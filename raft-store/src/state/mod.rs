@@ -56,6 +56,7 @@ pub(crate) mod slice;
 pub(crate) mod snapshot;
 mod sst_builder;
 pub(crate) mod state_machine;
+mod term_changes;
 mod tuning;
 pub(crate) mod view;
 mod view_lock;

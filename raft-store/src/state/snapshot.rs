@@ -23,7 +23,7 @@ use crate::error::StoreError;
 use crate::files::{FileSystem, sync_parent_dir, write_durably};
 use crate::invariants;
 use crate::log::record::{decode_record, encode_record};
-use crate::raft_types::SnapshotMeta;
+use crate::raft_types::{LogId, SnapshotMeta};
 
 /// The file in a snapshot's directory that holds its last log id and membership.
 pub(crate) const META_FILE: &str = "META";
@@ -254,13 +254,15 @@ impl<M: StateMachine> Replica<M> {
     /// transfer cannot detect corruption on the sender's disk, because they are computed from the bytes read
     /// from that disk.
     ///
+    /// Returns the log ids at the snapshot's [changes of term](super::term_changes).
+    ///
     /// # Errors
     /// Fails if the snapshot is corrupt or cannot be read, or if `stop` is cancelled during the scan.
     pub fn verify_snapshot(
         &self,
         snapshot: &StoredSnapshot,
         stop: &CancellationToken,
-    ) -> Result<(), EngineError> {
+    ) -> Result<Vec<LogId>, EngineError> {
         let engine = self.dir.disk().open_data_read_only(snapshot.path())?;
         let reader = StateMachineReader(engine.snapshot());
         let applied = AppliedPosition::read(&*reader.0)?;
@@ -277,7 +279,8 @@ impl<M: StateMachine> Replica<M> {
         reader.0.scan(b"", b"").try_for_each(|pair| match stop.is_cancelled() {
             true => Err(EngineError::new("verify a snapshot", "the replica is stopping".to_owned())),
             false => pair.map(drop),
-        })
+        })?;
+        super::term_changes::read(&*reader.0)
     }
 
     /// Stores a received snapshot under its final name. Renames it if it is in one of this replica's

@@ -32,7 +32,7 @@ use crate::raft_types::{LogId, StoredMembership};
 /// [`APPLIED_KEY`] sorts before all of them. Every flush contains that key, and if it sorted last, each
 /// flushed SST would span the higher key ranges into which new SSTs are ingested.
 pub(crate) const STATE_MACHINE_KEYS: Range<&[u8]> = &[0x01]..&[0xff];
-/// The only key that this crate itself stores in a data database. It holds an [`AppliedState`].
+/// The key of the [`AppliedState`]. Besides it, this crate stores only [`super::term_changes`].
 const APPLIED_KEY: &[u8] = &[0x00];
 
 /// The last applied entry, and the group's membership as of that entry.

@@ -247,7 +247,7 @@ impl GroupHandler {
             data = receive => data?,
             () = self.stop.cancelled() => return Err(stopped_status("shut down")),
         };
-        blocking(|| self.replica.verify_snapshot(&data, &self.stop)).map_err(|error| {
+        let term_changes = blocking(|| self.replica.verify_snapshot(&data, &self.stop)).map_err(|error| {
             if self.stop.is_cancelled() {
                 return stopped_status("shut down");
             }
@@ -258,8 +258,7 @@ impl GroupHandler {
             );
             Status::data_loss(format!("the snapshot failed verification: {error}"))
         })?;
-        let membership_id = *data.meta.last_membership.log_id();
-        if let Some(conflict) = self.find_conflict(vote, data.meta.last_log_id, membership_id.into_iter()) {
+        if let Some(conflict) = self.find_conflict(vote, data.meta.last_log_id, term_changes.into_iter()) {
             self.on_conflict(vote, conflict).await;
             return Err(Status::unavailable("the snapshot conflicts with the replica's committed log"));
         }

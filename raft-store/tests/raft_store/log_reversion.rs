@@ -68,3 +68,45 @@ async fn member_restored_from_old_disk_cannot_lead_and_catches_up() {
     cluster.propose(command(APPEND, "a", "3")).await;
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn leader_killed_right_after_a_write_refuses_a_later_snapshot_without_it() {
+    let mut cluster = Cluster::start(3, GroupLimits { keep_entries: 0, ..GroupLimits::default() }).await;
+    cluster.propose(command(APPEND, "a", "old")).await;
+    let image_of = |n| crash_image(&cluster.dir(n));
+    for n in 1..=3 {
+        eventually("the node has the write", || cluster.nodes[&n].group.machine().applied() == 1).await;
+    }
+    sleep(Duration::from_millis(500)).await;
+    let images = [1, 2, 3].map(|n| (n, image_of(n)));
+    cluster.propose(command(APPEND, "a", "lost")).await;
+    let holder = cluster.leader().await.n;
+    cluster.kill(holder).await;
+    let others: Vec<u64> = cluster.nodes.keys().copied().collect();
+    for (n, image) in images.into_iter().filter(|(n, _)| *n != holder) {
+        cluster.kill(n).await;
+        std::fs::remove_dir_all(cluster.dir(n)).expect("remove");
+        std::fs::rename(image.keep(), cluster.dir(n)).expect("rename");
+    }
+    for n in others {
+        cluster.start_node(n).await;
+    }
+    for _ in 0..10 {
+        cluster.propose(command(APPEND, "a", "new")).await;
+    }
+    let leader = cluster.leader().await.group.clone();
+    let started = Instant::now();
+    while leader.status().purged < Some(10) {
+        assert!(started.elapsed() < TEST_TIMEOUT, "the leader did not purge its log");
+        leader.snapshot_now().await.expect("a snapshot");
+        sleep(Duration::from_millis(50)).await;
+    }
+    drop(leader);
+
+    cluster.start_node(holder).await;
+    let group = &cluster.nodes[&holder].group;
+    let reason = tokio::time::timeout(TEST_TIMEOUT, group.stopped()).await.expect("the replica stops");
+    assert!(flotilla_raft_store::is_divergence(&reason), "{reason}");
+    assert_eq!(group.read_local(Query::Get("a")), Ok(QueryResponse::Value(Some("oldlost".into()))));
+    cluster.stop().await;
+}
