@@ -400,8 +400,8 @@ impl Admin {
         self.lock_for_user("", name, holder, ttl, wait).await
     }
 
-    /// Like [`Admin::lock`], for a node that acts on behalf of `user`. The cluster ignores `user` if the caller
-    /// is not a node.
+    /// Like [`Admin::lock`], for a node that acts on behalf of `user`. The cluster ignores `user` if the
+    /// caller is not a node.
     ///
     /// # Errors
     /// The same as [`Admin::lock`].

@@ -29,8 +29,8 @@ use crate::write_batch::{SessionId, ShardWriteBatch, bucket_end};
 /// The maximum number of sessions that one write evicts. Sessions are evicted in batches because finding the
 /// oldest one has to skip the tombstones of earlier evictions.
 const EVICT_BATCH_ROWS: usize = 64;
-/// The age below which no session is evicted to make room in a user's share. Other clients' writes are refused
-/// if they are older than an evicted session.
+/// The age below which no session is evicted to make room in a user's share. Other clients' writes are
+/// refused if they are older than an evicted session.
 const PROTECTED_AGE_MS: u64 = 5 * 60 * 1000;
 
 /// The result of checking a write against its session.
@@ -107,8 +107,8 @@ impl ShardWriteBatch<'_, '_> {
         self.evict_sessions()?;
         Ok(shares::check(&self.state.session_ledger, account, capacity).err().map(|usage| {
             let message = format!(
-                "this user has reached its share of {} sessions in shard {}; retry, and reuse clients instead \
-                 of creating one for each write",
+                "this user has reached its share of {} sessions in shard {}; retry, and reuse clients \
+                 instead of creating one for each write",
                 usage.share, self.shard
             );
             Reply::refused(Code::Overloaded, message)

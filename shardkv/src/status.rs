@@ -20,8 +20,10 @@ impl ShardKv {
         }
     }
 
-    /// Returns the usage of the largest user of each table of each shard. Only writes remove expired rows, so it
-    /// omits the shards that have been idle for the lifetime of an idempotency record at Unix time `now_ms`.
+    /// Returns the usage of the largest user of each table of each shard.
+    ///
+    /// Only writes remove expired rows, so this omits the shards that have been idle for the lifetime of an
+    /// idempotency record at Unix time `now_ms`.
     pub fn largest_usages(&self, now_ms: u64) -> Vec<(Resource, Usage)> {
         let limits = &self.options.limits;
         let idle_since_ms = now_ms.saturating_sub(limits.idempotency_retention_ms);

@@ -9,8 +9,8 @@
 //!   On the Redis port the handshake is the first byte. It has no timeout, because clients open the
 //!   connections of a pool long before they use them.
 //! * At the limit, the [`Acceptor`] evicts the oldest connection that has not completed its handshake. If
-//!   there is none, it refuses the new connection. Idle sockets therefore cannot lock clients out. A connection
-//!   with a watch is never evicted.
+//!   there is none, it refuses the new connection. Idle sockets therefore cannot lock clients out. A
+//!   connection with a watch is never evicted.
 //! * Each connection gets a [`ClientQuota`], and is closed if the quota says so.
 //! * A TLS handshake comes first and has the same timeout. It runs in a task of its own, and its connection
 //!   counts against the limit and can be evicted meanwhile.

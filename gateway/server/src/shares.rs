@@ -111,10 +111,7 @@ impl fmt::Display for ShareExhausted {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let resource = self.resource.name();
         let share = self.share;
-        write!(
-            f,
-            "this user has reached its share of {share} {resource} on the node: use fewer at a time, and retry"
-        )
+        write!(f, "this user has reached its share of {share} {resource} on the node: use fewer, and retry")
     }
 }
 
