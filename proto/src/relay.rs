@@ -20,8 +20,7 @@ pub fn is_direct_only(path: &str) -> bool {
     path.starts_with("/flotilla.raft.")
         || matches!(
             path,
-            "/flotilla.ctrl.v1.ShardCtrlerService/Register"
-                | "/flotilla.bootstrap.v1.BootstrapService/Identify"
+            "/flotilla.bootstrap.v1.BootstrapService/Identify"
                 | "/flotilla.bootstrap.v1.BootstrapService/AcceptPlan"
         )
 }

@@ -19,6 +19,7 @@ mod accept;
 mod certificate;
 mod dial;
 mod failure;
+mod signature;
 mod stream;
 
 use std::collections::BTreeSet;

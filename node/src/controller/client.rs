@@ -25,6 +25,7 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
+use crate::controller::signed::Signed;
 use crate::controller::topology::Topology;
 
 /// The timeout of one RPC to one node.
@@ -93,7 +94,8 @@ impl ControllerClient {
     /// protocol. Any other status means that no leader replied, and the call may be retried.
     pub async fn register(&self, register: &Register) -> Result<Response, Status> {
         self.call_admin(|mut grpc, cluster| {
-            let request = RegisterRequest { register: Some(register.clone()) };
+            let signed_copy = register.signed_copy(self.env.tls.as_ref());
+            let request = RegisterRequest { register: Some(register.clone()), signed_copy };
             async move { grpc.register(with_identity(request, Some(cluster))).await }
         })
         .await
@@ -158,7 +160,8 @@ impl ControllerClient {
     /// Fails if no leader replies.
     pub async fn node_heartbeat(&self, heartbeat: &NodeHeartbeat) -> Result<(), Status> {
         self.call_leader(|mut grpc, cluster| async move {
-            let request = NodeHeartbeatRequest { heartbeat: Some(heartbeat.clone()) };
+            let signed_copy = heartbeat.signed_copy(self.env.tls.as_ref());
+            let request = NodeHeartbeatRequest { heartbeat: Some(heartbeat.clone()), signed_copy };
             let response = grpc.node_heartbeat(with_identity(request, Some(cluster))).await?.into_inner();
             Ok(response.leader.map_or(Ok(()), Err))
         })

@@ -24,5 +24,6 @@ mod events;
 pub mod fencing;
 pub mod register;
 pub mod service;
+mod signed;
 pub mod topology;
 pub mod topology_watch;

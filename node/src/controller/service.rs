@@ -30,6 +30,7 @@ use tonic::{Request, Response, Status};
 
 use crate::controller::access_service::{RegistryUpdates, TopologyStream, confirm_deadline};
 use crate::controller::client::ControllerClient;
+use crate::controller::signed::Signed;
 use crate::controller::topology::Topology;
 use crate::options::NodeIdentity;
 use crate::replica::Replicas;
@@ -49,6 +50,7 @@ pub struct ControllerHandler {
     pub scheduler: Scheduler,
     /// Whether this node enforces the access rules.
     pub enforces_access: bool,
+    pub tls: Option<flotilla_env::tls::Tls>,
 }
 
 impl ControllerHandler {
@@ -377,9 +379,9 @@ impl ShardCtrlerService for ControllerHandler {
 
     async fn register(&self, request: Request<RegisterRequest>) -> Result<Response<AdminResponse>, Status> {
         let caller = Caller::of(&request)?;
-        let register = request.into_inner().register;
+        let RegisterRequest { register, signed_copy } = request.into_inner();
         if let Some(request) = &register {
-            caller.check_node(request.node)?;
+            request.check_sender(&caller, self.tls.as_ref(), &signed_copy)?;
             self.learn_peer_address(request);
             let Some(registry) = self.confirmed_registry().await else { return Ok(self.redirect()) };
             let liveness = &self.scheduler.liveness;
@@ -521,7 +523,7 @@ impl ShardCtrlerService for ControllerHandler {
     ) -> Result<Response<NodeHeartbeatResponse>, Status> {
         let caller = Caller::of(&request)?;
         if let Some(heartbeat) = &request.get_ref().heartbeat {
-            caller.check_node(heartbeat.node)?;
+            heartbeat.check_sender(&caller, self.tls.as_ref(), &request.get_ref().signed_copy)?;
         }
         let Some(group) = self.leader_replica() else {
             return Ok(Response::new(NodeHeartbeatResponse { leader: Some(self.leader_hint()) }));
@@ -533,10 +535,7 @@ impl ShardCtrlerService for ControllerHandler {
         // Accept only registered nodes, which bounds the liveness table.
         let cached = self.topology.current();
         if cached.registry.node(heartbeat.node).is_some_and(|record| record.disk == heartbeat.disk) {
-            match caller.is_relayed() {
-                true => self.scheduler.liveness.record_relayed_heartbeat(heartbeat),
-                false => self.scheduler.liveness.record_heartbeat(heartbeat),
-            }
+            self.scheduler.liveness.record_heartbeat(heartbeat);
         }
         // The sender takes an answer to mean that it is in contact with a quorum.
         let leader = (!group.has_quorum()).then(|| self.leader_hint());

@@ -213,6 +213,7 @@ impl Wiring {
             stream_in_flight_max: self.options.settings.stream_in_flight_max,
         };
         let controller = ControllerHandler {
+            tls: self.env.tls.clone(),
             enforces_access: self.options.enforce_access,
             identity: self.identity.clone(),
             replicas: self.replicas.clone(),

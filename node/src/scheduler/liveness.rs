@@ -17,8 +17,6 @@ use tokio::time::Instant;
 
 /// How long after its last heartbeat a node still counts as alive.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long after a node's direct heartbeat relayed ones are ignored: two heartbeat intervals.
-const DIRECT_HEARTBEAT_WINDOW: Duration = Duration::from_secs(2);
 /// How long a replica is not chosen as a target after a transfer to it failed. Each attempt leaves the group
 /// briefly without a leader.
 const TRANSFER_COOLDOWN: Duration = Duration::from_secs(60);
@@ -39,8 +37,6 @@ struct LivenessState {
     /// The time at which this node became the controller's leader.
     leader_since: Option<Instant>,
     nodes: BTreeMap<u64, (Instant, NodeHeartbeat)>,
-    /// When each node's latest heartbeat arrived that was not relayed.
-    direct_at: BTreeMap<u64, Instant>,
     /// An index of the leadership claims in `nodes`: (gid, incarnation, node, position in the heartbeat's
     /// groups). Each scheduler poll looks up every group's leader several times.
     leader_claims: BTreeSet<(u64, u64, u64, usize)>,
@@ -103,19 +99,6 @@ impl Liveness {
 
     /// Stores a node's heartbeat in place of its previous one.
     pub fn record_heartbeat(&self, heartbeat: NodeHeartbeat) {
-        self.0.lock().direct_at.insert(heartbeat.node, Instant::now());
-        self.store_heartbeat(heartbeat);
-    }
-
-    /// Stores a heartbeat that another node has relayed, and could have forged, unless direct ones arrive.
-    pub fn record_relayed_heartbeat(&self, heartbeat: NodeHeartbeat) {
-        let direct_at = self.0.lock().direct_at.get(&heartbeat.node).copied();
-        if direct_at.is_none_or(|at| at.elapsed() > DIRECT_HEARTBEAT_WINDOW) {
-            self.store_heartbeat(heartbeat);
-        }
-    }
-
-    fn store_heartbeat(&self, heartbeat: NodeHeartbeat) {
         let mut state = self.0.lock();
         if let Some((_, before)) = state.nodes.remove(&heartbeat.node) {
             for claim in leader_claims(&before) {
@@ -130,7 +113,6 @@ impl Liveness {
     pub fn retain_registered(&self, registry: &flotilla_proto::ctrl_v1::Registry) {
         let mut state = self.0.lock();
         state.nodes.retain(|node, _| registry.node(*node).is_some());
-        state.direct_at.retain(|node, _| registry.node(*node).is_some());
         state.leader_claims.retain(|(_, _, node, _)| registry.node(*node).is_some());
     }
 
@@ -320,21 +302,6 @@ mod tests {
     use flotilla_proto::ctrl_v1::Replica;
 
     use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn relay_cannot_speak_for_a_node_that_sends_heartbeats_directly() {
-        let liveness = Liveness::default();
-        liveness.record_heartbeat(NodeHeartbeat { node: 1, ..NodeHeartbeat::default() });
-        for is_accepted in [false, true] {
-            liveness.record_relayed_heartbeat(NodeHeartbeat {
-                node: 1,
-                stopping: true,
-                ..Default::default()
-            });
-            assert_eq!(liveness.is_stopping(1), is_accepted);
-            tokio::time::advance(2 * DIRECT_HEARTBEAT_WINDOW).await;
-        }
-    }
 
     #[tokio::test(start_paused = true)]
     async fn leader_is_live_claimant_with_highest_term() {

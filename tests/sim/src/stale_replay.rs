@@ -52,7 +52,7 @@ pub async fn replay_registration(world: &Arc<World>, record: NodeRecord) {
         let Ok(service) = env.network.connect(&peer_address(controller), ConnectionClass::Client) else {
             continue;
         };
-        let request = RegisterRequest { register: Some(register.clone()) };
+        let request = RegisterRequest { register: Some(register.clone()), signed_copy: Vec::new() };
         let mut grpc = ShardCtrlerServiceClient::new(service);
         // The result is irrelevant; the convergence check detects any lasting effect.
         let _ = timeout(RPC_TIMEOUT, grpc.register(with_identity(request, Some(CLUSTER)))).await;

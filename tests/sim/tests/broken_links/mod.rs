@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use flotilla_client::NewGroup;
 use flotilla_client::health::ProblemKind;
 use flotilla_node::NodeSettings;
 use flotilla_sim::availability::{diagnose, shard_of_each_group, wait_until_healthy, wait_until_serving};
+use flotilla_sim::host::Crash;
 use flotilla_sim::migration_workload::MigrationWorkload;
 use flotilla_sim::plan::SimPlan;
 use flotilla_types::{GroupId, ShardId};
@@ -51,6 +53,28 @@ fn everything_works_in_a_ring_of_five_nodes_and_is_direct_again_afterwards() {
         let before = relayed_streams();
         wait_until_serving(&world, &nodes).await.expect("the links work");
         assert_eq!(relayed_streams(), before);
+    });
+}
+
+#[test]
+fn new_and_restarted_nodes_serve_without_a_link_to_the_leaders() {
+    scripted::with_world(scripted::plan(4, 1, vec![(1, vec![1, 2, 3])]), async |world| {
+        (1..=3).for_each(|node| world.start(node));
+        sleep(10 * SECOND).await;
+        let client = Box::pin(world.workload_context().connect(1)).await.expect("a client");
+        client.admin().join(vec![NewGroup { gid: 1, nodes: vec![1, 2, 3] }]).await.expect("a join");
+        sleep(5 * SECOND).await;
+        for gid in [0, 1] {
+            scripted::place_leader(&world, &client, gid, 1).await;
+        }
+        assert!(world.crash(2, Crash::Kill));
+        scripted::separate(&world, &[1], &[2, 4]);
+        world.start(2);
+        world.start(4);
+        wait_until_serving(&world, &[2, 4]).await.expect("node 3 relays");
+        sleep(10 * SECOND).await;
+        let scheduler = client.admin().scheduler_status().await.expect("a status");
+        assert_eq!(scheduler.nodes.iter().filter(|node| node.health == "alive").count(), 4, "{scheduler:?}");
     });
 }
 

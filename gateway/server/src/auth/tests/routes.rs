@@ -222,7 +222,7 @@ async fn only_a_node_in_good_standing_can_act_for_another_caller() {
 #[tokio::test]
 async fn call_that_is_relayed_between_nodes_gains_no_rights() {
     const STEPS: &str = "/flotilla.kv.v1.TxnService/Steps";
-    const REGISTER: &str = "/flotilla.ctrl.v1.ShardCtrlerService/Register";
+    const IDENTIFY: &str = "/flotilla.bootstrap.v1.BootstrapService/Identify";
     let access = secure();
     // The relay has not heard of any removal or revocation.
     let outdated = Access::new(Enforcement::On);
@@ -237,7 +237,7 @@ async fn call_that_is_relayed_between_nodes_gains_no_rights() {
     assert!(node.is_relayed() && node.check_node(2).is_ok() && node.check_node(1).is_err());
     for (origin, relay, port, path, code) in [
         (As::Node(2), As::Node(1), Port::Peer, VOTE, PermissionDenied),
-        (As::Node(2), As::Node(1), Port::Peer, REGISTER, PermissionDenied),
+        (As::Node(2), As::Node(1), Port::Peer, IDENTIFY, PermissionDenied),
         (As::User("root"), As::Node(1), Port::Peer, STEPS, PermissionDenied),
         (As::Node(REMOVED_NODE), As::Node(1), Port::Peer, STEPS, PermissionDenied),
         (As::Revoked(&As::Node(2)), As::Node(1), Port::Peer, STEPS, Unauthenticated),

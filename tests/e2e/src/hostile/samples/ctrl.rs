@@ -83,7 +83,7 @@ fn node_requests() -> Vec<SampleRequest> {
         sample(bootstrap, "AcceptPlan", &AcceptPlanRequest { plan }),
         sample(bootstrap, "Identify", &IdentifyRequest { disk: 3 }),
         ctrl("RemoveNode", &RemoveNodeRequest { request_id: 25, remove }),
-        ctrl("Register", &RegisterRequest { register: Some(register) }),
+        ctrl("Register", &RegisterRequest { register: Some(register), signed_copy: vec![vec![1]] }),
         ctrl(
             "Drain",
             &DrainRequest {
@@ -91,7 +91,10 @@ fn node_requests() -> Vec<SampleRequest> {
                 drain: Some(Drain { node: UNUSED_ID, undo: false, force: false }),
             },
         ),
-        ctrl("NodeHeartbeat", &NodeHeartbeatRequest { heartbeat: Some(heartbeat) }),
+        ctrl(
+            "NodeHeartbeat",
+            &NodeHeartbeatRequest { heartbeat: Some(heartbeat), signed_copy: vec![vec![1]] },
+        ),
         ctrl("GetSchedulerStatus", &GetSchedulerStatusRequest {}),
     ]
 }

@@ -2,10 +2,12 @@
 
 use flotilla_e2e::cluster::eventually;
 use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
+use flotilla_env::connections::with_metadata;
 use flotilla_proto::ctrl_v1::shard_ctrler_service_client::ShardCtrlerServiceClient;
 use flotilla_proto::ctrl_v1::{
     GetAccessRequest, NodeHeartbeat, NodeHeartbeatRequest, Register, RegisterRequest,
 };
+use flotilla_types::Wire;
 use tonic::Code;
 
 use super::*;
@@ -18,14 +20,41 @@ async fn node_certificate_speaks_only_for_its_node_and_dies_with_it() {
         |address: &str| ShardCtrlerServiceClient::new(connect(address, &cluster.node_tls(2), None));
     let mut peer = as_node_2(&cluster.peer_address(1));
     let mut client = as_node_2(&cluster.endpoints()[0]);
-    let heartbeat =
-        |node| NodeHeartbeatRequest { heartbeat: Some(NodeHeartbeat { node, ..Default::default() }) };
-    let register =
-        |node| RegisterRequest { register: Some(Register { node, disk: 7, ..Default::default() }) };
+    let heartbeat = |node| NodeHeartbeatRequest {
+        heartbeat: Some(NodeHeartbeat { node, ..Default::default() }),
+        signed_copy: Vec::new(),
+    };
+    let register = |node| RegisterRequest {
+        register: Some(Register { node, disk: 7, ..Default::default() }),
+        signed_copy: Vec::new(),
+    };
     peer.node_heartbeat(heartbeat(2)).await.expect("a node speaks for itself");
     client.get_access(GetAccessRequest {}).await.expect("a node is an admin");
     assert_eq!(peer.node_heartbeat(heartbeat(1)).await.expect_err("forged").code(), Code::PermissionDenied);
     assert_eq!(peer.register(register(3)).await.expect_err("forged").code(), Code::PermissionDenied);
+
+    // As a relay, node 2 can pass on only what node 1 has signed.
+    let service = connect(&cluster.peer_address(1), &cluster.node_tls(2), None);
+    let mut relay =
+        ShardCtrlerServiceClient::new(with_metadata(service, "flotilla-on-behalf-of-node", "node 1 1"));
+    let sign = |signer, purpose, stopping| {
+        let message = NodeHeartbeat { node: 1, stopping, ..Default::default() }.to_bytes();
+        cluster.node_tls(signer).sign(purpose, &message).expect("a signature")
+    };
+    let genuine = sign(1, "heartbeat", false);
+    let own = sign(2, "heartbeat", false);
+    let with_other_certificate = [&own[..2], &genuine[2..]].concat();
+    for signed_copy in
+        [Vec::new(), own, with_other_certificate, sign(1, "register", false), sign(1, "heartbeat", true)]
+    {
+        let forged = relay.node_heartbeat(NodeHeartbeatRequest { signed_copy, ..heartbeat(1) }).await;
+        assert!(forged.expect_err("forged").message().contains("no signature of node 1"));
+    }
+    assert!(relay.register(register(1)).await.expect_err("forged").message().contains("no signature"));
+    relay
+        .node_heartbeat(NodeHeartbeatRequest { signed_copy: genuine, ..heartbeat(1) })
+        .await
+        .expect("signed");
 
     eventually("node 2 has the topology", WAIT_TIMEOUT, async || {
         let known = cluster.query_stale(2, None).await.map_err(|status| status.to_string())?;
