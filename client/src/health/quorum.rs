@@ -8,6 +8,8 @@ use crate::health::{ClusterView, Problem, ProblemKind};
 /// How long running voters may be without a leader, or silent, before that is more than an election. The
 /// replicas of a new group open at different times, and do not answer until then.
 const ELECTION_MS_MAX: u64 = 5000;
+/// How long voters must have been silent before the operator is told what to do if they are lost.
+const LASTING_MS_MIN: u64 = 60_000;
 
 /// The nodes of the voters of a group without a quorum, by their state.
 #[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -23,6 +25,8 @@ struct Outage {
     /// Whether too many voters for a quorum are known to be down. Those that are only silent may have one on
     /// the other side of a partition.
     is_certain: bool,
+    /// Whether the outage has lasted for [`LASTING_MS_MIN`], or no replica is left to tell.
+    is_lasting: bool,
     /// Why the running voters have no leader, if they are enough for a quorum.
     leaderless: Option<Leaderless>,
 }
@@ -99,6 +103,9 @@ impl Outage {
                 || errors.any(|error| error.to_lowercase().contains("connection refused"))
         };
         outage.is_certain = 2 * voters.iter().filter(is_down).count() >= voters.len();
+        outage.is_lasting = !outage.is_certain
+            && !outage.unreachable.is_empty()
+            && group.no_quorum_ms.is_none_or(|age_ms| age_ms >= LASTING_MS_MIN);
         let mut members = running.iter().flat_map(|replica| &replica.members);
         outage.leaderless = if 2 * running.len() <= voters.len() {
             None
@@ -169,6 +176,9 @@ impl Outage {
         let otherwise = match self.is_certain {
             true => "; if the data is gone for good, see `flotilla recover --help`",
             false if self.unreachable.is_empty() => "",
+            false if self.is_lasting => {
+                "; if their hosts are lost for good, and not just cut off from here, see wiki/Recovery.md"
+            }
             false => "; the others may have a quorum behind a partition, so check their hosts",
         };
         format!("{}{otherwise}", steps.join(", and "))

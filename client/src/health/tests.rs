@@ -182,7 +182,11 @@ fn recovery_is_not_suggested_while_silent_nodes_may_have_a_quorum() {
     kill(&mut view, &[2, 3]);
     assert!(assess(&view).problems[0].next_step.contains("flotilla recover"));
     view.nodes[2].status = Err("no response within 3s".to_owned());
-    assert!(assess(&view).problems.iter().all(|problem| !problem.to_string().contains("recover")));
+    assert!(
+        assess(&view).problems.iter().all(|problem| !problem.next_step.to_lowercase().contains("recover"))
+    );
+    lose_quorum(replica(&mut view, 1, 0), &[2, 3], 60_000);
+    expect(&view, &[(NoQuorum, "Recovery.md"), (NodeUnreachable, "node 2"), (NodeUnreachable, "node 3")]);
 }
 
 #[test]
