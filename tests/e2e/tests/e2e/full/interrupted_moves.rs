@@ -4,7 +4,8 @@
 //! leader), move phase, and fault (kill or pause). Each test waits until it observes the phase, then injects
 //! the fault.
 
-use flotilla_e2e::cluster::ClusterView;
+use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
+use flotilla_e2e::cluster::{ClusterView, eventually};
 use flotilla_e2e::move_fixture::{MoveFixture, SOURCE, SOURCE_NODES, TARGET};
 use flotilla_e2e::proxy::{LinkFaults, Proxy};
 use flotilla_proto::kv_v1::ShardPhase;
@@ -147,7 +148,7 @@ async fn stalled_move_reports_unreachable_source() {
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_chunk_is_rejected_and_refetched() {
     let mut fixture =
-        MoveFixture::prepare_with(MoveFixture::builder().link_faults(LinkFaults::default())).await;
+        MoveFixture::prepare_with(MoveFixture::builder().link_faults(LinkFaults::default()).http()).await;
     let for_source_proxies = |fixture: &MoveFixture, apply: fn(&Proxy)| {
         SOURCE_NODES.iter().for_each(|node| apply(fixture.cluster.proxy(*node)));
     };
@@ -162,6 +163,15 @@ async fn corrupt_chunk_is_rejected_and_refetched() {
     };
     fixture.cluster.wait_view("the chunk is rejected", refused).await;
     crate::status::wait_for_problem(&fixture.cluster, "move_stuck", "failed its checksum").await;
+    eventually("the log and the condition of FlotillaShardMoveStuck show it too", WAIT_TIMEOUT, async || {
+        let leader = fixture.cluster.wait_leader(TARGET).await;
+        let (_, page) = fixture.cluster.http(leader, "GET /metrics", "").await;
+        let series = format!("flotilla_move_stalled_seconds{{gid=\"{TARGET}\"}} ");
+        let seconds = page.lines().find_map(|line| line.strip_prefix(&series)?.parse::<f64>().ok());
+        let is_logged = fixture.cluster.node(leader).log_text().contains("shard_move_failing");
+        (seconds > Some(10.0) && is_logged).then_some(()).ok_or(format!("{seconds:?} s, logged: {is_logged}"))
+    })
+    .await;
     for_source_proxies(&fixture, Proxy::heal);
     fixture.finish().await;
 }
