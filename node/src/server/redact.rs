@@ -3,8 +3,8 @@
 use flotilla_proto::ctrl_v1::Registry;
 use flotilla_proto::kv_v1::GetStatusResponse;
 
-/// Hides the texts of errors, which may quote keys and paths. That there is an error stays visible. Also hides
-/// the names of users.
+/// Hides the texts of errors, which may quote keys and paths. That there is an error stays visible. Also
+/// hides the names of users.
 pub fn status(report: &mut GetStatusResponse) {
     report.shares.clear();
     let scrub = report.disk_status.as_mut().and_then(|disk| disk.scrub.as_mut());
