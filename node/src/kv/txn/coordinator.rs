@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::failpoints::failpoint;
+use flotilla_env::memory::MemoryPermit;
 use flotilla_proto::kv_v1::command::{self, TxnResult};
 use flotilla_proto::kv_v1::txn::{AttemptId, Commit, Prepare, PrepareVote};
 use flotilla_proto::kv_v1::txn_step::Kind;
@@ -22,7 +23,7 @@ use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
@@ -55,7 +56,7 @@ pub(super) struct Request {
     pub limits: StepLimits,
     /// The memory of the latest votes, in the client's quota.
     votes_memory: Mutex<Vec<Reservation>>,
-    _permit: OwnedSemaphorePermit,
+    _permit: MemoryPermit,
     _charge: Charge,
     _in_flight: TaskTrackerToken,
 }
