@@ -175,6 +175,9 @@ impl Acceptor {
         if self.open.load(Ordering::Acquire) >= self.limits.connections_max() && !self.evict() {
             let hint = match self.limits.connections_max() < self.limits.connections {
                 true => "; raise the open file limit (ulimit -n) to allow more",
+                false if self.limits.connections == self.quota.connections_max() => {
+                    "; the limit follows from --memory-limit-bytes"
+                }
                 false => "",
             };
             self.warn(&format!("connection limit reached: refusing a new connection{hint}"), None);

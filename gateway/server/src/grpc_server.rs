@@ -109,6 +109,8 @@ impl Listener for TcpGrpcListener {
             let footprint = (port != Port::Peer).then(|| quota.footprint());
             if let Some(footprint) = &footprint {
                 request = request_memory::meter(request, quota.clone(), footprint.clone());
+            } else {
+                quota.set_peer();
             }
             routes
                 .clone()

@@ -39,6 +39,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_env::memory::{MemoryBudget, MemoryPermit, Pool, Pressure, Share};
+use flotilla_types::shares::Ledger;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -182,6 +183,7 @@ struct Client {
     unsent: AtomicUsize,
     /// The sum of the [`Footprint`]s of its calls.
     footprint: AtomicUsize,
+    is_peer: AtomicBool,
     /// When the connection last made progress, and the bytes that it has received since.
     progress: Mutex<(Instant, usize)>,
     /// Held by the first of the connection's reads that wait for memory, so that only that one is woken.
@@ -286,6 +288,7 @@ impl NodeQuota {
             address,
             unsent: AtomicUsize::new(0),
             footprint: AtomicUsize::new(0),
+            is_peer: AtomicBool::new(false),
             progress: Mutex::new((Instant::now(), 0)),
             memory_queue: tokio::sync::Mutex::new(()),
             evicted: AtomicBool::new(false),
@@ -334,8 +337,8 @@ impl NodeQuota {
         self.limit_bytes() / LIMIT_BYTES_PER_CONNECTION
     }
 
-    /// If the node is about to run out of memory, closes the TCP connections that hold more than half as much
-    /// as the largest one.
+    /// If the node is about to run out of memory, closes the client connections that hold more than half as
+    /// much as the largest one. A connection ranks by the total of its user, unless that is unmetered.
     fn shed_if_critical(&self) {
         if self.budget.pressure() != Pressure::Critical {
             return;
@@ -347,11 +350,20 @@ impl NodeQuota {
             }
             *shed_at = Some(Instant::now());
         }
-        let clients = self.open_clients();
+        let mut clients = self.open_clients();
+        clients.retain(|client| client.address.is_some() && !client.is_peer.load(Ordering::Relaxed));
         let held = |client: &Arc<Client>| client.unsent() + client.footprint.load(Ordering::Acquire);
-        let bytes_max = (clients.iter().map(held).max().unwrap_or(0) / 2).max(SHED_BYTES_MIN);
+        let mut users = Ledger::new();
         for client in &clients {
-            if client.address.is_some() && held(client) > bytes_max {
+            flotilla_types::shares::charge(&mut users, client.user.account(), held(client) as u64);
+        }
+        let rank = |client: &Arc<Client>| {
+            users.get(&client.user.account()).map_or(held(client), |total| *total as usize)
+        };
+        clients.retain(|client| held(client) > SHED_BYTES_MIN);
+        let rank_max = clients.iter().map(rank).max().unwrap_or(0);
+        for client in &clients {
+            if rank(client) > rank_max / 2 {
                 client.evict();
             }
         }
@@ -501,6 +513,11 @@ impl ClientQuota {
             Some(reservation) => reservation.attach(buffer),
             None => buffer,
         }
+    }
+
+    /// Records that the connection comes from another node, so that memory pressure does not close it.
+    pub(crate) fn set_peer(&self) {
+        self.0.is_peer.store(true, Ordering::Relaxed);
     }
 
     /// Returns the footprint of a new gRPC call.
