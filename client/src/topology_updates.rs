@@ -73,7 +73,7 @@ async fn read_stream(context: &ClientContext, address: &str) -> Result<(), Endpo
         biased;
         result = pushed => result,
         never = refresh_loop => never,
-        _ = context.path_changed(address) => Ok(()),
+        _ = context.env.network.path_changed(address) => Ok(()),
     }
 }
 
