@@ -21,7 +21,7 @@ const fn sometimes(name: &'static str, description: &'static str) -> SometimesAs
 }
 
 /// All sometimes-assertions.
-pub const ALL: [SometimesAssertion; 72] = [
+pub const ALL: [SometimesAssertion; 78] = [
     sometimes("elections", "a group elected a leader after its first one"),
     sometimes("group_woken", "a group hibernated and was woken"),
     sometimes("hibernation_lost_quorum", "a hibernating leader lost contact with its quorum"),
@@ -78,6 +78,12 @@ pub const ALL: [SometimesAssertion; 72] = [
     sometimes("fault_rolling_restart", "nodes were restarted gracefully, one at a time"),
     sometimes("fault_pause", "a process was paused while messages queued up for it"),
     sometimes("fault_bad_links", "some links were slower than all others"),
+    sometimes("fault_slow_link", "the bandwidth between two nodes was limited"),
+    sometimes("fault_broken_link", "the link between two nodes was blocked"),
+    sometimes("fault_stalled_data", "one replica's writes to its data blocked"),
+    sometimes("event_disk_rolled_back", "a node restarted with an old copy of its disk"),
+    sometimes("partial_failures_served", "a quorum served while the other nodes stayed faulty"),
+    sometimes("outages_reported", "a shard accepted no write, and the cluster was not reported as healthy"),
     sometimes("fault_swapped_names", "two nodes swapped addresses, and calls reached the wrong one"),
     sometimes("fault_clock", "a clock jumped"),
     sometimes("fault_slow_disk", "a disk was slow"),

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use flotilla_raft_store::Disk;
 
-use crate::disk::{DiskFaults, DiskStats, FileKind, SimDisk};
+use crate::disk::image::DiskImage;
+use crate::disk::{DiskFaults, DiskStats, FileKind, SimDisk, Stall};
 use crate::host::Crash;
 use crate::plan::SimPlan;
 use flotilla_env::Rng;
@@ -77,7 +78,7 @@ impl HostDisk {
             0 | 1 => {
                 ("slow_disk", DiskFaults { sync_ms: (5, rng.one_of(&[20, 100, 400])), ..baseline_faults })
             }
-            2 => ("stalled_disk", DiskFaults { stalled: true, ..baseline_faults }),
+            2 => ("stalled_disk", DiskFaults { stall: Some(Stall::Log), ..baseline_faults }),
             3 => ("full_disk", DiskFaults { full: true, ..baseline_faults }),
             4 => (
                 "failing_writes",
@@ -97,6 +98,21 @@ impl HostDisk {
     pub fn fill(&self, free_bytes: u64) {
         let capacity_bytes = Some(self.disk.used_bytes() + free_bytes);
         self.disk.set_faults(DiskFaults { capacity_bytes, ..self.baseline_faults.clone() });
+    }
+
+    /// Blocks the writes that `stall` names until [`HostDisk::heal`] is called.
+    pub fn stall(&self, stall: Stall) {
+        self.disk.set_faults(DiskFaults { stall: Some(stall), ..self.baseline_faults.clone() });
+    }
+
+    /// Returns a copy of all files, like a snapshot of a virtual machine's disk. It is empty on RocksDB.
+    pub fn image(&self) -> DiskImage {
+        self.disk.image()
+    }
+
+    /// Replaces all files by an earlier [`HostDisk::image`]. The node must be down.
+    pub fn revert(&self, image: DiskImage) {
+        self.disk.set_image(image);
     }
 
     /// Removes the injected fault.

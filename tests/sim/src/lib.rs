@@ -17,9 +17,11 @@
 //!                   while the nemesis injects faults                           (nemesis, partition)
 //!   3. healing      remove all faults; clients must make progress again
 //!   4. convergence  replicas must agree; final writes, reads and leak checks   (liveness, quiescence)
-//!   5. restore      in some seeds, wipe all hosts and restore the last dump    (restore_workload)
+//!   5. partial      in some seeds, inject faults that spare a quorum and last; (partial_failure)
+//!      failure      the cluster must serve, and report its health truthfully   (availability)
+//!   6. restore      in some seeds, wipe all hosts and restore the last dump    (restore_workload)
 //!      or disaster  in others, lose most hosts for good and recover            (recovery_workload)
-//!   6. checks       run the history checkers                                   (final_checks)
+//!   7. checks       run the history checkers                                   (final_checks)
 //!
 //!   throughout      poll every node and check the invariants                   (monitor, observe)
 //!                   with --users, enforce and change access rules              (user_workload)
@@ -51,6 +53,7 @@
 //! There are no real processes: nodes share memory, and computation takes no simulated time. A node can still
 //! be paused, as with `SIGSTOP`. [`net`], [`disk`] and [`objstore`] list what they do not model.
 
+pub mod availability;
 pub mod clock;
 pub mod clock_jump;
 pub mod counters;
@@ -73,6 +76,7 @@ pub mod objstore;
 pub mod observe;
 mod operator_errors;
 pub mod output;
+mod partial_failure;
 pub mod partition;
 #[cfg(test)]
 mod pause_test;

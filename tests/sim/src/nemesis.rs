@@ -13,6 +13,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::clock::random_signed;
+use crate::disk::Stall;
 use crate::host::Crash;
 use crate::net::{FIRST_CLIENT_HOST, HostId};
 use crate::observe::{self, Digests};
@@ -52,6 +53,20 @@ pub async fn run(world: Arc<World>, deadline: Instant) {
         if rng.permille(500) {
             running.spawn(stale_replay::replay_writes(world.clone(), rng, deadline));
         }
+    }
+    let in_half_of_the_seeds = |class, label| {
+        let rng = Arc::new(world.rng.fork(label, 0));
+        let is_enabled = world.plan.classes.contains(&class) && rng.permille(500);
+        is_enabled.then(|| FaultInjector { world: world.clone(), rng, deadline })
+    };
+    if let Some(injector) = in_half_of_the_seeds(FaultClass::Network, "bandwidth") {
+        running.spawn(injector.limit_bandwidth());
+    }
+    if let Some(injector) = in_half_of_the_seeds(FaultClass::Partition, "broken link") {
+        running.spawn(injector.break_link());
+    }
+    if let Some(injector) = in_half_of_the_seeds(FaultClass::Disk, "stalled data") {
+        running.spawn(injector.stall_data());
     }
     world.object_store.set_faults(world.plan.object_store_faults.clone());
     let (low, high) = world.plan.fault_interval_ms;
@@ -292,6 +307,67 @@ impl FaultInjector {
             self.record_fault(since, "bad_links", &[victim], detail, evidence);
             self.sleep_within_deadline(500, 5_000).await;
         }
+    }
+
+    /// Chooses two nodes, and the link between them in one direction or in both.
+    fn choose_link(&self) -> ([HostId; 2], Vec<(HostId, HostId)>) {
+        let victim = self.choose_victims().0[0];
+        let others: Vec<_> = self.world.host_ids().into_iter().filter(|id| *id != victim).collect();
+        let other = self.rng.one_of(&others);
+        ([victim, other], partition::random_directions(&self.rng, victim, other))
+    }
+
+    /// Limits the bandwidth between two nodes for a while.
+    async fn limit_bandwidth(self) {
+        self.sleep_within_deadline(500, 6_000).await;
+        let throttled = || self.world.net.counts().get("throttled").copied().unwrap_or(0);
+        let before = throttled();
+        let since = self.world.stopwatch.now_ns();
+        let (nodes, links) = self.choose_link();
+        let rate = self.rng.pick(&[5_000, 30_000, 200_000]).copied().expect("there are rates");
+        links.iter().for_each(|(from, to)| self.world.net.limit_bandwidth(*from, *to, Some(rate)));
+        self.sleep_within_deadline(2_000, 12_000).await;
+        links.iter().for_each(|(from, to)| self.world.net.limit_bandwidth(*from, *to, None));
+        let evidence = evidence_of(throttled() - before, "frames throttled");
+        self.record_fault(
+            since,
+            "slow_link",
+            &nodes,
+            format!("{links:?}: {rate} bytes per second"),
+            evidence,
+        );
+    }
+
+    /// Blocks the link between two nodes for a while.
+    async fn break_link(self) {
+        self.sleep_within_deadline(500, 6_000).await;
+        let (nodes, links) = self.choose_link();
+        let held = || self.world.net.held_count(|from, to| links.contains(&(from, to)));
+        let before = held();
+        let since = self.world.stopwatch.now_ns();
+        links.iter().for_each(|(from, to)| self.world.net.block(*from, *to));
+        self.sleep_within_deadline(2_000, 12_000).await;
+        links.iter().for_each(|(from, to)| self.world.net.heal(*from, *to));
+        let evidence = evidence_of(held() - before, "messages delayed");
+        self.record_fault(since, "broken_link", &nodes, format!("{links:?}"), evidence);
+    }
+
+    /// Stalls the data of one replica, usually a leader, for a while.
+    async fn stall_data(self) {
+        self.sleep_within_deadline(500, 6_000).await;
+        let gid = self.rng.range(0, self.world.plan.initial_groups as u64);
+        let views = observe::poll_nodes(&self.world, Digests::Skip);
+        let mut candidates = observe::replica_hosts(&views, gid);
+        candidates.extend(observe::find_leader(&views, gid).into_iter().flat_map(|(id, _)| [id; 3]));
+        let Some(id) = self.rng.pick(&candidates).copied() else { return };
+        let disk = &self.world.host(id).disk;
+        let before = disk.stats().stalls;
+        let since = self.world.stopwatch.now_ns();
+        disk.stall(Stall::Data(gid));
+        self.sleep_within_deadline(2_000, 12_000).await;
+        disk.heal();
+        let evidence = evidence_of(disk.stats().stalls - before, "polls by stalled writes");
+        self.record_fault(since, "stalled_data", &[id], format!("group {gid}"), evidence);
     }
 
     /// Lets two hosts swap IP addresses, and their names follow a few seconds later.

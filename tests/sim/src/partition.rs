@@ -92,6 +92,15 @@ pub fn random(rng: &Rng, views: &[NodeView], plan: &SimPlan, clients: &[HostId])
     Partition { kind, links, early_links }
 }
 
+/// Draws the link from `a` to `b`, the reverse link, or both.
+pub fn random_directions(rng: &Rng, a: HostId, b: HostId) -> Vec<(HostId, HostId)> {
+    match rng.below(4) {
+        0 => vec![(a, b)],
+        1 => vec![(b, a)],
+        _ => vec![(a, b), (b, a)],
+    }
+}
+
 fn one_way(from: &[HostId], to: &[HostId]) -> Vec<(HostId, HostId)> {
     from.iter().flat_map(|from| to.iter().map(|to| (*from, *to))).collect()
 }

@@ -27,7 +27,7 @@ pub enum FaultClass {
     Pause,
     /// Network partitions: halves, bridges, rings, one-way, between groups, and between clients and a leader.
     Partition,
-    /// Messages are delayed, lost or duplicated, and connections are reset.
+    /// Messages are delayed, lost or duplicated, connections are reset, and bandwidth is limited.
     Network,
     /// Disks are slow, stalled or full, or return I/O errors.
     Disk,
@@ -134,6 +134,8 @@ pub struct SimPlan {
     pub object_store_faults: ObjectStoreFaults,
     /// Whether dump files are uploaded in many small parts, so that a crash can interrupt an upload.
     pub small_parts: bool,
+    /// Whether the converged cluster must also serve with faults that are not healed.
+    pub partial_failure: bool,
     /// Whether the run ends by wiping all hosts and restoring the last dump into a new cluster.
     pub restores: bool,
     /// Whether the run instead ends by losing most hosts for good and recovering from that.
@@ -210,6 +212,9 @@ pub struct Overrides {
     /// Whether to end by restoring the last dump into a new cluster. Has no effect without migrations.
     #[arg(long)]
     pub restores: Option<bool>,
+    /// Whether to check liveness and health with faults that are not healed. A third of the seeds do.
+    #[arg(long, conflicts_with_all = ["tcp", "case"])]
+    pub partial_failure: Option<bool>,
     /// End by losing most nodes for good and recovering from the lost quorum.
     #[arg(long, conflicts_with_all = ["tcp", "case"])]
     pub loses_quorum: bool,
@@ -299,6 +304,7 @@ impl Overrides {
         let choices = [
             ("migrates", self.migrates),
             ("schedules", self.schedules),
+            ("partial-failure", self.partial_failure),
             ("restores", self.restores),
             ("short-retention", self.short_retention),
         ];
@@ -377,6 +383,9 @@ impl SimPlan {
             true => random_count(&rng.fork(label, 0), count_max),
             false => 0,
         };
+        let is_ordinary = overrides.case.is_none() && overrides.scale.is_none() && !overrides.operator_errors;
+        let partial_failure =
+            is_ordinary && !classes.is_empty() && rng.fork("partial failure", 0).permille(420);
         Self {
             seed,
             nodes,
@@ -407,6 +416,7 @@ impl SimPlan {
             schedules: migrates && overrides.schedules.unwrap_or(rng.fork("scheduling", 0).permille(300)),
             small_parts: rng.fork("small parts", 0).permille(500),
             restores: migrates && overrides.restores.unwrap_or(rng.fork("restoring", 0).permille(400)),
+            partial_failure: overrides.partial_failure.unwrap_or(partial_failure),
             loses_quorum: overrides.loses_quorum,
             operator_errors: overrides.operator_errors,
             users: overrides.users,

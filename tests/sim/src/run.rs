@@ -266,6 +266,9 @@ async fn run_phases(
     wait_for_convergence(world, &client).await?;
     idle_checks::wait_for_polls_to_end(world).await;
     idle_checks::check_leaks(world);
+    if plan.partial_failure {
+        Box::pin(crate::partial_failure::run(world, &client)).await?;
+    }
     if case.is_none() {
         Box::pin(run_last_phase(world, context, &client, &users)).await?;
     }

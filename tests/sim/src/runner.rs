@@ -58,10 +58,10 @@ const COVERAGE_SEEDS_MIN: u64 = 100;
 /// The minimum batch sizes for rarer events, again about ten times the mean number of seeds per hit.
 ///
 /// The first five were counted 24 to 41 times in 134 seeds, sometimes repeatedly in one seed, and are assumed
-/// to occur in one seed of 30. The same is assumed for the four faults, which usually have no effect. Freeze
+/// to occur in one seed of 30. The same is assumed for the faults and for reported outages. Freeze
 /// timeouts were counted 8 times in 2,043 seeds. A hibernating leader lost its quorum in 5 of 30 seeds with
 /// early hibernation, which half of all seeds have. Short retention and watchers meet in one seed of 6.
-const RARE_EVENT_SEEDS_MIN: [(&str, u64); 15] = [
+const RARE_EVENT_SEEDS_MIN: [(&str, u64); 20] = [
     ("migrations_cancelled", 300),
     ("takeovers", 300),
     ("restored", 300),
@@ -76,6 +76,11 @@ const RARE_EVENT_SEEDS_MIN: [(&str, u64); 15] = [
     ("watch_compacted", 300),
     ("watch_resets", 300),
     ("feed_ended", 300),
+    ("fault_slow_link", 300),
+    ("fault_broken_link", 300),
+    ("fault_stalled_data", 300),
+    ("event_disk_rolled_back", 300),
+    ("outages_reported", 300),
     ("freeze_timeouts", 3_000),
 ];
 

@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::clock::SimClock;
 use crate::counters::with_aliases;
+use crate::disk::image::DiskImage;
 use crate::host::{Crash, Host, NodeIncarnation, NodeStatus};
 use crate::host_disk::HostDisk;
 use crate::migration_workload::StartedMigration;
@@ -358,6 +359,13 @@ impl World {
     /// Erases the disk of a host whose node is down, and returns a description.
     pub fn wipe_disk(&self, id: HostId) -> String {
         self.host(id).disk.wipe()
+    }
+
+    /// Reverts the disk of a host whose node is down, and lets the invariants expect its older state.
+    pub fn revert_disk(&self, id: HostId, image: DiskImage) {
+        self.host(id).disk.revert(image);
+        self.invariants.lock().on_disk_rollback(id);
+        self.record_event("disk_rolled_back", Some(id), "");
     }
 
     /// Corrupts a file on a host whose node is down, and returns a description.

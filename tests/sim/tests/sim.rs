@@ -19,6 +19,7 @@ mod full;
 mod initial_members;
 mod many_groups;
 mod multi_raft;
+mod partial_failures;
 mod quorum;
 mod redundancy;
 mod relay;

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use flotilla_raft_store::{DataEngine, EngineHints};
 use flotilla_types::engine::KvPairs;
 use flotilla_types::{Engine, EngineError, Reader, WriteBatch};
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
 use super::database::{Access, ReadSnapshot, SimDatabase, Wal};
@@ -93,7 +94,12 @@ impl DataEngine for DataDatabase {
     }
 }
 
-impl EngineHints for DataDatabase {}
+impl EngineHints for DataDatabase {
+    fn wait_for_memory(&self) -> Option<BoxFuture<'static, ()>> {
+        let db = self.db.lock();
+        db.handle.data_stall(&db.dir)
+    }
+}
 
 struct DataReader(ReadSnapshot);
 

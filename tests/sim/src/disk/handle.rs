@@ -7,13 +7,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use flotilla_raft_store::{DirEntry, File, FileLock, FileSystem, FileSystemSpace, OpenMode};
+use flotilla_raft_store::{DirEntry, File, FileLock, FileSystem, FileSystemSpace, OpenMode, ReplicaId};
+use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::database::CachedCheckpoint;
 use super::image::{DiskImage, Entry, Inode};
 use super::incarnation_dir::IncarnationDir;
-use super::{DiskFaults, DiskStats};
+use super::{DiskFaults, DiskStats, Stall};
 use flotilla_env::Rng;
 use flotilla_env::rng::mix;
 
@@ -190,13 +191,42 @@ impl DiskHandle {
     fn next_delay(&self) -> (Duration, bool) {
         match self.lock_for_read() {
             Ok(mut state) => {
-                state.stats.stalls += u64::from(state.faults.stalled);
+                let is_stalled = matches!(state.faults.stall, Some(Stall::Log | Stall::Everything));
+                state.stats.stalls += u64::from(is_stalled);
                 let (low, high) = state.faults.sync_ms;
-                (state.rng.millis(low, high.max(low)), state.faults.stalled)
+                (state.rng.millis(low, high.max(low)), is_stalled)
             }
             // A fenced incarnation gets its error from the write itself.
             Err(_) => (Duration::ZERO, false),
         }
+    }
+
+    /// If the data database in `dir` is stalled, returns a future that waits for the stall to end.
+    pub fn data_stall(&self, dir: &Path) -> Option<BoxFuture<'static, ()>> {
+        if !self.is_data_stalled(dir) {
+            return None;
+        }
+        let handle = self.clone();
+        let dir = dir.to_owned();
+        Some(Box::pin(async move {
+            while handle.is_data_stalled(&dir) {
+                tokio::time::sleep(STALL_POLL_INTERVAL).await;
+            }
+        }))
+    }
+
+    fn is_data_stalled(&self, dir: &Path) -> bool {
+        let Ok(mut state) = self.lock_for_read() else { return false };
+        let is_stalled = match state.faults.stall {
+            None | Some(Stall::Log) => false,
+            Some(Stall::Everything) => true,
+            Some(Stall::Data(gid)) => {
+                let replica = dir.iter().find_map(|name| name.to_str()?.parse::<ReplicaId>().ok());
+                replica.is_some_and(|replica| replica.gid.get() == gid)
+            }
+        };
+        state.stats.stalls += u64::from(is_stalled);
+        is_stalled
     }
 
     /// Returns `true` with probability `1 / odds`.

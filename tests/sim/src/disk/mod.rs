@@ -57,6 +57,20 @@ use flotilla_env::Rng;
 
 pub use corruption::FileKind;
 
+/// The writes that block on a stalled disk.
+///
+/// The simulator has one thread, so only asynchronous calls can block. A replica whose data is stalled
+/// applies no entries, as in a RocksDB write stall, but its reads, flushes and checkpoints still return.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Stall {
+    /// Writes to the node's Raft log.
+    Log,
+    /// Writes to the data of the node's replica of the group with this gid.
+    Data(u64),
+    /// Writes to the log and to the data of all replicas.
+    Everything,
+}
+
 /// The faults that a disk exhibits while its node is running.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct DiskFaults {
@@ -73,8 +87,8 @@ pub struct DiskFaults {
     /// The minimum and maximum delay in milliseconds before a log write, and again before its
     /// acknowledgement.
     pub sync_ms: (u64, u64),
-    /// Whether log writes block until this flag is cleared.
-    pub stalled: bool,
+    /// The writes that block until this field is cleared.
+    pub stall: Option<Stall>,
     /// Whether fsync reports success without doing anything. Used to test that the harness detects lost
     /// writes.
     pub fake_fsync: bool,
@@ -223,7 +237,7 @@ pub struct DiskStats {
     pub syncs: u64,
     /// Calls that failed because of an injected fault.
     pub errors: u64,
-    /// The number of times a log write found the disk stalled. A waiting write is counted at every poll.
+    /// The number of times a write found the disk stalled. A waiting write is counted at every poll.
     pub stalls: u64,
     /// The number of times the node measured its free space while the capacity was limited.
     pub limited_measurements: u64,

@@ -93,7 +93,10 @@ async fn crash_and_restart(seed: u64) {
         let env = environment(rng.range(1, u64::MAX - 1));
         let spawner = env.spawner.clone();
         let uptime = rng.millis(0, 3000);
-        disk.set_faults(DiskFaults { stalled: rng.permille(300), ..disk.faults() });
+        disk.set_faults(DiskFaults {
+            stall: rng.permille(300).then_some(super::Stall::Log),
+            ..disk.faults()
+        });
         let starting = Node::start_on(options(), env, disk.open(), LogWriterMode::Task);
         // The crash may interrupt the startup, which never finishes if the disk is stalled.
         let started = tokio::time::timeout(uptime, starting).await;
@@ -114,7 +117,7 @@ async fn crash_and_restart(seed: u64) {
             true => disk.crash(Crash::PowerCut),
             false => disk.crash(Crash::Kill),
         }
-        disk.set_faults(DiskFaults { stalled: false, ..disk.faults() });
+        disk.set_faults(DiskFaults { stall: None, ..disk.faults() });
         // openraft's tasks exit asynchronously after their handles are dropped.
         tokio::time::sleep(Duration::from_secs(5)).await;
         assert_eq!(alive_tasks(), 0, "seed {seed}: a crashed node leaked tasks");

@@ -200,6 +200,10 @@ impl EngineHints for FaultyDatabase<dyn DataEngine> {
         self.engine.latest_reader()
     }
 
+    fn wait_for_memory(&self) -> Option<BoxFuture<'static, ()>> {
+        self.files.handle.data_stall(&self.dir)
+    }
+
     fn prepare_read_snapshot(&self) {
         self.engine.prepare_read_snapshot();
     }

@@ -413,7 +413,7 @@ fn disk_stall_only_delays_acks() {
         let (disk, _) = filled_disk(3).await;
         let running = RunningNode::start(&disk).await.expect("starts");
         assert!(running.wait_for_leadership().await);
-        disk.set_faults(DiskFaults { stalled: true, ..DiskFaults::default() });
+        disk.set_faults(DiskFaults { stall: Some(super::Stall::Log), ..DiskFaults::default() });
         let write = running.group.propose(Item("slow".into()));
         assert!(tokio::time::timeout(Duration::from_secs(2), write).await.is_err());
         disk.set_faults(DiskFaults::default());

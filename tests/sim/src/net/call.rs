@@ -98,6 +98,14 @@ impl Connection {
         }
     }
 
+    /// Waits until the next piece of a frame with `bytes` left has been sent, and returns its size.
+    pub async fn transmit(&self, direction: Direction, bytes: usize) -> usize {
+        match direction {
+            Direction::ToServer => self.net.transmit(self.client, self.server, bytes).await,
+            Direction::ToClient => self.net.transmit(self.server, self.client, bytes).await,
+        }
+    }
+
     /// Records the arrival of a frame in the trace, the message log and the write capture.
     pub fn record_arrival(&self, direction: Direction, sent_ns: u64, data: &[u8]) {
         if &*self.method == "CommandStream" {
@@ -172,7 +180,7 @@ impl Caller {
             request = Request::from_parts(parts, Body::new(Full::new(data)));
         }
         let conn = self.open(&server, &method);
-        match is_streaming {
+        match is_streaming || self.net.is_limited(self.host, server.host) {
             true => streaming::stream(conn, server, request).await,
             false => unary(conn, server, request).await,
         }

@@ -7,11 +7,12 @@ use std::time::Duration;
 use flotilla_env::pausable_process::Process;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 use super::HostId;
+use super::bandwidth::Bandwidth;
 use super::call::Direction;
 use super::link_faults::LinkFaults;
 use super::message_log::MessageLog;
@@ -51,8 +52,6 @@ pub(super) struct NetState {
     /// Whether the calls that ask for a relay are refused.
     pub refuses_relays: bool,
     pub link_faults: LinkFaults,
-    /// The time for which each byte of a frame occupies its stream.
-    pub byte_time: Duration,
     calls: BTreeMap<u64, Call>,
     next_call: u64,
     counts: NetCounters,
@@ -79,6 +78,7 @@ struct Link {
     extra_delay: Duration,
     /// The loss rate of unary messages, in addition to that of `LinkFaults`.
     loss_permille: u64,
+    bandwidth: Option<Bandwidth>,
 }
 
 struct Call {
@@ -117,7 +117,6 @@ impl SimNet {
             paused: BTreeSet::new(),
             refuses_relays: false,
             link_faults: LinkFaults::none(),
-            byte_time: Duration::ZERO,
             calls: BTreeMap::new(),
             next_call: 0,
             counts: NetCounters::new(),
@@ -174,9 +173,26 @@ impl SimNet {
         self.state.lock().link_faults = link_faults;
     }
 
-    /// Limits the rate of each stream. A large frame then delays the later frames of its own stream.
-    pub fn limit_stream_rate(&self, bytes_per_second: u32) {
-        self.state.lock().byte_time = Duration::from_secs(1) / bytes_per_second;
+    /// Limits the bandwidth from `from` to `to`. `None` or [`SimNet::heal_all`] removes the limit.
+    pub fn limit_bandwidth(&self, from: HostId, to: HostId, bytes_per_second: Option<u32>) {
+        self.state.lock().links.entry((from, to)).or_default().bandwidth =
+            bytes_per_second.map(Bandwidth::new);
+    }
+
+    /// Returns whether the bandwidth between two hosts is limited in either direction.
+    pub(super) fn is_limited(&self, a: HostId, b: HostId) -> bool {
+        let state = self.state.lock();
+        [(a, b), (b, a)].iter().any(|ends| state.links.get(ends).is_some_and(|link| link.bandwidth.is_some()))
+    }
+
+    /// Waits until the link has sent the next piece of a frame with `bytes` left, and returns its size.
+    pub(super) async fn transmit(&self, from: HostId, to: HostId, bytes: usize) -> usize {
+        let reserve = |link: &mut Link| Some(link.bandwidth.as_mut()?.reserve(bytes));
+        let reserved = self.state.lock().links.get_mut(&(from, to)).and_then(reserve);
+        let Some((piece_bytes, sent_at)) = reserved else { return bytes };
+        self.count("throttled");
+        sleep_until(sent_at).await;
+        piece_bytes
     }
 
     /// Blocks the link from `from` to `to` until [`SimNet::heal`] is called.
@@ -445,6 +461,23 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn calls_share_the_bandwidth_of_their_link_until_they_end() {
+        let net = SimNet::new(Rng::new(1), Arc::new(Trace::new(None).expect("no trace file to create")));
+        net.limit_bandwidth(1, 2, Some(1_000_000));
+        let started = Instant::now();
+        let send = async |from, to, mut bytes| {
+            while bytes > 0 {
+                bytes -= net.transmit(from, to, bytes).await;
+            }
+            (started.elapsed().as_millis() + 50) / 100 * 100
+        };
+        let cancelled = timeout(Duration::from_millis(300), send(1, 2, 9_000_000));
+        let (small, large, reverse, _) =
+            tokio::join!(send(1, 2, 200_000), send(1, 2, 1_000_000), send(2, 1, 1_000_000), cancelled);
+        assert_eq!([small, large, reverse], [500, 1_300, 0]);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn only_replies_pass_until_link_is_healed() {

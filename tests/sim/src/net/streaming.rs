@@ -5,6 +5,7 @@ use std::sync::Arc;
 use flotilla_env::net::CallError;
 use flotilla_env::pausable_process::Process;
 use http::{Request, Response};
+use http_body::Frame;
 use http_body_util::BodyExt as _;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep};
@@ -109,12 +110,18 @@ async fn pump(
             conn.net.count("reset");
             return conn.broken.cancel();
         }
-        let bytes = frame.data_ref().map_or(0, |data| u32::try_from(data.len()).unwrap_or(u32::MAX));
-        let transfer_time = conn.net.state.lock().byte_time * bytes;
-        deliver_at = deliver_at.max(Instant::now() + conn.latency(direction)) + transfer_time;
-        let arrival = InFlightFrame { deliver_at, sent_ns: conn.net.trace.now_ns(), frame };
-        if to.send(arrival).await.is_err() {
-            return;
+        let latency = conn.latency(direction);
+        let mut unsent = Some(frame);
+        while let Some(mut frame) = unsent.take() {
+            if let Some(data) = frame.data_mut() {
+                let sent_bytes = conn.transmit(direction, data.len()).await;
+                unsent = (sent_bytes < data.len()).then(|| Frame::data(data.split_off(sent_bytes)));
+            }
+            deliver_at = deliver_at.max(Instant::now() + latency);
+            let arrival = InFlightFrame { deliver_at, sent_ns: conn.net.trace.now_ns(), frame };
+            if to.send(arrival).await.is_err() {
+                return;
+            }
         }
     }
 }

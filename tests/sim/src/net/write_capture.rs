@@ -83,8 +83,8 @@ impl CaptureState {
     }
 }
 
-/// Splits a frame into gRPC messages, each prefixed by a compression flag and a length. A message never spans
-/// frames here.
+/// Splits a frame into gRPC messages, each prefixed by a compression flag and a length. A message spans
+/// frames only on a link with limited bandwidth, and is not captured then.
 fn split_messages(frame: &[u8]) -> impl Iterator<Item = Bytes> {
     let mut rest = Bytes::copy_from_slice(frame);
     std::iter::from_fn(move || {

@@ -62,7 +62,9 @@ async fn followers_learn_of_the_last_commit_before_the_next_heartbeat() {
 #[tokio::test(start_paused = true)]
 async fn large_append_does_not_delay_the_writes_of_other_groups() {
     let cluster = Cluster::start(2).await;
-    cluster.net.limit_stream_rate(1_000_000);
+    for follower in [2, 3] {
+        cluster.net.limit_bandwidth(1, follower, Some(1_000_000));
+    }
     let write = async |index: usize, bytes| {
         let started = Instant::now();
         cluster.replicas(1)[index].propose(command(PUT, "key", vec![0; bytes])).await.expect("a write");

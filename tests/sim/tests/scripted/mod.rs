@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use flotilla_client::Client;
 use flotilla_node::NodeSettings;
@@ -11,6 +12,7 @@ use flotilla_sim::plan::{Overrides, SimPlan};
 use flotilla_sim::trace::Trace;
 use flotilla_sim::world::World;
 use flotilla_sim::{observe, run};
+use flotilla_types::GroupId;
 
 /// Returns a plan without faults, with the controller on nodes 1 to 3 and an fsync of 1 ms. The node settings
 /// are the defaults, except that leaders stay where they are.
@@ -44,6 +46,20 @@ pub fn with_cluster(plan: SimPlan, script: impl AsyncFnOnce(Arc<World>, Client))
 /// Returns the node that leads a group. Panics if there is none.
 pub fn leader(world: &World, gid: u64) -> HostId {
     observe::find_leader(&observe::poll_nodes(world, Digests::Skip), gid).expect("a leader").0
+}
+
+/// Makes `node` the leader of a group.
+pub async fn place_leader(world: &World, client: &Client, gid: u64, node: HostId) {
+    for _ in 0..10 {
+        let views = observe::poll_nodes(world, Digests::Skip);
+        if observe::find_leader(&views, gid).is_some_and(|(leader, _)| leader == node) {
+            return;
+        }
+        // A group that has just joined may refuse the transfer.
+        drop(client.admin().transfer_leader(GroupId(gid), node).await);
+        tokio::time::sleep(Duration::from_secs(2)).await;
+    }
+    panic!("node {node} did not become the leader of group {gid}");
 }
 
 /// Returns the number of requests and replies of the RPC `method` so far.
