@@ -37,6 +37,7 @@ const TRIGGER_PROBES: [&str; 8] = [
 pub struct Monitor {
     world: Arc<World>,
     polls: u64,
+    has_seen_divergence: bool,
     /// Notified when one of `TRIGGER_PROBES` is hit.
     probe_hit: Arc<Notify>,
 }
@@ -53,7 +54,7 @@ impl Monitor {
                 notify.notify_one();
             }
         });
-        Self { world, polls: 0, probe_hit }
+        Self { world, polls: 0, has_seen_divergence: false, probe_hit }
     }
 
     /// Polls until the task is aborted.
@@ -74,6 +75,21 @@ impl Monitor {
         self.world.count("polls_after_probes", 1);
     }
 
+    /// No random fault loses a committed entry, so a reported divergence is a bug in Raft or a false alarm.
+    fn check_divergence(&mut self) {
+        for (id, host) in self.world.hosts().filter(|(id, _)| !self.world.is_lost(*id)) {
+            let replicas = host.with_node(|node| node.status().replicas).unwrap_or_default();
+            if let Some(replica) = replicas.iter().find(|it| it.diverged || it.mismatch.is_some()) {
+                let message = format!(
+                    "group {} on node {id} reports a divergence: {:?}, {:?}",
+                    replica.gid, replica.last_error, replica.mismatch
+                );
+                self.world.record_violation("replica-consistency", message);
+                self.has_seen_divergence = true;
+            }
+        }
+    }
+
     fn poll(&mut self) {
         self.polls += 1;
         let should_record = self.polls.is_multiple_of(RECORD_EVERY_POLLS);
@@ -83,6 +99,9 @@ impl Monitor {
         for (id, host) in self.world.hosts() {
             let stats = host.disk.stats();
             self.world.trace.record(&("disk", id, stats.syncs, stats.errors, stats.hash));
+        }
+        if should_record && !self.has_seen_divergence {
+            self.check_divergence();
         }
         let digests = if should_record { Digests::Compute } else { Digests::Skip };
         for view in observe::poll_nodes(&self.world, digests) {

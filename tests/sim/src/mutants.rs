@@ -102,6 +102,7 @@ const fn sim_flags(bug: Mutant) -> &'static str {
             "--classes pause,partition --with pause,partition --migrates false --admins 0 --txn-clients 0 \
              --watchers 0"
         }
+        Mutant::StalledLeaderStays => "--partial-failure true --faults-ms 2000 --migrates false",
         Mutant::StaleRead => "--with partition",
         // Needs many clients that read from the old leader what others have written through the new one.
         Mutant::LateAckConfirmsRead | Mutant::CheckIgnoresTerm => {

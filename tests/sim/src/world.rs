@@ -529,9 +529,14 @@ impl World {
         self.history.put(HistoryLine::Violation(violation));
     }
 
+    /// Returns whether a host is lost for good (see [`World::ignore_hosts`]).
+    pub fn is_lost(&self, id: HostId) -> bool {
+        self.lost_hosts.lock().contains(&id)
+    }
+
     /// Checks the invariants on a node's view.
     pub fn check_view(&self, view: &NodeView) {
-        if self.lost_hosts.lock().contains(&view.node) {
+        if self.is_lost(view.node) {
             return;
         }
         self.polls.fetch_add(1, Ordering::Relaxed);

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 /// The payload of a TCP segment.
 const PIECE_BYTES_MIN: u32 = 1460;
-/// The default frame size of HTTP/2.
+/// The payload of a TLS record.
 const PIECE_BYTES_MAX: u32 = 16 * 1024;
 /// Within those bounds a piece takes 4 ms, a multiple of the resolution of tokio's timers.
 const PIECES_PER_SECOND: u32 = 250;

@@ -8,7 +8,7 @@ use flotilla_env::net::CallError;
 use http::{Request, Response};
 use http_body_util::{BodyExt as _, Full};
 use tokio::task::JoinHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tower::ServiceExt as _;
@@ -33,6 +33,9 @@ const STREAMING_METHODS: [&str; 9] = [
     "Steps",
 ];
 
+/// When a piece of a large frame last arrived on a connection whose link has a limited bandwidth.
+pub(super) type LastProgress = Arc<parking_lot::Mutex<Option<Instant>>>;
+
 /// The calling host and the address that it calls.
 #[derive(Clone)]
 pub(super) struct Caller {
@@ -43,6 +46,7 @@ pub(super) struct Caller {
     /// The address and the incarnation that this connection reached while its name was wrong. Like a TCP
     /// connection, it stays with that server until the server ends or the caller opens a new connection.
     pub wrong_server: Arc<parking_lot::Mutex<Option<(String, CancellationToken)>>>,
+    pub last_progress: LastProgress,
 }
 
 /// The direction in which a message of a call travels.
@@ -64,6 +68,7 @@ pub(super) struct Connection {
     /// Cancelled when the connection is reset.
     pub broken: CancellationToken,
     pub method: Arc<str>,
+    pub last_progress: LastProgress,
 }
 
 impl Drop for Connection {
@@ -197,6 +202,7 @@ impl Caller {
             server: server.host,
             broken,
             method: method.clone(),
+            last_progress: self.last_progress.clone(),
         })
     }
 

@@ -1,5 +1,6 @@
 //! The simulated implementation of the `Network` trait.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -7,12 +8,14 @@ use async_trait::async_trait;
 use flotilla_env::connections::Connections;
 use flotilla_env::net::{ConnectionClass, GrpcService, Listener, Network, NetworkError, ObjectStoreService};
 use flotilla_env::pausable_process::Process;
+use parking_lot::Mutex;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tower::util::BoxCloneSyncService;
 
 use super::HostId;
-use super::call::Caller;
+use super::call::{Caller, LastProgress};
 use super::state::{Server, SimNet};
 
 /// The network interface of one node incarnation or client.
@@ -21,6 +24,7 @@ pub struct HostNetwork {
     host: HostId,
     alive: CancellationToken,
     connections: Connections,
+    progress: Arc<Mutex<BTreeMap<(String, ConnectionClass), LastProgress>>>,
     object_store: Option<ObjectStoreService>,
 }
 
@@ -29,13 +33,24 @@ impl HostNetwork {
     pub fn new(net: Arc<SimNet>, host: HostId, alive: CancellationToken) -> Self {
         let caller_net = net.clone();
         let caller_alive = alive.clone();
-        let connections = Connections::new(move |address, _| {
+        let progress = Arc::new(Mutex::new(BTreeMap::new()));
+        let caller_progress = progress.clone();
+        let connections = Connections::new(move |address, class| {
+            let last_progress = LastProgress::default();
+            caller_progress.lock().insert((address.to_owned(), class), last_progress.clone());
             let net = caller_net.clone();
             let alive = caller_alive.clone();
-            let caller = Caller { net, host, alive, address: address.into(), wrong_server: Arc::default() };
+            let caller = Caller {
+                net,
+                host,
+                alive,
+                address: address.into(),
+                wrong_server: Arc::default(),
+                last_progress,
+            };
             Ok(BoxCloneSyncService::new(tower::service_fn(move |request| caller.clone().call(request))))
         });
-        Self { net, host, alive, connections, object_store: None }
+        Self { net, host, alive, connections, progress, object_store: None }
     }
 
     /// Routes object store requests to `object_store`.
@@ -48,6 +63,10 @@ impl HostNetwork {
 impl Network for HostNetwork {
     fn connect(&self, address: &str, class: ConnectionClass) -> Result<GrpcService, NetworkError> {
         self.connections.get(address, class)
+    }
+
+    fn last_progress(&self, address: &str, class: ConnectionClass) -> Option<Instant> {
+        *self.progress.lock().get(&(address.to_owned(), class))?.lock()
     }
 
     async fn listen_simulated(&self, address: SocketAddr) -> Result<Option<Box<dyn Listener>>, NetworkError> {

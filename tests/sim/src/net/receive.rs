@@ -20,6 +20,8 @@ pub(super) struct InFlightFrame {
     pub deliver_at: Instant,
     pub sent_ns: u64,
     pub frame: Frame<Bytes>,
+    /// Whether more pieces of the same frame follow.
+    pub is_partial: bool,
 }
 
 /// A complete unary response.
@@ -88,6 +90,9 @@ impl FrameReceiver {
             () = conn.broken.cancelled() => return Some(Err(reset_error())),
             arrival = delivery => arrival?,
         };
+        if arrival.is_partial {
+            *self.conn.last_progress.lock() = Some(Instant::now());
+        }
         let data = arrival.frame.data_ref().map_or(&[][..], |data| &data[..]);
         self.conn.record_arrival(self.direction, arrival.sent_ns, data);
         Some(Ok(arrival.frame))

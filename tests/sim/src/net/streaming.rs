@@ -118,7 +118,12 @@ async fn pump(
                 unsent = (sent_bytes < data.len()).then(|| Frame::data(data.split_off(sent_bytes)));
             }
             deliver_at = deliver_at.max(Instant::now() + latency);
-            let arrival = InFlightFrame { deliver_at, sent_ns: conn.net.trace.now_ns(), frame };
+            let arrival = InFlightFrame {
+                deliver_at,
+                sent_ns: conn.net.trace.now_ns(),
+                frame,
+                is_partial: unsent.is_some(),
+            };
             if to.send(arrival).await.is_err() {
                 return;
             }

@@ -209,8 +209,7 @@ fn replica_whose_committed_write_was_lost_by_a_reverted_disk_stops_and_is_report
         sleep(20 * SECOND).await;
 
         let replica = replica_of_group_1(&world, 1);
-        assert!(!replica.last_error.is_empty(), "the replica runs as a {}", replica.role);
-        assert!(!replica.last_error.contains("panic"), "{}", replica.last_error);
+        assert!(replica.diverged && replica.role == "stopped", "{replica:?}");
         assert_diagnosis_names(&world, &[1]).await;
         let directory = format!("/g1-i{}-", replica_of_group_1(&world, 2).incarnation);
         assert!(world.host(1).disk.paths().iter().any(|path| path.contains(&directory)), "its data is gone");
