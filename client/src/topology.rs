@@ -49,6 +49,8 @@ impl TopologyView {
 const OLD_CONFIGS_MAX: usize = 64;
 /// The maximum number of controller addresses cached from leader hints.
 const CONTROLLERS_MAX: usize = 16;
+/// The number of failed addresses that are remembered.
+const FAILED_MAX: usize = 64;
 /// For how long a report of a missing quorum explains the failures of calls. It covers attempts that time out
 /// on the missing nodes.
 const NO_QUORUM_AGE_MAX: Duration = Duration::from_secs(20);
@@ -75,6 +77,8 @@ struct RoutingCache {
     controllers: Vec<Arc<str>>,
     /// An endpoint that has answered a call to the controller and has not failed since.
     answering_endpoint: Option<Arc<str>>,
+    /// The addresses at which attempts have failed, with the latest failure last.
+    failed: Vec<Arc<str>>,
     old_configs: BTreeMap<u64, Arc<ShardConfig>>,
 }
 
@@ -193,6 +197,23 @@ impl TopologyCache {
     /// Records that a call to `address` has failed.
     pub fn record_failure(&self, address: &Arc<str>) {
         self.cache.lock().answering_endpoint.take_if(|answering| answering == address);
+        self.try_last(address);
+    }
+
+    /// Makes later searches for a leader ask `address` after the other replicas.
+    pub fn try_last(&self, address: &Arc<str>) {
+        let failed = &mut self.cache.lock().failed;
+        failed.retain(|other| other != address);
+        if failed.len() == FAILED_MAX {
+            failed.remove(0);
+        }
+        failed.push(address.clone());
+    }
+
+    /// Moves the addresses that have failed to the end, and keeps the order of the others.
+    pub fn sort_failed_last(&self, addresses: &mut [Arc<str>]) {
+        let cache = self.cache.lock();
+        addresses.sort_by_key(|address| cache.failed.iter().position(|failed| failed == address));
     }
 
     /// Returns an endpoint whose latest call was answered.

@@ -239,6 +239,7 @@ impl<'a> RetryState<'a> {
             AttemptOutcome::Unknown { reason } => {
                 self.on_response(target, reason, GroupHealth::Unknown);
                 self.outcome_unknown |= self.options.is_write;
+                self.context.topology.try_last(&target.address);
                 self.context.topology.clear_leader(target.gid, &target.address);
             }
             AttemptOutcome::NoQuorum { hint, is_outcome_unknown, reason } => {

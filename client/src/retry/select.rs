@@ -104,6 +104,10 @@ impl RetryState<'_> {
         let count = candidates.len();
         let draw = || usize::try_from(self.context.env.random.below(64)).unwrap_or(0);
         candidates.rotate_left(*self.rotation.get_or_insert_with(draw) % count);
+        if !self.options.any_replica {
+            // Otherwise calls that have time for only one attempt could all spend it on the same hung node.
+            topology.sort_failed_last(&mut candidates);
+        }
         candidates.into_iter().find(is_untried)
     }
 

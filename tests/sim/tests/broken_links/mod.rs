@@ -79,6 +79,15 @@ fn new_and_restarted_nodes_serve_without_a_link_to_the_leaders() {
 }
 
 #[test]
+fn calls_with_short_deadlines_get_past_a_silent_first_replica() {
+    scripted::with_cluster(scripted::plan(3, 1, vec![(1, vec![1, 2, 3])]), async |world, _| {
+        sleep(5 * SECOND).await;
+        scripted::separate(&world, &[1], &[2, 3]);
+        wait_until_serving(&world, &[2, 3]).await.expect("nodes 2 and 3 are a quorum");
+    });
+}
+
+#[test]
 fn leaders_settle_on_the_node_that_reaches_all_and_an_unused_link_is_reported() {
     let plan = scripted::plan(3, 2, vec![(1, vec![1, 2, 3]), (2, vec![1, 2, 3])]);
     scripted::with_cluster(SimPlan { settings: NodeSettings::default(), ..plan }, async |world, client| {
