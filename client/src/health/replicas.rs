@@ -125,12 +125,16 @@ pub(super) fn mismatch_problem(group: &GroupView) -> Option<Problem> {
     Some(problem.on_nodes(pairs.into_iter().flatten()).in_groups([gid]))
 }
 
-/// Describes the same fault of the replicas of the groups `gids` on `node`.
-pub(super) fn describe(view: &ClusterView, node: u64, fault: &Fault, gids: &[u64]) -> Problem {
-    let at_peer_address = |node: u64| match view.registry.node(node).map(|record| &record.peer_address) {
+fn node_at_peer_address(view: &ClusterView, node: u64) -> String {
+    match view.registry.node(node).map(|record| &record.peer_address) {
         Some(address) if !address.is_empty() => format!("node {node} at {address}"),
         _ => format!("node {node}"),
-    };
+    }
+}
+
+/// Describes the same fault of the replicas of the groups `gids` on `node`.
+pub(super) fn describe(view: &ClusterView, node: u64, fault: &Fault, gids: &[u64]) -> Problem {
+    let at_peer_address = |node: u64| node_at_peer_address(view, node);
     let groups = format::groups(gids.iter().copied());
     let replicas = agree(gids, "replica", "replicas");
     let has = agree(gids, "has", "have");
