@@ -64,6 +64,7 @@ fn ignored_hangup_is_detected() {
 fn fallbacks_report_what_they_cannot_do() {
     assert_eq!(portable::memory_limit(), None);
     assert_eq!(portable::resident_bytes(), None);
+    assert_eq!(portable::anonymous_bytes(), None);
     assert_eq!(portable::process_stats().cpu_seconds, None);
     let file = tempfile::tempfile().unwrap();
     assert_eq!(portable::enable_direct_io(&file).unwrap_err().kind(), io::ErrorKind::Unsupported);
@@ -76,5 +77,6 @@ fn linux_reports_the_resources_of_the_process() {
     let stats = process_stats();
     assert!(stats.threads > Some(0) && stats.open_files > Some(0), "{stats:?}");
     assert!(resident_bytes() > Some(0));
+    assert!(anonymous_bytes() > Some(0));
     assert!(memory_limit().is_some());
 }

@@ -76,6 +76,7 @@ async fn node_under_hostile_load_survives_a_cgroup_limit_equal_to_its_setting() 
         flood(redis, encode::<&[u8]>(&[b"EVAL", GREEDY_SCRIPT, b"0"])),
     );
     let gateway_get = v1::GetRequest { key: "large".into(), stale: false };
+    let gateway_get = h2::valid_grpc_message(&gateway_get.to_bytes());
     let native_gets = |gid| {
         let get = CommandRequest { gid, ..raw_requests::get("large") };
         let body = h2::valid_grpc_message(&get.to_bytes());
@@ -87,6 +88,7 @@ async fn node_under_hostile_load_survives_a_cgroup_limit_equal_to_its_setting() 
         flood(http, format!("GET /v1/kv/large HTTP/1.1\r\nhost: {http}\r\n\r\n").repeat(4).into_bytes()),
         flood(redis, encode::<&[u8]>(&[b"GET", b"large"]).repeat(4)),
         join_all([1, 2].map(native_gets)),
+        flood_grpc(grpc, "v1.Kv/Get", gateway_get, 4, AfterBody::EndStream),
         flood_grpc(grpc, "kv.v1.ShardKvService/Command", unfinished, 8, AfterBody::KeepOpen),
         flood_grpc(grpc, "kv.v1.ShardKvService/CommandStream", Vec::new(), 500, AfterBody::KeepOpen),
     );
