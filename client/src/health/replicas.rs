@@ -118,8 +118,8 @@ pub(super) fn mismatch_problem(group: &GroupView) -> Option<Problem> {
         format!("the replicas of {} hold different data: {}", format::group(gid), texts.join(", ")),
         format!(
             "copy the data directory of the node that differs from the others (see wiki/Recovery.md), then \
-             run `flotilla ctl remove-replica {gid} NODE --force --wait` and `flotilla ctl \
-             add-replica {gid} NODE`"
+             run `flotilla ctl remove-replica {gid} NODE --force --wait` and, unless the scheduler \
+             has added one, `flotilla ctl add-replica {gid} NODE`"
         ),
     );
     Some(problem.on_nodes(pairs.into_iter().flatten()).in_groups([gid]))
@@ -161,8 +161,8 @@ pub(super) fn describe(view: &ClusterView, node: u64, fault: &Fault, gids: &[u64
             ),
             format!(
                 "copy the data directory of node {node} to save those writes (see wiki/Recovery.md), then \
-                 run `flotilla ctl remove-replica {gid} {node} --force --wait` and `flotilla ctl \
-                 add-replica {gid} {node}`",
+                 run `flotilla ctl remove-replica {gid} {node} --force --wait` and, unless the scheduler \
+                 has added one, `flotilla ctl add-replica {gid} {node}`",
                 gid = if let [gid] = gids { gid.to_string() } else { "GID".to_owned() }
             ),
         ),

@@ -296,8 +296,8 @@ pub fn check_drain(
     let note = if gid == 0 { " (the controller)" } else { "" };
     let message = format!(
         "node: no live node can take the replica of group {gid}{note} on node {node}: {}; bring that node \
-         back or start a new one and retry, or first lower the setting replicas, which reduces fault \
-         tolerance",
+         back or start a new one and retry, or first lower the setting replicas (if it is 0, remove the \
+         replica), which reduces fault tolerance",
         describe_down_node(liveness, candidate)
     );
     Some(refused(&machine, message))

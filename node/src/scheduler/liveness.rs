@@ -181,6 +181,13 @@ impl Liveness {
         self.0.lock().live_heartbeat(node).is_some_and(|heartbeat| heartbeat.diverged_gids.contains(&gid))
     }
 
+    /// Returns the groups whose replica the node reports as making no progress.
+    pub fn stalled_gids(&self, node: u64) -> Vec<u64> {
+        let state = self.0.lock();
+        let groups = state.live_heartbeat(node).into_iter().flat_map(|heartbeat| &heartbeat.groups);
+        groups.filter(|group| group.stalled).map(|group| group.gid).collect()
+    }
+
     /// Returns the node that leads the group, according to the heartbeats.
     pub fn leader(&self, group: &GroupRecord) -> Option<u64> {
         self.0.lock().leader(group.gid, group.incarnation).map(|(node, _)| node)

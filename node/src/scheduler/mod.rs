@@ -239,7 +239,10 @@ impl SchedulerLoop {
         let health = self.scheduler.health(registry);
         let mut stopped =
             self.stopped_replicas.update(registry, &self.scheduler.liveness, policy.node_lost_after);
-        placement::exclude_targets(registry, &mut stopped, |node| self.scheduler.liveness.is_disk_low(node));
+        let liveness = &self.scheduler.liveness;
+        placement::exclude_targets(registry, &mut stopped, |node| {
+            liveness.is_disk_low(node) || !liveness.stalled_gids(node).is_empty()
+        });
         let blocker = |change: &ChangeReplicas| migration_blocker(machine, change);
         let mut plan = placement::plan(registry, &health, &stopped, policy.replica_changes_max, blocker);
         plan.blockers.extend(unreachable);

@@ -17,7 +17,7 @@ pub struct StoppedReplicas(BTreeMap<(u64, u64), Instant>);
 impl StoppedReplicas {
     /// Returns the health of the replicas that are stopped now. A replica is lost once it has been stopped
     /// for `lost_after`; zero means never. A diverged replica is never lost, because replacing it may delete
-    /// the only copy of acknowledged writes.
+    /// the only copy of acknowledged writes. A stalled replica is suspect, so that no plan relies on it.
     pub fn update(
         &mut self,
         registry: &Registry,
@@ -43,6 +43,11 @@ impl StoppedReplicas {
                     .insert((group.gid, replica.node), if is_lost { Health::Lost } else { Health::Suspect });
             }
         }
+        for node in registry.nodes.iter().map(|record| record.node) {
+            for gid in liveness.stalled_gids(node) {
+                stopped.entry((gid, node)).or_insert(Health::Suspect);
+            }
+        }
         stopped
     }
 }
@@ -55,6 +60,22 @@ mod tests {
 
     const LOST_AFTER: Duration = Duration::from_secs(10);
     const DIVERGED_MEMBER: u64 = 13;
+
+    #[tokio::test]
+    async fn stalled_replica_is_suspect() {
+        use flotilla_proto::ctrl_v1::{NodeRecord, node_heartbeat};
+        let liveness = Liveness::default();
+        let group = |gid| node_heartbeat::Group { gid, stalled: gid == 7, ..Default::default() };
+        liveness.record_heartbeat(NodeHeartbeat {
+            node: 1,
+            groups: vec![group(7), group(8)],
+            ..Default::default()
+        });
+        let nodes = vec![NodeRecord { node: 1, ..NodeRecord::default() }];
+        let registry = Registry { nodes, ..Registry::default() };
+        let health = StoppedReplicas::default().update(&registry, &liveness, LOST_AFTER);
+        assert_eq!(health, BTreeMap::from([((7, 1), Health::Suspect)]));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn replica_is_lost_only_after_being_stopped_continuously() {

@@ -343,7 +343,8 @@ fn check_drainable(state: &ShardCtrler, node: u64) -> Result<(), Refusal> {
             let note = if gid == 0 { " (the controller)" } else { "" };
             return Err(Refusal::refused(format!(
                 "node: no other node can take the replica of group {gid}{note} on node {node}; start another \
-                 node and retry, or first lower the setting replicas, which reduces fault tolerance"
+                 node and retry, or first lower the setting replicas (if it is 0, remove the replica), which \
+                 reduces fault tolerance"
             )));
         }
     }
