@@ -51,6 +51,7 @@ pub(crate) async fn call_with_retry<E: RetryableRequest>(
         if let Some(result) = retry.on_outcome(&target, outcome, &|| request.describe()) {
             return result;
         }
+        retry.exclude_transfer_time(&target, request.replication_time());
     }
     Err(retry.into_error(request.describe()))
 }

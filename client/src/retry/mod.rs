@@ -252,11 +252,22 @@ impl<'a> RetryState<'a> {
             }
             AttemptOutcome::Failed(failure) => self.on_endpoint_error(target, failure),
         }
-        // A slow transfer must not use up the time for the next attempt.
-        let deadline =
-            Deadline { start: self.attempt_started, at: self.options.deadline, limit: self.options.limit };
-        self.options.deadline = deadline.after(self.context.connections.last_progress(&target.address));
         None
+    }
+
+    /// Postpones the call's deadline after a failed attempt, so that a slow transfer does not use up the time
+    /// for the next one. `replication_time` is zero for a small request.
+    pub fn exclude_transfer_time(&mut self, target: &AttemptTarget, replication_time: Duration) {
+        // A small request that was answered in time has not waited for the transfers on its connection.
+        if replication_time.is_zero() && Instant::now() <= target.deadline {
+            return;
+        }
+        let start = self.attempt_started;
+        let observed = self.context.connections.last_progress(&target.address);
+        // A write that may have been proposed gets the time for its replication once.
+        let replicated = self.outcome_unknown.then(|| Instant::now().min(self.started + replication_time));
+        let deadline = Deadline { start, at: self.options.deadline, limit: self.options.limit };
+        self.options.deadline = deadline.after(observed.max(replicated));
     }
 
     /// Returns an endpoint that answers, if the call has failed to reach any of the advertised addresses that

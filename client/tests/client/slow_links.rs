@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_client::{Bytes, Client, ScanOptions, ScanRange};
-use flotilla_proto::kv_v1::Reply;
+use flotilla_proto::kv_v1::{Code, Reply};
 use flotilla_test_support::link::{self, LinkFault, LinkPair};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::fake::{Behavior, FakeCluster, FakeNode, connect, ok};
+use crate::fake::{Behavior, FakeCluster, FakeNode, connect, ok, refuse};
 
 const BYTES_PER_SECOND: u32 = 125_000;
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -69,4 +69,14 @@ async fn large_page_is_requested_once() {
 async fn explicit_timeout_ends_a_transfer_that_makes_progress() {
     let (_cluster, _node, client) = start().await;
     assert!(client.with_timeout(TIMEOUT).put("key", large_value()).await.unwrap_err().is_indeterminate());
+}
+
+#[tokio::test]
+async fn large_write_is_retried_after_a_long_replication() {
+    let (_cluster, node) = FakeCluster::single().await;
+    node.on_command(|nth, command| match nth {
+        0 => Behavior::ReplyAfter(TIMEOUT, refuse(Code::Timeout, 1)),
+        _ => Behavior::Reply(ok(command)),
+    });
+    connect(&[&node]).await.with_idle_timeout(TIMEOUT).put("key", large_value()).await.unwrap();
 }
