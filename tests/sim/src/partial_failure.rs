@@ -13,6 +13,7 @@ use std::time::Duration;
 use flotilla_checker::history::{Fault, NodeView};
 use flotilla_client::Client;
 use flotilla_env::Rng;
+use flotilla_types::{GroupId, ShardId};
 use tokio::time::{sleep, timeout};
 
 use crate::availability::{self, FAILOVER_TIMEOUT};
@@ -30,6 +31,8 @@ const SERVING_DURATION: Duration = Duration::from_secs(14);
 const IDLE_DURATION: Duration = Duration::from_secs(6);
 /// How long the healed cluster may take to be reported as healthy again.
 const HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a shard may take to move. Some seeds move one row at a time.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The bandwidth of a slow link, and the size of a value that takes it three seconds.
 const SLOW_LINK_BYTES_PER_SECOND: u32 = 100_000;
 const LARGE_VALUE_BYTES: usize = 300_000;
@@ -70,6 +73,7 @@ pub(crate) async fn run(world: &Arc<World>, client: &Client) -> Result<(), RunEr
     world.record_event("partial_failure", None, &detail);
     if has_core {
         Box::pin(check_core(world, client, &faults)).await.map_err(|it| violation(it.checker, it.message))?;
+        Box::pin(move_shard(world, client, &rng)).await.map_err(|reason| violation("liveness", reason))?;
         world.count("partial_failures_served", 1);
     }
     let is_truthful = Box::pin(availability::check_healthy_implies_writable(world, client)).await;
@@ -207,6 +211,29 @@ async fn check_core(world: &World, client: &Client, faults: &Faults) -> Result<(
         return Err(RunError::new("health", format!("the cluster is healthy, but {stuck}")));
     }
     Ok(())
+}
+
+/// Moves a shard, if two groups have any, and waits until the source has deleted its copy.
+async fn move_shard(world: &World, client: &Client, rng: &Rng) -> Result<(), String> {
+    let mut groups = Vec::from_iter(availability::shard_of_each_group(world));
+    rng.shuffle(&mut groups);
+    let [(source, shard), (target, _), ..] = groups[..] else { return Ok(()) };
+    let subject = format!("the move of shard {shard} from group {source} to group {target}");
+    let accepted = client.admin().move_shard(ShardId(shard), GroupId(target)).await;
+    accepted.map_err(|error| format!("{subject} was not accepted: {error}"))?;
+    let has_moved = || {
+        let views = observe::poll_nodes(world, Digests::Skip);
+        observe::find_leader(&views, target).is_some_and(|(_, leader)| {
+            leader.pending_source_gcs == 0
+                && leader.shards.iter().any(|it| it.shard == shard && it.phase == "serving")
+        })
+    };
+    let moved = async {
+        while !has_moved() {
+            sleep(Duration::from_millis(200)).await;
+        }
+    };
+    timeout(MOVE_TIMEOUT, moved).await.map_err(|_| format!("{subject} did not end in {MOVE_TIMEOUT:?}"))
 }
 
 /// Describes a replica that was behind its leader in `before`, and has applied nothing until `after`.
