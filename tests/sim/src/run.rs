@@ -362,7 +362,7 @@ pub(crate) fn admin_options(plan: &SimPlan) -> AdminOptions {
 pub async fn join_initial_groups(world: &Arc<World>, context: &WorkloadContext, groups: usize) -> Client {
     let pause = Duration::from_millis(100);
     if world.plan.users {
-        Box::pin(user_workload::create_admin(world)).await;
+        Box::pin(user_workload::create_users(world)).await;
     }
     let client = loop {
         match Box::pin(context.connect(HARNESS_CLIENT)).await {

@@ -1,5 +1,5 @@
-//! The access control workload, which `--users` adds. The nodes enforce the rules, and all other workloads
-//! run with the token of an admin.
+//! The access control workload, which `--users` adds. The nodes enforce the rules, and two thirds of the
+//! other workloads' clients run as ordinary users, whose shares the shards count. The rest run as an admin.
 //!
 //! One task adds users and tokens and revokes them for good. Another presents those tokens to random nodes.
 //! The controller names the nodes that have confirmed each change, and those nodes must keep to it through
@@ -24,17 +24,23 @@ use flotilla_env::net::{ConnectionClass, GrpcService};
 use flotilla_env::{Environment, Rng};
 use flotilla_proto::ctrl_v1::shard_ctrler_service_client::ShardCtrlerServiceClient;
 use flotilla_proto::ctrl_v1::{AccessRules, ChangeAccessRequest, QueryRequest};
+use flotilla_shardkv::KvLimits;
 use flotilla_workload::WorkloadContext;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::net::{HostId, address, peer_address};
+use crate::plan::SimPlan;
 use crate::run::RunError;
 use crate::world::World;
 
-/// The token with which the other workloads run, and the name of its user and role.
-pub const ADMIN_TOKEN: &str = "flotilla_harness";
+/// The users as whom the other workloads run. Each has a role of the same name.
+const HARNESS_USERS: [(&str, &[Permission]); 3] = [
+    (ADMIN, &[Permission::Admin]),
+    ("harness-a", &[Permission::Read, Permission::Write]),
+    ("harness-b", &[Permission::Read, Permission::Write]),
+];
 const ADMIN: &str = "harness";
 /// The client numbers of the probes and of the admin after a restore.
 const PROBE_CLIENT: u64 = 940;
@@ -94,18 +100,42 @@ pub async fn admits(world: &World, node: HostId, secret: &str) -> Option<bool> {
     }
 }
 
-/// Creates the admin of a new cluster, and waits until all nodes admit it. The peer port stands in for the
-/// root certificate.
-pub async fn create_admin(world: &World) {
-    let name = ADMIN.to_owned();
-    let token_hash = hash_token(ADMIN_TOKEN).to_vec();
+fn token_of(user: &str) -> String {
+    format!("flotilla_{user}")
+}
+
+fn is_harness_user(name: &str) -> bool {
+    HARNESS_USERS.iter().any(|(user, _)| *user == name)
+}
+
+/// Returns the token of client `number`.
+pub fn client_token(plan: &SimPlan, number: u64) -> String {
+    // A user's share of a tiny session table would refuse its new clients for minutes.
+    let has_room = plan.settings.kv_limits.session_rows_max == KvLimits::default().session_rows_max;
+    let index = usize::try_from(number).ok().filter(|index| has_room && *index < plan.all_clients());
+    token_of(index.map_or(ADMIN, |index| HARNESS_USERS[(index + 1) % HARNESS_USERS.len()].0))
+}
+
+/// Creates the users of the other workloads in a new cluster.
+pub async fn create_users(world: &World) {
+    for (user, permissions) in HARNESS_USERS {
+        create_user(world, user, permissions).await;
+    }
+}
+
+/// Creates a user, and waits until all nodes admit it. The peer port stands in for the root certificate.
+async fn create_user(world: &World, user: &str, permissions: &[Permission]) {
+    let name = user.to_owned();
+    let token = token_of(user);
+    let token_hash = hash_token(&token).to_vec();
+    let grants = permissions.iter().map(|permission| Grant::new(*permission, "")).collect();
     let changes = [
-        Change::AddRole(Role { name: name.clone(), grants: vec![Grant::new(Permission::Admin, "")] }),
+        Change::AddRole(Role { name: name.clone(), grants }),
         Change::AddUser(NewUser { roles: vec![name.clone()], name, token_hash }),
     ];
     let env = world.anonymous_env(PROBE_CLIENT);
     for node in world.host_ids() {
-        while admits(world, node, ADMIN_TOKEN).await != Some(true) {
+        while admits(world, node, &token).await != Some(true) {
             for (host, change) in
                 (1..=world.plan.controllers).flat_map(|id| changes.clone().map(|it| (id, it)))
             {
@@ -330,14 +360,15 @@ impl UserWorkload {
         }
         let admin = Box::pin(context.connect(RESTORE_CLIENT)).await.map_err(violation)?.admin();
         let restored = self.converged_rules(&admin).await?;
-        let mut others = restored.users.iter().filter(|user| user.name != ADMIN);
+        let mut others = restored.users.iter().filter(|user| !is_harness_user(&user.name));
         if let Some(user) = others.find(|user| user.state() != UserState::Restored) {
             return Err(violation(format!("the restore has let in {user:?}")));
         }
         admin.change_access(Change::EnableRestored(true)).await.map_err(violation)?;
         let enabled = self.converged_rules(&admin).await?;
-        let users =
-            |rules: &AccessRules| Vec::from_iter(rules.users.iter().filter(|it| it.name != ADMIN).cloned());
+        let users = |rules: &AccessRules| {
+            Vec::from_iter(rules.users.iter().filter(|it| !is_harness_user(&it.name)).cloned())
+        };
         if (users(&enabled), &enabled.roles) != (users(&dumped), &dumped.roles) {
             return Err(violation(format!("the rules {dumped:?} were restored as {enabled:?}")));
         }

@@ -168,10 +168,12 @@ impl World {
         )
     }
 
-    /// Returns the environment of client `number`. If the nodes enforce access rules, it acts as an admin.
+    /// Returns the environment of client `number`. If the nodes enforce access rules, it has a token.
     pub fn client_env(&self, number: u64) -> Environment {
-        let token =
-            self.plan.users.then(|| crate::user_workload::ADMIN_TOKEN.parse().expect("a valid token"));
+        let token = self
+            .plan
+            .users
+            .then(|| crate::user_workload::client_token(&self.plan, number).parse().expect("a valid token"));
         self.anonymous_env(number).with_credentials(None, token.as_ref())
     }
 
