@@ -20,6 +20,12 @@ use super::progress::{StallCause, TICK};
 use crate::raft_types::{LogId, Raft, Vote};
 use crate::transport::peer_client::{MemberProgress, PeerClient, PeerClients, Traffic, VoteKind};
 
+/// A leader that has achieved nothing for this long steps down even if it sees no quorum for its successor,
+/// which may reach voters that the leader does not.
+const HOPELESS_AFTER: Duration = Duration::from_millis(4500);
+/// The longest time for which slow links count as a stall. The whole network may be that slow.
+const SLOW_LINKS_TIME_MAX: Duration = Duration::from_secs(600);
+
 /// Another voter's answer.
 struct Voter {
     member: MemberId,
@@ -41,7 +47,8 @@ pub(super) async fn run(raft: Raft, peers: PeerClients) {
             for voter in &voters {
                 slow += usize::from(peers.streams.probes.is_slow(voter).await);
             }
-            peers.progress.has_slow_links.store(2 * slow > voters.len(), Ordering::Relaxed);
+            let is_recent = peers.progress.stall().is_none_or(|it| it.since.elapsed() < SLOW_LINKS_TIME_MAX);
+            peers.progress.has_slow_links.store(is_recent && 2 * slow > voters.len(), Ordering::Relaxed);
         }
     }
 }
@@ -82,10 +89,14 @@ async fn step_down(raft: &Raft, peers: &PeerClients) {
         return peers.hibernation.interrupt();
     }
     let Some(stall) = peers.progress.stall() else { return };
-    // Spread the groups of this node over the others.
-    let rotation = peers.local.gid.get() as usize % voters.len().max(1);
+    // Spread the groups of this node over the others, and try another voter in the next term.
+    let rotation = peers.local.gid.get().wrapping_add(term) as usize % voters.len().max(1);
     voters.rotate_left(rotation);
-    let successor = choose_successor(stall.cause, peers.progress.delay(), &voters, clients.len() + 1);
+    let delay = peers.progress.delay();
+    let is_hopeless =
+        delay >= HOPELESS_AFTER && !peers.streams.appends.is_transferring(peers.local.gid, HOPELESS_AFTER);
+    let presumed = if is_hopeless { clients.len() - voters.len() } else { 0 };
+    let successor = choose_successor(stall.cause, delay, &voters, presumed, clients.len() + 1);
     let Some(mut client) = clients.into_iter().find(|client| Some(client.target) == successor) else {
         return;
     };
@@ -105,11 +116,12 @@ async fn step_down(raft: &Raft, peers: &PeerClients) {
 }
 
 /// Returns the voter that should replace a leader whose work is late by `delay`, if any. `voter_count`
-/// includes the leader and the voters that have not answered.
+/// includes the leader and the voters that have not answered, of which `presumed` are assumed to work.
 fn choose_successor(
     cause: StallCause,
     delay: Duration,
     voters: &[Voter],
+    presumed: usize,
     voter_count: usize,
 ) -> Option<MemberId> {
     let does_better = |voter: &&Voter| {
@@ -122,7 +134,10 @@ fn choose_successor(
         StallCause::Links | StallCause::Commit => voters.iter().filter(does_better).count(),
     };
     let candidates = voters.iter().filter(does_better).filter(|it| it.progress.unapplied <= LEADER_LAG_MAX);
-    candidates.max_by_key(|voter| voter.last).filter(|_| 2 * usable > voter_count).map(|voter| voter.member)
+    candidates
+        .max_by_key(|voter| voter.last)
+        .filter(|_| 2 * (usable + presumed) > voter_count)
+        .map(|voter| voter.member)
 }
 
 #[cfg(test)]
@@ -137,7 +152,7 @@ mod tests {
             Voter { member: MemberId(member), last: None, progress }
         };
         let voters: Vec<Voter> = others.iter().zip(2..).map(voter).collect();
-        choose_successor(cause, Duration::from_secs(delay), &voters, 3).map(|member| member.get())
+        choose_successor(cause, Duration::from_secs(delay), &voters, 0, 3).map(|member| member.get())
     }
 
     #[test]
@@ -147,6 +162,13 @@ mod tests {
         assert_eq!(successor(StallCause::Apply, 60, &[3, 3]), None, "all have stalled");
         assert_eq!(successor(StallCause::Apply, 5, &[2, 3]), Some(2), "a slow member beats a hung one");
         assert_eq!(successor(StallCause::Apply, 0, &[0, 0]), None, "the leader has just resumed");
+    }
+
+    #[test]
+    fn hopeless_leader_counts_on_a_voter_that_it_cannot_reach() {
+        let progress = MemberProgress { unapplied: 0, is_stalled: false, recent_delay: Duration::ZERO };
+        let voters = [Voter { member: MemberId(2), last: None, progress }];
+        assert_eq!(choose_successor(StallCause::Log, HOPELESS_AFTER, &voters, 1, 3), Some(MemberId(2)));
     }
 
     #[test]

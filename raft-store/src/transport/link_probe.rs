@@ -26,7 +26,7 @@ const RESULT_AGE_MAX: Duration = Duration::from_secs(8);
 pub(crate) struct LinkProbes(Mutex<BTreeMap<NodeId, (Instant, bool)>>);
 
 impl LinkProbes {
-    /// Returns whether the link to the member's node is slow. A refused connection does not count.
+    /// Returns whether the link to the member's node is slow or broken.
     pub async fn is_slow(&self, client: &PeerClient) -> bool {
         let mut results = self.0.lock().await;
         results.retain(|_, (at, _)| at.elapsed() < RESULT_AGE_MAX);
@@ -34,12 +34,13 @@ impl LinkProbes {
             return *is_slow;
         }
         let Ok((sender, _)) = client.peers.streams.appends.get_or_open(client, StreamKind::Probe) else {
-            return false;
+            return true;
         };
         // The receiver discards an append without a route, and replies at once.
         let padding = pb::Entry { sst: vec![0; PROBE_BYTES].into(), ..Default::default() };
         let request = pb::AppendRequest { entries: vec![padding], ..Default::default() };
-        let is_slow = timeout(PROBE_TIMEOUT, sender.send(request, PROBE_BYTES)).await.is_err();
+        let reply = timeout(PROBE_TIMEOUT, sender.send(request, PROBE_BYTES)).await;
+        let is_slow = !matches!(reply, Ok(Ok(Ok(_))));
         sender.finish();
         results.insert(client.peer.node, (Instant::now(), is_slow));
         is_slow
