@@ -21,7 +21,7 @@ const fn sometimes(name: &'static str, description: &'static str) -> SometimesAs
 }
 
 /// All sometimes-assertions.
-pub const ALL: [SometimesAssertion; 78] = [
+pub const ALL: [SometimesAssertion; 79] = [
     sometimes("elections", "a group elected a leader after its first one"),
     sometimes("group_woken", "a group hibernated and was woken"),
     sometimes("hibernation_lost_quorum", "a hibernating leader lost contact with its quorum"),
@@ -82,6 +82,7 @@ pub const ALL: [SometimesAssertion; 78] = [
     sometimes("fault_broken_link", "the link between two nodes was blocked"),
     sometimes("fault_stalled_data", "one replica's writes to its data blocked"),
     sometimes("event_disk_rolled_back", "a node restarted with an old copy of its disk"),
+    sometimes("healthy_before_partial_failure", "a converged cluster was reported as healthy"),
     sometimes("partial_failures_served", "a quorum served while the other nodes stayed faulty"),
     sometimes("outages_reported", "a shard accepted no write, and the cluster was not reported as healthy"),
     sometimes("fault_swapped_names", "two nodes swapped addresses, and calls reached the wrong one"),

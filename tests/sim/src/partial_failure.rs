@@ -61,6 +61,7 @@ pub(crate) async fn run(world: &Arc<World>, client: &Client) -> Result<(), RunEr
     run_status::enter_phase("partial failure");
     let rng = world.rng.fork("partial failure", 0);
     let was_healthy = availability::diagnose(world).await.is_healthy();
+    world.count("healthy_before_partial_failure", u64::from(was_healthy));
     let at_ns = world.stopwatch.now_ns();
     let views = observe::poll_nodes(world, Digests::Skip);
     let has_core = rng.permille(850);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_client::Client;
+use flotilla_client::health::ProblemKind;
 use flotilla_node::NodeSettings;
 use flotilla_proto::kv_v1::ReplicaStatus;
 use flotilla_sim::availability::{
@@ -17,6 +18,7 @@ use flotilla_sim::liveness::key_in_shard;
 use flotilla_sim::plan::SimPlan;
 use flotilla_sim::run::{heal, wait_for_convergence};
 use flotilla_sim::world::World;
+use flotilla_types::GroupId;
 use tokio::time::sleep;
 
 use crate::scripted;
@@ -215,5 +217,33 @@ fn replica_whose_committed_write_was_lost_by_a_reverted_disk_stops_and_is_report
         assert!(world.host(1).disk.paths().iter().any(|path| path.contains(&directory)), "its data is gone");
         let read = client.get(key).await.expect("nodes 2 and 3 are a quorum").expect("the key exists");
         assert_eq!(read.value, "old");
+
+        world.crash(1, Crash::PowerCut);
+        world.start(1);
+        sleep(10 * SECOND).await;
+        assert!(replica_of_group_1(&world, 1).diverged, "a restart hides the divergence");
+        let admin = client.admin().forced();
+        for (add, remove) in [(0, 1), (1, 0)] {
+            admin.change_replicas(GroupId(1), add, remove).await.expect("the operator rebuilds the replica");
+            sleep(10 * SECOND).await;
+        }
+        assert!(replica_of_group_1(&world, 1).has_quorum, "{:?}", replica_of_group_1(&world, 1));
+    });
+}
+
+#[test]
+fn reverted_voter_that_the_quorum_needs_is_reported() {
+    simulate(async |world, client| {
+        let image = world.host(2).disk.image();
+        client.put(key_in_group_1(&world), "new").await.expect("a write");
+        converge(&world, &client).await;
+        world.crash(3, Crash::Kill);
+        world.crash(2, Crash::Kill);
+        world.revert_disk(2, image);
+        world.start(2);
+        sleep(15 * SECOND).await;
+        let problems = diagnose(&world).await.problems;
+        let reverted = problems.iter().find(|problem| problem.kind == ProblemKind::ReplicaReverted);
+        assert!(reverted.is_some_and(|problem| problem.nodes.contains(&2)), "{problems:?}");
     });
 }
