@@ -237,9 +237,10 @@ impl Gateway {
         self.0.watches.with_idle_timeout(TIMEOUT_DEFAULT)
     }
 
-    /// Like [`Self::client`], but slow transfers postpone `deadline` unless the user has set it.
+    /// Like [`Self::client`], for the user of `call`. Slow transfers postpone `deadline` unless that user has
+    /// set it.
     pub(crate) fn client_for(&self, call: &Call, size: Size, deadline: Instant) -> Result<Client, Error> {
-        let client = self.client(size, deadline)?;
+        let client = self.client(size, deadline)?.with_account(call.caller.account());
         Ok(if call.deadline.is_some() { client } else { client.with_idle_timeout(client.timeout()) })
     }
 

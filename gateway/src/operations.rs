@@ -100,7 +100,7 @@ impl Gateway {
         size: Size,
         deadline: Instant,
     ) -> Result<Result<ReadResult, ClientError>, Error> {
-        let client = self.client_for(call, size, deadline)?.with_account(call.caller.account());
+        let client = self.client_for(call, size, deadline)?;
         let key = request.key.clone();
         Ok(if request.stale { client.read_stale(key).await } else { client.read(key).await })
     }
@@ -226,7 +226,7 @@ impl Gateway {
             Work::GatewayLarge => Some(Box::pin(self.reserve_write(call, bytes, deadline)).await?),
             _ => None,
         };
-        let mut client = self.client_for(call, size, deadline)?.with_account(call.caller.account());
+        let mut client = self.client_for(call, size, deadline)?;
         if !idempotency_key.is_empty() {
             client = client.with_idempotency_key_of(call.caller.name(), idempotency_key);
         }

@@ -64,13 +64,14 @@ impl Waiter {
 impl Queues {
     /// Returns the queue of `batch`, or `None` if it should run alone. A batch that only reads causes no
     /// conflict. One with watches must run alone, because a failed watch would fail the commit of the others.
+    /// Each account has its own queues, so that no user waits behind the scripts of another.
     pub fn queue_of(&self, batch: &AtomicBatch) -> Option<u64> {
         if !batch.watches.is_empty() || !batch.actions.iter().any(|action| action.request.command.may_write())
         {
             return None;
         }
         let keys: BTreeSet<_> = batch.actions.iter().flat_map(|action| action.request.keys()).collect();
-        (!keys.is_empty()).then(|| self.hasher.hash_one(keys))
+        (!keys.is_empty()).then(|| self.hasher.hash_one((batch.call.caller.account(), keys)))
     }
 
     /// Adds `batch` to `queue`, and waits until it has ended.
