@@ -44,7 +44,7 @@ pub enum Resource {
     LockWaiterBytes,
     /// The writes that wait on a node for the end of a freeze.
     ThawWaiterBytes,
-    /// The scripts that a node runs.
+    /// The slow scripts that a node runs.
     ScriptThreads,
     /// The controller's named locks.
     Locks,

@@ -26,7 +26,7 @@ use flotilla_server::quota::Reservation;
 use flotilla_server::shares::{Resource, UserQueue};
 use futures::stream::{self, StreamExt};
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::batch::{self, Action, AtomicBatch, BatchOutcome, Run};
 use super::command::{Direct, Request};
@@ -37,6 +37,8 @@ use super::value::Value;
 
 /// The number of scripts that a node runs at a time.
 pub(super) const SCRIPT_THREADS: usize = 4;
+/// How long a script must have run before it is reported as its user's use of a thread.
+const SLOW_SCRIPT: Duration = Duration::from_millis(100);
 /// The number of commands that may run at once on an async worker thread. Longer runs get a blocking thread.
 const INLINE_COMMANDS_MAX: usize = 32;
 /// The concurrent reads of one attempt whose values are too large for one transaction.
@@ -300,12 +302,7 @@ impl Executor {
             let account = batch.call.caller.account();
             let acquire = async {
                 let turn = self.0.script_users.turn(account).await;
-                let thread = Arc::clone(&self.0.script_threads).acquire_owned().await;
-                (
-                    batch.call.quota.shares().charge(Resource::ScriptThreads, account, 1, SCRIPT_THREADS),
-                    thread,
-                    turn,
-                )
+                (Arc::clone(&self.0.script_threads).acquire_owned().await, turn)
             };
             permit = Some(timeout_at(deadline, acquire).await.map_err(|_| {
                 let message = format!(
@@ -316,11 +313,21 @@ impl Executor {
             })?);
         }
         // The thread keeps the permit, because it goes on if this future is dropped.
-        let thread = tokio::task::spawn_blocking(move || {
+        let mut thread = tokio::task::spawn_blocking(move || {
             let _permit = permit;
             run()
         });
-        thread.await.map_err(|_| Error::shutting_down())?
+        let result = match timeout(SLOW_SCRIPT, &mut thread).await {
+            Ok(result) => result,
+            Err(_) => {
+                let _charge = with_script.map(|batch| {
+                    let account = batch.call.caller.account();
+                    batch.call.quota.shares().charge(Resource::ScriptThreads, account, 1, SCRIPT_THREADS)
+                });
+                thread.await
+            }
+        };
+        result.map_err(|_| Error::shutting_down())?
     }
 
     /// Loads the keys that `overlay` misses, and adds the reservations for their values to `memory`. Returns

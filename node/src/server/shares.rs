@@ -7,7 +7,8 @@ use super::status::NodeStatus;
 use crate::replica::HostedReplica;
 
 impl NodeStatus {
-    /// Returns, for each resource, the user who is closest to its share.
+    /// Returns, for each resource, the user who is closest to its share, unless that user is disabled. Its
+    /// rows then only wait for their expiry.
     pub(super) fn share_usages(&self) -> Vec<ShareUsage> {
         if !self.access.is_enforced() {
             return Vec::new();
@@ -25,9 +26,9 @@ impl NodeStatus {
         usages.sort_by_key(|(resource, usage)| (*resource, usage.share.saturating_sub(usage.held)));
         usages.dedup_by_key(|(resource, _)| *resource);
         let describe = |(resource, Usage { account, held, share }): (Resource, Usage)| {
-            let user = self.access.user_of(account).unwrap_or_else(|| "(deleted)".to_owned());
-            ShareUsage { resource: resource.name().to_owned(), user, held, share }
+            let user = self.access.user_of(account)?;
+            Some(ShareUsage { resource: resource.name().to_owned(), user, held, share })
         };
-        usages.into_iter().map(describe).collect()
+        usages.into_iter().filter_map(describe).collect()
     }
 }

@@ -148,7 +148,7 @@ impl Access {
         self.0.policy.subscribe()
     }
 
-    /// Returns the name of the user who has `account`, unless that user has been deleted.
+    /// Returns the name of the user who has `account`, unless that user is disabled or deleted.
     pub fn user_of(&self, account: crate::shares::Account) -> Option<String> {
         self.0.policy.borrow().users.as_ref()?.name_of(account).cloned()
     }

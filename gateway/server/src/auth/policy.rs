@@ -101,7 +101,8 @@ impl Users {
     }
 
     pub fn name_of(&self, account: Account) -> Option<&String> {
-        self.by_name.keys().find(|name| account_of(name) == account)
+        let enabled = self.by_name.values().filter(|user| user.state == UserState::Enabled);
+        enabled.map(|user| &user.name).find(|name| account_of(name) == account)
     }
 }
 
