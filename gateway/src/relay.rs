@@ -6,7 +6,7 @@
 //! * The target must be in the registry, so a caller cannot make a node connect to anything else.
 //! * The second hop is always direct, so a call takes at most one extra hop.
 //! * The call is made on behalf of the caller. The target authorises it as if it had come directly.
-//! * All calls to one target share a connection, which the node uses for nothing else. Responses are read
+//! * One port's calls to a target share a connection, which carries no others. Responses are read
 //!   ahead into the memory quota of the caller's connection, and a caller that stops reading loses its call,
 //!   so that it cannot keep the flow control window that the others need.
 
@@ -112,7 +112,9 @@ impl Relay {
         }
         let unreachable =
             |cause| failure(UNREACHABLE, format!("node {own} cannot reach node {node}: {cause}"));
-        let service = match self.env.network.connect(&target.peer_address, ConnectionClass::Relay) {
+        let class =
+            if state.port == Port::Peer { ConnectionClass::NodeRelay } else { ConnectionClass::Relay };
+        let service = match self.env.network.connect(&target.peer_address, class) {
             Ok(service) => service,
             Err(error) => return unreachable(error.to_string()),
         };

@@ -64,7 +64,7 @@ enum Verdict {
 pub(super) async fn run(paths: Paths, destination: Arc<Destination>, is_first: bool) {
     let deadline = Instant::now() + ENDPOINT_WAIT_TIMEOUT;
     // The first probe opens the connection that the calls will use. Later ones must not queue with the calls.
-    let class = if is_first { ConnectionClass::Client } else { ConnectionClass::Relay };
+    let class = if is_first { ConnectionClass::Client } else { paths.probe_class() };
     let direct = paths.clone().probe_direct(destination.address.clone(), class).boxed().shared();
     let (verdict, has_verdict) = oneshot::channel();
     let relayed = paths.find_relay(&destination, direct.clone(), verdict).map(Ok);
@@ -260,6 +260,13 @@ impl Paths {
         times.into_iter().flatten().any(|at| at.elapsed() <= PROGRESS_GAP_MAX)
     }
 
+    fn probe_class(&self) -> ConnectionClass {
+        match self.0.origin {
+            Origin::Client => ConnectionClass::Relay,
+            Origin::Node => ConnectionClass::NodeRelay,
+        }
+    }
+
     fn may_connect(&self, address: &Arc<str>) -> bool {
         self.0.relay != Relay::Always || self.0.endpoints.contains(address)
     }
@@ -279,7 +286,7 @@ impl Paths {
     fn class_for(&self, endpoint: &str) -> ConnectionClass {
         // A node assumes that its paths work, and does not know it.
         let is_shared = self.0.origin == Origin::Client && self.is_known_to_work(endpoint);
-        if is_shared { ConnectionClass::Client } else { ConnectionClass::Relay }
+        if is_shared { ConnectionClass::Client } else { self.probe_class() }
     }
 
     /// Returns the endpoints and, after the first search, some other nodes. Those are random, so that

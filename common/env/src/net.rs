@@ -71,8 +71,10 @@ pub enum ConnectionClass {
     Append,
     /// Snapshots and the chunks of shard moves.
     Bulk,
-    /// The calls that a node relays, and the probes with which a caller decides to use a relay.
+    /// The calls that a node relays for clients, and the probes with which a client decides to use a relay.
     Relay,
+    /// The same for nodes. No user can use up the quota or the window of this connection.
+    NodeRelay,
     /// Client requests and all other calls.
     Client,
     /// The long polls of a gateway's watches, each of which occupies a stream.
