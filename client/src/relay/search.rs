@@ -20,7 +20,7 @@ use flotilla_proto::relay::RELAY_METADATA;
 use futures::future::{BoxFuture, Shared, try_join};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use http::Request;
+use http::{HeaderValue, Request};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::body::Body;
@@ -47,6 +47,8 @@ const ENDPOINTS_MAX: usize = 16;
 /// The number of relays up to which a search adds other nodes to the endpoints. It is small, because all
 /// callers of a dead node search at once.
 const RELAYS_MIN: usize = 4;
+/// The padding of a node's probe. It exceeds the usual MTU, so a link that drops full packets fails it.
+const PADDING_BYTES: usize = 2048;
 
 type DirectProbe = Shared<BoxFuture<'static, Result<(), Status>>>;
 
@@ -244,6 +246,12 @@ impl Paths {
                 if let Some(value) = known.get() {
                     request.headers_mut().insert(*name, value.clone());
                 }
+            }
+            if paths.0.origin == Origin::Node {
+                // HPACK neither shortens this letter nor replaces a sensitive value by an index.
+                let mut padding = HeaderValue::from_bytes(&[b'X'; PADDING_BYTES]).expect("it is ASCII");
+                padding.set_sensitive(true);
+                request.headers_mut().insert("flotilla-padding", padding);
             }
             async move { paths.send(&path, &address, class, request).await }
         }));
