@@ -65,6 +65,34 @@ pub(crate) fn tolerance_loss(registry: &Registry, gid: u64, before: &[u64], afte
     Some(format!("group {gid}{note} {loss}; to accept the lower fault tolerance, repeat with --force"))
 }
 
+/// Returns the message of a refusal if changing the setting to `replicas` would lower fault tolerance. A
+/// higher value does so if the additional replicas would crowd one zone. Without shard groups, none does.
+pub(crate) fn setting_loss(registry: &Registry, replicas: usize) -> Option<String> {
+    let live = || registry.groups.iter().filter(|group| group.state() == GroupState::Live);
+    let smallest = live().filter(|group| group.gid != 0).map(|group| group.replicas.len()).min()?;
+    let kept = match registry.replicas_setting() {
+        // New groups would be smaller than the existing ones, and take shards from them.
+        0 if replicas > 0 => smallest,
+        setting => setting,
+    };
+    if replicas < kept {
+        return Some(format!(
+            "the cluster would no longer keep {kept} replicas of each group; to accept the lower fault \
+             tolerance, repeat with --force"
+        ));
+    }
+    let can_host = |node: u64| registry.node(node).is_some_and(|record| !record.drained);
+    live().find_map(|group| {
+        let mut grown = group.nodes();
+        while grown.len() < replicas
+            && let Some(node) = next_node(registry, &grown, can_host)
+        {
+            grown.push(node);
+        }
+        tolerance_loss(registry, group.gid, &group.nodes(), &grown)
+    })
+}
+
 /// Returns the message of a refusal if draining `node`, in addition to the nodes that are already drained,
 /// would lower the fault tolerance of a group. Only a node that `can_host` replicas takes any.
 pub fn drain_loss(registry: &Registry, node: u64, can_host: impl Fn(u64) -> bool) -> Option<String> {
@@ -87,10 +115,15 @@ fn nodes_after_drains(
     let (outgoing, mut nodes): (Vec<u64>, Vec<u64>) =
         group.nodes().into_iter().partition(|node| is_drained(*node));
     for node in outgoing {
-        let all = registry.nodes.iter().map(|record| record.node);
-        let candidates = all.filter(|to| !is_drained(*to) && !nodes.contains(to) && can_host(*to));
-        let best = candidates.min_by_key(|to| registry.count_in_zone_of(*to, &nodes));
+        let best = next_node(registry, &nodes, |to| !is_drained(to) && can_host(to));
         nodes.push(best.unwrap_or(node));
     }
     nodes
+}
+
+/// Returns a node in the zone in which the scheduler would add a replica to those on `nodes`.
+fn next_node(registry: &Registry, nodes: &[u64], can_host: impl Fn(u64) -> bool) -> Option<u64> {
+    let all = registry.nodes.iter().map(|record| record.node);
+    all.filter(|to| !nodes.contains(to) && can_host(*to))
+        .min_by_key(|to| registry.count_in_zone_of(*to, nodes))
 }

@@ -1,12 +1,12 @@
 //! `flotilla ctl join`: creates groups, with gids and nodes that the operator or the controller chooses.
 
 use anyhow::Result;
-use flotilla_client::Client;
-use flotilla_proto::ctrl_v1::NewGroup;
+use flotilla_client::{Admin, Client};
+use flotilla_proto::ctrl_v1::{NewGroup, Weakness};
 use flotilla_types::limits::GROUPS_MAX;
 
 use super::{settle, spec};
-use crate::GlobalArgs;
+use crate::{GlobalArgs, output};
 
 /// Arguments of `flotilla ctl join`.
 #[derive(clap::Args, Debug)]
@@ -39,6 +39,7 @@ pub async fn run(global: &GlobalArgs, client: &Client, args: JoinArgs) -> Result
     let count = count.unwrap_or(1);
     if !groups.is_empty() {
         let config = admin.join(groups).await?.config;
+        warn_of_weak_groups(&admin, config).await;
         return settle::report_committed(global, config, &[], &wait).await;
     }
     let groups = if nodes.is_empty() {
@@ -52,5 +53,21 @@ pub async fn run(global: &GlobalArgs, client: &Client, args: JoinArgs) -> Result
             .collect()
     };
     let config = admin.join(groups.clone()).await?.config;
+    warn_of_weak_groups(&admin, config).await;
     settle::report_joined(global, config, &groups, &wait).await
+}
+
+/// Warns of the groups that joined in `config` with fewer replicas than the cluster setting.
+async fn warn_of_weak_groups(admin: &Admin, config: u64) {
+    // The join is committed, so a failed query must not fail the command.
+    let Ok(registry) = Box::pin(admin.registry()).await else { return };
+    for group in registry.groups.iter().filter(|group| group.incarnation == config) {
+        if let Some(Weakness::UnderReplicated(count)) = registry.weakness(group) {
+            output::stderr_line(format_args!(
+                "warning: group {} has only {count} of {} replicas; see `flotilla status`",
+                group.gid,
+                registry.replicas_setting()
+            ));
+        }
+    }
 }

@@ -3,6 +3,7 @@
 use crate::api::command::Configure;
 use crate::api::settings::{SETTINGS, Setting};
 use crate::api::{GroupRecord, GroupState};
+use crate::redundancy;
 use crate::refusal::{CommandOutput, CommandResult, Refusal};
 use crate::write_batch::CtrlerWriteBatch;
 
@@ -38,11 +39,11 @@ fn apply_replicas(
     replicas: u64,
 ) -> Result<(), Refusal> {
     let before = batch.registry.replicas_setting() as u64;
-    if replicas < before && !request.force {
-        return Err(Refusal::refused(format!(
-            "replicas: the cluster would no longer keep {before} replicas of each group; to accept the lower \
-             fault tolerance, repeat with --force"
-        )));
+    let count = usize::try_from(replicas).unwrap_or(usize::MAX);
+    if !request.force
+        && let Some(loss) = redundancy::setting_loss(&batch.registry, count)
+    {
+        return Err(Refusal::refused(format!("replicas: {loss}")));
     }
     let live = batch.registry.groups.iter().filter(|group| group.state() == GroupState::Live);
     let groups: Vec<GroupRecord> = live.cloned().collect();

@@ -130,7 +130,7 @@ fn one_node_grows_once_there_are_three() {
 fn groups_grow_and_shrink_with_the_setting_and_stay_spread() {
     let mut cluster = Cluster::new(&["a", "a", "a", "b", "c"], &[1, 2, 3]);
     assert_eq!(cluster.weakness(1), None);
-    cluster.apply(set_replicas(5));
+    cluster.apply_needing_force(set_replicas(5), "lose its quorum");
     assert_eq!(cluster.converge(), [5, 5]);
     assert_eq!(cluster.weakness(1), Some(Weakness::DependsOnZone("a")));
     cluster.add_node("b");
@@ -180,9 +180,8 @@ fn size_chosen_by_hand_stays_until_the_setting_is_applied_again() {
     cluster.apply(set_replicas(3));
     assert_eq!(cluster.converge(), [3, 5]);
     cluster.apply_needing_force(set_replicas(0), "no longer keep 3");
-    cluster.apply(set_replicas(3));
     assert_eq!(cluster.converge(), [3, 5]);
-    cluster.apply(forced(set_replicas(3)));
+    cluster.apply_needing_force(set_replicas(3), "no longer keep 5");
     assert_eq!(cluster.converge(), [3, 3]);
 }
 
