@@ -17,7 +17,7 @@ pub struct StoppedReplicas(BTreeMap<(u64, u64), Instant>);
 impl StoppedReplicas {
     /// Returns the health of the replicas that are stopped now. A replica is lost once it has been stopped
     /// for `lost_after`; zero means never. A diverged replica is never lost, because replacing it may delete
-    /// the only copy of acknowledged writes. A stalled replica is suspect, so that no plan relies on it.
+    /// the only copy of acknowledged writes. A stalled replica counts as stopped.
     pub fn update(
         &mut self,
         registry: &Registry,
@@ -26,13 +26,18 @@ impl StoppedReplicas {
     ) -> StoppedReplicaHealth {
         let before = std::mem::take(&mut self.0);
         let mut stopped = StoppedReplicaHealth::new();
+        let stalled: BTreeMap<u64, Vec<u64>> =
+            registry.nodes.iter().map(|record| (record.node, liveness.stalled_gids(record.node))).collect();
+        let is_stopped = |node: u64, gid: u64| {
+            liveness.has_stopped(node, gid) || stalled.get(&node).is_some_and(|gids| gids.contains(&gid))
+        };
         for group in registry.groups.iter().filter(|group| group.state() != GroupState::TornDown) {
             let replicas = group
                 .replicas
                 .iter()
                 .chain(group.removing_replicas())
                 .filter(|replica| has_disk(registry, replica));
-            for replica in replicas.filter(|replica| liveness.has_stopped(replica.node, group.gid)) {
+            for replica in replicas.filter(|replica| is_stopped(replica.node, group.gid)) {
                 let id = (group.gid, replica.member);
                 let since = before.get(&id).copied().unwrap_or_else(Instant::now);
                 self.0.insert(id, since);
@@ -43,38 +48,37 @@ impl StoppedReplicas {
                     .insert((group.gid, replica.node), if is_lost { Health::Lost } else { Health::Suspect });
             }
         }
-        for node in registry.nodes.iter().map(|record| record.node) {
-            for gid in liveness.stalled_gids(node) {
-                stopped.entry((gid, node)).or_insert(Health::Suspect);
-            }
-        }
         stopped
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use flotilla_proto::ctrl_v1::{GroupRecord, NodeHeartbeat, NodeRecord, Replica};
+    use flotilla_proto::ctrl_v1::{GroupRecord, NodeHeartbeat, NodeRecord, Replica, node_heartbeat};
 
     use super::*;
 
     const LOST_AFTER: Duration = Duration::from_secs(10);
     const DIVERGED_MEMBER: u64 = 13;
 
-    #[tokio::test]
-    async fn stalled_replica_is_suspect() {
-        use flotilla_proto::ctrl_v1::{NodeRecord, node_heartbeat};
+    #[tokio::test(start_paused = true)]
+    async fn stalled_replica_is_suspect_and_then_lost() {
         let liveness = Liveness::default();
-        let group = |gid| node_heartbeat::Group { gid, stalled: gid == 7, ..Default::default() };
-        liveness.record_heartbeat(NodeHeartbeat {
-            node: 1,
-            groups: vec![group(7), group(8)],
-            ..Default::default()
-        });
+        let mut tracker = StoppedReplicas::default();
+        let replicas = vec![Replica { node: 1, ..Replica::default() }];
+        let record = |gid| GroupRecord { gid, replicas: replicas.clone(), ..GroupRecord::default() };
         let nodes = vec![NodeRecord { node: 1, ..NodeRecord::default() }];
-        let registry = Registry { nodes, ..Registry::default() };
-        let health = StoppedReplicas::default().update(&registry, &liveness, LOST_AFTER);
-        assert_eq!(health, BTreeMap::from([((7, 1), Health::Suspect)]));
+        let registry = Registry { nodes, groups: vec![record(7), record(8)], ..Registry::default() };
+        for expected in [Health::Suspect, Health::Lost] {
+            let report = |gid| node_heartbeat::Group { gid, stalled: gid == 7, ..Default::default() };
+            let groups = vec![report(7), report(8)];
+            liveness.record_heartbeat(NodeHeartbeat { node: 1, groups, ..NodeHeartbeat::default() });
+            assert_eq!(
+                tracker.update(&registry, &liveness, LOST_AFTER),
+                BTreeMap::from([((7, 1), expected)])
+            );
+            tokio::time::advance(LOST_AFTER).await;
+        }
     }
 
     #[tokio::test(start_paused = true)]

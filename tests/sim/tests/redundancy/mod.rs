@@ -87,6 +87,9 @@ fn one_node_grows_to_three_and_then_evenly_to_five() {
         })
         .await;
         assert!(world.crash(1, Crash::PowerCut));
+        // Node 2 is configured with only node 1 as a controller, and the quorum now needs it.
+        assert!(world.crash(2, Crash::Kill));
+        start(&world, 2, "");
     });
 }
 
