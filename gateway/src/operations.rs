@@ -15,6 +15,10 @@ use crate::error::{Error, Reason};
 use crate::gateway::{Gateway, SMALL_BYTES_MAX, Size};
 use crate::translate::{Operation, txn_op};
 
+/// How long a large write keeps its part of [`Share::GatewayWrites`], so that a group that is down does not
+/// block the writes to others. The request still counts against its connection.
+const WRITE_PERMIT_TIME_MAX: std::time::Duration = std::time::Duration::from_secs(2);
+
 /// What each comparison and operation of a transaction adds to its size, for the work of applying it.
 const TXN_OP_BYTES: usize = 256;
 
@@ -222,7 +226,7 @@ impl Gateway {
         if reads {
             memory.wait(call, 0, deadline).await?;
         }
-        let _copy = match work {
+        let copy = match work {
             Work::GatewayLarge => Some(Box::pin(self.reserve_write(call, bytes, deadline)).await?),
             _ => None,
         };
@@ -230,7 +234,13 @@ impl Gateway {
         if !idempotency_key.is_empty() {
             client = client.with_idempotency_key_of(call.caller.name(), idempotency_key);
         }
-        Ok(client.execute(op).await?)
+        let mut reply = std::pin::pin!(client.execute(op));
+        if let Some(_copy) = copy
+            && let Ok(reply) = tokio::time::timeout(WRITE_PERMIT_TIME_MAX, &mut reply).await
+        {
+            return Ok(reply?);
+        }
+        Ok(reply.await?)
     }
 
     /// Waits for the memory to pass a write of `bytes` to its leader. The wait leaves the write half of its

@@ -5,7 +5,7 @@
 //! own state, compactions, and temporary copies of large values.
 //!
 //! That rest has no fixed size, so the node also measures its memory and reports the [`Pressure`], like
-//! Envoy's overload manager. Under pressure, every pool admits only a quarter of its capacity.
+//! Envoy's overload manager. Under pressure, every pool but `Applies` admits only a quarter of its capacity.
 //!
 //! The shares cannot deadlock. A request waits for them in the order `Connections`, `GatewayWrites`,
 //! `GatewayReads`, `Applies`, and all of these waits but the last have a timeout. The other pools refuse a
@@ -157,7 +157,9 @@ impl MemoryBudget {
         let pools = Share::ALL.map(|share| {
             let chosen = block_cache_bytes.filter(|_| share == Share::BlockCache);
             let capacity = chosen.unwrap_or(share.name_and_bytes(limit_bytes).1);
-            Pool(Arc::new(PoolState { capacity, pressure: pressure.clone(), ..PoolState::default() }))
+            // Applying entries frees memory, and a replica whose disk hangs keeps its permit.
+            let pressure = if share == Share::Applies { Arc::default() } else { pressure.clone() };
+            Pool(Arc::new(PoolState { capacity, pressure, ..PoolState::default() }))
         });
         Self { limit_bytes, pools: Arc::new(pools), pressure }
     }
@@ -235,10 +237,11 @@ impl Pool {
         self.0.used.load(Ordering::Acquire)
     }
 
-    /// Takes `bytes` if they fit, or if the pool is empty.
+    /// Takes `bytes` if they fit, or if at most a quarter of the pool is used, so that a steady flow of small
+    /// requests does not starve a large one.
     pub fn try_acquire(&self, bytes: usize) -> Option<MemoryPermit> {
         let mut used = self.used();
-        while used == 0 || used.saturating_add(bytes) <= self.usable() {
+        while used <= self.usable() / 4 || used.saturating_add(bytes) <= self.usable() {
             match self.0.used.compare_exchange(used, used + bytes, Ordering::AcqRel, Ordering::Acquire) {
                 Ok(_) => return Some(MemoryPermit { pool: self.clone(), bytes }),
                 Err(current) => used = current,
@@ -296,7 +299,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn request_above_the_capacity_runs_alone_and_is_not_overtaken() {
+    async fn request_above_the_capacity_is_admitted_and_is_not_overtaken() {
         let pool = Pool::new(10);
         let first = pool.try_acquire(4);
         let mut large = Box::pin(pool.acquire(25));

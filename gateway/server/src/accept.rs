@@ -480,6 +480,7 @@ impl AsyncRead for Connection {
         if polled.is_ready() && std::mem::take(&mut this.expects_plaintext) {
             tls::warn_if_handshake(&buffer.filled()[before..]);
         }
+        this.permit.quota.record_transfer(buffer.filled().len() - before);
         this.keep_alive(|keep_alive| keep_alive.on_read(buffer.filled().len() - before));
         if let Some(handshake) = &mut this.handshake {
             handshake.bytes = handshake.bytes.saturating_sub(buffer.filled().len() - before);
@@ -496,6 +497,7 @@ impl AsyncWrite for Connection {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let written = ready!(Pin::new(this.check_handshake(cx)?).poll_write(cx, bytes))?;
+        this.permit.quota.record_transfer(written);
         this.keep_alive(|keep_alive| keep_alive.on_write(written));
         Poll::Ready(Ok(written))
     }
@@ -515,6 +517,7 @@ impl AsyncWrite for Connection {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let written = ready!(Pin::new(this.check_handshake(cx)?).poll_write_vectored(cx, slices))?;
+        this.permit.quota.record_transfer(written);
         this.keep_alive(|keep_alive| keep_alive.on_write(written));
         Poll::Ready(Ok(written))
     }

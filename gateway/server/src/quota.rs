@@ -55,9 +55,9 @@ const CLIENT_BYTES_MAX: usize = 32 * 1024 * 1024;
 const CLIENT_BYTES_GUARANTEED: usize = 256 * 1024;
 /// The smallest buffer that is counted. Smaller ones cost less than the state of their HTTP/2 stream.
 const COUNTED_BYTES_MIN: usize = 4 * 1024;
-/// A connection has stalled if it has received less than `PROGRESS_BYTES` in this time.
+/// A connection has stalled if it has transferred less than `PROGRESS_BYTES` in this time.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
-const PROGRESS_BYTES: usize = 1024 * 1024;
+const PROGRESS_BYTES: usize = 256 * 1024;
 /// How often waiting reads look for stalled connections.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The estimated memory of an open gRPC call without its messages.
@@ -162,6 +162,7 @@ pub struct NodeQuota {
     /// The unsent replies of all connections.
     memory: Pool,
     budget: MemoryBudget,
+    share: Share,
     shed_at: Mutex<Option<Instant>>,
     clients: Mutex<Vec<Weak<Client>>>,
     stalls_checked_at: Mutex<Instant>,
@@ -256,6 +257,7 @@ impl NodeQuota {
         Self {
             memory: budget.pool(share).clone(),
             budget: budget.clone(),
+            share,
             shed_at: Mutex::default(),
             clients: Mutex::default(),
             stalls_checked_at: Mutex::new(Instant::now()),
@@ -353,6 +355,10 @@ impl NodeQuota {
         let mut clients = self.open_clients();
         clients.retain(|client| client.address.is_some() && !client.is_peer.load(Ordering::Relaxed));
         let held = |client: &Arc<Client>| client.unsent() + client.footprint.load(Ordering::Acquire);
+        // Closing connections is of no use if something else holds the memory.
+        if clients.iter().map(held).sum::<usize>() < self.limit_bytes() / 32 {
+            return;
+        }
         let mut users = Ledger::new();
         for client in &clients {
             flotilla_types::shares::charge(&mut users, client.user.account(), held(client) as u64);
@@ -404,8 +410,17 @@ impl Client {
         self.node.shares.has_room(Resource::ConnectionBytes, self.user.account(), self.node.memory.usable())
     }
 
+    fn record_progress(&self, bytes: usize) {
+        let mut progress = self.progress.lock();
+        progress.1 += bytes;
+        if progress.1 >= PROGRESS_BYTES {
+            *progress = (Instant::now(), 0);
+        }
+    }
+
     fn evict(&self) {
-        if !self.evicted.swap(true, Ordering::AcqRel) {
+        // The users of other shares are in this process, and have no connection to close.
+        if self.node.share == Share::Connections && !self.evicted.swap(true, Ordering::AcqRel) {
             tracing::warn!(
                 client = self.address.map(tracing::field::display),
                 unsent_bytes = self.unsent(),
@@ -520,6 +535,13 @@ impl ClientQuota {
         self.0.is_peer.store(true, Ordering::Relaxed);
     }
 
+    /// Records that the socket has carried `bytes`, so that a large transfer on a slow link is no stall.
+    pub(crate) fn record_transfer(&self, bytes: usize) {
+        if self.0.unsent() > CLIENT_BYTES_GUARANTEED {
+            self.0.record_progress(bytes);
+        }
+    }
+
     /// Returns the footprint of a new gRPC call.
     pub(crate) fn footprint(&self) -> Arc<Footprint> {
         let footprint = Footprint { client: self.0.clone(), bytes: AtomicUsize::new(0) };
@@ -604,11 +626,7 @@ impl Drop for Reservation {
     fn drop(&mut self) {
         let Self { client, bytes, .. } = self;
         client.unsent.fetch_sub(*bytes, Ordering::AcqRel);
-        let mut progress = client.progress.lock();
-        progress.1 += *bytes;
-        if progress.1 >= PROGRESS_BYTES {
-            *progress = (Instant::now(), 0);
-        }
+        client.record_progress(*bytes);
     }
 }
 
@@ -693,6 +711,18 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn slow_transfer_is_not_a_stall() {
+        let node = Arc::new(NodeQuota::default());
+        let slow = node.connect();
+        let _request = slow.reserve(NODE_BYTES_SOFT_MAX);
+        for _ in 0..20 {
+            slow.record_transfer(PROGRESS_BYTES / 2);
+            assert!(!node.connect().wait_for_memory(VALUE_BYTES).await);
+        }
+        assert!(!slow.is_evicted());
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn hard_limit_evicts_only_the_largest_connection() {
         let node = Arc::new(NodeQuota::default());
         let large = node.connect();
@@ -710,7 +740,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn critical_pressure_closes_the_largest_connections_first_and_spares_small_ones() {
-        let budget = MemoryBudget::default();
+        let budget = MemoryBudget::new(flotilla_env::memory::LIMIT_BYTES_MIN);
         let node = Arc::new(NodeQuota::new(&budget, Share::Connections));
         let clients = [(); 3].map(|()| node.connect_from("127.0.0.1:1".parse().ok()));
         let _idle_calls: Vec<_> = (0..1000).map(|_| clients[0].footprint()).collect();
