@@ -372,7 +372,9 @@ groups:
           runbook: Renew the node's certificate or rotate the CA now, as wiki/TLS.md describes.
 
       - alert: FlotillaMemoryHigh
-        expr: process_resident_memory_bytes / flotilla_node_memory_limit_bytes > 0.9
+        expr: >-
+          process_resident_memory_bytes / flotilla_node_memory_limit_bytes > 0.9
+          or (process_resident_memory_bytes / flotilla_node_memory_limit_bytes and flotilla_memory_pressure > 1)
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -503,6 +503,9 @@ tests:
       - {series: 'process_max_fds{job="flotilla", instance="a"}', values: '100x11'}
       - {series: 'process_resident_memory_bytes{job="flotilla", instance="b"}', values: '80x11'}
       - {series: 'flotilla_node_memory_limit_bytes{job="flotilla", instance="b"}', values: '100x11'}
+      - {series: 'process_resident_memory_bytes{job="flotilla", instance="c"}', values: '80x11'}
+      - {series: 'flotilla_node_memory_limit_bytes{job="flotilla", instance="c"}', values: '100x11'}
+      - {series: 'flotilla_memory_pressure{job="flotilla", instance="c"}', values: '2x11'}
       - {series: 'process_open_fds{job="flotilla", instance="b"}', values: '90x11'}
       - {series: 'process_max_fds{job="flotilla", instance="b"}', values: '100x11'}
     promql_expr_test:
@@ -511,6 +514,7 @@ tests:
         eval_time: 10m
         exp_samples:
           - {labels: '{alertname="FlotillaMemoryHigh", severity="warning", instance="a"}', value: 1}
+          - {labels: '{alertname="FlotillaMemoryHigh", severity="warning", instance="c"}', value: 1}
           - {labels: '{alertname="FlotillaOpenFilesHigh", severity="warning", instance="b"}', value: 1}
 
   - name: dropped log lines are reported

@@ -38,6 +38,16 @@ pub(super) fn problems(view: &ClusterView, groups: &Groups, drainable: &BTreeSet
             let problem = Problem::new(ProblemKind::NodeWaiting, message, next_step);
             problems.push(problem.on_nodes([node]).aged(view.now_ms, age_ms));
         }
+        if status.memory_critical {
+            let problem = Problem::new(
+                ProblemKind::MemoryLow,
+                format!(
+                    "node {node} is near its memory limit, and closes the connections that hold the most"
+                ),
+                "raise --memory-limit-bytes, lower --block-cache-bytes, or move replicas to other nodes",
+            );
+            problems.push(problem.on_nodes([node]));
+        }
         let left_ms = status.certificate_expires_ms.map(|at_ms| at_ms.saturating_sub(status.clock_ms));
         problems.extend(left_ms.and_then(|left_ms| certificate(node, left_ms)));
         let left_ms = status.ca_expires_ms.map(|at_ms| at_ms.saturating_sub(status.clock_ms));

@@ -101,6 +101,8 @@ kinds! {
     TransactionStuck "transaction_stuck" Warning false;
     /// The backup schedule fails or is overdue.
     BackupFailing "backup_failing" Warning false;
+    /// A node is about to run out of memory.
+    MemoryLow "memory_low" Warning false;
     /// A recovery from a lost quorum has not finished.
     RecoveryIncomplete "recovery_incomplete" Warning false;
     /// A group has fewer replicas than the cluster setting `replicas`.

@@ -632,6 +632,13 @@ fn old_transaction_lock_is_reported_with_its_primary() {
 }
 
 #[test]
+fn node_that_is_running_out_of_memory_is_not_healthy() {
+    let mut view = cluster(1);
+    node(&mut view, 2).memory_critical = true;
+    assert!(!expect(&view, &[(MemoryLow, "node 2 is near its memory limit")]).is_healthy());
+}
+
+#[test]
 fn user_near_its_share_is_named_once_and_the_cluster_stays_healthy() {
     let mut view = cluster(1);
     for (id, held) in [(1, 448), (2, 440), (3, 400)] {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_env::memory::Pressure;
 use flotilla_proto::ctrl_v1::ClusterSettings;
 use flotilla_proto::ctrl_v1::settings::SETTINGS;
 use flotilla_proto::kv_v1::{
@@ -52,6 +53,7 @@ impl NodeStatus {
             budgets: (*self.budgets).clone(),
             storage_bytes: self.store.recent_directory_bytes(),
             shares: self.share_usages(),
+            memory_critical: self.store.memory().pressure() == Pressure::Critical,
             setting_fallbacks: SETTINGS
                 .iter()
                 .filter_map(|setting| {
