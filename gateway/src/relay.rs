@@ -124,7 +124,8 @@ impl Relay {
         let body = Body::new(StreamBody::new(frames.take_until(ended)));
         let stop = self.stop.clone();
         let reporter = extensions.get::<Arc<ProgressReporter>>().cloned();
-        let progress = pass_on_progress(self.env.network.clone(), target.peer_address.clone(), reporter);
+        let progress =
+            pass_on_progress(self.env.network.clone(), target.peer_address.clone(), class, reporter);
         let mut stopping = Box::pin(async move {
             stop.run_until_cancelled(progress).await;
             sleep(SHUTDOWN_GRACE).await;
@@ -205,13 +206,14 @@ async fn route(State(state): State<Arc<PortRelay>>, mut request: Request, next: 
 async fn pass_on_progress(
     network: Arc<dyn Network>,
     target: String,
+    class: ConnectionClass,
     reporter: Option<Arc<ProgressReporter>>,
 ) {
     let Some(reporter) = reporter else { return std::future::pending().await };
     loop {
         let since = tokio::time::Instant::now();
         sleep(PROGRESS_INTERVAL).await;
-        if network.last_progress(&target, ConnectionClass::Relay) >= Some(since) {
+        if network.last_progress(&target, class) >= Some(since) {
             reporter.report();
         }
     }
