@@ -174,6 +174,8 @@ async fn route(State(state): State<Arc<PortRelay>>, mut request: Request, next: 
     if !request.uri().path().starts_with("/flotilla.") {
         return Status::unimplemented("only Flotilla's own services can be relayed").into_http();
     }
+    // Any node serves these. At the target, they would take the quota that all relayed users have in common.
+    let is_for_gateway = request.uri().path().starts_with("/flotilla.v1.Kv/");
     let headers = request.headers_mut();
     // These describe the first hop.
     headers.remove(ADDRESS_METADATA);
@@ -185,7 +187,7 @@ async fn route(State(state): State<Arc<PortRelay>>, mut request: Request, next: 
         _ => address == record.address,
     };
     let holders: Vec<&NodeRecord> = registry.nodes.iter().filter(is_holder).collect();
-    if holders.iter().any(|record| record.node == relay.node.get()) {
+    if holders.iter().any(|record| is_for_gateway || record.node == relay.node.get()) {
         return marked(RELAYED, next.run(request).await);
     }
     let Some(target) = state.recipients.choose(&holders, headers) else {
