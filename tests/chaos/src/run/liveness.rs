@@ -1,8 +1,8 @@
 //! Checks that the cluster serves while a partial fault is still in effect.
 //!
 //! A partial fault leaves every group a working, connected quorum. Every node must therefore commit a
-//! transaction that spans all shards. The simulation checks how soon that happens. This check only has to tell
-//! a busy host from a cluster that waits for the fault to end.
+//! transaction that spans all shards. The simulation checks how soon that happens. This check only has to
+//! tell a busy host from a cluster that waits for the fault to end.
 
 use std::time::Duration;
 
