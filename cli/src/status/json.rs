@@ -1,4 +1,4 @@
-//! The output of `flotilla status --json`. Fields of `GetStatus` keep the names that they have in `kv.proto`.
+//! The output of `flotilla status --json`. Fields of `GetStatus` keep their names from `node_status.proto`.
 
 use std::collections::BTreeMap;
 
