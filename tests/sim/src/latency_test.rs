@@ -138,6 +138,8 @@ impl Fixture {
     /// Partitions group 1's nodes from group 2's when a move first hits the probe `step`.
     fn partition_at(&self, step: &'static str) {
         let net = self.world.net.clone();
+        // The controller's nodes reach both groups, and would carry the move.
+        net.refuse_relays();
         let fired = Mutex::new(false);
         self.world.failpoints.on_probe(move |probe| {
             if probe == step && !std::mem::replace(&mut *fired.lock(), true) {
