@@ -283,6 +283,11 @@ impl ControllerClient {
         Ok(response.into_inner())
     }
 
+    /// Resolves when new calls to `address` take another path than the open ones.
+    pub async fn path_changed(&self, address: &str) {
+        self.env.network.path_changed(address).await;
+    }
+
     fn service(&self, address: &str) -> Result<GrpcService, Status> {
         let service = self.env.network.connect(address, ConnectionClass::Client);
         service.map_err(|error| Status::unavailable(error.to_string()))

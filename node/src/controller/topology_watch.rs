@@ -134,6 +134,7 @@ impl TopologyWatcher {
             let update = tokio::select! {
                 () = self.wait_for_local_source() => return NextSource::Another,
                 () = self.wait_for_other_leader(address) => return NextSource::Leader,
+                () = self.controller.path_changed(address) => return NextSource::Leader,
                 update = timeout(WATCH_IDLE_TIMEOUT, updates.message()) => update,
             };
             let Ok(Ok(Some(update))) = update else { return NextSource::Another };

@@ -5,7 +5,9 @@ use std::time::Duration;
 use flotilla_client::NewGroup;
 use flotilla_client::health::ProblemKind;
 use flotilla_node::NodeSettings;
-use flotilla_sim::availability::{diagnose, shard_of_each_group, wait_until_healthy, wait_until_serving};
+use flotilla_sim::availability::{
+    FAILOVER_TIMEOUT, diagnose, shard_of_each_group, wait_until_healthy, wait_until_serving,
+};
 use flotilla_sim::host::Crash;
 use flotilla_sim::migration_workload::MigrationWorkload;
 use flotilla_sim::plan::SimPlan;
@@ -30,11 +32,17 @@ fn everything_works_in_a_ring_of_five_nodes_and_is_direct_again_afterwards() {
         for (node, other) in [(1, 3), (2, 4), (3, 5), (4, 1), (5, 2)] {
             scripted::separate(&world, &[node], &[other]);
         }
-        wait_until_serving(&world, &nodes).await.expect("every group has a quorum");
-
         let admin = client.admin();
-        let update = admin.add_role("role", Vec::new()).await.expect("a change of the rules");
+        let (serving, added, ()) = tokio::join!(
+            wait_until_serving(&world, &nodes),
+            admin.add_role("role", Vec::new()),
+            sleep(FAILOVER_TIMEOUT)
+        );
+        serving.expect("every group has a quorum");
+        added.expect("a change of the rules");
+        let update = admin.access_rules().await.expect("the rules").status;
         assert!(update.unconfirmed_nodes.is_empty(), "{update:?}");
+
         admin.move_shard(ShardId(shard_of_each_group(&world)[&1]), GroupId(2)).await.expect("a move");
         let started = Instant::now();
         Box::pin(MigrationWorkload::new(world.clone()).take_backup()).await.expect("a backup");
