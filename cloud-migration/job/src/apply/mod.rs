@@ -70,7 +70,7 @@ fn dispatch(store: &mut impl JobStore, command: &Command, now_ms: u64) -> Result
         Kind::UploadCreated(upload) => uploads::record_upload_created(store, command, upload, now_ms),
         Kind::PartsDone(parts) => uploads::record_parts_done(store, command, parts, now_ms),
         Kind::FileDone(file) => uploads::record_file_done(store, command, file, now_ms),
-        Kind::Restore(request) => restore::apply_step(store, request, now_ms),
+        Kind::Restore(request) => restore::apply_step(store, request, clock_ms, now_ms),
         Kind::SetSchedule(request) => schedule::set(store, request, clock_ms),
         Kind::RunSchedule(request) => schedule::run(store, request, clock_ms, now_ms),
         Kind::BackupDeleted(request) => schedule::record_deletion(store, command.id, request),

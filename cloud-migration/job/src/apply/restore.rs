@@ -13,12 +13,13 @@ use crate::store::JobStore;
 pub(super) fn apply_step(
     store: &mut impl JobStore,
     request: &RestoreAction,
+    clock_ms: u64,
     now_ms: u64,
 ) -> Result<ApplyResult, CommandError> {
     let latest = store.latest_restore().cloned();
     let updated = match RestoreStep::try_from(request.step) {
         Ok(RestoreStep::Open) => open(store, request, latest.as_ref(), now_ms)?,
-        Ok(RestoreStep::Publish) => publish(request, latest, now_ms)?,
+        Ok(RestoreStep::Publish) => publish(request, latest, clock_ms)?,
         Ok(RestoreStep::Abandon) => abandon(store, request, latest, now_ms)?,
         Err(_) => return Err(Refusal::invalid(format!("step: {} is unknown", request.step)).into()),
     };
