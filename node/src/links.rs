@@ -16,8 +16,8 @@ use tokio::time::Instant;
 
 use crate::controller::topology::Topology;
 
-/// How often a node probes one of its unused links. The cost does not grow with the number of its peers.
-const UNUSED_PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// How often a node probes one of its links. The cost does not grow with the number of its peers.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The paths to the other nodes. Cheap to clone.
 #[derive(Clone)]
@@ -67,7 +67,7 @@ impl Links {
 /// Probes the links to the nodes with which this node shares a group.
 pub struct LinkMonitor {
     links: Links,
-    /// The unused link that was probed last, and when.
+    /// The link whose turn it was last, and when.
     probed: NodeId,
     probed_at: Instant,
 }
@@ -78,13 +78,13 @@ impl LinkMonitor {
         Self { probed: links.node, probed_at: Instant::now(), links }
     }
 
-    /// Probes the `silent` nodes, which do not answer Raft, and in turn the `unused` ones, which
-    /// must be in ascending order. Two followers exchange nothing, but need their link once the leader fails.
-    pub fn poll(&mut self, silent: &[NodeId], unused: &[NodeId]) {
+    /// Probes the `silent` nodes, which do not answer Raft, and in turn the `others`, which must be in
+    /// ascending order. Two followers exchange nothing, and heartbeats pass a link that drops full packets.
+    pub fn poll(&mut self, silent: &[NodeId], others: &[NodeId]) {
         self.links.paths.search_where_due();
         silent.iter().for_each(|peer| self.links.probe(*peer));
-        if self.probed_at.elapsed() >= UNUSED_PROBE_INTERVAL
-            && let Some(&next) = unused.iter().find(|peer| **peer > self.probed).or(unused.first())
+        if self.probed_at.elapsed() >= PROBE_INTERVAL
+            && let Some(&next) = others.iter().find(|peer| **peer > self.probed).or(others.first())
         {
             self.probed = next;
             self.probed_at = Instant::now();

@@ -7,6 +7,9 @@ pub const RELAY_TO_METADATA: &str = "flotilla-relay-to";
 /// The response metadata that says what the relaying node did: [`RELAYED`], [`UNREACHABLE`] or [`BROKEN`].
 pub const RELAY_METADATA: &str = "flotilla-relay";
 
+/// The metadata that pads a node's probe, and its response, to more than one packet.
+pub const PADDING_METADATA: &str = "flotilla-padding";
+
 /// The response is the target's.
 pub const RELAYED: &str = "relayed";
 /// The call was not sent to the target.

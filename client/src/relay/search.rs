@@ -16,7 +16,7 @@ use flotilla_env::net::{ConnectionClass, GrpcService};
 use flotilla_proto::ctrl_v1::shard_ctrler_service_client::ShardCtrlerServiceClient;
 use flotilla_proto::ctrl_v1::{GetStatusRequest, GetStatusResponse};
 use flotilla_proto::identity::{is_denial, with_identity};
-use flotilla_proto::relay::RELAY_METADATA;
+use flotilla_proto::relay::{PADDING_METADATA, RELAY_METADATA};
 use futures::future::{BoxFuture, Shared, try_join};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -251,7 +251,7 @@ impl Paths {
                 // HPACK neither shortens this letter nor replaces a sensitive value by an index.
                 let mut padding = HeaderValue::from_bytes(&[b'X'; PADDING_BYTES]).expect("it is ASCII");
                 padding.set_sensitive(true);
-                request.headers_mut().insert("flotilla-padding", padding);
+                request.headers_mut().insert(PADDING_METADATA, padding);
             }
             async move { paths.send(&path, &address, class, request).await }
         }));

@@ -18,6 +18,7 @@ use flotilla_proto::ctrl_v1::{
     TransferLeaderRequest, TransferLocalLeaderRequest, TransferLocalLeaderResponse, UnlockRequest,
     WatchConfigRequest, WatchConfigResponse, WatchTopologyRequest,
 };
+use flotilla_proto::relay::PADDING_METADATA;
 use flotilla_raft_store::{Group, ProposeError, ReadError, Store};
 use flotilla_server::auth::{Caller, audit};
 use flotilla_server::quota::{ClientQuota, Work};
@@ -613,6 +614,12 @@ impl ShardCtrlerService for ControllerHandler {
                 response.locks = locks;
             }
         }
-        Ok(Response::new(response))
+        let mut response = Response::new(response);
+        if let Some(mut padding) = request.metadata().get(PADDING_METADATA).cloned() {
+            // HPACK would otherwise replace it by an index.
+            padding.set_sensitive(true);
+            response.metadata_mut().insert(PADDING_METADATA, padding);
+        }
+        Ok(response)
     }
 }

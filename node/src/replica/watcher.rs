@@ -75,12 +75,9 @@ pub async fn watch(replicas: Replicas, topology: Topology, store: Arc<Store>, li
                 }
             }
         }
-        let quiet = peers.iter().filter(|(_, contact)| {
-            !contact.has_answered && (!contact.is_leading || contact.silent_for.is_some())
-        });
-        let (silent, unused): (Vec<NodeId>, Vec<NodeId>) =
-            quiet.map(|(peer, _)| *peer).partition(|peer| peers[peer].silent_for.is_some());
-        monitor.poll(&silent, &unused);
+        let is_silent = |peer: &NodeId| !peers[peer].has_answered && peers[peer].silent_for.is_some();
+        let (silent, others): (Vec<NodeId>, Vec<NodeId>) = peers.keys().copied().partition(is_silent);
+        monitor.poll(&silent, &others);
         log_reachability(&peers, &mut unreachable);
         skewed = log_clock_skew(&peers, &skewed);
         unreachable.retain(|peer, _| peers.contains_key(peer) || registry.node(peer.get()).is_some());
