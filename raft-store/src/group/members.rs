@@ -310,7 +310,7 @@ pub(super) async fn transfer_blocker(
     let Some(MemberLog { last, progress }) =
         log_reversion::query_member_log(peers, member, &peer, metrics.vote).await
     else {
-        return Some("it does not reply to this leader; retry when it is reachable".to_owned());
+        return Some("it does not reply to this leader; check its disk and network".to_owned());
     };
     let acknowledged = metrics.replication.and_then(|all| all.get(&member).copied().flatten());
     match local_next.saturating_sub(next_index(&last)).saturating_add(progress.unapplied) {
