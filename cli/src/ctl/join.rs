@@ -57,17 +57,20 @@ pub async fn run(global: &GlobalArgs, client: &Client, args: JoinArgs) -> Result
     settle::report_joined(global, config, &groups, &wait).await
 }
 
-/// Warns of the groups that joined in `config` with fewer replicas than the cluster setting.
+/// Warns of the groups that joined in `config` with fewer replicas than the setting, or too few zones.
 async fn warn_of_weak_groups(admin: &Admin, config: u64) {
     // The join is committed, so a failed query must not fail the command.
     let Ok(registry) = Box::pin(admin.registry()).await else { return };
     for group in registry.groups.iter().filter(|group| group.incarnation == config) {
-        if let Some(Weakness::UnderReplicated(count)) = registry.weakness(group) {
-            output::stderr_line(format_args!(
-                "warning: group {} has only {count} of {} replicas; see `flotilla status`",
-                group.gid,
-                registry.replicas_setting()
-            ));
-        }
+        let weakness = match registry.weakness(group) {
+            Some(Weakness::UnderReplicated(count)) => {
+                format!("has only {count} of {} replicas", registry.replicas_setting())
+            }
+            Some(Weakness::DependsOnZone(zone)) => {
+                format!("depends on zone {zone:?}, so the scheduler moves a replica if it can")
+            }
+            _ => continue,
+        };
+        output::stderr_line(format_args!("warning: group {} {weakness}; see `flotilla status`", group.gid));
     }
 }
