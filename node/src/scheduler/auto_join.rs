@@ -22,7 +22,10 @@ use tracing::{debug, info};
 use super::liveness::Liveness;
 
 fn availability(liveness: &Liveness, node: u64) -> Availability {
-    if liveness.health(node, Duration::ZERO) != Health::Alive || liveness.is_stopping(node) {
+    // A new leader plans nothing until it has heard from the nodes, but its status must not call them down.
+    let is_up =
+        liveness.health(node, Duration::ZERO) == Health::Alive || liveness.is_warming_up([node].into_iter());
+    if !is_up || liveness.is_stopping(node) {
         Availability::Down
     } else if liveness.is_disk_low(node) {
         Availability::DiskLow
@@ -106,5 +109,19 @@ impl AutoJoiner {
             Ok(response) => info!(reason = response.message, "the creation of {created} was refused"),
             Err(error) => debug!(%error, "failed to propose the creation of {created}"),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn new_leader_counts_a_silent_node_until_its_heartbeat_is_overdue() {
+        let liveness = Liveness::default();
+        liveness.enter_term(1);
+        assert_eq!(availability(&liveness, 1), Availability::Up);
+        tokio::time::advance(Duration::from_secs(6)).await;
+        assert_eq!(availability(&liveness, 1), Availability::Down);
     }
 }
