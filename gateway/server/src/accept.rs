@@ -29,7 +29,7 @@ use std::time::Duration;
 
 use flotilla_env::tls::{Certificate, Socket, Tls};
 use rustix::process::{Resource, getrlimit};
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -125,6 +125,15 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The most refused connections that stay open until their clients have read the reason, and for how long.
 const REFUSALS_MAX: usize = 16;
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The reply of a full HTTP port to a liveness probe. A refusal would make an orchestrator restart the node.
+const ALIVE: &[u8] = b"HTTP/1.1 200 OK\r\ncontent-length: 3\r\nconnection: close\r\n\r\nok\n";
+
+async fn is_liveness_probe(stream: &mut Box<dyn Socket>) -> bool {
+    const PROBE: &[u8] = b"GET /healthz ";
+    let mut start = [0_u8; PROBE.len()];
+    let _ = timeout(REFUSAL_TIMEOUT / 4, stream.read_exact(&mut start)).await;
+    start.as_slice() == PROBE
+}
 
 /// The stream of a socket's accepted connections. It never ends, and it logs errors instead of yielding them.
 pub(crate) struct Acceptor {
@@ -217,12 +226,14 @@ impl Acceptor {
             }
             return;
         };
+        let is_http = self.limits.resource == shares::Resource::HttpConnections;
         let answer = async move {
             let mut stream: Box<dyn Socket> = match tls {
                 Some((tls, port)) => tls::accept(tls, port, stream).await?.0,
                 None => Box::new(stream),
             };
-            stream.write_all(refusal).await.ok()?;
+            let reply = if is_http && is_liveness_probe(&mut stream).await { ALIVE } else { refusal };
+            stream.write_all(reply).await.ok()?;
             stream.shutdown().await.ok()?;
             // Closing a socket with unread data resets it, and the client could lose the refusal.
             tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.ok()
@@ -554,7 +565,6 @@ impl Connected for Connection {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::AsyncReadExt;
     use tokio_stream::StreamExt;
 
     use super::*;
@@ -702,14 +712,17 @@ mod tests {
         let mut acceptor = acceptor(ConnectionLimits { connections: 1, ..HTTP_LIMITS }).await;
         let (client, mut watching) = pair(&mut acceptor).await;
         let watch = watching.quota().watch_slot();
-        let mut refused = TcpStream::connect(client.peer_addr().expect("connected")).await.expect("connect");
-        refused.write_all(b"GET /v1 HTTP/1.1\r\n\r\n").await.expect("write");
-        let mut reply = String::new();
-        tokio::select! {
-            _ = acceptor.next() => panic!("a connection above the limit was admitted"),
-            read = refused.read_to_string(&mut reply) => assert!(read.is_ok(), "{read:?}"),
+        for (path, status) in [("/v1", "HTTP/1.1 429 "), ("/healthz", "HTTP/1.1 200 ")] {
+            let mut refused =
+                TcpStream::connect(client.peer_addr().expect("connected")).await.expect("connect");
+            refused.write_all(format!("GET {path} HTTP/1.1\r\n\r\n").as_bytes()).await.expect("write");
+            let mut reply = String::new();
+            tokio::select! {
+                _ = acceptor.next() => panic!("a connection above the limit was admitted"),
+                read = refused.read_to_string(&mut reply) => assert!(read.is_ok(), "{read:?}"),
+            }
+            assert!(reply.starts_with(status), "{reply}");
         }
-        assert!(reply.starts_with("HTTP/1.1 429 "), "{reply}");
         watching.write_u8(1).await.expect("the connection is still open");
         drop(watch);
         assert!(acceptor.evict());
