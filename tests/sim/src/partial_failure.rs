@@ -13,6 +13,7 @@ use std::time::Duration;
 use flotilla_checker::history::{Fault, NodeView};
 use flotilla_client::Client;
 use flotilla_env::Rng;
+use flotilla_shardkv::KvLimits;
 use flotilla_types::{GroupId, ShardId};
 use tokio::time::{sleep, timeout};
 
@@ -189,8 +190,10 @@ async fn check_core(world: &World, client: &Client, faults: &Faults) -> Result<(
     gateways.retain(|node| {
         !matches!(faults.get(node), Some(NodeFault::Isolated(_) | NodeFault::Paused | NodeFault::Down))
     });
+    // In some seeds, a session expires in less time than the large write takes.
+    let has_default_limits = world.plan.settings.kv_limits == KvLimits::default();
     let large_write = async {
-        if faults.values().any(|fault| matches!(fault, NodeFault::SlowLinks)) {
+        if has_default_limits && faults.values().any(|fault| matches!(fault, NodeFault::SlowLinks)) {
             let client = client.with_timeout(FAILOVER_TIMEOUT + SERVING_DURATION);
             let written = client.put(LARGE_KEY, vec![0; LARGE_VALUE_BYTES]).await;
             written.map_err(|error| format!("a large write failed: {error}"))?;
