@@ -21,6 +21,8 @@ struct Outage {
     wiped: Vec<u64>,
     /// These nodes respond, but the replica has stopped or is not open.
     stopped: Vec<u64>,
+    /// These nodes run the replica, but cannot write to their Raft log.
+    stalled: Vec<u64>,
     running: Vec<u64>,
     /// Whether too many voters for a quorum are known to be down. Those that are only silent may have one on
     /// the other side of a partition.
@@ -86,6 +88,7 @@ impl Outage {
             let replica = group.reported(node, member).filter(|replica| replica.role != "stopped");
             let nodes = match (statuses.get(&node), replica) {
                 (None, _) => &mut outage.unreachable,
+                (Some(_), Some(replica)) if replica.stall == "log" => &mut outage.stalled,
                 (Some(_), Some(replica)) => {
                     running.push(replica);
                     &mut outage.running
@@ -129,6 +132,7 @@ impl Outage {
             clause(&self.unreachable, "is unreachable", "are unreachable"),
             clause(&self.wiped, "runs with another data directory", "run with another data directory"),
             clause(&self.stopped, "does not run its replica", "do not run their replicas"),
+            clause(&self.stalled, "has a stalled disk", "have stalled disks"),
             self.leaderless.and_then(|leaderless| match leaderless {
                 Leaderless::Electing => {
                     clause(&self.running, "is electing a leader", "are electing a leader")
@@ -138,7 +142,7 @@ impl Outage {
             }),
         ];
         let causes: Vec<String> = causes.into_iter().flatten().collect();
-        let missing = self.unreachable.iter().chain(&self.wiped).chain(&self.stopped);
+        let missing = self.unreachable.iter().chain(&self.wiped).chain(&self.stopped).chain(&self.stalled);
         let voters = missing.clone().count() + self.running.len();
         let count = match self.leaderless {
             None => {
@@ -170,6 +174,7 @@ impl Outage {
                 (&self.unreachable, format!("start {} or repair the network", nodes(&self.unreachable))),
                 (&self.wiped, format!("mount the disk or correct --dir on {}", nodes(&self.wiped))),
                 (&self.stopped, format!("read the log of {}", nodes(&self.stopped))),
+                (&self.stalled, format!("check the disk of {}", nodes(&self.stalled))),
             ],
         };
         let steps: Vec<String> = steps.into_iter().filter(|(it, _)| !it.is_empty()).map(|it| it.1).collect();

@@ -205,7 +205,7 @@ pub(super) fn describe(view: &ClusterView, node: u64, fault: &Fault, gids: &[u64
         Fault::DiskStalled => Problem::new(
             ProblemKind::DiskStalled,
             format!("the disk of node {node} has stalled: reads or writes take seconds, or do not finish"),
-            "check the disk, and do not stop another node; the other replicas take over",
+            "check the disk, and do not stop another node",
         ),
         Fault::ApplyStalled => Problem::new(
             ProblemKind::ReplicaStalled,

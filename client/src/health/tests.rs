@@ -454,6 +454,15 @@ fn stalled_or_delayed_replica_is_one_problem_that_names_the_cause() {
 }
 
 #[test]
+fn quorum_lost_to_stalled_disks_is_not_blamed_on_the_network() {
+    let mut view = cluster(1);
+    (1..=3).for_each(|node| lose_quorum(replica(&mut view, node, 1), &[1, 2], 9000));
+    (1..=2).for_each(|node| replica(&mut view, node, 1).stall = "log".to_owned());
+    let first = assess(&view).problems[0].to_string();
+    assert!(first.ends_with("nodes 1, 2 have stalled disks; check the disk of nodes 1, 2"), "{first}");
+}
+
+#[test]
 fn failing_disks_are_critical() {
     let mut view = cluster(1);
     let scrub = Some(ScrubStatus { corrupt: true, error: "an SST is corrupt".into(), ..Default::default() });

@@ -35,8 +35,8 @@ pub fn no_quorum_message<M: StateMachine>(group: &Group<M>) -> Option<String> {
     let cause = match silent.is_empty() {
         true => format!("node {node} hears from no leader that has one; `flotilla status` shows why"),
         false => format!(
-            "node {node} gets no answer from {}; start what is down or repair the network, and check `flotilla \
-             status`",
+            "node {node} gets no answer from {}; start what is down or repair the network or the disks, and \
+             check `flotilla status`",
             format::nodes(silent)
         ),
     };
