@@ -132,14 +132,18 @@ impl Nemesis<'_> {
         classes.sort_by_key(|class| {
             count_of(&self.injected, class) + count_of(&self.skipped, class) / SKIPS_PER_INJECTION
         });
+        let runs_alone = |class: &FaultClass| class.is_exclusive() || class.is_partial();
+        if let Some(first) = classes.first().copied().filter(runs_alone) {
+            return vec![first];
+        }
+        classes.retain(|class| !runs_alone(class));
         let mut picked: BTreeMap<FaultFamily, FaultClass> = BTreeMap::new();
         for class in classes {
             if picked.len() < count {
                 picked.entry(class.family()).or_insert(class);
             }
         }
-        let exclusive = picked.values().copied().find(|class| class.is_exclusive() || class.is_partial());
-        exclusive.map_or_else(|| picked.into_values().collect(), |class| vec![class])
+        picked.into_values().collect()
     }
 
     fn record_fault(&mut self, class: FaultClass, fault: Fault) -> String {
