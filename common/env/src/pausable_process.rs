@@ -42,6 +42,11 @@ impl Process {
         CURRENT.get()
     }
 
+    /// Returns the resident memory of the real process. A simulated one has none, so that runs repeat.
+    pub fn resident_bytes(self) -> Option<u64> {
+        if self.0.is_some() { None } else { crate::platform::resident_bytes() }
+    }
+
     /// Spawns a task that belongs to this process.
     pub fn spawn<F>(self, future: F) -> JoinHandle<F::Output>
     where

@@ -49,7 +49,7 @@ impl NodeStatus {
     /// Returns the status of the node and all its replicas, or only of the replica of `gid` if given.
     pub fn full_report(&self, gid: Option<u64>) -> GetStatusResponse {
         GetStatusResponse {
-            memory_bytes: flotilla_env::platform::resident_bytes().unwrap_or(0),
+            memory_bytes: flotilla_env::pausable_process::Process::current().resident_bytes().unwrap_or(0),
             budgets: (*self.budgets).clone(),
             storage_bytes: self.store.recent_directory_bytes(),
             shares: self.share_usages(),

@@ -119,9 +119,8 @@ impl Connection {
         let arrow = if direction == Direction::ToServer { ">" } else { "<" };
         let Self { client, server, method, .. } = self;
         let bytes = data.len();
-        // A node's status includes the resident memory of the real process, which differs between runs.
-        let traced = if &**method == "GetStatus" { &[][..] } else { data };
-        self.net.trace.record(&(client, arrow, server, method, traced.len(), crc32c::crc32c(traced)));
+        let crc = crc32c::crc32c(data);
+        self.net.trace.record(&(client, arrow, server, method, bytes, crc));
         self.record(direction, sent_ns, Some(self.net.trace.now_ns()), bytes);
     }
 
