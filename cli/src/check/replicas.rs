@@ -117,7 +117,7 @@ async fn fetch_digest(prober: &Prober, gid: u64, replica: &mut ReplicaDigests) {
             replica.digests.insert(response.applied, response.digest);
             None
         }
-        Ok(_) => Some("the node hosts no replica of this group".to_owned()),
+        Ok(_) => Some("its replica has stopped or does not exist; see `flotilla status`".to_owned()),
         Err(reason) => Some(reason),
     };
 }

@@ -160,9 +160,9 @@ pub(super) fn describe(view: &ClusterView, node: u64, fault: &Fault, gids: &[u64
                  another node was started from an old copy of its disk: {reason}"
             ),
             format!(
-                "copy the data directory of node {node} to save those writes (see wiki/Recovery.md), then \
-                 run `flotilla ctl remove-replica {gid} {node} --force --wait` and, unless the scheduler \
-                 has added one, `flotilla ctl add-replica {gid} {node}`",
+                "copy the data directory of node {node} to save those writes (see wiki/Recovery.md); once \
+                 the other replicas serve, run `flotilla ctl remove-replica {gid} {node} --force --wait` \
+                 and, unless the scheduler has added one, `flotilla ctl add-replica {gid} {node}`",
                 gid = if let [gid] = gids { gid.to_string() } else { "GID".to_owned() }
             ),
         ),

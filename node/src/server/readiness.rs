@@ -28,7 +28,7 @@ impl NodeStatus {
     pub fn not_ready_reason(&self) -> Option<String> {
         let replicas_reason = || {
             if let Some(gid) = self.replicas.errors().keys().next() {
-                return Some(format!("the replica of group {gid} has stopped"));
+                return Some(format!("the replica of group {gid} has stopped; `flotilla status` says why"));
             }
             let registry = self.topology.current().registry;
             let mut groups = registry.groups.iter().filter(|record| record.state() != GroupState::TornDown);

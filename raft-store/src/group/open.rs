@@ -263,7 +263,7 @@ async fn stop_on_storage_failure<M: StateMachine>(raft: Raft, replica: Arc<Repli
         };
         tracing::error!(
             replica = %id, reason = failure.reason, advice,
-            "the replica's state machine storage failed; stopping the replica"
+            "stopping the replica, because its data cannot be used"
         );
         drop(raft.shutdown().await);
     }
