@@ -11,11 +11,6 @@ use crate::server::status::NodeStatus;
 pub fn encode(page: &mut Page<'_>, status: &NodeStatus) -> fmt::Result {
     let budget = status.store.memory();
     page.gauges(
-        "flotilla_memory_share_limit_bytes",
-        "Size of a share of the memory budget.",
-        Share::ALL.map(|share| (label("share", share.name()), budget.bytes(share) as u64)),
-    )?;
-    page.gauges(
         "flotilla_memory_share_used_bytes",
         "Memory that is counted against a share.",
         Share::ALL.map(|share| (label("share", share.name()), used_bytes(status, share))),
