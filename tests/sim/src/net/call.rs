@@ -44,7 +44,7 @@ pub(super) struct Caller {
     pub alive: CancellationToken,
     pub address: Arc<str>,
     /// The address and the incarnation that this connection reached while its name was wrong. Like a TCP
-    /// connection, it stays with that server until the server ends or the caller opens a new connection.
+    /// connection, it stays with that server until it ends or is cut off, or the caller connects again.
     pub wrong_server: Arc<parking_lot::Mutex<Option<(String, CancellationToken)>>>,
     pub last_progress: LastProgress,
 }
@@ -209,7 +209,13 @@ impl Caller {
     /// Connects to the server. The attempt times out if the link is blocked, and is refused if the server is
     /// down.
     async fn connect(&self) -> Result<Server, CallError> {
-        let kept = self.wrong_server.lock().clone().filter(|(_, alive)| !alive.is_cancelled());
+        self.wrong_server.lock().take_if(|(address, alive)| {
+            let server = host_at(address);
+            alive.is_cancelled()
+                || !self.net.can_send(self.host, server)
+                || !self.net.can_send(server, self.host)
+        });
+        let kept = self.wrong_server.lock().clone();
         let address = kept.map_or_else(|| self.net.resolve(&self.address), |(address, _)| address);
         let to = host_at(&address);
         let connected = timeout(CONNECT_TIMEOUT, async {
