@@ -16,7 +16,7 @@
 //! Only reads of keys wait. The last limit covers the responses of every other RPC. The gateway also counts
 //! its requests in progress and the rows that its scans buffer.
 //!
-//! The buffers of HTTP/2 and tonic can only be estimated ([`Footprint`]). If the node's measured memory
+//! The buffers of HTTP/2 and tonic can only be estimated (`Footprint`). If the node's measured memory
 //! becomes [critical](Pressure::Critical), it closes the connections that hold the most by both counts.
 //!
 //! **Expensive requests** wait for permits ([`ClientQuota::permit`]). A connection may queue only a few at
