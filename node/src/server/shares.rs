@@ -24,11 +24,11 @@ impl NodeStatus {
             }
         }
         usages.sort_by_key(|(resource, usage)| (*resource, usage.share.saturating_sub(usage.held)));
-        usages.dedup_by_key(|(resource, _)| *resource);
         let describe = |(resource, Usage { account, held, share }): (Resource, Usage)| {
             let user = self.access.user_of(account)?;
             Some(ShareUsage { resource: resource.name().to_owned(), user, held, share })
         };
-        usages.into_iter().filter_map(describe).collect()
+        let by_resource = usages.chunk_by(|first, second| first.0 == second.0);
+        by_resource.filter_map(|usages| usages.iter().copied().find_map(describe)).collect()
     }
 }
