@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_proto::ctrl_v1::{NodeHeartbeat, node_heartbeat};
-use flotilla_raft_store::{DiskPressure, Group, ReplicaId, Store};
+use flotilla_raft_store::{DiskPressure, Group, ReplicaId, StallCause, Store};
 use flotilla_types::StateMachine;
 use tokio::time::timeout_at;
 use tracing::debug;
@@ -81,7 +81,9 @@ fn group_heartbeat<M: StateMachine>(id: ReplicaId, group: &Group<M>) -> node_hea
         incarnation: id.incarnation.get(),
         member: id.member.get(),
         term: group.watch().borrow().term,
-        stalled: group.stall().is_some(),
+        // Slow links are no reason to replace a replica: they may be another node's fault, and a copy would
+        // load them further. The group's leader still refuses a transfer to it.
+        stalled: group.stall().is_some_and(|it| !matches!(it.cause, StallCause::Links | StallCause::Commit)),
         ..node_heartbeat::Group::default()
     };
     if !group.is_leader() {
