@@ -16,7 +16,8 @@ use crate::gateway::{Gateway, SMALL_BYTES_MAX, Size};
 use crate::translate::{Operation, txn_op};
 
 /// How long a large write keeps its part of [`Share::GatewayWrites`], so that a group that is down does not
-/// block the writes to others. The request still counts against its connection.
+/// block the writes to others. The request still counts against its connection. Under memory pressure it
+/// keeps the part.
 const WRITE_PERMIT_TIME_MAX: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// What each comparison and operation of a transaction adds to its size, for the work of applying it.
@@ -226,7 +227,7 @@ impl Gateway {
         if reads {
             memory.wait(call, 0, deadline).await?;
         }
-        let copy = match work {
+        let mut copy = match work {
             Work::GatewayLarge => Some(Box::pin(self.reserve_write(call, bytes, deadline)).await?),
             _ => None,
         };
@@ -235,10 +236,11 @@ impl Gateway {
             client = client.with_idempotency_key_of(call.caller.name(), idempotency_key);
         }
         let mut reply = std::pin::pin!(client.execute(op));
-        if let Some(_copy) = copy
-            && let Ok(reply) = tokio::time::timeout(WRITE_PERMIT_TIME_MAX, &mut reply).await
-        {
-            return Ok(reply?);
+        while copy.is_some() {
+            if let Ok(reply) = tokio::time::timeout(WRITE_PERMIT_TIME_MAX, &mut reply).await {
+                return Ok(reply?);
+            }
+            copy = copy.filter(|_| call.quota.is_under_pressure());
         }
         Ok(reply.await?)
     }

@@ -9,10 +9,12 @@
 //!
 //! The shares cannot deadlock. A request waits for them in the order `Connections`, `GatewayWrites`,
 //! `GatewayReads`, `Applies`, and all of these waits but the last have a timeout. The other pools refuse a
-//! request instead of making it wait. An empty pool admits a request of any size.
+//! request instead of making it wait. An empty pool admits a request of any size, unless the pressure is
+//! critical.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use tokio::sync::{Mutex, Notify};
 
@@ -21,6 +23,10 @@ const MIB: usize = 1024 * 1024;
 pub const LIMIT_BYTES_MIN: usize = 256 * MIB;
 /// The memory limit that is assumed if none is set or detected, as in the simulator.
 pub const LIMIT_BYTES_DEFAULT: usize = 4096 * MIB;
+/// The largest request that a pool admits under [`Pressure::Critical`].
+const CRITICAL_BYTES_MAX: usize = MIB;
+/// How often a caller that waits under pressure checks whether that has ended.
+const PRESSURE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A named part of the memory limit. The storage layer measures and enforces the first five itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -91,8 +97,7 @@ impl Share {
             Self::EntryCache => ("entry-cache", (limit / 32).min(1024 * MIB)),
             Self::Proposals => ("proposals", (limit / 16).min(128 * MIB)),
             Self::Applies => ("applies", (limit / 16).min(64 * MIB)),
-            // The minimum exceeds what one connection may hold.
-            Self::Connections => ("connections", (limit / 8).clamp(48 * MIB, 128 * MIB)),
+            Self::Connections => ("connections", (limit / 8).min(128 * MIB)),
             Self::GatewayWrites => ("gateway-writes", (limit / 32).min(256 * MIB)),
             Self::GatewayReads => ("gateway-reads", (limit / 64).min(128 * MIB)),
             Self::Scripts => ("scripts", (limit / 8).min(512 * MIB)),
@@ -111,7 +116,7 @@ pub enum Pressure {
     Normal,
     /// The pools admit a quarter of their capacity.
     High,
-    /// The node also closes the client connections that hold the most memory.
+    /// The node also admits nothing large, and closes the client connections that hold the most memory.
     Critical,
 }
 
@@ -120,8 +125,8 @@ impl Pressure {
     pub fn of(used_bytes: usize, limit_bytes: usize) -> Self {
         // A compaction of the largest values takes about 64 MiB without warning, and writing one takes 48.
         match limit_bytes.saturating_sub(used_bytes) {
-            free if free < (limit_bytes / 16).max(64 * MIB) => Self::Critical,
-            free if free < (limit_bytes / 8).max(112 * MIB) => Self::High,
+            free if free < (limit_bytes / 16).max(72 * MIB) => Self::Critical,
+            free if free < (limit_bytes / 8).max(128 * MIB) => Self::High,
             _ => Self::Normal,
         }
     }
@@ -240,6 +245,9 @@ impl Pool {
     /// Takes `bytes` if they fit, or if at most a quarter of the pool is used, so that a steady flow of small
     /// requests does not starve a large one.
     pub fn try_acquire(&self, bytes: usize) -> Option<MemoryPermit> {
+        if bytes > CRITICAL_BYTES_MAX && self.0.pressure.load(Ordering::Relaxed) == Pressure::Critical as u8 {
+            return None;
+        }
         let mut used = self.used();
         while used <= self.usable() / 4 || used.saturating_add(bytes) <= self.usable() {
             match self.0.used.compare_exchange(used, used + bytes, Ordering::AcqRel, Ordering::Acquire) {
@@ -260,7 +268,11 @@ impl Pool {
             if let Some(permit) = self.try_acquire(bytes) {
                 return permit;
             }
-            released.await;
+            if self.usable() == self.capacity() && self.used() > 0 {
+                released.await;
+            } else {
+                let _ = tokio::time::timeout(PRESSURE_POLL_INTERVAL, released).await;
+            }
         }
     }
 
@@ -311,6 +323,18 @@ mod tests {
         drop(large);
         let _small = small.await;
         assert_eq!(pool.used(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn large_request_waits_for_the_end_of_critical_pressure() {
+        let budget = MemoryBudget::default();
+        budget.set_pressure(Pressure::Critical);
+        assert!(budget.pool(Share::Proposals).try_acquire(1000).is_some());
+        assert!(budget.pool(Share::Applies).try_acquire(8 * MIB).is_some());
+        let mut large = Box::pin(budget.pool(Share::GatewayWrites).acquire(8 * MIB));
+        assert!(large.as_mut().now_or_never().is_none());
+        budget.set_pressure(Pressure::High);
+        assert!(tokio::time::timeout(Duration::from_secs(1), large).await.is_ok());
     }
 
     #[test]

@@ -492,4 +492,6 @@ async fn wait_for_memory(quota: ClientQuota, bytes: usize) {
             return;
         }
     }
+    // Near its limit, the node cannot afford to read the request anyway.
+    while quota.is_under_pressure() && !quota.wait_for_memory(bytes).await {}
 }

@@ -49,7 +49,7 @@ use tonic::Status;
 use self::users::ConnectionUser;
 use crate::shares::{Charge, Resource, Shares, Turn, UserQueue};
 
-/// The unsent replies of one connection at which its reads wait.
+/// The unsent replies of one connection at which its reads wait, or half of the share if that is less.
 const CLIENT_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// The unsent replies that a connection may have whatever the others do.
 const CLIENT_BYTES_GUARANTEED: usize = 256 * 1024;
@@ -270,7 +270,7 @@ impl NodeQuota {
 
     /// Returns whether large reads and requests must wait.
     fn is_full(&self) -> bool {
-        self.memory.used() >= self.memory.usable()
+        self.memory.used() >= self.memory.usable() || self.budget.pressure() == Pressure::Critical
     }
 
     /// Returns the unsent replies above which connections are closed at once.
@@ -474,7 +474,9 @@ impl ClientQuota {
     pub fn has_memory(&self, bytes: usize) -> bool {
         let own = self.0.unsent();
         own + bytes <= CLIENT_BYTES_GUARANTEED
-            || own < CLIENT_BYTES_MAX && !self.0.node.is_full() && self.0.is_within_share()
+            || own < CLIENT_BYTES_MAX.min(self.0.node.memory.capacity() / 2)
+                && !self.0.node.is_full()
+                && self.0.is_within_share()
     }
 
     /// Waits until [`ClientQuota::has_memory`]. Returns false if that takes more than a second.
@@ -540,6 +542,11 @@ impl ClientQuota {
         if self.0.unsent() > CLIENT_BYTES_GUARANTEED {
             self.0.record_progress(bytes);
         }
+    }
+
+    /// Returns whether the node's measured memory is near its limit.
+    pub fn is_under_pressure(&self) -> bool {
+        self.0.node.budget.pressure() != Pressure::Normal
     }
 
     /// Returns the footprint of a new gRPC call.

@@ -60,10 +60,12 @@ impl Reader {
         // tonic refuses a longer message without buffering it.
         if let Some(bytes) = announced.filter(|bytes| *bytes <= MESSAGE_BYTES_MAX) {
             self.reservation = None;
-            self.footprint.record_message(bytes);
             if let Some(waits_max) = self.waits_max.filter(|_| bytes >= LARGE_BYTES) {
+                // Only the start of a message is buffered while it waits.
+                self.footprint.record_message(LARGE_BYTES);
                 self.reservation = Box::pin(reserve(&self.quota, bytes, waits_max)).await?;
             }
+            self.footprint.record_message(bytes);
         }
         Ok(Some((frame, self)))
     }
