@@ -64,7 +64,7 @@ impl Call {
         {
             return Ok(());
         }
-        let message = "this connection has reached its limit of 32 MiB of requests in progress and unread \
+        let message = "this connection has reached its limit (at most 32 MiB) of requests in progress and unread \
                        responses, or the node its limit for all connections: send fewer large requests at a \
                        time, read the responses, and retry";
         Err(Error::new(Reason::Overloaded, message))
