@@ -12,7 +12,7 @@
 //! Once an attempt of a write gets no definite reply, the call can end only in success or in
 //! [`ClientError::Unknown`], because that attempt may be applied at any time.
 //!
-//! A call without a total time limit gives up early if its group has lost its quorum and nothing was applied.
+//! A call without a total time limit fails early if its group has lost its quorum and nothing was applied.
 //!
 //! The last attempt before a timeout is often a redirect or a refused connection, which explains nothing. The
 //! error therefore prefers a report of a missing quorum, and then a recent reason that the group has given.
@@ -180,7 +180,7 @@ impl<'a> RetryState<'a> {
             self.clear_stale_override(gid);
             match self.find_previous_owner(gid).await {
                 Some(gid) => self.gid = Some(gid),
-                None if self.should_give_up() => return None,
+                None if self.should_fail_early() => return None,
                 None => self.end_round(Duration::ZERO),
             }
         }

@@ -163,7 +163,7 @@ impl RetryState<'_> {
         let of_gid = || self.attempts.iter().filter(|attempt| attempt.gid == gid);
         let silent = of_gid().all(|attempt| attempt.error.is_some());
         let rounds_min = if silent { 1 } else { 3 };
-        let is_due = self.rounds >= rounds_min || self.should_give_up();
+        let is_due = self.rounds >= rounds_min || self.should_fail_early();
         if !is_due || of_gid().any(|attempt| attempt.health == GroupHealth::Working) {
             return None;
         }
@@ -182,7 +182,7 @@ impl RetryState<'_> {
 
     /// Returns whether the call should fail before its deadline: in this round, most replicas of its group
     /// were unreachable and the others had no quorum. That is never so in an election or a rolling restart.
-    pub(super) fn should_give_up(&self) -> bool {
+    pub(super) fn should_fail_early(&self) -> bool {
         let Some(first) = self.attempts.first() else { return false };
         let of_group = || self.attempts.iter().filter(|attempt| attempt.gid == first.gid);
         let unreachable = of_group().filter(|attempt| attempt.error.is_some()).count();

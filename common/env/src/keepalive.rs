@@ -404,12 +404,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_frames_that_arrive_slowly_are_reported() {
-        for (piece_bytes, reports) in [(1000, 0), (250, 6)] {
+        for (chunk_bytes, reports) in [(1000, 0), (250, 6)] {
             let (mut socket, mut far) = accept(Remote::Node).await;
-            let mut buffer = vec![0; piece_bytes];
-            for piece in frame(DATA, 0, 1000 - HEADER_BYTES).repeat(2).chunks(piece_bytes) {
+            let mut buffer = vec![0; chunk_bytes];
+            for chunk in frame(DATA, 0, 1000 - HEADER_BYTES).repeat(2).chunks(chunk_bytes) {
                 sleep(SECOND).await;
-                far.write_all(piece).await.unwrap();
+                far.write_all(chunk).await.unwrap();
                 socket.read_exact(&mut buffer).await.unwrap();
                 socket.flush().await.unwrap();
             }
