@@ -53,7 +53,7 @@ pub struct RaftTimings {
     /// proportional to its size, is added.
     pub snapshot_install_ms_max: u64,
     /// The timeout of a proposal. It applies separately to the time in the queue and to the wait for the
-    /// commit. The latter is extended while large entries are on their way to the followers.
+    /// commit. The latter is extended while large entries are in flight to the followers.
     pub propose_ms_max: u64,
     /// The timeout for a read to confirm leadership with a quorum and for its read index to be applied.
     pub read_ms_max: u64,

@@ -2,7 +2,7 @@
 //!
 //! One task per node samples each stage of the write path at every idle heartbeat tick. A stage is *stuck* at
 //! a tick if work has waited since the previous tick and none has finished. It has *stalled* once it has been
-//! stuck for about 2.4 seconds, in one piece or, on a very slow disk, for most of the time.
+//! stuck for about 2.4 seconds, continuously or, on a very slow disk, for most of the time.
 //!
 //! The task counts ticks instead of reading a clock, so a pause of the process is not a stall. It takes no
 //! lock that is held during I/O, and does not wait for openraft.
@@ -270,8 +270,8 @@ fn sample(handler: &GroupHandler, node: &NodeStages, limit: u32) {
     drop(state);
     // A stalled replica campaigns only if the others have failed to elect a leader. It may have the only
     // complete log, which it can then pass on.
-    let patience = 3 * peers.timings.quorum_timeout();
-    handler.raft.runtime_config().elect(cause.is_none() || peers.quorum.missing_for() >= Some(patience));
+    let timeout = 3 * peers.timings.quorum_timeout();
+    handler.raft.runtime_config().elect(cause.is_none() || peers.quorum.missing_for() >= Some(timeout));
     let Some(cause) = cause else { return };
     progress.stalled.notify_one();
     if before.is_none() {

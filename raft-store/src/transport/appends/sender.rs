@@ -180,7 +180,7 @@ impl AppendSender {
     }
 
     /// Returns the next fragment of a long message, if one may be sent now. Closes the stream instead if all
-    /// callers have given up, because the rest of the message would only occupy the link.
+    /// callers have timed out, because the rest of the message would only occupy the link.
     fn next_fragment(&self) -> Option<pb::Fragment> {
         let mut state = self.state.lock();
         if !state.fragments.has_unsent() {
