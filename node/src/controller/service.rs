@@ -83,7 +83,8 @@ impl ControllerHandler {
     ) -> Option<Response<AdminResponse>> {
         let (group, command) = self.leader_replica().zip(command)?;
         let response = check(&self.scheduler.liveness, &group, command)?;
-        Some(admin_response(response))
+        // A leader that is cut off gets no heartbeats, so it would take running nodes for dead.
+        Some(if group.has_quorum() { admin_response(response) } else { self.redirect() })
     }
 
     /// Confirms that this node leads the controller, and returns a registry with every committed change.
@@ -347,7 +348,7 @@ impl ShardCtrlerService for ControllerHandler {
         &self,
         request: Request<ReportLoadsRequest>,
     ) -> Result<Response<ReportLoadsResponse>, Status> {
-        let Some(group) = self.leader_replica() else {
+        let Some(group) = self.leader_replica().filter(Group::has_quorum) else {
             return Ok(Response::new(ReportLoadsResponse { leader: Some(self.leader_hint()) }));
         };
         let machine = group.machine();
@@ -547,7 +548,7 @@ impl ShardCtrlerService for ControllerHandler {
         &self,
         _: Request<GetSchedulerStatusRequest>,
     ) -> Result<Response<GetSchedulerStatusResponse>, Status> {
-        let response = match self.leader_replica() {
+        let response = match self.leader_replica().filter(Group::has_quorum) {
             Some(group) => self.scheduler.status(&group),
             None => GetSchedulerStatusResponse {
                 leader: Some(self.leader_hint()),
