@@ -1,4 +1,4 @@
-//! The partial failure phase checks liveness without healing, in the manner of TigerBeetle's simulator.
+//! The partial failure phase checks liveness without healing, as TigerBeetle's simulator does.
 //!
 //! Healing every fault before checking liveness hides a cluster that waits for a useless node. This phase
 //! instead chooses a *core*: nodes that work, reach each other, and hold a quorum of every group. Each other
