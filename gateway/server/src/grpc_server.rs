@@ -11,6 +11,7 @@ use flotilla_env::net::{
 };
 use flotilla_env::progress::TRANSFER_TIME_MAX;
 use flotilla_env::tls::Tls;
+use futures::future::{Either, ready};
 use futures::{TryFutureExt, TryStreamExt};
 use http_body_util::BodyExt;
 use tokio::net::TcpListener;
@@ -29,6 +30,9 @@ use crate::request_memory;
 /// The maximum number of concurrent calls on one connection; further calls wait. Two nodes keep a few streams
 /// open for each group that both host, and a cluster has at most 1024 groups.
 const CONCURRENT_STREAMS_MAX: u32 = 8192;
+/// The same for a client of a node with the lowest memory limit.
+const CONCURRENT_STREAMS_MIN: u32 = 256;
+const TOO_MANY_CALLS: &str = "the node has too many open calls for its memory limit: retry with fewer";
 /// Below this memory limit, clients get smaller flow control windows. HTTP/2 buffers a whole window of a
 /// request that waits for memory.
 const FULL_WINDOWS_LIMIT_BYTES: usize = 2 << 30;
@@ -97,6 +101,9 @@ impl Listener for TcpGrpcListener {
         } else {
             FULL_WINDOWS_LIMIT_BYTES.div_ceil(quota.limit_bytes()) as u32
         };
+        // Even a refused call takes memory for a moment, so a small node also accepts fewer at a time.
+        let streams_max =
+            (CONCURRENT_STREAMS_MAX / (window_divisor * window_divisor)).max(CONCURRENT_STREAMS_MIN);
         let acceptor = Acceptor::new(socket, limits).with_quota(quota).with_tls(tls, port);
         let routes = routes.prepare();
         let service = tower::service_fn(move |mut request: http::Request<Body>| {
@@ -104,6 +111,10 @@ impl Listener for TcpGrpcListener {
             let (info, reporter) = info.expect("the server adds it to every request");
             request.extensions_mut().insert(reporter);
             let quota = info.quota.clone();
+            if port != Port::Peer && !quota.may_open_call() {
+                let refusal = tonic::Status::resource_exhausted(TOO_MANY_CALLS).into_http::<Body>();
+                return Either::Left(ready(Ok(refusal)));
+            }
             info.add_to(request.extensions_mut());
             // Other nodes bound what they send, and Raft must not wait for the memory of clients.
             let footprint = (port != Port::Peer).then(|| quota.footprint());
@@ -112,10 +123,8 @@ impl Listener for TcpGrpcListener {
             } else {
                 quota.set_peer();
             }
-            routes
-                .clone()
-                .oneshot(request)
-                .map_ok(|response| response.map(|body| track_body(body, quota, footprint)))
+            let response = routes.clone().oneshot(request);
+            Either::Right(response.map_ok(|response| response.map(|body| track_body(body, quota, footprint))))
         });
         let remote = if port == Port::Peer { Remote::Node } else { Remote::Client };
         let sockets = acceptor.map_ok(move |connection| KeepaliveSocket::new(connection, remote, || {}));
@@ -125,7 +134,7 @@ impl Listener for TcpGrpcListener {
             .initial_stream_window_size(STREAM_WINDOW_BYTES / window_divisor)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES / window_divisor)
             .max_frame_size(FRAME_BYTES)
-            .max_concurrent_streams(CONCURRENT_STREAMS_MAX)
+            .max_concurrent_streams(streams_max)
             // The calls that time out while this process is stalled arrive together with their resets. By
             // default, 20 of those close the connection. Each costs no more than an open call.
             .http2_max_pending_accept_reset_streams(Some(CONCURRENT_STREAMS_MAX as usize))

@@ -62,6 +62,10 @@ const PROGRESS_BYTES: usize = 256 * 1024;
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The estimated memory of an open gRPC call without its messages.
 const CALL_BYTES: usize = 32 * 1024;
+/// The part of the memory limit that allows one open gRPC call.
+const LIMIT_BYTES_PER_CALL: usize = 8 * CALL_BYTES;
+/// The open calls that a connection may have whatever the others do.
+const CLIENT_CALLS_GUARANTEED: usize = 4;
 /// A connection that holds no more than this stays open under memory pressure.
 const SHED_BYTES_MIN: usize = 128 * 1024;
 /// The time that closed connections get to free their memory, before more are closed.
@@ -162,6 +166,8 @@ pub struct NodeQuota {
     /// The unsent replies of all connections.
     memory: Pool,
     budget: MemoryBudget,
+    /// The open gRPC calls of all clients.
+    calls: AtomicUsize,
     share: Share,
     shed_at: Mutex<Option<Instant>>,
     clients: Mutex<Vec<Weak<Client>>>,
@@ -184,6 +190,7 @@ struct Client {
     unsent: AtomicUsize,
     /// The sum of the [`Footprint`]s of its calls.
     footprint: AtomicUsize,
+    calls: AtomicUsize,
     is_peer: AtomicBool,
     /// When the connection last made progress, and the bytes that it has received since.
     progress: Mutex<(Instant, usize)>,
@@ -235,6 +242,8 @@ impl Footprint {
 
 impl Drop for Footprint {
     fn drop(&mut self) {
+        self.client.calls.fetch_sub(1, Ordering::Relaxed);
+        self.client.node.calls.fetch_sub(1, Ordering::Relaxed);
         self.client.footprint.fetch_sub(*self.bytes.get_mut(), Ordering::AcqRel);
     }
 }
@@ -257,6 +266,7 @@ impl NodeQuota {
         Self {
             memory: budget.pool(share).clone(),
             budget: budget.clone(),
+            calls: AtomicUsize::new(0),
             share,
             shed_at: Mutex::default(),
             clients: Mutex::default(),
@@ -290,6 +300,7 @@ impl NodeQuota {
             address,
             unsent: AtomicUsize::new(0),
             footprint: AtomicUsize::new(0),
+            calls: AtomicUsize::new(0),
             is_peer: AtomicBool::new(false),
             progress: Mutex::new((Instant::now(), 0)),
             memory_queue: tokio::sync::Mutex::new(()),
@@ -549,8 +560,19 @@ impl ClientQuota {
         self.0.node.budget.pressure() != Pressure::Normal
     }
 
+    /// Returns whether the connection may open another gRPC call. Calls are counted, because thousands can
+    /// arrive between two measurements of the memory.
+    pub(crate) fn may_open_call(&self) -> bool {
+        let node = &self.0.node;
+        self.0.calls.load(Ordering::Relaxed) < CLIENT_CALLS_GUARANTEED
+            || node.calls.load(Ordering::Relaxed) < node.limit_bytes() / LIMIT_BYTES_PER_CALL
+                && node.budget.pressure() != Pressure::Critical
+    }
+
     /// Returns the footprint of a new gRPC call.
     pub(crate) fn footprint(&self) -> Arc<Footprint> {
+        self.0.calls.fetch_add(1, Ordering::Relaxed);
+        self.0.node.calls.fetch_add(1, Ordering::Relaxed);
         let footprint = Footprint { client: self.0.clone(), bytes: AtomicUsize::new(0) };
         footprint.record_message(0);
         Arc::new(footprint)
@@ -727,6 +749,20 @@ mod tests {
             assert!(!node.connect().wait_for_memory(VALUE_BYTES).await);
         }
         assert!(!slow.is_evicted());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn open_calls_are_limited_but_every_connection_gets_a_few() {
+        let budget = MemoryBudget::new(flotilla_env::memory::LIMIT_BYTES_MIN);
+        let node = Arc::new(NodeQuota::new(&budget, Share::Connections));
+        let open_all = |()| -> Vec<_> {
+            let client = node.connect();
+            (0..5000).map_while(|_| client.may_open_call().then(|| client.footprint())).collect()
+        };
+        for _ in 0..2 {
+            let calls = [(); 2].map(open_all);
+            assert_eq!(calls.each_ref().map(Vec::len), [1024, CLIENT_CALLS_GUARANTEED]);
+        }
     }
 
     #[tokio::test(start_paused = true)]
