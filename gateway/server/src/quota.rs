@@ -72,6 +72,9 @@ const SHED_BYTES_MIN: usize = 128 * 1024;
 const SHED_INTERVAL: Duration = Duration::from_millis(20);
 /// The part of the memory limit that allows one connection on each port.
 const LIMIT_BYTES_PER_CONNECTION: usize = 256 * 1024;
+/// The part of the memory limit that allows one read at a time on each [`ReadPath`]. A value is copied
+/// several times before its size is known and can be counted.
+const LIMIT_BYTES_PER_READ: usize = 256 * 1024 * 1024;
 /// How long a read waits for memory before it is refused.
 const MEMORY_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of watches that one connection may have at the gateway.
@@ -139,10 +142,11 @@ impl Work {
     }
 
     /// Returns the number of requests of this class that the node runs at a time, if it is limited.
-    fn node_permits_max(self) -> Option<usize> {
+    fn node_permits_max(self, reads_max: usize) -> Option<usize> {
         match self {
             Self::Flush => Some(2),
-            Self::Read | Self::Report | Self::Checksum => Some(4),
+            Self::Read => Some(reads_max.min(4)),
+            Self::Report | Self::Checksum => Some(4),
             Self::FanOut | Self::GatewayScan => Some(16),
             // These may wait long for one group, and must not delay the requests for other groups.
             Self::GatewayRead | Self::GatewayWrite | Self::GatewayLarge | Self::GatewayLock | Self::Poll => {
@@ -166,6 +170,7 @@ pub struct NodeQuota {
     /// The unsent replies of all connections.
     memory: Pool,
     budget: MemoryBudget,
+    inline_reads: Semaphore,
     /// The open gRPC calls of all clients.
     calls: AtomicUsize,
     share: Share,
@@ -263,7 +268,9 @@ impl Default for NodeQuota {
 impl NodeQuota {
     /// Returns a quota whose connections use `share` of `budget`.
     pub fn new(budget: &MemoryBudget, share: Share) -> Self {
+        let reads_max = (budget.limit_bytes() / LIMIT_BYTES_PER_READ).max(1);
         Self {
+            inline_reads: Semaphore::new(reads_max),
             memory: budget.pool(share).clone(),
             budget: budget.clone(),
             calls: AtomicUsize::new(0),
@@ -271,8 +278,9 @@ impl NodeQuota {
             shed_at: Mutex::default(),
             clients: Mutex::default(),
             stalls_checked_at: Mutex::new(Instant::now()),
-            permits: Work::ALL
-                .map(|work| work.node_permits_max().map(|max| (UserQueue::new(max), Semaphore::new(max)))),
+            permits: Work::ALL.map(|work| {
+                work.node_permits_max(reads_max).map(|max| (UserQueue::new(max), Semaphore::new(max)))
+            }),
             shares: Shares::default(),
             large_reads: LeakyBucket::default(),
         }
@@ -553,6 +561,12 @@ impl ClientQuota {
         if self.0.unsent() > CLIENT_BYTES_GUARANTEED {
             self.0.record_progress(bytes);
         }
+    }
+
+    /// Returns the right to read without queueing, unless too many reads are doing so. The worker threads are
+    /// no bound, because a read that goes to the disk hands its worker to another thread.
+    pub fn try_inline_read(&self) -> Option<SemaphorePermit<'_>> {
+        self.0.node.inline_reads.try_acquire().ok()
     }
 
     /// Returns whether the node's measured memory is near its limit.

@@ -29,7 +29,12 @@ pub(super) async fn read_local(
 ) -> Result<QueryResult, Reply> {
     let mut reply_bytes = 0;
     let needs_scan = matches!(query, Query::Changes(_)) && !group.machine().is_point_read(&query);
-    if reads_by_key(&query) && !needs_scan && quota.has_memory(0) && !quota.reads_need_permit() {
+    if reads_by_key(&query)
+        && !needs_scan
+        && quota.has_memory(0)
+        && !quota.reads_need_permit()
+        && let Some(_permit) = quota.try_inline_read()
+    {
         match attempt(quota, group, query.clone(), ReadPath::Inline)? {
             Attempt::Done(result, _) => return Ok(result),
             Attempt::NeedsMemory(bytes) => reply_bytes = bytes,
