@@ -51,7 +51,7 @@ pub struct GatewayOptions {
 /// The operations of `flotilla.v1.Kv`, independent of a protocol. Cheap to clone.
 ///
 /// `flotilla.proto` documents each operation. An operation runs in its caller's task and ends by the
-/// [`Call`](crate::Call)'s deadline. Dropping a write's future leaves its outcome unknown.
+/// [`Call`]'s deadline. Dropping a write's future leaves its outcome unknown.
 #[derive(Clone)]
 pub struct Gateway(Arc<Inner>);
 
