@@ -649,6 +649,7 @@ impl Client {
             consistency,
             clock: &self.inner.clock,
             shard_time_ms: 0.into(),
+            has_slow_participant: false.into(),
         }
     }
 

@@ -1,11 +1,12 @@
 //! The [`RetryableRequest`] for a single key-value operation or transaction.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use flotilla_env::progress;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Code, CommandRequest, Consistency, IdempotencyKey, Op, Reply, WriteId};
+use flotilla_types::limits::READ_ONLY_TXN_BYTES_MAX;
 use flotilla_types::shares::Account;
 
 use crate::attempt::{AttemptOutcome, classify_reply};
@@ -27,6 +28,9 @@ pub(crate) struct CommandCall<'a> {
     pub clock: &'a SessionClock,
     /// The shard's time in the latest reply, or 0 if that had none.
     pub shard_time_ms: AtomicU64,
+    /// Whether a coordinator has run out of time during a slow transfer. Only then does an attempt get time
+    /// for the largest reads, because that also lets it wait longer for locks.
+    pub has_slow_participant: AtomicBool,
 }
 
 impl RetryableRequest for CommandCall<'_> {
@@ -37,7 +41,9 @@ impl RetryableRequest for CommandCall<'_> {
     }
 
     fn replication_time(&self) -> Duration {
-        progress::allowance(prost::Message::encoded_len(&self.op) as u64)
+        let is_slow = self.has_slow_participant.load(Ordering::Relaxed);
+        let read_bytes = if is_slow { READ_ONLY_TXN_BYTES_MAX } else { 0 };
+        progress::allowance((prost::Message::encoded_len(&self.op) + read_bytes) as u64)
     }
 
     async fn attempt(&self, context: &ClientContext, target: &AttemptTarget) -> AttemptOutcome<Reply> {
@@ -47,6 +53,9 @@ impl RetryableRequest for CommandCall<'_> {
             },
             Ok(reply) => {
                 self.sync_clock(&reply);
+                if reply.slow_transfer {
+                    self.has_slow_participant.store(true, Ordering::Relaxed);
+                }
                 classify_reply(reply)
             }
             Err(failure) => AttemptOutcome::Failed(failure),

@@ -108,7 +108,10 @@ impl CommandHandler {
                 self.txns.0.routes.lock().suspects.insert(shard);
             }
             if is_late {
-                return Err(unavailable(shard, gid, &refusal));
+                return Err(Reply {
+                    slow_transfer: self.is_transferring(node),
+                    ..unavailable(shard, gid, &refusal)
+                });
             }
             node = match refusal.code() {
                 _ if next_gid != gid => {
@@ -148,6 +151,14 @@ impl CommandHandler {
                 Ok(())
             }
         }
+    }
+
+    /// Returns whether a slow transfer to or from `node` is making progress.
+    fn is_transferring(&self, node: Option<NodeId>) -> bool {
+        let cached = self.topology.current();
+        let Some(address) = node.and_then(|node| cached.peer_address(node)) else { return false };
+        let last_progress = self.txns.0.env.network.last_progress(address, ConnectionClass::Client);
+        last_progress.is_some_and(|at| at.elapsed() < ANSWER_TIMEOUT)
     }
 
     async fn call_node(&self, node: Option<NodeId>, step: TxnStep, deadline: Instant) -> StepResult {

@@ -123,3 +123,22 @@ fn leaders_settle_on_the_node_that_reaches_all_and_an_unused_link_is_reported() 
         }
     });
 }
+
+#[test]
+fn transaction_reads_large_values_over_slow_links_between_its_groups() {
+    let plan = scripted::plan(6, 2, vec![(1, vec![1, 2, 3]), (2, vec![4, 5, 6])]);
+    scripted::with_cluster(plan, async |world, client| {
+        sleep(5 * SECOND).await;
+        let keys = [0, 1].map(|shard| flotilla_sim::liveness::key_in_shard("large", shard, 2));
+        for key in &keys {
+            client.put(key.clone(), vec![7; 250_000]).await.expect("a write");
+        }
+        for (one, other) in (1..=3).flat_map(|one| (4..=6).map(move |other| (one, other))) {
+            world.net.limit_bandwidth(one, other, Some(20_000));
+            world.net.limit_bandwidth(other, one, Some(20_000));
+        }
+        let started = Instant::now();
+        client.with_idle_timeout(10 * SECOND).get_many(keys).await.expect("the transfer makes progress");
+        assert!(started.elapsed() > 10 * SECOND, "no value has crossed a slow link");
+    });
+}
