@@ -1,4 +1,4 @@
-//! Tests of the overlay's transactions, and of the executor against a group that never answers.
+//! Tests of the overlay's transactions, and of the executor against a group that is slow or never answers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,11 +8,11 @@ use flotilla_client::{GroupRecord, NodeRecord, Registry, Replica, Reply, ShardCo
 use flotilla_env::Environment;
 use flotilla_env::net::{ConnectionClass, GrpcService, Network, NetworkError};
 use flotilla_gateway::{Call, Error, Gateway, GatewayOptions, Reason};
-use flotilla_proto::kv_v1::Txn;
 use flotilla_proto::kv_v1::op::Kind;
+use flotilla_proto::kv_v1::{CommandStreamRequest, CommandStreamResponse, TaggedReply, Txn};
 use flotilla_server::auth::Caller;
 use flotilla_server::quota::ClientQuota;
-use flotilla_types::{ClusterId, NodeId};
+use flotilla_types::{ClusterId, NodeId, Wire};
 use futures::future::join_all;
 use futures::stream::{self, StreamExt};
 use http_body_util::BodyExt;
@@ -37,8 +37,39 @@ impl Network for SilentNetwork {
     }
 }
 
+/// A network that keeps making progress, and answers every command with a large value after 15 seconds.
+struct SlowNetwork;
+
+impl Network for SlowNetwork {
+    fn connect(&self, _: &str, _: ConnectionClass) -> Result<GrpcService, NetworkError> {
+        Ok(GrpcService::new(tower::service_fn(|request: http::Request<tonic::body::Body>| async {
+            tokio::time::sleep(Duration::from_secs(15)).await;
+            let replies = request.into_body().map_frame(|frame| frame.map_data(reply_with_large_value));
+            Ok(http::Response::new(tonic::body::Body::new(replies)))
+        })))
+    }
+
+    fn last_progress(&self, _: &str, _: ConnectionClass) -> Option<Instant> {
+        Some(Instant::now())
+    }
+}
+
+/// Answers one length-prefixed message of a command stream.
+fn reply_with_large_value(message: Bytes) -> Bytes {
+    let request = CommandStreamRequest::decode_from(message.slice(5..)).expect("one message");
+    let reply = Reply { value: Some(vec![7; 1 << 20].into()), version: 1, ..Reply::ok() };
+    let replies = request.commands.iter().map(|it| TaggedReply { tag: it.tag, reply: Some(reply.clone()) });
+    let response = CommandStreamResponse { replies: replies.collect() }.to_bytes();
+    let length = u32::try_from(response.len()).expect("a short message");
+    [&[0][..], &length.to_be_bytes(), &response[..]].concat().into()
+}
+
 /// Returns a gateway whose only group never replies.
 fn silent_gateway() -> Gateway {
+    gateway_on(Arc::new(SilentNetwork))
+}
+
+fn gateway_on(network: Arc<dyn Network>) -> Gateway {
     let node = NodeRecord {
         node: 2,
         address: "client:2".into(),
@@ -51,7 +82,7 @@ fn silent_gateway() -> Gateway {
     let config = ShardConfig { num: 1, shards: vec![1] };
     let view = TopologyView { config: Arc::new(config), registry: Arc::new(registry) };
     let topology = stream::iter([view]).chain(stream::pending()).boxed();
-    let env = Environment { network: Arc::new(SilentNetwork), ..Environment::real() };
+    let env = Environment { network, ..Environment::real() };
     Gateway::new(GatewayOptions { cluster: ClusterId::default(), node: NodeId(1), topology }, &env)
 }
 
@@ -198,4 +229,10 @@ async fn unanswered_commit_is_unknown_for_its_whole_group_and_for_no_other_batch
         matches!(later, BatchOutcome::Failed(error) if error.reason == Reason::Unavailable),
         "its read failed"
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_load_of_a_large_value_does_not_use_up_the_time_limit() {
+    let executor = Executor::new(gateway_on(Arc::new(SlowNetwork)));
+    assert!(matches!(executor.execute(&batch(&["GET k", "STRLEN k"])).await, BatchOutcome::Done(_)));
 }
