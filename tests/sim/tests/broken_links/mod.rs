@@ -96,6 +96,21 @@ fn calls_with_short_deadlines_get_past_a_silent_first_replica() {
 }
 
 #[test]
+fn isolated_controller_leader_does_not_refuse_commands_for_lack_of_heartbeats() {
+    let plan = scripted::plan(3, 4, vec![(1, vec![1, 2, 3]), (2, vec![1, 2, 3])]);
+    scripted::with_cluster(plan, async |world, client| {
+        sleep(5 * SECOND).await;
+        scripted::place_leader(&world, &client, 0, 3).await;
+        let shard = ShardId(shard_of_each_group(&world)[&1]);
+        // The client remembers node 3 as the leader.
+        client.admin().query(None).await.expect("a config");
+        scripted::separate(&world, &[3], &[1, 2]);
+        sleep(15 * SECOND).await;
+        client.admin().move_shard(shard, GroupId(2)).await.expect("nodes 1 and 2 are a quorum");
+    });
+}
+
+#[test]
 fn leaders_settle_on_the_node_that_reaches_all_and_an_unused_link_is_reported() {
     let plan = scripted::plan(3, 2, vec![(1, vec![1, 2, 3]), (2, vec![1, 2, 3])]);
     scripted::with_cluster(SimPlan { settings: NodeSettings::default(), ..plan }, async |world, client| {
