@@ -19,6 +19,7 @@
 //!
 //! A node uses the same paths for its calls to other nodes ([`Paths::between_nodes`]).
 
+mod damping;
 mod search;
 
 use std::collections::BTreeMap;
@@ -92,6 +93,7 @@ struct State {
     searched_at: Option<Instant>,
     /// Whether a call has been dropped without an answer since then.
     has_dropped_call: bool,
+    damping: damping::Damping,
     /// The first and the latest answer to a relayed probe since the node last answered a direct one.
     relayed_answers: Option<(Instant, Instant)>,
     /// If the first search found no path, the transport error of its direct probe. The calls that waited for
@@ -100,6 +102,12 @@ struct State {
 }
 
 impl State {
+    /// Returns whether the direct path keeps failing, and the relay has answered its previous probe.
+    fn prefers_relay(&self) -> bool {
+        self.damping.is_holding()
+            && self.relayed_answers.is_some_and(|(_, latest)| latest.elapsed() <= 2 * DIRECT_PROBE_INTERVAL)
+    }
+
     /// Returns `relayed_answers`, unless the node has stopped answering through relays too.
     fn recent_relayed_answers(&self) -> Option<(Instant, Instant)> {
         self.relayed_answers.filter(|(_, latest)| latest.elapsed() <= RELAYED_ANSWER_AGE_MAX)

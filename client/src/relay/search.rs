@@ -72,6 +72,9 @@ pub(super) async fn run(paths: Paths, destination: Arc<Destination>, is_first: b
     let relayed = paths.find_relay(&destination, direct.clone(), verdict).map(Ok);
     let direct = async {
         let Err(failure) = direct.await else {
+            if paths.0.origin == Origin::Node && destination.state.borrow().prefers_relay() {
+                return Ok(());
+            }
             destination.select(Path::Direct);
             // This ends the other probes.
             return Err(());
@@ -88,6 +91,9 @@ impl Destination {
         self.state.send_modify(|state| {
             if state.path.as_ref().unwrap_or(&Path::Direct) != &path {
                 tracing::debug!(address = %self.address, ?path, "calls to the node take another path");
+                if !state.is_relayed() {
+                    state.damping.record_failure();
+                }
                 state.changes += u64::from(state.path.is_some());
             }
             state.path = Some(path);
