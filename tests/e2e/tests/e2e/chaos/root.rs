@@ -93,15 +93,21 @@ async fn cluster_survives_every_fault() {
         !faults.contains("(unsupported"),
         "this host cannot inject every fault; run `make deps`:\n{list}"
     );
-    let mut expected: BTreeSet<&str> =
-        faults.lines().filter_map(|line| line.split_whitespace().next()).collect();
-    // `all` excludes this fault because losing acknowledged entries is outside Raft's failure model.
-    expected.remove("stale_disk");
+    let expected: BTreeSet<&str> = faults.lines().filter_map(|line| line.split_whitespace().next()).collect();
     let dir = RunDir::new();
     let history = dir.path().join("history.jsonl");
     // Four nodes are needed: with three, `partition_ring` and `cut_move_links` have no link to cut.
-    let cluster_args =
-        ["--nodes", "4", "--groups", "2", "--seconds", "1", "--faults", "all", "--require-all-faults"];
+    let cluster_args = [
+        "--nodes",
+        "4",
+        "--groups",
+        "2",
+        "--seconds",
+        "1",
+        "--faults",
+        "all,stale_disk",
+        "--require-all-faults",
+    ];
     let floor = ["--min-throughput", THROUGHPUT_FLOOR];
     let history_args = ["--history", history.to_str().expect("a UTF-8 path")];
     run_chaos(dir.path(), &[&cluster_args, &floor, &history_args]).await.expect(0, &["running"]);
