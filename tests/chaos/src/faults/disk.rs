@@ -12,6 +12,7 @@ use super::strace::{SYNC_SYSCALLS, Tracer};
 use super::{FaultClass, InjectedFault, corruption};
 use crate::host::disk::Disk;
 use crate::run::context::RunContext;
+use crate::run::liveness;
 
 /// A disk with less free space than this counts as full.
 const FULL_DISK_FREE_BYTES_MAX: u64 = 64 * 1024;
@@ -170,6 +171,7 @@ async fn hang_syncs(
     let tracer =
         Tracer::attach_to_paths(pid, SYNC_SYSCALLS, &paths, "delay_enter=3600s", output_path).await?;
     let calls = ctx.hold_and_check(class, hold, async || Ok(tracer.started_sync_count())).await?;
+    Box::pin(liveness::check_hung_disk(ctx, class.name(), node)).await;
     tracer.detach().await?;
     let evidence = if calls == 0 { String::new() } else { format!("{calls} fsync calls were blocked") };
     Ok(InjectedFault::new([node], "", evidence))

@@ -6,7 +6,9 @@
 
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
+use flotilla_client::Prober;
+use flotilla_client::health::{ProblemKind, assess};
 use flotilla_env::net::ConnectionClass;
 use flotilla_proto::v1::kv_client::KvClient;
 use flotilla_proto::v1::operation::Request;
@@ -39,6 +41,32 @@ pub(super) async fn check(ctx: &RunContext, fault: &str) {
         }
     };
     join_all(ctx.nodes.addresses().into_iter().map(check_node)).await;
+}
+
+/// Records a violation unless the hung disk of `node` is reported and the node hands over its groups. Under a
+/// light load, writes alone would show nothing, because they succeed until the memtables are full.
+pub(crate) async fn check_hung_disk(ctx: &RunContext, fault: &str, node: u64) {
+    let deadline = Instant::now() + LIVENESS_TIMEOUT;
+    while let Err(error) = ensure_reported_and_deposed(ctx, node).await {
+        if Instant::now() >= deadline {
+            let message = format!("after {LIVENESS_TIMEOUT:?} of {fault} on node {node}: {error}");
+            return ctx.recorder.violation("availability", &message);
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+async fn ensure_reported_and_deposed(ctx: &RunContext, node: u64) -> Result<()> {
+    let endpoints: Vec<String> = ctx.nodes.addresses().into_iter().map(|(_, address)| address).collect();
+    let view = Prober::new(ctx.env.clone(), CALL_TIMEOUT).view(&endpoints).await?;
+    let problems = assess(&view).problems;
+    let is_reported =
+        problems.iter().any(|it| it.kind == ProblemKind::DiskStalled && it.nodes.contains(&node));
+    ensure!(is_reported, "the disk is not among the problems {problems:?}");
+    let leads =
+        view.active_groups().any(|group| view.leader(group.gid).is_some_and(|(leader, _)| leader == node));
+    ensure!(!leads || !every_group_can_lose_a_voter(ctx), "the node still leads a group");
+    Ok(())
 }
 
 /// The admin workload may have shrunk a group, whose quorum then depends on the faulty disk or link.

@@ -12,7 +12,7 @@ pub(crate) mod availability;
 pub(crate) mod context;
 mod dumps;
 mod final_checks;
-mod liveness;
+pub(crate) mod liveness;
 pub(crate) mod migrations;
 mod nemesis;
 pub(crate) mod observed;
