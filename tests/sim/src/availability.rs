@@ -3,7 +3,7 @@
 //! The checks act as an application and an operator would: they call the nodes' gateways, and assess the
 //! cluster as `flotilla status` does. Their operations are not part of the history.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -154,6 +154,9 @@ impl Gateway<'_> {
     /// Makes every kind of call, all at once.
     async fn round(&self) -> Result<(), String> {
         let shards = shard_of_each_group(self.world);
+        if shards.is_empty() {
+            return Err("no running replica has a shard".to_owned());
+        }
         let groups = join_all(shards.iter().map(|(gid, shard)| self.write_and_read(*gid, *shard)));
         let (groups, transaction, lock) = tokio::join!(groups, self.transact(&shards), self.lock());
         groups.into_iter().chain([transaction, lock]).collect()
@@ -180,7 +183,9 @@ impl Gateway<'_> {
     }
 
     async fn transact(&self, shards: &BTreeMap<u64, u32>) -> Result<(), String> {
-        let puts = shards.values().map(|shard| v1::operation::Request::Put(self.put("serving-txn", *shard)));
+        // During a move, two groups have the same shard.
+        let shards: BTreeSet<u32> = shards.values().copied().collect();
+        let puts = shards.iter().map(|shard| v1::operation::Request::Put(self.put("serving-txn", *shard)));
         let then_ops = puts.map(|put| v1::Operation { request: Some(put) }).collect();
         let request = with_timeout(v1::TxnRequest { then_ops, ..Default::default() });
         self.kv.clone().txn(request).await.map(drop).map_err(failed("a transaction across groups"))

@@ -105,6 +105,11 @@ impl HostDisk {
         self.disk.set_faults(DiskFaults { stall: Some(stall), ..self.baseline_faults.clone() });
     }
 
+    /// Returns the stall that is in effect, if any.
+    pub fn active_stall(&self) -> Option<Stall> {
+        self.disk.faults().stall
+    }
+
     /// Returns a copy of all files, like a snapshot of a virtual machine's disk. It is empty on RocksDB.
     pub fn image(&self) -> DiskImage {
         self.disk.image()

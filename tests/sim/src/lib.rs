@@ -94,5 +94,6 @@ pub mod shrink;
 mod stale_replay;
 pub mod tcp;
 pub mod trace;
+mod unhealed;
 pub mod user_workload;
 pub mod world;

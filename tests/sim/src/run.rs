@@ -290,6 +290,7 @@ async fn inject_faults(
             let clock_jumps = Box::pin(crate::clock_jump::run(world.clone(), client.clone(), deadline));
             tokio::join!(nemesis::run(world.clone(), deadline), clock_jumps);
         }
+        None if crate::unhealed::is_enabled(plan) => Box::pin(crate::unhealed::run(world, deadline)).await?,
         None => nemesis::run(world.clone(), deadline).await,
         Some(case) => {
             wait_for_convergence(world, client).await?;

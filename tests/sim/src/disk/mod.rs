@@ -159,7 +159,6 @@ impl SimDisk {
     }
 
     /// Returns the active faults.
-    #[cfg(test)]
     pub fn faults(&self) -> DiskFaults {
         self.state.lock().faults.clone()
     }

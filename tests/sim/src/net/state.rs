@@ -209,6 +209,13 @@ impl SimNet {
         link.loss_permille = loss_permille;
     }
 
+    /// Returns the blocked links from and to `host`.
+    pub fn blocked_links(&self, host: HostId) -> Vec<(HostId, HostId)> {
+        let state = self.state.lock();
+        let blocked = state.links.iter().filter(|(_, link)| link.blocked).map(|(ends, _)| *ends);
+        blocked.filter(|(from, to)| *from == host || *to == host).collect()
+    }
+
     /// Unblocks a link.
     pub fn heal(&self, from: HostId, to: HostId) {
         let mut state = self.state.lock();
@@ -355,7 +362,7 @@ impl SimNet {
     }
 
     /// Returns whether either host is paused.
-    fn is_paused(&self, a: HostId, b: HostId) -> bool {
+    pub(crate) fn is_paused(&self, a: HostId, b: HostId) -> bool {
         let state = self.state.lock();
         state.paused.contains(&a) || state.paused.contains(&b)
     }
