@@ -76,6 +76,13 @@ async fn join_chooses_gids_and_nodes() {
     joined.expect(0, &["created group 2 on nodes 1, 2, 4", "config 2 is committed and settled"]);
     cluster.flotilla(&["ctl", "join", "--count", "0"]).await.expect(2, &["--count", "1024"]);
     cluster.flotilla(&["ctl", "join", "--count", "1", "3=1"]).await.expect(2, &["cannot be used with"]);
+
+    // The scheduler must not repair the groups before the command has looked at them.
+    cluster.flotilla(&["ctl", "settings", "replica-changes-max=0", "replicas=3"]).await.expect(0, &[]);
+    let weak = cluster.flotilla(&["ctl", "join", "3=4", "4=1,3,4", "--wait"]).await.expect(0, &[]);
+    for warning in ["group 3 has only 1 of 3 replicas", "group 4 depends on zone \"c\""] {
+        assert!(weak.stderr.contains(warning), "{weak:?}");
+    }
     cluster.finish().await;
 }
 
