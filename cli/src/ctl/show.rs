@@ -137,7 +137,7 @@ fn blockers_text(scheduler: &GetSchedulerStatusResponse) -> String {
     scheduler.blockers.iter().map(|blocker| format!("the scheduler is blocked: {blocker}\n")).collect()
 }
 
-/// Returns the scheduler's account of the next move of replica balancing, if one is pending.
+/// Returns the scheduler's account of the next steps of balancing, if any is pending.
 pub fn balancing(scheduler: &GetSchedulerStatusResponse) -> Option<&str> {
     Some(scheduler.balancing.as_str()).filter(|text| !text.is_empty())
 }

@@ -98,6 +98,21 @@ impl SchedulerPolicy {
     }
 }
 
+/// Describes the next steps of balancing, as of the latest poll.
+#[derive(Default)]
+struct PendingBalancing {
+    replica: Option<String>,
+    leader: Option<String>,
+}
+
+impl PendingBalancing {
+    /// Returns one line for the operator, which is empty if nothing is pending.
+    fn describe(&self) -> String {
+        let steps: Vec<&str> = self.replica.iter().chain(&self.leader).map(String::as_str).collect();
+        if steps.is_empty() { String::new() } else { format!("balancing is pending: {}", steps.join("; ")) }
+    }
+}
+
 /// The scheduler of one node. Cheap to clone.
 #[derive(Clone)]
 pub struct Scheduler {
@@ -107,8 +122,7 @@ pub struct Scheduler {
     controller: ControllerClient,
     /// The node settings, which apply where the cluster settings are unset.
     settings: Arc<NodeSettings>,
-    /// Describes the next move of replica balancing, as of the latest poll. Empty if there is none.
-    balancing: Arc<Mutex<String>>,
+    balancing: Arc<Mutex<PendingBalancing>>,
 }
 
 impl Scheduler {
@@ -172,7 +186,7 @@ impl Scheduler {
             blockers: self.liveness.blockers(),
             auto_join: auto_join::assess(&self.liveness, &machine)
                 .map_or_else(String::new, |it| it.to_string()),
-            balancing: self.balancing.lock().clone(),
+            balancing: self.balancing.lock().describe(),
             node_lost_after_ms: u64::try_from(policy.node_lost_after.as_millis()).unwrap_or(u64::MAX),
             replica_changes_max: u32::try_from(policy.replica_changes_max).unwrap_or(u32::MAX),
         }
@@ -214,7 +228,7 @@ impl SchedulerLoop {
             self.term = term;
             self.leaders_unbalanced_since = None;
             self.replicas_unbalanced_since = None;
-            self.scheduler.balancing.lock().clear();
+            *self.scheduler.balancing.lock() = PendingBalancing::default();
             (self.stopped_replicas, self.auto_joiner) = Default::default();
             self.scheduler.liveness.enter_term(term);
         }
@@ -281,7 +295,7 @@ impl SchedulerLoop {
             enabled.then(|| placement::balance(machine.registry(), health, stopped, is_leader)).flatten()
         else {
             self.replicas_unbalanced_since = None;
-            self.scheduler.balancing.lock().clear();
+            self.scheduler.balancing.lock().replica = None;
             return None;
         };
         if is_migrating {
@@ -297,8 +311,8 @@ impl SchedulerLoop {
             format!("in {} (balance-replicas-after-ms)", format::duration(remaining))
         };
         let ChangeReplicas { gid, add, remove, .. } = change;
-        *self.scheduler.balancing.lock() =
-            format!("balancing is pending: group {gid} moves from node {remove} to node {add} {when}");
+        self.scheduler.balancing.lock().replica =
+            Some(format!("group {gid} moves from node {remove} to node {add} {when}"));
         (!is_migrating && remaining.is_zero()).then_some(change)
     }
 
@@ -334,10 +348,18 @@ impl SchedulerLoop {
             self.leaders_unbalanced_since = None;
         }
         let mut due = evictions;
-        if !balancing.is_empty() && !policy.balance_leaders_after.is_zero() {
+        let mut pending = None;
+        if let Some(&LeaderTransfer { gid, to, .. }) = balancing.first()
+            && !policy.balance_leaders_after.is_zero()
+        {
             let since = *self.leaders_unbalanced_since.get_or_insert_with(Instant::now);
-            due.extend(balancing.into_iter().filter(|_| since.elapsed() >= policy.balance_leaders_after));
+            let remaining = policy.balance_leaders_after.saturating_sub(since.elapsed());
+            let group = format::group(gid);
+            let delay = format::duration(remaining);
+            pending = Some(format!("node {to} will lead {group} in {delay} (balance-leaders-after-ms)"));
+            due.extend(balancing.into_iter().filter(|_| remaining.is_zero()));
         }
+        self.scheduler.balancing.lock().leader = pending;
         if due.is_empty() && !policy.balance_leaders_after.is_zero() {
             // A replica that its leader cannot reach gets no writes. That outweighs the balance and a pin.
             let reconnections = active_groups.filter_map(|group| {

@@ -94,6 +94,21 @@ fn one_node_grows_to_three_and_then_evenly_to_five() {
 }
 
 #[test]
+fn leader_balancing_is_reported_until_it_is_done() {
+    simulate("", async |world, client| {
+        client.admin().configure("groups-per-node", "0").await.expect("the setting exists");
+        (2..=3).for_each(|node| start(&world, node, ""));
+        wait_for(&client, |registry| sizes(registry) == [3, 3]).await;
+        client.admin().configure("balance-leaders-after-ms", "10000").await.expect("the setting exists");
+        sleep(Duration::from_secs(5)).await;
+        let balancing = client.admin().scheduler_status().await.expect("a status").balancing;
+        assert!(balancing.contains("will lead"), "{balancing}");
+        sleep(Duration::from_secs(15)).await;
+        assert_eq!(client.admin().scheduler_status().await.expect("a status").balancing, "");
+    });
+}
+
+#[test]
 fn cluster_survives_a_zone_after_growing_and_shrinking() {
     simulate("a", async |world, client| {
         client.admin().configure("groups-per-node", "0").await.expect("the setting exists");
