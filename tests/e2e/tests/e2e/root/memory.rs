@@ -7,14 +7,14 @@ use flotilla_chaos::{Cgroup, CgroupKind};
 use flotilla_client::Ops;
 use flotilla_e2e::cluster::limiter::Weight;
 use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
-use flotilla_e2e::cluster::{Cluster, key_in_shard};
+use flotilla_e2e::cluster::{Cluster, eventually, key_in_shard};
 use flotilla_e2e::hostile::h2::{self, AfterBody, RawConnection};
 use flotilla_e2e::raw_requests;
 use flotilla_env::memory::LIMIT_BYTES_MIN;
 use flotilla_proto::kv_v1::CommandRequest;
 use flotilla_proto::v1;
-use flotilla_types::Wire;
 use flotilla_types::limits::VALUE_BYTES_MAX;
+use flotilla_types::{GroupId, Wire};
 use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 
@@ -41,19 +41,41 @@ impl Drop for RemovedOnDrop {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn node_under_hostile_load_survives_a_cgroup_limit_equal_to_its_setting() {
-    let name = format!("flotilla-test-{}", std::process::id());
-    let cgroup = RemovedOnDrop(Cgroup::create(CgroupKind::Memory, &name).expect("a memory cgroup"));
-    cgroup.0.set_limit(LIMIT_BYTES_MIN as u64).expect("the limit is set");
-    let builder = Cluster::builder().nodes(1).controllers(1).shards(SHARDS).http().redis();
+    survive_hostile_load(1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn leader_and_followers_survive_their_cgroup_limits_under_load_through_a_follower() {
+    survive_hostile_load(3).await;
+}
+
+/// Starts `count` nodes, each in a cgroup of its own. Node 1 leads all groups, and the last one is attacked.
+async fn survive_hostile_load(count: u64) {
+    let nodes: Vec<u64> = (1..=count).collect();
+    let create_cgroup = |node: &u64| {
+        let name = format!("flotilla-test-{}-{node}-of-{count}", std::process::id());
+        RemovedOnDrop(Cgroup::create(CgroupKind::Memory, &name).expect("a memory cgroup"))
+    };
+    let cgroups: Vec<_> = nodes.iter().map(create_cgroup).collect();
+    let builder = Cluster::builder().nodes(count).controllers(count).shards(SHARDS).http().redis();
     let cluster = builder.weight(Weight::Heavy).setting("memory_limit_bytes", LIMIT_BYTES_MIN).start().await;
     let client = cluster.client_with_timeout(WAIT_TIMEOUT).await;
-    cluster.join(&client, &[(1, &[1]), (2, &[1])]).await;
-    // A cgroup counts only what a process allocates after it has joined.
-    let node = cluster.node(1);
-    node.kill9();
-    node.restart();
-    let pid = node.pid().expect("the node is running").as_raw_nonzero();
-    cgroup.0.add(pid.get().unsigned_abs()).expect("the node joins the cgroup");
+    cluster.join(&client, &[(1, &nodes), (2, &nodes)]).await;
+    for (node, cgroup) in nodes.iter().map(|node| cluster.node(*node)).zip(&cgroups) {
+        cgroup.0.set_limit(LIMIT_BYTES_MIN as u64).expect("the limit is set");
+        // A cgroup counts only what a process allocates after it has joined.
+        node.kill9();
+        node.restart();
+        let pid = node.pid().expect("the node is running").as_raw_nonzero();
+        cgroup.0.add(pid.get().unsigned_abs()).expect("the node joins the cgroup");
+    }
+    for gid in [1, 2].map(GroupId) {
+        eventually("node 1 leads", WAIT_TIMEOUT, async || {
+            client.admin().transfer_leader(gid, 1).await.map(drop).map_err(|error| error.to_string())
+        })
+        .await;
+    }
+    let node = cluster.node(count);
 
     let mut value = vec![0; VALUE_BYTES_MAX];
     rand::fill(&mut value[..]);
