@@ -225,8 +225,8 @@ impl ShardWriteBatch<'_, '_> {
         if self.state.idempotency_bytes == 0 || next_ms > time_ms {
             return Ok(());
         }
-        let needs_room = write.idempotency_id.is_some() && self.reached_limit(write.account).is_some();
-        if !(needs_room || time_ms - next_ms >= EVICT_DELAY_MS && self.rows.claim_cleanup()) {
+        let needs_capacity = write.idempotency_id.is_some() && self.reached_limit(write.account).is_some();
+        if !(needs_capacity || time_ms - next_ms >= EVICT_DELAY_MS && self.rows.claim_cleanup()) {
             return Ok(());
         }
         let prefix = self.prefix();

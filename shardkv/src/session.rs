@@ -29,7 +29,7 @@ use crate::write_batch::{SessionId, ShardWriteBatch, bucket_end};
 /// The maximum number of sessions that one write evicts. Sessions are evicted in batches because finding the
 /// oldest one has to skip the tombstones of earlier evictions.
 const EVICT_BATCH_ROWS: usize = 64;
-/// The age below which no session is evicted to make room in a user's share. Other clients' writes are
+/// The age below which no session is evicted to free a user's share. Other clients' writes are
 /// refused if they are older than an evicted session.
 const PROTECTED_AGE_MS: u64 = 5 * 60 * 1000;
 
@@ -98,7 +98,7 @@ impl ShardWriteBatch<'_, '_> {
     }
 
     /// Evicts old sessions if `account` has used up its share, and returns a refusal if it then still has.
-    pub(crate) fn make_room_for_session(&mut self, account: Account) -> Result<Option<Reply>, EngineError> {
+    pub(crate) fn admit_session(&mut self, account: Account) -> Result<Option<Reply>, EngineError> {
         let capacity = self.limits.session_rows_max;
         if shares::check(&self.state.session_ledger, account, capacity).is_ok() {
             return Ok(None);

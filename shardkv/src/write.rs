@@ -105,7 +105,7 @@ impl ShardWriteBatch<'_, '_> {
         match self.lookup_session(write.id)? {
             SessionLookup::New(before) => {
                 if before.is_none()
-                    && let Some(refusal) = self.make_room_for_session(write.account)?
+                    && let Some(refusal) = self.admit_session(write.account)?
                 {
                     return Ok((refusal, false));
                 }

@@ -24,7 +24,7 @@ pub async fn list(global: &GlobalArgs, client: &Client) -> Result<()> {
     output::raw(&[render(&rows).as_bytes()])
 }
 
-/// Releases the lock `name`, whoever holds it.
+/// Releases the lock `name`, regardless of its holder.
 pub async fn break_lock(global: &GlobalArgs, client: &Client, name: &str) -> Result<()> {
     let admin = client.admin();
     let Some(lock) = admin.locks().await?.into_iter().find(|lock| lock.name == name) else {

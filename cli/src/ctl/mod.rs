@@ -196,7 +196,7 @@ pub enum CtlCommand {
     Groups,
     /// List the locks that are held, with their holders and users
     Locks,
-    /// Release a lock, whoever holds it
+    /// Release a lock, regardless of its holder
     #[command(after_help = "The holder is not told. The next holder gets a higher fencing token.")]
     BreakLock {
         /// Name of the lock

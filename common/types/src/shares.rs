@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn each_user_leaves_room_for_the_next_and_all_leave_the_reserve() {
+    fn each_user_leaves_capacity_for_the_next_and_all_leave_the_reserve() {
         assert_eq!(take_all(1024, 3), [448, 224, 112]);
         assert_eq!(take_all(1024, 100).iter().sum::<u64>(), 896);
         assert_eq!(take_all(4, 3), [2, 1]);

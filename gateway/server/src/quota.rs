@@ -426,7 +426,11 @@ impl Client {
     }
 
     fn is_within_share(&self) -> bool {
-        self.node.shares.has_room(Resource::ConnectionBytes, self.user.account(), self.node.memory.usable())
+        self.node.shares.has_capacity(
+            Resource::ConnectionBytes,
+            self.user.account(),
+            self.node.memory.usable(),
+        )
     }
 
     fn record_progress(&self, bytes: usize) {

@@ -72,7 +72,7 @@ impl Shares {
     }
 
     /// Returns whether [`Self::try_charge`] would succeed.
-    pub fn has_room(&self, resource: Resource, account: Account, capacity: usize) -> bool {
+    pub fn has_capacity(&self, resource: Resource, account: Account, capacity: usize) -> bool {
         account == UNMETERED
             || shares::check(&self.0[resource as usize].lock().ledger, account, capacity as u64).is_ok()
     }

@@ -305,7 +305,7 @@ fn flood_of_sessions_from_the_future_neither_expires_nor_blocks_another_user() {
     assert_eq!(value(&shard.write(first, increment(b"k", 1, 0))), Ok(1));
     assert_eq!(value(&send(&mut shard, None, increment(b"k", 1, 0))), Ok(2));
 
-    // Old sessions make room long before their hour is over, and a late retry is not applied again.
+    // Old sessions are evicted long before their hour is over, and a late retry is not applied again.
     shard.cluster.now_ms += WINDOW_MS;
     shard.cluster.account = 2;
     assert_eq!(send(&mut shard, None, put(b"other", b"", 0)).code(), Code::Ok);

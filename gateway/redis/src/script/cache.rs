@@ -54,7 +54,7 @@ impl Cache {
         let (origin, account) = match self.remove(source.sha) {
             Some((earlier, first_account)) => (earlier.max(origin), first_account),
             None => {
-                self.make_room_in_share(account);
+                self.evict_beyond_share(account);
                 (origin, account)
             }
         };
@@ -70,7 +70,7 @@ impl Cache {
         self.sources.insert((origin, self.uses), Arc::clone(source));
     }
 
-    fn make_room_in_share(&mut self, account: Account) {
+    fn evict_beyond_share(&mut self, account: Account) {
         while shares::check(&self.ledger, account, TEXT_BYTES_MAX as u64).is_err() {
             let own = (account, (Origin::Eval, 0))..=(account, (Origin::Load, u64::MAX));
             let Some(&(_, rank)) = self.by_account.range(own).next() else { break };

@@ -95,7 +95,7 @@ fn prepare_beyond_a_limit_on_intents_succeeds_once_another_has_finished() {
 }
 
 #[test]
-fn user_who_has_its_share_of_the_intents_leaves_room_for_another() {
+fn user_who_has_its_share_of_the_intents_leaves_capacity_for_another() {
     let defaults = KvLimits::default();
     for limits in [
         KvLimits { intents_max: 4, ..defaults },
