@@ -218,3 +218,28 @@ impl Worker {
         self.commits = 0;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use flotilla_gateway::Call;
+    use flotilla_server::auth::Caller;
+    use flotilla_server::quota::ClientQuota;
+
+    use super::*;
+    use crate::command::Request;
+
+    #[test]
+    fn scripts_on_one_key_share_a_queue_only_within_an_account() {
+        let queues = Queues::default();
+        let queue_of = |caller| {
+            let request = Request::resolve(["eval", "return 1", "1", "k"].map(Bytes::from).into()).unwrap();
+            let call = Call { caller, quota: ClientQuota::standalone(), deadline: None };
+            queues
+                .queue_of(&AtomicBatch { call, actions: vec![request.into()], watches: Vec::new() })
+                .unwrap()
+        };
+        assert_eq!(queue_of(Caller::unrestricted()), queue_of(Caller::unrestricted()));
+        assert_ne!(queue_of(Caller::unrestricted()), queue_of(Caller::without_rights()));
+    }
+}
