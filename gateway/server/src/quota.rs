@@ -29,6 +29,7 @@
 //! **Users.** All connections of one user together have only its [share](crate::shares) of the memory and of
 //! the permits.
 
+mod reads;
 mod users;
 
 use std::net::SocketAddr;
@@ -39,13 +40,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_env::memory::{MemoryBudget, MemoryPermit, Pool, Pressure, Share};
+use flotilla_types::GroupId;
 use flotilla_types::shares::Ledger;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Status;
 
+pub use self::reads::ReadPermit;
 use self::users::ConnectionUser;
 use crate::shares::{Charge, Resource, Shares, Turn, UserQueue};
 
@@ -171,6 +174,8 @@ pub struct NodeQuota {
     memory: Pool,
     budget: MemoryBudget,
     inline_reads: Semaphore,
+    /// The group of each queued read that hangs.
+    hung_reads: watch::Sender<Vec<GroupId>>,
     /// The open gRPC calls of all clients.
     calls: AtomicUsize,
     share: Share,
@@ -271,6 +276,7 @@ impl NodeQuota {
         let reads_max = (budget.limit_bytes() / LIMIT_BYTES_PER_READ).max(1);
         Self {
             inline_reads: Semaphore::new(reads_max),
+            hung_reads: watch::Sender::new(Vec::new()),
             memory: budget.pool(share).clone(),
             budget: budget.clone(),
             calls: AtomicUsize::new(0),

@@ -9,7 +9,7 @@ use flotilla_proto::kv_v1::feed::Event;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Code, Op, Reply};
 use flotilla_raft_store::{Group, blocking};
-use flotilla_server::quota::{ClientQuota, ReadPath, Reservation, Work};
+use flotilla_server::quota::{ClientQuota, ReadPath, Reservation};
 use flotilla_shardkv::api::{Query, QueryResult};
 use flotilla_shardkv::{KvLimits, ShardKv};
 use flotilla_types::limits::READ_ONLY_TXN_SHARD_BYTES_MAX;
@@ -44,7 +44,9 @@ pub(super) async fn read_local(
     let gid = group.id().gid;
     let quota = quota.clone();
     let group = group.clone();
-    let task = spawner.run(async move { read_with_permit(&quota, &group, query, reply_bytes).await });
+    let task_spawner = spawner.clone();
+    let task =
+        spawner.run(async move { read_with_permit(&quota, &task_spawner, &group, query, reply_bytes).await });
     let result = task.await.unwrap_or_else(|| Err(wrong_leader(gid, None)));
     result.map(|(result, _reservation)| result)
 }
@@ -55,15 +57,17 @@ fn reads_by_key(query: &Query) -> bool {
 
 async fn read_with_permit(
     quota: &ClientQuota,
+    spawner: &Spawner,
     group: &Group<ShardKv>,
     query: Query,
     mut reply_bytes: usize,
 ) -> Result<(QueryResult, Option<Reservation>), Reply> {
+    let gid = group.id().gid;
     loop {
         if !quota.wait_for_memory(reply_bytes).await {
-            return Err(out_of_memory(group.id().gid));
+            return Err(out_of_memory(gid));
         }
-        let _permit = quota.permit(Work::Read).await;
+        let _permit = quota.read_permit(spawner, gid).await.ok_or_else(|| wrong_leader(gid, None))?;
         // The reads that had the earlier permits may have taken the memory.
         if quota.has_memory(reply_bytes) {
             match blocking(|| attempt(quota, group, query.clone(), ReadPath::Queued))? {
