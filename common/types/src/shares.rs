@@ -30,6 +30,8 @@ pub enum Resource {
     RedisConnections,
     /// The requests in progress and the unsent replies of a node's connections.
     ConnectionBytes,
+    /// The open gRPC calls of a node, beyond the few that every connection may have.
+    GrpcCalls,
     /// The calls that a node relays to others.
     RelayedCalls,
     /// The watches of a node's gateway.
@@ -58,11 +60,12 @@ pub enum Resource {
 
 impl Resource {
     /// All resources, in the order of their declaration.
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 17] = [
         Self::GrpcConnections,
         Self::HttpConnections,
         Self::RedisConnections,
         Self::ConnectionBytes,
+        Self::GrpcCalls,
         Self::RelayedCalls,
         Self::Watches,
         Self::PollBytes,
@@ -84,6 +87,7 @@ impl Resource {
             Self::HttpConnections => "http_connections",
             Self::RedisConnections => "redis_connections",
             Self::ConnectionBytes => "connection_bytes",
+            Self::GrpcCalls => "grpc_calls",
             Self::RelayedCalls => "relayed_calls",
             Self::Watches => "watches",
             Self::PollBytes => "poll_bytes",

@@ -33,7 +33,7 @@ mod reads;
 mod users;
 
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicIsize, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::Waker;
 use std::time::Duration;
@@ -176,8 +176,9 @@ pub struct NodeQuota {
     inline_reads: Semaphore,
     /// The group of each queued read that hangs.
     hung_reads: watch::Sender<Vec<GroupId>>,
-    /// The open gRPC calls of all clients.
-    calls: AtomicUsize,
+    /// The open gRPC calls beyond those that each connection is guaranteed. It is negative for a moment if
+    /// the end of one call overtakes the start of another.
+    calls: AtomicIsize,
     share: Share,
     shed_at: Mutex<Option<Instant>>,
     clients: Mutex<Vec<Weak<Client>>>,
@@ -252,8 +253,10 @@ impl Footprint {
 
 impl Drop for Footprint {
     fn drop(&mut self) {
-        self.client.calls.fetch_sub(1, Ordering::Relaxed);
-        self.client.node.calls.fetch_sub(1, Ordering::Relaxed);
+        if self.client.calls.fetch_sub(1, Ordering::Relaxed) > CLIENT_CALLS_GUARANTEED {
+            self.client.node.calls.fetch_sub(1, Ordering::Relaxed);
+            self.client.release_ended_calls();
+        }
         self.client.footprint.fetch_sub(*self.bytes.get_mut(), Ordering::AcqRel);
     }
 }
@@ -279,7 +282,7 @@ impl NodeQuota {
             hung_reads: watch::Sender::new(Vec::new()),
             memory: budget.pool(share).clone(),
             budget: budget.clone(),
-            calls: AtomicUsize::new(0),
+            calls: AtomicIsize::new(0),
             share,
             shed_at: Mutex::default(),
             clients: Mutex::default(),
@@ -357,6 +360,11 @@ impl NodeQuota {
     /// Returns the memory limit of the node.
     pub(crate) fn limit_bytes(&self) -> usize {
         self.budget.limit_bytes()
+    }
+
+    /// Returns the number of open gRPC calls that the connections share.
+    fn calls_max(&self) -> usize {
+        self.limit_bytes() / LIMIT_BYTES_PER_CALL
     }
 
     /// Returns the number of connections to one port that the memory limit allows.
@@ -589,14 +597,15 @@ impl ClientQuota {
     pub(crate) fn may_open_call(&self) -> bool {
         let node = &self.0.node;
         self.0.calls.load(Ordering::Relaxed) < CLIENT_CALLS_GUARANTEED
-            || node.calls.load(Ordering::Relaxed) < node.limit_bytes() / LIMIT_BYTES_PER_CALL
+            || node.calls.load(Ordering::Relaxed) < node.calls_max() as isize
                 && node.budget.pressure() != Pressure::Critical
     }
 
     /// Returns the footprint of a new gRPC call.
     pub(crate) fn footprint(&self) -> Arc<Footprint> {
-        self.0.calls.fetch_add(1, Ordering::Relaxed);
-        self.0.node.calls.fetch_add(1, Ordering::Relaxed);
+        if self.0.calls.fetch_add(1, Ordering::Relaxed) >= CLIENT_CALLS_GUARANTEED {
+            self.0.node.calls.fetch_add(1, Ordering::Relaxed);
+        }
         let footprint = Footprint { client: self.0.clone(), bytes: AtomicUsize::new(0) };
         footprint.record_message(0);
         Arc::new(footprint)
@@ -785,7 +794,10 @@ mod tests {
         };
         for _ in 0..2 {
             let calls = [(); 2].map(open_all);
-            assert_eq!(calls.each_ref().map(Vec::len), [1024, CLIENT_CALLS_GUARANTEED]);
+            assert_eq!(
+                calls.each_ref().map(Vec::len),
+                [1024 + CLIENT_CALLS_GUARANTEED, CLIENT_CALLS_GUARANTEED]
+            );
         }
     }
 

@@ -10,9 +10,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tonic::Code;
 
-use super::{ClientQuota, NodeQuota};
+use super::{CLIENT_CALLS_GUARANTEED, Client, ClientQuota, NodeQuota};
 use crate::auth::{Access, Caller};
-use crate::shares::{Account, Charge, Resource, ShareExhausted, Shares};
+use crate::shares::{Account, Charge, Resource, ShareExhausted, Shares, UNMETERED};
 
 /// How long a connection outlives its credential, so that its calls can end with their outcome or the reason.
 const CLOSE_DELAY: Duration = Duration::from_secs(2);
@@ -29,6 +29,8 @@ pub(super) struct ConnectionUser {
 struct Login {
     caller: Option<Caller>,
     charge: Option<Charge>,
+    /// A charge for each admitted gRPC call beyond the guaranteed ones.
+    calls: Vec<Charge>,
 }
 
 impl ConnectionUser {
@@ -41,6 +43,28 @@ impl ConnectionUser {
         caller.is_some_and(|it| {
             it.check_credential().is_err_and(|status| status.code() == Code::Unauthenticated)
         })
+    }
+}
+
+impl Client {
+    fn shared_calls(&self) -> usize {
+        self.calls.load(Ordering::Relaxed).saturating_sub(CLIENT_CALLS_GUARANTEED)
+    }
+
+    /// Charges an open call to `account`. This follows its authentication, because a new connection can open
+    /// many calls before it has a user.
+    fn charge_call(&self, login: &mut Login, account: Account) -> Result<(), ShareExhausted> {
+        if account != UNMETERED && login.calls.len() < self.shared_calls() {
+            let node = &self.node;
+            login.calls.push(node.shares.try_charge(Resource::GrpcCalls, account, 1, node.calls_max())?);
+        }
+        Ok(())
+    }
+
+    /// Gives the charges of the calls that have ended back to their user.
+    pub(super) fn release_ended_calls(&self) {
+        let mut login = self.user.login.lock();
+        login.calls.truncate(self.shared_calls());
     }
 }
 
@@ -81,14 +105,15 @@ impl ClientQuota {
         self.0.user.port.get_or_init(|| (resource, capacity));
     }
 
-    /// Makes `caller`, who has been authenticated, the connection's user.
+    /// Makes `caller`, who has been authenticated, the connection's user. Every gRPC call does so once.
     ///
     /// # Errors
-    /// Fails, and changes nothing, if that user has its share of the port's connections already.
+    /// Fails, and keeps the previous user, if `caller` has its share of the connections or calls already.
     pub fn log_in(&self, caller: &Caller) -> Result<(), ShareExhausted> {
         let user = &self.0.user;
         let account = caller.account();
         let mut login = user.login.lock();
+        self.0.charge_call(&mut login, account)?;
         if let Some(&(resource, capacity)) = user.port.get().filter(|_| account != user.account()) {
             login.charge = Some(self.shares().try_charge(resource, account, 1, capacity)?);
         }
@@ -101,5 +126,30 @@ impl ClientQuota {
     /// Gives the connection's place back to its user. Its requests may keep the quota for longer.
     pub(crate) fn disconnect(&self) {
         drop(self.0.user.login.lock().charge.take());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_env::memory::{LIMIT_BYTES_MIN, MemoryBudget, Share};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn open_calls_of_one_user_leave_calls_for_another_and_for_admins() {
+        let node = Arc::new(NodeQuota::new(&MemoryBudget::new(LIMIT_BYTES_MIN), Share::Connections));
+        // All calls arrive before the first one is authenticated.
+        let open = |account: Account, count: usize| {
+            let client = node.connect();
+            let mut calls: Vec<_> =
+                (0..count).map_while(|_| client.may_open_call().then(|| client.footprint())).collect();
+            calls.retain(|_| client.0.charge_call(&mut client.0.user.login.lock(), account).is_ok());
+            calls
+        };
+        let _guaranteed: Vec<_> = (0..400).map(|_| open(1, CLIENT_CALLS_GUARANTEED)).collect();
+        for _ in 0..2 {
+            let calls = [1, 1, 2, UNMETERED].map(|account| open(account, 5000));
+            assert_eq!(calls.each_ref().map(|it| it.len() - CLIENT_CALLS_GUARANTEED), [448, 0, 224, 352]);
+        }
     }
 }
