@@ -50,7 +50,7 @@ use crate::state::dir::ReplicaDir;
 use crate::transport::peer_client::{NodeAddresses, PeerStreams};
 use flotilla_env::RateLimiter;
 
-/// The only data format that this build reads and writes. Formats 1 to 6 were never released.
+/// The only data format that this build reads and writes. Earlier formats were never released.
 const FORMAT_VERSION: u32 = 8;
 const IDENTITY_FILE: &str = "identity";
 /// Holds one subdirectory per replica.

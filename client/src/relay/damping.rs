@@ -1,4 +1,4 @@
-//! Keeps a node's calls off a link that fails repeatedly, as one with heavy packet loss does. Some probes
+//! Makes a node avoid a link that fails repeatedly, as one with heavy packet loss does. Some probes
 //! get through such a link, and each would otherwise bring the calls back to it.
 
 use std::time::Duration;

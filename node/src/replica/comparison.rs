@@ -1,7 +1,7 @@
 //! Compares the data of replicas in the background, with the digest that `flotilla check` uses.
 //!
 //! Each voter compares itself with the voter that has the next member id, and the last with the first. That
-//! covers all voters whoever leads, and one that differs from all others appears in two reports.
+//! covers all voters under any leader, and one that differs from all others appears in two reports.
 //!
 //! A pass hashes the data in slices, each at an applied index of its own, so that no read snapshot is held
 //! for long. Only digests of the same slice at the same index are compared. Anything else, such as a timeout,

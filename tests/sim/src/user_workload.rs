@@ -111,8 +111,8 @@ fn is_harness_user(name: &str) -> bool {
 /// Returns the token of client `number`.
 pub fn client_token(plan: &SimPlan, number: u64) -> String {
     // A user's share of a tiny session table would refuse its new clients for minutes.
-    let has_room = plan.settings.kv_limits.session_rows_max == KvLimits::default().session_rows_max;
-    let index = usize::try_from(number).ok().filter(|index| has_room && *index < plan.all_clients());
+    let has_capacity = plan.settings.kv_limits.session_rows_max == KvLimits::default().session_rows_max;
+    let index = usize::try_from(number).ok().filter(|index| has_capacity && *index < plan.all_clients());
     token_of(index.map_or(ADMIN, |index| HARNESS_USERS[(index + 1) % HARNESS_USERS.len()].0))
 }
 

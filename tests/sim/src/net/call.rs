@@ -33,7 +33,7 @@ const STREAMING_METHODS: [&str; 9] = [
     "Steps",
 ];
 
-/// When a piece of a large frame last arrived on a connection whose link has a limited bandwidth.
+/// When a chunk of a large frame last arrived on a connection whose link has a limited bandwidth.
 pub(super) type LastProgress = Arc<parking_lot::Mutex<Option<Instant>>>;
 
 /// The calling host and the address that it calls.
@@ -103,7 +103,7 @@ impl Connection {
         }
     }
 
-    /// Waits until the next piece of a frame with `bytes` left has been sent, and returns its size.
+    /// Waits until the next chunk of a frame with `bytes` left has been sent, and returns its size.
     pub async fn transmit(&self, direction: Direction, bytes: usize) -> usize {
         match direction {
             Direction::ToServer => self.net.transmit(self.client, self.server, bytes).await,

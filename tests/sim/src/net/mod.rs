@@ -17,7 +17,7 @@
 //! * Two hosts' names can be swapped. A connection opened meanwhile stays with the wrong host afterwards.
 //! * A crashed node is *fenced*: no frame to or from that incarnation is delivered. Its peers see a
 //!   connection reset at once after a kill, and only after a timeout following a power cut.
-//! * A link's bandwidth can be limited. Large frames then arrive in pieces, the calls share the link equally,
+//! * A link's bandwidth can be limited. Large frames then arrive in chunks, the calls share the link equally,
 //!   and unary calls are delivered like streams.
 //!
 //! Not modelled: socket buffers, and the flow control window that the calls of one connection share.

@@ -20,7 +20,7 @@ pub(super) struct InFlightFrame {
     pub deliver_at: Instant,
     pub sent_ns: u64,
     pub frame: Frame<Bytes>,
-    /// Whether more pieces of the same frame follow.
+    /// Whether more chunks of the same frame follow.
     pub is_partial: bool,
 }
 

@@ -185,14 +185,14 @@ impl SimNet {
         [(a, b), (b, a)].iter().any(|ends| state.links.get(ends).is_some_and(|link| link.bandwidth.is_some()))
     }
 
-    /// Waits until the link has sent the next piece of a frame with `bytes` left, and returns its size.
+    /// Waits until the link has sent the next chunk of a frame with `bytes` left, and returns its size.
     pub(super) async fn transmit(&self, from: HostId, to: HostId, bytes: usize) -> usize {
         let reserve = |link: &mut Link| Some(link.bandwidth.as_mut()?.reserve(bytes));
         let reserved = self.state.lock().links.get_mut(&(from, to)).and_then(reserve);
-        let Some((piece_bytes, sent_at)) = reserved else { return bytes };
+        let Some((chunk_bytes, sent_at)) = reserved else { return bytes };
         self.count("throttled");
         sleep_until(sent_at).await;
-        piece_bytes
+        chunk_bytes
     }
 
     /// Blocks the link from `from` to `to` until [`SimNet::heal`] is called.
