@@ -57,7 +57,7 @@ async fn new_node_gets_a_group_and_shards_under_load() {
     appenders.wait_for_acks(20).await;
     appenders.stop_and_verify(&client).await;
     cluster.flotilla(&["ctl", "nodes"]).await.expect(0, &["groups-per-node=1 asks", "the cluster has 4"]);
-    wait_for_status(&cluster, 0, "balancing is pending").await;
+    wait_for_status(&cluster, 0, "balancing is pending: group").await;
 
     // A repeated `init` does not undo what the operator has changed since.
     cluster.flotilla(&["ctl", "settings", "groups-per-node=0"]).await.expect(0, &[]);
