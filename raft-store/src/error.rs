@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use flotilla_types::wire::WireError;
 use flotilla_types::{EngineError, MemberId};
 
-use crate::group::divergence::DIVERGED_ERROR;
 use crate::ids::{Peer, ReplicaId};
 
 /// The remedy for corruption that is confined to one replica.
@@ -99,7 +98,7 @@ pub enum StoreError {
         advice: &'static str,
     },
     /// The replica has committed entries that a leader lacks. It may hold the only copy of their writes.
-    #[error("{prefix}: {0}", prefix = DIVERGED_ERROR)]
+    #[error("its history conflicts with a leader's: {0}")]
     Diverged(String),
     /// The replica is already open, or is being destroyed.
     #[error("replica {0} is already open in this process")]

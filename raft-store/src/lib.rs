@@ -85,7 +85,6 @@ pub use error::{LeaderInfo, MembershipError, ProposeError, ReadError, StoreError
 pub use files::{
     DirEntry, File, FileLock, FileSystem, FileSystemSpace, OpenMode, OsFileSystem, write_durably,
 };
-pub use group::divergence::is_divergence;
 pub use group::force::ForcedMembership;
 pub use group::members::{LEADER_LAG_MAX, Members};
 pub use group::options::{GroupLimits, GroupOptions, RaftTimings};

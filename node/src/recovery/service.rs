@@ -22,8 +22,8 @@ use super::driver::{RecoveryDriver, propose};
 use crate::cloud_migration::restore::refill;
 use crate::kv::reply::{commit, wrong_leader};
 use crate::options::NodeIdentity;
-use crate::replica::HostedReplica;
 use crate::replica::group_client::PeerResponse;
+use crate::replica::{HostedReplica, ReplicaError};
 
 /// Implements `RecoveryService`.
 pub struct RecoveryHandler {
@@ -108,7 +108,10 @@ impl RecoveryService for RecoveryHandler {
         let open = replicas.all();
         for replica in self.store.replicas().map_err(|error| Status::unavailable(error.to_string()))? {
             if open.iter().all(|(id, _)| id.gid != replica.gid) {
-                errors.entry(replica.gid).or_insert_with(|| "it is not open yet".to_owned());
+                errors.entry(replica.gid).or_insert_with(|| ReplicaError {
+                    reason: "it is not open yet".to_owned(),
+                    diverged: false,
+                });
             }
         }
         let is_corrupt = |gid: &GroupId, error: &str| match open.iter().find(|(id, _)| id.gid == *gid) {
@@ -128,11 +131,11 @@ impl RecoveryService for RecoveryHandler {
                 InspectedReplica { copies: copies.to_bytes(), restore_open, ..inspect_log(group) }
             }
         });
-        let stopped = |(gid, error): (&GroupId, &String)| InspectedReplica {
+        let stopped = |(gid, error): (&GroupId, &ReplicaError)| InspectedReplica {
             gid: gid.get(),
-            error: error.clone(),
+            error: error.reason.clone(),
             // Like a corrupt replica, a diverged one cannot be repaired by a restart.
-            corrupt: is_corrupt(gid, error) || flotilla_raft_store::is_divergence(error),
+            corrupt: error.diverged || is_corrupt(gid, &error.reason),
             ..InspectedReplica::default()
         };
         Ok(Response::new(InspectResponse {

@@ -31,7 +31,7 @@ use tokio::time::timeout;
 use tracing::{Instrument, error, info, info_span, warn};
 
 use super::reconciler::{ActionError, ActionExecutor, reconcile};
-use super::{HostedReplica, Replicas, RunningReplica, membership};
+use super::{HostedReplica, ReplicaError, Replicas, RunningReplica, membership};
 use crate::controller::bootstrap::{commit_plan, initial_replicas};
 use crate::controller::client::ControllerClient;
 use crate::controller::topology::{Topology, TopologySnapshot};
@@ -181,7 +181,8 @@ impl ReplicaManager {
         }
         let destroyed = self.store.is_destroyed(replica);
         destroyed.unwrap_or_else(|error| {
-            self.replicas.set_error(replica.gid, error_chain(&error));
+            self.replicas
+                .set_error(replica.gid, ReplicaError { reason: error_chain(&error), diverged: false });
             true
         })
     }
@@ -226,14 +227,15 @@ impl ReplicaManager {
             let gid = replica.gid.get();
             let reason = error_chain(&error);
             // The manager retries for as long as the error lasts, so only a new error is logged.
-            if self.replicas.errors.borrow().get(&replica.gid) != Some(&reason) {
+            if self.replicas.errors.borrow().get(&replica.gid).is_none_or(|known| known.reason != reason) {
                 let group = flotilla_client::health::format::group(gid);
                 error!(
                     event = "replica_open_failed",
                     gid, "this node cannot open its replica of {group}, and will retry: {reason}"
                 );
             }
-            self.replicas.set_error(replica.gid, reason);
+            let diverged = matches!(error, StoreError::Diverged(_));
+            self.replicas.set_error(replica.gid, ReplicaError { reason, diverged });
         }
     }
 
@@ -350,7 +352,7 @@ impl ReplicaManager {
             let gid = replica.gid.get();
             let group = flotilla_client::health::format::group(replica.gid.get());
             error!(event = "replica_stopped", gid, "this node's replica of {group} has stopped: {reason}");
-            replicas.set_error(replica.gid, reason);
+            replicas.set_error(replica.gid, ReplicaError { reason, diverged: watched.has_diverged() });
         });
         let open_seq = self.replicas.open_count.fetch_add(1, Ordering::Relaxed) + 1;
         RunningReplica { replica, hosted: wrap(group.clone()), open_seq, tasks, raft: self.raft.clone() }

@@ -32,7 +32,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use flotilla_env::Spawner;
 use flotilla_proto::kv_v1::DigestMismatch;
-use flotilla_raft_store::{Group, LeaderInfo, RaftServer, ReplicaId, Role, is_divergence};
+use flotilla_raft_store::{Group, LeaderInfo, RaftServer, ReplicaId, Role};
 use flotilla_shardctrler::ShardCtrler;
 use flotilla_shardkv::ShardKv;
 use flotilla_types::GroupId;
@@ -41,11 +41,19 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+/// Why a replica failed to open or has stopped.
+#[derive(Clone)]
+pub(crate) struct ReplicaError {
+    pub reason: String,
+    /// Whether its committed log conflicts with a leader's.
+    pub diverged: bool,
+}
+
 /// The replicas that are open on a node. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Replicas {
     running: Arc<RwLock<BTreeMap<GroupId, RunningReplica>>>,
-    errors: Arc<watch::Sender<BTreeMap<GroupId, String>>>,
+    errors: Arc<watch::Sender<BTreeMap<GroupId, ReplicaError>>>,
     /// The differences that [`comparison`] has found.
     mismatches: Arc<RwLock<BTreeMap<ReplicaId, DigestMismatch>>>,
     stopping: CancellationToken,
@@ -87,17 +95,17 @@ impl Replicas {
     }
 
     /// Returns the error of each replica that failed to open or has stopped.
-    pub(crate) fn errors(&self) -> BTreeMap<GroupId, String> {
+    pub(crate) fn errors(&self) -> BTreeMap<GroupId, ReplicaError> {
         self.errors.borrow().clone()
     }
 
     /// Returns the groups whose replica has stopped because its committed log conflicts with a leader's.
     pub(crate) fn diverged_gids(&self) -> Vec<u64> {
         let errors = self.errors.borrow();
-        errors.iter().filter(|(_, error)| is_divergence(error)).map(|(gid, _)| gid.get()).collect()
+        errors.iter().filter(|(_, error)| error.diverged).map(|(gid, _)| gid.get()).collect()
     }
 
-    fn set_error(&self, gid: GroupId, error: String) {
+    fn set_error(&self, gid: GroupId, error: ReplicaError) {
         self.errors.send_modify(|errors| drop(errors.insert(gid, error)));
     }
 
@@ -109,15 +117,15 @@ impl Replicas {
     /// It does not while a replica has diverged, because the node must keep reporting that.
     pub(crate) async fn wait_all_stopped(&self) -> String {
         let mut errors = self.errors.subscribe();
-        let are_all_stopped = |errors: &BTreeMap<GroupId, String>| {
+        let are_all_stopped = |errors: &BTreeMap<GroupId, ReplicaError>| {
             let running = self.running.read();
             !running.is_empty()
                 && running.keys().all(|gid| errors.contains_key(gid))
-                && !errors.values().any(|error| is_divergence(error))
+                && !errors.values().any(|error| error.diverged)
         };
         let reason =
             errors.wait_for(are_all_stopped).await.map(|errors| errors.values().next_back().cloned());
-        reason.ok().flatten().unwrap_or_default()
+        reason.ok().flatten().map(|error| error.reason).unwrap_or_default()
     }
 }
 

@@ -10,7 +10,7 @@ use flotilla_proto::kv_v1::{
     GetDigestResponse, GetStatusResponse, GroupStatus, ListLeadersResponse, MemberStatus, MoveProgress,
     ReplicaStatus, ShardPhase,
 };
-use flotilla_raft_store::{Group, ReplicaId, Role, Store, is_divergence};
+use flotilla_raft_store::{Group, ReplicaId, Role, Store};
 use flotilla_server::auth::Access;
 use flotilla_server::shares::Shares;
 use flotilla_shardkv::api::{Query, QueryResult};
@@ -20,7 +20,7 @@ use tonic::Status;
 
 use crate::controller::topology::Topology;
 use crate::options::NodeIdentity;
-use crate::replica::{HostedReplica, Replicas};
+use crate::replica::{HostedReplica, ReplicaError, Replicas};
 use crate::shard_move::{MoveTracker, WriteThrottle};
 
 /// Assembles status responses. Cheap to clone.
@@ -78,7 +78,7 @@ impl NodeStatus {
             .filter(|(id, ..)| gid.is_none_or(|gid| id.gid.get() == gid));
         let mut statuses: Vec<ReplicaStatus> = all
             .map(|(id, hosted, open_seq)| {
-                let error = errors.remove(&id.gid).unwrap_or_default();
+                let error = errors.remove(&id.gid);
                 ReplicaStatus { open_id: open_seq, ..self.replica_status(id, &hosted, error) }
             })
             .collect();
@@ -142,7 +142,12 @@ impl NodeStatus {
         Ok(GetDigestResponse::default())
     }
 
-    fn replica_status(&self, id: ReplicaId, hosted: &HostedReplica, error: String) -> ReplicaStatus {
+    fn replica_status(
+        &self,
+        id: ReplicaId,
+        hosted: &HostedReplica,
+        error: Option<ReplicaError>,
+    ) -> ReplicaStatus {
         let mut status = match hosted {
             HostedReplica::Controller(group) if group.is_read_blocked() => raft_status(group, id),
             HostedReplica::Shards(group) if group.is_read_blocked() => raft_status(group, id),
@@ -162,21 +167,21 @@ impl NodeStatus {
         let mismatch = self.replicas.mismatch(id);
         status.mismatch = mismatch.filter(|other| status.members.iter().any(|it| it.member == other.member));
         status.change_ms = self.topology.change_ms(id.gid.get());
-        if !error.is_empty() {
+        if let Some(error) = error {
             "stopped".clone_into(&mut status.role);
-            status.diverged = is_divergence(&error);
-            status.last_error = error;
+            status.diverged = error.diverged;
+            status.last_error = error.reason;
         }
         status
     }
 }
 
-fn stopped_status(gid: GroupId, last_error: String) -> ReplicaStatus {
+fn stopped_status(gid: GroupId, error: ReplicaError) -> ReplicaStatus {
     ReplicaStatus {
         gid: gid.get(),
         role: "stopped".to_owned(),
-        diverged: is_divergence(&last_error),
-        last_error,
+        diverged: error.diverged,
+        last_error: error.reason,
         ..ReplicaStatus::default()
     }
 }

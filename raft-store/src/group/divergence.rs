@@ -19,19 +19,12 @@ use crate::files::write_durably;
 use crate::ids::ReplicaId;
 use crate::log::replica_log::LogBounds;
 use crate::raft_types::{LogId, Vote};
-use crate::state::view::StorageFailure;
+use crate::state::view::{FailureKind, StorageFailure};
 use crate::store::Store;
 use crate::transport::handler::GroupHandler;
 
 /// The file in a diverged replica's directory that describes the conflict.
 const MARKER_FILE: &str = "DIVERGED";
-/// The start of the message of [`StoreError::Diverged`].
-pub(crate) const DIVERGED_ERROR: &str = "its history conflicts with a leader's";
-
-/// Returns whether `reason`, for which a replica has stopped or failed to open, is [`StoreError::Diverged`].
-pub fn is_divergence(reason: &str) -> bool {
-    reason.starts_with(DIVERGED_ERROR)
-}
 
 /// Fails with [`StoreError::Diverged`] if the replica has recorded a conflict.
 pub(super) fn check_marker(store: &Store, id: ReplicaId) -> Result<(), StoreError> {
@@ -123,7 +116,7 @@ impl GroupHandler {
             tracing::error!(path = %path.display(), %error, "cannot record that the replica has diverged");
         }
         let reason = StoreError::Diverged(description).to_string();
-        self.replica.stop(StorageFailure { reason, corrupt: false });
+        self.replica.stop(StorageFailure { reason, kind: FailureKind::Diverged });
     }
 }
 

@@ -42,7 +42,7 @@ use crate::log::replica_log::ReplicaLog;
 use crate::raft_types::Raft;
 use crate::state::engine::CachePolicy;
 use crate::state::meter::{Execution, MeteredReader};
-use crate::state::view::Replica;
+use crate::state::view::{FailureKind, Replica};
 use crate::store::{ReplicaClaim, Store};
 use crate::transport::clock_skew::{PeerClocks, SkewStatus};
 use crate::transport::handler::GroupHandler;
@@ -440,7 +440,12 @@ impl<M: StateMachine> Group<M> {
 
     /// Returns whether the replica stopped because its data is corrupt.
     pub fn is_corrupt(&self) -> bool {
-        self.inner.replica.failure.borrow().as_ref().is_some_and(|failure| failure.corrupt)
+        self.inner.replica.failure.borrow().as_ref().is_some_and(|it| it.kind == FailureKind::Corrupt)
+    }
+
+    /// Returns whether the replica stopped because its committed log conflicts with a leader's.
+    pub fn has_diverged(&self) -> bool {
+        self.inner.replica.failure.borrow().as_ref().is_some_and(|it| it.kind == FailureKind::Diverged)
     }
 
     /// Shuts the replica down gracefully: transfers leadership if possible, stops its tasks, then flushes and

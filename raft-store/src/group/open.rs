@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
 use super::disk_space::DeadDataEstimator;
-use super::divergence::{check_marker, is_divergence};
+use super::divergence::check_marker;
 use super::log_compaction::{LogCompactor, stagger_phase};
 use super::options::{GroupOptions, RaftTimings, raft_config};
 use super::propose::ProposalQueue;
@@ -31,7 +31,7 @@ use crate::state::dir::ReplicaDir;
 use crate::state::erased::ErasedReplica;
 use crate::state::range_gc::run_range_gc;
 use crate::state::state_machine::RaftStateMachineImpl;
-use crate::state::view::Replica;
+use crate::state::view::{FailureKind, Replica};
 use crate::store::Store;
 use crate::transport::handler::{GroupHandler, LastContact, PENDING_APPENDS_MAX};
 use crate::transport::peer_client::{PeerClients, PeerState};
@@ -250,16 +250,16 @@ async fn stop_on_storage_failure<M: StateMachine>(raft: Raft, replica: Arc<Repli
     if let Ok(failure) = failure.wait_for(Option::is_some).await.map(|failure| failure.clone())
         && let Some(failure) = failure
     {
-        let advice = match failure.corrupt {
-            _ if is_divergence(&failure.reason) => "its data is kept; `flotilla status` has the next step",
+        let advice = match failure.kind {
+            FailureKind::Diverged => "its data is kept; `flotilla status` has the next step",
             _ if failure.needs_upgrade() => {
                 "upgrade this node to the version that the other nodes run; its disk is intact"
             }
-            true => {
+            FailureKind::Corrupt => {
                 "the replica's data is corrupt: it is replaced automatically after node-lost-after-ms, or at \
                  once with `flotilla ctl remove-replica --force`; drain the node if its disk is bad"
             }
-            false => "the node will reopen the replica",
+            FailureKind::Other => "the node will reopen the replica",
         };
         tracing::error!(
             replica = %id, reason = failure.reason, advice,

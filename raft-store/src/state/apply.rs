@@ -338,7 +338,10 @@ mod tests {
         for newer in [newer, nested] {
             let error = apply(newer.clone().into()).expect_err("apply rejects unknown fields");
             let failure = crate::state::view::StorageFailure::from_error(&error);
-            assert!(failure.needs_upgrade() && !failure.corrupt, "{failure:?}");
+            assert!(
+                failure.needs_upgrade() && failure.kind == crate::state::view::FailureKind::Other,
+                "{failure:?}"
+            );
             // A node that receives this command from a client proposes only the fields that it knows.
             let proposed = Command::decode_from(newer.into()).expect("decoding skips unknown fields");
             assert_eq!(proposed, known);

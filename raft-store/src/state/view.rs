@@ -116,13 +116,23 @@ const PREPARE_ATTEMPTS_MAX: usize = 3;
 #[derive(Clone, Debug)]
 pub(crate) struct StorageFailure {
     pub reason: String,
-    /// Whether the stored data is corrupt, so that reopening the same files would not help.
-    pub corrupt: bool,
+    pub kind: FailureKind,
+}
+
+/// What a [`StorageFailure`] says about the stored data.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum FailureKind {
+    /// The data is corrupt, so reopening the same files would not help.
+    Corrupt,
+    /// The committed log conflicts with a leader's.
+    Diverged,
+    Other,
 }
 
 impl StorageFailure {
     pub fn from_error(error: &EngineError) -> Self {
-        Self { reason: error_chain(error), corrupt: is_corrupt(error) }
+        let kind = if is_corrupt(error) { FailureKind::Corrupt } else { FailureKind::Other };
+        Self { reason: error_chain(error), kind }
     }
 
     /// Returns whether the log holds a command that only newer software can apply.
@@ -132,9 +142,9 @@ impl StorageFailure {
 
     /// Converts the failure back to an error. `what` names the operation that it now fails.
     pub fn to_error(&self, what: &str) -> EngineError {
-        match self.corrupt {
-            true => EngineError::corrupt(self.reason.clone()),
-            false => EngineError::new(what, self.reason.clone()),
+        match self.kind {
+            FailureKind::Corrupt => EngineError::corrupt(self.reason.clone()),
+            FailureKind::Diverged | FailureKind::Other => EngineError::new(what, self.reason.clone()),
         }
     }
 }

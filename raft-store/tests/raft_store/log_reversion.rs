@@ -106,7 +106,7 @@ async fn leader_killed_right_after_a_write_refuses_a_later_snapshot_without_it()
     cluster.start_node(holder).await;
     let group = &cluster.nodes[&holder].group;
     let reason = tokio::time::timeout(TEST_TIMEOUT, group.stopped()).await.expect("the replica stops");
-    assert!(flotilla_raft_store::is_divergence(&reason), "{reason}");
+    assert!(group.has_diverged(), "{reason}");
     assert_eq!(group.read_local(Query::Get("a")), Ok(QueryResponse::Value(Some("oldlost".into()))));
     cluster.stop().await;
 }
