@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
-use flotilla_env::tls::{CA_FILE, Certificate};
+use flotilla_env::tls::Certificate;
 use serde::Serialize;
 use x509_parser::extensions::GeneralName;
 use x509_parser::pem::Pem;
@@ -26,7 +26,7 @@ pub struct Listed {
     pub issuer: String,
 }
 
-/// Returns each CA in the bundle, and the first certificate in every other `.crt` file.
+/// Returns every certificate in the `.crt` files, including the intermediate CAs.
 pub fn read(dir: &CertsDir) -> Result<Vec<Listed>> {
     let entries = std::fs::read_dir(dir.path()).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     let entries = entries.with_context(|| format!("cannot read {}", dir.path().display()))?;
@@ -38,8 +38,11 @@ pub fn read(dir: &CertsDir) -> Result<Vec<Listed>> {
         let path = dir.path().join(&name);
         let context = || format!("cannot read {}", path.display());
         let bytes = std::fs::read(&path).with_context(context)?;
-        for pem in Pem::iter_from_buffer(&bytes).take(if name == CA_FILE { usize::MAX } else { 1 }) {
-            listed.push(describe(&name, &pem.with_context(context)?).with_context(context)?);
+        for pem in Pem::iter_from_buffer(&bytes) {
+            let pem = pem.with_context(context)?;
+            if pem.label == "CERTIFICATE" {
+                listed.push(describe(&name, &pem).with_context(context)?);
+            }
         }
     }
     Ok(listed)

@@ -94,6 +94,8 @@ fn expiry_of_the_chain_is_that_of_its_first_ca_to_expire() {
         let seconds = date_time_ymd(i32::min(intermediate_year, root_year), 1, 1).unix_timestamp();
         assert_eq!(tls.ca_not_after_ms(), Some(seconds.unsigned_abs() * 1000));
         assert_eq!(tls.problem().is_some(), intermediate_year == 2000);
+        let listed = certs.run("list");
+        assert!(listed.contains(&format!("{intermediate_year}-01-01")), "{listed}");
     }
 }
 
