@@ -48,7 +48,10 @@ const ENDPOINTS_MAX: usize = 16;
 /// callers of a dead node search at once.
 const RELAYS_MIN: usize = 4;
 /// The padding of a node's probe. It exceeds the usual MTU, so a link that drops full packets fails it.
-const PADDING_BYTES: usize = 2048;
+///
+/// It must not fit into HPACK's table of 4,096 bytes, in which the name counts too, or an index replaces it.
+/// Marking it as sensitive is not enough: a relay loses the mark, and its own probes then match the entry.
+const PADDING_BYTES: usize = 4096;
 
 type DirectProbe = Shared<BoxFuture<'static, Result<(), Status>>>;
 
@@ -254,9 +257,8 @@ impl Paths {
                 }
             }
             if paths.0.origin == Origin::Node {
-                // HPACK neither shortens this letter nor replaces a sensitive value by an index.
-                let mut padding = HeaderValue::from_bytes(&[b'X'; PADDING_BYTES]).expect("it is ASCII");
-                padding.set_sensitive(true);
+                // HPACK does not shorten this letter.
+                let padding = HeaderValue::from_bytes(&[b'X'; PADDING_BYTES]).expect("it is ASCII");
                 request.headers_mut().insert(PADDING_METADATA, padding);
             }
             async move { paths.send(&path, &address, class, request).await }

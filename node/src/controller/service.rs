@@ -616,9 +616,7 @@ impl ShardCtrlerService for ControllerHandler {
             }
         }
         let mut response = Response::new(response);
-        if let Some(mut padding) = request.metadata().get(PADDING_METADATA).cloned() {
-            // HPACK would otherwise replace it by an index.
-            padding.set_sensitive(true);
+        if let Some(padding) = request.metadata().get(PADDING_METADATA).cloned() {
             response.metadata_mut().insert(PADDING_METADATA, padding);
         }
         Ok(response)
