@@ -15,6 +15,7 @@ use super::{FaultClass, InjectedFault};
 use crate::net::CLIENTS;
 use crate::net::filter::{FilterAction, PacketFilter};
 use crate::run::context::RunContext;
+use crate::run::liveness;
 
 const SLOW_LINK: LinkFault = LinkFault::Throttled { bytes_per_second: 125_000 };
 
@@ -54,6 +55,9 @@ pub(super) async fn inject(
         FaultClass::PacketLoss => {
             inject_with_packet_filter(class, ctx, links, FilterAction::RandomLoss, hold).await?
         }
+        FaultClass::WrongMtu => {
+            inject_with_packet_filter(class, ctx, links, FilterAction::DropLarge, hold).await?
+        }
         _ if ctx.use_packet_filters => {
             inject_with_packet_filter(class, ctx, links, FilterAction::Drop, hold).await?
         }
@@ -69,7 +73,12 @@ async fn inject_with_packet_filter(
     action: FilterAction,
     hold: Duration,
 ) -> Result<String> {
-    let filter = PacketFilter::install(ctx.nodes.network(), links, action).await?;
+    let filter = PacketFilter::install(ctx.nodes.network(), links.clone(), action).await?;
+    if class == FaultClass::WrongMtu {
+        for link in links {
+            Box::pin(liveness::check_link_is_reported(ctx, class.name(), link)).await;
+        }
+    }
     let network = ctx.nodes.network();
     let hits = ctx.hold_and_check(class, hold, async || filter.matched_packets(network).await).await;
     filter.remove(network).await?;
@@ -122,7 +131,7 @@ fn choose_links(class: FaultClass, ctx: &RunContext, rng: &Rng) -> Option<(LinkL
         FaultClass::CutPeers => {
             (between(&[victim], &others.collect::<Vec<_>>()), format!("node {victim} | other nodes"))
         }
-        FaultClass::CutLink | FaultClass::SlowLink => {
+        FaultClass::CutLink | FaultClass::SlowLink | FaultClass::WrongMtu => {
             let peer = pick_peer(ctx, rng, victim)?;
             if class == FaultClass::CutLink && rng.permille(500) {
                 (between(&[victim], &[peer]), format!("node {victim} | node {peer}"))

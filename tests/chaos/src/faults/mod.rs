@@ -93,6 +93,7 @@ classes! {
     CutPeers "cut_peers" Network [] "partition one node from its peers but not from the clients";
     CutLink "cut_link" Network [] "block the link between two nodes, in one direction or both";
     SlowLink "slow_link" Network [] "limit the link from one node to another to 1 Mbit/s";
+    WrongMtu "wrong_mtu" Network [NetworkNamespaces, PacketFilters] "drop large packets on one link";
     CutMoveLinks "cut_move_links" Network [] "partition the source of a shard move from its target";
     Reset "reset" Network [] "reset all existing and new TCP connections of one node";
     PacketLoss "packet_loss" Network [NetworkNamespaces, PacketLoss] "drop 10% of the packets on every link";
@@ -127,7 +128,7 @@ impl FaultClass {
     /// Returns whether this fault makes one disk or link useless while every node keeps running. Such a fault
     /// runs alone, and every node must serve before it is healed.
     pub fn is_partial(self) -> bool {
-        matches!(self, Self::CutLink | Self::SlowLink | Self::HungDisk | Self::HungDataDisk)
+        matches!(self, Self::CutLink | Self::SlowLink | Self::WrongMtu | Self::HungDisk | Self::HungDataDisk)
     }
 
     /// Returns whether this fault takes down at most one node, in a way that its peers notice immediately.

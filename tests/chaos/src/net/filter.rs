@@ -10,6 +10,8 @@ use crate::host::command::run;
 pub(crate) enum FilterAction {
     /// Drops every packet.
     Drop,
+    /// Drops every packet of more than 1,400 bytes.
+    DropLarge,
     /// Rejects every TCP packet with a reset.
     Reset,
     /// Drops each packet with a probability of 10%.
@@ -21,6 +23,7 @@ impl FilterAction {
     pub fn iptables_args(self) -> &'static [&'static str] {
         match self {
             Self::Drop => &["-j", "DROP"],
+            Self::DropLarge => &["-m", "length", "--length", "1401:65535", "-j", "DROP"],
             Self::Reset => &["-p", "tcp", "-j", "REJECT", "--reject-with", "tcp-reset"],
             Self::RandomLoss => {
                 &["-m", "statistic", "--mode", "random", "--probability", "0.1", "-j", "DROP"]

@@ -69,6 +69,33 @@ async fn ensure_reported_and_deposed(ctx: &RunContext, node: u64) -> Result<()> 
     Ok(())
 }
 
+/// Records a violation unless the link between two nodes is reported as broken.
+pub(crate) async fn check_link_is_reported(ctx: &RunContext, fault: &str, link: (u64, u64)) {
+    let deadline = Instant::now() + LIVENESS_TIMEOUT;
+    while let Err(error) = ensure_link_is_reported(ctx, link).await {
+        if Instant::now() >= deadline {
+            let message = format!("after {LIVENESS_TIMEOUT:?} of {fault} on the link {link:?}: {error}");
+            return ctx.recorder.violation("availability", &message);
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+async fn ensure_link_is_reported(ctx: &RunContext, (from, to): (u64, u64)) -> Result<()> {
+    let endpoints: Vec<String> = ctx.nodes.addresses().into_iter().map(|(_, address)| address).collect();
+    let view = Prober::new(ctx.env.clone(), CALL_TIMEOUT).view(&endpoints).await?;
+    let problems = assess(&view).problems;
+    let is_reported = problems.iter().any(|it| {
+        it.kind == ProblemKind::PeerUnreachable && it.nodes.contains(&from) && it.nodes.contains(&to)
+    });
+    // Only nodes that share a group probe their link, and the admin workload moves replicas.
+    let status = ctx.cluster_status();
+    let mut groups = status.members.keys().map(|gid| status.nodes_of(*gid));
+    let is_needed = groups.any(|nodes| nodes.contains(&from) && nodes.contains(&to));
+    ensure!(is_reported || !is_needed, "the link is not among the problems {problems:?}");
+    Ok(())
+}
+
 /// The admin workload may have shrunk a group, whose quorum then depends on the faulty disk or link.
 fn every_group_can_lose_a_voter(ctx: &RunContext) -> bool {
     let groups = ctx.cluster_status().members;

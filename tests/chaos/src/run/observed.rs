@@ -94,6 +94,7 @@ impl ObservedCluster {
         };
         let mut params = RunParams::from_seed(&options, capabilities);
         params.http_addresses = http_addresses.to_vec();
+        params.serves_redis = true;
         let settings = [
             ("block_cache_bytes", 8 << 20),
             ("disk_reserve_bytes", 32 << 20),
@@ -119,6 +120,11 @@ impl ObservedCluster {
     /// Returns the addresses for clients, which network faults affect.
     pub fn endpoints(&self) -> Vec<String> {
         self.cluster.ctx.nodes.endpoints()
+    }
+
+    /// Returns the addresses for Redis clients, in the order of the node ids.
+    pub fn redis_endpoints(&self) -> Vec<String> {
+        self.cluster.ctx.nodes.redis_endpoints()
     }
 
     /// Returns what each node has logged since the latest fault started, in the order of the node ids.
@@ -174,8 +180,11 @@ impl ObservedCluster {
         bail!("fault {} did not take effect in {ATTEMPTS_MAX} attempts", class.name())
     }
 
-    /// Waits until the cluster is healthy and has the [`LEADERS`].
-    async fn place_leaders(&self) -> Result<()> {
+    /// Waits until the cluster is healthy and has the leaders with which every fault starts.
+    ///
+    /// # Errors
+    /// Fails if that takes too long.
+    pub async fn place_leaders(&self) -> Result<()> {
         let ctx = &self.cluster.ctx;
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
         loop {

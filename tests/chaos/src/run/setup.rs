@@ -57,6 +57,8 @@ pub(crate) struct RunParams {
     pub settings: Vec<(String, String)>,
     /// The HTTP address of each node, in the order of their ids. If it is empty, no node serves HTTP.
     pub http_addresses: Vec<String>,
+    /// Whether the nodes have a Redis port, even if the workload does not use it.
+    pub serves_redis: bool,
     /// The maximum size of a value.
     value_bytes: u64,
     use_namespaces: bool,
@@ -106,6 +108,7 @@ impl RunParams {
             groups,
             settings,
             http_addresses: Vec::new(),
+            serves_redis: options.redis,
             value_bytes,
             use_namespaces,
             use_packet_filters: use_namespaces && capabilities.has(Capability::PacketFilters),
@@ -271,7 +274,7 @@ fn node_set_options(options: &ChaosOptions, params: &RunParams, dir: PathBuf) ->
         shards: params.shards,
         settings,
         http_addresses: (1..).zip(params.http_addresses.clone()).collect(),
-        redis: options.redis,
+        redis: params.serves_redis,
         disks: params.use_loop_disks,
         cluster: format!("{:016x}{:016x}", rng.next_u64(), rng.next_u64()),
     }

@@ -61,3 +61,6 @@ mod root {
     mod memory;
     mod package;
 }
+
+/// A process can run only one `ObservedCluster` at a time. Acquire this before the limiter's permit.
+static OBSERVED_CLUSTER_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());

@@ -18,11 +18,11 @@ use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
 use flotilla_e2e::cluster::{binary, ports};
 use flotilla_test_support::tools;
 use serde_json::Value;
-use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::prometheus::Prometheus;
 use super::{PAGE, between, read};
+use crate::OBSERVED_CLUSTER_LOCK;
 
 /// The faults that `make test-root` injects. `make test-long` injects the others.
 const QUICK_FAULTS: [FaultClass; 13] = [
@@ -41,9 +41,6 @@ const QUICK_FAULTS: [FaultClass; 13] = [
     FaultClass::ClockSkew,
 ];
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-
-/// A process can run only one [`ObservedCluster`] at a time. Acquire this before the limiter's permit.
-static CLUSTER_LOCK: Mutex<()> = Mutex::const_new(());
 
 /// A problem of `status`, an event in a log, or an alert.
 #[derive(Debug)]
@@ -241,7 +238,7 @@ async fn test_faults(classes: Vec<FaultClass>) {
     let program = tools::pinned("prometheus");
     let selected = std::env::var("ALERT_FAULTS").map(|list| parse_fault_classes(&list).unwrap());
     let classes = selected.unwrap_or(classes);
-    let _cluster_guard = CLUSTER_LOCK.lock().await;
+    let _cluster_guard = OBSERVED_CLUSTER_LOCK.lock().await;
     let _permit = limiter::acquire(Weight::Medium).await;
     let capabilities = HostCapabilities::detect(&RunTag::current());
     for class in &classes {

@@ -82,6 +82,18 @@ async fn every_node_serves_during_a_hung_disk_and_a_broken_or_slow_link() {
     assert_eq!(report["faults"].as_array().expect("a list of faults").len(), faults.len(), "{report}");
 }
 
+/// The fault runs alone, because the report of a link that broke earlier would satisfy the check.
+#[tokio::test(flavor = "multi_thread")]
+async fn link_that_drops_large_packets_is_reported_and_every_node_serves() {
+    require_capabilities(&[NETWORK_NAMESPACES, PACKET_FILTERS]).await;
+    let dir = RunDir::new();
+    let fault_args = ["--seconds", "1", "--faults", "wrong_mtu", "--require-all-faults"];
+    let load_args = ["--no-moves", "--clients", "6", "--rate", "100", "--min-throughput", "10"];
+    let run = run_chaos(dir.path(), &[&SMALL_CLUSTER, &fault_args, &load_args]).await;
+    let report = run.expect(0, &["running"]).json();
+    assert_eq!(report["faults"][0]["fault"], "wrong_mtu", "{report}");
+}
+
 /// Every fault must be injected, with evidence that it took effect.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: run by make test-long"]

@@ -1,6 +1,7 @@
 //! The Redis protocol of the gateway, and the fixture that its tests share.
 
 mod interop;
+mod root;
 mod scripts;
 mod transactions;
 
