@@ -67,7 +67,7 @@ pub trait Disk: Send + Sync + 'static {
         DiskStats::default()
     }
 
-    /// Identifies the oldest point read that is waiting for the disk, if any. Never blocks.
+    /// Identifies the oldest read that is waiting for the disk, if any. Never blocks.
     fn oldest_read(&self) -> Option<u64> {
         None
     }
@@ -122,8 +122,8 @@ impl RocksDisk {
         let mut shared = SharedResources::new(options.cache_bytes, options.write_buffer_bytes);
         shared.open_files = OpenFiles::new(options.open_files);
         Self {
+            log_counters: Arc::new(shared.counters.on_same_disk()),
             shared,
-            log_counters: Arc::default(),
             log_buffer_bytes: options.log_buffer_bytes,
             fsync: if options.unsafe_no_fsync { Fsync::Never } else { Fsync::Always },
             sideload_dir: SideloadDir::default(),
@@ -157,7 +157,7 @@ impl Disk for RocksDisk {
     }
 
     fn oldest_read(&self) -> Option<u64> {
-        self.shared.counters.oldest_read()
+        self.shared.counters.reads.oldest()
     }
 
     fn stats(&self) -> DiskStats {

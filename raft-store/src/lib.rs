@@ -52,6 +52,7 @@ pub mod code_probe;
 mod convert;
 mod disk;
 mod disk_probe;
+mod disk_reads;
 mod error;
 mod files;
 #[cfg(any(test, feature = "fuzzing"))]

@@ -3,12 +3,13 @@
 //! RocksDB maintains that context anyway. Its `Statistics` object would count the same, but makes a cached
 //! point read 5 % slower, and would mix the misses of compactions and scans with those of clients.
 
-use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
+
+use crate::disk_reads::DiskReads;
 
 thread_local! {
     static PERF_CONTEXT: PerfContext = PerfContext::default();
@@ -20,12 +21,16 @@ pub(crate) struct RocksCounters {
     cache_hits: AtomicU64,
     cache_misses: AtomicU64,
     stall_nanos: AtomicU64,
-    disk_reads: AtomicU64,
-    /// The numbers of the reads from the disk that have not returned.
-    disk_reads_in_flight: Mutex<BTreeSet<u64>>,
+    /// The reads that may be waiting for the disk.
+    pub reads: Arc<DiskReads>,
 }
 
 impl RocksCounters {
+    /// Returns new counters for another database on the same disk.
+    pub fn on_same_disk(&self) -> Self {
+        Self { reads: self.reads.clone(), ..Self::default() }
+    }
+
     /// Runs a read, and counts its lookups in the block cache.
     pub fn count_read<T>(&self, read: impl FnOnce() -> T) -> T {
         let read = || count(PerfMetric::BlockReadCount, &self.cache_misses, read);
@@ -34,16 +39,7 @@ impl RocksCounters {
 
     /// Like [`Self::count_read`], for a read that may wait for the disk.
     pub fn count_disk_read<T>(&self, read: impl FnOnce() -> T) -> T {
-        let number = self.disk_reads.fetch_add(1, Ordering::Relaxed);
-        self.disk_reads_in_flight.lock().insert(number);
-        let result = self.count_read(read);
-        self.disk_reads_in_flight.lock().remove(&number);
-        result
-    }
-
-    /// See [`crate::Disk::oldest_read`].
-    pub fn oldest_read(&self) -> Option<u64> {
-        self.disk_reads_in_flight.lock().first().copied()
+        self.reads.tracker().run(|| self.count_read(read))
     }
 
     /// Runs a write, and counts the time for which RocksDB delays it.

@@ -299,7 +299,7 @@ impl Store {
     /// [`StoreError::Io`] if the directory cannot be listed or the log cannot be scanned.
     pub fn replicas_on_disk(&self) -> Result<BTreeSet<ReplicaId>, StoreError> {
         let data = self.dir.join(DATA_DIR);
-        let listed = self.disk.files().list(&data);
+        let listed = blocking(|| self.disk.files().list(&data));
         let listed = listed.map_err(|source| StoreError::io(format!("list {}", data.display()), source))?;
         Ok(listed.iter().filter_map(|entry| entry.name.parse().ok()).chain(self.replicas()?).collect())
     }

@@ -19,6 +19,7 @@ use super::keys::LogKey;
 use super::removal::RemovalCheck;
 use super::sideload::{Fsync, SideloadDir, SideloadedSsts, is_sst_key};
 use super::wal_corruption;
+use crate::blocking::blocking;
 use crate::files::{FileSystem, OpenMode, OsFileSystem};
 use crate::open_files::OpenFilesShare;
 use crate::rocks::{
@@ -171,22 +172,29 @@ fn options(write_buffer_bytes: usize, write_buffers: i32) -> Options {
 
 impl LogEngine for RocksLog {
     fn get(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
-        if is_sst_key(key) {
-            return self.ssts.get(key);
-        }
-        Ok(self.db.get(key).map_err(rocks_error_to_io)?.map(Bytes::from))
+        let read = || -> io::Result<Option<Bytes>> {
+            if is_sst_key(key) {
+                return self.ssts.get(key);
+            }
+            Ok(self.db.get(key).map_err(rocks_error_to_io)?.map(Bytes::from))
+        };
+        blocking(|| self.counters.reads.tracker().run(read))
     }
 
     fn scan(&self, start: &[u8], end: &[u8], visit: ScanVisitor<'_>) -> io::Result<()> {
         let mut bounds = ReadOptions::default();
         bounds.set_iterate_upper_bound(end);
-        for pair in self.db.iterator_opt(IteratorMode::From(start, Direction::Forward), bounds) {
-            let (key, value) = pair.map_err(rocks_error_to_io)?;
-            if !visit(&key, &value)? {
-                break;
+        let seek = || self.db.iterator_opt(IteratorMode::From(start, Direction::Forward), bounds);
+        // The log has no block cache, so even the shortest scan may wait for the disk.
+        blocking(|| {
+            for pair in self.counters.reads.iterate(seek) {
+                let (key, value) = pair.map_err(rocks_error_to_io)?;
+                if !visit(&key, &value)? {
+                    break;
+                }
             }
-        }
-        Ok(())
+            Ok(())
+        })
     }
 
     fn write(&self, mut batch: WriteBatch) -> io::Result<()> {
@@ -231,6 +239,28 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
+    use crate::disk::{Disk, RocksDisk, RocksOptions};
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn hung_scan_does_not_block_the_only_worker() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = RocksDisk::new(&RocksOptions::default());
+        let log = disk.open_log(&dir.path().join("log")).unwrap();
+        let mut batch = WriteBatch::default();
+        batch.put(b"small".to_vec(), vec![7u8]);
+        log.write(batch).unwrap();
+        let scan = tokio::spawn(async move {
+            let (sender, receiver) = std::sync::mpsc::channel();
+            tokio::spawn(async move { sender.send(()) });
+            let mut has_other_task_run = false;
+            let scanned = log.scan(b"a", b"z", &mut |_, _| {
+                has_other_task_run = receiver.recv_timeout(std::time::Duration::from_secs(60)).is_ok();
+                Ok(false)
+            });
+            scanned.is_ok() && has_other_task_run
+        });
+        assert!(scan.await.unwrap());
+    }
 
     #[test]
     fn large_entries_stay_out_of_ssts_and_a_purge_frees_their_space() {

@@ -25,6 +25,7 @@ use super::view::StorageFailure;
 use super::write_buffers::Registration;
 use super::write_cache::WriteCache;
 use crate::blocking::blocking;
+use crate::disk_reads::DiskReads;
 use crate::log::sideload::SideloadDir;
 use crate::open_files::OpenFilesShare;
 use crate::rocks::{open_with_retry, rocks_error_context, size_bytes, to_rocks_batch};
@@ -285,8 +286,9 @@ impl CachedDb {
         let _writeback = self.writeback_lock.lock();
         match self.drain_locked() {
             Ok(()) => {
-                let iterator = SharedIterator::new(&self.db, fill_cache);
-                Box::new(RocksReader { iterator, snapshot: self.db.snapshot(), fill_cache })
+                let reads = self.counters.reads.as_ref();
+                let iterator = SharedIterator::new(&self.db, reads.tracker(), fill_cache);
+                Box::new(RocksReader { iterator, snapshot: self.db.snapshot(), reads, fill_cache })
             }
             Err(error) => Box::new(FailedReader(StorageFailure::from_error(&error))),
         }
@@ -475,7 +477,8 @@ impl Reader for LatestReader<'_> {
             return Box::new(std::iter::once(Err(error)));
         }
         let Some(options) = range_options(start, end) else { return Box::new(std::iter::empty()) };
-        to_pairs(self.0.db.iterator_opt(IteratorMode::From(start, Direction::Forward), options))
+        let seek = || self.0.db.iterator_opt(IteratorMode::From(start, Direction::Forward), options);
+        to_pairs(self.0.counters.reads.iterate(seek))
     }
 }
 
@@ -484,18 +487,21 @@ struct RocksReader<'a> {
     /// Declared first, so that it is dropped before the read snapshot that it reads.
     iterator: SharedIterator<'a>,
     snapshot: Snapshot<'a>,
+    reads: &'a DiskReads,
     fill_cache: bool,
 }
 
 impl Reader for RocksReader<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        Ok(self.snapshot.get(key).map_err(rocks_error_context("read a key"))?.map(Bytes::from))
+        let value = self.reads.tracker().run(|| self.snapshot.get(key));
+        Ok(value.map_err(rocks_error_context("read a key"))?.map(Bytes::from))
     }
 
     fn scan<'a>(&'a self, start: &[u8], end: &[u8]) -> KvPairs<'a> {
         let Some(mut options) = range_options(start, end) else { return Box::new(std::iter::empty()) };
         options.fill_cache(self.fill_cache);
-        to_pairs(self.snapshot.iterator_opt(IteratorMode::From(start, Direction::Forward), options))
+        let seek = || self.snapshot.iterator_opt(IteratorMode::From(start, Direction::Forward), options);
+        to_pairs(self.reads.iterate(seek))
     }
 
     fn scan_with(&self, start: &[u8], end: &[u8], visit: &mut PairVisitor<'_>) -> Result<(), EngineError> {

@@ -11,6 +11,7 @@ use flotilla_types::EngineError;
 use flotilla_types::engine::PairVisitor;
 use rocksdb::{DB, DBRawIterator, ErrorKind, ReadOptions, Snapshot};
 
+use crate::disk_reads::ReadTracker;
 use crate::rocks::rocks_error_context;
 
 /// The number of tombstones and overwritten versions that one step of the shared iterator may skip. That many
@@ -20,13 +21,14 @@ const SKIPPED_KEYS_MAX: u64 = 64;
 /// An iterator that is created on first use. It must be used with only one read snapshot.
 pub(super) struct SharedIterator<'a> {
     db: &'a DB,
+    tracker: ReadTracker<'a>,
     fill_cache: bool,
     iterator: RefCell<Option<DBRawIterator<'a>>>,
 }
 
 impl<'a> SharedIterator<'a> {
-    pub fn new(db: &'a DB, fill_cache: bool) -> Self {
-        Self { db, fill_cache, iterator: RefCell::new(None) }
+    pub fn new(db: &'a DB, tracker: ReadTracker<'a>, fill_cache: bool) -> Self {
+        Self { db, tracker, fill_cache, iterator: RefCell::new(None) }
     }
 
     /// Implements [`flotilla_types::Reader::scan_with`].
@@ -49,14 +51,14 @@ impl<'a> SharedIterator<'a> {
             create(&|options| options.set_max_skippable_internal_keys(SKIPPED_KEYS_MAX))
         });
         let mut resume = start.to_vec();
-        let result = match visit_range(shared, &mut resume, end, visit) {
+        let result = match visit_range(shared, &self.tracker, &mut resume, end, visit) {
             Err(error) if error.kind() == ErrorKind::Incomplete => {
                 let mut bounded = create(&|options| {
                     if !end.is_empty() {
                         options.set_iterate_upper_bound(end);
                     }
                 });
-                visit_range(&mut bounded, &mut resume, end, visit)
+                visit_range(&mut bounded, &self.tracker, &mut resume, end, visit)
             }
             result => result,
         };
@@ -67,6 +69,7 @@ impl<'a> SharedIterator<'a> {
 /// Visits the pairs in `resume..end`, and keeps `resume` just above the last key visited.
 fn visit_range(
     iterator: &mut DBRawIterator<'_>,
+    tracker: &ReadTracker<'_>,
     resume: &mut Vec<u8>,
     end: &[u8],
     visit: &mut PairVisitor<'_>,
@@ -74,7 +77,7 @@ fn visit_range(
     if !end.is_empty() && resume.as_slice() >= end {
         return Ok(());
     }
-    iterator.seek(&*resume);
+    tracker.run(|| iterator.seek(&*resume));
     while let Some((key, value)) = iterator.item() {
         if (!end.is_empty() && key >= end) || visit(key, value).is_break() {
             return Ok(());
@@ -82,7 +85,7 @@ fn visit_range(
         resume.clear();
         resume.extend_from_slice(key);
         resume.push(0);
-        iterator.next();
+        tracker.run(|| iterator.next());
     }
     iterator.status()
 }
