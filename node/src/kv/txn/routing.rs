@@ -15,6 +15,7 @@ use flotilla_proto::kv_v1::txn::Condition;
 use flotilla_proto::kv_v1::txn_step::Kind;
 use flotilla_proto::kv_v1::{Code, Compare, ReadRound, Reply, ShardPhase, Txn, TxnStep};
 use flotilla_types::{GroupId, NodeId, ShardId};
+use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::StepResult;
@@ -31,13 +32,18 @@ const PROMPT_RETRIES: u32 = 3;
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(100));
 /// After this many failures in one group, another group is asked whether it still serves the shard.
 const GROUP_FAILURES_MAX: u32 = 8;
+/// A leader that has not answered for this long is searched for again. It may have fallen silent meanwhile.
+const LEADER_AGE_MAX: Duration = Duration::from_secs(5);
+/// How long that search waits for the replicas.
+const SEARCH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Where steps last succeeded.
 #[derive(Default)]
 pub(super) struct Routes {
     /// The shards that a group serves although the latest config assigns them to another.
     serving: BTreeMap<ShardId, GroupId>,
-    leaders: BTreeMap<GroupId, NodeId>,
+    /// The leader of each group, and when it last answered.
+    leaders: BTreeMap<GroupId, (NodeId, Instant)>,
     /// The shards that a step has failed to reach, until a probe reaches them again.
     suspects: BTreeSet<ShardId>,
 }
@@ -74,18 +80,19 @@ impl CommandHandler {
     pub(super) async fn call_shard(&self, shard: ShardId, kind: Kind, limits: StepLimits) -> StepResult {
         let cached = self.txns.0.routes.lock().serving.get(&shard).copied();
         let mut gid = cached.unwrap_or_else(|| self.owner(shard));
-        let mut node = self.likely_leader(gid, None);
+        let mut node = self.known_leader(gid, None);
         let mut failures = 0;
         let mut group_failures = 0;
         loop {
+            if node.is_none() {
+                node = Box::pin(self.search_leader(gid, limits.deadline)).await;
+            }
             let step =
                 TxnStep { gid: gid.get(), lock_wait_ms: limits.lock_wait_ms(), kind: Some(kind.clone()) };
             let refusal = match self.call_node(node, step, limits.deadline).await {
                 Err(refusal) if should_retry(&refusal, &kind) => refusal,
                 result => {
-                    if failures > 0 || cached.is_some() {
-                        self.remember_route(shard, gid, node);
-                    }
+                    self.remember_route(shard, gid, node);
                     return result;
                 }
             };
@@ -117,11 +124,11 @@ impl CommandHandler {
                 _ if next_gid != gid => {
                     gid = next_gid;
                     group_failures = 0;
-                    self.likely_leader(gid, None)
+                    self.known_leader(gid, None)
                 }
                 Code::WrongLeader if hint.node != 0 => Some(NodeId(hint.node)),
                 Code::WrongGroup | Code::NotReady | Code::Overloaded => node,
-                _ => self.likely_leader(gid, node),
+                _ => self.known_leader(gid, node),
             };
         }
     }
@@ -190,21 +197,42 @@ impl CommandHandler {
         GroupId(self.topology.current().config.shards.get(shard.get() as usize).copied().unwrap_or_default())
     }
 
-    // A local replica hears of a new leader first. Without one, any replica names the leader.
-    fn likely_leader(&self, gid: GroupId, failed: Option<NodeId>) -> Option<NodeId> {
-        if gid == GroupId::UNASSIGNED {
-            return None;
-        }
+    // A local replica hears of a new leader first.
+    fn known_leader(&self, gid: GroupId, failed: Option<NodeId>) -> Option<NodeId> {
         let is_untried = |node: &NodeId| Some(*node) != failed;
         let local =
             self.replicas.shard_group(gid).and_then(|group| group.leader()).map(|(_, peer)| peer.node);
-        let cached = || self.txns.0.routes.lock().leaders.get(&gid).copied().filter(is_untried);
-        local.filter(is_untried).or_else(cached).or_else(|| {
-            let registry = self.topology.current().registry;
-            let nodes = registry.group(gid.get())?.replicas.iter().map(|replica| NodeId(replica.node));
-            let nodes: Vec<NodeId> = nodes.filter(is_untried).collect();
-            self.pick(&nodes).or(failed)
+        local.filter(is_untried).or_else(|| {
+            let (node, answered_at) = *self.txns.0.routes.lock().leaders.get(&gid)?;
+            (answered_at.elapsed() < LEADER_AGE_MAX && is_untried(&node)).then_some(node)
         })
+    }
+
+    // Asks all replicas at once, because a step that is sent to a silent one loses all its time. If none says
+    // that it leads, any of them may name the leader.
+    async fn search_leader(&self, gid: GroupId, deadline: Instant) -> Option<NodeId> {
+        let registry = self.topology.current().registry;
+        let record = registry.group(gid.get()).filter(|_| gid != GroupId::UNASSIGNED)?;
+        let mut nodes: Vec<NodeId> = record.replicas.iter().map(|replica| NodeId(replica.node)).collect();
+        if nodes.len() > 1 {
+            let deadline = deadline.min(Instant::now() + SEARCH_TIMEOUT);
+            let mut answers: FuturesUnordered<_> =
+                nodes.iter().map(|node| self.ask_replica(*node, gid, deadline)).collect();
+            while let Some((node, code)) = answers.next().await {
+                match code {
+                    Code::Invalid => return Some(node),
+                    Code::Timeout if nodes.len() > 1 => nodes.retain(|other| *other != node),
+                    _ => {}
+                }
+            }
+        }
+        self.pick(&nodes)
+    }
+
+    // Only the leader refuses a step without a kind as `Invalid`. Any other replica redirects it.
+    async fn ask_replica(&self, node: NodeId, gid: GroupId, deadline: Instant) -> (NodeId, Code) {
+        let step = TxnStep { gid: gid.get(), ..TxnStep::default() };
+        (node, self.call_node(Some(node), step, deadline).await.err().unwrap_or_default().code())
     }
 
     // While the target of a move is unavailable, its source goes on serving the shard. The latest config does
@@ -237,7 +265,7 @@ impl CommandHandler {
             true => routes.serving.remove(&shard),
             false => routes.serving.insert(shard, gid),
         };
-        routes.leaders.extend(node.map(|node| (gid, node)));
+        routes.leaders.extend(node.map(|node| (gid, (node, Instant::now()))));
     }
 
     fn forget_route(&self, shard: ShardId, gid: GroupId) {
