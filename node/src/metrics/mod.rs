@@ -111,7 +111,10 @@ impl Collector for Sources {
         let page = &mut Page::new(encoder);
         requests::encode(page, &self.requests, &self.gateway, self.redis.as_deref())?;
         transactions::encode(page, &self.transactions)?;
-        shares::encode(page, &report.shares)?;
+        // A node without a certificate has no users to count.
+        if report.certificate_expires_ms.is_some() {
+            shares::encode(page, &report.shares)?;
+        }
         watches::encode(page, &self.watches)?;
         replicas::encode(page, &self.status, &report)?;
         storage::encode(page, &self.status, &report)?;
