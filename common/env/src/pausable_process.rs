@@ -9,6 +9,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
@@ -56,6 +57,19 @@ impl Process {
         tokio::spawn(PausableTask { process: self, future: Box::pin(future) })
     }
 
+    /// Runs `work` on a thread that may block. A simulated process runs it in a task, so that runs repeat.
+    pub fn spawn_blocking<T: Send + 'static>(
+        self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> JoinHandle<T> {
+        if self.0.is_some() { self.spawn(async move { work() }) } else { tokio::task::spawn_blocking(work) }
+    }
+
+    /// Returns the real time since `started`. In a simulated process, computation takes no time.
+    pub fn real_elapsed(self, started: std::time::Instant) -> Duration {
+        if self.0.is_some() { Duration::ZERO } else { started.elapsed() }
+    }
+
     /// Pauses or resumes all tasks of a simulated process. Does nothing for the real process.
     ///
     /// Tasks pause at their next await point, and resume in the order in which they became ready.
@@ -93,8 +107,6 @@ impl<T> Future for PausableTask<T> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use tokio::time::{Instant, sleep};
 
     use super::*;
