@@ -52,16 +52,23 @@ impl WorkloadContext {
     }
 
     /// Makes four of every five clients speak the Redis protocol to `target`, in all workloads that use the
-    /// gateway. Their connections are real sockets, so this does not work in the simulator.
+    /// gateway.
     #[must_use]
     pub fn with_redis(self, target: Option<Arc<RedisTarget>>) -> Self {
         Self { redis: target, ..self }
     }
 
-    /// Returns the Redis client for the client at `index` in `workload`, if it is to have one.
-    pub(crate) fn redis(&self, workload: &'static str, index: usize, seed: u64) -> Option<RedisClient> {
+    /// Returns the Redis client for client `number`, which is at `index` in `workload`, if it is to have one.
+    pub(crate) fn redis(
+        &self,
+        workload: &'static str,
+        index: usize,
+        number: u64,
+        seed: u64,
+    ) -> Option<RedisClient> {
         let target = self.redis.clone().filter(|_| !index.is_multiple_of(5))?;
-        Some(RedisClient::new(target, workload, flotilla_env::Rng::new(seed).fork(workload, index as u64)))
+        let rng = flotilla_env::Rng::new(seed).fork(workload, index as u64);
+        Some(RedisClient::new(target, number, self.stopwatch.clone(), workload, rng))
     }
 
     /// Returns the run's clock.

@@ -83,10 +83,12 @@ impl Workload {
         let keys: Vec<_> =
             (0..pool_count).map(|pool_index| Arc::new(KeyPool::new(&options, pool_index))).collect();
         Self::spawn(&options, keys.clone(), |number, control| {
-            let redis = context.redis("keys", number, options.seed).filter(|_| options.uses_gateway);
+            let client_number = options.first_client + number as u64;
+            let redis =
+                context.redis("keys", number, client_number, options.seed).filter(|_| options.uses_gateway);
             let gateway = (options.uses_gateway && redis.is_none() && number % 2 == 1).then(|| {
                 let rng = flotilla_env::Rng::new(options.seed).fork("gateway", number as u64);
-                context.gateway(options.first_client + number as u64, options.repeat_per_mille > 0, rng)
+                context.gateway(client_number, options.repeat_per_mille > 0, rng)
             });
             let worker = Worker {
                 gateway,

@@ -7,7 +7,8 @@
 //! - No excluded operation returned before an included write was called.
 //! - No excluded operation returned before the dump was requested, and no included write was called after the
 //!   dump finished.
-//! - Each key has the value left by its last included write, unless an unknown write may have changed it.
+//! - Each key has the value left by its last included write, unless an unknown write may have changed it. A
+//!   Redis write counts as unknown here, because its reply has no version.
 //!
 //! The keys of transactions across shards are left to [`crate::txn`], which treats a dump as one read.
 //!
@@ -235,8 +236,11 @@ fn check_row(dump: &DumpContents, key: &ByteString, operations: &[&Operation]) -
         (writes != CountsAsWrite::No && version <= counter(dump, key)).then_some((version, *operation))
     });
     let last = included.max_by_key(|(version, _)| *version);
-    let unknown = operations.iter().any(|operation| {
-        matches!(operation.outcome, OpOutcome::Unknown { .. }) && !matches!(operation.action, Action::Get)
+    let unknown = operations.iter().any(|operation| match (&operation.action, &operation.outcome) {
+        (Action::Get, _) | (_, OpOutcome::Fail { .. }) => false,
+        (_, OpOutcome::Unknown { .. }) => true,
+        (Action::Swap { expected: Expected::Absent, new: None }, _) => false,
+        (_, OpOutcome::Ok(reply)) => reply.done && reply.version.is_none(),
     });
     let row = dump.rows.get(key);
     let since = last.map_or(0, |(version, _)| version);

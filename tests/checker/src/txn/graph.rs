@@ -22,6 +22,8 @@ pub(super) enum Dependency<'a> {
     ReadWrite(&'a ByteString),
     /// The first returned before the second was called.
     RealTime,
+    /// The first was sent before the second in one pipeline.
+    ProgramOrder,
 }
 
 /// A transaction of a cycle, and the reason why it precedes the next one.
@@ -34,7 +36,7 @@ pub(super) struct DependencyGraph<'a> {
 }
 
 impl<'a> DependencyGraph<'a> {
-    /// Creates a graph with the real-time edges between the committed transactions.
+    /// Creates a graph with the real-time and program-order edges between the committed transactions.
     pub fn new(index: &TxnIndex<'_>) -> Self {
         let returns = index.committed().filter_map(|(txn, entry)| Some((entry.txn.returned_ns?, txn)));
         let mut returns: Vec<(u64, usize)> = returns.collect();
@@ -51,6 +53,12 @@ impl<'a> DependencyGraph<'a> {
             let earlier = returns.partition_point(|(returned_ns, _)| *returned_ns < entry.txn.called_ns);
             if earlier > 0 {
                 graph.add(txns + earlier - 1, txn, Dependency::RealTime);
+            }
+        }
+        for pipeline in &index.pipelines {
+            let committed = pipeline.iter().copied().filter(|txn| index.txns[*txn].visible_ns.is_some());
+            for (earlier, later) in committed.clone().zip(committed.skip(1)) {
+                graph.add(earlier, later, Dependency::ProgramOrder);
             }
         }
         graph

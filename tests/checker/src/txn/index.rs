@@ -78,17 +78,23 @@ impl IndexedTxn<'_> {
     pub fn is_aborted(&self) -> bool {
         matches!(self.txn.outcome, TxnOutcome::Aborted { .. })
     }
+
+    pub fn writes(&self) -> bool {
+        self.effects.values().any(|effect| effect.writes)
+    }
 }
 
 /// The transactions of a history. They are identified by their position in `txns`.
 pub(super) struct TxnIndex<'a> {
     pub txns: Vec<IndexedTxn<'a>>,
+    /// The transactions of each pipeline, in the order in which they were sent.
+    pub pipelines: Vec<Vec<usize>>,
     writers: HashMap<(&'a [u8], &'a [u8]), usize>,
 }
 
 impl<'a> TxnIndex<'a> {
     pub fn new(txns: &[&'a Transaction], on_anomaly: &mut OnAnomaly<'_>) -> Self {
-        let mut index = Self { txns: Vec::new(), writers: HashMap::new() };
+        let mut index = Self { txns: Vec::new(), pipelines: pipelines(txns), writers: HashMap::new() };
         for (number, txn) in txns.iter().copied().enumerate() {
             let mut effects = BTreeMap::<_, KeyEffect<'a>>::new();
             for step in &txn.steps {
@@ -185,7 +191,7 @@ impl<'a> TxnIndex<'a> {
     fn check_one_commit_per_request(&self, on_anomaly: &mut OnAnomaly<'_>) {
         let mut requests = HashMap::new();
         for (number, IndexedTxn { txn, .. }) in self.committed() {
-            if let Some(other) = requests.insert((txn.client, txn.called_ns), number)
+            if let Some(other) = requests.insert((txn.client, txn.called_ns, txn.position), number)
                 && let Some(step) = txn.steps.first()
             {
                 on_anomaly(
@@ -196,6 +202,15 @@ impl<'a> TxnIndex<'a> {
             }
         }
     }
+}
+
+/// Returns the numbers of the transactions of each pipeline, ordered by their positions.
+fn pipelines(txns: &[&Transaction]) -> Vec<Vec<usize>> {
+    let mut calls = BTreeMap::<(u64, u64), BTreeMap<usize, usize>>::new();
+    for (number, txn) in txns.iter().enumerate() {
+        calls.entry((txn.client, txn.called_ns)).or_default().insert(txn.position, number);
+    }
+    calls.into_values().filter(|call| call.len() > 1).map(|call| call.into_values().collect()).collect()
 }
 
 /// Splits a value into its tokens.

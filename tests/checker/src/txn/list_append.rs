@@ -5,8 +5,9 @@
 //!
 //! - Every observed value of a list is a prefix of the longest one.
 //! - An append that was acknowledged, or whose transaction was seen to commit, is in every later read.
-//! - The graph of write-write, write-read, read-write and real-time dependencies has no cycle, so the
-//!   transactions are strictly serializable.
+//! - The graph of write-write, write-read, read-write, real-time and program-order dependencies has no cycle,
+//!   so the transactions are strictly serializable, in an order that keeps that of each pipeline.
+//! - No write of a pipeline takes effect unless all earlier ones do, whether they failed or got no reply.
 //!
 //! [`super::index`] finds aborted, intermediate and duplicated writes. A transaction with an unknown outcome
 //! counts as committed if one of its tokens was read.
@@ -35,10 +36,35 @@ pub(super) fn check(index: &TxnIndex<'_>, findings: &mut Findings) {
             findings.violation(index.txns[txn].txn.end_ns(), message);
         }
     }
+    for pipeline in &index.pipelines {
+        if let Some([skipped, applied]) = find_gap(index, pipeline, &lists) {
+            let message = "a write of a pipeline took effect, but an earlier one did not";
+            let at_ns = index.txns[applied].txn.end_ns();
+            findings.violation(at_ns, format!("{message}:{}", index.describe([skipped, applied])));
+        }
+    }
     if let Some(cycle) = graph.short_cycle() {
         let at_ns = cycle.iter().map(|(txn, _)| index.txns[*txn].txn.end_ns()).max().unwrap_or(0);
         findings.violation(at_ns, describe_cycle(index, &cycle));
     }
+}
+
+/// Returns a write of `pipeline` that did not take effect before a later one did, and that later one.
+fn find_gap(
+    index: &TxnIndex<'_>,
+    pipeline: &[usize],
+    lists: &BTreeMap<&ByteString, Vec<(usize, &KeyEffect<'_>)>>,
+) -> Option<[usize; 2]> {
+    let mut writes = pipeline.iter().copied().filter(|txn| index.txns[*txn].writes());
+    let skipped = writes.find(|txn| index.txns[*txn].visible_ns.is_none())?;
+    let (applied, visible_ns) = writes.find_map(|txn| Some((txn, index.txns[txn].visible_ns?)))?;
+    // That nobody has seen a write proves something only if somebody has looked.
+    let entry = &index.txns[skipped];
+    let written = entry.effects.iter().filter(|(_, effect)| effect.writes);
+    let mut uses = written.filter_map(|(key, _)| lists.get(*key)).flatten();
+    let was_read =
+        uses.any(|(txn, effect)| effect.before.is_some() && index.txns[*txn].txn.called_ns > visible_ns);
+    (was_read || entry.is_aborted()).then_some([skipped, applied])
 }
 
 /// Adds the edges of one list to `graph`, or returns a transaction and the anomaly that it shows.
@@ -128,6 +154,7 @@ fn describe_cycle(index: &TxnIndex<'_>, cycle: &[CycleStep<'_>]) -> String {
                 format!("T{this} read {key} as {value}, without the append of T{next} (rw)")
             }
             Dependency::RealTime => format!("T{this} returned before T{next} was called (real time)"),
+            Dependency::ProgramOrder => format!("T{this} was sent before T{next} (program order)"),
         };
         txns += &format!("\n  T{this} = {}", entry.txn);
         reasons += &format!("\n  T{this} < T{next}, because {reason}");

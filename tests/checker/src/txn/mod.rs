@@ -1,7 +1,7 @@
 //! Checks transactions across shards, and the watchers of the keys that they write.
 //!
-//! The single-key checkers cannot judge these transactions, because a write outside the primary shard reports
-//! no version. The transactions therefore have their own keys, which start with [`KEY_PREFIX`], and their own
+//! The single-key checkers cannot judge these transactions, because they compare no operations of different
+//! shards. The transactions therefore have their own keys, which start with [`KEY_PREFIX`], and their own
 //! history lines, [`Transaction`] and [`WatchRecord`]. [`check`] runs three checkers on them:
 //!
 //! | name          | keys               | method                                                          |
@@ -119,6 +119,7 @@ fn as_read(dump: &DumpContents, keys: &BTreeSet<&ByteString>) -> Transaction {
         kind: TxnKind::Dump,
         steps: keys.into_iter().map(read).collect(),
         called_ns: dump.requested_ns,
+        position: 0,
         returned_ns: Some(dump.done_ns),
         outcome: TxnOutcome::Committed,
     }
@@ -129,11 +130,12 @@ fn coverage(index: &TxnIndex<'_>, number: usize) -> impl Iterator<Item = &'stati
     let entry = &index.txns[number];
     let is_acknowledged = entry.txn.outcome == TxnOutcome::Committed;
     let is_unknown = matches!(entry.txn.outcome, TxnOutcome::Unknown { .. });
-    let writes = entry.effects.values().any(|effect| effect.writes);
+    let writes = entry.writes();
     let counters = [
         ("txns_committed", is_acknowledged && writes && entry.effects.len() > 1),
         ("txns_unknown", is_unknown),
         ("txns_unknown_committed", is_unknown && entry.visible_ns.is_some()),
+        ("txns_pipelined", is_acknowledged && entry.txn.position > 0),
         ("txns_else", is_acknowledged && entry.txn.kind == TxnKind::Else),
         ("txns_closure", is_acknowledged && entry.txn.kind == TxnKind::Closure),
         ("txns_read_only", is_acknowledged && !writes && entry.txn.kind == TxnKind::Then),

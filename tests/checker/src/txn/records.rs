@@ -14,7 +14,8 @@ const STEPS_SHOWN_MAX: usize = 12;
 /// One list of steps that a request may have applied atomically.
 ///
 /// A request is recorded as one line for each of its branches, or for each run of its closure. These lines
-/// share their client and call time, and at most one of them may commit.
+/// share their client, call time and position, and at most one of them may commit. The requests of a Redis
+/// pipeline share their client and call time, and must take effect in the order of their positions.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Transaction {
     /// The client's id.
@@ -26,6 +27,9 @@ pub struct Transaction {
     pub steps: Vec<Step>,
     /// The call time, taken before anything is sent.
     pub called_ns: u64,
+    /// The number of earlier requests in its pipeline.
+    #[serde(default)]
+    pub position: usize,
     /// The return time. `None` for [`TxnOutcome::Unknown`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub returned_ns: Option<u64>,

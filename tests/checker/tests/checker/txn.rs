@@ -40,7 +40,15 @@ fn step(text: &str) -> Step {
 
 fn line(called_ns: u64, returned_ns: Option<u64>, outcome: TxnOutcome, steps: &str) -> HistoryLine {
     let steps = steps.split_whitespace().map(step).collect();
-    HistoryLine::Txn(Transaction { client: 1, kind: TxnKind::Then, steps, called_ns, returned_ns, outcome })
+    HistoryLine::Txn(Transaction {
+        client: 1,
+        kind: TxnKind::Then,
+        steps,
+        called_ns,
+        position: 0,
+        returned_ns,
+        outcome,
+    })
 }
 
 fn ok(called_ns: u64, returned_ns: u64, steps: &str) -> HistoryLine {
@@ -124,6 +132,43 @@ fn cycles_are_explained_edge_by_edge() {
     let stale_read = [ok(1, 2, "x+1;"), ok(3, 4, "y="), ok(5, 6, "x="), ok(7, 8, "x=1;")];
     assert_found(&stale_read, &["T1 returned before T2 was called", "(rw)"]);
     assert!(!violations(&stale_read, &[]).contains("T3"), "the unrelated read must not be shown");
+}
+
+/// Returns `requests`, which have the same call time, as one pipeline, followed by `others`.
+fn pipelined(requests: &[HistoryLine], others: &[HistoryLine]) -> Vec<HistoryLine> {
+    let mut lines = requests.to_vec();
+    for (position, line) in lines.iter_mut().enumerate() {
+        if let HistoryLine::Txn(txn) = line {
+            txn.position = position;
+        }
+    }
+    [&lines[..], others].concat()
+}
+
+#[test]
+fn pipeline_takes_effect_in_program_order() {
+    let writes = [ok(1, 9, "x+1;"), ok(1, 9, "y+2;")];
+    assert_eq!(violations(&pipelined(&writes, &[ok(2, 3, "x=1; y=")]), &[]), "", "it need not be atomic");
+    assert_found(&pipelined(&writes, &[ok(2, 3, "x= y=2;")]), &["(program order)"]);
+
+    let reads = [ok(1, 9, "y=2;"), ok(1, 9, "x=")];
+    assert_found(&pipelined(&reads, &[ok(2, 3, "x+1; y+2;")]), &["(program order)"]);
+
+    // A lock `x` is taken, and `y` is read from before its previous holder wrote it.
+    let early_read = [ok(1, 9, "x+3;"), ok(1, 9, "y=")];
+    let holder = [ok(2, 3, "y+1;"), ok(4, 5, "x= x+2;")];
+    assert_found(&pipelined(&early_read, &holder), &["(program order)"]);
+}
+
+#[test]
+fn interrupted_pipeline_leaves_a_prefix_of_its_writes() {
+    let crashed = [unknown(1, "x+1;"), unknown(1, "y+2;")];
+    for state in ["x= y=", "x=1; y=", "x=1; y=2;", "y=2;"] {
+        assert_eq!(violations(&pipelined(&crashed, &[ok(2, 3, state), ok(4, 5, state)]), &[]), "", "{state}");
+    }
+    assert_found(&pipelined(&crashed, &[ok(2, 3, "y=2;"), ok(4, 5, "x=")]), &["an earlier one did not"]);
+    assert_found(&pipelined(&crashed, &[ok(2, 3, "x= y=2;"), ok(4, 5, "x=1;")]), &["(program order)"]);
+    assert_found(&pipelined(&[aborted(1, "x+1;"), ok(1, 3, "y+2;")], &[]), &["an earlier one did not"]);
 }
 
 #[test]

@@ -2,16 +2,17 @@
 //! type panics, which fails the run.
 
 use flotilla_checker::history::{Action, Expected, OpReply};
+use flotilla_env::Rng;
 use redis::{Cmd, Value, cmd};
 
 use crate::txn_request::{KeyAction, TxnReply, TxnRequest};
 
-/// Executes a [`TxnRequest`]. Each key has three arguments: its role, a command, and that command's argument
-/// or the expected value. The empty string stands for none.
+/// Executes a [`TxnRequest`]. Each step has four arguments: its role, a command, its key, and the command's
+/// argument or the expected value. The empty string stands for none.
 const TXN_SCRIPT: &str = "
 local branch, replies = 'then', {}
-for i, key in ipairs(KEYS) do
-    local role, name, argument = unpack(ARGV, 3 * i - 2, 3 * i)
+for i = 1, #ARGV, 4 do
+    local role, name, key, argument = unpack(ARGV, i, i + 3)
     if role == 'if' and (redis.call(name, key) or '') ~= argument then
         branch = 'else'
     elseif role == branch and argument == '' then
@@ -41,8 +42,20 @@ pub(super) fn to_command(key: &str, action: &Action) -> Cmd {
     cmd(name).arg(key).arg((!argument.is_empty()).then_some(argument)).clone()
 }
 
+/// Returns `actions` between `MULTI` and `EXEC`.
+pub(super) fn to_multi(actions: &[KeyAction]) -> Vec<Cmd> {
+    let queued = actions.iter().map(|(key, action)| to_command(key, action));
+    [vec![cmd("MULTI")], queued.collect(), vec![cmd("EXEC")]].concat()
+}
+
+/// Returns an `MGET` of the keys of `actions`.
+pub(super) fn to_mget(actions: &[KeyAction]) -> Cmd {
+    cmd("MGET").arg(actions.iter().map(|(key, _)| key).collect::<Vec<_>>()).clone()
+}
+
 /// Returns an `EVAL` that replies whether the comparisons held, and with the replies of the branch that ran.
-pub(super) fn to_script(request: &TxnRequest) -> Cmd {
+/// Some scripts leave keys undeclared.
+pub(super) fn to_script(request: &TxnRequest, rng: &Rng) -> Cmd {
     let mut steps = Vec::new();
     for (key, expected) in &request.compares {
         let value = match expected {
@@ -55,10 +68,12 @@ pub(super) fn to_script(request: &TxnRequest) -> Cmd {
     for (role, actions) in [("then", &request.then), ("else", &request.otherwise)] {
         steps.extend(actions.iter().map(|(key, action)| (key, role, name_and_argument(action))));
     }
+    let declared_count = if rng.permille(300) { rng.index(steps.len()) } else { steps.len() };
+    let declared: Vec<&String> = steps.iter().take(declared_count).map(|(key, ..)| *key).collect();
     let mut script = cmd("EVAL");
-    script.arg(TXN_SCRIPT).arg(steps.len()).arg(steps.iter().map(|(key, ..)| *key).collect::<Vec<_>>());
-    for (_, role, (name, argument)) in steps {
-        script.arg(role).arg(name).arg(argument);
+    script.arg(TXN_SCRIPT).arg(declared_count).arg(declared);
+    for (key, role, (name, argument)) in steps {
+        script.arg(role).arg(name).arg(key).arg(argument);
     }
     script
 }

@@ -9,21 +9,27 @@
 mod commands;
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use flotilla_checker::history::{Action, ByteString, OpOutcome, Operation};
 use flotilla_env::Rng;
-use futures::future::join_all;
+use futures::FutureExt;
+use futures::future::{BoxFuture, join_all};
 use redis::aio::MultiplexedConnection;
-use redis::{AsyncConnectionConfig, Client, Cmd, Value, cmd};
+use redis::{
+    AsyncConnectionConfig, Client, Cmd, ProtocolVersion, RedisConnectionInfo, RedisResult, Value, cmd,
+};
+use tokio::io::DuplexStream;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::context::WorkloadContext;
 use crate::execute::history_operation;
+use crate::stopwatch::Stopwatch;
 use crate::txn_request::{KeyAction, TxnReply, TxnRequest};
 use crate::worker::is_ok;
-use commands::{to_command, to_reply, to_script, to_txn_reply};
+use commands::{to_command, to_mget, to_multi, to_reply, to_script, to_txn_reply};
 
 /// The timeout of a request. It exceeds the gateway's, so that the gateway has to report the outcome.
 const TIMEOUT: Duration = Duration::from_secs(12);
@@ -41,17 +47,68 @@ enum Access {
     Write,
 }
 
+impl Access {
+    fn of(request: &TxnRequest) -> Self {
+        if request.is_read_only() { Self::Read } else { Self::Write }
+    }
+}
+
+/// How a transaction without `WATCH` is sent.
+#[derive(Clone, Copy)]
+enum Form {
+    Single,
+    Mget,
+    Multi,
+    Eval,
+}
+
+impl Form {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Single => "single",
+            Self::Mget => "mget",
+            Self::Multi => "multi",
+            Self::Eval => "eval",
+        }
+    }
+
+    /// Converts the reply to the last command of `request`.
+    fn to_reply(self, request: &TxnRequest, reply: Value) -> TxnReply {
+        let (succeeded, replies): (bool, Value) = match self {
+            Self::Single => (true, Value::Array(vec![reply])),
+            Self::Mget | Self::Multi => (true, reply),
+            Self::Eval => redis::from_redis_value(reply).expect("the script returns a pair"),
+        };
+        to_txn_reply(succeeded, request.branch(succeeded), replies)
+    }
+}
+
+/// A reply or the outcome of a failure, and the time at which the client learned it.
+type Returned<T> = (Result<T, OpOutcome>, u64);
+
+/// Connects a client number to an address of a simulated network.
+type Connector = Box<dyn Fn(u64, String) -> BoxFuture<'static, io::Result<DuplexStream>> + Send + Sync>;
+
 /// The Redis ports of a cluster, and counts of the requests to them.
-#[derive(Debug)]
 pub struct RedisTarget {
     addresses: Vec<String>,
+    /// `None` for TCP.
+    connector: Option<Connector>,
     counts: Mutex<BTreeMap<String, u64>>,
 }
 
 impl RedisTarget {
     /// Creates a target from the `host:port` of each node.
     pub fn new(addresses: Vec<String>) -> Self {
-        Self { addresses, counts: Mutex::default() }
+        Self { addresses, connector: None, counts: Mutex::default() }
+    }
+
+    /// Creates a target whose connections come from `connector`, which takes a client number and an address.
+    pub fn simulated(
+        addresses: Vec<String>,
+        connector: impl Fn(u64, String) -> BoxFuture<'static, io::Result<DuplexStream>> + Send + Sync + 'static,
+    ) -> Self {
+        Self { connector: Some(Box::new(connector)), ..Self::new(addresses) }
     }
 
     /// Returns the numbers of acknowledged requests by workload and form, such as `bank_watch`, and those of
@@ -66,9 +123,30 @@ impl RedisTarget {
         let txns = ["keys", "lists", "bank"]
             .into_iter()
             .flat_map(|workload| ["mget", "multi", "watch", "eval"].map(|form| format!("{workload}_{form}")));
-        let all = txns.chain(["keys_single", "keys_pipelined"].map(str::to_owned));
+        let all = txns.chain(["keys_single", "keys_pipelined", "lists_pipelined"].map(str::to_owned));
         let counts = self.counts();
         all.filter(|name| !counts.contains_key(name)).collect()
+    }
+
+    async fn connect(
+        &self,
+        client: u64,
+        address: &str,
+        protocol: ProtocolVersion,
+    ) -> RedisResult<MultiplexedConnection> {
+        let config = AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
+        let Some(connector) = &self.connector else {
+            let version = if protocol == ProtocolVersion::RESP2 { 2 } else { 3 };
+            let client = Client::open(format!("redis://{address}/?protocol=resp{version}"))?;
+            return Box::pin(client.get_multiplexed_async_connection_with_config(&config)).await;
+        };
+        let stream = connector(client, address.to_owned()).await?;
+        let info = RedisConnectionInfo::default().set_protocol(protocol);
+        let (connection, driver) =
+            Box::pin(MultiplexedConnection::new_with_config(&info, stream, config)).await?;
+        // The task ends when the connection is dropped.
+        tokio::spawn(driver);
+        Ok(connection)
     }
 
     fn count(&self, name: &str) {
@@ -76,9 +154,17 @@ impl RedisTarget {
     }
 }
 
+impl std::fmt::Debug for RedisTarget {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("RedisTarget").field("addresses", &self.addresses).finish_non_exhaustive()
+    }
+}
+
 /// One client of a [`RedisTarget`]. It executes one pipeline or transaction at a time.
 pub(crate) struct RedisClient {
     target: Arc<RedisTarget>,
+    number: u64,
+    stopwatch: Stopwatch,
     /// The prefix of this client's counters.
     workload: &'static str,
     /// The index of the node in use, modulo their number, and the connection to it if that is idle.
@@ -87,8 +173,21 @@ pub(crate) struct RedisClient {
 }
 
 impl RedisClient {
-    pub fn new(target: Arc<RedisTarget>, workload: &'static str, rng: Rng) -> Self {
-        Self { idle: Mutex::new((rng.index(target.addresses.len()), None)), target, workload, rng }
+    pub fn new(
+        target: Arc<RedisTarget>,
+        number: u64,
+        stopwatch: Stopwatch,
+        workload: &'static str,
+        rng: Rng,
+    ) -> Self {
+        Self {
+            idle: Mutex::new((rng.index(target.addresses.len()), None)),
+            target,
+            number,
+            stopwatch,
+            workload,
+            rng,
+        }
     }
 
     /// Sends all `actions` without waiting for replies, and returns their history operations in order. They
@@ -99,105 +198,162 @@ impl RedisClient {
         actions: Vec<KeyAction>,
         short_timeout: Option<Duration>,
     ) -> Vec<Operation> {
-        let deadline = Instant::now() + short_timeout.unwrap_or(TIMEOUT);
-        let stopwatch = context.stopwatch();
         let form = if actions.len() == 1 { "single" } else { "pipelined" };
-        let called_ns = stopwatch.now_ns();
-        let connection = &self.connection(deadline).await;
-        let execute = |(key, action): KeyAction| async move {
-            let access = if action == Action::Get { Access::Read } else { Access::Write };
-            let result = match connection {
-                Ok(open) => self.send(open, to_command(&key, &action), access, deadline).await,
-                Err(outcome) => Err(outcome.clone()),
-            };
-            let timestamps = (called_ns, stopwatch.now_ns());
+        let mut commands = Vec::new();
+        for (key, action) in &actions {
+            let access = if *action == Action::Get { Access::Read } else { Access::Write };
+            commands.push((to_command(key, action), access));
+        }
+        let called_ns = self.stopwatch.now_ns();
+        let replies = self.call(commands, short_timeout).await;
+        let mut operations = Vec::new();
+        for ((key, action), (result, returned_ns)) in actions.into_iter().zip(replies) {
             let result = result.map(|value| to_reply(&action, value)).inspect(|_| self.count_ack(form));
             let outcome = result.map_or_else(|outcome| outcome, OpOutcome::Ok);
-            history_operation(context.new_client_id(), &key, action, timestamps, outcome)
-        };
-        let operations = join_all(actions.into_iter().map(execute)).await;
-        if operations.iter().all(is_ok) {
-            lock(&self.idle).1 = connection.clone().ok();
+            let timestamps = (called_ns, returned_ns);
+            operations.push(history_operation(context.new_client_id(), &key, action, timestamps, outcome));
         }
         operations
     }
 
-    /// Executes a transaction as `MGET`, as `MULTI` with or without `WATCH`, or as `EVAL`. It must not
-    /// compare versions.
+    /// Executes a transaction in a random form. It must not compare versions.
     pub async fn txn(
+        &self,
+        request: &TxnRequest,
+        short_timeout: Option<Duration>,
+    ) -> Result<TxnReply, OpOutcome> {
+        if !request.compares.is_empty() && self.rng.permille(600) {
+            return self.watch(request, short_timeout).await;
+        }
+        self.txns(std::slice::from_ref(request), short_timeout).await.remove(0).0
+    }
+
+    /// Sends transactions in one pipeline, each as one command, as `MULTI` or as `EVAL`.
+    pub async fn txns(
+        &self,
+        requests: &[TxnRequest],
+        short_timeout: Option<Duration>,
+    ) -> Vec<Returned<TxnReply>> {
+        let mut commands = Vec::new();
+        let mut ends = Vec::new();
+        for request in requests {
+            let (form, own_commands) = self.random_form(request);
+            commands.extend(own_commands.into_iter().map(|command| (command, Access::of(request))));
+            ends.push((form, commands.len() - 1));
+        }
+        let replies = self.call(commands, short_timeout).await;
+        let mut results = Vec::new();
+        for (request, (form, last)) in requests.iter().zip(ends) {
+            let (result, returned_ns) = replies[last].clone();
+            if result.is_ok() {
+                self.count_ack(if requests.len() == 1 { form.name() } else { "pipelined" });
+            }
+            results.push((result.map(|reply| form.to_reply(request, reply)), returned_ns));
+        }
+        results
+    }
+
+    fn random_form(&self, request: &TxnRequest) -> (Form, Vec<Cmd>) {
+        if !request.compares.is_empty() || self.rng.permille(350) {
+            return (Form::Eval, vec![to_script(request, &self.rng)]);
+        }
+        match &request.then[..] {
+            gets if request.is_read_only() && self.rng.permille(600) => (Form::Mget, vec![to_mget(gets)]),
+            [(key, action)] if self.rng.permille(700) => (Form::Single, vec![to_command(key, action)]),
+            actions => (Form::Multi, to_multi(actions)),
+        }
+    }
+
+    /// Watches and reads the compared keys, and sends the branch that their values select.
+    async fn watch(
         &self,
         request: &TxnRequest,
         short_timeout: Option<Duration>,
     ) -> Result<TxnReply, OpOutcome> {
         let deadline = Instant::now() + short_timeout.unwrap_or(TIMEOUT);
         let connection = self.connection(deadline).await?;
-        let access = if request.is_read_only() { Access::Read } else { Access::Write };
-        let (form, succeeded, replies) = if self.rng.permille(400) {
-            let reply = self.send(&connection, to_script(request), access, deadline).await?;
-            let (succeeded, replies) = redis::from_redis_value(reply).expect("the script returns a pair");
-            ("eval", succeeded, replies)
-        } else if !request.compares.is_empty() {
-            let keys: Vec<&String> = request.compares.iter().map(|(key, _)| key).collect();
-            self.send(&connection, cmd("WATCH").arg(&keys).clone(), Access::Read, deadline).await?;
-            let values =
-                self.send(&connection, cmd("MGET").arg(&keys).clone(), Access::Read, deadline).await?;
-            // The else branch starts with a get of each compared key.
-            let seen = to_txn_reply(false, &request.otherwise[..keys.len()], values);
-            let succeeded = request.failed_compare(&seen).is_none();
-            ("watch", succeeded, self.exec(&connection, request.branch(succeeded), access, deadline).await?)
-        } else if access == Access::Read && self.rng.permille(600) {
-            let keys: Vec<&String> = request.then.iter().map(|(key, _)| key).collect();
-            (
-                "mget",
-                true,
-                self.send(&connection, cmd("MGET").arg(&keys).clone(), Access::Read, deadline).await?,
-            )
-        } else {
-            ("multi", true, self.exec(&connection, &request.then, access, deadline).await?)
-        };
+        // The else branch starts with a get of each compared key.
+        let gets = &request.otherwise[..request.compares.len()];
+        let keys: Vec<&String> = gets.iter().map(|(key, _)| key).collect();
+        let reads = vec![(cmd("WATCH").arg(keys).clone(), Access::Read), (to_mget(gets), Access::Read)];
+        let mut replies = self.send(&connection, reads, deadline).await;
+        replies.remove(0).0?;
+        let seen = to_txn_reply(false, gets, replies.remove(0).0?);
+        let succeeded = request.failed_compare(&seen).is_none();
+        let actions = request.branch(succeeded);
+        let commands = to_multi(actions).into_iter().map(|command| (command, Access::of(request))).collect();
+        let reply = self.send(&connection, commands, deadline).await.pop().expect("the outcome of EXEC").0?;
         lock(&self.idle).1 = Some(connection);
-        if replies == Value::Nil && form == "watch" {
+        if reply == Value::Nil {
             self.target.count("watch_conflicts");
             return Err(OpOutcome::Fail { reason: "redis: a watched key has changed".to_owned() });
         }
-        self.count_ack(form);
-        Ok(to_txn_reply(succeeded, request.branch(succeeded), replies))
+        self.count_ack("watch");
+        Ok(to_txn_reply(succeeded, actions, reply))
     }
 
-    /// Sends `actions` between `MULTI` and `EXEC`, and returns the reply to `EXEC`.
-    async fn exec(
+    /// Sends a pipeline, and keeps the connection if no command fails.
+    async fn call(
         &self,
-        connection: &MultiplexedConnection,
-        actions: &[KeyAction],
-        access: Access,
-        deadline: Instant,
-    ) -> Result<Value, OpOutcome> {
-        let queued = actions.iter().map(|(key, action)| to_command(key, action));
-        let commands = [vec![cmd("MULTI")], queued.collect(), vec![cmd("EXEC")]].concat();
-        let sending = commands.into_iter().map(|command| self.send(connection, command, access, deadline));
-        join_all(sending).await.pop().expect("the outcome of EXEC")
+        commands: Vec<(Cmd, Access)>,
+        short_timeout: Option<Duration>,
+    ) -> Vec<Returned<Value>> {
+        let deadline = Instant::now() + short_timeout.unwrap_or(TIMEOUT);
+        let connection = match self.connection(deadline).await {
+            Ok(connection) => connection,
+            Err(outcome) => return vec![(Err(outcome), self.stopwatch.now_ns()); commands.len()],
+        };
+        let replies = self.send(&connection, commands, deadline).await;
+        if replies.iter().all(|(result, _)| result.is_ok()) {
+            lock(&self.idle).1 = Some(connection);
+        }
+        replies
     }
 
-    /// Sends a command, and returns its reply or the outcome of its failure. Concurrent calls are pipelined
-    /// in the order in which they are first polled.
+    /// Sends `commands` in order, without waiting for replies in between.
     async fn send(
         &self,
         connection: &MultiplexedConnection,
-        command: Cmd,
+        commands: Vec<(Cmd, Access)>,
+        deadline: Instant,
+    ) -> Vec<Returned<Value>> {
+        let mut calls = Vec::new();
+        for (command, access) in commands {
+            let mut connection = connection.clone();
+            calls.push((async move { connection.send_packed_command(&command).await }.boxed(), access));
+        }
+        let mut receiving = Vec::new();
+        for (call, access) in &mut calls {
+            receiving.push(self.receive(call, *access, deadline));
+        }
+        // The crate sends the commands in the order in which their calls are first polled.
+        let replies = join_all(receiving).await;
+        // It skips an unsent command whose call was dropped, which must not leave a gap in the pipeline.
+        calls.into_iter().rev().for_each(drop);
+        replies
+    }
+
+    async fn receive(
+        &self,
+        call: &mut BoxFuture<'static, RedisResult<Value>>,
         access: Access,
         deadline: Instant,
-    ) -> Result<Value, OpOutcome> {
-        let reason = match timeout_at(deadline, connection.clone().send_packed_command(&command)).await {
+    ) -> Returned<Value> {
+        let result = match timeout_at(deadline, call).await {
             Ok(Ok(Value::ServerError(error))) => {
                 self.target.count("error_replies");
-                return Err(OpOutcome::Fail { reason: format!("redis: {error}") });
+                Err(OpOutcome::Fail { reason: format!("redis: {error}") })
             }
-            Ok(Ok(reply)) => return Ok(reply),
-            Ok(Err(error)) => format!("redis: {error}"),
-            Err(_) => "redis: no reply".to_owned(),
+            Ok(Ok(reply)) => Ok(reply),
+            Ok(Err(error)) => Err(self.lost_reply(access, format!("redis: {error}"))),
+            Err(_) => Err(self.lost_reply(access, "redis: no reply".to_owned())),
         };
+        (result, self.stopwatch.now_ns())
+    }
+
+    fn lost_reply(&self, access: Access, reason: String) -> OpOutcome {
         self.target.count("lost_replies");
-        Err(if access == Access::Write { OpOutcome::Unknown { reason } } else { OpOutcome::Fail { reason } })
+        if access == Access::Write { OpOutcome::Unknown { reason } } else { OpOutcome::Fail { reason } }
     }
 
     /// Takes the idle connection, or connects to the next node with RESP2 or RESP3. The caller puts the
@@ -211,10 +367,8 @@ impl RedisClient {
             *node += 1;
             &self.target.addresses[*node % self.target.addresses.len()]
         };
-        let url = format!("redis://{address}/?protocol=resp{}", 2 + self.rng.below(2));
-        let client = Client::open(url).expect("a valid address");
-        let config = AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
-        let connecting = Box::pin(client.get_multiplexed_async_connection_with_config(&config));
+        let protocol = if self.rng.permille(500) { ProtocolVersion::RESP2 } else { ProtocolVersion::RESP3 };
+        let connecting = self.target.connect(self.number, address, protocol).boxed();
         let reason = match timeout_at(deadline, connecting).await {
             Ok(Ok(connection)) => return Ok(connection),
             Ok(Err(error)) => error.to_string(),
@@ -229,8 +383,8 @@ impl RedisClient {
     }
 }
 
-/// Returns a get of `pipeline` and a write of its key that took effect in the wrong order. The history
-/// checkers accept any order, because the operations are concurrent.
+/// Returns a get of `pipeline` and a write of its key that took effect in the wrong order. The checkers of
+/// single keys accept any order, because the operations are concurrent.
 pub(crate) fn find_reordered(
     pipeline: &[Operation],
     is_append_only: impl Fn(&ByteString) -> bool,

@@ -62,7 +62,8 @@ impl TxnClient {
         let client_number = options.first_client + number as u64;
         let rng = Rng::new(options.seed);
         let workload = if number < options.list_clients { "lists" } else { "bank" };
-        let redis = context.redis(workload, number, options.seed).filter(|_| options.uses_gateway);
+        let redis =
+            context.redis(workload, number, client_number, options.seed).filter(|_| options.uses_gateway);
         let gateway = (options.uses_gateway && number % 2 == 1).then(|| {
             context.gateway(
                 client_number,
@@ -98,6 +99,28 @@ impl TxnClient {
         self.record_operation(
             Box::pin(execute(&client, self.context.stopwatch(), self.client_id, key, action)).await,
         )
+    }
+
+    /// Returns whether the client can send a [`Self::pipeline`].
+    pub fn speaks_redis(&self) -> bool {
+        self.redis.is_some()
+    }
+
+    /// Sends transactions without comparisons in one Redis pipeline. Returns whether all were acknowledged.
+    pub async fn pipeline(&self, requests: &[TxnRequest]) -> bool {
+        let redis = self.redis.as_ref().expect("only a Redis client sends pipelines");
+        let called_ns = self.context.stopwatch().now_ns();
+        let results = Box::pin(redis.txns(requests, self.short_timeout())).await;
+        for (position, (request, (result, returned_ns))) in requests.iter().zip(&results).enumerate() {
+            let mut steps = Vec::new();
+            for (index, (key, action)) in request.then.iter().enumerate() {
+                let reply = result.as_ref().ok().map(|reply| &reply.replies[index]);
+                push_step(&mut steps, key.clone().into(), action, reply);
+            }
+            let outcome = result.as_ref().map_or_else(txn_outcome, |_| TxnOutcome::Committed);
+            self.record(self.client_id, TxnKind::Then, position, steps, (called_ns, *returned_ns), outcome);
+        }
+        results.iter().all(|(result, _)| result.is_ok())
     }
 
     /// Scans a range, and records a separate read for each key. Returns whether the scan completed.
@@ -152,7 +175,7 @@ impl TxnClient {
             for (position, (key, action)) in actions.iter().enumerate() {
                 push_step(&mut steps, key.clone().into(), action, replies.get(position));
             }
-            self.record(self.client_id, kind, steps, timestamps, outcome);
+            self.record(self.client_id, kind, 0, steps, timestamps, outcome);
         }
         let reply = result.ok()?;
         if !reply.succeeded && request.failed_compare(&reply).is_none() {
@@ -182,7 +205,7 @@ impl TxnClient {
         let result = call(drop_after, Box::pin(transacting)).await;
         let timestamps = (called_ns, self.context.stopwatch().now_ns());
         let record =
-            |steps, outcome| self.record(self.client_id, TxnKind::Closure, steps, timestamps, outcome);
+            |steps, outcome| self.record(self.client_id, TxnKind::Closure, 0, steps, timestamps, outcome);
         let mut runs = runs.into_inner().unwrap_or_else(PoisonError::into_inner);
         let last = runs.pop().unwrap_or_default();
         runs.into_iter().for_each(|steps| record(steps, aborted("the closure ran again")));
@@ -242,6 +265,7 @@ impl TxnClient {
         self.record(
             client,
             TxnKind::Plain,
+            0,
             steps,
             (called_ns, returned_ns.unwrap_or(0)),
             txn_outcome(&outcome),
@@ -254,6 +278,7 @@ impl TxnClient {
         &self,
         client: u64,
         kind: TxnKind,
+        position: usize,
         mut steps: Vec<Step>,
         timestamps: (u64, u64),
         outcome: TxnOutcome,
@@ -266,7 +291,8 @@ impl TxnClient {
             steps.retain(is_write);
         }
         let returned_ns = (!matches!(outcome, TxnOutcome::Unknown { .. })).then_some(timestamps.1);
-        let txn = Transaction { client, kind, steps, called_ns: timestamps.0, returned_ns, outcome };
+        let txn =
+            Transaction { client, kind, steps, called_ns: timestamps.0, position, returned_ns, outcome };
         self.context.sink().put(HistoryLine::Txn(txn));
     }
 }

@@ -5,7 +5,7 @@ use flotilla_env::Rng;
 
 use super::client::TxnClient;
 use crate::keys::KeyPool;
-use crate::txn_request::KeyAction;
+use crate::txn_request::{KeyAction, TxnRequest};
 
 /// Executes one random operation, and returns whether it was acknowledged.
 pub(super) async fn run_one(client: &TxnClient, lists: &KeyPool, rng: &Rng) -> bool {
@@ -16,6 +16,12 @@ pub(super) async fn run_one(client: &TxnClient, lists: &KeyPool, rng: &Rng) -> b
     let actions = |keys: Vec<String>| -> Vec<KeyAction> {
         keys.into_iter().map(|key| (key, if rng.permille(650) { append() } else { Action::Get })).collect()
     };
+    if client.speaks_redis() && rng.permille(400) {
+        let keys_max = rng.one_of(&[1, 3]);
+        let requests: Vec<TxnRequest> =
+            (0..rng.range(2, 5)).map(|_| TxnRequest::new(Vec::new(), actions(keys(1, keys_max)))).collect();
+        return client.pipeline(&requests).await;
+    }
     match rng.below(100) {
         0..25 => {
             let then = actions(keys(2, 4));

@@ -67,6 +67,13 @@ fn lost_write_stale_value_and_phantom_row_are_detected() {
 }
 
 #[test]
+fn write_without_version_explains_a_row() {
+    let outcome = OpOutcome::Ok(OpReply { done: true, ..OpReply::default() });
+    let history = [Operation { outcome, ..put("a", "one", (10, 20), 1) }];
+    assert_eq!(violations(&dump(&[("a", 1, "one")]), &history), "");
+}
+
+#[test]
 fn newer_row_requires_write_with_unknown_outcome() {
     let late = dump(&[("a", 2, "other"), ("b", 2, "two")]);
     assert!(violations(&late, &history()).contains("a has version 2, which no write produced"));

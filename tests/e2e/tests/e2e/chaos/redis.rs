@@ -14,7 +14,7 @@ async fn run_with_redis_clients(faults: &str, args: &[&str]) -> Value {
     let report = run_chaos(dir.path(), &[&common, &fault_args, args]).await.expect(0, &["running"]).json();
     let count = |name: &str| report["redis"][name].as_u64().unwrap_or(0);
     assert!(count("keys_single") + count("keys_pipelined") > 100, "{report}");
-    for form in ["lists_mget", "lists_multi", "lists_eval", "bank_watch", "bank_eval"] {
+    for form in ["lists_mget", "lists_multi", "lists_eval", "lists_pipelined", "bank_watch", "bank_eval"] {
         assert!(count(form) > 0, "{form} is zero: {report}");
     }
     assert!(report["admin_changes"].as_u64() > Some(0), "no admin operation committed: {report}");
