@@ -14,6 +14,8 @@ use super::value::Value;
 
 /// The memory that the replies of one run may take.
 const REPLY_BYTES_MAX: usize = 48 * 1024 * 1024;
+/// With replies of this size, a run leaves its remaining batches for the next one.
+const REPLY_BYTES_SOFT_MAX: usize = 8 * 1024 * 1024;
 /// After this time, a run leaves its remaining batches for the next one.
 const RUN_TIME_SOFT_MAX: Duration = Duration::from_secs(1);
 
@@ -38,7 +40,23 @@ pub(super) struct AtomicBatch {
     pub watches: Vec<Compare>,
 }
 
+/// Returns the actions of all `batches`, in order.
+pub(super) fn actions(batches: &[Arc<AtomicBatch>]) -> impl Iterator<Item = &Action> {
+    batches.iter().flat_map(|batch| &batch.actions)
+}
+
+/// Returns whether any of `batches` may change keys.
+pub(super) fn may_write(batches: &[Arc<AtomicBatch>]) -> bool {
+    actions(batches).any(|action| action.request.command.may_write())
+}
+
+/// Returns whether any of `batches` runs a script.
+pub(super) fn has_script(batches: &[Arc<AtomicBatch>]) -> bool {
+    actions(batches).any(|action| action.script.is_some())
+}
+
 /// How an [`AtomicBatch`] ended.
+#[derive(Clone, PartialEq, Debug)]
 pub(super) enum BatchOutcome {
     /// It took effect, and its commands have these replies.
     Done(Vec<Value>),
@@ -50,67 +68,69 @@ pub(super) enum BatchOutcome {
     Failed(Error),
 }
 
-/// The result of running batches on an overlay.
-pub(super) enum Run {
-    /// The replies of the first batches, of which there is at least one. They are valid if the commit
-    /// succeeds.
-    Done(Vec<Vec<Value>>),
-    /// The overlay needs more keys.
-    Missing,
-    /// A script of the batch with this index was stopped with this error reply.
-    Aborted(usize, Value),
-}
-
-/// Runs `batches` on `overlay`, one after the other.
-///
-/// # Errors
-/// Fails if together they exceed a limit, or if `deadline` passes.
+/// Runs `batches` on `overlay`, one after the other. Returns the outcomes of the first ones, of which there
+/// is at least one, or `None` if the run must be repeated. The outcomes, including errors, hold only if the
+/// overlay's guesses are right and its commit succeeds.
 pub(super) fn run(
     overlay: &mut Overlay,
     batches: &[Arc<AtomicBatch>],
     deadline: Instant,
-) -> Result<Run, Error> {
+) -> Option<Vec<BatchOutcome>> {
     let started = Instant::now();
     let mut size = 0;
-    let mut all = Vec::with_capacity(batches.len());
-    for (index, batch) in batches.iter().enumerate() {
-        overlay.set_caller(&batch.call.caller);
-        let mut replies = Vec::with_capacity(batch.actions.len());
-        for action in &batch.actions {
-            if Instant::now() >= deadline {
-                let message =
-                    "the request did not finish in 10 seconds and had no effect: retry, or split it";
-                return Err(Error::new(Reason::Overloaded, message));
-            }
-            // After a missing key, the replies are discarded. Later commands still run, so that all their
-            // keys are loaded together. Scripts do not, because they would see a state that never existed.
-            let result = match &action.script {
-                None => overlay.call(&action.request),
-                Some(_) if overlay.has_missing_keys() => continue,
-                Some(script) => script.run(overlay),
-            };
-            overlay.check_limits()?;
-            match result {
-                _ if overlay.has_missing_keys() => {}
-                Ok(reply) | Err(Stop::Reply(reply)) => {
-                    size += reply_bytes(&reply);
-                    if size > REPLY_BYTES_MAX {
-                        let message =
-                            format!("the reply would exceed {REPLY_BYTES_MAX} bytes: split the request");
-                        return Err(Error::new(Reason::TooLarge, message));
-                    }
-                    replies.push(reply);
+    let mut outcomes = Vec::with_capacity(batches.len());
+    for batch in batches {
+        match run_one(overlay, batch, &mut size, deadline) {
+            Ok(replies) => outcomes.push(BatchOutcome::Done(replies)),
+            Err(Stop::Missing) => return None,
+            Err(Stop::Abort(reply) | Stop::Reply(reply)) => {
+                match overlay.abort_batch() {
+                    None => outcomes.push(BatchOutcome::Aborted(reply)),
+                    Some(error) if outcomes.is_empty() => outcomes.push(BatchOutcome::Failed(error)),
+                    // The batch may stay within the limit when it is the first of a run.
+                    Some(_) => {}
                 }
-                Err(Stop::Abort(reply)) => return Ok(Run::Aborted(index, reply)),
-                Err(Stop::Missing) => return Ok(Run::Missing),
+                break;
             }
         }
-        all.push(replies);
-        if started.elapsed() >= RUN_TIME_SOFT_MAX {
+        if size >= REPLY_BYTES_SOFT_MAX || started.elapsed() >= RUN_TIME_SOFT_MAX {
             break;
         }
     }
-    Ok(if overlay.has_missing_keys() { Run::Missing } else { Run::Done(all) })
+    Some(outcomes)
+}
+
+/// Returns the replies of `batch`, and adds their memory to `size`.
+fn run_one(
+    overlay: &mut Overlay,
+    batch: &AtomicBatch,
+    size: &mut usize,
+    deadline: Instant,
+) -> Result<Vec<Value>, Stop> {
+    overlay.begin_batch(&batch.call.caller);
+    let mut replies = Vec::with_capacity(batch.actions.len());
+    for action in &batch.actions {
+        if Instant::now() >= deadline {
+            let message = "the request did not finish in 10 seconds and had no effect: retry, or split it";
+            return Err(overlay.exceed(Error::new(Reason::Overloaded, message)));
+        }
+        let result = match &action.script {
+            None => overlay.call(&action.request),
+            Some(script) => script.run(overlay),
+        };
+        let reply = match result {
+            Ok(reply) | Err(Stop::Reply(reply)) => reply,
+            Err(stop) => return Err(stop),
+        };
+        *size += reply_bytes(&reply);
+        if *size > REPLY_BYTES_MAX {
+            let message = format!("the reply would exceed {REPLY_BYTES_MAX} bytes: split the request");
+            return Err(overlay.exceed(Error::new(Reason::TooLarge, message)));
+        }
+        replies.push(reply);
+    }
+    overlay.end_batch()?;
+    Ok(replies)
 }
 
 /// Returns the memory that `reply` takes, at most, before and after it is encoded.

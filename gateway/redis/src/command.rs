@@ -149,9 +149,12 @@ pub(super) enum Handler {
 
 /// A script with its arguments.
 pub(super) trait Script: Send + Sync {
-    /// Runs the script from its start, and blocks meanwhile. It is called again after [`Stop::Missing`] and
-    /// after a conflict.
+    /// Runs the script from its start, and blocks meanwhile. It may be called several times.
     fn run(&self, overlay: &mut Overlay) -> Result<Value, Stop>;
+
+    /// Returns the SHA-1 of the script if it may write keys that it does not declare: it has done so, or it
+    /// has not completed a run yet. Its calls may then conflict whichever keys they declare.
+    fn undeclared_writer(&self) -> Option<[u8; 20]>;
 }
 
 /// A command as operations of the store, which need no earlier read and so cannot conflict with other

@@ -1,245 +1,288 @@
-//! Group commit: batches that write the same keys share one overlay and one commit.
+//! Group commit: windows that may write the same keys share their loads and one commit.
 //!
-//! Concurrent attempts on one key would conflict, and only one of them would succeed in each commit. Batches
-//! that declare the same set of keys therefore wait in a queue, whose task takes all that are waiting for its
-//! next attempt. Correctness does not depend on which batches share a queue.
+//! Concurrent attempts on one key would conflict, or wait for each other's locks, so the key would serve one
+//! of them for each commit. Instead, a window *claims* the keys that its writes declare, and those of its
+//! scripts that write other keys too. It joins the oldest queue that has one of these claims, or else starts
+//! a queue. The task of a queue executes all waiting windows together. Correctness does not depend on which
+//! windows share a queue.
 //!
-//! * The task belongs to no connection, so a client that disconnects does not disturb the others. Its batch
+//! * The task belongs to no connection, so a client that disconnects does not disturb the others. Its window
 //!   is skipped unless an attempt with it has begun.
 //! * If a commit exceeds a limit, it is halved until the batch at fault fails alone.
 //! * If the outcome of a commit is unknown, it is unknown for every batch in it.
-//!
-//! # Fairness between gateways
-//!
-//! A gateway that commits without a break wins every conflict: it starts its next attempt as soon as its
-//! commit is applied, which is before any other gateway can have read the result. It does not learn of the
-//! losers. A busy queue therefore pauses at regular intervals, and after every commit if it has recently had
-//! a conflict. Pauses are measured in *rounds*, the duration of the latest attempt.
+//! * Each account has its own claims, so that no user queues behind the scripts of another.
+//! * While commits fail, each set of groups has its own claims, so that windows which need an unavailable
+//!   group do not keep failing the others.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::hash_map::Entry;
+use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use flotilla_gateway::{Error, Reason};
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
 
-use super::batch::{AtomicBatch, BatchOutcome};
-use super::executor::{Attempt, Executor, contended, may_be_caused_by_one_part, round_since};
+use super::batch::{self, AtomicBatch, BatchOutcome};
+use super::executor::{Executor, contended};
+use super::optimistic::Execution;
+use super::parser::request_bytes;
 
-/// The number of batches that share one commit.
-const COMMIT_BATCHES_MAX: usize = 256;
-/// The number of batches that may wait in one queue.
-const QUEUE_BATCHES_MAX: usize = 16 * 1024;
-/// A queue without conflicts pauses once it has made this many commits, and has been busy for this long.
-const COMMITS_BETWEEN_PAUSES: usize = 8;
-const TIME_BETWEEN_PAUSES: Duration = Duration::from_millis(100);
-/// For how long after a conflict a queue pauses after every commit.
+/// The number of batches, and the size of their commands, at which no further window joins a commit.
+const COMMIT_BATCHES_MAX: usize = 4096;
+const COMMIT_BYTES_MAX: usize = 2 * 1024 * 1024;
+/// The number of windows that may wait in one queue.
+const QUEUE_WINDOWS_MAX: usize = 16 * 1024;
+/// For how long after a conflict the windows with the same claims reserve their keys from the start.
 const CONFLICT_MEMORY: Duration = Duration::from_secs(1);
+/// The number of claims whose latest conflict is remembered.
+const CONFLICT_SLOTS: u64 = 4096;
+/// For how long after a group was unavailable only windows on the same groups share a queue.
+const OUTAGE_MEMORY: Duration = Duration::from_secs(30);
 
-/// The queues of a node, by the hash of their keys. A queue exists only while it is in use.
+/// The hash of a key or a script, and of the scope within which windows may share a queue.
+type Claim = u64;
+/// Older queues have lower ids.
+type QueueId = u64;
+
+/// How a window is executed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Form {
+    DirectIfPossible,
+    Overlay,
+}
+
+/// The queues of a node. A queue exists only while it is in use.
 #[derive(Default)]
 pub(super) struct Queues {
     hasher: RandomState,
-    senders: Mutex<HashMap<u64, mpsc::Sender<Waiter>>>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    last_id: QueueId,
+    queues: HashMap<QueueId, VecDeque<Waiter>>,
+    claims: HashMap<Claim, Claimants>,
+    /// A direct-mapped cache of the time of each claim's latest conflict.
+    conflicts: HashMap<u64, (Claim, Instant)>,
+    outage_at: Option<Instant>,
+}
+
+/// The unfinished windows that have one claim.
+#[derive(Default)]
+struct Claimants {
+    count: usize,
+    /// The queue of the latest one.
+    queue: QueueId,
 }
 
 struct Waiter {
     /// Freed if the client disconnects.
-    batch: Weak<AtomicBatch>,
+    window: Vec<Weak<AtomicBatch>>,
+    bytes: usize,
+    form: Form,
+    claims: Vec<Claim>,
     /// When it is too late to begin an attempt.
     deadline: Instant,
-    outcome: oneshot::Sender<BatchOutcome>,
-}
-
-impl Waiter {
-    fn end(self, outcome: BatchOutcome) {
-        // The client may have disconnected.
-        let _ = self.outcome.send(outcome);
-    }
+    outcomes: oneshot::Sender<Vec<BatchOutcome>>,
 }
 
 impl Queues {
-    /// Returns the queue of `batch`, or `None` if it should run alone. A batch that only reads causes no
-    /// conflict. One with watches must run alone, because a failed watch would fail the commit of the others.
-    /// Each account has its own queues, so that no user waits behind the scripts of another.
-    pub fn queue_of(&self, batch: &AtomicBatch) -> Option<u64> {
-        if !batch.watches.is_empty() || !batch.actions.iter().any(|action| action.request.command.may_write())
-        {
-            return None;
+    /// Adds `window` to a queue, and returns the outcomes of its first batches. It must have at least one
+    /// batch, and no watches.
+    pub async fn submit(
+        &self,
+        executor: &Executor,
+        window: &[Arc<AtomicBatch>],
+        form: Form,
+    ) -> Vec<BatchOutcome> {
+        let (outcomes, receiver) = oneshot::channel();
+        let waiter = Waiter {
+            window: window.iter().map(Arc::downgrade).collect(),
+            bytes: batch::actions(window).map(|action| request_bytes(&action.request.args)).sum(),
+            form,
+            claims: self.claims_of(executor, window),
+            deadline: window[0].call.deadline(),
+            outcomes,
+        };
+        let new_queue = self.state.lock().push(waiter);
+        if let Some(queue) = new_queue {
+            executor.gateway().env().spawner.spawn(Worker { executor: executor.clone(), queue }.run());
         }
-        let keys: BTreeSet<_> = batch.actions.iter().flat_map(|action| action.request.keys()).collect();
-        (!keys.is_empty()).then(|| self.hasher.hash_one((batch.call.caller.account(), keys)))
+        receiver.await.unwrap_or_else(|_| {
+            let error = Error::new(Reason::OutcomeUnknown, "the node shut down during the request");
+            vec![BatchOutcome::Failed(error); window.len()]
+        })
     }
 
-    /// Adds `batch` to `queue`, and waits until it has ended.
-    pub async fn submit(&self, executor: &Executor, queue: u64, batch: &Arc<AtomicBatch>) -> BatchOutcome {
-        let (outcome, receiver) = oneshot::channel();
-        let waiter = Waiter { batch: Arc::downgrade(batch), deadline: batch.call.deadline(), outcome };
-        let start = || {
-            let (sender, arrivals) = mpsc::channel(QUEUE_BATCHES_MAX);
-            executor.gateway().env().spawner.spawn(Worker::new(executor.clone(), queue, arrivals).run());
-            sender
-        };
-        let sent = self.senders.lock().entry(queue).or_insert_with(start).try_send(waiter);
-        match sent {
-            Ok(()) => receiver.await.unwrap_or_else(|_| {
-                BatchOutcome::Failed(Error::new(
-                    Reason::OutcomeUnknown,
-                    "the node shut down during the request",
-                ))
-            }),
-            Err(mpsc::error::TrySendError::Closed(_)) => BatchOutcome::Failed(Error::shutting_down()),
-            Err(mpsc::error::TrySendError::Full(_)) => {
-                let message =
-                    format!("{QUEUE_BATCHES_MAX} requests are already waiting for the same keys: retry");
-                BatchOutcome::Failed(Error::new(Reason::Overloaded, message))
+    /// Returns the claims of `window`, with repetitions.
+    pub fn claims_of(&self, executor: &Executor, window: &[Arc<AtomicBatch>]) -> Vec<Claim> {
+        let has_outage = self.state.lock().outage_at.is_some_and(|at| at.elapsed() < OUTAGE_MEMORY);
+        let groups = has_outage.then(|| executor.groups_of(window));
+        let scope = self.hasher.hash_one((window[0].call.caller.account(), groups));
+        let mut claims = Vec::new();
+        for action in batch::actions(window).filter(|action| action.request.command.may_write()) {
+            claims.extend(action.request.keys().map(|key| self.hasher.hash_one((scope, key))));
+            let script = action.script.as_ref().and_then(|script| script.undeclared_writer());
+            claims.extend(script.map(|sha| self.hasher.hash_one((scope, sha))));
+        }
+        claims
+    }
+}
+
+impl State {
+    /// Adds `waiter` to a queue. Returns the queue if it is new, and so needs a task.
+    fn push(&mut self, waiter: Waiter) -> Option<QueueId> {
+        let claimed = waiter.claims.iter().filter_map(|claim| Some(self.claims.get(claim)?.queue));
+        let existing = claimed.filter(|queue| self.queues.contains_key(queue)).min();
+        self.last_id += 1;
+        let queue = existing.unwrap_or(self.last_id);
+        for claim in &waiter.claims {
+            let claimants = self.claims.entry(*claim).or_default();
+            claimants.count += 1;
+            claimants.queue = queue;
+        }
+        let waiting = self.queues.entry(queue).or_default();
+        if waiting.len() < QUEUE_WINDOWS_MAX {
+            waiting.push_back(waiter);
+        } else {
+            let message =
+                format!("{QUEUE_WINDOWS_MAX} requests are already waiting for the same keys: retry");
+            self.fail(waiter, Error::new(Reason::Overloaded, message));
+        }
+        existing.is_none().then_some(queue)
+    }
+
+    /// Takes the windows of the next commit, and their batches. If there are none, removes the queue.
+    fn pop(&mut self, queue: QueueId, batches_max: usize) -> Option<(Vec<Waiter>, Vec<Arc<AtomicBatch>>)> {
+        let now = Instant::now();
+        let mut waiters = Vec::new();
+        let mut batches = Vec::new();
+        let mut bytes = 0;
+        while batches.len() < batches_max
+            && bytes < COMMIT_BYTES_MAX
+            && let Some(waiter) = self.queues.get_mut(&queue).and_then(VecDeque::pop_front)
+        {
+            let window: Option<Vec<_>> = waiter.window.iter().map(Weak::upgrade).collect();
+            match window {
+                Some(window) if now < waiter.deadline => {
+                    bytes += waiter.bytes;
+                    batches.extend(window);
+                    waiters.push(waiter);
+                }
+                _ => self.fail(waiter, contended()),
             }
         }
+        if waiters.is_empty() {
+            self.queues.remove(&queue);
+            return None;
+        }
+        Some((waiters, batches))
+    }
+
+    /// Hands `outcomes` to the first of `waiters`, and returns the others to the front of `queue`.
+    fn complete(&mut self, queue: QueueId, waiters: Vec<Waiter>, outcomes: Vec<BatchOutcome>) {
+        if let Some(BatchOutcome::Failed(error)) = outcomes.first()
+            && matches!(error.reason, Reason::Unavailable | Reason::OutcomeUnknown)
+        {
+            self.outage_at = Some(Instant::now());
+        }
+        let mut outcomes = outcomes.into_iter().peekable();
+        let mut waiters = waiters.into_iter();
+        while outcomes.peek().is_some()
+            && let Some(waiter) = waiters.next()
+        {
+            let own = outcomes.by_ref().take(waiter.window.len()).collect();
+            self.end(waiter, own);
+        }
+        let waiting = self.queues.entry(queue).or_default();
+        waiters.rev().for_each(|waiter| waiting.push_front(waiter));
+    }
+
+    fn fail(&mut self, waiter: Waiter, error: Error) {
+        let outcomes = vec![BatchOutcome::Failed(error); waiter.window.len()];
+        self.end(waiter, outcomes);
+    }
+
+    fn end(&mut self, waiter: Waiter, outcomes: Vec<BatchOutcome>) {
+        for claim in waiter.claims {
+            if let Entry::Occupied(mut claimants) = self.claims.entry(claim) {
+                claimants.get_mut().count -= 1;
+                if claimants.get().count == 0 {
+                    claimants.remove();
+                }
+            }
+        }
+        // The client may have disconnected.
+        let _ = waiter.outcomes.send(outcomes);
+    }
+
+    fn record_conflict(&mut self, waiters: &[Waiter]) {
+        let now = Instant::now();
+        for claim in waiters.iter().flat_map(|waiter| &waiter.claims) {
+            self.conflicts.insert(claim % CONFLICT_SLOTS, (*claim, now));
+        }
+    }
+
+    fn has_recent_conflict(&self, waiters: &[Waiter]) -> bool {
+        waiters.iter().flat_map(|waiter| &waiter.claims).any(|claim| {
+            let slot = self.conflicts.get(&(claim % CONFLICT_SLOTS));
+            slot.is_some_and(|(cached, at)| cached == claim && at.elapsed() < CONFLICT_MEMORY)
+        })
     }
 }
 
 /// The task of one queue.
 struct Worker {
     executor: Executor,
-    queue: u64,
-    arrivals: mpsc::Receiver<Waiter>,
-    /// The batches that have been taken from `arrivals` and have not ended, in order of arrival.
-    waiting: VecDeque<Waiter>,
-    commit_batches_max: usize,
-    /// The time of the last pause, and the commits since.
-    paused_at: Instant,
-    commits: usize,
-    conflict_at: Option<Instant>,
+    queue: QueueId,
 }
 
 impl Worker {
-    fn new(executor: Executor, queue: u64, arrivals: mpsc::Receiver<Waiter>) -> Self {
-        Self {
-            executor,
-            queue,
-            arrivals,
-            waiting: VecDeque::new(),
-            commit_batches_max: COMMIT_BATCHES_MAX,
-            paused_at: Instant::now(),
-            commits: 0,
-            conflict_at: None,
-        }
-    }
-
-    async fn run(mut self) {
-        let mut round = round_since(Instant::now());
+    async fn run(self) {
+        let mut batches_max = COMMIT_BATCHES_MAX;
         loop {
-            let batches = self.next_batches();
-            if batches.is_empty() {
-                if self.wait_for_arrival(round).await {
-                    continue;
-                }
-                return;
-            }
-            let started = Instant::now();
-            let count = batches.len();
-            let attempt = Box::pin(self.executor.attempt(batches)).await;
-            round = round_since(started);
-            match attempt {
-                Ok(Attempt::Committed(replies)) => {
-                    let done = self.waiting.drain(..replies.len().min(count));
-                    done.zip(replies).for_each(|(waiter, replies)| waiter.end(BatchOutcome::Done(replies)));
-                    self.commit_batches_max = COMMIT_BATCHES_MAX.min(2 * self.commit_batches_max);
-                    self.let_others_commit(round).await;
-                }
-                Ok(Attempt::Conflict) => {
-                    self.conflict_at = Some(Instant::now());
-                    self.executor.pause_randomly(round).await;
-                }
-                Ok(Attempt::Aborted(index, reply)) => {
-                    if let Some(waiter) = self.waiting.remove(index) {
-                        waiter.end(BatchOutcome::Aborted(reply));
-                    }
-                }
-                Err(error) if count > 1 && may_be_caused_by_one_part(&error) => {
-                    self.commit_batches_max = count / 2
-                }
-                Err(error) => {
-                    self.waiting.drain(..count).for_each(|it| it.end(BatchOutcome::Failed(error.clone())))
-                }
-            }
+            let next = self.state().lock().pop(self.queue, batches_max);
+            let Some((waiters, batches)) = next else { return };
+            let outcomes = self.execute(&waiters, &batches).await;
+            // Keys that are loaded for batches which do not fit into the commit are wasted work.
+            let fitting = if outcomes.len() < batches.len() { outcomes.len() } else { batches_max };
+            batches_max = COMMIT_BATCHES_MAX.min(2 * fitting);
+            self.state().lock().complete(self.queue, waiters, outcomes);
         }
     }
 
-    /// Returns the batches of the next attempt, which are the first in `waiting`.
-    fn next_batches(&mut self) -> Vec<Arc<AtomicBatch>> {
-        let now = Instant::now();
-        let mut batches = Vec::new();
-        let mut earlier = std::mem::take(&mut self.waiting);
-        while batches.len() < self.commit_batches_max
-            && let Some(waiter) = earlier.pop_front().or_else(|| self.arrivals.try_recv().ok())
-        {
-            match waiter.batch.upgrade() {
-                Some(batch) if now < waiter.deadline => {
-                    batches.push(batch);
-                    self.waiting.push_back(waiter);
-                }
-                _ => waiter.end(BatchOutcome::Failed(contended())),
-            }
+    async fn execute(&self, waiters: &[Waiter], batches: &[Arc<AtomicBatch>]) -> Vec<BatchOutcome> {
+        let may_be_direct = waiters.iter().all(|waiter| waiter.form == Form::DirectIfPossible);
+        if may_be_direct && let Some(outcomes) = Box::pin(self.executor.execute_directly(batches)).await {
+            return outcomes;
         }
-        self.waiting.append(&mut earlier);
-        batches
+        let deadline = waiters.last().map_or_else(Instant::now, |waiter| waiter.deadline);
+        let mut execution = Execution::new(&self.executor, batches, deadline);
+        if self.state().lock().has_recent_conflict(waiters) {
+            execution.reserve_keys();
+        }
+        let outcomes = execution.finish().await;
+        if execution.has_conflicted() {
+            self.state().lock().record_conflict(waiters);
+        }
+        outcomes
     }
 
-    /// Waits for a batch for as long as a pause, so that a single busy client is made to pause too. If none
-    /// arrives, removes the queue and returns false.
-    async fn wait_for_arrival(&mut self, round: Duration) -> bool {
-        let arrival = timeout(2 * round, self.arrivals.recv()).await.ok().flatten().or_else(|| {
-            // Batches are sent under this lock, so none can arrive between the check and the removal.
-            let mut senders = self.executor.queues().senders.lock();
-            let arrival = self.arrivals.try_recv().ok();
-            if arrival.is_none() {
-                senders.remove(&self.queue);
-            }
-            arrival
-        });
-        self.waiting.extend(arrival);
-        !self.waiting.is_empty()
-    }
-
-    async fn let_others_commit(&mut self, round: Duration) {
-        self.commits += 1;
-        if self.conflict_at.is_some_and(|at| at.elapsed() < CONFLICT_MEMORY) {
-            self.executor.pause_randomly(round).await;
-        } else if self.commits >= COMMITS_BETWEEN_PAUSES && self.paused_at.elapsed() >= TIME_BETWEEN_PAUSES {
-            sleep(2 * round).await;
-        } else {
-            return;
-        }
-        self.paused_at = Instant::now();
-        self.commits = 0;
+    fn state(&self) -> &Mutex<State> {
+        &self.executor.queues().state
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use bytes::Bytes;
-    use flotilla_gateway::Call;
-    use flotilla_server::auth::Caller;
-    use flotilla_server::quota::ClientQuota;
-
-    use super::*;
-    use crate::command::Request;
-
-    #[test]
-    fn scripts_on_one_key_share_a_queue_only_within_an_account() {
-        let queues = Queues::default();
-        let queue_of = |caller| {
-            let request = Request::resolve(["eval", "return 1", "1", "k"].map(Bytes::from).into()).unwrap();
-            let call = Call { caller, quota: ClientQuota::standalone(), deadline: None };
-            queues
-                .queue_of(&AtomicBatch { call, actions: vec![request.into()], watches: Vec::new() })
-                .unwrap()
-        };
-        assert_eq!(queue_of(Caller::unrestricted()), queue_of(Caller::unrestricted()));
-        assert_ne!(queue_of(Caller::unrestricted()), queue_of(Caller::without_rights()));
+impl Drop for Worker {
+    /// Fails the waiting windows if a shutdown has stopped the task.
+    fn drop(&mut self) {
+        let mut state = self.state().lock();
+        for waiter in state.queues.remove(&self.queue).unwrap_or_default() {
+            state.fail(waiter, Error::shutting_down());
+        }
     }
 }

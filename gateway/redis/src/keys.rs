@@ -56,7 +56,6 @@ fn count(
     keys: &[Bytes],
     action: fn(&mut Overlay, &Bytes) -> Result<bool, Stop>,
 ) -> Result<Value, Stop> {
-    overlay.prefetch(keys, Need::Metadata)?;
     keys.iter().map(|key| action(overlay, key).map(i64::from)).sum::<Result<_, _>>().map(Value::Integer)
 }
 
@@ -102,10 +101,8 @@ fn copy_key(
     let source = &args[1];
     let target = &args[2];
     // Both keys are asked for before either is used, so that they are loaded together.
-    let asked_for_target = overlay.prefetch((if_exists == IfExists::Keep).then_some(target), Need::Metadata);
-    let value = overlay.get(source)?;
-    asked_for_target?;
-    let Some(value) = value else { return Ok(None) };
+    overlay.prefetch((if_exists == IfExists::Keep).then_some(target), Need::Metadata);
+    let Some(value) = overlay.get(source)? else { return Ok(None) };
     if source == target || if_exists == IfExists::Keep && overlay.exists(target)? {
         return Ok(Some(false));
     }

@@ -31,6 +31,7 @@ mod group_commit;
 mod keys;
 mod metrics;
 mod multi;
+mod optimistic;
 mod output;
 mod overlay;
 pub mod parser;

@@ -1,15 +1,17 @@
 //! [`Overlay`]: the private view of the keys on which commands run.
 //!
 //! An overlay holds the keys that have been loaded from the store, and the writes that have not been
-//! committed. It does no I/O. A command that needs a key which is not loaded stops with [`Stop::Missing`].
-//! The executor then loads the key, and runs all commands again from the start.
+//! committed. It does no I/O. If a command needs a key that is not loaded, the overlay notes the key and
+//! *guesses* that it does not exist, so that the run goes on and finds further keys. The executor then loads
+//! them all, and runs the commands again unless every guess was right.
 //!
 //! The overlay records what the commands have *observed* of each loaded key: its version, or only whether it
-//! exists. [`Overlay::into_txn`] returns a transaction that applies the writes if all observations still
+//! exists. [`Overlay::to_txn`] returns a transaction that applies the writes if all observations still
 //! hold. The commands would then have had the same replies and effects at the moment of the commit, which is
 //! their serialization point. A key that was only written is not compared.
 
 use std::collections::{HashMap, HashSet};
+use std::mem::take;
 
 use bytes::{Bytes, BytesMut};
 use flotilla_client::{Op, Reply};
@@ -18,7 +20,7 @@ use flotilla_proto::kv_v1::op::{Delete, Kind};
 use flotilla_proto::kv_v1::txn::Condition;
 use flotilla_proto::kv_v1::{Compare, Txn};
 use flotilla_server::auth::Caller;
-use flotilla_types::limits::{TXN_BYTES_MAX, TXN_OPS_MAX};
+use flotilla_types::limits::{TXN_BYTES_MAX, TXN_KEYS_MAX};
 
 use super::command::{Handler, Request};
 use super::error;
@@ -35,10 +37,10 @@ const SMALL_VALUE_BYTES_MAX: usize = 4 * 1024;
 pub(super) enum Stop {
     /// It failed with this error reply. Its earlier writes are committed, and its reads are validated.
     Reply(Value),
-    /// It needs a key that is not loaded, or more memory, and will run again.
+    /// It cannot go on without the keys that are not loaded, or without more memory, and will run again.
     Missing,
-    /// It exceeded a limit or was killed, and nothing of it is committed. This error reply is sent without
-    /// validation, so it must not depend on any value.
+    /// It exceeded a limit or was killed, with this error reply. The writes of its batch are discarded, and
+    /// its reads are validated.
     Abort(Value),
 }
 
@@ -74,6 +76,9 @@ struct Loaded {
     read: usize,
 }
 
+/// The guess for a key that is not loaded.
+static ABSENT: Loaded = Loaded { metadata: None, value: None, version: 0, read: 0 };
+
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Observed {
     Existence,
@@ -86,6 +91,8 @@ enum Write {
     /// A new expiry for the stored value, which has been observed to exist.
     Expire(Option<Expiry>),
     Delete,
+    /// A deletion after a put. Even if the key did not exist before, `WATCH` must see it as changed.
+    PutAndDelete,
 }
 
 impl Write {
@@ -95,25 +102,39 @@ impl Write {
 }
 
 /// The keys as a sequence of commands sees them. Every method that returns a [`Stop`] fails with
-/// [`Stop::Missing`] if it needs a key that is not loaded, or with [`Stop::Abort`] beyond a limit.
+/// [`Stop::Abort`] beyond a limit, or with [`Stop::Missing`] if it needs a key and may not guess.
 #[derive(Default)]
 pub(super) struct Overlay {
     caller: Option<Caller>,
     now_ms: u64,
+    may_guess: bool,
     loaded: HashMap<Bytes, Loaded>,
     loaded_bytes: usize,
     reads: usize,
     missing: HashMap<Bytes, Need>,
-    observed: HashMap<Bytes, Observed>,
+    /// Whether a run has begun, and no load has contradicted its guesses.
+    is_run_valid: bool,
+    observed: HashMap<Bytes, (Need, Observed)>,
     writes: HashMap<Bytes, Write>,
     written_bytes: usize,
+    /// The keys that the current batch has written, with their writes before that batch.
+    undo: HashMap<Bytes, Option<Write>>,
+    /// Whether the current batch has called [`Overlay::observe_time`].
+    has_observed_time: bool,
     exceeded: Option<Error>,
 }
 
 /// The methods for commands.
 impl Overlay {
-    /// Returns the Unix time in milliseconds. It is constant, also across reruns after [`Stop::Missing`].
+    /// Returns the Unix time in milliseconds. It is constant during a run.
     pub fn now_ms(&self) -> u64 {
+        self.now_ms
+    }
+
+    /// Like [`Self::now_ms`], for a time that the caller gets to see. It is later than the previous write of
+    /// every existing key whose value the batch reads or writes.
+    pub fn observe_time(&mut self) -> u64 {
+        self.has_observed_time = true;
         self.now_ms
     }
 
@@ -137,28 +158,21 @@ impl Overlay {
         }
     }
 
-    /// Asks for all of `keys` at once, which saves a rerun for each. It observes nothing.
-    pub fn prefetch<'k>(
-        &mut self,
-        keys: impl IntoIterator<Item = &'k Bytes>,
-        need: Need,
-    ) -> Result<(), Stop> {
-        let mut result = Ok(());
+    /// Adds `keys` to the next load, because they are likely to be needed. It observes nothing.
+    pub fn prefetch<'k>(&mut self, keys: impl IntoIterator<Item = &'k Bytes>, need: Need) {
         for key in keys {
-            let is_written = matches!(self.writes.get(key), Some(Write::Put(..) | Write::Delete));
-            if !is_written && !self.is_loaded(key, need) {
-                result = Err(self.ask_for(key, need));
-                if self.exceeded.is_some() {
-                    break;
-                }
+            if self.missing.len() < TXN_KEYS_MAX
+                && !self.writes.contains_key(key)
+                && !self.is_loaded(key, need)
+            {
+                self.ask_for(key, need);
             }
         }
-        result
     }
 
     pub fn exists(&mut self, key: &Bytes) -> Result<bool, Stop> {
         match self.writes.get(key) {
-            Some(write) => Ok(!matches!(write, Write::Delete)),
+            Some(write) => Ok(!matches!(write, Write::Delete | Write::PutAndDelete)),
             None => Ok(self.observe(key, Need::Metadata, Observed::Existence)?.metadata.is_some()),
         }
     }
@@ -168,7 +182,7 @@ impl Overlay {
             Some(Write::Put(value, expiry)) => {
                 return Ok(Some(Metadata { length: value.len(), expiry: *expiry }));
             }
-            Some(Write::Delete) => return Ok(None),
+            Some(Write::Delete | Write::PutAndDelete) => return Ok(None),
             Some(Write::Expire(expiry)) => Some(*expiry),
             None => None,
         };
@@ -184,7 +198,7 @@ impl Overlay {
     pub fn get(&mut self, key: &Bytes) -> Result<Option<Bytes>, Stop> {
         match self.writes.get(key) {
             Some(Write::Put(value, _)) => Ok(Some(value.clone())),
-            Some(Write::Delete) => Ok(None),
+            Some(Write::Delete | Write::PutAndDelete) => Ok(None),
             Some(Write::Expire(_)) | None => {
                 Ok(self.observe(key, Need::Value, Observed::Version)?.value.clone())
             }
@@ -225,8 +239,9 @@ impl Overlay {
             return self.delete(key);
         }
         let exists = self.exists(key)?;
-        if let Some(Write::Put(_, old)) = self.writes.get_mut(key) {
-            *old = expiry;
+        if let Some(Write::Put(value, _)) = self.writes.get(key) {
+            let write = Write::Put(value.clone(), expiry);
+            self.write(key, write)?;
         } else if exists {
             self.write(key, Write::Expire(expiry))?;
         }
@@ -239,25 +254,34 @@ impl Overlay {
     }
 
     fn observe(&mut self, key: &Bytes, need: Need, observed: Observed) -> Result<&Loaded, Stop> {
-        if !self.is_loaded(key, need) {
-            return Err(self.ask_for(key, need));
+        if self.observed.len() >= TXN_KEYS_MAX && !self.observed.contains_key(key) {
+            return Err(self.exceed(too_many_keys("reads")));
         }
-        let entry = self.observed.entry(key.clone()).or_insert(observed);
-        *entry = observed.max(*entry);
-        self.loaded.get(key).ok_or(Stop::Missing)
+        if !self.is_loaded(key, need) {
+            self.ask_for(key, need);
+            if !self.may_guess {
+                return Err(Stop::Missing);
+            }
+        }
+        let entry = self.observed.entry(key.clone()).or_insert((need, observed));
+        *entry = (need.max(entry.0), observed.max(entry.1));
+        Ok(self.loaded.get(key).unwrap_or(&ABSENT))
     }
 
-    fn ask_for(&mut self, key: &Bytes, need: Need) -> Stop {
+    fn ask_for(&mut self, key: &Bytes, need: Need) {
         let entry = self.missing.entry(key.clone()).or_insert(need);
         *entry = need.max(*entry);
-        if self.missing.len() > TXN_OPS_MAX { self.exceed(too_many_keys("reads")) } else { Stop::Missing }
     }
 
     fn write(&mut self, key: &Bytes, write: Write) -> Result<(), Stop> {
+        let write = match (self.writes.get(key), write) {
+            (Some(Write::Put(..) | Write::PutAndDelete), Write::Delete) => Write::PutAndDelete,
+            (_, write) => write,
+        };
         self.forget_write(key);
         self.written_bytes += write.value_bytes();
         self.writes.insert(key.clone(), write);
-        if self.writes.len() > TXN_OPS_MAX {
+        if self.writes.len() > TXN_KEYS_MAX {
             return Err(self.exceed(too_many_keys("writes")));
         }
         if self.written_bytes > TXN_BYTES_MAX {
@@ -267,10 +291,13 @@ impl Overlay {
     }
 
     fn forget_write(&mut self, key: &Bytes) {
-        self.written_bytes -= self.writes.remove(key).map_or(0, |write| write.value_bytes());
+        let earlier = self.writes.remove(key);
+        self.written_bytes -= earlier.as_ref().map_or(0, Write::value_bytes);
+        self.undo.entry(key.clone()).or_insert(earlier);
     }
 
-    fn exceed(&mut self, error: Error) -> Stop {
+    /// Records that the run has exceeded a limit that its batches share.
+    pub fn exceed(&mut self, error: Error) -> Stop {
         Stop::Abort(error::reply(self.exceeded.insert(error).clone()))
     }
 }
@@ -279,29 +306,89 @@ impl Overlay {
 impl Overlay {
     /// Returns an empty overlay at the Unix time `now_ms`.
     pub fn new(now_ms: u64) -> Self {
-        Self { now_ms, ..Self::default() }
+        Self { now_ms, may_guess: true, ..Self::default() }
     }
 
-    /// Sets the user whose permissions the next commands have.
-    pub fn set_caller(&mut self, caller: &Caller) {
+    /// Returns an empty overlay on which a run stops at the first key that is not loaded.
+    pub fn without_guesses(now_ms: u64) -> Self {
+        Self { may_guess: false, ..Self::new(now_ms) }
+    }
+
+    /// Returns an empty overlay whose first load has the keys that this one has observed.
+    pub fn for_retry(&self) -> Self {
+        let missing = self.observed.iter().map(|(key, (need, _))| (key.clone(), *need)).collect();
+        Self { missing, ..Self::new(self.now_ms) }
+    }
+
+    pub fn may_guess(&self) -> bool {
+        self.may_guess
+    }
+
+    /// Discards the writes and observations of the previous run. The time advances to `now_ms` unless that
+    /// run's guesses were right, so a script that derives keys from the time asks for the same ones again.
+    pub fn begin_run(&mut self, now_ms: u64) {
+        if !self.is_run_valid {
+            self.now_ms = now_ms;
+        }
+        // Wrong guesses can lead each run to other keys.
+        if self.loaded.len() > TXN_KEYS_MAX {
+            self.loaded.retain(|key, _| self.observed.contains_key(key));
+        }
+        self.is_run_valid = true;
+        self.observed.clear();
+        self.exceeded = None;
+        self.discard_writes();
+    }
+
+    /// Begins a batch, whose commands have the permissions of `caller`.
+    pub fn begin_batch(&mut self, caller: &Caller) {
         self.caller = Some(caller.clone());
+        self.undo.clear();
+        self.has_observed_time = false;
     }
 
-    /// Returns the error if a command has exceeded a limit of the overlay.
-    pub fn check_limits(&self) -> Result<(), Error> {
-        self.exceeded.clone().map_or(Ok(()), Err)
+    /// Ends a batch whose commands have all run.
+    pub fn end_batch(&mut self) -> Result<(), Stop> {
+        // Without a comparison, the batch could overwrite a value that was written at a later time.
+        if self.has_observed_time {
+            let written: Vec<_> = self.undo.keys().cloned().collect();
+            for key in &written {
+                self.observe(key, Need::Metadata, Observed::Version)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Discards the writes of the current batch, and keeps its observations. This must end the run. Returns
+    /// the error of [`Self::exceed`], if there is one.
+    pub fn abort_batch(&mut self) -> Option<Error> {
+        for (key, earlier) in take(&mut self.undo) {
+            match earlier {
+                Some(write) => self.writes.insert(key, write),
+                None => self.writes.remove(&key),
+            };
+        }
+        self.exceeded.take()
+    }
+
+    /// Discards the writes of all batches, and keeps their observations.
+    pub fn discard_writes(&mut self) {
+        self.writes.clear();
+        self.written_bytes = 0;
     }
 
     pub fn has_missing_keys(&self) -> bool {
         !self.missing.is_empty()
     }
 
-    /// Discards the writes and observations, and returns the keys to load before the next run.
-    pub fn restart(&mut self) -> Vec<(Bytes, Need)> {
-        self.writes.clear();
-        self.observed.clear();
-        self.written_bytes = 0;
+    /// Returns the keys that must be loaded next.
+    pub fn take_missing_keys(&mut self) -> Vec<(Bytes, Need)> {
         self.missing.drain().collect()
+    }
+
+    /// Returns whether the guesses of the latest run were right, once its missing keys have been loaded.
+    pub fn is_run_valid(&self) -> bool {
+        self.is_run_valid
     }
 
     /// Adds the results of gets that were executed atomically. Returns the size of the values that it keeps.
@@ -314,10 +401,9 @@ impl Overlay {
             let value =
                 reply.value.filter(|value| need == Need::Value || value.len() <= SMALL_VALUE_BYTES_MAX);
             self.loaded_bytes += value.as_ref().map_or(0, Bytes::len);
-            self.loaded.insert(key, Loaded { metadata, value, version: reply.version, read: self.reads });
-        }
-        if self.loaded.len() > TXN_OPS_MAX {
-            return Err(too_many_keys("reads"));
+            let loaded = Loaded { metadata, value, version: reply.version, read: self.reads };
+            let earlier = self.loaded.insert(key, loaded);
+            self.is_run_valid &= metadata.is_none() && earlier.is_none();
         }
         if self.loaded_bytes > LOADED_BYTES_MAX {
             return Err(too_many_bytes("reads", LOADED_BYTES_MAX));
@@ -327,9 +413,9 @@ impl Overlay {
 
     /// Returns the transaction that commits the run if `watches` hold too. Returns `None` if none is needed,
     /// because nothing was written and all observations come from one atomic read.
-    pub fn into_txn(self, watches: &[Compare]) -> Option<Txn> {
+    pub fn to_txn(&self, watches: &[Compare]) -> Option<Txn> {
         let observed =
-            || self.observed.iter().filter_map(|(key, how)| Some((key, *how, self.loaded.get(key)?)));
+            || self.observed.iter().filter_map(|(key, (_, how))| Some((key, *how, self.loaded.get(key)?)));
         let first_read = observed().next().map(|(.., loaded)| loaded.read);
         let is_one_read = observed().all(|(.., loaded)| Some(loaded.read) == first_read);
         if self.writes.is_empty() && watches.is_empty() && is_one_read {
@@ -345,21 +431,28 @@ impl Overlay {
             Compare { key: key.clone(), condition: Some(condition) }
         });
         let compares = compares.chain(watches.iter().cloned()).collect();
-        let ops = self.writes.into_iter().map(|(key, write)| match write {
-            Write::Put(value, expiry) => expiry::put(key, value, expiry),
-            Write::Expire(expiry) => expiry::expire(key, expiry),
-            Write::Delete => Kind::Delete(Delete { key }),
-        });
+        let mut ops = Vec::with_capacity(self.writes.len());
+        for (key, write) in &self.writes {
+            let key = key.clone();
+            if matches!(write, Write::PutAndDelete) {
+                ops.push(expiry::put(key.clone(), Bytes::new(), None));
+            }
+            ops.push(match write {
+                Write::Put(value, expiry) => expiry::put(key, value.clone(), *expiry),
+                Write::Expire(expiry) => expiry::expire(key, *expiry),
+                Write::Delete | Write::PutAndDelete => Kind::Delete(Delete { key }),
+            });
+        }
         Some(Txn {
             compares,
-            then_ops: ops.map(|kind| Op { kind: Some(kind) }).collect(),
+            then_ops: ops.into_iter().map(|kind| Op { kind: Some(kind) }).collect(),
             else_ops: Vec::new(),
         })
     }
 }
 
 fn too_many_keys(verb: &str) -> Error {
-    Error::new(Reason::TooLarge, format!("the request {verb} more than {TXN_OPS_MAX} keys: split it"))
+    Error::new(Reason::TooLarge, format!("the request {verb} more than {TXN_KEYS_MAX} keys: split it"))
 }
 
 fn too_many_bytes(verb: &str, bytes_max: usize) -> Error {

@@ -11,7 +11,7 @@ use super::command::{Access, Command, Direct, Flags, Handler, Keys, check_value_
 use super::error;
 use super::expiry::{self, Expiry, TimeForm};
 use super::float::LongDouble;
-use super::overlay::{Need, Overlay, Stop};
+use super::overlay::{Overlay, Stop};
 use super::value::Value;
 
 pub(super) const READ: Flags = Flags::READONLY.union(Flags::FAST);
@@ -339,7 +339,6 @@ fn incrbyfloat(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
 }
 
 fn mget(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
-    overlay.prefetch(&args[1..], Need::Value)?;
     args[1..].iter().map(|key| overlay.get(key).map(Value::from)).collect::<Result<_, _>>().map(Value::Array)
 }
 
@@ -363,9 +362,7 @@ fn mset_direct(args: &[Bytes], _: u64) -> Option<Direct> {
 
 /// `SETNX` and `MSETNX`.
 fn msetnx(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
-    let keys = pairs(args)?.iter().map(|[key, _]| key);
-    overlay.prefetch(keys.clone(), Need::Metadata)?;
-    for key in keys {
+    for [key, _] in pairs(args)? {
         if overlay.exists(key)? {
             return Ok(Value::Integer(0));
         }

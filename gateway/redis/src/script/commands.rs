@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use flotilla_env::pausable_process::Process;
 use flotilla_gateway::Error;
 use futures::future::BoxFuture;
 
@@ -98,7 +99,7 @@ fn load<'a>(
         let permit = Arc::clone(&scripts.0.loads).acquire_owned().await;
         let source = scripts.add(&args[2], Origin::Load, account)?;
         // The thread keeps the permit, because it goes on if this future is dropped.
-        let thread = tokio::task::spawn_blocking(move || {
+        let thread = Process::current().spawn_blocking(move || {
             let _permit = permit;
             scripts.compile(&source).map(|_| Value::bulk(source.sha.to_string()))
         });

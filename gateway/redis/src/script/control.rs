@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use flotilla_env::Rng;
+use flotilla_env::pausable_process::Process;
 use flotilla_server::auth::Caller;
 use parking_lot::Mutex;
 
@@ -18,6 +19,13 @@ pub(super) const MEMORY_BYTES_MAX: usize = 64 * 1024 * 1024;
 const KILLABLE_AFTER: Duration = Duration::from_millis(100);
 /// How often a run checks that its user may still run scripts.
 const PERMISSION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The interrupts for which a run may go on after a guess, at least. They suffice for thousands of commands.
+const SPECULATIVE_INTERRUPTS_MIN: u64 = 100_000;
+
+/// Returns the reply of a script that `SCRIPT KILL` has stopped.
+pub(super) fn killed() -> Value {
+    Value::error("ERR Script killed by user with SCRIPT KILL...")
+}
 
 /// Returns the end of a run that has exceeded a limit.
 pub(super) fn exceeded(what: &str, bytes_max: usize) -> Stop {
@@ -43,9 +51,14 @@ pub(super) struct Control(Mutex<Option<Run>>);
 
 struct Run {
     caller: Caller,
-    /// This is real time also in a simulation, because it limits the use of a real thread.
+    process: Process,
+    /// This is real time, because it limits the use of a real thread.
     started: Instant,
     time_max: Duration,
+    /// The number of interrupts so far, which measures the run's work.
+    interrupts: u64,
+    /// The number at which the run is stopped, once it depends on a guess.
+    interrupts_max: Option<u64>,
     /// How long the run had lasted when its permission was last checked.
     checked_after: Duration,
     random: Rng,
@@ -59,8 +72,11 @@ impl Control {
     pub fn begin(&self, caller: Caller, seed: u64, time_max: Duration) {
         let run = Run {
             caller,
+            process: Process::current(),
             started: Instant::now(),
             time_max,
+            interrupts: 0,
+            interrupts_max: None,
             checked_after: Duration::ZERO,
             random: Rng::new(seed),
             stop: None,
@@ -73,11 +89,23 @@ impl Control {
         self.0.lock().take()?.stop
     }
 
+    /// Limits the rest of the run, because it depends on a guess, and a wrong one may make it loop for ever.
+    /// It may at least double its work, so a long script needs few runs.
+    pub fn speculate(&self) {
+        if let Some(run) = self.0.lock().as_mut() {
+            run.interrupts_max.get_or_insert(2 * run.interrupts + SPECULATIVE_INTERRUPTS_MIN);
+        }
+    }
+
     /// Fails if the run was stopped, has exceeded its time or has lost its permission.
     pub fn check(&self) -> mlua::Result<()> {
         let mut run = self.0.lock();
         let Some(run) = run.as_mut() else { return Ok(()) };
-        let elapsed = run.started.elapsed();
+        run.interrupts += 1;
+        if run.interrupts_max.is_some_and(|max| run.interrupts > max) {
+            run.stop.get_or_insert(Stop::Missing);
+        }
+        let elapsed = run.process.real_elapsed(run.started);
         if run.stop.is_none() && elapsed > run.checked_after + PERMISSION_CHECK_INTERVAL {
             run.checked_after = elapsed;
             run.stop = run.caller.check_script().err().map(|denial| Stop::Abort(crate::error::reply(denial)));
@@ -104,10 +132,10 @@ impl Control {
         let is_admin = killer.is_admin();
         let mut run = self.0.lock();
         let Some(run) = run.as_mut() else { return false };
-        let is_killed =
-            run.started.elapsed() >= KILLABLE_AFTER && (is_admin || run.caller.name() == killer.name());
+        let is_killed = run.process.real_elapsed(run.started) >= KILLABLE_AFTER
+            && (is_admin || run.caller.name() == killer.name());
         if is_killed {
-            run.stop = Some(Stop::Abort(Value::error("ERR Script killed by user with SCRIPT KILL...")));
+            run.stop = Some(Stop::Abort(killed()));
         }
         is_killed
     }

@@ -1,7 +1,7 @@
 //! Lua scripts: `EVAL`, `EVALSHA`, their read-only forms, and `SCRIPT`.
 //!
 //! A script runs in the gateway, on an [`Overlay`], and only its writes are replicated. The executor runs it
-//! again from its start when it needs a key that is not loaded, or when its commit conflicts. Its random
+//! again from its start after a wrong guess about a key, or when its commit conflicts. Its random
 //! numbers are the same in each run, so it asks for the same keys again.
 //!
 //! Scripts are untrusted. They run in Luau (wiki/decisions/0032), within these bounds:
@@ -23,6 +23,7 @@ mod source;
 mod tests;
 mod vm;
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -37,7 +38,7 @@ use tokio::sync::Semaphore;
 
 use self::cache::{Cache, Origin};
 pub(super) use self::commands::COMMANDS;
-use self::control::{Control, MEMORY_BYTES_MAX, RUN_TIME_MAX, exceeded, is_out_of_memory};
+use self::control::{Control, MEMORY_BYTES_MAX, RUN_TIME_MAX, exceeded, is_out_of_memory, killed};
 use self::source::{Sha, Source, Writes};
 use self::vm::Vm;
 use super::command::{Flags, Request, Script};
@@ -144,12 +145,14 @@ impl Scripts {
             scripts: self.clone(),
             caller: caller.clone(),
             keys: keys.to_vec(),
+            declared: keys.iter().cloned().collect(),
             arguments: arguments.to_vec(),
             is_read_only: mode == Mode::ReadOnly || source.writes == Writes::Forbidden,
             source,
             seed: self.0.random.next_u64(),
             time_max: RUN_TIME_MAX,
             is_large: AtomicBool::new(false),
+            is_killed: AtomicBool::new(false),
         })
     }
 
@@ -188,6 +191,8 @@ struct Eval {
     source: Arc<Source>,
     caller: Caller,
     keys: Vec<Bytes>,
+    /// The same keys, for lookups.
+    declared: BTreeSet<Bytes>,
     arguments: Vec<Bytes>,
     is_read_only: bool,
     /// The seed of `math.random`.
@@ -196,10 +201,15 @@ struct Eval {
     time_max: Duration,
     /// Whether a run has exceeded [`Scripts::run_bytes`].
     is_large: AtomicBool,
+    /// Whether a run was killed. The script then does not start again, even if that run is discarded.
+    is_killed: AtomicBool,
 }
 
 impl Script for Eval {
     fn run(&self, overlay: &mut Overlay) -> Result<Value, Stop> {
+        if self.is_killed.load(Ordering::Relaxed) {
+            return Err(Stop::Abort(killed()));
+        }
         let bytecode = self.scripts.compile(&self.source)?;
         let bytes_max = self.memory_bytes_max();
         let _large_run = if bytes_max > self.scripts.run_bytes() {
@@ -216,6 +226,12 @@ impl Script for Eval {
         if vm.is_reusable(self.scripts.run_bytes()) {
             self.scripts.0.idle.lock().push(vm);
         }
+        if matches!(&result, Err(Stop::Abort(reply)) if *reply == killed()) {
+            self.is_killed.store(true, Ordering::Relaxed);
+        }
+        if !overlay.has_missing_keys() {
+            self.source.has_run.store(true, Ordering::Relaxed);
+        }
         if !result.as_ref().is_err_and(is_out_of_memory) {
             return result;
         }
@@ -224,6 +240,12 @@ impl Script for Eval {
         }
         self.is_large.store(true, Ordering::Relaxed);
         Err(Stop::Missing)
+    }
+
+    fn undeclared_writer(&self) -> Option<[u8; 20]> {
+        let Source { sha, has_run, has_undeclared_writes, .. } = &*self.source;
+        (has_undeclared_writes.load(Ordering::Relaxed) || !has_run.load(Ordering::Relaxed))
+            .then(|| sha.bytes())
     }
 }
 
@@ -256,7 +278,12 @@ impl Eval {
             _ if self.is_read_only && request.command.may_write() => {
                 Value::error("ERR Write commands are not allowed from read-only scripts.")
             }
-            _ => overlay.call(&request)?,
+            _ => {
+                if request.command.may_write() && request.keys().any(|key| !self.declared.contains(key)) {
+                    self.source.has_undeclared_writes.store(true, Ordering::Relaxed);
+                }
+                overlay.call(&request)?
+            }
         })
     }
 

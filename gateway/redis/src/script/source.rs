@@ -1,6 +1,7 @@
 //! [`Source`]: a script's text, its shebang line and its bytecode.
 
 use std::sync::OnceLock;
+use std::sync::atomic::AtomicBool;
 use std::thread;
 
 use bytes::Bytes;
@@ -46,6 +47,10 @@ pub(super) struct Source {
     pub sha: Sha,
     pub text: Bytes,
     pub writes: Writes,
+    /// Whether any run has come to an end without depending on a guess.
+    pub has_run: AtomicBool,
+    /// Whether any run has written a key that its call did not declare.
+    pub has_undeclared_writes: AtomicBool,
     /// The length of the shebang line without its line break, so that line numbers stay the same.
     shebang_bytes: usize,
     bytecode: OnceLock<Result<Vec<u8>, Value>>,
@@ -72,7 +77,15 @@ impl Source {
             shebang_bytes = end.ok_or_else(|| Value::error("ERR Invalid script shebang"))?;
             writes = parse_shebang(&String::from_utf8_lossy(&text[..shebang_bytes]))?;
         }
-        Ok(Self { sha, text: Bytes::copy_from_slice(text), writes, shebang_bytes, bytecode: OnceLock::new() })
+        Ok(Self {
+            sha,
+            text: Bytes::copy_from_slice(text),
+            writes,
+            has_run: AtomicBool::new(false),
+            has_undeclared_writes: AtomicBool::new(false),
+            shebang_bytes,
+            bytecode: OnceLock::new(),
+        })
     }
 
     /// Returns the script's bytecode, or the reply that says why it does not compile. The first call blocks.

@@ -17,7 +17,15 @@ fn scripts() -> Scripts {
     Scripts::new(&Environment::real())
 }
 
-/// Runs `text` as the engine does, and returns its result and the number of its runs.
+impl Scripts {
+    /// Returns the script of an `EVAL` with `args`, for the tests of other modules.
+    pub(crate) fn eval(&self, args: &[Bytes]) -> Arc<dyn Script> {
+        let eval = self.prepare(&Caller::unrestricted(), args, NamedBy::Text, Mode::ReadWrite).unwrap();
+        Arc::new(Eval { time_max: AMPLE, ..eval })
+    }
+}
+
+/// Runs `text` until it misses no key, and returns its result and the number of its runs.
 fn run(scripts: &Scripts, text: &str, time_max: Duration) -> (Result<Value, Stop>, usize) {
     let caller = Caller::unrestricted();
     let mut overlay = Overlay::new(1_000_000);
@@ -26,13 +34,14 @@ fn run(scripts: &Scripts, text: &str, time_max: Duration) -> (Result<Value, Stop
         Ok(eval) => Eval { time_max, ..eval },
         Err(reply) => return (Ok(reply), 0),
     };
-    overlay.set_caller(&caller);
     for runs in 1..100 {
+        overlay.begin_run(1_000_000);
+        overlay.begin_batch(&caller);
         let result = eval.run(&mut overlay);
-        if !matches!(result, Err(Stop::Missing)) {
+        if !overlay.has_missing_keys() && !matches!(result, Err(Stop::Missing)) {
             return (result, runs);
         }
-        let missing = overlay.restart();
+        let missing = overlay.take_missing_keys();
         overlay.load(missing.into_iter().map(|key| (key, Reply::default()))).unwrap();
     }
     panic!("{text} keeps asking for keys");
@@ -239,7 +248,7 @@ fn random_numbers_repeat_in_a_rerun_but_not_in_another_call() {
     let scripts = scripts();
     let text = "local key = 'k' .. math.random() pcall(redis.call, 'get', key) return key";
     let [(first, runs), (second, _)] = [(); 2].map(|()| run(&scripts, text, AMPLE));
-    assert_eq!(runs, 2, "the missing key ends the first run in spite of pcall, and the second finds it");
+    assert_eq!(runs, 2, "the second run must ask for the key that the first one missed");
     assert_ne!(first.unwrap(), second.unwrap());
     let seeded = "math.randomseed('7') return tostring(math.random())";
     assert_eq!(outcome(&scripts, seeded, AMPLE), outcome(&scripts, seeded, AMPLE));
@@ -358,4 +367,17 @@ fn script_ends_when_its_user_has_lost_access() {
         matches!(&result, Err(Stop::Abort(Value::Error(text))) if text.starts_with(b"NOAUTH")),
         "{result:?}"
     );
+}
+
+#[test]
+fn killed_script_does_not_start_again() {
+    let scripts = scripts();
+    let eval = scripts.eval(&["eval", "while true do end", "0"].map(Bytes::from));
+    std::thread::scope(|scope| {
+        scope.spawn(|| eval.run(&mut Overlay::new(1)));
+        while !scripts.kill(&Caller::unrestricted()) {
+            std::thread::sleep(Duration::from_millis(20));
+        }
+    });
+    assert!(matches!(eval.run(&mut Overlay::new(1)), Err(Stop::Abort(reply)) if reply == killed()));
 }

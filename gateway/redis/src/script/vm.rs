@@ -77,6 +77,9 @@ impl Vm {
     pub fn run(&mut self, eval: &Eval, bytecode: &[u8], overlay: &mut Overlay) -> Result<Value, Stop> {
         let script = self.load(eval.source.sha, bytecode).map_err(|error| failure(&error))?;
         self.control.begin(eval.caller.clone(), eval.seed, eval.time_max);
+        if overlay.has_missing_keys() {
+            self.control.speculate();
+        }
         let reply = self.call(script, eval, overlay).and_then(|outcome| self.reply(outcome, eval));
         match self.control.end() {
             Some(stop) => Err(stop),
@@ -102,6 +105,9 @@ impl Vm {
         lua.scope(|scope| {
             let call = scope.create_function_mut(|_, (list, is_resp3): (Table, bool)| {
                 let reply = eval.call(overlay, arguments(&list)?).map_err(|stop| control.stop(stop))?;
+                if overlay.has_missing_keys() {
+                    control.speculate();
+                }
                 writer.reply(&reply, protocol(is_resp3))
             })?;
             let is_allowed =

@@ -108,7 +108,7 @@ fn local_sections(state: &ConnectionState) -> Vec<(&'static str, Vec<(&'static s
 }
 
 fn time(overlay: &mut Overlay, _: &[Bytes]) -> Result<Value, Stop> {
-    let now_ms = overlay.now_ms();
+    let now_ms = overlay.observe_time();
     let parts = [now_ms / 1000, now_ms % 1000 * 1000];
     Ok(Value::Array(parts.map(|part| Value::bulk(part.to_string())).into()))
 }

@@ -18,7 +18,7 @@ use futures::stream::{self, StreamExt};
 use http_body_util::BodyExt;
 use tokio::time::{Instant, timeout};
 
-use super::batch::{self, AtomicBatch, BatchOutcome, Run};
+use super::batch::{self, AtomicBatch, BatchOutcome};
 use super::command::{self, Handler, Request};
 use super::executor::Executor;
 use super::overlay::Overlay;
@@ -64,12 +64,13 @@ fn reply_with_large_value(message: Bytes) -> Bytes {
     [&[0][..], &length.to_be_bytes(), &response[..]].concat().into()
 }
 
-/// Returns a gateway whose only group never replies.
+/// Returns a gateway whose groups never reply.
 fn silent_gateway() -> Gateway {
-    gateway_on(Arc::new(SilentNetwork))
+    gateway_in(&Environment { network: Arc::new(SilentNetwork), ..Environment::real() })
 }
 
-fn gateway_on(network: Arc<dyn Network>) -> Gateway {
+/// Returns a gateway of a cluster with two groups, each of which has one shard.
+fn gateway_in(env: &Environment) -> Gateway {
     let node = NodeRecord {
         node: 2,
         address: "client:2".into(),
@@ -77,13 +78,13 @@ fn gateway_on(network: Arc<dyn Network>) -> Gateway {
         ..Default::default()
     };
     let replicas = vec![Replica { node: 2, ..Default::default() }];
-    let groups = vec![GroupRecord { gid: 1, replicas, ..Default::default() }];
-    let registry = Registry { revision: 1, shards: 1, nodes: vec![node], groups, ..Default::default() };
-    let config = ShardConfig { num: 1, shards: vec![1] };
+    let groups =
+        [1, 2].map(|gid| GroupRecord { gid, replicas: replicas.clone(), ..Default::default() }).into();
+    let registry = Registry { revision: 1, shards: 2, nodes: vec![node], groups, ..Default::default() };
+    let config = ShardConfig { num: 1, shards: vec![1, 2] };
     let view = TopologyView { config: Arc::new(config), registry: Arc::new(registry) };
     let topology = stream::iter([view]).chain(stream::pending()).boxed();
-    let env = Environment { network, ..Environment::real() };
-    Gateway::new(GatewayOptions { cluster: ClusterId::default(), node: NodeId(1), topology }, &env)
+    Gateway::new(GatewayOptions { cluster: ClusterId::default(), node: NodeId(1), topology }, env)
 }
 
 fn batch(commands: &[&str]) -> Arc<AtomicBatch> {
@@ -91,8 +92,15 @@ fn batch(commands: &[&str]) -> Arc<AtomicBatch> {
         let args = command.split(' ').map(|arg| Bytes::copy_from_slice(arg.as_bytes())).collect();
         Request::resolve(args).expect(command).into()
     });
-    let call = Call { caller: Caller::unrestricted(), quota: ClientQuota::standalone(), deadline: None };
-    Arc::new(AtomicBatch { call, actions: actions.collect(), watches: Vec::new() })
+    Arc::new(AtomicBatch { call: call(), actions: actions.collect(), watches: Vec::new() })
+}
+
+fn call() -> Call {
+    Call { caller: Caller::unrestricted(), quota: ClientQuota::standalone(), deadline: None, holder: None }
+}
+
+async fn execute(executor: &Executor, batch: Arc<AtomicBatch>) -> BatchOutcome {
+    executor.execute(&[batch]).await.remove(0)
 }
 
 /// Runs `commands` at the time 1000. A key whose name begins with `old` holds `x`, has the version 7 and
@@ -102,12 +110,17 @@ fn run(commands: &[&str]) -> Result<(Vec<Value>, usize, String), Error> {
     let batches = [batch(commands)];
     let mut loads = 0;
     loop {
-        if let Run::Done(mut replies) =
-            batch::run(&mut overlay, &batches, Instant::now() + Duration::from_secs(3600))?
-        {
-            return Ok((replies.remove(0), loads, overlay.into_txn(&[]).map(summary).unwrap_or_default()));
+        overlay.begin_run(1000);
+        let outcomes = batch::run(&mut overlay, &batches, Instant::now() + Duration::from_secs(3600));
+        if !overlay.has_missing_keys() {
+            let commit = overlay.to_txn(&[]).map(summary).unwrap_or_default();
+            return match outcomes.expect("a complete run").remove(0) {
+                BatchOutcome::Done(replies) => Ok((replies, loads, commit)),
+                BatchOutcome::Failed(error) => Err(error),
+                other => panic!("{other:?}"),
+            };
         }
-        let missing = overlay.restart();
+        let missing = overlay.take_missing_keys();
         overlay.load(missing.into_iter().map(|key| {
             let value = key.0.starts_with(b"old").then(|| Bytes::from("x"));
             (key, Reply { value, version: 7, expires_at_ms: 5000, ttl_ms: 3000, ..Reply::default() })
@@ -136,7 +149,7 @@ fn summary(txn: Txn) -> String {
 
 #[test]
 fn commit_compares_exactly_what_was_observed_and_applies_the_net_writes() {
-    let cases: [(&[&str], usize, &str); 11] = [
+    let cases: [(&[&str], usize, &str); 13] = [
         (&["set old 1", "incr old", "get old"], 0, "put old 2 0 0"),
         (&["mget old new", "exists old2"], 1, ""),
         (&["del old new"], 1, "delete old, new Exists(false), old Exists(true)"),
@@ -146,6 +159,10 @@ fn commit_compares_exactly_what_was_observed_and_applies_the_net_writes() {
         (&["rename old new"], 1, "delete old, old Version(7), put new x 0 5000"),
         (&["renamenx old new"], 1, "delete old, new Exists(false), old Version(7), put new x 0 5000"),
         (&["set new v pxat 999"], 0, "delete new"),
+        // `WATCH` must notice a key that has existed in between.
+        (&["set new v", "del new"], 0, "delete new, put new  0 0"),
+        // A write that may hold the time must not replace a later one.
+        (&["time", "set old v"], 1, "old Version(7), put old v 0 0"),
         // An error reply depends on the value too.
         (&["incr old", "set new v"], 1, "old Version(7), put new v 0 0"),
         // The shard's TTL counts, although the gateway's clock would leave 4 seconds.
@@ -161,14 +178,14 @@ fn commit_compares_exactly_what_was_observed_and_applies_the_net_writes() {
 fn keys_of_separate_reads_are_validated_even_if_nothing_is_written() {
     let mut overlay = Overlay::new(0);
     for key in ["a", "b"].map(Bytes::from) {
-        assert!(overlay.get(&key).is_err());
-        let missing = overlay.restart();
+        overlay.get(&key).expect("a guess");
+        let missing = overlay.take_missing_keys();
         overlay.load(missing.into_iter().map(|key| (key, Reply::default()))).expect("a small read");
     }
     for key in ["a", "b"].map(Bytes::from) {
         assert_eq!(overlay.get(&key).expect("a loaded key"), None);
     }
-    assert_eq!(overlay.into_txn(&[]).map(summary).as_deref(), Some("a Exists(false), b Exists(false)"));
+    assert_eq!(overlay.to_txn(&[]).map(summary).as_deref(), Some("a Exists(false), b Exists(false)"));
 }
 
 #[test]
@@ -213,12 +230,12 @@ fn every_command_is_found_by_its_name_in_upper_case() {
 async fn unanswered_commit_is_unknown_for_its_whole_group_and_for_no_other_batch() {
     let executor = Executor::new(silent_gateway());
     // `PING` has no direct form, so these batches wait in one queue. They read nothing.
-    let batches = [(); 4].map(|()| batch(&["set key value", "ping"]));
-    let disconnecting = timeout(Duration::from_secs(1), executor.execute(&batches[0]));
-    let together = join_all(batches[1..].iter().map(|batch| executor.execute(batch)));
+    let write = || execute(&executor, batch(&["set key value", "ping"]));
+    let disconnecting = timeout(Duration::from_secs(1), write());
+    let together = join_all([write(), write(), write()]);
     let later = async {
         tokio::time::sleep(Duration::from_secs(2)).await;
-        Box::pin(executor.execute(&batch(&["incrbyfloat key 1"]))).await
+        execute(&executor, batch(&["incrbyfloat key 1"])).await
     };
     let (disconnected, together, later) = tokio::join!(disconnecting, together, later);
     assert!(disconnected.is_err());
@@ -233,6 +250,7 @@ async fn unanswered_commit_is_unknown_for_its_whole_group_and_for_no_other_batch
 
 #[tokio::test(start_paused = true)]
 async fn slow_load_of_a_large_value_does_not_use_up_the_time_limit() {
-    let executor = Executor::new(gateway_on(Arc::new(SlowNetwork)));
-    assert!(matches!(executor.execute(&batch(&["GET k", "STRLEN k"])).await, BatchOutcome::Done(_)));
+    let executor =
+        Executor::new(gateway_in(&Environment { network: Arc::new(SlowNetwork), ..Environment::real() }));
+    assert!(matches!(execute(&executor, batch(&["GET k", "STRLEN k"])).await, BatchOutcome::Done(_)));
 }

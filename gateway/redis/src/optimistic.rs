@@ -1,0 +1,223 @@
+//! [`Execution`]: runs batches on an overlay until a commit succeeds.
+//!
+//! This is optimistic concurrency control (H. T. Kung and J. T. Robinson, "On Optimistic Methods for
+//! Concurrency Control", ACM TODS, 1981). Each *attempt* takes these steps:
+//!
+//! 1. Run the batches speculatively on an empty [`Overlay`], which guesses that a key does not exist until it
+//!    is loaded. Load all such keys at once, and repeat the run unless every guess was right.
+//! 2. Commit the writes in a transaction that compares all that the batches have observed.
+//! 3. Only then release the outcomes. That includes errors and exceeded limits, because keys that were loaded
+//!    at different times can show a script a state that never existed.
+//!
+//! After a failed comparison, further attempts reserve their keys before they load them. Other writers then
+//! wait, so no request starves. A reservation may be lost at any time, and only the comparisons decide
+//! correctness.
+//!
+//! An attempt keeps no value from an earlier one, and no batch joins after the first read. Every read is
+//! therefore made between the request and the reply of each batch.
+
+use std::mem::take;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use flotilla_client::{Code, Reply};
+use flotilla_gateway::{Call, Error, KeyReservation, Reason, TIMEOUT_DEFAULT};
+use flotilla_proto::kv_v1::op::{Get, Kind};
+use flotilla_server::quota::Reservation;
+use futures::StreamExt;
+use tokio::time::Instant;
+
+use super::batch::{self, AtomicBatch, BatchOutcome};
+use super::executor::{Executor, contended, may_be_caused_by_one_part, txn};
+use super::overlay::{Need, Overlay};
+
+/// The runs after which an attempt halves its batches with each further run. A script that finds its keys one
+/// by one then does not repeat the work of all others.
+const SHARED_RUNS_MAX: usize = 8;
+
+/// The attempts of batches that share an overlay and a commit.
+pub(super) struct Execution<'a> {
+    executor: &'a Executor,
+    /// The limits of its connection apply to all batches.
+    first: &'a AtomicBatch,
+    /// The batches that still take part. They are a prefix of the original ones, and never none.
+    batches: &'a [Arc<AtomicBatch>],
+    started: Instant,
+    /// When it is too late to begin another attempt.
+    deadline: Instant,
+    overlay: Overlay,
+    /// Counts the overlay's values against the connection's memory.
+    memory: Vec<Reservation>,
+    reservation: Option<KeyReservation>,
+    has_conflicted: bool,
+}
+
+impl<'a> Execution<'a> {
+    /// Prepares the execution of at least one batch. Only a batch that is alone may have watches.
+    pub fn new(executor: &'a Executor, batches: &'a [Arc<AtomicBatch>], deadline: Instant) -> Self {
+        Self {
+            executor,
+            first: &batches[0],
+            batches,
+            started: Instant::now(),
+            deadline,
+            overlay: Overlay::new(executor.now_ms()),
+            memory: Vec::new(),
+            reservation: None,
+            has_conflicted: false,
+        }
+    }
+
+    /// Makes all further loads reserve their keys, until the execution is dropped.
+    pub fn reserve_keys(&mut self) {
+        if self.reservation.is_none() {
+            self.reservation = Some(self.executor.gateway().reservation(&self.first.call, self.started));
+        }
+    }
+
+    /// Returns whether another writer has made an attempt fail.
+    pub fn has_conflicted(&self) -> bool {
+        self.has_conflicted
+    }
+
+    /// Returns the outcomes of the first batches, of which there is at least one. The others had no effect.
+    pub async fn finish(&mut self) -> Vec<BatchOutcome> {
+        let error = loop {
+            match Box::pin(self.attempt()).await {
+                Ok(Some(outcomes)) => return outcomes,
+                Ok(None) if Instant::now() >= self.deadline => break contended(),
+                Ok(None) => {
+                    self.has_conflicted = true;
+                    self.reserve_keys();
+                    self.replace_overlay(self.overlay.for_retry());
+                }
+                Err(error) if self.batches.len() > 1 && may_be_caused_by_one_part(&error) => {
+                    self.halve();
+                    self.replace_overlay(Overlay::new(self.executor.now_ms()));
+                }
+                Err(error) => break error,
+            }
+        };
+        vec![BatchOutcome::Failed(error); self.batches.len()]
+    }
+
+    /// Makes one attempt. Returns `None` after a conflict.
+    async fn attempt(&mut self) -> Result<Option<Vec<BatchOutcome>>, Error> {
+        match self.run_and_commit().await {
+            Ok(None) => {}
+            // What the batch has tried to load or to write depends on what it has read.
+            Err(error) if self.batches.len() == 1 && may_be_caused_by_one_part(&error) => {
+                self.overlay.discard_writes();
+                if self.commit().await? {
+                    return Err(error);
+                }
+            }
+            result => return result,
+        }
+        if self.first.watches.is_empty() {
+            return Ok(None);
+        }
+        // The commit does not say which comparison failed. One of `WATCH` that has failed fails for ever.
+        let watches = txn(self.first.watches.clone(), Vec::new());
+        let reply = self.executor.send_txn(self.call(), watches).await?;
+        Ok((reply.code() == Code::CompareFailed).then(|| vec![BatchOutcome::WatchFailed]))
+    }
+
+    async fn run_and_commit(&mut self) -> Result<Option<Vec<BatchOutcome>>, Error> {
+        let outcomes = self.run().await?;
+        self.batches = &self.batches[..outcomes.len()];
+        Ok(self.commit().await?.then_some(outcomes))
+    }
+
+    /// Loads keys and runs the batches until a run is complete and its guesses are right.
+    async fn run(&mut self) -> Result<Vec<BatchOutcome>, Error> {
+        for action in batch::actions(self.batches).filter(|action| action.script.is_some()) {
+            self.overlay.prefetch(action.request.keys(), Need::Value);
+        }
+        let mut deadline = Instant::now() + TIMEOUT_DEFAULT;
+        let mut outcomes = None;
+        let mut runs = 0;
+        loop {
+            let started = Instant::now();
+            match Box::pin(self.load()).await {
+                // The time that large values take to arrive does not count.
+                Ok(bytes) => {
+                    deadline += started.elapsed().min(flotilla_env::progress::allowance(bytes as u64))
+                }
+                Err(error) if error.reason == Reason::TooLarge && self.may_have_loaded_unneeded_keys() => {
+                    self.replace_overlay(Overlay::without_guesses(self.executor.now_ms()));
+                }
+                Err(error) => return Err(error),
+            }
+            if let Some(outcomes) = outcomes.take().filter(|_| self.overlay.is_run_valid()) {
+                return Ok(outcomes);
+            }
+            runs += 1;
+            if runs > SHARED_RUNS_MAX {
+                self.halve();
+            }
+            let overlay = take(&mut self.overlay);
+            (self.overlay, outcomes) = self.executor.run_batches(overlay, self.batches, deadline).await?;
+        }
+    }
+
+    /// Returns whether the only batch has a script, which may not read all keys that were loaded for it.
+    fn may_have_loaded_unneeded_keys(&self) -> bool {
+        self.overlay.may_guess() && self.batches.len() == 1 && batch::has_script(self.batches)
+    }
+
+    /// Loads the keys that the overlay misses, and returns the size of their values.
+    async fn load(&mut self) -> Result<usize, Error> {
+        let missing = self.overlay.take_missing_keys();
+        if missing.is_empty() {
+            return Ok(0);
+        }
+        let executor = self.executor;
+        let call = self.call().clone();
+        if let Some(reservation) = &mut self.reservation {
+            let keys = missing.iter().map(|(key, _)| key.clone()).collect();
+            reservation.acquire(keys, self.deadline).await;
+        } else if missing.len() > 1 && !batch::may_write(self.batches) {
+            // One atomic read costs less than a load from each group and a validation.
+            let gets = missing.iter().map(|(key, _)| Kind::Get(Get { key: key.clone() })).collect();
+            match executor.send_txn(&call, txn(Vec::new(), gets)).await {
+                Ok(reply) => return self.add(missing.into_iter().zip(reply.results).collect()),
+                Err(error) if error.reason == Reason::TooLarge => {}
+                Err(error) => return Err(error),
+            }
+        }
+        let mut bytes = 0;
+        let mut reads = executor.gateway().load(&call, missing);
+        while let Some(gets) = reads.next().await {
+            bytes += self.add(gets?)?;
+        }
+        Ok(bytes)
+    }
+
+    /// Adds the results of one atomic read to the overlay, and returns the size of the values that it keeps.
+    fn add(&mut self, gets: Vec<((Bytes, Need), Reply)>) -> Result<usize, Error> {
+        let bytes = self.overlay.load(gets)?;
+        self.memory.extend(self.first.call.quota.reserve(bytes));
+        Ok(bytes)
+    }
+
+    /// Commits the overlay, and returns whether its comparisons held. This has a time limit of its own,
+    /// because running out of time would leave its outcome unknown.
+    async fn commit(&self) -> Result<bool, Error> {
+        let Some(txn) = self.overlay.to_txn(&self.first.watches) else { return Ok(true) };
+        Ok(self.executor.send_txn(self.call(), txn).await?.code() == Code::Ok)
+    }
+
+    fn call(&self) -> &Call {
+        self.reservation.as_ref().map_or(&self.first.call, KeyReservation::call)
+    }
+
+    fn halve(&mut self) {
+        self.batches = &self.batches[..self.batches.len().div_ceil(2)];
+    }
+
+    fn replace_overlay(&mut self, overlay: Overlay) {
+        self.overlay = overlay;
+        self.memory.clear();
+    }
+}
