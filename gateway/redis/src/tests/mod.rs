@@ -1,5 +1,8 @@
 //! Tests of the overlay's transactions, and of the executor against a group that is slow or never answers.
 
+mod execution;
+mod store;
+
 use std::sync::Arc;
 use std::time::Duration;
 

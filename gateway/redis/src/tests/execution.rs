@@ -1,0 +1,214 @@
+//! Tests of the executor's loads and commits. The hashtags `{a}` and `{b}` belong to different groups.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_env::Environment;
+use flotilla_gateway::{Call, Reason};
+use flotilla_server::auth::Caller;
+use futures::future::join_all;
+use parking_lot::MutexGuard;
+use tokio::time::sleep;
+
+use super::store::{State, Store};
+use super::{batch, call, execute, gateway_in, silent_gateway};
+use crate::batch::{Action, AtomicBatch, BatchOutcome};
+use crate::command::Request;
+use crate::executor::Executor;
+use crate::script::Scripts;
+use crate::value::Value;
+
+struct Fixture {
+    store: Store,
+    executor: Executor,
+    scripts: Scripts,
+}
+
+impl Fixture {
+    fn new() -> Self {
+        let store = Store::default();
+        let env = Environment {
+            network: Arc::new(store.clone()),
+            clock: Arc::new(store.clone()),
+            ..Environment::real()
+        };
+        Self { store, executor: Executor::new(gateway_in(&env)), scripts: Scripts::new(&env) }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.store.0.lock()
+    }
+
+    fn loads_and_commits(&self) -> (u64, u64) {
+        let state = self.state();
+        (state.loads, state.commits)
+    }
+
+    fn script(&self, text: &str, keys: &[&str]) -> Arc<AtomicBatch> {
+        let count = keys.len().to_string();
+        let words = [&["eval", text, count.as_str()][..], keys].concat();
+        let args: Vec<_> = words.iter().map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
+        let script = Some(self.scripts.eval(&args));
+        let actions = vec![Action { request: Request::resolve(args).expect("a command"), script }];
+        Arc::new(AtomicBatch { call: call(), actions, watches: Vec::new() })
+    }
+
+    async fn eval(&self, text: &str, keys: &[&str]) -> BatchOutcome {
+        execute(&self.executor, self.script(text, keys)).await
+    }
+
+    /// Executes each of `batches` as another client, all at once.
+    async fn concurrently(&self, batches: impl IntoIterator<Item = Arc<AtomicBatch>>) -> Vec<BatchOutcome> {
+        join_all(batches.into_iter().map(|batch| execute(&self.executor, batch))).await
+    }
+}
+
+fn done(reply: i64) -> BatchOutcome {
+    BatchOutcome::Done(vec![Value::Integer(reply)])
+}
+
+#[tokio::test(start_paused = true)]
+async fn scripts_with_one_common_key_share_a_load_from_each_group_and_a_commit() {
+    let fixture = Fixture::new();
+    let scripts = (1..=24).map(|client| {
+        let text = format!("redis.call('incrby', KEYS[2], {client}) return redis.call('incr', KEYS[1])");
+        fixture.script(&text, &["{a}shared", &format!("{{b}}{client}")])
+    });
+    assert_eq!(fixture.concurrently(scripts).await, (1..=24).map(done).collect::<Vec<_>>());
+    assert_eq!(fixture.loads_and_commits(), (2, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn scripts_with_undeclared_keys_share_their_loads_and_a_commit() {
+    let fixture = Fixture::new();
+    fixture.state().put("{a}id", "100");
+    let add_job = "local id = redis.call('incr', '{a}id') redis.call('setnx', '{a}job' .. id, 1) return id";
+    for (ids, counts) in [(101..125, (2, 1)), (125..149, (4, 2))] {
+        let outcomes = fixture.concurrently(ids.clone().map(|_| fixture.script(add_job, &[]))).await;
+        assert_eq!(outcomes, ids.map(done).collect::<Vec<_>>());
+        assert_eq!(fixture.loads_and_commits(), counts);
+    }
+    assert_eq!(fixture.state().value("{a}job1"), None, "the write of a wrong guess");
+}
+
+#[tokio::test(start_paused = true)]
+async fn script_loads_many_undeclared_keys_at_once() {
+    let fixture = Fixture::new();
+    (1..=500).for_each(|index| fixture.state().put(format!("{{a}}{index}"), "2"));
+    let sum = "local n = 0 for i = 1, 1000 do n = n + (redis.call('get', '{a}' .. i) or 0) end return n";
+    assert_eq!(fixture.eval(sum, &[]).await, done(1000));
+    assert_eq!(fixture.loads_and_commits(), (1, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn window_is_one_commit_and_overlapping_windows_share_it() {
+    let fixture = Fixture::new();
+    let window = |commands: [&str; 2]| commands.map(|command| batch(&[command]));
+    let first = window(["set {a} 1", "set {b}1 1"]);
+    let second = window(["set {b}2 1", "getset {a} 2"]);
+    let outcomes = join_all([fixture.executor.execute(&first), fixture.executor.execute(&second)]).await;
+    assert_eq!(outcomes[1][1], BatchOutcome::Done(vec![Value::bulk("1")]));
+    assert_eq!(fixture.loads_and_commits(), (0, 1));
+
+    let reads = window(["strlen {a}", "exists {b}1 {b}2"]);
+    assert_eq!(fixture.executor.execute(&reads).await, [done(1), done(2)]);
+    assert_eq!(fixture.loads_and_commits(), (1, 1));
+
+    let optimistic = window(["setnx {a}lock 1", "incr {a}"]);
+    assert_eq!(fixture.executor.execute(&optimistic).await, [done(1), done(3)]);
+    assert_eq!(fixture.loads_and_commits(), (2, 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn nothing_is_reported_from_a_wrong_guess() {
+    let fixture = Fixture::new();
+    fixture.state().put("k", "1");
+    let large = Bytes::from(vec![0; 1 << 20]);
+    (1..=33).for_each(|index| fixture.state().put(format!("large{index}"), large.clone()));
+    for mistake in [
+        "error('absent')",
+        "while true do end",
+        "string.rep('a', 2^29)",
+        "for i = 1, 33 do redis.call('get', 'large' .. i) end",
+    ] {
+        let text = format!("if not redis.call('get', 'k') then {mistake} end return 1");
+        assert_eq!(fixture.eval(&text, &[]).await, done(1), "{mistake}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn limit_is_not_reported_from_a_state_that_never_existed() {
+    for excess in ["string.rep('a', 2^29)", "for i = 1, 2 do redis.call('setrange', i, 5000000, 'x') end"] {
+        let fixture = Fixture::new();
+        fixture.state().after_load = Some(|state| {
+            state.put("{a}", "new");
+            state.put("{b}", "new");
+            state.after_load = None;
+        });
+        let text =
+            format!("if redis.call('get', KEYS[1]) ~= redis.call('get', KEYS[2]) then {excess} end return 1");
+        assert_eq!(fixture.eval(&text, &["{a}", "{b}"]).await, done(1), "{excess}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn stopped_script_takes_only_its_own_writes_out_of_a_shared_commit() {
+    let fixture = Fixture::new();
+    let endings =
+        ["", "string.rep('a', 2^29)", "", "for i = 1, 2 do redis.call('setrange', i, 5000000, 'x') end", ""];
+    let scripts = endings.map(|ending| {
+        fixture.script(&format!("local n = redis.call('incr', KEYS[1]) {ending} return n"), &["n"])
+    });
+    let outcomes = fixture.concurrently(scripts).await;
+    assert_eq!([&outcomes[0], &outcomes[2], &outcomes[4]], [&done(1), &done(2), &done(3)]);
+    assert!(matches!(outcomes[1], BatchOutcome::Aborted(_)), "{outcomes:?}");
+    assert!(matches!(&outcomes[3], BatchOutcome::Failed(error) if error.reason == Reason::TooLarge));
+    assert_eq!(fixture.state().value("1"), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn time_of_a_script_is_taken_after_its_keys_are_loaded() {
+    let fixture = Fixture::new();
+    fixture.state().put("k", "1");
+    let text = "local now = redis.call('time')[1] redis.call('set', 'k', now) return tonumber(now)";
+    assert_eq!(fixture.eval(text, &["k"]).await, done(1001));
+    assert_eq!(fixture.eval(text, &[]).await, done(1002));
+    // A new time for each run would lead this script to a new key for ever.
+    assert_eq!(fixture.eval("return redis.call('incr', redis.call('time')[1])", &[]).await, done(1));
+    assert_eq!(fixture.loads_and_commits(), (3, 3));
+}
+
+#[tokio::test(start_paused = true)]
+async fn script_beside_constant_writes_conflicts_once_and_then_reserves_its_key() {
+    let fixture = Fixture::new();
+    fixture.state().after_load = Some(|state| {
+        assert!(state.loads < 10, "the script starves");
+        if state.reserved.is_empty() {
+            state.put("hot", "0");
+        }
+    });
+    for (reply, attempts) in [(1, 2), (2, 3)] {
+        assert_eq!(fixture.eval("return redis.call('incr', KEYS[1])", &["hot"]).await, done(reply));
+        assert_eq!(fixture.loads_and_commits(), (attempts, attempts));
+        sleep(Duration::from_millis(10)).await;
+        assert!(fixture.state().reserved.is_empty());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn queues_are_separate_for_accounts_and_during_an_outage_for_groups() {
+    let executor = Executor::new(silent_gateway());
+    let first_claim = |caller: Caller, other_key: &'static str| {
+        let request = Request::resolve(["rename", "{a}", other_key].map(Bytes::from).into()).unwrap();
+        let call = Call { caller, ..call() };
+        let window = [Arc::new(AtomicBatch { call, actions: vec![request.into()], watches: Vec::new() })];
+        executor.queues().claims_of(&executor, &window)[0]
+    };
+    let admin = Caller::unrestricted;
+    assert_eq!(first_claim(admin(), "{a}1"), first_claim(admin(), "{b}"));
+    assert_ne!(first_claim(admin(), "{a}1"), first_claim(Caller::without_rights(), "{a}1"));
+    execute(&executor, batch(&["incrbyfloat {b} 1"])).await;
+    assert_ne!(first_claim(admin(), "{a}1"), first_claim(admin(), "{b}"));
+    assert_eq!(first_claim(admin(), "{a}1"), first_claim(admin(), "{a}2"));
+}

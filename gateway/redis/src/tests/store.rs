@@ -1,0 +1,163 @@
+//! [`Store`]: an in-memory stand-in for all groups, which counts the requests of a gateway.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::ready;
+use std::sync::Arc;
+
+use bytes::{Buf, Bytes};
+use flotilla_client::{Code, Op, Reply};
+use flotilla_env::Clock;
+use flotilla_env::net::{ConnectionClass, GrpcService, Network, NetworkError};
+use flotilla_proto::kv_v1::op::Kind;
+use flotilla_proto::kv_v1::txn::Condition;
+use flotilla_proto::kv_v1::{
+    CommandStreamRequest, CommandStreamResponse, Compare, ReserveRequest, TaggedReply,
+};
+use flotilla_types::Wire;
+use flotilla_types::limits::TXN_BYTES_MAX;
+use http::{HeaderMap, HeaderValue};
+use http_body_util::BodyExt;
+use parking_lot::Mutex;
+use tonic::body::Body;
+
+/// The network and the clock of a gateway. The clock advances by a second with each load.
+#[derive(Clone, Default)]
+pub(super) struct Store(pub Arc<Mutex<State>>);
+
+#[derive(Default)]
+pub(super) struct State {
+    /// The value and the version of each key.
+    rows: BTreeMap<Bytes, (Bytes, u64)>,
+    version: u64,
+    /// The requests that only get keys.
+    pub loads: u64,
+    /// The requests that write, whether or not their comparisons held.
+    pub commits: u64,
+    pub reserved: BTreeSet<Bytes>,
+    /// What other clients do after each load.
+    pub after_load: Option<fn(&mut State)>,
+}
+
+impl State {
+    pub fn put(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) {
+        self.version += 1;
+        self.rows.insert(key.into(), (value.into(), self.version));
+    }
+
+    pub fn value(&self, key: &str) -> Option<Bytes> {
+        self.rows.get(key.as_bytes()).map(|row| row.0.clone())
+    }
+
+    fn execute(&mut self, op: &Op) -> Reply {
+        let reply = self.apply(op);
+        if !op.is_read_only() {
+            self.commits += 1;
+        } else if !matches!(&op.kind, Some(Kind::Txn(txn)) if txn.then_ops.is_empty()) {
+            self.loads += 1;
+            if let Some(after_load) = self.after_load {
+                after_load(self);
+            }
+        }
+        reply
+    }
+
+    fn apply(&mut self, op: &Op) -> Reply {
+        match op.kind.as_ref().expect("an operation") {
+            Kind::Get(get) => match self.rows.get(&get.key).cloned() {
+                Some((value, version)) => Reply { value: Some(value), version, ..Reply::ok() },
+                None => Reply { code: Code::NoKey.into(), ..Reply::default() },
+            },
+            Kind::Put(put) => {
+                self.put(put.key.clone(), put.value.clone());
+                Reply::ok()
+            }
+            Kind::Txn(txn) if self.returned_bytes(&txn.then_ops) > TXN_BYTES_MAX => {
+                Reply::refused(Code::TooLarge, "too many bytes")
+            }
+            Kind::Txn(txn) if txn.compares.iter().all(|compare| self.holds(compare)) => {
+                Reply { results: txn.then_ops.iter().map(|op| self.apply(op)).collect(), ..Reply::ok() }
+            }
+            Kind::Txn(_) => Reply { code: Code::CompareFailed.into(), ..Reply::default() },
+            other => panic!("unexpected {other:?}"),
+        }
+    }
+
+    fn returned_bytes(&self, ops: &[Op]) -> usize {
+        let rows = ops.iter().filter_map(|op| match &op.kind {
+            Some(Kind::Get(get)) => self.rows.get(&get.key),
+            _ => None,
+        });
+        rows.map(|row| row.0.len()).sum()
+    }
+
+    fn holds(&self, compare: &Compare) -> bool {
+        let row = self.rows.get(&compare.key);
+        match &compare.condition {
+            Some(Condition::Version(version)) => row.is_some_and(|row| row.1 == *version),
+            Some(Condition::Exists(exists)) => row.is_some() == *exists,
+            other => panic!("unexpected {other:?}"),
+        }
+    }
+
+    /// Answers one message of the RPC with `path`.
+    fn answer(&mut self, path: &str, message: Bytes) -> Vec<u8> {
+        if path.ends_with("/Reserve") {
+            let request = ReserveRequest::decode_from(message).expect("a reservation");
+            if request.keys.is_empty() {
+                self.reserved.clear();
+            }
+            self.reserved.extend(request.keys);
+            return Vec::new();
+        }
+        let mut replies = Vec::new();
+        for tagged in CommandStreamRequest::decode_from(message).expect("commands").commands {
+            let command = tagged.command.expect("a command");
+            let reply = Reply { gid: command.gid, ..self.execute(&command.op.expect("an operation")) };
+            replies.push(TaggedReply { tag: tagged.tag, reply: Some(reply) });
+        }
+        CommandStreamResponse { replies }.to_bytes().to_vec()
+    }
+}
+
+impl Store {
+    /// Answers the length-prefixed `messages` of the RPC with `path`.
+    fn answer_all(&self, path: &str, mut messages: Bytes) -> Bytes {
+        let mut answers = Vec::new();
+        while !messages.is_empty() {
+            messages.advance(1);
+            let length = messages.get_u32() as usize;
+            let answer = self.0.lock().answer(path, messages.split_to(length));
+            answers.push(0_u8);
+            answers.extend(u32::try_from(answer.len()).expect("a short message").to_be_bytes());
+            answers.extend(answer);
+        }
+        answers.into()
+    }
+
+    fn respond(self, request: http::Request<Body>) -> http::Response<Body> {
+        let path = request.uri().path().to_owned();
+        if !path.ends_with("/Reserve") && !path.ends_with("/CommandStream") {
+            return tonic::Status::unavailable("not served").into_http();
+        }
+        let mut trailers = HeaderMap::new();
+        trailers.insert("grpc-status", HeaderValue::from_static("0"));
+        let answers =
+            request.into_body().map_frame(move |frame| frame.map_data(|data| self.answer_all(&path, data)));
+        http::Response::new(Body::new(answers.with_trailers(ready(Some(Ok(trailers))))))
+    }
+}
+
+impl Network for Store {
+    fn connect(&self, _: &str, _: ConnectionClass) -> Result<GrpcService, NetworkError> {
+        let store = self.clone();
+        Ok(GrpcService::new(tower::service_fn(move |request: http::Request<Body>| {
+            ready(Ok(store.clone().respond(request)))
+        })))
+    }
+}
+
+impl Clock for Store {
+    fn now_ms(&self) -> u64 {
+        1000 * (1000 + self.0.lock().loads)
+    }
+}
