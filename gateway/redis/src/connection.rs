@@ -22,6 +22,9 @@
 //!
 //! The connection answers every command that it has started, up to the first whose outcome is unknown. Only
 //! `CLIENT KILL`, eviction and the end of a shutdown's drain close it at once.
+//!
+//! It also closes if a command fails with a transient error while the client is sending further ones.
+//! It could not tell which of them were sent before the client saw the error, and so must not run.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -34,25 +37,24 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_env::tls::Tls;
-use flotilla_gateway::{Call, Gateway};
+use flotilla_gateway::Gateway;
 use flotilla_server::auth::Access;
 use flotilla_server::quota::{ClientQuota, NodeQuota, Reservation};
-use flotilla_server::redis_listener::{Connection as Socket, RedisListener};
+use flotilla_server::redis_listener::{self, RedisListener};
 use futures::future::BoxFuture;
-use futures::stream::{FuturesUnordered, StreamExt};
-use tokio::io::{AsyncRead, AsyncWriteExt, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, DuplexStream, ReadBuf};
 use tokio::time::{Sleep, sleep, timeout};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
+use super::batch::BatchOutcome;
 use super::command::{Flags, Request};
 use super::connection_state::ConnectionState;
 use super::dispatch::{self, Step};
-use super::error::OutcomeUnknown;
 use super::executor::Executor;
 use super::metrics::{RedisMetrics, Timer};
 use super::output::Output;
 use super::parser::{Parser, ProtocolError, Sender, request_bytes};
-use super::pipeline::{Batch, Pipeline, Ticket};
+use super::pipeline::{Completion, Pipeline};
 use super::server::{NodeInfo, Server};
 use super::value::{Protocol, Value};
 
@@ -110,19 +112,42 @@ impl RedisServer {
         stop: CancellationToken,
     ) {
         // Polling a token takes its lock, so each connection gets its own.
-        let serve = |socket| self.clone().serve_connection(socket, stop.child_token());
+        let serve = |socket| self.clone().serve_accepted(socket, stop.child_token());
         listener.serve(tls, quota, &stop, serve).await;
     }
 
-    async fn serve_connection(self, mut socket: Socket, stop: CancellationToken) {
-        let _open = self.metrics.open_connection();
+    /// Serves one connection that has no address and no certificate, such as one of the simulator.
+    pub fn serve_in_memory(
+        self,
+        mut stream: DuplexStream,
+        quota: ClientQuota,
+        stop: CancellationToken,
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let state = ConnectionState::new(&self.server, quota, None, None);
+            self.serve_connection(&mut stream, state, stop).await;
+        })
+    }
+
+    async fn serve_accepted(self, mut socket: redis_listener::Connection, stop: CancellationToken) {
         let quota = socket.quota().clone();
         let certificate = socket.certificate().cloned();
-        let mut state = ConnectionState::new(&self.server, quota, socket.local_address(), certificate);
+        let state = ConnectionState::new(&self.server, quota, socket.local_address(), certificate);
+        self.serve_connection(&mut socket, state, stop).await;
+    }
+
+    async fn serve_connection(
+        &self,
+        socket: &mut impl Socket,
+        mut state: ConnectionState,
+        stop: CancellationToken,
+    ) {
+        let _open = self.metrics.open_connection();
+        let quota = state.call().quota;
         let executor = state.executor().clone();
         let killed = state.killed();
         {
-            let mut connection = Connection::new(&mut socket, &executor, &self.metrics, stop);
+            let mut connection = Connection::new(&mut *socket, quota, &executor, &self.metrics, stop);
             tokio::select! {
                 biased;
                 () = killed.cancelled() => {}
@@ -133,16 +158,21 @@ impl RedisServer {
         // Closing a socket with unread data resets it, and the client could lose the last replies.
         let linger = async {
             socket.shutdown().await?;
-            tokio::io::copy(&mut socket, &mut tokio::io::sink()).await
+            tokio::io::copy(&mut *socket, &mut tokio::io::sink()).await
         };
         drop(Box::pin(timeout(LINGER_TIMEOUT, linger)).await);
     }
 }
 
+/// The byte stream of a connection.
+trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Socket for S {}
+
 /// What a connection must do before it admits further commands.
 enum Event {
     /// Run a command that needs the connection's state.
-    Barrier(Request, Ticket),
+    Barrier(Request),
     /// Wait for memory for a large request.
     LargeRequest,
     /// Close the socket.
@@ -159,7 +189,7 @@ enum SocketState {
 }
 
 struct Connection<'a> {
-    socket: &'a mut Socket,
+    socket: &'a mut dyn Socket,
     socket_state: SocketState,
     quota: ClientQuota,
     executor: &'a Executor,
@@ -173,24 +203,24 @@ struct Connection<'a> {
     has_waited_for_memory: bool,
     reservations: Vec<Reservation>,
     pipeline: Pipeline<'a>,
-    in_flight: FuturesUnordered<BoxFuture<'a, (Ticket, Vec<Value>)>>,
+    /// The window in flight.
+    window: Option<BoxFuture<'a, Vec<BatchOutcome>>>,
     output: Output,
     /// Runs while both the input and the output are full, from when this many bytes had been sent.
     stall: Option<(u64, Pin<Box<Sleep>>)>,
     /// Copies of the connection's state, which a barrier borrows while it runs.
-    call: Option<Call>,
     protocol: Protocol,
     is_authenticated: bool,
 }
 
 impl<'a> Connection<'a> {
     fn new(
-        socket: &'a mut Socket,
+        socket: &'a mut dyn Socket,
+        quota: ClientQuota,
         executor: &'a Executor,
         metrics: &'a RedisMetrics,
         stop: CancellationToken,
     ) -> Self {
-        let quota = socket.quota().clone();
         Self {
             socket,
             socket_state: SocketState::Open,
@@ -204,9 +234,8 @@ impl<'a> Connection<'a> {
             has_waited_for_memory: false,
             reservations: Vec::new(),
             pipeline: Pipeline::default(),
-            in_flight: FuturesUnordered::new(),
+            window: None,
             stall: None,
-            call: None,
             protocol: Protocol::default(),
             is_authenticated: false,
         }
@@ -220,11 +249,11 @@ impl<'a> Connection<'a> {
         }
         loop {
             match poll_fn(|cx| self.poll(cx, Some(&mut *state))).await {
-                Event::Barrier(request, ticket) => {
+                Event::Barrier(request) => {
                     let barrier = Box::pin(dispatch::run(state, request));
                     let Some(reply) = self.meanwhile(barrier).await else { return };
-                    self.pipeline.complete(ticket, reply.into_iter().collect());
-                    self.call = None;
+                    let completion = self.pipeline.complete_barrier(reply);
+                    self.on_completion(completion);
                     self.protocol = state.protocol();
                     if state.is_closing() {
                         self.stop_admitting();
@@ -259,12 +288,16 @@ impl<'a> Connection<'a> {
         }
         for _ in 0..PASSES_MAX {
             let mut has_progressed = self.receive(cx);
-            if let Some(state) = &mut state {
-                has_progressed |= self.admit(state);
+            if state.as_mut().is_some_and(|state| self.admit(state)) {
+                // The next window starts only once it has all commands that have arrived.
+                has_progressed = true;
+            } else {
+                self.start_window();
             }
-            has_progressed |= self.execute(cx);
-            if let Some((request, ticket)) = self.pipeline.next_barrier() {
-                return Poll::Ready(Event::Barrier(request, ticket));
+            has_progressed |= self.poll_window(cx);
+            has_progressed |= self.pipeline.reply(&mut self.output, self.protocol);
+            if let Some(request) = self.pipeline.next_barrier() {
+                return Poll::Ready(Event::Barrier(request));
             }
             let sent_bytes = self.output.sent_bytes();
             let is_flushed = self.send(cx);
@@ -334,7 +367,7 @@ impl<'a> Connection<'a> {
         // The buffer is on the stack, so an idle connection has none.
         let mut buffer = [MaybeUninit::uninit(); READ_BYTES];
         let mut buffer = ReadBuf::uninit(&mut buffer);
-        match Pin::new(&mut *self.socket).poll_read(cx, &mut buffer) {
+        match Pin::new(&mut self.socket).poll_read(cx, &mut buffer) {
             Poll::Pending => return false,
             Poll::Ready(Ok(())) if buffer.filled().is_empty() => self.socket_state = SocketState::HalfClosed,
             Poll::Ready(Ok(())) if self.is_admitting() => self.input.extend(buffer.filled()),
@@ -392,9 +425,6 @@ impl<'a> Connection<'a> {
         let operation = self.metrics.count(command);
         let is_queued = matches!(step, Step::Reply(Value::Simple(_)));
         let timer = operation.filter(|_| !is_queued).map(|it| Timer::start(self.metrics.requests(), it));
-        if self.call.is_none() && matches!(step, Step::Keyed(_)) {
-            self.call = Some(state.call());
-        }
         self.pipeline.push(step, bytes, timer);
     }
 
@@ -410,44 +440,38 @@ impl<'a> Connection<'a> {
         self.stop_admitting();
     }
 
-    /// Starts and polls commands, and encodes the replies that are due. Returns whether any has completed.
-    fn execute(&mut self, cx: &mut Context<'_>) -> bool {
-        while let Some(call) = &self.call
-            && let Some(Batch { requests, ticket }) = self.pipeline.next_batch()
+    /// Starts the next window, unless one is in flight or its replies would find no room.
+    fn start_window(&mut self) {
+        if self.window.is_none()
+            && !self.is_output_full()
+            && let Some(batches) = self.pipeline.next_window()
         {
             let executor = self.executor;
-            let call = call.clone();
-            // Two futures, because the common one is much smaller.
-            self.in_flight.push(match <[Request; 1]>::try_from(requests) {
-                Ok([request]) => {
-                    Box::pin(
-                        async move { (ticket, executor.run(&call, &request).await.into_iter().collect()) },
-                    )
-                }
-                Err(requests) => Box::pin(async move { (ticket, executor.run_all(&call, requests).await) }),
-            });
+            self.window = Some(Box::pin(async move { executor.execute(&batches).await }));
         }
-        let mut has_completed = false;
-        while let Poll::Ready(Some((ticket, replies))) = self.in_flight.poll_next_unpin(cx) {
-            self.pipeline.complete(ticket, replies);
-            has_completed = true;
-        }
-        match self.pipeline.reply(&mut self.output, self.protocol) {
-            Ok(has_replied) => has_completed || has_replied,
-            // Clients take any error reply for "not done", so the only truthful reply is none.
-            Err(OutcomeUnknown) => {
-                self.stop_admitting();
-                self.in_flight.clear();
-                self.pipeline = Pipeline::default();
-                true
-            }
+    }
+
+    /// Polls the window in flight, and returns whether it has completed.
+    fn poll_window(&mut self, cx: &mut Context<'_>) -> bool {
+        let Some(window) = &mut self.window else { return false };
+        let Poll::Ready(outcomes) = window.as_mut().poll(cx) else { return false };
+        self.window = None;
+        let completion = self.pipeline.complete_window(outcomes);
+        self.on_completion(completion);
+        true
+    }
+
+    fn on_completion(&mut self, completion: Completion) {
+        let has_input = !self.input.is_empty() || self.parser.is_within_request();
+        if completion == Completion::Close || completion == Completion::Failed && has_input {
+            self.stop_admitting();
         }
     }
 
     /// Writes what the socket takes, and returns whether no reply is left.
     fn send(&mut self, cx: &mut Context<'_>) -> bool {
         if self.socket_state != SocketState::Failed {
-            match self.output.poll_send(cx, &mut *self.socket) {
+            match self.output.poll_send(cx, &mut self.socket) {
                 Poll::Pending => return false,
                 Poll::Ready(Ok(())) => return true,
                 Poll::Ready(Err(_)) => self.fail(),

@@ -1,11 +1,15 @@
 //! Decides what becomes of each request of a connection, and runs those that need its [`ConnectionState`].
 
-use bytes::Bytes;
+use std::sync::Arc;
 
-use super::batch::Action;
+use bytes::Bytes;
+use flotilla_gateway::Call;
+
+use super::batch::{Action, AtomicBatch, BatchOutcome};
 use super::command::{Command, Flags, Handler, Keys, Request};
 use super::connection_state::ConnectionState;
 use super::error::{self, OutcomeUnknown};
+use super::multi::{self, Exec};
 use super::overlay::{Overlay, Stop};
 use super::value::Value;
 
@@ -13,10 +17,44 @@ use super::value::Value;
 pub(super) enum Step {
     /// Send this reply after those of the earlier requests.
     Reply(Value),
-    /// Pass it to the executor, after the earlier requests on the same keys.
-    Keyed(Request),
+    /// Pass this batch to the executor, with or after those of the earlier requests.
+    Batch(Arc<AtomicBatch>, ReplyForm),
     /// Pass it to [`run`] once all earlier requests have finished, and admit no other meanwhile.
     Barrier(Request),
+}
+
+impl Step {
+    /// Returns the step of one command on keys, or one script.
+    pub fn single(call: Call, action: Action) -> Self {
+        Self::Batch(
+            Arc::new(AtomicBatch { call, actions: vec![action], watches: Vec::new() }),
+            ReplyForm::Single,
+        )
+    }
+}
+
+/// How the outcome of a batch becomes the reply to its request.
+pub(super) enum ReplyForm {
+    /// The batch is one command or script.
+    Single,
+    /// The batch is a transaction.
+    Exec(Exec),
+}
+
+impl ReplyForm {
+    /// Returns the reply for `outcome`.
+    ///
+    /// # Errors
+    /// Fails if the batch may have taken effect, but its reply is not known.
+    pub fn reply(self, outcome: BatchOutcome) -> Result<Value, OutcomeUnknown> {
+        match (self, outcome) {
+            (Self::Exec(exec), outcome) => exec.reply(outcome),
+            (Self::Single, BatchOutcome::Done(mut replies)) => replies.pop().ok_or(OutcomeUnknown),
+            (Self::Single, BatchOutcome::WatchFailed) => Ok(Value::NullArray),
+            (Self::Single, BatchOutcome::Aborted(reply)) => Ok(reply),
+            (Self::Single, BatchOutcome::Failed(error)) => error::outcome(error),
+        }
+    }
 }
 
 /// Checks a request, and queues it if a transaction is open. It must be called in the order of the requests.
@@ -30,7 +68,7 @@ pub(super) fn admit(state: &mut ConnectionState, args: Vec<Bytes>) -> (Option<&'
 }
 
 fn admit_request(state: &mut ConnectionState, request: Request) -> Result<Step, Value> {
-    let Command { flags, handler, keys, .. } = *request.command;
+    let Command { name, flags, handler, keys, .. } = *request.command;
     if !flags.contains(Flags::NO_AUTH) && !state.is_authenticated() {
         return Err(Value::error("NOAUTH Authentication required."));
     }
@@ -43,16 +81,35 @@ fn admit_request(state: &mut ConnectionState, request: Request) -> Result<Step, 
         let quota = state.call().quota;
         return state.transaction.push(request, &quota).map(Step::Reply);
     }
-    Ok(match (handler, keys) {
-        (Handler::Data(handler), Keys::None) => {
-            Step::Reply(match handler(&mut Overlay::new(state.executor().now_ms()), &request.args) {
-                Ok(reply) | Err(Stop::Reply(reply) | Stop::Abort(reply)) => reply,
-                Err(Stop::Missing) => Value::error("ERR the command needs a key that it does not declare"),
-            })
+    Ok(match (handler, name) {
+        // These use only the state of the transaction, which no request in flight needs.
+        (Handler::Stateful(handler), "multi" | "discard" | "unwatch") => {
+            Step::Reply(handler(state, &request.args))
         }
-        (Handler::Data(_), _) => Step::Keyed(request),
+        (_, "exec") if state.transaction.can_join_window() => multi::admit_exec(state),
+        // The clock must be read after the earlier commands have taken effect.
+        (_, "time") => Step::Barrier(request),
+        (Handler::Data(handler), _) if matches!(keys, Keys::None) => {
+            Step::Reply(run_without_keys(state, handler, &request.args))
+        }
+        (Handler::Data(_), _) => Step::single(state.call(), request.into()),
+        (Handler::Script(prepare), _) => {
+            let script = Some(prepare(state, &request.args)?);
+            Step::single(state.call(), Action { request, script })
+        }
         _ => Step::Barrier(request),
     })
+}
+
+fn run_without_keys(
+    state: &ConnectionState,
+    handler: fn(&mut Overlay, &[Bytes]) -> Result<Value, Stop>,
+    args: &[Bytes],
+) -> Value {
+    match handler(&mut Overlay::new(state.executor().now_ms()), args) {
+        Ok(reply) | Err(Stop::Reply(reply) | Stop::Abort(reply)) => reply,
+        Err(_) => Value::error("ERR the command needs a key that it does not declare"),
+    }
 }
 
 /// Runs the request of a [`Step::Barrier`].
@@ -60,17 +117,12 @@ fn admit_request(state: &mut ConnectionState, request: Request) -> Result<Step, 
 /// # Errors
 /// Fails if the command may have taken effect, but its reply is not known.
 pub(super) async fn run(state: &mut ConnectionState, request: Request) -> Result<Value, OutcomeUnknown> {
-    let script = match request.command.handler {
-        Handler::Stateful(handler) => return Ok(handler(state, &request.args)),
-        Handler::Async(handler) => return handler(state, &request.args).await,
-        Handler::Subcommands(_) => return Ok(error::arity(request.command.name)),
-        Handler::Data(_) => None,
-        Handler::Script(prepare) => match prepare(state, &request.args) {
-            Ok(script) => Some(script),
-            Err(reply) => return Ok(reply),
-        },
-    };
-    let executor = state.executor().clone();
-    let call = state.call();
-    Box::pin(executor.run_action(&call, Action { request, script })).await
+    match request.command.handler {
+        Handler::Stateful(handler) => Ok(handler(state, &request.args)),
+        Handler::Async(handler) => handler(state, &request.args).await,
+        Handler::Data(handler) => Ok(run_without_keys(state, handler, &request.args)),
+        Handler::Script(_) | Handler::Subcommands(_) => {
+            unreachable!("{} is no barrier", request.command.name)
+        }
+    }
 }

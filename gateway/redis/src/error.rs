@@ -5,6 +5,9 @@ use flotilla_gateway::{Error, Reason};
 use super::parser::parse_integer;
 use super::value::Value;
 
+/// Precedes the cause in the reply to an `EXEC` that has failed as a whole.
+pub(super) const DISCARDED: &str = "EXECABORT Transaction discarded because of: ";
+
 /// A write may have been applied although it failed. The protocol cannot say so, and the connection is closed
 /// instead.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -33,6 +36,13 @@ pub(super) fn reply(error: impl Into<Error>) -> Value {
 /// Fails if the write may have been applied.
 pub(super) fn outcome(error: Error) -> Result<Value, OutcomeUnknown> {
     if error.is_outcome_unknown() { Err(OutcomeUnknown) } else { Ok(reply(error)) }
+}
+
+/// Returns whether `reply` says that a request failed because a group was unavailable, busy, frozen or full.
+pub(super) fn is_transient(reply: &Value) -> bool {
+    let Value::Error(text) = reply else { return false };
+    let cause = text.strip_prefix(DISCARDED.as_bytes()).unwrap_or(text);
+    ["CLUSTERDOWN ", "TRYAGAIN ", "READONLY ", "OOM "].iter().any(|code| cause.starts_with(code.as_bytes()))
 }
 
 /// Returns the reply to an unknown or contradictory option.

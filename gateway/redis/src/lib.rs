@@ -5,7 +5,7 @@
 //!             |
 //!         dispatch, command         the command table; authentication, permissions and MULTI's queue
 //!             |
-//!          pipeline                 runs requests concurrently, and keeps the order on each key
+//!          pipeline                 commits the requests that have arrived together, and in their order
 //!         /        \
 //!      executor   server, multi     commands that need the connection's state
 //!      /     \

@@ -13,20 +13,21 @@ use flotilla_proto::kv_v1::Compare;
 use flotilla_proto::kv_v1::txn::Condition;
 use flotilla_server::auth::Permission;
 use flotilla_server::quota::{ClientQuota, Reservation};
-use flotilla_types::limits::TXN_OPS_MAX;
+use flotilla_types::limits::{TXN_KEYS_MAX, TXN_OPS_MAX};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 
 use super::batch::{Action, AtomicBatch, BatchOutcome};
 use super::command::{Access, Command, Flags, Handler, Keys, Request};
 use super::connection_state::ConnectionState;
+use super::dispatch::{self, ReplyForm, Step};
 use super::error::{self, OutcomeUnknown};
 use super::executor::Executor;
 use super::parser::request_bytes;
 use super::value::Value;
 
 /// The limits of the commands that one transaction queues.
-const QUEUED_COMMANDS_MAX: usize = 10_000;
+const QUEUED_COMMANDS_MAX: usize = TXN_OPS_MAX;
 const QUEUED_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 const CONTROL: Flags = Flags::NOSCRIPT.union(Flags::FAST);
@@ -66,6 +67,12 @@ impl Transaction {
     /// Returns the number of watched keys.
     pub fn watched(&self) -> usize {
         self.watches.len()
+    }
+
+    /// Returns whether `EXEC` may share a commit with the commands around it. It is a barrier if it runs
+    /// commands on the connection or the server, or if it has watches, which only the store evaluates.
+    pub fn can_join_window(&self) -> bool {
+        self.watches.is_empty() && self.queue.iter().flatten().all(is_action)
     }
 
     /// Queues `request` and returns the reply.
@@ -110,12 +117,12 @@ impl Transaction {
     /// Adds `keys` to the watched keys. One that is watched already keeps its version.
     async fn watch(&mut self, executor: &Executor, call: &Call, keys: &[Bytes]) -> Result<(), Error> {
         let new: BTreeSet<&Bytes> = keys.iter().filter(|key| !self.watches.contains_key(*key)).collect();
-        if self.watches.len() + new.len() > TXN_OPS_MAX {
-            let message = format!("a connection may watch {TXN_OPS_MAX} keys: watch fewer");
+        if self.watches.len() + new.len() > TXN_KEYS_MAX {
+            let message = format!("a connection may watch {TXN_KEYS_MAX} keys: watch fewer");
             return Err(Error::new(Reason::TooLarge, message));
         }
         let new: Vec<_> = new.into_iter().map(|key| (key.clone(), ())).collect();
-        let mut reads = executor.read_keys(call, new).await?;
+        let mut reads = executor.gateway().load(call, new);
         while let Some(gets) = reads.next().await {
             for ((key, ()), reply) in gets? {
                 let condition = match reply.value {
@@ -161,72 +168,107 @@ fn watch<'a>(
     })
 }
 
-/// Where the reply to a queued command comes from.
-enum Source {
-    AtomicBatch,
-    Known(Value),
-    AfterCommit(Request),
+/// What an `EXEC` keeps while its batch runs.
+pub(super) struct Exec {
+    /// For each queued command, its reply if that is known. The batch provides the others.
+    replies: Vec<Option<Value>>,
+    /// The commands on the connection or the server, each with its index in `replies`.
+    deferred: Vec<(usize, Request)>,
+    _memory: Vec<Reservation>,
 }
 
-fn exec<'a>(state: &'a mut ConnectionState, _: &'a [Bytes]) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
-    Box::pin(async move {
-        let Some(queue) = state.transaction.queue.take() else {
-            return Ok(Value::error("ERR EXEC without MULTI"));
-        };
-        let Transaction { is_aborted, has_failed_watch, watches, memory: _memory, .. } =
+impl Exec {
+    /// Ends the connection's transaction, and returns its batch. It checks the permissions again, which may
+    /// have changed.
+    ///
+    /// # Errors
+    /// Returns the reply to `EXEC` if nothing is to run.
+    fn begin(state: &mut ConnectionState) -> Result<(Arc<AtomicBatch>, Self), Value> {
+        let queue = state.transaction.queue.take().ok_or_else(|| Value::error("ERR EXEC without MULTI"))?;
+        let Transaction { is_aborted, has_failed_watch, watches, memory, .. } =
             std::mem::take(&mut state.transaction);
         if is_aborted {
-            return Ok(Value::error("EXECABORT Transaction discarded because of previous errors."));
+            return Err(Value::error("EXECABORT Transaction discarded because of previous errors."));
         }
         if has_failed_watch {
-            return Ok(Value::NullArray);
+            return Err(Value::NullArray);
         }
-        let executor = state.executor().clone();
         let call = state.call();
         if let Err(status) = watches.keys().try_for_each(|key| call.caller.check_key(Permission::Read, key)) {
-            return Ok(discarded(error::reply(status)));
+            return Err(discarded(error::reply(status)));
+        }
+        let mut exec = Self { replies: Vec::new(), deferred: Vec::new(), _memory: memory };
+        let mut actions = Vec::new();
+        for (index, request) in queue.into_iter().enumerate() {
+            let script = request.check(&call.caller).and_then(|()| match request.command.handler {
+                Handler::Script(prepare) => prepare(state, &request.args).map(Some),
+                _ => Ok(None),
+            });
+            let reply = match script {
+                Err(reply) => Some(reply),
+                Ok(script) if is_action(&request) => {
+                    actions.push(Action { request, script });
+                    None
+                }
+                Ok(_) => {
+                    exec.deferred.push((index, request));
+                    None
+                }
+            };
+            exec.replies.push(reply);
         }
         let watches = watches.into_iter().map(|(key, condition)| Compare { key, condition: Some(condition) });
-        let (actions, sources) = prepare(state, &call, queue);
-        let batch = Arc::new(AtomicBatch { call, actions, watches: watches.collect() });
-        let mut results = match executor.execute(&batch).await {
+        Ok((Arc::new(AtomicBatch { call, actions, watches: watches.collect() }), exec))
+    }
+
+    /// Returns the reply to `EXEC`. If the batch has taken effect, the deferred commands must have run.
+    ///
+    /// # Errors
+    /// Fails if the batch may have taken effect, but its replies are not known.
+    pub fn reply(self, outcome: BatchOutcome) -> Result<Value, OutcomeUnknown> {
+        let mut results = match outcome {
             BatchOutcome::Done(results) => results.into_iter(),
             BatchOutcome::WatchFailed => return Ok(Value::NullArray),
             BatchOutcome::Aborted(reply) => return Ok(discarded(reply)),
             BatchOutcome::Failed(error) => return error::outcome(error).map(discarded),
         };
-        let mut replies = Vec::with_capacity(sources.len());
-        for source in sources {
-            replies.push(match source {
-                Source::AtomicBatch => results.next().ok_or(OutcomeUnknown)?,
-                Source::Known(reply) => reply,
-                Source::AfterCommit(request) => super::dispatch::run(state, request).await?,
-            });
-        }
-        Ok(Value::Array(replies))
-    })
+        let replies = self.replies.into_iter().map(|reply| reply.or_else(|| results.next()));
+        replies.collect::<Option<Vec<_>>>().map(Value::Array).ok_or(OutcomeUnknown)
+    }
 }
 
-/// Sorts the queued commands, and checks their permissions again, which may have changed.
-fn prepare(state: &ConnectionState, call: &Call, queue: Vec<Request>) -> (Vec<Action>, Vec<Source>) {
-    let mut actions = Vec::new();
-    let mut sort = |request: Request| {
-        request.check(&call.caller)?;
-        let script = match request.command.handler {
-            Handler::Data(_) => None,
-            Handler::Script(prepare) => Some(prepare(state, &request.args)?),
-            _ => return Ok(Source::AfterCommit(request)),
+/// Returns whether `request` can be part of an [`AtomicBatch`].
+fn is_action(request: &Request) -> bool {
+    matches!(request.command.handler, Handler::Data(_) | Handler::Script(_))
+}
+
+/// Returns the step of an `EXEC` for which [`Transaction::can_join_window`] holds.
+pub(super) fn admit_exec(state: &mut ConnectionState) -> Step {
+    Exec::begin(state).map_or_else(Step::Reply, |(batch, exec)| Step::Batch(batch, ReplyForm::Exec(exec)))
+}
+
+/// Runs any other `EXEC`.
+fn exec<'a>(state: &'a mut ConnectionState, _: &'a [Bytes]) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
+    Box::pin(async move {
+        let (batch, mut exec) = match Exec::begin(state) {
+            Ok(begun) => begun,
+            Err(reply) => return Ok(reply),
         };
-        actions.push(Action { request, script });
-        Ok(Source::AtomicBatch)
-    };
-    let sources = queue.into_iter().map(|request| sort(request).unwrap_or_else(Source::Known)).collect();
-    (actions, sources)
+        let executor = state.executor().clone();
+        let outcome = Box::pin(executor.execute(&[batch])).await.pop().ok_or(OutcomeUnknown)?;
+        if matches!(outcome, BatchOutcome::Done(_)) {
+            for (index, request) in std::mem::take(&mut exec.deferred) {
+                let reply = dispatch::run(state, request).await?;
+                exec.replies[index] = Some(reply);
+            }
+        }
+        exec.reply(outcome)
+    })
 }
 
 /// Returns the reply to an `EXEC` that had no effect because of the error `reply`.
 fn discarded(reply: Value) -> Value {
     let Value::Error(error) = &reply else { return reply };
     let cause = String::from_utf8_lossy(error.strip_prefix(b"ERR ").unwrap_or(error));
-    Value::error(format!("EXECABORT Transaction discarded because of: {cause}"))
+    Value::error(format!("{}{cause}", error::DISCARDED))
 }

@@ -1,55 +1,58 @@
-//! [`Pipeline`]: decides which of a connection's commands may run, and puts their replies back in order.
+//! [`Pipeline`]: makes a connection's commands take effect in the order in which they were sent.
 //!
-//! Running a pipeline one command at a time would cost one commit for each. Instead:
+//! Running one command at a time would cost one commit for each. Instead, the commands on keys, scripts and
+//! transactions that have arrived form a *window*, which the executor commits as one transaction. If it can
+//! only take the first of them, the others begin the next window. One window is in flight at a time, so what
+//! has taken effect is always a prefix of what was sent, also after a crash.
 //!
-//! * Commands on different keys run concurrently, so they share log entries and fsyncs.
-//! * Commands on the same key wait for the one in flight, and then run together as one [`Batch`].
-//! * A command with several keys waits until all of them are free. No later command is admitted meanwhile.
-//! * A barrier, such as `EXEC` or a script, waits for all earlier commands and runs alone.
+//! A *barrier*, such as `WATCH` or `SCAN`, waits for all earlier commands and runs alone.
 //!
-//! The pipeline does no I/O. The connection runs what it hands out, and reports the replies.
+//! Unlike in Redis, some keys can be unavailable, busy or read-only while others are not. The commands that
+//! were sent behind one with such a *transient* error may rely on its effect, so they fail too.
+//!
+//! The pipeline does no I/O. The connection runs what it hands out, and reports the outcomes.
 
-use std::collections::hash_map::Entry;
-use std::collections::{HashMap, VecDeque};
-use std::mem::take;
+use std::collections::VecDeque;
+use std::mem::replace;
+use std::sync::Arc;
 
-use bytes::Bytes;
-
+use super::batch::{AtomicBatch, BatchOutcome};
 use super::command::{Flags, Request};
-use super::dispatch::Step;
-use super::error::OutcomeUnknown;
+use super::dispatch::{ReplyForm, Step};
+use super::error::{self, OutcomeUnknown};
 use super::metrics::{self, Timer};
 use super::output::Output;
 use super::value::{Protocol, Value};
 
 /// The number of unanswered commands at which no more are admitted.
-const COMMANDS_MAX: usize = 256;
+const COMMANDS_MAX: usize = 1024;
 /// The size of the unanswered commands at which no more are admitted.
 const COMMAND_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The size that the replies of the reads in flight are expected to have at most.
 const READ_REPLY_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// The read window of a new connection.
-const READ_WINDOW_INITIAL: usize = 2;
-/// The capacity that the collections of an idle pipeline keep.
+/// The read limit of a new connection, and the highest one.
+const READ_LIMIT_INITIAL: usize = 2;
+const READ_LIMIT_MAX: usize = 256;
+/// The capacity that an idle pipeline keeps.
 const IDLE_CAPACITY: usize = 3;
+/// The reply to a command behind one that has failed with a transient error.
+const NOT_RUN: &str = "TRYAGAIN an earlier command of the pipeline failed, so this one was not run: \
+                       reconnect, and retry from the first error";
 
 /// The unanswered commands of one connection.
 #[derive(Default)]
 pub(super) struct Pipeline<'a> {
-    /// The commands in the order of their arrival. Their ids are consecutive.
+    /// The commands in the order of their arrival.
     slots: VecDeque<Slot<'a>>,
-    first_id: u64,
     bytes: usize,
-    /// The keys that are in use, each with the commands that wait for it.
-    keys: HashMap<Bytes, Batch>,
-    /// The keys that have waiting commands and none in flight.
-    ready: VecDeque<Bytes>,
-    /// The last command, if it must wait for more than one key.
-    blocked: Option<Blocked>,
     reads: usize,
-    /// The number of reads that may be in flight, once a read has been answered. See [`Pipeline::can_admit`].
-    read_window: Option<usize>,
-    has_unknown_outcome: bool,
+    /// The number of reads that may be unanswered, once one has been answered. See [`Pipeline::can_admit`].
+    read_limit: Option<usize>,
+    /// The number of batches in the latest window.
+    window_length: usize,
+    /// Bounds that number once the executor has taken only a part of a window, so that it need not split
+    /// every later one again.
+    window_limit: Option<usize>,
     last_reply: Option<Value>,
 }
 
@@ -59,27 +62,27 @@ struct Slot<'a> {
     /// Whether the reply may hold stored values.
     is_read: bool,
     timer: Option<Timer<'a>>,
-    reply: Option<Result<Value, OutcomeUnknown>>,
+    state: SlotState,
 }
 
-enum Blocked {
-    /// A command, and those of its keys that may still be in use.
-    Keys(Request, Vec<Bytes>),
-    Barrier(Request),
+enum SlotState {
+    /// It is in the window in flight, or waits for a later one.
+    Batch(Arc<AtomicBatch>, ReplyForm),
+    /// A barrier, whose request is taken when it starts.
+    Barrier(Option<Request>),
+    Done(Result<Value, OutcomeUnknown>),
 }
 
-/// Commands that run together: consecutive ones on one key, or a single one on several keys.
-#[derive(Default)]
-pub(super) struct Batch {
-    pub requests: Vec<Request>,
-    pub ticket: Ticket,
-}
-
-/// Identifies the commands of a [`Batch`] in flight, and the keys that they hold.
-#[derive(Default)]
-pub(super) struct Ticket {
-    ids: Vec<u64>,
-    keys: Vec<Bytes>,
+/// What the end of a window or a barrier means for the commands that the pipeline has not admitted yet.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[must_use]
+pub(super) enum Completion {
+    /// They may run.
+    Proceed,
+    /// The only command failed with a transient error. Those that have arrived already must not run.
+    Failed,
+    /// None may run, because an outcome is unknown or a command failed in a pipeline.
+    Close,
 }
 
 impl<'a> Pipeline<'a> {
@@ -95,35 +98,30 @@ impl<'a> Pipeline<'a> {
     /// Returns whether another command may be admitted.
     ///
     /// The size of a reply is not known in advance, and a connection that holds too much memory is closed.
-    /// The number of reads in flight therefore follows the size of the latest replies. Like TCP's congestion
-    /// window, it starts small and grows by one with each reply.
+    /// The number of unanswered reads therefore follows the size of the latest replies. As in TCP's slow
+    /// start, it begins small and grows by one with each reply.
     pub fn can_admit(&self) -> bool {
         self.slots.len() < COMMANDS_MAX
             && self.bytes < COMMAND_BYTES_MAX
-            && self.reads < self.read_window()
-            && self.blocked.is_none()
-            && !self.has_unknown_outcome
+            && self.reads < self.read_limit()
+            && !self.slots.back().is_some_and(|slot| matches!(slot.state, SlotState::Barrier(_)))
     }
 
-    fn read_window(&self) -> usize {
-        self.read_window.unwrap_or(READ_WINDOW_INITIAL)
+    fn read_limit(&self) -> usize {
+        self.read_limit.unwrap_or(READ_LIMIT_INITIAL)
     }
 
     /// Admits a command that takes `bytes` of memory. [`Self::can_admit`] must be true.
     pub fn push(&mut self, step: Step, bytes: usize, timer: Option<Timer<'a>>) {
-        let mut slot = Slot { bytes, is_read: false, timer, reply: None };
-        match step {
-            Step::Reply(value) => slot.reply = Some(Ok(value)),
-            Step::Barrier(request) => self.blocked = Some(Blocked::Barrier(request)),
-            Step::Keyed(request) => {
-                let command = request.command;
-                slot.is_read = command.flags.contains(Flags::READONLY) || command.name.starts_with("get");
-                self.enqueue(request);
-            }
-        }
+        let is_read = matches!(&step, Step::Batch(batch, _) if may_return_values(batch));
+        let state = match step {
+            Step::Reply(value) => SlotState::Done(Ok(value)),
+            Step::Batch(batch, form) => SlotState::Batch(batch, form),
+            Step::Barrier(request) => SlotState::Barrier(Some(request)),
+        };
         self.bytes += bytes;
-        self.reads += usize::from(slot.is_read);
-        self.slots.push_back(slot);
+        self.reads += usize::from(is_read);
+        self.slots.push_back(Slot { bytes, is_read, timer, state });
     }
 
     /// Appends a reply that follows those of all commands. No command may be admitted afterwards.
@@ -131,212 +129,242 @@ impl<'a> Pipeline<'a> {
         self.last_reply = Some(reply);
     }
 
-    fn enqueue(&mut self, request: Request) {
-        let only_key = request.keys().next().filter(|_| request.keys().nth(1).is_none());
-        let Some(key) = only_key.cloned() else {
-            let keys = request.keys().cloned().collect();
-            self.blocked = Some(Blocked::Keys(request, keys));
-            return;
+    /// Returns the batches to run next. The previous window must have been completed.
+    pub fn next_window(&mut self) -> Option<Vec<Arc<AtomicBatch>>> {
+        let mut window = Vec::new();
+        let mut reads = 0;
+        for slot in &self.slots {
+            let SlotState::Batch(batch, _) = &slot.state else { continue };
+            reads += usize::from(slot.is_read);
+            // The read limit may have fallen since the read was admitted.
+            if reads > self.read_limit() || Some(window.len()) == self.window_limit {
+                break;
+            }
+            window.push(Arc::clone(batch));
+        }
+        self.window_length = window.len();
+        (!window.is_empty()).then_some(window)
+    }
+
+    /// Records the outcomes of the first batches of the window. The others have not run.
+    pub fn complete_window(&mut self, outcomes: Vec<BatchOutcome>) -> Completion {
+        assert!(!outcomes.is_empty(), "the executor ends at least one batch of a window");
+        if outcomes.len() < self.window_length || Some(outcomes.len()) == self.window_limit {
+            self.window_limit = Some(2 * outcomes.len());
+        }
+        let mut has_failed = false;
+        let batches = self.slots.iter_mut().filter(|slot| matches!(slot.state, SlotState::Batch(..)));
+        for (outcome, slot) in outcomes.into_iter().zip(batches) {
+            if let SlotState::Batch(_, form) = replace(&mut slot.state, SlotState::Done(Err(OutcomeUnknown)))
+            {
+                // A script that has taken effect can return any error.
+                let has_taken_effect = matches!(outcome, BatchOutcome::Done(_));
+                let reply = form.reply(outcome);
+                has_failed |= reply.as_ref().map_or(true, |it| !has_taken_effect && error::is_transient(it));
+                slot.state = SlotState::Done(reply);
+            }
+        }
+        if !has_failed {
+            return Completion::Proceed;
+        }
+        for slot in self.slots.iter_mut().filter(|slot| !matches!(slot.state, SlotState::Done(_))) {
+            slot.state = SlotState::Done(Ok(Value::error(NOT_RUN)));
+        }
+        let is_unknown = self.slots.iter().any(|slot| matches!(slot.state, SlotState::Done(Err(_))));
+        if is_unknown || self.slots.len() > 1 { Completion::Close } else { Completion::Failed }
+    }
+
+    /// Returns the barrier once all earlier commands have been answered.
+    pub fn next_barrier(&mut self) -> Option<Request> {
+        match &mut self.slots.front_mut()?.state {
+            SlotState::Barrier(request) => request.take(),
+            _ => None,
+        }
+    }
+
+    /// Records the reply to the request of [`Self::next_barrier`].
+    pub fn complete_barrier(&mut self, reply: Result<Value, OutcomeUnknown>) -> Completion {
+        let completion = match &reply {
+            Err(OutcomeUnknown) => Completion::Close,
+            Ok(reply) if error::is_transient(reply) => Completion::Failed,
+            Ok(_) => Completion::Proceed,
         };
-        let waiting = self.keys.entry(key).or_insert_with_key(|key| {
-            self.ready.push_back(key.clone());
-            Batch::default()
-        });
-        waiting.ticket.ids.push(self.first_id + self.slots.len() as u64);
-        waiting.requests.push(request);
+        if let Some(slot) = self.slots.front_mut() {
+            slot.state = SlotState::Done(reply);
+        }
+        completion
     }
 
-    /// Returns commands that may start now.
-    pub fn next_batch(&mut self) -> Option<Batch> {
-        if let Some(key) = self.ready.pop_front() {
-            let mut batch = take(self.keys.get_mut(&key)?);
-            batch.ticket.keys.push(key);
-            return Some(batch);
-        }
-        let Some(Blocked::Keys(_, unchecked)) = &mut self.blocked else { return None };
-        // A free key stays free, because no later command is admitted.
-        while let Some(key) = unchecked.last() {
-            if self.keys.contains_key(key) {
-                return None;
-            }
-            unchecked.pop();
-        }
-        let (Blocked::Keys(request, _) | Blocked::Barrier(request)) = self.blocked.take()?;
-        let mut ticket = self.last_ticket();
-        for key in request.keys() {
-            if let Entry::Vacant(entry) = self.keys.entry(key.clone()) {
-                entry.insert(Batch::default());
-                ticket.keys.push(key.clone());
-            }
-        }
-        Some(Batch { requests: vec![request], ticket })
-    }
-
-    /// Returns the barrier once all earlier commands have been answered. The caller must admit no command
-    /// until it has completed the barrier.
-    pub fn next_barrier(&mut self) -> Option<(Request, Ticket)> {
-        let is_due = |blocked: &mut Blocked| matches!(blocked, Blocked::Barrier(_)) && self.slots.len() == 1;
-        let (Blocked::Keys(request, _) | Blocked::Barrier(request)) = self.blocked.take_if(is_due)?;
-        Some((request, self.last_ticket()))
-    }
-
-    fn last_ticket(&self) -> Ticket {
-        Ticket { ids: vec![self.first_id + self.slots.len() as u64 - 1], keys: Vec::new() }
-    }
-
-    /// Records the replies to the commands of `ticket`. A missing reply means that the outcome is unknown.
-    pub fn complete(&mut self, ticket: Ticket, replies: Vec<Value>) {
-        let is_known = replies.len() >= ticket.ids.len();
-        let mut replies = replies.into_iter();
-        for id in ticket.ids {
-            let index = id.checked_sub(self.first_id).and_then(|index| usize::try_from(index).ok());
-            if let Some(slot) = index.and_then(|index| self.slots.get_mut(index)) {
-                slot.reply = Some(replies.next().ok_or(OutcomeUnknown));
-            }
-        }
-        if !is_known {
-            // The keys stay in use. The write may still be applied, so no later one may run before it.
-            self.has_unknown_outcome = true;
-            return;
-        }
-        for key in ticket.keys {
-            match self.keys.entry(key) {
-                Entry::Occupied(waiting) if waiting.get().requests.is_empty() => drop(waiting.remove()),
-                waiting => self.ready.push_back(waiting.key().clone()),
-            }
-        }
-    }
-
-    /// Moves the replies that are next in order to `output`, and returns whether there were any.
-    ///
-    /// # Errors
-    /// Fails at a command whose outcome is unknown. The pipeline must not be used afterwards.
-    pub fn reply(&mut self, output: &mut Output, protocol: Protocol) -> Result<bool, OutcomeUnknown> {
-        let first_id = self.first_id;
-        while let Some(reply) = self.slots.front_mut().and_then(|slot| slot.reply.take()) {
-            let Some(slot) = self.slots.pop_front() else { break };
-            self.first_id += 1;
-            self.bytes -= slot.bytes;
-            if let Some(timer) = slot.timer {
+    /// Moves the replies that are next in order to `output`, and returns whether any command has ended.
+    pub fn reply(&mut self, output: &mut Output, protocol: Protocol) -> bool {
+        let unanswered = self.slots.len();
+        while self.slots.front().is_some_and(|slot| matches!(slot.state, SlotState::Done(_)))
+            && let Some(Slot { bytes, is_read, timer, state: SlotState::Done(reply) }) =
+                self.slots.pop_front()
+        {
+            self.bytes -= bytes;
+            if let Some(timer) = timer {
                 timer.finish(metrics::outcome(reply.as_ref()));
             }
+            let Ok(reply) = reply else {
+                // Clients take any error reply for "not done", so the only truthful reply is none.
+                *self = Self::default();
+                break;
+            };
             let bytes_before = output.unsent_bytes();
-            output.push(reply?, protocol);
-            if slot.is_read {
+            output.push(reply, protocol);
+            if is_read {
                 let affordable = READ_REPLY_BYTES_MAX / (output.unsent_bytes() - bytes_before).max(1);
-                self.read_window = Some((self.read_window() + 1).min(affordable).clamp(1, COMMANDS_MAX));
+                self.read_limit = Some((self.read_limit() + 1).min(affordable).clamp(1, READ_LIMIT_MAX));
                 self.reads -= 1;
             }
         }
         if self.slots.is_empty() {
             self.last_reply.take().into_iter().for_each(|reply| output.push(reply, protocol));
             self.slots.shrink_to(IDLE_CAPACITY);
-            self.keys.shrink_to(IDLE_CAPACITY);
-            self.ready.shrink_to(IDLE_CAPACITY);
         }
-        Ok(self.first_id != first_id)
+        self.slots.len() != unanswered
     }
+}
+
+fn may_return_values(batch: &AtomicBatch) -> bool {
+    batch.actions.iter().any(|action| {
+        let Request { command, args } = &action.request;
+        action.script.is_some()
+            || command.flags.contains(Flags::READONLY)
+            || command.name.starts_with("get")
+            || command.name == "set" && args.iter().skip(3).any(|option| option.eq_ignore_ascii_case(b"get"))
+    })
 }
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+    use flotilla_gateway::{Call, Error, Reason};
+    use flotilla_server::auth::Caller;
     use flotilla_server::quota::ClientQuota;
     use futures::FutureExt;
 
     use super::*;
 
-    fn request(command: &'static str) -> Request {
-        Request::resolve(command.split(' ').map(Bytes::from).collect()).expect("a valid command")
-    }
-
     fn push(pipeline: &mut Pipeline<'_>, commands: &[&'static str]) {
-        for command in commands {
+        let call = Call {
+            caller: Caller::unrestricted(),
+            quota: ClientQuota::standalone(),
+            deadline: None,
+            holder: None,
+        };
+        for &command in commands {
             assert!(pipeline.can_admit(), "{command}");
-            pipeline.push(Step::Keyed(request(command)), 1, None);
+            let request = Request::resolve(command.split(' ').map(Bytes::from).collect()).expect(command);
+            let step = match command {
+                "ping" => Step::Reply(Value::simple("PONG")),
+                "dbsize" => Step::Barrier(request),
+                _ => Step::single(call.clone(), request.into()),
+            };
+            pipeline.push(step, 1, None);
         }
     }
 
-    /// Starts the next batch, and asserts that it has `commands` commands.
-    fn start(pipeline: &mut Pipeline<'_>, commands: usize) -> Ticket {
-        let batch = pipeline.next_batch().expect("a batch may start");
-        assert_eq!(batch.requests.len(), commands);
-        batch.ticket
+    /// Returns the keys of the next window.
+    fn window(pipeline: &mut Pipeline<'_>) -> String {
+        let batches = pipeline.next_window().unwrap_or_default();
+        batches.iter().map(|batch| char::from(batch.actions[0].request.args[1][0])).collect()
     }
 
-    fn complete(pipeline: &mut Pipeline<'_>, ticket: Ticket, replies: &[i64]) {
-        pipeline.complete(ticket, replies.iter().copied().map(Value::Integer).collect());
+    fn done(reply: i64) -> BatchOutcome {
+        BatchOutcome::Done(vec![Value::Integer(reply)])
     }
 
-    /// Returns the replies that are due, and whether the connection may stay open.
-    fn replies(pipeline: &mut Pipeline<'_>) -> (String, bool) {
+    fn failed(reason: Reason) -> BatchOutcome {
+        BatchOutcome::Failed(Error::new(reason, "cause"))
+    }
+
+    /// Returns the replies that are due.
+    fn replies(pipeline: &mut Pipeline<'_>) -> String {
         let mut output = Output::new(ClientQuota::standalone());
         let mut sent = Vec::new();
-        let is_open = pipeline.reply(&mut output, Protocol::Resp2).is_ok();
+        pipeline.reply(&mut output, Protocol::Resp2);
         std::future::poll_fn(|cx| output.poll_send(cx, &mut sent)).now_or_never();
-        (String::from_utf8_lossy(&sent).replace("\r\n", ""), is_open)
+        String::from_utf8_lossy(&sent).replace("\r\n", "")
     }
 
     #[test]
-    fn commands_on_one_key_run_in_order_and_together_and_replies_keep_their_order() {
+    fn rest_of_a_window_runs_before_later_commands_and_a_barrier_after_all() {
         let pipeline = &mut Pipeline::default();
-        push(pipeline, &["incr a", "incr b", "incr a"]);
-        let a = start(pipeline, 2);
-        let b = start(pipeline, 1);
-        push(pipeline, &["incr b", "incr b"]);
-        assert!(pipeline.next_batch().is_none());
-        complete(pipeline, b, &[2]);
-        let b = start(pipeline, 2);
-        complete(pipeline, b, &[4, 5]);
-        assert_eq!(replies(pipeline), (String::new(), true));
-        complete(pipeline, a, &[1, 3]);
-        assert_eq!(replies(pipeline), (":1:2:3:4:5".to_owned(), true));
-        assert!(pipeline.is_empty() && pipeline.keys.is_empty() && pipeline.bytes() == 0);
+        push(pipeline, &["incr a", "ping", "get b", "del c a"]);
+        assert_eq!(window(pipeline), "abc");
+        push(pipeline, &["incr d", "dbsize"]);
+        assert_eq!(replies(pipeline), "");
+        assert_eq!(pipeline.complete_window(vec![done(1), done(2)]), Completion::Proceed);
+        assert_eq!(replies(pipeline), ":1+PONG:2");
+        assert!(pipeline.next_barrier().is_none() && !pipeline.can_admit());
+        assert_eq!(window(pipeline), "cd");
+        assert_eq!(pipeline.complete_window(vec![done(3), done(4)]), Completion::Proceed);
+        assert_eq!(replies(pipeline), ":3:4");
+        assert!(pipeline.next_barrier().is_some() && !pipeline.can_admit());
+        assert_eq!(pipeline.complete_barrier(Ok(Value::Integer(5))), Completion::Proceed);
+        assert_eq!(replies(pipeline), ":5");
+        assert!(pipeline.is_empty() && pipeline.bytes() == 0);
     }
 
     #[test]
-    fn command_with_several_keys_and_barrier_wait_for_earlier_commands() {
+    fn window_shrinks_after_a_split_and_then_doubles() {
         let pipeline = &mut Pipeline::default();
-        push(pipeline, &["incr a", "del b a a"]);
-        let first = start(pipeline, 1);
-        assert!(pipeline.next_batch().is_none() && !pipeline.can_admit());
-        complete(pipeline, first, &[1]);
-        let second = start(pipeline, 1);
+        push(pipeline, &["incr a"; 20]);
+        for (length, taken) in [(20, 1), (2, 2), (4, 4), (8, 8), (5, 5)] {
+            assert_eq!(window(pipeline).len(), length);
+            assert_eq!(pipeline.complete_window((0..taken).map(done).collect()), Completion::Proceed);
+        }
+    }
+
+    #[test]
+    fn nothing_runs_behind_an_unknown_outcome_or_a_transient_error() {
+        for (reason, expected) in [
+            (Reason::OutcomeUnknown, ":1".to_owned()),
+            (Reason::Unavailable, format!(":1-CLUSTERDOWN cause-{NOT_RUN}-{NOT_RUN}")),
+            (Reason::ReadOnly, format!(":1-READONLY cause-{NOT_RUN}-{NOT_RUN}")),
+            (Reason::DiskFull, format!(":1-OOM cause-{NOT_RUN}-{NOT_RUN}")),
+            (Reason::Overloaded, format!(":1-TRYAGAIN cause-{NOT_RUN}-{NOT_RUN}")),
+        ] {
+            let pipeline = &mut Pipeline::default();
+            push(pipeline, &["incr a", "incr b", "incr c", "dbsize"]);
+            assert_eq!(pipeline.complete_window(vec![done(1), failed(reason)]), Completion::Close);
+            assert_eq!(window(pipeline), "");
+            assert_eq!(replies(pipeline), expected);
+            assert!(pipeline.is_empty());
+        }
+        let pipeline = &mut Pipeline::default();
         push(pipeline, &["incr a"]);
-        pipeline.push(Step::Barrier(request("exec")), 1, None);
-        assert!(pipeline.next_batch().is_none() && !pipeline.can_admit());
-        complete(pipeline, second, &[2]);
-        let third = start(pipeline, 1);
-        assert!(pipeline.next_batch().is_none(), "a repeated key was released twice");
-        assert!(replies(pipeline).0 == ":1:2" && pipeline.next_barrier().is_none());
-        complete(pipeline, third, &[3]);
-        assert!(replies(pipeline).0 == ":3" && pipeline.next_barrier().is_some());
+        assert_eq!(pipeline.complete_window(vec![failed(Reason::Unavailable)]), Completion::Failed);
     }
 
     #[test]
-    fn unknown_outcome_lets_only_earlier_commands_finish() {
-        let pipeline = &mut Pipeline::default();
-        push(pipeline, &["incr a", "incr b", "incr b", "incr c"]);
-        let a = start(pipeline, 1);
-        let b = start(pipeline, 2);
-        let c = start(pipeline, 1);
-        push(pipeline, &["incr b"]);
-        complete(pipeline, b, &[2]);
-        complete(pipeline, c, &[4]);
-        assert!(pipeline.next_batch().is_none() && !pipeline.can_admit());
-        assert_eq!(replies(pipeline), (String::new(), true));
-        complete(pipeline, a, &[1]);
-        assert_eq!(replies(pipeline), (":1:2".to_owned(), false));
+    fn pipeline_goes_on_behind_an_error_of_the_command_itself() {
+        let of_script = BatchOutcome::Done(vec![Value::error("TRYAGAIN later")]);
+        for outcome in [failed(Reason::TooLarge), of_script] {
+            let pipeline = &mut Pipeline::default();
+            push(pipeline, &["incr a", "del b"]);
+            assert_eq!(pipeline.complete_window(vec![outcome]), Completion::Proceed);
+            assert_eq!(window(pipeline), "b");
+        }
     }
 
     #[test]
-    fn read_window_grows_with_small_replies_and_shrinks_with_a_large_one() {
+    fn read_limit_grows_with_small_replies_and_shrinks_with_a_large_one() {
         let pipeline = &mut Pipeline::default();
-        for (window, reply_bytes) in [(2, 1), (4, 1), (8, READ_REPLY_BYTES_MAX / 8 - 100), (8, 1)] {
-            push(pipeline, &vec!["get a"; window]);
-            assert!(!pipeline.can_admit(), "{window}");
-            let ticket = start(pipeline, window);
-            pipeline.complete(ticket, vec![Value::bulk(vec![0; reply_bytes]); window]);
+        let value = |bytes: usize| BatchOutcome::Done(vec![Value::bulk(vec![0; bytes])]);
+        for (limit, reply_bytes) in [(2, 1), (4, 1), (8, READ_REPLY_BYTES_MAX / 8 - 100), (8, 1)] {
+            push(pipeline, &vec!["get a"; limit]);
+            assert!(!pipeline.can_admit(), "{limit}");
+            assert_eq!(window(pipeline).len(), limit);
+            let outcomes = (0..limit).map(|_| value(reply_bytes)).collect();
+            assert_eq!(pipeline.complete_window(outcomes), Completion::Proceed);
             replies(pipeline);
         }
+        push(pipeline, &["get a", "get b", "set c 1 get"]);
+        assert_eq!(pipeline.complete_window(vec![value(READ_REPLY_BYTES_MAX)]), Completion::Proceed);
+        replies(pipeline);
+        assert_eq!(window(pipeline), "b");
     }
 }
