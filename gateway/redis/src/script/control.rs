@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use flotilla_env::Rng;
 use flotilla_env::pausable_process::Process;
 use flotilla_server::auth::Caller;
 use parking_lot::Mutex;
@@ -61,7 +60,8 @@ struct Run {
     interrupts_max: Option<u64>,
     /// How long the run had lasted when its permission was last checked.
     checked_after: Duration,
-    random: Rng,
+    /// The state of `math.random`, of which the low 48 bits count.
+    random: u64,
     /// Why the run must end. Once this is set, every interrupt raises an error, so a script that catches one
     /// meets the next before it can loop, call or return.
     stop: Option<Stop>,
@@ -78,7 +78,7 @@ impl Control {
             interrupts: 0,
             interrupts_max: None,
             checked_after: Duration::ZERO,
-            random: Rng::new(seed),
+            random: seed,
             stop: None,
         };
         *self.0.lock() = Some(run);
@@ -140,16 +140,22 @@ impl Control {
         is_killed
     }
 
-    /// Returns the run's next random number, which is at least 0 and less than 1.
+    /// Returns the run's next random number, which is at least 0 and less than 1. The generator is POSIX's
+    /// `lrand48`, so a script that sets a seed gets the same numbers as in Redis.
     pub fn random(&self) -> f64 {
-        let bits = self.0.lock().as_ref().map_or(0, |run| run.random.next_u64());
-        (bits >> (u64::BITS - f64::MANTISSA_DIGITS)) as f64 / (1_u64 << f64::MANTISSA_DIGITS) as f64
+        const MULTIPLIER: u64 = 0x5_DEEC_E66D;
+        const INCREMENT: u64 = 11;
+        const MAX: u64 = (1 << 31) - 1;
+        self.0.lock().as_mut().map_or(0.0, |run| {
+            run.random = run.random.wrapping_mul(MULTIPLIER).wrapping_add(INCREMENT);
+            (((run.random >> 17) & MAX) % MAX) as f64 / MAX as f64
+        })
     }
 
-    /// Restarts the run's random numbers from `seed`.
-    pub fn seed(&self, seed: u64) {
+    /// Restarts the run's random numbers from `seed`, as `srand48` does.
+    pub fn seed(&self, seed: i64) {
         if let Some(run) = self.0.lock().as_mut() {
-            run.random = Rng::new(seed);
+            run.random = (seed.cast_unsigned() << 16) | 0x330E;
         }
     }
 }

@@ -258,6 +258,19 @@ fn random_numbers_repeat_in_a_rerun_but_not_in_another_call() {
 }
 
 #[test]
+fn numbers_are_those_of_redis() {
+    check(
+        AMPLE,
+        &[
+            ("return '<' .. 0.1 + 0.2 .. '>'", "<0.3>"),
+            ("return tostring(2^53)", "9.007199254741e+15"),
+            ("return table.concat({1 / 3, 1e15, -7}, ' ')", "0.33333333333333 1e+15 -7"),
+            ("math.randomseed(0) return tostring(math.random())", "0.17082803611217"),
+        ],
+    );
+}
+
+#[test]
 fn error_names_the_line_of_the_script() {
     let text = "#!lua\nlocal function f()\n redis.call('incr')\nend\nf()";
     let expected = format!(

@@ -186,7 +186,7 @@ fn native_functions(lua: &Lua, control: &Arc<Control>) -> mlua::Result<Table> {
     let stop = lua.create_function(move |_, ()| Err::<(), _>(stopper.stop(out_of_memory())))?;
     let random = lua.create_function(move |_, ()| Ok(random.random()))?;
     let seed = lua.create_function(move |_, seed: f64| {
-        seeder.seed(seed.to_bits());
+        seeder.seed(seed as i64);
         Ok(())
     })?;
     let sha1hex = lua.create_function(|_, text: LuaString| Ok(sha(&text.as_bytes()).to_string()))?;

@@ -129,30 +129,37 @@ fn quorum(server: &Server) -> usize {
 /// Answers `WAIT` at once, because the connection's writes have reached a quorum before their replies. The
 /// gateway cannot tell when more replicas have them, so it never reports more.
 fn wait(state: &mut ConnectionState, args: &[Bytes]) -> Result<Value, Value> {
-    error::integer(&args[1])?;
-    check_timeout(&args[2])?;
-    Ok(Value::count(quorum(state.server()) - 1))
+    let wanted = error::integer(&args[1])?;
+    confirm(wanted, quorum(state.server()) - 1, &args[2])
 }
 
 /// Answers `WAITAOF` like [`wait`]. One replica of the quorum counts as the local one.
 fn wait_for_fsync(state: &mut ConnectionState, args: &[Bytes]) -> Result<Value, Value> {
-    if !(0..=1).contains(&error::integer(&args[1])?) {
+    let wanted_local = error::integer(&args[1])?;
+    if !(0..=1).contains(&wanted_local) {
         return Err(Value::error("ERR value is out of range, value must between 0 and 1"));
     }
-    if parse_integer(&args[2]).is_none_or(|replicas| replicas < 0) {
+    let Some(wanted_replicas @ 0..) = parse_integer(&args[2]) else {
         return Err(Value::error("ERR value is out of range, must be positive"));
-    }
-    check_timeout(&args[3])?;
+    };
     let server = state.server();
-    let fsynced = if server.info.fsyncs { [1, quorum(server) - 1] } else { [0, 0] };
-    Ok(Value::Array(fsynced.map(Value::count).into()))
+    let fsynced = if server.info.fsyncs { quorum(server) } else { 0 };
+    let local = confirm(wanted_local, fsynced.min(1), &args[3])?;
+    let replicas = confirm(wanted_replicas, fsynced.saturating_sub(1), &args[3])?;
+    Ok(Value::Array(vec![local, replicas]))
 }
 
-fn check_timeout(timeout_ms: &[u8]) -> Result<(), Value> {
+/// Returns the reply that reports `copies`. Without a timeout, Redis never reports fewer than are `wanted`,
+/// so a client need not check the number.
+fn confirm(wanted: i64, copies: usize, timeout_ms: &[u8]) -> Result<Value, Value> {
     match parse_integer(timeout_ms) {
         None => Err(Value::error("ERR timeout is not an integer or out of range")),
         Some(..0) => Err(Value::error("ERR timeout is negative")),
-        Some(_) => Ok(()),
+        Some(0) if usize::try_from(wanted).is_ok_and(|wanted| wanted > copies) => Err(Value::error(format!(
+            "ERR only {copies} of {wanted} copies can be confirmed, so the command would wait forever: ask \
+             for fewer, or pass a timeout"
+        ))),
+        Some(_) => Ok(Value::count(copies)),
     }
 }
 

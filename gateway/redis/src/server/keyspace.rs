@@ -5,15 +5,17 @@
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
+use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_gateway::{Call, Error, Gateway, Reason, Size, WaitFor};
-use flotilla_proto::kv_v1::ShardPhase;
+use flotilla_proto::kv_v1::{ShardPhase, ShardStatus};
 use flotilla_proto::v1;
 use flotilla_server::auth::audit;
 use flotilla_types::shard_of_key;
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
+use tokio::time::{Instant, sleep};
 
 use super::glob::Glob;
 use super::{answer, audited, is_flush_mode, number};
@@ -30,6 +32,8 @@ const RETURNED_KEYS_MAX: usize = 100_000;
 pub(super) const RETURNED_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// The number of keys up to which `DBSIZE` counts them, instead of using the shards' statistics.
 const COUNTED_KEYS_MAX: usize = 10_000;
+/// How often `DBSIZE` asks whether the shards have applied the earlier transactions.
+const STATUS_INTERVAL: Duration = Duration::from_millis(50);
 /// The number of shards in which a flush deletes at a time.
 const CONCURRENT_DELETES_MAX: usize = 64;
 
@@ -143,9 +147,8 @@ fn database_size<'a>(
 
 /// Returns the number of keys that the caller may read.
 ///
-/// The shards' statistics include expired keys that are not deleted yet, and lack those of a transaction
-/// that is committed but not applied everywhere. That would show in a small database, so its keys are
-/// counted.
+/// The shards' statistics include expired keys that are not deleted yet, as the count of Redis does. That
+/// would show in a small database, so its keys are counted.
 pub(super) async fn count_keys(gateway: &Gateway, call: &Call) -> Result<u64, Value> {
     let prefixes = readable_prefixes(call, b"").map_err(error::reply)?;
     let reads_all = prefixes.first().is_some_and(Bytes::is_empty);
@@ -160,22 +163,50 @@ pub(super) async fn count_keys(gateway: &Gateway, call: &Call) -> Result<u64, Va
     }
 }
 
-/// Returns the sum of the shards' numbers of keys, each from the newest complete copy of the shard.
+/// Returns the sum of the shards' numbers of keys. A transaction is acknowledged before all of its shards
+/// have applied it, so a shard counts only once it has resolved the intents that it had at first.
 async fn stored_keys(gateway: &Gateway, call: &Call) -> Result<u64, Error> {
     let deadline = call.deadline();
     let _in_flight = gateway.begin(deadline).await?;
     let _permit = call.scan_permit(WaitFor::Permit, deadline).await?;
+    let mut shards = shard_statuses(gateway, deadline).await?;
+    let mut uncounted: BTreeMap<u32, u64> =
+        shards.values().map(|shard| (shard.shard, shard.time_ms)).collect();
+    let mut keys = 0;
+    loop {
+        for shard in shards.values() {
+            if let Some(&first_time_ms) = uncounted.get(&shard.shard)
+                && shard.oldest_intent.is_none_or(|intent| intent.prepared_at_ms > first_time_ms)
+            {
+                keys += shard.keys;
+                uncounted.remove(&shard.shard);
+            }
+        }
+        let Some(&shard) = uncounted.keys().next() else { return Ok(keys) };
+        sleep(STATUS_INTERVAL).await;
+        if Instant::now() >= deadline {
+            let message =
+                format!("a transaction keeps keys of shard {shard} locked: retry, or check flotilla status");
+            return Err(Error::new(Reason::Overloaded, message));
+        }
+        shards = shard_statuses(gateway, deadline).await?;
+    }
+}
+
+/// Returns the status of the newest complete copy of each shard.
+async fn shard_statuses(gateway: &Gateway, deadline: Instant) -> Result<BTreeMap<u32, ShardStatus>, Error> {
     let status = gateway.client(Size::Large, deadline)?.status().await;
     let replicas = status.nodes.iter().flat_map(|node| &node.response).flat_map(|node| &node.replicas);
-    let mut newest = BTreeMap::new();
+    let mut newest: BTreeMap<u32, ShardStatus> = BTreeMap::new();
     for shard in replicas.flat_map(|replica| &replica.group).flat_map(|group| &group.shards) {
-        if !matches!(shard.phase(), ShardPhase::Absent | ShardPhase::Pulling) {
-            let known = newest.entry(shard.shard).or_insert((0, 0));
-            *known = (shard.version, shard.keys).max(*known);
+        if !matches!(shard.phase(), ShardPhase::Absent | ShardPhase::Pulling)
+            && newest.get(&shard.shard).is_none_or(|known| known.version < shard.version)
+        {
+            newest.insert(shard.shard, shard.clone());
         }
     }
     match (0..status.registry.shards).find(|shard| !newest.contains_key(shard)) {
-        None => Ok(newest.values().map(|(_, keys)| keys).sum()),
+        None => Ok(newest),
         Some(shard) => {
             let message =
                 format!("no replica of shard {shard} has responded: retry, or check flotilla status");

@@ -62,7 +62,7 @@ local function encode_number(number)
         if not settings.encode_invalid_numbers then
             fail("Cannot serialise number: must not be NaN or Inf")
         end
-        return settings.encode_invalid_numbers == "null" and "null" or tostring(number)
+        return settings.encode_invalid_numbers == "null" and "null" or number ~= number and "nan" or tostring(number)
     end
     return string.format("%." .. settings.encode_number_precision .. "g", number)
 end

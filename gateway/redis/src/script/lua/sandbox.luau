@@ -77,13 +77,13 @@ function globals.pcall(...)
     return unwrap_error(check_outcome(pcall(...)))
 end
 
-function globals.xpcall(body, handler, ...)
+function globals.xpcall(body, handler)
     return check_outcome(xpcall(body, function(problem)
         check_memory(problem)
         -- Luau would replace an error of the handler with one that does not tell the cause.
         local _, result = check_outcome(pcall(handler, problem))
         return result
-    end, ...))
+    end))
 end
 
 globals.string = pick(string, "byte char format len lower rep reverse sub upper")
@@ -119,10 +119,15 @@ for name, each in pairs(pick(table, "foreach foreachi")) do
 end
 
 globals.math = pick(math, [[
-    abs acos asin atan atan2 ceil cos cosh deg exp floor fmod frexp huge ldexp log log10 max min modf pi pow
+    abs acos asin atan atan2 ceil cos cosh deg exp floor fmod frexp huge ldexp log10 max min modf pi pow
     rad sin sinh sqrt tan tanh
 ]])
 globals.math.mod = math.fmod
+
+-- Lua 5.1 ignores a base.
+function globals.math.log(number)
+    return math.log(number)
+end
 
 function globals.math.random(low, high)
     if low == nil then

@@ -57,7 +57,8 @@ async fn scan_keys_dbsize_and_flush_cover_all_shards_of_a_node_that_admits_it_do
     let mut second = Connection::open(&cluster, 1).await;
     assert_eq!(strings(&first.run("CONFIG GET APPENDF*").await), ["appendfsync", "no"]);
     first.expect("CONFIG SET appendfsync always", "-ERR CONFIG SET failed").await;
-    first.expect("WAITAOF 1 0 0", "*2\r\n:0\r\n:0").await;
+    first.expect("WAITAOF 1 0 0", "-ERR only 0 of 1 copies").await;
+    first.expect("WAITAOF 1 0 100", "*2\r\n:0\r\n:0").await;
 
     let plain = populate(&mut first, "k", 300).await;
     let tagged = populate(&mut first, "{t}", 150).await;
@@ -193,7 +194,8 @@ async fn slots_and_scans_follow_a_shard_move_and_a_failover() {
     let mut third = Connection::open(&cluster, (victim + 1) % 3 + 1).await;
     wait_for_slots(&cluster, &mut second, &owners).await;
     let keys = populate(&mut second, "k", 100 * SHARDS as usize).await;
-    second.expect("WAIT 2 0", ":1").await;
+    second.expect("WAIT 2 0", "-ERR only 1 of 2 copies").await;
+    second.expect("WAIT 2 100", ":1").await;
     second.expect("WAITAOF 1 1 0", "*2\r\n:1\r\n:1").await;
     assert_eq!(strings(&second.run("CONFIG GET appendfsync").await), ["appendfsync", "always"]);
 
