@@ -72,6 +72,27 @@ async fn replies_equal_those_of_a_real_server() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn concurrent_programs_that_are_correct_on_a_real_server_are_correct_here() {
+    let server = tools::pinned("redis-server");
+    let python = tools::pinned("python");
+    let program = file("semantics.py");
+    let cluster = Cluster::builder().weight(Weight::Heavy).redis().shards(256).start().await;
+    let nodes = cluster.nodes();
+    cluster.join(&cluster.client().await, &[(1, &nodes), (2, &nodes)]).await;
+
+    let (reference, reference_address) =
+        start_reference(&server, cluster.dir(), ServerMode::Standalone).await;
+    let target = format!("{}@{reference_address}", reference.id().expect("the server runs"));
+    run(&python, &[&program, &target], Stdio::null()).await;
+    let [first, second, third] = [1, 2, 3].map(|node| {
+        let pid = cluster.node(node).pid().expect("the node runs").as_raw_nonzero();
+        format!("{pid}@{}", address(&cluster, node))
+    });
+    run(&python, &[&program, &first, &second, &third], Stdio::null()).await;
+    cluster.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn redis_cli_and_redis_benchmark_work_unchanged() {
     let cli = tools::pinned("redis-cli");
     let benchmark = tools::pinned("redis-benchmark");
