@@ -15,11 +15,13 @@ use flotilla_env::{Environment, Spawner};
 use flotilla_proto::bootstrap_v1::InitResponse;
 use flotilla_proto::kv_v1::GetStatusResponse;
 use flotilla_raft_store::{Disk, LogWriterMode, RocksDisk, RocksOptions, Store, StoreOptions};
+use flotilla_redis::RedisServer;
 use flotilla_server::quota::NodeQuota;
 use flotilla_server::redis_listener::RedisListener;
 use flotilla_server::{Port, grpc_server};
 use flotilla_types::GroupId;
 use futures::future::{BoxFuture, try_join};
+use tokio::io::DuplexStream;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -56,6 +58,8 @@ pub struct Node {
     heartbeat: HeartbeatSender,
     bootstrap: BootstrapHandler,
     gateway: flotilla_gateway::Gateway,
+    redis: RedisServer,
+    quota: Arc<NodeQuota>,
     transactions: Transactions,
     watches: Watches,
     local_addr: SocketAddr,
@@ -158,6 +162,8 @@ impl Node {
             heartbeat: wiring.heartbeat(),
             bootstrap: wiring.bootstrap(),
             gateway: wiring.gateway.clone(),
+            redis: wiring.redis.clone(),
+            quota: quota.clone(),
             transactions: wiring.transactions.clone(),
             watches: wiring.watches.clone(),
             local_addr,
@@ -197,6 +203,12 @@ impl Node {
     /// Returns the address of the gRPC listener for other nodes, with the port that was actually bound.
     pub fn peer_address(&self) -> SocketAddr {
         self.peer_addr
+    }
+
+    /// Serves `stream` like a connection to the Redis port. This is for the simulator, which has no sockets.
+    pub fn serve_redis(&self, stream: DuplexStream) {
+        let stop = self.replicas.shutdown_token().child_token();
+        self.spawner.spawn(self.redis.clone().serve_in_memory(stream, self.quota.connect(), stop));
     }
 
     /// Resolves when the node cannot continue: the controller rejected it, its Raft log, a listener or

@@ -113,11 +113,13 @@ pub enum Mutant {
     ThroughSkipsEvents,
     /// An expired key is removed from a watched shard without a version or an event.
     ExpiryTakesNoVersion,
+    /// A command of a Redis pipeline overtakes an earlier one on other keys.
+    PipelineReorders,
 }
 
 impl Mutant {
     /// All mutants, in declaration order.
-    pub const ALL: [Mutant; 43] = [
+    pub const ALL: [Mutant; 44] = [
         Mutant::AckBeforeQuorum,
         Mutant::VoteNotSynced,
         Mutant::VotesTwice,
@@ -161,6 +163,7 @@ impl Mutant {
         Mutant::FinishWritesNoEvents,
         Mutant::ThroughSkipsEvents,
         Mutant::ExpiryTakesNoVersion,
+        Mutant::PipelineReorders,
     ];
 
     /// Returns the mutant's name on the command line.
@@ -209,6 +212,7 @@ impl Mutant {
             Mutant::FinishWritesNoEvents => "finish-writes-no-events",
             Mutant::ThroughSkipsEvents => "through-skips-events",
             Mutant::ExpiryTakesNoVersion => "expiry-takes-no-version",
+            Mutant::PipelineReorders => "pipeline-reorders",
         }
     }
 

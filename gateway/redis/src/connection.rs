@@ -41,12 +41,13 @@ use flotilla_gateway::Gateway;
 use flotilla_server::auth::Access;
 use flotilla_server::quota::{ClientQuota, NodeQuota, Reservation};
 use flotilla_server::redis_listener::{self, RedisListener};
+use flotilla_types::mutants::{self, Mutant};
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, DuplexStream, ReadBuf};
 use tokio::time::{Sleep, sleep, timeout};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-use super::batch::BatchOutcome;
+use super::batch::{AtomicBatch, BatchOutcome};
 use super::command::{Flags, Request};
 use super::connection_state::ConnectionState;
 use super::dispatch::{self, Step};
@@ -447,6 +448,10 @@ impl<'a> Connection<'a> {
             && let Some(batches) = self.pipeline.next_window()
         {
             let executor = self.executor;
+            if mutants::is_injected(Mutant::PipelineReorders) {
+                self.window = Some(Box::pin(execute_out_of_order(executor, batches)));
+                return;
+            }
             self.window = Some(Box::pin(async move { executor.execute(&batches).await }));
         }
     }
@@ -508,6 +513,18 @@ impl<'a> Connection<'a> {
         let missing = self.reservations.len()..count;
         self.reservations.extend(missing.filter_map(|_| self.quota.reserve(RESERVATION_BYTES)));
     }
+}
+
+/// Implements [`Mutant::PipelineReorders`]: the second batch overtakes the first if they share no key.
+async fn execute_out_of_order(executor: &Executor, window: Vec<Arc<AtomicBatch>>) -> Vec<BatchOutcome> {
+    fn keys(batch: &AtomicBatch) -> Vec<&Bytes> {
+        batch.actions.iter().flat_map(|action| action.request.keys()).collect()
+    }
+    if window.len() < 2 || keys(&window[0]).iter().any(|key| keys(&window[1]).contains(key)) {
+        return executor.execute(&window[..1]).await;
+    }
+    let second = executor.execute(&window[1..2]).await;
+    executor.execute(&window[..1]).await.into_iter().chain(second).collect()
 }
 
 async fn wait_for_memory(quota: ClientQuota, bytes: usize) {

@@ -95,7 +95,7 @@ pub(super) struct Wiring {
     request_metrics: Arc<RequestMetrics>,
     traffic: TrafficHistory,
     recovery_blocker: Arc<parking_lot::Mutex<String>>,
-    redis: Option<RedisServer>,
+    pub redis: RedisServer,
     /// `None` once it is being served.
     redis_listener: Option<RedisListener>,
 }
@@ -165,7 +165,7 @@ impl Wiring {
         let gateway = crate::server::gateway::create(&identity, &topology, &env);
         let redis_info = NodeInfo { node, version, fsyncs: !options.settings.unsafe_no_fsync };
         Ok(Self {
-            redis: redis_listener.is_some().then(|| RedisServer::new(&gateway, access.clone(), redis_info)),
+            redis: RedisServer::new(&gateway, access.clone(), redis_info),
             redis_listener,
             gateway,
             raft: RaftServer::new(cluster),
@@ -284,7 +284,8 @@ impl Wiring {
         if self.access.is_enforced() {
             self.env.spawner.spawn(quota.clone().close_revoked(self.access.clone()));
         }
-        if let Some((server, listener)) = self.redis.clone().zip(self.redis_listener.take()) {
+        if let Some(listener) = self.redis_listener.take() {
+            let server = self.redis.clone();
             let stop = self.replicas.shutdown_token().clone();
             self.env.spawner.spawn(server.serve(listener, self.env.tls.clone(), quota.clone(), stop));
         }
@@ -534,7 +535,7 @@ impl Wiring {
             status: self.status.clone(),
             requests: self.request_metrics.clone(),
             gateway: self.gateway.metrics().clone(),
-            redis: self.redis.as_ref().map(RedisServer::metrics),
+            redis: self.options.redis.map(|_| self.redis.metrics()),
             jobs: self.jobs.clone(),
             migrations: self.migration_metrics.clone(),
             transactions: self.transactions.clone(),

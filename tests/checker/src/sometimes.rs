@@ -21,7 +21,7 @@ const fn sometimes(name: &'static str, description: &'static str) -> SometimesAs
 }
 
 /// All sometimes-assertions.
-pub const ALL: [SometimesAssertion; 79] = [
+pub const ALL: [SometimesAssertion; 80] = [
     sometimes("elections", "a group elected a leader after its first one"),
     sometimes("group_woken", "a group hibernated and was woken"),
     sometimes("hibernation_lost_quorum", "a hibernating leader lost contact with its quorum"),
@@ -41,6 +41,7 @@ pub const ALL: [SometimesAssertion; 79] = [
     sometimes("txns_committed", "a transaction of the list-append or bank workload committed"),
     sometimes("txns_else", "a transaction took its else branch"),
     sometimes("txns_unknown_committed", "a transaction with an unknown outcome turned out to be committed"),
+    sometimes("txns_pipelined", "the order of the requests in a Redis pipeline was checked"),
     sometimes("txns_closure", "a closure committed"),
     sometimes("txn_conflict", "a coordinator released its locks and began another attempt"),
     sometimes("txn_lock_wait", "a request waited for the lock of a transaction"),

@@ -106,6 +106,8 @@ pub struct SimPlan {
     pub txn_clients: usize,
     /// The number of watchers.
     pub watchers: usize,
+    /// Whether four of five clients speak the Redis protocol. There are no watchers then.
+    pub redis: bool,
     /// Whether change feeds retain so little that watchers fall behind it.
     pub short_retention: bool,
     /// The minimum and maximum latency of a Raft log write on a healthy disk (see `DiskFaults::sync_ms`).
@@ -194,6 +196,12 @@ pub struct Overrides {
     /// The number of watchers. Half of the seeds have some.
     #[arg(long)]
     pub watchers: Option<usize>,
+    /// Let most clients speak the Redis protocol. Without --watchers, an eighth of the seeds do anyway.
+    #[arg(
+        long,
+        conflicts_with_all = ["tcp", "case", "scale", "operator_errors", "users", "loses_quorum", "watchers"]
+    )]
+    pub redis: bool,
     /// Whether change feeds retain only a few seconds of events.
     #[arg(long)]
     pub short_retention: Option<bool>,
@@ -273,6 +281,7 @@ impl Overrides {
             ("loses-quorum", self.loses_quorum),
             ("operator-errors", self.operator_errors),
             ("users", self.users),
+            ("redis", self.redis),
             ("auto-join", self.auto_join),
             ("resize", self.resize),
             ("clock-jumps", self.clock_jumps),
@@ -343,7 +352,17 @@ fn class_names(classes: &[FaultClass]) -> String {
 impl SimPlan {
     /// Draws the plan for `seed` and applies `overrides`.
     pub fn from_seed(seed: u64, overrides: &Overrides) -> Self {
-        overrides.scale.into_iter().fold(Self::draw(seed, overrides), crate::scale::plan)
+        let mut plan = Self::draw(seed, overrides);
+        let may_use_redis =
+            overrides.watchers.is_none() && !(plan.users || plan.loses_quorum || plan.operator_errors);
+        let suits_redis = plan.workload.uses_gateway && plan.txn_clients > 0 && plan.watchers == 0;
+        if overrides.redis || (may_use_redis && suits_redis) {
+            plan.redis = true;
+            plan.workload.uses_gateway = true;
+            // Commands that share a commit leave one event for each key, which the checker takes for a loss.
+            plan.watchers = 0;
+        }
+        overrides.scale.into_iter().fold(plan, crate::scale::plan)
     }
 
     fn draw(seed: u64, overrides: &Overrides) -> Self {
@@ -423,6 +442,7 @@ impl SimPlan {
             auto_join: overrides.auto_join,
             resize: overrides.resize,
             scale: false,
+            redis: false,
             disk_loss_host: rng.range(1, nodes),
             admin_interval: Duration::from_millis(50)
                 ..Duration::from_millis(rng.one_of(&[300, 1_500, 5_000])),
@@ -471,6 +491,7 @@ impl SimPlan {
             entry("backup schedule", self.schedules.to_string()),
             entry("restore", self.restores.to_string()),
             entry("clients", format!("{} and {} administrators", self.clients, self.admins)),
+            entry("Redis clients", self.redis.to_string()),
             entry("transaction clients", self.txn_clients.to_string()),
             entry("watchers", format!("{}, short retention: {}", self.watchers, self.short_retention)),
         ])

@@ -139,7 +139,8 @@ async fn simulate(world: Arc<World>, case: Option<MatrixCase>) -> RunOutcome {
         tokio::spawn(nemesis::run_operator(world.clone())),
         tokio::spawn(Monitor::new(world.clone()).run()),
     ];
-    let context = world.workload_context();
+    let redis = world.plan.redis.then(|| Arc::new(world.redis_target()));
+    let context = world.workload_context().with_redis(redis.clone());
     let healed_ns = match run_phases(&world, &context, case).await {
         Ok(healed_ns) => Some(healed_ns),
         Err(RunError { checker, message }) => {
@@ -148,6 +149,9 @@ async fn simulate(world: Arc<World>, case: Option<MatrixCase>) -> RunOutcome {
         }
     };
     background_tasks.iter().for_each(JoinHandle::abort);
+    for (name, count) in redis.iter().flat_map(|target| target.counts()) {
+        world.count(&format!("redis_{name}"), count);
+    }
     finish(&world, healed_ns)
 }
 

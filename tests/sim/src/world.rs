@@ -4,6 +4,7 @@
 //! that incarnation's network and disk at once, so its remaining tasks have no effect while they shut down.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -17,8 +18,9 @@ use flotilla_node::error_chain;
 use flotilla_node::{Node, NodeError, NodeOptions};
 use flotilla_raft_store::LogWriterMode;
 use flotilla_types::{ClusterId, NodeId};
-use flotilla_workload::{HistorySink as _, MemorySink, Stopwatch, WorkloadContext};
+use flotilla_workload::{HistorySink as _, MemorySink, RedisTarget, Stopwatch, WorkloadContext};
 use parking_lot::Mutex;
+use tokio::io::DuplexStream;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::SimClock;
@@ -27,7 +29,7 @@ use crate::disk::image::DiskImage;
 use crate::host::{Crash, Host, NodeIncarnation, NodeStatus};
 use crate::host_disk::HostDisk;
 use crate::migration_workload::StartedMigration;
-use crate::net::{FIRST_CLIENT_HOST, HostId, HostNetwork, SimNet, address, peer_address};
+use crate::net::{ByteStream, FIRST_CLIENT_HOST, HostId, HostNetwork, SimNet, address, peer_address};
 use crate::objstore::SimObjectStore;
 use crate::plan::{FaultClass, SimPlan};
 use crate::trace::Trace;
@@ -166,6 +168,23 @@ impl World {
             self.stopwatch.clone(),
             self.history.clone(),
         )
+    }
+
+    /// Returns the nodes' Redis servers, for the workloads.
+    pub fn redis_target(self: &Arc<Self>) -> RedisTarget {
+        let world = self.clone();
+        let addresses = self.host_ids().into_iter().map(address).collect();
+        RedisTarget::simulated(addresses, move |number, to| Box::pin(world.clone().connect_redis(number, to)))
+    }
+
+    /// Connects client `number` to the Redis server of the node that has the client address `to`.
+    async fn connect_redis(self: Arc<Self>, number: u64, to: String) -> io::Result<DuplexStream> {
+        let ByteStream { server, server_end, client_end } =
+            ByteStream::open(self.net.clone(), FIRST_CLIENT_HOST + number, &to).await?;
+        // The connection's task inherits the process. A node that is not up closes the connection.
+        let process = self.host(server).process;
+        process.spawn(async move { self.host(server).with_node(|node| node.serve_redis(server_end)) });
+        Ok(client_end)
     }
 
     /// Returns the environment of client `number`. If the nodes enforce access rules, it has a token.

@@ -21,6 +21,7 @@ mod many_groups;
 mod multi_raft;
 mod partial_failures;
 mod quorum;
+mod redis;
 mod redundancy;
 mod relay;
 mod replica_copies;

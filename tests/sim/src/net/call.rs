@@ -191,7 +191,7 @@ impl Caller {
         }
     }
 
-    fn open(&self, server: &Server, method: &Arc<str>) -> Arc<Connection> {
+    pub fn open(&self, server: &Server, method: &Arc<str>) -> Arc<Connection> {
         let net = self.net.clone();
         let broken = CancellationToken::new();
         let id = net.open_call(self.host, server.host, broken.clone());
@@ -208,7 +208,7 @@ impl Caller {
 
     /// Connects to the server. The attempt times out if the link is blocked, and is refused if the server is
     /// down.
-    async fn connect(&self) -> Result<Server, CallError> {
+    pub async fn connect(&self) -> Result<Server, CallError> {
         self.wrong_server.lock().take_if(|(address, alive)| {
             let server = host_at(address);
             alive.is_cancelled()

@@ -14,6 +14,7 @@
 //!   later. After a partition heals, each direction of each call resumes after its own retransmission delay.
 //! * Because streams never duplicate a frame, [`WriteCapture`] keeps acknowledged client writes so that they
 //!   can be replayed. A request with steps of transactions may be delivered twice, like a unary one.
+//! * A Redis connection is a stream of bytes, which arrive in segments of random sizes.
 //! * Two hosts' names can be swapped. A connection opened meanwhile stays with the wrong host afterwards.
 //! * A crashed node is *fenced*: no frame to or from that incarnation is delivered. Its peers see a
 //!   connection reset at once after a kill, and only after a timeout following a power cut.
@@ -23,6 +24,7 @@
 //! Not modelled: socket buffers, and the flow control window that the calls of one connection share.
 
 mod bandwidth;
+mod byte_stream;
 mod call;
 mod endpoint;
 mod link_faults;
@@ -32,6 +34,7 @@ mod state;
 mod streaming;
 mod write_capture;
 
+pub(crate) use byte_stream::ByteStream;
 pub use endpoint::HostNetwork;
 pub use link_faults::LinkFaults;
 pub use message_log::{MessageLog, Traffic};

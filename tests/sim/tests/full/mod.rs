@@ -175,9 +175,9 @@ fn fake_fsync_is_detected_and_shrunk() {
     );
 }
 
-/// Half of all seeds use the gateway, so these are enough to reach it.
+/// Half of all seeds use the gateway, so these are enough to reach it. `--watchers` keeps Redis clients out.
 #[test]
 fn histories_through_the_gateway_are_linearizable_under_faults() {
-    let flags = "--with crash,partition --migrates false --clients 6 --faults-ms 8000";
+    let flags = "--with crash,partition --migrates false --clients 6 --watchers 0 --faults-ms 8000";
     assert_seeds_reach(1..=4, flags, &["gateway_ops", "gateway_repeats", "moves", "crashes"]);
 }

@@ -86,8 +86,9 @@ impl Form {
 /// A reply or the outcome of a failure, and the time at which the client learned it.
 type Returned<T> = (Result<T, OpOutcome>, u64);
 
+type Connecting = BoxFuture<'static, io::Result<DuplexStream>>;
 /// Connects a client number to an address of a simulated network.
-type Connector = Box<dyn Fn(u64, String) -> BoxFuture<'static, io::Result<DuplexStream>> + Send + Sync>;
+type Connector = Box<dyn Fn(u64, String) -> Connecting + Send + Sync>;
 
 /// The Redis ports of a cluster, and counts of the requests to them.
 pub struct RedisTarget {
@@ -106,7 +107,7 @@ impl RedisTarget {
     /// Creates a target whose connections come from `connector`, which takes a client number and an address.
     pub fn simulated(
         addresses: Vec<String>,
-        connector: impl Fn(u64, String) -> BoxFuture<'static, io::Result<DuplexStream>> + Send + Sync + 'static,
+        connector: impl Fn(u64, String) -> Connecting + Send + Sync + 'static,
     ) -> Self {
         Self { connector: Some(Box::new(connector)), ..Self::new(addresses) }
     }

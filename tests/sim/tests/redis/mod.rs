@@ -1,0 +1,46 @@
+//! Redis clients against the nodes' own connections, pipelines, transactions and scripts.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use flotilla_sim::runner::SeedSummary;
+
+const CLIENTS: &str =
+    "--redis --shards 6 --txn-clients 8 --clients 3 --restores false --partial-failure false";
+const FAULTS: &str = "--with crash,partition,failpoints --admins 1";
+
+fn run_seed(seed: u64, flags: &str) -> SeedSummary {
+    let options = format!("--seed {seed} {CLIENTS} --migrates false --faults-ms 4000 {flags}");
+    crate::run_seed(options.split_whitespace(), &BTreeMap::new(), Path::new("."))
+}
+
+#[test]
+fn redis_clients_keep_program_order_under_faults_and_moves() {
+    let names = [
+        "txns_pipelined",
+        "redis_keys_pipelined",
+        "redis_lists_multi",
+        "redis_lists_eval",
+        "redis_bank_watch",
+        "redis_lost_replies",
+        "moves",
+        "crashes",
+    ];
+    crate::assert_seeds_reach(1..=3, &format!("{CLIENTS} {FAULTS} --faults-ms 8000"), &names);
+}
+
+#[test]
+fn equal_seeds_give_equal_traces_with_scripts() {
+    let first = run_seed(1, FAULTS);
+    assert!(first.counts.keys().any(|name| name.ends_with("_eval")), "no script ran");
+    assert_eq!(first.hash, run_seed(1, FAULTS).hash);
+}
+
+#[test]
+fn reordered_pipeline_is_detected() {
+    let is_detected = |seed| {
+        let summary = run_seed(seed, "--no-faults --admins 0 --mutant pipeline-reorders");
+        format!("{:?}", summary.violations).contains("(program order)")
+    };
+    assert!((1..=8).any(is_detected), "no seed detected the mutant");
+}
