@@ -43,6 +43,7 @@ pub struct Client {
     timeout: Timeout,
     idempotency_key: Option<Arc<IdempotencyKey>>,
     pub(crate) account: Account,
+    holder: Option<kv::Holder>,
 }
 
 /// The state shared by all clones of a [`Client`].
@@ -50,7 +51,7 @@ pub(crate) struct ClientInner {
     pub context: ClientContext,
     /// The random client id in every write id. The cluster deduplicates retries by client id and lane.
     id: u64,
-    lanes: Lanes,
+    lanes: Arc<Lanes>,
     limits: Limits,
     clock: SessionClock,
 }
@@ -134,11 +135,17 @@ impl Client {
             let inner = ClientInner {
                 context: ClientContext::new(env.clone(), endpoints, cluster),
                 id: env.random.next_u64(),
-                lanes: Lanes::default(),
+                lanes: Arc::default(),
                 limits: Limits::new(options.lanes, options.max_in_flight),
                 clock: SessionClock::new(&*env.clock),
             };
-            let client = Self { inner: Arc::new(inner), timeout, idempotency_key: None, account: UNMETERED };
+            let client = Self {
+                inner: Arc::new(inner),
+                timeout,
+                idempotency_key: None,
+                holder: None,
+                account: UNMETERED,
+            };
             if let Some(paths) = paths {
                 let views = client.context().topology.subscribe();
                 paths.set_nodes(move || {
@@ -165,7 +172,7 @@ impl Client {
         let inner = ClientInner {
             context: ClientContext::new(env.child(), Vec::new(), options.cluster),
             id: env.random.next_u64(),
-            lanes: Lanes::default(),
+            lanes: Arc::default(),
             limits: Limits::new(options.lanes, options.max_in_flight),
             clock: SessionClock::new(&*env.clock),
         };
@@ -173,6 +180,7 @@ impl Client {
             inner: Arc::new(inner),
             timeout: Timeout::of(options),
             idempotency_key: None,
+            holder: None,
             account: UNMETERED,
         }
     }
@@ -229,6 +237,26 @@ impl Client {
     /// The cluster ignores `account` if the caller is not a node.
     pub fn with_account(self, account: Account) -> Self {
         Self { account, ..self }
+    }
+
+    /// Returns a client whose writes do not wait for the reservations of `holder`. Only a node may use it.
+    #[doc(hidden)]
+    pub fn with_holder(self, holder: kv::Holder) -> Self {
+        Self { holder: Some(holder), ..self }
+    }
+
+    /// Returns a client with the same connections, routes and sessions, whose calls never queue behind those
+    /// of this one. It has its own command streams, and the limits of `options`.
+    #[doc(hidden)]
+    pub fn with_own_queues(&self, options: &ClientOptions) -> Self {
+        let inner = ClientInner {
+            context: self.context().with_own_streams(),
+            id: self.inner.id,
+            lanes: self.inner.lanes.clone(),
+            limits: Limits::new(options.lanes, options.max_in_flight),
+            clock: SessionClock::new(&*self.context().env.clock),
+        };
+        Self { inner: Arc::new(inner), ..self.clone() }
     }
 
     /// Returns the time limit of each call, retries included.
@@ -645,6 +673,7 @@ impl Client {
             op: Op { kind: Some(kind) },
             id: None,
             account: self.account,
+            holder: self.holder,
             idempotency_key: None,
             consistency,
             clock: &self.inner.clock,

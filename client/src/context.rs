@@ -32,6 +32,11 @@ impl ClientContext {
         Self { env, connections, topology, streams: Arc::default() }
     }
 
+    /// Returns a context that shares the connections and the topology, but not the command streams.
+    pub fn with_own_streams(&self) -> Self {
+        Self { env: self.env.child(), streams: Arc::default(), ..self.clone() }
+    }
+
     /// Returns the command stream to `address`, creating it on first use.
     pub fn stream(&self, address: &Arc<str>) -> Result<Arc<NodeStream>, EndpointError> {
         let mut streams = self.streams.lock();

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use flotilla_env::progress;
 use flotilla_proto::kv_v1::op::Kind;
-use flotilla_proto::kv_v1::{Code, CommandRequest, Consistency, IdempotencyKey, Op, Reply, WriteId};
+use flotilla_proto::kv_v1::{Code, CommandRequest, Consistency, Holder, IdempotencyKey, Op, Reply, WriteId};
 use flotilla_types::limits::READ_ONLY_TXN_BYTES_MAX;
 use flotilla_types::shares::Account;
 
@@ -24,6 +24,7 @@ pub(crate) struct CommandCall<'a> {
     pub id: Option<WriteId>,
     pub idempotency_key: Option<&'a IdempotencyKey>,
     pub account: Account,
+    pub holder: Option<Holder>,
     pub consistency: Consistency,
     pub clock: &'a SessionClock,
     /// The shard's time in the latest reply, or 0 if that had none.
@@ -73,6 +74,7 @@ impl CommandCall<'_> {
             consistency: self.consistency.into(),
             timeout_ms: target.server_timeout_ms(now),
             account: self.account,
+            holder: self.holder,
         };
         context.stream(&target.address)?.call(context, target, request).await
     }

@@ -146,6 +146,7 @@ mod lock;
 mod options;
 mod probe;
 mod relay;
+mod reserve;
 mod reset_clock;
 mod retry;
 mod retry_loop;
@@ -183,6 +184,8 @@ pub use probe::{ProbeError, Prober};
 #[doc(hidden)]
 pub use relay::Paths;
 pub use relay::Relay;
+#[doc(hidden)]
+pub use reserve::Reserver;
 pub use reset_clock::ClockReset;
 pub use scan::{Scan, ScanOptions, ScanRange, ScannedKey};
 pub use status::{ClusterStatus, Digest, NodeStatus, ReplicaDigest};

@@ -3,6 +3,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use flotilla_proto::kv_v1::Holder;
 use flotilla_server::auth::Caller;
 use flotilla_server::quota::{ClientQuota, Permit, Reservation, Work};
 use futures::FutureExt;
@@ -31,6 +32,8 @@ pub struct Call {
     pub quota: ClientQuota,
     /// When the operation must have ended. `None` allows it 10 seconds, apart from slow transfers.
     pub deadline: Option<Instant>,
+    /// Set only in the call of a [`KeyReservation`](crate::KeyReservation).
+    pub holder: Option<Holder>,
 }
 
 impl Call {
@@ -40,7 +43,7 @@ impl Call {
     /// Fails if the request has not passed a listener and the authorisation layer.
     pub fn from_extensions(extensions: &http::Extensions) -> Result<Self, Error> {
         let quota = ClientQuota::from_extensions(extensions)?;
-        Ok(Self { caller: Caller::from_extensions(extensions)?, quota, deadline: None })
+        Ok(Self { caller: Caller::from_extensions(extensions)?, quota, deadline: None, holder: None })
     }
 
     /// Counts a request of `bytes` against the connection's memory until the result is dropped. A protocol

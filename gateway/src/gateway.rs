@@ -1,10 +1,11 @@
-//! [`Gateway`]: its clients and its lifecycle. The operations are in `operations`, `scan`, `watch` and
-//! `lock`.
+//! [`Gateway`]: its clients and its lifecycle. The operations are in `operations`, `load`, `scan`, `watch`
+//! and `lock`.
 
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use flotilla_client::{Admin, Client, ClientOptions, TopologyView};
+use flotilla_client::{Admin, Client, ClientOptions, Reserver, TopologyView};
 use flotilla_env::memory::Share;
 use flotilla_env::net::ConnectionClass;
 use flotilla_env::{Environment, Spawner};
@@ -59,6 +60,9 @@ struct Inner {
     small: Client,
     large: Client,
     watches: Client,
+    holders: Client,
+    /// The logical clock of the holders; see [`Reserver::new`].
+    holders_latest_ms: Arc<AtomicU64>,
     /// That of the small client. Its spawner runs the tasks of all clients, and the watches.
     env: Environment,
     /// Stops with the node, after the clients' tasks.
@@ -133,6 +137,8 @@ impl Gateway {
         let metrics = GatewayMetrics::default();
         let env = small_env;
         Self(Arc::new(Inner {
+            holders: large.with_own_queues(&options),
+            holders_latest_ms: Arc::default(),
             small,
             large,
             watches,
@@ -232,6 +238,19 @@ impl Gateway {
         Ok(token)
     }
 
+    /// Returns the client whose routes the transactions with gets use.
+    pub(crate) fn large_client(&self) -> &Client {
+        &self.0.large
+    }
+
+    /// Returns a new holder of reservations for the user of `call`.
+    pub(crate) fn reserver(&self, call: &Call) -> Reserver {
+        Reserver::new(
+            self.0.holders.clone().with_account(call.caller.account()),
+            self.0.holders_latest_ms.clone(),
+        )
+    }
+
     /// Returns the client for watches, which has the default time limit.
     pub(crate) fn watch_client(&self) -> Client {
         self.0.watches.with_idle_timeout(TIMEOUT_DEFAULT)
@@ -240,7 +259,11 @@ impl Gateway {
     /// Like [`Self::client`], for the user of `call`. Slow transfers postpone `deadline` unless that user has
     /// set it.
     pub(crate) fn client_for(&self, call: &Call, size: Size, deadline: Instant) -> Result<Client, Error> {
-        let client = self.client(size, deadline)?.with_account(call.caller.account());
+        let mut client = self.client(size, deadline)?;
+        if let Some(holder) = call.holder {
+            client = self.0.holders.with_timeout(client.timeout()).with_holder(holder);
+        }
+        let client = client.with_account(call.caller.account());
         Ok(if call.deadline.is_some() { client } else { client.with_idle_timeout(client.timeout()) })
     }
 

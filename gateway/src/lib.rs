@@ -25,6 +25,8 @@
 //!   no small request queues behind one. The size of a get is not known in advance. The small client
 //!   therefore asks the leader to refuse a large value, and the large client then fetches it.
 //! * Watches have a third client, because their polls stay in flight for seconds.
+//! * The holders of a [`KeyReservation`] have a fourth, so that they never queue behind the writes that wait
+//!   for them.
 //! * Requests in progress, unsent replies and what a scan or a watch buffers count against the connection's
 //!   memory.
 
@@ -33,6 +35,7 @@ mod error;
 mod gateway;
 mod grpc;
 pub mod http;
+mod load;
 mod lock;
 mod network;
 mod operations;
@@ -48,6 +51,7 @@ pub use call::{Call, TIMEOUT_DEFAULT, WaitFor};
 pub use error::{ERROR_DESCRIPTORS, Error, OUTCOME_METADATA, REASON_METADATA, Reason};
 pub use gateway::{Gateway, GatewayMetrics, GatewayOptions, Size};
 pub use grpc::KvService;
+pub use load::KeyReservation;
 pub use operations::Memory;
 pub use scan::Scan;
 pub use watch::{OpenWatches, WatchStream};

@@ -73,7 +73,7 @@ fn gateway(delay: Duration) -> (Gateway, SilentPeer) {
 /// Returns a call on a new connection.
 fn call(timeout: Duration) -> Call {
     let quota = Arc::new(NodeQuota::default()).connect();
-    Call { caller: Caller::unrestricted(), quota, deadline: Some(Instant::now() + timeout) }
+    Call { caller: Caller::unrestricted(), quota, deadline: Some(Instant::now() + timeout), holder: None }
 }
 
 async fn failed_put(gateway: &Gateway, call: &Call, bytes: usize) -> Reason {

@@ -23,7 +23,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     config.extern_path(".flotilla.ctrl.v1.ShardConfig", "::flotilla_types::ShardConfig");
     // These hold token hashes, which the `Debug` implementations in `ctrl/access.rs` keep out of logs.
     config.skip_debug(["TokenRecord", "NewUser", "NewToken", "AccessChange"]);
-    for message in ["AttemptId", "IntentId", "Compensation"] {
+    for message in ["AttemptId", "IntentId", "Compensation", "Holder"] {
         config.message_attribute(message, "#[derive(PartialOrd, Ord)]");
     }
 

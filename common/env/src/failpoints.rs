@@ -91,6 +91,8 @@ pub mod failpoint {
         ABANDONED_TXN = "abandoned_txn";
         /// A primary's leader commits an inquiry about an attempt that it is still driving.
         EARLY_INQUIRY = "early_inquiry";
+        /// A leader forgets the reservations of a holder as soon as it has granted one.
+        LOST_RESERVATION = "lost_reservation";
     }
 }
 

@@ -57,7 +57,7 @@ pub enum Share {
     Transactions,
     /// The requests that wait for the locks of transactions.
     LockWaits,
-    /// The writes that wait for the end of a freeze.
+    /// The writes that wait for the end of a freeze or of a key reservation, and the reserved keys.
     ThawWaits,
     /// The open polls of watchers, without their replies.
     Polls,

@@ -44,7 +44,7 @@ pub enum Resource {
     TransactionBytes,
     /// The requests that wait on a node for the locks of transactions.
     LockWaiterBytes,
-    /// The writes that wait on a node for the end of a freeze.
+    /// The writes that wait on a node for the end of a freeze or of a key reservation, and the reserved keys.
     ThawWaiterBytes,
     /// The slow scripts that a node runs.
     ScriptThreads,

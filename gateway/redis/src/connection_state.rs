@@ -45,7 +45,12 @@ impl ConnectionState {
             refusal: None,
             server: server.clone(),
             record: server.clients.add(quota.address(), local),
-            call: Call { caller: server.access.anonymous(quota.address()), quota, deadline: None },
+            call: Call {
+                caller: server.access.anonymous(quota.address()),
+                quota,
+                deadline: None,
+                holder: None,
+            },
             certificate,
             protocol: Protocol::default(),
             is_closing: false,

@@ -117,7 +117,9 @@ impl Outcome {
             Code::PermissionDenied => Self::Denied,
             Code::ReadOnly => Self::ReadOnly,
             Code::DiskFull => Self::DiskFull,
-            Code::Overloaded | Code::IdempotencyKeysFull | Code::KeyLocked => Self::Overloaded,
+            Code::Overloaded | Code::IdempotencyKeysFull | Code::KeyLocked | Code::KeyReserved => {
+                Self::Overloaded
+            }
             Code::Timeout | Code::Unspecified => Self::Timeout,
         }
     }

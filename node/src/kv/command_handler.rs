@@ -8,7 +8,7 @@ use flotilla_env::memory::Share;
 use flotilla_env::{Environment, Spawner};
 use flotilla_proto::kv_v1::command::Write;
 use flotilla_proto::kv_v1::op::Kind as OpKind;
-use flotilla_proto::kv_v1::{Code, CommandRequest, Consistency, IdempotencyKey, Op, Reply, WriteId};
+use flotilla_proto::kv_v1::{Code, CommandRequest, Consistency, Holder, IdempotencyKey, Op, Reply, WriteId};
 use flotilla_raft_store::Group;
 use flotilla_server::auth::Caller;
 use flotilla_server::metrics::{Operation, Outcome, RequestMetrics};
@@ -22,6 +22,7 @@ use super::expiry::ExpiryPacer;
 use super::lock_queue::hide_key_locked;
 use super::parked::{ParkState, ParkedRequests, wait_for_thaw};
 use super::reply::{denied, invalid, timed_out, wrong_leader};
+use super::reservations::Reservations;
 use super::shares::{Activity, PoolShares};
 use super::test_hooks::TestHooks;
 use super::txn::Transactions;
@@ -52,6 +53,7 @@ pub struct CommandHandler {
     pub(super) hooks: TestHooks,
     pub(super) expiry: ExpiryPacer,
     pub(super) txns: Transactions,
+    pub(super) reservations: Reservations,
     pub(super) spawner: Spawner,
     /// The quota of the connection that this clone serves; see [`CommandHandler::for_request`].
     pub(super) quota: ClientQuota,
@@ -71,6 +73,7 @@ pub(super) struct RoutedCommand {
     pub id: Option<WriteId>,
     pub idempotency_key: Option<IdempotencyKey>,
     pub account: Account,
+    pub holder: Option<Holder>,
     pub op: Op,
     pub consistency: Consistency,
     pub timeout_ms: u32,
@@ -149,6 +152,7 @@ impl CommandHandler {
             throttle: moves.write_throttle.clone(),
             cutovers: moves.cutovers.clone(),
             txns,
+            reservations: Reservations::new(spawner.clone()),
             hooks,
             expiry,
             spawner,
@@ -258,7 +262,7 @@ impl CommandHandler {
 
     fn try_route(&self, tag: u64, request: CommandRequest, now: Instant) -> Result<RoutedCommand, Reply> {
         let consistency = request.consistency();
-        let CommandRequest { gid, id, op, timeout_ms, idempotency_key, account, .. } = request;
+        let CommandRequest { gid, id, op, timeout_ms, idempotency_key, account, holder, .. } = request;
         let gid = GroupId(gid);
         // This comes first, so that any node denies the command and the client need not find the leader.
         op.iter().try_for_each(|op| self.caller.check_op(op)).map_err(|status| denied(gid, &status))?;
@@ -289,6 +293,7 @@ impl CommandHandler {
             id,
             idempotency_key,
             account: self.caller.account_for(account),
+            holder: holder.filter(|_| self.caller.is_node()),
             op,
             consistency,
             timeout_ms,
@@ -345,6 +350,14 @@ impl CommandHandler {
         let gid = routed.gid();
         let shard = routed.shard;
         let is_write = routed.is_write();
+        let _ticket = if is_write && self.is_reserved(routed) {
+            match Box::pin(self.wait_for_reservations(routed)).await {
+                Ok(ticket) => Some(ticket),
+                Err(refusal) => return Reply { gid: gid.get(), ..refusal },
+            }
+        } else {
+            None
+        };
         if is_write {
             self.throttle.wait(gid, shard, routed.deadline).await;
         }

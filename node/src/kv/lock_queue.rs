@@ -43,12 +43,14 @@ enum Claim {
     Unlocked,
     Shared,
     Exclusive,
+    /// It has met a reservation, and writes the key afterwards. No other ticket waits for it.
+    Deferred,
 }
 
 impl Claim {
     // A read conflicts even with a shared claim, because the lock on a key with a TTL is always exclusive.
     fn conflicts_with(self, other: Self) -> bool {
-        self != other || self == Self::Exclusive
+        other != Self::Deferred && (self != other || self == Self::Exclusive)
     }
 }
 
@@ -121,11 +123,47 @@ impl LockQueue {
         bytes: usize,
         wait_deadline: Instant,
     ) -> Result<Ticket, Reply> {
-        let _permit = self.0.memory.try_acquire(bytes.max(REQUEST_BYTES_MIN)).ok_or_else(|| {
+        let permit = self.0.memory.try_acquire(bytes.max(REQUEST_BYTES_MIN)).ok_or_else(|| {
             let message = "too many requests are waiting for the locks of transactions on this node: retry, \
                            and see `flotilla status` if it lasts";
             Reply { retry_after_ms: RETRY_AFTER_MS, ..Reply::refused(Code::Overloaded, message) }
         })?;
+        Ok(self.insert(claims, permit, wait_deadline))
+    }
+
+    /// Records a write that waits for a reservation, for [`LockQueue::wait_for_tickets`].
+    pub fn enter_deferred<'k>(
+        &self,
+        keys: impl IntoIterator<Item = &'k Bytes>,
+        permit: MemoryPermit,
+    ) -> Ticket {
+        self.insert(
+            keys.into_iter().map(|key| (key.clone(), Claim::Deferred)).collect(),
+            permit,
+            Instant::now(),
+        )
+    }
+
+    /// Waits for the end of all tickets that claim one of `keys` now.
+    pub async fn wait_for_tickets(&self, keys: &[Bytes]) {
+        let mut tickets = BTreeMap::new();
+        for key in keys {
+            let all = self.0.claims.lock();
+            for ((_, number), (_, dropped)) in all.by_key.range((key.clone(), 0)..(key.clone(), u64::MAX)) {
+                tickets.entry(*number).or_insert_with(|| dropped.clone());
+            }
+        }
+        for dropped in tickets.into_values() {
+            dropped.cancelled().await;
+        }
+    }
+
+    fn insert(
+        &self,
+        claims: BTreeMap<Bytes, Claim>,
+        _permit: MemoryPermit,
+        wait_deadline: Instant,
+    ) -> Ticket {
         let mut all = self.0.claims.lock();
         let dropped = CancellationToken::new();
         all.tickets += 1;
@@ -133,16 +171,7 @@ impl LockQueue {
         let number = all.tickets;
         all.by_key
             .extend(claims.iter().map(|(key, claim)| ((key.clone(), number), (*claim, dropped.clone()))));
-        Ok(Ticket {
-            queue,
-            number,
-            claims,
-            dropped,
-            prepare: None,
-            wait_deadline,
-            has_proceeded: false,
-            _permit,
-        })
+        Ticket { queue, number, claims, dropped, prepare: None, wait_deadline, has_proceeded: false, _permit }
     }
 
     /// Returns the number of tickets. A large request counts as several.
@@ -255,9 +284,9 @@ fn key_locked(conflict: Option<LockConflict>) -> Reply {
     Reply::refused(Code::KeyLocked, format!("{cause}: retry, and see `flotilla status` if it lasts"))
 }
 
-/// Turns `KeyLocked`, which no client may see, into `Overloaded`.
+/// Turns `KeyLocked` and `KeyReserved`, which no client may see, into `Overloaded`.
 pub(super) fn hide_key_locked(mut reply: Reply) -> Reply {
-    if reply.code() == Code::KeyLocked {
+    if matches!(reply.code(), Code::KeyLocked | Code::KeyReserved) {
         reply.code = Code::Overloaded.into();
         reply.retry_after_ms = RETRY_AFTER_MS;
     }

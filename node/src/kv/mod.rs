@@ -15,7 +15,7 @@
 //! refused request briefly and retries it, which saves the client a backoff.
 //!
 //! `txn` coordinates the transactions that span shards or only read. `lock_queue` holds any request that
-//! meets one of their locks.
+//! meets one of their locks. `reservations` holds the writes to keys that a gateway has reserved.
 //!
 //! `watch` serves the long polls of watchers.
 //!
@@ -32,6 +32,7 @@ mod parked;
 mod quota;
 mod read;
 pub mod reply;
+mod reservations;
 pub mod service;
 mod shares;
 mod stream;

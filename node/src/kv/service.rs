@@ -10,7 +10,8 @@ use flotilla_proto::kv_v1::{
     CommandStreamResponse, CompactRequest, CompactResponse, Consistency, DeleteShardsDataRequest,
     DeleteShardsDataResponse, GetDigestRequest, GetDigestResponse, GetShardsDataRequest,
     GetShardsDataResponse, GetStatusRequest, GetStatusResponse, ListLeadersRequest, ListLeadersResponse,
-    Reply, ResetClockRequest, ResetClockResponse, ScanPage, ScanRequest, ScanResponse,
+    Reply, ReserveRequest, ReserveResponse, ResetClockRequest, ResetClockResponse, ScanPage, ScanRequest,
+    ScanResponse,
 };
 use flotilla_server::metrics::{Operation, Outcome};
 use flotilla_server::quota::{ClientQuota, Work};
@@ -24,6 +25,7 @@ use prost::Message;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::command_handler::CommandHandler;
+use super::lock_queue::hide_key_locked;
 use super::reply::complete_for_client;
 use super::watch::Watches;
 use crate::replica::Replicas;
@@ -116,6 +118,14 @@ impl ShardKvService for KvHandler {
             complete_for_client(refusal, &self.status.topology, &self.replicas);
         }
         Ok(Response::new(response))
+    }
+
+    async fn reserve(&self, request: Request<ReserveRequest>) -> Result<Response<ReserveResponse>, Status> {
+        let result = self.commands.reserve(request.into_inner()).await.map_err(hide_key_locked);
+        Ok(Response::new(result.unwrap_or_else(|mut refusal| {
+            complete_for_client(&mut refusal, &self.status.topology, &self.replicas);
+            ReserveResponse { refusal: Some(refusal), ..ReserveResponse::default() }
+        })))
     }
 
     type GetShardsDataStream = BoxStream<GetShardsDataResponse>;

@@ -38,7 +38,7 @@ impl CommandHandler {
     /// Returns the key of the batch that a command may join, or `None` if it must run on its own.
     pub(super) fn batch_key(&self, routed: &RoutedCommand) -> Option<BatchKey> {
         let key = batch_key(routed.gid(), routed.op.kind.as_ref()?, routed.timeout_ms)?;
-        (!self.throttle.is_throttled(routed.gid(), routed.shard)).then_some(key)
+        (!self.throttle.is_throttled(routed.gid(), routed.shard) && !self.is_reserved(routed)).then_some(key)
     }
 
     /// Attempts a batch of writes with the same [`BatchKey`] once.

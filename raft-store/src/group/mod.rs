@@ -167,6 +167,12 @@ impl<M: StateMachine> Group<M> {
         self.inner.proposals.propose(commands).await
     }
 
+    /// Waits for the proposals that are queued or in flight now. It may return early if a later one fails, so
+    /// no guarantee may depend on it.
+    pub async fn wait_for_proposals(&self) {
+        self.inner.proposals.wait_for_pending().await;
+    }
+
     /// Runs a linearizable read on the leader, using ReadIndex. The result reflects the state at some point
     /// between the call and its return.
     ///

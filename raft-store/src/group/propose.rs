@@ -11,7 +11,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -24,7 +24,7 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use openraft::errors::{ClientWriteError, ForwardToLeader};
 use openraft::impls::ProgressResponder;
 use prost::Message;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
 use super::linger::{Linger, NodeLinger};
@@ -57,11 +57,31 @@ struct Proposal<M: StateMachine> {
     reply: oneshot::Sender<ProposeResult<M>>,
     /// The proposal's part of the group's limit and of the node's.
     _permits: (MemoryPermit, Option<MemoryPermit>),
+    _pending: PendingProposal,
+}
+
+/// Counts the proposals of a group.
+#[derive(Default)]
+struct ProposalCounts {
+    started: AtomicU64,
+    ended: AtomicU64,
+    on_end: Notify,
+}
+
+/// Counts its proposal as ended when it is dropped.
+struct PendingProposal(Arc<ProposalCounts>);
+
+impl Drop for PendingProposal {
+    fn drop(&mut self) {
+        self.0.ended.fetch_add(1, Ordering::SeqCst);
+        self.0.on_end.notify_waiters();
+    }
 }
 
 /// The sending side of a group's proposal queue, which is bounded by count and by bytes.
 pub(crate) struct ProposalQueue<M: StateMachine> {
     queue: mpsc::Sender<Proposal<M>>,
+    counts: Arc<ProposalCounts>,
     group_memory: Pool,
     node_memory: Pool,
     raft_state: watch::Receiver<RaftState>,
@@ -86,8 +106,16 @@ impl<M: StateMachine> ProposalQueue<M> {
         let writer = store.writer.clone();
         let faults = peers.faults.clone();
         let node_memory = store.memory().pool(Share::Proposals).clone();
-        let proposals =
-            Self { queue, group_memory, node_memory, raft_state, limits: limits.clone(), writer, faults };
+        let proposals = Self {
+            queue,
+            counts: Arc::default(),
+            group_memory,
+            node_memory,
+            raft_state,
+            limits: limits.clone(),
+            writer,
+            faults,
+        };
         let batcher = ProposalBatcher { raft, receiver, pending: VecDeque::new(), limits, timeout, peers };
         (proposals, batcher.run(store.linger.clone(), store.writer.metrics.clone()))
     }
@@ -112,6 +140,18 @@ impl<M: StateMachine> ProposalQueue<M> {
         responses.pop().ok_or_else(|| ProposeError::Unknown("no response".to_owned()))
     }
 
+    /// Waits until as many proposals have ended as have started so far.
+    pub async fn wait_for_pending(&self) {
+        let started = self.counts.started.load(Ordering::SeqCst);
+        loop {
+            let ended = self.counts.on_end.notified();
+            if self.counts.ended.load(Ordering::SeqCst) >= started {
+                return;
+            }
+            ended.await;
+        }
+    }
+
     async fn submit(&self, commands: Vec<M::Command>, sst: Bytes) -> ProposeResult<M> {
         self.check_leader()?;
         let skip_decode_check = commands.iter().all(M::skip_decode_check);
@@ -134,8 +174,18 @@ impl<M: StateMachine> ProposalQueue<M> {
             .then(|| self.node_memory.try_acquire(bytes).ok_or_else(overloaded));
         let _permits = (own, shared.transpose()?);
         let (reply, reply_receiver) = oneshot::channel();
-        let proposal =
-            Proposal { commands, sst, bytes, may_linger, queued_at: Instant::now(), reply, _permits };
+        self.counts.started.fetch_add(1, Ordering::SeqCst);
+        let _pending = PendingProposal(self.counts.clone());
+        let proposal = Proposal {
+            commands,
+            sst,
+            bytes,
+            may_linger,
+            queued_at: Instant::now(),
+            reply,
+            _permits,
+            _pending,
+        };
         match self.queue.try_send(proposal) {
             Ok(()) => {}
             Err(mpsc::error::TrySendError::Full(_)) => return Err(overloaded()),

@@ -181,6 +181,8 @@ pub const MESSAGES: &[MessageKind] = &[
     message_kind::<v1::WatchResponse>(),
     message_kind::<kv_v1::ChangesRequest>(),
     message_kind::<kv_v1::ChangesResponse>(),
+    message_kind::<kv_v1::ReserveRequest>(),
+    message_kind::<kv_v1::ReserveResponse>(),
 ];
 
 const fn message_kind<T: Wire + PartialEq + std::fmt::Debug>() -> MessageKind {

@@ -279,6 +279,8 @@ impl RunnerResults {
         let events = events.map(|event| (event.name.to_owned(), event.description));
         let failpoints =
             failpoint::ALL.iter().filter(|_| self.is_default_run && self.seeds >= FAILPOINT_SEEDS_MIN);
+        // Only Redis clients reserve keys, and a default run has none.
+        let failpoints = failpoints.filter(|name| **name != failpoint::LOST_RESERVATION);
         let failpoints = failpoints.map(|name| (format!("failpoint_{name}"), "this failpoint fired"));
         let failpoints = failpoints.filter(|(name, _)| !self.counts.contains_key(name));
         let description = "most runs had traffic before they were healed";

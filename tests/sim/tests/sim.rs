@@ -25,6 +25,7 @@ mod redis;
 mod redundancy;
 mod relay;
 mod replica_copies;
+mod reservations;
 mod scans;
 mod scripted;
 mod timing;

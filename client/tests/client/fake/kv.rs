@@ -78,6 +78,13 @@ impl ShardKvService for FakeService {
         Ok(Response::new(ListLeadersResponse { gids: self.0.led_gids.lock().clone() }))
     }
 
+    async fn reserve(
+        &self,
+        _: Request<flotilla_proto::kv_v1::ReserveRequest>,
+    ) -> Result<Response<flotilla_proto::kv_v1::ReserveResponse>, Status> {
+        Err(Status::internal("not implemented by the fake"))
+    }
+
     async fn reset_clock(
         &self,
         _: Request<flotilla_proto::kv_v1::ResetClockRequest>,

@@ -100,6 +100,7 @@ fn kv_requests() -> Vec<SampleRequest> {
         ),
         sample(service, "Scan", &scan),
         sample(service, "Changes", &changes_request()),
+        sample(service, "Reserve", &reserve_request()),
         sample(service, "GetShardsData", &pull),
         sample(service, "DeleteShardsData", &kv::DeleteShardsDataRequest { gid: 1, shard: 1, config: 1 }),
         sample(service, "GetStatus", &kv::GetStatusRequest { gid: Some(1) }),
@@ -108,6 +109,12 @@ fn kv_requests() -> Vec<SampleRequest> {
         sample(service, "GetDigest", &kv::GetDigestRequest { gid: 1, slice: None }),
         sample(service, "Compact", &kv::CompactRequest { gid: Some(1) }),
     ]
+}
+
+fn reserve_request() -> kv::ReserveRequest {
+    let holder = Some(kv::Holder { time_ms: 9, nonce: UNUSED_ID });
+    let contender = kv::Contender { holder, account: 0, age_ms: 9, timeout_ms: 9 };
+    kv::ReserveRequest { gid: 1, contender, keys: vec![Bytes::from_static(b"reserved")], lease_ms: 9 }
 }
 
 // If the `Prepare` stores an intent, that is soon aborted, because its primary has no decision on it.

@@ -1,0 +1,155 @@
+//! [`Reserver`], with which a node's gateway reserves keys at their leaders.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use flotilla_proto::kv_v1::{Contender, Holder, ReserveRequest, ReserveResponse};
+use flotilla_types::{Bytes, ShardId};
+use futures::future::{BoxFuture, join_all};
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout};
+
+use crate::attempt::{AttemptOutcome, classify_reply};
+use crate::client::Client;
+use crate::context::ClientContext;
+use crate::retry::{ATTEMPT_TIMEOUT, AttemptTarget, CallOptions};
+use crate::retry_loop::{RetryableRequest, call_with_retry, rpc};
+
+/// The reservations of one holder. Dropping it releases them in the background. Only a node may use it.
+pub struct Reserver {
+    client: Client,
+    holder: Holder,
+    latest_ms: Arc<AtomicU64>,
+    /// The nodes that may have a reservation.
+    addresses: Mutex<BTreeSet<Arc<str>>>,
+}
+
+impl Reserver {
+    /// Creates a holder. All holders of a node share `latest_ms`, the highest time that a leader has seen, so
+    /// that a node whose clock is behind does not always go first.
+    pub fn new(client: Client, latest_ms: Arc<AtomicU64>) -> Self {
+        let env = &client.context().env;
+        let time_ms = env.clock.now_ms().max(latest_ms.load(Ordering::Relaxed).saturating_add(1));
+        let holder = Holder { time_ms, nonce: env.random.next_u64() };
+        Self { client, holder, latest_ms, addresses: Mutex::default() }
+    }
+
+    /// Returns the argument of [`Client::with_holder`] for the holder's writes.
+    pub fn holder(&self) -> Holder {
+        self.holder
+    }
+
+    /// Reserves those of `keys` that it can get before `deadline`, with one request to each group.
+    pub fn reserve(&self, keys: Vec<Bytes>, lease: Duration, deadline: Instant) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let lease_ms = u32::try_from(lease.as_millis()).unwrap_or(u32::MAX);
+            let send = |keys: Vec<Bytes>| ReserveCall { reserver: self, keys, lease_ms }.send(deadline);
+            let calls: Vec<_> = self.client.split_by_group(keys, |key| key).into_iter().map(send).collect();
+            let omitted = join_all(calls).await;
+            // Each moving shard gets a request of its own, from whose redirect the client learns its group.
+            let calls: Vec<_> = omitted.into_iter().flat_map(BTreeMap::into_values).map(send).collect();
+            join_all(calls).await;
+        })
+    }
+}
+
+impl Drop for Reserver {
+    fn drop(&mut self) {
+        let context = self.client.context();
+        if context.env.spawner.token().is_cancelled() || tokio::runtime::Handle::try_current().is_err() {
+            return;
+        }
+        let contender = Contender { holder: Some(self.holder), ..Contender::default() };
+        for address in self.addresses.get_mut().iter() {
+            let Ok(mut client) = context.connections.kv(address) else { continue };
+            let release = ReserveRequest { contender, ..ReserveRequest::default() };
+            let request = context.connections.request(release, ATTEMPT_TIMEOUT);
+            context.env.spawner.spawn(async move {
+                // If the request is lost, the lease expires.
+                let _ = timeout(ATTEMPT_TIMEOUT, client.reserve(request)).await;
+            });
+        }
+    }
+}
+
+impl Client {
+    /// Splits `items` by the group that this client believes to serve their keys.
+    #[doc(hidden)]
+    pub fn split_by_group<T>(&self, items: Vec<T>, key: impl Fn(&T) -> &Bytes) -> Vec<Vec<T>> {
+        let topology = &self.context().topology;
+        let view = topology.view();
+        let mut parts = BTreeMap::<_, Vec<T>>::new();
+        for item in items {
+            let gid = view.shard(key(&item)).and_then(|shard| topology.owner(shard));
+            parts.entry(gid).or_default().push(item);
+        }
+        parts.into_values().collect()
+    }
+}
+
+/// The `Reserve` RPC for the keys of one group.
+struct ReserveCall<'a> {
+    reserver: &'a Reserver,
+    keys: Vec<Bytes>,
+    lease_ms: u32,
+}
+
+impl<'a> ReserveCall<'a> {
+    /// Returns the keys of the shards that the group does not serve.
+    fn send(self, deadline: Instant) -> BoxFuture<'a, BTreeMap<ShardId, Vec<Bytes>>> {
+        Box::pin(async move {
+            let client = &self.reserver.client;
+            let view = client.context().topology.view();
+            let mut omitted = BTreeMap::<ShardId, Vec<Bytes>>::new();
+            let Some(shard) = self.keys.first().and_then(|key| view.shard(key)) else { return omitted };
+            let options = CallOptions { limit: deadline, ..client.call_options(shard, deadline) };
+            let Ok(response) = call_with_retry(client.context(), &self, options).await else {
+                return omitted;
+            };
+            self.reserver.latest_ms.fetch_max(response.latest_ms, Ordering::Relaxed);
+            for key in &self.keys {
+                if let Some(shard) = view.shard(key)
+                    && response.omitted_shards.binary_search(&shard.get()).is_ok()
+                {
+                    omitted.entry(shard).or_default().push(key.clone());
+                }
+            }
+            omitted
+        })
+    }
+}
+
+impl RetryableRequest for ReserveCall<'_> {
+    type Response = ReserveResponse;
+
+    fn describe(&self) -> String {
+        "the reservation".to_owned()
+    }
+
+    async fn attempt(
+        &self,
+        context: &ClientContext,
+        target: &AttemptTarget,
+    ) -> AttemptOutcome<ReserveResponse> {
+        let mut client = match context.connections.kv(&target.address) {
+            Ok(client) => client,
+            Err(failure) => return AttemptOutcome::Failed(failure),
+        };
+        let contender = Contender {
+            holder: Some(self.reserver.holder),
+            account: self.reserver.client.account,
+            age_ms: 0,
+            timeout_ms: target.server_timeout_ms(Instant::now()),
+        };
+        let request =
+            ReserveRequest { gid: target.gid, contender, keys: self.keys.clone(), lease_ms: self.lease_ms };
+        self.reserver.addresses.lock().insert(target.address.clone());
+        match rpc(target, client.reserve(context.connections.request(request, target.remaining()))).await {
+            Ok(ReserveResponse { refusal: Some(refusal), .. }) => classify_reply(refusal).cast_refusal(),
+            Ok(response) => AttemptOutcome::Done(response),
+            Err(failure) => AttemptOutcome::Failed(failure),
+        }
+    }
+}

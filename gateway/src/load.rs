@@ -1,0 +1,114 @@
+//! The reads and key reservations of optimistic work, whose commit compares what it has read.
+//!
+//! Nothing here checks permissions or counts values against a quota. The caller must do both.
+
+use bytes::Bytes;
+use flotilla_client::{Code, Op, Reply, Reserver};
+use flotilla_proto::kv_v1::op::Kind;
+use flotilla_proto::kv_v1::{Get, Txn};
+use flotilla_proto::v1::GetRequest;
+use futures::stream::{self, BoxStream, StreamExt};
+use tokio::time::Instant;
+
+use crate::call::Call;
+use crate::error::{Error, Reason};
+use crate::gateway::Gateway;
+use crate::operations::Memory;
+
+/// The number of groups from which one load reads at a time.
+const CONCURRENT_GROUPS_MAX: usize = 16;
+
+/// Yields atomic reads, each of which has keys with their tags and the replies to their gets.
+type Reads<'a, T> = BoxStream<'a, Result<Vec<((Bytes, T), Reply)>, Error>>;
+
+/// Delays the other writers of some keys until it is dropped or its leases expire. It makes conflicts rare,
+/// but does not rule them out. Work keeps it across retries, so that it keeps its priority.
+pub struct KeyReservation {
+    reserver: Reserver,
+    call: Call,
+    started: Instant,
+}
+
+impl KeyReservation {
+    /// Reserves `keys`, or renews their leases, once older holders and the writes in flight have finished. It
+    /// gives up halfway to `deadline`, so that the following load has time to report an unavailable group.
+    pub async fn acquire(&mut self, keys: Vec<Bytes>, deadline: Instant) {
+        let now = Instant::now();
+        // This is enough to repeat all earlier attempts, so no task needs to renew the lease.
+        let lease = 2 * self.started.elapsed();
+        self.reserver.reserve(keys, lease, now + deadline.saturating_duration_since(now) / 2).await;
+    }
+
+    /// Returns the call for the holder's loads and commits, which do not wait for this reservation.
+    pub fn call(&self) -> &Call {
+        &self.call
+    }
+}
+
+impl Gateway {
+    /// Returns a reservation without keys, for work whose first attempt began at `started`.
+    pub fn reservation(&self, call: &Call, started: Instant) -> KeyReservation {
+        let reserver = self.reserver(call);
+        KeyReservation { call: Call { holder: Some(reserver.holder()), ..call.clone() }, reserver, started }
+    }
+
+    /// Reads `keys`, each of which comes with a tag, with one request to each group. Each item of the stream
+    /// is one atomic read. A group whose values are too large for one transaction yields several.
+    pub fn load<'a, T: Send + 'a>(&'a self, call: &'a Call, keys: Vec<(Bytes, T)>) -> Reads<'a, T> {
+        let parts = self.large_client().split_by_group(keys, |item| &item.0);
+        let reads: Vec<_> = parts.into_iter().map(|part| self.load_from_group(call, part)).collect();
+        match <[_; 1]>::try_from(reads) {
+            Ok([only]) => only,
+            Err(reads) => stream::iter(reads).flatten_unordered(CONCURRENT_GROUPS_MAX).boxed(),
+        }
+    }
+
+    fn load_from_group<'a, T: Send + 'a>(&'a self, call: &'a Call, keys: Vec<(Bytes, T)>) -> Reads<'a, T> {
+        let read_next = move |(mut rest, mut count): (Vec<(Bytes, T)>, usize)| async move {
+            while !rest.is_empty() {
+                count = count.min(rest.len());
+                let start = rest.len() - count;
+                let keys: Vec<Bytes> = rest[start..].iter().map(|item| item.0.clone()).collect();
+                match Box::pin(self.read_atomically(call, keys)).await {
+                    Ok(replies) => {
+                        let read: Vec<_> = rest.split_off(start).into_iter().zip(replies).collect();
+                        return Ok(Some((read, (rest, count + count.div_ceil(2)))));
+                    }
+                    Err(error) if error.reason == Reason::TooLarge && count > 1 => count /= 2,
+                    Err(error) => return Err(error),
+                }
+            }
+            Ok(None)
+        };
+        stream::try_unfold((keys, usize::MAX), read_next).boxed()
+    }
+
+    async fn read_atomically(&self, call: &Call, keys: Vec<Bytes>) -> Result<Vec<Reply>, Error> {
+        if let [key] = keys.as_slice() {
+            return self.load_key(call, key.clone()).await.map(|reply| vec![reply]);
+        }
+        let then_ops = keys.into_iter().map(|key| Op { kind: Some(Kind::Get(Get { key })) }).collect();
+        let op = Op { kind: Some(Kind::Txn(Txn { then_ops, ..Txn::default() })) };
+        match self.execute(call, op, String::new(), Memory::Preferred).await {
+            Ok(reply) => Ok(reply.results),
+            Err(error) if error.is_outcome_unknown() => Err(Error { reason: Reason::Unavailable, ..error }),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Reads one key, and returns the result as a get in a transaction does.
+    ///
+    /// # Errors
+    /// The same as [`Gateway::read_key`].
+    pub async fn load_key(&self, call: &Call, key: Bytes) -> Result<Reply, Error> {
+        let read = self.read_key(call, &GetRequest { key, stale: false }, Memory::Preferred).await?;
+        Ok(Reply {
+            code: if read.value.is_some() { Code::Ok } else { Code::NoKey }.into(),
+            ttl_ms: read.ttl.map_or(0, |ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
+            expires_at_ms: read.expires_at_ms.unwrap_or(0),
+            version: read.version,
+            value: read.value,
+            ..Reply::default()
+        })
+    }
+}

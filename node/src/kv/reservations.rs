@@ -1,0 +1,470 @@
+//! Key reservations, which keep writers from starving a gateway's optimistic work.
+//!
+//! A *holder* reserves keys, reads them, commits and releases them. Reservations are leased, live only in the
+//! leader's memory and may be lost at any time. Only the comparisons of the commit decide its correctness.
+//!
+//! - A holder waits only for older holders, so no cycle forms among them. This is wound-wait (Rosenkrantz et
+//!   al., "System Level Concurrency Control for Distributed Database Systems", ACM TODS, 1978).
+//! - A write waits only for reservations that were granted before it arrived. Later holders thus cannot
+//!   starve it, and a holder can lose only to the writes that were already in progress.
+//! - No transaction waits with intents, for which the holder's reads may be waiting. Its coordinator waits
+//!   before the first attempt, and a participant refuses a `Prepare` at once.
+//! - A request waits only briefly for the reservations of another user.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_env::Spawner;
+use flotilla_env::failpoints::failpoint;
+use flotilla_env::memory::{MemoryPermit, Share};
+use flotilla_proto::kv_v1::op::Kind;
+use flotilla_proto::kv_v1::{Code, Contender, Holder, Op, Reply, ReserveRequest, ReserveResponse};
+use flotilla_raft_store::Group;
+use flotilla_server::shares::{Account, Charge};
+use flotilla_shardkv::ShardKv;
+use flotilla_types::{GroupId, shard_of_key};
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout_at};
+use tokio_util::sync::CancellationToken;
+
+use super::REQUEST_BYTES_MIN;
+use super::command_handler::{CommandHandler, RoutedCommand, timeout};
+use super::lock_queue::Ticket;
+use super::reply::{invalid, wrong_leader};
+use super::shares::{Activity, PoolShares};
+
+/// The bounds of a lease. The longest covers one run of a script.
+const LEASE_MIN: Duration = Duration::from_millis(250);
+const LEASE_MAX: Duration = Duration::from_secs(6);
+/// How often a holder's lease is renewed while it waits for another holder.
+const RENEW_INTERVAL: Duration = Duration::from_millis(100);
+/// How many tenths of its timeout a request may wait for reservations. A transaction needs the rest.
+const WAIT_TENTHS: u32 = 7;
+/// After this time, or half of its timeout, a request ignores the reservations of other users.
+const OTHER_USER_WAIT_MAX: Duration = Duration::from_millis(500);
+/// How long a new holder waits for the queued requests on its keys. One of them may be waiting for it.
+const QUEUED_WAIT_MAX: Duration = Duration::from_millis(25);
+/// How long it waits for them and for the proposals in flight together.
+const IN_FLIGHT_WAIT_MAX: Duration = Duration::from_millis(100);
+/// The memory that a reserved key takes beyond its bytes.
+const KEY_OVERHEAD_BYTES: usize = 160;
+
+/// The reservations on one node. Cheap to clone.
+#[derive(Clone)]
+pub(super) struct Reservations {
+    table: Arc<Mutex<Table>>,
+    spawner: Spawner,
+}
+
+#[derive(Default)]
+struct Table {
+    /// When each key was granted to each holder, or `None` while the holder waits for it.
+    grants: BTreeMap<(Bytes, Holder), Option<Instant>>,
+    leases: BTreeMap<Holder, Lease>,
+    /// The highest [`Holder::time_ms`] so far.
+    latest_ms: u64,
+}
+
+/// The keys of one holder, in all groups of the node.
+struct Lease {
+    account: Account,
+    keys: Vec<Bytes>,
+    /// The part of `memory` that no key uses yet.
+    spare_bytes: usize,
+    expires_at: Instant,
+    ended: CancellationToken,
+    memory: Vec<(Charge, MemoryPermit)>,
+}
+
+/// A [`Contender`], with its times on this node's clock.
+struct Waiter {
+    holder: Option<Holder>,
+    account: Account,
+    arrived_at: Instant,
+    timeout: Duration,
+}
+
+/// A lease that a request must wait for, and when the request checks again even if it has not ended.
+struct Blocker {
+    ended: CancellationToken,
+    recheck_at: Instant,
+}
+
+impl Waiter {
+    fn new(contender: &Contender) -> Self {
+        let now = Instant::now();
+        Self {
+            holder: contender.holder,
+            account: contender.account,
+            arrived_at: now.checked_sub(Duration::from_millis(contender.age_ms.into())).unwrap_or(now),
+            timeout: timeout(contender.timeout_ms),
+        }
+    }
+
+    fn of_command(routed: &RoutedCommand) -> Self {
+        Self {
+            holder: routed.holder,
+            account: routed.account,
+            arrived_at: routed.received_at,
+            timeout: timeout(routed.timeout_ms),
+        }
+    }
+
+    fn deadline(&self) -> Instant {
+        self.arrived_at + self.timeout * WAIT_TENTHS / 10
+    }
+
+    async fn wait(&self, blocker: Blocker) -> Result<(), Reply> {
+        if Instant::now() >= self.deadline() {
+            return Err(key_reserved());
+        }
+        let _ = timeout_at(blocker.recheck_at, blocker.ended.cancelled()).await;
+        Ok(())
+    }
+}
+
+impl Table {
+    /// Returns a lease on one of `keys` that precedes `waiter`, among those whose grant time `counts`.
+    fn blocker<'k>(
+        &self,
+        waiter: &Waiter,
+        keys: impl IntoIterator<Item = &'k Bytes>,
+        counts: impl Fn(Option<Instant>) -> bool,
+    ) -> Option<Blocker> {
+        if self.grants.is_empty() {
+            return None;
+        }
+        let own = waiter.holder.unwrap_or(Holder { time_ms: u64::MAX, nonce: u64::MAX });
+        let ignores_others_at = waiter.arrived_at + OTHER_USER_WAIT_MAX.min(waiter.timeout / 2);
+        // The nearest comes first, so that the end of a lease wakes only the next holder.
+        let older =
+            |key: &Bytes| self.grants.range((key.clone(), Holder::default())..(key.clone(), own)).rev();
+        keys.into_iter().flat_map(older).find_map(|((_, holder), granted_at)| {
+            let lease = self.leases.get(holder).filter(|_| counts(*granted_at))?;
+            let recheck_at = match lease.account == waiter.account {
+                true => waiter.deadline(),
+                false if Instant::now() < ignores_others_at => ignores_others_at,
+                false => return None,
+            };
+            Some(Blocker { ended: lease.ended.clone(), recheck_at })
+        })
+    }
+
+    /// Grants `keys` to `holder`, and returns those that it did not have.
+    fn grant(&mut self, holder: Holder, keys: &[Bytes]) -> Vec<Bytes> {
+        let now = Instant::now();
+        let mut new_keys = Vec::new();
+        for key in keys {
+            if let Some(granted_at) = self.grants.get_mut(&(key.clone(), holder))
+                && granted_at.is_none()
+            {
+                *granted_at = Some(now);
+                new_keys.push(key.clone());
+            }
+        }
+        new_keys
+    }
+
+    fn release(&mut self, holder: Holder) {
+        let Some(lease) = self.leases.remove(&holder) else { return };
+        for key in lease.keys {
+            self.grants.remove(&(key, holder));
+        }
+        lease.ended.cancel();
+    }
+}
+
+impl Reservations {
+    pub fn new(spawner: Spawner) -> Self {
+        Self { table: Arc::default(), spawner }
+    }
+
+    /// Refuses a `Prepare` with `KeyReserved` if it must wait for a reservation of one of `written_keys`.
+    pub fn check<'k>(
+        &self,
+        contender: &Contender,
+        written_keys: impl IntoIterator<Item = &'k Bytes>,
+    ) -> Result<(), Reply> {
+        self.write_blocker(&Waiter::new(contender), written_keys).map_or(Ok(()), |_| Err(key_reserved()))
+    }
+
+    fn write_blocker<'k>(
+        &self,
+        waiter: &Waiter,
+        keys: impl IntoIterator<Item = &'k Bytes>,
+    ) -> Option<Blocker> {
+        self.table
+            .lock()
+            .blocker(waiter, keys, |granted_at| granted_at.is_some_and(|at| at < waiter.arrived_at))
+    }
+
+    async fn wait_to_write(&self, waiter: &Waiter, op: &Op) -> Result<(), Reply> {
+        loop {
+            let blocker = self.write_blocker(waiter, written_keys(op));
+            let Some(blocker) = blocker else { return Ok(()) };
+            waiter.wait(blocker).await?;
+        }
+    }
+
+    /// Waits for the older holders of the request's keys, and returns the keys that are newly granted. If
+    /// there is no memory for them, the holder goes on without a reservation.
+    async fn acquire(
+        &self,
+        pools: &PoolShares,
+        holder: Holder,
+        request: &ReserveRequest,
+    ) -> Result<Vec<Bytes>, Reply> {
+        let waiter = Waiter::new(&request.contender);
+        let duration = Duration::from_millis(request.lease_ms.into()).clamp(LEASE_MIN, LEASE_MAX);
+        self.enqueue(pools, holder, waiter.account, &request.keys);
+        loop {
+            let now = Instant::now();
+            let blocker = {
+                let mut table = self.table.lock();
+                let Some(lease) = table.leases.get_mut(&holder) else { return Ok(Vec::new()) };
+                lease.expires_at = lease.expires_at.max(now + duration);
+                match table.blocker(&waiter, &request.keys, |_| true) {
+                    Some(blocker) => blocker,
+                    None => return Ok(table.grant(holder, &request.keys)),
+                }
+            };
+            waiter
+                .wait(Blocker { recheck_at: blocker.recheck_at.min(now + RENEW_INTERVAL), ..blocker })
+                .await?;
+        }
+    }
+
+    fn enqueue(&self, pools: &PoolShares, holder: Holder, account: Account, keys: &[Bytes]) {
+        let mut guard = self.table.lock();
+        let table = &mut *guard;
+        table.latest_ms = table.latest_ms.max(holder.time_ms);
+        let lease = table.leases.entry(holder).or_insert_with(|| {
+            let ended = CancellationToken::new();
+            let expires_at = Instant::now() + LEASE_MIN;
+            self.spawner.spawn(self.clone().expire(holder, expires_at, ended.clone()));
+            Lease { account, keys: Vec::new(), spare_bytes: 0, expires_at, ended, memory: Vec::new() }
+        });
+        let new_keys: BTreeSet<&Bytes> =
+            keys.iter().filter(|key| !table.grants.contains_key(&(Bytes::clone(key), holder))).collect();
+        let bytes: usize = new_keys.iter().map(|key| key.len() + KEY_OVERHEAD_BYTES).sum();
+        if bytes > lease.spare_bytes {
+            let Some(memory) = take_memory(pools, account, bytes) else {
+                if lease.keys.is_empty() {
+                    table.release(holder);
+                }
+                return;
+            };
+            lease.memory.push(memory);
+            lease.spare_bytes += bytes.max(REQUEST_BYTES_MIN);
+        }
+        lease.spare_bytes -= bytes;
+        for key in new_keys {
+            // The key is copied, because it would keep its whole message in memory.
+            let key = Bytes::copy_from_slice(key);
+            table.grants.insert((key.clone(), holder), None);
+            lease.keys.push(key);
+        }
+    }
+
+    async fn expire(self, holder: Holder, mut expires_at: Instant, ended: CancellationToken) {
+        while timeout_at(expires_at, ended.cancelled()).await.is_err() {
+            let mut table = self.table.lock();
+            match table.leases.get(&holder) {
+                Some(lease) if lease.expires_at > expires_at => expires_at = lease.expires_at,
+                _ => return table.release(holder),
+            }
+        }
+    }
+
+    fn release(&self, holder: Holder) {
+        self.table.lock().release(holder);
+    }
+}
+
+impl RoutedCommand {
+    /// Returns what a participant needs to decide whether this request must wait for a reservation.
+    pub fn contender(&self) -> Contender {
+        let age_ms = u32::try_from(self.received_at.elapsed().as_millis()).unwrap_or(u32::MAX);
+        Contender { holder: self.holder, account: self.account, age_ms, timeout_ms: self.timeout_ms }
+    }
+}
+
+impl CommandHandler {
+    /// Serves `ShardKvService.Reserve`.
+    pub(super) async fn reserve(&self, mut request: ReserveRequest) -> Result<ReserveResponse, Reply> {
+        let gid = GroupId(request.gid);
+        let holder = request.contender.holder.ok_or_else(|| invalid(gid, "the reservation has no holder"))?;
+        if request.keys.is_empty() {
+            self.reservations.release(holder);
+            return Ok(ReserveResponse::default());
+        }
+        let group = self.group(gid)?;
+        let omitted_shards = self.retain_served(&group, &mut request.keys)?;
+        let new_keys = self.reservations.acquire(&self.pools, holder, &request).await?;
+        if !new_keys.is_empty() {
+            // The holder would read before these writes are applied, and then fail to commit.
+            let now = Instant::now();
+            let _ = timeout_at(now + QUEUED_WAIT_MAX, self.txns.locks().wait_for_tickets(&new_keys)).await;
+            let _ = timeout_at(now + IN_FLIGHT_WAIT_MAX, group.wait_for_proposals()).await;
+        }
+        if self.hooks.faults.fires(failpoint::LOST_RESERVATION) {
+            self.reservations.release(holder);
+        }
+        let latest_ms = self.reservations.table.lock().latest_ms;
+        Ok(ReserveResponse { refusal: None, omitted_shards, latest_ms })
+    }
+
+    /// Removes the keys that `group` does not serve, and returns their shards. It redirects like a get of the
+    /// first key.
+    fn retain_served(&self, group: &Group<ShardKv>, keys: &mut Vec<Bytes>) -> Result<Vec<u32>, Reply> {
+        let shards = self.topology.shard_count();
+        if !group.is_leader() || group.leader().is_none() || shards == 0 {
+            return Err(wrong_leader(group.id().gid, group.leader()));
+        }
+        let machine = group.machine();
+        let first_shard = keys.first().map(|key| shard_of_key(key, shards));
+        if let Some(refusal) = first_shard.and_then(|shard| machine.refuse_unless_serving(shard)) {
+            return Err(refusal);
+        }
+        let mut omitted = BTreeSet::new();
+        keys.retain(|key| {
+            let shard = shard_of_key(key, shards);
+            let is_served = machine.serves(shard);
+            omitted.extend((!is_served).then_some(shard.get()));
+            is_served
+        });
+        Ok(omitted.into_iter().collect())
+    }
+
+    /// Returns whether a write must wait for a reservation on this node. Once that is false, it stays false.
+    pub(super) fn is_reserved(&self, routed: &RoutedCommand) -> bool {
+        self.reservations.write_blocker(&Waiter::of_command(routed), written_keys(&routed.op)).is_some()
+            && routed.group.is_leader()
+    }
+
+    /// Holds a write that [is reserved](Self::is_reserved). The next holder lets it go first while it keeps
+    /// the ticket.
+    pub(super) async fn wait_for_reservations(&self, routed: &RoutedCommand) -> Result<Box<Ticket>, Reply> {
+        let memory = take_memory(&self.pools, routed.account, routed.op.footprint());
+        let (_charge, permit) = memory.ok_or_else(key_reserved)?;
+        let ticket = Box::new(self.txns.locks().enter_deferred(written_keys(&routed.op), permit));
+        self.reservations.wait_to_write(&Waiter::of_command(routed), &routed.op).await?;
+        Ok(ticket)
+    }
+}
+
+// This is not the pool of the lock queue, because the holder needs that one to commit.
+fn take_memory(pools: &PoolShares, account: Account, bytes: usize) -> Option<(Charge, MemoryPermit)> {
+    let charge = pools.charge(Activity::ThawWait, account, bytes).ok()?;
+    Some((charge, pools.memory.pool(Share::ThawWaits).try_acquire(bytes.max(REQUEST_BYTES_MIN))?))
+}
+
+fn written_keys(op: &Op) -> impl Iterator<Item = &Bytes> {
+    let branches = match &op.kind {
+        Some(Kind::Txn(txn)) => [txn.then_ops.as_slice(), txn.else_ops.as_slice()],
+        _ => [std::slice::from_ref(op), Default::default()],
+    };
+    branches.into_iter().flatten().filter(|op| !op.is_read_only()).filter_map(Op::key)
+}
+
+fn key_reserved() -> Reply {
+    let message = "a Redis script or command has reserved a key of the request: retry, and look for slow \
+                   scripts if it lasts";
+    Reply::refused(Code::KeyReserved, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_env::memory::MemoryBudget;
+    use flotilla_proto::kv_v1::Delete;
+    use flotilla_server::shares::Shares;
+    use tokio::time::sleep;
+
+    use super::*;
+
+    const USER: Account = 1;
+    const OTHER_USER: Account = 2;
+
+    /// Its methods return the milliseconds since the start of the test.
+    struct Fixture {
+        reservations: Reservations,
+        pools: PoolShares,
+        started: Instant,
+    }
+
+    fn holder(time_ms: u64) -> Holder {
+        Holder { time_ms, nonce: 0 }
+    }
+
+    fn contender(holder: Option<Holder>, account: Account) -> Contender {
+        Contender { holder, account, age_ms: 0, timeout_ms: 2000 }
+    }
+
+    impl Fixture {
+        fn new() -> Self {
+            let pools = PoolShares { shares: Shares::default(), memory: MemoryBudget::default() };
+            Self { reservations: Reservations::new(Spawner::default()), pools, started: Instant::now() }
+        }
+
+        async fn acquire(&self, holder: Holder, account: Account, key: &'static str, lease_ms: u32) -> u128 {
+            let contender = contender(Some(holder), account);
+            let request = ReserveRequest { gid: 1, contender, keys: vec![key.into()], lease_ms };
+            self.reservations.acquire(&self.pools, holder, &request).await.expect("a grant");
+            self.started.elapsed().as_millis()
+        }
+
+        async fn write(&self, contender: Contender, key: &'static str) -> Result<u128, Code> {
+            let op = Op { kind: Some(Kind::Delete(Delete { key: key.into() })) };
+            let waited = self.reservations.wait_to_write(&Waiter::new(&contender), &op).await;
+            waited.map(|()| self.started.elapsed().as_millis()).map_err(|refusal| refusal.code())
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn holders_go_in_order_of_age_and_a_write_waits_for_one_lease_only() {
+        let fixture = Fixture::new();
+        fixture.acquire(holder(1), USER, "k", 0).await;
+        sleep(Duration::from_millis(10)).await;
+        let times = tokio::join!(
+            fixture.acquire(holder(3), USER, "k", 0),
+            fixture.acquire(holder(2), USER, "k", 0),
+            fixture.write(contender(None, USER), "k"),
+            fixture.write(contender(None, USER), "other"),
+        );
+        assert_eq!(times, (500, 250, Ok(250), Ok(10)));
+        fixture.reservations.release(holder(3));
+        assert!(fixture.reservations.table.lock().grants.is_empty());
+        assert_eq!(fixture.pools.memory.pool(Share::ThawWaits).used(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn older_holder_takes_a_key_from_a_younger_one() {
+        let fixture = Fixture::new();
+        fixture.acquire(holder(2), USER, "k", 0).await;
+        assert_eq!(fixture.acquire(holder(1), USER, "k", 0).await, 0);
+        sleep(Duration::from_millis(10)).await;
+        let may_prepare =
+            |contender: Contender| fixture.reservations.check(&contender, [&Bytes::from("k")]).is_ok();
+        assert!(may_prepare(contender(Some(holder(1)), USER)));
+        assert!(!may_prepare(contender(Some(holder(2)), USER)));
+        assert!(!may_prepare(contender(None, USER)));
+        assert!(may_prepare(Contender { age_ms: 11, ..contender(None, USER) }), "it began before the grants");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn long_lease_delays_other_users_only_briefly() {
+        let fixture = Fixture::new();
+        fixture.acquire(holder(1), USER, "k", u32::MAX).await;
+        sleep(Duration::from_millis(10)).await;
+        let times = tokio::join!(
+            fixture.acquire(holder(2), OTHER_USER, "k", 0),
+            fixture.write(contender(None, OTHER_USER), "k"),
+            fixture.write(Contender { timeout_ms: 100, ..contender(None, OTHER_USER) }, "k"),
+            fixture.write(contender(None, USER), "k"),
+            fixture.write(Contender { timeout_ms: 60_000, ..contender(None, USER) }, "k"),
+        );
+        assert_eq!(times, (510, Ok(510), Ok(60), Err(Code::KeyReserved), Ok(LEASE_MAX.as_millis())));
+    }
+}

@@ -1,0 +1,91 @@
+//! Key reservations: Redis scripts and the writers of other APIs share a hot key, and neither starves.
+
+use std::cell::Cell;
+use std::sync::Arc;
+
+use flotilla_client::{Client, Ops, ShardId};
+use flotilla_env::failpoints::failpoint;
+use flotilla_sim::liveness::key_in_shard;
+use flotilla_sim::net::HostId;
+use flotilla_sim::run;
+use flotilla_sim::world::World;
+use futures::future::{join, join_all};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+
+use crate::scripted;
+
+const INCREMENT: &str = "redis.call('SET', KEYS[1], (redis.call('GET', KEYS[1]) or 0) + 1) return 1";
+/// The calls of the script through each gateway.
+const CALLS: usize = 10;
+const WRITERS: usize = 4;
+
+/// Runs `script` on two groups, each with one shard and a node of its own.
+fn simulate(script: impl AsyncFnOnce(Arc<World>, Client)) {
+    scripted::with_cluster(scripted::plan(3, 2, vec![(1, vec![1]), (2, vec![2])]), async |world, client| {
+        let converged = Box::pin(run::wait_for_convergence(&world, &client)).await;
+        converged.unwrap_or_else(|error| panic!("{}", error.message));
+        assert_ne!(client.config().owner(ShardId(0)), client.config().owner(ShardId(1)));
+        Box::pin(script(world, client)).await;
+    });
+}
+
+async fn run_scripts(world: &Arc<World>, gateway: HostId, key: &str) {
+    let mut socket = BufReader::new(world.connect_redis(gateway, gateway).await.expect("a connection"));
+    let arguments = ["EVAL", INCREMENT, "1", key].map(|it| format!("${}\r\n{it}\r\n", it.len()));
+    let command = format!("*4\r\n{}", arguments.concat());
+    for _ in 0..CALLS {
+        socket.write_all(command.as_bytes()).await.expect("a write");
+        let mut reply = String::new();
+        socket.read_line(&mut reply).await.expect("a reply");
+        assert_eq!(reply, ":1\r\n");
+    }
+}
+
+/// Increments the first of `keys` with scripts, while the writers increment all of them in a loop. Checks
+/// that no increment is lost, and returns the number of those of the writers.
+async fn contend(world: &Arc<World>, client: &Client, gateways: &[HostId], keys: &[String]) -> usize {
+    let is_done = Cell::new(false);
+    let writes = Cell::new(0);
+    let write = async || {
+        while !is_done.get() {
+            let result = match keys {
+                [key] => client.increment(key.clone(), 1).await.map(drop),
+                _ => client
+                    .txn(keys.iter().fold(Ops::new(), |ops, key| ops.increment(key.clone(), 1)))
+                    .await
+                    .map(drop),
+            };
+            result.expect("an increment");
+            writes.set(writes.get() + 1);
+        }
+    };
+    let scripts = async {
+        join_all(gateways.iter().map(|gateway| run_scripts(world, *gateway, &keys[0]))).await;
+        is_done.set(true);
+    };
+    join(join_all((0..WRITERS).map(|_| write())), scripts).await;
+    let row = client.get(keys[0].clone()).await.expect("a read").expect("the counter");
+    assert_eq!(row.value, (writes.get() + gateways.len() * CALLS).to_string());
+    writes.get()
+}
+
+#[test]
+fn script_gets_a_fifth_of_the_rate_of_each_writer() {
+    simulate(async |world, client| {
+        // The hot key is written alone, in a participant, and in the primary.
+        for (name, shards) in [("alone", vec![0]), ("participant", vec![0, 1]), ("primary", vec![1, 0])] {
+            let keys: Vec<_> = shards.into_iter().map(|shard| key_in_shard(name, shard, 2)).collect();
+            let writes = contend(&world, &client, &[3], &keys).await;
+            assert!((CALLS..=5 * CALLS * WRITERS).contains(&writes), "{name}: {writes} writes");
+        }
+    });
+}
+
+#[test]
+fn lost_reservations_lose_no_update() {
+    simulate(async |world, client| {
+        world.failpoints.force(failpoint::LOST_RESERVATION);
+        contend(&world, &client, &[1, 2, 3], &[0, 1].map(|shard| key_in_shard("lost", shard, 2))).await;
+        assert!(world.failpoints.fired().contains_key(failpoint::LOST_RESERVATION));
+    });
+}
