@@ -180,9 +180,6 @@ pub struct TxnResult {
 }
 
 /// The result of one operation of a [`Txn`].
-///
-/// A write to a shard other than the primary gets its version after the transaction has returned. Its result,
-/// and that of a later get of its key in the same branch, has the version 0.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum OpResult {
     /// The result of a get: the value, or `None` if the key does not exist.

@@ -60,15 +60,14 @@ pub enum Event {
 pub enum Effect {
     /// Propose the commit to the local replica of the primary. Propose it again only after a refusal.
     Commit,
-    /// Send this command to its participant.
+    /// Send this command, which has one resolution, to its participant. Those for one group may be combined.
     Finish(Finish),
     /// Send this command, which deletes the decision, to the primary.
     Forget(Finish),
 }
 
 impl Coordinator {
-    /// Begins an attempt. The caller sends `Prepare` to each of the `participants`, which excludes the
-    /// primary.
+    /// Begins an attempt. `participants` is the number of shards that the caller asks for a vote.
     pub fn new(attempt: AttemptId, participants: usize) -> Self {
         Self { attempt, phase: Phase::Preparing { participants }, intents: BTreeMap::new() }
     }
@@ -131,13 +130,12 @@ impl Coordinator {
     }
 
     fn finish(&self, intent: IntentId, verdict: Verdict) -> Effect {
-        let resolution = Resolution { number: intent.number, attempt: self.attempt, verdict: verdict.into() };
-        Effect::Finish(Finish { shard: intent.shard, resolutions: vec![resolution], forget: Vec::new() })
+        let IntentId { shard, number } = intent;
+        let resolution = Resolution { shard, number, attempt: self.attempt, verdict: verdict.into() };
+        Effect::Finish(Finish { resolutions: vec![resolution], forget: Vec::new() })
     }
 
     fn forget(&self) -> Effect {
-        let shard = self.attempt.primary;
-        let forget = vec![self.attempt];
-        Effect::Forget(Finish { shard, resolutions: Vec::new(), forget })
+        Effect::Forget(Finish { resolutions: Vec::new(), forget: vec![self.attempt] })
     }
 }

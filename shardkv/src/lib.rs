@@ -115,10 +115,10 @@
 //!
 //! # Transactions
 //!
-//! A [`Txn`](api::Txn) within one shard is one write. One across shards uses two-phase commit: each
-//! *participant* shard stores an *intent* that locks its keys, and the *primary* shard commits by an ordinary
-//! write that also stores a *decision*. Intents and decisions belong to their shard and move with it. The
-//! `txn` module explains the protocol.
+//! A [`Txn`](api::Txn) within one group is one write. One across groups uses two-phase commit: each
+//! *participant* shard stores an *intent* that locks its keys, and the group of the *primary* shard commits
+//! by an ordinary write that also stores a *decision*. Intents and decisions belong to their shard and move
+//! with it. The `txn` module explains the protocol.
 //!
 //! # Change feeds
 //!
@@ -128,10 +128,12 @@
 //! # Versions and time
 //!
 //! Each shard has a *write counter*, which every mutation increments. A key's version is the counter's value
-//! at its last write. Each shard also has a *replicated time*: the maximum of the timestamps that leaders
-//! have put into its commands. Only this time expires keys, so all replicas agree on what has expired. If the
-//! clocks jump ahead and are corrected, `ResetClock` makes the time and the floor follow them again. The
-//! `clock` module explains why that revives no key and no write.
+//! at its last write, or when the transaction of that write was prepared.
+//!
+//! Each shard also has a *replicated time*: the maximum of the timestamps that leaders have put into its
+//! commands. Only this time expires keys, so all replicas agree on what has expired. If the clocks jump ahead
+//! and are corrected, `ResetClock` makes the time and the floor follow them again. The `clock` module
+//! explains why that revives no key and no write.
 //!
 //! # Invariants
 //!

@@ -66,7 +66,7 @@ pub struct KvLimits {
     pub expire_keys_max: usize,
     /// The total size of the removed values at which an `Expire` command stops. Default: 1 MiB.
     pub expire_bytes_max: usize,
-    /// The maximum total size of the stored values that a transaction reads, changes or deletes in one shard.
+    /// The maximum total size of the stored values that a transaction reads, changes or deletes in one group.
     /// Once the commands of one log entry have touched this much, its remaining writes are refused as
     /// `Overloaded`. Default: 32 MiB.
     pub touched_bytes_max: usize,

@@ -61,7 +61,10 @@ impl ShardKv {
             Some(Ok(time_ms)) => (time_ms, 0),
             Some(Err(conflict)) => return Ok(QueryResult::Locked(conflict)),
         };
-        let absent = Reply { code: Code::NoKey.into(), version: state.counter, ..Reply::default() };
+        // An intent may create the key with a version that it has reserved. `AbsentSince` must notice that.
+        let writer = self.served_txns(shard).and_then(|open| open.read_blocker(key));
+        let version = writer.map_or(state.counter, |intent| intent.counter);
+        let absent = Reply { code: Code::NoKey.into(), version, ..Reply::default() };
         let row_key = state.prefix(shard).key(KeySpace::Data, &[key]);
         let row = if state.has_rows() { read_data(rows, &row_key)? } else { None };
         let reply = match row {

@@ -13,7 +13,7 @@ const NOT_READY_RETRY_MS: u64 = 10;
 
 impl ShardKv {
     /// Returns a refusal, with a redirect hint if possible, unless this group currently serves `shard`.
-    pub(crate) fn refuse_unless_serving(&self, shard: ShardId) -> Option<Reply> {
+    pub fn refuse_unless_serving(&self, shard: ShardId) -> Option<Reply> {
         let Some(state) = self.shards.get(shard) else {
             let message = format!(
                 "shard {shard} does not exist: this cluster has shards 0 to {}",

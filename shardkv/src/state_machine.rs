@@ -26,7 +26,7 @@ use crate::values::{decode_u64, or_corrupt};
 use crate::write_batch::ShardWriteBatch;
 
 /// The number of keys up to which a `ReadTxn` counts as a point read, for which apply waits.
-const POINT_READ_KEYS_MAX: usize = 8;
+const POINT_READ_KEYS_MAX: usize = 256;
 
 /// The replicated state machine of a shard group.
 ///
@@ -263,7 +263,7 @@ impl StateMachine for ShardKv {
     fn query(&self, rows: &dyn Reader, query: Query) -> Result<QueryResult, EngineError> {
         match query {
             Query::Get { shard, key, now_ms, locks } => self.get(rows, shard, &key, now_ms, locks),
-            Query::ReadTxn { shard, part, now_ms } => self.read_txn(rows, shard, &part, now_ms),
+            Query::ReadTxn { part, now_ms } => self.read_txn(rows, &part, now_ms),
             Query::BeginTxn(write) => self.begin_attempt(rows, write),
             Query::Scan { scan, now_ms } => self.scan(rows, &scan, now_ms),
             Query::Transfer { shard, config, cursor, seal, bytes_max } => {
@@ -304,9 +304,14 @@ impl PerformanceHints<Command, Query> for ShardKv {
     // Only transactions and their replies can nest, and so exceed the protobuf decoder's recursion limit.
     fn skip_decode_check(command: &Command) -> bool {
         let is_flat = |txn: &api::Txn| txn.ops().all(|op| op.key().is_some());
+        let has_nested_results = |vote: &api::PrepareVote| {
+            let mut results =
+                [true, false].into_iter().flat_map(|branch| &vote.evaluation.of(branch).results);
+            results.any(|result| !result.results.is_empty())
+        };
         match &command.kind {
             Some(Kind::Write(write)) => match &write.op {
-                _ if write.commit.is_some() => false,
+                _ if write.commit.as_ref().is_some_and(|it| it.votes.iter().any(has_nested_results)) => false,
                 Some(Op { kind: Some(OpKind::Txn(txn)) }) => is_flat(txn),
                 op => op.is_some(),
             },

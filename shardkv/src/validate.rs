@@ -1,6 +1,6 @@
-//! Stateless validation of writes: required fields, size limits, and that all keys belong to the named shard.
+//! Stateless validation of writes: required fields, size limits, and that the named shard is the right one.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use flotilla_types::limits::{
@@ -11,7 +11,7 @@ use flotilla_types::{ShardId, shard_of_key};
 
 use crate::api::command::Write;
 use crate::api::op::{Expire, Kind, Put};
-use crate::api::txn::{AttemptId, Commit, Condition, PrepareVote};
+use crate::api::txn::{Commit, Condition};
 use crate::api::{Code, IDEMPOTENCY_KEY_BYTES_MAX, Reply, Txn, WriteId};
 use crate::idempotency::idempotency_id;
 use crate::rows::IdempotencyId;
@@ -24,52 +24,32 @@ pub(crate) struct ValidatedWrite {
     pub(crate) idempotency_id: Option<IdempotencyId>,
     pub(crate) op: Kind,
     pub(crate) now_ms: u64,
-    pub(crate) commit: Option<Box<ValidatedCommit>>,
-}
-
-/// The commit of a transaction across shards, with one vote for each participant.
-pub(crate) struct ValidatedCommit {
-    pub(crate) attempt: AttemptId,
-    pub(crate) votes: Vec<PrepareVote>,
-    /// The primary's comparisons and operations.
-    pub(crate) part: Txn,
-    /// The number of shards in the cluster.
-    pub(crate) shards: u32,
+    pub(crate) commit: Option<Box<Commit>>,
+    /// For a transaction, the parts that this write executes: those of all shards without a vote.
+    pub(crate) parts: BTreeMap<ShardId, Txn>,
 }
 
 /// Validates a write for a cluster of `shards` shards. The error is an `Invalid` or `TooLarge` refusal.
 pub(crate) fn validate_write(mut write: Write, shards: u32) -> Result<ValidatedWrite, Reply> {
-    let Some(commit) = write.commit.take() else { return validate_fields(write, shards, Scope::OneShard) };
-    let write = validate_request(write, shards)?;
-    let Commit { attempt, votes } = *commit;
-    let mut parts = match &write.op {
-        Kind::Txn(txn) => txn.split(shards),
-        _ => return invalid("only a transaction can be committed"),
-    };
-    let part = parts.remove(&write.shard).unwrap_or_default();
-    let has_all_votes = parts.keys().map(|shard| shard.get()).eq(votes.iter().map(|vote| vote.intent.shard));
-    if attempt.primary != write.shard.get() || votes.is_empty() || !has_all_votes {
-        return invalid("a commit needs an attempt of this shard, and the vote of each other shard in order");
+    let commit = write.commit.take();
+    let mut write = validate_request(write, shards)?;
+    if let Kind::Txn(txn) = &write.op {
+        write.parts = txn.split(shards);
     }
-    let commit = ValidatedCommit { attempt, votes, part, shards };
-    Ok(ValidatedWrite { commit: Some(Box::new(commit)), ..write })
+    let Some(commit) = commit else { return Ok(write) };
+    let mut voters = commit.votes.iter().map(|vote| ShardId(vote.intent.shard));
+    let is_valid = commit.attempt.primary == write.shard.get()
+        && !commit.votes.is_empty()
+        && voters.clone().is_sorted()
+        && voters.all(|shard| shard != write.shard && write.parts.remove(&shard).is_some());
+    if !is_valid {
+        return invalid("a commit needs an attempt of this shard, and votes of its other shards in order");
+    }
+    Ok(ValidatedWrite { commit: Some(commit), ..write })
 }
 
-/// Like [`validate_write`], for a client's request at its primary shard. It ignores `write.commit`.
+/// Like [`validate_write`], for a request that is not executed yet. The result has no commit and no parts.
 pub(crate) fn validate_request(write: Write, shards: u32) -> Result<ValidatedWrite, Reply> {
-    validate_fields(write, shards, Scope::AnyShards)
-}
-
-/// Where the keys of a transaction may be.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Scope {
-    /// All are in the write's shard.
-    OneShard,
-    /// They may be in any shards, of which the write's is the primary.
-    AnyShards,
-}
-
-fn validate_fields(write: Write, shards: u32, scope: Scope) -> Result<ValidatedWrite, Reply> {
     let shard = ShardId(write.shard);
     if write.shard >= shards {
         return invalid(format!("shard {shard} does not exist: this cluster has shards 0 to {}", shards - 1));
@@ -82,11 +62,10 @@ fn validate_fields(write: Write, shards: u32, scope: Scope) -> Result<ValidatedW
     }
     let Some(op) = write.op.and_then(|op| op.kind) else { return invalid("the write has no operation") };
     match &op {
-        Kind::Txn(txn) if scope == Scope::AnyShards => {
+        Kind::Txn(txn) => {
             validate_txn(txn, shards)?;
             check_shard(txn.primary_key(), shard, shards)?;
         }
-        Kind::Txn(txn) => validate_shard_txn(txn, shard, shards)?,
         single => {
             check_op(single)?;
             check_shard(single.key(), shard, shards)?;
@@ -110,6 +89,7 @@ fn validate_fields(write: Write, shards: u32, scope: Scope) -> Result<ValidatedW
         op,
         now_ms: write.now_ms,
         commit: None,
+        parts: BTreeMap::new(),
     })
 }
 
@@ -119,7 +99,7 @@ fn validate_fields(write: Write, shards: u32, scope: Scope) -> Result<ValidatedW
 /// Returns the `Invalid` or `TooLarge` refusal that the state machine would give.
 pub fn validate_txn(txn: &Txn, shards: u32) -> Result<(), Reply> {
     let bytes = check_txn(txn)?;
-    match txn.keys().map(|key| shard_of_key(key, shards)).collect::<BTreeSet<_>>().len() {
+    match txn.shards(shards).len() {
         1 => Ok(()),
         count if count > TXN_SHARDS_MAX => Err(Reply::refused(
             Code::TooLarge,
@@ -132,15 +112,9 @@ pub fn validate_txn(txn: &Txn, shards: u32) -> Result<(), Reply> {
     }
 }
 
-/// Validates a transaction whose keys must all belong to `shard`.
-pub(crate) fn validate_shard_txn(txn: &Txn, shard: ShardId, shards: u32) -> Result<(), Reply> {
-    check_txn(txn)?;
-    check_shard(txn.keys(), shard, shards)
-}
-
 /// Validates a participant's part of a transaction across shards.
 pub(crate) fn validate_part(part: &Txn, shard: ShardId, shards: u32) -> Result<(), Reply> {
-    check_cross_shard_size(check_txn(part)?)?;
+    check_txn(part)?;
     check_shard(part.keys(), shard, shards)
 }
 

@@ -3,7 +3,8 @@
 //! The steps are: validate the write, check that the group serves the shard, look up the session, execute the
 //! operations, and store the reply in the session. A frozen group stops after the session lookup. If the
 //! write has an idempotency key, its record is looked up and stored along with the session. The commit of a
-//! transaction across shards is such a write too, which also stores its decision.
+//! transaction across groups is such a write too, which also stores its decision. A transaction may write
+//! any shards of the group, and has its session in its primary shard.
 //!
 //! Ownership is checked before the session, because a session row is authoritative only in the group that
 //! serves the shard. An absent shard's rows are garbage, a pulling shard's rows are incomplete, and a sealed
@@ -20,7 +21,7 @@ use crate::fingerprint::fingerprint;
 use crate::idempotency::IdempotencyLookup;
 use crate::session::SessionLookup;
 use crate::state_machine::ShardKv;
-use crate::txn::OpenTxns;
+use crate::txn::{StagedShards, key_locked};
 use crate::validate::{ValidatedWrite, validate_write};
 use crate::values::SessionRow;
 use crate::write_batch::{ShardWriteBatch, read_session};
@@ -39,6 +40,9 @@ impl ShardKv {
             Ok(write) => write,
             Err(refusal) => return Ok(self.with_gid(refusal).into()),
         };
+        if let Some(commit) = write.commit.as_ref().filter(|_| !self.is_frozen()) {
+            self.forget(rows, &commit.forget);
+        }
         let reply = self.write_validated(rows, &write)?;
         let decision = write.commit.and_then(|commit| self.decision(write.shard, commit.attempt).cloned());
         Ok(Response { reply: Some(reply), txn: decision.map(|it| TxnResult::Committed(Box::new(it))) })
@@ -53,21 +57,50 @@ impl ShardKv {
         if let Some(refusal) = self.refuse_unless_serving(shard) {
             return Ok(refusal);
         }
+        let mut others = StagedShards::new();
         if self.is_frozen() && !mutants::is_injected(Mutant::FreezeAtProposeOnly) {
             return if write.op.is_read_only() && write.commit.is_none() {
-                let reply = self.shard_batch(rows, shard).stage(write, self.served_txns(shard))?.0;
+                let reply = self.shard_batch(rows, shard).stage(write, self, &mut others)?.0;
                 Ok(self.served_reply(shard, reply))
             } else {
                 self.write_while_frozen(&*rows, write)
             };
         }
         let mut batch = self.shard_batch(rows, shard);
-        let (reply, is_executed) = batch.write(write, self.served_txns(shard))?;
+        let (reply, is_executed) = batch.write(write, self, &mut others)?;
         if let Some(commit) = write.commit.as_ref().filter(|_| is_executed) {
             self.record_decision(&mut batch, commit, &reply);
         }
         self.store_shard_deferred(shard, batch.state);
+        for (other, staged) in others {
+            let mut batch = self.shard_batch(rows, other);
+            // Even a refusal can reveal that a key has expired, so the time advances in any case.
+            batch.advance_time(write.now_ms);
+            if is_executed {
+                staged.commit(&mut batch)?;
+            }
+            self.store_shard_deferred(other, batch.state);
+        }
         Ok(self.served_reply(shard, reply))
+    }
+
+    // Returns a refusal if `write` needs a shard that the group does not serve, or a key that is locked.
+    fn refuse_unless_executable(&self, write: &ValidatedWrite) -> Option<Reply> {
+        if !matches!(write.op, Kind::Txn(_)) {
+            return self.op_lock_conflict(write.shard, &write.op).map(key_locked);
+        }
+        if let Some(shard) = write.parts.keys().find(|shard| !self.serves(**shard)) {
+            let message = format!("shard {shard} is not in the group of the transaction's primary; retry");
+            return Some(Reply::refused(Code::OutDated, message));
+        }
+        write.parts.values().find_map(|part| self.part_lock_conflict(part)).map(key_locked)
+    }
+
+    /// Returns a refusal if the earlier commands of this log entry have used up its budget. An entry is
+    /// applied atomically, so all values that it changes are in memory at once.
+    pub(crate) fn refuse_if_entry_is_full(&self, rows: &IndexedWriteBatch<'_>) -> Option<Reply> {
+        let max = self.options.limits.touched_bytes_max;
+        (rows.entry_bytes() >= max).then(|| entry_overloaded(max))
     }
 
     /// Answers `write` from its session if it is a retry. Changes no state, not even the session floor.
@@ -89,17 +122,18 @@ impl ShardKv {
 
 impl ShardWriteBatch<'_, '_> {
     // Returns the reply, and whether this command executed the write. If not, the reply is a refusal or that
-    // of an earlier command. `open` are the shard's open transactions.
+    // of an earlier command. `others` receives the effects on other shards, for the caller to commit.
     fn write(
         &mut self,
         write: &ValidatedWrite,
-        open: Option<&OpenTxns>,
+        kv: &ShardKv,
+        others: &mut StagedShards,
     ) -> Result<(Reply, bool), EngineError> {
         self.advance_time(write.now_ms);
         if write.op.is_read_only() {
             // Reads need no session. A retry reads again, which is linearizable because the call is still
             // open.
-            return self.stage(write, open).map(|(reply, staged)| (reply, staged.is_some()));
+            return self.stage(write, kv, others).map(|(reply, staged)| (reply, staged.is_some()));
         }
         let fingerprint = fingerprint(&write.op);
         match self.lookup_session(write.id)? {
@@ -114,7 +148,7 @@ impl ShardWriteBatch<'_, '_> {
                 let is_new = matches!(lookup, IdempotencyLookup::New(_));
                 let (reply, staged, new_record) = match lookup {
                     IdempotencyLookup::New(id) => {
-                        let (reply, staged) = self.stage(write, open)?;
+                        let (reply, staged) = self.stage(write, kv, others)?;
                         (reply, staged, id)
                     }
                     // The session stores this reply too, because it outlives the record.
@@ -159,20 +193,23 @@ impl ShardWriteBatch<'_, '_> {
     // Executes `write` and returns its reply and effects. A failed compare-and-set has empty effects but is
     // still recorded in the session. A refusal has none (`None`) and is not recorded.
     fn stage(
-        &self,
+        &mut self,
         write: &ValidatedWrite,
-        open: Option<&OpenTxns>,
+        kv: &ShardKv,
+        others: &mut StagedShards,
     ) -> Result<(Reply, Option<StagedWrite>), EngineError> {
         let commit = write.commit.as_deref();
         let refusal = commit
-            .and_then(|commit| self.refuse_commit(commit.attempt, open))
-            .or_else(|| Some(self.key_locked(open?.op_blocker(&write.op)?)))
-            .or_else(|| self.refuse_if_entry_is_full());
+            .and_then(|commit| self.refuse_commit(commit.attempt, kv.served_txns(self.shard)))
+            .or_else(|| kv.refuse_unless_executable(write))
+            .or_else(|| kv.refuse_if_entry_is_full(self.rows));
         if let Some(refusal) = refusal {
             return Ok((refusal, None));
         }
         if let Kind::Txn(txn) = &write.op {
-            return self.stage_txn(txn, commit);
+            let reply = kv.stage_txn(self.rows, write, txn, others)?;
+            let own = others.remove(&self.shard).filter(|_| reply.is_outcome());
+            return Ok((reply, own));
         }
         let mut stager = WriteStager::new(self);
         let reply = stager.run(&write.op)?;
@@ -181,13 +218,6 @@ impl ShardWriteBatch<'_, '_> {
             Code::CompareFailed => Ok((reply, Some(WriteStager::new(self).finish()))),
             _ => Ok((reply, None)),
         }
-    }
-
-    /// Returns a refusal if the earlier commands of this log entry have used up its budget. An entry is
-    /// applied atomically, so all values that it changes are in memory at once.
-    pub(crate) fn refuse_if_entry_is_full(&self) -> Option<Reply> {
-        let max = self.limits.touched_bytes_max;
-        (self.rows.entry_bytes() >= max).then(|| entry_overloaded(max))
     }
 
     fn record_session(

@@ -9,7 +9,7 @@ use flotilla_types::limits::VALUE_BYTES_MAX;
 
 use crate::api::feed::{Event, EventKind};
 use crate::api::op::{Append, CompareAndSet, Expected, Expire, Increment, Kind, Put};
-use crate::api::txn::Condition;
+use crate::api::txn::{Condition, Intent};
 use crate::api::{Code, Reply, RowKind, Txn};
 use crate::validate::too_large;
 use crate::values::DataRow;
@@ -23,8 +23,12 @@ pub(crate) const INTEGER_BYTES_MAX: usize = "-9223372036854775808".len();
 pub(crate) struct WriteStager<'s, 'w, 't> {
     batch: &'s ShardWriteBatch<'w, 't>,
     keys: StagedKeys,
+    /// The version before the first one that the write takes.
+    base: u64,
     counter: u64,
     touched_bytes: usize,
+    /// Whether the expiry of a row that is replaced takes a version, for its event.
+    is_watched: bool,
 }
 
 /// A map of staged keys that avoids allocating in the common case of a single key.
@@ -46,11 +50,14 @@ struct StagedKey {
     version: u64,
     /// The version that reports the expiry of the stored row, if a change has replaced it in a watched shard.
     expired_version: Option<u64>,
+    /// The version at which a change last created the key, or 0.
+    created_version: u64,
 }
 
 /// The effects of a fully executed write, ready to be committed.
 pub(crate) struct StagedWrite {
     keys: StagedKeys,
+    base: u64,
     counter: u64,
 }
 
@@ -86,7 +93,29 @@ impl StagedKeys {
 
 impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
     pub(crate) fn new(batch: &'s ShardWriteBatch<'w, 't>) -> Self {
-        Self { batch, keys: StagedKeys::default(), counter: batch.state.counter, touched_bytes: 0 }
+        let base = batch.state.counter;
+        let is_watched = batch.is_watched();
+        Self { batch, keys: StagedKeys::default(), base, counter: base, touched_bytes: 0, is_watched }
+    }
+
+    /// Returns a stager whose writes take the versions that `intent` has reserved.
+    pub(crate) fn for_intent(batch: &'s ShardWriteBatch<'w, 't>, intent: &Intent) -> Self {
+        Self {
+            base: intent.counter,
+            counter: intent.counter,
+            is_watched: intent.was_watched,
+            ..Self::new(batch)
+        }
+    }
+
+    /// Continues a write that has been staged in the same state of the shard.
+    pub(crate) fn resume(batch: &'s ShardWriteBatch<'w, 't>, staged: StagedWrite) -> Self {
+        Self { keys: staged.keys, counter: staged.counter, ..Self::new(batch) }
+    }
+
+    /// Starts [`Self::touched_bytes`] at what the command has touched so far, in all its shards.
+    pub(crate) fn after_touching(self, touched_bytes: usize) -> Self {
+        Self { touched_bytes, ..self }
     }
 
     /// Returns the total size of the stored values of the keys staged so far.
@@ -101,7 +130,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
         self.batch.rows.charge(location.value_bytes());
         self.keys.insert(
             key.clone(),
-            StagedKey { location, row, exists: None, version: 0, expired_version: None },
+            StagedKey { location, row, exists: None, version: 0, expired_version: None, created_version: 0 },
         );
     }
 
@@ -111,7 +140,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
     }
 
     pub(crate) fn finish(self) -> StagedWrite {
-        StagedWrite { keys: self.keys, counter: self.counter }
+        StagedWrite { keys: self.keys, base: self.base, counter: self.counter }
     }
 
     /// Returns whether all comparisons of `txn` hold. It must be called before any operation runs.
@@ -299,9 +328,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
     // expired is staged as a deletion. The key must already be staged.
     fn set(&mut self, key: &Bytes, to: Option<(Bytes, u64)>) -> Reply {
         let staged = self.keys.get_mut(key).expect("callers stage the key first");
-        if self.batch.is_watched()
-            && staged.exists.is_none()
-            && staged.location.is_expired(self.batch.state.time_ms)
+        if self.is_watched && staged.exists.is_none() && staged.location.is_expired(self.batch.state.time_ms)
         {
             self.counter = self.counter.saturating_add(1);
             staged.expired_version = Some(self.counter);
@@ -313,7 +340,11 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
         let row = to.map(|(value, expires_at_ms)| DataRow { version, expires_at_ms, value });
         staged.row = row.filter(|row| !row.is_expired(self.batch.state.time_ms));
         staged.exists = Some(staged.row.is_some());
-        Reply { version, created: !existed && staged.row.is_some(), ..Reply::ok() }
+        let created = !existed && staged.row.is_some();
+        if created {
+            staged.created_version = version;
+        }
+        Reply { version, created, ..Reply::ok() }
     }
 }
 
@@ -366,15 +397,26 @@ impl StagedWrite {
         batch: &mut ShardWriteBatch<'_, '_>,
         feed_events: FeedEvents,
     ) -> Result<(), EngineError> {
-        let previous = std::mem::replace(&mut batch.state.counter, self.counter);
+        let previous = batch.state.counter;
+        batch.state.counter = previous.saturating_add(self.counter - self.base);
         let mut events = Vec::new();
         for (key, staged) in self.keys.into_sorted().filter(|(_, staged)| staged.exists.is_some()) {
             if feed_events == FeedEvents::Record && batch.is_watched() {
                 events.extend(staged.events(&key, batch.state.clock.offset_ms));
             }
+            if staged.row.is_none() {
+                batch.state.removed = batch.state.removed.max(staged.created_version);
+            }
             batch.set_data(&key, staged.location, staged.row.as_ref());
             let value = staged.row.map_or(0, |row| DataRow::HEADER_BYTES + row.value.len());
             batch.log_change(RowKind::Data, &key, key.len() + value)?;
+        }
+        if previous != self.base {
+            // Watchers may have passed the versions that an intent reserved, so its events get new positions.
+            for event in &mut events {
+                event.key_version = event.version;
+                event.version = previous.saturating_add(event.version - self.base);
+            }
         }
         batch.record_events(previous, events);
         Ok(())

@@ -92,8 +92,11 @@ pub struct WatchEvent {
     pub key: Bytes,
     /// The whole new value of a put. Empty for the other kinds, and in a `keys_only` watch.
     pub value: Bytes,
-    /// The version of the change. No other event of the same shard has it.
+    /// The version of the change. No other event of the same shard has it, and those of a key ascend.
     pub version: u64,
+    /// The event's position in its shard, which ascends over all of the shard's keys. It equals `version`,
+    /// unless a transaction across groups reserved that version before it was applied.
+    pub position: u64,
     /// When the new value expires, in milliseconds since the Unix epoch, or `None` if it has no TTL.
     pub expires_at_ms: Option<u64>,
     /// The key's shard.
@@ -170,7 +173,7 @@ impl Client {
 ///
 /// Every committed change in the range is returned exactly once, through leader changes, restarts and shard
 /// moves, or the watch fails with [`ClientError::Compacted`]. The events of one shard, and so those of one
-/// key, come in the order of their versions. There is no order between shards, so the events of a transaction
+/// key, come in the order of their changes. There is no order between shards, so the events of a transaction
 /// across shards arrive separately.
 ///
 /// A watch fetches events only on demand, and buffers about 1 MiB (or one larger value) for each group. A
@@ -446,7 +449,7 @@ impl Watch {
                 continue;
             };
             for event in events {
-                let advance = Step::Advance(shard, event.version);
+                let advance = Step::Advance(shard, event.position);
                 self.steps.extend([advance, Step::Return(WatchItem::Event(event))]);
             }
             self.steps.extend([through, Step::Return(WatchItem::Event(last))]);
@@ -497,6 +500,7 @@ fn to_event(shard: ShardId, event: Event) -> Option<WatchEvent> {
         EventKind::Skipped => return None,
     };
     let expires_at_ms = (event.expires_at_ms != 0).then_some(event.expires_at_ms);
-    let Event { key, value, version, .. } = event;
-    Some(WatchEvent { kind, key, value, version, expires_at_ms, shard })
+    let Event { key, value, version: position, key_version, .. } = event;
+    let version = if key_version == 0 { position } else { key_version };
+    Some(WatchEvent { kind, key, value, version, position, expires_at_ms, shard })
 }

@@ -1,52 +1,83 @@
-//! Runs the comparisons and branches of one shard's part of a transaction, and merges the results of several
+//! Runs the comparisons and branches of each shard's part of a transaction, and merges the results of the
 //! shards into one reply.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use flotilla_types::limits::{READ_ONLY_TXN_BYTES_MAX, READ_ONLY_TXN_SHARD_BYTES_MAX};
-use flotilla_types::{EngineError, ShardId, shard_of_key};
+use flotilla_types::limits::READ_ONLY_TXN_BYTES_MAX;
+use flotilla_types::{EngineError, IndexedWriteBatch, ShardId, shard_of_key};
 
 use crate::api::op::Kind;
 use crate::api::txn::Evaluation;
 use crate::api::{Code, Op, Reply, Txn};
 use crate::options::KvLimits;
-use crate::validate::ValidatedCommit;
+use crate::state_machine::ShardKv;
+use crate::validate::ValidatedWrite;
 use crate::write_batch::ShardWriteBatch;
 use crate::write_stager::{INTEGER_BYTES_MAX, StagedWrite, WriteStager};
 
-impl ShardWriteBatch<'_, '_> {
-    /// Executes a transaction within this shard, or this shard's part of the one that `commit` commits.
-    /// Returns the reply to the whole transaction and, unless that is a refusal, the effects on this shard.
+/// The effects of a transaction on each shard of this group.
+pub(crate) type StagedShards = BTreeMap<ShardId, StagedWrite>;
+
+/// What one command or query has used of its limits so far, in all its shards.
+#[derive(Default)]
+pub(super) struct Work {
+    /// The size of the stored values that it has touched.
+    pub(super) touched_bytes: usize,
+    /// The size of the values that the else branch and the then branch return.
+    read_bytes: [usize; 2],
+}
+
+impl ShardKv {
+    /// Executes the parts of `write`, whose operation is `txn`, and returns the reply to the whole
+    /// transaction. The effects are left in `staged`, and must be dropped if the reply is a refusal.
     pub(crate) fn stage_txn(
         &self,
+        rows: &mut IndexedWriteBatch<'_>,
+        write: &ValidatedWrite,
         txn: &Txn,
-        commit: Option<&ValidatedCommit>,
-    ) -> Result<(Reply, Option<StagedWrite>), EngineError> {
-        let part = commit.map_or(txn, |commit| &commit.part);
-        let mut stager = WriteStager::new(self);
-        if let Some(refusal) =
-            self.load_keys(&mut stager, part.compares.iter().map(|compare| &compare.key))?
-        {
-            return Ok((refusal, None));
-        }
-        let votes = commit.map_or(&[][..], |commit| &commit.votes);
-        let succeeded = votes.iter().all(|vote| vote.evaluation.compares_hold) && stager.all_hold(part)?;
-        let own = self.run_branch(&mut stager, part, succeeded)?;
-        let reply = match commit {
-            Some(commit) => {
-                let voted =
-                    votes.iter().map(|vote| (ShardId(vote.intent.shard), vote.evaluation.of(succeeded)));
-                let replies = voted.chain([(self.shard, &own)]).collect();
-                merge_branch(txn, succeeded, commit.shards, &replies, &self.limits)
+        staged: &mut StagedShards,
+    ) -> Result<Reply, EngineError> {
+        let now_ms = self.read_time_ms(write.now_ms);
+        let votes = write.commit.as_ref().map_or(&[][..], |commit| &commit.votes[..]);
+        let mut succeeded = votes.iter().all(|vote| vote.evaluation.compares_hold);
+        let mut work = Work::default();
+        for (&shard, part) in write.parts.iter().filter(|(_, part)| !part.compares.is_empty()) {
+            let mut batch = self.shard_batch(rows, shard);
+            batch.advance_time(now_ms);
+            let mut stager = WriteStager::new(&batch).after_touching(work.touched_bytes);
+            let keys = part.compares.iter().map(|compare| &compare.key);
+            if let Some(refusal) = batch.load_keys(&mut stager, keys)? {
+                return Ok(refusal);
             }
-            None if own.is_outcome() => Reply { code: branch_code(succeeded).into(), ..own },
-            None => refused_op(succeeded, own.results.len(), &own),
-        };
-        let staged = reply.is_outcome().then(|| stager.finish());
-        Ok((reply, staged))
+            succeeded = succeeded && stager.all_hold(part)?;
+            work.touched_bytes = stager.touched_bytes();
+            staged.insert(shard, stager.finish());
+        }
+        let mut executed = Vec::with_capacity(write.parts.len());
+        for (&shard, part) in &write.parts {
+            let mut batch = self.shard_batch(rows, shard);
+            batch.advance_time(now_ms);
+            let stager = match staged.remove(&shard) {
+                Some(compared) => WriteStager::resume(&batch, compared),
+                None => WriteStager::new(&batch),
+            };
+            let mut stager = stager.after_touching(work.touched_bytes);
+            let reply = batch.run_branch(&mut stager, part, succeeded, &mut work)?;
+            let excess = batch.refuse_if_touches_too_much(&stager);
+            staged.insert(shard, stager.finish());
+            if let Some(refusal) = excess {
+                return Ok(refusal);
+            }
+            executed.push((shard, reply));
+        }
+        let voted = votes.iter().map(|vote| (ShardId(vote.intent.shard), vote.evaluation.of(succeeded)));
+        let replies = voted.chain(executed.iter().map(|(shard, reply)| (*shard, reply))).collect();
+        Ok(merge_branch(txn, succeeded, self.options.shards, &replies, &self.options.limits))
     }
+}
 
+impl ShardWriteBatch<'_, '_> {
     /// Reads the rows of `keys` into `stager`. Returns a refusal if their values are too large.
     pub(super) fn load_keys<'k>(
         &self,
@@ -62,25 +93,19 @@ impl ShardWriteBatch<'_, '_> {
         Ok(None)
     }
 
-    /// Returns the results of both branches of `part`, and discards their effects.
-    ///
-    /// The writes get their versions only when they are applied. Versions above `counter`, the write counter
-    /// when the keys were locked, therefore mean nothing and are not reported.
+    /// Returns the results of both branches of `part`, and discards their effects. `stager` has loaded its
+    /// keys.
     pub(super) fn evaluate(
         &self,
         stager: &WriteStager<'_, '_, '_>,
         part: &Txn,
         compares_hold: bool,
-        counter: u64,
+        work: &mut Work,
     ) -> Result<Evaluation, EngineError> {
-        let run = |succeeded| {
-            let mut reply = self.run_branch(&mut stager.clone(), part, succeeded)?;
-            for result in reply.results.iter_mut().filter(|result| result.version > counter) {
-                result.version = if result.code() == Code::NoKey { counter } else { 0 };
-            }
-            Ok::<_, EngineError>(Reply { version: counter, ..reply })
-        };
-        Ok(Evaluation { compares_hold, then_reply: run(true)?, else_reply: run(false)? })
+        work.touched_bytes = stager.touched_bytes();
+        let then_reply = self.run_branch(&mut stager.clone(), part, true, work)?;
+        let else_reply = self.run_branch(&mut stager.clone(), part, false, work)?;
+        Ok(Evaluation { compares_hold, then_reply, else_reply })
     }
 
     // Returns `Ok` with the result of each operation, or the refusal of one with the results before it.
@@ -89,15 +114,17 @@ impl ShardWriteBatch<'_, '_> {
         stager: &mut WriteStager<'_, '_, '_>,
         part: &Txn,
         succeeded: bool,
+        work: &mut Work,
     ) -> Result<Reply, EngineError> {
-        let max = reads_bytes_max(part, READ_ONLY_TXN_SHARD_BYTES_MAX, &self.limits);
+        let max = reads_bytes_max(part, READ_ONLY_TXN_BYTES_MAX, &self.limits);
         let mut results = Vec::with_capacity(part.branch(succeeded).len());
-        let mut read_bytes = 0;
+        let read_bytes = &mut work.read_bytes[usize::from(succeeded)];
         for op in part.branch(succeeded) {
             let Some(kind) = &op.kind else { continue };
             let result = stager.run(kind)?;
-            read_bytes += bytes_read(op, &result);
-            let refusal = (read_bytes > max).then(|| reads_too_large(max));
+            work.touched_bytes = stager.touched_bytes();
+            *read_bytes += bytes_read(op, &result);
+            let refusal = (*read_bytes > max).then(|| reads_too_large(max));
             match refusal.or_else(|| self.refuse_if_touches_too_much(stager)) {
                 Some(refusal) => return Ok(Reply { results, ..refusal }),
                 None if !result.is_outcome() => return Ok(Reply { results, ..result }),
@@ -111,7 +138,7 @@ impl ShardWriteBatch<'_, '_> {
         let max = self.limits.touched_bytes_max;
         (stager.touched_bytes() > max).then(|| {
             let message = format!(
-                "the stored values of the transaction's keys in one shard exceed the limit of {max} bytes; \
+                "the stored values of the transaction's keys in one group exceed the limit of {max} bytes; \
                  split the transaction"
             );
             Reply::refused(Code::TooLarge, message)

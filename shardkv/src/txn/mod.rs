@@ -1,23 +1,25 @@
 //! Transactions: strictly serializable, on keys of any shards, without timestamps or old versions.
 //!
-//! A transaction within one shard is an ordinary write. One across shards uses two-phase commit with presumed
+//! A transaction within one group is an ordinary write. One across groups uses two-phase commit with presumed
 //! abort (Mohan et al., TODS 1986), and holds locks only while it commits. The shard of its highest slot is
-//! the *primary*, whose group's leader is the *coordinator*. The other shards are *participants*.
+//! the *primary*, whose group's leader is the *coordinator*. The shards of other groups are *participants*.
+//! A command covers all of a transaction's shards in one group, but what it stores belongs to each shard.
 //!
 //! ```text
 //!   participant                 coordinator                    primary
 //!      |<--- Prepare(part) ---------|<------- txn_epoch ----------|
 //!   stores an intent                |                             |
-//!      |---- PrepareVote ---------->|--- Write(txn, votes) ------>|  the commit point: its own writes,
+//!      |---- PrepareVote ---------->|--- Write(txn, votes) ------>|  the commit point: its group's writes,
 //!      |                            |<------- Decision -----------|  the session and the decision
 //!      |                     replies to the client                |
 //!      |<--- Finish(verdict) -------|                             |
 //!   applies the branch              |                             |
-//!      |---- Ok ------------------->|--- Finish(forget) --------->|  deletes the decision
+//!      |---- Ok ------------------->|--- a later commit --------->|  deletes the decision
 //! ```
 //!
-//! The transaction is serialized at the commit point, when all participants hold their locks. The primary
-//! needs none. Its session makes the request take effect once, however many *attempts* it takes.
+//! The transaction is serialized at the commit point, when all participants hold their locks. The shards
+//! that the commit itself writes need none. The primary's session makes the request take effect once, however
+//! many *attempts* it takes.
 //!
 //! **Locks.** An intent locks the keys that either branch writes exclusively, and the others shared. A key
 //! with a TTL is locked exclusively too, because no reader may see it expire before the commit. `Finish` runs
@@ -31,6 +33,10 @@
 //! | stale read                 | ignores locks                                                             |
 //! | `Expire`                   | skips the key, and `Finish` makes it due again                            |
 //!
+//! **Versions.** `Prepare` reserves the versions of its writes, so that the vote can report them. No other
+//! write of those keys comes in between, so each key's versions ascend. `Finish` advances the write counter
+//! again, for the positions of its events. A change feed therefore never waits for an intent.
+//!
 //! **Failures.** A participant whose intent stays open sends `Inquire`. Without a decision, the primary
 //! raises its *transaction epoch* and answers abort. A commit applies only in the epoch in which its attempt
 //! began, so an abort needs no row. A primary whose decision stays open sends `Finish` again. The leader does
@@ -41,8 +47,9 @@
 //! decision lists, which is aborted.
 //!
 //! **Moves and freezes.** Only the group that serves a shard answers for it. Intents, decisions and counters
-//! travel in the final chunk, so a seal waits for no transaction. A frozen group refuses `Prepare` and
-//! commits, applies `Finish` and `Inquire`, and gives no proof of its freeze while it has an intent.
+//! travel in the final chunk, so a seal waits for no transaction. A vote stays valid wherever its shard goes,
+//! and a commit is refused if a shard without a vote has left. A frozen group refuses `Prepare` and commits,
+//! applies `Finish` and `Inquire`, and gives no proof of its freeze while it has an intent.
 
 mod evaluate;
 mod open;
@@ -50,8 +57,9 @@ mod participant;
 mod primary;
 mod read;
 
+pub(crate) use evaluate::StagedShards;
 pub use evaluate::merge_evaluations;
-pub(crate) use open::{OpenTxns, check_moved_txns};
+pub(crate) use open::{OpenTxns, check_moved_txns, key_locked};
 pub use primary::build_commit;
 
 use crate::api::{Code, Reply};

@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use flotilla_types::mutants::{self, Mutant};
-use flotilla_types::{EngineError, Reader, ShardId, Wire};
+use flotilla_types::{EngineError, Reader, ShardId, Wire, shard_of_key};
 use prost::Message;
 
 use super::retry_later;
 use crate::api::op::Kind;
-use crate::api::txn::{AttemptId, Decision, Inquire, Intent, IntentId, LockConflict, Verdict};
+use crate::api::txn::{AttemptId, Decision, Inquire, Intent, IntentId, LockConflict, Prepare, Verdict};
 use crate::api::{Code, FinalShardState, IntentStatus, LockMode, Reply, Txn};
 use crate::rows::{KeySpace, RowKey};
 use crate::state::ShardState;
@@ -52,21 +52,11 @@ impl OpenTxns {
         Some((key, &self.intents[number]))
     }
 
-    /// Returns an intent whose locks conflict with those that `txn` needs.
+    /// Returns the intent that keeps a request from reading `key`, or from writing it if `writes` is set.
     ///
     /// It does not matter here that a key with a TTL needs an exclusive lock: any lock on it is exclusive.
-    pub(super) fn txn_blocker(&self, txn: &Txn) -> Option<&Intent> {
-        txn.accesses()
-            .find_map(|(key, writes)| if writes { self.write_blocker(key) } else { self.read_blocker(key) })
-    }
-
-    /// Returns an intent that keeps `op` from being applied.
-    pub(crate) fn op_blocker(&self, op: &Kind) -> Option<&Intent> {
-        match op {
-            Kind::Txn(txn) => self.txn_blocker(txn),
-            Kind::Get(get) => self.read_blocker(&get.key),
-            write => self.write_blocker(write.key()?),
-        }
+    fn blocker(&self, (key, writes): (&Bytes, bool)) -> Option<&Intent> {
+        if writes { self.write_blocker(key) } else { self.read_blocker(key) }
     }
 
     /// Returns the number of intents, the oldest of them, and the number of decisions.
@@ -149,18 +139,38 @@ impl ShardKv {
         Some(self.served_txns(shard)?.intents.values().next_back()?.id(shard))
     }
 
-    /// Returns an intent for which `shard` would refuse a write of `op` with `KeyLocked`.
+    /// Returns an intent for which a write of `op`, whose primary is `shard`, would be refused with
+    /// `KeyLocked`.
     pub fn op_lock_conflict(&self, shard: ShardId, op: &Kind) -> Option<LockConflict> {
-        Some(self.served_txns(shard)?.op_blocker(op)?.conflict(shard))
+        if let Kind::Txn(txn) = op {
+            return self.part_lock_conflict(txn);
+        }
+        Some(self.served_txns(shard)?.blocker((op.key()?, !op.is_read_only()))?.conflict(shard))
     }
 
-    /// Returns an intent for which `shard` would refuse a new `Prepare` or a commit of `part` with
-    /// `KeyLocked`. Keys of other shards are ignored.
-    pub fn part_lock_conflict(&self, shard: ShardId, part: &Txn) -> Option<LockConflict> {
-        Some(self.served_txns(shard)?.txn_blocker(part)?.conflict(shard))
+    /// Returns an intent whose locks keep the group from executing `part`. Keys of other groups are ignored.
+    pub fn part_lock_conflict(&self, part: &Txn) -> Option<LockConflict> {
+        self.find_conflict(part, None)
     }
 
-    fn serves(&self, shard: ShardId) -> bool {
+    /// Returns an intent for which `prepare` would be refused with `KeyLocked`.
+    pub fn prepare_lock_conflict(&self, prepare: &Prepare) -> Option<LockConflict> {
+        self.find_conflict(&prepare.part, Some(prepare.attempt))
+    }
+
+    fn find_conflict(&self, part: &Txn, own: Option<AttemptId>) -> Option<LockConflict> {
+        if self.open_txns.is_empty() {
+            return None;
+        }
+        part.accesses().find_map(|(key, writes)| {
+            let shard = shard_of_key(key, self.options.shards);
+            let intent = self.served_txns(shard)?.blocker((key, writes))?;
+            (Some(intent.attempt) != own).then(|| intent.conflict(shard))
+        })
+    }
+
+    /// Returns whether the group holds `shard` and answers for it.
+    pub fn serves(&self, shard: ShardId) -> bool {
         !self.group.lost_quorum && self.shards.get(shard).is_some_and(ShardState::is_serving)
     }
 
@@ -258,15 +268,13 @@ impl ShardKv {
     }
 }
 
-impl ShardWriteBatch<'_, '_> {
-    /// Returns the refusal of a command that needs a key which `intent` has locked.
-    pub(crate) fn key_locked(&self, intent: &Intent) -> Reply {
-        let message = format!(
-            "a key in shard {} is locked by a transaction that shard {} decides; retry when it has finished",
-            self.shard, intent.attempt.primary
-        );
-        retry_later(Code::KeyLocked, message)
-    }
+/// Returns the refusal of a command that needs a locked key.
+pub(crate) fn key_locked(conflict: LockConflict) -> Reply {
+    let message = format!(
+        "a key in shard {} is locked by a transaction that shard {} decides; retry when it has finished",
+        conflict.intent.shard, conflict.primary
+    );
+    retry_later(Code::KeyLocked, message)
 }
 
 /// Checks the intents and decisions in the final chunk of `shard`.

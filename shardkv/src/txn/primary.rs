@@ -2,7 +2,7 @@
 
 use flotilla_types::limits::READ_ONLY_TXN_BYTES_MAX;
 use flotilla_types::mutants::{self, Mutant};
-use flotilla_types::{EngineError, Reader, ShardId};
+use flotilla_types::{EngineError, IndexedWriteBatch, Reader, ShardId};
 
 use super::evaluate::{reads_bytes_max, reads_too_large};
 use super::{OpenTxns, retry_later};
@@ -11,7 +11,7 @@ use crate::api::txn::{AttemptId, Commit, Decision, Evaluation, Inquire, PrepareV
 use crate::api::{Code, QueryResult, Reply, Response, Txn};
 use crate::options::KvLimits;
 use crate::state_machine::ShardKv;
-use crate::validate::{ValidatedCommit, validate_request};
+use crate::validate::validate_request;
 use crate::write_batch::ShardWriteBatch;
 
 /// Returns the [`Commit`] of an attempt from the votes of all its participants, in any order.
@@ -32,7 +32,7 @@ pub fn build_commit(txn: &Txn, attempt: AttemptId, mut votes: Vec<PrepareVote>) 
             with_results.for_each(|reply| *reply = refusal.clone());
         }
     }
-    Commit { attempt, votes }
+    Commit { attempt, votes, forget: Vec::new() }
 }
 
 impl ShardKv {
@@ -59,13 +59,25 @@ impl ShardKv {
     pub(crate) fn record_decision(
         &mut self,
         batch: &mut ShardWriteBatch<'_, '_>,
-        commit: &ValidatedCommit,
+        commit: &Commit,
         reply: &Reply,
     ) {
         assert!(reply.is_outcome(), "a refused commit must leave no decision");
         let verdict = if reply.code() == Code::Ok { Verdict::Then } else { Verdict::Else };
         let intents = commit.votes.iter().map(|vote| vote.intent).collect();
         self.put_decision(batch, Decision { attempt: commit.attempt, verdict: verdict.into(), intents });
+    }
+
+    /// Deletes the decisions of `attempts` that are in shards which the group serves.
+    pub(crate) fn forget(&mut self, rows: &mut IndexedWriteBatch<'_>, attempts: &[AttemptId]) {
+        for &attempt in attempts {
+            let shard = ShardId(attempt.primary);
+            if self.decision(shard, attempt).is_some() {
+                let mut batch = self.shard_batch(rows, shard);
+                self.delete_decision(&mut batch, attempt);
+                self.store_shard_deferred(shard, batch.state);
+            }
+        }
     }
 
     pub(crate) fn inquire(&mut self, inquire: Inquire) -> Response {

@@ -140,6 +140,8 @@ pub enum TxnStep {
     Prepare,
     /// `Finish`, possibly again, if the commit has been applied.
     Finish,
+    /// The whole transaction as one write without votes, as if the primary's group served both shards.
+    Write,
 }
 
 /// Returns a transaction that applies `ops`. A compare-and-set among them becomes a comparison, and a write

@@ -101,27 +101,26 @@ fn txn_kind() -> BoxedStrategy<Kind> {
         (any::<bool>(), branch.clone(), branch).prop_map(|(compares_hold, then_reply, else_reply)| {
             Evaluation { compares_hold, then_reply, else_reply }
         });
-    let resolution = (number(), attempt(), 0i32..5).prop_map(|(number, attempt, verdict)| Resolution {
-        number,
-        attempt,
-        verdict,
-    });
+    let resolution = (small_number(), number(), attempt(), 0i32..5)
+        .prop_map(|(shard, number, attempt, verdict)| Resolution { shard, number, attempt, verdict });
     prop_oneof![
         4 => (any_txn(), attempt(), number()).prop_map(|(txn, attempt, now_ms)| {
-            let (shard, part) = txn.split(3).pop_first().unwrap_or((ShardId(0), txn));
-            Kind::Prepare(Prepare { shard: shard.get(), attempt, part, now_ms, account: 0 })
+            let part = Txn::join(txn.split(3).into_values().take(1 + (now_ms % 2) as usize));
+            Kind::Prepare(Prepare { attempt, part, now_ms, account: 0 })
         }),
         3 => (any_txn(), attempt(), id(), evaluation, number()).prop_map(|(txn, attempt, id, evaluation, now_ms)| {
             let mut shards: Vec<u32> = txn.split(3).keys().map(|shard| shard.get()).collect();
             let shard = shards.pop().unwrap_or(0);
             let vote =
                 |shard| PrepareVote { intent: IntentId { shard, number: 1 }, evaluation: evaluation.clone() };
-            let commit = Some(Box::new(Commit { attempt, votes: shards.into_iter().map(vote).collect() }));
+            let votes: Vec<_> = shards.into_iter().skip(usize::from(now_ms % 3 == 0)).map(vote).collect();
+            let forget = vec![AttemptId { nonce: now_ms, ..attempt }];
+            let commit = (!votes.is_empty()).then(|| Box::new(Commit { attempt, votes, forget }));
             let op = Some(Op { kind: Some(op::Kind::Txn(txn)) });
             Kind::Write(Write { shard, id, op, now_ms, idempotency_key: None, commit, account: 0 })
         }),
-        3 => (small_number(), prop::collection::vec(resolution, 0..4), prop::collection::vec(attempt(), 0..2))
-            .prop_map(|(shard, resolutions, forget)| Kind::Finish(Finish { resolutions, forget, shard })),
+        3 => (prop::collection::vec(resolution, 0..4), prop::collection::vec(attempt(), 0..2))
+            .prop_map(|(resolutions, forget)| Kind::Finish(Finish { resolutions, forget })),
         1 => (attempt(), small_number(), number()).prop_map(|(attempt, shard, number)| {
             Kind::Inquire(Inquire { attempt, intent: IntentId { shard, number } })
         }),
@@ -423,7 +422,7 @@ proptest! {
         let changes = ChangesQuery { positions, start: start.clone(), end, keys_only: seal, bytes_max };
         group.leader.query(Query::Changes(changes));
         group.leader.query(Query::Get { shard, key: start, now_ms, locks });
-        group.leader.query(Query::ReadTxn { shard, part, now_ms });
+        group.leader.query(Query::ReadTxn { part, now_ms });
     }
 }
 

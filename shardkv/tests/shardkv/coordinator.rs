@@ -13,9 +13,9 @@ fn show(effects: Vec<Effect>) -> String {
         Effect::Commit => "commit".to_owned(),
         Effect::Finish(finish) => {
             let resolution = finish.resolutions[0];
-            format!("{:?} {}/{}", resolution.verdict(), finish.shard, resolution.number)
+            format!("{:?} {}/{}", resolution.verdict(), resolution.shard, resolution.number)
         }
-        Effect::Forget(finish) => format!("forget at {}", finish.shard),
+        Effect::Forget(finish) => format!("forget at {}", finish.forget[0].primary),
     };
     effects.into_iter().map(show).collect::<Vec<_>>().join(", ")
 }

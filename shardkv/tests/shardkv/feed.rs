@@ -400,7 +400,34 @@ fn participant_writes_its_events_when_it_finishes_a_commit() {
     }
     let events = [0, 1]
         .map(|shard: u32| show(&read_all(&cluster.groups[shard as usize].leader, shard, 0, 1).unwrap()));
-    assert_eq!(events, ["1:b=2", "1:a=2"]);
+    assert_eq!(events, ["3:b=2", "1:a=2"], "each `Prepare` has reserved a version");
+}
+
+#[test]
+fn reserved_version_delays_no_event_and_does_not_depend_on_a_later_feed() {
+    for (was_watched, shown, key_versions) in
+        [(true, "4:{b}c=c 5:Expired(b) 6:b=new", vec![0, 2, 3]), (false, "3:{b}c=c 4:b=new", vec![0, 2])]
+    {
+        let mut cluster = new_cluster(2, 2);
+        let renew = Kind::RenewFeeds(renewal(vec![0], cluster.now_ms, UNLIMITED));
+        cluster.write(GroupId(1), b"b", None, put(b"b", b"old", 10));
+        cluster.now_ms += 10;
+        if was_watched {
+            cluster.groups[0].commit(renew.clone());
+        }
+        let id = cluster.fresh_id();
+        let mut attempt = cluster.begin(txn(vec![], vec![put(b"b", b"new", 0), get(b"a")], vec![]), id);
+        cluster.prepare(&mut attempt, 0).expect("no key is locked");
+        cluster.groups[0].commit(renew);
+        cluster.write(GroupId(1), b"b", None, put(b"{b}c", b"c", 0));
+        assert_eq!(read_all(&cluster.groups[0].leader, 0, 2, 1).unwrap().len(), 1);
+        let (reply, verdict) = cluster.commit_attempt(&attempt);
+        cluster.finish(attempt.intent(0), verdict);
+        let events = read_all(&cluster.groups[0].leader, 0, 2, 1).unwrap();
+        assert_eq!(show(&events), shown);
+        assert_eq!(events.iter().map(|event| event.key_version).collect::<Vec<_>>(), key_versions);
+        assert_eq!(key_versions.last(), Some(&reply.results[0].version));
+    }
 }
 
 #[test]

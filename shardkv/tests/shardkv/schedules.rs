@@ -107,6 +107,7 @@ fn txn_step() -> impl Strategy<Value = Step> {
     prop_oneof![
         4 => (0u64..3, txn).prop_map(|(client, txn)| Step::Begin { client, txn }),
         16 => (age, message).prop_map(|(age, step)| Step::Coordinate { age, step }),
+        3 => Just(Step::Coordinate { age: 0, step: TxnStep::Write }),
         1 => Just(Step::Inquire),
         1 => (0u64..40).prop_map(|ms| Step::AdvanceTime { ms }),
         1 => (1..=GROUPS).prop_map(|gid| Step::Expire { gid, shard: 0 }),

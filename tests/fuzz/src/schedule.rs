@@ -76,6 +76,7 @@ fn choose_txn_step(choices: &mut Choices<'_>) -> Step {
         2 => Step::Inquire,
         3 => Step::Coordinate { age: choices.index(3), step: TxnStep::Prepare },
         4 => Step::Coordinate { age: choices.index(3), step: TxnStep::Finish },
+        5 => Step::Coordinate { age: choices.index(3), step: TxnStep::Write },
         _ => Step::Coordinate { age: choices.index(3), step: TxnStep::Next },
     }
 }

@@ -60,7 +60,7 @@ impl FakeCluster {
             shard.versions.insert(key.clone(), shard.counter);
             if shard.compacted.is_some() {
                 let version = shard.counter;
-                shard.events.push(Event { kind: kind.into(), key, value, version, expires_at_ms: 0 });
+                shard.events.push(Event { kind: kind.into(), key, value, version, ..Event::default() });
             }
         });
     }

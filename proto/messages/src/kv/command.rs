@@ -5,7 +5,7 @@ use flotilla_types::ShardConfig;
 use super::feed::RenewFeeds;
 use super::freeze::{ExpireFreeze, Freeze, RenewFreeze, Thaw};
 use super::restore::{AbandonRestore, OpenRestore, PublishRestore, RestoreRows};
-use super::txn::{Commit, Decision, Finish, Inquire, Prepare, PrepareVote, Verdict};
+use super::txn::{Commit, Decision, Finish, Inquire, Prepare, PrepareVotes, Verdict};
 use super::{Chunk, Op, Reply, TransferCursor, WriteId};
 
 /// One replicated command.
@@ -99,7 +99,8 @@ pub enum Kind {
 /// A client's write.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Write {
-    /// The shard of the operation's primary key. Without `commit`, all its keys must belong to that shard.
+    /// The shard of the operation's primary key. A transaction is refused with `OutDated` if another of its
+    /// shards has no vote in `commit` and is not served by this group.
     #[prost(uint32, tag = "1")]
     pub shard: u32,
     /// The id that deduplicates retries. Required.
@@ -115,7 +116,7 @@ pub struct Write {
     /// The key that deduplicates repeats of the write under other ids.
     #[prost(message, optional, tag = "5")]
     pub idempotency_key: Option<super::IdempotencyKey>,
-    /// For a transaction across shards, the attempt that this write commits. `op` is the whole transaction.
+    /// For a transaction across groups, the attempt that this write commits. `op` is the whole transaction.
     #[prost(message, optional, boxed, tag = "6")]
     pub commit: Option<Box<Commit>>,
     /// The account of the user whose share the session and the idempotency record take, or 0.
@@ -193,7 +194,7 @@ impl From<Reply> for Response {
 pub enum TxnResult {
     /// The result of `Prepare`.
     #[prost(message, tag = "2")]
-    Vote(Box<PrepareVote>),
+    Votes(PrepareVotes),
     /// The result of a write whose own attempt committed. If a write with `commit` has no such result, its
     /// attempt did not commit, even if the reply is the stored outcome of an earlier attempt.
     #[prost(message, tag = "3")]

@@ -31,11 +31,9 @@ pub enum Query {
         /// The leader's Unix time in milliseconds, as in [`Query::Get`].
         now_ms: u64,
     },
-    /// Evaluates one shard's part of a transaction that writes nothing, without taking locks.
+    /// Evaluates one group's part of a transaction that writes nothing, without taking locks.
     ReadTxn {
-        /// The shard that all keys of `part` belong to.
-        shard: ShardId,
-        /// The comparisons and gets.
+        /// The comparisons and gets, on keys of any shards of the group.
         part: Txn,
         /// The leader's Unix time in milliseconds, as in [`Query::Get`].
         now_ms: u64,
@@ -57,7 +55,7 @@ pub enum Query {
     },
     /// Checks whether a freeze would refuse this write, so that the leader need not propose it.
     PrecheckWrite(Write),
-    /// Begins an attempt of a transaction across shards, at its primary. The write has no `commit` yet.
+    /// Begins an attempt of a transaction across groups, at its primary. The write has no `commit` yet.
     BeginTxn(Write),
     /// Reads the proof of the freeze with this id.
     Freeze(u64),
@@ -120,8 +118,8 @@ pub enum QueryResult {
     Locked(LockConflict),
     /// The result of `BeginTxn` if an attempt is needed: the primary's transaction epoch.
     TxnEpoch(u64),
-    /// The result of `ReadTxn`.
-    ReadTxn(ReadVote),
+    /// The result of `ReadTxn`, with one element for each shard in ascending order.
+    ReadTxn(Vec<ReadVote>),
     /// The result of `Changes`, with one element for each requested shard.
     Changes(Vec<ShardChanges>),
     /// The result of `Scan`.

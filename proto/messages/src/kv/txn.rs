@@ -1,12 +1,13 @@
-//! Transactions, and the messages of the two-phase commit that applies one across shards.
+//! Transactions, and the messages of the two-phase commit that applies one across groups.
 //!
-//! The shard of [`Txn::primary_key`] is the *primary*, and its group's leader is the *coordinator*. The other
-//! shards are *participants*. Each participant applies a [`Prepare`], which stores an *intent* that locks its
-//! keys. The primary then applies a write with a [`Commit`], which is the commit point, and the participants
-//! apply a [`Finish`]. A participant that hears nothing sends an [`Inquire`].
+//! The shard of [`Txn::primary_key`] is the *primary*, and its group's leader is the *coordinator*. The
+//! shards of other groups are *participants*. Each of those groups applies a [`Prepare`], which stores in
+//! each participant an *intent* that locks its keys. The primary's group then applies a write with a
+//! [`Commit`], which is the commit point, and the others apply a [`Finish`]. A participant that hears nothing
+//! sends an [`Inquire`].
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use flotilla_types::slot::slot_of_key;
@@ -59,6 +60,23 @@ impl Txn {
         all.next().is_some_and(|first| all.any(|shard| shard != first))
     }
 
+    /// Returns the shards of the keys in a cluster of `shards` shards.
+    pub fn shards(&self, shards: u32) -> BTreeSet<ShardId> {
+        self.keys().map(|key| shard_of_key(key, shards)).collect()
+    }
+
+    /// Combines parts that [`Txn::split`] has returned. Splitting the result gives the same parts again.
+    pub fn join(parts: impl IntoIterator<Item = Self>) -> Self {
+        let mut parts = parts.into_iter();
+        let mut joined = parts.next().unwrap_or_default();
+        for part in parts {
+            joined.compares.extend(part.compares);
+            joined.then_ops.extend(part.then_ops);
+            joined.else_ops.extend(part.else_ops);
+        }
+        joined
+    }
+
     /// Returns each shard's comparisons and operations, in their order. The last shard is the primary.
     /// Operations without a key are left out.
     pub fn split(&self, shards: u32) -> BTreeMap<ShardId, Self> {
@@ -105,7 +123,7 @@ pub struct Intent {
     /// [`Prepare::now_ms`].
     #[prost(uint64, tag = "6")]
     pub prepared_at_ms: u64,
-    /// The shard's write counter when the locks were taken.
+    /// The shard's write counter when the locks were taken. The next versions are reserved for the writes.
     #[prost(uint64, tag = "7")]
     pub counter: u64,
     /// The keys that had a TTL and had not expired. They are locked exclusively even if they are only read.
@@ -123,6 +141,9 @@ pub struct Intent {
     /// [`Prepare::account`].
     #[prost(fixed64, tag = "12")]
     pub account: u64,
+    /// Whether the shard had a change feed, so that the expiry of a row that is replaced takes a version.
+    #[prost(bool, tag = "13")]
+    pub was_watched: bool,
 }
 
 impl Intent {
@@ -137,15 +158,26 @@ impl Intent {
     }
 }
 
-/// The part of a write that makes it the commit of a transaction across shards.
+/// A group's answer to [`Prepare`].
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct PrepareVotes {
+    /// The vote of each shard, in ascending order.
+    #[prost(message, repeated, tag = "1")]
+    pub votes: Vec<PrepareVote>,
+}
+
+/// The part of a write that makes it the commit of a transaction across groups.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Commit {
     /// The attempt that collected the votes.
     #[prost(message, required, tag = "1")]
     pub attempt: AttemptId,
-    /// The vote of each participant, in ascending order of shards.
+    /// The vote of each participant, in ascending order of shards. The commit itself writes all other shards.
     #[prost(message, repeated, tag = "2")]
     pub votes: Vec<PrepareVote>,
+    /// Earlier attempts whose decisions are to be deleted, as by [`Finish::forget`].
+    #[prost(message, repeated, tag = "3")]
+    pub forget: Vec<AttemptId>,
 }
 
 /// The primary's record of a committed attempt. It is kept until every participant has finished.

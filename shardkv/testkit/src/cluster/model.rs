@@ -233,11 +233,11 @@ impl ShardModel {
         ModelReply { created, ..self.get(key) }
     }
 
-    // With a `participant`, the keys of shard 0 are read from that model, and its writes are discarded.
-    fn txn(&mut self, txn: &Txn, participant: Option<Self>) -> ModelReply {
-        let voted_counter = participant.as_ref().map(|participant| participant.counter);
-        let is_remote = |key: &[u8]| voted_counter.is_some() && shard_of_key(key, SHARDS).get() == 0;
-        let mut models = [self.clone(), participant.unwrap_or_default()];
+    // With a `participant`, the keys of shard 0 are read from that model and written to it.
+    fn txn(&mut self, txn: &Txn, participant: Option<&mut Self>) -> ModelReply {
+        let has_participant = participant.is_some();
+        let is_remote = |key: &[u8]| has_participant && shard_of_key(key, SHARDS).get() == 0;
+        let mut models = [self.clone(), participant.as_deref().cloned().unwrap_or_default()];
         let succeeded = txn.compares.iter().all(|compare| {
             let found = models[usize::from(is_remote(&compare.key))].live(&compare.key);
             match compare.condition.as_ref().expect("a condition") {
@@ -249,17 +249,17 @@ impl ShardModel {
         });
         let mut results = Vec::new();
         for op in txn.branch(succeeded).iter().filter_map(|op| op.kind.as_ref()) {
-            let is_remote = is_remote(&key_of(op));
-            let mut result = models[usize::from(is_remote)].run(op);
-            match (result.code, voted_counter.filter(|counter| is_remote && result.version > *counter)) {
-                (Code::Ok, Some(_)) => result.version = 0,
-                (Code::NoKey, Some(counter)) => result.version = counter,
-                (Code::Ok | Code::NoKey, None) => {}
-                (refusal, _) => return ModelReply::refusal(refusal),
+            let result = models[usize::from(is_remote(&key_of(op)))].run(op);
+            if !matches!(result.code, Code::Ok | Code::NoKey) {
+                return ModelReply::refusal(result.code);
             }
             results.push(result);
         }
-        [*self, _] = models;
+        let [own, remote] = models;
+        *self = own;
+        if let Some(participant) = participant {
+            *participant = remote;
+        }
         ModelReply {
             results,
             ..model_reply(if succeeded { Code::Ok } else { Code::CompareFailed }, self.counter)
@@ -267,7 +267,7 @@ impl ShardModel {
     }
 
     /// Executes `op` unless it meets a lock. A transaction across shards needs the model of its participant.
-    pub fn run_unless_locked(&mut self, op: &OpKind, participant: Option<Self>) -> ModelReply {
+    pub fn run_unless_locked(&mut self, op: &OpKind, participant: Option<&mut Self>) -> ModelReply {
         let is_locked = match op {
             OpKind::Txn(txn) => txn.accesses().any(|(key, writes)| self.is_locked(key, writes)),
             single => self.is_locked(&key_of(single), !is_read(single)),
@@ -306,6 +306,8 @@ impl ShardModel {
         self.advance_time(now_ms);
         self.prepares += 1;
         let prepared = Prepared { attempt, part, time_ms: self.time_ms, counter: self.counter };
+        let writes = |branch| prepared.part.branch(branch).iter().filter(|op| !op.is_read_only()).count();
+        self.counter += writes(true).max(writes(false)) as u64;
         self.prepared.insert(self.prepares, prepared);
         Ok(self.prepares)
     }
@@ -322,10 +324,12 @@ impl ShardModel {
             return;
         };
         let now_ms = std::mem::replace(&mut self.time_ms, prepared.time_ms);
+        let counter = std::mem::replace(&mut self.counter, prepared.counter);
         for op in prepared.part.branch(verdict == Verdict::Then) {
             self.run(op.kind.as_ref().expect("an operation"));
         }
         self.time_ms = now_ms;
+        self.counter += counter - prepared.counter;
     }
 
     fn expiry(&self, ttl_ms: u64, expires_at_ms: u64) -> u64 {

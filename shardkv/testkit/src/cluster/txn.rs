@@ -45,13 +45,7 @@ impl TestCluster {
     /// Returns the `Prepare` of an attempt for one of its participants.
     pub fn prepare_command(&self, attempt: &Attempt, shard: u32) -> Kind {
         let part = attempt.txn.split(self.shards).remove(&ShardId(shard)).expect("the shard takes part");
-        Kind::Prepare(Prepare {
-            shard,
-            attempt: attempt.id,
-            part,
-            now_ms: self.timestamp(),
-            account: self.account,
-        })
+        Kind::Prepare(Prepare { attempt: attempt.id, part, now_ms: self.timestamp(), account: self.account })
     }
 
     /// Prepares an attempt in one participant, and returns its vote.
@@ -60,13 +54,14 @@ impl TestCluster {
     /// Returns the participant's refusal.
     pub fn prepare(&mut self, attempt: &mut Attempt, shard: u32) -> Result<PrepareVote, Box<Reply>> {
         let response = self.send_to_shard(shard, self.prepare_command(attempt, shard));
-        let Some(TxnResult::Vote(vote)) = response.txn else {
+        let Some(TxnResult::Votes(mut voted)) = response.txn else {
             return Err(response.reply.expect("every response has a reply").into());
         };
+        let vote = voted.votes.remove(0);
         if attempt.votes.iter().all(|first| first.intent.shard != shard) {
-            attempt.votes.push(PrepareVote::clone(&vote));
+            attempt.votes.push(vote.clone());
         }
-        Ok(*vote)
+        Ok(vote)
     }
 
     /// Returns the write that commits an attempt with its votes.
@@ -101,7 +96,7 @@ impl TestCluster {
 
     /// Deletes the decision of an attempt.
     pub fn forget(&mut self, attempt: AttemptId) {
-        let finish = Finish { shard: attempt.primary, forget: vec![attempt], resolutions: Vec::new() };
+        let finish = Finish { forget: vec![attempt], resolutions: Vec::new() };
         self.send_to_shard(attempt.primary, Kind::Finish(finish));
     }
 
@@ -141,8 +136,9 @@ impl Attempt {
 
 /// Returns the `Finish` that applies a verdict to one intent.
 pub fn finish_command(Inquire { attempt, intent }: Inquire, verdict: Verdict) -> Kind {
-    let resolutions = vec![Resolution { number: intent.number, attempt, verdict: verdict.into() }];
-    Kind::Finish(Finish { shard: intent.shard, resolutions, forget: Vec::new() })
+    let resolutions =
+        vec![Resolution { shard: intent.shard, number: intent.number, attempt, verdict: verdict.into() }];
+    Kind::Finish(Finish { resolutions, forget: Vec::new() })
 }
 
 pub fn compare(key: &[u8], condition: Condition) -> Compare {

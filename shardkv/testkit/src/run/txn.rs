@@ -11,7 +11,7 @@ use flotilla_types::ShardId;
 use super::ScheduleRunner;
 use crate::cluster::model::{ModelReply, is_read};
 use crate::cluster::txn::Attempt;
-use crate::steps::{SHARDS, TxnStep};
+use crate::steps::{SHARDS, TxnStep, key_of};
 
 const PARTICIPANT: u32 = 0;
 const PRIMARY: u32 = 1;
@@ -48,6 +48,7 @@ impl ScheduleRunner {
         let Some(index) = self.coordinators.len().checked_sub(1 + age) else { return };
         let Coordinator { attempt, verdict, is_finished } = &self.coordinators[index];
         match (step, *verdict) {
+            (TxnStep::Write, _) => self.write_without_votes(index),
             (TxnStep::Prepare, _) => self.prepare(index),
             (TxnStep::Next, _) if attempt.votes.is_empty() => self.prepare(index),
             (TxnStep::Next, None) => self.commit(index),
@@ -99,6 +100,32 @@ impl ScheduleRunner {
         assert_eq!(vote.map(|vote| vote.intent.number).map_err(|refusal| refusal.code()), expected);
     }
 
+    fn write_without_votes(&mut self, index: usize) {
+        let Some(group) = self.cluster.serving_group(PRIMARY) else { return };
+        let gid = group.leader.kv.gid();
+        if group.leader.kv.is_frozen() {
+            return;
+        }
+        let serves_both = self.is_serving(gid.get(), ShardId(PARTICIPANT));
+        let Attempt { txn, write_id, .. } = self.coordinators[index].attempt.clone();
+        let op = OpKind::Txn(txn.clone());
+        let now_ms = self.cluster.now_ms;
+        let [other, primary] = &mut self.models[..] else { panic!("expected two shards") };
+        primary.advance_time(now_ms);
+        let expected = primary.write_with(write_id, None, &op, |primary| {
+            if !serves_both {
+                return ModelReply::refusal(Code::OutDated);
+            }
+            if txn.accesses().any(|(key, writes)| other.is_locked(key, writes)) {
+                return ModelReply::refusal(Code::KeyLocked);
+            }
+            other.advance_time(now_ms);
+            primary.run_unless_locked(&op, Some(other))
+        });
+        let reply = self.cluster.write(gid, &key_of(&op), Some(write_id), op);
+        assert_eq!(ModelReply::from(&reply), expected, "the write of {txn:?}");
+    }
+
     fn commit(&mut self, index: usize) {
         let Some(is_frozen) = self.is_shard_frozen(PRIMARY) else { return };
         let attempt = self.coordinators[index].attempt.clone();
@@ -117,7 +144,7 @@ impl ScheduleRunner {
                 // The epoch also ends if the participant inquires about another attempt.
                 match participant.filter(|_| reply.code() != Code::OutDated) {
                     None => ModelReply::refusal(Code::OutDated),
-                    participant => model.run_unless_locked(&op, participant),
+                    mut participant => model.run_unless_locked(&op, participant.as_mut()),
                 }
             })
         };

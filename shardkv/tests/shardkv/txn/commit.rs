@@ -16,7 +16,7 @@ fn results(reply: &Reply) -> Vec<String> {
 }
 
 #[test]
-fn results_come_in_request_order_and_show_no_version_that_is_not_final() {
+fn results_come_in_request_order_with_the_versions_that_are_stored() {
     let mut fixture = Fixture::new();
     fixture.write(put(B, b"old", 0));
     let reply = fixture.run(ops(vec![
@@ -31,9 +31,10 @@ fn results_come_in_request_order_and_show_no_version_that_is_not_final() {
     ]));
     assert_eq!((reply.code(), reply.version), (Code::Ok, 1));
     let expected =
-        ["Ok - v1", "Ok old v1", "Ok 5 v0", "Ok - v0", "Ok p v1", "NoKey - v0", "Ok 5 v0", "NoKey - v1"];
+        ["Ok - v1", "Ok old v1", "Ok 5 v1", "Ok - v2", "Ok p v1", "NoKey - v1", "Ok 5 v1", "NoKey - v2"];
     assert_eq!(results(&reply), expected);
     assert_eq!(fixture.values(), ["5", "-", "p"]);
+    assert_eq!(fixture.write(get(A)).version, 1);
 }
 
 #[test]
@@ -226,8 +227,10 @@ fn finish_that_cannot_apply_its_branch_is_refused_and_keeps_the_intent() {
 fn commit_with_votes_that_do_not_match_is_refused() {
     let mut fixture = Fixture::new();
     let attempt = fixture.prepared(append_to_all("x"));
-    let damages: [fn(&mut Commit); 7] = [
-        |commit| commit.votes.truncate(1),
+    let damages: [fn(&mut Commit); 9] = [
+        |commit| commit.votes.clear(),
+        |commit| commit.votes[1].intent.shard = 0,
+        |commit| commit.votes[1].intent.shard = 2,
         |commit| commit.votes.reverse(),
         |commit| commit.attempt.primary = 1,
         |commit| commit.votes[0].evaluation.then_reply.results.clear(),
@@ -245,7 +248,7 @@ fn commit_with_votes_that_do_not_match_is_refused() {
             "{index}"
         );
     }
-    assert_eq!(fixture.write(OpKind::Txn(append_to_all("x"))).code(), Code::Invalid, "it has no votes");
+    assert_eq!(fixture.write(OpKind::Txn(append_to_all("x"))).code(), Code::OutDated, "it has no votes");
     assert_eq!(fixture.value(P), "-");
 }
 

@@ -188,7 +188,7 @@ fn restore_needs_a_group_without_intents_and_knows_no_history() {
         let absent = txn(vec![compare(A, Condition::AbsentSince(version))], Vec::new(), Vec::new());
         fixture.write(OpKind::Txn(absent)).code() == Code::Ok
     };
-    fixture.prepared(append_to_all("x"));
+    fixture.prepared(ops(vec![get(A), append(P, b"x")]));
     assert_eq!(fixture.group(1).commit(open(1)).code(), Code::Invalid);
     fixture.cluster.resolve_txns();
 

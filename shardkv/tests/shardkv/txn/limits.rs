@@ -143,5 +143,5 @@ fn full_log_entry_refuses_prepare_but_not_finish() {
         response.expect("MemEngine is infallible").reply.map(|reply| reply.code())
     });
     assert_eq!(codes, [Some(Code::Ok), Some(Code::Overloaded)]);
-    assert_eq!(fixture.status(0).version, 3);
+    assert_eq!(fixture.status(0).version, 4);
 }

@@ -41,15 +41,15 @@ impl Fixture {
         }
     }
 
-    fn read_txn(&mut self, part: Txn) -> QueryResult {
+    pub(super) fn read_txn(&mut self, part: Txn) -> QueryResult {
         let shard = shard_of(part.primary_key().expect("the part has a key"));
-        let query = Query::ReadTxn { shard: ShardId(shard), part, now_ms: self.cluster.now_ms };
+        let query = Query::ReadTxn { part, now_ms: self.cluster.now_ms };
         self.serving(shard).leader.query(query)
     }
 
     fn vote(&mut self, part: Txn) -> ReadVote {
         match self.read_txn(part) {
-            QueryResult::ReadTxn(vote) => vote,
+            QueryResult::ReadTxn(mut votes) => votes.remove(0),
             other => panic!("expected a vote: {other:?}"),
         }
     }
@@ -86,7 +86,7 @@ fn locked_key_refuses_every_write_without_using_its_id() {
     let reads = [A, A2].map(|key| fixture.write(OpKind::Txn(ops(vec![get(key)]))).code());
     assert_eq!(reads, [Code::Ok, Code::KeyLocked]);
     fixture.cluster.resolve_txns();
-    assert_eq!(fixture.cluster.write(GroupId(1), A, id, put(A, b"", 0)).version, 1);
+    assert_eq!(fixture.cluster.write(GroupId(1), A, id, put(A, b"", 0)).version, 2);
 }
 
 #[test]
@@ -252,6 +252,27 @@ fn second_round_notices_a_key_that_came_and_went() {
         assert!(!fixture.is_unchanged(&absent), "{index}: after a move");
         let again = fixture.vote(ops(vec![get(A)]));
         assert!(fixture.is_unchanged(&again), "{index}");
+    }
+}
+
+#[test]
+fn key_that_one_write_creates_and_deletes_has_not_stayed_absent() {
+    let mut fixture = Fixture::new();
+    let absent = fixture.vote(ops(vec![get(A)]));
+    fixture.write(OpKind::Txn(ops(vec![put(A, b"", 0), delete(A)])));
+    assert!(!fixture.is_unchanged(&absent));
+}
+
+#[test]
+fn miss_that_passes_a_lock_precedes_the_versions_that_the_intent_reserved() {
+    for mode in [LockMode::WaitUpTo(0), LockMode::Ignore] {
+        let mut fixture = Fixture::new();
+        fixture.committed(ops(vec![put(A, b"", 0), get(P)]));
+        let QueryResult::Reply(miss) = fixture.read(A, mode) else { panic!("the get must not wait") };
+        fixture.cluster.resolve_txns();
+        fixture.write(delete(A));
+        let absent = txn(vec![compare(A, Condition::AbsentSince(miss.version))], Vec::new(), Vec::new());
+        assert!(!fixture.vote(absent).evaluation.compares_hold, "{mode:?}");
     }
 }
 

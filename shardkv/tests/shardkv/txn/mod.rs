@@ -3,6 +3,7 @@
 
 mod commit;
 mod expiry_times;
+mod groups;
 mod lifecycle;
 mod limits;
 mod locks;

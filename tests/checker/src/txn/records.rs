@@ -163,6 +163,8 @@ pub enum Watched {
         key: ByteString,
         /// The event's version.
         version: u64,
+        /// Its position in the shard's feed, which is later if a transaction reserved the version.
+        position: u64,
         /// The change.
         change: Change,
     },

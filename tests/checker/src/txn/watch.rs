@@ -4,8 +4,9 @@
 //! reveals. All sources must agree on what happened at a version. Each put must be the last write of a
 //! transaction that did not abort, and no write may have two versions. Then it replays each watcher:
 //!
-//! - The versions of a shard's events ascend and lie after the cursor, so there are no duplicates.
-//! - Every known version between two cursors was delivered, so there are no gaps.
+//! - The positions of a shard's events ascend and lie after the cursor, so there are no duplicates. The
+//!   versions of a key ascend too.
+//! - Every known change between two cursors was delivered, so there are no gaps.
 //! - At a sync, every write that was called after the watch began and acknowledged before the sync has been
 //!   delivered. This needs no versions.
 //! - Each event follows from the previous one of its key: an append extends the value, only an existing key
@@ -40,7 +41,7 @@ impl WatchView {
                 *self = Self { lists: *lists, shards: *shards, keys: BTreeMap::new() };
             }
             Watched::Listed { key, version, value }
-            | Watched::Changed { key, version, change: Change::Put(value) } => {
+            | Watched::Changed { key, version, change: Change::Put(value), .. } => {
                 self.keys.insert(key.clone(), (*version, Some(value.clone())));
             }
             Watched::Changed { key, version, .. } => {
@@ -129,10 +130,17 @@ struct KnownChange<'a> {
     change: Option<Change>,
     /// The time of the source.
     at_ns: u64,
+    /// The position of its event, if a source reveals it.
+    position: Option<u64>,
 }
 
-/// The changes that the history reveals, by shard and version.
-struct KnownChanges<'a>(BTreeMap<(u32, u64), KnownChange<'a>>);
+/// The changes that the history reveals.
+struct KnownChanges<'a> {
+    /// The changes by shard and version.
+    changes: BTreeMap<(u32, u64), KnownChange<'a>>,
+    /// The shard, the latest position that its event can have, and the version of each change.
+    due: BTreeSet<(u32, u64, u64)>,
+}
 
 impl<'a> KnownChanges<'a> {
     fn collect(
@@ -141,9 +149,9 @@ impl<'a> KnownChanges<'a> {
         shards: u32,
         findings: &mut Findings,
     ) -> Self {
-        let mut known = BTreeMap::new();
+        let mut known = BTreeMap::<(u32, u64), KnownChange<'a>>::new();
         let mut add = |key: &'a ByteString, version: u64, change: Option<Change>, at_ns: u64| {
-            let new = || KnownChange { key, change: change.clone(), at_ns };
+            let new = || KnownChange { key, change: change.clone(), at_ns, position: None };
             let old = known.entry((shard_of(key, shards), version)).or_insert_with(new);
             if old.key != key || (old.change.is_some() && change.is_some() && old.change != change) {
                 let first = describe_change(old.change.as_ref());
@@ -156,6 +164,7 @@ impl<'a> KnownChanges<'a> {
             }
         };
         let put = |value: Vec<u8>| if value.is_empty() { Change::Delete } else { Change::Put(value.into()) };
+        let mut positions = Vec::new();
         for (_, entry) in index.committed() {
             for (&key, effect) in &entry.effects {
                 if let Some(version) = effect.version_before {
@@ -168,14 +177,37 @@ impl<'a> KnownChanges<'a> {
         }
         for WatchRecord { item, at_ns, .. } in records.iter().copied() {
             match item {
-                Watched::Changed { key, version, change } => add(key, *version, Some(change.clone()), *at_ns),
+                Watched::Changed { key, version, position, change } => {
+                    add(key, *version, Some(change.clone()), *at_ns);
+                    positions.push(((shard_of(key, shards), *version), *position));
+                }
                 Watched::Listed { key, version, value } => {
                     add(key, *version, Some(Change::Put(value.clone())), *at_ns)
                 }
                 _ => {}
             }
         }
-        Self(known)
+        for (id, position) in positions {
+            let change = known.get_mut(&id).expect("every event has been added");
+            if position < id.1 || *change.position.get_or_insert(position) != position {
+                let message = format!("version {} of {} has the wrong position {position}", id.1, change.key);
+                findings.violation(change.at_ns, message);
+            }
+        }
+        Self::new(known, shards)
+    }
+
+    // Only a participant delays an event, and the last shard is never one. A participant locks the key until
+    // it has written the event, so that precedes the key's next version.
+    fn new(changes: BTreeMap<(u32, u64), KnownChange<'a>>, shards: u32) -> Self {
+        let mut next_versions = HashMap::new();
+        let mut due = BTreeSet::new();
+        for (&(shard, version), change) in changes.iter().rev() {
+            let next = next_versions.insert(change.key, version);
+            let latest = if shard + 1 == shards { Some(version) } else { next };
+            due.extend(change.position.or(latest).map(|position| (shard, position, version)));
+        }
+        Self { changes, due }
     }
 
     /// Checks that each change is the effect of a transaction that may have committed, or an expiry.
@@ -187,7 +219,7 @@ impl<'a> KnownChanges<'a> {
             }
         }
         let mut versions = HashMap::new();
-        for (&(_, version), KnownChange { key, change, at_ns }) in &self.0 {
+        for (&(_, version), KnownChange { key, change, at_ns, .. }) in &self.changes {
             let problem = match change {
                 Some(Change::Put(value)) => match last_writer(index, key, value) {
                     Ok(writer) => versions.insert((*key, writer), version).map(|earlier| {
@@ -245,7 +277,9 @@ struct WatcherState<'a> {
     events_from_ns: u64,
     /// The position of the last cursor in each shard.
     cursor: BTreeMap<u32, u64>,
-    /// The highest version of a cursor or an event in each shard.
+    /// The position of the first cursor in each shard, since the shard was last reset.
+    start: BTreeMap<u32, u64>,
+    /// The highest position of a cursor or an event in each shard.
     highest: BTreeMap<u32, u64>,
     /// The shard and version of each event.
     versions: BTreeSet<(u32, u64)>,
@@ -273,7 +307,9 @@ impl<'a> Replay<'_, 'a> {
                 state.caught_up_ns = *called_ns;
                 state.events_from_ns = if *lists { u64::MAX } else { record.at_ns };
             }
-            Watched::Changed { key, version, change } => self.check_event(key, *version, change)?,
+            Watched::Changed { key, version, position, change } => {
+                self.check_event(key, *version, *position, change)?
+            }
             Watched::Listed { key, .. } if state.view.keys.contains_key(key) || !state.covers(key) => {
                 return Err(format!("{key} was listed although it was known already or is out of range"));
             }
@@ -282,6 +318,7 @@ impl<'a> Replay<'_, 'a> {
             Watched::Reset { shard } => {
                 state.check_retention_passed(record.at_ns)?;
                 state.cursor.remove(shard);
+                state.start.remove(shard);
                 state.events_from_ns = u64::MAX;
             }
             Watched::Compacted => state.check_retention_passed(record.at_ns)?,
@@ -297,7 +334,13 @@ impl<'a> Replay<'_, 'a> {
         Ok(())
     }
 
-    fn check_event(&mut self, key: &'a ByteString, version: u64, change: &Change) -> Result<(), String> {
+    fn check_event(
+        &mut self,
+        key: &'a ByteString,
+        version: u64,
+        position: u64,
+        change: &Change,
+    ) -> Result<(), String> {
         let state = &mut self.state;
         let index = self.index;
         let problem = |text: String| {
@@ -308,8 +351,9 @@ impl<'a> Replay<'_, 'a> {
         }
         let shard = shard_of(key, state.view.shards);
         let previous = state.view.keys.get(key);
-        let highest = state.highest.insert(shard, version).max(previous.map(|(version, _)| *version));
-        if let Some(highest) = highest.filter(|highest| *highest >= version) {
+        let in_shard = state.highest.insert(shard, position).filter(|highest| *highest >= position);
+        let of_key = previous.map(|(highest, _)| *highest).filter(|highest| *highest >= version);
+        if let Some(highest) = in_shard.or(of_key) {
             return problem(format!("is a duplicate or out of order, as it follows version {highest}"));
         }
         state.versions.insert((shard, version));
@@ -344,13 +388,21 @@ impl<'a> Replay<'_, 'a> {
                 "the cursor of shard {shard} is at version {position}, behind version {highest}"
             ));
         }
+        let start = *state.start.entry(shard).or_insert(position);
         let Some(from) = state.cursor.insert(shard, position).filter(|from| *from < position) else {
             return Ok(());
         };
-        let mut passed = self.known.0.range((shard, from + 1)..=(shard, position));
-        match passed.find(|(id, known)| state.covers(known.key) && !state.versions.contains(id)) {
+        let changes = &self.known.changes;
+        let due = self.known.due.range((shard, from + 1, 0)..=(shard, position, u64::MAX));
+        let missing =
+            due.map(|&(_, _, version)| (version, &changes[&(shard, version)])).find(|(version, known)| {
+                known.position.unwrap_or(*version) > start
+                    && state.covers(known.key)
+                    && !state.versions.contains(&(shard, *version))
+            });
+        match missing {
             None => Ok(()),
-            Some(((_, version), KnownChange { key, change, .. })) => Err(format!(
+            Some((version, KnownChange { key, change, .. })) => Err(format!(
                 "the cursor of shard {shard} went from version {from} to {position}, but {} of {key} at \
                  version {version} was not delivered",
                 describe_change(change.as_ref())

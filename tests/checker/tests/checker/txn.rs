@@ -228,7 +228,8 @@ fn event(text: &str) -> Watched {
         Access::Delete => Change::Delete,
         _ => Change::Expired,
     };
-    Watched::Changed { key, version: version.expect("a version"), change }
+    let version = version.expect("a version");
+    Watched::Changed { key, version, position: version, change }
 }
 
 fn cursor(position: u64) -> Watched {
@@ -268,8 +269,20 @@ fn gaps_and_duplicates_in_a_watch_are_detected() {
     assert_found(&history(&[&x1, &end]), &["is at version 2, but the watcher has it at version 1"]);
     assert_found(&history(&[&put, &end]), &["is absent, but the watcher has it at version 5"]);
     assert_found(&history(&[&Watched::Compacted]), &["its events were trimmed"]);
-    let foreign = Watched::Changed { key: value("other"), version: 1, change: Change::Delete };
+    let foreign = Watched::Changed { key: value("other"), version: 1, position: 1, change: Change::Delete };
     assert_found(&history(&[&foreign]), &["is out of range"]);
+}
+
+#[test]
+fn event_of_a_reserved_version_is_due_at_its_position() {
+    let txns = [ok(1, 4, "x+1;#1"), ok(2, 3, "y+2;#2")];
+    let late =
+        || Watched::Changed { key: key("x"), version: 1, position: 3, change: Change::Put(value("1;")) };
+    let history = |passed| {
+        watched(&txns, WatchStart::Events, &[cursor(0), event("y:2;#2"), cursor(passed), late(), cursor(3)])
+    };
+    assert_eq!(violations(&history(2), &[]), "");
+    assert_found(&history(3), &["at version 1 was not delivered"]);
 }
 
 #[test]

@@ -201,7 +201,12 @@ impl Watcher {
                     WatchEventKind::Delete => Change::Delete,
                     WatchEventKind::Expired => Change::Expired,
                 };
-                self.record(Watched::Changed { key: ByteString(event.key), version: event.version, change });
+                self.record(Watched::Changed {
+                    key: ByteString(event.key),
+                    version: event.version,
+                    position: event.position,
+                    change,
+                });
             }
             WatchItem::Listed(row) => {
                 let key = ByteString(row.key);
