@@ -70,7 +70,8 @@ impl ShardKv {
         restore != 0 && [self.group.open_restore_id, self.group.published_restore_id].contains(&restore)
     }
 
-    /// Returns the first shard that has been written to, or `None` if the group is empty.
+    /// Returns the first shard that has been written to, or `None` if the group is empty. A transaction that
+    /// has reserved versions counts even if it was aborted.
     pub fn first_written_shard(&self) -> Option<ShardId> {
         let is_empty =
             |state: &ShardState| [state.counter, state.keys, state.sessions, state.txn_rows] == [0; 4];
