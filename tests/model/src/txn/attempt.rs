@@ -5,8 +5,8 @@ use flotilla_shardkv::coordinator::{Coordinator, Effect, Event};
 use flotilla_types::ShardId;
 
 use super::commands::CommitResult;
-use super::state::{Attempt, IntentRef, Message, PrepareVote, Stage, TxnState};
-use super::{TxnModel, TxnMutation};
+use super::state::{IntentRef, Message, PrepareVote, Stage, Ticket, TxnState};
+use super::{SHARDS, ShardSet, TxnModel, TxnMutation};
 
 impl TxnModel {
     /// Begins an attempt, unless the session has the request's reply. A single shard commits at once.
@@ -14,27 +14,63 @@ impl TxnModel {
         let primary = state.served(self.primary(attempt))?;
         let is_new = primary.sessions[self.request_index(attempt)].is_none();
         (is_new && !primary.is_frozen).then_some(())?;
-        state.attempts[attempt].epoch = primary.epoch;
-        let participants = self.participants(attempt).count();
-        if participants == 0 {
-            state.attempts[attempt].stage = Stage::Decided;
+        let epoch = primary.epoch;
+        let shards = ShardSet::of(self.request(attempt).shards());
+        let inline = state.served_with(self.primary(attempt)).filter(|shard| shards.contains(shard));
+        let own = &mut state.attempts[attempt];
+        own.inline = inline;
+        if shards.count() == 1 {
+            own.stage = Stage::Decided;
             return matches!(self.commit(state, attempt), CommitResult::Committed(_)).then_some(());
         }
-        let coordinator = Coordinator::new(self.attempt_id(state, attempt), participants);
-        let own = &mut state.attempts[attempt];
+        if shards == inline {
+            own.stage = Stage::Proposed;
+            return Some(());
+        }
+        own.epoch = epoch;
         own.stage = Stage::Preparing;
-        own.coordinator = Some(coordinator);
-        let at_once = if self.ordered_attempts.contains(&attempt) { 1 } else { participants };
-        (0..at_once).for_each(|_| self.send_next_prepare(own, attempt));
+        let participants = shards.filter(|shard| !inline.contains(shard));
+        let coordinator = Coordinator::new(self.attempt_id(state, attempt), participants.count());
+        state.attempts[attempt].coordinator = Some(coordinator);
+        state.attempts[attempt].parts = self.lock_order(state, attempt, participants);
+        self.send_prepares(state, attempt);
         Some(())
     }
 
-    fn send_next_prepare(&self, own: &mut Attempt, attempt: usize) {
-        let unsent = self.participants(attempt).filter(|shard| !own.is_sent[*shard]);
-        let descends = self.has_mutation(TxnMutation::SecondAttemptDescends) && attempt == 1;
-        let next = if descends { unsent.max() } else { unsent.min() };
-        if let Some(shard) = next {
-            own.is_sent[shard] = true;
+    /// Divides the shards by group. An ordered attempt takes the groups in ascending order, and a parallel
+    /// one takes its own group first.
+    fn lock_order(
+        &self,
+        state: &TxnState,
+        attempt: usize,
+        participants: ShardSet,
+    ) -> [Option<ShardSet>; SHARDS] {
+        let group = |shard: usize| state.shards[shard].group;
+        let inline = state.attempts[attempt].inline;
+        let mut parts = Vec::from_iter(self.has_lock_queues.then_some(inline));
+        parts.extend(participants.iter().map(|shard| participants.filter(|it| group(it) == group(shard))));
+        parts.dedup();
+        if self.ordered_attempts.contains(&attempt) {
+            let is_last = |part| part == inline && self.has_mutation(TxnMutation::PrimaryGroupGoesLast);
+            parts.sort_by_key(|part| (is_last(*part), part.iter().map(group).min()));
+        }
+        if self.has_mutation(TxnMutation::SecondAttemptDescends) && attempt == 1 {
+            parts.reverse();
+        }
+        std::array::from_fn(|position| parts.get(position).copied())
+    }
+
+    /// Goes through the parts until the coordinator must wait for a vote or for its own ticket.
+    pub(super) fn send_prepares(&self, state: &mut TxnState, attempt: usize) {
+        let own = &mut state.attempts[attempt];
+        while let Some(shards) = own.next_part() {
+            if self.ordered_attempts.contains(&attempt) && own.needs_votes(own.reached) {
+                return;
+            }
+            if shards == own.inline {
+                return state.tickets.push(Ticket { attempt, shards });
+            }
+            own.reached.add(shards);
         }
     }
 
@@ -47,7 +83,7 @@ impl TxnModel {
         let own = &mut state.attempts[id.attempt];
         if own.needs_vote(id.shard) {
             own.votes[id.shard] = Some(vote);
-            self.send_next_prepare(own, id.attempt);
+            self.send_prepares(state, id.attempt);
         }
         self.notify(state, id.attempt, Event::Voted(intent_id(id.shard, id.number)));
     }
@@ -70,7 +106,10 @@ impl TxnModel {
     pub(super) fn time_out(&self, state: &mut TxnState, attempt: usize) -> Option<()> {
         let event = match state.attempts[attempt].stage {
             Stage::Preparing => Event::PrepareFailed,
-            _ => self.is_locked(state, attempt, self.primary(attempt)).then_some(Event::NotCommitted)?,
+            _ if state.awaits_ticket(attempt) => Event::NotCommitted,
+            _ => self
+                .is_locked(state, attempt, state.attempts[attempt].inline)
+                .then_some(Event::NotCommitted)?,
         };
         self.decide(state, attempt, event);
         Some(())
@@ -80,12 +119,14 @@ impl TxnModel {
     pub(super) fn lose_outcome(&self, state: &mut TxnState, attempt: usize) {
         let aborts = self.has_mutation(TxnMutation::AbortAfterUnknownCommit);
         self.notify(state, attempt, if aborts { Event::NotCommitted } else { Event::OutcomeUnknown });
-        state.attempts[attempt].coordinator = None;
+        self.vanish(state, attempt);
     }
 
     pub(super) fn vanish(&self, state: &mut TxnState, attempt: usize) {
+        let is_unproposed = state.attempts[attempt].stage == Stage::Preparing || state.awaits_ticket(attempt);
         state.attempts[attempt].coordinator = None;
-        if state.attempts[attempt].stage == Stage::Preparing {
+        state.dequeue(attempt, state.attempts[attempt].inline);
+        if is_unproposed {
             self.decide(state, attempt, Event::PrepareFailed);
         }
     }
@@ -105,8 +146,17 @@ impl TxnModel {
     }
 
     pub(super) fn receive_finished(&self, state: &mut TxnState, id: IntentRef) {
-        let forgets_early = self.has_mutation(TxnMutation::ForgetBeforeAllFinish);
-        for shard in self.participants(id.attempt).filter(|shard| *shard == id.shard || forgets_early) {
+        let mut confirmed = ShardSet::of([id.shard]);
+        for part in state.attempts[id.attempt].sent_parts() {
+            match self.mutation {
+                Some(TxnMutation::ForgetBeforeAllFinish) => confirmed.add(part),
+                Some(TxnMutation::FinishConfirmsMovedShard) if part.contains(id.shard) => {
+                    confirmed.add(part.filter(|shard| !state.served_with(id.shard).contains(shard)));
+                }
+                _ => {}
+            }
+        }
+        for shard in confirmed.iter() {
             self.notify(state, id.attempt, Event::Finished(ShardId(shard as u32)));
         }
     }
@@ -115,7 +165,11 @@ impl TxnModel {
         let own = &mut state.attempts[attempt];
         own.stage = Stage::Decided;
         own.votes = Default::default();
-        state.waiters.retain(|(waiter, _)| *waiter != attempt);
+        // Only the prepares in the network still matter, so states that differ in the rest are merged.
+        let sent: Vec<_> = own.sent_parts().collect();
+        own.parts = std::array::from_fn(|position| sent.get(position).copied());
+        own.reached.add(own.inline);
+        state.tickets.retain(|ticket| ticket.attempt != attempt);
         self.notify(state, attempt, event);
     }
 
@@ -137,7 +191,7 @@ impl TxnModel {
                 Effect::Commit => state.attempts[attempt].stage = Stage::Proposed,
                 Effect::Finish(finish) => {
                     for resolution in finish.resolutions {
-                        let shard = finish.shard as usize;
+                        let shard = resolution.shard as usize;
                         let number = resolution.number as u8;
                         state.send(Message::Finish(
                             IntentRef { attempt, shard, number },

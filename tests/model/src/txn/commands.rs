@@ -4,8 +4,10 @@ use std::array;
 
 use flotilla_shardkv::api::txn::Verdict;
 
-use super::request::{Lock, Locks, Op, conflict};
-use super::state::{Decision, Intent, IntentRef, Message, Phase, PrepareVote, Row, Shard, TxnState, Values};
+use super::request::{Lock, Locks, Op, ShardSet, conflict};
+use super::state::{
+    Attempt, Decision, Intent, IntentRef, Message, Phase, PrepareVote, Row, Shard, Ticket, TxnState, Values,
+};
 use super::steps::Route;
 use super::{SHARD_KEYS, SHARDS, TxnModel, TxnMutation};
 
@@ -22,15 +24,15 @@ pub(super) enum CommitResult {
     Committed(Verdict),
     /// An earlier attempt has committed with this branch.
     Stored(Verdict),
-    /// An intent locks one of the primary's keys.
+    /// An intent locks a key of an inline shard.
     Locked,
-    /// The shard is not served, the group is frozen or the epoch has passed.
+    /// An inline shard is not served, the group is frozen or the epoch has passed.
     Refused,
 }
 
 impl TxnModel {
     /// Returns the locks that an attempt needs in a shard now.
-    fn needed_locks(&self, state: &TxnState, attempt: usize, shard: usize) -> Locks {
+    pub(super) fn needed_locks(&self, state: &TxnState, attempt: usize, shard: usize) -> Locks {
         let mut locks = self.request(attempt).access(shard);
         for (lock, value) in locks.iter_mut().zip(state.shards[shard].values()) {
             let has_ttl = value.is_some_and(|value| value.has_ttl);
@@ -42,15 +44,11 @@ impl TxnModel {
     }
 
     /// Returns whether an intent holds a lock that conflicts with those that the attempt needs.
-    pub(super) fn is_locked(&self, state: &TxnState, attempt: usize, shard: usize) -> bool {
-        let needed = self.needed_locks(state, attempt, shard);
-        state.shards[shard].intents.iter().any(|intent| conflict(intent.locks, needed))
-    }
-
-    fn is_behind_waiter(&self, state: &TxnState, attempt: usize, shard: usize) -> bool {
-        let needed = self.needed_locks(state, attempt, shard);
-        let mut earlier = state.waiters.iter().take_while(|waiter| **waiter != (attempt, shard));
-        earlier.any(|&(other, at)| at == shard && conflict(self.needed_locks(state, other, shard), needed))
+    pub(super) fn is_locked(&self, state: &TxnState, attempt: usize, shards: ShardSet) -> bool {
+        shards.iter().any(|shard| {
+            let mut intents = state.shards[shard].intents.iter();
+            intents.any(|intent| conflict(intent.locks, self.needed_locks(state, attempt, shard)))
+        })
     }
 
     /// Returns the values of the keys that an attempt uses in a shard, and hides the others.
@@ -59,41 +57,56 @@ impl TxnModel {
         array::from_fn(|index| values[index].filter(|_| access[index] != Lock::None))
     }
 
+    /// Applies `Prepare` to all of `shards` or to none. A shard that has the attempt's intent votes again.
     pub(super) fn prepare(
         &self,
         state: &mut TxnState,
         attempt: usize,
-        shard: usize,
+        shards: ShardSet,
         delivery: VoteDelivery,
     ) -> Option<()> {
-        let served = state.served(shard)?;
-        (!served.is_frozen || self.has_mutation(TxnMutation::FreezeAllowsPrepare)).then_some(())?;
-        let existing = served.intents.iter().copied().find(|intent| intent.id.attempt == attempt);
-        let is_locked = existing.is_none()
-            && self.is_locked(state, attempt, shard)
-            && !self.has_mutation(TxnMutation::PrepareIgnoresLocks);
+        let first = shards.iter().next()?;
+        (!state.served(first)?.is_frozen || self.has_mutation(TxnMutation::FreezeAllowsPrepare))
+            .then_some(())?;
+        let served = state.served_with(first).filter(|shard| shards.contains(shard));
+        (served == shards || self.has_mutation(TxnMutation::PrepareAcceptsMovedShard)).then_some(())?;
+        let new = shards.filter(|shard| state.shards[shard].intent_of(attempt).is_none());
+        let checked = match self.mutation {
+            Some(TxnMutation::PrepareIgnoresLocks) => ShardSet::default(),
+            Some(TxnMutation::PrepareChecksFirstShardLocks) => new.filter(|shard| shard == first),
+            _ => new,
+        };
+        let is_locked = self.is_locked(state, attempt, checked);
         let queues = self.has_lock_queues
-            && state.attempts[attempt].needs_vote(shard)
-            && (existing.is_none() || self.has_mutation(TxnMutation::RepeatedPrepareQueues));
-        if queues && (is_locked || self.is_behind_waiter(state, attempt, shard)) {
-            return (!state.waiters.contains(&(attempt, shard)))
-                .then(|| state.waiters.push((attempt, shard)));
+            && state.attempts[attempt].needs_votes(shards)
+            && (new == shards || self.has_mutation(TxnMutation::RepeatedPrepareQueues));
+        let ticket = Ticket { attempt, shards };
+        if queues && (is_locked || self.is_behind_ticket(state, ticket)) {
+            return (!state.tickets.contains(&ticket)).then(|| state.tickets.push(ticket));
         }
         (!is_locked).then_some(())?;
-        let intent = existing.or_else(|| self.create_intent(state, attempt, shard))?;
-        state.waiters.retain(|waiter| *waiter != (attempt, shard));
-        if delivery == VoteDelivery::Delivered {
-            let values = self.used_values(attempt, shard, state.shards[shard].values_at(intent.is_late));
-            self.receive_vote(state, intent.id, PrepareVote { number: intent.id.number, values });
+        let sender = &state.attempts[attempt];
+        if new.iter().any(|shard| sender.was_prepared[shard] && !sender.needs_vote(shard)) {
+            (state.late_prepares < self.late_prepares).then(|| state.late_prepares += 1)?;
+        }
+        state.dequeue(attempt, shards);
+        for shard in shards.iter() {
+            let existing = state.shards[shard].intent_of(attempt);
+            let intent = existing.unwrap_or_else(|| self.create_intent(state, attempt, shard));
+            if existing.is_none() && !served.contains(shard) {
+                // The mutation has stored the intent in a copy that no group will serve.
+                state.shards[shard].intents.pop();
+            }
+            if delivery == VoteDelivery::Delivered {
+                let values = self.used_values(attempt, shard, state.shards[shard].values_at(intent.is_late));
+                self.receive_vote(state, intent.id, PrepareVote { number: intent.id.number, values });
+            }
         }
         Some(())
     }
 
-    fn create_intent(&self, state: &mut TxnState, attempt: usize, shard: usize) -> Option<Intent> {
-        let sender = &mut state.attempts[attempt];
-        if std::mem::replace(&mut sender.was_prepared[shard], true) && !sender.needs_vote(shard) {
-            (state.late_prepares < self.late_prepares).then(|| state.late_prepares += 1)?;
-        }
+    fn create_intent(&self, state: &mut TxnState, attempt: usize, shard: usize) -> Intent {
+        state.attempts[attempt].was_prepared[shard] = true;
         let mut locks = self.needed_locks(state, attempt, shard);
         if self.has_mutation(TxnMutation::NoSharedLocks) {
             locks = locks.map(|lock| if lock == Lock::Shared { Lock::None } else { lock });
@@ -101,13 +114,16 @@ impl TxnModel {
         let own = &mut state.shards[shard];
         own.prepares += 1;
         let id = IntentRef { attempt, shard, number: own.prepares };
-        let intent = Intent { id, locks, is_late: own.is_late };
+        let intent = Intent { id, locks, is_late: own.is_late, counter: own.counter };
+        if !self.has_mutation(TxnMutation::PrepareReservesNoVersions) {
+            own.counter += self.request(attempt).writes_max(shard);
+        }
         own.intents.push(intent);
         state.send(Message::Inquire(id));
-        Some(intent)
+        intent
     }
 
-    /// Applies the commit of an attempt, or a write within one shard.
+    /// Applies the commit of an attempt, or a write within one group.
     pub(super) fn commit(&self, state: &mut TxnState, attempt: usize) -> CommitResult {
         let request = self.request(attempt);
         let index = self.request_index(attempt);
@@ -116,25 +132,44 @@ impl TxnModel {
         if let Some(stored) = primary.sessions[index] {
             return CommitResult::Stored(stored);
         }
-        let ignores_epoch = self.has_mutation(TxnMutation::CommitIgnoresEpoch)
+        let Attempt { inline, votes, epoch, .. } = state.attempts[attempt];
+        let has_votes = votes.iter().any(Option::is_some);
+        let ignores_epoch = !has_votes
+            || self.has_mutation(TxnMutation::CommitIgnoresEpoch)
             || self.has_mutation(TxnMutation::ReadOnlyCommitIgnoresEpoch) && request.is_read_only();
         let is_frozen = primary.is_frozen && !self.has_mutation(TxnMutation::FreezeAllowsCommit);
-        if is_frozen || primary.epoch != state.attempts[attempt].epoch && !ignores_epoch {
+        if is_frozen || primary.epoch != epoch && !ignores_epoch {
             return CommitResult::Refused;
         }
-        if self.is_locked(state, attempt, shard) && !self.has_mutation(TxnMutation::WritesIgnoreLocks) {
+        let served = state.served_with(shard);
+        let has_left = inline.iter().any(|other| !served.contains(other));
+        if has_left && !self.has_mutation(TxnMutation::CommitAcceptsMovedShard) {
+            return CommitResult::Refused;
+        }
+        let checked = match self.mutation {
+            Some(TxnMutation::WritesIgnoreLocks) => ShardSet::default(),
+            Some(TxnMutation::CommitChecksPrimaryLocks) => ShardSet::of([shard]),
+            _ => inline,
+        };
+        if self.is_locked(state, attempt, checked) {
             return CommitResult::Locked;
         }
-        let votes = state.attempts[attempt].votes;
+        let at_primary_time = self.has_mutation(TxnMutation::InlineShardAtPrimaryTime);
+        let times = state.shards.each_ref().map(|own| if at_primary_time { primary } else { own }.is_late);
         let mut seen = votes.map(|vote| vote.map_or(Values::default(), |vote| vote.values));
-        seen[shard] = self.used_values(attempt, shard, primary.values());
+        for other in inline.iter() {
+            seen[other] = self.used_values(attempt, other, state.shards[other].values_at(times[other]));
+        }
         let holds = request.if_absent.is_none_or(|key| seen[key.shard][key.index].is_none());
         let verdict = if holds { Verdict::Then } else { Verdict::Else };
         let decision = Decision { verdict, numbers: votes.map(|vote| vote.map(|vote| vote.number)) };
+        let applies_voted = self.has_mutation(TxnMutation::CommitAppliesVotedShard);
+        for other in served.iter().filter(|other| inline.contains(*other) || applies_voted) {
+            let own = &mut state.shards[other];
+            self.run_branch(own, attempt, other, verdict, times[other], own.counter);
+        }
         let primary = &mut state.shards[shard];
-        let is_late = primary.is_late;
-        self.run_branch(primary, attempt, shard, verdict, is_late);
-        primary.decisions[attempt] = votes.iter().any(Option::is_some).then_some(decision);
+        primary.decisions[attempt] = has_votes.then_some(decision);
         let has_session = !request.is_read_only() && !self.has_mutation(TxnMutation::CommitIgnoresSession);
         primary.sessions[index] = has_session.then_some(verdict);
         self.commit_to_oracle(state, attempt, seen, decision);
@@ -166,7 +201,16 @@ impl TxnModel {
         if verdict == Verdict::Then { &request.then_ops } else { &request.else_ops }
     }
 
-    fn run_branch(&self, own: &mut Shard, attempt: usize, shard: usize, verdict: Verdict, is_late: bool) {
+    /// Applies the writes with the versions after `version`. Each also advances the counter, for its event.
+    fn run_branch(
+        &self,
+        own: &mut Shard,
+        attempt: usize,
+        shard: usize,
+        verdict: Verdict,
+        is_late: bool,
+        mut version: u8,
+    ) {
         for op in self.branch(attempt, verdict).iter().filter(|op| op.key().shard == shard && op.is_write()) {
             let index = op.key().index;
             let old = own.values_at(is_late)[index];
@@ -175,8 +219,9 @@ impl TxnModel {
                 continue;
             }
             own.counter += 1;
+            version += 1;
             match new {
-                Some(value) => own.rows[index] = Some(Row { value, version: own.counter }),
+                Some(value) => own.rows[index] = Some(Row { value, version }),
                 None => self.remove_row(own, index, TxnMutation::DeleteKeepsRemoved),
             }
         }
@@ -233,7 +278,7 @@ impl TxnModel {
             } else {
                 intent.is_late
             };
-            self.run_branch(shard, id.attempt, id.shard, verdict, is_late);
+            self.run_branch(shard, id.attempt, id.shard, verdict, is_late, intent.counter);
             let oracle = &mut state.oracle;
             oracle.applied_twice |= oracle.applied[id.attempt][id.shard].replace(verdict).is_some();
         }
@@ -294,10 +339,12 @@ impl TxnModel {
         if other.phase == Phase::Sealed {
             let keeps = self.has_mutation(TxnMutation::SourceKeepsIntents);
             let intents = if keeps { std::mem::take(&mut other.intents) } else { Vec::new() };
-            let next_target = Shard { phase: Phase::Pulling, intents, ..Shard::default() };
+            let next_target =
+                Shard { group: other.group, phase: Phase::Pulling, intents, ..Shard::default() };
             state.other_copy = (state.move_steps < 3 * self.moves).then(|| Box::new(next_target));
         } else if latest.phase == Phase::Serving {
             latest.phase = Phase::Sealed;
+            state.tickets.retain(|ticket| !ticket.shards.contains(self.moving_shard));
         } else {
             let installed = self.install(latest, other);
             *other = std::mem::replace(latest, installed);
@@ -306,7 +353,7 @@ impl TxnModel {
     }
 
     fn install(&self, source: &Shard, target: &Shard) -> Shard {
-        let mut shard = Shard { phase: Phase::Serving, ..source.clone() };
+        let mut shard = Shard { group: target.group, phase: Phase::Serving, ..source.clone() };
         match self.mutation {
             Some(TxnMutation::IntentsNotMoved) => shard.intents.clear(),
             Some(TxnMutation::DecisionsNotMoved) => shard.decisions = target.decisions,

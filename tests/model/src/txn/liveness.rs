@@ -2,7 +2,7 @@
 //!
 //! Each such step increases [`TxnState::progress`], so the cluster settles once coordinators stop vanishing.
 //! The deadline of a request does not count: a cycle of ordered attempts that only a deadline breaks is a
-//! deadlock.
+//! deadlock. The limit on an attempt's wait counts only after a move, which can change the order of locks.
 
 use flotilla_shardkv::api::txn::Verdict;
 use stateright::Model;
@@ -12,9 +12,9 @@ use super::steps::Route;
 use super::{TxnModel, TxnMutation, TxnState, TxnStep};
 
 impl TxnState {
-    /// Returns whether no attempt is running, and no intent, decision or waiter remains.
+    /// Returns whether no attempt is running, and no intent, decision or ticket remains.
     pub(super) fn is_settled(&self) -> bool {
-        self.open_rows() == 0 && self.waiters.is_empty() && !self.attempts.iter().any(Attempt::is_running)
+        self.open_rows() == 0 && self.tickets.is_empty() && !self.attempts.iter().any(Attempt::is_running)
     }
 }
 
@@ -23,7 +23,12 @@ impl TxnStep {
     pub(super) fn can_be_retried(self) -> bool {
         !matches!(
             self,
-            Self::LoseOutcome(_) | Self::Vanish(_) | Self::Expire(_) | Self::Freeze(_) | Self::Query(_)
+            Self::LoseOutcome(_)
+                | Self::Vanish(_)
+                | Self::Expire(_)
+                | Self::Freeze(_)
+                | Self::Query(_)
+                | Self::QueryGroup
         )
     }
 }
@@ -38,12 +43,15 @@ impl TxnModel {
     /// Old messages that merely remain in the network do not count, because they may be lost.
     fn is_retried(&self, state: &TxnState, step: TxnStep) -> bool {
         match step {
-            TxnStep::Move => true,
-            TxnStep::Prepare(attempt, shard) => state.attempts[attempt].needs_vote(shard),
+            TxnStep::Move | TxnStep::PassTicket(_) => true,
+            TxnStep::Prepare(attempt, shards) => state.attempts[attempt].needs_votes(shards),
             TxnStep::Commit(attempt) => state.attempts[attempt].is_running(),
+            TxnStep::TimeOut(attempt) if self.ordered_attempts.contains(&attempt) => {
+                state.move_steps > 0 && !self.has_mutation(TxnMutation::OrderedAttemptWaits)
+            }
             TxnStep::TimeOut(attempt) => {
                 state.attempts[attempt].stage == Stage::Preparing
-                    && !self.ordered_attempts.contains(&attempt)
+                    && !state.awaits_ticket(attempt)
                     && !self.has_mutation(TxnMutation::ParallelAttemptWaits)
             }
             TxnStep::Resume(attempt) | TxnStep::Forget(attempt) => {

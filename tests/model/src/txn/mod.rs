@@ -5,7 +5,7 @@
 //!                                     Begin ------------------------ reads the session and the epoch
 //!   locks, intent n   <-- Prepare --  collects the votes
 //!                                     Commit ----------------------> checks session, epoch and locks;
-//!                                                                    writes its keys and the decision
+//!                                                                    writes its group's keys, decides
 //!   applies intent n  <-- Finish ---
 //!                                     Forget ----------------------> deletes the decision
 //!   an open intent    --- Inquire ---------------------------------> the decision, or a new epoch and Abort
@@ -16,6 +16,10 @@
 //! One step is one committed command. A coordinator may vanish at any step, and a message may be delayed,
 //! duplicated, reordered or lost. A participant may inquire at any time, even about a running attempt.
 //!
+//! The shards that the primary's group serves when an attempt begins are *inline*: the commit evaluates them.
+//! Each other group gets one `Prepare`, which is split after a move. A group's `Finish` is one step for each
+//! shard, and the deletion of a decision is a step of its own, which covers every way to batch them.
+//!
 //! An ideal store applies each transaction at its commit point. One of its keys expires as soon as the
 //! shard's time has passed and the key has no exclusive lock. The properties compare all rows and replies
 //! with this one serial order, which is stricter than strict serializability.
@@ -23,6 +27,7 @@
 //! - [`request`]: the transactions and reads of a configuration.
 //! - [`state`]: the shards, the attempts, the network and the oracle.
 //! - `attempt`: runs the coordinator. `commands`: the shards' command handlers, moves and expiry.
+//! - `queue`: the leaders' lock queues.
 //! - [`reads`]: gets, scans and transactions that read in two rounds.
 //! - [`steps`], `liveness`: the enabled steps, and those that are retried until they succeed.
 //! - [`properties`], [`mutation`]: the properties, and the deliberate bugs that must violate them.
@@ -35,21 +40,22 @@ mod commands;
 mod liveness;
 pub mod mutation;
 pub mod properties;
+mod queue;
 pub mod reads;
 pub mod request;
 pub mod state;
 pub mod steps;
 
 pub use mutation::TxnMutation;
-pub use request::{Key, Op, Read, Request};
+pub use request::{Key, Op, Read, Request, ShardSet};
 pub use state::TxnState;
 pub use steps::TxnStep;
 
-/// The maximum number of shards. Each is in a group of its own.
+/// The maximum number of shards.
 pub const SHARDS: usize = 3;
 /// The number of keys in each shard.
 pub const SHARD_KEYS: usize = 2;
-/// The maximum number of attempts, counting one for each request within a single shard.
+/// The maximum number of attempts, counting one for each request within one group.
 pub const ATTEMPTS: usize = 4;
 
 /// The bounds and the mutation of one exploration.
@@ -57,15 +63,18 @@ pub const ATTEMPTS: usize = 4;
 pub struct TxnModel {
     /// The transactions. Attempt `i` belongs to request `i`.
     pub requests: Vec<Request>,
+    /// The first group of each shard. By default, shard `i` is in group `i`.
+    pub groups: Option<[u8; SHARDS]>,
     /// Whether each request begins only after the previous one has committed.
     pub is_sequential: bool,
     /// Whether the first request has a second attempt, which may begin at any time after its first. It
     /// follows the attempts of all requests.
     pub has_retry: bool,
-    /// The attempts that prepare one shard after the other and wait for locks without limit. The others
+    /// The attempts that prepare one group after the other and wait long for locks. The others
     /// prepare in parallel, and wait long only at the primary.
     pub ordered_attempts: Vec<usize>,
     /// Whether a `Prepare` queues behind the earlier ones that it conflicts with, and its vote may be lost.
+    /// A coordinator then queues for the keys of its own group too.
     pub has_lock_queues: bool,
     /// How often a duplicate `Prepare` may create an intent after its first one was finished.
     pub late_prepares: u8,
@@ -77,6 +86,8 @@ pub struct TxnModel {
     pub expiring_shard: Option<usize>,
     /// The shard that moves back and forth between two groups.
     pub moving_shard: usize,
+    /// The group to which it moves first. By default, that is a new group above all others.
+    pub target_group: Option<u8>,
     /// How often it moves.
     pub moves: u8,
     /// Whether each group may be frozen at any time.
@@ -110,15 +121,6 @@ impl TxnModel {
     }
 
     fn primary(&self, attempt: usize) -> usize {
-        let shards = self.request(attempt).shards();
-        let primary =
-            if self.has_mutation(TxnMutation::PrimaryIsLowest) { shards.min() } else { shards.max() };
-        primary.expect("a request has a key")
-    }
-
-    /// Returns the attempt's shards other than its primary, in ascending order.
-    fn participants(&self, attempt: usize) -> impl Iterator<Item = usize> + '_ {
-        let primary = self.primary(attempt);
-        self.request(attempt).shards().filter(move |shard| *shard != primary)
+        self.request(attempt).shards().max().expect("a request has a key")
     }
 }

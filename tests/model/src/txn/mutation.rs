@@ -42,6 +42,28 @@ pub enum TxnMutation {
     EpochNotMoved,
     /// The source keeps a shard's intents in memory, and finds them there when the shard returns.
     SourceKeepsIntents,
+    /// A commit writes to an inline shard that its group no longer serves.
+    CommitAcceptsMovedShard,
+    /// A commit also writes to a shard that has voted and has then moved into its group.
+    CommitAppliesVotedShard,
+    /// A commit checks the locks of the primary, but not of the other inline shards.
+    CommitChecksPrimaryLocks,
+    /// A commit evaluates all inline shards at the primary's time.
+    InlineShardAtPrimaryTime,
+    /// `Prepare` checks only that the group serves its first shard.
+    PrepareAcceptsMovedShard,
+    /// `Prepare` checks only the locks of its first shard.
+    PrepareChecksFirstShardLocks,
+    /// A group confirms a `Finish` although it no longer serves one of its shards.
+    FinishConfirmsMovedShard,
+    /// A read of one group uses its copy of a shard that it no longer serves.
+    GroupReadAcceptsMovedShard,
+    /// A read of one group checks only the locks of its highest shard.
+    GroupReadChecksPrimaryLocks,
+    /// `Prepare` votes with the next versions, but does not advance the write counter past them.
+    PrepareReservesNoVersions,
+    /// A get that passes a lock reports a miss at the write counter, which includes the reserved versions.
+    MissIncludesReservedVersions,
     /// `Prepare` ignores the locks of other intents.
     PrepareIgnoresLocks,
     /// A write or a commit ignores locks.
@@ -94,8 +116,14 @@ pub enum TxnMutation {
     ParallelAttemptWaits,
     /// The second of two ordered attempts prepares its participants in descending order.
     SecondAttemptDescends,
-    /// The lowest shard is the primary, so an ordered attempt does not reach its shards in ascending order.
-    PrimaryIsLowest,
+    /// An ordered attempt waits for the primary's group last, instead of at its place among the groups.
+    PrimaryGroupGoesLast,
+    /// The coordinator's ticket waits only for earlier tickets, and not for the intents in its group.
+    TicketIgnoresIntents,
+    /// The coordinator gives its ticket up before it prepares the higher groups.
+    TicketEndsBeforeCommit,
+    /// An ordered attempt waits for locks without limit, although a move can change the order.
+    OrderedAttemptWaits,
     /// A repeated `Prepare` queues behind the requests that wait for its own intent.
     RepeatedPrepareQueues,
     /// The primary's leader puts an inquiry off while any attempt of the same request is running.

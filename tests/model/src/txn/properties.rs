@@ -16,13 +16,15 @@ pub const ATOMIC: &str = "atomic";
 pub const UNLOCKED_KEYS_MATCH: &str = "unlocked keys match";
 /// Every reply equals the ideal store at some moment of its call. For a commit, that is the commit point.
 pub const REPLIES_MATCH: &str = "replies match";
+/// No two rows of a shard have the same version.
+pub const VERSIONS_DIFFER: &str = "versions differ";
 /// No intent can write a key that another one uses.
 pub const NO_CONFLICTING_INTENTS: &str = "no conflicting intents";
 /// The primary keeps a decision for as long as an intent that it lists is open.
 pub const DECISION_OUTLIVES_INTENTS: &str = "decision outlives intents";
 /// Once every group has given a freeze proof, the checkpoints taken at those moments equal the ideal store.
 pub const CONSISTENT_CUT: &str = "consistent cut";
-/// With fair retries, no running attempt, intent, decision or waiter remains.
+/// With fair retries, no running attempt, intent, decision or ticket remains.
 pub const SETTLES: &str = "settles";
 /// Coverage: all requests commit, all moves finish, and nothing remains.
 pub const ALL_COMMITTED: &str = "all committed";
@@ -46,6 +48,12 @@ pub fn all(model: &TxnModel) -> Vec<Property<TxnModel>> {
         Property::always(ATOMIC, is_atomic),
         Property::always(UNLOCKED_KEYS_MATCH, unlocked_keys_match),
         Property::always(REPLIES_MATCH, |_, state: &TxnState| !state.oracle.wrong_reply),
+        Property::always(VERSIONS_DIFFER, |_, state: &TxnState| {
+            state
+                .shards
+                .iter()
+                .all(|shard| !matches!(shard.rows, [Some(a), Some(b)] if a.version == b.version))
+        }),
         Property::always(NO_CONFLICTING_INTENTS, has_no_conflicting_intents),
         Property::always(DECISION_OUTLIVES_INTENTS, decisions_outlive_intents),
         Property::always(CONSISTENT_CUT, |model: &TxnModel, state: &TxnState| {
@@ -74,7 +82,9 @@ pub fn all(model: &TxnModel) -> Vec<Property<TxnModel>> {
     cover(model.has_retry, RETRY_COMMITTED, |model, state| {
         state.oracle.decisions[model.requests.len()].is_some()
     });
-    cover(model.has_lock_queues, QUEUED, |_, state| !state.waiters.is_empty());
+    cover(model.has_lock_queues, QUEUED, |_, state| {
+        state.tickets.iter().any(|ticket| !state.is_for_commit(*ticket))
+    });
     cover(model.freezes, CUT_AFTER_COMMIT, |model, state| {
         has_cut(model, state) && state.oracle.outcomes[0].is_some()
     });

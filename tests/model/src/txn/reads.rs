@@ -51,6 +51,25 @@ impl TxnModel {
         Some(())
     }
 
+    /// Reads both keys from one state of a group, which needs no second round.
+    pub(super) fn query_group(&self, state: &mut TxnState) -> Option<()> {
+        let keys = self.read?.keys();
+        let group = state.served(keys[1].shard)?.group;
+        let read = |key: Key| {
+            let is_readable = |copy: &&Shard| copy.group == group;
+            let moved = state
+                .other_copy
+                .as_deref()
+                .filter(|_| self.has_mutation(TxnMutation::GroupReadAcceptsMovedShard));
+            let shard = state.served(key.shard).into_iter().chain(moved).find(is_readable)?;
+            let ignores_lock = key == keys[0] && self.has_mutation(TxnMutation::GroupReadChecksPrimaryLocks);
+            (shard.exclusive_lock(key.index).is_none() || ignores_lock).then(|| shard.values()[key.index])
+        };
+        let values = [read(keys[0])?, read(keys[1])?];
+        state.oracle.wrong_reply |= values != keys.map(|key| state.oracle.get(key));
+        Some(())
+    }
+
     fn lock_for_read<'s>(&self, shard: &'s Shard, index: usize) -> Option<&'s Intent> {
         let ignores = self.has_mutation(TxnMutation::ReadsIgnoreLocks)
             || self.has_mutation(TxnMutation::ReadsIgnoreLocksWithoutRows) && shard.rows[index].is_none();
@@ -70,7 +89,12 @@ impl TxnModel {
             // The intent was prepared during the call, and the row has not changed since.
             let at_shard_time = self.has_mutation(TxnMutation::LaterIntentReadAtShardTime);
             let is_late = if at_shard_time { shard.is_late } else { intent.is_late };
-            return Some(vec![shard.values_at(is_late)[first.index]]);
+            let value = shard.values_at(is_late)[first.index];
+            if value.is_none() {
+                let at_counter = self.has_mutation(TxnMutation::MissIncludesReservedVersions);
+                state.oracle.missed_at = Some(if at_counter { shard.counter } else { intent.counter });
+            }
+            return Some(vec![value]);
         }
         let is_readable = |index: &usize| {
             self.lock_for_read(shard, *index).is_none_or(|intent| {

@@ -1,5 +1,7 @@
 //! The transactions and reads of a configuration.
 
+use std::fmt;
+
 use super::state::Value;
 use super::{SHARD_KEYS, SHARDS};
 
@@ -10,6 +12,47 @@ pub struct Key {
     pub shard: usize,
     /// Its position in the shard's key order.
     pub index: usize,
+}
+
+/// A set of shards.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
+pub struct ShardSet(u8);
+
+impl ShardSet {
+    pub(super) fn of(shards: impl IntoIterator<Item = usize>) -> Self {
+        Self(shards.into_iter().fold(0, |bits, shard| bits | 1 << shard))
+    }
+
+    pub(super) fn add(&mut self, other: Self) {
+        self.0 |= other.0;
+    }
+
+    pub(super) fn contains(self, shard: usize) -> bool {
+        self.0 & 1 << shard != 0
+    }
+
+    pub(super) fn overlaps(self, other: Self) -> bool {
+        self.0 & other.0 != 0
+    }
+
+    pub(super) fn count(self) -> usize {
+        self.0.count_ones() as usize
+    }
+
+    pub(super) fn filter(self, keeps: impl Fn(usize) -> bool) -> Self {
+        Self::of(self.iter().filter(|shard| keeps(*shard)))
+    }
+
+    /// Returns the shards in ascending order.
+    pub(super) fn iter(self) -> impl Iterator<Item = usize> {
+        (0..SHARDS).filter(move |shard| self.contains(*shard))
+    }
+}
+
+impl fmt::Debug for ShardSet {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(self.iter()).finish()
+    }
 }
 
 /// An operation of a branch. Every operation also returns the key's previous value.
@@ -73,8 +116,13 @@ impl Request {
 
     /// Returns the shards of its keys, in ascending order.
     pub(super) fn shards(&self) -> impl Iterator<Item = usize> + '_ {
-        let used = self.accesses().fold(0_u8, |used, op| used | 1 << op.key().shard);
-        (0..SHARDS).filter(move |shard| used & 1 << shard != 0)
+        ShardSet::of(self.accesses().map(|op| op.key().shard)).iter()
+    }
+
+    /// Returns the number of writes to a shard in the branch that has more of them.
+    pub(super) fn writes_max(&self, shard: usize) -> u8 {
+        let writes = |ops: &[Op]| ops.iter().filter(|op| op.key().shard == shard && op.is_write()).count();
+        writes(&self.then_ops).max(writes(&self.else_ops)) as u8
     }
 
     /// Returns how the comparison and both branches use each key of a shard.
@@ -117,7 +165,7 @@ pub enum Read {
     Get(Key),
     /// Reads the first page of this shard's keys.
     Scan(usize),
-    /// Reads keys of two shards in two rounds.
+    /// Reads keys of two shards in two rounds, or in one if a group serves both.
     Txn([Key; 2]),
 }
 

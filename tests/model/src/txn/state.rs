@@ -6,7 +6,7 @@ use flotilla_shardkv::api::txn::Verdict;
 use flotilla_shardkv::coordinator::Coordinator;
 
 use super::reads::Reader;
-use super::request::{Key, Lock, Locks};
+use super::request::{Key, Lock, Locks, ShardSet};
 use super::{ATTEMPTS, SHARD_KEYS, SHARDS};
 
 /// What a client can observe of a key.
@@ -26,7 +26,7 @@ pub type Values = [Option<Value>; SHARD_KEYS];
 pub struct Row {
     /// The value.
     pub value: Value,
-    /// The write counter at its last write.
+    /// The version of its last write.
     pub version: u8,
 }
 
@@ -50,6 +50,8 @@ pub struct Intent {
     pub locks: Locks,
     /// The shard's [`Shard::is_late`] when it applied `Prepare`.
     pub is_late: bool,
+    /// The write counter before `Prepare`. The versions that it has reserved follow.
+    pub counter: u8,
 }
 
 /// The primary's record of a committed attempt.
@@ -76,6 +78,8 @@ pub enum Phase {
 /// One group's copy of a shard.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Shard {
+    /// The group.
+    pub group: u8,
     /// Whether the group serves it.
     pub phase: Phase,
     /// Whether the group is frozen.
@@ -112,6 +116,10 @@ impl Shard {
 
     pub(super) fn exclusive_lock(&self, index: usize) -> Option<&Intent> {
         self.intents.iter().find(|intent| intent.locks[index] == Lock::Exclusive)
+    }
+
+    pub(super) fn intent_of(&self, attempt: usize) -> Option<Intent> {
+        self.intents.iter().copied().find(|intent| intent.id.attempt == attempt)
     }
 
     pub(super) fn has_intent(&self, id: IntentRef) -> bool {
@@ -151,8 +159,13 @@ pub struct Attempt {
     pub epoch: u8,
     /// The coordinator, until it ends or vanishes.
     pub coordinator: Option<Coordinator>,
-    /// The shards to which `Prepare` was sent.
-    pub is_sent: [bool; SHARDS],
+    /// The shards that its commit evaluates, including the primary.
+    pub inline: ShardSet,
+    /// The shards of each group when it began, in the order in which it locks them. `inline` is among them
+    /// only if there are lock queues.
+    pub parts: [Option<ShardSet>; SHARDS],
+    /// The shards to which `Prepare` was sent, and `inline` once the coordinator's ticket has passed.
+    pub reached: ShardSet,
     /// The shards in which it has ever had an intent.
     pub was_prepared: [bool; SHARDS],
     /// The votes, until it is decided.
@@ -169,7 +182,20 @@ impl Attempt {
 
     /// Returns whether its coordinator keeps sending `Prepare` to this participant.
     pub(super) fn needs_vote(&self, shard: usize) -> bool {
-        self.stage == Stage::Preparing && self.votes[shard].is_none()
+        self.stage == Stage::Preparing && self.votes[shard].is_none() && !self.inline.contains(shard)
+    }
+
+    pub(super) fn needs_votes(&self, shards: ShardSet) -> bool {
+        shards.iter().any(|shard| self.needs_vote(shard))
+    }
+
+    pub(super) fn next_part(&self) -> Option<ShardSet> {
+        self.parts.into_iter().flatten().find(|part| !part.overlaps(self.reached))
+    }
+
+    /// Returns the parts for which `Prepare` was sent.
+    pub(super) fn sent_parts(&self) -> impl Iterator<Item = ShardSet> {
+        self.parts.into_iter().flatten().filter(|part| *part != self.inline && part.overlaps(self.reached))
     }
 
     /// Returns whether its coordinator has this intent's vote, and no reply to its `Finish`.
@@ -177,6 +203,15 @@ impl Attempt {
         let mut intents = self.coordinator.iter().flat_map(Coordinator::intents);
         intents.any(|intent| intent.shard as usize == id.shard && intent.number == u64::from(id.number))
     }
+}
+
+/// A place in a lock queue, of a `Prepare` or of a coordinator.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct Ticket {
+    /// The attempt.
+    pub attempt: usize,
+    /// The shards whose keys it claims.
+    pub shards: ShardSet,
 }
 
 /// A message about an intent.
@@ -201,6 +236,8 @@ pub struct Oracle {
     pub applied: [[Option<Verdict>; SHARDS]; ATTEMPTS],
     /// The values of each shard when its group first gave a freeze proof.
     pub checkpoints: [Option<Values>; SHARDS],
+    /// The version at which a get has missed its key, while the lock that it has passed remains.
+    pub missed_at: Option<u8>,
     /// A request that can write has committed twice.
     pub committed_twice: bool,
     /// A participant has applied an attempt twice.
@@ -230,8 +267,8 @@ pub struct TxnState {
     pub messages: Vec<Message>,
     /// The number of intents that duplicates of `Prepare` have created.
     pub late_prepares: u8,
-    /// The `Prepare` requests that wait for locks, in arrival order: (attempt, shard).
-    pub waiters: Vec<(usize, usize)>,
+    /// The tickets of all lock queues, in arrival order.
+    pub tickets: Vec<Ticket>,
     /// The read in progress.
     pub reader: Reader,
     /// The reference that rows and replies are compared with.
@@ -242,6 +279,12 @@ impl TxnState {
     /// Returns the shard unless it is sealed.
     pub(super) fn served(&self, shard: usize) -> Option<&Shard> {
         Some(&self.shards[shard]).filter(|shard| shard.phase == Phase::Serving)
+    }
+
+    /// Returns the shards that the group of `shard` serves.
+    pub(super) fn served_with(&self, shard: usize) -> ShardSet {
+        let group = self.shards[shard].group;
+        ShardSet::of((0..SHARDS).filter(|other| self.served(*other).is_some_and(|it| it.group == group)))
     }
 
     pub(super) fn send(&mut self, message: Message) {
@@ -265,7 +308,7 @@ impl TxnState {
             attempts(|attempt| attempt.votes.iter().flatten().count() + usize::from(attempt.is_forgetting)),
             attempts(|attempt| usize::from(attempt.coordinator.is_some())),
             Reverse(attempts(|attempt| attempt.coordinator.iter().flat_map(Coordinator::intents).count())),
-            (self.messages.len(), self.waiters.len()),
+            (self.messages.len(), attempts(|attempt| attempt.reached.count()), self.tickets.len()),
         )
     }
 }

@@ -4,7 +4,7 @@ use flotilla_shardkv::api::txn::Verdict;
 use stateright::{Model, Property};
 
 use super::commands::VoteDelivery;
-use super::request::Read;
+use super::request::{Read, ShardSet};
 use super::state::{IntentRef, Message, Phase, Row, Shard, Stage, Value};
 use super::{SHARD_KEYS, SHARDS, TxnModel, TxnMutation, TxnState, properties};
 
@@ -22,10 +22,12 @@ pub enum Route {
 pub enum TxnStep {
     /// The client sends a request to the primary's leader.
     Begin(usize),
-    /// `Prepare` reaches a participant, and the vote reaches the coordinator: (attempt, shard).
-    Prepare(usize, usize),
-    /// The same, but the vote is lost.
-    PrepareUnanswered(usize, usize),
+    /// `Prepare` reaches the group of these shards, and their votes reach the coordinator.
+    Prepare(usize, ShardSet),
+    /// The same, but the votes are lost.
+    PrepareUnanswered(usize, ShardSet),
+    /// The coordinator finds the keys of its own group free.
+    PassTicket(usize),
     /// The primary applies the commit.
     Commit(usize),
     /// The coordinator stops waiting for a vote or a lock.
@@ -48,6 +50,8 @@ pub enum TxnStep {
     Freeze(usize),
     /// The read queries the shard of its first (0) or second (1) key.
     Query(usize),
+    /// The read asks the group of its second key for both keys.
+    QueryGroup,
 }
 
 impl Model for TxnModel {
@@ -56,6 +60,9 @@ impl Model for TxnModel {
 
     fn init_states(&self) -> Vec<TxnState> {
         let mut state = TxnState::default();
+        for (id, shard) in state.shards.iter_mut().enumerate() {
+            shard.group = self.groups.map_or(id as u8, |groups| groups[id]);
+        }
         for key in self.present.iter().chain(&self.expiring) {
             let value = Value { digits: 9, has_ttl: self.expiring.contains(key) };
             let shard = &mut state.shards[key.shard];
@@ -63,8 +70,9 @@ impl Model for TxnModel {
             shard.rows[key.index] = Some(Row { value, version: shard.counter });
             state.oracle.store[key.shard][key.index] = Some(value);
         }
+        let group = self.target_group.unwrap_or(SHARDS as u8);
         state.other_copy =
-            (self.moves > 0).then(|| Box::new(Shard { phase: Phase::Pulling, ..Shard::default() }));
+            (self.moves > 0).then(|| Box::new(Shard { group, phase: Phase::Pulling, ..Shard::default() }));
         vec![state]
     }
 
@@ -80,7 +88,12 @@ impl Model for TxnModel {
             steps.extend(self.shards().filter(|shard| !state.shards[*shard].is_frozen).map(TxnStep::Freeze));
         }
         steps.extend(self.read.map(|_| TxnStep::Query(0)));
-        steps.extend(matches!(self.read, Some(Read::Txn(_))).then_some(TxnStep::Query(1)));
+        if matches!(self.read, Some(Read::Txn(_))) {
+            steps.push(TxnStep::Query(1));
+            steps.extend(
+                (self.groups.is_some() && state.reader.moments.is_empty()).then_some(TxnStep::QueryGroup),
+            );
+        }
     }
 
     fn next_state(&self, last: &TxnState, step: TxnStep) -> Option<TxnState> {
@@ -88,12 +101,13 @@ impl Model for TxnModel {
         let state = &mut next;
         match step {
             TxnStep::Begin(attempt) => self.begin(state, attempt)?,
-            TxnStep::Prepare(attempt, shard) => {
-                self.prepare(state, attempt, shard, VoteDelivery::Delivered)?
+            TxnStep::Prepare(attempt, shards) => {
+                self.prepare(state, attempt, shards, VoteDelivery::Delivered)?
             }
-            TxnStep::PrepareUnanswered(attempt, shard) => {
-                self.prepare(state, attempt, shard, VoteDelivery::Lost)?
+            TxnStep::PrepareUnanswered(attempt, shards) => {
+                self.prepare(state, attempt, shards, VoteDelivery::Lost)?
             }
+            TxnStep::PassTicket(attempt) => self.pass_ticket(state, attempt)?,
             TxnStep::Commit(attempt) => self.apply_commit(state, attempt)?,
             TxnStep::TimeOut(attempt) => self.time_out(state, attempt)?,
             TxnStep::LoseOutcome(attempt) => self.lose_outcome(state, attempt),
@@ -109,8 +123,11 @@ impl Model for TxnModel {
             TxnStep::Forget(attempt) => self.forget(state, attempt)?,
             TxnStep::Expire(shard) => self.expire(state, shard)?,
             TxnStep::Move => self.advance_move(state)?,
-            TxnStep::Freeze(shard) => state.shards[shard].is_frozen = true,
+            TxnStep::Freeze(shard) => {
+                last.served_with(shard).iter().for_each(|id| state.shards[id].is_frozen = true)
+            }
             TxnStep::Query(position) => self.query(state, position)?,
+            TxnStep::QueryGroup => self.query_group(state)?,
         }
         self.drop_dead_messages(state);
         self.update_oracle(state);
@@ -142,13 +159,24 @@ impl TxnModel {
             };
             return add(may_begin, TxnStep::Begin(attempt));
         }
-        for shard in (0..SHARDS).filter(|shard| own.is_sent[*shard]) {
-            add(true, TxnStep::Prepare(attempt, shard));
-            add(self.has_lock_queues && !own.was_prepared[shard], TxnStep::PrepareUnanswered(attempt, shard));
+        let mut add_prepare = |shards: ShardSet| {
+            let is_first = shards.iter().any(|shard| !own.was_prepared[shard]);
+            add(true, TxnStep::Prepare(attempt, shards));
+            add(self.has_lock_queues && is_first, TxnStep::PrepareUnanswered(attempt, shards));
+        };
+        for part in own.sent_parts() {
+            add_prepare(part);
+            if state.move_steps > 0 && part.count() > 1 && part.contains(self.moving_shard) {
+                add_prepare(ShardSet::of([self.moving_shard]));
+                add_prepare(part.filter(|shard| shard != self.moving_shard));
+            }
         }
-        add(own.stage == Stage::Proposed, TxnStep::Commit(attempt));
+        let awaits_ticket = state.awaits_ticket(attempt);
+        let is_proposed = own.stage == Stage::Proposed && !awaits_ticket;
+        add(awaits_ticket, TxnStep::PassTicket(attempt));
+        add(is_proposed, TxnStep::Commit(attempt));
         add(own.is_running(), TxnStep::TimeOut(attempt));
-        add(own.is_running() && own.stage == Stage::Proposed, TxnStep::LoseOutcome(attempt));
+        add(own.is_running() && is_proposed, TxnStep::LoseOutcome(attempt));
         add(own.coordinator.is_some(), TxnStep::Vanish(attempt));
         let has_decision = state.shards.iter().any(|shard| shard.decisions[attempt].is_some());
         add(has_decision && own.coordinator.is_none() && !own.is_forgetting, TxnStep::Resume(attempt));
@@ -171,6 +199,9 @@ impl TxnModel {
     }
 
     /// Expires keys in the ideal store, takes the checkpoints, and shows the ideal store to the read.
+    ///
+    /// A key that is created after a miss must get a higher version than the miss reported, or `AbsentSince`
+    /// would overlook it.
     fn update_oracle(&self, state: &mut TxnState) {
         let oracle = &mut state.oracle;
         for (id, shard) in state.shards.iter().enumerate() {
@@ -179,11 +210,21 @@ impl TxnModel {
             {
                 oracle.store[id][index].take_if(|value| value.has_ttl);
             }
+            let mut in_group = state.shards.iter().filter(|other| other.group == shard.group);
             if shard.is_frozen
-                && (shard.intents.is_empty() || self.has_mutation(TxnMutation::ProofIgnoresIntents))
+                && (in_group.all(|other| other.intents.is_empty())
+                    || self.has_mutation(TxnMutation::ProofIgnoresIntents))
             {
                 oracle.checkpoints[id].get_or_insert(shard.values());
             }
+        }
+        if let Some(Read::Get(key)) = self.read
+            && state.shards[key.shard].exclusive_lock(key.index).is_none()
+            && let Some(missed_at) = oracle.missed_at.take()
+        {
+            let shard = &state.shards[key.shard];
+            let created = shard.values()[key.index].and(shard.rows[key.index]);
+            oracle.wrong_reply |= created.is_some_and(|row| row.version <= missed_at);
         }
         if let Some(read) = self.read.filter(|_| !state.reader.moments.is_empty()) {
             Self::record_moment(state, read);

@@ -60,10 +60,12 @@ impl WatchModel {
             }
             Command::Delete(_) | Command::Retry(_) => {}
             Command::Prepare(key) => {
-                shard.intent = Some(Intent { key, is_late });
-                if self.has_mutation(WatchMutation::PrepareWritesEvent) {
-                    shard.take_version(Some(Event::Put(key, value)));
-                }
+                shard.take_version(match self.mutation {
+                    Some(WatchMutation::PrepareWritesEvent) => Some(Event::Put(key, value)),
+                    Some(WatchMutation::ReservedVersionHasNoRow) => None,
+                    _ => Some(Event::Skipped),
+                });
+                shard.intent = Some(Intent { key, is_late, version: shard.counter });
             }
             Command::Finish => {
                 let intent = shard.intent.take().expect("a Prepare precedes each Finish");
@@ -71,7 +73,12 @@ impl WatchModel {
                 self.report_replaced_expiry(shard, intent.key, is_late);
                 shard.rows[usize::from(intent.key)] = Some(Row { value, has_ttl: false });
                 let has_event = !self.has_mutation(WatchMutation::FinishWritesNoEvent);
-                shard.take_version(has_event.then_some(Event::Put(intent.key, value)));
+                let event = has_event.then_some(Event::Put(intent.key, value));
+                if self.has_mutation(WatchMutation::EventAtReservedVersion) {
+                    shard.events[usize::from(intent.version)] = event;
+                } else {
+                    shard.take_version(event);
+                }
             }
         }
         state.oracle.observe(&before, &state.shard, is_late);

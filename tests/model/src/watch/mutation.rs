@@ -36,6 +36,10 @@ pub enum WatchMutation {
     RetryWritesEvent,
     /// `Prepare` writes the event of its intent.
     PrepareWritesEvent,
+    /// A version that `Prepare` reserves has no row.
+    ReservedVersionHasNoRow,
+    /// `Finish` stores its event under the reserved version, which a watcher may have passed.
+    EventAtReservedVersion,
     /// `Finish` takes a version but writes no event.
     FinishWritesNoEvent,
     /// A version that a later operation of the same command replaced has no row.

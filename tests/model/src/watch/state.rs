@@ -26,7 +26,7 @@ pub enum Event {
     Delete(u8),
     /// This key expired.
     Expired(u8),
-    /// A later operation of the same command replaced this version.
+    /// A later operation of the same command replaced this version, or an intent reserved it.
     Skipped,
 }
 
@@ -55,6 +55,8 @@ pub struct Intent {
     pub key: u8,
     /// The shard's [`Shard::is_late`] when it applied `Prepare`.
     pub is_late: bool,
+    /// The version that it has reserved for the key. The event takes a later one.
+    pub version: u8,
 }
 
 /// A replica's copy of the shard.

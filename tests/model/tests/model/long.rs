@@ -133,6 +133,35 @@ mod txn {
         };
         assert_holds(model, 1_080_000);
     }
+
+    #[test]
+    #[ignore = "long: run by make test-long"]
+    fn retry_while_primary_changes_groups_holds() {
+        let model = TxnModel {
+            groups: Some([0, 1, 1]),
+            moving_shard: 2,
+            target_group: Some(0),
+            moves: 2,
+            has_retry: true,
+            late_prepares: 1,
+            ordered_attempts: vec![0, 1],
+            has_lock_queues: true,
+            ..create(&[Append(A), Append(B), Append(C)])
+        };
+        assert_holds(model, 276_000);
+    }
+
+    #[test]
+    #[ignore = "long: run by make test-long"]
+    fn parallel_and_ordered_attempt_in_lock_queues_hold() {
+        let model = TxnModel {
+            groups: Some([2, 1, 0]),
+            ordered_attempts: vec![1],
+            has_lock_queues: true,
+            ..requests(&[&[Append(A), Append(B), Append(C)], &[Append(A), Append(B)]])
+        };
+        assert_holds(model, 15_000);
+    }
 }
 
 mod watch {

@@ -11,6 +11,8 @@ pub(crate) const A: Key = Key { shard: 0, index: 0 };
 pub(crate) const A2: Key = Key { shard: 0, index: 1 };
 /// A key of shard 1.
 pub(crate) const B: Key = Key { shard: 1, index: 0 };
+/// Another key of shard 1.
+const B2: Key = Key { shard: 1, index: 1 };
 /// A key of shard 2.
 pub(crate) const C: Key = Key { shard: 2, index: 0 };
 
@@ -114,6 +116,73 @@ configuration! {
 }
 
 configuration! {
+    /// A shard leaves the primary's group and returns, so the client's tries take one phase or two.
+    inline_shard_moves: TxnModel {
+        groups: Some([0, 0, 2]),
+        moving_shard: 0,
+        moves: 2,
+        has_retry: true,
+        ..create(&[Append(A), Append(B)])
+    },
+    states_min: 5_600;
+    commit_must_serve_inline_shards: CommitAcceptsMovedShard violates UNLOCKED_KEYS_MATCH;
+    commit_must_skip_voted_shards: CommitAppliesVotedShard violates UNLOCKED_KEYS_MATCH;
+    write_in_one_group_must_check_session: CommitIgnoresSession violates COMMITS_ONCE;
+}
+
+configuration! {
+    /// One of a group's two participants moves to the primary's group and back.
+    group_splits: TxnModel {
+        groups: Some([0, 0, 2]),
+        moving_shard: 1,
+        target_group: Some(2),
+        moves: 2,
+        late_prepares: 1,
+        ..requests(&[&[Append(A), Append(B), Append(C)]])
+    },
+    states_min: 6_000;
+    prepare_must_serve_all_shards: PrepareAcceptsMovedShard violates ATOMIC;
+    finish_must_serve_all_shards: FinishConfirmsMovedShard violates DECISION_OUTLIVES_INTENTS;
+}
+
+configuration! {
+    /// A write within a group of two shards, and two transactions that lock keys in it.
+    locks_in_group: TxnModel {
+        groups: Some([0, 0, 2]),
+        ..requests(&[&[Append(A), Append(B), Append(C)], &[Append(B), Append(C)], &[Append(A), Append(B2)]])
+    },
+    states_min: 8_800;
+    prepare_must_check_all_locks: PrepareChecksFirstShardLocks violates NO_CONFLICTING_INTENTS;
+    commit_must_check_all_locks: CommitChecksPrimaryLocks violates REPLIES_MATCH;
+}
+
+configuration! {
+    /// A read of two shards of a group, of which one leaves, while a transaction writes to that one.
+    read_of_group: TxnModel {
+        groups: Some([0, 0, 2]),
+        moving_shard: 0,
+        moves: 1,
+        ..read_during(&[&[Append(A), Append(C)]])
+    },
+    states_min: 1_200;
+    read_must_serve_all_shards: GroupReadAcceptsMovedShard violates REPLIES_MATCH;
+    read_must_check_all_locks: GroupReadChecksPrimaryLocks violates REPLIES_MATCH;
+}
+
+configuration! {
+    /// A key of an inline shard expires, and both groups are frozen.
+    inline_expiry_and_freeze: TxnModel {
+        groups: Some([2, 1, 2]),
+        expiring: vec![A],
+        expiring_shard: Some(0),
+        freezes: true,
+        ..requests(&[&[Append(A), Append(B), Append(C)]])
+    },
+    states_min: 400;
+    inline_shard_must_use_own_time: InlineShardAtPrimaryTime violates REPLIES_MATCH;
+}
+
+configuration! {
     /// Three groups are frozen in any order during a transaction.
     freeze: TxnModel { freezes: true, ..requests(&[&[Append(A), Append(B), Append(C)]]) },
     states_min: 950;
@@ -133,7 +202,7 @@ configuration! {
         read: Some(Read::Get(A)),
         ..requests(&[&[Get(A), Append(A2), Get(B)], &[Append(B)]])
     },
-    states_min: 400;
+    states_min: 340;
     expiring_keys_must_be_locked_exclusively: ExpiringKeysShared violates REPLIES_MATCH;
     expire_must_skip_locked_keys: ExpireIgnoresLocks violates UNLOCKED_KEYS_MATCH;
     finish_must_run_at_intent_time: FinishAtShardTime violates UNLOCKED_KEYS_MATCH;
@@ -151,6 +220,7 @@ configuration! {
     states_min: 3_000;
     get_must_wait_for_lock: ReadsIgnoreLocks violates REPLIES_MATCH;
     get_must_wait_for_key_without_row: ReadsIgnoreLocksWithoutRows violates REPLIES_MATCH;
+    miss_must_exclude_reserved_versions: MissIncludesReservedVersions violates REPLIES_MATCH;
     get_must_read_at_time_of_later_intent: LaterIntentReadAtShardTime violates REPLIES_MATCH;
 }
 
@@ -162,6 +232,7 @@ configuration! {
         ..requests(&[&[Append(A), Append(B)], &[Append(A2), Append(B)]])
     },
     states_min: 4_800;
+    prepare_must_reserve_versions: PrepareReservesNoVersions violates VERSIONS_DIFFER;
     page_must_end_at_lock: ReadsIgnoreLocks violates REPLIES_MATCH;
     page_must_end_at_lock_without_row: ReadsIgnoreLocksWithoutRows violates REPLIES_MATCH;
     page_must_end_at_later_lock: ScanIgnoresAllLaterIntents violates REPLIES_MATCH;
@@ -220,13 +291,30 @@ configuration! {
 }
 
 configuration! {
-    /// Two ordered attempts with common keys wait in lock queues, and votes may be lost.
+    /// Two ordered attempts wait in lock queues, and votes may be lost. The second has its primary in the
+    /// lowest group, where the first needs an intent.
     lock_queues: TxnModel {
+        groups: Some([1, 0, 1]),
         ordered_attempts: vec![0, 1],
         has_lock_queues: true,
-        ..requests(&[&[Append(A), Append(B), Append(C)], &[Append(B), Append(C)]])
+        ..requests(&[&[Append(A), Append(B), Append(C)], &[Append(A), Append(B)]])
     },
-    states_min: 18_000;
-    primary_must_be_highest_shard: PrimaryIsLowest violates SETTLES;
+    states_min: 2_300;
+    primary_group_must_keep_its_place: PrimaryGroupGoesLast violates SETTLES;
+    ticket_must_wait_for_intents: TicketIgnoresIntents violates SETTLES;
+    ticket_must_last_until_commit: TicketEndsBeforeCommit violates SETTLES;
     repeated_prepare_must_skip_queue: RepeatedPrepareQueues violates SETTLES;
+}
+
+configuration! {
+    /// A move reverses the order in which two attempts lock their common keys.
+    move_changes_order: TxnModel {
+        ordered_attempts: vec![0, 1],
+        moving_shard: 0,
+        target_group: Some(2),
+        moves: 1,
+        ..requests(&[&[Append(A), Append(B), Append(C)], &[Append(A), Append(B)]])
+    },
+    states_min: 19_000;
+    ordered_attempt_must_time_out: OrderedAttemptWaits violates SETTLES;
 }

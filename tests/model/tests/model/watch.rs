@@ -20,6 +20,8 @@ configuration! {
     retry_must_write_no_event: RetryWritesEvent violates EVENTS_IN_ORDER;
     prepare_must_write_no_event: PrepareWritesEvent violates EVENTS_IN_ORDER;
     finish_must_write_events: FinishWritesNoEvent violates NO_GAP;
+    finish_must_append_events: EventAtReservedVersion violates NO_GAP;
+    reserved_version_must_have_row: ReservedVersionHasNoRow violates NO_MISSING_ROW;
     skipped_version_must_have_row: SkippedVersionHasNoRow violates NO_MISSING_ROW;
     through_must_end_with_page: ThroughIsCounter violates NO_GAP;
     cursor_must_follow_delivery: CursorBeforeDelivery violates NO_GAP;
