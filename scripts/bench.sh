@@ -4,18 +4,20 @@
 #
 #   scripts/bench.sh [path of the flotilla binary]
 #
-# BENCH_PARTS selects the parts (default: all of them, which takes about half an hour and 10 GB of disk):
+# BENCH_PARTS selects the parts (default: all but scaling, which takes about half an hour and 10 GB of disk):
 #
 #   comparison   puts, gets and scans on the default cluster, beside three etcd members and one Redis server
 #   groups       idle cost, puts and gets with 256 shards in different numbers of groups
 #   ycsb         the YCSB workloads A to F on the same three systems
 #   large        one long run with several times more data than a node's memory limit
 #   transactions transactions beside puts and gets on the same systems, and the cost of watchers
-#   moves        shard moves in a cluster of nine groups; the results are only printed
+#   moves        shard moves in a cluster of nine groups
+#   redis        the Redis protocol: SET with and without pipelines, and a script beside four INCR loops
+#   scaling      puts and transactions on 3 and on 9 nodes, each limited to the same share of a core
 #
 # Each of the first five saves its raw results as PART.json, draws PART.svg and prints a table for the page.
 # `flotilla-lab bench plot FILE...` does the last two again without measuring. scripts/tool.sh provides the
-# peers.
+# peers. The other parts only print their results.
 #
 #   BENCH_RESULTS         directory for results and plots (default: wiki/performance)
 #   BENCH_DIR             directory for data; not on tmpfs (default: cargo's target directory)
@@ -36,17 +38,21 @@
 #   BENCH_WATCHERS        transactions: number of watchers (default: 1000)
 #   BENCH_MOVES           moves: number of moves (default: 4)
 #   BENCH_SHARD_BYTES     moves: size of the moving shard (default: 100MB)
+#   BENCH_CGROUP          scaling: a writable cgroup whose children have the CPU controller; for root, that is
+#                         /sys/fs/cgroup (the default), or /sys/fs/cgroup/cpu with cgroups v1
+#   BENCH_NODE_MILLICORES scaling: CPU limit of each node, at least 50 (default: 125)
 
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 readonly FLOTILLA=${1:-${CARGO_TARGET_DIR:-target}/dist/flotilla}
-readonly ALL_PARTS="comparison groups ycsb large transactions moves"
-readonly PARTS=${BENCH_PARTS:-$ALL_PARTS} PEERS=${BENCH_PEERS-etcd redis}
+readonly ALL_PARTS="comparison groups ycsb large transactions moves redis scaling"
+readonly PARTS=${BENCH_PARTS:-${ALL_PARTS% scaling}} PEERS=${BENCH_PEERS-etcd redis}
 readonly RESULTS=${BENCH_RESULTS:-wiki/performance} PARENT=${BENCH_DIR:-${CARGO_TARGET_DIR:-target}}
 readonly BASE=${BENCH_BASE_PORT:-17100} PORTS_PER_CLUSTER=400
 readonly WARM_UP=${BENCH_WARM_UP:-1s}
-readonly TIMING=(--duration "${BENCH_SECONDS:-3}" --warm-up "$WARM_UP" --rounds "${BENCH_ROUNDS:-3}")
+readonly RUN_SECONDS=${BENCH_SECONDS:-3} ROUNDS=${BENCH_ROUNDS:-3}
+readonly TIMING=(--duration "$RUN_SECONDS" --warm-up "$WARM_UP" --rounds "$ROUNDS")
 # The peers take the ports of a second cluster. Member i of etcd serves clients on ETCD_BASE + i.
 readonly ETCD_BASE=$((BASE + PORTS_PER_CLUSTER))
 readonly ETCD_ENDPOINTS=127.0.0.1:$((ETCD_BASE + 1)),$((ETCD_BASE + 2)),$((ETCD_BASE + 3))
@@ -74,20 +80,23 @@ esac
 dir=$(mktemp -d "$PARENT/bench.XXXXXX")
 
 pids=()
+cgroups=()
 stop_servers() {
-    local pid cluster
+    local pid cluster cgroup
     for cluster in "$dir"/flotilla-*; do
         [ ! -d "$cluster" ] || "$FLOTILLA" down --dir "$cluster" >/dev/null 2>&1 || true
     done
     # Their data is deleted next, and a graceful shutdown of all etcd members takes several seconds.
     for pid in "${pids[@]}"; do { kill -KILL "$pid" && wait "$pid"; } 2>/dev/null || true; done
     pids=()
+    for cgroup in "${cgroups[@]}"; do rmdir "$cgroup" || true; done
+    cgroups=()
     rm -rf "${dir:?}"/*
 }
 trap 'stop_servers; rmdir "$dir"' EXIT
 trap 'exit 130' INT TERM
 
-# start_cluster INDEX [FLAG...]: starts three nodes in $dir/flotilla-INDEX and exports their endpoints.
+# start_cluster INDEX [FLAG...]: starts a cluster in $dir/flotilla-INDEX and exports three of its endpoints.
 start_cluster() {
     local base=$((BASE + $1 * PORTS_PER_CLUSTER))
     export FLOTILLA_ENDPOINTS=127.0.0.1:$((base + 1)),$((base + 2)),$((base + 3))
@@ -212,6 +221,75 @@ run_transactions() {
 run_moves() {
     start_cluster 0 --groups 9
     "$FLOTILLA-lab" bench move --moves "${BENCH_MOVES:-4}" --shard-bytes "${BENCH_SHARD_BYTES:-100MB}"
+}
+
+# print_ratio TITLE: reads two rates for each round, and prints those of the round with the median ratio.
+print_ratio() {
+    awk '{ print $1 / $2, $1, $2 }' | sort -g | awk -v title="$1" '
+        { rounds[NR] = sprintf("%.0f/s and %.0f/s, ratio %.2f", $2, $3, $1) }
+        END { if (NR) print title ": " rounds[int((NR + 1) / 2)] }'
+}
+
+# redis_rate NODE ARGUMENT...: prints the commands per second of redis-benchmark, which fails at any error.
+redis_rate() {
+    "$(scripts/tool.sh redis-benchmark)" -p $((BASE + 200 + $1)) --csv --duration "$RUN_SECONDS" "${@:2}" |
+        awk -F '","' 'END { print $2 }'
+}
+
+run_redis() {
+    local sets=(-c 64 -d 256 -r 10000 -t set) first second
+    local script="return redis.call('SET', KEYS[1], (redis.call('GET', KEYS[1]) or 0) + 1)"
+    start_cluster 0
+    for _ in $(seq "$ROUNDS"); do
+        first=$(redis_rate 1 -P 16 "${sets[@]}")
+        second=$(redis_rate 1 "${sets[@]}")
+        echo "$first $second"
+    done | print_ratio "SET with and without -P 16"
+    # The loops use another node, so that they cannot share the script's commits.
+    for _ in $(seq "$ROUNDS"); do
+        redis_rate 2 -c 4 INCR counter >"$dir/loops" &
+        first=$(redis_rate 1 -c 1 EVAL "$script" 1 counter)
+        wait $!
+        echo "$first $(awk '{ print $1 / 4 }' "$dir/loops")"
+    done | print_ratio "a script and one of four INCR loops on its key"
+}
+
+# limit_cpu PID: moves a node into a cgroup of its own. The period is short, so that it causes no elections.
+limit_cpu() {
+    local cgroup=${BENCH_CGROUP:-/sys/fs/cgroup}/flotilla-bench-$1 period_us=20000
+    local quota_us=$((period_us * ${BENCH_NODE_MILLICORES:-125} / 1000))
+    mkdir "$cgroup" || fail "cannot create $cgroup: set BENCH_CGROUP to a cgroup that you may write to"
+    cgroups+=("$cgroup")
+    if [ -e "$cgroup/cpu.max" ]; then
+        echo "$quota_us $period_us" >"$cgroup/cpu.max"
+    elif [ -e "$cgroup/cpu.cfs_quota_us" ]; then
+        echo "$period_us" >"$cgroup/cpu.cfs_period_us"
+        echo "$quota_us" >"$cgroup/cpu.cfs_quota_us"
+    else
+        fail "$cgroup has no CPU controller: set BENCH_CGROUP to a cgroup whose children have one"
+    fi
+    echo "$1" >"$cgroup/cgroup.procs"
+}
+
+# scaled_rate INDEX NODES OP: prints a cluster's operations per second, with 64 clients for each node.
+scaled_rate() {
+    "$FLOTILLA-lab" bench --endpoints "127.0.0.1:$((BASE + $1 * PORTS_PER_CLUSTER + 1))" --disk "$dir" \
+        --op "$3" --clients $((64 * $2)) --connections 4 --keys $((10000 * $2)) --duration "$RUN_SECONDS" \
+        --warm-up "$WARM_UP" --json | sed -n 's/.*"ops_per_s": *\([0-9.]*\).*/\1/p'
+}
+
+run_scaling() {
+    local file op first second
+    start_cluster 0 --nodes 9 --groups 9
+    start_cluster 1 --nodes 3 --groups 3
+    for file in "$dir"/flotilla-*/node-*/pid; do limit_cpu "$(<"$file")"; done
+    for op in put txn; do
+        for _ in $(seq "$ROUNDS"); do
+            first=$(scaled_rate 0 9 "$op")
+            second=$(scaled_rate 1 3 "$op")
+            echo "$first $second"
+        done | print_ratio "$op on 9 and on 3 nodes"
+    done
 }
 
 for part in ${PARTS//,/ }; do

@@ -23,19 +23,22 @@ pub enum Op {
     Scan,
     /// Sets two keys in one transaction. With the Flotilla client, they are in different groups.
     Txn,
+    /// The same with keys of one group, which are usually in different shards.
+    TxnLocal,
     /// Draws each operation from a mix of YCSB. Keys are always zipfian.
     Ycsb(Ycsb),
 }
 
 impl Op {
     /// All workloads.
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::Put,
         Self::Get,
         Self::Append,
         Self::Mixed,
         Self::Scan,
         Self::Txn,
+        Self::TxnLocal,
         Self::Ycsb(Ycsb::A),
         Self::Ycsb(Ycsb::B),
         Self::Ycsb(Ycsb::C),
@@ -53,6 +56,7 @@ impl Op {
             Self::Mixed => "mixed",
             Self::Scan => "scan",
             Self::Txn => "txn",
+            Self::TxnLocal => "txn-local",
             Self::Ycsb(Ycsb::A) => "ycsb-a",
             Self::Ycsb(Ycsb::B) => "ycsb-b",
             Self::Ycsb(Ycsb::C) => "ycsb-c",
@@ -64,7 +68,7 @@ impl Op {
 
     /// Returns whether the keys must be prefilled before the run.
     pub fn needs_existing_keys(self) -> bool {
-        !matches!(self, Self::Put | Self::Append | Self::Txn)
+        !matches!(self, Self::Put | Self::Append | Self::Txn | Self::TxnLocal)
     }
 }
 
@@ -79,7 +83,7 @@ impl FromStr for Op {
 
     fn from_str(text: &str) -> Result<Self, String> {
         Self::ALL.into_iter().find(|op| op.name() == text).ok_or_else(|| {
-            let names = "put, get, append, mixed, scan, txn or ycsb-a to ycsb-f";
+            let names = "put, get, append, mixed, scan, txn, txn-local or ycsb-a to ycsb-f";
             format!("unknown operation {text:?}: choose {names}")
         })
     }

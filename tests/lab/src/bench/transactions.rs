@@ -61,7 +61,7 @@ pub async fn measure_transactions(
         let watched = watched.run(&puts, on_progress).await?;
         results.watch_rounds.push(WatchRound { unwatched, watched, events: running.stop()? });
     }
-    for op in [Op::Put, Op::Get, Op::Txn] {
+    for op in [Op::Put, Op::TxnLocal, Op::Txn, Op::Get] {
         results
             .rows
             .push(compare_targets(targets, &BenchPlan { op, ..plan.clone() }, rounds, on_progress).await?);

@@ -20,7 +20,7 @@ use crate::bench::ycsb::{self, Inserts, Request};
 
 /// The delay after a failed operation, which prevents a busy loop against a server that is down.
 const FAILURE_BACKOFF: Duration = Duration::from_millis(10);
-/// How often the second key of a transaction is drawn at most, in search of one in another group.
+/// How often the second key of a transaction is drawn at most, in search of one in the right group.
 const TXN_KEY_DRAWS_MAX: usize = 32;
 
 /// How several rows are written.
@@ -133,8 +133,8 @@ impl<S: Store> Worker<S> {
                 self.get(key).await
             }
             Op::Mixed => self.put(key).await,
-            Op::Txn => {
-                let keys = std::iter::once(key).chain(self.key_in_other_group(key));
+            Op::Txn | Op::TxnLocal => {
+                let keys = std::iter::once(key).chain(self.second_key(key));
                 self.write_rows(keys, WriteMode::Atomic).await
             }
             Op::Ycsb(workload) => self.run_request(workload.draw(&self.rng), key).await,
@@ -171,14 +171,15 @@ impl<S: Store> Worker<S> {
         self.write_rows(keys, WriteMode::Bulk).await
     }
 
-    /// Draws a key that is not in the group of `key`, or else any other key.
-    fn key_in_other_group(&self, key: u32) -> Option<u32> {
+    /// Draws a key inside or outside the group of `key`, as the workload requires, or else any other key.
+    fn second_key(&self, key: u32) -> Option<u32> {
         let group_of = |key: u32| self.store.group_of(&self.shared.keys.name(key));
         let group = group_of(key);
+        let is_local = self.shared.plan.op == Op::TxnLocal;
         let mut last = None;
         let draws = (0..TXN_KEY_DRAWS_MAX).map(|_| self.shared.keys.sample(&self.rng));
         let mut others = draws.filter(|other| *other != key).inspect(|other| last = Some(*other));
-        others.find(|other| group.is_none() || group_of(*other) != group).or(last)
+        others.find(|other| group.is_none() || (group_of(*other) == group) == is_local).or(last)
     }
 
     async fn write_rows(

@@ -23,7 +23,10 @@ fn assert_fails(arguments: &[&str], code: i32, expected: &[&str]) {
 fn usage_errors_name_flag_and_valid_range() {
     let invalid: [(&[&str], &[&str]); 14] = [
         (&["--target", "etcd", "--watchers", "1"], &["--watchers", "--target flotilla"]),
-        (&["--op", "swim"], &["\"swim\"", "put, get, append, mixed, scan, txn or ycsb-a to ycsb-f"]),
+        (
+            &["--op", "swim"],
+            &["\"swim\"", "put, get, append, mixed, scan, txn, txn-local or ycsb-a to ycsb-f"],
+        ),
         (&["--target", "flotila"], &["\"flotila\"", "flotilla, gateway, etcd or redis"]),
         (&["--target", "etcd", "--op", "append"], &["etcd does not support append", "--op put"]),
         (&["--target", "etcd,etcd"], &["twice", "--rounds"]),

@@ -32,8 +32,8 @@ pub struct LoadArgs {
     pub targets: TargetArgs,
     #[command(flatten)]
     pub workload: WorkloadArgs,
-    /// Workload: put, get, append, mixed, scan, txn (two puts, in different groups), or one of YCSB's core
-    /// workloads, ycsb-a to ycsb-f
+    /// Workload: put, get, append, mixed, scan, txn (two puts, in different groups), txn-local (in one
+    /// group), or one of YCSB's core workloads, ycsb-a to ycsb-f
     #[arg(long, default_value = "put")]
     op: Op,
     /// Number of rows that each scan reads
