@@ -163,7 +163,8 @@ pub(super) async fn increment(gateway: &Gateway, request: ApiRequest, body: Body
     let v1::IncrementResponse { value, version, ttl_ms } =
         gateway.increment(&request.call, increment).await?;
     let ttl_ms = (ttl_ms > 0).then_some(ttl_ms);
-    Ok(Json(json!({ "value": value, "ttl_ms": ttl_ms, "version": version })).into_response())
+    // Text, like every other value. JavaScript would also round a large number.
+    Ok(Json(json!({ "value": value.to_string(), "ttl_ms": ttl_ms, "version": version })).into_response())
 }
 
 /// `GET /v1/ttl/{key}`.

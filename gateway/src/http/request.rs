@@ -4,6 +4,7 @@
 //! store a key for ever.
 
 use std::str::FromStr;
+use std::time::Duration;
 
 use axum::body::{Body, HttpBody};
 use bytes::Bytes;
@@ -14,8 +15,9 @@ use flotilla_types::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use futures::StreamExt;
 use http::header::{CONTENT_ENCODING, CONTENT_RANGE, IF_MATCH, IF_NONE_MATCH};
 use http::request::Parts;
-use http::{HeaderMap, StatusCode};
+use http::{HeaderMap, HeaderValue, StatusCode};
 use percent_encoding::percent_decode_str;
+use tokio::time::Instant;
 
 use super::error::ApiError;
 use crate::call::Call;
@@ -55,7 +57,9 @@ impl ApiRequest {
     /// Creates the request. `key` is the part of the path that holds the key, if the route has one.
     pub(super) fn new(parts: Parts, key: Option<&str>) -> Result<Self, ApiError> {
         let key = key.map(decode_key).transpose()?.unwrap_or_default();
-        Ok(Self { call: Call::from_extensions(&parts.extensions)?, key, parts })
+        let timeout = parts.headers.get("request-timeout").map(parse_timeout).transpose()?;
+        let deadline = timeout.map(|timeout| Instant::now() + timeout);
+        Ok(Self { call: Call { deadline, ..Call::from_extensions(&parts.extensions)? }, key, parts })
     }
 
     pub(super) fn headers(&self) -> &HeaderMap {
@@ -230,6 +234,14 @@ impl Parameter {
     }
 }
 
+fn parse_timeout(header: &HeaderValue) -> Result<Duration, ApiError> {
+    header.to_str().ok().and_then(parse_ttl_ms).map(Duration::from_millis).ok_or_else(|| {
+        ApiError::invalid(
+            "the Request-Timeout header must be a number of seconds, or a duration such as 500ms",
+        )
+    })
+}
+
 /// Parses a TTL in the syntax of `flotilla put --ttl`.
 fn parse_ttl_ms(text: &str) -> Option<u64> {
     u64::try_from(parse_with_unit(text, "s")?.as_millis()).ok().filter(|ms| (1..=TTL_MS_MAX).contains(ms))
@@ -247,6 +259,19 @@ mod tests {
         for text in ["", "0", "-1", "10M", "1y", "0.0001", "3651d", "1e9", "18446744073709551615s1000ms"] {
             assert_eq!(parse_ttl_ms(text), None, "{text}");
         }
+    }
+
+    #[tokio::test]
+    async fn request_timeout_header_sets_the_deadline() {
+        let deadline = |timeout: &str| {
+            let request = http::Request::get("/v1/kv")
+                .header("Request-Timeout", timeout)
+                .extension(flotilla_server::quota::ClientQuota::standalone())
+                .extension(flotilla_server::auth::Caller::without_rights());
+            ApiRequest::new(request.body(()).unwrap().into_parts().0, None).ok()?.call.deadline
+        };
+        assert!(deadline("500ms").unwrap() <= Instant::now() + Duration::from_millis(500));
+        assert_eq!(deadline("soon"), None);
     }
 
     #[test]

@@ -16,12 +16,15 @@ use http_body::{Frame, SizeHint};
 use tonic::Status;
 
 use crate::auth::caller::Principal;
+use crate::auth::layer::http_error;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BodyKind {
     Request,
     GrpcResponse,
     HttpResponse,
+    /// Server-sent events, of which each frame holds whole ones.
+    EventStream,
 }
 
 struct GuardedBody {
@@ -42,6 +45,10 @@ pub(crate) fn guard(body: Body, kind: BodyKind, principal: Arc<Principal>) -> Bo
 impl GuardedBody {
     fn end(&mut self, denial: &Status) -> Result<Frame<Bytes>, Status> {
         self.inner = None;
+        if self.kind == BodyKind::EventStream {
+            let (_, error) = http_error(denial);
+            return Ok(Frame::data(format!("event: failure\ndata: {error}\n\n").into()));
+        }
         // This is not a denial, because earlier messages of the call may have been executed.
         let status = Status::unavailable(format!("the node ended the call ({})", denial.message()));
         if self.kind != BodyKind::GrpcResponse {

@@ -139,7 +139,12 @@ async fn authorize(
         next.run(request).await
     };
     let Some(principal) = principal else { return response };
-    let kind = if port == Port::Http { BodyKind::HttpResponse } else { BodyKind::GrpcResponse };
+    let has_events = response.headers().get(CONTENT_TYPE).is_some_and(|it| it == "text/event-stream");
+    let kind = match port {
+        Port::Http if has_events => BodyKind::EventStream,
+        Port::Http => BodyKind::HttpResponse,
+        _ => BodyKind::GrpcResponse,
+    };
     response.map(|body| guard(body, kind, principal))
 }
 
@@ -152,7 +157,8 @@ fn describe_response(response: &Response) -> String {
     }
 }
 
-fn http_refusal(status: &Status) -> Response {
+/// Returns the HTTP status and the JSON body that report `status`.
+pub(super) fn http_error(status: &Status) -> (StatusCode, serde_json::Value) {
     let (http_status, code) = match status.code() {
         Code::Unauthenticated => (StatusCode::UNAUTHORIZED, "UNAUTHENTICATED"),
         Code::PermissionDenied => (StatusCode::FORBIDDEN, "PERMISSION_DENIED"),
@@ -161,7 +167,11 @@ fn http_refusal(status: &Status) -> Response {
         _ => (StatusCode::SERVICE_UNAVAILABLE, "UNAVAILABLE"),
     };
     let is_retryable = http_status.is_server_error() || http_status == StatusCode::TOO_MANY_REQUESTS;
-    let body = json!({ "error": status.message(), "code": code, "retryable": is_retryable });
+    (http_status, json!({ "error": status.message(), "code": code, "retryable": is_retryable }))
+}
+
+fn http_refusal(status: &Status) -> Response {
+    let (http_status, body) = http_error(status);
     let mut response = (http_status, Json(body)).into_response();
     if http_status == StatusCode::UNAUTHORIZED {
         response

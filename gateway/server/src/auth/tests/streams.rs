@@ -119,3 +119,17 @@ async fn unfinished_health_checks_are_bounded_and_do_not_block_new_ones() {
     let response = check(Body::from("alive")).await.expect("infallible");
     assert_eq!(response.into_body().collect().await.expect("a body").to_bytes(), "alive");
 }
+
+#[tokio::test]
+async fn event_stream_of_a_revoked_caller_ends_with_a_failure_event() {
+    let access = secure();
+    let handler = async || {
+        let events = futures::stream::pending::<Result<&'static str, Infallible>>();
+        ([("content-type", "text/event-stream")], Body::from_stream(events))
+    };
+    let routes = access.guard(Port::Http, Router::new().fallback(handler).into());
+    let response = routes.oneshot(As::Token("reader").request("/v1/watch")).await.expect("infallible");
+    access.set_rules(&rules(&[]));
+    let body = response.into_body().collect().await.expect("an orderly end").to_bytes();
+    assert!(body.starts_with(b"event: failure\ndata: {\"code\":\"UNAUTHENTICATED\""), "{body:?}");
+}

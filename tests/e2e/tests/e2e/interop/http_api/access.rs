@@ -60,7 +60,7 @@ async fn web_pages_can_neither_call_an_open_node_nor_be_served_by_it() {
         curl.header("Host", "DB.example."),
     ];
     for (count, caller) in (1..).zip(allowed) {
-        assert_eq!(caller.send("POST /v1/increment/n").await.expect(200).json()["value"], count);
+        assert_eq!(caller.send("POST /v1/increment/n").await.expect(200).json()["value"], format!("{count}"));
     }
     cluster.finish().await;
 }

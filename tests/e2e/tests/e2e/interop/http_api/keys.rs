@@ -161,8 +161,8 @@ async fn listing_returns_each_key_once_and_counters_and_ttls_work() {
     let field = async |request: &str, name: &str| curl.send(request).await.expect(200).json()[name].take();
     let has_hours =
         |ttl_ms: Value, hours: u64| ttl_ms.as_u64().map(|ms| ms.div_ceil(3_600_000)) == Some(hours);
-    assert_eq!(field("POST /v1/increment/n?ttl=2h", "value").await, 1);
-    assert_eq!(field("POST /v1/increment/n?delta=-5", "value").await, -4);
+    assert_eq!(field("POST /v1/increment/n?ttl=2h", "value").await, "1");
+    assert_eq!(field("POST /v1/increment/n?delta=-5", "value").await, "-4");
     assert!(has_hours(field("GET /v1/ttl/n", "ttl_ms").await, 2));
     curl.send_body("POST /v1/append/n", "x").await.expect(200);
     curl.send("POST /v1/increment/n").await.expect_error(409, "NOT_AN_INTEGER");
