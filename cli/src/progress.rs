@@ -10,6 +10,8 @@ use crate::output;
 
 /// The interval between progress lines when stderr is not a terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a wait shows none of the cluster's problems. A new group has no quorum until its first election.
+pub(crate) const DIAGNOSIS_DELAY: Duration = Duration::from_secs(5);
 /// The interval between two frames of a spinner.
 const TICK_INTERVAL: Duration = Duration::from_millis(120);
 

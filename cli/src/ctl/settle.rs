@@ -10,7 +10,7 @@ use flotilla_proto::ctrl_v1::{GroupRecord, GroupState, NewGroup};
 use serde_json::json;
 
 use crate::GlobalArgs;
-use crate::progress::Progress;
+use crate::progress::{DIAGNOSIS_DELAY, Progress};
 use crate::{duration, exit, output, probe};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -80,9 +80,12 @@ pub async fn wait_until_settled(
     let mut copied = CopyProgress::default();
     let mut poller = probe::Poller::new(global, POLL_INTERVAL);
     loop {
+        let mut problem = String::new();
         let waiting = match poller.next_view().await {
             Ok(view) => {
-                let (done, total) = copied.update(&assess(&view).moves);
+                let health = assess(&view);
+                problem.extend(health.worst_problem().map(|worst| format!(" ({})", worst.message)));
+                let (done, total) = copied.update(&health.moves);
                 progress.set_position(done, total);
                 match pending_work(&view, config, leaving) {
                     Some(description) => description,
@@ -91,12 +94,13 @@ pub async fn wait_until_settled(
             }
             Err(error) => exit::format_chain(&error),
         };
-        progress.set_status(format!("config {config}: {waiting}"));
+        let shown = if started.elapsed() >= DIAGNOSIS_DELAY { problem.as_str() } else { "" };
+        progress.set_status(format!("config {config}: {waiting}{shown}"));
         if let Some(timeout) = timeout.filter(|timeout| started.elapsed() >= *timeout) {
             let timeout = duration::format(timeout);
             return Err(exit::unreachable(format!(
-                "config {config} is committed, but not settled after {timeout}: {waiting}; the moves \
-                 continue in the background"
+                "config {config} is committed, but not settled after {timeout}: {waiting}{problem}; the \
+                 moves continue in the background"
             )));
         }
     }
@@ -140,9 +144,6 @@ fn pending_work(view: &probe::ClusterView, config: u64, leaving: &[u64]) -> Opti
         let steps: Vec<&str> = steps.into_iter().collect();
         let shards = if moves.len() == 1 { "shard" } else { "shards" };
         text += &format!("; {} {shards} moving ({})", moves.len(), steps.join("; "));
-    }
-    if let Some(problem) = health.worst_problem() {
-        text += &format!(" ({})", problem.message);
     }
     Some(text)
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use flotilla_client::health::{
     ActiveMove, ClusterView, GroupHealth, Health, ProbedNode, Problem, ProblemKind, format,
 };
+use flotilla_proto::ctrl_v1::GroupState;
 use flotilla_proto::kv_v1::MoveProgress;
 
 use super::backups;
@@ -133,11 +134,13 @@ fn group_table(groups: &[GroupHealth]) -> String {
             None if group.has_quorum => "unreachable".to_owned(),
             None => "no quorum".to_owned(),
         };
+        let is_down = !group.has_quorum && group.state == format::group_state(GroupState::Live);
+        let state = if is_down { "unavailable" } else { group.state };
         let frozen = if group.frozen { ", frozen" } else { "" };
         let hibernating = if group.hibernating { ", hibernating" } else { "" };
         rows.add_row([
             if group.gid == 0 { "controller".to_owned() } else { group.gid.to_string() },
-            format!("{}{frozen}{hibernating}", group.state),
+            format!("{state}{frozen}{hibernating}"),
             leader,
             number(Some(group.term).filter(|term| *term > 0)),
             number(group.config),

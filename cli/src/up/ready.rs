@@ -13,7 +13,7 @@ use super::node::{LocalNode, log_file};
 use crate::cluster_dir::{ClusterDir, ClusterRecord, CreationStage};
 use crate::init::{REPLICAS_DEFAULT, enable_auto_join};
 use crate::probe::{self, ClusterView};
-use crate::progress::Progress;
+use crate::progress::{DIAGNOSIS_DELAY, Progress};
 use crate::{GlobalArgs, duration, exit};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(150);
@@ -57,7 +57,8 @@ pub async fn wait(
         if started.elapsed() >= timeout {
             return Err(timeout_error(timeout, &waiting));
         }
-        progress.set_status(waiting);
+        let is_slow = started.elapsed() >= DIAGNOSIS_DELAY;
+        progress.set_status(if is_slow { waiting.as_str() } else { "waiting for the cluster to start" });
     }
     ensure_all_alive(&dead)
 }

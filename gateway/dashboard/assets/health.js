@@ -57,10 +57,24 @@ function headline(tone, overview) {
   return `The cluster has ${parts.filter(Boolean).join(" and ")}`;
 }
 
+/** Keeps one lost quorum for each set of missing nodes, and leaves out the problems that it explains. */
+function withoutConsequences(problems) {
+  const outages = problems.filter(({ kind }) => kind === "no_quorum");
+  const explains = (outage, { kind, nodes, groups }) =>
+    (kind === "node_unreachable" && outage.nodes.includes(nodes[0])) ||
+    (kind === "shards_unserved" && groups.length > 0 && groups.every((gid) => outage.groups.includes(gid)));
+  return problems.filter((item) =>
+    item.kind === "no_quorum"
+      ? item === outages.findLast(({ nodes }) => String(nodes) === String(item.nodes))
+      : !outages.some((outage) => explains(outage, item)),
+  );
+}
+
 function problemList({ problems, now_ms }) {
   if (problems.length === 0) return null;
   const sorted = problems.toSorted((a, b) => (b.severity === "critical") - (a.severity === "critical"));
-  const shown = showsAllProblems ? sorted : sorted.slice(0, COLLAPSED_PROBLEMS_MAX);
+  const collapsed = withoutConsequences(sorted).slice(0, COLLAPSED_PROBLEMS_MAX);
+  const shown = showsAllProblems ? sorted : collapsed;
   const toggle = () => {
     showsAllProblems = !showsAllProblems;
     redraw();
@@ -74,7 +88,7 @@ function problemList({ problems, now_ms }) {
       null,
       shown.map((item) => problem(item, now_ms)),
     ),
-    problems.length > COLLAPSED_PROBLEMS_MAX && button(toggleText, toggle, { class: "quiet" }),
+    problems.length > collapsed.length && button(toggleText, toggle, { class: "quiet" }),
   );
 }
 

@@ -23,6 +23,8 @@ def one_node_is_down(page):
 def quorum_is_lost(page):
     expect(total(page, "Groups with quorum")).to_have_text("0 of 3")
     expect(page.locator("#state")).to_have_text("Critical")
+    expect(page.locator('.problems li[data-kind="no_quorum"]')).to_have_count(1)
+    expect(page.locator('.problems li[data-kind="node_unreachable"]')).to_have_count(0)
     problem = page.locator(".problems li", has_text="quorum").first
     expect(problem).to_contain_text(re.compile(r"nodes 2\D+3", re.I))
     expect(problem.locator(".since")).to_contain_text(re.compile(r"for \d"))
