@@ -441,7 +441,7 @@ impl Client {
     /// deletes the key instead.
     ///
     /// A mismatch is not an error: it returns [`CasResult::Failed`] and writes nothing. A successful write
-    /// removes any TTL. The key, the expected value and the new value together may be up to 8 MiB + 64 KiB,
+    /// removes any TTL. The key, the expected value and the new value together may be up to 9 MiB,
     /// so compare large values by version.
     ///
     /// # Errors
@@ -663,7 +663,7 @@ impl Client {
     /// Checks `op` against the size limits and returns its shard.
     fn validate_and_route(&self, op: &Op) -> Result<ShardId, ClientError> {
         let view = self.context().topology.view();
-        validate::validate_op(op, view.registry.shards)?;
+        validate::validate_op(op)?;
         let shard = validate::primary_key(op).and_then(|key| view.shard(key));
         shard.ok_or_else(|| ClientError::Invalid("the cluster has no shards".to_owned()))
     }

@@ -30,7 +30,7 @@ pub(crate) const PROGRESS_GAP_MAX: Duration = Duration::from_secs(1);
 /// Returns how much `command` counts towards `MESSAGE_FULL_BYTES`.
 fn message_bytes(command: &CommandRequest) -> usize {
     let ops = match command.op.as_ref().and_then(|op| op.kind.as_ref()) {
-        Some(flotilla_proto::kv_v1::op::Kind::Txn(txn)) => crate::validate::txn_len(txn),
+        Some(flotilla_proto::kv_v1::op::Kind::Txn(txn)) => txn.op_count(),
         _ => 0,
     };
     command.encoded_len().max(ops * TXN_OP_BYTES_MIN)

@@ -6,7 +6,7 @@ use std::time::Duration;
 use flotilla_env::progress;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Code, CommandRequest, Consistency, Holder, IdempotencyKey, Op, Reply, WriteId};
-use flotilla_types::limits::READ_ONLY_TXN_BYTES_MAX;
+use flotilla_types::limits::TXN_BYTES_MAX;
 use flotilla_types::shares::Account;
 
 use crate::attempt::{AttemptOutcome, classify_reply};
@@ -43,7 +43,7 @@ impl RetryableRequest for CommandCall<'_> {
 
     fn replication_time(&self) -> Duration {
         let is_slow = self.has_slow_participant.load(Ordering::Relaxed);
-        let read_bytes = if is_slow { READ_ONLY_TXN_BYTES_MAX } else { 0 };
+        let read_bytes = if is_slow { TXN_BYTES_MAX } else { 0 };
         progress::allowance((prost::Message::encoded_len(&self.op) + read_bytes) as u64)
     }
 

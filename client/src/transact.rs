@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_types::Bytes;
-use flotilla_types::limits::TXN_OPS_MAX;
+use flotilla_types::limits::TXN_KEYS_MAX;
 use futures::future::try_join_all;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
@@ -138,7 +138,7 @@ impl Transaction {
     /// A key is read from the cluster at most once in a run, and not at all if the run has put or deleted it.
     ///
     /// # Errors
-    /// The same as [`Client::get`], and [`ClientError::Invalid`] if the run has read 1024 other keys.
+    /// The same as [`Client::get`], and [`ClientError::Invalid`] if the run has read 16,384 other keys.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, ClientError> {
         let key = key.into();
         match self.with_run(|run| run.writes.get(&key).cloned())? {
@@ -230,8 +230,8 @@ impl Run {
         key: Bytes,
         result: Result<Option<VersionedValue>, ClientError>,
     ) -> Result<Option<VersionedValue>, ClientError> {
-        if self.reads.len() == TXN_OPS_MAX && !self.reads.contains_key(&key) {
-            let message = format!("the transaction reads more than {TXN_OPS_MAX} keys: split it");
+        if self.reads.len() == TXN_KEYS_MAX && !self.reads.contains_key(&key) {
+            let message = format!("the transaction reads more than {TXN_KEYS_MAX} keys: split it");
             return Err(ClientError::Invalid(message));
         }
         match result {
@@ -266,4 +266,17 @@ fn concat(value: Bytes, suffix: &[u8]) -> Bytes {
 
 fn ended_error() -> ClientError {
     ClientError::Invalid("the transaction has ended: use it only inside the closure of transact".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn run_reads_only_as_many_keys_as_it_can_also_write() {
+        let mut run = Run::default();
+        let mut read = |key: usize| run.record_read(key.to_string().into(), Ok(None));
+        assert!((0..TXN_KEYS_MAX).chain([0]).all(|key| read(key).is_ok()));
+        assert!(matches!(read(TXN_KEYS_MAX), Err(ClientError::Invalid(_))));
+    }
 }

@@ -199,9 +199,8 @@ impl Client {
     /// comparison is not an error; see [`TxnResult::succeeded`]. If the keys are in one shard, which a common
     /// `{hashtag}` ensures, the transaction costs as much as one write. Otherwise it uses two-phase commit.
     ///
-    /// A transaction has 1 to 1024 comparisons and operations. Their keys and values may total 8 MiB + 64 KiB
-    /// in one shard, or 1 MiB in up to 64 shards. The gets may return 16 KiB of values. If neither branch
-    /// writes, they may return 256 KiB from each shard and 4 MiB in all.
+    /// A transaction has 1 to 32,768 comparisons and operations. Their keys and values may total 9 MiB, and
+    /// so may the values that the gets return.
     ///
     /// # Errors
     /// The same as [`Client::put`], and:
@@ -250,9 +249,9 @@ impl Client {
         Ok(TxnResult { succeeded, results: ops.iter().zip(reply.results).map(to_result).collect(), written })
     }
 
-    /// Reads up to 1024 keys of up to 64 shards atomically, and returns their values in the order of `keys`.
+    /// Reads up to 32,768 keys of any shards atomically, and returns their values in the order of `keys`.
     ///
-    /// All values are from one moment during the call. They may total 256 KiB in each shard and 4 MiB in all.
+    /// All values are from one moment during the call. They may total 9 MiB.
     /// If the keys are unrelated, concurrent calls of [`Client::get`] are cheaper and have no such limits.
     ///
     /// # Errors

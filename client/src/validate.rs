@@ -1,22 +1,18 @@
 //! Checks operations against the size limits before they are sent. The server repeats these checks.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::txn::Condition;
 use flotilla_proto::kv_v1::{Compare, IDEMPOTENCY_KEY_BYTES_MAX, IdempotencyKey, Op, Txn};
-use flotilla_types::limits::{
-    CROSS_SHARD_TXN_BYTES_MAX, KEY_BYTES_MAX, TXN_BYTES_MAX, TXN_OPS_MAX, TXN_SHARDS_MAX, VALUE_BYTES_MAX,
-};
-use flotilla_types::shard_of_key;
+use flotilla_types::limits::{KEY_BYTES_MAX, TXN_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX};
 
 use crate::error::ClientError;
 
-/// Checks an operation against the limits of a cluster of `shards` shards.
-pub(crate) fn validate_op(op: &Op, shards: u32) -> Result<(), ClientError> {
+/// Checks an operation against the size limits.
+pub(crate) fn validate_op(op: &Op) -> Result<(), ClientError> {
     match &op.kind {
-        Some(Kind::Txn(txn)) => validate_txn(txn, shards),
+        Some(Kind::Txn(txn)) => validate_txn(txn),
         _ => validate_single_op(op).map(drop),
     }
 }
@@ -73,13 +69,8 @@ pub(crate) fn validate_key(key: &[u8]) -> Result<(), ClientError> {
     }
 }
 
-/// Returns the number of comparisons and operations in `txn`.
-pub(crate) fn txn_len(txn: &Txn) -> usize {
-    txn.compares.len() + txn.then_ops.len() + txn.else_ops.len()
-}
-
-fn validate_txn(txn: &Txn, shards: u32) -> Result<(), ClientError> {
-    let len = txn_len(txn);
+fn validate_txn(txn: &Txn) -> Result<(), ClientError> {
+    let len = txn.op_count();
     if !(1..=TXN_OPS_MAX).contains(&len) {
         return Err(invalid(format!(
             "the transaction has {len} comparisons and operations: it must have 1 to {TXN_OPS_MAX}"
@@ -87,20 +78,7 @@ fn validate_txn(txn: &Txn, shards: u32) -> Result<(), ClientError> {
     }
     let sizes = txn.compares.iter().map(validate_compare).chain(txn.ops().map(validate_branch_op));
     let bytes = sizes.sum::<Result<usize, _>>()?;
-    // A client that does not know the number of shards yet reports that when it routes the transaction.
-    let spanned = txn.keys().map(|key| shard_of_key(key, shards.max(1))).collect::<BTreeSet<_>>().len();
-    match spanned {
-        1 if bytes > TXN_BYTES_MAX => Err(too_large("transaction", bytes, TXN_BYTES_MAX)),
-        2.. if bytes > CROSS_SHARD_TXN_BYTES_MAX => Err(invalid(format!(
-            "transaction of {bytes} bytes exceeds the limit of {CROSS_SHARD_TXN_BYTES_MAX} bytes across \
-             shards: split it, or give its keys a common hashtag, as in {{tag}}key"
-        ))),
-        _ if spanned > TXN_SHARDS_MAX => Err(invalid(format!(
-            "the keys of the transaction are in {spanned} shards, and the limit is {TXN_SHARDS_MAX}: split \
-             it, or give related keys a common hashtag, as in {{tag}}key"
-        ))),
-        _ => Ok(()),
-    }
+    if bytes > TXN_BYTES_MAX { Err(too_large("transaction", bytes, TXN_BYTES_MAX)) } else { Ok(()) }
 }
 
 /// Checks a comparison and returns the total size of its key and value.
@@ -155,9 +133,9 @@ mod tests {
 
     #[test]
     fn key_and_value_limits_are_inclusive() {
-        assert!(validate_op(&put(KEY_BYTES_MAX, VALUE_BYTES_MAX), 64).is_ok());
+        assert!(validate_op(&put(KEY_BYTES_MAX, VALUE_BYTES_MAX)).is_ok());
         for bad in [put(0, 0), put(KEY_BYTES_MAX + 1, 0), put(1, VALUE_BYTES_MAX + 1), Op { kind: None }] {
-            assert!(matches!(validate_op(&bad, 64), Err(ClientError::Invalid(_))));
+            assert!(matches!(validate_op(&bad), Err(ClientError::Invalid(_))));
         }
     }
 
@@ -168,7 +146,7 @@ mod tests {
             let cas = CompareAndSet { key: "k".into(), expected, new: Some(vec![0; len].into()), ttl_ms: 0 };
             Op { kind: Some(Kind::CompareAndSet(cas)) }
         };
-        assert!(validate_op(&cas(1024), 64).is_ok());
-        assert!(matches!(validate_op(&cas(VALUE_BYTES_MAX), 64), Err(ClientError::Invalid(_))));
+        assert!(validate_op(&cas(1024)).is_ok());
+        assert!(matches!(validate_op(&cas(VALUE_BYTES_MAX)), Err(ClientError::Invalid(_))));
     }
 }

@@ -68,7 +68,7 @@ pub enum Expected {
     Exists,
     /// The key must exist and have exactly this value.
     Value(Bytes),
-    /// The key must exist and have exactly this version.
+    /// The key must have this version. With 0, it must not exist.
     Version(u64),
 }
 

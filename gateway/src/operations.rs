@@ -7,7 +7,6 @@ use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::v1;
 use flotilla_server::auth::Permission;
 use flotilla_server::quota::{ReadPath, Work};
-use prost::Message;
 use tokio::time::Instant;
 
 use crate::call::Call;
@@ -19,9 +18,6 @@ use crate::translate::{Operation, txn_op};
 /// block the writes to others. The request still counts against its connection. Under memory pressure it
 /// keeps the part.
 const WRITE_PERMIT_TIME_MAX: std::time::Duration = std::time::Duration::from_secs(2);
-
-/// What each comparison and operation of a transaction adds to its size, for the work of applying it.
-const TXN_OP_BYTES: usize = 256;
 
 /// What a read does if its connection has no memory for the reply within a second.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -180,7 +176,9 @@ impl Gateway {
     /// The same as [`Gateway::put`]. A failed comparison is not an error.
     pub async fn txn(&self, call: &Call, request: v1::TxnRequest) -> Result<v1::TxnResponse, Error> {
         let (kind, idempotency_key, converters) = txn_op(request)?;
-        Ok(converters.response(self.write(call, kind, idempotency_key).await?))
+        let mut reply = self.write(call, kind, idempotency_key).await?;
+        call.quota.track_results(&mut reply);
+        Ok(converters.response(reply))
     }
 
     async fn single<O: Operation>(&self, call: &Call, request: O) -> Result<O::Response, Error> {
@@ -208,13 +206,9 @@ impl Gateway {
     ) -> Result<Reply, Error> {
         let deadline = call.deadline();
         let _in_flight = self.begin_on_keys(deadline).await?;
-        let (keys, reads) = match &op.kind {
-            Some(Kind::Txn(txn)) => {
-                (txn.keys().count(), txn.ops().any(|op| matches!(op.kind, Some(Kind::Get(_)))))
-            }
-            _ => (0, false),
-        };
-        let bytes = op.encoded_len() + keys * TXN_OP_BYTES;
+        let is_get = |op: &Op| matches!(op.kind, Some(Kind::Get(_)));
+        let reads = matches!(&op.kind, Some(Kind::Txn(txn)) if txn.ops().any(is_get));
+        let bytes = op.footprint();
         let (work, size) = if bytes > SMALL_BYTES_MAX {
             (Work::GatewayLarge, Size::Large)
         } else if reads {

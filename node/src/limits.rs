@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use flotilla_env::memory::{LIMIT_BYTES_DEFAULT, MemoryBudget, Share};
-use flotilla_types::limits::MESSAGE_BYTES_MAX;
+use flotilla_types::limits::COMMAND_BYTES_MAX;
 
 use crate::options::NodeSettings;
 
@@ -31,7 +31,7 @@ fn memory_limit_bytes(settings: &NodeSettings) -> usize {
 /// Returns the size of one group's proposal queue. It always fits the largest proposal. Beyond that it is
 /// half of [`Share::Proposals`], so that one stalled group cannot use up that share.
 pub fn proposal_queue_bytes(settings: &NodeSettings) -> usize {
-    (MemoryBudget::new(memory_limit_bytes(settings)).bytes(Share::Proposals) / 2).max(MESSAGE_BYTES_MAX)
+    (MemoryBudget::new(memory_limit_bytes(settings)).bytes(Share::Proposals) / 2).max(COMMAND_BYTES_MAX)
 }
 
 /// Returns the size of one chunk of an incoming shard.

@@ -14,9 +14,9 @@ use prost::Message;
 use tonic::Status;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
-/// The maximum number of fields in a request, at any depth. The largest that a node sends is a load report
-/// with four fields for each of 16,384 shards.
-const REQUEST_FIELDS_MAX: usize = 128 * 1024;
+/// The maximum number of fields in a request, at any depth. The largest transaction has five for each of its
+/// 32,768 operations, and may share its message with small ones.
+const REQUEST_FIELDS_MAX: usize = 256 * 1024;
 
 /// A codec that encodes `T` and decodes `U`. It also serves as its own [`Encoder`] and [`Decoder`].
 pub(crate) struct ReservingCodec<T, U>(PhantomData<(T, U)>);

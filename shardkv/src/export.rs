@@ -31,7 +31,7 @@ pub struct ShardExportInfo {
     /// The used and expired write id timestamps. The offset is 0, because an export is in Unix time.
     pub clock: crate::api::ShardClock,
     /// The total size of keys and values, including expired keys that have not been removed yet, and of the
-    /// idempotency records.
+    /// idempotency records and large sessions.
     pub bytes: u64,
     /// The number of session rows, including those that await eviction.
     pub sessions: u64,
@@ -125,7 +125,7 @@ impl ShardKv {
 
 fn shard_export_info(shard: ShardId, state: &ShardState) -> ShardExportInfo {
     let ShardState { counter, floor_ms, sessions, .. } = *state;
-    let bytes = state.bytes + state.idempotency_bytes;
+    let bytes = state.bytes + state.reply_bytes();
     let clock = crate::api::ShardClock { offset_ms: 0, resets: 0, ..state.clock.clone() };
     ShardExportInfo { shard, counter, time_ms: state.unix_time_ms(), floor_ms, clock, bytes, sessions }
 }

@@ -36,9 +36,11 @@ use flotilla_types::{EngineError, Reader, ShardId};
 use crate::KvLimits;
 use crate::api::{Code, IdempotencyKey, Reply, RowKind};
 use crate::rows::{IdempotencyId, KeySpace, RowKey};
+use crate::session::EVICT_BATCH_BYTES;
 use crate::state::ShardState;
 use crate::validate::ValidatedWrite;
 use crate::values::{SessionRow, or_corrupt};
+use crate::write::refuse_if_entry_is_full;
 use crate::write_batch::ShardWriteBatch;
 
 /// The maximum number of expired records that one write removes.
@@ -98,18 +100,29 @@ pub(crate) fn answer_repeat(
     write: &ValidatedWrite,
     fingerprint: u32,
 ) -> Result<Option<Reply>, EngineError> {
+    Ok(read_record(rows, state, write)?.and_then(|record| answer(record, state, fingerprint)))
+}
+
+fn read_record(
+    rows: &dyn Reader,
+    state: &ShardState,
+    write: &ValidatedWrite,
+) -> Result<Option<SessionRow>, EngineError> {
     let Some(id) = write.idempotency_id else { return Ok(None) };
     let key = RowKey::Idempotency { prefix: state.prefix(write.shard), id };
     let Some(stored) = rows.get(&key.encode())? else { return Ok(None) };
-    let record = or_corrupt(SessionRow::decode(&stored), "idempotency")?;
-    Ok((record.issued_at_ms > state.time_ms).then(|| {
+    or_corrupt(SessionRow::decode(&stored), "idempotency").map(Some)
+}
+
+fn answer(record: SessionRow, state: &ShardState, fingerprint: u32) -> Option<Reply> {
+    (record.issued_at_ms > state.time_ms).then(|| {
         if record.fingerprint == Some(fingerprint) {
             return record.into_reply();
         }
         let message = "the idempotency key was already used for a different write to this key, and nothing \
                        was written; give each new write its own idempotency key";
         Reply::refused(Code::IdempotencyKeyReused, message)
-    }))
+    })
 }
 
 impl ShardWriteBatch<'_, '_> {
@@ -122,7 +135,13 @@ impl ShardWriteBatch<'_, '_> {
         if write.idempotency_id.is_none() {
             return Ok(IdempotencyLookup::New(None));
         }
-        Ok(match answer_repeat(&*self.rows, &self.state, write, fingerprint)? {
+        // A small repeat can read a large reply.
+        if let Some(refusal) = refuse_if_entry_is_full(self.rows, &self.limits) {
+            return Ok(IdempotencyLookup::Refused(refusal));
+        }
+        let record = read_record(&*self.rows, &self.state, write)?;
+        self.rows.charge(record.as_ref().map_or(0, SessionRow::extra_bytes));
+        Ok(match record.and_then(|record| answer(record, &self.state, fingerprint)) {
             Some(reply) if reply.is_outcome() => IdempotencyLookup::Repeat(reply),
             refusal => match refusal.or_else(|| self.refuse_new_key(write)) {
                 Some(refusal) => IdempotencyLookup::Refused(refusal),
@@ -179,8 +198,14 @@ impl ShardWriteBatch<'_, '_> {
     ) -> Result<(), EngineError> {
         let expires_at_ms = self.state.time_ms.saturating_add(self.limits.idempotency_retention_ms);
         let record = SessionRow { account, ..SessionRow::from_reply(0, expires_at_ms, reply) };
+        let extra_bytes = record.extra_bytes();
+        self.rows.charge(extra_bytes);
         self.set_idempotency_record(id, Some(&SessionRow { fingerprint: Some(fingerprint), ..record }))?;
-        self.log_change(RowKind::Session, &Bytes::copy_from_slice(&id), SessionRow::TYPICAL_BYTES)
+        self.log_change(
+            RowKind::Session,
+            &Bytes::copy_from_slice(&id),
+            SessionRow::TYPICAL_BYTES + extra_bytes,
+        )
     }
 
     /// Stores a record, or deletes it if `new` is `None`. Updates the size and the expiry index.
@@ -234,12 +259,14 @@ impl ShardWriteBatch<'_, '_> {
         let start = prefix.key(space, &[&next_ms.to_be_bytes()]);
         let rows = self.rows.scan(&start, &prefix.key_space_end(space)).take(EVICT_BATCH_ROWS + 1);
         let oldest = rows.map(|row| Ok(RowKey::decode(&row?.0))).collect::<Result<Vec<_>, EngineError>>()?;
+        let bytes_before = self.state.idempotency_bytes;
         for (index, key) in oldest.into_iter().enumerate() {
             let Some(RowKey::IdempotencyExpiry { at_ms, id, .. }) = key else {
                 return Err(EngineError::corrupt("cannot decode a key of the idempotency expiry index"));
             };
             self.state.next_idempotency_expiry_ms = at_ms;
-            if index == EVICT_BATCH_ROWS || at_ms > time_ms {
+            let evicted_bytes = bytes_before - self.state.idempotency_bytes;
+            if index == EVICT_BATCH_ROWS || evicted_bytes >= EVICT_BATCH_BYTES || at_ms > time_ms {
                 break;
             }
             self.set_idempotency_record(id, None)?;

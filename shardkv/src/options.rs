@@ -26,7 +26,8 @@ impl Options {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct KvLimits {
     /// The maximum number of session rows per shard. Beyond it, the oldest sessions are evicted early by
-    /// raising the session floor. Default: 100,000.
+    /// raising the session floor. It also limits the [extra weight](crate::values::SessionRow::extra_weight)
+    /// of all rows. Default: 100,000.
     pub session_rows_max: u64,
     /// How long a write can be retried, in milliseconds. The session floor trails the shard's time by this
     /// much. Default: one hour.
@@ -42,14 +43,12 @@ pub struct KvLimits {
     /// The age of a write id, in milliseconds, from which a write with an unknown idempotency key is refused.
     /// Default: two minutes.
     pub idempotency_attempt_age_max_ms: u64,
-    /// The maximum total size of the values read by a transaction that can write. These values are stored in
-    /// the session row, to answer retries. Default: 16 KiB.
-    pub txn_reads_bytes_max: usize,
     /// The maximum number of intents per shard. Default: 256.
     pub intents_max: u64,
-    /// The maximum number of locks that the intents of a shard hold. Default: 4096.
+    /// The maximum number of locks that the intents of a shard hold, and the number of intents in its
+    /// decisions from which it refuses commits. Default: 65,536.
     pub locks_max: u64,
-    /// The maximum total size of a shard's intents, which must fit into its final chunk. Default: 4 MiB.
+    /// The maximum total size of a shard's intents, which must fit into its final chunk. Default: 12 MiB.
     pub intent_bytes_max: u64,
     /// The maximum total size of a group's intents and of the stored values that they lock. Default: 64 MiB.
     pub group_intent_bytes_max: u64,
@@ -66,9 +65,9 @@ pub struct KvLimits {
     pub expire_keys_max: usize,
     /// The total size of the removed values at which an `Expire` command stops. Default: 1 MiB.
     pub expire_bytes_max: usize,
-    /// The maximum total size of the stored values that a transaction reads, changes or deletes in one group.
-    /// Once the commands of one log entry have touched this much, its remaining writes are refused as
-    /// `Overloaded`. Default: 32 MiB.
+    /// The maximum total size of the stored values that a transaction touches in one group. A value that it
+    /// need not keep in memory counts an eighth. Once the commands of one log entry have read or stored this
+    /// much, its remaining writes are refused as `Overloaded`. Default: 32 MiB.
     pub touched_bytes_max: usize,
 }
 
@@ -81,10 +80,9 @@ impl Default for KvLimits {
             idempotency_bytes_max: 256 * 1024 * 1024,
             idempotency_retention_ms: 15 * 60 * 1000,
             idempotency_attempt_age_max_ms: 2 * 60 * 1000,
-            txn_reads_bytes_max: 16 * 1024,
             intents_max: 256,
-            locks_max: 4096,
-            intent_bytes_max: 4 * 1024 * 1024,
+            locks_max: 64 * 1024,
+            intent_bytes_max: 12 * 1024 * 1024,
             group_intent_bytes_max: 64 * 1024 * 1024,
             decisions_max: 1024,
             seal_threshold_bytes: 64 * 1024,

@@ -23,12 +23,15 @@ use flotilla_types::{EngineError, Reader};
 
 use crate::api::{Code, Reply, RowKind, WriteId};
 use crate::rows::{KeySpace, RowKey};
-use crate::values::SessionRow;
+use crate::values::{SessionRow, extra_weight};
+use crate::write::refuse_if_entry_is_full;
 use crate::write_batch::{SessionId, ShardWriteBatch, bucket_end};
 
 /// The maximum number of sessions that one write evicts. Sessions are evicted in batches because finding the
 /// oldest one has to skip the tombstones of earlier evictions.
 const EVICT_BATCH_ROWS: usize = 64;
+/// The size of the evicted replies at which a batch ends early.
+pub(crate) const EVICT_BATCH_BYTES: u64 = 4 * 1024 * 1024;
 /// The age below which no session is evicted to free a user's share. Other clients' writes are
 /// refused if they are older than an evicted session.
 const PROTECTED_AGE_MS: u64 = 5 * 60 * 1000;
@@ -62,7 +65,14 @@ impl SessionRow {
 impl ShardWriteBatch<'_, '_> {
     /// Raises the session floor to the start of the retry window, then checks the write against its session.
     pub(crate) fn lookup_session(&mut self, id: WriteId) -> Result<SessionLookup, EngineError> {
+        // A small retry can read a large reply.
+        if self.state.session_extra_weight > 0
+            && let Some(refusal) = refuse_if_entry_is_full(self.rows, &self.limits)
+        {
+            return Ok(SessionLookup::Refused(refusal));
+        }
         let stored = self.session(id.into())?;
+        self.rows.charge(stored.as_ref().map_or(0, SessionRow::extra_bytes));
         if let Some(refusal) = self.refuse_if_future(id) {
             // After a clock reset, a retry of a write from the clock jump is in the future.
             let row = stored.filter(|row| row.seq == id.seq && row.issued_at_ms > self.state.floor_ms);
@@ -115,6 +125,35 @@ impl ShardWriteBatch<'_, '_> {
         }))
     }
 
+    /// Returns a refusal if storing `reply` in place of `before` needs more capacity than the shard or
+    /// `account` has left. It then evicts old sessions, so that a retry may succeed.
+    pub(crate) fn admit_reply(
+        &mut self,
+        account: Account,
+        before: Option<&SessionRow>,
+        reply: &Reply,
+    ) -> Result<Option<Reply>, EngineError> {
+        let capacity = self.limits.session_rows_max;
+        let weight = extra_weight(reply.results.iter().map(|result| &result.value));
+        if weight <= before.filter(|row| row.account == account).map_or(0, SessionRow::extra_weight) {
+            return Ok(None);
+        }
+        let (limit, sessions) = match shares::check(&self.state.session_ledger, account, capacity) {
+            Err(usage) => ("this user's share", usage.share),
+            Ok(()) if self.state.session_extra_weight >= capacity => ("the limit", capacity),
+            Ok(()) => return Ok(None),
+        };
+        self.raise_floor(self.state.unix_time_ms().saturating_sub(PROTECTED_AGE_MS));
+        self.evict_sessions()?;
+        let message = format!(
+            "the replies that shard {} keeps for retries have reached {limit} of {} bytes; retry, and reuse \
+             clients or read large values in a transaction that does not write",
+            self.shard,
+            sessions * SessionRow::WEIGHT_BYTES as u64
+        );
+        Ok(Some(Reply::refused(Code::Overloaded, message)))
+    }
+
     fn session_expired_reply(&self, id: WriteId) -> Reply {
         let expired = match id.issued_at_ms <= self.state.floor_ms {
             true => format!("up to {} ms", self.state.floor_ms),
@@ -157,9 +196,11 @@ impl ShardWriteBatch<'_, '_> {
     ) -> Result<(), EngineError> {
         let lane = SessionId::from(id);
         self.set_session(lane, before, Some(row));
+        let extra_bytes = row.extra_bytes();
+        self.rows.charge(extra_bytes);
         // Checking here avoids allocating the key when there is no change log.
         match self.is_moving_out() {
-            true => self.log_change(RowKind::Session, &lane.key(), SessionRow::TYPICAL_BYTES),
+            true => self.log_change(RowKind::Session, &lane.key(), SessionRow::TYPICAL_BYTES + extra_bytes),
             false => Ok(()),
         }
     }
@@ -181,9 +222,12 @@ impl ShardWriteBatch<'_, '_> {
         let excess =
             if is_over_limit { self.state.sessions - self.limits.session_rows_max + headroom } else { 0 };
         let oldest = self.oldest_sessions(EVICT_BATCH_ROWS + 1)?;
+        let bytes_before = self.state.reply_bytes();
         for (index, (bucket, lane)) in oldest.iter().enumerate() {
             let forced = (index as u64) < excess;
-            if index == EVICT_BATCH_ROWS || !(forced || bucket_end(*bucket) <= self.state.floor_ms) {
+            let is_full =
+                index == EVICT_BATCH_ROWS || bytes_before - self.state.reply_bytes() >= EVICT_BATCH_BYTES;
+            if is_full || !(forced || bucket_end(*bucket) <= self.state.floor_ms) {
                 self.state.oldest_bucket = *bucket;
                 return Ok(());
             }

@@ -131,7 +131,10 @@ pub struct ShardState {
     /// A lower bound on the expiry times of those records, if there are any.
     #[prost(uint64, tag = "17")]
     pub next_idempotency_expiry_ms: u64,
-    /// The part of `sessions` that each user holds.
+    /// The sum of the session rows' [extra weights](crate::values::SessionRow::extra_weight).
+    #[prost(uint64, tag = "52")]
+    pub session_extra_weight: u64,
+    /// The part of `sessions` and `session_extra_weight` that each user holds.
     #[prost(btree_map = "fixed64, uint64", tag = "50")]
     pub session_ledger: Ledger,
     /// The part of `idempotency_bytes` that each user holds.
@@ -314,11 +317,17 @@ impl ShardState {
         self.moved_to = to;
     }
 
+    /// Returns the approximate size of the idempotency records and of the large replies in sessions.
+    pub(crate) fn reply_bytes(&self) -> u64 {
+        self.idempotency_bytes + self.session_extra_weight * crate::values::SessionRow::WEIGHT_BYTES as u64
+    }
+
     fn reset_counts(&mut self) {
         self.feed = None;
         self.keys = 0;
         self.bytes = 0;
         self.sessions = 0;
+        self.session_extra_weight = 0;
         self.txn_rows = 0;
         self.oldest_bucket = 0;
         self.next_expiry_ms = 0;

@@ -373,7 +373,7 @@ impl PerformanceHints<Command, Query> for ShardKv {
         const KEY_OVERHEAD_BYTES: u64 = 16;
         const SESSION_BYTES: u64 = 48;
         let shard_bytes = |state: &ShardState| {
-            let sessions = state.sessions * SESSION_BYTES + state.idempotency_bytes;
+            let sessions = state.sessions * SESSION_BYTES + state.reply_bytes();
             (state.bytes + state.keys * KEY_OVERHEAD_BYTES + sessions).saturating_add(state.feed_bytes())
         };
         self.shards.iter().map(|(_, state)| shard_bytes(state)).fold(0, u64::saturating_add)

@@ -17,9 +17,9 @@
 
 use bytes::Bytes;
 use flotilla_types::engine::KvPairs;
-use flotilla_types::limits::VALUE_BYTES_MAX;
+use flotilla_types::limits::{CHUNK_BYTES, VALUE_BYTES_MAX};
 use flotilla_types::mutants::{self, Mutant};
-use flotilla_types::{ConfigNum, EngineError, Reader, ShardId};
+use flotilla_types::{ConfigNum, EngineError, Reader, ShardId, Wire};
 
 use crate::api::feed::Event;
 use crate::api::{
@@ -100,6 +100,12 @@ impl ShardKv {
             Chunk { shard: request.shard.get(), config: request.config.get(), ..builder.build(cursor)? };
         if let Some(last) = &mut chunk.last {
             self.export_txns(request.shard, last);
+            // Large intents and a large row would not fit into one message. The next chunk has no rows.
+            let bytes = last.bytes_len();
+            if bytes > CHUNK_BYTES && !(chunk.rows.is_empty() && chunk.events.is_empty()) {
+                chunk.last = None;
+                chunk.remaining_bytes = bytes as u64;
+            }
         }
         Ok(TransferReply::Chunk(chunk))
     }
@@ -379,7 +385,7 @@ impl<'r> ChunkBuilder<'r> {
     fn estimate_base_remaining(&self, sent: u64) -> u64 {
         let per_key = (ROW_OVERHEAD_BYTES + DataRow::HEADER_BYTES) as u64;
         let per_session = (ROW_OVERHEAD_BYTES + SessionRow::TYPICAL_BYTES) as u64;
-        let rows = self.state.bytes + self.state.keys * per_key + self.state.idempotency_bytes;
+        let rows = self.state.bytes + self.state.keys * per_key + self.state.reply_bytes();
         (rows + self.state.sessions * per_session)
             .saturating_add(self.state.feed_bytes())
             .saturating_sub(sent)

@@ -3,9 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use flotilla_types::limits::{
-    CROSS_SHARD_TXN_BYTES_MAX, KEY_BYTES_MAX, TXN_BYTES_MAX, TXN_OPS_MAX, TXN_SHARDS_MAX, VALUE_BYTES_MAX,
-};
+use flotilla_types::limits::{KEY_BYTES_MAX, TXN_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX};
 use flotilla_types::shares::Account;
 use flotilla_types::{ShardId, shard_of_key};
 
@@ -63,7 +61,7 @@ pub(crate) fn validate_request(write: Write, shards: u32) -> Result<ValidatedWri
     let Some(op) = write.op.and_then(|op| op.kind) else { return invalid("the write has no operation") };
     match &op {
         Kind::Txn(txn) => {
-            validate_txn(txn, shards)?;
+            validate_txn(txn)?;
             check_shard(txn.primary_key(), shard, shards)?;
         }
         single => {
@@ -93,28 +91,9 @@ pub(crate) fn validate_request(write: Write, shards: u32) -> Result<ValidatedWri
     })
 }
 
-/// Validates a whole transaction, on keys of any shards, for a cluster of `shards` shards.
-///
-/// # Errors
-/// Returns the `Invalid` or `TooLarge` refusal that the state machine would give.
-pub fn validate_txn(txn: &Txn, shards: u32) -> Result<(), Reply> {
-    let bytes = check_txn(txn)?;
-    match txn.shards(shards).len() {
-        1 => Ok(()),
-        count if count > TXN_SHARDS_MAX => Err(Reply::refused(
-            Code::TooLarge,
-            format!(
-                "the transaction's keys belong to {count} shards, which exceeds the limit of {TXN_SHARDS_MAX}; \
-                 split it, or give related keys the same {{hashtag}}"
-            ),
-        )),
-        _ => check_cross_shard_size(bytes),
-    }
-}
-
 /// Validates a participant's part of a transaction across shards.
 pub(crate) fn validate_part(part: &Txn, shard: ShardId, shards: u32) -> Result<(), Reply> {
-    check_txn(part)?;
+    validate_txn(part)?;
     check_shard(part.keys(), shard, shards)
 }
 
@@ -139,9 +118,12 @@ fn invalid<T>(message: impl Into<String>) -> Result<T, Reply> {
     Err(Reply::refused(Code::Invalid, message))
 }
 
-// Validates a transaction whatever its shards are, and returns the total size of its keys and values.
-fn check_txn(txn: &Txn) -> Result<usize, Reply> {
-    let len = txn.compares.len() + txn.then_ops.len() + txn.else_ops.len();
+/// Validates a transaction on keys of any shards.
+///
+/// # Errors
+/// Returns the `Invalid` or `TooLarge` refusal that the state machine would give.
+pub fn validate_txn(txn: &Txn) -> Result<(), Reply> {
+    let len = txn.op_count();
     if !(1..=TXN_OPS_MAX).contains(&len) {
         let message =
             format!("the transaction has {len} comparisons and operations; it must have 1 to {TXN_OPS_MAX}");
@@ -164,18 +146,7 @@ fn check_txn(txn: &Txn) -> Result<usize, Reply> {
             Some(single) => check_op(single)?,
         };
     }
-    if bytes > TXN_BYTES_MAX { too_large("the transaction", bytes, TXN_BYTES_MAX) } else { Ok(bytes) }
-}
-
-fn check_cross_shard_size(bytes: usize) -> Result<(), Reply> {
-    if bytes <= CROSS_SHARD_TXN_BYTES_MAX {
-        return Ok(());
-    }
-    let message = format!(
-        "the transaction is {bytes} bytes, which exceeds the limit of {CROSS_SHARD_TXN_BYTES_MAX} bytes across \
-         shards; split it, or give its keys the same {{hashtag}}"
-    );
-    Err(Reply::refused(Code::TooLarge, message))
+    if bytes > TXN_BYTES_MAX { too_large("the transaction", bytes, TXN_BYTES_MAX) } else { Ok(()) }
 }
 
 // Validates one operation, and returns the total size of its key and values.

@@ -200,6 +200,19 @@ impl SessionRow {
     /// The size of the key (client and lane) plus the value of a session without a transaction's results.
     pub const TYPICAL_BYTES: usize = 12 + 32;
 
+    /// The size of a transaction's results that counts as one more session.
+    pub const WEIGHT_BYTES: usize = 16 * 1024;
+
+    /// Returns for how many further sessions the row counts because of its size. It is 0 for most rows.
+    pub fn extra_weight(&self) -> u64 {
+        extra_weight(self.results.iter().map(|result| &result.value))
+    }
+
+    /// Returns the size that [`Self::extra_weight`] stands for.
+    pub(crate) fn extra_bytes(&self) -> usize {
+        self.extra_weight() as usize * Self::WEIGHT_BYTES
+    }
+
     /// Returns the session row that records `reply` for write `seq`, without a fingerprint.
     pub fn from_reply(seq: u64, issued_at_ms: u64, reply: &Reply) -> Self {
         let results = reply.results.iter().map(OpResult::from_reply).collect();
@@ -231,7 +244,7 @@ impl SessionRow {
         out.extend_from_slice(&self.issued_at_ms.to_be_bytes());
         let fields = if is_full { ResultFields::ValueAndTtl } else { ResultFields::Neither };
         self.result.encode(&mut out, fields);
-        let len = u16::try_from(self.results.len()).expect("a branch has at most 1024 operations");
+        let len = u16::try_from(self.results.len()).expect("a branch has at most 32,768 operations");
         out.extend_from_slice(&len.to_be_bytes());
         let op_fields = if is_full { ResultFields::ValueAndTtl } else { ResultFields::Value };
         self.results.iter().for_each(|result| result.encode(&mut out, op_fields));
@@ -272,6 +285,13 @@ impl SessionRow {
             Some(_) => FORMAT_FINGERPRINTED,
         }
     }
+}
+
+/// Returns [`SessionRow::extra_weight`] for results with these `values`.
+pub(crate) fn extra_weight<'v>(values: impl Iterator<Item = &'v Option<Bytes>>) -> u64 {
+    const RESULT_BYTES: usize = 13;
+    let bytes: usize = values.map(|value| RESULT_BYTES + value.as_ref().map_or(0, Bytes::len)).sum();
+    (bytes / SessionRow::WEIGHT_BYTES) as u64
 }
 
 /// A change-log entry, which names a changed row: `format(1) kind(1) bytes(4) key`.

@@ -19,6 +19,7 @@ use crate::api::op::Kind;
 use crate::api::{Code, Reply, Response};
 use crate::fingerprint::fingerprint;
 use crate::idempotency::IdempotencyLookup;
+use crate::options::KvLimits;
 use crate::session::SessionLookup;
 use crate::state_machine::ShardKv;
 use crate::txn::{StagedShards, key_locked};
@@ -96,13 +97,6 @@ impl ShardKv {
         write.parts.values().find_map(|part| self.part_lock_conflict(part)).map(key_locked)
     }
 
-    /// Returns a refusal if the earlier commands of this log entry have used up its budget. An entry is
-    /// applied atomically, so all values that it changes are in memory at once.
-    pub(crate) fn refuse_if_entry_is_full(&self, rows: &IndexedWriteBatch<'_>) -> Option<Reply> {
-        let max = self.options.limits.touched_bytes_max;
-        (rows.entry_bytes() >= max).then(|| entry_overloaded(max))
-    }
-
     /// Answers `write` from its session if it is a retry. Changes no state, not even the session floor.
     pub(crate) fn stored_reply(
         &self,
@@ -156,6 +150,9 @@ impl ShardWriteBatch<'_, '_> {
                     IdempotencyLookup::Refused(refusal) => return Ok((refusal, false)),
                 };
                 let Some(staged) = staged else { return Ok((reply, false)) };
+                if let Some(refusal) = self.admit_reply(write.account, before.as_ref(), &reply)? {
+                    return Ok((refusal, false));
+                }
                 if mutants::is_injected(Mutant::WrongGroupAfterApplying) && self.state.move_config().is_some()
                 {
                     return staged
@@ -202,7 +199,7 @@ impl ShardWriteBatch<'_, '_> {
         let refusal = commit
             .and_then(|commit| self.refuse_commit(commit.attempt, kv.served_txns(self.shard)))
             .or_else(|| kv.refuse_unless_executable(write))
-            .or_else(|| kv.refuse_if_entry_is_full(self.rows));
+            .or_else(|| refuse_if_entry_is_full(self.rows, &self.limits));
         if let Some(refusal) = refusal {
             return Ok((refusal, None));
         }
@@ -233,6 +230,13 @@ impl ShardWriteBatch<'_, '_> {
         self.state.record_id_time(id.issued_at_ms);
         self.put_session(id, before.as_ref(), &SessionRow { fingerprint: Some(fingerprint), account, ..row })
     }
+}
+
+/// Returns a refusal if the earlier commands of this log entry have used up its budget. An entry is applied
+/// atomically, so all values that it changes are in memory at once.
+pub(crate) fn refuse_if_entry_is_full(rows: &IndexedWriteBatch<'_>, limits: &KvLimits) -> Option<Reply> {
+    let max = limits.touched_bytes_max;
+    (rows.entry_bytes() >= max).then(|| entry_overloaded(max))
 }
 
 fn entry_overloaded(max: usize) -> Reply {

@@ -181,10 +181,17 @@ impl ShardWriteBatch<'_, '_> {
             Some(row) => self.rows.put(key, row.encode()),
             None => self.rows.delete(key),
         }
-        if before.map(|row| row.account) != new_row.map(|row| row.account) {
-            let ledger = &mut self.state.session_ledger;
-            before.iter().for_each(|row| shares::release(ledger, row.account, 1));
-            new_row.iter().for_each(|row| shares::charge(ledger, row.account, 1));
+        let old_usage = before.map(|row| (row.account, row.extra_weight()));
+        let new_usage = new_row.map(|row| (row.account, row.extra_weight()));
+        if old_usage != new_usage {
+            if let Some((account, extra)) = old_usage {
+                shares::release(&mut self.state.session_ledger, account, 1 + extra);
+                subtract(&mut self.state.session_extra_weight, extra);
+            }
+            if let Some((account, extra)) = new_usage {
+                shares::charge(&mut self.state.session_ledger, account, 1 + extra);
+                self.state.session_extra_weight += extra;
+            }
         }
         let old = before.map(|row| bucket_of(row.issued_at_ms));
         let new = new_row.map(|row| bucket_of(row.issued_at_ms));
@@ -228,6 +235,12 @@ impl RowLocation {
     /// Returns whether a row is stored although it has expired at `time_ms`.
     pub(crate) fn is_expired(&self, time_ms: u64) -> bool {
         self.existing.is_some() && !self.is_live(time_ms)
+    }
+
+    /// Returns the stored row with an empty value, even if it has expired.
+    pub(crate) fn header(&self) -> Option<DataRow> {
+        let RowMeta { version, expires_at_ms, .. } = self.existing?;
+        Some(DataRow { version, expires_at_ms, value: Bytes::new() })
     }
 
     /// Returns the length of the stored value, even if it has expired, or 0 if there is none.

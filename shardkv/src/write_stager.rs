@@ -10,13 +10,37 @@ use flotilla_types::limits::VALUE_BYTES_MAX;
 use crate::api::feed::{Event, EventKind};
 use crate::api::op::{Append, CompareAndSet, Expected, Expire, Increment, Kind, Put};
 use crate::api::txn::{Condition, Intent};
-use crate::api::{Code, Reply, RowKind, Txn};
+use crate::api::{Code, Compare, Op, Reply, RowKind, Txn};
 use crate::validate::too_large;
 use crate::values::DataRow;
 use crate::write_batch::{RowLocation, ShardWriteBatch};
 
 /// The maximum length of a value that an increment reads or writes.
 pub(crate) const INTEGER_BYTES_MAX: usize = "-9223372036854775808".len();
+
+/// A stored value that is read from the engine but not kept in memory counts this many times less.
+const SKIPPED_VALUE_DIVISOR: usize = 8;
+
+/// How much of a key's row a stager holds.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Detail {
+    /// The version and the expiry time. The value is left empty.
+    Header,
+    /// The whole row.
+    Value,
+}
+
+impl Detail {
+    /// Returns what evaluating `compare` needs.
+    pub(crate) fn of_compare(compare: &Compare) -> Self {
+        if matches!(compare.condition, Some(Condition::Value(_))) { Self::Value } else { Self::Header }
+    }
+
+    /// Returns what executing `op` needs.
+    pub(crate) fn of_op(op: &Op) -> Self {
+        if matches!(op.kind, Some(Kind::Put(_) | Kind::Delete(_))) { Self::Header } else { Self::Value }
+    }
+}
 
 /// A write in progress: the keys that it has touched, and the resulting write counter.
 #[derive(Clone)]
@@ -44,6 +68,7 @@ struct StagedKeys {
 struct StagedKey {
     location: RowLocation,
     row: Option<DataRow>,
+    detail: Detail,
     /// Whether the key exists after its latest change, or `None` if it has not been changed.
     exists: Option<bool>,
     /// The version of the latest change.
@@ -76,9 +101,9 @@ impl StagedKeys {
         }
     }
 
-    /// Adds a key, which must not be staged yet.
+    /// Adds a key, or replaces it.
     fn insert(&mut self, key: Bytes, staged: StagedKey) {
-        if self.single.is_none() && self.multiple.is_empty() {
+        if self.single.as_ref().is_none_or(|(single, _)| *single == key) && self.multiple.is_empty() {
             self.single = Some((key, staged));
             return;
         }
@@ -118,20 +143,38 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
         Self { touched_bytes, ..self }
     }
 
-    /// Returns the total size of the stored values of the keys staged so far.
+    /// Returns how much the stored values of the keys staged so far count towards a transaction's limit.
     pub(crate) fn touched_bytes(&self) -> usize {
         self.touched_bytes
     }
 
     // Stages a key as it is stored. The engine reads a whole row to return any part of it, so even a put or a
-    // delete costs the size of the old value.
-    fn touch(&mut self, key: &Bytes, location: RowLocation, row: Option<DataRow>) {
-        self.touched_bytes += location.value_bytes();
+    // delete costs its log entry the size of the old value.
+    fn touch(&mut self, key: &Bytes, detail: Detail) -> Result<(), EngineError> {
+        let (location, row) = match detail {
+            Detail::Value => self.batch.read_for_update(key)?,
+            Detail::Header => {
+                let location = self.batch.locate(key)?;
+                let header = location.header();
+                (location, header)
+            }
+        };
+        let divisor = if detail == Detail::Header { SKIPPED_VALUE_DIVISOR } else { 1 };
+        self.touched_bytes += location.value_bytes() / divisor;
         self.batch.rows.charge(location.value_bytes());
         self.keys.insert(
             key.clone(),
-            StagedKey { location, row, exists: None, version: 0, expired_version: None, created_version: 0 },
+            StagedKey {
+                location,
+                row,
+                detail,
+                exists: None,
+                version: 0,
+                expired_version: None,
+                created_version: 0,
+            },
         );
+        Ok(())
     }
 
     /// Returns the write counter after the operations staged so far.
@@ -148,10 +191,10 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
         let time_ms = self.batch.state.time_ms;
         let removed = self.batch.state.removed;
         for compare in &txn.compares {
-            let stored = self.stored_row(&compare.key)?;
+            let stored = self.stored_row(&compare.key, Detail::of_compare(compare))?;
             let holds = match (&compare.condition, stored.filter(|row| !row.is_expired(time_ms))) {
                 (Some(Condition::Value(value)), Some(row)) => row.value == *value,
-                (Some(Condition::Version(version)), Some(row)) => row.version == *version,
+                (Some(Condition::Version(version)), row) => row.map_or(0, |row| row.version) == *version,
                 (Some(Condition::Exists(exists)), row) => row.is_some() == *exists,
                 // A row that was written after `version` is still stored, or `removed` has reached its
                 // version.
@@ -174,10 +217,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
             Kind::Get(get) => Ok(self.get(&get.key)?),
             Kind::Put(put) => self.put(put),
             Kind::Append(append) => self.append(append),
-            Kind::Delete(delete) => Ok(match self.live_row(&delete.key)? {
-                None => self.no_key(),
-                Some(_) => self.set(&delete.key, None),
-            }),
+            Kind::Delete(delete) => self.delete(&delete.key),
             Kind::CompareAndSet(cas) => self.compare_and_set(cas),
             Kind::Increment(increment) => self.increment(increment),
             Kind::Expire(expire) => self.expire(expire),
@@ -199,12 +239,14 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
             Ok(at) => at,
             Err(refusal) => return Ok(refusal),
         };
-        // A put needs only the length and expiry of the old row, so its value is not loaded.
-        if self.keys.get(&put.key).is_none() {
-            let location = self.batch.locate(&put.key)?;
-            self.touch(&put.key, location, None);
-        }
+        self.stored_row(&put.key, Detail::Header)?;
         Ok(self.set(&put.key, Some((put.value.clone(), expires_at_ms))))
+    }
+
+    fn delete(&mut self, key: &Bytes) -> Result<Reply, EngineError> {
+        let time_ms = self.batch.state.time_ms;
+        let exists = self.stored_row(key, Detail::Header)?.is_some_and(|row| !row.is_expired(time_ms));
+        Ok(if exists { self.set(key, None) } else { self.no_key() })
     }
 
     fn append(&mut self, append: &Append) -> Result<Reply, EngineError> {
@@ -270,7 +312,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
             (None, row) => row.is_none(),
             (Some(Expected::Exists(exists)), row) => row.is_some() == *exists,
             (Some(Expected::Value(value)), Some(row)) => row.value == *value,
-            (Some(Expected::Version(version)), Some(row)) => row.version == *version,
+            (Some(Expected::Version(expected)), _) => version.unwrap_or(0) == *expected,
             (Some(_), None) => false,
         };
         if !is_match {
@@ -310,10 +352,14 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
     }
 
     /// Returns the key's row including staged changes, even if it has expired.
-    pub(crate) fn stored_row(&mut self, key: &Bytes) -> Result<Option<&DataRow>, EngineError> {
-        if self.keys.get(key).is_none() {
-            let (location, row) = self.batch.read_for_update(key)?;
-            self.touch(key, location, row);
+    pub(crate) fn stored_row(
+        &mut self,
+        key: &Bytes,
+        detail: Detail,
+    ) -> Result<Option<&DataRow>, EngineError> {
+        if self.keys.get(key).is_none_or(|staged| staged.detail == Detail::Header && detail == Detail::Value)
+        {
+            self.touch(key, detail)?;
         }
         Ok(self.keys.get(key).and_then(|staged| staged.row.as_ref()))
     }
@@ -321,7 +367,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
     // Returns the key's row including staged changes, or `None` if the key is absent or expired.
     fn live_row(&mut self, key: &Bytes) -> Result<Option<&DataRow>, EngineError> {
         let time_ms = self.batch.state.time_ms;
-        Ok(self.stored_row(key)?.filter(|row| !row.is_expired(time_ms)))
+        Ok(self.stored_row(key, Detail::Value)?.filter(|row| !row.is_expired(time_ms)))
     }
 
     // Stages a new value and expiry time, or a deletion, under the next version. A value that has already
@@ -339,6 +385,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
         let existed = staged.exists.unwrap_or_else(|| staged.location.is_live(self.batch.state.time_ms));
         let row = to.map(|(value, expires_at_ms)| DataRow { version, expires_at_ms, value });
         staged.row = row.filter(|row| !row.is_expired(self.batch.state.time_ms));
+        staged.detail = Detail::Value;
         staged.exists = Some(staged.row.is_some());
         let created = !existed && staged.row.is_some();
         if created {

@@ -8,7 +8,7 @@ use flotilla_client::{
 };
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{self as kv, CommandRequest};
-use flotilla_types::limits::{CROSS_SHARD_TXN_BYTES_MAX, TXN_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX};
+use flotilla_types::limits::{TXN_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX};
 use flotilla_types::shard_of_key;
 
 use crate::fake::{Behavior, FakeCluster, FakeNode, SHARDS, TIME_MS, connect, ok, refuse};
@@ -122,16 +122,9 @@ async fn txn_limits_are_inclusive_and_checked_before_sending() {
             |shard| (0..).map(|n| format!("{n}")).find(|key| shard_of_key(key.as_bytes(), 128).0 == shard);
         Txn::from((0..shards).filter_map(key_in).fold(Ops::new(), Ops::delete))
     };
-    let at_limit = |excess: u32| {
-        let more = excess as usize;
-        let one_shard = TXN_BYTES_MAX + more;
-        let two_shards = CROSS_SHARD_TXN_BYTES_MAX + more;
-        [
-            count(TXN_OPS_MAX + more),
-            size("a", VALUE_BYTES_MAX, one_shard),
-            size("b", 9, two_shards),
-            span(64 + excess),
-        ]
+    let at_limit = |excess: usize| {
+        let bytes = TXN_BYTES_MAX + excess;
+        [count(TXN_OPS_MAX + excess), size("a", VALUE_BYTES_MAX, bytes), size("b", VALUE_BYTES_MAX, bytes)]
     };
     let branch = |kind| Txn::new().then(vec![Op { kind }]);
     let malformed = [
@@ -147,7 +140,7 @@ async fn txn_limits_are_inclusive_and_checked_before_sending() {
         assert_eq!(client.txn(txn).await.map_err(|error| error.kind()), Err(ErrorKind::Invalid), "{index}");
     }
     assert!(node.received().is_empty());
-    for txn in at_limit(0) {
+    for txn in at_limit(0).into_iter().chain([span(128)]) {
         client.txn(txn).await.unwrap();
     }
 }
@@ -309,9 +302,7 @@ async fn misuse_of_transact_is_invalid() {
     let escaped = client.transact(|tx| async move { Ok::<_, ClientError>(tx) }).await.unwrap();
     let after_end = escaped.get("a").await.unwrap_err();
     assert!(node.received().is_empty() && runs.into_inner() == 0);
-    let keys = || (0..=TXN_OPS_MAX).map(|n| n.to_string());
-    let too_many = client.transact(|tx| async move { tx.get_many(keys()).await }).await.unwrap_err();
-    for error in [with_key, after_end, too_many] {
+    for error in [with_key, after_end] {
         assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
     }
 }

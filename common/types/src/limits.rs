@@ -6,18 +6,15 @@ pub const KEY_BYTES_MAX: usize = 4 * 1024;
 pub const VALUE_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// The maximum number of commands in one gRPC message.
 pub const MESSAGE_COMMANDS_MAX: usize = 1024;
+/// The number of keys that a transaction can both compare and write.
+pub const TXN_KEYS_MAX: usize = 16 * 1024;
 /// The maximum number of comparisons and operations in a transaction, counting both branches.
-pub const TXN_OPS_MAX: usize = 1024;
-/// The maximum total size of the keys and values in a transaction within one shard.
-pub const TXN_BYTES_MAX: usize = 8 * 1024 * 1024 + 64 * 1024;
-/// The maximum total size of the keys and values in a transaction across shards.
-pub const CROSS_SHARD_TXN_BYTES_MAX: usize = 1024 * 1024;
-/// The maximum number of shards that the keys of a transaction may belong to.
-pub const TXN_SHARDS_MAX: usize = 64;
-/// The maximum total size of the values that a read-only transaction returns from one shard.
-pub const READ_ONLY_TXN_SHARD_BYTES_MAX: usize = 256 * 1024;
-/// The maximum total size of the values that a read-only transaction returns from all shards.
-pub const READ_ONLY_TXN_BYTES_MAX: usize = 4 * 1024 * 1024;
+pub const TXN_OPS_MAX: usize = 2 * TXN_KEYS_MAX;
+/// The maximum total size of the keys and values in a transaction, and also of the values that it returns.
+pub const TXN_BYTES_MAX: usize = 9 * 1024 * 1024;
+/// The maximum size of a command in a Raft log, and of a step of a transaction between nodes. It fits the
+/// largest transaction with the results of one branch, or the results of both branches.
+pub const COMMAND_BYTES_MAX: usize = 2 * TXN_BYTES_MAX + 4 * 1024 * 1024;
 /// The maximum number of rows in one page of a scan.
 pub const SCAN_ROWS_MAX: usize = 10_000;
 /// The size at which a page of a scan ends. The last row may exceed it.

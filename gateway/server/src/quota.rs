@@ -40,6 +40,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_env::memory::{MemoryBudget, MemoryPermit, Pool, Pressure, Share};
+use flotilla_proto::kv_v1::Reply;
 use flotilla_types::GroupId;
 use flotilla_types::shares::Ledger;
 use futures::task::AtomicWaker;
@@ -566,6 +567,16 @@ impl ClientQuota {
         match self.reserve(buffer.len()) {
             Some(reservation) => reservation.attach(buffer),
             None => buffer,
+        }
+    }
+
+    /// Counts the values in a transaction's `reply` as unsent until the last of them is dropped.
+    pub fn track_results(&self, reply: &mut Reply) {
+        let bytes = reply.results.iter().flat_map(|result| &result.value).map(Bytes::len).sum();
+        if let Some(reservation) = self.reserve(bytes)
+            && let Some(last) = reply.results.iter_mut().rev().find_map(|result| result.value.as_mut())
+        {
+            *last = reservation.attach(std::mem::take(last));
         }
     }
 

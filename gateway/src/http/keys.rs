@@ -102,7 +102,7 @@ async fn write_if(
 ) -> Result<Option<Written>, Error> {
     let call = &Call { deadline: Some(request.call.deadline()), ..request.call.clone() };
     let attempt = |expected: Expected| {
-        let existed = !matches!(expected, Expected::ExpectedAbsent(_));
+        let existed = !matches!(expected, Expected::ExpectedAbsent(_) | Expected::ExpectedVersion(0));
         let write = v1::CompareAndSetRequest { expected: Some(expected), ..write.clone() };
         async move {
             let response = gateway.compare_and_set(&request.call, write).await?;

@@ -1,4 +1,5 @@
-//! Conditional requests (RFC 9110, section 13). A key's entity tag is its version in quotes.
+//! Conditional requests (RFC 9110, section 13). A key's entity tag is its version in quotes. As in every
+//! API, a missing key has version 0.
 //!
 //! Keys have no modification date, so `If-Modified-Since` and `If-Unmodified-Since` are ignored.
 
@@ -81,10 +82,10 @@ impl Preconditions {
 
 impl Tags {
     fn matches(&self, version: Option<u64>) -> bool {
-        version.is_some_and(|version| match self {
-            Self::Any => true,
-            Self::Versions(versions) => versions.contains(&version),
-        })
+        match self {
+            Self::Any => version.is_some(),
+            Self::Versions(versions) => versions.contains(&version.unwrap_or(0)),
+        }
     }
 }
 
@@ -178,7 +179,7 @@ mod tests {
 
     #[test]
     fn single_compare_and_set_is_planned_only_if_it_is_equivalent() {
-        let values = [None, Some("*"), Some(r#""7""#), Some(r#"W/"7""#), Some(r#""7", "8""#)];
+        let values = [None, Some("*"), Some(r#""0""#), Some(r#""7""#), Some(r#"W/"7""#), Some(r#""7", "8""#)];
         let mut planned = 0;
         for (if_match, if_none_match) in values.iter().flat_map(|a| values.map(|b| (*a, b))) {
             let headers = [if_match.map(|v| (IF_MATCH, v)), if_none_match.map(|v| (IF_NONE_MATCH, v))];
@@ -187,7 +188,7 @@ mod tests {
                 planned += 1;
                 for version in [None, Some(6), Some(7), Some(8)] {
                     let is_match = match expected {
-                        Expected::ExpectedVersion(expected) => version == Some(expected),
+                        Expected::ExpectedVersion(expected) => version.unwrap_or(0) == expected,
                         Expected::ExpectedExists(_) => version.is_some(),
                         _ => version.is_none(),
                     };
@@ -195,6 +196,6 @@ mod tests {
                 }
             }
         }
-        assert_eq!(planned, 3);
+        assert_eq!(planned, 4);
     }
 }

@@ -37,7 +37,7 @@ const VALUE_LIMIT: BodyLimit =
     BodyLimit { subject: "value", bytes: VALUE_BYTES_MAX, remedy: "split it over several keys" };
 /// It fits the largest transaction in base64.
 const JSON_LIMIT: BodyLimit =
-    BodyLimit { subject: "body", bytes: 12 * 1024 * 1024, remedy: "send a smaller transaction" };
+    BodyLimit { subject: "body", bytes: 16 * 1024 * 1024, remedy: "send a smaller transaction" };
 
 /// A request whose route is known.
 pub(super) struct ApiRequest {

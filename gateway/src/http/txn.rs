@@ -3,7 +3,7 @@
 //! A field that is unknown, or that does not suit its operation, is refused. A misspelled condition would
 //! otherwise turn into an unconditional write.
 
-use std::fmt;
+use std::fmt::{self, Write as _};
 use std::marker::PhantomData;
 
 use axum::body::Body;
@@ -83,9 +83,14 @@ pub(super) async fn txn(gateway: &Gateway, request: ApiRequest, body: Body) -> R
     let txn = v1::TxnRequest { idempotency_key, ..parse_txn(&body)? };
     drop(body);
     let v1::TxnResponse { succeeded, results } = gateway.txn(&request.call, txn).await?;
-    let results: Vec<_> = results.into_iter().filter_map(|result| result.response).map(result_json).collect();
-    let body = json!({ "succeeded": succeeded, "results": results });
-    let body = request.call.quota.track(body.to_string().into());
+    // A tree of all results would take many times the memory of their text.
+    let mut body = String::from(r#"{"results":["#);
+    for (index, response) in results.into_iter().filter_map(|result| result.response).enumerate() {
+        let separator = if index == 0 { "" } else { "," };
+        write!(body, "{separator}{}", result_json(response)).expect("a string accepts any text");
+    }
+    write!(body, r#"],"succeeded":{succeeded}}}"#).expect("a string accepts any text");
+    let body = request.call.quota.track(body.into());
     Ok(([(CONTENT_TYPE, "application/json")], body).into_response())
 }
 

@@ -213,7 +213,7 @@ impl CommandHandler {
 
     /// Parks a write until its group thaws, and returns whether to retry it.
     async fn park_until_thaw(&self, routed: &RoutedCommand) -> bool {
-        let bytes = prost::Message::encoded_len(&routed.op);
+        let bytes = routed.op.footprint();
         let Ok(_charge) = self.pools.charge(Activity::ThawWait, routed.account, bytes) else { return false };
         wait_for_thaw(self.pools.memory.pool(Share::ThawWaits), &routed.group, bytes, routed.deadline).await
     }
@@ -310,7 +310,9 @@ impl CommandHandler {
     pub(super) async fn execute(&self, routed: &mut RoutedCommand) -> Reply {
         let gid = routed.gid();
         let reply = timeout_at(routed.deadline, self.execute_with_retry(routed)).await;
-        self.hooks.on_reply(reply.map_or_else(|_| timed_out(gid), hide_key_locked))
+        let mut reply = reply.map_or_else(|_| timed_out(gid), hide_key_locked);
+        self.quota.track_results(&mut reply);
+        self.hooks.on_reply(reply)
     }
 
     /// Returns the local replica of a group, or the redirect for a client that asked the wrong node.

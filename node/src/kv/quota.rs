@@ -10,15 +10,16 @@ use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Code, Op, Reply};
 use flotilla_raft_store::{Group, blocking};
 use flotilla_server::quota::{ClientQuota, ReadPath, Reservation};
+use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::{Query, QueryResult};
-use flotilla_shardkv::{KvLimits, ShardKv};
-use flotilla_types::limits::READ_ONLY_TXN_SHARD_BYTES_MAX;
 use flotilla_types::{GroupId, PerformanceHints};
 
 use super::reply::{read_refusal, wrong_leader};
 
 /// The retry delay suggested to a client whose replies do not fit into memory.
 const RETRY_AFTER_MS: u64 = 100;
+/// What the reply to a transaction that reads and writes counts as until its size is known.
+const TXN_REPLY_BYTES: usize = 16 * 1024;
 
 /// Runs a read against the applied state of `group`.
 pub(super) async fn read_local(
@@ -104,6 +105,7 @@ fn attempt(
             shards.iter().flat_map(|changes| &changes.events).map(Event::size).sum()
         }
         QueryResult::Page(page) => page.rows.iter().map(|row| row.key.len() + row.value.len()).sum(),
+        QueryResult::ReadTxn(votes) => votes.iter().map(prost::Message::encoded_len).sum(),
         _ => 0,
     };
     if !quota.has_memory(reply_bytes) {
@@ -116,20 +118,19 @@ fn attempt(
     Ok(Attempt::Done(result, quota.reserve(reply_bytes)))
 }
 
-/// Reserves memory for the reply to `op` if it is a transaction with gets. Such a reply may be built by
-/// apply, which cannot wait. The coordinator adds what it holds from other shards.
+/// Reserves memory for the reply to `op` if it is a transaction with gets and writes. Such a reply is built
+/// by apply, which cannot wait, and is limited by the budget of its log entry.
 pub(super) async fn reserve_for_txn(
     quota: &ClientQuota,
     gid: GroupId,
     op: &Op,
 ) -> Result<Option<Reservation>, Reply> {
     let Some(Kind::Txn(txn)) = &op.kind else { return Ok(None) };
-    let bytes = match txn.ops().any(|op| matches!(op.kind, Some(Kind::Get(_)))) {
-        false => return Ok(None),
-        true if txn.is_read_only() => READ_ONLY_TXN_SHARD_BYTES_MAX,
-        true => KvLimits::default().txn_reads_bytes_max,
-    };
-    if quota.wait_for_memory(bytes).await { Ok(quota.reserve(bytes)) } else { Err(out_of_memory(gid)) }
+    if txn.is_read_only() || !txn.ops().any(|op| matches!(op.kind, Some(Kind::Get(_)))) {
+        return Ok(None);
+    }
+    let has_memory = quota.wait_for_memory(TXN_REPLY_BYTES).await;
+    if has_memory { Ok(quota.reserve(TXN_REPLY_BYTES)) } else { Err(out_of_memory(gid)) }
 }
 
 fn out_of_memory(gid: GroupId) -> Reply {

@@ -15,7 +15,6 @@ use flotilla_types::GroupId;
 use flotilla_types::shares::UNMETERED;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use prost::Message;
 use tokio::time::{Instant, timeout_at};
 
 use super::command_handler::{CommandHandler, RoutedCommand, is_transient};
@@ -81,7 +80,7 @@ impl CommandHandler {
                 routed.reply.clone_from(&disk_full);
             }
             if routed.reply.is_none() && routed.account != UNMETERED {
-                match self.pools.charge(Activity::Write, routed.account, routed.op.encoded_len()) {
+                match self.pools.charge(Activity::Write, routed.account, routed.op.footprint()) {
                     Ok(charge) => charges.push(charge),
                     Err(refusal) => routed.reply = Some(Reply { gid: gid.get(), ..refusal }),
                 }
@@ -131,7 +130,7 @@ impl CommandHandler {
 
     async fn wait_and_write(&self, routed: &mut RoutedCommand) -> Result<Reply, Reply> {
         let locks = self.txns.locks();
-        let bytes = routed.op.encoded_len();
+        let bytes = routed.op.footprint();
         let wait_deadline = routed.wait_deadline();
         let _charge = self.pools.charge(Activity::LockWait, routed.account, bytes)?;
         let mut ticket = match &routed.op.kind {

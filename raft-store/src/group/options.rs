@@ -1,7 +1,7 @@
 //! A replica's timings and limits, and the openraft configuration derived from them.
 
 use flotilla_types::StateMachine;
-use flotilla_types::limits::MESSAGE_BYTES_MAX;
+use flotilla_types::limits::COMMAND_BYTES_MAX;
 
 use super::force::ForcedMembership;
 use crate::error::StoreError;
@@ -170,7 +170,7 @@ impl Default for GroupLimits {
         Self {
             entry_bytes: 1024 * 1024,
             entry_commands_max: 1024,
-            command_bytes_max: MESSAGE_BYTES_MAX,
+            command_bytes_max: COMMAND_BYTES_MAX,
             entries_in_flight_max: 2,
             queue_proposals_max: 8192,
             queue_bytes_max: 64 * 1024 * 1024,

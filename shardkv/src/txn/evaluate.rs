@@ -4,17 +4,16 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use flotilla_types::limits::READ_ONLY_TXN_BYTES_MAX;
+use flotilla_types::limits::TXN_BYTES_MAX;
 use flotilla_types::{EngineError, IndexedWriteBatch, ShardId, shard_of_key};
 
 use crate::api::op::Kind;
 use crate::api::txn::Evaluation;
 use crate::api::{Code, Op, Reply, Txn};
-use crate::options::KvLimits;
 use crate::state_machine::ShardKv;
 use crate::validate::ValidatedWrite;
 use crate::write_batch::ShardWriteBatch;
-use crate::write_stager::{INTEGER_BYTES_MAX, StagedWrite, WriteStager};
+use crate::write_stager::{Detail, INTEGER_BYTES_MAX, StagedWrite, WriteStager};
 
 /// The effects of a transaction on each shard of this group.
 pub(crate) type StagedShards = BTreeMap<ShardId, StagedWrite>;
@@ -46,8 +45,7 @@ impl ShardKv {
             let mut batch = self.shard_batch(rows, shard);
             batch.advance_time(now_ms);
             let mut stager = WriteStager::new(&batch).after_touching(work.touched_bytes);
-            let keys = part.compares.iter().map(|compare| &compare.key);
-            if let Some(refusal) = batch.load_keys(&mut stager, keys)? {
+            if let Some(refusal) = batch.load_keys(&mut stager, compared_keys(part))? {
                 return Ok(refusal);
             }
             succeeded = succeeded && stager.all_hold(part)?;
@@ -73,19 +71,30 @@ impl ShardKv {
         }
         let voted = votes.iter().map(|vote| (ShardId(vote.intent.shard), vote.evaluation.of(succeeded)));
         let replies = voted.chain(executed.iter().map(|(shard, reply)| (*shard, reply))).collect();
-        Ok(merge_branch(txn, succeeded, self.options.shards, &replies, &self.options.limits))
+        Ok(merge_branch(txn, succeeded, self.options.shards, &replies))
     }
 }
 
 impl ShardWriteBatch<'_, '_> {
-    /// Reads the rows of `keys` into `stager`. Returns a refusal if their values are too large.
-    pub(super) fn load_keys<'k>(
+    /// Reads what `part` needs of its rows into `stager`. Returns a refusal if their values are too large.
+    pub(super) fn load_part(
         &self,
         stager: &mut WriteStager<'_, '_, '_>,
-        keys: impl Iterator<Item = &'k Bytes>,
+        part: &Txn,
     ) -> Result<Option<Reply>, EngineError> {
-        for key in keys {
-            stager.stored_row(key)?;
+        let used = part.ops().filter_map(|op| Some((op.key()?, Detail::of_op(op))));
+        // Values come first, so that no row is read twice.
+        let with_values = compared_keys(part).chain(used).filter(|(_, detail)| *detail == Detail::Value);
+        self.load_keys(stager, with_values.chain(part.keys().map(|key| (key, Detail::Header))))
+    }
+
+    fn load_keys<'k>(
+        &self,
+        stager: &mut WriteStager<'_, '_, '_>,
+        keys: impl Iterator<Item = (&'k Bytes, Detail)>,
+    ) -> Result<Option<Reply>, EngineError> {
+        for (key, detail) in keys {
+            stager.stored_row(key, detail)?;
             if let Some(refusal) = self.refuse_if_touches_too_much(stager) {
                 return Ok(Some(refusal));
             }
@@ -116,7 +125,6 @@ impl ShardWriteBatch<'_, '_> {
         succeeded: bool,
         work: &mut Work,
     ) -> Result<Reply, EngineError> {
-        let max = reads_bytes_max(part, READ_ONLY_TXN_BYTES_MAX, &self.limits);
         let mut results = Vec::with_capacity(part.branch(succeeded).len());
         let read_bytes = &mut work.read_bytes[usize::from(succeeded)];
         for op in part.branch(succeeded) {
@@ -124,7 +132,7 @@ impl ShardWriteBatch<'_, '_> {
             let result = stager.run(kind)?;
             work.touched_bytes = stager.touched_bytes();
             *read_bytes += bytes_read(op, &result);
-            let refusal = (*read_bytes > max).then(|| reads_too_large(max));
+            let refusal = (*read_bytes > TXN_BYTES_MAX).then(reads_too_large);
             match refusal.or_else(|| self.refuse_if_touches_too_much(stager)) {
                 Some(refusal) => return Ok(Reply { results, ..refusal }),
                 None if !result.is_outcome() => return Ok(Reply { results, ..result }),
@@ -147,25 +155,18 @@ impl ShardWriteBatch<'_, '_> {
 }
 
 /// Returns the reply to a read-only transaction from the evaluations of all its shards, in a cluster of
-/// `shards` shards. It is `TooLarge` if the gets return more than 4 MiB, and `Invalid` if a shard is missing.
+/// `shards` shards. It is `TooLarge` if the gets return more than 9 MiB, and `Invalid` if a shard is missing.
 pub fn merge_evaluations(txn: &Txn, shards: u32, evaluations: &BTreeMap<ShardId, Evaluation>) -> Reply {
     if !txn.keys().all(|key| evaluations.contains_key(&shard_of_key(key, shards))) {
         return mismatch();
     }
     let succeeded = evaluations.values().all(|evaluation| evaluation.compares_hold);
     let replies = evaluations.iter().map(|(shard, evaluation)| (*shard, evaluation.of(succeeded))).collect();
-    merge_branch(txn, succeeded, shards, &replies, &KvLimits::default())
+    merge_branch(txn, succeeded, shards, &replies)
 }
 
 // Puts the shards' results into the order of the request. The reply's other fields are the primary's.
-fn merge_branch(
-    txn: &Txn,
-    succeeded: bool,
-    shards: u32,
-    replies: &BTreeMap<ShardId, &Reply>,
-    limits: &KvLimits,
-) -> Reply {
-    let max = reads_bytes_max(txn, READ_ONLY_TXN_BYTES_MAX, limits);
+fn merge_branch(txn: &Txn, succeeded: bool, shards: u32, replies: &BTreeMap<ShardId, &Reply>) -> Reply {
     let mut unread: BTreeMap<_, _> =
         replies.iter().map(|(shard, reply)| (*shard, (*reply, reply.results.iter()))).collect();
     let mut results = Vec::with_capacity(txn.branch(succeeded).len());
@@ -180,8 +181,8 @@ fn merge_branch(
             _ => return mismatch(),
         };
         read_bytes += bytes_read(op, result);
-        if read_bytes > max {
-            return refused_op(succeeded, index, &reads_too_large(max));
+        if read_bytes > TXN_BYTES_MAX {
+            return refused_op(succeeded, index, &reads_too_large());
         }
         results.push(result.clone());
     }
@@ -206,20 +207,16 @@ fn is_result_of(op: &Op, result: &Reply) -> bool {
     matches!(result.code(), Code::Ok | Code::NoKey) && (is_small || matches!(op.kind, Some(Kind::Get(_))))
 }
 
+fn compared_keys(part: &Txn) -> impl Iterator<Item = (&Bytes, Detail)> {
+    part.compares.iter().map(|compare| (&compare.key, Detail::of_compare(compare)))
+}
+
 fn bytes_read(op: &Op, result: &Reply) -> usize {
     result.value.as_ref().filter(|_| matches!(op.kind, Some(Kind::Get(_)))).map_or(0, Bytes::len)
 }
 
-/// Returns how much the gets of `txn` may return. If it can write, the session row stores the values, so the
-/// limit is lower than `read_only_max`.
-pub(super) fn reads_bytes_max(txn: &Txn, read_only_max: usize, limits: &KvLimits) -> usize {
-    if txn.is_read_only() { read_only_max } else { limits.txn_reads_bytes_max }
-}
-
-pub(super) fn reads_too_large(max: usize) -> Reply {
-    let message = format!(
-        "the transaction reads more than the limit of {max} bytes; read the values with separate gets"
-    );
+pub(super) fn reads_too_large() -> Reply {
+    let message = format!("the transaction reads more than the limit of {TXN_BYTES_MAX} bytes; split it");
     Reply::refused(Code::TooLarge, message)
 }
 

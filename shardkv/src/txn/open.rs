@@ -28,8 +28,13 @@ pub(crate) struct OpenTxns {
     pub(super) locks: BTreeMap<(Bytes, u64), bool>,
     /// The total size of the encoded intents.
     pub(super) intent_bytes: u64,
-    /// The total size of the stored values of their keys.
-    pub(super) touched_bytes: u64,
+    /// The sum of their [`held_bytes`].
+    pub(super) held_bytes: u64,
+}
+
+/// Returns the memory that `intent` and its locks take, plus what applying it will.
+pub(super) fn held_bytes(intent: &Intent) -> u64 {
+    intent.part.footprint() as u64 + u64::from(intent.touched_bytes)
 }
 
 impl OpenTxns {
@@ -78,7 +83,7 @@ impl OpenTxns {
             }
         }
         self.intent_bytes += intent.encoded_len() as u64;
-        self.touched_bytes += u64::from(intent.touched_bytes);
+        self.held_bytes += held_bytes(&intent);
         self.intents.insert(intent.number, Arc::new(intent));
     }
 
@@ -88,14 +93,10 @@ impl OpenTxns {
             self.locks.remove(&(key.clone(), number));
         }
         self.intent_bytes -= intent.encoded_len() as u64;
-        self.touched_bytes -= u64::from(intent.touched_bytes);
+        self.held_bytes -= held_bytes(&intent);
         if self.intents.is_empty() {
             assert!(self.locks.is_empty(), "a lock has outlived its intent");
-            assert_eq!(
-                (self.intent_bytes, self.touched_bytes),
-                (0, 0),
-                "bytes are counted without an intent"
-            );
+            assert_eq!((self.intent_bytes, self.held_bytes), (0, 0), "bytes are counted without an intent");
         }
     }
 }

@@ -9,15 +9,17 @@ use flotilla_types::{EngineError, IndexedWriteBatch, ShardId};
 use prost::Message;
 
 use super::evaluate::Work;
+use super::open::held_bytes;
 use super::{OpenTxns, key_locked, retry_later};
 use crate::api::command::TxnResult;
 use crate::api::op::Kind;
 use crate::api::txn::{Finish, Intent, Prepare, PrepareVote, PrepareVotes, Resolution, Verdict};
 use crate::api::{Code, Op, Reply, Response, Txn};
 use crate::state_machine::ShardKv;
-use crate::validate::validate_txn;
+use crate::validate::{too_large, validate_txn};
+use crate::write::refuse_if_entry_is_full;
 use crate::write_batch::ShardWriteBatch;
-use crate::write_stager::{FeedEvents, StagedWrite, WriteStager};
+use crate::write_stager::{Detail, FeedEvents, StagedWrite, WriteStager};
 
 /// An intent that is stored once all shards of its `Prepare` have voted.
 struct NewIntent {
@@ -54,7 +56,7 @@ impl ShardKv {
         };
         let refusal = self
             .refuse_wrong_primary(prepare.attempt.primary, &parts)
-            .or_else(|| self.refuse_if_entry_is_full(rows))
+            .or_else(|| refuse_if_entry_is_full(rows, &self.options.limits))
             .or_else(|| self.prepare_lock_conflict(prepare).map(key_locked));
         if let Some(refusal) = refusal {
             return Ok(Err(refusal));
@@ -99,7 +101,7 @@ impl ShardKv {
     /// Validates a group's part of a transaction and returns the part of each shard, or the redirect of the
     /// first shard that the group does not serve.
     pub(super) fn split_served(&self, part: &Txn) -> Result<BTreeMap<ShardId, Txn>, Reply> {
-        validate_txn(part, self.options.shards)?;
+        validate_txn(part)?;
         let parts = part.split(self.options.shards);
         let refusal = parts.keys().find_map(|shard| self.refuse_unless_serving(*shard));
         refusal.map_or(Ok(parts), Err)
@@ -117,14 +119,19 @@ impl ShardKv {
     // the values that the `Finish` commands of one log entry touch, which cannot be refused.
     fn refuse_if_too_many_intents(&self, created: &[NewIntent]) -> Option<Reply> {
         let first = created.first()?;
+        // An intent repeats the keys that have a TTL, so one with long keys may never fit.
+        let largest = created.iter().map(|new| new.intent.encoded_len()).max()?;
+        let max = self.options.limits.intent_bytes_max as usize;
+        if largest > max {
+            return too_large::<()>("the transaction with its locks in one shard", largest, max).err();
+        }
         let in_shards = created.iter().find_map(|new| Some((new.shard, self.reached_shard_limit(new)?)));
         let (shard, limit) = in_shards.or_else(|| {
-            let size = |intent: &Intent| intent.encoded_len() as u64 + u64::from(intent.touched_bytes);
-            let added = created.iter().map(|new| size(&new.intent)).sum();
+            let added = created.iter().map(|new| held_bytes(&new.intent)).sum();
             let open = self.open_txns.values().flat_map(|open| open.intents.values());
-            let used = self.open_txns.values().map(|open| open.intent_bytes + open.touched_bytes).sum();
+            let used = self.open_txns.values().map(|open| open.held_bytes).sum();
             let capacity = self.options.limits.group_intent_bytes_max;
-            let limit = reached_limit(first.intent.account, added, open, size, used, capacity)?;
+            let limit = reached_limit(first.intent.account, added, open, held_bytes, used, capacity)?;
             Some((first.shard, format!("{limit} bytes per group")))
         })?;
         let message = format!(
@@ -225,7 +232,7 @@ impl ShardWriteBatch<'_, '_> {
     ) -> Result<Result<(PrepareVote, NewIntent), Reply>, EngineError> {
         self.advance_time(prepare.now_ms);
         let mut stager = WriteStager::new(self).after_touching(work.touched_bytes);
-        if let Some(refusal) = self.load_keys(&mut stager, part.keys())? {
+        if let Some(refusal) = self.load_part(&mut stager, &part)? {
             return Ok(Err(refusal));
         }
         let writes = |ops: &[Op]| ops.iter().filter(|op| !op.is_read_only()).count() as u64;
@@ -233,7 +240,10 @@ impl ShardWriteBatch<'_, '_> {
         let mut expiring_keys = BTreeSet::new();
         let mut expiries = Vec::new();
         for (key, is_written) in part.accesses() {
-            let Some(row) = stager.stored_row(key)?.filter(|row| row.expires_at_ms != 0) else { continue };
+            let Some(row) = stager.stored_row(key, Detail::Header)?.filter(|row| row.expires_at_ms != 0)
+            else {
+                continue;
+            };
             expiries.push(row.expires_at_ms);
             if !row.is_expired(self.state.time_ms) {
                 expiring_keys.insert(key.clone());
@@ -266,7 +276,7 @@ impl ShardWriteBatch<'_, '_> {
         work: &mut Work,
     ) -> Result<Result<PrepareVote, Reply>, EngineError> {
         let mut stager = WriteStager::for_intent(self, intent).after_touching(work.touched_bytes);
-        if let Some(refusal) = self.load_keys(&mut stager, intent.part.keys())? {
+        if let Some(refusal) = self.load_part(&mut stager, &intent.part)? {
             return Ok(Err(refusal));
         }
         self.vote(&stager, intent, work).map(Ok)

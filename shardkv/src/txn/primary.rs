@@ -1,33 +1,31 @@
 //! A primary's part: it begins an attempt, records the decision of a commit, and answers `Inquire`.
 
-use flotilla_types::limits::READ_ONLY_TXN_BYTES_MAX;
+use flotilla_types::limits::TXN_BYTES_MAX;
 use flotilla_types::mutants::{self, Mutant};
 use flotilla_types::{EngineError, IndexedWriteBatch, Reader, ShardId};
 
-use super::evaluate::{reads_bytes_max, reads_too_large};
+use super::evaluate::reads_too_large;
 use super::{OpenTxns, retry_later};
 use crate::api::command::{TxnResult, Write};
 use crate::api::txn::{AttemptId, Commit, Decision, Evaluation, Inquire, PrepareVote, Verdict};
-use crate::api::{Code, QueryResult, Reply, Response, Txn};
-use crate::options::KvLimits;
+use crate::api::{Code, QueryResult, Reply, Response};
 use crate::state_machine::ShardKv;
 use crate::validate::validate_request;
 use crate::write_batch::ShardWriteBatch;
 
 /// Returns the [`Commit`] of an attempt from the votes of all its participants, in any order.
 ///
-/// If the results of a branch exceed every limit on reads, they are replaced by the refusal that the primary
-/// would give. That keeps the commit within one message.
-pub fn build_commit(txn: &Txn, attempt: AttemptId, mut votes: Vec<PrepareVote>) -> Commit {
+/// If the results of a branch exceed the limit on reads, they are replaced by the refusal that the primary
+/// would give. That keeps the commit within one log entry.
+pub fn build_commit(attempt: AttemptId, mut votes: Vec<PrepareVote>) -> Commit {
     votes.sort_unstable_by_key(|vote| vote.intent);
     let branches: [fn(&mut Evaluation) -> &mut Reply; 2] = [|it| &mut it.then_reply, |it| &mut it.else_reply];
     for branch in branches {
         let replies: Vec<_> = votes.iter_mut().map(|vote| branch(&mut vote.evaluation)).collect();
         let values =
             replies.iter().flat_map(|reply| &reply.results).filter_map(|result| result.value.as_ref());
-        if values.map(|value| value.len()).sum::<usize>() > READ_ONLY_TXN_BYTES_MAX {
-            let refusal =
-                reads_too_large(reads_bytes_max(txn, READ_ONLY_TXN_BYTES_MAX, &KvLimits::default()));
+        if values.map(|value| value.len()).sum::<usize>() > TXN_BYTES_MAX {
+            let refusal = reads_too_large();
             let with_results = replies.into_iter().filter(|reply| !reply.results.is_empty());
             with_results.for_each(|reply| *reply = refusal.clone());
         }
@@ -121,10 +119,12 @@ impl ShardWriteBatch<'_, '_> {
         if decisions.contains_key(&attempt) {
             return Some(Reply::refused(Code::OutDated, "the attempt has already committed"));
         }
-        (decisions.len() as u64 >= max).then(|| {
+        let listed: usize = decisions.values().map(|decision| decision.intents.len()).sum();
+        let listed_max = self.limits.locks_max;
+        (decisions.len() as u64 >= max || listed as u64 >= listed_max).then(|| {
             let message = format!(
-                "shard {shard} has reached the limit of {max} committed transactions that other shards have \
-                 yet to apply; retry, and see `flotilla status` if it lasts"
+                "shard {shard} has reached the limit of {max} committed transactions, or {listed_max} of \
+                 their parts, that other shards have yet to apply; retry, and see `flotilla status` if it lasts"
             );
             retry_later(Code::Overloaded, message)
         })

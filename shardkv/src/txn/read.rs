@@ -12,7 +12,7 @@ use crate::api::txn::{Condition, ReadVote};
 use crate::api::{Code, Compare, LockMode, QueryResult, Reply, Txn};
 use crate::read::{Visibility, visibility};
 use crate::state_machine::ShardKv;
-use crate::write_stager::WriteStager;
+use crate::write_stager::{Detail, WriteStager};
 
 impl ShardKv {
     pub(crate) fn read_txn(
@@ -43,7 +43,7 @@ impl ShardKv {
             let mut batch = self.shard_batch(&mut overlay, shard);
             batch.advance_time(self.read_time_ms(now_ms));
             let mut stager = WriteStager::new(&batch).after_touching(work.touched_bytes);
-            if let Some(refusal) = batch.load_keys(&mut stager, part.keys())? {
+            if let Some(refusal) = batch.load_part(&mut stager, part)? {
                 return refuse(refusal);
             }
             let compares_hold = stager.all_hold(part)?;
@@ -54,7 +54,7 @@ impl ShardKv {
             let state = self.state(shard);
             let mut unchanged = Vec::new();
             for key in part.keys().collect::<BTreeSet<_>>() {
-                let row = stager.stored_row(key)?;
+                let row = stager.stored_row(key, Detail::Header)?;
                 let found = row.map(|row| (visibility(row, state.time_ms, batch.state.time_ms), row.version));
                 let condition = match found {
                     Some((Visibility::NeedsTick, _)) => {

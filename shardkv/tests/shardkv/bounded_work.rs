@@ -2,11 +2,11 @@
 //! by the size of the request.
 
 use flotilla_shardkv::api::command::{Kind, Tick, Write};
-use flotilla_shardkv::api::op::{Kind as OpKind, Op};
+use flotilla_shardkv::api::op::{Expected, Kind as OpKind, Op};
 use flotilla_shardkv::api::{
     Code, Command, LockMode, Query, QueryResult, Reply, ScanQuery, ShardStatus, WriteId,
 };
-use flotilla_shardkv::{Action, Options, ShardKv};
+use flotilla_shardkv::{Action, KvLimits, Options, ShardKv};
 use flotilla_shardkv_testkit::cluster::{append, atomic, cas, delete, get, put};
 use flotilla_shardkv_testkit::steps::txn_of;
 use flotilla_types::limits::{TXN_OPS_MAX, VALUE_BYTES_MAX};
@@ -26,8 +26,13 @@ struct Group {
 
 impl Group {
     fn new(shards: u32) -> Self {
+        Self::with_limits(shards, KvLimits::default())
+    }
+
+    fn with_limits(shards: u32, limits: KvLimits) -> Self {
+        let options = Options { limits, ..Options::new(GroupId(1), ConfigNum(1), shards) };
         let engine = MemEngine::default();
-        let kv = ShardKv::open(&Options::new(GroupId(1), ConfigNum(1), shards), &engine.view());
+        let kv = ShardKv::open(&options, &engine.view());
         let mut group = Self { kv: kv.expect("an empty engine opens"), engine };
         group.apply(Kind::Reconfigure(ShardConfig { num: 1, shards: vec![1; shards as usize] }));
         group
@@ -108,17 +113,36 @@ fn appends_of_a_txn_extend_one_copy_and_leave_earlier_reads_intact() {
 
 #[test]
 fn txn_that_touches_too_much_stored_data_is_refused_and_changes_nothing() {
-    let mut group = Group::with_large_values(33, 0);
-    let digest = group.query(Query::Digest);
-    let ops: [fn(&[u8]) -> OpKind; 4] =
-        [|key| append(key, b"x"), |key| put(key, b"x", 0), delete, |key| cas(key, None, None)];
-    for op in ops {
-        let reply = group.apply(write(100, OpKind::Txn(txn_of((0..33).map(|key| op(&[key])).collect()))));
-        assert!(reply.code() == Code::TooLarge && reply.message.contains("33554432 bytes"), "{reply:?}");
+    let check = |keys_max: u8, op: fn(&[u8]) -> OpKind| {
+        let mut group = Group::with_limits(1, KvLimits { touched_bytes_max: 4000, ..KvLimits::default() });
+        for key in 0..=keys_max {
+            group.apply(write(key.into(), put(&[key], &[7; 1000], 0)));
+        }
+        let digest = group.query(Query::Digest);
+        let on_keys = |keys: u8| write(100, OpKind::Txn(txn_of((0..keys).map(|key| op(&[key])).collect())));
+        let reply = group.apply(on_keys(keys_max + 1));
+        assert!(reply.code() == Code::TooLarge && reply.message.contains("4000 bytes"), "{reply:?}");
         assert_eq!(group.query(Query::Digest), digest);
+        assert!(group.apply(on_keys(keys_max)).is_outcome());
+    };
+    check(4, |key| append(key, b"x"));
+    check(4, |key| cas(key, Some(Expected::Value("x".into())), None));
+    // These do not keep the stored value in memory.
+    check(32, |key| put(key, b"x", 0));
+    check(32, delete);
+    check(32, |key| cas(key, None, None));
+}
+
+#[test]
+fn large_replies_and_their_retries_use_up_the_entry_budget() {
+    let mut group = Group::with_limits(1, KvLimits { touched_bytes_max: 100_000, ..KvLimits::default() });
+    group.apply(write(0, put(b"k", &[7; 1024], 0)));
+    let large = |client| write(client, atomic([vec![get(b"k"); 64], vec![delete(b"other")]].concat()));
+    for clients in [[1, 2, 3], [1, 1, 1]] {
+        let replies = group.apply_entries(vec![clients.map(large).into()]);
+        let codes: Vec<Code> = replies.iter().map(Reply::code).collect();
+        assert_eq!(codes, [Code::Ok, Code::Ok, Code::Overloaded], "{clients:?}");
     }
-    let at_limit = group.apply(write(100, atomic((0..32).map(|key| delete(&[key])).collect())));
-    assert_eq!((at_limit.code(), group.status().keys), (Code::Ok, 1));
 }
 
 #[test]

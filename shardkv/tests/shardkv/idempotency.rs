@@ -282,9 +282,9 @@ fn user_fills_only_its_share_of_the_records_also_after_a_move_and_a_restore() {
 }
 
 #[test]
-fn share_holds_five_of_the_largest_replies_per_second() {
+fn share_holds_five_replies_of_16_kib_per_second() {
     let limits = KvLimits::default();
-    let bytes = 5 * (limits.txn_reads_bytes_max as u64 + 1024) * limits.idempotency_retention_ms / 1000;
+    let bytes = 5 * (16 + 1) * 1024 * limits.idempotency_retention_ms / 1000;
     assert!(bytes < flotilla_types::shares::share(limits.idempotency_bytes_max, 0));
 }
 
@@ -310,4 +310,50 @@ fn flood_of_sessions_from_the_future_neither_expires_nor_blocks_another_user() {
     shard.cluster.account = 2;
     assert_eq!(send(&mut shard, None, put(b"other", b"", 0)).code(), Code::Ok);
     assert_eq!(shard.write(first, increment(b"k", 1, 0)).code(), Code::SessionExpired);
+}
+
+fn read_and_append() -> OpKind {
+    use flotilla_shardkv_testkit::cluster::{append, atomic, get};
+    atomic(vec![get(b"k"), append(b"k", b"x")])
+}
+
+#[test]
+fn large_reply_answers_a_retry_and_a_repeat_after_a_move_and_a_restore() {
+    let mut shard = Shard::new(KvLimits::default());
+    send(&mut shard, None, put(b"k", &vec![7; 300_000], 0));
+    let id = shard.cluster.fresh_id();
+    shard.cluster.next_idempotency_key = named("a");
+    let first = shard.write(id, read_and_append());
+    assert_eq!(first.results[0].value.as_ref().map(|value| value.len()), Some(300_000));
+    shard.start_move();
+    shard.cluster.settle();
+    shard.dump_and_restore();
+    for again in [shard.write(id, read_and_append()), send(&mut shard, named("a"), read_and_append())] {
+        assert!(again.results[0].value == first.results[0].value);
+    }
+}
+
+#[test]
+fn large_replies_are_bounded_without_expiring_or_blocking_small_writes() {
+    // Each reply has an extra weight of 8.
+    for (account, admitted) in [(0, 4), (1, 2)] {
+        let mut shard = Shard::new(KvLimits { session_rows_max: 32, ..KvLimits::default() });
+        let first = shard.cluster.fresh_id();
+        assert_eq!(value(&shard.write(first, increment(b"n", 1, 0))), Ok(1));
+        send(&mut shard, None, put(b"k", &vec![7; 128 * 1024], 0));
+        shard.cluster.account = account;
+        for index in 0..6 {
+            let expected = if index < admitted { Code::Ok } else { Code::Overloaded };
+            assert_eq!(send(&mut shard, None, read_and_append()).code(), expected, "{account}: {index}");
+        }
+        assert_eq!(shard.get("k").map(|value| value.len()), Some(128 * 1024 + admitted));
+        shard.cluster.account = 2;
+        assert_eq!(value(&shard.write(first, increment(b"n", 1, 0))), Ok(1));
+        assert_eq!(value(&send(&mut shard, None, increment(b"n", 1, 0))), Ok(2));
+
+        shard.cluster.account = account;
+        shard.cluster.now_ms += WINDOW_MS;
+        let codes = [(); 2].map(|()| send(&mut shard, None, read_and_append()).code());
+        assert_eq!(codes[1], Code::Ok, "the first attempt evicts the old sessions");
+    }
 }

@@ -242,22 +242,38 @@ async fn delete_all(gateway: &Gateway, call: &Call, deleted: &mut usize) -> Resu
     let mut scan = gateway.scan(call, keys_request(&Bytes::new(), 0))?;
     while let Some(page) = Box::pin(scan.next_page()).await? {
         let shards = gateway.topology().registry.shards;
-        let mut by_shard: BTreeMap<_, v1::TxnRequest> = BTreeMap::new();
+        let mut by_shard: BTreeMap<_, Vec<Bytes>> = BTreeMap::new();
         for v1::Entry { key, .. } in page.entries {
-            let txn = by_shard.entry(shard_of_key(&key, shards)).or_default();
-            let delete = v1::DeleteRequest { key, ..v1::DeleteRequest::default() };
-            txn.then_ops.push(v1::Operation { request: Some(v1::operation::Request::Delete(delete)) });
+            by_shard.entry(shard_of_key(&key, shards)).or_default().push(key);
         }
-        let delete =
-            |txn: v1::TxnRequest| async move { (txn.then_ops.len(), Box::pin(gateway.txn(call, txn)).await) };
-        let deletes: Vec<_> = by_shard.into_values().map(delete).collect();
+        let deletes: Vec<_> = by_shard.into_values().map(|keys| delete_keys(gateway, call, keys)).collect();
         // All are awaited, also after a failure, so that `deleted` is complete.
         let results: Vec<_> = stream::iter(deletes).buffer_unordered(CONCURRENT_DELETES_MAX).collect().await;
-        let applied =
-            results.iter().filter(|(_, result)| result.as_ref().err().is_none_or(Error::is_outcome_unknown));
-        *deleted += applied.map(|(keys, _)| keys).sum::<usize>();
+        *deleted += results.iter().map(|(keys, _)| keys).sum::<usize>();
         audit::detail(format_args!("deleted {deleted} keys"));
-        results.into_iter().try_for_each(|(_, result)| result.map(drop))?;
+        results.into_iter().try_for_each(|(_, result)| result)?;
     }
     Ok(())
+}
+
+/// Deletes `keys`, in several transactions if their values are too large for one. Also returns the number of
+/// keys that were or may have been deleted.
+async fn delete_keys(gateway: &Gateway, call: &Call, keys: Vec<Bytes>) -> (usize, Result<(), Error>) {
+    let mut deleted = 0;
+    let mut count = keys.len();
+    while deleted < keys.len() {
+        count = count.min(keys.len() - deleted);
+        let mut txn = v1::TxnRequest::default();
+        for key in &keys[deleted..deleted + count] {
+            let delete = v1::DeleteRequest { key: key.clone(), ..v1::DeleteRequest::default() };
+            txn.then_ops.push(v1::Operation { request: Some(v1::operation::Request::Delete(delete)) });
+        }
+        match Box::pin(gateway.txn(call, txn)).await {
+            Ok(_) => deleted += count,
+            Err(error) if error.is_outcome_unknown() => return (deleted + count, Err(error)),
+            Err(error) if error.reason == Reason::TooLarge && count > 1 => count /= 2,
+            Err(error) => return (deleted, Err(error)),
+        }
+    }
+    (deleted, Ok(()))
 }

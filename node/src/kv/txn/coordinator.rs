@@ -111,7 +111,7 @@ impl CommandHandler {
             return Err(invalid(routed.gid(), message));
         };
         let shards = self.topology.shard_count();
-        validate_txn(txn, shards)?;
+        validate_txn(txn)?;
         check_leader(&routed.group)?;
         let _charge = self.pools.charge(Activity::Transaction, routed.account, txn.encoded_len())?;
         let permit =
@@ -242,7 +242,7 @@ impl Request {
             "a commit needs every participant's vote"
         );
         let (reply, event) = match may_commit {
-            true => self.commit(build_commit(&self.txn, attempt, votes)).await,
+            true => self.commit(build_commit(attempt, votes)).await,
             false => (from_participant(refusal.unwrap_or_else(missing_result)), Event::PrepareFailed),
         };
         self.release_votes();

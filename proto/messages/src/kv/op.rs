@@ -22,6 +22,14 @@ impl Op {
         self.kind.as_ref()?.key()
     }
 
+    /// Returns the encoded size, or for a transaction its [footprint](super::Txn::footprint).
+    pub fn footprint(&self) -> usize {
+        match &self.kind {
+            Some(Kind::Txn(txn)) => txn.footprint(),
+            _ => prost::Message::encoded_len(self),
+        }
+    }
+
     /// See [`Kind::is_read_only`]. False if the kind is missing.
     pub fn is_read_only(&self) -> bool {
         self.kind.as_ref().is_some_and(Kind::is_read_only)

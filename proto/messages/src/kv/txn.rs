@@ -21,7 +21,21 @@ pub use super::generated::{
 use super::op::Kind;
 use super::{Op, Reply};
 
+/// Roughly the memory that a decoded comparison or operation, its lock or its result takes.
+const OP_OVERHEAD_BYTES: usize = 256;
+
 impl Txn {
+    /// Returns the number of comparisons and operations.
+    pub fn op_count(&self) -> usize {
+        self.compares.len() + self.then_ops.len() + self.else_ops.len()
+    }
+
+    /// Returns the size by which memory and time are granted to the transaction. Many small operations cost
+    /// far more than their encoding suggests.
+    pub fn footprint(&self) -> usize {
+        prost::Message::encoded_len(self) + self.op_count() * OP_OVERHEAD_BYTES
+    }
+
     /// Returns the operations of both branches.
     pub fn ops(&self) -> impl Iterator<Item = &Op> {
         self.then_ops.iter().chain(&self.else_ops)

@@ -33,6 +33,7 @@ struct RowCounts {
     sessions: BTreeMap<(u64, u32), u64>,
     session_index: BTreeMap<(u64, u32), u64>,
     record_bytes: u64,
+    session_extra_weight: u64,
     session_ledger: Ledger,
     idempotency_ledger: Ledger,
     records: BTreeMap<IdempotencyId, u64>,
@@ -70,7 +71,8 @@ impl RowCounts {
             RowKey::Session { client, lane, .. } => {
                 let row = SessionRow::decode(value).expect("a session row");
                 self.sessions.insert((client.get(), lane), row.issued_at_ms >> 11);
-                shares::charge(&mut self.session_ledger, row.account, 1);
+                shares::charge(&mut self.session_ledger, row.account, 1 + row.extra_weight());
+                self.session_extra_weight += row.extra_weight();
             }
             RowKey::SessionAge { bucket, client, lane, .. } => {
                 let old = self.session_index.insert((client.get(), lane), bucket);
@@ -129,6 +131,7 @@ fn check_shard(replica: &Replica, shard: ShardId, state: &ShardState) {
     assert_eq!(counts.expiries, counts.expiry_index, "the expiry index does not match the keys");
     assert_eq!(counts.changes, counts.change_index, "the change index does not match the change log");
     assert_eq!(state.idempotency_bytes, counts.record_bytes, "idempotency records of shard {shard}");
+    assert_eq!(state.session_extra_weight, counts.session_extra_weight, "large sessions of shard {shard}");
     assert_eq!(state.session_ledger, counts.session_ledger, "the users' sessions in shard {shard}");
     assert_eq!(state.idempotency_ledger, counts.idempotency_ledger, "the users' records in shard {shard}");
     assert_eq!(counts.records, counts.record_index, "the index does not match the idempotency records");

@@ -195,7 +195,7 @@ impl ShardModel {
                     None | Some(Expected::Exists(false)) => old.is_none(),
                     Some(Expected::Exists(true)) => old.is_some(),
                     Some(Expected::Value(value)) => old.is_some_and(|old| old.bytes == value[..]),
-                    Some(Expected::Version(version)) => old.is_some_and(|old| old.version == *version),
+                    Some(Expected::Version(version)) => old.map_or(0, |old| old.version) == *version,
                 };
                 match (is_match, &cas.new, old) {
                     (false, _, old) => {
@@ -242,7 +242,7 @@ impl ShardModel {
             let found = models[usize::from(is_remote(&compare.key))].live(&compare.key);
             match compare.condition.as_ref().expect("a condition") {
                 Condition::Value(value) => found.is_some_and(|found| found.bytes == value[..]),
-                Condition::Version(version) => found.is_some_and(|found| found.version == *version),
+                Condition::Version(version) => found.map_or(0, |found| found.version) == *version,
                 Condition::Exists(exists) => found.is_some() == *exists,
                 Condition::AbsentSince(_) => panic!("the model does not know when expired keys are removed"),
             }

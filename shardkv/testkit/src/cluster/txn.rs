@@ -72,7 +72,7 @@ impl TestCluster {
             op: Some(Op { kind: Some(OpKind::Txn(attempt.txn.clone())) }),
             now_ms: self.timestamp(),
             idempotency_key: self.next_idempotency_key.take(),
-            commit: Some(Box::new(build_commit(&attempt.txn, attempt.id, attempt.votes.clone()))),
+            commit: Some(Box::new(build_commit(attempt.id, attempt.votes.clone()))),
             account: self.account,
         }
     }

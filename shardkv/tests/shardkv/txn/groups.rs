@@ -84,6 +84,19 @@ fn lock_in_one_shard_refuses_a_command_in_all() {
 }
 
 #[test]
+fn version_zero_matches_only_a_missing_key() {
+    use flotilla_shardkv::api::op::Expected;
+    use flotilla_shardkv_testkit::{cluster, steps};
+
+    let mut fixture = Fixture::new();
+    let create = |key| cluster::cas(key, Some(Expected::Version(0)), Some(b"v"));
+    for expected in [Code::Ok, Code::CompareFailed] {
+        assert_eq!(fixture.write(OpKind::Txn(steps::txn_of(vec![create(A)]))).code(), expected);
+        assert_eq!(fixture.write(create(A)).code(), expected);
+    }
+}
+
+#[test]
 fn stored_values_are_limited_over_all_shards_of_a_command() {
     let mut fixture = Fixture::with_limits(KvLimits { touched_bytes_max: 1500, ..KvLimits::default() });
     fixture.move_to([1, 1, 1]);

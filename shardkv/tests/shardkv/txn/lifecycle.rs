@@ -7,7 +7,7 @@ use flotilla_shardkv::api::op::Kind as OpKind;
 use flotilla_shardkv::api::recovery::{FinishRefill, Pause, RecoveryStep, Reset, StepKind};
 use flotilla_shardkv::api::restore::{AbandonRestore, OpenRestore, PublishRestore, RestoreRows};
 use flotilla_shardkv::api::txn::{Condition, Verdict};
-use flotilla_shardkv::api::{Code, Query, QueryResult, ShardPhase};
+use flotilla_shardkv::api::{Code, Query, QueryResult, ShardPhase, TransferReply};
 use flotilla_shardkv_testkit::cluster::txn::{Attempt, compare, finish_command, txn};
 use flotilla_shardkv_testkit::cluster::{Replica, append, get, put};
 use flotilla_types::{GroupId, ShardConfig, ShardId, StateMachine};
@@ -249,4 +249,24 @@ fn participant_that_forgot_commands_reuses_no_number_and_releases_its_locks() {
         assert_eq!(fixture.values(), ["-", "x", "x"], "the part in the damaged shard is lost");
         assert_eq!(fixture.write(put(A2, b"", 0)).code(), Code::Ok);
     }
+}
+
+#[test]
+fn large_intents_move_in_a_chunk_without_rows() {
+    let mut fixture = Fixture::new();
+    let value = "v".repeat(flotilla_types::limits::CHUNK_BYTES);
+    fixture.committed(ops(vec![put(A, value.as_bytes(), 0), get(P)]));
+    fixture.cluster.chunk_bytes = 1000;
+    fixture.assign([2, 2, 3]);
+    fixture.pull(2, 0);
+    assert_eq!(fixture.write(put(A2, b"late", 0)).code(), Code::Ok);
+    while let Some(action) = fixture.cluster.pull_action(GroupId(2), ShardId(0)) {
+        let reply = fixture.cluster.serve_transfer(GroupId(1), &action);
+        assert!(
+            matches!(reply, TransferReply::Chunk(chunk) if chunk.last.is_none() || chunk.rows.is_empty())
+        );
+        fixture.pull(2, 0);
+    }
+    fixture.cluster.resolve_txns();
+    assert!(fixture.value(A) == value && fixture.value(A2) == "late");
 }

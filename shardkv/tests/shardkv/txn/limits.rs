@@ -6,7 +6,7 @@ use flotilla_shardkv::api::{Code, Command, Compare, Reply, Txn};
 use flotilla_shardkv::{KvLimits, build_commit, validate_txn};
 use flotilla_shardkv_testkit::cluster::txn::{compare, finish_command, txn};
 use flotilla_shardkv_testkit::cluster::{append, cas, get, put};
-use flotilla_types::limits::{CROSS_SHARD_TXN_BYTES_MAX, READ_ONLY_TXN_SHARD_BYTES_MAX, SHARDS_MAX};
+use flotilla_types::limits::{TXN_BYTES_MAX, TXN_OPS_MAX};
 use flotilla_types::{StateMachine, Wire};
 
 use super::{A, A2, A3, B, Fixture, P, P2, ops};
@@ -14,18 +14,18 @@ use super::{A, A2, A3, B, Fixture, P, P2, ops};
 #[test]
 fn refusal_of_a_malformed_or_oversized_transaction_names_the_limit() {
     let gets = |count: usize| ops((0..count).map(|key| get(key.to_string().as_bytes())).collect());
-    let sized = |other, bytes| ops(vec![put(A, &vec![0; bytes - A.len() * 2], 0), get(other)]);
-    let compares = |count| txn(vec![compare(A, Condition::Version(1)); count], vec![get(A)], vec![get(A)]);
-    for valid in [gets(64), compares(1022), sized(P, CROSS_SHARD_TXN_BYTES_MAX), sized(A, 8 << 20)] {
-        assert_eq!(validate_txn(&valid, SHARDS_MAX), Ok(()));
-    }
     let large = vec![0; 5 << 20];
+    let sized =
+        |bytes: usize| ops(vec![put(A, &large, 0), put(P, &vec![0; bytes - large.len() - A.len() * 2], 0)]);
+    let compares = |count| txn(vec![compare(A, Condition::Version(1)); count], vec![get(A)], vec![get(A)]);
+    for valid in [gets(TXN_OPS_MAX), compares(TXN_OPS_MAX - 2), sized(TXN_BYTES_MAX)] {
+        assert_eq!(validate_txn(&valid), Ok(()));
+    }
     for (invalid, code, text) in [
-        (Txn::default(), Code::Invalid, "1 to 1024"),
-        (compares(1023), Code::TooLarge, "1025 comparisons and operations"),
-        (gets(65), Code::TooLarge, "65 shards, which exceeds the limit of 64"),
-        (sized(P, CROSS_SHARD_TXN_BYTES_MAX + 1), Code::TooLarge, "1048576 bytes across shards"),
-        (txn(vec![], vec![put(A, &large, 0)], vec![put(A, &large, 0)]), Code::TooLarge, "8454144 bytes"),
+        (Txn::default(), Code::Invalid, "1 to 32768"),
+        (compares(TXN_OPS_MAX - 1), Code::TooLarge, "32769 comparisons and operations"),
+        (sized(TXN_BYTES_MAX + 1), Code::TooLarge, "9437184 bytes"),
+        (txn(vec![], vec![put(A, &large, 0)], vec![put(A, &large, 0)]), Code::TooLarge, "9437184 bytes"),
         (ops(vec![cas(A, None, None)]), Code::Invalid, "use a comparison"),
         (txn(vec![], vec![], vec![OpKind::Txn(gets(1))]), Code::Invalid, "nested"),
         (txn(vec![compare(b"", Condition::Version(1))], vec![], vec![]), Code::Invalid, "key is empty"),
@@ -35,36 +35,39 @@ fn refusal_of_a_malformed_or_oversized_transaction_names_the_limit() {
             "no condition",
         ),
     ] {
-        let refusal = validate_txn(&invalid, SHARDS_MAX).expect_err(text);
+        let refusal = validate_txn(&invalid).expect_err(text);
         assert!(refusal.code() == code && refusal.message.contains(text), "{refusal:?}");
     }
 }
 
 #[test]
-fn reads_of_a_writing_transaction_are_limited_across_all_shards() {
+fn reads_of_a_transaction_are_limited_across_all_shards() {
     let mut fixture = Fixture::new();
     for key in [A, B] {
         fixture.write(put(key, &[0; 8 * 1024], 0));
     }
-    let reading = || ops(vec![get(A), get(B), get(P), append(P, b"x")]);
-    assert_eq!(fixture.run(reading()).code(), Code::Ok);
-    let refusal = fixture.run(reading());
-    assert!(refusal.code() == Code::TooLarge && refusal.message.contains("16384 bytes"), "{refusal:?}");
+    let gets = || [vec![get(A); 1024], vec![get(B); 128], vec![get(P)]].concat();
+    let writing = || ops([gets(), vec![append(P, b"x")]].concat());
+    assert_eq!([ops(gets()), writing()].map(|txn| fixture.run(txn).code()), [Code::Ok; 2]);
+    for refusal in [ops(gets()), writing()].map(|txn| fixture.run(txn)) {
+        assert!(
+            refusal.code() == Code::TooLarge && refusal.message.contains("9437184 bytes"),
+            "{}",
+            refusal.message
+        );
+    }
     assert_eq!(fixture.value(P), "x");
-
-    let read_only = |count| ops([vec![get(A); count], vec![get(B); 32], vec![get(P)]].concat());
-    assert_eq!([32, 33].map(|count| fixture.run(read_only(count)).code()), [Code::Ok, Code::TooLarge]);
 }
 
 #[test]
 fn commit_stays_small_however_much_the_participants_read() {
-    let value = Some(vec![0; READ_ONLY_TXN_SHARD_BYTES_MAX].into());
+    let value = Some(vec![0; TXN_BYTES_MAX / 16].into());
     let reply = Reply { results: vec![Reply { value, ..Reply::ok() }], ..Reply::ok() };
     let evaluation = Evaluation { compares_hold: true, then_reply: reply.clone(), else_reply: Reply::ok() };
     let commit = |shards: u32| {
         let vote =
             |shard| PrepareVote { intent: IntentId { shard, number: 1 }, evaluation: evaluation.clone() };
-        build_commit(&ops(vec![get(A)]), AttemptId::default(), (0..shards).map(vote).collect())
+        build_commit(AttemptId::default(), (0..shards).map(vote).collect())
     };
     assert!(commit(16).votes.iter().all(|vote| vote.evaluation == evaluation));
     let trimmed = commit(17);
@@ -80,7 +83,7 @@ fn prepare_beyond_a_limit_on_intents_succeeds_once_another_has_finished() {
         KvLimits { intents_max: 2, ..defaults },
         KvLimits { locks_max: 2, ..defaults },
         KvLimits { intent_bytes_max: 2500, ..defaults },
-        KvLimits { group_intent_bytes_max: 5000, ..defaults },
+        KvLimits { group_intent_bytes_max: 4000, ..defaults },
     ] {
         let mut fixture = Fixture::with_limits(limits);
         let codes = [A, A2, A3].map(|key| {
@@ -114,12 +117,15 @@ fn user_who_has_its_share_of_the_intents_leaves_capacity_for_another() {
 
 #[test]
 fn commit_beyond_the_limit_on_decisions_succeeds_once_one_is_deleted() {
-    let mut fixture = Fixture::with_limits(KvLimits { decisions_max: 1, ..KvLimits::default() });
-    let first = fixture.committed(ops(vec![put(A, b"", 0), get(P)]));
-    let second = fixture.prepared(ops(vec![put(B, b"", 0), put(P2, b"", 0)]));
-    assert_eq!(fixture.cluster.commit_attempt(&second).0.code(), Code::Overloaded);
-    fixture.cluster.forget(first.id);
-    assert_eq!(fixture.cluster.commit_attempt(&second).1, Verdict::Then);
+    let defaults = KvLimits::default();
+    for limits in [KvLimits { decisions_max: 1, ..defaults }, KvLimits { locks_max: 1, ..defaults }] {
+        let mut fixture = Fixture::with_limits(limits);
+        let first = fixture.committed(ops(vec![put(A, b"", 0), get(P)]));
+        let second = fixture.prepared(ops(vec![put(B, b"", 0), put(P2, b"", 0)]));
+        assert_eq!(fixture.cluster.commit_attempt(&second).0.code(), Code::Overloaded);
+        fixture.cluster.forget(first.id);
+        assert_eq!(fixture.cluster.commit_attempt(&second).1, Verdict::Then);
+    }
 }
 
 #[test]
@@ -144,4 +150,10 @@ fn full_log_entry_refuses_prepare_but_not_finish() {
     });
     assert_eq!(codes, [Some(Code::Ok), Some(Code::Overloaded)]);
     assert_eq!(fixture.status(0).version, 4);
+}
+
+#[test]
+fn prepare_that_can_never_fit_is_not_told_to_retry() {
+    let mut fixture = Fixture::with_limits(KvLimits { intent_bytes_max: 1000, ..KvLimits::default() });
+    assert_eq!(fixture.try_prepare(ops(vec![put(A, &[1; 1000], 0), get(P)])), Code::TooLarge);
 }

@@ -11,11 +11,13 @@ use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
 use flotilla_e2e::cluster::{Cluster, eventually, key_in_shard, secure};
 use flotilla_e2e::raw_requests::{command, get, put, write_id};
 use flotilla_env::Environment;
+use flotilla_env::memory::LIMIT_BYTES_MIN;
 use flotilla_proto::ctrl_v1::access::{Grant, Permission};
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{
     Code, CommandRequest, CommandStreamRequest, Consistency, Reply, ScanRequest, TaggedCommand,
 };
+use flotilla_types::limits::{TXN_OPS_MAX, VALUE_BYTES_MAX};
 use futures::TryStreamExt;
 use futures::future::join_all;
 
@@ -65,6 +67,27 @@ async fn transaction_across_nodes_is_atomic_exactly_once_limited_and_authorised(
     check_branches(&cluster, &client).await;
     check_limits(&cluster, &client).await;
     check_permissions(&cluster, &client).await;
+    wait_unlocked(&cluster, &[1, 2]).await;
+    cluster.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn smallest_nodes_commit_and_return_ten_thousand_keys_and_the_largest_value() {
+    let builder = Cluster::builder().nodes(2).controllers(1).shards(256);
+    let cluster = builder.setting("memory_limit_bytes", LIMIT_BYTES_MIN).start().await;
+    let client = cluster.client_with_timeout(WAIT_TIMEOUT).await;
+    cluster.join(&client, &[(1, &[1]), (2, &[2])]).await;
+    let keys: Vec<String> = (0..10_000).map(|number| format!("key-{number}")).collect();
+    let value = "v".repeat(840);
+    let create = keys.iter().fold(Txn::new(), |txn, key| txn.when(key.clone(), Expected::Version(0)));
+    assert!(client.txn(create.then(put_each(&keys, value.clone()))).await.unwrap().succeeded);
+    assert!(read(&client, &keys).await == vec![value; keys.len()]);
+
+    let largest = Bytes::from(vec![7; VALUE_BYTES_MAX]);
+    let key = key_in_shard(0, 256, 100);
+    client.put(key.clone(), largest.clone()).await.unwrap();
+    let result = client.txn(put_each(&keys[..100], "").get(key.clone()).delete(key)).await.unwrap();
+    assert!(matches!(&result.results[100], OpResult::Read(Some(found)) if found.value == largest));
     wait_unlocked(&cluster, &[1, 2]).await;
     cluster.finish().await;
 }
@@ -119,12 +142,14 @@ async fn check_limits(cluster: &Cluster, client: &Client) {
     let gets = || keys.iter().cloned().fold(Ops::new(), Ops::get);
     assert_eq!(send(10, put_each(&keys, vec![b'a'; 170_000])).await.code(), Code::Ok);
     assert_eq!(send(11, gets()).await.results.len(), 6);
-    let too_many = (0..1025).fold(Ops::new(), |ops, number| ops.delete(format!("key-{number}")));
+    assert_eq!(send(16, gets().delete("missing")).await.results.len(), 7);
+    let too_many = (0..=TXN_OPS_MAX).fold(Ops::new(), |ops, _| ops.delete("key"));
+    let large_gets = || keys.iter().cloned().cycle().take(60).fold(Ops::new(), Ops::get);
     for (id, txn, limit) in [
-        (12, put_each(&keys, vec![b'b'; 180_000]), "1048576"),
-        (13, too_many, "1024"),
-        (14, gets().delete(keys[0].clone()), "16384"),
-        (15, gets().get(keys[0].clone()), "262144"),
+        (12, put_each(&keys, vec![b'b'; 1_600_000]), "9437184"),
+        (13, too_many, "32768"),
+        (14, large_gets().delete(keys[0].clone()), "9437184"),
+        (15, large_gets(), "9437184"),
     ] {
         let reply = send(id, txn).await;
         assert!(reply.code() == Code::TooLarge && reply.message.contains(limit), "{id}: {}", reply.message);

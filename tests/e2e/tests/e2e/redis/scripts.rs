@@ -85,7 +85,11 @@ async fn stopped_script_writes_nothing_and_a_failed_one_keeps_its_earlier_writes
     let write = "redis.call('set', KEYS[1], 'lost')";
     for (rest, expected) in [
         ("pcall(string.rep, 'a', 2^29)", "for its memory"),
-        ("for i = 1, 2000 do redis.pcall('set', 'k' .. i, i) end", "writes more than 1024 keys"),
+        (
+            "for i = 1, 17 do local t = {} for j = 1, 2000 do t[j] = 'k' .. (i - 1) * 2000 + j end \
+             redis.pcall('mset', unpack(t)) end",
+            "writes more than 16384 keys",
+        ),
         ("local s = ('a'):rep(2^22) return {s, s, s, s, s}", "for its reply"),
     ] {
         let reply = eval(&mut client, &format!("{write} {rest}"), &["k"]).await;

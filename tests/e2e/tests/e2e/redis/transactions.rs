@@ -118,22 +118,23 @@ async fn check_watch(watcher: &mut Connection, other: &mut Connection) {
         }
     }
     // A pipelined transaction must not run without the protection that it asked for.
-    let too_many: Vec<_> = (0..1025).map(|index| format!("w{index}")).collect();
-    watcher.expect(&format!("WATCH {}", too_many.join(" ")), "-ERR a connection may watch 1024 keys").await;
+    let too_many: Vec<_> = (0..16_385).map(|index| format!("w{index}")).collect();
+    watcher.expect(&format!("WATCH {}", too_many.join(" ")), "-ERR a connection may watch 16384 keys").await;
     assert_eq!(exec(watcher, &["SET unprotected 1"]).await, "*-1");
 }
 
 async fn check_many_keys(connection: &mut Connection) {
-    let keys = (0..1024).map(|index| format!("many{index}")).collect::<Vec<_>>().join(" ");
+    let keys = (0..16_384).map(|index| format!("many{index}")).collect::<Vec<_>>().join(" ");
     connection.expect(&format!("MSET {} v", keys.replace(' ', " v ")), "+OK").await;
-    connection.expect(&format!("MGET {keys}"), &format!("*1024{}", "\r\n$1\r\nv".repeat(1024))).await;
+    connection.expect(&format!("MGET {keys}"), &format!("*16384{}", "\r\n$1\r\nv".repeat(16_384))).await;
+    let others = keys.replace("many", "other");
     for command in ["MGET", "EXISTS", "DEL"] {
         connection
-            .expect(&format!("{command} {keys} more"), "-ERR the request reads more than 1024 keys")
+            .expect(&format!("{command} {keys} {others} more"), "-ERR the request reads more than 16384 keys")
             .await;
     }
-    connection.expect(&format!("EXISTS {keys} many0"), ":1025").await;
-    connection.expect(&format!("DEL {keys}"), ":1024").await;
+    connection.expect(&format!("EXISTS {keys} many0"), ":16385").await;
+    connection.expect(&format!("DEL {keys}"), ":16384").await;
     assert!(connection.call(&["SET", "", "v"]).await.starts_with("-ERR the key is 0 bytes"));
 }
 
@@ -143,7 +144,11 @@ async fn check_large_values(connection: &mut Connection) {
     for key in ["large1", "large2", "large3"] {
         assert_eq!(connection.call(&["SET", key, &value]).await, "+OK");
     }
-    // Each of these reads more than one transaction of the store may return.
+    // This reads more than one transaction of the store may return.
+    for key in ["huge1", "huge2"] {
+        connection.expect(&format!("SETRANGE {key} {} x", 5 * MIB), ":5242881").await;
+    }
+    assert_eq!(exec(connection, &["STRLEN huge1", "STRLEN huge2"]).await, "*2\r\n:5242881\r\n:5242881");
     assert!(connection.run("MGET large1 none large2").await == format!("*3\r\n{bulk}\r\n$-1\r\n{bulk}"));
     connection.expect("EXISTS large1 large2 large3 none", ":3").await;
     assert!(connection.run("GETDEL large3").await == bulk);
@@ -151,26 +156,28 @@ async fn check_large_values(connection: &mut Connection) {
     connection.expect(&format!("SETRANGE large2 {} x", 8 * MIB), "-ERR string exceeds maximum").await;
     let left = key_in_shard(0, SHARDS, 1);
     let right = key_in_shard(1, SHARDS, 1);
-    let reply = exec(connection, &[&format!("SETRANGE {left} {MIB} x"), &format!("SET {right} x")]).await;
-    assert!(reply.starts_with("-EXECABORT") && reply.contains("across shards"), "{reply}");
+    let reply = exec(connection, &[&format!("COPY huge1 {left}"), &format!("COPY huge2 {right}")]).await;
+    assert!(reply.starts_with("-EXECABORT") && reply.contains("9437184"), "{reply}");
     connection.expect(&format!("EXISTS {left} {right}"), ":0").await;
 }
 
 /// Units that exceed a limit, and clients that disconnect, share a queue with others.
 async fn check_that_a_batch_survives_its_members(cluster: &Cluster) {
-    const SCRIPT: &str = "for i = 1, tonumber(ARGV[1]) do redis.call('set', 'extra' .. i, 'x') end \
+    const SCRIPT: &str = "local n = tonumber(ARGV[1]) \
+                          if n > 0 then redis.call('setrange', 'extra1', 2^23 - 1, 'x') \
+                          redis.call('setrange', 'extra2', n - 1, 'x') end \
                           return redis.call('incr', KEYS[1])";
     let mut connections = join_all((0..18).map(|_| Connection::open(cluster, 1))).await;
     for (index, connection) in connections.iter_mut().enumerate() {
-        // 1024 extra keys are too many for the overlay, and 1023 only for the commit, which also compares.
-        let extra_keys = ["0", "0", "1024", "0", "0", "1023"][index % 6];
-        connection.write(&encode(&["EVAL", SCRIPT, "1", "shared", extra_keys])).await;
+        // The first size is too large for the overlay, and the second only with the commit's comparisons.
+        let extra_bytes = ["0", "0", "2000000", "0", "0", "1048555"][index % 6];
+        connection.write(&encode(&["EVAL", SCRIPT, "1", "shared", extra_bytes])).await;
     }
     let mut counts = Vec::new();
     for (index, mut connection) in connections.into_iter().enumerate().filter(|(index, _)| index % 6 != 0) {
         let reply = connection.read().await.expect("a reply");
         match index % 3 {
-            2 => assert!(reply.starts_with("-ERR") && reply.contains("1024"), "{index}: {reply}"),
+            2 => assert!(reply.starts_with("-ERR") && reply.contains("9437184"), "{index}: {reply}"),
             _ => counts.push(integer(&reply)),
         }
     }

@@ -6,10 +6,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_client::{Client, ClientError, ClientOptions, LANES_MAX, Ops, ScanOptions, ScanRange};
 use flotilla_env::Credentials;
-use flotilla_types::limits::TXN_OPS_MAX;
 use flotilla_types::shard_of_key;
 
 use super::{Store, StoreError, run_concurrently};
+
+/// The maximum number of rows in one transaction of the initial load.
+const LOAD_ROWS_MAX: usize = 1024;
 
 /// A Flotilla client. It counts as one connection of a plan, although it connects to every node.
 #[derive(Clone)]
@@ -50,7 +52,7 @@ impl Store for FlotillaStore {
             by_shard.entry(shard_of_key(&key, shards)).or_default().push((key, value));
         }
         let mut requests = Vec::new();
-        for chunk in by_shard.values().flat_map(|rows| rows.chunks(TXN_OPS_MAX)) {
+        for chunk in by_shard.values().flat_map(|rows| rows.chunks(LOAD_ROWS_MAX)) {
             let mut store = self.clone();
             let rows = chunk.to_vec();
             requests.push(async move { store.txn(rows).await });

@@ -103,16 +103,16 @@ async fn appends(client: &Client) {
 }
 
 async fn empty_elements(fixture: &AttackFixture) {
-    let txn = Txn { then_ops: vec![Op::default(); 200_000], ..Txn::default() };
+    let txn = Txn { then_ops: vec![Op::default(); 300_000], ..Txn::default() };
     let request = raw_requests::command(None, op::Kind::Txn(txn));
     let status = fixture.cluster.kv_client(fixture.node).command(request).await.expect_err("refused");
-    assert!(status.message().contains("limit of 131072 fields"), "{status}");
+    assert!(status.message().contains("limit of 262144 fields"), "{status}");
 }
 
 /// Sends more fields at once than one request may hold. The client must split them.
 async fn tiny_operations(client: &Client) {
-    let ops = (0..TXN_OPS_MAX).fold(Ops::new(), |ops, _| ops.get("k"));
-    for result in join_all((0..50).map(|_| client.txn(ops.clone()))).await {
+    let ops = (0..1024).fold(Ops::new(), |ops, _| ops.get("k"));
+    for result in join_all((0..100).map(|_| client.txn(ops.clone()))).await {
         result.expect("a transaction of gets");
     }
 }

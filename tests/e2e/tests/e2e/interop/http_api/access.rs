@@ -105,6 +105,9 @@ async fn secure_node_serves_each_user_its_prefixes_and_refuses_in_the_common_sha
     assert_eq!(root.send("GET /v1/kv/secret/n").await.expect(200).etag(), etag);
 
     ada.header("If-None-Match", "*").send("PUT /v1/kv/inbox/1").await.expect(201);
+    for status in [201, 412] {
+        ada.header("If-Match", "\"0\"").send("PUT /v1/kv/inbox/2").await.expect(status);
+    }
     ada.header("If-Match", "\"0\"").send("DELETE /v1/kv/inbox/1").await.expect(412);
     ada.send("GET /v1/kv/inbox/1").await.expect(403);
 

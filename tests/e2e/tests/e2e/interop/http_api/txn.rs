@@ -53,7 +53,7 @@ async fn transaction_applies_one_branch_and_a_mistake_changes_nothing() {
         (json!({}), "0 comparisons and operations"),
         (json!("x".repeat(100_000)), "not a transaction"),
         (json!({"compare": [], "then": [write]}), "unknown field `compare`"),
-        (json!({"then": vec![&write; 1025]}), "limit of 1024"),
+        (json!({"then": vec![&write; 32_769]}), "limit of 32768"),
         (with_compare(json!({"key": a, "version": null})), "compares[0] is invalid"),
         (with_compare(json!({"key": a, "version": version, "exists": true})), "exactly one"),
         (with_op(json!({"op": "put", "key": b})), "then[1] is invalid: a put takes"),
@@ -62,7 +62,7 @@ async fn transaction_applies_one_branch_and_a_mistake_changes_nothing() {
         (with_op(json!({"op": "expire", "key": b})), "ttl_ms"),
         (with_op(json!({"op": "get", "key_base64": "?"})), "base64"),
         (with_op(json!({"op": "get", "key": ""})), "empty"),
-        (with_op(json!({"op": "put", "key": b, "value": "v".repeat(1 << 20)})), "limit"),
+        (json!({"then": vec![json!({"op": "put", "key": b, "value": "v".repeat(1 << 20)}); 9]}), "limit"),
     ] {
         let refused = curl.send_body("POST /v1/txn", body.to_string()).await;
         let message = refused.expect_error(400, "INVALID_ARGUMENT").text();
@@ -70,7 +70,7 @@ async fn transaction_applies_one_branch_and_a_mistake_changes_nothing() {
     }
     let not_an_integer = with_op(json!({"op": "increment", "key_base64": "/wA="})).to_string();
     curl.send_body("POST /v1/txn", not_an_integer).await.expect_error(409, "NOT_AN_INTEGER");
-    curl.send_body("POST /v1/txn", vec![b' '; (12 << 20) + 1]).await.expect_error(413, "TOO_LARGE");
+    curl.send_body("POST /v1/txn", vec![b' '; (16 << 20) + 1]).await.expect_error(413, "TOO_LARGE");
     assert_eq!(curl.send("GET /v1/kv?limit=1").await.json()["entries"][0]["version"], version);
     cluster.finish().await;
 }
