@@ -40,6 +40,12 @@ flotilla_env::names! {
     UPLOAD_RESUMED = "upload_resumed";
     /// A write was refused with `SessionExpired`.
     SESSION_EXPIRED_REFUSED = "session_expired_refused";
+    /// A client's write or a command of a transaction was proposed.
+    COMMAND_PROPOSED = "command_proposed";
+    /// A linearizable read asked for a ReadIndex round.
+    READ_INDEX_REQUESTED = "read_index_requested";
+    /// A busy coordinator refused a transaction that had too little time for a slow participant.
+    TXN_SHED = "txn_shed";
     /// A coordinator began an attempt, and has not sent a `Prepare` yet.
     TXN_BEGAN = "txn_began";
     /// A participant's leader applied a `Prepare`, and has not sent its vote yet.
@@ -52,7 +58,7 @@ flotilla_env::names! {
     TXN_COMMITTED = "txn_committed";
     /// Every participant applied its `Finish`, and the decision still exists.
     TXN_FINISHED = "txn_finished";
-    /// A decision was deleted.
+    /// Decisions were deleted by a command of their own, because no commit followed.
     TXN_FORGOTTEN = "txn_forgotten";
     /// A coordinator released the locks of an attempt in order to begin another.
     TXN_CONFLICT = "txn_conflict";

@@ -24,7 +24,7 @@ use flotilla_env::failpoints::{Failpoints, failpoint};
 use flotilla_proto::kv_v1::{Code, CompactResponse, DiskStatus, Op, Reply, ShardPhase, Txn};
 use flotilla_raft_store::{DiskPressure, Group, LogCompaction, ReplicaId, Store, StoreError, blocking};
 use flotilla_shardkv::ShardKv;
-use flotilla_types::{GroupId, ShardId};
+use flotilla_types::{GroupId, ShardId, shard_of_key};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tonic::Status;
@@ -240,9 +240,13 @@ pub fn serves(machine: &ShardKv, shard: ShardId) -> bool {
     matches!(machine.phase(shard), ShardPhase::Serving | ShardPhase::Gcing | ShardPhase::BePulling)
 }
 
-/// Like [`write_refusal`], for one shard's part of a transaction. It returns `None` if that adds no data.
-pub fn txn_refusal(group: &Group<ShardKv>, shard: ShardId, part: &Txn) -> Option<Reply> {
-    write_refusal(group).filter(|_| serves(&group.machine(), shard) && part.ops().any(Op::adds_data))
+/// Like [`write_refusal`], for a group's part of a transaction in a cluster of `shards` shards. It returns
+/// `None` if that adds no data to the group.
+pub fn txn_refusal(group: &Group<ShardKv>, part: &Txn, shards: u32) -> Option<Reply> {
+    let refusal = write_refusal(group)?;
+    let machine = group.machine();
+    let mut growing = part.ops().filter(|op| op.adds_data()).filter_map(Op::key);
+    growing.any(|key| serves(&machine, shard_of_key(key, shards))).then_some(refusal)
 }
 
 /// Returns the refusal of a client's write that adds data, if this replica leads a group with a full disk.

@@ -360,7 +360,9 @@ impl CommandHandler {
         } else {
             None
         };
-        if is_write {
+        if let Some(OpKind::Txn(txn)) = &routed.op.kind {
+            Box::pin(self.throttle_txn(gid, txn, routed.deadline)).await;
+        } else if is_write {
             self.throttle.wait(gid, shard, routed.deadline).await;
         }
         let _reservation = match super::quota::reserve_for_txn(&self.quota, gid, &routed.op).await {
@@ -380,6 +382,10 @@ impl CommandHandler {
                     reply => reply,
                 }
             };
+            // A shard of the transaction has left the group, so it now needs a coordinator.
+            if reply.code() == Code::OutDated && Instant::now() < routed.wait_deadline() {
+                continue;
+            }
             if !is_transient(&reply) || Instant::now() >= routed.wait_deadline() {
                 return reply;
             }

@@ -4,8 +4,9 @@
 //! fairness depends on it: a request that passes it can still be refused with `KeyLocked`, and waits again.
 //!
 //! Every `Prepare` takes a ticket and waits for the earlier tickets that it conflicts with, so it cannot
-//! overtake a waiting request. Any other request takes a ticket only once it has met a lock. A ticket waits
-//! only for tickets and intents of its own shard, so the queue adds no cycle to the order of shards.
+//! overtake a waiting request. A coordinator takes one to keep prepares off the keys in its own group. Any
+//! other request takes a ticket only once it has met a lock. A ticket waits only for tickets and intents of
+//! its own group, so the queue adds no cycle to the order of groups.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,11 +17,10 @@ use flotilla_env::failpoints::Failpoints;
 use flotilla_env::histogram::{Histogram, HistogramSnapshot};
 use flotilla_env::memory::{MemoryBudget, MemoryPermit, Pool, Share};
 use flotilla_proto::kv_v1::txn::{AttemptId, IntentId, LockConflict, Prepare};
-use flotilla_proto::kv_v1::{Code, Reply};
+use flotilla_proto::kv_v1::{Code, Reply, Txn};
 use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
 use parking_lot::Mutex;
-use prost::Message;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
@@ -80,8 +80,8 @@ pub(super) struct Ticket {
     number: u64,
     claims: BTreeMap<Bytes, Claim>,
     dropped: CancellationToken,
-    /// For a `Prepare`, its shard and attempt.
-    prepare: Option<(u32, AttemptId)>,
+    /// For a `Prepare`, its attempt.
+    prepare: Option<AttemptId>,
     wait_deadline: Instant,
     has_proceeded: bool,
     _permit: MemoryPermit,
@@ -103,6 +103,13 @@ impl LockQueue {
         self.issue(keys.into_iter().map(|key| (key.clone(), Claim::Unlocked)).collect(), bytes, wait_deadline)
     }
 
+    /// Queues the commit of `part`. Its coordinator has counted the memory, and must leave this pool to the
+    /// prepares that it waits for.
+    pub fn enter_commit(&self, part: &Txn, wait_deadline: Instant) -> Ticket {
+        let claims = part.keys().map(|key| (key.clone(), Claim::Unlocked)).collect();
+        self.insert(claims, self.0.memory.force_acquire(0), wait_deadline)
+    }
+
     /// Queues a `Prepare`.
     pub fn enter_prepare(&self, prepare: &Prepare, wait_deadline: Instant) -> Result<Ticket, Reply> {
         let mut claims = BTreeMap::new();
@@ -112,8 +119,8 @@ impl LockQueue {
                 *claim = Claim::Exclusive;
             }
         }
-        let mut ticket = self.issue(claims, prepare.encoded_len(), wait_deadline)?;
-        ticket.prepare = Some((prepare.shard, prepare.attempt));
+        let mut ticket = self.issue(claims, prepare.part.footprint(), wait_deadline)?;
+        ticket.prepare = Some(prepare.attempt);
         Ok(ticket)
     }
 
@@ -202,8 +209,8 @@ impl Ticket {
             let ahead = self.ticket_ahead();
             let conflict = find_conflict(&group.machine());
             let is_late = Instant::now() >= self.wait_deadline;
-            let is_free = ahead.is_none() && conflict.is_none();
-            let may_proceed = is_free || !group.is_leader() || self.has_own_intent(&group.machine());
+            let is_free = conflict.is_none() && (ahead.is_none() || self.has_own_intent(&group.machine()));
+            let may_proceed = is_free || !group.is_leader();
             if may_proceed && !(is_late && self.has_proceeded) {
                 break Ok(());
             }
@@ -241,9 +248,9 @@ impl Ticket {
         })
     }
 
-    // A repeated `Prepare` must not wait for its own locks, nor for the tickets that wait for them.
+    // A repeated `Prepare` must not wait for the tickets that wait for its locks.
     fn has_own_intent(&self, machine: &ShardKv) -> bool {
-        self.prepare.is_some_and(|own| machine.open_intents().any(|it| (it.intent.shard, it.attempt) == own))
+        self.prepare.is_some_and(|own| machine.open_intents().any(|it| it.attempt == own))
     }
 }
 
@@ -295,7 +302,7 @@ pub(super) fn hide_key_locked(mut reply: Reply) -> Reply {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_proto::kv_v1::{Delete, Get, Op, Txn, op};
+    use flotilla_proto::kv_v1::{Delete, Get, Op, op};
 
     use super::*;
 

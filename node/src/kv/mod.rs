@@ -14,7 +14,7 @@
 //! is `Timeout`, and the write may still be applied. During an election or a cutover, `parked` holds a
 //! refused request briefly and retries it, which saves the client a backoff.
 //!
-//! `txn` coordinates the transactions that span shards or only read. `lock_queue` holds any request that
+//! `txn` coordinates the transactions that span groups or only read. `lock_queue` holds any request that
 //! meets one of their locks. `reservations` holds the writes to keys that a gateway has reserved.
 //!
 //! `watch` serves the long polls of watchers.

@@ -15,6 +15,7 @@ use super::command_handler::{CommandHandler, RoutedCommand, WAIT_TENTHS, timeout
 use super::lock_queue::hide_key_locked;
 use super::reply::{denied, propose_refusal, read_refusal};
 use super::shares::Activity;
+use crate::code_probe;
 use crate::scheduler::load::OpClass;
 
 impl CommandHandler {
@@ -127,6 +128,7 @@ pub(super) async fn read(
     let now_ms = if stale { 0 } else { group.command_timestamp().await };
     let run_query = || async {
         if !stale {
+            handler.hooks.faults.hit(code_probe::READ_INDEX_REQUESTED);
             group.read_barrier().await.map_err(|error| read_refusal(gid, error))?;
         }
         super::quota::read_local(&handler.quota, &handler.spawner, group, query(now_ms)).await

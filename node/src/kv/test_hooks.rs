@@ -24,6 +24,7 @@ impl TestHooks {
             write.reply = Reply::decode_from(reply.into()).ok();
         }
         if self.faults.is_enabled() {
+            self.faults.hit(code_probe::COMMAND_PROPOSED);
             write.version_before = current_version(write);
         }
     }

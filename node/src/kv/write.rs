@@ -22,6 +22,9 @@ use super::lock_queue::hide_key_locked;
 use super::reply::{applied_reply, propose_refusal, timed_out};
 use super::shares::Activity;
 
+/// The most comparisons and operations of a transaction that joins a batch.
+const BATCHED_TXN_OPS_MAX: usize = 32;
+
 /// Writes may share a batch if they go to the same group and their timeouts are within a factor of two.
 type BatchKey = (GroupId, Option<u32>);
 
@@ -37,7 +40,13 @@ impl CommandHandler {
     /// Returns the key of the batch that a command may join, or `None` if it must run on its own.
     pub(super) fn batch_key(&self, routed: &RoutedCommand) -> Option<BatchKey> {
         let key = batch_key(routed.gid(), routed.op.kind.as_ref()?, routed.timeout_ms)?;
-        (!self.throttle.is_throttled(routed.gid(), routed.shard) && !self.is_reserved(routed)).then_some(key)
+        let runs_alone = match &routed.op.kind {
+            Some(OpKind::Txn(txn)) => {
+                self.needs_coordinator(routed) || !self.throttled_shards(routed.gid(), txn).is_empty()
+            }
+            _ => self.throttle.is_throttled(routed.gid(), routed.shard),
+        };
+        (!runs_alone && !self.is_reserved(routed)).then_some(key)
     }
 
     /// Attempts a batch of writes with the same [`BatchKey`] once.
@@ -51,7 +60,8 @@ impl CommandHandler {
         for mut routed in batch {
             let reply = routed.take_reply();
             // The batch may be too large for one log entry although each of its writes fits.
-            let retry = is_transient(&reply) || matches!(reply.code(), Code::TooLarge | Code::KeyLocked);
+            let retry = is_transient(&reply)
+                || matches!(reply.code(), Code::TooLarge | Code::KeyLocked | Code::OutDated);
             if retry && now < routed.deadline {
                 outcome.retries.push(routed);
             } else {
@@ -101,7 +111,10 @@ impl CommandHandler {
                     let reply = applied_reply(gid, Ok(response));
                     self.hooks.on_applied(routed, &reply);
                     if reply.code() == Code::Ok || !reply.results.is_empty() {
-                        self.expiry.record_write(routed.shard, &routed.op);
+                        match &routed.op.kind {
+                            Some(OpKind::Txn(txn)) => self.record_part(txn, Some(routed.shard)),
+                            _ => self.expiry.record_write(routed.shard, &routed.op),
+                        }
                     }
                     routed.reply = Some(reply);
                 }
@@ -187,10 +200,13 @@ fn freeze_refusal(machine: &ShardKv, routed: &RoutedCommand, write: &command::Wr
     }
 }
 
-// Gets and transactions, which may contain gets, run on their own: their replies can be large, so the
+// Gets, and transactions with gets or many operations, run on their own: their replies can be large, so the
 // stream must be able to send them one at a time.
 fn batch_key(gid: GroupId, op: &OpKind, timeout_ms: u32) -> Option<BatchKey> {
-    let runs_alone = matches!(op, OpKind::Txn(_)) || op.is_read_only();
+    let runs_alone = match op {
+        OpKind::Txn(txn) => txn.op_count() > BATCHED_TXN_OPS_MAX || txn.ops().any(|op| op.is_read_only()),
+        single => single.is_read_only(),
+    };
     (!runs_alone).then_some((gid, timeout_ms.checked_ilog2()))
 }
 

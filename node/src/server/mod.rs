@@ -33,7 +33,7 @@ use flotilla_proto::restore_v1::restore_service_server::RestoreServiceServer;
 use flotilla_raft_store::RaftServer;
 use flotilla_server::Port;
 use flotilla_server::auth::Access;
-use flotilla_types::limits::MESSAGE_BYTES_MAX;
+use flotilla_types::limits::{COMMAND_BYTES_MAX, MESSAGE_BYTES_MAX};
 use tonic::service::interceptor::InterceptedService;
 use tonic::service::{Interceptor, Routes, RoutesBuilder};
 use tonic::{Request, Status};
@@ -88,10 +88,13 @@ impl Services {
                 InterceptedService::new(server.max_encoding_message_size(MESSAGE_BYTES_MAX), check.clone())
             }};
         }
+        let txn = TxnServiceServer::new(self.txn)
+            .max_decoding_message_size(COMMAND_BYTES_MAX)
+            .max_encoding_message_size(COMMAND_BYTES_MAX);
         let mut routes = self.standard;
         routes
             .add_service(guarded!(ShardKvServiceServer::new(self.kv)))
-            .add_service(guarded!(TxnServiceServer::new(self.txn)))
+            .add_service(InterceptedService::new(txn, check.clone()))
             .add_service(guarded!(ShardCtrlerServiceServer::new(self.controller)))
             .add_service(InterceptedService::new(FreezeServiceServer::new(self.freeze), check.clone()))
             .add_service(guarded!(RestoreServiceServer::new(self.restore)))

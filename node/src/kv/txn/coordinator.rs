@@ -1,44 +1,56 @@
 //! Drives a client's transaction through attempts of a two-phase commit.
 //!
-//! The first attempt prepares all participants in parallel, and waits only briefly for locks. After a
-//! conflict it releases its locks. Later attempts prepare one shard after the other, in ascending order, and
-//! wait until shortly before the deadline. The primary is the highest shard and comes last, so every long
-//! wait is for a shard above those that the attempt has locked, and no deadlock can form.
+//! Every other group gets one `Prepare`. The shards of the coordinator's own group are *inline*: the commit
+//! evaluates them, and they need no intents.
+//!
+//! An *ordered* attempt visits the groups in ascending order of their ids. At its own group it takes a ticket
+//! in the lock queue, which keeps later prepares off the inline keys until the commit. So it only ever waits
+//! in a group above those in which it holds keys, and no deadlock can form. A shard that moves takes its
+//! locks out of that order, which is why such a wait is limited all the same.
+//!
+//! With several other groups, the first attempt is *parallel*. It prepares them all at once, and waits only
+//! briefly for locks.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_env::Backoff;
 use flotilla_env::failpoints::failpoint;
-use flotilla_env::memory::MemoryPermit;
+use flotilla_env::memory::{MemoryPermit, Pool};
 use flotilla_proto::kv_v1::command::{self, TxnResult};
-use flotilla_proto::kv_v1::txn::{AttemptId, Commit, Prepare, PrepareVote};
-use flotilla_proto::kv_v1::txn_step::Kind;
+use flotilla_proto::kv_v1::txn::{AttemptId, Commit, Evaluation, IntentId, PrepareVote};
 use flotilla_proto::kv_v1::{Code, Query, QueryResult, Reply, Txn, op};
-use flotilla_server::quota::Reservation;
 use flotilla_server::shares::Charge;
 use flotilla_shardkv::coordinator::{Coordinator, Effect, Event};
 use flotilla_shardkv::{ShardKv, build_commit, validate_txn};
-use flotilla_types::ShardId;
-use futures::future::join_all;
-use futures::stream::{FuturesUnordered, StreamExt};
-use parking_lot::Mutex;
+use flotilla_types::limits::COMMAND_BYTES_MAX;
+use flotilla_types::{ShardId, shard_of_key};
 use prost::Message;
 use tokio::sync::oneshot;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use super::participant::{apply, check_leader};
-use super::routing::StepLimits;
-use super::{Transactions, count, missing_result};
+use super::participant::check_leader;
+use super::routing::{Groups, HOLDER_LOCK_WAIT, Parts, Step, StepLimits, join_parts};
+use super::{count, missing_result, results_too_large};
 use crate::code_probe;
-use crate::kv::command_handler::{CommandHandler, RoutedCommand};
+use crate::kv::REQUEST_BYTES_MIN;
+use crate::kv::command_handler::{CommandHandler, RoutedCommand, TIMEOUT_MAX};
+use crate::kv::lock_queue::Ticket;
 use crate::kv::reply::{invalid, read_refusal, timed_out};
 use crate::kv::shares::Activity;
 
-/// How long a `Prepare` of a parallel attempt waits for locks.
-const PARALLEL_LOCK_WAIT: Duration = Duration::from_millis(5);
-/// How long a `Finish` is retried before it is left to the resolver.
-const FINISH_TIMEOUT: Duration = Duration::from_secs(3);
+/// The bounds on how long a parallel attempt waits for locks. Within them it outwaits a `Finish` in flight.
+const PARALLEL_LOCK_WAIT_MIN: Duration = Duration::from_millis(5);
+const PARALLEL_LOCK_WAIT_MAX: Duration = Duration::from_millis(100);
+/// The pause, without locks, after an attempt that met a reservation.
+const RESERVED_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(50));
+/// A node that runs fewer attempts admits another however slow its participants are.
+const ATTEMPTS_GUARANTEED: usize = 64;
+/// Any other node requires that the request has time for this many commits of its slowest participant.
+const COMMITS_NEEDED: u32 = 4;
+/// The size of votes that a request may hold however much memory the others use.
+const VOTE_BYTES_GUARANTEED: usize = 256 * 1024;
 /// The retry delay suggested to a transaction that times out or is not admitted.
 const RETRY_AFTER_MS: u64 = 10;
 
@@ -49,39 +61,69 @@ pub(super) struct Request {
     pub txn: Txn,
     /// The number of shards in the cluster.
     pub shards: u32,
-    /// The parts of the other shards, in ascending order.
-    pub participants: Vec<(ShardId, Txn)>,
-    pub primary_part: Txn,
+    pub parts: Parts,
     /// The limits of a step that may wait long. They leave time to tell the client that nothing was written.
     pub limits: StepLimits,
-    /// The memory of the latest votes, in the client's quota.
-    votes_memory: Mutex<Vec<Reservation>>,
+    /// The size of `_permit`.
+    bytes: usize,
     _permit: MemoryPermit,
     _charge: Charge,
     _in_flight: TaskTrackerToken,
 }
 
-/// Marks an attempt as running until it is dropped.
-struct RunningAttempt(Transactions, AttemptId);
-
-impl RunningAttempt {
-    fn new(txns: &Transactions, attempt: AttemptId) -> Self {
-        txns.0.running.lock().insert(attempt);
-        Self(txns.clone(), attempt)
-    }
+/// How an attempt takes its locks, and how long it waits for one while it holds others.
+#[derive(Clone, Copy)]
+enum Locking {
+    Parallel(Duration),
+    Ordered(Duration),
 }
 
-impl Drop for RunningAttempt {
-    fn drop(&mut self) {
-        self.0.0.running.lock().remove(&self.1);
+/// What an attempt has collected.
+struct Prepared {
+    /// All intents that have voted, even if there was no memory for their votes.
+    intents: Vec<IntentId>,
+    votes: Vec<PrepareVote>,
+    memory: VoteMemory,
+    /// Keeps prepares off the inline keys.
+    ticket: Option<Ticket>,
+}
+
+/// Counts the votes of one attempt or read in the memory pool of coordinators.
+pub(super) struct VoteMemory {
+    pool: Pool,
+    request_bytes: usize,
+    bytes: usize,
+    permits: Vec<MemoryPermit>,
+}
+
+impl VoteMemory {
+    /// Counts the evaluations of votes, or returns the refusal of their request.
+    pub fn hold<'v>(&mut self, evaluations: impl Iterator<Item = &'v Evaluation>) -> Result<(), Reply> {
+        let added: usize = evaluations.map(Evaluation::encoded_len).sum();
+        let total = self.bytes + added;
+        if total > COMMAND_BYTES_MAX {
+            return Err(results_too_large());
+        }
+        // A request is checked only once, so that large ones do not all fail halfway.
+        let becomes_large = self.bytes <= VOTE_BYTES_GUARANTEED && total > VOTE_BYTES_GUARANTEED;
+        let of_others = self.pool.used().saturating_sub(self.request_bytes + self.bytes);
+        if becomes_large && of_others > 2 * self.pool.usable() {
+            return Err(overloaded("this node holds too many results of transactions"));
+        }
+        self.bytes = total;
+        self.permits.push(self.pool.force_acquire(added));
+        Ok(())
     }
 }
 
 impl CommandHandler {
-    /// Returns whether a command is a transaction that is not a single write to the log.
+    /// Returns whether a command is a transaction that is not a single write to its group's log.
     pub(in crate::kv) fn needs_coordinator(&self, routed: &RoutedCommand) -> bool {
-        matches!(&routed.op.kind, Some(op::Kind::Txn(txn))
-            if txn.is_read_only() || txn.spans_shards(self.topology.shard_count()))
+        let Some(op::Kind::Txn(txn)) = &routed.op.kind else { return false };
+        let shards = self.topology.shard_count();
+        let machine = routed.group.machine();
+        let is_inline = |shard| shard == routed.shard || machine.serves(shard);
+        txn.is_read_only() || !txn.keys().all(|key| is_inline(shard_of_key(key, shards)))
     }
 
     /// Runs such a transaction in a task of its own, which releases its locks even if the caller is dropped.
@@ -113,11 +155,10 @@ impl CommandHandler {
         let shards = self.topology.shard_count();
         validate_txn(txn)?;
         check_leader(&routed.group)?;
-        let _charge = self.pools.charge(Activity::Transaction, routed.account, txn.encoded_len())?;
-        let permit =
-            self.txns.0.coordinators.try_acquire(txn.encoded_len().max(crate::kv::REQUEST_BYTES_MIN));
+        let bytes = txn.footprint().max(REQUEST_BYTES_MIN);
+        let _charge = self.pools.charge(Activity::Transaction, routed.account, bytes)?;
+        let permit = self.txns.0.coordinators.try_acquire(bytes);
         let _permit = permit.ok_or_else(|| overloaded("this node is coordinating too many transactions"))?;
-        let mut parts = txn.split(shards);
         let lock_deadline = routed.time_at(8);
         let deadline = routed.wait_deadline();
         Ok(Arc::new(Request {
@@ -125,95 +166,87 @@ impl CommandHandler {
             routed: routed.clone(),
             txn: txn.clone(),
             shards,
-            primary_part: parts.remove(&routed.shard).unwrap_or_default(),
-            participants: parts.into_iter().collect(),
-            limits: StepLimits { lock_wait: Duration::MAX, lock_deadline, deadline },
-            votes_memory: Mutex::default(),
+            parts: txn.split(shards),
+            limits: StepLimits { lock_wait: TIMEOUT_MAX, lock_deadline, deadline },
+            bytes,
             _permit,
             _charge,
             _in_flight: self.replicas.in_flight_calls().token(),
         }))
-    }
-
-    /// Sends the `Finish` commands among `effects`, and those that follow from their answers. Returns whether
-    /// a decision was deleted.
-    pub(super) async fn finish(&self, mut coordinator: Coordinator, mut effects: Vec<Effect>) -> bool {
-        let mut sending = FuturesUnordered::new();
-        let mut is_forgotten = false;
-        loop {
-            assert!(!effects.contains(&Effect::Commit), "an attempt that has ended must not commit");
-            sending.extend(effects.drain(..).map(|effect| self.send_effect(effect)));
-            match sending.next().await {
-                Some(Some(Effect::Finish(finish))) => {
-                    effects = coordinator.step(Event::Finished(ShardId(finish.shard)));
-                }
-                Some(Some(Effect::Forget(_))) => is_forgotten = true,
-                Some(Some(Effect::Commit) | None) => {}
-                None => return is_forgotten,
-            }
-        }
-    }
-
-    // Returns the effect if its shard has applied it.
-    async fn send_effect(&self, effect: Effect) -> Option<Effect> {
-        let (Effect::Finish(finish) | Effect::Forget(finish)) = &effect else { return None };
-        let is_forget = matches!(effect, Effect::Forget(_));
-        if is_forget {
-            self.txns.hit(code_probe::TXN_FINISHED);
-        }
-        self.txns.inject_delay().await;
-        if self.txns.fires(failpoint::ABANDONED_TXN) {
-            return None;
-        }
-        let limits = StepLimits::within(FINISH_TIMEOUT);
-        self.call_shard(ShardId(finish.shard), Kind::Finish(finish.clone()), limits).await.ok()?;
-        if is_forget {
-            self.txns.hit(code_probe::TXN_FORGOTTEN);
-        }
-        Some(effect)
     }
 }
 
 impl Request {
     /// Makes attempts until one ends without a conflict, or the time is over.
     pub async fn run_attempts(self: &Arc<Self>) -> Reply {
-        // One participant is always in ascending order.
-        let mut is_parallel = self.participants.len() > 1;
+        let txns = &self.handler.txns;
+        // The parallel prepares of a large transaction could take each other's memory.
+        let mut may_be_parallel = self.bytes <= txns.0.coordinators.usable() / 8;
+        let mut ordered_wait = HOLDER_LOCK_WAIT;
+        let mut pauses = 0;
         loop {
-            let reply = match self.begin() {
-                Ok(attempt) => self.attempt(attempt, is_parallel).await,
+            let (inline, groups) = self.locate();
+            let inline = join_parts(&self.parts, &inline);
+            let latency = groups.keys().map(|gid| txns.0.latencies.of(*gid)).max().unwrap_or_default();
+            let locking = match may_be_parallel && groups.len() > 1 {
+                true => {
+                    Locking::Parallel((latency * 2).clamp(PARALLEL_LOCK_WAIT_MIN, PARALLEL_LOCK_WAIT_MAX))
+                }
+                false => Locking::Ordered(ordered_wait),
+            };
+            let reply = match self.begin(&inline, latency) {
+                // All shards have moved into this group since the request arrived.
+                Ok(_) if groups.is_empty() => Box::pin(self.write(None, &inline, TIMEOUT_MAX)).await.0,
+                Ok(attempt) => self.attempt(attempt, &inline, groups, locking).await,
                 Err(reply) => return reply,
             };
-            match reply.code() {
-                Code::KeyLocked if is_parallel && self.has_time() => {}
-                Code::OutDated if self.has_time() => {}
-                Code::OutDated => {
-                    return overloaded("the transaction was aborted to release abandoned locks");
+            match (reply.code(), locking) {
+                (Code::OutDated, _) if !self.has_time() => {
+                    return overloaded(
+                        "a shard move or the release of abandoned locks aborted the transaction",
+                    );
+                }
+                _ if !self.has_time() => return reply,
+                (Code::OutDated, _) => {}
+                (Code::KeyLocked, Locking::Parallel(_)) => may_be_parallel = false,
+                (Code::KeyLocked, Locking::Ordered(_)) => ordered_wait = TIMEOUT_MAX.min(2 * ordered_wait),
+                (Code::KeyReserved, _) => {
+                    pauses += 1;
+                    let pause = RESERVED_BACKOFF.delay_after(pauses, &*txns.0.env.random);
+                    if Instant::now() + pause >= self.limits.lock_deadline {
+                        return reply;
+                    }
+                    sleep(pause).await;
                 }
                 _ => return reply,
             }
-            self.handler.txns.hit(code_probe::TXN_CONFLICT);
-            is_parallel = false;
+            txns.hit(code_probe::TXN_CONFLICT);
         }
     }
 
     /// Returns whether there is time for another attempt.
     pub fn has_time(&self) -> bool {
-        Instant::now() < self.limits.lock_deadline
+        self.limits.lock_wait_ms() > 0
     }
 
-    /// Counts a vote in the client's quota, until [`Request::release_votes`].
-    pub fn hold_vote(&self, vote: &impl Message) {
-        self.votes_memory.lock().extend(self.handler.quota.reserve(vote.encoded_len()));
+    /// Returns the inline shards, and the others by group. The primary is always inline, so that its
+    /// redirects reach the client.
+    pub fn locate(&self) -> (Vec<ShardId>, Groups) {
+        let machine = self.routed.group.machine();
+        let is_inline = |shard: &ShardId| *shard == self.routed.shard || machine.serves(*shard);
+        let (inline, others): (Vec<_>, Vec<_>) = self.parts.keys().copied().partition(is_inline);
+        (inline, self.handler.locate(others))
     }
 
-    pub fn release_votes(&self) {
-        self.votes_memory.lock().clear();
+    pub fn vote_memory(&self) -> VoteMemory {
+        let pool = self.handler.txns.0.coordinators.clone();
+        VoteMemory { pool, request_bytes: self.bytes, bytes: 0, permits: Vec::new() }
     }
 
-    // Returns a new attempt in the current epoch, or the reply if the request needs none. That may be the
-    // stored outcome of an earlier attempt.
-    fn begin(&self) -> Result<AttemptId, Reply> {
+    // Returns a new attempt in the current epoch, or the reply if the request gets none. That may be the
+    // stored outcome of an earlier attempt. `latency` is that of the slowest participant.
+    fn begin(&self, inline: &Txn, latency: Duration) -> Result<AttemptId, Reply> {
+        let txns = &self.handler.txns;
         let RoutedCommand { group, shard, .. } = &self.routed;
         let began = group.read_local(Query::BeginTxn(self.routed.to_write(0)));
         let epoch = match began.map_err(|error| read_refusal(self.routed.gid(), error))? {
@@ -221,153 +254,190 @@ impl Request {
             QueryResult::Reply(reply) => return Err(reply),
             _ => return Err(missing_result()),
         };
-        if let Some(refusal) = crate::disk::txn_refusal(group, *shard, &self.primary_part) {
+        if let Some(refusal) = crate::disk::txn_refusal(group, inline, self.shards) {
             return Err(refusal);
         }
-        Ok(AttemptId { primary: shard.get(), epoch, nonce: self.handler.txns.0.env.random.next_u64() })
+        // An attempt that runs out of time costs as much as one that commits, and a refusal costs nothing.
+        let is_too_slow = Instant::now() + COMMITS_NEEDED * latency > self.limits.deadline;
+        if is_too_slow && txns.0.running.lock().len() >= ATTEMPTS_GUARANTEED {
+            txns.hit(code_probe::TXN_SHED);
+            let retry_after_ms = RETRY_AFTER_MS.max(latency.as_millis() as u64);
+            let refusal =
+                overloaded("a group of the transaction is too busy to commit it within its timeout");
+            return Err(Reply { retry_after_ms, ..refusal });
+        }
+        Ok(AttemptId { primary: shard.get(), epoch, nonce: txns.0.env.random.next_u64() })
     }
 
     // Returns the reply as soon as it is known. The participants are finished in the background.
-    async fn attempt(self: &Arc<Self>, attempt: AttemptId, is_parallel: bool) -> Reply {
+    async fn attempt(
+        self: &Arc<Self>,
+        attempt: AttemptId,
+        inline: &Txn,
+        groups: Groups,
+        locking: Locking,
+    ) -> Reply {
         let txns = &self.handler.txns;
-        let running = RunningAttempt::new(txns, attempt);
+        let running = txns.mark_running(attempt);
         txns.hit(code_probe::TXN_BEGAN);
-        let (votes, refusal) = self.collect_votes(attempt, is_parallel).await;
-        let mut coordinator = Coordinator::new(attempt, self.participants.len());
+        let mut coordinator = Coordinator::new(attempt, groups.values().map(Vec::len).sum());
+        let mut prepared =
+            Prepared { intents: Vec::new(), votes: Vec::new(), memory: self.vote_memory(), ticket: None };
+        let locked = self.lock(attempt, inline, groups, locking, &mut prepared).await;
         let effects: Vec<_> =
-            votes.iter().flat_map(|vote| coordinator.step(Event::Voted(vote.intent))).collect();
-        let may_commit = effects.contains(&Effect::Commit);
-        assert!(
-            !may_commit || votes.len() == self.participants.len(),
-            "a commit needs every participant's vote"
-        );
-        let (reply, event) = match may_commit {
-            true => self.commit(build_commit(attempt, votes)).await,
-            false => (from_participant(refusal.unwrap_or_else(missing_result)), Event::PrepareFailed),
+            prepared.intents.iter().flat_map(|intent| coordinator.step(Event::Voted(*intent))).collect();
+        let (reply, event) = match (locked, effects.contains(&Effect::Commit)) {
+            (Ok(()), true) => {
+                // With a ticket, the attempt may hold locks in higher groups.
+                let lock_wait = match locking {
+                    Locking::Ordered(wait) if prepared.ticket.is_none() => wait,
+                    _ => Duration::ZERO,
+                };
+                let commit = build_commit(attempt, std::mem::take(&mut prepared.votes));
+                self.commit(commit, inline, lock_wait).await
+            }
+            (Err(refusal), true) => (refusal, Event::NotCommitted),
+            (locked, false) => (locked.err().unwrap_or_else(missing_result), Event::PrepareFailed),
         };
-        self.release_votes();
+        drop(prepared);
         let counters = txns.counters();
         count(match (event, reply.code()) {
             (Event::Committed(_), _) => &counters.committed,
             (Event::OutcomeUnknown, _) => &counters.unknown,
-            (_, Code::KeyLocked | Code::OutDated) => &counters.conflicts,
+            (_, Code::KeyLocked | Code::KeyReserved | Code::OutDated) => &counters.conflicts,
             _ => &counters.aborted,
         });
+        if matches!(event, Event::PrepareFailed | Event::NotCommitted) {
+            txns.remember_end(attempt);
+        }
         let effects = coordinator.step(event);
         let request = self.clone();
         self.handler.spawner.spawn(async move {
-            request.handler.finish(coordinator, effects).await;
-            drop(running);
+            let group = &request.routed.group;
+            if request.handler.finish(group, coordinator, effects).await {
+                request.handler.txns.forget(group, running);
+            }
         });
         reply
     }
 
-    // Returns the votes, and the refusal that kept a participant from voting. A lock conflict, which another
-    // attempt may overcome, is returned only if there is no other refusal.
-    async fn collect_votes(
+    // Collects the votes of `groups`. The first wait may be long, because the attempt holds nothing yet.
+    async fn lock(
         &self,
         attempt: AttemptId,
-        is_parallel: bool,
-    ) -> (Vec<PrepareVote>, Option<Reply>) {
-        for (shard, part) in &self.participants {
-            if let Err(refusal) = self.handler.probe_if_suspect(*shard, part, self.limits).await {
-                return (Vec::new(), Some(refusal));
+        inline: &Txn,
+        groups: Groups,
+        locking: Locking,
+        prepared: &mut Prepared,
+    ) -> Result<(), Reply> {
+        self.handler.probe_suspects(&groups, &self.parts, self.limits).await?;
+        let mut lock_wait = self.limits.lock_wait;
+        match locking {
+            Locking::Parallel(later_wait) => {
+                prepared.ticket = Some(self.wait_for_inline_keys(inline, lock_wait).await?);
+                self.prepare(attempt, groups, later_wait, prepared).await?;
             }
-        }
-        let mut votes = Vec::new();
-        let mut refusals = Vec::new();
-        let (step, lock_wait) = match is_parallel {
-            true => (self.participants.len(), PARALLEL_LOCK_WAIT),
-            false => (1, self.limits.lock_wait),
-        };
-        for parts in self.participants.chunks(step) {
-            let limits = StepLimits { lock_wait, ..self.limits };
-            let prepares: Vec<_> =
-                parts.iter().map(|(shard, part)| self.prepare(attempt, *shard, part, limits)).collect();
-            for result in join_all(prepares).await {
-                match result {
-                    Ok(vote) => votes.push(vote),
-                    Err(refusal) => refusals.push(refusal),
+            Locking::Ordered(later_wait) => {
+                for (gid, shards) in groups {
+                    if gid > self.routed.gid() && prepared.ticket.is_none() {
+                        prepared.ticket = Some(self.wait_for_inline_keys(inline, lock_wait).await?);
+                        lock_wait = later_wait;
+                    }
+                    self.prepare(attempt, Groups::from([(gid, shards)]), lock_wait, prepared).await?;
+                    lock_wait = later_wait;
                 }
             }
-            if !refusals.is_empty() {
-                break;
-            }
         }
-        (votes, refusals.into_iter().min_by_key(|refusal| refusal.code() == Code::KeyLocked))
+        Ok(())
     }
 
+    async fn wait_for_inline_keys(&self, inline: &Txn, lock_wait: Duration) -> Result<Ticket, Reply> {
+        let wait_deadline = self.limits.lock_deadline.min(Instant::now() + lock_wait);
+        let mut ticket = self.handler.txns.locks().enter_commit(inline, wait_deadline);
+        ticket.wait(&self.routed.group, |machine: &ShardKv| machine.part_lock_conflict(inline)).await?;
+        Ok(ticket)
+    }
+
+    // Awaits every answer, so that an abort knows all intents. A conflict, which another attempt may
+    // overcome, is returned only if there is no other refusal.
     async fn prepare(
         &self,
         attempt: AttemptId,
-        shard: ShardId,
-        part: &Txn,
-        limits: StepLimits,
-    ) -> Result<PrepareVote, Reply> {
-        self.handler.txns.inject_delay().await;
-        let prepare = Prepare {
-            shard: shard.get(),
-            attempt,
-            part: part.clone(),
-            now_ms: 0,
-            account: self.routed.account,
-        };
-        let vote = self.handler.call_shard(shard, Kind::Prepare(prepare), limits).await?.vote;
-        vote.inspect(|vote| self.hold_vote(vote)).ok_or_else(missing_result)
+        groups: Groups,
+        lock_wait: Duration,
+        prepared: &mut Prepared,
+    ) -> Result<(), Reply> {
+        let step = Step::Prepare { attempt, request: &self.routed, parts: &self.parts };
+        let mut calls = self.handler.call(groups, step, StepLimits { lock_wait, ..self.limits });
+        let mut refusals = Vec::new();
+        while let Some((_, result)) = calls.next().await {
+            let held = result.and_then(|result| {
+                prepared.intents.extend(result.votes.iter().map(|vote| vote.intent));
+                prepared.memory.hold(result.votes.iter().map(|vote| &vote.evaluation))?;
+                prepared.votes.extend(result.votes);
+                Ok(())
+            });
+            refusals.extend(held.err());
+        }
+        let is_conflict = |refusal: &Reply| matches!(refusal.code(), Code::KeyLocked | Code::KeyReserved);
+        refusals.into_iter().min_by_key(is_conflict).map_or(Ok(()), Err)
     }
 
-    async fn commit(&self, commit: Commit) -> (Reply, Event) {
+    async fn commit(&self, commit: Commit, inline: &Txn, lock_wait: Duration) -> (Reply, Event) {
         let txns = &self.handler.txns;
-        let shard = self.routed.shard;
         txns.hit(code_probe::TXN_PREPARED);
         txns.inject_delay().await;
         if txns.fires(failpoint::ABANDONED_TXN) {
             return (timed_out(self.routed.gid()), Event::OutcomeUnknown);
         }
-        match self.propose_commit(commit).await {
-            Ok((reply, Some(TxnResult::Committed(decision)))) => {
-                self.primary_part.ops().for_each(|op| self.handler.expiry.record_write(shard, op));
+        match self.write(Some(&commit), inline, lock_wait).await {
+            (reply, Some(TxnResult::Committed(decision))) => {
                 txns.hit(code_probe::TXN_COMMITTED);
                 (reply, Event::Committed(decision.verdict()))
             }
             // Atomicity relies on `Group::propose`: after any other error the commit is never applied.
-            Ok((reply, _)) if reply.code() == Code::Timeout => (reply, Event::OutcomeUnknown),
-            Ok((reply, _)) | Err(reply) => (reply, Event::NotCommitted),
+            (reply, _) if reply.code() == Code::Timeout => (reply, Event::OutcomeUnknown),
+            (reply, _) => (reply, Event::NotCommitted),
         }
     }
 
-    // Proposes the commit once the primary's own keys are unlocked, and again only after `KeyLocked`. The
-    // error is the refusal of the lock queue.
-    async fn propose_commit(&self, commit: Commit) -> Result<(Reply, Option<TxnResult>), Reply> {
-        let RoutedCommand { group, shard, .. } = &self.routed;
-        let part = &self.primary_part;
-        let find_conflict = |machine: &ShardKv| machine.part_lock_conflict(*shard, part);
-        let propose = || async {
-            let write = self.routed.to_write(group.command_timestamp().await);
-            let write = command::Write { commit: Some(Box::new(commit.clone())), ..write };
-            // The first poll queues the proposal.
-            let proposed = async { self.handler.txns.hit(code_probe::TXN_COMMIT_PROPOSED) };
-            let (applied, ()) =
-                futures::future::join(apply(group, command::Kind::Write(write)), proposed).await;
-            Some(applied).filter(|(reply, _)| reply.code() != Code::KeyLocked)
-        };
-        let is_locked = find_conflict(&group.machine()).is_some();
-        if !is_locked && let Some(applied) = propose().await {
-            return Ok(applied);
-        }
-        let mut ticket = self.handler.txns.locks().enter(part.keys(), 0, self.limits.lock_deadline)?;
-        loop {
-            ticket.wait(group, find_conflict).await?;
-            if let Some(applied) = propose().await {
-                return Ok(applied);
+    // Proposes the transaction once the inline keys are unlocked, and again only after `KeyLocked`.
+    async fn write(
+        &self,
+        commit: Option<&Commit>,
+        inline: &Txn,
+        lock_wait: Duration,
+    ) -> (Reply, Option<TxnResult>) {
+        let is_locked = self.routed.group.machine().part_lock_conflict(inline).is_some();
+        if !is_locked {
+            let applied = self.propose(commit, inline).await;
+            if applied.0.code() != Code::KeyLocked {
+                return applied;
             }
         }
+        match self.wait_for_inline_keys(inline, lock_wait).await {
+            Ok(_ticket) => self.propose(commit, inline).await,
+            Err(refusal) => (refusal, None),
+        }
     }
-}
 
-/// Removes from a participant's refusal what the client would take to be about the primary.
-pub(super) fn from_participant(refusal: Reply) -> Reply {
-    Reply { hint: None, config: 0, time_ms: 0, ..refusal }
+    async fn propose(&self, commit: Option<&Commit>, inline: &Txn) -> (Reply, Option<TxnResult>) {
+        let txns = &self.handler.txns;
+        let group = &self.routed.group;
+        let write = self.routed.to_write(group.command_timestamp().await);
+        let finished = if commit.is_some() { txns.take_finished(self.routed.gid()) } else { Vec::new() };
+        let forget = finished.iter().map(|running| running.attempt).collect();
+        let commit = commit.map(|commit| Box::new(Commit { forget, ..commit.clone() }));
+        let write = command::Write { commit, ..write };
+        // The first poll queues the proposal.
+        let proposed = async { txns.hit(code_probe::TXN_COMMIT_PROPOSED) };
+        let (applied, ()) =
+            futures::future::join(txns.apply(group, command::Kind::Write(write)), proposed).await;
+        if applied.0.is_outcome() {
+            self.handler.record_part(inline, Some(self.routed.shard));
+        }
+        applied
+    }
 }
 
 pub(super) fn overloaded(cause: &str) -> Reply {

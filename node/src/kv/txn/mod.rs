@@ -1,25 +1,28 @@
-//! The I/O of transactions: two-phase commit across shards, and reads that bypass the log.
+//! The I/O of transactions: two-phase commit across groups, and reads that bypass the log.
 //!
 //! ```text
 //!   leader of the primary's group                          leader of a participant's group
-//!   coordinator, read_only --+                                 +--> lock queue --> Prepare, or a read
-//!                            +--> routing --> outbox --RPC--> participant
-//!   resolver ----------------+       '---------- same node ----^  '--> Finish, Inquire
+//!   coordinator, read_only --+                                             +--> lock queue --> Prepare, read
+//!                            +--> routing --> outbox --> service --> participant
+//!   finish, resolver --------+       '---------- same node ------------^   '--> Finish, Inquire
 //! ```
 //!
-//! A transaction that writes within one shard is an ordinary write and does not come here. For any other, the
+//! A transaction that writes within one group is an ordinary write and does not come here. For any other, the
 //! leader that received it becomes the coordinator. `flotilla-shardkv` holds the locks and decisions, and the
 //! rules for ending an attempt. Nothing in this module is replicated, and atomicity does not depend on any of
 //! its timeouts. `wiki/Transactions.md` describes the protocol.
 
 mod coordinator;
+mod finish;
+mod latency;
 mod outbox;
 mod participant;
 mod read_only;
 mod resolver;
 mod routing;
+mod service;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -28,22 +31,26 @@ use flotilla_env::Environment;
 use flotilla_env::failpoints::failpoint;
 use flotilla_env::histogram::HistogramSnapshot;
 use flotilla_env::memory::{Pool, Share};
-use flotilla_proto::kv_v1::txn::AttemptId;
-use flotilla_proto::kv_v1::{Code, Reply, TxnStepsResponse};
-use flotilla_types::ClusterId;
+use flotilla_proto::kv_v1::txn::{AttemptId, Verdict};
+use flotilla_proto::kv_v1::{Code, Reply, TxnStepResult};
+use flotilla_types::limits::TXN_BYTES_MAX;
+use flotilla_types::{ClusterId, GroupId};
 use parking_lot::Mutex;
 
+use self::latency::Latencies;
 use self::outbox::Outbox;
-pub use self::participant::TxnHandler;
 use self::routing::Routes;
+pub use self::service::TxnHandler;
 use super::REQUEST_BYTES_MIN;
 use super::lock_queue::LockQueue;
 
 /// The maximum delay that the `SLOW_TXN_STEP` failpoint injects.
 const SLOW_STEP_MS: u64 = 500;
+/// The number of ended attempts that a node remembers.
+const ENDED_MAX: usize = 4096;
 
 /// The result of a step that succeeded, or its refusal. `Timeout` means that the outcome is unknown.
-type StepResult = Result<TxnStepsResponse, Reply>;
+type StepResult = Result<TxnStepResult, Reply>;
 
 /// The state that all transactions on one node share. Cheap to clone.
 #[derive(Clone)]
@@ -54,10 +61,27 @@ struct Shared {
     locks: LockQueue,
     coordinators: Pool,
     /// The attempts that a coordinator on this node is driving.
-    running: Mutex<BTreeSet<AttemptId>>,
+    running: Arc<Mutex<BTreeSet<AttemptId>>>,
+    /// The attempts that have ended most recently, with a known outcome.
+    ended: Mutex<VecDeque<AttemptId>>,
+    /// The attempts whose decisions are to be deleted, by the primary's group.
+    finished: Mutex<BTreeMap<GroupId, Vec<RunningAttempt>>>,
+    latencies: Latencies,
     routes: Mutex<Routes>,
     outbox: Outbox,
     counters: TxnCounters,
+}
+
+/// Marks an attempt as running until it is dropped.
+struct RunningAttempt {
+    all: Arc<Mutex<BTreeSet<AttemptId>>>,
+    attempt: AttemptId,
+}
+
+impl Drop for RunningAttempt {
+    fn drop(&mut self) {
+        self.all.lock().remove(&self.attempt);
+    }
 }
 
 /// What the coordinators and the resolver on one node have done since it started.
@@ -65,15 +89,15 @@ struct Shared {
 pub struct TxnCounters {
     /// Attempts that committed, with either branch.
     pub committed: AtomicU64,
-    /// Attempts that were aborted because of a lock or an inquiry.
+    /// Attempts that were aborted because of a lock, a reservation, an inquiry or a shard move.
     pub conflicts: AtomicU64,
     /// Attempts that were aborted for any other reason.
     pub aborted: AtomicU64,
     /// Attempts whose commit was proposed with an unknown outcome.
     pub unknown: AtomicU64,
-    /// Reads of several shards that the second round confirmed.
+    /// Reads of several groups that the second round confirmed.
     pub reads_confirmed: AtomicU64,
-    /// Reads of several shards whose keys changed, or were locked again, before they were confirmed.
+    /// Reads of several groups whose keys changed, or were locked again, before they were confirmed.
     pub reads_changed: AtomicU64,
     /// Intents that were finished after an inquiry.
     pub resolved_intents: AtomicU64,
@@ -90,7 +114,10 @@ impl Transactions {
         Self(Arc::new(Shared {
             locks: LockQueue::new(&env.memory, env.failpoints.clone()),
             coordinators: env.memory.pool(Share::Transactions).clone(),
-            running: Mutex::default(),
+            running: Arc::default(),
+            ended: Mutex::default(),
+            finished: Mutex::default(),
+            latencies: Latencies::default(),
             routes: Mutex::default(),
             outbox: Outbox::new(env.clone(), cluster),
             counters: TxnCounters::default(),
@@ -117,6 +144,27 @@ impl Transactions {
         self.0.coordinators.used() / REQUEST_BYTES_MIN + self.0.running.lock().len() + self.0.locks.tickets()
     }
 
+    fn mark_running(&self, attempt: AttemptId) -> RunningAttempt {
+        self.0.running.lock().insert(attempt);
+        RunningAttempt { all: self.0.running.clone(), attempt }
+    }
+
+    /// Records that any intent which `attempt` still has must be aborted: either it can never commit, or all
+    /// intents of its decision have been finished.
+    fn remember_end(&self, attempt: AttemptId) {
+        let mut ended = self.0.ended.lock();
+        ended.truncate(ENDED_MAX - 1);
+        ended.push_front(attempt);
+    }
+
+    /// Returns the answer to an inquiry about `attempt`, if this node can give it without the log.
+    fn known_verdict(&self, attempt: &AttemptId) -> Option<Verdict> {
+        if self.is_running(attempt) {
+            return Some(Verdict::Undecided);
+        }
+        self.0.ended.lock().contains(attempt).then_some(Verdict::Abort)
+    }
+
     fn is_running(&self, attempt: &AttemptId) -> bool {
         self.0.running.lock().contains(attempt)
     }
@@ -139,4 +187,14 @@ impl Transactions {
 /// Returns the refusal for a step that succeeded without the result of its kind.
 fn missing_result() -> Reply {
     Reply::refused(Code::NotReady, "a node answered a step of the transaction without its result: retry")
+}
+
+fn refused_step(refusal: Reply) -> TxnStepResult {
+    TxnStepResult { reply: Some(refusal), ..TxnStepResult::default() }
+}
+
+fn results_too_large() -> Reply {
+    let message =
+        format!("the transaction reads more than the limit of {TXN_BYTES_MAX} bytes; use separate gets");
+    Reply::refused(Code::TooLarge, message)
 }

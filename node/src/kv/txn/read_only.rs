@@ -1,24 +1,24 @@
 //! Runs a transaction that writes nothing without locks and without the log.
 //!
-//! The first round reads every shard with ReadIndex. The second begins after all of them have answered, and
+//! The first round reads every group with ReadIndex. The second begins after all of them have answered, and
 //! checks that no key has changed. Both wait for exclusive locks. All keys then had the values that were read
 //! at the instant between the rounds. This is the protocol of DynamoDB's read transactions (Idziorek et al.,
-//! *Distributed Transactions at Scale in Amazon DynamoDB*, ATC 2023). One shard needs only the first round.
+//! *Distributed Transactions at Scale in Amazon DynamoDB*, ATC 2023). One group needs only the first round.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_proto::kv_v1::txn::ReadVote;
-use flotilla_proto::kv_v1::txn_step::Kind;
-use flotilla_proto::kv_v1::{Code, ReadRound, Reply, Txn};
+use flotilla_proto::kv_v1::{Code, Reply, Txn};
 use flotilla_shardkv::merge_evaluations;
 use flotilla_types::ShardId;
 use flotilla_types::mutants::{self, Mutant};
-use futures::stream::{FuturesUnordered, TryStreamExt};
+use futures::future::try_join;
+use parking_lot::Mutex;
 
-use super::coordinator::{Request, from_participant, overloaded};
-use super::routing::StepLimits;
+use super::coordinator::{Request, VoteMemory, overloaded};
+use super::routing::{Groups, Parts, Step, StepLimits, join_parts};
 use super::{count, missing_result};
 use crate::code_probe;
 
@@ -32,9 +32,7 @@ impl Request {
     pub async fn read(self: &Arc<Self>) -> Reply {
         loop {
             for lock_wait in [self.limits.lock_wait, LATER_LOCK_WAIT] {
-                let result = self.read_twice(lock_wait).await;
-                self.release_votes();
-                match result {
+                match self.read_twice(lock_wait).await {
                     Ok(Some(reply)) | Err(reply) => return reply,
                     Ok(None) => {
                         count(&self.handler.txns.counters().reads_changed);
@@ -42,7 +40,7 @@ impl Request {
                     }
                 }
             }
-            match self.run_attempts().await {
+            match Box::pin(self.run_attempts()).await {
                 // A frozen group grants no locks, but its keys have stopped changing.
                 reply if reply.code() != Code::ReadOnly => return reply,
                 _ if !self.has_time() => return overloaded("the keys of the transaction kept changing"),
@@ -53,20 +51,24 @@ impl Request {
 
     // Returns `None` if a key changed between the rounds or is about to. `lock_wait` is for the first round.
     async fn read_twice(&self, lock_wait: Duration) -> Result<Option<Reply>, Reply> {
-        let mut parts = self.participants.clone();
-        parts.push((self.routed.shard, self.primary_part.clone()));
+        let memory = Mutex::new(self.vote_memory());
+        let (inline, groups) = self.locate();
+        let is_one_group = groups.is_empty();
+        let Some(votes) = self.round(&self.parts, &inline, groups, lock_wait, &memory).await? else {
+            return Ok(None);
+        };
         let mut evaluations = BTreeMap::new();
-        let mut checks = Vec::new();
-        let Some(votes) = self.round(parts, lock_wait).await? else { return Ok(None) };
-        for (shard, ReadVote { evaluation, unchanged }) in votes {
-            evaluations.insert(shard, evaluation);
-            checks.push((shard, Txn { compares: unchanged, ..Txn::default() }));
+        let mut checks = Parts::new();
+        for ReadVote { shard, evaluation, unchanged } in votes {
+            evaluations.insert(ShardId(shard), evaluation);
+            checks.insert(ShardId(shard), Txn { compares: unchanged, ..Txn::default() });
         }
-        if checks.len() > 1 && !mutants::is_injected(Mutant::ReadTxnSkipsValidation) {
+        if !is_one_group && !mutants::is_injected(Mutant::ReadTxnSkipsValidation) {
             let txns = &self.handler.txns;
             txns.inject_delay().await;
-            let votes = self.round(checks, LATER_LOCK_WAIT).await?;
-            if !votes.is_some_and(|votes| votes.iter().all(|(_, vote)| vote.evaluation.compares_hold)) {
+            let (inline, groups) = self.locate();
+            let votes = self.round(&checks, &inline, groups, LATER_LOCK_WAIT, &memory).await?;
+            if !votes.is_some_and(|votes| votes.iter().all(|vote| vote.evaluation.compares_hold)) {
                 return Ok(None);
             }
             count(&txns.counters().reads_confirmed);
@@ -74,38 +76,64 @@ impl Request {
         Ok(Some(merge_evaluations(&self.txn, self.shards, &evaluations)))
     }
 
-    // Returns `None` if a key stayed locked for a short `lock_wait`.
+    // Returns the vote of each shard of `parts`. Returns `None` if a key stayed locked for a short
+    // `lock_wait`, or if an inline shard has moved away from the primary.
     async fn round(
         &self,
-        parts: Vec<(ShardId, Txn)>,
+        parts: &Parts,
+        inline: &[ShardId],
+        groups: Groups,
         lock_wait: Duration,
-    ) -> Result<Option<Vec<(ShardId, ReadVote)>>, Reply> {
+        memory: &Mutex<VoteMemory>,
+    ) -> Result<Option<Vec<ReadVote>>, Reply> {
         let limits = StepLimits { lock_wait, ..self.limits };
-        let reads: FuturesUnordered<_> =
-            parts.into_iter().map(|(shard, part)| self.read_shard(shard, part, limits)).collect();
-        match reads.try_collect().await {
+        let own = self.read_inline(join_parts(parts, inline), limits, memory);
+        match try_join(own, self.read_groups(parts, groups, limits, memory)).await {
+            Ok((mut votes, others)) => {
+                votes.extend(others);
+                votes.sort_unstable_by_key(|vote| vote.shard);
+                let is_complete = votes.iter().map(|vote| ShardId(vote.shard)).eq(parts.keys().copied());
+                if is_complete { Ok(Some(votes)) } else { Err(missing_result()) }
+            }
             Err(refusal) if refusal.code() == Code::KeyLocked && lock_wait == LATER_LOCK_WAIT => Ok(None),
-            result => result.map(Some),
+            Err(refusal) => {
+                let machine = self.routed.group.machine();
+                match machine.refuse_unless_serving(self.routed.shard) {
+                    _ if inline.iter().all(|shard| machine.serves(*shard)) => Err(refusal),
+                    Some(redirect) => Err(redirect),
+                    None => Ok(None),
+                }
+            }
         }
     }
 
-    // The primary is read only on this node, so that its redirects reach the client.
-    async fn read_shard(
+    async fn read_inline(
         &self,
-        shard: ShardId,
         part: Txn,
         limits: StepLimits,
-    ) -> Result<(ShardId, ReadVote), Reply> {
+        memory: &Mutex<VoteMemory>,
+    ) -> Result<Vec<ReadVote>, Reply> {
         self.handler.txns.inject_delay().await;
-        let round = ReadRound { shard: shard.get(), part: Some(part) };
-        let vote = if shard == self.routed.shard {
-            let lock_wait = Duration::from_millis(limits.lock_wait_ms().into());
-            self.handler.read_round(&self.routed.group, round, lock_wait).await?
-        } else {
-            let result = self.handler.call_shard(shard, Kind::Read(round), limits).await;
-            result.map_err(from_participant)?.read_vote.ok_or_else(missing_result)?
-        };
-        self.hold_vote(&vote);
-        Ok((shard, vote))
+        let lock_wait = Duration::from_millis(limits.lock_wait_ms().into());
+        let votes = self.handler.read_round(&self.routed.group, &part, lock_wait).await?;
+        memory.lock().hold(votes.iter().map(|vote| &vote.evaluation))?;
+        Ok(votes)
+    }
+
+    async fn read_groups(
+        &self,
+        parts: &Parts,
+        groups: Groups,
+        limits: StepLimits,
+        memory: &Mutex<VoteMemory>,
+    ) -> Result<Vec<ReadVote>, Reply> {
+        let mut calls = self.handler.call(groups, Step::Read(parts), limits);
+        let mut all = Vec::new();
+        while let Some((_, result)) = calls.next().await {
+            let votes = result?.read_votes;
+            memory.lock().hold(votes.iter().map(|vote| &vote.evaluation))?;
+            all.extend(votes);
+        }
+        Ok(all)
     }
 }

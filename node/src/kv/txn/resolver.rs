@@ -4,40 +4,45 @@
 //! For a decision, it finishes the participants and deletes the decision. Both are safe at any time, even
 //! while the coordinator runs, so the delay before them only saves work.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use flotilla_proto::kv_v1::txn::{AttemptId, Decision, Finish, Inquire, IntentId, Resolution, Verdict};
-use flotilla_proto::kv_v1::txn_step::Kind;
+use flotilla_proto::kv_v1::txn::{AttemptId, Decision, Inquire, IntentId, Resolution, Verdict};
 use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::coordinator::Coordinator;
 use flotilla_types::ShardId;
 use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep_until};
 
 use super::count;
-use super::routing::StepLimits;
+use super::routing::{Step, StepLimits};
 use crate::code_probe;
 use crate::kv::command_handler::CommandHandler;
 
-/// The interval between two polls of the group. What is open at both is resolved.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The bounds on the interval between two polls of the group. What is open at both is resolved.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(200);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(2);
+/// Within them, the interval is this many of the group's commits. An intent normally lasts about three.
+const POLL_INTERVAL_COMMITS: u32 = 10;
+/// The most inquiries about one attempt that are in flight.
+const INQUIRIES_MAX: usize = 256;
 /// How long a step is retried before the next poll starts it again.
 const STEP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Identifies an intent or a decision.
+/// Identifies the intents of an attempt, or its decision.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Open {
-    Intent(IntentId),
+    Intents(AttemptId),
     Decision(AttemptId),
 }
 
 /// The intent resolver of one group. The state machine's limits on intents and decisions bound its size.
 struct Resolver<'r> {
     handler: &'r CommandHandler,
+    group: &'r Group<ShardKv>,
     /// What was open at the last poll.
     seen: BTreeSet<Open>,
     /// What `running` is working on. An unavailable shard delays only what depends on it.
@@ -50,14 +55,15 @@ impl CommandHandler {
     /// no intents and no decisions.
     pub async fn resolve_txns(&self, group: &Group<ShardKv>) {
         let (seen, in_flight, running) = Default::default();
-        let mut resolver = Resolver { handler: self, seen, in_flight, running };
+        let mut resolver = Resolver { handler: self, group, seen, in_flight, running };
         loop {
             resolver.poll(&group.machine());
             assert_eq!(resolver.in_flight.len(), resolver.running.len(), "each resolution runs once");
             if resolver.seen.is_empty() && resolver.in_flight.is_empty() {
                 return;
             }
-            let poll_at = Instant::now() + POLL_INTERVAL;
+            let interval = POLL_INTERVAL_COMMITS * self.txns.0.latencies.of(group.id().gid);
+            let poll_at = Instant::now() + interval.clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
             loop {
                 tokio::select! {
                     biased;
@@ -68,24 +74,35 @@ impl CommandHandler {
         }
     }
 
-    // Returns `None` if the intent is still open.
-    async fn resolve_intent(&self, inquire: Inquire) -> Option<()> {
-        let Inquire { attempt, intent } = inquire;
-        let limits = || StepLimits::within(STEP_TIMEOUT);
-        let answer =
-            self.call_shard(ShardId(attempt.primary), Kind::Inquire(inquire), limits()).await.ok()?;
-        let verdict = Some(answer.verdict()).filter(|verdict| *verdict != Verdict::Undecided)?;
-        let resolutions = vec![Resolution { number: intent.number, attempt, verdict: verdict.into() }];
-        let finish = Finish { shard: intent.shard, resolutions, forget: Vec::new() };
-        self.call_shard(ShardId(intent.shard), Kind::Finish(finish), limits()).await.ok()?;
-        count(&self.txns.counters().resolved_intents);
-        self.txns.hit(code_probe::TXN_RECOVERED);
-        Some(())
+    // Each intent needs a verdict of its own, but one inquiry shows whether the attempt is still running.
+    async fn resolve_intents(&self, attempt: AttemptId, intents: Vec<IntentId>) {
+        let Some((first, others)) = intents.split_first() else { return };
+        let Some(resolution) = self.ask_primary(attempt, *first).await else { return };
+        let mut resolutions = vec![resolution];
+        for chunk in others.chunks(INQUIRIES_MAX) {
+            let inquiries: Vec<_> = chunk.iter().map(|intent| self.ask_primary(attempt, *intent)).collect();
+            let answers = join_all(inquiries).await;
+            resolutions.extend(answers.into_iter().flatten());
+        }
+        for _ in self.send_resolutions(resolutions).await {
+            count(&self.txns.counters().resolved_intents);
+            self.txns.hit(code_probe::TXN_RECOVERED);
+        }
     }
 
-    async fn resolve_decision(&self, decision: Decision) {
+    // Returns `None` if the attempt is still running, or if its primary does not answer.
+    async fn ask_primary(&self, attempt: AttemptId, intent: IntentId) -> Option<Resolution> {
+        let primary = self.locate([ShardId(attempt.primary)]);
+        let step = Step::Inquire(Inquire { attempt, intent });
+        let (_, answer) = self.call(primary, step, StepLimits::within(STEP_TIMEOUT)).next().await?;
+        let verdict = Some(answer.ok()?.verdict()).filter(|verdict| *verdict != Verdict::Undecided)?;
+        Some(Resolution { shard: intent.shard, number: intent.number, attempt, verdict: verdict.into() })
+    }
+
+    async fn resolve_decision(&self, group: &Group<ShardKv>, decision: Decision) {
         let (coordinator, effects) = Coordinator::resume(&decision);
-        if self.finish(coordinator, effects).await {
+        if self.finish(group, coordinator, effects).await {
+            self.txns.forget(group, self.txns.mark_running(decision.attempt));
             count(&self.txns.counters().resolved_decisions);
             self.txns.hit(code_probe::TXN_RECOVERED);
         }
@@ -96,11 +113,17 @@ impl Resolver<'_> {
     fn poll(&mut self, machine: &ShardKv) {
         let handler = self.handler;
         let before = std::mem::take(&mut self.seen);
-        for inquire in machine.open_intents() {
-            let open = Open::Intent(inquire.intent);
-            self.seen.insert(open);
-            if before.contains(&open) && self.in_flight.insert(open) {
-                self.running.push(handler.resolve_intent(inquire).map(move |_| open).boxed());
+        let mut due = BTreeMap::<_, Vec<_>>::new();
+        for Inquire { attempt, intent } in machine.open_intents() {
+            self.seen.insert(Open::Intents(attempt));
+            if before.contains(&Open::Intents(attempt)) {
+                due.entry(attempt).or_default().push(intent);
+            }
+        }
+        for (attempt, intents) in due {
+            let open = Open::Intents(attempt);
+            if self.in_flight.insert(open) {
+                self.running.push(handler.resolve_intents(attempt, intents).map(move |()| open).boxed());
             }
         }
         for decision in machine.open_decisions() {
@@ -110,7 +133,8 @@ impl Resolver<'_> {
                 && !handler.txns.is_running(&decision.attempt)
                 && self.in_flight.insert(open)
             {
-                self.running.push(handler.resolve_decision(decision.clone()).map(move |()| open).boxed());
+                self.running
+                    .push(handler.resolve_decision(self.group, decision.clone()).map(move |()| open).boxed());
             }
         }
     }

@@ -1,4 +1,6 @@
-//! Delivers a step to the leader of the group that serves its shard, through elections and shard moves.
+//! Delivers a step to the leaders of the groups that serve its shards, through elections and shard moves.
+//!
+//! Each group gets one message for all of its shards. If some of them have moved, the message is split.
 //!
 //! Every step may be repeated, so a step with an unknown outcome is simply sent again. A wrong route is safe,
 //! because only the group that serves a shard answers for it.
@@ -11,15 +13,17 @@ use flotilla_env::Backoff;
 use flotilla_env::failpoints::failpoint;
 use flotilla_env::net::ConnectionClass;
 use flotilla_env::progress::{self, Deadline};
-use flotilla_proto::kv_v1::txn::Condition;
+use flotilla_proto::kv_v1::txn::{AttemptId, Condition, Finish, Inquire, Prepare, Resolution};
 use flotilla_proto::kv_v1::txn_step::Kind;
-use flotilla_proto::kv_v1::{Code, Compare, ReadRound, Reply, ShardPhase, Txn, TxnStep};
-use flotilla_types::{GroupId, NodeId, ShardId};
+use flotilla_proto::kv_v1::{Code, Compare, FindLeader, Reply, ShardPhase, Txn, TxnStep, TxnStepResult};
+use flotilla_types::{GroupId, NodeId, ShardConfig, ShardId};
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::StepResult;
-use crate::kv::command_handler::CommandHandler;
+use super::{StepResult, refused_step};
+use crate::kv::command_handler::{CommandHandler, RoutedCommand};
 use crate::replica::HostedReplica;
 
 /// How long a node may take to answer, beyond the time for which the step may wait for locks.
@@ -36,6 +40,13 @@ const GROUP_FAILURES_MAX: u32 = 8;
 const LEADER_AGE_MAX: Duration = Duration::from_secs(5);
 /// How long that search waits for the replicas.
 const SEARCH_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long an attempt first waits for a lock while it holds others. It ends a deadlock caused by a move.
+pub(super) const HOLDER_LOCK_WAIT: Duration = Duration::from_secs(1);
+
+/// The comparisons and operations of a transaction, by shard.
+pub(super) type Parts = BTreeMap<ShardId, Txn>;
+/// Shards, by the group that probably serves them. No list is empty.
+pub(super) type Groups = BTreeMap<GroupId, Vec<ShardId>>;
 
 /// Where steps last succeeded.
 #[derive(Default)]
@@ -48,10 +59,22 @@ pub(super) struct Routes {
     suspects: BTreeSet<ShardId>,
 }
 
+impl Routes {
+    // Returns a read of one key for each suspect among `groups`.
+    fn probes(&self, groups: &Groups, parts: &Parts) -> Parts {
+        let exists =
+            |key: &bytes::Bytes| Compare { key: key.clone(), condition: Some(Condition::Exists(true)) };
+        let probe =
+            |part: &Txn| Txn { compares: part.keys().take(1).map(exists).collect(), ..Txn::default() };
+        let suspects = groups.values().flatten().filter(|shard| self.suspects.contains(*shard));
+        suspects.map(|shard| (*shard, probe(&parts[shard]))).collect()
+    }
+}
+
 /// The time limits of a step.
 #[derive(Clone, Copy)]
 pub(super) struct StepLimits {
-    /// The longest wait for locks at the shard's leader.
+    /// The longest wait for locks at the group's leader.
     pub lock_wait: Duration,
     /// When such a wait ends at the latest. It is early enough for the refusal to arrive before `deadline`.
     pub lock_deadline: Instant,
@@ -72,92 +95,208 @@ impl StepLimits {
     }
 }
 
-impl CommandHandler {
-    /// Sends a step to `shard` until it succeeds or is refused for a reason other than its route.
-    ///
-    /// # Errors
-    /// Returns that refusal, or `NotReady` at the deadline. The step may then have been applied.
-    pub(super) async fn call_shard(&self, shard: ShardId, kind: Kind, limits: StepLimits) -> StepResult {
-        let cached = self.txns.0.routes.lock().serving.get(&shard).copied();
-        let mut gid = cached.unwrap_or_else(|| self.owner(shard));
-        let mut node = self.known_leader(gid, None);
-        let mut failures = 0;
-        let mut group_failures = 0;
+/// A step, from which the message for any subset of its shards can be built.
+#[derive(Clone, Copy)]
+pub(super) enum Step<'a> {
+    Prepare { attempt: AttemptId, request: &'a RoutedCommand, parts: &'a Parts },
+    Finish(&'a BTreeMap<ShardId, Resolution>),
+    Inquire(Inquire),
+    Read(&'a Parts),
+}
+
+impl Step<'_> {
+    fn message(self, gid: GroupId, shards: &[ShardId], limits: StepLimits) -> TxnStep {
+        let mut contender = None;
+        let kind = match self {
+            Self::Prepare { attempt, request, parts } => {
+                contender = Some(request.contender());
+                let part = join_parts(parts, shards);
+                Kind::Prepare(Prepare { attempt, part, now_ms: 0, account: request.account })
+            }
+            Self::Finish(resolutions) => {
+                let resolutions = shards.iter().map(|shard| resolutions[shard]).collect();
+                Kind::Finish(Finish { resolutions, forget: Vec::new() })
+            }
+            Self::Inquire(inquire) => Kind::Inquire(inquire),
+            Self::Read(parts) => Kind::Read(join_parts(parts, shards)),
+        };
+        TxnStep { tag: 0, gid: gid.get(), lock_wait_ms: limits.lock_wait_ms(), contender, kind: Some(kind) }
+    }
+
+    fn is_retried_after(self, code: Code) -> bool {
+        match code {
+            Code::WrongGroup | Code::WrongLeader | Code::NotReady | Code::Timeout | Code::Unspecified => true,
+            // These two release locks. Any other step passes the backpressure on to its client.
+            Code::Overloaded => matches!(self, Self::Finish(_) | Self::Inquire(_)),
+            _ => false,
+        }
+    }
+}
+
+/// Returns the parts of `shards` as one transaction.
+pub(super) fn join_parts(parts: &Parts, shards: &[ShardId]) -> Txn {
+    Txn::join(shards.iter().map(|shard| parts[shard].clone()))
+}
+
+/// One message of a step, and the failures that preceded it.
+struct Delivery {
+    shards: Vec<ShardId>,
+    gid: GroupId,
+    node: Option<NodeId>,
+    failures: u32,
+    group_failures: u32,
+}
+
+#[allow(clippy::large_enum_variant, reason = "it is returned and matched at once")]
+enum Delivered {
+    Answered(Vec<ShardId>, StepResult),
+    Retry(Vec<Delivery>),
+}
+
+/// The messages of one step that are in flight. They advance only during [`Calls::next`].
+pub(super) struct Calls<'a> {
+    handler: &'a CommandHandler,
+    step: Step<'a>,
+    limits: StepLimits,
+    running: FuturesUnordered<BoxFuture<'a, Delivered>>,
+}
+
+impl Calls<'_> {
+    /// Returns the next final result and its shards, or `None` once every shard has had one. An error is a
+    /// refusal for a reason other than the route, or `NotReady` at the deadline. An earlier message of the
+    /// step may have been applied all the same.
+    pub async fn next(&mut self) -> Option<(Vec<ShardId>, StepResult)> {
         loop {
-            if node.is_none() {
-                node = Box::pin(self.search_leader(gid, limits.deadline)).await;
+            match self.running.next().await? {
+                Delivered::Answered(shards, result) => return Some((shards, result)),
+                Delivered::Retry(deliveries) => deliveries.into_iter().for_each(|it| self.start(it)),
             }
-            let step =
-                TxnStep { gid: gid.get(), lock_wait_ms: limits.lock_wait_ms(), kind: Some(kind.clone()) };
-            let refusal = match self.call_node(node, step, limits.deadline).await {
-                Err(refusal) if should_retry(&refusal, &kind) => refusal,
-                result => {
-                    self.remember_route(shard, gid, node);
-                    return result;
-                }
-            };
-            self.forget_route(shard, gid);
-            failures += 1;
-            group_failures += 1;
-            let hint = refusal.hint.clone().unwrap_or_default();
-            let next_gid = match refusal.code() {
-                Code::WrongGroup | Code::NotReady if hint.gid != 0 => GroupId(hint.gid),
-                Code::WrongGroup | Code::NotReady => self.owner(shard),
-                _ if group_failures < GROUP_FAILURES_MAX => gid,
-                _ => self.other_candidate(shard, gid),
-            };
-            if failures > PROMPT_RETRIES {
-                let delay = BACKOFF.delay_after(failures - PROMPT_RETRIES, &*self.txns.0.env.random);
-                sleep_until(limits.deadline.min(Instant::now() + delay)).await;
-            }
-            let is_late = Instant::now() >= limits.deadline;
-            if is_late || failures == GROUP_FAILURES_MAX {
-                self.txns.0.routes.lock().suspects.insert(shard);
-            }
-            if is_late {
-                return Err(Reply {
-                    slow_transfer: self.is_transferring(node),
-                    ..unavailable(shard, gid, &refusal)
-                });
-            }
-            node = match refusal.code() {
-                _ if next_gid != gid => {
-                    gid = next_gid;
-                    group_failures = 0;
-                    self.known_leader(gid, None)
-                }
-                Code::WrongLeader if hint.node != 0 => Some(NodeId(hint.node)),
-                Code::WrongGroup | Code::NotReady | Code::Overloaded => node,
-                _ => self.known_leader(gid, node),
-            };
         }
     }
 
-    /// If a step has failed to reach `shard`, waits until it answers a read of a key of `part`. Transactions
-    /// do this before they take locks, so that an unavailable shard does not keep the keys of others locked.
+    fn start(&mut self, delivery: Delivery) {
+        self.running.push(self.handler.deliver(delivery, self.step, self.limits).boxed());
+    }
+}
+
+impl CommandHandler {
+    /// Sorts `shards` into the groups that probably serve them.
+    pub(super) fn locate(&self, shards: impl IntoIterator<Item = ShardId>) -> Groups {
+        let config = self.topology.current().config;
+        let routes = self.txns.0.routes.lock();
+        group_by(shards, |shard| routes.serving.get(&shard).copied().unwrap_or_else(|| owner(&config, shard)))
+    }
+
+    /// Sends a step to all of `groups` at once.
+    pub(super) fn call<'a>(&'a self, groups: Groups, step: Step<'a>, limits: StepLimits) -> Calls<'a> {
+        let mut calls = Calls { handler: self, step, limits, running: FuturesUnordered::new() };
+        for (gid, shards) in groups {
+            let node = self.known_leader(gid, None);
+            calls.start(Delivery { shards, gid, node, failures: 0, group_failures: 0 });
+        }
+        calls
+    }
+
+    async fn deliver(&self, mut delivery: Delivery, step: Step<'_>, mut limits: StepLimits) -> Delivered {
+        if delivery.node.is_none() {
+            delivery.node = Box::pin(self.search_leader(delivery.gid, limits.deadline)).await;
+        }
+        let Delivery { gid, node, .. } = delivery;
+        if delivery.failures == 0 {
+            self.txns.inject_delay().await;
+        } else if matches!(step, Step::Prepare { .. }) {
+            // The step may have been split, and its other messages may have taken their locks.
+            limits.lock_wait = limits.lock_wait.min(HOLDER_LOCK_WAIT);
+        }
+        let message = step.message(gid, &delivery.shards, limits);
+        let mut result = self.call_node(node, message, limits.deadline).await;
+        let reply = result.reply.take().unwrap_or_default();
+        if !step.is_retried_after(reply.code()) {
+            self.remember_route(&delivery);
+            // The client would take the routing fields of a refusal to be about the primary.
+            let result = match reply.code() {
+                Code::Ok => Ok(result),
+                _ => Err(Reply { hint: None, config: 0, time_ms: 0, ..reply }),
+            };
+            return Delivered::Answered(delivery.shards, result);
+        }
+        self.forget_route(&delivery);
+        delivery.failures += 1;
+        delivery.group_failures += 1;
+        if delivery.failures > PROMPT_RETRIES {
+            let delay = BACKOFF.delay_after(delivery.failures - PROMPT_RETRIES, &*self.txns.0.env.random);
+            sleep_until(limits.deadline.min(Instant::now() + delay)).await;
+        }
+        let is_late = Instant::now() >= limits.deadline;
+        if is_late || delivery.failures == GROUP_FAILURES_MAX {
+            self.txns.0.routes.lock().suspects.extend(&delivery.shards);
+        }
+        if is_late {
+            let refusal = unavailable(delivery.shards[0], gid, &reply);
+            let refusal = Reply { slow_transfer: self.is_transferring(node), ..refusal };
+            return Delivered::Answered(delivery.shards, Err(refusal));
+        }
+        Delivered::Retry(self.reroute(delivery, &reply, &result.redirects))
+    }
+
+    fn reroute(&self, failed: Delivery, refusal: &Reply, redirects: &BTreeMap<u32, u64>) -> Vec<Delivery> {
+        let Delivery { shards, gid, node, failures, group_failures } = failed;
+        let config = self.topology.current().config;
+        let groups = match refusal.code() {
+            Code::WrongGroup | Code::NotReady => {
+                group_by(shards, |shard| match redirects.get(&shard.get()) {
+                    None if !redirects.is_empty() => gid,
+                    None | Some(0) => owner(&config, shard),
+                    Some(hint) => GroupId(*hint),
+                })
+            }
+            _ if group_failures < GROUP_FAILURES_MAX => Groups::from([(gid, shards)]),
+            _ => self.other_candidates(shards, gid),
+        };
+        let hinted_node = refusal.hint.as_ref().map_or(0, |hint| hint.node);
+        let to_delivery = |(next_gid, shards): (GroupId, Vec<ShardId>)| {
+            let node = match refusal.code() {
+                _ if next_gid != gid => self.known_leader(next_gid, None),
+                Code::WrongLeader if hinted_node != 0 => Some(NodeId(hinted_node)),
+                Code::WrongGroup | Code::NotReady | Code::Overloaded => node,
+                _ => self.known_leader(gid, node),
+            };
+            let group_failures = if next_gid == gid { group_failures } else { 0 };
+            Delivery { shards, gid: next_gid, node, failures, group_failures }
+        };
+        groups.into_iter().map(to_delivery).collect()
+    }
+
+    /// If steps have failed to reach some of these shards, waits until each answers a read of one key.
+    /// Transactions do this before they take locks, so that an unavailable shard does not keep the keys of
+    /// others locked.
     ///
     /// # Errors
     /// Returns `NotReady` at the deadline.
-    pub(super) async fn probe_if_suspect(
+    pub(super) async fn probe_suspects(
         &self,
-        shard: ShardId,
-        part: &Txn,
+        groups: &Groups,
+        parts: &Parts,
         limits: StepLimits,
     ) -> Result<(), Reply> {
-        if !self.txns.0.routes.lock().suspects.contains(&shard) {
+        let probes = self.txns.0.routes.lock().probes(groups, parts);
+        if probes.is_empty() {
             return Ok(());
         }
-        let exists =
-            |key: &bytes::Bytes| Compare { key: key.clone(), condition: Some(Condition::Exists(true)) };
-        let part = Some(Txn { compares: part.keys().take(1).map(exists).collect(), ..Txn::default() });
-        let probe = Kind::Read(ReadRound { shard: shard.get(), part });
-        match self.call_shard(shard, probe, StepLimits { lock_wait: Duration::ZERO, ..limits }).await {
-            Err(refusal) if refusal.code() == Code::NotReady => Err(refusal),
-            _ => {
+        let suspects = self.locate(probes.keys().copied());
+        let mut calls =
+            self.call(suspects, Step::Read(&probes), StepLimits { lock_wait: Duration::ZERO, ..limits });
+        while let Some((shards, result)) = calls.next().await {
+            if let Err(refusal) = result
+                && refusal.code() == Code::NotReady
+            {
+                return Err(refusal);
+            }
+            for shard in shards {
                 self.txns.0.routes.lock().suspects.remove(&shard);
-                Ok(())
             }
         }
+        Ok(())
     }
 
     /// Returns whether a slow transfer to or from `node` is making progress.
@@ -168,17 +307,17 @@ impl CommandHandler {
         last_progress.is_some_and(|at| at.elapsed() < ANSWER_TIMEOUT)
     }
 
-    async fn call_node(&self, node: Option<NodeId>, step: TxnStep, deadline: Instant) -> StepResult {
-        let unanswered = || Err(Reply::refused(Code::Timeout, "its leader did not answer in time"));
+    async fn call_node(&self, node: Option<NodeId>, step: TxnStep, deadline: Instant) -> TxnStepResult {
+        let unanswered = || refused_step(Reply::refused(Code::Timeout, "its leader did not answer"));
         if node == Some(self.node) {
-            return timeout_at(deadline, Box::pin(self.execute_step(step)))
+            return timeout_at(deadline, Box::pin(self.execute_step(&step)))
                 .await
                 .unwrap_or_else(|_| unanswered());
         }
         let Some(address) =
             node.and_then(|node| self.topology.current().peer_address(node).map(str::to_owned))
         else {
-            return Err(Reply::refused(Code::WrongGroup, "no replica of it is known"));
+            return refused_step(Reply::refused(Code::WrongGroup, "no replica of it is known"));
         };
         let replication_time = progress::allowance(prost::Message::encoded_len(&step) as u64);
         let timeout = ANSWER_TIMEOUT + replication_time + Duration::from_millis(step.lock_wait_ms.into());
@@ -186,15 +325,16 @@ impl CommandHandler {
             self.txns.0.env.failpoints.choose(failpoint::EARLY_PEER_TIMEOUT, timeout, EARLY_TIMEOUT);
         let start = Instant::now();
         let last_progress = || self.txns.0.env.network.last_progress(&address, ConnectionClass::Client);
-        let result = pin!(self.txns.0.outbox.send(&address, step, deadline));
-        Deadline { start, at: start + timeout, limit: deadline }
-            .run(last_progress, result)
-            .await
-            .unwrap_or_else(unanswered)
-    }
-
-    fn owner(&self, shard: ShardId) -> GroupId {
-        GroupId(self.topology.current().config.shards.get(shard.get() as usize).copied().unwrap_or_default())
+        let gid = GroupId(step.gid);
+        let is_finish = matches!(step.kind, Some(Kind::Finish(_)));
+        let sending = pin!(self.txns.0.outbox.send(&address, step));
+        let answer =
+            Deadline { start, at: start + timeout, limit: deadline }.run(last_progress, sending).await;
+        let Some(result) = answer.flatten() else { return unanswered() };
+        if is_finish {
+            self.txns.0.latencies.record(gid, start.elapsed());
+        }
+        result
     }
 
     // A local replica hears of a new leader first.
@@ -220,7 +360,7 @@ impl CommandHandler {
                 nodes.iter().map(|node| self.ask_replica(*node, gid, deadline)).collect();
             while let Some((node, code)) = answers.next().await {
                 match code {
-                    Code::Invalid => return Some(node),
+                    Code::Ok => return Some(node),
                     Code::Timeout if nodes.len() > 1 => nodes.retain(|other| *other != node),
                     _ => {}
                 }
@@ -229,59 +369,70 @@ impl CommandHandler {
         self.pick(&nodes)
     }
 
-    // Only the leader refuses a step without a kind as `Invalid`. Any other replica redirects it.
     async fn ask_replica(&self, node: NodeId, gid: GroupId, deadline: Instant) -> (NodeId, Code) {
-        let step = TxnStep { gid: gid.get(), ..TxnStep::default() };
-        (node, self.call_node(Some(node), step, deadline).await.err().unwrap_or_default().code())
+        let step =
+            TxnStep { gid: gid.get(), kind: Some(Kind::FindLeader(FindLeader {})), ..TxnStep::default() };
+        (node, self.call_node(Some(node), step, deadline).await.reply.unwrap_or_default().code())
     }
 
     // While the target of a move is unavailable, its source goes on serving the shard. The latest config does
     // not name the source, but a group that does not serve the shard only redirects to the owner again.
-    fn other_candidate(&self, shard: ShardId, failed: GroupId) -> GroupId {
-        let owner = self.owner(shard);
-        if failed != owner {
-            return owner;
-        }
-        let local_source = self.replicas.all().into_iter().find_map(|(replica, hosted)| match hosted {
-            HostedReplica::Shards(group) if group.machine().phase(shard) == ShardPhase::BePulling => {
-                Some(replica.gid)
+    fn other_candidates(&self, shards: Vec<ShardId>, failed: GroupId) -> Groups {
+        let topology = self.topology.current();
+        let gids = topology.registry.groups.iter().map(|group| GroupId(group.gid));
+        let gids: Vec<GroupId> = gids.filter(|gid| *gid != GroupId::CONTROLLER).collect();
+        let any_group = self.pick(&gids).unwrap_or(failed);
+        let mut local = Vec::new();
+        for (replica, hosted) in self.replicas.all() {
+            if let HostedReplica::Shards(group) = hosted {
+                local.push((replica.gid, group.machine()));
             }
-            _ => None,
-        });
-        let registry = self.topology.current().registry;
-        let groups = registry.groups.iter().map(|group| GroupId(group.gid));
-        let groups: Vec<GroupId> = groups.filter(|gid| *gid != GroupId::CONTROLLER).collect();
-        local_source.or_else(|| self.pick(&groups)).unwrap_or(owner)
+        }
+        group_by(shards, |shard| match owner(&topology.config, shard) {
+            gid if gid != failed => gid,
+            _ => {
+                let source = local.iter().find(|(_, machine)| machine.phase(shard) == ShardPhase::BePulling);
+                source.map_or(any_group, |(gid, _)| *gid)
+            }
+        })
     }
 
     fn pick<T: Copy>(&self, items: &[T]) -> Option<T> {
         items.get(self.txns.0.env.random.below(items.len().max(1) as u64) as usize).copied()
     }
 
-    fn remember_route(&self, shard: ShardId, gid: GroupId, node: Option<NodeId>) {
-        let is_owner = gid == self.owner(shard);
+    fn remember_route(&self, delivery: &Delivery) {
+        let gid = delivery.gid;
+        let config = self.topology.current().config;
         let mut routes = self.txns.0.routes.lock();
-        match is_owner {
-            true => routes.serving.remove(&shard),
-            false => routes.serving.insert(shard, gid),
-        };
-        routes.leaders.extend(node.map(|node| (gid, (node, Instant::now()))));
+        for shard in &delivery.shards {
+            match gid == owner(&config, *shard) {
+                true => routes.serving.remove(shard),
+                false => routes.serving.insert(*shard, gid),
+            };
+        }
+        routes.leaders.extend(delivery.node.map(|node| (gid, (node, Instant::now()))));
     }
 
-    fn forget_route(&self, shard: ShardId, gid: GroupId) {
+    fn forget_route(&self, delivery: &Delivery) {
         let mut routes = self.txns.0.routes.lock();
-        routes.serving.remove(&shard);
-        routes.leaders.remove(&gid);
+        for shard in &delivery.shards {
+            routes.serving.remove(shard);
+        }
+        routes.leaders.remove(&delivery.gid);
     }
 }
 
-fn should_retry(refusal: &Reply, kind: &Kind) -> bool {
-    match refusal.code() {
-        Code::WrongGroup | Code::WrongLeader | Code::NotReady | Code::Timeout | Code::Unspecified => true,
-        // These two release locks. Any other step passes the backpressure on to its client.
-        Code::Overloaded => matches!(kind, Kind::Finish(_) | Kind::Inquire(_)),
-        _ => false,
+fn owner(config: &ShardConfig, shard: ShardId) -> GroupId {
+    GroupId(config.shards.get(shard.get() as usize).copied().unwrap_or_default())
+}
+
+fn group_by(shards: impl IntoIterator<Item = ShardId>, group_of: impl Fn(ShardId) -> GroupId) -> Groups {
+    let mut groups = Groups::new();
+    for shard in shards {
+        groups.entry(group_of(shard)).or_default().push(shard);
     }
+    groups
 }
 
 fn unavailable(shard: ShardId, gid: GroupId, last: &Reply) -> Reply {

@@ -177,12 +177,8 @@ impl Caller {
         if is_streaming && is_relayed {
             self.net.count("relayed_stream");
         }
-        // The steps of transactions are one request with a streamed response, and their senders repeat them.
-        if &*method == "Steps" && self.net.should_duplicate() {
-            let (parts, body) = request.into_parts();
-            let data = body.collect().await.map_err(|status| CallError(status.into()))?.to_bytes();
-            send_duplicate(self.open(&server, &method), server.clone(), parts.clone(), data.clone());
-            request = Request::from_parts(parts, Body::new(Full::new(data)));
+        if &*method == "Steps" {
+            request = self.duplicate_frames(request, server.clone(), method.clone());
         }
         let conn = self.open(&server, &method);
         match is_streaming || self.net.is_limited(self.host, server.host) {
@@ -204,6 +200,20 @@ impl Caller {
             method: method.clone(),
             last_progress: self.last_progress.clone(),
         })
+    }
+
+    /// Also delivers some frames of a stream as calls of their own, as if their sender had repeated them.
+    fn duplicate_frames(&self, request: Request<Body>, server: Server, method: Arc<str>) -> Request<Body> {
+        let (parts, body) = request.into_parts();
+        let caller = self.clone();
+        let head = parts.clone();
+        let body = body.map_frame(move |frame| {
+            if let Some(data) = frame.data_ref().filter(|_| caller.net.should_duplicate()) {
+                send_duplicate(caller.open(&server, &method), server.clone(), head.clone(), data.clone());
+            }
+            frame
+        });
+        Request::from_parts(parts, Body::new(body))
     }
 
     /// Connects to the server. The attempt times out if the link is blocked, and is refused if the server is

@@ -124,14 +124,23 @@ fn txn_requests() -> Vec<SampleRequest> {
     let attempt = AttemptId { primary: 1, epoch: 9, nonce: UNUSED_ID };
     let get = kv::Op { kind: Some(Kind::Get(kv::Get { key: Bytes::from_static(b"tame") })) };
     let part = kv::Txn { then_ops: vec![get], ..Default::default() };
-    let resolutions = vec![Resolution { number: UNUSED_ID, attempt, verdict: Verdict::Abort.into() }];
+    let resolutions =
+        vec![Resolution { shard: 0, number: UNUSED_ID, attempt, verdict: Verdict::Abort.into() }];
     let steps = [
-        Step::Prepare(Prepare { shard: 0, attempt, part: part.clone(), now_ms: 9, account: 0 }),
-        Step::Finish(Finish { shard: 0, resolutions, forget: vec![attempt] }),
+        Step::Prepare(Prepare { attempt, part: part.clone(), now_ms: 9, account: 0 }),
+        Step::Finish(Finish { resolutions, forget: vec![attempt] }),
         Step::Inquire(Inquire { attempt, intent: IntentId { shard: 0, number: UNUSED_ID } }),
-        Step::Read(kv::ReadRound { shard: 0, part: Some(part) }),
+        Step::Read(part),
     ];
-    let steps = steps.map(|step| kv::TxnStep { gid: 1, lock_wait_ms: 9, kind: Some(step) }).into();
+    let steps = steps
+        .map(|step| kv::TxnStep {
+            gid: 1,
+            lock_wait_ms: 9,
+            tag: 9,
+            contender: Some(Default::default()),
+            kind: Some(step),
+        })
+        .into();
     vec![sample("kv.v1.TxnService", "Steps", &kv::TxnStepsRequest { steps })]
 }
 
