@@ -2,6 +2,7 @@
 //! workload.
 
 mod fixture;
+mod groups;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
