@@ -130,10 +130,9 @@ pub fn check_leaks(world: &World) {
 }
 
 /// Checks that no shard was unavailable for too long unless the history has a fault or a transition to
-/// explain it. Skipped for runs with continuous faults, which have no start and end in the history, and for
-/// those with Redis clients, whose commands also wait for the other shards of their pipeline.
+/// explain it. Skipped for runs with continuous faults, which have no start and end in the history.
 pub fn check_availability(world: &World, lines: &[HistoryLine]) {
-    if world.plan.fake_fsync || world.plan.redis || has_continuous_faults(&world.plan) {
+    if world.plan.fake_fsync || has_continuous_faults(&world.plan) {
         return;
     }
     let bound_ns = gap_ms_max(&world.plan.settings) * 1_000_000;
