@@ -178,7 +178,7 @@ impl World {
     }
 
     /// Connects client `number` to the Redis server of the node that has the client address `to`.
-    async fn connect_redis(self: Arc<Self>, number: u64, to: String) -> io::Result<DuplexStream> {
+    pub async fn connect_redis(self: Arc<Self>, number: u64, to: String) -> io::Result<DuplexStream> {
         let ByteStream { server, server_end, client_end } =
             ByteStream::open(self.net.clone(), FIRST_CLIENT_HOST + number, &to).await?;
         // The connection's task inherits the process. A node that is not up closes the connection.

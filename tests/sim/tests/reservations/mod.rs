@@ -6,7 +6,7 @@ use std::sync::Arc;
 use flotilla_client::{Client, Ops, ShardId};
 use flotilla_env::failpoints::failpoint;
 use flotilla_sim::liveness::key_in_shard;
-use flotilla_sim::net::HostId;
+use flotilla_sim::net::{HostId, address};
 use flotilla_sim::run;
 use flotilla_sim::world::World;
 use futures::future::{join, join_all};
@@ -30,7 +30,8 @@ fn simulate(script: impl AsyncFnOnce(Arc<World>, Client)) {
 }
 
 async fn run_scripts(world: &Arc<World>, gateway: HostId, key: &str) {
-    let mut socket = BufReader::new(world.connect_redis(gateway, gateway).await.expect("a connection"));
+    let mut socket =
+        BufReader::new(world.clone().connect_redis(gateway, address(gateway)).await.expect("a connection"));
     let arguments = ["EVAL", INCREMENT, "1", key].map(|it| format!("${}\r\n{it}\r\n", it.len()));
     let command = format!("*4\r\n{}", arguments.concat());
     for _ in 0..CALLS {
