@@ -22,7 +22,6 @@ use super::expiry::ExpiryPacer;
 use super::lock_queue::hide_key_locked;
 use super::parked::{ParkState, ParkedRequests, wait_for_thaw};
 use super::reply::{denied, invalid, timed_out, wrong_leader};
-use super::reservations::Reservations;
 use super::shares::{Activity, PoolShares};
 use super::test_hooks::TestHooks;
 use super::txn::Transactions;
@@ -53,7 +52,6 @@ pub struct CommandHandler {
     pub(super) hooks: TestHooks,
     pub(super) expiry: ExpiryPacer,
     pub(super) txns: Transactions,
-    pub(super) reservations: Reservations,
     pub(super) spawner: Spawner,
     /// The quota of the connection that this clone serves; see [`CommandHandler::for_request`].
     pub(super) quota: ClientQuota,
@@ -152,7 +150,6 @@ impl CommandHandler {
             throttle: moves.write_throttle.clone(),
             cutovers: moves.cutovers.clone(),
             txns,
-            reservations: Reservations::new(spawner.clone()),
             hooks,
             expiry,
             spawner,

@@ -297,12 +297,12 @@ impl CommandHandler {
         let gid = GroupId(request.gid);
         let holder = request.contender.holder.ok_or_else(|| invalid(gid, "the reservation has no holder"))?;
         if request.keys.is_empty() {
-            self.reservations.release(holder);
+            self.txns.reservations().release(holder);
             return Ok(ReserveResponse::default());
         }
         let group = self.group(gid)?;
         let omitted_shards = self.retain_served(&group, &mut request.keys)?;
-        let new_keys = self.reservations.acquire(&self.pools, holder, &request).await?;
+        let new_keys = self.txns.reservations().acquire(&self.pools, holder, &request).await?;
         if !new_keys.is_empty() {
             // The holder would read before these writes are applied, and then fail to commit.
             let now = Instant::now();
@@ -310,9 +310,9 @@ impl CommandHandler {
             let _ = timeout_at(now + IN_FLIGHT_WAIT_MAX, group.wait_for_proposals()).await;
         }
         if self.hooks.faults.fires(failpoint::LOST_RESERVATION) {
-            self.reservations.release(holder);
+            self.txns.reservations().release(holder);
         }
-        let latest_ms = self.reservations.table.lock().latest_ms;
+        let latest_ms = self.txns.reservations().table.lock().latest_ms;
         Ok(ReserveResponse { refusal: None, omitted_shards, latest_ms })
     }
 
@@ -340,7 +340,10 @@ impl CommandHandler {
 
     /// Returns whether a write must wait for a reservation on this node. Once that is false, it stays false.
     pub(super) fn is_reserved(&self, routed: &RoutedCommand) -> bool {
-        self.reservations.write_blocker(&Waiter::of_command(routed), written_keys(&routed.op)).is_some()
+        self.txns
+            .reservations()
+            .write_blocker(&Waiter::of_command(routed), written_keys(&routed.op))
+            .is_some()
             && routed.group.is_leader()
     }
 
@@ -350,7 +353,7 @@ impl CommandHandler {
         let memory = take_memory(&self.pools, routed.account, routed.op.footprint());
         let (_charge, permit) = memory.ok_or_else(key_reserved)?;
         let ticket = Box::new(self.txns.locks().enter_deferred(written_keys(&routed.op), permit));
-        self.reservations.wait_to_write(&Waiter::of_command(routed), &routed.op).await?;
+        self.txns.reservations().wait_to_write(&Waiter::of_command(routed), &routed.op).await?;
         Ok(ticket)
     }
 }

@@ -43,6 +43,7 @@ use self::routing::Routes;
 pub use self::service::TxnHandler;
 use super::REQUEST_BYTES_MIN;
 use super::lock_queue::LockQueue;
+use super::reservations::Reservations;
 
 /// The maximum delay that the `SLOW_TXN_STEP` failpoint injects.
 const SLOW_STEP_MS: u64 = 500;
@@ -59,6 +60,7 @@ pub struct Transactions(Arc<Shared>);
 struct Shared {
     env: Environment,
     locks: LockQueue,
+    reservations: Reservations,
     coordinators: Pool,
     /// The attempts that a coordinator on this node is driving.
     running: Arc<Mutex<BTreeSet<AttemptId>>>,
@@ -113,6 +115,7 @@ impl Transactions {
     pub fn new(env: Environment, cluster: ClusterId) -> Self {
         Self(Arc::new(Shared {
             locks: LockQueue::new(&env.memory, env.failpoints.clone()),
+            reservations: Reservations::new(env.spawner.clone()),
             coordinators: env.memory.pool(Share::Transactions).clone(),
             running: Arc::default(),
             ended: Mutex::default(),
@@ -127,6 +130,10 @@ impl Transactions {
 
     pub(super) fn locks(&self) -> &LockQueue {
         &self.0.locks
+    }
+
+    pub(super) fn reservations(&self) -> &Reservations {
+        &self.0.reservations
     }
 
     pub fn counters(&self) -> &TxnCounters {

@@ -51,7 +51,7 @@ impl CommandHandler {
             Kind::Prepare(prepare) => {
                 if let Some(contender) = &step.contender {
                     let written = prepare.part.accesses().filter(|(_, writes)| *writes).map(|(key, _)| key);
-                    self.reservations.check(contender, written)?;
+                    self.txns.reservations().check(contender, written)?;
                 }
                 result.votes = self.prepare(&group, prepare, lock_wait).await?;
             }
