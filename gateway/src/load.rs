@@ -31,7 +31,7 @@ pub struct KeyReservation {
 
 impl KeyReservation {
     /// Reserves `keys`, or renews their leases, once older holders and the writes in flight have finished. It
-    /// gives up halfway to `deadline`, so that the following load has time to report an unavailable group.
+    /// times out halfway to `deadline`, so that the following load has time to report an unavailable group.
     pub async fn acquire(&mut self, keys: Vec<Bytes>, deadline: Instant) {
         let now = Instant::now();
         // This is enough to repeat all earlier attempts, so no task needs to renew the lease.
