@@ -126,14 +126,14 @@ async fn nothing_is_reported_from_a_wrong_guess() {
     fixture.state().put("k", "1");
     let large = Bytes::from(vec![0; 1 << 20]);
     (1..=33).for_each(|index| fixture.state().put(format!("large{index}"), large.clone()));
-    for mistake in [
+    for if_absent in [
         "error('absent')",
         "while true do end",
         "string.rep('a', 2^29)",
         "for i = 1, 33 do redis.call('get', 'large' .. i) end",
     ] {
-        let text = format!("if not redis.call('get', 'k') then {mistake} end return 1");
-        assert_eq!(fixture.eval(&text, &[]).await, done(1), "{mistake}");
+        let text = format!("if not redis.call('get', 'k') then {if_absent} end return 1");
+        assert_eq!(fixture.eval(&text, &[]).await, done(1), "{if_absent}");
     }
 }
 
