@@ -441,7 +441,7 @@ impl<'a> Connection<'a> {
         self.stop_admitting();
     }
 
-    /// Starts the next window, unless one is in flight or its replies would find no room.
+    /// Starts the next window, unless one is in flight or the output is full.
     fn start_window(&mut self) {
         if self.window.is_none()
             && !self.is_output_full()

@@ -9,7 +9,7 @@
 
 use std::ffi::{c_char, c_int};
 
-/// The size of Lua 5.1's buffer for a number. The longest text has 21 bytes, and Luau passes room for 48.
+/// The size of Lua 5.1's buffer for a number. The longest text has 21 bytes, and Luau's buffer 48.
 const BUFFER_BYTES: usize = 32;
 
 unsafe extern "C" {
@@ -19,7 +19,7 @@ unsafe extern "C" {
 /// Writes `number` to `buffer`, and returns the end of the text.
 ///
 /// # Safety
-/// `buffer` must have room for [`BUFFER_BYTES`].
+/// `buffer` must hold at least [`BUFFER_BYTES`].
 #[unsafe(export_name = "_Z12luai_num2strPcd")]
 unsafe extern "C" fn print_number(buffer: *mut c_char, number: f64) -> *mut c_char {
     // SAFETY: the format takes one double, and its text always fits into the buffer.

@@ -1,0 +1,32 @@
+//! Tests of whole connections to a node whose groups never reply.
+
+use flotilla_server::auth::{Access, Enforcement};
+use flotilla_server::quota::ClientQuota;
+use flotilla_types::NodeId;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, duplex};
+use tokio_util::sync::CancellationToken;
+
+use super::silent_gateway;
+use crate::{NodeInfo, RedisServer};
+
+#[tokio::test(start_paused = true)]
+async fn transient_error_closes_the_connection_only_if_more_has_arrived() {
+    for (before, after, expected) in [
+        ("GET a\r\n", "PING\r\n", Some("+PONG")),
+        ("WATCH a\r\n", "PING\r\n", Some("+PONG")),
+        ("GET a\r\n*1\r\n", "$4\r\nPING\r\n", None),
+        ("GET a\r\nPI", "NG\r\n", None),
+        ("WATCH a\r\nPING\r\n", "PING\r\n", None),
+    ] {
+        let info = NodeInfo { node: NodeId(1), version: "test", fsyncs: true };
+        let server = RedisServer::new(&silent_gateway(), Access::new(Enforcement::Off), info);
+        let (client, stream) = duplex(4096);
+        tokio::spawn(server.serve_in_memory(stream, ClientQuota::standalone(), CancellationToken::new()));
+        let mut lines = BufReader::new(client).lines();
+        lines.get_mut().write_all(before.as_bytes()).await.unwrap();
+        let error = lines.next_line().await.unwrap().unwrap();
+        assert!(error.starts_with("-CLUSTERDOWN"), "{before:?}: {error}");
+        lines.get_mut().write_all(after.as_bytes()).await.unwrap();
+        assert_eq!(lines.next_line().await.unwrap().as_deref(), expected, "{before:?}");
+    }
+}
