@@ -248,6 +248,14 @@ mod tests {
     use super::*;
 
     #[test]
+    fn group_without_a_quorum_is_not_called_live() {
+        for (has_quorum, expected) in [(true, "live"), (false, "unavailable")] {
+            let text = group_table(&[GroupHealth { state: "live", has_quorum, ..GroupHealth::default() }]);
+            assert!(text.contains(expected), "{text}");
+        }
+    }
+
+    #[test]
     fn transaction_line_names_the_oldest_lock() {
         let group = |shard, age_ms| GroupHealth {
             intents: 2,
