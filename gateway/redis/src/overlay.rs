@@ -395,11 +395,16 @@ impl Overlay {
     pub fn load(&mut self, gets: impl IntoIterator<Item = ((Bytes, Need), Reply)>) -> Result<usize, Error> {
         let before = self.loaded_bytes;
         self.reads += 1;
+        let gets: Vec<_> = gets.into_iter().collect();
+        let is_kept = |need: Need, value: &Bytes| need == Need::Value || value.len() <= SMALL_VALUE_BYTES_MAX;
+        // The values are slices of one message, so one that is kept would keep the others in memory too.
+        let keeps_all =
+            gets.iter().all(|((_, need), reply)| reply.value.iter().all(|value| is_kept(*need, value)));
         for ((key, need), reply) in gets {
             let expiry = Expiry::stored(reply.expires_at_ms, reply.ttl_ms);
             let metadata = reply.value.as_ref().map(|value| Metadata { length: value.len(), expiry });
-            let value =
-                reply.value.filter(|value| need == Need::Value || value.len() <= SMALL_VALUE_BYTES_MAX);
+            let value = reply.value.filter(|value| is_kept(need, value));
+            let value = if keeps_all { value } else { value.as_deref().map(Bytes::copy_from_slice) };
             self.loaded_bytes += value.as_ref().map_or(0, Bytes::len);
             let loaded = Loaded { metadata, value, version: reply.version, read: self.reads };
             let earlier = self.loaded.insert(key, loaded);

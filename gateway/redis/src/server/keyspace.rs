@@ -258,7 +258,11 @@ async fn delete_all(gateway: &Gateway, call: &Call, deleted: &mut usize) -> Resu
 
 /// Deletes `keys`, in several transactions if their values are too large for one. Also returns the number of
 /// keys that were or may have been deleted.
-async fn delete_keys(gateway: &Gateway, call: &Call, keys: Vec<Bytes>) -> (usize, Result<(), Error>) {
+pub(crate) async fn delete_keys(
+    gateway: &Gateway,
+    call: &Call,
+    keys: Vec<Bytes>,
+) -> (usize, Result<(), Error>) {
     let mut deleted = 0;
     let mut count = keys.len();
     while deleted < keys.len() {

@@ -212,3 +212,17 @@ async fn queues_are_separate_for_accounts_and_during_an_outage_for_groups() {
     assert_ne!(first_claim(admin(), "{a}1"), first_claim(admin(), "{b}"));
     assert_eq!(first_claim(admin(), "{a}1"), first_claim(admin(), "{a}2"));
 }
+
+#[tokio::test(start_paused = true)]
+async fn flush_splits_the_deletes_that_are_too_large_for_one_transaction() {
+    let fixture = Fixture::new();
+    let value = Bytes::from(vec![0; 4 << 20]);
+    let names = ["{a}1", "{a}2", "{a}3", "{a}4", "{a}5"];
+    for name in names {
+        fixture.state().put(name, value.clone());
+    }
+    let keys = names.map(Bytes::from).to_vec();
+    let result = crate::server::keyspace::delete_keys(fixture.executor.gateway(), &call(), keys).await;
+    assert_eq!(result, (5, Ok(())));
+    assert!(names.iter().all(|name| fixture.state().value(name).is_none()));
+}

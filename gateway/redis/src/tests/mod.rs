@@ -193,6 +193,17 @@ fn keys_of_separate_reads_are_validated_even_if_nothing_is_written() {
 }
 
 #[test]
+fn small_value_does_not_keep_a_discarded_one_in_memory() {
+    let message = Bytes::from(vec![0; 100_000]);
+    let gets = [("small", message.slice(..1)), ("large", message.slice(1..))].map(|(key, value)| {
+        ((Bytes::from(key), crate::overlay::Need::Metadata), Reply { value: Some(value), ..Reply::ok() })
+    });
+    let mut overlay = Overlay::new(0);
+    assert_eq!(overlay.load(gets).expect("a small read"), 1);
+    assert!(message.is_unique());
+}
+
+#[test]
 fn writes_and_replies_of_a_run_are_bounded() {
     let is_too_large = |commands: &[&str]| run(commands).is_err_and(|error| error.reason == Reason::TooLarge);
     assert!(is_too_large(&["setrange a 5000000 x", "setrange b 5000000 x"]));

@@ -71,7 +71,11 @@ impl State {
                 self.put(put.key.clone(), put.value.clone());
                 Reply::ok()
             }
-            Kind::Txn(txn) if self.returned_bytes(&txn.then_ops) > TXN_BYTES_MAX => {
+            Kind::Delete(delete) => {
+                let code = if self.rows.remove(&delete.key).is_some() { Code::Ok } else { Code::NoKey };
+                Reply { code: code.into(), ..Reply::default() }
+            }
+            Kind::Txn(txn) if self.touched_bytes(&txn.then_ops) > TXN_BYTES_MAX => {
                 Reply::refused(Code::TooLarge, "too many bytes")
             }
             Kind::Txn(txn) if txn.compares.iter().all(|compare| self.holds(compare)) => {
@@ -82,9 +86,10 @@ impl State {
         }
     }
 
-    fn returned_bytes(&self, ops: &[Op]) -> usize {
+    fn touched_bytes(&self, ops: &[Op]) -> usize {
         let rows = ops.iter().filter_map(|op| match &op.kind {
             Some(Kind::Get(get)) => self.rows.get(&get.key),
+            Some(Kind::Delete(delete)) => self.rows.get(&delete.key),
             _ => None,
         });
         rows.map(|row| row.0.len()).sum()
