@@ -58,7 +58,7 @@ fn find_gap(
     let mut writes = pipeline.iter().copied().filter(|txn| index.txns[*txn].writes());
     let skipped = writes.find(|txn| index.txns[*txn].visible_ns.is_none())?;
     let (applied, visible_ns) = writes.find_map(|txn| Some((txn, index.txns[txn].visible_ns?)))?;
-    // That nobody has seen a write proves something only if somebody has looked.
+    // A write with an unknown outcome is missing only if a client has read one of its lists since.
     let entry = &index.txns[skipped];
     let written = entry.effects.iter().filter(|(_, effect)| effect.writes);
     let mut uses = written.filter_map(|(key, _)| lists.get(*key)).flatten();
