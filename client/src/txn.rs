@@ -126,7 +126,7 @@ impl Txn {
 
     /// Adds the comparison that `key` has not existed at any time since a [`Client::read`] found it missing
     /// and returned `version`. Unlike [`Expected::Absent`], it fails if the key was created and deleted in
-    /// between. It also fails if that happened to another key of the same shard.
+    /// between. It may also fail if that happened to other keys of the same shard.
     pub fn when_absent_since(self, key: impl Into<Bytes>, version: u64) -> Self {
         self.compare(key.into(), Condition::AbsentSince(version))
     }
@@ -196,7 +196,7 @@ impl Client {
     /// Evaluates the comparisons of `txn` and applies one of its branches, atomically, on keys of any shards.
     ///
     /// Transactions are strictly serializable, and automatic retries apply one at most once. A failed
-    /// comparison is not an error; see [`TxnResult::succeeded`]. If the keys are in one shard, which a common
+    /// comparison is not an error; see [`TxnResult::succeeded`]. If the keys are in one group, which a common
     /// `{hashtag}` ensures, the transaction costs as much as one write. Otherwise it uses two-phase commit.
     ///
     /// A transaction has 1 to 32,768 comparisons and operations. Their keys and values may total 9 MiB, and

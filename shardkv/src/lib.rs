@@ -193,6 +193,7 @@ mod options;
 mod read;
 mod reconfigure;
 mod recovery;
+mod removals;
 mod restore;
 mod routing;
 pub mod rows;

@@ -149,15 +149,29 @@ pub struct ShardState {
     /// The transaction epoch. Only attempts that began in it can commit. It never decreases.
     #[prost(uint64, tag = "31")]
     pub txn_epoch: u64,
-    /// The highest version of any row that was deleted or removed after its expiry, or an upper bound on it.
+    /// An upper bound on the versions of the rows that were deleted or have expired, except for `removals`.
     #[prost(uint64, tag = "32")]
     pub removed: u64,
+    /// The removed rows with the highest versions, in ascending order of versions.
+    #[prost(message, repeated, tag = "34")]
+    pub removals: Vec<Removal>,
     /// The number of intents and decisions.
     #[prost(uint64, tag = "33")]
     pub txn_rows: u64,
     /// The change feed, while the shard is watched. It is boxed because every write clones this state.
     #[prost(message, optional, boxed, tag = "40")]
     pub feed: Option<Box<FeedState>>,
+}
+
+/// A row that was deleted, or removed after its expiry.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Removal {
+    /// The hash of its key.
+    #[prost(fixed32, tag = "1")]
+    pub key_hash: u32,
+    /// Its version.
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
 }
 
 /// The phase of a shard that is not absent.
@@ -323,6 +337,8 @@ impl ShardState {
     }
 
     fn reset_counts(&mut self) {
+        self.removed = self.highest_removed_version();
+        self.removals.clear();
         self.feed = None;
         self.keys = 0;
         self.bytes = 0;

@@ -118,7 +118,7 @@ impl ShardWriteBatch<'_, '_> {
             new_expiry = new.expires_at_ms;
         } else {
             self.rows.delete(row_key);
-            self.state.removed = self.state.removed.max(existing.map_or(0, |old| old.version));
+            self.state.record_removal(key, existing.map_or(0, |old| old.version));
         }
         self.update_expiry_index(key, existing.map_or(0, |old| old.expires_at_ms), new_expiry);
     }

@@ -189,17 +189,17 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
     /// Returns whether all comparisons of `txn` hold. It must be called before any operation runs.
     pub(crate) fn all_hold(&mut self, txn: &Txn) -> Result<bool, EngineError> {
         let time_ms = self.batch.state.time_ms;
-        let removed = self.batch.state.removed;
+        let batch = self.batch;
         for compare in &txn.compares {
             let stored = self.stored_row(&compare.key, Detail::of_compare(compare))?;
             let holds = match (&compare.condition, stored.filter(|row| !row.is_expired(time_ms))) {
                 (Some(Condition::Value(value)), Some(row)) => row.value == *value,
                 (Some(Condition::Version(version)), row) => row.map_or(0, |row| row.version) == *version,
                 (Some(Condition::Exists(exists)), row) => row.is_some() == *exists,
-                // A row that was written after `version` is still stored, or `removed` has reached its
-                // version.
+                // A row that was written after `version` is still stored, or its removal is recorded.
                 (Some(Condition::AbsentSince(version)), None) => {
-                    stored.map_or(0, |row| row.version).max(removed) <= *version
+                    stored.map_or(0, |row| row.version).max(batch.state.removed_version(&compare.key))
+                        <= *version
                 }
                 _ => false,
             };
@@ -452,7 +452,7 @@ impl StagedWrite {
                 events.extend(staged.events(&key, batch.state.clock.offset_ms));
             }
             if staged.row.is_none() {
-                batch.state.removed = batch.state.removed.max(staged.created_version);
+                batch.state.record_removal(&key, staged.created_version);
             }
             batch.set_data(&key, staged.location, staged.row.as_ref());
             let value = staged.row.map_or(0, |row| DataRow::HEADER_BYTES + row.value.len());

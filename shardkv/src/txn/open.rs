@@ -251,7 +251,7 @@ impl ShardKv {
         let state = self.state(shard);
         last.prepares = state.prepares;
         last.txn_epoch = state.txn_epoch;
-        last.removed = state.removed;
+        last.removed = state.highest_removed_version();
         let Some(open) = self.open_txns.get(&shard) else { return };
         if !mutants::is_injected(Mutant::IntentsNotMoved) {
             last.intents = open.intents.values().map(|intent| Intent::clone(intent)).collect();

@@ -129,8 +129,7 @@ fn repeated_prepare_gets_the_same_vote() {
     let mut attempt = fixture.prepared(txn(vec![absent], vec![get(A), get(A2), put(P, b"", 0)], Vec::new()));
     assert!(attempt.votes[0].evaluation.compares_hold);
     fixture.cluster.now_ms += 200;
-    fixture.write(OpKind::Txn(ops(vec![put(b"{b}other", b"", 0)])));
-    fixture.write(delete(b"{b}other"));
+    fixture.create_and_delete(17);
     assert_eq!(fixture.cluster.prepare(&mut attempt, 0).ok().as_ref(), attempt.votes.first());
     assert_eq!(fixture.status(0).intents, 1);
 }

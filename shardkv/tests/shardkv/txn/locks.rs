@@ -264,6 +264,21 @@ fn key_that_one_write_creates_and_deletes_has_not_stayed_absent() {
 }
 
 #[test]
+fn few_other_removals_do_not_fail_a_comparison_and_many_do_not_hide_one() {
+    let mut fixture = Fixture::new();
+    let untouched = fixture.vote(ops(vec![get(A)]));
+    let removed = fixture.vote(ops(vec![get(A2)]));
+    fixture.write(put(A2, b"", 0));
+    fixture.write(delete(A2));
+    for _ in 0..2 {
+        fixture.create_and_delete(15);
+        assert_eq!([&untouched, &removed].map(|vote| fixture.is_unchanged(vote)), [true, false]);
+    }
+    fixture.create_and_delete(16);
+    assert!(!fixture.is_unchanged(&removed));
+}
+
+#[test]
 fn miss_that_passes_a_lock_precedes_the_versions_that_the_intent_reserved() {
     for mode in [LockMode::WaitUpTo(0), LockMode::Ignore] {
         let mut fixture = Fixture::new();

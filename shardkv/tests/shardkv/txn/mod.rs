@@ -13,7 +13,7 @@ use flotilla_shardkv::api::txn::Verdict;
 use flotilla_shardkv::api::{Code, LockMode, Query, QueryResult, Reply, ShardStatus, Txn};
 use flotilla_shardkv::{Action, KvLimits, Options};
 use flotilla_shardkv_testkit::cluster::txn::{Attempt, txn};
-use flotilla_shardkv_testkit::cluster::{Group, TestCluster, append, to_bytes};
+use flotilla_shardkv_testkit::cluster::{Group, TestCluster, append, delete, to_bytes};
 use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId, shard_of_key};
 
 const SHARDS: u32 = 3;
@@ -69,6 +69,12 @@ impl Fixture {
         let key = op.primary_key().expect("the operation has a key").clone();
         let gid = self.serving(shard_of(&key)).leader.kv.gid();
         self.cluster.write(gid, &key, None, op)
+    }
+
+    /// Creates and deletes `count` keys of shard 0 that no test uses otherwise.
+    fn create_and_delete(&mut self, count: usize) {
+        let keys = (0..count).map(|index| format!("{{b}}other{index}").into_bytes());
+        self.write(OpKind::Txn(ops(keys.flat_map(|key| [append(&key, b""), delete(&key)]).collect())));
     }
 
     fn read(&mut self, key: &[u8], locks: LockMode) -> QueryResult {
