@@ -63,8 +63,13 @@ impl ShardKv {
             return if write.op.is_read_only() && write.commit.is_none() {
                 let reply = self.shard_batch(rows, shard).stage(write, self, &mut others)?.0;
                 Ok(self.served_reply(shard, reply))
+            } else if let Some(refusal) = refuse_if_entry_is_full(rows, &self.options.limits) {
+                Ok(self.served_reply(shard, refusal))
             } else {
-                self.write_while_frozen(&*rows, write)
+                // A small retry can read a large reply.
+                let reply = self.write_while_frozen(&*rows, write)?;
+                rows.charge(reply.results.iter().map(prost::Message::encoded_len).sum());
+                Ok(reply)
             };
         }
         let mut batch = self.shard_batch(rows, shard);

@@ -4,7 +4,7 @@
 use flotilla_shardkv::api::command::{Kind, Tick, Write};
 use flotilla_shardkv::api::op::{Expected, Kind as OpKind, Op};
 use flotilla_shardkv::api::{
-    Code, Command, LockMode, Query, QueryResult, Reply, ScanQuery, ShardStatus, WriteId,
+    Code, Command, Freeze, LockMode, Query, QueryResult, Reply, ScanQuery, ShardStatus, WriteId,
 };
 use flotilla_shardkv::{Action, KvLimits, Options, ShardKv};
 use flotilla_shardkv_testkit::cluster::{append, atomic, cas, delete, get, put};
@@ -240,4 +240,15 @@ fn leader_may_sleep_until_the_first_key_expires_unless_it_has_no_clock() {
     group.apply(write(1, put(b"a", b"v", 2000)));
     let waits = [NOW_MS + 500, NOW_MS + 2000, 0].map(|now_ms| group.kv.next_expiry_in_ms(ShardId(0), now_ms));
     assert_eq!(waits, [Some(1500), None, None]);
+}
+
+#[test]
+fn retries_of_a_large_reply_fill_a_log_entry_of_a_frozen_group() {
+    let mut group = Group::with_limits(1, KvLimits { touched_bytes_max: 2 * MIB, ..KvLimits::default() });
+    let request = write(1, atomic(vec![put(b"k", &vec![7; MIB], 0), get(b"k")]));
+    group.apply(request.clone());
+    group.apply(Kind::Freeze(Freeze { freeze: 1, config: 1, lease_ms: 1, ..Freeze::default() }));
+    assert!(group.kv.is_frozen());
+    let codes: Vec<_> = group.apply_entries(vec![vec![request; 3]]).iter().map(Reply::code).collect();
+    assert_eq!(codes, [Code::Ok, Code::Ok, Code::Overloaded]);
 }
