@@ -7,6 +7,9 @@
 //! overtake a waiting request. A coordinator takes one to keep prepares off the keys in its own group. Any
 //! other request takes a ticket only once it has met a lock. A ticket waits only for tickets and intents of
 //! its own group, so the queue adds no cycle to the order of groups.
+//!
+//! A ticket that waits for a *stuck* intent keeps its place only on the locked keys. Otherwise one key whose
+//! primary is unavailable would block the ticket's other keys, and through their tickets the whole group.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,9 +20,10 @@ use flotilla_env::failpoints::Failpoints;
 use flotilla_env::histogram::{Histogram, HistogramSnapshot};
 use flotilla_env::memory::{MemoryBudget, MemoryPermit, Pool, Share};
 use flotilla_proto::kv_v1::txn::{AttemptId, IntentId, LockConflict, Prepare};
-use flotilla_proto::kv_v1::{Code, Reply, Txn};
+use flotilla_proto::kv_v1::{Code, Delete, Reply, Txn, op};
 use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
+use flotilla_types::ShardId;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -27,12 +31,16 @@ use tokio_util::sync::CancellationToken;
 use super::REQUEST_BYTES_MIN;
 use crate::code_probe;
 
-/// How often a ticket behind another checks whether it still has to wait.
+/// How often a ticket checks whether it still has to wait.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// For this long, a request checks for the end of an intent after every apply. A normal commit takes less.
 const PROMPT_WAIT: Duration = Duration::from_millis(100);
 /// The pause between its later checks. Thousands of requests may wait for a primary that is unavailable.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(25);
+/// An intent is stuck once this long has passed since a request first met it.
+const STUCK_AFTER: Duration = Duration::from_millis(500);
+/// The number of such times at which the queue forgets them all.
+const MET_INTENTS_MAX: usize = 4096;
 /// The retry delay suggested to a request that times out or finds the queue full.
 const RETRY_AFTER_MS: u64 = 10;
 
@@ -43,7 +51,7 @@ enum Claim {
     Unlocked,
     Shared,
     Exclusive,
-    /// It has met a reservation, and writes the key afterwards. No other ticket waits for it.
+    /// It waits for a reservation, or for a stuck intent on another key. No other ticket waits for it.
     Deferred,
 }
 
@@ -70,6 +78,8 @@ struct Claims {
     tickets: u64,
     /// The claims by key and ticket number. The token is cancelled when the ticket is dropped.
     by_key: BTreeMap<(Bytes, u64), (Claim, CancellationToken)>,
+    /// When a request first met each intent.
+    met_at: BTreeMap<IntentId, Instant>,
 }
 
 /// A request's place in the queue. The request keeps it until it has been applied or read.
@@ -181,6 +191,14 @@ impl LockQueue {
         Ticket { queue, number, claims, dropped, prepare: None, wait_deadline, has_proceeded: false, _permit }
     }
 
+    fn is_stuck(&self, intent: IntentId) -> bool {
+        let mut all = self.0.claims.lock();
+        if all.met_at.len() >= MET_INTENTS_MAX {
+            all.met_at.clear();
+        }
+        all.met_at.entry(intent).or_insert_with(Instant::now).elapsed() >= STUCK_AFTER
+    }
+
     /// Returns the number of tickets. A large request counts as several.
     pub fn tickets(&self) -> usize {
         self.0.memory.used() / REQUEST_BYTES_MIN
@@ -220,11 +238,13 @@ impl Ticket {
             if !std::mem::replace(&mut has_waited, true) && self.prepare.is_none() {
                 self.queue.0.failpoints.hit(code_probe::TXN_LOCK_WAIT);
             }
-            if let Some(ahead) = ahead {
-                let recheck_at = self.wait_deadline.min(Instant::now() + RECHECK_INTERVAL);
+            let recheck_at = self.wait_deadline.min(Instant::now() + RECHECK_INTERVAL);
+            if let Some(stuck) = conflict.filter(|conflict| self.queue.is_stuck(conflict.intent)) {
+                self.wait_for_stuck_intent(group, stuck.intent).await;
+            } else if let Some(ahead) = ahead {
                 let _ = timeout_at(recheck_at, ahead.cancelled()).await;
             } else if let Some(conflict) = conflict {
-                let _ = timeout_at(self.wait_deadline, wait_for_intent(group, conflict.intent)).await;
+                let _ = timeout_at(recheck_at, wait_for_intent(group, conflict.intent)).await;
             }
         };
         self.has_proceeded = true;
@@ -237,6 +257,27 @@ impl Ticket {
     /// Like [`Ticket::wait`], for the one lock that a read has met.
     pub async fn wait_for(&mut self, group: &Group<ShardKv>, conflict: LockConflict) -> Result<(), Reply> {
         self.wait(group, |machine| machine.has_intent(conflict.intent).then_some(conflict)).await
+    }
+
+    async fn wait_for_stuck_intent(&self, group: &Group<ShardKv>, intent: IntentId) {
+        let machine = group.machine();
+        self.claim_only(|key| {
+            let write = op::Kind::Delete(Delete { key: key.clone() });
+            machine.op_lock_conflict(ShardId(intent.shard), &write).is_some()
+        });
+        drop(machine);
+        let _ = timeout_at(self.wait_deadline, wait_for_intent(group, intent)).await;
+        self.claim_only(|_| true);
+    }
+
+    // Later tickets notice the change at their next check.
+    fn claim_only(&self, is_claimed: impl Fn(&Bytes) -> bool) {
+        let mut all = self.queue.0.claims.lock();
+        for (key, claim) in &self.claims {
+            if let Some((shown, _)) = all.by_key.get_mut(&(key.clone(), self.number)) {
+                *shown = if is_claimed(key) { *claim } else { Claim::Deferred };
+            }
+        }
     }
 
     // Returns the nearest one, so that the end of a ticket wakes only its direct successors.
@@ -302,7 +343,7 @@ pub(super) fn hide_key_locked(mut reply: Reply) -> Reply {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_proto::kv_v1::{Delete, Get, Op, op};
+    use flotilla_proto::kv_v1::{Get, Op};
 
     use super::*;
 

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use flotilla_client::Ops;
 use flotilla_node::code_probe;
+use flotilla_sim::host::Crash;
 use flotilla_sim::world::World;
 use futures::future::join_all;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::fixture::{Fixture, PARTICIPANT, PRIMARY, SPARE, keys, simulate};
 use crate::scripted::messages;
@@ -123,6 +124,31 @@ fn transaction_is_regrouped_if_a_shard_leaves_or_joins_one_of_its_groups() {
                 running.expect_success().await;
                 assert!(fixture.is_applied(&name).await, "{name} was acknowledged");
             }
+        }
+    });
+}
+
+#[test]
+fn read_that_waits_for_an_unavailable_primary_does_not_block_its_other_keys() {
+    simulate(async |fixture| {
+        let running = fixture.start_at("stuck".to_owned(), code_probe::TXN_PREPARED, |world| {
+            PRIMARY.nodes.iter().for_each(|node| assert!(world.crash(*node, Crash::Kill)));
+        });
+        running.await.kill_client(&fixture.world);
+        let [locked, _, _] = keys("stuck");
+        let free = keys("free");
+        let write = async {
+            sleep(SETTLE_TIME).await;
+            let started = Instant::now();
+            for _ in 0..10 {
+                fixture.append(&free[..2]).await;
+            }
+            started.elapsed()
+        };
+        tokio::select! {
+            biased;
+            read = fixture.client.get_many([locked, free[0].clone()]) => panic!("{read:?}"),
+            elapsed = write => assert!(elapsed < SETTLE_TIME, "{elapsed:?}"),
         }
     });
 }
