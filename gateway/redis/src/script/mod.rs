@@ -18,6 +18,7 @@ mod cache;
 mod commands;
 mod control;
 mod convert;
+mod escapes;
 mod number;
 mod source;
 #[cfg(test)]

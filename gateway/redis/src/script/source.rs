@@ -7,6 +7,7 @@ use std::thread;
 use bytes::Bytes;
 use mlua::chunk::Compiler;
 
+use super::escapes::remove_newer_escapes;
 use crate::Value;
 
 /// The size of the largest script. It also bounds the compiler's time and memory.
@@ -91,7 +92,7 @@ impl Source {
     /// Returns the script's bytecode, or the reply that says why it does not compile. The first call blocks.
     pub fn bytecode(&self) -> Result<&[u8], Value> {
         let compiled = self.bytecode.get_or_init(|| {
-            compile(&[PROLOGUE, &self.text[self.shebang_bytes..]].concat())
+            compile(&remove_newer_escapes(&[PROLOGUE, &self.text[self.shebang_bytes..]].concat()))
                 .map_err(|why| Value::error(format!("ERR Error compiling script (new function): {why}")))
         });
         compiled.as_deref().map_err(Value::clone)

@@ -36,13 +36,21 @@ local function fail(format, ...)
 end
 
 local globals = pick(_G, [[
-    assert error gcinfo getmetatable ipairs next pairs rawequal rawget rawset select setmetatable tonumber
-    tostring type unpack
+    assert error gcinfo getmetatable ipairs next pairs rawequal rawget rawset select tonumber tostring
+    type unpack
 ]])
 globals._G, globals._VERSION, globals.os = globals, "Lua 5.1", pick(os, "clock")
 
 function globals.collectgarbage(option)
     return option == "count" and gcinfo() or 0
+end
+
+function globals.setmetatable(...)
+    local _, metatable = ...
+    if type(metatable) == "table" and rawget(metatable, "__len") ~= nil then
+        fail("__len is not supported, because Redis ignores it for tables: remove it")
+    end
+    return setmetatable(...)
 end
 
 function globals.loadstring()
@@ -91,6 +99,15 @@ for name, search in pairs(pick(string, "find gmatch gsub match")) do
     globals.string[name] = function(text, pattern, ...)
         if type(text) == "string" and type(pattern) == "string" and #text * #pattern > SEARCH_STEPS_MAX then
             fail("the lengths of a text and a pattern may multiply to at most %d", SEARCH_STEPS_MAX)
+        end
+        local start, is_plain = ...
+        -- Lua 5.1 has no class %g, and reads it as the letter.
+        if type(pattern) == "string" and not (name == "find" and is_plain) and string.find(pattern, "%%[gG]") then
+            pattern = string.gsub(pattern, "%%(.)", { g = "g", G = "G" })
+        end
+        -- It also moves a start beyond the text to its end.
+        if name ~= "gsub" and type(text) == "string" and type(start) == "number" and start > #text then
+            return search(text, pattern, #text + 1, is_plain)
         end
         return search(text, pattern, ...)
     end
