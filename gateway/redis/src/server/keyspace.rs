@@ -12,9 +12,8 @@ use flotilla_gateway::{Call, Error, Gateway, Reason, Size, WaitFor};
 use flotilla_proto::kv_v1::{ShardPhase, ShardStatus};
 use flotilla_proto::v1;
 use flotilla_server::auth::audit;
-use flotilla_types::shard_of_key;
+use flotilla_types::limits::TXN_KEYS_MAX;
 use futures::future::BoxFuture;
-use futures::stream::{self, StreamExt};
 use tokio::time::{Instant, sleep};
 
 use super::glob::Glob;
@@ -34,8 +33,8 @@ pub(super) const RETURNED_BYTES_MAX: usize = 8 * 1024 * 1024;
 const COUNTED_KEYS_MAX: usize = 10_000;
 /// How often `DBSIZE` asks whether the shards have applied the earlier transactions.
 const STATUS_INTERVAL: Duration = Duration::from_millis(50);
-/// The number of shards in which a flush deletes at a time.
-const CONCURRENT_DELETES_MAX: usize = 64;
+/// The total length of the keys at which a flush deletes those that it has found so far.
+const FLUSHED_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// The flags of a command that scans.
 pub(super) const SCANS: Flags = Flags::NOSCRIPT.union(Flags::NO_MULTI);
@@ -236,24 +235,28 @@ fn flush<'a>(
     Box::pin(audited(state, &super::quote(&args[0]).to_ascii_uppercase(), command))
 }
 
-/// Deletes every key that exists during the whole call, with one transaction for each shard and page of keys.
+/// Deletes every key that exists during the whole call, in one transaction if they fit into one.
 /// Adds the keys that were or may have been deleted to `deleted`.
 async fn delete_all(gateway: &Gateway, call: &Call, deleted: &mut usize) -> Result<(), Error> {
     let mut scan = gateway.scan(call, keys_request(&Bytes::new(), 0))?;
-    while let Some(page) = Box::pin(scan.next_page()).await? {
-        let shards = gateway.topology().registry.shards;
-        let mut by_shard: BTreeMap<_, Vec<Bytes>> = BTreeMap::new();
-        for v1::Entry { key, .. } in page.entries {
-            by_shard.entry(shard_of_key(&key, shards)).or_default().push(key);
+    loop {
+        let mut keys = Vec::new();
+        let mut bytes = 0;
+        while keys.len() < TXN_KEYS_MAX
+            && bytes < FLUSHED_BYTES_MAX
+            && let Some(page) = Box::pin(scan.next_page()).await?
+        {
+            bytes += page.entries.iter().map(|entry| entry.key.len()).sum::<usize>();
+            keys.extend(page.entries.into_iter().map(|entry| entry.key));
         }
-        let deletes: Vec<_> = by_shard.into_values().map(|keys| delete_keys(gateway, call, keys)).collect();
-        // All are awaited, also after a failure, so that `deleted` is complete.
-        let results: Vec<_> = stream::iter(deletes).buffer_unordered(CONCURRENT_DELETES_MAX).collect().await;
-        *deleted += results.iter().map(|(keys, _)| keys).sum::<usize>();
+        if keys.is_empty() {
+            return Ok(());
+        }
+        let (count, result) = delete_keys(gateway, call, keys).await;
+        *deleted += count;
         audit::detail(format_args!("deleted {deleted} keys"));
-        results.into_iter().try_for_each(|(_, result)| result)?;
+        result?;
     }
-    Ok(())
 }
 
 /// Deletes `keys`, in several transactions if their values are too large for one. Also returns the number of

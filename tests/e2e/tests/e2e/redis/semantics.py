@@ -143,6 +143,14 @@ class Contention(unittest.TestCase):
             for declared in [3, 1, 0] * 4:
                 self.assertEqual(client.eval(script, declared, *keys[:declared]), 0)
 
+    def test_no_reader_sees_half_of_a_flush(self):
+        client = connect()
+        keys = [f"flushed:{n}" for n in range(20)]
+        with looping(2, lambda reader, _: self.assertIn(reader.exists(*keys), (0, len(keys)))):
+            for _ in range(5):
+                client.mset(dict.fromkeys(keys, 1))
+                client.flushdb()
+
     def test_scripts_on_a_shared_key_and_one_of_their_own_all_succeed(self):
         script = "redis.call('incr', KEYS[2]) return redis.call('incr', KEYS[1])"
         counts = in_threads(48, lambda client, n: [client.eval(script, 2, "shared", f"own:{n}") for _ in range(4)])
