@@ -254,6 +254,8 @@ impl<'a> Connection<'a> {
                     let barrier = Box::pin(dispatch::run(state, request));
                     let Some(reply) = self.meanwhile(barrier).await else { return };
                     let completion = self.pipeline.complete_barrier(reply);
+                    // A barrier that has failed at once has left further commands in the socket.
+                    poll_fn(|cx| Poll::Ready(self.receive(cx))).await;
                     self.on_completion(completion);
                     self.protocol = state.protocol();
                     if state.is_closing() {

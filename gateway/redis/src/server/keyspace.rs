@@ -3,6 +3,7 @@
 //! Each is a scan of the whole cluster, on whichever node receives it. A scan is not atomic, so these
 //! commands are refused in transactions and scripts.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::time::Duration;
@@ -196,10 +197,12 @@ async fn stored_keys(gateway: &Gateway, call: &Call) -> Result<u64, Error> {
 async fn shard_statuses(gateway: &Gateway, deadline: Instant) -> Result<BTreeMap<u32, ShardStatus>, Error> {
     let status = gateway.client(Size::Large, deadline)?.status().await;
     let replicas = status.nodes.iter().flat_map(|node| &node.response).flat_map(|node| &node.replicas);
+    // An abort removes an intent without raising the version.
+    let progress = |shard: &ShardStatus| (shard.version, Reverse(shard.intents));
     let mut newest: BTreeMap<u32, ShardStatus> = BTreeMap::new();
     for shard in replicas.flat_map(|replica| &replica.group).flat_map(|group| &group.shards) {
         if !matches!(shard.phase(), ShardPhase::Absent | ShardPhase::Pulling)
-            && newest.get(&shard.shard).is_none_or(|known| known.version < shard.version)
+            && newest.get(&shard.shard).is_none_or(|known| progress(known) < progress(shard))
         {
             newest.insert(shard.shard, shard.clone());
         }
