@@ -229,7 +229,7 @@ impl TxnModel {
 
     fn remove_row(&self, shard: &mut Shard, index: usize, keeps_removed: TxnMutation) {
         if let Some(row) = shard.rows[index].take().filter(|_| !self.has_mutation(keeps_removed)) {
-            shard.removed = shard.removed.max(row.version);
+            shard.removed[index] = shard.removed[index].max(row.version);
         }
     }
 

@@ -144,7 +144,7 @@ impl TxnModel {
             return is_live && stored == Some(observation.version);
         }
         let expired = stored.filter(|_| !self.has_mutation(TxnMutation::AbsentSinceIgnoresExpiredRow));
-        let stayed_absent = expired.unwrap_or(0).max(shard.removed) <= observation.version;
+        let stayed_absent = expired.unwrap_or(0).max(shard.removed[index]) <= observation.version;
         !is_live && (stayed_absent || self.has_mutation(TxnMutation::ValidationUsesAbsent))
     }
 }

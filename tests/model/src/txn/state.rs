@@ -90,8 +90,9 @@ pub struct Shard {
     pub rows: [Option<Row>; SHARD_KEYS],
     /// The write counter.
     pub counter: u8,
-    /// The greatest version of a row that was deleted or removed.
-    pub removed: u8,
+    /// The greatest version of each key that was deleted or removed. `shardkv` keeps an upper bound of this,
+    /// which only fails more comparisons.
+    pub removed: [u8; SHARD_KEYS],
     /// The last prepare number.
     pub prepares: u8,
     /// The transaction epoch.
