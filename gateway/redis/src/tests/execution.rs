@@ -104,6 +104,8 @@ async fn script_loads_many_undeclared_keys_at_once() {
 #[tokio::test(start_paused = true)]
 async fn window_is_one_commit_and_overlapping_windows_share_it() {
     let fixture = Fixture::new();
+    // Without a topology, the executor cannot tell that a window spans groups.
+    drop(fixture.executor.gateway().begin(call().deadline()).await.expect("a topology"));
     let window = |commands: [&str; 2]| commands.map(|command| batch(&[command]));
     let first = window(["set {a} 1", "set {b}1 1"]);
     let second = window(["set {b}2 1", "getset {a} 2"]);
