@@ -278,10 +278,18 @@ scaled_rate() {
         --warm-up "$WARM_UP" --json | sed -n 's/.*"ops_per_s": *\([0-9.]*\).*/\1/p'
 }
 
+# pin_leaders NODES: makes node i lead group i, because a node with two leaders would limit all transactions.
+pin_leaders() {
+    local node
+    for node in $(seq "$1"); do "$FLOTILLA" ctl transfer-leader "$node" "$node" >/dev/null; done
+}
+
 run_scaling() {
     local file op first second
     start_cluster 0 --nodes 9 --groups 9
+    pin_leaders 9
     start_cluster 1 --nodes 3 --groups 3
+    pin_leaders 3
     for file in "$dir"/flotilla-*/node-*/pid; do limit_cpu "$(<"$file")"; done
     for op in put txn; do
         for _ in $(seq "$ROUNDS"); do
