@@ -5,12 +5,16 @@
 //! *guesses* that it does not exist, so that the run goes on and finds further keys. The executor then loads
 //! them all, and runs the commands again unless every guess was right.
 //!
+//! A script that fails or stops at an absent key would find only one key in each run. After a few runs, the
+//! overlay therefore guesses that a key has the value of the loaded key with the most similar name. Such a
+//! run only serves to find keys, and the number of its guesses grows with the keys that the last load found.
+//!
 //! The overlay records what the commands have *observed* of each loaded key: its version, or only whether it
 //! exists. [`Overlay::to_txn`] returns a transaction that applies the writes if all observations still
 //! hold. The commands would then have had the same replies and effects at the moment of the commit, which is
 //! their serialization point. A key that was only written is not compared.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::mem::take;
 
 use bytes::{Bytes, BytesMut};
@@ -31,6 +35,10 @@ use super::value::Value;
 const LOADED_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// A value up to this size is kept even if only its metadata was needed, because a later command may need it.
 const SMALL_VALUE_BYTES_MAX: usize = 4 * 1024;
+/// The number of runs in which every guess is that the key does not exist. Most work needs no more.
+const RUNS_WITHOUT_VALUE_GUESSES: usize = 3;
+/// Each access to a key counts as a guess, so that a guessed value cannot lead a script into a cycle.
+const VALUE_GUESSES_PER_FOUND_KEY: usize = 4;
 
 /// Why a command or a script ended without a result.
 #[derive(Debug)]
@@ -112,7 +120,13 @@ pub(super) struct Overlay {
     loaded_bytes: usize,
     reads: usize,
     missing: HashMap<Bytes, Need>,
-    /// Whether a run has begun, and no load has contradicted its guesses.
+    runs: usize,
+    /// The number of existing keys that have been loaded since the latest run.
+    found: usize,
+    /// How often this run may still guess a value, and the keys from which it takes those values.
+    value_guesses: usize,
+    examples: BTreeSet<Bytes>,
+    /// Whether a run has begun, has guessed no value, and no load has contradicted its guesses.
     is_run_valid: bool,
     observed: HashMap<Bytes, (Need, Observed)>,
     writes: HashMap<Bytes, Write>,
@@ -265,7 +279,21 @@ impl Overlay {
         }
         let entry = self.observed.entry(key.clone()).or_insert((need, observed));
         *entry = (need.max(entry.0), observed.max(entry.1));
+        if self.value_guesses > 0 && !self.loaded.contains_key(key) {
+            self.value_guesses -= 1;
+            self.is_run_valid = false;
+            return Ok(self.most_similar(key).unwrap_or(&ABSENT));
+        }
         Ok(self.loaded.get(key).unwrap_or(&ABSENT))
+    }
+
+    /// Returns the example whose key has the longest common prefix with `key`.
+    fn most_similar(&self, key: &Bytes) -> Option<&Loaded> {
+        let before = self.examples.range::<Bytes, _>(..key.clone()).next_back();
+        let after = self.examples.range::<Bytes, _>(key.clone()..).next();
+        let common = |other: &Bytes| other.iter().zip(key.iter()).take_while(|(a, b)| a == b).count();
+        let example: &Bytes = before.into_iter().chain(after).max_by_key(|other| common(other))?;
+        self.loaded.get(example)
     }
 
     fn ask_for(&mut self, key: &Bytes, need: Need) {
@@ -333,6 +361,13 @@ impl Overlay {
         // Wrong guesses can lead each run to other keys.
         if self.loaded.len() > TXN_KEYS_MAX {
             self.loaded.retain(|key, _| self.observed.contains_key(key));
+        }
+        self.runs += 1;
+        let found = take(&mut self.found);
+        if self.may_guess && self.runs > RUNS_WITHOUT_VALUE_GUESSES {
+            self.value_guesses = VALUE_GUESSES_PER_FOUND_KEY * found;
+            let existing = self.loaded.iter().filter(|(_, loaded)| loaded.metadata.is_some());
+            self.examples = existing.map(|(key, _)| key.clone()).collect();
         }
         self.is_run_valid = true;
         self.observed.clear();
@@ -408,6 +443,7 @@ impl Overlay {
             self.loaded_bytes += value.as_ref().map_or(0, Bytes::len);
             let loaded = Loaded { metadata, value, version: reply.version, read: self.reads };
             let earlier = self.loaded.insert(key, loaded);
+            self.found += usize::from(metadata.is_some());
             self.is_run_valid &= metadata.is_none() && earlier.is_none();
         }
         if self.loaded_bytes > LOADED_BYTES_MAX {

@@ -102,6 +102,25 @@ async fn script_loads_many_undeclared_keys_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn script_that_stops_at_an_absent_key_needs_few_loads() {
+    for body in [
+        "for i = 1, 200 do n = n + redis.call('get', '{a}n' .. i) end",
+        "for i = 1, 200 do n = n + redis.call('get', '{a}n' .. i) \
+         * cjson.decode(redis.call('get', '{a}json' .. i))[1] end",
+        "local i = 1 while redis.call('exists', '{a}n' .. i) == 1 do n = n + i i = i + 1 end",
+    ] {
+        let fixture = Fixture::new();
+        for index in 1..=200 {
+            fixture.state().put(format!("{{a}}n{index}"), format!("{index}"));
+            fixture.state().put(format!("{{a}}json{index}"), "[1]");
+        }
+        assert_eq!(fixture.eval(&format!("local n = 0 {body} return n"), &[]).await, done(20_100), "{body}");
+        let loads = fixture.state().loads;
+        assert!(loads <= 10, "{loads} loads for {body}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn window_is_one_commit_and_overlapping_windows_share_it() {
     let fixture = Fixture::new();
     // Without a topology, the executor cannot tell that a window spans groups.
