@@ -34,6 +34,9 @@ use super::overlay::{Need, Overlay};
 /// The runs after which an attempt halves its batches with each further run. A script that finds its keys one
 /// by one then does not repeat the work of all others.
 const SHARED_RUNS_MAX: usize = 8;
+/// The conflicts after which each further one halves the batches. Reservations do not keep keys from
+/// expiring, and batches that keep conflicting together may succeed apart.
+const SHARED_CONFLICTS_MAX: usize = 2;
 
 /// The attempts of batches that share an overlay and a commit.
 pub(super) struct Execution<'a> {
@@ -49,7 +52,7 @@ pub(super) struct Execution<'a> {
     /// Counts the overlay's values against the connection's memory.
     memory: Vec<Reservation>,
     reservation: Option<KeyReservation>,
-    has_conflicted: bool,
+    conflicts: usize,
 }
 
 impl<'a> Execution<'a> {
@@ -64,7 +67,7 @@ impl<'a> Execution<'a> {
             overlay: Overlay::new(executor.now_ms()),
             memory: Vec::new(),
             reservation: None,
-            has_conflicted: false,
+            conflicts: 0,
         }
     }
 
@@ -77,7 +80,7 @@ impl<'a> Execution<'a> {
 
     /// Returns whether another writer has made an attempt fail.
     pub fn has_conflicted(&self) -> bool {
-        self.has_conflicted
+        self.conflicts > 0
     }
 
     /// Returns the outcomes of the first batches, of which there is at least one. The others had no effect.
@@ -86,8 +89,12 @@ impl<'a> Execution<'a> {
             match Box::pin(self.attempt()).await {
                 Ok(Some(outcomes)) => return outcomes,
                 Ok(None) if Instant::now() >= self.deadline => break contended(),
+                Ok(None) if self.conflicts >= SHARED_CONFLICTS_MAX && self.batches.len() > 1 => {
+                    self.halve();
+                    self.replace_overlay(Overlay::new(self.executor.now_ms()));
+                }
                 Ok(None) => {
-                    self.has_conflicted = true;
+                    self.conflicts += 1;
                     self.reserve_keys();
                     self.replace_overlay(self.overlay.for_retry());
                 }
@@ -177,8 +184,9 @@ impl<'a> Execution<'a> {
         if let Some(reservation) = &mut self.reservation {
             let keys = missing.iter().map(|(key, _)| key.clone()).collect();
             reservation.acquire(keys, self.deadline).await;
-        } else if missing.len() > 1 && !batch::may_write(self.batches) {
-            // One atomic read costs less than a load from each group and a validation.
+        }
+        if missing.len() > 1 && !batch::may_write(self.batches) {
+            // One atomic read costs less than a load from each group and a validation, and cannot conflict.
             let gets = missing.iter().map(|(key, _)| Kind::Get(Get { key: key.clone() })).collect();
             match executor.send_txn(&call, txn(Vec::new(), gets)).await {
                 Ok(reply) => return self.add(missing.into_iter().zip(reply.results).collect()),

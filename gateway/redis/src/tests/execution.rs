@@ -218,6 +218,21 @@ async fn script_beside_constant_writes_conflicts_once_and_then_reserves_its_key(
 }
 
 #[tokio::test(start_paused = true)]
+async fn window_that_conflicts_in_spite_of_reservations_is_split() {
+    let fixture = Fixture::new();
+    fixture.state().put("{a}", "0");
+    // Like expiry, this ignores reservations.
+    fixture.state().after_load = Some(|state| {
+        assert!(state.loads < 20, "the window starves");
+        state.put("{a}", "0");
+    });
+    let window = [batch(&["mget {a} {b}"]), batch(&["incr n"])];
+    let values = Value::Array(vec![Value::bulk("0"), Value::Null]);
+    assert_eq!(fixture.executor.execute(&window).await, [BatchOutcome::Done(vec![values])]);
+    assert_eq!(fixture.state().value("n"), None);
+}
+
+#[tokio::test(start_paused = true)]
 async fn queues_are_separate_for_accounts_and_during_an_outage_for_groups() {
     let executor = Executor::new(silent_gateway());
     let first_claim = |caller: Caller, other_key: &'static str| {
