@@ -293,7 +293,10 @@ impl Overlay {
         let after = self.examples.range::<Bytes, _>(key.clone()..).next();
         let common = |other: &Bytes| other.iter().zip(key.iter()).take_while(|(a, b)| a == b).count();
         let example: &Bytes = before.into_iter().chain(after).max_by_key(|other| common(other))?;
-        self.loaded.get(example)
+        // A write also loads keys that its caller may not read. Even a discarded run could reveal such a
+        // value by the time that it takes.
+        let readable = self.caller.as_ref()?.readable_prefixes().ok()?;
+        self.loaded.get(example).filter(|_| readable.iter().any(|prefix| example.starts_with(prefix)))
     }
 
     fn ask_for(&mut self, key: &Bytes, need: Need) {

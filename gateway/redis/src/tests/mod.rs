@@ -204,6 +204,19 @@ fn small_value_does_not_keep_a_discarded_one_in_memory() {
 }
 
 #[test]
+fn guess_is_never_a_value_that_the_caller_may_not_read() {
+    for (caller, is_shown) in [(Caller::unrestricted(), true), (Caller::without_rights(), false)] {
+        let mut overlay = Overlay::new(0);
+        (0..10).for_each(|_| overlay.begin_run(0));
+        let reply = Reply { value: Some(Bytes::from("secret")), ..Reply::ok() };
+        overlay.load([((Bytes::from("a"), crate::overlay::Need::Value), reply)]).expect("a small read");
+        overlay.begin_run(0);
+        overlay.begin_batch(&caller);
+        assert_eq!(overlay.get(&Bytes::from("b")).expect("a guess").is_some(), is_shown);
+    }
+}
+
+#[test]
 fn writes_and_replies_of_a_run_are_bounded() {
     let is_too_large = |commands: &[&str]| run(commands).is_err_and(|error| error.reason == Reason::TooLarge);
     assert!(is_too_large(&["setrange a 5000000 x", "setrange b 5000000 x"]));
