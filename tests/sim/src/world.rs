@@ -178,6 +178,9 @@ impl World {
     }
 
     /// Connects client `number` to the Redis server of the node that has the client address `to`.
+    ///
+    /// # Errors
+    /// Fails if the server cannot be reached.
     pub async fn connect_redis(self: Arc<Self>, number: u64, to: String) -> io::Result<DuplexStream> {
         let ByteStream { server, server_end, client_end } =
             ByteStream::open(self.net.clone(), FIRST_CLIENT_HOST + number, &to).await?;
