@@ -53,6 +53,8 @@ pub(super) struct Execution<'a> {
     memory: Vec<Reservation>,
     reservation: Option<KeyReservation>,
     conflicts: usize,
+    /// Whether the previous attempt wrote nothing, although its commands may write.
+    was_read_only: bool,
 }
 
 impl<'a> Execution<'a> {
@@ -68,6 +70,7 @@ impl<'a> Execution<'a> {
             memory: Vec::new(),
             reservation: None,
             conflicts: 0,
+            was_read_only: false,
         }
     }
 
@@ -95,6 +98,7 @@ impl<'a> Execution<'a> {
                 }
                 Ok(None) => {
                     self.conflicts += 1;
+                    self.was_read_only = !self.overlay.has_writes();
                     self.reserve_keys();
                     self.replace_overlay(self.overlay.for_retry());
                 }
@@ -185,7 +189,7 @@ impl<'a> Execution<'a> {
             let keys = missing.iter().map(|(key, _)| key.clone()).collect();
             reservation.acquire(keys, self.deadline).await;
         }
-        if missing.len() > 1 && !batch::may_write(self.batches) {
+        if missing.len() > 1 && (self.was_read_only || !batch::may_write(self.batches)) {
             // One atomic read costs less than a load from each group and a validation, and cannot conflict.
             let gets = missing.iter().map(|(key, _)| Kind::Get(Get { key: key.clone() })).collect();
             match executor.send_txn(&call, txn(Vec::new(), gets)).await {

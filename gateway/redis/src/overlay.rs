@@ -415,6 +415,10 @@ impl Overlay {
         self.written_bytes = 0;
     }
 
+    pub fn has_writes(&self) -> bool {
+        !self.writes.is_empty()
+    }
+
     pub fn has_missing_keys(&self) -> bool {
         !self.missing.is_empty()
     }

@@ -233,6 +233,17 @@ async fn window_that_conflicts_in_spite_of_reservations_is_split() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn script_that_writes_nothing_conflicts_only_once_even_if_reservations_are_ignored() {
+    let fixture = Fixture::new();
+    fixture.state().after_load = Some(|state| {
+        assert!(state.loads < 20, "the script starves");
+        state.put("{a}", "0");
+    });
+    assert_eq!(fixture.eval("return #redis.call('mget', '{a}', '{b}')", &[]).await, done(2));
+    assert_eq!(fixture.loads_and_commits(), (3, 0));
+}
+
+#[tokio::test(start_paused = true)]
 async fn queues_are_separate_for_accounts_and_during_an_outage_for_groups() {
     let executor = Executor::new(silent_gateway());
     let first_claim = |caller: Caller, other_key: &'static str| {
