@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use flotilla_proto::kv_v1::{Contender, Holder, ReserveRequest, ReserveResponse};
 use flotilla_types::{Bytes, ShardId};
@@ -41,11 +40,12 @@ impl Reserver {
         self.holder
     }
 
-    /// Reserves those of `keys` that it can get before `deadline`, with one request to each group.
-    pub fn reserve(&self, keys: Vec<Bytes>, lease: Duration, deadline: Instant) -> BoxFuture<'_, ()> {
+    /// Reserves those of `keys` that it can get before `deadline`, with one request to each group. The
+    /// requests take their lease and their flags from `terms`.
+    pub fn reserve(&self, keys: Vec<Bytes>, terms: ReserveRequest, deadline: Instant) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let lease_ms = u32::try_from(lease.as_millis()).unwrap_or(u32::MAX);
-            let send = |keys: Vec<Bytes>| ReserveCall { reserver: self, keys, lease_ms }.send(deadline);
+            let send =
+                |keys: Vec<Bytes>| ReserveCall { reserver: self, keys, terms: terms.clone() }.send(deadline);
             let calls: Vec<_> = self.client.split_by_group(keys, |key| key).into_iter().map(send).collect();
             let omitted = join_all(calls).await;
             // Each moving shard gets a request of its own, from whose redirect the client learns its group.
@@ -93,7 +93,7 @@ impl Client {
 struct ReserveCall<'a> {
     reserver: &'a Reserver,
     keys: Vec<Bytes>,
-    lease_ms: u32,
+    terms: ReserveRequest,
 }
 
 impl<'a> ReserveCall<'a> {
@@ -144,7 +144,7 @@ impl RetryableRequest for ReserveCall<'_> {
             timeout_ms: target.server_timeout_ms(Instant::now()),
         };
         let request =
-            ReserveRequest { gid: target.gid, contender, keys: self.keys.clone(), lease_ms: self.lease_ms };
+            ReserveRequest { gid: target.gid, contender, keys: self.keys.clone(), ..self.terms.clone() };
         self.reserver.addresses.lock().insert(target.address.clone());
         match rpc(target, client.reserve(context.connections.request(request, target.remaining()))).await {
             Ok(ReserveResponse { refusal: Some(refusal), .. }) => classify_reply(refusal).cast_refusal(),

@@ -5,8 +5,9 @@
 use bytes::Bytes;
 use flotilla_client::{Code, Op, Reply, Reserver};
 use flotilla_proto::kv_v1::op::Kind;
-use flotilla_proto::kv_v1::{Get, Txn};
+use flotilla_proto::kv_v1::{Get, ReserveRequest, Txn};
 use flotilla_proto::v1::GetRequest;
+use futures::future::join;
 use futures::stream::{self, BoxStream, StreamExt};
 use tokio::time::Instant;
 
@@ -27,6 +28,7 @@ pub struct KeyReservation {
     reserver: Reserver,
     call: Call,
     started: Instant,
+    pauses_clock: bool,
 }
 
 impl KeyReservation {
@@ -35,8 +37,19 @@ impl KeyReservation {
     pub async fn acquire(&mut self, keys: Vec<Bytes>, deadline: Instant) {
         let now = Instant::now();
         // This is enough to repeat all earlier attempts, so no task needs to renew the lease.
-        let lease = 2 * self.started.elapsed();
-        self.reserver.reserve(keys, lease, now + deadline.saturating_duration_since(now) / 2).await;
+        let lease_ms = u32::try_from(2 * self.started.elapsed().as_millis()).unwrap_or(u32::MAX);
+        let deadline = now + deadline.saturating_duration_since(now) / 2;
+        let terms = ReserveRequest { lease_ms, pauses_clock: self.pauses_clock, ..ReserveRequest::default() };
+        let (writable, others): (Vec<_>, Vec<_>) =
+            keys.into_iter().partition(|key| self.call.caller.may_write(key));
+        let writable =
+            self.reserver.reserve(writable, ReserveRequest { may_write: true, ..terms.clone() }, deadline);
+        join(writable, self.reserver.reserve(others, terms, deadline)).await;
+    }
+
+    /// Keeps the keys that are acquired from now on from expiring. That delays all writers of their groups.
+    pub fn pause_clocks(&mut self) {
+        self.pauses_clock = true;
     }
 
     /// Returns the call for the holder's loads and commits, which do not wait for this reservation.
@@ -49,7 +62,12 @@ impl Gateway {
     /// Returns a reservation without keys, for work whose first attempt began at `started`.
     pub fn reservation(&self, call: &Call, started: Instant) -> KeyReservation {
         let reserver = self.reserver(call);
-        KeyReservation { call: Call { holder: Some(reserver.holder()), ..call.clone() }, reserver, started }
+        KeyReservation {
+            call: Call { holder: Some(reserver.holder()), ..call.clone() },
+            reserver,
+            started,
+            pauses_clock: false,
+        }
     }
 
     /// Reads `keys`, each of which comes with a tag, with one request to each group. Each item of the stream

@@ -273,6 +273,6 @@ pub(super) fn may_be_caused_by_one_part(error: &Error) -> bool {
 
 /// Returns the error of a batch that has run out of time for further attempts.
 pub(super) fn contended() -> Error {
-    let message = "the keys were busy or kept expiring for 10 seconds, and the request had no effect: retry";
+    let message = "the keys were busy for 10 seconds, and the request had no effect: retry";
     Error::new(Reason::Overloaded, message)
 }

@@ -1,5 +1,7 @@
 //! [`Expiry`]: when a key expires.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use flotilla_proto::kv_v1::op::{Expire, Kind, Put};
 
@@ -64,6 +66,10 @@ impl Expiry {
 
     pub fn has_passed(self) -> bool {
         self.ttl_ms == 0
+    }
+
+    pub fn passes_within(self, time: Duration) -> bool {
+        Duration::from_millis(self.ttl_ms) <= time
     }
 
     /// Returns the TTL in milliseconds, if the expiry was given as one and has not passed.

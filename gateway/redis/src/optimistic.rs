@@ -9,9 +9,11 @@
 //! 3. Only then release the outcomes. That includes errors and exceeded limits, because keys that were loaded
 //!    at different times can show a script a state that never existed.
 //!
-//! After a failed comparison, further attempts reserve their keys before they load them. Other writers then
-//! wait, so no request starves. A reservation may be lost at any time, and only the comparisons decide
-//! correctness.
+//! After a failed comparison, further attempts reserve their keys before they load them, so that other
+//! writers wait. If conflicts go on, the batches are halved. A single batch whose keys keep expiring pauses
+//! the clocks of their groups. A reservation may be lost at any time, and only the comparisons decide
+//! correctness. Other users wait only briefly for a pause, or for a key that the caller may not write, so
+//! slow work can lose to them until its deadline.
 //!
 //! An attempt keeps no value from an earlier one, and no batch joins after the first read. Every read is
 //! therefore made between the request and the reply of each batch.
@@ -34,9 +36,10 @@ use super::overlay::{Need, Overlay};
 /// The runs after which an attempt halves its batches with each further run. A script that finds its keys one
 /// by one then does not repeat the work of all others.
 const SHARED_RUNS_MAX: usize = 8;
-/// The conflicts after which each further one halves the batches. Reservations do not keep keys from
-/// expiring, and batches that keep conflicting together may succeed apart.
+/// The conflicts after which each further one halves the batches, which may succeed apart.
 const SHARED_CONFLICTS_MAX: usize = 2;
+/// The attempts that a batch loses to expiry before it pauses clocks, which delays the writers of other keys.
+const EXPIRIES_BEFORE_PAUSE: usize = 2;
 
 /// The attempts of batches that share an overlay and a commit.
 pub(super) struct Execution<'a> {
@@ -53,6 +56,8 @@ pub(super) struct Execution<'a> {
     memory: Vec<Reservation>,
     reservation: Option<KeyReservation>,
     conflicts: usize,
+    /// The failed attempts of a single batch during which one of its keys expired.
+    expiries: usize,
     /// Whether the previous attempt wrote nothing, although its commands may write.
     was_read_only: bool,
 }
@@ -70,6 +75,7 @@ impl<'a> Execution<'a> {
             memory: Vec::new(),
             reservation: None,
             conflicts: 0,
+            expiries: 0,
             was_read_only: false,
         }
     }
@@ -89,6 +95,7 @@ impl<'a> Execution<'a> {
     /// Returns the outcomes of the first batches, of which there is at least one. The others had no effect.
     pub async fn finish(&mut self) -> Vec<BatchOutcome> {
         let error = loop {
+            let started = Instant::now();
             match Box::pin(self.attempt()).await {
                 Ok(Some(outcomes)) => return outcomes,
                 Ok(None) if Instant::now() >= self.deadline => break contended(),
@@ -100,6 +107,7 @@ impl<'a> Execution<'a> {
                     self.conflicts += 1;
                     self.was_read_only = !self.overlay.has_writes();
                     self.reserve_keys();
+                    self.pause_clocks_if_keys_keep_expiring(started);
                     self.replace_overlay(self.overlay.for_retry());
                 }
                 Err(error) if self.batches.len() > 1 && may_be_caused_by_one_part(&error) => {
@@ -110,6 +118,17 @@ impl<'a> Execution<'a> {
             }
         };
         vec![BatchOutcome::Failed(error); self.batches.len()]
+    }
+
+    fn pause_clocks_if_keys_keep_expiring(&mut self, attempt_started: Instant) {
+        if self.batches.len() == 1 && self.overlay.has_key_expiring_within(attempt_started.elapsed()) {
+            self.expiries += 1;
+        }
+        if self.expiries >= EXPIRIES_BEFORE_PAUSE
+            && let Some(reservation) = &mut self.reservation
+        {
+            reservation.pause_clocks();
+        }
     }
 
     /// Makes one attempt. Returns `None` after a conflict.

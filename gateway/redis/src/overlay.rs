@@ -16,6 +16,7 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::mem::take;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use flotilla_client::{Op, Reply};
@@ -417,6 +418,12 @@ impl Overlay {
 
     pub fn has_writes(&self) -> bool {
         !self.writes.is_empty()
+    }
+
+    /// Returns whether an observed key had at most `time` to live when it was loaded.
+    pub fn has_key_expiring_within(&self, time: Duration) -> bool {
+        let mut expiries = self.observed.keys().filter_map(|key| self.loaded.get(key)?.metadata?.expiry);
+        expiries.any(|expiry| expiry.passes_within(time))
     }
 
     pub fn has_missing_keys(&self) -> bool {

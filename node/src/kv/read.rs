@@ -1,7 +1,7 @@
 //! The read path: point reads and scans, linearizable unless the client asks for a stale read.
 
 use bytes::Bytes;
-use flotilla_proto::kv_v1::{Code, Command, Consistency, Reply, ScanPage, command};
+use flotilla_proto::kv_v1::{Code, Command, Consistency, Contender, Reply, ScanPage, command};
 use flotilla_raft_store::Group;
 use flotilla_server::auth::Permission;
 use flotilla_shardkv::ShardKv;
@@ -22,7 +22,7 @@ impl CommandHandler {
     pub(super) async fn get(&self, routed: &RoutedCommand, key: &Bytes) -> Reply {
         let query = |now_ms, locks| Query::Get { shard: routed.shard, key: key.clone(), now_ms, locks };
         match self
-            .read_unlocked(&routed.group, routed.account, query, routed.consistency, || {
+            .read_unlocked(&routed.group, routed.contender(), query, routed.consistency, || {
                 routed.wait_deadline()
             })
             .await
@@ -55,7 +55,8 @@ impl CommandHandler {
         scan.shards.iter().for_each(|shard| self.loads.record_op(*shard, OpClass::Read));
         let query = |now_ms, locks| Query::Scan { scan: ScanQuery { locks, ..scan.clone() }, now_ms };
         let wait_deadline = Instant::now() + timeout(timeout_ms) * WAIT_TENTHS / 10;
-        let read = self.read_unlocked(&group, self.caller.account(), query, consistency, || wait_deadline);
+        let contender = Contender { holder: None, account: self.caller.account(), age_ms: 0, timeout_ms };
+        let read = self.read_unlocked(&group, contender, query, consistency, || wait_deadline);
         match tokio::time::timeout(timeout(timeout_ms), read).await {
             Ok(Ok(QueryResult::Page(mut page))) => {
                 for row in page.rows.iter_mut().filter(|row| row.value.len() > self.value_bytes_max) {
@@ -76,18 +77,20 @@ impl CommandHandler {
     async fn read_unlocked(
         &self,
         group: &Group<ShardKv>,
-        account: Account,
+        contender: Contender,
         query: impl Fn(u64, LockMode) -> Query,
         consistency: Consistency,
         wait_deadline: impl Fn() -> Instant,
     ) -> Result<QueryResult, Reply> {
         let mut locks = if consistency == Consistency::Stale { LockMode::Ignore } else { LockMode::Wait };
         loop {
-            let conflict = match read(self, group, |now_ms| query(now_ms, locks), consistency).await? {
-                QueryResult::Locked(conflict) => conflict,
-                result => return Ok(result),
-            };
-            let waited = Box::pin(self.wait_for_lock(group, account, conflict, wait_deadline())).await;
+            let conflict =
+                match read(self, group, Some(contender), |now_ms| query(now_ms, locks), consistency).await? {
+                    QueryResult::Locked(conflict) => conflict,
+                    result => return Ok(result),
+                };
+            let waited =
+                Box::pin(self.wait_for_lock(group, contender.account, conflict, wait_deadline())).await;
             waited.map_err(|refusal| Reply { gid: group.id().gid.get(), ..hide_key_locked(refusal) })?;
             locks = LockMode::WaitUpTo(conflict.intent.number);
         }
@@ -116,16 +119,19 @@ pub(super) fn value_bytes_max<T>(request: &tonic::Request<T>) -> usize {
 ///
 /// A read that would be the first to see a key expire first commits a `Tick` command, which advances the
 /// shard's replicated time, so that every later read sees the expiry too. One for each shard is enough,
-/// because that time never goes back.
+/// because that time never goes back. The tick of a `contender` waits while the group's clock is paused.
 pub(super) async fn read(
     handler: &CommandHandler,
     group: &Group<ShardKv>,
+    contender: Option<Contender>,
     query: impl Fn(u64) -> Query,
     consistency: Consistency,
 ) -> Result<QueryResult, Reply> {
     let gid = group.id().gid;
     let stale = consistency == Consistency::Stale;
     let now_ms = if stale { 0 } else { group.command_timestamp().await };
+    let reservations = handler.txns.reservations();
+    let now_ms = reservations.timestamp(gid, contender.and_then(|contender| contender.holder), now_ms);
     let run_query = || async {
         if !stale {
             handler.hooks.faults.hit(code_probe::READ_INDEX_REQUESTED);
@@ -137,6 +143,10 @@ pub(super) async fn read(
         QueryResult::NeedsTick(shards) => shards,
         result => return Ok(result),
     };
+    if let Some(contender) = &contender {
+        let waited = Box::pin(reservations.wait_to_tick(gid, contender)).await;
+        waited.map_err(|refusal| Reply { gid: gid.get(), ..hide_key_locked(refusal) })?;
+    }
     let tick = |shard: ShardId| Command {
         kind: Some(command::Kind::Tick(command::Tick { shard: shard.get(), now_ms })),
     };

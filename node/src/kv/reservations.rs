@@ -9,7 +9,11 @@
 //!   starve it, and a holder can lose only to the writes that were already in progress.
 //! - No transaction waits with intents, for which the holder's reads may be waiting. Its coordinator waits
 //!   before the first attempt, and a participant refuses a `Prepare` at once.
-//! - A request waits only briefly for the reservations of another user.
+//! - A request waits only briefly for another user's reservation of a key that this user may not write.
+//!
+//! A holder whose keys keep expiring also [pauses the clocks](pause) of their groups.
+
+mod pause;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,6 +33,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
+use self::pause::Pause;
 use super::REQUEST_BYTES_MIN;
 use super::command_handler::{CommandHandler, RoutedCommand, timeout};
 use super::lock_queue::Ticket;
@@ -42,14 +47,14 @@ const LEASE_MAX: Duration = Duration::from_secs(6);
 const RENEW_INTERVAL: Duration = Duration::from_millis(100);
 /// How many tenths of its timeout a request may wait for reservations. A transaction needs the rest.
 const WAIT_TENTHS: u32 = 7;
-/// After this time, or half of its timeout, a request ignores the reservations of other users.
+/// After this time, or half of its timeout, a request ignores other users who may not write its keys.
 const OTHER_USER_WAIT_MAX: Duration = Duration::from_millis(500);
 /// How long a new holder waits for the queued requests on its keys. One of them may be waiting for it.
 const QUEUED_WAIT_MAX: Duration = Duration::from_millis(25);
 /// How long it waits for them and for the proposals in flight together.
 const IN_FLIGHT_WAIT_MAX: Duration = Duration::from_millis(100);
 /// The memory that a reserved key takes beyond its bytes.
-const KEY_OVERHEAD_BYTES: usize = 160;
+const KEY_OVERHEAD_BYTES: usize = 224;
 
 /// The reservations on one node. Cheap to clone.
 #[derive(Clone)]
@@ -63,6 +68,8 @@ struct Table {
     /// When each key was granted to each holder, or `None` while the holder waits for it.
     grants: BTreeMap<(Bytes, Holder), Option<Instant>>,
     leases: BTreeMap<Holder, Lease>,
+    /// The latest pause of each group.
+    pauses: BTreeMap<GroupId, Pause>,
     /// The highest [`Holder::time_ms`] so far.
     latest_ms: u64,
 }
@@ -71,6 +78,8 @@ struct Table {
 struct Lease {
     account: Account,
     keys: Vec<Bytes>,
+    /// Those of `keys` that the holder's user may write.
+    writable: BTreeSet<Bytes>,
     /// The part of `memory` that no key uses yet.
     spare_bytes: usize,
     expires_at: Instant,
@@ -116,6 +125,10 @@ impl Waiter {
         self.arrived_at + self.timeout * WAIT_TENTHS / 10
     }
 
+    fn ignores_others_at(&self) -> Instant {
+        self.arrived_at + OTHER_USER_WAIT_MAX.min(self.timeout / 2)
+    }
+
     async fn wait(&self, blocker: Blocker) -> Result<(), Reply> {
         if Instant::now() >= self.deadline() {
             return Err(key_reserved());
@@ -137,13 +150,13 @@ impl Table {
             return None;
         }
         let own = waiter.holder.unwrap_or(Holder { time_ms: u64::MAX, nonce: u64::MAX });
-        let ignores_others_at = waiter.arrived_at + OTHER_USER_WAIT_MAX.min(waiter.timeout / 2);
+        let ignores_others_at = waiter.ignores_others_at();
         // The nearest comes first, so that the end of a lease wakes only the next holder.
         let older =
             |key: &Bytes| self.grants.range((key.clone(), Holder::default())..(key.clone(), own)).rev();
-        keys.into_iter().flat_map(older).find_map(|((_, holder), granted_at)| {
+        keys.into_iter().flat_map(older).find_map(|((key, holder), granted_at)| {
             let lease = self.leases.get(holder).filter(|_| counts(*granted_at))?;
-            let recheck_at = match lease.account == waiter.account {
+            let recheck_at = match lease.account == waiter.account || lease.writable.contains(key) {
                 true => waiter.deadline(),
                 false if Instant::now() < ignores_others_at => ignores_others_at,
                 false => return None,
@@ -218,14 +231,16 @@ impl Reservations {
     ) -> Result<Vec<Bytes>, Reply> {
         let waiter = Waiter::new(&request.contender);
         let duration = Duration::from_millis(request.lease_ms.into()).clamp(LEASE_MIN, LEASE_MAX);
-        self.enqueue(pools, holder, waiter.account, &request.keys);
+        self.enqueue(pools, holder, request);
         loop {
             let now = Instant::now();
             let blocker = {
                 let mut table = self.table.lock();
                 let Some(lease) = table.leases.get_mut(&holder) else { return Ok(Vec::new()) };
                 lease.expires_at = lease.expires_at.max(now + duration);
-                match table.blocker(&waiter, &request.keys, |_| true) {
+                let pause =
+                    table.pause_blocker(&waiter, GroupId(request.gid)).filter(|_| request.pauses_clock);
+                match pause.or_else(|| table.blocker(&waiter, &request.keys, |_| true)) {
                     Some(blocker) => blocker,
                     None => return Ok(table.grant(holder, &request.keys)),
                 }
@@ -236,7 +251,9 @@ impl Reservations {
         }
     }
 
-    fn enqueue(&self, pools: &PoolShares, holder: Holder, account: Account, keys: &[Bytes]) {
+    fn enqueue(&self, pools: &PoolShares, holder: Holder, request: &ReserveRequest) {
+        let account = request.contender.account;
+        let keys = &request.keys;
         let mut guard = self.table.lock();
         let table = &mut *guard;
         table.latest_ms = table.latest_ms.max(holder.time_ms);
@@ -244,7 +261,15 @@ impl Reservations {
             let ended = CancellationToken::new();
             let expires_at = Instant::now() + LEASE_MIN;
             self.spawner.spawn(self.clone().expire(holder, expires_at, ended.clone()));
-            Lease { account, keys: Vec::new(), spare_bytes: 0, expires_at, ended, memory: Vec::new() }
+            Lease {
+                account,
+                keys: Vec::new(),
+                writable: BTreeSet::new(),
+                spare_bytes: 0,
+                expires_at,
+                ended,
+                memory: Vec::new(),
+            }
         });
         let new_keys: BTreeSet<&Bytes> =
             keys.iter().filter(|key| !table.grants.contains_key(&(Bytes::clone(key), holder))).collect();
@@ -264,6 +289,7 @@ impl Reservations {
             // The key is copied, because it would keep its whole message in memory.
             let key = Bytes::copy_from_slice(key);
             table.grants.insert((key.clone(), holder), None);
+            lease.writable.extend(request.may_write.then(|| key.clone()));
             lease.keys.push(key);
         }
     }
@@ -303,7 +329,11 @@ impl CommandHandler {
         let group = self.group(gid)?;
         let omitted_shards = self.retain_served(&group, &mut request.keys)?;
         let new_keys = self.txns.reservations().acquire(&self.pools, holder, &request).await?;
-        if !new_keys.is_empty() {
+        if request.pauses_clock {
+            let clock_ms = group.command_timestamp().await;
+            self.txns.reservations().pause(gid, holder, clock_ms);
+        }
+        if !new_keys.is_empty() || request.pauses_clock {
             // The holder would read before these writes are applied, and then fail to commit.
             let now = Instant::now();
             let _ = timeout_at(now + QUEUED_WAIT_MAX, self.txns.locks().wait_for_tickets(&new_keys)).await;
@@ -338,12 +368,12 @@ impl CommandHandler {
         Ok(omitted.into_iter().collect())
     }
 
-    /// Returns whether a write must wait for a reservation on this node. Once that is false, it stays false.
+    /// Returns whether a write must wait for a reservation on this node.
     pub(super) fn is_reserved(&self, routed: &RoutedCommand) -> bool {
-        self.txns
-            .reservations()
-            .write_blocker(&Waiter::of_command(routed), written_keys(&routed.op))
-            .is_some()
+        let reservations = self.txns.reservations();
+        let waiter = Waiter::of_command(routed);
+        let blocker = reservations.write_blocker(&waiter, written_keys(&routed.op));
+        blocker.or_else(|| reservations.pause_blocker(&waiter, routed.gid())).is_some()
             && routed.group.is_leader()
     }
 
@@ -354,6 +384,7 @@ impl CommandHandler {
         let (_charge, permit) = memory.ok_or_else(key_reserved)?;
         let ticket = Box::new(self.txns.locks().enter_deferred(written_keys(&routed.op), permit));
         self.txns.reservations().wait_to_write(&Waiter::of_command(routed), &routed.op).await?;
+        self.txns.reservations().wait_for_pause(&Waiter::of_command(routed), routed.gid()).await?;
         Ok(ticket)
     }
 }
@@ -373,8 +404,8 @@ fn written_keys(op: &Op) -> impl Iterator<Item = &Bytes> {
 }
 
 fn key_reserved() -> Reply {
-    let message = "a Redis script or command has reserved a key of the request: retry, and look for slow \
-                   scripts if it lasts";
+    let message = "a Redis script or command has reserved a key of the request, or its group: retry, and \
+                   look for slow scripts if it lasts";
     Reply::refused(Code::KeyReserved, message)
 }
 
@@ -413,7 +444,13 @@ mod tests {
 
         async fn acquire(&self, holder: Holder, account: Account, key: &'static str, lease_ms: u32) -> u128 {
             let contender = contender(Some(holder), account);
-            let request = ReserveRequest { gid: 1, contender, keys: vec![key.into()], lease_ms };
+            let request = ReserveRequest {
+                gid: 1,
+                contender,
+                keys: vec![key.into()],
+                lease_ms,
+                ..ReserveRequest::default()
+            };
             self.reservations.acquire(&self.pools, holder, &request).await.expect("a grant");
             self.started.elapsed().as_millis()
         }
@@ -454,6 +491,49 @@ mod tests {
         assert!(!may_prepare(contender(Some(holder(2)), USER)));
         assert!(!may_prepare(contender(None, USER)));
         assert!(may_prepare(Contender { age_ms: 11, ..contender(None, USER) }), "it began before the grants");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn other_users_wait_in_full_only_for_keys_that_the_holder_may_write() {
+        let fixture = Fixture::new();
+        fixture.acquire(holder(1), USER, "readable", 1000).await;
+        let request = ReserveRequest {
+            contender: contender(Some(holder(1)), USER),
+            keys: vec!["writable".into()],
+            may_write: true,
+            ..ReserveRequest::default()
+        };
+        fixture.reservations.acquire(&fixture.pools, holder(1), &request).await.expect("a grant");
+        sleep(Duration::from_millis(10)).await;
+        let times = tokio::join!(
+            fixture.write(contender(None, OTHER_USER), "readable"),
+            fixture.write(contender(None, OTHER_USER), "writable"),
+        );
+        assert_eq!(times, (Ok(510), Ok(1000)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn pause_fixes_the_time_of_its_holder_and_stops_other_users_for_a_fifth_of_the_time() {
+        let fixture = Fixture::new();
+        let reservations = &fixture.reservations;
+        let gid = GroupId(1);
+        let is_stopped = |contender: Contender| reservations.check_clock(gid, &contender).is_err();
+        fixture.acquire(holder(1), USER, "k", u32::MAX).await;
+        let mut stops = 0;
+        for clock_ms in 1..=50 {
+            reservations.pause(gid, holder(1), clock_ms);
+            sleep(Duration::from_millis(50)).await;
+            assert!(is_stopped(contender(None, USER)) && !is_stopped(contender(Some(holder(1)), USER)));
+            stops += usize::from(is_stopped(contender(None, OTHER_USER)));
+            sleep(Duration::from_millis(50)).await;
+        }
+        assert_eq!(stops, 10);
+        let times = || [Some(holder(1)), Some(holder(2)), None].map(|it| reservations.timestamp(gid, it, 99));
+        assert_eq!(times(), [1, 99, 99]);
+        assert_eq!(reservations.timestamp(gid, Some(holder(1)), 0), 0, "an untrusted clock");
+        reservations.release(holder(1));
+        assert_eq!(times(), [99; 3]);
+        assert!(!is_stopped(contender(None, USER)));
     }
 
     #[tokio::test(start_paused = true)]

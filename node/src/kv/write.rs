@@ -83,7 +83,7 @@ impl CommandHandler {
         let machine = group.machine();
         let disk_full = crate::disk::write_refusal(&group);
         for routed in writes.iter_mut() {
-            let write = routed.to_write(now_ms);
+            let write = routed.to_write(self.txns.reservations().timestamp(gid, routed.holder, now_ms));
             routed.reply = self.cutover_refusal(&machine, routed);
             routed.reply = routed.reply.take().or_else(|| freeze_refusal(&machine, routed, &write));
             if routed.reply.is_none() && disk_full.is_some() && is_new_data(&machine, routed) {

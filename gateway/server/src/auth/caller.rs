@@ -248,6 +248,15 @@ impl Caller {
         self.check("access a key", |rights| check_key(rights, permission, key))
     }
 
+    /// Returns whether the caller may write `key`. Unlike a check, it logs no denial.
+    pub fn may_write(&self, key: &[u8]) -> bool {
+        self.principal.as_ref().is_none_or(|principal| {
+            principal
+                .admit(&principal.access.0.policy.borrow())
+                .is_ok_and(|rights| rights.is_admin || rights.allows_key(Permission::Write, key))
+        })
+    }
+
     /// Checks that the caller has `permission` on every possible key from `start` up to but excluding `end`.
     /// An empty `end` means unbounded.
     ///

@@ -424,7 +424,9 @@ impl Request {
     async fn propose(&self, commit: Option<&Commit>, inline: &Txn) -> (Reply, Option<TxnResult>) {
         let txns = &self.handler.txns;
         let group = &self.routed.group;
-        let write = self.routed.to_write(group.command_timestamp().await);
+        let now_ms = group.command_timestamp().await;
+        let now_ms = txns.reservations().timestamp(self.routed.gid(), self.routed.holder, now_ms);
+        let write = self.routed.to_write(now_ms);
         let finished = if commit.is_some() { txns.take_finished(self.routed.gid()) } else { Vec::new() };
         let forget = finished.iter().map(|running| running.attempt).collect();
         let commit = commit.map(|commit| Box::new(Commit { forget, ..commit.clone() }));

@@ -7,7 +7,7 @@ use flotilla_proto::kv_v1::command::{self, TxnResult};
 use flotilla_proto::kv_v1::txn::{Finish, Inquire, Prepare, PrepareVote, ReadVote, Verdict};
 use flotilla_proto::kv_v1::txn_step::Kind;
 use flotilla_proto::kv_v1::{
-    Code, Command, Consistency, Query, QueryResult, Reply, Txn, TxnStep, TxnStepResult,
+    Code, Command, Consistency, Contender, Holder, Query, QueryResult, Reply, Txn, TxnStep, TxnStepResult,
 };
 use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
@@ -52,14 +52,16 @@ impl CommandHandler {
                 if let Some(contender) = &step.contender {
                     let written = prepare.part.accesses().filter(|(_, writes)| *writes).map(|(key, _)| key);
                     self.txns.reservations().check(contender, written)?;
+                    self.txns.reservations().check_clock(gid, contender)?;
                 }
-                result.votes = self.prepare(&group, prepare, lock_wait).await?;
+                let holder = step.contender.and_then(|contender| contender.holder);
+                result.votes = self.prepare(&group, prepare, holder, lock_wait).await?;
             }
             Kind::FindLeader(_) => {}
             Kind::Finish(finish) => self.txns.propose_finish(&group, finish.clone()).await?,
             Kind::Inquire(inquire) => result.verdict = self.txns.inquire(&group, *inquire).await?.into(),
             Kind::Read(part) => {
-                result.read_votes = Box::pin(self.read_round(&group, part, lock_wait)).await?
+                result.read_votes = Box::pin(self.read_round(&group, part, step.contender, lock_wait)).await?
             }
         }
         Ok(result)
@@ -86,6 +88,7 @@ impl CommandHandler {
         &self,
         group: &Group<ShardKv>,
         prepare: &Prepare,
+        holder: Option<Holder>,
         lock_wait: Duration,
     ) -> Result<Vec<PrepareVote>, Reply> {
         let part = &prepare.part;
@@ -99,6 +102,7 @@ impl CommandHandler {
         let result = loop {
             ticket.wait(group, |machine| machine.prepare_lock_conflict(prepare)).await?;
             let now_ms = group.command_timestamp().await;
+            let now_ms = self.txns.reservations().timestamp(group.id().gid, holder, now_ms);
             let command = command::Kind::Prepare(Prepare { now_ms, ..prepare.clone() });
             match self.txns.propose(group, command).await {
                 Err(refusal) if refusal.code() == Code::KeyLocked => {}
@@ -146,13 +150,14 @@ impl CommandHandler {
         &self,
         group: &Group<ShardKv>,
         part: &Txn,
+        contender: Option<Contender>,
         lock_wait: Duration,
     ) -> Result<Vec<ReadVote>, Reply> {
         let wait_deadline = Instant::now() + lock_wait;
         let mut ticket = None;
         let query = |now_ms| Query::ReadTxn { part: part.clone(), now_ms };
         loop {
-            match read(self, group, query, Consistency::Linearizable).await? {
+            match read(self, group, contender, query, Consistency::Linearizable).await? {
                 QueryResult::ReadTxn(votes) => {
                     votes.iter().for_each(|vote| self.loads.record_op(ShardId(vote.shard), OpClass::Read));
                     return Ok(votes);

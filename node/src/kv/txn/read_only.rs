@@ -115,7 +115,10 @@ impl Request {
     ) -> Result<Vec<ReadVote>, Reply> {
         self.handler.txns.inject_delay().await;
         let lock_wait = Duration::from_millis(limits.lock_wait_ms().into());
-        let votes = self.handler.read_round(&self.routed.group, &part, lock_wait).await?;
+        let votes = self
+            .handler
+            .read_round(&self.routed.group, &part, Some(self.routed.contender()), lock_wait)
+            .await?;
         memory.lock().hold(votes.iter().map(|vote| &vote.evaluation))?;
         Ok(votes)
     }
@@ -127,7 +130,7 @@ impl Request {
         limits: StepLimits,
         memory: &Mutex<VoteMemory>,
     ) -> Result<Vec<ReadVote>, Reply> {
-        let mut calls = self.handler.call(groups, Step::Read(parts), limits);
+        let mut calls = self.handler.call(groups, Step::Read(parts, Some(&self.routed)), limits);
         let mut all = Vec::new();
         while let Some((_, result)) = calls.next().await {
             let votes = result?.read_votes;

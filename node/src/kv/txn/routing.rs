@@ -101,7 +101,7 @@ pub(super) enum Step<'a> {
     Prepare { attempt: AttemptId, request: &'a RoutedCommand, parts: &'a Parts },
     Finish(&'a BTreeMap<ShardId, Resolution>),
     Inquire(Inquire),
-    Read(&'a Parts),
+    Read(&'a Parts, Option<&'a RoutedCommand>),
 }
 
 impl Step<'_> {
@@ -118,7 +118,10 @@ impl Step<'_> {
                 Kind::Finish(Finish { resolutions, forget: Vec::new() })
             }
             Self::Inquire(inquire) => Kind::Inquire(inquire),
-            Self::Read(parts) => Kind::Read(join_parts(parts, shards)),
+            Self::Read(parts, request) => {
+                contender = request.map(RoutedCommand::contender);
+                Kind::Read(join_parts(parts, shards))
+            }
         };
         TxnStep { tag: 0, gid: gid.get(), lock_wait_ms: limits.lock_wait_ms(), contender, kind: Some(kind) }
     }
@@ -284,8 +287,11 @@ impl CommandHandler {
             return Ok(());
         }
         let suspects = self.locate(probes.keys().copied());
-        let mut calls =
-            self.call(suspects, Step::Read(&probes), StepLimits { lock_wait: Duration::ZERO, ..limits });
+        let mut calls = self.call(
+            suspects,
+            Step::Read(&probes, None),
+            StepLimits { lock_wait: Duration::ZERO, ..limits },
+        );
         while let Some((shards, result)) = calls.next().await {
             if let Err(refusal) = result
                 && refusal.code() == Code::NotReady

@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::sync::Arc;
+use std::time::Duration;
 
 use flotilla_client::{Client, Ops, ShardId};
 use flotilla_env::failpoints::failpoint;
@@ -11,6 +12,7 @@ use flotilla_sim::run;
 use flotilla_sim::world::World;
 use futures::future::{join, join_all};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::time::sleep;
 
 use crate::scripted;
 
@@ -88,5 +90,44 @@ fn lost_reservations_lose_no_update() {
         world.failpoints.force(failpoint::LOST_RESERVATION);
         contend(&world, &client, &[1, 2, 3], &[0, 1].map(|shard| key_in_shard("lost", shard, 2))).await;
         assert!(world.failpoints.fired().contains_key(failpoint::LOST_RESERVATION));
+    });
+}
+
+#[test]
+fn script_commits_although_its_keys_expire_faster_than_it_runs() {
+    const KEYS: u64 = 1000;
+    simulate(async |world, client| {
+        // Hashtags put the even keys into one group and the odd ones into the other.
+        let tags = [0, 1].map(|shard| key_in_shard("tag", shard, 2));
+        let key = |index: u64| format!("{{{}}}{index}", tags[index as usize % 2]);
+        let put = |ops: Ops, index: u64| ops.put_with_ttl(key(index), "", Duration::from_millis(index));
+        client.txn((1..=KEYS).fold(Ops::new(), put)).await.expect("the puts");
+        let is_done = Cell::new(false);
+        let write = async |key: String| {
+            while !is_done.get() {
+                client.increment(key.clone(), 1).await.expect("an increment");
+            }
+        };
+        let read = async {
+            while !is_done.get() {
+                let gets = (1..=KEYS).step_by(7).fold(Ops::new(), |ops, index| ops.get(key(index)));
+                client.txn(gets).await.expect("the gets");
+                sleep(Duration::from_millis(5)).await;
+            }
+        };
+        let mut reply = String::new();
+        let script = async {
+            let keys: Vec<_> = (1..=KEYS).map(&key).collect();
+            let count = "return redis.call('incrby', 'n', redis.call('exists', unpack(KEYS)))";
+            let command = format!("EVAL \"{count}\" {KEYS} {}\r\n", keys.join(" "));
+            let mut socket =
+                BufReader::new(world.clone().connect_redis(3, address(3)).await.expect("a connection"));
+            socket.write_all(command.as_bytes()).await.expect("a write");
+            socket.read_line(&mut reply).await.expect("a reply");
+            is_done.set(true);
+        };
+        Box::pin(join(join_all(tags.iter().map(|tag| write(tag.clone()))), join(read, script))).await;
+        let count: u64 = reply.trim().trim_start_matches(':').parse().unwrap_or_else(|_| panic!("{reply}"));
+        assert!((KEYS / 4..KEYS).contains(&count), "{count} keys were left when the script committed");
     });
 }

@@ -114,7 +114,14 @@ fn kv_requests() -> Vec<SampleRequest> {
 fn reserve_request() -> kv::ReserveRequest {
     let holder = Some(kv::Holder { time_ms: 9, nonce: UNUSED_ID });
     let contender = kv::Contender { holder, account: 0, age_ms: 9, timeout_ms: 9 };
-    kv::ReserveRequest { gid: 1, contender, keys: vec![Bytes::from_static(b"reserved")], lease_ms: 9 }
+    kv::ReserveRequest {
+        gid: 1,
+        contender,
+        keys: vec![Bytes::from_static(b"reserved")],
+        lease_ms: 9,
+        may_write: true,
+        pauses_clock: true,
+    }
 }
 
 // If the `Prepare` stores an intent, that is soon aborted, because its primary has no decision on it.

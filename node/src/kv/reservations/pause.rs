@@ -1,0 +1,109 @@
+//! Pauses of a group's clock, which keep expiry from starving the holder of a reservation.
+//!
+//! A key expires when a command advances its shard's replicated time past the key's deadline, and no one sees
+//! the expiry earlier. During a pause, the holder's reads and its commit carry the time at which the pause
+//! began, which lies within its request. Other writes, ticks and the removal of expired keys wait.
+//!
+//! A pause is advisory too. A command that does not wait advances the time, and the holder's comparisons then
+//! see the expiry.
+
+use std::time::Duration;
+
+use flotilla_proto::kv_v1::{Contender, Holder, Reply};
+use flotilla_types::GroupId;
+use tokio::time::Instant;
+
+use super::{Blocker, Lease, OTHER_USER_WAIT_MAX, Reservations, Table, Waiter, key_reserved};
+
+/// A pause delays requests on any keys, so other users wait only at the start of each such period.
+const PERIOD: Duration = Duration::from_millis(2500);
+
+/// A pause, which lasts as long as the lease of its holder.
+#[derive(Clone, Copy)]
+pub(super) struct Pause {
+    holder: Holder,
+    clock_ms: u64,
+    started_at: Instant,
+    /// When the group's latest [`PERIOD`] began.
+    period_at: Instant,
+}
+
+impl Table {
+    fn active_pause(&self, gid: GroupId) -> Option<(Pause, &Lease)> {
+        let pause = *self.pauses.get(&gid)?;
+        Some((pause, self.leases.get(&pause.holder)?))
+    }
+
+    /// Returns the pause of `gid` if it precedes `waiter`.
+    pub(super) fn pause_blocker(&self, waiter: &Waiter, gid: GroupId) -> Option<Blocker> {
+        let (pause, lease) = self.active_pause(gid)?;
+        if pause.started_at >= waiter.arrived_at || waiter.holder.is_some_and(|own| own <= pause.holder) {
+            return None;
+        }
+        let ignores_others_at = waiter.ignores_others_at().min(pause.period_at + OTHER_USER_WAIT_MAX);
+        let recheck_at = match lease.account == waiter.account {
+            true => waiter.deadline(),
+            false if Instant::now() < ignores_others_at => ignores_others_at,
+            false => return None,
+        };
+        Some(Blocker { ended: lease.ended.clone(), recheck_at })
+    }
+}
+
+impl Reservations {
+    /// Pauses the clock of `gid` at `clock_ms`, unless `holder` or an older one has already paused it.
+    pub(super) fn pause(&self, gid: GroupId, holder: Holder, clock_ms: u64) {
+        let mut guard = self.table.lock();
+        let table = &mut *guard;
+        if clock_ms == 0 || !table.leases.contains_key(&holder) {
+            return;
+        }
+        let now = Instant::now();
+        let is_recent = |period_at: &Instant| now < *period_at + PERIOD;
+        table
+            .pauses
+            .retain(|_, pause| is_recent(&pause.period_at) || table.leases.contains_key(&pause.holder));
+        let period_at = table.pauses.get(&gid).map(|pause| pause.period_at).filter(is_recent).unwrap_or(now);
+        let pause = match table.active_pause(gid) {
+            Some((pause, _)) if pause.holder <= holder => Pause { period_at, ..pause },
+            _ => Pause { holder, clock_ms, started_at: now, period_at },
+        };
+        table.pauses.insert(gid, pause);
+    }
+
+    /// Returns the timestamp for a request of `holder` to `gid`, whose leader's timestamp is `now_ms`.
+    pub fn timestamp(&self, gid: GroupId, holder: Option<Holder>, now_ms: u64) -> u64 {
+        let Some(holder) = holder else { return now_ms };
+        let pause = self.table.lock().active_pause(gid).map(|(pause, _)| pause);
+        pause.filter(|pause| pause.holder == holder).map_or(now_ms, |pause| pause.clock_ms.min(now_ms))
+    }
+
+    /// Refuses a `Prepare` with `KeyReserved` if it must wait for a pause.
+    pub fn check_clock(&self, gid: GroupId, contender: &Contender) -> Result<(), Reply> {
+        self.pause_blocker(&Waiter::new(contender), gid).map_or(Ok(()), |_| Err(key_reserved()))
+    }
+
+    /// Waits until a read may commit a tick.
+    pub async fn wait_to_tick(&self, gid: GroupId, contender: &Contender) -> Result<(), Reply> {
+        self.wait_for_pause(&Waiter::new(contender), gid).await
+    }
+
+    /// Waits for the end of the current pause of `gid`, but not for a later one.
+    pub async fn wait_to_expire(&self, gid: GroupId) {
+        let ended = self.table.lock().active_pause(gid).map(|(_, lease)| lease.ended.clone());
+        if let Some(ended) = ended {
+            ended.cancelled().await;
+        }
+    }
+
+    pub(super) fn pause_blocker(&self, waiter: &Waiter, gid: GroupId) -> Option<Blocker> {
+        self.table.lock().pause_blocker(waiter, gid)
+    }
+
+    pub(super) async fn wait_for_pause(&self, waiter: &Waiter, gid: GroupId) -> Result<(), Reply> {
+        while let Some(blocker) = self.pause_blocker(waiter, gid) {
+            waiter.wait(blocker).await?;
+        }
+        Ok(())
+    }
+}
