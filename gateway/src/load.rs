@@ -16,8 +16,9 @@ use crate::error::{Error, Reason};
 use crate::gateway::Gateway;
 use crate::operations::Memory;
 
-/// The number of groups from which one load reads at a time.
-const CONCURRENT_GROUPS_MAX: usize = 16;
+/// The number of groups from which one load reads at a time. Each may answer with 9 MiB before the caller can
+/// count that, so together they take about as much as a connection may hold.
+const CONCURRENT_GROUPS_MAX: usize = 4;
 
 /// Yields atomic reads, each of which has keys with their tags and the replies to their gets.
 type Reads<'a, T> = BoxStream<'a, Result<Vec<((Bytes, T), Reply)>, Error>>;

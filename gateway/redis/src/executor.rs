@@ -19,6 +19,7 @@ use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Compare, Txn};
 use flotilla_server::shares::{Resource, UserQueue};
 use flotilla_types::{GroupId, shard_of_key};
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -37,6 +38,10 @@ const INLINE_COMMANDS_MAX: usize = 32;
 const INLINE_ARGUMENTS_MAX: usize = 2048;
 /// The gets of a direct transaction. Every replica stores their values in the session of the write.
 const DIRECT_GETS_MAX: usize = 32;
+/// After a window with writes has had a reply of this size, pipelined reads stay out of direct transactions
+/// for this long. Small values cost less in the session than in a load, which can also cause a conflict.
+const LARGE_REPLY_BYTES: usize = 16 * 1024;
+const LARGE_REPLY_MEMORY: Duration = Duration::from_secs(60);
 
 /// Executes commands. A node has one, which is cheap to clone. Dropping the future of a write leaves its
 /// outcome unknown.
@@ -48,6 +53,7 @@ struct Inner {
     queues: Queues,
     script_threads: Arc<Semaphore>,
     script_users: UserQueue,
+    large_reply_at: Mutex<Option<Instant>>,
 }
 
 impl Executor {
@@ -58,6 +64,7 @@ impl Executor {
             queues: Queues::default(),
             script_threads,
             script_users: UserQueue::new(SCRIPT_THREADS),
+            large_reply_at: Mutex::default(),
         }))
     }
 
@@ -85,10 +92,13 @@ impl Executor {
         let Some(first) = window.first() else { return Vec::new() };
         // A window that only reads causes no conflict.
         let may_share = first.watches.is_empty() && batch::may_write(window);
+        let is_mixed = may_share && !window.chunks(1).all(batch::may_write);
         let mut form = Form::DirectIfPossible;
         let mut direct = None;
-        // A direct transaction within one group takes no locks, so it gains nothing by waiting for others.
-        if !may_share || is_one_command(window) || self.groups_of(window).len() <= 1 {
+        if is_mixed && self.has_recent_large_reply() {
+            form = Form::Overlay;
+        } else if !may_share || is_one_command(window) || self.groups_of(window).len() <= 1 {
+            // A direct transaction within one group takes no locks, so it gains nothing by waiting.
             direct = Box::pin(self.execute_directly(window)).await;
             form = Form::Overlay;
         }
@@ -99,10 +109,17 @@ impl Executor {
         };
         for outcome in &mut outcomes {
             if let BatchOutcome::Done(replies) = outcome {
+                if is_mixed && replies.iter().any(|reply| batch::reply_bytes(reply) >= LARGE_REPLY_BYTES) {
+                    *self.0.large_reply_at.lock() = Some(Instant::now());
+                }
                 replies.iter_mut().for_each(|reply| batch::track(reply, &first.call.quota));
             }
         }
         outcomes
+    }
+
+    fn has_recent_large_reply(&self) -> bool {
+        self.0.large_reply_at.lock().is_some_and(|at| at.elapsed() < LARGE_REPLY_MEMORY)
     }
 
     /// Returns the groups of the keys that `batches` declare, according to the node's cached topology.

@@ -142,6 +142,18 @@ async fn window_is_one_commit_and_overlapping_windows_share_it() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn pipelined_gets_leave_the_commit_once_their_values_are_large() {
+    let fixture = Fixture::new();
+    let window = [batch(&["set {a}1 1"]), batch(&["get {a}2"])];
+    for (bytes, loads) in [(1, 0), (1, 0), (1 << 15, 0), (1 << 15, 1), (1 << 15, 2)] {
+        let value = Bytes::from(vec![0; bytes]);
+        fixture.state().put("{a}2", value.clone());
+        assert_eq!(fixture.executor.execute(&window).await[1], BatchOutcome::Done(vec![Value::Bulk(value)]));
+        assert_eq!(fixture.state().loads, loads);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn nothing_is_reported_from_a_wrong_guess() {
     let fixture = Fixture::new();
     fixture.state().put("k", "1");
@@ -176,10 +188,10 @@ async fn limit_is_not_reported_from_a_state_that_never_existed() {
 #[tokio::test(start_paused = true)]
 async fn stopped_script_takes_only_its_own_writes_out_of_a_shared_commit() {
     let fixture = Fixture::new();
-    let endings =
+    let statements =
         ["", "string.rep('a', 2^29)", "", "for i = 1, 2 do redis.call('setrange', i, 5000000, 'x') end", ""];
-    let scripts = endings.map(|ending| {
-        fixture.script(&format!("local n = redis.call('incr', KEYS[1]) {ending} return n"), &["n"])
+    let scripts = statements.map(|statement| {
+        fixture.script(&format!("local n = redis.call('incr', KEYS[1]) {statement} return n"), &["n"])
     });
     let outcomes = fixture.concurrently(scripts).await;
     assert_eq!([&outcomes[0], &outcomes[2], &outcomes[4]], [&done(1), &done(2), &done(3)]);
