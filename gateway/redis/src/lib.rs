@@ -36,6 +36,7 @@ mod output;
 mod overlay;
 pub mod parser;
 mod pipeline;
+mod readahead;
 mod script;
 mod server;
 mod strings;

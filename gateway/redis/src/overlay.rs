@@ -5,16 +5,14 @@
 //! *guesses* that it does not exist, so that the run goes on and finds further keys. The executor then loads
 //! them all, and runs the commands again unless every guess was right.
 //!
-//! A script that fails or stops at an absent key would find only one key in each run. After a few runs, the
-//! overlay therefore guesses that a key has the value of the loaded key with the most similar name. Such a
-//! run only serves to find keys, and the number of its guesses grows with the keys that the last load found.
+//! If that finds keys too slowly, [`Readahead`] supplies other guesses.
 //!
 //! The overlay records what the commands have *observed* of each loaded key: its version, or only whether it
 //! exists. [`Overlay::to_txn`] returns a transaction that applies the writes if all observations still
 //! hold. The commands would then have had the same replies and effects at the moment of the commit, which is
 //! their serialization point. A key that was only written is not compared.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::mem::take;
 use std::time::Duration;
 
@@ -30,16 +28,13 @@ use flotilla_types::limits::{TXN_BYTES_MAX, TXN_KEYS_MAX};
 use super::command::{Handler, Request};
 use super::error;
 use super::expiry::{self, Expiry};
+use super::readahead::Readahead;
 use super::value::Value;
 
 /// The total size of the values that an overlay may load.
 const LOADED_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// A value up to this size is kept even if only its metadata was needed, because a later command may need it.
 const SMALL_VALUE_BYTES_MAX: usize = 4 * 1024;
-/// The number of runs in which every guess is that the key does not exist. Most work needs no more.
-const RUNS_WITHOUT_VALUE_GUESSES: usize = 3;
-/// Each access to a key counts as a guess, so that a guessed value cannot lead a script into a cycle.
-const VALUE_GUESSES_PER_FOUND_KEY: usize = 4;
 
 /// Why a command or a script ended without a result.
 #[derive(Debug)]
@@ -121,12 +116,7 @@ pub(super) struct Overlay {
     loaded_bytes: usize,
     reads: usize,
     missing: HashMap<Bytes, Need>,
-    runs: usize,
-    /// The number of existing keys that have been loaded since the latest run.
-    found: usize,
-    /// How often this run may still guess a value, and the keys from which it takes those values.
-    value_guesses: usize,
-    examples: BTreeSet<Bytes>,
+    readahead: Readahead,
     /// Whether a run has begun, has guessed no value, and no load has contradicted its guesses.
     is_run_valid: bool,
     observed: HashMap<Bytes, (Need, Observed)>,
@@ -280,20 +270,15 @@ impl Overlay {
         }
         let entry = self.observed.entry(key.clone()).or_insert((need, observed));
         *entry = (need.max(entry.0), observed.max(entry.1));
-        if self.value_guesses > 0 && !self.loaded.contains_key(key) {
-            self.value_guesses -= 1;
+        if !self.loaded.contains_key(key) && self.readahead.take_guess() {
             self.is_run_valid = false;
             return Ok(self.most_similar(key).unwrap_or(&ABSENT));
         }
         Ok(self.loaded.get(key).unwrap_or(&ABSENT))
     }
 
-    /// Returns the example whose key has the longest common prefix with `key`.
     fn most_similar(&self, key: &Bytes) -> Option<&Loaded> {
-        let before = self.examples.range::<Bytes, _>(..key.clone()).next_back();
-        let after = self.examples.range::<Bytes, _>(key.clone()..).next();
-        let common = |other: &Bytes| other.iter().zip(key.iter()).take_while(|(a, b)| a == b).count();
-        let example: &Bytes = before.into_iter().chain(after).max_by_key(|other| common(other))?;
+        let example = self.readahead.example_for(key)?;
         // A write also loads keys that its caller may not read. Even a discarded run could reveal such a
         // value by the time that it takes.
         let readable = self.caller.as_ref()?.readable_prefixes().ok()?;
@@ -366,13 +351,8 @@ impl Overlay {
         if self.loaded.len() > TXN_KEYS_MAX {
             self.loaded.retain(|key, _| self.observed.contains_key(key));
         }
-        self.runs += 1;
-        let found = take(&mut self.found);
-        if self.may_guess && self.runs > RUNS_WITHOUT_VALUE_GUESSES {
-            self.value_guesses = VALUE_GUESSES_PER_FOUND_KEY * found;
-            let existing = self.loaded.iter().filter(|(_, loaded)| loaded.metadata.is_some());
-            self.examples = existing.map(|(key, _)| key.clone()).collect();
-        }
+        let existing = self.loaded.iter().filter(|(_, loaded)| loaded.metadata.is_some());
+        self.readahead.begin_run(existing.map(|(key, _)| key));
         self.is_run_valid = true;
         self.observed.clear();
         self.exceeded = None;
@@ -457,7 +437,9 @@ impl Overlay {
             self.loaded_bytes += value.as_ref().map_or(0, Bytes::len);
             let loaded = Loaded { metadata, value, version: reply.version, read: self.reads };
             let earlier = self.loaded.insert(key, loaded);
-            self.found += usize::from(metadata.is_some());
+            if self.may_guess && metadata.is_some() {
+                self.readahead.record_hit();
+            }
             self.is_run_valid &= metadata.is_none() && earlier.is_none();
         }
         if self.loaded_bytes > LOADED_BYTES_MAX {
