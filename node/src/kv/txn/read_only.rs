@@ -16,6 +16,7 @@ use flotilla_types::ShardId;
 use flotilla_types::mutants::{self, Mutant};
 use futures::future::try_join;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::coordinator::{Request, VoteMemory, overloaded};
 use super::routing::{Groups, Parts, Step, StepLimits, join_parts};
@@ -28,7 +29,7 @@ use crate::code_probe;
 const LATER_LOCK_WAIT: Duration = Duration::from_millis(50);
 
 impl Request {
-    /// Runs a read-only transaction. After two tries in which its keys changed, it locks them.
+    /// Runs a read-only transaction. If its keys change in two tries, or in a slow one, it locks them.
     pub async fn read(self: &Arc<Self>) -> Reply {
         loop {
             for lock_wait in [self.limits.lock_wait, LATER_LOCK_WAIT] {
@@ -38,6 +39,10 @@ impl Request {
                         count(&self.handler.txns.counters().reads_changed);
                         self.handler.txns.hit(code_probe::TXN_READ_RETRIED);
                     }
+                }
+                // A large read would otherwise use up the time of each request before it takes locks.
+                if Instant::now() >= self.routed.time_at(1) {
+                    break;
                 }
             }
             match Box::pin(self.run_attempts()).await {
