@@ -70,7 +70,7 @@ impl ShardWriteBatch<'_, '_> {
         // tombstones of all entries removed earlier.
         let start = prefix.key(KeySpace::Expiry, &[&self.state.next_expiry_ms.to_be_bytes()]);
         let is_locked = |entry: &Result<_, _>| match (entry, open) {
-            (Ok(Some(RowKey::Expiry { key, .. })), Some(open)) => open.write_blocker(key).is_some(),
+            (Ok(Some(RowKey::Expiry { key, .. })), Some(open)) => open.lock_holder(key).is_some(),
             _ => false,
         };
         let rows = self.rows.scan(&start, &prefix.key_space_end(KeySpace::Expiry));

@@ -232,7 +232,7 @@ fn keep_copy(state: &mut ShardState, shard: ShardId, config: ConfigNum, reset: &
         // again, or a stale compare-and-set would succeed, and a retry of a lost write must not look new.
         state.counter = state.counter.max(reset.version_floor);
         // Likewise, lost commands may have removed keys, used prepare numbers and ended epochs.
-        state.removed = state.counter;
+        state.forget_key_history();
         state.prepares = state.prepares.max(reset.version_floor);
         state.txn_epoch = state.txn_epoch.max(reset.version_floor);
         state.time_ms = state.time_ms.max(state.to_replicated_ms(now_ms));

@@ -2,12 +2,12 @@
 //!
 //! There are no tombstones. The shard's state lists the removed rows with the highest versions by the hashes
 //! of their keys, and has one upper bound for all others. A comparison therefore fails needlessly only if
-//! more than [`REMOVALS_MAX`] other keys were both written and removed since its read, or if one was and the
-//! shard has moved, which carries only a bound.
+//! more than [`REMOVALS_MAX`] other keys were both written and removed since its read.
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::state::{Removal, ShardState};
+use crate::api::Removal;
+use crate::state::ShardState;
 
 /// The length of the list. It is short because every write copies the shard's state.
 const REMOVALS_MAX: usize = 16;
@@ -15,10 +15,14 @@ const REMOVALS_MAX: usize = 16;
 impl ShardState {
     /// Records that the row of `key` with this version is no longer stored.
     pub(crate) fn record_removal(&mut self, key: &[u8], version: u64) {
-        if version <= self.removed_version(key) {
+        self.add_removal(Removal { key_hash: hash(key), version });
+    }
+
+    /// Like [`Self::record_removal`], for a key whose hash is known.
+    pub(crate) fn add_removal(&mut self, Removal { key_hash, version }: Removal) {
+        if version <= self.removed_version_by_hash(key_hash) {
             return;
         }
-        let key_hash = hash(key);
         self.removals.retain(|removal| removal.key_hash != key_hash);
         let index = self.removals.partition_point(|removal| removal.version < version);
         self.removals.insert(index, Removal { key_hash, version });
@@ -29,14 +33,19 @@ impl ShardState {
 
     /// Returns an upper bound on the versions of the removed rows of `key`.
     pub(crate) fn removed_version(&self, key: &[u8]) -> u64 {
-        let key_hash = hash(key);
+        self.removed_version_by_hash(hash(key))
+    }
+
+    fn removed_version_by_hash(&self, key_hash: u32) -> u64 {
         let listed = self.removals.iter().find(|removal| removal.key_hash == key_hash);
         self.removed.max(listed.map_or(0, |removal| removal.version))
     }
 
-    /// Returns an upper bound on the versions of all removed rows.
-    pub(crate) fn highest_removed_version(&self) -> u64 {
-        self.removed.max(self.removals.last().map_or(0, |removal| removal.version))
+    /// Records that any key may have been created or removed at any version so far.
+    pub(crate) fn forget_key_history(&mut self) {
+        self.removed = self.counter;
+        self.removals.clear();
+        self.key_set_version = self.counter;
     }
 }
 

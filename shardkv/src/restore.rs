@@ -193,7 +193,7 @@ impl ShardKv {
         let mut state = writes.state;
         state.counter = state.counter.max(batch.counter);
         // A dump does not say which keys were removed.
-        state.removed = state.counter;
+        state.forget_key_history();
         state.restored_time_ms = state.restored_time_ms.max(batch.time_ms);
         state.floor_ms = state.floor_ms.max(batch.floor_ms);
         let mut clock = batch.clock.unwrap_or_default();
@@ -267,7 +267,7 @@ impl ShardKv {
             // The dumped cluster went on to issue versions, also in shards that were empty. Issuing one of
             // them again would let a stale compare-and-set succeed.
             state.counter = raised_counter(state.counter, publish.now_ms);
-            state.removed = state.counter;
+            state.forget_key_history();
             state.time_ms = state.time_ms.max(std::mem::take(&mut state.restored_time_ms));
             self.store_shard(rows, shard, state);
         }

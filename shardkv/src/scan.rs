@@ -21,7 +21,7 @@ use flotilla_types::limits::{KEY_BYTES_MAX, SCAN_BYTES_MAX, SCAN_ROWS_MAX};
 use flotilla_types::{EngineError, Reader, ShardId};
 
 use crate::api::txn::Intent;
-use crate::api::{Code, QueryResult, Reply, ScanPage, ScanQuery, ScanRow, ShardPhase};
+use crate::api::{Code, KeySet, QueryResult, Reply, ScanPage, ScanQuery, ScanRow, ShardPhase};
 use crate::read::{Visibility, time_under_lock, visibility};
 use crate::rows::{KEY_SPACE_PREFIX_BYTES, KeySpace, ShardPrefix};
 use crate::state::ShardState;
@@ -54,6 +54,9 @@ impl ShardKv {
         let config = self.served_reply(first, Reply::ok()).config;
         let version = self.state(first).counter;
         let mut page = ScanPage { config, version, ..ScanPage::default() };
+        if query.key_sets {
+            return Ok(self.scan_key_sets(query, page));
+        }
         let rows_max = if query.rows_max == 0 { SCAN_ROWS_MAX } else { query.rows_max.min(SCAN_ROWS_MAX) };
         let mut merge = Merge::new(rows, query, rows_max);
         for &shard in &query.shards {
@@ -110,6 +113,28 @@ impl ShardKv {
         let next_row = merge.heap.pop().map(|Reverse(next)| Bytes::from(next.key));
         page.next = next_row.into_iter().chain(locked_key.cloned()).min();
         Ok(QueryResult::Page(page))
+    }
+
+    fn scan_key_sets(&self, query: &ScanQuery, mut page: ScanPage) -> QueryResult {
+        // Permissions are checked for the range, and a key set tells of all keys.
+        if !query.start.is_empty() || !query.end.is_empty() {
+            let message = "a scan of key sets takes no prefix, range or cursor";
+            return QueryResult::Reply(self.with_gid(Reply::refused(Code::Invalid, message)));
+        }
+        for &shard in &query.shards {
+            if self.refuse_scan_of(shard, query).is_some() {
+                page.omitted_shards.push(shard);
+                continue;
+            }
+            let state = self.state(shard);
+            page.key_sets.push(KeySet {
+                shard: shard.get(),
+                version: state.key_set_version,
+                keys: state.keys,
+                is_locked: self.served_txns(shard).is_some_and(|open| open.key_set_blocker().is_some()),
+            });
+        }
+        QueryResult::Page(page)
     }
 
     // Returns the first exclusively locked key in the range and the shards that the page covers.

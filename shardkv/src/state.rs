@@ -5,7 +5,7 @@ use flotilla_types::shares::Ledger;
 use flotilla_types::{ConfigNum, GroupId, ShardId};
 
 use crate::api::feed::FeedState;
-use crate::api::{ShardClock, ShardPhase, TransferCursor};
+use crate::api::{Removal, ShardClock, ShardPhase, TransferCursor};
 use crate::rows::ShardPrefix;
 
 /// The group-wide state.
@@ -155,23 +155,15 @@ pub struct ShardState {
     /// The removed rows with the highest versions, in ascending order of versions.
     #[prost(message, repeated, tag = "34")]
     pub removals: Vec<Removal>,
+    /// The write counter after the last write that created a key, deleted one or changed its expiry time.
+    #[prost(uint64, tag = "35")]
+    pub key_set_version: u64,
     /// The number of intents and decisions.
     #[prost(uint64, tag = "33")]
     pub txn_rows: u64,
     /// The change feed, while the shard is watched. It is boxed because every write clones this state.
     #[prost(message, optional, boxed, tag = "40")]
     pub feed: Option<Box<FeedState>>,
-}
-
-/// A row that was deleted, or removed after its expiry.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct Removal {
-    /// The hash of its key.
-    #[prost(fixed32, tag = "1")]
-    pub key_hash: u32,
-    /// Its version.
-    #[prost(uint64, tag = "2")]
-    pub version: u64,
 }
 
 /// The phase of a shard that is not absent.
@@ -313,7 +305,7 @@ impl ShardState {
     pub(crate) fn reset(&mut self, config: ConfigNum) {
         self.start_empty(config);
         self.counter = 0;
-        self.removed = 0;
+        self.forget_key_history();
         self.restored_time_ms = 0;
     }
 
@@ -337,8 +329,6 @@ impl ShardState {
     }
 
     fn reset_counts(&mut self) {
-        self.removed = self.highest_removed_version();
-        self.removals.clear();
         self.feed = None;
         self.keys = 0;
         self.bytes = 0;

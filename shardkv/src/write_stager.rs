@@ -201,6 +201,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
                     stored.map_or(0, |row| row.version).max(batch.state.removed_version(&compare.key))
                         <= *version
                 }
+                (Some(Condition::KeySetVersion(version)), _) => batch.state.key_set_version == *version,
                 _ => false,
             };
             if !holds {
@@ -453,6 +454,11 @@ impl StagedWrite {
             }
             if staged.row.is_none() {
                 batch.state.record_removal(&key, staged.created_version);
+            }
+            // A row that replaces an expired one has another expiry time, so this covers every creation.
+            let old_expiry = staged.location.header().map(|row| row.expires_at_ms);
+            if old_expiry != staged.row.as_ref().map(|row| row.expires_at_ms) {
+                batch.state.key_set_version = batch.state.counter;
             }
             batch.set_data(&key, staged.location, staged.row.as_ref());
             let value = staged.row.map_or(0, |row| DataRow::HEADER_BYTES + row.value.len());

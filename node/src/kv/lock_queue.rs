@@ -29,6 +29,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::REQUEST_BYTES_MIN;
+use super::reservations::ALL_KEYS;
 use crate::code_probe;
 
 /// How often a ticket checks whether it still has to wait.
@@ -161,12 +162,14 @@ impl LockQueue {
         )
     }
 
-    /// Waits for the end of all tickets that claim one of `keys` now.
+    /// Waits for the end of all tickets that claim one of `keys` now. [`ALL_KEYS`] matches every claim.
     pub async fn wait_for_tickets(&self, keys: &[Bytes]) {
         let mut tickets = BTreeMap::new();
         for key in keys {
             let all = self.0.claims.lock();
-            for ((_, number), (_, dropped)) in all.by_key.range((key.clone(), 0)..(key.clone(), u64::MAX)) {
+            let claims = all.by_key.range((key.clone(), 0)..);
+            for ((_, number), (_, dropped)) in claims.take_while(|((it, _), _)| it == key || *key == ALL_KEYS)
+            {
                 tickets.entry(*number).or_insert_with(|| dropped.clone());
             }
         }

@@ -10,6 +10,7 @@
 //! - No transaction waits with intents, for which the holder's reads may be waiting. Its coordinator waits
 //!   before the first attempt, and a participant refuses a `Prepare` at once.
 //! - A request waits only briefly for another user's reservation of a key that this user may not write.
+//! - A holder may reserve [`ALL_KEYS`]. A user other than an admin gets them for at most half of the time.
 //!
 //! A holder whose keys keep expiring also [pauses the clocks](pause) of their groups.
 
@@ -28,6 +29,7 @@ use flotilla_proto::kv_v1::{Code, Contender, Holder, Op, Reply, ReserveRequest, 
 use flotilla_raft_store::Group;
 use flotilla_server::shares::{Account, Charge};
 use flotilla_shardkv::ShardKv;
+use flotilla_types::shares::UNMETERED;
 use flotilla_types::{GroupId, shard_of_key};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
@@ -40,6 +42,8 @@ use super::lock_queue::Ticket;
 use super::reply::{invalid, wrong_leader};
 use super::shares::{Activity, PoolShares};
 
+/// Stands for all keys on the node. No real key is empty.
+pub(super) static ALL_KEYS: Bytes = Bytes::new();
 /// The bounds of a lease. The longest covers one run of a script.
 const LEASE_MIN: Duration = Duration::from_millis(250);
 const LEASE_MAX: Duration = Duration::from_secs(6);
@@ -72,6 +76,8 @@ struct Table {
     pauses: BTreeMap<GroupId, Pause>,
     /// The highest [`Holder::time_ms`] so far.
     latest_ms: u64,
+    /// When each user who has recently held [`ALL_KEYS`] may have them again.
+    cooldowns: BTreeMap<Account, Instant>,
 }
 
 /// The keys of one holder, in all groups of the node.
@@ -154,7 +160,13 @@ impl Table {
         // The nearest comes first, so that the end of a lease wakes only the next holder.
         let older =
             |key: &Bytes| self.grants.range((key.clone(), Holder::default())..(key.clone(), own)).rev();
-        keys.into_iter().flat_map(older).find_map(|((key, holder), granted_at)| {
+        let mut keys = keys.into_iter().peekable();
+        keys.peek()?;
+        keys.chain([&ALL_KEYS]).flat_map(older).find_map(|((key, holder), granted_at)| {
+            // A holder that waits for its cooldown must not delay anyone.
+            if *key == ALL_KEYS && granted_at.is_none() {
+                return None;
+            }
             let lease = self.leases.get(holder).filter(|_| counts(*granted_at))?;
             let recheck_at = match lease.account == waiter.account || lease.writable.contains(key) {
                 true => waiter.deadline(),
@@ -163,6 +175,15 @@ impl Table {
             };
             Some(Blocker { ended: lease.ended.clone(), recheck_at })
         })
+    }
+
+    /// Returns the cooldown that keeps `holder` from getting [`ALL_KEYS`], if it waits for them.
+    fn cooldown(&self, holder: Holder) -> Option<Blocker> {
+        let lease = self.leases.get(&holder)?;
+        let recheck_at = *self.cooldowns.get(&lease.account)?;
+        let is_waiting = self.grants.get(&(ALL_KEYS.clone(), holder))?.is_none();
+        (is_waiting && Instant::now() < recheck_at)
+            .then(|| Blocker { ended: lease.ended.clone(), recheck_at })
     }
 
     /// Grants `keys` to `holder`, and returns those that it did not have.
@@ -182,6 +203,14 @@ impl Table {
 
     fn release(&mut self, holder: Holder) {
         let Some(lease) = self.leases.remove(&holder) else { return };
+        if lease.account != UNMETERED
+            && let Some(&Some(granted_at)) = self.grants.get(&(ALL_KEYS.clone(), holder))
+        {
+            let now = Instant::now();
+            self.cooldowns.retain(|_, ends_at| *ends_at > now);
+            let ends_at = self.cooldowns.entry(lease.account).or_insert(now);
+            *ends_at = Instant::max(*ends_at, now + granted_at.elapsed());
+        }
         for key in lease.keys {
             self.grants.remove(&(key, holder));
         }
@@ -240,7 +269,8 @@ impl Reservations {
                 lease.expires_at = lease.expires_at.max(now + duration);
                 let pause =
                     table.pause_blocker(&waiter, GroupId(request.gid)).filter(|_| request.pauses_clock);
-                match pause.or_else(|| table.blocker(&waiter, &request.keys, |_| true)) {
+                let older = pause.or_else(|| table.blocker(&waiter, &request.keys, |_| true));
+                match older.or_else(|| table.cooldown(holder)) {
                     Some(blocker) => blocker,
                     None => return Ok(table.grant(holder, &request.keys)),
                 }
@@ -328,6 +358,11 @@ impl CommandHandler {
         }
         let group = self.group(gid)?;
         let omitted_shards = self.retain_served(&group, &mut request.keys)?;
+        if request.all_keys {
+            request.keys = vec![ALL_KEYS.clone()];
+        } else {
+            request.keys.retain(|key| *key != ALL_KEYS);
+        }
         let new_keys = self.txns.reservations().acquire(&self.pools, holder, &request).await?;
         if request.pauses_clock {
             let clock_ms = group.command_timestamp().await;
@@ -534,6 +569,21 @@ mod tests {
         reservations.release(holder(1));
         assert_eq!(times(), [99; 3]);
         assert!(!is_stopped(contender(None, USER)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn user_reserves_all_keys_for_half_of_the_time_at_most() {
+        let fixture = Fixture::new();
+        fixture.acquire(holder(1), USER, "", 0).await;
+        sleep(Duration::from_millis(10)).await;
+        assert!(fixture.reservations.check(&contender(None, USER), []).is_ok(), "a read does not wait");
+        let times = tokio::join!(
+            fixture.write(contender(Some(holder(1)), USER), "k"),
+            fixture.write(contender(None, USER), "k"),
+            fixture.acquire(holder(2), USER, "", 0),
+            fixture.acquire(holder(3), USER, "k", 0),
+        );
+        assert_eq!(times, (Ok(10), Ok(250), 500, 250));
     }
 
     #[tokio::test(start_paused = true)]

@@ -247,6 +247,7 @@ fn parse_scan(request: &ScanRequest) -> Result<ScanQuery, Reply> {
         end,
         rows_max: limit.min(SCAN_ROWS_MAX),
         keys_only: request.keys_only,
+        key_sets: request.key_sets,
         include_sealed: request.include_sealed && request.consistency() == Consistency::Stale,
         // `CommandHandler::scan` chooses the mode of each read.
         locks: LockMode::default(),
@@ -263,6 +264,7 @@ fn page_response(page: ScanPage) -> ScanResponse {
         Ok(cursor) => ScanResponse {
             refusal: None,
             rows: page.rows,
+            key_sets: page.key_sets,
             cursor: cursor.unwrap_or_default().into(),
             config: page.config,
             version: page.version,

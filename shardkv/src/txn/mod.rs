@@ -33,6 +33,9 @@
 //! | stale read                 | ignores locks                                                             |
 //! | `Expire`                   | skips the key, and `Finish` makes it due again                            |
 //!
+//! A comparison of a shard's *key set* takes a shared lock on all keys of the shard, also the missing ones.
+//! Expiry does not change the version of the key set, and ignores that lock.
+//!
 //! **Versions.** `Prepare` reserves the versions of its writes, so that the vote can report them. No other
 //! write of those keys comes in between, so each key's versions ascend. `Finish` advances the write counter
 //! again, for the positions of its events. A change feed therefore never waits for an intent.

@@ -26,6 +26,10 @@ pub(crate) struct OpenTxns {
     pub(super) decisions: BTreeMap<AttemptId, Arc<Decision>>,
     /// Whether a lock is exclusive, by key and prepare number.
     pub(super) locks: BTreeMap<(Bytes, u64), bool>,
+    /// The prepare numbers of the intents that may write.
+    writers: BTreeSet<u64>,
+    /// Those of the intents that compare the key set. Each has a shared lock on the whole shard.
+    shard_locks: BTreeSet<u64>,
     /// The total size of the encoded intents.
     pub(super) intent_bytes: u64,
     /// The sum of their [`held_bytes`].
@@ -45,8 +49,18 @@ impl OpenTxns {
         (locked == key && *is_exclusive).then(|| &*self.intents[number])
     }
 
+    /// Returns an intent that keeps a request from comparing the key set.
+    pub(crate) fn key_set_blocker(&self) -> Option<&Intent> {
+        self.writers.first().map(|number| &*self.intents[number])
+    }
+
     /// Returns an intent that keeps a request from writing `key`.
-    pub(crate) fn write_blocker(&self, key: &Bytes) -> Option<&Intent> {
+    fn write_blocker(&self, key: &Bytes) -> Option<&Intent> {
+        self.lock_holder(key).or_else(|| self.shard_locks.first().map(|number| &*self.intents[number]))
+    }
+
+    /// Returns an intent that has a lock on `key` itself.
+    pub(crate) fn lock_holder(&self, key: &Bytes) -> Option<&Intent> {
         let ((locked, number), _) = self.locks.range((key.clone(), 0)..).next()?;
         (locked == key).then(|| &*self.intents[number])
     }
@@ -82,6 +96,12 @@ impl OpenTxns {
                 *self.locks.entry((key.clone(), intent.number)).or_default() |= is_exclusive;
             }
         }
+        if !intent.part.is_read_only() {
+            self.writers.insert(intent.number);
+        }
+        if intent.part.key_set_compares().next().is_some() {
+            self.shard_locks.insert(intent.number);
+        }
         self.intent_bytes += intent.encoded_len() as u64;
         self.held_bytes += held_bytes(&intent);
         self.intents.insert(intent.number, Arc::new(intent));
@@ -92,6 +112,8 @@ impl OpenTxns {
         for key in intent.part.keys().chain(&intent.expiring_keys) {
             self.locks.remove(&(key.clone(), number));
         }
+        self.writers.remove(&number);
+        self.shard_locks.remove(&number);
         self.intent_bytes -= intent.encoded_len() as u64;
         self.held_bytes -= held_bytes(&intent);
         if self.intents.is_empty() {
@@ -163,11 +185,16 @@ impl ShardKv {
         if self.open_txns.is_empty() {
             return None;
         }
-        part.accesses().find_map(|(key, writes)| {
+        let on_keys = part.accesses().filter_map(|(key, writes)| {
             let shard = shard_of_key(key, self.options.shards);
-            let intent = self.served_txns(shard)?.blocker((key, writes))?;
-            (Some(intent.attempt) != own).then(|| intent.conflict(shard))
-        })
+            Some((shard, self.served_txns(shard)?.blocker((key, writes))?))
+        });
+        let on_key_sets = part.key_set_compares().filter_map(|compare| {
+            let shard = shard_of_key(&compare.key, self.options.shards);
+            Some((shard, self.served_txns(shard)?.key_set_blocker()?))
+        });
+        let (shard, intent) = on_keys.chain(on_key_sets).find(|(_, intent)| Some(intent.attempt) != own)?;
+        Some(intent.conflict(shard))
     }
 
     /// Returns whether the group holds `shard` and answers for it.
@@ -251,7 +278,9 @@ impl ShardKv {
         let state = self.state(shard);
         last.prepares = state.prepares;
         last.txn_epoch = state.txn_epoch;
-        last.removed = state.highest_removed_version();
+        last.removed = state.removed;
+        last.removals.clone_from(&state.removals);
+        last.key_set_version = state.key_set_version;
         let Some(open) = self.open_txns.get(&shard) else { return };
         if !mutants::is_injected(Mutant::IntentsNotMoved) {
             last.intents = open.intents.values().map(|intent| Intent::clone(intent)).collect();
@@ -264,6 +293,8 @@ impl ShardKv {
         batch.state.prepares = batch.state.prepares.max(last.prepares);
         batch.state.txn_epoch = batch.state.txn_epoch.max(last.txn_epoch);
         batch.state.removed = batch.state.removed.max(last.removed);
+        last.removals.iter().for_each(|removal| batch.state.add_removal(*removal));
+        batch.state.key_set_version = last.key_set_version;
         last.intents.iter().for_each(|intent| self.put_intent(batch, intent.clone()));
         last.decisions.iter().for_each(|decision| self.put_decision(batch, decision.clone()));
     }

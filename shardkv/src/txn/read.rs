@@ -29,7 +29,8 @@ impl ShardKv {
         };
         for (&shard, part) in &parts {
             let Some(open) = self.locks_for_read(shard, LockMode::Wait) else { continue };
-            if let Some(intent) = part.keys().find_map(|key| open.read_blocker(key)) {
+            let writer = part.key_set_compares().next().and(open.key_set_blocker());
+            if let Some(intent) = writer.or_else(|| part.keys().find_map(|key| open.read_blocker(key))) {
                 return Ok(QueryResult::Locked(intent.conflict(shard)));
             }
         }
@@ -65,6 +66,10 @@ impl ShardKv {
                     Some((Visibility::Expired, _)) | None => Condition::AbsentSince(state.counter),
                 };
                 unchanged.push(Compare { key: key.clone(), condition: Some(condition) });
+            }
+            if let Some(compare) = part.key_set_compares().next() {
+                let condition = Some(Condition::KeySetVersion(state.key_set_version));
+                unchanged.push(Compare { key: compare.key.clone(), condition });
             }
             votes.push(ReadVote { evaluation, unchanged, shard: shard.get() });
         }

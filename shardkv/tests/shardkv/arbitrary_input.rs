@@ -78,6 +78,7 @@ fn any_txn() -> BoxedStrategy<Txn> {
         number().prop_map(Condition::Version),
         any::<bool>().prop_map(Condition::Exists),
         number().prop_map(Condition::AbsentSince),
+        number().prop_map(Condition::KeySetVersion),
     ];
     let compare = (bytes(), prop::option::weighted(0.95, condition))
         .prop_map(|(key, condition)| Compare { key, condition });
@@ -414,7 +415,8 @@ proptest! {
             let rows_max = bytes_max;
             let keys_only = seal;
             let include_sealed = seal;
-            let scan = ScanQuery { shards, start, end, rows_max, keys_only, include_sealed, locks };
+            let key_sets = rows_max % 4 == 3;
+            let scan = ScanQuery { shards, start, end, rows_max, keys_only, include_sealed, key_sets, locks };
             group.leader.query(Query::Scan { scan, now_ms });
         }
         let position = |after| FeedPosition { shard: shard.get(), after };

@@ -32,4 +32,6 @@ pub use generated::*;
 pub use idempotency::{IDEMPOTENCY_CALL_MAX, IDEMPOTENCY_KEY_BYTES_MAX, IDEMPOTENCY_WINDOW};
 pub use query::{LockMode, Query, QueryResult, ScanPage, ScanQuery};
 pub use transfer::ROUNDS_SEALED;
-pub use transfer::{Chunk, ExpiringKey, FinalShardState, Row, RowKind, SideloadedRows, TransferReply};
+pub use transfer::{
+    Chunk, ExpiringKey, FinalShardState, Removal, Row, RowKind, SideloadedRows, TransferReply,
+};

@@ -102,6 +102,8 @@ pub struct ScanQuery {
     pub keys_only: bool,
     /// Whether to read a shard even if it is sealed. Only a stale scan may.
     pub include_sealed: bool,
+    /// Whether to return [`ScanPage::key_sets`] instead of rows. The range must be unbounded.
+    pub key_sets: bool,
     /// How to treat exclusive locks. A page ends before a locked key, so it waits only for a lock on `start`.
     pub locks: LockMode,
 }
@@ -147,6 +149,8 @@ pub struct ScanPage {
     pub next: Option<Bytes>,
     /// The requested shards that this page does not cover, in ascending order.
     pub omitted_shards: Vec<ShardId>,
+    /// If requested, the key set of each shard that this page covers.
+    pub key_sets: Vec<super::KeySet>,
     /// The latest config in which this group owned the first shard.
     pub config: u64,
     /// The first shard's write counter.

@@ -86,9 +86,15 @@ pub struct FinalShardState {
     /// The shard's transaction epoch.
     #[prost(uint64, tag = "11")]
     pub txn_epoch: u64,
-    /// The highest version of any row that was deleted or removed after its expiry.
+    /// An upper bound on the versions of the rows that were deleted or have expired, except for `removals`.
     #[prost(uint64, tag = "12")]
     pub removed: u64,
+    /// The removed rows with the highest versions.
+    #[prost(message, repeated, tag = "15")]
+    pub removals: Vec<Removal>,
+    /// The version of the shard's [key set](super::KeySet).
+    #[prost(uint64, tag = "16")]
+    pub key_set_version: u64,
     /// The shard's intents.
     #[prost(message, repeated, tag = "13")]
     pub intents: Vec<super::txn::Intent>,
@@ -98,6 +104,17 @@ pub struct FinalShardState {
     /// The shard's change feed, if it has one.
     #[prost(message, optional, tag = "20")]
     pub feed: Option<super::feed::FeedState>,
+}
+
+/// A row that was deleted, or removed after its expiry.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
+pub struct Removal {
+    /// The hash of its key.
+    #[prost(fixed32, tag = "1")]
+    pub key_hash: u32,
+    /// Its version.
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
 }
 
 /// One chunk of a moving shard. It has a row or an event, unless the copy has caught up with the source.

@@ -57,6 +57,11 @@ impl Txn {
         self.compares.iter().map(|compare| (&compare.key, false)).chain(ops)
     }
 
+    /// Returns the comparisons that are about the key set of a whole shard.
+    pub fn key_set_compares(&self) -> impl Iterator<Item = &Compare> {
+        self.compares.iter().filter(|compare| matches!(compare.condition, Some(Condition::KeySetVersion(_))))
+    }
+
     /// Returns the first key with the highest slot, or `None` if there is no key. It depends on slots rather
     /// than shards, so that a retry finds its session after a restore into another number of shards.
     pub fn primary_key(&self) -> Option<&Bytes> {

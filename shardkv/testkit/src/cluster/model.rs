@@ -244,6 +244,7 @@ impl ShardModel {
                 Condition::Value(value) => found.is_some_and(|found| found.bytes == value[..]),
                 Condition::Version(version) => found.map_or(0, |found| found.version) == *version,
                 Condition::Exists(exists) => found.is_some() == *exists,
+                Condition::KeySetVersion(_) => panic!("the model does not track the versions of key sets"),
                 Condition::AbsentSince(_) => panic!("the model does not know when expired keys are removed"),
             }
         });

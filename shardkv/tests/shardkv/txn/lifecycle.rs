@@ -201,6 +201,7 @@ fn restore_needs_a_group_without_intents_and_knows_no_history() {
     }
     let raised = flotilla_types::clock::raised_counter(7, 0);
     assert_eq!([raised - 1, raised].map(|version| holds(&mut fixture, version)), [false, true]);
+    assert_eq!(fixture.key_set().version, raised);
 }
 
 #[test]
@@ -242,6 +243,7 @@ fn participant_that_forgot_commands_reuses_no_number_and_releases_its_locks() {
         fixture.committed(append_to_all("x"));
         fixture.force(1, survivor);
         fixture.recover(0, refill);
+        assert!(fixture.key_set().version >= VERSION_FLOOR);
         let absent = txn(vec![compare(A3, Condition::AbsentSince(0))], vec![get(P)], Vec::new());
         let vote = fixture.prepared(absent).votes.remove(0);
         assert_eq!((vote.intent.number, vote.evaluation.compares_hold), (VERSION_FLOOR + 1, false));

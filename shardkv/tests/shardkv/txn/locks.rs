@@ -21,7 +21,7 @@ impl Fixture {
     }
 
     /// Commits `Expire` in shard 0, and returns how many rows are left.
-    fn sweep(&mut self) -> u64 {
+    pub(super) fn sweep(&mut self) -> u64 {
         let tick = Tick { shard: 0, now_ms: self.cluster.now_ms };
         self.serving(0).commit(Kind::Expire(tick));
         self.status(0).keys
@@ -47,7 +47,7 @@ impl Fixture {
         self.serving(shard).leader.query(query)
     }
 
-    fn vote(&mut self, part: Txn) -> ReadVote {
+    pub(super) fn vote(&mut self, part: Txn) -> ReadVote {
         match self.read_txn(part) {
             QueryResult::ReadTxn(mut votes) => votes.remove(0),
             other => panic!("expected a vote: {other:?}"),
@@ -55,7 +55,7 @@ impl Fixture {
     }
 
     /// Runs the second round of a read.
-    fn is_unchanged(&mut self, vote: &ReadVote) -> bool {
+    pub(super) fn is_unchanged(&mut self, vote: &ReadVote) -> bool {
         self.vote(txn(vote.unchanged.clone(), Vec::new(), Vec::new())).evaluation.compares_hold
     }
 }
@@ -270,8 +270,10 @@ fn few_other_removals_do_not_fail_a_comparison_and_many_do_not_hide_one() {
     let removed = fixture.vote(ops(vec![get(A2)]));
     fixture.write(put(A2, b"", 0));
     fixture.write(delete(A2));
-    for _ in 0..2 {
+    for owner in [1, 2, 1] {
         fixture.create_and_delete(15);
+        fixture.assign([owner, 2, 3]);
+        fixture.cluster.settle();
         assert_eq!([&untouched, &removed].map(|vote| fixture.is_unchanged(vote)), [true, false]);
     }
     fixture.create_and_delete(16);
