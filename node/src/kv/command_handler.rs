@@ -307,9 +307,7 @@ impl CommandHandler {
     pub(super) async fn execute(&self, routed: &mut RoutedCommand) -> Reply {
         let gid = routed.gid();
         let reply = timeout_at(routed.deadline, self.execute_with_retry(routed)).await;
-        let mut reply = reply.map_or_else(|_| timed_out(gid), hide_key_locked);
-        self.quota.track_results(&mut reply);
-        self.hooks.on_reply(reply)
+        self.hooks.on_reply(reply.map_or_else(|_| timed_out(gid), hide_key_locked))
     }
 
     /// Returns the local replica of a group, or the redirect for a client that asked the wrong node.
@@ -362,16 +360,14 @@ impl CommandHandler {
         } else if is_write {
             self.throttle.wait(gid, shard, routed.deadline).await;
         }
-        let _reservation = match super::quota::reserve_for_txn(&self.quota, gid, &routed.op).await {
-            Ok(reservation) => reservation,
-            Err(refusal) => return refusal,
-        };
         let mut state = ParkState::default();
         loop {
             let reply = if let Some(OpKind::Get(get)) = &routed.op.kind {
                 self.get(routed, &get.key).await
             } else if self.needs_coordinator(routed) {
                 Box::pin(self.coordinate(routed)).await
+            } else if super::quota::reads_and_writes(&routed.op) {
+                self.write_with_gets(routed).await
             } else {
                 self.write(std::slice::from_mut(routed)).await;
                 match routed.take_reply() {

@@ -13,6 +13,7 @@ use flotilla_server::quota::{ClientQuota, ReadPath, Reservation};
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::{Query, QueryResult};
 use flotilla_types::{GroupId, PerformanceHints};
+use futures::future::BoxFuture;
 
 use super::reply::{read_refusal, wrong_leader};
 
@@ -118,23 +119,60 @@ fn attempt(
     Ok(Attempt::Done(result, quota.reserve(reply_bytes)))
 }
 
-/// Reserves memory for the reply to `op` if it is a transaction with gets and writes. Such a reply is built
-/// by apply, which cannot wait, and is limited by the budget of its log entry.
-pub(super) async fn reserve_for_txn(
+/// Returns whether `op` is a transaction with gets and writes. Its reply is built by apply or read from its
+/// session, neither of which can wait for memory.
+pub(super) fn reads_and_writes(op: &Op) -> bool {
+    let Some(Kind::Txn(txn)) = &op.kind else { return false };
+    !txn.is_read_only() && txn.ops().any(|op| matches!(op.kind, Some(Kind::Get(_))))
+}
+
+/// Runs `work`, which executes `op`, and counts the values of its reply as unsent. Call it in a task of its
+/// own: a stream is not polled while its client does not read, and so would count nothing.
+pub(super) async fn with_counted_reply(
     quota: &ClientQuota,
     gid: GroupId,
     op: &Op,
-) -> Result<Option<Reservation>, Reply> {
-    let Some(Kind::Txn(txn)) = &op.kind else { return Ok(None) };
-    if txn.is_read_only() || !txn.ops().any(|op| matches!(op.kind, Some(Kind::Get(_)))) {
-        return Ok(None);
+    work: BoxFuture<'_, Reply>,
+) -> Reply {
+    let expected_bytes = if reads_and_writes(op) { TXN_REPLY_BYTES } else { 0 };
+    if expected_bytes > 0 && !quota.wait_for_memory(expected_bytes).await {
+        return out_of_memory(gid);
     }
-    let has_memory = quota.wait_for_memory(TXN_REPLY_BYTES).await;
-    if has_memory { Ok(quota.reserve(TXN_REPLY_BYTES)) } else { Err(out_of_memory(gid)) }
+    let _reservation = quota.reserve(expected_bytes);
+    let mut reply = work.await;
+    quota.track_results(&mut reply);
+    reply
 }
 
 fn out_of_memory(gid: GroupId) -> Reply {
     let message = "the node holds too many replies that their clients have not received yet: read the \
                    replies to earlier requests, then retry";
     Reply { gid: gid.get(), retry_after_ms: RETRY_AFTER_MS, ..Reply::refused(Code::Overloaded, message) }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use flotilla_proto::kv_v1::{Delete, Get, Txn};
+    use flotilla_types::limits::VALUE_BYTES_MAX;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn unsent_replies_of_transactions_keep_further_ones_from_starting() {
+        let quota = ClientQuota::standalone();
+        let kinds = [Kind::Get(Get { key: "a".into() }), Kind::Delete(Delete { key: "b".into() })];
+        let then_ops = kinds.map(|kind| Op { kind: Some(kind) }).into();
+        let op = Op { kind: Some(Kind::Txn(Txn { then_ops, ..Txn::default() })) };
+        let result = Reply { value: Some(Bytes::from(vec![0; VALUE_BYTES_MAX])), ..Reply::ok() };
+        let stored = Reply { results: vec![result], ..Reply::ok() };
+        let mut unsent = Vec::new();
+        for _ in 0..5 {
+            let work = Box::pin(std::future::ready(stored.clone()));
+            unsent.push(with_counted_reply(&quota, GroupId(1), &op, work).await);
+        }
+        assert_eq!([unsent[0].code(), unsent[4].code()], [Code::Ok, Code::Overloaded]);
+        unsent.clear();
+        assert!(quota.has_memory(VALUE_BYTES_MAX));
+    }
 }

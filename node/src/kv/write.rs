@@ -19,6 +19,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::command_handler::{CommandHandler, RoutedCommand, is_transient};
 use super::lock_queue::hide_key_locked;
+use super::quota::with_counted_reply;
 use super::reply::{applied_reply, propose_refusal, timed_out};
 use super::shares::Activity;
 
@@ -124,6 +125,25 @@ impl CommandHandler {
                 proposed.for_each(|routed| routed.reply = Some(refusal.clone()));
             }
         }
+    }
+
+    /// Attempts a transaction with gets and writes in a task of its own, which counts its reply at once.
+    pub(super) fn write_with_gets(&self, routed: &RoutedCommand) -> BoxFuture<'static, Reply> {
+        let handler = self.clone();
+        let gid = routed.gid();
+        let mut routed = routed.clone();
+        let task = self.spawner.run(async move {
+            let op = routed.op.clone();
+            let work = Box::pin(async {
+                handler.write(std::slice::from_mut(&mut routed)).await;
+                match routed.take_reply() {
+                    reply if reply.code() == Code::KeyLocked => handler.write_when_unlocked(&routed).await,
+                    reply => reply,
+                }
+            });
+            with_counted_reply(&handler.quota, gid, &op, work).await
+        });
+        task.map(move |reply| reply.unwrap_or_else(|| timed_out(gid))).boxed()
     }
 
     /// Holds a write that was refused with `KeyLocked`, and proposes it again when its keys are unlocked. It

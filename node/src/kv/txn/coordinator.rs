@@ -25,6 +25,7 @@ use flotilla_shardkv::coordinator::{Coordinator, Effect, Event};
 use flotilla_shardkv::{ShardKv, build_commit, validate_txn};
 use flotilla_types::limits::COMMAND_BYTES_MAX;
 use flotilla_types::{ShardId, shard_of_key};
+use futures::FutureExt;
 use prost::Message;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
@@ -37,6 +38,7 @@ use crate::code_probe;
 use crate::kv::REQUEST_BYTES_MIN;
 use crate::kv::command_handler::{CommandHandler, RoutedCommand, TIMEOUT_MAX};
 use crate::kv::lock_queue::Ticket;
+use crate::kv::quota::with_counted_reply;
 use crate::kv::reply::{invalid, read_refusal, timed_out};
 use crate::kv::shares::Activity;
 
@@ -133,10 +135,12 @@ impl CommandHandler {
         let reply = match self.admit(routed) {
             Ok(request) => {
                 self.spawner.spawn(async move {
-                    let reply = match request.txn.is_read_only() {
-                        true => Box::pin(request.read()).await,
-                        false => Box::pin(request.run_attempts()).await,
+                    let work = match request.txn.is_read_only() {
+                        true => request.read().boxed(),
+                        false => request.run_attempts().boxed(),
                     };
+                    let reply =
+                        with_counted_reply(&request.handler.quota, gid, &request.routed.op, work).await;
                     // The client may have disconnected.
                     let _ = sender.send(reply);
                 });
