@@ -26,8 +26,7 @@ use crate::values::{decode_u64, or_corrupt};
 use crate::write_batch::ShardWriteBatch;
 
 /// The number of keys up to which a `ReadTxn` counts as a point read, for which apply waits. Any other read
-/// first drains the engine's write cache, which a pipeline of gets must not do. `touched_bytes_max` bounds
-/// the bytes.
+/// first drains the engine's write cache, which a pipeline of gets must not do.
 const POINT_READ_KEYS_MAX: usize = 256;
 
 /// The replicated state machine of a shard group.

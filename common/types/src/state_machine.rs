@@ -52,7 +52,7 @@ pub trait StateMachine:
     /// The result of applying a command.
     type Response: Wire + Clone + Debug + Send + Sync + 'static;
     /// A read, which does not go through the log.
-    type Query: Send + 'static;
+    type Query: Clone + Send + 'static;
     /// The result of a query.
     type QueryResult: Send + 'static;
     /// One unit of I/O that the current state calls for. Equal actions are the same work.
@@ -148,7 +148,7 @@ pub trait PerformanceHints<Command, Query> {
     }
 
     /// Whether `query` needs only `self` and a few point lookups. It then runs without a read snapshot,
-    /// and apply waits for it.
+    /// and apply waits for it. If its values turn out to be large, it starts again on a read snapshot.
     fn is_point_read(&self, _query: &Query) -> bool {
         false
     }

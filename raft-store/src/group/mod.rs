@@ -225,18 +225,21 @@ impl<M: StateMachine> Group<M> {
     /// thread. The query is classified and run against the same state.
     fn query(&self, query: M::Query) -> Result<(u64, M::QueryResult, usize), ReadError> {
         let replica = &self.inner.replica;
-        let run = |applied: u64, machine: &M, reader: &dyn flotilla_types::Reader, query: M::Query| {
-            let reader = MeteredReader::new(reader, Execution::Unlimited);
-            read::run_query(replica, machine, &reader, query).map(|result| (applied, result, reader.bytes()))
-        };
-        let point_read = replica.read_point(|applied, machine, reader| match machine.is_point_read(&query) {
-            true => Ok(run(applied, machine, reader, query)),
-            false => Err(query),
+        let point_read = replica.read_point(|applied, machine, rows| {
+            let reader = MeteredReader::new(rows, Execution::PointRead);
+            let result = machine.is_point_read(&query).then(|| machine.query(&reader, query.clone()))?;
+            (!reader.is_interrupted()).then_some((applied, result, reader.bytes()))
         });
-        point_read.unwrap_or_else(|query| {
+        let (applied, result, bytes) = point_read.unwrap_or_else(|| {
             let policy = if M::is_bulk_scan(&query) { CachePolicy::NoFill } else { CachePolicy::Fill };
-            blocking(|| replica.read_at(policy, |applied, machine, rows| run(applied, machine, rows, query)))
-        })
+            blocking(|| {
+                replica.read_at(policy, |applied, machine, rows| {
+                    let reader = MeteredReader::new(rows, Execution::Unlimited);
+                    (applied, machine.query(&reader, query), reader.bytes())
+                })
+            })
+        });
+        Ok((applied, result.map_err(|error| read::fail(replica, &error))?, bytes))
     }
 
     /// Calls `read` with the state machine and a read snapshot of its data, both at the same applied index.

@@ -33,8 +33,6 @@ use crate::transport::read_index_acks::has_quorum;
 
 const RETRY_AFTER_MS: u64 = 20;
 
-type ReadResult<M> = Result<<M as StateMachine>::QueryResult, ReadError>;
-
 /// A caller that waits for its read index to be confirmed and applied.
 type PendingRead = oneshot::Sender<Result<(), ReadError>>;
 
@@ -257,17 +255,10 @@ impl<M: StateMachine> ReadExecutor<M> {
     }
 }
 
-/// Runs one query. A storage error also stops the replica.
-pub(crate) fn run_query<M: StateMachine>(
-    replica: &Replica<M>,
-    machine: &M,
-    reader: &dyn flotilla_types::Reader,
-    query: M::Query,
-) -> ReadResult<M> {
-    machine.query(reader, query).map_err(|error| {
-        replica.fail(&error);
-        ReadError::Failed(error_chain(&error))
-    })
+/// Stops the replica after a query has met a storage error.
+pub(crate) fn fail<M: StateMachine>(replica: &Replica<M>, error: &flotilla_types::EngineError) -> ReadError {
+    replica.fail(error);
+    ReadError::Failed(error_chain(error))
 }
 
 fn not_leader(raft_state: &RaftState) -> ReadError {

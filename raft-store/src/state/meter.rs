@@ -17,6 +17,8 @@ const INLINE_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// The time for which an apply batch may run on an async worker thread. It catches small reads that go to the
 /// disk, and is far below an election timeout.
 const INLINE_TIME_MAX: Duration = Duration::from_millis(20);
+/// What a point read may read while apply waits for it. It fits any single row.
+const POINT_READ_BYTES_MAX: usize = 12 * 1024 * 1024;
 /// The number of reads and commands between two checks of the clock.
 const STEPS_PER_TIME_CHECK: u32 = 32;
 
@@ -25,6 +27,8 @@ const STEPS_PER_TIME_CHECK: u32 = 32;
 pub(crate) enum Execution {
     /// The work runs on an async worker thread, and is interrupted if it is expensive.
     Inline,
+    /// The work is a query for which apply waits, and is interrupted if it reads several large values.
+    PointRead,
     /// The work is only counted.
     Unlimited,
 }
@@ -33,6 +37,7 @@ pub(crate) enum Execution {
 /// an async worker thread.
 pub(crate) struct MeteredReader<'a> {
     inner: &'a dyn Reader,
+    execution: Execution,
     bytes: Cell<usize>,
     steps: Cell<u32>,
     /// When inline work must end. `None` if the reader is not inline.
@@ -45,6 +50,7 @@ impl<'a> MeteredReader<'a> {
     pub fn new(inner: &'a dyn Reader, execution: Execution) -> Self {
         Self {
             inner,
+            execution,
             bytes: Cell::new(0),
             steps: Cell::new(0),
             deadline: Cell::new((execution == Execution::Inline).then(|| Instant::now() + INLINE_TIME_MAX)),
@@ -63,7 +69,7 @@ impl<'a> MeteredReader<'a> {
         self.bytes() > INLINE_BYTES_MAX || self.is_late.get()
     }
 
-    /// Returns whether this reader has failed a read to interrupt inline work.
+    /// Returns whether this reader has failed a read to interrupt the work.
     pub fn is_interrupted(&self) -> bool {
         self.is_interrupted.get()
     }
@@ -71,9 +77,12 @@ impl<'a> MeteredReader<'a> {
     /// Counts one step of work that has handled `bytes`.
     ///
     /// # Errors
-    /// Fails if the reader is inline and the work has become expensive.
+    /// Fails if the work has become too expensive for its [`Execution`].
     pub fn add(&self, bytes: usize) -> Result<(), EngineError> {
         self.bytes.set(self.bytes.get().saturating_add(bytes));
+        if self.execution == Execution::PointRead && self.bytes() > POINT_READ_BYTES_MAX {
+            return Err(self.interrupt());
+        }
         let Some(deadline) = self.deadline.get() else { return Ok(()) };
         self.steps.set(self.steps.get().wrapping_add(1));
         if self.steps.get().is_multiple_of(STEPS_PER_TIME_CHECK) && Instant::now() > deadline {
@@ -95,7 +104,7 @@ impl<'a> MeteredReader<'a> {
 
     fn interrupt(&self) -> EngineError {
         self.is_interrupted.set(true);
-        EngineError::new("apply on an async worker thread", "the work is too expensive")
+        EngineError::new("run on an async worker thread", "the work is too expensive")
     }
 }
 

@@ -1,4 +1,4 @@
-//! A small command that turns out to be expensive does not stall the runtime's only worker thread.
+//! A small command or query that turns out to be expensive does not stall the runtime's only worker thread.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,14 +25,30 @@ struct Waiter {
     applied: u64,
 }
 
-impl PerformanceHints<Command, ()> for Waiter {}
+impl Waiter {
+    fn wait_for_tick(&self, timeout: Duration) -> bool {
+        let deadline = Instant::now() + timeout;
+        let before = self.ticks.load(Ordering::SeqCst);
+        let has_ticked = || self.ticks.load(Ordering::SeqCst) > before;
+        while !has_ticked() && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        has_ticked()
+    }
+}
+
+impl PerformanceHints<Command, ()> for Waiter {
+    fn is_point_read(&self, (): &()) -> bool {
+        true
+    }
+}
 
 impl StateMachine for Waiter {
     type Options = Arc<AtomicU64>;
     type Command = Command;
     type Response = Response;
     type Query = ();
-    type QueryResult = ();
+    type QueryResult = bool;
     type Action = ();
     type Outcome = ();
 
@@ -54,17 +70,14 @@ impl StateMachine for Waiter {
             SCAN => drop(writes.scan(&command.key, b"").next().transpose()?),
             _ => drop(writes.get(&command.key)?),
         }
-        let deadline = Instant::now() + Duration::from_millis(command.value.len() as u64);
-        let before = self.ticks.load(Ordering::SeqCst);
-        let has_ticked = || self.ticks.load(Ordering::SeqCst) > before;
-        while !has_ticked() && Instant::now() < deadline {
-            std::thread::sleep(Duration::from_millis(1));
-        }
-        Ok(Response { applied: self.applied, bytes: has_ticked().into() })
+        let has_ticked = self.wait_for_tick(Duration::from_millis(command.value.len() as u64));
+        Ok(Response { applied: self.applied, bytes: has_ticked.into() })
     }
 
-    fn query(&self, _: &dyn Reader, (): ()) -> Result<(), EngineError> {
-        Ok(())
+    fn query(&self, rows: &dyn Reader, (): ()) -> Result<bool, EngineError> {
+        rows.get(b"key")?;
+        rows.get(b"key")?;
+        Ok(self.wait_for_tick(TEST_TIMEOUT))
     }
 
     fn actions(&self) -> Vec<()> {
@@ -105,6 +118,9 @@ async fn other_tasks_run_while_a_small_command_scans_or_reads_a_large_value() {
     propose(command(PUT, "key", vec![7; 7_000_000])).await;
     // The counts show that the interrupted attempts have left no trace.
     assert_eq!(propose(command(APPEND, "key", long_wait())).await, (4, true));
+    let reader = group.clone();
+    let read = tokio::spawn(async move { reader.read_local(()) }).await.expect("no panic");
+    assert!(read.expect("a result"), "a point read of large values must leave the worker thread");
 
     group.shutdown().await;
     env.spawner.stop().await;
