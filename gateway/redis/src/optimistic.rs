@@ -52,7 +52,7 @@ pub(super) struct Execution<'a> {
     /// When it is too late to begin another attempt.
     deadline: Instant,
     overlay: Overlay,
-    /// Counts the overlay's values against the connection's memory.
+    /// Counts the overlay's loaded keys and values against the connection's memory.
     memory: Vec<Reservation>,
     reservation: Option<KeyReservation>,
     conflicts: usize,
@@ -202,6 +202,7 @@ impl<'a> Execution<'a> {
         if missing.is_empty() {
             return Ok(0);
         }
+        self.memory.extend(self.first.call.quota.reserve(missing.iter().map(|(key, _)| key.len()).sum()));
         let executor = self.executor;
         let call = self.call().clone();
         if let Some(reservation) = &mut self.reservation {

@@ -120,7 +120,10 @@ pub(super) struct Overlay {
     /// Whether a run has begun, has guessed no value, and no load has contradicted its guesses.
     is_run_valid: bool,
     observed: HashMap<Bytes, (Need, Observed)>,
+    /// The size of the observed keys. A script makes up its keys, so its request does not bound them.
+    observed_bytes: usize,
     writes: HashMap<Bytes, Write>,
+    /// The size of the written keys and values.
     written_bytes: usize,
     /// The keys that the current batch has written, with their writes before that batch.
     undo: HashMap<Bytes, Option<Write>>,
@@ -259,8 +262,14 @@ impl Overlay {
     }
 
     fn observe(&mut self, key: &Bytes, need: Need, observed: Observed) -> Result<&Loaded, Stop> {
-        if self.observed.len() >= TXN_KEYS_MAX && !self.observed.contains_key(key) {
-            return Err(self.exceed(too_many_keys("reads")));
+        if !self.observed.contains_key(key) {
+            if self.observed.len() >= TXN_KEYS_MAX {
+                return Err(self.exceed(too_many_keys("reads")));
+            }
+            self.observed_bytes += key.len();
+            if self.observed_bytes > TXN_BYTES_MAX {
+                return Err(self.exceed(too_many_bytes("reads", TXN_BYTES_MAX, "keys")));
+            }
         }
         if !self.is_loaded(key, need) {
             self.ask_for(key, need);
@@ -296,20 +305,20 @@ impl Overlay {
             (_, write) => write,
         };
         self.forget_write(key);
-        self.written_bytes += write.value_bytes();
+        self.written_bytes += key.len() + write.value_bytes();
         self.writes.insert(key.clone(), write);
         if self.writes.len() > TXN_KEYS_MAX {
             return Err(self.exceed(too_many_keys("writes")));
         }
         if self.written_bytes > TXN_BYTES_MAX {
-            return Err(self.exceed(too_many_bytes("writes", TXN_BYTES_MAX)));
+            return Err(self.exceed(too_many_bytes("writes", TXN_BYTES_MAX, "keys and values")));
         }
         Ok(())
     }
 
     fn forget_write(&mut self, key: &Bytes) {
         let earlier = self.writes.remove(key);
-        self.written_bytes -= earlier.as_ref().map_or(0, Write::value_bytes);
+        self.written_bytes -= earlier.as_ref().map_or(0, |write| key.len() + write.value_bytes());
         self.undo.entry(key.clone()).or_insert(earlier);
     }
 
@@ -355,6 +364,7 @@ impl Overlay {
         self.readahead.begin_run(existing.map(|(key, _)| key));
         self.is_run_valid = true;
         self.observed.clear();
+        self.observed_bytes = 0;
         self.exceeded = None;
         self.discard_writes();
     }
@@ -443,7 +453,7 @@ impl Overlay {
             self.is_run_valid &= metadata.is_none() && earlier.is_none();
         }
         if self.loaded_bytes > LOADED_BYTES_MAX {
-            return Err(too_many_bytes("reads", LOADED_BYTES_MAX));
+            return Err(too_many_bytes("reads", LOADED_BYTES_MAX, "values"));
         }
         Ok(self.loaded_bytes - before)
     }
@@ -492,9 +502,23 @@ fn too_many_keys(verb: &str) -> Error {
     Error::new(Reason::TooLarge, format!("the request {verb} more than {TXN_KEYS_MAX} keys: split it"))
 }
 
-fn too_many_bytes(verb: &str, bytes_max: usize) -> Error {
+fn too_many_bytes(verb: &str, bytes_max: usize, what: &str) -> Error {
     Error::new(
         Reason::TooLarge,
-        format!("the request {verb} more than {bytes_max} bytes of values: split it"),
+        format!("the request {verb} more than {bytes_max} bytes of {what}: split it"),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_count_towards_the_limits_of_a_run() {
+        let key = |byte: u8| Bytes::from(vec![byte; TXN_BYTES_MAX / 2 + 1]);
+        let mut overlay = Overlay::new(0);
+        assert!(overlay.exists(&key(1)).is_ok());
+        assert!(matches!(overlay.exists(&key(2)), Err(Stop::Abort(_))));
+        assert!(matches!(overlay.put(&key(1), key(2), None), Err(Stop::Abort(_))));
+    }
 }
