@@ -19,6 +19,8 @@ pub struct CheckedRun {
     pub run: Option<RunInfo>,
     /// The client operations.
     pub history: Vec<Operation>,
+    /// The number of lines that record a transaction.
+    pub transactions: usize,
     /// The verdicts of the history checkers.
     pub verdicts: Verdicts,
     /// The verdicts on transactions across shards and on watchers. Dumps are not part of a history file.
@@ -76,7 +78,9 @@ pub fn check_lines(
         &history,
         &CheckLimits { shards: run.as_ref().and_then(shard_count), ..CheckLimits::default() },
     );
-    Ok(CheckedRun { run, history, verdicts, txns: txn::check(&txn_lines, &[]), views, invariants, recorded })
+    let transactions = txn_lines.iter().filter(|line| matches!(line, HistoryLine::Txn(_))).count();
+    let txns = txn::check(&txn_lines, &[]);
+    Ok(CheckedRun { run, history, transactions, verdicts, txns, views, invariants, recorded })
 }
 
 /// Replays a history's views and node events into the invariants.

@@ -46,7 +46,7 @@ pub fn run(global: &GlobalArgs, args: &CheckArgs) -> Result<()> {
     let lines = read::lines(BufReader::new(file));
     let result =
         offline::check_lines(lines).map_err(|reason| exit::usage_error(format!("{name}: {reason}")))?;
-    if result.history.is_empty() {
+    if operations(&result) == 0 {
         return Err(exit::usage_error(format!("{name} contains no operations to check")));
     }
     if global.json {
@@ -55,6 +55,11 @@ pub fn run(global: &GlobalArgs, args: &CheckArgs) -> Result<()> {
         output::raw(&[format_text(&result).as_bytes()])?;
     }
     if result.passed() { Ok(()) } else { Err(exit::failure("the history did not pass all checks")) }
+}
+
+/// Returns the number of operations, including transactions.
+fn operations(result: &CheckedRun) -> usize {
+    result.history.len() + result.transactions
 }
 
 /// Returns the verdicts, without those on transactions and watchers if the history has none.
@@ -72,7 +77,7 @@ fn format_text(result: &CheckedRun) -> String {
     if let Some(run) = &result.run {
         push_line(&format!("{} run of {}; reproduce with: {}", run.kind, run.version, run.command));
     }
-    push_line(&format!("{} operations, {} node status reports", result.history.len(), result.views));
+    push_line(&format!("{} operations, {} node status reports", operations(result), result.views));
     for verdict in verdicts(result) {
         push_line(&verdict.to_string());
         format_violations(&verdict.violations, &mut push_line);
@@ -114,7 +119,7 @@ fn to_json(result: &CheckedRun) -> Value {
     };
     json!({
         "passed": result.passed(),
-        "operations": result.history.len(),
+        "operations": operations(result),
         "views": result.views,
         "verdicts": verdicts(result).map(verdict).collect::<Vec<_>>(),
         "disagreements": result.verdicts.disagreements,
@@ -131,6 +136,15 @@ mod tests {
 
     fn check_and_format(history: Vec<flotilla_checker::history::Operation>) -> String {
         format_text(&offline::check_lines(history.into_iter().map(|op| Ok(HistoryLine::Op(op)))).unwrap())
+    }
+
+    #[test]
+    fn transactions_count_as_operations() {
+        let txn = json!({
+            "client": 1, "kind": "then", "steps": [], "called_ns": 1, "returned_ns": 2, "outcome": "committed",
+        });
+        let line = HistoryLine::Txn(serde_json::from_value(txn).unwrap());
+        assert_eq!(operations(&offline::check_lines(std::iter::once(Ok(line))).unwrap()), 1);
     }
 
     #[test]

@@ -102,8 +102,8 @@ pub(super) async fn open(endpoints: &[String], timeout: Duration) -> Result<Etcd
 }
 
 /// Treats every error as indeterminate, because etcd's errors do not say whether a write was applied.
-fn to_store_error(error: impl ToString) -> StoreError {
-    StoreError { is_indeterminate: true, message: error.to_string() }
+fn to_store_error(error: impl Into<anyhow::Error>) -> StoreError {
+    StoreError { is_indeterminate: true, message: format!("{:#}", error.into()) }
 }
 
 impl EtcdStore {
@@ -116,7 +116,7 @@ impl EtcdStore {
         self.0.ready().await.map_err(to_store_error)?;
         let path = PathAndQuery::from_static(method);
         let response = self.0.unary(tonic::Request::new(request), path, ProstCodec::default()).await;
-        response.map(tonic::Response::into_inner).map_err(|status| to_store_error(status.message()))
+        response.map(tonic::Response::into_inner).map_err(to_store_error)
     }
 
     async fn is_leader(&mut self) -> Result<bool, StoreError> {
