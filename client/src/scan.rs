@@ -14,7 +14,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use std::time::Duration;
 
-use flotilla_proto::kv_v1::{Consistency, ScanRequest, ScanResponse};
+use flotilla_proto::kv_v1::{Consistency, KeySet, ScanRequest, ScanResponse};
 use flotilla_types::engine::prefix_end;
 use flotilla_types::limits::{KEY_BYTES_MAX, SCAN_BYTES_MAX, SCAN_ROWS_MAX};
 use flotilla_types::slot::shard_of_range;
@@ -463,6 +463,39 @@ pub(crate) async fn fetch_page(
     let _permit = client.acquire_call_permit(&limits, deadline).await?;
     call_with_retry(client.context(), &ScanPageCall { request, shard }, client.call_options(shard, deadline))
         .await
+}
+
+impl Client {
+    /// Reads the state of the set of keys of each of `shards`, which must ascend, with one request to each
+    /// group. It needs read permission on all keys.
+    #[doc(hidden)]
+    pub fn key_sets(
+        &self,
+        mut shards: Vec<ShardId>,
+    ) -> BoxFuture<'_, Result<BTreeMap<ShardId, KeySet>, ClientError>> {
+        Box::pin(async move {
+            let deadline = self.deadline();
+            let mut key_sets = BTreeMap::new();
+            // Each response covers at least the first shard of its request.
+            while !shards.is_empty() {
+                let mut reads = Vec::new();
+                for part in
+                    group_by(shards.clone(), |shard| self.context().topology.owner(shard)).into_values()
+                {
+                    let part = part.into_iter().map(ShardId::get).collect();
+                    let request = ScanRequest { shards: part, key_sets: true, ..ScanRange::All.to_request() };
+                    reads.push(fetch_page(self, request, deadline));
+                }
+                let pages: Vec<Fetched> =
+                    stream::iter(reads).buffer_unordered(CONCURRENT_READS_MAX).try_collect().await?;
+                for (_, page) in pages {
+                    key_sets.extend(page.key_sets.into_iter().map(|set| (ShardId(set.shard), set)));
+                }
+                shards.retain(|shard| !key_sets.contains_key(shard));
+            }
+            Ok(key_sets)
+        })
+    }
 }
 
 impl ScanRange {

@@ -16,7 +16,7 @@ pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 
 /// What [`Call::scan_permit`] waits for.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum WaitFor {
+pub(crate) enum WaitFor {
     /// Only the permit.
     Permit,
     /// Also free memory in the connection's quota.
@@ -77,7 +77,11 @@ impl Call {
     ///
     /// # Errors
     /// Fails with [`Reason::Overloaded`] if the wait takes too long.
-    pub async fn scan_permit(&self, wait_for: WaitFor, deadline: Instant) -> Result<Permit<'_>, Error> {
+    pub(crate) async fn scan_permit(
+        &self,
+        wait_for: WaitFor,
+        deadline: Instant,
+    ) -> Result<Permit<'_>, Error> {
         loop {
             let permit = self.permit(Work::GatewayScan, deadline).await?;
             if wait_for == WaitFor::Permit || self.quota.has_memory(0) {

@@ -30,6 +30,12 @@ const CONCURRENT_GETS_MAX: usize = 8;
 /// hold more, and must still be able to continue.
 pub(crate) const RESERVED_BYTES_MAX: usize = 16 * 1024 * 1024;
 
+/// An entry of a page, and when it expires according to the scan.
+pub(crate) struct Row {
+    pub entry: v1::Entry,
+    pub expires_at_ms: Option<u64>,
+}
+
 /// A scan in progress.
 pub struct Scan {
     gateway: Gateway,
@@ -105,6 +111,12 @@ impl Scan {
     /// Fails if a shard is unavailable until the deadline, if the caller has lost the permission, or if the
     /// node shuts down. The scan has ended then.
     pub async fn next_page(&mut self) -> Result<Option<v1::ScanResponse>, Error> {
+        let Some((rows, more)) = self.next_rows().await? else { return Ok(None) };
+        Ok(Some(v1::ScanResponse { entries: rows.into_iter().map(|row| row.entry).collect(), more }))
+    }
+
+    /// Like [`Self::next_page`]. Returns the rows, and whether the range has further ones.
+    pub(crate) async fn next_rows(&mut self) -> Result<Option<(Vec<Row>, bool)>, Error> {
         // The flag stays set after an error, and if this future is dropped.
         if std::mem::replace(&mut self.is_finished, true) {
             return Ok(None);
@@ -126,7 +138,7 @@ impl Scan {
         let pending: usize = self.pending.iter().map(|row| size_of_val(row) + inline_bytes(row)).sum();
         let buffered = pending + self.rows.as_ref().map_or(0, flotilla_client::Scan::buffered_bytes);
         self.reservation = call.quota.reserve(buffered.min(RESERVED_BYTES_MAX));
-        Ok((!entries.is_empty()).then_some(v1::ScanResponse { entries, more }))
+        Ok((!entries.is_empty()).then_some((entries, more)))
     }
 
     /// Merges more rows if none is pending. Returns false at the end of the range.
@@ -153,7 +165,7 @@ impl Scan {
 
     /// Removes the pending rows that fit into one response, and reads their omitted values. A key that has
     /// been deleted since it was scanned is left out.
-    async fn take_entries(&mut self) -> Result<Vec<v1::Entry>, Error> {
+    async fn take_entries(&mut self) -> Result<Vec<Row>, Error> {
         let mut bytes = 0;
         let rows = self.pending.iter().take(self.remaining.min(PAGE_ROWS_MAX));
         let fitting = rows.take_while(|row| {
@@ -164,15 +176,16 @@ impl Scan {
         let reads: Vec<_> = rows.map(|row| self.entry(row)).collect();
         let mut reads = stream::iter(reads).buffered(CONCURRENT_GETS_MAX);
         let mut entries = Vec::new();
-        let mut taken = 0;
+        let mut taken = 0_usize;
         let mut bytes = 0;
         // The values may have grown since they were scanned.
         while bytes <= SCAN_BYTES_MAX
             && let Some(entry) = reads.try_next().await?
         {
+            let expires_at_ms = self.pending[taken].expires_at_ms;
             taken += 1;
             bytes += entry.as_ref().map_or(0, |entry| entry.key.len() + entry.value.len());
-            entries.extend(entry);
+            entries.extend(entry.map(|entry| Row { entry, expires_at_ms }));
         }
         drop(reads);
         self.pending.drain(..taken);

@@ -1,21 +1,20 @@
 //! The commands on all keys: `KEYS`, `DBSIZE`, `FLUSHDB` and `FLUSHALL`.
 //!
-//! Each is a scan of the whole cluster, on whichever node receives it. A scan is not atomic, so these
-//! commands are refused in transactions and scripts.
+//! Each scans the whole cluster, and starts again if a [`KeySetReader`] finds that the set of keys has
+//! changed meanwhile. They do not run on an overlay, so they are refused in transactions and scripts.
 
-use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
-use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_gateway::{Call, Error, Gateway, Reason, Size, WaitFor};
-use flotilla_proto::kv_v1::{ShardPhase, ShardStatus};
+use flotilla_client::Code;
+use flotilla_gateway::{Call, Error, Gateway, KeySetReader, Reason};
 use flotilla_proto::v1;
 use flotilla_server::auth::audit;
+use flotilla_server::quota::Reservation;
 use flotilla_types::limits::TXN_KEYS_MAX;
+use futures::StreamExt;
 use futures::future::BoxFuture;
-use tokio::time::{Instant, sleep};
 
 use super::glob::Glob;
 use super::{answer, audited, is_flush_mode, number};
@@ -32,8 +31,8 @@ const RETURNED_KEYS_MAX: usize = 100_000;
 pub(super) const RETURNED_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// The number of keys up to which `DBSIZE` counts them, instead of using the shards' statistics.
 const COUNTED_KEYS_MAX: usize = 10_000;
-/// How often `DBSIZE` asks whether the shards have applied the earlier transactions.
-const STATUS_INTERVAL: Duration = Duration::from_millis(50);
+/// How often a flush deletes all keys in steps, until those that are left fit into one transaction.
+const FLUSH_PASSES_MAX: usize = 16;
 /// The total length of the keys at which a flush deletes those that it has found so far.
 const FLUSHED_BYTES_MAX: usize = 4 * 1024 * 1024;
 
@@ -114,28 +113,78 @@ fn keys<'a>(
 }
 
 async fn find_keys(gateway: &Gateway, call: &Call, glob: &Glob) -> Result<Value, Error> {
-    let prefixes = readable_prefixes(call, glob.prefix())?;
-    let mut matches = Matches::default();
-    let mut reservations = Vec::new();
-    let mut reserved = 0;
-    let visit = |key: &[u8]| {
-        matches.offer(glob, key);
-        let bytes = matches.bytes + size_of_val(&matches.keys[..]);
-        // The quota does not count a small amount, which is therefore offered again with the next key.
-        if let Some(reservation) = call.quota.reserve(bytes - reserved) {
-            reservations.push(reservation);
-            reserved = bytes;
+    let mut reader = gateway.key_set_reader(call, readable_prefixes(call, glob.prefix())?).await?;
+    loop {
+        reader.begin_attempt().await?;
+        let mut found = FoundKeys::default();
+        let visit = |key: &[u8], expires_at_ms: Option<u64>| {
+            if glob.matches(key) {
+                found.push(call, key, expires_at_ms);
+            }
+            found.continue_within(RETURNED_KEYS_MAX, RETURNED_BYTES_MAX)
+        };
+        if reader.visit_keys(EXAMINED_KEYS_MAX, visit).await?.is_none() {
+            return Ok(Value::error(format!(
+                "ERR KEYS examines at most {EXAMINED_KEYS_MAX} keys, and returns at most {RETURNED_KEYS_MAX} \
+                 keys and {RETURNED_BYTES_MAX} bytes: use SCAN, or start the pattern with a longer prefix"
+            )));
         }
-        let fits = matches.keys.len() <= RETURNED_KEYS_MAX && matches.bytes <= RETURNED_BYTES_MAX;
+        found.remove_expired(gateway, &reader).await?;
+        if reader.is_unchanged().await? {
+            return Ok(Value::Array(found.keys.into_iter().map(|(key, _)| Value::Bulk(key)).collect()));
+        }
+    }
+}
+
+/// The keys that one attempt has found. They count against the connection's memory.
+#[derive(Default)]
+struct FoundKeys {
+    /// Each key, and when it expires.
+    keys: Vec<(Bytes, Option<u64>)>,
+    bytes: usize,
+    memory: Vec<Reservation>,
+    counted_bytes: usize,
+}
+
+impl FoundKeys {
+    fn push(&mut self, call: &Call, key: &[u8], expires_at_ms: Option<u64>) {
+        self.keys.push((Bytes::copy_from_slice(key), expires_at_ms));
+        self.bytes += key.len();
+        let bytes = self.bytes + size_of_val(&self.keys[..]);
+        // The quota does not count a small amount, which is therefore offered again with the next key.
+        if let Some(reservation) = call.quota.reserve(bytes - self.counted_bytes) {
+            self.memory.push(reservation);
+            self.counted_bytes = bytes;
+        }
+    }
+
+    fn continue_within(&self, keys_max: usize, bytes_max: usize) -> ControlFlow<()> {
+        let fits = self.keys.len() <= keys_max && self.bytes <= bytes_max;
         if fits { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-    };
-    Ok(match visit_keys(gateway, call, &prefixes, EXAMINED_KEYS_MAX, visit).await? {
-        Some(_) => Value::Array(matches.keys),
-        None => Value::error(format!(
-            "ERR KEYS examines at most {EXAMINED_KEYS_MAX} keys, and returns at most {RETURNED_KEYS_MAX} \
-             keys and {RETURNED_BYTES_MAX} bytes: use SCAN, or start the pattern with a longer prefix"
-        )),
-    })
+    }
+
+    /// Removes the keys that have expired since their page was read, because later pages omit such keys.
+    /// This node's clock only selects the keys to read again. Their shards decide whether they have expired.
+    async fn remove_expired(&mut self, gateway: &Gateway, reader: &KeySetReader) -> Result<(), Error> {
+        let now_ms = gateway.env().clock.now_ms();
+        let due: Vec<_> = self
+            .keys
+            .iter()
+            .filter(|(_, at_ms)| at_ms.is_some_and(|at_ms| at_ms <= now_ms))
+            .cloned()
+            .collect();
+        let mut expired = BTreeSet::new();
+        let mut reads = gateway.load(reader.call(), due);
+        while let Some(gets) = reads.next().await {
+            for ((key, _), reply) in gets? {
+                if reply.code() == Code::NoKey {
+                    expired.insert(key);
+                }
+            }
+        }
+        self.keys.retain(|(key, _)| !expired.contains(key));
+        Ok(())
+    }
 }
 
 fn database_size<'a>(
@@ -153,66 +202,21 @@ pub(super) async fn count_keys(gateway: &Gateway, call: &Call) -> Result<u64, Va
     let prefixes = readable_prefixes(call, b"").map_err(error::reply)?;
     let reads_all = prefixes.first().is_some_and(Bytes::is_empty);
     let limit = if reads_all { COUNTED_KEYS_MAX } else { EXAMINED_KEYS_MAX };
-    let counted = visit_keys(gateway, call, &prefixes, limit, |_| ControlFlow::Continue(())).await;
-    match counted.map_err(error::reply)? {
-        Some(count) => Ok(count as u64),
-        None if reads_all => Box::pin(stored_keys(gateway, call)).await.map_err(error::reply),
-        None => {
-            Err(Value::error(format!("ERR this user may read more than {limit} keys: count them with SCAN")))
-        }
-    }
-}
-
-/// Returns the sum of the shards' numbers of keys. A transaction is acknowledged before all of its shards
-/// have applied it, so a shard counts only once it has resolved the intents that it had at first.
-async fn stored_keys(gateway: &Gateway, call: &Call) -> Result<u64, Error> {
-    let deadline = call.deadline();
-    let _in_flight = gateway.begin(deadline).await?;
-    let _permit = call.scan_permit(WaitFor::Permit, deadline).await?;
-    let mut shards = shard_statuses(gateway, deadline).await?;
-    let mut uncounted: BTreeMap<u32, u64> =
-        shards.values().map(|shard| (shard.shard, shard.time_ms)).collect();
-    let mut keys = 0;
+    let mut reader = gateway.key_set_reader(call, prefixes).await.map_err(error::reply)?;
+    let mut counted = Some(0);
     loop {
-        for shard in shards.values() {
-            if let Some(&first_time_ms) = uncounted.get(&shard.shard)
-                && shard.oldest_intent.is_none_or(|intent| intent.prepared_at_ms > first_time_ms)
-            {
-                keys += shard.keys;
-                uncounted.remove(&shard.shard);
-            }
+        reader.begin_attempt().await.map_err(error::reply)?;
+        // Writers need not wait for a scan that has already found too many keys once.
+        if counted.is_some() {
+            counted =
+                reader.visit_keys(limit, |_, _| ControlFlow::Continue(())).await.map_err(error::reply)?;
         }
-        let Some(&shard) = uncounted.keys().next() else { return Ok(keys) };
-        sleep(STATUS_INTERVAL).await;
-        if Instant::now() >= deadline {
-            let message =
-                format!("a transaction keeps keys of shard {shard} locked: retry, or check flotilla status");
-            return Err(Error::new(Reason::Overloaded, message));
+        if counted.is_none() && !reads_all {
+            let message = format!("ERR this user may read more than {limit} keys: count them with SCAN");
+            return Err(Value::error(message));
         }
-        shards = shard_statuses(gateway, deadline).await?;
-    }
-}
-
-/// Returns the status of the newest complete copy of each shard.
-async fn shard_statuses(gateway: &Gateway, deadline: Instant) -> Result<BTreeMap<u32, ShardStatus>, Error> {
-    let status = gateway.client(Size::Large, deadline)?.status().await;
-    let replicas = status.nodes.iter().flat_map(|node| &node.response).flat_map(|node| &node.replicas);
-    // An abort removes an intent without raising the version.
-    let progress = |shard: &ShardStatus| (shard.version, Reverse(shard.intents));
-    let mut newest: BTreeMap<u32, ShardStatus> = BTreeMap::new();
-    for shard in replicas.flat_map(|replica| &replica.group).flat_map(|group| &group.shards) {
-        if !matches!(shard.phase(), ShardPhase::Absent | ShardPhase::Pulling)
-            && newest.get(&shard.shard).is_none_or(|known| progress(known) < progress(shard))
-        {
-            newest.insert(shard.shard, shard.clone());
-        }
-    }
-    match (0..status.registry.shards).find(|shard| !newest.contains_key(shard)) {
-        None => Ok(newest),
-        Some(shard) => {
-            let message =
-                format!("no replica of shard {shard} has responded: retry, or check flotilla status");
-            Err(Error::new(Reason::Unavailable, message))
+        if reader.is_unchanged().await.map_err(error::reply)? {
+            return Ok(counted.map_or_else(|| reader.stored_keys(), |count| count as u64));
         }
     }
 }
@@ -228,7 +232,7 @@ fn flush<'a>(
             return Ok(error::syntax());
         }
         let mut deleted = 0;
-        match delete_all(&gateway, &call, &mut deleted).await {
+        match Box::pin(delete_all(&gateway, &call, &mut deleted)).await {
             Ok(()) => Ok(Value::OK),
             // An error reply would say that nothing was deleted.
             Err(_) if deleted > 0 => Err(OutcomeUnknown),
@@ -238,9 +242,45 @@ fn flush<'a>(
     Box::pin(audited(state, &super::quote(&args[0]).to_ascii_uppercase(), command))
 }
 
-/// Deletes every key that exists during the whole call, in one transaction if they fit into one.
-/// Adds the keys that were or may have been deleted to `deleted`.
+/// Deletes all keys, so that none exists at some instant. Adds the keys that were or may have been deleted to
+/// `deleted`.
 async fn delete_all(gateway: &Gateway, call: &Call, deleted: &mut usize) -> Result<(), Error> {
+    for _ in 0..FLUSH_PASSES_MAX {
+        if delete_atomically(gateway, call, deleted).await? {
+            return Ok(());
+        }
+        delete_in_steps(gateway, call, deleted).await?;
+    }
+    Err(Error::new(Reason::Overloaded, "other requests create keys as fast as the flush deletes them: retry"))
+}
+
+/// Deletes all keys at one instant. Returns false, and deletes none, if they do not fit into one transaction.
+async fn delete_atomically(gateway: &Gateway, call: &Call, deleted: &mut usize) -> Result<bool, Error> {
+    let mut reader = gateway.key_set_reader(call, vec![Bytes::new()]).await?;
+    loop {
+        reader.begin_attempt().await?;
+        let mut found = FoundKeys::default();
+        let visit = |key: &[u8], expires_at_ms: Option<u64>| {
+            found.push(call, key, expires_at_ms);
+            found.continue_within(TXN_KEYS_MAX, FLUSHED_BYTES_MAX)
+        };
+        let Some(count) = reader.visit_keys(TXN_KEYS_MAX, visit).await? else { return Ok(false) };
+        let keys: Vec<Bytes> = found.keys.into_iter().map(|(key, _)| key).collect();
+        match reader.delete_if_unchanged(keys).await {
+            Ok(false) => {}
+            Err(error) if error.reason == Reason::TooLarge => return Ok(false),
+            Err(error) if !error.is_outcome_unknown() => return Err(error),
+            result => {
+                *deleted += count;
+                audit::detail(format_args!("deleted {deleted} keys"));
+                return result;
+            }
+        }
+    }
+}
+
+/// Deletes every key that exists during the whole call.
+async fn delete_in_steps(gateway: &Gateway, call: &Call, deleted: &mut usize) -> Result<(), Error> {
     let mut scan = gateway.scan(call, keys_request(&Bytes::new(), 0))?;
     loop {
         let mut keys = Vec::new();
@@ -255,7 +295,10 @@ async fn delete_all(gateway: &Gateway, call: &Call, deleted: &mut usize) -> Resu
         if keys.is_empty() {
             return Ok(());
         }
-        let (count, result) = delete_keys(gateway, call, keys).await;
+        // Writers wait during each step, or they could create keys faster than the steps delete them.
+        let mut reader = gateway.key_set_reader(call, vec![Bytes::new()]).await?;
+        reader.reserve().await;
+        let (count, result) = delete_keys(gateway, reader.call(), keys).await;
         *deleted += count;
         audit::detail(format_args!("deleted {deleted} keys"));
         result?;

@@ -5,6 +5,8 @@ use std::path::Path;
 
 use flotilla_sim::runner::SeedSummary;
 
+mod keyspace;
+
 const CLIENTS: &str =
     "--redis --shards 6 --txn-clients 8 --clients 3 --restores false --partial-failure false";
 const FAULTS: &str = "--with crash,partition,failpoints --admins 1";

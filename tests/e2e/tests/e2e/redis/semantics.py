@@ -151,6 +151,35 @@ class Contention(unittest.TestCase):
                 client.mset(dict.fromkeys(keys, 1))
                 client.flushdb()
 
+    def test_renamed_key_is_listed_counted_and_flushed_once(self):
+        def rename(writer, n):
+            try:
+                writer.rename(f"{'az'[n % 2]}:{n}", f"{'za'[n % 2]}:{n + 1}")
+            except redis.ResponseError as error:
+                self.assertEqual(str(error), "no such key")
+
+        client = connect()
+        client.flushdb()
+        # The long keys do not fit into one transaction of a flush.
+        for length, reads in ((5, 5), (4000, 0)):
+            client.mset({"a:0": 1} | {f"m{n:0{length}}": 1 for n in range(1200)})
+            with looping(1, rename):
+                for _ in range(reads):
+                    self.assertEqual(len(client.keys("?:*")), 1)
+                    self.assertEqual(client.dbsize(), 1201)
+                client.flushdb()
+            self.assertEqual(client.dbsize(), 0)
+
+    def test_new_keys_starve_no_command_on_all_keys(self):
+        client = connect()
+        client.set("listed", 1)
+        with looping(4, lambda writer, _: writer.set(os.urandom(8).hex(), 1, px=200)):
+            for _ in range(3):
+                self.assertEqual(client.keys("listed*"), [b"listed"])
+                self.assertGreater(client.dbsize(), 0)
+            client.flushdb()
+        self.assertFalse(client.exists("listed"))
+
     def test_scripts_on_a_shared_key_and_one_of_their_own_all_succeed(self):
         script = "redis.call('incr', KEYS[2]) return redis.call('incr', KEYS[1])"
         counts = in_threads(48, lambda client, n: [client.eval(script, 2, "shared", f"own:{n}") for _ in range(4)])

@@ -1,0 +1,252 @@
+//! [`KeySetReader`]: lists, counts or deletes the keys that exist at one instant.
+//!
+//! Each shard has a version of its set of keys. An attempt reads those versions, scans, and reads them again.
+//! If none has changed and no transaction is about to change one, the scan has seen a single state. Further
+//! attempts reserve all keys, so that writers wait. Only the versions decide correctness.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_client::{Code, Op, Reserver};
+use flotilla_proto::kv_v1::op::Kind;
+use flotilla_proto::kv_v1::txn::Condition;
+use flotilla_proto::kv_v1::{Compare, Delete, KeySet, ReserveRequest, Txn};
+use flotilla_proto::v1;
+use flotilla_types::ShardId;
+use flotilla_types::engine::prefix_end;
+use flotilla_types::slot::{SLOTS, shard_of_range, slot_of_key};
+use tokio::time::{Instant, sleep};
+
+use crate::call::{Call, TIMEOUT_DEFAULT, WaitFor};
+use crate::error::{Error, Reason};
+use crate::gateway::{Gateway, Size};
+use crate::operations::Memory;
+
+/// The first lease. Only progress renews it, so an unavailable group does not stop the writers of the others.
+const LEASE_MIN: Duration = Duration::from_secs(1);
+const RENEW_INTERVAL: Duration = Duration::from_millis(250);
+/// A reader gives up once it has made this many attempts and has also kept writers waiting for this long.
+const ATTEMPTS_MIN: usize = 3;
+const RESERVED_TIME_MAX: Duration = Duration::from_secs(5);
+/// How often a locked shard is read, without and with a reservation. The pauses double from 2 ms.
+const UNRESERVED_POLLS: u32 = 4;
+const RESERVED_POLLS: u32 = 9;
+
+/// The attempts to read the keys with some prefixes atomically. Dropping it releases its reservation.
+pub struct KeySetReader {
+    gateway: Gateway,
+    call: Call,
+    prefixes: Vec<Bytes>,
+    shard_count: u32,
+    /// The shards that can have keys with the prefixes, in ascending order.
+    shards: Vec<ShardId>,
+    /// Their state at the start of the attempt.
+    key_sets: BTreeMap<ShardId, KeySet>,
+    attempts: usize,
+    lease: Option<Lease>,
+}
+
+struct Lease {
+    reserver: Reserver,
+    granted_at: Instant,
+    renewed_at: Instant,
+}
+
+impl Gateway {
+    /// Returns a reader of the keys with `prefixes`, none of which may start with another.
+    ///
+    /// # Errors
+    /// The same as [`Gateway::begin_on_keys`].
+    pub async fn key_set_reader(&self, call: &Call, prefixes: Vec<Bytes>) -> Result<KeySetReader, Error> {
+        drop(self.begin_on_keys(call.deadline()).await?);
+        let shard_count = self.topology().registry.shards;
+        let tagged: Option<BTreeSet<ShardId>> =
+            prefixes.iter().map(|prefix| shard_of_range(prefix, &prefix_end(prefix), shard_count)).collect();
+        let shards: Vec<ShardId> = match tagged {
+            Some(shards) => shards.into_iter().collect(),
+            None => (0..shard_count).map(ShardId).collect(),
+        };
+        Ok(KeySetReader {
+            gateway: self.clone(),
+            call: call.clone(),
+            prefixes,
+            shard_count,
+            shards,
+            key_sets: BTreeMap::new(),
+            attempts: 0,
+            lease: None,
+        })
+    }
+}
+
+impl KeySetReader {
+    /// Returns the call for requests that must not wait for this reader's reservation.
+    pub fn call(&self) -> &Call {
+        &self.call
+    }
+
+    /// Begins an attempt. All but the first make writers wait.
+    ///
+    /// # Errors
+    /// Fails if a shard is unavailable, or with [`Reason::Overloaded`] if the attempts have taken too long.
+    pub async fn begin_attempt(&mut self) -> Result<(), Error> {
+        let is_late = self.lease.as_ref().is_some_and(|it| it.granted_at.elapsed() >= RESERVED_TIME_MAX);
+        if is_late && self.attempts >= ATTEMPTS_MIN {
+            let message = format!(
+                "other requests kept creating, deleting or locking keys for {} seconds: retry, or use SCAN",
+                RESERVED_TIME_MAX.as_secs()
+            );
+            return Err(Error::new(Reason::Overloaded, message));
+        }
+        if self.attempts > 0 {
+            self.reserve().await;
+        }
+        self.attempts += 1;
+        self.key_sets = Box::pin(self.read_key_sets()).await?;
+        Ok(())
+    }
+
+    /// Makes the writers of the shards wait, or renews the lease with which they do.
+    pub async fn reserve(&mut self) {
+        let (reserver, granted_at) = match self.lease.take() {
+            Some(lease) => (lease.reserver, Some(lease.granted_at)),
+            None => (self.gateway.reserver(&self.call), None),
+        };
+        self.call.holder = Some(reserver.holder());
+        let keys = self.shards.iter().map(|shard| key_in_shard(*shard, self.shard_count)).collect();
+        // The lease grows, in case a single step takes longer than it.
+        let duration = granted_at.map_or(LEASE_MIN, |at| at.elapsed().max(LEASE_MIN));
+        let terms = ReserveRequest {
+            lease_ms: u32::try_from(duration.as_millis()).unwrap_or(u32::MAX),
+            all_keys: true,
+            // Only a grant on all keys covers the empty one.
+            may_write: self.call.caller.may_write(b""),
+            ..ReserveRequest::default()
+        };
+        reserver.reserve(keys, terms, Instant::now() + TIMEOUT_DEFAULT / 2).await;
+        let now = Instant::now();
+        self.lease = Some(Lease { reserver, granted_at: granted_at.unwrap_or(now), renewed_at: now });
+    }
+
+    /// Passes each key and its expiry time to `visit`, and returns the number of keys. Returns `None` if
+    /// there are more than `limit`, or if `visit` breaks.
+    ///
+    /// # Errors
+    /// The same as [`Gateway::scan_page`].
+    pub async fn visit_keys(
+        &mut self,
+        limit: usize,
+        mut visit: impl FnMut(&[u8], Option<u64>) -> ControlFlow<()>,
+    ) -> Result<Option<usize>, Error> {
+        let mut count = 0;
+        let prefixes = self.prefixes.clone();
+        for prefix in prefixes {
+            let wanted = (limit - count + 1) as u64;
+            let request = v1::ScanRequest { prefix, limit: wanted, keys_only: true, ..Default::default() };
+            let mut scan = self.gateway.scan(&self.call, request)?;
+            while let Some((rows, _)) = Box::pin(scan.next_rows()).await? {
+                count += rows.len();
+                if count > limit || rows.iter().any(|row| visit(&row.entry.key, row.expires_at_ms).is_break())
+                {
+                    return Ok(None);
+                }
+                if self.lease.as_ref().is_some_and(|lease| lease.renewed_at.elapsed() >= RENEW_INTERVAL) {
+                    self.reserve().await;
+                }
+            }
+        }
+        Ok(Some(count))
+    }
+
+    /// Returns the number of all keys in the shards, including expired ones that are not removed yet. The
+    /// caller must check that the user may read all keys.
+    pub fn stored_keys(&self) -> u64 {
+        self.key_sets.values().map(|set| set.keys).sum()
+    }
+
+    /// Returns whether no key has been created, deleted or given another expiry time during this attempt.
+    ///
+    /// # Errors
+    /// Fails if a shard is unavailable.
+    pub async fn is_unchanged(&self) -> Result<bool, Error> {
+        let latest = Box::pin(self.read_key_sets()).await?;
+        Ok(self.key_sets.iter().all(|(shard, first)| {
+            latest.get(shard).is_some_and(|last| last.version == first.version && !last.is_locked)
+        }))
+    }
+
+    /// Deletes `keys` at an instant at which [`Self::is_unchanged`] holds, or returns false.
+    ///
+    /// # Errors
+    /// Fails if the user is not an admin, and like [`Gateway::execute`].
+    pub async fn delete_if_unchanged(&self, keys: Vec<Bytes>) -> Result<bool, Error> {
+        self.call.caller.check_admin()?;
+        if keys.is_empty() {
+            return self.is_unchanged().await;
+        }
+        let mut txn = Txn::default();
+        for (shard, set) in &self.key_sets {
+            let key = key_in_shard(*shard, self.shard_count);
+            txn.compares.push(Compare { key, condition: Some(Condition::KeySetVersion(set.version)) });
+        }
+        txn.then_ops.extend(keys.into_iter().map(|key| Op { kind: Some(Kind::Delete(Delete { key })) }));
+        let op = Op { kind: Some(Kind::Txn(txn)) };
+        let reply = Box::pin(self.gateway.execute(&self.call, op, String::new(), Memory::Preferred)).await?;
+        Ok(reply.code() == Code::Ok)
+    }
+
+    /// Reads the state of each shard, and gives the transactions that lock it a moment to finish.
+    async fn read_key_sets(&self) -> Result<BTreeMap<ShardId, KeySet>, Error> {
+        let deadline = self.call.deadline();
+        let _in_flight = self.gateway.begin(deadline).await?;
+        let polls = if self.lease.is_some() { RESERVED_POLLS } else { UNRESERVED_POLLS };
+        let mut key_sets = BTreeMap::new();
+        let mut shards = self.shards.clone();
+        for poll in 0..polls {
+            if poll > 0 {
+                sleep(Duration::from_millis(1 << poll)).await;
+            }
+            let _permit = self.call.scan_permit(WaitFor::Permit, deadline).await?;
+            let client = self.gateway.client_for(&self.call, Size::Small, deadline)?;
+            let read = client.key_sets(shards).await?;
+            shards = read.iter().filter(|(_, set)| set.is_locked).map(|(shard, _)| *shard).collect();
+            key_sets.extend(read);
+            if shards.is_empty() {
+                break;
+            }
+        }
+        Ok(key_sets)
+    }
+}
+
+/// Returns a key of `shard`, by which a request for the whole shard is routed.
+fn key_in_shard(shard: ShardId, shard_count: u32) -> Bytes {
+    // CRC16 maps the keys of two bytes to all of its values.
+    static KEY_BY_SLOT: LazyLock<Vec<[u8; 2]>> = LazyLock::new(|| {
+        let mut keys = vec![[0; 2]; SLOTS as usize];
+        for key in (0..=u16::MAX).map(u16::to_be_bytes) {
+            keys[usize::from(slot_of_key(&key).get())] = key;
+        }
+        keys
+    });
+    Bytes::copy_from_slice(&KEY_BY_SLOT[(shard.get() * SLOTS).div_ceil(shard_count) as usize])
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_types::shard_of_key;
+
+    use super::*;
+
+    #[test]
+    fn every_shard_has_a_routing_key() {
+        for shard_count in [1, 7, 1000, SLOTS - 1, SLOTS] {
+            for shard in (0..shard_count).map(ShardId) {
+                assert_eq!(shard_of_key(&key_in_shard(shard, shard_count), shard_count), shard);
+            }
+        }
+    }
+}

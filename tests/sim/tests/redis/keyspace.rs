@@ -1,0 +1,158 @@
+//! `KEYS`, `DBSIZE` and `FLUSHDB` take effect at one instant, while keys are renamed or expire.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_client::{Client, Ops};
+use flotilla_sim::host::Crash;
+use flotilla_sim::net::{HostId, address};
+use flotilla_sim::run;
+use flotilla_sim::world::World;
+use flotilla_types::{GroupId, ShardId};
+use futures::future::{join_all, join3};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, DuplexStream};
+use tokio::time::sleep;
+
+use crate::scripted;
+
+/// The keys that are renamed again and again. Their names start with `a` and `z` in turn.
+const CHAINS: usize = 3;
+/// The keys between those names, which put them on different pages of a scan.
+const FILLERS: usize = 1500;
+/// The node that fails. No client is connected to it, so every command must succeed.
+const VICTIM: HostId = 3;
+const OUTAGE: Duration = Duration::from_millis(1500);
+
+struct Connection(BufReader<DuplexStream>);
+
+impl Connection {
+    async fn open(world: &Arc<World>, node: HostId) -> Self {
+        Self(BufReader::new(world.clone().connect_redis(node, address(node)).await.expect("a connection")))
+    }
+
+    async fn read_line(&mut self) -> String {
+        let mut line = String::new();
+        self.0.read_line(&mut line).await.expect("a reply");
+        line.trim_end().to_owned()
+    }
+
+    /// Returns the first line of the reply.
+    async fn run(&mut self, command: &str) -> String {
+        self.0.write_all(format!("{command}\r\n").as_bytes()).await.expect("a write");
+        self.read_line().await
+    }
+
+    async fn keys(&mut self, pattern: &str) -> Vec<String> {
+        let header = self.run(&format!("KEYS {pattern}")).await;
+        let count = header.strip_prefix('*').unwrap_or_else(|| panic!("KEYS has failed: {header}"));
+        let mut keys = Vec::new();
+        for _ in 0..count.parse::<usize>().expect("a length") {
+            self.read_line().await;
+            keys.push(self.read_line().await);
+        }
+        keys
+    }
+}
+
+fn name(chain: usize, step: usize) -> String {
+    format!("{}{step}:{chain}", ["a", "z"][step % 2])
+}
+
+async fn rename_until_flushed(world: &Arc<World>, chain: usize, is_flushed: &Cell<bool>) {
+    let mut connection = Connection::open(world, 2).await;
+    for step in 0.. {
+        let was_flushed = is_flushed.get();
+        let reply = connection.run(&format!("RENAME {} {}", name(chain, step), name(chain, step + 1))).await;
+        if reply != "+OK" {
+            assert_eq!(reply, "-ERR no such key");
+            assert!(step > 0, "chain {chain} has starved");
+            return;
+        }
+        assert!(!was_flushed, "chain {chain} has survived the flush");
+    }
+}
+
+async fn disturb(world: &Arc<World>, client: &Client, round: u32) {
+    match round % 3 {
+        0 => {
+            let target = GroupId(3 - client.config().owner(ShardId(round)).get());
+            Box::pin(client.admin().move_shard(ShardId(round), target)).await.expect("a move");
+        }
+        1 => {
+            assert!(world.crash(VICTIM, Crash::PowerCut));
+            sleep(OUTAGE).await;
+            world.start(VICTIM);
+        }
+        _ => {
+            scripted::separate(world, &[VICTIM], &[1, 2]);
+            sleep(OUTAGE).await;
+            world.net.heal_all();
+        }
+    }
+}
+
+/// The first three rounds disturb the reads, and the others the flush.
+async fn run_round(world: &Arc<World>, client: &Client, round: u32) {
+    let keys = (0..FILLERS).map(|number| format!("m{number}")).chain((0..CHAINS).map(|chain| name(chain, 0)));
+    client.txn(keys.fold(Ops::new(), |ops, key| ops.put(key, "v"))).await.expect("the writes");
+    let reads = Cell::new(0);
+    let is_flushed = Cell::new(false);
+    let check = async {
+        let mut connection = Connection::open(world, 1).await;
+        while reads.get() < 4 {
+            let keys = connection.keys("*:?").await;
+            for chain in 0..CHAINS {
+                let names = keys.iter().filter(|key| key.ends_with(&format!(":{chain}")));
+                assert_eq!(names.count(), 1, "round {round}: {keys:?}");
+            }
+            assert_eq!(connection.run("DBSIZE").await, format!(":{}", FILLERS + CHAINS), "round {round}");
+            reads.set(reads.get() + 1);
+        }
+        assert_eq!(connection.run("FLUSHDB").await, "+OK", "round {round}");
+        is_flushed.set(true);
+        assert_eq!(connection.run("DBSIZE").await, ":0", "round {round}");
+    };
+    let fault = async {
+        let reads_before = if round < 3 { 1 } else { 4 };
+        while reads.get() < reads_before {
+            sleep(Duration::from_millis(20)).await;
+        }
+        disturb(world, client, round).await;
+    };
+    join3(join_all((0..CHAINS).map(|chain| rename_until_flushed(world, chain, &is_flushed))), check, fault)
+        .await;
+}
+
+#[test]
+fn renamed_keys_are_listed_counted_and_flushed_once_under_faults_and_moves() {
+    let plan = scripted::plan(3, 6, vec![(1, vec![1, 2, 3]), (2, vec![1, 2, 3])]);
+    scripted::with_cluster(plan, async |world, client| {
+        for round in 0..6_u32 {
+            let converged = Box::pin(run::wait_for_convergence(&world, &client)).await;
+            converged.unwrap_or_else(|error| panic!("{}", error.message));
+            Box::pin(scripted::place_leader(&world, &client, u64::from(1 + round % 2), VICTIM)).await;
+            Box::pin(run_round(&world, &client, round)).await;
+        }
+    });
+}
+
+#[test]
+fn keys_that_expire_together_are_listed_together() {
+    scripted::with_cluster(scripted::plan(3, 1, vec![(1, vec![1, 2, 3])]), async |world, client| {
+        Box::pin(scripted::place_leader(&world, &client, 1, 1)).await;
+        let mut connection = Connection::open(&world, 1).await;
+        // Some of these end between the two pages of a scan.
+        for ttl in (10..20).map(Duration::from_millis) {
+            let puts = (0..FILLERS).fold(Ops::new(), |ops, n| ops.put_with_ttl(format!("m{n:04}"), "v", ttl));
+            client.txn(puts).await.expect("the writes");
+            loop {
+                let keys = connection.keys("m?499").await;
+                if keys.is_empty() {
+                    break;
+                }
+                assert_eq!(keys, ["m0499", "m1499"]);
+            }
+        }
+    });
+}
