@@ -265,6 +265,13 @@ impl<M: StateMachine> Group<M> {
         self.inner.raft_state.borrow().role == Role::Leader
     }
 
+    /// Returns whether this replica has applied an entry of the current term. Until then, even a leader's
+    /// state may lack writes that were acknowledged in earlier terms.
+    pub fn has_applied_current_term(&self) -> bool {
+        let raft_state = self.inner.raft_state.borrow();
+        raft_state.applied_term >= raft_state.term
+    }
+
     /// Returns the timestamp for a new command: this node's wall clock, in milliseconds since the Unix epoch.
     ///
     /// Returns 0, which does not advance replicated time, if this replica is not the leader, its clock has

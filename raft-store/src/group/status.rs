@@ -46,6 +46,8 @@ pub struct RaftState {
     pub voted_for: Option<LeaderInfo>,
     /// The applied index, or `None` if nothing has been applied.
     pub applied: Option<u64>,
+    /// The term of the last applied entry, or 0.
+    pub applied_term: u64,
     /// The commit index at the time of the last apply, or `None` if no entry is known to be committed.
     /// [`super::Group::status`] has the current one.
     pub committed: Option<u64>,
@@ -85,6 +87,7 @@ fn raft_state(
         leader: server_metrics.current_leader.and_then(with_peer),
         voted_for: is_election_pending.then(|| with_peer(voted_for)).flatten(),
         applied: applied.map(|id| id.index),
+        applied_term: applied.map_or(0, |id| id.leader_id.term),
         committed: committed.map(|id| id.index),
         leader_changes: 0,
     }

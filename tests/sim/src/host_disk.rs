@@ -100,6 +100,11 @@ impl HostDisk {
         self.disk.set_faults(DiskFaults { capacity_bytes, ..self.baseline_faults.clone() });
     }
 
+    /// Sets the latency of Raft log writes until [`HostDisk::heal`] is called.
+    pub fn slow_down(&self, sync_ms: u64) {
+        self.disk.set_faults(DiskFaults { sync_ms: (sync_ms, sync_ms), ..self.baseline_faults.clone() });
+    }
+
     /// Blocks the writes that `stall` names until [`HostDisk::heal`] is called.
     pub fn stall(&self, stall: Stall) {
         self.disk.set_faults(DiskFaults { stall: Some(stall), ..self.baseline_faults.clone() });

@@ -19,7 +19,7 @@ use super::{StepResult, Transactions, missing_result, refused_step};
 use crate::code_probe;
 use crate::kv::command_handler::{CommandHandler, TIMEOUT_MAX};
 use crate::kv::read::read;
-use crate::kv::reply::{applied_reply, invalid, wrong_leader};
+use crate::kv::reply::{applied_reply, invalid, read_refusal, wrong_leader};
 use crate::kv::shares::Activity;
 use crate::scheduler::load::OpClass;
 
@@ -91,6 +91,10 @@ impl CommandHandler {
         holder: Option<Holder>,
         lock_wait: Duration,
     ) -> Result<Vec<PrepareVote>, Reply> {
+        // A new leader may still see locks that have been released, and would abort the attempt for them.
+        if !group.has_applied_current_term() {
+            Box::pin(group.read_barrier()).await.map_err(|error| read_refusal(group.id().gid, error))?;
+        }
         let part = &prepare.part;
         let wait_deadline = Instant::now() + lock_wait;
         if let Some(refusal) = crate::disk::txn_refusal(group, part, self.topology.shard_count()) {

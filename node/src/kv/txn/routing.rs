@@ -55,7 +55,7 @@ pub(super) struct Routes {
     serving: BTreeMap<ShardId, GroupId>,
     /// The leader of each group, and when it last answered.
     leaders: BTreeMap<GroupId, (NodeId, Instant)>,
-    /// The shards that a step has failed to reach, until a probe reaches them again.
+    /// The shards that a step has failed to reach, until one reaches them again.
     suspects: BTreeSet<ShardId>,
 }
 
@@ -292,14 +292,11 @@ impl CommandHandler {
             Step::Read(&probes, None),
             StepLimits { lock_wait: Duration::ZERO, ..limits },
         );
-        while let Some((shards, result)) = calls.next().await {
+        while let Some((_, result)) = calls.next().await {
             if let Err(refusal) = result
                 && refusal.code() == Code::NotReady
             {
                 return Err(refusal);
-            }
-            for shard in shards {
-                self.txns.0.routes.lock().suspects.remove(&shard);
             }
         }
         Ok(())
@@ -412,6 +409,7 @@ impl CommandHandler {
         let config = self.topology.current().config;
         let mut routes = self.txns.0.routes.lock();
         for shard in &delivery.shards {
+            routes.suspects.remove(shard);
             match gid == owner(&config, *shard) {
                 true => routes.serving.remove(shard),
                 false => routes.serving.insert(*shard, gid),

@@ -332,7 +332,7 @@ async fn locks_of_a_killed_coordinator_block_only_their_keys_and_resolve_by_them
     assert!(status.contains("transactions: 1 prepared") && status.contains("(primary shard 2)"), "{status}");
     cluster.restart(&[late, primary]);
     assert_eq!(read(client, keys).await, ["old"; 3]);
-    // If the coordinator was back first, it suspects shard 1, and locks nothing until a write has reached it.
+    // Shard 1 is killed so soon after this that it usually restarts with the lock, until it has a leader.
     client.txn(put_each(keys, "old")).await.unwrap();
     wait_unlocked(cluster, &gids).await;
 

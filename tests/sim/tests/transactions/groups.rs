@@ -79,6 +79,28 @@ fn transactions_with_primaries_in_each_others_groups_neither_deadlock_nor_abort(
     });
 }
 
+/// The participant is killed before it has stored the commit index of a `Finish`.
+#[test]
+fn new_leader_aborts_no_attempt_for_a_lock_that_was_released_before_its_term() {
+    simulate(async |fixture| {
+        fixture.place([SPARE.gid, PARTICIPANT.gid]).await;
+        let node = SPARE.nodes[0];
+        let kill = move |world: &Arc<World>| assert!(world.crash(node, Crash::Kill));
+        fixture.start_at("released".to_owned(), code_probe::TXN_FINISHED, kill).await.expect_success().await;
+        sleep(SETTLE_TIME).await;
+        fixture.world.host(node).disk.slow_down(50);
+        fixture.world.start(node);
+        let deadline = Instant::now() + 10 * SETTLE_TIME;
+        while fixture.shard_status(SPARE.shard, SPARE.gid).is_none_or(|status| status.intents == 0) {
+            assert!(Instant::now() < deadline, "no leader had the released lock");
+            sleep(Duration::from_millis(5)).await;
+        }
+        let conflicts = fixture.hits(code_probe::TXN_CONFLICT);
+        fixture.append(&keys("released")).await;
+        assert_eq!(fixture.hits(code_probe::TXN_CONFLICT), conflicts);
+    });
+}
+
 #[test]
 fn slow_participant_causes_backpressure_and_no_wasted_commands() {
     const WRITERS: u64 = 64;
