@@ -18,7 +18,7 @@ mod cache;
 mod commands;
 mod control;
 mod convert;
-mod escapes;
+mod dialect;
 mod number;
 mod source;
 #[cfg(test)]

@@ -3,7 +3,8 @@
 //! Luau prints up to 17, so `'total:' .. 0.1 + 0.2` would name another key than in Redis. It has no setting
 //! for that, and the sandbox cannot wrap the operator `..`. But all conversions call `luai_num2str`, which is
 //! alone in its object file of Luau's static library. The linker therefore takes the definition below.
-//! The test `numbers_are_those_of_redis` fails if a new version of Luau changes that.
+//! Its symbol includes the parameters' types, so it cannot replace a function that takes others. If a linker
+//! or a new version of Luau leaves it unused, `sandbox.luau` refuses to run any script.
 
 #![allow(unsafe_code, reason = "replaces a function of a C++ library")]
 

@@ -7,15 +7,12 @@ use std::thread;
 use bytes::Bytes;
 use mlua::chunk::Compiler;
 
-use super::escapes::remove_newer_escapes;
+use super::dialect::translate;
 use crate::Value;
 
 /// The size of the largest script. It also bounds the compiler's time and memory.
 pub(super) const SOURCE_BYTES_MAX: usize = 128 * 1024;
 
-/// Precedes each script, on its first line. Besides naming the arguments, it keeps a script from starting
-/// with a compiler directive such as `--!optimize 2`.
-const PROLOGUE: &[u8] = b"local KEYS, ARGV = ...; ";
 /// The compiler's stack for an empty script, which covers the 1,000 levels to which Luau's parser recurses.
 const STACK_BYTES_MIN: usize = 16 * 1024 * 1024;
 /// The further stack for each byte of a script. The parser's limit does not bound the depth of the syntax
@@ -92,7 +89,7 @@ impl Source {
     /// Returns the script's bytecode, or the reply that says why it does not compile. The first call blocks.
     pub fn bytecode(&self) -> Result<&[u8], Value> {
         let compiled = self.bytecode.get_or_init(|| {
-            compile(&remove_newer_escapes(&[PROLOGUE, &self.text[self.shebang_bytes..]].concat()))
+            compile(&self.text[self.shebang_bytes..])
                 .map_err(|why| Value::error(format!("ERR Error compiling script (new function): {why}")))
         });
         compiled.as_deref().map_err(Value::clone)
@@ -129,7 +126,7 @@ fn compile(text: &[u8]) -> Result<Vec<u8>, String> {
     let _alone = (text.len() > SHORT_BYTES_MAX).then(|| LONG_SCRIPT.lock());
     // Optimised code calls built-in functions without an interrupt, and folding string constants can take a
     // thousand times the memory of the text.
-    let compiler = || Compiler::new().set_optimization_level(0).compile(text).map_err(describe);
+    let compiler = || Compiler::new().set_optimization_level(0).compile(translate(text)).map_err(describe);
     let stack_bytes = STACK_BYTES_MIN + STACK_BYTES_PER_BYTE * text.len();
     let builder = thread::Builder::new().name("lua-compiler".to_owned()).stack_size(stack_bytes);
     thread::scope(|scope| {

@@ -217,7 +217,7 @@ fn run_leaves_nothing_for_the_next() {
             visit(getmetatable(t), path .. '^')
             for key, value in next, t do visit(value, path .. '.' .. key) end
         end
-        visit(_G, '_G') visit(getmetatable(''), 'string') return found .. '.'";
+        visit(_G, '_G') visit(__lua, '__lua') visit(getmetatable(''), 'string') return found .. '.'";
     let names = "local t = {} for name in pairs(_G) do t[#t + 1] = name end table.sort(t) \
                  return '<' .. table.concat(t, ' ') .. '>'";
     let allowed = "<_G _VERSION assert bit cjson cmsgpack collectgarbage error gcinfo getmetatable ipairs \
@@ -236,8 +236,11 @@ fn run_leaves_nothing_for_the_next() {
             ("\x06\x03\x01", "Error compiling script"),
             (
                 "ARGV[1] = 'x' redis.setresp(3) cjson.encode_number_precision(2) return cjson.encode(1/3)",
-                "0.33",
+                "aborted: ERR cjson.encode_number_precision cannot apply to later scripts",
             ),
+            ("cjson.encode_sparse_array(true, 1, 1)", "aborted: ERR cjson.encode_sparse_array cannot"),
+            ("cjson.encode_sparse_array(true) return cjson.encode({[99] = 1})", r#"{"99":1}"#),
+            ("return cjson.encode({[99] = 1})", "excessively sparse array"),
             ("return cjson.encode({#ARGV, redis.call('get', 'k'), 1/3})", "[0,false,0.33333333333333]"),
         ],
     );

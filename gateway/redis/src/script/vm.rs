@@ -182,8 +182,11 @@ pub(super) fn failure(error: &mlua::Error) -> Stop {
 /// Returns the table `native` of `sandbox.luau`. No function takes a variable number of arguments, because
 /// each would need one of mlua's limited references.
 fn native_functions(lua: &Lua, control: &Arc<Control>) -> mlua::Result<Table> {
-    let [stopper, random, seeder] = [control; 3].map(Arc::clone);
+    let [stopper, aborter, random, seeder] = [control; 4].map(Arc::clone);
     let stop = lua.create_function(move |_, ()| Err::<(), _>(stopper.stop(out_of_memory())))?;
+    let abort = lua.create_function(move |_, text: String| {
+        Err::<(), _>(aborter.stop(Stop::Abort(Value::error(text))))
+    })?;
     let random = lua.create_function(move |_, ()| Ok(random.random()))?;
     let seed = lua.create_function(move |_, seed: f64| {
         seeder.seed(seed as i64);
@@ -196,8 +199,14 @@ fn native_functions(lua: &Lua, control: &Arc<Control>) -> mlua::Result<Table> {
         tracing::debug!(text = %text.escape_ascii(), "a script called redis.log");
         Ok(())
     })?;
-    let functions =
-        [("out_of_memory", stop), ("random", random), ("seed", seed), ("sha1hex", sha1hex), ("log", log)];
+    let functions = [
+        ("out_of_memory", stop),
+        ("abort", abort),
+        ("random", random),
+        ("seed", seed),
+        ("sha1hex", sha1hex),
+        ("log", log),
+    ];
     let native = lua.create_table_from(functions)?;
     native.raw_set("null", LuaValue::NULL)?;
     Ok(native)

@@ -1,5 +1,5 @@
 -- The `cjson` library, with the interface and the error texts of Lua CJSON 2.1. Unlike in Redis, a setting
--- lasts only until the end of the script.
+-- lasts only until the end of the script, because later scripts may run on other nodes.
 
 local fail, null = ...
 
@@ -21,6 +21,9 @@ local cjson = { null = null }
 
 local function setting(name, value)
     if value ~= nil then
+        if name == "encode_number_precision" and not (math.floor(value) >= 1 and math.floor(value) <= 14) then
+            fail("bad argument #1 to '%s' (expected integer between 1 and 14)", name)
+        end
         settings = table.clone(settings)
         if type(DEFAULTS[name]) == "number" then
             settings[name] = math.floor(value)
@@ -243,6 +246,18 @@ function cjson.decode(text)
     return value
 end
 
-return cjson, function()
+local function reset()
     settings = DEFAULTS
 end
+
+-- Returns the name of a setting with which Redis would give later scripts another text than the defaults do.
+-- The other settings only decide what is an error.
+local function changed_format()
+    if settings.encode_number_precision ~= DEFAULTS.encode_number_precision then
+        return "encode_number_precision"
+    end
+    local is_stricter = settings.sparse_ratio < DEFAULTS.sparse_ratio or settings.sparse_safe < DEFAULTS.sparse_safe
+    return settings.sparse_convert and settings.sparse_ratio > 0 and is_stricter and "encode_sparse_array"
+end
+
+return cjson, reset, changed_format

@@ -6,6 +6,9 @@
 
 local native, load_library = ...
 
+-- See number.rs.
+assert(tostring(0.1 + 0.2) == "0.3", "this build does not print numbers as Redis does: report it as a bug")
+
 -- The most that the lengths of a text and a pattern may multiply to. A search takes up to that many steps
 -- between two interrupts.
 local SEARCH_STEPS_MAX = 2 ^ 30
@@ -36,21 +39,13 @@ local function fail(format, ...)
 end
 
 local globals = pick(_G, [[
-    assert error gcinfo getmetatable ipairs next pairs rawequal rawget rawset select tonumber tostring
-    type unpack
+    assert error gcinfo getmetatable ipairs next pairs rawequal rawget rawset select setmetatable
+    tonumber tostring type unpack
 ]])
 globals._G, globals._VERSION, globals.os = globals, "Lua 5.1", pick(os, "clock")
 
 function globals.collectgarbage(option)
     return option == "count" and gcinfo() or 0
-end
-
-function globals.setmetatable(...)
-    local _, metatable = ...
-    if type(metatable) == "table" and rawget(metatable, "__len") ~= nil then
-        fail("__len is not supported, because Redis ignores it for tables: remove it")
-    end
-    return setmetatable(...)
 end
 
 function globals.loadstring()
@@ -163,9 +158,9 @@ function globals.math.randomseed(seed)
     native.seed((math.modf(seed)))
 end
 
-local reset_cjson, reset_redis, protocol
+local reset_cjson, changed_cjson_format, reset_redis, protocol
 globals.bit = load_library("bit")
-globals.cjson, reset_cjson = load_library("cjson", fail, native.null)
+globals.cjson, reset_cjson, changed_cjson_format = load_library("cjson", fail, native.null)
 globals.cmsgpack = load_library("cmsgpack", fail)
 globals.struct = load_library("struct", fail)
 globals.redis, reset_redis, protocol = load_library("redis", native)
@@ -182,6 +177,16 @@ for _, value in next, globals do
     end
 end
 
+-- What the code that dialect.rs inserts into a script calls.
+local dialect = table.freeze(setmetatable({ pack = table.pack }, table.freeze({
+    __pow = function(_, value)
+        if type(value) ~= "table" and type(value) ~= "string" then
+            fail("attempt to get length of a %s value", type(value))
+        end
+        return rawlen(value)
+    end,
+})))
+
 local error_line
 
 local function on_error(problem)
@@ -196,8 +201,13 @@ local function run(script, keys, arguments, call, is_allowed)
     error_line = nil
     reset_cjson()
     reset_redis(call, is_allowed)
-    local is_ok, result = xpcall(script, on_error, keys, arguments)
+    local is_ok, result = xpcall(script, on_error, keys, arguments, dialect)
     check_outcome(is_ok, result)
+    local setting = is_ok and changed_cjson_format()
+    if setting then
+        native.abort("ERR cjson." .. setting .. " cannot apply to later scripts, and nothing was written: "
+            .. "restore its default before the script returns")
+    end
     return is_ok, result, error_line, protocol() == 3
 end
 
