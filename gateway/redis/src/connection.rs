@@ -23,8 +23,8 @@
 //! The connection answers every command that it has started, up to the first whose outcome is unknown. Only
 //! `CLIENT KILL`, eviction and the end of a shutdown's drain close it at once.
 //!
-//! It also closes if a command fails with a transient error while the client is sending further ones.
-//! It could not tell which of them were sent before the client saw the error, and so must not run.
+//! It also closes after a transient error. Further commands may be in transit, and it could not tell which of
+//! them were sent before the client saw the error, and so must not run.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -254,8 +254,6 @@ impl<'a> Connection<'a> {
                     let barrier = Box::pin(dispatch::run(state, request));
                     let Some(reply) = self.meanwhile(barrier).await else { return };
                     let completion = self.pipeline.complete_barrier(reply);
-                    // A barrier that has failed at once has left further commands in the socket.
-                    poll_fn(|cx| Poll::Ready(self.receive(cx))).await;
                     self.on_completion(completion);
                     self.protocol = state.protocol();
                     if state.is_closing() {
@@ -469,8 +467,7 @@ impl<'a> Connection<'a> {
     }
 
     fn on_completion(&mut self, completion: Completion) {
-        let has_input = !self.input.is_empty() || self.parser.is_within_request();
-        if completion == Completion::Close || completion == Completion::Failed && has_input {
+        if completion == Completion::Close {
             self.stop_admitting();
         }
     }

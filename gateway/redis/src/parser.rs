@@ -139,11 +139,6 @@ impl Parser {
         }
     }
 
-    /// Returns whether a part of a request has been consumed.
-    pub fn is_within_request(&self) -> bool {
-        self.arguments_missing > 0 || !self.partial.is_empty()
-    }
-
     fn read_line(&mut self, input: &mut &[u8], sender: Sender) -> Result<(), ProtocolError> {
         let end = input.iter().position(|byte| *byte == b'\n');
         let (line, rest) = input.split_at(end.unwrap_or(input.len()));

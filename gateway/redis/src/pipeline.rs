@@ -79,9 +79,7 @@ enum SlotState {
 pub(super) enum Completion {
     /// They may run.
     Proceed,
-    /// The only command failed with a transient error. Those that have arrived already must not run.
-    Failed,
-    /// None may run, because an outcome is unknown or a command failed in a pipeline.
+    /// None may run, because an outcome is unknown or a command has failed with a transient error.
     Close,
 }
 
@@ -170,8 +168,7 @@ impl<'a> Pipeline<'a> {
         for slot in self.slots.iter_mut().filter(|slot| !matches!(slot.state, SlotState::Done(_))) {
             slot.state = SlotState::Done(Ok(Value::error(NOT_RUN)));
         }
-        let is_unknown = self.slots.iter().any(|slot| matches!(slot.state, SlotState::Done(Err(_))));
-        if is_unknown || self.slots.len() > 1 { Completion::Close } else { Completion::Failed }
+        Completion::Close
     }
 
     /// Returns the barrier once all earlier commands have been answered.
@@ -185,9 +182,8 @@ impl<'a> Pipeline<'a> {
     /// Records the reply to the request of [`Self::next_barrier`].
     pub fn complete_barrier(&mut self, reply: Result<Value, OutcomeUnknown>) -> Completion {
         let completion = match &reply {
-            Err(OutcomeUnknown) => Completion::Close,
-            Ok(reply) if error::is_transient(reply) => Completion::Failed,
-            Ok(_) => Completion::Proceed,
+            Ok(reply) if !error::is_transient(reply) => Completion::Proceed,
+            _ => Completion::Close,
         };
         if let Some(slot) = self.slots.front_mut() {
             slot.state = SlotState::Done(reply);
@@ -336,7 +332,7 @@ mod tests {
         }
         let pipeline = &mut Pipeline::default();
         push(pipeline, &["incr a"]);
-        assert_eq!(pipeline.complete_window(vec![failed(Reason::Unavailable)]), Completion::Failed);
+        assert_eq!(pipeline.complete_window(vec![failed(Reason::Unavailable)]), Completion::Close);
     }
 
     #[test]

@@ -10,13 +10,13 @@ use super::silent_gateway;
 use crate::{NodeInfo, RedisServer};
 
 #[tokio::test(start_paused = true)]
-async fn transient_error_closes_the_connection_only_if_more_has_arrived() {
-    for (before, after, expected) in [
-        ("GET a\r\n", "PING\r\n", Some("+PONG")),
-        ("WATCH a\r\n", "PING\r\n", Some("+PONG")),
-        ("GET a\r\n*1\r\n", "$4\r\nPING\r\n", None),
-        ("GET a\r\nPI", "NG\r\n", None),
-        ("WATCH a\r\nPING\r\n", "PING\r\n", None),
+async fn command_in_transit_does_not_run_behind_a_transient_error() {
+    for (before, after) in [
+        ("GET a\r\n", "PING\r\n"),
+        ("WATCH a\r\n", "PING\r\n"),
+        ("GET a\r\n*1\r\n", "$4\r\nPING\r\n"),
+        ("GET a\r\nPI", "NG\r\n"),
+        ("WATCH a\r\nPING\r\n", "PING\r\n"),
     ] {
         let info = NodeInfo { node: NodeId(1), version: "test", fsyncs: true };
         let server = RedisServer::new(&silent_gateway(), Access::new(Enforcement::Off), info);
@@ -27,6 +27,6 @@ async fn transient_error_closes_the_connection_only_if_more_has_arrived() {
         let error = lines.next_line().await.unwrap().unwrap();
         assert!(error.starts_with("-CLUSTERDOWN"), "{before:?}: {error}");
         lines.get_mut().write_all(after.as_bytes()).await.unwrap();
-        assert_eq!(lines.next_line().await.unwrap().as_deref(), expected, "{before:?}");
+        assert_eq!(lines.next_line().await.unwrap(), None, "{before:?}");
     }
 }

@@ -59,6 +59,8 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Socket for S {}
 /// A connection that returns replies as they were sent, such as `$5\r\nhello`, without the last CRLF.
 struct Connection {
     stream: BufReader<Box<dyn Socket>>,
+    address: String,
+    tls: Option<Tls>,
 }
 
 impl Connection {
@@ -69,9 +71,18 @@ impl Connection {
 
     /// Connects to `node` with these certificates, or without TLS.
     async fn open_with(cluster: &Cluster, node: u64, tls: Option<&Tls>) -> Self {
-        let socket = TcpStream::connect(address(cluster, node)).await.expect("a running node listens");
+        Self::connect(address(cluster, node), tls.cloned()).await
+    }
+
+    /// Replaces a connection that the node has closed. It does not repeat an `AUTH`.
+    async fn reconnect(&mut self) {
+        *self = Self::connect(self.address.clone(), self.tls.clone()).await;
+    }
+
+    async fn connect(address: String, tls: Option<Tls>) -> Self {
+        let socket = TcpStream::connect(&address).await.expect("a running node listens");
         socket.set_nodelay(true).expect("the socket is open");
-        let socket: Box<dyn Socket> = match tls {
+        let socket: Box<dyn Socket> = match &tls {
             None => Box::new(socket),
             Some(tls) => {
                 let host = socket.peer_addr().expect("the socket is connected").ip().into();
@@ -79,7 +90,7 @@ impl Connection {
                 Box::new(connector.connect(host, socket).await.expect("the handshake succeeds"))
             }
         };
-        Self { stream: BufReader::new(socket) }
+        Self { stream: BufReader::new(socket), address, tls }
     }
 
     /// Sends any bytes.

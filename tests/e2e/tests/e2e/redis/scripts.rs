@@ -17,6 +17,7 @@ async fn eval(connection: &mut Connection, script: &str, keys: &[&str]) -> Strin
         if !reply.starts_with("-TRYAGAIN") {
             return reply;
         }
+        connection.reconnect().await;
     }
 }
 
