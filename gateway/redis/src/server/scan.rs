@@ -4,14 +4,19 @@
 //! that it has read there. A key does not fit into an integer, so the node keeps it in a table:
 //!
 //! ```text
-//!   cursor = | id of the key in the table: 39 random bits, or 0 for the shard's start | shard: 14 bits |
+//!   cursor = | position: 37 bits | pass: 2 bits | shard: 14 bits |
 //! ```
 //!
-//! A node that does not know the id reads the shard from its start. That happens if the cursor is from
-//! another node, from before a restart, or has been used or evicted. `SCAN` may return a key twice, so
-//! this is correct. A cursor has 53 bits because JavaScript clients convert it to a double.
+//! The position is the key's random id in the table, or 0 for the shard's start. A cursor has 53 bits because
+//! JavaScript clients convert it to a double.
+//!
+//! A node that does not know the id begins another pass over the shard. That happens if the cursor is from
+//! another node, from before a restart, or has been used or evicted. `SCAN` may return a key twice, so this
+//! is correct. But a client that keeps changing nodes would never finish. The last pass therefore needs no
+//! table: it goes in the order of the keys' hashes, and its position is a hash. Each of its calls has to read
+//! the whole shard.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BinaryHeap};
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
@@ -33,14 +38,16 @@ use crate::error::{self, OutcomeUnknown};
 use crate::value::Value;
 
 const SHARD_BITS: u32 = SHARDS_MAX.ilog2();
-const ID_BITS: u32 = f64::MANTISSA_DIGITS - SHARD_BITS;
+const PASS_BITS: u32 = 2;
+const POSITION_BITS: u32 = f64::MANTISSA_DIGITS - PASS_BITS - SHARD_BITS;
+/// The pass that goes in the order of hashes. The earlier ones are cheaper after a failover.
+const HASHED_PASS: u64 = (1 << PASS_BITS) - 1;
 const _: () = assert!(SHARDS_MAX.is_power_of_two());
 /// The number of unfinished iterations whose positions a node keeps. Each holds one key.
 const CURSORS_MAX: usize = 4096;
 /// The number of keys that one call examines without `COUNT`.
 const COUNT_DEFAULT: usize = 10;
-/// The most keys that one call examines. A call with an unknown cursor examines this many, so that a client
-/// that changes the node with every call still gets past all shards up to this size.
+/// The most keys that one call examines, or in the [`HASHED_PASS`] returns.
 const COUNT_MAX: usize = 10_000;
 /// The number of keys up to which the first call returns all of them, whatever `COUNT` says.
 const SINGLE_CALL_KEYS: usize = 100;
@@ -49,6 +56,10 @@ const SHARDS_PER_CALL_MAX: usize = 16;
 
 pub(crate) const COMMANDS: &[Command] =
     &[Command::new("scan", -2, Handler::Async(scan)).flags(SCANS.union(Flags::READONLY))];
+
+fn encode_cursor(position: u64, pass: u64, shard: u32) -> u64 {
+    (((position << PASS_BITS) | pass) << SHARD_BITS) | u64::from(shard)
+}
 
 /// The last keys of the unfinished iterations.
 #[derive(Default)]
@@ -63,10 +74,10 @@ struct CursorTable {
 
 impl Cursors {
     /// Returns a new cursor for the keys of `shard` after `key`. If the table is full, the oldest is evicted.
-    fn insert(&self, random: &dyn Random, shard: u32, key: &[u8]) -> u64 {
+    fn insert(&self, random: &dyn Random, pass: u64, shard: u32, key: &[u8]) -> u64 {
         let mut table = self.0.lock();
         let cursor = loop {
-            let cursor = ((1 + random.below((1 << ID_BITS) - 1)) << SHARD_BITS) | u64::from(shard);
+            let cursor = encode_cursor(1 + random.below((1 << POSITION_BITS) - 1), pass, shard);
             if !table.by_cursor.contains_key(&cursor) {
                 break cursor;
             }
@@ -172,20 +183,87 @@ async fn step(server: &Server, call: &Call, arguments: &Arguments) -> Result<(u6
         }
     }
     let after = server.cursors.get(*cursor);
-    let is_unknown = after.is_none() && cursor >> SHARD_BITS != 0;
+    let shard = u32::try_from(cursor % u64::from(SHARDS_MAX)).unwrap_or(0);
+    let mut pass = (cursor >> SHARD_BITS) % (1 << PASS_BITS);
+    let mut position = cursor >> (SHARD_BITS + PASS_BITS);
+    if pass < HASHED_PASS && position != 0 && after.is_none() {
+        pass += 1;
+        position = 0;
+    }
+    if pass == HASHED_PASS {
+        return Box::pin(read_by_hash(server, call, glob, &prefixes, shard, position)).await;
+    }
     let mut reader = ShardReader {
         server,
         call,
         glob,
         after: after.unwrap_or_default(),
-        remaining: if is_unknown { COUNT_MAX } else { *count },
+        pass,
+        remaining: *count,
         matches: Matches::default(),
     };
-    let first_shard = u32::try_from(cursor % u64::from(SHARDS_MAX)).unwrap_or(0);
-    let next =
-        reader.read_from(first_shard, &prefixes, if is_unknown { 1 } else { SHARDS_PER_CALL_MAX }).await?;
+    let next = reader.read_from(shard, &prefixes).await?;
     server.cursors.remove(*cursor);
     Ok((next, reader.matches))
+}
+
+/// Runs one call of the [`HASHED_PASS`] over `shard`, from the hash `start` on.
+async fn read_by_hash(
+    server: &Server,
+    call: &Call,
+    glob: &Glob,
+    prefixes: &[Bytes],
+    shard: u32,
+    start: u64,
+) -> Result<(u64, Matches), Error> {
+    let shards = server.gateway().topology().registry.shards;
+    if shard >= shards {
+        return Ok((0, Matches::default()));
+    }
+    let mut lowest = LowestHashes { start, ..LowestHashes::default() };
+    for prefix in prefixes {
+        let mut scan = server.gateway().scan(call, keys_request(prefix, 0))?.in_shard(ShardId(shard));
+        loop {
+            let _memory = call.quota.reserve(lowest.bytes + size_of_val(lowest.keys.as_slice()));
+            let Some(page) = Box::pin(scan.next_page()).await? else { break };
+            for entry in page.entries.iter().filter(|entry| glob.matches(&entry.key)) {
+                lowest.offer(&entry.key);
+            }
+        }
+    }
+    let next_shard = u64::from((shard + 1) % shards);
+    let next = lowest.end.map_or(next_shard, |end| encode_cursor(end, HASHED_PASS, shard));
+    let keys = lowest.keys.into_iter().map(|(_, key)| Value::Bulk(key)).collect();
+    Ok((next, Matches { keys, bytes: lowest.bytes }))
+}
+
+/// The offered keys with the lowest hashes from `start` on, as many as fit into a reply.
+#[derive(Default)]
+struct LowestHashes {
+    start: u64,
+    /// The lowest hash of a key that did not fit.
+    end: Option<u64>,
+    keys: BinaryHeap<(u64, Bytes)>,
+    bytes: usize,
+}
+
+impl LowestHashes {
+    fn offer(&mut self, key: &[u8]) {
+        // All nodes must agree on the hash, and no user should be able to fill a reply with equal ones.
+        let digest = sha1_smol::Sha1::from(key).digest().bytes();
+        let hash = u64::from_le_bytes(std::array::from_fn(|index| digest[index])) % (1 << POSITION_BITS);
+        if hash < self.start || self.end.is_some_and(|end| hash >= end) {
+            return;
+        }
+        self.bytes += key.len();
+        self.keys.push((hash, Bytes::copy_from_slice(key)));
+        while (self.keys.len() > COUNT_MAX || self.bytes > RETURNED_BYTES_MAX)
+            && let Some((highest, dropped)) = self.keys.pop()
+        {
+            self.bytes -= dropped.len();
+            self.end = Some(highest);
+        }
+    }
 }
 
 /// The progress of one call through the shards.
@@ -195,19 +273,17 @@ struct ShardReader<'a> {
     glob: &'a Glob,
     /// The last key that was read in the current shard. It is empty at the shard's start.
     after: Bytes,
+    /// The number of passes over the current shard that were abandoned.
+    pass: u64,
     /// The number of keys that the call may still examine.
     remaining: usize,
     matches: Matches,
 }
 
 impl ShardReader<'_> {
-    /// Reads the keys with `prefixes` in up to `shards_max` shards from `first` on. Returns the next cursor.
-    async fn read_from(
-        &mut self,
-        first: u32,
-        prefixes: &[Bytes],
-        mut shards_max: usize,
-    ) -> Result<u64, Error> {
+    /// Reads the keys with `prefixes` in the shards from `first` on. Returns the next cursor.
+    async fn read_from(&mut self, first: u32, prefixes: &[Bytes]) -> Result<u64, Error> {
+        let mut shards_max = SHARDS_PER_CALL_MAX;
         let shards = self.server.gateway().topology().registry.shards;
         // A prefix that contains a hashtag has keys in one shard only.
         let only_shards: Vec<_> =
@@ -227,12 +303,14 @@ impl ShardReader<'_> {
                 if has_more || (self.is_full() && position + 1 < here.len()) {
                     return Ok(self.server.cursors.insert(
                         &*self.server.gateway().env().random,
+                        self.pass,
                         shard,
                         &self.after,
                     ));
                 }
             }
             self.after = Bytes::new();
+            self.pass = 0;
         }
         Ok(0)
     }
@@ -266,17 +344,33 @@ mod tests {
 
     use super::*;
 
+    #[test]
+    fn hashed_pass_returns_each_lasting_key_while_others_come_and_go() {
+        let lasting: Vec<Bytes> = (0..COUNT_MAX + 500).map(|n| format!("k{n:05}").into()).collect();
+        let mut found = Vec::new();
+        let mut next = Some(0);
+        for call in 0..2 {
+            let mut lowest = LowestHashes { start: next.unwrap(), ..LowestHashes::default() };
+            (0..500).for_each(|n| lowest.offer(format!("{call}:{n}").as_bytes()));
+            lasting.iter().for_each(|key| lowest.offer(key));
+            next = lowest.end;
+            found.extend(lowest.keys.into_iter().map(|(_, key)| key).filter(|key| key.starts_with(b"k")));
+        }
+        found.sort();
+        assert!(next.is_none() && found == lasting);
+    }
+
     #[tokio::test]
     async fn only_unfinished_iterations_evict_a_cursor() {
         let cursors = Cursors::default();
         let random = Environment::real().random;
-        let slow = cursors.insert(&*random, SHARDS_MAX - 1, b"slow");
+        let slow = cursors.insert(&*random, 0, SHARDS_MAX - 1, b"slow");
         assert!(slow < 1 << 53 && slow % u64::from(SHARDS_MAX) == u64::from(SHARDS_MAX - 1));
-        (0..2 * CURSORS_MAX).for_each(|_| cursors.remove(cursors.insert(&*random, 0, b"fast")));
+        (0..2 * CURSORS_MAX).for_each(|_| cursors.remove(cursors.insert(&*random, 0, 0, b"fast")));
         let abandoned: Vec<u64> =
-            (1..CURSORS_MAX).map(|_| cursors.insert(&*random, 0, b"abandoned")).collect();
+            (1..CURSORS_MAX).map(|_| cursors.insert(&*random, 0, 0, b"abandoned")).collect();
         assert_eq!(cursors.get(slow).as_deref(), Some(&b"slow"[..]));
-        cursors.insert(&*random, 0, b"one more");
+        cursors.insert(&*random, 0, 0, b"one more");
         assert!(cursors.get(slow).is_none() && abandoned.iter().all(|cursor| cursors.get(*cursor).is_some()));
     }
 }
