@@ -1,17 +1,20 @@
-//! `CLUSTER`: the shards and their leaders, described as a Redis Cluster.
+//! `CLUSTER`: the nodes, described as a Redis Cluster with one primary, which has all slots.
 //!
-//! A shard is a range of Redis's hash slots, so a cluster client that sends each slot to its leader saves the
-//! gateway a hop. The description is only advice. Every node serves every key, so an old or wrong one costs
-//! time and never causes a redirect or a wrong result.
+//! Every node answers for all keys, and cannot tell a cluster client from a plain one. Cluster clients send
+//! `DBSIZE`, `KEYS`, `SCAN` and `WAIT` to every primary and combine the replies, so with several primaries
+//! they would count everything several times. The other nodes are listed as replicas, so that a client knows
+//! whom to ask when its primary fails.
 //!
-//! A Flotilla node leads some groups and follows others, whereas clients assume that a node has one role.
-//! Every node is therefore a primary, and no replicas are listed.
+//! The primary depends on the client's IP address, by rendezvous hashing. That spreads the clients over the
+//! nodes, and yet all nodes give one client the same answer. It is only advice, and never causes a redirect.
 //!
-//! An isolated node gives the slots that it cannot serve to the nodes that it cannot reach. An error would
-//! not make a client leave: ioredis keeps its old slots then, and knows only the nodes that have any.
+//! An isolated node names a node that it cannot reach. An error would not make a client leave: ioredis keeps
+//! its old slots then.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,6 +38,7 @@ use crate::value::Value;
 const NODE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long the answers are reused. After a failover, all clients ask at once.
 const LEADERS_AGE_MAX: Duration = Duration::from_millis(100);
+const LAST_SLOT: u32 = SLOTS - 1;
 
 pub(crate) const COMMANDS: &[Command] = &[
     Command::new("cluster", -2, Handler::Subcommands(SUBCOMMANDS)),
@@ -43,7 +47,7 @@ pub(crate) const COMMANDS: &[Command] = &[
     Command::new("readwrite", 1, Handler::Data(|_, _| Ok(Value::OK))).flags(Flags::FAST),
 ];
 
-// A transaction holds all of its replies at once, and a layout can have megabytes.
+// A transaction holds all of its replies at once, and a layout grows with the cluster.
 const SUBCOMMANDS: &[Command] = &[
     Command::new("cluster|info", 2, Handler::Async(|state, _| describe(state, Layout::info))),
     Command::new("cluster|keyslot", 3, Handler::Data(key_slot)),
@@ -78,11 +82,14 @@ impl LeaderCache {
     }
 }
 
-/// The nodes that serve the Redis protocol, and the slots that clients should send to each.
+/// The nodes that serve the Redis protocol, as one client should see them.
 struct Layout {
     /// The config number.
     epoch: u64,
+    /// The primary, and then the replicas. This node is always among them.
     nodes: Vec<Node>,
+    /// The number of slots that have a group.
+    assigned_slots: u32,
     /// The number of slots whose group has no known leader.
     leaderless_slots: u32,
     /// Whether the node has such slots, and reaches neither most nodes nor the controller's leader.
@@ -94,9 +101,10 @@ struct Node {
     host: String,
     port: u16,
     is_own: bool,
-    is_responding: bool,
-    /// The first and the last slot of each range, in ascending order.
-    slots: Vec<(u32, u32)>,
+    /// Whether it responds, or if this node is isolated, whether it is on the other side.
+    is_usable: bool,
+    /// Whether it leads a group with shards, which shows that it reaches other nodes.
+    is_leader: bool,
 }
 
 fn describe(
@@ -110,105 +118,99 @@ fn describe(
             Err(failure) => return Ok(error::reply(failure)),
         };
         let local = state.record().local.map(|address| address.to_string()).unwrap_or_default();
-        Ok(reply(&Layout::new(&server.gateway().topology(), &led, server.info.node.get(), &local)))
+        let client = state.call().quota.address().map(|address| address.ip().to_canonical());
+        Ok(reply(&Layout::new(&server.gateway().topology(), &led, server.info.node.get(), &local, client)))
     })
 }
 
 impl Layout {
-    /// Gives each shard to its leader. If that is unknown or has no Redis address, the node `own` takes the
-    /// shard, unless it is isolated. `local` is the address of `own` until the registry has one.
-    fn new(view: &TopologyView, led: &LedGroups, own: u64, local: &str) -> Self {
+    /// Returns what the node `own` tells `client`. `local` is its address until the registry has one.
+    fn new(view: &TopologyView, led: &LedGroups, own: u64, local: &str, client: Option<IpAddr>) -> Self {
+        let led_groups: BTreeSet<u64> = led.values().flatten().copied().collect();
+        let owners: BTreeSet<u64> = view.config.shards.iter().copied().collect();
+        let is_silent = |node: u64| node != own && !led.contains_key(&node);
+        let silent_count = view.registry.nodes.iter().filter(|record| is_silent(record.node)).count();
+        let is_isolated = 2 * silent_count >= view.registry.nodes.len()
+            && !led_groups.contains(&0)
+            && !owners.is_subset(&led_groups);
+
         let advertised = view.registry.nodes.iter().filter(|record| !record.redis_address.is_empty());
         let mut addresses: BTreeMap<u64, &str> =
             advertised.map(|record| (record.node, record.redis_address.as_str())).collect();
         addresses.entry(own).or_insert(local);
         let node = |(node, address): (u64, &str)| {
             let (host, port) = address.rsplit_once(':').unwrap_or_default();
-            let described = Node {
+            Node {
                 id: node_id(view, node),
                 host: host.trim_matches(['[', ']']).to_owned(),
                 port: port.parse().unwrap_or(0),
                 is_own: node == own,
-                is_responding: node == own || led.contains_key(&node),
-                slots: Vec::new(),
-            };
-            (node, described)
+                is_usable: is_silent(node) == is_isolated,
+                is_leader: led.get(&node).is_some_and(|gids| gids.iter().any(|gid| owners.contains(gid))),
+            }
         };
-        let mut nodes: BTreeMap<u64, Node> = addresses.into_iter().map(node).collect();
-        let leaders: BTreeMap<u64, u64> =
-            led.iter().flat_map(|(node, gids)| gids.iter().map(move |gid| (*gid, *node))).collect();
-        let is_silent = |node: &u64| *node != own && !led.contains_key(node);
-        let silent_count = view.registry.nodes.iter().filter(|record| is_silent(&record.node)).count();
-        let is_isolated = 2 * silent_count >= view.registry.nodes.len()
-            && !leaders.contains_key(&0)
-            && view.config.shards.iter().any(|gid| !leaders.contains_key(gid));
-        let other_side: Vec<u64> =
-            nodes.keys().copied().filter(|node| is_isolated && is_silent(node)).collect();
-        // Clients avoid a node that is flagged as failing, and this node's view of the others means nothing.
-        nodes.values_mut().for_each(|node| node.is_responding |= is_isolated);
+        let mut nodes: Vec<Node> = addresses.into_iter().map(node).collect();
+        let client = client.map(|address| address.to_string()).unwrap_or_default();
+        nodes.sort_by_cached_key(|node| {
+            let weight = sha1_smol::Sha1::from(format!("{} {client}", node.id)).digest().bytes();
+            Reverse((node.is_usable, node.is_leader, weight))
+        });
+
         let shards = view.registry.shards;
+        let mut assigned_slots = 0;
         let mut leaderless_slots = 0;
         for (shard, gid) in (0..shards).zip(&view.config.shards).filter(|(_, gid)| **gid != 0) {
-            let [first, end] = [shard, shard + 1].map(|shard| (shard * SLOTS).div_ceil(shards));
-            let leader = leaders.get(gid).copied();
-            leaderless_slots += if leader.is_none() { end - first } else { 0 };
-            let substitute = other_side.get(shard as usize * other_side.len() / shards as usize).copied();
-            let target = leader.or(substitute).filter(|leader| nodes.contains_key(leader)).unwrap_or(own);
-            let Some(Node { slots, .. }) = nodes.get_mut(&target) else { continue };
-            match slots.last_mut() {
-                Some((_, last)) if *last + 1 == first => *last = end - 1,
-                _ => slots.push((first, end - 1)),
-            }
+            let slots = ((shard + 1) * SLOTS).div_ceil(shards) - (shard * SLOTS).div_ceil(shards);
+            assigned_slots += slots;
+            leaderless_slots += if led_groups.contains(gid) { 0 } else { slots };
         }
-        Self { epoch: view.config.num, nodes: nodes.into_values().collect(), leaderless_slots, is_isolated }
+        Self { epoch: view.config.num, nodes, assigned_slots, leaderless_slots, is_isolated }
     }
 
     fn slots(&self) -> Value {
-        let mut ranges: Vec<_> =
-            self.nodes.iter().flat_map(|node| node.slots.iter().map(move |range| (*range, node))).collect();
-        ranges.sort_by_key(|(range, _)| *range);
-        let entry = |((first, last), node): ((u32, u32), &Node)| {
-            let host = Value::bulk(node.host.clone());
-            let id = Value::bulk(node.id.clone());
-            let primary = Value::Array(vec![host, number(node.port.into()), id, map([])]);
-            Value::Array(vec![number(first.into()), number(last.into()), primary])
-        };
-        Value::Array(ranges.into_iter().map(entry).collect())
+        let mut range = vec![number(0), number(LAST_SLOT.into())];
+        for (index, node) in self.nodes.iter().enumerate() {
+            if index == 0 || node.is_usable {
+                let host = Value::bulk(node.host.clone());
+                let id = Value::bulk(node.id.clone());
+                range.push(Value::Array(vec![host, number(node.port.into()), id, map([])]));
+            }
+        }
+        Value::Array(vec![Value::Array(range)])
     }
 
     fn shards(&self) -> Value {
-        let entry = |node: &Node| {
-            let slots = node.slots.iter().flat_map(|(first, last)| [*first, *last]);
-            let primary = map([
+        let entry = |(index, node): (usize, &Node)| {
+            map([
                 ("id", Value::bulk(node.id.clone())),
                 ("port", number(node.port.into())),
                 ("ip", Value::bulk(node.host.clone())),
                 ("endpoint", Value::bulk(node.host.clone())),
-                ("role", Value::bulk("master")),
+                ("role", Value::bulk(if index == 0 { "master" } else { "replica" })),
                 ("replication-offset", number(0)),
-                ("health", Value::bulk(if node.is_responding { "online" } else { "fail" })),
-            ]);
-            let slots = Value::Array(slots.map(|slot| number(slot.into())).collect());
-            map([("slots", slots), ("nodes", Value::Array(vec![primary]))])
+                ("health", Value::bulk(if node.is_usable { "online" } else { "fail" })),
+            ])
         };
-        Value::Array(self.nodes.iter().map(entry).collect())
+        let slots = Value::Array(vec![number(0), number(LAST_SLOT.into())]);
+        let nodes = Value::Array(self.nodes.iter().enumerate().map(entry).collect());
+        Value::Array(vec![map([("slots", slots), ("nodes", nodes)])])
     }
 
     fn nodes(&self) -> Value {
         let mut text = String::new();
-        for Node { id, host, port, is_own, is_responding, slots } in &self.nodes {
-            let (flags, link) = match (is_own, is_responding) {
-                (true, _) => ("myself,master", "connected"),
-                (false, true) => ("master", "connected"),
-                (false, false) => ("master,fail?", "disconnected"),
-            };
+        let epoch = self.epoch;
+        let primary = &self.nodes[0].id;
+        for Node { id, host, port, is_own, is_usable, .. } in &self.nodes {
+            let myself = if *is_own { "myself," } else { "" };
+            let failing = if *is_usable { "" } else { ",fail?" };
+            let link = if *is_usable { "connected" } else { "disconnected" };
             // There is no cluster bus, so its port and the times of its messages are 0.
-            let _ = write!(text, "{id} {host}:{port}@0 {flags} - 0 0 {} {link}", self.epoch);
-            for (first, last) in slots {
-                let _ =
-                    if first == last { write!(text, " {first}") } else { write!(text, " {first}-{last}") };
-            }
-            text.push('\n');
+            let _ = write!(text, "{id} {host}:{port}@0 {myself}");
+            let _ = if id == primary {
+                writeln!(text, "master{failing} - 0 0 {epoch} {link} 0-{LAST_SLOT}")
+            } else {
+                writeln!(text, "slave{failing} {primary} 0 0 {epoch} {link}")
+            };
         }
         Value::text(text)
     }
@@ -216,8 +218,7 @@ impl Layout {
     /// The state stays `ok` while a group has no leader. Clients would otherwise stop using the other groups.
     /// As in Redis Cluster, it is `fail` on the minority side of a partition.
     fn info(&self) -> Value {
-        let ranges = self.nodes.iter().flat_map(|node| &node.slots);
-        let assigned: u32 = ranges.map(|(first, last)| last - first + 1).sum();
+        let assigned = self.assigned_slots;
         Value::text(field_lines(&[
             ("cluster_state", if assigned == SLOTS && !self.is_isolated { "ok" } else { "fail" }.to_owned()),
             ("cluster_slots_assigned", assigned.to_string()),
@@ -225,7 +226,7 @@ impl Layout {
             ("cluster_slots_pfail", self.leaderless_slots.to_string()),
             ("cluster_slots_fail", "0".to_owned()),
             ("cluster_known_nodes", self.nodes.len().to_string()),
-            ("cluster_size", self.nodes.iter().filter(|node| !node.slots.is_empty()).count().to_string()),
+            ("cluster_size", "1".to_owned()),
             ("cluster_current_epoch", self.epoch.to_string()),
             ("cluster_my_epoch", self.epoch.to_string()),
         ]))
@@ -249,16 +250,12 @@ fn key_slot(_: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
 #[cfg(test)]
 mod tests {
     use flotilla_proto::ctrl_v1::{NodeRecord, Registry, ShardConfig};
-    use flotilla_types::shard_of_key;
 
     use super::*;
 
-    /// Returns the layout that node 1 reports. Node 3 has no Redis address, and node 4 does not respond.
-    fn layout(owners: Vec<u64>) -> Layout {
-        layout_with(owners, &[(1, vec![10]), (2, vec![0, 20]), (3, vec![30])].into())
-    }
-
-    fn layout_with(owners: Vec<u64>, led: &LedGroups) -> Layout {
+    /// Returns what the node `own` tells the host `client`. Node 3 has no Redis address.
+    fn layout(led: &LedGroups, own: u64, client: u8) -> Layout {
+        let owners = vec![10, 20, 30, 40];
         let node = |(node, address): (u64, &str)| NodeRecord {
             node,
             redis_address: address.to_owned(),
@@ -268,51 +265,42 @@ mod tests {
         let registry = Registry { shards: owners.len().try_into().unwrap(), nodes, ..Registry::default() };
         let view =
             TopologyView { config: ShardConfig { num: 7, shards: owners }.into(), registry: registry.into() };
-        Layout::new(&view, led, 1, "")
+        Layout::new(&view, led, own, "", Some(IpAddr::from([10, 0, 0, client])))
     }
 
     #[test]
-    fn own_node_takes_the_shards_whose_leader_is_unknown_or_has_no_address() {
-        let id = |node| format!("{node:040}");
+    fn one_leader_has_all_slots_and_the_other_nodes_are_its_replicas() {
+        let [first, second, fourth] = [1, 2, 4].map(|node| format!("{node:040}"));
         let expected = format!(
-            "{} a:1@0 myself,master - 0 0 7 connected 4096-16383\n\
-             {} ::1:2@0 master - 0 0 7 connected 0-4095\n\
-             {} d:4@0 master,fail? - 0 0 7 disconnected\n",
-            id(1),
-            id(2),
-            id(4)
+            "{second} ::1:2@0 master - 0 0 7 connected 0-16383\n\
+             {first} a:1@0 myself,slave {second} 0 0 7 connected\n\
+             {fourth} d:4@0 slave,fail? {second} 0 0 7 disconnected\n"
         );
-        let layout = layout(vec![20, 10, 30, 40]);
+        let layout = layout(&[(1, vec![0]), (2, vec![10, 20]), (3, vec![30])].into(), 1, 1);
         assert_eq!((layout.nodes(), layout.leaderless_slots), (Value::text(expected), 4096));
     }
 
     #[test]
     fn isolated_node_reports_failure_and_sends_clients_to_the_other_nodes() {
-        let isolated = layout_with(vec![10, 20], &[(1, vec![])].into());
-        let slots: Vec<_> = isolated.nodes.iter().map(|node| node.slots.clone()).collect();
-        assert_eq!(slots, [vec![], vec![(0, 8191)], vec![(8192, 16383)]]);
-        assert!(format!("{:?}", isolated.info()).contains("cluster_state:fail"));
+        for client in 0..20 {
+            let isolated = layout(&[(1, vec![10])].into(), 1, client);
+            assert!(!isolated.nodes[0].is_own);
+            assert!(format!("{:?}", isolated.info()).contains("cluster_state:fail"));
 
-        let electing = layout_with(vec![10, 20], &[(1, vec![]), (2, vec![]), (3, vec![])].into());
-        assert_eq!(electing.nodes[0].slots, [(0, 16383)]);
-        assert!(format!("{:?}", electing.info()).contains("cluster_state:ok"));
+            let electing = layout(&[(1, vec![]), (2, vec![]), (3, vec![])].into(), 1, client);
+            assert_ne!(electing.nodes[0].port, 4);
+            assert!(format!("{:?}", electing.info()).contains("cluster_state:ok"));
+        }
     }
 
     #[test]
-    fn slot_ranges_agree_with_the_shards_of_keys() {
-        for shards in [1, 3, 7, 1000, SLOTS - 1] {
-            let layout = layout((0..shards).map(|shard| if shard % 2 == 0 { 10 } else { 20 }).collect());
-            for key in (0..1000).map(|n: u32| n.to_string()) {
-                let slot = u32::from(slot_of_key(key.as_bytes()).get());
-                let has_slot =
-                    |node: &Node| node.slots.iter().any(|(first, last)| (*first..=*last).contains(&slot));
-                let is_even = shard_of_key(key.as_bytes(), shards).get().is_multiple_of(2);
-                assert_eq!(
-                    [0, 1].map(|n| has_slot(&layout.nodes[n])),
-                    [is_even, !is_even],
-                    "{key} of {shards}"
-                );
-            }
+    fn nodes_agree_on_the_primary_of_a_client_and_spread_the_clients() {
+        let led: LedGroups = [(1, vec![10]), (2, vec![20]), (3, vec![30]), (4, vec![40])].into();
+        let mut ports = BTreeSet::new();
+        for client in 0..50 {
+            assert_eq!(layout(&led, 1, client).slots(), layout(&led, 2, client).slots());
+            ports.insert(layout(&led, 1, client).nodes[0].port);
         }
+        assert_eq!(ports, BTreeSet::from([1, 2, 4]));
     }
 }

@@ -26,11 +26,11 @@ async function checkCommands(client, tag) {
   const keys = Array.from({ length: 40 }, (_, n) => `${tag}:${n}`);
   await Promise.all(keys.map((key) => client.set(key, key)));
   assert.deepEqual(await Promise.all(keys.map((key) => client.get(key))), keys);
-  const found = new Set();
+  const found = [];
   for (const node of client.isCluster ? client.nodes("master") : [client]) {
-    for await (const page of node.scanStream({ match: `${tag}:*` })) page.forEach((key) => found.add(key));
+    for await (const page of node.scanStream({ match: `${tag}:*` })) found.push(...page);
   }
-  assert.deepEqual(found, new Set(keys));
+  assert.deepEqual(found.sort(), keys.sort());
 }
 
 async function main() {

@@ -16,26 +16,23 @@ async function write(key) {
   while ((await cluster.set(key, "value").catch(report)) !== "OK") await sleep(250);
 }
 
-/** Returns the address to which the client sends `key`. */
-function nodeOf(key) {
-  return cluster.slots[new Redis.Command("get", [key]).getSlot()]?.[0];
-}
-
 async function main() {
-  const keys = Array.from({ length: 100 }, (_, n) => `isolation:${n}`);
-  await write(keys[0]);
-  let key;
-  while (!(key = keys.find((candidate) => nodeOf(candidate) === address))) {
+  const key = "isolation";
+  const slot = new Redis.Command("get", [key]).getSlot();
+  await write(key);
+  while (!cluster.slots[slot].includes(address)) {
     cluster.refreshSlotsCache();
     await sleep(250);
   }
+  // The primary depends on the random cluster id, so make it the node that will be isolated.
+  cluster.slots[slot] = [address];
   await write(key);
   console.log("ready");
   await once(process.stdin.resume(), "end");
   // One write may still pass while the fault takes effect.
   await write(key);
   await write(key);
-  assert.notEqual(nodeOf(key), address);
+  assert.notEqual(cluster.slots[slot][0], address);
   cluster.disconnect();
 }
 

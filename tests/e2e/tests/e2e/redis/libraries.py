@@ -111,7 +111,9 @@ class Cluster(unittest.TestCase):
             for key in values:
                 pipeline.incr(key)
             self.assertEqual(pipeline.execute(), list(range(1, 21)))
-            self.assertEqual(set(client.scan_iter(f"cluster:{protocol}:*")), set(values))
+            self.assertCountEqual(client.scan_iter(f"cluster:{protocol}:*"), values)
+            self.assertCountEqual(client.keys(f"cluster:{protocol}:*", target_nodes=client.PRIMARIES), values)
+            self.assertEqual(len(client.get_primaries()), 1, "DBSIZE and WAIT are sums over the primaries")
             with client.pipeline(transaction=True) as transaction:
                 self.assertEqual(transaction.set("{a}1", 1).incr("{a}1").execute()[1], 2)
             self.assertEqual(client.delete(*values), 20)

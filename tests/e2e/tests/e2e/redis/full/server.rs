@@ -163,22 +163,18 @@ async fn user_sees_only_its_keys_and_changes_of_its_rights_reach_an_open_connect
     cluster.finish().await;
 }
 
-/// Waits until `CLUSTER SLOTS` gives every slot to its group's current leader.
+/// Waits until `CLUSTER SLOTS` gives all slots to one node that leads a group.
 async fn wait_for_slots(cluster: &Cluster, connection: &mut Connection, owners: &[u64]) {
-    eventually("the slots are at the leaders", WAIT_TIMEOUT, async || {
+    eventually("the slots are at a leader", WAIT_TIMEOUT, async || {
         let mut expected = Vec::new();
         for gid in owners {
             expected.push(address(cluster, cluster.wait_leader(*gid).await));
         }
         let reply = connection.run("CLUSTER SLOTS").await;
-        let lines: Vec<&str> = reply.split("\r\n").skip(1).map(|line| line.trim_start_matches(':')).collect();
-        let mut found = Vec::new();
-        for entry in lines.chunks(10) {
-            let [_, first, last, _, _, host, port, _, _, _] = entry else { return Err(reply.clone()) };
-            let [first, last] = [first, last].map(|slot| slot.parse::<usize>().expect("a slot"));
-            found.extend(vec![format!("{host}:{port}"); (last + 1 - first) * owners.len() / 16_384]);
-        }
-        (found == expected).then_some(()).ok_or(format!("{found:?} instead of {expected:?}"))
+        let nodes = reply.split_once("\r\n:0\r\n:16383\r\n").ok_or_else(|| reply.clone())?.1;
+        let lines: Vec<&str> = nodes.split("\r\n").collect();
+        let primary = lines[2..4].concat();
+        expected.contains(&primary).then_some(()).ok_or(format!("{primary} is not among {expected:?}"))
     })
     .await;
 }
