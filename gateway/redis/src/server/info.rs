@@ -6,7 +6,7 @@ use bytes::Bytes;
 use flotilla_proto::ctrl_v1::{GroupRecord, GroupState};
 use futures::future::BoxFuture;
 
-use super::keyspace::count_keys;
+use super::keyspace::{Count, count_keys};
 use super::{REDIS_VERSION, Server, answer, is, is_flush_mode};
 use crate::command::{Command, Flags, Handler};
 use crate::connection_state::ConnectionState;
@@ -39,7 +39,7 @@ fn info<'a>(
         let mut sections = local_sections(state);
         sections.retain(|(title, _)| wants_default || names(title));
         if wants_all || names("keyspace") {
-            let keys = match count_keys(state.server().gateway(), &state.call()).await {
+            let keys = match count_keys(state.server().gateway(), &state.call(), Count::Approximate).await {
                 Ok(keys) => keys,
                 Err(error) => return Ok(error),
             };

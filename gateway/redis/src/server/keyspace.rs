@@ -191,14 +191,25 @@ fn database_size<'a>(
     state: &'a mut ConnectionState,
     _: &'a [Bytes],
 ) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
-    Box::pin(async move { Ok(answer(count_keys(state.server().gateway(), &state.call()).await.map(number))) })
+    Box::pin(async move {
+        Ok(answer(count_keys(state.server().gateway(), &state.call(), Count::Atomic).await.map(number)))
+    })
+}
+
+/// How [`count_keys`] treats concurrent writes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Count {
+    /// The number is that of one instant, for which writers may have to wait.
+    Atomic,
+    /// The shards are read at slightly different times, and no writer waits.
+    Approximate,
 }
 
 /// Returns the number of keys that the caller may read.
 ///
 /// The shards' statistics include expired keys that are not deleted yet, as the count of Redis does. That
 /// would show in a small database, so its keys are counted.
-pub(super) async fn count_keys(gateway: &Gateway, call: &Call) -> Result<u64, Value> {
+pub(super) async fn count_keys(gateway: &Gateway, call: &Call, mode: Count) -> Result<u64, Value> {
     let prefixes = readable_prefixes(call, b"").map_err(error::reply)?;
     let reads_all = prefixes.first().is_some_and(Bytes::is_empty);
     let limit = if reads_all { COUNTED_KEYS_MAX } else { EXAMINED_KEYS_MAX };
@@ -215,7 +226,7 @@ pub(super) async fn count_keys(gateway: &Gateway, call: &Call) -> Result<u64, Va
             let message = format!("ERR this user may read more than {limit} keys: count them with SCAN");
             return Err(Value::error(message));
         }
-        if reader.is_unchanged().await.map_err(error::reply)? {
+        if mode == Count::Approximate || reader.is_unchanged().await.map_err(error::reply)? {
             return Ok(counted.map_or_else(|| reader.stored_keys(), |count| count as u64));
         }
     }
