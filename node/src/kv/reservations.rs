@@ -10,10 +10,11 @@
 //! - No transaction waits with intents, for which the holder's reads may be waiting. Its coordinator waits
 //!   before the first attempt, and a participant refuses a `Prepare` at once.
 //! - A request waits only briefly for another user's reservation of a key that this user may not write.
-//! - A holder may reserve [`ALL_KEYS`]. A user other than an admin gets them for at most half of the time.
+//! - A holder may reserve [`ALL_KEYS`]. Unless its user may write them, that is limited by a [`budget`].
 //!
 //! A holder whose keys keep expiring also [pauses the clocks](pause) of their groups.
 
+mod budget;
 mod pause;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,12 +30,12 @@ use flotilla_proto::kv_v1::{Code, Contender, Holder, Op, Reply, ReserveRequest, 
 use flotilla_raft_store::Group;
 use flotilla_server::shares::{Account, Charge};
 use flotilla_shardkv::ShardKv;
-use flotilla_types::shares::UNMETERED;
 use flotilla_types::{GroupId, shard_of_key};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
+use self::budget::DelayBudget;
 use self::pause::Pause;
 use super::REQUEST_BYTES_MIN;
 use super::command_handler::{CommandHandler, RoutedCommand, timeout};
@@ -76,8 +77,7 @@ struct Table {
     pauses: BTreeMap<GroupId, Pause>,
     /// The highest [`Holder::time_ms`] so far.
     latest_ms: u64,
-    /// When each user who has recently held [`ALL_KEYS`] may have them again.
-    cooldowns: BTreeMap<Account, Instant>,
+    budget: DelayBudget,
 }
 
 /// The keys of one holder, in all groups of the node.
@@ -163,27 +163,27 @@ impl Table {
         let mut keys = keys.into_iter().peekable();
         keys.peek()?;
         keys.chain([&ALL_KEYS]).flat_map(older).find_map(|((key, holder), granted_at)| {
-            // A holder that waits for its cooldown must not delay anyone.
+            // A holder that waits for the budget must not delay anyone.
             if *key == ALL_KEYS && granted_at.is_none() {
                 return None;
             }
             let lease = self.leases.get(holder).filter(|_| counts(*granted_at))?;
             let recheck_at = match lease.account == waiter.account || lease.writable.contains(key) {
                 true => waiter.deadline(),
-                false if Instant::now() < ignores_others_at => ignores_others_at,
-                false => return None,
+                false if Instant::now() >= ignores_others_at => return None,
+                false if *key == ALL_KEYS => ignores_others_at.min(self.budget.spend()?),
+                false => ignores_others_at,
             };
             Some(Blocker { ended: lease.ended.clone(), recheck_at })
         })
     }
 
-    /// Returns the cooldown that keeps `holder` from getting [`ALL_KEYS`], if it waits for them.
-    fn cooldown(&self, holder: Holder) -> Option<Blocker> {
-        let lease = self.leases.get(&holder)?;
-        let recheck_at = *self.cooldowns.get(&lease.account)?;
+    /// Keeps `holder` from getting [`ALL_KEYS`] while too little of the budget is left for a short scan.
+    fn budget_blocker(&self, holder: Holder) -> Option<Blocker> {
+        let lease = self.leases.get(&holder).filter(|lease| !lease.writable.contains(&ALL_KEYS))?;
+        let recheck_at = self.budget.recovers_at()?;
         let is_waiting = self.grants.get(&(ALL_KEYS.clone(), holder))?.is_none();
-        (is_waiting && Instant::now() < recheck_at)
-            .then(|| Blocker { ended: lease.ended.clone(), recheck_at })
+        is_waiting.then(|| Blocker { ended: lease.ended.clone(), recheck_at })
     }
 
     /// Grants `keys` to `holder`, and returns those that it did not have.
@@ -203,14 +203,6 @@ impl Table {
 
     fn release(&mut self, holder: Holder) {
         let Some(lease) = self.leases.remove(&holder) else { return };
-        if lease.account != UNMETERED
-            && let Some(&Some(granted_at)) = self.grants.get(&(ALL_KEYS.clone(), holder))
-        {
-            let now = Instant::now();
-            self.cooldowns.retain(|_, ends_at| *ends_at > now);
-            let ends_at = self.cooldowns.entry(lease.account).or_insert(now);
-            *ends_at = Instant::max(*ends_at, now + granted_at.elapsed());
-        }
         for key in lease.keys {
             self.grants.remove(&(key, holder));
         }
@@ -270,7 +262,7 @@ impl Reservations {
                 let pause =
                     table.pause_blocker(&waiter, GroupId(request.gid)).filter(|_| request.pauses_clock);
                 let older = pause.or_else(|| table.blocker(&waiter, &request.keys, |_| true));
-                match older.or_else(|| table.cooldown(holder)) {
+                match older.or_else(|| table.budget_blocker(holder)) {
                     Some(blocker) => blocker,
                     None => return Ok(table.grant(holder, &request.keys)),
                 }
@@ -548,7 +540,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn pause_fixes_the_time_of_its_holder_and_stops_other_users_for_a_fifth_of_the_time() {
+    async fn pause_fixes_the_time_of_its_holder_and_stops_other_users_within_the_budget() {
         let fixture = Fixture::new();
         let reservations = &fixture.reservations;
         let gid = GroupId(1);
@@ -557,12 +549,11 @@ mod tests {
         let mut stops = 0;
         for clock_ms in 1..=50 {
             reservations.pause(gid, holder(1), clock_ms);
-            sleep(Duration::from_millis(50)).await;
+            sleep(Duration::from_millis(20)).await;
             assert!(is_stopped(contender(None, USER)) && !is_stopped(contender(Some(holder(1)), USER)));
             stops += usize::from(is_stopped(contender(None, OTHER_USER)));
-            sleep(Duration::from_millis(50)).await;
         }
-        assert_eq!(stops, 10);
+        assert_eq!(stops * 20, 500);
         let times = || [Some(holder(1)), Some(holder(2)), None].map(|it| reservations.timestamp(gid, it, 99));
         assert_eq!(times(), [1, 99, 99]);
         assert_eq!(reservations.timestamp(gid, Some(holder(1)), 0), 0, "an untrusted clock");
@@ -572,18 +563,26 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn user_reserves_all_keys_for_half_of_the_time_at_most() {
+    async fn pauses_and_reservations_of_all_keys_share_one_budget() {
         let fixture = Fixture::new();
+        let reservations = &fixture.reservations;
+        let victim = contender(None, 3);
         fixture.acquire(holder(1), USER, "", 0).await;
-        sleep(Duration::from_millis(10)).await;
-        assert!(fixture.reservations.check(&contender(None, USER), []).is_ok(), "a read does not wait");
-        let times = tokio::join!(
-            fixture.write(contender(Some(holder(1)), USER), "k"),
-            fixture.write(contender(None, USER), "k"),
-            fixture.acquire(holder(2), USER, "", 0),
-            fixture.acquire(holder(3), USER, "k", 0),
-        );
-        assert_eq!(times, (Ok(10), Ok(250), 500, 250));
+        sleep(Duration::from_millis(50)).await;
+        assert!(reservations.check(&victim, []).is_ok(), "a read does not wait");
+        assert_eq!(fixture.write(contender(Some(holder(1)), USER), "k").await, Ok(50));
+        sleep(Duration::from_millis(5)).await;
+        assert_eq!(fixture.write(victim, "k").await, Ok(250));
+
+        fixture.acquire(holder(2), OTHER_USER, "", 1000).await;
+        reservations.pause(GroupId(1), holder(2), 1);
+        sleep(Duration::from_millis(50)).await;
+        assert_eq!(fixture.write(victim, "k").await, Ok(600), "300 ms were left");
+        assert!(reservations.check_clock(GroupId(1), &victim).is_ok());
+        assert_eq!(fixture.write(contender(None, OTHER_USER), "k").await, Ok(1250));
+
+        sleep(Duration::from_secs(3)).await;
+        assert_eq!(fixture.acquire(holder(3), USER, "", 0).await, 5340, "it waits for half of the budget");
     }
 
     #[tokio::test(start_paused = true)]

@@ -7,16 +7,11 @@
 //! A pause is advisory too. A command that does not wait advances the time, and the holder's comparisons then
 //! see the expiry.
 
-use std::time::Duration;
-
 use flotilla_proto::kv_v1::{Contender, Holder, Reply};
 use flotilla_types::GroupId;
 use tokio::time::Instant;
 
-use super::{Blocker, Lease, OTHER_USER_WAIT_MAX, Reservations, Table, Waiter, key_reserved};
-
-/// A pause delays requests on any keys, so other users wait only at the start of each such period.
-const PERIOD: Duration = Duration::from_millis(2500);
+use super::{Blocker, Lease, Reservations, Table, Waiter, key_reserved};
 
 /// A pause, which lasts as long as the lease of its holder.
 #[derive(Clone, Copy)]
@@ -24,8 +19,6 @@ pub(super) struct Pause {
     holder: Holder,
     clock_ms: u64,
     started_at: Instant,
-    /// When the group's latest [`PERIOD`] began.
-    period_at: Instant,
 }
 
 impl Table {
@@ -40,10 +33,10 @@ impl Table {
         if pause.started_at >= waiter.arrived_at || waiter.holder.is_some_and(|own| own <= pause.holder) {
             return None;
         }
-        let ignores_others_at = waiter.ignores_others_at().min(pause.period_at + OTHER_USER_WAIT_MAX);
+        let ignores_others_at = waiter.ignores_others_at();
         let recheck_at = match lease.account == waiter.account {
             true => waiter.deadline(),
-            false if Instant::now() < ignores_others_at => ignores_others_at,
+            false if Instant::now() < ignores_others_at => ignores_others_at.min(self.budget.spend()?),
             false => return None,
         };
         Some(Blocker { ended: lease.ended.clone(), recheck_at })
@@ -58,17 +51,10 @@ impl Reservations {
         if clock_ms == 0 || !table.leases.contains_key(&holder) {
             return;
         }
-        let now = Instant::now();
-        let is_recent = |period_at: &Instant| now < *period_at + PERIOD;
-        table
-            .pauses
-            .retain(|_, pause| is_recent(&pause.period_at) || table.leases.contains_key(&pause.holder));
-        let period_at = table.pauses.get(&gid).map(|pause| pause.period_at).filter(is_recent).unwrap_or(now);
-        let pause = match table.active_pause(gid) {
-            Some((pause, _)) if pause.holder <= holder => Pause { period_at, ..pause },
-            _ => Pause { holder, clock_ms, started_at: now, period_at },
-        };
-        table.pauses.insert(gid, pause);
+        table.pauses.retain(|_, pause| table.leases.contains_key(&pause.holder));
+        if table.pauses.get(&gid).is_none_or(|pause| pause.holder > holder) {
+            table.pauses.insert(gid, Pause { holder, clock_ms, started_at: Instant::now() });
+        }
     }
 
     /// Returns the timestamp for a request of `holder` to `gid`, whose leader's timestamp is `now_ms`.
