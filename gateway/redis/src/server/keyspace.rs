@@ -31,6 +31,8 @@ const RETURNED_KEYS_MAX: usize = 100_000;
 pub(super) const RETURNED_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// The number of keys up to which `DBSIZE` counts them, instead of using the shards' statistics.
 const COUNTED_KEYS_MAX: usize = 10_000;
+/// How long `DBSIZE` first expects its scan to take at most. It keeps the keys that expire within that time.
+const COUNT_TIME_MS: u64 = 5000;
 /// How often a flush deletes all keys in steps, until those that are left fit into one transaction.
 const FLUSH_PASSES_MAX: usize = 16;
 /// The total length of the keys at which a flush deletes those that it has found so far.
@@ -214,20 +216,42 @@ pub(super) async fn count_keys(gateway: &Gateway, call: &Call, mode: Count) -> R
     let reads_all = prefixes.first().is_some_and(Bytes::is_empty);
     let limit = if reads_all { COUNTED_KEYS_MAX } else { EXAMINED_KEYS_MAX };
     let mut reader = gateway.key_set_reader(call, prefixes).await.map_err(error::reply)?;
-    let mut counted = Some(0);
+    let mut counted = Some(0_usize);
+    let mut time_ms = COUNT_TIME_MS;
     loop {
         reader.begin_attempt().await.map_err(error::reply)?;
+        let horizon_ms = gateway.env().clock.now_ms().saturating_add(time_ms);
+        let mut expiring = FoundKeys::default();
         // Writers need not wait for a scan that has already found too many keys once.
         if counted.is_some() {
-            counted =
-                reader.visit_keys(limit, |_, _| ControlFlow::Continue(())).await.map_err(error::reply)?;
+            let visit = |key: &[u8], expires_at_ms: Option<u64>| {
+                if mode == Count::Atomic && expires_at_ms.is_some_and(|at_ms| at_ms <= horizon_ms) {
+                    expiring.push(call, key, expires_at_ms);
+                }
+                expiring.continue_within(RETURNED_KEYS_MAX, RETURNED_BYTES_MAX)
+            };
+            counted = reader.visit_keys(limit, visit).await.map_err(error::reply)?;
         }
-        if counted.is_none() && !reads_all {
-            let message = format!("ERR this user may read more than {limit} keys: count them with SCAN");
-            return Err(Value::error(message));
-        }
+        let count = match counted {
+            Some(_) if mode == Count::Atomic && gateway.env().clock.now_ms() > horizon_ms => {
+                time_ms = time_ms.saturating_mul(4);
+                continue;
+            }
+            Some(count) => {
+                let lasting = count - expiring.keys.len();
+                expiring.remove_expired(gateway, &reader).await.map_err(error::reply)?;
+                (lasting + expiring.keys.len()) as u64
+            }
+            None if reads_all => reader.stored_keys(),
+            None => {
+                return Err(Value::error(format!(
+                    "ERR this user may read more than {limit} keys, or more than {RETURNED_KEYS_MAX} keys or \
+                     {RETURNED_BYTES_MAX} bytes of keys that are about to expire: count them with SCAN"
+                )));
+            }
+        };
         if mode == Count::Approximate || reader.is_unchanged().await.map_err(error::reply)? {
-            return Ok(counted.map_or_else(|| reader.stored_keys(), |count| count as u64));
+            return Ok(count);
         }
     }
 }

@@ -138,13 +138,21 @@ fn renamed_keys_are_listed_counted_and_flushed_once_under_faults_and_moves() {
 }
 
 #[test]
-fn keys_that_expire_together_are_listed_together() {
+fn keys_that_expire_together_are_listed_and_counted_together() {
     scripted::with_cluster(scripted::plan(3, 1, vec![(1, vec![1, 2, 3])]), async |world, client| {
         Box::pin(scripted::place_leader(&world, &client, 1, 1)).await;
         let mut connection = Connection::open(&world, 1).await;
         // Some of these end between the two pages of a scan.
         for ttl in (10..20).map(Duration::from_millis) {
             let puts = (0..FILLERS).fold(Ops::new(), |ops, n| ops.put_with_ttl(format!("m{n:04}"), "v", ttl));
+            client.txn(puts.clone()).await.expect("the writes");
+            loop {
+                let size = connection.run("DBSIZE").await;
+                if size == ":0" {
+                    break;
+                }
+                assert_eq!(size, format!(":{FILLERS}"));
+            }
             client.txn(puts).await.expect("the writes");
             loop {
                 let keys = connection.keys("m?499").await;
