@@ -89,7 +89,18 @@ function globals.xpcall(body, handler)
     end))
 end
 
-globals.string = pick(string, "byte char format len lower rep reverse sub upper")
+-- A position in a string has 64 bits in Lua 5.1, and 32 in Luau. Beyond 64 bits, the CPU decides in both.
+local function position(value)
+    local number = tonumber(value)
+    return number and number >= 2 ^ 31 and number < 2 ^ 63 and 2 ^ 31 - 1 or value
+end
+
+globals.string = pick(string, "char format len lower rep reverse upper")
+for name, slice in pairs(pick(string, "byte sub")) do
+    globals.string[name] = function(text, first, last)
+        return slice(text, position(first), position(last))
+    end
+end
 for name, search in pairs(pick(string, "find gmatch gsub match")) do
     globals.string[name] = function(text, pattern, ...)
         if type(text) == "string" and type(pattern) == "string" and #text * #pattern > SEARCH_STEPS_MAX then
@@ -100,9 +111,18 @@ for name, search in pairs(pick(string, "find gmatch gsub match")) do
         if type(pattern) == "string" and not (name == "find" and is_plain) and string.find(pattern, "%%[gG]") then
             pattern = string.gsub(pattern, "%%(.)", { g = "g", G = "G" })
         end
-        -- It also moves a start beyond the text to its end.
-        if name ~= "gsub" and type(text) == "string" and type(start) == "number" and start > #text then
-            return search(text, pattern, #text + 1, is_plain)
+        if name == "gsub" then
+            local replacement, count = ...
+            -- In a replacement, it drops a % before any other character. At the end, that is a zero byte.
+            if type(replacement) == "string" and string.find(replacement, "%", 1, true) then
+                replacement = string.gsub(replacement, "%%(.?)", function(character)
+                    return character == "" and "\0" or string.match(character, "[^%d%%]")
+                end)
+            end
+            return search(text, pattern, replacement, count)
+        elseif tonumber(start) and tonumber(start) > string.len(text) then
+            -- It also moves a start beyond the text to its end.
+            return search(text, pattern, string.len(text) + 1, is_plain)
         end
         return search(text, pattern, ...)
     end
