@@ -171,19 +171,20 @@ impl Table {
             let recheck_at = match lease.account == waiter.account || lease.writable.contains(key) {
                 true => waiter.deadline(),
                 false if Instant::now() >= ignores_others_at => return None,
-                false if *key == ALL_KEYS => ignores_others_at.min(self.budget.spend()?),
+                false if *key == ALL_KEYS => ignores_others_at.min(self.budget.spend(lease.account)?),
                 false => ignores_others_at,
             };
             Some(Blocker { ended: lease.ended.clone(), recheck_at })
         })
     }
 
-    /// Keeps `holder` from getting [`ALL_KEYS`] while too little of the budget is left for a short scan.
+    /// Keeps `holder` from getting [`ALL_KEYS`] while too little of its budget is left for a short scan.
     fn budget_blocker(&self, holder: Holder) -> Option<Blocker> {
         let lease = self.leases.get(&holder).filter(|lease| !lease.writable.contains(&ALL_KEYS))?;
-        let recheck_at = self.budget.recovers_at()?;
+        let recheck_at = Instant::now() + RENEW_INTERVAL;
         let is_waiting = self.grants.get(&(ALL_KEYS.clone(), holder))?.is_none();
-        is_waiting.then(|| Blocker { ended: lease.ended.clone(), recheck_at })
+        (is_waiting && self.budget.is_low(lease.account))
+            .then(|| Blocker { ended: lease.ended.clone(), recheck_at })
     }
 
     /// Grants `keys` to `holder`, and returns those that it did not have.
@@ -574,15 +575,16 @@ mod tests {
         sleep(Duration::from_millis(5)).await;
         assert_eq!(fixture.write(victim, "k").await, Ok(250));
 
-        fixture.acquire(holder(2), OTHER_USER, "", 1000).await;
+        fixture.acquire(holder(2), USER, "", 1000).await;
         reservations.pause(GroupId(1), holder(2), 1);
         sleep(Duration::from_millis(50)).await;
         assert_eq!(fixture.write(victim, "k").await, Ok(600), "300 ms were left");
         assert!(reservations.check_clock(GroupId(1), &victim).is_ok());
-        assert_eq!(fixture.write(contender(None, OTHER_USER), "k").await, Ok(1250));
+        assert_eq!(fixture.write(contender(None, USER), "k").await, Ok(1250));
+        assert_eq!(fixture.acquire(holder(4), OTHER_USER, "", 0).await, 1250, "it has its own share");
 
         sleep(Duration::from_secs(3)).await;
-        assert_eq!(fixture.acquire(holder(3), USER, "", 0).await, 5340, "it waits for half of the budget");
+        assert_eq!(fixture.acquire(holder(3), USER, "", 0).await, 5350, "it waits for half of its share");
     }
 
     #[tokio::test(start_paused = true)]

@@ -36,7 +36,9 @@ impl Table {
         let ignores_others_at = waiter.ignores_others_at();
         let recheck_at = match lease.account == waiter.account {
             true => waiter.deadline(),
-            false if Instant::now() < ignores_others_at => ignores_others_at.min(self.budget.spend()?),
+            false if Instant::now() < ignores_others_at => {
+                ignores_others_at.min(self.budget.spend(lease.account)?)
+            }
             false => return None,
         };
         Some(Blocker { ended: lease.ended.clone(), recheck_at })
