@@ -73,8 +73,7 @@ struct Table {
     /// When each key was granted to each holder, or `None` while the holder waits for it.
     grants: BTreeMap<(Bytes, Holder), Option<Instant>>,
     leases: BTreeMap<Holder, Lease>,
-    /// The latest pause of each group.
-    pauses: BTreeMap<GroupId, Pause>,
+    pauses: BTreeMap<(GroupId, Holder), Pause>,
     /// The highest [`Holder::time_ms`] so far.
     latest_ms: u64,
     budget: DelayBudget,
@@ -204,6 +203,7 @@ impl Table {
 
     fn release(&mut self, holder: Holder) {
         let Some(lease) = self.leases.remove(&holder) else { return };
+        self.pauses.retain(|(_, owner), _| *owner != holder);
         for key in lease.keys {
             self.grants.remove(&(key, holder));
         }
@@ -558,7 +558,14 @@ mod tests {
         let times = || [Some(holder(1)), Some(holder(2)), None].map(|it| reservations.timestamp(gid, it, 99));
         assert_eq!(times(), [1, 99, 99]);
         assert_eq!(reservations.timestamp(gid, Some(holder(1)), 0), 0, "an untrusted clock");
+
+        fixture.acquire(holder(2), OTHER_USER, "other", 1000).await;
+        reservations.pause(gid, holder(2), 60);
+        sleep(Duration::from_millis(1)).await;
+        assert_eq!(times(), [1, 60, 99], "a long pause does not keep another user from having one");
+        assert!(is_stopped(contender(None, OTHER_USER)));
         reservations.release(holder(1));
+        reservations.release(holder(2));
         assert_eq!(times(), [99; 3]);
         assert!(!is_stopped(contender(None, USER)));
     }

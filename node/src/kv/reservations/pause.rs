@@ -13,57 +13,53 @@ use tokio::time::Instant;
 
 use super::{Blocker, Lease, Reservations, Table, Waiter, key_reserved};
 
-/// A pause, which lasts as long as the lease of its holder.
+/// A pause, which lasts as long as the lease of its holder. Each holder has its own, because the pause of an
+/// older one no longer stops other users once its budget is spent.
 #[derive(Clone, Copy)]
 pub(super) struct Pause {
-    holder: Holder,
     clock_ms: u64,
     started_at: Instant,
 }
 
 impl Table {
-    fn active_pause(&self, gid: GroupId) -> Option<(Pause, &Lease)> {
-        let pause = *self.pauses.get(&gid)?;
-        Some((pause, self.leases.get(&pause.holder)?))
+    /// Returns the pauses of `gid`, starting with that of the oldest holder.
+    fn pauses_of(&self, gid: GroupId) -> impl Iterator<Item = (Holder, Pause, &Lease)> {
+        let pauses = self.pauses.range((gid, Holder::default())..).take_while(move |((it, _), _)| *it == gid);
+        pauses.filter_map(|((_, holder), pause)| Some((*holder, *pause, self.leases.get(holder)?)))
     }
 
-    /// Returns the pause of `gid` if it precedes `waiter`.
+    /// Returns a pause of `gid` that precedes `waiter`.
     pub(super) fn pause_blocker(&self, waiter: &Waiter, gid: GroupId) -> Option<Blocker> {
-        let (pause, lease) = self.active_pause(gid)?;
-        if pause.started_at >= waiter.arrived_at || waiter.holder.is_some_and(|own| own <= pause.holder) {
-            return None;
-        }
-        let ignores_others_at = waiter.ignores_others_at();
-        let recheck_at = match lease.account == waiter.account {
-            true => waiter.deadline(),
-            false if Instant::now() < ignores_others_at => {
-                ignores_others_at.min(self.budget.spend(lease.account)?)
+        self.pauses_of(gid).find_map(|(holder, pause, lease)| {
+            if pause.started_at >= waiter.arrived_at || waiter.holder.is_some_and(|own| own <= holder) {
+                return None;
             }
-            false => return None,
-        };
-        Some(Blocker { ended: lease.ended.clone(), recheck_at })
+            let ignores_others_at = waiter.ignores_others_at();
+            let recheck_at = match lease.account == waiter.account {
+                true => waiter.deadline(),
+                false if Instant::now() < ignores_others_at => {
+                    ignores_others_at.min(self.budget.spend(lease.account)?)
+                }
+                false => return None,
+            };
+            Some(Blocker { ended: lease.ended.clone(), recheck_at })
+        })
     }
 }
 
 impl Reservations {
-    /// Pauses the clock of `gid` at `clock_ms`, unless `holder` or an older one has already paused it.
+    /// Pauses the clock of `gid` at `clock_ms`, unless `holder` has already paused it.
     pub(super) fn pause(&self, gid: GroupId, holder: Holder, clock_ms: u64) {
-        let mut guard = self.table.lock();
-        let table = &mut *guard;
-        if clock_ms == 0 || !table.leases.contains_key(&holder) {
-            return;
-        }
-        table.pauses.retain(|_, pause| table.leases.contains_key(&pause.holder));
-        if table.pauses.get(&gid).is_none_or(|pause| pause.holder > holder) {
-            table.pauses.insert(gid, Pause { holder, clock_ms, started_at: Instant::now() });
+        let mut table = self.table.lock();
+        if clock_ms != 0 && table.leases.contains_key(&holder) {
+            table.pauses.entry((gid, holder)).or_insert(Pause { clock_ms, started_at: Instant::now() });
         }
     }
 
     /// Returns the timestamp for a request of `holder` to `gid`, whose leader's timestamp is `now_ms`.
     pub fn timestamp(&self, gid: GroupId, holder: Option<Holder>, now_ms: u64) -> u64 {
         let Some(holder) = holder else { return now_ms };
-        let pause = self.table.lock().active_pause(gid).map(|(pause, _)| pause);
-        pause.filter(|pause| pause.holder == holder).map_or(now_ms, |pause| pause.clock_ms.min(now_ms))
+        self.table.lock().pauses.get(&(gid, holder)).map_or(now_ms, |pause| pause.clock_ms.min(now_ms))
     }
 
     /// Refuses a `Prepare` with `KeyReserved` if it must wait for a pause.
@@ -76,10 +72,11 @@ impl Reservations {
         self.wait_for_pause(&Waiter::new(contender), gid).await
     }
 
-    /// Waits for the end of the current pause of `gid`, but not for a later one.
+    /// Waits for the end of the current pauses of `gid`, but not for later ones.
     pub async fn wait_to_expire(&self, gid: GroupId) {
-        let ended = self.table.lock().active_pause(gid).map(|(_, lease)| lease.ended.clone());
-        if let Some(ended) = ended {
+        let ends: Vec<_> =
+            self.table.lock().pauses_of(gid).map(|(_, _, lease)| lease.ended.clone()).collect();
+        for ended in ends {
             ended.cancelled().await;
         }
     }
