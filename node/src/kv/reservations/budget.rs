@@ -33,7 +33,9 @@ impl DelayBudget {
         if used < share && slices.back().is_none_or(|(began_at, _)| now >= *began_at + SLICE) {
             slices.push_back((now, account));
         }
-        slices.back().map(|(began_at, _)| *began_at + SLICE).filter(|ends_at| now < *ends_at)
+        // A user without a share must not delay the holder that pays for the slice.
+        let latest = slices.back().filter(|(_, owner)| used < share || *owner == account);
+        latest.map(|(began_at, _)| *began_at + SLICE).filter(|ends_at| now < *ends_at)
     }
 
     /// Returns whether `account` has spent more than half of its share.
@@ -66,6 +68,7 @@ mod tests {
             assert!(!budget.is_low(account));
             let started = Instant::now();
             while let Some(ends_at) = budget.spend(account) {
+                assert!(account == 1 || budget.spend(1).is_none(), "the share of user 1 is spent");
                 sleep_until(ends_at).await;
             }
             delays_ms.push(started.elapsed().as_millis());
