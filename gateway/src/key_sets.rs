@@ -28,7 +28,7 @@ use crate::operations::Memory;
 /// The first lease. Only progress renews it, so an unavailable group does not stop the writers of the others.
 const LEASE_MIN: Duration = Duration::from_secs(1);
 const RENEW_INTERVAL: Duration = Duration::from_millis(250);
-/// A reader gives up once it has made this many attempts and has also kept writers waiting for this long.
+/// A reader times out once it has made this many attempts and has also kept writers waiting for this long.
 const ATTEMPTS_MIN: usize = 3;
 const RESERVED_TIME_MAX: Duration = Duration::from_secs(5);
 /// How often a locked shard is read, without and with a reservation. The pauses double from 2 ms.

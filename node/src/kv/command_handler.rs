@@ -369,11 +369,7 @@ impl CommandHandler {
             } else if super::quota::reads_and_writes(&routed.op) {
                 self.write_with_gets(routed).await
             } else {
-                self.write(std::slice::from_mut(routed)).await;
-                match routed.take_reply() {
-                    reply if reply.code() == Code::KeyLocked => self.write_when_unlocked(routed).await,
-                    reply => reply,
-                }
+                self.write_single(routed).await
             };
             // A shard of the transaction has left the group, so it now needs a coordinator.
             if reply.code() == Code::OutDated && Instant::now() < routed.wait_deadline() {

@@ -127,6 +127,15 @@ impl CommandHandler {
         }
     }
 
+    /// Attempts one write, and holds it while its keys are locked.
+    pub(super) async fn write_single(&self, routed: &mut RoutedCommand) -> Reply {
+        self.write(std::slice::from_mut(routed)).await;
+        match routed.take_reply() {
+            reply if reply.code() == Code::KeyLocked => self.write_when_unlocked(routed).await,
+            reply => reply,
+        }
+    }
+
     /// Attempts a transaction with gets and writes in a task of its own, which counts its reply at once.
     pub(super) fn write_with_gets(&self, routed: &RoutedCommand) -> BoxFuture<'static, Reply> {
         let handler = self.clone();
@@ -134,13 +143,7 @@ impl CommandHandler {
         let mut routed = routed.clone();
         let task = self.spawner.run(async move {
             let op = routed.op.clone();
-            let work = Box::pin(async {
-                handler.write(std::slice::from_mut(&mut routed)).await;
-                match routed.take_reply() {
-                    reply if reply.code() == Code::KeyLocked => handler.write_when_unlocked(&routed).await,
-                    reply => reply,
-                }
-            });
+            let work = Box::pin(handler.write_single(&mut routed));
             with_counted_reply(&handler.quota, gid, &op, work).await
         });
         task.map(move |reply| reply.unwrap_or_else(|| timed_out(gid))).boxed()
