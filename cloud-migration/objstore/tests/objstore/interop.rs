@@ -1,5 +1,6 @@
 //! Tests against SeaweedFS, a real S3 server that checks signatures, ETags, part sizes and part order.
 
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::support::proxy::Fault;
@@ -30,7 +31,7 @@ async fn uploads_survive_injected_faults() {
     let server = Seaweed::start(BUCKET);
     for mode in MODES {
         let dir = tempfile::tempdir().unwrap();
-        let hits = std::sync::atomic::AtomicUsize::new(0);
+        let hits = AtomicUsize::new(0);
         let proxy = crate::support::proxy::start(&server.endpoint(), |_| Fault::Pass).await;
         let target = open(mode, &proxy.endpoint).await;
         target.check_writable().await.unwrap();
@@ -44,7 +45,7 @@ async fn uploads_survive_injected_faults() {
             *count > 3
         };
         proxy.set_plan(move |request| {
-            if request.is_complete() && hits.fetch_add(1, std::sync::atomic::Ordering::SeqCst) == 0 {
+            if request.is_complete() && hits.fetch_add(1, Ordering::SeqCst) == 0 {
                 return Fault::LoseReply;
             }
             match request.part() {
@@ -241,15 +242,17 @@ async fn manifest_is_never_overwritten() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn migration_store_requires_token_and_urls_expire() {
-    let _lock = locks::exclusive(LARGE_UPLOAD_LOCK);
+    // A signature's time is rounded down to a second, and the other requests must arrive before they expire.
+    const URL_TTL: Duration = Duration::from_secs(10);
     let server = Seaweed::start(BUCKET);
     let dir = tempfile::tempdir().unwrap();
-    let url = crate::support::start_migration_store(
-        &server.endpoint(),
-        Duration::from_secs(1),
-        Some("open sesame"),
-    )
+    let is_first = AtomicBool::new(true);
+    let proxy = crate::support::proxy::start(&server.endpoint(), move |request| {
+        let is_late = request.part() == Some(2) && is_first.swap(false, Ordering::SeqCst);
+        if is_late { Fault::Delay(URL_TTL + Duration::from_secs(1)) } else { Fault::Pass }
+    })
     .await;
+    let url = crate::support::start_migration_store(&proxy.endpoint, URL_TTL, Some("open sesame")).await;
     let mut location = Location { url: url.clone(), ..Location::default() };
     let with = |token: &str, location: &Location| {
         let credentials =
@@ -260,12 +263,11 @@ async fn migration_store_requires_token_and_urls_expire() {
     assert_eq!((error.code(), error.is_retryable()), ("target_denied", false), "{error}");
     location.external_id = with("open sesame", &location).register().await.unwrap();
     let target = with("open sesame", &location);
-    // At 8 MiB/s, the later URLs of a batch expire before they are used, and the uploader must refresh them.
-    let limits = UploadLimits { bytes_per_second: 8 << 20, ..multipart_limits(1) };
+    // The late part is small, so that the server does not reset the connection when it refuses it.
     let events = recorder();
     upload_and_verify(
-        &Uploader::new(target, limits),
-        &job(dir.path(), "m1-a1/f.kvd", &random_bytes(25 * MIB)),
+        &Uploader::new(target, multipart_limits(1)),
+        &job(dir.path(), "m1-a1/f.kvd", &random_bytes(5 * MIB + 1)),
         &events,
     )
     .await;
