@@ -60,7 +60,7 @@ async fn lost_admin_request_is_indeterminate() {
 async fn request_rejected_by_node_is_a_definite_failure() {
     let (_cluster, node) = FakeCluster::single().await;
     node.on_admin(|_, _| Err(Status::resource_exhausted("too many pending requests")));
-    let admin = connect(&[&node]).await.with_timeout(Duration::from_millis(200)).admin();
+    let admin = connect(&[&node]).await.with_timeout(Duration::from_secs(1)).admin();
     let busy = admin.leave([GroupId(1)]).await.unwrap_err();
     assert!(!busy.is_indeterminate() && busy.is_retryable(), "{busy}");
     node.on_admin(|_, _| Err(Status::invalid_argument("the request has no body")));
@@ -78,7 +78,7 @@ async fn admin_request_waits_for_a_controller_leader() {
     let client = connect(&[&node]).await;
     client.admin().leave([GroupId(1)]).await.unwrap();
     node.on_admin(|_, _| Ok(AdminResponse { leader: Some(LeaderHint::default()), response: None }));
-    let admin = client.with_timeout(Duration::from_millis(200)).admin();
+    let admin = client.with_timeout(Duration::from_secs(1)).admin();
     let error = admin.leave([GroupId(1)]).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Timeout, "{error}");
     assert!(error.to_string().contains("no leader"), "{error}");

@@ -197,7 +197,7 @@ async fn unsent_write_is_a_definite_failure() {
         registry.groups[0].replicas[0].node = 2;
         registry.revision += 1;
     });
-    let client = connect(&[&node]).await.with_timeout(Duration::from_millis(300));
+    let client = connect(&[&node]).await.with_timeout(Duration::from_secs(1));
     let error = client.put("k", "v").await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unreachable, "{error}");
     assert!(error.to_string().to_lowercase().contains("connection refused"), "{error}");

@@ -42,7 +42,7 @@ async fn follower_behind_purged_log_gets_snapshot() {
     cluster.start_node(lagging).await;
     cluster.wait_caught_up(lagging, cluster.leader().await.n).await;
     let node = &cluster.nodes[&lagging];
-    assert!(node.group.status().snapshot > Some(40), "{:?}", node.group.status());
+    eventually("the follower reports the snapshot", || node.group.status().snapshot > Some(40)).await;
     assert_eq!(node.group.read_local(Query::Count("big")), Ok(QueryResponse::Count(60)));
     assert_eq!(node.group.read_local(Query::Count("before")), Ok(QueryResponse::Count(10)));
     // The installed snapshot survives a restart, and replication continues from it.

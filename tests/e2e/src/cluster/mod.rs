@@ -149,9 +149,10 @@ impl Cluster {
     /// Collects the current status of every running node, bypassing any proxies.
     pub async fn view(&self) -> ClusterView {
         let running = self.nodes.iter().filter(|(_, process)| process.is_running());
-        let addresses: Vec<_> =
-            running.map(|(node, process)| (*node, process.spec().listen.clone())).collect();
-        ClusterView::collect(&self.env, &addresses).await
+        let targets: Vec<_> = running
+            .map(|(node, process)| (*node, process.spec().listen.clone(), view::status_timeout(process)))
+            .collect();
+        ClusterView::collect(&self.env, &targets).await
     }
 
     /// Kills these nodes with SIGKILL.

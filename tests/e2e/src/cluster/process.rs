@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use super::binary;
 
-/// How long a graceful shutdown may take.
+/// How long a graceful shutdown, or pausing a process, may take.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often to check whether a node has started.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -77,6 +77,11 @@ impl NodeProcess {
         self.process.pid().is_some()
     }
 
+    /// Returns whether the process is in the stopped state.
+    pub fn is_paused(&self) -> bool {
+        self.process.state() == Some('T')
+    }
+
     /// Returns the exit status if the process has exited on its own. A node ended by [`Self::kill9`] or
     /// [`Self::stop`] has none.
     pub fn exit_status(&self) -> Option<ExitStatus> {
@@ -108,8 +113,9 @@ impl NodeProcess {
     pub fn pause(&self) {
         self.process.signal(Signal::STOP).expect("the signal can be sent");
         let state = self.process.state();
-        for _ in 0..500 {
-            if self.process.state() == Some('T') {
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        while Instant::now() < deadline {
+            if self.is_paused() {
                 return;
             }
             std::thread::sleep(Duration::from_millis(2));

@@ -14,8 +14,12 @@ use flotilla_types::limits::MESSAGE_BYTES_MAX;
 use futures::future::join_all;
 use tokio::time::timeout;
 
-/// The timeout of one `GetStatus` call. It is short so that a paused node does not delay the whole view.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+use super::NodeProcess;
+
+/// The timeout of one call. It is long enough that a node on a busy host is not missing from a view.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout for a paused node, which delays the whole view.
+const PAUSED_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The status of every node at roughly the same time.
 #[derive(Clone, Debug, Default)]
@@ -36,10 +40,11 @@ pub struct NodeReplica<'a> {
 }
 
 impl ClusterView {
-    /// Calls `GetStatus` on all nodes concurrently.
-    pub async fn collect(env: &Environment, addresses: &[(u64, String)]) -> Self {
-        let requests =
-            addresses.iter().map(async |(node, address)| (*node, fetch_status(env, address).await));
+    /// Calls `GetStatus` on all nodes concurrently. Each is given as its id, address and timeout.
+    pub async fn collect(env: &Environment, targets: &[(u64, String, Duration)]) -> Self {
+        let requests = targets
+            .iter()
+            .map(async |(node, address, limit)| (*node, fetch_status(env, address, *limit).await));
         let mut view = Self::default();
         for (node, response) in join_all(requests).await {
             match response {
@@ -128,14 +133,23 @@ fn describe_replica(replica: &ReplicaStatus) -> String {
     line
 }
 
-async fn fetch_status(env: &Environment, address: &str) -> Result<GetStatusResponse, String> {
+/// Returns how long a view waits for the status of `process`.
+pub(super) fn status_timeout(process: &NodeProcess) -> Duration {
+    if process.is_paused() { PAUSED_STATUS_TIMEOUT } else { STATUS_TIMEOUT }
+}
+
+async fn fetch_status(
+    env: &Environment,
+    address: &str,
+    limit: Duration,
+) -> Result<GetStatusResponse, String> {
     let service = env.network.connect(address, ConnectionClass::Client).map_err(|error| error.to_string())?;
     let mut node = ShardKvServiceClient::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX);
-    match timeout(STATUS_TIMEOUT, node.get_status(GetStatusRequest { gid: None })).await {
+    match timeout(limit, node.get_status(GetStatusRequest { gid: None })).await {
         Ok(response) => {
             response.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())
         }
-        Err(_) => Err(format!("no response within {STATUS_TIMEOUT:?}")),
+        Err(_) => Err(format!("no response within {limit:?}")),
     }
 }
 
@@ -146,7 +160,7 @@ async fn fetch_status(env: &Environment, address: &str) -> Result<GetStatusRespo
 pub async fn fetch_digest(env: &Environment, address: &str, gid: u64) -> Result<(u64, u64), String> {
     let service = env.network.connect(address, ConnectionClass::Client).map_err(|error| error.to_string())?;
     let mut node = ShardKvServiceClient::new(service);
-    match timeout(STATUS_TIMEOUT * 5, node.get_digest(GetDigestRequest { gid, slice: None })).await {
+    match timeout(STATUS_TIMEOUT, node.get_digest(GetDigestRequest { gid, slice: None })).await {
         Ok(Ok(response)) if response.get_ref().found => {
             Ok((response.get_ref().applied, response.get_ref().digest))
         }

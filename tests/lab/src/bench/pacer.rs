@@ -126,6 +126,9 @@ impl Schedule {
 mod tests {
     use super::*;
 
+    /// The length of a run that must not end during its test.
+    const LONG_RUN: Duration = Duration::from_secs(3600);
+
     /// Blocks until the scheduling thread has made `is_done` true.
     fn wait(pacer: &Pacer, is_done: impl Fn(&Schedule) -> bool) {
         let schedule = pacer.schedule.as_ref().unwrap();
@@ -137,7 +140,7 @@ mod tests {
     #[tokio::test]
     async fn open_loop_schedule_advances_while_clients_are_busy() {
         let start = Instant::now();
-        let end = start + Duration::from_millis(100);
+        let end = start + LONG_RUN;
         let pacer = Pacer::new(LoadMode::OpenLoop(1000.0), start, end);
         let first = pacer.next().await.unwrap();
         assert_eq!(first, start);
@@ -145,29 +148,34 @@ mod tests {
         wait(&pacer, |schedule| schedule.issued.load(Ordering::Relaxed) >= 50);
         let second = pacer.next().await.unwrap();
         assert_eq!(second, start + Duration::from_millis(1));
+        assert_eq!(pacer.unstarted()[0], start + Duration::from_millis(2));
+        pacer.stop();
+
+        let pacer = Pacer::new(LoadMode::OpenLoop(1000.0), start, start + Duration::from_millis(100));
         wait(&pacer, |schedule| schedule.due.is_closed());
         assert!(pacer.next().await.is_none(), "the run is over");
-        assert_eq!(pacer.unstarted().len(), 98);
+        assert_eq!(pacer.unstarted().len(), 100);
     }
 
     #[tokio::test]
     async fn skip_backlog_drops_overdue_operations() {
         let start = Instant::now();
-        let pacer = Pacer::new(LoadMode::OpenLoop(1000.0), start, start + Duration::from_millis(100));
-        wait(&pacer, |schedule| schedule.issued.load(Ordering::Relaxed) >= 50);
+        let pacer = Pacer::new(LoadMode::OpenLoop(1000.0), start, start + LONG_RUN);
+        wait(&pacer, |schedule| schedule.due.available_permits() >= 50);
         pacer.skip_backlog(start + Duration::from_millis(40));
         assert_eq!(pacer.next().await, Some(start + Duration::from_millis(40)));
         // The backlog is gone, so a second call skips nothing.
         pacer.skip_backlog(start + Duration::from_millis(40));
         assert_eq!(pacer.next().await, Some(start + Duration::from_millis(41)));
+        pacer.stop();
     }
 
     #[tokio::test]
     async fn closed_loop_sends_immediately_until_the_end() {
         let now = Instant::now();
-        let pacer = Pacer::new(LoadMode::ClosedLoop, now, now + Duration::from_millis(20));
+        let pacer = Pacer::new(LoadMode::ClosedLoop, now, now + LONG_RUN);
         assert!(pacer.next().await.unwrap() >= now);
-        thread::sleep(Duration::from_millis(25));
+        let pacer = Pacer::new(LoadMode::ClosedLoop, now, Instant::now());
         assert!(pacer.next().await.is_none());
         assert!(pacer.unstarted().is_empty());
     }
