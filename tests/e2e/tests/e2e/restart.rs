@@ -151,7 +151,15 @@ async fn killed_leader_is_replaced_before_election_timeout() {
     let client = cluster.client().await;
     cluster.join(&client, &[(1, ALL_NODES)]).await;
     client.put("key", "before").await.expect("a write");
-    let leader = cluster.view().await.leader(1).map(|entry| entry.node).expect("a leader");
+    // The write needed only two replicas, but the election needs both survivors.
+    let leader = cluster
+        .wait_view("every replica has caught up with the leader", |view| {
+            let leader = view.leader(1).ok_or("no leader")?;
+            let count =
+                view.replicas(1).filter(|entry| entry.replica.applied == leader.replica.applied).count();
+            if count == ALL_NODES.len() { Ok(leader.node) } else { Err(format!("{count} replicas")) }
+        })
+        .await;
     let killed = Instant::now();
     cluster.kill9(&[leader]);
     client.put("key", "after").await.expect("a write on the new leader");

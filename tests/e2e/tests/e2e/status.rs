@@ -23,7 +23,8 @@ pub async fn wait_for_problem(cluster: &Cluster, kind: &str, text: &str) -> Valu
     .await
 }
 
-async fn wait_until_healthy(cluster: &Cluster) -> String {
+/// Waits until `status` exits with 0, and returns its output.
+pub async fn wait_until_healthy(cluster: &Cluster) -> String {
     eventually("the cluster is healthy", WAIT_TIMEOUT, async || {
         let status = cluster.flotilla(&["status"]).await;
         if status.exit_code == 0 { Ok(status.stdout) } else { Err(status.stdout) }

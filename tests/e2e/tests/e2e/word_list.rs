@@ -115,8 +115,9 @@ async fn import_under_faults(word_list: Rows) {
     }
     assert!(owners.keys().copied().eq([2, 3, 4]), "{json}");
     cluster.wait_settled(&client).await;
+    // So far only a quorum has had to recover from the crash.
+    assert!(crate::status::wait_until_healthy(&cluster).await.contains("healthy"));
     cluster.flotilla(&["check"]).await.expect(0, &[]);
-    cluster.flotilla(&["status"]).await.expect(0, &["healthy"]);
     Arc::into_inner(cluster).expect("the importer is done").finish().await;
 }
 

@@ -5,10 +5,12 @@ use std::time::Duration;
 use flotilla_checker::history::OpOutcome;
 use flotilla_checker::{CheckLimits, check_history_with_limits};
 use flotilla_e2e::cluster::limiter::{self, Weight};
-use flotilla_e2e::cluster::{Cluster, TINY_SNAPSHOT_ENTRIES, key_in_shard, shards_of};
+use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
+use flotilla_e2e::cluster::{Cluster, TINY_SNAPSHOT_ENTRIES, eventually, key_in_shard, shards_of};
 use flotilla_e2e::load::{Appenders, RandomClients};
 use flotilla_e2e::proxy::LinkFaults;
 use flotilla_e2e::rows::{assert_get_all, assert_scan, make_rows, put_all};
+use flotilla_types::GroupId;
 
 use super::{CONTROLLER_NODES, OTHER_NODES};
 
@@ -122,34 +124,17 @@ async fn replica_catches_up_on_missed_configs() {
     assert!(latest >= 6, "node 3 must miss several configs, but the latest is {latest}");
 
     cluster.restart(&[3]);
-    for gid in [2, 3] {
-        force_leader(&cluster, gid, 3).await;
+    for gid in [2, 3].map(GroupId) {
+        eventually("node 3 has caught up and leads", WAIT_TIMEOUT, async || {
+            client.admin().transfer_leader(gid, 3).await.map_err(|error| error.to_string())?;
+            let leader = cluster.wait_leader(gid.get()).await;
+            if leader == 3 { Ok(()) } else { Err(format!("node {leader} leads")) }
+        })
+        .await;
     }
     assert_get_all(&client, &data).await;
     cluster.wait_settled(&client).await;
     cluster.finish().await;
-}
-
-/// Restarts the leader of a group repeatedly until `node` is elected.
-async fn force_leader(cluster: &Cluster, gid: u64, node: u64) {
-    for _ in 0..20 {
-        let leader = cluster.wait_leader(gid).await;
-        if leader == node {
-            return;
-        }
-        cluster.stop(&[leader]).await;
-        cluster.wait_leader_other_than(gid, leader).await;
-        cluster.restart(&[leader]);
-        cluster
-            .wait_view("the restarted replica is up", |view| {
-                let behind = |entry: &flotilla_e2e::cluster::NodeReplica<'_>| entry.replica.applied == 0;
-                let all = view.replicas(gid).count() == CONTROLLER_NODES.len()
-                    && !view.replicas(gid).any(|entry| behind(&entry));
-                all.then_some(()).ok_or("not all replicas are up".to_owned())
-            })
-            .await;
-    }
-    panic!("node {node} never led group {gid}, in twenty elections");
 }
 
 #[tokio::test(flavor = "multi_thread")]

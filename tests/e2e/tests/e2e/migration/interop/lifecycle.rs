@@ -8,11 +8,18 @@ use serde_json::Value;
 use super::fixture::{FAST_ARGS, MigrationFixture, SLOW_ARGS, TestStore, is_in_state};
 use flotilla_test_support::seaweed::{ACCESS_KEY, SECRET_KEY};
 
+/// Makes the dump last at least four seconds, for the tests that fail if they miss that state.
+const LONG_DUMP_ARGS: &[&str] =
+    &["--dump-bytes-per-second=1000000", "--upload-bytes-per-second=1000000", "--multipart-bytes=1000"];
+/// Makes the upload last more than half a minute, so that the job does not finish before it is cancelled.
+const LONG_UPLOAD_ARGS: &[&str] =
+    &["--dump-bytes-per-second=4000000", "--upload-bytes-per-second=50000", "--multipart-bytes=1000"];
+
 /// Also checks that no credentials appear in the output or the logs.
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_reports_states_and_progress_in_order() {
     let fixture = MigrationFixture::new().await;
-    fixture.start("whole", SLOW_ARGS).await;
+    fixture.start("whole", LONG_DUMP_ARGS).await;
     let watch_output = fixture.cluster.flotilla(&["--json", "migration", "watch"]).await;
     let lines: Vec<Value> =
         watch_output.stdout.lines().map(|line| serde_json::from_str(line).expect("JSON lines")).collect();
@@ -59,7 +66,7 @@ async fn cancel_in_any_state_thaws_and_cleans_up() {
     for state in ["init", "setup", "dump", "upload"] {
         cancel_in_state(&fixture, state).await;
     }
-    fixture.start("move", SLOW_ARGS).await;
+    fixture.start("move", LONG_DUMP_ARGS).await;
     fixture.wait_status("frozen", |status| status["state"] == "dump").await;
     fixture.cluster.flotilla(&["ctl", "move", "0", "2"]).await.expect(0, &["committed"]);
     // Do not check the state here: the thaw happens while it is still `dump`.
@@ -76,7 +83,7 @@ async fn cancel_cleans_up_via_migration_store() {
 }
 
 async fn cancel_in_state(fixture: &MigrationFixture, state: &str) {
-    fixture.start(state, SLOW_ARGS).await;
+    fixture.start(state, LONG_UPLOAD_ARGS).await;
     if state == "upload" {
         fixture.wait_multipart_upload(state).await;
     } else if state != "init" {

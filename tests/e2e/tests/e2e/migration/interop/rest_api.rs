@@ -13,13 +13,9 @@ use flotilla_test_support::seaweed::{ACCESS_KEY, SECRET_KEY};
 const START: &str = "POST /api/cloud-migration";
 const GET_LATEST: &str = "GET /api/cloud-migration";
 const CANCEL: &str = "PUT /api/cloud-migration/cancel";
-/// Keeps the freeze until the end, with rate limits low enough to observe the dump and upload states.
-const LONG_FREEZE_ARGS: &[&str] = &[
-    "--skip-preflight",
-    "--freeze-until=done",
-    "--dump-bytes-per-second=1000000",
-    "--upload-bytes-per-second=200000",
-];
+/// Keeps the freeze until the end, with a rate limit low enough to observe the upload state.
+const LONG_FREEZE_ARGS: &[&str] =
+    &["--skip-preflight", "--freeze-until=done", "--upload-bytes-per-second=200000"];
 
 /// The expected value of a gauge.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -45,8 +41,11 @@ struct RestFixture {
 async fn any_node_starts_and_cancels_via_rest() {
     let api = RestFixture::start().await;
     api.assert_one_concurrent_start_wins().await;
-    for (node, state) in [(api.other_node, "dump"), (api.group2_node, "upload")] {
-        api.fixture.start(state, LONG_FREEZE_ARGS).await;
+    for (node, state, dump_limit) in [
+        (api.other_node, "dump", "--dump-bytes-per-second=100000"),
+        (api.group2_node, "upload", "--dump-bytes-per-second=1000000"),
+    ] {
+        api.fixture.start(state, &[LONG_FREEZE_ARGS, &[dump_limit]].concat()).await;
         api.fixture.wait_status(state, |status| status["state"] == state).await;
         api.wait_parts_in_flight(if state == "upload" { Gauge::Nonzero } else { Gauge::Zero }).await;
         api.cancel(node, state).await;
