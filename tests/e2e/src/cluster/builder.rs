@@ -109,6 +109,12 @@ impl ClusterBuilder {
         Self { env_vars: env_vars.iter().map(owned).collect(), ..self }
     }
 
+    /// Raises the election timeouts, so that a stall of a busy host changes no leader. The first election of
+    /// a group may take a few seconds longer.
+    pub fn stable_leaders(self) -> Self {
+        self.setting("election_min_ms", 3000).setting("election_max_ms", 4000)
+    }
+
     /// Makes every group take a Raft snapshot every [`TINY_SNAPSHOT_ENTRIES`] log entries.
     pub fn tiny_snapshots(self) -> Self {
         self.setting("snapshot_log_entries", TINY_SNAPSHOT_ENTRIES)

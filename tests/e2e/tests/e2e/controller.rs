@@ -339,11 +339,17 @@ fn invalid_requests() -> Vec<(&'static str, AdminRequest, Code, &'static [&'stat
 
 #[tokio::test(flavor = "multi_thread")]
 async fn queries_and_idle_time_append_no_log_entries() {
-    let cluster = Cluster::builder().start().await;
+    let cluster = Cluster::builder().stable_leaders().start().await;
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1, 2, 3])]).await;
     let leader = cluster.wait_leader(0).await;
     // Groups still send reports for a moment after they have settled (finished their shard moves).
+    eventually("group 1 has reported", Duration::from_secs(60), async || {
+        let registry = cluster.registry(&client).await;
+        let has_reported = registry.group(1).is_some_and(|group| group.initialised && group.settled == 1);
+        has_reported.then_some(()).ok_or_else(|| format!("{registry:?}"))
+    })
+    .await;
     let before = wait_log_stable(&cluster, leader).await;
 
     let config = cluster.config(&client).await;

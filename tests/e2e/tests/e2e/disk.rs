@@ -154,6 +154,8 @@ mod full {
         let client = cluster.client().await;
         cluster.join(&client, &[(1, &[1, 2, 3])]).await;
         load(&client, "key", 1).await;
+        // A follower writes only the values that it has applied to its SSTs.
+        cluster.check_digests().await;
         cluster.flotilla(&["ctl", "compact", "1"]).await.expect(0, &[]);
         // The digests put every block into the block cache, which must not hide the corruption.
         cluster.check_digests().await;

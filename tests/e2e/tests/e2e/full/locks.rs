@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 use flotilla_client::{ErrorKind, LockError, LockOptions};
 use flotilla_e2e::cluster::Cluster;
 use flotilla_proto::ctrl_v1::Code;
+use futures::future::join_all;
+use tokio::sync::Barrier;
 
 const TTL: Duration = Duration::from_secs(60);
 
@@ -59,13 +61,19 @@ async fn named_lock_is_mutually_exclusive() {
 
     // Two clients race for a new lock. Exactly one wins, and the other gets an error.
     let no_wait = LockOptions { timeout: Duration::ZERO, retries: 0, ..options };
-    let hold = async |_| {
-        tokio::time::sleep(Duration::from_secs(1)).await;
-        Ok::<_, ()>(())
-    };
-    let (a, b) = tokio::join!(
-        first.with_lock("race", "one", no_wait, hold),
-        second.with_lock("race", "two", no_wait, hold)
-    );
-    assert!(a.is_ok() != b.is_ok(), "{a:?} {b:?}");
+    // The winner holds the lock until the other client has its answer.
+    let answered = &Barrier::new(2);
+    let racers = [(&first, "one"), (&second, "two")].map(|(admin, holder)| async move {
+        let hold = async |_| {
+            answered.wait().await;
+            Ok::<_, ()>(())
+        };
+        let result = admin.with_lock("race", holder, no_wait, hold).await;
+        if result.is_err() {
+            answered.wait().await;
+        }
+        result
+    });
+    let results = join_all(racers).await;
+    assert!(results[0].is_ok() != results[1].is_ok(), "{results:?}");
 }

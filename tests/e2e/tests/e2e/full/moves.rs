@@ -20,6 +20,8 @@ use tokio::task::JoinSet;
 const CONTROLLER_NODES: &[u64] = &[1, 2, 3];
 const OTHER_NODES: &[u64] = &[4, 5, 6];
 const SHARDS: u32 = 4;
+/// At this rate, a move of 60 rows leaves a test over ten seconds to slow it down or cancel it.
+const SLOW_BYTES_PER_SECOND: u64 = 4000;
 
 /// Two groups on disjoint nodes, with one shard of group 1 filled with rows of 1 kB.
 struct TwoGroupFixture {
@@ -106,7 +108,9 @@ fn move_progress(view: &ClusterView, gid: u64, shard: u32) -> Vec<MoveProgress> 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cancelled_move_stops_immediately_and_can_be_retried() {
-    let fixture = TwoGroupFixture::start(Cluster::builder().slow_moves(20_000), 60).await;
+    // Only the leader that ran a move lists it afterwards.
+    let builder = Cluster::builder().stable_leaders().slow_moves(SLOW_BYTES_PER_SECOND);
+    let fixture = TwoGroupFixture::start(builder, 60).await;
     let tag = fixture.tag.clone();
     let appenders =
         Appenders::start_on_keys(&fixture.cluster, [format!("{tag}appended")], Duration::from_millis(20))
@@ -135,7 +139,7 @@ async fn cancelled_move_stops_immediately_and_can_be_retried() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn move_to_a_dead_group_can_be_cancelled() {
-    let fixture = TwoGroupFixture::start(Cluster::builder().slow_moves(20_000), 60).await;
+    let fixture = TwoGroupFixture::start(Cluster::builder().slow_moves(SLOW_BYTES_PER_SECOND), 60).await;
     fixture.move_to_mid_copy().await;
     fixture.cluster.kill9(OTHER_NODES);
     fixture.cancel(0, &["committed"]).await;
@@ -157,7 +161,7 @@ async fn move_to_a_dead_group_can_be_cancelled() {
 #[tokio::test(flavor = "multi_thread")]
 async fn move_reports_progress_and_applies_rate_limit_changes() {
     let builder = Cluster::builder().setting("chunk_bytes", 8_000).setting("move_bytes_per_second", 8_000);
-    let fixture = TwoGroupFixture::start(builder.http(), 1200).await;
+    let fixture = TwoGroupFixture::start(builder.stable_leaders().http(), 1200).await;
     fixture.move_to_mid_copy().await;
     let shard = fixture.shard;
     let running = fixture

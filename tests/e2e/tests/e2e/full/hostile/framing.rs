@@ -59,7 +59,8 @@ async fn other_protocols(address: &str) {
     ] {
         let mut connection = RawConnection::connect(address).await;
         connection.write(text.as_bytes()).await;
-        let (_, is_closed) = connection.drain(Duration::from_secs(1)).await;
+        // This is half of the time after which the node closes any connection without a preface.
+        let (_, is_closed) = connection.drain(Duration::from_secs(5)).await;
         assert!(is_closed, "the node kept a non-HTTP/2 connection open: {:.40}", text.escape_debug());
     }
 }

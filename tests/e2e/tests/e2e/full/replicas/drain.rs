@@ -48,13 +48,15 @@ const SHARDS: u32 = 8;
 
 /// Starts five groups and the controller, each on all three nodes.
 async fn start_six_groups() -> (Cluster, Client) {
-    let cluster = Cluster::builder().shards(SHARDS).setting("balance_leaders_after_ms", 1000).start().await;
+    let builder = Cluster::builder().shards(SHARDS).stable_leaders();
+    let cluster = builder.setting("balance_leaders_after_ms", 1000).start().await;
     let client = cluster.client().await;
     cluster.join(&client, &[(1, NODES), (2, NODES), (3, NODES), (4, NODES), (5, NODES)]).await;
     (cluster, client)
 }
 
-/// Starts `appenders_per_group` appenders for each of the `busy` groups, and none for the others.
+/// Starts `appenders_per_group` appenders for each of the `busy` groups, and none for the others. A group
+/// gets at most 500 appends per second. With many appenders, that rate depends little on the latency.
 async fn keep_busy(
     cluster: &Cluster,
     client: &Client,
@@ -65,13 +67,14 @@ async fn keep_busy(
     let shards = busy.iter().map(|gid| shards_of(&config, *gid)[0]);
     let keys =
         shards.flat_map(|shard| (0..appenders_per_group).map(move |nth| key_in_shard(shard, SHARDS, nth)));
-    Appenders::start_on_keys(cluster, keys, Duration::from_millis(3)).await
+    Appenders::start_on_keys(cluster, keys, Duration::from_millis(2 * appenders_per_group as u64)).await
 }
 
 /// Waits until the groups' Raft leaders are balanced over the nodes. Equal leader counts are not enough: no
 /// node may lead two busy groups.
 async fn wait_leaders_balanced(cluster: &Cluster, busy: &[u64]) -> ClusterView {
-    eventually("every node leads two groups, at most one busy", Duration::from_secs(30), async || {
+    // After a transfer has timed out, the scheduler avoids its target for a minute.
+    eventually("every node leads two groups, at most one busy", Duration::from_secs(120), async || {
         let view = cluster.view().await;
         let all = leaders_per_node(&view, &GIDS, NODES);
         let busy_counts = leaders_per_node(&view, busy, NODES);
@@ -115,7 +118,7 @@ async fn busy_leaders_on_one_node_are_separated_then_stabilize() {
     let node_of = |gid: u64| initial.leader(gid).expect("every group has a leader").node;
     let node = NODES.iter().find(|node| **node != node_of(0)).expect("there are three nodes");
     let busy: Vec<u64> = GIDS.into_iter().filter(|gid| node_of(*gid) == *node).collect();
-    let appenders = keep_busy(&cluster, &client, &busy, 8).await;
+    let appenders = keep_busy(&cluster, &client, &busy, 24).await;
     let balanced = wait_leaders_balanced(&cluster, &busy).await;
     assert_leaders_stable(&cluster, &balanced, &appenders).await;
     appenders.stop_and_verify(&client).await;
