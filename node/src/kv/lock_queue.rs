@@ -10,8 +10,11 @@
 //!
 //! A ticket that waits for a *stuck* intent keeps its place only on the locked keys. Otherwise one key whose
 //! primary is unavailable would block the ticket's other keys, and through their tickets the whole group.
+//!
+//! Clients give large requests longer attempts. A request that times out among large ones is told to take as
+//! long, because each of its short attempts would queue behind them again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +22,7 @@ use bytes::Bytes;
 use flotilla_env::failpoints::Failpoints;
 use flotilla_env::histogram::{Histogram, HistogramSnapshot};
 use flotilla_env::memory::{MemoryBudget, MemoryPermit, Pool, Share};
+use flotilla_env::progress;
 use flotilla_proto::kv_v1::txn::{AttemptId, IntentId, LockConflict, Prepare};
 use flotilla_proto::kv_v1::{Code, Delete, Reply, Txn, op};
 use flotilla_raft_store::Group;
@@ -42,6 +46,8 @@ const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(25);
 const STUCK_AFTER: Duration = Duration::from_millis(500);
 /// The number of such times at which the queue forgets them all.
 const MET_INTENTS_MAX: usize = 4096;
+/// An intent that was met this long ago justifies no longer attempt. Its primary is probably unavailable.
+const UNAVAILABLE_AFTER: Duration = Duration::from_secs(5);
 /// The retry delay suggested to a request that times out or finds the queue full.
 const RETRY_AFTER_MS: u64 = 10;
 
@@ -79,6 +85,8 @@ struct Claims {
     tickets: u64,
     /// The claims by key and ticket number. The token is cancelled when the ticket is dropped.
     by_key: BTreeMap<(Bytes, u64), (Claim, CancellationToken)>,
+    /// The tickets of requests that are large enough to get extra time.
+    large: BTreeSet<u64>,
     /// When a request first met each intent.
     met_at: BTreeMap<IntentId, Instant>,
 }
@@ -118,7 +126,7 @@ impl LockQueue {
     /// prepares that it waits for.
     pub fn enter_commit(&self, part: &Txn, wait_deadline: Instant) -> Ticket {
         let claims = part.keys().map(|key| (key.clone(), Claim::Unlocked)).collect();
-        self.insert(claims, self.0.memory.force_acquire(0), wait_deadline)
+        self.insert(claims, self.0.memory.force_acquire(0), wait_deadline).with_size(part.footprint())
     }
 
     /// Queues a `Prepare`.
@@ -146,7 +154,7 @@ impl LockQueue {
                            and see `flotilla status` if it lasts";
             Reply { retry_after_ms: RETRY_AFTER_MS, ..Reply::refused(Code::Overloaded, message) }
         })?;
-        Ok(self.insert(claims, permit, wait_deadline))
+        Ok(self.insert(claims, permit, wait_deadline).with_size(bytes))
     }
 
     /// Records a write that waits for a reservation, for [`LockQueue::wait_for_tickets`].
@@ -194,12 +202,12 @@ impl LockQueue {
         Ticket { queue, number, claims, dropped, prepare: None, wait_deadline, has_proceeded: false, _permit }
     }
 
-    fn is_stuck(&self, intent: IntentId) -> bool {
+    fn time_since_met(&self, intent: IntentId) -> Duration {
         let mut all = self.0.claims.lock();
         if all.met_at.len() >= MET_INTENTS_MAX {
             all.met_at.clear();
         }
-        all.met_at.entry(intent).or_insert_with(Instant::now).elapsed() >= STUCK_AFTER
+        all.met_at.entry(intent).or_insert_with(Instant::now).elapsed()
     }
 
     /// Returns the number of tickets. A large request counts as several.
@@ -236,13 +244,16 @@ impl Ticket {
                 break Ok(());
             }
             if is_late {
-                break Err(key_locked(conflict));
+                break Err(Reply {
+                    slow_transfer: self.needs_longer_attempt(conflict),
+                    ..key_locked(conflict)
+                });
             }
             if !std::mem::replace(&mut has_waited, true) && self.prepare.is_none() {
                 self.queue.0.failpoints.hit(code_probe::TXN_LOCK_WAIT);
             }
             let recheck_at = self.wait_deadline.min(Instant::now() + RECHECK_INTERVAL);
-            if let Some(stuck) = conflict.filter(|conflict| self.queue.is_stuck(conflict.intent)) {
+            if let Some(stuck) = conflict.filter(|it| self.queue.time_since_met(it.intent) >= STUCK_AFTER) {
                 self.wait_for_stuck_intent(group, stuck.intent).await;
             } else if let Some(ahead) = ahead {
                 let _ = timeout_at(recheck_at, ahead.cancelled()).await;
@@ -260,6 +271,28 @@ impl Ticket {
     /// Like [`Ticket::wait`], for the one lock that a read has met.
     pub async fn wait_for(&mut self, group: &Group<ShardKv>, conflict: LockConflict) -> Result<(), Reply> {
         self.wait(group, |machine| machine.has_intent(conflict.intent).then_some(conflict)).await
+    }
+
+    fn with_size(self, bytes: usize) -> Self {
+        if !progress::allowance(bytes as u64).is_zero() {
+            self.queue.0.claims.lock().large.insert(self.number);
+        }
+        self
+    }
+
+    fn needs_longer_attempt(&self, conflict: Option<LockConflict>) -> bool {
+        self.shares_key_with_large_request()
+            && conflict.is_none_or(|it| self.queue.time_since_met(it.intent) < UNAVAILABLE_AFTER)
+    }
+
+    // Later tickets count too, because they will be ahead of the next attempt.
+    fn shares_key_with_large_request(&self) -> bool {
+        let all = self.queue.0.claims.lock();
+        !all.large.is_empty()
+            && self.claims.keys().any(|key| {
+                let mut claims = all.by_key.range((key.clone(), 0)..=(key.clone(), u64::MAX));
+                claims.any(|((_, number), _)| *number != self.number && all.large.contains(number))
+            })
     }
 
     async fn wait_for_stuck_intent(&self, group: &Group<ShardKv>, intent: IntentId) {
@@ -305,6 +338,7 @@ impl Drop for Ticket {
             let claim = all.by_key.remove(&(key, self.number));
             assert!(claim.is_some(), "only a ticket removes its own claims");
         }
+        all.large.remove(&self.number);
         drop(all);
         self.dropped.cancel();
     }
@@ -390,5 +424,25 @@ mod tests {
         let enter = || queue.enter([&KEY], 8 << 20, Instant::now());
         let tickets: Vec<Ticket> = std::iter::from_fn(|| enter().ok()).take(100).collect();
         assert_eq!((tickets.len(), enter().err().map(|refusal| refusal.code())), (8, Some(Code::Overloaded)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn attempt_is_extended_only_beside_a_large_request_and_not_for_an_old_lock() {
+        let queue = LockQueue::new(&MemoryBudget::default(), Failpoints::none());
+        let enter = |key: &'static str, bytes: usize| {
+            queue.enter([&Bytes::from(key)], bytes, Instant::now()).expect("a ticket")
+        };
+        let small = enter("key", 0);
+        let large = enter("key", 64 * 1024);
+        let elsewhere = enter("other", 0);
+        let conflict = Some(LockConflict { intent: IntentId { shard: 0, number: 1 }, primary: ShardId(1) });
+        assert_eq!(
+            [&small, &large, &elsewhere].map(|it| it.needs_longer_attempt(conflict)),
+            [true, false, false]
+        );
+        sleep(UNAVAILABLE_AFTER).await;
+        assert!(!small.needs_longer_attempt(conflict));
+        drop(large);
+        assert!(queue.0.claims.lock().large.is_empty());
     }
 }

@@ -130,6 +130,39 @@ fn slow_participant_causes_backpressure_and_no_wasted_commands() {
     });
 }
 
+/// One pass through the lock queue takes about 3 s, and the read needs two in the same attempt.
+#[test]
+fn read_does_not_starve_behind_large_writes_with_longer_attempts() {
+    const WRITERS: u8 = 24;
+    simulate(async |fixture| {
+        fixture.place([SPARE.gid, PARTICIPANT.gid]).await;
+        for node in PRIMARY.nodes {
+            fixture.world.net.degrade(*node, SPARE.nodes[0], Duration::from_millis(60), 0);
+            fixture.world.net.degrade(SPARE.nodes[0], *node, Duration::from_millis(60), 0);
+        }
+        let [large, _, small] = keys("hot");
+        let write = async |writer: u8| {
+            for _ in 0..10 {
+                let ops =
+                    Ops::new().put(large.clone(), vec![writer; 64 * 1024]).put(small.clone(), vec![writer]);
+                Box::pin(fixture.client.txn(ops)).await.expect("a commit");
+            }
+        };
+        let read = async {
+            sleep(SETTLE_TIME).await;
+            let reader = fixture.client.with_idle_timeout(Duration::from_secs(5));
+            Box::pin(reader.get_many([large.clone(), small.clone()])).await.expect("a read")
+        };
+        let rows = tokio::select! {
+            biased;
+            _ = join_all((0..WRITERS).map(&write)) => panic!("the read waited for all writes"),
+            rows = read => rows,
+        };
+        let writers: Vec<u8> = rows.iter().flatten().map(|row| row.value[0]).collect();
+        assert_eq!(writers, [writers[0]; 2]);
+    });
+}
+
 /// A third group is paused meanwhile, so the transaction stays open during the whole move.
 #[test]
 fn transaction_is_regrouped_if_a_shard_leaves_or_joins_one_of_its_groups() {
