@@ -24,7 +24,7 @@ use super::parked::{ParkState, ParkedRequests, wait_for_thaw};
 use super::reply::{denied, invalid, timed_out, wrong_leader};
 use super::shares::{Activity, PoolShares};
 use super::test_hooks::TestHooks;
-use super::txn::Transactions;
+use super::txn::{Transactions, count};
 use crate::controller::topology::Topology;
 use crate::replica::Replicas;
 use crate::scheduler::load::{LoadTracker, OpClass};
@@ -348,6 +348,7 @@ impl CommandHandler {
         let shard = routed.shard;
         let is_write = routed.is_write();
         let _ticket = if is_write && self.is_reserved(routed) {
+            count(&self.txns.counters().reservation_waits);
             match Box::pin(self.wait_for_reservations(routed)).await {
                 Ok(ticket) => Some(ticket),
                 Err(refusal) => return Reply { gid: gid.get(), ..refusal },

@@ -30,6 +30,11 @@ pub fn encode(page: &mut Page<'_>, transactions: &Transactions) -> fmt::Result {
         "Intents and decisions that this node has resolved in place of their coordinator.",
         resolved.map(|(kind, counter)| (label("kind", kind), load(counter))),
     )?;
+    page.counter(
+        "flotilla_txn_reservation_waits_total",
+        "Waits of writes for keys that a Redis script or command had reserved.",
+        load(&counters.reservation_waits),
+    )?;
     page.histogram(
         "flotilla_txn_lock_wait_seconds",
         "Time that requests waited for keys that transactions had locked.",

@@ -215,6 +215,9 @@ impl Request {
                 (Code::KeyLocked, Locking::Parallel(_)) => may_be_parallel = false,
                 (Code::KeyLocked, Locking::Ordered(_)) => ordered_wait = TIMEOUT_MAX.min(2 * ordered_wait),
                 (Code::KeyReserved, _) => {
+                    if pauses == 0 {
+                        count(&txns.counters().reservation_waits);
+                    }
                     pauses += 1;
                     let pause = RESERVED_BACKOFF.delay_after(pauses, &*txns.0.env.random);
                     if Instant::now() + pause >= self.limits.lock_deadline {

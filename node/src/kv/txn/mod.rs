@@ -86,7 +86,7 @@ impl Drop for RunningAttempt {
     }
 }
 
-/// What the coordinators and the resolver on one node have done since it started.
+/// What the writes, the coordinators and the resolver on one node have done since it started.
 #[derive(Default)]
 pub struct TxnCounters {
     /// Attempts that committed, with either branch.
@@ -101,13 +101,15 @@ pub struct TxnCounters {
     pub reads_confirmed: AtomicU64,
     /// Reads of several groups whose keys changed, or were locked again, before they were confirmed.
     pub reads_changed: AtomicU64,
+    /// Waits of writes for reservations. A transaction counts once for all refusals of its participants.
+    pub reservation_waits: AtomicU64,
     /// Intents that were finished after an inquiry.
     pub resolved_intents: AtomicU64,
     /// Decisions that were finished for a coordinator that had stopped.
     pub resolved_decisions: AtomicU64,
 }
 
-fn count(counter: &AtomicU64) {
+pub(super) fn count(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
