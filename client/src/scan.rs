@@ -466,24 +466,29 @@ pub(crate) async fn fetch_page(
 }
 
 impl Client {
-    /// Reads the state of the set of keys of each of `shards`, which must ascend, with one request to each
-    /// group. It needs read permission on all keys.
+    /// Reads the state of the set of keys with `prefixes` in each of `shards`, with one request to each
+    /// group. Both must ascend. It needs read permission on all keys.
     #[doc(hidden)]
     pub fn key_sets(
         &self,
         mut shards: Vec<ShardId>,
+        prefixes: Vec<Bytes>,
     ) -> BoxFuture<'_, Result<BTreeMap<ShardId, KeySet>, ClientError>> {
         Box::pin(async move {
             let deadline = self.deadline();
             let mut key_sets = BTreeMap::new();
             // Each response covers at least the first shard of its request.
-            while !shards.is_empty() {
+            while !shards.is_empty() && !prefixes.is_empty() {
                 let mut reads = Vec::new();
                 for part in
                     group_by(shards.clone(), |shard| self.context().topology.owner(shard)).into_values()
                 {
                     let part = part.into_iter().map(ShardId::get).collect();
-                    let request = ScanRequest { shards: part, key_sets: true, ..ScanRange::All.to_request() };
+                    let request = ScanRequest {
+                        shards: part,
+                        key_set_prefixes: prefixes.clone(),
+                        ..ScanRange::All.to_request()
+                    };
                     reads.push(fetch_page(self, request, deadline));
                 }
                 let pages: Vec<Fetched> =

@@ -2,7 +2,8 @@
 //!
 //! Each shard has a version of its set of keys. An attempt reads those versions, scans, and reads them again.
 //! If none has changed and no transaction is about to change one, the scan has seen a single state. Further
-//! attempts reserve all keys, so that writers wait. Only the versions decide correctness.
+//! attempts reserve the prefixes, so that their writers wait and other keys no longer change the versions.
+//! Only the versions decide correctness.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -24,6 +25,7 @@ use crate::call::{Call, TIMEOUT_DEFAULT, WaitFor};
 use crate::error::{Error, Reason};
 use crate::gateway::{Gateway, Size};
 use crate::operations::Memory;
+use crate::scan::check_bounds;
 
 /// The first lease. Only progress renews it, so an unavailable group does not stop the writers of the others.
 const LEASE_MIN: Duration = Duration::from_secs(1);
@@ -56,12 +58,13 @@ struct Lease {
 }
 
 impl Gateway {
-    /// Returns a reader of the keys with `prefixes`, none of which may start with another.
+    /// Returns a reader of the keys with `prefixes`, which must ascend. None may start with another.
     ///
     /// # Errors
-    /// The same as [`Gateway::begin_on_keys`].
+    /// The same as [`Gateway::begin_on_keys`], and fails if a prefix is longer than a key.
     pub async fn key_set_reader(&self, call: &Call, prefixes: Vec<Bytes>) -> Result<KeySetReader, Error> {
         drop(self.begin_on_keys(call.deadline()).await?);
+        prefixes.iter().try_for_each(|prefix| check_bounds([("prefix", prefix)]))?;
         let shard_count = self.topology().registry.shards;
         let tagged: Option<BTreeSet<ShardId>> =
             prefixes.iter().map(|prefix| shard_of_range(prefix, &prefix_end(prefix), shard_count)).collect();
@@ -109,30 +112,34 @@ impl KeySetReader {
         Ok(())
     }
 
-    /// Makes the writers of the shards wait, or renews the lease with which they do.
+    /// Makes the writers of the prefixes wait, or renews the lease with which they do.
     pub async fn reserve(&mut self) {
         let (reserver, granted_at) = match self.lease.take() {
             Some(lease) => (lease.reserver, Some(lease.granted_at)),
             None => (self.gateway.reserver(&self.call), None),
         };
         self.call.holder = Some(reserver.holder());
-        let keys = self.shards.iter().map(|shard| key_in_shard(*shard, self.shard_count)).collect();
+        let keys: Vec<Bytes> =
+            self.shards.iter().map(|shard| key_in_shard(*shard, self.shard_count)).collect();
         // The lease grows, in case a single step takes longer than it.
         let duration = granted_at.map_or(LEASE_MIN, |at| at.elapsed().max(LEASE_MIN));
-        let terms = ReserveRequest {
-            lease_ms: u32::try_from(duration.as_millis()).unwrap_or(u32::MAX),
-            all_keys: true,
-            // Only a grant on all keys covers the empty one.
-            may_write: self.call.caller.may_write(b""),
-            ..ReserveRequest::default()
-        };
-        reserver.reserve(keys, terms, Instant::now() + TIMEOUT_DEFAULT / 2).await;
+        let lease_ms = u32::try_from(duration.as_millis()).unwrap_or(u32::MAX);
+        let deadline = Instant::now() + TIMEOUT_DEFAULT / 2;
+        // Grants are prefixes too, so one that covers a prefix covers all its keys.
+        let (writable, readable): (Vec<Bytes>, Vec<Bytes>) =
+            self.prefixes.iter().cloned().partition(|prefix| self.call.caller.may_write(prefix));
+        for (prefixes, may_write) in [(writable, true), (readable, false)] {
+            if !prefixes.is_empty() {
+                let terms = ReserveRequest { lease_ms, prefixes, may_write, ..ReserveRequest::default() };
+                reserver.reserve(keys.clone(), terms, deadline).await;
+            }
+        }
         let now = Instant::now();
         self.lease = Some(Lease { reserver, granted_at: granted_at.unwrap_or(now), renewed_at: now });
     }
 
     /// Passes each key and its expiry time to `visit`, and returns the number of keys. Returns `None` if
-    /// there are more than `limit`, or if `visit` breaks.
+    /// there are more than `limit`, or if `visit` breaks. Outside an attempt, this is a plain scan.
     ///
     /// # Errors
     /// The same as [`Gateway::scan_page`].
@@ -178,7 +185,8 @@ impl KeySetReader {
         }))
     }
 
-    /// Deletes `keys` at an instant at which [`Self::is_unchanged`] holds, or returns false.
+    /// Deletes `keys` at an instant at which [`Self::is_unchanged`] holds, or returns false. The reader must
+    /// cover all keys.
     ///
     /// # Errors
     /// Fails if the user is not an admin, and like [`Gateway::execute`].
@@ -211,7 +219,7 @@ impl KeySetReader {
             }
             let _permit = self.call.scan_permit(WaitFor::Permit, deadline).await?;
             let client = self.gateway.client_for(&self.call, Size::Small, deadline)?;
-            let read = client.key_sets(shards).await?;
+            let read = client.key_sets(shards, self.prefixes.clone()).await?;
             shards = read.iter().filter(|(_, set)| set.is_locked).map(|(shard, _)| *shard).collect();
             key_sets.extend(read);
             if shards.is_empty() {

@@ -206,7 +206,7 @@ impl Scan {
 }
 
 /// Checks that none of the named `bounds` is longer than a key.
-pub(crate) fn check_bounds(bounds: [(&str, &Bytes); 4]) -> Result<(), Error> {
+pub(crate) fn check_bounds<const N: usize>(bounds: [(&str, &Bytes); N]) -> Result<(), Error> {
     let Some((name, bound)) = bounds.iter().find(|(_, bound)| bound.len() > KEY_BYTES_MAX) else {
         return Ok(());
     };

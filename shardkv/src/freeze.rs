@@ -55,6 +55,7 @@ fn is_allowed_while_frozen(kind: &Kind) -> bool {
         | Kind::Expire(_)
         | Kind::ResetClock(_)
         | Kind::SettledReported(_)
+        | Kind::TrackPrefixes(_)
         | Kind::OpenRestore(_)
         | Kind::RestoreRows(_)
         | Kind::PublishRestore(_)

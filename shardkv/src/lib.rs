@@ -188,6 +188,7 @@ mod gc;
 mod idempotency;
 mod install;
 mod invariants;
+mod key_sets;
 mod moves;
 mod options;
 mod read;

@@ -46,6 +46,7 @@ impl ShardState {
         self.removed = self.counter;
         self.removals.clear();
         self.key_set_version = self.counter;
+        self.tracked_prefixes.clear();
     }
 }
 

@@ -21,7 +21,7 @@ use flotilla_types::limits::{KEY_BYTES_MAX, SCAN_BYTES_MAX, SCAN_ROWS_MAX};
 use flotilla_types::{EngineError, Reader, ShardId};
 
 use crate::api::txn::Intent;
-use crate::api::{Code, KeySet, QueryResult, Reply, ScanPage, ScanQuery, ScanRow, ShardPhase};
+use crate::api::{Code, QueryResult, Reply, ScanPage, ScanQuery, ScanRow, ShardPhase};
 use crate::read::{Visibility, time_under_lock, visibility};
 use crate::rows::{KEY_SPACE_PREFIX_BYTES, KeySpace, ShardPrefix};
 use crate::state::ShardState;
@@ -39,6 +39,8 @@ const PAGE_SHARDS_MAX: usize = 1024;
 /// The size of the first runs at which a page omits the remaining shards. Without this limit, a page that has
 /// capacity for one large value would read one from every shard.
 const FIRST_RUNS_BYTES_MAX: usize = 2 * SCAN_BYTES_MAX;
+/// The maximum number of prefixes of a key set. No user has more grants.
+const KEY_SET_PREFIXES_MAX: usize = 1024;
 
 impl ShardKv {
     pub(crate) fn scan(
@@ -54,7 +56,7 @@ impl ShardKv {
         let config = self.served_reply(first, Reply::ok()).config;
         let version = self.state(first).counter;
         let mut page = ScanPage { config, version, ..ScanPage::default() };
-        if query.key_sets {
+        if !query.key_set_prefixes.is_empty() {
             return Ok(self.scan_key_sets(query, page));
         }
         let rows_max = if query.rows_max == 0 { SCAN_ROWS_MAX } else { query.rows_max.min(SCAN_ROWS_MAX) };
@@ -116,9 +118,15 @@ impl ShardKv {
     }
 
     fn scan_key_sets(&self, query: &ScanQuery, mut page: ScanPage) -> QueryResult {
+        let prefixes = &query.key_set_prefixes;
+        let are_valid = prefixes.len() <= KEY_SET_PREFIXES_MAX
+            && prefixes.is_sorted_by(|previous, next| previous < next && !next.starts_with(previous));
         // Permissions are checked for the range, and a key set tells of all keys.
-        if !query.start.is_empty() || !query.end.is_empty() {
-            let message = "a scan of key sets takes no prefix, range or cursor";
+        if !are_valid || !query.start.is_empty() || !query.end.is_empty() {
+            let message = format!(
+                "a scan of key sets takes no range or cursor, and at most {KEY_SET_PREFIXES_MAX} ascending \
+                 prefixes of which none starts with another"
+            );
             return QueryResult::Reply(self.with_gid(Reply::refused(Code::Invalid, message)));
         }
         for &shard in &query.shards {
@@ -126,13 +134,7 @@ impl ShardKv {
                 page.omitted_shards.push(shard);
                 continue;
             }
-            let state = self.state(shard);
-            page.key_sets.push(KeySet {
-                shard: shard.get(),
-                version: state.key_set_version,
-                keys: state.keys,
-                is_locked: self.served_txns(shard).is_some_and(|open| open.key_set_blocker().is_some()),
-            });
+            page.key_sets.push(self.key_set(shard, prefixes));
         }
         QueryResult::Page(page)
     }

@@ -5,7 +5,7 @@ use flotilla_types::shares::Ledger;
 use flotilla_types::{ConfigNum, GroupId, ShardId};
 
 use crate::api::feed::FeedState;
-use crate::api::{Removal, ShardClock, ShardPhase, TransferCursor};
+use crate::api::{Removal, ShardClock, ShardPhase, TrackedPrefix, TransferCursor};
 use crate::rows::ShardPrefix;
 
 /// The group-wide state.
@@ -158,6 +158,9 @@ pub struct ShardState {
     /// The write counter after the last write that created a key, deleted one or changed its expiry time.
     #[prost(uint64, tag = "35")]
     pub key_set_version: u64,
+    /// The prefixes that have key set versions of their own.
+    #[prost(message, repeated, tag = "60")]
+    pub tracked_prefixes: Vec<TrackedPrefix>,
     /// The number of intents and decisions.
     #[prost(uint64, tag = "33")]
     pub txn_rows: u64,
@@ -341,6 +344,7 @@ impl ShardState {
         self.idempotency_bytes = 0;
         self.session_ledger.clear();
         self.idempotency_ledger.clear();
+        self.tracked_prefixes.clear();
         self.next_idempotency_expiry_ms = 0;
     }
 }

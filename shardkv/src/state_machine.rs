@@ -242,6 +242,7 @@ impl StateMachine for ShardKv {
             Some(Kind::RenewFeeds(renewal)) => self.renew_feeds(rows, renewal),
             Some(Kind::ResetClock(reset)) => self.reset_clock(rows, reset),
             Some(Kind::SettledReported(reported)) => self.record_report(rows, reported),
+            Some(Kind::TrackPrefixes(track)) => self.track_prefixes(rows, track),
             Some(Kind::Freeze(freeze)) => self.freeze(rows, freeze),
             Some(Kind::Thaw(thaw)) => self.thaw(rows, thaw),
             Some(Kind::RenewFreeze(renew)) => self.renew_freeze(rows, renew),

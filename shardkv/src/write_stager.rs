@@ -447,6 +447,7 @@ impl StagedWrite {
     ) -> Result<(), EngineError> {
         let previous = batch.state.counter;
         batch.state.counter = previous.saturating_add(self.counter - self.base);
+        batch.state.drop_lapsed_prefixes();
         let mut events = Vec::new();
         for (key, staged) in self.keys.into_sorted().filter(|(_, staged)| staged.exists.is_some()) {
             if feed_events == FeedEvents::Record && batch.is_watched() {
@@ -458,7 +459,7 @@ impl StagedWrite {
             // A row that replaces an expired one has another expiry time, so this covers every creation.
             let old_expiry = staged.location.header().map(|row| row.expires_at_ms);
             if old_expiry != staged.row.as_ref().map(|row| row.expires_at_ms) {
-                batch.state.key_set_version = batch.state.counter;
+                batch.state.record_key_set_change(&key);
             }
             batch.set_data(&key, staged.location, staged.row.as_ref());
             let value = staged.row.map_or(0, |row| DataRow::HEADER_BYTES + row.value.len());

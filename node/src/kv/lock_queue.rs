@@ -33,7 +33,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::REQUEST_BYTES_MIN;
-use super::reservations::ALL_KEYS;
+use super::reservations::Scope;
 use crate::code_probe;
 
 /// How often a ticket checks whether it still has to wait.
@@ -170,14 +170,13 @@ impl LockQueue {
         )
     }
 
-    /// Waits for the end of all tickets that claim one of `keys` now. [`ALL_KEYS`] matches every claim.
-    pub async fn wait_for_tickets(&self, keys: &[Bytes]) {
+    /// Waits for the end of all tickets that now claim a key that one of `keys` covers.
+    pub async fn wait_for_tickets(&self, keys: &[Bytes], scope: Scope) {
         let mut tickets = BTreeMap::new();
         for key in keys {
             let all = self.0.claims.lock();
             let claims = all.by_key.range((key.clone(), 0)..);
-            for ((_, number), (_, dropped)) in claims.take_while(|((it, _), _)| it == key || *key == ALL_KEYS)
-            {
+            for ((_, number), (_, dropped)) in claims.take_while(|((it, _), _)| scope.covers(key, it)) {
                 tickets.entry(*number).or_insert_with(|| dropped.clone());
             }
         }

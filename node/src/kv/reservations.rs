@@ -10,7 +10,7 @@
 //! - No transaction waits with intents, for which the holder's reads may be waiting. Its coordinator waits
 //!   before the first attempt, and a participant refuses a `Prepare` at once.
 //! - A request waits only briefly for another user's reservation of a key that this user may not write.
-//! - A holder may reserve [`ALL_KEYS`]. Unless its user may write them, that is limited by a [`budget`].
+//! - A holder may reserve prefixes instead of keys. That is like reserving every key that starts with one.
 //!
 //! A holder whose keys keep expiring also [pauses the clocks](pause) of their groups.
 
@@ -26,7 +26,7 @@ use flotilla_env::Spawner;
 use flotilla_env::failpoints::failpoint;
 use flotilla_env::memory::{MemoryPermit, Share};
 use flotilla_proto::kv_v1::op::Kind;
-use flotilla_proto::kv_v1::{Code, Contender, Holder, Op, Reply, ReserveRequest, ReserveResponse};
+use flotilla_proto::kv_v1::{Code, Contender, Holder, Op, Reply, ReserveRequest, ReserveResponse, command};
 use flotilla_raft_store::Group;
 use flotilla_server::shares::{Account, Charge};
 use flotilla_shardkv::ShardKv;
@@ -40,11 +40,9 @@ use self::pause::Pause;
 use super::REQUEST_BYTES_MIN;
 use super::command_handler::{CommandHandler, RoutedCommand, timeout};
 use super::lock_queue::Ticket;
-use super::reply::{invalid, wrong_leader};
+use super::reply::{commit, invalid, wrong_leader};
 use super::shares::{Activity, PoolShares};
 
-/// Stands for all keys on the node. No real key is empty.
-pub(super) static ALL_KEYS: Bytes = Bytes::new();
 /// The bounds of a lease. The longest covers one run of a script.
 const LEASE_MIN: Duration = Duration::from_millis(250);
 const LEASE_MAX: Duration = Duration::from_secs(6);
@@ -58,6 +56,8 @@ const OTHER_USER_WAIT_MAX: Duration = Duration::from_millis(500);
 const QUEUED_WAIT_MAX: Duration = Duration::from_millis(25);
 /// How long it waits for them and for the proposals in flight together.
 const IN_FLIGHT_WAIT_MAX: Duration = Duration::from_millis(100);
+/// How long a holder waits for the shards to track its prefixes.
+const TRACKING_WAIT_MAX: Duration = Duration::from_millis(500);
 /// The memory that a reserved key takes beyond its bytes.
 const KEY_OVERHEAD_BYTES: usize = 224;
 
@@ -72,6 +72,8 @@ pub(super) struct Reservations {
 struct Table {
     /// When each key was granted to each holder, or `None` while the holder waits for it.
     grants: BTreeMap<(Bytes, Holder), Option<Instant>>,
+    /// How many of `grants` are prefixes, by their length.
+    prefix_lengths: BTreeMap<usize, usize>,
     leases: BTreeMap<Holder, Lease>,
     pauses: BTreeMap<(GroupId, Holder), Pause>,
     /// The highest [`Holder::time_ms`] so far.
@@ -79,9 +81,31 @@ struct Table {
     budget: DelayBudget,
 }
 
+/// What the keys of a holder stand for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Scope {
+    Keys,
+    Prefixes,
+}
+
+impl Scope {
+    fn of(request: &ReserveRequest) -> Self {
+        if request.prefixes.is_empty() { Self::Keys } else { Self::Prefixes }
+    }
+
+    /// Returns whether a reservation of `reserved` includes `key`.
+    pub fn covers(self, reserved: &[u8], key: &[u8]) -> bool {
+        match self {
+            Self::Keys => key == reserved,
+            Self::Prefixes => key.starts_with(reserved),
+        }
+    }
+}
+
 /// The keys of one holder, in all groups of the node.
 struct Lease {
     account: Account,
+    scope: Scope,
     keys: Vec<Bytes>,
     /// Those of `keys` that the holder's user may write.
     writable: BTreeSet<Bytes>,
@@ -157,33 +181,23 @@ impl Table {
         let own = waiter.holder.unwrap_or(Holder { time_ms: u64::MAX, nonce: u64::MAX });
         let ignores_others_at = waiter.ignores_others_at();
         // The nearest comes first, so that the end of a lease wakes only the next holder.
-        let older =
-            |key: &Bytes| self.grants.range((key.clone(), Holder::default())..(key.clone(), own)).rev();
-        let mut keys = keys.into_iter().peekable();
-        keys.peek()?;
-        keys.chain([&ALL_KEYS]).flat_map(older).find_map(|((key, holder), granted_at)| {
-            // A holder that waits for the budget must not delay anyone.
-            if *key == ALL_KEYS && granted_at.is_none() {
-                return None;
-            }
-            let lease = self.leases.get(holder).filter(|_| counts(*granted_at))?;
-            let recheck_at = match lease.account == waiter.account || lease.writable.contains(key) {
-                true => waiter.deadline(),
-                false if Instant::now() >= ignores_others_at => return None,
-                false if *key == ALL_KEYS => ignores_others_at.min(self.budget.spend(lease.account)?),
-                false => ignores_others_at,
-            };
-            Some(Blocker { ended: lease.ended.clone(), recheck_at })
+        let older = |key: Bytes| self.grants.range((key.clone(), Holder::default())..(key, own)).rev();
+        keys.into_iter().find_map(|key| {
+            let prefixes = self.prefix_lengths.range(..key.len()).map(|(length, _)| key.slice(..*length));
+            let mut grants = std::iter::once(key.clone()).chain(prefixes).flat_map(older);
+            grants.find_map(|((reserved, holder), granted_at)| {
+                let lease = self
+                    .leases
+                    .get(holder)
+                    .filter(|it| counts(*granted_at) && it.scope.covers(reserved, key))?;
+                let recheck_at = match lease.account == waiter.account || lease.writable.contains(reserved) {
+                    true => waiter.deadline(),
+                    false if Instant::now() >= ignores_others_at => return None,
+                    false => ignores_others_at,
+                };
+                Some(Blocker { ended: lease.ended.clone(), recheck_at })
+            })
         })
-    }
-
-    /// Keeps `holder` from getting [`ALL_KEYS`] while too little of its budget is left for a short scan.
-    fn budget_blocker(&self, holder: Holder) -> Option<Blocker> {
-        let lease = self.leases.get(&holder).filter(|lease| !lease.writable.contains(&ALL_KEYS))?;
-        let recheck_at = Instant::now() + RENEW_INTERVAL;
-        let is_waiting = self.grants.get(&(ALL_KEYS.clone(), holder))?.is_none();
-        (is_waiting && self.budget.is_low(lease.account))
-            .then(|| Blocker { ended: lease.ended.clone(), recheck_at })
     }
 
     /// Grants `keys` to `holder`, and returns those that it did not have.
@@ -205,8 +219,12 @@ impl Table {
         let Some(lease) = self.leases.remove(&holder) else { return };
         self.pauses.retain(|(_, owner), _| *owner != holder);
         for key in lease.keys {
+            if lease.scope == Scope::Prefixes {
+                self.prefix_lengths.entry(key.len()).and_modify(|count| *count -= 1);
+            }
             self.grants.remove(&(key, holder));
         }
+        self.prefix_lengths.retain(|_, count| *count > 0);
         lease.ended.cancel();
     }
 }
@@ -262,8 +280,7 @@ impl Reservations {
                 lease.expires_at = lease.expires_at.max(now + duration);
                 let pause =
                     table.pause_blocker(&waiter, GroupId(request.gid)).filter(|_| request.pauses_clock);
-                let older = pause.or_else(|| table.blocker(&waiter, &request.keys, |_| true));
-                match older.or_else(|| table.budget_blocker(holder)) {
+                match pause.or_else(|| table.blocker(&waiter, &request.keys, |_| true)) {
                     Some(blocker) => blocker,
                     None => return Ok(table.grant(holder, &request.keys)),
                 }
@@ -286,6 +303,7 @@ impl Reservations {
             self.spawner.spawn(self.clone().expire(holder, expires_at, ended.clone()));
             Lease {
                 account,
+                scope: Scope::of(request),
                 keys: Vec::new(),
                 writable: BTreeSet::new(),
                 spare_bytes: 0,
@@ -312,6 +330,9 @@ impl Reservations {
             // The key is copied, because it would keep its whole message in memory.
             let key = Bytes::copy_from_slice(key);
             table.grants.insert((key.clone(), holder), None);
+            if lease.scope == Scope::Prefixes {
+                *table.prefix_lengths.entry(key.len()).or_default() += 1;
+            }
             lease.writable.extend(request.may_write.then(|| key.clone()));
             lease.keys.push(key);
         }
@@ -351,10 +372,10 @@ impl CommandHandler {
         }
         let group = self.group(gid)?;
         let omitted_shards = self.retain_served(&group, &mut request.keys)?;
-        if request.all_keys {
-            request.keys = vec![ALL_KEYS.clone()];
-        } else {
-            request.keys.retain(|key| *key != ALL_KEYS);
+        let scope = Scope::of(&request);
+        if scope == Scope::Prefixes {
+            Box::pin(self.track_prefixes(&group, &request)).await;
+            request.keys.clone_from(&request.prefixes);
         }
         let new_keys = self.txns.reservations().acquire(&self.pools, holder, &request).await?;
         if request.pauses_clock {
@@ -364,7 +385,8 @@ impl CommandHandler {
         if !new_keys.is_empty() || request.pauses_clock {
             // The holder would read before these writes are applied, and then fail to commit.
             let now = Instant::now();
-            let _ = timeout_at(now + QUEUED_WAIT_MAX, self.txns.locks().wait_for_tickets(&new_keys)).await;
+            let _ =
+                timeout_at(now + QUEUED_WAIT_MAX, self.txns.locks().wait_for_tickets(&new_keys, scope)).await;
             let _ = timeout_at(now + IN_FLIGHT_WAIT_MAX, group.wait_for_proposals()).await;
         }
         if self.hooks.faults.fires(failpoint::LOST_RESERVATION) {
@@ -372,6 +394,19 @@ impl CommandHandler {
         }
         let latest_ms = self.txns.reservations().table.lock().latest_ms;
         Ok(ReserveResponse { refusal: None, omitted_shards, latest_ms })
+    }
+
+    /// Makes the shards of `request` track its prefixes. If that fails, writes of other keys can cost the
+    /// holder an attempt.
+    async fn track_prefixes(&self, group: &Group<ShardKv>, request: &ReserveRequest) {
+        let now_ms = group.command_timestamp().await;
+        let shard_count = self.topology.shard_count();
+        let shards: BTreeSet<_> = request.keys.iter().map(|key| shard_of_key(key, shard_count)).collect();
+        let track =
+            group.machine().tracking_command(shards, &request.prefixes, request.contender.account, now_ms);
+        let Some(track) = track else { return };
+        let deadline = Instant::now() + TRACKING_WAIT_MAX;
+        let _ = timeout_at(deadline, commit(group, command::Kind::TrackPrefixes(track))).await;
     }
 
     /// Removes the keys that `group` does not serve, and returns their shards. It redirects like a get of the
@@ -571,27 +606,27 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn pauses_and_reservations_of_all_keys_share_one_budget() {
+    async fn prefix_delays_only_the_writes_of_its_keys() {
         let fixture = Fixture::new();
-        let reservations = &fixture.reservations;
-        let victim = contender(None, 3);
-        fixture.acquire(holder(1), USER, "", 0).await;
-        sleep(Duration::from_millis(50)).await;
-        assert!(reservations.check(&victim, []).is_ok(), "a read does not wait");
-        assert_eq!(fixture.write(contender(Some(holder(1)), USER), "k").await, Ok(50));
-        sleep(Duration::from_millis(5)).await;
-        assert_eq!(fixture.write(victim, "k").await, Ok(250));
-
-        fixture.acquire(holder(2), USER, "", 1000).await;
-        reservations.pause(GroupId(1), holder(2), 1);
-        sleep(Duration::from_millis(50)).await;
-        assert_eq!(fixture.write(victim, "k").await, Ok(600), "300 ms were left");
-        assert!(reservations.check_clock(GroupId(1), &victim).is_ok());
-        assert_eq!(fixture.write(contender(None, USER), "k").await, Ok(1250));
-        assert_eq!(fixture.acquire(holder(4), OTHER_USER, "", 0).await, 1250, "it has its own share");
-
-        sleep(Duration::from_secs(3)).await;
-        assert_eq!(fixture.acquire(holder(3), USER, "", 0).await, 5350, "it waits for half of its share");
+        let request = ReserveRequest {
+            contender: contender(Some(holder(1)), USER),
+            keys: vec!["a:".into()],
+            prefixes: vec!["a:".into()],
+            lease_ms: 1000,
+            ..ReserveRequest::default()
+        };
+        fixture.reservations.acquire(&fixture.pools, holder(1), &request).await.expect("a grant");
+        fixture.acquire(holder(2), USER, "b:", 0).await;
+        sleep(Duration::from_millis(10)).await;
+        let times = tokio::join!(
+            fixture.write(contender(None, USER), "a:"),
+            fixture.write(contender(None, USER), "a:1"),
+            fixture.write(contender(None, OTHER_USER), "a:1"),
+            fixture.write(contender(None, USER), "a"),
+            fixture.write(contender(None, USER), "b:1"),
+        );
+        assert_eq!(times, (Ok(1000), Ok(1000), Ok(510), Ok(10), Ok(10)));
+        assert!(fixture.reservations.table.lock().prefix_lengths.is_empty());
     }
 
     #[tokio::test(start_paused = true)]

@@ -247,7 +247,7 @@ fn parse_scan(request: &ScanRequest) -> Result<ScanQuery, Reply> {
         end,
         rows_max: limit.min(SCAN_ROWS_MAX),
         keys_only: request.keys_only,
-        key_sets: request.key_sets,
+        key_set_prefixes: request.key_set_prefixes.clone(),
         include_sealed: request.include_sealed && request.consistency() == Consistency::Stale,
         // `CommandHandler::scan` chooses the mode of each read.
         locks: LockMode::default(),

@@ -129,7 +129,7 @@ impl ShardKv {
 
 impl ShardState {
     /// Returns the replicated time that a command with the leader's time `now_ms` would advance the shard to.
-    fn time_at(&self, now_ms: u64) -> u64 {
+    pub(crate) fn time_at(&self, now_ms: u64) -> u64 {
         self.time_ms.max(self.to_replicated_ms(now_ms))
     }
 

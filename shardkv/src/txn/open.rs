@@ -12,6 +12,7 @@ use super::retry_later;
 use crate::api::op::Kind;
 use crate::api::txn::{AttemptId, Decision, Inquire, Intent, IntentId, LockConflict, Prepare, Verdict};
 use crate::api::{Code, FinalShardState, IntentStatus, LockMode, Reply, Txn};
+use crate::key_sets::TRACKED_PREFIXES_MAX;
 use crate::rows::{KeySpace, RowKey};
 use crate::state::ShardState;
 use crate::state_machine::ShardKv;
@@ -52,6 +53,13 @@ impl OpenTxns {
     /// Returns an intent that keeps a request from comparing the key set.
     pub(crate) fn key_set_blocker(&self) -> Option<&Intent> {
         self.writers.first().map(|number| &*self.intents[number])
+    }
+
+    /// Returns whether an intent may write a key that starts with `prefix`.
+    pub(crate) fn may_write_under(&self, prefix: &Bytes) -> bool {
+        let mut locks =
+            self.locks.range((prefix.clone(), 0)..).take_while(|((key, _), _)| key.starts_with(prefix));
+        locks.any(|((_, number), is_exclusive)| *is_exclusive && self.writers.contains(number))
     }
 
     /// Returns an intent that keeps a request from writing `key`.
@@ -281,6 +289,7 @@ impl ShardKv {
         last.removed = state.removed;
         last.removals.clone_from(&state.removals);
         last.key_set_version = state.key_set_version;
+        last.tracked_prefixes.clone_from(&state.tracked_prefixes);
         let Some(open) = self.open_txns.get(&shard) else { return };
         if !mutants::is_injected(Mutant::IntentsNotMoved) {
             last.intents = open.intents.values().map(|intent| Intent::clone(intent)).collect();
@@ -295,6 +304,8 @@ impl ShardKv {
         batch.state.removed = batch.state.removed.max(last.removed);
         last.removals.iter().for_each(|removal| batch.state.add_removal(*removal));
         batch.state.key_set_version = last.key_set_version;
+        batch.state.tracked_prefixes =
+            last.tracked_prefixes.iter().take(TRACKED_PREFIXES_MAX).copied().collect();
         last.intents.iter().for_each(|intent| self.put_intent(batch, intent.clone()));
         last.decisions.iter().for_each(|decision| self.put_decision(batch, decision.clone()));
     }

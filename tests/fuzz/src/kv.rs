@@ -82,7 +82,7 @@ fn run_queries(group: &Group, command: &Command, frame: &[u8]) {
             rows_max: bytes_max,
             keys_only: seal,
             include_sealed: true,
-            key_sets: false,
+            key_set_prefixes: Vec::new(),
             locks,
         };
         group.leader.query(Query::Scan { scan, now_ms });

@@ -65,28 +65,6 @@ pub(super) fn keys_request(prefix: &Bytes, limit: usize) -> v1::ScanRequest {
     v1::ScanRequest { prefix: prefix.clone(), limit, keys_only: true, ..v1::ScanRequest::default() }
 }
 
-/// Passes the keys with `prefixes` to `visit`, in ascending order, and returns their number. Returns `None`
-/// if there are more than `limit`, or if `visit` breaks.
-pub(super) async fn visit_keys(
-    gateway: &Gateway,
-    call: &Call,
-    prefixes: &[Bytes],
-    limit: usize,
-    mut visit: impl FnMut(&[u8]) -> ControlFlow<()>,
-) -> Result<Option<usize>, Error> {
-    let mut count = 0;
-    for prefix in prefixes {
-        let mut scan = gateway.scan(call, keys_request(prefix, limit - count + 1))?;
-        while let Some(page) = Box::pin(scan.next_page()).await? {
-            count += page.entries.len();
-            if count > limit || page.entries.iter().try_for_each(|entry| visit(&entry.key)).is_break() {
-                return Ok(None);
-            }
-        }
-    }
-    Ok(Some(count))
-}
-
 /// The keys of a reply.
 #[derive(Default)]
 pub(super) struct Matches {

@@ -30,7 +30,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
 use super::glob::Glob;
-use super::keyspace::{Matches, RETURNED_BYTES_MAX, SCANS, keys_request, readable_prefixes, visit_keys};
+use super::keyspace::{Matches, RETURNED_BYTES_MAX, SCANS, keys_request, readable_prefixes};
 use super::{Server, answer, is, quote};
 use crate::command::{Command, Flags, Handler};
 use crate::connection_state::ConnectionState;
@@ -170,7 +170,7 @@ async fn step(server: &Server, call: &Call, arguments: &Arguments) -> Result<(u6
         // One merged scan of all shards ends a small iteration, which would otherwise read each shard.
         let mut matches = Matches::default();
         let limit = SINGLE_CALL_KEYS.max(*count);
-        let visit = |key: &[u8]| {
+        let visit = |key: &[u8], _: Option<u64>| {
             matches.offer(glob, key);
             if matches.bytes < RETURNED_BYTES_MAX {
                 ControlFlow::Continue(())
@@ -178,7 +178,8 @@ async fn step(server: &Server, call: &Call, arguments: &Arguments) -> Result<(u6
                 ControlFlow::Break(())
             }
         };
-        if visit_keys(server.gateway(), call, &prefixes, limit, visit).await?.is_some() {
+        let mut reader = server.gateway().key_set_reader(call, prefixes.clone()).await?;
+        if Box::pin(reader.visit_keys(limit, visit)).await?.is_some() {
             return Ok((0, matches));
         }
     }

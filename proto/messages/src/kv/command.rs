@@ -14,7 +14,7 @@ pub struct Command {
     /// The command. A missing kind is refused with `Invalid`.
     #[prost(
         oneof = "Kind",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 20, 21, 22, 23, 24, 30"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 20, 21, 22, 23, 24, 30, 60"
     )]
     pub kind: Option<Kind>,
 }
@@ -94,6 +94,9 @@ pub enum Kind {
     /// Takes a step of a recovery from a lost quorum.
     #[prost(message, tag = "30")]
     Recovery(super::recovery::RecoveryStep),
+    /// Makes shards keep separate key set versions for some prefixes.
+    #[prost(message, tag = "60")]
+    TrackPrefixes(super::TrackPrefixes),
 }
 
 /// A client's write.

@@ -13,6 +13,7 @@ pub mod command;
 pub mod feed;
 pub mod freeze;
 mod idempotency;
+mod key_sets;
 pub mod op;
 mod query;
 pub mod recovery;
@@ -30,6 +31,7 @@ pub use clock::{ResetClock, ShardClock, TimeRange};
 pub use command::{Command, Response};
 pub use generated::*;
 pub use idempotency::{IDEMPOTENCY_CALL_MAX, IDEMPOTENCY_KEY_BYTES_MAX, IDEMPOTENCY_WINDOW};
+pub use key_sets::{PrefixId, TrackPrefixes, TrackedPrefix};
 pub use query::{LockMode, Query, QueryResult, ScanPage, ScanQuery};
 pub use transfer::ROUNDS_SEALED;
 pub use transfer::{

@@ -102,8 +102,9 @@ pub struct ScanQuery {
     pub keys_only: bool,
     /// Whether to read a shard even if it is sealed. Only a stale scan may.
     pub include_sealed: bool,
-    /// Whether to return [`ScanPage::key_sets`] instead of rows. The range must be unbounded.
-    pub key_sets: bool,
+    /// If not empty, the page has the [`ScanPage::key_sets`] of these prefixes instead of rows. They must
+    /// ascend, none may start with another, and the range must be unbounded.
+    pub key_set_prefixes: Vec<Bytes>,
     /// How to treat exclusive locks. A page ends before a locked key, so it waits only for a lock on `start`.
     pub locks: LockMode,
 }

@@ -95,6 +95,9 @@ pub struct FinalShardState {
     /// The version of the shard's [key set](super::KeySet).
     #[prost(uint64, tag = "16")]
     pub key_set_version: u64,
+    /// The prefixes that have key set versions of their own.
+    #[prost(message, repeated, tag = "60")]
+    pub tracked_prefixes: Vec<super::TrackedPrefix>,
     /// The shard's intents.
     #[prost(message, repeated, tag = "13")]
     pub intents: Vec<super::txn::Intent>,

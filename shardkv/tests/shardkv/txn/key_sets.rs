@@ -1,5 +1,6 @@
 //! The version of a shard's key set, and the lock that a comparison of it takes.
 
+use flotilla_shardkv::api::command::Kind;
 use flotilla_shardkv::api::op::Kind as OpKind;
 use flotilla_shardkv::api::txn::{Condition, Verdict};
 use flotilla_shardkv::api::{Code, KeySet, Query, QueryResult, ScanQuery, Txn};
@@ -10,15 +11,40 @@ use flotilla_types::ShardId;
 use super::{A, A2, A3, Fixture, P, P2, ops};
 
 impl Fixture {
-    fn scan_key_sets(&mut self, start: &[u8]) -> QueryResult {
+    fn scan_key_sets(&mut self, start: &[u8], prefixes: &[&[u8]]) -> QueryResult {
+        let key_set_prefixes = prefixes.iter().copied().map(to_bytes).collect();
         let shards = vec![ShardId(0), ShardId(2)];
-        let scan = ScanQuery { shards, start: to_bytes(start), key_sets: true, ..ScanQuery::default() };
+        let scan = ScanQuery { shards, start: to_bytes(start), key_set_prefixes, ..ScanQuery::default() };
         self.serving(0).leader.query(Query::Scan { scan, now_ms: 0 })
     }
 
     /// Returns the key set of shard 0.
     pub(super) fn key_set(&mut self) -> KeySet {
-        let QueryResult::Page(mut page) = self.scan_key_sets(b"") else { panic!("expected a page") };
+        self.key_set_of(&[b""])
+    }
+
+    /// Makes shard 0 track `prefixes`, and returns whether that took a command.
+    fn track(&mut self, prefixes: &[&[u8]], account: u64) -> bool {
+        let prefixes: Vec<_> = prefixes.iter().copied().map(to_bytes).collect();
+        let now_ms = self.cluster.now_ms;
+        let group = self.serving(0);
+        let command = group.leader.kv.tracking_command([ShardId(0)], &prefixes, account, now_ms);
+        let Some(command) = command else { return false };
+        assert_eq!(group.commit(Kind::TrackPrefixes(command)).code(), Code::Ok);
+        true
+    }
+
+    /// Returns whether `op` changes the version of `prefixes` in shard 0.
+    fn changes_key_set(&mut self, prefixes: &[&[u8]], op: OpKind) -> bool {
+        let before = self.key_set_of(prefixes).version;
+        assert_eq!(self.write(op).code(), Code::Ok);
+        self.key_set_of(prefixes).version != before
+    }
+
+    fn key_set_of(&mut self, prefixes: &[&[u8]]) -> KeySet {
+        let QueryResult::Page(mut page) = self.scan_key_sets(b"", prefixes) else {
+            panic!("expected a page")
+        };
         assert_eq!((page.rows.len(), page.omitted_shards), (0, vec![ShardId(2)]));
         page.key_sets.remove(0)
     }
@@ -52,7 +78,7 @@ fn version_changes_with_the_keys_and_their_expiry_times_only() {
     let version = fixture.key_set().version;
     fixture.cluster.now_ms += 1000;
     assert_eq!((fixture.sweep(), fixture.key_set().version), (0, version));
-    assert!(matches!(fixture.scan_key_sets(A), QueryResult::Reply(it) if it.code() == Code::Invalid));
+    assert!(matches!(fixture.scan_key_sets(A, &[A]), QueryResult::Reply(it) if it.code() == Code::Invalid));
 }
 
 #[test]
@@ -87,4 +113,56 @@ fn comparison_keeps_all_writes_out_of_the_shard_until_it_finishes() {
     fixture.cluster.resolve_txns();
     assert_eq!(fixture.key_set().keys, 0);
     assert_eq!(fixture.write(put(A2, b"", 0)).code(), Code::Ok);
+}
+
+#[test]
+fn tracked_prefixes_ignore_other_keys_across_a_move_until_their_lease_ends() {
+    let mut fixture = Fixture::new();
+    let prefixes = &[A, A2];
+    assert!(!fixture.track(&[b""], 1));
+    assert!(fixture.track(&[A], 1));
+    assert!(fixture.changes_key_set(prefixes, put(A3, b"", 0)), "one prefix is not tracked");
+    let version = fixture.key_set_of(prefixes).version;
+    assert!(fixture.track(prefixes, 1));
+    assert!(!fixture.track(prefixes, 1));
+    fixture.write(delete(A3));
+    fixture.assign([2, 2, 3]);
+    fixture.cluster.settle();
+    fixture.cluster.now_ms += 15_000;
+    assert!(fixture.track(prefixes, 1));
+    assert_eq!(fixture.key_set_of(prefixes).version, version);
+    fixture.cluster.now_ms += 15_000;
+    for (op, changes) in [
+        (put(b"{b}", b"", 0), false),
+        (put(b"{b}a1", b"", 0), true),
+        (put(b"{b}a1", b"2", 0), false),
+        (put(A2, b"", 0), true),
+        (delete(b"{b}a1"), true),
+    ] {
+        assert_eq!(fixture.changes_key_set(prefixes, op.clone()), changes, "{op:?}");
+    }
+    fixture.cluster.now_ms += 15_000;
+    assert!(fixture.changes_key_set(prefixes, put(A3, b"", 0)));
+}
+
+#[test]
+fn transaction_locks_and_changes_only_the_prefixes_that_it_writes() {
+    let mut fixture = Fixture::new();
+    fixture.track(&[A, A2, A3], 1);
+    fixture.committed(ops(vec![put(b"{b}m1", b"", 0), get(A3), delete(P)]));
+    assert_eq!([A, A2, A3].map(|it| fixture.key_set_of(&[it]).is_locked), [false, true, false]);
+    fixture.cluster.resolve_txns();
+    let latest = fixture.key_set().version;
+    assert_eq!([A, A2, A3].map(|it| fixture.key_set_of(&[it]).version == latest), [false, true, false]);
+}
+
+#[test]
+fn user_with_too_many_prefixes_displaces_only_its_own() {
+    let mut fixture = Fixture::new();
+    fixture.track(&[A], 1);
+    fixture.track(&[A2], 2);
+    let bytes: Vec<u8> = (0..127).collect();
+    fixture.track(&bytes.chunks(1).collect::<Vec<_>>(), 2);
+    assert!(!fixture.changes_key_set(&[A], put(A3, b"", 0)));
+    assert!(fixture.changes_key_set(&[A2], delete(A3)));
 }

@@ -12,7 +12,7 @@ use flotilla_sim::world::World;
 use flotilla_types::{GroupId, ShardId};
 use futures::future::{join_all, join3};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, DuplexStream};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::scripted;
 
@@ -162,5 +162,44 @@ fn keys_that_expire_together_are_listed_and_counted_together() {
                 assert_eq!(keys, ["m0499", "m1499"]);
             }
         }
+    });
+}
+
+/// Runs `command` for one step after another until `is_done`, and returns the longest time that one took.
+async fn slowest_write(world: &Arc<World>, is_done: &Cell<bool>, command: fn(usize) -> String) -> Duration {
+    let mut connection = Connection::open(world, 2).await;
+    let mut slowest = Duration::ZERO;
+    for step in (0_usize..).take_while(|_| !is_done.get()) {
+        let started = Instant::now();
+        assert_eq!(connection.run(&command(step)).await, "+OK");
+        slowest = slowest.max(started.elapsed());
+        sleep(Duration::from_millis(20)).await;
+    }
+    slowest
+}
+
+#[test]
+fn slow_listing_of_a_prefix_neither_delays_other_keys_nor_starves() {
+    const DELAY: Duration = Duration::from_millis(100);
+    scripted::with_cluster(scripted::plan(3, 2, vec![(1, vec![1, 2, 3])]), async |world, client| {
+        Box::pin(scripted::place_leader(&world, &client, 1, 2)).await;
+        let keys = (0..FILLERS).map(|number| format!("m{number}")).chain([name(0, 0)]);
+        let puts = keys.fold(Ops::new(), |ops, key| ops.put(format!("own/{key}"), "v"));
+        client.txn(puts).await.expect("the writes");
+        assert_eq!(Connection::open(&world, 2).await.run("SET other/first v").await, "+OK");
+        world.net.degrade(1, 2, DELAY, 0);
+        let is_done = Cell::new(false);
+        let list = async {
+            let mut connection = Connection::open(&world, 1).await;
+            for _ in 0..3 {
+                assert_eq!(connection.keys("own/*:0").await.len(), 1);
+            }
+            is_done.set(true);
+        };
+        let rename = |step: usize| format!("RENAME own/{} own/{}", name(0, step), name(0, step + 1));
+        let own = slowest_write(&world, &is_done, rename);
+        let other = slowest_write(&world, &is_done, |step| format!("SET other/{step} v"));
+        let (own, other, ()) = join3(own, other, list).await;
+        assert!(other < 2 * DELAY && 2 * DELAY < own, "other keys waited {other:?}, and its own {own:?}");
     });
 }

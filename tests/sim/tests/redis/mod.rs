@@ -24,6 +24,7 @@ fn redis_clients_keep_program_order_under_faults_and_moves() {
         "redis_lists_multi",
         "redis_lists_eval",
         "redis_bank_watch",
+        "redis_bank_listing",
         "redis_lost_replies",
         "moves",
         "crashes",

@@ -254,6 +254,14 @@ impl RedisClient {
         results
     }
 
+    /// Returns the keys that start with `prefix`, or `None` if `KEYS` fails.
+    pub async fn keys(&self, prefix: &str) -> Option<Vec<String>> {
+        let command = cmd("KEYS").arg(format!("{prefix}*")).clone();
+        let reply = self.call(vec![(command, Access::Read)], None).await.remove(0).0.ok()?;
+        self.count_ack("listing");
+        Some(redis::from_redis_value(reply).expect("KEYS returns strings"))
+    }
+
     fn random_form(&self, request: &TxnRequest) -> (Form, Vec<Cmd>) {
         if !request.compares.is_empty() || self.rng.permille(350) {
             return (Form::Eval, vec![to_script(request, &self.rng)]);

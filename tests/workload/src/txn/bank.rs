@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use flotilla_checker::history::Action;
-use flotilla_checker::txn::{ACCOUNTS, LEASE_PREFIX, OPENING_BALANCE, account_keys, balance};
+use flotilla_checker::txn::{ACCOUNT_PREFIX, ACCOUNTS, LEASE_PREFIX, OPENING_BALANCE, account_keys, balance};
 use flotilla_env::Rng;
 
 use super::client::TxnClient;
@@ -44,6 +44,9 @@ pub(super) async fn run_one(client: &TxnClient, rng: &Rng) -> bool {
             client.one_shot(&keys, &seen, [then, lease()].concat(), lease()).await.is_some()
         }
         40..58 => client.closure(&keys, &decide).await,
+        58..63 if client.speaks_redis() => {
+            client.check_listing(ACCOUNT_PREFIX, names_each_account_once).await
+        }
         58..72 => client.read(&all_keys()).await.is_some(),
         72..75 => client.closure(&all_keys(), &|_| Vec::new()).await,
         75..84 => client.read(&keys).await.is_some(),
@@ -54,6 +57,11 @@ pub(super) async fn run_one(client: &TxnClient, rng: &Rng) -> bool {
         94..97 => client.plain(&lease_key(rng), Action::Get).await,
         _ => client.plain(&keys[0], Action::Get).await,
     }
+}
+
+/// Returns whether `keys` has one key of each account, or the accounts are not open yet.
+fn names_each_account_once(keys: &[String]) -> bool {
+    keys.is_empty() || (0..ACCOUNTS).map(account_keys).all(|[a, b]| keys.contains(&a) != keys.contains(&b))
 }
 
 /// Opens all accounts, unless another client has.

@@ -131,6 +131,20 @@ impl TxnClient {
         reads.into_iter().map(|read| self.record_operation(read)).filter(|is_ok| *is_ok).count() > 0
     }
 
+    /// Lists the keys with `prefix` over Redis, and reports a violation unless the list `is_possible`.
+    /// Returns whether it was acknowledged.
+    pub async fn check_listing(&self, prefix: &str, is_possible: fn(&[String]) -> bool) -> bool {
+        let redis = self.redis.as_ref().expect("only a Redis client lists keys");
+        let Some(keys) = Box::pin(redis.keys(prefix)).await else { return false };
+        if !is_possible(&keys) {
+            let message = format!("KEYS returned a set of keys that never existed: {keys:?}");
+            let at_ns = self.context.stopwatch().now_ns();
+            let violation = Violation { at_ns, check: "bank".to_owned(), message, key: None };
+            self.context.sink().put(HistoryLine::Violation(violation));
+        }
+        true
+    }
+
     /// Reads `keys` atomically.
     pub async fn read(&self, keys: &[String]) -> Option<Vec<OpReply>> {
         let gets = keys.iter().map(|key| (key.clone(), Action::Get)).collect();

@@ -119,7 +119,7 @@ fn reserve_request() -> kv::ReserveRequest {
         contender,
         keys: vec![Bytes::from_static(b"reserved")],
         lease_ms: 9,
-        all_keys: false,
+        prefixes: Vec::new(),
         may_write: true,
         pauses_clock: true,
     }

@@ -1,0 +1,120 @@
+//! The versions of key sets, with which a reader checks that no key came or went during its scan.
+//!
+//! A shard has one version for all its keys, and one for each prefix that a reader has asked it to *track*.
+//! Any other prefix has the version of the shard. A change under a prefix thus always raises its version
+//! above all earlier ones, so tracking may begin and end at any time.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use flotilla_types::{IndexedWriteBatch, ShardId};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::api::{Code, KeySet, PrefixId, Reply, TrackPrefixes, TrackedPrefix};
+use crate::state::ShardState;
+use crate::state_machine::ShardKv;
+
+/// The number of prefixes that a shard tracks. It is small because every write copies the shard's state.
+pub(crate) const TRACKED_PREFIXES_MAX: usize = 128;
+/// How long a prefix is tracked. A reader renews that after half of the time.
+const LEASE_MS: u64 = 20_000;
+
+impl ShardKv {
+    /// Returns the command that makes `shards` track `prefixes`, unless they already do or there are too many.
+    pub fn tracking_command(
+        &self,
+        shards: impl IntoIterator<Item = ShardId>,
+        prefixes: &[Bytes],
+        account: u64,
+        now_ms: u64,
+    ) -> Option<TrackPrefixes> {
+        let prefixes: Vec<_> = prefixes.iter().filter(|it| !it.is_empty()).map(|it| prefix_id(it)).collect();
+        let is_due = |state: &ShardState| {
+            let needed_ms = state.time_at(now_ms).saturating_add(LEASE_MS / 2);
+            prefixes.iter().any(|id| state.tracked(*id).is_none_or(|it| it.until_ms < needed_ms))
+        };
+        let due = shards.into_iter().filter(|shard| self.serves(*shard) && is_due(self.state(*shard)));
+        let shards: Vec<u32> = due.map(ShardId::get).collect();
+        let is_useful = !shards.is_empty() && prefixes.len() <= TRACKED_PREFIXES_MAX;
+        is_useful.then_some(TrackPrefixes { shards, prefixes, account, now_ms })
+    }
+
+    pub(crate) fn track_prefixes(&mut self, rows: &mut IndexedWriteBatch<'_>, track: TrackPrefixes) -> Reply {
+        let TrackPrefixes { shards, prefixes, account, now_ms } = track;
+        if prefixes.len() > TRACKED_PREFIXES_MAX || shards.len() > self.options.shards as usize {
+            let message =
+                format!("a shard tracks at most {TRACKED_PREFIXES_MAX} prefixes, and no shard may repeat");
+            return Reply::refused(Code::Invalid, message);
+        }
+        for shard in shards.into_iter().map(ShardId) {
+            if self.refuse_unless_serving(shard).is_none() {
+                let mut state = self.state(shard).clone();
+                state.track(&prefixes, account, now_ms);
+                self.store_shard(rows, shard, state);
+            }
+        }
+        Reply::ok()
+    }
+
+    /// Returns the key set of `prefixes` in a shard that exists.
+    pub(crate) fn key_set(&self, shard: ShardId, prefixes: &[Bytes]) -> KeySet {
+        let state = self.state(shard);
+        let tracked_version = prefixes.iter().try_fold(0_u64, |version, prefix| {
+            state.tracked(prefix_id(prefix)).map(|tracked| version.max(tracked.version))
+        });
+        let open = self.served_txns(shard);
+        KeySet {
+            shard: shard.get(),
+            version: tracked_version.unwrap_or(state.key_set_version),
+            keys: state.keys,
+            is_locked: open.is_some_and(|open| prefixes.iter().any(|prefix| open.may_write_under(prefix))),
+        }
+    }
+}
+
+impl ShardState {
+    /// Records that the latest write has created `key`, deleted it or changed its expiry time.
+    pub(crate) fn record_key_set_change(&mut self, key: &[u8]) {
+        self.key_set_version = self.counter;
+        for tracked in &mut self.tracked_prefixes {
+            if key.get(..tracked.id.bytes as usize).map(prefix_id) == Some(tracked.id) {
+                tracked.version = self.counter;
+            }
+        }
+    }
+
+    /// Stops tracking the prefixes whose lease is over.
+    pub(crate) fn drop_lapsed_prefixes(&mut self) {
+        let time_ms = self.time_ms;
+        self.tracked_prefixes.retain(|tracked| tracked.until_ms > time_ms);
+    }
+
+    fn tracked(&self, id: PrefixId) -> Option<&TrackedPrefix> {
+        self.tracked_prefixes.iter().find(|tracked| tracked.id == id)
+    }
+
+    fn track(&mut self, prefixes: &[PrefixId], account: u64, now_ms: u64) {
+        let until_ms = self.time_at(now_ms).saturating_add(LEASE_MS);
+        let version = self.key_set_version;
+        let all = &mut self.tracked_prefixes;
+        for &id in prefixes {
+            match all.iter().position(|tracked| tracked.id == id) {
+                Some(index) => all[index].until_ms = until_ms,
+                None => all.push(TrackedPrefix { id, version, account, until_ms }),
+            }
+        }
+        let mut counts = BTreeMap::<u64, usize>::new();
+        all.iter().for_each(|tracked| *counts.entry(tracked.account).or_default() += 1);
+        // The account with the most prefixes loses its oldest one, so that no user can displace the others.
+        while all.len() > TRACKED_PREFIXES_MAX {
+            let rank = |index: &usize| (Reverse(counts[&all[*index].account]), all[*index].until_ms);
+            let index = (0..all.len()).min_by_key(rank).unwrap_or(0);
+            *counts.entry(all.remove(index).account).or_default() -= 1;
+        }
+    }
+}
+
+fn prefix_id(prefix: &[u8]) -> PrefixId {
+    PrefixId { bytes: u32::try_from(prefix.len()).unwrap_or(u32::MAX), hash: xxh3_64(prefix) }
+}
