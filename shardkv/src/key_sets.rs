@@ -21,7 +21,7 @@ pub(crate) const TRACKED_PREFIXES_MAX: usize = 128;
 const LEASE_MS: u64 = 20_000;
 
 impl ShardKv {
-    /// Returns the command that makes `shards` track `prefixes`, unless they already do or there are too many.
+    /// Returns the command that makes `shards` track `prefixes`, unless they do or there are too many.
     pub fn tracking_command(
         &self,
         shards: impl IntoIterator<Item = ShardId>,

@@ -416,8 +416,16 @@ proptest! {
             let keys_only = seal;
             let include_sealed = seal;
             let key_set_prefixes = if rows_max % 4 == 3 { vec![Bytes::new()] } else { Vec::new() };
-            let scan =
-                ScanQuery { shards, start, end, rows_max, keys_only, include_sealed, key_set_prefixes, locks };
+            let scan = ScanQuery {
+                shards,
+                start,
+                end,
+                rows_max,
+                keys_only,
+                include_sealed,
+                key_set_prefixes,
+                locks,
+            };
             group.leader.query(Query::Scan { scan, now_ms });
         }
         let position = |after| FeedPosition { shard: shard.get(), after };
