@@ -48,7 +48,7 @@ impl KeyReservation {
         join(writable, self.reserver.reserve(others, terms, deadline)).await;
     }
 
-    /// Keeps the keys that are acquired from now on from expiring. That delays all writers of their groups.
+    /// Keeps the keys that are acquired from now on from expiring. That can delay their readers too.
     pub fn pause_clocks(&mut self) {
         self.pauses_clock = true;
     }

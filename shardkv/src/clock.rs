@@ -142,6 +142,7 @@ impl ShardState {
     /// Adds the write id timestamps of a dumped shard. Dumps are in Unix time, so this also removes the
     /// offset, which only a shard without restored rows can have.
     pub(crate) fn restore_clock(&mut self, dumped: &ShardClock) {
+        self.end_holds(|_| true);
         if self.clock.offset_ms != 0 {
             self.time_ms = self.unix_time_ms();
             self.clock.offset_ms = 0;

@@ -49,7 +49,9 @@ impl ShardKv {
         let mut batch = self.shard_batch(rows, shard);
         batch.advance_time(tick.now_ms);
         batch.end_lapsed_feed();
+        batch.state.end_lapsed_holds();
         batch.remove_expired(self.served_txns(shard))?;
+        batch.state.schedule_end_of_holds();
         let state = batch.state;
         self.store_shard(rows, shard, state);
         Ok(ok_reply())
@@ -57,8 +59,8 @@ impl ShardKv {
 }
 
 impl ShardWriteBatch<'_, '_> {
-    // Skips locked keys, which an intent may have seen before they expired. They do not count towards the
-    // limit, or enough of them would hide all later keys.
+    // Skips held keys, and locked ones, which an intent may have seen before they expired. They do not count
+    // towards the limit, or enough of them would hide all later keys.
     fn remove_expired(&mut self, open: Option<&OpenTxns>) -> Result<(), EngineError> {
         if self.state.next_expiry_ms == 0 || self.state.next_expiry_ms > self.state.time_ms {
             return Ok(());
@@ -69,13 +71,16 @@ impl ShardWriteBatch<'_, '_> {
         // No key expires before `next_expiry_ms`. A scan from the start of the index would have to skip the
         // tombstones of all entries removed earlier.
         let start = prefix.key(KeySpace::Expiry, &[&self.state.next_expiry_ms.to_be_bytes()]);
-        let is_locked = |entry: &Result<_, _>| match (entry, open) {
-            (Ok(Some(RowKey::Expiry { key, .. })), Some(open)) => open.lock_holder(key).is_some(),
+        let is_skipped = |entry: &Result<Option<RowKey>, EngineError>| match entry {
+            Ok(Some(RowKey::Expiry { at_ms, key, .. })) => {
+                let is_held = *at_ms <= self.state.time_ms && *at_ms > self.state.time_of(key);
+                is_held || open.is_some_and(|open| open.lock_holder(key).is_some())
+            }
             _ => false,
         };
         let rows = self.rows.scan(&start, &prefix.key_space_end(KeySpace::Expiry));
-        let unlocked = rows.map(|row| Ok(RowKey::decode(&row?.0))).filter(|entry| !is_locked(entry));
-        let earliest = unlocked.take(max + 1).collect::<Result<Vec<_>, EngineError>>()?;
+        let removable = rows.map(|row| Ok(RowKey::decode(&row?.0))).filter(|entry| !is_skipped(entry));
+        let earliest = removable.take(max + 1).collect::<Result<Vec<_>, EngineError>>()?;
         self.state.next_expiry_ms = 0;
         for (index, key) in earliest.into_iter().enumerate() {
             let Some(RowKey::Expiry { at_ms, key, .. }) = key else {

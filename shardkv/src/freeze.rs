@@ -53,6 +53,7 @@ fn is_allowed_while_frozen(kind: &Kind) -> bool {
         | Kind::AbandonMove(_)
         | Kind::Prepare(_)
         | Kind::Expire(_)
+        | Kind::HoldExpiry(_)
         | Kind::ResetClock(_)
         | Kind::SettledReported(_)
         | Kind::TrackPrefixes(_)
@@ -232,6 +233,7 @@ impl ShardKv {
         for shard in self.expiring.iter().copied().collect::<Vec<_>>() {
             let mut batch = self.shard_batch(rows, shard);
             batch.advance_time(now_ms);
+            batch.state.end_holds(|_| true);
             let state = batch.state;
             self.store_shard(rows, shard, state);
         }

@@ -185,6 +185,7 @@ mod feed;
 mod fingerprint;
 mod freeze;
 mod gc;
+mod holds;
 mod idempotency;
 mod install;
 mod invariants;

@@ -6,6 +6,7 @@ use flotilla_types::{EngineError, Reader, ShardId, shard_of_key};
 
 use crate::api::txn::{Intent, LockConflict};
 use crate::api::{Code, LockMode, QueryResult, Reply};
+use crate::holds::key_time_ms;
 use crate::rows::KeySpace;
 use crate::state_machine::ShardKv;
 use crate::validate::check_key;
@@ -16,7 +17,7 @@ use crate::write_batch::read_data;
 pub(crate) enum Visibility {
     Live,
     Expired,
-    /// The key has expired by the leader's clock, but not by the shard's replicated time. A `Tick` must
+    /// The key has expired by the leader's clock, but not by its replicated time. A `Tick` must
     /// commit before the read reports the expiry. Otherwise the key could reappear under a leader with a
     /// slower clock.
     NeedsTick,
@@ -32,9 +33,16 @@ pub(crate) fn visibility(row: &DataRow, time_ms: u64, now_ms: u64) -> Visibility
 
 /// Returns the replicated time at which to read a key that `intent` has locked exclusively, or the conflict
 /// if the read must wait. An intent that came after the read began was prepared at a moment within the read.
-pub(crate) fn time_under_lock(intent: &Intent, shard: ShardId, mode: LockMode) -> Result<u64, LockConflict> {
+pub(crate) fn time_under_lock(
+    intent: &Intent,
+    shard: ShardId,
+    key: &[u8],
+    mode: LockMode,
+) -> Result<u64, LockConflict> {
     match mode {
-        LockMode::WaitUpTo(number) if intent.number > number => Ok(intent.time_ms),
+        LockMode::WaitUpTo(number) if intent.number > number => {
+            Ok(key_time_ms(&intent.holds, key, intent.time_ms))
+        }
         _ => Err(intent.conflict(shard)),
     }
 }
@@ -56,8 +64,8 @@ impl ShardKv {
         }
         let state = self.state(shard);
         let lock = self.locks_for_read(shard, mode).and_then(|open| open.read_blocker(key));
-        let (time_ms, now_ms) = match lock.map(|intent| time_under_lock(intent, shard, mode)) {
-            None => (state.time_ms, state.to_replicated_ms(self.read_time_ms(now_ms))),
+        let (time_ms, now_ms) = match lock.map(|intent| time_under_lock(intent, shard, key, mode)) {
+            None => (state.time_of(key), state.to_replicated_ms(self.read_time_ms(now_ms))),
             Some(Ok(time_ms)) => (time_ms, 0),
             Some(Err(conflict)) => return Ok(QueryResult::Locked(conflict)),
         };
@@ -70,7 +78,9 @@ impl ShardKv {
         let reply = match row {
             None => absent,
             Some(row) => match visibility(&row, time_ms, now_ms) {
-                Visibility::NeedsTick => return Ok(QueryResult::NeedsTick(vec![shard])),
+                Visibility::NeedsTick => {
+                    return Ok(state.held_result(key).unwrap_or_else(|| QueryResult::NeedsTick(vec![shard])));
+                }
                 Visibility::Expired => absent,
                 Visibility::Live => row.read_at(time_ms.max(now_ms), state.clock.offset_ms),
             },

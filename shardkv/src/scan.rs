@@ -88,10 +88,14 @@ impl ShardKv {
             let MergedShard { prefix, config, .. } = merge.shards[found.shard_index];
             let state = self.state(prefix.shard);
             let row = or_corrupt(DataRow::decode(&found.value.into()), "data")?;
-            match visibility(&row, state.time_ms, state.to_replicated_ms(self.read_time_ms(now_ms))) {
+            let time_ms = state.time_of(&found.key);
+            match visibility(&row, time_ms, state.to_replicated_ms(self.read_time_ms(now_ms))) {
                 Visibility::Expired => skipped += 1,
                 // The page goes on as it will after the tick, so that one round of ticks is enough.
                 Visibility::NeedsTick => {
+                    if let Some(held) = state.held_result(&found.key) {
+                        return Ok(held);
+                    }
                     needs_tick.insert(prefix.shard);
                     skipped += 1;
                 }
@@ -161,7 +165,7 @@ impl ShardKv {
         intent: &Intent,
         mut page: ScanPage,
     ) -> Result<QueryResult, EngineError> {
-        let time_ms = match time_under_lock(intent, shard, query.locks) {
+        let time_ms = match time_under_lock(intent, shard, &query.start, query.locks) {
             Ok(time_ms) => time_ms,
             Err(conflict) => return Ok(QueryResult::Locked(conflict)),
         };

@@ -5,7 +5,7 @@ use flotilla_types::shares::Ledger;
 use flotilla_types::{ConfigNum, GroupId, ShardId};
 
 use crate::api::feed::FeedState;
-use crate::api::{Removal, ShardClock, ShardPhase, TrackedPrefix, TransferCursor};
+use crate::api::{Hold, Removal, ShardClock, ShardPhase, TrackedPrefix, TransferCursor};
 use crate::rows::ShardPrefix;
 
 /// The group-wide state.
@@ -108,8 +108,8 @@ pub struct ShardState {
     /// A lower bound on the age buckets of all sessions. The eviction scan starts here.
     #[prost(uint64, tag = "11")]
     pub oldest_bucket: u64,
-    /// A lower bound on the expiry times of all keys that are not locked. 0 means that none of them has a
-    /// TTL.
+    /// A lower bound on the expiry times of all keys that are not locked or held, and on the times at which
+    /// holds lapse. 0 means that there are no such times.
     #[prost(uint64, tag = "12")]
     pub next_expiry_ms: u64,
     /// The group to redirect clients to: the target of the last outgoing move, or the source of an abandoned
@@ -167,6 +167,9 @@ pub struct ShardState {
     /// The change feed, while the shard is watched. It is boxed because every write clones this state.
     #[prost(message, optional, boxed, tag = "40")]
     pub feed: Option<Box<FeedState>>,
+    /// The holds on the expiry of keys, starting with the oldest.
+    #[prost(message, repeated, tag = "41")]
+    pub holds: Vec<Hold>,
 }
 
 /// The phase of a shard that is not absent.
@@ -331,6 +334,13 @@ impl ShardState {
         self.idempotency_bytes + self.session_extra_weight * crate::values::SessionRow::WEIGHT_BYTES as u64
     }
 
+    /// Makes `Expire` due at `at_ms` at the latest, unless that is 0.
+    pub(crate) fn lower_next_expiry(&mut self, at_ms: u64) {
+        if at_ms != 0 && (self.next_expiry_ms == 0 || at_ms < self.next_expiry_ms) {
+            self.next_expiry_ms = at_ms;
+        }
+    }
+
     fn reset_counts(&mut self) {
         self.feed = None;
         self.keys = 0;
@@ -340,6 +350,7 @@ impl ShardState {
         self.txn_rows = 0;
         self.oldest_bucket = 0;
         self.next_expiry_ms = 0;
+        self.holds.clear();
         self.last_change = 0;
         self.idempotency_bytes = 0;
         self.session_ledger.clear();

@@ -238,6 +238,7 @@ impl StateMachine for ShardKv {
             Some(Kind::AckSourceGc(move_id)) => self.ack_source_gc(rows, move_id),
             Some(Kind::AbandonMove(move_id)) => self.abandon_move(rows, move_id),
             Some(Kind::Tick(tick)) => self.tick(rows, tick),
+            Some(Kind::HoldExpiry(hold)) => self.hold_expiry(hold),
             Some(Kind::Expire(tick)) => self.expire(rows, tick)?,
             Some(Kind::RenewFeeds(renewal)) => self.renew_feeds(rows, renewal),
             Some(Kind::ResetClock(reset)) => self.reset_clock(rows, reset),

@@ -72,6 +72,10 @@ impl ShardKv {
                 Ok(reply)
             };
         }
+        self.free_keys(shard, write.op.key().into_iter(), write.now_ms);
+        for (shard, part) in &write.parts {
+            self.free_keys(*shard, part.keys(), write.now_ms);
+        }
         let mut batch = self.shard_batch(rows, shard);
         let (reply, is_executed) = batch.write(write, self, &mut others)?;
         if let Some(commit) = write.commit.as_ref().filter(|_| is_executed) {

@@ -149,14 +149,7 @@ impl ShardWriteBatch<'_, '_> {
         }
         if new_ms != 0 {
             self.rows.put(RowKey::Expiry { prefix, at_ms: new_ms, key: key.clone() }.encode(), Bytes::new());
-            self.lower_next_expiry(new_ms);
-        }
-    }
-
-    /// Makes `Expire` due no later than `at_ms`. 0 means never.
-    pub(crate) fn lower_next_expiry(&mut self, at_ms: u64) {
-        if at_ms != 0 && (self.state.next_expiry_ms == 0 || at_ms < self.state.next_expiry_ms) {
-            self.state.next_expiry_ms = at_ms;
+            self.state.lower_next_expiry(new_ms);
         }
     }
 

@@ -188,9 +188,9 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
 
     /// Returns whether all comparisons of `txn` hold. It must be called before any operation runs.
     pub(crate) fn all_hold(&mut self, txn: &Txn) -> Result<bool, EngineError> {
-        let time_ms = self.batch.state.time_ms;
         let batch = self.batch;
         for compare in &txn.compares {
+            let time_ms = batch.state.time_of(&compare.key);
             let stored = self.stored_row(&compare.key, Detail::of_compare(compare))?;
             let holds = match (&compare.condition, stored.filter(|row| !row.is_expired(time_ms))) {
                 (Some(Condition::Value(value)), Some(row)) => row.value == *value,
@@ -227,7 +227,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
     }
 
     fn get(&mut self, key: &Bytes) -> Result<Reply, EngineError> {
-        let time_ms = self.batch.state.time_ms;
+        let time_ms = self.batch.state.time_of(key);
         let offset_ms = self.batch.state.clock.offset_ms;
         Ok(match self.live_row(key)? {
             None => self.no_key(),
@@ -245,7 +245,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
     }
 
     fn delete(&mut self, key: &Bytes) -> Result<Reply, EngineError> {
-        let time_ms = self.batch.state.time_ms;
+        let time_ms = self.batch.state.time_of(key);
         let exists = self.stored_row(key, Detail::Header)?.is_some_and(|row| !row.is_expired(time_ms));
         Ok(if exists { self.set(key, None) } else { self.no_key() })
     }
@@ -367,25 +367,25 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
 
     // Returns the key's row including staged changes, or `None` if the key is absent or expired.
     fn live_row(&mut self, key: &Bytes) -> Result<Option<&DataRow>, EngineError> {
-        let time_ms = self.batch.state.time_ms;
+        let time_ms = self.batch.state.time_of(key);
         Ok(self.stored_row(key, Detail::Value)?.filter(|row| !row.is_expired(time_ms)))
     }
 
     // Stages a new value and expiry time, or a deletion, under the next version. A value that has already
     // expired is staged as a deletion. The key must already be staged.
     fn set(&mut self, key: &Bytes, to: Option<(Bytes, u64)>) -> Reply {
+        let time_ms = self.batch.state.time_of(key);
         let staged = self.keys.get_mut(key).expect("callers stage the key first");
-        if self.is_watched && staged.exists.is_none() && staged.location.is_expired(self.batch.state.time_ms)
-        {
+        if self.is_watched && staged.exists.is_none() && staged.location.is_expired(time_ms) {
             self.counter = self.counter.saturating_add(1);
             staged.expired_version = Some(self.counter);
         }
         self.counter = self.counter.saturating_add(1);
         let version = self.counter;
         staged.version = version;
-        let existed = staged.exists.unwrap_or_else(|| staged.location.is_live(self.batch.state.time_ms));
+        let existed = staged.exists.unwrap_or_else(|| staged.location.is_live(time_ms));
         let row = to.map(|(value, expires_at_ms)| DataRow { version, expires_at_ms, value });
-        staged.row = row.filter(|row| !row.is_expired(self.batch.state.time_ms));
+        staged.row = row.filter(|row| !row.is_expired(time_ms));
         staged.detail = Detail::Value;
         staged.exists = Some(staged.row.is_some());
         let created = !existed && staged.row.is_some();

@@ -93,6 +93,8 @@ pub mod failpoint {
         EARLY_INQUIRY = "early_inquiry";
         /// A leader forgets the reservations of a holder as soon as it has granted one.
         LOST_RESERVATION = "lost_reservation";
+        /// A leader holds the expiry of reserved keys although their holder has not asked for that.
+        NEEDLESS_HOLD = "needless_hold";
     }
 }
 

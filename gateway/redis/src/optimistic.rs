@@ -11,9 +11,9 @@
 //!
 //! After a failed comparison, further attempts reserve their keys before they load them, so that other
 //! writers wait. If conflicts go on, the batches are halved. A single batch whose keys keep expiring pauses
-//! the clocks of their groups. A reservation may be lost at any time, and only the comparisons decide
-//! correctness. Other users wait only briefly for a pause, or for a key that the caller may not write, so
-//! slow work can lose to them until its deadline.
+//! their clocks. A reservation may be lost at any time, and only the comparisons decide correctness. Other
+//! users wait only briefly for a key that the caller may not write, so slow work can lose to them until its
+//! deadline.
 //!
 //! An attempt keeps no value from an earlier one, and no batch joins after the first read. Every read is
 //! therefore made between the request and the reply of each batch.
@@ -38,7 +38,7 @@ use super::overlay::{Need, Overlay};
 const SHARED_RUNS_MAX: usize = 8;
 /// The conflicts after which each further one halves the batches, which may succeed apart.
 const SHARED_CONFLICTS_MAX: usize = 2;
-/// The attempts that a batch loses to expiry before it pauses clocks, which delays the writers of other keys.
+/// The attempts that a batch loses to expiry before it pauses clocks, which delays the readers of its keys.
 const EXPIRIES_BEFORE_PAUSE: usize = 2;
 
 /// The attempts of batches that share an overlay and a commit.

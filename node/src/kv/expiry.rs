@@ -22,7 +22,6 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::command_handler::CommandHandler;
 use crate::replica::reconciler::ActionError;
 
 /// The interval between two permits at the base rate, which makes about 5,000 small keys per second.
@@ -103,12 +102,7 @@ impl ExpiryPacer {
     ///
     /// # Errors
     /// Fails if the permit covers several commands and they cannot be committed.
-    pub async fn expire(
-        &self,
-        commands: &CommandHandler,
-        group: &Group<ShardKv>,
-        shard: ShardId,
-    ) -> Result<Outcome, ActionError> {
+    pub async fn expire(&self, group: &Group<ShardKv>, shard: ShardId) -> Result<Outcome, ActionError> {
         let mut raft_state = group.watch();
         let now_ms = group.command_timestamp().await;
         raft_state.mark_unchanged();
@@ -119,7 +113,6 @@ impl ExpiryPacer {
         if due(group.command_timestamp().await).is_some() {
             // The reconciler commits the permit's last command.
             let extra = self.permit(shard).await - 1;
-            commands.txns.reservations().wait_to_expire(group.id().gid).await;
             if extra > 0
                 && let Some(expire @ Command { kind: Some(command::Kind::Expire(_)) }) =
                     due(group.command_timestamp().await)

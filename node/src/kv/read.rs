@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use super::command_handler::{CommandHandler, RoutedCommand, WAIT_TENTHS, timeout};
 use super::lock_queue::hide_key_locked;
 use super::reply::{denied, propose_refusal, read_refusal};
+use super::reservations::end_holds;
 use super::shares::Activity;
 use crate::code_probe;
 use crate::scheduler::load::OpClass;
@@ -119,7 +120,8 @@ pub(super) fn value_bytes_max<T>(request: &tonic::Request<T>) -> usize {
 ///
 /// A read that would be the first to see a key expire first commits a `Tick` command, which advances the
 /// shard's replicated time, so that every later read sees the expiry too. One for each shard is enough,
-/// because that time never goes back. The tick of a `contender` waits while the group's clock is paused.
+/// because that time never goes back. If the key is held, a `contender` waits for the holder, and the read
+/// then ends the hold.
 pub(super) async fn read(
     handler: &CommandHandler,
     group: &Group<ShardKv>,
@@ -132,27 +134,26 @@ pub(super) async fn read(
     let now_ms = if stale { 0 } else { group.command_timestamp().await };
     let reservations = handler.txns.reservations();
     let now_ms = reservations.timestamp(gid, contender.and_then(|contender| contender.holder), now_ms);
-    let run_query = || async {
+    let tick = |shard: ShardId| Command {
+        kind: Some(command::Kind::Tick(command::Tick { shard: shard.get(), now_ms })),
+    };
+    loop {
         if !stale {
             handler.hooks.faults.hit(code_probe::READ_INDEX_REQUESTED);
             group.read_barrier().await.map_err(|error| read_refusal(gid, error))?;
         }
-        super::quota::read_local(&handler.quota, &handler.spawner, group, query(now_ms)).await
-    };
-    let shards = match run_query().await? {
-        QueryResult::NeedsTick(shards) => shards,
-        result => return Ok(result),
-    };
-    if let Some(contender) = &contender {
-        let waited = Box::pin(reservations.wait_to_tick(gid, contender)).await;
-        waited.map_err(|refusal| Reply { gid: gid.get(), ..hide_key_locked(refusal) })?;
+        let result = super::quota::read_local(&handler.quota, &handler.spawner, group, query(now_ms)).await?;
+        let commands: Vec<Command> = match result {
+            QueryResult::NeedsTick(shards) => shards.into_iter().map(tick).collect(),
+            QueryResult::Held { key, holder } => {
+                if let Some(contender) = &contender {
+                    let waited = Box::pin(reservations.wait_to_expire(gid, contender, &key)).await;
+                    waited.map_err(|refusal| Reply { gid: gid.get(), ..hide_key_locked(refusal) })?;
+                }
+                vec![end_holds(holder)]
+            }
+            result => return Ok(result),
+        };
+        group.propose_many(commands).await.map_err(|error| propose_refusal(gid, error))?;
     }
-    let tick = |shard: ShardId| Command {
-        kind: Some(command::Kind::Tick(command::Tick { shard: shard.get(), now_ms })),
-    };
-    group
-        .propose_many(shards.into_iter().map(tick).collect())
-        .await
-        .map_err(|error| propose_refusal(gid, error))?;
-    run_query().await
 }

@@ -12,9 +12,8 @@
 //! - A request waits only briefly for another user's reservation of a key that this user may not write.
 //! - A holder may reserve prefixes instead of keys. That is like reserving every key that starts with one.
 //!
-//! A holder whose keys keep expiring also [pauses the clocks](pause) of their groups.
+//! A holder whose keys keep expiring also [pauses their clocks](pause).
 
-mod budget;
 mod pause;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,8 +34,8 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use self::budget::DelayBudget;
 use self::pause::Pause;
+pub(super) use self::pause::end_holds;
 use super::REQUEST_BYTES_MIN;
 use super::command_handler::{CommandHandler, RoutedCommand, timeout};
 use super::lock_queue::Ticket;
@@ -78,7 +77,6 @@ struct Table {
     pauses: BTreeMap<(GroupId, Holder), Pause>,
     /// The highest [`Holder::time_ms`] so far.
     latest_ms: u64,
-    budget: DelayBudget,
 }
 
 /// What the keys of a holder stand for.
@@ -168,12 +166,12 @@ impl Waiter {
 }
 
 impl Table {
-    /// Returns a lease on one of `keys` that precedes `waiter`, among those whose grant time `counts`.
+    /// Returns a lease on one of `keys` that precedes `waiter`, among those whose grant `counts`.
     fn blocker<'k>(
         &self,
         waiter: &Waiter,
         keys: impl IntoIterator<Item = &'k Bytes>,
-        counts: impl Fn(Option<Instant>) -> bool,
+        counts: impl Fn(Holder, Option<Instant>) -> bool,
     ) -> Option<Blocker> {
         if self.grants.is_empty() {
             return None;
@@ -189,7 +187,7 @@ impl Table {
                 let lease = self
                     .leases
                     .get(holder)
-                    .filter(|it| counts(*granted_at) && it.scope.covers(reserved, key))?;
+                    .filter(|it| counts(*holder, *granted_at) && it.scope.covers(reserved, key))?;
                 let recheck_at = match lease.account == waiter.account || lease.writable.contains(reserved) {
                     true => waiter.deadline(),
                     false if Instant::now() >= ignores_others_at => return None,
@@ -250,12 +248,19 @@ impl Reservations {
     ) -> Option<Blocker> {
         self.table
             .lock()
-            .blocker(waiter, keys, |granted_at| granted_at.is_some_and(|at| at < waiter.arrived_at))
+            .blocker(waiter, keys, |_, granted_at| granted_at.is_some_and(|at| at < waiter.arrived_at))
     }
 
-    async fn wait_to_write(&self, waiter: &Waiter, op: &Op) -> Result<(), Reply> {
+    fn op_blocker(&self, waiter: &Waiter, gid: GroupId, op: &Op) -> Option<Blocker> {
+        self.write_blocker(waiter, written_keys(op)).or_else(|| match &op.kind {
+            Some(Kind::Txn(txn)) => self.hold_blocker(waiter, gid, txn.keys()),
+            _ => None,
+        })
+    }
+
+    async fn wait_to_write(&self, waiter: &Waiter, gid: GroupId, op: &Op) -> Result<(), Reply> {
         loop {
-            let blocker = self.write_blocker(waiter, written_keys(op));
+            let blocker = self.op_blocker(waiter, gid, op);
             let Some(blocker) = blocker else { return Ok(()) };
             waiter.wait(blocker).await?;
         }
@@ -278,9 +283,7 @@ impl Reservations {
                 let mut table = self.table.lock();
                 let Some(lease) = table.leases.get_mut(&holder) else { return Ok(Vec::new()) };
                 lease.expires_at = lease.expires_at.max(now + duration);
-                let pause =
-                    table.pause_blocker(&waiter, GroupId(request.gid)).filter(|_| request.pauses_clock);
-                match pause.or_else(|| table.blocker(&waiter, &request.keys, |_| true)) {
+                match table.blocker(&waiter, &request.keys, |_, _| true) {
                     Some(blocker) => blocker,
                     None => return Ok(table.grant(holder, &request.keys)),
                 }
@@ -378,16 +381,20 @@ impl CommandHandler {
             request.keys.clone_from(&request.prefixes);
         }
         let new_keys = self.txns.reservations().acquire(&self.pools, holder, &request).await?;
-        if request.pauses_clock {
-            let clock_ms = group.command_timestamp().await;
-            self.txns.reservations().pause(gid, holder, clock_ms);
+        let pauses_clock = scope == Scope::Keys
+            && (request.pauses_clock || self.hooks.faults.fires(failpoint::NEEDLESS_HOLD));
+        if pauses_clock {
+            self.txns.reservations().pause(&group, holder).await;
         }
-        if !new_keys.is_empty() || request.pauses_clock {
+        if !new_keys.is_empty() || pauses_clock {
             // The holder would read before these writes are applied, and then fail to commit.
             let now = Instant::now();
             let _ =
                 timeout_at(now + QUEUED_WAIT_MAX, self.txns.locks().wait_for_tickets(&new_keys, scope)).await;
             let _ = timeout_at(now + IN_FLIGHT_WAIT_MAX, group.wait_for_proposals()).await;
+        }
+        if pauses_clock {
+            Box::pin(self.txns.reservations().hold_expiry(&group, holder, &request)).await;
         }
         if self.hooks.faults.fires(failpoint::LOST_RESERVATION) {
             self.txns.reservations().release(holder);
@@ -433,10 +440,7 @@ impl CommandHandler {
 
     /// Returns whether a write must wait for a reservation on this node.
     pub(super) fn is_reserved(&self, routed: &RoutedCommand) -> bool {
-        let reservations = self.txns.reservations();
-        let waiter = Waiter::of_command(routed);
-        let blocker = reservations.write_blocker(&waiter, written_keys(&routed.op));
-        blocker.or_else(|| reservations.pause_blocker(&waiter, routed.gid())).is_some()
+        self.txns.reservations().op_blocker(&Waiter::of_command(routed), routed.gid(), &routed.op).is_some()
             && routed.group.is_leader()
     }
 
@@ -446,8 +450,7 @@ impl CommandHandler {
         let memory = take_memory(&self.pools, routed.account, routed.op.footprint());
         let (_charge, permit) = memory.ok_or_else(key_reserved)?;
         let ticket = Box::new(self.txns.locks().enter_deferred(written_keys(&routed.op), permit));
-        self.txns.reservations().wait_to_write(&Waiter::of_command(routed), &routed.op).await?;
-        self.txns.reservations().wait_for_pause(&Waiter::of_command(routed), routed.gid()).await?;
+        self.txns.reservations().wait_to_write(&Waiter::of_command(routed), routed.gid(), &routed.op).await?;
         Ok(ticket)
     }
 }
@@ -467,7 +470,7 @@ fn written_keys(op: &Op) -> impl Iterator<Item = &Bytes> {
 }
 
 fn key_reserved() -> Reply {
-    let message = "a Redis script or command has reserved a key of the request, or its group: retry, and \
+    let message = "a Redis script or command has reserved a key of the request: retry, and \
                    look for slow scripts if it lasts";
     Reply::refused(Code::KeyReserved, message)
 }
@@ -520,7 +523,7 @@ mod tests {
 
         async fn write(&self, contender: Contender, key: &'static str) -> Result<u128, Code> {
             let op = Op { kind: Some(Kind::Delete(Delete { key: key.into() })) };
-            let waited = self.reservations.wait_to_write(&Waiter::new(&contender), &op).await;
+            let waited = self.reservations.wait_to_write(&Waiter::new(&contender), GroupId(1), &op).await;
             waited.map(|()| self.started.elapsed().as_millis()).map_err(|refusal| refusal.code())
         }
     }
@@ -576,33 +579,31 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn pause_fixes_the_time_of_its_holder_and_stops_other_users_within_the_budget() {
+    async fn pause_fixes_the_time_of_its_holder_and_stops_only_the_users_of_its_keys() {
         let fixture = Fixture::new();
         let reservations = &fixture.reservations;
         let gid = GroupId(1);
-        let is_stopped = |contender: Contender| reservations.check_clock(gid, &contender).is_err();
+        let is_stopped = |contender: Contender, key: &'static str| {
+            reservations.check_holds(gid, &contender, [&Bytes::from(key)]).is_err()
+        };
         fixture.acquire(holder(1), USER, "k", u32::MAX).await;
-        let mut stops = 0;
-        for clock_ms in 1..=50 {
-            reservations.pause(gid, holder(1), clock_ms);
-            sleep(Duration::from_millis(20)).await;
-            assert!(is_stopped(contender(None, USER)) && !is_stopped(contender(Some(holder(1)), USER)));
-            stops += usize::from(is_stopped(contender(None, OTHER_USER)));
+        fixture.acquire(holder(2), USER, "other", u32::MAX).await;
+        for clock_ms in [1, 2] {
+            assert_eq!(reservations.table.lock().pause(gid, holder(1), clock_ms).is_some(), clock_ms == 1);
         }
-        assert_eq!(stops * 20, 500);
+        sleep(Duration::from_secs(1)).await;
+        for account in [USER, OTHER_USER] {
+            let request = contender(None, account);
+            assert!(is_stopped(request, "k") && !is_stopped(request, "other"));
+            assert_eq!(is_stopped(Contender { age_ms: 500, ..request }, "k"), account == USER);
+        }
+        assert!(!is_stopped(contender(Some(holder(1)), USER), "k"));
         let times = || [Some(holder(1)), Some(holder(2)), None].map(|it| reservations.timestamp(gid, it, 99));
         assert_eq!(times(), [1, 99, 99]);
         assert_eq!(reservations.timestamp(gid, Some(holder(1)), 0), 0, "an untrusted clock");
-
-        fixture.acquire(holder(2), OTHER_USER, "other", 1000).await;
-        reservations.pause(gid, holder(2), 60);
-        sleep(Duration::from_millis(1)).await;
-        assert_eq!(times(), [1, 60, 99], "a long pause does not keep another user from having one");
-        assert!(is_stopped(contender(None, OTHER_USER)));
         reservations.release(holder(1));
-        reservations.release(holder(2));
         assert_eq!(times(), [99; 3]);
-        assert!(!is_stopped(contender(None, USER)));
+        assert!(!is_stopped(contender(None, USER), "k"));
     }
 
     #[tokio::test(start_paused = true)]

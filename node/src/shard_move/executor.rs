@@ -84,7 +84,7 @@ impl ActionExecutor<ShardKv> for ShardKvExecutor {
                     inner.target.delete_at_source(shard, config, from).await
                 }
                 Action::Report { settled } => inner.report(settled).await,
-                Action::Expire { shard } => inner.expiry.expire(&inner.commands, &inner.group, shard).await,
+                Action::Expire { shard } => inner.expiry.expire(&inner.group, shard).await,
                 Action::AwaitFreezeExpiry { freeze, renewals, lease_ms } => {
                     sleep(Duration::from_millis(lease_ms)).await;
                     inner.log_freeze_expiry(freeze, renewals);

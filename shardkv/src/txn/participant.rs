@@ -44,7 +44,7 @@ impl ShardKv {
         })
     }
 
-    // Changes nothing until every shard has voted.
+    // Changes nothing but holds until every shard has voted.
     fn try_prepare(
         &mut self,
         rows: &mut IndexedWriteBatch<'_>,
@@ -65,6 +65,7 @@ impl ShardKv {
         let mut votes = Vec::with_capacity(parts.len());
         let mut created = Vec::with_capacity(parts.len());
         for (shard, part) in parts {
+            self.free_keys(shard, part.keys(), prepare.now_ms);
             let mut batch = self.shard_batch(rows, shard);
             let mut intents = self.served_txns(shard).into_iter().flat_map(|open| open.intents.values());
             // After a move, a repeated `Prepare` may find its intents in only some of its shards.
@@ -215,7 +216,7 @@ impl ShardKv {
             staged.commit_with(&mut batch, if is_mutant { FeedEvents::Omit } else { FeedEvents::Record })?;
         }
         // `Expire` may have skipped the locked keys.
-        batch.lower_next_expiry(intent.next_expiry_ms);
+        batch.state.lower_next_expiry(intent.next_expiry_ms);
         self.delete_intent(&mut batch, intent.number);
         self.store_shard_deferred(shard, batch.state);
         Ok(None)
@@ -245,7 +246,7 @@ impl ShardWriteBatch<'_, '_> {
                 continue;
             };
             expiries.push(row.expires_at_ms);
-            if !row.is_expired(self.state.time_ms) {
+            if !row.is_expired(self.state.time_of(key)) {
                 expiring_keys.insert(key.clone());
             } else if is_written && self.is_watched() {
                 versions += 1;
@@ -255,6 +256,7 @@ impl ShardWriteBatch<'_, '_> {
             number: self.state.prepares.saturating_add(1),
             attempt: prepare.attempt,
             compares_hold: stager.all_hold(&part)?,
+            holds: self.state.holds_of(part.keys()),
             part,
             time_ms: self.state.time_ms,
             prepared_at_ms: prepare.now_ms,
@@ -299,7 +301,9 @@ impl ShardWriteBatch<'_, '_> {
         self.state.time_ms = intent.time_ms;
         self.state.clock.offset_ms = intent.offset_ms;
         self.has_timestamp = intent.prepared_at_ms != 0;
+        let holds = std::mem::replace(&mut self.state.holds, intent.holds.clone());
         let staged = stage(self);
+        self.state.holds = holds;
         (self.state.time_ms, self.state.clock.offset_ms, self.has_timestamp) = current;
         staged
     }

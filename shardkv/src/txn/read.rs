@@ -43,6 +43,7 @@ impl ShardKv {
         'shards: for (&shard, part) in &parts {
             let mut batch = self.shard_batch(&mut overlay, shard);
             batch.advance_time(self.read_time_ms(now_ms));
+            batch.state.free_keys(part.keys(), now_ms);
             let mut stager = WriteStager::new(&batch).after_touching(work.touched_bytes);
             if let Some(refusal) = batch.load_part(&mut stager, part)? {
                 return refuse(refusal);
@@ -56,9 +57,13 @@ impl ShardKv {
             let mut unchanged = Vec::new();
             for key in part.keys().collect::<BTreeSet<_>>() {
                 let row = stager.stored_row(key, Detail::Header)?;
-                let found = row.map(|row| (visibility(row, state.time_ms, batch.state.time_ms), row.version));
+                let found = row
+                    .map(|row| (visibility(row, state.time_of(key), batch.state.time_of(key)), row.version));
                 let condition = match found {
                     Some((Visibility::NeedsTick, _)) => {
+                        if let Some(held) = state.held_result(key) {
+                            return Ok(held);
+                        }
                         needs_tick.push(shard);
                         continue 'shards;
                     }

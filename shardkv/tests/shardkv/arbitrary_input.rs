@@ -14,8 +14,8 @@ use flotilla_shardkv::api::txn::{
     PrepareVote, Resolution, Verdict,
 };
 use flotilla_shardkv::api::{
-    Chunk, Code, Command, Compare, FinalShardState, LockMode, Query, Reply, Row, ScanQuery, TransferCursor,
-    Txn, WriteId,
+    Chunk, Code, Command, Compare, FinalShardState, HoldExpiry, LockMode, Query, Reply, Row, ScanQuery,
+    TransferCursor, Txn, WriteId,
 };
 use flotilla_shardkv::{Options, ShardKv};
 use flotilla_shardkv_testkit::cluster::{self, Group, invariants};
@@ -259,6 +259,10 @@ fn kind() -> BoxedStrategy<Kind> {
         1 => at.prop_map(Kind::AckSourceGc),
         1 => tick.clone().prop_map(Kind::Tick),
         1 => tick.prop_map(Kind::Expire),
+        2 => (0..2u64, 0..=KEYS.len(), number()).prop_map(|(holder, count, now_ms)| {
+            let keys = KEYS.into_iter().take(count).map(Bytes::from_static).collect();
+            Kind::HoldExpiry(HoldExpiry { holder, keys, now_ms, account: holder })
+        }),
         1 => number().prop_map(|settled| Kind::SettledReported(SettledReported { settled })),
         4 => (small_number(), number(), number(), number(), number())
             .prop_map(|(freeze, migration, config, lease_ms, now_ms)| {

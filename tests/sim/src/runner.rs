@@ -280,7 +280,8 @@ impl RunnerResults {
         let failpoints =
             failpoint::ALL.iter().filter(|_| self.is_default_run && self.seeds >= FAILPOINT_SEEDS_MIN);
         // Only Redis clients reserve keys, and a default run has none.
-        let failpoints = failpoints.filter(|name| **name != failpoint::LOST_RESERVATION);
+        let needs_redis = [failpoint::LOST_RESERVATION, failpoint::NEEDLESS_HOLD];
+        let failpoints = failpoints.filter(move |name| !needs_redis.contains(*name));
         let failpoints = failpoints.map(|name| (format!("failpoint_{name}"), "this failpoint fired"));
         let failpoints = failpoints.filter(|(name, _)| !self.counts.contains_key(name));
         let description = "most runs had traffic before they were healed";

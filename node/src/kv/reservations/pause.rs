@@ -1,20 +1,23 @@
-//! Pauses of a group's clock, which keep expiry from starving the holder of a reservation.
+//! Pauses of a holder's clock, which keep expiry from starving it.
 //!
-//! A key expires when a command advances its shard's replicated time past the key's deadline, and no one sees
-//! the expiry earlier. During a pause, the holder's reads and its commit carry the time at which the pause
-//! began, which lies within its request. Other writes, ticks and the removal of expired keys wait.
+//! The group's log *holds* the expiry of the holder's keys. The holder's reads and its commit carry the time
+//! at which the pause began, so they leave the holds in place. Requests that would end a hold wait: the
+//! writes that use a held key, and the reads that would be the first to see it expire.
 //!
-//! A pause is advisory too. A command that does not wait advances the time, and the holder's comparisons then
-//! see the expiry.
+//! A pause is advisory too. If a request does not wait, the holder's comparisons see the expiry.
 
-use flotilla_proto::kv_v1::{Contender, Holder, Reply};
+use bytes::Bytes;
+use flotilla_proto::kv_v1::{Command, Contender, Holder, Reply, ReserveRequest, command};
+use flotilla_raft_store::Group;
+use flotilla_shardkv::ShardKv;
+use flotilla_shardkv::api::HoldExpiry;
 use flotilla_types::GroupId;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
-use super::{Blocker, Lease, Reservations, Table, Waiter, key_reserved};
+use super::{Blocker, Reservations, Table, Waiter, key_reserved};
 
-/// A pause, which lasts as long as the lease of its holder. Each holder has its own, because the pause of an
-/// older one no longer stops other users once its budget is spent.
+/// The pause of one holder in one group. It lasts as long as the holder's lease.
 #[derive(Clone, Copy)]
 pub(super) struct Pause {
     clock_ms: u64,
@@ -22,37 +25,40 @@ pub(super) struct Pause {
 }
 
 impl Table {
-    /// Returns the pauses of `gid`, starting with that of the oldest holder.
-    fn pauses_of(&self, gid: GroupId) -> impl Iterator<Item = (Holder, Pause, &Lease)> {
-        let pauses = self.pauses.range((gid, Holder::default())..).take_while(move |((it, _), _)| *it == gid);
-        pauses.filter_map(|((_, holder), pause)| Some((*holder, *pause, self.leases.get(holder)?)))
-    }
-
-    /// Returns a pause of `gid` that precedes `waiter`.
-    pub(super) fn pause_blocker(&self, waiter: &Waiter, gid: GroupId) -> Option<Blocker> {
-        self.pauses_of(gid).find_map(|(holder, pause, lease)| {
-            if pause.started_at >= waiter.arrived_at || waiter.holder.is_some_and(|own| own <= holder) {
-                return None;
-            }
-            let ignores_others_at = waiter.ignores_others_at();
-            let recheck_at = match lease.account == waiter.account {
-                true => waiter.deadline(),
-                false if Instant::now() < ignores_others_at => {
-                    ignores_others_at.min(self.budget.spend(lease.account)?)
-                }
-                false => return None,
-            };
-            Some(Blocker { ended: lease.ended.clone(), recheck_at })
-        })
+    /// Begins a pause unless `holder` has one in `gid`, and then returns the end of its lease.
+    pub(super) fn pause(&mut self, gid: GroupId, holder: Holder, clock_ms: u64) -> Option<CancellationToken> {
+        if clock_ms == 0 || self.pauses.contains_key(&(gid, holder)) {
+            return None;
+        }
+        let ended = self.leases.get(&holder)?.ended.clone();
+        self.pauses.insert((gid, holder), Pause { clock_ms, started_at: Instant::now() });
+        Some(ended)
     }
 }
 
 impl Reservations {
-    /// Pauses the clock of `gid` at `clock_ms`, unless `holder` has already paused it.
-    pub(super) fn pause(&self, gid: GroupId, holder: Holder, clock_ms: u64) {
-        let mut table = self.table.lock();
-        if clock_ms != 0 && table.leases.contains_key(&holder) {
-            table.pauses.entry((gid, holder)).or_insert(Pause { clock_ms, started_at: Instant::now() });
+    /// Pauses the clock of `holder` in `group`, and ends its holds there when its lease ends.
+    pub(super) async fn pause(&self, group: &Group<ShardKv>, holder: Holder) {
+        let clock_ms = group.command_timestamp().await;
+        let ended = self.table.lock().pause(group.id().gid, holder, clock_ms);
+        let Some(ended) = ended else { return };
+        let group = group.clone();
+        self.spawner.spawn(async move {
+            ended.cancelled().await;
+            // If this fails, the holds end when a request meets them, or when they lapse.
+            let _ = group.propose(end_holds(holder.nonce)).await;
+        });
+    }
+
+    /// Holds the expiry of the request's keys, if the clock of `holder` is paused.
+    pub(super) async fn hold_expiry(&self, group: &Group<ShardKv>, holder: Holder, request: &ReserveRequest) {
+        let is_paused = self.table.lock().pauses.contains_key(&(group.id().gid, holder));
+        if is_paused && !request.keys.is_empty() {
+            let now_ms = group.command_timestamp().await;
+            let account = request.contender.account;
+            let hold = HoldExpiry { holder: holder.nonce, keys: request.keys.clone(), now_ms, account };
+            // A failure costs at most another conflict.
+            let _ = group.propose(Command { kind: Some(command::Kind::HoldExpiry(hold)) }).await;
         }
     }
 
@@ -62,33 +68,50 @@ impl Reservations {
         self.table.lock().pauses.get(&(gid, holder)).map_or(now_ms, |pause| pause.clock_ms.min(now_ms))
     }
 
-    /// Refuses a `Prepare` with `KeyReserved` if it must wait for a pause.
-    pub fn check_clock(&self, gid: GroupId, contender: &Contender) -> Result<(), Reply> {
-        self.pause_blocker(&Waiter::new(contender), gid).map_or(Ok(()), |_| Err(key_reserved()))
+    /// Refuses a `Prepare` with `KeyReserved` if it must wait for a hold on one of `keys`.
+    pub fn check_holds<'k>(
+        &self,
+        gid: GroupId,
+        contender: &Contender,
+        keys: impl IntoIterator<Item = &'k Bytes>,
+    ) -> Result<(), Reply> {
+        self.hold_blocker(&Waiter::new(contender), gid, keys).map_or(Ok(()), |_| Err(key_reserved()))
     }
 
-    /// Waits until a read may commit a tick.
-    pub async fn wait_to_tick(&self, gid: GroupId, contender: &Contender) -> Result<(), Reply> {
-        self.wait_for_pause(&Waiter::new(contender), gid).await
-    }
-
-    /// Waits for the end of the current pauses of `gid`, but not for later ones.
-    pub async fn wait_to_expire(&self, gid: GroupId) {
-        let ends: Vec<_> =
-            self.table.lock().pauses_of(gid).map(|(_, _, lease)| lease.ended.clone()).collect();
-        for ended in ends {
-            ended.cancelled().await;
-        }
-    }
-
-    pub(super) fn pause_blocker(&self, waiter: &Waiter, gid: GroupId) -> Option<Blocker> {
-        self.table.lock().pause_blocker(waiter, gid)
-    }
-
-    pub(super) async fn wait_for_pause(&self, waiter: &Waiter, gid: GroupId) -> Result<(), Reply> {
-        while let Some(blocker) = self.pause_blocker(waiter, gid) {
+    /// Waits until a read may end the hold on `key`.
+    pub async fn wait_to_expire(
+        &self,
+        gid: GroupId,
+        contender: &Contender,
+        key: &Bytes,
+    ) -> Result<(), Reply> {
+        let waiter = Waiter::new(contender);
+        loop {
+            let blocker = self.hold_blocker(&waiter, gid, [key]);
+            let Some(blocker) = blocker else { return Ok(()) };
             waiter.wait(blocker).await?;
         }
-        Ok(())
     }
+
+    /// Returns a lease on one of `keys` whose pause in `gid` precedes `waiter`.
+    pub(super) fn hold_blocker<'k>(
+        &self,
+        waiter: &Waiter,
+        gid: GroupId,
+        keys: impl IntoIterator<Item = &'k Bytes>,
+    ) -> Option<Blocker> {
+        let table = self.table.lock();
+        if table.pauses.is_empty() {
+            return None;
+        }
+        table.blocker(waiter, keys, |holder, granted_at| {
+            let pause = table.pauses.get(&(gid, holder));
+            granted_at.is_some() && pause.is_some_and(|pause| pause.started_at < waiter.arrived_at)
+        })
+    }
+}
+
+/// Returns the command that ends the holds of the holder with this nonce.
+pub(in crate::kv) fn end_holds(holder: u64) -> Command {
+    Command { kind: Some(command::Kind::HoldExpiry(HoldExpiry { holder, ..HoldExpiry::default() })) }
 }

@@ -52,7 +52,7 @@ impl CommandHandler {
                 if let Some(contender) = &step.contender {
                     let written = prepare.part.accesses().filter(|(_, writes)| *writes).map(|(key, _)| key);
                     self.txns.reservations().check(contender, written)?;
-                    self.txns.reservations().check_clock(gid, contender)?;
+                    self.txns.reservations().check_holds(gid, contender, prepare.part.keys())?;
                 }
                 let holder = step.contender.and_then(|contender| contender.holder);
                 result.votes = self.prepare(&group, prepare, holder, lock_wait).await?;

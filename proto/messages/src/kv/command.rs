@@ -14,7 +14,8 @@ pub struct Command {
     /// The command. A missing kind is refused with `Invalid`.
     #[prost(
         oneof = "Kind",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 20, 21, 22, 23, 24, 30, 60"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 20, 21, 22, 23, 24, 25, \
+                30, 60"
     )]
     pub kind: Option<Kind>,
 }
@@ -91,6 +92,9 @@ pub enum Kind {
     /// Starts the change feeds of shards, or extends their lifetime.
     #[prost(message, tag = "24")]
     RenewFeeds(RenewFeeds),
+    /// Keeps keys from expiring, or ends that.
+    #[prost(message, tag = "25")]
+    HoldExpiry(super::HoldExpiry),
     /// Takes a step of a recovery from a lost quorum.
     #[prost(message, tag = "30")]
     Recovery(super::recovery::RecoveryStep),

@@ -12,6 +12,7 @@ mod clock;
 pub mod command;
 pub mod feed;
 pub mod freeze;
+mod hold;
 mod idempotency;
 mod key_sets;
 pub mod op;
@@ -30,6 +31,7 @@ mod generated {
 pub use clock::{ResetClock, ShardClock, TimeRange};
 pub use command::{Command, Response};
 pub use generated::*;
+pub use hold::{Hold, HoldExpiry};
 pub use idempotency::{IDEMPOTENCY_CALL_MAX, IDEMPOTENCY_KEY_BYTES_MAX, IDEMPOTENCY_WINDOW};
 pub use key_sets::{PrefixId, TrackPrefixes, TrackedPrefix};
 pub use query::{LockMode, Query, QueryResult, ScanPage, ScanQuery};

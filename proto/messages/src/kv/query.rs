@@ -117,6 +117,13 @@ pub enum QueryResult {
     /// The read would be the first to observe a key's expiry. The leader must commit a `Tick` for each of
     /// these shards and repeat the query, so that all later reads observe the expiry too.
     NeedsTick(Vec<ShardId>),
+    /// Like `NeedsTick`, but the key is held. The leader must end the hold and repeat the query.
+    Held {
+        /// The key that is due.
+        key: Bytes,
+        /// The holder of its oldest hold.
+        holder: u64,
+    },
     /// The read must wait until this intent has finished, and then be repeated.
     Locked(LockConflict),
     /// The result of `BeginTxn` if an attempt is needed: the primary's transaction epoch.

@@ -163,6 +163,9 @@ pub struct Intent {
     /// Whether the shard had a change feed, so that the expiry of a row that is replaced takes a version.
     #[prost(bool, tag = "13")]
     pub was_watched: bool,
+    /// The holds that the keys had when the locks were taken. They override `time_ms` for their keys.
+    #[prost(message, repeated, tag = "14")]
+    pub holds: Vec<super::Hold>,
 }
 
 impl Intent {

@@ -151,9 +151,11 @@ fn check_shard(replica: &Replica, shard: ShardId, state: &ShardState) {
         "a prepare number is unused"
     );
     for (key, at_ms) in &counts.expiry_index {
-        // The intent that locks a key is responsible for its expiry.
+        // The intent that locks a key is responsible for its expiry, and so is a hold.
         let holders = counts.intents.iter().filter(|intent| intent.part.keys().any(|locked| locked == key));
-        let mut bounds = holders.map(|intent| intent.next_expiry_ms).chain([state.next_expiry_ms]);
+        let held = state.holds.iter().map(|hold| hold.time_ms.saturating_add(1));
+        let mut bounds =
+            holders.map(|intent| intent.next_expiry_ms).chain(held).chain([state.next_expiry_ms]);
         assert!(bounds.any(|bound| (1..=*at_ms).contains(&bound)), "next_expiry_ms is 0 or too late");
     }
 }

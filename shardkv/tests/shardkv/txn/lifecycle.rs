@@ -37,7 +37,7 @@ impl Fixture {
         }
     }
 
-    fn freeze(&mut self, gid: u64) {
+    pub(super) fn freeze(&mut self, gid: u64) {
         let freeze = Freeze { freeze: 1, config: 1, lease_ms: 1, ..Freeze::default() };
         assert_eq!(self.group(gid).commit(Kind::Freeze(freeze)).code(), Code::Ok);
     }

@@ -4,6 +4,7 @@
 mod commit;
 mod expiry_times;
 mod groups;
+mod holds;
 mod key_sets;
 mod lifecycle;
 mod limits;

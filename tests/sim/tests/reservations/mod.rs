@@ -4,15 +4,16 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_client::{Client, Ops, ShardId};
+use flotilla_client::{Client, ClientOptions, Ops, Reserver, ShardId, TopologyView};
 use flotilla_env::failpoints::failpoint;
+use flotilla_proto::kv_v1::ReserveRequest;
 use flotilla_sim::liveness::key_in_shard;
 use flotilla_sim::net::{HostId, address};
 use flotilla_sim::run;
-use flotilla_sim::world::World;
+use flotilla_sim::world::{CLUSTER, World};
 use futures::future::{join, join_all};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::scripted;
 
@@ -90,6 +91,43 @@ fn lost_reservations_lose_no_update() {
         world.failpoints.force(failpoint::LOST_RESERVATION);
         contend(&world, &client, &[1, 2, 3], &[0, 1].map(|shard| key_in_shard("lost", shard, 2))).await;
         assert!(world.failpoints.fired().contains_key(failpoint::LOST_RESERVATION));
+    });
+}
+
+/// Returns a client that calls the peer ports, where it counts as a node.
+fn peer_client(world: &World, client: &Client) -> Client {
+    let mut registry = client.registry();
+    for node in &mut Arc::make_mut(&mut registry).nodes {
+        node.address.clone_from(&node.peer_address);
+    }
+    let peer = Client::embedded(&ClientOptions::new([address(1)]).cluster(CLUSTER), &world.client_env(1));
+    peer.set_topology(&TopologyView { config: client.config(), registry });
+    peer
+}
+
+#[test]
+fn held_key_delays_only_its_own_readers() {
+    const TTL: Duration = Duration::from_millis(500);
+    simulate(async |world, client| {
+        for key in ["{t}held", "{t}free"] {
+            client.put_with_ttl(key, "", TTL).await.expect("a put");
+        }
+        let node = peer_client(&world, &client);
+        let reserver = Reserver::new(node.clone(), Arc::default());
+        let terms = ReserveRequest { lease_ms: 6000, pauses_clock: true, ..ReserveRequest::default() };
+        reserver.reserve(vec!["{t}held".into()], terms, Instant::now() + TTL).await;
+        sleep(2 * TTL).await;
+        let others = async {
+            assert!(client.get("{t}free").await.expect("a read").is_none());
+            client.increment("{t}free", 1).await.expect("an increment");
+        };
+        timeout(TTL, Box::pin(others)).await.expect("requests for other keys do not wait");
+        let mut read = Box::pin(client.get("{t}held"));
+        assert!(timeout(TTL, &mut read).await.is_err(), "the read has not waited");
+        let holder = node.with_holder(reserver.holder());
+        assert!(holder.get("{t}held").await.expect("a read").is_some());
+        drop(reserver);
+        assert!(read.await.expect("a read").is_none());
     });
 }
 

@@ -1,0 +1,37 @@
+//! Holds, which keep single keys from expiring while a script runs.
+
+use bytes::Bytes;
+
+/// Holds the expiry of keys, or ends the holds of a holder.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct HoldExpiry {
+    /// The nonce of the holder of the keys' reservation.
+    #[prost(fixed64, tag = "1")]
+    pub holder: u64,
+    /// The keys, of any shards of the group. If there are none, all holds of the holder end.
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub keys: Vec<Bytes>,
+    /// The leader's Unix time in milliseconds. If it is 0, nothing is held.
+    #[prost(uint64, tag = "3")]
+    pub now_ms: u64,
+    /// The account of the user whose share the holds take, or 0.
+    #[prost(fixed64, tag = "4")]
+    pub account: u64,
+}
+
+/// Keys of one shard whose replicated time stands still.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct Hold {
+    /// [`HoldExpiry::holder`].
+    #[prost(fixed64, tag = "1")]
+    pub holder: u64,
+    /// Eight bytes for each key, in ascending order. They share a buffer because every write clones the hold.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key_hashes: Bytes,
+    /// The shard's replicated time when the hold began.
+    #[prost(uint64, tag = "3")]
+    pub time_ms: u64,
+    /// [`HoldExpiry::account`].
+    #[prost(fixed64, tag = "4")]
+    pub account: u64,
+}

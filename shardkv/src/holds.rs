@@ -1,0 +1,192 @@
+//! The `HoldExpiry` command, which stops the replicated time of single keys.
+//!
+//! Every command and read judges the expiry of a key by the *key's time*: that of its oldest hold, or else
+//! the shard's. A hold begins at the shard's time, so a key's time never goes back, and a hold may end at any
+//! position in the log.
+//!
+//! | Request with a later timestamp | Meeting a held key                                   |
+//! |--------------------------------|------------------------------------------------------|
+//! | write, `Prepare` or commit     | takes the key out of the hold                        |
+//! | get, `ReadTxn` or scan         | has the result `Held` if the key is due              |
+//! | `Expire`                       | skips the key, and the hold's end makes it due again |
+//!
+//! The holder's own requests carry a timestamp from before its holds. An intent copies the holds of its keys,
+//! so that `Finish` does what the vote said. A seal, a freeze and a recovery end all holds.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use flotilla_types::shares::{self, Ledger};
+use flotilla_types::{ShardId, shard_of_key};
+
+use crate::api::{Hold, HoldExpiry, QueryResult, Reply};
+use crate::state::ShardState;
+use crate::state_machine::ShardKv;
+
+/// The age at which `Expire` ends a hold whose leader has failed to. It exceeds the longest lease.
+const HOLD_MS_MAX: u64 = 10_000;
+/// The size of a shard's holds. They are part of its state, which is stored after each batch of writes.
+const HOLD_BYTES_MAX: u64 = 256 * 1024;
+/// What a hold counts beyond its hashes. It limits the number of holds in which a key is looked up.
+const HOLD_OVERHEAD_BYTES: u64 = 1024;
+
+type KeyHash = [u8; 8];
+
+impl ShardKv {
+    /// Holds are advisory, so this skips a shard that the group does not serve or that has too many.
+    pub(crate) fn hold_expiry(&mut self, request: HoldExpiry) -> Reply {
+        let HoldExpiry { holder, keys, now_ms, account } = request;
+        if keys.is_empty() {
+            let has_hold = |shard: &ShardId| self.state(*shard).holds.iter().any(|it| it.holder == holder);
+            let shards: Vec<ShardId> = self.expiring.iter().copied().filter(has_hold).collect();
+            for shard in shards {
+                self.change_served(shard, |state| state.end_holds(|hold| hold.holder == holder));
+            }
+        } else if now_ms != 0 {
+            let mut by_shard = BTreeMap::<ShardId, BTreeSet<KeyHash>>::new();
+            for key in &keys {
+                by_shard.entry(shard_of_key(key, self.options.shards)).or_default().insert(hash(key));
+            }
+            for (shard, hashes) in by_shard {
+                self.change_served(shard, |state| {
+                    state.time_ms = state.time_at(now_ms);
+                    // A new attempt must see all its keys at one time, also if some have left their hold.
+                    state.shrink_holds(&hashes, |hold| hold.holder == holder);
+                    let key_hashes = hashes.into_iter().flatten().collect();
+                    state.add_hold(Hold { holder, key_hashes, time_ms: state.time_ms, account });
+                });
+            }
+        }
+        Reply::ok()
+    }
+
+    /// Applies [`ShardState::free_keys`] to `shard`, before a command uses `keys`.
+    pub(crate) fn free_keys<'k>(
+        &mut self,
+        shard: ShardId,
+        keys: impl Iterator<Item = &'k Bytes>,
+        now_ms: u64,
+    ) {
+        if !self.state(shard).holds.is_empty() {
+            self.change_served(shard, |state| state.free_keys(keys, now_ms));
+        }
+    }
+
+    fn change_served(&mut self, shard: ShardId, change: impl FnOnce(&mut ShardState)) {
+        if self.serves(shard) {
+            let mut state = self.state(shard).clone();
+            change(&mut state);
+            self.store_shard_deferred(shard, state);
+        }
+    }
+}
+
+impl ShardState {
+    /// Returns the replicated time that decides whether `key` has expired.
+    pub(crate) fn time_of(&self, key: &[u8]) -> u64 {
+        key_time_ms(&self.holds, key, self.time_ms)
+    }
+
+    /// Returns the result of a read that finds `key` due, if a tick would not let it expire.
+    pub(crate) fn held_result(&self, key: &[u8]) -> Option<QueryResult> {
+        let holder = oldest_hold(&self.holds, key)?.holder;
+        Some(QueryResult::Held { key: Bytes::copy_from_slice(key), holder })
+    }
+
+    /// Returns the holds of `keys`, without their other keys.
+    pub(crate) fn holds_of<'k>(&self, keys: impl Iterator<Item = &'k Bytes>) -> Vec<Hold> {
+        let mut holds = self.holds.clone();
+        if !holds.is_empty() {
+            let hashes = hash_all(keys);
+            holds.iter_mut().for_each(|hold| retain_keys(hold, |hash| hashes.contains(hash)));
+            holds.retain(|hold| !hold.key_hashes.is_empty());
+        }
+        holds
+    }
+
+    /// Takes `keys` out of the holds that began before the leader's time `now_ms`.
+    pub(crate) fn free_keys<'k>(&mut self, keys: impl Iterator<Item = &'k Bytes>, now_ms: u64) {
+        if !self.holds.is_empty() {
+            let now_ms = self.to_replicated_ms(now_ms);
+            self.shrink_holds(&hash_all(keys), |hold| hold.time_ms < now_ms);
+        }
+    }
+
+    /// Ends the selected holds, and makes the keys that `Expire` has skipped for them due again.
+    pub(crate) fn end_holds(&mut self, is_selected: impl Fn(&Hold) -> bool) {
+        if let Some(time_ms) = self.holds.iter().find(|hold| is_selected(hold)).map(|hold| hold.time_ms) {
+            self.lower_next_expiry(time_ms.saturating_add(1));
+            self.holds.retain(|hold| !is_selected(hold));
+        }
+    }
+
+    /// Ends the holds that have reached [`HOLD_MS_MAX`].
+    pub(crate) fn end_lapsed_holds(&mut self) {
+        let time_ms = self.time_ms;
+        self.end_holds(|hold| lapses_at_ms(hold) <= time_ms);
+    }
+
+    /// Makes `Expire` due when the oldest hold lapses. A shard with holds thus always counts as expiring.
+    pub(crate) fn schedule_end_of_holds(&mut self) {
+        self.lower_next_expiry(self.holds.first().map_or(0, lapses_at_ms));
+    }
+
+    fn add_hold(&mut self, hold: Hold) {
+        let size = |hold: &Hold| hold.key_hashes.len() as u64 + HOLD_OVERHEAD_BYTES;
+        let mut ledger = Ledger::new();
+        self.holds.iter().for_each(|hold| shares::charge(&mut ledger, hold.account, size(hold)));
+        let bytes: u64 = self.holds.iter().chain([&hold]).map(size).sum();
+        if bytes <= HOLD_BYTES_MAX && shares::check(&ledger, hold.account, HOLD_BYTES_MAX).is_ok() {
+            self.holds.push(hold);
+            self.schedule_end_of_holds();
+        }
+    }
+
+    fn shrink_holds(&mut self, freed: &BTreeSet<KeyHash>, is_selected: impl Fn(&Hold) -> bool) {
+        for mut hold in std::mem::take(&mut self.holds) {
+            if is_selected(&hold) && freed.iter().any(|hash| contains(&hold, hash)) {
+                retain_keys(&mut hold, |hash| !freed.contains(hash));
+                self.lower_next_expiry(hold.time_ms.saturating_add(1));
+            }
+            if !hold.key_hashes.is_empty() {
+                self.holds.push(hold);
+            }
+        }
+    }
+}
+
+/// Returns the time of `key` in a shard that has these holds and the time `shard_ms`.
+pub(crate) fn key_time_ms(holds: &[Hold], key: &[u8], shard_ms: u64) -> u64 {
+    oldest_hold(holds, key).map_or(shard_ms, |hold| hold.time_ms)
+}
+
+fn oldest_hold<'h>(holds: &'h [Hold], key: &[u8]) -> Option<&'h Hold> {
+    let hash = (!holds.is_empty()).then(|| hash(key))?;
+    holds.iter().find(|hold| contains(hold, &hash))
+}
+
+fn lapses_at_ms(hold: &Hold) -> u64 {
+    hold.time_ms.saturating_add(HOLD_MS_MAX)
+}
+
+fn key_hashes(hold: &Hold) -> &[KeyHash] {
+    hold.key_hashes.as_chunks().0
+}
+
+fn contains(hold: &Hold, hash: &KeyHash) -> bool {
+    key_hashes(hold).binary_search(hash).is_ok()
+}
+
+fn retain_keys(hold: &mut Hold, is_kept: impl Fn(&KeyHash) -> bool) {
+    hold.key_hashes = key_hashes(hold).iter().copied().filter(is_kept).flatten().collect();
+}
+
+fn hash_all<'k>(keys: impl Iterator<Item = &'k Bytes>) -> BTreeSet<KeyHash> {
+    keys.map(|key| hash(key)).collect()
+}
+
+// The hash is cryptographic, so that no user can make up a key that stands for one of another user.
+fn hash(key: &[u8]) -> KeyHash {
+    let hash = blake3::hash(key);
+    std::array::from_fn(|index| hash.as_bytes()[index])
+}

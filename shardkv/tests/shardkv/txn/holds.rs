@@ -1,0 +1,133 @@
+//! A hold keeps its keys from expiring, but no one sees a key after its deadline or after its expiry.
+
+use flotilla_shardkv::api::command::Kind;
+use flotilla_shardkv::api::op::Kind as OpKind;
+use flotilla_shardkv::api::txn::Condition;
+use flotilla_shardkv::api::{Code, HoldExpiry, LockMode, Query, QueryResult, ScanQuery};
+use flotilla_shardkv_testkit::cluster::txn::{compare, txn};
+use flotilla_shardkv_testkit::cluster::{expire, get, put, to_bytes};
+use flotilla_types::ShardId;
+
+use super::{A, A2, A3, Fixture, P, ops, text};
+
+const HOLDER: u64 = 7;
+const TTL_MS: u64 = 100;
+
+impl Fixture {
+    /// Returns a shard 0 in which `A` and `A2` are held and due, while `A3` has expired and been removed.
+    fn with_hold() -> Self {
+        let mut fixture = Self::new();
+        for key in [A, A2, A3] {
+            fixture.write(put(key, b"v", TTL_MS));
+        }
+        fixture.hold(HOLDER, 0, &[A, A2]);
+        fixture.cluster.now_ms += TTL_MS;
+        assert_eq!(fixture.sweep(), 2);
+        fixture
+    }
+
+    fn hold(&mut self, holder: u64, account: u64, keys: &[&[u8]]) {
+        let keys = keys.iter().copied().map(to_bytes).collect();
+        let hold = HoldExpiry { holder, keys, now_ms: self.cluster.now_ms, account };
+        self.serving(0).commit(Kind::HoldExpiry(hold));
+    }
+
+    /// Sends `requests` with the timestamp of the hold.
+    fn while_paused<T>(&mut self, requests: impl FnOnce(&mut Self) -> T) -> T {
+        self.cluster.now_ms -= TTL_MS;
+        let result = requests(self);
+        self.cluster.now_ms += TTL_MS;
+        result
+    }
+
+    fn values_for_holder(&mut self) -> [String; 2] {
+        self.while_paused(|fixture| [A, A2].map(|key| fixture.value(key)))
+    }
+}
+
+#[test]
+fn holder_commits_after_the_deadline_while_readers_wait() {
+    let mut fixture = Fixture::with_hold();
+    fixture.write(put(A3, b"other", 0));
+    fixture.hold(HOLDER + 1, 0, &[]);
+    assert_eq!(fixture.value(A3), "other");
+    let held = QueryResult::Held { key: to_bytes(A), holder: HOLDER };
+    assert_eq!(fixture.read(A, LockMode::Wait), held);
+    assert_eq!(fixture.read_txn(ops(vec![get(A)])), held);
+    let scan = ScanQuery { shards: vec![ShardId(0)], ..ScanQuery::default() };
+    let query = Query::Scan { scan, now_ms: fixture.cluster.now_ms };
+    assert_eq!(fixture.serving(0).leader.query(query), held);
+
+    let exists = vec![compare(A, Condition::Exists(true)), compare(A2, Condition::Exists(true))];
+    fixture.while_paused(|fixture| {
+        assert!(fixture.vote(txn(exists.clone(), Vec::new(), Vec::new())).evaluation.compares_hold);
+        let renewal = txn(exists, vec![expire(A, TTL_MS)], Vec::new());
+        assert_eq!(fixture.write(OpKind::Txn(renewal)).code(), Code::Ok);
+    });
+    fixture.hold(HOLDER, 0, &[]);
+    assert_eq!([A, A2].map(|key| fixture.value(key)), ["v", "-"]);
+    assert_eq!(fixture.sweep(), 2);
+}
+
+#[test]
+fn later_write_sees_the_expiry_of_its_key_and_then_so_does_the_holder() {
+    let writes: [fn(&mut Fixture) -> Code; 3] = [
+        |fixture| fixture.write(expire(A, TTL_MS)).code(),
+        |fixture| fixture.write(OpKind::Txn(ops(vec![get(A), expire(A3, 1)]))).results[0].code(),
+        |fixture| fixture.run(ops(vec![get(A), put(P, b"", 0)])).results[0].code(),
+    ];
+    for write in writes {
+        let mut fixture = Fixture::with_hold();
+        assert_eq!(write(&mut fixture), Code::NoKey);
+        fixture.while_paused(|fixture| fixture.hold(HOLDER, 0, &[A]));
+        assert_eq!(fixture.values_for_holder(), ["-", "v"]);
+        assert_eq!(fixture.sweep(), 1);
+    }
+}
+
+#[test]
+fn hold_ends_with_a_new_attempt_a_freeze_a_move_or_its_age() {
+    let ends: [fn(&mut Fixture); 4] = [
+        |fixture| fixture.hold(HOLDER, 0, &[A, A2]),
+        |fixture| fixture.freeze(1),
+        |fixture| {
+            fixture.assign([2, 2, 3]);
+            fixture.cluster.settle();
+        },
+        |fixture| {
+            fixture.cluster.now_ms += 10_000;
+            assert_eq!(fixture.sweep(), 0);
+        },
+    ];
+    for end in ends {
+        let mut fixture = Fixture::with_hold();
+        assert_eq!(fixture.values_for_holder(), ["v", "v"]);
+        end(&mut fixture);
+        assert_eq!(fixture.values_for_holder(), ["-", "-"]);
+    }
+}
+
+#[test]
+fn intent_applies_its_vote_after_the_hold_has_ended() {
+    let mut fixture = Fixture::with_hold();
+    fixture.while_paused(|fixture| fixture.committed(ops(vec![expire(A, TTL_MS), put(P, b"", 0)])));
+    fixture.hold(HOLDER, 0, &[]);
+    assert_eq!(fixture.sweep(), 1);
+    assert!(matches!(fixture.read(A, LockMode::WaitUpTo(0)), QueryResult::Reply(it) if text(&it) == "v"));
+    fixture.cluster.resolve_txns();
+    assert_eq!(fixture.value(A), "v");
+}
+
+#[test]
+fn user_with_too_many_holds_leaves_room_for_another() {
+    let mut fixture = Fixture::new();
+    for key in [A, A2] {
+        fixture.write(put(key, b"v", TTL_MS));
+    }
+    (100..220).for_each(|holder| fixture.hold(holder, 1, &[A3]));
+    fixture.hold(1, 1, &[A]);
+    fixture.hold(2, 2, &[A2]);
+    fixture.cluster.now_ms += TTL_MS;
+    assert_eq!(fixture.sweep(), 1);
+    assert_eq!(fixture.values_for_holder(), ["-", "v"]);
+}
