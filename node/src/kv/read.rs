@@ -137,6 +137,7 @@ pub(super) async fn read(
     let tick = |shard: ShardId| Command {
         kind: Some(command::Kind::Tick(command::Tick { shard: shard.get(), now_ms })),
     };
+    let mut held_since: Option<Instant> = None;
     loop {
         if !stale {
             handler.hooks.faults.hit(code_probe::READ_INDEX_REQUESTED);
@@ -146,8 +147,13 @@ pub(super) async fn read(
         let commands: Vec<Command> = match result {
             QueryResult::NeedsTick(shards) => shards.into_iter().map(tick).collect(),
             QueryResult::Held { key, holder } => {
-                if let Some(contender) = &contender {
-                    let waited = Box::pin(reservations.wait_to_expire(gid, contender, &key)).await;
+                if let Some(contender) = contender {
+                    // The waits for several holds share one limit.
+                    let held_for = held_since.get_or_insert_with(Instant::now).elapsed();
+                    let held_ms = u32::try_from(held_for.as_millis()).unwrap_or(u32::MAX);
+                    let contender =
+                        Contender { age_ms: contender.age_ms.saturating_add(held_ms), ..contender };
+                    let waited = Box::pin(reservations.wait_to_expire(gid, &contender, &key)).await;
                     waited.map_err(|refusal| Reply { gid: gid.get(), ..hide_key_locked(refusal) })?;
                 }
                 vec![end_holds(holder)]

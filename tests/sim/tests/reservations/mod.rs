@@ -169,3 +169,25 @@ fn script_commits_although_its_keys_expire_faster_than_it_runs() {
         assert!((KEYS / 4..KEYS).contains(&count), "{count} keys were left when the script committed");
     });
 }
+
+#[test]
+fn script_does_not_see_a_held_key_outlive_one_with_the_same_deadline() {
+    const KEYS: u64 = 300;
+    const FIND_TWIN: &str = "for _, key in ipairs(KEYS) do if redis.call('exists', key) == 1 then \
+        return redis.call('incrby', '{t}n', redis.call('exists', key .. 'twin')) end end return 1";
+    simulate(async |world, client| {
+        let keys: Vec<_> = (1..=KEYS).map(|index| format!("{{t}}{index}")).collect();
+        let puts =
+            keys.iter().zip((1..=KEYS).map(Duration::from_millis)).fold(Ops::new(), |ops, (key, ttl)| {
+                ops.put_with_ttl(key.clone(), "", ttl).put_with_ttl(format!("{key}twin"), "", ttl)
+            });
+        client.txn(puts).await.expect("the puts");
+        let mut socket =
+            BufReader::new(world.clone().connect_redis(3, address(3)).await.expect("a connection"));
+        let command = format!("EVAL \"{FIND_TWIN}\" {KEYS} {}\r\n", keys.join(" "));
+        socket.write_all(command.as_bytes()).await.expect("a write");
+        let mut reply = String::new();
+        socket.read_line(&mut reply).await.expect("a reply");
+        assert_eq!(reply, ":1\r\n");
+    });
+}
