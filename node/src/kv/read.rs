@@ -138,6 +138,7 @@ pub(super) async fn read(
         kind: Some(command::Kind::Tick(command::Tick { shard: shard.get(), now_ms })),
     };
     let mut held_since: Option<Instant> = None;
+    let mut previous: Vec<Command> = Vec::new();
     loop {
         if !stale {
             handler.hooks.faults.hit(code_probe::READ_INDEX_REQUESTED);
@@ -160,6 +161,12 @@ pub(super) async fn read(
             }
             result => return Ok(result),
         };
+        // Commands that had no effect must not fill the log.
+        if commands == previous {
+            let message = "the expiry of a key could not be committed: retry";
+            return Err(Reply { gid: gid.get(), ..Reply::refused(Code::NotReady, message) });
+        }
+        previous.clone_from(&commands);
         group.propose_many(commands).await.map_err(|error| propose_refusal(gid, error))?;
     }
 }

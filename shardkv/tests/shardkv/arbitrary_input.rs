@@ -14,8 +14,8 @@ use flotilla_shardkv::api::txn::{
     PrepareVote, Resolution, Verdict,
 };
 use flotilla_shardkv::api::{
-    Chunk, Code, Command, Compare, FinalShardState, HoldExpiry, LockMode, Query, Reply, Row, ScanQuery,
-    TransferCursor, Txn, WriteId,
+    Chunk, Code, Command, Compare, FinalShardState, HoldExpiry, LockMode, PrefixId, Query, Reply, Row,
+    ScanQuery, TrackPrefixes, TransferCursor, Txn, WriteId,
 };
 use flotilla_shardkv::{Options, ShardKv};
 use flotilla_shardkv_testkit::cluster::{self, Group, invariants};
@@ -259,6 +259,10 @@ fn kind() -> BoxedStrategy<Kind> {
         1 => at.prop_map(Kind::AckSourceGc),
         1 => tick.clone().prop_map(Kind::Tick),
         1 => tick.prop_map(Kind::Expire),
+        1 => (small_number(), small_number(), number(), number()).prop_map(|(shard, bytes, hash, now_ms)| {
+            let prefixes = vec![PrefixId { bytes, hash }];
+            Kind::TrackPrefixes(TrackPrefixes { shards: vec![shard], prefixes, account: hash, now_ms })
+        }),
         2 => (0..2u64, 0..=KEYS.len(), number()).prop_map(|(holder, count, now_ms)| {
             let keys = KEYS.into_iter().take(count).map(Bytes::from_static).collect();
             Kind::HoldExpiry(HoldExpiry { holder, keys, now_ms, account: holder })
