@@ -98,7 +98,13 @@ impl RetryState<'_> {
         self.outcome_unknown |= failure.sent && self.options.is_write;
         self.last_error = failure.to_string();
         self.record_attempt(target, GroupHealth::Unknown, Some(failure.kind));
-        self.endpoint_errors.insert(target.address.clone(), failure);
+        // The last attempt may have had too little time to learn why the endpoint is unreachable.
+        let is_cut_short =
+            failure.kind == EndpointErrorKind::TimedOut && target.deadline >= self.options.deadline;
+        let earlier = self.endpoint_errors.get(&target.address).map(|earlier| earlier.kind);
+        if !is_cut_short || earlier != Some(EndpointErrorKind::Unreachable) {
+            self.endpoint_errors.insert(target.address.clone(), failure);
+        }
         let topology = &self.context.topology;
         topology.clear_leader(target.gid, &target.address);
         topology.record_failure(&target.address);
@@ -128,5 +134,35 @@ impl RetryState<'_> {
             return self.context.topology.view().address(hint.node);
         }
         Some(hint.address.as_str().into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_env::Environment;
+    use flotilla_proto::kv_v1::Consistency;
+    use tokio::time::Instant;
+
+    use super::*;
+    use crate::context::ClientContext;
+    use crate::controller::call_options;
+
+    #[tokio::test(start_paused = true)]
+    async fn attempt_that_the_deadline_cuts_short_does_not_hide_a_refused_connection() {
+        let context = ClientContext::new(Environment::real(), vec!["a:1".to_owned()], None);
+        let now = Instant::now();
+        let deadline = now + Duration::from_secs(5);
+        for (attempt_deadline, expected) in
+            [(deadline, EndpointErrorKind::Unreachable), (now, EndpointErrorKind::TimedOut)]
+        {
+            let mut retry = RetryState::new(&context, call_options(Consistency::Stale, deadline));
+            let target = AttemptTarget::new(0, "a:1".into(), attempt_deadline);
+            for kind in [EndpointErrorKind::Unreachable, EndpointErrorKind::TimedOut] {
+                retry.on_endpoint_error(&target, EndpointError::unsent("a:1", kind, "failed"));
+            }
+            let error = retry.into_error("a query".to_owned());
+            let ClientError::Unreachable { tried, .. } = &error else { panic!("{error}") };
+            assert_eq!(tried[0].kind, expected);
+        }
     }
 }
