@@ -1,8 +1,8 @@
 //! A fixture that moves one populated shard from group 1 to group 2, slowly enough to observe each phase.
 //!
 //! The source, group 1, runs on nodes 4 to 6. The target, group 2, runs on nodes 1 to 3, with the controller.
-//! An appender writes to the shard throughout. A test can rewrite rows during the base phase, which makes the
-//! delta phase long enough to observe it and the seal (when the source stops serving the shard).
+//! An appender writes to the shard throughout. A test can hold the move in the delta phase, after the seal
+//! (when the source stops serving the shard).
 
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use flotilla_types::slot::shard_of_key;
 use crate::cluster::{Cluster, ClusterBuilder, ClusterView, shards_of};
 use crate::datasets::Rows;
 use crate::load::Appenders;
+use crate::proxy::LinkFaults;
 use crate::rows::{assert_scan, put_all};
 
 /// The gid of the source group.
@@ -29,7 +30,7 @@ const SHARDS: u32 = 4;
 const ROWS: usize = 60;
 const ROW_BYTES: usize = 1000;
 /// At this rate the base phase ([`ROWS`] times [`ROW_BYTES`]) takes three seconds. The limit applies until
-/// the seal. After [`MoveFixture::rewrite_rows`], the delta phase lasts about forty commits.
+/// the seal.
 const BYTES_PER_SECOND: u64 = 20_000;
 /// The tolerance for reported progress: a new leader may not have applied the last few chunks yet.
 const LAG_BYTES: u64 = 4 * 1024;
@@ -37,6 +38,10 @@ const LAG_BYTES: u64 = 4 * 1024;
 const APPEND_INTERVAL: Duration = Duration::from_millis(20);
 /// The number of rows that [`MoveFixture::rewrite_rows`] overwrites.
 const REWRITTEN_ROWS: usize = 40;
+/// The start of the value of the last row, which is never rewritten.
+const LAST_ROW: &str = "first 59 .";
+/// The value at which [`MoveFixture::move_and_hold`] holds the move.
+const HELD_VALUE: &str = "the move is held at this value";
 
 /// A cluster with one shard that is about to move, or moving.
 pub struct MoveFixture {
@@ -62,6 +67,11 @@ impl MoveFixture {
     /// Starts the cluster, fills the shard and starts the appender. Does not start the move.
     pub async fn prepare() -> Self {
         Self::prepare_with(Self::builder()).await
+    }
+
+    /// Like [`Self::prepare`], with a proxy in front of each node.
+    pub async fn prepare_with_proxies() -> Self {
+        Self::prepare_with(Self::builder().link_faults(LinkFaults::default())).await
     }
 
     /// Like [`Self::prepare`], with a customized [`Self::builder`].
@@ -124,6 +134,31 @@ impl MoveFixture {
         let rewritten = Self::make_rows(&self.tag, REWRITTEN_ROWS, "second");
         put_all(&self.client, &rewritten).await;
         self.rows.extend(rewritten);
+    }
+
+    /// Requests the move and rewrites rows during its base phase. The move then reaches the delta phase and
+    /// the seal, but cannot finish until [`Self::release_move`]. Returns the number of bytes copied before
+    /// the rewrite. Requires [`Self::prepare_with_proxies`].
+    pub async fn move_and_hold(&mut self) -> u64 {
+        self.hold_move_at(LAST_ROW);
+        let bytes_copied = self.move_to_mid_copy().await;
+        self.rewrite_rows().await;
+        // The base phase has passed this key, so only the delta phase copies it.
+        self.client.put(self.early_key("held"), HELD_VALUE).await.expect("a write");
+        self.hold_move_at(HELD_VALUE);
+        bytes_copied
+    }
+
+    /// Corrupts the chunk that contains `value`, and no other, so that the target keeps fetching it.
+    fn hold_move_at(&self, value: &'static str) {
+        for node in SOURCE_NODES {
+            self.cluster.proxy(*node).corrupt_responses_containing(value.as_bytes());
+        }
+    }
+
+    /// Lets the move of [`Self::move_and_hold`] finish.
+    pub fn release_move(&self) {
+        SOURCE_NODES.iter().for_each(|node| self.cluster.proxy(*node).heal());
     }
 
     /// Waits until the source has stopped serving the shard.

@@ -39,12 +39,12 @@ async fn move_resumes_after_target_leader_killed_mid_copy() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn move_resumes_after_source_leader_killed_while_sealed() {
-    let mut fixture = MoveFixture::prepare().await;
-    let bytes_copied = fixture.move_to_mid_copy().await;
-    fixture.rewrite_rows().await;
+    let mut fixture = MoveFixture::prepare_with_proxies().await;
+    let bytes_copied = fixture.move_and_hold().await;
     fixture.wait_sealed().await;
     let leader = fixture.cluster.wait_leader(SOURCE).await;
     fixture.cluster.kill9(&[leader]);
+    fixture.release_move();
     fixture.assert_resumes_from(bytes_copied).await;
     fixture.wait_settled().await;
     fixture.cluster.restart(&[leader]);
@@ -53,12 +53,12 @@ async fn move_resumes_after_source_leader_killed_while_sealed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn move_resumes_after_target_leader_killed_in_delta_phase() {
-    let mut fixture = MoveFixture::prepare().await;
-    let bytes_copied = fixture.move_to_mid_copy().await;
-    fixture.rewrite_rows().await;
+    let mut fixture = MoveFixture::prepare_with_proxies().await;
+    let bytes_copied = fixture.move_and_hold().await;
     fixture.wait_delta_phase().await;
     let leader = fixture.cluster.wait_leader(TARGET).await;
     fixture.cluster.kill9(&[leader]);
+    fixture.release_move();
     fixture.assert_resumes_from(bytes_copied).await;
     fixture.wait_settled().await;
     fixture.cluster.restart(&[leader]);

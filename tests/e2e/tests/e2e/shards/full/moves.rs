@@ -220,7 +220,7 @@ async fn key_deleted_during_move_stays_deleted() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn move_can_be_reversed_before_and_after_seal() {
-    let mut fixture = MoveFixture::prepare().await;
+    let mut fixture = MoveFixture::prepare_with_proxies().await;
     // Before the seal (when the source stops serving the shard): either the source keeps serving, or the
     // shard makes a round trip.
     fixture.move_to_mid_copy().await;
@@ -232,10 +232,10 @@ async fn move_can_be_reversed_before_and_after_seal() {
     let written = fixture.client.put(key, "x").await.unwrap();
     assert_eq!((written.gid, written.config), (SOURCE, return_config));
     // After the seal: the move finishes first, and then the shard moves back.
-    fixture.move_to_mid_copy().await;
-    fixture.rewrite_rows().await;
+    fixture.move_and_hold().await;
     fixture.wait_sealed().await;
     let return_config = fixture.cluster.move_no_wait(&fixture.client, fixture.shard, SOURCE).await;
+    fixture.release_move();
     fixture.finish_at(SOURCE, return_config).await;
 }
 
