@@ -26,6 +26,7 @@ use crate::error::{Error, Reason};
 use crate::gateway::{Gateway, Size};
 use crate::operations::Memory;
 use crate::scan::check_bounds;
+use crate::turns::Turn;
 
 /// The first lease. Only progress renews it, so an unavailable group does not stop the writers of the others.
 const LEASE_MIN: Duration = Duration::from_secs(1);
@@ -49,6 +50,7 @@ pub struct KeySetReader {
     key_sets: BTreeMap<ShardId, KeySet>,
     attempts: usize,
     lease: Option<Lease>,
+    turn: Option<Turn>,
 }
 
 struct Lease {
@@ -81,6 +83,7 @@ impl Gateway {
             key_sets: BTreeMap::new(),
             attempts: 0,
             lease: None,
+            turn: None,
         })
     }
 }
@@ -105,6 +108,10 @@ impl KeySetReader {
             return Err(Error::new(Reason::Overloaded, message));
         }
         if self.attempts > 0 {
+            if self.turn.is_none() && !self.prefixes.iter().all(|prefix| self.call.caller.may_write(prefix)) {
+                let nodes = self.gateway.topology().registry.nodes.len();
+                self.turn = Some(self.gateway.turns().take(self.call.caller.account(), nodes).await?);
+            }
             self.reserve().await;
         }
         self.attempts += 1;

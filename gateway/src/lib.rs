@@ -46,6 +46,7 @@ mod scan;
 #[cfg(test)]
 mod tests;
 mod translate;
+mod turns;
 mod watch;
 
 pub use call::{Call, TIMEOUT_DEFAULT};

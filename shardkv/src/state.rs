@@ -159,7 +159,7 @@ pub struct ShardState {
     #[prost(uint64, tag = "35")]
     pub key_set_version: u64,
     /// The prefixes that have key set versions of their own.
-    #[prost(message, repeated, tag = "60")]
+    #[prost(message, repeated, tag = "36")]
     pub tracked_prefixes: Vec<TrackedPrefix>,
     /// The number of intents and decisions.
     #[prost(uint64, tag = "33")]

@@ -31,3 +31,6 @@ pub const REPLICAS_MAX: usize = 9;
 pub const GROUPS_MAX: usize = 1024;
 /// The maximum number of nodes in a cluster.
 pub const NODES_MAX: usize = 1024;
+
+/// The longest that a request waits for the reservations of other users who may not write its keys.
+pub const OTHER_USER_WAIT_MAX: std::time::Duration = std::time::Duration::from_millis(500);

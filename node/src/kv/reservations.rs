@@ -29,6 +29,7 @@ use flotilla_proto::kv_v1::{Code, Contender, Holder, Op, Reply, ReserveRequest, 
 use flotilla_raft_store::Group;
 use flotilla_server::shares::{Account, Charge};
 use flotilla_shardkv::ShardKv;
+use flotilla_types::limits::OTHER_USER_WAIT_MAX;
 use flotilla_types::{GroupId, shard_of_key};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
@@ -49,8 +50,6 @@ const LEASE_MAX: Duration = Duration::from_secs(6);
 const RENEW_INTERVAL: Duration = Duration::from_millis(100);
 /// How many tenths of its timeout a request may wait for reservations. A transaction needs the rest.
 const WAIT_TENTHS: u32 = 7;
-/// After this time, or half of its timeout, a request ignores other users who may not write its keys.
-const OTHER_USER_WAIT_MAX: Duration = Duration::from_millis(500);
 /// How long a new holder waits for the queued requests on its keys. One of them may be waiting for it.
 const QUEUED_WAIT_MAX: Duration = Duration::from_millis(25);
 /// How long it waits for them and for the proposals in flight together.
@@ -191,6 +190,11 @@ impl Table {
                 let recheck_at = match lease.account == waiter.account || lease.writable.contains(reserved) {
                     true => waiter.deadline(),
                     false if Instant::now() >= ignores_others_at => return None,
+                    // The gateways ration these grants, so each must delay others for a bounded time.
+                    false if lease.scope == Scope::Prefixes => {
+                        let ends_at = granted_at.map(|at| at + OTHER_USER_WAIT_MAX);
+                        ends_at.filter(|at| Instant::now() < *at)?.min(ignores_others_at)
+                    }
                     false => ignores_others_at,
                 };
                 Some(Blocker { ended: lease.ended.clone(), recheck_at })
@@ -626,7 +630,7 @@ mod tests {
             fixture.write(contender(None, USER), "a"),
             fixture.write(contender(None, USER), "b:1"),
         );
-        assert_eq!(times, (Ok(1000), Ok(1000), Ok(510), Ok(10), Ok(10)));
+        assert_eq!(times, (Ok(1000), Ok(1000), Ok(500), Ok(10), Ok(10)));
         assert!(fixture.reservations.table.lock().prefix_lengths.is_empty());
     }
 

@@ -15,7 +15,7 @@ pub struct Command {
     #[prost(
         oneof = "Kind",
         tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 20, 21, 22, 23, 24, 25, \
-                30, 60"
+                26, 30"
     )]
     pub kind: Option<Kind>,
 }
@@ -99,7 +99,7 @@ pub enum Kind {
     #[prost(message, tag = "30")]
     Recovery(super::recovery::RecoveryStep),
     /// Makes shards keep separate key set versions for some prefixes.
-    #[prost(message, tag = "60")]
+    #[prost(message, tag = "26")]
     TrackPrefixes(super::TrackPrefixes),
 }
 

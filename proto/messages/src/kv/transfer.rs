@@ -96,7 +96,7 @@ pub struct FinalShardState {
     #[prost(uint64, tag = "16")]
     pub key_set_version: u64,
     /// The prefixes that have key set versions of their own.
-    #[prost(message, repeated, tag = "60")]
+    #[prost(message, repeated, tag = "17")]
     pub tracked_prefixes: Vec<super::TrackedPrefix>,
     /// The shard's intents.
     #[prost(message, repeated, tag = "13")]
