@@ -324,7 +324,7 @@ async fn write_to_slow_leader_is_not_resent() {
     client.put("k", "w").await.unwrap();
     assert_eq!((old.received().len(), new.received().len()), (2, refused));
     let requests = || new.state.list_leaders_calls.load(Ordering::SeqCst);
-    // A probe that was sent just before the reply may still be on its way.
+    // A probe that was sent just before the reply may still be in flight.
     tokio::time::sleep(Duration::from_millis(300)).await;
     let while_silent = requests();
     assert!((1..20).contains(&while_silent), "sent {while_silent} leader probes");

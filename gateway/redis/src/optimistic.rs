@@ -202,7 +202,7 @@ impl<'a> Execution<'a> {
             .then(|| (self.overlay.expiring_keys(), self.overlay.absent_count()));
         let bytes = self.read_missing_keys().await?;
         // A key that has turned out to be absent may have expired while the earlier ones were held. Holding
-        // those anew brings them to the present, so that the commit fails if one should have expired too.
+        // those again advances their time, so that the commit fails if one should have expired too.
         if let Some((held_keys, absent_count)) = earlier
             && self.overlay.absent_count() > absent_count
             && let Some(reservation) = &mut self.reservation

@@ -19,7 +19,7 @@ pub struct HoldExpiry {
     pub account: u64,
 }
 
-/// Keys of one shard whose replicated time stands still.
+/// Keys of one shard whose replicated time is paused.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Hold {
     /// [`HoldExpiry::holder`].

@@ -119,7 +119,7 @@ fn intent_applies_its_vote_after_the_hold_has_ended() {
 }
 
 #[test]
-fn user_with_too_many_holds_leaves_room_for_another() {
+fn user_with_too_many_holds_leaves_capacity_for_another() {
     let mut fixture = Fixture::new();
     for key in [A, A2] {
         fixture.write(put(key, b"v", TTL_MS));
