@@ -13,7 +13,7 @@ flotilla_env::names! {
     GROUP_WOKEN = "group_woken";
     /// A hibernating leader woke because no quorum had confirmed its checks.
     HIBERNATION_LOST_QUORUM = "hibernation_lost_quorum";
-    /// A member that knows of a later term refused to confirm a leader's reads.
+    /// A member that knows of a later term refused to confirm a leader's reads or its quorum.
     READ_CHECK_REFUSED = "read_check_refused";
     /// A snapshot was built.
     SNAPSHOT_BUILT = "snapshot_built";

@@ -6,6 +6,11 @@
 //! While all members reply, the leader skips two of every three ticks. The interval is limited by the
 //! leader's lease, which expires `election_ms_max` after the last heartbeat that a quorum acknowledged. A
 //! group that stays idle [hibernates](super::hibernation).
+//!
+//! A leader whose lease has expired may still reach some members, if only in one direction. Each heartbeat,
+//! append or snapshot resets their election timers, which could keep a connected quorum from electing a new
+//! leader. It therefore sends leader checks, which reset nothing, and pauses all replication unless a quorum
+//! answers. This replaces etcd's CheckQuorum, because openraft keeps such a leader in its role.
 
 use std::time::Duration;
 
@@ -17,7 +22,9 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::hibernation::HibernatingLeader;
 use super::options::RaftTimings;
+use super::quorum::Replication;
 use crate::raft_types::Raft;
+use crate::transport::leader_check::sender::Check;
 use crate::transport::peer_client::PeerClients;
 use crate::transport::read_index_acks::has_quorum;
 
@@ -32,11 +39,14 @@ pub(crate) async fn run(raft: Raft, peers: PeerClients) {
     let mut deadline = origin;
     let mut active_at = Instant::now();
     let mut last_entry = None;
+    let mut checking_since = None;
     // Server metrics change only with the role, vote or membership, so a follower sleeps from one election to
     // the next.
     let mut server_metrics = raft.server_metrics();
     loop {
         while server_metrics.borrow_and_update().state != ServerState::Leader {
+            checking_since = None;
+            peers.quorum.set_replication(Replication::Running);
             if server_metrics.changed().await.is_err() {
                 return;
             }
@@ -56,7 +66,8 @@ pub(crate) async fn run(raft: Raft, peers: PeerClients) {
         if peers.hibernation.take_activity() | (std::mem::replace(&mut last_entry, last) != last) {
             active_at = now;
         }
-        if is_suspended(peers.quorum.time_since_quorum(), &peers.timings) {
+        checking_since = check_quorum(&raft, &peers, checking_since.unwrap_or(now));
+        if peers.quorum.is_paused() || is_suspended(peers.quorum.time_since_quorum(), &peers.timings) {
             continue;
         }
         // openraft ignores the trigger if this replica has lost its leadership, or is transferring it.
@@ -82,6 +93,31 @@ pub(crate) async fn run(raft: Raft, peers: PeerClients) {
             deadline = origin;
         }
     }
+}
+
+/// Sends leader checks if the lease has expired, and pauses or resumes replication. `since` is the time of
+/// the first of these checks. Returns it, or `None` if the lease is valid.
+fn check_quorum(raft: &Raft, peers: &PeerClients, since: Instant) -> Option<Instant> {
+    let quorum = &peers.quorum;
+    let lease = Duration::from_millis(peers.timings.election_ms_max);
+    let metrics = raft.server_metrics().borrow_watched().clone();
+    if metrics.state != ServerState::Leader || quorum.time_since_quorum().is_none_or(|age| age < lease) {
+        quorum.set_replication(Replication::Running);
+        return None;
+    }
+    let members = &metrics.membership_config;
+    // The first checks get time for their answers, because this process may only have been stopped briefly.
+    let is_isolated = since.elapsed() >= Duration::from_millis(peers.timings.heartbeat_reply_ms_max())
+        && !quorum.reaches_quorum(metrics.id, members.get_joint_config(), lease);
+    quorum.set_replication(if is_isolated { Replication::Paused } else { Replication::Running });
+    for (&member, peer) in members.nodes().filter(|(member, _)| **member != metrics.id) {
+        if is_isolated {
+            quorum.on_request(member, Instant::now());
+        }
+        let check = Check { peers: peers.clone(), member, vote: metrics.vote, hibernating_at: None };
+        peers.streams.checks.send(peer, check);
+    }
+    Some(since)
 }
 
 /// Returns the state in which this leader may hibernate, if its whole log is committed and a quorum has
@@ -111,8 +147,8 @@ fn ready_to_hibernate(
 
 /// Returns whether a leader whose last quorum was `age` ago must not send heartbeats now.
 ///
-/// A leader that has lost its quorum may still reach some members. Renewing its lease there would keep a
-/// connected quorum from electing a new leader, so it alternately suspends and sends its heartbeats. This is
+/// A quorum may answer leader checks and yet acknowledge no heartbeat in time, because of a hung log or slow
+/// links. To let the others elect a new leader, it alternately suspends and sends its heartbeats. This is
 /// the rule of openraft's `quorum_loss_probe_interval`, which would mistake hibernation for a lost quorum.
 fn is_suspended(age: Option<Duration>, timings: &RaftTimings) -> bool {
     let since_expiry = age.and_then(|age| age.checked_sub(Duration::from_millis(timings.election_ms_max)));

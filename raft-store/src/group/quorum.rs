@@ -10,16 +10,18 @@
 //!   all members, and a voter without a leader asks the other voters for pre-votes, so the replicas that lack
 //!   a quorum know who is missing. A follower with a leader sends no requests.
 //!
-//! These facts are reported, and a leader without a quorum suspends its heartbeats. Safety does not depend on
-//! them.
+//! These facts are reported, and a leader that reaches no quorum [pauses replication](super::heartbeat).
+//! Safety does not depend on them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_types::{MemberId, NodeId, StateMachine};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, ServerState};
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::Group;
@@ -49,6 +51,13 @@ pub struct MemberContact {
     pub clock_skew: Option<Duration>,
 }
 
+/// Whether a leader may send heartbeats, entries and snapshots, all of which reset election timers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Replication {
+    Running,
+    Paused,
+}
+
 /// Records one replica's contact with a quorum and with each member.
 pub(crate) struct QuorumTracker {
     timeout: Duration,
@@ -57,6 +66,7 @@ pub(crate) struct QuorumTracker {
     forget_after: Duration,
     opened_at: Instant,
     state: Mutex<State>,
+    replication: watch::Sender<Replication>,
 }
 
 #[derive(Default)]
@@ -73,6 +83,8 @@ struct Exchange {
     asked_at: Instant,
     unanswered_since: Option<Instant>,
     answered_at: Option<Instant>,
+    /// When the member last answered a leader check, which it does even if its log hangs.
+    checked_at: Option<Instant>,
 }
 
 impl QuorumTracker {
@@ -82,6 +94,7 @@ impl QuorumTracker {
             forget_after: Duration::from_millis(2 * timings.quorum_probe_ms()),
             opened_at: Instant::now(),
             state: Mutex::default(),
+            replication: watch::Sender::new(Replication::Running),
         }
     }
 
@@ -133,7 +146,7 @@ impl QuorumTracker {
     pub fn on_request(&self, member: MemberId, now: Instant) {
         let members = &mut self.state.lock().members;
         members.retain(|_, exchange| now.duration_since(exchange.asked_at) <= self.forget_after);
-        let new = Exchange { asked_at: now, unanswered_since: None, answered_at: None };
+        let new = Exchange { asked_at: now, unanswered_since: None, answered_at: None, checked_at: None };
         let exchange = members.entry(member).or_insert(new);
         exchange.asked_at = now;
         exchange.unanswered_since.get_or_insert(now);
@@ -145,6 +158,45 @@ impl QuorumTracker {
             exchange.unanswered_since = None;
             exchange.answered_at = Some(Instant::now());
         }
+    }
+
+    /// Records that `member` has answered a leader check. While replication is paused, the checks replace the
+    /// heartbeats, so the answer also ends the member's silence.
+    pub fn on_check_answered(&self, member: MemberId) {
+        if let Some(exchange) = self.state.lock().members.get_mut(&member) {
+            exchange.checked_at = Some(Instant::now());
+        }
+        if self.is_paused() {
+            self.on_answer(member);
+        }
+    }
+
+    /// Returns whether `local` and the members that have answered anything within `time` are a quorum of each
+    /// set of `voters`. A refusal counts, because it takes a heartbeat to tell openraft of a later term.
+    pub fn reaches_quorum(&self, local: MemberId, voters: &[BTreeSet<MemberId>], time: Duration) -> bool {
+        let state = self.state.lock();
+        let is_recent =
+            |it: &Exchange| it.answered_at.max(it.checked_at).is_some_and(|at| at.elapsed() < time);
+        let answers =
+            |voter: &&MemberId| **voter == local || state.members.get(*voter).is_some_and(is_recent);
+        voters.iter().all(|voters| 2 * voters.iter().filter(answers).count() > voters.len())
+    }
+
+    /// Pauses or resumes replication.
+    pub(super) fn set_replication(&self, new: Replication) {
+        self.replication.send_if_modified(|current| std::mem::replace(current, new) != new);
+    }
+
+    /// Returns whether this leader must send nothing that resets an election timer.
+    pub fn is_paused(&self) -> bool {
+        *self.replication.borrow() == Replication::Paused
+    }
+
+    /// Waits until replication is not paused.
+    pub async fn wait_until_resumed(self: Arc<Self>) {
+        let mut replication = self.replication.subscribe();
+        // This cannot fail, because `self` holds the sender.
+        let _ = replication.wait_for(|current| *current == Replication::Running).await;
     }
 
     /// Returns the time since the replica last had a quorum or was opened, or `None` if it has one.
@@ -220,5 +272,26 @@ impl<M: StateMachine> Group<M> {
                 }
             })
             .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn leader_reaches_a_quorum_only_with_recent_answers_from_each_set_of_voters() {
+        let tracker = QuorumTracker::new(&RaftTimings::default());
+        let time = Duration::from_secs(1);
+        let voters = |last: u64| (1..=last).map(MemberId).collect::<BTreeSet<_>>();
+        let reaches = |sets: &[BTreeSet<MemberId>]| tracker.reaches_quorum(MemberId(1), sets, time);
+        (2..=5).for_each(|member| tracker.on_request(MemberId(member), Instant::now()));
+        tracker.on_check_answered(MemberId(2));
+        assert!(reaches(&[voters(3)]));
+        assert!(!reaches(&[voters(3), voters(5)]));
+        tracker.on_answer(MemberId(5));
+        assert!(reaches(&[voters(3), voters(5)]));
+        tokio::time::advance(time).await;
+        assert!(!reaches(&[voters(3)]));
     }
 }

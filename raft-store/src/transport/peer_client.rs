@@ -391,9 +391,13 @@ impl RaftNetworkV2<C> for PeerClient {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<C>, StreamingError<C>> {
+        let sending = async {
+            self.peers.quorum.clone().wait_until_resumed().await;
+            crate::transport::snapshot::send::send(self, vote, snapshot.snapshot).await
+        };
         tokio::select! {
             closed = cancel => Err(closed.into()),
-            sent = crate::transport::snapshot::send::send(self, vote, snapshot.snapshot) => sent,
+            sent = Box::pin(sending) => sent,
         }
     }
 

@@ -67,6 +67,7 @@ where
     client.backoff = (client.backoff * 2).clamp(BACKOFF_MIN, BACKOFF_MAX);
     let timeout = Duration::from_millis(client.timings().append_ms_max);
     let timeout = client.peers.faults.choose(failpoint::EARLY_APPEND_TIMEOUT, timeout, BACKOFF_MIN);
+    let resumed = client.peers.quorum.clone().wait_until_resumed();
     let mut pipeline = Some(Pipeline {
         catch_up_permits: PollSemaphore::new(client.peers.streams.catch_up_permits(client.peer.node)),
         next_permit: None,
@@ -82,12 +83,14 @@ where
         timer: Box::pin(sleep(timeout)),
     });
     // The pipeline ends after any result other than a match.
-    Box::pin(stream::poll_fn(move |cx| {
+    let results = stream::poll_fn(move |cx| {
         let Some(running) = &mut pipeline else { return Poll::Ready(None) };
         let result = ready!(running.poll_result(cx));
         pipeline.take_if(|_| !matches!(result, Some(Ok(Ok(_)))));
         Poll::Ready(result)
-    }))
+    });
+    // The wait is part of the stream, because openraft can cancel only that.
+    Box::pin(resumed.map(move |()| results).flatten_stream())
 }
 
 struct Pipeline<'s, S> {
@@ -178,7 +181,13 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> Pipeline<'_, S> {
             let Some(request) = self.next.take() else { return Ok(()) };
             let (bytes, is_large) = measure(&request);
             let is_on_shared_stream = matches!(self.stream, Some((StreamKind::Entries, _)));
-            let must_wait = self.in_flight.len() >= IN_FLIGHT_MAX
+            let is_paused = self.client.peers.quorum.is_paused();
+            if is_paused && self.in_flight.is_empty() {
+                // The next pipeline waits without holding entries or permits.
+                return Err(Status::aborted("replication is paused until a quorum answers this leader"));
+            }
+            let must_wait = is_paused
+                || self.in_flight.len() >= IN_FLIGHT_MAX
                 || self.in_flight.iter().map(|sent| sent.bytes).sum::<usize>() >= IN_FLIGHT_BYTES_MAX
                 || (is_large && is_on_shared_stream && !self.in_flight.is_empty())
                 || (request.entries.is_empty() && self.should_defer_commit());

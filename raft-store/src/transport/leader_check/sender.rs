@@ -185,6 +185,9 @@ impl Check {
         if matches!(result, Confirmed | OutOfSync) {
             peers.read_index_acks.record(*member, vote.leader_id.term, sequence);
         }
+        if result != NoAnswer {
+            peers.quorum.on_check_answered(*member);
+        }
         if hibernating_at.is_none() && result == Deposed {
             peers.faults.hit(code_probe::READ_CHECK_REFUSED);
         }

@@ -7,4 +7,5 @@
 mod cluster;
 mod hibernation;
 mod leader_checks;
+mod one_way_links;
 mod shared_streams;

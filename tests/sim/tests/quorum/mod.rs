@@ -90,7 +90,7 @@ fn replicas_report_exactly_the_quorum_and_the_silent_members_of_their_side() {
                 partition(&world, sides);
                 let since = Instant::now();
                 sleep(SETTLE_TIME).await;
-                // This covers both phases of a leader without a quorum: with and without heartbeats.
+                // The reports must stay right although a leader without a quorum sends no heartbeats.
                 for _ in 0..if sides.len() > 1 { 30 } else { 1 } {
                     roles.extend(check_reports(&world, sides, since));
                     sleep(Duration::from_millis(200)).await;
