@@ -1,20 +1,26 @@
 //! [`Reserver`], with which a node's gateway reserves keys at their leaders.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem::take;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use flotilla_proto::kv_v1::{Contender, Holder, ReserveRequest, ReserveResponse};
+use flotilla_types::limits::OTHER_USER_WAIT_MAX;
 use flotilla_types::{Bytes, ShardId};
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use crate::attempt::{AttemptOutcome, classify_reply};
 use crate::client::Client;
 use crate::context::ClientContext;
 use crate::retry::{ATTEMPT_TIMEOUT, AttemptTarget, CallOptions};
 use crate::retry_loop::{RetryableRequest, call_with_retry, rpc};
+
+/// How long an unreachable node may delay the next attempt.
+const RELEASE_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// The reservations of one holder. Dropping it releases them in the background. Only a node may use it.
 pub struct Reserver {
@@ -23,6 +29,8 @@ pub struct Reserver {
     latest_ms: Arc<AtomicU64>,
     /// The nodes that may have a reservation.
     addresses: Mutex<BTreeSet<Arc<str>>>,
+    /// Since when it has reserved keys that its user may not write.
+    rationed_since: Mutex<Option<Instant>>,
 }
 
 impl Reserver {
@@ -32,7 +40,7 @@ impl Reserver {
         let env = &client.context().env;
         let time_ms = env.clock.now_ms().max(latest_ms.load(Ordering::Relaxed).saturating_add(1));
         let holder = Holder { time_ms, nonce: env.random.next_u64() };
-        Self { client, holder, latest_ms, addresses: Mutex::default() }
+        Self { client, holder, latest_ms, addresses: Mutex::default(), rationed_since: Mutex::default() }
     }
 
     /// Returns the argument of [`Client::with_holder`] for the holder's writes.
@@ -43,6 +51,9 @@ impl Reserver {
     /// Reserves those of `keys` that it can get before `deadline`, with one request to each group. The
     /// requests take their lease and their flags from `terms`.
     pub fn reserve(&self, keys: Vec<Bytes>, terms: ReserveRequest, deadline: Instant) -> BoxFuture<'_, ()> {
+        if !terms.may_write && !keys.is_empty() {
+            self.rationed_since.lock().get_or_insert_with(Instant::now);
+        }
         Box::pin(async move {
             let send =
                 |keys: Vec<Bytes>| ReserveCall { reserver: self, keys, terms: terms.clone() }.send(deadline);
@@ -53,6 +64,39 @@ impl Reserver {
             join_all(calls).await;
         })
     }
+
+    /// Prepares another attempt. If other users no longer wait for keys that the holder may not write, this
+    /// releases all keys, and waits until the leaders would let them wait again or until `deadline`.
+    pub async fn rest(&mut self, deadline: Instant) {
+        if self.rationed_since.get_mut().take_if(|at| at.elapsed() >= OTHER_USER_WAIT_MAX).is_none() {
+            return;
+        }
+        let limit = Instant::now() + RELEASE_WAIT_MAX;
+        let mut releases = Vec::new();
+        for release in self.releases() {
+            releases.push(timeout_at(limit, release));
+        }
+        let rest_ms = join_all(releases).await.into_iter().flatten().max().unwrap_or(0);
+        sleep_until(deadline.min(Instant::now() + Duration::from_millis(rest_ms.into()))).await;
+    }
+
+    /// Returns a release for each node, which yields its `rest_ms`. If one is lost, the lease expires.
+    fn releases(&self) -> Vec<BoxFuture<'static, u32>> {
+        let connections = &self.client.context().connections;
+        let contender =
+            Contender { holder: Some(self.holder), account: self.client.account, ..Contender::default() };
+        let addresses = take(&mut *self.addresses.lock());
+        let mut releases: Vec<BoxFuture<'static, u32>> = Vec::new();
+        for address in &addresses {
+            let Ok(mut client) = connections.kv(address) else { continue };
+            let release = ReserveRequest { contender, ..ReserveRequest::default() };
+            let request = connections.request(release, ATTEMPT_TIMEOUT);
+            releases.push(Box::pin(async move {
+                client.reserve(request).await.map_or(0, |response| response.into_inner().rest_ms)
+            }));
+        }
+        releases
+    }
 }
 
 impl Drop for Reserver {
@@ -61,14 +105,9 @@ impl Drop for Reserver {
         if context.env.spawner.token().is_cancelled() || tokio::runtime::Handle::try_current().is_err() {
             return;
         }
-        let contender = Contender { holder: Some(self.holder), ..Contender::default() };
-        for address in self.addresses.get_mut().iter() {
-            let Ok(mut client) = context.connections.kv(address) else { continue };
-            let release = ReserveRequest { contender, ..ReserveRequest::default() };
-            let request = context.connections.request(release, ATTEMPT_TIMEOUT);
+        for release in self.releases() {
             context.env.spawner.spawn(async move {
-                // If the request is lost, the lease expires.
-                let _ = timeout(ATTEMPT_TIMEOUT, client.reserve(request)).await;
+                let _ = timeout(ATTEMPT_TIMEOUT, release).await;
             });
         }
     }

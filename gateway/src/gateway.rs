@@ -26,7 +26,6 @@ use crate::call::{Call, TIMEOUT_DEFAULT};
 use crate::error::{Error, Reason};
 use crate::network::GatewayNetwork;
 use crate::scan::SCANNED_VALUE_BYTES_MAX;
-use crate::turns::Turns;
 use crate::watch::OpenWatches;
 
 /// The size above which a request or a value goes through the large client.
@@ -64,7 +63,6 @@ struct Inner {
     holders: Client,
     /// The logical clock of the holders; see [`Reserver::new`].
     holders_latest_ms: Arc<AtomicU64>,
-    turns: Turns,
     /// That of the small client. Its spawner runs the tasks of all clients, and the watches.
     env: Environment,
     /// Stops with the node, after the clients' tasks.
@@ -141,7 +139,6 @@ impl Gateway {
         Self(Arc::new(Inner {
             holders: large.with_own_queues(&options),
             holders_latest_ms: Arc::default(),
-            turns: Turns::default(),
             small,
             large,
             watches,
@@ -244,11 +241,6 @@ impl Gateway {
     /// Returns the client whose routes the transactions with gets use.
     pub(crate) fn large_client(&self) -> &Client {
         &self.0.large
-    }
-
-    /// Returns the queues of the readers that reserve prefixes which they may not write.
-    pub(crate) fn turns(&self) -> &Turns {
-        &self.0.turns
     }
 
     /// Returns a new holder of reservations for the user of `call`.

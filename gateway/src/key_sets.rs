@@ -26,7 +26,6 @@ use crate::error::{Error, Reason};
 use crate::gateway::{Gateway, Size};
 use crate::operations::Memory;
 use crate::scan::check_bounds;
-use crate::turns::Turn;
 
 /// The first lease. Only progress renews it, so an unavailable group does not stop the writers of the others.
 const LEASE_MIN: Duration = Duration::from_secs(1);
@@ -50,7 +49,8 @@ pub struct KeySetReader {
     key_sets: BTreeMap<ShardId, KeySet>,
     attempts: usize,
     lease: Option<Lease>,
-    turn: Option<Turn>,
+    /// When it stops waiting for its user's ration. See [`Reserver::rest`].
+    rest_deadline: Instant,
 }
 
 struct Lease {
@@ -83,7 +83,7 @@ impl Gateway {
             key_sets: BTreeMap::new(),
             attempts: 0,
             lease: None,
-            turn: None,
+            rest_deadline: call.deadline(),
         })
     }
 }
@@ -107,11 +107,13 @@ impl KeySetReader {
             );
             return Err(Error::new(Reason::Overloaded, message));
         }
+        if let Some(lease) = &mut self.lease {
+            let started = Instant::now();
+            lease.reserver.rest(self.rest_deadline).await;
+            // No writer has waited meanwhile.
+            lease.granted_at += started.elapsed();
+        }
         if self.attempts > 0 {
-            if self.turn.is_none() && !self.prefixes.iter().all(|prefix| self.call.caller.may_write(prefix)) {
-                let nodes = self.gateway.topology().registry.nodes.len();
-                self.turn = Some(self.gateway.turns().take(self.call.caller.account(), nodes).await?);
-            }
             self.reserve().await;
         }
         self.attempts += 1;

@@ -46,7 +46,6 @@ mod scan;
 #[cfg(test)]
 mod tests;
 mod translate;
-mod turns;
 mod watch;
 
 pub use call::{Call, TIMEOUT_DEFAULT};

@@ -48,6 +48,14 @@ impl KeyReservation {
         join(writable, self.reserver.reserve(others, terms, deadline)).await;
     }
 
+    /// Prepares another attempt, which must acquire its keys again. See [`Reserver::rest`].
+    pub async fn rest(&mut self, deadline: Instant) {
+        let started = Instant::now();
+        self.reserver.rest(deadline).await;
+        // A rest does not make the leases longer.
+        self.started += started.elapsed();
+    }
+
     /// Keeps the keys that are acquired from now on from expiring. That can delay their readers too.
     pub fn pause_clocks(&mut self) {
         self.pauses_clock = true;

@@ -15,6 +15,9 @@
 //! users wait only briefly for a key that the caller may not write, so slow work can lose to them until its
 //! deadline.
 //!
+//! Work that writes nothing only needs its keys to be as loaded at one instant, which may precede its last
+//! run. Its retries therefore load atomically, and validate further keys as soon as they are loaded.
+//!
 //! An attempt keeps no value from an earlier one, and no batch joins after the first read. Every read is
 //! therefore made between the request and the reply of each batch.
 
@@ -36,6 +39,8 @@ use super::overlay::{Need, Overlay};
 /// The runs after which an attempt halves its batches with each further run. A script that finds its keys one
 /// by one then does not repeat the work of all others.
 const SHARED_RUNS_MAX: usize = 8;
+/// The runs of an attempt that may be followed by a validation. A long chain of keys would need too many.
+const VALIDATED_RUNS_MAX: usize = 4;
 /// The conflicts after which each further one halves the batches, which may succeed apart.
 const SHARED_CONFLICTS_MAX: usize = 2;
 /// The attempts that a batch loses to expiry before it pauses clocks, which delays the readers of its keys.
@@ -87,9 +92,9 @@ impl<'a> Execution<'a> {
         }
     }
 
-    /// Returns whether another writer has made an attempt fail.
+    /// Returns whether another writer has made an attempt fail, and keys had to be reserved.
     pub fn has_conflicted(&self) -> bool {
-        self.conflicts > 0
+        self.conflicts > 0 && self.reservation.is_some()
     }
 
     /// Returns the outcomes of the first batches, of which there is at least one. The others had no effect.
@@ -106,9 +111,15 @@ impl<'a> Execution<'a> {
                 Ok(None) => {
                     self.conflicts += 1;
                     self.was_read_only = !self.overlay.has_writes();
-                    self.reserve_keys();
+                    // One atomic load is enough for a script that only reads the same keys again.
+                    if self.conflicts > 1 || !self.only_reads() || !batch::has_script(self.batches) {
+                        self.reserve_keys();
+                    }
                     self.pause_clocks_if_keys_keep_expiring(started);
                     self.replace_overlay(self.overlay.for_retry());
+                    if let Some(reservation) = &mut self.reservation {
+                        reservation.rest(self.deadline).await;
+                    }
                 }
                 Err(error) if self.batches.len() > 1 && may_be_caused_by_one_part(&error) => {
                     self.halve();
@@ -182,6 +193,13 @@ impl<'a> Execution<'a> {
             if let Some(outcomes) = outcomes.take().filter(|_| self.overlay.is_run_valid()) {
                 return Ok(outcomes);
             }
+            // A failure decides nothing, because the next run may not need the same keys.
+            if (1..=VALIDATED_RUNS_MAX).contains(&runs)
+                && self.only_reads()
+                && matches!(self.commit().await, Ok(true))
+            {
+                self.overlay.mark_validated();
+            }
             runs += 1;
             if runs > SHARED_RUNS_MAX {
                 self.halve();
@@ -189,6 +207,11 @@ impl<'a> Execution<'a> {
             let overlay = take(&mut self.overlay);
             (self.overlay, outcomes) = self.executor.run_batches(overlay, self.batches, deadline).await?;
         }
+    }
+
+    /// Returns whether neither the previous attempt nor the latest run had writes or watches.
+    fn only_reads(&self) -> bool {
+        self.was_read_only && !self.overlay.has_writes() && self.first.watches.is_empty()
     }
 
     /// Returns whether the only batch has a script, which may not read all keys that were loaded for it.

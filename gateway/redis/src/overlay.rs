@@ -120,6 +120,8 @@ pub(super) struct Overlay {
     /// Whether a run has begun, has guessed no value, and no load has contradicted its guesses.
     is_run_valid: bool,
     observed: HashMap<Bytes, (Need, Observed)>,
+    /// The observations of an earlier run that held at one instant after the latest load.
+    validated: HashMap<Bytes, (Need, Observed)>,
     /// The size of the observed keys. A script makes up its keys, so its request does not bound them.
     observed_bytes: usize,
     writes: HashMap<Bytes, Write>,
@@ -448,6 +450,7 @@ impl Overlay {
     pub fn load(&mut self, gets: impl IntoIterator<Item = ((Bytes, Need), Reply)>) -> Result<usize, Error> {
         let before = self.loaded_bytes;
         self.reads += 1;
+        self.validated.clear();
         let gets: Vec<_> = gets.into_iter().collect();
         let is_kept = |need: Need, value: &Bytes| need == Need::Value || value.len() <= SMALL_VALUE_BYTES_MAX;
         // The values are slices of one message, so one that is kept would keep the others in memory too.
@@ -472,14 +475,21 @@ impl Overlay {
         Ok(self.loaded_bytes - before)
     }
 
+    /// Records that the comparisons of [`Self::to_txn`] have held, with no key missing.
+    pub fn mark_validated(&mut self) {
+        self.validated.clone_from(&self.observed);
+    }
+
     /// Returns the transaction that commits the run if `watches` hold too. Returns `None` if none is needed,
-    /// because nothing was written and all observations come from one atomic read.
+    /// because nothing was written and all observations come from one atomic read or one validation.
     pub fn to_txn(&self, watches: &[Compare]) -> Option<Txn> {
         let observed =
             || self.observed.iter().filter_map(|(key, (_, how))| Some((key, *how, self.loaded.get(key)?)));
         let first_read = observed().next().map(|(.., loaded)| loaded.read);
         let is_one_read = observed().all(|(.., loaded)| Some(loaded.read) == first_read);
-        if self.writes.is_empty() && watches.is_empty() && is_one_read {
+        let is_validated =
+            observed().all(|(key, how, _)| self.validated.get(key).is_some_and(|(_, held)| how <= *held));
+        if self.writes.is_empty() && watches.is_empty() && (is_one_read || is_validated) {
             return None;
         }
         // A key that has not changed since `WATCH` has not changed since it was loaded either.
@@ -526,6 +536,25 @@ fn too_many_bytes(verb: &str, bytes_max: usize, what: &str) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn validation_covers_only_what_was_observed_and_ends_with_the_next_load() {
+        let keys = ["a", "b"].map(Bytes::from);
+        let get =
+            |key: &Bytes| [((key.clone(), Need::Value), Reply { value: Some(key.clone()), ..Reply::ok() })];
+        let mut overlay = Overlay::new(0);
+        for key in &keys {
+            overlay.load(get(key)).unwrap();
+            overlay.exists(key).unwrap();
+        }
+        overlay.mark_validated();
+        assert!(overlay.to_txn(&[]).is_none());
+        overlay.get(&keys[0]).unwrap();
+        assert!(overlay.to_txn(&[]).is_some());
+        overlay.mark_validated();
+        overlay.load(get(&keys[1])).unwrap();
+        assert!(overlay.to_txn(&[]).is_some());
+    }
 
     #[test]
     fn keys_count_towards_the_limits_of_a_run() {

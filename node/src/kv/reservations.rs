@@ -10,12 +10,15 @@
 //! - No transaction waits with intents, for which the holder's reads may be waiting. Its coordinator waits
 //!   before the first attempt, and a participant refuses a `Prepare` at once.
 //! - A request waits only briefly for another user's reservation of a key that this user may not write.
+//!   Such reservations are [rationed](rations), and holders that have no others share their keys.
 //! - A holder may reserve prefixes instead of keys. That is like reserving every key that starts with one.
 //!
 //! A holder whose keys keep expiring also [pauses their clocks](pause).
 
 mod pause;
+mod rations;
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,6 +40,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::pause::Pause;
 pub(super) use self::pause::end_holds;
+use self::rations::Rations;
 use super::REQUEST_BYTES_MIN;
 use super::command_handler::{CommandHandler, RoutedCommand, timeout};
 use super::lock_queue::Ticket;
@@ -74,6 +78,8 @@ struct Table {
     prefix_lengths: BTreeMap<usize, usize>,
     leases: BTreeMap<Holder, Lease>,
     pauses: BTreeMap<(GroupId, Holder), Pause>,
+    /// The search for a blocker charges them.
+    rations: RefCell<Rations>,
     /// The highest [`Holder::time_ms`] so far.
     latest_ms: u64,
 }
@@ -190,23 +196,29 @@ impl Table {
                 let recheck_at = match lease.account == waiter.account || lease.writable.contains(reserved) {
                     true => waiter.deadline(),
                     false if Instant::now() >= ignores_others_at => return None,
-                    // The gateways ration these grants, so each must delay others for a bounded time.
-                    false if lease.scope == Scope::Prefixes => {
-                        let ends_at = granted_at.map(|at| at + OTHER_USER_WAIT_MAX);
-                        ends_at.filter(|at| Instant::now() < *at)?.min(ignores_others_at)
+                    false => {
+                        let ends_at =
+                            self.rations.borrow_mut().delay(lease.account, *holder, (*granted_at)?)?;
+                        ends_at.min(ignores_others_at)
                     }
-                    false => ignores_others_at,
                 };
                 Some(Blocker { ended: lease.ended.clone(), recheck_at })
             })
         })
     }
 
-    /// Grants `keys` to `holder`, and returns those that it did not have.
-    fn grant(&mut self, holder: Holder, keys: &[Bytes]) -> Vec<Bytes> {
+    /// Returns whether `request` only reads its keys, and `other` does too.
+    fn may_share(&self, request: &ReserveRequest, other: Holder) -> bool {
+        !request.may_write
+            && !request.pauses_clock
+            && self.leases.get(&other).is_some_and(|lease| lease.writable.is_empty())
+    }
+
+    /// Grants the request's keys to `holder`, and returns those that it did not have.
+    fn grant(&mut self, holder: Holder, request: &ReserveRequest) -> Vec<Bytes> {
         let now = Instant::now();
         let mut new_keys = Vec::new();
-        for key in keys {
+        for key in &request.keys {
             if let Some(granted_at) = self.grants.get_mut(&(key.clone(), holder))
                 && granted_at.is_none()
             {
@@ -214,12 +226,16 @@ impl Table {
                 new_keys.push(key.clone());
             }
         }
+        if !request.may_write && !new_keys.is_empty() {
+            self.rations.get_mut().count(request.contender.account, holder, now);
+        }
         new_keys
     }
 
     fn release(&mut self, holder: Holder) {
         let Some(lease) = self.leases.remove(&holder) else { return };
         self.pauses.retain(|(_, owner), _| *owner != holder);
+        self.rations.get_mut().release(lease.account, holder);
         for key in lease.keys {
             if lease.scope == Scope::Prefixes {
                 self.prefix_lengths.entry(key.len()).and_modify(|count| *count -= 1);
@@ -287,9 +303,9 @@ impl Reservations {
                 let mut table = self.table.lock();
                 let Some(lease) = table.leases.get_mut(&holder) else { return Ok(Vec::new()) };
                 lease.expires_at = lease.expires_at.max(now + duration);
-                match table.blocker(&waiter, &request.keys, |_, _| true) {
+                match table.blocker(&waiter, &request.keys, |other, _| !table.may_share(request, other)) {
                     Some(blocker) => blocker,
-                    None => return Ok(table.grant(holder, &request.keys)),
+                    None => return Ok(table.grant(holder, request)),
                 }
             };
             waiter
@@ -375,7 +391,9 @@ impl CommandHandler {
         let holder = request.contender.holder.ok_or_else(|| invalid(gid, "the reservation has no holder"))?;
         if request.keys.is_empty() {
             self.txns.reservations().release(holder);
-            return Ok(ReserveResponse::default());
+            let rest_ms =
+                self.txns.reservations().table.lock().rations.get_mut().rest_ms(request.contender.account);
+            return Ok(ReserveResponse { rest_ms, ..ReserveResponse::default() });
         }
         let group = self.group(gid)?;
         let omitted_shards = self.retain_served(&group, &mut request.keys)?;
@@ -404,7 +422,7 @@ impl CommandHandler {
             self.txns.reservations().release(holder);
         }
         let latest_ms = self.txns.reservations().table.lock().latest_ms;
-        Ok(ReserveResponse { refusal: None, omitted_shards, latest_ms })
+        Ok(ReserveResponse { refusal: None, omitted_shards, latest_ms, rest_ms: 0 })
     }
 
     /// Makes the shards of `request` track its prefixes. If that fails, writes of other keys can cost the
@@ -506,6 +524,11 @@ mod tests {
         Contender { holder, account, age_ms: 0, timeout_ms: 2000 }
     }
 
+    fn request(holder: Holder, account: Account, key: &'static str, lease_ms: u32) -> ReserveRequest {
+        let contender = contender(Some(holder), account);
+        ReserveRequest { gid: 1, contender, keys: vec![key.into()], lease_ms, ..ReserveRequest::default() }
+    }
+
     impl Fixture {
         fn new() -> Self {
             let pools = PoolShares { shares: Shares::default(), memory: MemoryBudget::default() };
@@ -513,14 +536,14 @@ mod tests {
         }
 
         async fn acquire(&self, holder: Holder, account: Account, key: &'static str, lease_ms: u32) -> u128 {
-            let contender = contender(Some(holder), account);
-            let request = ReserveRequest {
-                gid: 1,
-                contender,
-                keys: vec![key.into()],
-                lease_ms,
-                ..ReserveRequest::default()
-            };
+            self.send(holder, request(holder, account, key, lease_ms)).await
+        }
+
+        async fn acquire_writable(&self, holder: Holder, account: Account, key: &'static str) -> u128 {
+            self.send(holder, ReserveRequest { may_write: true, ..request(holder, account, key, 0) }).await
+        }
+
+        async fn send(&self, holder: Holder, request: ReserveRequest) -> u128 {
             self.reservations.acquire(&self.pools, holder, &request).await.expect("a grant");
             self.started.elapsed().as_millis()
         }
@@ -538,8 +561,8 @@ mod tests {
         fixture.acquire(holder(1), USER, "k", 0).await;
         sleep(Duration::from_millis(10)).await;
         let times = tokio::join!(
-            fixture.acquire(holder(3), USER, "k", 0),
-            fixture.acquire(holder(2), USER, "k", 0),
+            fixture.acquire_writable(holder(3), USER, "k"),
+            fixture.acquire_writable(holder(2), USER, "k"),
             fixture.write(contender(None, USER), "k"),
             fixture.write(contender(None, USER), "other"),
         );
@@ -550,10 +573,19 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn readers_share_a_key_but_wait_for_a_writer() {
+        let fixture = Fixture::new();
+        fixture.acquire(holder(1), USER, "k", 0).await;
+        assert_eq!(fixture.acquire(holder(2), USER, "k", 0).await, 0);
+        assert_eq!(fixture.acquire_writable(holder(3), OTHER_USER, "k").await, 250);
+        assert_eq!(fixture.acquire(holder(4), USER, "k", 0).await, 500);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn older_holder_takes_a_key_from_a_younger_one() {
         let fixture = Fixture::new();
         fixture.acquire(holder(2), USER, "k", 0).await;
-        assert_eq!(fixture.acquire(holder(1), USER, "k", 0).await, 0);
+        assert_eq!(fixture.acquire_writable(holder(1), USER, "k").await, 0);
         sleep(Duration::from_millis(10)).await;
         let may_prepare =
             |contender: Contender| fixture.reservations.check(&contender, [&Bytes::from("k")]).is_ok();
@@ -567,19 +599,13 @@ mod tests {
     async fn other_users_wait_in_full_only_for_keys_that_the_holder_may_write() {
         let fixture = Fixture::new();
         fixture.acquire(holder(1), USER, "readable", 1000).await;
-        let request = ReserveRequest {
-            contender: contender(Some(holder(1)), USER),
-            keys: vec!["writable".into()],
-            may_write: true,
-            ..ReserveRequest::default()
-        };
-        fixture.reservations.acquire(&fixture.pools, holder(1), &request).await.expect("a grant");
+        fixture.acquire_writable(holder(1), USER, "writable").await;
         sleep(Duration::from_millis(10)).await;
         let times = tokio::join!(
             fixture.write(contender(None, OTHER_USER), "readable"),
             fixture.write(contender(None, OTHER_USER), "writable"),
         );
-        assert_eq!(times, (Ok(510), Ok(1000)));
+        assert_eq!(times, (Ok(500), Ok(1000)));
     }
 
     #[tokio::test(start_paused = true)]
@@ -595,11 +621,14 @@ mod tests {
         for clock_ms in [1, 2] {
             assert_eq!(reservations.table.lock().pause(gid, holder(1), clock_ms).is_some(), clock_ms == 1);
         }
-        sleep(Duration::from_secs(1)).await;
+        sleep(Duration::from_millis(400)).await;
         for account in [USER, OTHER_USER] {
             let request = contender(None, account);
             assert!(is_stopped(request, "k") && !is_stopped(request, "other"));
-            assert_eq!(is_stopped(Contender { age_ms: 500, ..request }, "k"), account == USER);
+            assert_eq!(
+                is_stopped(Contender { age_ms: 300, timeout_ms: 600, ..request }, "k"),
+                account == USER
+            );
         }
         assert!(!is_stopped(contender(Some(holder(1)), USER), "k"));
         let times = || [Some(holder(1)), Some(holder(2)), None].map(|it| reservations.timestamp(gid, it, 99));
@@ -640,12 +669,12 @@ mod tests {
         fixture.acquire(holder(1), USER, "k", u32::MAX).await;
         sleep(Duration::from_millis(10)).await;
         let times = tokio::join!(
-            fixture.acquire(holder(2), OTHER_USER, "k", 0),
+            fixture.acquire_writable(holder(2), OTHER_USER, "k"),
             fixture.write(contender(None, OTHER_USER), "k"),
             fixture.write(Contender { timeout_ms: 100, ..contender(None, OTHER_USER) }, "k"),
             fixture.write(contender(None, USER), "k"),
             fixture.write(Contender { timeout_ms: 60_000, ..contender(None, USER) }, "k"),
         );
-        assert_eq!(times, (510, Ok(510), Ok(60), Err(Code::KeyReserved), Ok(LEASE_MAX.as_millis())));
+        assert_eq!(times, (500, Ok(500), Ok(60), Err(Code::KeyReserved), Ok(LEASE_MAX.as_millis())));
     }
 }

@@ -245,14 +245,31 @@ async fn window_that_conflicts_in_spite_of_reservations_is_split() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn script_that_writes_nothing_conflicts_only_once_even_if_reservations_are_ignored() {
+async fn script_that_writes_nothing_conflicts_only_once_and_reserves_nothing() {
     let fixture = Fixture::new();
     fixture.state().after_load = Some(|state| {
         assert!(state.loads < 20, "the script starves");
+        assert!(state.reserved.is_empty());
         state.put("{a}", "0");
     });
     assert_eq!(fixture.eval("return #redis.call('mget', '{a}', '{b}')", &[]).await, done(2));
     assert_eq!(fixture.loads_and_commits(), (3, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn script_that_writes_nothing_is_validated_before_the_last_run_of_its_retry() {
+    let fixture = Fixture::new();
+    for (key, value) in [("pointer", "old"), ("old", "1"), ("new", "2")] {
+        fixture.state().put(key, value);
+    }
+    fixture.state().after_load = Some(|state| {
+        state.put("pointer", "new");
+        state.after_load = None;
+    });
+    // The microseconds of the time tell how many validations have preceded the run.
+    let text = "return redis.call('get', redis.call('get', KEYS[1])) + redis.call('time')[2]";
+    assert_eq!(fixture.eval(text, &["pointer"]).await, done(2002));
+    assert_eq!(fixture.state().validations, 2);
 }
 
 #[tokio::test(start_paused = true)]

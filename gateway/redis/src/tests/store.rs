@@ -20,7 +20,8 @@ use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use tonic::body::Body;
 
-/// The network and the clock of a gateway. The clock advances by a second with each load.
+/// The network and the clock of a gateway. The clock advances by a second with each load, and by a
+/// millisecond with each validation.
 #[derive(Clone, Default)]
 pub(super) struct Store(pub Arc<Mutex<State>>);
 
@@ -33,6 +34,8 @@ pub(super) struct State {
     pub loads: u64,
     /// The requests that write, whether or not their comparisons held.
     pub commits: u64,
+    /// The requests that only compare keys.
+    pub validations: u64,
     pub reserved: BTreeSet<Bytes>,
     /// What other clients do after each load.
     pub after_load: Option<fn(&mut State)>,
@@ -52,7 +55,9 @@ impl State {
         let reply = self.apply(op);
         if !op.is_read_only() {
             self.commits += 1;
-        } else if !matches!(&op.kind, Some(Kind::Txn(txn)) if txn.then_ops.is_empty()) {
+        } else if matches!(&op.kind, Some(Kind::Txn(txn)) if txn.then_ops.is_empty()) {
+            self.validations += 1;
+        } else {
             self.loads += 1;
             if let Some(after_load) = self.after_load {
                 after_load(self);
@@ -163,6 +168,7 @@ impl Network for Store {
 
 impl Clock for Store {
     fn now_ms(&self) -> u64 {
-        1000 * (1000 + self.0.lock().loads)
+        let state = self.0.lock();
+        1000 * (1000 + state.loads) + state.validations
     }
 }

@@ -106,6 +106,45 @@ fn peer_client(world: &World, client: &Client) -> Client {
 }
 
 #[test]
+fn slow_readers_succeed_and_leave_another_user_most_of_its_writes() {
+    const READ_TIME: Duration = Duration::from_millis(300);
+    simulate(async |world, client| {
+        let node = peer_client(&world, &client).with_account(7);
+        let write_until = async |end: Instant| {
+            let mut writes = 0;
+            while Instant::now() < end {
+                client.increment("hot", 1).await.expect("an increment");
+                sleep(Duration::from_millis(50)).await;
+                writes += 1;
+            }
+            writes
+        };
+        let value = async || client.get("hot").await.expect("a read").expect("the counter").value;
+        let read_until = async |end: Instant| {
+            while Instant::now() < end {
+                let deadline = Instant::now() + Duration::from_secs(10);
+                let mut reserver = Reserver::new(node.clone(), Arc::default());
+                for attempt in 1..=5 {
+                    assert!(attempt < 5, "the reader starves");
+                    let terms = ReserveRequest { lease_ms: 1000, ..ReserveRequest::default() };
+                    reserver.reserve(vec!["hot".into()], terms, deadline).await;
+                    let before = value().await;
+                    sleep(READ_TIME).await;
+                    if value().await == before {
+                        break;
+                    }
+                    reserver.rest(deadline).await;
+                }
+            }
+        };
+        let alone: usize = Box::pin(write_until(Instant::now() + Duration::from_secs(2))).await;
+        let end = Instant::now() + Duration::from_secs(10);
+        let (writes, _) = Box::pin(join(write_until(end), join(read_until(end), read_until(end)))).await;
+        assert!(writes >= 4 * alone, "{writes} writes in 10 s, but {alone} in 2 s without readers");
+    });
+}
+
+#[test]
 fn held_key_delays_only_its_own_readers() {
     const TTL: Duration = Duration::from_millis(500);
     simulate(async |world, client| {
