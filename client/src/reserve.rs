@@ -66,7 +66,7 @@ impl Reserver {
     }
 
     /// Prepares another attempt. If other users no longer wait for keys that the holder may not write, this
-    /// releases all keys, and waits until the leaders would let them wait again or until `deadline`.
+    /// releases all keys, and waits for its user's next ration if that comes before `deadline`.
     pub async fn rest(&mut self, deadline: Instant) {
         if self.rationed_since.get_mut().take_if(|at| at.elapsed() >= OTHER_USER_WAIT_MAX).is_none() {
             return;
@@ -77,7 +77,10 @@ impl Reserver {
             releases.push(timeout_at(limit, release));
         }
         let rest_ms = join_all(releases).await.into_iter().flatten().max().unwrap_or(0);
-        sleep_until(deadline.min(Instant::now() + Duration::from_millis(rest_ms.into()))).await;
+        let rested_at = Instant::now() + Duration::from_millis(rest_ms.into());
+        if rested_at < deadline {
+            sleep_until(rested_at).await;
+        }
     }
 
     /// Returns a release for each node, which yields its `rest_ms`. If one is lost, the lease expires.
