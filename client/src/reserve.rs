@@ -27,6 +27,8 @@ pub struct Reserver {
     client: Client,
     holder: Holder,
     latest_ms: Arc<AtomicU64>,
+    /// The latest time at which a key was held since the holds were last aligned, or 0.
+    held_at_ms: AtomicU64,
     /// The nodes that may have a reservation.
     addresses: Mutex<BTreeSet<Arc<str>>>,
     /// Since when it has reserved keys that its user may not write.
@@ -40,7 +42,30 @@ impl Reserver {
         let env = &client.context().env;
         let time_ms = env.clock.now_ms().max(latest_ms.load(Ordering::Relaxed).saturating_add(1));
         let holder = Holder { time_ms, nonce: env.random.next_u64() };
-        Self { client, holder, latest_ms, addresses: Mutex::default(), rationed_since: Mutex::default() }
+        Self {
+            client,
+            holder,
+            latest_ms,
+            held_at_ms: AtomicU64::new(0),
+            addresses: Mutex::default(),
+            rationed_since: Mutex::default(),
+        }
+    }
+
+    /// Gives a new holder the place just before `other`, for which it works and so must not wait.
+    pub fn ahead_of(mut self, other: Holder) -> Self {
+        self.holder = Holder { nonce: other.nonce.saturating_sub(1), ..other };
+        self
+    }
+
+    /// Brings `keys` to one time if they have just been held, which each shard does at its own time.
+    pub async fn align_holds(&self, keys: Vec<Bytes>, deadline: Instant) {
+        let advance_to_ms = self.held_at_ms.swap(0, Ordering::Relaxed);
+        if advance_to_ms != 0 && keys.len() > 1 {
+            // This reserves nothing, so it must not count as rationed.
+            let terms = ReserveRequest { advance_to_ms, may_write: true, ..ReserveRequest::default() };
+            self.reserve(keys, terms, deadline).await;
+        }
     }
 
     /// Returns the argument of [`Client::with_holder`] for the holder's writes.
@@ -151,6 +176,7 @@ impl<'a> ReserveCall<'a> {
                 return omitted;
             };
             self.reserver.latest_ms.fetch_max(response.latest_ms, Ordering::Relaxed);
+            self.reserver.held_at_ms.fetch_max(response.held_at_ms, Ordering::Relaxed);
             for key in &self.keys {
                 if let Some(shard) = view.shard(key)
                     && response.omitted_shards.binary_search(&shard.get()).is_ok()

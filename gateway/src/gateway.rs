@@ -2,7 +2,7 @@
 //! and `lock`.
 
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use flotilla_client::{Admin, Client, ClientOptions, Reserver, TopologyView};
@@ -14,6 +14,7 @@ use flotilla_server::metrics::RequestMetrics;
 use flotilla_server::quota::NodeQuota;
 use flotilla_server::shares::UserQueue;
 use flotilla_types::limits::VALUE_BYTES_MAX;
+use flotilla_types::shares::Account;
 use flotilla_types::{ClusterId, NodeId};
 use futures::stream::{BoxStream, StreamExt};
 use tokio::sync::watch;
@@ -74,6 +75,23 @@ struct Inner {
     calls: TaskTracker,
     large_writers: UserQueue,
     metrics: GatewayMetrics,
+}
+
+impl Inner {
+    fn reserver(&self, account: Account) -> Reserver {
+        Reserver::new(self.holders.clone().with_account(account), self.holders_latest_ms.clone())
+    }
+}
+
+/// Creates holders of reservations, without keeping its gateway alive. Cheap to clone.
+#[derive(Clone, Default)]
+pub struct Reservers(Weak<Inner>);
+
+impl Reservers {
+    /// Returns a new holder for the user with `account`, unless the gateway is gone.
+    pub fn create(&self, account: Account) -> Option<Reserver> {
+        self.0.upgrade().map(|gateway| gateway.reserver(account))
+    }
 }
 
 /// The requests of a gateway's gRPC and HTTP users. Cheap to clone.
@@ -245,10 +263,12 @@ impl Gateway {
 
     /// Returns a new holder of reservations for the user of `call`.
     pub(crate) fn reserver(&self, call: &Call) -> Reserver {
-        Reserver::new(
-            self.0.holders.clone().with_account(call.caller.account()),
-            self.0.holders_latest_ms.clone(),
-        )
+        self.0.reserver(call.caller.account())
+    }
+
+    /// Returns the handle with which the node's own services reserve keys.
+    pub fn reservers(&self) -> Reservers {
+        Reservers(Arc::downgrade(&self.0))
     }
 
     /// Returns the client for watches, which has the default time limit.

@@ -42,10 +42,11 @@ impl KeyReservation {
         let deadline = now + deadline.saturating_duration_since(now) / 2;
         let terms = ReserveRequest { lease_ms, pauses_clock: self.pauses_clock, ..ReserveRequest::default() };
         let (writable, others): (Vec<_>, Vec<_>) =
-            keys.into_iter().partition(|key| self.call.caller.may_write(key));
+            keys.iter().cloned().partition(|key| self.call.caller.may_write(key));
         let writable =
             self.reserver.reserve(writable, ReserveRequest { may_write: true, ..terms.clone() }, deadline);
         join(writable, self.reserver.reserve(others, terms, deadline)).await;
+        self.reserver.align_holds(keys, deadline).await;
     }
 
     /// Prepares another attempt, which must acquire its keys again. See [`Reserver::rest`].

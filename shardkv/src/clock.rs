@@ -146,6 +146,7 @@ impl ShardState {
         if self.clock.offset_ms != 0 {
             self.time_ms = self.unix_time_ms();
             self.clock.offset_ms = 0;
+            self.removed_deadlines_ms.clear();
             self.clock.resets = self.clock.resets.wrapping_add(1);
         }
         add_ranges(&mut self.clock.used, dumped.used.iter().copied());

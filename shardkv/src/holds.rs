@@ -34,8 +34,10 @@ type KeyHash = [u8; 8];
 
 impl ShardKv {
     /// Holds are advisory, so this skips a shard that the group does not serve or that has too many.
+    /// The reply's `time_ms` is the latest Unix time at which a hold began.
     pub(crate) fn hold_expiry(&mut self, request: HoldExpiry) -> Reply {
-        let HoldExpiry { holder, keys, now_ms, account } = request;
+        let HoldExpiry { holder, keys, now_ms, account, advances } = request;
+        let mut latest_ms = 0;
         if keys.is_empty() {
             let has_hold = |shard: &ShardId| self.state(*shard).holds.iter().any(|it| it.holder == holder);
             let shards: Vec<ShardId> = self.expiring.iter().copied().filter(has_hold).collect();
@@ -50,6 +52,10 @@ impl ShardKv {
             for (shard, hashes) in by_shard {
                 self.change_served(shard, |state| {
                     state.time_ms = state.time_at(now_ms);
+                    if advances {
+                        return state.advance_holds(holder, &hashes, now_ms);
+                    }
+                    latest_ms = state.unix_time_ms().max(latest_ms);
                     // A new attempt must see all its keys at one time, also if some have left their hold.
                     state.shrink_holds(&hashes, |hold| hold.holder == holder);
                     let key_hashes = hashes.into_iter().flatten().collect();
@@ -57,7 +63,7 @@ impl ShardKv {
                 });
             }
         }
-        Reply::ok()
+        Reply { time_ms: latest_ms, ..Reply::ok() }
     }
 
     /// Applies [`ShardState::free_keys`] to `shard`, before a command uses `keys`.
@@ -129,6 +135,18 @@ impl ShardState {
     /// Makes `Expire` due when the oldest hold lapses. A shard with holds thus always counts as expiring.
     pub(crate) fn schedule_end_of_holds(&mut self) {
         self.lower_next_expiry(self.holds.first().map_or(0, lapses_at_ms));
+    }
+
+    fn advance_holds(&mut self, holder: u64, hashes: &BTreeSet<KeyHash>, now_ms: u64) {
+        let time_ms = self.to_replicated_ms(now_ms);
+        self.lower_next_expiry(self.holds.first().map_or(0, |hold| hold.time_ms.saturating_add(1)));
+        for hold in &mut self.holds {
+            if hold.holder == holder && hashes.iter().any(|hash| contains(hold, hash)) {
+                hold.time_ms = hold.time_ms.max(time_ms);
+            }
+        }
+        self.holds.sort_by_key(|hold| hold.time_ms);
+        self.shrink_holds(hashes, |hold| hold.time_ms < time_ms);
     }
 
     fn add_hold(&mut self, hold: Hold) {

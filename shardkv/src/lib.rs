@@ -218,5 +218,5 @@ pub use actions::{Action, Outcome};
 pub use flotilla_messages::kv as api;
 pub use options::{KvLimits, Options};
 pub use state_machine::ShardKv;
-pub use txn::{build_commit, merge_evaluations};
+pub use txn::{build_commit, is_expiry_conflict, merge_evaluations};
 pub use validate::validate_txn;

@@ -170,6 +170,9 @@ pub struct ShardState {
     /// The holds on the expiry of keys, starting with the oldest.
     #[prost(message, repeated, tag = "41")]
     pub holds: Vec<Hold>,
+    /// Upper bounds on the expiry times of the expired rows that are gone, indexed by key hash.
+    #[prost(uint64, repeated, tag = "42")]
+    pub removed_deadlines_ms: Vec<u64>,
 }
 
 /// The phase of a shard that is not absent.

@@ -11,6 +11,7 @@ use crate::api::feed::{Event, EventKind};
 use crate::api::op::{Append, CompareAndSet, Expected, Expire, Increment, Kind, Put};
 use crate::api::txn::{Condition, Intent};
 use crate::api::{Code, Compare, Op, Reply, RowKind, Txn};
+use crate::txn::Deadlines;
 use crate::validate::too_large;
 use crate::values::DataRow;
 use crate::write_batch::{RowLocation, ShardWriteBatch};
@@ -77,6 +78,8 @@ struct StagedKey {
     expired_version: Option<u64>,
     /// The version at which a change last created the key, or 0.
     created_version: u64,
+    /// The latest expiry time of an expired row that a change has replaced or has not stored, or 0.
+    expired_at_ms: u64,
 }
 
 /// The effects of a fully executed write, ready to be committed.
@@ -172,6 +175,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
                 version: 0,
                 expired_version: None,
                 created_version: 0,
+                expired_at_ms: 0,
             },
         );
         Ok(())
@@ -209,6 +213,17 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
             }
         }
         Ok(true)
+    }
+
+    /// Returns the deadlines of the staged keys that `part` does not just overwrite, as they are stored.
+    pub(crate) fn deadlines(&self, part: &Txn, now_ms: u64) -> Deadlines {
+        let used = part.ops().filter(|op| !matches!(op.kind, Some(Kind::Put(_)))).filter_map(Op::key);
+        let keys = part.compares.iter().map(|compare| &compare.key).chain(used);
+        let of_key = |key: &Bytes| {
+            let at_ms = self.keys.get(key)?.location.header().map_or(0, |row| row.expires_at_ms);
+            Some(self.batch.state.deadlines_of(key, at_ms, now_ms))
+        };
+        keys.filter_map(of_key).fold(Deadlines::default(), Deadlines::merge)
     }
 
     /// Executes one operation other than a transaction. After a refusal or a failed compare, the caller must
@@ -385,6 +400,9 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
         staged.version = version;
         let existed = staged.exists.unwrap_or_else(|| staged.location.is_live(time_ms));
         let row = to.map(|(value, expires_at_ms)| DataRow { version, expires_at_ms, value });
+        let stored = staged.location.header();
+        let expired = stored.iter().chain(&row).filter(|row| row.is_expired(time_ms));
+        staged.expired_at_ms = expired.map(|row| row.expires_at_ms).fold(staged.expired_at_ms, u64::max);
         staged.row = row.filter(|row| !row.is_expired(time_ms));
         staged.detail = Detail::Value;
         staged.exists = Some(staged.row.is_some());
@@ -455,6 +473,9 @@ impl StagedWrite {
             }
             if staged.row.is_none() {
                 batch.state.record_removal(&key, staged.created_version);
+            }
+            if staged.expired_at_ms != 0 {
+                batch.state.record_expiry(&key, staged.expired_at_ms);
             }
             // A row that replaces an expired one has another expiry time, so this covers every creation.
             let old_expiry = staged.location.header().map(|row| row.expires_at_ms);

@@ -115,11 +115,13 @@ pub enum Mutant {
     ExpiryTakesNoVersion,
     /// A command of a Redis pipeline overtakes an earlier one on other keys.
     PipelineReorders,
+    /// A transaction does not check that it has seen the expiry of its keys at one time.
+    TxnIgnoresDeadlines,
 }
 
 impl Mutant {
     /// All mutants, in declaration order.
-    pub const ALL: [Mutant; 44] = [
+    pub const ALL: [Mutant; 45] = [
         Mutant::AckBeforeQuorum,
         Mutant::VoteNotSynced,
         Mutant::VotesTwice,
@@ -164,6 +166,7 @@ impl Mutant {
         Mutant::ThroughSkipsEvents,
         Mutant::ExpiryTakesNoVersion,
         Mutant::PipelineReorders,
+        Mutant::TxnIgnoresDeadlines,
     ];
 
     /// Returns the mutant's name on the command line.
@@ -213,6 +216,7 @@ impl Mutant {
             Mutant::ThroughSkipsEvents => "through-skips-events",
             Mutant::ExpiryTakesNoVersion => "expiry-takes-no-version",
             Mutant::PipelineReorders => "pipeline-reorders",
+            Mutant::TxnIgnoresDeadlines => "txn-ignores-deadlines",
         }
     }
 

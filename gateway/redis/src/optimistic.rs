@@ -221,21 +221,6 @@ impl<'a> Execution<'a> {
 
     /// Loads the keys that the overlay misses, and returns the size of their values.
     async fn load(&mut self) -> Result<usize, Error> {
-        let earlier = (self.expiries >= EXPIRIES_BEFORE_PAUSE)
-            .then(|| (self.overlay.expiring_keys(), self.overlay.absent_count()));
-        let bytes = self.read_missing_keys().await?;
-        // A key that has turned out to be absent may have expired while the earlier ones were held. Holding
-        // those again advances their time, so that the commit fails if one should have expired too.
-        if let Some((held_keys, absent_count)) = earlier
-            && self.overlay.absent_count() > absent_count
-            && let Some(reservation) = &mut self.reservation
-        {
-            reservation.acquire(held_keys, self.deadline).await;
-        }
-        Ok(bytes)
-    }
-
-    async fn read_missing_keys(&mut self) -> Result<usize, Error> {
         let missing = self.overlay.take_missing_keys();
         if missing.is_empty() {
             return Ok(0);

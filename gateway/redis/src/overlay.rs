@@ -418,20 +418,6 @@ impl Overlay {
         expiries.any(|expiry| expiry.passes_within(time))
     }
 
-    /// Returns the loaded keys that have an expiry, in ascending order.
-    pub fn expiring_keys(&self) -> Vec<Bytes> {
-        let expiring =
-            self.loaded.iter().filter(|(_, loaded)| loaded.metadata.is_some_and(|it| it.expiry.is_some()));
-        let mut keys: Vec<Bytes> = expiring.map(|(key, _)| key.clone()).collect();
-        keys.sort_unstable();
-        keys
-    }
-
-    /// Returns the number of loaded keys that do not exist.
-    pub fn absent_count(&self) -> usize {
-        self.loaded.values().filter(|loaded| loaded.metadata.is_none()).count()
-    }
-
     pub fn has_missing_keys(&self) -> bool {
         !self.missing.is_empty()
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use flotilla_env::memory::Share;
 use flotilla_env::{Environment, Spawner};
+use flotilla_gateway::Reservers;
 use flotilla_proto::kv_v1::command::Write;
 use flotilla_proto::kv_v1::op::Kind as OpKind;
 use flotilla_proto::kv_v1::{Code, CommandRequest, Consistency, Holder, IdempotencyKey, Op, Reply, WriteId};
@@ -14,7 +15,7 @@ use flotilla_server::auth::Caller;
 use flotilla_server::metrics::{Operation, Outcome, RequestMetrics};
 use flotilla_server::quota::ClientQuota;
 use flotilla_server::shares::{Account, Shares};
-use flotilla_shardkv::ShardKv;
+use flotilla_shardkv::{ShardKv, is_expiry_conflict};
 use flotilla_types::{GroupId, NodeId, ShardId, shard_of_key};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
@@ -52,6 +53,7 @@ pub struct CommandHandler {
     pub(super) hooks: TestHooks,
     pub(super) expiry: ExpiryPacer,
     pub(super) txns: Transactions,
+    pub(super) reservers: Reservers,
     pub(super) spawner: Spawner,
     /// The quota of the connection that this clone serves; see [`CommandHandler::for_request`].
     pub(super) quota: ClientQuota,
@@ -150,6 +152,7 @@ impl CommandHandler {
             throttle: moves.write_throttle.clone(),
             cutovers: moves.cutovers.clone(),
             txns,
+            reservers: Reservers::default(),
             hooks,
             expiry,
             spawner,
@@ -162,6 +165,11 @@ impl CommandHandler {
     /// Returns a handler that reports TTL writes to `expiry`.
     pub fn with_expiry(self, expiry: ExpiryPacer) -> Self {
         Self { expiry, ..self }
+    }
+
+    /// Returns a handler that holds the keys of transactions through `reservers`.
+    pub fn with_reservers(self, reservers: Reservers) -> Self {
+        Self { reservers, ..self }
     }
 
     /// Returns a handler that counts what its users hold in `shares`.
@@ -306,8 +314,12 @@ impl CommandHandler {
     /// Executes a routed command on its own, until it has a final reply or its deadline passes.
     pub(super) async fn execute(&self, routed: &mut RoutedCommand) -> Reply {
         let gid = routed.gid();
-        let reply = timeout_at(routed.deadline, self.execute_with_retry(routed)).await;
-        self.hooks.on_reply(reply.map_or_else(|_| timed_out(gid), hide_key_locked))
+        let deadline = routed.deadline;
+        let mut reply = timeout_at(deadline, self.execute_with_retry(routed)).await.ok();
+        if let Some(refusal) = reply.take_if(|reply| is_expiry_conflict(reply)) {
+            reply = timeout_at(deadline, Box::pin(self.retry_after_expiry(routed, refusal))).await.ok();
+        }
+        self.hooks.on_reply(reply.map_or_else(|| timed_out(gid), hide_key_locked))
     }
 
     /// Returns the local replica of a group, or the redirect for a client that asked the wrong node.
@@ -343,7 +355,7 @@ impl CommandHandler {
         Reply { gid: gid.get(), ..Reply::refused(Code::WrongLeader, message) }
     }
 
-    async fn execute_with_retry(&self, routed: &mut RoutedCommand) -> Reply {
+    pub(super) async fn execute_with_retry(&self, routed: &mut RoutedCommand) -> Reply {
         let gid = routed.gid();
         let shard = routed.shard;
         let is_write = routed.is_write();

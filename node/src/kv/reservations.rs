@@ -17,6 +17,7 @@
 
 mod pause;
 mod rations;
+mod retry;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -397,6 +398,10 @@ impl CommandHandler {
         }
         let group = self.group(gid)?;
         let omitted_shards = self.retain_served(&group, &mut request.keys)?;
+        if request.advance_to_ms != 0 {
+            Box::pin(pause::advance_holds(&group, holder, request)).await;
+            return Ok(ReserveResponse { omitted_shards, ..ReserveResponse::default() });
+        }
         let scope = Scope::of(&request);
         if scope == Scope::Prefixes {
             Box::pin(self.track_prefixes(&group, &request)).await;
@@ -415,14 +420,15 @@ impl CommandHandler {
                 timeout_at(now + QUEUED_WAIT_MAX, self.txns.locks().wait_for_tickets(&new_keys, scope)).await;
             let _ = timeout_at(now + IN_FLIGHT_WAIT_MAX, group.wait_for_proposals()).await;
         }
-        if pauses_clock {
-            Box::pin(self.txns.reservations().hold_expiry(&group, holder, &request)).await;
-        }
+        let held_at_ms = match pauses_clock {
+            true => Box::pin(self.txns.reservations().hold_expiry(&group, holder, &request)).await,
+            false => 0,
+        };
         if self.hooks.faults.fires(failpoint::LOST_RESERVATION) {
             self.txns.reservations().release(holder);
         }
         let latest_ms = self.txns.reservations().table.lock().latest_ms;
-        Ok(ReserveResponse { refusal: None, omitted_shards, latest_ms, rest_ms: 0 })
+        Ok(ReserveResponse { refusal: None, omitted_shards, latest_ms, rest_ms: 0, held_at_ms })
     }
 
     /// Makes the shards of `request` track its prefixes. If that fails, writes of other keys can cost the

@@ -62,6 +62,7 @@ impl CommandHandler {
             let reply = routed.take_reply();
             // The batch may be too large for one log entry although each of its writes fits.
             let retry = is_transient(&reply)
+                || flotilla_shardkv::is_expiry_conflict(&reply)
                 || matches!(reply.code(), Code::TooLarge | Code::KeyLocked | Code::OutDated);
             if retry && now < routed.deadline {
                 outcome.retries.push(routed);

@@ -526,6 +526,7 @@ impl Wiring {
             &self.env,
         )
         .with_expiry(self.expiry.clone())
+        .with_reservers(self.gateway.reservers())
         .with_shares(self.status.shares.clone())
         .with_metrics(self.request_metrics.clone())
     }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use flotilla_types::limits::TXN_BYTES_MAX;
 use flotilla_types::{EngineError, IndexedWriteBatch, ShardId, shard_of_key};
 
+use super::Deadlines;
 use crate::api::op::Kind;
 use crate::api::txn::Evaluation;
 use crate::api::{Code, Op, Reply, Txn};
@@ -52,6 +53,7 @@ impl ShardKv {
             work.touched_bytes = stager.touched_bytes();
             staged.insert(shard, stager.finish());
         }
+        let mut deadlines = merge_deadlines(votes.iter().map(|vote| &vote.evaluation));
         let mut executed = Vec::with_capacity(write.parts.len());
         for (&shard, part) in &write.parts {
             let mut batch = self.shard_batch(rows, shard);
@@ -62,6 +64,7 @@ impl ShardKv {
             };
             let mut stager = stager.after_touching(work.touched_bytes);
             let reply = batch.run_branch(&mut stager, part, succeeded, &mut work)?;
+            deadlines = deadlines.merge(stager.deadlines(part, now_ms));
             let excess = batch.refuse_if_touches_too_much(&stager);
             staged.insert(shard, stager.finish());
             if let Some(refusal) = excess {
@@ -71,7 +74,8 @@ impl ShardKv {
         }
         let voted = votes.iter().map(|vote| (ShardId(vote.intent.shard), vote.evaluation.of(succeeded)));
         let replies = voted.chain(executed.iter().map(|(shard, reply)| (*shard, reply))).collect();
-        Ok(merge_branch(txn, succeeded, self.options.shards, &replies))
+        let refusal = deadlines.refusal(txn, succeeded);
+        Ok(refusal.unwrap_or_else(|| merge_branch(txn, succeeded, self.options.shards, &replies)))
     }
 }
 
@@ -109,12 +113,19 @@ impl ShardWriteBatch<'_, '_> {
         stager: &WriteStager<'_, '_, '_>,
         part: &Txn,
         compares_hold: bool,
+        deadlines: Deadlines,
         work: &mut Work,
     ) -> Result<Evaluation, EngineError> {
         work.touched_bytes = stager.touched_bytes();
         let then_reply = self.run_branch(&mut stager.clone(), part, true, work)?;
         let else_reply = self.run_branch(&mut stager.clone(), part, false, work)?;
-        Ok(Evaluation { compares_hold, then_reply, else_reply })
+        Ok(Evaluation {
+            compares_hold,
+            then_reply,
+            else_reply,
+            passed_deadline_ms: deadlines.passed_ms,
+            next_deadline_ms: deadlines.next_ms,
+        })
     }
 
     // Returns `Ok` with the result of each operation, or the refusal of one with the results before it.
@@ -156,13 +167,19 @@ impl ShardWriteBatch<'_, '_> {
 
 /// Returns the reply to a read-only transaction from the evaluations of all its shards, in a cluster of
 /// `shards` shards. It is `TooLarge` if the gets return more than 9 MiB, and `Invalid` if a shard is missing.
+/// It may also be an [expiry conflict](crate::is_expiry_conflict).
 pub fn merge_evaluations(txn: &Txn, shards: u32, evaluations: &BTreeMap<ShardId, Evaluation>) -> Reply {
     if !txn.keys().all(|key| evaluations.contains_key(&shard_of_key(key, shards))) {
         return mismatch();
     }
     let succeeded = evaluations.values().all(|evaluation| evaluation.compares_hold);
     let replies = evaluations.iter().map(|(shard, evaluation)| (*shard, evaluation.of(succeeded))).collect();
-    merge_branch(txn, succeeded, shards, &replies)
+    let refusal = merge_deadlines(evaluations.values()).refusal(txn, succeeded);
+    refusal.unwrap_or_else(|| merge_branch(txn, succeeded, shards, &replies))
+}
+
+fn merge_deadlines<'e>(evaluations: impl Iterator<Item = &'e Evaluation>) -> Deadlines {
+    evaluations.map(Deadlines::of).fold(Deadlines::default(), Deadlines::merge)
 }
 
 // Puts the shards' results into the order of the request. The reply's other fields are the primary's.

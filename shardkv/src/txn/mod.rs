@@ -54,12 +54,15 @@
 //! and a commit is refused if a shard without a vote has left. A frozen group refuses `Prepare` and commits,
 //! applies `Finish` and `Inquire`, and gives no proof of its freeze while it has an intent.
 
+mod deadlines;
 mod evaluate;
 mod open;
 mod participant;
 mod primary;
 mod read;
 
+pub(crate) use deadlines::Deadlines;
+pub use deadlines::is_expiry_conflict;
 pub(crate) use evaluate::StagedShards;
 pub use evaluate::merge_evaluations;
 pub(crate) use open::{OpenTxns, check_moved_txns, key_locked};

@@ -10,7 +10,7 @@ use prost::Message;
 
 use super::evaluate::Work;
 use super::open::held_bytes;
-use super::{OpenTxns, key_locked, retry_later};
+use super::{Deadlines, OpenTxns, key_locked, retry_later};
 use crate::api::command::TxnResult;
 use crate::api::op::Kind;
 use crate::api::txn::{Finish, Intent, Prepare, PrepareVote, PrepareVotes, Resolution, Verdict};
@@ -252,6 +252,7 @@ impl ShardWriteBatch<'_, '_> {
                 versions += 1;
             }
         }
+        let deadlines = stager.deadlines(&part, prepare.now_ms);
         let intent = Intent {
             number: self.state.prepares.saturating_add(1),
             attempt: prepare.attempt,
@@ -267,6 +268,8 @@ impl ShardWriteBatch<'_, '_> {
             offset_ms: self.state.clock.offset_ms,
             account: prepare.account,
             was_watched: self.is_watched(),
+            passed_deadline_ms: deadlines.passed_ms,
+            next_deadline_ms: deadlines.next_ms,
         };
         let vote = self.vote(&stager, &intent, work)?;
         Ok(Ok((vote, NewIntent { shard: self.shard, intent, versions })))
@@ -290,7 +293,8 @@ impl ShardWriteBatch<'_, '_> {
         intent: &Intent,
         work: &mut Work,
     ) -> Result<PrepareVote, EngineError> {
-        let evaluation = self.evaluate(stager, &intent.part, intent.compares_hold, work)?;
+        let deadlines = Deadlines { passed_ms: intent.passed_deadline_ms, next_ms: intent.next_deadline_ms };
+        let evaluation = self.evaluate(stager, &intent.part, intent.compares_hold, deadlines, work)?;
         Ok(PrepareVote { intent: intent.id(self.shard), evaluation })
     }
 

@@ -100,7 +100,7 @@ fn txn_kind() -> BoxedStrategy<Kind> {
     let branch = (code(), results).prop_map(move |(code, results)| reply(code, results)).boxed();
     let evaluation =
         (any::<bool>(), branch.clone(), branch).prop_map(|(compares_hold, then_reply, else_reply)| {
-            Evaluation { compares_hold, then_reply, else_reply }
+            Evaluation { compares_hold, then_reply, else_reply, ..Evaluation::default() }
         });
     let resolution = (small_number(), number(), attempt(), 0i32..5)
         .prop_map(|(shard, number, attempt, verdict)| Resolution { shard, number, attempt, verdict });
@@ -265,7 +265,7 @@ fn kind() -> BoxedStrategy<Kind> {
         }),
         2 => (0..2u64, 0..=KEYS.len(), number()).prop_map(|(holder, count, now_ms)| {
             let keys = KEYS.into_iter().take(count).map(Bytes::from_static).collect();
-            Kind::HoldExpiry(HoldExpiry { holder, keys, now_ms, account: holder })
+            Kind::HoldExpiry(HoldExpiry { holder, keys, now_ms, account: holder, advances: count == 1 })
         }),
         1 => number().prop_map(|settled| Kind::SettledReported(SettledReported { settled })),
         4 => (small_number(), number(), number(), number(), number())

@@ -58,6 +58,7 @@ pub mod clock;
 pub mod clock_jump;
 pub mod counters;
 pub mod disk;
+pub mod equal_deadlines;
 pub mod fault_matrix;
 pub mod final_checks;
 mod growth;

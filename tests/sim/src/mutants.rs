@@ -145,7 +145,7 @@ const fn sim_flags(bug: Mutant) -> &'static str {
         Mutant::ThroughSkipsEvents => {
             txn_flags!("--migrates false --watchers 4 --failpoints tiny_changes_page")
         }
-        Mutant::PipelineReorders => txn_flags!("--migrates false --redis"),
+        Mutant::PipelineReorders | Mutant::TxnIgnoresDeadlines => txn_flags!("--migrates false --redis"),
         _ => "",
     }
 }

@@ -266,6 +266,9 @@ async fn run_phases(
     let read = final_reads(context, FIRST_READER_CLIENT, stats.keys, RECOVERY_TIMEOUT).await;
     read.map_err(|error| RunError::new("liveness", error))?;
     Box::pin(txns.finish(RECOVERY_TIMEOUT)).await.map_err(|reason| RunError::new("liveness", reason))?;
+    if plan.redis {
+        Box::pin(crate::equal_deadlines::check(world, &client, 30)).await?;
+    }
     run_status::enter_phase("final convergence");
     wait_for_convergence(world, &client).await?;
     idle_checks::wait_for_polls_to_end(world).await;

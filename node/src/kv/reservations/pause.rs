@@ -12,10 +12,13 @@ use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::HoldExpiry;
 use flotilla_types::GroupId;
-use tokio::time::Instant;
+use tokio::time::{Duration, Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::{Blocker, Reservations, Table, Waiter, key_reserved};
+
+/// How long a leader waits for its clock to reach the time at which another group holds keys.
+const CLOCK_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The pause of one holder in one group. It lasts as long as the holder's lease.
 #[derive(Clone, Copy)]
@@ -50,16 +53,22 @@ impl Reservations {
         });
     }
 
-    /// Holds the expiry of the request's keys, if the clock of `holder` is paused.
-    pub(super) async fn hold_expiry(&self, group: &Group<ShardKv>, holder: Holder, request: &ReserveRequest) {
+    /// Holds the expiry of the request's keys, if the clock of `holder` is paused. Returns the latest time at
+    /// which one is held, or 0.
+    pub(super) async fn hold_expiry(
+        &self,
+        group: &Group<ShardKv>,
+        holder: Holder,
+        request: &ReserveRequest,
+    ) -> u64 {
         let is_paused = self.table.lock().pauses.contains_key(&(group.id().gid, holder));
-        if is_paused && !request.keys.is_empty() {
-            let now_ms = group.command_timestamp().await;
-            let account = request.contender.account;
-            let hold = HoldExpiry { holder: holder.nonce, keys: request.keys.clone(), now_ms, account };
-            // A failure costs at most another conflict.
-            let _ = group.propose(Command { kind: Some(command::Kind::HoldExpiry(hold)) }).await;
+        if !is_paused || request.keys.is_empty() {
+            return 0;
         }
+        let now_ms = group.command_timestamp().await;
+        let account = request.contender.account;
+        let keys = request.keys.clone();
+        propose_hold(group, HoldExpiry { holder: holder.nonce, keys, now_ms, account, advances: false }).await
     }
 
     /// Returns the timestamp for a request of `holder` to `gid`, whose leader's timestamp is `now_ms`.
@@ -109,6 +118,29 @@ impl Reservations {
             granted_at.is_some() && pause.is_some_and(|pause| pause.started_at < waiter.arrived_at)
         })
     }
+}
+
+/// Advances the holds on the request's keys. It waits for the leader's clock, so that no key expires early.
+pub(super) async fn advance_holds(group: &Group<ShardKv>, holder: Holder, request: ReserveRequest) {
+    let ReserveRequest { keys, advance_to_ms: now_ms, .. } = request;
+    let started = Instant::now();
+    loop {
+        let lag = Duration::from_millis(now_ms.saturating_sub(group.command_timestamp().await));
+        if lag.is_zero() {
+            break;
+        }
+        if started.elapsed() + lag > CLOCK_WAIT_MAX {
+            return;
+        }
+        sleep(lag).await;
+    }
+    propose_hold(group, HoldExpiry { holder: holder.nonce, keys, now_ms, account: 0, advances: true }).await;
+}
+
+// Returns the time in the reply. A failure costs at most another conflict.
+async fn propose_hold(group: &Group<ShardKv>, hold: HoldExpiry) -> u64 {
+    let response = group.propose(Command { kind: Some(command::Kind::HoldExpiry(hold)) }).await;
+    response.ok().and_then(|response| response.reply).map_or(0, |reply| reply.time_ms)
 }
 
 /// Returns the command that ends the holds of the holder with this nonce.

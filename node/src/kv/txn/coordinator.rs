@@ -22,7 +22,7 @@ use flotilla_proto::kv_v1::txn::{AttemptId, Commit, Evaluation, IntentId, Prepar
 use flotilla_proto::kv_v1::{Code, Query, QueryResult, Reply, Txn, op};
 use flotilla_server::shares::Charge;
 use flotilla_shardkv::coordinator::{Coordinator, Effect, Event};
-use flotilla_shardkv::{ShardKv, build_commit, validate_txn};
+use flotilla_shardkv::{ShardKv, build_commit, is_expiry_conflict, validate_txn};
 use flotilla_types::limits::COMMAND_BYTES_MAX;
 use flotilla_types::{ShardId, shard_of_key};
 use futures::FutureExt;
@@ -312,6 +312,7 @@ impl Request {
             (Event::Committed(_), _) => &counters.committed,
             (Event::OutcomeUnknown, _) => &counters.unknown,
             (_, Code::KeyLocked | Code::KeyReserved | Code::OutDated) => &counters.conflicts,
+            _ if is_expiry_conflict(&reply) => &counters.conflicts,
             _ => &counters.aborted,
         });
         if matches!(event, Event::PrepareFailed | Event::NotCommitted) {

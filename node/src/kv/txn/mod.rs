@@ -91,7 +91,7 @@ impl Drop for RunningAttempt {
 pub struct TxnCounters {
     /// Attempts that committed, with either branch.
     pub committed: AtomicU64,
-    /// Attempts that were aborted because of a lock, a reservation, an inquiry or a shard move.
+    /// Attempts that were aborted because of a lock, a reservation, an expiry, an inquiry or a shard move.
     pub conflicts: AtomicU64,
     /// Attempts that were aborted for any other reason.
     pub aborted: AtomicU64,

@@ -17,6 +17,9 @@ pub struct HoldExpiry {
     /// The account of the user whose share the holds take, or 0.
     #[prost(fixed64, tag = "4")]
     pub account: u64,
+    /// Whether the holder's existing holds on the keys advance to `now_ms`, instead of new ones beginning.
+    #[prost(bool, tag = "5")]
+    pub advances: bool,
 }
 
 /// Keys of one shard whose replicated time is paused.

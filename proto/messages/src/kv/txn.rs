@@ -166,6 +166,12 @@ pub struct Intent {
     /// The holds that the keys had when the locks were taken. They override `time_ms` for their keys.
     #[prost(message, repeated, tag = "14")]
     pub holds: Vec<super::Hold>,
+    /// The vote's [`Evaluation::passed_deadline_ms`].
+    #[prost(uint64, tag = "15")]
+    pub passed_deadline_ms: u64,
+    /// The vote's [`Evaluation::next_deadline_ms`].
+    #[prost(uint64, tag = "16")]
+    pub next_deadline_ms: u64,
 }
 
 impl Intent {

@@ -6,6 +6,7 @@
 use flotilla_shardkv::api::op::Kind as OpKind;
 use flotilla_shardkv::api::txn::{Inquire, Verdict};
 use flotilla_shardkv::api::{Code, Txn, WriteId};
+use flotilla_shardkv::is_expiry_conflict;
 use flotilla_types::ShardId;
 
 use super::ScheduleRunner;
@@ -110,6 +111,7 @@ impl ScheduleRunner {
         let Attempt { txn, write_id, .. } = self.coordinators[index].attempt.clone();
         let op = OpKind::Txn(txn.clone());
         let now_ms = self.cluster.now_ms;
+        let reply = self.cluster.write(gid, &key_of(&op), Some(write_id), op.clone());
         let [other, primary] = &mut self.models[..] else { panic!("expected two shards") };
         primary.advance_time(now_ms);
         let expected = primary.write_with(write_id, None, &op, |primary| {
@@ -120,9 +122,11 @@ impl ScheduleRunner {
                 return ModelReply::refusal(Code::KeyLocked);
             }
             other.advance_time(now_ms);
+            if is_expiry_conflict(&reply) {
+                return ModelReply::refusal(Code::Overloaded);
+            }
             primary.run_unless_locked(&op, Some(other))
         });
-        let reply = self.cluster.write(gid, &key_of(&op), Some(write_id), op);
         assert_eq!(ModelReply::from(&reply), expected, "the write of {txn:?}");
     }
 
@@ -144,6 +148,7 @@ impl ScheduleRunner {
                 // The epoch also ends if the participant inquires about another attempt.
                 match participant.filter(|_| reply.code() != Code::OutDated) {
                     None => ModelReply::refusal(Code::OutDated),
+                    Some(_) if is_expiry_conflict(&reply) => ModelReply::refusal(Code::Overloaded),
                     mut participant => model.run_unless_locked(&op, participant.as_mut()),
                 }
             })

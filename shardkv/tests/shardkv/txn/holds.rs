@@ -4,11 +4,12 @@ use flotilla_shardkv::api::command::Kind;
 use flotilla_shardkv::api::op::Kind as OpKind;
 use flotilla_shardkv::api::txn::Condition;
 use flotilla_shardkv::api::{Code, HoldExpiry, LockMode, Query, QueryResult, ScanQuery};
+use flotilla_shardkv::{is_expiry_conflict, merge_evaluations};
 use flotilla_shardkv_testkit::cluster::txn::{compare, txn};
 use flotilla_shardkv_testkit::cluster::{expire, get, put, to_bytes};
 use flotilla_types::ShardId;
 
-use super::{A, A2, A3, Fixture, P, ops, text};
+use super::{A, A2, A3, Fixture, P, SHARDS, ops, text};
 
 const HOLDER: u64 = 7;
 const TTL_MS: u64 = 100;
@@ -28,7 +29,7 @@ impl Fixture {
 
     fn hold(&mut self, holder: u64, account: u64, keys: &[&[u8]]) {
         let keys = keys.iter().copied().map(to_bytes).collect();
-        let hold = HoldExpiry { holder, keys, now_ms: self.cluster.now_ms, account };
+        let hold = HoldExpiry { holder, keys, now_ms: self.cluster.now_ms, account, advances: false };
         self.serving(0).commit(Kind::HoldExpiry(hold));
     }
 
@@ -130,4 +131,62 @@ fn user_with_too_many_holds_leaves_capacity_for_another() {
     fixture.cluster.now_ms += TTL_MS;
     assert_eq!(fixture.sweep(), 1);
     assert_eq!(fixture.values_for_holder(), ["-", "v"]);
+}
+
+#[test]
+fn holder_cannot_see_a_held_key_together_with_the_expiry_of_its_twin() {
+    let mut fixture = Fixture::with_hold();
+    fixture.while_paused(|fixture| {
+        for (other, is_refused) in [(A3, true), (A2, false), (&b"{b}never"[..], false)] {
+            let read = ops(vec![get(A), get(other)]);
+            let evaluations = [(ShardId(0), fixture.vote(read.clone()).evaluation)].into();
+            assert_eq!(is_expiry_conflict(&merge_evaluations(&read, SHARDS, &evaluations)), is_refused);
+            let write = OpKind::Txn(ops(vec![get(A), get(other), put(b"{b}out", b"v", 0)]));
+            assert_eq!(is_expiry_conflict(&fixture.write(write)), is_refused);
+            assert_eq!(fixture.value(b"{b}out") == "-", is_refused);
+        }
+    });
+}
+
+#[test]
+fn commit_is_refused_if_a_common_deadline_has_passed_since_the_vote() {
+    fn replace(fixture: &mut Fixture) {
+        fixture.write(put(P, b"new", 0));
+    }
+    let changes: [fn(&mut Fixture); 3] = [
+        |_| {},
+        replace,
+        |fixture| {
+            replace(fixture);
+            fixture.assign([1, 2, 2]);
+            fixture.cluster.settle();
+        },
+    ];
+    for change in changes {
+        let mut fixture = Fixture::new();
+        for key in [A, P] {
+            fixture.write(put(key, b"v", TTL_MS));
+        }
+        fixture.cluster.now_ms += TTL_MS;
+        change(&mut fixture);
+        let both = ops(vec![get(A), get(P), put(A2, b"v", 0)]);
+        let attempt = fixture.while_paused(|fixture| fixture.prepared(both.clone()));
+        assert!(is_expiry_conflict(&fixture.cluster.commit_attempt(&attempt).0));
+        fixture.cluster.resolve_txns();
+        assert_eq!(fixture.value(A2), "-");
+        assert_eq!(fixture.run(both).results[0].code(), Code::NoKey);
+    }
+}
+
+#[test]
+fn hold_advances_to_a_time_before_that_of_its_shard() {
+    let mut fixture = Fixture::with_hold();
+    for (earlier_ms, value) in [(1, "v"), (0, "-"), (1, "-")] {
+        let now_ms = fixture.cluster.now_ms - earlier_ms;
+        let keys = vec![to_bytes(A), to_bytes(A2)];
+        let advance = HoldExpiry { holder: HOLDER, keys, now_ms, account: 0, advances: true };
+        fixture.serving(0).commit(Kind::HoldExpiry(advance));
+        assert_eq!(fixture.values_for_holder(), [value; 2]);
+    }
+    assert_eq!(fixture.sweep(), 0);
 }

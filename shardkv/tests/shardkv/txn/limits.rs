@@ -63,7 +63,12 @@ fn reads_of_a_transaction_are_limited_across_all_shards() {
 fn commit_stays_small_however_much_the_participants_read() {
     let value = Some(vec![0; TXN_BYTES_MAX / 16].into());
     let reply = Reply { results: vec![Reply { value, ..Reply::ok() }], ..Reply::ok() };
-    let evaluation = Evaluation { compares_hold: true, then_reply: reply.clone(), else_reply: Reply::ok() };
+    let evaluation = Evaluation {
+        compares_hold: true,
+        then_reply: reply.clone(),
+        else_reply: Reply::ok(),
+        ..Evaluation::default()
+    };
     let commit = |shards: u32| {
         let vote =
             |shard| PrepareVote { intent: IntentId { shard, number: 1 }, evaluation: evaluation.clone() };

@@ -26,6 +26,7 @@ fn redis_clients_keep_program_order_under_faults_and_moves() {
         "redis_bank_watch",
         "redis_bank_listing",
         "redis_lost_replies",
+        "redis_equal_deadlines",
         "moves",
         "crashes",
     ];
@@ -44,6 +45,15 @@ fn reordered_pipeline_is_detected() {
     let is_detected = |seed| {
         let summary = run_seed(seed, "--no-faults --admins 0 --mutant pipeline-reorders");
         format!("{:?}", summary.violations).contains("(program order)")
+    };
+    assert!((1..=8).any(is_detected), "no seed detected the mutant");
+}
+
+#[test]
+fn partly_expired_deadline_is_detected() {
+    let is_detected = |seed| {
+        let summary = run_seed(seed, "--no-faults --admins 0 --mutant txn-ignores-deadlines");
+        format!("{:?}", summary.violations).contains("expire in sets")
     };
     assert!((1..=8).any(is_detected), "no seed detected the mutant");
 }

@@ -9,8 +9,8 @@ use flotilla_env::failpoints::failpoint;
 use flotilla_proto::kv_v1::ReserveRequest;
 use flotilla_sim::liveness::key_in_shard;
 use flotilla_sim::net::{HostId, address};
-use flotilla_sim::run;
 use flotilla_sim::world::{CLUSTER, World};
+use flotilla_sim::{equal_deadlines, run};
 use futures::future::{join, join_all};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::time::{Instant, sleep, timeout};
@@ -206,6 +206,36 @@ fn script_commits_although_its_keys_expire_faster_than_it_runs() {
         Box::pin(join(join_all(tags.iter().map(|tag| write(tag.clone()))), join(read, script))).await;
         let count: u64 = reply.trim().trim_start_matches(':').parse().unwrap_or_else(|_| panic!("{reply}"));
         assert!((KEYS / 4..KEYS).contains(&count), "{count} keys were left when the script committed");
+    });
+}
+
+#[test]
+fn requests_see_constantly_expiring_keys_of_two_groups_at_one_time() {
+    simulate(async |world, client| {
+        let counts = Box::pin(equal_deadlines::check(&world, &client, 150)).await;
+        let counts = counts.unwrap_or_else(|error| panic!("{}", error.message));
+        assert!(counts.iter().all(|count| *count > Some(0)), "a request starved: {counts:?}");
+    });
+}
+
+#[test]
+fn script_commits_although_each_attempt_reads_another_absent_key() {
+    const KEYS: u64 = 500;
+    const COUNT: &str = "local count = redis.call('exists', unpack(KEYS)) \
+        redis.call('get', 'absent' .. count) return redis.call('incrby', 'n', count)";
+    simulate(async |world, client| {
+        let keys: Vec<_> = (1..=KEYS).map(|index| format!("{{t}}{index}")).collect();
+        let ttls = (1..=KEYS).map(Duration::from_millis);
+        let puts =
+            keys.iter().zip(ttls).fold(Ops::new(), |ops, (key, ttl)| ops.put_with_ttl(key.clone(), "", ttl));
+        client.txn(puts).await.expect("the puts");
+        let mut socket =
+            BufReader::new(world.clone().connect_redis(3, address(3)).await.expect("a connection"));
+        let command = format!("EVAL \"{COUNT}\" {KEYS} {}\r\n", keys.join(" "));
+        socket.write_all(command.as_bytes()).await.expect("a write");
+        let mut reply = String::new();
+        socket.read_line(&mut reply).await.expect("a reply");
+        assert!(reply.starts_with(':') && reply != ":0\r\n", "{reply}");
     });
 }
 

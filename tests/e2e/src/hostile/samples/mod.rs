@@ -122,6 +122,7 @@ fn reserve_request() -> kv::ReserveRequest {
         prefixes: Vec::new(),
         may_write: true,
         pauses_clock: true,
+        advance_to_ms: 0,
     }
 }
 

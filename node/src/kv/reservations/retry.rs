@@ -1,0 +1,47 @@
+//! Retries a transaction that was refused because its keys expired while it ran.
+
+use bytes::Bytes;
+use flotilla_proto::kv_v1::op::Kind;
+use flotilla_proto::kv_v1::{Reply, ReserveRequest};
+use flotilla_shardkv::is_expiry_conflict;
+use tokio::time::Instant;
+
+use crate::kv::command_handler::{CommandHandler, RoutedCommand};
+
+/// The attempts with held keys, after which the client gets the refusal and backs off.
+const HELD_ATTEMPTS_MAX: usize = 2;
+
+impl CommandHandler {
+    /// Tries again after the refusal `reply`. If keys keep expiring, it holds them all at one time.
+    pub(in crate::kv) async fn retry_after_expiry(
+        &self,
+        routed: &mut RoutedCommand,
+        mut reply: Reply,
+    ) -> Reply {
+        // Usually one deadline has passed, and the next is far away.
+        if routed.holder.is_none() && Instant::now() < routed.time_at(1) {
+            reply = Box::pin(self.execute_with_retry(routed)).await;
+        }
+        let keys: Vec<Bytes> = match &routed.op.kind {
+            Some(Kind::Txn(txn)) if is_expiry_conflict(&reply) => txn.keys().cloned().collect(),
+            _ => return reply,
+        };
+        let Some(mut reserver) = self.reservers.create(routed.account) else { return reply };
+        if let Some(holder) = routed.holder {
+            reserver = reserver.ahead_of(holder);
+        }
+        let mut held = RoutedCommand { holder: Some(reserver.holder()), ..routed.clone() };
+        let deadline = routed.time_at(7);
+        for _ in 0..HELD_ATTEMPTS_MAX {
+            if !is_expiry_conflict(&reply) || Instant::now() >= deadline {
+                break;
+            }
+            let lease_ms = routed.contender().age_ms.saturating_mul(2);
+            let terms = ReserveRequest { lease_ms, pauses_clock: true, ..ReserveRequest::default() };
+            reserver.reserve(keys.clone(), terms, deadline).await;
+            reserver.align_holds(keys.clone(), deadline).await;
+            reply = Box::pin(self.execute_with_retry(&mut held)).await;
+        }
+        reply
+    }
+}
