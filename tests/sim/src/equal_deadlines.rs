@@ -12,8 +12,9 @@ use crate::net::{HostId, address};
 use crate::run::RunError;
 use crate::world::World;
 
-/// Commands without their keys. Each returns the number of live keys.
-const COMMANDS: [&str; 4] = [
+/// Commands without their keys. Each reply begins with the number of live keys.
+const COMMANDS: [&str; 5] = [
+    "KEYS twin?*",
     "EXISTS",
     "DEL",
     "EVAL \"return redis.call('exists', unpack(KEYS))\"",
@@ -77,10 +78,13 @@ async fn count_live_keys(
     });
     client.txn(puts).await.ok()?;
     first_deadline.await;
-    let key_count = if command.starts_with("EVAL") { format!(" {}", keys.len()) } else { String::new() };
-    let request = format!("{command}{key_count} {}\r\n", keys.join(" "));
+    let request = match command.split(' ').next() {
+        Some("KEYS") => format!("{command}\r\n"),
+        Some("EVAL") => format!("{command} {} {}\r\n", keys.len(), keys.join(" ")),
+        _ => format!("{command} {}\r\n", keys.join(" ")),
+    };
     socket.write_all(request.as_bytes()).await.ok()?;
     let mut reply = String::new();
     socket.read_line(&mut reply).await.ok()?;
-    reply.trim_end().strip_prefix(':')?.parse().ok()
+    reply.trim_end().strip_prefix([':', '*'])?.parse().ok()
 }

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
+use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_client::Code;
@@ -33,6 +34,8 @@ pub(super) const RETURNED_BYTES_MAX: usize = 8 * 1024 * 1024;
 const COUNTED_KEYS_MAX: usize = 10_000;
 /// How long `DBSIZE` first expects its scan to take at most. It keeps the keys that expire within that time.
 const COUNT_TIME_MS: u64 = 5000;
+/// The difference between clocks up to which keys with one deadline are listed and counted together.
+const SKEW_MS_MAX: u64 = 2000;
 /// How often a flush deletes all keys in steps, until those that are left fit into one transaction.
 const FLUSH_PASSES_MAX: usize = 16;
 /// The total length of the keys at which a flush deletes those that it has found so far.
@@ -144,26 +147,49 @@ impl FoundKeys {
     }
 
     /// Removes the keys that have expired since their page was read, because later pages omit such keys.
-    /// This node's clock only selects the keys to read again. Their shards decide whether they have expired.
+    /// All keys are judged at the latest time of any shard, for which this waits if their own is behind.
     async fn remove_expired(&mut self, gateway: &Gateway, reader: &KeySetReader) -> Result<(), Error> {
-        let now_ms = gateway.env().clock.now_ms();
+        let horizon_ms = gateway.env().clock.now_ms().saturating_add(SKEW_MS_MAX);
+        if self.keys.iter().all(|(_, at_ms)| at_ms.is_none_or(|at_ms| at_ms > horizon_ms)) {
+            return Ok(());
+        }
+        let time_ms = reader.latest_time_ms().await?.min(horizon_ms);
+        if let Some(ttl_ms) = self.remove_due(gateway, reader, time_ms).await? {
+            // The margin covers rounding and drift. Only a key whose time has stopped outlasts it.
+            let wait = Duration::from_millis(ttl_ms.min(SKEW_MS_MAX) + 2);
+            tokio::time::sleep(wait + wait / 100).await;
+            self.remove_due(gateway, reader, time_ms).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes the keys that are due at `time_ms` if their shards agree. Returns the longest TTL of the rest.
+    async fn remove_due(
+        &mut self,
+        gateway: &Gateway,
+        reader: &KeySetReader,
+        time_ms: u64,
+    ) -> Result<Option<u64>, Error> {
+        let mut ttl_ms = None;
         let due: Vec<_> = self
             .keys
             .iter()
-            .filter(|(_, at_ms)| at_ms.is_some_and(|at_ms| at_ms <= now_ms))
+            .filter(|(_, at_ms)| at_ms.is_some_and(|at_ms| at_ms <= time_ms))
             .cloned()
             .collect();
         let mut expired = BTreeSet::new();
         let mut reads = gateway.load(reader.call(), due);
         while let Some(gets) = reads.next().await {
-            for ((key, _), reply) in gets? {
+            for ((key, at_ms), reply) in gets? {
                 if reply.code() == Code::NoKey {
                     expired.insert(key);
+                } else if at_ms == Some(reply.expires_at_ms) {
+                    ttl_ms = ttl_ms.max(Some(reply.ttl_ms));
                 }
             }
         }
         self.keys.retain(|(key, _)| !expired.contains(key));
-        Ok(())
+        Ok(ttl_ms)
     }
 }
 
@@ -211,7 +237,10 @@ pub(super) async fn count_keys(gateway: &Gateway, call: &Call, mode: Count) -> R
             counted = reader.visit_keys(limit, visit).await.map_err(error::reply)?;
         }
         let count = match counted {
-            Some(_) if mode == Count::Atomic && gateway.env().clock.now_ms() > horizon_ms => {
+            Some(_)
+                if mode == Count::Atomic
+                    && gateway.env().clock.now_ms().saturating_add(SKEW_MS_MAX) > horizon_ms =>
+            {
                 time_ms = time_ms.saturating_mul(4);
                 continue;
             }
