@@ -159,7 +159,7 @@ fn commit_is_refused_if_a_common_deadline_has_passed_since_the_vote() {
         |fixture| {
             replace(fixture);
             fixture.assign([1, 2, 2]);
-            fixture.cluster.settle();
+            fixture.while_paused(|fixture| fixture.cluster.settle());
         },
     ];
     for change in changes {
