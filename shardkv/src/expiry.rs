@@ -78,7 +78,19 @@ impl ShardWriteBatch<'_, '_> {
             }
             _ => false,
         };
-        let rows = self.rows.scan(&start, &prefix.key_space_end(KeySpace::Expiry));
+        // A holder may yet ask whether another key existed at its time. Only watchers need the removal now.
+        let end = match self.state.holds.first().filter(|_| !self.is_watched()) {
+            Some(hold) => {
+                let end_ms = hold.time_ms.saturating_add(1).max(self.state.next_expiry_ms);
+                prefix.key(KeySpace::Expiry, &[&end_ms.to_be_bytes()])
+            }
+            None => prefix.key_space_end(KeySpace::Expiry),
+        };
+        if start == end {
+            self.state.next_expiry_ms = 0;
+            return Ok(());
+        }
+        let rows = self.rows.scan(&start, &end);
         let removable = rows.map(|row| Ok(RowKey::decode(&row?.0))).filter(|entry| !is_skipped(entry));
         let earliest = removable.take(max + 1).collect::<Result<Vec<_>, EngineError>>()?;
         self.state.next_expiry_ms = 0;

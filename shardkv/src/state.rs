@@ -108,8 +108,8 @@ pub struct ShardState {
     /// A lower bound on the age buckets of all sessions. The eviction scan starts here.
     #[prost(uint64, tag = "11")]
     pub oldest_bucket: u64,
-    /// A lower bound on the expiry times of all keys that are not locked or held, and on the times at which
-    /// holds lapse. 0 means that there are no such times.
+    /// A lower bound on the expiry times of all keys whose removal no lock or hold delays, and on the times
+    /// at which holds lapse. 0 means that there are no such times.
     #[prost(uint64, tag = "12")]
     pub next_expiry_ms: u64,
     /// The group to redirect clients to: the target of the last outgoing move, or the source of an abandoned

@@ -215,15 +215,13 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
         Ok(true)
     }
 
-    /// Returns the deadlines of the staged keys that `part` does not just overwrite, as they are stored.
+    /// Returns the deadlines of the staged keys of `part`, as they are stored.
     pub(crate) fn deadlines(&self, part: &Txn, now_ms: u64) -> Deadlines {
-        let used = part.ops().filter(|op| !matches!(op.kind, Some(Kind::Put(_)))).filter_map(Op::key);
-        let keys = part.compares.iter().map(|compare| &compare.key).chain(used);
         let of_key = |key: &Bytes| {
             let at_ms = self.keys.get(key)?.location.header().map_or(0, |row| row.expires_at_ms);
             Some(self.batch.state.deadlines_of(key, at_ms, now_ms))
         };
-        keys.filter_map(of_key).fold(Deadlines::default(), Deadlines::merge)
+        part.keys().filter_map(of_key).fold(Deadlines::default(), Deadlines::merge)
     }
 
     /// Executes one operation other than a transaction. After a refusal or a failed compare, the caller must

@@ -116,7 +116,12 @@ impl<'a> Execution<'a> {
                         self.reserve_keys();
                     }
                     self.pause_clocks_if_keys_keep_expiring(started);
-                    self.replace_overlay(self.overlay.for_retry());
+                    let mut overlay = self.overlay.for_retry();
+                    if self.expiries >= EXPIRIES_BEFORE_PAUSE {
+                        // The commit needs these at the same time as the others, so they must be held too.
+                        overlay.prefetch(self.overlay.written_keys(), Need::Metadata);
+                    }
+                    self.replace_overlay(overlay);
                     if let Some(reservation) = &mut self.reservation {
                         reservation.rest(self.deadline).await;
                     }

@@ -348,6 +348,10 @@ impl Overlay {
         Self { missing, ..Self::new(self.now_ms) }
     }
 
+    pub fn written_keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.writes.keys()
+    }
+
     pub fn may_guess(&self) -> bool {
         self.may_guess
     }

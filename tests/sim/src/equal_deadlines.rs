@@ -56,9 +56,9 @@ pub async fn check(
         }
         world.count("redis_equal_deadlines", u64::from(count.is_some()));
         counts.push(count);
+        sleep(Duration::from_millis(2 * DELAY_MS + deadlines * INTERVAL_MS)).await;
     }
     world.hosts().for_each(|(_, host)| host.clock.reset_skew());
-    sleep(Duration::from_millis(2 * DELAY_MS + deadlines * INTERVAL_MS)).await;
     Ok(counts)
 }
 

@@ -1,11 +1,15 @@
 //! Retries a transaction that was refused because its keys expired while it ran.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Reply, ReserveRequest};
 use flotilla_shardkv::is_expiry_conflict;
+use futures::future::join;
 use tokio::time::Instant;
 
+use super::written_keys;
 use crate::kv::command_handler::{CommandHandler, RoutedCommand};
 
 /// The attempts with held keys, after which the client gets the refusal and backs off.
@@ -31,6 +35,9 @@ impl CommandHandler {
             reserver = reserver.ahead_of(holder);
         }
         let mut held = RoutedCommand { holder: Some(reserver.holder()), ..routed.clone() };
+        let written: BTreeSet<Bytes> = written_keys(&routed.op).cloned().collect();
+        let (written, read): (Vec<Bytes>, Vec<Bytes>) =
+            keys.iter().cloned().partition(|key| written.contains(key));
         let deadline = routed.time_at(7);
         for _ in 0..HELD_ATTEMPTS_MAX {
             if !is_expiry_conflict(&reply) || Instant::now() >= deadline {
@@ -38,7 +45,12 @@ impl CommandHandler {
             }
             let lease_ms = routed.contender().age_ms.saturating_mul(2);
             let terms = ReserveRequest { lease_ms, pauses_clock: true, ..ReserveRequest::default() };
-            reserver.reserve(keys.clone(), terms, deadline).await;
+            let writable = reserver.reserve(
+                written.clone(),
+                ReserveRequest { may_write: true, ..terms.clone() },
+                deadline,
+            );
+            join(writable, reserver.reserve(read.clone(), terms, deadline)).await;
             reserver.align_holds(keys.clone(), deadline).await;
             reply = Box::pin(self.execute_with_retry(&mut held)).await;
         }

@@ -1,6 +1,7 @@
 //! A hold keeps its keys from expiring, but no one sees a key after its deadline or after its expiry.
 
 use flotilla_shardkv::api::command::Kind;
+use flotilla_shardkv::api::feed::RenewFeeds;
 use flotilla_shardkv::api::op::Kind as OpKind;
 use flotilla_shardkv::api::txn::Condition;
 use flotilla_shardkv::api::{Code, HoldExpiry, LockMode, Query, QueryResult, ScanQuery};
@@ -15,9 +16,18 @@ const HOLDER: u64 = 7;
 const TTL_MS: u64 = 100;
 
 impl Fixture {
+    /// Returns a shard 0 that has a change feed, and so removes every expired key that is not held.
+    fn with_watched_shard() -> Self {
+        let mut fixture = Self::new();
+        let now_ms = fixture.cluster.now_ms;
+        let renewal = RenewFeeds { shards: vec![0], now_ms, keep_ms: 60_000, keep_bytes: 1 << 20 };
+        fixture.serving(0).commit(Kind::RenewFeeds(renewal));
+        fixture
+    }
+
     /// Returns a shard 0 in which `A` and `A2` are held and due, while `A3` has expired and been removed.
     fn with_hold() -> Self {
-        let mut fixture = Self::new();
+        let mut fixture = Self::with_watched_shard();
         for key in [A, A2, A3] {
             fixture.write(put(key, b"v", TTL_MS));
         }
@@ -121,7 +131,7 @@ fn intent_applies_its_vote_after_the_hold_has_ended() {
 
 #[test]
 fn user_with_too_many_holds_leaves_capacity_for_another() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::with_watched_shard();
     for key in [A, A2] {
         fixture.write(put(key, b"v", TTL_MS));
     }
@@ -145,6 +155,8 @@ fn holder_cannot_see_a_held_key_together_with_the_expiry_of_its_twin() {
             assert_eq!(is_expiry_conflict(&fixture.write(write)), is_refused);
             assert_eq!(fixture.value(b"{b}out") == "-", is_refused);
         }
+        let overwrite = OpKind::Txn(ops(vec![get(A), put(A3, b"", 0)]));
+        assert!(is_expiry_conflict(&fixture.write(overwrite)), "a put reports whether its key existed");
     });
 }
 
@@ -189,4 +201,18 @@ fn hold_advances_to_a_time_before_that_of_its_shard() {
         assert_eq!(fixture.values_for_holder(), [value; 2]);
     }
     assert_eq!(fixture.sweep(), 0);
+}
+
+#[test]
+fn holder_can_read_an_absent_key_however_many_others_have_expired() {
+    let mut fixture = Fixture::new();
+    let others = (0..200).map(|index| put(format!("{{b}}{index}").as_bytes(), b"", TTL_MS));
+    fixture.write(OpKind::Txn(ops(others.chain([put(A, b"v", TTL_MS)]).collect())));
+    fixture.hold(HOLDER, 0, &[A]);
+    fixture.cluster.now_ms += TTL_MS;
+    assert_eq!(fixture.sweep(), 201);
+    let write = OpKind::Txn(ops(vec![get(A), get(A2), put(A3, b"", 0)]));
+    assert_eq!(fixture.while_paused(|fixture| fixture.write(write)).code(), Code::Ok);
+    fixture.hold(HOLDER, 0, &[]);
+    assert_eq!(fixture.sweep(), 1);
 }
