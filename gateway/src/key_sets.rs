@@ -183,13 +183,13 @@ impl KeySetReader {
         self.key_sets.values().map(|set| set.keys).sum()
     }
 
-    /// Returns the latest Unix time of the shards. No key with a later deadline has been seen to expire.
+    /// Returns an upper bound on the Unix times at which keys of the shards have expired.
     ///
     /// # Errors
     /// Fails if a shard is unavailable.
-    pub async fn latest_time_ms(&self) -> Result<u64, Error> {
+    pub async fn passed_deadline_ms(&self) -> Result<u64, Error> {
         let latest = Box::pin(self.read_key_sets()).await?;
-        Ok(latest.values().map(|set| set.time_ms).max().unwrap_or(0))
+        Ok(latest.values().map(|set| set.passed_deadline_ms).max().unwrap_or(0))
     }
 
     /// Returns whether no key has been created, deleted or given another expiry time during this attempt.

@@ -68,7 +68,7 @@ impl ShardKv {
             shard: shard.get(),
             version: tracked_version.unwrap_or(state.key_set_version),
             keys: state.keys,
-            time_ms: state.unix_time_ms(),
+            passed_deadline_ms: state.passed_deadline_ms(),
             is_locked: open.is_some_and(|open| prefixes.iter().any(|prefix| open.may_write_under(prefix))),
         }
     }

@@ -60,18 +60,27 @@ pub fn is_expiry_conflict(reply: &Reply) -> bool {
 
 impl ShardState {
     /// Returns the deadlines of `key`, whose stored row expires at `at_ms`, for a request with the timestamp
-    /// `now_ms`. The keys of a shard whose time has stopped are never due, so that they stay readable.
+    /// `now_ms`. The keys of a shard whose clock is wrong are never due, so that they stay readable.
     pub(crate) fn deadlines_of(&self, key: &[u8], at_ms: u64, now_ms: u64) -> Deadlines {
         let time_ms = self.time_of(key);
         let removed_ms =
             self.bound_index(key).map_or(0, |index| self.removed_deadlines_ms[index]).min(time_ms);
         let (passed_ms, next_ms) =
             if at_ms <= time_ms { (removed_ms.max(at_ms), 0) } else { (removed_ms, at_ms) };
-        let has_stopped = now_ms == 0 || clock_jump_ms(self.unix_time_ms(), now_ms).is_some();
+        let has_wrong_clock = now_ms == 0 || clock_jump_ms(self.unix_time_ms(), now_ms).is_some();
         Deadlines {
             passed_ms: passed_ms.saturating_sub(self.clock.offset_ms),
-            next_ms: if has_stopped { 0 } else { next_ms.saturating_sub(self.clock.offset_ms) },
+            next_ms: if has_wrong_clock { 0 } else { next_ms.saturating_sub(self.clock.offset_ms) },
         }
+    }
+
+    /// Returns an upper bound on the Unix times at which keys of the shard have expired.
+    pub(crate) fn passed_deadline_ms(&self) -> u64 {
+        let may_store_expired_rows =
+            (1..=self.time_ms).contains(&self.next_expiry_ms) || self.txn_rows > 0 || !self.holds.is_empty();
+        let removed_ms = self.removed_deadlines_ms.iter().copied().max().unwrap_or(0);
+        let passed_ms = if may_store_expired_rows { self.time_ms } else { removed_ms };
+        passed_ms.saturating_sub(self.clock.offset_ms)
     }
 
     /// Records that a row of `key`, which expired at `at_ms`, is no longer stored.

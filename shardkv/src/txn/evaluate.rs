@@ -64,7 +64,7 @@ impl ShardKv {
             };
             let mut stager = stager.after_touching(work.touched_bytes);
             let reply = batch.run_branch(&mut stager, part, succeeded, &mut work)?;
-            deadlines = deadlines.merge(stager.deadlines(part, now_ms));
+            deadlines = deadlines.merge(stager.deadlines(part, write.now_ms));
             let excess = batch.refuse_if_touches_too_much(&stager);
             staged.insert(shard, stager.finish());
             if let Some(refusal) = excess {
@@ -125,6 +125,7 @@ impl ShardWriteBatch<'_, '_> {
             else_reply,
             passed_deadline_ms: deadlines.passed_ms,
             next_deadline_ms: deadlines.next_ms,
+            is_frozen: false,
         })
     }
 
@@ -174,8 +175,15 @@ pub fn merge_evaluations(txn: &Txn, shards: u32, evaluations: &BTreeMap<ShardId,
     }
     let succeeded = evaluations.values().all(|evaluation| evaluation.compares_hold);
     let replies = evaluations.iter().map(|(shard, evaluation)| (*shard, evaluation.of(succeeded))).collect();
-    let refusal = merge_deadlines(evaluations.values()).refusal(txn, succeeded);
-    refusal.unwrap_or_else(|| merge_branch(txn, succeeded, shards, &replies))
+    let Some(mut refusal) = merge_deadlines(evaluations.values()).refusal(txn, succeeded) else {
+        return merge_branch(txn, succeeded, shards, &replies);
+    };
+    if evaluations.values().any(|it| it.is_frozen && it.next_deadline_ms == refusal.expires_at_ms) {
+        let message = "a backup's freeze keeps a key of the read from expiring together with the others: \
+                       retry after the thaw, or read the keys one by one";
+        refusal.message = message.to_owned();
+    }
+    refusal
 }
 
 fn merge_deadlines<'e>(evaluations: impl Iterator<Item = &'e Evaluation>) -> Deadlines {

@@ -49,8 +49,9 @@ impl ShardKv {
                 return refuse(refusal);
             }
             let compares_hold = stager.all_hold(part)?;
-            let deadlines = stager.deadlines(part, self.read_time_ms(now_ms));
+            let deadlines = stager.deadlines(part, now_ms);
             let mut evaluation = batch.evaluate(&stager, part, compares_hold, deadlines, &mut work)?;
+            evaluation.is_frozen = self.is_frozen();
             for reply in [&mut evaluation.then_reply, &mut evaluation.else_reply] {
                 *reply = self.served_reply(shard, std::mem::take(reply));
             }

@@ -16,6 +16,7 @@ use flotilla_server::quota::Reservation;
 use flotilla_types::limits::TXN_KEYS_MAX;
 use futures::StreamExt;
 use futures::future::BoxFuture;
+use tokio::time::{Instant, sleep};
 
 use super::glob::Glob;
 use super::{answer, audited, is_flush_mode, number};
@@ -35,7 +36,7 @@ const COUNTED_KEYS_MAX: usize = 10_000;
 /// How long `DBSIZE` first expects its scan to take at most. It keeps the keys that expire within that time.
 const COUNT_TIME_MS: u64 = 5000;
 /// The difference between clocks up to which keys with one deadline are listed and counted together.
-const SKEW_MS_MAX: u64 = 2000;
+const SKEW_MS_MAX: u64 = 10_000;
 /// How often a flush deletes all keys in steps, until those that are left fit into one transaction.
 const FLUSH_PASSES_MAX: usize = 16;
 /// The total length of the keys at which a flush deletes those that it has found so far.
@@ -147,18 +148,28 @@ impl FoundKeys {
     }
 
     /// Removes the keys that have expired since their page was read, because later pages omit such keys.
-    /// All keys are judged at the latest time of any shard, for which this waits if their own is behind.
+    /// It waits until all shards have reached the latest deadline that has passed in any.
     async fn remove_expired(&mut self, gateway: &Gateway, reader: &KeySetReader) -> Result<(), Error> {
         let horizon_ms = gateway.env().clock.now_ms().saturating_add(SKEW_MS_MAX);
         if self.keys.iter().all(|(_, at_ms)| at_ms.is_none_or(|at_ms| at_ms > horizon_ms)) {
             return Ok(());
         }
-        let time_ms = reader.latest_time_ms().await?.min(horizon_ms);
-        if let Some(ttl_ms) = self.remove_due(gateway, reader, time_ms).await? {
-            // The margin covers rounding and drift. Only a key whose time has stopped outlasts it.
-            let wait = Duration::from_millis(ttl_ms.min(SKEW_MS_MAX) + 2);
-            tokio::time::sleep(wait + wait / 100).await;
-            self.remove_due(gateway, reader, time_ms).await?;
+        let time_ms = reader.passed_deadline_ms().await?;
+        if time_ms > horizon_ms {
+            // A clock is wrong, and no wait would help.
+            return self.remove_due(gateway, reader, gateway.env().clock.now_ms()).await.map(drop);
+        }
+        let deadline = reader.call().deadline();
+        let mut pause = Duration::ZERO;
+        while let Some(ttl_ms) = self.remove_due(gateway, reader, time_ms).await? {
+            // The TTLs of a frozen group do not shrink.
+            pause = Duration::from_millis(ttl_ms.clamp(1, SKEW_MS_MAX)).max(pause * 3 / 2);
+            if Instant::now() + pause >= deadline {
+                let message = "a backup's freeze or a slow clock keeps some keys from expiring together with \
+                               the others: see `flotilla status` and retry, or use SCAN";
+                return Err(Error::new(Reason::Overloaded, message));
+            }
+            sleep(pause).await;
         }
         Ok(())
     }
@@ -224,7 +235,7 @@ pub(super) async fn count_keys(gateway: &Gateway, call: &Call, mode: Count) -> R
     let mut time_ms = COUNT_TIME_MS;
     loop {
         reader.begin_attempt().await.map_err(error::reply)?;
-        let horizon_ms = gateway.env().clock.now_ms().saturating_add(time_ms);
+        let horizon_ms = gateway.env().clock.now_ms().saturating_add(time_ms).saturating_add(SKEW_MS_MAX);
         let mut expiring = FoundKeys::default();
         // Writers need not wait for a scan that has already found too many keys once.
         if counted.is_some() {

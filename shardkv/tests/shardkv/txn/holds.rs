@@ -10,7 +10,7 @@ use flotilla_shardkv_testkit::cluster::txn::{compare, txn};
 use flotilla_shardkv_testkit::cluster::{expire, get, put, to_bytes};
 use flotilla_types::ShardId;
 
-use super::{A, A2, A3, Fixture, P, SHARDS, ops, text};
+use super::{A, A2, A3, Fixture, P, P2, SHARDS, ops, text};
 
 const HOLDER: u64 = 7;
 const TTL_MS: u64 = 100;
@@ -215,4 +215,22 @@ fn holder_can_read_an_absent_key_however_many_others_have_expired() {
     assert_eq!(fixture.while_paused(|fixture| fixture.write(write)).code(), Code::Ok);
     fixture.hold(HOLDER, 0, &[]);
     assert_eq!(fixture.sweep(), 1);
+}
+
+#[test]
+fn frozen_key_is_readable_except_together_with_an_expired_twin() {
+    let mut fixture = Fixture::new();
+    for key in [A, P] {
+        fixture.write(put(key, b"v", TTL_MS));
+    }
+    fixture.freeze(1);
+    fixture.cluster.now_ms += TTL_MS;
+    assert_eq!([A, P].map(|key| fixture.value(key)), ["v", "-"]);
+    for (other, code) in [(P, Code::Overloaded), (P2, Code::Ok)] {
+        let read = ops(vec![get(A), get(other)]);
+        let parts = read.split(SHARDS).into_iter();
+        let evaluations = parts.map(|(shard, part)| (shard, fixture.vote(part).evaluation)).collect();
+        let reply = merge_evaluations(&read, SHARDS, &evaluations);
+        assert_eq!((reply.code(), reply.message.contains("freeze")), (code, other == P));
+    }
 }
