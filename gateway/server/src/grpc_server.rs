@@ -24,6 +24,7 @@ use tower::util::MapRequestLayer;
 
 use crate::Port;
 use crate::accept::{self, Acceptor, ConnectionInfo};
+use crate::coalesce::CoalescingSocket;
 use crate::quota::{ClientQuota, Footprint, NodeQuota};
 use crate::request_memory;
 
@@ -127,7 +128,8 @@ impl Listener for TcpGrpcListener {
             Either::Right(response.map_ok(|response| response.map(|body| track_body(body, quota, footprint))))
         });
         let remote = if port == Port::Peer { Remote::Node } else { Remote::Client };
-        let sockets = acceptor.map_ok(move |connection| KeepaliveSocket::new(connection, remote, || {}));
+        let sockets = acceptor
+            .map_ok(move |connection| CoalescingSocket::new(KeepaliveSocket::new(connection, remote, || {})));
         Server::builder()
             .http2_keepalive_interval(Some(SERVER_KEEPALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(TRANSFER_TIME_MAX))

@@ -12,6 +12,7 @@
 
 mod accept;
 pub mod auth;
+mod coalesce;
 pub mod grpc_server;
 pub mod http_server;
 pub mod metrics;
