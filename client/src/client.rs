@@ -170,7 +170,7 @@ impl Client {
     #[doc(hidden)]
     pub fn embedded(options: &ClientOptions, env: &Environment) -> Self {
         let inner = ClientInner {
-            context: ClientContext::new(env.child(), Vec::new(), options.cluster),
+            context: ClientContext::new(env.child(), Vec::new(), options.cluster).with_unary_scans(),
             id: env.random.next_u64(),
             lanes: Arc::default(),
             limits: Limits::new(options.lanes, options.max_in_flight),

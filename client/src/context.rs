@@ -20,6 +20,9 @@ pub(crate) struct ClientContext {
     pub env: Environment,
     pub connections: Arc<Connections>,
     pub topology: Arc<TopologyCache>,
+    /// Whether short scans use the command streams. Those of a gateway do not: all its users share the
+    /// streams, and its scans have their own limit on the size of values.
+    pub streams_scans: bool,
     /// The command stream to each node, by address.
     streams: Arc<Mutex<BTreeMap<Arc<str>, Arc<NodeStream>>>>,
 }
@@ -29,7 +32,12 @@ impl ClientContext {
         let connections = Arc::new(Connections::new(&env, cluster));
         let endpoints = endpoints.into_iter().map(Arc::from).collect();
         let topology = Arc::new(TopologyCache::new(endpoints));
-        Self { env, connections, topology, streams: Arc::default() }
+        Self { env, connections, topology, streams_scans: true, streams: Arc::default() }
+    }
+
+    /// Returns a context in which every page of a scan is an RPC of its own.
+    pub fn with_unary_scans(self) -> Self {
+        Self { streams_scans: false, ..self }
     }
 
     /// Returns a context that shares the connections and the topology, but not the command streams.

@@ -75,6 +75,7 @@ impl CommandCall<'_> {
             timeout_ms: target.server_timeout_ms(now),
             account: self.account,
             holder: self.holder,
+            scan: None,
         };
         context.stream(&target.address)?.call(context, target, request).await
     }

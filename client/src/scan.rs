@@ -14,20 +14,21 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use std::time::Duration;
 
-use flotilla_proto::kv_v1::{Consistency, KeySet, ScanRequest, ScanResponse};
+use flotilla_proto::kv_v1::{Code, CommandRequest, Consistency, KeySet, ScanRequest, ScanResponse};
 use flotilla_types::engine::prefix_end;
-use flotilla_types::limits::{KEY_BYTES_MAX, SCAN_BYTES_MAX, SCAN_ROWS_MAX};
+use flotilla_types::limits::{KEY_BYTES_MAX, SCAN_BYTES_MAX, SCAN_ROWS_MAX, STREAMED_SCAN_SHARDS_MAX};
 use flotilla_types::slot::shard_of_range;
 use flotilla_types::{Bytes, ShardId, shard_of_key};
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt, TryStreamExt};
+use prost::Message;
 use tokio::time::Instant;
 
 use crate::attempt::{AttemptOutcome, classify_reply};
 use crate::client::Client;
 use crate::context::ClientContext;
 use crate::copies::{self, ShardCopy};
-use crate::endpoint_error::EndpointError;
+use crate::endpoint_error::{EndpointError, EndpointErrorKind};
 use crate::error::ClientError;
 use crate::failover::rpc_to_leader;
 use crate::retry::AttemptTarget;
@@ -41,6 +42,9 @@ const CONCURRENT_READS_MAX: usize = 32;
 const SOURCE_ROWS_MIN: usize = 16;
 /// The size at which a page is cut off. A page must fit in memory and arrive within one timeout.
 const PAGE_BYTES: usize = 16 * SCAN_BYTES_MAX;
+/// The most rows of a fetch on the command stream. A longer one is an RPC of its own, which adds
+/// little to its cost and keeps it from delaying the replies to other operations.
+const STREAMED_ROWS_MAX: u32 = 256;
 
 /// How often a stale scan looks for a shard's best copy and fails to read it before it gives the shard up.
 const STALE_ATTEMPTS_MAX: u32 = 4;
@@ -398,7 +402,7 @@ impl Scan {
             Err(error) => return error.denial().map_or(Ok(None), Err),
         };
         match response.refusal {
-            Some(refusal) if refusal.code() == flotilla_proto::kv_v1::Code::PermissionDenied => {
+            Some(refusal) if refusal.code() == Code::PermissionDenied => {
                 Err(ClientError::Denied { endpoint: target.address.to_string(), detail: refusal.message })
             }
             Some(_) => Ok(None),
@@ -585,7 +589,7 @@ pub(crate) fn to_scanned_key(gid: u64, row: flotilla_proto::kv_v1::ScanRow) -> S
     }
 }
 
-/// The `Scan` RPC for one page of one source.
+/// The request for one page of one source.
 struct ScanPageCall {
     /// The source's first shard, by which the call is routed.
     shard: ShardId,
@@ -616,9 +620,33 @@ impl ScanPageCall {
         context: &ClientContext,
         target: &AttemptTarget,
     ) -> Result<ScanResponse, EndpointError> {
+        let is_short = (1..=STREAMED_ROWS_MAX).contains(&self.request.limit)
+            && self.request.shards.len() <= STREAMED_SCAN_SHARDS_MAX;
+        if is_short && context.streams_scans {
+            return self.send_on_stream(context, target).await;
+        }
         let mut client = context.connections.kv(&target.address)?;
         let timeout_ms = target.server_timeout_ms(Instant::now());
         let request = ScanRequest { gid: target.gid, timeout_ms, ..self.request.clone() };
         rpc_to_leader(context, target, client.scan(context.connections.streaming_request(request))).await
+    }
+
+    async fn send_on_stream(
+        &self,
+        context: &ClientContext,
+        target: &AttemptTarget,
+    ) -> Result<ScanResponse, EndpointError> {
+        let gid = target.gid;
+        let command = |now| {
+            let scan = ScanRequest { gid, timeout_ms: target.server_timeout_ms(now), ..self.request.clone() };
+            CommandRequest { gid, scan: Some(Box::new(scan)), ..CommandRequest::default() }
+        };
+        let reply = context.stream(&target.address)?.call(context, target, command).await?;
+        if reply.code() != Code::Ok {
+            return Ok(ScanResponse { refusal: Some(reply), ..ScanResponse::default() });
+        }
+        reply.value.and_then(|page| ScanResponse::decode(page).ok()).ok_or_else(|| {
+            EndpointError::sent(&target.address, EndpointErrorKind::Broken, "the reply has no valid page")
+        })
     }
 }

@@ -21,6 +21,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut config = Config::new();
     config.bytes([".flotilla.kv", ".flotilla.migration"]).btree_map(["."]);
     config.extern_path(".flotilla.ctrl.v1.ShardConfig", "::flotilla_types::ShardConfig");
+    // Most commands are not scans, and should stay small.
+    config.boxed(".flotilla.kv.v1.CommandRequest.scan");
     // These hold token hashes, which the `Debug` implementations in `ctrl/access.rs` keep out of logs.
     config.skip_debug(["TokenRecord", "NewUser", "NewToken", "AccessChange"]);
     for message in ["AttemptId", "IntentId", "Compensation", "Holder"] {

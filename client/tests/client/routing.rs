@@ -334,11 +334,15 @@ async fn write_to_slow_leader_is_not_resent() {
 
 #[tokio::test]
 async fn scan_fails_over_from_stalled_leader() {
-    let (old, new, client) = group_with_known_leader().await;
-    old.state.hangs_in_scans.store(true, Ordering::SeqCst);
-    new.state.led_gids.lock().push(1);
-    let mut scan =
-        client.with_timeout(Duration::from_millis(1500)).scan(ScanRange::All, ScanOptions::default());
-    assert_eq!(scan.next_page().await.unwrap(), None);
-    assert!(!new.state.scans.lock().is_empty());
+    // A short page uses the command stream, and a long one an RPC of its own.
+    for page in [10, 1000] {
+        let (old, new, client) = group_with_known_leader().await;
+        old.state.hangs_in_scans.store(true, Ordering::SeqCst);
+        new.state.led_gids.lock().push(1);
+        let mut scan = client
+            .with_timeout(Duration::from_millis(1500))
+            .scan(ScanRange::All, ScanOptions { page, ..ScanOptions::default() });
+        assert_eq!(scan.next_page().await.unwrap(), None);
+        assert!(!new.state.scans.lock().is_empty());
+    }
 }

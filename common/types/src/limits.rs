@@ -23,6 +23,8 @@ pub const SCAN_BYTES_MAX: usize = 1024 * 1024;
 pub const CHUNK_BYTES: usize = 1024 * 1024;
 /// The maximum size of a gRPC message. It fits the largest transaction or row, once encoded.
 pub const MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// The maximum number of shards of a scan on a command stream, which may have thousands in flight.
+pub const STREAMED_SCAN_SHARDS_MAX: usize = 256;
 /// The maximum number of shards in a cluster: one per slot.
 pub const SHARDS_MAX: u32 = 16_384;
 /// The maximum number of replicas in a group.

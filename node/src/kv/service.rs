@@ -87,18 +87,7 @@ impl ShardKvService for KvHandler {
     async fn scan(&self, request: Request<ScanRequest>) -> Result<Response<ScanResponse>, Status> {
         let _in_flight = self.replicas.in_flight_calls().token();
         let handler = self.commands.for_request(&request)?;
-        let request = request.into_inner();
-        let received_at = tokio::time::Instant::now();
-        let mut response = match parse_scan(&request) {
-            Ok(scan) => {
-                let gid = GroupId(request.gid);
-                let page = handler.scan(gid, scan, request.consistency(), request.timeout_ms).await;
-                page.map_or_else(refusal_response, page_response)
-            }
-            Err(reply) => refusal_response(reply),
-        };
-        let outcome = response.refusal.as_ref().map_or(Outcome::Ok, Outcome::of_reply);
-        handler.record(GroupId(request.gid), Operation::Scan, outcome, received_at.elapsed());
+        let mut response = serve_scan(&handler, request.get_ref()).await;
         response
             .refusal
             .iter_mut()
@@ -219,6 +208,22 @@ fn next_cursor(response: &GetShardsDataResponse) -> Option<flotilla_proto::kv_v1
     }
     let chunk = flotilla_proto::kv_v1::Chunk::decode(response.chunk.clone()).ok()?;
     if chunk.last.is_some() { None } else { chunk.next }
+}
+
+/// Reads one page, for the `Scan` RPC or for a command stream.
+pub(super) async fn serve_scan(handler: &CommandHandler, request: &ScanRequest) -> ScanResponse {
+    let gid = GroupId(request.gid);
+    let received_at = tokio::time::Instant::now();
+    let response = match parse_scan(request) {
+        Ok(scan) => {
+            let page = handler.scan(gid, scan, request.consistency(), request.timeout_ms).await;
+            page.map_or_else(refusal_response, page_response)
+        }
+        Err(reply) => refusal_response(reply),
+    };
+    let outcome = response.refusal.as_ref().map_or(Outcome::Ok, Outcome::of_reply);
+    handler.record(gid, Operation::Scan, outcome, received_at.elapsed());
+    response
 }
 
 fn parse_scan(request: &ScanRequest) -> Result<ScanQuery, Reply> {

@@ -7,9 +7,11 @@ use std::collections::VecDeque;
 use std::pin::pin;
 
 use flotilla_env::Spawner;
-use flotilla_proto::kv_v1::{CommandStreamRequest, CommandStreamResponse, TaggedCommand, TaggedReply};
+use flotilla_proto::kv_v1::{
+    CommandStreamRequest, CommandStreamResponse, Reply, ScanRequest, TaggedCommand, TaggedReply,
+};
 use flotilla_types::GroupId;
-use flotilla_types::limits::MESSAGE_COMMANDS_MAX;
+use flotilla_types::limits::{MESSAGE_COMMANDS_MAX, STREAMED_SCAN_SHARDS_MAX};
 use futures::FutureExt;
 use futures::future::Either;
 use futures::stream::{FuturesUnordered, Stream, StreamExt};
@@ -20,6 +22,7 @@ use tonic::{Status, Streaming};
 
 use super::command_handler::{CommandHandler, RoutedCommand};
 use super::reply::invalid;
+use super::service::serve_scan;
 use super::write::{BatchOutcome, into_batches};
 use crate::replica::Replicas;
 
@@ -113,7 +116,11 @@ async fn run(
         }
         running += capacity;
         let now = Instant::now();
-        let routed = pending.drain(..capacity).map(|tagged| route(&commands, tagged, now));
+        for (tag, scan) in pending.iter().take(capacity).filter_map(as_scan) {
+            in_flight.push(Either::Right(execute_scan(&commands, tag, scan.clone()).boxed()));
+        }
+        let operations = pending.drain(..capacity).filter(|tagged| as_scan(tagged).is_none());
+        let routed = operations.map(|tagged| route(&commands, tagged, now));
         let key = |routed: &Result<RoutedCommand, _>| commands.batch_key(routed.as_ref().ok()?);
         for batch in into_batches(routed, key, |single| in_flight.push(one(single))) {
             let batch = commands.execute_batch(batch.into_iter().filter_map(Result::ok).collect());
@@ -175,6 +182,27 @@ fn execute_one(
             Err(refusal) => refusal,
         })
     }
+}
+
+fn as_scan(tagged: &TaggedCommand) -> Option<(u64, &ScanRequest)> {
+    Some((tagged.tag, tagged.command.as_ref()?.scan.as_deref()?))
+}
+
+// The page is sent as a value, so that it counts against the connection's quota as that of a get does.
+async fn execute_scan(commands: &CommandHandler, tag: u64, request: ScanRequest) -> Finished {
+    let shards = request.shards.len();
+    if shards > STREAMED_SCAN_SHARDS_MAX {
+        let message = format!(
+            "the scan lists {shards} shards, but a stream allows {STREAMED_SCAN_SHARDS_MAX}: call Scan"
+        );
+        return Finished::One(TaggedReply { tag, reply: Some(invalid(GroupId(request.gid), &message)) });
+    }
+    let mut response = serve_scan(commands, &request).await;
+    let reply = response.refusal.take().unwrap_or_else(|| {
+        let page = commands.quota.track(prost::Message::encode_to_vec(&response).into());
+        Reply { gid: request.gid, value: Some(page), ..Reply::ok() }
+    });
+    Finished::One(TaggedReply { tag, reply: Some(reply) })
 }
 
 fn reply_size(tagged: &TaggedReply) -> usize {

@@ -11,7 +11,7 @@ use flotilla_proto::kv_v1::{
     CommandStreamResponse, CompactRequest, CompactResponse, DeleteShardsDataRequest,
     DeleteShardsDataResponse, GetDigestRequest, GetDigestResponse, GetShardsDataRequest,
     GetShardsDataResponse, GetStatusRequest, GetStatusResponse, ListLeadersRequest, ListLeadersResponse,
-    ScanRequest, ScanResponse, ScanRow, TaggedCommand, TaggedReply,
+    Reply, ScanRequest, ScanResponse, ScanRow, TaggedCommand, TaggedReply,
 };
 use flotilla_types::limits::SCAN_BYTES_MAX;
 use flotilla_types::{Bytes, shard_of_key};
@@ -42,17 +42,10 @@ impl ShardKvService for FakeService {
 
     async fn scan(&self, request: Request<ScanRequest>) -> Result<Response<ScanResponse>, Status> {
         self.0.check_cluster(&request)?;
-        self.0.scans.lock().push(request.get_ref().clone());
-        if self.0.hangs_in_scans.load(Ordering::SeqCst) {
-            return std::future::pending().await;
+        match serve_scan(&self.0, request.get_ref()) {
+            Some(response) => Ok(Response::new(response)),
+            None => std::future::pending().await,
         }
-        if self.0.refuses_scans.load(Ordering::SeqCst) {
-            let refusal = Some(super::refuse(Code::NotReady, 1));
-            return Ok(Response::new(ScanResponse { refusal, ..ScanResponse::default() }));
-        }
-        let page = scan_page(&self.0, &request.into_inner());
-        (self.0.after_scan.lock())(&self.0.cluster);
-        Ok(Response::new(page))
     }
 
     async fn changes(&self, request: Request<ChangesRequest>) -> Result<Response<ChangesResponse>, Status> {
@@ -147,6 +140,11 @@ async fn serve(state: Arc<FakeNodeState>, mut requests: Streaming<CommandStreamR
 }
 
 fn decide(state: &FakeNodeState, command: CommandRequest) -> Behavior {
+    if let Some(scan) = &command.scan {
+        let Some(response) = serve_scan(state, scan) else { return Behavior::Hang };
+        let page = Reply { value: Some(prost::Message::encode_to_vec(&response).into()), ..Reply::ok() };
+        return Behavior::Reply(response.refusal.unwrap_or(page));
+    }
     let mut received = state.received.lock();
     let behavior = (state.handler.lock())(received.len(), &command);
     received.push(command);
@@ -168,6 +166,21 @@ async fn execute(state: Arc<FakeNodeState>, behavior: Behavior, tag: u64, replie
     state.end_op();
     let replies_message = CommandStreamResponse { replies: vec![TaggedReply { tag, reply }] };
     drop(replies.send(Ok(replies_message)).await);
+}
+
+/// Returns `None` if the scan should hang.
+fn serve_scan(state: &FakeNodeState, request: &ScanRequest) -> Option<ScanResponse> {
+    state.scans.lock().push(request.clone());
+    if state.hangs_in_scans.load(Ordering::SeqCst) {
+        return None;
+    }
+    if state.refuses_scans.load(Ordering::SeqCst) {
+        let refusal = Some(super::refuse(Code::NotReady, 1));
+        return Some(ScanResponse { refusal, ..ScanResponse::default() });
+    }
+    let page = scan_page(state, request);
+    (state.after_scan.lock())(&state.cluster);
+    Some(page)
 }
 
 /// Returns one page of the fake cluster's rows.

@@ -57,13 +57,27 @@ fn scan_asks_each_group_once_and_a_hashtag_only_one() {
         client.put("{tag}1", "value").await.expect("a write");
         let messages = || scripted::messages(&world, "Scan");
         for (prefix, stale, rows, requests) in
-            [("key", false, 10, 3), ("key", true, 10, 3), ("{tag}", false, 1, 1)]
+            [("key", false, KEYS, 3), ("key", true, 10, 3), ("{tag}", false, 1, 1)]
         {
             let before = messages();
-            let options = ScanOptions { limit: Some(10), stale, ..ScanOptions::default() };
+            let options = ScanOptions { limit: stale.then_some(10), stale, ..ScanOptions::default() };
             let found = scan(&client, ScanRange::Prefix(prefix.into()), options, Duration::ZERO).await;
             assert_eq!((found.len(), messages() - before), (rows, 2 * requests), "{prefix}, stale: {stale}");
         }
+    });
+}
+
+#[test]
+fn short_scan_asks_each_group_once_on_the_command_streams() {
+    simulate(async |world, client| {
+        let messages = || ["Scan", "CommandStream"].map(|method| scripted::messages(&world, method));
+        let [unary_before, streamed_before] = messages();
+        let options = ScanOptions { limit: Some(10), ..ScanOptions::default() };
+        assert_eq!(scan(&client, ScanRange::Prefix("key".into()), options, Duration::ZERO).await.len(), 10);
+        let [unary, streamed] = messages();
+        assert_eq!(unary, unary_before);
+        // Groups with the same leader may share a message.
+        assert!((2..=2 * 3).contains(&(streamed - streamed_before)), "{streamed_before} to {streamed}");
     });
 }
 
