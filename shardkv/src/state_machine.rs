@@ -361,6 +361,12 @@ impl PerformanceHints<Command, Query> for ShardKv {
         }
     }
 
+    fn is_short_scan(query: &Query) -> bool {
+        const ROWS_AND_SHARDS_MAX: usize = 256;
+        let Query::Scan { scan, .. } = query else { return false };
+        (1..=ROWS_AND_SHARDS_MAX.saturating_sub(scan.shards.len())).contains(&scan.rows_max)
+    }
+
     fn is_bulk_scan(query: &Query) -> bool {
         matches!(query, Query::Transfer { .. } | Query::Changes(_) | Query::Digest)
     }

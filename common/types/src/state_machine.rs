@@ -153,6 +153,12 @@ pub trait PerformanceHints<Command, Query> {
         false
     }
 
+    /// Whether `query` probably reads only a few hundred rows, all with `Reader::scan_with`. It is then first
+    /// tried on the async worker thread, without the disk.
+    fn is_short_scan(_query: &Query) -> bool {
+        false
+    }
+
     /// Whether `query`, unless it is a point read, scans much data once. It then bypasses the block cache.
     fn is_bulk_scan(_query: &Query) -> bool {
         false

@@ -2,7 +2,7 @@
 //!
 //! A value is read only when its reply can be held, so thousands of pending gets of a large value take no
 //! memory. Small gets run at once, on the caller's thread. Scans, and the gets of a client that reads many
-//! large values, wait for permits and run off the async worker threads.
+//! large values, wait for permits. Except for short scans, they then run off the async worker threads.
 
 use flotilla_env::Spawner;
 use flotilla_proto::kv_v1::feed::Event;
@@ -72,7 +72,10 @@ async fn read_with_permit(
         let _permit = quota.read_permit(spawner, gid).await.ok_or_else(|| wrong_leader(gid, None))?;
         // The reads that had the earlier permits may have taken the memory.
         if quota.has_memory(reply_bytes) {
-            match blocking(|| attempt(quota, group, query.clone(), ReadPath::Queued))? {
+            let read = || attempt(quota, group, query.clone(), ReadPath::Queued);
+            // The group moves a short scan off this thread if it turns out to be slow.
+            let attempted = if ShardKv::is_short_scan(&query) { read() } else { blocking(read) };
+            match attempted? {
                 Attempt::Done(result, reservation) => return Ok((result, reservation)),
                 Attempt::NeedsMemory(bytes) => reply_bytes = bytes,
             }

@@ -221,8 +221,8 @@ impl<M: StateMachine> Group<M> {
         self.query(query).map(|(_, result, bytes)| (result, bytes))
     }
 
-    /// Returns the applied index, the result and the bytes read. Only a point read runs on an async worker
-    /// thread. The query is classified and run against the same state.
+    /// Returns the applied index, the result and the bytes read. Only point reads and short scans run on an
+    /// async worker thread. The query is classified and run against the same state.
     fn query(&self, query: M::Query) -> Result<(u64, M::QueryResult, usize), ReadError> {
         let replica = &self.inner.replica;
         let point_read = replica.read_point(|applied, machine, rows| {
@@ -230,7 +230,17 @@ impl<M: StateMachine> Group<M> {
             let result = machine.is_point_read(&query).then(|| machine.query(&reader, query.clone()))?;
             (!reader.is_interrupted()).then_some((applied, result, reader.bytes()))
         });
-        let (applied, result, bytes) = point_read.unwrap_or_else(|| {
+        let inline = if point_read.is_none() && M::is_short_scan(&query) {
+            replica.read_inline(|applied, machine, rows| {
+                let reader = MeteredReader::new(rows, Execution::Unlimited);
+                // A real failure happens again on the read snapshot, which reports it.
+                let result = machine.query(&reader, query.clone()).ok()?;
+                Some((applied, Ok(result), reader.bytes()))
+            })
+        } else {
+            point_read
+        };
+        let (applied, result, bytes) = inline.unwrap_or_else(|| {
             let policy = if M::is_bulk_scan(&query) { CachePolicy::NoFill } else { CachePolicy::Fill };
             blocking(|| {
                 replica.read_at(policy, |applied, machine, rows| {

@@ -70,6 +70,12 @@ pub trait EngineHints: Engine {
         self.snapshot()
     }
 
+    /// Returns a read snapshot for a short scan on an async worker thread, if one can be taken at once. Its
+    /// reads fail instead of taking long, and the caller then uses [`Engine::snapshot`].
+    fn inline_snapshot(&self) -> Option<Box<dyn Reader + '_>> {
+        None
+    }
+
     /// Returns a read snapshot for a large scan. Its reads do not fill the block cache.
     fn snapshot_no_fill_cache(&self) -> Box<dyn Reader + '_> {
         self.snapshot()

@@ -36,6 +36,7 @@
 //! - [`engine`]: the interface of the database. [`rocks`] implements it, with [`tuning`],
 //!   [`shared_resources`], a [`write_cache`], and the node's budget of [`write_buffers`].
 //! - [`shared_iterator`]: reads the many short ranges of a client's scan.
+//! - [`inline_scan`]: does the same on an async worker thread, if they are few and in memory.
 //! - [`sst_builder`] and [`ingest_queue`]: build and ingest sideloaded SSTs.
 //! - [`range_gc`], [`delete_files_in_range`] and [`manual_compaction`]: delete garbage and reclaim its space.
 
@@ -46,6 +47,7 @@ pub(crate) mod engine;
 pub(crate) mod erased;
 pub(crate) mod export_checkpoint;
 mod ingest_queue;
+mod inline_scan;
 pub(crate) mod manual_compaction;
 pub(crate) mod meter;
 pub(crate) mod range_gc;

@@ -16,6 +16,7 @@ use rocksdb::{DB, Direction, FlushOptions, IteratorMode, ReadOptions, ReadTier, 
 use super::delete_files_in_range::delete_ssts_in_ranges;
 use super::engine::{CachePolicy, DataEngine, EngineHints};
 use super::ingest_queue::IngestQueue;
+use super::inline_scan::InlineReader;
 use super::manual_compaction::ManualCompactor;
 use super::shared_iterator::SharedIterator;
 use super::shared_resources::{SharedResources, WRITE_CACHE_BYTES_RANGE};
@@ -370,6 +371,17 @@ impl EngineHints for RocksDataEngine {
 
     fn snapshot_no_fill_cache(&self) -> Box<dyn Reader + '_> {
         self.cached_db.drained_snapshot(CachePolicy::NoFill)
+    }
+
+    fn inline_snapshot(&self) -> Option<Box<dyn Reader + '_>> {
+        let has_cached_writes = {
+            let cache = self.cached_db.cache.read();
+            !cache.active.is_empty() || cache.immutable.is_some()
+        };
+        if has_cached_writes || !self.cached_db.ingest_queue.is_empty() {
+            return None;
+        }
+        Some(Box::new(InlineReader::new(&self.cached_db.db)))
     }
 
     fn prepare_read_snapshot(&self) {

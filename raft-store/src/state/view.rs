@@ -242,6 +242,23 @@ impl<M: StateMachine> Replica<M> {
         read(applied, &machine, &reader)
     }
 
+    /// Like [`Replica::read_at`], on the engine's inline snapshot. Returns `None` if there is none.
+    pub fn read_inline<T>(&self, read: impl FnOnce(u64, &M, &dyn Reader) -> Option<T>) -> Option<T> {
+        let view = self.view.read();
+        let machine = view.machine.clone();
+        let db = view.db.clone();
+        let applied = view.applied.last.as_ref().map_or(0, |id| id.index);
+        let reader = StateMachineReader(db.engine.inline_snapshot()?);
+        drop(view);
+        let result = read(applied, &machine, &reader);
+        drop(reader);
+        // If the database has been replaced meanwhile, its last reader closes it, which is slow.
+        if let Some(db) = Arc::into_inner(db) {
+            crate::blocking::blocking(|| drop(db));
+        }
+        result
+    }
+
     /// Read-locks the view, after doing the slow part of taking a read snapshot so that apply does not wait
     /// for it.
     fn lock_for_read_snapshot(&self) -> RwLockReadGuard<'_, AppliedView<M>> {
