@@ -3,12 +3,14 @@
 //! The scan fails as soon as it would read the disk, skip many tombstones or read much data.
 
 use std::cell::{Cell, RefCell};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use flotilla_types::engine::{KvPairs, PairVisitor};
 use flotilla_types::{EngineError, Reader};
 use rocksdb::{DB, DBRawIterator, ReadOptions, ReadTier};
 
+use super::manual_compaction::ManualCompactor;
 use crate::rocks::rocks_error_context;
 
 /// What one reader may read, and what each row counts as in addition to its size.
@@ -20,15 +22,16 @@ const SKIPPED_KEYS_MAX: u64 = 16;
 /// A reader of the state at its creation, which supports only [`Reader::scan_with`].
 pub(super) struct InlineReader<'a> {
     iterator: RefCell<DBRawIterator<'a>>,
+    compactor: &'a Arc<ManualCompactor>,
     bytes: Cell<usize>,
 }
 
 impl<'a> InlineReader<'a> {
-    pub fn new(db: &'a DB) -> Self {
+    pub fn new(db: &'a DB, compactor: &'a Arc<ManualCompactor>) -> Self {
         let mut options = ReadOptions::default();
         options.set_read_tier(ReadTier::BlockCache);
         options.set_max_skippable_internal_keys(SKIPPED_KEYS_MAX);
-        Self { iterator: RefCell::new(db.raw_iterator_opt(options)), bytes: Cell::new(0) }
+        Self { iterator: RefCell::new(db.raw_iterator_opt(options)), compactor, bytes: Cell::new(0) }
     }
 }
 
@@ -43,6 +46,7 @@ impl Reader for InlineReader<'_> {
 
     fn scan_with(&self, start: &[u8], end: &[u8], visit: &mut PairVisitor<'_>) -> Result<(), EngineError> {
         let mut iterator = self.iterator.borrow_mut();
+        self.compactor.on_seek();
         iterator.seek(start);
         while let Some((key, value)) = iterator.item().filter(|(key, _)| end.is_empty() || *key < end) {
             self.bytes.set(self.bytes.get() + key.len() + value.len() + ROW_OVERHEAD_BYTES);

@@ -1,4 +1,4 @@
-//! Manual compactions, for three cases in which RocksDB would never start one.
+//! Manual compactions, for four cases in which RocksDB would never start one.
 //!
 //! - Deleted keys anywhere in an idle database, which `group::disk_space` has compacted slice by slice.
 //! - Deleted ranges. An idle node runs no compactions, so it would never reclaim their space. Of a large
@@ -6,10 +6,13 @@
 //! - Many small SSTs in the last level, where ingestion puts them. Each costs a file descriptor, and a hard
 //!   link in every snapshot. They are compacted once ingestion has paused, so that the rewrite does not slow
 //!   the shard move that produces them.
+//! - Several sorted runs in a small database that is scanned often. A scan seeks in every run for every
+//!   shard. As in LevelDB, the runs are merged once those seeks have cost about as much as the compaction.
 //!
 //! A compaction keeps the data that an open read snapshot can see. It flushes first, so it only removes data
 //! whose deletion is durable.
 
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -48,6 +51,14 @@ const SMALL_SST_THRESHOLD_RANGE: RangeInclusive<usize> = 384..=1536;
 const OPEN_FILES_DIVISOR: usize = 4;
 /// SSTs below this size count as small. Compaction outputs are four times as large.
 const SMALL_SST_BYTES: usize = 16 * 1024 * 1024;
+/// The number of seeks after which the thread checks whether they justify a compaction.
+const SEEKS_BETWEEN_CHECKS: usize = 16 * 1024;
+/// A seek in one sorted run in memory is assumed to cost as much as the compaction of this many bytes.
+const BYTES_PER_SEEK: u64 = 256;
+/// A memtable with fewer entries does not count as a sorted run, so that a few writes cause no compaction.
+const RUN_ENTRIES_MIN: u64 = 4096;
+/// The free disk space below which seeks cause no compaction. Reads must not fill a disk.
+const FREE_BYTES_MIN: u64 = 4 * SLICE_BYTES;
 /// How often a thread that waits for the compaction lock checks whether its database is closing.
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -68,6 +79,8 @@ pub(crate) struct ManualCompactor {
     closing: AtomicBool,
     /// The number of SSTs ingested since the last check for small SSTs.
     unchecked_ssts: AtomicUsize,
+    /// The number of seeks since the database last had a single sorted run.
+    seeks: AtomicUsize,
 }
 
 #[derive(Default)]
@@ -79,6 +92,7 @@ struct PendingWork {
     deleted_sst_bytes: u64,
     /// The start of a slice to compact, and the recipient of the next slice's start.
     slice: Option<(Bytes, oneshot::Sender<SliceResult>)>,
+    is_seek_check_due: bool,
     /// Called after each round of compactions. Set by the first range GC pass.
     on_freed: Option<Box<dyn Fn() + Send>>,
     /// Whether the thread is running and will check for work again before it exits.
@@ -96,13 +110,24 @@ impl ManualCompactor {
         let work = Mutex::default();
         let changed = Condvar::new();
         let closing = AtomicBool::new(false);
-        Arc::new(Self { db, compaction_lock, open_databases, work, changed, closing, unchecked_ssts })
+        let seeks = AtomicUsize::new(0);
+        Arc::new(Self { db, compaction_lock, open_databases, work, changed, closing, unchecked_ssts, seeks })
     }
 
     /// Counts an ingested SST, and schedules a check for small SSTs after every [`SSTS_BETWEEN_CHECKS`].
     pub fn on_sst_ingested(self: &Arc<Self>) {
         if (self.unchecked_ssts.fetch_add(1, Ordering::AcqRel) + 1).is_multiple_of(SSTS_BETWEEN_CHECKS) {
             self.start(self.work.lock());
+        }
+    }
+
+    /// Counts a seek of a client's scan. It never waits for the disk.
+    pub fn on_seek(self: &Arc<Self>) {
+        if (self.seeks.fetch_add(1, Ordering::Relaxed) + 1).is_multiple_of(SEEKS_BETWEEN_CHECKS)
+            && let Some(mut work) = self.work.try_lock()
+        {
+            work.is_seek_check_due = true;
+            self.start(work);
         }
     }
 
@@ -162,6 +187,10 @@ impl ManualCompactor {
                 // The caller may have been cancelled.
                 let _ = done.send(self.compact_slice(&start));
             }
+            let is_seek_check_due = std::mem::take(&mut self.work.lock().is_seek_check_due);
+            if is_seek_check_due {
+                self.compact_for_seeks();
+            }
             if ranges.is_empty() && small_runs.is_empty() {
                 continue;
             }
@@ -181,6 +210,28 @@ impl ManualCompactor {
                 on_freed();
             }
         }
+    }
+
+    /// Merges all sorted runs, if the seeks justify that and the database is no larger than a slice.
+    fn compact_for_seeks(&self) {
+        let property = |name: &str| self.db.property_int_value(name).ok().flatten().unwrap_or(0);
+        let files = self.db.live_files().unwrap_or_default();
+        // Each SST in L0 is a sorted run, and so is each other level.
+        let sst_runs: BTreeSet<_> =
+            files.iter().map(|file| (file.level, (file.level == 0).then_some(&file.name))).collect();
+        let has_memtable = property("rocksdb.num-entries-active-mem-table") >= RUN_ENTRIES_MIN;
+        let extra_runs = (sst_runs.len() as u64 + u64::from(has_memtable)).saturating_sub(1);
+        let bytes = property("rocksdb.live-sst-files-size") + property("rocksdb.cur-size-all-mem-tables");
+        let free_bytes = rustix::fs::statvfs(self.db.path()).map_or(0, |disk| disk.f_bavail * disk.f_frsize);
+        if extra_runs > 0 && bytes <= SLICE_BYTES && free_bytes >= FREE_BYTES_MIN {
+            if self.seeks.load(Ordering::Relaxed) as u64 * extra_runs * BYTES_PER_SEEK < bytes {
+                return;
+            }
+            let mut options = CompactOptions::default();
+            options.set_exclusive_manual_compaction(false);
+            self.db.compact_range_opt(None::<&[u8]>, None::<&[u8]>, &options);
+        }
+        self.seeks.store(0, Ordering::Relaxed);
     }
 
     fn compact_slice(&self, start: &[u8]) -> SliceResult {
@@ -221,7 +272,7 @@ impl ManualCompactor {
                 work.deleted_sst_bytes = 0;
                 return Some((std::mem::take(&mut work.ranges), small_runs));
             }
-            if !small_runs.is_empty() || work.slice.is_some() {
+            if !small_runs.is_empty() || work.slice.is_some() || work.is_seek_check_due {
                 return Some((Ranges::new(), small_runs));
             }
             if !is_check_due || is_idle {
@@ -313,7 +364,7 @@ fn small_sst_runs(mut files: Vec<LiveFile>, threshold: usize) -> Ranges {
 mod tests {
     use flotilla_types::{Engine, WriteBatch};
 
-    use super::{SMALL_SST_THRESHOLD_RANGE, SSTS_BETWEEN_CHECKS, small_sst_threshold};
+    use super::*;
 
     use crate::log::sideload::SideloadDir;
     use crate::state::engine::{DataEngine, EngineHints};
@@ -420,5 +471,24 @@ mod tests {
             std::thread::sleep(std::time::Duration::from_millis(20));
         }
         assert_eq!(data.snapshot().scan(b"", b"").count(), 10 * count);
+    }
+
+    #[test]
+    fn sorted_runs_are_merged_once_seeks_have_cost_as_much() {
+        let dir = tempfile::tempdir().unwrap();
+        let shared = SharedResources::new(1 << 20, 64 << 20);
+        let db = Arc::new(DB::open(&shared.options(), dir.path()).unwrap());
+        for _ in 0..2 {
+            db.put("key", vec![7_u8; SEEKS_BETWEEN_CHECKS * BYTES_PER_SEEK as usize / 2]).unwrap();
+            db.flush().unwrap();
+        }
+        let compactor = ManualCompactor::new(db.clone(), &shared);
+        let ssts_after_each_check = [(); 2].map(|()| {
+            (0..SEEKS_BETWEEN_CHECKS).for_each(|_| compactor.on_seek());
+            let thread = compactor.work.lock().thread.take();
+            thread.unwrap().join().unwrap();
+            db.live_files().unwrap().len()
+        });
+        assert_eq!(ssts_after_each_check, [2, 1]);
     }
 }

@@ -66,6 +66,7 @@ pub(super) struct CachedDb {
     db: Arc<DB>,
     cache: RwLock<WriteCache>,
     ingest_queue: Arc<IngestQueue>,
+    compactor: Arc<ManualCompactor>,
     /// Held during a write-back, so that generations reach RocksDB in order.
     writeback_lock: Mutex<()>,
     /// Whether scans of read snapshots fill the block cache. Those of a checkpoint do not, because it is
@@ -113,8 +114,15 @@ impl RocksDataEngine {
         let ingest_queue = IngestQueue::new(db.clone(), compactor.clone());
         let (cache, writeback_lock) = Default::default();
         let counters = shared.counters.clone();
-        let cached_db =
-            Arc::new(CachedDb { db, cache, ingest_queue, writeback_lock, cache_policy, counters });
+        let cached_db = Arc::new(CachedDb {
+            db,
+            cache,
+            ingest_queue,
+            compactor: compactor.clone(),
+            writeback_lock,
+            cache_policy,
+            counters,
+        });
         let bulk_loading = AtomicBool::new(false);
         Self {
             registration: shared.write_buffers.register(cached_db.clone()),
@@ -289,7 +297,8 @@ impl CachedDb {
             Ok(()) => {
                 let reads = self.counters.reads.as_ref();
                 let iterator = SharedIterator::new(&self.db, reads.tracker(), fill_cache);
-                Box::new(RocksReader { iterator, snapshot: self.db.snapshot(), reads, fill_cache })
+                let compactor = &self.compactor;
+                Box::new(RocksReader { iterator, snapshot: self.db.snapshot(), reads, compactor, fill_cache })
             }
             Err(error) => Box::new(FailedReader(StorageFailure::from_error(&error))),
         }
@@ -381,7 +390,7 @@ impl EngineHints for RocksDataEngine {
         if has_cached_writes || !self.cached_db.ingest_queue.is_empty() {
             return None;
         }
-        Some(Box::new(InlineReader::new(&self.cached_db.db)))
+        Some(Box::new(InlineReader::new(&self.cached_db.db, &self.compactor)))
     }
 
     fn prepare_read_snapshot(&self) {
@@ -500,6 +509,7 @@ struct RocksReader<'a> {
     iterator: SharedIterator<'a>,
     snapshot: Snapshot<'a>,
     reads: &'a DiskReads,
+    compactor: &'a Arc<ManualCompactor>,
     fill_cache: bool,
 }
 
@@ -517,6 +527,9 @@ impl Reader for RocksReader<'_> {
     }
 
     fn scan_with(&self, start: &[u8], end: &[u8], visit: &mut PairVisitor<'_>) -> Result<(), EngineError> {
+        if self.fill_cache {
+            self.compactor.on_seek();
+        }
         self.iterator.scan_with(&self.snapshot, start, end, visit)
     }
 }
