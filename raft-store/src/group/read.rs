@@ -17,6 +17,7 @@ use std::time::Duration;
 use flotilla_env::Spawner;
 use flotilla_types::StateMachine;
 use flotilla_types::mutants::{self, Mutant};
+use futures::stream::{FuturesUnordered, StreamExt};
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -27,6 +28,7 @@ use super::status::{RaftState, Role};
 use crate::error::{ReadError, error_chain};
 use crate::raft_types::{Raft, Vote};
 use crate::state::view::Replica;
+use crate::transport::leader_check::pacer::Pacer;
 use crate::transport::leader_check::sender::Check;
 use crate::transport::peer_client::PeerClients;
 use crate::transport::read_index_acks::has_quorum;
@@ -53,7 +55,12 @@ impl ReadQueue {
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let (queue, receiver) = mpsc::channel(limits.queue_reads_max.max(1));
         let timeout = Duration::from_millis(timings.read_ms_max);
-        let executor = ReadExecutor { leadership: leadership.clone(), replica, timeout };
+        let executor = ReadExecutor {
+            leadership: leadership.clone(),
+            replica,
+            timeout,
+            mutant_lease: Default::default(),
+        };
         (Self { queue, leadership }, run(executor, receiver, spawner))
     }
 
@@ -71,25 +78,37 @@ impl ReadQueue {
     }
 }
 
-/// Runs one ReadIndex round at a time. Reads that arrive during a round wait for the next.
+/// Starts a ReadIndex round for the queued reads whenever the [`Pacer`] allows one.
 async fn run<M: StateMachine>(
     executor: ReadExecutor<M>,
     mut receiver: mpsc::Receiver<PendingRead>,
     spawner: Spawner,
 ) {
-    let mut batch = Vec::new();
-    let mut lease = None;
-    while receiver.recv_many(&mut batch, usize::MAX).await > 0 {
-        let confirmed = match mutants::is_injected(Mutant::LateAckConfirmsRead) {
-            true => executor.mutant_confirm_by_lease(&mut lease).await,
-            false => executor.confirm().await,
+    let mut pacer = Pacer::default();
+    let mut rounds = FuturesUnordered::new();
+    loop {
+        let in_flight = rounds.len();
+        let mut batch = Vec::new();
+        let fill_batch = async {
+            pacer.ready(in_flight).await;
+            receiver.recv_many(&mut batch, usize::MAX).await
         };
-        if mutants::is_injected(Mutant::ReadTasksLeak) {
-            spawner.spawn(std::future::pending());
-        }
-        for read in std::mem::take(&mut batch) {
-            // The caller may have cancelled.
-            let _ = read.send(confirmed.clone());
+        tokio::select! {
+            biased;
+            Some(result) = rounds.next() => {
+                if let Ok(started_at) = result {
+                    pacer.on_success(started_at, Instant::now());
+                }
+            }
+            reads = fill_batch => {
+                if reads == 0 {
+                    return;
+                }
+                rounds.push(executor.run_round(batch, pacer.start()));
+                if mutants::is_injected(Mutant::ReadTasksLeak) {
+                    spawner.spawn(std::future::pending());
+                }
+            }
         }
     }
 }
@@ -221,9 +240,24 @@ struct ReadExecutor<M: StateMachine> {
     leadership: Arc<LeadershipCheck>,
     replica: Arc<Replica<M>>,
     timeout: Duration,
+    /// For [`Mutant::LateAckConfirmsRead`] only: the term and the end of its lease.
+    mutant_lease: parking_lot::Mutex<Option<(u64, Instant)>>,
 }
 
 impl<M: StateMachine> ReadExecutor<M> {
+    /// Answers the reads of `batch`, and returns `started_at` if they were confirmed.
+    async fn run_round(&self, batch: Vec<PendingRead>, started_at: Instant) -> Result<Instant, ReadError> {
+        let confirmed = match mutants::is_injected(Mutant::LateAckConfirmsRead) {
+            true => self.mutant_confirm_by_lease().await,
+            false => self.confirm().await,
+        };
+        for read in batch {
+            // The caller may have cancelled.
+            let _ = read.send(confirmed.clone());
+        }
+        confirmed.map(|()| started_at)
+    }
+
     /// Confirms leadership, then waits until the read index is applied.
     async fn confirm(&self) -> Result<(), ReadError> {
         if mutants::is_injected(Mutant::StaleRead) {
@@ -240,16 +274,17 @@ impl<M: StateMachine> ReadExecutor<M> {
 
     /// The deliberately wrong version of `confirm` for [`Mutant::LateAckConfirmsRead`]. It treats a
     /// confirmation as a lease that starts when the reply arrives, however late that is.
-    async fn mutant_confirm_by_lease(&self, lease: &mut Option<(u64, Instant)>) -> Result<(), ReadError> {
+    async fn mutant_confirm_by_lease(&self) -> Result<(), ReadError> {
         let (role, term) = {
             let raft_state = self.leadership.raft_state.borrow();
             (raft_state.role, raft_state.term)
         };
+        let lease = *self.mutant_lease.lock();
         let is_valid =
             lease.is_some_and(|(lease_term, deadline)| lease_term == term && Instant::now() < deadline);
         if role != Role::Leader || !is_valid {
             self.confirm().await?;
-            *lease = Some((term, Instant::now() + self.leadership.timeout));
+            *self.mutant_lease.lock() = Some((term, Instant::now() + self.leadership.timeout));
         }
         Ok(())
     }

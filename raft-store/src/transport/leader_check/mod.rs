@@ -4,9 +4,10 @@
 //! asked after that moment, knows of no later term (ReadIndex, section 6.4 of Ongaro's dissertation). A
 //! member can tell its term from memory, so neither side involves openraft, the disk or a clock.
 //!
-//! A node has one exchange in flight to each peer node. All groups that ask meanwhile share the next one, so
-//! the cost of a round trip does not grow with the number of groups. The same exchange carries the heartbeats
-//! of [hibernating](crate::group::hibernation) groups.
+//! All groups of a node that wait for a peer node share the next exchange with it, so the cost of a round
+//! trip does not grow with the number of groups. The [`pacer`] decides when that exchange starts. It also
+//! carries the heartbeats of [hibernating](crate::group::hibernation) groups.
 
+pub(crate) mod pacer;
 pub(crate) mod receiver;
 pub(crate) mod sender;

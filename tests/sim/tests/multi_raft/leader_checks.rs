@@ -1,5 +1,7 @@
 //! Leader checks confirm the reads of many groups at once, but never those of a replaced leader.
 
+use std::time::Duration;
+
 use flotilla_proto::raft_v1 as pb;
 use flotilla_proto::raft_v1::LeaderCheckResult::{Confirmed, Deposed, NoAnswer, OutOfSync};
 use flotilla_raft_store::code_probe;
@@ -74,6 +76,53 @@ async fn first_read_of_a_new_leader_sees_a_write_that_it_did_not_know_to_be_comm
     let leader = leader().expect("a leader");
     assert_eq!(leader.read_local(Query::Get("key")), Ok(value("old")), "it has learned of the commit");
     assert_eq!(leader.read(Query::Get("key")).await, Ok(value("new")));
+}
+
+/// Returns two hibernating groups whose leaders have measured round trips of 20 ms.
+async fn distant_cluster() -> Cluster {
+    let cluster = Cluster::start_hibernating(2).await;
+    for node in [2, 3] {
+        cluster.net.degrade(1, node, 9 * MS, 0);
+        cluster.net.degrade(node, 1, 9 * MS, 0);
+    }
+    sleep(2 * SECOND).await;
+    staggered_reads(&cluster, 2).await;
+    cluster
+}
+
+/// Starts a read each millisecond, in two groups by turns, and returns the latencies.
+async fn staggered_reads(cluster: &Cluster, reads: u32) -> Vec<Duration> {
+    let read = |index: u32| async move {
+        sleep(index * MS).await;
+        let started = Instant::now();
+        cluster.replicas(1)[index as usize % 2].read_barrier().await.expect("a read");
+        started.elapsed()
+    };
+    join_all((0..reads).map(read)).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn read_on_a_long_link_takes_a_whole_round_trip_of_its_own_and_little_more() {
+    let cluster = distant_cluster().await;
+    let before = cluster.messages("CheckLeaders");
+    let latencies = staggered_reads(&cluster, 200).await;
+    assert!(latencies.iter().all(|latency| (20 * MS..30 * MS).contains(latency)), "{latencies:?}");
+    // There are at most eight exchanges with each node in each of eleven round trips.
+    let messages = cluster.messages("CheckLeaders") - before;
+    assert!(messages <= 4 * 8 * 11, "{messages}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn checks_in_flight_on_a_broken_stream_are_sent_again() {
+    let cluster = distant_cluster().await;
+    cluster.wait_for_tick().await;
+    let reset = async {
+        sleep(18 * MS).await;
+        cluster.net.reset(1, 2);
+        cluster.net.reset(1, 3);
+    };
+    let (latencies, ()) = tokio::join!(staggered_reads(&cluster, 10), reset);
+    assert!(latencies.iter().all(|latency| (20 * MS..60 * MS).contains(latency)), "{latencies:?}");
 }
 
 /// Returns the check with which the hibernating leader on node 1 keeps `node` from campaigning.
