@@ -10,11 +10,14 @@
 //!
 //! A read never joins a round that is already in flight. That round's acknowledgements may predate the read,
 //! and a new leader may have committed writes in between.
+//!
+//! To save messages, most rounds ask only the [`PreferredQuorum`], and ask all voters if it is late.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::Spawner;
+use flotilla_types::MemberId;
 use flotilla_types::StateMachine;
 use flotilla_types::mutants::{self, Mutant};
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -31,9 +34,21 @@ use crate::state::view::Replica;
 use crate::transport::leader_check::pacer::Pacer;
 use crate::transport::leader_check::sender::Check;
 use crate::transport::peer_client::PeerClients;
-use crate::transport::read_index_acks::has_quorum;
+use crate::transport::read_index_acks::{has_quorum, minimal_quorum};
 
 const RETRY_AFTER_MS: u64 = 20;
+/// The interval at which a round asks all voters, to find the fastest ones again.
+const PREFERRED_QUORUM_AGE_MAX: Duration = Duration::from_secs(1);
+/// The preferred quorum is late after this time plus twice its round trip.
+const PREFERRED_QUORUM_MARGIN: Duration = Duration::from_millis(5);
+
+/// The other voters that were the first to complete a quorum when all were asked.
+struct PreferredQuorum {
+    members: Vec<MemberId>,
+    /// How long a round waits for them before it asks all voters.
+    timeout: Duration,
+    expires_at: Instant,
+}
 
 /// A caller that waits for its read index to be confirmed and applied.
 type PendingRead = oneshot::Sender<Result<(), ReadError>>;
@@ -122,6 +137,7 @@ pub(crate) struct LeadershipCheck {
     role: watch::Receiver<RaftState>,
     /// The timeout for the quorum's acknowledgements. It is short, because later reads queue behind a round.
     timeout: Duration,
+    preferred: parking_lot::Mutex<Option<Arc<PreferredQuorum>>>,
 }
 
 impl LeadershipCheck {
@@ -132,7 +148,7 @@ impl LeadershipCheck {
         role: watch::Receiver<RaftState>,
     ) -> Arc<Self> {
         let timeout = Duration::from_millis(peers.timings.election_ms_max);
-        Arc::new(Self { raft, peers, raft_state, role, timeout })
+        Arc::new(Self { raft, peers, raft_state, role, timeout, preferred: Default::default() })
     }
 
     fn check_role(&self) -> Result<(), ReadError> {
@@ -145,14 +161,43 @@ impl LeadershipCheck {
     pub async fn confirm(&self) -> Result<u64, ReadError> {
         self.check_role()?;
         let start_sequence = self.peers.read_index_acks.next_sequence();
-        let term = self.send_checks()?.leader_id.term;
-        let acked = tokio::time::timeout(self.timeout, self.wait_for_quorum_acks(term, start_sequence));
-        acked.await.unwrap_or(Err(ReadError::NoQuorum))?;
+        let started_at = Instant::now();
+        let preferred = self.preferred.lock().clone().filter(|quorum| started_at < quorum.expires_at);
+        let term = self.send_checks(preferred.as_deref())?.leader_id.term;
+        let acks_within =
+            |limit: Duration| tokio::time::timeout(limit, self.wait_for_quorum_acks(term, start_sequence));
+        if let Some(quorum) = &preferred {
+            if let Ok(acked) = acks_within(quorum.timeout).await {
+                acked?;
+                return self.read_index(term).await;
+            }
+            *self.preferred.lock() = None;
+            self.send_checks(None)?;
+        }
+        acks_within(self.timeout).await.unwrap_or(Err(ReadError::NoQuorum))?;
+        if preferred.is_none() {
+            self.choose_preferred(term, start_sequence, started_at);
+        }
         self.read_index(term).await
     }
 
-    /// Sends a check to the other voters, and returns this leader's vote.
-    fn send_checks(&self) -> Result<Vote, ReadError> {
+    /// Prefers the voters that have just confirmed a round which asked all of them.
+    fn choose_preferred(&self, term: u64, start_sequence: u64, started_at: Instant) {
+        let timeout = 2 * started_at.elapsed() + PREFERRED_QUORUM_MARGIN;
+        // After so slow a round, the wait for a failed voter would cost more than the messages.
+        if timeout > self.timeout / 8 {
+            return;
+        }
+        let membership = self.raft.server_metrics().borrow_watched().membership_config.clone();
+        let acks = self.peers.read_index_acks.watch().borrow().clone();
+        let voters = membership.get_joint_config();
+        let members = minimal_quorum(&acks, *self.raft.node_id(), term, start_sequence, voters);
+        let expires_at = started_at + PREFERRED_QUORUM_AGE_MAX;
+        *self.preferred.lock() = Some(Arc::new(PreferredQuorum { members, timeout, expires_at }));
+    }
+
+    /// Sends a check to the `preferred` voters or else to all others, and returns this leader's vote.
+    fn send_checks(&self, preferred: Option<&PreferredQuorum>) -> Result<Vote, ReadError> {
         let (vote, membership) = match &*self.raft.server_metrics().borrow_watched() {
             metrics if metrics.state == ServerState::Leader => {
                 (metrics.vote, metrics.membership_config.clone())
@@ -161,7 +206,9 @@ impl LeadershipCheck {
         };
         let voters = membership.get_joint_config();
         for (&member, peer) in membership.nodes() {
-            if member != self.peers.local.member && voters.iter().any(|set| set.contains(&member)) {
+            let is_asked = preferred.is_none_or(|quorum| quorum.members.contains(&member));
+            if is_asked && member != self.peers.local.member && voters.iter().any(|set| set.contains(&member))
+            {
                 let check = Check { peers: self.peers.clone(), member, vote, hibernating_at: None };
                 self.peers.streams.checks.send(peer, check);
             }

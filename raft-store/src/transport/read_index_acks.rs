@@ -105,6 +105,24 @@ pub(crate) fn has_quorum(
     voters.iter().all(|voters| 2 * voters.iter().filter(has_acked).count() > voters.len())
 }
 
+/// Returns members whose acknowledgements satisfy [`has_quorum`], and of which none can be left out.
+pub(crate) fn minimal_quorum(
+    acks: &BTreeMap<MemberId, Ack>,
+    local_id: MemberId,
+    term: u64,
+    start_sequence: u64,
+    voters: &[BTreeSet<MemberId>],
+) -> Vec<MemberId> {
+    let mut needed = acks.clone();
+    for (member, ack) in acks {
+        needed.remove(member);
+        if !has_quorum(&needed, local_id, term, start_sequence, voters) {
+            needed.insert(*member, *ack);
+        }
+    }
+    needed.into_keys().collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

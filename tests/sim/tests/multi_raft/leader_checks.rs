@@ -35,9 +35,23 @@ async fn messages_for_reads(groups: u64) -> u64 {
 
 #[tokio::test(start_paused = true)]
 async fn reads_of_32_groups_share_one_exchange_and_wake_no_group() {
-    // One exchange with each of two nodes has four messages.
+    // One other node completes the quorum, and an exchange with it has two messages.
     for messages in [messages_for_reads(1).await, messages_for_reads(32).await] {
-        assert!((800..850).contains(&messages), "{messages}");
+        assert!((400..450).contains(&messages), "{messages}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn silent_preferred_voter_delays_one_read_briefly() {
+    let cluster = Cluster::start_hibernating(1).await;
+    cluster.net.degrade(1, 3, 2 * MS, 0);
+    cluster.wait_for_tick().await;
+    cluster.replica(1).read_barrier().await.expect("node 2 answers first");
+    cluster.isolate(2);
+    for expected_ms in [9..20, 4..9, 4..9] {
+        let started = Instant::now();
+        cluster.replica(1).read_barrier().await.expect("node 3 answers");
+        assert!(expected_ms.contains(&started.elapsed().as_millis()), "{:?}", started.elapsed());
     }
 }
 
