@@ -1,9 +1,9 @@
 //! Decides which request a watch sends to each group, and retries the shards that could not be read.
 //!
 //! Each shard is either *idle* or held by one request, and each group has at most one request. Requests start
-//! only inside [`Poller::next`], so a watch whose consumer has stopped holds at most one response per group.
-//! Each request runs in a task of its own. It therefore completes, and frees its connection's flow-control
-//! window, while the consumer is busy.
+//! only inside [`Poller::next`], so a watch whose consumer has stopped holds the responses of at most one
+//! request per group. Each request runs in a task of its own. It therefore completes, and frees its
+//! connection's flow-control window, while the consumer is busy.
 //!
 //! A shard that is refused, for example because it has moved, becomes idle and backs off, while the other
 //! shards of its request go on. It then joins the next request to the group that the topology cache names. If
@@ -12,20 +12,21 @@
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::ops::Bound;
-use std::pin::Pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use flotilla_proto::kv_v1::feed::{FeedPosition, ShardChanges};
 use flotilla_proto::kv_v1::{ChangesRequest, Code, ScanRequest};
 use flotilla_types::ShardId;
-use futures::FutureExt;
 use futures::future::BoxFuture;
+use futures::{StreamExt, stream};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
 use super::feed::{Feed, NextPage};
-use super::requests::{self, Response, to_wait_ms};
+use super::requests::{self, Call, Received, Response, to_wait_ms};
 use crate::BACKOFF;
 use crate::client::Client;
 use crate::error::ClientError;
@@ -69,10 +70,11 @@ pub(super) struct Poller {
 struct Request {
     shards: Vec<ShardId>,
     kind: RequestKind,
-    /// The size of the response. It is set when the request completes.
-    response_bytes: Arc<OnceLock<usize>>,
-    /// Resolves to `None` if the client was stopped. Dropping it cancels the request.
-    task: Pin<Box<dyn Future<Output = Option<Completion>> + Send + Sync>>,
+    /// The size of the responses in `completions`.
+    response_bytes: Arc<AtomicUsize>,
+    /// The leader bounds their number and size. The channel closes before the last one if the client was
+    /// stopped. Dropping it cancels the request.
+    completions: mpsc::UnboundedReceiver<Completion>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -85,7 +87,8 @@ enum RequestKind {
 
 struct Completion {
     elapsed: Duration,
-    result: Result<Response, ClientError>,
+    bytes: usize,
+    received: Received,
 }
 
 /// The consecutive failures to read one shard.
@@ -191,7 +194,7 @@ impl Poller {
 
     /// Returns the size of the responses that have arrived and were not taken yet.
     pub fn buffered_bytes(&self) -> usize {
-        self.requests.values().filter_map(|request| request.response_bytes.get()).sum()
+        self.requests.values().map(|request| request.response_bytes.load(Ordering::Relaxed)).sum()
     }
 
     /// Starts requests for the idle shards that are due. Returns when the next backoff ends, if there is one.
@@ -241,15 +244,10 @@ impl Poller {
             }
             _ => (RequestKind::ShortPoll, self.poll_call(gid, &shards, feeds, Duration::ZERO, deadline)),
         };
-        let response_bytes = Arc::new(OnceLock::new());
-        let size = response_bytes.clone();
-        let started = Instant::now();
-        let task = self.client.context().env.spawner.run(async move {
-            let result = call.await;
-            size.get_or_init(|| result.as_ref().map_or(0, Response::bytes));
-            Completion { elapsed: started.elapsed(), result }
-        });
-        self.requests.insert(gid, Request { shards, kind, response_bytes, task: Box::pin(task) });
+        let response_bytes = Arc::new(AtomicUsize::new(0));
+        let (sender, completions) = mpsc::unbounded_channel();
+        self.client.context().env.spawner.spawn(run(call, sender, response_bytes.clone()));
+        self.requests.insert(gid, Request { shards, kind, response_bytes, completions });
     }
 
     fn deadline(&self, shards: &[ShardId]) -> Instant {
@@ -267,7 +265,10 @@ impl Poller {
             ..self.options.range.to_request()
         };
         let client = self.client.clone();
-        async move { requests::read_page(&client, request, deadline).await }.boxed()
+        let page = async move {
+            Received { result: requests::read_page(&client, request, deadline).await, is_last: true }
+        };
+        stream::once(page).boxed()
     }
 
     fn poll_call(
@@ -283,17 +284,17 @@ impl Poller {
         let (start, end) = self.options.range.bounds();
         let keys_only = self.options.keys_only;
         let wait_ms = to_wait_ms(wait);
-        let request =
-            ChangesRequest { gid, positions, start, end, keys_only, wait_ms, account: self.client.account };
-        let client = self.client.clone();
-        async move { requests::poll(&client, gid, request, deadline).await }.boxed()
+        let account = self.client.account;
+        let follow = !wait.is_zero();
+        let request = ChangesRequest { gid, positions, start, end, keys_only, wait_ms, account, follow };
+        requests::poll(self.client.clone(), request, deadline)
     }
 
     fn poll_requests(&mut self, cx: &mut Context<'_>) -> Poll<(u64, Option<Completion>)> {
         let last = Bound::Included(self.last_gid);
         for gids in [(Bound::Excluded(self.last_gid), Bound::Unbounded), (Bound::Unbounded, last)] {
             for (gid, request) in self.requests.range_mut(gids) {
-                if let Poll::Ready(completion) = request.task.as_mut().poll(cx) {
+                if let Poll::Ready(completion) = request.completions.poll_recv(cx) {
                     self.last_gid = *gid;
                     return Poll::Ready((*gid, completion));
                 }
@@ -302,16 +303,23 @@ impl Poller {
         Poll::Pending
     }
 
-    /// Ends the request to group `gid`. Returns `None` if it has failed and will be retried.
+    /// Takes a result of the request to group `gid`. Returns `None` if it has failed and will be retried.
     fn complete(
         &mut self,
         gid: u64,
         completion: Option<Completion>,
         feeds: &Feeds,
     ) -> Result<Option<Response>, ClientError> {
-        let Request { mut shards, kind, .. } = self.requests.remove(&gid).expect("the request has completed");
-        let Completion { elapsed, result } = completion.ok_or(ClientError::Stopped)?;
-        self.idle.extend(&shards);
+        let Completion { elapsed, bytes, received } = completion.ok_or(ClientError::Stopped)?;
+        let Received { result, is_last } = received;
+        let request = &self.requests[&gid];
+        request.response_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        let kind = request.kind;
+        let mut shards = request.shards.clone();
+        if is_last {
+            self.requests.remove(&gid);
+            self.idle.extend(&shards);
+        }
         match result {
             Ok(Response::Changes(mut changes)) => {
                 self.retry_unread_shards(&shards, &mut changes, elapsed, feeds)?;
@@ -391,10 +399,25 @@ impl Poller {
     }
 }
 
-type Call = BoxFuture<'static, Result<Response, ClientError>>;
+/// Passes on the results of `call` until it ends or is cancelled, and adds their size to `response_bytes`.
+async fn run(mut call: Call, sender: mpsc::UnboundedSender<Completion>, response_bytes: Arc<AtomicUsize>) {
+    loop {
+        let started = Instant::now();
+        let received = tokio::select! {
+            biased;
+            () = sender.closed() => None,
+            received = call.next() => received,
+        };
+        let Some(received) = received else { return };
+        let bytes = received.result.as_ref().map_or(0, Response::bytes);
+        response_bytes.fetch_add(bytes, Ordering::Relaxed);
+        // If the request was cancelled, the next iteration returns.
+        let _ = sender.send(Completion { elapsed: started.elapsed(), bytes, received });
+    }
+}
 
 impl Request {
     fn is_waiting(&self) -> bool {
-        self.kind == RequestKind::LongPoll && self.response_bytes.get().is_none()
+        self.kind == RequestKind::LongPoll && !self.completions.is_closed()
     }
 }

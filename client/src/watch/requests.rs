@@ -1,14 +1,18 @@
 //! The two requests of a watch: a long poll of several shards, and one page of the list of one shard.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_proto::cursor::ScanCursor;
 use flotilla_proto::kv_v1::feed::{EventKind, ShardChanges};
 use flotilla_proto::kv_v1::{ChangesRequest, ChangesResponse, Code, ScanRequest};
 use flotilla_types::{Bytes, ShardId};
+use futures::stream::{self, BoxStream, StreamExt};
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::time::{Instant, sleep_until};
+use tonic::{Status, Streaming};
 
 use super::feed::NextPage;
 use crate::attempt::{AttemptOutcome, classify_reply};
@@ -46,23 +50,46 @@ impl Response {
     }
 }
 
-/// Polls the shards of `request`, which the topology cache assigns to group `gid`, and corrects the cache
-/// from the response. The call is routed like a get of the first shard.
+/// One result of a request.
+pub(super) struct Received {
+    pub result: Result<Response, ClientError>,
+    /// Whether the request has ended. It has after an error or a refusal.
+    pub is_last: bool,
+}
+
+/// The results of a request. Only a long poll can have more than one.
+pub(super) type Call = BoxStream<'static, Received>;
+
+/// Polls the shards of `request`, which the topology cache assigns to its group, and corrects the cache from
+/// the responses. The call is routed like a get of the first shard. Each response gets as much time as
+/// `deadline` leaves for the first.
 ///
 /// It takes no call permit, because idle watches would hold all of them.
-pub(super) async fn poll(
+pub(super) fn poll(client: Client, request: ChangesRequest, deadline: Instant) -> Call {
+    let timeout = deadline.saturating_duration_since(Instant::now());
+    let call = ChangesCall { request, open: Mutex::new(None) };
+    let results = stream::unfold(Some((client, call)), move |state| async move {
+        let (client, mut call) = state?;
+        let result = next_changes(&client, &call, Instant::now() + timeout).await;
+        let goes_on = result.as_ref().is_ok_and(|changes| call.advance(changes));
+        let received = Received { result: result.map(Response::Changes), is_last: !goes_on };
+        Some((received, goes_on.then_some((client, call))))
+    });
+    results.boxed()
+}
+
+async fn next_changes(
     client: &Client,
-    gid: u64,
-    request: ChangesRequest,
+    call: &ChangesCall,
     deadline: Instant,
-) -> Result<Response, ClientError> {
+) -> Result<BTreeMap<ShardId, ShardChanges>, ClientError> {
     let context = client.context();
     let started = Instant::now();
-    let call = ChangesCall(request);
+    let gid = call.request.gid;
     let attempt_timeout = ATTEMPT_TIMEOUT + call.wait();
     let options = CallOptions { attempt_timeout, ..client.call_options(call.first_shard(), deadline) };
-    let shards = call.0.positions.iter().map(|position| ShardId(position.shard));
-    let (responder, response) = match call_with_retry(context, &call, options).await {
+    let shards = call.request.positions.iter().map(|position| ShardId(position.shard));
+    let (responder, response) = match call_with_retry(context, call, options).await {
         Ok(polled) => polled,
         Err(error) => {
             // The group may have left the cluster, so route its shards by the config again.
@@ -73,7 +100,7 @@ pub(super) async fn poll(
     let mut received: BTreeMap<u32, _> = response.shards.into_iter().map(|it| (it.shard, it)).collect();
     let mut changes = BTreeMap::new();
     let mut made_progress = false;
-    for position in &call.0.positions {
+    for position in &call.request.positions {
         let shard = ShardId(position.shard);
         let found = received.remove(&position.shard);
         match found.as_ref().and_then(|found| found.refusal.clone()).map(classify_reply) {
@@ -97,7 +124,7 @@ pub(super) async fn poll(
     if !made_progress {
         sleep_until(started + IDLE_POLL_TIME_MIN).await;
     }
-    Ok(Response::Changes(changes))
+    Ok(changes)
 }
 
 /// Reads the page of `request`, which must name one shard: a response has the version of its first shard
@@ -121,7 +148,20 @@ pub(super) async fn read_page(
 }
 
 /// The `Changes` RPC. It fails as a whole if a shard is refused permanently, except with `Compacted`.
-struct ChangesCall(ChangesRequest);
+///
+/// Each response is a run of the retry loop. An attempt reads it from the open stream if that leads to its
+/// target, so a stream that fails or falls silent is treated like any other poll.
+struct ChangesCall {
+    /// Its positions follow the responses so far.
+    request: ChangesRequest,
+    open: Mutex<Option<OpenStream>>,
+}
+
+/// A stream on which a leader of the request's group has announced another response.
+struct OpenStream {
+    address: Arc<str>,
+    responses: Box<Streaming<ChangesResponse>>,
+}
 
 impl RetryableRequest for ChangesCall {
     /// The group that responded, and its response.
@@ -136,8 +176,8 @@ impl RetryableRequest for ChangesCall {
         context: &ClientContext,
         target: &AttemptTarget,
     ) -> AttemptOutcome<Self::Response> {
-        let mut response = match self.send(context, target).await {
-            Ok(response) => response,
+        let (mut response, open) = match self.send(context, target).await {
+            Ok(received) => received,
             Err(failure) => return AttemptOutcome::Failed(failure),
         };
         let refusals = response.shards.iter().filter_map(|shard| shard.refusal.clone());
@@ -155,31 +195,69 @@ impl RetryableRequest for ChangesCall {
             let failure = EndpointError::unsent(&target.address, EndpointErrorKind::Incompatible, detail);
             return AttemptOutcome::Failed(failure);
         }
+        *self.open.lock() = open;
         AttemptOutcome::Done((target.gid, response))
     }
 }
 
 impl ChangesCall {
     fn first_shard(&self) -> ShardId {
-        ShardId(self.0.positions[0].shard)
+        ShardId(self.request.positions[0].shard)
     }
 
     fn wait(&self) -> Duration {
-        Duration::from_millis(self.0.wait_ms.into())
+        Duration::from_millis(self.request.wait_ms.into())
+    }
+
+    /// Moves the positions past `changes`, and returns whether another response follows.
+    fn advance(&mut self, changes: &BTreeMap<ShardId, ShardChanges>) -> bool {
+        for position in &mut self.request.positions {
+            let through = changes.get(&ShardId(position.shard)).map(|changes| changes.through);
+            position.after = position.after.max(through);
+        }
+        // The leader bounds the size of a stream. A retry must not open another, as the consumer may be away.
+        self.request.follow = false;
+        self.open.get_mut().is_some() && changes.values().all(|changes| changes.refusal.is_none())
     }
 
     async fn send(
         &self,
         context: &ClientContext,
         target: &AttemptTarget,
-    ) -> Result<ChangesResponse, EndpointError> {
-        let mut client = context.connections.kv(&target.address)?;
+    ) -> Result<(ChangesResponse, Option<OpenStream>), EndpointError> {
+        let is_own_group = target.gid == self.request.gid;
+        let open = self.open.lock().take().filter(|open| is_own_group && open.address == target.address);
         // Only the known leader is asked to wait, so that the silence of any other replica is noticed early.
         let is_leader = context.topology.leader(target.gid).as_ref() == Some(&target.address);
         let wait = if is_leader { self.wait().min(target.remaining() * 3 / 4) } else { Duration::ZERO };
-        let request = ChangesRequest { gid: target.gid, wait_ms: to_wait_ms(wait), ..self.0.clone() };
-        let call = client.changes(context.connections.streaming_request(request));
-        long_poll_to_leader(context, target, wait, call).await
+        if let Some(open) = open {
+            return long_poll_to_leader(context, target, wait, open.receive()).await;
+        }
+        let mut client = context.connections.kv(&target.address)?;
+        let follow = self.request.follow && is_own_group && !wait.is_zero();
+        let request =
+            ChangesRequest { gid: target.gid, wait_ms: to_wait_ms(wait), follow, ..self.request.clone() };
+        let call = async {
+            let response = client.changes(context.connections.streaming_request(request)).await?;
+            let responses = Box::new(response.into_inner());
+            OpenStream { address: target.address.clone(), responses }.receive().await
+        };
+        long_poll_to_leader(context, target, wait, Box::pin(call)).await
+    }
+}
+
+impl OpenStream {
+    /// Returns the next response, and the stream if another follows.
+    async fn receive(mut self) -> Result<tonic::Response<(ChangesResponse, Option<Self>)>, Status> {
+        let response = self.responses.message().await?;
+        let response =
+            response.ok_or_else(|| Status::unavailable("the poll ended without its last response"))?;
+        if !response.more {
+            // Dropping the stream before its end would reset it.
+            self.responses.message().await?;
+        }
+        let open = response.more.then_some(self);
+        Ok(tonic::Response::new((response, open)))
     }
 }
 

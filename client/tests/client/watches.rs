@@ -232,7 +232,8 @@ async fn events_that_a_node_repeats_are_dropped() {
     let event =
         |version| Event { kind: EventKind::Put.into(), key: key.clone(), version, ..Event::default() };
     let changes = |shard| ShardChanges { shard, events: [1, 1, 2].map(event).into(), ..Default::default() };
-    let response = ChangesResponse { refusal: None, shards: vec![changes(0), changes(0), changes(5)] };
+    let response =
+        ChangesResponse { refusal: None, shards: vec![changes(0), changes(0), changes(5)], more: false };
     node.on_poll(
         move |nth| if nth < 3 { PollBehavior::Respond(response.clone()) } else { PollBehavior::Serve },
     );
@@ -240,6 +241,30 @@ async fn events_that_a_node_repeats_are_dropped() {
     for version in 1..=3 {
         assert_eq!(next_event(&mut watch).await.unwrap().version, version);
     }
+}
+
+#[tokio::test]
+async fn poll_that_breaks_after_several_responses_is_retried_from_the_latest() {
+    let (cluster, node) = FakeCluster::single().await;
+    let client = connect(&[&node]).await;
+    let key = key_in(0, 0);
+    let mut watch = client.watch(ScanRange::Key(key.clone()), WatchOptions::default()).await.unwrap();
+    let responses = [1, 2, 3].map(|version| {
+        let event = Event { kind: EventKind::Put.into(), key: key.clone(), version, ..Event::default() };
+        let changes = ShardChanges { events: vec![event], through: version, ..Default::default() };
+        ChangesResponse { refusal: None, shards: vec![changes], more: true }
+    });
+    let opened = node.polls().len();
+    node.on_poll(
+        move |nth| if nth == opened { PollBehavior::Stream(responses.to_vec()) } else { PollBehavior::Serve },
+    );
+    (0..4).for_each(|_| cluster.put(key.clone(), ""));
+    for version in 1..=4 {
+        assert_eq!(next_event(&mut watch).await.unwrap().version, version);
+    }
+    let polls: Vec<_> = node.polls().iter().map(|poll| (poll.positions[0].after, poll.follow)).collect();
+    assert_eq!(polls[opened..], [(Some(0), true), (Some(3), false)]);
+    assert_eq!(watch.buffered_bytes(), 0);
 }
 
 #[tokio::test]
@@ -339,9 +364,9 @@ async fn fail_when_unavailable_reports_an_outage_and_checks_the_cursor_at_once()
 async fn permanent_error_ends_the_watch_and_keeps_its_cursor() {
     let (cluster, node) = FakeCluster::single().await;
     let client = connect(&[&node]).await;
-    let changes = |changes| ChangesResponse { refusal: None, shards: vec![changes] };
+    let changes = |changes| ChangesResponse { refusal: None, shards: vec![changes], more: false };
     let refused = |code| changes(ShardChanges { refusal: Some(refuse(code, 1)), ..Default::default() });
-    let denied = ChangesResponse { refusal: Some(refuse(Code::PermissionDenied, 1)), shards: Vec::new() };
+    let denied = ChangesResponse { refusal: Some(refuse(Code::PermissionDenied, 1)), ..Default::default() };
     let events = vec![Event { kind: 99, version: 99, ..Event::default() }];
     for (response, kind) in [
         (denied, ErrorKind::Denied),

@@ -95,18 +95,18 @@ impl ShardKvService for KvHandler {
         Ok(Response::new(response))
     }
 
-    async fn changes(&self, request: Request<ChangesRequest>) -> Result<Response<ChangesResponse>, Status> {
-        let _in_flight = self.replicas.in_flight_calls().token();
+    type ChangesStream = BoxStream<ChangesResponse>;
+
+    async fn changes(
+        &self,
+        request: Request<ChangesRequest>,
+    ) -> Result<Response<Self::ChangesStream>, Status> {
         let handler = self.commands.for_request(&request)?;
-        let mut response = match self.watches.poll(&handler, request.into_inner()).await {
-            Ok(shards) => ChangesResponse { refusal: None, shards },
-            Err(refusal) => ChangesResponse { refusal: Some(refusal), shards: Vec::new() },
-        };
-        let of_shards = response.shards.iter_mut().filter_map(|changes| changes.refusal.as_mut());
-        for refusal in response.refusal.iter_mut().chain(of_shards) {
-            complete_for_client(refusal, &self.status.topology, &self.replicas);
-        }
-        Ok(Response::new(response))
+        let mut responses = self.watches.serve(handler, request.into_inner());
+        // The headers wait for the first response, so that they need no packet of their own.
+        let first =
+            responses.next().await.ok_or_else(|| Status::unavailable("the node is stopping: retry"))?;
+        Ok(Response::new(Box::pin(stream::iter([first]).chain(responses).map(Ok))))
     }
 
     async fn reserve(&self, request: Request<ReserveRequest>) -> Result<Response<ReserveResponse>, Status> {

@@ -19,13 +19,14 @@ const PAGE_EVENTS_MAX: usize = 5;
 pub enum PollBehavior {
     Serve,
     Respond(ChangesResponse),
+    Stream(Vec<ChangesResponse>),
     Fail(Status),
     Hang,
 }
 
 impl PollBehavior {
     pub fn refuse(refusal: Reply) -> Self {
-        Self::Respond(ChangesResponse { refusal: Some(refusal), shards: Vec::new() })
+        Self::Respond(ChangesResponse { refusal: Some(refusal), ..ChangesResponse::default() })
     }
 }
 
@@ -116,7 +117,10 @@ impl FakeShard {
     }
 }
 
-pub(super) async fn serve(state: &FakeNodeState, request: ChangesRequest) -> Result<ChangesResponse, Status> {
+pub(super) async fn serve(
+    state: &FakeNodeState,
+    request: ChangesRequest,
+) -> Result<Vec<ChangesResponse>, Status> {
     let behavior = {
         let mut polls = state.polls.lock();
         polls.push(request.clone());
@@ -124,7 +128,8 @@ pub(super) async fn serve(state: &FakeNodeState, request: ChangesRequest) -> Res
     };
     match behavior {
         PollBehavior::Serve => {}
-        PollBehavior::Respond(response) => return Ok(response),
+        PollBehavior::Respond(response) => return Ok(vec![response]),
+        PollBehavior::Stream(responses) => return Ok(responses),
         PollBehavior::Fail(status) => return Err(status),
         PollBehavior::Hang => return std::future::pending().await,
     }
@@ -140,5 +145,5 @@ pub(super) async fn serve(state: &FakeNodeState, request: ChangesRequest) -> Res
     if !wait_time.is_zero() && tokio::time::timeout(wait_time, wait).await.is_err() {
         state.expired_waits.fetch_add(1, Ordering::SeqCst);
     }
-    Ok(ChangesResponse { refusal: None, shards: state.cluster.changes(&request) })
+    Ok(vec![ChangesResponse { shards: state.cluster.changes(&request), ..ChangesResponse::default() }])
 }

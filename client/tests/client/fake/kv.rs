@@ -28,6 +28,7 @@ type BoxStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 #[tonic::async_trait]
 impl ShardKvService for FakeService {
     type CommandStreamStream = BoxStream<CommandStreamResponse>;
+    type ChangesStream = BoxStream<ChangesResponse>;
     type GetShardsDataStream = BoxStream<GetShardsDataResponse>;
 
     async fn command_stream(
@@ -48,9 +49,13 @@ impl ShardKvService for FakeService {
         }
     }
 
-    async fn changes(&self, request: Request<ChangesRequest>) -> Result<Response<ChangesResponse>, Status> {
+    async fn changes(
+        &self,
+        request: Request<ChangesRequest>,
+    ) -> Result<Response<Self::ChangesStream>, Status> {
         self.0.check_cluster(&request)?;
-        super::feed::serve(&self.0, request.into_inner()).await.map(Response::new)
+        let responses = super::feed::serve(&self.0, request.into_inner()).await?;
+        Ok(Response::new(Box::pin(tokio_stream::iter(responses.into_iter().map(Ok)))))
     }
 
     async fn get_status(

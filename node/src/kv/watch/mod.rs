@@ -3,13 +3,15 @@
 //!
 //! The node keeps nothing for a watcher between its polls, so a slow one costs nothing. `poll` runs one
 //! request: it reads the events after the watcher's positions, and waits if none matches. `tail` reads a
-//! group's new events once for all waiting polls. `lease` starts, renews and ends the feeds.
+//! group's new events once for all waiting polls. `lease` starts, renews and ends the feeds. A poll may
+//! go on after it has returned events, within the limits in `responses`.
 //!
 //! Applied events are committed, so the leader returns them without a ReadIndex round. It needs one before it
 //! reports anything else: a position for "now", a refusal of a position, or that nothing has happened.
 
 mod lease;
 mod poll;
+mod responses;
 mod tail;
 
 use std::collections::BTreeMap;
@@ -21,20 +23,22 @@ use bytes::Bytes;
 use flotilla_env::failpoints::Failpoints;
 use flotilla_env::memory::{MemoryBudget, Pool, Share};
 use flotilla_proto::kv_v1::feed::{ChangesQuery, ShardChanges};
-use flotilla_proto::kv_v1::{ChangesRequest, Code, Reply};
+use flotilla_proto::kv_v1::{ChangesRequest, ChangesResponse, Code, Reply};
 use flotilla_server::auth::Permission;
 use flotilla_server::quota::Work;
 use flotilla_types::GroupId;
 use flotilla_types::limits::{KEY_BYTES_MAX, SCAN_BYTES_MAX};
+use futures::stream::BoxStream;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
 pub use self::lease::end_lapsed_feeds;
 use self::poll::Poll;
+use self::responses::Responses;
 use self::tail::Tail;
 use super::REQUEST_BYTES_MIN;
 use super::command_handler::{CommandHandler, TIMEOUT_MAX};
-use super::reply::{denied, invalid, wrong_leader};
+use super::reply::{complete_for_client, denied, invalid, wrong_leader};
 use super::shares::Activity;
 
 /// The memory that a poll takes for each of its positions. A poll counts as at least 16 KiB in all.
@@ -87,19 +91,55 @@ impl Watches {
         self.0.compacted.load(Ordering::Relaxed)
     }
 
-    /// Serves one poll for the caller of `handler`. Returns the shards that have events, progress or a
-    /// refusal.
+    /// Starts a poll for the caller of `handler`, and returns its responses. Dropping them cancels it.
+    ///
+    /// The poll runs in a task of its own. A stream is not polled while its client does not read, and so must
+    /// not hold permits or the lock for renewals.
+    pub(super) fn serve(
+        &self,
+        handler: CommandHandler,
+        request: ChangesRequest,
+    ) -> BoxStream<'static, ChangesResponse> {
+        let (mut responses, stream) = Responses::channel(handler.quota.clone());
+        let in_flight = handler.replicas.in_flight_calls().token();
+        let spawner = handler.spawner.clone();
+        let watches = self.clone();
+        let cancelled = responses.closed();
+        spawner.spawn(async move {
+            let _in_flight = in_flight;
+            let result = tokio::select! {
+                biased;
+                () = cancelled => return,
+                result = watches.poll(&handler, request, &mut responses) => result,
+            };
+            let mut last = match result {
+                Ok(shards) => ChangesResponse { shards, ..ChangesResponse::default() },
+                Err(refusal) => ChangesResponse { refusal: Some(refusal), ..ChangesResponse::default() },
+            };
+            let of_shards = last.shards.iter_mut().filter_map(|changes| changes.refusal.as_mut());
+            for refusal in last.refusal.iter_mut().chain(of_shards) {
+                complete_for_client(refusal, &handler.topology, &handler.replicas);
+            }
+            responses.finish(last);
+        });
+        stream
+    }
+
+    /// Sends all responses of a poll but the last. Returns the shards that have events, progress or a refusal
+    /// in the last.
     ///
     /// # Errors
     /// Returns the refusal of the whole poll, such as `WrongLeader`.
-    pub(super) async fn poll(
+    async fn poll(
         &self,
         handler: &CommandHandler,
         request: ChangesRequest,
+        responses: &mut Responses,
     ) -> Result<Vec<ShardChanges>, Reply> {
         let gid = GroupId(request.gid);
         let account = handler.caller.account_for(request.account);
         let wait = Duration::from_millis(request.wait_ms.into());
+        let follows = request.follow && request.positions.iter().all(|position| position.after.is_some());
         let query =
             parse(request, handler.topology.shard_count()).map_err(|message| invalid(gid, &message))?;
         let start = query.start.clone();
@@ -122,18 +162,27 @@ impl Watches {
         let _charge = charge.map_err(|refusal| Reply { gid: gid.get(), ..refusal })?;
         let _admitted = self.0.memory.try_acquire(bytes).ok_or_else(|| too_many_polls(gid, "node"))?;
         let watched = self.0.groups.lock().entry(gid).or_default().clone();
-        let poll = Poll { handler, group, watched: &watched, failpoints: &self.0.failpoints, query };
-        let shards = tokio::select! {
-            biased;
-            () = handler.replicas.shutdown_token().cancelled() => {
-                return Err(wrong_leader(gid, handler.replicas.last_leader(gid)));
+        let mut poll = Poll { handler, group, watched: &watched, failpoints: &self.0.failpoints, query };
+        loop {
+            let shards = tokio::select! {
+                biased;
+                () = handler.replicas.shutdown_token().cancelled() => {
+                    return Err(wrong_leader(gid, handler.replicas.last_leader(gid)));
+                }
+                shards = poll.next(wait.min(TIMEOUT_MAX)) => shards?,
+            };
+            // The caller may have lost the permission during the wait.
+            authorize()?;
+            self.count(&shards);
+            let has_events = shards.iter().any(|changes| !changes.events.is_empty());
+            if !follows || !has_events || shards.iter().any(|changes| changes.refusal.is_some()) {
+                return Ok(shards);
             }
-            shards = poll.run(wait.min(TIMEOUT_MAX)) => shards?,
-        };
-        // The caller may have lost the permission during the wait.
-        authorize()?;
-        self.count(&shards);
-        Ok(shards)
+            poll.advance(&shards);
+            if let Err(last) = responses.try_send(shards) {
+                return Ok(last);
+            }
+        }
     }
 
     fn count(&self, shards: &[ShardChanges]) {

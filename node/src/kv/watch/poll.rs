@@ -1,4 +1,4 @@
-//! One poll, from its first read to its reply.
+//! One poll, from its first read to its last response.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -37,7 +37,7 @@ pub(super) struct Poll<'a> {
 
 impl Poll<'_> {
     /// Returns as soon as a shard has a matching event or a refusal, and with progress alone after `wait`.
-    pub async fn run(mut self, wait: Duration) -> Result<Vec<ShardChanges>, Reply> {
+    pub async fn next(&mut self, wait: Duration) -> Result<Vec<ShardChanges>, Reply> {
         let started = Instant::now();
         let keep_ms = self.renew_feeds().await?;
         // The lease must outlast the wait, and the watcher's own position must not fall behind retention.
@@ -53,6 +53,16 @@ impl Poll<'_> {
         };
         shards.retain(|changes| !is_unchanged(changes));
         Ok(shards)
+    }
+
+    /// Moves the positions past a response that has no refusal.
+    pub fn advance(&mut self, shards: &[ShardChanges]) {
+        let positions = &mut self.query.positions;
+        for changes in shards {
+            if let Ok(index) = positions.binary_search_by_key(&changes.shard, |position| position.shard) {
+                positions[index].after = Some(changes.through);
+            }
+        }
     }
 
     fn check_leader(&self) -> Result<(), Reply> {

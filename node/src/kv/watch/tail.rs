@@ -29,8 +29,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 const PASS_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The pause that each waiting poll and each shard adds after a pass. Checking one takes about 1% of it.
 const PAUSE_PER_CHECK: Duration = Duration::from_micros(4);
-/// The pause that each woken poll adds, beyond the first `FREE_WAKES`. Its reply and its next request take
-/// about 10% of it.
+/// The pause that each woken poll adds, beyond the first `FREE_WAKES`. It leaves time for writers
+/// between the responses.
 const PAUSE_PER_WAKE: Duration = Duration::from_micros(500);
 const FREE_WAKES: usize = 8;
 /// Timers have a resolution of one millisecond, so shorter pauses are skipped.

@@ -80,7 +80,14 @@ fn record(received: &mut History, events: impl IntoIterator<Item = WatchEvent>) 
 async fn poll(cluster: &Cluster, node: u64, after: Option<u64>, wait_ms: u32) -> ChangesResponse {
     let positions = vec![FeedPosition { shard: 0, after }];
     let request = ChangesRequest { gid: 1, positions, wait_ms, ..ChangesRequest::default() };
-    cluster.kv_client(node).changes(request).await.unwrap().into_inner()
+    Box::pin(only_response(cluster, node, request)).await
+}
+
+async fn only_response(cluster: &Cluster, node: u64, request: ChangesRequest) -> ChangesResponse {
+    let mut responses = cluster.kv_client(node).changes(request).await.unwrap().into_inner();
+    let response = responses.message().await.unwrap().unwrap();
+    assert!(!response.more && responses.message().await.unwrap().is_none());
+    response
 }
 
 async fn wait_for_polls(cluster: &Cluster, node: u64, expected: f64) {
@@ -213,7 +220,6 @@ async fn stalled_consumer_holds_nothing_back_and_hears_compacted_or_lists_again(
     let after = client.delete("deleted").await.unwrap().map(|written| written.version);
     wait_for_polls(&cluster, 1, 0.0).await;
     let positions = vec![FeedPosition { shard: 0, after }];
-    let mut kv = cluster.kv_client(1);
     let quiet =
         ChangesRequest { gid: 1, positions, start: "q".into(), wait_ms: 60_000, ..ChangesRequest::default() };
     let writes = async {
@@ -223,7 +229,7 @@ async fn stalled_consumer_holds_nothing_back_and_hears_compacted_or_lists_again(
         }
         client.put("quiet", "3").await.unwrap();
     };
-    let response = tokio::join!(kv.changes(quiet), writes).0.unwrap().into_inner();
+    let response = tokio::join!(Box::pin(only_response(&cluster, 1, quiet)), writes).0;
     assert!(matches!(&response.shards[0].events[..], [event] if event.value == "3"), "{response:?}");
     let retained = cluster.view().await.shard(1, 0).unwrap().feed_events;
     assert!(retained.is_some_and(|events| events <= 82), "{retained:?} events of about 100 bytes");
@@ -273,10 +279,7 @@ async fn poll_ends_when_its_leader_stops_or_loses_its_quorum() {
     assert_eq!(future.shards[0].refusal.as_ref().map(|refusal| refusal.code()), Some(Code::Invalid));
     for positions in [vec![], vec![FeedPosition::default(); 2]] {
         let request = ChangesRequest { gid: 1, positions, ..ChangesRequest::default() };
-        assert_eq!(
-            code(cluster.kv_client(first).changes(request).await.unwrap().into_inner()),
-            Some(Code::Invalid)
-        );
+        assert_eq!(code(only_response(&cluster, first, request).await), Some(Code::Invalid));
     }
 
     let stop = async {

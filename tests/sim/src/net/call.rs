@@ -21,11 +21,12 @@ use super::{HostId, streaming};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The methods that are delivered frame by frame. All others are buffered and delivered like unary calls.
-const STREAMING_METHODS: [&str; 9] = [
+const STREAMING_METHODS: [&str; 10] = [
     "StreamAppends",
     "CheckLeaders",
     "InstallSnapshot",
     "CommandStream",
+    "Changes",
     "GetShardsData",
     "WatchConfig",
     "WatchTopology",

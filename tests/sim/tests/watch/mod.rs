@@ -13,7 +13,7 @@ use flotilla_sim::run;
 use flotilla_sim::world::World;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::scripted::{self, leader, separate};
+use crate::scripted::{self, leader, messages, separate};
 
 const NODES: [u64; 3] = [2, 3, 4];
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -83,6 +83,32 @@ fn watcher_leaves_a_deposed_leader_that_it_can_still_reach() {
         let event = event.expect("an event");
         assert_eq!((event.version, &event.value[..]), (version, &b"new"[..]));
         // A poll waits for 5 s, and its leader then fails to confirm that it leads.
+        assert!(written_at.elapsed() < Duration::from_secs(10), "{:?}", written_at.elapsed());
+    });
+}
+
+#[test]
+fn event_costs_one_message_and_its_stream_survives_a_deposed_leader() {
+    simulate(async |world, client| {
+        let watcher = Box::pin(world.workload_context().connect(1)).await.expect("a client");
+        let mut watch = watch_from(&watcher.with_timeout(TIMEOUT), None).await;
+        let mut write_and_receive = async || {
+            let written = Box::pin(client.put("key", "value")).await.expect("a write");
+            assert_eq!(next_event(&mut watch).await.expect("an event").version, written.version);
+            written.gid
+        };
+        write_and_receive().await;
+        let gid = write_and_receive().await;
+        let before = messages(&world, "Changes");
+        for _ in 0..20 {
+            write_and_receive().await;
+        }
+        assert_eq!(messages(&world, "Changes") - before, 20);
+
+        separate(&world, &[leader(&world, gid)], &[1, 2, 3, 4]);
+        let version = client.put("key", "new").await.expect("the others elect a leader").version;
+        let written_at = Instant::now();
+        assert_eq!(next_event(&mut watch).await.expect("an event").version, version);
         assert!(written_at.elapsed() < Duration::from_secs(10), "{:?}", written_at.elapsed());
     });
 }

@@ -164,6 +164,7 @@ fn changes_request() -> kv::ChangesRequest {
         keys_only: true,
         wait_ms: 9,
         account: 0,
+        follow: true,
     }
 }
 
