@@ -4,18 +4,21 @@
 #
 #   scripts/bench.sh [path of the flotilla binary]
 #
-# BENCH_PARTS selects the parts (default: all but scaling, which takes about half an hour and 10 GB of disk):
+# BENCH_PARTS selects the parts (default: all but scaling; they take about 90 minutes and 10 GB of disk):
 #
 #   comparison   puts, gets and scans on the default cluster, beside three etcd members and one Redis server
 #   groups       idle cost, puts and gets with 256 shards in different numbers of groups
 #   ycsb         the YCSB workloads A to F on the same three systems
 #   large        one long run with several times more data than a node's memory limit
 #   transactions transactions beside puts and gets on the same systems, and the cost of watchers
+#   gateway      puts and gets through plain gRPC (flotilla.v1.Kv), beside etcd
+#   distance     puts and gets with a delay between the nodes, beside etcd
+#   scaling      puts, transactions and gets on 3, 6 and 9 nodes with equal CPU limits, beside etcd
 #   moves        shard moves in a cluster of nine groups
 #   redis        the Redis protocol: SET with and without pipelines, and a script beside four INCR loops
-#   scaling      puts and transactions on 3 and on 9 nodes, each limited to the same share of a core
+#   k6           puts and gets through plain gRPC beside etcd, with Grafana's k6 as the load generator
 #
-# Each of the first five saves its raw results as PART.json, draws PART.svg and prints a table for the page.
+# Each of the first eight saves its raw results as PART.json, draws PART.svg and prints a table for the page.
 # `flotilla-lab bench plot FILE...` does the last two again without measuring. scripts/tool.sh provides the
 # peers. The other parts only print their results.
 #
@@ -27,8 +30,9 @@
 #   BENCH_SECONDS         length of each run, except in `large` (default: 3)
 #   BENCH_WARM_UP         unmeasured load before each run (default: 1s)
 #   BENCH_ROUNDS          runs per system and workload; the median is reported (default: 3)
-#   BENCH_OPS             comparison: workloads (default: put,get,scan)
-#   BENCH_CLIENTS         comparison: client counts (default: 1,16,64,256)
+#   BENCH_OPS             comparison, gateway, distance: workloads (default: put,get; comparison adds scan)
+#   BENCH_CLIENTS         the same parts: client counts (default: 1,16,64,256; 16,64 in distance)
+#   BENCH_ROUND_TRIPS     distance: round-trip times between the nodes (default: 2ms,20ms)
 #   BENCH_GROUPS          groups: numbers of groups (default: 1,8,32,128)
 #   BENCH_IDLE_SECONDS    groups: time to settle, and then length of the idle measurement (default: 10)
 #   BENCH_YCSB_KEYS       ycsb: number of keys (default: 1000000)
@@ -38,6 +42,7 @@
 #   BENCH_WATCHERS        transactions: number of watchers (default: 1000)
 #   BENCH_MOVES           moves: number of moves (default: 4)
 #   BENCH_SHARD_BYTES     moves: size of the moving shard (default: 100MB)
+#   BENCH_NODES           scaling: numbers of nodes (default: 3,6,9)
 #   BENCH_CGROUP          scaling: a writable cgroup whose children have the CPU controller; for root, that is
 #                         /sys/fs/cgroup (the default), or /sys/fs/cgroup/cpu with cgroups v1
 #   BENCH_NODE_MILLICORES scaling: CPU limit of each node, at least 50 (default: 125)
@@ -46,17 +51,20 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 readonly FLOTILLA=${1:-${CARGO_TARGET_DIR:-target}/dist/flotilla}
-readonly ALL_PARTS="comparison groups ycsb large transactions moves redis scaling"
+readonly ALL_PARTS="comparison groups ycsb large transactions gateway distance moves redis k6 scaling"
 readonly PARTS=${BENCH_PARTS:-${ALL_PARTS% scaling}} PEERS=${BENCH_PEERS-etcd redis}
 readonly RESULTS=${BENCH_RESULTS:-wiki/performance} PARENT=${BENCH_DIR:-${CARGO_TARGET_DIR:-target}}
 readonly BASE=${BENCH_BASE_PORT:-17100} PORTS_PER_CLUSTER=400
 readonly WARM_UP=${BENCH_WARM_UP:-1s}
 readonly RUN_SECONDS=${BENCH_SECONDS:-3} ROUNDS=${BENCH_ROUNDS:-3}
 readonly TIMING=(--duration "$RUN_SECONDS" --warm-up "$WARM_UP" --rounds "$ROUNDS")
-# The peers take the ports of a second cluster. Member i of etcd serves clients on ETCD_BASE + i.
+# Node i serves clients on its cluster's first port plus i. These are the offsets of its other ports.
+readonly PEER_OFFSET=300 PROXY_OFFSET=350
+# The peers take the ports of cluster 1.
 readonly ETCD_BASE=$((BASE + PORTS_PER_CLUSTER))
 readonly ETCD_ENDPOINTS=127.0.0.1:$((ETCD_BASE + 1)),$((ETCD_BASE + 2)),$((ETCD_BASE + 3))
 readonly REDIS_PORT=$((ETCD_BASE + 21))
+readonly DEFAULT_CLUSTER="3 nodes; default settings, with 64 shards in 2 groups"
 
 log() { echo "bench: $*" >&2; }
 fail() {
@@ -72,6 +80,7 @@ for peer in ${PEERS//,/ }; do
 done
 [ -x "$FLOTILLA" ] && [ -x "$FLOTILLA-lab" ] ||
     fail "$FLOTILLA or $FLOTILLA-lab is missing; make bench builds them"
+PROFILE=$(basename "$(dirname "$FLOTILLA")")
 mkdir -p "$PARENT" "$RESULTS"
 case $(stat -f -c %T "$PARENT") in
     tmpfs | ramfs)
@@ -96,6 +105,12 @@ stop_servers() {
 trap 'stop_servers; rmdir "$dir"' EXIT
 trap 'exit 130' INT TERM
 
+# endpoints INDEX NODES: prints the client addresses of a cluster.
+endpoints() {
+    local base=$((BASE + $1 * PORTS_PER_CLUSTER))
+    seq -s , -f '127.0.0.1:%.0f' $((base + 1)) $((base + $2))
+}
+
 # start_cluster INDEX [FLAG...]: starts a cluster in $dir/flotilla-INDEX and exports three of its endpoints.
 start_cluster() {
     local base=$((BASE + $1 * PORTS_PER_CLUSTER))
@@ -106,52 +121,56 @@ start_cluster() {
     }
 }
 
-# describe_flotilla TEXT: adds Flotilla's version and configuration to the description of the results.
+# describe_flotilla TEXT [TARGET]: adds Flotilla's version and configuration to the results' description.
 describe_flotilla() {
-    descriptions+=(--describe "flotilla=$("$FLOTILLA" --version); 3 nodes; $1; each group has 3 replicas, \
-and a quorum fsyncs every write before it is acknowledged")
+    descriptions+=(--describe "${2:-flotilla}=$("$FLOTILLA" --version), $PROFILE profile; $1; each group has \
+3 replicas, and a quorum fsyncs every write before it is acknowledged")
 }
 
-# start_etcd PROGRAM
+# describe_etcd TEXT: does the same for etcd. TEXT says where the clients connect.
+describe_etcd() {
+    descriptions+=(--describe "etcd=$("$(find_etcd)" --version | sed -n 1p); one Raft group with default \
+settings, on as many nodes; clients use gRPC through tonic and connect to $1")
+}
+
+find_etcd() { if [ -n "${BENCH_ETCD-}" ]; then echo "$BENCH_ETCD"; else scripts/tool.sh etcd; fi; }
+has_peer() { [[ $PEERS == *$1* ]]; }
+
+# start_etcd INDEX MEMBERS [OFFSET]: starts a cluster whose members reach each other on the ports at OFFSET.
 start_etcd() {
-    local member members="" client peer
-    for member in 1 2 3; do members+=${members:+,}m$member=http://127.0.0.1:$((ETCD_BASE + 10 + member)); done
-    for member in 1 2 3; do
-        client=http://127.0.0.1:$((ETCD_BASE + member)) peer=http://127.0.0.1:$((ETCD_BASE + 10 + member))
-        "$1" --name "m$member" --data-dir "$dir/etcd-$member" \
+    local base=$((BASE + $1 * PORTS_PER_CLUSTER)) url=http://127.0.0.1 program member members=""
+    local advertised=$((base + ${3:-PEER_OFFSET}))
+    program=$(find_etcd) || fail "etcd is unavailable; remove it from BENCH_PEERS"
+    for member in $(seq "$2"); do members+=${members:+,}m$member=$url:$((advertised + member)); done
+    for member in $(seq "$2"); do
+        "$program" --name "m$member" --data-dir "$dir/etcd-$1-$member" \
             --initial-cluster "$members" --initial-cluster-state new \
-            --listen-peer-urls "$peer" --initial-advertise-peer-urls "$peer" \
-            --listen-client-urls "$client" --advertise-client-urls "$client" >"$dir/etcd-$member.log" 2>&1 &
+            --listen-peer-urls "$url:$((base + PEER_OFFSET + member))" \
+            --initial-advertise-peer-urls "$url:$((advertised + member))" \
+            --listen-client-urls "$url:$((base + member))" \
+            --advertise-client-urls "$url:$((base + member))" >"$dir/etcd-$1-$member.log" 2>&1 &
         pids+=($!)
     done
-    descriptions+=(--describe "etcd=$("$1" --version | sed -n 1p); one Raft group of 3 members with default \
-settings; clients use gRPC through tonic and connect to the leader")
+    wait_until_ready etcd --etcd "$(endpoints "$1" "$2")"
 }
 
-# start_redis PROGRAM
 start_redis() {
+    local program
+    program=$(scripts/tool.sh redis-server) || fail "redis is unavailable; remove it from BENCH_PEERS"
     mkdir "$dir/redis"
-    "$1" --bind 127.0.0.1 --port "$REDIS_PORT" --dir "$dir/redis" --appendonly yes --appendfsync always \
+    "$program" --bind 127.0.0.1 --port "$REDIS_PORT" --dir "$dir/redis" --appendonly yes --appendfsync always \
         --save "" --daemonize no >"$dir/redis.log" 2>&1 &
     pids+=($!)
-    descriptions+=(--describe "redis=$("$1" --version | sed 's/ sha=.*//'); a single server with **no \
+    descriptions+=(--describe "redis=$("$program" --version | sed 's/ sha=.*//'); a single server with **no \
 replication** and appendfsync always; clients use the redis crate")
+    wait_until_ready redis --redis "127.0.0.1:$REDIS_PORT"
 }
 
-# find_peer PEER: prints the path of its server.
-find_peer() {
-    case $1 in
-        etcd) if [ -n "${BENCH_ETCD-}" ]; then echo "$BENCH_ETCD"; else scripts/tool.sh etcd; fi ;;
-        redis) scripts/tool.sh redis-server ;;
-    esac
-}
-
-# wait_until_ready PEER: waits until a put to PEER succeeds.
-wait_until_ready() {
+# retry SYSTEM COMMAND...: runs COMMAND until it succeeds, while the servers of SYSTEM start.
+retry() {
     local try
     for try in $(seq 50); do
-        "$FLOTILLA-lab" bench --target "$1" --etcd "$ETCD_ENDPOINTS" --redis "127.0.0.1:$REDIS_PORT" \
-            --disk "$dir" --clients 1 --keys 1 --warm-up 0 --duration 50ms >"$dir/probe" 2>&1 && return
+        "${@:2}" >"$dir/probe" 2>&1 && return
         sleep 0.2
     done
     cat "$dir/probe" >&2
@@ -159,24 +178,36 @@ wait_until_ready() {
     fail "$1 is not ready after $try attempts"
 }
 
+# wait_until_ready TARGET [FLAG...]: waits until a put to TARGET succeeds.
+wait_until_ready() {
+    retry "$1" "$FLOTILLA-lab" bench --target "$@" --disk "$dir" --clients 1 --keys 1 --warm-up 0 --duration 50ms
+}
+
 # measure SUBCOMMAND [FLAG...]: runs the benchmark of the current part, and publishes valid results.
 measure() {
+    local results=$PARENT/bench-$part.json
     "$FLOTILLA-lab" bench "$@" "${descriptions[@]}" --results "$results" >/dev/null
     mv "$results" "$RESULTS/$part.json"
     "$FLOTILLA-lab" bench plot "$RESULTS/$part.json"
 }
 
+# add_etcd [OFFSET]: starts three members as cluster 1, and adds them to the caller's $targets.
+add_etcd() {
+    start_etcd 1 3 "$@"
+    describe_etcd "the leader"
+    targets+=,etcd
+}
+
 # compare_with_peers SUBCOMMAND [FLAG...]: starts the default cluster and the peers, and measures them.
 compare_with_peers() {
-    local peer program targets=flotilla
+    local targets=flotilla
     start_cluster 0
-    describe_flotilla "default settings, with 64 shards in 2 groups"
-    for peer in ${PEERS//,/ }; do
-        program=$(find_peer "$peer") || fail "$peer is unavailable; remove it from BENCH_PEERS"
-        "start_$peer" "$program"
-        wait_until_ready "$peer"
-        targets+=,$peer
-    done
+    describe_flotilla "$DEFAULT_CLUSTER"
+    if has_peer etcd; then add_etcd; fi
+    if has_peer redis; then
+        start_redis
+        targets+=,redis
+    fi
     measure "$1" --target "$targets" --etcd "$ETCD_ENDPOINTS" --redis "127.0.0.1:$REDIS_PORT" \
         --disk "$dir" "${TIMING[@]}" "${@:2}"
 }
@@ -193,7 +224,7 @@ run_groups() {
         clusters+=(--dir "$dir/flotilla-$index")
         index=$((index + 1))
     done
-    describe_flotilla "default settings, except for a disk reserve of 1 MiB instead of up to 128 MiB"
+    describe_flotilla "3 nodes; default settings, except for a disk reserve of 1 MiB instead of up to 128 MiB"
     sleep "$idle"
     measure groups "${clusters[@]}" --idle "$idle" "${TIMING[@]}"
 }
@@ -206,7 +237,7 @@ run_ycsb() {
 run_large() {
     local memory=${BENCH_LARGE_MEMORY:-256MiB}
     FLOTILLA_MEMORY_LIMIT_BYTES=$memory start_cluster 0
-    describe_flotilla "\`--memory-limit-bytes $memory\`, with 64 shards in 2 groups"
+    describe_flotilla "3 nodes; \`--memory-limit-bytes $memory\`, with 64 shards in 2 groups"
     measure large --dir "$dir/flotilla-0" --keys "${BENCH_LARGE_KEYS:-1000000}" --value-size 1KiB \
         --duration "${BENCH_LARGE_SECONDS:-600}" --warm-up "$WARM_UP"
 }
@@ -216,6 +247,59 @@ run_transactions() {
     start_cluster 2
     compare_with_peers transactions --watched-cluster "$FLOTILLA_ENDPOINTS" \
         --watchers "${BENCH_WATCHERS:-1000}"
+}
+
+# measure_puts_and_gets CLIENTS: compares the caller's $targets.
+measure_puts_and_gets() {
+    measure matrix --target "$targets" --etcd "$ETCD_ENDPOINTS" --disk "$dir" "${TIMING[@]}" \
+        --ops "${BENCH_OPS:-put,get}" --clients "${BENCH_CLIENTS:-$1}"
+}
+
+run_gateway() {
+    local targets=gateway
+    start_cluster 0
+    describe_flotilla "$DEFAULT_CLUSTER; the connections are spread over all nodes" gateway
+    if has_peer etcd; then add_etcd; fi
+    measure_puts_and_gets 1,16,64,256
+}
+
+# start_proxies ROUND_TRIP: starts a delaying proxy for each peer port of clusters 0 and 1.
+start_proxies() {
+    local port
+    for port in $(seq $((BASE + 1)) $((BASE + 3))) $(seq $((ETCD_BASE + 1)) $((ETCD_BASE + 3))); do
+        "$FLOTILLA-lab" bench delay --from $((port + PROXY_OFFSET)) --to $((port + PEER_OFFSET)) --round-trip "$1" &
+        pids+=($!)
+    done
+}
+
+# Starts the default cluster with nodes that advertise their proxies, which `flotilla up` cannot do.
+start_distant_cluster() {
+    local node controllers="" proxies=$((BASE + PROXY_OFFSET))
+    for node in 1 2 3; do controllers+=${controllers:+,}$node=127.0.0.1:$((proxies + node)); done
+    for node in 1 2 3; do
+        "$FLOTILLA" node --node "$node" --cluster "$(printf %032x $$)" --dir "$dir/node-$node" \
+            --listen "127.0.0.1:$((BASE + node))" --peer-advertise "127.0.0.1:$((proxies + node))" \
+            --controllers "$controllers" >"$dir/flotilla-$node.log" 2>&1 &
+        pids+=($!)
+    done
+    FLOTILLA_ENDPOINTS=$(endpoints 0 3)
+    export FLOTILLA_ENDPOINTS
+    retry flotilla "$FLOTILLA" init --if-needed --join 1=1,2,3 --join 2=2,3,1
+    wait_until_ready flotilla
+    pin_leaders 2
+}
+
+run_distance() {
+    local round_trips=${BENCH_ROUND_TRIPS:-2ms,20ms} round_trip targets
+    for round_trip in ${round_trips//,/ }; do
+        descriptions=() targets=flotilla
+        start_proxies "$round_trip"
+        start_distant_cluster
+        describe_flotilla "$DEFAULT_CLUSTER; a proxy adds $round_trip to round trips between nodes, also for etcd"
+        if has_peer etcd; then add_etcd "$PROXY_OFFSET"; fi
+        part=distance-$round_trip measure_puts_and_gets 16,64
+        stop_servers
+    done
 }
 
 run_moves() {
@@ -254,6 +338,26 @@ run_redis() {
     done | print_ratio "a script and one of four INCR loops on its key"
 }
 
+# k6_rate SYSTEM INDEX OP: prints a cluster's operations per second under k6, which fails at any error.
+k6_rate() {
+    "$(scripts/tool.sh k6)" run --quiet --no-usage-report --address "" --vus 64 --duration "${RUN_SECONDS}s" \
+        --env "SYSTEM=$1" --env "ENDPOINTS=$(endpoints "$2" 3)" --env "OP=$3" scripts/k6/kv.js
+}
+
+run_k6() {
+    local op first second
+    has_peer etcd || { log "k6 is skipped, because BENCH_PEERS lacks etcd" && return; }
+    start_cluster 0
+    start_etcd 1 3
+    for op in put get; do
+        for _ in $(seq "$ROUNDS"); do
+            first=$(k6_rate flotilla 0 "$op")
+            second=$(k6_rate etcd 1 "$op")
+            echo "$first $second"
+        done | print_ratio "$op on Flotilla and on etcd (k6, 64 connections over all nodes, 1,024 keys)"
+    done
+}
+
 # limit_cpu PID: moves a node into a cgroup of its own. The period is short, so that it causes no elections.
 limit_cpu() {
     local cgroup=${BENCH_CGROUP:-/sys/fs/cgroup}/flotilla-bench-$1 period_us=20000
@@ -271,37 +375,36 @@ limit_cpu() {
     echo "$1" >"$cgroup/cgroup.procs"
 }
 
-# scaled_rate INDEX NODES OP: prints a cluster's operations per second, with 64 clients for each node.
-scaled_rate() {
-    "$FLOTILLA-lab" bench --endpoints "127.0.0.1:$((BASE + $1 * PORTS_PER_CLUSTER + 1))" --disk "$dir" \
-        --op "$3" --clients $((64 * $2)) --connections 4 --keys $((10000 * $2)) --duration "$RUN_SECONDS" \
-        --warm-up "$WARM_UP" --json | sed -n 's/.*"ops_per_s": *\([0-9.]*\).*/\1/p'
-}
-
 # pin_leaders NODES: makes node i lead group i, because a node with two leaders would limit all transactions.
 pin_leaders() {
     local node
-    for node in $(seq "$1"); do "$FLOTILLA" ctl transfer-leader "$node" "$node" >/dev/null; done
+    for node in $(seq "$1"); do retry flotilla "$FLOTILLA" ctl transfer-leader "$node" "$node"; done
 }
 
 run_scaling() {
-    local file op first second
-    start_cluster 0 --nodes 9 --groups 9
-    pin_leaders 9
-    start_cluster 1 --nodes 3 --groups 3
-    pin_leaders 3
-    for file in "$dir"/flotilla-*/node-*/pid; do limit_cpu "$(<"$file")"; done
-    for op in put txn; do
-        for _ in $(seq "$ROUNDS"); do
-            first=$(scaled_rate 0 9 "$op")
-            second=$(scaled_rate 1 3 "$op")
-            echo "$first $second"
-        done | print_ratio "$op on 9 and on 3 nodes"
+    local counts=${BENCH_NODES:-3,6,9} count index=0 clusters=() pid
+    for count in ${counts//,/ }; do
+        # 3, 6 and 9 divide this number of shards, so all groups get the same load.
+        start_cluster "$index" --nodes "$count" --groups "$count" --shards 72
+        pin_leaders "$count"
+        clusters+=(--cluster "flotilla=$(endpoints "$index" "$count")")
+        if has_peer etcd; then
+            start_etcd $((index + 1)) "$count"
+            clusters+=(--cluster "etcd=$(endpoints $((index + 1)) "$count")")
+        fi
+        index=$((index + 2))
     done
+    for pid in "${pids[@]}" $(awk 1 "$dir"/flotilla-*/node-*/pid); do limit_cpu "$pid"; done
+    describe_flotilla "72 shards; each node leads one group and has ${BENCH_NODE_MILLICORES:-125} millicores; \
+the callers share 4 Rust clients"
+    if has_peer etcd; then
+        describe_etcd "each member once; a member has the same CPU limit, and a copy of all data"
+    fi
+    measure scaling "${clusters[@]}" --disk "$dir" "${TIMING[@]}"
 }
 
 for part in ${PARTS//,/ }; do
-    descriptions=() started=$SECONDS results=$PARENT/bench-$part.json
+    descriptions=() started=$SECONDS
     "run_$part"
     stop_servers
     log "$part took $((SECONDS - started)) s"

@@ -26,6 +26,7 @@ declare -rA RECIPES=(
     [etcd]="install_etcd"
     [grpcurl]="from_conda_forge grpcurl==1.9.3"
     [helm]="from_conda_forge kubernetes-helm==4.2.0"
+    [k6]="from_conda_forge k6==1.2.3"
     [node]="install_node nodejs==22.22.3 ioredis@6.2.0"
     [prometheus]="from_debian prometheus"
     [promtool]="install_promtool"
@@ -138,8 +139,8 @@ install_debian_packages() {
 case "${1-}" in
     --all)
         install_debian_packages
-        # Only the benchmarks use etcd.
-        for name in "${!RECIPES[@]}"; do [ "$name" = etcd ] || provide "$name"; done
+        # No test uses these programs.
+        for name in "${!RECIPES[@]}"; do [[ $name =~ ^(etcd|k6)$ ]] || provide "$name"; done
         ;;
     "" | -*) fail "usage: $0 NAME | --all" ;;
     *) provide "$1" ;;

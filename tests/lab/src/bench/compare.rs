@@ -30,6 +30,7 @@ pub struct BenchTarget {
     servers: Processes,
     target_state: TargetState,
     timeout: Duration,
+    spreads_connections: bool,
 }
 
 impl BenchTarget {
@@ -52,6 +53,7 @@ impl BenchTarget {
             servers,
             target_state: TargetState::new(target, run_id, plan),
             timeout: DEFAULT_TIMEOUT,
+            spreads_connections: false,
         }
     }
 
@@ -63,6 +65,12 @@ impl BenchTarget {
     /// Sets the credentials for a secure Flotilla cluster. Other targets ignore them.
     pub fn with_credentials(self, credentials: Credentials) -> Self {
         Self { credentials, ..self }
+    }
+
+    /// Gives each connection one of the endpoints in turn. etcd's followers then serve clients too, which
+    /// relieves a leader that has no more CPU than they do.
+    pub fn with_spread_connections(self) -> Self {
+        Self { spreads_connections: true, ..self }
     }
 
     /// Returns the kind of system under test.
@@ -96,6 +104,11 @@ impl BenchTarget {
         let mut stores = Vec::with_capacity(plan.connections);
         for index in 0..plan.connections {
             let Self { endpoints, credentials, timeout, .. } = &*self;
+            let endpoints = if self.spreads_connections {
+                std::slice::from_ref(&endpoints[index % endpoints.len()])
+            } else {
+                endpoints.as_slice()
+            };
             let store = AnyStore::open(self.target(), endpoints, credentials, index, clients, *timeout);
             stores.push(Box::pin(store).await?);
         }
@@ -158,7 +171,8 @@ pub async fn compare_targets(
     Ok(summarize(plan, completed_rounds))
 }
 
-fn summarize(plan: &BenchPlan, rounds: Vec<Vec<BenchReport>>) -> ComparisonRow {
+/// Returns the medians and ratios of `rounds`, each of which has one run of every target in the same order.
+pub fn summarize(plan: &BenchPlan, rounds: Vec<Vec<BenchReport>>) -> ComparisonRow {
     let count = rounds.first().map_or(0, Vec::len);
     let results = (0..count).map(|index| median_report(&rounds, index)).collect();
     let ratios = (1..count).map(|index| ratio(&rounds, index)).collect();

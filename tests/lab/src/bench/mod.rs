@@ -15,12 +15,13 @@
 //!
 //! * [`compare`] and [`matrix`], which alternate between targets and compute their ratios.
 //! * [`group_curve`], which compares clusters with different numbers of groups.
+//! * [`scaling`], which compares clusters with different numbers of nodes.
 //! * [`long_run`], which follows compaction and memory with more data than the cache holds.
 //! * [`transactions`], which compares transactions, and puts with and without [`watchers`].
 //! * [`shard_move`], which measures shard moves.
 //! * [`write_gaps`], which measures write unavailability during leader changes.
 //!
-//! [`results`] holds what the first four have measured, and renders it as a table and a plot.
+//! [`results`] holds what the first five have measured, and renders it as a table and a plot.
 //!
 //! # Method
 //!
@@ -57,6 +58,7 @@ mod progress;
 mod report;
 mod results;
 mod run;
+mod scaling;
 mod shard_move;
 mod stats;
 mod store;

@@ -77,6 +77,11 @@ async fn saved_results_are_drawn_as_tables_and_plots() {
             format!("groups --dir {root}/one --dir {root}/two --idle 50ms --duration 1s"),
             "| 2 | 64 |",
         ),
+        (
+            "scaling",
+            format!("scaling --cluster flotilla={two} --disk {root} --duration 1s"),
+            "| txn | flotilla | 1 |",
+        ),
         ("large", format!("large --dir {root}/two --duration 2s"), "| 1 to 2 |"),
         ("transactions", format!("transactions {two_clusters} --watchers 20"), "| txn | 4 | 1 | flotilla |"),
     ];

@@ -5,17 +5,21 @@
 //! | `bench` | [`load`] | throughput and latency of one workload, on one or more targets |
 //! | `bench matrix` | [`matrix`] | the same for many workloads and client counts |
 //! | `bench groups` | [`local`] | idle cost and throughput by the number of groups |
+//! | `bench scaling` | [`scaling`] | throughput by the number of nodes |
 //! | `bench large` | [`local`] | throughput, write amplification and memory over one long run |
 //! | `bench plot` | [`results`] | nothing; it draws saved results |
+//! | `bench delay` | [`delay`] | nothing; it delays the connections to a port |
 //! | `bench move` | [`shard_move`] | the speed of shard moves and their effect on clients |
 //! | `bench restart` | [`restart`] | write gaps during leader transfers, restarts and crashes |
 //! | `bench transactions` | [`transactions`] | transactions across groups, and the cost of watchers |
 
+mod delay;
 mod load;
 mod local;
 mod matrix;
 mod restart;
 mod results;
+mod scaling;
 mod shard_move;
 mod show;
 mod status_line;
@@ -51,12 +55,16 @@ enum BenchCommand {
     Matrix(Box<matrix::MatrixArgs>),
     /// Compare the idle cost and throughput of empty local clusters with different numbers of groups
     Groups(Box<local::GroupsArgs>),
+    /// Compare the puts, transactions and gets of clusters with different numbers of nodes
+    Scaling(Box<scaling::ScalingArgs>),
     /// Follow throughput, write amplification and memory of a local cluster through one long mixed workload
     Large(Box<local::LargeArgs>),
     /// Compare targets on transactions, puts and gets, and measure the cost of watchers
     Transactions(Box<transactions::TransactionsArgs>),
-    /// Draw the saved results of the four commands above as SVG plots, and print their tables
+    /// Draw the saved results of the five commands above as SVG plots, and print their tables
     Plot(results::PlotArgs),
+    /// Forward a local port with a delay, to simulate the distance between nodes
+    Delay(delay::DelayArgs),
     /// Measure the speed of shard moves and their effect on clients
     Move(shard_move::MoveArgs),
     /// Measure write gaps during leader transfers, restarts and crashes in a cluster started by `flotilla up`
@@ -69,9 +77,11 @@ pub async fn run(global: &GlobalArgs, args: BenchArgs) -> Result<()> {
         None => Box::pin(load::run(global, args.load)).await,
         Some(BenchCommand::Matrix(args)) => Box::pin(matrix::run(global, *args)).await,
         Some(BenchCommand::Groups(args)) => Box::pin(local::run_groups(global, *args)).await,
+        Some(BenchCommand::Scaling(args)) => Box::pin(scaling::run(global, *args)).await,
         Some(BenchCommand::Large(args)) => Box::pin(local::run_large(global, *args)).await,
         Some(BenchCommand::Transactions(args)) => Box::pin(transactions::run(global, *args)).await,
         Some(BenchCommand::Plot(args)) => results::plot(&args),
+        Some(BenchCommand::Delay(args)) => delay::run(&args),
         Some(BenchCommand::Restart(args)) => Box::pin(restart::run(global, args)).await,
         Some(BenchCommand::Move(args)) => Box::pin(shard_move::run(global, args)).await,
     }

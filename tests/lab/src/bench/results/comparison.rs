@@ -54,21 +54,29 @@ fn series(points: &[(f64, &ComparisonRow)], metric: fn(&BenchReport) -> f64) -> 
         let point = |(x, row): &(f64, &ComparisonRow)| {
             row.results.iter().find(|report| report.target == target).map(|report| (*x, metric(report)))
         };
-        let colour = match target {
-            Target::Flotilla => BLUE,
-            Target::Gateway => GREEN,
-            Target::Etcd => ORANGE,
-            Target::Redis => GREY,
-        };
-        Series { name: target.name(), colour, points: points.iter().filter_map(point).collect() }
+        Series {
+            name: target.name(),
+            colour: colour(target),
+            points: points.iter().filter_map(point).collect(),
+        }
     };
     Target::ALL.into_iter().map(series_of).filter(|series| !series.points.is_empty()).collect()
 }
 
+/// Returns the colour that `target` has in all plots.
+pub(super) fn colour(target: Target) -> &'static str {
+    match target {
+        Target::Flotilla => BLUE,
+        Target::Gateway => GREEN,
+        Target::Etcd => ORANGE,
+        Target::Redis => GREY,
+    }
+}
+
 fn text(rows: &[ComparisonRow]) -> String {
     let mut text = "| workload | clients | connections | target | ops/s | ".to_owned();
-    text.push_str("p50 ms | p99 ms | max ms | CPU us/op | ratio |\n");
-    text.push_str("|---|---:|---:|---|---:|---:|---:|---:|---:|---:|\n");
+    text.push_str("mean ms | p50 ms | p99 ms | max ms | CPU us/op | ratio |\n");
+    text.push_str("|---|---:|---:|---|---:|---:|---:|---:|---:|---:|---:|\n");
     for row in rows {
         text.extend(row.results.iter().map(|report| table_row(row, report)));
     }
@@ -78,6 +86,7 @@ fn text(rows: &[ComparisonRow]) -> String {
 fn table_row(row: &ComparisonRow, report: &BenchReport) -> String {
     let BenchReport { clients, connections, target, .. } = report;
     let [p50, p99, max] = [report.p50_us, report.p99_us, report.max_us].map(millis);
+    let mean = report.mean_us / 1e3;
     let servers = report.server_cpu_us_per_op.map_or_else(|| "?".to_owned(), |us| format!("{us:.0}"));
     let ratio = match row.ratios.iter().find(|ratio| ratio.peer == *target).map(|ratio| ratio.ops_per_s) {
         Some(ratio) if ratio < 1.0 => format!("**{ratio:.2}**"),
@@ -85,7 +94,7 @@ fn table_row(row: &ComparisonRow, report: &BenchReport) -> String {
         None => String::new(),
     };
     format!(
-        "| {} | {clients} | {connections} | {target} | {} | {p50:.2} | {p99:.2} | {max:.2} | \
+        "| {} | {clients} | {connections} | {target} | {} | {mean:.2} | {p50:.2} | {p99:.2} | {max:.2} | \
          {servers} + {:.0} | {ratio} |\n",
         workload(row),
         grouped(report.ops_per_s),

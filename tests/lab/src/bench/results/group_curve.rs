@@ -39,7 +39,7 @@ pub(super) fn render(curve: &GroupCurve) -> Rendered {
 }
 
 /// Returns each cluster's throughput divided by that of the first.
-fn relative_throughput(row: &ComparisonRow) -> Vec<f64> {
+pub(super) fn relative_throughput(row: &ComparisonRow) -> Vec<f64> {
     std::iter::once(1.0).chain(row.ratios.iter().map(|ratio| 1.0 / ratio.ops_per_s)).collect()
 }
 

@@ -7,6 +7,7 @@ mod comparison;
 mod group_curve;
 mod long_run;
 mod plot;
+mod scaling;
 mod transactions;
 
 use std::time::SystemTime;
@@ -20,6 +21,7 @@ use crate::bench::host::HostInfo;
 use crate::bench::long_run::LongRun;
 use crate::bench::op::Op;
 use crate::bench::report::BenchReport;
+use crate::bench::scaling::ScalingResults;
 use crate::bench::target::Target;
 use crate::bench::transactions::TxnResults;
 
@@ -50,6 +52,8 @@ pub enum Measurements {
     Matrix(Vec<ComparisonRow>),
     /// Clusters with different numbers of groups.
     Groups(GroupCurve),
+    /// Clusters with different numbers of nodes.
+    Scaling(ScalingResults),
     /// One long run.
     Large(Box<LongRun>),
     /// Transactions and watchers.
@@ -68,7 +72,9 @@ impl Results {
     /// Returns the reports of all runs.
     pub fn runs(&self) -> Vec<BenchReport> {
         match &self.measurements {
-            Measurements::Matrix(rows) | Measurements::Groups(GroupCurve { rows, .. }) => {
+            Measurements::Matrix(rows)
+            | Measurements::Groups(GroupCurve { rows, .. })
+            | Measurements::Scaling(ScalingResults { rows, .. }) => {
                 rows.iter().flat_map(|row| row.runs.clone()).collect()
             }
             Measurements::Large(run) => vec![run.report.clone()],
@@ -87,6 +93,7 @@ impl Results {
             }
             Measurements::Matrix(rows) => comparison::by_clients(rows),
             Measurements::Groups(curve) => group_curve::render(curve),
+            Measurements::Scaling(results) => scaling::render(results),
             Measurements::Large(run) => long_run::render(run),
             Measurements::Transactions(results) => transactions::render(results),
         };
