@@ -22,12 +22,15 @@
 # `flotilla-lab bench plot FILE...` does the last two again without measuring. scripts/tool.sh provides the
 # peers. The other parts only print their results.
 #
+# The script refuses a development build, runs shorter than 10 seconds, and a host that is busy before or
+# after a part. If BENCH_RESULTS is another directory than the wiki's, it only warns.
+#
 #   BENCH_RESULTS         directory for results and plots (default: wiki/performance)
 #   BENCH_DIR             directory for data; not on tmpfs (default: cargo's target directory)
 #   BENCH_BASE_PORT       first port; the script uses 400 for each cluster (default: 17100)
 #   BENCH_PEERS           systems to compare with; "" for none (default: "etcd redis")
 #   BENCH_ETCD            etcd's binary (default: that of scripts/tool.sh)
-#   BENCH_SECONDS         length of each run, except in `large` (default: 3)
+#   BENCH_SECONDS         length of each run, except in `large` (default: 10)
 #   BENCH_WARM_UP         unmeasured load before each run (default: 1s)
 #   BENCH_ROUNDS          runs per system and workload; the median is reported (default: 3)
 #   BENCH_OPS             comparison, gateway, distance: workloads (default: put,get; comparison adds scan)
@@ -55,8 +58,9 @@ readonly ALL_PARTS="comparison groups ycsb large transactions gateway distance m
 readonly PARTS=${BENCH_PARTS:-${ALL_PARTS% scaling}} PEERS=${BENCH_PEERS-etcd redis}
 readonly RESULTS=${BENCH_RESULTS:-wiki/performance} PARENT=${BENCH_DIR:-${CARGO_TARGET_DIR:-target}}
 readonly BASE=${BENCH_BASE_PORT:-17100} PORTS_PER_CLUSTER=400
+readonly RUN_SECONDS_MIN=10 BUSY_PERCENT_MAX=20
 readonly WARM_UP=${BENCH_WARM_UP:-1s}
-readonly RUN_SECONDS=${BENCH_SECONDS:-3} ROUNDS=${BENCH_ROUNDS:-3}
+readonly RUN_SECONDS=${BENCH_SECONDS:-10} ROUNDS=${BENCH_ROUNDS:-3}
 readonly TIMING=(--duration "$RUN_SECONDS" --warm-up "$WARM_UP" --rounds "$ROUNDS")
 # Node i serves clients on its cluster's first port plus i. These are the offsets of its other ports.
 readonly PEER_OFFSET=300 PROXY_OFFSET=350
@@ -72,6 +76,27 @@ fail() {
     exit 1
 }
 
+# refuse_to_publish REASON...: fails if the results are meant for the wiki, and otherwise warns.
+refuse_to_publish() {
+    [ ! "$RESULTS" -ef wiki/performance ] || fail "$*, or set BENCH_RESULTS to a directory for trial results"
+    log "warning: $*"
+}
+
+# Prints the hundredths of a second for which the CPUs were busy, or stolen by another virtual machine.
+busy_ticks() { awk '/^cpu / { printf "%.0f", $2 + $3 + $4 + $7 + $8 + $9 }' /proc/stat; }
+
+# Samples the CPUs while no server runs. The load average would still include the build or the previous part.
+require_idle_host() {
+    local before percent
+    for _ in 1 2 3; do
+        before=$(busy_ticks)
+        sleep 2
+        percent=$((($(busy_ticks) - before) / 2))
+        ((percent > BUSY_PERCENT_MAX)) || return 0
+    done
+    refuse_to_publish "other programs use $percent% of a core, and the limit is $BUSY_PERCENT_MAX%: stop them"
+}
+
 for part in ${PARTS//,/ }; do
     [[ " $ALL_PARTS " == *" $part "* ]] || fail "BENCH_PARTS contains '$part'; the choices are: $ALL_PARTS"
 done
@@ -80,6 +105,17 @@ for peer in ${PEERS//,/ }; do
 done
 [ -x "$FLOTILLA" ] && [ -x "$FLOTILLA-lab" ] ||
     fail "$FLOTILLA or $FLOTILLA-lab is missing; make bench builds them"
+for seconds in "$RUN_SECONDS" "${BENCH_LARGE_SECONDS:-600}"; do
+    [[ $seconds =~ ^[1-9][0-9]*$ ]] || fail "the length of a run is '$seconds', but must be a number of seconds"
+    ((seconds >= RUN_SECONDS_MIN)) ||
+        refuse_to_publish "runs of $seconds s are too short: measure for at least $RUN_SECONDS_MIN s"
+done
+for program in "$FLOTILLA" "$FLOTILLA-lab"; do
+    # Rust compiles this message into a program only if debug assertions are on.
+    if grep -qF 'unsafe precondition(s) violated' "$program"; then
+        refuse_to_publish "$program is a development build: run make bench"
+    fi
+done
 PROFILE=$(basename "$(dirname "$FLOTILLA")")
 mkdir -p "$PARENT" "$RESULTS"
 case $(stat -f -c %T "$PARENT") in
@@ -183,10 +219,13 @@ wait_until_ready() {
     retry "$1" "$FLOTILLA-lab" bench --target "$@" --disk "$dir" --clients 1 --keys 1 --warm-up 0 --duration 50ms
 }
 
-# measure SUBCOMMAND [FLAG...]: runs the benchmark of the current part, and publishes valid results.
+# measure SUBCOMMAND [FLAG...]: runs the benchmark of the current part, stops the servers, and publishes
+# valid results.
 measure() {
     local results=$PARENT/bench-$part.json
     "$FLOTILLA-lab" bench "$@" "${descriptions[@]}" --results "$results" >/dev/null
+    stop_servers
+    require_idle_host
     mv "$results" "$RESULTS/$part.json"
     "$FLOTILLA-lab" bench plot "$RESULTS/$part.json"
 }
@@ -298,7 +337,6 @@ run_distance() {
         describe_flotilla "$DEFAULT_CLUSTER; a proxy adds $round_trip to round trips between nodes, also for etcd"
         if has_peer etcd; then add_etcd "$PROXY_OFFSET"; fi
         part=distance-$round_trip measure_puts_and_gets 16,64
-        stop_servers
     done
 }
 
@@ -405,6 +443,7 @@ the callers share 4 Rust clients"
 
 for part in ${PARTS//,/ }; do
     descriptions=() started=$SECONDS
+    require_idle_host
     "run_$part"
     stop_servers
     log "$part took $((SECONDS - started)) s"

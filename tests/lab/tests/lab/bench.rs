@@ -81,6 +81,26 @@ fn published_plots_are_drawn_from_the_published_results() {
 }
 
 #[test]
+fn script_refuses_to_publish_short_runs_and_development_builds() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    for name in ["flotilla", "flotilla-lab"] {
+        std::os::unix::fs::symlink(crate::LAB, dir.path().join(name)).expect("a link");
+    }
+    let assert_refuses = |seconds: &str, reason: &str| {
+        let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/bench.sh"));
+        command.arg(dir.path().join("flotilla")).env("BENCH_SECONDS", seconds).env_remove("BENCH_RESULTS");
+        let output = command.output().expect("the script runs");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(stderr.contains(&format!("{reason}, or set BENCH_RESULTS")), "{stderr}");
+        assert_eq!(output.status.code(), Some(1));
+    };
+    assert_refuses("9", "at least 10 s");
+    if cfg!(debug_assertions) {
+        assert_refuses("10", "is a development build: run make bench");
+    }
+}
+
+#[test]
 fn unreachable_target_exits_with_3_within_timeout() {
     let commands: [&[&str]; 4] = [
         &["--endpoints", CLOSED_ENDPOINT],
