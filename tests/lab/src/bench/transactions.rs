@@ -55,11 +55,18 @@ pub async fn measure_transactions(
     let mut results =
         TxnResults { rows: Vec::new(), watchers, idle: prober.stop()?, watch_rounds: Vec::new() };
     let puts = BenchPlan { op: Op::Put, ..plan.clone() };
-    for _ in 0..rounds.max(1) {
-        let unwatched = targets[0].run(&puts, on_progress).await?;
+    for round in 0_usize..rounds.max(1) {
+        // The order alternates, so that a host that is slowing down does not always favour one side.
+        let earlier =
+            if round.is_multiple_of(2) { Some(targets[0].run(&puts, on_progress).await?) } else { None };
         let running = watched.start_watchers(plan, watchers).await?;
         let watched = watched.run(&puts, on_progress).await?;
-        results.watch_rounds.push(WatchRound { unwatched, watched, events: running.stop()? });
+        let events = running.stop()?;
+        let unwatched = match earlier {
+            Some(report) => report,
+            None => targets[0].run(&puts, on_progress).await?,
+        };
+        results.watch_rounds.push(WatchRound { unwatched, watched, events });
     }
     for op in [Op::Put, Op::TxnLocal, Op::Txn, Op::Get] {
         results
