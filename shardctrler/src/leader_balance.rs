@@ -7,12 +7,14 @@
 //! 3. Balance by load: move a leader to a node that leads exactly one group fewer, if that lowers the higher
 //!    load of the two nodes by more than an eighth.
 //! 4. Swap two leaders between two nodes, under the same condition on load.
+//! 5. Move leaders along a chain of nodes, from the one with the most leaders to one that meets the condition
+//!    of step 2 or 3. With more nodes than replicas, the two often share no group.
 //!
-//! Step 2 strictly lowers the sum of squares of the nodes' leader counts. Steps 3 and 4 keep that sum and
-//! strictly lower the higher load of the two nodes. While loads are constant, balancing therefore terminates
-//! and does not oscillate.
+//! A step by count strictly lowers the sum of squares of the nodes' leader counts. A step by load keeps that
+//! sum and strictly lowers the highest load of its nodes. While loads are constant, balancing therefore
+//! terminates and does not oscillate.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::api::{GroupRecord, GroupState, Registry};
 
@@ -39,6 +41,8 @@ pub struct LeaderTransfer {
 
 /// A transfer by load must lower the source node's load by more than `1 / GAIN_DIVISOR`.
 const GAIN_DIVISOR: u64 = 8;
+/// The most transfers in a chain. They run concurrently.
+const CHAIN_LENGTH_MAX: usize = 4;
 
 /// Returns up to `transfers_max` transfers that improve the leader balance, best first. Each is for a
 /// different group, so they can run concurrently.
@@ -76,7 +80,7 @@ struct LeaderBalancer<'a, F> {
 }
 
 impl<F: Fn(&GroupRecord, u64) -> bool> LeaderBalancer<'_, F> {
-    /// Returns the best next step: one transfer, or two that swap leaders between two nodes.
+    /// Returns the best next step: one transfer, two that swap leaders between two nodes, or a chain.
     fn next_transfers(&self) -> Option<Vec<LeaderTransfer>> {
         let loads = self.node_loads();
         let candidates: Vec<_> = self.candidates().collect();
@@ -112,7 +116,9 @@ impl<F: Fn(&GroupRecord, u64) -> bool> LeaderBalancer<'_, F> {
                 .min_by_key(|(transfer, load)| (loads.peak_after(transfer, *load), transfer.gid, transfer.to))
         };
         let single = off_drained.or_else(by_count).or_else(by_load).map(|(transfer, _)| vec![*transfer]);
-        single.or_else(|| loads.best_swap(measured()).map(Vec::from))
+        single
+            .or_else(|| loads.best_swap(measured()).map(Vec::from))
+            .or_else(|| loads.shortest_chain(movable(), &unmeasured))
     }
 
     /// Returns every possible transfer, each with the load of its group.
@@ -164,6 +170,54 @@ impl NodeLoads {
     fn is_improvement(&self, transfer: &LeaderTransfer, load: u64) -> bool {
         let from = self.get(transfer.from).1;
         self.peak_after(transfer, load).saturating_add(from / GAIN_DIVISOR) < from
+    }
+
+    /// Returns the shortest chain of transfers that relieves the node with the most leaders, by breadth-first
+    /// search. Each node inside the chain gains one leader and loses another.
+    fn shortest_chain<'o>(
+        &self,
+        candidates: impl Iterator<Item = &'o (LeaderTransfer, u64)>,
+        unmeasured: &BTreeSet<u64>,
+    ) -> Option<Vec<LeaderTransfer>> {
+        let mut by_source: BTreeMap<u64, Vec<(LeaderTransfer, u64)>> = BTreeMap::new();
+        // The controller's leader runs the transfers, so it is not part of a chain.
+        for candidate in candidates.filter(|(transfer, _)| transfer.gid != 0) {
+            by_source.entry(candidate.0.from).or_default().push(*candidate);
+        }
+        let source = by_source.keys().copied().max_by_key(|node| self.get(*node))?;
+        let mut visited = BTreeSet::from([source]);
+        let mut queue = VecDeque::from([(source, Vec::<(LeaderTransfer, u64)>::new())]);
+        while let Some((node, prefix)) = queue.pop_front() {
+            for &(transfer, load) in by_source.get(&node).into_iter().flatten() {
+                if !visited.insert(transfer.to) {
+                    continue;
+                }
+                let mut chain = prefix.clone();
+                chain.push((transfer, load));
+                let gain = self.get(source).0.saturating_sub(self.get(transfer.to).0);
+                if gain >= 2 || (gain == 1 && self.chain_lowers_load(&chain, unmeasured)) {
+                    return Some(chain.into_iter().map(|(transfer, _)| transfer).collect());
+                }
+                if chain.len() < CHAIN_LENGTH_MAX {
+                    queue.push_back((transfer.to, chain));
+                }
+            }
+        }
+        None
+    }
+
+    /// Returns whether `chain` leaves all its nodes below the current load of the first,
+    /// by the required margin.
+    fn chain_lowers_load(&self, chain: &[(LeaderTransfer, u64)], unmeasured: &BTreeSet<u64>) -> bool {
+        let mut after = BTreeMap::<u64, u64>::new();
+        for &(transfer, load) in chain {
+            let from = after.entry(transfer.from).or_insert(self.get(transfer.from).1);
+            *from = from.saturating_sub(load);
+            after.insert(transfer.to, self.get(transfer.to).1.saturating_add(load));
+        }
+        let before = self.get(chain[0].0.from).1;
+        let limit = before - before / GAIN_DIVISOR;
+        after.iter().all(|(node, load)| *load < limit && !unmeasured.contains(node))
     }
 
     /// Returns the pair of opposite transfers with the lowest resulting peak load, among those that are an

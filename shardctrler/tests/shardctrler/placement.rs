@@ -432,6 +432,27 @@ fn busy_leaders_are_separated_by_a_swap() {
     assert!(next(100, &[], 4).is_empty(), "lowering the peak load from 1000 to 910 is too small a gain");
 }
 
+#[test]
+fn leaders_move_along_a_chain_to_a_node_that_shares_no_group() {
+    let groups = vec![group(0, &[3]), group(1, &[1]), group(2, &[1, 2]), group(3, &[2, 3])];
+    let registry = Registry { nodes: (1..=3).map(node).collect(), groups, ..Registry::default() };
+    let next = |controller: Option<GroupLeader>, pinned: &[u64]| {
+        let leaders =
+            [(1, 1), (2, 1), (3, 2)].map(|(gid, node)| (gid, GroupLeader { node, load: Some(100) }));
+        let mut leaders: BTreeMap<u64, GroupLeader> = leaders.into();
+        leaders.extend(controller.map(|leader| (0, leader)));
+        let pinned = pinned.iter().copied().collect();
+        let transfers = leader_balance::plan_transfers(&registry, &leaders, &pinned, |_, _| true, 4);
+        transfers.iter().map(|item| (item.gid, item.to)).collect::<Vec<_>>()
+    };
+    let on_node_3 = |load| Some(GroupLeader { node: 3, load });
+    assert_eq!(next(None, &[]), [(2, 2), (3, 3)], "the nodes lead 2, 1 and 0 groups");
+    assert!(next(None, &[3]).is_empty(), "a pinned group breaks the chain");
+    assert_eq!(next(on_node_3(Some(1)), &[]), [(2, 2), (3, 3)], "node 3 leads only the controller");
+    assert!(next(on_node_3(Some(90)), &[]).is_empty(), "from 200 to 190 is too small a gain");
+    assert!(next(on_node_3(None), &[]).is_empty(), "an unmeasured node may be equally busy");
+}
+
 fn node(node: u64) -> NodeRecord {
     let address = format!("h{node}:1");
     let peer_address = format!("h{node}:2");
