@@ -123,6 +123,10 @@ fn storage_key(key: &[u8]) -> Vec<u8> {
 }
 
 impl PerformanceHints<Command, Query> for TestKv {
+    fn may_linger(command: &Command) -> bool {
+        command.key == "may-linger"
+    }
+
     fn split_sideloaded(&self, command: &Command, bytes_min: usize) -> Option<Sideloaded<Command>> {
         let is_large = command.op == FILL && command.value.len() * FILL_VALUE_BYTES >= bytes_min;
         let stripped = Command { op: FILL_SIDELOADED, ..command.clone() };

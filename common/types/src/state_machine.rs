@@ -119,6 +119,7 @@ pub trait PerformanceHints<Command, Query> {
 
     /// Whether a busy leader may delay `command` by a few milliseconds, so that more commands share its log
     /// entry. Any other command is proposed at once, together with those that are waiting.
+    /// The leader may also tell the followers a little later that a command which may linger is committed.
     fn may_linger(_command: &Command) -> bool {
         false
     }

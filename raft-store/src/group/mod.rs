@@ -20,6 +20,7 @@
 //!   [`quorum`].
 //! * Log compaction: [`log_compaction`], [`retention`]. Free space and dead data: [`disk_space`].
 //! * Heartbeats and elections: [`heartbeat`], [`hibernation`], [`ticks`], [`fast_failover`].
+//! * The commit index: [`commit_delay`], [`commit_index`].
 //! * Recovery from damaged disks: [`log_reversion`], [`divergence`], [`corrupt_snapshot`].
 //! * Recovery from a lost quorum: [`force`].
 //! * Hung disks and slow links: [`progress`], [`step_down`].
@@ -49,6 +50,7 @@ use crate::transport::handler::GroupHandler;
 use crate::transport::peer_client::PeerClients;
 
 mod actions;
+pub(crate) mod commit_delay;
 mod commit_index;
 mod corrupt_snapshot;
 pub(crate) mod disk_space;

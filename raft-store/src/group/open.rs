@@ -179,6 +179,7 @@ fn new_peer_clients(
         snapshot_progress: Arc::default(),
         reverted_voters: Mutex::default(),
         progress: Default::default(),
+        commit_delay: Default::default(),
         hibernation: Default::default(),
         hibernating_groups: store.hibernating_groups.clone(),
         faults: env.failpoints.clone(),

@@ -337,6 +337,10 @@ async fn propose_entry<M: StateMachine>(
     mut entry: Vec<Proposal<M>>,
     timeout: Duration,
 ) -> bool {
+    match entry.iter().all(|proposal| proposal.may_linger) {
+        true => peers.commit_delay.extend(Instant::now()),
+        false => peers.commit_delay.reset(),
+    }
     let commands = entry.iter_mut().flat_map(|proposal| {
         let commands = proposal.commands.iter_mut();
         commands.map(std::mem::take)

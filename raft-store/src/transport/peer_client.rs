@@ -35,6 +35,7 @@ use super::read_index_acks::{ReadIndexAcks, accepts_leader};
 use super::snapshot_progress::SnapshotProgress;
 use super::validate;
 use crate::convert::{self, Route};
+use crate::group::commit_delay::CommitDelay;
 use crate::group::disk_space::PeerDisks;
 use crate::group::hibernation::{HibernatingGroups, Hibernation};
 use crate::group::options::RaftTimings;
@@ -113,6 +114,7 @@ pub(crate) struct PeerState {
     /// The voters that have lost acknowledged entries and that this leader cannot remove.
     pub reverted_voters: parking_lot::Mutex<Vec<MemberId>>,
     pub progress: Progress,
+    pub commit_delay: CommitDelay,
     pub hibernation: Hibernation,
     pub hibernating_groups: Arc<HibernatingGroups>,
     pub faults: Failpoints,

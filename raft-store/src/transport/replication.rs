@@ -81,6 +81,7 @@ where
         timeout,
         progress_at: Instant::now(),
         timer: Box::pin(sleep(timeout)),
+        commit_timer: Box::pin(sleep(Duration::ZERO)),
     });
     // The pipeline ends after any result other than a match.
     let results = stream::poll_fn(move |cx| {
@@ -112,6 +113,8 @@ struct Pipeline<'s, S> {
     /// The latest time at which the pipeline is known to have made progress.
     progress_at: Instant,
     timer: Pin<Box<Sleep>>,
+    /// Fires when a deferred commit index has to be sent.
+    commit_timer: Pin<Box<Sleep>>,
 }
 
 /// A request that awaits its reply.
@@ -190,7 +193,7 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> Pipeline<'_, S> {
                 || self.in_flight.len() >= IN_FLIGHT_MAX
                 || self.in_flight.iter().map(|sent| sent.bytes).sum::<usize>() >= IN_FLIGHT_BYTES_MAX
                 || (is_large && is_on_shared_stream && !self.in_flight.is_empty())
-                || (request.entries.is_empty() && self.should_defer_commit());
+                || (request.entries.is_empty() && self.should_defer_commit(&request, cx));
             if must_wait {
                 self.next = Some(request);
                 return Ok(());
@@ -221,10 +224,22 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> Pipeline<'_, S> {
     /// Returns whether a request that only updates the commit index should wait for one with entries.
     ///
     /// openraft sends such a request after each commit, and it costs about as much as one with entries. It
-    /// waits only while other requests are in flight. A broken stream loses nothing, because heartbeats carry
-    /// the commit index too.
-    fn should_defer_commit(&self) -> bool {
-        !self.input.is_done() && !self.in_flight.is_empty()
+    /// waits while other requests are in flight, or another entry is [expected](crate::group::commit_delay).
+    /// A broken stream loses nothing, because heartbeats carry the commit index too.
+    fn should_defer_commit(&mut self, request: &AppendEntriesRequest<C>, cx: &mut Context<'_>) -> bool {
+        if self.input.is_done() {
+            return false;
+        }
+        if !self.in_flight.is_empty() {
+            return true;
+        }
+        // This is a probe or a stalled stream, and no entry follows either without a reply.
+        if request.prev_log_id < request.leader_commit {
+            return false;
+        }
+        let Some(deadline) = self.client.peers.commit_delay.deadline(Instant::now()) else { return false };
+        self.commit_timer.as_mut().reset(deadline);
+        self.commit_timer.poll_unpin(cx).is_pending()
     }
 
     fn send(

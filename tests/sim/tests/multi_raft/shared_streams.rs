@@ -60,6 +60,36 @@ async fn followers_learn_of_the_last_commit_before_the_next_heartbeat() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn next_entry_carries_the_commit_index_only_in_a_stream_of_client_writes() {
+    let cluster = Cluster::start(1).await;
+    let write = async |key: &'static str, count: u32| {
+        for _ in 0..count {
+            cluster.replica(1).propose(command(PUT, key, "new")).await.expect("a write");
+            sleep(5 * MS).await;
+        }
+    };
+    let applied = |node| cluster.replica(node).machine().applied();
+    let is_applied_everywhere = || [applied(2), applied(3)] == [applied(1); 2];
+    write("may-linger", 5).await;
+    let before = cluster.messages("StreamAppends");
+    write("may-linger", 100).await;
+    // Each follower gets one request for each write and a few heartbeats, and replies to them.
+    let messages = cluster.messages("StreamAppends") - before;
+    assert!((400..450).contains(&messages), "{messages} messages");
+
+    // No heartbeat is sent during the rest of the test.
+    cluster.wait_for_tick().await;
+    write("may-linger", 5).await;
+    assert!(!is_applied_everywhere());
+    wait_until("the followers apply the last write", 100 * MS, is_applied_everywhere).await;
+    write("may-linger", 1).await;
+    assert!(is_applied_everywhere(), "the commit of an isolated write was delayed");
+    write("may-linger", 4).await;
+    write("other", 1).await;
+    assert!(is_applied_everywhere(), "the commit of a command that may not linger was delayed");
+}
+
+#[tokio::test(start_paused = true)]
 async fn large_append_does_not_delay_the_writes_of_other_groups() {
     let cluster = Cluster::start(2).await;
     for follower in [2, 3] {
