@@ -16,8 +16,8 @@
 //! [`Group::shutdown`] or [`Group::crash`], one of which the holder of the `Group` must call.
 //!
 //! * Startup: [`options`], [`open`].
-//! * Requests: [`propose`] (with [`linger`] and [`sideload`]), [`read`], [`members`], [`status`],
-//!   [`quorum`].
+//! * Requests: [`propose`] (with [`linger`], [`entry_window`] and [`sideload`]), [`read`], [`members`],
+//!   [`status`], [`quorum`].
 //! * Log compaction: [`log_compaction`], [`retention`]. Free space and dead data: [`disk_space`].
 //! * Heartbeats and elections: [`heartbeat`], [`hibernation`], [`ticks`], [`fast_failover`].
 //! * The commit index: [`commit_delay`], [`commit_index`].
@@ -55,6 +55,7 @@ mod commit_index;
 mod corrupt_snapshot;
 pub(crate) mod disk_space;
 pub(crate) mod divergence;
+mod entry_window;
 mod fast_failover;
 pub mod force;
 pub(crate) mod heartbeat;

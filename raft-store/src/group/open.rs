@@ -173,6 +173,7 @@ fn new_peer_clients(
         spawner: env.spawner.clone(),
         clock: env.clock.clone(),
         clocks: Arc::default(),
+        round_trips: Default::default(),
         disks: Arc::default(),
         read_index_acks: Arc::default(),
         quorum: Arc::new(QuorumTracker::new(timings)),

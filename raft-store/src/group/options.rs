@@ -137,6 +137,7 @@ pub struct GroupLimits {
     /// The maximum encoded size of one proposal, including its SST.
     pub command_bytes_max: usize,
     /// The maximum number of entries in flight. Further commands queue up and share the next entry.
+    /// A leader whose quorum is distant may have more small entries in flight.
     pub entries_in_flight_max: usize,
     /// The maximum number of queued proposals.
     pub queue_proposals_max: usize,

@@ -2,6 +2,7 @@
 //!
 //! At most `entries_in_flight_max` entries are in flight. Commands that arrive meanwhile are queued and share
 //! the next entry. An idle group proposes at once; a busy one may delay a small entry ([`super::linger`]).
+//! A leader with a distant quorum has more entries in flight instead ([`super::entry_window`]).
 //!
 //! ```text
 //!   propose -> bounded queue -> ProposalBatcher -> one entry -> openraft (replicate, commit, apply)
@@ -27,6 +28,7 @@ use prost::Message;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
+use super::entry_window::EntryWindow;
 use super::linger::{Linger, NodeLinger};
 use super::options::GroupLimits;
 use super::status::{RaftState, Role};
@@ -241,14 +243,27 @@ impl<M: StateMachine> ProposalBatcher<M> {
         let mut linger = Linger::new(node_linger.clone(), linger_max);
         let mut in_flight = FuturesUnordered::new();
         let in_flight_max = self.limits.entries_in_flight_max.max(1);
+        let mut window = EntryWindow::new(&self.limits);
+        let mut sent_at = Instant::now();
         loop {
-            let has_capacity = in_flight.len() < in_flight_max;
+            let round_trip = self.peers.round_trips.to_quorum();
+            let widened = window.widened(round_trip);
+            let has_capacity = in_flight.len() < widened.unwrap_or(in_flight_max);
             let released = node_linger.released();
-            let deadline = self.linger_deadline(&mut linger);
+            let deadline = match widened {
+                // The second half of the window is paced. If a burst filled it, later writes would wait for a
+                // whole round trip.
+                Some(entries) if in_flight.len() > entries / 2 && !self.pending.is_empty() => {
+                    Some(sent_at + round_trip / entries as u32).filter(|at| *at > Instant::now())
+                }
+                Some(_) => None,
+                None => self.linger_deadline(&mut linger),
+            };
             let can_propose = has_capacity && deadline.is_none() && !self.pending.is_empty();
             tokio::select! {
                 biased;
-                Some((commands, elapsed, is_applied)) = in_flight.next() => {
+                Some((commands, bytes, elapsed, is_applied)) = in_flight.next() => {
+                    window.on_completed(bytes, elapsed);
                     linger.on_completed(commands, elapsed);
                     if is_applied {
                         metrics.commit.observe(elapsed);
@@ -265,9 +280,13 @@ impl<M: StateMachine> ProposalBatcher<M> {
                     let now = Instant::now();
                     linger.on_sent(commands, now);
                     if !entry.is_empty() {
+                        let bytes: usize = entry.iter().map(|proposal| proposal.bytes).sum();
+                        window.on_sent(bytes);
+                        sent_at = now;
                         let peers = self.peers.clone();
                         let written = propose_entry(self.raft.clone(), peers, entry, self.timeout);
-                        in_flight.push(written.map(move |is_applied| (commands, now.elapsed(), is_applied)));
+                        let outcome = move |is_applied: bool| (commands, bytes, now.elapsed(), is_applied);
+                        in_flight.push(written.map(outcome));
                     }
                 }
                 proposal = self.receiver.recv(), if has_capacity => match proposal {

@@ -18,7 +18,8 @@
 //! * Receiving: [`server`] routes requests, [`validate`] checks them, [`handler`] serves them, and
 //!   [`sst_staging`] writes their SSTs.
 //! * Both ends: [`appends`], [`leader_check`], [`snapshot`].
-//! * Leader state derived from replies: [`read_index_acks`], [`clock_skew`], [`snapshot_progress`].
+//! * Leader state derived from replies: [`read_index_acks`], [`clock_skew`], [`snapshot_progress`],
+//!   [`round_trips`].
 
 pub(crate) mod appends;
 pub(crate) mod clock_skew;
@@ -28,6 +29,7 @@ pub(crate) mod link_probe;
 pub(crate) mod peer_client;
 pub(crate) mod read_index_acks;
 mod replication;
+pub(crate) mod round_trips;
 pub(crate) mod server;
 pub(crate) mod snapshot;
 pub(crate) mod snapshot_progress;

@@ -32,6 +32,7 @@ use super::clock_skew::PeerClocks;
 use super::leader_check::sender::CheckSenders;
 use super::link_probe::LinkProbes;
 use super::read_index_acks::{ReadIndexAcks, accepts_leader};
+use super::round_trips::RoundTrips;
 use super::snapshot_progress::SnapshotProgress;
 use super::validate;
 use crate::convert::{self, Route};
@@ -107,6 +108,7 @@ pub(crate) struct PeerState {
     /// This node's wall clock, which bounds the terms in replies.
     pub clock: Arc<dyn flotilla_env::Clock>,
     pub clocks: Arc<PeerClocks>,
+    pub round_trips: RoundTrips,
     pub disks: Arc<PeerDisks>,
     pub read_index_acks: Arc<ReadIndexAcks>,
     pub quorum: Arc<QuorumTracker>,
@@ -343,6 +345,7 @@ impl RaftNetworkV2<C> for PeerClient {
         let reply = tokio::time::timeout(timeout, Box::pin(send_heartbeat(self, &request))).await;
         let reply = reply.map_err(|_| timeout_error)?.map_err(|status| rpc_error(&status))?;
         let result = self.read_append_reply(reply, sent_at)?;
+        self.peers.round_trips.record(self.target, sent_at.elapsed());
         if accepts_leader(&result) {
             self.peers.read_index_acks.record(self.target, term, sequence);
         }

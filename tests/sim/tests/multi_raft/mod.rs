@@ -5,6 +5,7 @@
 //! A message takes 1 ms and an fsync 2 ms, and the timings are the defaults.
 
 mod cluster;
+mod distant_writes;
 mod hibernation;
 mod leader_checks;
 mod one_way_links;
