@@ -75,7 +75,7 @@ pub(crate) async fn run(raft: Raft, peers: PeerClients) {
             return;
         }
         let members = server_metrics.borrow_watched().membership_config.clone();
-        peers.round_trips.refresh(&members.voter_ids().collect::<Vec<_>>());
+        peers.round_trips.on_heartbeat(peers.local.member, &members.voter_ids().collect::<Vec<_>>());
         let others = members.nodes().map(|(member, _)| *member).filter(|id| *id != peers.local.member);
         let others: Vec<MemberId> = others.collect();
         if timeout_at(deadline, peers.read_index_acks.wait_for_all(&others, start_sequence)).await.is_ok() {
