@@ -67,6 +67,9 @@ pub trait Disk: Send + Sync + 'static {
         DiskStats::default()
     }
 
+    /// Reports how much may be written before the disk is short of space. It limits optional compactions.
+    fn set_headroom(&self, _bytes: u64) {}
+
     /// Identifies the oldest read that is waiting for the disk, if any. Never blocks.
     fn oldest_read(&self) -> Option<u64> {
         None
@@ -138,6 +141,10 @@ impl Disk for RocksDisk {
         let log =
             RocksLog::open(dir, self.fsync, &self.sideload_dir, counters, self.log_buffer_bytes, open_files);
         Ok(Arc::new(log?))
+    }
+
+    fn set_headroom(&self, bytes: u64) {
+        *self.shared.headroom_bytes.lock() = bytes;
     }
 
     fn open_data(&self, dir: &Path) -> Result<Arc<dyn DataEngine>, EngineError> {

@@ -201,6 +201,7 @@ impl DiskSpace {
             report = self.measure(reserve.bytes)?;
         }
         *self.report.lock() = Some(report);
+        self.disk.set_headroom(report.headroom_bytes());
         if pressure != self.pressure() {
             *self.pressure_since.lock() = Instant::now();
         }

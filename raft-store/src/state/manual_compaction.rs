@@ -57,8 +57,9 @@ const SEEKS_BETWEEN_CHECKS: usize = 16 * 1024;
 const BYTES_PER_SEEK: u64 = 256;
 /// A memtable with fewer entries does not count as a sorted run, so that a few writes cause no compaction.
 const RUN_ENTRIES_MIN: u64 = 4096;
-/// The free disk space below which seeks cause no compaction. Reads must not fill a disk.
-const FREE_BYTES_MIN: u64 = 4 * SLICE_BYTES;
+/// The headroom below which seeks cause no compaction. The Raft snapshot keeps the old SSTs until it is
+/// replaced, and reads must not make a node refuse writes.
+const HEADROOM_BYTES_MIN: u64 = 4 * SLICE_BYTES;
 /// How often a thread that waits for the compaction lock checks whether its database is closing.
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -73,6 +74,8 @@ pub(crate) struct ManualCompactor {
     compaction_lock: Arc<Mutex<()>>,
     /// The number of data databases open on this node.
     open_databases: Arc<AtomicUsize>,
+    /// See [`SharedResources::headroom_bytes`].
+    headroom_bytes: Arc<Mutex<u64>>,
     work: Mutex<PendingWork>,
     /// Notified when there is new work, and when the database is closing.
     changed: Condvar,
@@ -104,6 +107,7 @@ impl ManualCompactor {
     pub fn new(db: Arc<DB>, shared: &SharedResources) -> Arc<Self> {
         let compaction_lock = shared.compaction_lock.clone();
         let open_databases = shared.open_databases.clone();
+        let headroom_bytes = shared.headroom_bytes.clone();
         // Make the first ingestion after a restart trigger a check, to find small SSTs from before the
         // restart.
         let unchecked_ssts = AtomicUsize::new(SSTS_BETWEEN_CHECKS - 1);
@@ -111,7 +115,17 @@ impl ManualCompactor {
         let changed = Condvar::new();
         let closing = AtomicBool::new(false);
         let seeks = AtomicUsize::new(0);
-        Arc::new(Self { db, compaction_lock, open_databases, work, changed, closing, unchecked_ssts, seeks })
+        Arc::new(Self {
+            db,
+            compaction_lock,
+            open_databases,
+            headroom_bytes,
+            work,
+            changed,
+            closing,
+            unchecked_ssts,
+            seeks,
+        })
     }
 
     /// Counts an ingested SST, and schedules a check for small SSTs after every [`SSTS_BETWEEN_CHECKS`].
@@ -222,8 +236,8 @@ impl ManualCompactor {
         let has_memtable = property("rocksdb.num-entries-active-mem-table") >= RUN_ENTRIES_MIN;
         let extra_runs = (sst_runs.len() as u64 + u64::from(has_memtable)).saturating_sub(1);
         let bytes = property("rocksdb.live-sst-files-size") + property("rocksdb.cur-size-all-mem-tables");
-        let free_bytes = rustix::fs::statvfs(self.db.path()).map_or(0, |disk| disk.f_bavail * disk.f_frsize);
-        if extra_runs > 0 && bytes <= SLICE_BYTES && free_bytes >= FREE_BYTES_MIN {
+        let has_space = *self.headroom_bytes.lock() >= HEADROOM_BYTES_MIN;
+        if extra_runs > 0 && bytes <= SLICE_BYTES && has_space {
             if self.seeks.load(Ordering::Relaxed) as u64 * extra_runs * BYTES_PER_SEEK < bytes {
                 return;
             }
@@ -474,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn sorted_runs_are_merged_once_seeks_have_cost_as_much() {
+    fn sorted_runs_are_merged_once_seeks_have_cost_as_much_if_the_disk_has_space() {
         let dir = tempfile::tempdir().unwrap();
         let shared = SharedResources::new(1 << 20, 64 << 20);
         let db = Arc::new(DB::open(&shared.options(), dir.path()).unwrap());
@@ -483,12 +497,13 @@ mod tests {
             db.flush().unwrap();
         }
         let compactor = ManualCompactor::new(db.clone(), &shared);
-        let ssts_after_each_check = [(); 2].map(|()| {
+        let ssts_after_each_check = [1, 1, 0, 0].map(|missing_bytes: u64| {
+            *shared.headroom_bytes.lock() = HEADROOM_BYTES_MIN - missing_bytes;
             (0..SEEKS_BETWEEN_CHECKS).for_each(|_| compactor.on_seek());
             let thread = compactor.work.lock().thread.take();
             thread.unwrap().join().unwrap();
             db.live_files().unwrap().len()
         });
-        assert_eq!(ssts_after_each_check, [2, 1]);
+        assert_eq!(ssts_after_each_check, [2, 2, 2, 1]);
     }
 }

@@ -24,6 +24,8 @@ pub(crate) struct SharedResources {
     /// Held during a manual compaction. The databases share a disk, so only one runs such a compaction at a
     /// time.
     pub compaction_lock: Arc<Mutex<()>>,
+    /// The free disk space above the high watermark, or 0 if it has not been measured.
+    pub headroom_bytes: Arc<Mutex<u64>>,
 }
 
 /// The bounds of one database's write cache limit.
@@ -35,7 +37,16 @@ impl SharedResources {
         let write_buffers = WriteBuffers::new(buffer_bytes);
         let (counters, open_databases, compaction_lock) = Default::default();
         let open_files = OpenFiles::new(u32::MAX);
-        Self { block_cache, write_buffers, counters, open_files, open_databases, compaction_lock }
+        let headroom_bytes = Arc::default();
+        Self {
+            block_cache,
+            write_buffers,
+            counters,
+            open_files,
+            open_databases,
+            compaction_lock,
+            headroom_bytes,
+        }
     }
 
     /// Returns the same resources with a new block cache, which is just large enough for a few index blocks.
