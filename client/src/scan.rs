@@ -621,7 +621,9 @@ impl ScanPageCall {
         target: &AttemptTarget,
     ) -> Result<ScanResponse, EndpointError> {
         let is_short = (1..=STREAMED_ROWS_MAX).contains(&self.request.limit)
-            && self.request.shards.len() <= STREAMED_SCAN_SHARDS_MAX;
+            && self.request.shards.len() <= STREAMED_SCAN_SHARDS_MAX
+            && self.request.key_set_prefixes.is_empty()
+            && self.request.encoded_len() <= KEY_BYTES_MAX;
         if is_short && context.streams_scans {
             return self.send_on_stream(context, target).await;
         }

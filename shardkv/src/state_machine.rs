@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use flotilla_types::engine::prefix_end;
+use flotilla_types::limits::KEY_BYTES_MAX;
 use flotilla_types::state_machine::Sideloaded;
 use flotilla_types::{
     ConfigNum, EngineError, GroupId, IndexedWriteBatch, PerformanceHints, Reader, ShardConfig, ShardId,
@@ -364,7 +365,10 @@ impl PerformanceHints<Command, Query> for ShardKv {
     fn is_short_scan(query: &Query) -> bool {
         const ROWS_AND_SHARDS_MAX: usize = 256;
         let Query::Scan { scan, .. } = query else { return false };
-        (1..=ROWS_AND_SHARDS_MAX.saturating_sub(scan.shards.len())).contains(&scan.rows_max)
+        // Prefixes and bounds cost time for each shard, which no limit on the rows that are read would stop.
+        scan.key_set_prefixes.is_empty()
+            && scan.start.len() + scan.end.len() <= KEY_BYTES_MAX
+            && (1..=ROWS_AND_SHARDS_MAX.saturating_sub(scan.shards.len())).contains(&scan.rows_max)
     }
 
     fn is_bulk_scan(query: &Query) -> bool {

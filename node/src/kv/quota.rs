@@ -7,7 +7,7 @@
 use flotilla_env::Spawner;
 use flotilla_proto::kv_v1::feed::Event;
 use flotilla_proto::kv_v1::op::Kind;
-use flotilla_proto::kv_v1::{Code, Op, Reply};
+use flotilla_proto::kv_v1::{Code, Op, Reply, ScanPage};
 use flotilla_raft_store::{Group, blocking};
 use flotilla_server::quota::{ClientQuota, ReadPath, Reservation};
 use flotilla_shardkv::ShardKv;
@@ -108,7 +108,7 @@ fn attempt(
         QueryResult::Changes(shards) => {
             shards.iter().flat_map(|changes| &changes.events).map(Event::size).sum()
         }
-        QueryResult::Page(page) => page.rows.iter().map(|row| row.key.len() + row.value.len()).sum(),
+        QueryResult::Page(page) => page_bytes(page),
         QueryResult::ReadTxn(votes) => votes.iter().map(prost::Message::encoded_len).sum(),
         _ => 0,
     };
@@ -120,6 +120,12 @@ fn attempt(
         return Ok(Attempt::Done(result, None));
     }
     Ok(Attempt::Done(result, quota.reserve(reply_bytes)))
+}
+
+/// Returns the memory that `page` takes. For small rows, that is many times their keys and values.
+fn page_bytes(page: &ScanPage) -> usize {
+    let rows: usize = page.rows.iter().map(|row| size_of_val(row) + row.key.len() + row.value.len()).sum();
+    rows + size_of_val(page.key_sets.as_slice())
 }
 
 /// Returns whether `op` is a transaction with gets and writes. Its reply is built by apply or read from its
@@ -156,10 +162,17 @@ fn out_of_memory(gid: GroupId) -> Reply {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use flotilla_proto::kv_v1::{Delete, Get, Txn};
+    use flotilla_proto::kv_v1::{Delete, Get, ScanRow, Txn};
     use flotilla_types::limits::VALUE_BYTES_MAX;
 
     use super::*;
+
+    #[test]
+    fn page_of_tiny_rows_counts_against_the_quota() {
+        let rows = vec![ScanRow { key: "k".into(), ..ScanRow::default() }; 100];
+        let page = ScanPage { rows, ..ScanPage::default() };
+        assert!(page_bytes(&page) > 100 * size_of::<ScanRow>());
+    }
 
     #[tokio::test(start_paused = true)]
     async fn unsent_replies_of_transactions_keep_further_ones_from_starting() {

@@ -11,8 +11,8 @@ use flotilla_shardkv::{Options, ShardKv};
 use flotilla_shardkv_testkit::cluster::put;
 use flotilla_types::engine::{KvPairs, MemReader};
 use flotilla_types::{
-    Bytes, ConfigNum, Engine, EngineError, GroupId, IndexedWriteBatch, MemEngine, Reader, ShardConfig,
-    ShardId, StateMachine, shard_of_key,
+    Bytes, ConfigNum, Engine, EngineError, GroupId, IndexedWriteBatch, MemEngine, PerformanceHints, Reader,
+    ShardConfig, ShardId, StateMachine, shard_of_key,
 };
 use proptest::prelude::*;
 
@@ -201,4 +201,14 @@ fn one_round_of_ticks_covers_every_shard_whose_expiry_the_page_observes() {
         group.apply(Kind::Tick(Tick { shard, now_ms }));
     }
     assert_eq!(group.page(scan, now_ms).rows[0].key, "b");
+}
+
+#[test]
+fn scan_is_short_only_with_few_rows_short_bounds_and_no_key_sets() {
+    let is_short = |scan| ShardKv::is_short_scan(&Query::Scan { scan, now_ms: NOW_MS });
+    let short = || ScanQuery { shards: vec![ShardId(0)], rows_max: 100, ..ScanQuery::default() };
+    assert!(is_short(short()));
+    assert!(!is_short(ScanQuery { rows_max: 1000, ..short() }));
+    assert!(!is_short(ScanQuery { end: vec![7_u8; 10_000].into(), ..short() }));
+    assert!(!is_short(ScanQuery { key_set_prefixes: vec![Bytes::new()], ..short() }));
 }

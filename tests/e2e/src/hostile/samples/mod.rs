@@ -69,6 +69,7 @@ fn kv_requests() -> Vec<SampleRequest> {
         timeout_ms: 500,
         ..Default::default()
     };
+    let streamed_scan = kv::CommandRequest { scan: Some(Box::new(scan.clone())), ..Default::default() };
     let cursor = Some(kv::TransferCursor {
         phase: 2,
         key: Bytes::from_static(b"k"),
@@ -96,7 +97,9 @@ fn kv_requests() -> Vec<SampleRequest> {
         sample(
             service,
             "CommandStream",
-            &kv::CommandStreamRequest { commands: vec![tagged(1, put), tagged(2, batch)] },
+            &kv::CommandStreamRequest {
+                commands: vec![tagged(1, put), tagged(2, batch), tagged(3, streamed_scan)],
+            },
         ),
         sample(service, "Scan", &scan),
         sample(service, "Changes", &changes_request()),

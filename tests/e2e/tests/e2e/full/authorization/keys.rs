@@ -11,8 +11,9 @@ use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::shard_kv_service_client::ShardKvServiceClient;
 use flotilla_proto::kv_v1::{
     Code, CommandRequest, CommandStreamRequest, Consistency, IdempotencyKey, Reply, ScanRequest,
-    TaggedCommand, Txn, WriteId,
+    ScanResponse, TaggedCommand, Txn, WriteId,
 };
+use flotilla_types::Wire;
 
 use super::*;
 
@@ -23,6 +24,16 @@ impl Fixture {
         let request = CommandRequest { gid: 1, timeout_ms: 60_000, ..request };
         let response = ShardKvServiceClient::new(self.service(Some(token))).command(request).await;
         response.expect("a response").into_inner().reply.expect("a reply")
+    }
+
+    async fn scan_on_stream(&self, token: &str, scan: ScanRequest) -> Reply {
+        let command = Some(CommandRequest { scan: Some(Box::new(scan)), ..CommandRequest::default() });
+        let message = CommandStreamRequest { commands: vec![TaggedCommand { tag: 1, command }] };
+        let mut kv = ShardKvServiceClient::new(self.service(Some(token)));
+        let opened = Box::pin(kv.command_stream(futures::stream::iter([message]))).await;
+        let mut responses = opened.expect("a stream").into_inner();
+        let mut response = responses.message().await.expect("no failure").expect("a response");
+        response.replies.remove(0).reply.expect("a reply")
     }
 
     async fn lock(&self, token: &str, request_id: u64, name: &str) -> Result<ctrl_v1::Code, tonic::Code> {
@@ -100,6 +111,23 @@ async fn check_reads_of_another_prefix(fixture: &Fixture, alice: &str) {
         let found = page.refusal.as_ref().map_or(Ok(page.rows.len()), |refusal| Err(refusal.code()));
         assert_eq!(found, rows.ok_or(Code::PermissionDenied), "{request:?}");
         assert_eq!(page.cursor, Bytes::new(), "the cursor names a key beyond the range");
+
+        let reply = fixture.scan_on_stream(alice, ScanRequest { limit: 2, ..request }).await;
+        assert_eq!(reply.code(), found.err().unwrap_or(Code::Ok));
+        let streamed = reply.value.map(|page| ScanResponse::decode_from(page).expect("a page").rows);
+        assert_eq!(streamed, rows.is_some().then_some(page.rows));
+    }
+
+    let allowed = || scan("a/", "", "", "");
+    for (request, is_too_large) in [
+        (ScanRequest { shards: (0..256).collect(), ..allowed() }, false),
+        (ScanRequest { shards: (0..257).collect(), ..allowed() }, true),
+        (ScanRequest { prefix: "a/".repeat(4096).into(), ..allowed() }, true),
+        (ScanRequest { key_set_prefixes: vec!["a/".into()], ..allowed() }, true),
+    ] {
+        let reply = fixture.scan_on_stream(alice, request).await;
+        let is_refused = reply.code() == Code::Invalid && reply.message.ends_with("call Scan");
+        assert_eq!(is_refused, is_too_large, "{reply:?}");
     }
 }
 
