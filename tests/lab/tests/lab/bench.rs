@@ -101,6 +101,29 @@ fn script_refuses_to_publish_short_runs_and_development_builds() {
 }
 
 #[test]
+fn script_refuses_to_publish_from_a_busy_host() {
+    // In each second, 0.11 s of CPU time is used and as much is stolen. The directory is on a disk.
+    const FAKE_HOST: &str = r#"
+        ticks=0
+        sleep() { ticks=$((ticks + 11 * $1)); }
+        awk() { command awk "$1" <<<"cpu  $ticks 0 0 $((9 * ticks)) 0 0 0 $ticks"; }
+        stat() { echo ext4; }
+    "#;
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    for name in ["flotilla", "flotilla-lab"] {
+        std::os::unix::fs::symlink("/bin/false", dir.path().join(name)).expect("a link");
+    }
+    let fake_host = dir.path().join("host.sh");
+    std::fs::write(&fake_host, FAKE_HOST).expect("a file");
+    let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/bench.sh"));
+    command.arg(dir.path().join("flotilla")).env("BASH_ENV", fake_host).env("BENCH_DIR", dir.path());
+    let output = command.env_remove("BENCH_RESULTS").output().expect("the script runs");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(stderr.contains("22% of a core, and the limit is 20%: stop them, or set"), "{stderr}");
+    assert_eq!(output.status.code(), Some(1));
+}
+
+#[test]
 fn unreachable_target_exits_with_3_within_timeout() {
     let commands: [&[&str]; 4] = [
         &["--endpoints", CLOSED_ENDPOINT],
