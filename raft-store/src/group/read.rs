@@ -1,7 +1,7 @@
 //! Linearizable reads with batched ReadIndex (section 6.4 of Ongaro's dissertation).
 //!
 //! 1. The read task takes all queued reads as one batch.
-//! 2. It sends a [leader check](crate::transport::leader_check) to the other voters, and waits until a quorum
+//! 2. It sends a [leader check](crate::transport::leader_check) to other voters, and waits until a quorum
 //!    has acknowledged a check, heartbeat or append that was sent after the batch was taken. The read index
 //!    is the commit index, once that belongs to the leader's term.
 //! 3. It waits until the state machine has applied the read index.
