@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use flotilla_client::{Code, Op, Reply};
 use flotilla_env::pausable_process::Process;
-use flotilla_gateway::{Call, Error, Gateway, Memory, Reason};
+use flotilla_gateway::{Call, Error, Gateway, Memory, Reason, TIMEOUT_DEFAULT};
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Compare, Txn};
 use flotilla_server::shares::{Resource, UserQueue};
@@ -147,6 +147,7 @@ impl Executor {
                 ops.extend(direct.ops);
             }
         }
+        let started = Instant::now();
         let result = if first.watches.is_empty() && ops.len() == 1 {
             self.send_ops(&first.call, ops).await
         } else if suits_transaction(&ops) {
@@ -167,7 +168,7 @@ impl Executor {
                 Some(counts.map(|count| BatchOutcome::Done(replies.by_ref().take(count).collect())).collect())
             }
             Err(error) if is_refusal_of_direct_form(&error) => None,
-            Err(error) if batches.len() > 1 && may_be_caused_by_one_part(&error) => None,
+            Err(error) if batches.len() > 1 && is_worth_splitting(&error, started) => None,
             Err(error) => Some(vec![BatchOutcome::Failed(error); batches.len()]),
         }
     }
@@ -286,6 +287,13 @@ fn is_refusal_of_direct_form(error: &Error) -> bool {
 /// Returns whether work that failed together with `error` had no effect, and may succeed in smaller parts.
 pub(super) fn may_be_caused_by_one_part(error: &Error) -> bool {
     matches!(error.reason, Reason::TooLarge | Reason::InvalidArgument | Reason::ReadOnly | Reason::DiskFull)
+}
+
+/// Returns whether to retry in parts an attempt that began at `started`. If it has waited in vain for a
+/// freeze to end, each part would wait as long again.
+pub(super) fn is_worth_splitting(error: &Error, started: Instant) -> bool {
+    let has_waited = error.reason == Reason::ReadOnly && started.elapsed() >= TIMEOUT_DEFAULT / 2;
+    may_be_caused_by_one_part(error) && !has_waited
 }
 
 /// Returns the error of a batch that has run out of time for further attempts.

@@ -33,7 +33,7 @@ use futures::StreamExt;
 use tokio::time::Instant;
 
 use super::batch::{self, AtomicBatch, BatchOutcome};
-use super::executor::{Executor, contended, may_be_caused_by_one_part, txn};
+use super::executor::{Executor, contended, is_worth_splitting, may_be_caused_by_one_part, txn};
 use super::overlay::{Need, Overlay};
 
 /// The runs after which an attempt halves its batches with each further run. A script that finds its keys one
@@ -126,7 +126,7 @@ impl<'a> Execution<'a> {
                         reservation.rest(self.deadline).await;
                     }
                 }
-                Err(error) if self.batches.len() > 1 && may_be_caused_by_one_part(&error) => {
+                Err(error) if self.batches.len() > 1 && is_worth_splitting(&error, started) => {
                     self.halve();
                     self.replace_overlay(Overlay::new(self.executor.now_ms()));
                 }

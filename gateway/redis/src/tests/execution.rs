@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_env::Environment;
-use flotilla_gateway::{Call, Reason};
+use flotilla_gateway::{Call, Reason, TIMEOUT_DEFAULT};
 use flotilla_server::auth::Caller;
 use futures::future::join_all;
 use parking_lot::MutexGuard;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::store::{State, Store};
 use super::{batch, call, execute, gateway_in, silent_gateway};
@@ -270,6 +270,22 @@ async fn script_that_writes_nothing_is_validated_before_the_last_run_of_its_retr
     let text = "return redis.call('get', redis.call('get', KEYS[1])) + redis.call('time')[2]";
     assert_eq!(fixture.eval(text, &["pointer"]).await, done(2002));
     assert_eq!(fixture.state().validations, 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn window_waits_for_a_freeze_only_once() {
+    for command in ["set {a} 1", "set {b} 1", "incrbyfloat {b} 1"] {
+        let fixture = Fixture::new();
+        drop(fixture.executor.gateway().begin(call().deadline()).await.expect("a topology"));
+        let window = [batch(&["get {a}"]), batch(&[command]), batch(&[command])];
+        fixture.state().freeze_retry_ms = Some(0);
+        let outcomes = fixture.executor.execute(&window).await;
+        assert_eq!(outcomes, [BatchOutcome::Done(vec![Value::Null])], "a refusal at once spares the read");
+        fixture.state().freeze_retry_ms = Some(500);
+        let outcomes =
+            timeout(TIMEOUT_DEFAULT * 3 / 2, fixture.executor.execute(&window)).await.expect(command);
+        assert!(matches!(&outcomes[2], BatchOutcome::Failed(error) if error.reason == Reason::ReadOnly));
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -37,6 +37,8 @@ pub(super) struct State {
     /// The requests that only compare keys.
     pub validations: u64,
     pub reserved: BTreeSet<Bytes>,
+    /// If set, writes are refused as during a freeze, with this `retry_after_ms`.
+    pub freeze_retry_ms: Option<u64>,
     /// What other clients do after each load.
     pub after_load: Option<fn(&mut State)>,
 }
@@ -52,6 +54,9 @@ impl State {
     }
 
     fn execute(&mut self, op: &Op) -> Reply {
+        if let Some(retry_after_ms) = self.freeze_retry_ms.filter(|_| !op.is_read_only()) {
+            return Reply { retry_after_ms, ..Reply::refused(Code::ReadOnly, "frozen") };
+        }
         let reply = self.apply(op);
         if !op.is_read_only() {
             self.commits += 1;
