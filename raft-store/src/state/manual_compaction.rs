@@ -494,6 +494,8 @@ mod tests {
         let db = Arc::new(DB::open(&shared.options(), dir.path()).unwrap());
         for _ in 0..2 {
             db.put("key", vec![7_u8; SEEKS_BETWEEN_CHECKS * BYTES_PER_SEEK as usize / 2]).unwrap();
+            // The SSTs must overlap, or RocksDB would only move them.
+            db.put("other", "").unwrap();
             db.flush().unwrap();
         }
         let compactor = ManualCompactor::new(db.clone(), &shared);
