@@ -220,6 +220,13 @@ impl<'s, 'r, 'v> CtrlerWriteBatch<'s, 'r, 'v> {
         Ok(())
     }
 
+    /// Deletes all cached responses.
+    pub(crate) fn clear_responses(&mut self) {
+        for serial in std::mem::take(&mut self.state.requests).values() {
+            self.rows.delete(RowKey::Request(*serial).encode());
+        }
+    }
+
     fn evict_oldest_response(&mut self) -> Result<(), EngineError> {
         // Serial numbers are contiguous, because they are issued and evicted in order.
         let key = RowKey::Request(self.counters.next_request_serial - self.requests.len() as u64);

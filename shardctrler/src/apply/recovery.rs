@@ -151,6 +151,8 @@ fn begin(
         adopt_topology(batch, registry, config, planned);
         raise_fencing_tokens(batch, now_ms);
         adopt_access(batch, request.access.as_ref(), planned);
+        // That may have undone commands of this replica's log, whose retries must not be told of success.
+        batch.clear_responses();
     }
     // A dump that is in progress may lose its workers or its frozen groups, and cannot be trusted.
     let cancel = flotilla_cloud_migration::Command { id: 0, epoch: 0, kind: Some(JobKind::Cancel(Empty {})) };

@@ -76,7 +76,7 @@ impl Cluster {
     /// Recovers the controller with the rules that the survivors know. It bypasses the testkit, whose
     /// invariants allow no revision to jump.
     fn recover(&mut self, access: Option<AccessRules>) -> Response {
-        let ctrler = &mut self.0;
+        let ctrler = &self.0;
         let registry = (**ctrler.state_machine.registry()).clone();
         let survivor = registry.group(0).map(|group| group.replicas[0]);
         let forced = RecoveredGroup { action: RecoveryAction::Force.into(), survivor, ..Default::default() };
@@ -93,9 +93,14 @@ impl Cluster {
             access,
         };
         let kind = Some(Kind::Recover(Recover { step: Some(Step::Begin(Box::new(begin))) }));
+        self.apply_unchecked(Command { request_id: 0, now_ms: 1, kind })
+    }
+
+    fn apply_unchecked(&mut self, command: Command) -> Response {
+        let ctrler = &mut self.0;
         let view = ctrler.engine.view();
         let mut writes = IndexedWriteBatch::new(&view);
-        let response = ctrler.state_machine.apply(&mut writes, Command { request_id: 0, now_ms: 1, kind });
+        let response = ctrler.state_machine.apply(&mut writes, command);
         ctrler.engine.write(writes.into_batch()).expect("a write");
         let reopened = ShardCtrler::open(&Options::default(), &ctrler.engine.view()).expect("valid rows");
         assert_eq!(reopened.access(), ctrler.state_machine.access());
@@ -399,4 +404,20 @@ fn user_holds_only_its_share_of_the_locks_and_loses_them_with_its_access() {
     let users: Vec<_> = cluster.0.state_machine.held_locks(3000).into_iter().map(|lock| lock.user).collect();
     assert_eq!(users, ["bob"; 4]);
     assert_eq!(take_all(&mut cluster, "alice", 3000), (0, Code::Invalid));
+}
+
+#[test]
+fn retry_of_a_revocation_that_a_recovery_has_undone_is_applied_again() {
+    let mut cluster = Cluster::with_alice();
+    let known = AccessRules::clone(cluster.0.state_machine.access());
+    let kind = Some(Kind::Access(revoke_token("alice", "a").into()));
+    let revocation = Command { request_id: u64::MAX, now_ms: 1, kind };
+    assert_eq!(cluster.apply_unchecked(revocation.clone()).code(), Code::Ok);
+    assert_eq!(cluster.recover(Some(known)).code(), Code::Ok);
+    assert!(cluster.rules().token_owner(&hash_token("a")).is_some());
+    let reopened = ShardCtrler::open(&Options::default(), &cluster.0.engine.view()).expect("valid rows");
+    assert!(!reopened.has_cached_response(revocation.request_id));
+
+    assert_eq!(cluster.apply_unchecked(revocation).code(), Code::Ok);
+    assert!(cluster.rules().token_owner(&hash_token("a")).is_none());
 }
