@@ -16,8 +16,10 @@ use tokio::time::Instant;
 
 use crate::controller::topology::Topology;
 
-/// How often a node probes one of its links. The cost does not grow with the number of its peers.
-const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// How often a node probes one of the nodes with which it shares a group.
+const RAFT_PEER_PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// How often it probes one of the others. That finds a broken link among four within ten seconds.
+const OTHER_NODE_PROBE_INTERVAL: Duration = Duration::from_millis(1500);
 
 /// The paths to the other nodes. Cheap to clone.
 #[derive(Clone)]
@@ -64,31 +66,54 @@ impl Links {
     }
 }
 
-/// Probes the links to the nodes with which this node shares a group.
+/// Probes this node's links. Those to the nodes with which it shares a group have a rotation of their own,
+/// so that a large cluster does not delay them.
 pub struct LinkMonitor {
     links: Links,
-    /// The link whose turn it was last, and when.
-    probed: NodeId,
-    probed_at: Instant,
+    raft_peers: Rotation,
+    /// The gateway needs a link to any of these as soon as it becomes a leader.
+    other_nodes: Rotation,
 }
 
 impl LinkMonitor {
     /// Creates a monitor that begins with the next higher node id, so that the two ends of a link take turns.
     pub fn new(links: Links) -> Self {
-        Self { probed: links.node, probed_at: Instant::now(), links }
+        let [raft_peers, other_nodes] = [RAFT_PEER_PROBE_INTERVAL, OTHER_NODE_PROBE_INTERVAL]
+            .map(|interval| Rotation { interval, probed: links.node, probed_at: Instant::now() });
+        Self { links, raft_peers, other_nodes }
     }
 
-    /// Probes the `silent` nodes, which do not answer Raft, and in turn the `others`, which must be in
-    /// ascending order. Two followers exchange nothing, and heartbeats pass a link that drops full packets.
-    pub fn poll(&mut self, silent: &[NodeId], others: &[NodeId]) {
-        self.links.paths.search_where_due();
-        silent.iter().for_each(|peer| self.links.probe(*peer));
-        if self.probed_at.elapsed() >= PROBE_INTERVAL
-            && let Some(&next) = others.iter().find(|peer| **peer > self.probed).or(others.first())
+    /// Probes the `silent` Raft peers, and in turn the remaining `peers` and all other nodes. Two followers
+    /// exchange nothing, and heartbeats pass a link that drops full packets.
+    pub fn poll(&mut self, silent: &[NodeId], peers: &[NodeId]) {
+        let links = &self.links;
+        links.paths.search_where_due();
+        silent.iter().for_each(|peer| links.probe(*peer));
+        self.raft_peers.probe_if_due(links, peers.iter().copied());
+        let registry = links.topology.current().registry;
+        let is_other = |node: &NodeId| *node != links.node && !silent.contains(node) && !peers.contains(node);
+        let others = registry.nodes.iter().map(|record| NodeId(record.node)).filter(is_other);
+        self.other_nodes.probe_if_due(links, others);
+    }
+}
+
+/// Probes one link per interval, so its cost does not grow with the number of nodes.
+struct Rotation {
+    interval: Duration,
+    /// The link whose turn it was last, and when.
+    probed: NodeId,
+    probed_at: Instant,
+}
+
+impl Rotation {
+    /// Probes the node with the next higher id, or else the lowest.
+    fn probe_if_due(&mut self, links: &Links, nodes: impl Iterator<Item = NodeId>) {
+        if self.probed_at.elapsed() >= self.interval
+            && let Some(next) = nodes.min_by_key(|node| (*node <= self.probed, *node))
         {
             self.probed = next;
             self.probed_at = Instant::now();
-            self.links.probe(next);
+            links.probe(next);
         }
     }
 }

@@ -87,6 +87,23 @@ fn new_and_restarted_nodes_serve_without_a_link_to_the_leaders() {
 }
 
 #[test]
+fn unused_link_between_nodes_without_a_common_group_is_found_broken() {
+    let plan = scripted::plan(5, 1, vec![(1, vec![1, 2, 3])]);
+    let settings = NodeSettings { balance_replicas_after_ms: 0, ..plan.settings.clone() };
+    scripted::with_cluster(SimPlan { settings, ..plan }, async |world, _| {
+        sleep(5 * SECOND).await;
+        // Neither hosts a replica, so only probes use their link.
+        scripted::separate(&world, &[4], &[5]);
+        sleep(2 * FAILOVER_TIMEOUT).await;
+        for (node, other) in [(4, 5), (5, 4)] {
+            let broken = world.host(node).with_node(|it| it.status().broken_links_ms).expect("it runs");
+            let age = Duration::from_millis(broken.get(&other).copied().unwrap_or(0));
+            assert!(age >= FAILOVER_TIMEOUT, "node {node} has relayed its calls for only {age:?}");
+        }
+    });
+}
+
+#[test]
 fn calls_with_short_deadlines_get_past_a_silent_first_replica() {
     scripted::with_cluster(scripted::plan(3, 1, vec![(1, vec![1, 2, 3])]), async |world, _| {
         sleep(5 * SECOND).await;
