@@ -2,7 +2,7 @@
 //!
 //! Such a grant stops other users only for its first [`OTHER_USER_WAIT_MAX`], and is free until one of them
 //! has to wait. That begins a *period*, in which all such grants of the user last that long together. They
-//! then count even if nobody waits here, because the same writer may be waiting for them at another node.
+//! then count even if no request waits here, because the same writer may wait for them at another node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn grants_are_free_until_somebody_waits_and_then_share_one_ration() {
+    async fn grants_are_free_until_a_request_waits_and_then_share_one_ration() {
         let rations = &mut Rations::default();
         reserve(rations, 1000).await;
         assert_eq!(rations.rest_ms(1), 0);

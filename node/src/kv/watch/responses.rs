@@ -1,4 +1,4 @@
-//! The responses of one poll, on their way from its task to its gRPC stream.
+//! The queue of responses between the task of one poll and its gRPC stream.
 //!
 //! Sending never waits. A poll ends instead if its client does not read, or once it has sent as much as a
 //! client has to buffer for a consumer that has stopped.
