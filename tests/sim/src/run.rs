@@ -169,12 +169,8 @@ impl RunError {
     }
 }
 
-/// Runs all phases before the final checks, and returns the time of healing.
-async fn run_phases(
-    world: &Arc<World>,
-    context: &WorkloadContext,
-    case: Option<MatrixCase>,
-) -> Result<u64, RunError> {
+/// Runs the bootstrap phase, and returns a client of the new cluster.
+async fn start_cluster(world: &Arc<World>, context: &WorkloadContext) -> Result<Client, RunError> {
     let plan = &world.plan;
     run_status::enter_phase("bootstrap");
     world.host_ids().into_iter().for_each(|id| world.start(id));
@@ -187,6 +183,17 @@ async fn run_phases(
     if plan.scale {
         Box::pin(crate::scale::measure(world, &client)).await?;
     }
+    Ok(client)
+}
+
+/// Runs all phases before the final checks, and returns the time of healing.
+async fn run_phases(
+    world: &Arc<World>,
+    context: &WorkloadContext,
+    case: Option<MatrixCase>,
+) -> Result<u64, RunError> {
+    let plan = &world.plan;
+    let client = Box::pin(start_cluster(world, context)).await?;
 
     run_status::enter_phase("safety");
     let mut workload = flotilla_workload::WorkloadOptions { clients: plan.clients, ..plan.workload.clone() };
