@@ -32,7 +32,7 @@ pub struct Reserver {
     /// The nodes that may have a reservation.
     addresses: Mutex<BTreeSet<Arc<str>>>,
     /// Since when it has reserved keys that its user may not write.
-    rationed_since: Mutex<Option<Instant>>,
+    uses_quota_since: Mutex<Option<Instant>>,
 }
 
 impl Reserver {
@@ -48,7 +48,7 @@ impl Reserver {
             latest_ms,
             held_at_ms: AtomicU64::new(0),
             addresses: Mutex::default(),
-            rationed_since: Mutex::default(),
+            uses_quota_since: Mutex::default(),
         }
     }
 
@@ -62,7 +62,7 @@ impl Reserver {
     pub async fn align_holds(&self, keys: Vec<Bytes>, deadline: Instant) {
         let advance_to_ms = self.held_at_ms.swap(0, Ordering::Relaxed);
         if advance_to_ms != 0 && keys.len() > 1 {
-            // This reserves nothing, so it must not count as rationed.
+            // This reserves nothing, so it must not count against the quota.
             let terms = ReserveRequest { advance_to_ms, may_write: true, ..ReserveRequest::default() };
             self.reserve(keys, terms, deadline).await;
         }
@@ -77,7 +77,7 @@ impl Reserver {
     /// requests take their lease and their flags from `terms`.
     pub fn reserve(&self, keys: Vec<Bytes>, terms: ReserveRequest, deadline: Instant) -> BoxFuture<'_, ()> {
         if !terms.may_write && !keys.is_empty() {
-            self.rationed_since.lock().get_or_insert_with(Instant::now);
+            self.uses_quota_since.lock().get_or_insert_with(Instant::now);
         }
         Box::pin(async move {
             let send =
@@ -91,9 +91,9 @@ impl Reserver {
     }
 
     /// Prepares another attempt. If other users no longer wait for keys that the holder may not write, this
-    /// releases all keys, and waits for its user's next ration if that comes before `deadline`.
-    pub async fn rest(&mut self, deadline: Instant) {
-        if self.rationed_since.get_mut().take_if(|at| at.elapsed() >= OTHER_USER_WAIT_MAX).is_none() {
+    /// releases all keys, and waits for its user's next quota if that comes before `deadline`.
+    pub async fn back_off(&mut self, deadline: Instant) {
+        if self.uses_quota_since.get_mut().take_if(|at| at.elapsed() >= OTHER_USER_WAIT_MAX).is_none() {
             return;
         }
         let limit = Instant::now() + RELEASE_WAIT_MAX;
@@ -101,14 +101,14 @@ impl Reserver {
         for release in self.releases() {
             releases.push(timeout_at(limit, release));
         }
-        let rest_ms = join_all(releases).await.into_iter().flatten().max().unwrap_or(0);
-        let rested_at = Instant::now() + Duration::from_millis(rest_ms.into());
-        if rested_at < deadline {
-            sleep_until(rested_at).await;
+        let backoff_ms = join_all(releases).await.into_iter().flatten().max().unwrap_or(0);
+        let retry_at = Instant::now() + Duration::from_millis(backoff_ms.into());
+        if retry_at < deadline {
+            sleep_until(retry_at).await;
         }
     }
 
-    /// Returns a release for each node, which yields its `rest_ms`. If one is lost, the lease expires.
+    /// Returns a release for each node, which yields its `backoff_ms`. If one is lost, the lease expires.
     fn releases(&self) -> Vec<BoxFuture<'static, u32>> {
         let connections = &self.client.context().connections;
         let contender =
@@ -120,7 +120,7 @@ impl Reserver {
             let release = ReserveRequest { contender, ..ReserveRequest::default() };
             let request = connections.request(release, ATTEMPT_TIMEOUT);
             releases.push(Box::pin(async move {
-                client.reserve(request).await.map_or(0, |response| response.into_inner().rest_ms)
+                client.reserve(request).await.map_or(0, |response| response.into_inner().backoff_ms)
             }));
         }
         releases

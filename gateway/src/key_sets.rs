@@ -49,8 +49,8 @@ pub struct KeySetReader {
     key_sets: BTreeMap<ShardId, KeySet>,
     attempts: usize,
     lease: Option<Lease>,
-    /// When it stops waiting for its user's ration. See [`Reserver::rest`].
-    rest_deadline: Instant,
+    /// When it stops waiting for its user's quota. See [`Reserver::back_off`].
+    backoff_deadline: Instant,
 }
 
 struct Lease {
@@ -83,7 +83,7 @@ impl Gateway {
             key_sets: BTreeMap::new(),
             attempts: 0,
             lease: None,
-            rest_deadline: call.deadline(),
+            backoff_deadline: call.deadline(),
         })
     }
 }
@@ -109,7 +109,7 @@ impl KeySetReader {
         }
         if let Some(lease) = &mut self.lease {
             let started = Instant::now();
-            lease.reserver.rest(self.rest_deadline).await;
+            lease.reserver.back_off(self.backoff_deadline).await;
             // No writer has waited meanwhile.
             lease.granted_at += started.elapsed();
         }

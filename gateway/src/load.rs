@@ -49,11 +49,11 @@ impl KeyReservation {
         self.reserver.align_holds(keys, deadline).await;
     }
 
-    /// Prepares another attempt, which must acquire its keys again. See [`Reserver::rest`].
-    pub async fn rest(&mut self, deadline: Instant) {
+    /// Prepares another attempt, which must acquire its keys again. See [`Reserver::back_off`].
+    pub async fn back_off(&mut self, deadline: Instant) {
         let started = Instant::now();
-        self.reserver.rest(deadline).await;
-        // A rest does not make the leases longer.
+        self.reserver.back_off(deadline).await;
+        // A backoff does not make the leases longer.
         self.started += started.elapsed();
     }
 

@@ -123,7 +123,7 @@ impl<'a> Execution<'a> {
                     }
                     self.replace_overlay(overlay);
                     if let Some(reservation) = &mut self.reservation {
-                        reservation.rest(self.deadline).await;
+                        reservation.back_off(self.deadline).await;
                     }
                 }
                 Err(error) if self.batches.len() > 1 && is_worth_splitting(&error, started) => {

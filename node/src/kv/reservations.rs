@@ -10,13 +10,13 @@
 //! - No transaction waits with intents, for which the holder's reads may be waiting. Its coordinator waits
 //!   before the first attempt, and a participant refuses a `Prepare` at once.
 //! - A request waits only briefly for another user's reservation of a key that this user may not write.
-//!   Such reservations are [rationed](rations), and holders that have no others share their keys.
+//!   Such reservations have a [time quota](quotas), and holders that have no others share their keys.
 //! - A holder may reserve prefixes instead of keys. That is like reserving every key that starts with one.
 //!
 //! A holder whose keys keep expiring also [pauses their clocks](pause).
 
 mod pause;
-mod rations;
+mod quotas;
 mod retry;
 
 use std::cell::RefCell;
@@ -41,7 +41,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::pause::Pause;
 pub(super) use self::pause::end_holds;
-use self::rations::Rations;
+use self::quotas::DelayQuotas;
 use super::REQUEST_BYTES_MIN;
 use super::command_handler::{CommandHandler, RoutedCommand, timeout};
 use super::lock_queue::Ticket;
@@ -80,7 +80,7 @@ struct Table {
     leases: BTreeMap<Holder, Lease>,
     pauses: BTreeMap<(GroupId, Holder), Pause>,
     /// The search for a blocker charges them.
-    rations: RefCell<Rations>,
+    quotas: RefCell<DelayQuotas>,
     /// The highest [`Holder::time_ms`] so far.
     latest_ms: u64,
 }
@@ -199,7 +199,7 @@ impl Table {
                     false if Instant::now() >= ignores_others_at => return None,
                     false => {
                         let ends_at =
-                            self.rations.borrow_mut().delay(lease.account, *holder, (*granted_at)?)?;
+                            self.quotas.borrow_mut().delay(lease.account, *holder, (*granted_at)?)?;
                         ends_at.min(ignores_others_at)
                     }
                 };
@@ -228,7 +228,7 @@ impl Table {
             }
         }
         if !request.may_write && !new_keys.is_empty() {
-            self.rations.get_mut().count(request.contender.account, holder, now);
+            self.quotas.get_mut().count(request.contender.account, holder, now);
         }
         new_keys
     }
@@ -236,7 +236,7 @@ impl Table {
     fn release(&mut self, holder: Holder) {
         let Some(lease) = self.leases.remove(&holder) else { return };
         self.pauses.retain(|(_, owner), _| *owner != holder);
-        self.rations.get_mut().release(lease.account, holder);
+        self.quotas.get_mut().release(lease.account, holder);
         for key in lease.keys {
             if lease.scope == Scope::Prefixes {
                 self.prefix_lengths.entry(key.len()).and_modify(|count| *count -= 1);
@@ -392,9 +392,9 @@ impl CommandHandler {
         let holder = request.contender.holder.ok_or_else(|| invalid(gid, "the reservation has no holder"))?;
         if request.keys.is_empty() {
             self.txns.reservations().release(holder);
-            let rest_ms =
-                self.txns.reservations().table.lock().rations.get_mut().rest_ms(request.contender.account);
-            return Ok(ReserveResponse { rest_ms, ..ReserveResponse::default() });
+            let backoff_ms =
+                self.txns.reservations().table.lock().quotas.get_mut().backoff_ms(request.contender.account);
+            return Ok(ReserveResponse { backoff_ms, ..ReserveResponse::default() });
         }
         let group = self.group(gid)?;
         let omitted_shards = self.retain_served(&group, &mut request.keys)?;
@@ -428,7 +428,7 @@ impl CommandHandler {
             self.txns.reservations().release(holder);
         }
         let latest_ms = self.txns.reservations().table.lock().latest_ms;
-        Ok(ReserveResponse { refusal: None, omitted_shards, latest_ms, rest_ms: 0, held_at_ms })
+        Ok(ReserveResponse { refusal: None, omitted_shards, latest_ms, backoff_ms: 0, held_at_ms })
     }
 
     /// Makes the shards of `request` track its prefixes. If that fails, writes of other keys can cost the

@@ -133,7 +133,7 @@ fn slow_readers_succeed_and_leave_another_user_most_of_its_writes() {
                     if value().await == before {
                         break;
                     }
-                    reserver.rest(deadline).await;
+                    reserver.back_off(deadline).await;
                 }
             }
         };

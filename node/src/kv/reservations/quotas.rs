@@ -1,4 +1,4 @@
-//! [`Rations`], which limit how long a user delays others on keys that it may not write.
+//! [`DelayQuotas`], which limit how long a user delays others on keys that it may not write.
 //!
 //! Such a grant stops other users only for its first [`OTHER_USER_WAIT_MAX`], and is free until one of them
 //! has to wait. That begins a *period*, in which all such grants of the user last that long together. They
@@ -17,18 +17,18 @@ const PERIOD: Duration = Duration::from_secs(5);
 
 /// The latest period of each user on one node.
 #[derive(Default)]
-pub(super) struct Rations(BTreeMap<Account, Period>);
+pub(super) struct DelayQuotas(BTreeMap<Account, Period>);
 
 struct Period {
     ends_at: Instant,
-    /// What was left of the ration at `charged_at`.
+    /// What was left of the quota at `charged_at`.
     left: Duration,
     charged_at: Instant,
-    /// Until when the grants of each holder use up the ration. Those that overlap count once.
+    /// Until when the grants of each holder use up the quota. Those that overlap count once.
     holders: BTreeMap<Holder, Instant>,
 }
 
-impl Rations {
+impl DelayQuotas {
     /// Returns until when another user must wait for a grant of `holder`, if at all.
     pub fn delay(&mut self, account: Account, holder: Holder, granted_at: Instant) -> Option<Instant> {
         let now = Instant::now();
@@ -48,7 +48,7 @@ impl Rations {
         (!left.is_zero()).then(|| grant_ends_at.min(now + left))
     }
 
-    /// Counts a grant of `holder` against the ration, if `account` is in a period.
+    /// Counts a grant of `holder` against the quota, if `account` is in a period.
     pub fn count(&mut self, account: Account, holder: Holder, granted_at: Instant) {
         if let Some(period) = self.current(account) {
             let until = period.holders.entry(holder).or_insert(granted_at);
@@ -63,11 +63,11 @@ impl Rations {
         }
     }
 
-    /// Returns the milliseconds until `account` has its whole ration again, rounded up.
-    pub fn rest_ms(&self, account: Account) -> u32 {
+    /// Returns the milliseconds until `account` has its whole quota again, rounded up.
+    pub fn backoff_ms(&self, account: Account) -> u32 {
         let Some(period) = self.0.get(&account) else { return 0 };
-        let rest = period.ends_at.saturating_duration_since(Instant::now());
-        u32::try_from(rest.as_micros().div_ceil(1000)).unwrap_or(u32::MAX)
+        let backoff = period.ends_at.saturating_duration_since(Instant::now());
+        u32::try_from(backoff.as_micros().div_ceil(1000)).unwrap_or(u32::MAX)
     }
 
     /// Returns the period that `account` is in, charged up to the present.
@@ -92,35 +92,35 @@ mod tests {
     const HOLDERS: [Holder; 2] = [Holder { time_ms: 1, nonce: 0 }, Holder { time_ms: 2, nonce: 0 }];
 
     /// Gives grants to two holders of account 1 for `duration_ms`, and then none for as long.
-    async fn reserve(rations: &mut Rations, duration_ms: u64) {
+    async fn reserve(quotas: &mut DelayQuotas, duration_ms: u64) {
         for holder in HOLDERS {
-            rations.count(1, holder, Instant::now());
+            quotas.count(1, holder, Instant::now());
         }
         sleep(Duration::from_millis(duration_ms)).await;
         for holder in HOLDERS {
-            rations.release(1, holder);
+            quotas.release(1, holder);
         }
         sleep(Duration::from_millis(duration_ms)).await;
     }
 
-    fn delay_ms(rations: &mut Rations, account: Account) -> Option<u128> {
+    fn delay_ms(quotas: &mut DelayQuotas, account: Account) -> Option<u128> {
         let now = Instant::now();
-        rations.delay(account, HOLDERS[0], now).map(|until| (until - now).as_millis())
+        quotas.delay(account, HOLDERS[0], now).map(|until| (until - now).as_millis())
     }
 
     #[tokio::test(start_paused = true)]
-    async fn grants_are_free_until_a_request_waits_and_then_share_one_ration() {
-        let rations = &mut Rations::default();
-        reserve(rations, 1000).await;
-        assert_eq!(rations.rest_ms(1), 0);
+    async fn grants_are_free_until_a_request_waits_and_then_share_one_quota() {
+        let quotas = &mut DelayQuotas::default();
+        reserve(quotas, 1000).await;
+        assert_eq!(quotas.backoff_ms(1), 0);
         for left_ms in [500, 300, 100] {
-            assert_eq!(delay_ms(rations, 1), Some(left_ms));
-            reserve(rations, 200).await;
+            assert_eq!(delay_ms(quotas, 1), Some(left_ms));
+            reserve(quotas, 200).await;
         }
-        assert_eq!([delay_ms(rations, 1), delay_ms(rations, 2)], [None, Some(500)]);
-        assert_eq!(rations.rest_ms(1), 3800);
+        assert_eq!([delay_ms(quotas, 1), delay_ms(quotas, 2)], [None, Some(500)]);
+        assert_eq!(quotas.backoff_ms(1), 3800);
         sleep(PERIOD).await;
-        assert_eq!(delay_ms(rations, 1), Some(500));
-        assert_eq!(rations.0.len(), 1, "a period that has ended is forgotten");
+        assert_eq!(delay_ms(quotas, 1), Some(500));
+        assert_eq!(quotas.0.len(), 1, "a period that has ended is forgotten");
     }
 }
