@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use flotilla_proto::kv_v1::{Code, CommandRequest, Consistency, KeySet, ScanRequest, ScanResponse};
 use flotilla_types::engine::prefix_end;
-use flotilla_types::limits::{KEY_BYTES_MAX, SCAN_BYTES_MAX, SCAN_ROWS_MAX, STREAMED_SCAN_SHARDS_MAX};
+use flotilla_types::limits::{KEY_BYTES_MAX, SCAN_BYTES_MAX, SCAN_ROWS_MAX};
 use flotilla_types::slot::shard_of_range;
 use flotilla_types::{Bytes, ShardId, shard_of_key};
 use futures::future::BoxFuture;
@@ -620,11 +620,8 @@ impl ScanPageCall {
         context: &ClientContext,
         target: &AttemptTarget,
     ) -> Result<ScanResponse, EndpointError> {
-        let is_short = (1..=STREAMED_ROWS_MAX).contains(&self.request.limit)
-            && self.request.shards.len() <= STREAMED_SCAN_SHARDS_MAX
-            && self.request.key_set_prefixes.is_empty()
-            && self.request.encoded_len() <= KEY_BYTES_MAX;
-        if is_short && context.streams_scans {
+        let is_short = (1..=STREAMED_ROWS_MAX).contains(&self.request.limit);
+        if is_short && self.request.fits_command_stream() && context.streams_scans {
             return self.send_on_stream(context, target).await;
         }
         let mut client = context.connections.kv(&target.address)?;

@@ -25,6 +25,8 @@ pub const CHUNK_BYTES: usize = 1024 * 1024;
 pub const MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The maximum number of shards of a scan on a command stream, which may have thousands in flight.
 pub const STREAMED_SCAN_SHARDS_MAX: usize = 256;
+/// The maximum total length of the prefix, the bounds and the cursor of a scan on a command stream.
+pub const STREAMED_SCAN_RANGE_BYTES_MAX: usize = KEY_BYTES_MAX;
 /// The maximum number of shards in a cluster: one per slot.
 pub const SHARDS_MAX: u32 = 16_384;
 /// The maximum number of replicas in a group.

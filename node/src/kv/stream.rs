@@ -11,7 +11,7 @@ use flotilla_proto::kv_v1::{
     CommandStreamRequest, CommandStreamResponse, Reply, ScanRequest, TaggedCommand, TaggedReply,
 };
 use flotilla_types::GroupId;
-use flotilla_types::limits::{KEY_BYTES_MAX, MESSAGE_COMMANDS_MAX, STREAMED_SCAN_SHARDS_MAX};
+use flotilla_types::limits::{MESSAGE_COMMANDS_MAX, STREAMED_SCAN_RANGE_BYTES_MAX, STREAMED_SCAN_SHARDS_MAX};
 use futures::FutureExt;
 use futures::future::Either;
 use futures::stream::{FuturesUnordered, Stream, StreamExt};
@@ -40,8 +40,6 @@ const INITIAL_REPLY_BYTES: usize = 4 * 1024 * 1024;
 const COALESCE_MAX: usize = 256;
 /// The size at which `coalesce` stops adding replies, which keeps a message well below the size limit.
 const COALESCE_BYTES: usize = 1024 * 1024;
-/// The maximum encoded size of a scan request. Like a get, it must be small, as thousands may be in flight.
-const SCAN_REQUEST_BYTES_MAX: usize = 2 * KEY_BYTES_MAX;
 
 /// Serves one stream until the client ends it.
 pub fn serve(
@@ -192,13 +190,10 @@ fn as_scan(tagged: &TaggedCommand) -> Option<(u64, &ScanRequest)> {
 
 // The page is sent as a value, so that it counts against the connection's quota as that of a get does.
 async fn execute_scan(commands: &CommandHandler, tag: u64, request: ScanRequest) -> Finished {
-    if request.shards.len() > STREAMED_SCAN_SHARDS_MAX
-        || !request.key_set_prefixes.is_empty()
-        || prost::Message::encoded_len(&request) > SCAN_REQUEST_BYTES_MAX
-    {
+    if !request.fits_command_stream() {
         let message = format!(
             "a scan request on a stream may have at most {STREAMED_SCAN_SHARDS_MAX} shards and \
-             {SCAN_REQUEST_BYTES_MAX} bytes, and no key set prefixes: call Scan"
+             {STREAMED_SCAN_RANGE_BYTES_MAX} bytes of range and cursor, and no key set prefixes: call Scan"
         );
         return Finished::One(TaggedReply { tag, reply: Some(invalid(GroupId(request.gid), &message)) });
     }

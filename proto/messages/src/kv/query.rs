@@ -1,13 +1,14 @@
 //! The reads of a shard group, which do not go through the Raft log.
 
 use bytes::Bytes;
+use flotilla_types::limits::{STREAMED_SCAN_RANGE_BYTES_MAX, STREAMED_SCAN_SHARDS_MAX};
 use flotilla_types::{ConfigNum, ShardId};
 
 use super::command::Write;
 use super::feed::{ChangesQuery, ShardChanges};
 use super::restore::RestoreState;
 use super::txn::{LockConflict, ReadVote, Txn};
-use super::{FreezeProof, GroupStatus, Reply, ScanRow, TransferCursor, TransferReply};
+use super::{FreezeProof, GroupStatus, Reply, ScanRequest, ScanRow, TransferCursor, TransferReply};
 
 /// A read of a shard group's state machine.
 #[derive(Clone, PartialEq, Debug)]
@@ -163,4 +164,14 @@ pub struct ScanPage {
     pub config: u64,
     /// The first shard's write counter.
     pub version: u64,
+}
+
+impl ScanRequest {
+    /// Returns whether a command stream accepts this request, which must be about as small as a get.
+    pub fn fits_command_stream(&self) -> bool {
+        let range_bytes = self.prefix.len() + self.start.len() + self.end.len() + self.cursor.len();
+        range_bytes <= STREAMED_SCAN_RANGE_BYTES_MAX
+            && self.shards.len() <= STREAMED_SCAN_SHARDS_MAX
+            && self.key_set_prefixes.is_empty()
+    }
 }
