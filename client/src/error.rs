@@ -112,7 +112,7 @@ pub enum ClientError {
     },
     /// The client's credentials are missing or no longer good, or the user's roles do not allow the request.
     /// Nothing was changed. The call is not retried.
-    #[error("{detail}; nothing was written")]
+    #[error("{detail}; the request had no effect")]
     Denied {
         /// The address of the node that denied the request.
         endpoint: String,

@@ -112,8 +112,7 @@ async fn cli_exits_with_5_when_denied_and_admin_actions_are_audited_without_secr
         run(None, command, 5, &["no credentials"]).await;
         run(Some(&guess), command, 5, &["token is unknown"]).await;
     }
-    run(Some(&user), "put a/private v", 5, &["may not write the key \"a/private\"", "nothing was written"])
-        .await;
+    run(Some(&user), "put a/private v", 5, &["may not write the key \"a/private\"", "had no effect"]).await;
     run(Some(&user), "scan --stale", 5, &["may not read all keys"]).await;
     run(Some(&user), "get a/private", 1, &["no such key"]).await;
     run(Some(&user), "status", 0, &[]).await;
