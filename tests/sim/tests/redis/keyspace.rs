@@ -5,10 +5,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_client::{Client, Ops};
+use flotilla_env::Clock;
+use flotilla_env::net::ConnectionClass;
+use flotilla_proto::freeze_v1::FreezeRequest;
+use flotilla_proto::freeze_v1::freeze_request::Step;
+use flotilla_proto::freeze_v1::freeze_service_client::FreezeServiceClient;
+use flotilla_proto::identity::with_identity;
+use flotilla_proto::kv_v1::{Code, Freeze, Thaw};
 use flotilla_sim::host::Crash;
-use flotilla_sim::net::{HostId, address};
+use flotilla_sim::net::{HostId, address, peer_address};
 use flotilla_sim::run;
-use flotilla_sim::world::World;
+use flotilla_sim::world::{CLUSTER, World};
 use flotilla_types::{GroupId, ShardId};
 use futures::future::{join_all, join3};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, DuplexStream};
@@ -162,6 +169,49 @@ fn keys_that_expire_together_are_listed_and_counted_together() {
                 assert_eq!(keys, ["m0499", "m1499"]);
             }
         }
+    });
+}
+
+/// Freezes or thaws only group 1, as if a backup had not reached the other groups yet.
+async fn send_freeze_step(world: &World, step: Step) {
+    let leader = peer_address(scripted::leader(world, 1));
+    let service = world.client_env(0).network.connect(&leader, ConnectionClass::Client).expect("an address");
+    let mut grpc = FreezeServiceClient::new(service);
+    let request = with_identity(FreezeRequest { gid: 1, step: Some(step) }, Some(CLUSTER));
+    let response = Box::pin(grpc.step(request)).await.expect("a response").into_inner();
+    assert_eq!(response.code(), Code::Ok, "{}", response.message);
+}
+
+#[test]
+fn listing_and_counting_wait_while_a_freeze_keeps_some_keys_of_one_deadline_alive() {
+    const KEYS: usize = 20;
+    const TTL_MS: u64 = 2000;
+    let plan = scripted::plan(3, 2, vec![(1, vec![1, 2, 3]), (2, vec![1, 2, 3])]);
+    scripted::with_cluster(plan, async |world, client| {
+        let converged = Box::pin(run::wait_for_convergence(&world, &client)).await;
+        converged.unwrap_or_else(|error| panic!("{}", error.message));
+        let mut lister = Connection::open(&world, 1).await;
+        let mut counter = Connection::open(&world, 1).await;
+        let deadline_ms = world.host(1).clock.now_ms() + TTL_MS;
+        let puts = (0..KEYS).fold(Ops::new(), |ops, n| ops.put_until(format!("m{n}"), "v", deadline_ms));
+        client.txn(puts).await.expect("the writes");
+        let config = client.config().num;
+        let freeze = Freeze { freeze: 1, migration: 1, config, lease_ms: 60_000, ..Freeze::default() };
+        send_freeze_step(&world, Step::Freeze(freeze)).await;
+        assert_eq!(lister.keys("*").await.len(), KEYS);
+        assert_eq!(counter.run("DBSIZE").await, format!(":{KEYS}"));
+
+        sleep(Duration::from_millis(2 * TTL_MS)).await;
+        for reply in join_all([lister.run("KEYS *"), counter.run("DBSIZE")]).await {
+            assert!(reply.starts_with("-TRYAGAIN a backup's freeze"), "{reply}");
+        }
+
+        let thaw = async {
+            sleep(Duration::from_secs(1)).await;
+            send_freeze_step(&world, Step::Thaw(Thaw { freeze: 1 })).await;
+        };
+        let (keys, size, ()) = join3(lister.run("KEYS *"), counter.run("DBSIZE"), thaw).await;
+        assert_eq!([keys, size], ["*0", ":0"]);
     });
 }
 
