@@ -196,7 +196,11 @@ pub(crate) fn txn_op(request: v1::TxnRequest) -> Result<(Kind, String, TxnConver
     let (then_ops, then_converters) = convert_each("then_ops", then_ops, branch_op)?;
     let (else_ops, else_converters) = convert_each("else_ops", else_ops, branch_op)?;
     let converters = TxnConverters { then_ops: then_converters, else_ops: else_converters };
-    Ok((Kind::Txn(kv::Txn { then_ops, compares, else_ops }), idempotency_key, converters))
+    Ok((
+        Kind::Txn(kv::Txn { then_ops, compares, else_ops, ignores_created: false }),
+        idempotency_key,
+        converters,
+    ))
 }
 
 /// Converts the elements of the list `name`. An error names the element.

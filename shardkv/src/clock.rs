@@ -147,6 +147,7 @@ impl ShardState {
             self.time_ms = self.unix_time_ms();
             self.clock.offset_ms = 0;
             self.removed_deadlines_ms.clear();
+            self.version_bounds.clear();
             self.clock.resets = self.clock.resets.wrapping_add(1);
         }
         add_ranges(&mut self.clock.used, dumped.used.iter().copied());

@@ -105,7 +105,8 @@ impl ShardWriteBatch<'_, '_> {
             let location = self.locate(&key)?;
             bytes += location.value_bytes();
             self.set_data(&key, location, None);
-            self.state.record_expiry(&key, at_ms);
+            let counter = self.state.counter;
+            self.state.record_expiry(&key, at_ms, counter);
             self.log_change(RowKind::Data, &key, key.len())?;
             if self.is_watched() && !mutants::is_injected(Mutant::ExpiryTakesNoVersion) {
                 let previous = self.state.counter;

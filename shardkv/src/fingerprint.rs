@@ -59,8 +59,9 @@ impl Hash {
             Kind::Expire(Expire { key, ttl_ms, expires_at_ms }) => {
                 self.number(8).bytes(key).number(*ttl_ms).expiry(*expires_at_ms)
             }
-            Kind::Txn(Txn { then_ops, compares, else_ops }) => {
+            Kind::Txn(Txn { then_ops, compares, else_ops, ignores_created }) => {
                 let hash = compares.iter().fold(self.number(6).ops(then_ops), Self::compare);
+                let hash = if *ignores_created { hash.number(12) } else { hash };
                 if else_ops.is_empty() { hash } else { hash.number(10).ops(else_ops) }
             }
         }

@@ -173,6 +173,20 @@ pub struct ShardState {
     /// Upper bounds on the expiry times of the expired rows that are gone, indexed by key hash.
     #[prost(uint64, repeated, tag = "42")]
     pub removed_deadlines_ms: Vec<u64>,
+    /// Up to two further bounds for keys that have not been written lately, starting with the older one.
+    #[prost(message, repeated, tag = "43")]
+    pub version_bounds: Vec<VersionBound>,
+}
+
+/// An upper bound on the times at which keys have expired before their present rows were written.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct VersionBound {
+    /// The highest version of the rows to which the bound applies.
+    #[prost(uint64, tag = "1")]
+    pub version: u64,
+    /// The bound, in replicated time.
+    #[prost(uint64, tag = "2")]
+    pub deadline_ms: u64,
 }
 
 /// The phase of a shard that is not absent.

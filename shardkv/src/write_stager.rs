@@ -215,13 +215,13 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
         Ok(true)
     }
 
-    /// Returns the deadlines of the staged keys of `part`, as they are stored.
+    /// Returns the deadlines of the staged keys that `part` observes, as they are stored.
     pub(crate) fn deadlines(&self, part: &Txn, now_ms: u64) -> Deadlines {
         let of_key = |key: &Bytes| {
-            let at_ms = self.keys.get(key)?.location.header().map_or(0, |row| row.expires_at_ms);
-            Some(self.batch.state.deadlines_of(key, at_ms, now_ms))
+            let row = self.keys.get(key)?.location.header();
+            Some(self.batch.state.deadlines_of(key, row.as_ref(), now_ms))
         };
-        part.keys().filter_map(of_key).fold(Deadlines::default(), Deadlines::merge)
+        part.observed_keys().filter_map(of_key).fold(Deadlines::default(), Deadlines::merge)
     }
 
     /// Executes one operation other than a transaction. After a refusal or a failed compare, the caller must
@@ -473,7 +473,7 @@ impl StagedWrite {
                 batch.state.record_removal(&key, staged.created_version);
             }
             if staged.expired_at_ms != 0 {
-                batch.state.record_expiry(&key, staged.expired_at_ms);
+                batch.state.record_expiry(&key, staged.expired_at_ms, self.base);
             }
             // A row that replaces an expired one has another expiry time, so this covers every creation.
             let old_expiry = staged.location.header().map(|row| row.expires_at_ms);

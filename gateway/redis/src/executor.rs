@@ -264,6 +264,7 @@ pub(super) fn txn(compares: Vec<Compare>, ops: Vec<Kind>) -> Txn {
         compares,
         then_ops: ops.into_iter().map(|kind| Op { kind: Some(kind) }).collect(),
         else_ops: Vec::new(),
+        ignores_created: true,
     }
 }
 

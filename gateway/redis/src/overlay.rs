@@ -508,6 +508,7 @@ impl Overlay {
             compares,
             then_ops: ops.into_iter().map(|kind| Op { kind: Some(kind) }).collect(),
             else_ops: Vec::new(),
+            ignores_created: true,
         })
     }
 }

@@ -5,7 +5,9 @@
 //! seen a key outlive one that was due no earlier, and is refused without effect.
 //!
 //! An expired row may be gone. A shard keeps upper bounds on the deadlines of such rows, by the hashes of
-//! their keys, so that a key which never existed rarely causes a refusal.
+//! their keys, so that a key which never existed rarely causes a refusal. They also apply to a live row,
+//! which may be the result of an expiry, like a counter that has started again. A [`VersionBound`] exempts
+//! the rows that are too old for that.
 
 use flotilla_types::clock::clock_jump_ms;
 use flotilla_types::mutants::{self, Mutant};
@@ -14,10 +16,13 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::retry_later;
 use crate::api::txn::Evaluation;
 use crate::api::{Code, Reply, Txn};
-use crate::state::ShardState;
+use crate::state::{ShardState, VersionBound};
+use crate::values::DataRow;
 
 /// The number of those bounds. It is small because every write copies the shard's state.
 const BOUNDS_MAX: usize = 32;
+/// How far the older [`VersionBound`] stays behind the shard's time. It is the tolerated clock skew.
+const VERSION_BOUND_AGE_MS: u64 = 10_000;
 
 /// The deadlines of some keys, as Unix times in milliseconds. 0 means that there is none.
 #[derive(Clone, Copy, Default)]
@@ -59,14 +64,21 @@ pub fn is_expiry_conflict(reply: &Reply) -> bool {
 }
 
 impl ShardState {
-    /// Returns the deadlines of `key`, whose stored row expires at `at_ms`, for a request with the timestamp
+    /// Returns the deadlines of `key`, whose stored row is `row`, for a request with the timestamp
     /// `now_ms`. The keys of a shard whose clock is wrong are never due, so that they stay readable.
-    pub(crate) fn deadlines_of(&self, key: &[u8], at_ms: u64, now_ms: u64) -> Deadlines {
+    pub(crate) fn deadlines_of(&self, key: &[u8], row: Option<&DataRow>, now_ms: u64) -> Deadlines {
         let time_ms = self.time_of(key);
         let removed_ms =
             self.bound_index(key).map_or(0, |index| self.removed_deadlines_ms[index]).min(time_ms);
-        let (passed_ms, next_ms) =
-            if at_ms <= time_ms { (removed_ms.max(at_ms), 0) } else { (removed_ms, at_ms) };
+        let (passed_ms, next_ms) = match row {
+            None => (removed_ms, 0),
+            // Only a live row is written, so any earlier row of the key has expired before this one.
+            Some(row) if row.is_expired(time_ms) => (row.expires_at_ms, 0),
+            Some(row) => {
+                let bound = self.version_bounds.iter().find(|bound| row.version <= bound.version);
+                (bound.map_or(removed_ms, |bound| bound.deadline_ms.min(removed_ms)), row.expires_at_ms)
+            }
+        };
         let has_wrong_clock = now_ms == 0 || clock_jump_ms(self.unix_time_ms(), now_ms).is_some();
         Deadlines {
             passed_ms: passed_ms.saturating_sub(self.clock.offset_ms),
@@ -83,8 +95,19 @@ impl ShardState {
         passed_ms.saturating_sub(self.clock.offset_ms)
     }
 
-    /// Records that a row of `key`, which expired at `at_ms`, is no longer stored.
-    pub(crate) fn record_expiry(&mut self, key: &[u8], at_ms: u64) {
+    /// Records that a row of `key`, which expired at `at_ms`, is no longer stored. All later rows of the key
+    /// must have versions above `counter`.
+    pub(crate) fn record_expiry(&mut self, key: &[u8], at_ms: u64, counter: u64) {
+        let newest = self.version_bounds.last().copied();
+        if newest.is_none_or(|bound| at_ms.saturating_sub(bound.deadline_ms) > VERSION_BOUND_AGE_MS) {
+            let deadline_ms = self.removed_deadlines_ms.iter().copied().max().unwrap_or(0);
+            self.version_bounds =
+                newest.into_iter().chain([VersionBound { version: counter, deadline_ms }]).collect();
+        }
+        // An intent writes versions that it may have reserved before a bound was added.
+        for bound in &mut self.version_bounds {
+            bound.version = bound.version.min(counter);
+        }
         let common_ms = self.removed_deadlines_ms.first().copied().unwrap_or(0);
         self.removed_deadlines_ms.resize(BOUNDS_MAX, common_ms);
         if let Some(index) = self.bound_index(key) {

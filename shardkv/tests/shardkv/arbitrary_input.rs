@@ -83,7 +83,12 @@ fn any_txn() -> BoxedStrategy<Txn> {
     let compare = (bytes(), prop::option::weighted(0.95, condition))
         .prop_map(|(key, condition)| Compare { key, condition });
     (prop::collection::vec(compare, 0..2), ops(), ops())
-        .prop_map(|(compares, then_ops, else_ops)| Txn { then_ops, compares, else_ops })
+        .prop_map(|(compares, then_ops, else_ops)| Txn {
+            then_ops,
+            compares,
+            else_ops,
+            ignores_created: false,
+        })
         .boxed()
 }
 

@@ -46,6 +46,13 @@ impl Txn {
         self.compares.iter().map(|compare| &compare.key).chain(self.ops().filter_map(Op::key))
     }
 
+    /// Returns those of [`Txn::keys`] on whose earlier state the sender's results or the effects depend.
+    pub fn observed_keys(&self) -> impl Iterator<Item = &Bytes> {
+        let ops =
+            self.ops().filter(move |op| !(self.ignores_created && matches!(op.kind, Some(Kind::Put(_)))));
+        self.compares.iter().map(|compare| &compare.key).chain(ops.filter_map(Op::key))
+    }
+
     /// Returns `then_ops` if the comparisons `succeeded`, and otherwise `else_ops`.
     pub fn branch(&self, succeeded: bool) -> &[Op] {
         if succeeded { &self.then_ops } else { &self.else_ops }
@@ -109,6 +116,9 @@ impl Txn {
         }
         for (shard, op) in self.else_ops.iter().filter_map(located) {
             parts.entry(shard).or_default().else_ops.push(op);
+        }
+        for part in parts.values_mut() {
+            part.ignores_created = self.ignores_created;
         }
         parts
     }

@@ -4,13 +4,13 @@ use flotilla_shardkv::api::command::Kind;
 use flotilla_shardkv::api::feed::RenewFeeds;
 use flotilla_shardkv::api::op::Kind as OpKind;
 use flotilla_shardkv::api::txn::Condition;
-use flotilla_shardkv::api::{Code, HoldExpiry, LockMode, Query, QueryResult, ScanQuery};
+use flotilla_shardkv::api::{Code, HoldExpiry, LockMode, Query, QueryResult, ScanQuery, Txn};
 use flotilla_shardkv::{is_expiry_conflict, merge_evaluations};
 use flotilla_shardkv_testkit::cluster::txn::{compare, txn};
 use flotilla_shardkv_testkit::cluster::{expire, get, put, to_bytes};
 use flotilla_types::ShardId;
 
-use super::{A, A2, A3, Fixture, P, P2, SHARDS, ops, text};
+use super::{A, A2, A3, B, Fixture, P, P2, SHARDS, ops, text};
 
 const HOLDER: u64 = 7;
 const TTL_MS: u64 = 100;
@@ -49,6 +49,22 @@ impl Fixture {
         let result = requests(self);
         self.cluster.now_ms += TTL_MS;
         result
+    }
+
+    /// Lets so many keys of shard 0 expire and be removed that all its bounds by key hash are raised.
+    fn expire_many_keys(&mut self) {
+        let puts = (0..200).map(|index| put(format!("{{b}}{index}").as_bytes(), b"", TTL_MS));
+        self.write(OpKind::Txn(ops(puts.collect())));
+        self.cluster.now_ms += TTL_MS;
+        self.sweep();
+    }
+
+    /// Returns whether a read of `key` and `P` is refused.
+    fn conflicts_with_p(&mut self, key: &[u8]) -> bool {
+        let read = ops(vec![get(key), get(P)]);
+        let parts = read.split(SHARDS).into_iter();
+        let evaluations = parts.map(|(shard, part)| (shard, self.vote(part).evaluation)).collect();
+        is_expiry_conflict(&merge_evaluations(&read, SHARDS, &evaluations))
     }
 
     fn values_for_holder(&mut self) -> [String; 2] {
@@ -232,5 +248,49 @@ fn frozen_key_is_readable_except_together_with_an_expired_twin() {
         let evaluations = parts.map(|(shard, part)| (shard, fixture.vote(part).evaluation)).collect();
         let reply = merge_evaluations(&read, SHARDS, &evaluations);
         assert_eq!((reply.code(), reply.message.contains("freeze")), (code, other == P));
+    }
+}
+
+#[test]
+fn frozen_key_is_readable_with_an_old_row_however_many_others_have_expired() {
+    let mut fixture = Fixture::new();
+    fixture.expire_many_keys();
+    fixture.write(put(A, b"old", 0));
+    fixture.cluster.now_ms += 20_000;
+    for key in [A2, P] {
+        fixture.write(put(key, b"v", TTL_MS));
+    }
+    fixture.write(put(A3, b"old", 10 * TTL_MS));
+    fixture.freeze(3);
+    fixture.expire_many_keys();
+    fixture.write(put(A2, b"new", 0));
+    assert_eq!([A, A2, A3].map(|key| fixture.conflicts_with_p(key)), [false, true, false]);
+}
+
+#[test]
+fn row_with_which_an_intent_replaces_an_expired_one_does_not_count_as_old() {
+    let mut fixture = Fixture::new();
+    for key in [A, A2, P] {
+        fixture.write(put(key, b"v", TTL_MS));
+    }
+    fixture.freeze(3);
+    fixture.cluster.now_ms += TTL_MS;
+    fixture.committed(ops(vec![put(A, b"new", 0), put(B, b"", 0)]));
+    assert_eq!(fixture.sweep(), 1);
+    fixture.cluster.resolve_txns();
+    assert!(fixture.conflicts_with_p(A));
+}
+
+#[test]
+fn put_whose_result_is_ignored_does_not_observe_an_expiry() {
+    for (op, code) in [(put(A, b"new", 0), Code::Ok), (get(A), Code::Overloaded)] {
+        let mut fixture = Fixture::new();
+        for key in [A, P] {
+            fixture.write(put(key, b"v", TTL_MS));
+        }
+        let write = Txn { ignores_created: true, ..ops(vec![op, put(A, b"last", 0), get(P)]) };
+        let attempt = fixture.prepared(write);
+        fixture.cluster.now_ms += TTL_MS;
+        assert_eq!(fixture.cluster.commit_attempt(&attempt).0.code(), code);
     }
 }

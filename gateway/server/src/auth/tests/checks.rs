@@ -102,7 +102,7 @@ fn operations(key: &'static str) -> Vec<(Op, bool, bool)> {
 #[test]
 fn operation_that_reveals_a_value_needs_read_permission_also_in_either_branch() {
     let access = secure();
-    let txn = |then_ops, else_ops| Op { kind: Some(Kind::Txn(Txn { then_ops, else_ops, compares: vec![] })) };
+    let txn = |then_ops, else_ops| Op { kind: Some(Kind::Txn(Txn { then_ops, else_ops, ..Txn::default() })) };
     for (name, may_read, may_write) in
         [("reader", true, false), ("writer", false, true), ("both", true, true)]
     {
