@@ -9,7 +9,7 @@ use std::time::Duration;
 use flotilla_proto::kv_v1::{Contender, Holder, ReserveRequest, ReserveResponse};
 use flotilla_types::limits::OTHER_USER_WAIT_MAX;
 use flotilla_types::{Bytes, ShardId};
-use futures::future::{BoxFuture, join_all};
+use futures::future::{BoxFuture, join, join_all};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
@@ -21,14 +21,16 @@ use crate::retry_loop::{RetryableRequest, call_with_retry, rpc};
 
 /// How long an unreachable node may delay the next attempt.
 const RELEASE_WAIT_MAX: Duration = Duration::from_millis(500);
+/// How often holds are aligned. A leader that has waited long for its clock holds its keys anew.
+const ALIGNMENTS_MAX: usize = 2;
 
 /// The reservations of one holder. Dropping it releases them in the background. Only a node may use it.
 pub struct Reserver {
     client: Client,
     holder: Holder,
     latest_ms: Arc<AtomicU64>,
-    /// The latest time at which a key was held since the holds were last aligned, or 0.
-    held_at_ms: AtomicU64,
+    /// The times at which groups have held keys since the holds were last aligned.
+    held_at_ms: Mutex<BTreeSet<u64>>,
     /// The nodes that may have a reservation.
     addresses: Mutex<BTreeSet<Arc<str>>>,
     /// Since when it has reserved keys that its user may not write.
@@ -46,7 +48,7 @@ impl Reserver {
             client,
             holder,
             latest_ms,
-            held_at_ms: AtomicU64::new(0),
+            held_at_ms: Mutex::default(),
             addresses: Mutex::default(),
             uses_quota_since: Mutex::default(),
         }
@@ -58,13 +60,39 @@ impl Reserver {
         self
     }
 
-    /// Brings `keys` to one time if they have just been held, which each shard does at its own time.
-    pub async fn align_holds(&self, keys: Vec<Bytes>, deadline: Instant) {
-        let advance_to_ms = self.held_at_ms.swap(0, Ordering::Relaxed);
-        if advance_to_ms != 0 && keys.len() > 1 {
-            // This reserves nothing, so it must not count against the quota.
-            let terms = ReserveRequest { advance_to_ms, may_write: true, ..ReserveRequest::default() };
-            self.reserve(keys, terms, deadline).await;
+    /// Reserves the keys of work that began at `started`: those that its user may write, and the `others`.
+    /// With `pauses_clock`, it also holds their expiry, all at one time.
+    pub async fn acquire(
+        &self,
+        writable: &[Bytes],
+        others: &[Bytes],
+        started: Instant,
+        pauses_clock: bool,
+        deadline: Instant,
+    ) {
+        let reserve_all = |advance_to_ms: u64, skew_ms: u64| {
+            // This is enough to wait for the slowest clock and to repeat all earlier attempts, so no task
+            // needs to renew the lease.
+            let work = started.elapsed() + Duration::from_millis(skew_ms);
+            let lease_ms = u32::try_from(2 * work.as_millis()).unwrap_or(u32::MAX);
+            let terms = ReserveRequest { lease_ms, pauses_clock, advance_to_ms, ..ReserveRequest::default() };
+            join(
+                self.reserve(
+                    writable.to_vec(),
+                    ReserveRequest { may_write: true, ..terms.clone() },
+                    deadline,
+                ),
+                self.reserve(others.to_vec(), terms, deadline),
+            )
+        };
+        reserve_all(0, 0).await;
+        for _ in 0..ALIGNMENTS_MAX {
+            // Each shard has held its keys at its own time.
+            let times = take(&mut *self.held_at_ms.lock());
+            let (Some(&earliest_ms), Some(&latest_ms)) = (times.first(), times.last()) else { return };
+            if writable.len() + others.len() > 1 {
+                reserve_all(latest_ms, latest_ms - earliest_ms).await;
+            }
         }
     }
 
@@ -171,12 +199,18 @@ impl<'a> ReserveCall<'a> {
             let view = client.context().topology.view();
             let mut omitted = BTreeMap::<ShardId, Vec<Bytes>>::new();
             let Some(shard) = self.keys.first().and_then(|key| view.shard(key)) else { return omitted };
-            let options = CallOptions { limit: deadline, ..client.call_options(shard, deadline) };
+            let mut options = CallOptions { limit: deadline, ..client.call_options(shard, deadline) };
+            if self.terms.advance_to_ms != 0 {
+                // The leader may have to wait for its clock.
+                options.attempt_timeout += Duration::from_millis(self.terms.lease_ms.into());
+            }
             let Ok(response) = call_with_retry(client.context(), &self, options).await else {
                 return omitted;
             };
             self.reserver.latest_ms.fetch_max(response.latest_ms, Ordering::Relaxed);
-            self.reserver.held_at_ms.fetch_max(response.held_at_ms, Ordering::Relaxed);
+            if response.held_at_ms != 0 {
+                self.reserver.held_at_ms.lock().insert(response.held_at_ms);
+            }
             for key in &self.keys {
                 if let Some(shard) = view.shard(key)
                     && response.omitted_shards.binary_search(&shard.get()).is_ok()

@@ -5,9 +5,8 @@
 use bytes::Bytes;
 use flotilla_client::{Code, Op, Reply, Reserver};
 use flotilla_proto::kv_v1::op::Kind;
-use flotilla_proto::kv_v1::{Get, ReserveRequest, Txn};
+use flotilla_proto::kv_v1::{Get, Txn};
 use flotilla_proto::v1::GetRequest;
-use futures::future::join;
 use futures::stream::{self, BoxStream, StreamExt};
 use tokio::time::Instant;
 
@@ -37,16 +36,10 @@ impl KeyReservation {
     /// times out halfway to `deadline`, so that the following load has time to report an unavailable group.
     pub async fn acquire(&mut self, keys: Vec<Bytes>, deadline: Instant) {
         let now = Instant::now();
-        // This is enough to repeat all earlier attempts, so no task needs to renew the lease.
-        let lease_ms = u32::try_from(2 * self.started.elapsed().as_millis()).unwrap_or(u32::MAX);
         let deadline = now + deadline.saturating_duration_since(now) / 2;
-        let terms = ReserveRequest { lease_ms, pauses_clock: self.pauses_clock, ..ReserveRequest::default() };
-        let (writable, others): (Vec<_>, Vec<_>) =
-            keys.iter().cloned().partition(|key| self.call.caller.may_write(key));
-        let writable =
-            self.reserver.reserve(writable, ReserveRequest { may_write: true, ..terms.clone() }, deadline);
-        join(writable, self.reserver.reserve(others, terms, deadline)).await;
-        self.reserver.align_holds(keys, deadline).await;
+        let (writable, others): (Vec<Bytes>, Vec<Bytes>) =
+            keys.into_iter().partition(|key| self.call.caller.may_write(key));
+        self.reserver.acquire(&writable, &others, self.started, self.pauses_clock, deadline).await;
     }
 
     /// Prepares another attempt, which must acquire its keys again. See [`Reserver::back_off`].

@@ -39,8 +39,8 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use self::pause::Pause;
 pub(super) use self::pause::end_holds;
+use self::pause::{Keys, Pause};
 use self::quotas::DelayQuotas;
 use super::REQUEST_BYTES_MIN;
 use super::command_handler::{CommandHandler, RoutedCommand, timeout};
@@ -296,7 +296,7 @@ impl Reservations {
         request: &ReserveRequest,
     ) -> Result<Vec<Bytes>, Reply> {
         let waiter = Waiter::new(&request.contender);
-        let duration = Duration::from_millis(request.lease_ms.into()).clamp(LEASE_MIN, LEASE_MAX);
+        let duration = lease_duration(request);
         self.enqueue(pools, holder, request);
         loop {
             let now = Instant::now();
@@ -377,6 +377,10 @@ impl Reservations {
     }
 }
 
+fn lease_duration(request: &ReserveRequest) -> Duration {
+    Duration::from_millis(request.lease_ms.into()).clamp(LEASE_MIN, LEASE_MAX)
+}
+
 impl RoutedCommand {
     /// Returns what a participant needs to decide whether this request must wait for a reservation.
     pub fn contender(&self) -> Contender {
@@ -398,8 +402,9 @@ impl CommandHandler {
         }
         let group = self.group(gid)?;
         let omitted_shards = self.retain_served(&group, &mut request.keys)?;
-        if request.advance_to_ms != 0 {
-            Box::pin(pause::advance_holds(&group, holder, request)).await;
+        if request.advance_to_ms != 0
+            && Box::pin(self.txns.reservations().advance_holds(&group, holder, &request)).await == Keys::Kept
+        {
             return Ok(ReserveResponse { omitted_shards, ..ReserveResponse::default() });
         }
         let scope = Scope::of(&request);

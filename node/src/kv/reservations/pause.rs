@@ -15,10 +15,22 @@ use flotilla_types::GroupId;
 use tokio::time::{Duration, Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::{Blocker, Reservations, Table, Waiter, key_reserved};
+use super::{Blocker, Reservations, Table, Waiter, key_reserved, lease_duration};
+use crate::kv::command_handler::timeout;
 
-/// How long a leader waits for its clock to reach the time at which another group holds keys.
-const CLOCK_WAIT_MAX: Duration = Duration::from_secs(1);
+/// How long a leader waits for its clock to reach the time at which another group holds keys. The longest
+/// lease in that group must cover this wait and the commit.
+const CLOCK_WAIT_MAX: Duration = Duration::from_secs(5);
+/// The longest such wait during which it keeps the holder's keys from their writers, who may renew them.
+const RESERVED_WAIT_MAX: Duration = Duration::from_millis(250);
+
+/// What has become of a holder's keys while the leader waited for its clock.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Keys {
+    Kept,
+    /// They must be reserved and held again.
+    Released,
+}
 
 /// The pause of one holder in one group. It lasts as long as the holder's lease.
 #[derive(Clone, Copy)]
@@ -118,23 +130,50 @@ impl Reservations {
             granted_at.is_some() && pause.is_some_and(|pause| pause.started_at < waiter.arrived_at)
         })
     }
-}
 
-/// Advances the holds on the request's keys. It waits for the leader's clock, so that no key expires early.
-pub(super) async fn advance_holds(group: &Group<ShardKv>, holder: Holder, request: ReserveRequest) {
-    let ReserveRequest { keys, advance_to_ms: now_ms, .. } = request;
-    let started = Instant::now();
-    loop {
-        let lag = Duration::from_millis(now_ms.saturating_sub(group.command_timestamp().await));
-        if lag.is_zero() {
-            break;
+    /// Renews the lease of `holder`, and advances its holds on the request's keys. It waits for the leader's
+    /// clock, so that no key expires early, and gives up at once if that would take too long.
+    pub(super) async fn advance_holds(
+        &self,
+        group: &Group<ShardKv>,
+        holder: Holder,
+        request: &ReserveRequest,
+    ) -> Keys {
+        let now_ms = request.advance_to_ms;
+        let started = Instant::now();
+        let wait_max = timeout(request.contender.timeout_ms).min(CLOCK_WAIT_MAX);
+        self.renew(holder, started + lease_duration(request));
+        let mut outcome = Keys::Kept;
+        loop {
+            let lag = Duration::from_millis(now_ms.saturating_sub(group.command_timestamp().await));
+            if lag.is_zero() {
+                break;
+            }
+            if started.elapsed() + lag > wait_max {
+                return outcome;
+            }
+            if lag > RESERVED_WAIT_MAX {
+                self.release(holder);
+                outcome = Keys::Released;
+            }
+            sleep(lag).await;
         }
-        if started.elapsed() + lag > CLOCK_WAIT_MAX {
-            return;
+        if outcome == Keys::Kept {
+            let keys = request.keys.clone();
+            propose_hold(
+                group,
+                HoldExpiry { holder: holder.nonce, keys, now_ms, account: 0, advances: true },
+            )
+            .await;
         }
-        sleep(lag).await;
+        outcome
     }
-    propose_hold(group, HoldExpiry { holder: holder.nonce, keys, now_ms, account: 0, advances: true }).await;
+
+    fn renew(&self, holder: Holder, expires_at: Instant) {
+        if let Some(lease) = self.table.lock().leases.get_mut(&holder) {
+            lease.expires_at = lease.expires_at.max(expires_at);
+        }
+    }
 }
 
 // Returns the time in the reply. A failure costs at most another conflict.

@@ -3,10 +3,9 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use flotilla_proto::kv_v1::Reply;
 use flotilla_proto::kv_v1::op::Kind;
-use flotilla_proto::kv_v1::{Reply, ReserveRequest};
 use flotilla_shardkv::is_expiry_conflict;
-use futures::future::join;
 use tokio::time::Instant;
 
 use super::written_keys;
@@ -37,21 +36,14 @@ impl CommandHandler {
         let mut held = RoutedCommand { holder: Some(reserver.holder()), ..routed.clone() };
         let written: BTreeSet<Bytes> = written_keys(&routed.op).cloned().collect();
         let (written, read): (Vec<Bytes>, Vec<Bytes>) =
-            keys.iter().cloned().partition(|key| written.contains(key));
+            keys.into_iter().partition(|key| written.contains(key));
         let deadline = routed.time_at(7);
         for _ in 0..HELD_ATTEMPTS_MAX {
             if !is_expiry_conflict(&reply) || Instant::now() >= deadline {
                 break;
             }
-            let lease_ms = routed.contender().age_ms.saturating_mul(2);
-            let terms = ReserveRequest { lease_ms, pauses_clock: true, ..ReserveRequest::default() };
-            let writable = reserver.reserve(
-                written.clone(),
-                ReserveRequest { may_write: true, ..terms.clone() },
-                deadline,
-            );
-            join(writable, reserver.reserve(read.clone(), terms, deadline)).await;
-            reserver.align_holds(keys.clone(), deadline).await;
+            let pauses_clock = true;
+            reserver.acquire(&written, &read, routed.received_at, pauses_clock, deadline).await;
             reply = Box::pin(self.execute_with_retry(&mut held)).await;
         }
         reply

@@ -260,3 +260,50 @@ fn script_does_not_see_a_held_key_outlive_one_with_the_same_deadline() {
         assert_eq!(reply, ":1\r\n");
     });
 }
+
+/// Sends `command` and expects a reply that starts with `expected`. Its key `FAST` keeps expiring in a group
+/// whose clock is `skew_ms` ahead. Its key `SLOW` is in the other group, and must always be renewed in time.
+fn check_with_skew(skew_ms: i64, command: &str, expected: &str) {
+    const TTL: Duration = Duration::from_secs(1);
+    let [fast, slow] = [0, 1].map(|shard| key_in_shard("skew", shard, 2));
+    let command = format!("{command}\r\n").replace("FAST", &fast).replace("SLOW", &slow);
+    simulate(async |world, client| {
+        world.host(client.config().owner(ShardId(0)).get()).clock.jump(skew_ms);
+        let is_done = Cell::new(false);
+        let expire = async {
+            while !is_done.get() {
+                // This may time out while the key is held.
+                drop(client.put_with_ttl(fast.clone(), "", TTL / 100).await);
+                sleep(TTL / 10).await;
+            }
+        };
+        let renew = async {
+            while !is_done.get() {
+                let renewal = Box::pin(client.put_with_ttl(slow.clone(), "", TTL));
+                timeout(TTL * 8 / 10, renewal).await.expect("a renewal in time").expect("a put");
+                sleep(TTL / 10).await;
+            }
+        };
+        let mut reply = String::new();
+        let request = async {
+            sleep(TTL).await;
+            let mut socket =
+                BufReader::new(world.clone().connect_redis(3, address(3)).await.expect("a connection"));
+            socket.write_all(command.as_bytes()).await.expect("a write");
+            socket.read_line(&mut reply).await.expect("a reply");
+            is_done.set(true);
+        };
+        Box::pin(join(join(expire, renew), request)).await;
+        assert!(reply.starts_with(expected), "{reply}");
+    });
+}
+
+#[test]
+fn overwrite_of_expiring_keys_succeeds_with_more_skew_than_a_leader_waits_for() {
+    check_with_skew(9000, "MSET FAST 1 SLOW 1", "+OK");
+}
+
+#[test]
+fn read_waits_for_the_slower_clock_and_lets_its_key_be_renewed() {
+    check_with_skew(3000, "MGET FAST SLOW", "*2");
+}
