@@ -206,6 +206,9 @@ fn listing_and_counting_wait_while_a_freeze_keeps_some_keys_of_one_deadline_aliv
             assert!(reply.starts_with("-TRYAGAIN a backup's freeze"), "{reply}");
         }
 
+        // That error closes a connection.
+        let mut lister = Connection::open(&world, 1).await;
+        let mut counter = Connection::open(&world, 1).await;
         let thaw = async {
             sleep(Duration::from_secs(1)).await;
             send_freeze_step(&world, Step::Thaw(Thaw { freeze: 1 })).await;
