@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use flotilla_client::{Code, Op, Reply, Reserver};
 use flotilla_proto::kv_v1::op::Kind;
-use flotilla_proto::kv_v1::{Get, Txn};
+use flotilla_proto::kv_v1::{Get, ReserveRequest, Txn};
 use flotilla_proto::v1::GetRequest;
 use futures::stream::{self, BoxStream, StreamExt};
 use tokio::time::Instant;
@@ -53,6 +53,21 @@ impl KeyReservation {
     /// Keeps the keys that are acquired from now on from expiring. That can delay their readers too.
     pub fn pause_clocks(&mut self) {
         self.pauses_clock = true;
+    }
+
+    /// Lets those of the held `keys` expire that are due by the Unix time `time_ms`, and renews their leases.
+    /// Each leader first waits for its clock to get there.
+    pub async fn advance_holds(&self, keys: Vec<Bytes>, time_ms: u64, deadline: Instant) {
+        if self.pauses_clock {
+            let terms = ReserveRequest {
+                lease_ms: u32::try_from(2 * self.started.elapsed().as_millis()).unwrap_or(u32::MAX),
+                may_write: keys.iter().all(|key| self.call.caller.may_write(key)),
+                pauses_clock: true,
+                advance_to_ms: time_ms,
+                ..ReserveRequest::default()
+            };
+            self.reserver.reserve(keys, terms, deadline).await;
+        }
     }
 
     /// Returns the call for the holder's loads and commits, which do not wait for this reservation.

@@ -27,6 +27,7 @@ mod error;
 mod executor;
 mod expiry;
 mod float;
+mod forecast;
 mod group_commit;
 mod keys;
 mod metrics;

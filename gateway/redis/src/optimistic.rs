@@ -13,7 +13,7 @@
 //! writers wait. If conflicts go on, the batches are halved. A single batch whose keys keep expiring pauses
 //! their clocks. A reservation may be lost at any time, and only the comparisons decide correctness. Other
 //! users wait only briefly for a key that the caller may not write, so slow work can lose to them until its
-//! deadline.
+//! deadline. A script that needs other keys as time passes runs on a [`Forecast`].
 //!
 //! Work that writes nothing only needs its keys to be as loaded at one instant, which may precede its last
 //! run. Its retries therefore load atomically, and validate further keys as soon as they are loaded.
@@ -23,6 +23,7 @@
 
 use std::mem::take;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_client::{Code, Reply};
@@ -30,10 +31,11 @@ use flotilla_gateway::{Call, Error, KeyReservation, Reason, TIMEOUT_DEFAULT};
 use flotilla_proto::kv_v1::op::{Get, Kind};
 use flotilla_server::quota::Reservation;
 use futures::StreamExt;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::batch::{self, AtomicBatch, BatchOutcome};
 use super::executor::{Executor, contended, is_worth_splitting, may_be_caused_by_one_part, txn};
+use super::forecast::Forecast;
 use super::overlay::{Need, Overlay};
 
 /// The runs after which an attempt halves its batches with each further run. A script that finds its keys one
@@ -45,6 +47,15 @@ const VALIDATED_RUNS_MAX: usize = 4;
 const SHARED_CONFLICTS_MAX: usize = 2;
 /// The attempts that a batch loses to expiry before it pauses clocks, which delays the readers of its keys.
 const EXPIRIES_BEFORE_PAUSE: usize = 2;
+/// The attempts that a script loses to expiry before it runs on a forecast, if it keeps finding new keys.
+const EXPIRIES_BEFORE_FORECAST: usize = 4;
+/// The runs of an attempt after which a script that reads the time and still finds new keys does so too.
+const RUNS_BEFORE_FORECAST: usize = 8;
+/// The loads and runs for which a forecast leaves time at least.
+const LEAD_ROUNDS: u32 = 4;
+/// The bounds of how far a forecast looks ahead. The writers of its keys wait that long.
+const LEAD_MIN: Duration = Duration::from_millis(10);
+const LEAD_MAX: Duration = Duration::from_secs(2);
 
 /// The attempts of batches that share an overlay and a commit.
 pub(super) struct Execution<'a> {
@@ -65,6 +76,10 @@ pub(super) struct Execution<'a> {
     expiries: usize,
     /// Whether the previous attempt wrote nothing, although its commands may write.
     was_read_only: bool,
+    /// The runs of the current attempt.
+    runs: usize,
+    /// How long the latest run that found new keys took, with their load. `None` if this attempt had none.
+    round_time: Option<Duration>,
 }
 
 impl<'a> Execution<'a> {
@@ -82,6 +97,8 @@ impl<'a> Execution<'a> {
             conflicts: 0,
             expiries: 0,
             was_read_only: false,
+            runs: 0,
+            round_time: None,
         }
     }
 
@@ -116,7 +133,7 @@ impl<'a> Execution<'a> {
                         self.reserve_keys();
                     }
                     self.pause_clocks_if_keys_keep_expiring(started);
-                    let mut overlay = self.overlay.for_retry();
+                    let mut overlay = self.overlay.for_retry(self.next_forecast());
                     if self.expiries >= EXPIRIES_BEFORE_PAUSE {
                         // The commit needs these at the same time as the others, so they must be held too.
                         overlay.prefetch(self.overlay.written_keys(), Need::Metadata);
@@ -147,6 +164,27 @@ impl<'a> Execution<'a> {
         }
     }
 
+    /// Returns the forecast for the attempt after a failed one, if it needs one.
+    fn next_forecast(&self) -> Option<Forecast> {
+        let previous = self.overlay.forecast().map(Forecast::next_lead);
+        let lead = (self.round_time? * LEAD_ROUNDS).max(previous.unwrap_or_default());
+        // The leases last for twice the time that the work has taken.
+        let time_left = self.deadline.saturating_duration_since(Instant::now());
+        let lead = lead.min(self.started.elapsed()).min(time_left).clamp(LEAD_MIN, LEAD_MAX);
+        let is_needed =
+            previous.is_some() || self.expiries >= EXPIRIES_BEFORE_FORECAST || self.is_behind_time();
+        is_needed.then(|| Forecast::new(lead))
+    }
+
+    /// Returns whether the only batch reads the time, and has not found the keys for that time soon enough.
+    fn is_behind_time(&self) -> bool {
+        let keeps_finding_keys =
+            self.runs >= RUNS_BEFORE_FORECAST && self.overlay.may_guess() && !self.overlay.is_run_valid();
+        self.batches.len() == 1
+            && self.overlay.has_observed_time()
+            && self.overlay.forecast().map_or(keeps_finding_keys, Forecast::is_late)
+    }
+
     /// Makes one attempt. Returns `None` after a conflict.
     async fn attempt(&mut self) -> Result<Option<Vec<BatchOutcome>>, Error> {
         match self.run_and_commit().await {
@@ -170,20 +208,24 @@ impl<'a> Execution<'a> {
     }
 
     async fn run_and_commit(&mut self) -> Result<Option<Vec<BatchOutcome>>, Error> {
-        let outcomes = self.run().await?;
+        let Some(outcomes) = self.run().await? else { return Ok(None) };
         self.batches = &self.batches[..outcomes.len()];
         Ok(self.commit().await?.then_some(outcomes))
     }
 
-    /// Loads keys and runs the batches until a run is complete and its guesses are right.
-    async fn run(&mut self) -> Result<Vec<BatchOutcome>, Error> {
+    /// Loads keys and runs the batches until a run is complete and its guesses are right. Returns `None` if
+    /// the attempt must be aborted.
+    async fn run(&mut self) -> Result<Option<Vec<BatchOutcome>>, Error> {
         for action in batch::actions(self.batches).filter(|action| action.script.is_some()) {
             self.overlay.prefetch(action.request.keys(), Need::Value);
         }
         let mut deadline = Instant::now() + TIMEOUT_DEFAULT;
         let mut outcomes = None;
-        let mut runs = 0;
+        let mut run_started: Option<Instant> = None;
+        self.runs = 0;
+        self.round_time = None;
         loop {
+            let has_found_keys = self.overlay.has_missing_keys();
             let started = Instant::now();
             match Box::pin(self.load()).await {
                 // The time that large values take to arrive does not count.
@@ -195,20 +237,28 @@ impl<'a> Execution<'a> {
                 }
                 Err(error) => return Err(error),
             }
+            if has_found_keys {
+                self.round_time = run_started.as_ref().map(Instant::elapsed);
+            }
+            if self.is_behind_time() {
+                return Ok(None);
+            }
             if let Some(outcomes) = outcomes.take().filter(|_| self.overlay.is_run_valid()) {
-                return Ok(outcomes);
+                return Ok(Some(outcomes));
             }
             // A failure decides nothing, because the next run may not need the same keys.
-            if (1..=VALIDATED_RUNS_MAX).contains(&runs)
+            if (1..=VALIDATED_RUNS_MAX).contains(&self.runs)
+                && self.overlay.forecast().is_none()
                 && self.only_reads()
                 && matches!(self.commit().await, Ok(true))
             {
                 self.overlay.mark_validated();
             }
-            runs += 1;
-            if runs > SHARED_RUNS_MAX {
+            self.runs += 1;
+            if self.runs > SHARED_RUNS_MAX {
                 self.halve();
             }
+            run_started = Some(Instant::now());
             let overlay = take(&mut self.overlay);
             (self.overlay, outcomes) = self.executor.run_batches(overlay, self.batches, deadline).await?;
         }
@@ -255,7 +305,13 @@ impl<'a> Execution<'a> {
     }
 
     /// Adds the results of one atomic read to the overlay, and returns the size of the values that it keeps.
-    fn add(&mut self, gets: Vec<((Bytes, Need), Reply)>) -> Result<usize, Error> {
+    fn add(&mut self, mut gets: Vec<((Bytes, Need), Reply)>) -> Result<usize, Error> {
+        if let Some(forecast) = self.overlay.forecast_mut() {
+            let now_ms = self.executor.now_ms();
+            for (_, reply) in &mut gets {
+                forecast.apply(reply, now_ms);
+            }
+        }
         let bytes = self.overlay.load(gets)?;
         self.memory.extend(self.first.call.quota.reserve(bytes));
         Ok(bytes)
@@ -264,8 +320,34 @@ impl<'a> Execution<'a> {
     /// Commits the overlay, and returns whether its comparisons held. This has a time limit of its own,
     /// because running out of time would leave its outcome unknown.
     async fn commit(&self) -> Result<bool, Error> {
+        if let Some(forecast) = self.overlay.forecast()
+            && !Box::pin(self.wait_for(forecast)).await
+        {
+            return Ok(false);
+        }
         let Some(txn) = self.overlay.to_txn(&self.first.watches) else { return Ok(true) };
         Ok(self.executor.send_txn(self.call(), txn).await?.code() == Code::Ok)
+    }
+
+    /// Waits for the time of `forecast`, and advances the holds to it. Returns false if the clock went back.
+    async fn wait_for(&self, forecast: &Forecast) -> bool {
+        loop {
+            let remaining = forecast.remaining(self.executor.now_ms());
+            if remaining.is_zero() {
+                break;
+            }
+            if remaining > forecast.lead() {
+                return false;
+            }
+            sleep(remaining).await;
+        }
+        if let Some(reservation) = &self.reservation
+            && let Some(time_ms) = forecast.shard_time_ms()
+        {
+            let keys: Vec<Bytes> = self.overlay.loaded_keys().cloned().collect();
+            reservation.advance_holds(keys, time_ms, self.deadline).await;
+        }
+        true
     }
 
     fn call(&self) -> &Call {

@@ -28,6 +28,7 @@ use flotilla_types::limits::{TXN_BYTES_MAX, TXN_KEYS_MAX};
 use super::command::{Handler, Request};
 use super::error;
 use super::expiry::{self, Expiry};
+use super::forecast::Forecast;
 use super::readahead::Readahead;
 use super::value::Value;
 
@@ -117,6 +118,7 @@ pub(super) struct Overlay {
     reads: usize,
     missing: HashMap<Bytes, Need>,
     readahead: Readahead,
+    forecast: Option<Forecast>,
     /// Whether a run has begun, has guessed no value, and no load has contradicted its guesses.
     is_run_valid: bool,
     observed: HashMap<Bytes, (Need, Observed)>,
@@ -343,9 +345,25 @@ impl Overlay {
     }
 
     /// Returns an empty overlay whose first load has the keys that this one has observed.
-    pub fn for_retry(&self) -> Self {
+    pub fn for_retry(&self, forecast: Option<Forecast>) -> Self {
         let missing = self.observed.iter().map(|(key, (need, _))| (key.clone(), *need)).collect();
-        Self { missing, ..Self::new(self.now_ms) }
+        Self { missing, forecast, ..Self::new(self.now_ms) }
+    }
+
+    pub fn forecast(&self) -> Option<&Forecast> {
+        self.forecast.as_ref()
+    }
+
+    pub fn forecast_mut(&mut self) -> Option<&mut Forecast> {
+        self.forecast.as_mut()
+    }
+
+    pub fn has_observed_time(&self) -> bool {
+        self.has_observed_time
+    }
+
+    pub fn loaded_keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.loaded.keys()
     }
 
     pub fn written_keys(&self) -> impl Iterator<Item = &Bytes> {
@@ -358,8 +376,11 @@ impl Overlay {
 
     /// Discards the writes and observations of the previous run. The time advances to `now_ms` unless that
     /// run's guesses were right, so a script that derives keys from the time asks for the same ones again.
+    /// With a forecast, all runs have its time.
     pub fn begin_run(&mut self, now_ms: u64) {
-        if !self.is_run_valid {
+        if let Some(forecast) = &mut self.forecast {
+            self.now_ms = forecast.time_ms(now_ms);
+        } else if !self.is_run_valid {
             self.now_ms = now_ms;
         }
         // Wrong guesses can lead each run to other keys.
@@ -476,14 +497,17 @@ impl Overlay {
         let observed =
             || self.observed.iter().filter_map(|(key, (_, how))| Some((key, *how, self.loaded.get(key)?)));
         let first_read = observed().next().map(|(.., loaded)| loaded.read);
-        let is_one_read = observed().all(|(.., loaded)| Some(loaded.read) == first_read);
+        // No read has seen the state of a forecast.
+        let is_as_read = self.forecast.is_none();
+        let is_one_read = is_as_read && observed().all(|(.., loaded)| Some(loaded.read) == first_read);
         let is_validated =
             observed().all(|(key, how, _)| self.validated.get(key).is_some_and(|(_, held)| how <= *held));
         if self.writes.is_empty() && watches.is_empty() && (is_one_read || is_validated) {
             return None;
         }
         // A key that has not changed since `WATCH` has not changed since it was loaded either.
-        let watched: HashSet<&Bytes> = watches.iter().map(|watch| &watch.key).collect();
+        let watched: HashSet<&Bytes> =
+            watches.iter().filter(|_| is_as_read).map(|watch| &watch.key).collect();
         let compares = observed().filter(|(key, ..)| !watched.contains(*key)).map(|(key, how, loaded)| {
             let condition = match (how, loaded.metadata.is_some()) {
                 (Observed::Version, true) => Condition::Version(loaded.version),
@@ -545,6 +569,23 @@ mod tests {
         overlay.mark_validated();
         overlay.load(get(&keys[1])).unwrap();
         assert!(overlay.to_txn(&[]).is_some());
+    }
+
+    #[test]
+    fn forecast_expiry_is_compared_even_after_one_read_or_a_watch() {
+        let key = Bytes::from("a");
+        let mut forecast = Forecast::new(Duration::from_millis(50));
+        let mut reply = Reply { value: Some(key.clone()), expires_at_ms: 9050, ttl_ms: 50, ..Reply::ok() };
+        forecast.apply(&mut reply, 1000);
+        let mut overlay = Overlay::new(0).for_retry(Some(forecast));
+        overlay.load([((key.clone(), Need::Value), reply)]).unwrap();
+        overlay.begin_run(1010);
+        assert_eq!(overlay.observe_time(), 1050);
+        assert!(!overlay.exists(&key).unwrap());
+        let absent = Compare { key: key.clone(), condition: Some(Condition::Exists(false)) };
+        let watch = Compare { key, condition: Some(Condition::Version(1)) };
+        assert!(overlay.to_txn(&[]).unwrap().compares.contains(&absent));
+        assert!(overlay.to_txn(&[watch]).unwrap().compares.contains(&absent));
     }
 
     #[test]

@@ -241,9 +241,10 @@ fn script_commits_although_each_attempt_reads_another_absent_key() {
 
 #[test]
 fn script_does_not_see_a_held_key_outlive_one_with_the_same_deadline() {
-    const KEYS: u64 = 300;
+    const KEYS: u64 = 2000;
     const FIND_TWIN: &str = "for _, key in ipairs(KEYS) do if redis.call('exists', key) == 1 then \
-        return redis.call('incrby', '{t}n', redis.call('exists', key .. 'twin')) end end return 1";
+        return redis.call('incrby', '{t}n', redis.call('exists', key .. 'twin')) end end \
+        return redis.error_reply('starved until all keys had expired')";
     simulate(async |world, client| {
         let keys: Vec<_> = (1..=KEYS).map(|index| format!("{{t}}{index}")).collect();
         let puts =
@@ -258,6 +259,29 @@ fn script_does_not_see_a_held_key_outlive_one_with_the_same_deadline() {
         let mut reply = String::new();
         socket.read_line(&mut reply).await.expect("a reply");
         assert_eq!(reply, ":1\r\n");
+    });
+}
+
+#[test]
+fn script_commits_although_it_chooses_expiring_keys_by_the_time() {
+    const NOW: &str =
+        "local time = redis.call('time') local now = time[1] * 1000 + math.floor(time[2] / 1000)";
+    const FILL: &str =
+        "for at = now + 1, now + 2000 do redis.call('set', 'k' .. at, '', 'pxat', at) end return 1";
+    const READ: &str = "local last = 0 for at = now - 50, now + 50 do \
+        local exists = redis.call('exists', 'k' .. at) \
+        if exists < last then return redis.error_reply('torn or starved') end last = exists end \
+        return redis.call('incrby', 'n', last)";
+    simulate(async |world, _| {
+        let mut socket =
+            BufReader::new(world.clone().connect_redis(3, address(3)).await.expect("a connection"));
+        for script in [FILL, READ] {
+            let command = format!("EVAL \"{NOW} {script}\" 0\r\n");
+            socket.write_all(command.as_bytes()).await.expect("a write");
+            let mut reply = String::new();
+            socket.read_line(&mut reply).await.expect("a reply");
+            assert_eq!(reply, ":1\r\n", "{script}");
+        }
     });
 }
 
