@@ -21,8 +21,10 @@ use crate::retry_loop::{RetryableRequest, call_with_retry, rpc};
 
 /// How long an unreachable node may delay the next attempt.
 const RELEASE_WAIT_MAX: Duration = Duration::from_millis(500);
-/// How often holds are aligned. A leader that has waited long for its clock holds its keys anew.
+/// How often holds are aligned. A leader that has waited long for its clock holds its keys again.
 const ALIGNMENTS_MAX: usize = 2;
+/// How long an alignment may wait for a clock before the keys that are about to expire are released.
+const RENEWAL_DELAY_MAX: Duration = Duration::from_millis(250);
 
 /// The reservations of one holder. Dropping it releases them in the background. Only a node may use it.
 pub struct Reserver {
@@ -70,10 +72,10 @@ impl Reserver {
         pauses_clock: bool,
         deadline: Instant,
     ) {
-        let reserve_all = |advance_to_ms: u64, skew_ms: u64| {
+        let reserve_all = |advance_to_ms: u64, skew: Duration, pauses_clock: bool| {
             // This is enough to wait for the slowest clock and to repeat all earlier attempts, so no task
             // needs to renew the lease.
-            let work = started.elapsed() + Duration::from_millis(skew_ms);
+            let work = started.elapsed() + skew;
             let lease_ms = u32::try_from(2 * work.as_millis()).unwrap_or(u32::MAX);
             let terms = ReserveRequest { lease_ms, pauses_clock, advance_to_ms, ..ReserveRequest::default() };
             join(
@@ -85,13 +87,20 @@ impl Reserver {
                 self.reserve(others.to_vec(), terms, deadline),
             )
         };
-        reserve_all(0, 0).await;
+        reserve_all(0, Duration::ZERO, pauses_clock).await;
         for _ in 0..ALIGNMENTS_MAX {
             // Each shard has held its keys at its own time.
             let times = take(&mut *self.held_at_ms.lock());
             let (Some(&earliest_ms), Some(&latest_ms)) = (times.first(), times.last()) else { return };
             if writable.len() + others.len() > 1 {
-                reserve_all(latest_ms, latest_ms - earliest_ms).await;
+                let skew = Duration::from_millis(latest_ms - earliest_ms);
+                let mut alignment = Box::pin(reserve_all(latest_ms, skew, true));
+                if skew <= RENEWAL_DELAY_MAX {
+                    alignment.await;
+                } else if timeout(RENEWAL_DELAY_MAX, &mut alignment).await.is_err() {
+                    let release_expiring_keys = reserve_all(latest_ms, skew, false);
+                    join(alignment, release_expiring_keys).await;
+                }
             }
         }
     }

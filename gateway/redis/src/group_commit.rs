@@ -11,19 +11,21 @@
 //! * If a commit exceeds a limit, it is halved until the batch at fault fails alone.
 //! * If the outcome of a commit is unknown, it is unknown for every batch in it.
 //! * Each account has its own claims, so that no user queues behind the scripts of another.
-//! * While commits fail, each set of groups has its own claims, so that windows which need an unavailable
-//!   group do not keep failing the others.
+//! * While commits fail or stall, each set of groups has its own claims, so that windows which need an
+//!   unavailable group, or wait for a slower clock, do not keep failing or delaying the others.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
+use std::mem::take;
+use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use flotilla_gateway::{Error, Reason};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::batch::{self, AtomicBatch, BatchOutcome};
 use super::executor::{Executor, contended};
@@ -39,8 +41,10 @@ const QUEUE_WINDOWS_MAX: usize = 16 * 1024;
 const CONFLICT_MEMORY: Duration = Duration::from_secs(1);
 /// The number of claims whose latest conflict is remembered.
 const CONFLICT_SLOTS: u64 = 4096;
-/// For how long after a group was unavailable only windows on the same groups share a queue.
+/// For how long after an outage or a stall only windows on the same groups share a queue.
 const OUTAGE_MEMORY: Duration = Duration::from_secs(30);
+/// The time after which an execution across groups counts as stalled.
+const STALL: Duration = Duration::from_millis(250);
 
 /// The hash of a key or a script, and of the scope within which windows may share a queue.
 type Claim = u64;
@@ -87,6 +91,7 @@ struct Waiter {
     claims: Vec<Claim>,
     /// When it is too late to begin an attempt.
     deadline: Instant,
+    /// Gets no outcomes if the window must be submitted again.
     outcomes: oneshot::Sender<Vec<BatchOutcome>>,
 }
 
@@ -99,23 +104,29 @@ impl Queues {
         window: &[Arc<AtomicBatch>],
         form: Form,
     ) -> Vec<BatchOutcome> {
-        let (outcomes, receiver) = oneshot::channel();
-        let waiter = Waiter {
-            window: window.iter().map(Arc::downgrade).collect(),
-            bytes: batch::actions(window).map(|action| request_bytes(&action.request.args)).sum(),
-            form,
-            claims: self.claims_of(executor, window),
-            deadline: window[0].call.deadline(),
-            outcomes,
-        };
-        let new_queue = self.state.lock().push(waiter);
-        if let Some(queue) = new_queue {
-            executor.gateway().env().spawner.spawn(Worker { executor: executor.clone(), queue }.run());
+        let deadline = window[0].call.deadline();
+        loop {
+            let (outcomes, receiver) = oneshot::channel();
+            let waiter = Waiter {
+                window: window.iter().map(Arc::downgrade).collect(),
+                bytes: batch::actions(window).map(|action| request_bytes(&action.request.args)).sum(),
+                form,
+                claims: self.claims_of(executor, window),
+                deadline,
+                outcomes,
+            };
+            let new_queue = self.state.lock().push(waiter);
+            if let Some(queue) = new_queue {
+                executor.gateway().env().spawner.spawn(Worker { executor: executor.clone(), queue }.run());
+            }
+            let outcomes = receiver.await.unwrap_or_else(|_| {
+                let error = Error::new(Reason::OutcomeUnknown, "the node shut down during the request");
+                vec![BatchOutcome::Failed(error); window.len()]
+            });
+            if !outcomes.is_empty() {
+                return outcomes;
+            }
         }
-        receiver.await.unwrap_or_else(|_| {
-            let error = Error::new(Reason::OutcomeUnknown, "the node shut down during the request");
-            vec![BatchOutcome::Failed(error); window.len()]
-        })
     }
 
     /// Returns the claims of `window`, with repetitions.
@@ -202,6 +213,14 @@ impl State {
         waiters.rev().for_each(|waiter| waiting.push_front(waiter));
     }
 
+    /// Makes the windows that wait in `queue` choose a queue again, this time by their groups.
+    fn split(&mut self, queue: QueueId) {
+        self.outage_at = Some(Instant::now());
+        for waiter in self.queues.get_mut(&queue).map(take).unwrap_or_default() {
+            self.end(waiter, Vec::new());
+        }
+    }
+
     fn fail(&mut self, waiter: Waiter, error: Error) {
         let outcomes = vec![BatchOutcome::Failed(error); waiter.window.len()];
         self.end(waiter, outcomes);
@@ -247,7 +266,7 @@ impl Worker {
         loop {
             let next = self.state().lock().pop(self.queue, batches_max);
             let Some((waiters, batches)) = next else { return };
-            let outcomes = self.execute(&waiters, &batches).await;
+            let outcomes = self.execute_and_detect_stall(&waiters, &batches).await;
             // Keys that are loaded for batches which do not fit into the commit are wasted work.
             let fitting = if outcomes.len() < batches.len() { outcomes.len() } else { batches_max };
             batches_max = COMMIT_BATCHES_MAX.min(2 * fitting);
@@ -255,12 +274,27 @@ impl Worker {
         }
     }
 
+    async fn execute_and_detect_stall(
+        &self,
+        waiters: &[Waiter],
+        batches: &[Arc<AtomicBatch>],
+    ) -> Vec<BatchOutcome> {
+        let mut execution = pin!(self.execute(waiters, batches));
+        if let Ok(outcomes) = timeout(STALL, &mut execution).await {
+            return outcomes;
+        }
+        if self.executor.groups_of(batches).len() > 1 {
+            self.state().lock().split(self.queue);
+        }
+        execution.await
+    }
+
     async fn execute(&self, waiters: &[Waiter], batches: &[Arc<AtomicBatch>]) -> Vec<BatchOutcome> {
         let may_be_direct = waiters.iter().all(|waiter| waiter.form == Form::DirectIfPossible);
         if may_be_direct && let Some(outcomes) = Box::pin(self.executor.execute_directly(batches)).await {
             return outcomes;
         }
-        let deadline = waiters.last().map_or_else(Instant::now, |waiter| waiter.deadline);
+        let deadline = waiters.iter().map(|waiter| waiter.deadline).max().unwrap_or_else(Instant::now);
         let mut execution = Execution::new(&self.executor, batches, deadline);
         if self.state().lock().has_recent_conflict(waiters) {
             execution.reserve_keys();

@@ -117,6 +117,8 @@ struct Lease {
     spare_bytes: usize,
     expires_at: Instant,
     ended: CancellationToken,
+    /// A child of `ended`, which is also cancelled, and then replaced, when only some keys are released.
+    released: CancellationToken,
     memory: Vec<(Charge, MemoryPermit)>,
 }
 
@@ -130,7 +132,7 @@ struct Waiter {
 
 /// A lease that a request must wait for, and when the request checks again even if it has not ended.
 struct Blocker {
-    ended: CancellationToken,
+    released: CancellationToken,
     recheck_at: Instant,
 }
 
@@ -166,7 +168,7 @@ impl Waiter {
         if Instant::now() >= self.deadline() {
             return Err(key_reserved());
         }
-        let _ = timeout_at(blocker.recheck_at, blocker.ended.cancelled()).await;
+        let _ = timeout_at(blocker.recheck_at, blocker.released.cancelled()).await;
         Ok(())
     }
 }
@@ -203,7 +205,7 @@ impl Table {
                         ends_at.min(ignores_others_at)
                     }
                 };
-                Some(Blocker { ended: lease.ended.clone(), recheck_at })
+                Some(Blocker { released: lease.released.clone(), recheck_at })
             })
         })
     }
@@ -332,6 +334,7 @@ impl Reservations {
                 writable: BTreeSet::new(),
                 spare_bytes: 0,
                 expires_at,
+                released: ended.child_token(),
                 ended,
                 memory: Vec::new(),
             }
@@ -402,6 +405,10 @@ impl CommandHandler {
         }
         let group = self.group(gid)?;
         let omitted_shards = self.retain_served(&group, &mut request.keys)?;
+        if request.advance_to_ms != 0 && !request.pauses_clock {
+            Box::pin(self.release_expiring_keys(&group, holder, &request)).await;
+            return Ok(ReserveResponse { omitted_shards, ..ReserveResponse::default() });
+        }
         if request.advance_to_ms != 0
             && Box::pin(self.txns.reservations().advance_holds(&group, holder, &request)).await == Keys::Kept
         {

@@ -6,17 +6,21 @@
 //!
 //! A pause is advisory too. If a request does not wait, the holder's comparisons see the expiry.
 
+use std::collections::BTreeSet;
+use std::mem::replace;
+
 use bytes::Bytes;
 use flotilla_proto::kv_v1::{Command, Contender, Holder, Reply, ReserveRequest, command};
 use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
-use flotilla_shardkv::api::HoldExpiry;
-use flotilla_types::GroupId;
+use flotilla_shardkv::api::{HoldExpiry, LockMode, Query, QueryResult};
+use flotilla_types::{GroupId, shard_of_key};
 use tokio::time::{Duration, Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::{Blocker, Reservations, Table, Waiter, key_reserved, lease_duration};
-use crate::kv::command_handler::timeout;
+use super::{Blocker, Reservations, Scope, Table, Waiter, key_reserved, lease_duration};
+use crate::kv::command_handler::{CommandHandler, timeout};
+use crate::kv::quota::read_local;
 
 /// How long a leader waits for its clock to reach the time at which another group holds keys. The longest
 /// lease in that group must cover this wait and the commit.
@@ -48,6 +52,44 @@ impl Table {
         let ended = self.leases.get(&holder)?.ended.clone();
         self.pauses.insert((gid, holder), Pause { clock_ms, started_at: Instant::now() });
         Some(ended)
+    }
+
+    fn release_keys(&mut self, holder: Holder, keys: &BTreeSet<Bytes>) {
+        let Some(lease) = self.leases.get_mut(&holder).filter(|it| it.scope == Scope::Keys) else { return };
+        lease.keys.retain(|key| !keys.contains(key));
+        for key in keys {
+            self.grants.remove(&(key.clone(), holder));
+        }
+        replace(&mut lease.released, lease.ended.child_token()).cancel();
+    }
+}
+
+impl CommandHandler {
+    /// Releases those of the request's keys that would expire during its lease, so that they can be renewed
+    /// while `holder` waits for a slower clock. Each stays held until another request ends its hold.
+    pub(super) async fn release_expiring_keys(
+        &self,
+        group: &Group<ShardKv>,
+        holder: Holder,
+        request: &ReserveRequest,
+    ) {
+        let now_ms = group.command_timestamp().await;
+        let shards = self.topology.shard_count();
+        let mut expiring = BTreeSet::new();
+        for key in &request.keys {
+            let shard = shard_of_key(key, shards);
+            let get = Query::Get { shard, key: key.clone(), now_ms: 0, locks: LockMode::Ignore };
+            if let Ok(QueryResult::Reply(row)) = read_local(&self.quota, &self.spawner, group, get).await
+                && row.expires_at_ms > now_ms
+                && Duration::from_millis(row.expires_at_ms - now_ms) <= lease_duration(request)
+            {
+                expiring.insert(key.clone());
+            }
+        }
+        let mut table = self.txns.reservations().table.lock();
+        table.release_keys(holder, &expiring);
+        // A coordinator's holder may work for the next one in order. See `Reserver::ahead_of`.
+        table.release_keys(Holder { nonce: holder.nonce.saturating_add(1), ..holder }, &expiring);
     }
 }
 
@@ -132,7 +174,7 @@ impl Reservations {
     }
 
     /// Renews the lease of `holder`, and advances its holds on the request's keys. It waits for the leader's
-    /// clock, so that no key expires early, and gives up at once if that would take too long.
+    /// clock, so that no key expires early, and returns at once if that would take too long.
     pub(super) async fn advance_holds(
         &self,
         group: &Group<ShardKv>,

@@ -287,10 +287,13 @@ fn script_commits_although_it_chooses_expiring_keys_by_the_time() {
 
 /// Sends `command` and expects a reply that starts with `expected`. Its key `FAST` keeps expiring in a group
 /// whose clock is `skew_ms` ahead. Its key `SLOW` is in the other group, and must always be renewed in time.
+/// So must `LOCK` in the faster group. Puts renew them in turn with scripts on the node of `command`.
 fn check_with_skew(skew_ms: i64, command: &str, expected: &str) {
     const TTL: Duration = Duration::from_secs(1);
     let [fast, slow] = [0, 1].map(|shard| key_in_shard("skew", shard, 2));
-    let command = format!("{command}\r\n").replace("FAST", &fast).replace("SLOW", &slow);
+    let lock = key_in_shard("lock", 0, 2);
+    let command =
+        format!("{command}\r\n").replace("LOCK", &lock).replace("FAST", &fast).replace("SLOW", &slow);
     simulate(async |world, client| {
         world.host(client.config().owner(ShardId(0)).get()).clock.jump(skew_ms);
         let is_done = Cell::new(false);
@@ -301,10 +304,20 @@ fn check_with_skew(skew_ms: i64, command: &str, expected: &str) {
                 sleep(TTL / 10).await;
             }
         };
-        let renew = async {
+        let renew = async |key: &str| {
+            let mut socket =
+                BufReader::new(world.clone().connect_redis(3, address(3)).await.expect("a connection"));
+            let script = format!("EVAL \"return redis.call('PEXPIRE', KEYS[1], 1000)\" 1 {key}\r\n");
             while !is_done.get() {
-                let renewal = Box::pin(client.put_with_ttl(slow.clone(), "", TTL));
+                let renewal = Box::pin(client.put_with_ttl(key.to_owned(), "", TTL));
                 timeout(TTL * 8 / 10, renewal).await.expect("a renewal in time").expect("a put");
+                socket.write_all(script.as_bytes()).await.expect("a write");
+                let mut reply = String::new();
+                timeout(TTL * 8 / 10, socket.read_line(&mut reply))
+                    .await
+                    .expect("a script in time")
+                    .expect("a reply");
+                assert_eq!(reply, ":1\r\n");
                 sleep(TTL / 10).await;
             }
         };
@@ -317,7 +330,8 @@ fn check_with_skew(skew_ms: i64, command: &str, expected: &str) {
             socket.read_line(&mut reply).await.expect("a reply");
             is_done.set(true);
         };
-        Box::pin(join(join(expire, renew), request)).await;
+        let renewals = join_all([renew(&slow), renew(&lock)]);
+        Box::pin(join(join(expire, renewals), request)).await;
         assert!(reply.starts_with(expected), "{reply}");
     });
 }
@@ -330,4 +344,16 @@ fn overwrite_of_expiring_keys_succeeds_with_more_skew_than_a_leader_waits_for() 
 #[test]
 fn read_waits_for_the_slower_clock_and_lets_its_key_be_renewed() {
     check_with_skew(3000, "MGET FAST SLOW", "*2");
+}
+
+#[test]
+fn read_that_waits_for_the_slower_clock_lets_a_key_of_the_faster_group_be_renewed() {
+    // The renewals do not starve the read, because no key with the hash bound of `LOCK` expires.
+    check_with_skew(2500, "MGET FAST SLOW LOCK", "*3");
+}
+
+#[test]
+fn script_that_waits_for_the_slower_clock_does_not_delay_a_renewal_in_its_queue() {
+    let script = "redis.call('EXISTS', KEYS[1], KEYS[2]) return redis.call('SET', KEYS[1], 1)";
+    check_with_skew(2500, &format!("EVAL \"{script}\" 2 FAST SLOW"), "+OK");
 }
