@@ -51,7 +51,7 @@ impl Fixture {
         result
     }
 
-    /// Lets so many keys of shard 0 expire and be removed that all its bounds by key hash are raised.
+    /// Expires and removes enough keys of shard 0 to raise all its bounds by key hash.
     fn expire_many_keys(&mut self) {
         let puts = (0..200).map(|index| put(format!("{{b}}{index}").as_bytes(), b"", TTL_MS));
         self.write(OpKind::Txn(ops(puts.collect())));
