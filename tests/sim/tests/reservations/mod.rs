@@ -268,7 +268,8 @@ fn script_commits_although_it_chooses_expiring_keys_by_the_time() {
         "local time = redis.call('time') local now = time[1] * 1000 + math.floor(time[2] / 1000)";
     const FILL: &str =
         "for at = now + 1, now + 2000 do redis.call('set', 'k' .. at, '', 'pxat', at) end return 1";
-    const READ: &str = "local last = 0 for at = now - 50, now + 50 do \
+    // `TIME` precedes the commit, so the last key must outlive a slow load.
+    const READ: &str = "local last = 0 for at = now - 50, now + 400 do \
         local exists = redis.call('exists', 'k' .. at) \
         if exists < last then return redis.error_reply('torn or starved') end last = exists end \
         return redis.call('incrby', 'n', last)";
