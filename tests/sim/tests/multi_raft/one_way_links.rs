@@ -18,11 +18,22 @@ async fn write_over_one_way_link(cluster: &Cluster) {
 
 #[tokio::test(start_paused = true)]
 async fn retried_append_does_not_keep_the_only_complete_follower_from_campaigning() {
-    // An append is retried more often than the election timer expires.
-    let timings = RaftTimings { election_ms_min: 2400, election_ms_max: 2500, ..RaftTimings::default() };
-    let cluster = Cluster::start_with(1, timings).await;
-    write_over_one_way_link(&cluster).await;
-    wait_until("node 2 leads", 9 * SECOND, || cluster.replica(2).is_leader()).await;
+    // The network decides at random whether a retry can reconnect. Earlier writes vary these decisions.
+    for writes in 0..8 {
+        // An append is retried more often than the election timer expires.
+        let timings = RaftTimings {
+            election_ms_min: 2400,
+            election_ms_max: 2500,
+            append_ms_max: 200,
+            ..RaftTimings::default()
+        };
+        let cluster = Cluster::start_with(1, timings).await;
+        for _ in 0..writes {
+            cluster.write_all("old").await;
+        }
+        write_over_one_way_link(&cluster).await;
+        wait_until("node 2 leads", 9 * SECOND, || cluster.replica(2).is_leader()).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]
