@@ -157,6 +157,9 @@ impl Cluster {
 
     pub async fn kill(&mut self, n: u64) {
         self.nodes.remove(&n).expect("a running node").kill().await;
+        // A database closes, and flushes, in whichever task releases it last.
+        let dir = self.dir(n);
+        eventually("the node's databases are closed", || !has_open_lock_file(&dir)).await;
     }
 
     /// Waits for a leader and returns its node.
@@ -210,6 +213,13 @@ impl Cluster {
             node.stop().await;
         }
     }
+}
+
+/// Returns whether this process has a lock file open under `dir`. Without procfs, it finds none.
+fn has_open_lock_file(dir: &Path) -> bool {
+    let descriptors = std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
+    let mut paths = descriptors.filter_map(|entry| std::fs::read_link(entry.path()).ok());
+    paths.any(|path| path.starts_with(dir) && path.ends_with("LOCK"))
 }
 
 /// Polls `condition` until it holds. Panics after [`TEST_TIMEOUT`], with `what` in the message.
