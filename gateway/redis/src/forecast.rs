@@ -53,19 +53,16 @@ impl Forecast {
         Duration::from_millis(self.time_ms.unwrap_or(0).saturating_sub(now_ms))
     }
 
-    /// Returns whether a loaded value may have been written after [`Self::time_ms`].
+    /// Returns whether a loaded key may have been written, or have expired, after [`Self::time_ms`].
     pub fn is_late(&self) -> bool {
         self.is_late
     }
 
     /// Changes the result of a get, which has arrived by `now_ms`, into the one that is expected.
     pub fn apply(&mut self, reply: &mut Reply, now_ms: u64) {
-        if reply.value.is_none() {
-            return;
-        }
         let time_ms = self.time_ms(now_ms);
         self.is_late |= now_ms > time_ms;
-        if reply.expires_at_ms == 0 {
+        if reply.value.is_none() || reply.expires_at_ms == 0 {
             return;
         }
         let remaining_ms = time_ms.saturating_sub(now_ms);

@@ -113,13 +113,16 @@ pub(super) struct Overlay {
     caller: Option<Caller>,
     now_ms: u64,
     may_guess: bool,
+    /// How often the commands of this run have read a key that is not loaded.
+    guesses: usize,
     loaded: HashMap<Bytes, Loaded>,
     loaded_bytes: usize,
     reads: usize,
     missing: HashMap<Bytes, Need>,
     readahead: Readahead,
     forecast: Option<Forecast>,
-    /// Whether a run has begun, has guessed no value, and no load has contradicted its guesses.
+    /// Whether a run has begun, has guessed no value, has not seen the time too early, and no load has
+    /// contradicted its guesses.
     is_run_valid: bool,
     observed: HashMap<Bytes, (Need, Observed)>,
     /// The observations of an earlier run that held at one instant after the latest load.
@@ -144,7 +147,7 @@ impl Overlay {
     }
 
     /// Like [`Self::now_ms`], for a time that the caller gets to see. It is later than the previous write of
-    /// every existing key whose value the batch reads or writes.
+    /// every existing key whose value the batch reads or writes, and than the load of every key it reads.
     pub fn observe_time(&mut self) -> u64 {
         self.has_observed_time = true;
         self.now_ms
@@ -280,6 +283,7 @@ impl Overlay {
             if !self.may_guess {
                 return Err(Stop::Missing);
             }
+            self.guesses += 1;
         }
         let entry = self.observed.entry(key.clone()).or_insert((need, observed));
         *entry = (need.max(entry.0), observed.max(entry.1));
@@ -374,15 +378,11 @@ impl Overlay {
         self.may_guess
     }
 
-    /// Discards the writes and observations of the previous run. The time advances to `now_ms` unless that
-    /// run's guesses were right, so a script that derives keys from the time asks for the same ones again.
-    /// With a forecast, all runs have its time.
+    /// Discards the writes and observations of the previous run. The time advances to `now_ms`, but with a
+    /// forecast, all runs have its time.
     pub fn begin_run(&mut self, now_ms: u64) {
-        if let Some(forecast) = &mut self.forecast {
-            self.now_ms = forecast.time_ms(now_ms);
-        } else if !self.is_run_valid {
-            self.now_ms = now_ms;
-        }
+        self.now_ms = self.forecast.as_mut().map_or(now_ms, |forecast| forecast.time_ms(now_ms));
+        self.guesses = 0;
         // Wrong guesses can lead each run to other keys.
         if self.loaded.len() > TXN_KEYS_MAX {
             self.loaded.retain(|key, _| self.observed.contains_key(key));
@@ -405,19 +405,31 @@ impl Overlay {
 
     /// Ends a batch whose commands have all run.
     pub fn end_batch(&mut self) -> Result<(), Stop> {
+        self.reject_time_before_load();
         // Without a comparison, the batch could overwrite a value that was written at a later time.
         if self.has_observed_time {
+            // No command sees whether these keys have expired.
+            let guesses = self.guesses;
             let written: Vec<_> = self.undo.keys().cloned().collect();
             for key in &written {
                 self.observe(key, Need::Metadata, Observed::Version)?;
             }
+            self.guesses = guesses;
         }
         Ok(())
+    }
+
+    /// Makes the run invalid if a key that it has read could expire between the observed time and its load.
+    fn reject_time_before_load(&mut self) {
+        if self.has_observed_time && self.guesses > 0 && self.forecast.is_none() {
+            self.is_run_valid = false;
+        }
     }
 
     /// Discards the writes of the current batch, and keeps its observations. This must end the run. Returns
     /// the error of [`Self::exceed`], if there is one.
     pub fn abort_batch(&mut self) -> Option<Error> {
+        self.reject_time_before_load();
         for (key, earlier) in take(&mut self.undo) {
             match earlier {
                 Some(write) => self.writes.insert(key, write),

@@ -207,9 +207,13 @@ async fn time_of_a_script_is_taken_after_its_keys_are_loaded() {
     let text = "local now = redis.call('time')[1] redis.call('set', 'k', now) return tonumber(now)";
     assert_eq!(fixture.eval(text, &["k"]).await, done(1001));
     assert_eq!(fixture.eval(text, &[]).await, done(1002));
-    // A new time for each run would lead this script to a new key for ever.
-    assert_eq!(fixture.eval("return redis.call('incr', redis.call('time')[1])", &[]).await, done(1));
+    // An absent key that is only written needs no new time, which would lead this script to another key.
+    assert_eq!(fixture.eval("redis.call('set', redis.call('time')[1], 1) return 1", &[]).await, done(1));
     assert_eq!(fixture.loads_and_commits(), (3, 3));
+    // One that is read may have expired during its load.
+    let text = "return redis.call('time')[1] + redis.call('exists', 'absent')";
+    assert_eq!(fixture.eval(text, &[]).await, done(1004));
+    assert_eq!(fixture.loads_and_commits(), (4, 3));
 }
 
 #[tokio::test(start_paused = true)]

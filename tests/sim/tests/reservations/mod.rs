@@ -268,15 +268,15 @@ fn script_commits_although_it_chooses_expiring_keys_by_the_time() {
         "local time = redis.call('time') local now = time[1] * 1000 + math.floor(time[2] / 1000)";
     const FILL: &str =
         "for at = now + 1, now + 2000 do redis.call('set', 'k' .. at, '', 'pxat', at) end return 1";
-    // `TIME` precedes the commit, so the last key must outlive a slow load.
-    const READ: &str = "local last = 0 for at = now - 50, now + 400 do \
+    const READ_ABSENT: &str = "return redis.call('incr', 'absent' .. now)";
+    const READ: &str = "local last = 0 for at = now - 50, now + 50 do \
         local exists = redis.call('exists', 'k' .. at) \
         if exists < last then return redis.error_reply('torn or starved') end last = exists end \
         return redis.call('incrby', 'n', last)";
     simulate(async |world, _| {
         let mut socket =
             BufReader::new(world.clone().connect_redis(3, address(3)).await.expect("a connection"));
-        for script in [FILL, READ] {
+        for script in [FILL, READ, READ_ABSENT] {
             let command = format!("EVAL \"{NOW} {script}\" 0\r\n");
             socket.write_all(command.as_bytes()).await.expect("a write");
             let mut reply = String::new();
