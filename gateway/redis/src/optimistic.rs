@@ -78,6 +78,8 @@ pub(super) struct Execution<'a> {
     was_read_only: bool,
     /// The runs of the current attempt.
     runs: usize,
+    /// Whether the latest run stopped early, and did not use all keys that earlier ones had asked for.
+    has_changed_keys: bool,
     /// How long the latest run that found new keys took, with their load. `None` if this attempt had none.
     round_time: Option<Duration>,
 }
@@ -98,6 +100,7 @@ impl<'a> Execution<'a> {
             expiries: 0,
             was_read_only: false,
             runs: 0,
+            has_changed_keys: false,
             round_time: None,
         }
     }
@@ -178,8 +181,10 @@ impl<'a> Execution<'a> {
 
     /// Returns whether the only batch reads the time, and has not found the keys for that time soon enough.
     fn is_behind_time(&self) -> bool {
+        // Without guesses, even a script whose keys do not depend on the time needs a run for each.
+        let has_guessed_wrong = self.overlay.may_guess() && !self.overlay.is_run_valid();
         let keeps_finding_keys =
-            self.runs >= RUNS_BEFORE_FORECAST && self.overlay.may_guess() && !self.overlay.is_run_valid();
+            self.runs >= RUNS_BEFORE_FORECAST && (has_guessed_wrong || self.has_changed_keys);
         self.batches.len() == 1
             && self.overlay.has_observed_time()
             && self.overlay.forecast().map_or(keeps_finding_keys, Forecast::is_late)
@@ -233,7 +238,7 @@ impl<'a> Execution<'a> {
                     deadline += started.elapsed().min(flotilla_env::progress::allowance(bytes as u64))
                 }
                 Err(error) if error.reason == Reason::TooLarge && self.may_have_loaded_unneeded_keys() => {
-                    self.replace_overlay(Overlay::without_guesses(self.executor.now_ms()));
+                    self.replace_overlay(self.overlay.without_guesses());
                 }
                 Err(error) => return Err(error),
             }
@@ -261,6 +266,7 @@ impl<'a> Execution<'a> {
             run_started = Some(Instant::now());
             let overlay = take(&mut self.overlay);
             (self.overlay, outcomes) = self.executor.run_batches(overlay, self.batches, deadline).await?;
+            self.has_changed_keys = outcomes.is_none() && self.overlay.has_unused_keys();
         }
     }
 

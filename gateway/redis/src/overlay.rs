@@ -344,8 +344,9 @@ impl Overlay {
     }
 
     /// Returns an empty overlay on which a run stops at the first key that is not loaded.
-    pub fn without_guesses(now_ms: u64) -> Self {
-        Self { may_guess: false, ..Self::new(now_ms) }
+    pub fn without_guesses(&self) -> Self {
+        let forecast = self.forecast.as_ref().map(|forecast| Forecast::new(forecast.lead()));
+        Self { may_guess: false, forecast, ..Self::new(self.now_ms) }
     }
 
     /// Returns an empty overlay whose first load has the keys that this one has observed.
@@ -453,6 +454,11 @@ impl Overlay {
     pub fn has_key_expiring_within(&self, time: Duration) -> bool {
         let mut expiries = self.observed.keys().filter_map(|key| self.loaded.get(key)?.metadata?.expiry);
         expiries.any(|expiry| expiry.passes_within(time))
+    }
+
+    /// Returns whether the latest run has not observed a key that is loaded.
+    pub fn has_unused_keys(&self) -> bool {
+        self.loaded.keys().any(|key| !self.observed.contains_key(key))
     }
 
     pub fn has_missing_keys(&self) -> bool {

@@ -217,6 +217,35 @@ async fn time_of_a_script_is_taken_after_its_keys_are_loaded() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn script_whose_runs_stop_early_commits_although_it_names_a_key_by_the_time() {
+    let fixture = Fixture::new();
+    let large = Bytes::from(vec![0; 1 << 20]);
+    let names: Vec<_> = (1..=33).map(|index| format!("{{a}}large{index}")).collect();
+    for name in &names {
+        fixture.state().put(name.clone(), large.clone());
+    }
+    // A load takes only a millisecond, and the clock also advances while the commit waits.
+    fixture.state().after_load = Some(|state| {
+        assert!(state.validations < 900, "the script starves");
+        state.loads = 0;
+        state.validations += 1;
+    });
+    let clock = async {
+        for _ in 0..500 {
+            sleep(Duration::from_millis(10)).await;
+            fixture.state().validations += 1;
+        }
+    };
+    let keys: Vec<_> = names.iter().map(String::as_str).collect();
+    let text = "local n = redis.call('incr', '{a}' .. redis.call('time')[2]) for i = 1, 2e5 do end return n";
+    let scripts = Box::pin(async {
+        assert_eq!(fixture.eval(text, &[]).await, done(1), "too much work after a guess");
+        assert_eq!(fixture.eval(text, &keys).await, done(1), "too many bytes to guess");
+    });
+    tokio::join!(scripts, clock);
+}
+
+#[tokio::test(start_paused = true)]
 async fn script_beside_constant_writes_conflicts_once_and_then_reserves_its_key() {
     let fixture = Fixture::new();
     fixture.state().after_load = Some(|state| {
