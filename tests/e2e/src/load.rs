@@ -10,6 +10,7 @@ use flotilla_checker::history::{Action, ByteString, Expected, OpOutcome, Operati
 use flotilla_client::Client;
 use flotilla_workload::{Stopwatch, execute};
 use rand::Rng;
+use tokio::sync::{RwLock, RwLockWriteGuard};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -24,6 +25,8 @@ const OPERATION_INTERVAL: Duration = Duration::from_millis(3);
 pub struct Appenders {
     stop: CancellationToken,
     acked: Arc<AtomicU64>,
+    /// Each append holds this lock in shared mode.
+    appending: Arc<RwLock<()>>,
     tasks: JoinSet<AppendHistory>,
 }
 
@@ -49,12 +52,18 @@ impl Appenders {
     ) -> Self {
         let stop = CancellationToken::new();
         let acked = Arc::<AtomicU64>::default();
+        let appending = Arc::<RwLock<()>>::default();
         let mut tasks = JoinSet::new();
         for key in keys {
             let appender = Appender { client: cluster.client().await, key, interval };
-            tasks.spawn(appender.run(stop.clone(), acked.clone()));
+            tasks.spawn(appender.run(stop.clone(), acked.clone(), appending.clone()));
         }
-        Self { stop, acked, tasks }
+        Self { stop, acked, appending, tasks }
+    }
+
+    /// Waits for the appends in flight. No others start until the guard is dropped.
+    pub async fn pause(&self) -> RwLockWriteGuard<'_, ()> {
+        self.appending.write().await
     }
 
     /// Returns the number of appends acknowledged so far.
@@ -113,7 +122,12 @@ struct Appender {
 }
 
 impl Appender {
-    async fn run(self, stop: CancellationToken, acked: Arc<AtomicU64>) -> AppendHistory {
+    async fn run(
+        self,
+        stop: CancellationToken,
+        acked: Arc<AtomicU64>,
+        appending: Arc<RwLock<()>>,
+    ) -> AppendHistory {
         let Self { client, key, interval } = self;
         let stopwatch = Stopwatch::start();
         let mut operations = Vec::new();
@@ -122,7 +136,9 @@ impl Appender {
                 break;
             }
             let append = Action::Append { value: format!("{key}.{index};").into() };
+            let guard = appending.read().await;
             let operation = Box::pin(execute(&client, &stopwatch, 0, &key, append)).await;
+            drop(guard);
             if is_acked(&operation) {
                 acked.fetch_add(1, Ordering::Relaxed);
             }

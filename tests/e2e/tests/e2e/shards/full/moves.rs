@@ -129,7 +129,11 @@ async fn shard_returning_during_range_gc_keeps_its_data() {
     cluster.wait_settled(&client).await;
     sleep(Duration::from_secs(1)).await;
     assert_get_all(&client, &data).await;
+    // Under continuous writes, followers are always an entry behind.
+    let pause = appenders.pause().await;
     cluster.check_digests().await;
+    drop(pause);
+    appenders.wait_for_acks(1).await;
     cluster.kill9(CONTROLLER_NODES);
     cluster.restart(CONTROLLER_NODES);
     assert_get_all(&client, &data).await;
