@@ -69,7 +69,12 @@ fn plot_rejects_files_that_are_not_results() {
 fn published_plots_are_drawn_from_the_published_results() {
     let published = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../wiki/performance");
     let dir = tempfile::tempdir().expect("a temporary directory");
-    for name in ["comparison", "groups", "large", "transactions", "ycsb"] {
+    let names: std::collections::BTreeSet<_> = std::fs::read_dir(&published)
+        .expect("the directory exists")
+        .filter_map(|file| Some(file.expect("an entry").path().file_stem()?.to_str()?.to_owned()))
+        .collect();
+    assert!(names.contains("comparison"), "{names:?}");
+    for name in &names {
         let original = published.join(name).with_extension("json");
         let copy = dir.path().join(name).with_extension("json");
         std::fs::copy(&original, &copy).expect("the results can be copied");
