@@ -71,7 +71,9 @@ fn published_plots_are_drawn_from_the_published_results() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let names: std::collections::BTreeSet<_> = std::fs::read_dir(&published)
         .expect("the directory exists")
-        .filter_map(|file| Some(file.expect("an entry").path().file_stem()?.to_str()?.to_owned()))
+        .filter_map(|file| {
+            Some(file.expect("an entry").file_name().to_str()?.strip_suffix(".svg")?.to_owned())
+        })
         .collect();
     assert!(names.contains("comparison"), "{names:?}");
     for name in &names {
