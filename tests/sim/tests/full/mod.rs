@@ -37,10 +37,25 @@ fn fixed_seeds_pass_on_rocksdb() {
 }
 
 #[test]
-fn regression_seeds_pass() {
+fn regression_seeds_pass_part_1() {
+    assert_regression_seeds_pass(0);
+}
+
+#[test]
+fn regression_seeds_pass_part_2() {
+    assert_regression_seeds_pass(1);
+}
+
+#[test]
+fn regression_seeds_pass_part_3() {
+    assert_regression_seeds_pass(2);
+}
+
+/// Runs every third seed of the corpus. As one test, the corpus would end the suite on a single CPU.
+fn assert_regression_seeds_pass(offset: usize) {
     let corpus = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus/seeds.txt"));
     let corpus = corpus.expect("the corpus is part of the repository");
-    for line in corpus.lines().filter(|line| line.starts_with("--seed ")) {
+    for line in corpus.lines().filter(|line| line.starts_with("--seed ")).skip(offset).step_by(3) {
         let options = line.split('#').next().unwrap_or_default();
         let summary = run_seed(options.split_whitespace(), &BTreeMap::new(), Path::new("."));
         assert_eq!(summary.violations, [], "{line}");
