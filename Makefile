@@ -28,13 +28,6 @@ SOAK_MINUTES ?= 480
 WORKSPACE := --workspace $(CARGO_FLAGS)
 PROGRAMS := -p flotilla-cli -p flotilla-lab $(CARGO_FLAGS)
 
-# Packages and benchmarks link a RocksDB that is optimised further. The version marks uncommitted changes,
-# which cli/build.rs cannot watch cheaply.
-BUILD_DIST := scripts/bootstrap.sh --check && rocksdb=$$(scripts/rocksdb.sh 2) && ROCKSDB_LIB_DIR=$$rocksdb \
-	FLOTILLA_COMMIT=$${FLOTILLA_COMMIT:-$$([ ! -e .git ] || \
-		git describe --always --abbrev=9 --exclude='*' --dirty=.dirty)} \
-	cargo build --profile dist $(PROGRAMS)
-
 # Runs the tests whose names match the filters that follow it. A test's module path selects its target
 # (wiki/Testing.md). cargo-nextest is used if it is installed, because it runs several executables at once.
 NEXTEST ?= $(shell PATH="$(PATH)" command -v cargo-nextest)
@@ -45,7 +38,7 @@ RUN_TESTS := cargo nextest run $(WORKSPACE) --tests --test-threads $(TEST_THREAD
 endif
 
 .PHONY: help up down build lab dist test-dist test test-full test-interop test-root test-all test-long test-large \
-	deps check fmt-check clippy docs deny workflows audit fuzz sim mutants soak chaos bench clean bootstrap
+	deps check fmt-check clippy docs deny workflows audit fuzz sim mutants soak chaos bench clean bootstrap dist-tools
 
 help: ## list the targets
 	@echo "Flotilla: make <target>"
@@ -64,10 +57,12 @@ build: bootstrap ## build the flotilla binary
 lab: bootstrap ## build flotilla and flotilla-lab (bench, chaos, history check, report)
 	@cargo build --release $(PROGRAMS)
 
-dist: ## build a tarball and a Debian package into target/dist; needs dpkg-dev and Python 3.11
-	@scripts/dist.sh --check
-	@$(BUILD_DIST) --bin flotilla
+dist: dist-tools lab ## build a tarball and a Debian package into target/dist; needs dpkg-dev and Python 3.11
+	@scripts/dist-build.sh $(TARGET) $(PROGRAMS)
 	@scripts/dist.sh $(TARGET)/dist/flotilla $(TARGET)/dist
+
+dist-tools:
+	@scripts/dist.sh --check
 
 test-dist: ## check those files with lintian, and run them under systemd in a Debian tree, as root
 	@lintian --fail-on error,warning $(TARGET)/dist/flotilla_*.deb
@@ -145,8 +140,8 @@ soak: bootstrap ## simulate mutants, TCP, RocksDB, the fault matrix, then seeds 
 chaos: lab ## inject faults into real processes, as root; FLAGS go to `flotilla-lab chaos`
 	@$(FLOTILLA)-lab chaos $(FLAGS)
 
-bench: ## run the benchmarks and draw their plots; see scripts/bench.sh
-	@$(BUILD_DIST)
+bench: lab ## run the benchmarks and draw their plots; see scripts/bench.sh
+	@scripts/dist-build.sh $(TARGET) $(PROGRAMS)
 	@scripts/bench.sh $(TARGET)/dist/flotilla
 
 clean: ## remove target/ and .tools/; the RocksDB cache and any other CARGO_TARGET_DIR are kept

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Provides the third-party programs of `make check`, `make test-interop`, `make test-root` and `make bench`.
+# Provides the third-party programs of the make targets check, test-interop, test-root, dist and bench.
 #
 #   scripts/tool.sh NAME   prints the path of a program in the table below. On first use it installs the program
 #                          into ${FLOTILLA_CACHE:-~/.cache/flotilla}/tools, which needs no root.
@@ -27,6 +27,8 @@ declare -rA RECIPES=(
     [grpcurl]="from_conda_forge grpcurl==1.9.3"
     [helm]="from_conda_forge kubernetes-helm==4.2.0"
     [k6]="from_conda_forge k6==1.2.3"
+    # This must be the version of LLVM that `rustc -vV` prints.
+    [llvm-profdata]="from_conda_forge llvm-tools==22.1.2"
     [node]="install_node nodejs==22.22.3 ioredis@6.2.0"
     [prometheus]="from_debian prometheus"
     [promtool]="install_promtool"
@@ -140,7 +142,7 @@ case "${1-}" in
     --all)
         install_debian_packages
         # No test uses these programs.
-        for name in "${!RECIPES[@]}"; do [[ $name =~ ^(etcd|k6)$ ]] || provide "$name"; done
+        for name in "${!RECIPES[@]}"; do [[ $name =~ ^(etcd|k6|llvm-profdata)$ ]] || provide "$name"; done
         ;;
     "" | -*) fail "usage: $0 NAME | --all" ;;
     *) provide "$1" ;;

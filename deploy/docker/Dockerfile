@@ -4,6 +4,7 @@
 
 FROM docker.io/library/rust:1.95.0-bookworm AS build
 RUN apt-get update && apt-get install -y --no-install-recommends dpkg-dev libclang-dev python3
+RUN rustup component add llvm-tools
 WORKDIR /src
 COPY . .
 ARG FLOTILLA_COMMIT
