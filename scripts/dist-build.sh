@@ -5,6 +5,7 @@
 #   scripts/dist-build.sh TARGET [CARGO_FLAGS...]
 #
 # The profile is reused until the instrumented binary changes. Delete TARGET/pgo to train again.
+# RocksDB is compiled with -O2, unless ROCKSDB_LIB_DIR names the directory of another librocksdb.a.
 
 set -euo pipefail
 
