@@ -49,5 +49,6 @@ jobs:
       - uses: taiki-e/install-action@v2
         with:
           tool: cargo-nextest@0.9.143
-      - run: git config --global --add safe.directory '*'
+      - run: git config --global --add safe.directory "$PWD"
+      - run: git config --global --add safe.directory "$PWD/.git"
       - run: ${{ matrix.command }}
