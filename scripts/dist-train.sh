@@ -56,7 +56,7 @@ bench 3 64 --op txn
 bench 2 64 --op txn-local
 bench 3 64 --op put --watchers 1000
 run "$LAB" bench move --moves 1 --shard-bytes 5MB --baseline 1s --rate 100 --other-rate 100
-run "$FLOTILLA" backup --wait "$DIR/backup"
+run "$FLOTILLA" backup start --wait "$DIR/backup"
 stop_cluster
 
 run "$FLOTILLA" up --detach --dir "$CLUSTER" --base-port "$BASE" --secure

@@ -97,13 +97,13 @@ check_service() {
     expect $'Seccomp:\t2' cat "/proc/$pid/status"
     expect $'CapBnd:\t0000000000000000' cat "/proc/$pid/status"
     flotilla ctl compact
-    refuse flotilla backup /srv/backups/refused --wait
+    refuse flotilla backup start /srv/backups/refused --wait
     mkdir /etc/systemd/system/flotilla.service.d
     printf '[Service]\nReadWritePaths=/srv/backups\n' >/etc/systemd/system/flotilla.service.d/override.conf
     systemctl daemon-reload
     systemctl restart flotilla
     has_data
-    flotilla backup /srv/backups/allowed --wait
+    flotilla backup start /srv/backups/allowed --wait
 
     step "crash"
     kill -KILL "$(property MainPID)"

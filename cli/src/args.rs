@@ -18,8 +18,7 @@ use crate::export::ExportArgs;
 use crate::import::ImportArgs;
 use crate::init::InitArgs;
 use crate::migration::restore::RestoreArgs;
-use crate::migration::store::StoreArgs;
-use crate::migration::{BackupArgs, MigrationArgs};
+use crate::migration::{BackupCommand, MigrationCommand};
 use crate::node::NodeArgs;
 use crate::up::UpArgs;
 
@@ -142,14 +141,14 @@ pub enum Command {
     User(crate::users::UserArgs),
     /// Manage roles, which grant permissions on key prefixes
     Role(crate::users::RoleArgs),
-    /// Back up the cluster to object storage or a shared directory (same as `migration start`)
-    Backup(Box<BackupArgs>),
-    /// Restore a backup into an empty cluster (same as `migration restore`)
+    /// Start, list, verify, schedule and cancel backups
+    #[command(subcommand)]
+    Backup(BackupCommand),
+    /// Restore a backup into an empty cluster
     Restore(RestoreArgs),
-    /// Manage cloud migrations, the jobs that back up the cluster to object storage
-    Migration(Box<MigrationArgs>),
-    /// Serve presigned URLs for a bucket, so that clusters do not need its credentials
-    MigrationStore(Box<StoreArgs>),
+    /// Manage cloud migrations, the jobs that copy the cluster to object storage
+    #[command(subcommand)]
+    Migration(MigrationCommand),
     /// Recover groups that have lost their quorum for good. This can lose acknowledged writes
     Recover(crate::recover::RecoverArgs),
     /// Show the nodes, groups, shards and shard moves, and each problem with its cause and next step. It

@@ -24,7 +24,7 @@ use crate::{connect, data, duration, exit, output, probe, table};
     after_help = "An export holds the value and the expiry time of every key, but not its version; see \
         `flotilla import --help` for the format. FILE appears only when the export has ended, and `import` \
         refuses an export that was cut short. An export is not a point-in-time snapshot: concurrent writes \
-        may or may not be included. For a consistent copy with versions, use `flotilla backup`."
+        may or may not be included. For a consistent copy with versions, use `flotilla backup start`."
 )]
 pub struct ExportArgs {
     /// Output file; `-` writes to stdout

@@ -69,7 +69,8 @@ use clap::{CommandFactory, FromArgMatches};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use args::{Args, Command};
-use migration::MigrationCommand;
+use migration::MigrationCommand::Store;
+use migration::client::MigrationClient;
 
 pub use args::GlobalArgs;
 pub use cluster_dir::ClusterDir;
@@ -150,8 +151,9 @@ fn raise_open_file_limit() {
 
 async fn dispatch(Args { mut global, command }: Args) -> Result<()> {
     // These commands must work whichever cluster's credentials the environment variables name.
-    use Command::{Cert, Completions, Down, Man, MigrationStore, Node, Up};
-    if !matches!(command, Up(_) | Down(_) | Node(_) | Cert(_) | MigrationStore(_) | Completions(_) | Man(_)) {
+    use Command::{Cert, Completions, Down, Man, Migration, Node, Up};
+    if !matches!(command, Up(_) | Down(_) | Node(_) | Cert(_) | Migration(Store(_)) | Completions(_) | Man(_))
+    {
         global.load_credentials()?;
     }
     match command {
@@ -177,10 +179,11 @@ async fn dispatch(Args { mut global, command }: Args) -> Result<()> {
         Command::Ctl(args) => Box::pin(ctl::run(&global, args.command)).await,
         Command::User(args) => Box::pin(users::run_user(&global, args)).await,
         Command::Role(args) => Box::pin(users::run_role(&global, args)).await,
-        Command::Backup(args) => Box::pin(migration::backup(&global, *args)).await,
-        Command::Restore(args) => Box::pin(migration::run(&global, MigrationCommand::Restore(args))).await,
-        Command::Migration(args) => Box::pin(migration::run(&global, args.command)).await,
-        Command::MigrationStore(args) => Box::pin(migration::store::run(&global, *args)).await,
+        Command::Backup(command) => Box::pin(migration::backup(&global, command)).await,
+        Command::Restore(args) => {
+            Box::pin(migration::restore::run(&global, &MigrationClient::new(&global), args)).await
+        }
+        Command::Migration(command) => Box::pin(migration::run(&global, command)).await,
         Command::Recover(args) => Box::pin(recover::run(&global, args.command)).await,
         Command::Status => Box::pin(status::run(&global)).await,
         Command::Doctor(args) => Box::pin(doctor::run(&global, args)).await,

@@ -1,4 +1,4 @@
-//! `flotilla migration gc`: finds and deletes orphaned objects and uploads at a target.
+//! `flotilla backup gc`: finds and deletes orphaned objects and uploads at a target.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use super::target::{self, TargetArgs};
 use crate::GlobalArgs;
 use crate::{output, table};
 
-/// Arguments of `flotilla migration gc`.
+/// Arguments of `flotilla backup gc`.
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "An orphan is an object under a migration's prefix (m<ID>-a<ATTEMPT>-<CLUSTER>) that \
@@ -32,7 +32,7 @@ pub struct GcArgs {
     no_cluster: bool,
 }
 
-/// Runs `flotilla migration gc`.
+/// Runs `flotilla backup gc`.
 pub async fn run(global: &GlobalArgs, client: &MigrationClient, args: GcArgs) -> Result<()> {
     let target = target::open(&args.target)?;
     let active = if args.no_cluster { BTreeSet::new() } else { active_prefixes(client).await? };

@@ -1,16 +1,16 @@
-//! `flotilla migration`: manages cloud migrations, the jobs that dump the cluster to object storage.
+//! `flotilla backup`, `flotilla restore` and `flotilla migration`.
 //!
-//! The top-level commands `backup` and `restore` run [`MigrationCommand::Start`] and
-//! [`MigrationCommand::Restore`]. In requests, the job id 0 selects the latest job, or for `cancel` every
-//! unfinished job.
+//! A backup is written by a job that is called a cloud migration. [`BackupCommand`] has the everyday work,
+//! and [`MigrationCommand`] the job's record. In requests, the job id 0 selects the latest job, or for
+//! `cancel` every unfinished job.
 
 pub mod client;
 mod gc;
 pub mod restore;
 mod schedule;
 mod show;
-pub mod start;
-pub mod store;
+mod start;
+mod store;
 pub mod target;
 mod thaw;
 mod verify;
@@ -26,67 +26,50 @@ use serde_json::json;
 use crate::GlobalArgs;
 use crate::{exit, output};
 use client::{MigrationClient, ensure_accepted};
-use start::{JobArgs, StartArgs};
 
-/// Arguments of `flotilla migration`.
-#[derive(clap::Args, Debug)]
-pub struct MigrationArgs {
-    /// The subcommand to run.
-    #[command(subcommand)]
-    pub command: MigrationCommand,
-}
-
-/// Arguments of `flotilla backup`.
-#[derive(clap::Args, Debug)]
-#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
-#[command(after_help = start::AFTER_HELP)]
-pub struct BackupArgs {
-    #[command(subcommand)]
-    command: Option<BackupCommand>,
-    #[command(flatten)]
-    job: Option<JobArgs>,
-    #[command(flatten)]
-    flags: start::StartFlags,
-}
-
+/// The subcommands of `flotilla backup`.
 #[derive(Subcommand, Debug)]
-enum BackupCommand {
-    /// Set, show or remove the schedule by which the cluster backs itself up
-    #[command(subcommand)]
-    Schedule(schedule::ScheduleCommand),
+pub enum BackupCommand {
+    /// Back up the cluster to object storage or a shared directory
+    Start(Box<start::StartArgs>),
+    /// List current and past backups
+    List,
+    /// Verify that a backup is complete and intact; needs no cluster. Exits with 1 if it is damaged
+    Verify(verify::VerifyArgs),
+    /// Show, set or remove the schedule by which the cluster backs itself up
+    Schedule(Box<schedule::ScheduleArgs>),
+    /// Cancel a backup
+    Cancel {
+        /// Migration id [default: the running migration]
+        id: Option<u64>,
+    },
+    /// List or delete objects and uploads at a target that belong to no backup
+    Gc(gc::GcArgs),
 }
 
-/// Runs `flotilla backup`.
-pub async fn backup(global: &GlobalArgs, args: BackupArgs) -> Result<()> {
+/// Runs a subcommand of `flotilla backup`.
+pub async fn backup(global: &GlobalArgs, command: BackupCommand) -> Result<()> {
     let client = MigrationClient::new(global);
-    match (args.command, args.job) {
-        (Some(BackupCommand::Schedule(command)), _) => schedule::run(global, &client, command).await,
-        (None, Some(job)) => start::start(global, &client, job, args.flags).await,
-        (None, None) => Err(exit::usage_error("a URL is required, such as s3://bucket/prefix")),
+    match command {
+        BackupCommand::Start(args) => start::run(global, &client, *args).await,
+        BackupCommand::List => list(global, &client).await,
+        BackupCommand::Verify(args) => verify::run(global, args).await,
+        BackupCommand::Schedule(args) => schedule::run(global, &client, *args).await,
+        BackupCommand::Cancel { id } => cancel(global, &client, id.unwrap_or(0)).await,
+        BackupCommand::Gc(args) => gc::run(global, &client, args).await,
     }
 }
 
 /// The subcommands of `flotilla migration`.
 #[derive(Subcommand, Debug)]
 pub enum MigrationCommand {
-    /// Check the target, the groups and the disks before a backup, and estimate its size and duration
-    Preflight(JobArgs),
-    /// Back up the cluster to object storage (same as `flotilla backup`)
-    Start(Box<StartArgs>),
     /// Show the status of a migration
     Status {
         /// Migration id [default: the latest]
         id: Option<u64>,
-    },
-    /// Follow a migration until it has finished and cleaned up; exits with 1 unless it succeeded
-    Watch {
-        /// Migration id [default: the latest]
-        id: Option<u64>,
-    },
-    /// Cancel a migration
-    Cancel {
-        /// Migration id [default: the running migration]
-        id: Option<u64>,
+        /// Follow it until it has finished and cleaned up; exits with 1 unless it succeeded
+        #[arg(long)]
+        wait: bool,
     },
     /// Lift every freeze now, so that writes and config changes resume; cancels a migration that needs one
     Thaw,
@@ -98,41 +81,29 @@ pub enum MigrationCommand {
         #[arg(long)]
         wait: bool,
     },
-    /// List current and past migrations
-    List,
     /// Remove a finished migration from the list
     Forget {
         /// Migration id
         id: u64,
         /// Remove it even if cleanup is pending. Nodes that are down delete their files when they return; use
-        /// `migration gc` for the object store
+        /// `backup gc` for the object store
         #[arg(long)]
         force: bool,
     },
-    /// Verify that a backup is complete and intact; needs no cluster. Exits with 1 if it is damaged
-    Verify(verify::VerifyArgs),
-    /// Restore a backup into an empty cluster (same as `flotilla restore`)
-    Restore(restore::RestoreArgs),
-    /// List or delete objects and uploads at a target that belong to no backup
-    Gc(gc::GcArgs),
+    /// Serve presigned URLs for a bucket, so that clusters do not need its credentials
+    Store(store::StoreArgs),
 }
 
 /// Runs a subcommand of `flotilla migration`.
 pub async fn run(global: &GlobalArgs, command: MigrationCommand) -> Result<()> {
     let client = MigrationClient::new(global);
     match command {
-        MigrationCommand::Preflight(args) => start::preflight(global, &client, args).await,
-        MigrationCommand::Start(args) => start::start(global, &client, args.job, args.flags).await,
-        MigrationCommand::Status { id } => status(global, &client, id.unwrap_or(0)).await,
-        MigrationCommand::Watch { id } => watch::follow(global, &client, id.unwrap_or(0)).await,
-        MigrationCommand::Cancel { id } => cancel(global, &client, id.unwrap_or(0)).await,
+        MigrationCommand::Status { id, wait: false } => status(global, &client, id.unwrap_or(0)).await,
+        MigrationCommand::Status { id, wait: true } => watch::follow(global, &client, id.unwrap_or(0)).await,
         MigrationCommand::Thaw => thaw::run(global, &client).await,
         MigrationCommand::Retry { id, wait } => retry(global, &client, id.unwrap_or(0), wait).await,
-        MigrationCommand::List => list(global, &client).await,
         MigrationCommand::Forget { id, force } => forget(global, &client, ForgetRequest { id, force }).await,
-        MigrationCommand::Verify(args) => verify::run(global, args).await,
-        MigrationCommand::Restore(args) => restore::run(global, &client, args).await,
-        MigrationCommand::Gc(args) => gc::run(global, &client, args).await,
+        MigrationCommand::Store(args) => store::run(global, args).await,
     }
 }
 
@@ -148,7 +119,7 @@ async fn status(global: &GlobalArgs, client: &MigrationClient, id: u64) -> Resul
         Some(job) => output::raw(&[show::text(&job, &workers).as_bytes()]),
         None if id > 0 => Err(exit::failure(format!("migration {id} not found"))),
         None if global.json => output::json(&json!(null)),
-        None => output::line("no migrations; start one with `flotilla backup s3://bucket/prefix`"),
+        None => output::line("no migrations; start one with `flotilla backup start s3://bucket/prefix`"),
     }
 }
 

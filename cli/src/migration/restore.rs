@@ -1,4 +1,4 @@
-//! `flotilla restore` (also `migration restore`): loads a dump into an empty cluster.
+//! `flotilla restore`: loads a dump into an empty cluster.
 //!
 //! One node, the driver, coordinates the restore and streams its progress to this command. The progress is
 //! replicated, so another node can resume the restore if the driver fails.
@@ -19,7 +19,7 @@ use crate::{exit, output, table};
 /// The longest time that a node gets to accept the request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Arguments of `flotilla restore` and `flotilla migration restore`.
+/// Arguments of `flotilla restore`.
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "The cluster must be empty, and may have any number of groups and shards. It serves no \

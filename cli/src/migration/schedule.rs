@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use clap::Subcommand;
 use flotilla_proto::migration_v1::{
     BackupSchedule, GetBackupsRequest, GetBackupsResponse, PreflightRequest, SetScheduleRequest,
 };
@@ -14,61 +13,59 @@ use super::start::JobArgs;
 use crate::status::backups;
 use crate::{GlobalArgs, duration, exit, output, table};
 
-const SET_AFTER_HELP: &str = "\
+const AFTER_HELP: &str = "\
+With URL, this command replaces the schedule. Without, it shows the schedule and the backups that it keeps.
+
 The first backup starts at once. Each backup is written under URL, with a new name that begins with its time \
 in UTC. A backup that fails is retried, and `flotilla status` reports it.
 
 After a backup has succeeded, the cluster deletes its older scheduled backups beyond --keep. It deletes \
 nothing else. If you change URL or remove the schedule, the backups taken so far are never deleted.";
 
-/// The subcommands of `flotilla backup schedule`.
-#[derive(Subcommand, Debug)]
-pub enum ScheduleCommand {
-    /// Back up the cluster at a fixed interval and delete old backups; replaces the current schedule
-    Set(Box<SetArgs>),
-    /// Show the schedule, the backups that it keeps and the last good backup
-    Show,
-    /// Remove the schedule; its backups stay, and one that is running finishes
-    Remove,
-}
-
-/// Arguments of `flotilla backup schedule set`.
+/// Arguments of `flotilla backup schedule`.
 #[derive(clap::Args, Debug)]
-#[command(after_help = SET_AFTER_HELP)]
+#[command(after_help = AFTER_HELP)]
 #[command(mut_arg("url", |arg| arg.help("Where to put the backups: s3://bucket/prefix or a shared directory")))]
+#[command(mut_arg("url", |arg| arg.required(false)))]
 #[command(mut_arg("freeze_until", |arg| arg.default_value("pinned")))]
 #[command(mut_arg("keep_objects", |arg| arg.hide(true)), mut_arg("keep_files", |arg| arg.hide(true)))]
-pub struct SetArgs {
+pub struct ScheduleArgs {
     /// Time between backups
     #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = duration::parse_ttl)]
+    #[arg(requires = "url")]
     every: Duration,
     /// Backups are due this long after each multiple of --every in UTC; `--every 1d --offset 3h` means 03:00
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = parse_offset)]
+    #[arg(requires = "url")]
     offset: Duration,
     /// Number of backups to keep
     #[arg(long, value_name = "N", default_value_t = 7)]
+    #[arg(requires = "url")]
     keep: u32,
     /// Do not check now that the target is writable
-    #[arg(long)]
+    #[arg(long, requires = "url")]
     skip_preflight: bool,
+    /// Remove the schedule; its backups stay, and one that is running finishes
+    #[arg(long, conflicts_with = "url")]
+    remove: bool,
     #[command(flatten)]
-    job: JobArgs,
+    job: Option<JobArgs>,
 }
 
 fn parse_offset(text: &str) -> Result<Duration, String> {
     duration::parse_with_unit(text, "s").ok_or_else(|| "expected a duration such as 0s or 3h30m".to_owned())
 }
 
-/// Runs a subcommand of `flotilla backup schedule`.
-pub async fn run(global: &GlobalArgs, client: &MigrationClient, command: ScheduleCommand) -> Result<()> {
-    match command {
-        ScheduleCommand::Set(args) => {
-            let schedule = checked_schedule(client, *args).await?;
+/// Runs `flotilla backup schedule`.
+pub async fn run(global: &GlobalArgs, client: &MigrationClient, mut args: ScheduleArgs) -> Result<()> {
+    match args.job.take() {
+        Some(job) => {
+            let schedule = checked_schedule(client, job, args).await?;
             set(client, Some(schedule)).await?;
             show(global, client).await
         }
-        ScheduleCommand::Show => show(global, client).await,
-        ScheduleCommand::Remove => match set(client, None).await? {
+        None if !args.remove => show(global, client).await,
+        None => match set(client, None).await? {
             removed if global.json => output::json(&json!({ "removed": removed })),
             true => output::line("removed the backup schedule; its backups stay and are no longer deleted"),
             false => output::line("there is no backup schedule"),
@@ -76,8 +73,12 @@ pub async fn run(global: &GlobalArgs, client: &MigrationClient, command: Schedul
     }
 }
 
-async fn checked_schedule(client: &MigrationClient, args: SetArgs) -> Result<BackupSchedule> {
-    let (target, options) = args.job.into_target_and_options()?;
+async fn checked_schedule(
+    client: &MigrationClient,
+    job: JobArgs,
+    args: ScheduleArgs,
+) -> Result<BackupSchedule> {
+    let (target, options) = job.into_target_and_options()?;
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let schedule = BackupSchedule {
         target: Some(target),
@@ -136,7 +137,7 @@ async fn show(global: &GlobalArgs, client: &MigrationClient) -> Result<()> {
     }
     let kept = response.backups.as_ref().map_or(&[][..], |backups| &backups.kept);
     if !kept.is_empty() {
-        let mut rows = table::table(["backup", "taken", ">size"]);
+        let mut rows = table::table(["backup", "start", "taken", ">size"]);
         for record in kept {
             let taken = backups::format_time(record.taken_ms);
             rows.add_row([record.url.clone(), taken, table::format_bytes(record.bytes)]);

@@ -1,4 +1,4 @@
-//! `flotilla backup` (also `migration start`) and `migration preflight`.
+//! `flotilla backup start`.
 
 use anyhow::Result;
 use flotilla_cloud_migration::FreezeUntil;
@@ -13,11 +13,10 @@ use crate::GlobalArgs;
 use crate::units::{Millis, Rate, Size, Unit};
 use crate::{exit, output, table};
 
-/// The end of the help of `flotilla backup` and `flotilla migration start`.
-pub const AFTER_HELP: &str = "\
-The backup runs in the cluster as a cloud migration job. Follow it with --wait or `flotilla migration \
-watch`, and stop it with `flotilla migration cancel`. While the groups are frozen, reads are served and \
-writes wait; see --freeze-until.
+const AFTER_HELP: &str = "\
+The backup runs in the cluster as a cloud migration job. Follow it with --wait or \
+`flotilla migration status`, and stop it with `flotilla backup cancel`. While the groups are frozen, reads \
+are served and writes wait; see --freeze-until.
 
 Each node reads the credentials from its own environment (AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, \
 AWS_REGION, AWS_ENDPOINT_URL, AWS_ALLOW_HTTP, ...) or from the file that --credentials names. Credentials \
@@ -80,21 +79,15 @@ pub struct JobArgs {
     keep_files: bool,
 }
 
-/// Arguments of `flotilla migration start`.
+/// Arguments of `flotilla backup start`.
 #[derive(clap::Args, Debug)]
 #[command(after_help = AFTER_HELP)]
 pub struct StartArgs {
-    /// The target and options.
     #[command(flatten)]
-    pub job: JobArgs,
-    /// The other flags.
-    #[command(flatten)]
-    pub flags: StartFlags,
-}
-
-// The flags of `flotilla backup` and `flotilla migration start` that are not options of the job.
-#[derive(clap::Args, Debug)]
-pub struct StartFlags {
+    job: JobArgs,
+    /// Only run the preflight checks of the target, groups and disks, and estimate the size and duration
+    #[arg(long, conflicts_with_all = ["wait", "skip_preflight"])]
+    dry_run: bool,
     /// Wait for the job to finish and show its progress
     #[arg(long)]
     wait: bool,
@@ -161,8 +154,7 @@ impl JobArgs {
     }
 }
 
-/// Runs `flotilla migration preflight`.
-pub async fn preflight(global: &GlobalArgs, client: &MigrationClient, args: JobArgs) -> Result<()> {
+async fn preflight(global: &GlobalArgs, client: &MigrationClient, args: JobArgs) -> Result<()> {
     let (target, options) = args.into_target_and_options()?;
     let request = PreflightRequest { target: Some(target), options: Some(options) };
     let call = |mut grpc: super::client::MigrationGrpc| {
@@ -201,14 +193,12 @@ fn check_json(check: &PreflightCheck) -> serde_json::Value {
     })
 }
 
-/// Runs `flotilla backup` and `flotilla migration start`.
-pub async fn start(
-    global: &GlobalArgs,
-    client: &MigrationClient,
-    job: JobArgs,
-    args: StartFlags,
-) -> Result<()> {
-    let (target, options) = job.into_target_and_options()?;
+/// Runs `flotilla backup start`.
+pub async fn run(global: &GlobalArgs, client: &MigrationClient, args: StartArgs) -> Result<()> {
+    if args.dry_run {
+        return preflight(global, client, args.job).await;
+    }
+    let (target, options) = args.job.into_target_and_options()?;
     let request = StartRequest {
         request_id: client.request_id(),
         target: Some(target),
@@ -238,7 +228,7 @@ pub async fn report_started(
         Some(job) if global.json => output::json(&show::json(job, &[])),
         _ if global.json => output::json(&json!({ "id": response.id })),
         _ => output::line(format!(
-            "migration {} started; follow it with `flotilla migration watch`",
+            "migration {} started; follow it with `flotilla migration status --wait`",
             response.id
         )),
     }

@@ -1,4 +1,4 @@
-//! `flotilla migration-store`: serves presigned URLs, so that clusters do not need the bucket's credentials.
+//! `flotilla migration store`: serves presigned URLs, so that clusters do not need the bucket's credentials.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -21,7 +21,7 @@ use crate::{duration, output};
 static URL_TTL_DEFAULT: LazyLock<String> =
     LazyLock::new(|| Unit::Seconds.format(ServerOptions::new("").url_ttl.as_secs()));
 
-/// Arguments of `flotilla migration-store`.
+/// Arguments of `flotilla migration store`.
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "The bucket's credentials come from the environment (AWS_*) or --credentials-file. If \
@@ -49,7 +49,7 @@ pub struct StoreArgs {
     log_json: bool,
 }
 
-/// Runs `flotilla migration-store` until SIGTERM or SIGINT.
+/// Runs `flotilla migration store` until SIGTERM or SIGINT.
 pub async fn run(global: &GlobalArgs, args: StoreArgs) -> Result<()> {
     start_logging(if args.log_json { Format::Json } else { Format::Text })?;
     let credentials =
@@ -63,7 +63,8 @@ pub async fn run(global: &GlobalArgs, args: StoreArgs) -> Result<()> {
         output::json(&serde_json::json!({ "url": format!("http://{address}") }))?;
     } else {
         output::line(format!(
-            "migration store listening on http://{address}; back up with `flotilla backup http://{address}`"
+            "migration store listening on http://{address}; back up with \
+             `flotilla backup start http://{address}`"
         ))?;
     }
     let mut signals = ShutdownSignals::listen()?;

@@ -1,4 +1,4 @@
-//! `flotilla migration verify`: checks that a dump is complete and intact. It needs no cluster.
+//! `flotilla backup verify`: checks that a dump is complete and intact. It needs no cluster.
 
 use anyhow::Result;
 use flotilla_dump::MANIFEST_NAME;
@@ -10,7 +10,7 @@ use crate::GlobalArgs;
 use crate::progress::Progress;
 use crate::{exit, output, table};
 
-/// Arguments of `flotilla migration verify`.
+/// Arguments of `flotilla backup verify`.
 #[derive(clap::Args, Debug)]
 pub struct VerifyArgs {
     /// Where the backup to verify is stored.
@@ -38,7 +38,7 @@ impl VerifyEvents for VerifyProgress {
     }
 }
 
-/// Runs `flotilla migration verify`.
+/// Runs `flotilla backup verify`.
 pub async fn run(global: &GlobalArgs, args: VerifyArgs) -> Result<()> {
     let target = target::open(&args.target)?;
     let progress = VerifyProgress(Progress::bytes(None).into());

@@ -1,4 +1,4 @@
-//! `flotilla migration watch`: follows a job and shows its progress, rate and remaining time.
+//! `flotilla migration status --wait`: follows a job and shows its progress, rate and remaining time.
 
 use std::time::{Duration, Instant};
 

@@ -47,7 +47,7 @@ async fn commands_report_a_node_with_another_protocol_version() {
         &["check"],
         &["put", "k", "v"],
         &["ctl", "query"],
-        &["migration", "list"],
+        &["backup", "list"],
         &["restore", "--abandon"],
     ];
     for command in commands {
@@ -58,5 +58,12 @@ async fn commands_report_a_node_with_another_protocol_version() {
 
 #[test]
 fn guessed_subcommand_of_backup_is_not_taken_for_a_directory() {
-    assert_fails(&["backup", "cancel"], EXIT_USAGE, &["flotilla migration cancel", "./cancel"]);
+    assert_fails(&["backup", "schedule", "show"], EXIT_USAGE, &["not a subcommand", "./show"]);
+}
+
+#[test]
+fn schedule_option_without_url_is_refused() {
+    for flag in ["--keep=3", "--codec=none"] {
+        assert_fails(&["backup", "schedule", flag], EXIT_USAGE, &["required"]);
+    }
 }

@@ -105,7 +105,7 @@ fn every_flag_with_a_value_shows_its_default() {
     let mut checked = 0;
     for (command, text) in all_commands() {
         for flag in flags(&text).iter().filter(|flag| flag.takes_value) {
-            let name = format!("{} --{}", command.trim_start_matches("migration "), flag.name);
+            let name = format!("{command} --{}", flag.name);
             let has_default = !FLAGS_WITHOUT_DEFAULT.contains(&name.as_str());
             assert_eq!(flag.annotation("default").is_some(), has_default, "{name}: {}", flag.text);
             checked += 1;
@@ -131,18 +131,9 @@ fn node_help_shows_the_real_defaults() {
 
 #[test]
 fn backup_help_shows_the_real_defaults() {
-    let flags = flags(&help("backup"));
+    let flags = flags(&help("backup start"));
     for (field, default, ..) in JobOptions::default().with_defaults().bounds() {
         let flag = flags.iter().find(|flag| flag.name == field.replace('_', "-")).expect(field);
         assert_eq!(flag.annotation("default"), Some(Unit::of(field).format(default).as_str()), "{field}");
-    }
-}
-
-#[test]
-fn backup_and_restore_have_the_flags_of_the_migration_commands() {
-    for (command, equivalent) in [("backup", "migration start"), ("restore", "migration restore")] {
-        let found = flags(&help(command));
-        assert!(found.iter().any(|flag| flag.name == "credentials"), "{found:?}");
-        assert_eq!(found, flags(&help(equivalent)));
     }
 }

@@ -102,7 +102,7 @@ fn bash_completes_commands_and_flags_but_not_hidden_commands() {
     assert_eq!(complete("ctl transfer"), "transfer-leader");
     assert_eq!(complete("ctl remove-replica --t"), "--to --timeout --token");
     assert_eq!(complete("node --heartbeat"), "--heartbeat-ms");
-    assert_eq!(complete("migration-store --endpoints"), "--endpoints");
+    assert_eq!(complete("migration store --endpoints"), "--endpoints");
     assert_eq!(complete("b"), "backup");
     for shell in ["zsh", "fish"] {
         assert!(run(&["completions", shell]).out.contains("transfer-leader"), "{shell}");

@@ -111,7 +111,7 @@ async fn commands_name_the_cause_of_a_failed_handshake_without_waiting() {
         "check",
         "init",
         "ctl query",
-        "migration list",
+        "backup list",
         "restore --abandon",
         "recover finish",
     ];

@@ -54,7 +54,8 @@ fn invalid_node_setting_names_flag_limit_and_example() {
 
 #[test]
 fn backup_flags_accept_units_and_check_limits() {
-    let backup = |flags: &[&'static str]| offline(&[&["backup", "s3://bucket/prefix"], flags].concat());
+    let backup =
+        |flags: &[&'static str]| offline(&[&["backup", "start", "s3://bucket/prefix"], flags].concat());
     let valid = ["--part-bytes", "8MiB", "--drain-timeout-ms", "1m", "--upload-bytes-per-second", "10MB/s"];
     assert_fails(&backup(&valid), EXIT_UNREACHABLE, &[CLOSED_ENDPOINT]);
     let expected = ["--part-bytes 1MiB", "from 5MiB to 5GiB", "--part-bytes 16MiB"];

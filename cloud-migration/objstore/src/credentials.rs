@@ -208,7 +208,7 @@ impl Credentials {
         match ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].iter().find(|name| self.get(name).is_none()) {
             Some(name) => Err(credentials_error(format!(
                 "{name} is not set; set it in the environment or the credentials file of every node (or, for \
-                 `migration verify` and `gc`, where the command runs)"
+                 `backup verify` and `gc`, where the command runs)"
             ))),
             None => Ok(()),
         }

@@ -23,7 +23,7 @@ export function backups({ migrations, admin, now_ms }) {
 
   const isBusy = migrations.some(isActive);
   const tools = button("Back up…", () => isBusy || startBackup(), { class: "primary", "aria-disabled": isBusy });
-  const hint = "Take one now, or schedule them with `flotilla backup schedule set`.";
+  const hint = "Take one now, or schedule them with `flotilla backup schedule`.";
   return card(
     { ...head, tools },
     migrations.length === 0

@@ -395,6 +395,6 @@ fn migration_blocker(machine: &ShardCtrler, change: &ChangeReplicas) -> Option<S
     let id = machine.migrations().values().find(needs_replica)?.id;
     Some(format!(
         "the replica of group {gid} stays on node {remove} while migration {id} needs it: wait, or run \
-         flotilla migration cancel"
+         flotilla backup cancel"
     ))
 }

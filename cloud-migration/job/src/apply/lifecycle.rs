@@ -43,7 +43,7 @@ pub(super) fn retry(store: &mut impl JobStore, id: u64, now_ms: u64) -> Result<A
 
 /// Removes a finished job. With `force`, also removes one whose cleanup is pending, and skips that cleanup.
 /// Groups then thaw when their freeze lease expires, nodes delete their local files when they come back, and
-/// objects stay in the object store until `flotilla migration gc` deletes them.
+/// objects stay in the object store until `flotilla backup gc` deletes them.
 pub(super) fn forget(store: &mut impl JobStore, id: u64, force: bool) -> Result<ApplyResult, CommandError> {
     let job = super::find_job(store, id)?;
     if !job.state().is_terminal() {

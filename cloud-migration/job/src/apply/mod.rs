@@ -120,7 +120,7 @@ fn find_job(store: &impl JobStore, id: u64) -> Result<Job, Refusal> {
         let which = if id == 0 {
             "no migration yet".to_owned()
         } else {
-            format!("no migration {id}; see `flotilla migration list`")
+            format!("no migration {id}; see `flotilla backup list`")
         };
         Refusal::new(RefusalKind::NotFound, format!("id: there is {which}"))
     })

@@ -166,7 +166,7 @@ impl MigrationStore {
             return Ok(());
         }
         let detail = "missing or wrong bearer token; set FLOTILLA_STORE_TOKEN in the environment or the \
-                      credentials file of every node (or, for `migration verify` and `gc`, where the command \
+                      credentials file of every node (or, for `backup verify` and `gc`, where the command \
                       runs)";
         Err(ApiError::new(StatusCode::UNAUTHORIZED, "AccessDenied", detail))
     }

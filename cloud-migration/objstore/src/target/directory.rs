@@ -326,7 +326,7 @@ impl Drop for PartialFile {
         let file = self.file.take();
         let temporary = std::mem::take(&mut self.temporary);
         if let (Some(file), Ok(runtime)) = (file, tokio::runtime::Handle::try_current()) {
-            // If this fails, the cleanup of the cloud migration or `flotilla migration gc` deletes the file.
+            // If this fails, the cleanup of the cloud migration or `flotilla backup gc` deletes the file.
             runtime.spawn_blocking(move || {
                 drop(file);
                 fs::remove_file(temporary)

@@ -121,7 +121,7 @@ impl StoreClient {
         };
         Err(refused(&format!(
             "{response}; the server is not a working migration store, so use the address of `flotilla \
-             migration-store`, or s3://bucket/prefix for a bucket"
+             migration store`, or s3://bucket/prefix for a bucket"
         )))
     }
 

@@ -323,7 +323,7 @@ impl JobOwner {
                     warn!(
                         migration = job.id,
                         %error,
-                        "cannot abort empty multipart uploads; remove them with `flotilla migration gc`"
+                        "cannot abort empty multipart uploads; remove them with `flotilla backup gc`"
                     )
                 }
             }

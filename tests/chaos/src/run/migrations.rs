@@ -1,7 +1,7 @@
 //! Starts and cancels cloud migrations throughout a run, using the `flotilla` CLI as an operator would.
 //!
 //! ```text
-//!   flotilla migration start / cancel / status --> proxies --> nodes --> store proxy --> object store
+//!   flotilla backup, flotilla migration status --> proxies --> nodes --> store proxy --> object store
 //! ```
 //!
 //! After all faults are healed, a final migration must complete, finish its cleanup (which thaws the
@@ -78,7 +78,7 @@ impl ObjectStoreOptions {
 /// The name of the credentials file in the run's directory, which is the nodes' `backup_credentials_dir`.
 const CREDENTIALS_NAME: &str = "store.env";
 
-/// Runs `flotilla migration` commands against the cluster.
+/// Runs `flotilla` commands against the cluster.
 struct MigrationCli {
     binary: PathBuf,
     endpoints: String,
@@ -187,14 +187,15 @@ async fn run_until_stopped(
 impl MigrationCli {
     async fn command(&self, args: &[&str]) -> Result<String> {
         let binary = self.binary.display().to_string();
-        let line = [&[&binary, "--json", "--endpoints", &self.endpoints, "migration"][..], args].concat();
+        let line = [&[&binary, "--json", "--endpoints", &self.endpoints][..], args].concat();
         timeout(COMMAND_TIMEOUT, run(&line)).await.context("the command timed out")?
     }
 
     async fn start_migration(&self, name: &str, freeze_until: &str, drain: Duration) -> Result<()> {
         let url = format!("{}/{name}", self.url);
         let freeze_arg = format!("--freeze-until={freeze_until}");
-        let args = ["start", &url, "--credentials", CREDENTIALS_NAME, "--skip-preflight", &freeze_arg];
+        let args =
+            ["backup", "start", &url, "--credentials", CREDENTIALS_NAME, "--skip-preflight", &freeze_arg];
         let drain = format!("--drain-timeout-ms={}", drain.as_millis());
         let extra_args = ["--file-bytes=1048576", "--freeze-timeout-ms=3000", &drain];
         let requested_ns = self.recorder.stopwatch.now_ns();
@@ -207,7 +208,7 @@ impl MigrationCli {
 
     /// Returns the state of the latest migration, and whether it has both ended and finished its cleanup.
     async fn state(&self) -> Result<(String, bool)> {
-        let status: Value = serde_json::from_str(&self.command(&["status"]).await?)?;
+        let status: Value = serde_json::from_str(&self.command(&["migration", "status"]).await?)?;
         let state = status["state"].as_str().context("the status has no state field")?.to_owned();
         // Match by target URL: if the last start request was lost, the status describes an earlier migration.
         if state == "done"
@@ -240,7 +241,7 @@ impl MigrationCli {
             }
             if Instant::now() >= deadline {
                 // If the cancel request fails, the next iteration repeats it.
-                drop(self.command(&["cancel"]).await);
+                drop(self.command(&["backup", "cancel"]).await);
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -267,7 +268,7 @@ impl MigrationCli {
     async fn run_final_migration(&self, recovery_timeout: Duration) -> Result<()> {
         while let Ok((state, false)) = self.state().await {
             if !["done", "error", "cancelled"].contains(&state.as_str()) {
-                self.command(&["cancel"]).await?;
+                self.command(&["backup", "cancel"]).await?;
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -278,10 +279,14 @@ impl MigrationCli {
                 _ => sleep(POLL_INTERVAL).await,
             }
         };
-        ensure!(state == "done", "it ended in state {state}: {}", self.command(&["status"]).await?.trim());
+        ensure!(
+            state == "done",
+            "it ended in state {state}: {}",
+            self.command(&["migration", "status"]).await?.trim()
+        );
         let url = format!("{}/last", self.url);
         let file = self.credentials.display().to_string();
-        self.command(&["verify", &url, "--deep", "--credentials-file", &file]).await.map(drop)
+        self.command(&["backup", "verify", &url, "--deep", "--credentials-file", &file]).await.map(drop)
     }
 }
 

@@ -64,7 +64,7 @@ async fn routine_operations_log_their_events_as_json_and_no_error() {
     logged("snapshot_received", "snapshot of group 1").await;
     logged("replica_change_finished", "group 1 now has its replicas on nodes 1").await;
 
-    cluster.flotilla(&["backup", &cluster.backup_url("b"), "--wait"]).await.expect(0, &[]);
+    cluster.flotilla(&["backup", "start", &cluster.backup_url("b"), "--wait"]).await.expect(0, &[]);
     logged("group_frozen", "group 2 is frozen for migration 1").await;
     logged("group_thawed", "group 2 is thawed").await;
     logged("migration_ended", "migration 1 has ended in state done").await;

@@ -209,7 +209,7 @@ mod full {
             client.put(key.to_string(), "v".repeat(20_000)).await.unwrap();
         }
         let before = Page::wait(&cluster, 1, &[("backup_last_success_timestamp_seconds", 0)]).await;
-        cluster.flotilla(&["backup", &cluster.backup_url("one"), "--wait"]).await.expect(0, &[]);
+        cluster.flotilla(&["backup", "start", &cluster.backup_url("one"), "--wait"]).await.expect(0, &[]);
         cluster.stop(&[1]).await;
         cluster.restart(&[1]);
         let address = cluster.node(1).spec().http.as_deref().unwrap();

@@ -31,8 +31,7 @@ mod full {
         let (one, two) = tokio::join!(up_one_node(&dirs[0]), up_one_node(&dirs[1]));
 
         let mixed = format!("{one},{two}");
-        for command in [&["status"][..], &["check"], &["get", "k"], &["ctl", "query"], &["migration", "list"]]
-        {
+        for command in [&["status"][..], &["check"], &["get", "k"], &["ctl", "query"], &["backup", "list"]] {
             // The check skips an endpoint that is slow to respond, which happens on a busy host.
             let refused = eventually("the mixed endpoints are refused", WAIT_TIMEOUT, async || {
                 let output = binary::run(&[&["--endpoints", &mixed], command].concat()).await;
@@ -48,7 +47,7 @@ mod full {
         // The kernel accepts connections for this listener, and nothing ever responds.
         let hung = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let endpoints = format!("{},{one}", hung.local_addr().expect("a bound address"));
-        for command in [&["ctl", "settings"][..], &["migration", "list"]] {
+        for command in [&["ctl", "settings"][..], &["backup", "list"]] {
             // The timeout is shorter than the time in which HTTP/2 keepalive detects the hung endpoint.
             eventually("the command succeeds", WAIT_TIMEOUT, async || {
                 let output =

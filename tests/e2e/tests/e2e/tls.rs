@@ -193,7 +193,9 @@ mod interop {
 
         shell(&dir, "flotilla put k v; flotilla status; flotilla check").await.expect(0, &[]);
         let backup = temporary.path().join("backup").display().to_string();
-        shell(&dir, &format!("flotilla backup {backup}; flotilla migration watch")).await.expect(0, &[]);
+        shell(&dir, &format!("flotilla backup start {backup}; flotilla migration status --wait"))
+            .await
+            .expect(0, &[]);
         let bench = "flotilla-lab bench --keys 20 --clients 2 --warm-up 50ms --duration 2s --json";
         let report = shell(&dir, bench).await.expect(0, &[]).json();
         assert!(report["ops"].as_u64() > Some(0) && report["errors"] == 0, "{report}");

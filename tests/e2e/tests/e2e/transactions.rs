@@ -440,8 +440,8 @@ async fn transfers_keep_their_sum_through_moves_leader_failures_and_a_backup() {
         bank.audit(&client).await;
         cluster.restart(&[leader]);
         cluster.wait_settled(&client).await;
-        cluster.flotilla(&["backup", &url]).await.expect(0, &[]);
-        cluster.flotilla(&["migration", "watch"]).await.expect(0, &[]);
+        cluster.flotilla(&["backup", "start", &url]).await.expect(0, &[]);
+        cluster.flotilla(&["migration", "status", "--wait"]).await.expect(0, &[]);
         bank.audit(&client).await;
         bank.stop.store(true, Ordering::Relaxed);
     };

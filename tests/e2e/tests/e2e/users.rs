@@ -76,7 +76,7 @@ async fn users_survive_a_restart_and_a_restore_which_admits_no_user() {
     run_with(&source, &second, "get shop/key").await.expect(0, &["value"]);
     run_with(&source, &first, "get shop/key").await.expect(DENIED, &["revoked"]);
     let backup = source.backup_url("users");
-    source.flotilla(&["backup", "--wait", &backup]).await.expect(0, &[]);
+    source.flotilla(&["backup", "start", "--wait", &backup]).await.expect(0, &[]);
 
     let target = one_node(Cluster::builder().secure()).await;
     let announced = ["restored 1 keys", "restored, but not enabled: alice", "user enable --restored"];

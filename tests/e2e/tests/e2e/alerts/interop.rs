@@ -109,7 +109,9 @@ async fn every_rule_and_panel_query_returns_data() {
     })
     .await;
     let url = cluster.backup_url("one");
-    for command in [&["backup", &url, "--wait"][..], &["ctl", "compact"], &["ctl", "add-replica", "1", "3"]] {
+    for command in
+        [&["backup", "start", &url, "--wait"][..], &["ctl", "compact"], &["ctl", "add-replica", "1", "3"]]
+    {
         // These commands are refused during an election, which a busy host can cause at any time.
         eventually("the command succeeds", WAIT_TIMEOUT * 2, async || {
             let run = cluster.flotilla(command).await;

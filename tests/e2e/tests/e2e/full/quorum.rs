@@ -103,7 +103,7 @@ async fn outage_is_reported_to_probes_in_the_log_and_to_every_kind_of_client() {
         cli("group 1", &["put", "key", "value"]),
         cli("group 1", &["scan"]),
         cli("the controller", &["ctl", "move", "0", "1"]),
-        cli("the controller", &["migration", "list"]),
+        cli("the controller", &["backup", "list"]),
         cli("the controller", &["user", "list"]),
         cli("the controller", &["ctl", "transfer-leader", "1", "1"]),
         wait_for_page(&cluster, 1, "GET /v1/kv/key", 503, cause),

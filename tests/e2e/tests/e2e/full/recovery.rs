@@ -144,7 +144,7 @@ async fn groups_are_forced_or_refilled_while_the_others_serve() {
     let [healthy, forced, abandoned] = [1, 2, 3].map(|gid| shards_of(&config, gid)[0]);
     write_all(&cluster, &client, "in the backup").await;
     let backup = cluster.backup_url("before");
-    cluster.flotilla(&["backup", "--wait", &backup]).await.expect(0, &[]);
+    cluster.flotilla(&["backup", "start", "--wait", &backup]).await.expect(0, &[]);
     write_all(&cluster, &client, "after the backup").await;
     recover(&cluster, "plan", &[]).await.expect(1, &["nothing to recover"]);
 
@@ -176,7 +176,7 @@ async fn groups_are_forced_or_refilled_while_the_others_serve() {
     cluster.flotilla(&["recover", "verify"]).await.expect(0, &["complete"]);
     let status = cluster.flotilla(&["status", "--json"]).await.expect(0, &[]).json();
     assert_eq!(status["recoveries"][0]["losses"]["missing"], serde_json::json!(shards_of(&config, 3)));
-    cluster.flotilla(&["backup", "--wait", &cluster.backup_url("after")]).await.expect(0, &[]);
+    cluster.flotilla(&["backup", "start", "--wait", &cluster.backup_url("after")]).await.expect(0, &[]);
     cluster.finish().await;
 }
 

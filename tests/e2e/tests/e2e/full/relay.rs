@@ -94,7 +94,9 @@ async fn one_forwarded_port_is_enough_whatever_is_at_the_advertised_addresses() 
     }
     // These commands name no cluster in their calls, and still must not reach the other one.
     wait_for_exit(&endpoint, &["check"], 0).await;
-    flotilla(&endpoint, &["backup", &cluster.backup_url("relayed"), "--wait"]).await.expect(0, &["done"]);
+    flotilla(&endpoint, &["backup", "start", &cluster.backup_url("relayed"), "--wait"])
+        .await
+        .expect(0, &["done"]);
 
     // Every address leads to another node of the cluster, the endpoint included.
     redirect(&cluster, |node| listen_address(&cluster, node % 3 + 1));

@@ -15,15 +15,18 @@ async fn backup_to_directory_survives_a_restart_and_restores() {
     let rows = make_rows("row", 200, 500);
     put_all(&client, &rows).await;
     let in_data_dir = cluster.node(2).data_dir().join("backup");
-    cluster.flotilla(&["backup", &in_data_dir.display().to_string()]).await.expect(1, &["data directory"]);
+    cluster
+        .flotilla(&["backup", "start", &in_data_dir.display().to_string()])
+        .await
+        .expect(1, &["data directory"]);
     assert!(!in_data_dir.exists());
-    cluster.flotilla(&["backup", "/etc/flotilla-backup"]).await.expect(1, &["--backup-dirs"]);
+    cluster.flotilla(&["backup", "start", "/etc/flotilla-backup"]).await.expect(1, &["--backup-dirs"]);
 
     // A cancelled backup leaves only what was there before.
     let kept = tempfile::tempdir().expect("a temporary directory");
     let path = kept.path().display().to_string();
     fs::write(kept.path().join("notes.txt"), "precious").expect("written");
-    let slow = ["backup", &path, "--codec", "none", "--upload-bytes-per-second"];
+    let slow = ["backup", "start", &path, "--codec", "none", "--upload-bytes-per-second"];
     let wait_for_upload = async || {
         eventually("the upload has started", Duration::from_secs(60), async || {
             let status = cluster.flotilla(&["--json", "migration", "status"]).await.expect(0, &[]).json();
@@ -34,18 +37,18 @@ async fn backup_to_directory_survives_a_restart_and_restores() {
     };
     cluster.flotilla(&[&slow[..], &["100"]].concat()).await.expect(0, &[]);
     wait_for_upload().await;
-    cluster.flotilla(&["migration", "cancel"]).await.expect(0, &["cancelled 1"]);
-    cluster.flotilla(&["migration", "watch"]).await.expect(1, &["cancelled"]);
-    cluster.flotilla(&["migration", "gc", &path]).await.expect(0, &["no orphans"]);
+    cluster.flotilla(&["backup", "cancel"]).await.expect(0, &["cancelled 1"]);
+    cluster.flotilla(&["migration", "status", "--wait"]).await.expect(1, &["cancelled"]);
+    cluster.flotilla(&["backup", "gc", &path]).await.expect(0, &["no orphans"]);
 
     cluster.flotilla(&[&slow[..], &["20000"]].concat()).await.expect(0, &[]);
     wait_for_upload().await;
     cluster.kill9(&[1, 2, 3]);
     cluster.restart(&[1, 2, 3]);
-    cluster.flotilla(&["migration", "watch"]).await.expect(0, &[]);
-    binary::run(&["migration", "verify", "--deep", &path]).await.expect(0, &["200 keys", "backup is valid"]);
-    cluster.flotilla(&["migration", "gc", &path]).await.expect(0, &["no orphans"]);
-    cluster.flotilla(&["backup", &path]).await.expect(1, &["already exists"]);
+    cluster.flotilla(&["migration", "status", "--wait"]).await.expect(0, &[]);
+    binary::run(&["backup", "verify", "--deep", &path]).await.expect(0, &["200 keys", "backup is valid"]);
+    cluster.flotilla(&["backup", "gc", &path]).await.expect(0, &["no orphans"]);
+    cluster.flotilla(&["backup", "start", &path]).await.expect(1, &["already exists"]);
     assert_eq!(fs::read(kept.path().join("notes.txt")).expect("exists"), b"precious");
     cluster.finish().await;
 
@@ -77,11 +80,15 @@ async fn preflight_refuses_directory_that_the_nodes_do_not_share() {
         processes.push(command.stdout(Stdio::null()).kill_on_drop(true).spawn().expect("the node starts"));
     }
     eventually("a shared directory passes on both nodes", Duration::from_secs(60), async || {
-        let checked = cluster.flotilla(&["migration", "preflight", &cluster.backup_url("shared")]).await;
+        let checked =
+            cluster.flotilla(&["backup", "start", "--dry-run", &cluster.backup_url("shared")]).await;
         let passed = checked.exit_code == 0 && !checked.stdout.contains("did not respond");
         passed.then_some(()).ok_or(format!("{checked:?}"))
     })
     .await;
-    cluster.flotilla(&["backup", "/proc/self/cwd/b"]).await.expect(1, &["node 2", "not the same directory"]);
+    cluster
+        .flotilla(&["backup", "start", "/proc/self/cwd/b"])
+        .await
+        .expect(1, &["node 2", "not the same directory"]);
     assert_eq!(fs::read_dir(cluster.dir().join("disk-1/b")).expect("exists").count(), 0);
 }

@@ -1,7 +1,7 @@
 //! Cloud migration (backup and restore) through the CLI. The target is a directory or, in [`interop`], a
 //! real S3 server.
 //!
-//! The contents of dump files are checked by `flotilla migration verify --deep`. That check itself, and
+//! The contents of dump files are checked by `flotilla backup verify --deep`. That check itself, and
 //! faults of individual object store requests, are tested in the `objstore` crate.
 
 mod directory;

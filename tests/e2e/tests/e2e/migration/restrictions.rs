@@ -58,16 +58,16 @@ async fn node_contacts_only_the_migration_store_that_its_credentials_list() {
 
     let near_misses = [listed.url.clone(), format!("{store}-2"), format!("{store}/../other")];
     for url in near_misses.iter().chain([&attacker.url]) {
-        cluster.flotilla(&["migration", "preflight", url]).await.expect(1, &["FLOTILLA_STORE_URL"]);
+        cluster.flotilla(&["backup", "start", "--dry-run", url]).await.expect(1, &["FLOTILLA_STORE_URL"]);
     }
     let dump = format!("{}/api/v2/migration/1", attacker.url);
     cluster.flotilla(&["restore", &dump]).await.expect(1, &["FLOTILLA_STORE_URL"]);
-    let unchecked = ["backup", &attacker.url, "--skip-preflight", "--wait"];
+    let unchecked = ["backup", "start", &attacker.url, "--skip-preflight", "--wait"];
     cluster.flotilla(&unchecked).await.expect(1, &["FLOTILLA_STORE_URL"]);
     assert_eq!(listed.received(), "");
 
     // The listed store does get the token, but its redirect is not followed.
-    cluster.flotilla(&["migration", "preflight", &format!("{store}/")]).await.expect(1, &[]);
+    cluster.flotilla(&["backup", "start", "--dry-run", &format!("{store}/")]).await.expect(1, &[]);
     assert!(listed.received().contains(TOKEN), "{}", listed.received());
     assert_eq!(attacker.received(), "");
 }

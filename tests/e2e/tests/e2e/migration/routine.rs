@@ -71,7 +71,7 @@ async fn schedule_survives_restart_and_deletes_only_its_own_old_backups() {
     let base = url(&dir, "auto");
     let path = dir.path().join("auto");
     let manual = format!("{base}/00000000T000000Z-m1-a1-manual");
-    cluster.flotilla(&["backup", &manual, "--wait"]).await.expect(0, &[]);
+    cluster.flotilla(&["backup", "start", &manual, "--wait"]).await.expect(0, &[]);
     assert_eq!(
         wait_status(&cluster, "a good backup", |s| last_good(s) == 1).await["backups"]["last_good"]["url"],
         manual
@@ -79,9 +79,8 @@ async fn schedule_survives_restart_and_deletes_only_its_own_old_backups() {
     std::fs::write(path.join("notes.txt"), "precious").expect("the file can be written");
     let mut foreign = names_in(&path);
 
-    let set = async |every| {
-        cluster.flotilla(&["backup", "schedule", "set", &base, "--every", every, "--keep=2"]).await
-    };
+    let set =
+        async |every| cluster.flotilla(&["backup", "schedule", &base, "--every", every, "--keep=2"]).await;
     set("1s").await.expect(0, &["keeping 2"]);
     let before = last_good(&wait_status(&cluster, "two scheduled backups", |s| last_good(s) >= 3).await);
     cluster.kill9(&[1, 2, 3]);
@@ -92,7 +91,7 @@ async fn schedule_survives_restart_and_deletes_only_its_own_old_backups() {
 
     set("300d").await.expect(0, &[]);
     let names = eventually("only the kept backups remain", TIMEOUT, async || {
-        let shown = cluster.flotilla(&["--json", "backup", "schedule", "show"]).await.json();
+        let shown = cluster.flotilla(&["--json", "backup", "schedule"]).await.json();
         let kept = shown["schedule"]["kept"].as_array().into_iter().flatten();
         let kept = kept.filter_map(|backup| Some(backup["url"].as_str()?.rsplit_once('/')?.1.to_owned()));
         let kept = kept.collect::<BTreeSet<_>>();
@@ -102,10 +101,10 @@ async fn schedule_survives_restart_and_deletes_only_its_own_old_backups() {
     })
     .await;
     for backup in names.iter().map(|name| format!("{base}/{name}")).chain([manual]) {
-        cluster.flotilla(&["migration", "verify", &backup, "--deep"]).await.expect(0, &["backup is valid"]);
+        cluster.flotilla(&["backup", "verify", &backup, "--deep"]).await.expect(0, &["backup is valid"]);
     }
-    cluster.flotilla(&["backup", "schedule", "remove"]).await.expect(0, &["removed"]);
-    cluster.flotilla(&["backup", "schedule", "show"]).await.expect(0, &["ago, file://", "schedule: none"]);
+    cluster.flotilla(&["backup", "schedule", "--remove"]).await.expect(0, &["removed"]);
+    cluster.flotilla(&["backup", "schedule"]).await.expect(0, &["ago, file://", "schedule: none"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -114,7 +113,7 @@ async fn failing_schedule_is_unhealthy_until_a_backup_succeeds() {
     // A file is in the way of the directory.
     std::fs::write(dir.path().join("blocked"), "").expect("the file can be written");
     let base = url(&dir, "blocked");
-    let set = ["backup", "schedule", "set", &base, "--every=1s"];
+    let set = ["backup", "schedule", &base, "--every=1s"];
     cluster.flotilla(&set).await.expect(1, &["the schedule was not set"]);
     cluster.flotilla(&[&set[..], &["--keep=0"]].concat()).await.expect(2, &["--keep", "1 to 1000"]);
     cluster.flotilla(&[&set[..], &["--skip-preflight"]].concat()).await.expect(0, &[]);
@@ -155,7 +154,7 @@ async fn no_write_fails_during_a_backup() {
     };
     let backup = async {
         // The rate limit stretches the default freeze to a second or two.
-        let args = ["backup", &url(&dir, "b"), "--wait", "--dump-bytes-per-second=100000"];
+        let args = ["backup", "start", &url(&dir, "b"), "--wait", "--dump-bytes-per-second=100000"];
         let output = cluster.flotilla(&args).await;
         stop.store(true, Ordering::Relaxed);
         output.expect(0, &[]);
@@ -172,11 +171,11 @@ async fn freeze_of_a_backup_shows_in_status_and_thaw_lifts_it_without_a_dump() {
     fill(&cluster, 200).await;
     let client = cluster.client_with_timeout(TIMEOUT).await;
     let target = url(&dir, "b");
-    let refused = ["backup", &target, "--keep-files", "--freeze-until=done"];
+    let refused = ["backup", "start", &target, "--keep-files", "--freeze-until=done"];
     cluster.flotilla(&refused).await.expect(2, &["--keep-files", "pinned or dumped"]);
     for until in ["done", "dumped"] {
         // At this rate the freeze would last for several minutes.
-        let args = ["backup", &target, "--freeze-until", until, "--dump-bytes-per-second=500"];
+        let args = ["backup", "start", &target, "--freeze-until", until, "--dump-bytes-per-second=500"];
         cluster.flotilla(&args).await.expect(0, &["started"]);
         wait_status(&cluster, "frozen", |status| status["freezes"][0]["groups"] == json!([1, 2])).await;
         let expected = ["not healthy: groups 1, 2 have been frozen", until, "are paused", "migration thaw"];
@@ -189,7 +188,7 @@ async fn freeze_of_a_backup_shows_in_status_and_thaw_lifts_it_without_a_dump() {
         cluster.flotilla(&["migration", "thaw"]).await.expect(0, &["cancelled migration"]);
         assert_eq!(client.get("k").await.expect("reads"), None);
         client.put("after", "x").await.expect("the freeze was lifted");
-        cluster.flotilla(&["migration", "watch"]).await.expect(1, &["cancelled"]);
+        cluster.flotilla(&["migration", "status", "--wait"]).await.expect(1, &["cancelled"]);
         assert!(!dir.path().join("b/MANIFEST.json").exists());
         cluster.flotilla(&["status"]).await.expect(0, &["last good backup: none"]);
     }
@@ -220,5 +219,5 @@ async fn freeze_without_a_migration_is_bounded_and_does_not_block_later_backups(
     cluster.flotilla(&["migration", "thaw"]).await.expect(0, &["thawed group 1"]);
     cluster.flotilla(&["put", "k", "v"]).await.expect(0, &[]);
     cluster.flotilla(&["migration", "thaw"]).await.expect(0, &["no group is frozen"]);
-    cluster.flotilla(&["backup", &url(&dir, "b"), "--wait"]).await.expect(0, &[]);
+    cluster.flotilla(&["backup", "start", &url(&dir, "b"), "--wait"]).await.expect(0, &[]);
 }

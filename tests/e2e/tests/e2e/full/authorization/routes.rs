@@ -82,7 +82,7 @@ async fn node_enforces_the_level_of_every_rpc_and_route() {
             assert_eq!(code, expected, "{line}: {text}");
         }
     }
-    cluster.flotilla(&["migration", "watch"]).await.expect(0, &[]);
+    cluster.flotilla(&["migration", "status", "--wait"]).await.expect(0, &[]);
     fixture.cluster.finish().await;
 }
 
@@ -101,7 +101,7 @@ async fn cli_exits_with_5_when_denied_and_admin_actions_are_audited_without_secr
         let run = cluster.flotilla_as(&credentials, &arguments).await.expect(code, expected);
         output += &(run.stdout + &run.stderr);
     };
-    let backup = format!("backup {}", cluster.backup_url("b"));
+    let backup = format!("backup start {}", cluster.backup_url("b"));
     let restore = format!("restore {}", cluster.backup_url("b"));
     let for_admins =
         ["ctl drain 1", "ctl compact", "check", "init", "user list", "migration status", &backup, &restore];

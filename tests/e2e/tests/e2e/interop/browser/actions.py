@@ -98,9 +98,9 @@ def backups(page):
     page.get_by_label("Target URL").fill(f"file://{DIR}/backup")
     confirm(page, "Start backup")
     expect(page.locator(".job .badge")).to_have_text("Done")
-    flotilla("migration", "verify", f"{DIR}/backup")
+    flotilla("backup", "verify", f"{DIR}/backup")
 
-    flotilla("backup", f"{DIR}/slow", "--dump-bytes-per-second", "1000", "--freeze-until", "pinned")
+    flotilla("backup", "start", f"{DIR}/slow", "--dump-bytes-per-second", "1000", "--freeze-until", "pinned")
     go_to(page, "Overview")
     expect(page.locator("#active-backup [aria-current=step]")).to_have_text("Dump")
     button(page, "Cancel backup 2").click()

@@ -104,8 +104,9 @@ async fn stuck_move_fails_preflight_and_times_out_the_job() {
     let client = fixture.cluster.client().await;
     cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[4])]).await;
     let url = fixture.store.url("stuck");
-    let preflight =
-        async || cluster.flotilla(&["migration", "preflight", &url, "--credentials", CREDENTIALS]).await;
+    let preflight = async || {
+        cluster.flotilla(&["backup", "start", "--dry-run", &url, "--credentials", CREDENTIALS]).await
+    };
     preflight().await.expect(0, &["moves    ok"]);
     cluster.kill9(&[4]);
     cluster.leave_no_wait(&client, &[2]).await;
@@ -130,8 +131,7 @@ async fn migrate_over_flaky_network(fixture: &MigrationFixture) {
     let proxy = Proxy::start(fixture.store.address(), link_faults).await;
     let credentials = fixture.store.write_credentials("flaky", SECRET_KEY, &proxy.address());
     let url = fixture.store.url("taken");
-    let args =
-        ["migration", "start", &url, "--credentials", &credentials, "--skip-preflight", "--codec=none"];
+    let args = ["backup", "start", &url, "--credentials", &credentials, "--skip-preflight", "--codec=none"];
     fixture.cluster.flotilla(&args).await.expect(0, &["started"]);
     fixture.wait_status("three connections cut", |_| proxy.cuts() >= 3).await;
     proxy.heal();
@@ -142,7 +142,7 @@ async fn migrate_over_flaky_network(fixture: &MigrationFixture) {
 
 impl ErrorFixture {
     async fn start(&self, url: &str, credentials: &str, extra_args: &[&str]) -> CommandOutput {
-        let args = [&["migration", "start", url, "--credentials", credentials][..], extra_args].concat();
+        let args = [&["backup", "start", url, "--credentials", credentials][..], extra_args].concat();
         self.fixture.cluster.flotilla(&args).await
     }
 
@@ -166,7 +166,7 @@ impl ErrorFixture {
             assert!(!output.stderr.contains("hush"), "{}", output.stderr);
             self.client.put("mine", "x").await.expect("nothing is frozen");
         }
-        let jobs = self.fixture.cluster.flotilla(&["--json", "migration", "list"]).await.json();
+        let jobs = self.fixture.cluster.flotilla(&["--json", "backup", "list"]).await.json();
         assert_eq!(jobs.as_array().map(Vec::len), Some(1), "{jobs}");
     }
 
@@ -215,7 +215,7 @@ impl ErrorFixture {
             (&self.unused_url, &self.valid_credentials, "object_missing"),
         ];
         let requests = cases.map(|(url, credentials, code)| async move {
-            let args = ["migration", "restore", url, "--credentials", credentials];
+            let args = ["restore", url, "--credentials", credentials];
             let retry_hint = if code == "target_unreachable" { "; a retry may succeed" } else { "" };
             self.fixture
                 .cluster

@@ -205,7 +205,7 @@ impl MigrationFixture {
 
     pub async fn try_start(&self, prefix: &str, extra_args: &[&str]) -> CommandOutput {
         let url = self.store.target(prefix);
-        let mut args = vec!["backup", &url, "--credentials", CREDENTIALS];
+        let mut args = vec!["backup", "start", &url, "--credentials", CREDENTIALS];
         args.extend(extra_args);
         self.cluster.flotilla(&args).await
     }
@@ -255,7 +255,7 @@ impl MigrationFixture {
     pub async fn verify(&self, prefix: &str) {
         let url = self.store.target(prefix);
         let credentials = self.store.credentials_file();
-        let args = ["migration", "verify", &url, "--deep", "--credentials-file", &credentials];
+        let args = ["backup", "verify", &url, "--deep", "--credentials-file", &credentials];
         self.cluster.flotilla(&args).await.expect(0, &["backup is valid"]);
     }
 
@@ -285,7 +285,7 @@ impl MigrationFixture {
     async fn orphans(&self, prefix: &str, extra_args: &[&str]) -> Value {
         let url = self.store.url(prefix);
         let credentials = self.store.credentials_file();
-        let args = ["--json", "migration", "gc", &url, "--credentials-file", &credentials];
+        let args = ["--json", "backup", "gc", &url, "--credentials-file", &credentials];
         self.cluster.flotilla(&[&args[..], extra_args].concat()).await.json()
     }
 

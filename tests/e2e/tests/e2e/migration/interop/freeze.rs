@@ -132,7 +132,7 @@ async fn forced_forget_succeeds_with_a_dead_node() {
     let status = fixture.wait_status("dump", |status| status["bytes_dumped"].as_u64() > Some(0)).await;
     let node = status["groups"][0]["node"].as_u64().expect("assigned");
     fixture.cluster.kill9(&[node]);
-    fixture.cluster.flotilla(&["migration", "cancel"]).await.expect(0, &["cancelled 1"]);
+    fixture.cluster.flotilla(&["backup", "cancel"]).await.expect(0, &["cancelled 1"]);
     let id = status["id"].to_string();
     let pending_cleanup = format!("delete local files on node {node}");
     fixture
@@ -176,7 +176,7 @@ async fn manual_thaw_fails_the_migration() {
     fixture.wait_writable().await;
     fixture.assert_cleaned_up("thawed").await;
     let url = fixture.store.url("thawed");
-    let args = ["migration", "verify", &url, "--credentials-file", &fixture.store.credentials_file()];
+    let args = ["backup", "verify", &url, "--credentials-file", &fixture.store.credentials_file()];
     fixture.cluster.flotilla(&args).await.expect(1, &["MANIFEST"]);
 }
 
@@ -287,10 +287,10 @@ async fn secrets_never_appear_in_responses_or_logs() {
 
     let fixture = MigrationFixture::new().await;
     let store = super::object_store::MigrationStore::start(&fixture.store);
-    let args = ["migration", "start", &store.url, "--credentials", super::fixture::CREDENTIALS];
+    let args = ["backup", "start", &store.url, "--credentials", super::fixture::CREDENTIALS];
     let args: Vec<&str> = args.into_iter().chain(SLOW_ARGS.iter().copied()).collect();
     fixture.cluster.flotilla(&args).await.expect(0, &["started"]);
-    let mut output = fixture.cluster.flotilla(&["--json", "migration", "watch"]).await.stdout;
+    let mut output = fixture.cluster.flotilla(&["--json", "migration", "status", "--wait"]).await.stdout;
     let final_status = fixture.wait_finished().await;
     assert_eq!(final_status["state"], "done", "{final_status}");
     for node in fixture.cluster.nodes() {
@@ -310,7 +310,7 @@ async fn secrets_never_appear_in_responses_or_logs() {
         }
         output += &format!("{files:?}");
     }
-    for command in [&["migration", "status"][..], &["--json", "migration", "list"], &["--json", "status"]] {
+    for command in [&["migration", "status"][..], &["--json", "backup", "list"], &["--json", "status"]] {
         output += &fixture.cluster.flotilla(command).await.stdout;
     }
     // Guard against a vacuous search: the output must contain the job's details.

@@ -20,7 +20,7 @@ const LONG_UPLOAD_ARGS: &[&str] =
 async fn watch_reports_states_and_progress_in_order() {
     let fixture = MigrationFixture::new().await;
     fixture.start("whole", LONG_DUMP_ARGS).await;
-    let watch_output = fixture.cluster.flotilla(&["--json", "migration", "watch"]).await;
+    let watch_output = fixture.cluster.flotilla(&["--json", "migration", "status", "--wait"]).await;
     let lines: Vec<Value> =
         watch_output.stdout.lines().map(|line| serde_json::from_str(line).expect("JSON lines")).collect();
     let progress: Vec<u64> = lines.iter().filter_map(|line| line["progress"].as_u64()).collect();
@@ -48,7 +48,7 @@ async fn watch_reports_states_and_progress_in_order() {
     fixture
         .cluster
         .flotilla(&[
-            "migration",
+            "backup",
             "start",
             &fixture.store.url("whole"),
             "--credentials",
@@ -62,7 +62,7 @@ async fn watch_reports_states_and_progress_in_order() {
 #[tokio::test(flavor = "multi_thread")]
 async fn cancel_in_any_state_thaws_and_cleans_up() {
     let fixture = MigrationFixture::new().await;
-    fixture.cluster.flotilla(&["migration", "cancel"]).await.expect(0, &["nothing to cancel"]);
+    fixture.cluster.flotilla(&["backup", "cancel"]).await.expect(0, &["nothing to cancel"]);
     for state in ["init", "setup", "dump", "upload"] {
         cancel_in_state(&fixture, state).await;
     }
@@ -89,7 +89,7 @@ async fn cancel_in_state(fixture: &MigrationFixture, state: &str) {
     } else if state != "init" {
         fixture.wait_status(state, |status| is_in_state(status, state) || status["state"] == "upload").await;
     }
-    fixture.cluster.flotilla(&["migration", "cancel"]).await.expect(0, &["cancelled 1"]);
+    fixture.cluster.flotilla(&["backup", "cancel"]).await.expect(0, &["cancelled 1"]);
     let started = Instant::now();
     fixture.wait_writable().await;
     assert!(started.elapsed() < Duration::from_secs(5), "writes waited {:?}", started.elapsed());
@@ -97,7 +97,7 @@ async fn cancel_in_state(fixture: &MigrationFixture, state: &str) {
     assert_eq!(final_status["state"], "cancelled", "{final_status}");
     assert_eq!(final_status["paused"], false, "{final_status}");
     fixture.assert_cleaned_up(state).await;
-    fixture.cluster.flotilla(&["migration", "cancel"]).await.expect(0, &["nothing to cancel"]);
+    fixture.cluster.flotilla(&["backup", "cancel"]).await.expect(0, &["nothing to cancel"]);
 }
 
 /// A worker that dies between creating a multipart upload and recording it leaves an orphaned upload behind.

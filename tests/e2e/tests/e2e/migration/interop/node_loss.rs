@@ -83,7 +83,7 @@ async fn drain_waits_for_pending_uploads() {
     })
     .await;
     fixture.cluster.flotilla(&["ctl", "drain", &node]).await.expect(0, &["2 replicas remaining"]);
-    fixture.cluster.flotilla(&["migration", "cancel"]).await.expect(0, &[]);
+    fixture.cluster.flotilla(&["backup", "cancel"]).await.expect(0, &[]);
     fixture
         .cluster
         .flotilla(&["ctl", "drain", &node, "--wait"])

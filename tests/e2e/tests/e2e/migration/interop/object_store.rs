@@ -15,7 +15,7 @@ use super::fixture::{CREDENTIALS, MigrationFixture, TIMEOUT, TestStore, is_in_st
 /// The token that the migration store requires from its clients.
 pub const TOKEN: &str = "store-token-of-the-test";
 
-/// A `flotilla migration-store` process. Dropping it kills the process.
+/// A `flotilla migration store` process. Dropping it kills the process.
 pub struct MigrationStore {
     pub url: String,
     log: PathBuf,
@@ -35,7 +35,7 @@ impl MigrationStore {
         std::fs::write(store.credentials_file(), credentials).expect("writes");
         let file = std::fs::File::create(&log).expect("a new file");
         let mut command = command_with_pdeathsig(&flotilla_path());
-        command.args(["migration-store", &store.url("stores"), "--listen", &address]);
+        command.args(["migration", "store", &store.url("stores"), "--listen", &address]);
         command.args(["--credentials-file", &store.credentials_file()]).stdin(Stdio::null());
         command.stdout(file.try_clone().expect("the log handle can be cloned")).stderr(file);
         let child = command.spawn().expect("the binary can be started");

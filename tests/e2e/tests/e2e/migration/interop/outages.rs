@@ -64,7 +64,8 @@ async fn freeze_until_done_times_out_during_store_outage() {
     start_and_disconnect_store(&fixture, "end", &["--freeze-until=done", "--freeze-timeout-ms=10000"]).await;
     wait_metric(&fixture, &[1], "migration_read_only_seconds", |seconds| seconds > 0.0).await;
     assert_eq!(fixture.status().await["freeze"]["read_only_ms"], Value::Null, "the freeze has not ended yet");
-    let watched = tokio::time::timeout(TIMEOUT, fixture.cluster.flotilla(&["migration", "watch"])).await;
+    let watched =
+        tokio::time::timeout(TIMEOUT, fixture.cluster.flotilla(&["migration", "status", "--wait"])).await;
     let reason = "stopped retrying after 10000 ms because writes are blocked";
     let expected_text =
         ["error target_unreachable in dump", reason, "retry` may succeed", "cleanup pending", "object store"];
@@ -89,12 +90,12 @@ async fn migration_succeeds_with_env_credentials_and_one_node_down() {
     ];
     let fixture = start_fixture(store, &credentials).await;
     fixture.cluster.stop(&[3]).await;
-    let args = ["migration", "start", &url, "--wait"];
+    let args = ["backup", "start", &url, "--wait"];
     let waited = tokio::time::timeout(TIMEOUT, fixture.cluster.flotilla(&args)).await;
     waited
         .expect("--wait ignores the stopped node")
         .expect(0, &["done, 100 %", "cleanup pending: delete local files on node 3"]);
-    let args = ["migration", "verify", &url, "--deep"];
+    let args = ["backup", "verify", &url, "--deep"];
     run_with_env(&args, std::process::Stdio::null(), &credentials).await.expect(0, &["every byte was read"]);
     assert!(!fixture.logs().contains(SECRET_KEY));
 

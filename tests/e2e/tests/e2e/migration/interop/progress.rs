@@ -53,7 +53,7 @@ async fn watch_and_metrics_track_an_upload_until_cancelled() {
     drop(proxy);
     wait_metric_positive(&fixture, "migration_upload_retries_total").await;
     fixture.store.write_credentials("keys", SECRET_KEY, &fixture.store.address());
-    fixture.cluster.flotilla(&["migration", "cancel"]).await.expect(0, &["cancelled 1"]);
+    fixture.cluster.flotilla(&["backup", "cancel"]).await.expect(0, &["cancelled 1"]);
     let updates: Vec<_> =
         timeout(TIMEOUT, stream.try_collect()).await.expect("the stream ends").expect("no stream error");
     let jobs: Vec<_> = [first].into_iter().chain(updates).filter_map(|update| update.job).collect();

@@ -160,7 +160,7 @@ async fn corrupt_dump_is_rejected_and_cluster_stays_empty() {
     fixture.restore("bad").await.expect(1, &[&key, "(dump_damaged, in restore)"]);
     assert_serves_empty().await;
     let args = [
-        "migration",
+        "backup",
         "verify",
         &fixture.store.url("bad"),
         "--deep",
@@ -211,7 +211,7 @@ async fn interrupted_restore_is_reported_and_can_be_abandoned() {
     output.expect(1, &["target_unreachable", "stays open", "--abandon", "a retry may succeed"]);
     let client = fixture.cluster.client_with_timeout(Duration::from_secs(1)).await;
     assert!(client.get("key7").await.is_err(), "an open restore must not serve reads");
-    fixture.cluster.flotilla(&["migration", "restore", "--abandon"]).await.expect(0, &["restore abandoned"]);
+    fixture.cluster.flotilla(&["restore", "--abandon"]).await.expect(0, &["restore abandoned"]);
     assert!(fixture.export().await.is_empty());
     fixture.store.write_credentials("keys", SECRET_KEY, &fixture.store.address());
     fixture.restore("open").await.expect(0, &["the cluster is serving"]);
@@ -250,7 +250,7 @@ async fn restore_into_non_empty_cluster_is_refused() {
     assert_eq!(after, before);
     fixture
         .cluster
-        .flotilla(&["migration", "restore", "--abandon"])
+        .flotilla(&["restore", "--abandon"])
         .await
         .expect(1, &["no open restore to abandon (restore_refused)"]);
 }
