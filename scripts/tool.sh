@@ -21,6 +21,7 @@ readonly PYTHON_PACKAGES="django==5.2.20 grpcio==1.86.1 limits==5.8.0 playwright
 # The command that installs each program into $DIR/bin. redis-cli and redis-benchmark come with redis-server.
 declare -rA RECIPES=(
     [actionlint]="from_conda_forge actionlint==1.7.12"
+    [azurite]="install_azurite nodejs==22.22.3 azurite@3.37.0"
     [cargo-deny]="install_cargo_deny 0.19.0"
     [docker-compose]="from_conda_forge docker-compose==5.5.1"
     [etcd]="install_etcd"
@@ -94,6 +95,14 @@ install_node() {
     from_conda_forge "$1" &&
         PATH="$DIR/bin:$PATH" npm install --silent --no-audit --no-fund --ignore-scripts --prefix "$DIR" "$2" &&
         ln -s ../node_modules "$DIR/lib/node"
+}
+
+# install_azurite RUNTIME PACKAGE: the program is Azurite's blob service, run by its own Node.js.
+install_azurite() {
+    install_node "$@" &&
+        printf '#!/usr/bin/env bash\nexec %q %q "$@"\n' "$DIR/bin/node" "$DIR/node_modules/.bin/azurite-blob" \
+            >"$DIR/bin/azurite" &&
+        chmod +x "$DIR/bin/azurite"
 }
 
 # Without micromamba, cargo compiles the same version.

@@ -54,7 +54,7 @@ pub struct JobArgs {
     /// Use a multipart upload for files larger than this
     #[arg(long, value_name = "SIZE", default_value_t = Size(defaults().multipart_bytes))]
     multipart_bytes: Size,
-    /// Part size of multipart uploads, from 5MiB to 5GiB
+    /// Part size of multipart uploads, from 5MiB to 128MiB
     #[arg(long, value_name = "SIZE", default_value_t = Size(defaults().part_bytes))]
     part_bytes: Size,
     /// Number of parts that each node uploads concurrently

@@ -58,7 +58,7 @@ fn backup_flags_accept_units_and_check_limits() {
         |flags: &[&'static str]| offline(&[&["backup", "start", "s3://bucket/prefix"], flags].concat());
     let valid = ["--part-bytes", "8MiB", "--drain-timeout-ms", "1m", "--upload-bytes-per-second", "10MB/s"];
     assert_fails(&backup(&valid), EXIT_UNREACHABLE, &[CLOSED_ENDPOINT]);
-    let expected = ["--part-bytes 1MiB", "from 5MiB to 5GiB", "--part-bytes 16MiB"];
+    let expected = ["--part-bytes 1MiB", "from 5MiB to 128MiB", "--part-bytes 16MiB"];
     assert_fails(&backup(&["--part-bytes", "1MiB"]), EXIT_USAGE, &expected);
     assert_fails(&backup(&["--node-timeout-ms", "100"]), EXIT_USAGE, &["100ms", "from 500ms to 1h"]);
     assert_fails(&offline(&["restore", "s3://bucket/prefix"]), EXIT_UNREACHABLE, &[CLOSED_ENDPOINT]);

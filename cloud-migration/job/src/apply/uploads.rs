@@ -78,7 +78,7 @@ pub(super) fn record_parts_done(
     put_file(store, job, file, now_ms)
 }
 
-/// Records that a file's object is complete in the store and that the worker has checked its ETag.
+/// Records that a file's object is complete in the store and that the worker has checked its size.
 /// Idempotent.
 pub(super) fn record_file_done(
     store: &mut impl JobStore,

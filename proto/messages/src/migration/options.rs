@@ -29,8 +29,9 @@ impl JobOptions {
             ("freeze_timeout_ms", self.freeze_timeout_ms, 1, hour),
             ("node_timeout_ms", self.node_timeout_ms, 500, hour),
             ("file_bytes", self.file_bytes, 1, 5 << 40),
-            ("multipart_bytes", self.multipart_bytes, 1, 5 << 30),
-            ("part_bytes", self.part_bytes, 5 << 20, 5 << 30),
+            // A node holds the body of each request in memory.
+            ("multipart_bytes", self.multipart_bytes, 1, 128 << 20),
+            ("part_bytes", self.part_bytes, 5 << 20, 128 << 20),
             ("parallel_parts", self.parallel_parts.into(), 1, 256),
         ]
     }
@@ -80,10 +81,11 @@ impl JobTarget {
                 .to_owned()
         })?;
         ensure(url.len() <= max, || format!("target.url: {} bytes, the limit is {max}", url.len()))?;
-        let rest =
-            ["s3://", "file:///", "http://", "https://"].iter().find_map(|scheme| url.strip_prefix(scheme));
+        let rest = ["s3://", "gs://", "az://", "file:///", "http://", "https://"]
+            .iter()
+            .find_map(|scheme| url.strip_prefix(scheme));
         let rest = rest.ok_or_else(|| {
-            Refusal::invalid("target.url: must start with s3://, file:///, http:// or https://")
+            Refusal::invalid("target.url: must start with s3://, gs://, az://, file:///, http:// or https://")
         })?;
         let clean = |c: char| c.is_ascii_graphic() && !matches!(c, '@' | '?' | '#' | '"' | '\\' | '<' | '>');
         // The message omits the URL, because a URL that fails this check may contain a secret.
