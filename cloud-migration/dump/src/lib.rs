@@ -28,6 +28,7 @@
 //! the files, and `flotilla-shardkv` interprets the rows.
 
 mod block;
+mod chain;
 mod digest;
 mod error;
 mod footer;
@@ -46,6 +47,7 @@ mod varint;
 mod writer;
 
 pub use block::Codec;
+pub use chain::{Base, CONTINUOUS_PREFIX, ChainError, IncrementObject, Point, ShardRows};
 pub use digest::{Digest, FileHasher};
 pub use error::{DumpError, FileSection};
 pub use footer::Footer;

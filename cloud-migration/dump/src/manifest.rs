@@ -232,7 +232,7 @@ impl Manifest {
 }
 
 /// Returns whether `key` is a relative path of printable ASCII that cannot escape the prefix.
-fn is_safe_key(key: &str) -> bool {
+pub(super) fn is_safe_key(key: &str) -> bool {
     key.split('/').all(|part| !part.is_empty() && part != "." && part != "..")
         && key.bytes().all(|byte| byte.is_ascii_graphic())
 }

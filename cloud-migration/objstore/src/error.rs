@@ -6,7 +6,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use flotilla_dump::{DumpError, ManifestError};
+use flotilla_dump::{ChainError, DumpError, ManifestError};
 
 use crate::retry::FailureClass;
 
@@ -152,6 +152,14 @@ pub enum ObjstoreError {
     /// The manifest is corrupt or in an unsupported format.
     #[error(transparent)]
     Manifest(#[from] ManifestError),
+    /// An object of a continuous backup is corrupt or in an unsupported format.
+    #[error("{key}: {error}")]
+    Chain {
+        /// The object's key.
+        key: String,
+        /// The check that failed.
+        error: ChainError,
+    },
     /// [`UploadEvents::created`](crate::UploadEvents::created) failed, so the multipart upload was aborted.
     #[error("multipart upload aborted because its id could not be recorded: {0}")]
     NotRecorded(String),
@@ -184,6 +192,8 @@ impl ObjstoreError {
             | Self::Manifest(ManifestError::UnsupportedFormat { .. }) => "dump_newer",
             Self::Dump(_) => "dump_unreadable",
             Self::Manifest(_) => "manifest_damaged",
+            Self::Chain { error: ChainError::Corrupt(_), .. } => "dump_damaged",
+            Self::Chain { .. } => "dump_newer",
             Self::NotRecorded(_) => "unrecorded",
             Self::Cancelled => "cancelled",
         }
@@ -195,7 +205,7 @@ impl ObjstoreError {
         match self {
             Self::NotFound { .. } | Self::ManifestMismatch { .. } | Self::Mismatch { .. } => true,
             Self::Dump(error) => error.is_corruption(),
-            Self::Manifest(_) => true,
+            Self::Manifest(_) | Self::Chain { .. } => true,
             _ => false,
         }
     }
@@ -213,7 +223,7 @@ impl ObjstoreError {
             | E::Protocol { .. }
             | E::ManifestMismatch { .. } => false,
             E::Dump(error) => matches!(error, DumpError::Io { .. }),
-            E::Manifest(_) => false,
+            E::Manifest(_) | E::Chain { .. } => false,
             E::Directory { source, .. } => {
                 use io::ErrorKind as K;
                 let is_full = matches!(source.kind(), K::StorageFull | K::QuotaExceeded | K::FileTooLarge);

@@ -49,6 +49,7 @@
 //!   is buffered in memory. This keeps the order of events deterministic.
 
 mod address;
+mod chain;
 mod cpu_limit;
 mod credentials;
 mod download;
@@ -64,6 +65,7 @@ mod verify;
 mod xml;
 
 pub use address::{STORE_PATH, TargetAddress};
+pub use chain::RestorableRange;
 pub use cpu_limit::with_cpu_permit;
 pub use credentials::{Credentials, INSTANCE_PROFILE_VAR, STORE_TOKEN_VAR, STORE_URL_VAR};
 pub use download::{DumpItem, DumpStream};

@@ -412,12 +412,13 @@ fn walk(root: &Path, dir: &Path, depth: usize, found: &mut Vec<(String, u64)>) -
     Ok(())
 }
 
-/// Returns whether the last segment of `key` is the name of a manifest, a plan or a dump file.
+/// Returns whether `key` names a manifest, a plan, a dump file or an object of a continuous backup.
 fn is_dump_file(key: &str) -> bool {
     let name = key.rsplit('/').next().unwrap_or(key);
     let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     let numbers = name.strip_prefix('s').and_then(|name| name.strip_suffix(".kvd")?.split_once('-'));
     [MANIFEST_NAME, PLAN_NAME].contains(&name)
+        || crate::chain::parse_key(key).is_some()
         || numbers.is_some_and(|(shard, file)| is_number(shard) && is_number(file))
 }
 
