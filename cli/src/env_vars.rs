@@ -4,7 +4,7 @@
 //! because the environment is shared with other programs and other versions of this one.
 
 use clap::CommandFactory;
-use flotilla_objstore::{INSTANCE_PROFILE_VAR, STORE_TOKEN_VAR, STORE_URL_VAR};
+use flotilla_objstore::{BACKUP_KEY_VAR, INSTANCE_PROFILE_VAR, STORE_TOKEN_VAR, STORE_URL_VAR};
 
 use crate::args::Args;
 
@@ -12,9 +12,10 @@ const PREFIX: &str = "FLOTILLA_";
 /// An empty value of this variable is meaningful: it keeps `flotilla up` from supplying a default.
 const MAY_BE_EMPTY: &str = "FLOTILLA_BACKUP_DIRS";
 /// The variables that belong to no flag. The last two configure the build.
-const WITHOUT_FLAG: [&str; 6] = [
+const WITHOUT_FLAG: [&str; 7] = [
     "FLOTILLA_LOG",
     STORE_TOKEN_VAR,
+    BACKUP_KEY_VAR,
     STORE_URL_VAR,
     INSTANCE_PROFILE_VAR,
     "FLOTILLA_CACHE",

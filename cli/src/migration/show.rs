@@ -42,6 +42,9 @@ pub fn text(job: &Job, workers: &[GetWorkerStatusResponse]) -> String {
         view.id, view.attempt, view.state, view.progress
     ));
     push_line(format!("  target {}, freeze-until: {}", view.target, view.freeze_until));
+    if !view.key_id.is_empty() {
+        push_line(format!("  encrypted with key {}", view.key_id));
+    }
     if let Some(error) = &view.error {
         let retry_hint = if error.retryable { "; `flotilla migration retry` may succeed" } else { "" };
         push_line(format!("  error {} in {}: {}{retry_hint}", error.code, error.phase, error.message));

@@ -150,7 +150,7 @@ impl JobArgs {
             )));
         }
         let credentials = self.credentials.unwrap_or_default();
-        Ok((JobTarget { url: self.url, credentials }, options))
+        Ok((JobTarget { url: self.url, credentials, key_id: String::new() }, options))
     }
 }
 

@@ -10,6 +10,7 @@ use std::path::Path;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
 
 use crate::address::TargetAddress;
+use crate::encryption::{BACKUP_KEY_VAR, Keyring};
 use crate::error::ObjstoreError;
 
 /// The variable that holds a migration store's bearer token. A migration store requires the token if this is
@@ -55,7 +56,7 @@ impl Credentials {
     }
 
     /// Reads all non-empty `AWS_*` environment variables, [`STORE_TOKEN_VAR`], [`STORE_URL_VAR`] and
-    /// [`INSTANCE_PROFILE_VAR`].
+    /// [`INSTANCE_PROFILE_VAR`], and [`BACKUP_KEY_VAR`] even if it is empty.
     pub fn from_env() -> Self {
         let is_relevant = |name: &str| {
             name.starts_with("AWS_") || [STORE_TOKEN_VAR, STORE_URL_VAR, INSTANCE_PROFILE_VAR].contains(&name)
@@ -63,7 +64,7 @@ impl Credentials {
         let settings = std::env::vars_os().filter_map(|(name, value)| {
             let name = name.into_string().ok()?;
             let value = value.into_string().ok()?;
-            (is_relevant(&name) && !value.is_empty()).then_some((name, value))
+            (name == BACKUP_KEY_VAR || (is_relevant(&name) && !value.is_empty())).then_some((name, value))
         });
         Self { settings: settings.collect() }
     }
@@ -118,6 +119,14 @@ impl Credentials {
     pub fn with(mut self, name: &str, value: &str) -> Self {
         self.settings.insert(name.to_owned(), value.to_owned());
         self
+    }
+
+    /// Returns the encryption keys.
+    ///
+    /// # Errors
+    /// Returns [`ObjstoreError::Credentials`] if [`BACKUP_KEY_VAR`] is set to anything but a list of keys.
+    pub fn keyring(&self) -> Result<Keyring, ObjstoreError> {
+        self.get(BACKUP_KEY_VAR).map_or_else(|| Ok(Keyring::default()), Keyring::parse)
     }
 
     /// Returns the bearer token for a migration store, if one is set.

@@ -14,6 +14,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
+use crate::encryption::{DecryptingReader, Keyring};
 use crate::error::ObjstoreError;
 use crate::target::Target;
 
@@ -47,6 +48,7 @@ impl DumpStream {
     ///
     /// # Errors
     /// * [`ObjstoreError::NotFound`] if the object does not exist.
+    /// * [`ObjstoreError::Key`] or [`ObjstoreError::NotAuthentic`] if it cannot be decrypted.
     /// * [`ObjstoreError::Dump`] if the file is corrupt or has an unsupported format.
     /// * [`ObjstoreError::ManifestMismatch`] if the file differs from its manifest entry.
     /// * [`ObjstoreError::Mismatch`] if the download keeps ending before the expected length.
@@ -71,8 +73,9 @@ impl Target {
         let fetch = fetch(self.clone(), file.clone(), bytes_tx);
         tokio::spawn(stop.clone().run_until_cancelled_owned(fetch));
         let file = file.clone();
+        let keys = self.keys().clone();
         if Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
-            let decoding = decode_in_memory(bytes_rx, file, items_tx);
+            let decoding = decode_in_memory(bytes_rx, keys, file, items_tx);
             tokio::spawn(stop.clone().run_until_cancelled_owned(decoding));
         } else {
             // Decode on a dedicated thread. Tokio's threads are shared by all kinds of work, so each of them
@@ -82,7 +85,7 @@ impl Target {
             let started = std::thread::Builder::new().name("flotilla-dump".to_owned()).spawn(move || {
                 let bytes = ChannelReader { chunks: bytes_rx, pending: Bytes::new() };
                 let mut emit = |item| items_tx.blocking_send(Ok(item)).map_err(|_| ObjstoreError::Cancelled);
-                if let Err(error) = decode(bytes, &file, &mut emit) {
+                if let Err(error) = decode(bytes, &keys, &file, &mut emit) {
                     // The send fails only if the stream was dropped, and then the error is of no interest.
                     let _ = items_tx.blocking_send(Err(error));
                 }
@@ -99,6 +102,7 @@ impl Target {
 /// where a decoder thread would make the order of events nondeterministic.
 async fn decode_in_memory(
     mut bytes: mpsc::Receiver<Result<Bytes, ObjstoreError>>,
+    keys: Keyring,
     file: ManifestFile,
     tx: mpsc::Sender<Result<DumpItem, ObjstoreError>>,
 ) {
@@ -110,7 +114,7 @@ async fn decode_in_memory(
         }
     }
     let mut items = Vec::new();
-    let decoded = decode(buffered, &file, &mut |item| {
+    let decoded = decode(buffered, &keys, &file, &mut |item| {
         items.push(Ok(item));
         Ok(())
     });
@@ -172,16 +176,21 @@ async fn fetch_from(
 
 fn decode(
     bytes: impl Read,
+    keys: &Keyring,
     file: &ManifestFile,
     emit: &mut impl FnMut(DumpItem) -> Result<(), ObjstoreError>,
 ) -> Result<(), ObjstoreError> {
-    let mut reader = DumpReader::new(bytes, &file.key).map_err(unwrap_download_error)?;
+    let content = DecryptingReader::new(bytes, keys, &file.key);
+    let mut content = content.map_err(|source| ObjstoreError::from_io(&file.key, source))?;
+    let mut reader = DumpReader::new(&mut content, &file.key).map_err(unwrap_download_error)?;
     check_header(file, reader.header())?;
     emit(DumpItem::Header(Box::new(reader.header().clone())))?;
     while let Some(block) = reader.next_block().map_err(unwrap_download_error)? {
         emit(DumpItem::Rows(block))?;
     }
     let summary = reader.summary().cloned().ok_or(ObjstoreError::Cancelled)?;
+    drop(reader);
+    let summary = content.finish(summary);
     check_summary(file, &summary)?;
     emit(DumpItem::End(summary))
 }
@@ -189,10 +198,7 @@ fn decode(
 /// Recovers the download error that [`Read`] wrapped in an I/O error, so that callers see the root cause.
 fn unwrap_download_error(error: DumpError) -> ObjstoreError {
     match error {
-        DumpError::Io { source, file } => match source.downcast::<DownloadError>() {
-            Ok(DownloadError(error)) => *error,
-            Err(source) => ObjstoreError::Dump(DumpError::Io { file, source }),
-        },
+        DumpError::Io { source, file } => ObjstoreError::from_io(&file, source),
         other => ObjstoreError::Dump(other),
     }
 }
@@ -217,18 +223,6 @@ fn ensure_matches(file: &ManifestFile, same: bool, detail: &str) -> Result<(), O
     Err(ObjstoreError::ManifestMismatch { key: file.key.clone(), detail: detail.to_owned() })
 }
 
-/// Carries an [`ObjstoreError`] through [`Read`] as the payload of an [`io::Error`].
-#[derive(Debug)]
-struct DownloadError(Box<ObjstoreError>);
-
-impl std::fmt::Display for DownloadError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.0.fmt(f)
-    }
-}
-
-impl std::error::Error for DownloadError {}
-
 /// Adapts a channel of chunks to a blocking [`Read`].
 struct ChannelReader {
     chunks: mpsc::Receiver<Result<Bytes, ObjstoreError>>,
@@ -241,7 +235,7 @@ impl Read for ChannelReader {
             match self.chunks.blocking_recv() {
                 None => return Ok(0),
                 Some(Ok(bytes)) => self.pending = bytes,
-                Some(Err(error)) => return Err(io::Error::other(DownloadError(Box::new(error)))),
+                Some(Err(error)) => return Err(io::Error::other(error)),
             }
         }
         let bytes = self.pending.len().min(out.len());
@@ -263,7 +257,7 @@ impl Read for BufferedDownload {
         if bytes == 0
             && let Some(error) = self.error.take()
         {
-            return Err(io::Error::other(DownloadError(Box::new(error))));
+            return Err(io::Error::other(error));
         }
         self.bytes.split_to(bytes).copy_to_slice(&mut out[..bytes]);
         Ok(bytes)

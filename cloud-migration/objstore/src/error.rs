@@ -26,6 +26,20 @@ pub enum ObjstoreError {
     /// The credentials are missing, unreadable or invalid.
     #[error("credentials: {0}")]
     Credentials(String),
+    /// The encryption key of a backup is missing, or there is a key and the backup is not encrypted.
+    #[error("{0}")]
+    Key(String),
+    /// An encrypted object is not what was written under its name.
+    #[error(
+        "{key}: the chunk at byte {offset} fails authentication; the object was changed, truncated or \
+         replaced, use another copy"
+    )]
+    NotAuthentic {
+        /// The object's key.
+        key: String,
+        /// The offset of the chunk in the stored object.
+        offset: u64,
+    },
     /// No complete response arrived. The store may or may not have executed the request.
     #[error(
         "{operation}: no response from {host}: {detail}; check the address and that the store is running"
@@ -169,6 +183,12 @@ pub enum ObjstoreError {
 }
 
 impl ObjstoreError {
+    /// Recovers the error that a reader or writer of `file` wrapped in an I/O error.
+    pub(crate) fn from_io(file: &str, error: io::Error) -> Self {
+        let other = |source| Self::Dump(DumpError::Io { file: file.to_owned(), source });
+        error.downcast::<Self>().unwrap_or_else(other)
+    }
+
     /// Returns a stable, machine-readable error code.
     pub fn code(&self) -> &'static str {
         match self {
@@ -182,7 +202,8 @@ impl ObjstoreError {
             Self::Exists { .. } => "target_exists",
             Self::Refused { .. } => "target_refused",
             Self::Mismatch { .. } => "object_mismatch",
-            Self::ManifestMismatch { .. } => "dump_damaged",
+            Self::ManifestMismatch { .. } | Self::NotAuthentic { .. } => "dump_damaged",
+            Self::Key(_) => "encryption_key",
             Self::Protocol { .. } => "target_protocol",
             Self::Directory { .. } => "target_io",
             Self::Local { .. } => "local_io",
@@ -205,7 +226,7 @@ impl ObjstoreError {
         match self {
             Self::NotFound { .. } | Self::ManifestMismatch { .. } | Self::Mismatch { .. } => true,
             Self::Dump(error) => error.is_corruption(),
-            Self::Manifest(_) | Self::Chain { .. } => true,
+            Self::Manifest(_) | Self::Chain { .. } | Self::NotAuthentic { .. } => true,
             _ => false,
         }
     }
@@ -223,7 +244,7 @@ impl ObjstoreError {
             | E::Protocol { .. }
             | E::ManifestMismatch { .. } => false,
             E::Dump(error) => matches!(error, DumpError::Io { .. }),
-            E::Manifest(_) | E::Chain { .. } => false,
+            E::Manifest(_) | E::Chain { .. } | E::Key(_) | E::NotAuthentic { .. } => false,
             E::Directory { source, .. } => {
                 use io::ErrorKind as K;
                 let is_full = matches!(source.kind(), K::StorageFull | K::QuotaExceeded | K::FileTooLarge);

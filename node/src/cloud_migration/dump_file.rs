@@ -7,7 +7,7 @@ use flotilla_cloud_migration::file::{DumpFile, FileMeta};
 use flotilla_cloud_migration::job::Job;
 use flotilla_dump::{Codec, DumpWriter, FORMAT, FileHeader, Position, ShardMetadata};
 use flotilla_env::RateLimiter;
-use flotilla_objstore::with_cpu_permit;
+use flotilla_objstore::{BackupKey, EncryptingWriter, with_cpu_permit};
 use flotilla_raft_store::{DiskPressure, DiskSpace, ExportCheckpoint, File as DiskFile, OpenMode};
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::export::ShardExportInfo;
@@ -25,7 +25,7 @@ const STEP_BYTES: usize = 4 << 20;
 pub(super) struct DumpFileWriter {
     checkpoint: Arc<ExportCheckpoint<ShardKv>>,
     shard: ShardId,
-    writer: DumpWriter<AppendWriter>,
+    writer: DumpWriter<EncryptingWriter<AppendWriter>>,
     next_position: Vec<u8>,
     end_position: Vec<u8>,
 }
@@ -46,6 +46,7 @@ impl DumpFileWriter {
         staging: &StagingArea,
         job: &Job,
         file: &DumpFile,
+        key: Option<&BackupKey>,
         checkpoint: Arc<ExportCheckpoint<ShardKv>>,
     ) -> Result<Self, StepError> {
         staging.create_job_dir(job.dump_id())?;
@@ -53,6 +54,8 @@ impl DumpFileWriter {
         let out = AppendWriter { file: staging.files().open(&path, OpenMode::CreatePrivate)?, offset: 0 };
         let shard = ShardId(file.shard);
         let header = file_header(job, file, &checkpoint).ok_or(StepError::ShardNotServed(shard))?;
+        let identity = format!("{}/{}/{}", job.cluster, job.dump_id(), header.facts.counter);
+        let out = EncryptingWriter::new(out, key, &file.key, identity.as_bytes())?;
         let writer = DumpWriter::new(out, file.key.clone(), header)?;
         Ok(Self {
             checkpoint,
@@ -126,6 +129,7 @@ impl DumpFileWriter {
 
     fn finish(self, bytes: u64) -> Result<StepOutcome, StepError> {
         let (out, summary) = self.writer.finish()?;
+        let (out, summary) = out.finish(summary)?;
         let meta = FileMeta {
             length: summary.length,
             rows: summary.sums.rows(),

@@ -13,7 +13,7 @@ use flotilla_cloud_migration::file::{DumpFile, FileMeta};
 use flotilla_cloud_migration::job::{Job, JobFreeze};
 use flotilla_cloud_migration::limits::FILES_MAX;
 use flotilla_dump::{RowKind, RowRef};
-use flotilla_objstore::with_cpu_permit;
+use flotilla_objstore::{BackupKey, with_cpu_permit};
 use flotilla_raft_store::{ExportCheckpoint, Group, Role};
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::RowKind as KvRowKind;
@@ -204,6 +204,7 @@ impl Dumper {
     }
 
     /// Writes one planned file to the staging area, unless it is already there, and returns its metadata.
+    /// With a `key`, the file is encrypted, and the length and the digest are those of the ciphertext.
     ///
     /// # Errors
     /// Returns [`DumpError::FileMismatch`] if any node dumped the file before and this copy differs. Also
@@ -212,6 +213,7 @@ impl Dumper {
         &self,
         job: &Job,
         file: &DumpFile,
+        key: Option<&BackupKey>,
         stop: &CancellationToken,
     ) -> Result<FileMeta, DumpError> {
         let gid = GroupId(file.gid);
@@ -226,7 +228,7 @@ impl Dumper {
                 Some(group) => Arc::new(group.export_checkpoint().map_err(|_| DumpError::Cancelled)?),
                 None => self.get_or_create_checkpoint(job, gid).await?,
             };
-        let writer = DumpFileWriter::create(staging, job, file, checkpoint)
+        let writer = DumpFileWriter::create(staging, job, file, key, checkpoint)
             .map_err(|error| DumpError::from_cause(gid, &error))?;
         let written = writer.run(&staging.rate_limiter(job), self.store.space(), &self.metrics, stop).await;
         let written = written.and_then(|meta| match &file.meta {

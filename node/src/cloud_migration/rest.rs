@@ -118,7 +118,7 @@ fn parse_start_request(body: StartBody, random: &dyn Random) -> Result<StartRequ
         keep_files: body.keep_files,
         ..JobOptions::default()
     };
-    let target = JobTarget { url: body.target, credentials: body.credentials };
+    let target = JobTarget { url: body.target, credentials: body.credentials, key_id: String::new() };
     let new_id = || random.next_u64().max(1);
     let request_id = if body.request_id == 0 { new_id() } else { body.request_id };
     Ok(StartRequest {

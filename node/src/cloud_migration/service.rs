@@ -30,6 +30,7 @@ use tonic::{Request, Response, Status};
 use super::job_cache::{JobCache, JobsSnapshot};
 use super::job_client::JobClient;
 use super::metrics::MigrationMetrics;
+use super::target::record_key;
 use super::{dumper, preflight};
 use crate::controller::topology::Topology;
 use crate::replica::{HostedReplica, Replicas};
@@ -257,16 +258,18 @@ impl MigrationService for MigrationHandler {
             let redirect = Some(self.leader_hint());
             return Ok(Response::new(PreflightResponse { leader: redirect, ..PreflightResponse::default() }));
         }
-        let PreflightRequest { target, options } = request.into_inner();
+        let PreflightRequest { mut target, options } = request.into_inner();
+        record_key(&self.env, target.as_mut());
         self.run_preflight(target, options).await.map(Response::new)
     }
 
     async fn start(&self, request: Request<StartRequest>) -> Result<Response<ChangeResponse>, Status> {
-        let StartRequest { request_id, target, options, skip_preflight } = request.into_inner();
+        let StartRequest { request_id, mut target, options, skip_preflight } = request.into_inner();
         audit_target(target.as_ref());
         if !self.is_leader() {
             return Ok(Response::new(self.redirect_response()));
         }
+        record_key(&self.env, target.as_mut());
         // Skip the preflight checks while a migration is active: the controller's response about that
         // migration takes precedence over any problem with the target.
         let active = self
@@ -419,7 +422,8 @@ impl MigrationService for MigrationHandler {
         &self,
         request: Request<SetScheduleRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
-        let SetScheduleRequest { request_id, schedule } = request.into_inner();
+        let SetScheduleRequest { request_id, mut schedule } = request.into_inner();
+        record_key(&self.env, schedule.as_mut().and_then(|schedule| schedule.target.as_mut()));
         match &schedule {
             Some(schedule) => audit_target(schedule.target.as_ref()),
             None => audit::detail(format_args!("remove the schedule")),

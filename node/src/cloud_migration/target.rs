@@ -6,9 +6,11 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use flotilla_cloud_migration::{Job, JobFailure, JobState, validate_credentials_name};
+use flotilla_cloud_migration::{Job, JobFailure, JobState, JobTarget, validate_credentials_name};
 use flotilla_env::Environment;
-use flotilla_objstore::{Location, ObjstoreError, RequestOptions, RetryPolicy, Target};
+use flotilla_objstore::{
+    BackupKey, Credentials, Keyring, Location, ObjstoreError, RequestOptions, RetryPolicy, Target,
+};
 
 /// Request options with a single quick retry, for callers that have a user waiting or a fallback.
 pub const FAIL_FAST: RequestOptions = RequestOptions {
@@ -30,12 +32,13 @@ pub struct RequestedLocation {
     pub external_id: String,
 }
 
-/// Opens the job's target with this node's credentials and the default retry policy.
+/// Opens the job's target with this node's credentials and the default retry policy. Writes fail
+/// unless they can use the encryption key that the job records.
 ///
 /// # Errors
 /// Fails like [`open_location`].
 pub fn open(env: &Environment, job: &Job) -> Result<Target, ObjstoreError> {
-    open_location(env, &location(job), RequestOptions::default())
+    open_job(env, job, RequestOptions::default())
 }
 
 /// Opens the job's target with the [`FAIL_FAST`] options.
@@ -43,16 +46,40 @@ pub fn open(env: &Environment, job: &Job) -> Result<Target, ObjstoreError> {
 /// # Errors
 /// Fails like [`open_location`].
 pub fn open_fail_fast(env: &Environment, job: &Job) -> Result<Target, ObjstoreError> {
-    open_location(env, &location(job), FAIL_FAST)
+    open_job(env, job, FAIL_FAST)
 }
 
-fn location(job: &Job) -> RequestedLocation {
-    let target = job.target.clone().unwrap_or_default();
-    RequestedLocation {
-        url: target.url,
-        credentials: target.credentials,
-        external_id: job.external_id.clone(),
+fn open_job(env: &Environment, job: &Job, options: RequestOptions) -> Result<Target, ObjstoreError> {
+    let JobTarget { url, credentials, key_id } = job.target.clone().unwrap_or_default();
+    let location = RequestedLocation { url, credentials, external_id: job.external_id.clone() };
+    Ok(open_location(env, &location, options)?.with_write_key(&key_id))
+}
+
+/// Records in `target` the key that this node would encrypt with. Every node then writes with that key or
+/// fails. Unreadable credentials record none, and are reported when the target is opened.
+pub fn record_key(env: &Environment, target: Option<&mut JobTarget>) {
+    if let Some(target) = target {
+        target.key_id = keyring(env, target).unwrap_or_default().write_key_id().to_owned();
     }
+}
+
+/// Returns the key that encrypts the job's files, if it has one.
+///
+/// # Errors
+/// Fails if this node's credentials cannot be read or lack the key.
+pub fn dump_key(env: &Environment, job: &Job) -> Result<Option<BackupKey>, ObjstoreError> {
+    let Some(target) = job.target.as_ref().filter(|target| !target.key_id.is_empty()) else {
+        return Ok(None);
+    };
+    let keys = keyring(env, target)?.with_write_key(&target.key_id);
+    Ok(keys.write_key()?.cloned())
+}
+
+fn keyring(env: &Environment, target: &JobTarget) -> Result<Keyring, ObjstoreError> {
+    if env.network.object_store_service().is_some() {
+        return Ok(Keyring::default());
+    }
+    Credentials::load(credentials_file(env, &target.credentials)?.as_deref())?.keyring()
 }
 
 /// Returns the path of the credentials file `name`, or `None` for the node's environment.

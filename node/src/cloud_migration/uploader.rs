@@ -65,7 +65,7 @@ impl FileUploader {
     /// Opens the job's target with this node's credentials.
     ///
     /// # Errors
-    /// Fails like [`target::open`].
+    /// Fails like [`target::open`], or if this node's encryption keys do not fit the job.
     pub fn open(
         env: &Environment,
         job_client: &JobClient,
@@ -74,6 +74,8 @@ impl FileUploader {
         job: &Job,
     ) -> Result<Self, ObjstoreError> {
         let target: Target = target::open(env, job)?;
+        // A node that has a key uploads no plaintext, even if the node that created the job had none.
+        target.keys().write_key()?;
         let options = job.options.unwrap_or_default().with_defaults();
         let limits = UploadLimits {
             multipart_bytes: options.multipart_bytes,

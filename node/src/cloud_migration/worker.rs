@@ -429,7 +429,11 @@ impl Assignment {
 
     /// Dumps one file, and records its metadata in the job.
     async fn dump_file(&self, job: &Job, file: &DumpFile) -> Result<(), WorkerError> {
-        let meta = self.worker.dumper.dump_file(job, file, &self.stop).await;
+        let key = target::dump_key(&self.worker.env, job).map_err(|error| {
+            let message = format!("node {}: {error}", self.worker.node);
+            WorkerError::Permanent(JobFailure { message, ..target::job_failure(&error, job.state()) })
+        })?;
+        let meta = self.worker.dumper.dump_file(job, file, key.as_ref(), &self.stop).await;
         let meta = meta.map_err(|error| self.classify_dump_error(&error, job))?;
         self.worker.dumper.metrics.set_last_error("");
         self.propose(Kind::FileDumped(FileDumped { file: file.index, meta: Some(meta) })).await?;

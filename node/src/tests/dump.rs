@@ -41,7 +41,7 @@ pub async fn dump_on_node(cluster: &TestCluster, node: usize, job: &Job) -> Dump
     for gid in &cluster.groups {
         let plan = dumper.plan_files(job, *gid, &stop).await.expect("plan the files");
         for file in planned_files(job, *gid, plan) {
-            let dumped = dumper.dump_file(job, &file, &stop).await.expect("dump the file");
+            let dumped = dumper.dump_file(job, &file, None, &stop).await.expect("dump the file");
             let path = staging.path(job.id, file.index);
             let mode = fs::metadata(&path).expect("the file exists").permissions().mode();
             assert_eq!(mode & 0o777, 0o600, "only the owner may access a dump file");

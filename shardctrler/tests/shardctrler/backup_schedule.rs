@@ -27,7 +27,7 @@ struct Cluster {
 }
 
 fn target(url: &str) -> Option<JobTarget> {
-    Some(JobTarget { url: url.to_owned(), credentials: String::new() })
+    Some(JobTarget { url: url.to_owned(), ..JobTarget::default() })
 }
 
 fn hourly(url: &str, keep: u32) -> BackupSchedule {
@@ -344,4 +344,19 @@ fn later_restore_of_a_backup_issues_greater_fencing_tokens() {
         cluster.ctrler.apply_command(command::Command { request_id: 0, now_ms, kind }).token
     };
     assert!(first_token(MIDNIGHT + MINUTE) > first_token(MIDNIGHT) + 1_000_000);
+}
+
+#[test]
+fn schedule_can_change_its_key_but_not_lose_it() {
+    let with_key = |key_id: &str| {
+        let target = target("s3://b/q").map(|target| JobTarget { key_id: key_id.to_owned(), ..target });
+        Some(BackupSchedule { target, ..hourly("", 1) })
+    };
+    let mut cluster = Cluster::new(1);
+    cluster.set(with_key("old"));
+    cluster.set(with_key("new"));
+    let response = cluster.try_apply(0, Kind::SetSchedule(SetSchedule { schedule: with_key("") }));
+    assert_eq!(response.code(), Code::Refused);
+    let id = cluster.run_at(MIDNIGHT).unwrap();
+    assert_eq!(cluster.job(id).target.as_ref().unwrap().key_id, "new");
 }

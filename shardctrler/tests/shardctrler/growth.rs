@@ -229,7 +229,7 @@ fn repairs_and_drains_come_first_but_balancing_does_not() {
 #[test]
 fn new_groups_wait_for_a_backup_that_is_starting() {
     let mut cluster = ready_to_grow();
-    let target = Some(JobTarget { url: "s3://b/p/".to_owned(), credentials: String::new() });
+    let target = Some(JobTarget { url: "s3://b/p/".to_owned(), ..JobTarget::default() });
     let kind = Some(JobKind::Create(Create { target, ..Create::default() }));
     let kind = Some(Kind::Migration(JobCommand { id: 0, epoch: 1, kind }));
     let response = cluster.ctrler.apply_command(Command { request_id: 0, now_ms: 1_000_000, kind });

@@ -77,7 +77,7 @@ fn migration() -> impl Strategy<Value = Kind> {
     let node = 1u64..4;
     let file = 0u32..3;
     let create = Just(M::Create(c::Create {
-        target: Some(JobTarget { url: "s3://b".to_owned(), credentials: String::new() }),
+        target: Some(JobTarget { url: "s3://b".to_owned(), ..JobTarget::default() }),
         options: None,
     }));
     let set_progress =

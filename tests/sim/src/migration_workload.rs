@@ -86,7 +86,7 @@ impl MigrationWorkload {
     fn next_start_request(&mut self, options: impl FnOnce(&Rng) -> JobOptions) -> (String, StartRequest) {
         self.migrations_started += 1;
         let prefix = format!("j{}", self.migrations_started);
-        let target = JobTarget { url: url(&prefix), credentials: String::new() };
+        let target = JobTarget { url: url(&prefix), ..JobTarget::default() };
         let request_id = self.rng.next_u64();
         let target = Some(target);
         let options = Some(options(&self.rng));

@@ -45,7 +45,7 @@ impl ScheduleWorkload {
     pub async fn start(world: Arc<World>, client: &MigrationWorkload) -> Result<Self, String> {
         let rng = world.rng.fork("backup schedule", 0);
         let schedule = BackupSchedule {
-            target: Some(JobTarget { url: url(PREFIX), credentials: String::new() }),
+            target: Some(JobTarget { url: url(PREFIX), ..JobTarget::default() }),
             options: Some(JobOptions { keep_objects: false, ..unlimited_options(&rng) }),
             interval_ms: rng.one_of(&[2_000, 4_000, 8_000]),
             offset_ms: rng.range(0, 1_999),

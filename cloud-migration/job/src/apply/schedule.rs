@@ -46,6 +46,11 @@ pub(super) fn set(
         schedule.validate()?;
         check_clock(now_ms)?;
         if old.schedule.as_ref().is_some_and(|old| old.url() == schedule.url()) {
+            if old.schedule.as_ref().is_some_and(|old| is_encrypted(old) != is_encrypted(schedule)) {
+                let message = "encrypted and unencrypted backups cannot share a schedule's URL; check \
+                               FLOTILLA_BACKUP_KEY on every node, or choose a new URL";
+                return Err(Refusal::refused(message).into());
+            }
             backups = Backups { retry_ms: 0, ..old };
         }
         // The first backup is due at once. So is one that is owed, for example after a failure.
@@ -56,6 +61,10 @@ pub(super) fn set(
     }
     store.set_backups(backups);
     Ok(ApplyResult { count, ..ApplyResult::default() })
+}
+
+fn is_encrypted(schedule: &BackupSchedule) -> bool {
+    schedule.target.as_ref().is_some_and(|target| !target.key_id.is_empty())
 }
 
 /// Starts the backup that is due, or records why it could not start. `job_time_ms` is the timestamp for the

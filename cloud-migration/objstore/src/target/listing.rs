@@ -221,8 +221,13 @@ impl Target {
         match self.get_manifest().await {
             Ok(manifest) => Ok(manifest.files.iter().any(|file| file.key.starts_with(&key_prefix))),
             Err(
-                ObjstoreError::Manifest(_) | ObjstoreError::Mismatch { .. } | ObjstoreError::NotFound { .. },
+                ObjstoreError::Manifest(_)
+                | ObjstoreError::NotAuthentic { .. }
+                | ObjstoreError::Mismatch { .. }
+                | ObjstoreError::NotFound { .. },
             ) => Ok(false),
+            // A job that wrote nothing must finish its cleanup without the key of another job's dump.
+            Err(ObjstoreError::Key(_)) if self.list_objects(&key_prefix).await?.is_empty() => Ok(false),
             Err(error) => Err(error),
         }
     }

@@ -35,6 +35,7 @@ use reqwest::Url;
 
 use crate::address::TargetAddress;
 use crate::credentials::Credentials;
+use crate::encryption::Keyring;
 use crate::error::ObjstoreError;
 use crate::http::{HttpClient, HttpResponse, InProcessService, Request};
 use crate::retry::{FailureClass, RequestFailure, RetryPolicy};
@@ -95,6 +96,7 @@ pub(crate) enum UrlCache {
 #[derive(Clone, Debug)]
 pub struct Target {
     inner: Arc<Inner>,
+    keys: Arc<Keyring>,
 }
 
 #[derive(Debug)]
@@ -196,10 +198,7 @@ impl Target {
         options: RequestOptions,
         roots: Option<Arc<[PathBuf]>>,
     ) -> Result<Self, ObjstoreError> {
-        let credentials = match location.url.starts_with("file:") {
-            true => Credentials::default(),
-            false => Credentials::load(location.credentials_file.as_deref())?,
-        };
+        let credentials = Credentials::load(location.credentials_file.as_deref())?;
         if let (Some(_), TargetAddress::MigrationStore { base, .. }) = (&roots, location.url.parse()?) {
             credentials.check_store_allowed(&base)?;
         }
@@ -226,7 +225,7 @@ impl Target {
         };
         let http = HttpClient::in_process(service, options.idle_timeout);
         let host = "the store".to_owned();
-        Ok(Self { inner: Arc::new(Inner { address, host, http, options, urls }) })
+        Ok(Self { inner: Arc::new(Inner { address, host, http, options, urls }), keys: Arc::default() })
     }
 
     /// Opens a target with the given credentials, ignoring `location.credentials_file`.
@@ -273,7 +272,21 @@ impl Target {
             UrlSource::Directory(_) => "the file system".to_owned(),
         };
         let http = HttpClient::new(options.idle_timeout);
-        Ok(Self { inner: Arc::new(Inner { address, host, http, options, urls }) })
+        Ok(Self {
+            inner: Arc::new(Inner { address, host, http, options, urls }),
+            keys: Arc::new(credentials.keyring()?),
+        })
+    }
+
+    /// Returns the keys with which [`Self::put`] encrypts, and [`Self::get`] and [`Self::read_file`] decrypt.
+    /// All other methods see the stored bytes.
+    pub fn keys(&self) -> &Keyring {
+        &self.keys
+    }
+
+    /// Makes [`Self::put`] encrypt with the key `id`, or fail as [`Keyring::write_key`] does.
+    pub fn with_write_key(self, id: &str) -> Self {
+        Self { keys: Arc::new(self.keys.with_write_key(id)), ..self }
     }
 
     /// Returns the target's address, which contains no secrets.

@@ -91,6 +91,7 @@ impl Target {
         mode: WriteMode,
     ) -> BoxFuture<'a, Result<ObjectMeta, ObjstoreError>> {
         Box::pin(async move {
+            let bytes = self.keys.encrypt(key, bytes).await?;
             let length = bytes.len() as u64;
             if let Some(directory) = self.directory() {
                 directory.put(key, bytes, mode).await?;
@@ -116,6 +117,10 @@ impl Target {
     /// Returns [`ObjstoreError::NotFound`] if the object does not exist, or a [request
     /// error](ObjstoreError#request-errors).
     pub fn get<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Bytes, ObjstoreError>> {
+        Box::pin(async move { self.keys.decrypt(key, self.get_stored(key).await?).await })
+    }
+
+    fn get_stored<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Bytes, ObjstoreError>> {
         Box::pin(async move {
             if let Some(directory) = self.directory() {
                 return directory.get(key, BUFFERED_OBJECT_BYTES_MAX).await;

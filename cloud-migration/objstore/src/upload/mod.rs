@@ -54,6 +54,7 @@ use flotilla_env::RateLimiter;
 
 use concurrency::ConcurrencyLimit;
 pub use events::{MultipartUpload, NoopUploadEvents, UploadEvents};
+pub(crate) use file_system::run_blocking;
 pub use file_system::{LocalFile, LocalFiles, SystemFiles};
 use fingerprint::BackgroundHasher;
 

@@ -154,6 +154,7 @@ impl JobOwner {
         }
         let register = async {
             let target = target::open(&self.env, job)?;
+            target.keys().write_key()?;
             if target.has_manifest().await? {
                 let url = job.target.clone().unwrap_or_default().url;
                 return Err(ObjstoreError::Exists { key: format!("{url}/MANIFEST.json") });

@@ -74,6 +74,9 @@ impl JobTarget {
     /// Returns an invalid-field [`Refusal`] if the URL is malformed, too long or may contain credentials, or
     /// if [`validate_credentials_name`] fails.
     pub fn validate(&self) -> Result<(), Refusal> {
+        ensure(self.key_id.len() <= 16, || {
+            "target.key_id: the limit is 16 bytes; leave it empty".to_owned()
+        })?;
         let url = &self.url;
         let max = limits::URL_BYTES_MAX;
         ensure(!url.is_empty(), || {

@@ -19,6 +19,8 @@ pub struct JobView {
     pub progress: u32,
     pub detail: String,
     pub target: String,
+    /// The id of the encryption key, or empty if the dump is not encrypted.
+    pub key_id: String,
     pub freeze_until: &'static str,
     pub owner: Option<OwnerView>,
     pub freeze: Option<FreezeView>,
@@ -109,6 +111,7 @@ impl JobView {
             state: job.state().name(),
             progress: job.progress,
             detail: job.detail.clone(),
+            key_id: job.target.as_ref().map(|target| target.key_id.clone()).unwrap_or_default(),
             target: job.target.as_ref().map(|target| target.url.clone()).unwrap_or_default(),
             freeze_until: options.freeze_until().name(),
             owner: owner_view(job),

@@ -158,7 +158,7 @@ fn create(args: &mut ArgumentConsumer<'_>) -> ParseResult<Create> {
     let keep_files = keyword_arg(args, "keep_files", false)?;
     let options =
         JobOptions { freeze_until: freeze_until.into(), part_bytes, keep_files, ..JobOptions::default() };
-    let target = JobTarget { url: required_arg(args)?, credentials: String::new() };
+    let target = JobTarget { url: required_arg(args)?, ..JobTarget::default() };
     Ok(Create { target: Some(target), options: Some(options) })
 }
 

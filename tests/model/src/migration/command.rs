@@ -117,7 +117,7 @@ impl JobCommand {
 }
 
 fn create_command(model: &MigrationModel) -> Create {
-    let target = JobTarget { url: "s3://b".to_owned(), credentials: String::new() };
+    let target = JobTarget { url: "s3://b".to_owned(), ..JobTarget::default() };
     let options = JobOptions { freeze_until: model.freeze_until.into(), ..JobOptions::default() };
     Create { target: Some(target), options: Some(options) }
 }

@@ -34,7 +34,8 @@ fn migration(method: &str, request: &impl Wire) -> SampleRequest {
 }
 
 fn write_requests() -> Vec<SampleRequest> {
-    let target = Some(JobTarget { url: URL.to_owned(), credentials: CREDENTIALS.to_owned() });
+    let target =
+        Some(JobTarget { url: URL.to_owned(), credentials: CREDENTIALS.to_owned(), key_id: String::new() });
     let options = Some(JobOptions { part_bytes: u64::MAX, parallel_parts: u32::MAX, ..Default::default() });
     let renew = Command { id: UNUSED_ID, epoch: 1, kind: Some(Kind::Renew(Empty {})) };
     let start = StartRequest { request_id: 1, target: target.clone(), options, skip_preflight: false };
