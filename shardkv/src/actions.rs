@@ -97,7 +97,8 @@ pub enum Outcome {
     /// `Expire`: the leader's clock, in milliseconds since the Unix epoch.
     Now(u64),
     /// `AwaitFreezeExpiry`: the lease duration has elapsed.
-    LeaseExpired,
+    /// It carries the leader's time, like [`Outcome::Now`].
+    LeaseExpired(u64),
     /// `AwaitRestore`: the controller has published the restore, at this Unix time in milliseconds.
     RestorePublished(u64),
     /// `AwaitRestore`: the controller has abandoned the restore. The shards restart empty under this config.
@@ -236,9 +237,13 @@ impl ShardKv {
                     fresh_config: fresh_config.get(),
                 }))
             }
-            (Action::AwaitFreezeExpiry { freeze, renewals, .. }, Outcome::LeaseExpired) => {
+            (Action::AwaitFreezeExpiry { freeze, renewals, .. }, Outcome::LeaseExpired(now_ms)) => {
                 let is_due = self.freezes.get(freeze).is_some_and(|row| row.renewals == *renewals);
-                is_due.then_some(Kind::ExpireFreeze(ExpireFreeze { freeze: *freeze, renewals: *renewals }))
+                is_due.then_some(Kind::ExpireFreeze(ExpireFreeze {
+                    freeze: *freeze,
+                    renewals: *renewals,
+                    now_ms,
+                }))
             }
             _ => None,
         }

@@ -16,7 +16,8 @@
 //! Reads continue. Replicated time does not advance, so no key expires. A retry of a write that was applied
 //! before the freeze gets its stored reply. Any other write gets `ReadOnly`, which is not stored in the
 //! session, so the same write id succeeds after the thaw. If the freeze is meant to be short, the reply asks
-//! the client to retry.
+//! the client to retry, and expiry stays paused for a grace period after the thaw, so that a TTL renewal
+//! which has waited still finds its key.
 
 use std::sync::Arc;
 
@@ -36,6 +37,9 @@ use crate::validate::{ValidatedWrite, validate_write};
 const FREEZES_MAX: usize = 8;
 /// The delay that a refusal suggests to a write that should wait for the thaw.
 const RETRY_AFTER_MS: u64 = 10;
+/// The bounds of the grace period. It grows with the freeze, as the delay between a client's retries does.
+const GRACE_MS_MIN: u64 = 250;
+const GRACE_MS_MAX: u64 = 1000;
 
 /// Returns whether a command may be applied while the group is frozen. `Write` and `Tick` pass because their
 /// handlers check for the freeze themselves. The match is exhaustive so that every new command needs a
@@ -249,10 +253,29 @@ impl ShardKv {
         if (max_thawed_id, thaw_count) != (self.group.max_thawed_id, self.group.thaw_count) {
             self.store_group(rows, GroupRow { max_thawed_id, thaw_count, ..self.group });
         }
-        if is_held {
+        if let Some(row) = self.freezes.get(&thaw.freeze).copied() {
             self.store_freeze(rows, thaw.freeze, None);
+            if row.writes_wait && !self.is_frozen() && thaw.now_ms != 0 {
+                self.begin_grace_period(rows, row.at_ms, thaw.now_ms);
+            }
         }
         ok_reply()
+    }
+
+    // Only the shards in which a key would expire meanwhile get a grace period.
+    fn begin_grace_period(&mut self, rows: &mut IndexedWriteBatch<'_>, frozen_at_ms: u64, now_ms: u64) {
+        let grace_ms = now_ms.saturating_sub(frozen_at_ms).saturating_add(GRACE_MS_MIN).min(GRACE_MS_MAX);
+        for shard in self.expiring.iter().copied().collect::<Vec<_>>() {
+            let mut state = self.state(shard).clone();
+            let until_ms = state.to_replicated_ms(now_ms).saturating_add(grace_ms);
+            if state.is_serving()
+                && state.holds.is_empty()
+                && state.next_expiry_ms.max(state.time_ms) < until_ms
+            {
+                state.hold_all_keys(until_ms);
+                self.store_shard(rows, shard, state);
+            }
+        }
     }
 
     pub(crate) fn renew_freeze(&mut self, rows: &mut IndexedWriteBatch<'_>, renew: RenewFreeze) -> Reply {
@@ -266,7 +289,9 @@ impl ShardKv {
 
     pub(crate) fn expire_freeze(&mut self, rows: &mut IndexedWriteBatch<'_>, expiry: ExpireFreeze) -> Reply {
         match self.freezes.get(&expiry.freeze) {
-            Some(row) if row.renewals == expiry.renewals => self.thaw(rows, Thaw { freeze: expiry.freeze }),
+            Some(row) if row.renewals == expiry.renewals => {
+                self.thaw(rows, Thaw { freeze: expiry.freeze, now_ms: expiry.now_ms })
+            }
             _ => ok_reply(),
         }
     }

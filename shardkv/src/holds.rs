@@ -12,6 +12,9 @@
 //!
 //! The holder's own requests carry a timestamp from before its holds. An intent copies the holds of its keys,
 //! so that `Finish` does what the vote said. A seal, a freeze and a recovery end all holds.
+//!
+//! The *grace period* after a freeze is a hold on all keys of a shard, and always its oldest. Every request
+//! with a timestamp before its end counts as its holder. New TTLs still count from the shard's time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,6 +25,7 @@ use flotilla_types::{ShardId, shard_of_key};
 use crate::api::{Hold, HoldExpiry, QueryResult, Reply};
 use crate::state::ShardState;
 use crate::state_machine::ShardKv;
+use crate::values::DataRow;
 
 /// The age at which `Expire` ends a hold whose leader has failed to. It exceeds the longest lease.
 const HOLD_MS_MAX: u64 = 10_000;
@@ -59,7 +63,13 @@ impl ShardKv {
                     // A new attempt must see all its keys at one time, also if some have left their hold.
                     state.shrink_holds(&hashes, |hold| hold.holder == holder);
                     let key_hashes = hashes.into_iter().flatten().collect();
-                    state.add_hold(Hold { holder, key_hashes, time_ms: state.time_ms, account });
+                    state.add_hold(Hold {
+                        holder,
+                        key_hashes,
+                        time_ms: state.time_ms,
+                        account,
+                        grace_until_ms: 0,
+                    });
                 });
             }
         }
@@ -93,6 +103,33 @@ impl ShardState {
         key_time_ms(&self.holds, key, self.time_ms)
     }
 
+    /// Begins a grace period that ends at the replicated time `until_ms`. The shard must have no holds.
+    pub(crate) fn hold_all_keys(&mut self, until_ms: u64) {
+        self.holds.push(Hold { time_ms: self.time_ms, grace_until_ms: until_ms, ..Hold::default() });
+        self.schedule_end_of_holds();
+    }
+
+    /// Returns the replicated time at which the grace period ends, or 0 if there is none.
+    pub(crate) fn grace_until_ms(&self) -> u64 {
+        self.holds.first().map_or(0, |hold| hold.grace_until_ms)
+    }
+
+    /// Returns the time up to which keys are due for a read at the replicated time `now_ms`.
+    pub(crate) fn due_ms(&self, now_ms: u64) -> u64 {
+        if now_ms < self.grace_until_ms() { 0 } else { now_ms }
+    }
+
+    /// Returns the reply to a get that finds `row` live at `time_ms`. In a grace period, the key's time is
+    /// that of the freeze, so the remaining TTL counts from the shard's time instead.
+    pub(crate) fn read_row(&self, row: &DataRow, time_ms: u64) -> Reply {
+        let mut reply = row.read_at(time_ms, self.clock.offset_ms);
+        if row.expires_at_ms != 0 && self.grace_until_ms() != 0 {
+            let end_ms = row.expires_at_ms.max(self.grace_until_ms());
+            reply.ttl_ms = end_ms.saturating_sub(time_ms.max(self.time_ms)).max(1);
+        }
+        reply
+    }
+
     /// Returns the result of a read that finds `key` due, if a tick would not let it expire.
     pub(crate) fn held_result(&self, key: &[u8]) -> Option<QueryResult> {
         let holder = oldest_hold(&self.holds, key)?.holder;
@@ -105,7 +142,7 @@ impl ShardState {
         if !holds.is_empty() {
             let hashes = hash_all(keys);
             holds.iter_mut().for_each(|hold| retain_keys(hold, |hash| hashes.contains(hash)));
-            holds.retain(|hold| !hold.key_hashes.is_empty());
+            holds.retain(has_keys);
         }
         holds
     }
@@ -114,6 +151,7 @@ impl ShardState {
     pub(crate) fn free_keys<'k>(&mut self, keys: impl Iterator<Item = &'k Bytes>, now_ms: u64) {
         if !self.holds.is_empty() {
             let now_ms = self.to_replicated_ms(now_ms);
+            self.end_holds(|hold| (1..=now_ms).contains(&hold.grace_until_ms));
             self.shrink_holds(&hash_all(keys), |hold| hold.time_ms < now_ms);
         }
     }
@@ -166,7 +204,7 @@ impl ShardState {
                 retain_keys(&mut hold, |hash| !freed.contains(hash));
                 self.lower_next_expiry(hold.time_ms.saturating_add(1));
             }
-            if !hold.key_hashes.is_empty() {
+            if has_keys(&hold) {
                 self.holds.push(hold);
             }
         }
@@ -180,11 +218,15 @@ pub(crate) fn key_time_ms(holds: &[Hold], key: &[u8], shard_ms: u64) -> u64 {
 
 fn oldest_hold<'h>(holds: &'h [Hold], key: &[u8]) -> Option<&'h Hold> {
     let hash = (!holds.is_empty()).then(|| hash(key))?;
-    holds.iter().find(|hold| contains(hold, &hash))
+    holds.iter().find(|hold| hold.grace_until_ms != 0 || contains(hold, &hash))
 }
 
 fn lapses_at_ms(hold: &Hold) -> u64 {
-    hold.time_ms.saturating_add(HOLD_MS_MAX)
+    if hold.grace_until_ms == 0 { hold.time_ms.saturating_add(HOLD_MS_MAX) } else { hold.grace_until_ms }
+}
+
+fn has_keys(hold: &Hold) -> bool {
+    hold.grace_until_ms != 0 || !hold.key_hashes.is_empty()
 }
 
 fn key_hashes(hold: &Hold) -> &[KeyHash] {

@@ -77,12 +77,12 @@ impl ShardKv {
         let row = if state.has_rows() { read_data(rows, &row_key)? } else { None };
         let reply = match row {
             None => absent,
-            Some(row) => match visibility(&row, time_ms, now_ms) {
+            Some(row) => match visibility(&row, time_ms, state.due_ms(now_ms)) {
                 Visibility::NeedsTick => {
                     return Ok(state.held_result(key).unwrap_or_else(|| QueryResult::NeedsTick(vec![shard])));
                 }
                 Visibility::Expired => absent,
-                Visibility::Live => row.read_at(time_ms.max(now_ms), state.clock.offset_ms),
+                Visibility::Live => state.read_row(&row, time_ms.max(now_ms)),
             },
         };
         Ok(QueryResult::Reply(self.served_reply(shard, reply)))

@@ -89,7 +89,7 @@ impl ShardKv {
             let state = self.state(prefix.shard);
             let row = or_corrupt(DataRow::decode(&found.value.into()), "data")?;
             let time_ms = state.time_of(&found.key);
-            match visibility(&row, time_ms, state.to_replicated_ms(self.read_time_ms(now_ms))) {
+            match visibility(&row, time_ms, state.due_ms(state.to_replicated_ms(self.read_time_ms(now_ms)))) {
                 Visibility::Expired => skipped += 1,
                 // The page goes on as it will after the tick, so that one round of ticks is enough.
                 Visibility::NeedsTick => {

@@ -240,11 +240,10 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
     }
 
     fn get(&mut self, key: &Bytes) -> Result<Reply, EngineError> {
-        let time_ms = self.batch.state.time_of(key);
-        let offset_ms = self.batch.state.clock.offset_ms;
+        let state = &self.batch.state;
         Ok(match self.live_row(key)? {
             None => self.no_key(),
-            Some(row) => row.read_at(time_ms, offset_ms),
+            Some(row) => state.read_row(row, state.time_of(key)),
         })
     }
 

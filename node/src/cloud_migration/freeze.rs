@@ -70,7 +70,7 @@ pub async fn thaw(
     config: ConfigNum,
     freeze: u64,
 ) -> Result<(), ActionError> {
-    let response = send_step(peers, gid, config, Step::Thaw(Thaw { freeze })).await?;
+    let response = send_step(peers, gid, config, Step::Thaw(Thaw { freeze, now_ms: 0 })).await?;
     check_ok(gid, &response)
 }
 

@@ -55,7 +55,7 @@ impl FreezeService for FreezeHandler {
     async fn thaw(&self, request: Request<ThawRequest>) -> Result<Response<FreezeResponse>, Status> {
         let ThawRequest { gid, freeze } = request.into_inner();
         flotilla_server::auth::audit::detail(format_args!("thaw freeze {freeze} of group {gid}"));
-        let step = Some(Step::Thaw(Thaw { freeze }));
+        let step = Some(Step::Thaw(Thaw { freeze, now_ms: 0 }));
         let response = self.step(Request::new(FreezeRequest { gid, step })).await?;
         flotilla_server::auth::audit::outcome(format_args!("{:?}", response.get_ref().code()));
         Ok(response)
@@ -69,7 +69,10 @@ impl FreezeHandler {
                 let now_ms = group.command_timestamp().await;
                 (freeze.freeze, Some(command::Kind::Freeze(Freeze { now_ms, ..freeze })))
             }
-            Step::Thaw(thaw) => (thaw.freeze, Some(command::Kind::Thaw(thaw))),
+            Step::Thaw(thaw) => {
+                let now_ms = group.command_timestamp().await;
+                (thaw.freeze, Some(command::Kind::Thaw(Thaw { now_ms, ..thaw })))
+            }
             Step::Renew(renew) => (renew.freeze, Some(command::Kind::RenewFreeze(renew))),
             Step::Verify(freeze) => (freeze, None),
         };

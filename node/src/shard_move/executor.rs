@@ -88,7 +88,7 @@ impl ActionExecutor<ShardKv> for ShardKvExecutor {
                 Action::AwaitFreezeExpiry { freeze, renewals, lease_ms } => {
                     sleep(Duration::from_millis(lease_ms)).await;
                     inner.log_freeze_expiry(freeze, renewals);
-                    Ok(Outcome::LeaseExpired)
+                    Ok(Outcome::LeaseExpired(inner.group.command_timestamp().await))
                 }
                 Action::ResolveTxns => {
                     inner.commands.resolve_txns(&inner.group).await;

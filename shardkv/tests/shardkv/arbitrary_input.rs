@@ -279,7 +279,7 @@ fn kind() -> BoxedStrategy<Kind> {
                 let writes_wait = now_ms % 2 == 0;
                 Kind::Freeze(Freeze { freeze, migration, config, lease_ms, now_ms, writes_wait })
             }),
-        1 => small_number().prop_map(|freeze| Kind::Thaw(Thaw { freeze: freeze.into() })),
+        1 => small_number().prop_map(|freeze| Kind::Thaw(Thaw { freeze: freeze.into(), now_ms: 0 })),
         1 => small_number().prop_map(|freeze| Kind::RenewFreeze(RenewFreeze { freeze: freeze.into() })),
         2 => (small_number(), number())
             .prop_map(|(restore, config)| Kind::OpenRestore(OpenRestore { restore: restore.into(), config })),
@@ -302,7 +302,7 @@ fn kind() -> BoxedStrategy<Kind> {
         1 => (small_number(), number()).prop_map(|(shard, now_ms)|
             Kind::ResetClock(flotilla_shardkv::api::ResetClock { shard, now_ms, clock_ms: now_ms })),
         1 => (small_number(), small_number()).prop_map(|(freeze, renewals)|
-            Kind::ExpireFreeze(ExpireFreeze { freeze: freeze.into(), renewals: renewals.into() })),
+            Kind::ExpireFreeze(ExpireFreeze { freeze: freeze.into(), renewals: renewals.into(), now_ms: 0 })),
     ]
     .boxed()
 }

@@ -19,4 +19,7 @@ pub struct ExpireFreeze {
     /// does nothing.
     #[prost(uint64, tag = "2")]
     pub renewals: u64,
+    /// As in [`Thaw`].
+    #[prost(uint64, tag = "3")]
+    pub now_ms: u64,
 }

@@ -445,7 +445,7 @@ impl ScheduleRunner {
 
     fn thaw(&mut self, gid: u64, age: u64) {
         let Some(freeze) = self.freeze_id(age.max(1)) else { return };
-        self.group(gid).commit(Kind::Thaw(Thaw { freeze }));
+        self.group(gid).commit(Kind::Thaw(Thaw { freeze, now_ms: 0 }));
         let kv = &self.group(gid).leader.kv;
         assert!(
             kv.is_thawed(freeze) && kv.active_freeze(freeze).is_none(),

@@ -135,10 +135,10 @@ impl StoryRunner {
                 writes_wait: false,
                 now_ms,
             }),
-            Command::Thaw(freeze) => Kind::Thaw(Thaw { freeze: *freeze }),
+            Command::Thaw(freeze) => Kind::Thaw(Thaw { freeze: *freeze, now_ms: 0 }),
             Command::RenewFreeze(freeze) => Kind::RenewFreeze(RenewFreeze { freeze: *freeze }),
             Command::ExpireFreeze(freeze, renewals) => {
-                Kind::ExpireFreeze(ExpireFreeze { freeze: *freeze, renewals: *renewals })
+                Kind::ExpireFreeze(ExpireFreeze { freeze: *freeze, renewals: *renewals, now_ms: 0 })
             }
             other => return self.run_local_command(gid, other),
         };

@@ -2,6 +2,7 @@
 
 use flotilla_shardkv::api::command::Kind;
 use flotilla_shardkv::api::feed::RenewFeeds;
+use flotilla_shardkv::api::freeze::{Freeze, Thaw};
 use flotilla_shardkv::api::op::Kind as OpKind;
 use flotilla_shardkv::api::txn::Condition;
 use flotilla_shardkv::api::{Code, HoldExpiry, LockMode, Query, QueryResult, ScanQuery, Txn};
@@ -34,6 +35,23 @@ impl Fixture {
         fixture.hold(HOLDER, 0, &[A, A2]);
         fixture.cluster.now_ms += TTL_MS;
         assert_eq!(fixture.sweep(), 2);
+        fixture
+    }
+
+    /// Returns a shard 0 in which `A` and `A2` became due during a freeze that has just ended.
+    fn after_thaw() -> Self {
+        let mut fixture = Self::new();
+        for key in [A, A2] {
+            fixture.write(put(key, b"v", TTL_MS));
+        }
+        let now_ms = fixture.cluster.now_ms;
+        let group = fixture.serving(0);
+        let config = group.leader.kv.config().get();
+        let freeze = Freeze { freeze: 1, migration: 1, config, lease_ms: 1, now_ms, writes_wait: true };
+        assert_eq!(group.commit(Kind::Freeze(freeze)).code(), Code::Ok);
+        let now_ms = now_ms + 20_000;
+        group.commit(Kind::Thaw(Thaw { freeze: 1, now_ms }));
+        fixture.cluster.now_ms = now_ms;
         fixture
     }
 
@@ -231,6 +249,38 @@ fn holder_can_read_an_absent_key_however_many_others_have_expired() {
     assert_eq!(fixture.while_paused(|fixture| fixture.write(write)).code(), Code::Ok);
     fixture.hold(HOLDER, 0, &[]);
     assert_eq!(fixture.sweep(), 1);
+}
+
+#[test]
+fn renewal_after_a_thaw_finds_its_key_whatever_came_first() {
+    let mut fixture = Fixture::after_thaw();
+    fixture.cluster.now_ms += 400;
+    fixture.write(put(A3, b"v", 0));
+    assert_eq!(fixture.sweep(), 3);
+    assert_eq!(fixture.value(A), "v");
+    assert_eq!(fixture.write(get(A)).ttl_ms, 600);
+    let scan = ScanQuery { shards: vec![ShardId(0)], ..ScanQuery::default() };
+    let query = Query::Scan { scan, now_ms: fixture.cluster.now_ms };
+    assert!(
+        matches!(fixture.serving(0).leader.query(query), QueryResult::Page(page) if page.rows.len() == 3)
+    );
+    let exists = txn(vec![compare(A, Condition::Exists(true))], Vec::new(), Vec::new());
+    assert!(fixture.vote(exists).evaluation.compares_hold);
+
+    let renewed = fixture.write(expire(A, 5000));
+    assert_eq!((renewed.ttl_ms, renewed.expires_at_ms), (5000, fixture.cluster.now_ms + 5000));
+    fixture.cluster.now_ms += 600;
+    assert_eq!(fixture.sweep(), 2);
+    assert_eq!([A, A2].map(|key| fixture.value(key)), ["v", "-"]);
+}
+
+#[test]
+fn renewal_after_the_grace_period_finds_its_key_expired() {
+    let mut fixture = Fixture::after_thaw();
+    fixture.cluster.now_ms += 1000;
+    assert!(matches!(fixture.read(A, LockMode::Wait), QueryResult::Held { .. }));
+    assert_eq!(fixture.write(expire(A, 5000)).code(), Code::NoKey);
+    assert_eq!(fixture.while_paused(|fixture| fixture.value(A2)), "-");
 }
 
 #[test]

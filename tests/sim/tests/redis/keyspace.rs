@@ -211,10 +211,39 @@ fn listing_and_counting_wait_while_a_freeze_keeps_some_keys_of_one_deadline_aliv
         let mut counter = Connection::open(&world, 1).await;
         let thaw = async {
             sleep(Duration::from_secs(1)).await;
-            send_freeze_step(&world, Step::Thaw(Thaw { freeze: 1 })).await;
+            send_freeze_step(&world, Step::Thaw(Thaw { freeze: 1, now_ms: 0 })).await;
         };
         let (keys, size, ()) = join3(lister.run("KEYS *"), counter.run("DBSIZE"), thaw).await;
         assert_eq!([keys, size], ["*0", ":0"]);
+    });
+}
+
+#[test]
+fn renewals_that_waited_for_a_freeze_find_their_keys() {
+    const SCRIPT: &str = "return redis.call('GET', KEYS[1]) and redis.call('EXPIRE', KEYS[1], 60)";
+    scripted::with_cluster(scripted::plan(3, 2, vec![(1, vec![1, 2, 3])]), async |world, client| {
+        let converged = Box::pin(run::wait_for_convergence(&world, &client)).await;
+        converged.unwrap_or_else(|error| panic!("{}", error.message));
+        let run = async |command: &str| Connection::open(&world, 1).await.run(command).await;
+        for key in ["plain", "script", "native", "abandoned"] {
+            client.put_with_ttl(key, "v", Duration::from_secs(2)).await.expect("a write");
+        }
+        let config = client.config().num;
+        let freeze = Freeze { freeze: 1, migration: 1, config, lease_ms: 6000, now_ms: 0, writes_wait: true };
+        send_freeze_step(&world, Step::Freeze(freeze)).await;
+        let thaw = async {
+            sleep(Duration::from_secs(5)).await;
+            send_freeze_step(&world, Step::Thaw(Thaw { freeze: 1, now_ms: 0 })).await;
+        };
+        let eval = format!("EVAL \"{SCRIPT}\" 1 script");
+        let redis = join_all([run("EXPIRE plain 60"), run(&eval)]);
+        let native = client.expire("native", Duration::from_secs(60));
+        let (replies, native, ()) = join3(redis, native, thaw).await;
+        assert_eq!(replies, [":1", ":1"]);
+        native.expect("a renewal");
+        sleep(Duration::from_secs(2)).await;
+        assert_eq!(run("EXISTS plain script native").await, ":3");
+        assert_eq!(run("EXISTS abandoned").await, ":0");
     });
 }
 

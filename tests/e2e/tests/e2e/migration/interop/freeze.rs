@@ -164,7 +164,7 @@ async fn manual_thaw_fails_the_migration() {
     let freeze = status["freeze"]["id"].as_u64().expect("a freeze");
     let leader = fixture.cluster.wait_leader(1).await;
     let service = fixture.cluster.peer_service(leader);
-    let request = FreezeRequest { gid: 1, step: Some(Step::Thaw(Thaw { freeze })) };
+    let request = FreezeRequest { gid: 1, step: Some(Step::Thaw(Thaw { freeze, now_ms: 0 })) };
     let response = FreezeServiceClient::new(service).step(request).await.expect("a response").into_inner();
     assert_eq!(response.code(), Code::Ok, "{response:?}");
     let final_status = fixture.wait_finished().await;
