@@ -27,7 +27,6 @@ nothing else. If you change URL or remove the schedule, the backups taken so far
 #[command(after_help = AFTER_HELP)]
 #[command(mut_arg("url", |arg| arg.help("Where to put the backups: s3://bucket/prefix or a shared directory")))]
 #[command(mut_arg("url", |arg| arg.required(false)))]
-#[command(mut_arg("freeze_until", |arg| arg.default_value("pinned")))]
 #[command(mut_arg("keep_objects", |arg| arg.hide(true)), mut_arg("keep_files", |arg| arg.hide(true)))]
 pub struct ScheduleArgs {
     /// Time between backups

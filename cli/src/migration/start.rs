@@ -34,8 +34,8 @@ pub struct JobArgs {
     #[arg(long, value_name = "NAME", value_parser = super::target::parse_credentials_name)]
     credentials: Option<String>,
     /// When writes resume: pinned (every group has taken a checkpoint), dumped (all files are written on the
-    /// nodes), uploaded (all files are uploaded) or done (the manifest is written). Writes wait for the first
-    /// two until their timeout, and are refused at once during the last two
+    /// nodes) or done (the manifest is written). Writes wait for the first two until their timeout, and are
+    /// refused at once during the last
     #[arg(long, value_name = "STAGE", default_value = defaults().freeze_until().name())]
     #[arg(value_parser = parse_freeze_until)]
     freeze_until: FreezeUntil,
@@ -121,7 +121,7 @@ fn check_bounds(options: &JobOptions) -> Result<()> {
 }
 
 fn parse_freeze_until(name: &str) -> Result<FreezeUntil, String> {
-    FreezeUntil::from_name(name).ok_or_else(|| "expected pinned, dumped, uploaded or done".to_owned())
+    FreezeUntil::from_name(name).ok_or_else(|| "expected pinned, dumped or done".to_owned())
 }
 
 impl JobArgs {

@@ -59,22 +59,22 @@ fn setup_tasks(job: &Job) -> Vec<OwnerTask> {
 fn dump_tasks(job: &Job) -> Vec<OwnerTask> {
     // Reassign a group even if all its files were dumped. Its worker may have lost them, and they must be
     // dumped again now, before the freeze ends.
-    let assign = assignment_tasks(job, JobGroup::has_work);
+    let mut tasks = assignment_tasks(job, JobGroup::has_work);
     let totals = job.totals();
     let planned = job.groups.iter().all(|group| group.plan_complete);
-    if !assign.is_empty() || !job.groups.iter().all(JobGroup::is_pinned) {
-        return assign;
+    let pinned = job.groups.iter().all(JobGroup::is_pinned);
+    let complete = tasks.is_empty() && pinned && planned && totals.files_dumped >= totals.files;
+    let is_verification_due = match job.options.unwrap_or_default().freeze_until() {
+        // Each checkpoint proves by itself that it has the frozen state, so this need not wait for them.
+        FreezeUntil::Pinned => true,
+        // Verify just before the freeze may end, to detect a thaw at any time during the dump.
+        FreezeUntil::Dumped => complete,
+        FreezeUntil::Done => false,
+    };
+    if is_verification_due {
+        tasks.extend(verify_tasks(job));
     }
-    let freeze_until = job.options.as_ref().map_or(FreezeUntil::Dumped, |options| options.freeze_until());
-    let complete = planned && totals.files_dumped >= totals.files;
-    // Verify as late as possible, just before the freeze may end, to detect a thaw at any time during the
-    // dump.
-    let due = freeze_until == FreezeUntil::Pinned || (freeze_until == FreezeUntil::Dumped && complete);
-    let verifications = if due { verify_tasks(job) } else { Vec::new() };
-    if !complete {
-        return verifications;
-    }
-    if verifications.is_empty() { vec![OwnerTask::Advance(JobState::Upload)] } else { verifications }
+    if complete && tasks.is_empty() { vec![OwnerTask::Advance(JobState::Upload)] } else { tasks }
 }
 
 fn upload_tasks(job: &Job) -> Vec<OwnerTask> {

@@ -87,7 +87,6 @@ export function startBackup() {
       selectField("Writes resume when", "freeze_until", [
         ["pinned", "Every group has a checkpoint (pinned)"],
         ["dumped", "The files are on the nodes' disks (dumped)"],
-        ["uploaded", "The files are uploaded (uploaded)"],
         ["done", "The backup is complete (done)"],
       ]),
     ],

@@ -33,7 +33,7 @@ use crate::replica::Replicas;
 /// How long to wait for a lagging or reopening replica to apply the freeze.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the replica is polled during that wait.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// An error while dumping a group on this node.
 #[derive(Debug, thiserror::Error)]
@@ -137,6 +137,8 @@ impl Dumper {
         gid: GroupId,
     ) -> Result<Arc<ExportCheckpoint<ShardKv>>, DumpError> {
         let Self { replicas, staging, .. } = self;
+        let started = Instant::now();
+        let _guard = staging.checkpoint_lock(job.dump_id(), gid).lock_owned().await;
         if let Some(checkpoint) = staging.checkpoint(job.dump_id(), gid) {
             return Ok(checkpoint);
         }
@@ -144,7 +146,6 @@ impl Dumper {
             return Err(DumpError::FreezeBroken { gid, reason: "the migration has no freeze".to_owned() });
         };
         let is_alive = |group: &Group<ShardKv>| group.watch().borrow().role != Role::Stopped;
-        let started = Instant::now();
         let checkpoint = loop {
             // Look the replica up on every poll: a stopped replica is reopened under a new handle.
             match replicas.shard_group(gid).filter(is_alive) {

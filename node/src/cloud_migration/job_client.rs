@@ -222,8 +222,11 @@ impl JobClient {
     /// Asks every node to flush its memtables. A node that misses this flushes when it takes its checkpoint.
     /// Returns the statuses of the nodes that respond.
     pub async fn flush_all(&self) -> Vec<GetWorkerStatusResponse> {
-        self.query_workers(self.all_nodes(), GetWorkerStatusRequest { id: 0, flush: true }, FLUSH_TIMEOUT)
-            .await
+        let request = GetWorkerStatusRequest { id: 0, flush: true };
+        let statuses = self.query_workers(self.all_nodes(), request, FLUSH_TIMEOUT).await;
+        // That may have taken seconds. A second, shorter round flushes what was written meanwhile.
+        self.query_workers(statuses.iter().map(|status| status.node).collect(), request, FLUSH_TIMEOUT).await;
+        statuses
     }
 
     /// Asks every node to check a directory. Returns each node's id and, if it answers, its response.

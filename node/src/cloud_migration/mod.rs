@@ -23,8 +23,8 @@
 //! | `upload` | The workers upload their files. The owner writes the manifest last. |
 //!
 //! A frozen group serves reads but no writes. The job's `freeze_until` option says when the groups are
-//! thawed; by default, once all files are on local disk. The job calls a group *pinned* once its worker has
-//! taken the checkpoint. The job also lists *compensations*, the cleanup steps still to do: thaw a group,
+//! thawed; by default, once every group is *pinned*, which means that its worker has taken the
+//! checkpoint. The job also lists *compensations*, the cleanup steps still to do: thaw a group,
 //! delete the uploaded objects, remove a node's local files.
 //!
 //! # Invariants
@@ -40,8 +40,8 @@
 //! # Limits
 //!
 //! Only one migration runs at a time. A node needs disk space for the files of all groups assigned to it.
-//! After the thaw only that node has the data, so losing it fails the migration. The exception is
-//! `freeze_until = pinned`, where every replica takes a checkpoint.
+//! By default every replica takes a checkpoint and can take over. With `freeze_until = dumped`, only that
+//! node has the data after the thaw, so losing it fails the migration.
 //!
 //! `service`, `freeze_service` and `rest` are the APIs. `preflight` checks a migration before it starts.
 //! `schedule` starts and deletes scheduled backups. `restore` loads a dump into an empty cluster.

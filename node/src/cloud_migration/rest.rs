@@ -101,10 +101,9 @@ async fn cancel(State(api): State<ApiState>) -> Response {
 
 fn parse_start_request(body: StartBody, random: &dyn Random) -> Result<StartRequest, String> {
     let freeze_until = match body.freeze_until.as_str() {
-        "" => FreezeUntil::Dumped,
-        name => FreezeUntil::from_name(name).ok_or_else(|| {
-            format!("invalid freeze_until {name:?}: expected pinned, dumped, uploaded or done")
-        })?,
+        "" => FreezeUntil::default(),
+        name => FreezeUntil::from_name(name)
+            .ok_or_else(|| format!("invalid freeze_until {name:?}: expected pinned, dumped or done"))?,
     };
     let options = JobOptions {
         freeze_until: freeze_until.into(),

@@ -26,10 +26,13 @@ use parking_lot::Mutex;
 #[derive(Clone)]
 pub struct StagingArea(Arc<Inner>);
 
+type CheckpointLock = Arc<tokio::sync::Mutex<()>>;
+
 struct Inner {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     checkpoints: Mutex<BTreeMap<(u64, GroupId), Arc<ExportCheckpoint<ShardKv>>>>,
+    checkpoint_locks: Mutex<BTreeMap<(u64, GroupId), CheckpointLock>>,
     /// The migrations whose directory must not be created again. The lock is also held while a directory is
     /// created, so that a caller who finds the directory can rely on it being fsynced.
     closed_jobs: Mutex<BTreeSet<u64>>,
@@ -50,8 +53,10 @@ impl StagingArea {
         let dir = dir.join("migration");
         let rate_limiter = Mutex::new((0, RateLimiter::new(0)));
         let checkpoints = Mutex::default();
+        let checkpoint_locks = Mutex::default();
         let closed_jobs = Mutex::default();
-        let staging = Self(Arc::new(Inner { disk, dir, checkpoints, closed_jobs, rate_limiter }));
+        let staging =
+            Self(Arc::new(Inner { disk, dir, checkpoints, checkpoint_locks, closed_jobs, rate_limiter }));
         for id in staging.job_ids()? {
             for entry in staging.files().list(&staging.job_dir(id))? {
                 let path = staging.job_dir(id).join(entry.name);
@@ -182,6 +187,13 @@ impl StagingArea {
             *current = (job.id, RateLimiter::new(rate));
         }
         current.1.clone()
+    }
+
+    /// Returns the lock that keeps two tasks from taking the same checkpoint while writes are blocked.
+    pub(super) fn checkpoint_lock(&self, id: u64, gid: GroupId) -> CheckpointLock {
+        let mut locks = self.0.checkpoint_locks.lock();
+        locks.retain(|_, lock| Arc::strong_count(lock) > 1);
+        locks.entry((id, gid)).or_default().clone()
     }
 
     pub(super) fn checkpoint(&self, id: u64, gid: GroupId) -> Option<Arc<ExportCheckpoint<ShardKv>>> {

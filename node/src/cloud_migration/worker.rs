@@ -33,9 +33,6 @@ use super::uploader::{FileUploader, UploadError};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay before a failed step is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Time for the other replicas to take their checkpoints before this node reports its own, which allows the
-/// thaw. The worker does not wait for their confirmation, because one of them may be down.
-const PEER_CHECKPOINT_DELAY: Duration = Duration::from_millis(100);
 /// Files of one group that are dumped concurrently. While one is fsynced and recorded in the job, the next is
 /// read and compressed.
 const CONCURRENT_DUMPS_MAX: usize = 2;
@@ -201,7 +198,7 @@ impl MigrationWorker {
 }
 
 fn needs_early_checkpoint(job: &Job) -> bool {
-    let freeze_until = job.options.as_ref().map_or(FreezeUntil::Dumped, |options| options.freeze_until());
+    let freeze_until = job.options.unwrap_or_default().freeze_until();
     freeze_until == FreezeUntil::Pinned && job.needs_freeze() && !job.state().is_terminal()
 }
 
@@ -375,14 +372,11 @@ impl Assignment {
         let freeze_until = job.options.unwrap_or_default().freeze_until();
         if freeze_until == FreezeUntil::Pinned && job.group(gid).is_some_and(|group| !group.is_pinned()) {
             let result = self.worker.dumper.get_or_create_checkpoint(job, GroupId(gid)).await;
-            let checkpoint = result.map_err(|error| self.classify_dump_error(&error, job))?;
-            // Splitting a large shard into files reads all of it. Report the checkpoint first, so that
-            // writers do not wait for that.
-            let file_bytes = job.options.unwrap_or_default().with_defaults().file_bytes;
-            if checkpoint.machine().exportable_shards().iter().any(|exported| exported.bytes > file_bytes) {
-                sleep(PEER_CHECKPOINT_DELAY).await;
-                self.propose(Kind::FilesPlanned(FilesPlanned { gid, ..FilesPlanned::default() })).await?;
-            }
+            result.map_err(|error| self.classify_dump_error(&error, job))?;
+            // Planning and dumping read all the data. Report the checkpoint first, and leave the disk and the
+            // CPU to the other checkpoints until the thaw, so that writers wait for neither.
+            self.propose(Kind::FilesPlanned(FilesPlanned { gid, ..FilesPlanned::default() })).await?;
+            self.wait_for_job(|job| !job.holds_freeze()).await;
         }
         let plan = self.worker.dumper.plan_files(job, GroupId(gid), &self.stop).await;
         let plan = plan.map_err(|error| self.classify_dump_error(&error, job))?;

@@ -369,7 +369,7 @@ pub fn url(prefix: &str) -> String {
 }
 
 fn random_options(rng: &Rng) -> JobOptions {
-    let freeze_until = [FreezeUntil::Dumped, FreezeUntil::Pinned, FreezeUntil::Uploaded, FreezeUntil::Done];
+    let freeze_until = [FreezeUntil::Dumped, FreezeUntil::Pinned, FreezeUntil::Pinned, FreezeUntil::Done];
     JobOptions {
         freeze_until: rng.pick(&freeze_until).copied().unwrap_or(FreezeUntil::Dumped).into(),
         drain_timeout_ms: rng.one_of(&[2_000, 10_000, 60_000]),

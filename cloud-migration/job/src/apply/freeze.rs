@@ -141,7 +141,7 @@ pub(super) fn end_freeze_if_due(job: &mut Job, now_ms: u64) {
 fn should_end_freeze(job: &Job) -> bool {
     let state = job.state();
     let totals = job.totals();
-    let freeze_until = job.options.as_ref().map_or(FreezeUntil::Dumped, |options| options.freeze_until());
+    let freeze_until = job.options.unwrap_or_default().freeze_until();
     let verified = job.groups.iter().all(|group| group.freeze_verified);
     let planned = job.groups.iter().all(|group| group.plan_complete);
     let dumped = planned && totals.files_dumped >= totals.files;
@@ -153,9 +153,6 @@ fn should_end_freeze(job: &Job) -> bool {
             // Thaw while still in `dump`. Entering `upload` needs a request to the object store, and writers
             // should not wait for that.
             FreezeUntil::Dumped => state >= JobState::Upload || state == JobState::Dump && dumped && verified,
-            FreezeUntil::Uploaded => {
-                state >= JobState::Upload && totals.files_done == totals.files && verified
-            }
             FreezeUntil::Done => false,
         }
 }

@@ -4,7 +4,6 @@ use crate::apply::{check_owner, log_event, truncate_utf8};
 use crate::command::SetProgress;
 use crate::job::Job;
 use crate::limits;
-use crate::options::FreezeUntil;
 use crate::progress;
 use crate::refusal::{Refusal, ensure};
 use crate::state::{JobState, Transition};
@@ -86,7 +85,7 @@ pub(super) fn enter_state(job: &mut Job, next: JobState, now_ms: u64) {
 /// Refuses unless the work that must precede state `next` is complete.
 fn check_prerequisites(job: &Job, next: JobState) -> Result<(), Refusal> {
     let totals = job.totals();
-    let freeze_until = job.options.as_ref().map_or(FreezeUntil::Dumped, |options| options.freeze_until());
+    let freeze_until = job.options.unwrap_or_default().freeze_until();
     let frozen = job.freeze.is_some() && job.groups.iter().all(|group| group.is_frozen());
     let verified = job.groups.iter().all(|group| group.freeze_verified);
     let planned = job.groups.iter().all(|group| group.plan_complete);

@@ -9,8 +9,9 @@ use flotilla_cloud_migration::tasks::OwnerTask;
 use flotilla_cloud_migration::{FreezeUntil, Job, JobFailure, JobGroup, JobState};
 use flotilla_proto::ctrl_v1::Registry;
 use flotilla_proto::migration_v1::{GetWorkerStatusRequest, GetWorkerStatusResponse};
+use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tracing::warn;
 
 use super::stall::StallDetector;
@@ -19,6 +20,8 @@ use super::tasks::{JobOwner, TaskOutcome, retryable_failure};
 /// Multiplies the node timeout after the thaw. Writes are no longer blocked then, and the unresponsive node
 /// may hold the only copy of the files, so a longer wait is worthwhile.
 const SOLE_HOLDER_TIMEOUT_FACTOR: u64 = 30;
+/// How long an assignment waits for another node once a healthy follower has responded. Writes are blocked.
+const SLOW_NODE_TIMEOUT: Duration = Duration::from_millis(50);
 
 impl JobOwner {
     /// Returns the status of the worker on `node`, or `None` if the node does not respond.
@@ -35,8 +38,17 @@ impl JobOwner {
         let mut best: Option<(bool, bool, bool, usize, u64, u64)> = None;
         let cached = self.topology.current();
         let readers: Vec<u64> = group.readers().filter(|node| *node != excluded_node).collect();
-        for node in readers {
-            let Some(status) = self.worker_status(node).await else { continue };
+        let ask = |node| async move { (node, self.worker_status(node).await) };
+        let mut responses: FuturesUnordered<_> = readers.into_iter().map(ask).collect();
+        loop {
+            let response = match best {
+                Some((false, false, false, ..)) => {
+                    timeout(SLOW_NODE_TIMEOUT, responses.next()).await.ok().flatten()
+                }
+                _ => responses.next().await,
+            };
+            let Some((node, status)) = response else { break };
+            let Some(status) = status else { continue };
             let hosted = status.groups.iter().find(|hosted| hosted.gid == gid);
             let is_leader = hosted.is_some_and(|hosted| hosted.is_leader);
             let load = job.groups.iter().filter(|group| group.node == node).count();

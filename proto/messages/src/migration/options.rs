@@ -47,10 +47,7 @@ impl JobOptions {
             })?;
         }
         ensure(FreezeUntil::try_from(self.freeze_until).is_ok(), || {
-            format!(
-                "options.freeze_until: {} is unknown; choose pinned, dumped, uploaded or done",
-                self.freeze_until
-            )
+            format!("options.freeze_until: {} is unknown; choose pinned, dumped or done", self.freeze_until)
         })?;
         ensure(!self.keep_files || self.freeze_until().thaws_early(), || {
             format!(
@@ -123,20 +120,19 @@ impl FreezeUntil {
         match self {
             FreezeUntil::Pinned => "pinned",
             FreezeUntil::Dumped => "dumped",
-            FreezeUntil::Uploaded => "uploaded",
             FreezeUntil::Done => "done",
         }
     }
 
-    /// Returns whether the groups thaw before the upload. Writes wait for such a freeze to end. The other
-    /// values keep the cluster read-only on purpose, so writes are refused at once.
+    /// Returns whether the groups thaw before the upload. Writes wait for such a freeze to end. `Done`
+    /// keeps the cluster read-only on purpose, so writes are refused at once.
     pub const fn thaws_early(self) -> bool {
         matches!(self, FreezeUntil::Pinned | FreezeUntil::Dumped)
     }
 
     /// Parses a name returned by [`FreezeUntil::name`].
     pub fn from_name(name: &str) -> Option<Self> {
-        let all = [FreezeUntil::Pinned, FreezeUntil::Dumped, FreezeUntil::Uploaded, FreezeUntil::Done];
+        let all = [FreezeUntil::Pinned, FreezeUntil::Dumped, FreezeUntil::Done];
         all.into_iter().find(|until| until.name() == name)
     }
 }

@@ -170,7 +170,7 @@ async fn run_until_stopped(
             () = stop.cancelled() => break,
             () = sleep(rng.duration(DELAY_BETWEEN_MIGRATIONS)) => {}
         }
-        let freeze_until = ["pinned", "dumped", "uploaded", "done"];
+        let freeze_until = ["pinned", "dumped", "done"];
         let freeze_until = rng.pick(&freeze_until).copied().unwrap_or("dumped");
         // If the start is refused or its outcome is unknown, wait for whichever migration is the latest.
         drop(cli.start_migration(&number.to_string(), freeze_until, DRAIN_TIMEOUT).await);

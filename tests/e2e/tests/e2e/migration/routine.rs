@@ -154,7 +154,14 @@ async fn no_write_fails_during_a_backup() {
     };
     let backup = async {
         // The rate limit stretches the default freeze to a second or two.
-        let args = ["backup", "start", &url(&dir, "b"), "--wait", "--dump-bytes-per-second=100000"];
+        let args = [
+            "backup",
+            "start",
+            &url(&dir, "b"),
+            "--wait",
+            "--freeze-until=dumped",
+            "--dump-bytes-per-second=100000",
+        ];
         let output = cluster.flotilla(&args).await;
         stop.store(true, Ordering::Relaxed);
         output.expect(0, &[]);

@@ -100,7 +100,7 @@ def backups(page):
     expect(page.locator(".job .badge")).to_have_text("Done")
     flotilla("backup", "verify", f"{DIR}/backup")
 
-    flotilla("backup", "start", f"{DIR}/slow", "--dump-bytes-per-second", "1000", "--freeze-until", "pinned")
+    flotilla("backup", "start", f"{DIR}/slow", "--dump-bytes-per-second", "1000")
     go_to(page, "Overview")
     expect(page.locator("#active-backup [aria-current=step]")).to_have_text("Dump")
     button(page, "Cancel backup 2").click()

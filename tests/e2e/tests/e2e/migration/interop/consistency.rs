@@ -17,8 +17,8 @@ const INITIAL_BALANCE: u64 = 100;
 /// Forces multipart uploads, and slows the dump so that the writers run into the freeze. A freeze that lasts
 /// through the upload refuses writes instead of delaying them, which tells each writer where the cut is.
 const SMALL_DUMP_ARGS: &[&str] =
-    &["--multipart-bytes=1000", "--dump-bytes-per-second=1000000", "--freeze-until=uploaded"];
-const LARGE_DUMP_ARGS: &[&str] = &["--multipart-bytes=1000", "--freeze-until=uploaded"];
+    &["--multipart-bytes=1000", "--dump-bytes-per-second=1000000", "--freeze-until=done"];
+const LARGE_DUMP_ARGS: &[&str] = &["--multipart-bytes=1000", "--freeze-until=done"];
 
 /// The history of one writer, which writes increasing numbers to its own key, one at a time.
 #[derive(Debug, Default)]

@@ -25,6 +25,7 @@ pub const FIVE_GROUPS: GroupSpecs<'static> =
     &[(1, &[1, 2, 3]), (2, &[1, 2, 3]), (3, &[1, 2, 3]), (4, &[1, 2, 3]), (5, &[1, 2, 3])];
 /// Rate limits low enough for a test to observe each state. Every file uses a multipart upload.
 pub const SLOW_ARGS: &[&str] = &[
+    "--freeze-until=dumped",
     "--dump-bytes-per-second=4000000",
     "--upload-bytes-per-second=1000000",
     "--part-bytes=5242880",

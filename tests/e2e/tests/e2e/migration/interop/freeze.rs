@@ -159,7 +159,7 @@ async fn forced_forget_succeeds_with_a_dead_node() {
 #[tokio::test(flavor = "multi_thread")]
 async fn manual_thaw_fails_the_migration() {
     let fixture = MigrationFixture::new().await;
-    fixture.start("thawed", &["--dump-bytes-per-second=1000000"]).await;
+    fixture.start("thawed", &["--freeze-until=dumped", "--dump-bytes-per-second=1000000"]).await;
     let status = fixture.wait_status("dump", |status| status["state"] == "dump").await;
     let freeze = status["freeze"]["id"].as_u64().expect("a freeze");
     let leader = fixture.cluster.wait_leader(1).await;
@@ -219,12 +219,12 @@ async fn stale_leader_accepts_no_writes_during_freeze() {
     assert!(found.is_none_or(|found| found.value != "late"), "a refused write was applied");
 }
 
-/// With `--freeze-until=pinned`, every replica keeps a checkpoint of the frozen state. When a group's worker
+/// By default, every replica keeps a checkpoint of the frozen state. When a group's worker
 /// dies after the thaw, another replica dumps the files.
 #[tokio::test(flavor = "multi_thread")]
 async fn pinned_checkpoint_survives_loss_of_dumping_node() {
     let fixture = MigrationFixture::new().await;
-    let extra_args = ["--freeze-until=pinned", "--node-timeout-ms=1500", "--dump-bytes-per-second=500000"];
+    let extra_args = ["--node-timeout-ms=1500", "--dump-bytes-per-second=500000"];
     fixture.start("pinned", &extra_args).await;
     let thawed =
         fixture.wait_status("dump, thawed", |status| status["freeze"]["read_only_ms"].is_u64()).await;

@@ -9,11 +9,19 @@ use super::fixture::{FAST_ARGS, MigrationFixture, SLOW_ARGS, TestStore, is_in_st
 use flotilla_test_support::seaweed::{ACCESS_KEY, SECRET_KEY};
 
 /// Makes the dump last at least four seconds, for the tests that fail if they miss that state.
-const LONG_DUMP_ARGS: &[&str] =
-    &["--dump-bytes-per-second=1000000", "--upload-bytes-per-second=1000000", "--multipart-bytes=1000"];
+const LONG_DUMP_ARGS: &[&str] = &[
+    "--freeze-until=dumped",
+    "--dump-bytes-per-second=1000000",
+    "--upload-bytes-per-second=1000000",
+    "--multipart-bytes=1000",
+];
 /// Makes the upload last more than half a minute, so that the job does not finish before it is cancelled.
-const LONG_UPLOAD_ARGS: &[&str] =
-    &["--dump-bytes-per-second=4000000", "--upload-bytes-per-second=50000", "--multipart-bytes=1000"];
+const LONG_UPLOAD_ARGS: &[&str] = &[
+    "--freeze-until=dumped",
+    "--dump-bytes-per-second=4000000",
+    "--upload-bytes-per-second=50000",
+    "--multipart-bytes=1000",
+];
 
 /// Also checks that no credentials appear in the output or the logs.
 #[tokio::test(flavor = "multi_thread")]

@@ -72,7 +72,9 @@ async fn drain_waits_for_pending_uploads() {
         MigrationFixture::with_cluster(store, Cluster::builder().nodes(4).shards(2), &[(1, &[1, 2, 3])])
             .await;
     fixture.fill(4000).await;
-    fixture.start("drained", &["--codec=none", "--upload-bytes-per-second=20000"]).await;
+    fixture
+        .start("drained", &["--freeze-until=dumped", "--codec=none", "--upload-bytes-per-second=20000"])
+        .await;
     let observed = fixture.wait_status("upload", |status| status["state"] == "upload").await;
     let node = observed["groups"][0]["node"].to_string();
     fixture.cluster.flotilla(&["ctl", "drain", &node]).await.expect(0, &["is being drained"]);

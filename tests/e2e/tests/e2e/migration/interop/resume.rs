@@ -80,7 +80,12 @@ async fn dumped_files(fixture: &MigrationFixture, node: u64, id: u64) -> BTreeMa
 #[tokio::test(flavor = "multi_thread")]
 async fn another_replica_dumps_identical_files() {
     let fixture = MigrationFixture::new().await;
-    fixture.start("again", &["--node-timeout-ms=1000", "--dump-bytes-per-second=1000000"]).await;
+    fixture
+        .start(
+            "again",
+            &["--freeze-until=dumped", "--node-timeout-ms=1000", "--dump-bytes-per-second=1000000"],
+        )
+        .await;
     let has_dumped_file = |status: &Value| status["groups"][0]["files_dumped"].as_u64() > Some(0);
     let observed = fixture.wait_status("a file is dumped", has_dumped_file).await;
     let group = &observed["groups"][0];
@@ -124,7 +129,9 @@ async fn lost_files_are_dumped_again_before_thaw() {
     for (gid, node) in [("1", "1"), ("2", "2")] {
         fixture.cluster.flotilla(&["ctl", "transfer-leader", gid, node]).await.expect(0, &[]);
     }
-    fixture.start("lost", &["--node-timeout-ms=1000", "--dump-bytes-per-second=300000"]).await;
+    fixture
+        .start("lost", &["--freeze-until=dumped", "--node-timeout-ms=1000", "--dump-bytes-per-second=300000"])
+        .await;
     let is_dumped =
         |group: &Value| group["files"].as_u64() > Some(0) && group["files_dumped"] == group["files"];
     let dumped_group =
