@@ -9,11 +9,45 @@ use crate::error::ObjstoreError;
 /// The URL path under which a migration store serves its API.
 pub const STORE_PATH: &str = "/api/v2/migration";
 
+/// The protocol of a bucket.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Cloud {
+    /// Amazon S3, or a compatible store.
+    S3,
+    /// Google Cloud Storage.
+    Gcs,
+    /// Azure Blob Storage, where a bucket is called a container.
+    Azure,
+}
+
+impl Cloud {
+    pub(crate) const ALL: [Self; 3] = [Self::S3, Self::Gcs, Self::Azure];
+
+    fn scheme(self) -> &'static str {
+        match self {
+            Self::S3 => "s3://",
+            Self::Gcs => "gs://",
+            Self::Azure => "az://",
+        }
+    }
+
+    /// Returns what the names of this cloud's settings start with.
+    pub(crate) fn settings_prefix(self) -> &'static str {
+        match self {
+            Self::S3 => "AWS_",
+            Self::Gcs => "GOOGLE_",
+            Self::Azure => "AZURE_",
+        }
+    }
+}
+
 /// A parsed target URL. It never contains credentials, so it is safe to log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum TargetAddress {
-    /// An S3 bucket, written as `s3://bucket/prefix`.
-    S3 {
+    /// A bucket, written as `s3://bucket/prefix`, `gs://bucket/prefix` or `az://container/prefix`.
+    Bucket {
+        /// The protocol.
+        cloud: Cloud,
         /// The bucket name.
         bucket: String,
         /// The key prefix, without leading or trailing slashes. Empty means the whole bucket.
@@ -55,15 +89,17 @@ impl FromStr for TargetAddress {
                  pass credentials and parameters in the environment or a credentials file",
             ));
         }
-        if let Some(rest) = text.strip_prefix("s3://") {
-            return parse_bucket(rest);
+        for cloud in Cloud::ALL {
+            if let Some(rest) = text.strip_prefix(cloud.scheme()) {
+                return parse_bucket(cloud, rest);
+            }
         }
         if text.starts_with("http://") || text.starts_with("https://") {
             return parse_store(text);
         }
         Err(invalid(
-            "the URL must begin with s3:// (a bucket), file:/// (a directory), or http:// or https:// (a \
-             migration store)",
+            "the URL must begin with s3://, gs:// or az:// (a bucket), file:/// (a directory), or http:// \
+             or https:// (a migration store)",
         ))
     }
 }
@@ -82,20 +118,19 @@ fn parse_directory(text: &str) -> Result<TargetAddress, ObjstoreError> {
     Ok(TargetAddress::Directory { path: path.components().collect() })
 }
 
-fn parse_bucket(rest: &str) -> Result<TargetAddress, ObjstoreError> {
+fn parse_bucket(cloud: Cloud, rest: &str) -> Result<TargetAddress, ObjstoreError> {
     let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
     let prefix = prefix.trim_matches('/');
     let allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b".-_".contains(&byte);
     if !(3..=63).contains(&bucket.len()) || !bucket.bytes().all(allowed) {
         return Err(invalid(
-            "the bucket name in s3://bucket/prefix must be 3 to 63 lowercase letters, digits, dots, \
-             hyphens or underscores",
+            "the bucket name must be 3 to 63 lowercase letters, digits, dots, hyphens or underscores",
         ));
     }
     if prefix.split('/').any(|part| matches!(part, "." | "..") || (part.is_empty() && !prefix.is_empty())) {
         return Err(invalid("the prefix must not contain empty, `.` or `..` path segments"));
     }
-    Ok(TargetAddress::S3 { bucket: bucket.to_owned(), prefix: prefix.to_owned() })
+    Ok(TargetAddress::Bucket { cloud, bucket: bucket.to_owned(), prefix: prefix.to_owned() })
 }
 
 fn parse_store(text: &str) -> Result<TargetAddress, ObjstoreError> {
@@ -128,7 +163,7 @@ pub fn validate_id(id: &str) -> Result<(), ObjstoreError> {
 impl fmt::Display for TargetAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::S3 { bucket, prefix } => write!(f, "s3://{bucket}/{prefix}"),
+            Self::Bucket { cloud, bucket, prefix } => write!(f, "{}{bucket}/{prefix}", cloud.scheme()),
             Self::Directory { path } => {
                 f.write_str("file://")?;
                 path.as_os_str().as_encoded_bytes().iter().try_for_each(|&byte| match byte {
@@ -150,8 +185,11 @@ mod tests {
 
     #[test]
     fn parses_addresses() {
-        let s3 =
-            |bucket: &str, prefix: &str| TargetAddress::S3 { bucket: bucket.into(), prefix: prefix.into() };
+        let s3 = |bucket: &str, prefix: &str| TargetAddress::Bucket {
+            cloud: Cloud::S3,
+            bucket: bucket.into(),
+            prefix: prefix.into(),
+        };
         let store = |base: &str, id: Option<&str>| TargetAddress::MigrationStore {
             base: base.into(),
             id: id.map(Into::into),
@@ -168,6 +206,9 @@ mod tests {
         for (text, expected) in cases {
             assert_eq!(text.parse::<TargetAddress>().unwrap(), expected, "{text}");
         }
+        for text in ["gs://bucket/a/b", "az://container/a"] {
+            assert_eq!(text.parse::<TargetAddress>().unwrap().to_string(), text);
+        }
     }
 
     #[test]
@@ -179,7 +220,7 @@ mod tests {
             "s3://UPPER/x",
             "s3://bucket/a//b",
             "s3://bucket/../x",
-            "gs://bucket/x",
+            "ftp://bucket/x",
             "bucket/x",
             "http://",
             "http:///x",

@@ -1,4 +1,4 @@
-//! Loads S3 credentials and the migration store token from the environment or from an owner-only file.
+//! Loads cloud credentials and the migration store token from the environment or from an owner-only file.
 //!
 //! Secret values never appear in errors or `Debug` output.
 
@@ -6,10 +6,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::str::FromStr;
 
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
-
-use crate::address::TargetAddress;
+use crate::address::{Cloud, TargetAddress};
 use crate::encryption::{BACKUP_KEY_VAR, Keyring};
 use crate::error::ObjstoreError;
 
@@ -19,7 +18,8 @@ pub const STORE_TOKEN_VAR: &str = "FLOTILLA_STORE_TOKEN";
 /// The variable that holds the comma-separated URLs of the migration stores that a node may contact. It is to
 /// [`STORE_TOKEN_VAR`] what `AWS_ENDPOINT_URL` is to the access key.
 pub const STORE_URL_VAR: &str = "FLOTILLA_STORE_URL";
-/// The variable that, if `true` or `1`, allows credentials from the host's EC2 instance profile.
+/// The variable that, if `true` or `1`, allows credentials from the host's metadata service: an EC2
+/// instance profile, a GCE service account or an Azure managed identity.
 ///
 /// This is opt-in because probing the instance metadata service is slow on hosts that do not have one.
 pub const INSTANCE_PROFILE_VAR: &str = "FLOTILLA_INSTANCE_PROFILE";
@@ -55,11 +55,13 @@ impl Credentials {
         file.map_or_else(|| Ok(Self::from_env()), Self::from_file)
     }
 
-    /// Reads all non-empty `AWS_*` environment variables, [`STORE_TOKEN_VAR`], [`STORE_URL_VAR`] and
+    /// Reads all non-empty environment variables that start with `AWS_`, `GOOGLE_` or `AZURE_`, as well as
+    /// [`STORE_TOKEN_VAR`], [`STORE_URL_VAR`] and
     /// [`INSTANCE_PROFILE_VAR`], and [`BACKUP_KEY_VAR`] even if it is empty.
     pub fn from_env() -> Self {
         let is_relevant = |name: &str| {
-            name.starts_with("AWS_") || [STORE_TOKEN_VAR, STORE_URL_VAR, INSTANCE_PROFILE_VAR].contains(&name)
+            Cloud::ALL.iter().any(|cloud| name.starts_with(cloud.settings_prefix()))
+                || [STORE_TOKEN_VAR, STORE_URL_VAR, INSTANCE_PROFILE_VAR].contains(&name)
         };
         let settings = std::env::vars_os().filter_map(|(name, value)| {
             let name = name.into_string().ok()?;
@@ -165,62 +167,102 @@ impl Credentials {
         self.get(name).is_some_and(|value| matches!(value, "1") || value.eq_ignore_ascii_case("true"))
     }
 
-    /// Builds an `object_store` client that signs requests to `bucket`. The region defaults to `us-east-1`.
-    ///
-    /// # Errors
-    /// Returns [`ObjstoreError::Credentials`] if no access key or credential provider is configured, the
-    /// endpoint is not a valid URL or uses plain HTTP without `AWS_ALLOW_HTTP`, or `object_store` rejects the
-    /// settings.
-    pub fn signer(&self, bucket: &str) -> Result<AmazonS3, ObjstoreError> {
-        self.validate()?;
-        crate::http::install_crypto_provider();
-        let mut builder = AmazonS3Builder::new().with_region("us-east-1");
-        for (name, value) in &self.settings {
-            // The bucket comes from the target URL, never from a setting. Names that `object_store` does not
-            // know belong to other tools and are skipped.
-            if let Ok(key) = name.to_ascii_lowercase().parse::<AmazonS3ConfigKey>()
-                && !matches!(key, AmazonS3ConfigKey::Bucket)
-            {
-                builder = builder.with_config(key, value);
+    fn settings_of(&self, cloud: Cloud) -> impl Iterator<Item = (&String, &String)> {
+        self.settings.iter().filter(move |(name, _)| name.starts_with(cloud.settings_prefix()))
+    }
+
+    /// Applies the settings of `cloud` to a builder of `object_store`. Names that it does not know belong to
+    /// other tools and are skipped.
+    pub(crate) fn configure<B, K: FromStr>(&self, cloud: Cloud, builder: B, set: fn(B, K, String) -> B) -> B {
+        self.settings_of(cloud).fold(builder, |builder, (name, value)| {
+            match name.to_ascii_lowercase().parse() {
+                Ok(key) => set(builder, key, value.clone()),
+                Err(_) => builder,
             }
-        }
-        // Discard the `object_store` error, because it may quote a secret value.
-        builder.with_bucket_name(bucket).build().map_err(|_| {
-            credentials_error(
-                "the AWS_* settings are invalid; check AWS_ENDPOINT_URL, AWS_REGION and AWS_ALLOW_HTTP",
-            )
         })
     }
 
-    fn validate(&self) -> Result<(), ObjstoreError> {
-        let endpoint = self.get("AWS_ENDPOINT_URL_S3").or_else(|| self.get("AWS_ENDPOINT_URL"));
-        if let Some(endpoint) = endpoint.or_else(|| self.get("AWS_ENDPOINT")) {
-            let url = reqwest::Url::parse(endpoint).map_err(|error| {
-                credentials_error(format!("AWS_ENDPOINT_URL is not a valid URL: {error}"))
-            })?;
-            if url.scheme() == "http" && !self.is_true("AWS_ALLOW_HTTP") {
-                return Err(credentials_error(
-                    "AWS_ENDPOINT_URL uses unencrypted HTTP; use https:// or set AWS_ALLOW_HTTP=true",
-                ));
+    /// Returns the host and port of the configured endpoint, if there is one.
+    pub(crate) fn host(&self, cloud: Cloud) -> Option<String> {
+        let endpoint = endpoint_vars(cloud).iter().find_map(|name| self.get(name))?;
+        Some(endpoint.parse::<http::Uri>().ok()?.authority()?.to_string())
+    }
+
+    /// Checks that the settings of `cloud` are well-formed and name a source of credentials.
+    pub(crate) fn validate(&self, cloud: Cloud) -> Result<(), ObjstoreError> {
+        // `object_store` panics if a setting makes a URL or a header invalid.
+        for (name, value) in self.settings_of(cloud) {
+            let ends_with = |suffixes: &[&str]| suffixes.iter().any(|suffix| name.ends_with(suffix));
+            let is_valid = if ends_with(&["_REGION", "_STORAGE_ACCOUNT_NAME"]) {
+                value.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+            } else if ends_with(&["_ID", "_TOKEN", "_URI", "_ENDPOINT", "_HOST"]) {
+                value.bytes().all(|byte| byte.is_ascii_graphic())
+            } else {
+                true
+            };
+            if !is_valid {
+                return Err(credentials_error(format!(
+                    "{name} contains an invalid character, such as a space or a line break; remove it"
+                )));
+            }
+            if endpoint_vars(cloud).contains(&name.as_str()) {
+                self.validate_endpoint(cloud, name, value)?;
             }
         }
-        let external_providers = [
-            "AWS_WEB_IDENTITY_TOKEN_FILE",
-            "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
-            "AWS_CONTAINER_CREDENTIALS_FULL_URI",
-        ];
-        if external_providers.iter().any(|name| self.get(name).is_some())
-            || self.is_true(INSTANCE_PROFILE_VAR)
-        {
+        let (required, alternatives) = key_vars(cloud);
+        if alternatives.iter().any(|name| self.get(name).is_some()) || self.is_true(INSTANCE_PROFILE_VAR) {
             return Ok(());
         }
-        match ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].iter().find(|name| self.get(name).is_none()) {
+        match required.iter().find(|name| self.get(name).is_none()) {
             Some(name) => Err(credentials_error(format!(
                 "{name} is not set; set it in the environment or the credentials file of every node (or, for \
                  `backup verify` and `gc`, where the command runs)"
             ))),
             None => Ok(()),
         }
+    }
+
+    fn validate_endpoint(&self, cloud: Cloud, name: &str, url: &str) -> Result<(), ObjstoreError> {
+        let is_plain = !url.contains(['@', '?', '#']) && reqwest::Url::parse(url).is_ok();
+        let uri = url.parse::<http::Uri>().ok().filter(|_| is_plain);
+        let allow_http = format!("{}ALLOW_HTTP", cloud.settings_prefix());
+        match uri.as_ref().and_then(http::Uri::scheme_str) {
+            Some("http") if !self.is_true(&allow_http) => Err(credentials_error(format!(
+                "{name} uses unencrypted HTTP; use https:// or set {allow_http}=true"
+            ))),
+            Some("http" | "https") => Ok(()),
+            _ => Err(credentials_error(format!("{name} is not a valid URL; use https://HOST:PORT"))),
+        }
+    }
+}
+
+/// Returns the settings that replace the endpoint of `cloud`, in order of precedence.
+fn endpoint_vars(cloud: Cloud) -> &'static [&'static str] {
+    match cloud {
+        Cloud::S3 => &["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"],
+        Cloud::Gcs => &["GOOGLE_BASE_URL"],
+        Cloud::Azure => &["AZURE_STORAGE_ENDPOINT", "AZURE_ENDPOINT"],
+    }
+}
+
+/// Returns the settings that make up a key for `cloud`, and those of which each selects another way to log in.
+fn key_vars(cloud: Cloud) -> (&'static [&'static str], &'static [&'static str]) {
+    match cloud {
+        Cloud::S3 => (
+            &["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"],
+            &[
+                "AWS_WEB_IDENTITY_TOKEN_FILE",
+                "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
+                "AWS_CONTAINER_CREDENTIALS_FULL_URI",
+            ],
+        ),
+        Cloud::Gcs => {
+            (&["GOOGLE_APPLICATION_CREDENTIALS"], &["GOOGLE_SERVICE_ACCOUNT", "GOOGLE_SERVICE_ACCOUNT_KEY"])
+        }
+        Cloud::Azure => (
+            &["AZURE_STORAGE_ACCOUNT_NAME", "AZURE_STORAGE_ACCOUNT_KEY"],
+            &["AZURE_STORAGE_SAS_TOKEN", "AZURE_CLIENT_SECRET", "AZURE_FEDERATED_TOKEN_FILE"],
+        ),
     }
 }
 
@@ -239,9 +281,11 @@ mod tests {
             (Credentials::default().with("AWS_ACCESS_KEY_ID", "hush"), "AWS_SECRET_ACCESS_KEY"),
             (complete().with("AWS_ENDPOINT_URL", "http://127.0.0.1:1"), "AWS_ALLOW_HTTP"),
             (complete().with("AWS_ENDPOINT_URL", "hush"), "AWS_ENDPOINT_URL"),
+            (complete().with("AWS_REGION", "hush hush"), "AWS_REGION"),
+            (complete().with("AWS_SESSION_TOKEN", "hush\n"), "AWS_SESSION_TOKEN"),
         ];
         for (credentials, expected) in cases {
-            let error = credentials.signer("bucket").expect_err(expected);
+            let error = credentials.validate(Cloud::S3).expect_err(expected);
             assert_eq!((error.code(), error.is_retryable()), ("target_credentials", false));
             assert!(error.to_string().contains(expected), "{error}");
             assert!(
@@ -249,7 +293,7 @@ mod tests {
                 "{error:?} {credentials:?}"
             );
         }
-        complete().signer("bucket").unwrap();
+        complete().validate(Cloud::S3).unwrap();
     }
 
     #[test]

@@ -159,7 +159,7 @@ async fn fetch_from(
         return Ok(());
     }
     let mut download = target.download(&file.key, *offset).await?;
-    let length_matches = download.length().is_none_or(|length| length == file.length.saturating_sub(*offset));
+    let length_matches = download.length() == file.length.saturating_sub(*offset);
     ensure_matches(file, length_matches, "the object size does not match the manifest")?;
     while let Some(bytes) = download.next().await? {
         *offset += bytes.len() as u64;

@@ -120,17 +120,6 @@ pub enum ObjstoreError {
         /// A description of the mismatch.
         detail: String,
     },
-    /// The response does not follow the S3 protocol.
-    #[error(
-        "{operation}: invalid response: {detail}; check that the endpoint is an S3-compatible store or a \
-         migration store"
-    )]
-    Protocol {
-        /// A description of the request.
-        operation: String,
-        /// The problem with the response.
-        detail: String,
-    },
     /// An I/O operation on a target that is a directory failed.
     #[error(
         "cannot {verb} {}: {source}; check that the directory is mounted, and its permissions and free space",
@@ -204,7 +193,6 @@ impl ObjstoreError {
             Self::Mismatch { .. } => "object_mismatch",
             Self::ManifestMismatch { .. } | Self::NotAuthentic { .. } => "dump_damaged",
             Self::Key(_) => "encryption_key",
-            Self::Protocol { .. } => "target_protocol",
             Self::Directory { .. } => "target_io",
             Self::Local { .. } => "local_io",
             Self::LocalCorrupt { .. } => "local_damaged",
@@ -238,11 +226,7 @@ impl ObjstoreError {
             E::Unreachable { .. } | E::Busy { .. } | E::Mismatch { .. } | E::NotRecorded(_) => true,
             E::Local { .. } | E::LocalCorrupt { .. } | E::Cancelled => true,
             E::Invalid(_) | E::Credentials(_) | E::Denied { .. } | E::NoBucket { .. } => false,
-            E::NotFound { .. }
-            | E::Exists { .. }
-            | E::Refused { .. }
-            | E::Protocol { .. }
-            | E::ManifestMismatch { .. } => false,
+            E::NotFound { .. } | E::Exists { .. } | E::Refused { .. } | E::ManifestMismatch { .. } => false,
             E::Dump(error) => matches!(error, DumpError::Io { .. }),
             E::Manifest(_) | E::Chain { .. } | E::Key(_) | E::NotAuthentic { .. } => false,
             E::Directory { source, .. } => {

@@ -6,8 +6,7 @@ use std::collections::BTreeSet;
 use flotilla_dump::MANIFEST_NAME;
 
 use crate::error::ObjstoreError;
-use crate::target::Target;
-use crate::xml::{ListedObject, ListedUpload};
+use crate::target::{ListedObject, ListedUpload, Target};
 
 /// Objects and multipart uploads that belong to neither a complete dump nor a running cloud migration.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

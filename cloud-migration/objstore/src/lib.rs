@@ -1,16 +1,16 @@
 //! The object-store client of cloud migration: it uploads, verifies and downloads dumps.
 //!
 //! ```text
-//!   local .kvd file --> Uploader --> Target --> S3
+//!   local .kvd file --> Uploader --> Target --> S3, GCS or Azure
 //!                                      |
 //!                                      `------> migration store --> S3
 //! ```
 //!
 //! A *dump* is a backup of a cluster: a set of `.kvd` files and a manifest that lists them. The file format
-//! is in `flotilla-dump`. A [`Target`] is the place that holds one dump. It is either an S3 bucket and key
-//! prefix, for which this crate signs URLs itself, or a [`MigrationStore`], an HTTP service that holds the
-//! bucket's credentials and issues presigned URLs. Either way, each S3 request is one HTTP exchange with a
-//! presigned URL, so retries ([`FailureClass`], [`RetryPolicy`]) and integrity checks are implemented once.
+//! is in `flotilla-dump`. A [`Target`] is the place that holds one dump. It is either a bucket and a key
+//! prefix, or a [`MigrationStore`], an HTTP service that holds an S3 bucket's credentials and issues presigned
+//! URLs. Either way, the `object_store` crate builds the requests and parses the responses. This crate sends
+//! them, so that timeouts, limits and retries ([`FailureClass`], [`RetryPolicy`]) are the same everywhere.
 //! A target can also be a directory, in which each object is a file (`target/directory.rs`).
 //!
 //! # Layout of a target
@@ -34,17 +34,16 @@
 //!
 //! # Invariants
 //!
-//! * An upload succeeds only after the object's ETag has been checked against the MD5 of the local data.
-//!   A copy to a directory is checked against the file's BLAKE3 digest instead.
+//! * ETags are opaque. Contents are compared by their BLAKE3 digest.
 //! * An existing manifest is never overwritten.
 //! * Credentials, tokens and presigned URLs never appear in errors, logs or `Debug` output.
 //! * A target that a remote caller has chosen ([`Target::open_within`]) is contacted only at an endpoint that
 //!   the credentials name, or at a URL that such an endpoint has presigned. Redirects are not followed.
-//! * Dump files are streamed in chunks, so memory use does not grow with their size.
+//! * Downloads are streamed, and uploads hold only the requests in flight in memory.
 //!
 //! # Limits
 //!
-//! * The object store must derive ETags from MD5 digests. AWS S3 does not with SSE-KMS or SSE-C encryption.
+//! * Incomplete multipart uploads can be listed, and so cleaned up, only on S3.
 //! * On a current-thread Tokio runtime, which the simulator uses, disk reads run inline and a downloaded file
 //!   is buffered in memory. This keeps the order of events deterministic.
 
@@ -63,9 +62,8 @@ mod server;
 mod target;
 mod upload;
 mod verify;
-mod xml;
 
-pub use address::{STORE_PATH, TargetAddress};
+pub use address::{Cloud, STORE_PATH, TargetAddress};
 pub use chain::RestorableRange;
 pub use cpu_limit::with_cpu_permit;
 pub use credentials::{Credentials, INSTANCE_PROFILE_VAR, STORE_TOKEN_VAR, STORE_URL_VAR};
@@ -76,12 +74,12 @@ pub use gc::Orphans;
 pub use http::InProcessService;
 pub use retry::{FailureClass, RetryPolicy};
 pub use server::{MigrationStore, ServerOptions};
-pub use target::{Download, Location, ObjectMeta, Registration, RequestOptions, Target, WriteMode};
+pub use target::{
+    Download, ListedObject, ListedPart, ListedUpload, Location, ObjectMeta, Registration, RequestOptions,
+    Target, WriteMode,
+};
 pub use upload::{
     LocalFile, LocalFiles, MultipartUpload, NoopUploadEvents, PART_BYTES_MAX, PART_BYTES_MIN, PARTS_MAX,
     ResumeState, SystemFiles, UploadEvents, UploadJob, UploadLimits, UploadedObject, Uploader, part_bytes,
 };
 pub use verify::{NoopVerifyEvents, VerifyDepth, VerifyEvents, VerifyReport};
-#[doc(hidden)]
-pub use xml::fuzz as fuzz_xml;
-pub use xml::{ListedObject, ListedPart, ListedUpload};

@@ -1,5 +1,6 @@
 //! Classifies failed requests and decides how long to wait before a retry.
 
+use std::error::Error;
 use std::time::Duration;
 
 use flotilla_env::{Backoff, ThreadRandom};
@@ -7,7 +8,16 @@ use http::StatusCode;
 
 use crate::error::ObjstoreError;
 use crate::target::WriteMode;
-use crate::xml::{StoreError, parse_error_body};
+
+/// The body of an error response: XML from a bucket, or JSON from a migration store.
+#[derive(serde::Deserialize, Default)]
+#[serde(default)]
+struct StoreError {
+    #[serde(rename = "Code", alias = "code")]
+    code: String,
+    #[serde(rename = "Message", alias = "message")]
+    message: String,
+}
 
 /// The class of a failed request, which determines whether and how it is retried.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -35,7 +45,8 @@ pub enum FailureClass {
 }
 
 /// The failure of one attempt at a request.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{message}")]
 pub struct RequestFailure {
     /// The class, which determines whether to retry.
     pub class: FailureClass,
@@ -51,9 +62,25 @@ impl RequestFailure {
         Self { class: FailureClass::Busy, message: detail.into(), no_response: true }
     }
 
+    /// Creates a failure that a retry will not cure.
+    pub fn refused(detail: impl Into<String>) -> Self {
+        Self { class: FailureClass::Refused, message: detail.into(), no_response: false }
+    }
+
+    /// Creates the failure for an operation that this kind of target lacks.
+    pub fn not_implemented(detail: &str) -> Self {
+        Self { class: FailureClass::NotImplemented, ..Self::refused(detail) }
+    }
+
+    /// Creates the failure for a successful response that cannot be used.
+    pub fn invalid_response() -> Self {
+        Self::refused("invalid response; check that the endpoint is an object store of the URL's kind")
+    }
+
     /// Classifies an error response to a request with this `mode`.
     pub fn from_response(status: StatusCode, body: &[u8], mode: WriteMode) -> Self {
-        let error = parse_error_body(body);
+        let error = serde_json::from_slice(body).or_else(|_| quick_xml::de::from_reader(body));
+        let error: StoreError = error.unwrap_or_default();
         Self {
             class: classify(status, &error.code, mode),
             message: safe_message(status, &error),
@@ -61,15 +88,17 @@ impl RequestFailure {
         }
     }
 
-    /// Classifies an S3 error that arrived in the body of a 200 response.
-    pub fn from_error_body(error: &StoreError) -> Self {
+    /// Classifies the S3 error in the body of a 200 response, if there is one.
+    pub fn from_error_body(body: &[u8]) -> Option<Self> {
+        let error: StoreError = quick_xml::de::from_reader(body).ok()?;
         let class = match &error.code[..] {
+            "" => return None,
             "NoSuchUpload" => FailureClass::NoSuchUpload,
             "InvalidPart" | "InvalidPartOrder" | "BadDigest" => FailureClass::ChecksumMismatch,
             "AccessDenied" => FailureClass::Denied,
             _ => FailureClass::Busy,
         };
-        Self { class, message: safe_message(StatusCode::OK, error), no_response: false }
+        Some(Self { class, message: safe_message(StatusCode::OK, &error), no_response: false })
     }
 
     /// Converts the failure to the error that the caller sees when no more retries will be made.
@@ -101,6 +130,27 @@ impl RequestFailure {
     }
 }
 
+/// The messages of `object_store` quote URLs and response bodies, so none of their text is kept.
+impl From<object_store::Error> for RequestFailure {
+    fn from(error: object_store::Error) -> Self {
+        let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
+        if let Some(failure) = causes.find_map(|cause| cause.downcast_ref::<Self>()) {
+            return failure.clone();
+        }
+        if matches!(error, object_store::Error::InvalidPath { .. }) {
+            return Self::refused(
+                "a key has a control character or an empty, `.` or `..` segment; choose another prefix",
+            );
+        }
+        // Azure deletes in batches, and the status of an entry is available only in the message.
+        let message = error.to_string();
+        let status = message.rsplit_once("(code: ").and_then(|(_, code)| code.get(..3)?.parse().ok());
+        status.map_or_else(Self::invalid_response, |status| {
+            Self::from_response(status, b"", WriteMode::Overwrite)
+        })
+    }
+}
+
 fn classify(status: StatusCode, code: &str, mode: WriteMode) -> FailureClass {
     match (status.as_u16(), code) {
         (501, _) => FailureClass::NotImplemented,
@@ -113,9 +163,10 @@ fn classify(status: StatusCode, code: &str, mode: WriteMode) -> FailureClass {
             400,
             "BadDigest" | "InvalidDigest" | "IncompleteBody" | "XAmzContentSHA256Mismatch" | "InvalidPart",
         ) => FailureClass::ChecksumMismatch,
+        (400, "Md5Mismatch" | "InvalidBlockList") => FailureClass::ChecksumMismatch,
         (400, "ExpiredToken" | "RequestExpired") | (401 | 403, _) => FailureClass::Denied,
         (404, "NoSuchUpload") => FailureClass::NoSuchUpload,
-        (404, "NoSuchBucket") => FailureClass::NoSuchBucket,
+        (404, "NoSuchBucket" | "ContainerNotFound") => FailureClass::NoSuchBucket,
         (404, _) => FailureClass::NoSuchKey,
         (409, "OperationAborted") => FailureClass::Busy,
         (409, "Sealed") => FailureClass::Sealed,
@@ -129,9 +180,11 @@ fn safe_message(status: StatusCode, error: &StoreError) -> String {
     let clean = |text: &str| -> String { text.chars().filter(|c| !c.is_control()).take(200).collect() };
     let code = clean(&error.code);
     let message = clean(&error.message);
+    let is_signed =
+        |field: &str| ["X-Amz-", "Signature=", "sig=", "Bearer "].iter().any(|it| field.contains(it));
     let fields = [status.as_str(), &code, &message];
     let fields: Vec<&str> =
-        fields.into_iter().filter(|field| !field.is_empty() && !field.contains("X-Amz-")).collect();
+        fields.into_iter().filter(|field| !field.is_empty() && !is_signed(field)).collect();
     fields.join(" ")
 }
 

@@ -16,7 +16,7 @@ const READ_CONCURRENCY: usize = 4;
 /// What [`Target::verify`] compares with the manifest.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum VerifyDepth {
-    /// Each object's size and ETag.
+    /// Each object's size and ETag. If the ETag has changed, the object's digest decides.
     Shallow,
     /// The digest, row counts and row checksums of each file, which it downloads.
     Deep,
@@ -123,7 +123,7 @@ impl Target {
         self.check_metadata(manifest, Etags::Ignore).await
     }
 
-    /// Checks that every file in `manifest` exists with the listed size and ETag.
+    /// Checks that every file in `manifest` exists with the listed size, and the listed ETag or digest.
     ///
     /// # Errors
     /// Fails as [`Self::check_lengths`] does.
@@ -152,6 +152,10 @@ impl Target {
         let detail = if stat.length != file.length {
             format!("the size is {} bytes, but the manifest lists {}", stat.length, file.length)
         } else if with_etag && stat.etag.trim_matches('"') != file.etag.trim_matches('"') {
+            // The same bytes can get a new ETag, for example when a delayed request writes them again.
+            if self.digest(&file.key).await? == file.blake3 {
+                return Ok(());
+            }
             format!("the ETag is {}, but the manifest lists {}", stat.etag, file.etag)
         } else {
             return Ok(());

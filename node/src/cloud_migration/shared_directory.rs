@@ -60,6 +60,8 @@ pub async fn check_on_this_node(
     let to_failure = |error| target::job_failure(&error, JobState::Init);
     let directory = open(env, &request.url).map_err(to_failure)?;
     if directory.head(&probe_name(request)).await.map_err(to_failure)?.is_some() {
+        // Files are private, so this fails if the nodes run as users who cannot read each other's files.
+        directory.download(&probe_name(request), 0).await.map_err(to_failure)?;
         return directory.check_writable().await.map_err(to_failure);
     }
     Err(JobFailure {

@@ -25,7 +25,6 @@ static TARGET: LazyLock<fn(&[u8])> =
         "text" => flotilla_fuzz::text::run,
         "topology" => flotilla_fuzz::topology::run,
         "wire" => flotilla_fuzz::wire::run,
-        "xml" => flotilla_objstore::fuzz_xml,
         name => panic!("FUZZ_TARGET is {name:?}, but must be one of the targets in {}", file!()),
     });
 

@@ -21,7 +21,7 @@
 //! | [`redis`] | the bytes that a Redis client sends |
 //!
 //! Targets for private decoders live in the crates that own them: `flotilla_raft_store::fuzzing` for Raft
-//! messages, the log and snapshots, and `flotilla_objstore::fuzz_xml` for object store responses.
+//! messages, the log and snapshots.
 //!
 //! Most decoder targets also check a round trip: encoding a decoded value and decoding it again must give the
 //! same value. Otherwise a value could change between two nodes, and replicas would diverge.

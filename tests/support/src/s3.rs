@@ -151,7 +151,7 @@ impl Bucket {
             (Method::POST, false) if query.has("uploads") => self.create_upload(key),
             (Method::POST, false) => self.complete_upload(&key, &upload, &body),
             (Method::PUT, false) if query.has("partNumber") => {
-                self.upload_part(&upload, query.get("partNumber"), &parts.headers, body)
+                self.upload_part(&upload, query.get("partNumber"), body)
             }
             (Method::PUT, false) => self.put(key, &parts.headers, body),
             (Method::GET, false) if query.has("uploadId") => {
@@ -179,7 +179,10 @@ impl Bucket {
         let body = object.bytes.slice(from.unwrap_or(0)..);
         let mut response = etag_response(object);
         response.headers_mut().insert(header::CONTENT_LENGTH, HeaderValue::from(body.len()));
-        if from.is_some() {
+        if let Some(from) = from {
+            let length = object.bytes.len();
+            let range = format!("bytes {from}-{}/{length}", length - 1);
+            response.headers_mut().insert(header::CONTENT_RANGE, range.parse().expect("ASCII"));
             *response.status_mut() = StatusCode::PARTIAL_CONTENT;
         }
         response.map(|_| body)
@@ -205,20 +208,11 @@ impl Bucket {
         xml(StatusCode::OK, body)
     }
 
-    fn upload_part(
-        &mut self,
-        upload: &str,
-        number: &str,
-        headers: &http::HeaderMap,
-        body: Bytes,
-    ) -> Response<Bytes> {
+    fn upload_part(&mut self, upload: &str, number: &str, body: Bytes) -> Response<Bytes> {
         let Some(upload) = self.uploads.get_mut(upload) else { return no_such_upload() };
         let Ok(number) = number.parse() else {
             return error(StatusCode::BAD_REQUEST, "InvalidArgument");
         };
-        if !headers.contains_key("content-md5") {
-            return error(StatusCode::BAD_REQUEST, "InvalidDigest");
-        }
         let object = Object::new(body);
         let response = etag_response(&object);
         upload.parts.insert(number, object);
@@ -278,13 +272,16 @@ impl Bucket {
         let entry = |(key, object): (&String, &Object)| {
             let etag = &object.etag;
             let size = object.bytes.len();
-            format!("<Contents><Key>{key}</Key><Size>{size}</Size><ETag>&quot;{etag}&quot;</ETag></Contents>")
+            format!(
+                "<Contents><Key>{key}</Key><Size>{size}</Size><ETag>&quot;{etag}&quot;</ETag>\
+                 <LastModified>2020-01-01T00:00:00Z</LastModified></Contents>"
+            )
         };
         let mut remaining =
             self.objects.iter().filter(|(key, _)| key.starts_with(prefix) && key.as_str() > after);
         let page: Vec<_> = remaining.by_ref().take(PAGE_ENTRIES_MAX).collect();
         let is_truncated = remaining.next().is_some();
-        let token = page.last().map_or("", |&(key, _)| key.as_str());
+        let token = page.last().filter(|_| is_truncated).map_or("", |&(key, _)| key.as_str());
         let entries: String = page.into_iter().map(entry).collect();
         let body = format!(
             "<ListBucketResult>{entries}<IsTruncated>{is_truncated}</IsTruncated>\

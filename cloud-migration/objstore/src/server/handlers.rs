@@ -198,7 +198,7 @@ impl MigrationStore {
     }
 
     async fn sign(&self, op: &S3Op<'_>, id: &str, file: &str) -> Result<String, ApiError> {
-        let url = self.inner.bucket.sign(op, &format!("{id}/{file}"), self.inner.url_ttl).await?;
+        let url = self.inner.target.presign(op, &format!("{id}/{file}"), self.inner.url_ttl).await?;
         Ok(url.into())
     }
 }

@@ -38,10 +38,10 @@ use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-use crate::address::{STORE_PATH, TargetAddress};
+use crate::address::{Cloud, STORE_PATH, TargetAddress};
 use crate::credentials::Credentials;
 use crate::error::ObjstoreError;
-use crate::target::{Bucket, Location, RequestOptions, Target};
+use crate::target::{Location, RequestOptions, Target};
 
 /// The capacity of each cache of store migration ids. On a miss, the marker object is looked up in the
 /// bucket.
@@ -80,7 +80,6 @@ pub struct MigrationStore {
 #[derive(Debug)]
 struct Inner {
     target: Target,
-    bucket: Bucket,
     url_ttl: Duration,
     token: Option<Token>,
     known_ids: Mutex<BTreeSet<String>>,
@@ -105,17 +104,18 @@ impl MigrationStore {
     /// [`ObjstoreError::Credentials`] if the credentials are incomplete or invalid.
     pub fn new(options: &ServerOptions, credentials: &Credentials) -> Result<Self, ObjstoreError> {
         let location = Location { url: options.bucket.clone(), ..Location::default() };
-        let TargetAddress::S3 { bucket, prefix } = location.url.parse()? else {
+        let TargetAddress::Bucket { cloud: Cloud::S3, .. } = location.url.parse()? else {
             return Err(ObjstoreError::Invalid(
-                "a migration store needs a bucket URL of the form s3://bucket/prefix".to_owned(),
+                "a migration store needs a bucket URL of the form s3://bucket/prefix; nodes reach \
+                 GCS and Azure directly"
+                    .to_owned(),
             ));
         };
         let target = Target::with_credentials(&location, credentials, options.requests)?;
-        let bucket = Bucket::new(credentials.signer(&bucket)?, prefix);
         let token = credentials.store_token().map(|token| Token(token.to_owned()));
         let known_ids = Mutex::default();
         let sealed_ids = Mutex::default();
-        let inner = Inner { target, bucket, url_ttl: options.url_ttl, token, known_ids, sealed_ids };
+        let inner = Inner { target, url_ttl: options.url_ttl, token, known_ids, sealed_ids };
         Ok(Self { inner: Arc::new(inner) })
     }
 

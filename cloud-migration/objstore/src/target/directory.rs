@@ -12,12 +12,14 @@
 //!   were in flight and keeps the finished ones.
 //! * Callers delete what a listing returns, so a listing contains only files that are named like those of a
 //!   dump. Symbolic links below the directory are never followed.
+//! * New files and directories are private to their owner. In a setgid directory, which is how Unix shares one
+//!   with a group, they also get that directory's group permissions.
 //! * Every operation resolves the directory again and checks it against the allowed roots.
 //! * A mount may hang, so all I/O runs on the blocking pool, with a timeout and a bound on the threads.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,9 +28,8 @@ use bytes::Bytes;
 use flotilla_dump::{MANIFEST_NAME, PLAN_NAME};
 use tokio::sync::Semaphore;
 
-use super::{ObjectMeta, WriteMode};
+use super::{ListedObject, ListedUpload, ObjectMeta, WriteMode};
 use crate::error::ObjstoreError;
-use crate::xml::{ListedObject, ListedUpload};
 
 /// Bounds the threads of this process that a hanging mount can block.
 static THREADS: Semaphore = Semaphore::const_new(32);
@@ -283,8 +284,10 @@ impl PartialFile {
     fn create(root: &Path, path: PathBuf) -> io::Result<Self> {
         let mut temporary = path.clone().into_os_string();
         temporary.push(format!(".{:016x}{PARTIAL_SUFFIX}", rand::random::<u64>()));
-        create_dirs(path.parent().unwrap_or(root))?;
-        let file = Some(File::create_new(&temporary)?);
+        let dir = path.parent().unwrap_or(root);
+        create_dirs(dir)?;
+        let mode = mode_in(dir)? & 0o666;
+        let file = Some(File::options().write(true).create_new(true).mode(mode).open(&temporary)?);
         Ok(Self { file, root: root.to_owned(), temporary: temporary.into(), path, unsynced_bytes: 0 })
     }
 
@@ -362,11 +365,18 @@ fn regular_file_length(path: &Path) -> io::Result<Option<u64>> {
     }
 }
 
+/// Returns the permissions of a new entry in `dir`, before the umask.
+fn mode_in(dir: &Path) -> io::Result<u32> {
+    const SETGID: u32 = 0o2000;
+    let mode = dir.metadata()?.mode();
+    Ok(if mode & SETGID == 0 { 0o700 } else { 0o700 | (mode & 0o070) })
+}
+
 /// Creates `dir` and its missing parents durably.
 fn create_dirs(dir: &Path) -> io::Result<()> {
     let Some(parent) = dir.parent().filter(|_| !dir.exists()) else { return Ok(()) };
     create_dirs(parent)?;
-    match fs::create_dir(dir) {
+    match fs::DirBuilder::new().mode(mode_in(parent)?).create(dir) {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
         _ => sync_dir(parent),
     }

@@ -2,11 +2,13 @@
 
 use flotilla_dump::MANIFEST_NAME;
 use futures::future::BoxFuture;
+use object_store::list::{PaginatedListOptions, PaginatedListResult};
+use serde::Deserialize;
 
-use super::{S3Op, Target, UrlSource};
+use super::bucket::url_field;
+use super::{S3Op, Target};
 use crate::error::ObjstoreError;
 use crate::retry::FailureClass;
-use crate::xml::{self, ListedObject, ListedUpload};
 
 /// The maximum number of concurrent abort or delete requests.
 const CLEANUP_CONCURRENCY: usize = 8;
@@ -14,13 +16,43 @@ const CLEANUP_CONCURRENCY: usize = 8;
 /// that was still in flight may take effect after the listing.
 const ABORT_ROUNDS_MAX: u32 = 5;
 
+/// An object in a listing.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ListedObject {
+    /// The key, relative to the target's prefix.
+    pub key: String,
+    /// The size in bytes.
+    pub size: u64,
+    /// The ETag, verbatim.
+    pub etag: String,
+}
+
+/// An incomplete multipart upload in a listing.
+#[derive(Deserialize, Debug, Clone, PartialEq, Eq)]
+#[serde(rename_all = "PascalCase")]
+pub struct ListedUpload {
+    /// The key of the object that completing the upload would create.
+    pub key: String,
+    /// The S3 upload id.
+    pub upload_id: String,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default, rename_all = "PascalCase")]
+struct UploadsPage {
+    #[serde(rename = "Upload")]
+    uploads: Vec<ListedUpload>,
+    is_truncated: bool,
+    next_key_marker: Option<String>,
+    next_upload_id_marker: Option<String>,
+}
+
 impl Target {
-    /// Lists all objects whose keys start with `prefix`. Keys are relative to the target's prefix. In a
+    /// Lists all objects whose keys start with `prefix`, sorted by their key relative to the target. In a
     /// directory, only files that are named like those of a dump count as objects.
     ///
     /// # Errors
-    /// Returns a [request error](ObjstoreError#request-errors), or [`ObjstoreError::Protocol`] if a response
-    /// is not a valid listing.
+    /// Returns a [request error](ObjstoreError#request-errors).
     pub fn list_objects<'a>(
         &'a self,
         prefix: &'a str,
@@ -30,28 +62,27 @@ impl Target {
                 return directory.list_objects(prefix).await;
             }
             let mut found = Vec::new();
-            let mut token = String::new();
+            let mut token = None;
             loop {
-                let op = S3Op::ListObjects { token: &token };
-                let page: xml::ListBucketResult = self.list_page(op, prefix).await?;
-                let relative = page.objects.into_iter().filter_map(|object| {
-                    let key = self.relative_key(&object.key, prefix)?;
-                    Some(ListedObject { key, ..object })
-                });
-                found.extend(relative);
-                match page.next_continuation_token.filter(|next| page.is_truncated && *next != token) {
-                    Some(next) => token = next,
-                    None => return Ok(found),
+                let page = self.list_page(prefix, token.as_deref()).await?;
+                found.extend(page.result.objects.into_iter().filter_map(|object| {
+                    let key = self.relative_key(object.location.as_ref(), prefix)?;
+                    Some(ListedObject { key, size: object.size, etag: object.e_tag.unwrap_or_default() })
+                }));
+                token = page.page_token.filter(|next| !next.is_empty() && Some(next) != token.as_ref());
+                if token.is_none() {
+                    found.sort_by(|a, b| a.key.cmp(&b.key));
+                    return Ok(found);
                 }
             }
         })
     }
 
-    /// Lists all incomplete multipart uploads whose keys start with `prefix`.
+    /// Lists all incomplete multipart uploads whose keys start with `prefix`. Finds none on GCS, on Azure
+    /// and on other stores that cannot list them.
     ///
     /// # Errors
-    /// Returns a [request error](ObjstoreError#request-errors), or [`ObjstoreError::Protocol`] if a response
-    /// is not a valid listing.
+    /// Returns a [request error](ObjstoreError#request-errors).
     pub fn list_uploads<'a>(
         &'a self,
         prefix: &'a str,
@@ -65,7 +96,10 @@ impl Target {
             let mut upload = String::new();
             loop {
                 let op = S3Op::ListUploads { key: &key, upload: &upload };
-                let page: xml::ListMultipartUploadsResult = self.list_page(op, prefix).await?;
+                let page: UploadsPage = match self.presigned_page(&op, prefix).await {
+                    Err(failure) if failure.class == FailureClass::NotImplemented => return Ok(found),
+                    page => page.map_err(|failure| self.to_error(failure, &op, prefix))?,
+                };
                 let relative = page.uploads.into_iter().filter_map(|upload| {
                     let key = self.relative_key(&upload.key, prefix)?;
                     Some(ListedUpload { key, ..upload })
@@ -85,20 +119,25 @@ impl Target {
 
     /// Checks that the bucket exists and that the credentials allow listing it.
     pub(crate) async fn check_listable(&self) -> Result<(), ObjstoreError> {
-        self.list_page::<xml::ListBucketResult>(S3Op::ListObjects { token: "" }, "probe-").await.map(drop)
+        self.list_page("probe-", None).await.map(drop)
     }
 
-    async fn list_page<T: serde::de::DeserializeOwned>(
+    async fn list_page(
         &self,
-        op: S3Op<'_>,
         prefix: &str,
-    ) -> Result<T, ObjstoreError> {
-        let response = self
-            .request(op, prefix, |request| request)
+        token: Option<&str>,
+    ) -> Result<PaginatedListResult, ObjstoreError> {
+        let list = || async move {
+            let bucket = self.bucket()?;
+            let prefix = url_field(&bucket.full_key(prefix))?;
+            let page_token = token.map(url_field).transpose()?;
+            let options =
+                PaginatedListOptions { page_token, max_keys: Some(1000), ..PaginatedListOptions::default() };
+            Ok(bucket.client.list_paginated((!prefix.is_empty()).then_some(&prefix[..]), options).await?)
+        };
+        self.retry(list)
             .await
-            .map_err(|failure| self.to_error(failure, &op, prefix))?;
-        xml::parse(&response.body)
-            .map_err(|detail| ObjstoreError::Protocol { operation: op.describe(prefix), detail })
+            .map_err(|failure| self.to_error(failure, &S3Op::ListObjects { token: "" }, prefix))
     }
 
     /// Converts a full bucket key to a key relative to the target, or returns `None` if it is outside
@@ -107,10 +146,9 @@ impl Target {
     /// Some stores return keys outside the requested prefix. They must be filtered out, because callers
     /// delete the keys that a listing returns.
     fn relative_key(&self, full: &str, prefix: &str) -> Option<String> {
-        let key = match &self.inner.urls {
-            UrlSource::S3(bucket) => full.strip_prefix(&bucket.full_key(""))?,
-            UrlSource::MigrationStore(store) => store.relative_key(full)?,
-            UrlSource::Directory(_) => full,
+        let key = match self.migration_store() {
+            Some(store) => store.relative_key(full)?,
+            None => full.strip_prefix(&self.bucket().ok()?.full_key(""))?,
         };
         key.starts_with(prefix).then(|| key.to_owned())
     }
@@ -123,7 +161,7 @@ impl Target {
     pub async fn abort_uploads(&self, prefix: &str) -> Result<u64, ObjstoreError> {
         let mut aborted = 0;
         for _ in 0..ABORT_ROUNDS_MAX {
-            let uploads = self.list_uploads_under(prefix).await?;
+            let uploads = self.list_uploads(&format!("{prefix}/")).await?;
             if uploads.is_empty() {
                 return Ok(aborted);
             }
@@ -149,21 +187,13 @@ impl Target {
     /// Fails as [`Self::list_uploads`], [`Self::list_parts`] and [`Self::abort_upload`] do.
     pub async fn abort_empty_uploads(&self, prefix: &str) -> Result<u64, ObjstoreError> {
         let mut aborted = 0;
-        for upload in self.list_uploads_under(prefix).await? {
+        for upload in self.list_uploads(&format!("{prefix}/")).await? {
             if self.is_upload_empty(&upload).await? {
                 self.abort_upload(&upload.key, &upload.upload_id).await?;
                 aborted += 1;
             }
         }
         Ok(aborted)
-    }
-
-    async fn list_uploads_under(&self, prefix: &str) -> Result<Vec<ListedUpload>, ObjstoreError> {
-        match self.list_uploads(&format!("{prefix}/")).await {
-            // If the store does not support listing uploads, there is no way to find any.
-            Err(ObjstoreError::Refused { class: FailureClass::NotImplemented, .. }) => Ok(Vec::new()),
-            other => other,
-        }
     }
 
     /// Returns true if the upload exists and has no parts. A partial file in a directory never has any.

@@ -1,12 +1,10 @@
 //! [`Target`], the client for the location of one dump.
 //!
-//! Each S3 request takes two steps: obtain a presigned URL for the operation, then send one HTTP request to
-//! that URL. Only the first step depends on the kind of target. For a bucket, [`s3`] signs the URL with this
-//! process's credentials. For a migration store, [`store`] requests the URL from the service, which also
-//! starts and completes multipart uploads on the client's behalf. Error handling and integrity checks are
-//! shared.
+//! Requests to a [`bucket`] are built by `object_store` and sent by the [`connector`]. For a migration store,
+//! the connector first obtains a presigned URL from the service ([`store`]), which also starts and completes
+//! multipart uploads on the client's behalf. Error handling and integrity checks are shared.
 //!
-//! [`Target::request`] retries according to the [`FailureClass`], with exponential backoff:
+//! [`Target::retry`] retries according to the [`FailureClass`], with exponential backoff:
 //!
 //! | class | handling |
 //! |---|---|
@@ -19,11 +17,13 @@
 //!
 //! A target that is a [`directory`] sends no requests. Each basic operation goes to the file system instead.
 
+mod bucket;
+mod connector;
 mod directory;
 mod listing;
 mod multipart;
 mod objects;
-mod s3;
+mod presign;
 mod store;
 
 use std::path::PathBuf;
@@ -31,24 +31,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::Method;
-use reqwest::Url;
 
 use crate::address::TargetAddress;
 use crate::credentials::Credentials;
 use crate::encryption::Keyring;
 use crate::error::ObjstoreError;
-use crate::http::{HttpClient, HttpResponse, InProcessService, Request};
+use crate::http::{HttpClient, InProcessService};
 use crate::retry::{FailureClass, RequestFailure, RetryPolicy};
 
+use bucket::{Bucket, Presigner};
 pub(crate) use directory::Directory;
+pub use listing::{ListedObject, ListedUpload};
+pub use multipart::ListedPart;
 pub use objects::{Download, ObjectMeta};
-pub(crate) use s3::Bucket;
 pub use store::Registration;
 
 /// The URL of a target and the source of its credentials.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Location {
-    /// `s3://bucket/prefix`, `file:///path`, or the URL of a migration store.
+    /// `s3://bucket/prefix` (or `gs://`, `az://`), `file:///path`, or the URL of a migration store.
     pub url: String,
     /// The credentials file. `None` reads the credentials from the environment.
     pub credentials_file: Option<PathBuf>,
@@ -80,15 +81,6 @@ pub enum WriteMode {
     CreateOnly,
 }
 
-/// Whether a request may use a presigned URL that was obtained earlier.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum UrlCache {
-    /// It may.
-    Use,
-    /// It needs a new URL, because the previous one was rejected.
-    Bypass,
-}
-
 /// A client for the bucket prefix, directory or migration store that holds one dump. Clones share
 /// connections.
 ///
@@ -106,18 +98,16 @@ struct Inner {
     host: String,
     http: HttpClient,
     options: RequestOptions,
-    urls: UrlSource,
+    backend: Backend,
 }
 
-/// The source of presigned URLs, or the directory that needs none.
 #[derive(Debug)]
-enum UrlSource {
+enum Backend {
     Directory(Directory),
-    S3(s3::Bucket),
-    MigrationStore(store::StoreClient),
+    Bucket(Bucket),
 }
 
-/// An S3 operation and its parameters, apart from the object key.
+/// An S3 operation and its parameters, apart from the object key, for presigning and error messages.
 ///
 /// `upload` is a multipart upload id. `after`, `token` and both fields of `ListUploads` are pagination
 /// markers, which are zero or empty for the first page.
@@ -210,22 +200,19 @@ impl Target {
     /// # Errors
     /// Returns [`ObjstoreError::Invalid`] if the URL is invalid.
     pub fn in_process(location: &Location, service: InProcessService) -> Result<Self, ObjstoreError> {
-        let address = location.url.parse()?;
+        let address: TargetAddress = location.url.parse()?;
         let options = RequestOptions::default();
-        let urls = match &address {
-            TargetAddress::S3 { bucket, prefix } => {
-                UrlSource::S3(s3::Bucket::unsigned(bucket, prefix.clone()))
-            }
-            TargetAddress::Directory { .. } => {
-                return Err(ObjstoreError::Invalid("an in-process store has no directories".to_owned()));
-            }
-            TargetAddress::MigrationStore { base, id } => {
-                UrlSource::MigrationStore(store::StoreClient::new(base, id.clone(), None)?)
-            }
-        };
         let http = HttpClient::in_process(service, options.idle_timeout);
+        let TargetAddress::Bucket { cloud, bucket, prefix } = &address else {
+            return Err(ObjstoreError::Invalid("an in-process store has only buckets".to_owned()));
+        };
+        let unsigned = Credentials::default()
+            .with("AWS_ACCESS_KEY_ID", "none")
+            .with("AWS_SECRET_ACCESS_KEY", "none")
+            .with("AWS_SKIP_SIGNATURE", "true");
+        let backend = Backend::Bucket(Bucket::open(*cloud, bucket, prefix, &unsigned, &http)?);
         let host = "the store".to_owned();
-        Ok(Self { inner: Arc::new(Inner { address, host, http, options, urls }), keys: Arc::default() })
+        Ok(Self { inner: Arc::new(Inner { address, host, http, options, backend }), keys: Arc::default() })
     }
 
     /// Opens a target with the given credentials, ignoring `location.credentials_file`.
@@ -254,26 +241,23 @@ impl Target {
             crate::address::validate_id(external)?;
             *id = Some(external.clone());
         }
-        let urls =
-            match &address {
-                TargetAddress::S3 { bucket, prefix } => {
-                    UrlSource::S3(s3::Bucket::new(credentials.signer(bucket)?, prefix.clone()))
-                }
-                TargetAddress::Directory { path } => {
-                    UrlSource::Directory(Directory::new(path.clone(), roots, options.idle_timeout))
-                }
-                TargetAddress::MigrationStore { base, id } => UrlSource::MigrationStore(
-                    store::StoreClient::new(base, id.clone(), credentials.store_token())?,
-                ),
-            };
-        let host = match &urls {
-            UrlSource::S3(bucket) => bucket.host().unwrap_or_else(|| "the store".to_owned()),
-            UrlSource::MigrationStore(store) => store.host(),
-            UrlSource::Directory(_) => "the file system".to_owned(),
-        };
         let http = HttpClient::new(options.idle_timeout);
+        let (host, backend) = match &address {
+            TargetAddress::Bucket { cloud, bucket, prefix } => {
+                let bucket = Bucket::open(*cloud, bucket, prefix, credentials, &http)?;
+                (credentials.host(*cloud).unwrap_or_else(|| "the store".to_owned()), Backend::Bucket(bucket))
+            }
+            TargetAddress::Directory { path } => {
+                let directory = Directory::new(path.clone(), roots, options.idle_timeout);
+                ("the file system".to_owned(), Backend::Directory(directory))
+            }
+            TargetAddress::MigrationStore { base, id } => {
+                let store = store::StoreClient::new(base, id.clone(), credentials.store_token())?;
+                (store.host(), Backend::Bucket(Bucket::behind(store, &http)))
+            }
+        };
         Ok(Self {
-            inner: Arc::new(Inner { address, host, http, options, urls }),
+            inner: Arc::new(Inner { address, host, http, options, backend }),
             keys: Arc::new(credentials.keyring()?),
         })
     }
@@ -300,9 +284,25 @@ impl Target {
     }
 
     pub(crate) fn directory(&self) -> Option<&Directory> {
-        match &self.inner.urls {
-            UrlSource::Directory(directory) => Some(directory),
-            UrlSource::S3(_) | UrlSource::MigrationStore(_) => None,
+        match &self.inner.backend {
+            Backend::Directory(directory) => Some(directory),
+            Backend::Bucket(_) => None,
+        }
+    }
+
+    fn bucket(&self) -> Result<&Bucket, RequestFailure> {
+        match &self.inner.backend {
+            Backend::Bucket(bucket) => Ok(bucket),
+            Backend::Directory(_) => {
+                Err(RequestFailure::not_implemented("a directory has no multipart uploads or presigned URLs"))
+            }
+        }
+    }
+
+    fn migration_store(&self) -> Option<&store::StoreClient> {
+        match &self.bucket().ok()?.presigner {
+            Presigner::MigrationStore(store) => Some(store),
+            Presigner::Keys(_) | Presigner::None => None,
         }
     }
 
@@ -318,32 +318,16 @@ impl Target {
         failure.into_error(&op.describe(key), key, self.host())
     }
 
-    /// Returns a presigned URL for `op`.
-    pub(crate) async fn url(&self, op: &S3Op<'_>, key: &str, cache: UrlCache) -> Result<Url, RequestFailure> {
-        match &self.inner.urls {
-            UrlSource::S3(bucket) => bucket.url(op, key).await,
-            UrlSource::Directory(_) => Err(RequestFailure {
-                class: FailureClass::NotImplemented,
-                message: "a directory has no multipart uploads or presigned URLs".to_owned(),
-                no_response: false,
-            }),
-            UrlSource::MigrationStore(store) => store.url(self.http(), op, key, cache).await,
-        }
-    }
-
-    /// Sends a request and retries it as described in the module docs. `customize` adds the headers and the
-    /// body for each attempt.
-    pub(crate) async fn request(
+    /// Sends a request and retries it as described in the module docs.
+    async fn retry<T, F: Future<Output = Result<T, RequestFailure>>>(
         &self,
-        op: S3Op<'_>,
-        key: &str,
-        customize: impl Fn(Request) -> Request,
-    ) -> Result<HttpResponse, RequestFailure> {
+        request: impl Fn() -> F,
+    ) -> Result<T, RequestFailure> {
         let retries = self.retries();
         let mut attempts = 0;
-        let mut cache = UrlCache::Use;
+        let mut was_denied = false;
         loop {
-            let failure = match self.request_once(&op, key, &customize, cache).await {
+            let failure = match request().await {
                 Ok(response) => return Ok(response),
                 Err(failure) => failure,
             };
@@ -351,7 +335,7 @@ impl Target {
             let retryable = match failure.class {
                 FailureClass::Busy | FailureClass::ChecksumMismatch => true,
                 // The URL may have expired, so retry once with a new one. A second denial is final.
-                FailureClass::Denied => std::mem::replace(&mut cache, UrlCache::Bypass) == UrlCache::Use,
+                FailureClass::Denied => !std::mem::replace(&mut was_denied, true),
                 _ => false,
             };
             if !retryable || attempts > retries.retries_max {
@@ -359,16 +343,5 @@ impl Target {
             }
             tokio::time::sleep(retries.delay(attempts)).await;
         }
-    }
-
-    async fn request_once(
-        &self,
-        op: &S3Op<'_>,
-        key: &str,
-        customize: &impl Fn(Request) -> Request,
-        cache: UrlCache,
-    ) -> Result<HttpResponse, RequestFailure> {
-        let url = self.url(op, key, cache).await?;
-        self.http().send(customize(Request::new(op.method(), url))).await
     }
 }

@@ -1,16 +1,42 @@
-//! The individual S3 multipart upload requests. [`crate::upload`] combines them to upload a file.
+//! The individual multipart upload requests. [`crate::upload`] combines them to upload a file.
 
 use std::collections::BTreeMap;
 
-use super::{S3Op, Target, UrlCache, UrlSource};
+use bytes::Bytes;
+use object_store::multipart::PartId;
+use serde::Deserialize;
+
+use super::bucket::{send_body, url_field};
+use super::presign::URL_TTL;
+use super::{S3Op, Target};
 use crate::error::ObjstoreError;
-use crate::http::{Body, HttpResponse, Request};
 use crate::retry::{FailureClass, RequestFailure};
-use crate::xml::{self, ListedPart};
 
 /// The maximum number of attempts to abort an upload. Parts that were in flight during an abort can still be
 /// stored afterwards, so S3 advises repeating the abort until no parts are listed.
 const ABORT_ATTEMPTS_MAX: u32 = 5;
+
+/// An uploaded part of a multipart upload.
+#[derive(Deserialize, Debug, Clone, PartialEq, Eq)]
+#[serde(rename_all = "PascalCase")]
+pub struct ListedPart {
+    /// The part number, counted from 1.
+    pub part_number: u32,
+    /// The ETag, verbatim.
+    #[serde(rename = "ETag")]
+    pub etag: String,
+    /// The size in bytes.
+    pub size: u64,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default, rename_all = "PascalCase")]
+struct PartsPage {
+    #[serde(rename = "Part")]
+    parts: Vec<ListedPart>,
+    is_truncated: bool,
+    next_part_number_marker: Option<u32>,
+}
 
 impl Target {
     /// Starts a multipart upload of `parts` parts and returns its upload id.
@@ -19,14 +45,16 @@ impl Target {
     /// Returns a [request error](ObjstoreError#request-errors).
     pub async fn create_upload(&self, key: &str, parts: u32) -> Result<String, ObjstoreError> {
         let op = S3Op::Create;
-        if let UrlSource::MigrationStore(store) = &self.inner.urls {
+        if let Some(store) = self.migration_store() {
             return self.with_retries(&op.describe(key), || store.create(self.http(), key, parts)).await;
         }
-        let created = self.request(op, key, |request| request).await.and_then(|response| {
-            let created: xml::InitiateMultipartUploadResult = parse_xml(&response)?;
-            Ok(created.upload_id)
-        });
-        created.map_err(|failure| self.to_error(failure, &op, key))
+        let create = || async move {
+            let bucket = self.bucket()?;
+            Ok(bucket.client.create_multipart(&bucket.path(key)?).await?)
+        };
+        let id = self.retry(create).await.map_err(|failure| self.to_error(failure, &op, key))?;
+        // Azure has no upload ids, but the job needs one to tell the parts of two uploads apart.
+        Ok(if id.is_empty() { format!("{:016x}", rand::random::<u64>()) } else { id })
     }
 
     /// Returns a presigned PUT URL for part `number`, for callers that upload the part themselves. Treat the
@@ -42,23 +70,26 @@ impl Target {
         number: u32,
     ) -> Result<reqwest::Url, ObjstoreError> {
         let op = S3Op::Part { upload, number };
-        self.url(&op, key, UrlCache::Use).await.map_err(|failure| self.to_error(failure, &op, key))
+        self.presign(&op, key, URL_TTL).await.map_err(|failure| self.to_error(failure, &op, key))
     }
 
-    /// Sends one PUT of a part or a whole object, without retrying, and returns the verbatim ETag.
-    pub(crate) async fn put_once(
+    /// Uploads part `number`, counted from 1, without retrying. Returns its ETag, or on Azure its block id.
+    pub(crate) async fn put_part_once(
         &self,
         key: &str,
-        op: S3Op<'_>,
-        cache: UrlCache,
-        customize: impl FnOnce(Request) -> Request,
+        upload: &str,
+        number: u32,
+        bytes: Bytes,
     ) -> Result<String, RequestFailure> {
-        let url = self.url(&op, key, cache).await?;
-        let response = self.http().send(customize(Request::new(op.method(), url))).await?;
-        Ok(response.etag)
+        let bucket = self.bucket()?;
+        let path = bucket.path(key)?;
+        let upload = url_field(upload)?;
+        let sent =
+            send_body(bytes.len(), bucket.client.put_part(&path, &upload, number as usize - 1, bytes.into()));
+        Ok(sent.await?.content_id)
     }
 
-    /// Returns the uploaded parts by part number, or `None` if the upload does not exist.
+    /// Returns the uploaded parts by part number, or `None` if the upload does not exist. Only for S3.
     ///
     /// # Errors
     /// Returns a [request error](ObjstoreError#request-errors).
@@ -71,11 +102,7 @@ impl Target {
         let mut after = 0;
         loop {
             let op = S3Op::ListParts { upload, after };
-            let page = self
-                .request(op, key, |request| request)
-                .await
-                .and_then(|response| parse_xml::<xml::ListPartsResult>(&response));
-            let page = match page {
+            let page: PartsPage = match self.presigned_page(&op, key).await {
                 Ok(page) => page,
                 Err(failure)
                     if matches!(failure.class, FailureClass::NoSuchUpload | FailureClass::NoSuchKey) =>
@@ -102,15 +129,17 @@ impl Target {
         upload: &str,
         etags: &BTreeMap<u32, String>,
     ) -> Result<String, RequestFailure> {
-        if let UrlSource::MigrationStore(store) = &self.inner.urls {
+        if let Some(store) = self.migration_store() {
             return store.complete(self.http(), key, upload, etags).await;
         }
-        let op = S3Op::Complete { upload };
-        let url = self.url(&op, key, UrlCache::Use).await?;
-        let body = Body::Bytes(xml::complete_request_body(etags).into());
-        let response = self.http().send(Request::new(op.method(), url).body(body)).await?;
-        let completed: xml::CompleteMultipartUploadResult = parse_xml(&response)?;
-        Ok(completed.etag)
+        if etags.is_empty() || etags.keys().zip(1_u32..).any(|(number, expected)| *number != expected) {
+            return Err(RequestFailure::refused("the parts must be numbered from 1, without gaps"));
+        }
+        let parts = etags.values().map(|etag| PartId { content_id: etag.clone() }).collect();
+        let bucket = self.bucket()?;
+        let completed =
+            bucket.client.complete_multipart(&bucket.path(key)?, &url_field(upload)?, parts).await?;
+        completed.e_tag.ok_or_else(RequestFailure::invalid_response)
     }
 
     /// Aborts a multipart upload and confirms that no parts remain. Succeeds if the upload does not exist.
@@ -123,9 +152,13 @@ impl Target {
             return directory.abort_upload(key, upload).await;
         }
         let op = S3Op::Abort { upload };
+        let abort = || async move {
+            let bucket = self.bucket()?;
+            Ok(bucket.client.abort_multipart(&bucket.path(key)?, &url_field(upload)?).await?)
+        };
         for _ in 0..ABORT_ATTEMPTS_MAX {
-            match self.request(op, key, |request| request).await {
-                Ok(_) => {}
+            match self.retry(abort).await {
+                Ok(()) => {}
                 Err(failure)
                     if matches!(failure.class, FailureClass::NoSuchUpload | FailureClass::NoSuchKey) =>
                 {
@@ -133,8 +166,12 @@ impl Target {
                 }
                 Err(failure) => return Err(self.to_error(failure, &op, key)),
             }
-            if self.list_parts(key, upload).await?.is_none_or(|parts| parts.is_empty()) {
-                return Ok(());
+            match self.list_parts(key, upload).await {
+                Ok(Some(parts)) if !parts.is_empty() => {}
+                Ok(_) | Err(ObjstoreError::Refused { class: FailureClass::NotImplemented, .. }) => {
+                    return Ok(());
+                }
+                Err(error) => return Err(error),
             }
         }
         Err(ObjstoreError::Busy {
@@ -142,12 +179,4 @@ impl Target {
             message: format!("parts are still listed after {ABORT_ATTEMPTS_MAX} attempts"),
         })
     }
-}
-
-fn parse_xml<T: serde::de::DeserializeOwned>(response: &HttpResponse) -> Result<T, RequestFailure> {
-    xml::parse(&response.body).map_err(|detail| RequestFailure {
-        class: FailureClass::Refused,
-        message: format!("invalid response: {detail}"),
-        no_response: false,
-    })
 }

@@ -1,16 +1,21 @@
 //! Operations on single objects, including the manifest, and the preflight check.
 
+use std::time::Duration;
+
 use bytes::Bytes;
-use flotilla_dump::{MANIFEST_NAME, Manifest, PLAN_NAME};
+use flotilla_dump::{Digest, FileHasher, MANIFEST_NAME, Manifest, PLAN_NAME};
+use futures::StreamExt;
 use futures::future::BoxFuture;
-use http::header::{ETAG, HeaderName, HeaderValue, IF_NONE_MATCH};
+use futures::stream::BoxStream;
+use object_store::{GetOptions, GetRange, GetResult, ObjectStoreExt, PutMode};
 use rand::Rng;
 
+use super::bucket::send_body;
+use super::connector::Streamed;
 use super::directory::FileReader;
-use super::{S3Op, Target, UrlCache, WriteMode};
+use super::{S3Op, Target, WriteMode};
 use crate::error::ObjstoreError;
-use crate::http::{Body, Request, header, transport_failure};
-use crate::retry::FailureClass;
+use crate::retry::{FailureClass, RequestFailure};
 
 /// The size limit for an object that is read into memory. The largest is the manifest, which lists at most
 /// about 250,000 files.
@@ -26,35 +31,30 @@ pub struct ObjectMeta {
 }
 
 /// A streaming download of one object.
-#[derive(Debug)]
 pub struct Download {
     source: Source,
+    length: u64,
     target: Target,
     key: String,
 }
 
-#[derive(Debug)]
+type Chunks = BoxStream<'static, object_store::Result<Bytes>>;
+
 enum Source {
-    Http(reqwest::Response),
-    File { reader: FileReader, length: u64 },
+    Bucket(Chunks),
+    File(FileReader),
+}
+
+impl std::fmt::Debug for Download {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Download").field("key", &self.key).finish_non_exhaustive()
+    }
 }
 
 impl Download {
-    /// Returns the object's ETag, verbatim.
-    pub fn etag(&self) -> String {
-        match &self.source {
-            Source::Http(response) => header(response, &ETAG),
-            Source::File { .. } => String::new(),
-        }
-    }
-
-    /// Returns the response's `Content-Length`, if it has one. This excludes any bytes before the start
-    /// offset.
-    pub fn length(&self) -> Option<u64> {
-        match &self.source {
-            Source::Http(response) => header(response, &http::header::CONTENT_LENGTH).parse().ok(),
-            Source::File { length, .. } => Some(*length),
-        }
+    /// Returns the number of bytes from the start offset to the end of the object.
+    pub fn length(&self) -> u64 {
+        self.length
     }
 
     /// Returns the next chunk, or `None` at the end of the object.
@@ -62,18 +62,71 @@ impl Download {
     /// # Errors
     /// Returns [`ObjstoreError::Unreachable`] if the connection breaks or the idle timeout expires.
     pub async fn next(&mut self) -> Result<Option<Bytes>, ObjstoreError> {
-        let idle_timeout = self.target.http().idle_timeout();
-        let response = match &mut self.source {
-            Source::Http(response) => response,
-            Source::File { reader, .. } => return reader.next().await,
-        };
-        let next = match tokio::time::timeout(idle_timeout, response.chunk()).await {
-            Ok(next) => next.map_err(transport_failure),
-            Err(_) => Err(crate::retry::RequestFailure::no_response(format!(
-                "no data received for {idle_timeout:?}"
-            ))),
+        let next = match &mut self.source {
+            Source::Bucket(chunks) => next_chunk(chunks, self.target.http().idle_timeout()).await,
+            Source::File(reader) => return reader.next().await,
         };
         next.map_err(|failure| self.target.to_error(failure, &S3Op::Get, &self.key))
+    }
+}
+
+async fn next_chunk(chunks: &mut Chunks, idle_timeout: Duration) -> Result<Option<Bytes>, RequestFailure> {
+    match tokio::time::timeout(idle_timeout, chunks.next()).await {
+        Ok(next) => Ok(next.transpose()?),
+        Err(_) => Err(RequestFailure::no_response(format!("no data received for {idle_timeout:?}"))),
+    }
+}
+
+/// The requests to a bucket, without retries.
+impl Target {
+    /// Writes an object and returns its ETag.
+    pub(crate) async fn put_once(
+        &self,
+        key: &str,
+        bytes: Bytes,
+        mode: WriteMode,
+    ) -> Result<String, RequestFailure> {
+        let mode = match mode {
+            WriteMode::Overwrite => PutMode::Overwrite,
+            WriteMode::CreateOnly => PutMode::Create,
+        };
+        let bucket = self.bucket()?;
+        let path = bucket.path(key)?;
+        let written =
+            send_body(bytes.len(), bucket.client.put_opts(&path, bytes.into(), mode.into())).await?;
+        written.e_tag.ok_or_else(RequestFailure::invalid_response)
+    }
+
+    async fn start_get(&self, key: &str, from: u64) -> Result<GetResult, RequestFailure> {
+        let range = (from > 0).then_some(GetRange::Offset(from));
+        let mut options = GetOptions { range, ..GetOptions::default() };
+        options.extensions.insert(Streamed);
+        let bucket = self.bucket()?;
+        Ok(bucket.client.get_opts(&bucket.path(key)?, options).await?)
+    }
+
+    async fn get_once(&self, key: &str) -> Result<Bytes, RequestFailure> {
+        let object = self.start_get(key, 0).await?;
+        let mut bytes = Vec::with_capacity(object.meta.size.min(BUFFERED_OBJECT_BYTES_MAX) as usize);
+        let mut chunks = object.into_stream();
+        while let Some(chunk) = next_chunk(&mut chunks, self.http().idle_timeout()).await? {
+            if (bytes.len() + chunk.len()) as u64 > BUFFERED_OBJECT_BYTES_MAX {
+                return Err(RequestFailure::refused(format!(
+                    "the object is longer than {BUFFERED_OBJECT_BYTES_MAX} bytes"
+                )));
+            }
+            bytes.extend_from_slice(&chunk);
+        }
+        Ok(bytes.into())
+    }
+
+    async fn digest_once(&self, key: &str) -> Result<Digest, RequestFailure> {
+        let mut chunks = self.start_get(key, 0).await?.into_stream();
+        let mut hasher = Box::<FileHasher>::default();
+        while let Some(chunk) = next_chunk(&mut chunks, self.http().idle_timeout()).await? {
+            hasher.update(&chunk);
+        }
+        Ok(hasher.digest())
     }
 }
 
@@ -97,17 +150,9 @@ impl Target {
                 directory.put(key, bytes, mode).await?;
                 return Ok(ObjectMeta { length, etag: String::new() });
             }
-            let customize = |request: Request| {
-                let request = Request { mode, ..request }.body(Body::Bytes(bytes.clone()));
-                if mode == WriteMode::CreateOnly {
-                    request.header(IF_NONE_MATCH, HeaderValue::from_static("*"))
-                } else {
-                    request
-                }
-            };
-            let response = self.request(S3Op::Put, key, customize).await;
-            let response = response.map_err(|failure| self.to_error(failure, &S3Op::Put, key))?;
-            Ok(ObjectMeta { length, etag: response.etag })
+            let written = self.retry(|| self.put_once(key, bytes.clone(), mode)).await;
+            let etag = written.map_err(|failure| self.to_error(failure, &S3Op::Put, key))?;
+            Ok(ObjectMeta { length, etag })
         })
     }
 
@@ -125,46 +170,35 @@ impl Target {
             if let Some(directory) = self.directory() {
                 return directory.get(key, BUFFERED_OBJECT_BYTES_MAX).await;
             }
-            let customize =
-                |request: Request| Request { response_bytes_max: BUFFERED_OBJECT_BYTES_MAX, ..request };
-            let response = self.request(S3Op::Get, key, customize).await;
-            Ok(response.map_err(|failure| self.to_error(failure, &S3Op::Get, key))?.body)
+            let read = self.retry(|| self.get_once(key)).await;
+            read.map_err(|failure| self.to_error(failure, &S3Op::Get, key))
         })
     }
 
     /// Starts to stream an object from byte offset `from`. Failures are not retried.
     ///
     /// # Errors
-    /// Returns [`ObjstoreError::NotFound`] if the object does not exist, [`ObjstoreError::Protocol`] if the
-    /// store ignores the `Range` header, or a [request error](ObjstoreError#request-errors).
+    /// Returns [`ObjstoreError::NotFound`] if the object does not exist, or a [request
+    /// error](ObjstoreError#request-errors).
     pub fn download<'a>(&'a self, key: &'a str, from: u64) -> BoxFuture<'a, Result<Download, ObjstoreError>> {
         Box::pin(async move {
-            if let Some(directory) = self.directory() {
+            let (length, source) = if let Some(directory) = self.directory() {
                 let reader = directory.open(key, from).await?;
-                let source = Source::File { length: reader.remaining, reader };
-                return Ok(Download { source, target: self.clone(), key: key.to_owned() });
-            }
-            let op = S3Op::Get;
-            let url = self
-                .url(&op, key, UrlCache::Use)
-                .await
-                .map_err(|failure| self.to_error(failure, &op, key))?;
-            let mut request = Request::new(op.method(), url);
-            if from > 0 {
-                let range = HeaderValue::from_str(&format!("bytes={from}-"))
-                    .expect("a byte range is a valid header value");
-                request = request.header(HeaderName::from_static("range"), range);
-            }
-            let response = self
-                .http()
-                .send_streaming(request)
-                .await
-                .map_err(|failure| self.to_error(failure, &op, key))?;
-            if from > 0 && response.status() != http::StatusCode::PARTIAL_CONTENT {
-                let detail = "the store ignored the Range header".to_owned();
-                return Err(ObjstoreError::Protocol { operation: op.describe(key), detail });
-            }
-            Ok(Download { source: Source::Http(response), target: self.clone(), key: key.to_owned() })
+                (reader.remaining, Source::File(reader))
+            } else {
+                let object = self.start_get(key, from).await;
+                let object = object.map_err(|failure| self.to_error(failure, &S3Op::Get, key))?;
+                (object.range.end - object.range.start, Source::Bucket(object.into_stream()))
+            };
+            Ok(Download { source, length, target: self.clone(), key: key.to_owned() })
+        })
+    }
+
+    /// Downloads an object from a bucket and returns the digest of its stored bytes.
+    pub(crate) fn digest<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Digest, ObjstoreError>> {
+        Box::pin(async move {
+            let digest = self.retry(|| self.digest_once(key)).await;
+            digest.map_err(|failure| self.to_error(failure, &S3Op::Get, key))
         })
     }
 
@@ -177,9 +211,13 @@ impl Target {
             if let Some(directory) = self.directory() {
                 return directory.head(key).await;
             }
-            match self.request(S3Op::Head, key, |request| request).await {
-                Ok(response) => {
-                    Ok(Some(ObjectMeta { length: response.length.unwrap_or(0), etag: response.etag }))
+            let head = || async move {
+                let bucket = self.bucket()?;
+                Ok(bucket.client.head(&bucket.path(key)?).await?)
+            };
+            match self.retry(head).await {
+                Ok(found) => {
+                    Ok(Some(ObjectMeta { length: found.size, etag: found.e_tag.unwrap_or_default() }))
                 }
                 // A HEAD response has no body with an error code, so every 404 is classified as `NoSuchKey`.
                 Err(failure) if failure.class == FailureClass::NoSuchKey => Ok(None),
@@ -197,8 +235,12 @@ impl Target {
             if let Some(directory) = self.directory() {
                 return directory.delete(key).await;
             }
-            match self.request(S3Op::Delete, key, |request| request).await {
-                Ok(_) => Ok(()),
+            let delete = || async move {
+                let bucket = self.bucket()?;
+                Ok(bucket.client.delete(&bucket.path(key)?).await?)
+            };
+            match self.retry(delete).await {
+                Ok(()) => Ok(()),
                 Err(failure) if failure.class == FailureClass::NoSuchKey => Ok(()),
                 Err(failure) => Err(self.to_error(failure, &S3Op::Delete, key)),
             }
@@ -212,8 +254,7 @@ impl Target {
     /// status endpoint is queried.
     ///
     /// # Errors
-    /// Returns [`ObjstoreError::Exists`] if the target has a manifest, [`ObjstoreError::Mismatch`] if a test
-    /// object reads back differently, or the error of the first request that fails.
+    /// Returns [`ObjstoreError::Exists`] if the target has a manifest, or fails as [`Self::probe_write`].
     pub async fn check_writable(&self) -> Result<(), ObjstoreError> {
         if !self.is_registered() {
             return self.check_store().await;
@@ -224,13 +265,29 @@ impl Target {
         self.probe_write().await
     }
 
-    /// Writes a test object, reads it back and deletes it.
-    pub(crate) async fn probe_write(&self) -> Result<(), ObjstoreError> {
+    /// Writes a test object, checks that a create-only write cannot replace it, reads it back and deletes it.
+    ///
+    /// # Errors
+    /// Returns [`ObjstoreError::Refused`] if the store lacks create-only writes, [`ObjstoreError::Mismatch`] if
+    /// the object reads back differently, or the error of a request that fails.
+    pub async fn probe_write(&self) -> Result<(), ObjstoreError> {
         let probe = format!("probe-{:016x}", rand::rng().random::<u64>());
         let written = Bytes::from_static(b"flotilla was here");
         self.put(&probe, written.clone(), WriteMode::Overwrite).await?;
+        let replaced = self.put(&probe, Bytes::from_static(b"replaced"), WriteMode::CreateOnly).await;
         let read = self.get(&probe).await;
         self.delete(&probe).await?;
+        match replaced {
+            Err(ObjstoreError::Exists { .. }) => {}
+            Ok(_) | Err(ObjstoreError::Refused { class: FailureClass::NotImplemented, .. }) => {
+                let failure = RequestFailure::not_implemented(
+                    "the store does not enforce create-only writes (If-None-Match), so a backup could be \
+                     overwritten; upgrade it or use another store",
+                );
+                return Err(self.to_error(failure, &S3Op::Put, &probe));
+            }
+            Err(error) => return Err(error),
+        }
         if read? != written {
             return Err(ObjstoreError::Mismatch {
                 key: probe,
@@ -243,9 +300,8 @@ impl Target {
     /// Returns true if the target has a manifest, and therefore a complete dump.
     ///
     /// # Errors
-    /// Returns [`ObjstoreError::NoBucket`] if the bucket does not exist, another [request
-    /// error](ObjstoreError#request-errors), or [`ObjstoreError::Protocol`] if the endpoint does not speak
-    /// S3.
+    /// Returns [`ObjstoreError::NoBucket`] if the bucket does not exist, or another [request
+    /// error](ObjstoreError#request-errors).
     pub async fn has_manifest(&self) -> Result<bool, ObjstoreError> {
         Ok(self.is_registered() && self.head_manifest().await?.is_some())
     }

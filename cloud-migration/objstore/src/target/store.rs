@@ -3,16 +3,17 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use http::Method;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
+use http::{Method, Uri};
+use object_store::path::Path;
 use parking_lot::Mutex;
 use reqwest::Url;
 use serde::de::DeserializeOwned;
 
-use super::{S3Op, Target, UrlCache, UrlSource};
+use super::{S3Op, Target};
 use crate::address::STORE_PATH;
 use crate::error::ObjstoreError;
-use crate::http::{Body, HttpClient, Request};
+use crate::http::HttpClient;
 use crate::protocol::{
     CompleteRequest, CompleteResponse, CreateMigrationResponse, MultipartRequest, MultipartResponse,
     UrlRequest, UrlResponse,
@@ -80,24 +81,23 @@ impl StoreClient {
         body: &impl serde::Serialize,
     ) -> Result<T, RequestFailure> {
         let url = format!("{}{STORE_PATH}{resource}", self.base);
-        let url = Url::parse(&url).map_err(|_| refused("invalid migration store URL"))?;
-        let json = serde_json::to_vec(body).map_err(|_| refused("cannot encode the request as JSON"))?;
-        let mut request = Request::new(method, url)
-            .header(CONTENT_TYPE, HeaderValue::from_static("application/json"))
-            .body(Body::Bytes(Bytes::from(json)));
+        let json = serde_json::to_vec(body)
+            .map_err(|_| RequestFailure::refused("cannot encode the request as JSON"))?;
+        let mut request = crate::http::request(method, &url, Bytes::from(json))?;
+        request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
         if let Some(token) = &self.token {
-            request = request.header(AUTHORIZATION, token.clone());
+            request.headers_mut().insert(AUTHORIZATION, token.clone());
         }
         let response = http.send(request).await?;
-        serde_json::from_slice(&response.body)
-            .map_err(|_| refused("invalid response; check that the URL points to a migration store"))
+        serde_json::from_slice(response.body()).map_err(|_| {
+            RequestFailure::refused("invalid response; check that the URL points to a migration store")
+        })
     }
 
     fn migration_path(&self, rest: &str) -> Result<String, RequestFailure> {
-        let id = self
-            .id
-            .as_ref()
-            .ok_or_else(|| refused("the upload is not registered with the migration store"))?;
+        let id = self.id.as_ref().ok_or_else(|| {
+            RequestFailure::refused("the upload is not registered with the migration store")
+        })?;
         Ok(format!("/{id}{rest}"))
     }
 
@@ -119,7 +119,7 @@ impl StoreClient {
             Err(failure) if matches!(failure.class, NoSuchKey | Refused | NotImplemented) => failure.message,
             Err(failure) => return Err(failure),
         };
-        Err(refused(&format!(
+        Err(RequestFailure::refused(&format!(
             "{response}; the server is not a working migration store, so use the address of `flotilla \
              migration store`, or s3://bucket/prefix for a bucket"
         )))
@@ -132,21 +132,47 @@ impl StoreClient {
         Ok(())
     }
 
-    /// Returns a presigned URL for `op`. Part URLs come from the cache if possible.
-    pub async fn url(
+    /// Returns the presigned equivalent of an unsigned S3 request, whose path is the key.
+    pub async fn presign(
         &self,
         http: &HttpClient,
-        op: &S3Op<'_>,
-        key: &str,
-        cache: UrlCache,
-    ) -> Result<Url, RequestFailure> {
+        method: &Method,
+        uri: &Uri,
+    ) -> Result<Uri, RequestFailure> {
+        let invalid = || RequestFailure::refused("the migration store cannot presign this request");
+        let url = Url::parse(&uri.to_string()).map_err(|_| invalid())?;
+        let query: BTreeMap<String, String> = url.query_pairs().into_owned().collect();
+        let parameter = |name: &str| query.get(name).map_or("", String::as_str);
+        let path = Path::from_url_path(uri.path()).map_err(|_| invalid())?;
+        let mut key: &str = path.as_ref();
+        let op = match (method.as_str(), query.get("uploadId")) {
+            ("GET", None) if query.contains_key("list-type") => {
+                key = parameter("prefix");
+                S3Op::ListObjects { token: parameter("continuation-token") }
+            }
+            ("GET", None) => S3Op::Get,
+            ("HEAD", None) => S3Op::Head,
+            ("PUT", None) => S3Op::Put,
+            ("PUT", Some(upload)) => {
+                S3Op::Part { upload, number: parameter("partNumber").parse().map_err(|_| invalid())? }
+            }
+            ("DELETE", None) => S3Op::Delete,
+            ("DELETE", Some(upload)) => S3Op::Abort { upload },
+            _ => return Err(invalid()),
+        };
+        self.url(http, &op, key).await?.as_str().parse().map_err(|_| invalid())
+    }
+
+    /// Returns a presigned URL for `op`. A cached part URL is used only once, so a retry gets a new one.
+    pub async fn url(&self, http: &HttpClient, op: &S3Op<'_>, key: &str) -> Result<Url, RequestFailure> {
         if let S3Op::Part { upload, number } = op {
-            return self.part_url(http, key, upload, *number, cache).await;
+            return self.part_url(http, key, upload, *number).await;
         }
         let response: UrlResponse = self
             .call(http, Method::POST, &self.migration_path("/urls")?, &UrlRequest::from_op(op, key))
             .await?;
-        Url::parse(&response.url).map_err(|_| refused("the migration store returned an invalid URL"))
+        Url::parse(&response.url)
+            .map_err(|_| RequestFailure::refused("the migration store returned an invalid URL"))
     }
 
     async fn part_url(
@@ -155,24 +181,23 @@ impl StoreClient {
         key: &str,
         upload: &str,
         number: u32,
-        cache: UrlCache,
     ) -> Result<Url, RequestFailure> {
         let cached = self.part_urls.lock().remove(&(upload.to_owned(), number));
-        if let (Some(url), UrlCache::Use) = (cached, cache) {
+        if let Some(url) = cached {
             return Ok(url);
         }
-        let batch_end = number.saturating_add(PART_URL_BATCH - 1).min(crate::PARTS_MAX as u32);
-        let last = if cache == UrlCache::Bypass { number } else { batch_end };
+        let last = number.saturating_add(PART_URL_BATCH - 1).min(crate::PARTS_MAX as u32);
         let urls = self.request_part_urls(http, key, Some(upload), last, Some([number, last])).await?;
         self.cache_part_urls(&urls)?;
         let url = self.part_urls.lock().remove(&(upload.to_owned(), number));
-        url.ok_or_else(|| refused("the migration store returned no URL for this part"))
+        url.ok_or_else(|| RequestFailure::refused("the migration store returned no URL for this part"))
     }
 
     fn cache_part_urls(&self, urls: &MultipartResponse) -> Result<(), RequestFailure> {
         let mut parts = self.part_urls.lock();
         for (number, url) in &urls.multipart_urls {
-            let url = Url::parse(url).map_err(|_| refused("the migration store returned an invalid URL"))?;
+            let url = Url::parse(url)
+                .map_err(|_| RequestFailure::refused("the migration store returned an invalid URL"))?;
             parts.insert((urls.multipart_upload_id.clone(), *number), url);
         }
         Ok(())
@@ -228,10 +253,6 @@ impl StoreClient {
     }
 }
 
-fn refused(detail: &str) -> RequestFailure {
-    RequestFailure { class: FailureClass::Refused, message: detail.to_owned(), no_response: false }
-}
-
 impl Target {
     /// Registers a new store migration with the migration store and returns its id. Returns `None` for a
     /// bucket, which needs no registration.
@@ -242,7 +263,7 @@ impl Target {
     /// Returns a [request error](ObjstoreError#request-errors), [`ObjstoreError::NotFound`] if the server
     /// responds with 404, or [`ObjstoreError::Invalid`] if the returned id is malformed.
     pub async fn register(&self) -> Result<Option<String>, ObjstoreError> {
-        let UrlSource::MigrationStore(store) = &self.inner.urls else { return Ok(None) };
+        let Some(store) = self.migration_store() else { return Ok(None) };
         let created = self.with_retries("registering the upload", || store.register(self.http())).await?;
         crate::address::validate_id(&created.id)?;
         Ok(Some(created.id))
@@ -250,15 +271,12 @@ impl Target {
 
     /// Returns true if the target is a bucket or has a store migration id, so that it can store objects.
     pub(crate) fn is_registered(&self) -> bool {
-        match &self.inner.urls {
-            UrlSource::S3(_) | UrlSource::Directory(_) => true,
-            UrlSource::MigrationStore(store) => store.is_registered(),
-        }
+        self.migration_store().is_none_or(StoreClient::is_registered)
     }
 
     /// Checks that the migration store is ready to accept a store migration.
     pub(crate) async fn check_store(&self) -> Result<(), ObjstoreError> {
-        let UrlSource::MigrationStore(store) = &self.inner.urls else { return Ok(()) };
+        let Some(store) = self.migration_store() else { return Ok(()) };
         self.with_retries("checking the migration store", || store.status(self.http())).await
     }
 
@@ -269,28 +287,18 @@ impl Target {
     /// Returns [`ObjstoreError::Refused`] if the manifest has not been uploaded, [`ObjstoreError::NotFound`]
     /// if the store migration id is unknown, or another [request error](ObjstoreError#request-errors).
     pub async fn seal(&self) -> Result<(), ObjstoreError> {
-        let UrlSource::MigrationStore(store) = &self.inner.urls else { return Ok(()) };
+        let Some(store) = self.migration_store() else { return Ok(()) };
         self.with_retries("sealing the store migration", || store.seal(self.http())).await
     }
 
-    /// Calls the migration store's own API, retrying [`FailureClass::Busy`] failures with backoff.
+    /// Calls the migration store's own API, with retries.
     pub(super) async fn with_retries<T, F: Future<Output = Result<T, RequestFailure>>>(
         &self,
         operation: &str,
         request: impl Fn() -> F,
     ) -> Result<T, ObjstoreError> {
-        let retries = self.retries();
-        for attempts in 1.. {
-            match request().await {
-                Ok(response) => return Ok(response),
-                Err(failure) if failure.class == FailureClass::Busy && attempts <= retries.retries_max => {
-                    tokio::time::sleep(retries.delay(attempts)).await;
-                }
-                Err(failure) => {
-                    return Err(failure.into_error(operation, "the store migration", self.host()));
-                }
-            }
-        }
-        unreachable!("the retry loop always returns")
+        self.retry(request)
+            .await
+            .map_err(|failure| failure.into_error(operation, "the store migration", self.host()))
     }
 }

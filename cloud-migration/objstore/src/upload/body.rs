@@ -1,70 +1,47 @@
-//! Streams a byte range of a local file as a rate-limited request body.
+//! Reads local files, and paces the bytes that are sent.
 
 use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::{Stream, StreamExt};
+use flotilla_env::RateLimiter;
 
 use super::events::UploadEvents;
 use super::file_system::{LocalFile, run_blocking};
-use crate::http::{ActivityTracker, Body};
-use flotilla_env::RateLimiter;
 
-/// The size of one disk read: small enough to keep the rate smooth, large enough to keep wake-ups rare.
-const CHUNK_BYTES: usize = 256 << 10;
+/// The size of one chunk: small enough to keep the rate smooth, large enough to keep wake-ups rare.
+pub const CHUNK_BYTES: usize = 256 << 10;
 
-/// A byte range of an open file.
-pub struct FileRange {
-    pub file: Arc<dyn LocalFile>,
-    pub offset: u64,
-    pub length: u64,
+tokio::task_local! {
+    /// Paces the bodies of the PUT requests in its scope. `object_store` has no parameter that could carry it.
+    pub static PACER: Pacer;
 }
 
-/// Returns a request body that streams `range` and reports each chunk to `events`.
-pub fn body(range: FileRange, rate: RateLimiter, events: Arc<dyn UploadEvents>) -> Body {
-    let length = range.length;
-    let activity = ActivityTracker::default();
-    let stream = chunks(range, rate, events, activity.clone());
-    Body::Stream(stream.boxed(), length, activity)
+/// Applies the rate limit to an upload and reports its progress.
+#[derive(Clone)]
+pub struct Pacer {
+    pub rate: RateLimiter,
+    pub events: Arc<dyn UploadEvents>,
 }
 
-/// Reads `range` in chunks at the given rate, and reports each chunk to `events`.
-pub fn chunks(
-    range: FileRange,
-    rate: RateLimiter,
-    events: Arc<dyn UploadEvents>,
-    activity: ActivityTracker,
-) -> impl Stream<Item = io::Result<Bytes>> {
-    let chunk_bytes = rate.chunk_bytes(CHUNK_BYTES);
-    futures::stream::try_unfold(range, move |mut range| {
-        let rate = rate.clone();
-        let events = events.clone();
-        let activity = activity.clone();
-        async move {
-            activity.touch();
-            let bytes = usize::try_from(range.length).unwrap_or(chunk_bytes).min(chunk_bytes);
-            if bytes == 0 {
-                return Ok(None);
-            }
-            rate.acquire(bytes as u64).await;
-            let chunk = read(Arc::clone(&range.file), range.offset, bytes).await?;
-            range.offset += bytes as u64;
-            range.length -= bytes as u64;
-            events.sent(bytes as u64);
-            activity.touch();
-            Ok(Some((chunk, range)))
-        }
-    })
+impl Pacer {
+    /// Waits until the next chunk of `remaining` bytes may be sent, and returns its size.
+    pub async fn next_chunk(&self, remaining: u64) -> usize {
+        let bytes = remaining.min(self.rate.chunk_bytes(CHUNK_BYTES) as u64);
+        self.rate.acquire(bytes).await;
+        self.events.sent(bytes);
+        bytes as usize
+    }
 }
 
-async fn read(file: Arc<dyn LocalFile>, offset: u64, bytes: usize) -> io::Result<Bytes> {
-    let reading_chunk = run_blocking(move || {
+/// Reads `bytes` bytes at `offset`.
+pub async fn read(file: Arc<dyn LocalFile>, offset: u64, bytes: usize) -> io::Result<Bytes> {
+    let reading = run_blocking(move || {
         let mut chunk = vec![0; bytes];
         file.read_exact_at(&mut chunk, offset)?;
         Ok(chunk.into())
     });
-    reading_chunk.await.unwrap_or_else(|| Err(io::Error::other("the runtime is shutting down")))
+    reading.await.unwrap_or_else(|| Err(io::Error::other("the runtime is shutting down")))
 }
 
 #[cfg(test)]
@@ -75,13 +52,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn parallel_parts_together_run_at_the_rate_limit() {
         const PART_BYTES: u64 = 1_000_000;
-        let file = Arc::new(tempfile::tempfile().unwrap());
-        file.set_len(4 * PART_BYTES).unwrap();
-        let rate = RateLimiter::new(PART_BYTES / 2);
+        let pacer = Pacer { rate: RateLimiter::new(PART_BYTES / 2), events: Arc::new(NoopUploadEvents) };
         let started = tokio::time::Instant::now();
-        let parts = (0..4).map(|part| {
-            let range = FileRange { file: file.clone(), offset: part * PART_BYTES, length: PART_BYTES };
-            chunks(range, rate.clone(), Arc::new(NoopUploadEvents), ActivityTracker::default()).count()
+        let parts = (0..4).map(|_| async {
+            let mut remaining = PART_BYTES;
+            while remaining > 0 {
+                remaining -= pacer.next_chunk(remaining).await as u64;
+            }
         });
         futures::future::join_all(parts).await;
         let seconds = started.elapsed().as_secs_f64();

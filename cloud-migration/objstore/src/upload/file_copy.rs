@@ -1,17 +1,15 @@
 //! Copies one file to a target that is a directory.
 
-use std::pin::pin;
 use std::sync::Arc;
 
 use flotilla_dump::FileHasher;
-use futures::StreamExt;
 
-use super::body::{FileRange, chunks};
+use super::body::{Pacer, read};
+use super::checked_file::check_digest;
 use super::events::UploadEvents;
 use super::file_system::LocalFile;
 use super::{UploadJob, UploadedObject, Uploader};
 use crate::error::ObjstoreError;
-use crate::http::ActivityTracker;
 use crate::target::{Directory, WriteMode};
 
 impl Uploader {
@@ -31,20 +29,20 @@ impl Uploader {
             return Ok(UploadedObject { reused_bytes: job.length, ..copied });
         }
         let local_error = |source| ObjstoreError::Local { path: job.path.clone(), source };
-        let range = FileRange { length: file.size().map_err(local_error)?, offset: 0, file };
-        let mut chunks = pin!(chunks(range, self.rate.clone(), events, ActivityTracker::default()));
+        let length = file.size().map_err(local_error)?;
+        let pacer = Pacer { rate: self.rate.clone(), events };
         let mut partial = directory.create(&job.key).await?;
         let mut hasher = Box::<FileHasher>::default();
-        while let Some(chunk) = chunks.next().await {
-            let chunk = chunk.map_err(local_error)?;
+        let mut offset = 0;
+        while offset < length {
+            let bytes = pacer.next_chunk(length - offset).await;
+            let chunk = read(file.clone(), offset, bytes).await.map_err(local_error)?;
+            offset += bytes as u64;
             hasher.update(&chunk);
             partial =
                 directory.run("write", &job.key, move || partial.write(&chunk).map(|()| partial)).await?;
         }
-        if hasher.digest() != job.blake3 {
-            let detail = "the BLAKE3 digest has changed since the file was written".to_owned();
-            return Err(ObjstoreError::LocalCorrupt { path: job.path.clone(), detail });
-        }
+        check_digest(job, hasher.digest(), job.blake3)?;
         directory.run("write", &job.key, move || partial.publish(WriteMode::Overwrite)).await?;
         Ok(copied)
     }

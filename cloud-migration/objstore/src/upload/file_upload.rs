@@ -4,17 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::{StreamExt, TryStreamExt};
-use http::header::{HeaderName, HeaderValue};
 
-use super::body::{FileRange, body};
+use super::body::{PACER, Pacer};
+use super::checked_file::CheckedFile;
 use super::events::{MultipartUpload, UploadEvents};
-use super::file_system::LocalFile;
-use super::fingerprint::{BackgroundHasher, content_md5, unquote_etag};
 use super::{ResumeState, UploadJob, Uploader};
 use crate::error::ObjstoreError;
-use crate::http::Request;
 use crate::retry::{FailureClass, RequestFailure};
-use crate::target::{S3Op, UrlCache};
+use crate::target::{ListedPart, S3Op, WriteMode};
 
 /// The maximum number of attempts per file when the store loses the multipart upload or some of its parts.
 const UPLOAD_ATTEMPTS_MAX: u32 = 3;
@@ -23,8 +20,7 @@ const UPLOAD_ATTEMPTS_MAX: u32 = 3;
 pub struct FileUpload<'a> {
     pub uploader: &'a Uploader,
     pub job: &'a UploadJob,
-    pub file: Arc<dyn LocalFile>,
-    pub hasher: BackgroundHasher,
+    pub file: CheckedFile<'a>,
     pub part_bytes: u64,
     pub events: Arc<dyn UploadEvents>,
 }
@@ -33,7 +29,7 @@ pub struct FileUpload<'a> {
 enum PartError {
     /// The request to the store failed.
     Store(RequestFailure),
-    /// Hashing the local file failed.
+    /// The local file is unreadable or corrupt.
     Local(ObjstoreError),
 }
 
@@ -70,14 +66,12 @@ impl Drop for InFlightGuard<'_> {
 }
 
 impl FileUpload<'_> {
-    /// Uploads the file with a single PUT and returns the object's ETag. The digest is checked first, because
-    /// the PUT creates the object immediately.
+    /// Uploads the file with a single PUT and returns the object's ETag.
     pub async fn put_single(&self) -> Result<String, ObjstoreError> {
-        self.hasher.fingerprint().await?.check(self.job)?;
-        let op = S3Op::Put;
-        let md5 = self.hasher.part_md5(1).await?;
-        let sent = Box::pin(self.put_with_retries(op, md5, 0, self.job.length)).await;
-        let etag = sent.map_err(|failure| self.to_error(failure, &op))?;
+        let etag = Box::pin(self.put_with_retries(None, 1)).await.map_err(|error| match error {
+            PartError::Store(failure) => self.to_error(failure, &S3Op::Put),
+            PartError::Local(error) => error,
+        })?;
         self.check_object().await?;
         Ok(etag)
     }
@@ -92,7 +86,7 @@ impl FileUpload<'_> {
             let (upload, etags) = self.create_or_resume(resume.as_ref()).await?;
             // Only parts that existed before this call count as reused.
             if upload_attempts == 0 {
-                reused_bytes = etags.keys().map(|number| self.part_range(*number).1).sum();
+                reused_bytes = etags.keys().map(|number| self.file.part_length(*number)).sum();
             }
             let failure = match Box::pin(self.send_missing_and_complete(&upload, etags)).await? {
                 AttemptOutcome::Completed(etag) => return Ok((etag, reused_bytes)),
@@ -129,14 +123,14 @@ impl FileUpload<'_> {
         if let Some(resume) = resume
             && let Some(reusable) = self.reusable_parts(resume).await?
         {
-            reusable
-                .iter()
-                .for_each(|(number, etag)| self.events.part_done(*number, etag, self.part_range(*number).1));
+            reusable.iter().for_each(|(number, etag)| {
+                self.events.part_done(*number, etag, self.file.part_length(*number))
+            });
             return Ok((resume.upload_id.clone(), reusable));
         }
         let target = &self.uploader.target;
         let key = &self.job.key;
-        let parts = self.part_count();
+        let parts = self.file.part_count();
         let upload_id = target.create_upload(key, parts).await?;
         let started = MultipartUpload { upload_id, part_bytes: self.part_bytes, parts };
         if let Err(reason) = self.events.created(&started).await {
@@ -147,44 +141,27 @@ impl FileUpload<'_> {
         Ok((started.upload_id, BTreeMap::new()))
     }
 
-    /// Returns the stored parts that match the local file, or `None` if the upload no longer exists.
+    /// Returns the stored parts that can be reused, or `None` if the upload no longer exists.
     async fn reusable_parts(
         &self,
         resume: &ResumeState,
     ) -> Result<Option<BTreeMap<u32, String>>, ObjstoreError> {
-        let listed = match self.uploader.target.list_parts(&self.job.key, &resume.upload_id).await {
-            Ok(Some(listed)) => listed,
+        let is_intact = |part: &ListedPart| {
+            let recorded = resume.parts.get(&part.part_number);
+            part.size == self.file.part_length(part.part_number)
+                && recorded.is_none_or(|etag| etag.trim_matches('"') == part.etag.trim_matches('"'))
+        };
+        let mut parts = match self.uploader.target.list_parts(&self.job.key, &resume.upload_id).await {
+            Ok(Some(listed)) => {
+                listed.into_values().filter(is_intact).map(|part| (part.part_number, part.etag)).collect()
+            }
             Ok(None) => return Ok(None),
             // Listing is denied or unsupported, so fall back to the recorded parts.
-            Err(ObjstoreError::Denied { .. } | ObjstoreError::Refused { .. }) => {
-                return Ok(Some(self.retain_valid_parts(resume.parts.clone()).await?));
-            }
+            Err(ObjstoreError::Denied { .. } | ObjstoreError::Refused { .. }) => resume.parts.clone(),
             Err(error) => return Err(error),
         };
-        let full_size = listed.into_values().filter(|part| part.size == self.part_range(part.part_number).1);
-        Ok(Some(
-            self.retain_valid_parts(full_size.map(|part| (part.part_number, part.etag)).collect()).await?,
-        ))
-    }
-
-    /// Keeps only the parts whose ETag matches the MD5 of the local data.
-    async fn retain_valid_parts(
-        &self,
-        found: BTreeMap<u32, String>,
-    ) -> Result<BTreeMap<u32, String>, ObjstoreError> {
-        let mut valid = BTreeMap::new();
-        for (number, etag) in found.into_iter().filter(|(number, _)| (1..=self.part_count()).contains(number))
-        {
-            if self.hasher.matches_part_etag(number, &etag).await? {
-                valid.insert(number, etag);
-            }
-        }
-        Ok(valid)
-    }
-
-    /// Returns the number of parts. An empty file has one.
-    fn part_count(&self) -> u32 {
-        u32::try_from(self.job.length.div_ceil(self.part_bytes).max(1)).unwrap_or(u32::MAX)
+        parts.retain(|number, _| (1..=self.file.part_count()).contains(number));
+        Ok(Some(parts))
     }
 
     async fn send_missing_and_complete(
@@ -193,7 +170,7 @@ impl FileUpload<'_> {
         mut etags: BTreeMap<u32, String>,
     ) -> Result<AttemptOutcome, ObjstoreError> {
         let missing: Vec<u32> =
-            (1..=self.part_count()).filter(|number| !etags.contains_key(number)).collect();
+            (1..=self.file.part_count()).filter(|number| !etags.contains_key(number)).collect();
         // The shared `ConcurrencyLimit` decides how many requests run. This bound only keeps enough parts
         // ready to use every permit.
         let concurrency = self.uploader.limits.parallel_parts.max(1);
@@ -210,43 +187,25 @@ impl FileUpload<'_> {
             }
             Err(PartError::Local(error)) => return Err(error),
         }
-        // Parts can be sent before the whole file is hashed, so check its digest before creating the object.
-        self.hasher.fingerprint().await?.check(self.job)?;
         self.complete(upload, &etags).await
     }
 
     async fn send_part(&self, upload: &str, number: u32) -> Result<(u32, String), PartError> {
-        let (offset, length) = self.part_range(number);
-        let md5 = self.hasher.part_md5(number).await.map_err(PartError::Local)?;
-        let sent = Box::pin(self.put_with_retries(S3Op::Part { upload, number }, md5, offset, length)).await;
-        let etag = sent.map_err(PartError::Store)?;
-        self.events.part_done(number, &etag, length);
+        let etag = Box::pin(self.put_with_retries(Some(upload), number)).await?;
+        self.events.part_done(number, &etag, self.file.part_length(number));
         Ok((number, etag))
     }
 
-    /// Returns the offset and length of part `number`, counted from 1.
-    fn part_range(&self, number: u32) -> (u64, u64) {
-        let offset = self.part_bytes.saturating_mul(u64::from(number.saturating_sub(1)));
-        (offset, self.job.length.saturating_sub(offset).min(self.part_bytes))
-    }
-
-    /// Uploads a part or the whole file and returns its ETag. Retries as [`crate::target`] describes, and
-    /// also lowers the concurrency limit when the store is busy.
-    async fn put_with_retries(
-        &self,
-        op: S3Op<'_>,
-        md5: [u8; 16],
-        offset: u64,
-        length: u64,
-    ) -> Result<String, RequestFailure> {
+    /// Uploads a part of `upload`, or else the whole file, and returns its ETag. Retries as [`crate::target`]
+    /// describes, and also lowers the concurrency limit when the store is busy.
+    async fn put_with_retries(&self, upload: Option<&str>, number: u32) -> Result<String, PartError> {
         let retries = self.uploader.target.retries();
         let mut attempts = 0;
-        let mut cache = UrlCache::Use;
+        let mut was_denied = false;
         loop {
-            let range = FileRange { file: self.file.clone(), offset, length };
-            let failure = match self.put_once(op, md5, range, cache).await {
-                Ok(etag) => return Ok(etag),
-                Err(failure) => failure,
+            let failure = match self.put_once(upload, number).await {
+                Err(PartError::Store(failure)) => failure,
+                other => return other,
             };
             attempts += 1;
             let retryable = match failure.class {
@@ -255,14 +214,14 @@ impl FileUpload<'_> {
                     true
                 }
                 FailureClass::ChecksumMismatch => true,
-                FailureClass::Denied => std::mem::replace(&mut cache, UrlCache::Bypass) == UrlCache::Use,
+                FailureClass::Denied => !std::mem::replace(&mut was_denied, true),
                 _ => false,
             };
             if !retryable || attempts > retries.retries_max {
-                return Err(failure);
+                return Err(PartError::Store(failure));
             }
             self.events.retried(failure.class);
-            tracing::debug!(key = self.job.key, offset, error = failure.message, "PUT failed, retrying");
+            tracing::debug!(key = self.job.key, number, error = failure.message, "PUT failed, retrying");
             // An expired URL does not indicate overload, so retry it without a delay.
             if failure.class != FailureClass::Denied {
                 tokio::time::sleep(retries.delay(attempts)).await;
@@ -270,29 +229,21 @@ impl FileUpload<'_> {
         }
     }
 
-    async fn put_once(
-        &self,
-        op: S3Op<'_>,
-        md5: [u8; 16],
-        range: FileRange,
-        cache: UrlCache,
-    ) -> Result<String, RequestFailure> {
-        let _permit = self.uploader.concurrency.acquire().await;
+    async fn put_once(&self, upload: Option<&str>, number: u32) -> Result<String, PartError> {
+        let Uploader { target, concurrency, buffers, buffer_bytes, rate, .. } = self.uploader;
+        let _permit = concurrency.acquire().await;
+        let _buffer = buffers.acquire_many(self.file.part_length(number).min(*buffer_bytes) as u32).await;
         let _in_flight = InFlightGuard::new(self);
-        let header = HeaderValue::from_str(&content_md5(&md5)).expect("Base64 is a valid header value");
-        let body = body(range, self.uploader.rate.clone(), Arc::clone(&self.events));
-        let customize =
-            |request: Request| request.header(HeaderName::from_static("content-md5"), header).body(body);
-        let etag = self.uploader.target.put_once(&self.job.key, op, cache, customize).await?;
-        if unquote_etag(&etag) != hex::encode(md5) {
-            let message = format!("the returned ETag {etag:?} is not the MD5 of the data sent");
-            return Err(RequestFailure {
-                class: FailureClass::ChecksumMismatch,
-                message,
-                no_response: false,
-            });
-        }
-        self.uploader.concurrency.grow();
+        let bytes = self.file.read_part(number).await.map_err(PartError::Local)?;
+        let put = async {
+            match upload {
+                Some(upload) => target.put_part_once(&self.job.key, upload, number, bytes).await,
+                None => target.put_once(&self.job.key, bytes, WriteMode::Overwrite).await,
+            }
+        };
+        let pacer = Pacer { rate: rate.clone(), events: self.events.clone() };
+        let etag = PACER.scope(pacer, put).await.map_err(PartError::Store)?;
+        concurrency.grow();
         Ok(etag)
     }
 
@@ -332,16 +283,16 @@ impl FileUpload<'_> {
         &self,
         otherwise: AttemptOutcome,
     ) -> Result<AttemptOutcome, ObjstoreError> {
-        let etag = self.uploader.existing_etag(self.job, &self.hasher).await?;
+        let etag = self.uploader.existing_etag(self.job).await?;
         Ok(etag.map_or(otherwise, AttemptOutcome::Completed))
     }
 
-    /// Checks that the object exists with the expected size and ETag.
+    /// Checks that the object exists with the expected size.
     async fn check_object(&self) -> Result<(), ObjstoreError> {
-        if self.uploader.existing_etag(self.job, &self.hasher).await?.is_some() {
+        if self.uploader.target.head(&self.job.key).await?.is_some_and(|it| it.length == self.job.length) {
             return Ok(());
         }
-        let detail = "the uploaded object is missing or has the wrong size or ETag".to_owned();
+        let detail = "the uploaded object is missing or has the wrong size".to_owned();
         Err(ObjstoreError::Mismatch { key: self.job.key.clone(), detail })
     }
 }

@@ -1,43 +1,41 @@
 //! Resumable, checksummed uploads of local files to a target.
 //!
-//! An [`Uploader`] uploads a file as follows, while a background thread hashes it:
+//! An [`Uploader`] uploads a file as follows:
 //!
 //! ```text
-//!   HEAD: does the object exist with the expected size and ETag? -- yes --> done
+//!   does the object exist with the expected size and BLAKE3 digest? -- yes --> done
 //!        | no
+//!   check the local file's digest
 //!        +--------------------------------+
 //!        | small file                     | large file, or resuming
 //!        v                                v
-//!   check the file's BLAKE3 digest   create the upload and record its id, or list the parts to resume
-//!   PUT the whole file               PUT the missing parts in parallel, each as soon as it is hashed
-//!        |                           check the file's BLAKE3 digest
-//!        |                           complete the upload
+//!   PUT the whole file               create the upload and record its id, or find the parts to resume
+//!        |                           PUT the missing parts in parallel, and complete the upload
 //!        +--------------------------------+
 //!        v
-//!   HEAD: check the object's size and ETag --> done
+//!   HEAD: check the object's size --> done
 //! ```
 //!
-//! All files of one uploader share a rate limit and an adaptive concurrency limit.
+//! All files of one uploader share a rate limit, a memory limit and an adaptive concurrency limit.
 //!
 //! # Invariants
 //!
-//! * Each PUT carries a `Content-MD5` header, and the returned ETag is checked against the same MD5.
-//! * A corrupt local file never becomes an object. Parts may be sent before the whole file is hashed, but the
-//!   upload is completed only if the file's digest matches [`UploadJob::blake3`].
+//! * No byte is sent that differs from the file with the digest [`UploadJob::blake3`].
 //! * The upload id is recorded ([`UploadEvents::created`]) before the first part is sent, so that after a
 //!   crash any node can resume or abort the upload.
-//! * On resume, the store's list of parts is authoritative. The recorded parts are used only if listing is
-//!   denied or unsupported. Either way, a part is reused only if its ETag matches the local data.
-//! * Parts are streamed from disk and are never held in memory whole.
+//! * On resume, the store's list of parts is authoritative. The recorded parts take its place if listing is
+//!   denied or unsupported, as on GCS and Azure.
+//! * The requests in flight hold at most `parallel_parts` times `part_bytes` in memory. A request that is
+//!   larger than that is sent alone.
 //! * Cancelling the upload or dropping its future closes its connections immediately.
 
 mod body;
+mod checked_file;
 mod concurrency;
 mod events;
 mod file_copy;
 mod file_system;
 mod file_upload;
-mod fingerprint;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -46,24 +44,29 @@ use std::sync::Arc;
 use flotilla_dump::Digest;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::ObjstoreError;
 use crate::target::Target;
 use flotilla_env::RateLimiter;
 
+pub(crate) use body::{CHUNK_BYTES, PACER, Pacer};
+use checked_file::CheckedFile;
 use concurrency::ConcurrencyLimit;
 pub use events::{MultipartUpload, NoopUploadEvents, UploadEvents};
 pub(crate) use file_system::run_blocking;
+pub(crate) use file_system::run_blocking;
 pub use file_system::{LocalFile, LocalFiles, SystemFiles};
-use fingerprint::BackgroundHasher;
 
 /// S3's limit on the number of parts in one upload.
 pub const PARTS_MAX: u64 = 10_000;
 /// S3's minimum size for every part except the last.
 pub const PART_BYTES_MIN: u64 = 5 << 20;
-/// S3's maximum part size.
-pub const PART_BYTES_MAX: u64 = 5 << 30;
+/// The maximum part size, which is far below S3's because a part is held in memory.
+pub const PART_BYTES_MAX: u64 = 128 << 20;
+/// The limit on the requests in flight, whatever the part size and the concurrency are.
+const BUFFER_BYTES_MAX: u64 = 512 << 20;
 
 /// The part size, concurrency and rate limits of an [`Uploader`].
 #[derive(Clone, Debug)]
@@ -101,6 +104,9 @@ pub struct Uploader {
     concurrency: ConcurrencyLimit,
     /// The number of requests that hold a permit from `concurrency`.
     in_flight: Arc<Mutex<usize>>,
+    /// One permit for each of the `buffer_bytes` that requests may hold in memory.
+    buffers: Arc<Semaphore>,
+    buffer_bytes: u64,
     rate: RateLimiter,
     files: Arc<dyn LocalFiles>,
 }
@@ -129,11 +135,11 @@ pub struct UploadJob {
 /// The recorded state of an interrupted multipart upload.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ResumeState {
-    /// The S3 upload id.
+    /// The upload id.
     pub upload_id: String,
     /// The part size with which the upload was started.
     pub part_bytes: u64,
-    /// The recorded ETags by part number. Used only if listing parts is denied or unsupported.
+    /// The recorded ETags by part number. On Azure they are block ids.
     pub parts: BTreeMap<u32, String>,
 }
 
@@ -153,7 +159,19 @@ impl Uploader {
     pub fn new(target: Target, limits: UploadLimits) -> Self {
         let concurrency = ConcurrencyLimit::new(limits.parallel_parts);
         let rate = RateLimiter::new(limits.bytes_per_second);
-        Self { target, limits, concurrency, in_flight: Arc::default(), rate, files: Arc::new(SystemFiles) }
+        let buffer_bytes =
+            limits.part_bytes.saturating_mul(limits.parallel_parts as u64).clamp(1, BUFFER_BYTES_MAX);
+        let buffers = Arc::new(Semaphore::new(buffer_bytes as usize));
+        Self {
+            target,
+            limits,
+            concurrency,
+            buffers,
+            buffer_bytes,
+            in_flight: Arc::default(),
+            rate,
+            files: Arc::new(SystemFiles),
+        }
     }
 
     /// Makes the uploader read from `files` instead of the operating system's file system.
@@ -210,11 +228,11 @@ impl Uploader {
         if let Some(directory) = self.target.directory() {
             return Box::pin(self.copy(directory, job, file, events)).await;
         }
-        let hasher = BackgroundHasher::start(file.clone(), job, part_bytes)?;
-        if let Some(etag) = self.existing_etag(job, &hasher).await? {
+        if let Some(etag) = self.existing_etag(job).await? {
             return Ok(UploadedObject { etag, length: job.length, reused_bytes: job.length });
         }
-        let upload = file_upload::FileUpload { uploader: self, job, file, hasher, part_bytes, events };
+        let file = CheckedFile::open(file, job, part_bytes).await?;
+        let upload = file_upload::FileUpload { uploader: self, job, file, part_bytes, events };
         let (etag, reused_bytes) = if self.is_multipart(job) {
             Box::pin(upload.put_multipart()).await?
         } else {
@@ -239,17 +257,11 @@ impl Uploader {
         }
     }
 
-    /// Returns the object's ETag if the object exists and matches the local file's size and digests.
-    async fn existing_etag(
-        &self,
-        job: &UploadJob,
-        hasher: &BackgroundHasher,
-    ) -> Result<Option<String>, ObjstoreError> {
+    /// Returns the object's ETag if the object exists and has the job's size and digest.
+    async fn existing_etag(&self, job: &UploadJob) -> Result<Option<String>, ObjstoreError> {
         let stat = self.target.head(&job.key).await?;
         let Some(stat) = stat.filter(|stat| stat.length == job.length) else { return Ok(None) };
-        let fingerprint = hasher.fingerprint().await?;
-        fingerprint.check(job)?;
-        Ok(fingerprint.matches_object_etag(&stat.etag).then_some(stat.etag))
+        Ok((self.target.digest(&job.key).await? == job.blake3).then_some(stat.etag))
     }
 }
 
@@ -269,9 +281,10 @@ mod tests {
         assert_eq!(part_bytes(2_000 * mib, 16 * mib, PART_BYTES_MIN), 16 * mib);
         assert_eq!(part_bytes(2_000 * mib, 1, PART_BYTES_MIN), 5 * mib);
         assert_eq!(part_bytes(1 << 40, 16 * mib, PART_BYTES_MIN), (1_u64 << 40).div_ceil(10_000));
-        for length in [1, 160_000 * mib - 1, 160_000 * mib, 160_000 * mib + 1, 5 << 40] {
+        for length in [1, 160_000 * mib - 1, 160_000 * mib, 160_000 * mib + 1, 1 << 40] {
             let part = part_bytes(length, 16 * mib, PART_BYTES_MIN);
             assert!(length.div_ceil(part) <= PARTS_MAX && part <= PART_BYTES_MAX, "{length}: {part}");
         }
+        assert_eq!(part_bytes(5 << 40, 16 * mib, PART_BYTES_MIN), (5_u64 << 40).div_ceil(PARTS_MAX));
     }
 }

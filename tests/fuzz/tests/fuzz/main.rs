@@ -1,7 +1,7 @@
 //! Runs the fuzz targets without a fuzzer, on each corpus file and on deterministic mutations of it.
 //! `make fuzz` searches for new inputs. Add any that finds a bug to `tests/fuzz/corpus`.
 //!
-//! The targets that are private to `raft-store` and `objstore` are replayed by the tests of those crates.
+//! The targets that are private to `raft-store` are replayed by the tests of that crate.
 
 use std::panic::catch_unwind;
 use std::path::{Path, PathBuf};

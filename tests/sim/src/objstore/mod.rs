@@ -5,7 +5,7 @@
 //!                    <-- latency, loss, errors and wrong ETags, according to StoreFaults --
 //! ```
 //!
-//! The client is the production code, from request signing to ETag verification. Each request takes effect
+//! The client is the production code, including the `object_store` crate. Each request takes effect
 //! atomically. The request may be lost, the response may be lost after the store has acted, and the store may
 //! return an error.
 //!
