@@ -67,9 +67,12 @@ impl ShardKv {
             let code = if refusal == ResetRefusal::Untrusted { Code::NotReady } else { Code::Invalid };
             return self.with_gid(Reply::refused(code, refusal.to_string()));
         }
-        let mut state = self.state(shard).clone();
-        let time_ms = state.unix_time_ms();
-        if clock_jump_ms(time_ms.max(state.floor_ms), now_ms).is_some() {
+        let time_ms = self.state(shard).unix_time_ms();
+        if clock_jump_ms(time_ms.max(self.state(shard).floor_ms), now_ms).is_some() {
+            let mut batch = self.shard_batch(rows, shard);
+            // The Unix expiry time of every key changes, without an event.
+            batch.stop_archiving();
+            let mut state = batch.state;
             state.clock.offset_ms += time_ms.saturating_sub(now_ms);
             state.lower_floor(now_ms);
             self.store_shard(rows, shard, state);

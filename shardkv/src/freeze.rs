@@ -49,6 +49,7 @@ fn is_allowed_while_frozen(kind: &Kind) -> bool {
         Kind::Freeze(_) | Kind::Thaw(_) | Kind::RenewFreeze(_) | Kind::ExpireFreeze(_) => true,
         Kind::Write(_) | Kind::Tick(_) | Kind::Recovery(_) => true,
         Kind::Finish(_) | Kind::Inquire(_) | Kind::RenewFeeds(_) => true,
+        Kind::Archive(archive) => !archive.stop,
         Kind::Reconfigure(_)
         | Kind::InsertShards(_)
         | Kind::Seal(_)

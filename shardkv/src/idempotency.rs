@@ -200,7 +200,12 @@ impl ShardWriteBatch<'_, '_> {
         let record = SessionRow { account, ..SessionRow::from_reply(0, expires_at_ms, reply) };
         let extra_bytes = record.extra_bytes();
         self.rows.charge(extra_bytes);
-        self.set_idempotency_record(id, Some(&SessionRow { fingerprint: Some(fingerprint), ..record }))?;
+        let mut record = SessionRow { fingerprint: Some(fingerprint), ..record };
+        self.set_idempotency_record(id, Some(&record))?;
+        if self.is_archived() {
+            record.issued_at_ms = expires_at_ms.saturating_sub(self.state.clock.offset_ms);
+            self.archive_row(RowKind::Session, Bytes::copy_from_slice(&id), record.encode().into());
+        }
         self.log_change(
             RowKind::Session,
             &Bytes::copy_from_slice(&id),

@@ -36,9 +36,9 @@ pub(crate) fn shard_violation(old: &ShardState, new: &ShardState, group: &GroupR
         (new.time_ms >= old.time_ms || is_clock_reset, "the replicated time decreased"),
         (new.floor_ms >= old.floor_ms || is_clock_reset, "the session floor decreased"),
         (
-            new.feed
-                .as_ref()
-                .is_none_or(|feed| [feed.deleted, feed.compacted, feed.mark, new.counter].is_sorted()),
+            new.feed.as_ref().is_none_or(|feed| {
+                [feed.deleted, feed.retained(), feed.compacted, feed.mark, new.counter].is_sorted()
+            }),
             "the positions of the change feed are out of order",
         ),
         (accepts_rows || is_unchanged, "an absent or sealed shard was written to"),

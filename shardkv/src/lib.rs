@@ -169,7 +169,7 @@
 //! - `write`, `validate`, `session`, `idempotency`, `write_stager`, `write_batch`: the write path.
 //! - `txn`: transactions, their locks and their two-phase commit.
 //! - `read` and `scan`: gets, and the merge of shards into a page.
-//! - `feed`: change feeds, which watchers read.
+//! - `feed`: change feeds, which watchers and continuous backups read.
 //! - `reconfigure`, `moves`, `changelog`, `transfer` (source), `install` (target), `gc`: shard moves.
 //! - `freeze`, [`export`], `restore`: cloud migration, that is, backup and restore.
 //! - `recovery`: the group's part in a recovery from a lost quorum, the one exception to the rules of moves.
@@ -215,6 +215,7 @@ mod write_batch;
 mod write_stager;
 
 pub use actions::{Action, Outcome};
+pub use feed::ChangedRows;
 pub use flotilla_messages::kv as api;
 pub use options::{KvLimits, Options};
 pub use state_machine::ShardKv;

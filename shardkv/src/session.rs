@@ -198,6 +198,9 @@ impl ShardWriteBatch<'_, '_> {
         self.set_session(lane, before, Some(row));
         let extra_bytes = row.extra_bytes();
         self.rows.charge(extra_bytes);
+        if self.is_archived() {
+            self.archive_row(RowKind::Session, lane.key(), row.encode().into());
+        }
         // Checking here avoids allocating the key when there is no change log.
         match self.is_moving_out() {
             true => self.log_change(RowKind::Session, &lane.key(), SessionRow::TYPICAL_BYTES + extra_bytes),

@@ -103,7 +103,7 @@ impl ShardKv {
     ) -> ShardWriteBatch<'w, 't> {
         let state = self.state(shard).clone();
         let limits = self.options.limits;
-        ShardWriteBatch { rows, shard, state, has_timestamp: false, limits }
+        ShardWriteBatch { rows, shard, state, has_timestamp: false, limits, unrecorded_rows: Vec::new() }
     }
 
     /// Replaces a shard's state, in memory and in its row.
@@ -242,6 +242,7 @@ impl StateMachine for ShardKv {
             Some(Kind::HoldExpiry(hold)) => self.hold_expiry(hold),
             Some(Kind::Expire(tick)) => self.expire(rows, tick)?,
             Some(Kind::RenewFeeds(renewal)) => self.renew_feeds(rows, renewal),
+            Some(Kind::Archive(command)) => self.archive(rows, &command),
             Some(Kind::ResetClock(reset)) => self.reset_clock(rows, reset),
             Some(Kind::SettledReported(reported)) => self.record_report(rows, reported),
             Some(Kind::TrackPrefixes(track)) => self.track_prefixes(rows, track),

@@ -59,7 +59,7 @@ impl ShardKv {
             intents,
             oldest_intent,
             decisions,
-            feed_events: state.feed.as_ref().map(|feed| state.counter - feed.compacted),
+            feed_events: state.has_watchers().then(|| state.counter - state.compacted()),
             moving: move_status(state).or_else(|| self.deletion_status(shard, state)),
         }
     }

@@ -132,7 +132,7 @@ fn is_round_over(cursor: &TransferCursor) -> bool {
 
 /// Returns the number of events that remain to be copied after `cursor`.
 fn event_backlog(state: &ShardState, cursor: &TransferCursor) -> u64 {
-    state.counter.saturating_sub(cursor.event.max(state.compacted()))
+    state.counter.saturating_sub(cursor.event.max(state.retained()))
 }
 
 fn can_use_point_reads(moving: &BePulling, cursor: &TransferCursor) -> bool {
@@ -184,7 +184,7 @@ impl<'r> ChunkBuilder<'r> {
             };
         }
         // No later state of the shard needs the events that this replica has discarded or never had.
-        next.event = next.event.max(self.state.compacted());
+        next.event = next.event.max(self.state.retained());
         self.begin_round(&mut next);
         // The events of the next round come last, or busy writers could keep this round from ever ending.
         self.add_events(next.round_until_event, &mut next)?;
@@ -297,7 +297,7 @@ impl<'r> ChunkBuilder<'r> {
             let version = event.version;
             let bytes = event.size();
             if !self.has_space(bytes) {
-                let average = self.state.feed_bytes() / (self.state.counter - self.state.compacted());
+                let average = self.state.feed_bytes() / (self.state.counter - self.state.retained());
                 return Ok(average.saturating_mul(self.state.counter - version).saturating_add(bytes as u64));
             }
             if version <= next.round_until_event {

@@ -168,18 +168,19 @@ impl ShardWriteBatch<'_, '_> {
                         .commit(self)
                         .map(|()| (Reply::refused(Code::WrongGroup, "injected bug"), false));
                 }
-                // The `HashOrder` mutant swaps the next two steps at random, to make replicas diverge.
-                // Without it, `record_first` is false.
-                let record_first = mutants::hash_order();
-                if record_first {
-                    self.record_session(write, fingerprint, before.clone(), &reply)?;
-                }
-                staged.commit(self)?;
-                if !record_first {
-                    self.record_session(write, fingerprint, before, &reply)?;
-                }
-                if let Some(id) = new_record {
-                    self.record_idempotency_key(id, write.account, fingerprint, &reply)?;
+                let record = |batch: &mut Self| {
+                    batch.record_session(write, fingerprint, before, &reply)?;
+                    let Some(id) = new_record else { return Ok(()) };
+                    batch.record_idempotency_key(id, write.account, fingerprint, &reply)
+                };
+                // In an archived shard, the commit's events carry the recorded rows. The `HashOrder` mutant
+                // swaps the two steps at random, to make replicas diverge.
+                if self.is_archived() || mutants::hash_order() {
+                    record(self)?;
+                    staged.commit(self)?;
+                } else {
+                    staged.commit(self)?;
+                    record(self)?;
                 }
                 self.evict_sessions()?;
                 Ok((reply, is_new))

@@ -44,7 +44,8 @@ impl ShardWriteBatch<'_, '_> {
         // The bounds change nothing for a correct source. They ensure that no retained event is missing.
         let compacted = feed.compacted.clamp(deleted, counter);
         let mark = feed.mark.clamp(compacted, counter);
-        self.state.feed = Some(Box::new(FeedState { deleted, compacted, mark, ..feed }));
+        let archive = feed.archive.filter(|archive| (deleted..=counter).contains(&archive.archived));
+        self.state.feed = Some(Box::new(FeedState { deleted, compacted, mark, archive, ..feed }));
     }
 
     // Deletes the copied events unless the last of them has version `end`. Returns the position after which

@@ -27,8 +27,10 @@
 //! between without a version. Expired keys are removed without one when there is no feed. The end of a feed
 //! therefore takes a version itself, unless the shard has no keys.
 //!
-//! `read` serves watchers, and `install` takes over a feed at the target of a move.
+//! `read` serves watchers, and `install` takes over a feed at the target of a move. `archive` keeps a feed
+//! and its events for a continuous backup. Without watchers, such a feed has limits of 0.
 
+mod archive;
 mod install;
 mod read;
 
@@ -36,6 +38,7 @@ use std::ops::Range;
 
 use flotilla_types::{IndexedWriteBatch, ShardId, Wire};
 
+pub use self::archive::ChangedRows;
 pub(crate) use self::install::check_moved_events;
 pub(crate) use self::read::read_events;
 use crate::api::feed::{Event, FeedState, RenewFeeds};
@@ -58,9 +61,9 @@ impl ShardKv {
         self.shards.get(shard)?.feed.as_deref()
     }
 
-    /// Returns the shard's write counter if the group serves the shard and it has a feed.
+    /// Returns the shard's write counter if the group serves the shard and it has a feed for watchers.
     pub fn feed_head(&self, shard: ShardId) -> Option<u64> {
-        self.feed(shard)?;
+        self.shards.get(shard).filter(|state| state.has_watchers())?;
         self.refuse_unless_serving(shard).is_none().then(|| self.state(shard).counter)
     }
 
@@ -96,14 +99,11 @@ impl ShardKv {
                 continue;
             }
             let mut state = self.state(shard).clone();
-            let counter = state.counter;
             let time_ms = state.time_at(now_ms);
-            let feed = state.feed.get_or_insert_with(|| {
-                let deleted = counter;
-                let compacted = counter;
-                let mark = counter;
-                Box::new(FeedState { deleted, compacted, mark, mark_ms: time_ms, ..FeedState::default() })
-            });
+            let feed = state.start_feed();
+            if feed.keep_ms == 0 {
+                feed.mark_ms = time_ms;
+            }
             feed.keep_ms = keep_ms;
             feed.keep_bytes = keep_bytes;
             // Without a timestamp the shard's time may be hours old, and the lease would end too early.
@@ -133,14 +133,32 @@ impl ShardState {
         self.time_ms.max(self.to_replicated_ms(now_ms))
     }
 
+    // Returns the feed, which starts at the present version if there was none.
+    fn start_feed(&mut self) -> &mut FeedState {
+        let counter = self.counter;
+        let empty = FeedState { deleted: counter, compacted: counter, mark: counter, ..FeedState::default() };
+        self.feed.get_or_insert_with(|| Box::new(empty))
+    }
+
+    /// Returns whether the shard has a feed that watchers have asked for.
+    pub(crate) fn has_watchers(&self) -> bool {
+        self.feed.as_ref().is_some_and(|feed| feed.keep_ms != 0)
+    }
+
+    /// Returns the version up to which neither a watcher nor a backup can ask for events. It never decreases.
+    pub(crate) fn retained(&self) -> u64 {
+        self.feed.as_deref().map_or(self.counter, FeedState::retained)
+    }
+
     /// Returns the version up to which no watcher can ask for events.
     pub(crate) fn compacted(&self) -> u64 {
         self.feed.as_ref().map_or(self.counter, |feed| feed.compacted)
     }
 
-    /// Returns the total [size](Event::size) of the events that watchers can read.
+    /// Returns the total [size](Event::size) of the events that watchers or a backup can read.
     pub(crate) fn feed_bytes(&self) -> u64 {
-        self.feed.as_ref().map_or(0, |feed| feed.older_bytes.saturating_add(feed.newer_bytes))
+        let watched = self.feed.as_ref().map_or(0, |feed| feed.older_bytes.saturating_add(feed.newer_bytes));
+        watched.max(self.archive().map_or(0, |archive| archive.bytes))
     }
 }
 
@@ -153,39 +171,63 @@ impl ShardWriteBatch<'_, '_> {
     /// Writes a row for each version after `previous` up to the counter, if the shard has a feed. A version
     /// that is not among `events` is recorded as skipped.
     pub(crate) fn record_events(&mut self, previous: u64, mut events: Vec<Event>) {
+        events.sort_unstable_by_key(|event| event.version);
+        self.attach_rows(&mut events);
         let prefix = self.prefix();
         let counter = self.state.counter;
         let time_ms = self.state.time_ms;
         let Some(feed) = self.state.feed.as_deref_mut().filter(|_| counter > previous) else { return };
         if feed.newer_bytes >= feed.keep_bytes || time_ms.saturating_sub(feed.mark_ms) >= feed.keep_ms {
-            delete_events(self.rows, prefix, feed.deleted..feed.compacted);
-            feed.deleted = feed.compacted;
+            delete_events(self.rows, prefix, feed.deleted..feed.retained());
+            feed.deleted = feed.retained();
             feed.compacted = feed.mark;
             feed.mark = previous;
             feed.older_bytes = feed.newer_bytes;
             feed.newer_bytes = 0;
             feed.mark_ms = time_ms;
         }
-        events.sort_unstable_by_key(|event| event.version);
         let mut events = events.into_iter().peekable();
         for version in previous + 1..=counter {
             let event = events.next_if(|event| event.version == version);
             let event = event.unwrap_or_else(|| Event { version, ..Event::default() });
-            feed.newer_bytes = feed.newer_bytes.saturating_add(event.size() as u64);
+            let bytes = event.size() as u64;
+            feed.newer_bytes = feed.newer_bytes.saturating_add(bytes);
+            if let Some(archive) = &mut feed.archive {
+                archive.bytes = archive.bytes.saturating_add(bytes);
+            }
             put_event(self.rows, prefix, &event);
         }
-        let deletes = (feed.compacted - feed.deleted).min((counter - previous) * DELETES_PER_EVENT);
+        let deletes = (feed.retained() - feed.deleted).min((counter - previous) * DELETES_PER_EVENT);
         delete_each_event(self.rows, prefix, feed.deleted..feed.deleted + deletes);
         feed.deleted += deletes;
+        if feed.archive.is_some_and(|archive| archive.bytes > archive.bytes_max) {
+            self.stop_archiving();
+        }
     }
 
-    /// Ends the feed if its lease is over.
-    pub(crate) fn end_lapsed_feed(&mut self) {
+    // Deletes all events that are no longer needed.
+    fn trim_feed(&mut self) {
+        let prefix = self.prefix();
+        let counter = self.state.counter;
         let Some(feed) = self.state.feed.as_deref_mut() else { return };
+        if feed.keep_ms == 0 {
+            let FeedState { deleted, archive, .. } = *feed;
+            *feed = FeedState { deleted, compacted: counter, mark: counter, archive, ..FeedState::default() };
+        }
+        delete_events(self.rows, prefix, feed.deleted..feed.retained());
+        feed.deleted = feed.retained();
+    }
+
+    /// Ends the feed if its lease is over. The feed of an archived shard ends only for watchers.
+    pub(crate) fn end_lapsed_feed(&mut self) {
+        let Some(feed) = self.state.feed.as_deref_mut().filter(|feed| feed.keep_ms != 0) else { return };
         if feed.until_ms == 0 {
             if self.has_timestamp {
                 feed.until_ms = lease_end_ms(feed, self.state.time_ms);
             }
+        } else if feed.until_ms <= self.state.time_ms && feed.archive.is_some() {
+            feed.keep_ms = 0;
+            self.trim_feed();
         } else if feed.until_ms <= self.state.time_ms {
             self.discard_feed();
             self.state.counter = self.state.counter.saturating_add(u64::from(self.state.has_rows()));

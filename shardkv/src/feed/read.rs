@@ -97,7 +97,7 @@ impl ShardKv {
         let counter = state.counter;
         let compacted = state.compacted();
         let refusal = match after {
-            None if state.feed.is_none() => Reply::refused(
+            None if !state.has_watchers() => Reply::refused(
                 Code::NotReady,
                 format!("the change feed of shard {shard} has not started; retry"),
             ),
@@ -108,7 +108,7 @@ impl ShardKv {
                 );
                 Reply::refused(Code::Invalid, message)
             }
-            Some(after) if after < compacted || state.feed.is_none() => {
+            Some(after) if after < compacted || !state.has_watchers() => {
                 let message = format!(
                     "shard {shard} retains events only after version {compacted}, and the watcher is at \
                      {after}; list the keys again, or raise watch-keep-seconds and watch-keep-bytes"
@@ -135,6 +135,7 @@ fn examine(
         budget.bytes = budget.bytes.saturating_sub(event.size());
         let is_in_range = event.key >= query.start && (query.end.is_empty() || event.key < query.end);
         if is_in_range && event.kind() != EventKind::Skipped {
+            event.rows = Vec::new();
             if query.keys_only {
                 // The key is copied, because it shares its memory with the value.
                 event.key = Bytes::copy_from_slice(&event.key);

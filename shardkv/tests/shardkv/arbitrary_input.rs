@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use flotilla_shardkv::api::command::{Kind, MoveId, Seal, SettledReported, Tick, Write};
-use flotilla_shardkv::api::feed::{ChangesQuery, Event, FeedPosition, FeedState, RenewFeeds};
+use flotilla_shardkv::api::feed::{Archive, ChangesQuery, Event, FeedPosition, FeedState, RenewFeeds};
 use flotilla_shardkv::api::freeze::{ExpireFreeze, Freeze, RenewFreeze, Thaw};
 use flotilla_shardkv::api::op::{self, Op};
 use flotilla_shardkv::api::restore::{AbandonRestore, OpenRestore, PublishRestore, RestoreRows};
@@ -256,6 +256,9 @@ fn kind() -> BoxedStrategy<Kind> {
             |(shards, now_ms, keep_ms, keep_bytes)| {
                 Kind::RenewFeeds(RenewFeeds { shards, now_ms, keep_ms, keep_bytes })
             }
+        ),
+        3 => (number(), prop::collection::vec(number(), 0..4), prop::bool::weighted(0.2)).prop_map(
+            |(backlog_bytes_max, counters, stop)| Kind::Archive(Archive { backlog_bytes_max, counters, stop })
         ),
         5 => chunk().prop_map(Kind::InsertShards),
         2 => (small_number(), number(), cursor(), number())

@@ -28,8 +28,8 @@ use proptest::prelude::*;
 use crate::clock_reset::Shard;
 use crate::restore::{RESTORE_ID, new_cluster, restore};
 
-const KEEP_MS: u64 = 1000;
-const UNLIMITED: u64 = 1 << 30;
+pub const KEEP_MS: u64 = 1000;
+pub const UNLIMITED: u64 = 1 << 30;
 
 fn renewal(shards: Vec<u32>, now_ms: u64, keep_bytes: u64) -> RenewFeeds {
     RenewFeeds { shards, now_ms, keep_ms: KEEP_MS, keep_bytes }
@@ -47,7 +47,7 @@ fn read(replica: &Replica, query: ChangesQuery) -> Vec<ShardChanges> {
 }
 
 /// Reads a shard's events after `after`, in pages of `bytes_max`.
-fn read_all(replica: &Replica, shard: u32, mut after: u64, bytes_max: usize) -> Result<Vec<Event>, Code> {
+pub fn read_all(replica: &Replica, shard: u32, mut after: u64, bytes_max: usize) -> Result<Vec<Event>, Code> {
     let mut events = Vec::new();
     loop {
         let changes = read(replica, query(shard, Some(after), bytes_max)).remove(0);
@@ -84,28 +84,28 @@ impl Shard {
         shard
     }
 
-    fn renew(&mut self, keep_bytes: u64) {
+    pub fn renew(&mut self, keep_bytes: u64) {
         let command = Kind::RenewFeeds(renewal(vec![0], self.cluster.timestamp(), keep_bytes));
         assert_eq!(self.serving().commit(command).code(), Code::Ok);
     }
 
-    fn run(&mut self, op: OpKind) -> Reply {
+    pub fn run(&mut self, op: OpKind) -> Reply {
         let id = self.cluster.fresh_id();
         self.write(id, op)
     }
 
     /// Lets `ms` pass and commits an `Expire`.
-    fn expire_after(&mut self, ms: u64) {
+    pub fn expire_after(&mut self, ms: u64) {
         self.cluster.now_ms += ms;
         let tick = Tick { shard: 0, now_ms: self.cluster.now_ms };
         self.serving().commit(Kind::Expire(tick));
     }
 
-    fn events(&mut self, after: u64) -> Result<String, Code> {
+    pub fn events(&mut self, after: u64) -> Result<String, Code> {
         read_all(&self.serving().leader, 0, after, usize::MAX).map(|events| show(&events))
     }
 
-    fn feed(&mut self) -> Option<FeedState> {
+    pub fn feed(&mut self) -> Option<FeedState> {
         self.serving().leader.kv.feed(ShardId(0)).copied()
     }
 
@@ -142,7 +142,7 @@ fn apply_together(replica: &mut Replica, commands: Vec<Kind>) -> Vec<WriteOp> {
     ops
 }
 
-fn event_rows(replica: &Replica) -> usize {
+pub fn event_rows(replica: &Replica) -> usize {
     let rows = invariants::rows(replica, &RowKey::SHARD_ROWS, b"");
     rows.iter().filter(|(key, _)| matches!(RowKey::decode(key), Some(RowKey::Event { .. }))).count()
 }

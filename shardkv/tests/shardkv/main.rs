@@ -1,6 +1,7 @@
 //! Integration tests of the shard group's state machine. They run in memory, on `flotilla-shardkv-testkit`.
 
 mod arbitrary_input;
+mod archive;
 mod bounded_work;
 mod clock_reset;
 mod convergence;

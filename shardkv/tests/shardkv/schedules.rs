@@ -52,7 +52,7 @@ fn single_op() -> impl Strategy<Value = OpKind> {
     ]
 }
 
-fn op() -> impl Strategy<Value = OpKind> {
+pub fn op() -> impl Strategy<Value = OpKind> {
     prop_oneof![
         5 => single_op(),
         1 => prop::collection::vec(single_op(), 1..4).prop_map(same_shard_txn),

@@ -15,7 +15,7 @@ pub struct Command {
     #[prost(
         oneof = "Kind",
         tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 20, 21, 22, 23, 24, 25, \
-                26, 30"
+                26, 27, 30"
     )]
     pub kind: Option<Kind>,
 }
@@ -92,6 +92,9 @@ pub enum Kind {
     /// Starts the change feeds of shards, or extends their lifetime.
     #[prost(message, tag = "24")]
     RenewFeeds(RenewFeeds),
+    /// Starts, advances or ends the archiving of changes for a continuous backup.
+    #[prost(message, tag = "27")]
+    Archive(super::Archive),
     /// Keeps keys from expiring, or ends that.
     #[prost(message, tag = "25")]
     HoldExpiry(super::HoldExpiry),

@@ -5,13 +5,18 @@
 
 use bytes::Bytes;
 
-pub use super::generated::{Event, EventKind, FeedPosition, ShardChanges};
+pub use super::generated::{Archive, Event, EventKind, FeedPosition, ShardChanges};
 
 impl Event {
-    /// Returns the size that counts against retention and page limits: the key, the value, and 48 bytes for
-    /// the other fields and the row's key.
+    /// Returns the size that counts against retention and page limits: the key, the value, the rows, and 48
+    /// bytes for the other fields and the row's key.
     pub fn size(&self) -> usize {
-        self.key.len() + self.value.len() + 48
+        self.key.len() + self.value.len() + self.row_bytes() + 48
+    }
+
+    /// Returns the total size of [`Self::rows`].
+    pub fn row_bytes(&self) -> usize {
+        self.rows.iter().map(Bytes::len).sum()
     }
 }
 
@@ -19,7 +24,7 @@ impl Event {
 /// `compacted` up to `mark`, and the later ones.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct FeedState {
-    /// The version up to which the rows of discarded events have been deleted. At most `compacted`.
+    /// The version up to which the rows of discarded events have been deleted. At most [`Self::retained`].
     #[prost(uint64, tag = "1")]
     pub deleted: u64,
     /// The oldest valid position. Every later version of the shard has an event.
@@ -40,12 +45,36 @@ pub struct FeedState {
     /// The replicated time from which an `Expire` ends the feed, or 0 until one is known.
     #[prost(uint64, tag = "7")]
     pub until_ms: u64,
-    /// The age at which the newer segment replaces the older one, in milliseconds.
+    /// The age at which the newer segment replaces the older one, in milliseconds. 0 without watchers.
     #[prost(uint64, tag = "8")]
     pub keep_ms: u64,
     /// The size at which it does.
     #[prost(uint64, tag = "9")]
     pub keep_bytes: u64,
+    /// Set while the feed also serves a continuous backup.
+    #[prost(message, optional, tag = "10")]
+    pub archive: Option<ArchiveState>,
+}
+
+impl FeedState {
+    /// Returns the version after which watchers or a continuous backup may still need the events.
+    pub fn retained(&self) -> u64 {
+        self.archive.map_or(self.compacted, |archive| archive.archived.min(self.compacted))
+    }
+}
+
+/// The backlog of a shard: the events that a continuous backup has yet to store.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
+pub struct ArchiveState {
+    /// The version after which the backlog begins.
+    #[prost(uint64, tag = "1")]
+    pub archived: u64,
+    /// Its total [size](Event::size). The part that remained when `archived` last rose is estimated.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+    /// The size above which archiving ends.
+    #[prost(uint64, tag = "3")]
+    pub bytes_max: u64,
 }
 
 /// Starts the change feeds of shards, or extends their lifetime. Shards that are not served are skipped.

@@ -162,7 +162,8 @@ impl Group {
 
     /// Like [`Self::commit`], but returns the whole response.
     pub fn respond(&mut self, kind: Kind) -> Response {
-        let ignores_freeze = matches!(kind, Kind::Finish(_) | Kind::Inquire(_) | Kind::RenewFeeds(_));
+        let ignores_freeze =
+            matches!(kind, Kind::Finish(_) | Kind::Inquire(_) | Kind::RenewFeeds(_) | Kind::Archive(_));
         let command = Command { kind: Some(kind) };
         let before = self.leader.kv.clone();
         let frozen_rows =
