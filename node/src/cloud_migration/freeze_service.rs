@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use flotilla_env::Spawner;
 use flotilla_env::failpoints::Failpoints;
 use flotilla_proto::freeze_v1::freeze_request::Step;
 use flotilla_proto::freeze_v1::freeze_service_server::FreezeService;
-use flotilla_proto::freeze_v1::{FreezeRequest, FreezeResponse, ThawRequest};
+use flotilla_proto::freeze_v1::{CutRequest, CutResponse, FreezeRequest, FreezeResponse, ThawRequest};
 use flotilla_proto::kv_v1::{Code, Reply, command};
 use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
@@ -17,7 +18,7 @@ use tonic::{Request, Response, Status};
 
 use super::job_cache::JobCache;
 use crate::code_probe;
-use crate::kv::reply::{commit, read_refusal};
+use crate::kv::reply::{commit, invalid, read_refusal, wrong_leader};
 use crate::replica::Replicas;
 
 /// How far a freeze id may exceed the latest migration id. A group refuses all ids up to the highest that it
@@ -33,6 +34,7 @@ pub struct FreezeHandler {
     pub faults: Failpoints,
     pub replicas: Replicas,
     pub jobs: JobCache,
+    pub spawner: Spawner,
 }
 
 #[tonic::async_trait]
@@ -50,6 +52,20 @@ impl FreezeService for FreezeHandler {
             ))));
         };
         Ok(Response::new(self.apply_step(&group, step).await.unwrap_or_else(refusal_response)))
+    }
+
+    async fn cut(&self, request: Request<CutRequest>) -> Result<Response<CutResponse>, Status> {
+        let CutRequest { gid, step } = request.into_inner();
+        let gid = GroupId(gid);
+        let result = match (self.replicas.shard_group(gid), step) {
+            (_, None) => Err(invalid(gid, "the request has no step")),
+            (None, _) => Err(wrong_leader(gid, None)),
+            (Some(group), Some(step)) => self.replicas.write_holds.step(&group, step, &self.spawner).await,
+        };
+        Ok(Response::new(match result {
+            Ok(shards) => CutResponse { refusal: None, shards },
+            Err(refusal) => CutResponse { refusal: Some(refusal), shards: Vec::new() },
+        }))
     }
 
     async fn thaw(&self, request: Request<ThawRequest>) -> Result<Response<FreezeResponse>, Status> {

@@ -46,6 +46,7 @@
 //! `service`, `freeze_service` and `rest` are the APIs. `preflight` checks a migration before it starts.
 //! `schedule` starts and deletes scheduled backups. `restore` loads a dump into an empty cluster.
 
+pub mod cut;
 mod dump_file;
 pub mod dumper;
 pub mod freeze;

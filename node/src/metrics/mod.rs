@@ -7,6 +7,7 @@
 //! The number of series depends only on the number of replicas and their members. No label may have a shard,
 //! a key, a user or an address as its value.
 
+mod cuts;
 mod memory;
 mod migrations;
 mod node;
@@ -115,6 +116,7 @@ impl Collector for Sources {
         if report.certificate_expires_ms.is_some() {
             shares::encode(page, &report.shares)?;
         }
+        cuts::encode(page, &self.status.replicas.write_holds)?;
         watches::encode(page, &self.watches)?;
         replicas::encode(page, &self.status, &report)?;
         storage::encode(page, &self.status, &report)?;

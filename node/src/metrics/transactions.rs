@@ -32,7 +32,7 @@ pub fn encode(page: &mut Page<'_>, transactions: &Transactions) -> fmt::Result {
     )?;
     page.counter(
         "flotilla_txn_reservation_waits_total",
-        "Waits of writes for keys that a Redis script or command had reserved.",
+        "Waits of writes for keys that a Redis script or command had reserved, or for a backup's cut.",
         load(&counters.reservation_waits),
     )?;
     page.histogram(

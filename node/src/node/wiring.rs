@@ -243,6 +243,7 @@ impl Wiring {
             txn: TxnHandler(self.commands()),
             controller,
             freeze: FreezeHandler {
+                spawner: self.env.spawner.clone(),
                 replicas: self.replicas.clone(),
                 jobs: self.jobs.clone(),
                 faults: self.env.failpoints.clone(),

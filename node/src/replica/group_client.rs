@@ -14,7 +14,7 @@ use flotilla_env::leader::{FailedAttempt, find_leader};
 use flotilla_env::net::{ConnectionClass, GrpcService};
 use flotilla_env::{Environment, progress};
 use flotilla_proto::freeze_v1::freeze_service_client::FreezeServiceClient;
-use flotilla_proto::freeze_v1::{FreezeRequest, FreezeResponse};
+use flotilla_proto::freeze_v1::{CutRequest, CutResponse, FreezeRequest, FreezeResponse};
 use flotilla_proto::identity::with_identity;
 use flotilla_proto::kv_v1::shard_kv_service_client::ShardKvServiceClient;
 use flotilla_proto::kv_v1::{
@@ -76,6 +76,7 @@ pub struct GroupClient {
     env: Environment,
     topology: Topology,
     cluster: ClusterId,
+    class: ConnectionClass,
     preferred: Arc<Mutex<BTreeMap<GroupId, String>>>,
     timeouts: Arc<Mutex<BTreeMap<GroupId, TimeoutStreak>>>,
 }
@@ -155,6 +156,17 @@ impl NodeClient {
             .map(tonic::Response::into_inner)
     }
 
+    /// Sends one step of a cut.
+    ///
+    /// # Errors
+    /// Fails if the RPC fails.
+    pub async fn cut(mut self, request: CutRequest) -> Result<CutResponse, Status> {
+        self.freeze_client
+            .cut(with_identity(request, Some(self.cluster)))
+            .await
+            .map(tonic::Response::into_inner)
+    }
+
     /// Sends one step of a restore.
     ///
     /// # Errors
@@ -209,7 +221,19 @@ impl NodeClient {
 impl GroupClient {
     /// Creates a client that looks up the groups' peer addresses in `topology`.
     pub fn new(env: Environment, topology: Topology, cluster: ClusterId) -> Self {
-        Self { env, topology, cluster, preferred: Arc::default(), timeouts: Arc::default() }
+        Self {
+            env,
+            topology,
+            cluster,
+            class: ConnectionClass::Bulk,
+            preferred: Arc::default(),
+            timeouts: Arc::default(),
+        }
+    }
+
+    /// Returns a client whose calls do not queue behind snapshots and the chunks of moves.
+    pub fn for_small_calls(self) -> Self {
+        Self { class: ConnectionClass::Client, preferred: Arc::default(), timeouts: Arc::default(), ..self }
     }
 
     fn addresses(&self, gid: GroupId, config: ConfigNum) -> Vec<String> {
@@ -231,12 +255,12 @@ impl GroupClient {
         self.preferred.lock().get(&gid).cloned()
     }
 
-    /// Returns the clients for the node at `address`, on its connection for bulk traffic.
+    /// Returns the clients for the node at `address`, by default on its connection for bulk traffic.
     ///
     /// # Errors
     /// Fails if the address is invalid.
     pub fn connect(&self, address: &str) -> Result<NodeClient, ActionError> {
-        let service = self.env.network.connect(address, ConnectionClass::Bulk);
+        let service = self.env.network.connect(address, self.class);
         let service = service.map_err(|error| ActionError(error.to_string()))?;
         let recovery_client = RecoveryServiceClient::new(service.clone());
         let freeze_client = FreezeServiceClient::new(service.clone());
@@ -251,7 +275,7 @@ impl GroupClient {
 
     /// Returns when a slow transfer on the connection of [`Self::connect`] last advanced.
     pub fn last_progress(&self, address: &str) -> Option<Instant> {
-        self.env.network.last_progress(address, ConnectionClass::Bulk)
+        self.env.network.last_progress(address, self.class)
     }
 
     /// Returns whether a call to `gid` failed with a timeout within the last `ATTEMPT_TIMEOUT`.

@@ -41,6 +41,8 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::cloud_migration::cut::hold::WriteHolds;
+
 /// Why a replica failed to open or has stopped.
 #[derive(Clone)]
 pub(crate) struct ReplicaError {
@@ -64,6 +66,7 @@ pub struct Replicas {
     open_count: Arc<AtomicU64>,
     /// Wakes the tasks of the leaders; see [`recheck`].
     recheck: watch::Sender<()>,
+    pub(crate) write_holds: Arc<WriteHolds>,
 }
 
 impl Replicas {

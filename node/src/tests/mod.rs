@@ -4,6 +4,7 @@ mod access;
 mod address_change;
 mod batch;
 mod cluster;
+mod cut;
 mod dump;
 mod freeze;
 mod restore;

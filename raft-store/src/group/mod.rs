@@ -176,6 +176,12 @@ impl<M: StateMachine> Group<M> {
         self.inner.proposals.wait_for_pending().await;
     }
 
+    /// Keeps proposals in the queue, in order, until this future is dropped. It signals `on_paused` once
+    /// the entries in flight have been applied or have failed, and returns only if that channel is closed.
+    pub async fn pause_proposals(&self, on_paused: tokio::sync::oneshot::Sender<()>) {
+        self.inner.proposals.pause(on_paused).await;
+    }
+
     /// Runs a linearizable read on the leader, using ReadIndex. The result reflects the state at some point
     /// between the call and its return.
     ///

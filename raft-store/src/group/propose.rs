@@ -25,7 +25,7 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use openraft::errors::{ClientWriteError, ForwardToLeader};
 use openraft::impls::ProgressResponder;
 use prost::Message;
-use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::sync::{Notify, RwLock, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
 use super::entry_window::EntryWindow;
@@ -84,6 +84,8 @@ impl Drop for PendingProposal {
 pub(crate) struct ProposalQueue<M: StateMachine> {
     queue: mpsc::Sender<Proposal<M>>,
     counts: Arc<ProposalCounts>,
+    /// Each entry in flight has a shared permit, and a pause has the exclusive one.
+    permits: Arc<RwLock<()>>,
     group_memory: Pool,
     node_memory: Pool,
     raft_state: watch::Receiver<RaftState>,
@@ -111,6 +113,7 @@ impl<M: StateMachine> ProposalQueue<M> {
         let proposals = Self {
             queue,
             counts: Arc::default(),
+            permits: Arc::default(),
             group_memory,
             node_memory,
             raft_state,
@@ -119,7 +122,8 @@ impl<M: StateMachine> ProposalQueue<M> {
             faults,
         };
         let batcher = ProposalBatcher { raft, receiver, pending: VecDeque::new(), limits, timeout, peers };
-        (proposals, batcher.run(store.linger.clone(), store.writer.metrics.clone()))
+        let permits = proposals.permits.clone();
+        (proposals, batcher.run(permits, store.linger.clone(), store.writer.metrics.clone()))
     }
 
     /// Proposes `commands` in one entry and waits for their responses.
@@ -151,6 +155,14 @@ impl<M: StateMachine> ProposalQueue<M> {
                 return;
             }
             ended.await;
+        }
+    }
+
+    /// See [`Group::pause_proposals`](super::Group::pause_proposals).
+    pub async fn pause(&self, on_paused: oneshot::Sender<()>) {
+        let _permit = self.permits.write().await;
+        if on_paused.send(()).is_ok() {
+            std::future::pending::<()>().await;
         }
     }
 
@@ -238,7 +250,12 @@ struct ProposalBatcher<M: StateMachine> {
 }
 
 impl<M: StateMachine> ProposalBatcher<M> {
-    async fn run(mut self, node_linger: Arc<NodeLinger>, metrics: Arc<StoreMetrics>) {
+    async fn run(
+        mut self,
+        permits: Arc<RwLock<()>>,
+        node_linger: Arc<NodeLinger>,
+        metrics: Arc<StoreMetrics>,
+    ) {
         let linger_max = Duration::from_millis(self.peers.timings.linger_ms_max);
         let mut linger = Linger::new(node_linger.clone(), linger_max);
         let mut in_flight = FuturesUnordered::new();
@@ -271,7 +288,7 @@ impl<M: StateMachine> ProposalBatcher<M> {
                         metrics.proposals_failed.fetch_add(1, Ordering::Relaxed);
                     }
                 }
-                () = std::future::ready(()), if can_propose => {
+                permit = permits.read(), if can_propose => {
                     // Yield, so that requests already received on other connections can join this entry.
                     tokio::task::yield_now().await;
                     self.peers.wake(&self.raft).await;
@@ -285,11 +302,14 @@ impl<M: StateMachine> ProposalBatcher<M> {
                         sent_at = now;
                         let peers = self.peers.clone();
                         let written = propose_entry(self.raft.clone(), peers, entry, self.timeout);
-                        let outcome = move |is_applied: bool| (commands, bytes, now.elapsed(), is_applied);
+                        let outcome = move |is_applied: bool| {
+                            drop(permit);
+                            (commands, bytes, now.elapsed(), is_applied)
+                        };
                         in_flight.push(written.map(outcome));
                     }
                 }
-                proposal = self.receiver.recv(), if has_capacity => match proposal {
+                proposal = self.receiver.recv(), if has_capacity && !can_propose => match proposal {
                     Some(proposal) => self.pending.push_back(proposal),
                     // A waiting caller keeps the queue open, so no caller is waiting for `pending` any more.
                     None => break,

@@ -104,6 +104,8 @@ pub const MESSAGES: &[MessageKind] = &[
     message_kind::<migration_v1::GetWorkerStatusRequest>(),
     message_kind::<migration_v1::GetWorkerStatusResponse>(),
     message_kind::<freeze_v1::FreezeRequest>(),
+    message_kind::<freeze_v1::CutRequest>(),
+    message_kind::<freeze_v1::CutResponse>(),
     message_kind::<freeze_v1::ThawRequest>(),
     message_kind::<freeze_v1::FreezeResponse>(),
     message_kind::<restore_v1::RunRequest>(),

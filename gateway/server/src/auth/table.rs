@@ -78,7 +78,7 @@ pub const RPCS: &[(&str, Methods)] = &[
             (Node, &["Propose", "GetWorkerStatus", "CheckDirectory"]),
         ],
     ),
-    ("flotilla.freeze.v1.FreezeService", &[(Admin, &["Thaw"]), (Node, &["Step"])]),
+    ("flotilla.freeze.v1.FreezeService", &[(Admin, &["Thaw"]), (Node, &["Step", "Cut"])]),
     ("flotilla.restore.v1.RestoreService", &[(Admin, &["Run"]), (Node, &["Step", "ReadFile"])]),
     (
         "flotilla.recovery.v1.RecoveryService",

@@ -107,6 +107,7 @@ impl CommandHandler {
             ticket.wait(group, |machine| machine.prepare_lock_conflict(prepare)).await?;
             let now_ms = group.command_timestamp().await;
             let now_ms = self.txns.reservations().timestamp(group.id().gid, holder, now_ms);
+            self.replicas.write_holds.check_prepare(group.id().gid)?;
             let command = command::Kind::Prepare(Prepare { now_ms, ..prepare.clone() });
             match self.txns.propose(group, command).await {
                 Err(refusal) if refusal.code() == Code::KeyLocked => {}

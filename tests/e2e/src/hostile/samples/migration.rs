@@ -7,7 +7,7 @@ use bytes::Bytes;
 use flotilla_cloud_migration::Command;
 use flotilla_cloud_migration::command::{Empty, Kind};
 use flotilla_dump::{Digest, ManifestFile, Position, Sums};
-use flotilla_proto::freeze_v1::{FreezeRequest, ThawRequest, freeze_request};
+use flotilla_proto::freeze_v1::{CutRequest, FreezeRequest, ThawRequest, cut_request, freeze_request};
 use flotilla_proto::migration_v1::{
     BackupSchedule, CancelRequest, CheckDirectoryRequest, FilesRequest, ForgetRequest, GetBackupsRequest,
     GetRequest, GetWorkerStatusRequest, JobOptions, JobTarget, ListRequest, PartsRequest, PreflightRequest,
@@ -91,7 +91,8 @@ fn freeze_requests() -> Vec<SampleRequest> {
     let request = |(gid, step)| FreezeRequest { gid, step: Some(step) };
     let service = "freeze.v1.FreezeService";
     let thaw = sample(service, "Thaw", &ThawRequest { gid: UNUSED_ID, freeze: UNUSED_ID });
-    steps.map(|step| sample(service, "Step", &request(step))).into_iter().chain([thaw]).collect()
+    let cut = sample(service, "Cut", &CutRequest { gid: 1, step: Some(cut_request::Step::Confirm(true)) });
+    steps.map(|step| sample(service, "Step", &request(step))).into_iter().chain([thaw, cut]).collect()
 }
 
 fn restore_requests() -> Vec<SampleRequest> {

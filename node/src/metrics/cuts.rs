@@ -1,0 +1,20 @@
+//! The cuts of a continuous backup.
+
+use std::fmt;
+
+use super::page::{Page, label, load};
+use crate::cloud_migration::cut::hold::WriteHolds;
+
+pub fn encode(page: &mut Page<'_>, holds: &WriteHolds) -> fmt::Result {
+    let attempts = [("valid", &holds.valid_cuts), ("failed", &holds.failed_cuts)];
+    page.counters(
+        "flotilla_cut_attempts_total",
+        "Attempts of this node to take a consistent cut for a continuous backup.",
+        attempts.map(|(outcome, counter)| (label("outcome", outcome), load(counter))),
+    )?;
+    page.histogram(
+        "flotilla_write_hold_seconds",
+        "Time for which the groups that this node leads held their writes for a cut.",
+        holds.durations.snapshot(),
+    )
+}
