@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
@@ -157,5 +157,20 @@ async fn restricted_target_cannot_leave_its_roots() {
     assert!(fs::read_dir(at("secret")).unwrap().next().is_none() && !at("unmounted").exists());
     for url in ["file://relative/x", "file:/x", "file:///", "file:///x?y"] {
         assert!(url.parse::<TargetAddress>().is_err(), "{url}");
+    }
+}
+
+#[tokio::test]
+async fn files_are_private_unless_the_directory_is_setgid() {
+    let mode = |path: &Path| path.metadata().unwrap().permissions().mode() & 0o777;
+    for (parent, expected) in [(0o777, 0o700), (0o2755, 0o750)] {
+        let dir = tempfile::tempdir().unwrap();
+        fs::set_permissions(dir.path(), fs::Permissions::from_mode(parent)).unwrap();
+        fs::create_dir(dir.path().join("default")).unwrap();
+        let expected = expected & mode(&dir.path().join("default"));
+        let root = dir.path().join("backup");
+        open(&root).put(KEY, "x".into(), WriteMode::CreateOnly).await.unwrap();
+        let modes: Vec<u32> = root.join(KEY).ancestors().take(5).map(mode).collect();
+        assert_eq!(modes, [expected & 0o666, expected, expected, expected, parent & 0o777]);
     }
 }

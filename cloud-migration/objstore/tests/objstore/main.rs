@@ -1,7 +1,9 @@
-//! The object-store client against an in-memory S3 server and, in the `interop` modules, SeaweedFS.
+//! The object-store client against an in-memory S3 server and, in the `interop` modules, SeaweedFS and
+//! Azurite.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
+mod clouds;
 mod directory;
 mod interop;
 mod migration_store;

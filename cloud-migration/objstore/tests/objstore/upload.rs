@@ -96,7 +96,6 @@ async fn part_upload_retries_every_transient_fault() {
         (Fault::Reset(PART_BYTES / 2), FailureClass::Busy),
         (Fault::LoseReply, FailureClass::Busy),
         (Fault::Hang, FailureClass::Busy),
-        (Fault::WrongEtag, FailureClass::ChecksumMismatch),
         (Fault::FlipByte, FailureClass::ChecksumMismatch),
         (Fault::Status(400, "BadDigest"), FailureClass::ChecksumMismatch),
         (Fault::Status(412, "PreconditionFailed"), FailureClass::ChecksumMismatch),
@@ -356,20 +355,30 @@ async fn corrupt_local_file_is_not_uploaded() {
     assert_eq!(uploader.target().head(&job.key).await.unwrap(), None, "an object was created");
 }
 
-/// Parts are sent before the whole file is hashed, so parts of a corrupt file can reach the store. They must
-/// not become an object, and resuming with the intact file resends only the parts that differ.
+/// A resumed upload trusts the parts at the store, so a corrupt part must never be sent, even if the file is
+/// damaged while it is being uploaded.
 #[tokio::test(flavor = "multi_thread")]
 async fn parts_of_corrupt_file_never_become_an_object() {
     for mode in MODES {
         let fake = crate::support::fake_s3::start().await;
         let dir = tempfile::tempdir().unwrap();
         let proxy = crate::support::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
-        let uploader = Uploader::new(open(mode, &proxy.endpoint).await, limits(PART_BYTES as u64, 3));
+        let uploader = Uploader::new(open(mode, &proxy.endpoint).await, limits(PART_BYTES as u64, 1));
         let intact = random_bytes(PART_BYTES * 5);
         let mut torn = random_bytes(PART_BYTES * 5);
         torn[PART_BYTES * 4] ^= 1;
         let mut job = job(dir.path(), "m1-a1/f.kvd", &intact);
-        std::fs::write(&job.path, torn).unwrap();
+        std::fs::write(&job.path, &torn).unwrap();
+        let error = uploader.upload(&job, recorder(), &CancellationToken::new()).await.unwrap_err();
+        assert_eq!((error.code(), proxy.part_bytes()), ("local_damaged", 0), "{mode:?}: {error}");
+        std::fs::write(&job.path, &intact).unwrap();
+        let path = job.path.clone();
+        proxy.set_plan(move |request| {
+            if request.part() == Some(1) {
+                std::fs::write(&path, &torn).unwrap();
+            }
+            Fault::Pass
+        });
         let events = recorder();
         let error = uploader.upload(&job, events.clone(), &CancellationToken::new()).await.unwrap_err();
         assert_eq!(error.code(), "local_damaged", "{mode:?}: {error}");
@@ -416,4 +425,32 @@ async fn upload_respects_rate_limit() {
     // Check only the upper bound. The rate limiter's own tests check the lower bound in virtual time, which
     // host load cannot affect.
     assert!(measured < 1.1 * rate as f64, "{measured} bytes per second");
+}
+
+#[tokio::test]
+async fn wrong_etag_of_a_part_is_corrected_by_the_listing() {
+    for mode in MODES {
+        let fake = crate::support::fake_s3::start().await;
+        let dir = tempfile::tempdir().unwrap();
+        let proxy = crate::support::proxy::start(&fake.endpoint, |request| {
+            if request.part() == Some(2) { Fault::WrongEtag } else { Fault::Pass }
+        })
+        .await;
+        let uploader = Uploader::new(open(mode, &proxy.endpoint).await, limits(1_000, 3));
+        let events = recorder();
+        upload_and_verify(&uploader, &job(dir.path(), "m1-a1/f.kvd", &random_bytes(3_000)), &events).await;
+        assert_eq!(*events.retries.lock(), [FailureClass::ChecksumMismatch], "{mode:?}");
+    }
+}
+
+#[tokio::test]
+async fn files_larger_than_the_memory_limit_are_sent_one_at_a_time() {
+    let fake = crate::support::fake_s3::start().await;
+    let dir = tempfile::tempdir().unwrap();
+    let limits = UploadLimits { multipart_bytes: 5_000, bytes_per_second: 100_000, ..limits(1_000, 4) };
+    let uploader = Uploader::new(open(Mode::Bucket, &fake.endpoint).await, limits);
+    let jobs = ["a", "b", "c"].map(|key| job(dir.path(), key, &random_bytes(5_000)));
+    let events = recorder();
+    futures::future::join_all(jobs.iter().map(|job| upload_and_verify(&uploader, job, &events))).await;
+    assert_eq!(events.in_flight_peak.load(Ordering::SeqCst), 1);
 }

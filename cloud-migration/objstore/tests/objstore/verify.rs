@@ -228,9 +228,9 @@ async fn valid_file_under_wrong_key_is_detected() {
     assert_eq!((digest.code(), header.code()), ("dump_damaged", "dump_damaged"));
 }
 
-/// Copying a dump with other tools can change its ETags. A deep verification checks only the content.
+/// Copying a dump with other tools can change its ETags. The content then decides.
 #[tokio::test(flavor = "multi_thread")]
-async fn copy_with_different_etags_passes_deep_verify() {
+async fn copy_with_different_etags_is_verified_by_its_content() {
     let fake = crate::support::fake_s3::start().await;
     let target = open(Mode::Bucket, &fake.endpoint).await;
     upload_dump(&target).await;
@@ -239,8 +239,10 @@ async fn copy_with_different_etags_passes_deep_verify() {
             object.etag = "0123-2".to_owned();
         });
     assert!(copied.is_some());
-    assert_eq!(target.verify(VerifyDepth::Shallow, &NoopVerifyEvents).await.unwrap().damaged.len(), 1);
+    assert_eq!(target.verify(VerifyDepth::Shallow, &NoopVerifyEvents).await.unwrap().damaged.len(), 0);
     assert_eq!(target.verify(VerifyDepth::Deep, &NoopVerifyEvents).await.unwrap().damaged.len(), 0);
+    corrupt_object(&fake, &key(1), |bytes| bytes[100] ^= 1);
+    assert_eq!(target.verify(VerifyDepth::Shallow, &NoopVerifyEvents).await.unwrap().damaged.len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -6,7 +6,9 @@ use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::extract::{Request, State};
 use axum::http::{Response, StatusCode, header};
+use base64::prelude::{BASE64_STANDARD, Engine};
 use flotilla_test_support::s3::{Bucket, display_uri, error};
+use md5::{Digest, Md5};
 use parking_lot::Mutex;
 
 #[derive(Clone, Default)]
@@ -35,15 +37,33 @@ async fn handle(State(fake): State<FakeS3>, request: Request) -> Response<Body> 
 }
 
 impl FakeS3 {
-    fn respond(&self, request: Request<Bytes>) -> Response<Bytes> {
+    fn respond(&self, mut request: Request<Bytes>) -> Response<Bytes> {
         let uri = display_uri(request.uri());
         self.log.lock().push(format!("{} {uri}", request.method()));
-        if !uri.starts_with("/bucket/") {
+        if !uri.starts_with("/bucket/") && !uri.starts_with("/bucket?") {
             return error(StatusCode::NOT_FOUND, "NoSuchBucket");
         }
         if uri.contains("partNumber=") && !request.headers().contains_key(header::CONTENT_LENGTH) {
             return error(StatusCode::LENGTH_REQUIRED, "MissingContentLength");
         }
-        self.store.lock().handle(request)
+        if request.method() == "PUT" && !has_valid_checksum(&request) {
+            return error(StatusCode::BAD_REQUEST, "BadDigest");
+        }
+        // These two headers are all that the client for GCS needs beyond S3.
+        if request.headers().contains_key("x-goog-if-generation-match") {
+            request.headers_mut().insert(header::IF_NONE_MATCH, "*".parse().unwrap());
+        }
+        let mut response = self.store.lock().handle(request);
+        response
+            .headers_mut()
+            .insert(header::LAST_MODIFIED, "Wed, 01 Jan 2020 00:00:00 GMT".parse().unwrap());
+        response
     }
+}
+
+/// Unlike S3, this also refuses a request without a checksum.
+fn has_valid_checksum(request: &Request<Bytes>) -> bool {
+    let has = |name: &str, value: String| request.headers().get(name).is_some_and(|found| *found == value);
+    has("x-amz-content-sha256", hex::encode(ring::digest::digest(&ring::digest::SHA256, request.body())))
+        || has("content-md5", BASE64_STANDARD.encode(Md5::digest(request.body())))
 }

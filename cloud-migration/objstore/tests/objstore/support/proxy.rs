@@ -30,6 +30,12 @@ pub enum Fault {
     TruncateReply,
     /// Forwards the request and replaces the ETag in the response.
     WrongEtag,
+    /// Adds a prefix to all ETags in the response and removes it from the request, so that none is an MD5.
+    OpaqueEtags,
+    /// Forwards the request without `If-None-Match`.
+    IgnoreCondition,
+    /// Redirects the request to the upstream server.
+    Redirect,
     /// Responds with status 200 and this S3 error code in the body, without forwarding.
     ErrorInOkBody(&'static str),
     /// Forwards the request after a delay.
@@ -152,7 +158,7 @@ fn error_xml(code: &str) -> String {
 
 impl Shared {
     // Returning `None` closes the connection.
-    async fn handle(&self, request: Request<Incoming>) -> Option<Reply> {
+    async fn handle(&self, mut request: Request<Incoming>) -> Option<Reply> {
         let info = self.log_request(&request);
         let plan = self.plan.lock().clone();
         let fault = plan(&info);
@@ -177,6 +183,17 @@ impl Shared {
             Fault::WrongEtag => {
                 let mut reply = self.forward(request).await?;
                 reply.headers_mut().insert("etag", "\"00000000000000000000000000000000\"".parse().unwrap());
+                Some(reply)
+            }
+            Fault::OpaqueEtags => self.forward_with_opaque_etags(request).await,
+            Fault::IgnoreCondition => {
+                request.headers_mut().remove("if-none-match");
+                self.forward(request).await
+            }
+            Fault::Redirect => {
+                let mut reply = full_reply(307, String::new());
+                let location = format!("{}{}", self.upstream, request.uri());
+                reply.headers_mut().insert("location", location.parse().unwrap());
                 Some(reply)
             }
             Fault::ErrorInOkBody(code) => {
@@ -236,6 +253,23 @@ impl Shared {
         }
         let frames = reply.bytes_stream().map(|chunk| chunk.map(Frame::data).map_err(std::io::Error::other));
         Some(out.body(BodyExt::boxed(StreamBody::new(frames))).unwrap())
+    }
+
+    async fn forward_with_opaque_etags(&self, request: Request<Incoming>) -> Option<Reply> {
+        let has_xml = request.method() != "PUT" && request.uri().to_string().contains("uploadId=");
+        if !has_xml {
+            let mut reply = self.forward(request).await?;
+            if let Some(etag) = reply.headers_mut().get_mut("etag") {
+                *etag = etag.to_str().unwrap().replacen('"', "\"kms-", 1).parse().unwrap();
+            }
+            return Some(reply);
+        }
+        let (parts, body) = request.into_parts();
+        let body = String::from_utf8_lossy(&body.collect().await.ok()?.to_bytes()).replace("kms-", "");
+        let url = format!("{}{}", self.upstream, parts.uri);
+        let reply = self.client.request(parts.method, url).body(body).send().await.ok()?;
+        let status = reply.status().as_u16();
+        Some(full_reply(status, reply.text().await.ok()?.replace("<ETag>&quot;", "<ETag>&quot;kms-")))
     }
 
     async fn forward_truncated(&self, request: Request<Incoming>) -> Option<Reply> {
