@@ -29,9 +29,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
         are refused until you enable them with `flotilla user enable`."
 )]
 pub struct RestoreArgs {
-    /// Location of the backup: `s3://bucket/prefix` (or `gs://`, `az://`),
-    /// the HTTP address of a migration store, or a directory (a
-    /// path or `file:///path`) that the nodes allow with --backup-dirs
+    /// Location of the backup: `s3://bucket/prefix` (or `gs://`, `az://`), the HTTP address of a migration
+    /// store, or a directory (a path or `file:///path`) that the nodes allow with --backup-dirs
     #[arg(required_unless_present = "abandon", value_parser = super::target::parse_url)]
     url: Option<String>,
     /// Name of a credentials file in the nodes' --backup-credentials-dir. The coordinating node reads the

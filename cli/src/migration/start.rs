@@ -26,9 +26,8 @@ FLOTILLA_STORE_URL.";
 /// The target and options of a migration job.
 #[derive(clap::Args, Debug)]
 pub struct JobArgs {
-    /// Backup target: `s3://bucket/prefix` (or `gs://`, `az://`),
-    /// the HTTP address of a migration store, or a directory (a path or
-    /// `file:///path`) that all nodes share and allow with --backup-dirs
+    /// Backup target: `s3://bucket/prefix` (or `gs://`, `az://`), the HTTP address of a migration store, or a
+    /// directory (a path or `file:///path`) that all nodes share and allow with --backup-dirs
     #[arg(value_parser = super::target::parse_url)]
     url: String,
     /// Name of a credentials file in every node's --backup-credentials-dir [default: each node's environment]

@@ -9,8 +9,7 @@ use crate::exit;
 /// The location of a backup and the credentials for it.
 #[derive(clap::Args, Clone, Debug)]
 pub struct TargetArgs {
-    /// Location of the backup: `s3://bucket/prefix` (or `gs://`, `az://`),
-    /// a directory on this machine, or
+    /// Location of the backup: `s3://bucket/prefix` (or `gs://`, `az://`), a directory on this machine, or
     /// `https://HOST/api/v2/migration/ID` for a migration store
     #[arg(value_name = "URL", value_parser = parse_url)]
     pub url: String,

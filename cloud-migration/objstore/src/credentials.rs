@@ -245,7 +245,8 @@ fn endpoint_vars(cloud: Cloud) -> &'static [&'static str] {
     }
 }
 
-/// Returns the settings that make up a key for `cloud`, and those of which each selects another way to log in.
+/// Returns the settings that make up a key for `cloud`, and those of which each selects another way to log
+/// in.
 fn key_vars(cloud: Cloud) -> (&'static [&'static str], &'static [&'static str]) {
     match cloud {
         Cloud::S3 => (

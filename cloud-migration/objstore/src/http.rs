@@ -128,8 +128,8 @@ impl HttpClient {
                 let headers = std::mem::take(response.headers_mut());
                 let mut response = http::Response::new(read_body(response, &activity).await?);
                 *response.headers_mut() = headers;
-                // `CompleteMultipartUpload` can take minutes, so S3 sends status 200 immediately and reports a
-                // later failure in the response body.
+                // `CompleteMultipartUpload` can take minutes, so S3 sends status 200 immediately and reports
+                // a later failure in the response body.
                 RequestFailure::from_error_body(response.body()).map_or(Ok(response), Err)
             };
             self.until_idle(&activity, work).await

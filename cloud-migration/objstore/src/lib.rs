@@ -8,10 +8,10 @@
 //!
 //! A *dump* is a backup of a cluster: a set of `.kvd` files and a manifest that lists them. The file format
 //! is in `flotilla-dump`. A [`Target`] is the place that holds one dump. It is either a bucket and a key
-//! prefix, or a [`MigrationStore`], an HTTP service that holds an S3 bucket's credentials and issues presigned
-//! URLs. Either way, the `object_store` crate builds the requests and parses the responses. This crate sends
-//! them, so that timeouts, limits and retries ([`FailureClass`], [`RetryPolicy`]) are the same everywhere.
-//! A target can also be a directory, in which each object is a file (`target/directory.rs`).
+//! prefix, or a [`MigrationStore`], an HTTP service that holds an S3 bucket's credentials and issues
+//! presigned URLs. Either way, the `object_store` crate builds the requests and parses the responses. This
+//! crate sends them, so that timeouts, limits and retries ([`FailureClass`], [`RetryPolicy`]) are the same
+//! everywhere. A target can also be a directory, in which each object is a file (`target/directory.rs`).
 //!
 //! # Layout of a target
 //!

@@ -133,8 +133,8 @@ impl Bucket {
 
     /// Returns the path of the object with a relative key.
     pub fn path(&self, key: &str) -> Result<Path, RequestFailure> {
-        // `Path::from` would percent-encode characters such as `~` and `*` in the key itself, and a listing by
-        // the original prefix would then miss the object.
+        // `Path::from` would percent-encode characters such as `~` and `*` in the key itself, and a listing
+        // by the original prefix would then miss the object.
         Ok(Path::parse(url_field(&self.full_key(key))?).map_err(object_store::Error::from)?)
     }
 }

@@ -12,8 +12,8 @@
 //!   were in flight and keeps the finished ones.
 //! * Callers delete what a listing returns, so a listing contains only files that are named like those of a
 //!   dump. Symbolic links below the directory are never followed.
-//! * New files and directories are private to their owner. In a setgid directory, which is how Unix shares one
-//!   with a group, they also get that directory's group permissions.
+//! * New files and directories are private to their owner. In a setgid directory, which is how Unix shares
+//!   one with a group, they also get that directory's group permissions.
 //! * Every operation resolves the directory again and checks it against the allowed roots.
 //! * A mount may hang, so all I/O runs on the blocking pool, with a timeout and a bound on the threads.
 

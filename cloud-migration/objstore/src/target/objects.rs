@@ -268,8 +268,8 @@ impl Target {
     /// Writes a test object, checks that a create-only write cannot replace it, reads it back and deletes it.
     ///
     /// # Errors
-    /// Returns [`ObjstoreError::Refused`] if the store lacks create-only writes, [`ObjstoreError::Mismatch`] if
-    /// the object reads back differently, or the error of a request that fails.
+    /// Returns [`ObjstoreError::Refused`] if the store lacks create-only writes, [`ObjstoreError::Mismatch`]
+    /// if the object reads back differently, or the error of a request that fails.
     pub async fn probe_write(&self) -> Result<(), ObjstoreError> {
         let probe = format!("probe-{:016x}", rand::rng().random::<u64>());
         let written = Bytes::from_static(b"flotilla was here");

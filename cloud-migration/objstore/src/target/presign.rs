@@ -1,5 +1,5 @@
-//! Presigned S3 URLs: for the clients of a migration store, and for the two requests that `object_store` lacks,
-//! which list multipart uploads and their parts.
+//! Presigned S3 URLs: for the clients of a migration store, and for the two requests that `object_store`
+//! lacks, which list multipart uploads and their parts.
 
 use std::time::Duration;
 

@@ -13,7 +13,8 @@ use super::file_system::{LocalFile, run_blocking};
 pub const CHUNK_BYTES: usize = 256 << 10;
 
 tokio::task_local! {
-    /// Paces the bodies of the PUT requests in its scope. `object_store` has no parameter that could carry it.
+    /// Paces the bodies of the PUT requests in its scope. `object_store` has no parameter that could carry
+    /// it.
     pub static PACER: Pacer;
 }
 

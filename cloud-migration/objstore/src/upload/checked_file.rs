@@ -1,7 +1,7 @@
 //! A local file that yields only the bytes that were dumped.
 //!
-//! A part at the store cannot be read back, and its ETag is opaque. Resuming an upload is safe only because no
-//! node ever sends a wrong part.
+//! A part at the store cannot be read back, and its ETag is opaque. Resuming an upload is safe only because
+//! no node ever sends a wrong part.
 
 use std::io;
 use std::sync::Arc;
