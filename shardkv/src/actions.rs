@@ -119,7 +119,11 @@ impl ShardKv {
 
     fn actions_without_txns(&self) -> Vec<Action> {
         if self.is_restoring() {
-            return vec![Action::AwaitRestore { restore: self.group.open_restore_id }];
+            let mut actions = vec![Action::AwaitRestore { restore: self.group.open_restore_id }];
+            if self.group.reload_config > self.group.reported {
+                actions.push(Action::Report { settled: self.settled() });
+            }
+            return actions;
         }
         if self.is_frozen() {
             // A frozen group would refuse the result of any other action. Those reappear after the thaw.

@@ -64,7 +64,7 @@ impl ShardKv {
         let start = prefix.encode();
         let end = prefix_end(&prefix.encode());
         match state.phase.as_ref()? {
-            _ if self.is_restoring() => None,
+            _ if self.group.is_loading_dump() => None,
             Phase::Pulling(Pulling { cursor, .. }) => match cursor.as_ref()? {
                 cursor if cursor.phase() == TransferPhase::Rows => {
                     Some((start, prefix.key(KeySpace::Data, &[&cursor.key])))

@@ -82,6 +82,15 @@ pub fn overlapping_shards(shard: ShardId, shards: u32, new_shards: u32) -> impl 
     (new_shard(first)..=new_shard(last)).map(ShardId)
 }
 
+/// Returns the shard that `row` belongs to in a cluster of `shards` shards, or `None` if it must be copied to
+/// all [`overlapping_shards`].
+pub fn shard_of_row(row: &Row, shards: u32) -> Option<ShardId> {
+    match row.kind() {
+        RowKind::Data => Some(flotilla_types::shard_of_key(&row.key, shards)),
+        RowKind::Session => Some(crate::idempotency::shard_of_record(row.key[..].try_into().ok()?, shards)),
+    }
+}
+
 impl ShardKv {
     /// Returns the metadata of every shard that this group serves.
     pub fn exportable_shards(&self) -> Vec<ShardExportInfo> {

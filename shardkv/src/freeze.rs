@@ -64,6 +64,7 @@ fn is_allowed_while_frozen(kind: &Kind) -> bool {
         | Kind::TrackPrefixes(_)
         | Kind::OpenRestore(_)
         | Kind::RestoreRows(_)
+        | Kind::FollowRestore(_)
         | Kind::PublishRestore(_)
         | Kind::AbandonRestore(_) => false,
     }

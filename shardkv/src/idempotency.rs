@@ -44,7 +44,7 @@ use crate::write::refuse_if_entry_is_full;
 use crate::write_batch::ShardWriteBatch;
 
 /// The maximum number of expired records that one write removes.
-const EVICT_BATCH_ROWS: usize = 64;
+pub(crate) const EVICT_BATCH_ROWS: usize = 64;
 /// How long the oldest record must have been expired before a shard with capacity removes any. Without a
 /// delay, nearly every log entry would scan the index for one or two records.
 const EVICT_DELAY_MS: u64 = 2000;
@@ -259,6 +259,12 @@ impl ShardWriteBatch<'_, '_> {
         if !(needs_capacity || time_ms - next_ms >= EVICT_DELAY_MS && self.rows.claim_cleanup()) {
             return Ok(());
         }
+        self.evict_records_expired_at(time_ms)
+    }
+
+    /// Removes up to [`EVICT_BATCH_ROWS`] records that have expired at `time_ms`.
+    pub(crate) fn evict_records_expired_at(&mut self, time_ms: u64) -> Result<(), EngineError> {
+        let next_ms = self.state.next_idempotency_expiry_ms;
         let prefix = self.prefix();
         let space = KeySpace::IdempotencyExpiry;
         let start = prefix.key(space, &[&next_ms.to_be_bytes()]);

@@ -203,6 +203,7 @@ mod scan;
 mod session;
 mod shard_table;
 mod sideload;
+mod standby;
 pub mod state;
 mod state_machine;
 mod status;

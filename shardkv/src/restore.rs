@@ -26,7 +26,7 @@ use flotilla_types::{ConfigNum, EngineError, IndexedWriteBatch, Reader, ShardId,
 #[cfg(doc)]
 use crate::actions::Action;
 use crate::api::command::Kind;
-use crate::api::restore::{AbandonRestore, OpenRestore, PublishRestore, RestoreRows, RestoreState};
+use crate::api::restore::{AbandonRestore, OpenRestore, PublishRestore, RestoreRows, RestoreState, base_id};
 use crate::api::{Code, Reply, Row, RowKind};
 use crate::idempotency::{decode_record, shard_of_record};
 use crate::rows::{IdempotencyId, RowKey};
@@ -44,7 +44,7 @@ const RESTORE_RETRY_MS: u64 = 500;
 const FILE_COMPLETE: u64 = u64::MAX;
 
 /// A validated and decoded row of a dump.
-enum CheckedRow {
+pub(crate) enum CheckedRow {
     /// The key, the decoded row and the encoded row.
     Data(bytes::Bytes, DataRow, bytes::Bytes),
     Session(SessionId, SessionRow),
@@ -60,9 +60,9 @@ impl ShardKv {
         self.group.is_restoring()
     }
 
-    /// Returns the id of the open restore, or 0 if there is none.
+    /// Returns the id that the rows of the open restore's dump carry, or 0 if no restore is open.
     pub fn open_restore_id(&self) -> u64 {
-        self.group.open_restore_id
+        base_id(self.group.open_restore_id, self.group.reload_config)
     }
 
     /// Returns whether the given restore is open or has been published in this group.
@@ -81,7 +81,12 @@ impl ShardKv {
     /// Returns the `NotReady` refusal for clients if a restore is open.
     pub(crate) fn restoring_reply(&self) -> Option<Reply> {
         self.is_restoring().then(|| {
-            let message = "this group is being restored from a dump; retry after the restore completes";
+            let message = if self.group.is_loading_dump() {
+                "this group is being restored from a dump; retry after the restore completes"
+            } else {
+                "this cluster is a standby that is being restored from a continuous backup, and serves no \
+                 requests until it is promoted; use the source cluster, or see `flotilla status`"
+            };
             let reply = Reply { retry_after_ms: RESTORE_RETRY_MS, ..Reply::refused(Code::NotReady, message) };
             self.with_gid(reply)
         })
@@ -94,6 +99,8 @@ impl ShardKv {
             kind,
             Kind::OpenRestore(_)
                 | Kind::RestoreRows(_)
+                | Kind::FollowRestore(_)
+                | Kind::SettledReported(_)
                 | Kind::PublishRestore(_)
                 | Kind::AbandonRestore(_)
                 | Kind::Recovery(_)
@@ -143,7 +150,7 @@ impl ShardKv {
     pub(crate) fn restore_rows(
         &mut self,
         rows: &mut IndexedWriteBatch<'_>,
-        batch: RestoreRows,
+        batch: &RestoreRows,
     ) -> Result<Reply, EngineError> {
         let shard = ShardId(batch.shard);
         if !self.accepts_rows_of(batch.restore) {
@@ -190,19 +197,8 @@ impl ShardKv {
             Some(sideloaded) => writes.accept_sideloaded(sideloaded)?,
             None => checked_rows.into_iter().try_for_each(|row| writes.restore_row(row))?,
         }
-        let mut state = writes.state;
-        state.counter = state.counter.max(batch.counter);
-        // A dump does not say which keys were removed.
-        state.forget_key_history();
-        state.restored_time_ms = state.restored_time_ms.max(batch.time_ms);
-        state.floor_ms = state.floor_ms.max(batch.floor_ms);
-        let mut clock = batch.clock.unwrap_or_default();
-        if clock.used.is_empty() && batch.floor_ms != 0 {
-            // An older dump does not say which timestamps were used, so assume all that were acceptable.
-            let last_ms = batch.time_ms.saturating_add(self.options.limits.future_skew_max_ms);
-            clock.used.push((0, last_ms.max(batch.floor_ms)).into());
-        }
-        state.restore_clock(&clock);
+        writes.merge_metadata(batch);
+        let state = writes.state;
         self.store_shard(rows, shard, state);
         let applied = if batch.last { FILE_COMPLETE } else { applied + 1 };
         rows.put(
@@ -214,7 +210,7 @@ impl ShardKv {
 
     // Returns whether `restore` is the open restore, or the recovery that is refilling shards of this group.
     fn accepts_rows_of(&self, restore: u64) -> bool {
-        self.is_restoring() && self.group.open_restore_id == restore || self.is_refilling(restore)
+        self.is_restoring() && self.open_restore_id() == restore || self.is_refilling(restore)
     }
 
     // Returns the number of batches of `file` that `shard` has applied, or `FILE_COMPLETE` after the last
@@ -237,7 +233,7 @@ impl ShardKv {
         if restore != 0 && self.group.published_restore_id == restore {
             return Ok(RestoreState::Published);
         }
-        if !self.accepts_rows_of(restore) {
+        if !self.accepts_rows_of(restore) && !self.has_restore(restore) {
             return Ok(RestoreState::Unknown);
         }
         let batches = self.restored_batches(rows, file, shard)?;
@@ -261,7 +257,10 @@ impl ShardKv {
         // Later commands of this apply batch may still see the rows of a deleted range. That is safe here: a
         // group publishes at most one restore, so the progress rows are never read again.
         rows.discard_and_delete_range(start.to_vec(), end);
-        self.store_group(rows, GroupRow { open_restore_id: 0, published_restore_id: restore, ..self.group });
+        self.discard_staged_batches(rows);
+        let group =
+            GroupRow { open_restore_id: 0, reload_config: 0, published_restore_id: restore, ..self.group };
+        self.store_group(rows, group);
         let states: Vec<_> = self.shards.iter().map(|(shard, state)| (shard, state.clone())).collect();
         for (shard, mut state) in states.into_iter().filter(|(_, state)| state.is_serving()) {
             // The dumped cluster went on to issue versions, also in shards that were empty. Issuing one of
@@ -292,6 +291,18 @@ impl ShardKv {
                 "abandoning a restore needs a config newer than the group's",
             ));
         }
+        self.discard_restored_rows(rows, ConfigNum(abandon.fresh_config))?;
+        self.store_group(rows, GroupRow { open_restore_id: 0, reload_config: 0, ..self.group });
+        Ok(ok_reply())
+    }
+
+    /// Makes every shard empty under the prefix of `fresh_config`, and forgets the restore's progress.
+    pub(crate) fn discard_restored_rows(
+        &mut self,
+        rows: &mut IndexedWriteBatch<'_>,
+        fresh_config: ConfigNum,
+    ) -> Result<(), EngineError> {
+        self.discard_staged_batches(rows);
         // Use point deletes, because another restore may open in the same apply batch and would still see the
         // rows of a deleted range. There are only a few rows per file.
         let end = flotilla_types::engine::prefix_end(&RowKey::RESTORE_PROGRESS);
@@ -301,11 +312,11 @@ impl ShardKv {
         let mut gc_epoch = self.group.gc_epoch;
         for (shard, mut state) in states.into_iter().filter(|(_, state)| state.is_serving()) {
             gc_epoch += 1;
-            state.reset(ConfigNum(abandon.fresh_config));
+            state.reset(fresh_config);
             self.store_shard(rows, shard, state);
         }
-        self.store_group(rows, GroupRow { open_restore_id: 0, gc_epoch, ..self.group });
-        Ok(ok_reply())
+        self.store_group(rows, GroupRow { gc_epoch, ..self.group });
+        Ok(())
     }
 }
 
@@ -318,7 +329,7 @@ pub(crate) fn new_data_rows(batch: &RestoreRows, shards: u32) -> Option<Vec<NewR
     batch.rows.iter().map(new).collect()
 }
 
-fn validate_row(row: &Row, shard: ShardId, shards: u32) -> Result<CheckedRow, &'static str> {
+pub(crate) fn validate_row(row: &Row, shard: ShardId, shards: u32) -> Result<CheckedRow, &'static str> {
     let Some(value) = &row.value else { return Err("a row has no value") };
     match RowKind::try_from(row.kind) {
         Ok(RowKind::Data) if check_key(&row.key).is_err() || shard_of_key(&row.key, shards) != shard => {
@@ -341,6 +352,23 @@ fn validate_row(row: &Row, shard: ShardId, shards: u32) -> Result<CheckedRow, &'
 }
 
 impl ShardWriteBatch<'_, '_> {
+    /// Merges the counter and the times of the source shard of `batch` into those of this shard.
+    pub(crate) fn merge_metadata(&mut self, batch: &RestoreRows) {
+        let state = &mut self.state;
+        state.counter = state.counter.max(batch.counter);
+        // A dump does not say which keys were removed.
+        state.forget_key_history();
+        state.restored_time_ms = state.restored_time_ms.max(batch.time_ms);
+        state.floor_ms = state.floor_ms.max(batch.floor_ms);
+        let mut clock = batch.clock.clone().unwrap_or_default();
+        if clock.used.is_empty() && batch.floor_ms != 0 {
+            // An older dump does not say which timestamps were used, so assume all that were acceptable.
+            let last_ms = batch.time_ms.saturating_add(self.limits.future_skew_max_ms);
+            clock.used.push((0, last_ms.max(batch.floor_ms)).into());
+        }
+        state.restore_clock(&clock);
+    }
+
     fn restore_row(&mut self, checked_row: CheckedRow) -> Result<(), EngineError> {
         match checked_row {
             CheckedRow::Data(key, row, stored) => {

@@ -7,6 +7,7 @@
 //!   04 freeze(8)                                             Freeze
 //!   05 file(4) shard(4)                                      RestoreProgress
 //!   06                                                       Group
+//!   0a batch(8)                                              StagedBatch
 //!   10 acquired(8) shard(4) 00 key                           Data
 //!   10 acquired(8) shard(4) 01 client(8) lane(4)             Session
 //!   10 acquired(8) shard(4) 01 slot(2) digest(16)            Idempotency
@@ -84,6 +85,12 @@ pub enum RowKey {
     },
     /// The group-wide state. Value: `GroupRow` (protobuf).
     Group,
+    /// Increments that a standby has yet to apply. Value: a `StagedBatch`. Deleted when it is applied or
+    /// discarded.
+    StagedBatch {
+        /// The batch's number in its round.
+        batch: u64,
+    },
     /// A client's key. Value: `DataRow`.
     Data {
         /// The shard's prefix.
@@ -187,6 +194,7 @@ const PENDING_SOURCE_GC: u8 = 0x03;
 const FREEZE: u8 = 0x04;
 const RESTORE_PROGRESS: u8 = 0x05;
 const GROUP: u8 = 0x06;
+const STAGED_BATCH: u8 = 0x0a;
 const SHARD_ROW: u8 = 0x10;
 
 /// The byte after a shard prefix, which separates the kinds of rows.
@@ -289,6 +297,7 @@ impl RowKey {
             Self::RestoreProgress { file, shard } => {
                 [&[RESTORE_PROGRESS][..], &file.to_be_bytes(), &shard.get().to_be_bytes()].concat()
             }
+            Self::StagedBatch { batch } => [&[STAGED_BATCH][..], &batch.to_be_bytes()].concat(),
             Self::Freeze { freeze } => [&[FREEZE][..], &freeze.to_be_bytes()].concat(),
             Self::Data { prefix, key } => prefix.key(KeySpace::Data, &[key]),
             Self::Session { prefix, client, lane } => prefix.session_key(*client, *lane).to_vec(),
@@ -324,6 +333,7 @@ impl RowKey {
                 Self::PendingSourceGc { config: ConfigNum(input.u64()?), shard: ShardId(input.u32()?) }
             }
             RESTORE_PROGRESS => Self::RestoreProgress { file: input.u32()?, shard: ShardId(input.u32()?) },
+            STAGED_BATCH => Self::StagedBatch { batch: input.u64()? },
             FREEZE => Self::Freeze { freeze: input.u64()? },
             SHARD_ROW => {
                 let prefix =

@@ -253,7 +253,7 @@ impl ShardWriteBatch<'_, '_> {
         self.remove_logged_change(RowKind::Session, &lane.key())
     }
 
-    fn oldest_sessions(&self, max: usize) -> Result<Vec<(u64, SessionId)>, EngineError> {
+    pub(crate) fn oldest_sessions(&self, max: usize) -> Result<Vec<(u64, SessionId)>, EngineError> {
         let prefix = self.prefix();
         let start = prefix.key(KeySpace::SessionAge, &[&self.state.oldest_bucket.to_be_bytes()]);
         let rows = self.rows.scan(&start, &prefix.key_space_end(KeySpace::SessionAge));

@@ -32,6 +32,18 @@ pub struct GroupRow {
     /// The id of the published restore, or 0 if there is none.
     #[prost(fixed64, tag = "7")]
     pub published_restore_id: u64,
+    /// The config under which the open restore started again with another base, or 0.
+    #[prost(uint64, tag = "30")]
+    pub reload_config: u64,
+    /// The latest round of increments that the open restore has staged, or 0 while it loads its base.
+    #[prost(uint64, tag = "31")]
+    pub staged_round: u64,
+    /// The number of batches that this round has staged.
+    #[prost(uint64, tag = "32")]
+    pub staged_batches: u64,
+    /// The number of those that are applied.
+    #[prost(uint64, tag = "33")]
+    pub applied_batches: u64,
     /// The id of the latest recovery that paused the group. The group is paused while this exceeds `config`.
     #[prost(uint64, tag = "20")]
     pub recovery: u64,
@@ -48,6 +60,11 @@ impl GroupRow {
     /// Returns whether a restore is open.
     pub(crate) fn is_restoring(&self) -> bool {
         self.open_restore_id != 0
+    }
+
+    /// Returns whether a restore is open and has not gone on from its dump to increments.
+    pub(crate) fn is_loading_dump(&self) -> bool {
+        self.is_restoring() && self.staged_round == 0
     }
 }
 

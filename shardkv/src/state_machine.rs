@@ -251,7 +251,8 @@ impl StateMachine for ShardKv {
             Some(Kind::RenewFreeze(renew)) => self.renew_freeze(rows, renew),
             Some(Kind::ExpireFreeze(expiry)) => self.expire_freeze(rows, expiry),
             Some(Kind::OpenRestore(open)) => self.open_restore(rows, open),
-            Some(Kind::RestoreRows(batch)) => self.restore_rows(rows, batch)?,
+            Some(Kind::RestoreRows(batch)) => self.restore_rows(rows, &batch)?,
+            Some(Kind::FollowRestore(follow)) => self.follow_restore(rows, follow)?,
             Some(Kind::PublishRestore(publish)) => self.publish_restore(rows, publish),
             Some(Kind::Recovery(step)) => self.recovery_step(rows, step)?,
             Some(Kind::AbandonRestore(abandon)) => self.abandon_restore(rows, abandon)?,
@@ -334,7 +335,7 @@ impl PerformanceHints<Command, Query> for ShardKv {
     fn may_block(command: &Command) -> bool {
         match &command.kind {
             Some(Kind::InsertShards(chunk)) => crate::install::may_block(chunk),
-            kind => matches!(kind, Some(Kind::Expire(_))),
+            kind => matches!(kind, Some(Kind::Expire(_) | Kind::FollowRestore(_))),
         }
     }
 
@@ -377,7 +378,7 @@ impl PerformanceHints<Command, Query> for ShardKv {
     }
 
     fn is_bulk_loading(&self) -> bool {
-        self.is_restoring()
+        self.group.is_loading_dump()
     }
 
     fn live_bytes(&self) -> u64 {

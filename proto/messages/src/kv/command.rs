@@ -4,7 +4,7 @@ use flotilla_types::ShardConfig;
 
 use super::feed::RenewFeeds;
 use super::freeze::{ExpireFreeze, Freeze, RenewFreeze, Thaw};
-use super::restore::{AbandonRestore, OpenRestore, PublishRestore, RestoreRows};
+use super::restore::{AbandonRestore, FollowRestore, OpenRestore, PublishRestore, RestoreRows};
 use super::txn::{Commit, Decision, Finish, Inquire, Prepare, PrepareVotes, Verdict};
 use super::{Chunk, Op, Reply, TransferCursor, WriteId};
 
@@ -15,7 +15,7 @@ pub struct Command {
     #[prost(
         oneof = "Kind",
         tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 20, 21, 22, 23, 24, 25, \
-                26, 27, 30"
+                26, 27, 30, 40"
     )]
     pub kind: Option<Kind>,
 }
@@ -74,6 +74,9 @@ pub enum Kind {
     /// Aborts the restore. The group discards the imported rows and is empty again.
     #[prost(message, tag = "17")]
     AbandonRestore(AbandonRestore),
+    /// Stages or applies increments of a continuous backup.
+    #[prost(message, tag = "40")]
+    FollowRestore(FollowRestore),
     /// Undoes the effects of a clock jump on a shard.
     #[prost(message, tag = "18")]
     ResetClock(super::ResetClock),

@@ -35,7 +35,7 @@ pub struct RestoreRows {
     /// Whether this is the file's last batch for this shard.
     #[prost(bool, tag = "5")]
     pub last: bool,
-    /// The rows in their stored encoding. Tombstones are not allowed.
+    /// The rows in their stored encoding. Tombstones are allowed only in a [`StagedBatch`].
     #[prost(message, repeated, tag = "6")]
     pub rows: Vec<Row>,
     /// The write counter of the dumped shard.
@@ -54,6 +54,55 @@ pub struct RestoreRows {
     /// The used and expired write id timestamps of the dumped shard. Dumps have no offset.
     #[prost(message, optional, tag = "12")]
     pub clock: Option<super::ShardClock>,
+}
+
+/// A step of the restore of a continuous backup. Every step can be repeated.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct FollowRestore {
+    /// The restore id.
+    #[prost(fixed64, tag = "1")]
+    pub restore: u64,
+    /// The config under which the current base is loaded, or 0 for the first base.
+    #[prost(uint64, tag = "2")]
+    pub reload_config: u64,
+    /// The step. A missing one is refused as invalid.
+    #[prost(oneof = "FollowStep", tags = "3, 4, 5")]
+    pub step: Option<FollowStep>,
+}
+
+/// The kinds of [`FollowRestore`].
+#[derive(Clone, PartialEq, Eq, Hash, prost::Oneof)]
+pub enum FollowStep {
+    /// Discards the rows of earlier bases. The restore stays open.
+    #[prost(message, tag = "3")]
+    Reload(()),
+    /// Stores a batch without applying it.
+    #[prost(message, tag = "4")]
+    Stage(StagedBatch),
+    /// Applies the next batch of this round, which the controller has committed. The reply's `version` is the
+    /// number of batches that remain.
+    #[prost(uint64, tag = "5")]
+    Apply(u64),
+}
+
+/// Changed rows for any shards of one group.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct StagedBatch {
+    /// The round, from 1. Its first batch discards what an earlier round has left uncommitted.
+    #[prost(uint64, tag = "1")]
+    pub round: u64,
+    /// The batch's number in this round and group, from 0.
+    #[prost(uint64, tag = "2")]
+    pub batch: u64,
+    /// The changes, in order. Only the shard, the rows and the source shard's metadata are set.
+    #[prost(message, repeated, tag = "3")]
+    pub parts: Vec<RestoreRows>,
+}
+
+/// Returns the id that the [`RestoreRows`] of a base carry. It differs for each base of a restore, so that a
+/// delayed batch of an earlier base is refused.
+pub fn base_id(restore: u64, reload_config: u64) -> u64 {
+    restore.wrapping_add(reload_config)
 }
 
 /// Completes a restore whose rows are all imported and verified. The group starts serving them.
