@@ -107,6 +107,12 @@ pub enum RowKey {
     /// * value: `AccessRules`
     /// * overwritten; absent until a job is created after the first change of the rules.
     DumpAccess,
+    /// The users and roles of the point that a standby holds. They are added when it is published.
+    ///
+    /// * bytes: `14`
+    /// * value: `AccessRules`
+    /// * overwritten; emptied when the restore ends.
+    StandbyAccess,
     /// A recovery from a lost quorum.
     ///
     /// * bytes: `20`, id (8)
@@ -133,6 +139,7 @@ pub(crate) mod tag {
     pub(crate) const SETTINGS: u8 = 14;
     pub(crate) const ACCESS: u8 = 15;
     pub(crate) const DUMP_ACCESS: u8 = 16;
+    pub(crate) const STANDBY_ACCESS: u8 = 20;
     pub(crate) const RECOVERY: u8 = 32;
     /// The exclusive upper bound of all tags.
     pub(crate) const END: u8 = 33;
@@ -165,6 +172,7 @@ impl RowKey {
             RowKey::Recovery(id) => (tag::RECOVERY, id.to_be_bytes().to_vec()),
             RowKey::Settings => (tag::SETTINGS, Vec::new()),
             RowKey::Access => (tag::ACCESS, Vec::new()),
+            RowKey::StandbyAccess => (tag::STANDBY_ACCESS, Vec::new()),
             RowKey::DumpAccess => (tag::DUMP_ACCESS, Vec::new()),
         };
         [vec![tag], rest].concat().into()
@@ -196,6 +204,7 @@ impl RowKey {
             tag::REMOVED_DISKS => rest.is_empty().then_some(RowKey::RemovedDisks),
             tag::SETTINGS => rest.is_empty().then_some(RowKey::Settings),
             tag::ACCESS => rest.is_empty().then_some(RowKey::Access),
+            tag::STANDBY_ACCESS => rest.is_empty().then_some(RowKey::StandbyAccess),
             tag::DUMP_ACCESS => rest.is_empty().then_some(RowKey::DumpAccess),
             tag::RECOVERY => number().map(RowKey::Recovery),
             tag::NODE => number().map(RowKey::Node),
@@ -309,6 +318,7 @@ mod tests {
             Just(RowKey::Backups),
             Just(RowKey::Access),
             Just(RowKey::DumpAccess),
+            Just(RowKey::StandbyAccess),
         ]
     }
 

@@ -3,7 +3,7 @@
 //! One node, the driver, coordinates the restore and streams its progress to this command. The progress is
 //! replicated, so another node can resume the restore if the driver fails.
 
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use anyhow::Result;
 use flotilla_env::net::ConnectionClass;
@@ -14,6 +14,7 @@ use serde_json::json;
 use super::client::MigrationClient;
 use crate::GlobalArgs;
 use crate::progress::Progress;
+use crate::status::backups::format_time;
 use crate::{exit, output, table};
 
 /// The longest time that a node gets to accept the request.
@@ -31,7 +32,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct RestoreArgs {
     /// Location of the backup: `s3://bucket/prefix` (or `gs://`, `az://`), the HTTP address of a migration
     /// store, or a directory (a path or `file:///path`) that the nodes allow with --backup-dirs
-    #[arg(required_unless_present = "abandon", value_parser = super::target::parse_url)]
+    #[arg(required_unless_present_any = ["abandon", "promote"], value_parser = super::target::parse_url)]
     url: Option<String>,
     /// Name of a credentials file in the nodes' --backup-credentials-dir. The coordinating node reads the
     /// backup for nodes that have no credentials [default: each node's environment]
@@ -40,9 +41,32 @@ pub struct RestoreArgs {
     /// Id of the backup in the migration store
     #[arg(long, value_name = "ID")]
     external_id: Option<String>,
-    /// Abandon an unfinished restore and reset the cluster to empty
-    #[arg(long, conflicts_with = "url")]
+    /// Restore the last point of a continuous backup at or before this time: UTC as in 2027-01-31T14:05:00Z,
+    /// or Unix milliseconds [default: the newest point]
+    #[arg(long, value_name = "TIME", group = "mode", value_parser = parse_time)]
+    at: Option<u64>,
+    /// Make this cluster a standby that keeps applying a continuous backup. Returns once it has caught up
+    #[arg(long, group = "mode")]
+    follow: bool,
+    /// Open this standby at the backup's newest point, because its source is lost. Keep the source down
+    #[arg(long, group = "mode", conflicts_with_all = ["url", "credentials"])]
+    promote: bool,
+    /// With --promote, open the standby at the point that it holds, without reading the backup
+    #[arg(long, requires = "promote", conflicts_with_all = ["url", "abandon"])]
+    force: bool,
+    /// Abandon an unfinished restore or a standby, and reset the cluster to empty
+    #[arg(long, group = "mode", conflicts_with = "url")]
     abandon: bool,
+}
+
+/// Parses a time as Unix milliseconds. A time without a zone is refused, because it may be meant as local.
+fn parse_time(text: &str) -> Result<u64, String> {
+    let from_rfc3339 = || {
+        let since_epoch = humantime::parse_rfc3339(text).ok()?.duration_since(UNIX_EPOCH).ok()?;
+        u64::try_from(since_epoch.as_millis()).ok()
+    };
+    let unix_ms = text.parse().ok().or_else(from_rfc3339).filter(|unix_ms| *unix_ms != 0);
+    unix_ms.ok_or_else(|| "use a UTC time such as 2027-01-31T14:05:00Z, or Unix milliseconds".to_owned())
 }
 
 /// The delay between two passes over the endpoints.
@@ -52,9 +76,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 enum AttemptOutcome {
     /// The restore succeeded or failed; this is its last progress report.
     Finished(RestoreProgress),
-    /// The node accepted the request, but the stream ended before the restore did. `files` is the number of
-    /// files that were restored by then.
-    Interrupted { reason: String, files: u64 },
+    /// The node accepted the request, but the stream ended before the restore did. `position` is the bytes
+    /// and the time of the point that were restored by then.
+    Interrupted { reason: String, position: (u64, u64) },
     /// The node did not accept the request.
     NotStarted(String),
 }
@@ -66,6 +90,11 @@ pub async fn run(global: &GlobalArgs, client: &MigrationClient, args: RestoreArg
         credentials: args.credentials.unwrap_or_default(),
         external_id: args.external_id.unwrap_or_default(),
         abandon: args.abandon,
+        at_ms: args.at.unwrap_or(0),
+        follow: args.follow,
+        promote: args.promote,
+        force: args.force,
+        ..RunRequest::default()
     };
     let bar = Progress::spinner();
     // This only checks the endpoints. Their given order selects the node that coordinates the restore.
@@ -88,20 +117,20 @@ pub async fn run_with_failover(
     bar: &Progress,
 ) -> Result<RestoreProgress> {
     let mut deadline = None;
-    let mut most_files = None;
+    let mut furthest = None;
     loop {
         let mut last_error = "no endpoints given".to_owned();
         for address in endpoints {
             match attempt_on_node(client, address, request.clone(), bar).await {
                 AttemptOutcome::Finished(progress) => return Ok(progress),
-                AttemptOutcome::Interrupted { reason, files } => {
+                AttemptOutcome::Interrupted { reason, position } => {
                     bar.set_status(format!(
                         "restore on {address} was interrupted: {reason}; resuming on another node"
                     ));
                     // Only progress restarts the timeout, so nodes that keep failing cannot prolong it.
-                    if most_files < Some(files) {
+                    if furthest < Some(position) {
                         deadline = Some(Instant::now() + client.timeout());
-                        most_files = Some(files);
+                        furthest = Some(position);
                     }
                     last_error = format!(
                         "restore on {address} was interrupted: {reason}; run the same command again to resume"
@@ -109,7 +138,7 @@ pub async fn run_with_failover(
                 }
                 AttemptOutcome::NotStarted(reason) => {
                     // A restore that has started goes on, so a later denial does not mean "no effect".
-                    if most_files.is_none() {
+                    if furthest.is_none() {
                         exit::stop_if_denied(&reason)?;
                     }
                     last_error = format!("{address}: {reason}");
@@ -160,12 +189,12 @@ async fn attempt_on_node(
             Ok(None) if last.done || !last.failure.is_empty() => return AttemptOutcome::Finished(last),
             Ok(None) => {
                 let reason = "the node stopped before the restore finished".to_owned();
-                return AttemptOutcome::Interrupted { reason, files: last.files };
+                return AttemptOutcome::Interrupted { reason, position: (last.bytes, last.point_ms) };
             }
             Err(status) => {
                 return AttemptOutcome::Interrupted {
                     reason: status.message().to_owned(),
-                    files: last.files,
+                    position: (last.bytes, last.point_ms),
                 };
             }
         }
@@ -175,6 +204,12 @@ async fn attempt_on_node(
 fn format_progress(progress: &RestoreProgress) -> String {
     let bytes = table::format_bytes(progress.bytes);
     let total = table::format_bytes(progress.bytes_total);
+    if progress.point_ms != 0 {
+        return format!("{}  at {}", progress.phase, format_time(progress.point_ms));
+    }
+    if progress.files_total == 0 {
+        return format!("{}  {bytes}/{total}", progress.phase);
+    }
     format!("{}  {}/{} files  {bytes}/{total}", progress.phase, progress.files, progress.files_total)
 }
 
@@ -185,6 +220,9 @@ fn report_result(global: &GlobalArgs, request: &RunRequest, last: &RestoreProgre
         return Err(exit::failure(format!("{} ({}{phase}{retry_hint})", last.failure, last.failure_code)));
     }
     last.notes.iter().for_each(output::stderr_line);
+    if last.point_ms != 0 {
+        return report_point(global, request, last);
+    }
     if global.json {
         return output::json(&json!({
             "done": true, "phase": last.phase, "files": last.files, "bytes": last.bytes, "keys": last.keys,
@@ -201,4 +239,24 @@ fn report_result(global: &GlobalArgs, request: &RunRequest, last: &RestoreProgre
         "restored {} keys from {} files; the cluster is serving requests",
         last.keys, last.files
     ))
+}
+
+/// Reports the point of a continuous backup that the cluster holds.
+fn report_point(global: &GlobalArgs, request: &RunRequest, last: &RestoreProgress) -> Result<()> {
+    if global.json {
+        return output::json(
+            &json!({ "done": true, "phase": last.phase, "point_at": last.point_ms, "notes": last.notes }),
+        );
+    }
+    let mut point = format_time(last.point_ms);
+    if request.follow {
+        return output::line(format!(
+            "this cluster is a standby, and has caught up to {point}; `flotilla status` shows its lag"
+        ));
+    }
+    if let Some(earlier_ms) = request.at_ms.checked_sub(last.point_ms) {
+        point +=
+            &format!(", {} before the requested time", flotilla_client::health::format::millis(earlier_ms));
+    }
+    output::line(format!("restored the state of {point}; the cluster is serving requests"))
 }

@@ -86,6 +86,16 @@ pub fn json(response: &GetBackupsResponse) -> Value {
         "schedule": schedule,
         "running": running_job(response).map(|job| job.id),
         "config_changes_paused": restore.is_some() || response.job.as_ref().is_some_and(|job| job.pauses_moves),
+        "standby": restore.and_then(|restore| restore.standby.as_ref()).map(|standby| json!({
+            "follows": standby.follows,
+            "chain": standby.base.chain,
+            "point": standby.point,
+            "point_at": standby.point_ms,
+            "lag_ms": standby.lag_ms(now_ms),
+            "base_bytes": standby.base_bytes,
+            "base_bytes_total": standby.base.bytes,
+            "failure": standby.failure.as_ref().map(|it| json!({ "code": it.code, "message": it.message })),
+        })),
         "open_restore": restore.map(|restore| json!({ "url": restore.url, "opened_at": restore.opened_ms })),
     })
 }

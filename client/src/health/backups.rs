@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flotilla_proto::migration_v1::{GetBackupsResponse, Job};
+use flotilla_proto::migration_v1::{GetBackupsResponse, Job, Standby};
 use serde::Serialize;
 
 use crate::health::groups::Groups;
@@ -49,10 +49,38 @@ pub(super) fn problems(view: &ClusterView, freezes: &[ActiveFreeze]) -> Vec<Prob
             "if it is no longer running, run the same `flotilla restore` command to resume it, or `flotilla \
              restore --abandon`",
         );
+        let problem =
+            restore.standby.as_ref().map_or(problem, |it| standby_problem(&restore.url, it, response.now_ms));
         problems.push(problem.aged(view.now_ms, response.now_ms.saturating_sub(restore.opened_ms)));
     }
     problems.extend(schedule_problems(response, view.now_ms));
     problems
+}
+
+/// Describes the restore of a continuous backup. A standby that works is only a warning: it does not serve.
+fn standby_problem(url: &str, standby: &Standby, now_ms: u64) -> Problem {
+    let role = if standby.follows { "a standby of" } else { "being restored from" };
+    let progress = match standby.lag_ms(now_ms) {
+        Some(lag_ms) => format!("it is {} behind", format::millis(lag_ms)),
+        None => {
+            let percent = standby.base_bytes.saturating_mul(100) / standby.base.bytes.max(1);
+            format!("it has loaded {percent} % of its base, and holds no point yet")
+        }
+    };
+    let mut message = format!("this cluster is {role} {url}, and serves no requests; {progress}");
+    let (severity, next_step) = match &standby.failure {
+        Some(failure) => {
+            message += &format!("; it is failing: {} ({})", failure.message, failure.code);
+            (Severity::Critical, "remove the cause; the cluster retries by itself")
+        }
+        None if standby.follows && standby.point != 0 => (
+            Severity::Warning,
+            "to open it, run `flotilla migration cutover` on the source, or `flotilla restore --promote` \
+             if the source is lost",
+        ),
+        None => (Severity::Critical, "wait, or give up with `flotilla restore --abandon`"),
+    };
+    Problem { severity, ..Problem::new(ProblemKind::RestoreOpen, message, next_step) }
 }
 
 fn freeze_problem(view: &ClusterView, freeze: &ActiveFreeze) -> Problem {

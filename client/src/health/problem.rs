@@ -67,7 +67,7 @@ kinds! {
     ReplicaReverted "replica_reverted" Critical false;
     /// Groups are read-only. This is only a warning while a backup needs it.
     Frozen "frozen" Critical false;
-    /// A restore blocks all requests.
+    /// A restore blocks all requests. This is only a warning for a standby that follows its backup.
     RestoreOpen "restore_open" Critical false;
     /// Replicated time is ahead of the clocks.
     ClockJump "clock_jump" Critical false;

@@ -6,7 +6,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use flotilla_cloud_migration::{Command, DumpFile, Job, JobState, UploadedPart};
+use flotilla_cloud_migration::{
+    Command, DumpFile, GetBackupsRequest, Job, JobState, RestoreRecord, UploadedPart,
+};
 use flotilla_env::Environment;
 use flotilla_env::leader::{FailedAttempt, find_leader};
 use flotilla_env::net::{ConnectionClass, GrpcService};
@@ -174,6 +176,17 @@ impl JobClient {
             )
             .await?;
         Ok(response.job)
+    }
+
+    /// Returns the latest restore into this cluster, by a linearizable read.
+    ///
+    /// # Errors
+    /// Returns [`JobRpcError::Unreachable`] if no controller leader responds.
+    pub async fn latest_restore(&self) -> Result<Option<RestoreRecord>, JobRpcError> {
+        let response = self.call_leader(|mut grpc, cluster| async move {
+            grpc.get_backups(with_identity(GetBackupsRequest { stale: false }, Some(cluster))).await
+        });
+        Ok(response.await?.restore)
     }
 
     /// Lists the jobs with a stale read from the first controller replica that responds, skipping

@@ -605,6 +605,9 @@ impl ShardCtrlerService for ControllerHandler {
             response.applied = raft.raft_state.applied.unwrap_or(0);
             response.committed = raft.raft_state.committed.unwrap_or(0);
             response.last_log = raft.last_log.unwrap_or(0);
+            let now_ms = self.store.clock_ms();
+            response.standby_lag_ms =
+                group.machine().latest_restore().and_then(|it| it.open_standby()?.lag_ms(now_ms));
             if let Ok(QueryResult::Status(status)) = group.read_local(Query::Status) {
                 let ControllerStatus { config, config_oldest, revision, groups, nodes, locks } = status;
                 response.config = config;

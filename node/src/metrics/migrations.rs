@@ -42,6 +42,15 @@ fn encode_jobs(page: &mut Page<'_>, cached: &JobsSnapshot, now_ms: u64) -> fmt::
         cached.jobs.values().map(|job| job.compensations.len()).sum::<usize>(),
     )?;
     let restore = cached.latest_restore.as_ref().filter(|restore| restore.is_open());
+    let lag_ms = restore.and_then(|restore| {
+        let standby = restore.standby.as_ref().filter(|standby| standby.follows)?;
+        standby.lag_ms(now_ms).or(now_ms.checked_sub(restore.opened_ms))
+    });
+    page.gauge(
+        "flotilla_standby_lag_seconds",
+        "Age of the point that a standby holds, or of the standby while it holds none. 0 in other clusters.",
+        ms_to_seconds(lag_ms.unwrap_or(0)),
+    )?;
     page.gauge(
         "flotilla_restore_open_seconds",
         "Time for which a restore has been blocking requests, or 0.",

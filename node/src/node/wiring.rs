@@ -432,6 +432,8 @@ impl Wiring {
             job_client: client.clone(),
             metrics: self.migration_metrics.clone(),
         };
+        let follower = crate::cloud_migration::restore::follower::run(self.restorer(), self.store.clone());
+        self.spawn_essential("the restore of a continuous backup", fatal, follower);
         let supervisor = Arc::new(supervisor);
         let schedule = crate::cloud_migration::schedule::run(supervisor.clone(), self.store.clone());
         self.spawn_essential("the backup schedule", fatal, schedule);

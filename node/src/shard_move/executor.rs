@@ -12,7 +12,7 @@ use flotilla_raft_store::{Group, ReplicaId};
 use flotilla_shardkv::{Action, Outcome, ShardKv};
 use flotilla_types::ConfigNum;
 use futures::future::BoxFuture;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::MoveTarget;
@@ -23,9 +23,6 @@ use crate::controller::topology::Topology;
 use crate::kv::command_handler::CommandHandler;
 use crate::kv::expiry::ExpiryPacer;
 use crate::replica::reconciler::{ActionError, ActionExecutor};
-
-/// How long one `AwaitRestore` action waits before it fails and is started again.
-const RESTORE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The executor for one replica of one shard group.
 #[derive(Clone)]
@@ -261,8 +258,7 @@ impl Inner {
         let finished = jobs_rx.wait_for(|cached| {
             cached.latest_restore.as_ref().is_some_and(|latest| is_restore_finished(latest, restore))
         });
-        let finished = timeout(RESTORE_TIMEOUT, finished).await;
-        let latest = finished.ok().and_then(Result::ok).and_then(|cached| cached.latest_restore.clone());
+        let latest = finished.await.ok().and_then(|cached| cached.latest_restore.clone());
         match latest.map(|latest| (latest.outcome(), latest)) {
             Some((restore::RestoreOutcome::Published, latest)) => {
                 Ok(Outcome::RestorePublished(latest.ended_ms))

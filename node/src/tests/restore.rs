@@ -136,7 +136,7 @@ async fn restores_into_different_group_and_shard_counts() {
     move_a_shard(&new).await;
     let done = restore_into(&new, 2, &manifest).await.expect("open a restore published at an older config");
     assert!(done.was_published());
-    done.await_served().await.expect("every group serves");
+    done.importer().await_served().await.expect("every group serves");
     new.stop().await;
 }
 

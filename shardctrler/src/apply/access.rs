@@ -33,12 +33,29 @@ pub(crate) fn change(
     let mut rules = (*batch.access).clone();
     edit(&mut rules, change, now_ms)?;
     check_limits(&rules)?;
+    store(batch, rules);
+    Ok(CommandOutput { token: batch.access.revision, ..CommandOutput::default() })
+}
+
+/// Replaces the rules with an edited copy, if that differs.
+pub(super) fn store(batch: &mut CtrlerWriteBatch<'_, '_, '_>, mut rules: AccessRules) {
     if rules != *batch.access {
         rules.revision += 1;
         batch.put_access(rules);
         super::locks::release_orphaned(batch);
     }
-    Ok(CommandOutput { token: batch.access.revision, ..CommandOutput::default() })
+}
+
+/// Returns `own` with the rules of a backup added. The users that were enabled in it get the state `enabled`.
+pub(super) fn merged(
+    own: &AccessRules,
+    backup: &AccessRules,
+    enabled: UserState,
+) -> Result<AccessRules, Refusal> {
+    let mut rules = own.clone();
+    import(&mut rules, backup, enabled)?;
+    check_limits(&rules)?;
+    Ok(rules)
 }
 
 fn edit(rules: &mut AccessRules, change: &Change, now_ms: u64) -> Result<(), Refusal> {
@@ -79,7 +96,7 @@ fn edit(rules: &mut AccessRules, change: &Change, now_ms: u64) -> Result<(), Ref
             let missing = || format!("certificate {serial} is not revoked; see flotilla user list");
             remove(&mut rules.revoked_serials, |it| *it == serial, missing)?;
         }
-        Change::ImportRules(backup) => import(rules, backup)?,
+        Change::ImportRules(backup) => import(rules, backup, UserState::Restored)?,
     }
     Ok(())
 }
@@ -247,7 +264,7 @@ pub(crate) fn validate(foreign: &AccessRules) -> Result<AccessRules, Refusal> {
 ///
 /// A backup may be older than a revocation, and anyone who can write to its bucket can edit it. Its
 /// revoked serial numbers are added as they are, so an edited backup can lock certificates out.
-fn import(rules: &mut AccessRules, backup: &AccessRules) -> Result<(), Refusal> {
+fn import(rules: &mut AccessRules, backup: &AccessRules, enabled: UserState) -> Result<(), Refusal> {
     let invalid = |refusal: Refusal| {
         Refusal::invalid(format!("the backup's users and roles are not valid ({})", refusal.message))
     };
@@ -258,7 +275,7 @@ fn import(rules: &mut AccessRules, backup: &AccessRules) -> Result<(), Refusal> 
     for user in &mut backup.users {
         user.tokens.retain(|token| !hashes.contains(&token.hash));
         if user.is_enabled() {
-            user.set_state(UserState::Restored);
+            user.set_state(enabled);
         }
     }
     rules.roles.append(&mut backup.roles);

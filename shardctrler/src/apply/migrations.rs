@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use flotilla_cloud_migration::command::Kind;
+use flotilla_cloud_migration::restore::{StagedPoint, StandbyAction, StandbyStep};
 use flotilla_cloud_migration::store::ClusterGroup;
 use flotilla_cloud_migration::{
     ApplyResult, Backups, ClusterInfo, Command, CommandError, DumpFile, Job, JobStore, Refusal as JobRefusal,
@@ -13,7 +14,8 @@ use flotilla_cloud_migration::{
 };
 use flotilla_types::{EngineError, ShardConfig};
 
-use crate::api::Code;
+use crate::api::access::UserState;
+use crate::api::{AccessRules, Code};
 use crate::apply::recovery::{check_not_recovering, raise_fencing_tokens};
 use crate::gc::min_settled_config;
 use crate::refusal::{CommandOutput, CommandResult, Refusal};
@@ -32,6 +34,48 @@ pub(crate) fn apply(
     {
         return Ok(Err(Refusal { code: Code::Refused, ..refusal }));
     }
+    match &request.kind {
+        Some(Kind::Standby(StandbyAction { step: Some(step), .. })) => {
+            apply_with_users(batch, request, step, now_ms)
+        }
+        _ => apply_to_store(batch, request, now_ms),
+    }
+}
+
+/// Applies a standby's step, and keeps or adds the users of its point in the same command. Users that do not
+/// fit already refuse the commit, so that the operator learns of it before the standby is needed.
+fn apply_with_users(
+    batch: &mut CtrlerWriteBatch<'_, '_, '_>,
+    request: &Command,
+    step: &StandbyStep,
+    now_ms: u64,
+) -> Result<CommandResult, EngineError> {
+    let backup: AccessRules = match step {
+        StandbyStep::Commit(StagedPoint { access: Some(backup), .. }) => backup.clone(),
+        StandbyStep::Publish(()) => read(batch.rows(), &RowKey::StandbyAccess)?.unwrap_or_default(),
+        _ => return apply_to_store(batch, request, now_ms),
+    };
+    let standby = batch.latest_restore.as_deref().and_then(RestoreRecord::open_standby);
+    let state =
+        if standby.is_some_and(|it| it.enable_users) { UserState::Enabled } else { UserState::Restored };
+    let merged = match super::access::merged(&batch.access, &backup, state) {
+        Ok(merged) => merged,
+        Err(refusal) => return Ok(Err(refusal)),
+    };
+    let result = apply_to_store(batch, request, now_ms)?;
+    match step {
+        _ if result.is_err() => {}
+        StandbyStep::Publish(()) => super::access::store(batch, merged),
+        _ => batch.put(&RowKey::StandbyAccess, &backup),
+    }
+    Ok(result)
+}
+
+fn apply_to_store(
+    batch: &mut CtrlerWriteBatch<'_, '_, '_>,
+    request: &Command,
+    now_ms: u64,
+) -> Result<CommandResult, EngineError> {
     match flotilla_cloud_migration::apply(batch, request, now_ms) {
         Ok(ApplyResult { id, token, count }) => {
             Ok(Ok(CommandOutput { token, migration: id, count, ..CommandOutput::default() }))
@@ -136,6 +180,9 @@ impl JobStore for CtrlerWriteBatch<'_, '_, '_> {
     fn set_latest_restore(&mut self, restore: RestoreRecord) {
         if restore.outcome() == RestoreOutcome::Published {
             raise_fencing_tokens(self, restore.ended_ms);
+        }
+        if restore.standby.is_some() && !restore.is_open() {
+            self.put(&RowKey::StandbyAccess, &AccessRules::default());
         }
         self.put_restore(restore);
     }

@@ -8,6 +8,7 @@ mod ownership;
 mod restore;
 mod reuse_dump;
 mod schedule;
+mod standby;
 mod termination;
 mod transitions;
 mod uploads;
@@ -71,6 +72,7 @@ fn dispatch(store: &mut impl JobStore, command: &Command, now_ms: u64) -> Result
         Kind::PartsDone(parts) => uploads::record_parts_done(store, command, parts, now_ms),
         Kind::FileDone(file) => uploads::record_file_done(store, command, file, now_ms),
         Kind::Restore(request) => restore::apply_step(store, request, clock_ms, now_ms),
+        Kind::Standby(request) => standby::apply_step(store, request, clock_ms, now_ms),
         Kind::SetSchedule(request) => schedule::set(store, request, clock_ms),
         Kind::RunSchedule(request) => schedule::run(store, request, clock_ms, now_ms),
         Kind::BackupDeleted(request) => schedule::record_deletion(store, command.id, request),

@@ -19,8 +19,14 @@ pub(super) fn apply_step(
     let latest = store.latest_restore().cloned();
     let updated = match RestoreStep::try_from(request.step) {
         Ok(RestoreStep::Open) => open(store, request, latest.as_ref(), now_ms)?,
-        Ok(RestoreStep::Publish) => publish(request, latest, clock_ms)?,
-        Ok(RestoreStep::Abandon) => abandon(store, request, latest, now_ms)?,
+        Ok(RestoreStep::Publish) => {
+            let restore = matching_restore(request, latest)?;
+            ensure(restore.standby.is_none(), || "step: a standby must be promoted".to_owned())?;
+            publish(restore, clock_ms)?
+        }
+        Ok(RestoreStep::Abandon) => {
+            abandon(store, matching_restore(request, latest)?, &request.reason, now_ms)?
+        }
         Err(_) => return Err(Refusal::invalid(format!("step: {} is unknown", request.step)).into()),
     };
     let token = updated.config;
@@ -41,7 +47,19 @@ fn open(
     let url = &request.url;
     let max = limits::URL_BYTES_MAX;
     ensure(url.len() <= max, || format!("url: {} bytes, the limit is {max}", url.len()))?;
+    let standby = request.standby.as_deref().map(super::standby::initial).transpose()?;
+    if let (Some(latest), Some(standby)) = (latest, &standby)
+        && latest.is_same_request(url, standby)
+    {
+        let mut resumed = latest.clone();
+        if let Some(own) = resumed.standby.as_mut().filter(|_| latest.is_open()) {
+            own.credentials.clone_from(&standby.credentials);
+        }
+        return Ok(resumed);
+    }
     match latest {
+        // A standby's id is random, so this is a delayed copy of the command that opened it.
+        Some(latest) if latest.id == request.restore && standby.is_some() => return Ok(latest.clone()),
         Some(latest) if latest.outcome() == RestoreOutcome::Abandoned => {}
         Some(latest) if latest.id == request.restore => return Ok(latest.clone()),
         Some(latest) => {
@@ -91,6 +109,7 @@ fn open(
         reason: String::new(),
         opened_ms: now_ms,
         ended_ms: 0,
+        standby,
     })
 }
 
@@ -116,12 +135,7 @@ fn matching_restore(
     Err(Refusal::new(RefusalKind::Fenced, message))
 }
 
-fn publish(
-    request: &RestoreAction,
-    latest: Option<RestoreRecord>,
-    now_ms: u64,
-) -> Result<RestoreRecord, Refusal> {
-    let restore = matching_restore(request, latest)?;
+pub(super) fn publish(restore: RestoreRecord, now_ms: u64) -> Result<RestoreRecord, Refusal> {
     match restore.outcome() {
         // New versions and fencing tokens are derived from `ended_ms`.
         RestoreOutcome::Open if now_ms == 0 => Err(Refusal::refused(
@@ -138,19 +152,18 @@ fn publish(
     }
 }
 
-fn abandon(
+pub(super) fn abandon(
     store: &mut impl JobStore,
-    request: &RestoreAction,
-    latest: Option<RestoreRecord>,
+    restore: RestoreRecord,
+    reason: &str,
     now_ms: u64,
 ) -> Result<RestoreRecord, Refusal> {
-    let restore = matching_restore(request, latest)?;
     match restore.outcome() {
         RestoreOutcome::Open => Ok(RestoreRecord {
             outcome: RestoreOutcome::Abandoned.into(),
             // Imported rows are stored under the old config number, so groups are empty under a new one.
             fresh_config: store.new_config(),
-            reason: truncate_utf8(&request.reason, limits::DETAIL_BYTES_MAX),
+            reason: truncate_utf8(reason, limits::DETAIL_BYTES_MAX),
             ended_ms: now_ms,
             ..restore
         }),

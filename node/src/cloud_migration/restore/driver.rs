@@ -13,7 +13,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use super::readers::{CONCURRENT_FILES_MAX, ReaderPool};
 use super::steps::{RestoreRun, abandon_open_restore};
-use super::{RestoreError, Restorer, users};
+use super::{RestoreError, Restorer, continuous, users};
 use crate::cloud_migration::target;
 
 /// The maximum number of groups that import files concurrently.
@@ -32,9 +32,15 @@ pub fn start(
     let spawner = restorer.env.spawner.clone();
     spawner.spawn(async move {
         let _permit = permit;
-        let reporter = ProgressReporter { progress: Mutex::default(), sender: progress.clone() };
+        let reporter = ProgressReporter::new(progress.clone());
         let result =
             if request.abandon { abandon(&restorer).await } else { run(&restorer, request, &reporter).await };
+        // The client has stopped waiting for a restore that the controller's leader drives.
+        if progress.is_closed()
+            && result.as_ref().is_err_and(|error| error.code() == ObjstoreError::Cancelled.code())
+        {
+            return;
+        }
         let last = result.unwrap_or_else(|error| {
             tracing::warn!(event = "restore_failed", code = error.code(), "the restore failed: {error}");
             let failure_code = error.code().to_owned();
@@ -64,14 +70,25 @@ async fn run(
     reporter: &ProgressReporter,
 ) -> Result<RestoreProgress, RestoreError> {
     reporter.enter_phase("check").await;
+    if request.promote {
+        return Box::pin(continuous::promote(restorer, &request, reporter)).await;
+    }
+    if request.follow || request.at_ms != 0 {
+        return Box::pin(continuous::restore(restorer, &request, reporter)).await;
+    }
     let target = target::open_location(&restorer.env, &location(&request), RequestOptions::default())?;
-    let manifest = target.get_manifest().await.map_err(|error| match error {
-        ObjstoreError::NotFound { .. } => RestoreError::NoManifest(request.url.clone()),
-        other => other.into(),
-    })?;
+    let manifest = match target.get_manifest().await {
+        Err(ObjstoreError::NotFound { .. }) => {
+            if !Box::pin(continuous::exists(&target)).await? {
+                return Err(RestoreError::NoManifest(request.url));
+            }
+            return Box::pin(continuous::restore(restorer, &request, reporter)).await;
+        }
+        manifest => manifest?,
+    };
     reporter.set_totals(&manifest);
     target.check_lengths(&manifest).await?;
-    let rules = users::rules_of(&manifest)?;
+    let rules = users::rules_of(manifest.access.as_ref())?;
     let mut done = Box::pin(load(restorer, request, &target, manifest, reporter)).await?;
     if let Some(rules) = &rules {
         done.notes = users::notes(restorer, rules).await;
@@ -90,7 +107,7 @@ async fn load(
     reporter.enter_phase("open").await;
     let restore = RestoreRun::open(restorer, manifest, &request.url).await?;
     if restore.was_published() {
-        restore.await_served().await?;
+        restore.importer().await_served().await?;
         return Ok(RestoreProgress {
             phase: "already restored".to_owned(),
             done: true,
@@ -116,7 +133,7 @@ async fn roll_back(
 ) -> Result<RestoreProgress, RestoreError> {
     let abandoned = restore.abandon(&error.to_string()).await;
     if abandoned.is_err() && restore.wait_published().await {
-        restore.await_served().await?;
+        restore.importer().await_served().await?;
         return Ok(RestoreProgress { phase: "done".to_owned(), done: true, ..reporter.current() });
     }
     tracing::warn!(%error, "restore abandoned after a permanent error");
@@ -135,7 +152,7 @@ async fn import_and_publish(
     import_all_files(restore, readers, reporter).await?;
     reporter.enter_phase("count").await;
     let keys = restore.verify().await?;
-    if let Some(rules) = users::rules_of(restore.manifest())? {
+    if let Some(rules) = users::rules_of(restore.manifest().access.as_ref())? {
         users::import(&restore.importer().restorer, &rules).await?;
     }
     reporter.enter_phase("publish").await;
@@ -151,7 +168,7 @@ async fn import_and_publish(
 
 /// Imports the files of all groups concurrently. A group commits and applies its batches serially, so
 /// importing in manifest order would leave the other groups idle.
-async fn import_all_files(
+pub(super) async fn import_all_files(
     restore: &RestoreRun,
     readers: &ReaderPool<'_>,
     reporter: &ProgressReporter,
@@ -179,12 +196,25 @@ fn run_concurrently(imports: Vec<ImportFuture<'_>>, concurrency: usize) -> Impor
 }
 
 /// Tracks the progress of a restore and streams it to the client.
-struct ProgressReporter {
+pub(super) struct ProgressReporter {
     progress: Mutex<RestoreProgress>,
     sender: mpsc::Sender<RestoreProgress>,
 }
 
 impl ProgressReporter {
+    pub(super) fn new(sender: mpsc::Sender<RestoreProgress>) -> Self {
+        Self { progress: Mutex::default(), sender }
+    }
+
+    /// Reports `progress` if it is new. Returns whether the client is still connected.
+    pub(super) async fn replace(&self, progress: RestoreProgress) -> bool {
+        if self.current() != progress {
+            *self.progress.lock() = progress;
+            self.report().await;
+        }
+        !self.sender.is_closed()
+    }
+
     fn set_totals(&self, manifest: &Manifest) {
         let mut progress = self.progress.lock();
         progress.files_total = manifest.files.len() as u64;
@@ -192,7 +222,7 @@ impl ProgressReporter {
         progress.keys = manifest.sums.data.rows;
     }
 
-    fn current(&self) -> RestoreProgress {
+    pub(super) fn current(&self) -> RestoreProgress {
         self.progress.lock().clone()
     }
 

@@ -48,6 +48,14 @@ impl Importer {
         }
     }
 
+    /// Returns the groups that own shards.
+    pub(super) fn groups(&self) -> Vec<GroupId> {
+        let mut groups: Vec<_> = self.config.owners().map(|(_, gid)| gid).collect();
+        groups.sort_unstable();
+        groups.dedup();
+        groups
+    }
+
     /// Returns the number of shards in this cluster.
     pub(super) fn shard_count(&self) -> u32 {
         u32::try_from(self.config.shards.len()).expect("at most 16384")
@@ -99,7 +107,7 @@ impl Importer {
     /// Returns [`RestoreError::Refused`] if the group rejects the step permanently, and
     /// [`RestoreError::GroupUnreachable`] after [`ATTEMPTS_MAX`] failed attempts.
     pub(super) async fn send_step(&self, gid: GroupId, step: Step) -> Result<StepResponse, RestoreError> {
-        let crc32c = if let Step::Rows(rows) = &step { crc32c::crc32c(rows) } else { 0 };
+        let crc32c = if let Step::Rows(rows) | Step::Follow(rows) = &step { crc32c::crc32c(rows) } else { 0 };
         let request = StepRequest { gid: gid.get(), restore: self.id, step: Some(step), crc32c };
         let config = ConfigNum(self.config.num);
         let peers = &self.restorer.peers;

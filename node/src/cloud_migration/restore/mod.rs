@@ -20,19 +20,25 @@
 //! * `users`: the backup's users and roles, which are added just before the restore is published.
 //! * `readers`: delegates large files to the leaders of the groups that import them.
 //! * `repartition` splits a file into batches by shard, and `importer` commits those batches.
+//! * `continuous` handles requests for a continuous backup. Such a restore is driven by the `follower` on the
+//!   controller's leader, which loads a dump as above, and then sends increments in one `round` after another.
 //! * `refill` reuses those two to load single shards during a recovery from a lost quorum.
 
+mod continuous;
 mod driver;
+pub mod follower;
 mod importer;
 mod readers;
 pub mod refill;
 mod repartition;
+mod round;
 mod service;
 mod steps;
 mod users;
 
 use std::time::Duration;
 
+use flotilla_cloud_migration::JobFailure;
 use flotilla_dump::DumpError;
 use flotilla_env::{Backoff, Environment};
 use flotilla_objstore::{DumpItem, DumpStream, ObjstoreError};
@@ -101,6 +107,9 @@ pub enum RestoreError {
         /// The row count and checksum computed from the cluster.
         found: String,
     },
+    /// The failure of a continuous backup's restore, usually as the controller's leader recorded it.
+    #[error("{}", .0.message)]
+    Standby(JobFailure),
     /// Wraps an error that is transient, or that the operator can fix. The imported data is kept, so that the
     /// restore can resume.
     #[error(
@@ -111,14 +120,24 @@ pub enum RestoreError {
 }
 
 impl RestoreError {
+    fn to_failure(&self) -> JobFailure {
+        JobFailure {
+            code: self.code().to_owned(),
+            message: self.to_string(),
+            retryable: self.is_retryable(),
+            ..JobFailure::default()
+        }
+    }
+
     /// Returns a machine-readable error code.
-    pub fn code(&self) -> &'static str {
+    pub fn code(&self) -> &str {
         match self {
             Self::Dump(error) => error.code(),
             Self::NoManifest(_) => "object_missing",
             Self::Refused(_) | Self::TooManyUsers(_) => "restore_refused",
             Self::GroupUnreachable(_) => "group_unreachable",
             Self::ChecksumMismatch { .. } => "restore_differs",
+            Self::Standby(failure) => &failure.code,
             Self::LeftOpen(error) => error.code(),
         }
     }
@@ -130,6 +149,7 @@ impl RestoreError {
             Self::GroupUnreachable(_) => true,
             Self::NoManifest(_) | Self::Refused(_) | Self::ChecksumMismatch { .. } => false,
             Self::TooManyUsers(_) => false,
+            Self::Standby(failure) => failure.retryable,
             Self::LeftOpen(error) => error.is_retryable(),
         }
     }
@@ -140,7 +160,7 @@ impl RestoreError {
             Self::Dump(ObjstoreError::Dump(DumpError::UnsupportedFormat { .. })) => true,
             Self::Dump(error) => error.is_corruption(),
             Self::NoManifest(_) | Self::Refused(_) | Self::ChecksumMismatch { .. } => true,
-            Self::GroupUnreachable(_) | Self::TooManyUsers(_) | Self::LeftOpen(_) => false,
+            Self::GroupUnreachable(_) | Self::TooManyUsers(_) | Self::Standby(_) | Self::LeftOpen(_) => false,
         }
     }
 }

@@ -187,21 +187,28 @@ impl<'r> Repartitioner<'r> {
         }
         let command = RestoreRows {
             restore: self.importer.id,
-            shard: shard.get(),
             file: self.index,
             batch: batch_index,
             last: position == BatchPosition::Last,
-            counter: self.facts.counter,
-            time_ms: self.facts.time_ms,
-            floor_ms: self.facts.floor_ms,
-            clock: Some(ShardClock {
-                used: self.facts.used_ids_ms.iter().copied().map(Into::into).collect(),
-                expired: self.facts.expired_ids_ms.iter().copied().map(Into::into).collect(),
-                ..ShardClock::default()
-            }),
-            ..RestoreRows::default()
+            ..empty_batch(shard, &self.facts)
         };
         command.encode_raw(&mut encoded);
         self.importer.commit_batch(gid, encoded.into()).await
+    }
+}
+
+/// Returns a batch for `shard` that has only the metadata of a source shard.
+pub(super) fn empty_batch(shard: ShardId, source: &ShardMetadata) -> RestoreRows {
+    RestoreRows {
+        shard: shard.get(),
+        counter: source.counter,
+        time_ms: source.time_ms,
+        floor_ms: source.floor_ms,
+        clock: Some(ShardClock {
+            used: source.used_ids_ms.iter().copied().map(Into::into).collect(),
+            expired: source.expired_ids_ms.iter().copied().map(Into::into).collect(),
+            ..ShardClock::default()
+        }),
+        ..RestoreRows::default()
     }
 }

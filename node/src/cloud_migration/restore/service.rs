@@ -13,10 +13,11 @@ use flotilla_proto::restore_v1::{
 use flotilla_raft_store::Group;
 use flotilla_server::quota::{ClientQuota, Work};
 use flotilla_shardkv::ShardKv;
-use flotilla_shardkv::api::restore::{OpenRestore, RestoreState};
+use flotilla_shardkv::api::restore::{FollowRestore, FollowStep, OpenRestore, RestoreState};
 use flotilla_shardkv::api::{Query, QueryResult};
 use flotilla_types::{EngineError, GroupId, Reader, ShardId};
 use futures::{Stream, StreamExt};
+use prost::Message;
 use tokio::sync::Semaphore;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
@@ -67,10 +68,17 @@ impl RestoreService for RestoreHandler {
         let request = request.into_inner();
         match request.abandon {
             true => flotilla_server::auth::audit::detail(format_args!("abandon the restore")),
+            false if request.promote => {
+                flotilla_server::auth::audit::detail(format_args!("promote the standby"))
+            }
             false => flotilla_server::auth::audit::detail(format_args!(
                 "restore {}",
                 crate::server::redact::url(&request.url)
             )),
+        }
+        let modes = [request.abandon, request.promote, request.follow, request.at_ms != 0];
+        if modes.into_iter().filter(|is_set| *is_set).count() > 1 {
+            return Err(Status::invalid_argument("set at most one of abandon, promote, follow and at_ms"));
         }
         let permit = self.run_permits.clone().try_acquire_owned().ok();
         // Abandoning needs no permit: it does not use the object store, and must work when the node is at its
@@ -130,13 +138,23 @@ async fn apply_step(group: &Group<ShardKv>, request: StepRequest) -> Result<Step
         Step::Open(config) => {
             Command { kind: Some(command::Kind::OpenRestore(OpenRestore { restore, config })) }
         }
-        Step::Rows(rows) => {
-            if crc32c::crc32c(&rows) != request.crc32c {
-                return Err(Reply::refused(
-                    Code::NotReady,
-                    "the restore batch failed its CRC32C check: resend it",
-                ));
+        Step::Rows(bytes) | Step::Follow(bytes) if crc32c::crc32c(&bytes) != request.crc32c => {
+            return Err(Reply::refused(
+                Code::NotReady,
+                "the restore batch failed its CRC32C check: resend it",
+            ));
+        }
+        Step::Follow(bytes) => {
+            let invalid = |error| Reply::refused(Code::Invalid, format!("cannot decode the step: {error}"));
+            let follow = FollowRestore::decode(bytes).map_err(invalid)?;
+            if let Some(FollowStep::Stage(_)) = follow.step
+                && let Some(refusal) = crate::disk::bulk_refusal(group)
+            {
+                return Err(refusal);
             }
+            Command { kind: Some(command::Kind::FollowRestore(follow)) }
+        }
+        Step::Rows(rows) => {
             if let Some(refusal) = crate::disk::bulk_refusal(group) {
                 return Err(refusal);
             }
@@ -144,7 +162,11 @@ async fn apply_step(group: &Group<ShardKv>, request: StepRequest) -> Result<Step
         }
     };
     let reply = applied_reply(group.id().gid, group.propose_bulk(command).await);
-    if reply.code() == Code::Ok { Ok(ok_response()) } else { Err(reply) }
+    if reply.code() == Code::Ok {
+        Ok(StepResponse { batches: reply.version, ..ok_response() })
+    } else {
+        Err(reply)
+    }
 }
 
 async fn import_position(

@@ -50,7 +50,7 @@ impl RestoreRun {
         let importer = Importer { restorer: restorer.clone(), id, config, dumped_shards: manifest.shards };
         let mut restore = Self { importer, manifest, published: false };
         if !restore.is_already_open() {
-            restore.check_groups_empty().await?;
+            restore.importer.check_groups_empty().await?;
         }
         let source = restore.manifest.cluster.clone();
         let url = url.to_owned();
@@ -80,8 +80,13 @@ impl RestoreRun {
         Ok(restore)
     }
 
+    /// Returns the import of a dump into a restore that is already open in every group.
+    pub(super) fn opened(importer: Importer, manifest: Manifest) -> Self {
+        Self { importer, manifest, published: false }
+    }
+
     /// Returns whether this dump had already been published in this cluster when the restore was opened. If
-    /// so, only [`Self::await_served`] remains to be done.
+    /// so, only [`Importer::await_served`] remains to be done.
     pub fn was_published(&self) -> bool {
         self.published
     }
@@ -106,16 +111,8 @@ impl RestoreRun {
         })
     }
 
-    // Runs before the restore is opened, so that refusing it does not disturb a cluster that is in use.
-    async fn check_groups_empty(&self) -> Result<(), RestoreError> {
-        for gid in self.groups() {
-            self.importer.send_step(gid, Step::CheckEmpty(true)).await?;
-        }
-        Ok(())
-    }
-
     async fn open_groups(&self) -> Result<(), RestoreError> {
-        for gid in self.groups() {
+        for gid in self.importer.groups() {
             match self.importer.send_step(gid, Step::Open(self.importer.config.num)).await {
                 // Another driver has published the restore in the meantime.
                 Err(_)
@@ -145,13 +142,6 @@ impl RestoreRun {
         &self.importer
     }
 
-    fn groups(&self) -> Vec<GroupId> {
-        let mut groups: Vec<_> = self.importer.config.owners().map(|(_, gid)| gid).collect();
-        groups.sort_unstable();
-        groups.dedup();
-        groups
-    }
-
     /// Checksums all keys in the cluster, compares the result with the manifest, and returns the number of
     /// keys.
     ///
@@ -159,7 +149,7 @@ impl RestoreRun {
     /// Returns [`RestoreError::ChecksumMismatch`] if they differ. Also fails if a group is unreachable or the
     /// restore is no longer open.
     pub async fn verify(&self) -> Result<u64, RestoreError> {
-        let checksums = self.groups().into_iter().map(|gid| self.checksum_group(gid));
+        let checksums = self.importer.groups().into_iter().map(|gid| self.checksum_group(gid));
         let mut actual = Sums::default();
         for sums in futures::future::try_join_all(checksums).await? {
             actual.add(&sums);
@@ -198,10 +188,10 @@ impl RestoreRun {
     ///
     /// # Errors
     /// Fails if the controller is unreachable or this attempt is no longer open, and like
-    /// [`Self::await_served`]. The restore may be published despite a [`RestoreError::GroupUnreachable`].
+    /// [`Importer::await_served`]. The restore may be published despite a [`RestoreError::GroupUnreachable`].
     pub async fn publish(&self) -> Result<(), RestoreError> {
         self.propose_step(self.step_command(RestoreStep::Publish)).await?;
-        self.await_served().await
+        self.importer.await_served().await
     }
 
     // The config number fences the command to this attempt: the restore may have been abandoned and reopened
@@ -215,6 +205,42 @@ impl RestoreRun {
         }
     }
 
+    /// Abandons the restore, which resets every group to empty. Waits a limited time for each group to do so.
+    ///
+    /// # Errors
+    /// Fails if the controller is unreachable, or if the restore was published or another attempt is open.
+    pub async fn abandon(&self, reason: &str) -> Result<(), RestoreError> {
+        self.propose_step(RestoreCommand {
+            reason: reason.to_owned(),
+            ..self.step_command(RestoreStep::Abandon)
+        })
+        .await?;
+        for gid in self.importer.groups() {
+            // An unreachable group learns of the outcome when it comes back.
+            let closed = async {
+                while self.importer.import_position(gid, 0, ShardId(0)).await.is_ok() {
+                    sleep(POLL_INTERVAL).await;
+                }
+            };
+            let _ = timeout(CONFIG_TIMEOUT, closed).await;
+        }
+        Ok(())
+    }
+
+    async fn propose_step(&self, step_command: RestoreCommand) -> Result<ChangeResponse, RestoreError> {
+        propose_step(&self.importer.restorer, step_command).await
+    }
+}
+
+impl Importer {
+    /// Runs before the restore is opened, so that refusing it does not disturb a cluster that is in use.
+    pub(super) async fn check_groups_empty(&self) -> Result<(), RestoreError> {
+        for gid in self.groups() {
+            self.send_step(gid, Step::CheckEmpty(true)).await?;
+        }
+        Ok(())
+    }
+
     /// Waits until every group serves the published data.
     ///
     /// # Errors
@@ -223,7 +249,7 @@ impl RestoreRun {
         let served = async {
             for gid in self.groups() {
                 loop {
-                    match self.importer.import_position(gid, 0, ShardId(0)).await {
+                    match self.import_position(gid, 0, ShardId(0)).await {
                         Ok(position) if !position.published => sleep(POLL_INTERVAL).await,
                         // A group that refuses the query joined after the restore, and took no part in it.
                         Ok(_) | Err(RestoreError::Refused(_)) => break,
@@ -242,32 +268,6 @@ impl RestoreRun {
         };
         timeout(PUBLISH_TIMEOUT, served).await.map_err(timed_out)?
     }
-
-    /// Abandons the restore, which resets every group to empty. Waits a limited time for each group to do so.
-    ///
-    /// # Errors
-    /// Fails if the controller is unreachable, or if the restore was published or another attempt is open.
-    pub async fn abandon(&self, reason: &str) -> Result<(), RestoreError> {
-        self.propose_step(RestoreCommand {
-            reason: reason.to_owned(),
-            ..self.step_command(RestoreStep::Abandon)
-        })
-        .await?;
-        for gid in self.groups() {
-            // An unreachable group learns of the outcome when it comes back.
-            let closed = async {
-                while self.importer.import_position(gid, 0, ShardId(0)).await.is_ok() {
-                    sleep(POLL_INTERVAL).await;
-                }
-            };
-            let _ = timeout(CONFIG_TIMEOUT, closed).await;
-        }
-        Ok(())
-    }
-
-    async fn propose_step(&self, step_command: RestoreCommand) -> Result<ChangeResponse, RestoreError> {
-        propose_step(&self.importer.restorer, step_command).await
-    }
 }
 
 /// Abandons whichever restore is open.
@@ -283,11 +283,16 @@ pub async fn abandon_open_restore(restorer: &Restorer, reason: &str) -> Result<(
     propose_step(restorer, step_command).await.map(drop)
 }
 
-async fn propose_step(
+pub(super) async fn propose_step(
     restorer: &Restorer,
     step_command: RestoreCommand,
 ) -> Result<ChangeResponse, RestoreError> {
-    let command = Command { id: 0, epoch: 0, kind: Some(Kind::Restore(step_command)) };
+    propose(restorer, Kind::Restore(step_command)).await
+}
+
+/// Proposes a command to the controller, and retries transient failures.
+pub(super) async fn propose(restorer: &Restorer, kind: Kind) -> Result<ChangeResponse, RestoreError> {
+    let command = Command { id: 0, epoch: 0, kind: Some(kind) };
     let mut last_error = RestoreError::Refused("no request was sent to the controller".to_owned());
     for attempt in 1..=ATTEMPTS_MAX {
         match restorer.job_client.propose(command.clone()).await {
@@ -295,6 +300,9 @@ async fn propose_step(
             // Some refusals are transient, for example while groups that have just joined are not settled
             // (done with their shard moves) yet.
             Err(error) if is_transient(&error) => last_error = error.into(),
+            Err(JobRpcError::Refused { code: ChangeCode::TooMany, message }) => {
+                return Err(RestoreError::TooManyUsers(message));
+            }
             Err(error) => return Err(error.into()),
         }
         sleep(BACKOFF.delay_after(attempt, &*restorer.env.random)).await;
@@ -306,7 +314,7 @@ fn is_transient(error: &JobRpcError) -> bool {
     matches!(error, JobRpcError::Unreachable(_) | JobRpcError::Refused { code: ChangeCode::Refused, .. })
 }
 
-async fn wait_for_config(restorer: &Restorer, num: u64) -> Result<ShardConfig, RestoreError> {
+pub(super) async fn wait_for_config(restorer: &Restorer, num: u64) -> Result<ShardConfig, RestoreError> {
     let mut topology_rx = restorer.topology.watch();
     let wait = topology_rx.wait_for(|cached| cached.config.num >= num);
     let timed_out = |_| ActionError(format!("this node has not received config {num} yet: retry"));

@@ -3,7 +3,7 @@
 //! The controller admits none of the backup's users until an admin enables them, and keeps the users and
 //! roles that the cluster already has.
 
-use flotilla_dump::{Manifest, ManifestError};
+use flotilla_dump::{ManifestAccess, ManifestError};
 use flotilla_objstore::ObjstoreError;
 use flotilla_proto::ctrl_v1::access::{Change, User, UserState};
 use flotilla_proto::ctrl_v1::{AccessRules, Code};
@@ -16,16 +16,16 @@ use crate::replica::reconciler::ActionError;
 /// The number of names after which a note abbreviates its list.
 const NAMES_SHOWN_MAX: usize = 20;
 
-/// Returns the rules in `manifest`, or `None` if the dumped cluster had none.
+/// Returns the rules of a manifest or a point, or `None` if the dumped cluster had none.
 ///
 /// # Errors
 /// Fails if they are corrupt.
-pub fn rules_of(manifest: &Manifest) -> Result<Option<AccessRules>, RestoreError> {
+pub fn rules_of(access: Option<&ManifestAccess>) -> Result<Option<AccessRules>, RestoreError> {
     let decode = |bytes: Vec<u8>| {
         let malformed = |error| ManifestError::Malformed(format!("its access rules do not decode ({error})"));
         AccessRules::decode(&bytes[..]).map_err(malformed)
     };
-    let rules = manifest.access.as_ref().map(|access| access.bytes().and_then(decode));
+    let rules = access.map(|access| access.bytes().and_then(decode));
     Ok(rules.transpose().map_err(ObjstoreError::from)?)
 }
 

@@ -20,7 +20,7 @@ pub struct Command {
     #[prost(
         oneof = "Kind",
         tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, \
-                26, 27, 28, 29"
+                26, 27, 28, 29, 40"
     )]
     pub kind: Option<Kind>,
 }
@@ -102,6 +102,9 @@ pub enum Kind {
     /// Opens, publishes (completes, making the data visible) or abandons a restore.
     #[prost(message, tag = "25")]
     Restore(RestoreAction),
+    /// Advances the restore of a continuous backup.
+    #[prost(message, tag = "40")]
+    Standby(super::restore::StandbyAction),
     /// Sets or removes the backup schedule.
     #[prost(message, tag = "26")]
     SetSchedule(SetSchedule),
@@ -377,6 +380,9 @@ pub struct RestoreAction {
     /// attempts to restore one dump have the same restore id.
     #[prost(uint64, tag = "6")]
     pub config: u64,
+    /// For `Open` of a continuous backup, the request and the base.
+    #[prost(message, optional, boxed, tag = "7")]
+    pub standby: Option<Box<super::Standby>>,
 }
 
 /// The steps of a restore.

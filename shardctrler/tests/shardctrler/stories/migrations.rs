@@ -182,6 +182,7 @@ fn restore(args: &mut ArgumentConsumer<'_>) -> ParseResult<Kind> {
         source: "old".to_owned(),
         reason,
         config,
+        standby: None,
     }))
 }
 

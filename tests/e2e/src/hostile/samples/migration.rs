@@ -102,13 +102,14 @@ fn restore_requests() -> Vec<SampleRequest> {
         url: URL.to_owned(),
         credentials: CREDENTIALS.to_owned(),
         external_id: "x".to_owned(),
-        abandon: false,
+        ..RunRequest::default()
     };
     let steps = [
         Step::Rows(Bytes::new()),
         Step::FileProgress(FileShard { file: u32::MAX, shard: u32::MAX }),
         Step::Checksum(ChecksumCursor { shard: 1, from: Bytes::from_static(b"\x01k") }),
         Step::CheckEmpty(true),
+        Step::Follow(Vec::new().into()),
     ];
     let request = |step| StepRequest { gid: 1, restore: UNUSED_ID, step: Some(step), crc32c: 0 };
     let steps = steps.map(|step| sample(service, "Step", &request(step)));
