@@ -412,6 +412,11 @@ fn late_backup_and_open_restore_are_problems() {
     let mut view = at(5000, None);
     view.backups.as_mut().unwrap().restore.get_or_insert_default().opened_ms = 1000;
     assert_eq!(expect(&view, &[(RestoreOpen, "--abandon")]).problems[0].since_ms, Some(NOW - 4000));
+    let standby = view.backups.as_mut().unwrap().restore.as_mut().unwrap().standby.get_or_insert_default();
+    standby.follows = true;
+    standby.point = 1;
+    standby.point_ms = 2000;
+    assert_eq!(expect(&view, &[(RestoreOpen, "s behind")]).problems[0].severity, Severity::Warning);
 }
 
 #[test]

@@ -16,10 +16,10 @@ use flotilla_shardctrler_testkit::TestCtrler;
 use flotilla_types::{Engine, IndexedWriteBatch, StateMachine};
 
 /// A controller with one settled group.
-struct Cluster(TestCtrler);
+pub struct Cluster(pub TestCtrler);
 
 impl Cluster {
-    fn new() -> Self {
+    pub fn new() -> Self {
         let mut ctrler = TestCtrler::bootstrapped(Options::default(), 1, 1);
         ctrler.apply(Kind::Join(Join { groups: vec![NewGroup { gid: 1, nodes: vec![1] }] }));
         let group = ctrler.state_machine.live_groups().next().expect("the group has joined");
@@ -30,18 +30,18 @@ impl Cluster {
     }
 
     /// Returns a cluster with the role `app` and its user `alice`, whose token is `a`.
-    fn with_alice() -> Self {
+    pub fn with_alice() -> Self {
         let mut cluster = Self::new();
         cluster.change(Change::AddRole(role("app", &[(Permission::Read, "app/")])));
         cluster.change(add_user("alice", &["app"], "a"));
         cluster
     }
 
-    fn rules(&self) -> AccessRules {
+    pub fn rules(&self) -> AccessRules {
         (**self.0.state_machine.access()).clone()
     }
 
-    fn user(&self, name: &str) -> User {
+    pub fn user(&self, name: &str) -> User {
         self.rules().user(name).expect(name).clone()
     }
 
@@ -59,7 +59,7 @@ impl Cluster {
     }
 
     #[track_caller]
-    fn job(&mut self, kind: JobKind) -> u64 {
+    pub fn job(&mut self, kind: JobKind) -> u64 {
         let command = flotilla_cloud_migration::Command { id: 0, epoch: 0, kind: Some(kind) };
         let command = Command { request_id: 0, now_ms: 1, kind: Some(Kind::Migration(command)) };
         let response = self.0.apply_command(command);

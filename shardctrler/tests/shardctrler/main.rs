@@ -9,4 +9,5 @@ mod placement;
 mod properties;
 mod rebalance;
 mod redundancy;
+mod standby;
 mod stories;

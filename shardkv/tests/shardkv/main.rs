@@ -17,6 +17,7 @@ mod rollback;
 mod rows;
 mod scan;
 mod schedules;
+mod standby;
 mod stories;
 mod txn;
 mod write_id_reuse;

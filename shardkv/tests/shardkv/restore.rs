@@ -118,7 +118,7 @@ pub fn restore(old: &TestCluster, new: &mut TestCluster) {
     }
 }
 
-fn keys(cluster: &TestCluster) -> BTreeMap<Bytes, ExportRow> {
+pub fn keys(cluster: &TestCluster) -> BTreeMap<Bytes, ExportRow> {
     let rows = cluster.groups.iter().flat_map(export).flat_map(|(_, rows)| rows);
     rows.filter(|row| row.kind == RowKind::Data).map(|row| (row.key.clone(), row)).collect()
 }

@@ -61,6 +61,66 @@ async fn backup_to_directory_survives_a_restart_and_restores() {
     cluster.finish().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn standby_follows_a_new_chain_and_is_promoted_without_source_and_backup() {
+    let start = async |shards| {
+        let cluster = Cluster::builder().nodes(1).controllers(1).shards(shards).start().await;
+        let client = cluster.client().await;
+        cluster.join(&client, &[(1, &[1]), (2, &[1])]).await;
+        (cluster, client)
+    };
+    let ((source, writer), (standby, reader)) = tokio::join!(Box::pin(start(4)), Box::pin(start(7)));
+    let backups =
+        async |cluster: &Cluster| cluster.flotilla(&["--json", "status"]).await.json()["backups"].take();
+    let kept = tempfile::tempdir().expect("a temporary directory");
+    let path = kept.path().join("backup").display().to_string();
+    let schedule = ["backup", "schedule", &path, "--every", "1h", "--continuous=1s"];
+    let rows = make_rows("row", 200, 30_000);
+    put_all(&writer, &rows[..10]).await;
+    source.flotilla(&schedule).await.expect(0, &[]);
+    let limit = Duration::from_secs(60);
+    eventually("a point can be restored", limit, async || {
+        let status = backups(&source).await;
+        (status["continuous"]["restorable"] == true).then_some(()).ok_or(status.to_string())
+    })
+    .await;
+    standby.flotilla(&["restore", &path, "--at", "2001-01-01T00:00:00Z"]).await.expect(1, &["a time from"]);
+    standby.flotilla(&["restore", "--promote"]).await.expect(1, &["not a standby"]);
+    source.flotilla(&["restore", &path, "--follow"]).await.expect(1, &["empty cluster"]);
+    standby.flotilla(&["restore", &path, "--follow"]).await.expect(0, &["is a standby"]);
+    standby.flotilla(&["restore", "--abandon"]).await.expect(0, &[]);
+    standby.flotilla(&["restore", &path, "--follow"]).await.expect(0, &["is a standby"]);
+
+    source.flotilla(&["backup", "schedule", "--remove"]).await.expect(0, &[]);
+    put_all(&writer, &rows[10..20]).await;
+    source.flotilla(&schedule).await.expect(0, &[]);
+    let wait_for_point = async |point| {
+        eventually("the standby has the point of the new chain", limit, async || {
+            let status = backups(&standby).await["standby"].take();
+            let is_reached = status["chain"] == 2 && status["point"].as_u64() >= Some(point);
+            is_reached.then_some(()).ok_or(status.to_string())
+        })
+        .await
+    };
+    wait_for_point(1).await;
+    put_all(&writer, &rows[20..]).await;
+    wait_for_point(backups(&source).await["continuous"]["point"].as_u64().expect("a number") + 2).await;
+
+    source.finish().await;
+    fs::remove_dir_all(&path).expect("removed");
+    standby.kill9(&[1]);
+    standby.restart(&[1]);
+    eventually("clients are told of the standby", limit, async || {
+        let stderr = standby.flotilla(&["--timeout", "1s", "get", "row"]).await.stderr;
+        stderr.contains("is a standby").then_some(()).ok_or(stderr)
+    })
+    .await;
+    standby.flotilla(&["restore", "--promote"]).await.expect(1, &["--force"]);
+    standby.flotilla(&["restore", "--promote", "--force"]).await.expect(0, &["restored the state of"]);
+    assert_scan(&reader, "", &rows).await;
+    standby.finish().await;
+}
+
 /// `/proc/self/cwd` is one path that leads to a different directory in each process, as a path on local disks
 /// does on different machines.
 #[tokio::test(flavor = "multi_thread")]

@@ -1,0 +1,103 @@
+//! The record of a standby, and the users of its point.
+
+use flotilla_cloud_migration::command::{Kind as JobKind, RestoreAction};
+use flotilla_cloud_migration::restore::StandbyStep::{
+    self, Abandon, Begin, Commit, Promote, Publish, Reload,
+};
+use flotilla_cloud_migration::restore::{Promotion, StagedPoint, StandbyAction};
+use flotilla_cloud_migration::{JobFailure, Standby, StandbyBase};
+use flotilla_shardctrler::Code;
+use flotilla_shardctrler::api::AccessRules;
+use flotilla_shardctrler::api::access::UserState;
+use flotilla_shardctrler::api::command::{Command, Kind};
+
+use crate::access::Cluster;
+
+fn base(chain: u64) -> StandbyBase {
+    StandbyBase { chain, after: 2, first: 5, ..StandbyBase::default() }
+}
+
+fn commit(point: u64, access: Option<AccessRules>) -> StandbyStep {
+    Commit(StagedPoint { point, time_ms: point, access })
+}
+
+fn promote(min_point: u64, enable_users: bool) -> StandbyStep {
+    Promote(Promotion { chain: 1, min_point, enable_users })
+}
+
+/// Opens a standby, and applies steps, each with the revision that its sender has seen and the expected code.
+fn run<const N: usize>(steps: [(u64, StandbyStep, Code); N]) -> Cluster {
+    let mut cluster = Cluster::new();
+    // The second request resumes the first.
+    for restore in [7, 8] {
+        let standby = Some(Box::new(Standby { follows: true, base: base(1), ..Standby::default() }));
+        cluster.job(JobKind::Restore(RestoreAction { restore, standby, ..RestoreAction::default() }));
+    }
+    for (index, (revision, step, code)) in steps.into_iter().enumerate() {
+        let kind = Some(JobKind::Standby(StandbyAction { restore: 7, revision, step: Some(step) }));
+        let kind = Some(Kind::Migration(flotilla_cloud_migration::Command { id: 0, epoch: 0, kind }));
+        let response = cluster.0.apply_command(Command { request_id: 0, now_ms: 1, kind });
+        assert_eq!(response.code(), code, "step {index}: {}", response.message);
+    }
+    cluster
+}
+
+#[test]
+fn only_a_committed_point_is_published_and_deposed_leaders_are_fenced() {
+    run([
+        (0, promote(0, false), Code::Invalid),
+        (0, Begin(()), Code::Ok),
+        (0, Abandon(JobFailure::default()), Code::Fenced),
+        (1, Begin(()), Code::Ok),
+        (1, commit(5, None), Code::Fenced),
+        (2, commit(4, None), Code::Invalid),
+        (2, commit(5, None), Code::Ok),
+        (2, Begin(()), Code::Fenced),
+        (3, Publish(()), Code::Invalid),
+        (3, Begin(()), Code::Ok),
+        (0, promote(6, false), Code::Invalid),
+        (0, promote(5, false), Code::Ok),
+        (4, commit(6, None), Code::Invalid),
+        (4, Reload(base(2)), Code::Invalid),
+        (2, Publish(()), Code::Fenced),
+        (4, Publish(()), Code::Ok),
+        (0, promote(5, false), Code::Ok),
+        (4, Abandon(JobFailure::default()), Code::Fenced),
+    ]);
+}
+
+#[test]
+fn standby_holds_no_point_after_a_reload() {
+    let cluster = run([
+        (0, Begin(()), Code::Ok),
+        (1, commit(9, None), Code::Ok),
+        (2, Reload(base(2)), Code::Ok),
+        (2, Reload(base(2)), Code::Fenced),
+        (0, promote(0, false), Code::Invalid),
+        (3, commit(5, None), Code::Invalid),
+    ]);
+    let record = cluster.0.state_machine.latest_restore().expect("it was opened");
+    assert_eq!(record.open_standby().map(|it| (it.reload_config, it.committed_round)), Some((2, 0)));
+}
+
+#[test]
+fn users_are_those_of_the_published_point_and_only_a_cutover_enables_them() {
+    let rules = Cluster::with_alice().rules();
+    let mut earlier = rules.clone();
+    "removed".clone_into(&mut earlier.users[0].name);
+    for (enable_users, state) in [(false, UserState::Restored), (true, UserState::Enabled)] {
+        let cluster = run([
+            (0, Begin(()), Code::Ok),
+            (1, commit(5, Some(earlier.clone())), Code::Ok),
+            (2, Begin(()), Code::Ok),
+            (3, commit(6, Some(rules.clone())), Code::Ok),
+            (4, Begin(()), Code::Ok),
+            (5, commit(7, None), Code::Ok),
+            (1, commit(5, Some(earlier.clone())), Code::Fenced),
+            (0, promote(7, enable_users), Code::Ok),
+            (6, Publish(()), Code::Ok),
+        ]);
+        assert_eq!(cluster.rules().users.len(), 1);
+        assert_eq!(cluster.user("alice").state(), state);
+    }
+}
