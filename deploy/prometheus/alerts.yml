@@ -331,6 +331,16 @@ groups:
           summary: The scheduled backup is overdue by {{ $value | humanizeDuration }}.
           runbook: "`flotilla status` says what delays it, such as an earlier backup that is still running."
 
+      - alert: FlotillaBackupPointOld
+        expr: >-
+          min by (job) (flotilla_backup_last_point_age_seconds)
+          > max by (job) (flotilla_backup_point_interval_seconds) + 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The last restorable point is {{ $value | humanizeDuration }} old.
+          runbook: "`flotilla status` shows the cause. See wiki/Backup-and-restore.md, If points stop."
+
   - name: flotilla-hosts
     rules:
       - alert: FlotillaClockSkew

@@ -443,6 +443,21 @@ tests:
         exp_samples:
           - {labels: '{alertname="FlotillaBackupOverdue", severity="warning"}', value: 1}
 
+  - name: an old restorable point is reported, but not a controller replica that lags
+    interval: 1m
+    input_series:
+      - {series: 'up{job="flotilla", instance="a"}', values: '1x600'}
+      - {series: 'flotilla_backup_point_interval_seconds{job="flotilla", instance="a"}', values: '5x20'}
+      - series: 'flotilla_backup_last_point_age_seconds{job="flotilla", instance="a"}'
+        values: '4x9 70+60x10'
+      - {series: 'flotilla_backup_last_point_age_seconds{job="flotilla", instance="b"}', values: '70+60x20'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 14m, exp_samples: []}
+      - expr: *firing
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="FlotillaBackupPointOld", severity="warning"}', value: 1}
+
   - name: a clock that is ahead or behind is reported
     interval: 1m
     input_series:

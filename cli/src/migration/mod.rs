@@ -4,6 +4,7 @@
 //! and [`MigrationCommand`] the job's record. In requests, the job id 0 selects the latest job, or for
 //! `cancel` every unfinished job.
 
+mod chain;
 pub mod client;
 mod gc;
 pub mod restore;
@@ -32,8 +33,15 @@ use client::{MigrationClient, ensure_accepted};
 pub enum BackupCommand {
     /// Back up the cluster to object storage or a shared directory
     Start(Box<start::StartArgs>),
-    /// List current and past backups
-    List,
+    /// List current and past backups, or the times to which a continuous backup can be restored
+    List {
+        /// Location of a continuous backup, which is read without a cluster
+        #[arg(value_parser = target::parse_url)]
+        url: Option<String>,
+        /// Credentials file with NAME=value lines and mode 0600 [default: the environment]
+        #[arg(long, value_name = "FILE", requires = "url")]
+        credentials_file: Option<std::path::PathBuf>,
+    },
     /// Verify that a backup is complete and intact; needs no cluster. Exits with 1 if it is damaged
     Verify(verify::VerifyArgs),
     /// Show, set or remove the schedule by which the cluster backs itself up
@@ -52,7 +60,10 @@ pub async fn backup(global: &GlobalArgs, command: BackupCommand) -> Result<()> {
     let client = MigrationClient::new(global);
     match command {
         BackupCommand::Start(args) => start::run(global, &client, *args).await,
-        BackupCommand::List => list(global, &client).await,
+        BackupCommand::List { url: Some(url), credentials_file } => {
+            chain::list(global, url, credentials_file).await
+        }
+        BackupCommand::List { url: None, .. } => list(global, &client).await,
         BackupCommand::Verify(args) => verify::run(global, args).await,
         BackupCommand::Schedule(args) => schedule::run(global, &client, *args).await,
         BackupCommand::Cancel { id } => cancel(global, &client, id.unwrap_or(0)).await,

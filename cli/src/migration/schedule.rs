@@ -41,6 +41,10 @@ pub struct ScheduleArgs {
     #[arg(long, value_name = "N", default_value_t = 7)]
     #[arg(requires = "url")]
     keep: u32,
+    /// Also upload the changes every 5 seconds, or at this interval, for `restore --at` and `--follow`
+    #[arg(long, value_name = "INTERVAL", value_parser = duration::parse_ttl, requires = "url")]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "5s")]
+    continuous: Option<Duration>,
     /// Do not check now that the target is writable
     #[arg(long, requires = "url")]
     skip_preflight: bool,
@@ -85,10 +89,16 @@ async fn checked_schedule(
         interval_ms: millis(args.every),
         offset_ms: millis(args.offset),
         keep: args.keep,
+        point_interval_ms: args.continuous.map_or(0, |interval| millis(interval).max(1)),
+        backlog_bytes: 0,
     };
     schedule.validate().map_err(|refusal| {
-        let flags =
-            [("interval_ms:", "--every (in ms):"), ("offset_ms:", "--offset (in ms):"), ("keep:", "--keep:")];
+        let flags = [
+            ("point_interval_ms:", "--continuous (in ms):"),
+            ("interval_ms:", "--every (in ms):"),
+            ("offset_ms:", "--offset (in ms):"),
+            ("keep:", "--keep:"),
+        ];
         exit::usage_error(
             flags.iter().fold(refusal.message, |text, (field, flag)| text.replacen(field, flag, 1)),
         )
@@ -136,7 +146,7 @@ async fn show(global: &GlobalArgs, client: &MigrationClient) -> Result<()> {
     }
     let kept = response.backups.as_ref().map_or(&[][..], |backups| &backups.kept);
     if !kept.is_empty() {
-        let mut rows = table::table(["backup", "start", "taken", ">size"]);
+        let mut rows = table::table(["backup", "taken", ">size"]);
         for record in kept {
             let taken = backups::format_time(record.taken_ms);
             rows.add_row([record.url.clone(), taken, table::format_bytes(record.bytes)]);

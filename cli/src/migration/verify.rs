@@ -43,8 +43,14 @@ pub async fn run(global: &GlobalArgs, args: VerifyArgs) -> Result<()> {
     let target = target::open(&args.target)?;
     let progress = VerifyProgress(Progress::bytes(None).into());
     let depth = if args.deep { VerifyDepth::Deep } else { VerifyDepth::Shallow };
-    let verified =
-        target.verify(depth, &progress).await.map_err(|error| explain_error(&args.target.url, &error))?;
+    let verified = target.verify(depth, &progress).await;
+    if matches!(verified, Err(ObjstoreError::NotFound { .. }))
+        && !matches!(target.address(), TargetAddress::MigrationStore { .. })
+        && target.newest_base().await.map_err(|error| target::to_exit_error(&error))?.is_some()
+    {
+        return super::chain::verify(global, &args.target, &target, depth, progress).await;
+    }
+    let verified = verified.map_err(|error| explain_error(&args.target.url, &error))?;
     drop(progress);
     if global.json {
         output::json(&as_json(&verified))?

@@ -38,6 +38,18 @@ pub fn text(response: &GetBackupsResponse) -> String {
             format!("backup schedule: every {every} to {url}, keeping {}; {next}\n", schedule.keep)
         }
     };
+    if let Some(chain) = &backups.chain {
+        let point = match chain.restorable_ms {
+            0 => "no restorable point yet".to_owned(),
+            _ => format!("the last restorable point is {} old", format_span(chain.age_ms(now_ms))),
+        };
+        let note = match chain.error.as_str() {
+            "" if chain.base == 0 => "; a new chain waits for its full backup".to_owned(),
+            "" => String::new(),
+            error => format!("; the last attempt failed: {error}"),
+        };
+        text += &format!("continuous backup: {point}{note}\n");
+    }
     if let Some(job) = response.job.as_ref().filter(|job| !job.state().is_terminal() || job.pauses_moves) {
         let age = format_span(now_ms.saturating_sub(job.created_ms));
         text += &format!("migration {}: {}, {} %, started {age} ago", job.id, job.state(), job.progress);
@@ -63,6 +75,17 @@ pub fn json(response: &GetBackupsResponse) -> Value {
             "bytes": record.bytes,
         })
     };
+    let continuous = backups.chain.as_ref().map(|chain| {
+        json!({
+            "interval_ms": backups.schedule.as_ref().map(|schedule| schedule.point_interval_ms),
+            "chain": chain.id,
+            "point": chain.number,
+            "restorable": chain.base > 0,
+            "taken_at": (chain.restorable_ms > 0).then_some(chain.restorable_ms),
+            "age_ms": (chain.restorable_ms > 0).then(|| chain.age_ms(now_ms)),
+            "error": (!chain.error.is_empty()).then_some(&chain.error),
+        })
+    });
     let failure = backups.last_failure.as_ref();
     let schedule = backups.schedule.as_ref().map(|schedule| {
         json!({
@@ -84,6 +107,7 @@ pub fn json(response: &GetBackupsResponse) -> Value {
     json!({
         "last_good": backups.last_good.as_ref().map(record),
         "schedule": schedule,
+        "continuous": continuous,
         "running": running_job(response).map(|job| job.id),
         "config_changes_paused": restore.is_some() || response.job.as_ref().is_some_and(|job| job.pauses_moves),
         "standby": restore.and_then(|restore| restore.standby.as_ref()).map(|standby| json!({

@@ -113,8 +113,8 @@ fn freeze_problem(view: &ClusterView, freeze: &ActiveFreeze) -> Problem {
     problem.in_groups(gids).aged(view.now_ms, age_ms)
 }
 
-/// Returns one problem if the backup schedule is failing or overdue, and one if its retention is failing.
-/// Their start is relative to `now_ms`.
+/// Returns one problem each if the backup schedule is failing or overdue, its last point is old, or its
+/// retention is failing. Their start is relative to `now_ms`.
 pub fn schedule_problems(response: &GetBackupsResponse, now_ms: u64) -> Vec<Problem> {
     let Some(backups) = &response.backups else { return Vec::new() };
     let running = response.job.as_ref().filter(|job| !job.state().is_terminal());
@@ -142,6 +142,16 @@ pub fn schedule_problems(response: &GetBackupsResponse, now_ms: u64) -> Vec<Prob
         };
         let message = format!("the scheduled backup is overdue by {}{cause}", format::millis(late_ms));
         problems.push(problem(message, next_step).aged(now_ms, late_ms));
+    }
+    if let (Some(chain), Some(age_ms)) = (&backups.chain, backups.stale_point_ms(response.now_ms)) {
+        let (cause, next_step) = match chain.error.as_str() {
+            "" if chain.base == 0 => ("its chain waits for a full backup", "see `flotilla migration status`"),
+            "" => ("the next one is not uploaded yet", "check the bandwidth to the backup's location"),
+            error => (error, "remove the cause; the backup then catches up automatically"),
+        };
+        let age = format::millis(age_ms);
+        let message = format!("the continuous backup has no restorable point in the last {age}: {cause}");
+        problems.push(problem(message, next_step).aged(now_ms, age_ms));
     }
     if !backups.delete_error.is_empty() {
         let message = format!("cannot delete the expired backup {}", backups.delete_error);

@@ -259,7 +259,8 @@ impl Target {
     ) -> Result<(), ObjstoreError> {
         let point = self.require_point(chain, number).await?;
         for object in &point.objects {
-            let is_listed = sizes.get(&object.key(chain, number)) == Some(&object.length);
+            let length = self.keys().stored_length(object.length);
+            let is_listed = sizes.get(&object.key(chain, number)) == Some(&length);
             if depth == VerifyDepth::Deep || !is_listed {
                 self.get_increment(&point, object).await?;
             }

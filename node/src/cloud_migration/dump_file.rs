@@ -173,9 +173,20 @@ pub(super) enum StepError {
     Io(#[from] io::Error),
 }
 
+/// Returns what a backup records of a shard besides its rows.
+pub(super) fn shard_metadata(info: ShardExportInfo) -> ShardMetadata {
+    let ShardExportInfo { counter, time_ms, floor_ms, clock, .. } = info;
+    ShardMetadata {
+        counter,
+        time_ms,
+        floor_ms,
+        used_ids_ms: clock.used.into_iter().map(Into::into).collect(),
+        expired_ids_ms: clock.expired.into_iter().map(Into::into).collect(),
+    }
+}
+
 fn file_header(job: &Job, file: &DumpFile, checkpoint: &ExportCheckpoint<ShardKv>) -> Option<FileHeader> {
-    let ShardExportInfo { counter, time_ms, floor_ms, clock, .. } =
-        checkpoint.machine().export_info(ShardId(file.shard))?;
+    let info = checkpoint.machine().export_info(ShardId(file.shard))?;
     let uncompressed = job.options.as_ref().is_some_and(|options| options.uncompressed);
     Some(FileHeader {
         format: FORMAT,
@@ -189,12 +200,6 @@ fn file_header(job: &Job, file: &DumpFile, checkpoint: &ExportCheckpoint<ShardKv
         end: (!file.end.is_empty()).then(|| Position(file.end.to_vec())),
         codec: if uncompressed { Codec::None } else { Codec::Zstd },
         block_bytes: FileHeader::BLOCK_BYTES,
-        facts: ShardMetadata {
-            counter,
-            time_ms,
-            floor_ms,
-            used_ids_ms: clock.used.into_iter().map(Into::into).collect(),
-            expired_ids_ms: clock.expired.into_iter().map(Into::into).collect(),
-        },
+        facts: shard_metadata(info),
     })
 }

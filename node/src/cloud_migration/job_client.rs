@@ -17,7 +17,8 @@ use flotilla_proto::migration_v1::migration_service_client::MigrationServiceClie
 use flotilla_proto::migration_v1::{
     CancelRequest, ChangeCode, ChangeResponse, CheckDirectoryRequest, CheckDirectoryResponse, FilesRequest,
     FilesResponse, GetRequest, GetResponse, GetWorkerStatusRequest, GetWorkerStatusResponse, ListRequest,
-    ListResponse, PartsRequest, PartsResponse, ProposeRequest, Redirect, StartRequest,
+    ListResponse, PartsRequest, PartsResponse, ProposeRequest, Redirect, StartRequest, WriteIncrementRequest,
+    WriteIncrementResponse,
 };
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
 use flotilla_types::{ClusterId, NodeId, Wire};
@@ -259,6 +260,22 @@ impl JobClient {
         join_all(requests).await
     }
 
+    /// Asks the node at `address` to upload one object of an increment.
+    ///
+    /// # Errors
+    /// Fails if the node does, or if it does not answer within `limit`.
+    pub async fn write_increment(
+        &self,
+        address: &str,
+        request: WriteIncrementRequest,
+        limit: Duration,
+    ) -> Result<WriteIncrementResponse, Status> {
+        let call = |mut grpc: Grpc, cluster| async move {
+            grpc.write_increment(with_identity(request, Some(cluster))).await
+        };
+        self.call_node_within(address, limit, call).await
+    }
+
     fn all_nodes(&self) -> BTreeSet<u64> {
         self.topology.current().registry.nodes.iter().map(|node| node.node).collect()
     }
@@ -310,16 +327,22 @@ impl JobClient {
         F: FnOnce(Grpc, ClusterId) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
+        self.call_node_within(address, ATTEMPT_TIMEOUT, call).await
+    }
+
+    async fn call_node_within<T, F, Fut>(&self, address: &str, limit: Duration, call: F) -> Result<T, Status>
+    where
+        F: FnOnce(Grpc, ClusterId) -> Fut,
+        Fut: Future<Output = Result<Response<T>, Status>>,
+    {
         let service = self.env.network.connect(address, ConnectionClass::Client);
         let service = service.map_err(|error| Status::unavailable(error.to_string()))?;
         let grpc = Grpc::new(service)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        match timeout(ATTEMPT_TIMEOUT, call(grpc, self.cluster)).await {
+        match timeout(limit, call(grpc, self.cluster)).await {
             Ok(response) => response.map(Response::into_inner),
-            Err(_) => {
-                Err(Status::deadline_exceeded(format!("no response within {} s", ATTEMPT_TIMEOUT.as_secs())))
-            }
+            Err(_) => Err(Status::deadline_exceeded(format!("no response within {} s", limit.as_secs()))),
         }
     }
 }

@@ -45,7 +45,9 @@
 //!
 //! `service`, `freeze_service` and `rest` are the APIs. `preflight` checks a migration before it starts.
 //! `schedule` starts and deletes scheduled backups. `restore` loads a dump into an empty cluster.
+//! `archive` adds the points of a continuous backup between the scheduled ones.
 
+pub mod archive;
 pub mod cut;
 mod dump_file;
 pub mod dumper;

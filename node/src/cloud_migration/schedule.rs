@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, info, warn};
 
 use super::owner::OwnerSupervisor;
-use super::{preflight, target};
+use super::{archive, preflight, target};
 
 /// How often the schedule is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -25,7 +25,11 @@ const DELETE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// Runs until the node stops. `store` supplies the timer that the node's periodic tasks share.
 pub async fn run(node: Arc<OwnerSupervisor>, store: Arc<Store>) {
-    tokio::join!(Box::pin(start_backups(&node, &store)), Box::pin(delete_backups(&node, &store)));
+    tokio::join!(
+        Box::pin(start_backups(&node, &store)),
+        Box::pin(delete_backups(&node, &store)),
+        Box::pin(archive::run(&node, &store)),
+    );
 }
 
 /// Keeps successful backups half an interval apart on the monotonic clock too. Otherwise a wall clock that
@@ -45,11 +49,13 @@ impl StartSpacing {
     /// Notes the running job, and returns whether it is too early to start another one.
     fn is_too_early(&mut self, backups: &Backups) -> bool {
         let Some(schedule) = &backups.schedule else { return false };
-        if backups.running != 0 && self.started.is_none_or(|(id, ..)| id != backups.running) {
+        let is_running = backups.running != 0 && !backups.is_running_extra;
+        if is_running && self.started.is_none_or(|(id, ..)| id != backups.running) {
             self.on_started(backups.running, schedule);
         }
         let Some((id, at, interval_ms)) = self.started else { return false };
-        backups.kept.last().is_some_and(|last| last.job == id)
+        !backups.needs_base()
+            && backups.kept.iter().rfind(|it| !it.is_extra).is_some_and(|last| last.job == id)
             && at.elapsed() < Duration::from_millis(interval_ms.min(schedule.interval_ms) / 2)
     }
 }
@@ -83,7 +89,9 @@ async fn start_backups(node: &OwnerSupervisor, store: &Store) {
                 warn!(event = "migration_failed", code, "cannot start the scheduled backup: {reason}");
             }
             (Ok(response), None) if response.id > 0 => {
-                spacing.on_started(response.id, schedule);
+                if now_ms >= backups.due_ms {
+                    spacing.on_started(response.id, schedule);
+                }
                 info!(migration = response.id, "scheduled backup started");
             }
             (Ok(_), None) => {}
@@ -106,7 +114,7 @@ async fn delete_backups(node: &OwnerSupervisor, store: &Store) {
         let backups = group.machine().backups().clone();
         // The deletion may be slow, and must not keep a replica that has stopped from closing.
         drop(group);
-        let Some(expired) = backups.expired.first() else { continue };
+        let Some(expired) = backups.next_deletion() else { continue };
         let result = delete_backup(node, &backups, expired).await;
         let error = result.clone().err().unwrap_or_default();
         let kind = Some(Kind::BackupDeleted(BackupDeleted { error }));
@@ -123,7 +131,7 @@ async fn delete_backups(node: &OwnerSupervisor, store: &Store) {
     }
 }
 
-/// Deletes the manifest of `expired`, and then its files. It is safe to repeat after an interruption.
+/// Takes `expired` out of its chain, and deletes its manifest and then its files. It is safe to repeat.
 async fn delete_backup(
     node: &OwnerSupervisor,
     backups: &Backups,
@@ -139,6 +147,13 @@ async fn delete_backup(
     let newest = backups.kept.last().ok_or("no newer backup is retained")?;
     if !open(newest).map_err(describe)?.has_manifest().await.map_err(describe)? {
         return Err(format!("it is kept because the newest backup, {}, is missing", newest.url));
+    }
+    if expired.chain > 0 {
+        let job = Job { target: Some(base.clone()), ..Job::default() };
+        let chains = target::open(&node.env, &job).map_err(describe)?;
+        chains.expire_base(expired.chain, expired.job, expired.after_point).await.map_err(describe)?;
+        let current = backups.chain.as_ref().map_or(expired.chain.saturating_add(1), |chain| chain.id);
+        chains.delete_unused_chains(current).await.map_err(describe)?;
     }
     let target = open(expired).map_err(describe)?;
     target.delete_objects(&expired.directory).await.map_err(describe)?;

@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use flotilla_cloud_migration::command::{Create, Empty, Forget, Kind, SetSchedule};
-use flotilla_cloud_migration::{Command, Job, JobOptions, JobTarget};
+use flotilla_cloud_migration::{BackupSchedule, Command, Job, JobOptions, JobTarget};
 use flotilla_env::Environment;
 use flotilla_proto::migration_v1::migration_service_server::MigrationService;
 use flotilla_proto::migration_v1::{
@@ -14,7 +14,7 @@ use flotilla_proto::migration_v1::{
     FilesResponse, ForgetRequest, GetBackupsRequest, GetBackupsResponse, GetRequest, GetResponse,
     GetWorkerStatusRequest, GetWorkerStatusResponse, LeaderHint, ListRequest, ListResponse, PartsRequest,
     PartsResponse, PreflightRequest, PreflightResponse, ProposeRequest, RetryRequest, SetScheduleRequest,
-    StartRequest, WatchRequest, WatchResponse,
+    StartRequest, WatchRequest, WatchResponse, WriteIncrementRequest, WriteIncrementResponse,
 };
 use flotilla_raft_store::{Group, ProposeError, ReadError};
 use flotilla_server::auth::audit;
@@ -27,6 +27,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
+use super::archive::{self, writer::IncrementWriter};
 use super::job_cache::{JobCache, JobsSnapshot};
 use super::job_client::JobClient;
 use super::metrics::MigrationMetrics;
@@ -74,6 +75,7 @@ pub struct MigrationHandler {
     pub worker_status: WorkerStatusSource,
     /// Starts with [`PREFLIGHTS_MAX`] permits.
     pub preflights: Semaphore,
+    pub increments: IncrementWriter,
 }
 
 /// Serves the `GetWorkerStatus` RPC: the progress of this node's worker, and the groups that it could dump.
@@ -129,6 +131,18 @@ impl MigrationHandler {
             Status::resource_exhausted(message)
         })?;
         Ok(preflight::run(&self.env, &self.topology, &self.job_client, target, options).await)
+    }
+
+    /// Returns why `schedule` is invalid, if it is.
+    async fn refuse_schedule(&self, schedule: &BackupSchedule) -> Option<String> {
+        if let Err(refusal) = schedule.validate() {
+            return Some(refusal.message);
+        }
+        if schedule.point_interval_ms == 0 || !self.is_leader() {
+            return None;
+        }
+        let _permit = self.preflights.try_acquire().ok()?;
+        archive::refuse_target(&self.env, &self.topology.current().registry.cluster, schedule).await
     }
 
     fn leader_hint(&self) -> LeaderHint {
@@ -429,10 +443,11 @@ impl MigrationService for MigrationHandler {
             None => audit::detail(format_args!("remove the schedule")),
         }
         // Validate first, so that an oversized request never reaches the log.
-        if let Some(Err(refusal)) = schedule.as_ref().map(|schedule| schedule.validate()) {
+        if let Some(schedule) = &schedule
+            && let Some(message) = self.refuse_schedule(schedule).await
+        {
             audit::outcome(format_args!("Invalid"));
             let code = ChangeCode::Invalid.into();
-            let message = refusal.message;
             return Ok(Response::new(ChangeResponse { code, message, ..ChangeResponse::default() }));
         }
         let kind = Some(Kind::SetSchedule(SetSchedule { schedule }));
@@ -472,6 +487,13 @@ impl MigrationService for MigrationHandler {
     ) -> Result<Response<CheckDirectoryResponse>, Status> {
         let checked = super::shared_directory::check_on_this_node(&self.env, request.get_ref()).await;
         Ok(Response::new(CheckDirectoryResponse { failure: checked.err() }))
+    }
+
+    async fn write_increment(
+        &self,
+        request: Request<WriteIncrementRequest>,
+    ) -> Result<Response<WriteIncrementResponse>, Status> {
+        self.increments.write(&self.env, &self.replicas, request.into_inner()).await.map(Response::new)
     }
 
     async fn get_worker_status(

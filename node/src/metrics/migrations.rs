@@ -139,6 +139,16 @@ fn encode_backups(
         number(&|backups| Some(backups.failures.into())),
     )?;
     page.gauges(
+        "flotilla_backup_point_interval_seconds",
+        "Time between the points of the continuous backup, or 0 if there is none.",
+        time(&|backups| Some(backups.schedule.as_ref()?.point_interval_ms)),
+    )?;
+    page.gauges(
+        "flotilla_backup_last_point_age_seconds",
+        "Age of the last restorable point, or of the continuous backup until it has one. 0 if it is off.",
+        time(&|backups| Some(backups.chain.as_ref()?.age_ms(now_ms))),
+    )?;
+    page.gauges(
         "flotilla_backup_overdue_seconds",
         "Time by which the scheduled backup is overdue, or 0.",
         time(&|backups| backups.overdue_ms(now_ms, is_job_running)),

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use tracing::info;
 
 use super::FatalErrorSender;
+use crate::cloud_migration::archive::writer::IncrementWriter;
 use crate::cloud_migration::dumper::Dumper;
 use crate::cloud_migration::freeze_service::FreezeHandler;
 use crate::cloud_migration::job_cache::{JobCache, watch_jobs};
@@ -235,6 +236,7 @@ impl Wiring {
                 metrics: self.migration_metrics.clone(),
             },
             preflights: Semaphore::new(PREFLIGHTS_MAX),
+            increments: IncrementWriter::default(),
         };
         let metrics = self.metrics();
         Services {

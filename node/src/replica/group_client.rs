@@ -236,7 +236,8 @@ impl GroupClient {
         Self { class: ConnectionClass::Client, preferred: Arc::default(), timeouts: Arc::default(), ..self }
     }
 
-    fn addresses(&self, gid: GroupId, config: ConfigNum) -> Vec<String> {
+    /// Returns the addresses of the replicas of `gid`, starting with the one that served the last call.
+    pub fn addresses(&self, gid: GroupId, config: ConfigNum) -> Vec<String> {
         let cached = self.topology.current();
         let replicas =
             cached.registry.group_at(gid.get(), config.get()).into_iter().flat_map(|group| &group.replicas);

@@ -12,8 +12,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flotilla_cloud_migration::Backups;
 use flotilla_cloud_migration::command::{Empty, Kind as JobKind};
+use flotilla_cloud_migration::{Backups, ChainRecord};
 use flotilla_types::clock::raised_counter;
 use flotilla_types::limits::{GROUPS_MAX, NODES_MAX, REPLICAS_MAX, SHARDS_MAX};
 use flotilla_types::{EngineError, ShardConfig};
@@ -157,6 +157,10 @@ fn begin(
     // A dump that is in progress may lose its workers or its frozen groups, and cannot be trusted.
     let cancel = flotilla_cloud_migration::Command { id: 0, epoch: 0, kind: Some(JobKind::Cancel(Empty {})) };
     drop(migrations::apply(batch, &cancel, now_ms)?);
+    // The groups may lose changes that the chain has, and the controller may have lost track of it.
+    if let Some(chain) = batch.backups.chain.as_ref().map(ChainRecord::ended) {
+        batch.put_backups(Backups { chain: Some(chain), ..(*batch.backups).clone() });
+    }
     // The backups so far may hold the only copy of what this recovery loses, so retention forgets them.
     if planned.groups.iter().any(|entry| entry.gid != 0 && entry.action() != RecoveryAction::Keep) {
         batch.put_backups(Backups { kept: Vec::new(), expired: Vec::new(), ..(*batch.backups).clone() });

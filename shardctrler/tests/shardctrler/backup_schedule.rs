@@ -31,7 +31,7 @@ fn target(url: &str) -> Option<JobTarget> {
 }
 
 fn hourly(url: &str, keep: u32) -> BackupSchedule {
-    BackupSchedule { target: target(url), options: None, interval_ms: HOUR, offset_ms: 0, keep }
+    BackupSchedule { target: target(url), interval_ms: HOUR, keep, ..BackupSchedule::default() }
 }
 
 fn failure() -> JobFailure {

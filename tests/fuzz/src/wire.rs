@@ -101,6 +101,8 @@ pub const MESSAGES: &[MessageKind] = &[
     message_kind::<migration_v1::ProposeRequest>(),
     message_kind::<migration_v1::CheckDirectoryRequest>(),
     message_kind::<migration_v1::CheckDirectoryResponse>(),
+    message_kind::<migration_v1::WriteIncrementRequest>(),
+    message_kind::<migration_v1::WriteIncrementResponse>(),
     message_kind::<migration_v1::GetWorkerStatusRequest>(),
     message_kind::<migration_v1::GetWorkerStatusResponse>(),
     message_kind::<freeze_v1::FreezeRequest>(),

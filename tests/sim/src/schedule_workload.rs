@@ -50,6 +50,7 @@ impl ScheduleWorkload {
             interval_ms: rng.one_of(&[2_000, 4_000, 8_000]),
             offset_ms: rng.range(0, 1_999),
             keep: rng.one_of(&[1, 1, 2, 3]) as u32,
+            ..BackupSchedule::default()
         };
         let set_ns = world.stopwatch.now_ns();
         let done_ns = Arc::default();

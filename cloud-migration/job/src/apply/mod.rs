@@ -1,6 +1,7 @@
 //! Applies commands to the job store. Each submodule handles one family of commands. Handlers validate before
 //! they write, so a refused command changes nothing.
 
+mod chain;
 mod files;
 mod freeze;
 mod lifecycle;
@@ -76,6 +77,8 @@ fn dispatch(store: &mut impl JobStore, command: &Command, now_ms: u64) -> Result
         Kind::SetSchedule(request) => schedule::set(store, request, clock_ms),
         Kind::RunSchedule(request) => schedule::run(store, request, clock_ms, now_ms),
         Kind::BackupDeleted(request) => schedule::record_deletion(store, command.id, request),
+        Kind::RecordPoint(point) => chain::record_point(store, command.epoch, point),
+        Kind::ArchivingStopped(_) => Ok(chain::record_stop(store)),
         Kind::SkipFreezeIds(id) => {
             store.skip_freeze_ids(SKIPPED_FREEZE_ID_MAX.min(*id));
             Ok(ApplyResult::default())

@@ -15,7 +15,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use crate::apply::{ApplyResult, lifecycle, termination, truncate_utf8};
+use crate::apply::{ApplyResult, chain, lifecycle, termination, truncate_utf8};
 use crate::command::{BackupDeleted, RunSchedule, SetSchedule};
 use crate::job::{Job, JobFailure};
 use crate::limits;
@@ -51,7 +51,7 @@ pub(super) fn set(
                                FLOTILLA_BACKUP_KEY on every node, or choose a new URL";
                 return Err(Refusal::refused(message).into());
             }
-            backups = Backups { retry_ms: 0, ..old };
+            backups = Backups { retry_ms: 0, ..old.clone() };
         }
         // The first backup is due at once. So is one that is owed, for example after a failure.
         let planned_ms = backups.kept.last().map_or(now_ms, |last| due_after(schedule, last, now_ms));
@@ -59,6 +59,7 @@ pub(super) fn set(
         backups.due_ms = if is_owed { backups.due_ms } else { planned_ms };
         backups.schedule = Some(schedule.clone());
     }
+    chain::follow_schedule(&old, &mut backups, now_ms);
     store.set_backups(backups);
     Ok(ApplyResult { count, ..ApplyResult::default() })
 }
@@ -94,7 +95,13 @@ pub(super) fn run(
         None => start_job(store, &schedule, now_ms, job_time_ms)?,
     };
     match started {
-        Ok(id) => backups.running = id,
+        Ok(id) => {
+            backups.running = id;
+            backups.is_running_extra = now_ms < backups.due_ms;
+            if let Some(chain) = &mut backups.chain {
+                chain.job_after = Some(chain.number);
+            }
+        }
         Err(failure) => record_failure(&mut backups, &schedule, failure, now_ms),
     }
     let id = backups.running;
@@ -163,16 +170,29 @@ fn backup_record(job: &Job, now_ms: u64) -> BackupRecord {
         directory: job.directory(),
         taken_ms: now_ms.saturating_sub(age_ms),
         bytes: job.totals().bytes_files,
+        ..BackupRecord::default()
     }
 }
 
-fn record_success(backups: &mut Backups, schedule: &BackupSchedule, record: BackupRecord, now_ms: u64) {
-    backups.due_ms = due_after(schedule, &record, now_ms);
+fn record_success(backups: &mut Backups, schedule: &BackupSchedule, mut record: BackupRecord, now_ms: u64) {
+    if let Some(chain) = &backups.chain
+        && let Some(after) = chain.job_after
+    {
+        record.chain = chain.id;
+        record.after_point = after;
+    }
+    record.is_extra = backups.is_running_extra;
+    if !record.is_extra {
+        backups.due_ms = due_after(schedule, &record, now_ms);
+    }
     backups.retry_ms = 0;
     backups.failures = 0;
     backups.last_failure = None;
     backups.kept.push(record);
-    let surplus = backups.kept.len().saturating_sub(schedule.keep as usize);
+    // Extra backups do not count, or a chain that breaks again and again would expire the whole history.
+    let mut counted = (0..backups.kept.len()).filter(|index| !backups.kept[*index].is_extra);
+    let oldest = counted.nth_back((schedule.keep as usize).saturating_sub(1)).unwrap_or(0);
+    let surplus = oldest.max(backups.kept.len().saturating_sub(limits::BACKUPS_KEPT_MAX));
     backups.expired.extend(backups.kept.drain(..surplus));
     // If deletions keep failing, the list stays bounded and further backups remain at the target.
     backups.expired.truncate(limits::BACKUPS_KEPT_MAX);

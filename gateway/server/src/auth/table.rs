@@ -75,7 +75,7 @@ pub const RPCS: &[(&str, Methods)] = &[
         &[
             (AdminRead, &["Get", "List", "Watch", "Files", "Parts", "GetBackups"]),
             (Admin, &["Preflight", "Start", "Cancel", "Retry", "Forget", "SetSchedule"]),
-            (Node, &["Propose", "GetWorkerStatus", "CheckDirectory"]),
+            (Node, &["Propose", "GetWorkerStatus", "CheckDirectory", "WriteIncrement"]),
         ],
     ),
     ("flotilla.freeze.v1.FreezeService", &[(Admin, &["Thaw"]), (Node, &["Step", "Cut"])]),

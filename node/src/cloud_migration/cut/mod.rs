@@ -127,6 +127,11 @@ impl Cutter {
         self.round(&self.groups, Step::Archive(Archive { counters, ..Archive::default() })).await.map(drop)
     }
 
+    /// Returns the addresses of the replicas of `gid`, starting with its leader at the last cut.
+    pub fn addresses(&self, gid: GroupId) -> Vec<String> {
+        self.peers.addresses(gid, ConfigNum(u64::MAX))
+    }
+
     /// Ends archiving in all groups.
     ///
     /// # Errors

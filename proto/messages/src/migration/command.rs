@@ -20,7 +20,7 @@ pub struct Command {
     #[prost(
         oneof = "Kind",
         tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, \
-                26, 27, 28, 29, 40"
+                26, 27, 28, 29, 30, 31, 40"
     )]
     pub kind: Option<Kind>,
 }
@@ -117,6 +117,12 @@ pub enum Kind {
     /// Makes all further freeze ids greater than this one, which a group has already seen.
     #[prost(uint64, tag = "29")]
     SkipFreezeIds(u64),
+    /// Records a point of the continuous backup. The epoch is the chain id that the sender has read.
+    #[prost(message, tag = "30")]
+    RecordPoint(RecordPoint),
+    /// Records that no group keeps changes for a continuous backup any more.
+    #[prost(message, tag = "31")]
+    ArchivingStopped(Empty),
 }
 
 /// The payload of a command that has no arguments.
@@ -156,6 +162,32 @@ pub struct RunSchedule {
     /// The preflight check that failed, if any. The attempt then counts as failed, and no job is created.
     #[prost(message, optional, tag = "1")]
     pub failed_check: Option<JobFailure>,
+}
+
+/// Records a point that is committed at the target, or the failure to add one.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct RecordPoint {
+    /// The target, which must still be that of the schedule.
+    #[prost(message, optional, tag = "1")]
+    pub target: Option<JobTarget>,
+    /// Why no point was added. Unless it is empty, the following fields are ignored.
+    #[prost(string, tag = "2")]
+    pub error: String,
+    /// The id of the point's chain. A greater one than before ends the previous chain.
+    #[prost(uint64, tag = "3")]
+    pub chain: u64,
+    /// The number of the point.
+    #[prost(uint64, tag = "4")]
+    pub number: u64,
+    /// The time of the point, in Unix milliseconds.
+    #[prost(uint64, tag = "5")]
+    pub time_ms: u64,
+    /// The id of the job whose dump became a base with this point, or 0.
+    #[prost(uint64, tag = "6")]
+    pub base: u64,
+    /// The id of the cutover that had fenced the cluster before the point, or 0.
+    #[prost(uint64, tag = "7")]
+    pub cutover: u64,
 }
 
 /// Records an attempt to delete an expired backup.

@@ -3,7 +3,7 @@
 //! The record outlives the jobs, of which the controller keeps only the latest. All times are Unix
 //! milliseconds on the clock of the controller's leader.
 
-pub use super::generated::{BackupRecord, BackupSchedule, Backups};
+pub use super::generated::{BackupRecord, BackupSchedule, Backups, ChainRecord};
 use super::limits;
 use super::refusal::{Refusal, ensure};
 
@@ -15,6 +15,10 @@ const INTERVAL_MS_MAX: u64 = 366 * 24 * 3_600_000;
 const NAME_BYTES_MAX: usize = 64;
 /// How late a scheduled backup may start before it counts as overdue.
 const OVERDUE_AFTER_MS: u64 = 60_000;
+/// The allowed times between the points of a continuous backup.
+const POINT_INTERVALS_MS: std::ops::RangeInclusive<u64> = 100..=3_600_000;
+/// The default of `BackupSchedule::backlog_bytes`.
+const BACKLOG_BYTES: u64 = 4 << 30;
 
 impl BackupSchedule {
     /// Returns the URL under which the backups are written, without a trailing slash.
@@ -27,6 +31,11 @@ impl BackupSchedule {
         let interval_ms = self.interval_ms.max(1);
         let due_ms = (after_ms - after_ms % interval_ms).saturating_add(self.offset_ms);
         if due_ms > after_ms { due_ms } else { due_ms.saturating_add(interval_ms) }
+    }
+
+    /// Returns the size of the changes that each group keeps while they cannot be uploaded.
+    pub fn backlog_bytes_max(&self) -> u64 {
+        if self.backlog_bytes == 0 { BACKLOG_BYTES } else { self.backlog_bytes }
     }
 
     /// Checks the schedule.
@@ -48,7 +57,10 @@ impl BackupSchedule {
             "options: a schedule cleans up after a failed backup; remove keep_objects and keep_files"
                 .to_owned()
         })?;
-        let Self { interval_ms, offset_ms, keep, .. } = *self;
+        let Self { interval_ms, offset_ms, keep, point_interval_ms, .. } = *self;
+        ensure(point_interval_ms == 0 || POINT_INTERVALS_MS.contains(&point_interval_ms), || {
+            format!("point_interval_ms: {point_interval_ms} is out of range; choose from 100 ms to 1 hour")
+        })?;
         ensure((INTERVAL_MS_MIN..=INTERVAL_MS_MAX).contains(&interval_ms), || {
             format!("interval_ms: {interval_ms} is out of range; choose from 1 second to 366 days")
         })?;
@@ -61,15 +73,58 @@ impl BackupSchedule {
     }
 }
 
+impl ChainRecord {
+    /// Returns what remains of the record when its chain ends.
+    pub fn ended(&self) -> Self {
+        Self { restorable_ms: self.restorable_ms, since_ms: self.since_ms, ..Self::default() }
+    }
+
+    /// Returns the age of the last restorable point or, if there is none, of the continuous backup.
+    pub fn age_ms(&self, now_ms: u64) -> u64 {
+        now_ms.saturating_sub(if self.restorable_ms > 0 { self.restorable_ms } else { self.since_ms })
+    }
+}
+
 impl Backups {
+    /// Makes the continuous backup, if there is one, start a new chain.
+    pub fn end_chain(&mut self) {
+        self.chain = self.chain.as_ref().map(ChainRecord::ended);
+    }
+
+    /// Returns whether a chain has started, and no backup has been taken since.
+    pub fn needs_base(&self) -> bool {
+        let newest = self.kept.last().map_or(0, |record| record.chain);
+        self.chain.as_ref().is_some_and(|chain| chain.id > 0 && chain.id != newest)
+    }
+
+    /// Returns the backup that becomes a base with the next point, if any.
+    pub fn next_base(&self) -> Option<&BackupRecord> {
+        let chain = self.chain.as_ref().filter(|chain| chain.id > 0)?;
+        self.kept.last().filter(|record| record.chain == chain.id && record.job > chain.base)
+    }
+
+    /// Returns the expired backup to delete next. A base stays until a newer one can be restored from.
+    pub fn next_deletion(&self) -> Option<&BackupRecord> {
+        let newest_base = self.chain.as_ref().map_or(u64::MAX, |chain| chain.base);
+        self.expired.iter().find(|record| record.chain == 0 || record.job < newest_base)
+    }
+
+    /// Returns the age of the last restorable point, if the next one is more than a minute late.
+    pub fn stale_point_ms(&self, now_ms: u64) -> Option<u64> {
+        let limit_ms = self.schedule.as_ref()?.point_interval_ms.saturating_add(OVERDUE_AFTER_MS);
+        Some(self.chain.as_ref()?.age_ms(now_ms)).filter(|age_ms| *age_ms > limit_ms)
+    }
+
     /// Returns the earliest time at which the schedule starts its next job.
     pub fn next_attempt_ms(&self) -> u64 {
-        self.due_ms.max(self.retry_ms)
+        if self.needs_base() { self.retry_ms } else { self.due_ms.max(self.retry_ms) }
     }
 
     /// Returns whether the schedule should start a job at `now_ms`.
     pub fn is_due(&self, now_ms: u64) -> bool {
-        self.schedule.is_some() && self.running == 0 && now_ms >= self.next_attempt_ms()
+        // A backup from before the start of a chain could not be its base.
+        let is_starting = self.chain.as_ref().is_some_and(|chain| chain.id == 0 && chain.error.is_empty());
+        self.schedule.is_some() && !is_starting && self.running == 0 && now_ms >= self.next_attempt_ms()
     }
 
     /// Returns whether the next attempt is further away than it is ever planned, which means that the clock

@@ -9,9 +9,10 @@ use flotilla_cloud_migration::command::{Empty, Kind};
 use flotilla_dump::{Digest, ManifestFile, Position, Sums};
 use flotilla_proto::freeze_v1::{CutRequest, FreezeRequest, ThawRequest, cut_request, freeze_request};
 use flotilla_proto::migration_v1::{
-    BackupSchedule, CancelRequest, CheckDirectoryRequest, FilesRequest, ForgetRequest, GetBackupsRequest,
-    GetRequest, GetWorkerStatusRequest, JobOptions, JobTarget, ListRequest, PartsRequest, PreflightRequest,
-    ProposeRequest, RetryRequest, SetScheduleRequest, StartRequest, WatchRequest,
+    BackupSchedule, CancelRequest, CheckDirectoryRequest, CounterRange, FilesRequest, ForgetRequest,
+    GetBackupsRequest, GetRequest, GetWorkerStatusRequest, JobOptions, JobTarget, ListRequest, PartsRequest,
+    PreflightRequest, ProposeRequest, RetryRequest, SetScheduleRequest, StartRequest, WatchRequest,
+    WriteIncrementRequest,
 };
 use flotilla_proto::restore_v1::{
     ChecksumCursor, FileShard, ReadFileRequest, RunRequest, StepRequest, step_request,
@@ -40,7 +41,10 @@ fn write_requests() -> Vec<SampleRequest> {
     let renew = Command { id: UNUSED_ID, epoch: 1, kind: Some(Kind::Renew(Empty {})) };
     let start = StartRequest { request_id: 1, target: target.clone(), options, skip_preflight: false };
     let schedule = BackupSchedule { target: target.clone(), interval_ms: u64::MAX, ..Default::default() };
+    let ranges = vec![CounterRange { shard: 0, after: 0, through: u64::MAX }];
+    let increment = WriteIncrementRequest { target: target.clone(), chain: 1, point: u64::MAX, ranges };
     vec![
+        migration("WriteIncrement", &increment),
         migration("SetSchedule", &SetScheduleRequest { request_id: 3, schedule: Some(schedule) }),
         migration("Preflight", &PreflightRequest { target: target.clone(), options }),
         migration("Preflight", &PreflightRequest { target, options: None }),

@@ -1,0 +1,102 @@
+//! `flotilla backup list URL`, and `flotilla backup verify` for a continuous backup. They need no cluster.
+
+use std::path::PathBuf;
+
+use anyhow::Result;
+use flotilla_objstore::{RestorableRange, Target, VerifyDepth, VerifyEvents};
+use serde_json::{Value, json};
+
+use super::target::{self, TargetArgs, to_exit_error};
+use crate::status::backups::format_time;
+use crate::{GlobalArgs, exit, output, table};
+
+/// Runs `flotilla backup list URL`.
+pub async fn list(global: &GlobalArgs, url: String, credentials_file: Option<PathBuf>) -> Result<()> {
+    let args = TargetArgs { url, credentials_file };
+    let ranges = target::open(&args)?.restorable_ranges().await.map_err(|error| to_exit_error(&error))?;
+    if global.json {
+        output::json(&as_json(&args.url, &ranges))
+    } else if ranges.is_empty() {
+        output::line("no restorable points; a schedule with --continuous has them after its first backup")
+    } else {
+        output::raw(&[as_text(&ranges).as_bytes()])
+    }
+}
+
+/// Verifies every base, point and increment from which `target` can be restored.
+pub async fn verify(
+    global: &GlobalArgs,
+    args: &TargetArgs,
+    target: &Target,
+    depth: VerifyDepth,
+    progress: impl VerifyEvents,
+) -> Result<()> {
+    let ranges = target.restorable_ranges().await.map_err(|error| to_exit_error(&error))?;
+    let mut damaged = Vec::new();
+    for range in &ranges {
+        for base in &range.bases {
+            let dump = target::open(&TargetArgs { url: base.url(&args.url), ..args.clone() })?;
+            match dump.verify(depth, &progress).await {
+                Ok(report) => damaged.extend(report.damaged.into_iter().map(|it| (base.name.clone(), it.1))),
+                Err(error) if error.is_corruption() => damaged.push((base.name.clone(), error)),
+                Err(error) => return Err(to_exit_error(&error)),
+            }
+        }
+        damaged.extend(target.verify_points(range, depth).await.map_err(|error| to_exit_error(&error))?);
+    }
+    drop(progress);
+    let deep = depth == VerifyDepth::Deep;
+    if global.json {
+        let damaged: Vec<Value> = damaged
+            .iter()
+            .map(|(key, error)| json!({ "file": key, "code": error.code(), "message": error.to_string() }))
+            .collect();
+        let chains = as_json(&args.url, &ranges);
+        let valid = damaged.is_empty();
+        output::json(&json!({ "valid": valid, "deep": deep, "chains": chains, "damaged": damaged }))?;
+    } else {
+        output::raw(&[as_text(&ranges).as_bytes()])?;
+        for (key, error) in &damaged {
+            output::line(format!("  damaged: {key}: {error}"))?;
+        }
+        let verdict = if damaged.is_empty() { "valid" } else { "INVALID" };
+        let method =
+            if deep { "every byte was read" } else { "sizes were compared; --deep reads every byte" };
+        output::line(format!("backup is {verdict}: {method}"))?;
+    }
+    if damaged.is_empty() { Ok(()) } else { Err(exit::silent_failure()) }
+}
+
+fn points(range: &RestorableRange) -> u64 {
+    range.last.number.saturating_sub(range.bases[0].first) + 1
+}
+
+fn as_json(url: &str, ranges: &[RestorableRange]) -> Value {
+    let describe = |range: &RestorableRange| {
+        json!({
+            "cluster": range.last.cluster,
+            "chain": range.last.chain,
+            "from_ms": range.bases[0].first_ms,
+            "to_ms": range.last.time_ms,
+            "points": points(range),
+            "bases": range.bases.iter().map(|base| base.url(url)).collect::<Vec<_>>(),
+        })
+    };
+    ranges.iter().map(describe).collect()
+}
+
+fn as_text(ranges: &[RestorableRange]) -> String {
+    // Rounded up, so that `restore --at` with a printed time finds that point.
+    let time = |unix_ms: u64| format_time(unix_ms.saturating_add(999));
+    let mut rows = table::table([">chain", "restorable from", "to", ">points", ">full backups"]);
+    for range in ranges {
+        rows.add_row([
+            range.last.chain.to_string(),
+            time(range.bases[0].first_ms),
+            time(range.last.time_ms),
+            points(range).to_string(),
+            range.bases.len().to_string(),
+        ]);
+    }
+    table::render(&rows)
+}

@@ -1,0 +1,60 @@
+//! The controller's record of a continuous backup.
+//!
+//! A point is committed at the target, and recorded here afterwards. The log thereby orders points and jobs:
+//! a job that starts after a point was recorded dumps a state that is at least as recent in every shard.
+
+use crate::apply::{ApplyResult, truncate_utf8};
+use crate::command::RecordPoint;
+use crate::refusal::{CommandError, Refusal, RefusalKind};
+use crate::store::JobStore;
+use crate::{Backups, ChainRecord, limits};
+
+/// Turns continuous backup on or off, after the schedule of `old` has been replaced with that of `new`.
+pub(super) fn follow_schedule(old: &Backups, new: &mut Backups, now_ms: u64) {
+    let is_on = new.schedule.as_ref().is_some_and(|schedule| schedule.point_interval_ms > 0);
+    let fresh = || ChainRecord { since_ms: now_ms, ..ChainRecord::default() };
+    new.chain = is_on.then(|| new.chain.take().unwrap_or_else(fresh));
+    new.must_stop_archiving = !is_on && (old.chain.is_some() || old.must_stop_archiving);
+    // A chain has one encryption key, so that the previous key can be retired with its backups.
+    let key_id = |backups: &Backups| Some(backups.schedule.as_ref()?.target.as_ref()?.key_id.clone());
+    if key_id(old) != key_id(new) {
+        new.end_chain();
+    }
+}
+
+/// Records a point or a failure, unless the chain is no longer `expected_chain`.
+pub(super) fn record_point(
+    store: &mut impl JobStore,
+    expected_chain: u64,
+    point: &RecordPoint,
+) -> Result<ApplyResult, CommandError> {
+    let mut backups = store.backups();
+    let stale = || Refusal::new(RefusalKind::Fenced, "the continuous backup has changed; read it again");
+    let is_same_target = backups.schedule.as_ref().is_some_and(|schedule| schedule.target == point.target);
+    let chain = backups.chain.as_mut().filter(|chain| is_same_target && chain.id == expected_chain);
+    let chain = chain.ok_or_else(stale)?;
+    if point.error.is_empty() {
+        if (point.chain, point.number) < (chain.id, chain.number) {
+            return Err(stale().into());
+        }
+        if point.chain != chain.id {
+            *chain = ChainRecord { id: point.chain, ..chain.ended() };
+        }
+        chain.number = point.number;
+        chain.time_ms = point.time_ms;
+        chain.cutover = point.cutover;
+        chain.base = chain.base.max(point.base);
+        if chain.base > 0 {
+            chain.restorable_ms = point.time_ms;
+        }
+    }
+    chain.error = truncate_utf8(&point.error, limits::MESSAGE_BYTES_MAX);
+    store.set_backups(backups);
+    Ok(ApplyResult::default())
+}
+
+/// Records that no group keeps changes for a continuous backup any more.
+pub(super) fn record_stop(store: &mut impl JobStore) -> ApplyResult {
+    store.set_backups(Backups { must_stop_archiving: false, ..store.backups() });
+    ApplyResult::default()
+}
