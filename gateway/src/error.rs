@@ -60,7 +60,7 @@ impl Error {
             Reason::OutcomeUnknown => tonic::Code::DeadlineExceeded,
             Reason::InvalidArgument => tonic::Code::InvalidArgument,
             Reason::TooLarge | Reason::Compacted => tonic::Code::OutOfRange,
-            Reason::NotAnInteger | Reason::IdempotencyKeyReused | Reason::LockNotHeld => {
+            Reason::NotAnInteger | Reason::IdempotencyKeyReused | Reason::LockNotHeld | Reason::Fenced => {
                 tonic::Code::FailedPrecondition
             }
             Reason::Unauthenticated => tonic::Code::Unauthenticated,
@@ -100,6 +100,7 @@ impl From<ClientError> for Error {
                 Code::IdempotencyKeyReused => Reason::IdempotencyKeyReused,
                 Code::IdempotencyKeysFull => Reason::Overloaded,
                 Code::ReadOnly => Reason::ReadOnly,
+                Code::Fenced => Reason::Fenced,
                 Code::DiskFull => Reason::DiskFull,
                 Code::SessionExpired => Reason::Unavailable,
                 _ => Reason::Internal,
@@ -109,6 +110,7 @@ impl From<ClientError> for Error {
                 AdminCode::Refused => Reason::LockHeld,
                 AdminCode::NotFound => Reason::LockNotHeld,
                 AdminCode::TooMany => Reason::Overloaded,
+                AdminCode::Fenced => Reason::Fenced,
                 _ => Reason::Internal,
             },
             // The other errors mean that another node does not accept this one.

@@ -47,7 +47,7 @@ const GRACE_MS_MAX: u64 = 1000;
 fn is_allowed_while_frozen(kind: &Kind) -> bool {
     match kind {
         Kind::Freeze(_) | Kind::Thaw(_) | Kind::RenewFreeze(_) | Kind::ExpireFreeze(_) => true,
-        Kind::Write(_) | Kind::Tick(_) | Kind::Recovery(_) => true,
+        Kind::Write(_) | Kind::Tick(_) | Kind::Recovery(_) | Kind::SetFence(_) => true,
         Kind::Finish(_) | Kind::Inquire(_) | Kind::RenewFeeds(_) => true,
         Kind::Archive(archive) => !archive.stop,
         Kind::Reconfigure(_)
@@ -71,9 +71,9 @@ fn is_allowed_while_frozen(kind: &Kind) -> bool {
 }
 
 impl ShardKv {
-    /// Returns whether any freeze is active, which makes the group read-only.
+    /// Returns whether any freeze or the fence is active, which makes the group read-only.
     pub fn is_frozen(&self) -> bool {
-        !self.freezes.is_empty()
+        !self.freezes.is_empty() || self.is_fenced()
     }
 
     /// Returns whether this freeze id or a higher one has been thawed, so that the freeze can no longer
@@ -121,6 +121,9 @@ impl ShardKv {
     }
 
     fn read_only_reply(&self) -> Reply {
+        if let Some(refusal) = self.fenced_reply() {
+            return refusal;
+        }
         let migration = self.freezes.first_key_value().map_or(0, |(_, row)| row.migration);
         let message = format!(
             "the group is read-only for cloud migration {migration}; retry after the freeze ends, and see \
@@ -149,7 +152,7 @@ impl ShardKv {
             return Ok(None);
         }
         let reply = self.write_while_frozen(rows, &validated)?;
-        Ok((reply.code() == Code::ReadOnly).then_some(reply))
+        Ok(matches!(reply.code(), Code::ReadOnly | Code::Fenced).then_some(reply))
     }
 
     /// Answers a mutating write or a commit during a freeze: with the stored reply if it is a retry,
@@ -235,7 +238,7 @@ impl ShardKv {
 
     // Advances the shards that have TTL keys to the leader's clock, so that keys which expired before the
     // freeze are not dumped. Time then stays constant until the thaw.
-    fn advance_all_times(&mut self, rows: &mut IndexedWriteBatch<'_>, now_ms: u64) {
+    pub(crate) fn advance_all_times(&mut self, rows: &mut IndexedWriteBatch<'_>, now_ms: u64) {
         for shard in self.expiring.iter().copied().collect::<Vec<_>>() {
             let mut batch = self.shard_batch(rows, shard);
             batch.advance_time(now_ms);

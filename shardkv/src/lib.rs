@@ -182,6 +182,7 @@ mod digest;
 mod expiry;
 pub mod export;
 mod feed;
+mod fence;
 mod fingerprint;
 mod freeze;
 mod gc;

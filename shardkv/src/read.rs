@@ -56,7 +56,7 @@ impl ShardKv {
         now_ms: u64,
         mode: LockMode,
     ) -> Result<QueryResult, EngineError> {
-        if let Some(refusal) = self.refuse_unless_serving(shard) {
+        if let Some(refusal) = self.refuse_unless_readable(shard) {
             return Ok(QueryResult::Reply(refusal));
         }
         if let Err(refusal) = self.check_key_shard(shard, key) {

@@ -200,7 +200,7 @@ impl ShardKv {
     fn refuse_scan_of(&self, shard: ShardId, query: &ScanQuery) -> Option<Reply> {
         // A sealed shard keeps all its rows until the target has them and asks for their deletion.
         let reads_sealed = query.include_sealed && self.phase(shard) == ShardPhase::Sealed;
-        if reads_sealed { None } else { self.refuse_unless_serving(shard) }
+        if reads_sealed { None } else { self.refuse_unless_readable(shard) }
     }
 }
 

@@ -26,6 +26,12 @@ pub struct GroupRow {
     /// The number of freezes that have ended in this group.
     #[prost(uint64, tag = "5")]
     pub thaw_count: u64,
+    /// The id of the latest cutover that has set or lifted the fence.
+    #[prost(uint64, tag = "60")]
+    pub cutover: u64,
+    /// Whether the group is fenced.
+    #[prost(bool, tag = "61")]
+    pub is_fenced: bool,
     /// The id of the open restore, or 0 if there is none.
     #[prost(fixed64, tag = "6")]
     pub open_restore_id: u64,

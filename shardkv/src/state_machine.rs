@@ -248,6 +248,7 @@ impl StateMachine for ShardKv {
             Some(Kind::TrackPrefixes(track)) => self.track_prefixes(rows, track),
             Some(Kind::Freeze(freeze)) => self.freeze(rows, freeze),
             Some(Kind::Thaw(thaw)) => self.thaw(rows, thaw),
+            Some(Kind::SetFence(fence)) => self.set_fence(rows, fence),
             Some(Kind::RenewFreeze(renew)) => self.renew_freeze(rows, renew),
             Some(Kind::ExpireFreeze(expiry)) => self.expire_freeze(rows, expiry),
             Some(Kind::OpenRestore(open)) => self.open_restore(rows, open),

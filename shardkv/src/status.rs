@@ -17,6 +17,7 @@ impl ShardKv {
             shards: present.map(|(shard, state)| self.shard_status(shard, state)).collect(),
             pending_source_gcs: self.pending_source_gcs.len() as u64,
             freezes: self.active_freezes(),
+            fenced: self.is_fenced(),
         }
     }
 

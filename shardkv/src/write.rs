@@ -60,7 +60,7 @@ impl ShardKv {
         }
         let mut others = StagedShards::new();
         if self.is_frozen() && !mutants::is_injected(Mutant::FreezeAtProposeOnly) {
-            return if write.op.is_read_only() && write.commit.is_none() {
+            return if write.op.is_read_only() && write.commit.is_none() && !self.is_fenced() {
                 let reply = self.shard_batch(rows, shard).stage(write, self, &mut others)?.0;
                 Ok(self.served_reply(shard, reply))
             } else if let Some(refusal) = refuse_if_entry_is_full(rows, &self.options.limits) {

@@ -22,7 +22,7 @@ pub(super) fn reply(error: impl Into<Error>) -> Value {
         Reason::DiskFull => "OOM",
         Reason::ReadOnly => "READONLY",
         Reason::Overloaded => "TRYAGAIN",
-        Reason::NotInitialized | Reason::ShuttingDown | Reason::Unavailable => "CLUSTERDOWN",
+        Reason::NotInitialized | Reason::ShuttingDown | Reason::Unavailable | Reason::Fenced => "CLUSTERDOWN",
         _ => "ERR",
     };
     // A Redis client cannot choose the node's timeout.

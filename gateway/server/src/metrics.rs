@@ -67,7 +67,7 @@ label! {
         Denied = "denied",
         /// The client stopped waiting.
         Cancelled = "cancelled",
-        /// The group is frozen.
+        /// The group is frozen or fenced.
         ReadOnly = "read_only",
         /// A disk of the group is full.
         DiskFull = "disk_full",
@@ -115,7 +115,7 @@ impl Outcome {
             | Code::WriteIdReused
             | Code::IdempotencyKeyReused => Self::Rejected,
             Code::PermissionDenied => Self::Denied,
-            Code::ReadOnly => Self::ReadOnly,
+            Code::ReadOnly | Code::Fenced => Self::ReadOnly,
             Code::DiskFull => Self::DiskFull,
             Code::Overloaded | Code::IdempotencyKeysFull | Code::KeyLocked | Code::KeyReserved => {
                 Self::Overloaded
@@ -135,7 +135,7 @@ impl Outcome {
             | Reason::LockHeld
             | Reason::LockNotHeld => Self::Rejected,
             Reason::Unauthenticated | Reason::PermissionDenied => Self::Denied,
-            Reason::ReadOnly => Self::ReadOnly,
+            Reason::ReadOnly | Reason::Fenced => Self::ReadOnly,
             Reason::DiskFull => Self::DiskFull,
             Reason::Overloaded => Self::Overloaded,
             Reason::OutcomeUnknown => Self::Timeout,

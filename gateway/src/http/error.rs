@@ -63,6 +63,7 @@ impl From<Error> for ApiError {
             Reason::PermissionDenied => StatusCode::FORBIDDEN,
             Reason::NotAnInteger | Reason::LockHeld | Reason::LockNotHeld => StatusCode::CONFLICT,
             Reason::Compacted => StatusCode::GONE,
+            Reason::Fenced => StatusCode::MISDIRECTED_REQUEST,
             Reason::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             Reason::IdempotencyKeyReused => StatusCode::UNPROCESSABLE_ENTITY,
             Reason::Overloaded => StatusCode::TOO_MANY_REQUESTS,

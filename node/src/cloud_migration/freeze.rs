@@ -6,7 +6,7 @@ use flotilla_cloud_migration::job::FreezeAck;
 use flotilla_proto::freeze_v1::freeze_request::Step;
 use flotilla_proto::freeze_v1::{FreezeRequest, FreezeResponse};
 use flotilla_proto::kv_v1::{Code, Hint};
-use flotilla_shardkv::api::freeze::{Freeze, FreezeProof, RenewFreeze, Thaw};
+use flotilla_shardkv::api::freeze::{Freeze, FreezeProof, RenewFreeze, SetFence, Thaw};
 use flotilla_types::{ConfigNum, GroupId};
 
 use crate::replica::group_client::{GroupClient, PeerResponse};
@@ -71,6 +71,15 @@ pub async fn thaw(
     freeze: u64,
 ) -> Result<(), ActionError> {
     let response = send_step(peers, gid, config, Step::Thaw(Thaw { freeze, now_ms: 0 })).await?;
+    check_ok(gid, &response)
+}
+
+/// Sets or lifts the fence of a cutover.
+///
+/// # Errors
+/// Fails if no leader responds, or the cutover has ended in the group.
+pub async fn set_fence(peers: &GroupClient, gid: GroupId, fence: SetFence) -> Result<(), ActionError> {
+    let response = send_step(peers, gid, ConfigNum(fence.config), Step::Fence(fence)).await?;
     check_ok(gid, &response)
 }
 

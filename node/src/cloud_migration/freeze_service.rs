@@ -90,6 +90,9 @@ impl FreezeHandler {
                 (thaw.freeze, Some(command::Kind::Thaw(Thaw { now_ms, ..thaw })))
             }
             Step::Renew(renew) => (renew.freeze, Some(command::Kind::RenewFreeze(renew))),
+            // A cutover's id is a freeze id that no freeze has.
+            Step::Fence(fence) if group.machine().has_applied_fence(fence) => (fence.cutover, None),
+            Step::Fence(fence) => (fence.cutover, Some(command::Kind::SetFence(fence))),
             Step::Verify(freeze) => (freeze, None),
         };
         let id_max = self.jobs.current().last_id.saturating_add(FREEZE_ID_LEAD_MAX);

@@ -49,6 +49,7 @@
 
 pub mod archive;
 pub mod cut;
+pub mod cutover;
 mod dump_file;
 pub mod dumper;
 pub mod freeze;

@@ -6,7 +6,9 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use flotilla_cloud_migration::command::{Create, Empty, Forget, Kind, SetSchedule};
-use flotilla_cloud_migration::{BackupSchedule, Command, Job, JobOptions, JobTarget};
+use flotilla_cloud_migration::{
+    BackupSchedule, ChangeCutoverRequest, Command, CutoverState, Job, JobOptions, JobTarget,
+};
 use flotilla_env::Environment;
 use flotilla_proto::migration_v1::migration_service_server::MigrationService;
 use flotilla_proto::migration_v1::{
@@ -473,6 +475,26 @@ impl MigrationService for MigrationHandler {
             job: machine.migrations().values().rfind(is_in_progress).cloned(),
             restore: machine.latest_restore().map(|record| (**record).clone()),
         }))
+    }
+
+    async fn change_cutover(
+        &self,
+        request: Request<ChangeCutoverRequest>,
+    ) -> Result<Response<ChangeResponse>, Status> {
+        let request = request.into_inner();
+        let state = request.state();
+        audit::detail(format_args!("cutover {} to {}, force {}", request.id, state.name(), request.force));
+        if matches!(state, CutoverState::Fenced | CutoverState::Cancelled) {
+            return Err(Status::invalid_argument(
+                "state: only the cluster itself sets this state; wait for it",
+            ));
+        }
+        // An oversized request must not reach the log.
+        if request.standby.len() > 32 {
+            return Err(Status::invalid_argument("standby: expected a cluster id of 32 hex digits"));
+        }
+        let kind = Some(Kind::ChangeCutover(request));
+        self.propose_command(0, Command { id: 0, epoch: 0, kind }).await.map(Response::new)
     }
 
     async fn propose(&self, request: Request<ProposeRequest>) -> Result<Response<ChangeResponse>, Status> {

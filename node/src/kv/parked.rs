@@ -38,7 +38,7 @@ pub async fn wait_for_thaw(memory: &Pool, group: &Group<ShardKv>, bytes: usize, 
     let Some(_permit) = memory.try_acquire(bytes.max(super::REQUEST_BYTES_MIN)) else { return false };
     let mut raft_state = group.watch();
     let thawed = async {
-        while group.is_leader() && group.machine().is_frozen() {
+        while group.is_leader() && group.machine().is_frozen() && !group.machine().is_fenced() {
             if raft_state.changed().await.is_err() {
                 return false;
             }

@@ -437,6 +437,8 @@ impl Wiring {
         let follower = crate::cloud_migration::restore::follower::run(self.restorer(), self.store.clone());
         self.spawn_essential("the restore of a continuous backup", fatal, follower);
         let supervisor = Arc::new(supervisor);
+        let cutover = crate::cloud_migration::cutover::run(supervisor.clone(), self.store.clone());
+        self.spawn_essential("the cutover's fence", fatal, cutover);
         let schedule = crate::cloud_migration::schedule::run(supervisor.clone(), self.store.clone());
         self.spawn_essential("the backup schedule", fatal, schedule);
         self.spawn_essential("the cloud migration owner", fatal, supervisor.run(self.store.clone()));

@@ -162,6 +162,12 @@ impl ActionExecutor<ShardKv> for ShardKvExecutor {
                 event = "group_frozen",
                 gid, migration, "group {gid} is frozen for migration {migration} and accepts no writes"
             ),
+            None if is_frozen => {
+                info!(
+                    event = "group_frozen",
+                    gid, "group {gid} is fenced by a cutover and serves no clients"
+                );
+            }
             None => info!(event = "group_thawed", gid, "group {gid} is thawed and accepts writes again"),
         }
     }

@@ -26,6 +26,10 @@ const TTL_MS_MAX: u64 = 3_600_000;
 pub(crate) fn lock(batch: &mut CtrlerWriteBatch<'_, '_, '_>, request: &Lock, now_ms: u64) -> CommandResult {
     check_name("name", &request.name)?;
     check_name("holder", &request.holder)?;
+    // A fenced cluster can still be backed up.
+    if request.name != crate::api::access::MIGRATION_LOCK {
+        super::migrations::check_not_fenced(batch)?;
+    }
     ensure((1..=TTL_MS_MAX).contains(&request.ttl_ms), || {
         format!("ttl_ms: {} is not in 1..={TTL_MS_MAX}; choose a time in that range", request.ttl_ms)
     })?;

@@ -85,9 +85,14 @@ fn apply_to_store(
     }
 }
 
-/// Refuses with [`Code::Paused`] while a migration, an open restore or a recovery has paused config changes.
+/// Refuses while a migration, an open restore, a cutover or a recovery has paused config changes.
 pub(crate) fn check_not_paused(state: &ShardCtrler) -> Result<(), Refusal> {
     check_not_recovering(state)?;
+    if state.backups.cutover_state().is_active() {
+        let message = "config changes are paused by a cutover; see `flotilla status`";
+        return Err(Refusal::new(Code::Paused, message));
+    }
+    check_not_fenced(state)?;
     if let Some(open) = state.latest_restore.as_ref().filter(|restore| restore.is_open()) {
         let message = format!("config changes are paused by a restore from {} until it ends", open.url);
         return Err(Refusal::new(Code::Paused, message));
@@ -99,6 +104,16 @@ pub(crate) fn check_not_paused(state: &ShardCtrler) -> Result<(), Refusal> {
         pausing_job.state()
     );
     Err(Refusal { migration: pausing_job.id, ..Refusal::new(Code::Paused, message) })
+}
+
+/// Refuses with [`Code::Fenced`] if a cutover has fenced the cluster.
+pub(super) fn check_not_fenced(state: &ShardCtrler) -> Result<(), Refusal> {
+    if !state.backups.cutover_state().needs_fence() {
+        return Ok(());
+    }
+    let message = "this cluster is fenced by a cutover; connect to the cluster that replaces it, or see \
+                   `flotilla status`";
+    Err(Refusal::new(Code::Fenced, message))
 }
 
 fn convert_refusal(job_refusal: JobRefusal, id: u64) -> Refusal {

@@ -113,6 +113,10 @@ fn dispatch_infallible(batch: &mut CtrlerWriteBatch<'_, '_, '_>, command: &Comma
     if !batch.is_bootstrapped() && !matches!(kind, Kind::Bootstrap(_)) {
         return Err(Refusal::refused("the cluster is not bootstrapped yet: bootstrap it, then retry"));
     }
+    // The standby would miss the change. After the cutover, access to the old data can be revoked again.
+    if matches!(kind, Kind::Access(_)) && batch.backups.cutover_state().is_active() {
+        migrations::check_not_fenced(batch)?;
+    }
     match kind {
         Kind::Bootstrap(bootstrap) => bootstrap::bootstrap(batch, bootstrap),
         Kind::Register(register) => nodes::register(batch, register),

@@ -21,16 +21,16 @@ const HOUR: u64 = 60 * MINUTE;
 const MIDNIGHT: u64 = 1_709_164_800_000;
 
 /// A controller with one group, and its leader's clock.
-struct Cluster {
-    ctrler: TestCtrler,
-    now_ms: u64,
+pub struct Cluster {
+    pub ctrler: TestCtrler,
+    pub now_ms: u64,
 }
 
 fn target(url: &str) -> Option<JobTarget> {
     Some(JobTarget { url: url.to_owned(), ..JobTarget::default() })
 }
 
-fn hourly(url: &str, keep: u32) -> BackupSchedule {
+pub fn hourly(url: &str, keep: u32) -> BackupSchedule {
     BackupSchedule { target: target(url), interval_ms: HOUR, keep, ..BackupSchedule::default() }
 }
 
@@ -44,7 +44,7 @@ fn ids(records: &[BackupRecord]) -> Vec<u64> {
 
 impl Cluster {
     /// Returns a cluster at midnight, with an hourly schedule that keeps `keep` backups.
-    fn new(keep: u32) -> Self {
+    pub fn new(keep: u32) -> Self {
         let mut ctrler = TestCtrler::bootstrapped(Options::default(), 1, 1);
         ctrler.apply(command::Kind::Join(Join { groups: vec![NewGroup { gid: 1, nodes: vec![1] }] }));
         let group = ctrler.state_machine.live_groups().next().expect("the group has joined");
@@ -57,18 +57,18 @@ impl Cluster {
         cluster
     }
 
-    fn try_apply(&mut self, id: u64, kind: Kind) -> Response {
+    pub fn try_apply(&mut self, id: u64, kind: Kind) -> Response {
         let kind = Some(command::Kind::Migration(Command { id, epoch: 1, kind: Some(kind) }));
         self.ctrler.apply_command(command::Command { request_id: 0, now_ms: self.now_ms, kind })
     }
 
-    fn apply(&mut self, id: u64, kind: Kind) -> Response {
+    pub fn apply(&mut self, id: u64, kind: Kind) -> Response {
         let response = self.try_apply(id, kind.clone());
         assert_eq!(response.code(), Code::Ok, "{kind:?}: {}", response.message);
         response
     }
 
-    fn backups(&self) -> Backups {
+    pub fn backups(&self) -> Backups {
         (**self.ctrler.state_machine.backups()).clone()
     }
 
@@ -76,7 +76,7 @@ impl Cluster {
         &self.ctrler.state_machine.migrations()[&id]
     }
 
-    fn set(&mut self, schedule: Option<BackupSchedule>) {
+    pub fn set(&mut self, schedule: Option<BackupSchedule>) {
         self.apply(0, Kind::SetSchedule(SetSchedule { schedule }));
     }
 

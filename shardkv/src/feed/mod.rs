@@ -64,7 +64,7 @@ impl ShardKv {
     /// Returns the shard's write counter if the group serves the shard and it has a feed for watchers.
     pub fn feed_head(&self, shard: ShardId) -> Option<u64> {
         self.shards.get(shard).filter(|state| state.has_watchers())?;
-        self.refuse_unless_serving(shard).is_none().then(|| self.state(shard).counter)
+        self.refuse_unless_readable(shard).is_none().then(|| self.state(shard).counter)
     }
 
     /// Returns whether `renewal` should include `shard`: the group serves it, and it has no feed, a feed with

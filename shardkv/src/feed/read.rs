@@ -90,7 +90,7 @@ impl ShardKv {
 
     // Returns the shard's write counter if its feed has every event after `after`.
     fn check_position(&self, shard: ShardId, after: Option<u64>) -> Result<u64, Reply> {
-        if let Some(refusal) = self.refuse_unless_serving(shard) {
+        if let Some(refusal) = self.refuse_unless_readable(shard) {
             return Err(refusal);
         }
         let state = self.state(shard);

@@ -22,6 +22,9 @@ impl ShardKv {
         now_ms: u64,
     ) -> Result<QueryResult, EngineError> {
         let refuse = |refusal| Ok(QueryResult::Reply(self.with_gid(refusal)));
+        if let Some(refusal) = self.fenced_reply() {
+            return refuse(refusal);
+        }
         let parts = match self.split_served(part) {
             Ok(parts) if part.is_read_only() => parts,
             Ok(_) => return refuse(Reply::refused(Code::Invalid, "a read may have no writes")),

@@ -187,6 +187,7 @@ pub const MESSAGES: &[MessageKind] = &[
     message_kind::<kv_v1::ChangesResponse>(),
     message_kind::<kv_v1::ReserveRequest>(),
     message_kind::<kv_v1::ReserveResponse>(),
+    message_kind::<migration_v1::ChangeCutoverRequest>(),
 ];
 
 const fn message_kind<T: Wire + PartialEq + std::fmt::Debug>() -> MessageKind {

@@ -2,6 +2,7 @@
 //! they write, so a refused command changes nothing.
 
 mod chain;
+mod cutover;
 mod files;
 mod freeze;
 mod lifecycle;
@@ -74,6 +75,7 @@ fn dispatch(store: &mut impl JobStore, command: &Command, now_ms: u64) -> Result
         Kind::FileDone(file) => uploads::record_file_done(store, command, file, now_ms),
         Kind::Restore(request) => restore::apply_step(store, request, clock_ms, now_ms),
         Kind::Standby(request) => standby::apply_step(store, request, clock_ms, now_ms),
+        Kind::ChangeCutover(request) => cutover::change(store, request, clock_ms),
         Kind::SetSchedule(request) => schedule::set(store, request, clock_ms),
         Kind::RunSchedule(request) => schedule::run(store, request, clock_ms, now_ms),
         Kind::BackupDeleted(request) => schedule::record_deletion(store, command.id, request),

@@ -40,8 +40,19 @@ pub(super) fn set(
     now_ms: u64,
 ) -> Result<ApplyResult, CommandError> {
     let old = store.backups();
+    if old.cutover_state().is_active() {
+        let message =
+            "a cutover needs the backup schedule; finish or cancel `flotilla migration cutover` first";
+        return Err(Refusal::refused(message).into());
+    }
+    if old.cutover_state().needs_fence() && request.schedule.is_some() {
+        return Err(
+            Refusal::refused("a cutover has replaced this cluster; set the schedule on the new one").into()
+        );
+    }
     let count = u64::from(old.schedule.is_some());
-    let mut backups = Backups { last_good: old.last_good.clone(), ..Backups::default() };
+    let mut backups =
+        Backups { last_good: old.last_good.clone(), cutover: old.cutover.clone(), ..Backups::default() };
     if let Some(schedule) = &request.schedule {
         schedule.validate()?;
         check_clock(now_ms)?;

@@ -74,7 +74,7 @@ pub const RPCS: &[(&str, Methods)] = &[
         "flotilla.migration.v1.MigrationService",
         &[
             (AdminRead, &["Get", "List", "Watch", "Files", "Parts", "GetBackups"]),
-            (Admin, &["Preflight", "Start", "Cancel", "Retry", "Forget", "SetSchedule"]),
+            (Admin, &["Preflight", "Start", "Cancel", "Retry", "Forget", "SetSchedule", "ChangeCutover"]),
             (Node, &["Propose", "GetWorkerStatus", "CheckDirectory", "WriteIncrement"]),
         ],
     ),

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_cloud_migration::command::{Empty, Kind, RecordPoint};
-use flotilla_cloud_migration::{BackupSchedule, Backups, ChainRecord, Command, Job};
+use flotilla_cloud_migration::{BackupSchedule, Backups, ChainRecord, Command, CutoverState, Job};
 use flotilla_dump::{Base, ManifestAccess, Point};
 use flotilla_env::Environment;
 use flotilla_objstore::{ObjstoreError, Target};
@@ -38,6 +38,8 @@ use crate::replica::reconciler::ActionError;
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the archiver checks whether a point is due. A cutover waits for this.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The longest time between points while a cutover is prepared, which keeps its last increment small.
+const CUTOVER_POINT_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay after a failed round. It doubles with each further one, up to 16-fold.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// How far the clock may be behind the last point before a new chain starts.
@@ -126,8 +128,9 @@ async fn stop_archiving(node: &OwnerSupervisor, cutter: Cutter) -> Result<(), Ro
 }
 
 /// Returns the id of the cutover that has fenced all groups, or 0.
-fn fenced_cutover(_backups: &Backups) -> u64 {
-    0
+fn fenced_cutover(backups: &Backups) -> u64 {
+    let is_fenced = matches!(backups.cutover_state(), CutoverState::Fenced | CutoverState::Committed);
+    backups.cutover.as_ref().filter(|_| is_fenced).map_or(0, |cutover| cutover.id)
 }
 
 /// A point whose cut is taken. It outlives a failed round, so that a retry neither holds writes again nor
@@ -171,7 +174,10 @@ impl Archiver<'_> {
     }
 
     fn is_due(&self, backups: &Backups, chain: &ChainRecord) -> bool {
-        let interval = Duration::from_millis(self.schedule.point_interval_ms);
+        let mut interval = Duration::from_millis(self.schedule.point_interval_ms);
+        if backups.cutover_state() == CutoverState::Preparing {
+            interval = interval.min(CUTOVER_POINT_INTERVAL);
+        }
         match fenced_cutover(backups) {
             0 => backups.next_base().is_some() || self.cut_at.is_none_or(|at| at.elapsed() >= interval),
             cutover => cutover != chain.cutover,

@@ -3,7 +3,7 @@
 use flotilla_types::ShardConfig;
 
 use super::feed::RenewFeeds;
-use super::freeze::{ExpireFreeze, Freeze, RenewFreeze, Thaw};
+use super::freeze::{ExpireFreeze, Freeze, RenewFreeze, SetFence, Thaw};
 use super::restore::{AbandonRestore, FollowRestore, OpenRestore, PublishRestore, RestoreRows};
 use super::txn::{Commit, Decision, Finish, Inquire, Prepare, PrepareVotes, Verdict};
 use super::{Chunk, Op, Reply, TransferCursor, WriteId};
@@ -15,7 +15,7 @@ pub struct Command {
     #[prost(
         oneof = "Kind",
         tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 20, 21, 22, 23, 24, 25, \
-                26, 27, 30, 40"
+                26, 27, 30, 40, 60"
     )]
     pub kind: Option<Kind>,
 }
@@ -62,6 +62,9 @@ pub enum Kind {
     /// Ends a freeze whose lease has expired.
     #[prost(message, tag = "13")]
     ExpireFreeze(ExpireFreeze),
+    /// Sets or lifts the fence of a cutover to another cluster.
+    #[prost(message, tag = "60")]
+    SetFence(SetFence),
     /// Starts restoring a dump into the group.
     #[prost(message, tag = "14")]
     OpenRestore(OpenRestore),

@@ -4,7 +4,7 @@
 //! ids in increasing order and never reuses them. Each freeze has a lease, so a group becomes writable again
 //! on its own if the migration's owner dies.
 
-pub use super::generated::{Freeze, FreezeProof, RenewFreeze, Thaw};
+pub use super::generated::{Freeze, FreezeProof, RenewFreeze, SetFence, Thaw};
 
 /// The longest lease of a freeze.
 pub const FREEZE_LEASE_MS_MAX: u64 = 60_000;

@@ -20,7 +20,7 @@ pub struct Command {
     #[prost(
         oneof = "Kind",
         tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, \
-                26, 27, 28, 29, 30, 31, 40"
+                26, 27, 28, 29, 30, 31, 40, 60"
     )]
     pub kind: Option<Kind>,
 }
@@ -105,6 +105,9 @@ pub enum Kind {
     /// Advances the restore of a continuous backup.
     #[prost(message, tag = "40")]
     Standby(super::restore::StandbyAction),
+    /// Changes the cutover record. It ignores the id and the epoch.
+    #[prost(message, tag = "60")]
+    ChangeCutover(super::ChangeCutoverRequest),
     /// Sets or removes the backup schedule.
     #[prost(message, tag = "26")]
     SetSchedule(SetSchedule),

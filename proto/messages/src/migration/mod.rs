@@ -17,6 +17,7 @@
 //! * [`view`] is the form in which the CLI and the HTTP API show a job.
 
 pub mod command;
+pub mod cutover;
 pub mod file;
 pub mod job;
 pub mod limits;
@@ -33,6 +34,7 @@ mod generated {
 }
 
 pub use command::Command;
+pub use cutover::CutoverState;
 pub use file::FileStage;
 pub use generated::*;
 pub use job::CompensationKind;

@@ -3,6 +3,7 @@
 
 mod commit;
 mod expiry_times;
+mod fence;
 mod groups;
 mod holds;
 mod key_sets;

@@ -9,10 +9,10 @@ use flotilla_cloud_migration::command::{Empty, Kind};
 use flotilla_dump::{Digest, ManifestFile, Position, Sums};
 use flotilla_proto::freeze_v1::{CutRequest, FreezeRequest, ThawRequest, cut_request, freeze_request};
 use flotilla_proto::migration_v1::{
-    BackupSchedule, CancelRequest, CheckDirectoryRequest, CounterRange, FilesRequest, ForgetRequest,
-    GetBackupsRequest, GetRequest, GetWorkerStatusRequest, JobOptions, JobTarget, ListRequest, PartsRequest,
-    PreflightRequest, ProposeRequest, RetryRequest, SetScheduleRequest, StartRequest, WatchRequest,
-    WriteIncrementRequest,
+    BackupSchedule, CancelRequest, ChangeCutoverRequest, CheckDirectoryRequest, CounterRange, FilesRequest,
+    ForgetRequest, GetBackupsRequest, GetRequest, GetWorkerStatusRequest, JobOptions, JobTarget, ListRequest,
+    PartsRequest, PreflightRequest, ProposeRequest, RetryRequest, SetScheduleRequest, StartRequest,
+    WatchRequest, WriteIncrementRequest,
 };
 use flotilla_proto::restore_v1::{
     ChecksumCursor, FileShard, ReadFileRequest, RunRequest, StepRequest, step_request,
@@ -45,6 +45,7 @@ fn write_requests() -> Vec<SampleRequest> {
     let increment = WriteIncrementRequest { target: target.clone(), chain: 1, point: u64::MAX, ranges };
     vec![
         migration("WriteIncrement", &increment),
+        migration("ChangeCutover", &ChangeCutoverRequest { id: 7, state: 2, ..Default::default() }),
         migration("SetSchedule", &SetScheduleRequest { request_id: 3, schedule: Some(schedule) }),
         migration("Preflight", &PreflightRequest { target: target.clone(), options }),
         migration("Preflight", &PreflightRequest { target, options: None }),

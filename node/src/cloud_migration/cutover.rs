@@ -1,0 +1,81 @@
+//! The source's part of a cutover, on the controller's leader: fences the groups or lifts their fence, as the
+//! [record](flotilla_cloud_migration::cutover) demands, and reports when all of them have complied.
+//!
+//! The archiver takes the last point, and `flotilla_client::cutover` takes the steps that need both clusters.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_cloud_migration::command::Kind;
+use flotilla_cloud_migration::{ChangeCutoverRequest, Command, Cutover, CutoverState};
+use flotilla_raft_store::{Group, Store};
+use flotilla_shardctrler::ShardCtrler;
+use flotilla_shardctrler::api::GroupState;
+use flotilla_shardkv::api::freeze::SetFence;
+use flotilla_types::GroupId;
+use futures::future::join_all;
+use tokio::time::{sleep, sleep_until};
+use tracing::{debug, info, warn};
+
+use super::freeze;
+use super::owner::OwnerSupervisor;
+
+/// How often the record is checked while no cutover is in progress.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How often it is checked during a cutover, when clients may be waiting.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The delay after a group has not responded.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// Runs until the node stops. `store` supplies the timer that the node's periodic tasks share.
+pub async fn run(node: Arc<OwnerSupervisor>, store: Arc<Store>) {
+    loop {
+        let machine = node.replicas.controller().filter(Group::is_leader).map(|group| group.machine());
+        if let Some(machine) = machine
+            && let Some(cutover) = &machine.backups().cutover
+        {
+            reconcile(&node, &machine, cutover).await;
+            if cutover.state().is_active() {
+                sleep(POLL_INTERVAL).await;
+                continue;
+            }
+        }
+        sleep_until(store.aligned_deadline(IDLE_POLL_INTERVAL)).await;
+    }
+}
+
+async fn reconcile(node: &OwnerSupervisor, machine: &ShardCtrler, cutover: &Cutover) {
+    let needs_fence = cutover.state().needs_fence();
+    let next = match cutover.state() {
+        CutoverState::Fencing => Some(CutoverState::Fenced),
+        CutoverState::Cancelling => Some(CutoverState::Cancelled),
+        // A recovery may continue a group from a replica that has missed the fence.
+        _ if needs_fence && machine.registry().active_recovery().is_some() => None,
+        _ => return,
+    };
+    let fence = SetFence { cutover: cutover.id, lift: !needs_fence, config: machine.latest_config().num };
+    let peers = node.peers.clone().for_small_calls();
+    let mut calls = Vec::new();
+    for group in &machine.registry().groups {
+        if group.gid != 0 && group.state() != GroupState::TornDown {
+            calls.push(freeze::set_fence(&peers, GroupId(group.gid), fence));
+        }
+    }
+    let results = join_all(calls).await;
+    if let Some(error) = results.into_iter().find_map(Result::err) {
+        warn!(%error, lift = fence.lift, "cannot change the fence of a group; will retry");
+        sleep(RETRY_DELAY).await;
+    } else if let Some(next) = next {
+        report(node, cutover.change_to(next)).await;
+    }
+}
+
+/// Proposes a change of the record. If that fails, the record makes the caller repeat its step.
+async fn report(node: &OwnerSupervisor, change: ChangeCutoverRequest) {
+    let state = change.state().name();
+    match node.job_client.propose(Command { id: 0, epoch: 0, kind: Some(Kind::ChangeCutover(change)) }).await
+    {
+        Ok(_) => info!(state, "the cutover to the standby has advanced"),
+        Err(error) => debug!(%error, state, "cannot advance the cutover"),
+    }
+}

@@ -1,0 +1,55 @@
+//! The source's record of a cutover to its standby.
+//!
+//! ```text
+//!   Preparing --> Fencing --> Fenced --> Committed --> Done
+//!       |            |          |            : only with `force`
+//!       v            v          |            :
+//!   Cancelled <-- Cancelling <--+------------'
+//! ```
+//!
+//! The standby is opened only after `Committed`, and the fence is lifted only after `Cancelling`. The
+//! source's controller log decides between the two, so at most one cluster is writable.
+
+pub use super::generated::cutover::CutoverState;
+use super::generated::{Backups, ChainRecord, ChangeCutoverRequest, Cutover};
+
+impl CutoverState {
+    /// Returns the name for JSON and messages.
+    pub fn name(self) -> String {
+        self.as_str_name().to_ascii_lowercase()
+    }
+
+    /// Returns whether a cutover has begun and not ended.
+    pub fn is_active(self) -> bool {
+        !matches!(self, Self::Unspecified | Self::Done | Self::Cancelled)
+    }
+
+    /// Returns whether the source must refuse its clients.
+    pub fn needs_fence(self) -> bool {
+        (Self::Fencing..=Self::Done).contains(&self)
+    }
+}
+
+impl Cutover {
+    /// Returns the request that moves this cutover to `state`.
+    pub fn change_to(&self, state: CutoverState) -> ChangeCutoverRequest {
+        ChangeCutoverRequest { id: self.id, state: state.into(), ..ChangeCutoverRequest::default() }
+    }
+
+    /// Returns the milliseconds from the start of the fence to the latest change of state, if they are known.
+    pub fn unavailable_ms(&self) -> Option<u64> {
+        self.updated_ms.checked_sub(self.fenced_ms).filter(|_| self.fenced_ms > 0)
+    }
+}
+
+impl Backups {
+    /// Returns the state of the latest cutover, or `Unspecified` if there has been none.
+    pub fn cutover_state(&self) -> CutoverState {
+        self.cutover.as_ref().map_or(CutoverState::Unspecified, Cutover::state)
+    }
+
+    /// Returns the chain if its newest point was taken after `cutover` had fenced every group.
+    pub fn last_point_of(&self, cutover: &Cutover) -> Option<&ChainRecord> {
+        self.chain.as_ref().filter(|chain| chain.cutover == cutover.id)
+    }
+}

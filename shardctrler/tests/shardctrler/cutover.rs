@@ -1,0 +1,124 @@
+//! The source's record of a cutover.
+
+use flotilla_cloud_migration::CutoverState::{self, *};
+use flotilla_cloud_migration::command::{Kind, RecordPoint, SetSchedule};
+use flotilla_cloud_migration::{BackupSchedule, ChangeCutoverRequest};
+use flotilla_shardctrler::Code;
+use flotilla_shardctrler::api::access::Change;
+use flotilla_shardctrler::api::command::{self, Join, Lock, NewGroup};
+
+use crate::backup_schedule::{Cluster, hourly};
+
+const STATES: [CutoverState; 8] =
+    [Unspecified, Preparing, Fencing, Fenced, Committed, Done, Cancelling, Cancelled];
+
+fn continuous() -> BackupSchedule {
+    BackupSchedule { point_interval_ms: 1000, ..hourly("s3://b/p/", 1) }
+}
+
+/// Returns a source whose cutover is in `state`. Its last point is point 9 of chain 1.
+fn source_in(state: CutoverState) -> Cluster {
+    let mut source = Cluster::new(1);
+    source.set(Some(continuous()));
+    let is_on_path =
+        |next: &&CutoverState| **next <= state && (state <= Done || ![Committed, Done].contains(*next));
+    for &next in STATES[1..].iter().filter(is_on_path) {
+        assert_eq!(change(&mut source, next, |_| {}), Code::Ok, "{next:?}");
+        if next == Fenced {
+            assert_eq!(change(&mut source, Committed, |_| {}), Code::Refused, "there is no last point");
+            record_last_point(&mut source);
+        }
+    }
+    source
+}
+
+fn record_last_point(source: &mut Cluster) {
+    let cutover = source.backups().cutover.unwrap_or_default().id;
+    let point =
+        RecordPoint { target: continuous().target, chain: 1, number: 9, cutover, ..Default::default() };
+    let record = flotilla_cloud_migration::Command { id: 0, epoch: 0, kind: Some(Kind::RecordPoint(point)) };
+    assert_eq!(apply(source, command::Kind::Migration(record)), Code::Ok);
+}
+
+fn apply(source: &mut Cluster, kind: command::Kind) -> Code {
+    source
+        .ctrler
+        .apply_command(command::Command { request_id: 0, now_ms: source.now_ms, kind: Some(kind) })
+        .code()
+}
+
+fn change(source: &mut Cluster, next: CutoverState, edit: impl Fn(&mut ChangeCutoverRequest)) -> Code {
+    let request = source.backups().cutover.unwrap_or_default().change_to(next);
+    let mut request =
+        ChangeCutoverRequest { standby: "b".repeat(32), restore: 7, chain: 1, point: 9, ..request };
+    edit(&mut request);
+    source.try_apply(0, Kind::ChangeCutover(request)).code()
+}
+
+fn join() -> command::Kind {
+    command::Kind::Join(Join { groups: vec![NewGroup { gid: 2, nodes: vec![1] }] })
+}
+
+#[test]
+fn commit_and_cancel_exclude_each_other_and_done_is_final() {
+    let allowed: [&[CutoverState]; 8] = [
+        &[Preparing],
+        &[Fencing, Cancelling],
+        &[Fenced, Cancelling],
+        &[Committed, Cancelling],
+        &[Done],
+        &[],
+        &[Cancelled],
+        &[Preparing],
+    ];
+    for (state, allowed) in STATES.into_iter().zip(allowed) {
+        for next in STATES {
+            let mut source = source_in(state);
+            assert_ne!(change(&mut source, next, |it| it.id += 1), Code::Ok, "another cutover's request");
+            let code = change(&mut source, next, |_| {});
+            assert_eq!(code == Code::Ok, allowed.contains(&next), "{state:?} to {next:?}");
+        }
+        let forced = change(&mut source_in(state), Cancelling, |it| it.force = true);
+        assert_eq!(forced == Code::Ok, ![Done, Cancelling].contains(&state), "{state:?}");
+    }
+}
+
+#[test]
+fn commit_needs_the_last_point_of_this_very_cutover() {
+    let mut source = source_in(Fenced);
+    assert_eq!(change(&mut source, Committed, |it| it.point = 8), Code::Refused);
+    assert_eq!(change(&mut source, Committed, |it| it.chain = 2), Code::Refused);
+    for next in [Cancelling, Cancelled, Preparing, Fencing, Fenced] {
+        assert_eq!(change(&mut source, next, |_| {}), Code::Ok);
+    }
+    assert_eq!(change(&mut source, Committed, |_| {}), Code::Refused);
+}
+
+#[test]
+fn fence_waits_for_shard_moves() {
+    let mut source = source_in(Unspecified);
+    assert_eq!(apply(&mut source, join()), Code::Ok);
+    assert_eq!([Preparing, Fencing].map(|next| change(&mut source, next, |_| {})), [Code::Ok, Code::Refused]);
+}
+
+#[test]
+fn fenced_controller_refuses_what_the_standby_would_miss() {
+    for (state, expected) in [
+        (Preparing, [Code::Refused, Code::Paused, Code::Ok, Code::NotFound]),
+        (Fencing, [Code::Refused, Code::Paused, Code::Fenced, Code::Fenced]),
+        (Done, [Code::Ok, Code::Fenced, Code::Fenced, Code::NotFound]),
+        (Cancelled, [Code::Ok, Code::Ok, Code::Ok, Code::NotFound]),
+    ] {
+        let mut source = source_in(state);
+        assert_eq!(source.backups().schedule.is_none(), state == Done);
+        let lock = Lock { name: "l".into(), holder: "h".into(), ttl_ms: 1, ..Lock::default() };
+        let codes = [
+            source.try_apply(0, Kind::SetSchedule(SetSchedule { schedule: None })).code(),
+            apply(&mut source, join()),
+            apply(&mut source, command::Kind::Lock(lock)),
+            apply(&mut source, command::Kind::Access(Change::DisableUser("ada".into()).into())),
+        ];
+        assert_eq!(codes, expected, "{state:?}");
+        assert_eq!(source.backups().cutover_state(), state);
+    }
+}

@@ -1,0 +1,53 @@
+//! The fence, which makes a group refuse its clients once the cluster is being cut over to a standby.
+//!
+//! A fenced group is [frozen](crate::freeze), so it finishes its prepared transactions and answers the retry
+//! of an applied write with the stored reply. In addition it refuses reads and watches, whose results would
+//! be outdated once the standby accepts writes. The fence has no lease, and neither a thaw nor a recovery
+//! ends it.
+
+use flotilla_types::{IndexedWriteBatch, ShardId};
+
+use crate::api::freeze::SetFence;
+use crate::api::{Code, Reply};
+use crate::state::GroupRow;
+use crate::state_machine::{ShardKv, ok_reply};
+
+impl ShardKv {
+    /// Returns whether a cutover to another cluster has fenced the group.
+    pub fn is_fenced(&self) -> bool {
+        self.group.is_fenced
+    }
+
+    /// Returns whether `fence` is the latest such command that has taken effect.
+    pub fn has_applied_fence(&self, fence: SetFence) -> bool {
+        (fence.cutover, fence.lift) == (self.group.cutover, !self.is_fenced())
+    }
+
+    /// Returns the refusal for clients if the group is fenced.
+    pub(crate) fn fenced_reply(&self) -> Option<Reply> {
+        let message = "this cluster is fenced by a cutover and serves no reads or writes; connect to the \
+                       cluster that replaces it, or see `flotilla status`";
+        self.is_fenced().then(|| self.with_gid(Reply::refused(Code::Fenced, message)))
+    }
+
+    /// Returns a refusal unless clients may read `shard` in this group.
+    pub(crate) fn refuse_unless_readable(&self, shard: ShardId) -> Option<Reply> {
+        self.refuse_unless_serving(shard).or_else(|| self.fenced_reply())
+    }
+
+    /// Sets or lifts the fence. Commands take effect in the order of their cutovers, and a cutover's lift
+    /// comes after its fence, so a delayed command changes nothing.
+    pub(crate) fn set_fence(&mut self, rows: &mut IndexedWriteBatch<'_>, fence: SetFence) -> Reply {
+        let SetFence { cutover, lift, config } = fence;
+        let is_for_earlier_group = config < self.options.incarnation.get();
+        if is_for_earlier_group || (cutover, lift) < (self.group.cutover, !self.is_fenced()) {
+            return Reply::refused(Code::OutDated, format!("cutover {cutover} has ended in this group"));
+        }
+        if !lift && !self.is_frozen() {
+            // This only ends the holds on expiry, of which a frozen group has none.
+            self.advance_all_times(rows, 0);
+        }
+        self.store_group(rows, GroupRow { cutover, is_fenced: !lift, ..self.group });
+        ok_reply()
+    }
+}
