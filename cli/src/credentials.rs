@@ -20,16 +20,16 @@ pub struct CredentialFlags {
     /// PEM file with the user's client certificate [default: none]
     #[arg(long = "cert", global = true, env = "FLOTILLA_CERT", value_name = "FILE")]
     #[arg(help_heading = GLOBAL_HEADING)]
-    client_cert: Option<PathBuf>,
+    pub(crate) client_cert: Option<PathBuf>,
     /// PEM file with the private key of --cert [default: none]
     #[arg(long = "key", global = true, env = "FLOTILLA_KEY", value_name = "FILE")]
     #[arg(help_heading = GLOBAL_HEADING)]
-    client_key: Option<PathBuf>,
+    pub(crate) client_key: Option<PathBuf>,
     /// The user's token, which is used instead of --cert. Prefer the variable, because other users of this
     /// host can see a command line [default: none]
     #[arg(long = "token", global = true, env = "FLOTILLA_TOKEN", hide_env_values = true)]
     #[arg(value_name = "TOKEN", help_heading = GLOBAL_HEADING)]
-    user_token: Option<String>,
+    pub(crate) user_token: Option<String>,
 }
 
 impl GlobalArgs {

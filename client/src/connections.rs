@@ -80,7 +80,8 @@ impl Connections {
         self.network.last_progress(address, ConnectionClass::Client)
     }
 
-    fn service(&self, address: &str) -> Result<GrpcService, EndpointError> {
+    /// Returns the connection to `address`, for the client of any other service.
+    pub fn service(&self, address: &str) -> Result<GrpcService, EndpointError> {
         let failed =
             |error| EndpointError::unsent(address, EndpointErrorKind::Unreachable, format!("{error}"));
         self.network.connect(address, ConnectionClass::Client).map_err(failed)

@@ -134,6 +134,7 @@ mod context;
 mod controller;
 mod copies;
 mod counters;
+pub mod cutover;
 mod discovery;
 mod endpoint_error;
 mod error;

@@ -6,6 +6,7 @@
 
 mod chain;
 pub mod client;
+mod cutover;
 mod gc;
 pub mod restore;
 mod schedule;
@@ -74,6 +75,8 @@ pub async fn backup(global: &GlobalArgs, command: BackupCommand) -> Result<()> {
 /// The subcommands of `flotilla migration`.
 #[derive(Subcommand, Debug)]
 pub enum MigrationCommand {
+    /// Fence this cluster for good and open its standby, without losing a write; repeat it to resume
+    Cutover(Box<cutover::CutoverArgs>),
     /// Show the status of a migration
     Status {
         /// Migration id [default: the latest]
@@ -111,6 +114,7 @@ pub async fn run(global: &GlobalArgs, command: MigrationCommand) -> Result<()> {
     match command {
         MigrationCommand::Status { id, wait: false } => status(global, &client, id.unwrap_or(0)).await,
         MigrationCommand::Status { id, wait: true } => watch::follow(global, &client, id.unwrap_or(0)).await,
+        MigrationCommand::Cutover(args) => Box::pin(cutover::run(global, *args)).await,
         MigrationCommand::Thaw => thaw::run(global, &client).await,
         MigrationCommand::Retry { id, wait } => retry(global, &client, id.unwrap_or(0), wait).await,
         MigrationCommand::Forget { id, force } => forget(global, &client, ForgetRequest { id, force }).await,

@@ -104,12 +104,15 @@ pub fn json(response: &GetBackupsResponse) -> Value {
         })
     });
     let restore = response.restore.as_ref().filter(|restore| restore.is_open());
+    let cutover = backups.cutover.as_ref();
+    let is_paused = restore.is_some()
+        || response.job.as_ref().is_some_and(|job| job.pauses_moves)
+        || cutover.is_some_and(|it| it.state().is_active() || it.state().needs_fence());
     json!({
         "last_good": backups.last_good.as_ref().map(record),
         "schedule": schedule,
         "continuous": continuous,
         "running": running_job(response).map(|job| job.id),
-        "config_changes_paused": restore.is_some() || response.job.as_ref().is_some_and(|job| job.pauses_moves),
         "standby": restore.and_then(|restore| restore.standby.as_ref()).map(|standby| json!({
             "follows": standby.follows,
             "chain": standby.base.chain,
@@ -120,6 +123,8 @@ pub fn json(response: &GetBackupsResponse) -> Value {
             "base_bytes_total": standby.base.bytes,
             "failure": standby.failure.as_ref().map(|it| json!({ "code": it.code, "message": it.message })),
         })),
+        "cutover": cutover.map(|it| json!({ "state": it.state().name(), "standby": it.standby })),
+        "config_changes_paused": is_paused,
         "open_restore": restore.map(|restore| json!({ "url": restore.url, "opened_at": restore.opened_ms })),
     })
 }

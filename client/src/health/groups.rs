@@ -38,6 +38,8 @@ pub struct GroupHealth {
     pub bytes: u64,
     /// Whether the group is read-only.
     pub frozen: bool,
+    /// Whether a cutover to another cluster makes the group refuse all clients.
+    pub fenced: bool,
     /// Whether the group has had no recent writes and has paused its Raft heartbeats. It serves as usual.
     pub hibernating: bool,
     /// Whether a replica change is in progress.
@@ -169,6 +171,10 @@ impl<'a> GroupView<'a> {
         self.state().is_some_and(|state| !state.freezes.is_empty())
     }
 
+    pub fn is_fenced(&self) -> bool {
+        self.state().is_some_and(|state| state.fenced)
+    }
+
     /// Returns the replicas in the registry, followed by those that are being removed.
     pub fn registered(&self) -> impl Iterator<Item = &'a Replica> + use<'a> {
         self.record.into_iter().flat_map(|record| record.replicas.iter().chain(record.removing_replicas()))
@@ -207,6 +213,7 @@ impl<'a> GroupView<'a> {
             config: self.state().map(|state| state.config),
             settled: self.state().map(|state| state.settled),
             frozen: self.is_frozen(),
+            fenced: self.is_fenced(),
             hibernating: self.leader.is_some_and(|(_, leader)| leader.hibernating),
             changing: self.record.is_some_and(|record| record.change.is_some()),
             intents: led_shards.map(|shard| shard.intents).fold(0, u64::saturating_add),

@@ -14,6 +14,7 @@
 mod backups;
 mod changes;
 mod clocks;
+mod cutover;
 mod disks;
 pub mod format;
 mod groups;
@@ -114,6 +115,7 @@ pub fn assess(view: &ClusterView) -> Health {
     problems.extend(shares::problems(view));
     problems.extend(clocks::problems(view, &groups, &clock_jumps));
     problems.extend(backups::problems(view, &freezes));
+    problems.extend(cutover::problem(view, &groups));
     problems.sort_by_key(|problem| (problem.severity, problem.kind));
     let mut groups: Vec<GroupHealth> = groups.values().map(|group| group.health(&statuses)).collect();
     for shard in shards.iter().filter(|shard| shard.owner != 0) {

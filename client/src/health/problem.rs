@@ -65,6 +65,8 @@ kinds! {
     DigestMismatch "digest_mismatch" Critical false;
     /// A voter has lost entries that it acknowledged, and its leader cannot remove it.
     ReplicaReverted "replica_reverted" Critical false;
+    /// A cutover to a standby has fenced the cluster. This is only a warning while it is being prepared.
+    Cutover "cutover" Critical false;
     /// Groups are read-only. This is only a warning while a backup needs it.
     Frozen "frozen" Critical false;
     /// A restore blocks all requests. This is only a warning for a standby that follows its backup.

@@ -83,7 +83,7 @@ pub(super) fn assess(
         shards.push(ShardHealth {
             shard,
             owner,
-            served,
+            served: served && !groups.get(&owner).is_some_and(|group| group.is_fenced()),
             in_cutover: !served && cause.is_none(),
             keys,
             bytes,

@@ -108,6 +108,25 @@ fn expect(view: &ClusterView, expected: &[(ProblemKind, &str)]) -> Health {
 }
 
 #[test]
+fn fenced_cluster_serves_no_shard_and_names_its_replacement() {
+    use flotilla_proto::migration_v1::{self, CutoverState};
+    let mut view = cluster(1);
+    state(&mut view, 1).fenced = true;
+    assert_eq!(expect(&view, &[(Cutover, "has fenced group 1")]).served_count(), 0);
+    for (state, text) in [
+        (CutoverState::Fenced, "run it again"),
+        (CutoverState::Done, "cluster b has replaced"),
+        (CutoverState::Cancelled, "--cancel --force"),
+    ] {
+        let cutover =
+            migration_v1::Cutover { state: state.into(), standby: "b".into(), ..Default::default() };
+        let backups = Some(Backups { cutover: Some(cutover), ..Backups::default() });
+        view.backups = Some(GetBackupsResponse { backups, ..GetBackupsResponse::default() });
+        expect(&view, &[(Cutover, text)]);
+    }
+}
+
+#[test]
 fn outage_of_many_groups_is_one_problem_with_the_missing_nodes_and_its_start() {
     let mut view = cluster(128);
     assert_eq!(assess(&view).served_count(), 128);

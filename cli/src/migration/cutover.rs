@@ -1,0 +1,134 @@
+//! `flotilla migration cutover`: fences this cluster and opens its standby.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use flotilla_client::Admin;
+use flotilla_client::cutover::{self, Options};
+use flotilla_client::health::format;
+use flotilla_proto::migration_v1::CutoverState;
+use serde_json::json;
+
+use crate::credentials::CredentialFlags;
+use crate::endpoints::{self, Endpoints};
+use crate::{GlobalArgs, connect, duration, output};
+
+/// How often the progress is printed while the state does not change.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Arguments of `flotilla migration cutover`.
+#[derive(clap::Args, Debug)]
+pub struct CutoverArgs {
+    /// Comma-separated gRPC addresses of the standby's nodes. --endpoints names the source
+    #[arg(long, value_name = "ENDPOINTS", value_parser = endpoints::parse)]
+    #[arg(required_unless_present = "cancel")]
+    to: Option<Endpoints>,
+    /// Like --ca-cert, for the standby [default: --ca-cert]
+    #[arg(long, value_name = "FILE")]
+    to_ca_cert: Option<PathBuf>,
+    /// Like --cert, for the standby [default: the credentials for the source, unless --to-ca-cert is set]
+    #[arg(long, value_name = "FILE", requires = "to_key")]
+    to_cert: Option<PathBuf>,
+    /// PEM file with the private key of --to-cert [default: none]
+    #[arg(long, value_name = "FILE", requires = "to_cert")]
+    to_key: Option<PathBuf>,
+    /// Like --token, for the standby [default: none]
+    #[arg(long, value_name = "TOKEN", env = "FLOTILLA_TO_TOKEN", hide_env_values = true)]
+    to_token: Option<String>,
+    /// Fence the source only once the standby is at most this far behind
+    #[arg(long, value_name = "DURATION", default_value = "3s", value_parser = duration::parse)]
+    max_lag: Duration,
+    /// Cancel the cutover, so that the source serves clients again. With --to, first check that nobody has
+    /// promoted the standby
+    #[arg(long)]
+    cancel: bool,
+    /// Begin although users would have different access on the standby. With --cancel: lift the fence of a
+    /// committed cutover whose standby you have destroyed
+    #[arg(long)]
+    force: bool,
+}
+
+/// Runs `flotilla migration cutover`.
+pub async fn run(global: &GlobalArgs, args: CutoverArgs) -> Result<()> {
+    let standby = connect_to_standby(global, &args).await.context(match args.cancel {
+        true => "cannot use the standby (omit --to to cancel without it)",
+        false => "cannot use the standby",
+    })?;
+    let source = connect::for_many_operations(global, 1).await.context("cannot use the source")?.admin();
+    if let Some(standby) = standby.as_ref().filter(|_| !args.cancel) {
+        return cut_over(global, &source, standby, Options { max_lag: args.max_lag, force: args.force })
+            .await;
+    }
+    match cutover::cancel(&source, standby.as_ref(), args.force).await? {
+        cancelled if global.json => output::json(&json!({ "cancelled": cancelled })),
+        true => output::line("cancelled the cutover; the source is serving requests"),
+        false => output::line("no cutover is in progress"),
+    }
+}
+
+async fn connect_to_standby(global: &GlobalArgs, args: &CutoverArgs) -> Result<Option<Admin>> {
+    let Some(endpoints) = &args.to else { return Ok(None) };
+    let mut standby = global.with(&endpoints.0, global.timeout);
+    if args.to_ca_cert.is_some() || args.to_cert.is_some() || args.to_token.is_some() {
+        standby.credential_flags = CredentialFlags {
+            ca_cert: args.to_ca_cert.clone().or_else(|| global.credential_flags.ca_cert.clone()),
+            client_cert: args.to_cert.clone(),
+            client_key: args.to_key.clone(),
+            user_token: args.to_token.clone(),
+        };
+        standby.load_credentials()?;
+    }
+    Ok(Some(connect::for_many_operations(&standby, 1).await?.admin()))
+}
+
+async fn cut_over(global: &GlobalArgs, source: &Admin, standby: &Admin, options: Options) -> Result<()> {
+    let mut printed: Option<(CutoverState, Instant)> = None;
+    let print = |state: CutoverState, step: &str| {
+        if !global.json && printed.is_none_or(|(last, at)| last != state || at.elapsed() >= PROGRESS_INTERVAL)
+        {
+            output::stderr_line(format_args!("{}: {step}", state.name()));
+            printed = Some((state, Instant::now()));
+        }
+    };
+    let record = match cutover::run(source, standby, options, print).await {
+        Ok(record) => record,
+        Err(error) => {
+            let state = cutover::read_record(source).await.ok().map(|record| record.state());
+            return Err(anyhow::Error::new(error).context(describe_interruption(state)));
+        }
+    };
+    let unavailable_ms = record.unavailable_ms();
+    if global.json {
+        let state = record.state().name();
+        return output::json(
+            &json!({ "state": state, "standby": record.standby, "unavailable_ms": unavailable_ms }),
+        );
+    }
+    if let Some(unavailable_ms) = unavailable_ms {
+        output::line(format!(
+            "neither cluster served requests for at most {}",
+            format::millis(unavailable_ms)
+        ))?;
+    }
+    output::line(
+        "the standby is serving requests, and the source is fenced for good\n\
+         point your clients at the standby, and give it a backup schedule with a new URL",
+    )
+}
+
+/// Says in which condition an error has left the source. `state` is `None` if that does not respond.
+fn describe_interruption(state: Option<CutoverState>) -> &'static str {
+    match state {
+        None => "the source may be fenced (run this command again, or see `flotilla status`)",
+        Some(CutoverState::Unspecified | CutoverState::Cancelled) => "the source is not fenced",
+        Some(CutoverState::Preparing) => {
+            "the source is not fenced yet (run this command again, or add --cancel)"
+        }
+        Some(CutoverState::Fencing | CutoverState::Fenced | CutoverState::Committed) => {
+            "the source stays fenced (run this command again, or add --cancel)"
+        }
+        Some(CutoverState::Done) => "the source is fenced for good",
+        Some(CutoverState::Cancelling) => "the source's fence is being lifted",
+    }
+}

@@ -1,0 +1,182 @@
+//! Drives a cutover from a cluster, the *source*, to a standby that follows its continuous backup.
+//!
+//! The two clusters need not reach or trust each other, so this module carries the facts between them. It
+//! keeps no state: each pass reads both clusters and takes the next step of the source's
+//! [record](flotilla_proto::migration_v1::cutover). A call may therefore be dropped at any time, be repeated,
+//! or run together with others.
+
+mod calls;
+mod plan;
+#[cfg(test)]
+mod tests;
+
+use std::time::Duration;
+
+use flotilla_proto::migration_v1::{ChangeCutoverRequest, Cutover, CutoverState};
+use tokio::time::{Instant, sleep};
+
+use crate::{Admin, ClientError};
+use plan::{Facts, Step};
+
+/// The delay between two passes that have to wait.
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+/// How long a call waits in one state of the record.
+const STATE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The options of [`run`].
+#[derive(Clone, Copy, Debug)]
+pub struct Options {
+    /// The source is fenced only once the standby is at most this far behind. Default: 3 seconds.
+    pub max_lag: Duration,
+    /// Whether to begin although users would have different access on the standby. Default: false.
+    pub force: bool,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self { max_lag: Duration::from_secs(3), force: false }
+    }
+}
+
+/// The error of [`run`] or [`cancel`]. At most one cluster is writable after any of them, unless an operator
+/// has promoted the standby.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum CutoverError {
+    /// A call to the source failed.
+    #[error("a request to the source failed")]
+    Source(#[source] ClientError),
+    /// A call to the standby failed.
+    #[error("a request to the standby failed")]
+    Standby(#[source] ClientError),
+    /// A check failed, or the cutover was cancelled. The message names the next step.
+    #[error("{0}")]
+    Refused(String),
+    /// The record stayed in one state for 60 seconds. The message says what it waits for.
+    #[error("no progress for 60 s: {0}")]
+    Stalled(String),
+}
+
+/// Begins a cutover or continues the one in progress, and returns its record once the standby serves clients.
+/// `on_progress` is called in each pass with the record's state and a description of the current step.
+///
+/// # Errors
+/// See [`CutoverError`]. A cutover that stalls before the fence is cancelled. After any other error it stays
+/// as it is, and the source may be fenced: call this function again, or [`cancel`].
+pub async fn run(
+    source: &Admin,
+    standby: &Admin,
+    options: Options,
+    mut on_progress: impl FnMut(CutoverState, &str),
+) -> Result<Cutover, CutoverError> {
+    let mut entered = (CutoverState::Unspecified, Instant::now());
+    let mut has_begun = false;
+    loop {
+        let facts = read_facts(source, standby).await?;
+        let cutover = facts.cutover();
+        let state = cutover.state();
+        if state != entered.0 {
+            entered = (state, Instant::now());
+        }
+        if has_begun && matches!(state, CutoverState::Cancelling | CutoverState::Cancelled) {
+            return Err(CutoverError::Refused("another command has cancelled the cutover".to_owned()));
+        }
+        has_begun |= state == CutoverState::Preparing || state.needs_fence();
+        let waiting = match facts.next_step(options.max_lag).map_err(CutoverError::Refused)? {
+            Step::Finish => return Ok(cutover),
+            Step::Wait(reason) => Some(reason),
+            Step::Begin(request) => {
+                if !options.force {
+                    check_users(source, standby).await?;
+                }
+                let refusal = calls::change(source, request).await?;
+                has_begun = refusal.is_none();
+                refusal
+            }
+            Step::Change(request) => calls::change(source, request).await?,
+            Step::Open(request) => {
+                on_progress(state, "opening the standby");
+                match calls::promote(standby, request).await? {
+                    None => calls::change(source, cutover.change_to(CutoverState::Done)).await?,
+                    failure => failure,
+                }
+            }
+        };
+        let Some(reason) = waiting else { continue };
+        on_progress(state, &reason);
+        if entered.1.elapsed() >= STATE_TIMEOUT {
+            if state == CutoverState::Preparing {
+                cancel(source, Some(standby), false).await?;
+            }
+            return Err(CutoverError::Stalled(reason));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Cancels the cutover in progress, and returns once the source serves clients. Returns `false` if there was
+/// nothing to cancel.
+///
+/// Until the cutover is committed, this needs no `standby`. Afterwards `standby` must show that its restore
+/// was abandoned, or else the caller must guarantee with `force` that it will never serve clients.
+///
+/// # Errors
+/// [`CutoverError::Refused`] if the cutover is done, or if the standby has been or may still be opened.
+/// `force` does not override what `standby` shows.
+pub async fn cancel(source: &Admin, standby: Option<&Admin>, force: bool) -> Result<bool, CutoverError> {
+    let started = Instant::now();
+    // A cutover that begins during this call is not cancelled.
+    let mut cancelled_id = None;
+    loop {
+        let cutover = read_record(source).await?;
+        let state = cutover.state();
+        let has_ended = matches!(state, CutoverState::Unspecified | CutoverState::Cancelled);
+        if state == CutoverState::Cancelling {
+            cancelled_id = Some(cutover.id);
+        } else if cancelled_id.is_some_and(|id| has_ended || id != cutover.id) {
+            return Ok(true);
+        } else if has_ended && !force {
+            return Ok(false);
+        } else {
+            let facts = match standby {
+                Some(standby) => Some(read_facts(source, standby).await?),
+                None => None,
+            };
+            let force = plan::check_cancel(&cutover, facts.as_ref(), force).map_err(CutoverError::Refused)?;
+            let request = ChangeCutoverRequest { force, ..cutover.change_to(CutoverState::Cancelling) };
+            calls::change(source, request).await?;
+            cancelled_id = Some(cutover.id);
+        }
+        if started.elapsed() >= STATE_TIMEOUT {
+            return Err(CutoverError::Stalled(plan::LIFTING.to_owned()));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the source's latest cutover. Its state is `Unspecified` if there has been none.
+///
+/// # Errors
+/// [`CutoverError::Source`] if the source's controller does not respond.
+pub async fn read_record(source: &Admin) -> Result<Cutover, CutoverError> {
+    let response = calls::get_backups(source).await.map_err(CutoverError::Source)?;
+    Ok(response.backups.and_then(|backups| backups.cutover).unwrap_or_default())
+}
+
+async fn read_facts(source: &Admin, standby: &Admin) -> Result<Facts, CutoverError> {
+    // The standby is read first. If a concurrent command has opened it, the source then shows the commit.
+    let restore = calls::get_backups(standby).await.map_err(CutoverError::Standby)?.restore;
+    let response = calls::get_backups(source).await.map_err(CutoverError::Source)?;
+    Ok(Facts {
+        source: source.client.cluster().to_string(),
+        backups: response.backups.unwrap_or_default(),
+        now_ms: response.now_ms,
+        standby: standby.client.cluster().to_string(),
+        restore: restore.unwrap_or_default(),
+    })
+}
+
+async fn check_users(source: &Admin, standby: &Admin) -> Result<(), CutoverError> {
+    let source = source.access_rules().await.map_err(CutoverError::Source)?;
+    let standby = standby.access_rules().await.map_err(CutoverError::Standby)?;
+    plan::check_users(&source, &standby).map_err(CutoverError::Refused)
+}

@@ -1,0 +1,197 @@
+//! The decisions of a cutover, without I/O. Each error is a message for the operator.
+
+use std::time::Duration;
+
+use flotilla_proto::migration_v1::{
+    Backups, ChangeCutoverRequest, Cutover, CutoverState, RestoreOutcome, RestoreRecord, Standby,
+};
+use flotilla_proto::restore_v1::RunRequest;
+
+use crate::AccessReport;
+use crate::health::format;
+
+pub(super) const LIFTING: &str = "waiting for every group of the source to lift its fence";
+
+/// What one pass has read from the two clusters.
+#[derive(Clone, Debug)]
+pub(super) struct Facts {
+    /// The source's cluster id.
+    pub source: String,
+    pub backups: Backups,
+    /// The source's clock, as Unix milliseconds.
+    pub now_ms: u64,
+    /// The standby's cluster id.
+    pub standby: String,
+    /// The standby's latest restore. Its id is 0 if there is none.
+    pub restore: RestoreRecord,
+}
+
+#[derive(Clone, PartialEq, Debug)]
+pub(super) enum Step {
+    /// Check the users, and create the record.
+    Begin(ChangeCutoverRequest),
+    Change(ChangeCutoverRequest),
+    /// Promote the standby, and record that the cutover is done.
+    Open(RunRequest),
+    Wait(String),
+    Finish,
+}
+
+impl Facts {
+    pub fn cutover(&self) -> Cutover {
+        self.backups.cutover.clone().unwrap_or_default()
+    }
+
+    pub fn next_step(&self, max_lag: Duration) -> Result<Step, String> {
+        let cutover = self.cutover();
+        match cutover.state() {
+            CutoverState::Unspecified | CutoverState::Cancelled => {
+                self.following_standby()?;
+                Ok(Step::Begin(ChangeCutoverRequest {
+                    standby: self.standby.clone(),
+                    restore: self.restore.id,
+                    ..cutover.change_to(CutoverState::Preparing)
+                }))
+            }
+            CutoverState::Cancelling => Ok(Step::Wait(LIFTING.to_owned())),
+            _ if cutover.standby != self.standby => {
+                Err(format!("its cutover is to cluster {}, not to {}", cutover.standby, self.standby))
+            }
+            CutoverState::Done => Ok(Step::Finish),
+            _ if self.is_abandoned(&cutover) => {
+                Err("the standby's restore was abandoned, so cancel the cutover".to_owned())
+            }
+            CutoverState::Preparing => {
+                let lag_ms = self.now_ms.saturating_sub(self.following_standby()?.point_ms);
+                if Duration::from_millis(lag_ms) <= max_lag {
+                    return Ok(Step::Change(cutover.change_to(CutoverState::Fencing)));
+                }
+                let lag = format::millis(lag_ms);
+                Ok(self.wait(&format!(
+                    "the standby is {lag} behind, and --max-lag is {}",
+                    format::duration(max_lag)
+                )))
+            }
+            CutoverState::Fencing => Ok(Step::Wait("waiting for every group of the source".to_owned())),
+            CutoverState::Fenced => self.step_after_fence(&cutover),
+            CutoverState::Committed => Ok(Step::Open(RunRequest {
+                promote: true,
+                restore_id: cutover.restore,
+                chain: cutover.chain,
+                min_point: cutover.point,
+                ..RunRequest::default()
+            })),
+        }
+    }
+
+    fn step_after_fence(&self, cutover: &Cutover) -> Result<Step, String> {
+        let Some(last) = self.backups.last_point_of(cutover) else {
+            return Ok(self.wait("the source is writing its last point"));
+        };
+        // The time tells the point from one with the same numbers under an earlier URL of the schedule.
+        let has_last =
+            |it: &Standby| it.base.chain == last.id && it.point >= last.number && it.point_ms >= last.time_ms;
+        match &self.restore.standby {
+            // An operator's promotion does no harm once the standby has the last point.
+            Some(standby) if has_last(standby) => {
+                let commit = cutover.change_to(CutoverState::Committed);
+                Ok(Step::Change(ChangeCutoverRequest { chain: last.id, point: standby.point, ..commit }))
+            }
+            _ => {
+                let point = self.following_standby()?.point;
+                Ok(self.wait(&format!("the standby has point {point} of {}", last.number)))
+            }
+        }
+    }
+
+    /// Returns the standby's state if it follows the chain that the source is writing.
+    fn following_standby(&self) -> Result<&Standby, String> {
+        let chain = self.backups.chain.as_ref().ok_or(
+            "the source has no continuous backup; start one with `flotilla backup schedule URL --continuous`",
+        )?;
+        let is_standby = |it: &&Standby| it.follows && self.restore.outcome() != RestoreOutcome::Abandoned;
+        let standby = self.restore.standby.as_ref().filter(is_standby).ok_or_else(|| {
+            format!("cluster {} is not a standby; run `flotilla restore URL --follow` on it", self.standby)
+        })?;
+        if self.restore.source != self.source {
+            return Err(format!("the standby follows cluster {}, not {}", self.restore.source, self.source));
+        }
+        let problem = if self.is_promoted() {
+            "was promoted by `flotilla restore --promote`, and may lack the source's latest writes; keep \
+             only one of the two clusters"
+        } else if standby.point == 0 {
+            "is still loading its base; wait until its `flotilla status` shows a lag"
+        } else if standby.base.chain != chain.id || chain.base == 0 {
+            "does not follow the source's current chain; compare their URLs, or wait for its new base"
+        } else {
+            return Ok(standby);
+        };
+        Err(format!("the standby {problem}"))
+    }
+
+    /// Adds the failures that either cluster reports to `reason`.
+    fn wait(&self, reason: &str) -> Step {
+        let mut reason = reason.to_owned();
+        if let Some(chain) = self.backups.chain.as_ref().filter(|chain| !chain.error.is_empty()) {
+            reason += &format!("; the source reports: {}", chain.error);
+        }
+        if let Some(failure) = self.restore.standby.as_ref().and_then(|standby| standby.failure.as_ref()) {
+            reason += &format!("; the standby reports: {}", failure.message);
+        }
+        Step::Wait(reason)
+    }
+
+    fn is_promoted(&self) -> bool {
+        self.restore.outcome() == RestoreOutcome::Published
+            || self.restore.open_standby().is_some_and(|standby| standby.stop_point != 0)
+    }
+
+    /// Returns whether the restore that `cutover` names can never be published. Its id is never used again.
+    fn is_abandoned(&self, cutover: &Cutover) -> bool {
+        self.restore.id != cutover.restore || self.restore.outcome() == RestoreOutcome::Abandoned
+    }
+}
+
+/// Checks that `cutover` may be cancelled, and returns whether its standby is guaranteed never to open.
+pub(super) fn check_cancel(cutover: &Cutover, facts: Option<&Facts>, force: bool) -> Result<bool, String> {
+    let state = cutover.state();
+    let standby = &cutover.standby;
+    if state == CutoverState::Done {
+        return Err(format!("the cutover to cluster {standby} is done, and cannot be cancelled"));
+    }
+    let never_opens = match facts {
+        None => force,
+        Some(facts) if state.is_active() && facts.standby != *standby => {
+            return Err(format!("the cutover is to cluster {standby}, not to {}", facts.standby));
+        }
+        Some(facts) if state != CutoverState::Preparing && facts.is_promoted() => {
+            return Err("the standby has been opened, so the source must stay fenced".to_owned());
+        }
+        Some(facts) if state.is_active() => facts.is_abandoned(cutover),
+        Some(_) => force,
+    };
+    if state == CutoverState::Committed && !never_opens {
+        return Err(format!(
+            "the cutover is committed, so cluster {standby} may serve clients. Finish the cutover, or run \
+             `flotilla restore --abandon` on that cluster and cancel with --to. If it is lost, destroy it \
+             and cancel with --force instead of --to"
+        ));
+    }
+    Ok(never_opens)
+}
+
+/// Checks that the source's users will have the same access on the standby. Opening it adds and enables them,
+/// but it keeps its own users and roles of the same names.
+pub(super) fn check_users(source: &AccessReport, standby: &AccessReport) -> Result<(), String> {
+    let own = &standby.rules;
+    let user = source.rules.users.iter().find(|it| own.user(&it.name).is_some_and(|own| own != *it));
+    let role = source.rules.roles.iter().find(|it| own.role(&it.name).is_some_and(|own| own != *it));
+    let problem = match (source.status.enforced, standby.status.enforced, user, role) {
+        (true, false, ..) => "is open, and would admit anyone; secure it".to_owned(),
+        (false, true, ..) => "requires credentials, unlike the source; use an open standby".to_owned(),
+        (true, true, Some(user), _) => format!("has its own, different user {}; delete it there", user.name),
+        (true, true, _, Some(role)) => format!("has its own, different role {}; delete it there", role.name),
+        _ => return Ok(()),
+    };
+    Err(format!("the standby {problem}, or add --force if that is intended"))
+}

@@ -1,0 +1,97 @@
+//! The decisions of a cutover. The simulator runs whole cutovers.
+
+use flotilla_proto::ctrl_v1::AccessRules;
+use flotilla_proto::ctrl_v1::access::User;
+use flotilla_proto::migration_v1::CutoverState::*;
+use flotilla_proto::migration_v1::{
+    Backups, ChainRecord, RestoreOutcome, RestoreRecord, Standby, StandbyBase,
+};
+
+use super::*;
+use crate::{AccessReport, AccessUpdate};
+
+/// Returns a standby that has the source's last point, which is one second old.
+fn facts(state: CutoverState) -> Facts {
+    let cutover =
+        Cutover { id: 5, state: state.into(), standby: "b".into(), restore: 7, ..Default::default() };
+    let chain = ChainRecord { id: 2, number: 9, time_ms: 9000, base: 1, cutover: 5, ..Default::default() };
+    let base = StandbyBase { chain: 2, ..Default::default() };
+    let standby = Standby { follows: true, base, point: 9, point_ms: 9000, ..Default::default() };
+    Facts {
+        source: "a".into(),
+        backups: Backups { cutover: Some(cutover), chain: Some(chain), ..Default::default() },
+        now_ms: 10_000,
+        standby: "b".into(),
+        restore: RestoreRecord { id: 7, source: "a".into(), standby: Some(standby), ..Default::default() },
+    }
+}
+
+fn standby(facts: &mut Facts) -> &mut Standby {
+    facts.restore.standby.as_mut().unwrap()
+}
+
+#[track_caller]
+fn expect(state: CutoverState, change: fn(&mut Facts), expected: &str) {
+    let mut facts = facts(state);
+    change(&mut facts);
+    let step = format!("{:?}", facts.next_step(Options::default().max_lag));
+    assert!(step.contains(expected), "{step}");
+}
+
+#[test]
+fn source_is_fenced_only_for_a_standby_that_follows_it_closely() {
+    expect(Cancelled, |_| {}, "state: Preparing");
+    expect(Preparing, |_| {}, "state: Fencing");
+    expect(Preparing, |it| it.now_ms += 2001, "behind");
+    for state in [Cancelled, Preparing] {
+        expect(state, |it| it.restore.source = "c".into(), "follows cluster c");
+        expect(state, |it| it.restore.standby = None, "not a standby");
+        expect(state, |it| standby(it).point = 0, "loading its base");
+        expect(state, |it| standby(it).base.chain = 1, "current chain");
+        expect(state, |it| standby(it).stop_point = 9, "was promoted");
+    }
+}
+
+#[test]
+fn only_the_recorded_standby_is_opened_and_only_with_the_last_point() {
+    expect(Fenced, |_| {}, "state: Committed");
+    expect(Fenced, |it| it.backups.chain.as_mut().unwrap().cutover = 4, "writing its last point");
+    expect(Fenced, |it| standby(it).point = 8, "has point 8 of 9");
+    expect(Fenced, |it| standby(it).base.chain = 1, "current chain");
+    expect(Fenced, |it| standby(it).point_ms = 8000, "Wait");
+    expect(Committed, |_| {}, "restore_id: 7");
+    for state in [Preparing, Fenced, Committed] {
+        expect(state, |it| it.standby = "c".into(), "not to c");
+        expect(state, |it| it.restore.id = 8, "abandoned");
+    }
+}
+
+#[test]
+fn committed_cutover_is_cancelled_only_if_its_standby_never_opens() {
+    let cancel = |state, outcome: Option<RestoreOutcome>, force| {
+        let mut facts = facts(state);
+        facts.restore.set_outcome(outcome.unwrap_or_default());
+        plan::check_cancel(&facts.cutover(), outcome.and(Some(&facts)), force).ok()
+    };
+    assert_eq!(cancel(Fenced, None, false), Some(false));
+    assert_eq!(cancel(Fenced, Some(RestoreOutcome::Open), true), Some(false));
+    assert_eq!(cancel(Fenced, Some(RestoreOutcome::Published), true), None);
+    assert_eq!(cancel(Committed, None, false), None);
+    assert_eq!(cancel(Committed, None, true), Some(true));
+    assert_eq!(cancel(Committed, Some(RestoreOutcome::Open), true), None);
+    assert_eq!(cancel(Committed, Some(RestoreOutcome::Abandoned), false), Some(true));
+    assert_eq!(cancel(Done, None, true), None);
+}
+
+#[test]
+fn users_must_keep_their_access() {
+    let report = |enforced, name: &str, role: &str| {
+        let users = vec![User { name: name.into(), roles: vec![role.into()], ..User::default() }];
+        let status = AccessUpdate { revision: 1, enforced, unconfirmed_nodes: Vec::new() };
+        AccessReport { rules: AccessRules { users, ..AccessRules::default() }, status }
+    };
+    let check = |standby| plan::check_users(&report(true, "shop", "writer"), &standby);
+    assert_eq!(check(report(true, "operator", "admin")), Ok(()));
+    assert!(check(report(true, "shop", "reader")).unwrap_err().contains("user shop"));
+    assert!(check(report(false, "shop", "writer")).unwrap_err().contains("is open"));
+}

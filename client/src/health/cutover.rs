@@ -1,0 +1,50 @@
+//! Finds a cutover that is in progress, or that has fenced the cluster.
+
+use flotilla_proto::migration_v1::CutoverState;
+
+use crate::health::groups::Groups;
+use crate::health::{ClusterView, Problem, ProblemKind, Severity, format};
+
+const RESUME: &str = "if `flotilla migration cutover` is no longer running, run it again, or add `--cancel`";
+
+pub(super) fn problem(view: &ClusterView, groups: &Groups) -> Option<Problem> {
+    let fenced: Vec<u64> = groups.values().filter(|group| group.is_fenced()).map(|group| group.gid).collect();
+    let backups = view.backups.as_ref().and_then(|response| response.backups.as_ref());
+    let cutover = backups.and_then(|backups| backups.cutover.clone()).unwrap_or_default();
+    let state = cutover.state();
+    let standby = &cutover.standby;
+    let (message, next_step) = match state {
+        CutoverState::Preparing => {
+            (format!("a cutover to cluster {standby} is being prepared, and pauses config changes"), RESUME)
+        }
+        CutoverState::Fencing | CutoverState::Fenced | CutoverState::Committed => {
+            (format!("a cutover to cluster {standby} ({}) blocks all requests", state.name()), RESUME)
+        }
+        CutoverState::Done => (
+            format!("cluster {standby} has replaced this cluster, which is fenced for good"),
+            "point all clients at that cluster, then shut this one down",
+        ),
+        CutoverState::Cancelling => (
+            "the fence of a cancelled cutover is being lifted".to_owned(),
+            "wait; every group needs a quorum",
+        ),
+        // Only a leader's report is recent enough to contradict the record.
+        _ if backups.is_some() && fenced.iter().all(|gid| view.leader(*gid).is_none()) => return None,
+        _ if fenced.is_empty() => return None,
+        _ => (
+            format!("a cutover has fenced {}", format::groups(fenced.iter().copied())),
+            match backups {
+                None => "connect to the cluster that replaces this one",
+                Some(_) => {
+                    "if this lasts, the controller has lost its record; if no standby was opened, run \
+                     `flotilla migration cutover --cancel --force`"
+                }
+            },
+        ),
+    };
+    let severity = if state == CutoverState::Preparing { Severity::Warning } else { Severity::Critical };
+    let since_ms = Some(cutover.fenced_ms).filter(|since_ms| *since_ms > 0 && state.needs_fence());
+    let age_ms = since_ms.map(|since_ms| view.median_clock_ms().saturating_sub(since_ms));
+    let problem = Problem { severity, ..Problem::new(ProblemKind::Cutover, message, next_step) };
+    Some(problem.in_groups(fenced).aged(view.now_ms, age_ms))
+}
