@@ -7,6 +7,7 @@ import { badge, bar, button, callout, card, empty, facts, phases } from "./widge
 
 /** The states of a job that succeeds, in order. */
 const STATES = ["init", "setup", "dump", "upload", "done"];
+const CUTOVER_STATES = ["preparing", "fencing", "fenced", "committed", "done"];
 const OUTCOMES = { done: ["ok", "Done"], error: ["critical", "Failed"], cancelled: ["neutral", "Cancelled"] };
 
 const isActive = (job) => !(job.state in OUTCOMES);
@@ -15,6 +16,64 @@ const isActive = (job) => !(job.state in OUTCOMES);
 export function activeBackup({ migrations, admin, now_ms }) {
   const job = migrations?.find(isActive);
   return job && card({ id: "active-backup", title: "Backup in progress" }, jobItem(job, admin, now_ms));
+}
+
+/** The cards for the continuous backup that the cluster writes or follows, and for its cutover. */
+export function continuousBackup({ continuous }) {
+  const { chain, standby, cutover } = continuous ?? {};
+  return [cutover && cutoverCard(cutover), standby && standbyCard(standby), chain && chainCard(chain)];
+}
+
+function chainCard({ url, age_ms, point, error }) {
+  return card(
+    { id: "chain", title: "Continuous backup" },
+    h(
+      "div",
+      { class: "job" },
+      h("div", { class: "job-head" }, h("code", null, url)),
+      error && callout("warning", error),
+      facts([
+        ["Last restorable point", age_ms == null ? "None yet" : `${duration(age_ms)} ago`],
+        ["Point", count(point)],
+      ]),
+    ),
+  );
+}
+
+function standbyCard({ url, lag_ms, point, base_bytes, base_bytes_total, error }) {
+  return card(
+    { id: "standby", title: "Standby", note: "It serves no requests until it is opened" },
+    h(
+      "div",
+      { class: "job" },
+      h("div", { class: "job-head" }, h("code", null, url)),
+      error && callout("warning", error),
+      lag_ms == null && bar(Math.floor((100 * base_bytes) / (base_bytes_total || 1)), "Progress of the base"),
+      facts([
+        ["Lag", lag_ms == null ? "Loading the base" : duration(lag_ms)],
+        ["Point", count(point)],
+        ["Base", `${bytes(base_bytes)} of ${bytes(base_bytes_total)}`],
+      ]),
+    ),
+  );
+}
+
+function cutoverCard({ state, standby, fenced_at, unavailable_ms }) {
+  const isDone = state === "done";
+  const current = isDone ? CUTOVER_STATES.length : CUTOVER_STATES.indexOf(state);
+  return card(
+    { id: "cutover", title: "Cutover" },
+    h(
+      "div",
+      { class: "job" },
+      h("div", { class: "job-head" }, badge(isDone ? "ok" : "info", capitalize(state)), "To", h("code", null, standby)),
+      current >= 0 && phases(CUTOVER_STATES.map(capitalize), current),
+      facts([
+        ["Fenced since", fenced_at > 0 ? dateTime(fenced_at) : state === "preparing" ? "Not yet" : "Unknown"],
+        isDone && unavailable_ms != null && ["Unavailable for", latency(unavailable_ms)],
+      ]),
+    ),
+  );
 }
 
 export function backups({ migrations, admin, now_ms }) {

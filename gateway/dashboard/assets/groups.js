@@ -15,6 +15,7 @@ const isDown = ({ role }) => role === "unreachable" || role === "stopped";
 function statusOf(group) {
   if (!group.has_quorum) return { tone: "critical", label: "No quorum" };
   if (group.leader == null) return { tone: "warning", label: "Leader unreachable" };
+  if (group.fenced) return { tone: "critical", label: "Fenced" };
   if (group.frozen) return { tone: "warning", label: "Frozen" };
   if (group.replicas.some(isDown)) return { tone: "warning", label: "Replica down" };
   if (group.changing) return { tone: "info", label: "Changing replicas" };

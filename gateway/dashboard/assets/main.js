@@ -1,7 +1,7 @@
 // The entry point. It polls `/api/overview`, and renders the page that the URL's fragment names from the newest reply.
 
 import { hasToken, requestJson, setToken } from "./api.js";
-import { activeBackup, backups } from "./backups.js";
+import { activeBackup, backups, continuousBackup } from "./backups.js";
 import { charts } from "./charts.js";
 import { classes, h, mount, redraw } from "./dom.js";
 import { events, recentEvents } from "./events.js";
@@ -20,7 +20,7 @@ const POLL_TIMEOUT_MS = 10_000;
 
 const PAGES = [
   { id: "overview", title: "Overview", view: overviewPage },
-  { id: "backups", title: "Backups", view: backups },
+  { id: "backups", title: "Backups", view: (overview) => [continuousBackup(overview), backups(overview)] },
   { id: "events", title: "Events", view: events },
   { id: "keys", title: "Keys", view: keys, open: openKeys },
 ];
@@ -41,6 +41,7 @@ function overviewPage(overview) {
   return [
     health(overview, failure !== null),
     activeBackup(overview),
+    continuousBackup(overview),
     charts(overview),
     h("div", { key: "placement", class: "placement" }, shardMap(overview), moves(overview)),
     nodes(overview),

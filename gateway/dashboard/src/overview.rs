@@ -9,6 +9,7 @@ use flotilla_client::health::{
 };
 use flotilla_gateway::Error;
 use flotilla_gateway::http::ApiError;
+use flotilla_proto::migration_v1::{CutoverState, GetBackupsResponse};
 use flotilla_server::auth::Caller;
 use flotilla_server::quota::{ClientQuota, Work};
 use serde::Serialize;
@@ -37,6 +38,7 @@ struct Overview<'a> {
     /// Only for admins, because events and migrations quote paths, errors and the locations of backups.
     events: Option<Vec<Value>>,
     migrations: Option<Value>,
+    continuous: Option<Value>,
 }
 
 #[derive(Serialize)]
@@ -87,8 +89,45 @@ fn render(dashboard: &Dashboard, caller: &Caller, collection: &Collection) -> Re
         traffic: &collection.traffic,
         events: admin.then(|| events.collect()),
         migrations: admin.then(|| dashboard.host.migrations()),
+        continuous: view.backups.as_ref().filter(|_| admin).map(continuous),
     };
     Json(overview).into_response()
+}
+
+/// Describes the continuous backup that the cluster writes or follows, and its cutover.
+fn continuous(response: &GetBackupsResponse) -> Value {
+    let now_ms = response.now_ms;
+    let backups = response.backups.as_ref();
+    let chain =
+        backups.and_then(|it| it.chain.as_ref().zip(it.schedule.as_ref())).map(|(chain, schedule)| {
+            json!({
+                "url": schedule.url(),
+                "point": chain.number,
+                "age_ms": (chain.restorable_ms != 0).then(|| now_ms.saturating_sub(chain.restorable_ms)),
+                "error": (!chain.error.is_empty()).then_some(&chain.error),
+            })
+        });
+    let standby = response.restore.as_ref().and_then(|restore| {
+        let standby = restore.open_standby().filter(|standby| standby.follows)?;
+        Some(json!({
+            "url": restore.url,
+            "point": standby.point,
+            "lag_ms": standby.lag_ms(now_ms),
+            "base_bytes": standby.base_bytes,
+            "base_bytes_total": standby.base.bytes,
+            "error": standby.failure.as_ref().map(|failure| &failure.message),
+        }))
+    });
+    let cutover = backups.and_then(|it| it.cutover.as_ref());
+    let cutover = cutover.filter(|it| it.state() != CutoverState::Cancelled).map(|cutover| {
+        json!({
+            "state": cutover.state().name(),
+            "standby": cutover.standby,
+            "fenced_at": cutover.fenced_ms,
+            "unavailable_ms": cutover.unavailable_ms(),
+        })
+    });
+    json!({ "chain": chain, "standby": standby, "cutover": cutover })
 }
 
 /// Describes a node. The figures of an unreachable one are null.
