@@ -428,6 +428,10 @@ fn late_backup_and_open_restore_are_problems() {
     let running = || Some(Job { id: 4, ..Job::default() });
     expect(&at(3_601_000, running()), &[]);
     expect(&at(3_602_000, running()), &[(BackupFailing, "migration 4 is still running")]);
+    let mut view = at(61_000, None);
+    let backups = view.backups.as_mut().unwrap().backups.as_mut().unwrap();
+    backups.chain.get_or_insert_default().error = "access denied".to_owned();
+    expect(&view, &[(BackupFailing, "no restorable point in the last 1 min 1 s: access denied")]);
     let mut view = at(5000, None);
     view.backups.as_mut().unwrap().restore.get_or_insert_default().opened_ms = 1000;
     assert_eq!(expect(&view, &[(RestoreOpen, "--abandon")]).problems[0].since_ms, Some(NOW - 4000));

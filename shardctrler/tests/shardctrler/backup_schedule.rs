@@ -3,7 +3,7 @@
 
 use flotilla_cloud_migration::command::{
     Assign, BackupDeleted, CompensationDone, Create, Empty, FileDone, FileDumped, FilePlan, FilesPlanned,
-    GroupFrozen, GroupRef, Kind, NodeRef, RestoreAction, RunSchedule, SetProgress, SetSchedule,
+    GroupFrozen, GroupRef, Kind, NodeRef, RecordPoint, RestoreAction, RunSchedule, SetProgress, SetSchedule,
 };
 use flotilla_cloud_migration::{
     BackupRecord, BackupSchedule, Backups, Command, FileMeta, FreezeAck, FreezeUntil, Job, JobFailure,
@@ -32,6 +32,10 @@ fn target(url: &str) -> Option<JobTarget> {
 
 pub fn hourly(url: &str, keep: u32) -> BackupSchedule {
     BackupSchedule { target: target(url), interval_ms: HOUR, keep, ..BackupSchedule::default() }
+}
+
+fn continuous(keep: u32) -> BackupSchedule {
+    BackupSchedule { point_interval_ms: 5000, ..hourly("s3://b/p/", keep) }
 }
 
 fn failure() -> JobFailure {
@@ -125,6 +129,14 @@ impl Cluster {
     fn fail(&mut self, id: u64) {
         self.apply(id, Kind::Claim(NodeRef { node: 1 }));
         self.apply(id, Kind::Fail(failure()));
+    }
+
+    /// Records a point, as a leader does that has read the chain id `epoch`.
+    fn record_point(&mut self, epoch: u64, (chain, number): (u64, u64), base: u64) -> Code {
+        let target = target("s3://b/p/");
+        let point = RecordPoint { target, chain, number, base, time_ms: self.now_ms, ..Default::default() };
+        let command = Command { id: 0, epoch, kind: Some(Kind::RecordPoint(point)) };
+        self.ctrler.apply(command::Kind::Migration(command)).code()
     }
 
     fn back_up_at(&mut self, now_ms: u64) -> u64 {
@@ -289,6 +301,7 @@ fn invalid_schedules_are_refused() {
         (hourly("s3://b/p", 0), "keep: 0"),
         (hourly("s3://key:secret@b/p", 1), "target.url"),
         (hourly("https://store", 1), "migration store"),
+        (BackupSchedule { point_interval_ms: 99, ..valid() }, "point_interval_ms"),
         (BackupSchedule { interval_ms: 999, ..valid() }, "interval_ms"),
         (BackupSchedule { interval_ms: u64::MAX, ..valid() }, "interval_ms"),
         (BackupSchedule { offset_ms: HOUR, ..valid() }, "offset_ms"),
@@ -304,6 +317,8 @@ fn invalid_schedules_are_refused() {
 #[test]
 fn backups_from_before_a_recovery_never_expire() {
     let mut cluster = Cluster::new(1);
+    cluster.set(Some(continuous(1)));
+    cluster.record_point(0, (1, 0), 0);
     cluster.back_up_at(MIDNIGHT);
     cluster.back_up_at(MIDNIGHT + HOUR);
     let registry = cluster.ctrler.state_machine.registry().clone();
@@ -322,6 +337,7 @@ fn backups_from_before_a_recovery_never_expire() {
     let backups = cluster.backups();
     assert_eq!((ids(&backups.kept), ids(&backups.expired)), (vec![], vec![]));
     assert!(backups.last_good.is_some() && backups.schedule.is_some());
+    assert_eq!(backups.chain.map(|chain| chain.id), Some(0), "the chain has ended");
 }
 
 #[test]
@@ -359,4 +375,68 @@ fn schedule_can_change_its_key_but_not_lose_it() {
     assert_eq!(response.code(), Code::Refused);
     let id = cluster.run_at(MIDNIGHT).unwrap();
     assert_eq!(cluster.job(id).target.as_ref().unwrap().key_id, "new");
+}
+
+#[test]
+fn only_a_backup_that_starts_within_a_chain_becomes_its_base() {
+    let mut cluster = Cluster::new(9);
+    cluster.set(Some(continuous(9)));
+    assert_eq!(cluster.run_at(MIDNIGHT), None, "the backup waits for the chain");
+    cluster.record_point(0, (1, 0), 0);
+    let early = cluster.run_at(MIDNIGHT).expect("the chain has started");
+    cluster.record_point(1, (2, 0), 0);
+    cluster.complete(early);
+    assert_eq!(cluster.backups().next_base(), None);
+    cluster.record_point(2, (2, 3), 0);
+    let base = cluster.run_at(MIDNIGHT + MINUTE).expect("the new chain needs a base at once");
+    cluster.record_point(2, (2, 4), 0);
+    cluster.complete(base);
+    assert_eq!(cluster.backups().next_base().map(|it| (it.job, it.after_point)), Some((base, 3)));
+    assert_eq!(cluster.run_at(MIDNIGHT + 2 * MINUTE), None);
+    assert_eq!(cluster.backups().stale_point_ms(cluster.now_ms), Some(2 * MINUTE));
+    cluster.record_point(2, (2, 5), base);
+    assert_eq!(cluster.backups().next_base(), None);
+    assert_eq!(cluster.backups().stale_point_ms(cluster.now_ms), None);
+    for (epoch, point) in [(2, (2, 4)), (1, (1, 9)), (1, (3, 0))] {
+        assert_eq!(cluster.record_point(epoch, point, 0), Code::Fenced, "a deposed leader's {point:?}");
+    }
+}
+
+#[test]
+fn bases_of_new_chains_expire_nothing_and_a_base_stays_until_the_next_is_restorable() {
+    let mut cluster = Cluster::new(1);
+    cluster.set(Some(continuous(1)));
+    for chain in 1..=3 {
+        cluster.record_point(chain - 1, (chain, 0), 0);
+        let base = cluster.back_up_at(MIDNIGHT + 15 * chain * MINUTE);
+        cluster.record_point(chain, (chain, 1), base);
+    }
+    assert_eq!(ids(&cluster.backups().kept), [1, 2, 3]);
+    let newest = cluster.back_up_at(MIDNIGHT + HOUR);
+    for job in [1, 2] {
+        assert_eq!(cluster.backups().next_deletion().map(|it| it.job), Some(job));
+        cluster.apply(job, Kind::BackupDeleted(BackupDeleted::default()));
+    }
+    assert_eq!(cluster.backups().next_deletion(), None);
+    cluster.record_point(3, (3, 2), newest);
+    assert_eq!(cluster.backups().next_deletion().map(|it| it.job), Some(3));
+}
+
+#[test]
+fn chain_outlives_other_options_but_not_its_key_or_its_schedule() {
+    let mut cluster = Cluster::new(1);
+    cluster.set(Some(continuous(1)));
+    cluster.record_point(0, (1, 0), 0);
+    let mut schedule = continuous(5);
+    cluster.set(Some(schedule.clone()));
+    assert_eq!(cluster.backups().chain.map(|chain| chain.id), Some(1));
+    schedule.target.get_or_insert_default().key_id = "0123456789abcdef".to_owned();
+    cluster.set(Some(schedule));
+    assert_eq!(cluster.backups().chain.map(|chain| chain.id), Some(0));
+    assert_eq!(cluster.record_point(0, (2, 0), 0), Code::Fenced, "it was written without the key");
+    cluster.set(Some(hourly("s3://b/p/", 1)));
+    cluster.set(None);
+    assert!(cluster.backups().must_stop_archiving && cluster.backups().chain.is_none());
+    cluster.apply(0, Kind::ArchivingStopped(Empty {}));
+    assert!(!cluster.backups().must_stop_archiving);
 }

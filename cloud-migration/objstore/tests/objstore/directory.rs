@@ -20,7 +20,7 @@ fn location(path: &Path) -> Location {
     Location { url: TargetAddress::Directory { path: path.to_owned() }.to_string(), ..Location::default() }
 }
 
-fn open(path: &Path) -> Target {
+pub fn open(path: &Path) -> Target {
     Target::open(&location(path), fast_retries()).unwrap()
 }
 

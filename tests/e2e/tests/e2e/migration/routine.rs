@@ -108,6 +108,47 @@ async fn schedule_survives_restart_and_deletes_only_its_own_old_backups() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn continuous_backup_outlasts_an_outage_and_restarts_after_its_objects_are_lost() {
+    let (cluster, dir) = start(single_node(), &[1]).await;
+    let base = url(&dir, "points");
+    let set = ["backup", "schedule", &base, "--every=300d", "--continuous=200ms"];
+    let wait_for_chain = async |id: u64| {
+        let is_current = |it: &Value| it["chain"] == id && it["restorable"] == true && it["error"].is_null();
+        wait_status(&cluster, "a restorable point", |s| is_current(&s["backups"]["continuous"])).await;
+    };
+    cluster.flotilla(&set).await.expect(0, &["continuous backup:"]);
+    wait_for_chain(1).await;
+
+    // Nodes refuse to follow a symbolic link, so this is an outage.
+    let objects = dir.path().join("points/continuous");
+    let moved = dir.path().join("moved");
+    cluster.kill9(&[1]);
+    std::fs::rename(&objects, &moved).expect("the directory can be moved");
+    std::os::unix::fs::symlink(&moved, &objects).expect("the link can be created");
+    cluster.restart(&[1]);
+    wait_status(&cluster, "a failure", |s| s["backups"]["continuous"]["error"].is_string()).await;
+    cluster.flotilla(&["put", "during", "the outage"]).await.expect(0, &[]);
+    cluster.kill9(&[1]);
+    std::fs::remove_file(&objects).expect("the link can be removed");
+    std::fs::rename(&moved, &objects).expect("the directory can be moved back");
+    cluster.restart(&[1]);
+    wait_for_chain(1).await;
+    cluster.flotilla(&["backup", "verify", &base, "--deep"]).await.expect(0, &["backup is valid"]);
+
+    let (other, _other_dir) = start(single_node(), &[1]).await;
+    other.flotilla(&set).await.expect(2, &["continuous backup of cluster", "choose another prefix"]);
+
+    cluster.kill9(&[1]);
+    std::fs::remove_dir_all(&objects).expect("the directory can be removed");
+    cluster.restart(&[1]);
+    wait_for_chain(2).await;
+    let listed = cluster.flotilla(&["--json", "backup", "list", &base]).await.json();
+    let dump = listed[0]["bases"][0].as_str().expect("a URL").trim_start_matches("file://");
+    std::fs::remove_dir_all(dump).expect("the base can be removed");
+    cluster.flotilla(&["backup", "verify", &base]).await.expect(1, &["MANIFEST.json", "INVALID"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn failing_schedule_is_unhealthy_until_a_backup_succeeds() {
     let (cluster, dir) = start(single_node(), &[1]).await;
     // A file is in the way of the directory.

@@ -1,0 +1,153 @@
+//! Tests finding, verifying and pruning the points of a continuous backup.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+
+use flotilla_dump::{Base, IncrementObject, Point, ShardMetadata, ShardRows};
+use flotilla_objstore::{ObjstoreError, Target, VerifyDepth};
+
+/// A directory with chains, in which point N of chain C has the time `100_000 * C + 10 * N`.
+struct Backup {
+    dir: tempfile::TempDir,
+    target: Target,
+}
+
+fn object() -> (IncrementObject, Vec<u8>) {
+    IncrementObject::encode(vec![ShardRows { shard: 0, rows: vec![Default::default()] }]).unwrap()
+}
+
+fn point(chain: u64, number: u64) -> Point {
+    Point {
+        cluster: "ours".to_owned(),
+        chain,
+        number,
+        time_ms: 100_000 * chain + 10 * number,
+        shards: vec![ShardMetadata::default()],
+        objects: vec![object().0],
+        ..Point::default()
+    }
+}
+
+impl Backup {
+    fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        Self { target: crate::directory::open(dir.path()), dir }
+    }
+
+    fn path(&self, key: &str) -> PathBuf {
+        self.dir.path().join(key)
+    }
+
+    fn write(&self, key: &str, bytes: &[u8]) {
+        fs::create_dir_all(self.path(key).parent().unwrap()).unwrap();
+        fs::write(self.path(key), bytes).unwrap();
+    }
+
+    /// Writes a chain with a base after each point in `bases`, whose number is also the base's job id.
+    fn add_chain(&self, chain: u64, numbers: RangeInclusive<u64>, bases: &[u64]) {
+        let (object, bytes) = object();
+        self.write(&Point::key(chain, 0), &point(chain, 0).to_json());
+        for number in numbers {
+            self.write(&object.key(chain, number), &bytes);
+            self.write(&Point::key(chain, number), &point(chain, number).to_json());
+        }
+        for &after in bases {
+            let first = after + 2;
+            let first_ms = point(chain, first).time_ms;
+            let base = Base { chain, job: after, name: "dump".to_owned(), after, first, first_ms };
+            self.write(&Base::key(chain, after), &base.to_json());
+        }
+    }
+
+    /// Returns the chain, the base's job and the point for a time.
+    async fn find(&self, at_ms: Option<u64>) -> (u64, u64, u64) {
+        let (base, point) = self.target.find_point(at_ms).await.unwrap();
+        (point.chain, base.job, point.number)
+    }
+
+    async fn damaged(&self, depth: VerifyDepth) -> Vec<String> {
+        let range = self.target.restorable_ranges().await.unwrap().remove(0);
+        self.target.verify_points(&range, depth).await.unwrap().into_iter().map(|it| it.0).collect()
+    }
+}
+
+#[tokio::test]
+async fn search_finds_the_last_point_at_or_before_any_time_with_a_base_that_precedes_it() {
+    let backup = Backup::new();
+    backup.add_chain(1, 1..=40, &[1, 30]);
+    backup.add_chain(2, 1..=5, &[0]);
+    backup.add_chain(3, 1..=5, &[]);
+    for number in 3..=40 {
+        let expected = (1, if number < 32 { 1 } else { 30 }, number);
+        assert_eq!(backup.find(Some(100_000 + 10 * number)).await, expected);
+        assert_eq!(backup.find(Some(100_009 + 10 * number)).await, expected);
+    }
+    assert_eq!(backup.find(Some(200_019)).await, (1, 30, 40), "chain 2 cannot be restored yet");
+    assert_eq!(backup.find(None).await, (2, 0, 5), "chain 3 has no base");
+    assert!(matches!(backup.target.find_point(Some(100_029)).await, Err(ObjstoreError::Invalid(_))));
+}
+
+#[tokio::test]
+async fn search_among_a_million_points_reads_a_few_dozen() {
+    let backup = Backup::new();
+    // Only the points that the search may read exist.
+    for number in (1..=20).map(|power| 1 << power) {
+        backup.add_chain(1, number + 1..=number + 1, &[]);
+    }
+    backup.add_chain(1, 1..=2, &[0]);
+    assert_eq!(backup.find(None).await, (1, 0, (1 << 20) + 1));
+}
+
+#[tokio::test]
+async fn neither_a_deposed_leader_nor_another_cluster_can_add_to_a_chain() {
+    let Backup { target, dir: _dir } = Backup::new();
+    assert_eq!(target.next_chain("theirs").await.unwrap(), 1);
+    target.put_point(&point(1, 0)).await.unwrap();
+    target.put_point(&point(1, 0)).await.expect("a retry succeeds");
+    let other = target.put_point(&Point { time_ms: 1, ..point(1, 0) }).await;
+    assert!(matches!(other, Err(ObjstoreError::Exists { .. })), "{other:?}");
+    assert_eq!(target.next_chain("ours").await.unwrap(), 2);
+    assert!(target.next_chain("theirs").await.unwrap_err().to_string().contains("choose another prefix"));
+}
+
+#[tokio::test]
+async fn verification_names_every_missing_or_changed_object() {
+    let backup = Backup::new();
+    backup.add_chain(1, 991..=1010, &[990, 1003]);
+    assert!(backup.damaged(VerifyDepth::Deep).await.is_empty());
+    let (object, bytes) = object();
+    let edited = String::from_utf8(point(1, 993).to_json()).unwrap().replace("109930", "109931");
+    backup.write(&Point::key(1, 993), edited.as_bytes());
+    backup.write(&Point::key(1, 994), &point(1, 995).to_json());
+    backup.write(&object.key(1, 1010), &vec![0; bytes.len()]);
+    for key in [object.key(1, 991), Point::key(1, 999), Point::key(1, 1006)] {
+        fs::remove_file(backup.path(&key)).unwrap();
+    }
+    let lost = backup.target.find_point(None).await;
+    assert!(matches!(lost, Err(ObjstoreError::NotFound { .. })), "a gap is not the end: {lost:?}");
+    fs::remove_file(backup.path(&Point::key(1, 1007))).unwrap();
+    let expected = [991, 993, 994, 999, 1006, 1007, 1010].map(|number| Point::key(1, number));
+    assert_eq!(backup.damaged(VerifyDepth::Shallow).await, expected[..6]);
+    assert_eq!(backup.damaged(VerifyDepth::Deep).await, expected);
+}
+
+#[tokio::test]
+async fn retention_and_gc_leave_what_any_base_needs() {
+    let backup = Backup::new();
+    let target = &backup.target;
+    backup.add_chain(1, 1..=2, &[]);
+    backup.add_chain(2, 998..=1006, &[998, 1001, 1003]);
+    backup.add_chain(3, 1..=2, &[]);
+    let count = async |chain| target.list_objects(&Point::chain_prefix(chain)).await.unwrap().len() / 2;
+    assert!(target.find_orphans(&BTreeSet::new()).await.unwrap().objects.is_empty());
+    target.expire_base(2, 1001, 1001).await.unwrap();
+    target.delete_unused_chains(3).await.unwrap();
+    assert_eq!([count(1).await, count(2).await, count(3).await], [0, 5, 2]);
+    assert!(backup.damaged(VerifyDepth::Deep).await.is_empty());
+    target.expire_base(2, 1003, 1003).await.unwrap();
+    target.delete_unused_chains(4).await.unwrap();
+    assert_eq!(target.list_objects("").await.unwrap().len(), 1);
+    assert_eq!(target.next_chain("ours").await.unwrap(), 4, "no id is used twice");
+}
