@@ -4,7 +4,7 @@
 #
 #   scripts/bench.sh [path of the flotilla binary]
 #
-# BENCH_PARTS selects the parts (default: all but scaling; they take about 90 minutes and 10 GB of disk):
+# BENCH_PARTS selects the parts (default: all but scaling; they take about 100 minutes and 20 GB of disk):
 #
 #   comparison   puts, gets and scans on the default cluster, beside three etcd members and one Redis server
 #   groups       idle cost, puts and gets with 256 shards in different numbers of groups
@@ -17,6 +17,7 @@
 #   moves        shard moves in a cluster of nine groups
 #   redis        the Redis protocol: SET with and without pipelines, and a script beside four INCR loops
 #   k6           puts and gets through plain gRPC beside etcd, with Grafana's k6 as the load generator
+#   backup       the cost of continuous backup, and the write pauses of a backup and a cutover; needs jq and curl
 #
 # Each of the first eight saves its raw results as PART.json, draws PART.svg and prints a table for the page.
 # `flotilla-lab bench plot FILE...` does the last two again without measuring. scripts/tool.sh provides the
@@ -45,6 +46,9 @@
 #   BENCH_WATCHERS        transactions: number of watchers (default: 1000)
 #   BENCH_MOVES           moves: number of moves (default: 4)
 #   BENCH_SHARD_BYTES     moves: size of the moving shard (default: 100MB)
+#   BENCH_BACKUP_MB       backup: size of the data in MB; the disk needs ten times as much (default: 2000)
+#   BENCH_BACKUP_MEMORY   backup: memory limit of each of the six nodes (default: 512MiB)
+#   BENCH_BACKUP_RATE     backup: puts per second during the cutover and the lighter backups (default: 1000)
 #   BENCH_NODES           scaling: numbers of nodes (default: 3,6,9)
 #   BENCH_CGROUP          scaling: a writable cgroup whose children have the CPU controller; for root, that is
 #                         /sys/fs/cgroup (the default), or /sys/fs/cgroup/cpu with cgroups v1
@@ -54,7 +58,7 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 readonly FLOTILLA=${1:-${CARGO_TARGET_DIR:-target}/dist/flotilla}
-readonly ALL_PARTS="comparison groups ycsb large transactions gateway distance moves redis k6 scaling"
+readonly ALL_PARTS="comparison groups ycsb large transactions gateway distance moves redis k6 backup scaling"
 readonly PARTS=${BENCH_PARTS:-${ALL_PARTS% scaling}} PEERS=${BENCH_PEERS-etcd redis}
 readonly RESULTS=${BENCH_RESULTS:-wiki/performance} PARENT=${BENCH_DIR:-${CARGO_TARGET_DIR:-target}}
 readonly BASE=${BENCH_BASE_PORT:-17100} PORTS_PER_CLUSTER=400
@@ -394,6 +398,141 @@ run_k6() {
             echo "$first $second"
         done | print_ratio "$op on Flotilla and on etcd (k6, 64 connections over all nodes, 1,024 keys)"
     done
+}
+
+# on INDEX ARGUMENT...: runs flotilla against a cluster, with JSON output.
+on() { "$FLOTILLA" --json --endpoints "$(endpoints "$1" 3)" "${@:2}"; }
+
+# await FILTER ARGUMENT...: repeats a command on cluster 0 until jq's FILTER yields a value, and prints that.
+await() {
+    local deadline=$((SECONDS + 1800))
+    until on 0 "${@:2}" >"$dir/reply" && jq "$1 // empty" "$dir/reply" | grep .; do
+        ((SECONDS < deadline)) || fail "no $1 after 30 minutes: $(cat "$dir/reply")"
+        sleep 1
+    done
+}
+
+# start_load INDEX [FLAG...]: starts 64 clients, which report to $dir/load. Their process is the last of $pids.
+start_load() {
+    "$FLOTILLA-lab" bench --json --endpoints "$(endpoints "$1" 3)" --disk "$dir" --clients 64 "${@:2}" >"$dir/load" &
+    pids+=($!)
+}
+
+finish_load() {
+    wait "${pids[-1]}"
+    unset 'pids[-1]'
+}
+
+stop_load() {
+    kill "${pids[-1]}"
+    finish_load || true
+}
+
+# start_continuous_backup NAME: returns when cluster 0 has a restorable point.
+start_continuous_backup() {
+    on 0 backup schedule "$FLOTILLA_BACKUP_DIRS/$1" --continuous --every 365d >/dev/null
+    await .continuous.restorable backup schedule >/dev/null
+}
+
+scrape() { curl -fsS --noproxy '*' "http://127.0.0.1:[$((BASE + 101))-$((BASE + 103))]/metrics"; }
+
+# Waits for the load, and meanwhile appends the age of cluster 0's last point to $dir/ages.
+sample_point_ages() {
+    while kill -0 "${pids[-1]}" 2>/dev/null; do
+        on 0 backup schedule >>"$dir/ages"
+        sleep 0.5
+    done
+    finish_load
+}
+
+print_point_ages() {
+    jq -rs '"  age of the last point: at most \(map(.continuous.age_ms) | max) ms"' "$dir/ages"
+    rm "$dir/ages"
+}
+
+# compare_continuous TITLE [FLAG...]: takes turns on cluster 0, which has a continuous backup, and on cluster 1.
+compare_continuous() {
+    local round index
+    rm -f "$dir"/runs-* "$dir"/metrics-*
+    for round in $(seq "$ROUNDS"); do
+        for index in $((round % 2)) $((1 - round % 2)); do
+            ((index)) || scrape >>"$dir/metrics-before"
+            # The warm-up lasts from one point to the next, so that every measured point has a full increment.
+            start_load "$index" --warm-up 5s --duration "$RUN_SECONDS" "${@:2}"
+            sample_point_ages
+            ((index)) || scrape >>"$dir/metrics-after"
+            cat "$dir/load" >>"$dir/runs-$index"
+        done
+    done
+    paste <(jq .ops_per_s "$dir/runs-0") <(jq .ops_per_s "$dir/runs-1") |
+        print_ratio "$1 with and without continuous backup"
+    jq -rn --slurpfile on "$dir/runs-0" --slurpfile off "$dir/runs-1" '[$on, $off]
+        | map("\(map(.max_us) | max / 1000 | round) ms (\(map(.errors) | add) errors)")
+        | "  maximum latency: " + join(" and ")'
+    awk '/^flotilla_cut_attempts_total/ { cuts += sign * $2; if (/"valid"/) valid += sign * $2 }
+        /^flotilla_write_hold_seconds_sum/ { seconds += sign * $2 }
+        /^flotilla_write_hold_seconds_count/ { holds += sign * $2 }
+        END { printf "  valid cuts: %d of %d attempts; %d write holds of %.1f ms on average\n",
+            valid, cuts, holds, holds ? 1000 * seconds / holds : 0 }' \
+        sign=-1 "$dir/metrics-before" sign=1 "$dir/metrics-after"
+    print_point_ages
+}
+
+# measure_pauses TITLE [FLAG...]: prints the time from before the first freeze until after the last thaw.
+measure_pauses() {
+    local pauses=""
+    start_load 0 --duration 1h "${@:2}"
+    for _ in $(seq "$ROUNDS"); do
+        sleep 2
+        on 0 backup start "$(mktemp -u "$FLOTILLA_BACKUP_DIRS/XXXXXX")" >/dev/null
+        pauses+=" $(await '.error.code // .freeze.read_only_ms' migration status)"
+        on 0 backup cancel >/dev/null
+        await '(.cleanup_pending | length == 0)' migration status >/dev/null
+    done
+    stop_load
+    echo "write pause of a backup $1, in ms:$pauses"
+}
+
+# peak_memory INDEX: prints the highest resident memory that any node of a cluster has had.
+peak_memory() {
+    awk '{ print "/proc/" $1 "/status" }' "$dir/flotilla-$1"/node-*/pid | xargs cat |
+        awk '/^VmHWM/ && $2 > peak { peak = $2 } END { printf "%.0f MiB", peak / 1024 }'
+}
+
+run_backup() {
+    local megabytes=${BENCH_BACKUP_MB:-2000} rate=${BENCH_BACKUP_RATE:-1000}
+    local -x FLOTILLA_BACKUP_DIRS FLOTILLA_MEMORY_LIMIT_BYTES=${BENCH_BACKUP_MEMORY:-512MiB}
+    hash jq curl || fail "the part backup needs jq and curl: install them"
+    FLOTILLA_BACKUP_DIRS=$(realpath "$dir/backups")
+    mkdir "$FLOTILLA_BACKUP_DIRS"
+    start_cluster 0
+    start_cluster 1
+    start_continuous_backup small
+    compare_continuous puts
+    compare_continuous "transactions on 16 keys" --op txn --keys 16
+    on 0 backup schedule --remove >/dev/null
+    "$FLOTILLA" down --dir "$dir/flotilla-1" >/dev/null
+
+    # A run of gets first writes all its keys.
+    start_load 0 --op get --prefix data: --keys $((megabytes * 250)) --value-size 4000 --warm-up 0 --duration 1
+    finish_load
+    measure_pauses "of $megabytes MB at $rate puts/s" --rate "$rate"
+    measure_pauses "of $megabytes MB at full load"
+
+    start_continuous_backup large
+    start_cluster 2 --shards 256
+    on 2 restore --follow "$FLOTILLA_BACKUP_DIRS/large" >/dev/null
+    start_load 0 --duration "$RUN_SECONDS"
+    sample_point_ages
+    jq -r '"puts with all data and a standby: \(.ops_per_s | round)/s"' "$dir/load"
+    print_point_ages
+    start_load 0 --duration 1h --rate "$rate"
+    sleep 5
+    on 0 migration cutover --to "$(endpoints 2 3)" |
+        jq -rs '"write outage of a cutover from 64 to 256 shards: \(last.unavailable_ms) ms"'
+    stop_load
+    echo "peak memory of a node: $(peak_memory 0) in the source and $(peak_memory 2) in the standby," \
+        "with a limit of $FLOTILLA_MEMORY_LIMIT_BYTES"
 }
 
 # limit_cpu PID: moves a node into a cgroup of its own. The period is short, so that it causes no elections.
