@@ -56,7 +56,6 @@ use checked_file::CheckedFile;
 use concurrency::ConcurrencyLimit;
 pub use events::{MultipartUpload, NoopUploadEvents, UploadEvents};
 pub(crate) use file_system::run_blocking;
-pub(crate) use file_system::run_blocking;
 pub use file_system::{LocalFile, LocalFiles, SystemFiles};
 
 /// S3's limit on the number of parts in one upload.
