@@ -47,12 +47,17 @@ fn credentials_error(detail: impl Into<String>) -> ObjstoreError {
 }
 
 impl Credentials {
-    /// Loads credentials from `file`, or from the environment if `file` is `None`.
+    /// Loads credentials from `file`, or from the environment if `file` is `None`. A file without
+    /// [`BACKUP_KEY_VAR`] gets that of the environment, so that naming a file cannot turn encryption off.
     ///
     /// # Errors
     /// Fails as [`Self::from_file`] does. Loading from the environment never fails.
     pub fn load(file: Option<&Path>) -> Result<Self, ObjstoreError> {
-        file.map_or_else(|| Ok(Self::from_env()), Self::from_file)
+        let mut environment = Self::from_env();
+        let Some(file) = file else { return Ok(environment) };
+        environment.settings.retain(|name, _| name == BACKUP_KEY_VAR);
+        environment.settings.extend(Self::from_file(file)?.settings);
+        Ok(environment)
     }
 
     /// Reads all non-empty environment variables that start with `AWS_`, `GOOGLE_` or `AZURE_`, as well as
@@ -65,7 +70,7 @@ impl Credentials {
         };
         let settings = std::env::vars_os().filter_map(|(name, value)| {
             let name = name.into_string().ok()?;
-            let value = value.into_string().ok()?;
+            let value = value.to_string_lossy().into_owned();
             (name == BACKUP_KEY_VAR || (is_relevant(&name) && !value.is_empty())).then_some((name, value))
         });
         Self { settings: settings.collect() }
@@ -97,7 +102,7 @@ impl Credentials {
             )));
         }
         Self::parse(&std::fs::read_to_string(path).map_err(read_error)?).map_err(|line| {
-            credentials_error(format!("{}, line {line}: expected name = value", path.display()))
+            credentials_error(format!("{}, line {line}: expected name = value, with a known name", path.display()))
         })
     }
 
@@ -111,6 +116,11 @@ impl Credentials {
             }
             let (name, value) = line.split_once('=').ok_or(index + 1)?;
             let name = name.trim().trim_start_matches("export ").to_ascii_uppercase();
+            // A misspelled name must not turn encryption off.
+            let known = [BACKUP_KEY_VAR, STORE_TOKEN_VAR, STORE_URL_VAR, INSTANCE_PROFILE_VAR];
+            if name.starts_with("FLOTILLA_") && !known.contains(&name.as_str()) {
+                return Err(index + 1);
+            }
             let value = value.trim().trim_matches('"');
             settings.insert(if name == "REGION" { "AWS_REGION".to_owned() } else { name }, value.to_owned());
         }
@@ -317,6 +327,7 @@ mod tests {
         std::fs::write(&path, "aws_access_key_id = key\nhush\n").unwrap();
         let error = Credentials::from_file(&path).unwrap_err().to_string();
         assert!(error.contains("line 2") && !error.contains("hush"), "{error}");
+        assert_eq!(Credentials::parse("FLOTILLA_BACKUP_KEYS=hush").unwrap_err(), 1);
         assert!(Credentials::from_file(&dir.path().join("missing")).is_err());
     }
 }
