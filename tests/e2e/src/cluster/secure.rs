@@ -97,7 +97,7 @@ impl Cluster {
     }
 
     /// Returns the flags with which a command acts as root, followed by `arguments`.
-    pub(super) fn as_root(&self, arguments: &[&str]) -> Vec<String> {
+    pub fn as_root(&self, arguments: &[&str]) -> Vec<String> {
         let files = [("--ca-cert", "ca.crt"), ("--cert", "client-root.crt"), ("--key", "client-root.key")];
         let files = files.into_iter().filter(|_| self.credentials.tls.is_some());
         let flags = files.map(|(flag, file)| format!("{flag}={}", self.certs_dir().join(file).display()));

@@ -5,6 +5,7 @@
 //! faults of individual object store requests, are tested in the `objstore` crate.
 
 mod directory;
+mod encryption;
 mod restrictions;
 mod routine;
 
@@ -13,10 +14,13 @@ mod interop {
     mod errors;
     mod fixture;
     mod freeze;
+    mod how_to;
     mod lifecycle;
+    mod live_migration;
     mod node_loss;
     mod object_store;
     mod outages;
+    mod point_in_time;
     mod progress;
     mod rest_api;
     mod restore;
@@ -29,6 +33,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 pub const TIMEOUT: Duration = Duration::from_secs(90);
+pub const BACKUP_KEY: &str = "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f";
 
 /// Returns a row of test data. The value is 1000 hex digits and compresses to half.
 pub fn row(number: u64) -> (String, String) {

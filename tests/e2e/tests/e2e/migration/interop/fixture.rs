@@ -62,6 +62,14 @@ impl TestStore {
         Self { migration_store: Some(MigrationStore::start(&self)), ..self }
     }
 
+    /// Adds an encryption key to the current credentials.
+    pub fn encrypted(self) -> Self {
+        let mut text = std::fs::read_to_string(self.credentials_file()).expect("the credentials exist");
+        text += &format!("FLOTILLA_BACKUP_KEY={}\n", crate::migration::BACKUP_KEY);
+        std::fs::write(self.credentials_file(), text).expect("the credentials can be written");
+        self
+    }
+
     /// Lets the nodes of `cluster` use this store's credentials files.
     pub fn share_with(&self, cluster: ClusterBuilder) -> ClusterBuilder {
         cluster.setting("backup_credentials_dir", format!("{:?}", self.dir.path()))

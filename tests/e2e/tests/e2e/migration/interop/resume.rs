@@ -23,7 +23,7 @@ async fn resumed_upload_skips_completed_parts() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn resumed_upload_via_migration_store_skips_completed_parts() {
-    assert_upload_resumes(TestStore::behind_migration_store).await;
+    assert_upload_resumes(|store| store.behind_migration_store().encrypted()).await;
 }
 
 async fn assert_upload_resumes(wrap_store: fn(TestStore) -> TestStore) {
@@ -79,7 +79,7 @@ async fn dumped_files(fixture: &MigrationFixture, node: u64, id: u64) -> BTreeMa
 /// The node that dumps a group dies and stays down. Another replica dumps the same files, byte for byte.
 #[tokio::test(flavor = "multi_thread")]
 async fn another_replica_dumps_identical_files() {
-    let fixture = MigrationFixture::new().await;
+    let fixture = MigrationFixture::with_store(TestStore::start().encrypted()).await;
     fixture
         .start(
             "again",

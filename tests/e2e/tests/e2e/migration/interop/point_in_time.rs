@@ -1,0 +1,59 @@
+//! Follows `wiki/Undo-a-mistake.md`, with an outage of the bucket before the mistake.
+
+use flotilla_e2e::cluster::Cluster;
+use flotilla_e2e::raw_requests::now_ms;
+use flotilla_e2e::rows::{assert_scan, make_rows, put_all, scan_all};
+
+use super::fixture::{TIMEOUT, TestStore};
+use super::how_to::HowTo;
+
+const PAGE: &str = include_str!("../../../../../../wiki/Undo-a-mistake.md");
+
+/// Waits until a point that is later than this call can be restored.
+async fn wait_for_point(page: &HowTo, cluster: &Cluster) {
+    let now_ms = now_ms();
+    page.wait_for(cluster, "there is a new point", |it| it["continuous"]["taken_at"].as_u64() > Some(now_ms))
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn keys_deleted_by_mistake_are_restored_with_the_writes_of_a_bucket_outage() {
+    let mut store = TestStore::start();
+    let mut page = HowTo::new(PAGE, &store, TIMEOUT);
+    let cluster = page.cluster().nodes(2).controllers(1).start().await;
+    let client = cluster.client().await;
+    cluster.join(&client, &[(1, &[1]), (2, &[2])]).await;
+    put_all(&client, &make_rows("orders/", 100, 100)).await;
+    put_all(&client, &make_rows("customers/", 100, 100)).await;
+    page.run(&cluster, "schedule").await.expect(0, &[]);
+    page.run_until(&cluster, "status", "the last restorable point is").await;
+
+    store.kill();
+    let orders = make_rows("orders/", 200, 200);
+    put_all(&client, &orders).await;
+    page.run_until(&cluster, "status", "the last attempt failed").await;
+    client.delete("customers/000007").await.expect("writes go on");
+    store.restart();
+    wait_for_point(&page, &cluster).await;
+
+    let before = scan_all(&client, "").await;
+    page.set("TIME", now_ms().to_string());
+    let deletes = orders.keys().map(|key| client.delete(key.clone()));
+    futures::future::try_join_all(deletes).await.expect("the orders are deleted");
+    let later = make_rows("later/", 10, 10);
+    put_all(&client, &later).await;
+    wait_for_point(&page, &cluster).await;
+
+    page.run(&cluster, "list").await.expect(0, &[]);
+    page.run(&cluster, "verify").await.expect(0, &["valid"]);
+    let restored = page.cluster().nodes(1).controllers(1).shards(64).start_uninitialised().await;
+    page.run(&restored, "init").await.expect(0, &[]);
+    page.run(&restored, "--at").await.expect(0, &["restored the state of"]);
+    assert_scan(&restored.client().await, "", &before).await;
+    page.run(&restored, "scan").await.expect(0, &[]);
+    page.run(&cluster, "import").await.expect(0, &[]);
+    assert_scan(&client, "", &before.into_iter().chain(later).collect()).await;
+    page.finish();
+    restored.finish().await;
+    cluster.finish().await;
+}
