@@ -26,7 +26,7 @@ nothing else. If you change URL or remove the schedule, the backups taken so far
 #[derive(clap::Args, Debug)]
 #[command(after_help = AFTER_HELP)]
 #[command(mut_arg("url", |arg| arg.help("Where to put the backups: s3://bucket/prefix or a shared directory")))]
-#[command(mut_arg("url", |arg| arg.required(false)))]
+#[command(mut_arg("url", |arg| arg.required(false).value_parser(parse_url)))]
 #[command(mut_arg("keep_objects", |arg| arg.hide(true)), mut_arg("keep_files", |arg| arg.hide(true)))]
 pub struct ScheduleArgs {
     /// Time between backups
@@ -53,6 +53,14 @@ pub struct ScheduleArgs {
     remove: bool,
     #[command(flatten)]
     job: Option<JobArgs>,
+}
+
+// `flotilla backup schedule show` must not replace the schedule with one that writes to `./show`.
+fn parse_url(text: &str) -> Result<String, String> {
+    if !text.contains('/') {
+        return Err(format!("this is not a subcommand or a URL. For a directory, write ./{text}"));
+    }
+    super::target::parse_url(text)
 }
 
 fn parse_offset(text: &str) -> Result<Duration, String> {

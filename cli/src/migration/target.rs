@@ -24,10 +24,6 @@ pub fn parse_url(text: &str) -> Result<String, String> {
     if text.is_empty() || text.split('/').next().is_some_and(|first| first.contains(':')) {
         return Ok(text.to_owned());
     }
-    // `flotilla backup schedule show` must not replace the schedule with one that writes to `./show`.
-    if ["cancel", "help", "list", "off", "remove", "set", "show", "status", "stop"].contains(&text) {
-        return Err(format!("this is not a subcommand. For a directory of this name, write ./{text}"));
-    }
     let path = std::path::absolute(text).map_err(|error| error.to_string())?;
     // Parsing the URL again removes `..` and a trailing slash.
     let address = TargetAddress::Directory { path }.to_string().parse::<TargetAddress>();

@@ -282,7 +282,8 @@ fn kind() -> BoxedStrategy<Kind> {
                 let writes_wait = now_ms % 2 == 0;
                 Kind::Freeze(Freeze { freeze, migration, config, lease_ms, now_ms, writes_wait })
             }),
-        1 => small_number().prop_map(|freeze| Kind::Thaw(Thaw { freeze: freeze.into(), now_ms: 0 })),
+        1 => (small_number(), number())
+            .prop_map(|(freeze, now_ms)| Kind::Thaw(Thaw { freeze: freeze.into(), now_ms })),
         1 => small_number().prop_map(|freeze| Kind::RenewFreeze(RenewFreeze { freeze: freeze.into() })),
         2 => (small_number(), number())
             .prop_map(|(restore, config)| Kind::OpenRestore(OpenRestore { restore: restore.into(), config })),
