@@ -79,7 +79,11 @@ impl ShardWriteBatch<'_, '_> {
             _ => false,
         };
         // A holder may yet ask whether another key existed at its time. Only watchers need the removal now.
-        let end = match self.state.holds.first().filter(|hold| hold.grace_until_ms != 0 || !self.is_watched())
+        let end = match self
+            .state
+            .holds
+            .first()
+            .filter(|hold| hold.grace_until_ms != 0 || !self.state.has_watchers())
         {
             Some(hold) => {
                 let end_ms = hold.time_ms.saturating_add(1).max(self.state.next_expiry_ms);

@@ -93,9 +93,15 @@ async fn cuts_under_contended_transactions_hold_whole_transactions_and_work_duri
 async fn abandoned_hold_ends_by_itself_and_the_shards_of_a_group_share_one_backlog_limit() {
     let cluster = TestCluster::start(1, 2).await;
     take_cut(&mut new_cutter(&cluster), 1000).await;
-    let request = CutRequest { gid: 1, step: Some(Step::PauseMs(300)) };
-    let pause = || cluster.peers(0).call(GroupId(1), ConfigNum(1), |peer| peer.cut(request.clone()));
-    wait_until("the leader holds its writes", || async { pause().await.is_ok() }).await;
+    let send = async |step: Step| {
+        let request = CutRequest { gid: 1, step: Some(step) };
+        let response =
+            cluster.peers(0).call(GroupId(1), ConfigNum(1), |peer| peer.cut(request.clone())).await;
+        response.is_ok_and(|response| response.refusal.is_none())
+    };
+    assert!(!send(Step::PauseMs(300)).await, "a late pause must not start a hold");
+    let hold = || async { send(Step::DrainMs(3000)).await && send(Step::PauseMs(300)).await };
+    wait_until("the leader holds its writes", hold).await;
     for key in ["a", "b"] {
         assert_eq!(cluster.put(key, &"v".repeat(500)).await.code(), Code::Ok);
     }

@@ -73,12 +73,14 @@ impl ShardKv {
         let mut bytes = 0;
         for event in read_events(rows, self.state(shard).prefix(shard), after..through, false) {
             let event = event?;
+            // Without the copies, each small row would keep the memory of its whole event.
             for encoded in &event.rows {
-                let row = Row::decode_from(encoded.clone())?;
+                let row = Row::decode_from(Bytes::copy_from_slice(encoded))?;
                 latest.insert((row.kind, row.key), row.value);
             }
             if event.kind() != EventKind::Skipped {
-                latest.insert((RowKind::Data.into(), event.key.clone()), stored_value(&event));
+                latest
+                    .insert((RowKind::Data.into(), Bytes::copy_from_slice(&event.key)), stored_value(&event));
             }
             position = event.version;
             bytes += event.size();

@@ -47,7 +47,10 @@ impl Backup {
         let counter = replica.kv.export_info(shard).expect("the shard is served").counter;
         let mut backup = Self { shard, counter, rows: Rows::new() };
         let view = replica.engine.view();
-        replica.kv.export(&view, shard, &[], &[]).for_each(|row| backup.apply(row.unwrap().into_stored()));
+        replica
+            .kv
+            .export(&view, shard, &[], &[])
+            .for_each(|row| backup.apply(row.expect("a row").into_stored()));
         backup
     }
 
@@ -65,16 +68,16 @@ impl Backup {
         let view = replica.engine.view();
         while self.counter < info.counter {
             let page = replica.kv.changed_rows(&view, self.shard, self.counter, info.counter, bytes_max);
-            let page = page.unwrap().map_err(|refusal| refusal.code())?;
+            let page = page.expect("a read").map_err(|refusal| refusal.code())?;
             self.counter = page.through;
             page.rows.into_iter().for_each(|row| self.apply(row));
         }
         self.rows.retain(|(kind, key), value| match kind {
-            RowKind::Data => !DataRow::decode(value).unwrap().is_expired(info.time_ms),
+            RowKind::Data => !DataRow::decode(value).expect("a valid row").is_expired(info.time_ms),
             RowKind::Session => {
                 let is_record = key.len() == size_of::<IdempotencyId>();
                 let limit_ms = if is_record { info.time_ms } else { info.floor_ms };
-                SessionRow::decode(value).unwrap().issued_at_ms > limit_ms
+                SessionRow::decode(value).expect("a valid row").issued_at_ms > limit_ms
             }
         });
         assert_eq!(self.rows, Self::dump(replica, self.shard).rows);
@@ -217,7 +220,7 @@ fn run(cluster: &mut TestCluster, backups: &mut [Backup], step: Step) {
         Step::Release => commit_everywhere(cluster, &release(backups.iter().map(|it| it.counter).collect())),
         _ if (0..2).any(|shard| cluster.serving_group(shard).is_none()) => {}
         Step::Write(op, key) => {
-            let gid = cluster.serving_group(shard_of(&op).get()).unwrap().leader.kv.gid();
+            let gid = cluster.serving_group(shard_of(&op).get()).expect("a group").leader.kv.gid();
             cluster.next_idempotency_key =
                 key.map(|key| IdempotencyKey { key: vec![key].into(), user: String::new() });
             cluster.write(gid, &key_of(&op), None, op);
@@ -246,7 +249,8 @@ fn run(cluster: &mut TestCluster, backups: &mut [Backup], step: Step) {
         }
         Step::CatchUp { bytes_max } => {
             for backup in backups {
-                let snapshot = cluster.serving_group(backup.shard.get()).unwrap().leader.clone_from_rows();
+                let snapshot =
+                    cluster.serving_group(backup.shard.get()).expect("a group").leader.clone_from_rows();
                 assert_eq!(backup.catch_up(&snapshot, bytes_max), Ok(()));
             }
         }

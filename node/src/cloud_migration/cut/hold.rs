@@ -56,11 +56,15 @@ impl WriteHolds {
     /// # Errors
     /// Returns `KeyReserved` during a hold. The coordinator then releases its locks and retries.
     pub fn check_prepare(&self, gid: GroupId) -> Result<(), Reply> {
-        if self.groups.lock().get(&gid).is_some_and(|hold| hold.until > Instant::now()) {
+        if self.is_held(gid) {
             let message = "a continuous backup is holding transactions for a moment: retry";
             return Err(Reply::refused(Code::KeyReserved, message));
         }
         Ok(())
+    }
+
+    fn is_held(&self, gid: GroupId) -> bool {
+        self.groups.lock().get(&gid).is_some_and(|hold| hold.until > Instant::now())
     }
 
     /// Executes one step, and returns the archived shards that the group then serves.
@@ -84,6 +88,8 @@ impl WriteHolds {
                 let (until, _) = self.begin(gid, limit_ms);
                 timeout_at(until, drain(group)).await.map_err(|_| hold_ended())?;
             }
+            // Nothing would end a pause that arrives after its `Confirm`.
+            Step::PauseMs(_) if !self.is_held(gid) => return Err(hold_ended()),
             Step::PauseMs(limit_ms) => self.pause(group, limit_ms, spawner).await?,
             Step::Confirm(_) => {
                 let confirmed = group.read_barrier().await;
@@ -144,11 +150,11 @@ async fn drain(group: &Group<ShardKv>) {
 async fn archive(group: &Group<ShardKv>, command: Archive) -> Result<(), Reply> {
     group.read_barrier().await.map_err(|error| read_refusal(group.id().gid, error))?;
     let stop = command.stop;
-    if group.machine().is_changed_by(&command) {
+    if group.machine().is_changed_by(&command) && !(stop && group.machine().is_frozen()) {
         commit(group, Kind::Archive(command)).await?;
     }
     if stop && group.machine().archives().next().is_some() {
-        return Err(Reply::refused(Code::NotReady, "an archived shard is moving to another group: retry"));
+        return Err(Reply::refused(Code::NotReady, "an archived shard is frozen or moving: retry"));
     }
     Ok(())
 }
@@ -186,7 +192,8 @@ pub async fn limit_backlog(group: &Group<ShardKv>) {
     if crate::disk::write_refusal(group).is_some() {
         limit = limit.min(FULL_DISK_BACKLOG_BYTES_MAX);
     }
-    let bytes = machine.archives().map(|(_, archive)| archive.bytes).fold(0, u64::saturating_add);
+    let served = machine.archives().filter(|(shard, _)| machine.serves(*shard));
+    let bytes = served.map(|(_, archive)| archive.bytes).fold(0, u64::saturating_add);
     let stop = Kind::Archive(Archive { stop: true, ..Archive::default() });
     if bytes > limit && !machine.is_frozen() && commit(group, stop).await.is_ok() {
         let gid = group.id().gid.get();

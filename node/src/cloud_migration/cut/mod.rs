@@ -42,11 +42,11 @@ use crate::replica::reconciler::ActionError;
 const HOLD_LIMIT_MIN: Duration = Duration::from_millis(250);
 /// The limit of a hold is this multiple of the time that the previous one took.
 const HOLD_LIMIT_FACTOR: u32 = 3;
-/// After a failed hold, writes flow for this multiple of its duration before the next one begins.
-const BACKOFF_FACTOR: u32 = 2;
-/// The number of attempts of one call, which suffices to reach the longest limit.
+/// After a failed hold, writes flow for a multiple of its duration. It doubles with each failure, up to this.
+const BACKOFF_FACTOR_MAX: u32 = 16;
+/// The number of attempts of one call.
 const ATTEMPTS_MAX: u32 = 4;
-/// The delay between two attempts, in which a shard can finish its move.
+/// The delay after the first attempt, in which a shard can finish its move. It grows with each further one.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The state of all shards at one instant.
@@ -80,7 +80,9 @@ pub struct Cutter {
     /// The groups that served shards in the last attempt.
     groups: BTreeSet<GroupId>,
     hold_limit: Duration,
-    next_hold_at: Instant,
+    backoff_factor: u32,
+    /// Until when no hold may begin, and why the last one failed.
+    backoff: Option<(Instant, ActionError)>,
     /// The shards and prepare numbers of the intents that were already open before the last hold.
     old_intents: BTreeSet<(u32, u64)>,
 }
@@ -94,7 +96,8 @@ impl Cutter {
             holds: replicas.write_holds.clone(),
             groups: BTreeSet::new(),
             hold_limit: HOLD_LIMIT_MIN,
-            next_hold_at: Instant::now(),
+            backoff_factor: 1,
+            backoff: None,
             old_intents: BTreeSet::new(),
         }
     }
@@ -114,7 +117,7 @@ impl Cutter {
             if result.is_ok() || attempts == ATTEMPTS_MAX {
                 return result;
             }
-            sleep(RETRY_DELAY.max(self.next_hold_at.saturating_duration_since(Instant::now()))).await;
+            sleep(RETRY_DELAY * attempts).await;
         }
     }
 
@@ -156,17 +159,18 @@ impl Cutter {
             return Err(open_transaction(*shard));
         }
         let started = Instant::now();
-        if started < self.next_hold_at {
-            return Err(ActionError("writes were held a moment ago".to_owned()));
+        if let Some((_, cause)) = self.backoff.as_ref().filter(|(until, _)| started < *until) {
+            return Err(cause.clone());
         }
         self.old_intents = intents;
         let result = self.rounds_with_hold().await.and_then(|(held, last)| validate(shards, &held, &last));
         let elapsed = started.elapsed().min(HOLD_LIMIT_MAX);
         let limit = (elapsed * HOLD_LIMIT_FACTOR).max(self.hold_limit / 2);
         self.hold_limit = limit.clamp(HOLD_LIMIT_MIN, HOLD_LIMIT_MAX);
-        if result.is_err() {
-            self.next_hold_at = Instant::now() + elapsed * BACKOFF_FACTOR;
-        }
+        let until = Instant::now() + elapsed * self.backoff_factor;
+        self.backoff = result.as_ref().err().map(|cause| (until, cause.clone()));
+        self.backoff_factor =
+            if result.is_ok() { 1 } else { BACKOFF_FACTOR_MAX.min(2 * self.backoff_factor) };
         result
     }
 
