@@ -341,6 +341,14 @@ groups:
           summary: The last restorable point is {{ $value | humanizeDuration }} old.
           runbook: "`flotilla status` shows the cause. See wiki/Backup-and-restore.md, If points stop."
 
+      - alert: FlotillaStandbyBehind
+        expr: min by (job) (flotilla_standby_lag_seconds) > 300
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The standby is {{ $value | humanizeDuration }} behind its source.
+          runbook: "`flotilla status` shows the cause, on the standby or on the source."
+
   - name: flotilla-hosts
     rules:
       - alert: FlotillaClockSkew

@@ -458,6 +458,18 @@ tests:
         exp_samples:
           - {labels: '{alertname="FlotillaBackupPointOld", severity="warning"}', value: 1}
 
+  - name: a standby that falls behind is reported
+    interval: 1m
+    input_series:
+      - {series: 'up{job="flotilla", instance="a"}', values: '1x600'}
+      - {series: 'flotilla_standby_lag_seconds{job="flotilla", instance="a"}', values: '5+60x20'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 9m, exp_samples: []}
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="FlotillaStandbyBehind", severity="warning"}', value: 1}
+
   - name: a clock that is ahead or behind is reported
     interval: 1m
     input_series:

@@ -41,7 +41,7 @@ impl Pair {
 
     fn increment(&mut self) -> Vec<RestoreRows> {
         let replica = &self.source.groups[0].leader;
-        let view = flotilla_types::Engine::view(&replica.engine);
+        let view = replica.engine.view();
         let shards = self.standby.shards;
         let mut parts = Vec::new();
         for (info, after) in replica.kv.exportable_shards().into_iter().zip(&mut self.counters) {

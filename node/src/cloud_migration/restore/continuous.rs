@@ -23,6 +23,8 @@ use crate::cloud_migration::target::{FAIL_FAST, RequestedLocation, open_location
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long the restore may fail without progress before a request stops waiting for it.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How far a requested time may be ahead of this node's clock.
+const CLOCK_SKEW_MS_MAX: u64 = 60_000;
 /// The last millisecond of the year 9999, after which RFC 3339 cannot express a time.
 const TIME_MS_MAX: u64 = 253_402_300_799_999;
 const FORCE_ADVICE: &str = "if the backup is lost, `flotilla restore --promote --force` opens the standby at the \
@@ -74,6 +76,12 @@ pub(super) async fn restore(
     let RunRequest { url, credentials, follow, at_ms, .. } = request.clone();
     let target = open(restorer, &url, &credentials, RequestOptions::default())?;
     let (base, point) = Box::pin(find_point(&target, at_ms)).await?;
+    // A local time that was given as UTC would restore the very mistake that it was meant to precede.
+    if at_ms.saturating_sub(CLOCK_SKEW_MS_MAX) > restorer.env.clock.now_ms().max(point.time_ms) {
+        let message =
+            "the requested time is in the future; give it in UTC, or omit --at for the newest point";
+        return Err(RestoreError::Refused(message.to_owned()));
+    }
     let rules = users::rules_of(point.access.as_ref())?;
     let (base, source) = Box::pin(check_base(restorer, &url, &credentials, &base)).await?;
     let stop_point = if follow { 0 } else { point.number };

@@ -85,6 +85,7 @@ async fn standby_follows_a_new_chain_and_is_promoted_without_source_and_backup()
     })
     .await;
     standby.flotilla(&["restore", &path, "--at", "2001-01-01T00:00:00Z"]).await.expect(1, &["a time from"]);
+    standby.flotilla(&["restore", &path, "--at", "2999-01-01T00:00:00Z"]).await.expect(1, &["in the future"]);
     standby.flotilla(&["restore", "--promote"]).await.expect(1, &["not a standby"]);
     source.flotilla(&["restore", &path, "--follow"]).await.expect(1, &["empty cluster"]);
     standby.flotilla(&["restore", &path, "--follow"]).await.expect(0, &["is a standby"]);
