@@ -122,7 +122,9 @@ fn parse_bucket(cloud: Cloud, rest: &str) -> Result<TargetAddress, ObjstoreError
     let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
     let prefix = prefix.trim_matches('/');
     let allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b".-_".contains(&byte);
-    if !(3..=63).contains(&bucket.len()) || !bucket.bytes().all(allowed) {
+    // The name can become part of a host name, and `object_store` panics if that is invalid.
+    let fits_host = reqwest::Url::parse(&format!("https://{bucket}.invalid")).is_ok();
+    if !fits_host || !(3..=63).contains(&bucket.len()) || !bucket.bytes().all(allowed) {
         return Err(invalid(
             "the bucket name must be 3 to 63 lowercase letters, digits, dots, hyphens or underscores",
         ));
@@ -218,6 +220,7 @@ mod tests {
             "s3://",
             "s3://a",
             "s3://UPPER/x",
+            "s3://xn--a/x",
             "s3://bucket/a//b",
             "s3://bucket/../x",
             "ftp://bucket/x",

@@ -102,7 +102,10 @@ impl Credentials {
             )));
         }
         Self::parse(&std::fs::read_to_string(path).map_err(read_error)?).map_err(|line| {
-            credentials_error(format!("{}, line {line}: expected name = value, with a known name", path.display()))
+            credentials_error(format!(
+                "{}, line {line}: expected name = value, with a known name",
+                path.display()
+            ))
         })
     }
 

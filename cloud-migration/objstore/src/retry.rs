@@ -157,6 +157,8 @@ fn classify(status: StatusCode, code: &str, mode: WriteMode) -> FailureClass {
         // The bucket rejected the migration store's own credentials.
         (502, "StoreDenied") => FailureClass::Denied,
         (408 | 429 | 500.., _) | (_, "SlowDown" | "RequestTimeout") => FailureClass::Busy,
+        // The write raced with another one, which may have failed too.
+        (409, "OperationAborted" | "ConditionalRequestConflict") => FailureClass::Busy,
         (409 | 412, _) if mode == WriteMode::CreateOnly => FailureClass::AlreadyExists,
         (412, _)
         | (
@@ -168,7 +170,6 @@ fn classify(status: StatusCode, code: &str, mode: WriteMode) -> FailureClass {
         (404, "NoSuchUpload") => FailureClass::NoSuchUpload,
         (404, "NoSuchBucket" | "ContainerNotFound") => FailureClass::NoSuchBucket,
         (404, _) => FailureClass::NoSuchKey,
-        (409, "OperationAborted") => FailureClass::Busy,
         (409, "Sealed") => FailureClass::Sealed,
         _ => FailureClass::Refused,
     }
@@ -236,7 +237,8 @@ mod tests {
             (400, "ExpiredToken", WriteMode::Overwrite, FailureClass::Denied),
             (412, "PreconditionFailed", WriteMode::Overwrite, FailureClass::ChecksumMismatch),
             (412, "PreconditionFailed", WriteMode::CreateOnly, FailureClass::AlreadyExists),
-            (409, "ConditionalRequestConflict", WriteMode::CreateOnly, FailureClass::AlreadyExists),
+            (409, "ConditionalRequestConflict", WriteMode::CreateOnly, FailureClass::Busy),
+            (409, "BlobAlreadyExists", WriteMode::CreateOnly, FailureClass::AlreadyExists),
             (409, "Sealed", WriteMode::Overwrite, FailureClass::Sealed),
             (400, "BadDigest", WriteMode::Overwrite, FailureClass::ChecksumMismatch),
             (404, "NoSuchUpload", WriteMode::Overwrite, FailureClass::NoSuchUpload),

@@ -119,7 +119,7 @@ impl StoreClient {
             Err(failure) if matches!(failure.class, NoSuchKey | Refused | NotImplemented) => failure.message,
             Err(failure) => return Err(failure),
         };
-        Err(RequestFailure::refused(&format!(
+        Err(RequestFailure::refused(format!(
             "{response}; the server is not a working migration store, so use the address of `flotilla \
              migration store`, or s3://bucket/prefix for a bucket"
         )))
