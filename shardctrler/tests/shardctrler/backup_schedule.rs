@@ -440,3 +440,15 @@ fn chain_outlives_other_options_but_not_its_key_or_its_schedule() {
     cluster.apply(0, Kind::ArchivingStopped(Empty {}));
     assert!(!cluster.backups().must_stop_archiving);
 }
+
+#[test]
+fn chain_that_keeps_breaking_gets_its_bases_ever_later() {
+    let mut cluster = Cluster::new(1);
+    cluster.set(Some(continuous(1)));
+    for (chain, seconds) in (1..).zip([0, 0, 0, 0, 10, 30, 70]) {
+        cluster.record_point(chain - 1, (chain, 0), 0);
+        let due_ms = MIDNIGHT + 1000 * seconds;
+        assert_eq!(cluster.backups().next_attempt_ms().max(MIDNIGHT), due_ms);
+        cluster.back_up_at(due_ms);
+    }
+}

@@ -29,6 +29,8 @@ use crate::store::JobStore;
 const RETRY_DELAY_MS_MIN: u64 = 10_000;
 /// The longest delay after a failure.
 const RETRY_DELAY_MS_MAX: u64 = 3_600_000;
+/// The number of extra backups in a row after which further ones back off, until a regular one is due.
+const PROMPT_EXTRAS_MAX: usize = 3;
 
 /// Sets or removes the schedule. The result's `count` is 1 if there was one before.
 ///
@@ -200,6 +202,10 @@ fn record_success(backups: &mut Backups, schedule: &BackupSchedule, mut record: 
     backups.failures = 0;
     backups.last_failure = None;
     backups.kept.push(record);
+    let extras = backups.kept.iter().rev().take_while(|record| record.is_extra).count();
+    if let Some(excess) = extras.checked_sub(PROMPT_EXTRAS_MAX) {
+        backups.retry_ms = now_ms.saturating_add(RETRY_DELAY_MS_MIN << excess.min(16)).min(backups.due_ms);
+    }
     // Extra backups do not count, or a chain that breaks again and again would expire the whole history.
     let mut counted = (0..backups.kept.len()).filter(|index| !backups.kept[*index].is_extra);
     let oldest = counted.nth_back((schedule.keep as usize).saturating_sub(1)).unwrap_or(0);

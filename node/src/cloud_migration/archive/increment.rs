@@ -1,7 +1,7 @@
 //! Has the nodes upload the increment of one point.
 //!
 //! Any replica that serves a shard can read its changes. The group's leader is asked first, then the other
-//! replicas, then those of the group to which the shard may have moved. Each node writes one object at a
+//! replicas, then those of its latest owner, then all other nodes. Each node writes one object at a
 //! time, for all its shards. A shard is at one node at a time, so its objects are listed in order.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -94,11 +94,12 @@ impl Increment {
         asked: &mut BTreeSet<(u32, String)>,
         failures: &BTreeMap<String, String>,
     ) -> Option<BTreeMap<String, Vec<u32>>> {
-        let config = archiver.node.topology.current().config;
+        let topology = archiver.node.topology.current();
         let mut assigned: BTreeMap<String, Vec<u32>> = BTreeMap::new();
         for (shard, (_, gid)) in &self.missing {
-            let groups = [*gid, config.owner(ShardId(*shard))].into_iter();
-            let mut addresses = groups.flat_map(|gid| archiver.cutter.addresses(gid));
+            let groups = [*gid, topology.config.owner(ShardId(*shard))].into_iter();
+            let others = topology.registry.nodes.iter().map(|node| node.peer_address.clone());
+            let mut addresses = groups.flat_map(|gid| archiver.cutter.addresses(gid)).chain(others);
             let next = addresses.find(|it| !failures.contains_key(it) && asked.insert((*shard, it.clone())));
             if let Some(address) = next {
                 assigned.entry(address).or_default().push(*shard);

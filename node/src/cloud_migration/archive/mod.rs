@@ -19,7 +19,7 @@ use flotilla_cloud_migration::command::{Empty, Kind, RecordPoint};
 use flotilla_cloud_migration::{BackupSchedule, Backups, ChainRecord, Command, CutoverState, Job};
 use flotilla_dump::{Base, ManifestAccess, Point};
 use flotilla_env::Environment;
-use flotilla_objstore::{ObjstoreError, Target};
+use flotilla_objstore::{ObjstoreError, Target, TargetAddress};
 use flotilla_raft_store::Store;
 use flotilla_shardctrler::ShardCtrler;
 use flotilla_types::Wire;
@@ -31,6 +31,7 @@ use super::cut::{Cut, Cutter};
 use super::dump_file::shard_metadata;
 use super::job_client::JobRpcError;
 use super::owner::OwnerSupervisor;
+use super::shared_directory::check_on_all_nodes;
 use super::target;
 use crate::replica::reconciler::ActionError;
 
@@ -231,6 +232,11 @@ impl Archiver<'_> {
             // The cut makes the groups keep their changes, so first make sure that these can be uploaded.
             target.next_chain(&cluster).await?;
             target.probe_write().await?;
+            // A leader whose mount is missing must not replace the chain with one on its own disk.
+            if matches!(target.address(), TargetAddress::Directory { .. }) {
+                let checked = check_on_all_nodes(&self.node.env, &self.node.job_client, self.schedule.url());
+                Box::pin(checked).await.map_err(|failure| ActionError(failure.message))?;
+            }
         }
         confirm_leadership(self.node).await?;
         self.now_ms().await?;

@@ -3,6 +3,7 @@
 //! A call does a bounded amount of work and says how far it got, so memory use does not depend on the
 //! backlog. It needs no leadership, because committed changes are the same on every replica.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -10,7 +11,7 @@ use flotilla_cloud_migration::{CounterRange, Job, JobTarget, WriteIncrementReque
 use flotilla_dump::{IncrementObject, ShardRows};
 use flotilla_env::Environment;
 use flotilla_objstore::{ObjstoreError, Target, WriteMode};
-use flotilla_proto::kv_v1::{Code, Row};
+use flotilla_proto::kv_v1::{Code, Reply, Row};
 use flotilla_shardkv::ChangedRows;
 use flotilla_types::limits::SHARDS_MAX;
 use flotilla_types::{EngineError, ShardId};
@@ -67,7 +68,7 @@ impl IncrementWriter {
         })?;
         let replicas = replicas.clone();
         // The permit goes along, because the work continues if the call is cancelled.
-        let work = move || (pack(&ranges, |range| read_page(&replicas, range)), permit);
+        let work = move || (pack(&replicas, ranges), permit);
         let (packed, _permit) = run_blocking(work).await;
         let (response, object) = packed.map_err(Status::unavailable)?;
         if let Some((object, bytes)) = object {
@@ -95,73 +96,90 @@ impl IncrementWriter {
     }
 }
 
-/// What this node has of the start of a range.
-enum Page {
-    Rows(ChangedRows),
-    Compacted,
-    /// No replica here serves the shard and has applied the whole range.
-    Elsewhere,
-}
-
-fn read_page(replicas: &Replicas, range: CounterRange) -> Result<Page, EngineError> {
-    let shard = ShardId(range.shard);
-    for (_, hosted) in replicas.all() {
-        let HostedReplica::Shards(group) = hosted else { continue };
-        if group.machine().refuse_unless_serving(shard).is_some() {
-            continue;
-        }
-        let CounterRange { after, through, .. } = range;
-        match group.with_scan_view(|kv, rows| kv.changed_rows(rows, shard, after, through, PAGE_BYTES))? {
-            Ok(page) => return Ok(Page::Rows(page)),
-            Err(refusal) if refusal.code() == Code::Compacted => return Ok(Page::Compacted),
-            Err(_) => {}
-        }
-    }
-    Ok(Page::Elsewhere)
-}
-
 /// A response, and the object that must be uploaded before it is sent.
 type Packed = (WriteIncrementResponse, Option<(IncrementObject, Vec<u8>)>);
 
-/// Reads from the start of each range until an object is full.
-fn pack(
-    ranges: &[CounterRange],
-    read: impl Fn(CounterRange) -> Result<Page, EngineError>,
-) -> Result<Packed, String> {
-    let memory = |row: &Row| size_of::<Row>() + row.key.len() + row.value.as_ref().map_or(0, Bytes::len);
-    let mut response = WriteIncrementResponse::default();
-    let mut pages = Vec::new();
-    let mut bytes = 0;
-    let mut full_pages = 0;
-    for range in ranges {
-        let mut after = range.after;
-        while after < range.through && bytes < OBJECT_BYTES && full_pages < FULL_PAGES_MAX {
-            let page = match read(CounterRange { after, ..*range }).map_err(|error| error.to_string())? {
-                Page::Rows(page) => page,
-                Page::Elsewhere => break,
-                Page::Compacted => {
-                    return Ok((WriteIncrementResponse { compacted: true, ..Default::default() }, None));
+fn pack(replicas: &Replicas, mut ranges: Vec<CounterRange>) -> Result<Packed, String> {
+    let mut packer = Packer::default();
+    for (_, hosted) in replicas.all() {
+        let HostedReplica::Shards(group) = hosted else { continue };
+        let machine = group.machine();
+        let is_served = |range: &CounterRange| machine.refuse_unless_serving(ShardId(range.shard)).is_none();
+        if packer.is_full() || !ranges.iter().any(is_served) {
+            continue;
+        }
+        // Opening a view delays the group's writes, so all its shards share one.
+        let added = group.with_scan_view(|kv, rows| {
+            packer
+                .add(&ranges, |it| kv.changed_rows(rows, ShardId(it.shard), it.after, it.through, PAGE_BYTES))
+        });
+        added.map_err(|error| error.to_string())?;
+        // After a move, a lagging replica of the source and one of the target both serve the shard.
+        ranges.retain(|range| !packer.written.contains_key(&range.shard));
+    }
+    packer.finish().map_err(|error| error.to_string())
+}
+
+/// Collects the rows of one object.
+#[derive(Default)]
+struct Packer {
+    pages: Vec<ShardRows>,
+    /// By shard, the changes that `pages` cover.
+    written: BTreeMap<u32, CounterRange>,
+    bytes: usize,
+    full_pages: usize,
+    is_compacted: bool,
+}
+
+impl Packer {
+    fn is_full(&self) -> bool {
+        self.bytes >= OBJECT_BYTES || self.full_pages >= FULL_PAGES_MAX
+    }
+
+    /// Reads from the start of each range until the object is full. Skips a range that `read` refuses.
+    fn add(
+        &mut self,
+        ranges: &[CounterRange],
+        read: impl Fn(CounterRange) -> Result<Result<ChangedRows, Reply>, EngineError>,
+    ) -> Result<(), EngineError> {
+        let memory = |row: &Row| size_of::<Row>() + row.key.len() + row.value.as_ref().map_or(0, Bytes::len);
+        for range in ranges {
+            let mut after = range.after;
+            while after < range.through && !self.is_full() {
+                let page = match read(CounterRange { after, ..*range })? {
+                    Ok(page) => page,
+                    Err(refusal) => {
+                        self.is_compacted |= refusal.code() == Code::Compacted;
+                        break;
+                    }
+                };
+                after = page.through;
+                self.written.insert(range.shard, CounterRange { through: after, ..*range });
+                self.bytes += page.rows.iter().map(memory).sum::<usize>();
+                self.full_pages += usize::from(after < range.through);
+                if !page.rows.is_empty() {
+                    self.pages.push(ShardRows { shard: range.shard, rows: page.rows });
                 }
-            };
-            after = page.through;
-            bytes += page.rows.iter().map(memory).sum::<usize>();
-            full_pages += usize::from(after < range.through);
-            if !page.rows.is_empty() {
-                pages.push(ShardRows { shard: range.shard, rows: page.rows });
             }
         }
-        if after > range.after {
-            response.written.push(CounterRange { through: after, ..*range });
+        Ok(())
+    }
+
+    fn finish(self) -> std::io::Result<Packed> {
+        let mut response = WriteIncrementResponse { compacted: self.is_compacted, ..Default::default() };
+        if self.is_compacted {
+            return Ok((response, None));
         }
+        response.written = self.written.into_values().collect();
+        if self.pages.is_empty() {
+            return Ok((response, None));
+        }
+        let (object, bytes) = IncrementObject::encode(self.pages)?;
+        response.blake3 = Bytes::copy_from_slice(&object.blake3.0);
+        response.length = object.length;
+        response.shards.clone_from(&object.shards);
+        Ok((response, Some((object, bytes))))
     }
-    if pages.is_empty() {
-        return Ok((response, None));
-    }
-    let (object, bytes) = IncrementObject::encode(pages).map_err(|error| error.to_string())?;
-    response.blake3 = Bytes::copy_from_slice(&object.blake3.0);
-    response.length = object.length;
-    response.shards.clone_from(&object.shards);
-    Ok((response, Some((object, bytes))))
 }
 
 #[cfg(test)]
@@ -177,12 +195,14 @@ mod tests {
         let read = |range: CounterRange| {
             let rows = vec![Row { value: Some(vec![0; value_bytes].into()), ..Row::default() }];
             Ok(match range.shard {
-                1 => Page::Elsewhere,
-                9 => Page::Compacted,
-                _ => Page::Rows(ChangedRows { rows, through: range.after + 1 }),
+                1 => Err(Reply::refused(Code::WrongGroup, "moved")),
+                9 => Err(Reply::refused(Code::Compacted, "dropped")),
+                _ => Ok(ChangedRows { rows, through: range.after + 1 }),
             })
         };
-        pack(ranges, read).expect("the reads succeed")
+        let mut packer = Packer::default();
+        packer.add(ranges, read).expect("the reads succeed");
+        packer.finish().expect("the object is small")
     }
 
     #[test]
