@@ -5,7 +5,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use flotilla_e2e::cluster::{Cluster, binary, eventually};
-use flotilla_e2e::rows::{assert_scan, make_rows, put_all};
+use flotilla_e2e::rows::{Rows, assert_scan, make_rows, put_all};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_to_directory_survives_a_restart_and_restores() {
@@ -76,7 +76,8 @@ async fn standby_follows_a_new_chain_and_is_promoted_without_source_and_backup()
     let path = kept.path().join("backup").display().to_string();
     let schedule = ["backup", "schedule", &path, "--every", "1h", "--continuous=1s"];
     let rows = make_rows("row", 200, 30_000);
-    put_all(&writer, &rows[..10]).await;
+    let part = |from, count| -> Rows { rows.clone().into_iter().skip(from).take(count).collect() };
+    put_all(&writer, &part(0, 10)).await;
     source.flotilla(&schedule).await.expect(0, &[]);
     let limit = Duration::from_secs(60);
     eventually("a point can be restored", limit, async || {
@@ -93,7 +94,7 @@ async fn standby_follows_a_new_chain_and_is_promoted_without_source_and_backup()
     standby.flotilla(&["restore", &path, "--follow"]).await.expect(0, &["is a standby"]);
 
     source.flotilla(&["backup", "schedule", "--remove"]).await.expect(0, &[]);
-    put_all(&writer, &rows[10..20]).await;
+    put_all(&writer, &part(10, 10)).await;
     source.flotilla(&schedule).await.expect(0, &[]);
     let wait_for_point = async |point| {
         eventually("the standby has the point of the new chain", limit, async || {
@@ -104,7 +105,7 @@ async fn standby_follows_a_new_chain_and_is_promoted_without_source_and_backup()
         .await
     };
     wait_for_point(1).await;
-    put_all(&writer, &rows[20..]).await;
+    put_all(&writer, &part(20, 180)).await;
     wait_for_point(backups(&source).await["continuous"]["point"].as_u64().expect("a number") + 2).await;
 
     source.finish().await;
