@@ -62,6 +62,10 @@ pub async fn run(global: &GlobalArgs, args: CutoverArgs) -> Result<()> {
     }
     match cutover::cancel(&source, standby.as_ref(), args.force).await? {
         cancelled if global.json => output::json(&json!({ "cancelled": cancelled })),
+        true if standby.is_none() => output::line(
+            "cancelled the cutover; the source is serving requests, so make sure that nobody has promoted \
+             the standby",
+        ),
         true => output::line("cancelled the cutover; the source is serving requests"),
         false => output::line("no cutover is in progress"),
     }
@@ -83,6 +87,11 @@ async fn connect_to_standby(global: &GlobalArgs, args: &CutoverArgs) -> Result<O
 }
 
 async fn cut_over(global: &GlobalArgs, source: &Admin, standby: &Admin, options: Options) -> Result<()> {
+    if !global.json {
+        output::stderr_line(
+            "if you interrupt this command, run it again or add --cancel: a fence never expires",
+        );
+    }
     let mut printed: Option<(CutoverState, Instant)> = None;
     let print = |state: CutoverState, step: &str| {
         if !global.json && printed.is_none_or(|(last, at)| last != state || at.elapsed() >= PROGRESS_INTERVAL)

@@ -19,7 +19,9 @@ use crate::{Admin, ClientError};
 use plan::{Facts, Step};
 
 /// The delay between two passes that have to wait.
-const POLL_INTERVAL: Duration = Duration::from_millis(25);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The same while the source is fenced, when clients are waiting too.
+const FENCED_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a call waits in one state of the record.
 const STATE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -57,11 +59,11 @@ pub enum CutoverError {
 }
 
 /// Begins a cutover or continues the one in progress, and returns its record once the standby serves clients.
-/// `on_progress` is called in each pass with the record's state and a description of the current step.
+/// `on_progress` is called repeatedly with the record's state and a description of the current step.
 ///
 /// # Errors
-/// See [`CutoverError`]. A cutover that stalls before the fence is cancelled. After any other error it stays
-/// as it is, and the source may be fenced: call this function again, or [`cancel`].
+/// See [`CutoverError`]. A cutover that stalls or fails a check is cancelled if the standby cannot be open.
+/// Otherwise the source may stay fenced: call this function again, or [`cancel`].
 pub async fn run(
     source: &Admin,
     standby: &Admin,
@@ -81,7 +83,11 @@ pub async fn run(
             return Err(CutoverError::Refused("another command has cancelled the cutover".to_owned()));
         }
         has_begun |= state == CutoverState::Preparing || state.needs_fence();
-        let waiting = match facts.next_step(options.max_lag).map_err(CutoverError::Refused)? {
+        let step = match facts.next_step(options.max_lag) {
+            Ok(step) => step,
+            Err(problem) => return Err(give_up(source, standby, state, CutoverError::Refused(problem)).await),
+        };
+        let waiting = match step {
             Step::Finish => return Ok(cutover),
             Step::Wait(reason) => Some(reason),
             Step::Begin(request) => {
@@ -104,13 +110,22 @@ pub async fn run(
         let Some(reason) = waiting else { continue };
         on_progress(state, &reason);
         if entered.1.elapsed() >= STATE_TIMEOUT {
-            if state == CutoverState::Preparing {
-                cancel(source, Some(standby), false).await?;
-            }
-            return Err(CutoverError::Stalled(reason));
+            return Err(give_up(source, standby, state, CutoverError::Stalled(reason)).await);
         }
-        sleep(POLL_INTERVAL).await;
+        sleep(if state.needs_fence() { FENCED_POLL_INTERVAL } else { POLL_INTERVAL }).await;
     }
+}
+
+/// Ends the outage of a cutover that cannot finish, where that is safe, and returns `error`. [`cancel`]
+/// refuses if the cutover is to another standby, or if this one may be open.
+async fn give_up(source: &Admin, standby: &Admin, state: CutoverState, error: CutoverError) -> CutoverError {
+    if state.is_active()
+        && state != CutoverState::Cancelling
+        && let Err(refusal) = Box::pin(cancel(source, Some(standby), false)).await
+    {
+        tracing::debug!(%refusal, "cannot cancel the cutover that has failed");
+    }
+    error
 }
 
 /// Cancels the cutover in progress, and returns once the source serves clients. Returns `false` if there was

@@ -59,7 +59,8 @@ impl Facts {
             }
             CutoverState::Done => Ok(Step::Finish),
             _ if self.is_abandoned(&cutover) => {
-                Err("the standby's restore was abandoned, so cancel the cutover".to_owned())
+                Err("the standby's restore was abandoned; run `flotilla restore URL --follow` again"
+                    .to_owned())
             }
             CutoverState::Preparing => {
                 let lag_ms = self.now_ms.saturating_sub(self.following_standby()?.point_ms);

@@ -14,7 +14,7 @@ use flotilla_shardctrler::api::GroupState;
 use flotilla_shardkv::api::freeze::SetFence;
 use flotilla_types::GroupId;
 use futures::future::join_all;
-use tokio::time::{sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, info, warn};
 
 use super::freeze;
@@ -24,16 +24,27 @@ use super::owner::OwnerSupervisor;
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How often it is checked during a cutover, when clients may be waiting.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How long a cutover may be prepared. Its command has died by then, and config changes must resume.
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The delay after a group has not responded.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Runs until the node stops. `store` supplies the timer that the node's periodic tasks share.
 pub async fn run(node: Arc<OwnerSupervisor>, store: Arc<Store>) {
+    let mut seen_id = 0;
+    let mut seen_at = Instant::now();
     loop {
         let machine = node.replicas.controller().filter(Group::is_leader).map(|group| group.machine());
         if let Some(machine) = machine
             && let Some(cutover) = &machine.backups().cutover
         {
+            if seen_id != cutover.id {
+                seen_id = cutover.id;
+                seen_at = Instant::now();
+            }
+            if cutover.state() == CutoverState::Preparing && seen_at.elapsed() >= PREPARE_TIMEOUT {
+                report(&node, cutover.change_to(CutoverState::Cancelled)).await;
+            }
             reconcile(&node, &machine, cutover).await;
             if cutover.state().is_active() {
                 sleep(POLL_INTERVAL).await;

@@ -38,7 +38,7 @@ pub(super) fn change(
         }
         // Further backups would all be the same, and retention would delete the history in their favour.
         (Committed, Done) => backups = Backups { last_good: backups.last_good, ..Backups::default() },
-        (Preparing, Cancelling) => next = Cancelled,
+        (Preparing, Cancelling | Cancelled) => next = Cancelled,
         (Committed, Cancelling) if request.force => {}
         (Unspecified | Cancelled, Cancelling) if request.force => {
             cutover = Cutover { id: store.next_freeze_id(), ..Cutover::default() };

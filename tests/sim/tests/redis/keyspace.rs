@@ -4,14 +4,14 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_client::{Client, Ops};
+use flotilla_client::{Client, ErrorKind, Ops, ScanRange, WatchOptions};
 use flotilla_env::Clock;
 use flotilla_env::net::ConnectionClass;
 use flotilla_proto::freeze_v1::FreezeRequest;
 use flotilla_proto::freeze_v1::freeze_request::Step;
 use flotilla_proto::freeze_v1::freeze_service_client::FreezeServiceClient;
 use flotilla_proto::identity::with_identity;
-use flotilla_proto::kv_v1::{Code, Freeze, Thaw};
+use flotilla_proto::kv_v1::{Code, Freeze, SetFence, Thaw};
 use flotilla_sim::host::Crash;
 use flotilla_sim::net::{HostId, address, peer_address};
 use flotilla_sim::run;
@@ -244,6 +244,48 @@ fn renewals_that_waited_for_a_freeze_find_their_keys() {
         sleep(Duration::from_secs(2)).await;
         assert_eq!(run("EXISTS plain script native").await, ":3");
         assert_eq!(run("EXISTS abandoned").await, ":0");
+    });
+}
+
+#[test]
+fn fence_ends_waiting_requests_and_refuses_every_kind_of_command() {
+    scripted::with_cluster(scripted::plan(3, 2, vec![(1, vec![1, 2, 3])]), async |world, client| {
+        let converged = Box::pin(run::wait_for_convergence(&world, &client)).await;
+        converged.unwrap_or_else(|error| panic!("{}", error.message));
+        let run = async |command: &str| Connection::open(&world, 1).await.run(command).await;
+        assert_eq!(run("INCR a").await, ":1");
+        let mut watch = client.watch(ScanRange::All, WatchOptions::default()).await.expect("a watch");
+        let config = client.config().num;
+        let freeze = Freeze { freeze: 1, migration: 1, config, lease_ms: 6000, now_ms: 0, writes_wait: true };
+        send_freeze_step(&world, Step::Freeze(freeze)).await;
+        let fence = SetFence { cutover: 2, lift: false, config };
+        let set_fence = async {
+            sleep(Duration::from_millis(300)).await;
+            send_freeze_step(&world, Step::Fence(fence)).await;
+        };
+        let watch_error = async {
+            loop {
+                if let Err(error) = watch.next().await {
+                    break error;
+                }
+            }
+        };
+        let all = Box::pin(join3(client.put("a", "7"), watch_error, set_fence));
+        let (put, watched, ()) =
+            tokio::time::timeout(Duration::from_secs(1), all).await.expect("no one waits");
+        assert_eq!(
+            [put.expect_err("a refusal").kind(), watched.kind()],
+            [ErrorKind::Refused(Code::Fenced); 2]
+        );
+        // The fence outlasts the freeze's lease.
+        sleep(Duration::from_secs(7)).await;
+        let script = "EVAL \"return redis.call('GET', KEYS[1])\" 1 a";
+        for command in ["GET a", "INCR a", "MGET a b", "MSET a 1 b 2", "KEYS *", "SCAN 0", "DBSIZE", script] {
+            let reply = run(command).await;
+            assert!(reply.starts_with("-CLUSTERDOWN") && reply.contains("fenced"), "{command}: {reply}");
+        }
+        send_freeze_step(&world, Step::Fence(SetFence { lift: true, ..fence })).await;
+        assert_eq!(run("INCR a").await, ":2");
     });
 }
 
