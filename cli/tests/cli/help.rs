@@ -8,7 +8,7 @@ use crate::{EXIT_SUCCESS, decode_output, flotilla};
 
 /// Flags that take a value and have no default, because they are required or their absence needs no
 /// explanation.
-const FLAGS_WITHOUT_DEFAULT: [&str; 9] = [
+const FLAGS_WITHOUT_DEFAULT: [&str; 10] = [
     "node --node",
     "node --cluster",
     "node --dir",
@@ -17,6 +17,7 @@ const FLAGS_WITHOUT_DEFAULT: [&str; 9] = [
     "node --settings",
     "cert create-node --hosts",
     "ctl remove-replica --to",
+    "migration cutover --to",
     "restore --external-id",
 ];
 
@@ -86,7 +87,9 @@ pub fn flags(help: &str) -> Vec<Flag> {
         let takes_value =
             words.get(at + 1).is_some_and(|word| word.starts_with('<') || word.starts_with("[<"));
         let text = words[at + 1 + usize::from(takes_value)..].join(" ");
-        Flag { name: words[at][2..].to_owned(), takes_value, text }
+        // An optional value is shown as `--name[=<VALUE>]`.
+        let name = words[at][2..].chars().take_while(|c| *c != '[').collect();
+        Flag { name, takes_value, text }
     };
     entries.iter().map(parse).collect()
 }
