@@ -39,8 +39,8 @@ pub struct CutoverArgs {
     /// Fence the source only once the standby is at most this far behind
     #[arg(long, value_name = "DURATION", default_value = "3s", value_parser = duration::parse)]
     max_lag: Duration,
-    /// Cancel the cutover, so that the source serves clients again. With --to, first check that nobody has
-    /// promoted the standby
+    /// Cancel the cutover, so that the source serves clients again. With --to, first check that the standby
+    /// was not promoted
     #[arg(long)]
     cancel: bool,
     /// Begin although users would have different access on the standby. With --cancel: lift the fence of a
@@ -63,8 +63,8 @@ pub async fn run(global: &GlobalArgs, args: CutoverArgs) -> Result<()> {
     match cutover::cancel(&source, standby.as_ref(), args.force).await? {
         cancelled if global.json => output::json(&json!({ "cancelled": cancelled })),
         true if standby.is_none() => output::line(
-            "cancelled the cutover; the source is serving requests, so make sure that nobody has promoted \
-             the standby",
+            "cancelled the cutover; the source is serving requests, so make sure that the standby was not \
+             promoted",
         ),
         true => output::line("cancelled the cutover; the source is serving requests"),
         false => output::line("no cutover is in progress"),
