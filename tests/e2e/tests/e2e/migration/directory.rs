@@ -5,7 +5,8 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use flotilla_e2e::cluster::{Cluster, binary, eventually};
-use flotilla_e2e::rows::{Rows, assert_scan, make_rows, put_all};
+use flotilla_e2e::datasets::Rows;
+use flotilla_e2e::rows::{assert_scan, make_rows, put_all};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_to_directory_survives_a_restart_and_restores() {
