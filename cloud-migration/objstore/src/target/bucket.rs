@@ -2,15 +2,13 @@
 
 use std::sync::Arc;
 
-use futures::future::BoxFuture;
-use object_store::aws::{AmazonS3, AmazonS3Builder};
-use object_store::azure::MicrosoftAzureBuilder;
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::list::PaginatedListStore;
 use object_store::multipart::MultipartStore;
 use object_store::path::Path;
 use object_store::{ObjectStore, RetryConfig};
-use tokio::runtime::{Handle, RuntimeFlavor};
 
 use super::connector::{Connector, Route};
 use super::store::StoreClient;
@@ -22,8 +20,6 @@ use crate::retry::RequestFailure;
 
 /// The limit on a key, an upload id or a page token. `object_store` panics if a URL exceeds 64 KiB.
 const URL_FIELD_BYTES_MAX: usize = 4096;
-/// The size of a body whose hashing would delay the other tasks of a thread by milliseconds.
-const LARGE_BODY_BYTES: usize = 1 << 20;
 
 /// What the clients of all three clouds can do.
 pub trait Client: ObjectStore + MultipartStore + PaginatedListStore {}
@@ -79,11 +75,12 @@ impl Bucket {
         };
         // The builders share no trait. The first client only lends its source of credentials to the second.
         macro_rules! build {
-            ($builder:expr) => {{
+            ($builder:expr, |$keys:ident| $route:expr) => {{
                 let builder = $builder.with_retry(no_retries());
                 let first = builder.clone().with_http_connector(connector(Route::Credentials)).build();
-                let builder = builder.with_credentials(first.map_err(invalid)?.credentials().clone());
-                builder.with_http_connector(connector(Route::Bucket)).build().map_err(invalid)?
+                let $keys = first.map_err(invalid)?.credentials().clone();
+                let builder = builder.with_credentials($keys.clone());
+                builder.with_http_connector(connector($route)).build().map_err(invalid)?
             }};
         }
         let mut presigner = Presigner::None;
@@ -91,20 +88,24 @@ impl Bucket {
             Cloud::S3 => {
                 let builder =
                     credentials.configure(cloud, AmazonS3Builder::new(), AmazonS3Builder::with_config);
-                let builder = builder.with_unsigned_payload(false).with_disable_bulk_delete(true);
-                let client = build!(builder.with_bucket_name(name));
+                // The signature covers the body through its MD5, which is computed off the runtime's threads.
+                let builder = builder.with_unsigned_payload(true).with_disable_bulk_delete(true);
+                let region = builder.get_config_value(&AmazonS3ConfigKey::Region);
+                let region = region.unwrap_or_else(|| "us-east-1".to_owned());
+                let client = build!(builder.with_bucket_name(name), |keys| Route::S3 { keys, region });
                 presigner = Presigner::Keys(client.clone());
                 Box::new(client)
             }
             Cloud::Gcs => {
                 let builder = GoogleCloudStorageBuilder::new();
                 let builder = credentials.configure(cloud, builder, GoogleCloudStorageBuilder::with_config);
-                Box::new(build!(builder.with_bucket_name(name)))
+                Box::new(build!(builder.with_bucket_name(name), |keys| Route::Gcs))
             }
             Cloud::Azure => {
                 let builder = MicrosoftAzureBuilder::new();
                 let builder = credentials.configure(cloud, builder, MicrosoftAzureBuilder::with_config);
-                Box::new(build!(builder.with_container_name(name)))
+                let account = builder.get_config_value(&AzureConfigKey::AccountName).unwrap_or_default();
+                Box::new(build!(builder.with_container_name(name), |keys| Route::Azure { keys, account }))
             }
         };
         Ok(Self { client, presigner, prefix: prefix.to_owned() })
@@ -147,16 +148,4 @@ pub fn url_field(text: &str) -> Result<String, RequestFailure> {
         )));
     }
     Ok(text.to_owned())
-}
-
-/// Runs a request with a body of `length` bytes. The S3 client hashes the body when it is first polled, which
-/// must not stall the runtime's other tasks.
-pub async fn send_body<T>(length: usize, mut request: BoxFuture<'_, T>) -> T {
-    let mut blocks =
-        length > LARGE_BODY_BYTES && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread;
-    std::future::poll_fn(|context| match std::mem::take(&mut blocks) {
-        true => tokio::task::block_in_place(|| request.as_mut().poll(context)),
-        false => request.as_mut().poll(context),
-    })
-    .await
 }

@@ -13,6 +13,8 @@ use http::header::AUTHORIZATION;
 use http_body_util::BodyExt;
 use md5::{Digest, Md5};
 use object_store::ClientOptions;
+use object_store::aws::{AwsAuthorizer, AwsCredentialProvider};
+use object_store::azure::{AzureAuthorizer, AzureCredentialProvider};
 use object_store::client::{self, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody};
 
 use super::store::StoreClient;
@@ -27,8 +29,12 @@ pub struct Streamed;
 /// Where the requests of a [`Connector`] go.
 #[derive(Clone, Debug)]
 pub enum Route {
-    /// To the bucket.
-    Bucket,
+    /// To an S3 bucket.
+    S3 { keys: AwsCredentialProvider, region: String },
+    /// To a GCS bucket.
+    Gcs,
+    /// To an Azure container.
+    Azure { keys: AzureCredentialProvider, account: String },
     /// To the bucket, at a URL that the migration store presigns for each request.
     Presigned(Arc<StoreClient>),
     /// To a service that issues credentials.
@@ -60,7 +66,7 @@ impl client::HttpService for Connector {
 impl Connector {
     async fn send(&self, mut request: http::Request<Bytes>) -> Result<HttpResponse, RequestFailure> {
         match &self.route {
-            Route::Bucket => {}
+            Route::S3 { .. } | Route::Gcs | Route::Azure { .. } => {}
             Route::Presigned(store) => {
                 let presigned = store.presign(&self.http, request.method(), request.uri()).await?;
                 *request.uri_mut() = presigned;
@@ -73,12 +79,43 @@ impl Connector {
                 .map(|body| HttpResponseBody::new(body.map_err(|error| wrap(transport_failure(error))))));
         }
         if request.method() == Method::PUT {
-            add_content_md5(&mut request).await;
+            request = self.with_content_md5(request).await?;
             if let Ok(pacer) = PACER.try_with(Clone::clone) {
                 request.extensions_mut().insert(pacer);
             }
         }
         Ok(self.http.send(request).await?.map(Into::into))
+    }
+
+    /// Adds `Content-MD5`, which `object_store` does not send, and signs the request again. It is the only
+    /// checksum that all stores check: SeaweedFS accepts a part that differs from the SHA-256 in its
+    /// signature.
+    async fn with_content_md5(
+        &self,
+        request: http::Request<Bytes>,
+    ) -> Result<http::Request<Bytes>, RequestFailure> {
+        let body = request.body().clone();
+        let hashed = body.clone();
+        let md5 = run_blocking(move || BASE64_STANDARD.encode(Md5::digest(&hashed))).await;
+        let md5 = md5.ok_or_else(|| RequestFailure::no_response("the runtime is shutting down"))?;
+        let mut request: HttpRequest = request.map(Into::into);
+        request.headers_mut().insert("content-md5", md5.parse().expect("Base64 is a valid header value"));
+        let is_signed = request.headers().contains_key(AUTHORIZATION);
+        match &self.route {
+            Route::S3 { keys, region } if is_signed => {
+                let key = keys.get_credential().await?;
+                AwsAuthorizer::new(&key, "s3", region)
+                    .with_sign_payload(false)
+                    .try_authorize(&mut request, None)?;
+            }
+            Route::Azure { keys, account } if is_signed => {
+                let key = keys.get_credential().await?;
+                request.headers_mut().remove(AUTHORIZATION);
+                AzureAuthorizer::new(&key, account).try_authorize(&mut request)?;
+            }
+            _ => {}
+        }
+        Ok(request.map(|_| body))
     }
 
     /// The service's error must neither pass for the bucket's, as a 404 would, nor be quoted.
@@ -92,18 +129,6 @@ impl Connector {
             message: "cannot fetch credentials to sign the request".to_owned(),
             no_response: failure.no_response,
         })
-    }
-}
-
-/// Lets the store check the body, unless the headers are already signed. S3's signature includes the SHA-256
-/// of the body instead. With an Azure account key, only TLS protects it.
-async fn add_content_md5(request: &mut http::Request<Bytes>) {
-    if request.headers().get(AUTHORIZATION).is_some_and(|value| !value.as_bytes().starts_with(b"Bearer")) {
-        return;
-    }
-    let body = request.body().clone();
-    if let Some(md5) = run_blocking(move || BASE64_STANDARD.encode(Md5::digest(&body))).await {
-        request.headers_mut().insert("content-md5", md5.parse().expect("Base64 is a valid header value"));
     }
 }
 

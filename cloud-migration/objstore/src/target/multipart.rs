@@ -6,7 +6,7 @@ use bytes::Bytes;
 use object_store::multipart::PartId;
 use serde::Deserialize;
 
-use super::bucket::{send_body, url_field};
+use super::bucket::url_field;
 use super::presign::URL_TTL;
 use super::{S3Op, Target};
 use crate::error::ObjstoreError;
@@ -84,8 +84,7 @@ impl Target {
         let bucket = self.bucket()?;
         let path = bucket.path(key)?;
         let upload = url_field(upload)?;
-        let sent =
-            send_body(bytes.len(), bucket.client.put_part(&path, &upload, number as usize - 1, bytes.into()));
+        let sent = bucket.client.put_part(&path, &upload, number as usize - 1, bytes.into());
         Ok(sent.await?.content_id)
     }
 

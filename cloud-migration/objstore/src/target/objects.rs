@@ -10,7 +10,6 @@ use futures::stream::BoxStream;
 use object_store::{GetOptions, GetRange, GetResult, ObjectStoreExt, PutMode};
 use rand::Rng;
 
-use super::bucket::send_body;
 use super::connector::Streamed;
 use super::directory::FileReader;
 use super::{S3Op, Target, WriteMode};
@@ -92,8 +91,7 @@ impl Target {
         };
         let bucket = self.bucket()?;
         let path = bucket.path(key)?;
-        let written =
-            send_body(bytes.len(), bucket.client.put_opts(&path, bytes.into(), mode.into())).await?;
+        let written = bucket.client.put_opts(&path, bytes.into(), mode.into()).await?;
         written.e_tag.ok_or_else(RequestFailure::invalid_response)
     }
 

@@ -21,8 +21,11 @@ async fn assert_supports_backups(target: &Target, proxy: &Proxy, usual: Fault) {
     target.check_writable().await.unwrap();
     let puts = AtomicUsize::new(0);
     proxy.set_plan(move |request| {
-        let is_fourth_put = request.method == "PUT" && puts.fetch_add(1, Ordering::SeqCst) == 3;
-        if is_fourth_put { Fault::Status(400, "Interrupted") } else { usual.clone() }
+        match (request.method == "PUT").then(|| puts.fetch_add(1, Ordering::SeqCst)) {
+            Some(1) => Fault::FlipByte,
+            Some(4) => Fault::Status(400, "Interrupted"),
+            _ => usual.clone(),
+        }
     });
     let dir = tempfile::tempdir().unwrap();
     let content = random_bytes(5_001);

@@ -63,7 +63,6 @@ impl FakeS3 {
 
 /// Unlike S3, this also refuses a request without a checksum.
 fn has_valid_checksum(request: &Request<Bytes>) -> bool {
-    let has = |name: &str, value: String| request.headers().get(name).is_some_and(|found| *found == value);
-    has("x-amz-content-sha256", hex::encode(ring::digest::digest(&ring::digest::SHA256, request.body())))
-        || has("content-md5", BASE64_STANDARD.encode(Md5::digest(request.body())))
+    let md5 = BASE64_STANDARD.encode(Md5::digest(request.body()));
+    request.headers().get("content-md5").is_some_and(|found| *found == md5)
 }
