@@ -73,6 +73,7 @@ groups:
           runbook: >-
             `flotilla migration status` shows whether a backup needs the freeze. `flotilla migration thaw` lifts it
             and cancels that backup. Backups with `--freeze-until pinned` have the shortest freeze.
+            If a cutover has fenced the group, `flotilla status` names the next step.
 
       - alert: FlotillaRequestsFailing
         expr: |

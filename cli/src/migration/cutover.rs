@@ -94,7 +94,9 @@ async fn cut_over(global: &GlobalArgs, source: &Admin, standby: &Admin, options:
     }
     let mut printed: Option<(CutoverState, Instant)> = None;
     let print = |state: CutoverState, step: &str| {
-        if !global.json && printed.is_none_or(|(last, at)| last != state || at.elapsed() >= PROGRESS_INTERVAL)
+        if !global.json
+            && state.is_active()
+            && printed.is_none_or(|(last, at)| last != state || at.elapsed() >= PROGRESS_INTERVAL)
         {
             output::stderr_line(format_args!("{}: {step}", state.name()));
             printed = Some((state, Instant::now()));

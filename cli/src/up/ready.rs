@@ -43,6 +43,12 @@ pub async fn wait(
         report_dead_nodes(dir, nodes, &mut dead, &progress)?;
         let waiting = match poll(dir, &global, &mut poller).await? {
             Readiness::Healthy => break,
+            Readiness::Fenced => {
+                progress.println(
+                    "a cutover has fenced this cluster, so it serves no requests; see `flotilla status`",
+                );
+                break;
+            }
             Readiness::Degraded(problem) => {
                 let since = *serving_since.get_or_insert_with(Instant::now);
                 let is_existing_cluster = dir.record.stage == CreationStage::Complete;
@@ -83,6 +89,8 @@ enum Readiness {
     Healthy,
     /// All shards are served, but the cluster has this problem.
     Degraded(String),
+    /// The nodes run, but only an operator can end the fence of a cutover.
+    Fenced,
     /// The cluster is not ready, for this reason.
     Waiting(String),
 }
@@ -220,6 +228,9 @@ async fn join(dir: &ClusterDir, global: &GlobalArgs, groups: Vec<NewGroup>) -> R
 }
 
 fn readiness(health: &Health, shards: u32) -> Readiness {
+    if health.groups.iter().any(|group| group.fenced && group.leader.is_some()) {
+        return Readiness::Fenced;
+    }
     let served = health.served_count();
     let problem = health.worst_problem().map(|it| it.message.clone());
     if served + health.shards.iter().filter(|shard| shard.in_cutover).count() < shards as usize {

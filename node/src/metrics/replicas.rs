@@ -193,8 +193,8 @@ fn encode_shards(page: &mut Page<'_>, report: &GetStatusResponse) -> fmt::Result
     )?;
     page.gauges(
         "flotilla_replica_frozen",
-        "1 if a freeze makes the group read-only.",
-        by_shard_group(report, |_, group| u64::from(!group.freezes.is_empty())),
+        "1 if a freeze makes the group read-only, or a cutover has fenced it.",
+        by_shard_group(report, |_, group| u64::from(!group.freezes.is_empty() || group.fenced)),
     )?;
     page.gauges(
         "flotilla_replica_frozen_seconds",
