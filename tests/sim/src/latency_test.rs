@@ -7,7 +7,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_client::Client;
+use flotilla_client::{Client, Ops};
+use flotilla_cloud_migration::{BackupSchedule, JobTarget};
 use flotilla_node::NodeSettings;
 use flotilla_node::code_probe;
 use flotilla_proto::kv_v1::{MoveProgress, ReplicaStatus};
@@ -17,12 +18,13 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::host::{Crash, NodeStatus};
+use crate::migration_workload::{MigrationWorkload, url};
 use crate::net::HostId;
 use crate::observe::Digests;
 use crate::plan::{Overrides, SimPlan};
 use crate::trace::Trace;
 use crate::world::World;
-use crate::{fault_matrix, observe, run};
+use crate::{fault_matrix, observe, run, schedule_workload};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const WRITERS: usize = 4;
@@ -286,4 +288,50 @@ async fn slow_fsync_causes_no_elections_or_failed_writes() {
     fixture.restart(fixture.leader(2).expect("the group has a leader")).await;
     let gaps = fixture.gaps_ms();
     assert!(gaps.iter().all(|gap| *gap < 1000), "gaps of {gaps:?} ms");
+}
+
+#[tokio::test(start_paused = true)]
+async fn continuous_backup_adds_points_under_contended_transactions_and_slow_links() {
+    let fixture = Fixture::start(10, NodeSettings::default()).await;
+    let world = &fixture.world;
+    let schedule = BackupSchedule {
+        target: Some(JobTarget { url: url("continuous"), ..JobTarget::default() }),
+        interval_ms: 86_400_000,
+        keep: 1,
+        point_interval_ms: 2000,
+        ..BackupSchedule::default()
+    };
+    schedule_workload::set(&MigrationWorkload::new(world.clone()), 1, Some(schedule))
+        .await
+        .expect("a schedule");
+    let chain = || schedule_workload::controller_state(world).0.chain;
+    wait_until("the chain has a base", || chain().filter(|chain| chain.base > 0)).await;
+    let mut writers = JoinSet::new();
+    for _ in 0..WRITERS {
+        let client = fixture.client.with_timeout(WAIT_TIMEOUT);
+        writers.spawn(async move {
+            loop {
+                if let Err(error) = Box::pin(client.txn(Ops::new().increment("a", 1).increment("b", 1))).await
+                {
+                    return error;
+                }
+            }
+        });
+    }
+    for (delay_ms, gap_ms_max) in [(0, 100), (25, 500), (100, 1500)] {
+        for from in world.host_ids() {
+            for to in world.host_ids() {
+                world.net.degrade(from, to, Duration::from_millis(delay_ms), 0);
+            }
+        }
+        fixture.gaps_ms();
+        let started = Instant::now();
+        let first = chain().expect("a chain").number;
+        wait_until("three more points", || chain().filter(|chain| chain.number >= first + 3)).await;
+        let gaps = fixture.gaps_ms();
+        println!("a delay of {delay_ms} ms: gaps of {gaps:?} ms, three points in {:?}", started.elapsed());
+        assert!(gaps.iter().all(|gap| *gap < gap_ms_max), "gaps of {gaps:?} ms");
+    }
+    let failure = writers.try_join_next();
+    assert!(failure.is_none(), "{failure:?}");
 }

@@ -134,7 +134,7 @@ impl ScheduleWorkload {
     }
 }
 
-async fn set(
+pub(crate) async fn set(
     client: &MigrationWorkload,
     request_id: u64,
     schedule: Option<BackupSchedule>,
@@ -153,7 +153,7 @@ async fn set(
 
 /// Returns the backups according to the most recent controller replica that is running, and whether a job is
 /// running or cleaning up.
-fn controller_state(world: &World) -> (Backups, bool) {
+pub(crate) fn controller_state(world: &World) -> (Backups, bool) {
     let state = |node: &flotilla_node::Node| {
         let group = node.replicas().controller()?;
         let applied = group.watch().borrow().applied;
