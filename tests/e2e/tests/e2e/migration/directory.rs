@@ -114,7 +114,7 @@ async fn standby_follows_a_new_chain_and_is_promoted_without_source_and_backup()
     standby.kill9(&[1]);
     standby.restart(&[1]);
     eventually("clients are told of the standby", limit, async || {
-        let stderr = standby.flotilla(&["--timeout", "1s", "get", "row"]).await.stderr;
+        let stderr = standby.flotilla(&["get", "row", "--timeout", "1s"]).await.stderr;
         stderr.contains("is a standby").then_some(()).ok_or(stderr)
     })
     .await;
