@@ -133,7 +133,7 @@ impl Cluster {
 
     /// Records a point, as a leader does that has read the chain id `epoch`.
     fn record_point(&mut self, epoch: u64, (chain, number): (u64, u64), base: u64) -> Code {
-        let target = target("s3://b/p/");
+        let target = self.backups().schedule.and_then(|schedule| schedule.target);
         let point = RecordPoint { target, chain, number, base, time_ms: self.now_ms, ..Default::default() };
         let command = Command { id: 0, epoch, kind: Some(Kind::RecordPoint(point)) };
         self.ctrler.apply(command::Kind::Migration(command)).code()
@@ -424,17 +424,21 @@ fn bases_of_new_chains_expire_nothing_and_a_base_stays_until_the_next_is_restora
 
 #[test]
 fn chain_outlives_other_options_but_not_its_key_or_its_schedule() {
+    let encrypted = |digit: &str, mut schedule: BackupSchedule| {
+        schedule.target.get_or_insert_default().key_id = digit.repeat(16);
+        Some(schedule)
+    };
     let mut cluster = Cluster::new(1);
-    cluster.set(Some(continuous(1)));
+    cluster.set(None);
+    cluster.set(encrypted("a", continuous(1)));
     cluster.record_point(0, (1, 0), 0);
-    let mut schedule = continuous(5);
-    cluster.set(Some(schedule.clone()));
+    cluster.set(encrypted("a", continuous(5)));
     assert_eq!(cluster.backups().chain.map(|chain| chain.id), Some(1));
-    schedule.target.get_or_insert_default().key_id = "0123456789abcdef".to_owned();
-    cluster.set(Some(schedule));
+    let elsewhere = RecordPoint { target: target("s3://b/q"), chain: 1, number: 1, ..Default::default() };
+    assert_eq!(cluster.try_apply(0, Kind::RecordPoint(elsewhere)).code(), Code::Fenced);
+    cluster.set(encrypted("b", continuous(5)));
     assert_eq!(cluster.backups().chain.map(|chain| chain.id), Some(0));
-    assert_eq!(cluster.record_point(0, (2, 0), 0), Code::Fenced, "it was written without the key");
-    cluster.set(Some(hourly("s3://b/p/", 1)));
+    cluster.set(encrypted("b", hourly("s3://b/p/", 1)));
     cluster.set(None);
     assert!(cluster.backups().must_stop_archiving && cluster.backups().chain.is_none());
     cluster.apply(0, Kind::ArchivingStopped(Empty {}));

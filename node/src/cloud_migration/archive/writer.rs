@@ -29,7 +29,7 @@ const PAGE_BYTES: usize = 2 << 20;
 const OBJECT_BYTES: usize = 8 << 20;
 /// The number of full pages at which an object is closed, however few rows they leave.
 const FULL_PAGES_MAX: usize = 16;
-/// The number of concurrent calls: one of the controller's leader, and one that has been given up.
+/// The number of concurrent calls: one of the controller's leader, and one that has timed out.
 const CALLS_MAX: usize = 2;
 
 /// The server side of `WriteIncrement`.
