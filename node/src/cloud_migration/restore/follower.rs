@@ -100,7 +100,7 @@ impl Follower<'_> {
             return;
         }
         let failure = error.to_failure();
-        // A standby is abandoned only if the cluster turns out not to be empty. Its data may be the last copy.
+        // A standby is abandoned only if the cluster was not empty. Its data may be the last copy.
         let is_final = error.is_permanent() && (!self.standby.follows || !self.is_open);
         let is_new = self.standby.failure.as_ref() != Some(&failure);
         if is_final || is_new {

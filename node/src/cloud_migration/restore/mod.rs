@@ -21,7 +21,7 @@
 //! * `readers`: delegates large files to the leaders of the groups that import them.
 //! * `repartition` splits a file into batches by shard, and `importer` commits those batches.
 //! * `continuous` handles requests for a continuous backup. Such a restore is driven by the `follower` on the
-//!   controller's leader, which loads a dump as above, and then sends increments in one `round` after another.
+//!   controller's leader, which loads a dump as above, and sends increments in one `round` after another.
 //! * `refill` reuses those two to load single shards during a recovery from a lost quorum.
 
 mod continuous;
