@@ -63,6 +63,7 @@ dist: dist-tools lab ## build a tarball and a Debian package into target/dist; w
 
 dist-tools:
 	@scripts/dist.sh --check
+	@scripts/dist-build.sh --check
 
 test-dist: ## check those files with lintian, and run them under systemd in a Debian tree, as root
 	@lintian --fail-on error,warning $(TARGET)/dist/flotilla_*.deb

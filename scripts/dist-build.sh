@@ -3,17 +3,20 @@
 # an instrumented binary, trains it with the flotilla-lab of `make lab`, and compiles again with the profile.
 #
 #   scripts/dist-build.sh TARGET [CARGO_FLAGS...]
+#   scripts/dist-build.sh --check     only finds or installs llvm-profdata
 #
 # The profile is reused until the instrumented binary changes. Delete TARGET/pgo to train again.
 # RocksDB is compiled with -O2, unless ROCKSDB_LIB_DIR names the directory of another librocksdb.a.
 
 set -euo pipefail
 
-TARGET=$(realpath -m "${1:?usage: scripts/dist-build.sh TARGET [CARGO_FLAGS...]}")
-shift
 HOST=$(rustc -vV | sed -n 's/^host: //p')
 PROFDATA=$(rustc --print sysroot)/lib/rustlib/$HOST/bin/llvm-profdata
 [ -x "$PROFDATA" ] || PROFDATA=$(scripts/tool.sh llvm-profdata)
+[ "$*" != --check ] || exit 0
+
+TARGET=$(realpath -m "${1:?usage: scripts/dist-build.sh TARGET [CARGO_FLAGS...]}")
+shift
 # The version marks uncommitted changes, which cli/build.rs cannot watch cheaply.
 COMMIT=${FLOTILLA_COMMIT:-$([ ! -e .git ] || git describe --always --abbrev=9 --exclude='*' --dirty=.dirty)}
 readonly TARGET HOST PROFDATA COMMIT CARGO_FLAGS=("$@")
