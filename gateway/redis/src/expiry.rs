@@ -64,6 +64,15 @@ impl Expiry {
         (at_ms != 0).then_some(Self { at_ms, ttl_ms: ttl_ms.max(1), is_relative: false })
     }
 
+    /// Returns this stored expiry with its TTL counted from the Unix time `now_ms`.
+    pub fn counted_from(self, now_ms: u64) -> Self {
+        Self { ttl_ms: self.at_ms.saturating_sub(now_ms).max(1), ..self }
+    }
+
+    pub fn is_due_at(self, now_ms: u64) -> bool {
+        self.at_ms <= now_ms
+    }
+
     pub fn has_passed(self) -> bool {
         self.ttl_ms == 0
     }

@@ -4,6 +4,9 @@
 //! needs others. Such a script therefore runs at a fixed time in the future, and the keys that are due by
 //! then count as absent. Its commit waits for that time and compares every key that was read, so a wrong
 //! forecast is only a conflict.
+//!
+//! A script that reads the time while its keys are held needs a forecast too, because the holds have stopped
+//! at an earlier time.
 
 use std::time::Duration;
 
@@ -20,13 +23,14 @@ pub(super) struct Forecast {
     /// The same time by the shards' clocks, once a key with a TTL has shown them.
     shard_time_ms: Option<u64>,
     is_late: bool,
+    expects_expiry: bool,
 }
 
 impl Forecast {
     /// Returns a forecast that leaves an attempt the time `lead` to find its keys.
     pub fn new(lead: Duration) -> Self {
         let lead_ms = u64::try_from(lead.as_millis()).unwrap_or(u64::MAX);
-        Self { lead_ms, time_ms: None, shard_time_ms: None, is_late: false }
+        Self { lead_ms, time_ms: None, shard_time_ms: None, is_late: false, expects_expiry: false }
     }
 
     pub fn lead(&self) -> Duration {
@@ -58,8 +62,14 @@ impl Forecast {
         self.is_late
     }
 
-    /// Changes the result of a get, which has arrived by `now_ms`, into the one that is expected.
-    pub fn apply(&mut self, reply: &mut Reply, now_ms: u64) {
+    /// Returns whether a key that was loaded alive counts as absent.
+    pub fn expects_expiry(&self) -> bool {
+        self.expects_expiry
+    }
+
+    /// Changes the result of a get, which has arrived by `now_ms`, into the one that is expected. With
+    /// `uses_node_clock`, a key also counts as absent if only the node's clock reaches its deadline.
+    pub fn apply(&mut self, reply: &mut Reply, now_ms: u64, uses_node_clock: bool) {
         let time_ms = self.time_ms(now_ms);
         self.is_late |= now_ms > time_ms;
         if reply.value.is_none() || reply.expires_at_ms == 0 {
@@ -67,10 +77,14 @@ impl Forecast {
         }
         let remaining_ms = time_ms.saturating_sub(now_ms);
         let read_at_ms = reply.expires_at_ms.saturating_sub(reply.ttl_ms);
-        let shard_time_ms = *self.shard_time_ms.get_or_insert(read_at_ms.saturating_add(remaining_ms));
+        let shard_time_ms = self.shard_time_ms.get_or_insert(read_at_ms.saturating_add(remaining_ms));
+        if uses_node_clock && reply.expires_at_ms <= time_ms {
+            *shard_time_ms = reply.expires_at_ms.max(*shard_time_ms);
+        }
         reply.ttl_ms = reply.ttl_ms.saturating_sub(remaining_ms);
-        if reply.expires_at_ms <= shard_time_ms {
+        if reply.expires_at_ms <= *shard_time_ms {
             reply.value = None;
+            self.expects_expiry = true;
         }
     }
 }

@@ -78,7 +78,7 @@ pub(super) struct Execution<'a> {
     was_read_only: bool,
     /// The runs of the current attempt.
     runs: usize,
-    /// Whether the latest run stopped early, and did not use all keys that earlier ones had asked for.
+    /// Whether the latest run read the time, stopped early, and did not use all keys of earlier ones.
     has_changed_keys: bool,
     /// How long the latest run that found new keys took, with their load. `None` if this attempt had none.
     round_time: Option<Duration>,
@@ -123,7 +123,7 @@ impl<'a> Execution<'a> {
             let started = Instant::now();
             match Box::pin(self.attempt()).await {
                 Ok(Some(outcomes)) => return outcomes,
-                Ok(None) if Instant::now() >= self.deadline => break contended(),
+                Ok(None) if Instant::now() >= self.deadline => break self.timeout_error(),
                 Ok(None) if self.conflicts >= SHARED_CONFLICTS_MAX && self.batches.len() > 1 => {
                     self.halve();
                     self.replace_overlay(Overlay::new(self.executor.now_ms()));
@@ -156,8 +156,34 @@ impl<'a> Execution<'a> {
         vec![BatchOutcome::Failed(error); self.batches.len()]
     }
 
+    /// Returns the error for work whose last attempt has failed.
+    fn timeout_error(&self) -> Error {
+        let message = if self.is_behind_time() {
+            format!(
+                "the script reads TIME, did not find and load its keys within {} seconds, and had no \
+                 effect: retry, or pass the keys in KEYS",
+                LEAD_MAX.as_secs()
+            )
+        } else if self.reads_time_of_held_keys() {
+            "the request reads TIME, its keys were busy or did not expire on time for 10 seconds, and it had \
+             no effect: retry, and look for clock skew or a frozen group"
+                .to_owned()
+        } else {
+            return contended();
+        };
+        Error::new(Reason::Overloaded, message)
+    }
+
+    fn reads_time_of_held_keys(&self) -> bool {
+        self.expiries >= EXPIRIES_BEFORE_PAUSE && self.overlay.has_observed_time()
+    }
+
     fn pause_clocks_if_keys_keep_expiring(&mut self, attempt_started: Instant) {
-        if self.batches.len() == 1 && self.overlay.has_key_expiring_within(attempt_started.elapsed()) {
+        // A forecast may count a key as absent that is still alive by a slower clock. Only holds wait for it.
+        let has_lost_to_expiry = self.overlay.has_seen_overdue_key()
+            || self.overlay.forecast().is_some_and(Forecast::expects_expiry)
+            || self.overlay.has_key_expiring_within(attempt_started.elapsed());
+        if self.batches.len() == 1 && has_lost_to_expiry {
             self.expiries += 1;
         }
         if self.expiries >= EXPIRIES_BEFORE_PAUSE
@@ -170,12 +196,13 @@ impl<'a> Execution<'a> {
     /// Returns the forecast for the attempt after a failed one, if it needs one.
     fn next_forecast(&self) -> Option<Forecast> {
         let previous = self.overlay.forecast().map(Forecast::next_lead);
-        let lead = (self.round_time? * LEAD_ROUNDS).max(previous.unwrap_or_default());
+        let lead = (self.round_time.unwrap_or_default() * LEAD_ROUNDS).max(previous.unwrap_or_default());
         // The leases last for twice the time that the work has taken.
         let time_left = self.deadline.saturating_duration_since(Instant::now());
         let lead = lead.min(self.started.elapsed()).min(time_left).clamp(LEAD_MIN, LEAD_MAX);
-        let is_needed =
+        let may_change_keys =
             previous.is_some() || self.expiries >= EXPIRIES_BEFORE_FORECAST || self.is_behind_time();
+        let is_needed = (may_change_keys && self.round_time.is_some()) || self.reads_time_of_held_keys();
         is_needed.then(|| Forecast::new(lead))
     }
 
@@ -266,7 +293,8 @@ impl<'a> Execution<'a> {
             run_started = Some(Instant::now());
             let overlay = take(&mut self.overlay);
             (self.overlay, outcomes) = self.executor.run_batches(overlay, self.batches, deadline).await?;
-            self.has_changed_keys = outcomes.is_none() && self.overlay.has_unused_keys();
+            self.has_changed_keys =
+                outcomes.is_none() && self.overlay.has_observed_time() && self.overlay.has_unused_keys();
         }
     }
 
@@ -312,12 +340,7 @@ impl<'a> Execution<'a> {
 
     /// Adds the results of one atomic read to the overlay, and returns the size of the values that it keeps.
     fn add(&mut self, mut gets: Vec<((Bytes, Need), Reply)>) -> Result<usize, Error> {
-        if let Some(forecast) = self.overlay.forecast_mut() {
-            let now_ms = self.executor.now_ms();
-            for (_, reply) in &mut gets {
-                forecast.apply(reply, now_ms);
-            }
-        }
+        self.overlay.apply_forecast(gets.iter_mut().map(|(_, reply)| reply), self.executor.now_ms());
         let bytes = self.overlay.load(gets)?;
         self.memory.extend(self.first.call.quota.reserve(bytes));
         Ok(bytes)
@@ -326,6 +349,10 @@ impl<'a> Execution<'a> {
     /// Commits the overlay, and returns whether its comparisons held. This has a time limit of its own,
     /// because running out of time would leave its outcome unknown.
     async fn commit(&self) -> Result<bool, Error> {
+        // The comparisons would miss this if the key is held, or if there are none.
+        if self.overlay.has_seen_overdue_key() {
+            return Ok(false);
+        }
         if let Some(forecast) = self.overlay.forecast()
             && !Box::pin(self.wait_for(forecast)).await
         {

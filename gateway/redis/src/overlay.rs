@@ -113,8 +113,10 @@ pub(super) struct Overlay {
     caller: Option<Caller>,
     now_ms: u64,
     may_guess: bool,
-    /// How often the commands of this run have read a key that is not loaded.
-    guesses: usize,
+    /// Whether the commands of this run have read a key that is not loaded.
+    has_guessed: bool,
+    /// Whether they have read a key that was loaded alive, but whose deadline is not after `now_ms`.
+    has_read_due_key: bool,
     loaded: HashMap<Bytes, Loaded>,
     loaded_bytes: usize,
     reads: usize,
@@ -135,7 +137,11 @@ pub(super) struct Overlay {
     /// The keys that the current batch has written, with their writes before that batch.
     undo: HashMap<Bytes, Option<Write>>,
     /// Whether the current batch has called [`Overlay::observe_time`].
+    has_batch_observed_time: bool,
+    /// Whether any batch of this run has.
     has_observed_time: bool,
+    /// Whether this run or an earlier one has. TTLs then count from `now_ms`, and not from their load.
+    uses_node_clock: bool,
     exceeded: Option<Error>,
 }
 
@@ -149,7 +155,13 @@ impl Overlay {
     /// Like [`Self::now_ms`], for a time that the caller gets to see. It is later than the previous write of
     /// every existing key whose value the batch reads or writes, and than the load of every key it reads.
     pub fn observe_time(&mut self) -> u64 {
+        // The run may already have seen a TTL that counts from another time.
+        if !self.uses_node_clock && self.has_key_expiring_within(Duration::MAX) {
+            self.is_run_valid = false;
+        }
+        self.uses_node_clock = true;
         self.has_observed_time = true;
+        self.has_batch_observed_time = true;
         self.now_ms
     }
 
@@ -202,7 +214,11 @@ impl Overlay {
             None => None,
         };
         let stored = self.observe(key, Need::Metadata, Observed::Version)?.metadata;
-        Ok(stored.map(|stored| Metadata { expiry: new_expiry.unwrap_or(stored.expiry), ..stored }))
+        let Some(mut stored) = stored else { return Ok(None) };
+        if self.uses_node_clock {
+            stored.expiry = stored.expiry.map(|expiry| expiry.counted_from(self.now_ms));
+        }
+        Ok(Some(Metadata { expiry: new_expiry.unwrap_or(stored.expiry), ..stored }))
     }
 
     /// Returns the expiry of `key`, or `None` if it has none or does not exist.
@@ -283,7 +299,7 @@ impl Overlay {
             if !self.may_guess {
                 return Err(Stop::Missing);
             }
-            self.guesses += 1;
+            self.has_guessed = true;
         }
         let entry = self.observed.entry(key.clone()).or_insert((need, observed));
         *entry = (need.max(entry.0), observed.max(entry.1));
@@ -291,7 +307,10 @@ impl Overlay {
             self.is_run_valid = false;
             return Ok(self.most_similar(key).unwrap_or(&ABSENT));
         }
-        Ok(self.loaded.get(key).unwrap_or(&ABSENT))
+        let loaded = self.loaded.get(key).unwrap_or(&ABSENT);
+        let expiry = loaded.metadata.and_then(|metadata| metadata.expiry);
+        self.has_read_due_key |= expiry.is_some_and(|expiry| expiry.is_due_at(self.now_ms));
+        Ok(loaded)
     }
 
     fn most_similar(&self, key: &Bytes) -> Option<&Loaded> {
@@ -346,25 +365,33 @@ impl Overlay {
     /// Returns an empty overlay on which a run stops at the first key that is not loaded.
     pub fn without_guesses(&self) -> Self {
         let forecast = self.forecast.as_ref().map(|forecast| Forecast::new(forecast.lead()));
-        Self { may_guess: false, forecast, ..Self::new(self.now_ms) }
+        Self { may_guess: false, forecast, uses_node_clock: self.uses_node_clock, ..Self::new(self.now_ms) }
     }
 
     /// Returns an empty overlay whose first load has the keys that this one has observed.
     pub fn for_retry(&self, forecast: Option<Forecast>) -> Self {
         let missing = self.observed.iter().map(|(key, (need, _))| (key.clone(), *need)).collect();
-        Self { missing, forecast, ..Self::new(self.now_ms) }
+        Self { missing, forecast, uses_node_clock: self.has_observed_time, ..Self::new(self.now_ms) }
     }
 
     pub fn forecast(&self) -> Option<&Forecast> {
         self.forecast.as_ref()
     }
 
-    pub fn forecast_mut(&mut self) -> Option<&mut Forecast> {
-        self.forecast.as_mut()
+    /// Calls [`Forecast::apply`] for each of `replies`, if there is a forecast.
+    pub fn apply_forecast<'r>(&mut self, replies: impl Iterator<Item = &'r mut Reply>, now_ms: u64) {
+        if let Some(forecast) = &mut self.forecast {
+            replies.for_each(|reply| forecast.apply(reply, now_ms, self.uses_node_clock));
+        }
     }
 
     pub fn has_observed_time(&self) -> bool {
         self.has_observed_time
+    }
+
+    /// Returns whether the latest run has seen both a key alive and a time at which that key is due.
+    pub fn has_seen_overdue_key(&self) -> bool {
+        self.has_observed_time && self.has_read_due_key
     }
 
     pub fn loaded_keys(&self) -> impl Iterator<Item = &Bytes> {
@@ -383,7 +410,9 @@ impl Overlay {
     /// forecast, all runs have its time.
     pub fn begin_run(&mut self, now_ms: u64) {
         self.now_ms = self.forecast.as_mut().map_or(now_ms, |forecast| forecast.time_ms(now_ms));
-        self.guesses = 0;
+        self.has_guessed = false;
+        self.has_read_due_key = false;
+        self.has_observed_time = false;
         // Wrong guesses can lead each run to other keys.
         if self.loaded.len() > TXN_KEYS_MAX {
             self.loaded.retain(|key, _| self.observed.contains_key(key));
@@ -401,28 +430,30 @@ impl Overlay {
     pub fn begin_batch(&mut self, caller: &Caller) {
         self.caller = Some(caller.clone());
         self.undo.clear();
-        self.has_observed_time = false;
+        self.has_batch_observed_time = false;
     }
 
     /// Ends a batch whose commands have all run.
     pub fn end_batch(&mut self) -> Result<(), Stop> {
         self.reject_time_before_load();
         // Without a comparison, the batch could overwrite a value that was written at a later time.
-        if self.has_observed_time {
+        if self.has_batch_observed_time {
             // No command sees whether these keys have expired.
-            let guesses = self.guesses;
+            let has_guessed = self.has_guessed;
+            let has_read_due_key = self.has_read_due_key;
             let written: Vec<_> = self.undo.keys().cloned().collect();
             for key in &written {
                 self.observe(key, Need::Metadata, Observed::Version)?;
             }
-            self.guesses = guesses;
+            self.has_guessed = has_guessed;
+            self.has_read_due_key = has_read_due_key;
         }
         Ok(())
     }
 
     /// Makes the run invalid if a key that it has read could expire between the observed time and its load.
     fn reject_time_before_load(&mut self) {
-        if self.has_observed_time && self.guesses > 0 && self.forecast.is_none() {
+        if self.has_batch_observed_time && self.has_guessed && self.forecast.is_none() {
             self.is_run_valid = false;
         }
     }
@@ -594,7 +625,7 @@ mod tests {
         let key = Bytes::from("a");
         let mut forecast = Forecast::new(Duration::from_millis(50));
         let mut reply = Reply { value: Some(key.clone()), expires_at_ms: 9050, ttl_ms: 50, ..Reply::ok() };
-        forecast.apply(&mut reply, 1000);
+        forecast.apply(&mut reply, 1000, false);
         let mut overlay = Overlay::new(0).for_retry(Some(forecast));
         overlay.load([((key.clone(), Need::Value), reply)]).unwrap();
         overlay.begin_run(1010);

@@ -9,15 +9,18 @@ use flotilla_gateway::{Call, Reason, TIMEOUT_DEFAULT};
 use flotilla_server::auth::Caller;
 use futures::future::join_all;
 use parking_lot::MutexGuard;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::store::{State, Store};
 use super::{batch, call, execute, gateway_in, silent_gateway};
 use crate::batch::{Action, AtomicBatch, BatchOutcome};
 use crate::command::Request;
 use crate::executor::Executor;
+use crate::optimistic::Execution;
 use crate::script::Scripts;
 use crate::value::Value;
+
+const NOW: &str = "local time = redis.call('time') local now = time[1] * 1000 + time[2] / 1000";
 
 struct Fixture {
     store: Store,
@@ -34,6 +37,18 @@ impl Fixture {
             ..Environment::real()
         };
         Self { store, executor: Executor::new(gateway_in(&env)), scripts: Scripts::new(&env) }
+    }
+
+    /// Returns a fixture whose clock runs, with a key `{a}DEADLINE` for each of `deadlines_ms`.
+    fn with_deadlines(deadlines_ms: impl IntoIterator<Item = u64>) -> Self {
+        let fixture = Self::new();
+        fixture.state().started = Some(Instant::now());
+        for at_ms in deadlines_ms {
+            let key = Bytes::from(format!("{{a}}{at_ms}"));
+            fixture.state().put(key.clone(), "");
+            fixture.state().deadlines.insert(key, at_ms);
+        }
+        fixture
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -214,6 +229,66 @@ async fn time_of_a_script_is_taken_after_its_keys_are_loaded() {
     let text = "return redis.call('time')[1] + redis.call('exists', 'absent')";
     assert_eq!(fixture.eval(text, &[]).await, done(1004));
     assert_eq!(fixture.loads_and_commits(), (4, 3));
+}
+
+#[tokio::test(start_paused = true)]
+async fn script_finds_exactly_the_keys_alive_that_are_due_after_its_time() {
+    let check = "local wrong = 0 for at = 1000000, 1020000, 100 do \
+        if (redis.call('exists', '{a}' .. at) == 1) ~= (at > now) then wrong = wrong + 1 end end \
+        assert(wrong == 0, wrong) assert(now < 1020000, 'starved')";
+    for lag_ms in [0, 3000] {
+        for end in ["return 1", "return redis.call('incr', '{a}n')"] {
+            let fixture = Fixture::with_deadlines((1_000_000..=1_020_000).step_by(100));
+            fixture.state().lag_ms = lag_ms;
+            assert_eq!(fixture.eval(&format!("{NOW} {check} {end}"), &[]).await, done(1), "{lag_ms} {end}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn ttl_counts_from_the_time_that_a_script_reads_before_or_after_it() {
+    let ttl = "local ttl = redis.call('pttl', KEYS[1])";
+    for reads in [format!("{NOW} {ttl}"), format!("{ttl} {NOW}")] {
+        let fixture = Fixture::with_deadlines([2_000_000]);
+        assert_eq!(
+            fixture.eval(&format!("{reads} return now + ttl"), &["{a}2000000"]).await,
+            done(2_000_000)
+        );
+        assert_eq!(fixture.loads_and_commits(), (1, 0));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn skew_does_not_affect_a_script_that_reads_only_the_time_or_only_the_key() {
+    let fixture = Fixture::with_deadlines([999_000]);
+    fixture.state().lag_ms = 9000;
+    assert_eq!(fixture.eval("return redis.call('pttl', KEYS[1])", &["{a}999000"]).await, done(8000));
+    let overwrite = format!("{NOW} redis.call('set', KEYS[1], now) return 1");
+    assert_eq!(fixture.eval(&overwrite, &["{a}999000"]).await, done(1));
+    assert_eq!(fixture.loads_and_commits(), (2, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn transaction_that_reads_the_time_fails_while_a_freeze_keeps_a_due_key_alive() {
+    let fixture = Fixture::with_deadlines([999_000]);
+    fixture.state().freeze_retry_ms = Some(0);
+    let outcome = execute(&fixture.executor, batch(&["exists {a}999000", "time"])).await;
+    assert!(
+        matches!(&outcome, BatchOutcome::Failed(error) if error.message.contains("frozen")),
+        "{outcome:?}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn script_that_is_too_slow_for_a_forecast_is_told_the_limit() {
+    let fixture = Fixture::with_deadlines([]);
+    fixture.state().after_load = Some(|state| state.loads += 2);
+    let batches = [fixture.script(&format!("{NOW} return redis.call('incr', '{{a}}' .. now)"), &[])];
+    let outcomes = Execution::new(&fixture.executor, &batches, Instant::now()).finish().await;
+    assert!(
+        matches!(&outcomes[0], BatchOutcome::Failed(error) if error.message.contains("within 2 seconds")),
+        "{outcomes:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -18,6 +18,7 @@ use flotilla_types::limits::TXN_BYTES_MAX;
 use http::{HeaderMap, HeaderValue};
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 use tonic::body::Body;
 
 /// The network and the clock of a gateway. The clock advances by a second with each load, and by a
@@ -36,6 +37,14 @@ pub(super) struct State {
     pub commits: u64,
     /// The requests that only compare keys.
     pub validations: u64,
+    /// If set, the clock also advances with the time since then.
+    pub started: Option<Instant>,
+    /// The Unix times in milliseconds at which keys expire.
+    pub deadlines: BTreeMap<Bytes, u64>,
+    /// How far the clock of the keys is behind that of the gateway.
+    pub lag_ms: u64,
+    /// The time at which a reservation holds all keys.
+    held_at_ms: Option<u64>,
     pub reserved: BTreeSet<Bytes>,
     /// If set, writes are refused as during a freeze, with this `retry_after_ms`.
     pub freeze_retry_ms: Option<u64>,
@@ -53,7 +62,20 @@ impl State {
         self.rows.get(key.as_bytes()).map(|row| row.0.clone())
     }
 
+    fn now_ms(&self) -> u64 {
+        let elapsed_ms = self.started.map_or(0, |started| started.elapsed().as_millis() as u64);
+        1000 * (1000 + self.loads) + self.validations + elapsed_ms
+    }
+
+    fn key_time_ms(&self) -> u64 {
+        self.held_at_ms.unwrap_or(self.now_ms() - self.lag_ms)
+    }
+
     fn execute(&mut self, op: &Op) -> Reply {
+        if self.freeze_retry_ms.is_none() {
+            let time_ms = self.key_time_ms();
+            self.rows.retain(|key, _| self.deadlines.get(key).is_none_or(|at_ms| *at_ms > time_ms));
+        }
         if let Some(retry_after_ms) = self.freeze_retry_ms.filter(|_| !op.is_read_only()) {
             return Reply { retry_after_ms, ..Reply::refused(Code::ReadOnly, "frozen") };
         }
@@ -74,7 +96,11 @@ impl State {
     fn apply(&mut self, op: &Op) -> Reply {
         match op.kind.as_ref().expect("an operation") {
             Kind::Get(get) => match self.rows.get(&get.key).cloned() {
-                Some((value, version)) => Reply { value: Some(value), version, ..Reply::ok() },
+                Some((value, version)) => {
+                    let expires_at_ms = self.deadlines.get(&get.key).copied().unwrap_or(0);
+                    let ttl_ms = expires_at_ms.saturating_sub(self.key_time_ms());
+                    Reply { value: Some(value), version, expires_at_ms, ttl_ms, ..Reply::ok() }
+                }
                 None => Reply { code: Code::NoKey.into(), ..Reply::default() },
             },
             Kind::Put(put) => {
@@ -120,6 +146,11 @@ impl State {
             let request = ReserveRequest::decode_from(message).expect("a reservation");
             if request.keys.is_empty() {
                 self.reserved.clear();
+                self.held_at_ms = None;
+            } else if request.advance_to_ms != 0 {
+                self.held_at_ms = self.held_at_ms.max(Some(request.advance_to_ms));
+            } else if request.pauses_clock {
+                self.held_at_ms = Some(self.now_ms() - self.lag_ms);
             }
             self.reserved.extend(request.keys);
             return Vec::new();
@@ -173,7 +204,6 @@ impl Network for Store {
 
 impl Clock for Store {
     fn now_ms(&self) -> u64 {
-        let state = self.0.lock();
-        1000 * (1000 + state.loads) + state.validations
+        self.0.lock().now_ms()
     }
 }

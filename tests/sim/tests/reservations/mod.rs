@@ -271,6 +271,8 @@ fn script_commits_although_it_chooses_expiring_keys_by_the_time() {
     const READ_ABSENT: &str = "return redis.call('incr', 'absent' .. now)";
     const READ: &str = "local last = 0 for at = now - 50, now + 50 do \
         local exists = redis.call('exists', 'k' .. at) \
+        if exists == 1 and redis.call('pttl', 'k' .. at) ~= at - now then \
+        return redis.error_reply('the TTL disagrees with the time') end \
         if exists < last then return redis.error_reply('torn or starved') end last = exists end \
         return redis.call('incrby', 'n', last)";
     simulate(async |world, _| {
