@@ -198,7 +198,7 @@ impl ShardWriteBatch<'_, '_> {
         self.set_session(lane, before, Some(row));
         let extra_bytes = row.extra_bytes();
         self.rows.charge(extra_bytes);
-        if self.is_archived() {
+        if self.is_archived() && !mutants::is_injected(Mutant::SessionsNotArchived) {
             self.archive_row(RowKind::Session, lane.key(), row.encode().into());
         }
         // Checking here avoids allocating the key when there is no change log.

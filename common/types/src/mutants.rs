@@ -117,11 +117,37 @@ pub enum Mutant {
     PipelineReorders,
     /// A transaction does not check that it has seen the expiry of its keys at one time.
     TxnIgnoresDeadlines,
+    /// A cut is accepted although a shard was written to between its two rounds.
+    CutIgnoresCounters,
+    /// A cut is accepted although a shard has an intent.
+    CutIgnoresIntents,
+    /// The increments of a continuous backup lack the session rows.
+    SessionsNotArchived,
+    /// A chain continues although a shard has dropped its backlog.
+    ChainIgnoresGap,
+    /// A point is committed although a part of its increment could not be uploaded.
+    PointBeforeUpload,
+    /// A point is not written create-only, so a deposed leader can replace it.
+    PointOverwritten,
+    /// A base claims to lead to points that are older than its dump.
+    PointBelowBase,
+    /// Retention deletes a base before a newer one can be restored from.
+    LastBaseDeleted,
+    /// A standby does not finish applying its committed round after an interruption.
+    StandbyForgetsRound,
+    /// A standby applies a round before its controller has committed it.
+    StandbyAppliesEarly,
+    /// A cutover commits with a point that was taken before the fence.
+    CutoverSkipsLastPoint,
+    /// A delayed cancellation lifts the fence of a committed cutover.
+    CancelAfterCommit,
+    /// The source lifts its fence once the standby is open.
+    FenceEnds,
 }
 
 impl Mutant {
     /// All mutants, in declaration order.
-    pub const ALL: [Mutant; 45] = [
+    pub const ALL: [Mutant; 58] = [
         Mutant::AckBeforeQuorum,
         Mutant::VoteNotSynced,
         Mutant::VotesTwice,
@@ -167,6 +193,19 @@ impl Mutant {
         Mutant::ExpiryTakesNoVersion,
         Mutant::PipelineReorders,
         Mutant::TxnIgnoresDeadlines,
+        Mutant::CutIgnoresCounters,
+        Mutant::CutIgnoresIntents,
+        Mutant::SessionsNotArchived,
+        Mutant::ChainIgnoresGap,
+        Mutant::PointBeforeUpload,
+        Mutant::PointOverwritten,
+        Mutant::PointBelowBase,
+        Mutant::LastBaseDeleted,
+        Mutant::StandbyForgetsRound,
+        Mutant::StandbyAppliesEarly,
+        Mutant::CutoverSkipsLastPoint,
+        Mutant::CancelAfterCommit,
+        Mutant::FenceEnds,
     ];
 
     /// Returns the mutant's name on the command line.
@@ -217,6 +256,19 @@ impl Mutant {
             Mutant::ExpiryTakesNoVersion => "expiry-takes-no-version",
             Mutant::PipelineReorders => "pipeline-reorders",
             Mutant::TxnIgnoresDeadlines => "txn-ignores-deadlines",
+            Mutant::CutIgnoresCounters => "cut-ignores-counters",
+            Mutant::CutIgnoresIntents => "cut-ignores-intents",
+            Mutant::SessionsNotArchived => "sessions-not-archived",
+            Mutant::ChainIgnoresGap => "chain-ignores-gap",
+            Mutant::PointBeforeUpload => "point-before-upload",
+            Mutant::PointOverwritten => "point-overwritten",
+            Mutant::PointBelowBase => "point-below-base",
+            Mutant::LastBaseDeleted => "last-base-deleted",
+            Mutant::StandbyForgetsRound => "standby-forgets-round",
+            Mutant::StandbyAppliesEarly => "standby-applies-early",
+            Mutant::CutoverSkipsLastPoint => "cutover-skips-last-point",
+            Mutant::CancelAfterCommit => "cancel-after-commit",
+            Mutant::FenceEnds => "fence-ends",
         }
     }
 

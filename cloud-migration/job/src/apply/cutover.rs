@@ -1,5 +1,7 @@
 //! The transitions of the [cutover record](crate::cutover).
 
+use flotilla_types::mutants::{self, Mutant};
+
 use crate::CutoverState::{Cancelled, Cancelling, Committed, Done, Fenced, Fencing, Preparing, Unspecified};
 use crate::apply::{ApplyResult, restore};
 use crate::refusal::{CommandError, Refusal, RefusalKind, ensure};
@@ -36,10 +38,11 @@ pub(super) fn change(
             cutover.chain = request.chain;
             cutover.point = request.point;
         }
+        (Committed, Done) if mutants::is_injected(Mutant::FenceEnds) => next = Cancelling,
         // Further backups would all be the same, and retention would delete the history in their favour.
         (Committed, Done) => backups = Backups { last_good: backups.last_good, ..Backups::default() },
         (Preparing, Cancelling | Cancelled) => next = Cancelled,
-        (Committed, Cancelling) if request.force => {}
+        (Committed, Cancelling) if request.force || mutants::is_injected(Mutant::CancelAfterCommit) => {}
         (Unspecified | Cancelled, Cancelling) if request.force => {
             cutover = Cutover { id: store.next_freeze_id(), ..Cutover::default() };
         }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use flotilla_cloud_migration::{CounterRange, WriteIncrementRequest, WriteIncrementResponse};
 use flotilla_dump::{Digest, IncrementObject, Point, ShardMetadata};
 use flotilla_objstore::Target;
+use flotilla_types::mutants::{self, Mutant};
 use flotilla_types::{GroupId, ShardId};
 use futures::stream::{FuturesUnordered, StreamExt};
 
@@ -65,6 +66,7 @@ impl Increment {
             }
             while let Some((address, result)) = calls.next().await {
                 match result {
+                    Ok(it) if it.compacted && mutants::is_injected(Mutant::ChainIgnoresGap) => return Ok(()),
                     Ok(response) if response.compacted => return Err(RoundError::Compacted),
                     Ok(response) => {
                         self.add(&response);
@@ -73,6 +75,7 @@ impl Increment {
                             calls.push(call(address, ranges));
                         }
                     }
+                    Err(_) if mutants::is_injected(Mutant::PointBeforeUpload) => return Ok(()),
                     Err(error) => drop(failures.insert(address, error)),
                 }
             }

@@ -23,6 +23,7 @@ use flotilla_objstore::{ObjstoreError, Target, TargetAddress};
 use flotilla_raft_store::Store;
 use flotilla_shardctrler::ShardCtrler;
 use flotilla_types::Wire;
+use flotilla_types::mutants::{self, Mutant};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{debug, info, warn};
 
@@ -267,6 +268,9 @@ impl Archiver<'_> {
 
     async fn commit(&self, target: &Target, pending: &mut PendingPoint) -> Result<(), RoundError> {
         pending.increment.upload(self, target).await?;
+        if mutants::is_injected(Mutant::PointOverwritten) {
+            target.delete(&Point::key(pending.increment.point.chain, pending.increment.point.number)).await?;
+        }
         target.put_point(&pending.increment.point).await.map_err(|error| match error {
             ObjstoreError::Exists { .. } => RoundError::NotLeader,
             error => error.into(),
@@ -320,7 +324,8 @@ async fn last_point(target: &Target, chain: &ChainRecord) -> Result<Option<Point
 fn why_broken(last: &Point, cut: &Cut, now_ms: u64) -> Option<&'static str> {
     let mut shards = last.shards.iter().zip(&cut.shards);
     let is_covered = shards.all(|(last, now)| (now.archived..=now.info.counter).contains(&last.counter));
-    if !is_covered || last.shards.len() != cut.shards.len() {
+    if !is_covered && !mutants::is_injected(Mutant::ChainIgnoresGap) || last.shards.len() != cut.shards.len()
+    {
         return Some("a shard dropped its backlog, because of its size, a full disk or a clock reset");
     }
     (last.time_ms.saturating_sub(now_ms) > CLOCK_SETBACK_MS_MAX).then_some("the clock was set back")
@@ -338,7 +343,7 @@ fn continue_chain(state: &ShardCtrler, last: &Point, cut: &Cut, mut point: Point
         job: dump.job,
         name: dump.url.rsplit('/').next().unwrap_or_default().to_owned(),
         after: dump.after_point,
-        first: point.number,
+        first: if mutants::is_injected(Mutant::PointBelowBase) { dump.after_point + 1 } else { point.number },
         first_ms: point.time_ms,
     });
     PendingPoint { increment: Increment::new(point, &last.shards, cut), base }

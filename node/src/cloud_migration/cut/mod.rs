@@ -27,6 +27,7 @@ use flotilla_proto::freeze_v1::cut_request::Step;
 use flotilla_proto::freeze_v1::{CutRequest, CutResponse, ShardPosition};
 use flotilla_proto::kv_v1::{Archive, Code, Hint, ShardClock};
 use flotilla_shardkv::export::ShardExportInfo;
+use flotilla_types::mutants::{self, Mutant};
 use flotilla_types::{ConfigNum, GroupId, ShardId, Wire};
 use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -242,10 +243,10 @@ fn validate(shards: u32, first: &Round, second: &Round) -> Result<Cut, ActionErr
         let (Some((_, before)), Some((gid, after))) = (first.get(&shard), second.get(&shard)) else {
             return Err(ActionError(format!("shard {shard} has moved or has dropped its backlog")));
         };
-        if before.counter != after.counter {
+        if before.counter != after.counter && !mutants::is_injected(Mutant::CutIgnoresCounters) {
             return Err(ActionError(format!("shard {shard} was written to during the cut")));
         }
-        if after.oldest_intent.is_some() {
+        if after.oldest_intent.is_some() && !mutants::is_injected(Mutant::CutIgnoresIntents) {
             return Err(open_transaction(shard));
         }
         // The time is that of the second round, so that no key returns which a client has seen expire.

@@ -17,6 +17,7 @@ use flotilla_proto::restore_v1::step_request::Step;
 use flotilla_raft_store::{Group, Store};
 use flotilla_shardkv::api::restore::{FollowStep, base_id};
 use flotilla_types::limits::SHARDS_MAX;
+use flotilla_types::mutants::{self, Mutant};
 use futures::future::try_join_all;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -134,7 +135,9 @@ impl Follower<'_> {
             // An empty round records that the base is verified, whatever happens to the first points.
             self.begin_round().await?;
         }
-        groups.apply(self.standby.committed_round).await?;
+        if !mutants::is_injected(Mutant::StandbyForgetsRound) {
+            groups.apply(self.standby.committed_round).await?;
+        }
         if !self.standby.is_complete() {
             Box::pin(self.follow(&groups)).await?;
         }
@@ -271,6 +274,9 @@ impl Follower<'_> {
             }
         };
         round.finish(&last).await?;
+        if mutants::is_injected(Mutant::StandbyAppliesEarly) {
+            groups.apply(number).await?;
+        }
         let is_unchanged = last.access.is_some() && last.access == self.access;
         let access = if is_unchanged {
             None

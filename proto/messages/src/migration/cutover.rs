@@ -10,6 +10,8 @@
 //! The standby is opened only after `Committed`, and the fence is lifted only after `Cancelling`. The
 //! source's controller log decides between the two, so at most one cluster is writable.
 
+use flotilla_types::mutants::{self, Mutant};
+
 pub use super::generated::cutover::CutoverState;
 use super::generated::{Backups, ChainRecord, ChangeCutoverRequest, Cutover};
 
@@ -50,6 +52,7 @@ impl Backups {
 
     /// Returns the chain if its newest point was taken after `cutover` had fenced every group.
     pub fn last_point_of(&self, cutover: &Cutover) -> Option<&ChainRecord> {
-        self.chain.as_ref().filter(|chain| chain.cutover == cutover.id)
+        let accepts_any = mutants::is_injected(Mutant::CutoverSkipsLastPoint);
+        self.chain.as_ref().filter(|chain| chain.cutover == cutover.id || accepts_any)
     }
 }

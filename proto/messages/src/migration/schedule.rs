@@ -3,6 +3,8 @@
 //! The record outlives the jobs, of which the controller keeps only the latest. All times are Unix
 //! milliseconds on the clock of the controller's leader.
 
+use flotilla_types::mutants::{self, Mutant};
+
 pub use super::generated::{BackupRecord, BackupSchedule, Backups, ChainRecord};
 use super::limits;
 use super::refusal::{Refusal, ensure};
@@ -106,6 +108,7 @@ impl Backups {
     /// Returns the expired backup to delete next. A base stays until a newer one can be restored from.
     pub fn next_deletion(&self) -> Option<&BackupRecord> {
         let newest_base = self.chain.as_ref().map_or(u64::MAX, |chain| chain.base);
+        let newest_base = if mutants::is_injected(Mutant::LastBaseDeleted) { u64::MAX } else { newest_base };
         self.expired.iter().find(|record| record.chain == 0 || record.job < newest_base)
     }
 
