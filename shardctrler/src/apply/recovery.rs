@@ -84,6 +84,14 @@ fn check_begin<'r>(state: &ShardCtrler, request: &'r Begin) -> Result<Option<&'r
             "a restore is in progress; restore the backup into a new cluster instead",
         ));
     }
+    // Fenced groups cannot finish a recovery, and a survivor that has missed the fence could accept writes.
+    // A controller without a quorum cannot cancel the cutover first.
+    if state.backups.cutover_state().needs_fence() && request.registry.is_none() {
+        return Err(Refusal::refused(
+            "a cutover has fenced this cluster; move to its standby, or run `flotilla migration cutover \
+             --cancel` and recover while that waits for the lost groups",
+        ));
+    }
     let is_same_cluster = !state.is_bootstrapped()
         || (&registry.cluster, registry.shards) == (&state.registry.cluster, state.registry.shards);
     let numbers = [recovery.id, recovery.first_new_member, registry.revision, registry.next_member];

@@ -4,8 +4,10 @@ use flotilla_cloud_migration::CutoverState::{self, *};
 use flotilla_cloud_migration::command::{Kind, RecordPoint, SetSchedule};
 use flotilla_cloud_migration::{BackupSchedule, ChangeCutoverRequest};
 use flotilla_shardctrler::Code;
+use flotilla_shardctrler::api::Recovery;
 use flotilla_shardctrler::api::access::Change;
 use flotilla_shardctrler::api::command::{self, Join, Lock, NewGroup};
+use flotilla_shardctrler::api::recovery::{Begin, Recover, Step};
 
 use crate::backup_schedule::{Cluster, hourly};
 
@@ -120,5 +122,17 @@ fn fenced_controller_refuses_what_the_standby_would_miss() {
         ];
         assert_eq!(codes, expected, "{state:?}");
         assert_eq!(source.backups().cutover_state(), state);
+    }
+}
+
+#[test]
+fn recovery_begins_only_if_the_groups_need_no_fence() {
+    for state in STATES {
+        let mut source = source_in(state);
+        let recovery = Some(Recovery { id: 2, plan: 1, ..Recovery::default() });
+        let revision = source.ctrler.state_machine.registry().revision;
+        let step = Some(Step::Begin(Box::new(Begin { recovery, revision, ..Begin::default() })));
+        let expected = if state.needs_fence() { Code::Refused } else { Code::Ok };
+        assert_eq!(apply(&mut source, command::Kind::Recover(Recover { step })), expected, "{state:?}");
     }
 }
