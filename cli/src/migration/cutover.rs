@@ -52,7 +52,7 @@ pub struct CutoverArgs {
 /// Runs `flotilla migration cutover`.
 pub async fn run(global: &GlobalArgs, args: CutoverArgs) -> Result<()> {
     let standby = connect_to_standby(global, &args).await.context(match args.cancel {
-        true => "cannot use the standby (omit --to to cancel without it)",
+        true => "cannot use the standby (omit --to and --force to cancel without it)",
         false => "cannot use the standby",
     })?;
     let source = connect::for_many_operations(global, 1).await.context("cannot use the source")?.admin();
