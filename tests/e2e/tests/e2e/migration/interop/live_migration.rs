@@ -119,13 +119,15 @@ async fn crash_controller_leader(cluster: &Cluster) {
 async fn migrate(megabytes: u64, timeout: Duration) {
     let store = TestStore::start();
     let mut page = HowTo::new(PAGE, &store, timeout);
-    let old = page.cluster().shards(64).secure().weight(Weight::Heavy).start().await;
+    // Six nodes share the host, so longer timeouts keep the crashes the only cause of elections.
+    let builder = page.cluster().secure().setting("election_min_ms", 1000).setting("election_max_ms", 1500);
+    let old = builder.clone().shards(64).weight(Weight::Heavy).start().await;
     let client = old.client().await;
     old.join(&client, THREE_GROUPS).await;
     for index in 0..megabytes {
         put_all(&client, &megabyte(index)).await;
     }
-    let new = page.cluster().shards(256).secure().start_uninitialised().await;
+    let new = builder.shards(256).start_uninitialised().await;
     page.set("NEW", new.endpoints().join(","));
     page.set("CERTS", new.certs_dir().display().to_string());
     let bank = Bank {
