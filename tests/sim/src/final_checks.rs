@@ -64,7 +64,7 @@ fn faults_without_effect(world: &World) -> u64 {
 /// Without faults this is one per second, far below the rate of a single client. With faults or migrations,
 /// which freeze groups, it is zero.
 fn acks_min(plan: &SimPlan) -> usize {
-    let may_stall = !plan.classes.is_empty() || plan.migrates;
+    let may_stall = !plan.classes.is_empty() || plan.migrates || plan.continuous.is_some();
     let seconds = plan.fault_duration.as_secs().saturating_sub(STARTUP_SECONDS);
     if may_stall { 0 } else { usize::try_from(seconds).unwrap_or(0) }
 }
@@ -81,7 +81,8 @@ pub fn check(
 ) -> Vec<Violation> {
     let returned = healed_ns.map(|healed_ns| non_vacuity::returned_before(history, healed_ns));
     let limits = CheckLimits { shards: Some(world.plan.shards), ..CheckLimits::default() };
-    let dumps = read_dumps(world);
+    let mut dumps = read_dumps(world);
+    dumps.extend(world.chains.lock().finish(world, history));
     let mut history = history.to_vec();
     let txn_verdicts = txn::check(lines, &dumps);
     txn_verdicts.counts.iter().for_each(|(name, count)| world.count(name, *count));

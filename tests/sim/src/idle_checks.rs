@@ -132,7 +132,9 @@ pub fn check_leaks(world: &World) {
 /// Checks that no shard was unavailable for too long unless the history has a fault or a transition to
 /// explain it. Skipped for runs with continuous faults, which have no start and end in the history.
 pub fn check_availability(world: &World, lines: &[HistoryLine]) {
-    if world.plan.fake_fsync || has_continuous_faults(&world.plan) {
+    // The history does not show when a cutover has fenced the cluster.
+    let is_fenced = world.plan.continuous == Some(crate::continuous::Scenario::Cutover);
+    if is_fenced || world.plan.fake_fsync || has_continuous_faults(&world.plan) {
         return;
     }
     let bound_ns = gap_ms_max(&world.plan.settings) * 1_000_000;

@@ -29,6 +29,8 @@
 //!                   hash every message, poll and outcome                       (trace)
 //! ```
 //!
+//! In one seed of ten, [`continuous`] replaces steps 2 to 6 with a continuous backup to a second cluster.
+//!
 //! A failed run prints the command that reproduces it, and [`shrink`] minimizes it. [`fault_matrix`] injects
 //! a fault at each step of a shard move. [`mutants`] checks that the simulator detects injected bugs. [`tcp`]
 //! is a second, smaller simulation that includes real HTTP/2.
@@ -56,6 +58,7 @@
 pub mod availability;
 pub mod clock;
 pub mod clock_jump;
+pub mod continuous;
 pub mod counters;
 pub mod disk;
 pub mod equal_deadlines;

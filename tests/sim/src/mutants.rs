@@ -146,6 +146,23 @@ const fn sim_flags(bug: Mutant) -> &'static str {
             txn_flags!("--migrates false --watchers 4 --failpoints tiny_changes_page")
         }
         Mutant::PipelineReorders | Mutant::TxnIgnoresDeadlines => txn_flags!("--migrates false --redis"),
+        Mutant::CutIgnoresCounters | Mutant::CutIgnoresIntents => {
+            txn_flags!("--continuous restore --classes network --with network --failpoints slow_txn_step")
+        }
+        Mutant::ChainIgnoresGap | Mutant::PointBelowBase | Mutant::LastBaseDeleted => {
+            "--continuous restore --classes store --with store"
+        }
+        // Need an upload that fails, or that outlasts its leader.
+        Mutant::PointBeforeUpload | Mutant::PointOverwritten => {
+            "--continuous restore --classes pause,partition,store --with pause,partition,store"
+        }
+        Mutant::StandbyForgetsRound | Mutant::StandbyAppliesEarly => {
+            "--continuous promote --classes network --with network"
+        }
+        Mutant::SessionsNotArchived
+        | Mutant::CutoverSkipsLastPoint
+        | Mutant::CancelAfterCommit
+        | Mutant::FenceEnds => "--continuous cutover --no-faults --faults-ms 3000",
         _ => "",
     }
 }

@@ -13,6 +13,7 @@ use flotilla_node::NodeSettings;
 use flotilla_shardkv::KvLimits;
 use flotilla_workload as workload;
 
+use crate::continuous::Scenario;
 use crate::host_disk::random_sync_latency_ms;
 use crate::net::LinkFaults;
 use crate::objstore::ObjectStoreFaults;
@@ -132,6 +133,8 @@ pub struct SimPlan {
     pub migrates: bool,
     /// Whether a backup schedule runs alongside the manual migrations.
     pub schedules: bool,
+    /// How a second cluster uses the continuous backup, if the run has one. It then has no other backups.
+    pub continuous: Option<Scenario>,
     /// The object store's faults during the fault phase.
     pub object_store_faults: ObjectStoreFaults,
     /// Whether dump files are uploaded in many small parts, so that a crash can interrupt an upload.
@@ -220,6 +223,16 @@ pub struct Overrides {
     /// Whether to end by restoring the last dump into a new cluster. Has no effect without migrations.
     #[arg(long)]
     pub restores: Option<bool>,
+    /// Run a continuous backup and a second cluster. Without any override, a tenth of the seeds do.
+    #[arg(
+        long,
+        value_enum,
+        conflicts_with_all = [
+            "tcp", "case", "operator_errors", "users", "loses_quorum", "clock_jumps", "migrates", "schedules",
+            "restores", "partial_failure", "scale", "auto_join", "resize", "rocksdb",
+        ]
+    )]
+    pub continuous: Option<Scenario>,
     /// Whether to check liveness and health with faults that are not healed. A third of the seeds do.
     #[arg(long, conflicts_with_all = ["tcp", "case"])]
     pub partial_failure: Option<bool>,
@@ -296,6 +309,9 @@ impl Overrides {
         if let Some(case) = &self.case {
             args += &format!(" --case {case}");
         }
+        if let Some(scenario) = self.continuous {
+            args += &format!(" --continuous {scenario:?}").to_lowercase();
+        }
         let numbers = [
             ("scale", self.scale),
             ("faults-ms", self.faults_ms),
@@ -352,7 +368,19 @@ fn class_names(classes: &[FaultClass]) -> String {
 impl SimPlan {
     /// Draws the plan for `seed` and applies `overrides`.
     pub fn from_seed(seed: u64, overrides: &Overrides) -> Self {
-        let mut plan = Self::draw(seed, overrides);
+        // Overrides aim at something else, and every regression seed has some.
+        let drawn = Scenario::draw(seed).filter(|_| *overrides == Overrides::default());
+        let mut plan = match overrides.continuous.or(drawn) {
+            None => Self::draw(seed, overrides),
+            continuous => Self {
+                continuous,
+                migrates: false,
+                schedules: false,
+                restores: false,
+                clock_jumps: false,
+                ..Self::draw(seed, &Overrides { migrates: Some(true), ..overrides.clone() })
+            },
+        };
         let may_use_redis =
             overrides.watchers.is_none() && !(plan.users || plan.loses_quorum || plan.operator_errors);
         let suits_redis = plan.workload.uses_gateway && plan.txn_clients > 0 && plan.watchers == 0;
@@ -441,6 +469,7 @@ impl SimPlan {
             users: overrides.users,
             auto_join: overrides.auto_join,
             resize: overrides.resize,
+            continuous: None,
             scale: false,
             redis: false,
             disk_loss_host: rng.range(1, nodes),
@@ -489,6 +518,7 @@ impl SimPlan {
             entry("link faults", format!("{:?}", self.link_faults)),
             entry("cloud migrations", format!("{}, {:?}", self.migrates, self.object_store_faults)),
             entry("backup schedule", self.schedules.to_string()),
+            entry("continuous backup", format!("{:?}", self.continuous)),
             entry("restore", self.restores.to_string()),
             entry("clients", format!("{} and {} administrators", self.clients, self.admins)),
             entry("Redis clients", self.redis.to_string()),

@@ -143,7 +143,7 @@ struct RestoreWorkload {
 }
 
 /// The result of one restore attempt.
-enum RestoreOutcome {
+pub enum RestoreOutcome {
     /// The restore completed.
     Done,
     /// The restore failed or was interrupted, for the given reason.
@@ -202,35 +202,39 @@ impl RestoreWorkload {
         self.rng.one_of(&self.world.host_ids())
     }
 
-    /// Requests the restore from `node` and reads its progress stream to the end.
     async fn restore_via(&self, node: HostId) -> RestoreOutcome {
         let request = RunRequest { url: self.url.clone(), ..RunRequest::default() };
-        let service = match self.env.network.connect(&address(node), ConnectionClass::Client) {
-            Ok(service) => service,
-            Err(error) => return RestoreOutcome::Failed(error.to_string()),
-        };
-        let mut grpc = RestoreServiceClient::new(service);
-        let mut stream = match timeout(PROGRESS_TIMEOUT, grpc.run(request)).await {
-            Ok(Ok(opened)) => opened.into_inner(),
+        request_restore(&self.env, node, request).await
+    }
+}
+
+/// Sends `request` to `node` and reads its progress stream to the end.
+pub async fn request_restore(env: &Environment, node: HostId, request: RunRequest) -> RestoreOutcome {
+    let service = match env.network.connect(&address(node), ConnectionClass::Client) {
+        Ok(service) => service,
+        Err(error) => return RestoreOutcome::Failed(error.to_string()),
+    };
+    let mut grpc = RestoreServiceClient::new(service);
+    let mut stream = match timeout(PROGRESS_TIMEOUT, grpc.run(request)).await {
+        Ok(Ok(opened)) => opened.into_inner(),
+        Ok(Err(status)) => return RestoreOutcome::Failed(status.message().to_owned()),
+        Err(_) => return RestoreOutcome::Failed("the request timed out".to_owned()),
+    };
+    let mut last = RestoreProgress::default();
+    loop {
+        match timeout(PROGRESS_TIMEOUT, stream.message()).await {
+            Ok(Ok(Some(step))) => last = step,
+            Ok(Ok(None)) if last.done => return RestoreOutcome::Done,
+            Ok(Ok(None)) if !last.failure.is_empty() => return RestoreOutcome::Failed(last.failure),
+            Ok(Ok(None)) => return RestoreOutcome::Failed("the stream ended early".to_owned()),
             Ok(Err(status)) => return RestoreOutcome::Failed(status.message().to_owned()),
-            Err(_) => return RestoreOutcome::Failed("the request timed out".to_owned()),
-        };
-        let mut last = RestoreProgress::default();
-        loop {
-            match timeout(PROGRESS_TIMEOUT, stream.message()).await {
-                Ok(Ok(Some(step))) => last = step,
-                Ok(Ok(None)) if last.done => return RestoreOutcome::Done,
-                Ok(Ok(None)) if !last.failure.is_empty() => return RestoreOutcome::Failed(last.failure),
-                Ok(Ok(None)) => return RestoreOutcome::Failed("the stream ended early".to_owned()),
-                Ok(Err(status)) => return RestoreOutcome::Failed(status.message().to_owned()),
-                Err(_) => return RestoreOutcome::Failed(format!("no progress in phase {}", last.phase)),
-            }
+            Err(_) => return RestoreOutcome::Failed(format!("no progress in phase {}", last.phase)),
         }
     }
 }
 
 /// Describes the first difference between the cluster's rows and the dump's.
-fn find_mismatch(world: &World, dump: &DumpContents) -> Option<String> {
+pub fn find_mismatch(world: &World, dump: &DumpContents) -> Option<String> {
     let views = observe::poll_nodes(world, Digests::Skip);
     let actual = match read_all_rows(world, &views) {
         Ok(actual) => actual,

@@ -12,9 +12,9 @@ use flotilla_proto::ctrl_v1::NewGroup;
 use flotilla_workload::{
     AdminOptions, AdminWorkload, HistorySink as _, TxnWorkload, Workload, WorkloadContext, final_reads,
 };
-use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::fault_matrix::MatrixCase;
 use crate::host::Crash;
@@ -73,14 +73,14 @@ const RECOVERED_TXN_ACKS: u64 = 5;
 /// How long the healed cluster runs under full load. The load then drops to `THROTTLED_RATE` operations per
 /// second while earlier migrations finish: a rate-limited one may take a minute, and full load without faults
 /// is expensive and finds few bugs.
-const FULL_LOAD_DURATION: Duration = Duration::from_secs(3);
+pub(crate) const FULL_LOAD_DURATION: Duration = Duration::from_secs(3);
 /// How long the final migration runs under full load. It may have to wait minutes for moves with tiny chunks.
 const FINAL_LOAD_DURATION: Duration = Duration::from_secs(10);
-const THROTTLED_RATE: u32 = 20;
-const THROTTLED_TXN_RATE: u32 = 5;
+pub(crate) const THROTTLED_RATE: u32 = 20;
+pub(crate) const THROTTLED_TXN_RATE: u32 = 5;
 /// The client numbers of the run's own client and of the first client that does the final reads.
 const HARNESS_CLIENT: u64 = 900;
-const FIRST_READER_CLIENT: u64 = 910;
+pub(crate) const FIRST_READER_CLIENT: u64 = 910;
 
 /// Runs one seed on a new single-threaded runtime. Violations are returned in the outcome.
 ///
@@ -133,12 +133,18 @@ async fn shut_down_nodes(world: &World) {
     sleep(TASK_EXIT_DELAY).await;
 }
 
-async fn simulate(world: Arc<World>, case: Option<MatrixCase>) -> RunOutcome {
-    let background_tasks: Vec<JoinHandle<()>> = vec![
+/// Starts the keep-alives, the operator and the monitor of a cluster.
+pub(crate) fn spawn_background_tasks(world: &Arc<World>) -> [AbortOnDropHandle<()>; 3] {
+    let tasks = [
         tokio::spawn(world.net.clone().keep_alive()),
         tokio::spawn(nemesis::run_operator(world.clone())),
         tokio::spawn(Monitor::new(world.clone()).run()),
     ];
+    tasks.map(AbortOnDropHandle::new)
+}
+
+async fn simulate(world: Arc<World>, case: Option<MatrixCase>) -> RunOutcome {
+    let background_tasks = spawn_background_tasks(&world);
     let redis = world.plan.redis.then(|| Arc::new(world.redis_target()));
     let context = world.workload_context().with_redis(redis.clone());
     let healed_ns = match run_phases(&world, &context, case).await {
@@ -148,7 +154,7 @@ async fn simulate(world: Arc<World>, case: Option<MatrixCase>) -> RunOutcome {
             None
         }
     };
-    background_tasks.iter().for_each(JoinHandle::abort);
+    drop(background_tasks);
     for (name, count) in redis.iter().flat_map(|target| target.counts()) {
         world.count(&format!("redis_{name}"), count);
     }
@@ -194,6 +200,9 @@ async fn run_phases(
 ) -> Result<u64, RunError> {
     let plan = &world.plan;
     let client = Box::pin(start_cluster(world, context)).await?;
+    if let Some(scenario) = plan.continuous {
+        return Box::pin(crate::continuous::run(world, context, client, scenario)).await;
+    }
 
     run_status::enter_phase("safety");
     let mut workload = flotilla_workload::WorkloadOptions { clients: plan.clients, ..plan.workload.clone() };

@@ -92,6 +92,7 @@ fn smaller_candidates(seed: u64, current: &Overrides) -> Vec<Overrides> {
         return shorter_candidates(current.faults_ms.unwrap_or_else(|| tcp::faults_ms(seed)), current);
     }
     let plan = SimPlan::from_seed(seed, current);
+    let current = &Overrides { continuous: plan.continuous, ..current.clone() };
     let mut candidates = Vec::new();
     if plan.migrates {
         candidates.push(Overrides { migrates: Some(false), ..current.clone() });

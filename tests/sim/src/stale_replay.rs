@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::net::{FIRST_CLIENT_HOST, HostId, address, peer_address};
 use crate::observe::{self, Digests};
-use crate::world::{CLUSTER, World};
+use crate::world::World;
 use flotilla_env::Rng;
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
@@ -45,7 +45,15 @@ pub fn registered_node(world: &World, id: HostId) -> Option<NodeRecord> {
 pub async fn replay_registration(world: &Arc<World>, record: NodeRecord) {
     let register = {
         let NodeRecord { node, address, peer_address, redis_address, zone, disk, .. } = record;
-        Register { cluster: CLUSTER.to_string(), node, disk, address, peer_address, redis_address, zone }
+        Register {
+            cluster: world.cluster().to_string(),
+            node,
+            disk,
+            address,
+            peer_address,
+            redis_address,
+            zone,
+        }
     };
     let env = world.client_env(REGISTRATION_REPLAY_CLIENT);
     for controller in 1..=world.plan.controllers {
@@ -55,7 +63,7 @@ pub async fn replay_registration(world: &Arc<World>, record: NodeRecord) {
         let request = RegisterRequest { register: Some(register.clone()), signed_copy: Vec::new() };
         let mut grpc = ShardCtrlerServiceClient::new(service);
         // The result is irrelevant; the convergence check detects any lasting effect.
-        let _ = timeout(RPC_TIMEOUT, grpc.register(with_identity(request, Some(CLUSTER)))).await;
+        let _ = timeout(RPC_TIMEOUT, grpc.register(with_identity(request, Some(world.cluster())))).await;
     }
     world.count("late_registrations", 1);
 }
@@ -80,7 +88,8 @@ async fn replay_loop(world: &Arc<World>, rng: &Rng) {
     }
 }
 
-async fn replay_write(world: &Arc<World>, write: CommandRequest) {
+/// Sends `write` to the leader of every group.
+pub async fn replay_write(world: &Arc<World>, write: CommandRequest) {
     let views = observe::poll_nodes(world, Digests::Skip);
     let env = world.client_env(WRITE_REPLAY_CLIENT);
     // The shard may have moved, so try every group. Those that do not own it refuse.
@@ -89,7 +98,8 @@ async fn replay_write(world: &Arc<World>, write: CommandRequest) {
         let Ok(service) = env.network.connect(&address(node), ConnectionClass::Client) else { continue };
         let request = CommandRequest { gid: *gid, timeout_ms: SERVER_TIMEOUT_MS, ..write.clone() };
         let mut grpc = ShardKvServiceClient::new(service);
-        let response = timeout(RPC_TIMEOUT, grpc.command(with_identity(request, Some(CLUSTER)))).await;
+        let response =
+            timeout(RPC_TIMEOUT, grpc.command(with_identity(request, Some(world.cluster())))).await;
         let response = response.ok().and_then(Result::ok);
         let code = response.and_then(|response| response.into_inner().reply).map(|reply| reply.code());
         // These codes mean that the serving group checked the write against its sessions.

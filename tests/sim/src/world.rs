@@ -24,6 +24,7 @@ use tokio::io::DuplexStream;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::SimClock;
+use crate::continuous::chain_log::ChainLog;
 use crate::counters::with_aliases;
 use crate::disk::image::DiskImage;
 use crate::host::{Crash, Host, NodeIncarnation, NodeStatus};
@@ -63,6 +64,8 @@ pub struct World {
     pub object_store: Arc<SimObjectStore>,
     /// The migrations that the controller accepted.
     pub migrations: Mutex<Vec<StartedMigration>>,
+    /// The points and bases of the continuous backup.
+    pub(crate) chains: Mutex<ChainLog>,
     /// The hash over all events.
     pub trace: Arc<Trace>,
     /// The history that the checkers examine.
@@ -89,6 +92,20 @@ pub struct World {
 impl World {
     /// Creates a world whose nodes are all down.
     pub fn new(plan: SimPlan, trace: Arc<Trace>, dir: PathBuf) -> Arc<Self> {
+        Arc::new(Self::build(plan, trace, dir))
+    }
+
+    /// Creates the world of another cluster, which shares only the object store, the trace and the time.
+    pub(crate) fn second_cluster(&self, plan: SimPlan) -> Arc<Self> {
+        Arc::new(Self {
+            object_store: self.object_store.clone(),
+            stopwatch: self.stopwatch.clone(),
+            reset: Mutex::new(Some(ClusterReset { cluster: ClusterId(CLUSTER.0 + 1), shards: plan.shards })),
+            ..Self::build(plan, self.trace.clone(), PathBuf::from("/second"))
+        })
+    }
+
+    fn build(plan: SimPlan, trace: Arc<Trace>, dir: PathBuf) -> Self {
         let rng = Rng::new(plan.seed).fork("world", 0);
         let net = SimNet::new(rng.fork("net", 0), trace.clone());
         let failpoints = match plan.classes.contains(&FaultClass::Failpoints) {
@@ -104,9 +121,10 @@ impl World {
             (id, Host::new(Arc::new(SimClock::random(&plan, &rng, &trace, id)), disk))
         };
         let hosts = (1..=plan.nodes).map(host).collect();
-        Arc::new(Self {
+        Self {
             object_store: SimObjectStore::new(rng.fork("store", 0), trace.clone()),
             migrations: Mutex::default(),
+            chains: Mutex::default(),
             rng,
             net,
             history: Arc::default(),
@@ -123,7 +141,7 @@ impl World {
             needs_init: AtomicBool::new(true),
             trace,
             plan,
-        })
+        }
     }
 
     /// Returns a host. Panics if `id` is not a node of the plan.
@@ -486,6 +504,11 @@ impl World {
         self.record_event("cluster_reset", None, &format!("{shards} shards"));
     }
 
+    /// Returns the id of the current cluster.
+    pub fn cluster(&self) -> ClusterId {
+        self.reset.lock().as_ref().map_or(CLUSTER, |reset| reset.cluster)
+    }
+
     /// Returns the number of shards of the current cluster.
     pub fn shards(&self) -> u32 {
         self.reset.lock().as_ref().map_or(self.plan.shards, |reset| reset.shards)
@@ -499,10 +522,9 @@ impl World {
     /// Returns the options with which a host's node starts.
     pub fn node_options(&self, id: HostId) -> NodeOptions {
         let controllers = (1..=self.plan.controllers).chain(*self.added_controller.lock());
-        let reset = self.reset.lock().clone();
         NodeOptions {
             node: NodeId(id),
-            cluster: reset.map_or(CLUSTER, |reset| reset.cluster),
+            cluster: self.cluster(),
             dir: self.host(id).disk.dir().to_owned(),
             listen: address(id).parse().expect("a node's address is a valid socket address"),
             advertise: None,

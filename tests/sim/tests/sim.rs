@@ -14,6 +14,7 @@ use flotilla_sim::shrink;
 
 mod auto_join;
 mod broken_links;
+mod continuous;
 mod disk_space;
 mod full;
 mod initial_members;

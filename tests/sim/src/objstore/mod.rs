@@ -56,6 +56,7 @@ pub struct SimObjectStore {
 
 struct StoreState {
     bucket: Bucket,
+    on_change: Box<dyn Fn(&Bucket) + Send>,
     faults: ObjectStoreFaults,
     counts: BTreeMap<&'static str, u64>,
 }
@@ -65,10 +66,16 @@ impl SimObjectStore {
     pub fn new(rng: Rng, trace: Arc<Trace>) -> Arc<Self> {
         let state = StoreState {
             bucket: Bucket::default(),
+            on_change: Box::new(|_| ()),
             faults: ObjectStoreFaults::default(),
             counts: BTreeMap::new(),
         };
         Arc::new(Self { rng, trace, state: Mutex::new(state) })
+    }
+
+    /// Calls `observer` after each request that may have changed the bucket. It must not use the store.
+    pub fn on_change(&self, observer: impl Fn(&Bucket) + Send + 'static) {
+        self.state.lock().on_change = Box::new(observer);
     }
 
     /// Replaces the active faults.
@@ -127,7 +134,12 @@ impl SimObjectStore {
             return Ok(self.server_error());
         }
         let request_line = format!("{} {}", request.method(), s3::display_uri(request.uri()));
+        let is_read = request.method().is_safe();
         let mut response = self.state.lock().bucket.handle(request);
+        if !is_read {
+            let state = self.state.lock();
+            (state.on_change)(&state.bucket);
+        }
         let status = response.status().as_u16();
         self.trace.record(&("store", host, &request_line, status, response.body().len()));
         sleep(self.rng.millis(0, faults.latency_ms_max)).await;

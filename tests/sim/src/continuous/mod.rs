@@ -1,0 +1,285 @@
+//! A run with a continuous backup and two clusters, which share only the bucket. Each has its own nemesis.
+//!
+//! ```text
+//!   source: clients, transactions, moves --> bucket: chains, retention --> target: other shards and groups
+//!                                            (chain_log)                   (driver)
+//! ```
+//!
+//! The driver opens the target in one of three ways, beginning while the faults last. The target must then
+//! hold exactly the keys of its point. After a cutover, that point must have every acknowledged write, the
+//! source must serve nothing, and the source's last writes must have no effect when sent to the target.
+//! Otherwise the healed source must add points, and must stop archiving when its schedule is removed.
+//!
+//! Not covered: users, encryption, clock resets, recoveries, and a standby that an operator abandons.
+
+pub(crate) mod chain_log;
+mod driver;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_checker::history::{Event, HistoryLine, Violation};
+use flotilla_client::Client;
+use flotilla_cloud_migration::{BackupSchedule, CutoverState, JobOptions, JobTarget};
+use flotilla_env::Rng;
+use flotilla_types::GroupId;
+use flotilla_workload::{
+    AdminWorkload, HistorySink as _, TxnWorkload, Workload, WorkloadContext, WorkloadOptions, final_reads,
+};
+use tokio::time::{Instant, sleep, timeout};
+
+use self::chain_log::PointId;
+use self::driver::Driver;
+use crate::migration_workload::{MigrationWorkload, unlimited_options, url};
+use crate::plan::SimPlan;
+use crate::run::{self, RunError, heal, wait_for_convergence};
+use crate::schedule_workload::{self, controller_state};
+use crate::world::World;
+use crate::{nemesis, restore_workload, run_status, stale_replay};
+
+/// The name under which violations are reported.
+const CHECKER: &str = "continuous-backup";
+/// The key prefix of the schedule.
+const PREFIX: &str = "live/";
+/// How long each step may take once the faults are healed.
+const TIME_LIMIT: Duration = Duration::from_secs(180);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The number of the source's last writes that are sent to the target after a cutover.
+const REPLAYED_WRITES: usize = 100;
+
+/// How the target cluster is opened.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
+pub enum Scenario {
+    /// It restores a random point in time.
+    Restore,
+    /// It follows the backup as a standby, and is promoted.
+    Promote,
+    /// It follows the backup as a standby, and the source is cut over to it.
+    Cutover,
+}
+
+impl Scenario {
+    /// Returns a scenario for one seed in ten.
+    pub(crate) fn draw(seed: u64) -> Option<Self> {
+        let index = Rng::new(seed).fork("continuous backup", 0).index(40);
+        [Self::Restore, Self::Promote, Self::Cutover, Self::Cutover].get(index).copied()
+    }
+}
+
+/// One of the two clusters.
+struct Cluster {
+    world: Arc<World>,
+    client: Client,
+}
+
+/// Runs all phases after the bootstrap of the source, and returns the time of healing.
+pub(crate) async fn run(
+    world: &Arc<World>,
+    context: &WorkloadContext,
+    client: Client,
+    scenario: Scenario,
+) -> Result<u64, RunError> {
+    let observer = world.clone();
+    world.object_store.on_change(move |bucket| observer.chains.lock().observe(&observer, bucket));
+    let target = world.second_cluster(target_plan(&world.plan));
+    let _tasks = run::spawn_background_tasks(&target);
+    let phases = async {
+        target.host_ids().into_iter().for_each(|id| target.start(id));
+        let source = Cluster { world: world.clone(), client };
+        let client = Box::pin(run::bootstrap(&target, &target.workload_context(), usize::MAX)).await?;
+        Box::pin(run_phases(&source, &Cluster { world: target.clone(), client }, context, scenario)).await
+    };
+    let result = Box::pin(phases).await;
+    for line in target.history.take() {
+        match line {
+            HistoryLine::Violation(it) => {
+                world.report_violation(Violation { message: format!("in the target: {}", it.message), ..it });
+            }
+            HistoryLine::Event(it) => {
+                world.history.put(HistoryLine::Event(Event { name: format!("target_{}", it.name), ..it }));
+            }
+            HistoryLine::Fault(_) => world.count("target_faults", 1),
+            _ => {}
+        }
+    }
+    world.count("writes_retried_after_cutover", target.counts().get("late_writes").copied().unwrap_or(0));
+    result
+}
+
+fn target_plan(source: &SimPlan) -> SimPlan {
+    let rng = Rng::new(source.seed).fork("target plan", 0);
+    let groups: Vec<_> = (1..=rng.range(1, 2)).map(|gid| (gid, vec![1, 2, 3])).collect();
+    SimPlan {
+        seed: rng.next_u64(),
+        nodes: 3,
+        initial_groups: groups.len(),
+        groups,
+        shards: rng.one_of(&[1, 2, 3, 5, 8]) as u32,
+        disk_loss_host: rng.range(1, 3),
+        ..source.clone()
+    }
+}
+
+fn random_schedule(rng: &Rng) -> BackupSchedule {
+    let options = unlimited_options(rng);
+    BackupSchedule {
+        target: Some(JobTarget { url: url(PREFIX), ..JobTarget::default() }),
+        // With tiny files or a long freeze, the clients would spend most of the run waiting for dumps.
+        options: Some(JobOptions { keep_objects: false, file_bytes: 0, freeze_until: 0, ..options }),
+        interval_ms: rng.one_of(&[2_000, 5_000, 30_000]),
+        keep: rng.one_of(&[1, 1, 2]) as u32,
+        point_interval_ms: rng.one_of(&[100, 300, 1_000]),
+        backlog_bytes: rng.one_of(&[0, 0, 5_000, 50_000]),
+        ..BackupSchedule::default()
+    }
+}
+
+async fn run_phases(
+    source: &Cluster,
+    target: &Cluster,
+    context: &WorkloadContext,
+    scenario: Scenario,
+) -> Result<u64, RunError> {
+    let world = &source.world;
+    let plan = &world.plan;
+    let rng = world.rng.fork("continuous backup", 0);
+    run_status::enter_phase("safety");
+    world.net.writes.enable(0);
+    let workload =
+        Workload::start(WorkloadOptions { clients: plan.clients, ..plan.workload.clone() }, context);
+    let mut txns = TxnWorkload::start(plan.txn_options(), context);
+    let schedule = random_schedule(&rng);
+    // Under heavy faults no dump succeeds, so most runs take their first base before them.
+    if rng.permille(800) {
+        set_schedule(world, &rng, Some(BackupSchedule { backlog_bytes: 0, ..schedule.clone() })).await?;
+        wait_until(world, "the first base", || newest_point(world).is_some()).await?;
+    }
+    set_schedule(world, &rng, Some(schedule.clone())).await?;
+    let admins = AdminWorkload::start(run::admin_options(plan), context);
+    let faults = async {
+        let deadline = Instant::now() + plan.fault_duration;
+        tokio::join!(nemesis::run(world.clone(), deadline), nemesis::run(target.world.clone(), deadline));
+        run_status::enter_phase("healing");
+        heal(world);
+        heal(&target.world);
+        let healed_ns = world.stopwatch.now_ns();
+        workload.throttle_after(run::FULL_LOAD_DURATION, run::THROTTLED_RATE);
+        txns.throttle_after(run::FULL_LOAD_DURATION, run::THROTTLED_TXN_RATE);
+        in_time(world, "the admin calls", admins.stop()).await?;
+        // A small backlog or a short retention can keep the target from ever catching up.
+        let generous = BackupSchedule { backlog_bytes: 0, interval_ms: 30_000, ..schedule };
+        set_schedule(world, &rng, Some(generous)).await?;
+        Ok::<_, RunError>(healed_ns)
+    };
+    let driver = Driver::new(source, target);
+    let (healed_ns, point) = tokio::join!(Box::pin(faults), Box::pin(driver.open_target(scenario)));
+    let outcome = async {
+        let point = point?;
+        Box::pin(check_target(world, target, point, scenario)).await?;
+        if scenario != Scenario::Cutover {
+            Box::pin(end_backup(world, &rng)).await?;
+        }
+        healed_ns
+    };
+    // The clients stop even after a failure, because the checkers need the operations in flight.
+    let outcome = Box::pin(outcome).await;
+    let stop = async { tokio::join!(workload.stop(), txns.stop_writers()).0 };
+    let stats = in_time(world, "the client calls", stop).await?;
+    world.count("acked", stats.ok);
+    let healed_ns = outcome?;
+
+    run_status::enter_phase("convergence");
+    Box::pin(wait_for_convergence(world, &source.client)).await?;
+    if scenario != Scenario::Cutover {
+        let read = final_reads(context, run::FIRST_READER_CLIENT, stats.keys, TIME_LIMIT).await;
+        read.map_err(|error| RunError::new("liveness", error))?;
+        Box::pin(txns.finish(TIME_LIMIT)).await.map_err(|reason| RunError::new("liveness", reason))?;
+    }
+    Ok(healed_ns)
+}
+
+/// Checks that the target holds exactly `point`, and accepts writes.
+async fn check_target(
+    source: &World,
+    target: &Cluster,
+    point: PointId,
+    scenario: Scenario,
+) -> Result<(), RunError> {
+    let Cluster { world, client } = target;
+    run_status::enter_phase("target checks");
+    let dumps = source.chains.lock().dumps().map_err(|error| RunError::new(CHECKER, error))?;
+    let unknown = || RunError::new(CHECKER, format!("the target is at point {point:?}, which has no base"));
+    let dump = dumps.get(&point).ok_or_else(unknown)?;
+    let compare = async |when: &str| {
+        Box::pin(wait_for_convergence(world, client)).await?;
+        restore_workload::find_mismatch(world, dump).map_or(Ok(()), |mismatch| {
+            Err(RunError::new(
+                CHECKER,
+                format!("{when}, the target differs from point {point:?}: {mismatch}"),
+            ))
+        })
+    };
+    compare("after it has opened").await?;
+    if scenario == Scenario::Cutover {
+        source.chains.lock().cutover_point = Some(point);
+        let rng = world.rng.fork("retries", 0);
+        for write in (0..REPLAYED_WRITES).map_while(|_| source.net.writes.take_random(&rng)) {
+            Box::pin(stale_replay::replay_write(world, write)).await;
+        }
+        compare("after retries of the source's writes").await?;
+    }
+    source.count("rows_restored_from_points", dump.rows.len() as u64);
+    Box::pin(run::write_to_every_shard(world, client)).await
+}
+
+/// Checks that the source still adds points, and that it stops archiving without its schedule.
+async fn end_backup(world: &Arc<World>, rng: &Rng) -> Result<(), RunError> {
+    // The first of them may be from an earlier cut.
+    for _ in 0..2 {
+        let before = newest_point(world);
+        wait_until(world, "a further point", || newest_point(world) > before).await?;
+    }
+    set_schedule(world, rng, None).await?;
+    let is_archiving = |node: &flotilla_node::Node| {
+        let mut groups = world.plan.groups.iter().filter_map(|it| node.replicas().shard_group(GroupId(it.0)));
+        groups.any(|group| group.machine().archives().count() > 0)
+    };
+    let has_stopped = || world.hosts().all(|(_, host)| host.with_node(is_archiving) == Some(false));
+    wait_until(world, "the end of archiving", has_stopped).await
+}
+
+fn newest_point(world: &World) -> Option<PointId> {
+    world.chains.lock().restorable().pop()
+}
+
+/// Retries until the controller accepts `schedule`, or a cutover has removed the schedule for good.
+async fn set_schedule(
+    world: &Arc<World>,
+    rng: &Rng,
+    schedule: Option<BackupSchedule>,
+) -> Result<(), RunError> {
+    let client = MigrationWorkload::new(world.clone());
+    let retries = async {
+        while schedule_workload::set(&client, rng.next_u64(), schedule.clone()).await.is_err()
+            && controller_state(world).0.cutover_state() != CutoverState::Done
+        {
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    in_time(world, "a change of the schedule", Box::pin(retries)).await
+}
+
+async fn wait_until(world: &World, what: &str, is_met: impl Fn() -> bool) -> Result<(), RunError> {
+    let polls = async {
+        while !is_met() {
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    in_time(world, what, polls).await
+}
+
+async fn in_time<T>(world: &World, what: &str, step: impl Future<Output = T>) -> Result<T, RunError> {
+    timeout(TIME_LIMIT, step).await.map_err(|_| {
+        RunError::new("liveness", format!("timed out waiting for {what}: {:?}", controller_state(world).0))
+    })
+}

@@ -1,0 +1,24 @@
+//! Short runs with a continuous backup and a second cluster. The checks are in `src/continuous`.
+
+use crate::assert_seeds_reach;
+
+const SMALL: &str = "--clients 2 --txn-clients 3 --watchers 0 --admins 1 --shards 4 --faults-ms 4000";
+
+#[test]
+fn restore_to_a_time_gives_the_state_of_that_time() {
+    let flags = format!("--continuous restore --classes store --with store {SMALL}");
+    assert_seeds_reach(1..=2, &flags, &["points_restored", "rows_restored_from_points"]);
+}
+
+#[test]
+fn promoted_standby_equals_its_point() {
+    let flags = format!("--continuous promote --classes crash --with crash {SMALL}");
+    assert_seeds_reach(1..=2, &flags, &["promotions", "rows_restored_from_points", "target_faults"]);
+}
+
+#[test]
+fn interrupted_cutover_loses_no_write_and_applies_retries_once() {
+    let flags = format!("--continuous cutover --classes partition --with partition {SMALL}");
+    let names = ["cutovers", "event_cutover_interrupted", "writes_retried_after_cutover"];
+    assert_seeds_reach(1..=3, &flags, &names);
+}
