@@ -43,7 +43,8 @@ pub async fn run(node: Arc<OwnerSupervisor>, store: Arc<Store>) {
                 seen_at = Instant::now();
             }
             if cutover.state() == CutoverState::Preparing && seen_at.elapsed() >= PREPARE_TIMEOUT {
-                report(&node, cutover.change_to(CutoverState::Cancelled)).await;
+                // This may be applied after fencing has begun, so it must not claim that no fence is left.
+                report(&node, cutover.change_to(CutoverState::Cancelling)).await;
             }
             reconcile(&node, &machine, cutover).await;
             if cutover.state().is_active() {

@@ -65,7 +65,7 @@ fn join() -> command::Kind {
 fn commit_and_cancel_exclude_each_other_and_done_is_final() {
     let allowed: [&[CutoverState]; 8] = [
         &[Preparing],
-        &[Fencing, Cancelling, Cancelled],
+        &[Fencing, Cancelling],
         &[Fenced, Cancelling],
         &[Committed, Cancelling],
         &[Done],

@@ -41,7 +41,7 @@ pub(super) fn change(
         (Committed, Done) if mutants::is_injected(Mutant::FenceEnds) => next = Cancelling,
         // Further backups would all be the same, and retention would delete the history in their favour.
         (Committed, Done) => backups = Backups { last_good: backups.last_good, ..Backups::default() },
-        (Preparing, Cancelling | Cancelled) => next = Cancelled,
+        (Preparing, Cancelling) => next = Cancelled,
         (Committed, Cancelling) if request.force || mutants::is_injected(Mutant::CancelAfterCommit) => {}
         (Unspecified | Cancelled, Cancelling) if request.force => {
             cutover = Cutover { id: store.next_freeze_id(), ..Cutover::default() };
