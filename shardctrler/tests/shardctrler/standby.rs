@@ -44,7 +44,7 @@ fn run<const N: usize>(steps: [(u64, StandbyStep, Code); N]) -> Cluster {
 
 #[test]
 fn only_a_committed_point_is_published_and_deposed_leaders_are_fenced() {
-    run([
+    let cluster = run([
         (0, promote(0, false), Code::Invalid),
         (0, Begin(()), Code::Ok),
         (0, Abandon(JobFailure::default()), Code::Fenced),
@@ -64,6 +64,8 @@ fn only_a_committed_point_is_published_and_deposed_leaders_are_fenced() {
         (0, promote(5, false), Code::Ok),
         (4, Abandon(JobFailure::default()), Code::Fenced),
     ]);
+    let record = cluster.0.state_machine.latest_restore().expect("it was published");
+    assert_eq!(record.ended_ms, 5, "counters continue from the point's time if the clock is behind it");
 }
 
 #[test]

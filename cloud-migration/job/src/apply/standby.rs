@@ -79,7 +79,9 @@ pub(super) fn apply_step(
         StandbyStep::Publish(()) => {
             ensure(standby.is_complete(), || "step: the point to publish is not committed".to_owned())?;
             standby.failure = None;
-            record = restore::publish(record, clock_ms)?;
+            // Versions and fencing tokens must exceed the source's even if this cluster's clock is behind.
+            let ended_ms = if clock_ms == 0 { 0 } else { clock_ms.max(standby.point_ms) };
+            record = restore::publish(record, ended_ms)?;
         }
     }
     record.standby = Some(standby);
