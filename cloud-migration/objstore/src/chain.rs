@@ -1,7 +1,8 @@
 //! Reads, writes, verifies and prunes a continuous backup. The [`Target`] is the schedule's prefix, and
 //! `flotilla-dump` describes the objects.
 //!
-//! Points are numbered without gaps, so a reader finds one by binary search and never lists them.
+//! Points are numbered without gaps, so a reader finds one by binary search. It lists only those
+//! around the end that it has found, to tell that end from lost points.
 
 use std::collections::BTreeMap;
 
@@ -75,7 +76,8 @@ impl Target {
     /// leads to it. `None` selects the newest point. Between two chains, the point can be much earlier.
     ///
     /// # Errors
-    /// Returns [`ObjstoreError::Invalid`] if there is none, or fails as [`Self::require_point`] does.
+    /// Returns [`ObjstoreError::Invalid`] if there is none, or fails as [`Self::require_point`] and
+    /// [`Self::check_successor`] do.
     pub async fn find_point(&self, at_ms: Option<u64>) -> Result<(Base, Point), ObjstoreError> {
         let limit_ms = at_ms.unwrap_or(u64::MAX);
         let Some(base) = self.base_at(limit_ms).await? else {
@@ -85,7 +87,10 @@ impl Target {
                  see its times with `flotilla backup list URL`"
             )));
         };
-        let point = self.last_point(base.chain, base.first, limit_ms).await?;
+        let point = self.search(base.chain, base.first, limit_ms).await?;
+        if point.time_ms < limit_ms {
+            self.check_successor(point.chain, point.number, point.time_ms).await?;
+        }
         Ok((base, point))
     }
 
@@ -94,6 +99,38 @@ impl Target {
     /// # Errors
     /// Fails as [`Self::require_point`] does, for `from` and for a missing point whose successor exists.
     pub async fn last_point(&self, chain: u64, from: u64, limit_ms: u64) -> Result<Point, ObjstoreError> {
+        let last = self.search(chain, from, limit_ms).await?;
+        // A lost point must not pass for the end of the chain.
+        if self.head(&Point::key(chain, last.number.saturating_add(2))).await?.is_some() {
+            self.require_point(chain, last.number.saturating_add(1)).await?;
+        }
+        Ok(last)
+    }
+
+    /// Checks that the point after point `number`, whose time is `time_ms`, exists or was never written. This
+    /// finds any run of up to [`Point::PER_SEGMENT`] lost points that an object of a later point follows.
+    ///
+    /// # Errors
+    /// Returns [`ObjstoreError::Chain`] if it is lost, or a [request error](ObjstoreError#request-errors).
+    pub async fn check_successor(&self, chain: u64, number: u64, time_ms: u64) -> Result<(), ObjstoreError> {
+        let next = number.saturating_add(1);
+        let key = Point::key(chain, next);
+        let first = next / Point::PER_SEGMENT;
+        for segment in [first, first + 1] {
+            let listed = self.list_objects(&Point::segment_prefix(chain, segment)).await?;
+            let has_later = listed.iter().any(|it| parse_key(&it.key).is_some_and(|name| name.0 > next));
+            // The point may have been written during the listing.
+            if has_later && self.head(&key).await?.is_none() {
+                let reason =
+                    format!("it is missing although the chain goes on (`--at {time_ms}` precedes it)");
+                return Err(ObjstoreError::Chain { key, error: ChainError::Corrupt(reason) });
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a point from number `from` on whose successor is missing or later than `limit_ms`.
+    async fn search(&self, chain: u64, from: u64, limit_ms: u64) -> Result<Point, ObjstoreError> {
         let mut last = self.require_point(chain, from).await?;
         let mut step = 1_u64;
         let mut is_bounded = false;
@@ -103,10 +140,6 @@ impl Target {
                 _ => is_bounded = true,
             }
             step = if is_bounded { step / 2 } else { step.saturating_mul(2) };
-        }
-        // A lost point must not pass for the end of the chain.
-        if self.head(&Point::key(chain, last.number.saturating_add(2))).await?.is_some() {
-            self.require_point(chain, last.number.saturating_add(1)).await?;
         }
         Ok(last)
     }

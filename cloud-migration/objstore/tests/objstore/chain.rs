@@ -126,7 +126,7 @@ async fn verification_names_every_missing_or_changed_object() {
         fs::remove_file(backup.path(&key)).unwrap();
     }
     let lost = backup.target.find_point(None).await;
-    assert!(matches!(lost, Err(ObjstoreError::NotFound { .. })), "a gap is not the end: {lost:?}");
+    assert!(matches!(lost, Err(ObjstoreError::Chain { .. })), "a gap is not the end: {lost:?}");
     fs::remove_file(backup.path(&Point::key(1, 1007))).unwrap();
     let expected = [991, 993, 994, 999, 1006, 1007, 1010].map(|number| Point::key(1, number));
     assert_eq!(backup.damaged(VerifyDepth::Shallow).await, expected[..6]);
@@ -150,4 +150,18 @@ async fn retention_and_gc_leave_what_any_base_needs() {
     target.delete_unused_chains(4).await.unwrap();
     assert_eq!(target.list_objects("").await.unwrap().len(), 1);
     assert_eq!(target.next_chain("ours").await.unwrap(), 4, "no id is used twice");
+}
+
+#[tokio::test]
+async fn run_of_lost_points_is_not_the_end_and_the_point_before_it_can_be_restored() {
+    for survivor in [996, 1993] {
+        let backup = Backup::new();
+        backup.add_chain(1, 991..=992, &[990]);
+        backup.write(&object().0.key(1, 993), b"");
+        assert_eq!(backup.find(None).await, (1, 990, 992), "point 993 is only being written");
+        backup.add_chain(1, survivor..=survivor, &[]);
+        let error = backup.target.find_point(None).await.unwrap_err();
+        assert!(error.is_corruption() && error.to_string().contains("--at 109920"), "{error}");
+        assert_eq!(backup.find(Some(109_920)).await, (1, 990, 992));
+    }
 }

@@ -225,10 +225,13 @@ impl Follower<'_> {
             match newest {
                 Some(base) if base.chain > chain => return Box::pin(self.reload(&base)).await,
                 Some(base) if base.chain == chain && base.first > held => return Err(self.missing(held + 1)),
-                Some(_) if self.standby.failure.take().is_some() => {
-                    self.propose(StandbyStep::Progress(self.standby.base.bytes)).await?;
+                Some(_) => {
+                    Box::pin(polled.check_successor(chain, held, self.standby.point_ms)).await?;
+                    if self.standby.failure.take().is_some() {
+                        self.propose(StandbyStep::Progress(self.standby.base.bytes)).await?;
+                    }
                 }
-                _ => sleep(POINT_INTERVAL).await,
+                None => sleep(POINT_INTERVAL).await,
             }
         }
         Ok(())
