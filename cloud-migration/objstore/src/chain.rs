@@ -233,6 +233,8 @@ impl Target {
     /// # Errors
     /// Stops at the first [request error](ObjstoreError#request-errors). Calling it again is safe.
     pub async fn delete_unused_chains(&self, below: u64) -> Result<(), ObjstoreError> {
+        self.delete_partial_files(Base::PREFIX, below.saturating_sub(1)).await?;
+        self.delete_partial_files(Point::FIRST_PREFIX, below.saturating_sub(1)).await?;
         let bases = self.list_bases().await?;
         let mut chains = self.list_chains().await?;
         let newest = chains.last().copied();
@@ -303,11 +305,23 @@ impl Target {
 
     /// Deletes the points under `prefix` up to number `through`, with the objects of all attempts at them.
     async fn delete_points(&self, prefix: &str, through: u64) -> Result<(), ObjstoreError> {
+        self.delete_partial_files(prefix, through).await?;
         let mut objects = self.list_objects(prefix).await?;
         objects.retain(|object| parse_key(&object.key).is_some_and(|(number, _)| number <= through));
         for batch in objects.chunks(Point::PER_SEGMENT as usize) {
             let deletes: Vec<_> = batch.iter().map(|object| self.delete(&object.key)).collect();
             futures::stream::iter(deletes).buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes what crashed writers have left under `prefix` of a directory, up to number `through`.
+    async fn delete_partial_files(&self, prefix: &str, through: u64) -> Result<(), ObjstoreError> {
+        let Some(directory) = self.directory() else { return Ok(()) };
+        for file in directory.list_uploads(prefix).await? {
+            if parse_key(&file.key).is_some_and(|(number, _)| number <= through) {
+                directory.abort_upload(&file.key, &file.upload_id).await?;
+            }
         }
         Ok(())
     }

@@ -39,9 +39,10 @@ impl Target {
             let is_ours = key.ends_with(".kvd") || key.split_once('/').is_some_and(|it| it.1 == "plan.json");
             is_ours && migration_prefix(key).is_some_and(|prefix| !active.contains(prefix))
         };
-        let mut objects = self.list_objects("").await?;
+        // Every migration directory starts with this letter, and the points of a continuous backup do not.
+        let mut objects = self.list_objects("m").await?;
         objects.retain(|object| is_collectable(&object.key) && !referenced.contains(&object.key));
-        let mut found = self.list_uploads("").await?;
+        let mut found = self.list_uploads("m").await?;
         found.retain(|upload| is_collectable(&upload.key));
         let mut uploads = Vec::new();
         let mut skipped = Vec::new();

@@ -227,8 +227,7 @@ impl Directory {
         let prefix = prefix.to_owned();
         self.run_at("list", dir, move |root, dir| {
             let mut found = Vec::new();
-            ignore_missing(walk(root, &dir, LIST_DEPTH_MAX, &mut found))?;
-            found.retain(|(key, _)| key.starts_with(&prefix));
+            ignore_missing(walk(root, &dir, &prefix, LIST_DEPTH_MAX, &mut found))?;
             found.sort();
             Ok(found)
         })
@@ -403,16 +402,26 @@ fn ignore_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// Adds the key and size of the complete and partial files of dumps below `dir` to `found`.
-fn walk(root: &Path, dir: &Path, depth: usize, found: &mut Vec<(String, u64)>) -> io::Result<()> {
+/// Adds the key and size of the complete and partial files of dumps below `dir` to `found`. It skips the
+/// files and directories whose keys do not start with `prefix`.
+fn walk(
+    root: &Path,
+    dir: &Path,
+    prefix: &str,
+    depth: usize,
+    found: &mut Vec<(String, u64)>,
+) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         let Some(key) = path.strip_prefix(root).ok().and_then(Path::to_str) else { continue };
+        if !key.starts_with(prefix) {
+            continue;
+        }
         let Some(metadata) = ignore_missing(path.symlink_metadata())? else { continue };
         if metadata.is_file() && (is_dump_file(key) || parse_partial(key).is_some()) {
             found.push((key.to_owned(), metadata.len()));
         } else if metadata.is_dir() && depth > 0 {
-            match walk(root, &path, depth - 1, found) {
+            match walk(root, &path, prefix, depth - 1, found) {
                 // An unreadable subdirectory, such as `lost+found`, belongs to someone else.
                 Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::NotFound) => {}
                 other => other?,

@@ -140,11 +140,17 @@ async fn retention_and_gc_leave_what_any_base_needs() {
     backup.add_chain(1, 1..=2, &[]);
     backup.add_chain(2, 998..=1006, &[998, 1001, 1003]);
     backup.add_chain(3, 1..=2, &[]);
+    for key in [Point::key(1, 0), Base::key(1, 1), Point::key(1, 3), Point::key(2, 999), Point::key(2, 1007)]
+    {
+        backup.write(&format!("{key}.0123456789abcdef.partial"), b"");
+    }
     let count = async |chain| target.list_objects(&Point::chain_prefix(chain)).await.unwrap().len() / 2;
     assert!(target.find_orphans(&BTreeSet::new()).await.unwrap().objects.is_empty());
     target.expire_base(2, 1001, 1001).await.unwrap();
     target.delete_unused_chains(3).await.unwrap();
     assert_eq!([count(1).await, count(2).await, count(3).await], [0, 5, 2]);
+    let partial: Vec<_> = target.list_uploads("").await.unwrap().into_iter().map(|it| it.key).collect();
+    assert_eq!(partial, [Point::key(2, 1007)], "only this one may still have a writer");
     assert!(backup.damaged(VerifyDepth::Deep).await.is_empty());
     target.expire_base(2, 1003, 1003).await.unwrap();
     target.delete_unused_chains(4).await.unwrap();
