@@ -27,6 +27,8 @@ pub const CONTINUOUS_PREFIX: &str = "continuous/";
 /// The largest uncompressed size of an increment's object. Writers close an object far below it.
 const OBJECT_BYTES_MAX: u64 = 128 << 20;
 const ZSTD_LEVEL: i32 = 1;
+/// How late a point may be before the time without one counts as a gap.
+const LATE_MS_MAX: u64 = 60_000;
 
 /// An error from decoding an object of a continuous backup.
 #[derive(thiserror::Error, Clone, PartialEq, Eq, Debug)]
@@ -50,6 +52,8 @@ pub struct Point {
     pub number: u64,
     /// A time just after the state existed, in Unix milliseconds. It increases along the chain.
     pub time_ms: u64,
+    /// The schedule's time between two points, in milliseconds.
+    pub interval_ms: u64,
     /// The metadata of every shard, indexed by shard.
     pub shards: Vec<ShardMetadata>,
     /// The increment. Its objects must be applied in this order.
@@ -82,6 +86,11 @@ impl Point {
             0 => format!("{}{chain:06}.json", Self::FIRST_PREFIX),
             _ => format!("{}{number:010}.json", Self::segment_prefix(chain, number / Self::PER_SEGMENT)),
         }
+    }
+
+    /// Returns whether the next point was more than a minute overdue at `at_ms`, in Unix milliseconds.
+    pub fn is_stale_at(&self, at_ms: u64) -> bool {
+        at_ms.saturating_sub(self.time_ms) > self.interval_ms.saturating_add(LATE_MS_MAX)
     }
 
     /// Serializes the point, deterministically.

@@ -94,6 +94,18 @@ impl Target {
         Ok((base, point))
     }
 
+    /// Returns the time of the first restorable point after `point`, in any chain, in Unix milliseconds.
+    ///
+    /// # Errors
+    /// Fails as [`Self::restorable_ranges`] does.
+    pub async fn next_point_ms(&self, point: &Point) -> Result<Option<u64>, ObjstoreError> {
+        if let Some(next) = self.get_point(point.chain, point.number.saturating_add(1)).await? {
+            return Ok(Some(next.time_ms));
+        }
+        let bases = self.restorable_ranges().await?.into_iter().flat_map(|range| range.bases);
+        Ok(bases.map(|base| base.first_ms).filter(|first_ms| *first_ms > point.time_ms).min())
+    }
+
     /// Returns the last point of `chain` from number `from` on whose time is at most `limit_ms`.
     ///
     /// # Errors

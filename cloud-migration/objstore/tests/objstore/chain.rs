@@ -171,3 +171,15 @@ async fn run_of_lost_points_is_not_the_end_and_the_point_before_it_can_be_restor
         assert_eq!(backup.find(Some(109_920)).await, (1, 990, 992));
     }
 }
+
+#[tokio::test]
+async fn gap_begins_a_minute_after_a_point_was_due_and_ends_at_the_next_restorable_point() {
+    let slow = Point { interval_ms: 600_000, ..point(1, 0) };
+    assert_eq!([0, 760_000, 760_001].map(|at_ms| slow.is_stale_at(at_ms)), [false, false, true]);
+    let backup = Backup::new();
+    backup.add_chain(1, 1..=3, &[0]);
+    backup.add_chain(2, 1..=2, &[0]);
+    for (last, next_ms) in [(point(1, 2), Some(100_030)), (point(1, 3), Some(200_020)), (point(2, 2), None)] {
+        assert_eq!(backup.target.next_point_ms(&last).await.unwrap(), next_ms);
+    }
+}

@@ -248,6 +248,7 @@ impl Archiver<'_> {
             cluster,
             // Rounded up, so that a restore to some time never includes a later write.
             time_ms: now_ms + 1,
+            interval_ms: self.schedule.point_interval_ms,
             shards: cut.shards.iter().map(|shard| shard_metadata(shard.info.clone())).collect(),
             cutover: fenced_cutover(state.backups()),
             ..Point::default()

@@ -82,6 +82,16 @@ pub(super) async fn restore(
             "the requested time is in the future; give it in UTC, or omit --at for the newest point";
         return Err(RestoreError::Refused(message.to_owned()));
     }
+    if point.is_stale_at(at_ms) {
+        let next_ms = Box::pin(target.next_point_ms(&point)).await?;
+        let next = next_ms.map(|next_ms| format!(", or {} for the next one", time(next_ms)));
+        return Err(RestoreError::Refused(format!(
+            "the backup has a gap at {}; use --at {} for the last point before it{}",
+            time(at_ms),
+            time(point.time_ms),
+            next.unwrap_or_default()
+        )));
+    }
     let rules = users::rules_of(point.access.as_ref())?;
     let (base, source) = Box::pin(check_base(restorer, &url, &credentials, &base)).await?;
     let stop_point = if follow { 0 } else { point.number };
@@ -222,8 +232,6 @@ async fn find_point(target: &Target, at_ms: u64) -> Result<(Base, Point), Objsto
         Err(error @ ObjstoreError::Invalid(_)) => error,
         found => return found,
     };
-    let time =
-        |ms: u64| humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(ms.min(TIME_MS_MAX)));
     let describe = |range: &RestorableRange| {
         Some(format!("from {} to {}", time(range.bases.first()?.first_ms), time(range.last.time_ms)))
     };
@@ -236,6 +244,11 @@ async fn find_point(target: &Target, at_ms: u64) -> Result<(Base, Point), Objsto
         time(at_ms),
         ranges.join(", or ")
     )))
+}
+
+/// Formats a time exactly, so that `--at` with the result finds the point of that time.
+fn time(unix_ms: u64) -> String {
+    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(unix_ms.min(TIME_MS_MAX))).to_string()
 }
 
 async fn importer(restorer: &Restorer, id: u64, config_min: u64) -> Result<Importer, RestoreError> {
