@@ -78,6 +78,18 @@ impl ShardKv {
         self.shards.iter().find(|(_, state)| !is_empty(state)).map(|(shard, _)| shard)
     }
 
+    /// Returns why the group is not empty enough for a restore, with the next step, or `None` if it is.
+    pub fn not_empty_reason(&self) -> Option<String> {
+        let shard = self.first_written_shard()?;
+        if self.shards.iter().any(|(_, state)| state.keys > 0) {
+            return Some(format!("shard {shard} has been written to; restore into an empty cluster"));
+        }
+        Some(format!(
+            "shard {shard} has no keys, but has been written to or has had a continuous backup, which also \
+             uses up versions; restore into an empty cluster that is newly created"
+        ))
+    }
+
     /// Returns the `NotReady` refusal for clients if a restore is open.
     pub(crate) fn restoring_reply(&self) -> Option<Reply> {
         self.is_restoring().then(|| {
@@ -134,9 +146,7 @@ impl ShardKv {
                 format!("cannot restore until config {config} is settled: the group is at config {current}"),
             ))
         } else {
-            self.first_written_shard().map(|shard| {
-                (Code::Invalid, format!("shard {shard} has been written to; restore into an empty cluster"))
-            })
+            self.not_empty_reason().map(|reason| (Code::Invalid, reason))
         };
         if let Some((code, message)) = refusal {
             return Reply::refused(code, message);

@@ -278,3 +278,13 @@ proptest! {
         run(&mut cluster, &mut backups, Step::CatchUp { bytes_max: usize::MAX });
     }
 }
+
+#[test]
+fn group_without_keys_names_its_continuous_backup_as_the_obstacle_to_a_restore() {
+    let mut cluster = new_cluster(1, 1);
+    let group = &mut cluster.groups[0];
+    group.commit(start(UNLIMITED));
+    assert_eq!(group.leader.kv.not_empty_reason(), None);
+    group.commit(stop());
+    assert!(group.leader.kv.not_empty_reason().unwrap().contains("continuous backup"));
+}

@@ -191,13 +191,10 @@ async fn import_position(
 async fn check_empty(group: &Group<ShardKv>, restore: u64) -> Result<StepResponse, Reply> {
     group.read(Query::Status).await.map_err(|error| read_refusal(group.id().gid, error))?;
     let machine = group.machine();
-    match machine.first_written_shard() {
+    match machine.not_empty_reason() {
         // Data from this same restore is allowed: a driver that has just started may not know yet that it was
         // published (completed, with its data visible).
-        Some(shard) if !machine.has_restore(restore) => {
-            let message = format!("shard {shard} was written to: restore into an empty cluster");
-            Err(Reply::refused(Code::Invalid, message))
-        }
+        Some(reason) if !machine.has_restore(restore) => Err(Reply::refused(Code::Invalid, reason)),
         _ => Ok(ok_response()),
     }
 }
