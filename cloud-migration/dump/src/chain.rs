@@ -265,3 +265,18 @@ fn ensure(condition: bool, reason: &str) -> Result<(), ChainError> {
 fn corrupt(reason: impl std::fmt::Display) -> ChainError {
     ChainError::Corrupt(reason.to_string())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `Row` is also a message between nodes, where a change would need only a new protocol version.
+    #[test]
+    fn encoding_of_increments_changes_only_with_the_format() {
+        let session = Row { kind: 1, key: "s".into(), value: Some("v".into()) };
+        let tombstone = Row { kind: 0, key: "k".into(), value: None };
+        let content = ObjectContent { pages: vec![ShardRows { shard: 3, rows: vec![session, tombstone] }] };
+        let expected = b"\x0a\x11\x08\x03\x12\x08\x08\x01\x12\x01s\x1a\x01v\x12\x03\x12\x01k";
+        assert_eq!((FORMAT, content.encode_to_vec()), (1, expected.to_vec()));
+    }
+}

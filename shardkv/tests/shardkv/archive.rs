@@ -8,7 +8,7 @@ use flotilla_shardkv::api::command::{Kind, Tick};
 use flotilla_shardkv::api::feed::{Archive, RenewFeeds};
 use flotilla_shardkv::api::freeze::Freeze;
 use flotilla_shardkv::api::op::Kind as OpKind;
-use flotilla_shardkv::api::{Code, IdempotencyKey, Row, RowKind};
+use flotilla_shardkv::api::{Code, IdempotencyKey, Row, RowKind, WriteId};
 use flotilla_shardkv::rows::IdempotencyId;
 use flotilla_shardkv::values::{DataRow, SessionRow};
 use flotilla_shardkv_testkit::cluster::txn::txn;
@@ -287,4 +287,17 @@ fn group_without_keys_names_its_continuous_backup_as_the_obstacle_to_a_restore()
     assert_eq!(group.leader.kv.not_empty_reason(), None);
     group.commit(stop());
     assert!(group.leader.kv.not_empty_reason().unwrap().contains("continuous backup"));
+}
+
+#[test]
+fn kinds_and_keys_of_rows_in_backups_are_stable() {
+    let mut cluster = new_cluster(1, 1);
+    cluster.groups[0].commit(start(UNLIMITED));
+    let id = WriteId { client: 7, lane: 2, seq: 1, issued_at_ms: cluster.now_ms };
+    cluster.write(GroupId(1), b"k", Some(id), put(b"k", b"v", 0));
+    let replica = &cluster.groups[0].leader;
+    let page =
+        replica.kv.changed_rows(&replica.engine.view(), ShardId(0), 0, 1, usize::MAX).unwrap().unwrap();
+    let keys: Vec<_> = page.rows.iter().map(|row| (row.kind, row.key.to_vec())).collect();
+    assert_eq!(keys, [(0, b"k".to_vec()), (1, vec![0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 2])]);
 }

@@ -152,3 +152,41 @@ fn stored_session_codes_are_stable() {
     }
     assert_eq!(SessionRow::decode(&row(3)), None);
 }
+
+/// Backups hold these bytes, and outlive any disk format. A new layout needs a new format byte and a higher
+/// `flotilla_dump::FORMAT`, and these rows must still decode.
+#[test]
+fn rows_in_backups_are_stable() {
+    let number = u64::to_be_bytes;
+    let data = DataRow { version: 2, expires_at_ms: 3, value: "v".into() };
+    assert_eq!(data.encode(), [&[1][..], &number(2), &number(3), b"v"].concat());
+
+    let result = OpResult {
+        code: Code::Ok,
+        version: 7,
+        value: None,
+        ttl_ms: 0,
+        created: false,
+        expires_at_ms: 0,
+        length: 0,
+    };
+    let inner =
+        OpResult { value: Some("v".into()), created: true, expires_at_ms: 8, length: 9, ..result.clone() };
+    let mut session = SessionRow {
+        seq: 5,
+        issued_at_ms: 6,
+        fingerprint: Some(4),
+        result,
+        results: vec![inner],
+        account: 10,
+    };
+    let head = [&[0, 0, 0, 4][..], &number(5), &number(6), &[0], &number(7)].concat();
+    let results = [&[0, 1, 0xe0][..], &number(7), &[0, 0, 0, 1], b"v"].concat();
+    let tail = [8, 9, 10].map(number).concat();
+    assert_eq!(session.encode(), [&[2][..], &head, &results, &tail].concat());
+    session.result.ttl_ms = 11;
+    assert_eq!(
+        session.encode(),
+        [&[3][..], &head, &[0xff; 4], &number(11), &results, &number(0), &tail].concat()
+    );
+}
