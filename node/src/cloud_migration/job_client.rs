@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use flotilla_cloud_migration::{
-    Command, DumpFile, GetBackupsRequest, Job, JobState, RestoreRecord, UploadedPart,
+    Command, DumpFile, GetBackupsRequest, GetBackupsResponse, Job, JobState, RestoreRecord, UploadedPart,
 };
 use flotilla_env::Environment;
 use flotilla_env::leader::{FailedAttempt, find_leader};
@@ -184,10 +184,18 @@ impl JobClient {
     /// # Errors
     /// Returns [`JobRpcError::Unreachable`] if no controller leader responds.
     pub async fn latest_restore(&self) -> Result<Option<RestoreRecord>, JobRpcError> {
+        Ok(self.backups().await?.restore)
+    }
+
+    /// Returns the state of backups and restores, by a linearizable read.
+    ///
+    /// # Errors
+    /// Returns [`JobRpcError::Unreachable`] if no controller leader responds.
+    pub async fn backups(&self) -> Result<GetBackupsResponse, JobRpcError> {
         let response = self.call_leader(|mut grpc, cluster| async move {
             grpc.get_backups(with_identity(GetBackupsRequest { stale: false }, Some(cluster))).await
         });
-        Ok(response.await?.restore)
+        response.await
     }
 
     /// Lists the jobs with a stale read from the first controller replica that responds, skipping

@@ -315,7 +315,12 @@ impl Wiring {
         self.spawn_essential("the timer of the replicas' tasks", &fatal, recheck);
         let clock_watch = crate::clock::watch(self.replicas.clone(), self.store.clone());
         self.spawn_essential("the clock check", &fatal, clock_watch);
-        let feeds = end_lapsed_feeds(self.replicas.clone(), self.store.clone(), self.env.failpoints.clone());
+        let feeds = end_lapsed_feeds(
+            self.replicas.clone(),
+            self.store.clone(),
+            self.job_client.clone(),
+            self.env.failpoints.clone(),
+        );
         self.spawn_essential("the check for unused change feeds", &fatal, feeds);
         let quorum_watch = crate::replica::watcher::watch(
             self.replicas.clone(),

@@ -105,13 +105,28 @@ async fn abandoned_hold_ends_by_itself_and_the_shards_of_a_group_share_one_backl
     for key in ["a", "b"] {
         assert_eq!(cluster.put(key, &"v".repeat(500)).await.code(), Code::Ok);
     }
+    wait_until_archiving_ends(&cluster).await;
+    cluster.stop().await;
+}
+
+async fn wait_until_archiving_ends(cluster: &TestCluster) {
     wait_until("archiving ends", || async {
         for node in 0..3 {
-            limit_backlog(&cluster.replica(node, GroupId(1))).await;
+            limit_backlog(&cluster.replica(node, GroupId(1)), &cluster.nodes[0].restorer.job_client).await;
         }
         (0..3).all(|node| cluster.replica(node, GroupId(1)).machine().archives().count() == 0)
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn archiving_without_a_continuous_backup_ends_far_below_its_limit() {
+    let cluster = TestCluster::start(1, 1).await;
+    take_cut(&mut new_cutter(&cluster), UNLIMITED).await;
+    for _ in 0..9 {
+        assert_eq!(cluster.put("k", &"v".repeat(1 << 20)).await.code(), Code::Ok);
+    }
+    wait_until_archiving_ends(&cluster).await;
     cluster.stop().await;
 }
 

@@ -20,8 +20,9 @@ use flotilla_shardkv::export::ShardExportInfo;
 use flotilla_types::{GroupId, Wire};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use crate::cloud_migration::job_client::JobClient;
 use crate::kv::reply::{commit, read_refusal, wrong_leader};
 
 /// The longest time for which one step holds writes. It is below the time that a proposal may be queued.
@@ -30,6 +31,10 @@ pub(super) const HOLD_LIMIT_MAX: Duration = Duration::from_secs(3);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The limit of a group's backlog while a full disk makes it refuse writes.
 const FULL_DISK_BACKLOG_BYTES_MAX: u64 = 64 * 1024 * 1024;
+/// Its limit if the cluster has no continuous backup. A delayed command can start archiving after the stop.
+const UNUSED_BACKLOG_BYTES_MAX: u64 = 8 * 1024 * 1024;
+/// How long a leader waits for the controller to say whether there is one.
+const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The write holds of the groups that a node leads, and the node's metrics of cuts.
 #[derive(Default)]
@@ -186,7 +191,7 @@ fn positions(machine: &ShardKv) -> Vec<ShardPosition> {
 
 /// Ends archiving in a group that this node leads if its shards together have exceeded the limit of the
 /// backlog. Each shard alone enforces the same limit with every write.
-pub async fn limit_backlog(group: &Group<ShardKv>) {
+pub async fn limit_backlog(group: &Group<ShardKv>, controller: &JobClient) {
     let machine = group.machine();
     let Some(mut limit) = machine.archives().map(|(_, archive)| archive.bytes_max).max() else { return };
     if crate::disk::write_refusal(group).is_some() {
@@ -195,7 +200,15 @@ pub async fn limit_backlog(group: &Group<ShardKv>) {
     let served = machine.archives().filter(|(shard, _)| machine.serves(*shard));
     let bytes = served.map(|(_, archive)| archive.bytes).fold(0, u64::saturating_add);
     let stop = Kind::Archive(Archive { stop: true, ..Archive::default() });
-    if bytes > limit && !machine.is_frozen() && commit(group, stop).await.is_ok() {
+    if machine.is_frozen() || !group.is_leader() {
+        return;
+    }
+    if bytes <= limit {
+        if bytes > UNUSED_BACKLOG_BYTES_MAX && is_backup_off(controller).await {
+            // The next check retries. A backup that has started meanwhile sees a gap, and starts a new chain.
+            let _ = commit(group, stop).await;
+        }
+    } else if commit(group, stop).await.is_ok() {
         let gid = group.id().gid.get();
         tracing::warn!(
             gid,
@@ -203,4 +216,11 @@ pub async fn limit_backlog(group: &Group<ShardKv>) {
              the continuous backup needs a new full backup; `flotilla status` shows why it fell behind"
         );
     }
+}
+
+async fn is_backup_off(controller: &JobClient) -> bool {
+    let Ok(Ok(response)) = timeout(CONTROLLER_TIMEOUT, Box::pin(controller.backups())).await else {
+        return false;
+    };
+    response.backups.is_some_and(|backups| backups.chain.is_none())
 }

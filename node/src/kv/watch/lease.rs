@@ -14,6 +14,7 @@ use tokio::time::sleep_until;
 
 use super::WatchedGroup;
 use crate::cloud_migration::cut::hold::limit_backlog;
+use crate::cloud_migration::job_client::JobClient;
 use crate::code_probe;
 use crate::kv::reply::commit;
 use crate::replica::{HostedReplica, Replicas};
@@ -53,12 +54,17 @@ impl WatchedGroup {
 
 /// Ends the lapsed feeds of the groups that this node leads, so that their writes are cheap again and their
 /// events are deleted, also in idle shards. It does the same for a backup's backlog that is over its limit.
-pub async fn end_lapsed_feeds(replicas: Replicas, store: Arc<Store>, failpoints: Failpoints) {
+pub async fn end_lapsed_feeds(
+    replicas: Replicas,
+    store: Arc<Store>,
+    controller: JobClient,
+    failpoints: Failpoints,
+) {
     loop {
         sleep_until(store.aligned_deadline(CHECK_INTERVAL)).await;
         for (_, hosted) in replicas.all() {
             let HostedReplica::Shards(group) = hosted else { continue };
-            limit_backlog(&group).await;
+            limit_backlog(&group, &controller).await;
             // This is 0 unless the replica leads, and no feed has lapsed then.
             let now_ms = group.command_timestamp().await;
             let expire =
