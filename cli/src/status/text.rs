@@ -40,7 +40,9 @@ pub fn render(view: &ClusterView, health: &Health) -> String {
     text.extend(health.problems.iter().map(|problem| problem_lines(problem, view.now_ms)));
     if health.is_healthy() {
         let is_redundant = health.problems.iter().all(|problem| problem.kind != ProblemKind::NoRedundancy);
-        text += if is_redundant { "healthy\n" } else { "healthy, but with a single point of failure\n" };
+        let is_standby = health.problems.iter().any(|problem| problem.kind == ProblemKind::Standby);
+        text += if is_standby { "healthy as a standby" } else { "healthy" };
+        text += if is_redundant { "\n" } else { ", but with a single point of failure\n" };
     }
     text
 }

@@ -8,6 +8,9 @@ use serde::Serialize;
 use crate::health::groups::Groups;
 use crate::health::{ClusterView, Problem, ProblemKind, Severity, format};
 
+/// The greatest lag of a healthy standby. The alert `FlotillaStandbyBehind` has the same limit.
+const STANDBY_LAG_MS_MAX: u64 = 300_000;
+
 /// A freeze that is active in at least one group.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct ActiveFreeze {
@@ -57,7 +60,7 @@ pub(super) fn problems(view: &ClusterView, freezes: &[ActiveFreeze]) -> Vec<Prob
     problems
 }
 
-/// Describes the restore of a continuous backup. A standby that works is only a warning: it does not serve.
+/// Describes the restore of a continuous backup. A standby that keeps up is only an advisory warning.
 fn standby_problem(url: &str, standby: &Standby, now_ms: u64) -> Problem {
     let role = if standby.follows { "a standby of" } else { "being restored from" };
     let progress = match standby.lag_ms(now_ms) {
@@ -73,11 +76,17 @@ fn standby_problem(url: &str, standby: &Standby, now_ms: u64) -> Problem {
             message += &format!("; it is failing: {} ({})", failure.message, failure.code);
             (Severity::Critical, "remove the cause; the cluster retries by itself")
         }
-        None if standby.follows && standby.point != 0 => (
-            Severity::Warning,
-            "to open it, run `flotilla migration cutover` on the source, or `flotilla restore --promote` \
-             if the source is lost",
-        ),
+        None if standby.follows && standby.point != 0 && standby.stop_point == 0 => {
+            if standby.lag_ms(now_ms) <= Some(STANDBY_LAG_MS_MAX) {
+                let next_step = "to open it, run `flotilla migration cutover` on the source, or `flotilla \
+                                 restore --promote` if the source is lost";
+                return Problem::new(ProblemKind::Standby, message, next_step);
+            }
+            let next_step = "check the source's backup with `flotilla status`, or run `flotilla restore \
+                             --promote` if the source is lost";
+            (Severity::Warning, next_step)
+        }
+        None if standby.is_complete() => (Severity::Critical, "wait; its point is being published"),
         None => (Severity::Critical, "wait, or give up with `flotilla restore --abandon`"),
     };
     Problem { severity, ..Problem::new(ProblemKind::RestoreOpen, message, next_step) }

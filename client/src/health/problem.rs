@@ -69,7 +69,7 @@ kinds! {
     Cutover "cutover" Critical false;
     /// Groups are read-only. This is only a warning while a backup needs it.
     Frozen "frozen" Critical false;
-    /// A restore blocks all requests. This is only a warning for a standby that follows its backup.
+    /// A restore blocks all requests. This is only a warning for a standby that is merely far behind.
     RestoreOpen "restore_open" Critical false;
     /// Replicated time is ahead of the clocks.
     ClockJump "clock_jump" Critical false;
@@ -111,6 +111,8 @@ kinds! {
     UnderReplicated "under_replicated" Warning false;
     /// A group has no quorum without one of the cluster's zones.
     QuorumInOneZone "quorum_in_one_zone" Warning false;
+    /// The cluster is a standby that keeps up with its backup. It serves no requests until it is promoted.
+    Standby "standby" Warning true;
     /// The operator has chosen one node, one zone or fewer than three replicas.
     NoRedundancy "no_redundancy" Warning true;
     /// A node takes no bulk data.

@@ -439,7 +439,15 @@ fn late_backup_and_open_restore_are_problems() {
     standby.follows = true;
     standby.point = 1;
     standby.point_ms = 2000;
-    assert_eq!(expect(&view, &[(RestoreOpen, "s behind")]).problems[0].severity, Severity::Warning);
+    assert!(expect(&view, &[(Standby, "s behind")]).is_healthy());
+    let response = view.backups.as_mut().unwrap();
+    response.backups = None;
+    response.now_ms = 302_001;
+    assert_eq!(expect(&view, &[(RestoreOpen, "behind")]).problems[0].severity, Severity::Warning);
+    let response = view.backups.as_mut().unwrap();
+    response.now_ms = 5000;
+    response.restore.as_mut().unwrap().standby.as_mut().unwrap().failure.get_or_insert_default();
+    assert!(!expect(&view, &[(RestoreOpen, "it is failing")]).is_healthy());
 }
 
 #[test]

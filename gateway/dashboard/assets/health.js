@@ -19,6 +19,7 @@ export function clusterState(overview, isOutdated) {
   if (isOutdated) return { tone: "neutral", label: "Unknown" };
   if (isOutsideCluster(overview)) return { tone: "warning", label: "No cluster" };
   if (problems.some(({ severity }) => severity === "critical")) return { tone: "critical", label: "Critical" };
+  if (problems.length === 1 && problems[0].kind === "standby") return { tone: "ok", label: "Standby" };
   return problems.length > 0 ? { tone: "warning", label: "Degraded" } : { tone: "ok", label: "Healthy" };
 }
 

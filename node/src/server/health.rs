@@ -59,7 +59,7 @@ pub fn services(node: NodeStatus, spawner: &Spawner) -> RoutesBuilder {
         let mut was_serving = None;
         loop {
             let is_ready = node.not_ready_reason().is_none();
-            let is_serving = is_ready || node.not_serving_reason().is_none();
+            let is_serving = node.not_serving_reason().is_none();
             // Set a status only when it changes, because every call wakes the health watchers.
             if was_ready.replace(is_ready) != Some(is_ready) {
                 for service in READY_SERVICES {

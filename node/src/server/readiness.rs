@@ -1,7 +1,7 @@
 //! Decides whether the node is ready. There are two checks, because their users need different things.
 //!
 //! * A **load balancer** asks whether the node can take client requests. One group's outage must not make it
-//!   drop every node, so contact with any one quorum is enough.
+//!   drop every node, so contact with any one quorum is enough, unless the whole cluster refuses clients.
 //! * A **rolling restart**, and so Kubernetes, asks whether the next node may be stopped. That requires every
 //!   replica that belongs on this node to count towards its group's quorum again.
 
@@ -12,6 +12,7 @@ use flotilla_raft_store::{Group, Role};
 use flotilla_types::{GroupId, StateMachine};
 
 use super::status::NodeStatus;
+use crate::replica::HostedReplica;
 use crate::replica::quorum::no_quorum_message;
 
 /// For how long an answer of the controller's leader shows that the node is not cut off. A node sends it a
@@ -21,7 +22,7 @@ const CONTROLLER_SILENCE_MAX: Duration = Duration::from_secs(5);
 impl NodeStatus {
     /// Returns why a load balancer should not send requests to this node, or `None` if it may.
     pub fn not_serving_reason(&self) -> Option<String> {
-        self.not_member_reason().or_else(|| self.cut_off_reason())
+        self.not_member_reason().or_else(|| self.cut_off_reason()).or_else(|| self.closed_reason())
     }
 
     /// Returns why a rolling restart must wait for this node, or `None` if it need not.
@@ -57,6 +58,24 @@ impl NodeStatus {
         let is_connected = self.controller.has_leader_answered_within(CONTROLLER_SILENCE_MAX)
             || self.replicas.all().iter().any(|(_, hosted)| hosted.has_quorum());
         (!is_connected).then(|| "the node is in contact with no quorum of any group".to_owned())
+    }
+
+    /// Returns why the cluster refuses all clients. A replica without a quorum may be outdated.
+    fn closed_reason(&self) -> Option<String> {
+        let is_closed = |hosted: &HostedReplica| match hosted {
+            HostedReplica::Shards(group) => {
+                let machine = group.machine();
+                machine.is_fenced() || machine.is_restoring()
+            }
+            HostedReplica::Controller(group) => {
+                let machine = group.machine();
+                machine.backups().cutover_state().needs_fence()
+                    || machine.latest_restore().is_some_and(|restore| restore.is_open())
+            }
+        };
+        let is_closed =
+            self.replicas.all().iter().any(|(_, hosted)| is_closed(hosted) && hosted.has_quorum());
+        is_closed.then(|| "the cluster is a standby, is being restored, or is fenced by a cutover".to_owned())
     }
 
     /// Checks the group's replica on this node, if the registry places one here.

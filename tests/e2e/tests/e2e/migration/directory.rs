@@ -65,7 +65,7 @@ async fn backup_to_directory_survives_a_restart_and_restores() {
 #[tokio::test(flavor = "multi_thread")]
 async fn standby_follows_a_new_chain_and_is_promoted_without_source_and_backup() {
     let start = async |shards| {
-        let cluster = Cluster::builder().nodes(1).controllers(1).shards(shards).start().await;
+        let cluster = Cluster::builder().nodes(1).controllers(1).shards(shards).http().start().await;
         let client = cluster.client().await;
         cluster.join(&client, &[(1, &[1]), (2, &[1])]).await;
         (cluster, client)
@@ -91,6 +91,8 @@ async fn standby_follows_a_new_chain_and_is_promoted_without_source_and_backup()
     standby.flotilla(&["restore", "--promote"]).await.expect(1, &["not a standby"]);
     source.flotilla(&["restore", &path, "--follow"]).await.expect(1, &["empty cluster"]);
     standby.flotilla(&["restore", &path, "--follow"]).await.expect(0, &["is a standby"]);
+    assert_eq!(standby.http(1, "GET /readyz?check=serving", "").await.0, 503);
+    assert_eq!(standby.http(1, "GET /readyz", "").await.0, 200);
     standby.flotilla(&["restore", "--abandon"]).await.expect(0, &[]);
     standby.flotilla(&["restore", &path, "--follow"]).await.expect(0, &["is a standby"]);
 
@@ -121,6 +123,7 @@ async fn standby_follows_a_new_chain_and_is_promoted_without_source_and_backup()
     standby.flotilla(&["restore", "--promote"]).await.expect(1, &["--force"]);
     standby.flotilla(&["restore", "--promote", "--force"]).await.expect(0, &["restored the state of"]);
     assert_scan(&reader, "", &rows).await;
+    assert_eq!(standby.http(1, "GET /readyz?check=serving", "").await.0, 200);
     standby.finish().await;
 }
 
