@@ -260,7 +260,8 @@ pub(crate) fn validate(foreign: &AccessRules) -> Result<AccessRules, Refusal> {
     Ok(rules)
 }
 
-/// Adds what `rules` lacks from `backup`, without admitting anyone or changing an existing user's access.
+/// Adds what `rules` lacks from `backup`, without changing an existing user's access. The backup's enabled
+/// users get the state `enabled`, which admits them only in a cutover.
 ///
 /// A backup may be older than a revocation, and anyone who can write to its bucket can edit it. Its
 /// revoked serial numbers are added as they are, so an edited backup can lock certificates out.
