@@ -65,6 +65,54 @@ fn lock() -> impl Strategy<Value = Kind> {
     })
 }
 
+/// Generates the commands of chains, standbys and cutovers.
+fn continuous_backup() -> impl Strategy<Value = Kind> {
+    use flotilla_cloud_migration::command::{self as c, Kind as M};
+    use flotilla_cloud_migration::restore::{Promotion, StagedPoint, StandbyAction, StandbyStep as S};
+    use flotilla_cloud_migration::{BackupSchedule, ChangeCutoverRequest, JobFailure, Standby, StandbyBase};
+    let number = || prop_oneof![9 => 0u64..3, 1 => Just(u64::MAX)];
+    (0..20, number(), number(), number(), any::<bool>()).prop_map(|(choice, id, chain, point, flag)| {
+        let schedule =
+            BackupSchedule { point_interval_ms: 1000, ..crate::backup_schedule::hourly("s3://b/p", 1) };
+        let base = StandbyBase { chain, first: point, ..StandbyBase::default() };
+        let step = |step| M::Standby(StandbyAction { restore: 1, revision: id, step: Some(step) });
+        let kind = match choice {
+            0..=8 => M::ChangeCutover(ChangeCutoverRequest {
+                id,
+                state: choice,
+                standby: "b".repeat(32),
+                restore: 1,
+                chain,
+                point,
+                force: flag,
+            }),
+            9 => M::SetSchedule(c::SetSchedule { schedule: flag.then_some(schedule) }),
+            10 => M::RecordPoint(c::RecordPoint {
+                target: schedule.target,
+                chain,
+                number: point,
+                time_ms: point,
+                base: id,
+                cutover: id,
+                error: String::new(),
+            }),
+            11 => M::ArchivingStopped(c::Empty {}),
+            12 => {
+                let standby = Some(Box::new(Standby { follows: flag, base, ..Standby::default() }));
+                M::Restore(c::RestoreAction { restore: 1, standby, ..c::RestoreAction::default() })
+            }
+            13 => step(S::Begin(())),
+            14 => step(S::Commit(StagedPoint { point, time_ms: point, access: None })),
+            15 => step(S::Reload(base)),
+            16 => step(S::Promote(Promotion { chain, min_point: point, enable_users: flag })),
+            17 => step(S::Publish(())),
+            18 => step(S::Abandon(JobFailure::default())),
+            _ => step(if flag { S::Progress(point) } else { S::Failing(JobFailure::default()) }),
+        };
+        Kind::Migration(flotilla_cloud_migration::Command { id: 0, epoch: id, kind: Some(kind) })
+    })
+}
+
 /// Generates the migration commands of job owners, worker nodes and operators, mostly with ids that exist.
 fn migration() -> impl Strategy<Value = Kind> {
     use flotilla_cloud_migration::command::{self as c, Kind as M};
@@ -270,6 +318,16 @@ proptest! {
         settle_all(&mut ctrler);
         for kind in steps {
             ctrler.apply(kind);
+        }
+    }
+
+    #[test]
+    fn random_continuous_backup_commands_preserve_invariants(steps in vec(continuous_backup(), 1..200)) {
+        let mut ctrler = TestCtrler::bootstrapped(small_options(), 4, 3);
+        ctrler.apply(Kind::Join(Join { groups: vec![NewGroup { gid: 1, nodes: vec![1, 2] }] }));
+        settle_all(&mut ctrler);
+        for kind in steps {
+            ctrler.apply_command(Command { request_id: 0, now_ms: 1, kind: Some(kind) });
         }
     }
 

@@ -6,9 +6,11 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use flotilla_shardkv::api::command::{Kind, MoveId, Seal, SettledReported, Tick, Write};
 use flotilla_shardkv::api::feed::{Archive, ChangesQuery, Event, FeedPosition, FeedState, RenewFeeds};
-use flotilla_shardkv::api::freeze::{ExpireFreeze, Freeze, RenewFreeze, Thaw};
+use flotilla_shardkv::api::freeze::{ExpireFreeze, Freeze, RenewFreeze, SetFence, Thaw};
 use flotilla_shardkv::api::op::{self, Op};
-use flotilla_shardkv::api::restore::{AbandonRestore, OpenRestore, PublishRestore, RestoreRows};
+use flotilla_shardkv::api::restore::{
+    AbandonRestore, FollowRestore, FollowStep, OpenRestore, PublishRestore, RestoreRows, StagedBatch,
+};
 use flotilla_shardkv::api::txn::{
     AttemptId, Commit, Condition, Decision, Evaluation, Finish, Inquire, Intent, IntentId, Prepare,
     PrepareVote, Resolution, Verdict,
@@ -238,6 +240,31 @@ fn chunk() -> BoxedStrategy<Chunk> {
         .boxed()
 }
 
+fn follow_restore() -> BoxedStrategy<Kind> {
+    let part = (small_number(), prop::collection::vec(row(), 0..3), number(), number()).prop_map(
+        |(shard, rows, counter, time_ms)| RestoreRows {
+            shard,
+            rows,
+            counter,
+            time_ms,
+            floor_ms: time_ms,
+            ..RestoreRows::default()
+        },
+    );
+    let round = || prop_oneof![3 => 1u64..3, 1 => number()];
+    let stage = (round(), prop_oneof![Just(0), number()], prop::collection::vec(part, 0..3))
+        .prop_map(|(round, batch, parts)| FollowStep::Stage(StagedBatch { round, batch, parts }));
+    let apply = round().prop_map(FollowStep::Apply);
+    let step = prop_oneof![4 => stage, 4 => apply, 1 => Just(FollowStep::Reload(()))];
+    // The testkit lets a command advance by only one config.
+    let reload_config = prop_oneof![6 => Just(0), 2 => 1u64..3, 1 => Just(u64::MAX)];
+    (prop_oneof![4 => Just(1), 1 => number()], reload_config, prop::option::weighted(0.97, step))
+        .prop_map(|(restore, reload_config, step)| {
+            Kind::FollowRestore(FollowRestore { restore, reload_config, step })
+        })
+        .boxed()
+}
+
 fn kind() -> BoxedStrategy<Kind> {
     let at = (small_number(), number()).prop_map(|(shard, config)| MoveId { shard, config });
     let tick = (small_number(), number()).prop_map(|(shard, now_ms)| Tick { shard, now_ms });
@@ -252,6 +279,9 @@ fn kind() -> BoxedStrategy<Kind> {
         3 => (number(), prop::collection::vec(0u64..3, 0..4))
             .prop_map(|(num, shards)| Kind::Reconfigure(ShardConfig { num, shards })),
         10 => txn_kind(),
+        2 => follow_restore(),
+        1 => (number(), any::<bool>(), number())
+            .prop_map(|(cutover, lift, config)| Kind::SetFence(SetFence { cutover, lift, config })),
         3 => (prop::collection::vec(small_number(), 0..4), number(), number(), number()).prop_map(
             |(shards, now_ms, keep_ms, keep_bytes)| {
                 Kind::RenewFeeds(RenewFeeds { shards, now_ms, keep_ms, keep_bytes })
@@ -305,8 +335,8 @@ fn kind() -> BoxedStrategy<Kind> {
             })),
         1 => (small_number(), number()).prop_map(|(shard, now_ms)|
             Kind::ResetClock(flotilla_shardkv::api::ResetClock { shard, now_ms, clock_ms: now_ms })),
-        1 => (small_number(), small_number()).prop_map(|(freeze, renewals)|
-            Kind::ExpireFreeze(ExpireFreeze { freeze: freeze.into(), renewals: renewals.into(), now_ms: 0 })),
+        1 => (small_number(), small_number(), number()).prop_map(|(freeze, renewals, now_ms)|
+            Kind::ExpireFreeze(ExpireFreeze { freeze: freeze.into(), renewals: renewals.into(), now_ms })),
     ]
     .boxed()
 }
@@ -318,6 +348,9 @@ fn without_duplicate_restore_keys(mut kinds: Vec<Kind>) -> Vec<Kind> {
     for kind in &mut kinds {
         if let Kind::RestoreRows(batch) = kind {
             batch.rows.retain(|row| row.kind != 0 || seen.insert(row.key.clone()));
+        } else if let Kind::FollowRestore(FollowRestore { step: Some(FollowStep::Stage(batch)), .. }) = kind {
+            // Increments begin only after the last row of the dump.
+            seen.extend(batch.parts.iter().flat_map(|part| &part.rows).map(|row| row.key.clone()));
         }
     }
     kinds
@@ -382,7 +415,9 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_commands_during_restore_preserve_invariants(kinds in prop::collection::vec(kind(), 1..60)) {
+    fn arbitrary_commands_during_restore_preserve_invariants(
+        kinds in prop::collection::vec(prop_oneof![2 => kind(), 1 => follow_restore()], 1..90),
+    ) {
         let mut group = Group::new(Options::new(GroupId(1), ConfigNum(1), 3));
         group.commit(Kind::Reconfigure(ShardConfig { num: 1, shards: vec![1, 1, 1] }));
         group.commit(Kind::OpenRestore(OpenRestore { restore: 1, config: 1 }));

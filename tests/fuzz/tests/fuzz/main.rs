@@ -79,6 +79,16 @@ fn wire_target_covers_every_rpc_message() {
 }
 
 #[test]
+fn wire_inputs_select_the_message_that_their_extension_names() {
+    for path in list_dir(&corpus_dir().join("wire")) {
+        let Some(expected) = path.extension() else { continue };
+        let index = fs::read(&path).expect("read a corpus file")[0];
+        let name = (fuzz::wire::MESSAGES[usize::from(index)].name)();
+        assert_eq!(name.rsplit("::").next(), expected.to_str(), "only append to `wire::MESSAGES`");
+    }
+}
+
+#[test]
 fn rows_corpus_replays() {
     replay("rows", fuzz::rows::run, 100);
 }
