@@ -159,10 +159,10 @@ async fn migrate(megabytes: u64, timeout: Duration) {
 /// Moves the cluster, and checks that users, expiry times and sessions arrive.
 async fn follow_page(page: &HowTo, old: &Cluster, new: &Cluster, bank: &Bank) {
     let add_user = async |name: &str| {
-        let added = old.flotilla(&["user", "add", name, "--role", "teller"]).await.expect(0, &[]);
+        let added = old.flotilla(&["user", "add", name, "--role", "editor"]).await.expect(0, &[]);
         added.stdout.trim_end().to_owned()
     };
-    old.flotilla(&["role", "add", "teller", "--write", "notes/"]).await.expect(0, &[]);
+    old.flotilla(&["role", "add", "editor", "--write", "notes/"]).await.expect(0, &[]);
     let kept = add_user("kept").await;
     let deleted = add_user("deleted").await;
     bank.old.put_with_ttl("ttl/base", "x", DAY).await.unwrap();
