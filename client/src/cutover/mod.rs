@@ -30,7 +30,7 @@ const STATE_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct Options {
     /// The source is fenced only once the standby is at most this far behind. Default: 3 seconds.
     pub max_lag: Duration,
-    /// Whether to begin although users would have different access on the standby. Default: false.
+    /// Whether to proceed although users would have different access on the standby. Default: false.
     pub force: bool,
 }
 
@@ -99,7 +99,17 @@ pub async fn run(
                 refusal
             }
             Step::Change(request) => calls::change(source, request).await?,
-            Step::Open(request) => {
+            Step::Commit(request) => match check_final_users(source, standby, &facts, options).await {
+                Ok(()) => calls::change(source, request).await?,
+                Err(error @ CutoverError::Refused(_)) => {
+                    return Err(give_up(source, standby, state, error).await);
+                }
+                Err(error) => return Err(error),
+            },
+            Step::Open(mut request) => {
+                // The standby compares again, because it may have read further points since the commit.
+                let confirmed = source.access_rules().await.map_err(CutoverError::Source)?;
+                request.access_digest = confirmed.rules.digest();
                 on_progress(state, "opening the standby");
                 match calls::promote(standby, request).await? {
                     None => calls::change(source, cutover.change_to(CutoverState::Done)).await?,
@@ -192,6 +202,22 @@ async fn read_facts(source: &Admin, standby: &Admin) -> Result<Facts, CutoverErr
 
 async fn check_users(source: &Admin, standby: &Admin) -> Result<(), CutoverError> {
     let source = source.access_rules().await.map_err(CutoverError::Source)?;
+    let standby = standby.access_rules().await.map_err(CutoverError::Standby)?;
+    plan::check_users(&source, &standby).map_err(CutoverError::Refused)
+}
+
+async fn check_final_users(
+    source: &Admin,
+    standby: &Admin,
+    facts: &Facts,
+    options: Options,
+) -> Result<(), CutoverError> {
+    let source = source.access_rules().await.map_err(CutoverError::Source)?;
+    facts.check_backup_users(&source.rules).map_err(CutoverError::Refused)?;
+    // A promoted standby may already have the source's users, in another state.
+    if options.force || facts.is_promoted() {
+        return Ok(());
+    }
     let standby = standby.access_rules().await.map_err(CutoverError::Standby)?;
     plan::check_users(&source, &standby).map_err(CutoverError::Refused)
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use flotilla_proto::ctrl_v1::AccessRules;
 use flotilla_proto::migration_v1::{
     Backups, ChangeCutoverRequest, Cutover, CutoverState, RestoreOutcome, RestoreRecord, Standby,
 };
@@ -31,6 +32,8 @@ pub(super) enum Step {
     /// Check the users, and create the record.
     Begin(ChangeCutoverRequest),
     Change(ChangeCutoverRequest),
+    /// Check the users again, now that the fence keeps them from changing, and commit.
+    Commit(ChangeCutoverRequest),
     /// Promote the standby, and record that the cutover is done.
     Open(RunRequest),
     Wait(String),
@@ -96,13 +99,23 @@ impl Facts {
             // An operator's promotion does no harm once the standby has the last point.
             Some(standby) if has_last(standby) => {
                 let commit = cutover.change_to(CutoverState::Committed);
-                Ok(Step::Change(ChangeCutoverRequest { chain: last.id, point: standby.point, ..commit }))
+                Ok(Step::Commit(ChangeCutoverRequest { chain: last.id, point: standby.point, ..commit }))
             }
             _ => {
                 let point = self.following_standby()?.point;
                 Ok(self.wait(&format!("the standby has point {point} of {}", last.number)))
             }
         }
+    }
+
+    /// Checks that the users which the standby has read from the bucket are those of the fenced `source`.
+    pub fn check_backup_users(&self, source: &AccessRules) -> Result<(), String> {
+        if self.restore.standby.as_ref().is_some_and(|it| it.access_digest == source.digest()) {
+            return Ok(());
+        }
+        Err("the backup's users and roles are not the source's, so its data may be forged too; check who can \
+             write to the bucket, and start again with an encrypted backup"
+            .to_owned())
     }
 
     /// Returns the standby's state if it follows the chain that the source is writing.
@@ -142,7 +155,7 @@ impl Facts {
         Step::Wait(reason)
     }
 
-    fn is_promoted(&self) -> bool {
+    pub fn is_promoted(&self) -> bool {
         self.restore.outcome() == RestoreOutcome::Published
             || self.restore.open_standby().is_some_and(|standby| standby.stop_point != 0)
     }

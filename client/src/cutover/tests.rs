@@ -95,3 +95,16 @@ fn users_must_keep_their_access() {
     assert!(check(report(true, "shop", "reader")).unwrap_err().contains("user shop"));
     assert!(check(report(false, "shop", "writer")).unwrap_err().contains("is open"));
 }
+
+#[test]
+fn commit_needs_the_backup_to_have_the_users_of_the_source() {
+    expect(Fenced, |_| {}, "Ok(Commit(");
+    let source = AccessRules { revision: 3, ..AccessRules::default() };
+    let mut facts = facts(Fenced);
+    let mut backup = AccessRules::default();
+    standby(&mut facts).access_digest = backup.digest();
+    assert_eq!(facts.check_backup_users(&source), Ok(()));
+    backup.users.push(User { name: "intruder".into(), ..User::default() });
+    standby(&mut facts).access_digest = backup.digest();
+    assert!(facts.check_backup_users(&source).unwrap_err().contains("not the source's"));
+}

@@ -104,7 +104,11 @@ fn continuous_backup() -> impl Strategy<Value = Kind> {
             13 => step(S::Begin(())),
             14 => step(S::Commit(StagedPoint { point, time_ms: point, access: None })),
             15 => step(S::Reload(base)),
-            16 => step(S::Promote(Promotion { chain, min_point: point, enable_users: flag })),
+            16 => step(S::Promote(Promotion {
+                chain,
+                min_point: point,
+                access_digest: "0".repeat(usize::from(flag)),
+            })),
             17 => step(S::Publish(())),
             18 => step(S::Abandon(JobFailure::default())),
             _ => step(if flag { S::Progress(point) } else { S::Failing(JobFailure::default()) }),

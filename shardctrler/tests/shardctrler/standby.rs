@@ -21,8 +21,9 @@ fn commit(point: u64, access: Option<AccessRules>) -> StandbyStep {
     Commit(StagedPoint { point, time_ms: point, access })
 }
 
-fn promote(min_point: u64, enable_users: bool) -> StandbyStep {
-    Promote(Promotion { chain: 1, min_point, enable_users })
+fn promote(min_point: u64, confirmed: Option<&AccessRules>) -> StandbyStep {
+    let access_digest = confirmed.map(AccessRules::digest).unwrap_or_default();
+    Promote(Promotion { chain: 1, min_point, access_digest })
 }
 
 /// Opens a standby, and applies steps, each with the revision that its sender has seen and the expected code.
@@ -45,7 +46,7 @@ fn run<const N: usize>(steps: [(u64, StandbyStep, Code); N]) -> Cluster {
 #[test]
 fn only_a_committed_point_is_published_and_deposed_leaders_are_fenced() {
     let cluster = run([
-        (0, promote(0, false), Code::Invalid),
+        (0, promote(0, None), Code::Invalid),
         (0, Begin(()), Code::Ok),
         (0, Abandon(JobFailure::default()), Code::Fenced),
         (1, Begin(()), Code::Ok),
@@ -55,13 +56,13 @@ fn only_a_committed_point_is_published_and_deposed_leaders_are_fenced() {
         (2, Begin(()), Code::Fenced),
         (3, Publish(()), Code::Invalid),
         (3, Begin(()), Code::Ok),
-        (0, promote(6, false), Code::Invalid),
-        (0, promote(5, false), Code::Ok),
+        (0, promote(6, None), Code::Invalid),
+        (0, promote(5, None), Code::Ok),
         (4, commit(6, None), Code::Invalid),
         (4, Reload(base(2)), Code::Invalid),
         (2, Publish(()), Code::Fenced),
         (4, Publish(()), Code::Ok),
-        (0, promote(5, false), Code::Ok),
+        (0, promote(5, None), Code::Ok),
         (4, Abandon(JobFailure::default()), Code::Fenced),
     ]);
     let record = cluster.0.state_machine.latest_restore().expect("it was published");
@@ -75,7 +76,7 @@ fn standby_holds_no_point_after_a_reload() {
         (1, commit(9, None), Code::Ok),
         (2, Reload(base(2)), Code::Ok),
         (2, Reload(base(2)), Code::Fenced),
-        (0, promote(0, false), Code::Invalid),
+        (0, promote(0, None), Code::Invalid),
         (3, commit(5, None), Code::Invalid),
     ]);
     let record = cluster.0.state_machine.latest_restore().expect("it was opened");
@@ -83,11 +84,11 @@ fn standby_holds_no_point_after_a_reload() {
 }
 
 #[test]
-fn users_are_those_of_the_published_point_and_only_a_cutover_enables_them() {
+fn users_are_those_of_the_published_point_and_are_enabled_only_if_the_source_confirms_them() {
     let rules = Cluster::with_alice().rules();
     let mut earlier = rules.clone();
     "removed".clone_into(&mut earlier.users[0].name);
-    for (enable_users, state) in [(false, UserState::Restored), (true, UserState::Enabled)] {
+    for (confirmed, state) in [(None, UserState::Restored), (Some(&rules), UserState::Enabled)] {
         let cluster = run([
             (0, Begin(()), Code::Ok),
             (1, commit(5, Some(earlier.clone())), Code::Ok),
@@ -96,8 +97,11 @@ fn users_are_those_of_the_published_point_and_only_a_cutover_enables_them() {
             (4, Begin(()), Code::Ok),
             (5, commit(7, None), Code::Ok),
             (1, commit(5, Some(earlier.clone())), Code::Fenced),
-            (0, promote(7, enable_users), Code::Ok),
-            (6, Publish(()), Code::Ok),
+            (0, promote(5, Some(&earlier)), Code::Invalid),
+            (6, Begin(()), Code::Ok),
+            (0, promote(7, confirmed), Code::Ok),
+            (7, commit(8, Some(earlier.clone())), Code::Invalid),
+            (7, Publish(()), Code::Ok),
         ]);
         assert_eq!(cluster.rules().users.len(), 1);
         assert_eq!(cluster.user("alice").state(), state);

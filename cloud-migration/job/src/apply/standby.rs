@@ -46,7 +46,7 @@ pub(super) fn apply_step(
     let mut standby = record.standby.take().ok_or_else(missing)?;
     match step {
         StandbyStep::Promote(promotion) => {
-            promote(&mut standby, *promotion)?;
+            promote(&mut standby, promotion)?;
             if !record.is_open() {
                 return Ok(ApplyResult::default());
             }
@@ -100,20 +100,30 @@ fn commit(standby: &mut Standby, staged: &StagedPoint) -> Result<(), Refusal> {
     })?;
     standby.point = point;
     standby.point_ms = staged.time_ms;
+    if let Some(rules) = &staged.access {
+        standby.access_digest = rules.digest();
+    }
     standby.committed_round = standby.revision;
     standby.revision += 1;
     standby.failure = None;
     Ok(())
 }
 
-fn promote(standby: &mut Standby, promotion: Promotion) -> Result<(), Refusal> {
-    let Promotion { chain, min_point, enable_users } = promotion;
+fn promote(standby: &mut Standby, promotion: &Promotion) -> Result<(), Refusal> {
+    let Promotion { chain, min_point, .. } = *promotion;
     ensure(standby.follows, || "this restore is not a standby; it ends by itself".to_owned())?;
     ensure(standby.point != 0, || {
         "the standby is still loading its base and holds no point; see `flotilla status`".to_owned()
     })?;
     ensure(standby.has_reached(chain, min_point), || {
         format!("the standby does not hold point {min_point} of chain {chain} yet; retry when it does")
+    })?;
+    // No point is committed after this command, so these are the users that are published.
+    let enable_users = !promotion.access_digest.is_empty();
+    ensure(!enable_users || promotion.access_digest == standby.access_digest, || {
+        "the backup's users and roles are not the source's; check who can write to the bucket, run `flotilla \
+         restore --abandon` on the standby, and cancel the cutover"
+            .to_owned()
     })?;
     standby.stop_point = standby.point;
     standby.enable_users |= enable_users;

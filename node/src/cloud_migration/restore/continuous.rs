@@ -136,6 +136,10 @@ pub(super) async fn promote(
     if ![0, record.id].contains(&request.restore_id) {
         return Err(RestoreError::Refused("restore_id: this cluster is another standby".to_owned()));
     }
+    let access_digest = request.access_digest.clone();
+    if !matches!(access_digest.len(), 0 | 64) {
+        return Err(RestoreError::Refused("access_digest: send 64 hex digits, or none".to_owned()));
+    }
     let is_cutover = request.min_point != 0;
     let mut rules = None;
     if !is_cutover && !request.force && standby.stop_point == 0 {
@@ -147,8 +151,7 @@ pub(super) async fn promote(
         };
         rules = Box::pin(catch_up).await.map_err(|error| with_advice(error.to_failure(), FORCE_ADVICE))?;
     }
-    let promotion =
-        Promotion { chain: request.chain, min_point: request.min_point, enable_users: is_cutover };
+    let promotion = Promotion { chain: request.chain, min_point: request.min_point, access_digest };
     let action =
         StandbyAction { restore: record.id, revision: 0, step: Some(StandbyStep::Promote(promotion)) };
     propose(restorer, Kind::Standby(action)).await?;

@@ -46,6 +46,12 @@ pub const REVOKED_SERIALS_MAX: usize = 4096;
 pub const SERIAL_DIGITS_MAX: usize = 40;
 
 impl AccessRules {
+    /// Returns the BLAKE3 digest of everything but the revision, as 64 hex digits.
+    pub fn digest(&self) -> String {
+        let content = Self { revision: 0, ..self.clone() };
+        blake3::hash(&prost::Message::encode_to_vec(&content)).to_string()
+    }
+
     /// Returns the user of this name, in whatever state. [`ROOT`] is not among the users.
     pub fn user(&self, name: &str) -> Option<&User> {
         self.users.get(self.users.binary_search_by(|user| user.name.as_str().cmp(name)).ok()?)

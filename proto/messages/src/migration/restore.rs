@@ -116,7 +116,7 @@ pub struct StagedPoint {
 }
 
 /// The condition and the options of a promotion.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Promotion {
     /// The chain of `min_point`.
     #[prost(uint64, tag = "1")]
@@ -124,7 +124,7 @@ pub struct Promotion {
     /// The earliest point that may be published.
     #[prost(uint64, tag = "2")]
     pub min_point: u64,
-    /// Whether to enable the users that were enabled in the source.
-    #[prost(bool, tag = "3")]
-    pub enable_users: bool,
+    /// Unless empty, the [`AccessRules::digest`] that the point must have. Its users are then enabled.
+    #[prost(string, tag = "3")]
+    pub access_digest: String,
 }
