@@ -170,7 +170,10 @@ fn shard_line(view: &ClusterView, health: &Health) -> String {
     let moving = health.moves.len();
     let at_least = if health.is_key_count_partial() { "at least " } else { "" };
     let keys = health.key_count();
-    let mut text = format!("shards: {served} of {total} served, {moving} moving, {at_least}{keys} keys");
+    let is_closed =
+        health.problems.iter().any(|it| matches!(it.kind, ProblemKind::Standby | ProblemKind::RestoreOpen));
+    let state = if is_closed { "up but closed to clients" } else { "served" };
+    let mut text = format!("shards: {served} of {total} {state}, {moving} moving, {at_least}{keys} keys");
     let sealed: Vec<u32> = health.shards.iter().filter(|it| it.in_cutover).map(|it| it.shard).collect();
     if !sealed.is_empty() {
         text += &format!(", in cutover: {}", format_ranges(&sealed));

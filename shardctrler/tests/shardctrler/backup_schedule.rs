@@ -302,6 +302,7 @@ fn invalid_schedules_are_refused() {
         (hourly("s3://key:secret@b/p", 1), "target.url"),
         (hourly("https://store", 1), "migration store"),
         (BackupSchedule { point_interval_ms: 99, ..valid() }, "point_interval_ms"),
+        (BackupSchedule { point_interval_ms: 60_001, ..valid() }, "point_interval_ms"),
         (BackupSchedule { interval_ms: 999, ..valid() }, "interval_ms"),
         (BackupSchedule { interval_ms: u64::MAX, ..valid() }, "interval_ms"),
         (BackupSchedule { offset_ms: HOUR, ..valid() }, "offset_ms"),

@@ -17,8 +17,8 @@ const INTERVAL_MS_MAX: u64 = 366 * 24 * 3_600_000;
 const NAME_BYTES_MAX: usize = 64;
 /// How late a scheduled backup may start before it counts as overdue.
 const OVERDUE_AFTER_MS: u64 = 60_000;
-/// The allowed times between the points of a continuous backup.
-const POINT_INTERVALS_MS: std::ops::RangeInclusive<u64> = 100..=3_600_000;
+/// The allowed times between the points of a continuous backup, well below the lag of an unhealthy standby.
+const POINT_INTERVALS_MS: std::ops::RangeInclusive<u64> = 100..=60_000;
 /// The default of `BackupSchedule::backlog_bytes`.
 const BACKLOG_BYTES: u64 = 4 << 30;
 
@@ -61,7 +61,7 @@ impl BackupSchedule {
         })?;
         let Self { interval_ms, offset_ms, keep, point_interval_ms, .. } = *self;
         ensure(point_interval_ms == 0 || POINT_INTERVALS_MS.contains(&point_interval_ms), || {
-            format!("point_interval_ms: {point_interval_ms} is out of range; choose from 100 ms to 1 hour")
+            format!("point_interval_ms: {point_interval_ms} is out of range; choose from 100 ms to 1 minute")
         })?;
         ensure((INTERVAL_MS_MIN..=INTERVAL_MS_MAX).contains(&interval_ms), || {
             format!("interval_ms: {interval_ms} is out of range; choose from 1 second to 366 days")

@@ -93,6 +93,7 @@ async fn standby_follows_a_new_chain_and_is_promoted_without_source_and_backup()
     standby.flotilla(&["restore", &path, "--follow"]).await.expect(0, &["is a standby"]);
     assert_eq!(standby.http(1, "GET /readyz?check=serving", "").await.0, 503);
     assert_eq!(standby.http(1, "GET /readyz", "").await.0, 200);
+    assert!(standby.flotilla(&["status"]).await.stdout.contains("up but closed to clients"));
     standby.flotilla(&["restore", "--abandon"]).await.expect(0, &[]);
     standby.flotilla(&["restore", &path, "--follow"]).await.expect(0, &["is a standby"]);
 
