@@ -31,6 +31,9 @@ use crate::code_probe;
 /// How often finished parts are recorded in the job, as one batch.
 const RECORD_INTERVAL: Duration = Duration::from_millis(250);
 
+/// Uploads hold at most the node's memory limit divided by this.
+const MEMORY_DIVISOR: usize = 16;
+
 /// The maximum number of parts per file when the `TINY_PARTS` failpoint fires.
 const TINY_PARTS_MAX: u64 = 20;
 
@@ -82,6 +85,7 @@ impl FileUploader {
             part_bytes: options.part_bytes,
             parallel_parts: options.parallel_parts as usize,
             bytes_per_second: options.upload_bytes_per_second,
+            memory_bytes: (env.memory.limit_bytes() / MEMORY_DIVISOR) as u64,
             ..UploadLimits::default()
         };
         let files = Arc::new(staging.clone());

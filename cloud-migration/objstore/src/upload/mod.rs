@@ -25,8 +25,8 @@
 //!   crash any node can resume or abort the upload.
 //! * On resume, the store's list of parts is authoritative. The recorded parts take its place if listing is
 //!   denied or unsupported, as on GCS and Azure.
-//! * The requests in flight hold at most `parallel_parts` times `part_bytes` in memory. A request that is
-//!   larger than that is sent alone.
+//! * The requests in flight hold at most [`UploadLimits::memory_bytes`]. A part that must be larger, to resume
+//!   an upload or to keep to the store's limits, is sent alone.
 //! * Cancelling the upload or dropping its future closes its connections immediately.
 
 mod body;
@@ -64,7 +64,7 @@ pub const PARTS_MAX: u64 = 10_000;
 pub const PART_BYTES_MIN: u64 = 5 << 20;
 /// The maximum part size, which is far below S3's because a part is held in memory.
 pub const PART_BYTES_MAX: u64 = 128 << 20;
-/// The limit on the requests in flight, whatever the part size and the concurrency are.
+/// The limit on the requests in flight, whatever the [`UploadLimits`] are.
 const BUFFER_BYTES_MAX: u64 = 512 << 20;
 
 /// The part size, concurrency and rate limits of an [`Uploader`].
@@ -81,6 +81,9 @@ pub struct UploadLimits {
     /// The minimum size for every part except the last. S3 requires at least [`PART_BYTES_MIN`], the default;
     /// smaller values are for test stores.
     pub part_bytes_min: u64,
+    /// The memory of the requests in flight, by default and at most 512 MiB. It also caps `multipart_bytes`
+    /// and `part_bytes`.
+    pub memory_bytes: u64,
 }
 
 impl Default for UploadLimits {
@@ -91,6 +94,7 @@ impl Default for UploadLimits {
             parallel_parts: 4,
             bytes_per_second: 0,
             part_bytes_min: PART_BYTES_MIN,
+            memory_bytes: BUFFER_BYTES_MAX,
         }
     }
 }
@@ -155,11 +159,14 @@ pub struct UploadedObject {
 
 impl Uploader {
     /// Creates an uploader that reads from the operating system's file system.
-    pub fn new(target: Target, limits: UploadLimits) -> Self {
+    pub fn new(target: Target, mut limits: UploadLimits) -> Self {
+        let memory_bytes = limits.memory_bytes.clamp(1, BUFFER_BYTES_MAX);
+        limits.multipart_bytes = limits.multipart_bytes.min(memory_bytes);
+        limits.part_bytes = limits.part_bytes.min(memory_bytes);
         let concurrency = ConcurrencyLimit::new(limits.parallel_parts);
         let rate = RateLimiter::new(limits.bytes_per_second);
         let buffer_bytes =
-            limits.part_bytes.saturating_mul(limits.parallel_parts as u64).clamp(1, BUFFER_BYTES_MAX);
+            limits.part_bytes.saturating_mul(limits.parallel_parts as u64).clamp(1, memory_bytes);
         let buffers = Arc::new(Semaphore::new(buffer_bytes as usize));
         Self {
             target,

@@ -454,3 +454,15 @@ async fn files_larger_than_the_memory_limit_are_sent_one_at_a_time() {
     futures::future::join_all(jobs.iter().map(|job| upload_and_verify(&uploader, job, &events))).await;
     assert_eq!(events.in_flight_peak.load(Ordering::SeqCst), 1);
 }
+
+#[tokio::test]
+async fn memory_limit_overrides_the_sizes_and_the_concurrency() {
+    let fake = crate::support::fake_s3::start().await;
+    let dir = tempfile::tempdir().unwrap();
+    let limits = UploadLimits { memory_bytes: 1_000, bytes_per_second: 100_000, ..limits(5_000, 4) };
+    let uploader = Uploader::new(open(Mode::Bucket, &fake.endpoint).await, limits);
+    let events = recorder();
+    upload_and_verify(&uploader, &job(dir.path(), "a", &random_bytes(5_000)), &events).await;
+    assert_eq!(events.resume_state().part_bytes, 1_000);
+    assert_eq!(events.in_flight_peak.load(Ordering::SeqCst), 1);
+}
