@@ -14,7 +14,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use crate::encryption::{DecryptingReader, Keyring};
+use crate::encryption::{DecryptingReader, HEADER_BYTES, Keyring};
 use crate::error::ObjstoreError;
 use crate::target::Target;
 
@@ -175,13 +175,24 @@ async fn fetch_from(
 }
 
 fn decode(
-    bytes: impl Read,
+    mut bytes: impl Read,
     keys: &Keyring,
     file: &ManifestFile,
     emit: &mut impl FnMut(DumpItem) -> Result<(), ObjstoreError>,
 ) -> Result<(), ObjstoreError> {
-    let content = DecryptingReader::new(bytes, keys, &file.key);
-    let mut content = content.map_err(|source| ObjstoreError::from_io(&file.key, source))?;
+    let read_error = |source: io::Error| ObjstoreError::from_io(&file.key, source);
+    let mut header = Vec::new();
+    bytes.by_ref().take(HEADER_BYTES as u64).read_to_end(&mut header).map_err(read_error)?;
+    let stored = Read::chain(header.as_slice(), bytes);
+    if let Err(error) = DecryptingReader::new(header.as_slice(), keys, &file.key) {
+        // A node that reads a file for another has not decrypted the manifest, and may really lack the key.
+        let mut hasher = blake3::Hasher::new();
+        hasher.update_reader(stored).map_err(read_error)?;
+        let is_intact = *hasher.finalize().as_bytes() == file.blake3.0;
+        ensure_matches(file, is_intact, "the header is damaged, and the digest does not match the manifest")?;
+        return Err(read_error(error));
+    }
+    let mut content = DecryptingReader::new(stored, keys, &file.key).map_err(read_error)?;
     let mut reader = DumpReader::new(&mut content, &file.key).map_err(unwrap_download_error)?;
     check_header(file, reader.header())?;
     emit(DumpItem::Header(Box::new(reader.header().clone())))?;

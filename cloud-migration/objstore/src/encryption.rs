@@ -31,7 +31,7 @@ pub const BACKUP_KEY_VAR: &str = "FLOTILLA_BACKUP_KEY";
 
 const MAGIC: [u8; 8] = *b"FLOTENC1";
 const KEY_ID_BYTES: usize = 8;
-const HEADER_BYTES: usize = MAGIC.len() + KEY_ID_BYTES + blake3::OUT_LEN;
+pub(crate) const HEADER_BYTES: usize = MAGIC.len() + KEY_ID_BYTES + blake3::OUT_LEN;
 const CHUNK_BYTES: usize = 64 << 10;
 const TAG_BYTES: usize = 16;
 

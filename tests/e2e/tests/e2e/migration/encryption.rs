@@ -73,12 +73,17 @@ async fn encrypted_backup_has_no_plaintext_and_restores_only_intact_and_with_its
     let original = fs::read(&objects[1]).unwrap();
     let mut changed = original.clone();
     *changed.last_mut().unwrap() ^= 1;
+    let mut other_key_id = original.clone();
+    other_key_id[8] ^= 1;
     let truncated = original[..original.len() - 1].to_vec();
     let mut swapped = fs::read(&objects[0]).unwrap();
     swapped.resize(original.len(), 0);
-    for (bytes, reason) in
-        [(changed, "fails authentication"), (truncated, "size"), (swapped, "byte 48 fails")]
-    {
+    for (bytes, reason) in [
+        (changed, "fails authentication"),
+        (truncated, "size"),
+        (swapped, "byte 48 fails"),
+        (other_key_id, "header is damaged"),
+    ] {
         fs::write(&objects[1], bytes).unwrap();
         verify().await.expect(1, &["s00001-0000.kvd", reason]);
         cluster.flotilla(&restore).await.expect(1, &["s00001-0000.kvd", reason, "dump_damaged"]);
