@@ -25,8 +25,8 @@
 //!   crash any node can resume or abort the upload.
 //! * On resume, the store's list of parts is authoritative. The recorded parts take its place if listing is
 //!   denied or unsupported, as on GCS and Azure.
-//! * The requests in flight hold at most [`UploadLimits::memory_bytes`]. A part that must be larger, to resume
-//!   an upload or to keep to the store's limits, is sent alone.
+//! * The requests in flight hold at most [`UploadLimits::memory_bytes`]. A part that must be larger, to
+//!   resume an upload or to keep to the store's limits, is sent alone.
 //! * Cancelling the upload or dropping its future closes its connections immediately.
 
 mod body;

@@ -313,7 +313,7 @@ impl Follower<'_> {
     }
 
     async fn reload(&self, base: &Base) -> Result<(), RestoreError> {
-        // The data is given up only for a base that is complete.
+        // The data is discarded only for a base that is complete.
         let (base, cluster) =
             check_base(self.restorer, &self.record.url, &self.standby.credentials, base).await?;
         self.check_source(&cluster)?;
