@@ -11,6 +11,7 @@ use flotilla_client::cutover;
 use flotilla_cloud_migration::{CutoverState, RestoreOutcome, RestoreRecord, Standby};
 use flotilla_env::{Environment, Rng};
 use flotilla_proto::identity::with_identity;
+use flotilla_proto::migration_v1::ChangeCode;
 use flotilla_proto::restore_v1::RunRequest;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
@@ -61,18 +62,18 @@ impl<'a> Driver<'a> {
             match scenario {
                 Scenario::Restore => Box::pin(self.restore(start)).await,
                 Scenario::Promote => Box::pin(self.promote(start)).await,
-                Scenario::Cutover => Box::pin(self.cut_over(start)).await,
+                Scenario::Cutover => Box::pin(self.cut_over(start)).await?,
             }
             let standby = self.published().await;
             self.source.world.count("standby_reloads", u64::from(standby.reload_config > 0));
-            (standby.base.chain, standby.point)
+            Ok((standby.base.chain, standby.point))
         };
         timeout(faults + TIME_LIMIT, commands).await.map_err(|_| {
             let failure = self.last_failure.borrow();
             let backups = controller_state(&self.source.world).0;
             let record = self.record();
             RunError::new("liveness", format!("the target did not open: {failure}; {record:?}; {backups:?}"))
-        })
+        })?
     }
 
     async fn restore(&self, start: Instant) {
@@ -119,13 +120,13 @@ impl<'a> Driver<'a> {
         tokio::select! {
             biased;
             () = wait => {}
-            () = self.first_write() => self.violation("a standby has accepted a write".to_owned()),
+            () = self.first_write(self.target) => self.violation("a standby has taken a write".to_owned()),
         }
     }
 
-    /// Returns once the target has acknowledged a write. The write changes no key.
-    async fn first_write(&self) {
-        let client = self.target.client.with_timeout(Duration::from_secs(1));
+    /// Returns once `cluster` has acknowledged a write. The write changes no key.
+    async fn first_write(&self, cluster: &Cluster) {
+        let client = cluster.client.with_timeout(Duration::from_secs(1));
         while Box::pin(client.delete(format!("absent-{}", self.rng.below(100)))).await.is_err() {
             sleep(POLL_INTERVAL).await;
         }
@@ -153,7 +154,7 @@ impl<'a> Driver<'a> {
         world.count("promotions", 1);
     }
 
-    async fn cut_over(&self, start: Instant) {
+    async fn cut_over(&self, start: Instant) -> Result<(), RunError> {
         let world = &self.source.world;
         self.follow(start).await;
         let commands = async {
@@ -165,16 +166,24 @@ impl<'a> Driver<'a> {
             } else {
                 self.run_cutover().await;
             }
+            while world.chains.lock().cutover_ns.is_none() {
+                sleep(POLL_INTERVAL).await;
+            }
+            // The source's clients keep trying, also with a new leader.
+            self.kill_leader(world, 1).await;
+            sleep(Duration::from_secs(1)).await;
+            world.count("cutovers", 1);
         };
-        let probe = async {
-            self.first_write().await;
+        let both_are_writable = async {
+            self.first_write(self.target).await;
             world.chains.lock().cutover_ns = Some(world.stopwatch.now_ns());
+            self.first_write(self.source).await;
         };
-        tokio::join!(commands, probe);
-        // The source's clients keep trying, also with a new leader.
-        self.kill_leader(world, 1).await;
-        sleep(Duration::from_secs(1)).await;
-        world.count("cutovers", 1);
+        tokio::select! {
+            biased;
+            () = commands => Ok(()),
+            () = both_are_writable => Err(RunError::new(CHECKER, "both clusters accept writes")),
+        }
     }
 
     async fn run_cutover(&self) {
@@ -228,15 +237,18 @@ impl<'a> Driver<'a> {
     /// Sends the request of a cancellation that has made its checks in an earlier state.
     async fn send_delayed_cancellation(&self) {
         let world = &self.source.world;
-        let request =
-            controller_state(world).0.cutover.unwrap_or_default().change_to(CutoverState::Cancelling);
+        let cutover = controller_state(world).0.cutover.unwrap_or_default();
+        let request = cutover.change_to(CutoverState::Cancelling);
         let client = MigrationWorkload::new(world.clone());
         let never = CancellationToken::new();
         let call = client.call_leader(&never, |mut grpc| {
             let request = request.clone();
             async move { grpc.change_cutover(with_identity(request, Some(CLUSTER))).await }
         });
-        call.await;
+        let is_accepted = call.await.is_some_and(|response| response.code() == ChangeCode::Accepted);
+        if is_accepted && cutover.state() == CutoverState::Committed {
+            self.violation("a committed cutover was cancelled without force".to_owned());
+        }
     }
 
     /// Kills the target's controller leader just after it has begun or committed a round.
