@@ -18,7 +18,7 @@ pub(super) enum TimeForm {
 }
 
 impl TimeForm {
-    fn is_relative(self) -> bool {
+    pub fn is_relative(self) -> bool {
         matches!(self, Self::Seconds | Self::Milliseconds)
     }
 
@@ -30,7 +30,7 @@ impl TimeForm {
 /// When a key expires, both as a time and as a TTL.
 ///
 /// The gateway's clock may differ from the shard's. An expiry is therefore stored, and compared, in the form
-/// in which it was given. The other form is only an estimate.
+/// in which it was given. The other form is only an estimate, unless [`Self::make_absolute`] is called.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Expiry {
     at_ms: u64,
@@ -67,6 +67,11 @@ impl Expiry {
     /// Returns this stored expiry with its TTL counted from the Unix time `now_ms`.
     pub fn counted_from(self, now_ms: u64) -> Self {
         Self { ttl_ms: self.at_ms.saturating_sub(now_ms).max(1), ..self }
+    }
+
+    /// Has the expiry stored as its time, because the client knows that time.
+    pub fn make_absolute(&mut self) {
+        self.is_relative = false;
     }
 
     pub fn is_due_at(self, now_ms: u64) -> bool {

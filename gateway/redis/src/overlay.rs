@@ -226,6 +226,13 @@ impl Overlay {
         Ok(self.metadata(key)?.and_then(|metadata| metadata.expiry))
     }
 
+    /// Makes a TTL that this run has given to `key` count from the time of the run, and not from the commit.
+    pub fn make_expiry_absolute(&mut self, key: &Bytes) {
+        if let Some(Write::Put(_, Some(expiry)) | Write::Expire(Some(expiry))) = self.writes.get_mut(key) {
+            expiry.make_absolute();
+        }
+    }
+
     pub fn get(&mut self, key: &Bytes) -> Result<Option<Bytes>, Stop> {
         match self.writes.get(key) {
             Some(Write::Put(value, _)) => Ok(Some(value.clone())),
@@ -443,6 +450,7 @@ impl Overlay {
             let has_read_due_key = self.has_read_due_key;
             let written: Vec<_> = self.undo.keys().cloned().collect();
             for key in &written {
+                self.make_expiry_absolute(key);
                 self.observe(key, Need::Metadata, Observed::Version)?;
             }
             self.has_guessed = has_guessed;

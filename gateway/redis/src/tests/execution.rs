@@ -259,6 +259,21 @@ async fn ttl_counts_from_the_time_that_a_script_reads_before_or_after_it() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn new_ttl_ends_at_the_time_that_a_script_knows_or_else_counts_from_the_commit() {
+    let fixture = Fixture::with_deadlines([]);
+    fixture.state().lag_ms = 70;
+    let set = "redis.call('set', KEYS[1], 1, 'px', 50000)";
+    let deadline_ms = || fixture.state().deadlines[&Bytes::from("a")];
+    for end in [format!("{NOW} return now + 50000"), "return redis.call('pexpiretime', KEYS[1])".to_owned()] {
+        let outcome = fixture.eval(&format!("{set} {end}"), &["a"]).await;
+        assert_eq!(outcome, done(i64::try_from(deadline_ms()).unwrap()), "{end}");
+    }
+    assert_eq!(fixture.eval(&format!("{set} return redis.call('pttl', KEYS[1])"), &["a"]).await, done(50000));
+    let now_ms = fixture.executor.now_ms();
+    assert_eq!(deadline_ms(), now_ms - 70 + 50000);
+}
+
+#[tokio::test(start_paused = true)]
 async fn skew_does_not_affect_a_script_that_reads_only_the_time_or_only_the_key() {
     let fixture = Fixture::with_deadlines([999_000]);
     fixture.state().lag_ms = 9000;

@@ -105,6 +105,11 @@ impl State {
             },
             Kind::Put(put) => {
                 self.put(put.key.clone(), put.value.clone());
+                if put.ttl_ms != 0 {
+                    self.deadlines.insert(put.key.clone(), self.key_time_ms() + put.ttl_ms);
+                } else if put.expires_at_ms != 0 {
+                    self.deadlines.insert(put.key.clone(), put.expires_at_ms);
+                }
                 Reply::ok()
             }
             Kind::Delete(delete) => {
