@@ -7,7 +7,7 @@ use flotilla_objstore::{RestorableRange, Target, VerifyDepth, VerifyEvents};
 use serde_json::{Value, json};
 
 use super::target::{self, TargetArgs, to_exit_error};
-use crate::status::backups::format_time;
+use crate::status::backups::format_point_time;
 use crate::{GlobalArgs, exit, output, table};
 
 /// Runs `flotilla backup list URL`.
@@ -17,7 +17,10 @@ pub async fn list(global: &GlobalArgs, url: String, credentials_file: Option<Pat
     if global.json {
         output::json(&as_json(&args.url, &ranges))
     } else if ranges.is_empty() {
-        output::line("no restorable points; a schedule with --continuous has them after its first backup")
+        Err(exit::failure(
+            "this URL has no restorable points; use that of a schedule with --continuous, after its first \
+             backup, or check a full backup with `flotilla backup verify`",
+        ))
     } else {
         output::raw(&[as_text(&ranges).as_bytes()])
     }
@@ -57,7 +60,9 @@ pub async fn verify(
     } else {
         output::raw(&[as_text(&ranges).as_bytes()])?;
         for (key, error) in &damaged {
-            output::line(format!("  damaged: {key}: {error}"))?;
+            let message = error.to_string();
+            let prefix = if message.contains(key.as_str()) { String::new() } else { format!("{key}: ") };
+            output::line(format!("  damaged: {prefix}{message}"))?;
         }
         let verdict = if damaged.is_empty() { "valid" } else { "INVALID" };
         let method =
@@ -86,14 +91,12 @@ fn as_json(url: &str, ranges: &[RestorableRange]) -> Value {
 }
 
 fn as_text(ranges: &[RestorableRange]) -> String {
-    // Rounded up, so that `restore --at` with a printed time finds that point.
-    let time = |unix_ms: u64| format_time(unix_ms.saturating_add(999));
     let mut rows = table::table([">chain", "restorable from", "to", ">points", ">full backups"]);
     for range in ranges {
         rows.add_row([
             range.last.chain.to_string(),
-            time(range.bases[0].first_ms),
-            time(range.last.time_ms),
+            format_point_time(range.bases[0].first_ms),
+            format_point_time(range.last.time_ms),
             points(range).to_string(),
             range.bases.len().to_string(),
         ]);

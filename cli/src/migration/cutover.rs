@@ -136,9 +136,10 @@ fn describe_interruption(state: Option<CutoverState>) -> &'static str {
         Some(CutoverState::Preparing) => {
             "the source is not fenced yet (run this command again, or add --cancel)"
         }
-        Some(CutoverState::Fencing | CutoverState::Fenced | CutoverState::Committed) => {
+        Some(CutoverState::Fencing | CutoverState::Fenced) => {
             "the source stays fenced (run this command again, or add --cancel)"
         }
+        Some(CutoverState::Committed) => "the source stays fenced (run this command again)",
         Some(CutoverState::Done) => "the source is fenced for good",
         Some(CutoverState::Cancelling) => "the source's fence is being lifted",
     }

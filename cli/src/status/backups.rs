@@ -134,3 +134,8 @@ pub fn format_time(unix_ms: u64) -> String {
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(unix_ms.min(TIME_MS_MAX)))
         .to_string()
 }
+
+/// Like [`format_time`] with milliseconds, so that `restore --at` with the result finds the same point.
+pub fn format_point_time(unix_ms: u64) -> String {
+    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(unix_ms.min(TIME_MS_MAX))).to_string()
+}

@@ -12,7 +12,7 @@ mod tests;
 
 use std::time::Duration;
 
-use flotilla_proto::migration_v1::{ChangeCutoverRequest, Cutover, CutoverState};
+use flotilla_proto::migration_v1::{ChangeCutoverRequest, Cutover, CutoverState, GetBackupsResponse};
 use tokio::time::{Instant, sleep};
 
 use crate::{Admin, ClientError};
@@ -152,7 +152,7 @@ pub async fn cancel(source: &Admin, standby: Option<&Admin>, force: bool) -> Res
     // A cutover that begins during this call is not cancelled.
     let mut cancelled_id = None;
     loop {
-        let cutover = read_record(source).await?;
+        let cutover = read_source(source).await?.backups.and_then(|it| it.cutover).unwrap_or_default();
         let state = cutover.state();
         let has_ended = matches!(state, CutoverState::Unspecified | CutoverState::Cancelled);
         if state == CutoverState::Cancelling {
@@ -187,10 +187,24 @@ pub async fn read_record(source: &Admin) -> Result<Cutover, CutoverError> {
     Ok(response.backups.and_then(|backups| backups.cutover).unwrap_or_default())
 }
 
+/// Reads the source's records. Refuses a standby that was given as the source.
+async fn read_source(source: &Admin) -> Result<GetBackupsResponse, CutoverError> {
+    let response = calls::get_backups(source).await.map_err(CutoverError::Source)?;
+    if let Some(restore) = &response.restore
+        && restore.open_standby().is_some_and(|standby| standby.follows)
+    {
+        return Err(CutoverError::Refused(format!(
+            "this cluster is a standby of cluster {}; name that one in --endpoints, and this one in --to",
+            restore.source
+        )));
+    }
+    Ok(response)
+}
+
 async fn read_facts(source: &Admin, standby: &Admin) -> Result<Facts, CutoverError> {
     // The standby is read first. If a concurrent command has opened it, the source then shows the commit.
     let restore = calls::get_backups(standby).await.map_err(CutoverError::Standby)?.restore;
-    let response = calls::get_backups(source).await.map_err(CutoverError::Source)?;
+    let response = read_source(source).await?;
     Ok(Facts {
         source: source.client.cluster().to_string(),
         backups: response.backups.unwrap_or_default(),

@@ -125,7 +125,11 @@ impl Facts {
         )?;
         let is_standby = |it: &&Standby| it.follows && self.restore.outcome() != RestoreOutcome::Abandoned;
         let standby = self.restore.standby.as_ref().filter(is_standby).ok_or_else(|| {
-            format!("cluster {} is not a standby; run `flotilla restore URL --follow` on it", self.standby)
+            let advice = match self.standby == self.source {
+                true => "it is the source, so give --to the addresses of its standby",
+                false => "run `flotilla restore URL --follow` on it",
+            };
+            format!("cluster {} is not a standby; {advice}", self.standby)
         })?;
         if self.restore.source != self.source {
             return Err(format!("the standby follows cluster {}, not {}", self.restore.source, self.source));

@@ -17,9 +17,13 @@ pub(super) fn problem(view: &ClusterView, groups: &Groups) -> Option<Problem> {
         CutoverState::Preparing => {
             (format!("a cutover to cluster {standby} is being prepared, and pauses config changes"), RESUME)
         }
-        CutoverState::Fencing | CutoverState::Fenced | CutoverState::Committed => {
+        CutoverState::Fencing | CutoverState::Fenced => {
             (format!("a cutover to cluster {standby} ({}) blocks all requests", state.name()), RESUME)
         }
+        CutoverState::Committed => (
+            format!("a cutover to cluster {standby} ({}) blocks all requests", state.name()),
+            "if `flotilla migration cutover` is no longer running, run it again to open the standby",
+        ),
         CutoverState::Done => (
             format!("cluster {standby} has replaced this cluster, which is fenced for good"),
             "point all clients at that cluster, then shut this one down",

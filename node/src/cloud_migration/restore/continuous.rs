@@ -147,9 +147,17 @@ pub(super) async fn promote(
             let target = open(restorer, &record.url, &standby.credentials, FAIL_FAST)?;
             let (_, newest) = target.find_point(None).await?;
             wait(restorer, record.id, Some(&newest), reporter).await?;
-            users::rules_of(newest.access.as_ref())
+            users::rules_of(newest.access.as_ref()).map(|rules| (rules, newest.cutover))
         };
-        rules = Box::pin(catch_up).await.map_err(|error| with_advice(error.to_failure(), FORCE_ADVICE))?;
+        let (newest_rules, cutover) =
+            Box::pin(catch_up).await.map_err(|error| with_advice(error.to_failure(), FORCE_ADVICE))?;
+        // The standby has caught up by now, so a repetition with `force` loses no point.
+        if cutover != 0 {
+            let message = "a cutover has fenced the source, so another cluster may be serving its clients; \
+                           if none is, and the source stays down, add --force";
+            return Err(RestoreError::Refused(message.to_owned()));
+        }
+        rules = newest_rules;
     }
     let promotion = Promotion { chain: request.chain, min_point: request.min_point, access_digest };
     let action =
