@@ -93,6 +93,13 @@ macro_rules! txn_flags {
     };
 }
 
+/// Adds the flags for a continuous backup under a light load to a literal that starts with the scenario.
+macro_rules! chain_flags {
+    ($flags:literal) => {
+        concat!("--clients 3 --txn-clients 0 --watchers 0 --admins 0 --continuous ", $flags)
+    };
+}
+
 /// Returns extra flags that steer the seeds towards the conditions that a mutant needs. Without them, rare
 /// mutants take very many seeds.
 const fn sim_flags(bug: Mutant) -> &'static str {
@@ -146,23 +153,27 @@ const fn sim_flags(bug: Mutant) -> &'static str {
             txn_flags!("--migrates false --watchers 4 --failpoints tiny_changes_page")
         }
         Mutant::PipelineReorders | Mutant::TxnIgnoresDeadlines => txn_flags!("--migrates false --redis"),
-        Mutant::CutIgnoresCounters | Mutant::CutIgnoresIntents => {
+        // Needs groups that answer at different times, with dependent writes in between.
+        Mutant::CutIgnoresCounters => {
+            chain_flags!("restore --classes network,partition --with network,partition")
+        }
+        Mutant::CutIgnoresIntents => {
             txn_flags!("--continuous restore --classes network --with network --failpoints slow_txn_step")
         }
         Mutant::ChainIgnoresGap | Mutant::PointBelowBase | Mutant::LastBaseDeleted => {
-            "--continuous restore --classes store --with store"
+            chain_flags!("restore --classes store --with store")
         }
         // Need an upload that fails, or that outlasts its leader.
-        Mutant::PointBeforeUpload | Mutant::PointOverwritten => {
-            "--continuous restore --classes pause,partition,store --with pause,partition,store"
+        Mutant::PointBeforeUpload => chain_flags!("restore --classes network --with network"),
+        Mutant::PointOverwritten => chain_flags!("restore --classes pause,store --with pause,store"),
+        Mutant::StandbyForgetsRound => {
+            chain_flags!("promote --classes network --with network --faults-ms 3000")
         }
-        Mutant::StandbyForgetsRound | Mutant::StandbyAppliesEarly => {
-            "--continuous promote --classes network --with network"
-        }
+        Mutant::StandbyAppliesEarly => chain_flags!("promote --no-faults --faults-ms 3000"),
         Mutant::SessionsNotArchived
         | Mutant::CutoverSkipsLastPoint
         | Mutant::CancelAfterCommit
-        | Mutant::FenceEnds => "--continuous cutover --no-faults --faults-ms 3000",
+        | Mutant::FenceEnds => chain_flags!("cutover --no-faults --faults-ms 3000"),
         _ => "",
     }
 }

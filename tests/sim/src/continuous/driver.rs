@@ -135,12 +135,12 @@ impl<'a> Driver<'a> {
     async fn promote(&self, start: Instant) {
         let world = &self.source.world;
         self.follow(start).await;
-        let force = self.rng.permille(500);
+        let force = self.rng.permille(700);
         self.wait_for_standby_step().await;
         let held = self.record().standby.map(|standby| (standby.base.chain, standby.point));
         let oldest = if force { held } else { newest_point(world) };
         let request = RunRequest { promote: true, force, ..RunRequest::default() };
-        if force {
+        if force && self.rng.permille(500) {
             world.object_store.set_unavailable(true);
             world.count("promotions_without_bucket", u64::from(self.request(request.clone()).await));
             // A standby that is loading a new base has no point to open at.
