@@ -40,7 +40,7 @@ async fn wait_metric(fixture: &MigrationFixture, nodes: &[u64], name: &str, pred
 async fn store_outage_does_not_prolong_the_freeze() {
     let store = TestStore::start();
     let fixture = start_fixture(store, &[]).await;
-    start_and_disconnect_store(&fixture, "gone", &[]).await;
+    start_and_disconnect_store(&fixture, "gone", &["--freeze-until=dumped"]).await;
     fixture.wait_writable().await;
     let status = fixture.status().await;
     assert_eq!(status["state"], "dump", "the job must still wait for the store: {status}");
