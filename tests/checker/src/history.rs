@@ -239,6 +239,10 @@ pub struct ReplicaView {
     /// A digest of the replica's rows at `applied`, if one was requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub digest: Option<u64>,
+    /// Whether the node could not read the shard group's state, as on a stalled disk. The config, the shards
+    /// and the freezes then say nothing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_state_unknown: bool,
     /// The latest config that the replica has applied. For the controller, the newest config.
     pub config: u64,
     /// The shards that the replica holds, in any phase.

@@ -25,6 +25,7 @@ pub fn replica_view(status: &ReplicaStatus, known_config: u64) -> ReplicaView {
         snapshot: status.snapshot,
         voters: status.members.iter().filter(|member| member.voter).map(|member| member.member).collect(),
         digest: None,
+        is_state_unknown: status.gid != 0 && status.group.is_none(),
         config: if status.gid == 0 { known_config } else { group.config },
         pending_source_gcs: group.pending_source_gcs,
         shards: group.shards.iter().map(shard_view).collect(),

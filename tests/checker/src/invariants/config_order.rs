@@ -27,7 +27,7 @@ impl Invariant for ConfigOrder {
             self.on_restart(view.node);
         }
         let mut violations = Vec::new();
-        for (member, replica) in running_replicas(view) {
+        for (member, replica) in running_replicas(view).filter(|(_, replica)| !replica.is_state_unknown) {
             let latest = self.latest.entry((view.node, member, replica.open_id)).or_default();
             violations.extend(
                 latest
@@ -90,6 +90,14 @@ mod tests {
         assert_eq!(invariant.observe(&at(4, 4)), []);
         let reopened = view(ReplicaView { open_id: 2, config: 3, shards: Vec::new(), ..replica() });
         assert_eq!(invariant.observe(&reopened), []);
+    }
+
+    #[test]
+    fn unknown_state_is_no_regression_and_hides_none() {
+        let unknown = view(ReplicaView { is_state_unknown: true, config: 0, ..replica() });
+        let then = |last| violation_messages(ConfigOrder::default(), &[at(3, 3), unknown.clone(), last]);
+        assert_eq!(then(at(3, 3)), "");
+        assert!(then(at(2, 2)).contains("replica config went back from 3 to 2"));
     }
 
     #[test]

@@ -39,7 +39,7 @@ pub struct FreezeSafety {
 impl Invariant for FreezeSafety {
     fn observe(&mut self, view: &NodeView) -> Vec<Violation> {
         let mut violations = Vec::new();
-        for (member, replica) in running_replicas(view) {
+        for (member, replica) in running_replicas(view).filter(|(_, replica)| !replica.is_state_unknown) {
             self.record_ended_jobs(view, replica);
             for freeze in self.reactivated_freezes(view.node, member, replica) {
                 violations.push(violation(
