@@ -12,9 +12,14 @@ pub fn encode(page: &mut Page<'_>, holds: &WriteHolds) -> fmt::Result {
         "Attempts of this node to take a consistent cut for a continuous backup.",
         attempts.map(|(outcome, counter)| (label("outcome", outcome), load(counter))),
     )?;
-    page.histogram(
-        "flotilla_write_hold_seconds",
+    page.counter(
+        "flotilla_write_holds_total",
+        "Times that the groups that this node leads held their writes for a cut.",
+        load(&holds.count),
+    )?;
+    page.counter(
+        "flotilla_write_hold_seconds_total",
         "Time for which the groups that this node leads held their writes for a cut.",
-        holds.durations.snapshot(),
+        holds.total_duration.lock().as_secs_f64(),
     )
 }

@@ -80,9 +80,6 @@ async fn cuts_under_contended_transactions_hold_whole_transactions_and_work_duri
         is_done.set(true);
     };
     tokio::join!(join_all((0..32).map(&write)), check);
-    for holds in cluster.nodes.iter().map(|node| &node.replicas().write_holds) {
-        println!("{:?} failed attempts, holds: {:?}", holds.failed_cuts, holds.durations.snapshot());
-    }
     cluster.freeze_all(FreezeSpec { freeze: 1, migration: 1, lease_ms: 60_000, writes_wait: false }).await;
     let cut = take_cut(&mut cutter, UNLIMITED).await;
     assert_eq!(value_at(&cluster, &cut, "b").await, cluster.get("a").await);

@@ -5,11 +5,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use flotilla_env::Spawner;
-use flotilla_env::histogram::Histogram;
 use flotilla_proto::freeze_v1::ShardPosition;
 use flotilla_proto::freeze_v1::cut_request::Step;
 use flotilla_proto::kv_v1::command::Kind;
@@ -40,8 +39,10 @@ const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub struct WriteHolds {
     groups: Mutex<BTreeMap<GroupId, WriteHold>>,
-    /// For how long groups have paused their proposals.
-    pub durations: Histogram,
+    /// How often groups have paused their proposals.
+    pub count: AtomicU64,
+    /// For how long they have done so.
+    pub total_duration: Mutex<Duration>,
     /// The attempts of this node that have ended with a cut.
     pub valid_cuts: AtomicU64,
     /// Its other attempts.
@@ -134,7 +135,8 @@ impl WriteHolds {
                 _ = timeout_at(until, ended) => {}
                 () = group.pause_proposals(on_paused) => {}
             }
-            holds.durations.observe(started.elapsed());
+            holds.count.fetch_add(1, Ordering::Relaxed);
+            *holds.total_duration.lock() += started.elapsed();
         });
         paused.await.map_err(|_| hold_ended())
     }
