@@ -12,6 +12,7 @@
 //!
 //! Not covered: users, encryption, clock resets, recoveries, and a standby that an operator abandons.
 
+mod archiver_faults;
 pub(crate) mod chain_log;
 mod driver;
 
@@ -158,7 +159,11 @@ async fn run_phases(
     let admins = AdminWorkload::start(run::admin_options(plan), context);
     let faults = async {
         let deadline = Instant::now() + plan.fault_duration;
-        tokio::join!(nemesis::run(world.clone(), deadline), nemesis::run(target.world.clone(), deadline));
+        tokio::join!(
+            nemesis::run(world.clone(), deadline),
+            nemesis::run(target.world.clone(), deadline),
+            archiver_faults::inject(world, deadline)
+        );
         run_status::enter_phase("healing");
         heal(world);
         heal(&target.world);
