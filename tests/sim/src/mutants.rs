@@ -155,7 +155,7 @@ const fn sim_flags(bug: Mutant) -> &'static str {
         Mutant::PipelineReorders | Mutant::TxnIgnoresDeadlines => txn_flags!("--migrates false --redis"),
         // Needs groups that answer at different times, with dependent writes in between.
         Mutant::CutIgnoresCounters => {
-            chain_flags!("restore --classes network,partition --with network,partition")
+            chain_flags!("restore --classes failpoints --with failpoints --shards 6")
         }
         Mutant::CutIgnoresIntents => {
             txn_flags!("--continuous restore --classes network --with network --failpoints slow_txn_step")

@@ -381,6 +381,10 @@ impl SimPlan {
                 ..Self::draw(seed, &Overrides { migrates: Some(true), ..overrides.clone() })
             },
         };
+        // The cut of a single group is always consistent.
+        if plan.continuous.is_some() {
+            plan.initial_groups = plan.groups.len();
+        }
         let may_use_redis =
             overrides.watchers.is_none() && !(plan.users || plan.loses_quorum || plan.operator_errors);
         let suits_redis = plan.workload.uses_gateway && plan.txn_clients > 0 && plan.watchers == 0;

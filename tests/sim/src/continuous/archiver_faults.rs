@@ -5,7 +5,6 @@ use std::time::Duration;
 use flotilla_checker::history::Fault;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::net::HostId;
 use crate::observe::{self, Digests};
 use crate::plan::FaultClass;
 use crate::world::World;
@@ -13,12 +12,21 @@ use crate::world::World;
 /// The length of a pause, in which a successor can be elected and write a point.
 const PAUSE_DURATION: Duration = Duration::from_secs(4);
 
-/// Pauses the archiver in half of the runs that have pauses, and resumes it by `deadline`.
+/// Injects the faults that the run's classes allow, and ends them by `deadline`.
 pub(super) async fn inject(world: &World, deadline: Instant) {
     let rng = world.rng.fork("archiver faults", 0);
-    if world.plan.classes.contains(&FaultClass::Pause) && rng.permille(500) {
+    let has = |class| world.plan.classes.contains(&class);
+    // A cut can be wrong only if clients complete a write in a group that has answered, and then one in a
+    // group that has not. Slow links delay those writes too, so only the cut's requests are delayed here.
+    // Some of them arrive after the write hold has ended.
+    if has(FaultClass::Failpoints) || has(FaultClass::Network) && rng.permille(500) {
+        world.net.set_slow_method(Some("Cut"));
+    }
+    if has(FaultClass::Pause) && rng.permille(500) {
         pause_before_commit(world, deadline).await;
     }
+    sleep_until(deadline).await;
+    world.net.set_slow_method(None);
 }
 
 /// Pauses the archiver after an upload. It then tries to commit a point that its successor has written.
@@ -31,7 +39,8 @@ async fn pause_before_commit(world: &World, deadline: Instant) {
         }
         sleep(Duration::from_millis(1)).await;
     }
-    let Some(node) = leader(world, 0) else { return };
+    let views = observe::poll_nodes(world, Digests::Skip);
+    let Some((node, _)) = observe::find_leader(&views, 0) else { return };
     let at_ns = world.stopwatch.now_ns();
     world.pause(node);
     sleep_until(deadline.min(Instant::now() + PAUSE_DURATION)).await;
@@ -44,8 +53,4 @@ async fn pause_before_commit(world: &World, deadline: Instant) {
         detail: "the archiver".to_owned(),
         evidence: "an increment was uploaded".to_owned(),
     });
-}
-
-fn leader(world: &World, gid: u64) -> Option<HostId> {
-    observe::find_leader(&observe::poll_nodes(world, Digests::Skip), gid).map(|(node, _)| node)
 }

@@ -293,7 +293,7 @@ async fn unary(
     let (parts, body) = request.into_parts();
     let data = body.collect().await.map_err(|status| CallError(status.into()))?.to_bytes();
     let sent_ns = conn.net.trace.now_ns();
-    sleep(conn.latency(Direction::ToServer)).await;
+    sleep(conn.latency(Direction::ToServer) + conn.net.method_delay(&conn.method)).await;
     conn.wait_deliverable(Direction::ToServer).await?;
     if conn.net.should_drop(conn.client, conn.server, Direction::ToServer) {
         return drop_message(&conn, Direction::ToServer, sent_ns).await;

@@ -52,6 +52,8 @@ pub(super) struct NetState {
     /// Whether the calls that ask for a relay are refused.
     pub refuses_relays: bool,
     pub link_faults: LinkFaults,
+    /// A unary method whose requests often arrive late.
+    slow_method: Option<&'static str>,
     calls: BTreeMap<u64, Call>,
     next_call: u64,
     counts: NetCounters,
@@ -117,6 +119,7 @@ impl SimNet {
             paused: BTreeSet::new(),
             refuses_relays: false,
             link_faults: LinkFaults::none(),
+            slow_method: None,
             calls: BTreeMap::new(),
             next_call: 0,
             counts: NetCounters::new(),
@@ -171,6 +174,21 @@ impl SimNet {
     /// Replaces the latency and loss parameters of all links.
     pub fn set_link_faults(&self, link_faults: LinkFaults) {
         self.state.lock().link_faults = link_faults;
+    }
+
+    /// Delays a fifth of the requests of one unary method by up to 600 ms. `None` ends that.
+    pub fn set_slow_method(&self, method: Option<&'static str>) {
+        self.state.lock().slow_method = method;
+    }
+
+    /// Draws the additional delay of a request of `method`.
+    pub(super) fn method_delay(&self, method: &str) -> Duration {
+        let is_slow = self.state.lock().slow_method == Some(method);
+        if !is_slow || !self.rng.permille(200) {
+            return Duration::ZERO;
+        }
+        self.count("slow_method");
+        self.rng.millis(0, self.rng.one_of(&[100, 600]))
     }
 
     /// Limits the bandwidth from `from` to `to`. `None` or [`SimNet::heal_all`] removes the limit.

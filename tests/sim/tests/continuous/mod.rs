@@ -1,6 +1,9 @@
 //! Short runs with a continuous backup and a second cluster. The checks are in `src/continuous`.
 
-use crate::assert_seeds_reach;
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use crate::{assert_seeds_reach, run_seed};
 
 const SMALL: &str = "--clients 2 --txn-clients 3 --watchers 0 --admins 1 --shards 4 --faults-ms 4000";
 
@@ -21,4 +24,17 @@ fn interrupted_cutover_loses_no_write_and_applies_retries_once() {
     let flags = format!("--continuous cutover --classes partition --with partition {SMALL}");
     let names = ["cutovers", "event_cutover_interrupted", "writes_retried_after_cutover"];
     assert_seeds_reach(1..=3, &flags, &names);
+}
+
+#[test]
+fn delayed_cut_is_consistent_only_because_its_rounds_are_compared() {
+    let flags = "--continuous restore --classes failpoints --with failpoints --clients 6 --txn-clients 0 \
+                 --watchers 0 --admins 0 --shards 6 --faults-ms 4000";
+    let is_detected = |seed: &u64| {
+        let options = format!("--seed {seed} {flags} --mutant cut-ignores-counters");
+        let summary = run_seed(options.split_whitespace(), &BTreeMap::new(), Path::new("."));
+        format!("{:?}", summary.violations).contains("which returned before it was called")
+    };
+    let seed = (1..=8).find(is_detected).expect("a seed detects the mutant");
+    assert_seeds_reach(seed..=seed, flags, &["points_checked"]);
 }
