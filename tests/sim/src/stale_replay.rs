@@ -68,12 +68,17 @@ pub async fn replay_registration(world: &Arc<World>, record: NodeRecord) {
     world.count("late_registrations", 1);
 }
 
+/// Starts to capture the writes that can be replayed.
+pub fn capture_writes(world: &World) {
+    // A write id belongs to its sender, so a user's copy of a gateway's write would be a new write.
+    world.net.writes.enable(if world.plan.users { FIRST_CLIENT_HOST } else { 0 });
+}
+
 /// Replays acknowledged writes until `deadline`. Each is sent with its original write id, but from another
 /// host and up to seconds later, to the current leaders. The history checkers detect a write that is applied
 /// twice.
 pub async fn replay_writes(world: Arc<World>, rng: Rng, deadline: Instant) {
-    // A write id belongs to its sender, so a user's copy of a gateway's write would be a new write.
-    world.net.writes.enable(if world.plan.users { FIRST_CLIENT_HOST } else { 0 });
+    capture_writes(&world);
     // A replay that is in flight at the deadline is abandoned.
     let _ = timeout_at(deadline, replay_loop(&world, &rng)).await;
 }
@@ -81,17 +86,17 @@ pub async fn replay_writes(world: Arc<World>, rng: Rng, deadline: Instant) {
 async fn replay_loop(world: &Arc<World>, rng: &Rng) {
     loop {
         sleep(rng.millis(50, 1_000)).await;
-        if let Some(write) = world.net.writes.take_random(rng) {
+        if let Some((sender, write)) = world.net.writes.take_random(rng) {
             sleep(rng.millis(0, rng.one_of(&[10, 1_000, 5_000]))).await;
-            replay_write(world, write).await;
+            replay_write(world, sender, write).await;
         }
     }
 }
 
-/// Sends `write` to the leader of every group.
-pub async fn replay_write(world: &Arc<World>, write: CommandRequest) {
+/// Sends `write` to the leader of every group, as the user of the host `sender`.
+pub async fn replay_write(world: &Arc<World>, sender: HostId, write: CommandRequest) {
     let views = observe::poll_nodes(world, Digests::Skip);
-    let env = world.client_env(WRITE_REPLAY_CLIENT);
+    let env = world.client_env_as(WRITE_REPLAY_CLIENT, sender.saturating_sub(FIRST_CLIENT_HOST));
     // The shard may have moved, so try every group. Those that do not own it refuse.
     for (gid, _) in &world.plan.groups {
         let Some((node, _)) = observe::find_leader(&views, *gid) else { continue };

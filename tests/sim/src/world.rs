@@ -210,10 +210,15 @@ impl World {
 
     /// Returns the environment of client `number`. If the nodes enforce access rules, it has a token.
     pub fn client_env(&self, number: u64) -> Environment {
+        self.client_env_as(number, number)
+    }
+
+    /// Returns the environment of client `number`, with the token of client `owner`.
+    pub fn client_env_as(&self, number: u64, owner: u64) -> Environment {
         let token = self
             .plan
             .users
-            .then(|| crate::user_workload::client_token(&self.plan, number).parse().expect("a valid token"));
+            .then(|| crate::user_workload::client_token(&self.plan, owner).parse().expect("a valid token"));
         self.anonymous_env(number).with_credentials(None, token.as_ref())
     }
 

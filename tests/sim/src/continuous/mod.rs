@@ -145,7 +145,7 @@ async fn run_phases(
     let plan = &world.plan;
     let rng = world.rng.fork("continuous backup", 0);
     run_status::enter_phase("safety");
-    world.net.writes.enable(0);
+    stale_replay::capture_writes(world);
     let workload =
         Workload::start(WorkloadOptions { clients: plan.clients, ..plan.workload.clone() }, context);
     let mut txns = TxnWorkload::start(plan.txn_options(), context);
@@ -228,8 +228,8 @@ async fn check_target(
     if scenario == Scenario::Cutover {
         source.chains.lock().cutover_point = Some(point);
         let rng = world.rng.fork("retries", 0);
-        for write in (0..REPLAYED_WRITES).map_while(|_| source.net.writes.take_random(&rng)) {
-            Box::pin(stale_replay::replay_write(world, write)).await;
+        for (sender, write) in (0..REPLAYED_WRITES).map_while(|_| source.net.writes.take_random(&rng)) {
+            Box::pin(stale_replay::replay_write(world, sender, write)).await;
         }
         compare("after retries of the source's writes").await?;
     }

@@ -28,7 +28,7 @@ struct CaptureState {
     first_host: HostId,
     /// Writes that await a reply, by call id and tag.
     pending: BTreeMap<(u64, u64), CommandRequest>,
-    acked: VecDeque<CommandRequest>,
+    acked: VecDeque<(HostId, CommandRequest)>,
 }
 
 impl WriteCapture {
@@ -37,8 +37,8 @@ impl WriteCapture {
         *self.0.lock() = Some(CaptureState { first_host, ..CaptureState::default() });
     }
 
-    /// Removes and returns a random captured write, if there is one.
-    pub fn take_random(&self, rng: &Rng) -> Option<CommandRequest> {
+    /// Removes and returns a random captured write with its sender, if there is one.
+    pub fn take_random(&self, rng: &Rng) -> Option<(HostId, CommandRequest)> {
         let mut state = self.0.lock();
         let acked = &mut state.as_mut()?.acked;
         let last = (acked.len() as u64).checked_sub(1)?;
@@ -52,7 +52,7 @@ impl WriteCapture {
         for message in split_messages(frame) {
             match direction {
                 Direction::ToServer => state.on_request(call, message),
-                Direction::ToClient => state.on_response(call, message),
+                Direction::ToClient => state.on_response(client, call, message),
             }
         }
     }
@@ -71,12 +71,12 @@ impl CaptureState {
         }
     }
 
-    fn on_response(&mut self, call: u64, message: Bytes) {
+    fn on_response(&mut self, client: HostId, call: u64, message: Bytes) {
         for tagged in CommandStreamResponse::decode_from(message).unwrap_or_default().replies {
             let request = self.pending.remove(&(call, tagged.tag));
             // Sessions do not record refused writes, so a replay of one would legitimately be applied.
             let acked = tagged.reply.is_some_and(|reply| reply.code() == Code::Ok);
-            self.acked.extend(request.filter(|_| acked));
+            self.acked.extend(request.filter(|_| acked).map(|write| (client, write)));
         }
         let excess = self.acked.len().saturating_sub(ACKED_MAX);
         self.acked.drain(..excess);
@@ -130,8 +130,8 @@ mod tests {
         writes.on_frame(1, 8, Direction::ToClient, &response);
         assert_eq!(writes.take_random(&rng), None, "the replies belong to another call");
         writes.on_frame(1, 9, Direction::ToClient, &[response.clone(), response].concat());
-        let seq = |write: CommandRequest| write.id.map(|id| id.seq);
-        assert_eq!(writes.take_random(&rng).and_then(seq), Some(1));
+        let seq = |(sender, write): (HostId, CommandRequest)| write.id.map(|id| (sender, id.seq));
+        assert_eq!(writes.take_random(&rng).and_then(seq), Some((1, 1)));
         assert_eq!(writes.take_random(&rng), None);
     }
 }

@@ -144,3 +144,10 @@ fn full_disk_neither_blocks_a_revocation_nor_undoes_it() {
         });
     }
 }
+
+#[test]
+fn replayed_write_of_a_user_applies_once() {
+    let flags = "--users --classes network --with network --migrates false --faults-ms 5000 --txn-clients 0 \
+                 --watchers 0 --partial-failure false";
+    crate::assert_seeds_reach(4..=4, flags, &["late_writes"]);
+}
