@@ -228,7 +228,7 @@ pub struct Overrides {
         long,
         value_enum,
         conflicts_with_all = [
-            "tcp", "case", "operator_errors", "users", "loses_quorum", "clock_jumps", "migrates", "schedules",
+            "tcp", "case", "operator_errors", "loses_quorum", "clock_jumps", "migrates", "schedules",
             "restores", "partial_failure", "scale", "auto_join", "resize", "rocksdb",
         ]
     )]

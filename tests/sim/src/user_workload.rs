@@ -9,6 +9,7 @@
 //! * A node that has confirmed a token never rejects it before its revocation is requested.
 //! * A recovery keeps every change that a surviving node has confirmed.
 //! * A restore brings back all users and roles, and admits none of them until they are enabled.
+//! * A cutover keeps every acknowledged change, and enables the users.
 //!
 //! The simulator has no TLS, so certificates are not covered.
 
@@ -30,6 +31,7 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::continuous::Scenario;
 use crate::net::{HostId, address, peer_address};
 use crate::plan::SimPlan;
 use crate::run::RunError;
@@ -320,6 +322,34 @@ impl UserWorkload {
                 let what = if exists { "revocation" } else { "creation" };
                 return Err(violation(format!("the confirmed {what} of a token of {} is lost", token.user)));
             }
+        }
+        Ok(())
+    }
+
+    /// Stops the workload, and checks the users of the healed cluster that a continuous backup has opened.
+    pub(crate) async fn check_target(
+        &self,
+        world: &Arc<World>,
+        client: &Client,
+        scenario: Scenario,
+    ) -> Result<(), RunError> {
+        if !self.world.plan.users {
+            return Ok(());
+        }
+        self.stop();
+        let target = Self { world: world.clone(), ..self.clone() };
+        let rules = target.converged_rules(&client.admin()).await?;
+        let expected = if scenario == Scenario::Cutover {
+            self.check_rules(&rules, &BTreeSet::new())?;
+            UserState::Enabled
+        } else {
+            UserState::Restored
+        };
+        for user in rules.users.iter().filter(|user| !is_harness_user(&user.name)) {
+            if user.state() != expected {
+                return Err(violation(format!("in the target, {user:?} is not {expected:?}")));
+            }
+            self.world.count("users_restored", 1);
         }
         Ok(())
     }

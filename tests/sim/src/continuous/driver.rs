@@ -39,6 +39,8 @@ pub(super) struct Driver<'a> {
     target: &'a Cluster,
     env: Environment,
     rng: Rng,
+    /// Whether the driver abandons the standby whenever it has interrupted a cutover.
+    abandons: bool,
     last_failure: RefCell<String>,
 }
 
@@ -50,6 +52,7 @@ impl<'a> Driver<'a> {
             target,
             env,
             rng: source.world.rng.fork("driver", 0),
+            abandons: source.world.rng.fork("abandoned standby", 0).permille(300),
             last_failure: RefCell::default(),
         }
     }
@@ -112,7 +115,7 @@ impl<'a> Driver<'a> {
 
     /// Makes the target a standby, and checks that it accepts no write until `until`.
     async fn follow(&self, until: Instant) {
-        while !self.request(RunRequest { url: url(PREFIX), follow: true, ..RunRequest::default() }).await {}
+        while !self.request_follow().await {}
         let wait = async {
             self.interrupt_standby().await;
             sleep_until(until).await;
@@ -122,6 +125,10 @@ impl<'a> Driver<'a> {
             () = wait => {}
             () = self.first_write(self.target) => self.violation("a standby has taken a write".to_owned()),
         }
+    }
+
+    async fn request_follow(&self) -> bool {
+        self.request(RunRequest { url: url(PREFIX), follow: true, ..RunRequest::default() }).await
     }
 
     /// Returns once `cluster` has acknowledged a write. The write changes no key.
@@ -175,6 +182,10 @@ impl<'a> Driver<'a> {
             world.count("cutovers", 1);
         };
         let both_are_writable = async {
+            // An abandoned standby is an empty cluster, which accepts writes.
+            if self.abandons {
+                self.published().await;
+            }
             self.first_write(self.target).await;
             world.chains.lock().cutover_ns = Some(world.stopwatch.now_ns());
             self.first_write(self.source).await;
@@ -189,9 +200,13 @@ impl<'a> Driver<'a> {
     async fn run_cutover(&self) {
         let source = self.source.client.admin();
         let target = self.target.client.admin();
-        let options = cutover::Options::default();
+        // The workloads' users exist in both clusters, and their tokens differ in the time of creation.
+        let options = cutover::Options { force: self.source.world.plan.users, ..cutover::Options::default() };
         while let Err(error) = Box::pin(cutover::run(&source, &target, options, |_, _| ())).await {
             self.back_off(format!("{error:?}")).await;
+            if self.abandons && self.record().outcome() == RestoreOutcome::Abandoned {
+                self.request_follow().await;
+            }
         }
     }
 
@@ -210,6 +225,9 @@ impl<'a> Driver<'a> {
             biased;
             () = reached => world.record_event("cutover_interrupted", None, &state.name()),
             () = self.run_cutover() => return,
+        }
+        if self.abandons && self.request(RunRequest { abandon: true, ..RunRequest::default() }).await {
+            world.count("standbys_abandoned", 1);
         }
         match self.rng.below(5) {
             0 => self.kill_leader(world, self.rng.range(0, 1)).await,

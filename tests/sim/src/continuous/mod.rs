@@ -10,7 +10,7 @@
 //! source must serve nothing, and the source's last writes must have no effect when sent to the target.
 //! Otherwise the healed source must add points, and must stop archiving when its schedule is removed.
 //!
-//! Not covered: users, encryption, clock resets, recoveries, and a standby that an operator abandons.
+//! Not covered: encryption, clock resets and recoveries.
 
 mod archiver_faults;
 pub(crate) mod chain_log;
@@ -35,6 +35,7 @@ use crate::migration_workload::{MigrationWorkload, unlimited_options, url};
 use crate::plan::SimPlan;
 use crate::run::{self, RunError, heal, wait_for_convergence};
 use crate::schedule_workload::{self, controller_state};
+use crate::user_workload::UserWorkload;
 use crate::world::World;
 use crate::{nemesis, restore_workload, run_status, stale_replay};
 
@@ -149,6 +150,7 @@ async fn run_phases(
     let workload =
         Workload::start(WorkloadOptions { clients: plan.clients, ..plan.workload.clone() }, context);
     let mut txns = TxnWorkload::start(plan.txn_options(), context);
+    let users = UserWorkload::start(world, &source.client);
     let schedule = random_schedule(&rng);
     // Under heavy faults no dump succeeds, so most runs take their first base before them.
     if rng.permille(800) {
@@ -181,6 +183,7 @@ async fn run_phases(
     let outcome = async {
         let point = point?;
         Box::pin(check_target(world, target, point, scenario)).await?;
+        Box::pin(users.check_target(&target.world, &target.client, scenario)).await?;
         if scenario != Scenario::Cutover {
             Box::pin(end_backup(world, &rng)).await?;
         }

@@ -38,3 +38,9 @@ fn delayed_cut_is_consistent_only_because_its_rounds_are_compared() {
     let seed = (1..=8).find(is_detected).expect("a seed detects the mutant");
     assert_seeds_reach(seed..=seed, flags, &["points_checked"]);
 }
+
+#[test]
+fn cutover_keeps_every_change_of_the_users() {
+    let flags = format!("--continuous cutover --users --no-faults {SMALL}");
+    assert_seeds_reach(1..=1, &flags, &["cutovers", "users_restored"]);
+}
