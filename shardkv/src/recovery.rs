@@ -68,6 +68,7 @@ impl ShardKv {
             config: self.group.config.max(self.group.recovery),
             lost_quorum: self.group.lost_quorum,
             copies: held.map(copy).collect(),
+            fenced: self.is_fenced(),
         }
     }
 

@@ -44,7 +44,7 @@ pub struct CutoverArgs {
     #[arg(long)]
     cancel: bool,
     /// Begin although users would have different access on the standby. With --cancel: lift the fence of a
-    /// committed cutover whose standby you have destroyed
+    /// cutover whose standby you have destroyed or abandoned
     #[arg(long)]
     force: bool,
 }

@@ -78,6 +78,9 @@ pub fn plan_text(plan: &Plan) -> String {
             );
         }
     }
+    if plan.fenced {
+        text += "A cutover has fenced this cluster, and the recovery does not lift the fence.\n";
+    }
     let overruled = plan.recovery.groups.iter().zip(&plan.groups);
     for (group, found) in overruled.filter(|(group, _)| group.action() != RecoveryAction::Keep) {
         for node in found.unavailable_nodes.iter().filter(|node| !plan.recovery.lost_nodes.contains(node)) {
@@ -150,6 +153,7 @@ pub fn plan_json(plan: &Plan) -> Value {
         "groups": plan.recovery.groups.iter().map(group_json).collect::<Vec<_>>(),
         "refill_url": plan.recovery.refill.as_ref().map(|source| &source.url),
         "losses": plan.losses,
+        "fenced": plan.fenced,
         "access_revision": plan.access.as_ref().map(|rules| rules.revision),
         "stop_node": plan.controller_survivor().map(|survivor| survivor.node),
     })

@@ -25,6 +25,10 @@ const FENCED_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a call waits in one state of the record.
 const STATE_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The next step for a fence of which the controller has no reliable record.
+pub(crate) const IN_DOUBT_ADVICE: &str = "if a standby was opened, use that cluster; if none was, abandon the \
+    standbys and run `flotilla migration cutover --cancel --force`";
+
 /// The options of [`run`].
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
@@ -142,7 +146,8 @@ async fn give_up(source: &Admin, standby: &Admin, state: CutoverState, error: Cu
 /// nothing to cancel.
 ///
 /// Until the cutover is committed, this needs no `standby`. Afterwards `standby` must show that its restore
-/// was abandoned, or else the caller must guarantee with `force` that it will never serve clients.
+/// was abandoned, or else the caller must guarantee with `force` that it will never serve clients. After a
+/// recovery of the source's controller, `force` is always needed.
 ///
 /// # Errors
 /// [`CutoverError::Refused`] if the cutover is done, or if the standby has been or may still be opened.

@@ -8,6 +8,7 @@ use flotilla_proto::migration_v1::{
 };
 use flotilla_proto::restore_v1::RunRequest;
 
+use super::IN_DOUBT_ADVICE;
 use crate::AccessReport;
 use crate::health::format;
 
@@ -57,8 +58,9 @@ impl Facts {
                 }))
             }
             CutoverState::Cancelling => Ok(Step::Wait(LIFTING.to_owned())),
+            _ if cutover.is_in_doubt() => Err(in_doubt()),
             _ if cutover.standby != self.standby => {
-                Err(format!("its cutover is to cluster {}, not to {}", cutover.standby, self.standby))
+                Err(format!("the cutover is to cluster {}, not to {}", cutover.standby, self.standby))
             }
             CutoverState::Done => Ok(Step::Finish),
             _ if self.is_abandoned(&cutover) => {
@@ -166,8 +168,14 @@ impl Facts {
 
     /// Returns whether the restore that `cutover` names can never be published. Its id is never used again.
     fn is_abandoned(&self, cutover: &Cutover) -> bool {
-        self.restore.id != cutover.restore || self.restore.outcome() == RestoreOutcome::Abandoned
+        // A standby without any record may have lost it in a recovery, after it was opened.
+        ![0, cutover.restore].contains(&self.restore.id)
+            || self.restore.outcome() == RestoreOutcome::Abandoned
     }
+}
+
+fn in_doubt() -> String {
+    format!("a recovery has lost the outcome of the source's cutover; {IN_DOUBT_ADVICE}")
 }
 
 /// Checks that `cutover` may be cancelled, and returns whether its standby is guaranteed never to open.
@@ -177,15 +185,19 @@ pub(super) fn check_cancel(cutover: &Cutover, facts: Option<&Facts>, force: bool
     if state == CutoverState::Done {
         return Err(format!("the cutover to cluster {standby} is done, and cannot be cancelled"));
     }
+    if cutover.is_in_doubt() && !force {
+        return Err(in_doubt());
+    }
+    let names_standby = state.is_active() && !cutover.is_in_doubt();
     let never_opens = match facts {
         None => force,
-        Some(facts) if state.is_active() && facts.standby != *standby => {
+        Some(facts) if names_standby && facts.standby != *standby => {
             return Err(format!("the cutover is to cluster {standby}, not to {}", facts.standby));
         }
         Some(facts) if state != CutoverState::Preparing && facts.is_promoted() => {
             return Err("the standby has been opened, so the source must stay fenced".to_owned());
         }
-        Some(facts) if state.is_active() => facts.is_abandoned(cutover),
+        Some(facts) if names_standby => facts.is_abandoned(cutover),
         Some(_) => force,
     };
     if state == CutoverState::Committed && !never_opens {

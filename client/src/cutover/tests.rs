@@ -84,6 +84,12 @@ fn committed_cutover_is_cancelled_only_if_its_standby_never_opens() {
 }
 
 #[test]
+fn standby_that_has_lost_its_record_may_be_open() {
+    let facts = Facts { restore: RestoreRecord::default(), ..facts(Committed) };
+    assert!(plan::check_cancel(&facts.cutover(), Some(&facts), false).unwrap_err().contains("is committed"));
+}
+
+#[test]
 fn users_must_keep_their_access() {
     let report = |enforced, name: &str, role: &str| {
         let users = vec![User { name: name.into(), roles: vec![role.into()], ..User::default() }];

@@ -2,6 +2,7 @@
 
 use flotilla_proto::migration_v1::CutoverState;
 
+use crate::cutover::IN_DOUBT_ADVICE;
 use crate::health::groups::Groups;
 use crate::health::{ClusterView, Problem, ProblemKind, Severity, format};
 
@@ -14,6 +15,10 @@ pub(super) fn problem(view: &ClusterView, groups: &Groups) -> Option<Problem> {
     let state = cutover.state();
     let standby = &cutover.standby;
     let (message, next_step) = match state {
+        _ if cutover.is_in_doubt() => (
+            "a recovery has lost the outcome of a cutover, which blocks all requests".to_owned(),
+            IN_DOUBT_ADVICE,
+        ),
         CutoverState::Preparing => {
             (format!("a cutover to cluster {standby} is being prepared, and pauses config changes"), RESUME)
         }

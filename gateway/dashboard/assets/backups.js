@@ -59,6 +59,7 @@ function standbyCard({ url, lag_ms, point, base_bytes, base_bytes_total, error }
 }
 
 function cutoverCard({ state, standby, fenced_at, unavailable_ms }) {
+  const target = standby ? ["To", h("code", null, standby)] : "To an unknown cluster";
   const isDone = state === "done";
   const current = isDone ? CUTOVER_STATES.length : CUTOVER_STATES.indexOf(state);
   return card(
@@ -66,7 +67,7 @@ function cutoverCard({ state, standby, fenced_at, unavailable_ms }) {
     h(
       "div",
       { class: "job" },
-      h("div", { class: "job-head" }, badge(isDone ? "ok" : "info", capitalize(state)), "To", h("code", null, standby)),
+      h("div", { class: "job-head" }, badge(isDone ? "ok" : "info", capitalize(state)), target),
       current >= 0 && phases(CUTOVER_STATES.map(capitalize), current),
       facts([
         ["Fenced since", fenced_at > 0 ? dateTime(fenced_at) : state === "preparing" ? "Not yet" : "Unknown"],

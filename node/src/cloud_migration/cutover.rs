@@ -59,10 +59,8 @@ pub async fn run(node: Arc<OwnerSupervisor>, store: Arc<Store>) {
 async fn reconcile(node: &OwnerSupervisor, machine: &ShardCtrler, cutover: &Cutover) {
     let needs_fence = cutover.state().needs_fence();
     let next = match cutover.state() {
-        CutoverState::Fencing => Some(CutoverState::Fenced),
-        CutoverState::Cancelling => Some(CutoverState::Cancelled),
-        // A recovery may continue a group from a replica that has missed the fence.
-        _ if needs_fence && machine.registry().active_recovery().is_some() => None,
+        CutoverState::Fencing => CutoverState::Fenced,
+        CutoverState::Cancelling => CutoverState::Cancelled,
         _ => return,
     };
     let fence = SetFence { cutover: cutover.id, lift: !needs_fence, config: machine.latest_config().num };
@@ -77,7 +75,7 @@ async fn reconcile(node: &OwnerSupervisor, machine: &ShardCtrler, cutover: &Cuto
     if let Some(error) = results.into_iter().find_map(Result::err) {
         warn!(%error, lift = fence.lift, "cannot change the fence of a group; will retry");
         sleep(RETRY_DELAY).await;
-    } else if let Some(next) = next {
+    } else {
         report(node, cutover.change_to(next)).await;
     }
 }

@@ -68,7 +68,8 @@ mod tests {
     /// Chooses for one shard that moves from group 1 to group 2 at config 5. `lost` lost its quorum.
     fn choose_one(source: Option<ShardCopy>, target: Option<ShardCopy>, lost: u64) -> (u64, &'static str) {
         let report = |(gid, copy): (u64, Option<ShardCopy>)| {
-            (gid, CopyReport { config: 5, lost_quorum: gid == lost, copies: Vec::from_iter(copy) })
+            let copies = Vec::from_iter(copy);
+            (gid, CopyReport { config: 5, lost_quorum: gid == lost, copies, fenced: false })
         };
         let ChosenCopies { holders, losses, .. } = choose(1, &[(1, source), (2, target)].map(report).into());
         let lists = [(losses.stale, "stale"), (losses.partial, "partial"), (losses.missing, "missing")];

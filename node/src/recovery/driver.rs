@@ -117,7 +117,7 @@ impl RecoveryDriver {
     ) -> Result<(), Blocker> {
         let advance = Step::Advance(Advance { recovery: recovery.id, from: recovery.phase });
         let step = match recovery.phase() {
-            RecoveryPhase::Pausing => self.pause(registry, recovery).await?,
+            RecoveryPhase::Pausing => self.pause(group, registry, recovery).await?,
             RecoveryPhase::Resetting => {
                 let reset = StepKind::Reset(Reset {
                     config: Some(recovery_config(group, recovery)?),
@@ -133,7 +133,12 @@ impl RecoveryDriver {
         accepted(propose(group, step).await)
     }
 
-    async fn pause(&self, registry: &Registry, recovery: &Recovery) -> Result<Step, Blocker> {
+    async fn pause(
+        &self,
+        controller: &Group<ShardCtrler>,
+        registry: &Registry,
+        recovery: &Recovery,
+    ) -> Result<Step, Blocker> {
         if let Some(group) = shard_groups(registry).find(|group| !group.initialised) {
             return Err(format!("group {} has not started yet", group.gid));
         }
@@ -143,6 +148,12 @@ impl RecoveryDriver {
         let forced = recovery.groups.iter().filter(|group| group.action() == RecoveryAction::Force);
         if let Some(gid) = forced.map(|group| group.gid).find(is_pending) {
             return Err(format!("the survivor of group {gid} has not taken over yet"));
+        }
+        // The reset would open a survivor that has missed the fence. The record need not know of a fence
+        // that was in a survivor's uncommitted entries.
+        let needs_fence = controller.machine().backups().cutover_state().needs_fence();
+        if needs_fence || reports.values().any(|report| report.fenced) {
+            return Err("a cutover has fenced this cluster; `flotilla status` names the next step".to_owned());
         }
         let copies::ChosenCopies { holders, losses, counter_max } = copies::choose(registry.shards, &reports);
         // The reset discards partial copies in favour of the backup, so the backup must be intact.

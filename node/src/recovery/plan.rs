@@ -53,6 +53,9 @@ pub struct Plan {
     /// If the controller has lost its quorum, the newest access rules that a surviving node knows.
     #[prost(message, optional, tag = "7")]
     pub access: Option<AccessRules>,
+    /// Whether a cutover has fenced any surviving group.
+    #[prost(bool, tag = "8")]
+    pub fenced: bool,
 }
 
 /// The state in which planning found a group.
@@ -83,6 +86,7 @@ impl Plan {
             registry: Some(self.registry.clone()),
             config: Some(self.config.clone()),
             access: self.access.clone(),
+            fenced: self.fenced,
         }
     }
 }
@@ -175,6 +179,7 @@ impl Inspection {
         self.check_worthwhile(&plan, &reports)?;
         self.choose_numbers(&mut plan, &reports);
         plan.access = plan.controller_survivor().map(|_| self.access.clone());
+        plan.fenced = reports.values().any(|report| report.fenced);
         plan.losses = copies::choose(plan.registry.shards, &reports).losses;
         Ok(plan)
     }

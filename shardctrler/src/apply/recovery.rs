@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_cloud_migration::command::{Empty, Kind as JobKind};
-use flotilla_cloud_migration::{Backups, ChainRecord};
+use flotilla_cloud_migration::{Backups, ChainRecord, Cutover, CutoverState};
 use flotilla_types::clock::raised_counter;
 use flotilla_types::limits::{GROUPS_MAX, NODES_MAX, REPLICAS_MAX, SHARDS_MAX};
 use flotilla_types::{EngineError, ShardConfig};
@@ -84,8 +84,7 @@ fn check_begin<'r>(state: &ShardCtrler, request: &'r Begin) -> Result<Option<&'r
             "a restore is in progress; restore the backup into a new cluster instead",
         ));
     }
-    // Fenced groups cannot finish a recovery, and a survivor that has missed the fence could accept writes.
-    // A controller without a quorum cannot cancel the cutover first.
+    // The recovery would wait for the fence to be lifted. A controller without a quorum cannot do that first.
     if state.backups.cutover_state().needs_fence() && request.registry.is_none() {
         return Err(Refusal::refused(
             "a cutover has fenced this cluster; move to its standby, or run `flotilla migration cutover \
@@ -161,6 +160,7 @@ fn begin(
         adopt_access(batch, request.access.as_ref(), planned);
         // That may have undone commands of this replica's log, whose retries must not be told of success.
         batch.clear_responses();
+        replace_cutover(batch, request.fenced);
     }
     // A dump that is in progress may lose its workers or its frozen groups, and cannot be trusted.
     let cancel = flotilla_cloud_migration::Command { id: 0, epoch: 0, kind: Some(JobKind::Cancel(Empty {})) };
@@ -231,6 +231,19 @@ fn adopt_topology(
     counters.last_migration_id = counters.last_migration_id.max(planned.id);
     counters.last_freeze_id = counters.last_freeze_id.max(planned.id);
     counters.migrations_revision = counters.migrations_revision.max(planned.id * RECOVERY_STEP);
+}
+
+/// Replaces a cutover record that may be outdated by one that is [in doubt](Cutover::is_in_doubt).
+///
+/// Only `Done` is certain. After any other state, even one in the uncommitted entries of a deposed leader,
+/// the lost part of the log may have committed this cutover or a later one.
+fn replace_cutover(batch: &mut CtrlerWriteBatch<'_, '_, '_>, is_any_group_fenced: bool) {
+    let state = batch.backups.cutover_state();
+    if state.is_active() || (is_any_group_fenced && state != CutoverState::Done) {
+        let id = flotilla_cloud_migration::JobStore::next_freeze_id(batch);
+        let cutover = Cutover { id, state: CutoverState::Fencing.into(), ..Cutover::default() };
+        batch.put_backups(Backups { cutover: Some(cutover), ..(*batch.backups).clone() });
+    }
 }
 
 /// Makes new fencing tokens exceed those that lost log entries, or the source of a backup, may have issued.

@@ -73,9 +73,13 @@ impl Cluster {
         self.job(JobKind::Restore(RestoreAction { restore: 1, step, url, ..RestoreAction::default() }));
     }
 
-    /// Recovers the controller with the rules that the survivors know. It bypasses the testkit, whose
-    /// invariants allow no revision to jump.
     fn recover(&mut self, access: Option<AccessRules>) -> Response {
+        self.recover_with(Begin { access, ..Begin::default() })
+    }
+
+    /// Recovers the controller with what the survivors know. It bypasses the testkit, whose invariants allow
+    /// no revision to jump.
+    pub fn recover_with(&mut self, known: Begin) -> Response {
         let ctrler = &self.0;
         let registry = (**ctrler.state_machine.registry()).clone();
         let survivor = registry.group(0).map(|group| group.replicas[0]);
@@ -90,13 +94,13 @@ impl Cluster {
             revision: registry.revision,
             registry: Some(registry),
             config: Some((**ctrler.state_machine.latest_config()).clone()),
-            access,
+            ..known
         };
         let kind = Some(Kind::Recover(Recover { step: Some(Step::Begin(Box::new(begin))) }));
         self.apply_unchecked(Command { request_id: 0, now_ms: 1, kind })
     }
 
-    fn apply_unchecked(&mut self, command: Command) -> Response {
+    pub fn apply_unchecked(&mut self, command: Command) -> Response {
         let ctrler = &mut self.0;
         let view = ctrler.engine.view();
         let mut writes = IndexedWriteBatch::new(&view);

@@ -136,3 +136,27 @@ fn recovery_begins_only_if_the_groups_need_no_fence() {
         assert_eq!(apply(&mut source, command::Kind::Recover(Recover { step })), expected, "{state:?}");
     }
 }
+
+#[test]
+fn recovered_controller_needs_force_to_end_a_cutover_that_may_have_been_committed() {
+    for (state, fenced) in STATES.into_iter().flat_map(|state| [(state, false), (state, true)]) {
+        let source = source_in(state);
+        let before = source.backups().cutover.unwrap_or_default();
+        let mut source = crate::access::Cluster(source.ctrler);
+        assert_eq!(source.recover_with(Begin { fenced, ..Begin::default() }).code(), Code::Ok);
+        let after = source.0.state_machine.backups().cutover.clone().unwrap_or_default();
+        if matches!((state, fenced), (Done, _) | (Unspecified | Cancelled, false)) {
+            assert_eq!(after, before);
+            continue;
+        }
+        assert!(after.is_in_doubt() && after.id > before.id, "{state:?} became {after:?}");
+        let requests = [(Fenced, false), (Committed, true), (Cancelling, false), (Cancelling, true)];
+        let codes = requests.map(|(next, force)| {
+            let kind = Some(Kind::ChangeCutover(ChangeCutoverRequest { force, ..after.change_to(next) }));
+            let change = flotilla_cloud_migration::Command { id: 0, epoch: 0, kind };
+            let kind = Some(command::Kind::Migration(change));
+            source.apply_unchecked(command::Command { request_id: 0, now_ms: 1, kind }).code()
+        });
+        assert_eq!(codes, [Code::Ok, Code::Refused, Code::Refused, Code::Ok], "{state:?}");
+    }
+}

@@ -30,6 +30,9 @@ pub(super) fn change(
             }
             cutover.fenced_ms = now_ms;
         }
+        (_, Cancelling) if cutover.is_in_doubt() && !request.force => {
+            return Err(Refusal::refused("force: a standby may be open; see `flotilla status`").into());
+        }
         (Fenced, Committed) => {
             let last = backups.last_point_of(&cutover);
             if !last.is_some_and(|last| request.chain == last.id && request.point >= last.number) {

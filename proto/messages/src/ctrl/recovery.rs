@@ -90,6 +90,9 @@ pub struct Begin {
     /// controller's own.
     #[prost(message, optional, tag = "5")]
     pub access: Option<super::AccessRules>,
+    /// With `registry`, whether a cutover has fenced any surviving group.
+    #[prost(bool, tag = "6")]
+    pub fenced: bool,
 }
 
 /// Creates the recovery's config from the groups' reports.

@@ -73,6 +73,9 @@ pub struct CopyReport {
     /// The copies, in shard order.
     #[prost(message, repeated, tag = "3")]
     pub copies: Vec<ShardCopy>,
+    /// Whether a cutover has fenced the group.
+    #[prost(bool, tag = "4")]
+    pub fenced: bool,
 }
 
 /// One group's copy of a shard.

@@ -8,7 +8,9 @@
 //! ```
 //!
 //! The standby is opened only after `Committed`, and the fence is lifted only after `Cancelling`. The
-//! source's controller log decides between the two, so at most one cluster is writable.
+//! source's controller log decides between the two, so at most one cluster is writable. A recovered
+//! controller may have lost that decision, so its record starts again at `Fencing`, [in
+//! doubt](Cutover::is_in_doubt).
 
 use flotilla_types::mutants::{self, Mutant};
 
@@ -36,6 +38,12 @@ impl Cutover {
     /// Returns the request that moves this cutover to `state`.
     pub fn change_to(&self, state: CutoverState) -> ChangeCutoverRequest {
         ChangeCutoverRequest { id: self.id, state: state.into(), ..ChangeCutoverRequest::default() }
+    }
+
+    /// Returns whether the cluster is fenced because its recovered controller cannot tell whether a standby
+    /// was opened. Only a forced cancellation ends such a cutover.
+    pub fn is_in_doubt(&self) -> bool {
+        self.state().needs_fence() && self.standby.is_empty()
     }
 
     /// Returns the milliseconds from the start of the fence to the latest change of state, if they are known.
