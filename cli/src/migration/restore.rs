@@ -51,7 +51,8 @@ pub struct RestoreArgs {
     /// Open this standby at the backup's newest point, because its source is lost. Keep the source down
     #[arg(long, group = "mode", conflicts_with_all = ["url", "credentials"])]
     promote: bool,
-    /// With --promote, open the standby at the point that it holds, without reading the backup
+    /// With --promote, open the standby at the point that it holds, without reading the backup, even if the
+    /// source may still be running
     #[arg(long, requires = "promote", conflicts_with_all = ["url", "abandon"])]
     force: bool,
     /// Abandon an unfinished restore or a standby, and reset the cluster to empty

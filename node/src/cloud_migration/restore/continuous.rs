@@ -27,6 +27,8 @@ const FAILURE_TIMEOUT: Duration = Duration::from_secs(30);
 const CLOCK_SKEW_MS_MAX: u64 = 60_000;
 /// The last millisecond of the year 9999, after which RFC 3339 cannot express a time.
 const TIME_MS_MAX: u64 = 253_402_300_799_999;
+/// For how long after two missed points the source still counts as running. It covers a failover there.
+const SOURCE_SILENCE_MS: u64 = 20_000;
 const FORCE_ADVICE: &str = "if the backup is lost, `flotilla restore --promote --force` opens the standby at the \
                             point that it holds";
 
@@ -146,17 +148,18 @@ pub(super) async fn promote(
         let catch_up = async {
             let target = open(restorer, &record.url, &standby.credentials, FAIL_FAST)?;
             let (_, newest) = target.find_point(None).await?;
+            // A chain that has no base yet cannot be restored, but shows that the source runs.
+            let chain = target.next_chain(&newest.cluster).await? - 1;
+            let from = if chain == newest.chain { newest.number } else { 0 };
+            let written = target.last_point(chain, from, u64::MAX).await?;
+            let verdict = check_source_is_lost(&written, restorer.env.clock.now_ms());
             wait(restorer, record.id, Some(&newest), reporter).await?;
-            users::rules_of(newest.access.as_ref()).map(|rules| (rules, newest.cutover))
+            users::rules_of(newest.access.as_ref()).map(|rules| (rules, verdict))
         };
-        let (newest_rules, cutover) =
+        let (newest_rules, verdict) =
             Box::pin(catch_up).await.map_err(|error| with_advice(error.to_failure(), FORCE_ADVICE))?;
         // The standby has caught up by now, so a repetition with `force` loses no point.
-        if cutover != 0 {
-            let message = "a cutover has fenced the source, so another cluster may be serving its clients; \
-                           if none is, and the source stays down, add --force";
-            return Err(RestoreError::Refused(message.to_owned()));
-        }
+        verdict.map_err(RestoreError::Refused)?;
         rules = newest_rules;
     }
     let promotion = Promotion { chain: request.chain, min_point: request.min_point, access_digest };
@@ -164,6 +167,27 @@ pub(super) async fn promote(
         StandbyAction { restore: record.id, revision: 0, step: Some(StandbyStep::Promote(promotion)) };
     propose(restorer, Kind::Standby(action)).await?;
     await_served(restorer, record.id, rules, reporter).await
+}
+
+/// Fails if `last`, the last point that the source has written, suggests that another cluster is writable.
+fn check_source_is_lost(last: &Point, now_ms: u64) -> Result<(), String> {
+    if last.cutover != 0 {
+        return Err(
+            "a cutover has fenced the source, so another cluster may be serving its clients; if none \
+                    is, finish `flotilla migration cutover`, or keep the source down and add --force"
+                .to_owned(),
+        );
+    }
+    let silence_ms = last.interval_ms.saturating_mul(2).saturating_add(SOURCE_SILENCE_MS);
+    match last.time_ms.saturating_add(silence_ms).saturating_sub(now_ms) {
+        0 => Ok(()),
+        left_ms => Err(format!(
+            "the source may still be running: it wrote a point at {}. If it runs, use `flotilla migration \
+             cutover`, or both clusters would accept writes. If it is lost, repeat this in {} s, or add --force",
+            time(last.time_ms),
+            left_ms.div_ceil(1000)
+        )),
+    }
 }
 
 /// Waits until the restore is published and served. `rules` are those of the backup, if they were read.
@@ -277,5 +301,20 @@ async fn latest(restorer: &Restorer) -> Result<Option<RestoreRecord>, RestoreErr
             }
             result => return Ok(result?),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn source_counts_as_lost_once_its_points_are_overdue_unless_it_was_fenced() {
+        let point = Point { time_ms: 100_000, interval_ms: 5000, ..Point::default() };
+        assert!(check_source_is_lost(&point, 90_000).unwrap_err().contains("in 40 s"));
+        assert!(check_source_is_lost(&point, 129_999).unwrap_err().contains("in 1 s"));
+        assert_eq!(check_source_is_lost(&point, 130_000), Ok(()));
+        let fenced = Point { cutover: 1, ..point };
+        assert!(check_source_is_lost(&fenced, u64::MAX).unwrap_err().contains("has fenced"));
     }
 }

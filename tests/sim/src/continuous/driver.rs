@@ -146,14 +146,17 @@ impl<'a> Driver<'a> {
         self.wait_for_standby_step().await;
         let held = self.record().standby.map(|standby| (standby.base.chain, standby.point));
         let oldest = if force { held } else { newest_point(world) };
-        let request = RunRequest { promote: true, force, ..RunRequest::default() };
+        let mut request = RunRequest { promote: true, force, ..RunRequest::default() };
         if force && self.rng.permille(500) {
             world.object_store.set_unavailable(true);
             world.count("promotions_without_bucket", u64::from(self.request(request.clone()).await));
             // A standby that is loading a new base has no point to open at.
             world.object_store.set_unavailable(false);
         }
-        while !self.request(request.clone()).await {}
+        while !self.request(request.clone()).await {
+            // The standby catches up before it refuses for this reason.
+            request.force |= self.last_failure.borrow().contains("may still be running");
+        }
         let standby = self.published().await;
         if Some((standby.base.chain, standby.point)) < oldest {
             self.violation(format!("the promotion has lost point {oldest:?}: {standby:?}"));
