@@ -74,6 +74,11 @@ pub(crate) fn denied(message: impl Into<String>) -> anyhow::Error {
     ExitError { code: ExitStatus::Denied, message: message.into() }.into()
 }
 
+/// Appends the line `note` to the message of `error`, and keeps its exit code.
+pub(crate) fn with_note(error: &anyhow::Error, note: &str) -> anyhow::Error {
+    ExitError { code: exit_status(error), message: format!("{}\n{note}", format_chain(error)) }.into()
+}
+
 /// Fails with exit code 5 if `reason`, the message of a failed RPC, is a denial by access control.
 pub(crate) fn stop_if_denied(reason: &str) -> anyhow::Result<()> {
     match reason.starts_with(flotilla_proto::identity::ACCESS_DENIED) {

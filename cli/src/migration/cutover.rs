@@ -7,12 +7,12 @@ use anyhow::{Context, Result};
 use flotilla_client::Admin;
 use flotilla_client::cutover::{self, Options};
 use flotilla_client::health::format;
-use flotilla_proto::migration_v1::CutoverState;
+use flotilla_proto::migration_v1::{Cutover, CutoverState};
 use serde_json::json;
 
 use crate::credentials::CredentialFlags;
 use crate::endpoints::{self, Endpoints};
-use crate::{GlobalArgs, connect, duration, output};
+use crate::{GlobalArgs, connect, duration, exit, output};
 
 /// How often the progress is printed while the state does not change.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -105,8 +105,8 @@ async fn cut_over(global: &GlobalArgs, source: &Admin, standby: &Admin, options:
     let record = match cutover::run(source, standby, options, print).await {
         Ok(record) => record,
         Err(error) => {
-            let state = cutover::read_record(source).await.ok().map(|record| record.state());
-            return Err(anyhow::Error::new(error).context(describe_interruption(state)));
+            let record = cutover::read_record(source).await.ok();
+            return Err(exit::with_note(&anyhow::Error::new(error), describe_interruption(record.as_ref())));
         }
     };
     let unavailable_ms = record.unavailable_ms();
@@ -128,11 +128,13 @@ async fn cut_over(global: &GlobalArgs, source: &Admin, standby: &Admin, options:
     )
 }
 
-/// Says in which condition an error has left the source. `state` is `None` if that does not respond.
-fn describe_interruption(state: Option<CutoverState>) -> &'static str {
-    match state {
+/// Says in which condition an error has left the source. `record` is `None` if that does not respond.
+fn describe_interruption(record: Option<&Cutover>) -> &'static str {
+    match record.map(Cutover::state) {
+        _ if record.is_some_and(Cutover::is_in_doubt) => "the source stays fenced",
         None => "the source may be fenced (run this command again, or see `flotilla status`)",
-        Some(CutoverState::Unspecified | CutoverState::Cancelled) => "the source is not fenced",
+        Some(CutoverState::Unspecified) => "this command has changed nothing",
+        Some(CutoverState::Cancelled) => "the source is not fenced",
         Some(CutoverState::Preparing) => {
             "the source is not fenced yet (run this command again, or add --cancel)"
         }

@@ -4,6 +4,7 @@
 //! The contents of dump files are checked by `flotilla backup verify --deep`. That check itself, and
 //! faults of individual object store requests, are tested in the `objstore` crate.
 
+mod cutover;
 mod directory;
 mod encryption;
 mod restrictions;
