@@ -24,7 +24,8 @@ pub struct ShardExportInfo {
     pub shard: ShardId,
     /// The write counter. No key has a higher version.
     pub counter: u64,
-    /// The replicated time, in milliseconds since the Unix epoch.
+    /// The time up to which keys have expired, in milliseconds since the Unix epoch. It is the replicated
+    /// time, except in a grace period.
     pub time_ms: u64,
     /// The session floor, in milliseconds since the Unix epoch.
     pub floor_ms: u64,
@@ -121,7 +122,7 @@ impl ShardKv {
                 [] => prefix.key_space_end(KeySpace::Session),
                 end => [&prefix.encode()[..], end].concat().min(prefix.key_space_end(KeySpace::Session)),
             };
-            let time_ms = state.time_ms;
+            let time_ms = state.expiry_time_ms();
             let floor_ms = state.floor_ms;
             let offset_ms = state.clock.offset_ms;
             rows.scan(&start.concat(), &end).filter_map(move |row| {
@@ -136,7 +137,8 @@ fn shard_export_info(shard: ShardId, state: &ShardState) -> ShardExportInfo {
     let ShardState { counter, floor_ms, sessions, .. } = *state;
     let bytes = state.bytes + state.reply_bytes();
     let clock = crate::api::ShardClock { offset_ms: 0, resets: 0, ..state.clock.clone() };
-    ShardExportInfo { shard, counter, time_ms: state.unix_time_ms(), floor_ms, clock, bytes, sessions }
+    let time_ms = state.expiry_time_ms().saturating_sub(state.clock.offset_ms);
+    ShardExportInfo { shard, counter, time_ms, floor_ms, clock, bytes, sessions }
 }
 
 // Returns `None` for an expired key or idempotency record, and for a session at or below the floor.

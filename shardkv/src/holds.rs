@@ -103,6 +103,11 @@ impl ShardState {
         key_time_ms(&self.holds, key, self.time_ms)
     }
 
+    /// Returns the time of the keys that have no hold of their own. It never decreases.
+    pub(crate) fn expiry_time_ms(&self) -> u64 {
+        self.holds.first().filter(|hold| hold.grace_until_ms != 0).map_or(self.time_ms, |hold| hold.time_ms)
+    }
+
     /// Begins a grace period that ends at the replicated time `until_ms`. The shard must have no holds.
     pub(crate) fn hold_all_keys(&mut self, until_ms: u64) {
         self.holds.push(Hold { time_ms: self.time_ms, grace_until_ms: until_ms, ..Hold::default() });

@@ -1,7 +1,5 @@
 //! The checks at the end of a run: the history checkers, dump consistency and non-vacuity.
 
-use std::collections::BTreeSet;
-
 use flotilla_checker::history::{Fault, HistoryLine, OpOutcome, Operation, Violation};
 use flotilla_checker::invariants::dump_consistency::{self, DumpContents};
 use flotilla_checker::invariants::non_vacuity::{self, MinimumActivity};
@@ -84,11 +82,7 @@ pub fn check(
     let returned = healed_ns.map(|healed_ns| non_vacuity::returned_before(history, healed_ns));
     let limits = CheckLimits { shards: Some(world.plan.shards), ..CheckLimits::default() };
     let mut dumps = read_dumps(world);
-    let mut due_keys = vec![BTreeSet::new(); dumps.len()];
-    for point in world.chains.lock().finish(world, history) {
-        dumps.push(point.dump);
-        due_keys.push(point.due_keys);
-    }
+    dumps.extend(world.chains.lock().finish(world, history));
     let mut history = history.to_vec();
     let txn_verdicts = txn::check(lines, &dumps);
     txn_verdicts.counts.iter().for_each(|(name, count)| world.count(name, *count));
@@ -97,10 +91,10 @@ pub fn check(
         violations.extend(dump_consistency::check(dump, &history));
     }
     // Add the dumps as reads only now, so that one dump is not checked against the reads of another.
-    for ((dump, due_keys), number) in dumps.iter().zip(&due_keys).zip(0..) {
+    for (dump, number) in dumps.iter().zip(0..) {
         let reads =
             dump_consistency::as_reads(dump, &history, FIRST_DUMP_READER + number * FIRST_DUMP_READER);
-        history.extend(reads.into_iter().filter(|read| !due_keys.contains(&read.key)));
+        history.extend(reads);
     }
     let history = &history;
     let verdicts = check_history_with_limits(history, &limits);

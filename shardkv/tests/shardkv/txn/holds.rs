@@ -275,6 +275,20 @@ fn renewal_after_a_thaw_finds_its_key_whatever_came_first() {
 }
 
 #[test]
+fn export_has_the_keys_that_a_grace_period_keeps_alive() {
+    let mut fixture = Fixture::after_thaw();
+    let deadline_ms = fixture.write(get(A)).expires_at_ms;
+    for keys in [2, 0] {
+        let replica = &fixture.serving(0).leader;
+        let info = replica.kv.export_info(ShardId(0)).unwrap();
+        assert_eq!(info.time_ms < deadline_ms, keys > 0);
+        assert_eq!(replica.kv.export(&replica.engine.view(), ShardId(0), &[], &[1]).count(), keys);
+        fixture.cluster.now_ms += 1000;
+        fixture.write(get(A));
+    }
+}
+
+#[test]
 fn renewal_after_the_grace_period_finds_its_key_expired() {
     let mut fixture = Fixture::after_thaw();
     fixture.cluster.now_ms += 1000;

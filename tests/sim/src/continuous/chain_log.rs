@@ -5,7 +5,7 @@
 //! * All bases of a chain lead to the same keys and sessions at each point.
 //! * Each point becomes a dump for the history checkers. They call point 12 of chain 3 migration 3000012.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
@@ -31,15 +31,6 @@ const CLOCK_ERROR_MS_MAX: u64 = 50;
 pub(super) type PointId = (u64, u64);
 /// The stored value of each row, by shard, kind and key.
 type Rows = BTreeMap<(u32, i32, Bytes), Bytes>;
-
-/// The keys at one point.
-#[derive(Clone)]
-pub(crate) struct PointState {
-    pub dump: DumpContents,
-    /// The keys whose TTL has passed but that are not deleted yet. A restore expires them, whereas the source
-    /// may still serve them for a moment, for example in the grace period after a freeze.
-    pub due_keys: BTreeSet<ByteString>,
-}
 
 struct LoggedPoint {
     point: Point,
@@ -187,7 +178,7 @@ impl ChainLog {
     }
 
     /// Returns the keys at every point that could ever be restored. Fails if two bases disagree.
-    pub(super) fn states(&self) -> anyhow::Result<BTreeMap<PointId, PointState>> {
+    pub(super) fn dumps(&self) -> anyhow::Result<BTreeMap<PointId, DumpContents>> {
         let mut states = BTreeMap::<PointId, Rows>::new();
         for (name, LoggedBase { base, rows, .. }) in &self.bases {
             let mut rows = rows.clone();
@@ -197,22 +188,21 @@ impl ChainLog {
                     continue;
                 }
                 let id = (point.chain, point.number);
+                let live = live_rows(&rows, point);
                 let Some(earlier) = states.get(&id) else {
-                    states.insert(id, rows.clone());
+                    states.insert(id, live);
                     continue;
                 };
-                let earlier = live_rows(earlier, point);
-                let live = live_rows(&rows, point);
                 let row = live.keys().chain(earlier.keys()).find(|row| live.get(*row) != earlier.get(*row));
                 ensure!(row.is_none(), "at point {id:?}, {name} and an earlier base differ in row {row:?}");
                 // From here on, both bases get the same increments.
                 break;
             }
         }
-        states.into_iter().map(|(id, rows)| Ok((id, self.to_state(id, rows)?))).collect()
+        states.into_iter().map(|(id, rows)| Ok((id, self.to_dump(id, rows)?))).collect()
     }
 
-    fn to_state(&self, (chain, number): PointId, rows: Rows) -> anyhow::Result<PointState> {
+    fn to_dump(&self, (chain, number): PointId, rows: Rows) -> anyhow::Result<DumpContents> {
         let LoggedPoint { point, latest_ns, .. } = &self.points[&(chain, number)];
         let previous = self.points.get(&(chain, number - 1));
         let mut dump = DumpContents {
@@ -223,40 +213,37 @@ impl ChainLog {
             counters: (0..).zip(point.shards.iter().map(|shard| shard.counter)).collect(),
             rows: BTreeMap::new(),
         };
-        let mut due_keys = BTreeSet::new();
-        for ((shard, _, key), stored) in rows.into_iter().filter(|(id, _)| id.1 == RowKind::Data as i32) {
-            let row = DataRow::decode(&stored).context("a row is corrupt")?;
-            if row.is_expired(point.shards[shard as usize].time_ms) {
-                due_keys.insert(ByteString(key));
-            } else {
+        for ((_, kind, key), stored) in rows {
+            if kind == RowKind::Data as i32 {
+                let row = DataRow::decode(&stored).context("a row is corrupt")?;
                 dump.add_row(ByteString(key), row.version, ByteString(row.value))
                     .map_err(anyhow::Error::msg)?;
             }
         }
-        Ok(PointState { dump, due_keys })
+        Ok(dump)
     }
 
     /// Checks that the source served nothing after a cutover, and returns the dumps for the history checkers.
-    pub(crate) fn finish(&self, world: &World, history: &[Operation]) -> Vec<PointState> {
+    pub(crate) fn finish(&self, world: &World, history: &[Operation]) -> Vec<DumpContents> {
         let cutover_ns = self.cutover_ns.unwrap_or(u64::MAX);
         let is_late = |it: &&Operation| it.called_ns > cutover_ns && matches!(it.outcome, OpOutcome::Ok(_));
         if let Some(late) = history.iter().find(is_late) {
             world.record_violation(CHECKER, format!("the standby was open when the source served {late:?}"));
         }
-        let states = self.states().unwrap_or_else(|error| {
+        let dumps = self.dumps().unwrap_or_else(|error| {
             world.record_violation(CHECKER, format!("{error:#}"));
             BTreeMap::new()
         });
         // The point of a cutover must also pass for a dump that was taken after the source's last operation.
-        let mut last = self.cutover_point.and_then(|id| states.get(&id)).cloned();
-        if let Some(PointState { dump, .. }) = &mut last {
-            dump.requested_ns = world.stopwatch.now_ns();
-            dump.done_ns = world.stopwatch.now_ns();
-        }
-        world.count("points_checked", states.len() as u64);
+        let last = self.cutover_point.and_then(|id| dumps.get(&id)).map(|dump| DumpContents {
+            requested_ns: world.stopwatch.now_ns(),
+            done_ns: world.stopwatch.now_ns(),
+            ..dump.clone()
+        });
+        world.count("points_checked", dumps.len() as u64);
         world.count("chains_broken", self.points.keys().filter(|id| id.1 == 0).skip(1).count() as u64);
         world.count("bases_deleted", self.bases.values().filter(|base| base.is_deleted).count() as u64);
-        states.into_values().chain(last).collect()
+        dumps.into_values().chain(last).collect()
     }
 }
 

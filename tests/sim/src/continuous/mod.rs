@@ -215,9 +215,9 @@ async fn check_target(
 ) -> Result<(), RunError> {
     let Cluster { world, client } = target;
     run_status::enter_phase("target checks");
-    let states = source.chains.lock().states().map_err(|error| RunError::new(CHECKER, error))?;
+    let dumps = source.chains.lock().dumps().map_err(|error| RunError::new(CHECKER, error))?;
     let unknown = || RunError::new(CHECKER, format!("the target is at point {point:?}, which has no base"));
-    let dump = &states.get(&point).ok_or_else(unknown)?.dump;
+    let dump = dumps.get(&point).ok_or_else(unknown)?;
     let compare = async |when: &str| {
         Box::pin(wait_for_convergence(world, client)).await?;
         restore_workload::find_mismatch(world, dump).map_or(Ok(()), |mismatch| {
