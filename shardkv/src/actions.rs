@@ -99,8 +99,8 @@ pub enum Outcome {
     /// `AwaitFreezeExpiry`: the lease duration has elapsed.
     /// It carries the leader's time, like [`Outcome::Now`].
     LeaseExpired(u64),
-    /// `AwaitRestore`: the controller has published the restore, at this Unix time in milliseconds.
-    RestorePublished(u64),
+    /// `AwaitRestore`: the controller has published the restore.
+    RestorePublished(PublishRestore),
     /// `AwaitRestore`: the controller has abandoned the restore. The shards restart empty under this config.
     RestoreAbandoned(ConfigNum),
     /// The action failed, or there is nothing to record.
@@ -232,8 +232,8 @@ impl ShardKv {
                 let is_due = (1..=state.to_replicated_ms(now_ms)).contains(&state.next_expiry_ms);
                 is_due.then_some(Kind::Expire(Tick { shard: shard.get(), now_ms }))
             }
-            (Action::AwaitRestore { restore }, Outcome::RestorePublished(now_ms)) => {
-                Some(Kind::PublishRestore(PublishRestore { restore: *restore, now_ms }))
+            (Action::AwaitRestore { restore }, Outcome::RestorePublished(publish)) => {
+                (publish.restore == *restore).then_some(Kind::PublishRestore(publish))
             }
             (Action::AwaitRestore { restore }, Outcome::RestoreAbandoned(fresh_config)) => {
                 Some(Kind::AbandonRestore(AbandonRestore {

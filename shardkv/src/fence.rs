@@ -4,6 +4,9 @@
 //! of an applied write with the stored reply. In addition it refuses reads and watches, whose results would
 //! be outdated once the standby accepts writes. The fence has no lease, and neither a thaw nor a recovery
 //! ends it.
+//!
+//! No client can renew a TTL meanwhile. The cluster that serves next, which is the standby or after a
+//! cancellation the source, therefore starts with a [grace period](crate::holds).
 
 use flotilla_types::{IndexedWriteBatch, ShardId};
 
@@ -11,6 +14,11 @@ use crate::api::freeze::SetFence;
 use crate::api::{Code, Reply};
 use crate::state::GroupRow;
 use crate::state_machine::{ShardKv, ok_reply};
+
+/// The time that clients get to find the cluster that serves, and to renew their keys.
+const GRACE_MS: u64 = 5000;
+/// How long ago a key may have become due. After a longer outage, serving it again would do more harm.
+const OVERDUE_MS_MAX: u64 = 60_000;
 
 impl ShardKv {
     /// Returns whether a cutover to another cluster has fenced the group.
@@ -38,16 +46,29 @@ impl ShardKv {
     /// Sets or lifts the fence. Commands take effect in the order of their cutovers, and a cutover's lift
     /// comes after its fence, so a delayed command changes nothing.
     pub(crate) fn set_fence(&mut self, rows: &mut IndexedWriteBatch<'_>, fence: SetFence) -> Reply {
-        let SetFence { cutover, lift, config } = fence;
+        let SetFence { cutover, lift, config, now_ms } = fence;
         let is_for_earlier_group = config < self.options.incarnation.get();
         if is_for_earlier_group || (cutover, lift) < (self.group.cutover, !self.is_fenced()) {
             return Reply::refused(Code::OutDated, format!("cutover {cutover} has ended in this group"));
         }
-        if !lift && !self.is_frozen() {
-            // This only ends the holds on expiry, of which a frozen group has none.
-            self.advance_all_times(rows, 0);
+        let was_frozen = self.is_frozen();
+        if !lift && !was_frozen {
+            // No holder can commit any more, but the keys of a grace period still await their renewals.
+            for shard in self.expiring.iter().copied().collect::<Vec<_>>() {
+                let mut state = self.state(shard).clone();
+                state.end_holds(|hold| hold.grace_until_ms == 0);
+                self.store_shard(rows, shard, state);
+            }
         }
         self.store_group(rows, GroupRow { cutover, is_fenced: !lift, ..self.group });
+        if was_frozen {
+            self.begin_grace_after_fence(rows, now_ms);
+        }
         ok_reply()
+    }
+
+    /// Begins the grace period with which the keys of a fenced cluster are served again.
+    pub(crate) fn begin_grace_after_fence(&mut self, rows: &mut IndexedWriteBatch<'_>, now_ms: u64) {
+        self.begin_grace_period(rows, now_ms, GRACE_MS, OVERDUE_MS_MAX);
     }
 }

@@ -238,7 +238,7 @@ impl ShardKv {
 
     // Advances the shards that have TTL keys to the leader's clock, so that keys which expired before the
     // freeze are not dumped. Time then stays constant until the thaw.
-    pub(crate) fn advance_all_times(&mut self, rows: &mut IndexedWriteBatch<'_>, now_ms: u64) {
+    fn advance_all_times(&mut self, rows: &mut IndexedWriteBatch<'_>, now_ms: u64) {
         for shard in self.expiring.iter().copied().collect::<Vec<_>>() {
             let mut batch = self.shard_batch(rows, shard);
             batch.advance_time(now_ms);
@@ -260,27 +260,13 @@ impl ShardKv {
         }
         if let Some(row) = self.freezes.get(&thaw.freeze).copied() {
             self.store_freeze(rows, thaw.freeze, None);
-            if row.writes_wait && !self.is_frozen() && thaw.now_ms != 0 {
-                self.begin_grace_period(rows, row.at_ms, thaw.now_ms);
+            if row.writes_wait {
+                let frozen_ms = thaw.now_ms.saturating_sub(row.at_ms);
+                let grace_ms = frozen_ms.saturating_add(GRACE_MS_MIN).min(GRACE_MS_MAX);
+                self.begin_grace_period(rows, thaw.now_ms, grace_ms, u64::MAX);
             }
         }
         ok_reply()
-    }
-
-    // Only the shards in which a key would expire meanwhile get a grace period.
-    fn begin_grace_period(&mut self, rows: &mut IndexedWriteBatch<'_>, frozen_at_ms: u64, now_ms: u64) {
-        let grace_ms = now_ms.saturating_sub(frozen_at_ms).saturating_add(GRACE_MS_MIN).min(GRACE_MS_MAX);
-        for shard in self.expiring.iter().copied().collect::<Vec<_>>() {
-            let mut state = self.state(shard).clone();
-            let until_ms = state.to_replicated_ms(now_ms).saturating_add(grace_ms);
-            if state.is_serving()
-                && state.holds.is_empty()
-                && state.next_expiry_ms.max(state.time_ms) < until_ms
-            {
-                state.hold_all_keys(until_ms);
-                self.store_shard(rows, shard, state);
-            }
-        }
     }
 
     pub(crate) fn renew_freeze(&mut self, rows: &mut IndexedWriteBatch<'_>, renew: RenewFreeze) -> Reply {

@@ -13,14 +13,14 @@
 //! The holder's own requests carry a timestamp from before its holds. An intent copies the holds of its keys,
 //! so that `Finish` does what the vote said. A seal, a freeze and a recovery end all holds.
 //!
-//! The *grace period* after a freeze is a hold on all keys of a shard, and always its oldest. Every request
-//! with a timestamp before its end counts as its holder. New TTLs still count from the shard's time.
+//! The *grace period* after a freeze or a fence is a hold on all keys of a shard, and always its oldest.
+//! Every request with a timestamp before its end counts as its holder. New TTLs count from the shard's time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use flotilla_types::shares::{self, Ledger};
-use flotilla_types::{ShardId, shard_of_key};
+use flotilla_types::{IndexedWriteBatch, ShardId, shard_of_key};
 
 use crate::api::{Hold, HoldExpiry, QueryResult, Reply};
 use crate::state::ShardState;
@@ -76,6 +76,34 @@ impl ShardKv {
         Reply { time_ms: latest_ms, ..Reply::ok() }
     }
 
+    /// Holds all keys for `grace_ms` from the leader's time `now_ms`, unless that is 0 or the group is still
+    /// frozen. Skips a shard if no key would expire meanwhile, or one may be overdue by `overdue_ms_max`.
+    pub(crate) fn begin_grace_period(
+        &mut self,
+        rows: &mut IndexedWriteBatch<'_>,
+        now_ms: u64,
+        grace_ms: u64,
+        overdue_ms_max: u64,
+    ) {
+        if now_ms == 0 || self.is_frozen() {
+            return;
+        }
+        for shard in self.expiring.iter().copied().collect::<Vec<_>>() {
+            let mut state = self.state(shard).clone();
+            let from_ms = state.to_replicated_ms(now_ms);
+            let grace_until_ms = from_ms.saturating_add(grace_ms);
+            let time_ms = state.expiry_time_ms();
+            // This replaces a grace period that a fence has interrupted.
+            state.end_holds(|_| true);
+            let deadlines = from_ms.saturating_sub(overdue_ms_max)..grace_until_ms;
+            if state.is_serving() && deadlines.contains(&state.next_expiry_ms.max(time_ms)) {
+                state.holds.push(Hold { time_ms, grace_until_ms, ..Hold::default() });
+                state.schedule_end_of_holds();
+                self.store_shard(rows, shard, state);
+            }
+        }
+    }
+
     /// Applies [`ShardState::free_keys`] to `shard`, before a command uses `keys`.
     pub(crate) fn free_keys<'k>(
         &mut self,
@@ -106,12 +134,6 @@ impl ShardState {
     /// Returns the time of the keys that have no hold of their own. It never decreases.
     pub(crate) fn expiry_time_ms(&self) -> u64 {
         self.holds.first().filter(|hold| hold.grace_until_ms != 0).map_or(self.time_ms, |hold| hold.time_ms)
-    }
-
-    /// Begins a grace period that ends at the replicated time `until_ms`. The shard must have no holds.
-    pub(crate) fn hold_all_keys(&mut self, until_ms: u64) {
-        self.holds.push(Hold { time_ms: self.time_ms, grace_until_ms: until_ms, ..Hold::default() });
-        self.schedule_end_of_holds();
     }
 
     /// Returns the replicated time at which the grace period ends, or 0 if there is none.

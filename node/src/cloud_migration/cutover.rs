@@ -63,7 +63,8 @@ async fn reconcile(node: &OwnerSupervisor, machine: &ShardCtrler, cutover: &Cuto
         CutoverState::Cancelling => CutoverState::Cancelled,
         _ => return,
     };
-    let fence = SetFence { cutover: cutover.id, lift: !needs_fence, config: machine.latest_config().num };
+    let fence =
+        SetFence { cutover: cutover.id, lift: !needs_fence, config: machine.latest_config().num, now_ms: 0 };
     let peers = node.peers.clone().for_small_calls();
     let mut calls = Vec::new();
     for group in &machine.registry().groups {

@@ -10,7 +10,7 @@ use flotilla_proto::freeze_v1::{CutRequest, CutResponse, FreezeRequest, FreezeRe
 use flotilla_proto::kv_v1::{Code, Reply, command};
 use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
-use flotilla_shardkv::api::freeze::{Freeze, Thaw};
+use flotilla_shardkv::api::freeze::{Freeze, SetFence, Thaw};
 use flotilla_shardkv::api::{Query, QueryResult};
 use flotilla_types::GroupId;
 use tokio::time::{Instant, sleep};
@@ -92,7 +92,10 @@ impl FreezeHandler {
             Step::Renew(renew) => (renew.freeze, Some(command::Kind::RenewFreeze(renew))),
             // A cutover's id is a freeze id that no freeze has.
             Step::Fence(fence) if group.machine().has_applied_fence(fence) => (fence.cutover, None),
-            Step::Fence(fence) => (fence.cutover, Some(command::Kind::SetFence(fence))),
+            Step::Fence(fence) => {
+                let now_ms = if fence.lift { group.command_timestamp().await } else { 0 };
+                (fence.cutover, Some(command::Kind::SetFence(SetFence { now_ms, ..fence })))
+            }
             Step::Verify(freeze) => (freeze, None),
         };
         let id_max = self.jobs.current().last_id.saturating_add(FREEZE_ID_LEAD_MAX);

@@ -9,6 +9,7 @@ use flotilla_cloud_migration::{RestoreRecord, restore};
 use flotilla_proto::ctrl_v1::{Code as CtrlCode, Registry, Report, ShardConfig};
 use flotilla_proto::kv_v1::{Chunk, TransferCursor, TransferPhase, TransferReply};
 use flotilla_raft_store::{Group, ReplicaId};
+use flotilla_shardkv::api::restore::PublishRestore;
 use flotilla_shardkv::{Action, Outcome, ShardKv};
 use flotilla_types::ConfigNum;
 use futures::future::BoxFuture;
@@ -267,7 +268,11 @@ impl Inner {
         let latest = finished.await.ok().and_then(|cached| cached.latest_restore.clone());
         match latest.map(|latest| (latest.outcome(), latest)) {
             Some((restore::RestoreOutcome::Published, latest)) => {
-                Ok(Outcome::RestorePublished(latest.ended_ms))
+                // Only a cutover enables the users. Any other source may have expired keys since the point.
+                let is_cutover = latest.standby.as_ref().is_some_and(|standby| standby.enable_users);
+                let grace_from_ms = if is_cutover { self.group.command_timestamp().await } else { 0 };
+                let now_ms = latest.ended_ms;
+                Ok(Outcome::RestorePublished(PublishRestore { restore, now_ms, grace_from_ms }))
             }
             Some((restore::RestoreOutcome::Abandoned, latest)) => {
                 Ok(Outcome::RestoreAbandoned(ConfigNum(latest.fresh_config)))

@@ -281,7 +281,7 @@ fn kind() -> BoxedStrategy<Kind> {
         10 => txn_kind(),
         2 => follow_restore(),
         1 => (number(), any::<bool>(), number())
-            .prop_map(|(cutover, lift, config)| Kind::SetFence(SetFence { cutover, lift, config })),
+            .prop_map(|(cutover, lift, config)| Kind::SetFence(SetFence { cutover, lift, config, now_ms: 0 })),
         3 => (prop::collection::vec(small_number(), 0..4), number(), number(), number()).prop_map(
             |(shards, now_ms, keep_ms, keep_bytes)| {
                 Kind::RenewFeeds(RenewFeeds { shards, now_ms, keep_ms, keep_bytes })
@@ -318,7 +318,8 @@ fn kind() -> BoxedStrategy<Kind> {
         2 => (small_number(), number())
             .prop_map(|(restore, config)| Kind::OpenRestore(OpenRestore { restore: restore.into(), config })),
         1 => small_number()
-            .prop_map(|restore| Kind::PublishRestore(PublishRestore { restore: restore.into(), now_ms: 0 })),
+            .prop_map(|id| PublishRestore { restore: id.into(), ..PublishRestore::default() })
+            .prop_map(Kind::PublishRestore),
         1 => (small_number(), small_number()).prop_map(|(restore, fresh)| {
             Kind::AbandonRestore(AbandonRestore { restore: restore.into(), fresh_config: fresh.into() })
         }),

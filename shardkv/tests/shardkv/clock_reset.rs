@@ -117,7 +117,11 @@ impl Shard {
         new.next_client = self.cluster.next_client;
         restore(&self.cluster, &mut new);
         for group in &mut new.groups {
-            group.commit(Kind::PublishRestore(PublishRestore { restore: RESTORE_ID, now_ms: 0 }));
+            group.commit(Kind::PublishRestore(PublishRestore {
+                restore: RESTORE_ID,
+                now_ms: 0,
+                grace_from_ms: 0,
+            }));
         }
         self.cluster = new;
     }
@@ -267,7 +271,7 @@ fn older_dump_without_used_timestamps_keeps_all_of_them_expired() {
     for kind in [
         Kind::OpenRestore(OpenRestore { restore, config: 1 }),
         Kind::RestoreRows(rows),
-        Kind::PublishRestore(PublishRestore { restore, now_ms: 0 }),
+        Kind::PublishRestore(PublishRestore { restore, now_ms: 0, grace_from_ms: 0 }),
         Kind::ResetClock(ResetClock { shard: 0, now_ms: START, clock_ms: START }),
     ] {
         assert_eq!(cluster.groups[0].commit(kind).code(), Code::Ok);

@@ -492,7 +492,11 @@ fn restore_compacts_the_positions_of_the_empty_cluster() {
     assert_eq!(new.serving().leader.kv.first_written_shard(), None, "a feed that has ended is not a write");
     new.renew(UNLIMITED);
     restore(&old.cluster, &mut new.cluster);
-    new.serving().commit(Kind::PublishRestore(PublishRestore { restore: RESTORE_ID, now_ms: 0 }));
+    new.serving().commit(Kind::PublishRestore(PublishRestore {
+        restore: RESTORE_ID,
+        now_ms: 0,
+        grace_from_ms: 0,
+    }));
     assert_eq!(new.feed(), None);
     new.renew(UNLIMITED);
     new.cluster.next_client = old.cluster.next_client;

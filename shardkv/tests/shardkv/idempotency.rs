@@ -219,7 +219,11 @@ fn restore_into_other_shard_counts_keeps_each_record_once_and_with_its_key() {
     for shards in [1, 8] {
         let mut new = TestCluster { next_client: old.next_client, ..new_cluster(shards, 1) };
         restore(&old, &mut new);
-        new.groups[0].commit(Kind::PublishRestore(PublishRestore { restore: RESTORE_ID, now_ms: 0 }));
+        new.groups[0].commit(Kind::PublishRestore(PublishRestore {
+            restore: RESTORE_ID,
+            now_ms: 0,
+            grace_from_ms: 0,
+        }));
         write_all(&mut new);
         assert_eq!(records(&new.groups[0]).len(), 12);
     }

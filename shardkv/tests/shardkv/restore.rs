@@ -152,14 +152,22 @@ fn restore_needs_empty_group_and_serves_only_after_publish() {
     let other = OpenRestore { restore: 78, config: 1 };
     assert_eq!(group.commit(Kind::OpenRestore(other)).code(), Code::Invalid);
     assert_eq!(
-        group.commit(Kind::PublishRestore(PublishRestore { restore: 78, now_ms: 0 })).code(),
+        group
+            .commit(Kind::PublishRestore(PublishRestore { restore: 78, now_ms: 0, grace_from_ms: 0 }))
+            .code(),
         Code::OutDated
     );
     let has = |group: &Group| [RESTORE_ID, 78, 0].map(|restore| group.leader.kv.has_restore(restore));
     assert_eq!(has(group), [true, false, false]);
     for _ in 0..2 {
         assert_eq!(
-            group.commit(Kind::PublishRestore(PublishRestore { restore: RESTORE_ID, now_ms: 0 })).code(),
+            group
+                .commit(Kind::PublishRestore(PublishRestore {
+                    restore: RESTORE_ID,
+                    now_ms: 0,
+                    grace_from_ms: 0
+                }))
+                .code(),
             Code::Ok
         );
     }
@@ -268,7 +276,7 @@ proptest! {
         new.now_ms = old.now_ms;
         for group in &mut new.groups {
             prop_assert_eq!(
-                group.commit(Kind::PublishRestore(PublishRestore { restore: RESTORE_ID, now_ms: 0 })).code(),
+                group.commit(Kind::PublishRestore(PublishRestore { restore: RESTORE_ID, now_ms: 0, grace_from_ms: 0 })).code(),
                 Code::Ok
             );
         }

@@ -10,13 +10,14 @@ use flotilla_shardkv::api::restore::{
 use flotilla_shardkv::api::{Code, IdempotencyKey, Reply, Row, WriteId};
 use flotilla_shardkv::export::{overlapping_shards, shard_of_row};
 use flotilla_shardkv::rows::RowKey;
-use flotilla_shardkv_testkit::cluster::{TestCluster, append, delete, invariants, put};
+use flotilla_shardkv_testkit::cluster::{TestCluster, append, delete, expire, invariants, put};
 use flotilla_types::{ConfigNum, GroupId, PerformanceHints, StateMachine, shard_of_key};
 
 use crate::restore::{RESTORE_ID, keys, new_cluster, restore};
 
 const GID: GroupId = GroupId(1);
-const PUBLISH: Kind = Kind::PublishRestore(PublishRestore { restore: RESTORE_ID, now_ms: 0 });
+const PUBLISH: Kind =
+    Kind::PublishRestore(PublishRestore { restore: RESTORE_ID, now_ms: 0, grace_from_ms: 0 });
 
 /// A source and its standby, with one group each.
 struct Pair {
@@ -130,6 +131,32 @@ fn keys_versions_and_replies_arrive_in_any_number_of_shards() {
         assert_eq!(keys(&pair.standby), keys(&pair.source));
         let issued = pair.counters[shard_of_key(&[0], source_shards).get() as usize];
         assert!(pair.standby.write(GID, &[0], None, put(&[0], b"again", 0)).version > issued);
+    }
+}
+
+#[test]
+fn key_that_became_due_in_a_short_cutover_can_be_renewed_and_an_expired_one_cannot() {
+    for (outage_ms, expected) in [(3000, Code::Ok), (100_000, Code::NoKey)] {
+        let mut pair = Pair::new(1, 2);
+        pair.source.write(GID, b"gone", None, put(b"gone", b"v", 100));
+        pair.source.now_ms += 100;
+        for key in [b"kept", b"late"] {
+            pair.source.write(GID, key, None, put(key, b"v", 1000));
+        }
+        pair.catch_up(1);
+        let now_ms = pair.source.now_ms + outage_ms;
+        pair.commit(Kind::PublishRestore(PublishRestore {
+            restore: RESTORE_ID,
+            now_ms,
+            grace_from_ms: now_ms,
+        }));
+        pair.standby.next_client = pair.source.next_client;
+        for (key, delay_ms, code) in
+            [(b"gone", 0, Code::NoKey), (b"kept", 4000, expected), (b"late", 5000, Code::NoKey)]
+        {
+            pair.standby.now_ms = now_ms + delay_ms;
+            assert_eq!(pair.standby.write(GID, key, None, expire(key, 9000)).code(), code);
+        }
     }
 }
 

@@ -87,7 +87,7 @@ fn session_from_an_older_dump_still_answers_its_retry() {
     for kind in [
         Kind::OpenRestore(OpenRestore { restore: 1, config: 1 }),
         Kind::RestoreRows(RestoreRows { restore: 1, rows, last: true, ..RestoreRows::default() }),
-        Kind::PublishRestore(PublishRestore { restore: 1, now_ms: 0 }),
+        Kind::PublishRestore(PublishRestore { restore: 1, now_ms: 0, grace_from_ms: 0 }),
     ] {
         assert_eq!(shard.serving().commit(kind).code(), Code::Ok);
     }

@@ -439,7 +439,7 @@ fn freeze_commands() -> Vec<Kind> {
         write(71),
         Kind::OpenRestore(restore::OpenRestore { restore: 5, config: 2 }),
         Kind::RestoreRows(restore::RestoreRows { restore: 5, shard: 1, last: true, ..Default::default() }),
-        Kind::PublishRestore(restore::PublishRestore { restore: 5, now_ms: 0 }),
+        Kind::PublishRestore(restore::PublishRestore { restore: 5, now_ms: 0, grace_from_ms: 0 }),
     ];
     settling.chain(rest).collect()
 }

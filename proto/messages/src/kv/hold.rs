@@ -37,7 +37,7 @@ pub struct Hold {
     /// [`HoldExpiry::account`].
     #[prost(fixed64, tag = "4")]
     pub account: u64,
-    /// If not 0, this is the grace period after a freeze, which holds all keys until this replicated time.
+    /// If not 0, this is a grace period, which holds all keys until this replicated time.
     #[prost(uint64, tag = "5")]
     pub grace_until_ms: u64,
 }

@@ -114,6 +114,9 @@ pub struct PublishRestore {
     /// When the controller published the restore, as Unix milliseconds. New versions are derived from it.
     #[prost(uint64, tag = "2")]
     pub now_ms: u64,
+    /// In a cutover, the leader's Unix time in milliseconds, at which a grace period begins. Otherwise 0.
+    #[prost(uint64, tag = "3")]
+    pub grace_from_ms: u64,
 }
 
 /// Aborts a restore. The group discards the imported rows and serves again, empty.

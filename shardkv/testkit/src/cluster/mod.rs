@@ -169,10 +169,11 @@ impl Group {
         let frozen_rows =
             (before.is_frozen() && !ignores_freeze).then(|| invariants::frozen_rows(&self.leader));
         let reply = self.leader.respond(&command);
-        // A thaw with a timestamp may begin a grace period.
+        // A thaw or a lift with a timestamp may begin a grace period.
         let is_timed_thaw = match &command.kind {
             Some(Kind::Thaw(thaw)) => thaw.now_ms != 0,
             Some(Kind::ExpireFreeze(expiry)) => expiry.now_ms != 0,
+            Some(Kind::SetFence(fence)) => fence.now_ms != 0,
             _ => false,
         };
         if let Some(frozen_rows) = frozen_rows.filter(|_| !is_timed_thaw || self.leader.kv.is_frozen()) {

@@ -10,7 +10,7 @@ use flotilla_types::ShardId;
 
 use super::{A, A2, A3, Fixture, P, P2, append_to_all, ops};
 
-const FENCE: SetFence = SetFence { cutover: 5, lift: false, config: 1 };
+const FENCE: SetFence = SetFence { cutover: 5, lift: false, config: 1, now_ms: 0 };
 const LIFT: SetFence = SetFence { lift: true, ..FENCE };
 
 impl Fixture {

@@ -2,7 +2,7 @@
 
 use flotilla_shardkv::api::command::Kind;
 use flotilla_shardkv::api::feed::RenewFeeds;
-use flotilla_shardkv::api::freeze::{Freeze, Thaw};
+use flotilla_shardkv::api::freeze::{Freeze, SetFence, Thaw};
 use flotilla_shardkv::api::op::Kind as OpKind;
 use flotilla_shardkv::api::txn::Condition;
 use flotilla_shardkv::api::{Code, HoldExpiry, LockMode, Query, QueryResult, ScanQuery, Txn};
@@ -286,6 +286,21 @@ fn export_has_the_keys_that_a_grace_period_keeps_alive() {
         fixture.cluster.now_ms += 1000;
         fixture.write(get(A));
     }
+}
+
+#[test]
+fn renewal_after_a_cancelled_cutover_finds_its_key_although_the_fence_came_in_a_grace_period() {
+    let mut fixture = Fixture::after_thaw();
+    fixture.write(put(A3, b"v", 0));
+    // The repeated lift must not extend the grace period.
+    for lift in [false, true, true] {
+        let fence = SetFence { cutover: 2, lift, config: 1, now_ms: fixture.cluster.now_ms };
+        assert_eq!(fixture.serving(0).commit(Kind::SetFence(fence)).code(), Code::Ok);
+        fixture.cluster.now_ms += 2000;
+    }
+    assert_eq!(fixture.write(expire(A, 5000)).code(), Code::Ok);
+    fixture.cluster.now_ms += 1000;
+    assert_eq!(fixture.write(expire(A2, 5000)).code(), Code::NoKey);
 }
 
 #[test]

@@ -258,7 +258,7 @@ fn fence_ends_waiting_requests_and_refuses_every_kind_of_command() {
         let config = client.config().num;
         let freeze = Freeze { freeze: 1, migration: 1, config, lease_ms: 6000, now_ms: 0, writes_wait: true };
         send_freeze_step(&world, Step::Freeze(freeze)).await;
-        let fence = SetFence { cutover: 2, lift: false, config };
+        let fence = SetFence { cutover: 2, lift: false, config, now_ms: 0 };
         let set_fence = async {
             sleep(Duration::from_millis(300)).await;
             send_freeze_step(&world, Step::Fence(fence)).await;
