@@ -10,7 +10,7 @@
 //! The shares cannot deadlock. A request waits for them in the order `Connections`, `GatewayWrites`,
 //! `GatewayReads`, `Applies`, and all of these waits but the last have a timeout. The other pools refuse a
 //! request instead of making it wait. An empty pool admits a request of any size, unless the pressure is
-//! critical.
+//! critical. Only background work waits for `Backups`, and holds no other share meanwhile.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicUsize, Ordering};
@@ -53,6 +53,8 @@ pub enum Share {
     GatewayReads,
     /// The Lua VMs.
     Scripts,
+    /// The increments of a continuous backup, and the dump files that a restore is reading.
+    Backups,
     /// The transactions that the node coordinates.
     Transactions,
     /// The requests that wait for the locks of transactions.
@@ -65,7 +67,7 @@ pub enum Share {
 
 impl Share {
     /// All shares, in the order of their declaration.
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 16] = [
         Self::BlockCache,
         Self::WriteBuffer,
         Self::LogBuffer,
@@ -77,6 +79,7 @@ impl Share {
         Self::GatewayWrites,
         Self::GatewayReads,
         Self::Scripts,
+        Self::Backups,
         Self::Transactions,
         Self::LockWaits,
         Self::ThawWaits,
@@ -101,6 +104,7 @@ impl Share {
             Self::GatewayWrites => ("gateway-writes", (limit / 32).min(256 * MIB)),
             Self::GatewayReads => ("gateway-reads", (limit / 64).min(128 * MIB)),
             Self::Scripts => ("scripts", (limit / 8).min(512 * MIB)),
+            Self::Backups => ("backups", (limit / 16).min(256 * MIB)),
             Self::Transactions => ("transactions", (limit / 64).min(64 * MIB)),
             Self::LockWaits => ("lock-waits", (limit / 64).min(64 * MIB)),
             Self::ThawWaits => ("thaw-waits", (limit / 64).min(64 * MIB)),

@@ -43,7 +43,7 @@ impl Importer {
         open: impl FnOnce() -> P,
     ) -> Result<(), RestoreError> {
         match super::repartition::Repartitioner::begin(self, index, file).await? {
-            Some(repartitioner) => repartitioner.import(open()).await,
+            Some(repartitioner) => repartitioner.import(open).await,
             None => Ok(()),
         }
     }

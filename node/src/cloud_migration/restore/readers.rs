@@ -94,7 +94,7 @@ impl<'r> ReaderPool<'r> {
         };
         let _permit =
             self.acquire_permits(&restorer.address, if is_large { LARGE_FILE_PERMITS } else { 1 }).await;
-        repartitioner.import(self.target.read_file(file)).await
+        repartitioner.import(|| self.target.read_file(file)).await
     }
 
     async fn acquire_permits(&self, address: &str, count: u32) -> OwnedSemaphorePermit {
@@ -217,5 +217,5 @@ async fn import_delegated_file(restorer: &Restorer, request: ReadFileRequest) ->
     // Fail fast: the driver falls back to reading the file itself, with the full retry policy.
     let target =
         target::open_location(&restorer.env, &location(&dump.unwrap_or_default()), target::FAIL_FAST)?;
-    repartitioner.import(target.read_file(&file)).await
+    repartitioner.import(|| target.read_file(&file)).await
 }

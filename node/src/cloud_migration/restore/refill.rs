@@ -58,7 +58,7 @@ pub async fn import(
         Importer { restorer: restorer.clone(), id: config.num, config, dumped_shards: manifest.shards };
     for (file, index) in manifest.files.iter().zip(0..) {
         if let Some(repartitioner) = Repartitioner::begin(&importer, index, file).await? {
-            Box::pin(repartitioner.import(target.read_file(file))).await?;
+            Box::pin(repartitioner.import(|| target.read_file(file))).await?;
         }
     }
     Ok(())

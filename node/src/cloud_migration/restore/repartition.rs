@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use flotilla_dump::{Block, ManifestFile, RowKind, ShardMetadata};
+use flotilla_env::memory::Share;
 use flotilla_objstore::DumpItem;
 use flotilla_proto::kv_v1::{Row, ShardClock};
 use flotilla_shardkv::api::RowKind as KvRowKind;
@@ -54,6 +55,8 @@ pub(super) struct Repartitioner<'r> {
     shards: u32,
     buffers: BTreeMap<ShardId, ShardBuffer>,
     buffered_bytes: usize,
+    /// The memory of the import: its buffers, and as much again for the blocks that are being read.
+    memory_bytes: usize,
     facts: ShardMetadata,
     /// Whether all data rows have been read. Only session rows follow them.
     in_sessions: bool,
@@ -90,6 +93,7 @@ impl<'r> Repartitioner<'r> {
             shards: importer.shard_count(),
             buffers,
             buffered_bytes: 0,
+            memory_bytes: 2 * file.raw_bytes.min(BUFFERED_BYTES_MAX as u64) as usize,
             facts: ShardMetadata::default(),
             in_sessions: false,
         }))
@@ -101,11 +105,14 @@ impl<'r> Repartitioner<'r> {
         self.buffers.values().nth(self.buffers.len() / 2).map(|buffer| buffer.gid)
     }
 
-    /// Reads the file from `items`, and commits every batch that the shards have not imported yet.
+    /// Waits for memory, opens the file, and commits every batch that the shards have not imported yet.
     ///
     /// # Errors
     /// Fails if the file cannot be read or is corrupt, or a group is unreachable or refuses a batch.
-    pub async fn import(mut self, mut items: impl DumpItemSource) -> Result<(), RestoreError> {
+    pub async fn import<S: DumpItemSource>(mut self, open: impl FnOnce() -> S) -> Result<(), RestoreError> {
+        let pool = self.importer.restorer.env.memory.pool(Share::Backups);
+        let _memory = pool.acquire(self.memory_bytes).await;
+        let mut items = open();
         while let Some(item) = items.next().await? {
             match item {
                 DumpItem::Header(header) => self.facts = header.facts,

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use flotilla_dump::{Point, ShardMetadata, ShardRows};
+use flotilla_env::memory::{MemoryPermit, Pool, Share};
 use flotilla_objstore::Target;
 use flotilla_proto::kv_v1::Row;
 use flotilla_proto::restore_v1::step_request::Step;
@@ -23,6 +24,8 @@ use super::repartition::empty_batch;
 const BATCH_BYTES: usize = 2 << 20;
 /// The size of all groups' batches at which they are sent.
 const BUFFERED_BYTES_MAX: usize = 8 << 20;
+/// The memory that reading a full object takes: its bytes as stored, decrypted and decompressed.
+const OBJECT_MEMORY_BYTES: usize = 24 << 20;
 
 /// The groups of a standby, as long as it keeps one base.
 pub(super) struct StandbyGroups {
@@ -73,13 +76,19 @@ impl<'g> Round<'g> {
         Self { groups, number, buffers: BTreeMap::new(), buffered_bytes: 0, open_parts: BTreeMap::new() }
     }
 
-    /// Adds the increments of consecutive points. Holds at most `files_max` of their objects in memory.
+    /// Adds the increments of consecutive points. Reads as many objects at a time as memory allows.
     pub(super) async fn add_points(&mut self, target: &Target, points: &[Point]) -> Result<(), RestoreError> {
         let mut objects = Vec::new();
         for point in points {
             objects.extend(point.objects.iter().map(|object| (point, object)));
         }
-        for chunk in objects.chunks(self.groups.importer.restorer.files_max) {
+        let restorer = &self.groups.importer.restorer;
+        let pool = restorer.env.memory.pool(Share::Backups);
+        let mut remaining = &objects[..];
+        while !remaining.is_empty() {
+            let permits = reserve_objects(pool, remaining.len().min(restorer.files_max));
+            let (chunk, rest) = remaining.split_at(permits.len());
+            remaining = rest;
             let reads: Vec<_> =
                 chunk.iter().map(|(point, object)| target.get_increment(point, object)).collect();
             for (index, pages) in try_join_all(reads).await?.into_iter().enumerate() {
@@ -158,5 +167,34 @@ impl<'g> Round<'g> {
             buffer.bytes = 0;
         }
         try_join_all(sends).await.map(drop)
+    }
+}
+
+/// Returns one permit for each object that may be read now, from 1 to `count_max`. The first also covers the
+/// batches. It never waits, because most objects are tiny and a cutover may be waiting for this one.
+fn reserve_objects(pool: &Pool, count_max: usize) -> Vec<MemoryPermit> {
+    let mut permits = vec![pool.force_acquire(OBJECT_MEMORY_BYTES + BUFFERED_BYTES_MAX)];
+    permits.extend((1..count_max).map_while(|_| pool.try_acquire(OBJECT_MEMORY_BYTES)));
+    permits
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_env::memory::{MemoryBudget, Pressure};
+
+    use super::*;
+
+    #[test]
+    fn objects_are_read_ahead_only_within_the_memory_budget() {
+        for (limit_mib, pressure, objects) in [
+            (4096, Pressure::Normal, 6),
+            (4096, Pressure::High, 2),
+            (4096, Pressure::Critical, 1),
+            (256, Pressure::Normal, 1),
+        ] {
+            let budget = MemoryBudget::new(limit_mib << 20);
+            budget.set_pressure(pressure);
+            assert_eq!(reserve_objects(budget.pool(Share::Backups), 6).len(), objects);
+        }
     }
 }
