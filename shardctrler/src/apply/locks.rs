@@ -29,6 +29,12 @@ pub(crate) fn lock(batch: &mut CtrlerWriteBatch<'_, '_, '_>, request: &Lock, now
     // A fenced cluster can still be backed up.
     if request.name != crate::api::access::MIGRATION_LOCK {
         super::migrations::check_not_fenced(batch)?;
+        // The source may hold this lock, and tokens exceed its tokens only once the restore is published.
+        if batch.latest_restore.as_ref().is_some_and(|restore| restore.is_open()) {
+            let message = "this cluster is a standby or is being restored, and grants no locks until it is \
+                           promoted or the restore ends; see `flotilla status`";
+            return Err(Refusal::new(Code::Paused, message));
+        }
     }
     ensure((1..=TTL_MS_MAX).contains(&request.ttl_ms), || {
         format!("ttl_ms: {} is not in 1..={TTL_MS_MAX}; choose a time in that range", request.ttl_ms)
