@@ -42,6 +42,7 @@ use flotilla_cloud_migration::JobFailure;
 use flotilla_dump::DumpError;
 use flotilla_env::{Backoff, Environment};
 use flotilla_objstore::{DumpItem, DumpStream, ObjstoreError};
+use flotilla_proto::migration_v1::ChangeCode;
 
 use crate::cloud_migration::job_cache::JobCache;
 use crate::cloud_migration::job_client::{JobClient, JobRpcError};
@@ -91,6 +92,9 @@ pub enum RestoreError {
     /// was opened.
     #[error("{0}")]
     Refused(String),
+    /// The controller refused a step for now, for example because shards are moving or its clock has jumped.
+    #[error("{0}")]
+    NotReady(String),
     /// The backup's users and roles do not fit beside those of this cluster.
     #[error("cannot add the backup's users and roles: {0}")]
     TooManyUsers(String),
@@ -134,7 +138,7 @@ impl RestoreError {
         match self {
             Self::Dump(error) => error.code(),
             Self::NoManifest(_) => "object_missing",
-            Self::Refused(_) | Self::TooManyUsers(_) => "restore_refused",
+            Self::Refused(_) | Self::NotReady(_) | Self::TooManyUsers(_) => "restore_refused",
             Self::GroupUnreachable(_) => "group_unreachable",
             Self::ChecksumMismatch { .. } => "restore_differs",
             Self::Standby(failure) => &failure.code,
@@ -146,7 +150,7 @@ impl RestoreError {
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Dump(error) => error.is_retryable(),
-            Self::GroupUnreachable(_) => true,
+            Self::GroupUnreachable(_) | Self::NotReady(_) => true,
             Self::NoManifest(_) | Self::Refused(_) | Self::ChecksumMismatch { .. } => false,
             Self::TooManyUsers(_) => false,
             Self::Standby(failure) => failure.retryable,
@@ -160,7 +164,8 @@ impl RestoreError {
             Self::Dump(ObjstoreError::Dump(DumpError::UnsupportedFormat { .. })) => true,
             Self::Dump(error) => error.is_corruption(),
             Self::NoManifest(_) | Self::Refused(_) | Self::ChecksumMismatch { .. } => true,
-            Self::GroupUnreachable(_) | Self::TooManyUsers(_) | Self::Standby(_) | Self::LeftOpen(_) => false,
+            Self::GroupUnreachable(_) | Self::NotReady(_) | Self::TooManyUsers(_) => false,
+            Self::Standby(_) | Self::LeftOpen(_) => false,
         }
     }
 }
@@ -168,6 +173,8 @@ impl RestoreError {
 impl From<JobRpcError> for RestoreError {
     fn from(error: JobRpcError) -> Self {
         match error {
+            JobRpcError::Refused { code: ChangeCode::Refused, message } => Self::NotReady(message),
+            JobRpcError::Refused { code: ChangeCode::TooMany, message } => Self::TooManyUsers(message),
             JobRpcError::Refused { message, .. } => Self::Refused(message),
             JobRpcError::Unreachable(reason) => {
                 Self::GroupUnreachable(ActionError(format!("the controller is unreachable: {reason}")))
@@ -188,5 +195,17 @@ pub trait DumpItemSource: Send {
 impl DumpItemSource for DumpStream {
     async fn next(&mut self) -> Result<Option<DumpItem>, ObjstoreError> {
         Self::next(self).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn temporary_refusal_of_the_controller_does_not_abandon_the_restore() {
+        let error = |code| RestoreError::from(JobRpcError::Refused { code, message: String::new() });
+        assert!(!error(ChangeCode::Refused).is_permanent());
+        assert!(error(ChangeCode::Invalid).is_permanent());
     }
 }

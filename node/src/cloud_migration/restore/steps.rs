@@ -7,7 +7,7 @@ use std::time::Duration;
 use flotilla_cloud_migration::command::{Command, Kind, RestoreAction as RestoreCommand, RestoreStep};
 use flotilla_cloud_migration::{RestoreOutcome, RestoreRecord};
 use flotilla_dump::{FileHasher, Manifest, Sums};
-use flotilla_proto::migration_v1::{ChangeCode, ChangeResponse};
+use flotilla_proto::migration_v1::ChangeResponse;
 use flotilla_proto::restore_v1::ChecksumCursor;
 use flotilla_proto::restore_v1::step_request::Step;
 use flotilla_types::{GroupId, ShardConfig, ShardId};
@@ -16,7 +16,6 @@ use tokio::time::{sleep, timeout};
 use super::importer::Importer;
 use super::repartition::BATCHING_VERSION;
 use super::{ATTEMPTS_MAX, BACKOFF, RestoreError, Restorer};
-use crate::cloud_migration::job_client::JobRpcError;
 use crate::replica::reconciler::ActionError;
 
 /// How long to wait for a config to reach this node, or for a group to learn that the restore was abandoned.
@@ -293,25 +292,15 @@ pub(super) async fn propose_step(
 /// Proposes a command to the controller, and retries transient failures.
 pub(super) async fn propose(restorer: &Restorer, kind: Kind) -> Result<ChangeResponse, RestoreError> {
     let command = Command { id: 0, epoch: 0, kind: Some(kind) };
-    let mut last_error = RestoreError::Refused("no request was sent to the controller".to_owned());
-    for attempt in 1..=ATTEMPTS_MAX {
-        match restorer.job_client.propose(command.clone()).await {
-            Ok(response) => return Ok(response),
-            // Some refusals are transient, for example while groups that have just joined are not settled
-            // (done with their shard moves) yet.
-            Err(error) if is_transient(&error) => last_error = error.into(),
-            Err(JobRpcError::Refused { code: ChangeCode::TooMany, message }) => {
-                return Err(RestoreError::TooManyUsers(message));
-            }
-            Err(error) => return Err(error.into()),
+    let mut attempt = 0;
+    loop {
+        attempt += 1;
+        match restorer.job_client.propose(command.clone()).await.map_err(RestoreError::from) {
+            Err(error) if error.is_retryable() && attempt < ATTEMPTS_MAX => {}
+            result => return result,
         }
         sleep(BACKOFF.delay_after(attempt, &*restorer.env.random)).await;
     }
-    Err(last_error)
-}
-
-fn is_transient(error: &JobRpcError) -> bool {
-    matches!(error, JobRpcError::Unreachable(_) | JobRpcError::Refused { code: ChangeCode::Refused, .. })
 }
 
 pub(super) async fn wait_for_config(restorer: &Restorer, num: u64) -> Result<ShardConfig, RestoreError> {
