@@ -38,8 +38,8 @@ use crate::validate::check_key;
 use crate::values::{DataRow, SessionRow, decode_u64, or_corrupt};
 use crate::write_batch::{SessionId, ShardWriteBatch};
 
-/// The retry delay suggested to clients while the group is restoring.
-const RESTORE_RETRY_MS: u64 = 500;
+/// The retry delay suggested to clients while the group is restoring. It adds to the pause of a cutover.
+const RESTORE_RETRY_MS: u64 = 50;
 /// The batch count that is stored once a shard has received the last batch of a file.
 const FILE_COMPLETE: u64 = u64::MAX;
 
@@ -90,15 +90,12 @@ impl ShardKv {
         ))
     }
 
-    /// Returns the `NotReady` refusal for clients if a restore is open.
+    /// Returns the `NotReady` refusal for clients if a restore is open. They retry until their timeout,
+    /// because a standby cannot know that a cutover is about to open it.
     pub(crate) fn restoring_reply(&self) -> Option<Reply> {
         self.is_restoring().then(|| {
-            let message = if self.group.is_loading_dump() {
-                "this group is being restored from a dump; retry after the restore completes"
-            } else {
-                "this cluster is a standby that is being restored from a continuous backup, and serves no \
-                 requests until it is promoted; use the source cluster, or see `flotilla status`"
-            };
+            let message = "this cluster is a standby or is being restored, and serves no requests until it is \
+                           promoted or the restore ends; see `flotilla status`";
             let reply = Reply { retry_after_ms: RESTORE_RETRY_MS, ..Reply::refused(Code::NotReady, message) };
             self.with_gid(reply)
         })

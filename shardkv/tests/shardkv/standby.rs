@@ -217,7 +217,8 @@ fn reload_empties_the_group_once_without_serving_and_fences_the_old_base() {
     }
     assert_eq!(pair.step(2, FollowStep::Reload(())).code(), Code::Ok);
     assert!(keys(&pair.standby).is_empty());
-    assert_eq!(pair.standby.write(GID, b"a", None, put(b"a", b"1", 0)).code(), Code::NotReady);
+    let refusal = pair.standby.write(GID, b"a", None, put(b"a", b"1", 0));
+    assert!(refusal.code() == Code::NotReady && refusal.message.contains("standby"), "{refusal:?}");
     assert!(pair.standby.groups[0].leader.kv.actions().contains(&Action::Report { settled: ConfigNum(2) }));
     assert_eq!(pair.stage(2, 0, &[]), Code::OutDated);
     for (restore, code) in [(RESTORE_ID, Code::OutDated), (base_id(RESTORE_ID, 2), Code::Ok)] {
