@@ -287,9 +287,9 @@ impl SchedulerLoop {
         after: Duration,
     ) -> Option<ChangeReplicas> {
         let is_leader = |group: &GroupRecord, node| self.scheduler.liveness.leader(group) == Some(node);
-        // Do not balance during a migration or a restore, which depend on the current placement.
+        // Do not balance while a dump is written or loaded, which depends on the current placement.
         let is_migrating = machine.migrations().values().any(|record| !record.state().is_terminal())
-            || machine.latest_restore().is_some_and(|restore| restore.is_open());
+            || machine.latest_restore().is_some_and(|restore| restore.is_loading_dump());
         let enabled = !after.is_zero();
         let Some(change) =
             enabled.then(|| placement::balance(machine.registry(), health, stopped, is_leader)).flatten()

@@ -85,6 +85,13 @@ fn standby_grants_no_lock_until_it_is_published() {
 }
 
 #[test]
+fn standby_loads_a_dump_only_until_its_first_round() {
+    for (cluster, expected) in [(run([]), true), (run([(0, Begin(()), Code::Ok)]), false)] {
+        assert_eq!(cluster.0.state_machine.latest_restore().map(|it| it.is_loading_dump()), Some(expected));
+    }
+}
+
+#[test]
 fn standby_holds_no_point_after_a_reload() {
     let cluster = run([
         (0, Begin(()), Code::Ok),

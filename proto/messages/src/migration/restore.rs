@@ -25,6 +25,11 @@ impl RestoreRecord {
         self.outcome() == RestoreOutcome::Open
     }
 
+    /// Returns whether the restore is open and is not yet adding increments, which may go on for months.
+    pub fn is_loading_dump(&self) -> bool {
+        self.is_open() && self.standby.as_ref().is_none_or(|standby| !standby.base_loaded)
+    }
+
     /// Returns the state of the restore if it is open and reads a continuous backup.
     pub fn open_standby(&self) -> Option<&Standby> {
         self.standby.as_ref().filter(|_| self.is_open())
