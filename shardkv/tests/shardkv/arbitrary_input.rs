@@ -281,7 +281,8 @@ fn kind() -> BoxedStrategy<Kind> {
         10 => txn_kind(),
         2 => follow_restore(),
         1 => (number(), any::<bool>(), number())
-            .prop_map(|(cutover, lift, config)| Kind::SetFence(SetFence { cutover, lift, config, now_ms: 0 })),
+            .prop_map(|(cutover, lift, config)| SetFence { cutover, lift, config, now_ms: 0 })
+            .prop_map(Kind::SetFence),
         3 => (prop::collection::vec(small_number(), 0..4), number(), number(), number()).prop_map(
             |(shards, now_ms, keep_ms, keep_bytes)| {
                 Kind::RenewFeeds(RenewFeeds { shards, now_ms, keep_ms, keep_bytes })

@@ -13,7 +13,7 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 
-use crate::restore::{RESTORE_ID, new_cluster, restore};
+use crate::restore::{PUBLISH, RESTORE_ID, new_cluster, restore};
 
 const SECOND: u64 = 1000;
 const HOUR: u64 = 3600 * SECOND;
@@ -117,11 +117,7 @@ impl Shard {
         new.next_client = self.cluster.next_client;
         restore(&self.cluster, &mut new);
         for group in &mut new.groups {
-            group.commit(Kind::PublishRestore(PublishRestore {
-                restore: RESTORE_ID,
-                now_ms: 0,
-                grace_from_ms: 0,
-            }));
+            group.commit(PUBLISH);
         }
         self.cluster = new;
     }

@@ -8,7 +8,6 @@ use flotilla_shardkv::api::feed::{
 use flotilla_shardkv::api::freeze::Freeze;
 use flotilla_shardkv::api::op::{Expected, Kind as OpKind};
 use flotilla_shardkv::api::recovery::{Pause, RecoveryStep, Reset, StepKind};
-use flotilla_shardkv::api::restore::PublishRestore;
 use flotilla_shardkv::api::txn::Verdict;
 use flotilla_shardkv::api::{
     Chunk, Code, Command, Op, Query, QueryResult, Reply, ShardPhase, TransferReply, WriteId,
@@ -26,7 +25,7 @@ use flotilla_types::{
 use proptest::prelude::*;
 
 use crate::clock_reset::Shard;
-use crate::restore::{RESTORE_ID, new_cluster, restore};
+use crate::restore::{PUBLISH, new_cluster, restore};
 
 pub const KEEP_MS: u64 = 1000;
 pub const UNLIMITED: u64 = 1 << 30;
@@ -492,11 +491,7 @@ fn restore_compacts_the_positions_of_the_empty_cluster() {
     assert_eq!(new.serving().leader.kv.first_written_shard(), None, "a feed that has ended is not a write");
     new.renew(UNLIMITED);
     restore(&old.cluster, &mut new.cluster);
-    new.serving().commit(Kind::PublishRestore(PublishRestore {
-        restore: RESTORE_ID,
-        now_ms: 0,
-        grace_from_ms: 0,
-    }));
+    new.serving().commit(PUBLISH);
     assert_eq!(new.feed(), None);
     new.renew(UNLIMITED);
     new.cluster.next_client = old.cluster.next_client;

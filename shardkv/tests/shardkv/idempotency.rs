@@ -4,7 +4,6 @@ use flotilla_shardkv::KvLimits;
 use flotilla_shardkv::api::command::Kind;
 use flotilla_shardkv::api::freeze::Freeze;
 use flotilla_shardkv::api::op::Kind as OpKind;
-use flotilla_shardkv::api::restore::PublishRestore;
 use flotilla_shardkv::api::{
     Code, IDEMPOTENCY_CALL_MAX, IDEMPOTENCY_WINDOW, IdempotencyKey, Reply, ShardPhase, WriteId,
 };
@@ -13,7 +12,7 @@ use flotilla_shardkv_testkit::cluster::{Group, TestCluster, cas, delete, increme
 use flotilla_types::{GroupId, ShardId};
 
 use crate::clock_reset::Shard;
-use crate::restore::{RESTORE_ID, new_cluster, restore};
+use crate::restore::{PUBLISH, new_cluster, restore};
 
 const WINDOW_MS: u64 = IDEMPOTENCY_WINDOW.as_secs() * 1000;
 const DAY_MS: u64 = 24 * 3_600_000;
@@ -219,11 +218,7 @@ fn restore_into_other_shard_counts_keeps_each_record_once_and_with_its_key() {
     for shards in [1, 8] {
         let mut new = TestCluster { next_client: old.next_client, ..new_cluster(shards, 1) };
         restore(&old, &mut new);
-        new.groups[0].commit(Kind::PublishRestore(PublishRestore {
-            restore: RESTORE_ID,
-            now_ms: 0,
-            grace_from_ms: 0,
-        }));
+        new.groups[0].commit(PUBLISH);
         write_all(&mut new);
         assert_eq!(records(&new.groups[0]).len(), 12);
     }

@@ -18,6 +18,8 @@ use flotilla_types::{ConfigNum, Engine, GroupId, ShardConfig, ShardId, WriteBatc
 use proptest::prelude::*;
 
 pub const RESTORE_ID: u64 = 77;
+pub const PUBLISH: Kind =
+    Kind::PublishRestore(PublishRestore { restore: RESTORE_ID, now_ms: 0, grace_from_ms: 0 });
 
 /// Returns a cluster whose shards are assigned to its groups round-robin.
 pub fn new_cluster(shards: u32, groups: u64) -> TestCluster {
@@ -160,16 +162,7 @@ fn restore_needs_empty_group_and_serves_only_after_publish() {
     let has = |group: &Group| [RESTORE_ID, 78, 0].map(|restore| group.leader.kv.has_restore(restore));
     assert_eq!(has(group), [true, false, false]);
     for _ in 0..2 {
-        assert_eq!(
-            group
-                .commit(Kind::PublishRestore(PublishRestore {
-                    restore: RESTORE_ID,
-                    now_ms: 0,
-                    grace_from_ms: 0
-                }))
-                .code(),
-            Code::Ok
-        );
+        assert_eq!(group.commit(PUBLISH).code(), Code::Ok);
     }
     assert_eq!(has(group), [true, false, false]);
     assert_eq!(restore_state(group, 0, ShardId(0)), RestoreState::Published);
@@ -276,7 +269,7 @@ proptest! {
         new.now_ms = old.now_ms;
         for group in &mut new.groups {
             prop_assert_eq!(
-                group.commit(Kind::PublishRestore(PublishRestore { restore: RESTORE_ID, now_ms: 0, grace_from_ms: 0 })).code(),
+                group.commit(PUBLISH).code(),
                 Code::Ok
             );
         }

@@ -13,11 +13,9 @@ use flotilla_shardkv::rows::RowKey;
 use flotilla_shardkv_testkit::cluster::{TestCluster, append, delete, expire, invariants, put};
 use flotilla_types::{ConfigNum, GroupId, PerformanceHints, StateMachine, shard_of_key};
 
-use crate::restore::{RESTORE_ID, keys, new_cluster, restore};
+use crate::restore::{PUBLISH, RESTORE_ID, keys, new_cluster, restore};
 
 const GID: GroupId = GroupId(1);
-const PUBLISH: Kind =
-    Kind::PublishRestore(PublishRestore { restore: RESTORE_ID, now_ms: 0, grace_from_ms: 0 });
 
 /// A source and its standby, with one group each.
 struct Pair {

@@ -174,10 +174,14 @@ fn keys_that_expire_together_are_listed_and_counted_together() {
 
 /// Freezes or thaws only group 1, as if a backup had not reached the other groups yet.
 async fn send_freeze_step(world: &World, step: Step) {
-    let leader = peer_address(scripted::leader(world, 1));
+    send_freeze_step_to(world, 1, step).await;
+}
+
+async fn send_freeze_step_to(world: &World, gid: u64, step: Step) {
+    let leader = peer_address(scripted::leader(world, gid));
     let service = world.client_env(0).network.connect(&leader, ConnectionClass::Client).expect("an address");
     let mut grpc = FreezeServiceClient::new(service);
-    let request = with_identity(FreezeRequest { gid: 1, step: Some(step) }, Some(CLUSTER));
+    let request = with_identity(FreezeRequest { gid, step: Some(step) }, Some(CLUSTER));
     let response = Box::pin(grpc.step(request)).await.expect("a response").into_inner();
     assert_eq!(response.code(), Code::Ok, "{}", response.message);
 }
@@ -244,6 +248,40 @@ fn renewals_that_waited_for_a_freeze_find_their_keys() {
         sleep(Duration::from_secs(2)).await;
         assert_eq!(run("EXISTS plain script native").await, ":3");
         assert_eq!(run("EXISTS abandoned").await, ":0");
+    });
+}
+
+#[test]
+fn renewal_across_groups_and_that_of_a_named_lock_outlast_a_freeze() {
+    const SCRIPT: &str = "return redis.call('EXPIRE', KEYS[1], 60) + redis.call('EXPIRE', KEYS[2], 60)";
+    const TTL: Duration = Duration::from_secs(2);
+    let plan = scripted::plan(3, 2, vec![(1, vec![1, 2, 3]), (2, vec![1, 2, 3])]);
+    scripted::with_cluster(plan, async |world, client| {
+        let converged = Box::pin(run::wait_for_convergence(&world, &client)).await;
+        converged.unwrap_or_else(|error| panic!("{}", error.message));
+        let run = async |command: &str| Connection::open(&world, 1).await.run(command).await;
+        let admin = client.admin();
+        let lock =
+            async || Box::pin(admin.lock("job", "me", TTL, Duration::ZERO)).await.expect("a lock").token;
+        let token = lock().await;
+        for key in ["a", "b"] {
+            client.put_with_ttl(key, "v", TTL).await.expect("a write");
+        }
+        let config = client.config().num;
+        let freeze = Freeze { freeze: 1, migration: 1, config, lease_ms: 6000, now_ms: 0, writes_wait: true };
+        join_all([1, 2].map(|gid| send_freeze_step_to(&world, gid, Step::Freeze(freeze)))).await;
+        let renew_lock_and_thaw = async {
+            for _ in 0..6 {
+                sleep(TTL / 4).await;
+                assert_eq!(lock().await, token);
+            }
+            let thaw = Thaw { freeze: 1, now_ms: 0 };
+            join_all([1, 2].map(|gid| send_freeze_step_to(&world, gid, Step::Thaw(thaw)))).await;
+        };
+        let eval = format!("EVAL \"{SCRIPT}\" 2 a b");
+        assert_eq!(tokio::join!(run(&eval), renew_lock_and_thaw).0, ":2");
+        sleep(TTL).await;
+        assert_eq!(run("EXISTS a b").await, ":2");
     });
 }
 
