@@ -12,13 +12,12 @@ use flotilla_types::{IndexedWriteBatch, ShardId};
 
 use crate::api::freeze::SetFence;
 use crate::api::{Code, Reply};
+use crate::holds::OVERDUE_MS_MAX;
 use crate::state::GroupRow;
 use crate::state_machine::{ShardKv, ok_reply};
 
 /// The time that clients get to find the cluster that serves, and to renew their keys.
 const GRACE_MS: u64 = 5000;
-/// How long ago a key may have become due. After a longer outage, serving it again would do more harm.
-const OVERDUE_MS_MAX: u64 = 60_000;
 
 impl ShardKv {
     /// Returns whether a cutover to another cluster has fenced the group.
@@ -53,12 +52,8 @@ impl ShardKv {
         }
         let was_frozen = self.is_frozen();
         if !lift && !was_frozen {
-            // No holder can commit any more, but the keys of a grace period still await their renewals.
-            for shard in self.expiring.iter().copied().collect::<Vec<_>>() {
-                let mut state = self.state(shard).clone();
-                state.end_holds(|hold| hold.grace_until_ms == 0);
-                self.store_shard(rows, shard, state);
-            }
+            // This only ends the holds on single keys, of which a frozen group has none.
+            self.advance_all_times(rows, 0);
         }
         self.store_group(rows, GroupRow { cutover, is_fenced: !lift, ..self.group });
         if was_frozen {

@@ -238,11 +238,11 @@ impl ShardKv {
 
     // Advances the shards that have TTL keys to the leader's clock, so that keys which expired before the
     // freeze are not dumped. Time then stays constant until the thaw.
-    fn advance_all_times(&mut self, rows: &mut IndexedWriteBatch<'_>, now_ms: u64) {
+    pub(crate) fn advance_all_times(&mut self, rows: &mut IndexedWriteBatch<'_>, now_ms: u64) {
         for shard in self.expiring.iter().copied().collect::<Vec<_>>() {
             let mut batch = self.shard_batch(rows, shard);
             batch.advance_time(now_ms);
-            batch.state.end_holds(|_| true);
+            batch.state.end_holds_for_freeze();
             let state = batch.state;
             self.store_shard(rows, shard, state);
         }

@@ -11,7 +11,7 @@
 //! | `Expire`                       | skips the key, and the hold's end makes it due again |
 //!
 //! The holder's own requests carry a timestamp from before its holds. An intent copies the holds of its keys,
-//! so that `Finish` does what the vote said. A seal, a freeze and a recovery end all holds.
+//! so that `Finish` does what the vote said. A seal, a freeze and a recovery end these holds.
 //!
 //! The *grace period* after a freeze or a fence is a hold on all keys of a shard, and always its oldest.
 //! Every request with a timestamp before its end counts as its holder. New TTLs count from the shard's time.
@@ -29,6 +29,8 @@ use crate::values::DataRow;
 
 /// The age at which `Expire` ends a hold whose leader has failed to. It exceeds the longest lease.
 const HOLD_MS_MAX: u64 = 10_000;
+/// For how long a fence, or freezes in quick succession, may keep a key alive after its deadline.
+pub(crate) const OVERDUE_MS_MAX: u64 = 60_000;
 /// The size of a shard's holds. They are part of its state, which is stored after each batch of writes.
 const HOLD_BYTES_MAX: u64 = 256 * 1024;
 /// What a hold counts beyond its hashes. It limits the number of holds in which a key is looked up.
@@ -91,9 +93,9 @@ impl ShardKv {
         for shard in self.expiring.iter().copied().collect::<Vec<_>>() {
             let mut state = self.state(shard).clone();
             let from_ms = state.to_replicated_ms(now_ms);
-            let grace_until_ms = from_ms.saturating_add(grace_ms);
+            let grace_until_ms = from_ms.saturating_add(grace_ms).max(state.grace_until_ms());
             let time_ms = state.expiry_time_ms();
-            // This replaces a grace period that a fence has interrupted.
+            // This replaces a grace period that the freeze or fence has interrupted.
             state.end_holds(|_| true);
             let deadlines = from_ms.saturating_sub(overdue_ms_max)..grace_until_ms;
             if state.is_serving() && deadlines.contains(&state.next_expiry_ms.max(time_ms)) {
@@ -189,6 +191,14 @@ impl ShardState {
             self.lower_next_expiry(time_ms.saturating_add(1));
             self.holds.retain(|hold| !is_selected(hold));
         }
+    }
+
+    /// Ends all holds except a running grace period, whose keys still await their renewals.
+    pub(crate) fn end_holds_for_freeze(&mut self) {
+        let time_ms = self.time_ms;
+        self.end_holds(|hold| {
+            hold.grace_until_ms.min(hold.time_ms.saturating_add(OVERDUE_MS_MAX)) <= time_ms
+        });
     }
 
     /// Ends the holds that have reached [`HOLD_MS_MAX`].

@@ -304,6 +304,19 @@ fn renewal_after_a_cancelled_cutover_finds_its_key_although_the_fence_came_in_a_
 }
 
 #[test]
+fn further_freezes_do_not_shorten_a_grace_period_or_extend_it_for_ever() {
+    let mut fixture = Fixture::after_thaw();
+    for (id, frozen_ms, value) in [(2, 0, "v"), (3, 50_000, "v"), (4, 0, "-")] {
+        let now_ms = fixture.cluster.now_ms;
+        let freeze = Freeze { freeze: id, migration: id, config: 1, lease_ms: 1, now_ms, writes_wait: true };
+        assert_eq!(fixture.serving(0).commit(Kind::Freeze(freeze)).code(), Code::Ok);
+        fixture.serving(0).commit(Kind::Thaw(Thaw { freeze: id, now_ms: now_ms + frozen_ms }));
+        fixture.cluster.now_ms += frozen_ms + 500;
+        assert_eq!(fixture.value(A), value);
+    }
+}
+
+#[test]
 fn renewal_after_the_grace_period_finds_its_key_expired() {
     let mut fixture = Fixture::after_thaw();
     fixture.cluster.now_ms += 1000;
