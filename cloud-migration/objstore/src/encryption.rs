@@ -1,13 +1,14 @@
 //! Authenticated encryption of whole objects, with AES-256-GCM-SIV in the STREAM construction.
 //!
 //! ```text
-//!   magic (8) | key id (8) | salt (32) | chunk | tag (16) | ... | last chunk | tag (16)
+//!   magic (8) | key id (8) | salt (24) | checksum (8) | chunk | tag (16) | ... | last chunk | tag (16)
 //! ```
 //!
 //! Every chunk holds 64 KiB, except the last, which is shorter and may be empty. A chunk's nonce is its
 //! position and whether it is the last, so chunks cannot be reordered, dropped or appended. Each object has
 //! its own AES key, which BLAKE3 derives from the [`BackupKey`], the header and the object's file name. The
-//! directories are left out, so that a backup can be moved and a retry can upload the same files again.
+//! directories are left out, so that a backup can be moved and a retry can upload the same files again. The
+//! header's checksum needs no key, and only serves to tell a damaged key id from a missing key.
 //!
 //! Encryption is deterministic, because another replica must be able to resume an upload with identical
 //! bytes. The salt is therefore a keyed hash: of the content for an object in memory, and of the dump's
@@ -31,7 +32,9 @@ pub const BACKUP_KEY_VAR: &str = "FLOTILLA_BACKUP_KEY";
 
 const MAGIC: [u8; 8] = *b"FLOTENC1";
 const KEY_ID_BYTES: usize = 8;
-pub(crate) const HEADER_BYTES: usize = MAGIC.len() + KEY_ID_BYTES + blake3::OUT_LEN;
+const SALT_BYTES: usize = 24;
+const CHECKSUM_BYTES: usize = 8;
+pub(crate) const HEADER_BYTES: usize = MAGIC.len() + KEY_ID_BYTES + SALT_BYTES + CHECKSUM_BYTES;
 const CHUNK_BYTES: usize = 64 << 10;
 const TAG_BYTES: usize = 16;
 
@@ -153,8 +156,14 @@ impl Keyring {
 
     /// Returns the content of the object `name`.
     pub(crate) async fn decrypt(&self, name: &str, stored: Bytes) -> Result<Bytes, ObjstoreError> {
-        if self.keys.is_empty() && !stored.starts_with(&MAGIC) {
-            return Ok(stored);
+        if !stored.starts_with(&MAGIC) {
+            if self.keys.is_empty() {
+                return Ok(stored);
+            }
+            // A reader of an unencrypted backup meets one of its JSON objects first.
+            if !stored.starts_with(b"{") || str::from_utf8(&stored).is_err() {
+                return Err(ObjstoreError::NotAuthentic { key: name.to_owned(), offset: 0 });
+            }
         }
         let keys = self.clone();
         convert(name, move |name| {
@@ -244,7 +253,7 @@ impl<W: Write> EncryptingWriter<W> {
     pub fn new(mut out: W, key: Option<&BackupKey>, name: &str, identity: &[u8]) -> io::Result<Self> {
         let Some(key) = key else { return Ok(Self { out, cipher: None, chunk: Vec::new() }) };
         let salt = key.derive("flotilla backup 1 salt", &[identity]);
-        let header = [&MAGIC[..], &key.id_bytes()[..], &salt[..]].concat();
+        let header = with_checksum(&[&MAGIC[..], &key.id_bytes()[..], &salt[..SALT_BYTES]].concat());
         out.write_all(&header)?;
         let chunk = Vec::with_capacity(CHUNK_BYTES + TAG_BYTES);
         Ok(Self { out, cipher: Some(Cipher::new(key, &header, name)), chunk })
@@ -309,7 +318,7 @@ impl<'a, R: Read> DecryptingReader<'a, R> {
                 "{name} is not encrypted, but {BACKUP_KEY_VAR} is set; if the backup was taken without a \
                  key, use credentials without one, and otherwise use another copy"
             )))),
-            Some(_) if header.len() < HEADER_BYTES => Err(not_authentic(name, 0)),
+            Some(_) if !is_intact(&header) => Err(not_authentic(name, 0)),
             Some(rest) => {
                 let key = keys.find(&hex::encode(&rest[..KEY_ID_BYTES]), name).map_err(io::Error::other)?;
                 Ok(Self { cipher: Some(Cipher::new(key, &header, name)), ..reader })
@@ -339,6 +348,14 @@ impl<R: Read> Read for DecryptingReader<'_, R> {
         self.pending = Cursor::new(chunk);
         self.pending.read(out)
     }
+}
+
+fn with_checksum(fields: &[u8]) -> Vec<u8> {
+    [fields, &blake3::hash(fields).as_bytes()[..CHECKSUM_BYTES]].concat()
+}
+
+fn is_intact(header: &[u8]) -> bool {
+    header.get(..HEADER_BYTES - CHECKSUM_BYTES).is_some_and(|fields| with_checksum(fields) == header)
 }
 
 fn not_authentic(name: &str, offset: u64) -> io::Error {
@@ -380,14 +397,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn every_changed_byte_and_every_truncation_is_rejected() {
+    async fn every_changed_byte_and_every_truncation_is_reported_as_damage() {
         let stored = encrypt(b"balance").await;
         for index in 0..stored.len() {
             let mut changed = stored.to_vec();
             changed[index] ^= 1;
-            let code = if index < MAGIC.len() + KEY_ID_BYTES { "encryption_key" } else { "dump_damaged" };
-            assert_eq!(rejection(changed).await, code);
-            rejection(stored[..index].to_vec()).await;
+            for damaged in [changed, stored[..index].to_vec(), vec![0; index]] {
+                assert_eq!(rejection(damaged).await, "dump_damaged", "byte {index}");
+            }
         }
     }
 

@@ -31,13 +31,13 @@ pub enum ObjstoreError {
     Key(String),
     /// An encrypted object is not what was written under its name.
     #[error(
-        "{key}: the chunk at byte {offset} fails authentication; the object was changed, truncated or \
-         replaced, use another copy"
+        "{key}: {}; the object was changed, truncated or replaced, use another copy",
+        describe_damage(*offset)
     )]
     NotAuthentic {
         /// The object's key.
         key: String,
-        /// The offset of the chunk in the stored object.
+        /// The offset of the chunk in the stored object, or 0 for the header.
         offset: u64,
     },
     /// No complete response arrived. The store may or may not have executed the request.
@@ -169,6 +169,13 @@ pub enum ObjstoreError {
     /// The caller cancelled the operation, or the runtime is shutting down.
     #[error("cancelled")]
     Cancelled,
+}
+
+fn describe_damage(offset: u64) -> String {
+    match offset {
+        0 => "the header is damaged".to_owned(),
+        _ => format!("the chunk at byte {offset} fails authentication"),
+    }
 }
 
 impl ObjstoreError {

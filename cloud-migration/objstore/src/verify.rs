@@ -93,8 +93,7 @@ impl Target {
                         sums.add(&result);
                         events.file_valid(&file);
                     }
-                    // All files have the key of the manifest, so one that needs another key was changed.
-                    Err(error) if error.is_corruption() || matches!(error, ObjstoreError::Key(_)) => {
+                    Err(error) if error.is_corruption() => {
                         events.file_damaged(&file, &error);
                         damaged.push((file.key.clone(), error));
                     }
