@@ -154,14 +154,18 @@ impl Target {
     }
 
     /// Aborts all incomplete multipart uploads in the migration directory `prefix` and returns their number.
+    /// Some stores list none there, so the `recorded` ones are aborted if the listing is empty.
     ///
     /// # Errors
     /// Returns [`ObjstoreError::Busy`] if the store still lists uploads after several rounds. Otherwise fails
     /// as [`Self::list_uploads`] and [`Self::abort_upload`] do.
-    pub async fn abort_uploads(&self, prefix: &str) -> Result<u64, ObjstoreError> {
+    pub async fn abort_uploads(&self, prefix: &str, recorded: &[ListedUpload]) -> Result<u64, ObjstoreError> {
         let mut aborted = 0;
-        for _ in 0..ABORT_ROUNDS_MAX {
-            let uploads = self.list_uploads(&format!("{prefix}/")).await?;
+        for round in 0..ABORT_ROUNDS_MAX {
+            let mut uploads = self.list_uploads(&format!("{prefix}/")).await?;
+            if round == 0 && uploads.is_empty() {
+                uploads = recorded.to_vec();
+            }
             if uploads.is_empty() {
                 return Ok(aborted);
             }

@@ -2,7 +2,9 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use flotilla_objstore::{Credentials, Location, NoopVerifyEvents, Target, Uploader, VerifyDepth, WriteMode};
+use flotilla_objstore::{
+    Credentials, ListedUpload, Location, NoopVerifyEvents, Target, Uploader, VerifyDepth, WriteMode,
+};
 use tokio_util::sync::CancellationToken;
 
 use crate::support::proxy::{self, Fault, Proxy};
@@ -45,7 +47,7 @@ async fn assert_supports_backups(target: &Target, proxy: &Proxy, usual: Fault) {
     assert_eq!(tail.length(), 1);
     assert_eq!(tail.next().await.unwrap().unwrap()[..], content[5_000..]);
 
-    assert_eq!(target.abort_uploads("m2-a1").await.unwrap(), 0);
+    assert_eq!(target.abort_uploads("m2-a1", &[]).await.unwrap(), 0);
     assert_eq!(target.delete_objects("m2-a1").await.unwrap(), 1);
     target.delete(&large.key).await.unwrap();
     assert_eq!(target.get(&large.key).await.unwrap_err().code(), "object_missing");
@@ -79,7 +81,15 @@ async fn gcs_client_works_with_the_in_memory_bucket() {
         .with("GOOGLE_SERVICE_ACCOUNT_KEY", key)
         .with("GOOGLE_BASE_URL", &proxy.endpoint)
         .with("GOOGLE_ALLOW_HTTP", "true");
-    assert_supports_backups(&open_url("gs://bucket/p", &credentials), &proxy, Fault::Pass).await;
+    let target = open_url("gs://bucket/p", &credentials);
+    let key = "m3-a1/cancelled.kvd".to_owned();
+    let upload_id = target.create_upload(&key, 1).await.unwrap();
+    let recorded = [ListedUpload { key, upload_id }];
+    for _ in 0..2 {
+        target.abort_uploads("m3-a1", &recorded).await.unwrap();
+        assert!(fake.store.lock().uploads.is_empty(), "an upload that cannot be listed must be aborted too");
+    }
+    assert_supports_backups(&target, &proxy, Fault::Pass).await;
 }
 
 #[tokio::test]

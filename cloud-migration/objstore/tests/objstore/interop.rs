@@ -182,7 +182,7 @@ async fn cancelled_upload_cleans_up_completely() {
         assert_cancels_at_once(&uploader, &unfinished, || proxy.faults_injected() >= 2).await;
         proxy.set_plan(|_| Fault::Pass);
         assert_eq!(target.list_uploads("").await.unwrap().len(), 1, "{mode:?}");
-        assert_eq!(target.abort_uploads("m1-a1").await.unwrap(), 1, "{mode:?}");
+        assert_eq!(target.abort_uploads("m1-a1", &[]).await.unwrap(), 1, "{mode:?}");
         assert_eq!(target.list_uploads("").await.unwrap(), [], "{mode:?}");
         assert_eq!(target.delete_objects("m1-a1").await.unwrap(), 1, "{mode:?}");
         let remaining = target.list_objects("").await.unwrap();

@@ -279,9 +279,9 @@ async fn cancellation_interrupts_part_in_flight() {
         let uploader = Uploader::new(target.clone(), limits(PART_BYTES as u64, 3));
         let job = job(dir.path(), "m1-a1/g1/f.kvd", &random_bytes(PART_BYTES * 5));
         assert_cancels_at_once(&uploader, &job, || proxy.faults_injected() > 0).await;
-        assert_eq!(target.abort_uploads("m1-a1").await.unwrap(), 1, "{mode:?}");
+        assert_eq!(target.abort_uploads("m1-a1", &[]).await.unwrap(), 1, "{mode:?}");
         assert!(fake.store.lock().uploads.is_empty(), "{mode:?}");
-        assert_eq!(target.abort_uploads("m1-a1").await.unwrap(), 0, "{mode:?}");
+        assert_eq!(target.abort_uploads("m1-a1", &[]).await.unwrap(), 0, "{mode:?}");
     }
 }
 

@@ -418,7 +418,7 @@ async fn sealed_dump_is_not_deleted() {
     let target = open(Mode::Store, &fake.endpoint).await;
     target.create_upload("m1-a1/g1/left.kvd", 1).await.unwrap();
     upload_dump(&target).await;
-    assert_eq!(target.abort_uploads("m1-a1").await.unwrap(), 1);
+    assert_eq!(target.abort_uploads("m1-a1", &[]).await.unwrap(), 1);
     assert_eq!(target.delete_objects("m1-a1").await.unwrap(), 0);
     assert!(target.verify(VerifyDepth::Deep, &NoopVerifyEvents).await.unwrap().damaged.is_empty());
 }
@@ -451,7 +451,7 @@ async fn futures_are_send() {
     is_send(target.verify(VerifyDepth::Deep, &NoopVerifyEvents));
     is_send(target.find_orphans(&active));
     is_send(target.delete_orphans(&orphans));
-    is_send(target.abort_uploads("x"));
+    is_send(target.abort_uploads("x", &[]));
     is_send(target.delete_objects("x"));
     is_send(target.check_writable());
     is_send(target.put_manifest(b""));

@@ -8,12 +8,13 @@ use flotilla_cloud_migration::command::{
 use flotilla_cloud_migration::job::FreezeAck;
 use flotilla_cloud_migration::tasks::OwnerTask;
 use flotilla_cloud_migration::{
-    Command, Compensation, CompensationKind, Job, JobFailure, JobFreeze, JobGroup, JobState,
+    Command, Compensation, CompensationKind, DumpFile, FileStage, Job, JobFailure, JobFreeze, JobGroup,
+    JobState,
 };
 use flotilla_dump::{DumpPlan, Manifest, ManifestAccess};
 use flotilla_env::Environment;
 use flotilla_env::failpoints::failpoint;
-use flotilla_objstore::ObjstoreError;
+use flotilla_objstore::{ListedUpload, ObjstoreError};
 use flotilla_proto::migration_v1::{ChangeCode, ChangeResponse};
 use flotilla_types::{ConfigNum, GroupId, Wire};
 use futures::future::BoxFuture;
@@ -350,9 +351,10 @@ impl JobOwner {
     async fn compensate(&self, job: &Job, compensation: &Compensation, waited: Duration) -> TaskOutcome {
         let result = match compensation.kind() {
             CompensationKind::Thaw => self.thaw(job, compensation.id).await,
-            CompensationKind::CleanStore => {
-                self.clean_up_target(job).await.map_err(|error| error.to_string())
-            }
+            CompensationKind::CleanStore => match self.job_client.files(self.id).await {
+                Ok(files) => self.clean_up_target(job, files).await.map_err(|error| error.to_string()),
+                Err(error) => return error.into(),
+            },
             CompensationKind::CleanNode => return TaskOutcome::Done,
         };
         let thaw_unconfirmed = result.is_err();
@@ -387,9 +389,14 @@ impl JobOwner {
         Ok(())
     }
 
-    async fn clean_up_target(&self, job: &Job) -> Result<(), ObjstoreError> {
+    async fn clean_up_target(&self, job: &Job, files: Vec<DumpFile>) -> Result<(), ObjstoreError> {
         let target = target::open(&self.env, job)?;
-        let aborted = target.abort_uploads(&job.directory()).await?;
+        let recorded: Vec<ListedUpload> = files
+            .into_iter()
+            .filter(|file| file.stage() != FileStage::Done)
+            .filter_map(|file| Some(ListedUpload { upload_id: file.upload?.id, key: file.key }))
+            .collect();
+        let aborted = target.abort_uploads(&job.directory(), &recorded).await?;
         self.metrics.add_aborted_uploads(aborted);
         let keep = job.options.as_ref().is_some_and(|options| options.keep_objects);
         if !keep {
