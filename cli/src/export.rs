@@ -105,7 +105,7 @@ fn ignore_unsupported(error: io::Error) -> io::Result<()> {
 /// Checks that the export may be written to `path`, and returns the permissions for it, before the umask.
 fn check_destination(path: &Path, existing: Existing) -> Result<Permissions> {
     let problem = match path.symlink_metadata() {
-        Err(_) => return Ok(Permissions::from_mode(0o666)),
+        Err(_) => return Ok(Permissions::from_mode(0o600)),
         Ok(found) if !found.is_file() => "is not a regular file; specify a file, or - for stdout",
         Ok(found) if existing == Existing::Replace => return Ok(found.permissions()),
         Ok(_) => "already exists; choose another name, or pass --overwrite to replace it",
@@ -166,4 +166,15 @@ fn summary(global: &GlobalArgs, Totals { keys, bytes }: &Totals, scan: &Scan, el
             .to_string();
     }
     format!("exported {keys} keys, {} in {}", table::format_bytes(*bytes), duration::format(elapsed))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_export_is_private() {
+        let permissions = check_destination(Path::new("/nonexistent/all.tsv"), Existing::Replace).unwrap();
+        assert_eq!(permissions.mode(), 0o600);
+    }
 }
