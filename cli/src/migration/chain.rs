@@ -39,7 +39,12 @@ pub async fn verify(
     for range in &ranges {
         for base in &range.bases {
             let dump = target::open(&TargetArgs { url: base.url(&args.url), ..args.clone() })?;
-            match dump.verify(depth, &progress).await {
+            let verified = async {
+                target.check_first_point(base).await?;
+                dump.get_base_manifest(&base.url(&args.url)).await?;
+                dump.verify(depth, &progress).await
+            };
+            match Box::pin(verified).await {
                 Ok(report) => damaged.extend(report.damaged.into_iter().map(|it| (base.name.clone(), it.1))),
                 Err(error) if error.is_corruption() => damaged.push((base.name.clone(), error)),
                 Err(error) => return Err(to_exit_error(&error)),

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use super::digest::Digest;
 use super::header::{FORMAT, ShardMetadata};
-use super::manifest::{ManifestAccess, is_safe_key};
+use super::manifest::{Manifest, ManifestAccess, is_safe_key};
 
 /// The key prefix of all objects of a continuous backup.
 pub const CONTINUOUS_PREFIX: &str = "continuous/";
@@ -52,6 +52,8 @@ pub struct Point {
     pub number: u64,
     /// A time just after the state existed, in Unix milliseconds. It increases along the chain.
     pub time_ms: u64,
+    /// The `time_ms` of the point from which the increment starts, or 0 for point 0.
+    pub previous_ms: u64,
     /// The schedule's time between two points, in milliseconds.
     pub interval_ms: u64,
     /// The metadata of every shard, indexed by shard.
@@ -91,6 +93,15 @@ impl Point {
     /// Returns whether the next point was more than a minute overdue at `at_ms`, in Unix milliseconds.
     pub fn is_stale_at(&self, at_ms: u64) -> bool {
         at_ms.saturating_sub(self.time_ms) > self.interval_ms.saturating_add(LATE_MS_MAX)
+    }
+
+    /// Checks that the increment starts from the point whose time is `previous_ms`. The numbers do not show
+    /// that, because the backups of one cluster under two prefixes use the same ones.
+    ///
+    /// # Errors
+    /// Returns [`ChainError::Corrupt`] if it does not.
+    pub fn check_follows(&self, previous_ms: u64) -> Result<(), ChainError> {
+        ensure(self.previous_ms == previous_ms, "it and the point before it are from different backups")
     }
 
     /// Serializes the point, deterministically.
@@ -141,6 +152,16 @@ impl Base {
     /// Returns the URL of the dump, given that of the schedule.
     pub fn url(&self, schedule_url: &str) -> String {
         format!("{}/{}", schedule_url.trim_end_matches('/'), self.name)
+    }
+
+    /// Checks that `manifest` was written at the base's `url`, which ends with the directory of its job.
+    /// Another dump, though intact and authentic, would give a state that never existed.
+    ///
+    /// # Errors
+    /// Returns [`ChainError::Corrupt`] if it was not.
+    pub fn check_manifest(url: &str, manifest: &Manifest) -> Result<(), ChainError> {
+        let is_own = |key: &str| key.split_once('/').is_some_and(|(directory, _)| url.ends_with(directory));
+        ensure(manifest.files.iter().all(|file| is_own(&file.key)), "it holds the dump of another job")
     }
 
     /// Serializes the base, deterministically.

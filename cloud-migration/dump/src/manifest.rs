@@ -18,6 +18,8 @@ pub const MANIFEST_NAME: &str = "MANIFEST.json";
 
 /// The list of all files of a complete dump, with their digests and totals.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+// Otherwise one changed byte in the name `access` would drop the users.
+#[serde(deny_unknown_fields)]
 pub struct Manifest {
     /// The format version.
     pub format: u32,

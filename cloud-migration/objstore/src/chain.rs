@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use flotilla_dump::{Base, CONTINUOUS_PREFIX, ChainError, IncrementObject, Point, ShardRows};
+use flotilla_dump::{Base, CONTINUOUS_PREFIX, ChainError, IncrementObject, Manifest, Point, ShardRows};
 use futures::{StreamExt, TryStreamExt};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
@@ -62,6 +62,29 @@ impl Target {
             return decode();
         }
         tokio::task::spawn_blocking(decode).await.unwrap_or(Err(ObjstoreError::Cancelled))
+    }
+
+    /// Reads the manifest of a base. Here the target is the base's dump, and `url` is its URL.
+    ///
+    /// # Errors
+    /// Returns [`ObjstoreError::Chain`] if it is of another dump, or fails as [`Self::get_manifest`] does.
+    pub async fn get_base_manifest(&self, url: &str) -> Result<Manifest, ObjstoreError> {
+        let manifest = self.get_manifest().await?;
+        Base::check_manifest(url, &manifest)
+            .map_err(|error| ObjstoreError::Chain { key: url.to_owned(), error })?;
+        Ok(manifest)
+    }
+
+    /// Checks that the first point of `base` is the one that it was written with.
+    ///
+    /// # Errors
+    /// Returns [`ObjstoreError::Chain`] if it is not, or fails as [`Self::require_point`] does.
+    pub async fn check_first_point(&self, base: &Base) -> Result<(), ObjstoreError> {
+        if self.require_point(base.chain, base.first).await?.time_ms == base.first_ms {
+            return Ok(());
+        }
+        let error = ChainError::Corrupt("it and its first point are from different backups".to_owned());
+        Err(ObjstoreError::Chain { key: Base::key(base.chain, base.job), error })
     }
 
     /// Returns the newest base, or `None` if the target has no point that can be restored.
@@ -274,6 +297,7 @@ impl Target {
         let chain = range.last.chain;
         let mut next = range.bases.first().map_or(range.last.number, |base| base.after + 1);
         let mut damaged = Vec::new();
+        let mut previous_ms = None;
         for segment in next / Point::PER_SEGMENT.. {
             let listed = self.list_objects(&Point::segment_prefix(chain, segment)).await?;
             if listed.is_empty() && segment > range.last.number / Point::PER_SEGMENT {
@@ -287,9 +311,17 @@ impl Target {
             let checks: Vec<_> = (next..end).map(|it| self.verify_point(chain, it, depth, &sizes)).collect();
             let mut checks = futures::stream::iter(checks).buffered(CONCURRENCY);
             while let Some(result) = checks.next().await {
+                let key = Point::key(chain, next);
+                let expected_ms = previous_ms.take();
                 match result {
-                    Err(error) if error.is_corruption() => damaged.push((Point::key(chain, next), error)),
-                    other => other?,
+                    Ok(point) => {
+                        previous_ms = Some(point.time_ms);
+                        if let Some(Err(error)) = expected_ms.map(|time_ms| point.check_follows(time_ms)) {
+                            damaged.push((key.clone(), ObjstoreError::Chain { key, error }));
+                        }
+                    }
+                    Err(error) if error.is_corruption() => damaged.push((key, error)),
+                    Err(error) => return Err(error),
                 }
                 next += 1;
             }
@@ -303,7 +335,7 @@ impl Target {
         number: u64,
         depth: VerifyDepth,
         sizes: &BTreeMap<String, u64>,
-    ) -> Result<(), ObjstoreError> {
+    ) -> Result<Point, ObjstoreError> {
         let point = self.require_point(chain, number).await?;
         for object in &point.objects {
             let length = self.keys().stored_length(object.length);
@@ -312,7 +344,7 @@ impl Target {
                 self.get_increment(&point, object).await?;
             }
         }
-        Ok(())
+        Ok(point)
     }
 
     /// Deletes the points under `prefix` up to number `through`, with the objects of all attempts at them.

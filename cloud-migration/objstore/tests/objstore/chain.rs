@@ -5,7 +5,7 @@ use std::fs;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
-use flotilla_dump::{Base, IncrementObject, Point, ShardMetadata, ShardRows};
+use flotilla_dump::{Base, IncrementObject, Manifest, Point, ShardMetadata, ShardRows};
 use flotilla_objstore::{ObjstoreError, Target, VerifyDepth};
 
 /// A directory with chains, in which point N of chain C has the time `100_000 * C + 10 * N`.
@@ -24,6 +24,7 @@ fn point(chain: u64, number: u64) -> Point {
         chain,
         number,
         time_ms: 100_000 * chain + 10 * number,
+        previous_ms: 100_000 * chain + 10 * number - 10,
         shards: vec![ShardMetadata::default()],
         objects: vec![object().0],
         ..Point::default()
@@ -182,4 +183,25 @@ async fn gap_begins_a_minute_after_a_point_was_due_and_ends_at_the_next_restorab
     for (last, next_ms) in [(point(1, 2), Some(100_030)), (point(1, 3), Some(200_020)), (point(2, 2), None)] {
         assert_eq!(backup.target.next_point_ms(&last).await.unwrap(), next_ms);
     }
+}
+
+#[tokio::test]
+async fn intact_point_of_another_backup_is_named() {
+    let backup = Backup::new();
+    backup.add_chain(1, 1..=2, &[0]);
+    let base = backup.target.newest_base().await.unwrap().unwrap();
+    backup.target.check_first_point(&base).await.unwrap();
+    backup.write(&Point::key(1, 2), &Point { chain: 1, ..point(2, 2) }.to_json());
+    assert!(backup.target.check_first_point(&base).await.unwrap_err().is_corruption());
+    assert_eq!(backup.damaged(VerifyDepth::Shallow).await, [Point::key(1, 2)]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn manifest_of_another_job_or_with_a_misspelled_field_is_refused() {
+    let Backup { target, dir: _dir } = Backup::new();
+    let manifest = crate::verify::upload_dump(&target).await;
+    target.get_base_manifest("20270101T000000Z-m1-a1").await.unwrap();
+    assert!(target.get_base_manifest("20270101T000000Z-m11-a1").await.unwrap_err().is_corruption());
+    let json = String::from_utf8(manifest.to_json()).unwrap().replacen('{', r#"{"accesr":null,"#, 1);
+    assert!(Manifest::from_json(json.as_bytes()).unwrap_err().to_string().contains("accesr"));
 }

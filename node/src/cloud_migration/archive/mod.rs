@@ -337,6 +337,7 @@ fn continue_chain(state: &ShardCtrler, last: &Point, cut: &Cut, mut point: Point
     let rules = state.access();
     point.chain = last.chain;
     point.number = last.number + 1;
+    point.previous_ms = last.time_ms;
     point.time_ms = point.time_ms.max(last.time_ms + 1);
     point.access = (rules.revision > 0).then(|| ManifestAccess::new(&rules.to_bytes()));
     let base = state.backups().next_base().map(|dump| Base {

@@ -54,16 +54,18 @@ pub(super) async fn exists(target: &Target) -> Result<bool, RestoreError> {
     }
 }
 
-/// Checks that the files of `base` exist. Returns its record, and the id of the cluster that wrote it.
+/// Checks that `base` has its own first point and files. Returns its record, and the id of its cluster.
 pub(super) async fn check_base(
     restorer: &Restorer,
     url: &str,
     credentials: &str,
     base: &Base,
 ) -> Result<(StandbyBase, String), RestoreError> {
+    let points = open(restorer, url, credentials, RequestOptions::default())?;
+    Box::pin(points.check_first_point(base)).await?;
     let url = base.url(url);
     let target = open(restorer, &url, credentials, RequestOptions::default())?;
-    let manifest = target.get_manifest().await?;
+    let manifest = target.get_base_manifest(&url).await?;
     Box::pin(target.check_lengths(&manifest)).await?;
     let Base { chain, after, first, .. } = *base;
     Ok((StandbyBase { url, chain, after, first, bytes: manifest.bytes }, manifest.cluster))

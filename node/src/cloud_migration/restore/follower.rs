@@ -153,7 +153,7 @@ impl Follower<'_> {
         let url = self.standby.base.url.clone();
         let credentials = self.standby.credentials.clone();
         let target = open(self.restorer, &url, &credentials, RequestOptions::default())?;
-        let manifest = target.get_manifest().await?;
+        let manifest = target.get_base_manifest(&url).await?;
         self.check_source(&manifest.cluster)?;
         info!(
             event = "restore_started",
@@ -266,7 +266,16 @@ impl Follower<'_> {
     ) -> Result<(), RestoreError> {
         let number = self.begin_round().await?;
         let mut round = Round::new(groups, number);
+        let mut previous_ms = (self.standby.point != 0).then_some(self.standby.point_ms);
         let last = loop {
+            for point in &points {
+                if let Some(Err(error)) = previous_ms.map(|time_ms| point.check_follows(time_ms)) {
+                    return Err(
+                        ObjstoreError::Chain { key: Point::key(point.chain, point.number), error }.into()
+                    );
+                }
+                previous_ms = Some(point.time_ms);
+            }
             round.add_points(target, &points).await?;
             let last = points.pop().expect("`read_points` fails if a point up to the first is missing");
             match self.standby.base.first.saturating_sub(last.number) {
