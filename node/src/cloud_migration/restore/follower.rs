@@ -101,8 +101,10 @@ impl Follower<'_> {
             return;
         }
         let failure = error.to_failure();
-        // A standby is abandoned only if the cluster was not empty. Its data may be the last copy.
-        let is_final = error.is_permanent() && (!self.standby.follows || !self.is_open);
+        // A standby that has ever held a point is not abandoned. Its data may be the last copy.
+        let is_first_load = self.standby.point == 0 && self.standby.reload_config == 0;
+        let cannot_start = !self.is_open || (is_first_load && error.code() == "dump_damaged");
+        let is_final = error.is_permanent() && (!self.standby.follows || cannot_start);
         let is_new = self.standby.failure.as_ref() != Some(&failure);
         if is_final || is_new {
             let step = if is_final { StandbyStep::Abandon(failure) } else { StandbyStep::Failing(failure) };

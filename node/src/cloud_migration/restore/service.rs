@@ -191,7 +191,8 @@ async fn import_position(
 async fn check_empty(group: &Group<ShardKv>, restore: u64) -> Result<StepResponse, Reply> {
     group.read(Query::Status).await.map_err(|error| read_refusal(group.id().gid, error))?;
     let machine = group.machine();
-    match machine.not_empty_reason() {
+    // The restore that is open here may just have been abandoned. If not, the controller refuses this one.
+    match machine.not_empty_reason().filter(|_| machine.open_restore_id() == 0) {
         // Data from this same restore is allowed: a driver that has just started may not know yet that it was
         // published (completed, with its data visible).
         Some(reason) if !machine.has_restore(restore) => Err(Reply::refused(Code::Invalid, reason)),

@@ -6,11 +6,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use flotilla_e2e::cluster::{Cluster, binary};
+use flotilla_e2e::cluster::{Cluster, binary, eventually};
 use flotilla_e2e::rows::{assert_scan, make_rows, put_all, scan_all};
-use flotilla_objstore::BACKUP_KEY_VAR;
+use flotilla_objstore::{BACKUP_KEY_VAR, Credentials, Location, RequestOptions, Target, WriteMode};
 
-use super::BACKUP_KEY;
+use super::{BACKUP_KEY, TIMEOUT};
 
 /// Returns the files below `dir`, sorted.
 fn files(dir: &Path) -> Vec<PathBuf> {
@@ -92,5 +92,79 @@ async fn encrypted_backup_has_no_plaintext_and_restores_only_intact_and_with_its
     fs::write(&objects[1], original).unwrap();
     cluster.flotilla(&restore).await.expect(0, &["restored 200 keys"]);
     assert_scan(&client, "", &rows).await;
+    cluster.finish().await;
+}
+
+async fn start_with_key() -> Cluster {
+    let cluster = Cluster::builder().nodes(1).controllers(1).shards(2).start().await;
+    cluster.join(&cluster.client().await, &[(1, &[1])]).await;
+    restart_with_keys(&cluster, 1, BACKUP_KEY).await;
+    cluster
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn damage_in_a_continuous_backup_is_named_and_leaves_the_cluster_ready_for_another_restore() {
+    let dir = tempfile::tempdir().unwrap();
+    let root = dir.path().join("prod");
+    let older = dir.path().join("older");
+    let url = format!("file://{}", root.display());
+    let location = Location { url: url.clone(), ..Location::default() };
+    let credentials = Credentials::default().with(BACKUP_KEY_VAR, BACKUP_KEY);
+    let (source, cluster) = tokio::join!(Box::pin(start_with_key()), Box::pin(start_with_key()));
+    source.flotilla(&["backup", "start", older.to_str().unwrap(), "--wait"]).await.expect(0, &[]);
+    source.flotilla(&["put", "a", "in the base"]).await.expect(0, &[]);
+    source.flotilla(&["backup", "schedule", &url, "--continuous=1s"]).await.expect(0, &[]);
+    let target = Target::with_credentials(&location, &credentials, RequestOptions::default()).unwrap();
+    let newest = async || Box::pin(target.find_point(None)).await.map_err(|error| error.to_string());
+    eventually("a base", TIMEOUT, async || newest().await.map(drop)).await;
+    source.flotilla(&["put", "b", "in an increment"]).await.expect(0, &[]);
+    // The cut of the next point may precede the put.
+    let needed = newest().await.unwrap().1.number + 2;
+    let (base, mut point) = eventually("a point with the put", TIMEOUT, async || {
+        newest().await.ok().filter(|found| found.1.number >= needed).ok_or_else(String::new)
+    })
+    .await;
+    source.finish().await;
+
+    let restore = ["restore", &url];
+    let follow = ["restore", &url, "--follow"];
+    let objects = files(&root);
+    let find = |suffix: &str| objects.iter().rfind(|path| path.to_str().unwrap().ends_with(suffix)).unwrap();
+    let point_path = find(&format!("{:010}.json", point.number));
+    for (path, offset, reason, command) in [
+        (find(".kvd"), 60, "fails authentication", &restore[..]),
+        (find(".kvd"), 60, "fails authentication", &follow[..]),
+        (find(".rows"), 60, "fails authentication", &restore[..]),
+        (find(".rows"), 8, "header is damaged", &restore[..]),
+        (point_path, 0, "header is damaged", &restore[..]),
+    ] {
+        let original = fs::read(path).unwrap();
+        let mut changed = original.clone();
+        changed[offset] ^= 1;
+        fs::write(path, changed).unwrap();
+        let name = path.file_name().unwrap().to_str().unwrap();
+        cluster.flotilla(command).await.expect(1, &[name, reason, "dump_damaged"]);
+        fs::write(path, original).unwrap();
+    }
+
+    // These objects are authentic, but belong elsewhere.
+    let dump = root.join(&base.name);
+    let saved = dir.path().join("saved");
+    fs::rename(&dump, &saved).unwrap();
+    fs::rename(&older, &dump).unwrap();
+    cluster.flotilla(&restore).await.expect(1, &[&base.name, "another job"]);
+    fs::rename(&dump, &older).unwrap();
+    fs::rename(&saved, &dump).unwrap();
+    let original = fs::read(point_path).unwrap();
+    let key = point_path.strip_prefix(&root).unwrap().to_str().unwrap();
+    point.previous_ms += 1;
+    target.put(key, point.to_json().into(), WriteMode::Overwrite).await.unwrap();
+    cluster.flotilla(&restore).await.expect(1, &[key, "different backups"]);
+    fs::write(point_path, original).unwrap();
+
+    assert!(scan_all(&cluster.client().await, "").await.is_empty());
+    cluster.flotilla(&restore).await.expect(0, &[]);
+    cluster.flotilla(&["get", "a"]).await.expect(0, &["in the base"]);
+    cluster.flotilla(&["get", "b"]).await.expect(0, &["in an increment"]);
     cluster.finish().await;
 }
