@@ -184,10 +184,10 @@ fn expire_direct(args: &[Bytes], form: TimeForm, now_ms: u64) -> Option<Direct> 
 }
 
 fn ttl(overlay: &mut Overlay, args: &[Bytes], form: TimeForm) -> Result<Value, Stop> {
-    if !form.is_relative() {
-        overlay.make_expiry_absolute(&args[1]);
-    }
     let metadata = overlay.metadata(&args[1])?;
+    if !form.is_relative() {
+        overlay.make_expiries_absolute(&args[1..])?;
+    }
     Ok(Value::Integer(metadata.map_or(-2, |metadata| metadata.expiry.map_or(-1, |expiry| expiry.to(form)))))
 }
 

@@ -136,6 +136,8 @@ pub(super) struct Overlay {
     written_bytes: usize,
     /// The keys that the current batch has written, with their writes before that batch.
     undo: HashMap<Bytes, Option<Write>>,
+    /// Whether the current batch has read a TTL that an earlier one has set, and that counts from the commit.
+    has_batch_read_pending_ttl: bool,
     /// Whether the current batch has called [`Overlay::observe_time`].
     has_batch_observed_time: bool,
     /// Whether any batch of this run has.
@@ -205,7 +207,11 @@ impl Overlay {
     }
 
     pub fn metadata(&mut self, key: &Bytes) -> Result<Option<Metadata>, Stop> {
-        let new_expiry = match self.writes.get(key) {
+        let write = self.writes.get(key);
+        if let Some(Write::Put(_, Some(expiry)) | Write::Expire(Some(expiry))) = write {
+            self.has_batch_read_pending_ttl |= expiry.relative_ms().is_some() && !self.undo.contains_key(key);
+        }
+        let new_expiry = match write {
             Some(Write::Put(value, expiry)) => {
                 return Ok(Some(Metadata { length: value.len(), expiry: *expiry }));
             }
@@ -226,11 +232,20 @@ impl Overlay {
         Ok(self.metadata(key)?.and_then(|metadata| metadata.expiry))
     }
 
-    /// Makes a TTL that this run has given to `key` count from the time of the run, and not from the commit.
-    pub fn make_expiry_absolute(&mut self, key: &Bytes) {
-        if let Some(Write::Put(_, Some(expiry)) | Write::Expire(Some(expiry))) = self.writes.get_mut(key) {
-            expiry.make_absolute();
+    /// Makes the TTLs that this batch has given to `keys` count from the time of the run, and not from the
+    /// commit. A batch that has read the TTL of an earlier one must not decide when that ends. It stops as at
+    /// a shared limit, and so runs again after the commit.
+    pub fn make_expiries_absolute(&mut self, keys: &[Bytes]) -> Result<(), Stop> {
+        if self.has_batch_read_pending_ttl {
+            return Err(self.exceed(Error::new(Reason::Overloaded, "a TTL is not committed yet: retry")));
         }
+        for key in keys {
+            if let Some(Write::Put(_, Some(expiry)) | Write::Expire(Some(expiry))) = self.writes.get_mut(key)
+            {
+                expiry.make_absolute();
+            }
+        }
+        Ok(())
     }
 
     pub fn get(&mut self, key: &Bytes) -> Result<Option<Bytes>, Stop> {
@@ -437,6 +452,7 @@ impl Overlay {
     pub fn begin_batch(&mut self, caller: &Caller) {
         self.caller = Some(caller.clone());
         self.undo.clear();
+        self.has_batch_read_pending_ttl = false;
         self.has_batch_observed_time = false;
     }
 
@@ -449,8 +465,8 @@ impl Overlay {
             let has_guessed = self.has_guessed;
             let has_read_due_key = self.has_read_due_key;
             let written: Vec<_> = self.undo.keys().cloned().collect();
+            self.make_expiries_absolute(&written)?;
             for key in &written {
-                self.make_expiry_absolute(key);
                 self.observe(key, Need::Metadata, Observed::Version)?;
             }
             self.has_guessed = has_guessed;

@@ -274,6 +274,40 @@ async fn new_ttl_ends_at_the_time_that_a_script_knows_or_else_counts_from_the_co
 }
 
 #[tokio::test(start_paused = true)]
+async fn ttl_counts_from_its_commit_although_another_client_asks_when_it_ends() {
+    let remaining = format!("{NOW} return now + redis.call('pttl', 'a')");
+    let keep = format!("{NOW} redis.call('incr', 'a') return 0");
+    for set in ["redis.call('set', 'a', 1, 'px', 50000)", "redis.call('pexpire', 'a', 50000)"] {
+        // The first load ends at 1,001,000 by the node's clock.
+        for (other, reply) in [
+            ("return redis.call('pexpiretime', 'a')", 1_050_930),
+            ("return select(2, pcall(redis.call, 'pexpiretime', 'a'))", 1_050_930),
+            ("redis.call('copy', 'a', 'b', 'replace') return redis.call('pexpiretime', 'b')", 1_050_930),
+            (remaining.as_str(), 1_050_930),
+            (keep.as_str(), 0),
+        ] {
+            let fixture = Fixture::new();
+            fixture.state().lag_ms = 70;
+            fixture.state().put("a", "1");
+            let outcomes = fixture.concurrently([set, other].map(|text| fixture.script(text, &["a"]))).await;
+            assert_eq!(outcomes[1], done(reply), "{set} {other}");
+            assert_eq!(fixture.state().deadlines[&Bytes::from("a")], 1_050_930, "{set} {other}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn scripts_that_renew_a_ttl_by_the_same_clock_share_a_commit() {
+    for time in ["", NOW] {
+        let fixture = Fixture::new();
+        let text = format!("{time} local n = redis.call('incr', 'a') redis.call('expire', 'a', 9) return n");
+        let outcomes = fixture.concurrently((0..3).map(|_| fixture.script(&text, &["a"]))).await;
+        assert_eq!(outcomes, [1, 2, 3].map(done));
+        assert_eq!(fixture.loads_and_commits(), (1, 1));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn skew_does_not_affect_a_script_that_reads_only_the_time_or_only_the_key() {
     let fixture = Fixture::with_deadlines([999_000]);
     fixture.state().lag_ms = 9000;

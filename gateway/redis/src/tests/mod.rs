@@ -153,7 +153,7 @@ fn summary(txn: Txn) -> String {
 
 #[test]
 fn commit_compares_exactly_what_was_observed_and_applies_the_net_writes() {
-    let cases: [(&[&str], usize, &str); 13] = [
+    let cases: [(&[&str], usize, &str); 15] = [
         (&["set old 1", "incr old", "get old"], 0, "put old 2 0 0"),
         (&["mget old new", "exists old2"], 1, ""),
         (&["del old new"], 1, "delete old, new Exists(false), old Exists(true)"),
@@ -167,6 +167,9 @@ fn commit_compares_exactly_what_was_observed_and_applies_the_net_writes() {
         (&["set new v", "del new"], 0, "delete new, put new  0 0"),
         // A write that may hold the time must not replace a later one.
         (&["time", "set old v"], 1, "old Version(7), put old v 0 0"),
+        // A TTL whose end the client knows is stored as that time.
+        (&["expire old 9", "time"], 1, "expire old 0 10000, old Version(7)"),
+        (&["expire old 9", "expiretime old"], 1, "expire old 0 10000, old Version(7)"),
         // An error reply depends on the value too.
         (&["incr old", "set new v"], 1, "old Version(7), put new v 0 0"),
         // The shard's TTL counts, although the gateway's clock would leave 4 seconds.

@@ -105,13 +105,9 @@ impl State {
             },
             Kind::Put(put) => {
                 self.put(put.key.clone(), put.value.clone());
-                if put.ttl_ms != 0 {
-                    self.deadlines.insert(put.key.clone(), self.key_time_ms() + put.ttl_ms);
-                } else if put.expires_at_ms != 0 {
-                    self.deadlines.insert(put.key.clone(), put.expires_at_ms);
-                }
-                Reply::ok()
+                self.expire(&put.key, put.ttl_ms, put.expires_at_ms)
             }
+            Kind::Expire(expire) => self.expire(&expire.key, expire.ttl_ms, expire.expires_at_ms),
             Kind::Delete(delete) => {
                 let code = if self.rows.remove(&delete.key).is_some() { Code::Ok } else { Code::NoKey };
                 Reply { code: code.into(), ..Reply::default() }
@@ -125,6 +121,15 @@ impl State {
             Kind::Txn(_) => Reply { code: Code::CompareFailed.into(), ..Reply::default() },
             other => panic!("unexpected {other:?}"),
         }
+    }
+
+    fn expire(&mut self, key: &Bytes, ttl_ms: u64, expires_at_ms: u64) -> Reply {
+        if ttl_ms != 0 {
+            self.deadlines.insert(key.clone(), self.key_time_ms() + ttl_ms);
+        } else if expires_at_ms != 0 {
+            self.deadlines.insert(key.clone(), expires_at_ms);
+        }
+        Reply::ok()
     }
 
     fn touched_bytes(&self, ops: &[Op]) -> usize {
