@@ -56,6 +56,7 @@ fn count(
     keys: &[Bytes],
     action: fn(&mut Overlay, &Bytes) -> Result<bool, Stop>,
 ) -> Result<Value, Stop> {
+    overlay.check_read_limit(keys)?;
     keys.iter().map(|key| action(overlay, key).map(i64::from)).sum::<Result<_, _>>().map(Value::Integer)
 }
 

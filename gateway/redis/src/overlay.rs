@@ -199,6 +199,16 @@ impl Overlay {
         }
     }
 
+    /// Fails if a command that reads all `keys` must exceed the limit. It observes nothing, so the error needs
+    /// no load.
+    pub fn check_read_limit(&mut self, keys: &[Bytes]) -> Result<(), Stop> {
+        let stored = keys.iter().filter(|key| !self.writes.contains_key(*key));
+        if keys.len() > TXN_KEYS_MAX && stored.collect::<HashSet<_>>().len() > TXN_KEYS_MAX {
+            return Err(self.exceed(too_many_keys("reads")));
+        }
+        Ok(())
+    }
+
     pub fn exists(&mut self, key: &Bytes) -> Result<bool, Stop> {
         match self.writes.get(key) {
             Some(write) => Ok(!matches!(write, Write::Delete | Write::PutAndDelete)),

@@ -339,6 +339,7 @@ fn incrbyfloat(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
 }
 
 fn mget(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
+    overlay.check_read_limit(&args[1..])?;
     args[1..].iter().map(|key| overlay.get(key).map(Value::from)).collect::<Result<_, _>>().map(Value::Array)
 }
 

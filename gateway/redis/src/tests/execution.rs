@@ -7,6 +7,7 @@ use bytes::Bytes;
 use flotilla_env::Environment;
 use flotilla_gateway::{Call, Reason, TIMEOUT_DEFAULT};
 use flotilla_server::auth::Caller;
+use flotilla_types::limits::TXN_KEYS_MAX;
 use futures::future::join_all;
 use parking_lot::MutexGuard;
 use tokio::time::{Instant, sleep, timeout};
@@ -198,6 +199,19 @@ async fn limit_is_not_reported_from_a_state_that_never_existed() {
             format!("if redis.call('get', KEYS[1]) ~= redis.call('get', KEYS[2]) then {excess} end return 1");
         assert_eq!(fixture.eval(&text, &["{a}", "{b}"]).await, done(1), "{excess}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn command_with_too_many_distinct_keys_fails_without_a_load() {
+    let fixture = Fixture::new();
+    let keys = (0..=TXN_KEYS_MAX).map(|index| index.to_string()).collect::<Vec<_>>().join(" ");
+    for command in ["mget", "exists"] {
+        let outcome = execute(&fixture.executor, batch(&[&format!("{command} {keys}")])).await;
+        assert!(matches!(outcome, BatchOutcome::Failed(error) if error.reason == Reason::TooLarge));
+    }
+    assert_eq!(fixture.loads_and_commits(), (0, 0));
+    let repeated = format!("exists{}", " a".repeat(TXN_KEYS_MAX + 1));
+    assert_eq!(execute(&fixture.executor, batch(&[&repeated])).await, done(0));
 }
 
 #[tokio::test(start_paused = true)]
