@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 
 use crate::connections::Connections;
 use crate::endpoint_error::EndpointError;
+use crate::failover::LeaderProbes;
 use crate::stream::NodeStream;
 use crate::topology::TopologyCache;
 
@@ -20,6 +21,7 @@ pub(crate) struct ClientContext {
     pub env: Environment,
     pub connections: Arc<Connections>,
     pub topology: Arc<TopologyCache>,
+    pub leader_probes: Arc<LeaderProbes>,
     /// Whether short scans use the command streams. Those of a gateway do not: all its users share the
     /// streams, and its scans have their own limit on the size of values.
     pub streams_scans: bool,
@@ -32,7 +34,14 @@ impl ClientContext {
         let connections = Arc::new(Connections::new(&env, cluster));
         let endpoints = endpoints.into_iter().map(Arc::from).collect();
         let topology = Arc::new(TopologyCache::new(endpoints));
-        Self { env, connections, topology, streams_scans: true, streams: Arc::default() }
+        Self {
+            env,
+            connections,
+            topology,
+            leader_probes: Arc::default(),
+            streams_scans: true,
+            streams: Arc::default(),
+        }
     }
 
     /// Returns a context in which every page of a scan is an RPC of its own.

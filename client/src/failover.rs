@@ -9,12 +9,14 @@
 //! resending to a leader that is merely slow would add to its load. A stale read sent to an unresponsive
 //! follower is abandoned in the same way, since other replicas can serve it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_proto::kv_v1::ListLeadersRequest;
 use futures::stream::{self, StreamExt};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tonic::{Response, Status};
 
@@ -30,6 +32,50 @@ const SILENCE_THRESHOLD: Duration = Duration::from_millis(300);
 /// round.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 const CONCURRENT_PROBES_MAX: usize = 64;
+/// The least time between two probes for the RPCs that wait for one replica.
+const PROBE_INTERVAL_MIN: Duration = Duration::from_millis(50);
+/// For how long the result of a probe is kept.
+const PROBE_AGE_MAX: Duration = Duration::from_secs(10);
+
+/// Lets the RPCs that wait for one replica share their probes. Otherwise, the probes of many slow watches
+/// would overload the process, and so keep those watches slow.
+#[derive(Default)]
+pub(crate) struct LeaderProbes(Mutex<BTreeMap<SilentReplica, ProbeTimes>>);
+
+/// A gid and the address of a node.
+type SilentReplica = (u64, Arc<str>);
+
+#[derive(Default)]
+struct ProbeTimes {
+    /// When the latest probe began.
+    latest: Option<Instant>,
+    /// When the latest probe that found another leader began.
+    successful: Option<Instant>,
+}
+
+/// Returns whether a probe that began after `since` has found another leader than `target`. Sends one, unless
+/// that is known or another RPC has just done so.
+async fn is_superseded(context: &ClientContext, target: &AttemptTarget, since: Instant) -> bool {
+    let replica = (target.gid, target.address.clone());
+    let now = Instant::now();
+    {
+        let mut probes = context.leader_probes.0.lock();
+        let times = probes.entry(replica.clone()).or_default();
+        if times.successful > Some(since) {
+            return true;
+        }
+        if times.latest.is_some_and(|at| now < at + PROBE_INTERVAL_MIN) {
+            return false;
+        }
+        times.latest = Some(now);
+        probes.retain(|_, times| times.latest.is_some_and(|at| now < at + PROBE_AGE_MAX));
+    }
+    let is_found = !find_new_leaders(context, &target.address, BTreeSet::from([target.gid])).await.is_empty();
+    if is_found {
+        context.leader_probes.0.lock().entry(replica).or_default().successful = Some(now);
+    }
+    is_found
+}
 
 /// Returns whether a probe is due. The first is due after [`SILENCE_THRESHOLD`], and each later one when the
 /// silence has grown by another 25%.
@@ -95,7 +141,7 @@ pub(crate) async fn long_poll_to_leader<T>(
         let mut delay = wait + SILENCE_THRESHOLD;
         loop {
             sleep(delay).await;
-            if !find_new_leaders(context, &target.address, BTreeSet::from([target.gid])).await.is_empty() {
+            if is_superseded(context, target, started).await {
                 return superseded_error(&target.address);
             }
             delay = started.elapsed() / 4;

@@ -333,6 +333,21 @@ async fn write_to_slow_leader_is_not_resent() {
 }
 
 #[tokio::test]
+async fn rpcs_to_a_stalled_leader_share_their_probes() {
+    const SCANS: usize = 64;
+    let (old, new, client) = group_with_known_leader().await;
+    old.state.hangs_in_scans.store(true, Ordering::SeqCst);
+    new.state.led_gids.lock().push(1);
+    let scans = (0..SCANS).map(|_| async {
+        let mut scan = client.scan(ScanRange::All, ScanOptions { page: 1000, ..ScanOptions::default() });
+        assert_eq!(scan.next_page().await.unwrap(), None);
+    });
+    futures::future::join_all(scans).await;
+    let probes = new.state.list_leaders_calls.load(Ordering::SeqCst);
+    assert!((1..SCANS / 2).contains(&probes), "sent {probes} leader probes");
+}
+
+#[tokio::test]
 async fn scan_fails_over_from_stalled_leader() {
     // A short page uses the command stream, and a long one an RPC of its own.
     for page in [10, 1000] {
