@@ -94,8 +94,8 @@ impl ShardKv {
     /// because a standby cannot know that a cutover is about to open it.
     pub(crate) fn restoring_reply(&self) -> Option<Reply> {
         self.is_restoring().then(|| {
-            let message = "this cluster is a standby or is being restored, and serves no requests until it is \
-                           promoted or the restore ends; see `flotilla status`";
+            let message = "this cluster is a standby or is being restored, and serves no requests until it \
+                           is promoted or the restore ends; see `flotilla status`";
             let reply = Reply { retry_after_ms: RESTORE_RETRY_MS, ..Reply::refused(Code::NotReady, message) };
             self.with_gid(reply)
         })
