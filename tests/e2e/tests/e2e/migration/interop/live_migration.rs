@@ -119,8 +119,7 @@ async fn crash_controller_leader(cluster: &Cluster) {
 async fn migrate(megabytes: u64, timeout: Duration) {
     let store = TestStore::start();
     let mut page = HowTo::new(PAGE, &store, timeout);
-    // Six nodes share the host, so longer timeouts keep the crashes the only cause of elections.
-    let builder = page.cluster().secure().setting("election_min_ms", 1000).setting("election_max_ms", 1500);
+    let builder = page.cluster().secure();
     let old = builder.clone().shards(64).weight(Weight::Heavy).start().await;
     let client = old.client().await;
     old.join(&client, THREE_GROUPS).await;
