@@ -381,8 +381,8 @@ impl SimPlan {
                 ..Self::draw(seed, &Overrides { migrates: Some(true), ..overrides.clone() })
             },
         };
-        // The cut of a single group is always consistent.
-        if plan.continuous.is_some() {
+        // The cut of a single group is always consistent, and only an admin would join further groups.
+        if plan.continuous.is_some() && plan.admins == 0 {
             plan.initial_groups = plan.groups.len();
         }
         let may_use_redis =

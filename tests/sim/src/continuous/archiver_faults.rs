@@ -32,11 +32,13 @@ pub(super) async fn inject(world: &World, deadline: Instant) {
 /// Pauses the archiver after an upload. It then tries to commit a point that its successor has written.
 async fn pause_before_commit(world: &World, deadline: Instant) {
     let increments = || world.chains.lock().increment_objects;
-    let before = increments();
+    let mut before = increments();
     while increments() <= before {
         if Instant::now() >= deadline {
             return;
         }
+        // Retention lowers the count.
+        before = increments();
         sleep(Duration::from_millis(1)).await;
     }
     let views = observe::poll_nodes(world, Digests::Skip);

@@ -10,7 +10,7 @@
 //! source must serve nothing, and the source's last writes must have no effect when sent to the target.
 //! Otherwise the healed source must add points, and must stop archiving when its schedule is removed.
 //!
-//! Not covered: encryption, clock resets and recoveries.
+//! Not covered: encryption, clock resets, recoveries, and a cutover's refusal of conflicting users.
 
 mod archiver_faults;
 pub(crate) mod chain_log;

@@ -22,7 +22,8 @@ fn promoted_standby_equals_its_point() {
 #[test]
 fn interrupted_cutover_loses_no_write_and_applies_retries_once() {
     let flags = format!("--continuous cutover --classes partition --with partition {SMALL}");
-    let names = ["cutovers", "event_cutover_interrupted", "writes_retried_after_cutover"];
+    let names =
+        ["cutovers", "event_cutover_interrupted", "standbys_abandoned", "writes_retried_after_cutover"];
     assert_seeds_reach(1..=3, &flags, &names);
 }
 
