@@ -4,7 +4,6 @@
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
-use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::Result;
 use clap::Subcommand;
@@ -13,6 +12,7 @@ use flotilla_client::access::{
     hash_token, token_id,
 };
 use flotilla_client::{AccessReport, AccessUpdate, Admin};
+use flotilla_env::duration::format_time;
 use serde_json::{Map, Value, json};
 
 use crate::table::{self, table};
@@ -20,8 +20,6 @@ use crate::{GlobalArgs, cert, connect, exit, output};
 
 const NOT_ENFORCED: &str = "warning: this cluster is open, so users and roles are NOT ENFORCED: anyone who \
     reaches a node can do everything. They take effect once the nodes run with --certs-dir.";
-/// The last millisecond of the year 9999, after which RFC 3339 cannot express a time.
-const TIME_MS_MAX: u64 = 253_402_300_799_999;
 
 /// Arguments of `flotilla user`.
 #[derive(clap::Args, Debug)]
@@ -339,10 +337,9 @@ fn state_name(user: &User) -> &'static str {
 }
 
 fn token_text(token: &TokenRecord) -> String {
-    let created = UNIX_EPOCH + Duration::from_millis(token.created_ms.min(TIME_MS_MAX));
     match token.created_ms {
         0 => format!("{:08x}", token.id()),
-        _ => format!("{:08x} ({})", token.id(), humantime::format_rfc3339_seconds(created)),
+        _ => format!("{:08x} ({})", token.id(), format_time(token.created_ms)),
     }
 }
 

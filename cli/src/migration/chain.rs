@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 
 use anyhow::Result;
+use flotilla_env::duration::format_time_millis;
 use flotilla_objstore::{RestorableRange, Target, VerifyDepth, VerifyEvents};
 use serde_json::{Value, json};
 
 use super::target::{self, TargetArgs, to_exit_error};
-use crate::status::backups::format_point_time;
 use crate::{GlobalArgs, exit, output, table};
 
 /// Runs `flotilla backup list URL`.
@@ -100,8 +100,8 @@ fn as_text(ranges: &[RestorableRange]) -> String {
     for range in ranges {
         rows.add_row([
             range.last.chain.to_string(),
-            format_point_time(range.bases[0].first_ms),
-            format_point_time(range.last.time_ms),
+            format_time_millis(range.bases[0].first_ms),
+            format_time_millis(range.last.time_ms),
             points(range).to_string(),
             range.bases.len().to_string(),
         ]);

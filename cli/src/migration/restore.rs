@@ -6,6 +6,7 @@
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use anyhow::Result;
+use flotilla_env::duration::format_time_millis;
 use flotilla_env::net::ConnectionClass;
 use flotilla_proto::restore_v1::restore_service_client::RestoreServiceClient;
 use flotilla_proto::restore_v1::{RestoreProgress, RunRequest};
@@ -14,7 +15,6 @@ use serde_json::json;
 use super::client::MigrationClient;
 use crate::GlobalArgs;
 use crate::progress::Progress;
-use crate::status::backups::format_point_time;
 use crate::{exit, output, table};
 
 /// The longest time that a node gets to accept the request.
@@ -206,7 +206,7 @@ fn format_progress(progress: &RestoreProgress) -> String {
     let bytes = table::format_bytes(progress.bytes);
     let total = table::format_bytes(progress.bytes_total);
     if progress.point_ms != 0 {
-        return format!("{}  at {}", progress.phase, format_point_time(progress.point_ms));
+        return format!("{}  at {}", progress.phase, format_time_millis(progress.point_ms));
     }
     if progress.files_total == 0 {
         return format!("{}  {bytes}/{total}", progress.phase);
@@ -249,7 +249,7 @@ fn report_point(global: &GlobalArgs, request: &RunRequest, last: &RestoreProgres
             &json!({ "done": true, "phase": last.phase, "point_at": last.point_ms, "notes": last.notes }),
         );
     }
-    let mut point = format_point_time(last.point_ms);
+    let mut point = format_time_millis(last.point_ms);
     if request.follow {
         return output::line(format!(
             "this cluster is a standby, and has caught up to {point}; `flotilla status` shows its lag"

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use flotilla_env::duration::format_time;
 use flotilla_proto::migration_v1::{
     BackupSchedule, GetBackupsRequest, GetBackupsResponse, PreflightRequest, SetScheduleRequest,
 };
@@ -156,7 +157,7 @@ async fn show(global: &GlobalArgs, client: &MigrationClient) -> Result<()> {
     if !kept.is_empty() {
         let mut rows = table::table(["backup", "taken", ">size"]);
         for record in kept {
-            let taken = backups::format_time(record.taken_ms);
+            let taken = format_time(record.taken_ms);
             rows.add_row([record.url.clone(), taken, table::format_bytes(record.bytes)]);
         }
         text += &format!("\n{}", table::render(&rows));

@@ -1,16 +1,12 @@
 //! Formats recovery plans and records, for `flotilla recover` and `flotilla status`.
 
-use std::time::{Duration, UNIX_EPOCH};
-
 use flotilla_client::health::format::{group as group_name, recovery_phase};
+use flotilla_env::duration::format_time;
 use flotilla_node::recovery::Plan;
 use flotilla_proto::ctrl_v1::{RecoveredGroup, Recovery, RecoveryAction, ShardLosses};
 use serde_json::{Value, json};
 
 use crate::table::{self, format_ranges, table};
-
-/// The last millisecond of the year 9999, after which RFC 3339 cannot express a time.
-const TIME_MS_MAX: u64 = 253_402_300_799_999;
 
 /// What a recovery of the controller means for access control.
 const ACCESS_LOSS: &str = "A change of users or roles that no surviving node had applied is undone, even a \
@@ -19,11 +15,6 @@ const ACCESS_LOSS: &str = "A change of users or roles that no surviving node had
 /// What the loss of any shard's writes means for the other shards.
 const TORN_TRANSACTIONS: &str = "Transactions with a key in these shards may be torn (applied in part); \
     check invariants that span shards.\n";
-
-fn format_time(unix_ms: u64) -> String {
-    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(unix_ms.min(TIME_MS_MAX)))
-        .to_string()
-}
 
 fn format_nodes(nodes: &[u64]) -> String {
     let nodes: Vec<String> = nodes.iter().map(u64::to_string).collect();

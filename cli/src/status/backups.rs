@@ -1,13 +1,9 @@
 //! The part of `flotilla status` about backups: the last good one, the schedule and the running job.
 
-use std::time::{Duration, UNIX_EPOCH};
-
 use flotilla_client::health::format::millis as format_span;
+use flotilla_env::duration::format_time;
 use flotilla_proto::migration_v1::{BackupRecord, GetBackupsResponse, Job};
 use serde_json::{Value, json};
-
-/// The last millisecond of the year 9999, after which RFC 3339 cannot express a time.
-const TIME_MS_MAX: u64 = 253_402_300_799_999;
 
 fn running_job(response: &GetBackupsResponse) -> Option<&Job> {
     response.job.as_ref().filter(|job| !job.state().is_terminal())
@@ -127,15 +123,4 @@ pub fn json(response: &GetBackupsResponse) -> Value {
         "config_changes_paused": is_paused,
         "open_restore": restore.map(|restore| json!({ "url": restore.url, "opened_at": restore.opened_ms })),
     })
-}
-
-/// Formats Unix milliseconds as an RFC 3339 time in UTC.
-pub fn format_time(unix_ms: u64) -> String {
-    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(unix_ms.min(TIME_MS_MAX)))
-        .to_string()
-}
-
-/// Like [`format_time`] with milliseconds, so that `restore --at` with the result finds the same point.
-pub fn format_point_time(unix_ms: u64) -> String {
-    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(unix_ms.min(TIME_MS_MAX))).to_string()
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use flotilla_client::health::{
     ActiveMove, ClusterView, GroupHealth, Health, ProbedNode, Problem, ProblemKind, format,
 };
+use flotilla_env::duration::format_time;
 use flotilla_proto::ctrl_v1::GroupState;
 use flotilla_proto::kv_v1::MoveProgress;
 
@@ -51,7 +52,7 @@ fn problem_lines(problem: &Problem, now_ms: u64) -> String {
     let label = if problem.kind.is_advisory() { "warning" } else { "not healthy" };
     let since = problem.since_ms.map(|since_ms| {
         let age = format::millis(now_ms.saturating_sub(since_ms));
-        format!("  since: {} ({age} ago)\n", backups::format_time(since_ms))
+        format!("  since: {} ({age} ago)\n", format_time(since_ms))
     });
     format!("{label}: {}\n{}  next step: {}\n", problem.message, since.unwrap_or_default(), problem.next_step)
 }

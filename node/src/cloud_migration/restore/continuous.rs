@@ -2,12 +2,13 @@
 //!
 //! A request only changes the controller's record and then reports on it. The `follower` does the work.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use flotilla_cloud_migration::command::{Kind, RestoreAction};
 use flotilla_cloud_migration::restore::{Promotion, StandbyAction, StandbyStep};
 use flotilla_cloud_migration::{JobFailure, RestoreOutcome, RestoreRecord, Standby, StandbyBase};
 use flotilla_dump::{Base, Point};
+use flotilla_env::duration::format_time_millis;
 use flotilla_objstore::{ObjstoreError, RequestOptions, RestorableRange, Target};
 use flotilla_proto::ctrl_v1::AccessRules;
 use flotilla_proto::restore_v1::{RestoreProgress, RunRequest};
@@ -25,8 +26,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How far a requested time may be ahead of this node's clock.
 const CLOCK_SKEW_MS_MAX: u64 = 60_000;
-/// The last millisecond of the year 9999, after which RFC 3339 cannot express a time.
-const TIME_MS_MAX: u64 = 253_402_300_799_999;
 /// For how long after two missed points the source still counts as running. It covers a failover there.
 const SOURCE_SILENCE_MS: u64 = 20_000;
 const FORCE_ADVICE: &str = "if the backup is lost, `flotilla restore --promote --force` opens the standby at the \
@@ -88,11 +87,11 @@ pub(super) async fn restore(
     }
     if point.is_stale_at(at_ms) {
         let next_ms = Box::pin(target.next_point_ms(&point)).await?;
-        let next = next_ms.map(|next_ms| format!(", or {} for the next one", time(next_ms)));
+        let next = next_ms.map(|next_ms| format!(", or {} for the next one", format_time_millis(next_ms)));
         return Err(RestoreError::Refused(format!(
             "the backup has a gap at {}; use --at {} for the last point before it{}",
-            time(at_ms),
-            time(point.time_ms),
+            format_time_millis(at_ms),
+            format_time_millis(point.time_ms),
             next.unwrap_or_default()
         )));
     }
@@ -186,7 +185,7 @@ fn check_source_is_lost(last: &Point, now_ms: u64) -> Result<(), String> {
         left_ms => Err(format!(
             "the source may still be running: it wrote a point at {}. If it runs, use `flotilla migration \
              cutover`, or both clusters would accept writes. If it is lost, repeat this in {} s, or add --force",
-            time(last.time_ms),
+            format_time_millis(last.time_ms),
             left_ms.div_ceil(1000)
         )),
     }
@@ -270,7 +269,11 @@ async fn find_point(target: &Target, at_ms: u64) -> Result<(Base, Point), Objsto
         found => return found,
     };
     let describe = |range: &RestorableRange| {
-        Some(format!("from {} to {}", time(range.bases.first()?.first_ms), time(range.last.time_ms)))
+        Some(format!(
+            "from {} to {}",
+            format_time_millis(range.bases.first()?.first_ms),
+            format_time_millis(range.last.time_ms)
+        ))
     };
     let ranges: Vec<String> = target.restorable_ranges().await?.iter().filter_map(describe).collect();
     if ranges.is_empty() {
@@ -278,14 +281,9 @@ async fn find_point(target: &Target, at_ms: u64) -> Result<(Base, Point), Objsto
     }
     Err(ObjstoreError::Invalid(format!(
         "there is no point at or before {}; choose a time {}",
-        time(at_ms),
+        format_time_millis(at_ms),
         ranges.join(", or ")
     )))
-}
-
-/// Formats a time exactly, so that `--at` with the result finds the point of that time.
-fn time(unix_ms: u64) -> String {
-    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(unix_ms.min(TIME_MS_MAX))).to_string()
 }
 
 async fn importer(restorer: &Restorer, id: u64, config_min: u64) -> Result<Importer, RestoreError> {
