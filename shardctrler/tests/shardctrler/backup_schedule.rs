@@ -457,3 +457,18 @@ fn chain_that_keeps_breaking_gets_its_bases_ever_later() {
         cluster.back_up_at(due_ms);
     }
 }
+
+#[test]
+fn id_of_a_chain_is_never_used_again() {
+    for off in [None, Some(hourly("s3://b/p/", 1))] {
+        let mut cluster = Cluster::new(1);
+        cluster.set(Some(continuous(1)));
+        cluster.record_point(0, (1, 0), 0);
+        cluster.back_up_at(MIDNIGHT);
+        cluster.set(off);
+        cluster.set(Some(continuous(1)));
+        assert_eq!(cluster.record_point(0, (1, 0), 0), Code::Fenced);
+        assert_eq!(cluster.record_point(0, (2, 0), 0), Code::Ok);
+        assert!(cluster.backups().needs_base() && cluster.backups().next_base().is_none());
+    }
+}

@@ -14,6 +14,7 @@ pub(super) fn follow_schedule(old: &Backups, new: &mut Backups, now_ms: u64) {
     let is_on = new.schedule.as_ref().is_some_and(|schedule| schedule.point_interval_ms > 0);
     let fresh = || ChainRecord { since_ms: now_ms, ..ChainRecord::default() };
     new.chain = is_on.then(|| new.chain.take().unwrap_or_else(fresh));
+    new.newest_chain = old.newest_chain;
     new.must_stop_archiving = !is_on && (old.chain.is_some() || old.must_stop_archiving);
     // A chain has one encryption key, so that the previous key can be retired with its backups.
     let key_id = |backups: &Backups| Some(backups.schedule.as_ref()?.target.as_ref()?.key_id.clone());
@@ -38,6 +39,11 @@ pub(super) fn record_point(
             return Err(stale().into());
         }
         if point.chain != chain.id {
+            // The dumps and the standbys of an earlier chain with this id would lack the changes in between.
+            if point.chain <= backups.newest_chain {
+                return Err(stale().into());
+            }
+            backups.newest_chain = point.chain;
             *chain = ChainRecord { id: point.chain, ..chain.ended() };
         }
         chain.number = point.number;

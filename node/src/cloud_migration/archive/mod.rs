@@ -194,7 +194,7 @@ impl Archiver<'_> {
         let is_next = |it: &PendingPoint| Some((it.increment.point.chain, it.increment.point.number)) == next;
         let mut pending = match self.pending.take().filter(is_next) {
             Some(pending) => pending,
-            None => Box::pin(self.begin_point(&target, state, chain, last)).await?,
+            None => Box::pin(self.begin_point(&target, state, last)).await?,
         };
         if let Err(error) = Box::pin(self.commit(&target, &mut pending)).await {
             self.pending = Some(pending).filter(|_| !matches!(error, RoundError::Compacted));
@@ -225,7 +225,6 @@ impl Archiver<'_> {
         &mut self,
         target: &Target,
         state: &ShardCtrler,
-        chain: &ChainRecord,
         last: Option<Point>,
     ) -> Result<PendingPoint, RoundError> {
         let cluster = state.registry().cluster.clone();
@@ -263,7 +262,13 @@ impl Archiver<'_> {
             }
             warn!(chain = last.chain, "the chain of the continuous backup has ended: {reason}");
         }
-        point.chain = target.next_chain(&point.cluster).await?.max(chain.id.saturating_add(1));
+        point.chain = target.next_chain(&point.cluster).await?;
+        let newest = state.backups().newest_chain;
+        if point.chain <= newest {
+            // Another cluster that starts a chain here now would claim the target's next id, so take it too.
+            target.put_point(&point).await?;
+            point.chain = newest.saturating_add(1);
+        }
         Ok(PendingPoint { increment: Increment::new(point, &[], &cut), base: None })
     }
 

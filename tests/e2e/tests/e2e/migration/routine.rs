@@ -109,7 +109,7 @@ async fn schedule_survives_restart_and_deletes_only_its_own_old_backups() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn continuous_backup_outlasts_an_outage_and_restarts_after_its_objects_are_lost() {
-    let (cluster, dir) = start(single_node(), &[1]).await;
+    let (cluster, dir) = start(single_node().http(), &[1]).await;
     let base = url(&dir, "points");
     let set = ["backup", "schedule", &base, "--every=300d", "--continuous=200ms"];
     let wait_for_chain = async |id: u64| {
@@ -127,7 +127,10 @@ async fn continuous_backup_outlasts_an_outage_and_restarts_after_its_objects_are
     std::os::unix::fs::symlink(&moved, &objects).expect("the link can be created");
     cluster.restart(&[1]);
     wait_status(&cluster, "a failure", |s| s["backups"]["continuous"]["error"].is_string()).await;
+    let age = "backup_last_point_age_seconds";
+    let age_before = cluster.metric(1, age).await;
     cluster.flotilla(&["put", "during", "the outage"]).await.expect(0, &[]);
+    assert!(cluster.metric(1, age).await > age_before, "the alert needs an age that grows");
     cluster.kill9(&[1]);
     std::fs::remove_file(&objects).expect("the link can be removed");
     std::fs::rename(&moved, &objects).expect("the directory can be moved back");
@@ -142,6 +145,14 @@ async fn continuous_backup_outlasts_an_outage_and_restarts_after_its_objects_are
     std::fs::remove_dir_all(&objects).expect("the directory can be removed");
     cluster.restart(&[1]);
     wait_for_chain(2).await;
+
+    cluster.flotilla(&set[..4]).await.expect(0, &[]);
+    cluster.kill9(&[1]);
+    std::fs::remove_dir_all(&objects).expect("the directory can be removed");
+    cluster.restart(&[1]);
+    wait_status(&cluster, "a healthy cluster", |s| s["healthy"] == true).await;
+    cluster.flotilla(&set).await.expect(0, &[]);
+    wait_for_chain(3).await;
     let listed = cluster.flotilla(&["--json", "backup", "list", &base]).await.json();
     let dump = listed[0]["bases"][0].as_str().expect("a URL").trim_start_matches("file://");
     std::fs::remove_dir_all(dump).expect("the base can be removed");
