@@ -241,7 +241,7 @@ impl Target {
     }
 
     /// Takes the dump of `job` and all older ones out of `chain`, and deletes the points up to `after`, which
-    /// preceded that dump. The points up to the next base stay for a standby that lags.
+    /// preceded that dump. Later points stay for a restore that is running, or a standby that lags.
     ///
     /// # Errors
     /// Stops at the first [request error](ObjstoreError#request-errors). Calling it again is safe.

@@ -117,11 +117,13 @@ async fn delete_backups(node: &OwnerSupervisor, store: &Store) {
         let Some(expired) = backups.next_deletion() else { continue };
         let result = delete_backup(node, &backups, expired).await;
         let error = result.clone().err().unwrap_or_default();
-        let kind = Some(Kind::BackupDeleted(BackupDeleted { error }));
+        let is_withdrawal = expired.needs_withdrawal();
+        let kind = Some(Kind::BackupDeleted(BackupDeleted { error, is_withdrawal }));
         if let Err(error) = node.job_client.propose(Command { id: expired.job, epoch: 0, kind }).await {
             debug!(url = expired.url, %error, "cannot record the deletion of a backup; will retry");
         }
         match result {
+            Ok(()) if is_withdrawal => info!(url = expired.url, "expired backup withdrawn from its chain"),
             Ok(()) => info!(url = expired.url, "expired backup deleted"),
             Err(error) => {
                 warn!(url = expired.url, error, "cannot delete an expired backup; will retry");
@@ -131,7 +133,7 @@ async fn delete_backups(node: &OwnerSupervisor, store: &Store) {
     }
 }
 
-/// Takes `expired` out of its chain, and deletes its manifest and then its files. It is safe to repeat.
+/// Withdraws `expired` from its chain, or deletes its manifest and then its files. It is safe to repeat.
 async fn delete_backup(
     node: &OwnerSupervisor,
     backups: &Backups,
@@ -151,9 +153,12 @@ async fn delete_backup(
     if expired.chain > 0 {
         let job = Job { target: Some(base.clone()), ..Job::default() };
         let chains = target::open(&node.env, &job).map_err(describe)?;
-        chains.expire_base(expired.chain, expired.job, expired.after_point).await.map_err(describe)?;
-        let current = backups.chain.as_ref().map_or(expired.chain.saturating_add(1), |chain| chain.id);
-        chains.delete_unused_chains(current).await.map_err(describe)?;
+        let unused = backups.last_unused_point(expired.chain);
+        chains.expire_base(expired.chain, expired.job, unused).await.map_err(describe)?;
+        if expired.needs_withdrawal() {
+            return Ok(());
+        }
+        chains.delete_unused_chains(backups.oldest_used_chain(expired)).await.map_err(describe)?;
     }
     let target = open(expired).map_err(describe)?;
     target.delete_objects(&expired.directory).await.map_err(describe)?;

@@ -235,7 +235,8 @@ fn only_own_backups_expire_and_only_after_a_newer_one_succeeded() {
         (ids(&cluster.backups().kept), ids(&cluster.backups().expired)),
         (vec![third], vec![first, second])
     );
-    let deleted = |error: &str| Kind::BackupDeleted(BackupDeleted { error: error.to_owned() });
+    let deleted =
+        |error: &str| Kind::BackupDeleted(BackupDeleted { error: error.to_owned(), is_withdrawal: false });
     assert_eq!(cluster.try_apply(third, deleted("")).code(), Code::NotFound);
     cluster.apply(first, deleted("denied"));
     assert_eq!(ids(&cluster.backups().expired), [second, first], "a failure does not block the others");
@@ -470,5 +471,39 @@ fn id_of_a_chain_is_never_used_again() {
         assert_eq!(cluster.record_point(0, (1, 0), 0), Code::Fenced);
         assert_eq!(cluster.record_point(0, (2, 0), 0), Code::Ok);
         assert!(cluster.backups().needs_base() && cluster.backups().next_base().is_none());
+    }
+}
+
+#[test]
+fn withdrawn_base_and_its_points_stay_until_the_next_regular_backup() {
+    let mut cluster = Cluster::new(1);
+    cluster.set(Some(continuous(1)));
+    cluster.record_point(0, (1, 3), 0);
+    let first = cluster.back_up_at(MIDNIGHT);
+    cluster.record_point(1, (1, 7), first);
+    let second = cluster.back_up_at(MIDNIGHT + HOUR);
+    cluster.record_point(1, (1, 8), second);
+    assert!(cluster.backups().next_deletion().is_some_and(BackupRecord::needs_withdrawal));
+    for error in ["denied", "", ""] {
+        cluster.apply(
+            first,
+            Kind::BackupDeleted(BackupDeleted { error: error.to_owned(), is_withdrawal: true }),
+        );
+        assert_eq!(cluster.backups().delete_error.is_empty(), error.is_empty());
+    }
+    cluster.record_point(1, (2, 0), 0);
+    let extra = cluster.back_up_at(MIDNIGHT + HOUR + MINUTE);
+    cluster.record_point(2, (2, 1), extra);
+    assert_eq!(cluster.backups().next_deletion(), None);
+    cluster.back_up_at(MIDNIGHT + 2 * HOUR);
+    for (job, unused_point, used_chain) in [(first, 3, 1), (second, 7, 2)] {
+        let backups = cluster.backups();
+        let next = backups.next_deletion().expect("a deletion is due");
+        assert_eq!((next.job, next.needs_withdrawal()), (job, job == second));
+        assert_eq!(
+            (backups.last_unused_point(1), backups.oldest_used_chain(next)),
+            (unused_point, used_chain)
+        );
+        cluster.apply(job, Kind::BackupDeleted(BackupDeleted::default()));
     }
 }

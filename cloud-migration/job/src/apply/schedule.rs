@@ -10,6 +10,7 @@
 //! * The next backup is planned from the end of the last one, so times that were missed are not made up.
 //! * A backup expires only in the command that completes a newer one, and never becomes retained again.
 //!   Retention works from these records and never lists the target, so it cannot find anything foreign.
+//! * The base of a chain takes two `BackupDeleted`, one backup apart. The first only withdraws it.
 //! * `now_ms` is the leader's timestamp as it was sent, which can go back. It is 0 if the leader does not
 //!   trust its clock.
 
@@ -236,12 +237,16 @@ pub(super) fn record_deletion(
     let mut backups = store.backups();
     let missing = || Refusal::new(RefusalKind::NotFound, format!("id: backup {id} is not being deleted"));
     let index = backups.expired.iter().position(|record| record.job == id).ok_or_else(missing)?;
-    let record = backups.expired.remove(index);
+    let mut record = backups.expired.remove(index);
     if !request.error.is_empty() {
         let message = format!("{}: {}", record.url, request.error);
         backups.delete_error = truncate_utf8(&message, limits::MESSAGE_BYTES_MAX);
         backups.expired.push(record);
-    } else if backups.expired.is_empty() {
+    } else if request.is_withdrawal {
+        record.withdrawn_after = backups.kept.last().map_or(id, |newest| newest.job);
+        backups.expired.insert(index, record);
+    }
+    if backups.next_deletion().is_none() {
         backups.delete_error.clear();
     }
     store.set_backups(backups);

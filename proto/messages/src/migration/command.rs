@@ -196,9 +196,12 @@ pub struct RecordPoint {
 /// Records an attempt to delete an expired backup.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct BackupDeleted {
-    /// Why the attempt failed. Empty if the backup is gone.
+    /// Why the attempt failed. Empty if it succeeded.
     #[prost(string, tag = "1")]
     pub error: String,
+    /// Whether the attempt only took a base out of its chain, and left its dump.
+    #[prost(bool, tag = "2")]
+    pub is_withdrawal: bool,
 }
 
 /// The payload of a command that names a node.

@@ -75,6 +75,13 @@ impl BackupSchedule {
     }
 }
 
+impl BackupRecord {
+    /// Returns whether the next step of its deletion is to hide it from new restores of its chain.
+    pub fn needs_withdrawal(&self) -> bool {
+        self.chain > 0 && self.withdrawn_after == 0
+    }
+}
+
 impl ChainRecord {
     /// Returns what remains of the record when its chain ends.
     pub fn ended(&self) -> Self {
@@ -105,11 +112,29 @@ impl Backups {
         self.kept.last().filter(|record| record.chain == chain.id && record.job > chain.base)
     }
 
-    /// Returns the expired backup to delete next. A base stays until a newer one can be restored from.
+    /// Returns the expired backup to withdraw or delete next. A base is withdrawn once a newer one can be
+    /// restored from. It is deleted after the next regular backup, so that a running restore can finish.
     pub fn next_deletion(&self) -> Option<&BackupRecord> {
         let newest_base = self.chain.as_ref().map_or(u64::MAX, |chain| chain.base);
         let newest_base = if mutants::is_injected(Mutant::LastBaseDeleted) { u64::MAX } else { newest_base };
-        self.expired.iter().find(|record| record.chain == 0 || record.job < newest_base)
+        let newest_regular = self.kept.iter().rfind(|record| !record.is_extra).map_or(0, |record| record.job);
+        self.expired.iter().find(|record| match record.withdrawn_after {
+            0 => record.chain == 0 || record.job < newest_base,
+            job => job < newest_regular,
+        })
+    }
+
+    /// Returns the last point of `chain` that precedes all its dumps, including the expired ones.
+    pub fn last_unused_point(&self, chain: u64) -> u64 {
+        let dumps = self.kept.iter().chain(&self.expired).filter(|record| record.chain == chain);
+        dumps.map(|record| record.after_point).min().unwrap_or(0)
+    }
+
+    /// Returns an id below which every chain has ended and has no dump left, once `deleted` is gone.
+    pub fn oldest_used_chain(&self, deleted: &BackupRecord) -> u64 {
+        let others = self.kept.iter().chain(&self.expired).filter(|record| record.job != deleted.job);
+        let used = others.map(|record| record.chain).chain(self.chain.as_ref().map(|chain| chain.id));
+        used.filter(|id| *id > 0).min().unwrap_or(self.newest_chain.saturating_add(1))
     }
 
     /// Returns the age of the last restorable point, if the next one is more than a minute late.

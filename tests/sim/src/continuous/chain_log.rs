@@ -2,6 +2,7 @@
 //!
 //! * After every change of the bucket, each base has its dump and all later points of its chain, as they were
 //!   first written. Once there is a base, there always is one.
+//! * A withdrawn base keeps them until there are two later dumps, because a restore may be reading them.
 //! * All bases of a chain lead to the same keys and sessions at each point.
 //! * Each point becomes a dump for the history checkers. They call point 12 of chain 3 migration 3000012.
 
@@ -45,7 +46,7 @@ struct LoggedPoint {
 struct LoggedBase {
     base: Base,
     rows: Rows,
-    /// The keys of the dump's objects.
+    /// The keys of the dump's objects, starting with the manifest.
     keys: Vec<String>,
     is_deleted: bool,
 }
@@ -58,6 +59,8 @@ pub(crate) struct ChainLog {
     points: BTreeMap<PointId, LoggedPoint>,
     /// By their keys in the bucket.
     bases: BTreeMap<String, LoggedBase>,
+    /// The keys of all manifests, in the order in which they were written.
+    manifests: Vec<String>,
     has_failed: bool,
     /// The number of objects of increments in the bucket, committed or not.
     pub(super) increment_objects: usize,
@@ -81,6 +84,9 @@ impl ChainLog {
 
     fn add_objects(&mut self, world: &World, bucket: &Bucket) -> anyhow::Result<()> {
         for key in bucket.objects.keys().filter(|key| key.ends_with(".json")) {
+            if key.ends_with(MANIFEST_NAME) && !self.manifests.contains(key) {
+                self.manifests.push(key.clone());
+            }
             let name = key.strip_prefix(PREFIX).unwrap_or_default();
             if !name.starts_with(CONTINUOUS_PREFIX) || self.objects.contains_key(key) {
                 continue;
@@ -147,7 +153,8 @@ impl ChainLog {
         for (key, base) in &mut self.bases {
             base.is_deleted = !bucket.objects.contains_key(key);
         }
-        for (name, logged) in self.bases.iter().filter(|(_, base)| !base.is_deleted) {
+        let is_recent = |base: &LoggedBase| self.manifests.iter().rev().take(2).any(|it| *it == base.keys[0]);
+        for (name, logged) in self.bases.iter().filter(|(_, base)| !base.is_deleted || is_recent(base)) {
             for key in self.points_after(&logged.base).flat_map(|point| &point.keys).chain(&logged.keys) {
                 let is_intact = bucket.object(key).as_ref() == self.objects.get(key);
                 ensure!(is_intact, "{key} was deleted or replaced, but {name} needs it");
