@@ -37,6 +37,9 @@ pub fn text(response: &GetBackupsResponse) -> String {
     if let Some(chain) = &backups.chain {
         let point = match chain.restorable_ms {
             0 => "no restorable point yet".to_owned(),
+            _ if chain.is_ahead_of_clock(now_ms) => {
+                "no restorable point since the clock was set back".to_owned()
+            }
             _ => format!("the last restorable point is {} old", format_span(chain.age_ms(now_ms))),
         };
         let note = match chain.error.as_str() {

@@ -158,8 +158,12 @@ pub fn schedule_problems(response: &GetBackupsResponse, now_ms: u64) -> Vec<Prob
             "" => ("the next one is not uploaded yet", "check the bandwidth to the backup's location"),
             error => (error, "remove the cause; the backup then catches up automatically"),
         };
-        let age = format::millis(age_ms);
-        let message = format!("the continuous backup has no restorable point in the last {age}: {cause}");
+        let age_ms = (!chain.is_ahead_of_clock(response.now_ms)).then_some(age_ms);
+        let period = match age_ms {
+            Some(age_ms) => format!("in the last {}", format::millis(age_ms)),
+            None => "since the clock was set back".to_owned(),
+        };
+        let message = format!("the continuous backup has no restorable point {period}: {cause}");
         problems.push(problem(message, next_step).aged(now_ms, age_ms));
     }
     if !backups.delete_error.is_empty() {

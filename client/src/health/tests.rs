@@ -432,6 +432,8 @@ fn late_backup_and_open_restore_are_problems() {
     let backups = view.backups.as_mut().unwrap().backups.as_mut().unwrap();
     backups.chain.get_or_insert_default().error = "access denied".to_owned();
     expect(&view, &[(BackupFailing, "no restorable point in the last 1 min 1 s: access denied")]);
+    view.backups.as_mut().unwrap().backups.as_mut().unwrap().chain.as_mut().unwrap().restorable_ms = 900_000;
+    expect(&view, &[(BackupFailing, "since the clock was set back: access denied")]);
     let mut view = at(5000, None);
     view.backups.as_mut().unwrap().restore.get_or_insert_default().opened_ms = 1000;
     assert_eq!(expect(&view, &[(RestoreOpen, "--abandon")]).problems[0].since_ms, Some(NOW - 4000));

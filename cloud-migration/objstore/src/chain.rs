@@ -92,7 +92,7 @@ impl Target {
     /// # Errors
     /// Fails as [`Self::get_point`] does.
     pub async fn newest_base(&self) -> Result<Option<Base>, ObjstoreError> {
-        self.base_at(u64::MAX).await
+        self.base_at(u64::MAX, u64::MAX).await
     }
 
     /// Returns the last restorable point at or before `at_ms`, in Unix milliseconds, and the newest base that
@@ -103,14 +103,25 @@ impl Target {
     /// [`Self::check_successor`] do.
     pub async fn find_point(&self, at_ms: Option<u64>) -> Result<(Base, Point), ObjstoreError> {
         let limit_ms = at_ms.unwrap_or(u64::MAX);
-        let Some(base) = self.base_at(limit_ms).await? else {
+        let Some(mut base) = self.base_at(limit_ms, u64::MAX).await? else {
             let when = if at_ms.is_some() { " at or before that time" } else { "" };
             return Err(ObjstoreError::Invalid(format!(
                 "there is no restorable point{when}; use the URL of a schedule that has --continuous, and \
                  see its times with `flotilla backup list URL`"
             )));
         };
-        let point = self.search(base.chain, base.first, limit_ms).await?;
+        let mut point = self.search(base.chain, base.first, limit_ms).await?;
+        // A chain that began while the clock was behind has a gap over the times of older chains.
+        let mut chain = base.chain;
+        while at_ms.is_some_and(|at_ms| point.is_stale_at(at_ms)) {
+            let Some(older) = self.base_at(limit_ms, chain).await? else { break };
+            chain = older.chain;
+            let found = self.search(chain, older.first, limit_ms).await?;
+            if found.time_ms > point.time_ms {
+                base = older;
+                point = found;
+            }
+        }
         if point.time_ms < limit_ms {
             self.check_successor(point.chain, point.number, point.time_ms).await?;
         }
@@ -370,9 +381,9 @@ impl Target {
         Ok(())
     }
 
-    /// Returns the newest base whose first point is at or before `at_ms`.
-    async fn base_at(&self, at_ms: u64) -> Result<Option<Base>, ObjstoreError> {
-        for (chain, job) in self.list_bases().await?.into_iter().rev() {
+    /// Returns the newest base whose first point is at or before `at_ms`, of the chains before `below`.
+    async fn base_at(&self, at_ms: u64, below: u64) -> Result<Option<Base>, ObjstoreError> {
+        for (chain, job) in self.list_bases().await?.into_iter().rev().filter(|base| base.0 < below) {
             let base = self.get_json(Base::key(chain, job), Base::from_json).await?;
             if base.as_ref().is_some_and(|base| base.first_ms <= at_ms) {
                 return Ok(base);

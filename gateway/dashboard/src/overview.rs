@@ -103,7 +103,7 @@ fn continuous(response: &GetBackupsResponse) -> Value {
             json!({
                 "url": schedule.url(),
                 "point": chain.number,
-                "age_ms": (chain.restorable_ms != 0).then(|| now_ms.saturating_sub(chain.restorable_ms)),
+                "age_ms": (chain.restorable_ms != 0).then(|| chain.age_ms(now_ms)),
                 "error": (!chain.error.is_empty()).then_some(&chain.error),
             })
         });

@@ -205,3 +205,18 @@ async fn manifest_of_another_job_or_with_a_misspelled_field_is_refused() {
     let json = String::from_utf8(manifest.to_json()).unwrap().replacen('{', r#"{"accesr":null,"#, 1);
     assert!(Manifest::from_json(json.as_bytes()).unwrap_err().to_string().contains("accesr"));
 }
+
+#[tokio::test]
+async fn chain_that_began_while_the_clock_was_behind_does_not_hide_older_chains() {
+    let backup = Backup::new();
+    backup.add_chain(1, 1..=5, &[0]);
+    backup.add_chain(2, 1..=3, &[]);
+    backup.write(&Point::key(2, 1), &Point { time_ms: 7, ..point(2, 1) }.to_json());
+    let base = Base { chain: 2, job: 9, name: "dump".to_owned(), after: 0, first: 1, first_ms: 7 };
+    backup.write(&Base::key(2, 9), &base.to_json());
+    for (at_ms, expected) in
+        [(7, (2, 9, 1)), (100_040, (1, 0, 4)), (200_020, (2, 9, 2)), (900_000, (2, 9, 3))]
+    {
+        assert_eq!(backup.find(Some(at_ms)).await, expected);
+    }
+}

@@ -89,8 +89,22 @@ impl ChainRecord {
     }
 
     /// Returns the age of the last restorable point or, if there is none, of the continuous backup.
+    /// If [`Self::is_ahead_of_clock`], the age is unknown and must not pass for 0, so this is the difference.
     pub fn age_ms(&self, now_ms: u64) -> u64 {
-        now_ms.saturating_sub(if self.restorable_ms > 0 { self.restorable_ms } else { self.since_ms })
+        if self.is_ahead_of_clock(now_ms) {
+            self.dated_ms() - now_ms
+        } else {
+            now_ms.saturating_sub(self.dated_ms())
+        }
+    }
+
+    /// Returns whether the clock has been set back to more than a minute before the last restorable point.
+    pub fn is_ahead_of_clock(&self, now_ms: u64) -> bool {
+        self.dated_ms().saturating_sub(now_ms) > OVERDUE_AFTER_MS
+    }
+
+    fn dated_ms(&self) -> u64 {
+        if self.restorable_ms > 0 { self.restorable_ms } else { self.since_ms }
     }
 }
 
