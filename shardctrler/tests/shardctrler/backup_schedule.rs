@@ -507,3 +507,19 @@ fn withdrawn_base_and_its_points_stay_until_the_next_regular_backup() {
         cluster.apply(job, Kind::BackupDeleted(BackupDeleted::default()));
     }
 }
+
+#[test]
+fn new_chain_gets_its_base_at_once_after_an_outage_of_the_target() {
+    for (code, is_due) in [("target_unreachable", true), ("no_space", false)] {
+        let mut cluster = Cluster::new(1);
+        cluster.set(Some(continuous(1)));
+        cluster.record_point(0, (1, 0), 0);
+        let failed_check = Some(JobFailure { code: code.to_owned(), ..failure() });
+        cluster.apply(0, Kind::RunSchedule(RunSchedule { failed_check }));
+        let failed =
+            RecordPoint { target: continuous(1).target, error: "down".to_owned(), ..Default::default() };
+        cluster.apply(0, Kind::RecordPoint(failed));
+        cluster.record_point(1, (2, 0), 0);
+        assert_eq!(cluster.backups().is_due(MIDNIGHT), is_due);
+    }
+}

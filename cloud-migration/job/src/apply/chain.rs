@@ -44,6 +44,12 @@ pub(super) fn record_point(
                 return Err(stale().into());
             }
             backups.newest_chain = point.chain;
+            // The target works again, and nothing can be restored until the next dump, so end its backoff.
+            let is_target_failure =
+                backups.last_failure.as_ref().is_some_and(|it| it.code.starts_with("target_"));
+            if is_target_failure && !chain.error.is_empty() {
+                backups.retry_ms = 0;
+            }
             *chain = ChainRecord { id: point.chain, ..chain.ended() };
         }
         chain.number = point.number;
