@@ -12,11 +12,13 @@ use futures::{StreamExt, TryStreamExt};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 use crate::error::ObjstoreError;
-use crate::target::{Target, WriteMode};
+use crate::target::{ListedObject, Target, WriteMode};
 use crate::verify::VerifyDepth;
 
 /// The number of points that are verified, or of objects that are deleted, concurrently.
 const CONCURRENCY: usize = 8;
+/// The number of objects that the deletion of a whole chain, which can have millions, asks for at a time.
+const DELETE_BATCH: usize = 200;
 
 /// The part of one chain that can be restored: every point from the first base's `first` to `last`.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -269,7 +271,9 @@ impl Target {
             first -= 1;
         }
         for segment in first..=last {
-            self.delete_points(&Point::segment_prefix(chain, segment), after).await?;
+            let prefix = Point::segment_prefix(chain, segment);
+            self.delete_partial_files(&prefix, after).await?;
+            self.delete_points(self.list_objects(&prefix).await?, after).await?;
         }
         Ok(())
     }
@@ -286,7 +290,9 @@ impl Target {
         let newest = chains.last().copied();
         chains.retain(|chain| *chain < below && bases.iter().all(|base| base.0 != *chain));
         for chain in chains {
-            self.delete_points(&Point::chain_prefix(chain), u64::MAX).await?;
+            let prefix = Point::chain_prefix(chain);
+            while self.delete_points(self.list_some_objects(&prefix, DELETE_BATCH).await?, u64::MAX).await? {}
+            self.delete_partial_files(&prefix, u64::MAX).await?;
             // The newest point 0 stays, so that no id is used twice.
             if Some(chain) != newest {
                 self.delete(&Point::key(chain, 0)).await?;
@@ -358,16 +364,18 @@ impl Target {
         Ok(point)
     }
 
-    /// Deletes the points under `prefix` up to number `through`, with the objects of all attempts at them.
-    async fn delete_points(&self, prefix: &str, through: u64) -> Result<(), ObjstoreError> {
-        self.delete_partial_files(prefix, through).await?;
-        let mut objects = self.list_objects(prefix).await?;
+    /// Deletes the `objects` that belong to a point up to number `through`. Returns whether there were any.
+    async fn delete_points(
+        &self,
+        mut objects: Vec<ListedObject>,
+        through: u64,
+    ) -> Result<bool, ObjstoreError> {
         objects.retain(|object| parse_key(&object.key).is_some_and(|(number, _)| number <= through));
         for batch in objects.chunks(Point::PER_SEGMENT as usize) {
             let deletes: Vec<_> = batch.iter().map(|object| self.delete(&object.key)).collect();
             futures::stream::iter(deletes).buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
         }
-        Ok(())
+        Ok(!objects.is_empty())
     }
 
     /// Deletes what crashed writers have left under `prefix` of a directory, up to number `through`.

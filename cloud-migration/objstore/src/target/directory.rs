@@ -211,23 +211,23 @@ impl Directory {
         self.delete(&format!("{key}.{upload}{PARTIAL_SUFFIX}")).await
     }
 
-    /// Lists the complete files of dumps whose keys start with `prefix`.
-    pub async fn list_objects(&self, prefix: &str) -> Result<Vec<ListedObject>, ObjstoreError> {
-        let files = self.list(prefix).await?.into_iter().filter(|(key, _)| is_dump_file(key));
+    /// Lists up to `count` complete files of dumps whose keys start with `prefix`.
+    pub async fn list_objects(&self, prefix: &str, count: usize) -> Result<Vec<ListedObject>, ObjstoreError> {
+        let files = self.list(prefix, count).await?.into_iter().filter(|(key, _)| is_dump_file(key));
         Ok(files.map(|(key, size)| ListedObject { key, size, etag: String::new() }).collect())
     }
 
     /// Lists the partial files of dumps whose keys start with `prefix`.
     pub async fn list_uploads(&self, prefix: &str) -> Result<Vec<ListedUpload>, ObjstoreError> {
-        Ok(self.list(prefix).await?.iter().filter_map(|(key, _)| parse_partial(key)).collect())
+        Ok(self.list(prefix, usize::MAX).await?.iter().filter_map(|(key, _)| parse_partial(key)).collect())
     }
 
-    async fn list(&self, prefix: &str) -> Result<Vec<(String, u64)>, ObjstoreError> {
+    async fn list(&self, prefix: &str, count: usize) -> Result<Vec<(String, u64)>, ObjstoreError> {
         let dir = prefix.rsplit_once('/').map_or("", |(dir, _)| dir);
         let prefix = prefix.to_owned();
         self.run_at("list", dir, move |root, dir| {
             let mut found = Vec::new();
-            ignore_missing(walk(root, &dir, &prefix, LIST_DEPTH_MAX, &mut found))?;
+            ignore_missing(walk(root, &dir, &prefix, LIST_DEPTH_MAX, count, &mut found))?;
             found.sort();
             Ok(found)
         })
@@ -409,9 +409,13 @@ fn walk(
     dir: &Path,
     prefix: &str,
     depth: usize,
+    count: usize,
     found: &mut Vec<(String, u64)>,
 ) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
+        if found.len() >= count {
+            break;
+        }
         let path = entry?.path();
         let Some(key) = path.strip_prefix(root).ok().and_then(Path::to_str) else { continue };
         if !key.starts_with(prefix) {
@@ -421,7 +425,7 @@ fn walk(
         if metadata.is_file() && (is_dump_file(key) || parse_partial(key).is_some()) {
             found.push((key.to_owned(), metadata.len()));
         } else if metadata.is_dir() && depth > 0 {
-            match walk(root, &path, prefix, depth - 1, found) {
+            match walk(root, &path, prefix, depth - 1, count, found) {
                 // An unreadable subdirectory, such as `lost+found`, belongs to someone else.
                 Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::NotFound) => {}
                 other => other?,

@@ -57,9 +57,18 @@ impl Target {
         &'a self,
         prefix: &'a str,
     ) -> BoxFuture<'a, Result<Vec<ListedObject>, ObjstoreError>> {
+        self.list_some_objects(prefix, usize::MAX)
+    }
+
+    /// Like [`Self::list_objects`], but stops once it has found at least `count`, which may be any of them.
+    pub(crate) fn list_some_objects<'a>(
+        &'a self,
+        prefix: &'a str,
+        count: usize,
+    ) -> BoxFuture<'a, Result<Vec<ListedObject>, ObjstoreError>> {
         Box::pin(async move {
             if let Some(directory) = self.directory() {
-                return directory.list_objects(prefix).await;
+                return directory.list_objects(prefix, count).await;
             }
             let mut found = Vec::new();
             let mut token = None;
@@ -70,7 +79,7 @@ impl Target {
                     Some(ListedObject { key, size: object.size, etag: object.e_tag.unwrap_or_default() })
                 }));
                 token = page.page_token.filter(|next| !next.is_empty() && Some(next) != token.as_ref());
-                if token.is_none() {
+                if token.is_none() || found.len() >= count {
                     found.sort_by(|a, b| a.key.cmp(&b.key));
                     return Ok(found);
                 }

@@ -138,7 +138,7 @@ async fn verification_names_every_missing_or_changed_object() {
 async fn retention_and_gc_leave_what_any_base_needs() {
     let backup = Backup::new();
     let target = &backup.target;
-    backup.add_chain(1, 1..=2, &[]);
+    backup.add_chain(1, 1..=110, &[]);
     backup.add_chain(2, 998..=1006, &[998, 1001, 1003]);
     backup.add_chain(3, 1..=2, &[]);
     for key in [Point::key(1, 0), Base::key(1, 1), Point::key(1, 3), Point::key(2, 999), Point::key(2, 1007)]

@@ -10,13 +10,14 @@ use bytes::Bytes;
 use flotilla_cloud_migration::{CounterRange, Job, JobTarget, WriteIncrementRequest, WriteIncrementResponse};
 use flotilla_dump::{IncrementObject, ShardRows};
 use flotilla_env::Environment;
+use flotilla_env::memory::{MemoryPermit, Pool, Share};
 use flotilla_objstore::{ObjstoreError, Target, WriteMode};
 use flotilla_proto::kv_v1::{Code, Reply, Row};
 use flotilla_shardkv::ChangedRows;
 use flotilla_types::limits::SHARDS_MAX;
 use flotilla_types::{EngineError, ShardId};
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 
 use crate::cloud_migration::dumper::run_blocking;
@@ -25,8 +26,10 @@ use crate::replica::{HostedReplica, Replicas};
 
 /// The size of the events that are read at once. Within them, only the last value of a row is kept.
 const PAGE_BYTES: usize = 2 << 20;
-/// The memory of the rows at which an object is closed.
-const OBJECT_BYTES: usize = 8 << 20;
+/// The memory of the rows at which an object is closed, if the memory budget allows it.
+const OBJECT_BYTES_MAX: usize = 8 << 20;
+/// The copies of an object that can exist at a time: its rows, and its bytes before and after compression.
+const OBJECT_COPIES: usize = 3;
 /// The number of full pages at which an object is closed, however few rows they leave.
 const FULL_PAGES_MAX: usize = 16;
 /// The number of concurrent calls: one of the controller's leader, and one that has timed out.
@@ -37,6 +40,14 @@ pub struct IncrementWriter {
     calls: Arc<Semaphore>,
     /// The target of the last upload if it succeeded, which is kept for its connections.
     target: Mutex<Option<(JobTarget, Target)>>,
+}
+
+/// The resources of one call.
+struct CallPermit {
+    /// The memory of the rows at which its object is closed.
+    object_bytes: usize,
+    _memory: MemoryPermit,
+    _call: OwnedSemaphorePermit,
 }
 
 impl Default for IncrementWriter {
@@ -63,12 +74,14 @@ impl IncrementWriter {
             let message = format!("ranges: name shards below {SHARDS_MAX}, once each and in ascending order");
             return Err(Status::invalid_argument(message));
         }
-        let permit = self.calls.clone().try_acquire_owned().map_err(|_| {
-            Status::resource_exhausted(format!("this node already writes {CALLS_MAX} increments; retry"))
+        let permit = self.admit(env.memory.pool(Share::Backups)).ok_or_else(|| {
+            Status::resource_exhausted(
+                "this node already writes as many increments as its memory allows; retry",
+            )
         })?;
         let replicas = replicas.clone();
         // The permit goes along, because the work continues if the call is cancelled.
-        let work = move || (pack(&replicas, ranges), permit);
+        let work = move || (pack(&replicas, ranges, permit.object_bytes), permit);
         let (packed, _permit) = run_blocking(work).await;
         let (response, object) = packed.map_err(Status::unavailable)?;
         if let Some((object, bytes)) = object {
@@ -76,6 +89,17 @@ impl IncrementWriter {
             uploaded.map_err(|error| Status::unavailable(error.to_string()))?;
         }
         Ok(response)
+    }
+
+    /// Charges a call to `pool`. A single call is always admitted, because a cutover may be waiting for it.
+    fn admit(&self, pool: &Pool) -> Option<CallPermit> {
+        let call = self.calls.clone().try_acquire_owned().ok()?;
+        // The last page can exceed the size of the object.
+        let copy_bytes = (pool.usable() / OBJECT_COPIES).clamp(2 * PAGE_BYTES, OBJECT_BYTES_MAX + PAGE_BYTES);
+        let bytes = OBJECT_COPIES * copy_bytes;
+        let is_single = self.calls.available_permits() == CALLS_MAX - 1;
+        let memory = if is_single { pool.force_acquire(bytes) } else { pool.try_acquire(bytes)? };
+        Some(CallPermit { object_bytes: copy_bytes - PAGE_BYTES, _memory: memory, _call: call })
     }
 
     async fn upload(
@@ -99,8 +123,8 @@ impl IncrementWriter {
 /// A response, and the object that must be uploaded before it is sent.
 type Packed = (WriteIncrementResponse, Option<(IncrementObject, Vec<u8>)>);
 
-fn pack(replicas: &Replicas, mut ranges: Vec<CounterRange>) -> Result<Packed, String> {
-    let mut packer = Packer::default();
+fn pack(replicas: &Replicas, mut ranges: Vec<CounterRange>, bytes_max: usize) -> Result<Packed, String> {
+    let mut packer = Packer { bytes_max, ..Packer::default() };
     for (_, hosted) in replicas.all() {
         let HostedReplica::Shards(group) = hosted else { continue };
         let machine = group.machine();
@@ -127,13 +151,14 @@ struct Packer {
     /// By shard, the changes that `pages` cover.
     written: BTreeMap<u32, CounterRange>,
     bytes: usize,
+    bytes_max: usize,
     full_pages: usize,
     is_compacted: bool,
 }
 
 impl Packer {
     fn is_full(&self) -> bool {
-        self.bytes >= OBJECT_BYTES || self.full_pages >= FULL_PAGES_MAX
+        self.bytes >= self.bytes_max || self.full_pages >= FULL_PAGES_MAX
     }
 
     /// Reads from the start of each range until the object is full. Skips a range that `read` refuses.
@@ -184,6 +209,8 @@ impl Packer {
 
 #[cfg(test)]
 mod tests {
+    use flotilla_env::memory::{MemoryBudget, Pressure};
+
     use super::*;
 
     fn range(shard: u32, through: u64) -> CounterRange {
@@ -200,7 +227,7 @@ mod tests {
                 _ => Ok(ChangedRows { rows, through: range.after + 1 }),
             })
         };
-        let mut packer = Packer::default();
+        let mut packer = Packer { bytes_max: OBJECT_BYTES_MAX, ..Packer::default() };
         packer.add(ranges, read).expect("the reads succeed");
         packer.finish().expect("the object is small")
     }
@@ -210,6 +237,21 @@ mod tests {
         let ranges = [range(0, 1), range(1, 1), range(2, u64::MAX), range(3, 1)];
         assert_eq!(pack_rows(&ranges, PAGE_BYTES).0.written, [range(0, 1), range(2, 3)]);
         assert_eq!(pack_rows(&ranges, 1).0.written, [range(0, 1), range(2, FULL_PAGES_MAX as u64)]);
+    }
+
+    #[test]
+    fn calls_stay_within_the_memory_budget_and_one_is_always_admitted() {
+        for (limit_mib, pressure, calls, object_mib) in
+            [(4096, Pressure::Normal, 2, 8), (256, Pressure::Normal, 1, 3), (256, Pressure::Critical, 1, 2)]
+        {
+            let budget = MemoryBudget::new(limit_mib << 20);
+            budget.set_pressure(pressure);
+            let pool = budget.pool(Share::Backups);
+            let writer = IncrementWriter::default();
+            let permits: Vec<_> = (0..3).filter_map(|_| writer.admit(pool)).collect();
+            assert_eq!((permits.len(), permits[0].object_bytes >> 20), (calls, object_mib));
+            assert!((permits[0].object_bytes..=pool.capacity()).contains(&pool.used()));
+        }
     }
 
     #[test]
