@@ -355,3 +355,16 @@ fn continue_chain(state: &ShardCtrler, last: &Point, cut: &Cut, mut point: Point
     });
     PendingPoint { increment: Increment::new(point, &last.shards, cut), base }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn chain_ends_when_the_clock_is_set_back_by_over_a_minute() {
+        let last = Point { time_ms: 100_000, ..Point::default() };
+        let cut = Cut { shards: Vec::new() };
+        let is_broken = [u64::MAX, 40_000, 39_999].map(|now_ms| why_broken(&last, &cut, now_ms).is_some());
+        assert_eq!(is_broken, [false, false, true]);
+    }
+}

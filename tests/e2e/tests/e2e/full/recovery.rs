@@ -41,6 +41,17 @@ async fn read(client: &Client, shard: u32) -> Option<String> {
     found.map(|found| String::from_utf8_lossy(&found.value).into_owned())
 }
 
+/// Waits until a chain with a greater id than `after` can be restored.
+async fn wait_for_chain(cluster: &Cluster, after: u64) {
+    eventually("a new chain", Duration::from_secs(60), async || {
+        let shown = cluster.flotilla(&["--json", "backup", "schedule"]).await.json();
+        let chain = &shown["continuous"];
+        let is_new = chain["restorable"] == true && chain["chain"].as_u64() > Some(after);
+        is_new.then_some(()).ok_or_else(|| shown.to_string())
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn lone_survivor_recovers_in_the_middle_of_a_move_and_fences_the_lost_nodes() {
     let cluster = Cluster::builder().nodes(3).shards(SHARDS).slow_moves(1000).start().await;
@@ -146,6 +157,9 @@ async fn groups_are_forced_or_refilled_while_the_others_serve() {
     let backup = cluster.backup_url("before");
     cluster.flotilla(&["backup", "start", "--wait", &backup]).await.expect(0, &[]);
     write_all(&cluster, &client, "after the backup").await;
+    let points = cluster.backup_url("points");
+    cluster.flotilla(&["backup", "schedule", &points, "--continuous", "--every=300d"]).await.expect(0, &[]);
+    wait_for_chain(&cluster, 0).await;
     recover(&cluster, "plan", &[]).await.expect(1, &["nothing to recover"]);
 
     cluster.kill9(&[2, 3]);
@@ -170,6 +184,10 @@ async fn groups_are_forced_or_refilled_while_the_others_serve() {
     assert_eq!(read(&client, healthy).await.as_deref(), Some("after the backup"));
     assert_eq!(read(&client, forced).await.as_deref(), Some("after the backup"));
     assert_eq!(read(&client, abandoned).await.as_deref(), Some("in the backup"));
+    wait_for_chain(&cluster, 1).await;
+    let verified =
+        cluster.flotilla(&["--json", "backup", "verify", &points, "--deep"]).await.expect(0, &[]).json();
+    assert_eq!(verified["chains"][0]["chain"], 1, "the lost writes can still be restored");
 
     cluster.flotilla_with_timeout("3s", &["recover", "verify"]).await.expect(1, &["1 of its 3 replicas"]);
     cluster.flotilla(&["recover", "finish"]).await.expect(0, &["has ended"]);
