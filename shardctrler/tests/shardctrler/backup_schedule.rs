@@ -510,7 +510,9 @@ fn withdrawn_base_and_its_points_stay_until_the_next_regular_backup() {
 
 #[test]
 fn new_chain_gets_its_base_at_once_after_an_outage_of_the_target() {
-    for (code, is_due) in [("target_unreachable", true), ("no_space", false)] {
+    for (code, point, is_due) in
+        [("target_io", (2, 0), true), ("target_io", (1, 1), true), ("no_space", (2, 0), false)]
+    {
         let mut cluster = Cluster::new(1);
         cluster.set(Some(continuous(1)));
         cluster.record_point(0, (1, 0), 0);
@@ -519,7 +521,7 @@ fn new_chain_gets_its_base_at_once_after_an_outage_of_the_target() {
         let failed =
             RecordPoint { target: continuous(1).target, error: "down".to_owned(), ..Default::default() };
         cluster.apply(0, Kind::RecordPoint(failed));
-        cluster.record_point(1, (2, 0), 0);
+        cluster.record_point(1, point, 0);
         assert_eq!(cluster.backups().is_due(MIDNIGHT), is_due);
     }
 }

@@ -38,18 +38,13 @@ pub(super) fn record_point(
         if (point.chain, point.number) < (chain.id, chain.number) {
             return Err(stale().into());
         }
+        let was_failing = !chain.error.is_empty();
         if point.chain != chain.id {
             // The dumps and the standbys of an earlier chain with this id would lack the changes in between.
             if point.chain <= backups.newest_chain {
                 return Err(stale().into());
             }
             backups.newest_chain = point.chain;
-            // The target works again, and nothing can be restored until the next dump, so end its backoff.
-            let is_target_failure =
-                backups.last_failure.as_ref().is_some_and(|it| it.code.starts_with("target_"));
-            if is_target_failure && !chain.error.is_empty() {
-                backups.retry_ms = 0;
-            }
             *chain = ChainRecord { id: point.chain, ..chain.ended() };
         }
         chain.number = point.number;
@@ -58,6 +53,11 @@ pub(super) fn record_point(
         chain.base = chain.base.max(point.base);
         if chain.base > 0 {
             chain.restorable_ms = point.time_ms;
+        } else if was_failing
+            && backups.last_failure.as_ref().is_some_and(|it| it.code.starts_with("target_"))
+        {
+            // The target works again, and nothing can be restored until the next dump, so end its backoff.
+            backups.retry_ms = 0;
         }
     }
     chain.error = truncate_utf8(&point.error, limits::MESSAGE_BYTES_MAX);
