@@ -149,12 +149,14 @@ pub(super) async fn promote(
         let catch_up = async {
             let target = open(restorer, &record.url, &standby.credentials, FAIL_FAST)?;
             let (_, newest) = target.find_point(None).await?;
+            wait(restorer, record.id, Some(&newest), reporter).await?;
+            // That may have taken hours, in which the source may have come back.
+            let (_, newest) = target.find_point(None).await?;
             // A chain that has no base yet cannot be restored, but shows that the source runs.
             let chain = target.next_chain(&newest.cluster).await? - 1;
             let from = if chain == newest.chain { newest.number } else { 0 };
             let written = target.last_point(chain, from, u64::MAX).await?;
             let verdict = check_source_is_lost(&written, restorer.env.clock.now_ms());
-            wait(restorer, record.id, Some(&newest), reporter).await?;
             users::rules_of(newest.access.as_ref()).map(|rules| (rules, verdict))
         };
         let (newest_rules, verdict) =
