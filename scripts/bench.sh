@@ -436,6 +436,14 @@ start_continuous_backup() {
 
 scrape() { curl -fsS --noproxy '*' "http://127.0.0.1:[$((BASE + 101))-$((BASE + 103))]/metrics"; }
 
+await_compactions() {
+    local deadline=$((SECONDS + 1800))
+    while scrape | grep '^flotilla_rocksdb_pending_compaction_bytes.* [1-9]' >"$dir/reply"; do
+        ((SECONDS < deadline)) || fail "compactions are pending after 30 minutes: $(cat "$dir/reply")"
+        sleep 1
+    done
+}
+
 # Waits for the load, and meanwhile appends the age of cluster 0's last point to $dir/ages.
 sample_point_ages() {
     while kill -0 "${pids[-1]}" 2>/dev/null; do
@@ -512,10 +520,13 @@ run_backup() {
     compare_continuous "transactions on 16 keys" --op txn --keys 16
     on 0 backup schedule --remove >/dev/null
     "$FLOTILLA" down --dir "$dir/flotilla-1" >/dev/null
+    measure_pauses "of 3 MB at $rate puts/s" --rate "$rate"
 
     # A run of gets first writes all its keys.
     start_load 0 --op get --prefix data: --keys $((megabytes * 250)) --value-size 4000 --warm-up 0 --duration 1
     finish_load
+    measure_pauses "of $megabytes MB at full load, while the new data is being compacted"
+    await_compactions
     measure_pauses "of $megabytes MB at $rate puts/s" --rate "$rate"
     measure_pauses "of $megabytes MB at full load"
 
