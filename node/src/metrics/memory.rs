@@ -10,12 +10,10 @@ use crate::server::status::NodeStatus;
 
 pub fn encode(page: &mut Page<'_>, status: &NodeStatus) -> fmt::Result {
     let budget = status.store.memory();
-    let is_reported = |share: &Share| *share != Share::Backups || budget.pool(*share).used() > 0;
-    let shares = Share::ALL.into_iter().filter(is_reported);
     page.gauges(
         "flotilla_memory_share_used_bytes",
         "Memory that is counted against a share.",
-        shares.map(|share| (label("share", share.name()), used_bytes(status, share))),
+        Share::ALL.map(|share| (label("share", share.name()), used_bytes(status, share))),
     )?;
     page.gauge(
         "flotilla_memory_pressure",
