@@ -438,8 +438,10 @@ scrape() { curl -fsS --noproxy '*' "http://127.0.0.1:[$((BASE + 101))-$((BASE + 
 
 await_compactions() {
     local deadline=$((SECONDS + 1800))
-    while scrape | grep '^flotilla_rocksdb_pending_compaction_bytes.* [1-9]' >"$dir/reply"; do
-        ((SECONDS < deadline)) || fail "compactions are pending after 30 minutes: $(cat "$dir/reply")"
+    while true; do
+        scrape >"$dir/reply"
+        grep -q '^flotilla_rocksdb_pending_compaction_bytes.* [1-9]' "$dir/reply" || return 0
+        ((SECONDS < deadline)) || fail "compactions are still pending after 30 minutes"
         sleep 1
     done
 }
