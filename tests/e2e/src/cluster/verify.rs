@@ -10,12 +10,19 @@ use super::{Cluster, ClusterView, eventually};
 
 /// How long the replicas of a group may take to reach the same applied index.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The number of attempts to fetch a group's digests that fit into the wait for them.
+const DIGEST_ATTEMPTS_MIN: u32 = 6;
 
 impl Cluster {
     /// Ends a test. Asserts that replicas have equal digests, that no two groups serve the same shard, and
     /// that no node panicked or exited unexpectedly.
     pub async fn finish(self) {
-        self.check_digests().await;
+        self.finish_within(WAIT_TIMEOUT).await;
+    }
+
+    /// Like [`Self::finish`], with the `limit` of [`Self::check_digests_within`].
+    pub async fn finish_within(&self, limit: Duration) {
+        self.check_digests_within(limit).await;
         check_single_owner(&self.view().await).unwrap_or_else(|reason| panic!("{reason}"));
         self.check_process_health();
     }
@@ -23,6 +30,11 @@ impl Cluster {
     /// Waits until the replicas of each group are at the same applied index, and asserts that their digests
     /// are equal. Replicas on nodes that are down are not checked.
     pub async fn check_digests(&self) {
+        self.check_digests_within(WAIT_TIMEOUT).await;
+    }
+
+    /// Like [`Self::check_digests`], but waits up to `limit` for each group, whose data may be large.
+    pub async fn check_digests_within(&self, limit: Duration) {
         let view = self.view().await;
         let gids: BTreeSet<u64> = view
             .nodes
@@ -30,20 +42,22 @@ impl Cluster {
             .flat_map(|status| status.replicas.iter().map(|replica| replica.gid))
             .collect();
         for gid in gids {
-            eventually(&format!("the replicas of group {gid} have converged"), WAIT_TIMEOUT, async || {
+            eventually(&format!("the replicas of group {gid} have converged"), limit, async || {
                 let view = self.view().await;
                 let nodes: Vec<u64> = view.replicas(gid).map(|entry| entry.node).collect();
-                self.compare_digests(gid, &nodes).await
+                self.compare_digests(gid, &nodes, limit / DIGEST_ATTEMPTS_MIN).await
             })
             .await;
         }
     }
 
-    async fn compare_digests(&self, gid: u64, nodes: &[u64]) -> Result<(), String> {
-        let mut found: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
+    async fn compare_digests(&self, gid: u64, nodes: &[u64], limit: Duration) -> Result<(), String> {
+        let mut fetches = Vec::new();
         for node in nodes {
-            found.insert(*node, fetch_digest(&self.env, &self.node(*node).spec().listen, gid).await?);
+            fetches.push(fetch_digest(&self.env, &self.node(*node).spec().listen, gid, limit));
         }
+        let fetched = futures::future::try_join_all(fetches).await?;
+        let found: BTreeMap<u64, (u64, u64)> = nodes.iter().copied().zip(fetched).collect();
         let indices: BTreeSet<u64> = found.values().map(|(applied, _)| *applied).collect();
         if indices.len() > 1 {
             return Err(format!("the applied indexes differ: {found:?}"));

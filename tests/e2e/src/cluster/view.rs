@@ -157,10 +157,15 @@ async fn fetch_status(
 ///
 /// # Errors
 /// Fails if the call fails or times out, or if the node hosts no replica of the group.
-pub async fn fetch_digest(env: &Environment, address: &str, gid: u64) -> Result<(u64, u64), String> {
+pub async fn fetch_digest(
+    env: &Environment,
+    address: &str,
+    gid: u64,
+    limit: Duration,
+) -> Result<(u64, u64), String> {
     let service = env.network.connect(address, ConnectionClass::Client).map_err(|error| error.to_string())?;
     let mut node = ShardKvServiceClient::new(service);
-    match timeout(STATUS_TIMEOUT, node.get_digest(GetDigestRequest { gid, slice: None })).await {
+    match timeout(limit, node.get_digest(GetDigestRequest { gid, slice: None })).await {
         Ok(Ok(response)) if response.get_ref().found => {
             Ok((response.get_ref().applied, response.get_ref().digest))
         }

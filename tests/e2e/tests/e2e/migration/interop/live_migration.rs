@@ -148,8 +148,9 @@ async fn migrate(megabytes: u64, timeout: Duration) {
     }
     assert_eq!(bank.old.get("key0").await.unwrap_err().kind(), ErrorKind::Refused(Code::Fenced));
     println!("transfers by writer: {:?}", bank.transfers);
-    old.finish().await;
-    new.check_digests().await;
+    old.finish_within(timeout).await;
+    drop(old);
+    new.check_digests_within(timeout).await;
     page.run(&new, "schedule").await.expect(0, &[]);
     page.finish();
     new.check_process_health();
