@@ -19,6 +19,8 @@ pub struct Bucket {
     pub objects: BTreeMap<String, Object>,
     /// The incomplete uploads, by upload id.
     pub uploads: BTreeMap<String, Upload>,
+    /// Whether every listing of uploads is empty, as under a prefix on MinIO.
+    pub hides_uploads: bool,
     last_upload_id: u64,
 }
 
@@ -295,7 +297,7 @@ impl Bucket {
             format!("<Upload><Key>{}</Key><UploadId>{id}</UploadId></Upload>", upload.key)
         };
         let entries = self.uploads.iter().filter(|(_, upload)| upload.key.starts_with(prefix)).map(entry);
-        let entries: String = entries.collect();
+        let entries = if self.hides_uploads { String::new() } else { entries.collect() };
         let body = format!(
             "<ListMultipartUploadsResult>{entries}<IsTruncated>false</IsTruncated>\
              </ListMultipartUploadsResult>"

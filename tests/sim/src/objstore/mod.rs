@@ -88,6 +88,11 @@ impl SimObjectStore {
         self.state.lock().faults.unavailable = unavailable;
     }
 
+    /// Makes the nodes' listings of incomplete uploads empty. [`Self::keys`] still returns the uploads.
+    pub fn hide_uploads(&self) {
+        self.state.lock().bucket.hides_uploads = true;
+    }
+
     /// Returns the counts of injected faults, by name.
     pub fn counts(&self) -> BTreeMap<&'static str, u64> {
         self.state.lock().counts.clone()

@@ -80,6 +80,23 @@ fn keys_do_not_expire_during_freeze() {
 }
 
 #[test]
+fn cancelled_backup_aborts_uploads_that_the_store_does_not_list() {
+    simulate(async |world, _| {
+        world.object_store.hide_uploads();
+        let mut backups = MigrationWorkload::new(world.clone());
+        let options = JobOptions { multipart_bytes: 1, ..slow_backup() };
+        let id = backups.start_with(options).await.expect("the backup starts");
+        wait_for_state(&backups, id, JobState::Upload).await;
+        sleep(SECOND).await;
+        let uploads = || world.object_store.keys().1;
+        assert!(!uploads().is_empty(), "an upload must be in flight");
+        backups.cancel(id, &CancellationToken::new()).await;
+        sleep(10 * SECOND).await;
+        assert!(uploads().is_empty(), "{:?} were not aborted", uploads());
+    });
+}
+
+#[test]
 fn writes_resume_within_a_second_of_cancelling_a_backup() {
     for state in [JobState::Dump, JobState::Upload] {
         simulate(async |world, client| {

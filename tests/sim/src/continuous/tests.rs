@@ -1,0 +1,113 @@
+//! Scripted tests of what the random runs do not reach: a lost source, and TTLs that end during an outage.
+
+use std::path::PathBuf;
+
+use flotilla_client::cutover;
+use flotilla_node::NodeSettings;
+use flotilla_proto::restore_v1::RunRequest;
+
+use super::*;
+use crate::host::Crash;
+use crate::plan::Overrides;
+use crate::restore_workload::{RestoreOutcome, request_restore};
+use crate::trace::Trace;
+
+const SECOND: Duration = Duration::from_secs(1);
+const TTL: Duration = Duration::from_secs(10);
+
+async fn start(world: Arc<World>) -> Cluster {
+    tokio::spawn(world.net.clone().keep_alive());
+    world.host_ids().into_iter().for_each(|id| world.start(id));
+    let client = Box::pin(run::join_initial_groups(&world, &world.workload_context(), usize::MAX)).await;
+    Box::pin(wait_for_convergence(&world, &client)).await.map_err(|error| error.message).unwrap();
+    Cluster { world, client }
+}
+
+async fn restore(cluster: &Cluster, request: RunRequest) -> Result<(), String> {
+    match Box::pin(request_restore(&cluster.world.client_env(1), 1, request)).await {
+        RestoreOutcome::Done => Ok(()),
+        RestoreOutcome::Failed(reason) => Err(reason),
+    }
+}
+
+/// Returns a source that writes a point every second, and a standby that follows it.
+async fn source_and_standby() -> (Cluster, Cluster) {
+    let plan = SimPlan {
+        nodes: 3,
+        shards: 2,
+        groups: vec![(1, vec![1, 2, 3])],
+        settings: NodeSettings::default(),
+        sync_ms: (1, 1),
+        ..SimPlan::from_seed(1, &Overrides { no_faults: true, ..Overrides::default() })
+    };
+    let world = World::new(plan.clone(), Arc::new(Trace::new(None).unwrap()), PathBuf::from("/sim"));
+    let source = start(world.clone()).await;
+    let standby = start(world.second_cluster(SimPlan { seed: 2, shards: 3, ..plan })).await;
+    let schedule = BackupSchedule {
+        target: Some(JobTarget { url: url(PREFIX), ..JobTarget::default() }),
+        interval_ms: 3_600_000,
+        keep: 1,
+        point_interval_ms: 1000,
+        ..BackupSchedule::default()
+    };
+    set_schedule(&world, &world.rng, Some(schedule)).await.map_err(|error| error.message).unwrap();
+    let has_base = || controller_state(&world).0.chain.is_some_and(|chain| chain.base != 0);
+    wait_until(&world, "the first base", has_base).await.map_err(|error| error.message).unwrap();
+    restore(&standby, RunRequest { url: url(PREFIX), follow: true, ..RunRequest::default() }).await.unwrap();
+    (source, standby)
+}
+
+#[tokio::test(start_paused = true)]
+async fn promotion_needs_no_force_once_the_points_of_a_lost_source_are_overdue() {
+    let (source, standby) = Box::pin(source_and_standby()).await;
+    source.client.put("key", "old").await.unwrap();
+    source.client.put_with_ttl("lease", "x", TTL).await.unwrap();
+    sleep(3 * SECOND).await;
+    for id in source.world.host_ids() {
+        source.world.crash(id, Crash::Kill);
+    }
+    let promote = RunRequest { promote: true, ..RunRequest::default() };
+    let refusal = restore(&standby, promote.clone()).await.unwrap_err();
+    assert!(refusal.contains("may still be running"), "{refusal}");
+
+    // The standby waits for two intervals plus 20 seconds.
+    sleep(23 * SECOND).await;
+    restore(&standby, promote).await.unwrap();
+    let renewal = standby.client.expire("lease", TTL).await.unwrap();
+    assert!(renewal.is_none(), "only a cutover ends with a grace period");
+    assert_eq!(standby.client.get("key").await.unwrap().unwrap().value, "old");
+    standby.client.put("key", "new").await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn key_that_became_due_during_a_cutover_can_be_renewed_on_the_standby() {
+    let (source, standby) = Box::pin(source_and_standby()).await;
+    for key in ["renewed", "not renewed"] {
+        source.client.put_with_ttl(key, "x", TTL).await.unwrap();
+    }
+    let from = source.client.admin();
+    let to = standby.client.admin();
+    let cut_over = || Box::pin(cutover::run(&from, &to, cutover::Options::default(), |_, _| ()));
+    let state = || controller_state(&source.world).0.cutover_state();
+    let fencing = async {
+        while !state().needs_fence() {
+            sleep(Duration::from_millis(1)).await;
+        }
+    };
+    // The command is interrupted, so the source stays fenced until both keys are due.
+    tokio::select! {
+        biased;
+        () = fencing => {}
+        result = cut_over() => panic!("the cutover ended before its fence: {result:?}"),
+    }
+    sleep(TTL + SECOND).await;
+    assert_eq!(state(), CutoverState::Fenced);
+    cut_over().await.unwrap();
+
+    sleep(2 * SECOND).await;
+    let renewal = standby.client.expire("renewed", TTL).await.unwrap();
+    assert!(renewal.is_some(), "the key expired during the grace period");
+    sleep(5 * SECOND).await;
+    assert!(standby.client.get("renewed").await.unwrap().is_some());
+    assert_eq!(standby.client.get("not renewed").await.unwrap(), None);
+}
