@@ -167,7 +167,8 @@ fn begin(
     drop(migrations::apply(batch, &cancel, now_ms)?);
     // The groups may lose changes that the chain has, and the controller may have lost track of it.
     if let Some(chain) = batch.backups.chain.as_ref().map(ChainRecord::ended) {
-        batch.put_backups(Backups { chain: Some(chain), ..(*batch.backups).clone() });
+        // The new chain needs a base at once, even if the last dump failed or has just been cancelled.
+        batch.put_backups(Backups { chain: Some(chain), retry_ms: 0, ..(*batch.backups).clone() });
     }
     // The backups so far may hold the only copy of what this recovery loses, so retention forgets them.
     if planned.groups.iter().any(|entry| entry.gid != 0 && entry.action() != RecoveryAction::Keep) {

@@ -323,6 +323,7 @@ fn backups_from_before_a_recovery_never_expire() {
     cluster.record_point(0, (1, 0), 0);
     cluster.back_up_at(MIDNIGHT);
     cluster.back_up_at(MIDNIGHT + HOUR);
+    cluster.run_at(MIDNIGHT + 2 * HOUR).expect("a backup is due");
     let registry = cluster.ctrler.state_machine.registry().clone();
     let group = registry.group(1).expect("the group has joined");
     let forced = RecoveredGroup {
@@ -340,6 +341,7 @@ fn backups_from_before_a_recovery_never_expire() {
     assert_eq!((ids(&backups.kept), ids(&backups.expired)), (vec![], vec![]));
     assert!(backups.last_good.is_some() && backups.schedule.is_some());
     assert_eq!(backups.chain.map(|chain| chain.id), Some(0), "the chain has ended");
+    assert_eq!((backups.running, backups.retry_ms), (0, 0), "the cancelled backup is not skipped");
 }
 
 #[test]
