@@ -228,6 +228,17 @@ impl Target {
         Ok(newest.saturating_add(1))
     }
 
+    /// Checks that no other cluster has claimed the prefix, which it can once someone has emptied it.
+    ///
+    /// # Errors
+    /// Fails as [`Self::next_chain`] does, except that a corrupt point 0 passes.
+    pub async fn check_owner(&self, cluster: &str) -> Result<(), ObjstoreError> {
+        match self.next_chain(cluster).await {
+            Err(error) if error.is_corruption() && !error.is_retryable() => Ok(()),
+            other => other.map(drop),
+        }
+    }
+
     /// Writes `point`, which commits it. The objects of its increment must have been written.
     ///
     /// # Errors

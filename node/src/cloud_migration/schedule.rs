@@ -112,10 +112,11 @@ async fn delete_backups(node: &OwnerSupervisor, store: &Store) {
         sleep_until(store.aligned_deadline(POLL_INTERVAL)).await;
         let Some(group) = node.replicas.controller().filter(Group::is_leader) else { continue };
         let backups = group.machine().backups().clone();
+        let cluster = group.machine().registry().cluster.clone();
         // The deletion may be slow, and must not keep a replica that has stopped from closing.
         drop(group);
         let Some(expired) = backups.next_deletion() else { continue };
-        let result = delete_backup(node, &backups, expired).await;
+        let result = delete_backup(node, &cluster, &backups, expired).await;
         let error = result.clone().err().unwrap_or_default();
         let is_withdrawal = expired.needs_withdrawal();
         let kind = Some(Kind::BackupDeleted(BackupDeleted { error, is_withdrawal }));
@@ -136,6 +137,7 @@ async fn delete_backups(node: &OwnerSupervisor, store: &Store) {
 /// Withdraws `expired` from its chain, or deletes its manifest and then its files. It is safe to repeat.
 async fn delete_backup(
     node: &OwnerSupervisor,
+    cluster: &str,
     backups: &Backups,
     expired: &BackupRecord,
 ) -> Result<(), String> {
@@ -153,6 +155,11 @@ async fn delete_backup(
     if expired.chain > 0 {
         let job = Job { target: Some(base.clone()), ..Job::default() };
         let chains = target::open(&node.env, &job).map_err(describe)?;
+        match Box::pin(chains.check_owner(cluster)).await {
+            // The key of a chain may have been retired since continuous backup was turned off.
+            Err(ObjstoreError::Key(_)) if backups.chain.is_none() => {}
+            checked => checked.map_err(describe)?,
+        }
         let unused = backups.last_unused_point(expired.chain);
         chains.expire_base(expired.chain, expired.job, unused).await.map_err(describe)?;
         if expired.needs_withdrawal() {

@@ -114,6 +114,16 @@ async fn neither_a_deposed_leader_nor_another_cluster_can_add_to_a_chain() {
 }
 
 #[tokio::test]
+async fn owner_check_refuses_another_cluster_but_not_a_corrupt_first_point() {
+    let backup = Backup::new();
+    backup.add_chain(1, 1..=2, &[0]);
+    backup.target.check_owner("ours").await.unwrap();
+    assert!(matches!(backup.target.check_owner("theirs").await, Err(ObjstoreError::Invalid(_))));
+    backup.write(&Point::key(1, 0), b"corrupt");
+    backup.target.check_owner("ours").await.expect("retention goes on");
+}
+
+#[tokio::test]
 async fn verification_names_every_missing_or_changed_object() {
     let backup = Backup::new();
     backup.add_chain(1, 991..=1010, &[990, 1003]);

@@ -189,7 +189,8 @@ impl Archiver<'_> {
     /// Adds one point. `state` was read before the round, and therefore before any cut that it takes.
     async fn round(&mut self, state: &ShardCtrler, chain: &ChainRecord) -> Result<(), RoundError> {
         let target = self.target.take().map_or_else(|| open(&self.node.env, self.schedule), Ok)?;
-        let last = last_point(&target, chain).await?;
+        // If the prefix was emptied, another cluster may have a chain with the same id there.
+        let last = last_point(&target, chain).await?.filter(|last| last.cluster == state.registry().cluster);
         let next = last.as_ref().map(|last| (last.chain, last.number + 1));
         let is_next = |it: &PendingPoint| Some((it.increment.point.chain, it.increment.point.number)) == next;
         let mut pending = match self.pending.take().filter(is_next) {
