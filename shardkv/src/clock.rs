@@ -142,6 +142,16 @@ impl ShardState {
         self.floor_ms = floor_ms;
     }
 
+    /// Forgets the time and the session floor of an empty shard, so that only those of a dump will count.
+    pub(crate) fn forget_clock(&mut self) {
+        self.time_ms = 0;
+        self.floor_ms = 0;
+        self.holds.clear();
+        self.removed_deadlines_ms.clear();
+        self.version_bounds.clear();
+        self.clock = ShardClock { resets: self.clock.resets.wrapping_add(1), ..ShardClock::default() };
+    }
+
     /// Adds the write id timestamps of a dumped shard. Dumps are in Unix time, so this also removes the
     /// offset, which only a shard without restored rows can have.
     pub(crate) fn restore_clock(&mut self, dumped: &ShardClock) {

@@ -150,6 +150,13 @@ impl ShardKv {
         }
         // Restored keys have no events. They raise the counters, so earlier positions are then compacted.
         self.discard_feeds(rows);
+        // A lapsed watch advances the time, which would hide the dump's due keys from the verification.
+        let timed = self.shards.iter().filter(|(_, state)| state.is_serving() && state.time_ms != 0);
+        let states: Vec<_> = timed.map(|(shard, state)| (shard, state.clone())).collect();
+        for (shard, mut state) in states {
+            state.forget_clock();
+            self.store_shard(rows, shard, state);
+        }
         self.store_group(rows, GroupRow { open_restore_id: restore, ..self.group });
         ok_reply()
     }

@@ -352,6 +352,7 @@ impl ShardState {
         self.start_empty(config);
         self.counter = 0;
         self.forget_key_history();
+        self.forget_clock();
         self.restored_time_ms = 0;
     }
 

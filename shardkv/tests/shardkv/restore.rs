@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use flotilla_shardkv::Options;
-use flotilla_shardkv::api::command::Kind;
+use flotilla_shardkv::api::command::{Kind, Tick};
 use flotilla_shardkv::api::restore::{
     AbandonRestore, OpenRestore, PublishRestore, RestoreRows, RestoreState,
 };
@@ -206,6 +206,16 @@ fn abandoned_restore_leaves_no_rows() {
     ));
     assert_eq!(group.commit(abandon(RESTORE_ID, 3)).code(), Code::Ok);
     assert_eq!(new.write(GroupId(1), b"a", Some(id), put(b"a", b"1", 0)).code(), Code::Ok);
+}
+
+#[test]
+fn time_of_the_empty_cluster_hides_no_key_from_the_verification() {
+    let mut old = new_cluster(1, 1);
+    let mut new = new_cluster(1, 1);
+    old.write(GroupId(1), b"a", None, put(b"a", b"v", 1000));
+    new.groups[0].commit(Kind::Tick(Tick { shard: 0, now_ms: old.now_ms + 2000 }));
+    restore(&old, &mut new);
+    assert_eq!(keys(&new).len(), 1);
 }
 
 /// Sideloaded SSTs become durable on their own, so a crash can keep them and lose even `OpenRestore`.

@@ -226,3 +226,17 @@ fn reload_empties_the_group_once_without_serving_and_fences_the_old_base() {
     assert_eq!(pair.commit(PUBLISH).code(), Code::Ok);
     assert_eq!(keys(&pair.standby), keys(&pair.source));
 }
+
+#[test]
+fn reload_forgets_a_clock_jump_of_the_source() {
+    let mut pair = Pair::new(1, 1);
+    let base = pair.increment().remove(0);
+    pair.source.now_ms += 24 * 3_600_000;
+    pair.source.write(GID, b"a", None, put(b"a", b"1", 0));
+    pair.catch_up(1);
+    assert_eq!(pair.step(2, FollowStep::Reload(())).code(), Code::Ok);
+    pair.commit(Kind::RestoreRows(RestoreRows { restore: base_id(RESTORE_ID, 2), ..base }));
+    pair.commit(PUBLISH);
+    pair.standby.next_client = pair.source.next_client;
+    assert_eq!(pair.standby.write(GID, b"a", None, put(b"a", b"2", 0)).code(), Code::Ok);
+}
