@@ -143,6 +143,7 @@ pub(super) async fn promote(
     if !matches!(access_digest.len(), 0 | 64) {
         return Err(RestoreError::Refused("access_digest: send 64 hex digits, or none".to_owned()));
     }
+    let mut promotion = Promotion { chain: request.chain, min_point: request.min_point, access_digest };
     let is_cutover = request.min_point != 0;
     let mut rules = None;
     if !is_cutover && !request.force && standby.stop_point == 0 {
@@ -152,6 +153,9 @@ pub(super) async fn promote(
             wait(restorer, record.id, Some(&newest), reporter).await?;
             // That may have taken hours, in which the source may have come back.
             let (_, newest) = target.find_point(None).await?;
+            // If it has added points and failed again, the controller refuses to open without them.
+            promotion.chain = newest.chain;
+            promotion.min_point = newest.number;
             // A chain that has no base yet cannot be restored, but shows that the source runs.
             let chain = target.next_chain(&newest.cluster).await? - 1;
             let from = if chain == newest.chain { newest.number } else { 0 };
@@ -165,7 +169,6 @@ pub(super) async fn promote(
         verdict.map_err(RestoreError::Refused)?;
         rules = newest_rules;
     }
-    let promotion = Promotion { chain: request.chain, min_point: request.min_point, access_digest };
     let action =
         StandbyAction { restore: record.id, revision: 0, step: Some(StandbyStep::Promote(promotion)) };
     propose(restorer, Kind::Standby(action)).await?;
