@@ -9,7 +9,7 @@
 //! * A node that has confirmed a token never rejects it before its revocation is requested.
 //! * A recovery keeps every change that a surviving node has confirmed.
 //! * A restore brings back all users and roles, and admits none of them until they are enabled.
-//! * A cutover keeps every acknowledged change, and enables the users.
+//! * A cutover keeps every change that was acknowledged before it was done, and enables the users.
 //!
 //! The simulator has no TLS, so certificates are not covered.
 
@@ -21,6 +21,7 @@ use flotilla_client::access::{
     Change, Grant, NewUser, Permission, Role, UserState, UserToken, hash_token, token_id,
 };
 use flotilla_client::{AccessUpdate, Admin, Client, ClientError};
+use flotilla_cloud_migration::CutoverState;
 use flotilla_env::net::{ConnectionClass, GrpcService};
 use flotilla_env::{Environment, Rng};
 use flotilla_proto::ctrl_v1::shard_ctrler_service_client::ShardCtrlerServiceClient;
@@ -35,6 +36,7 @@ use crate::continuous::Scenario;
 use crate::net::{HostId, address, peer_address};
 use crate::plan::SimPlan;
 use crate::run::RunError;
+use crate::schedule_workload::controller_state;
 use crate::world::World;
 
 /// The users as whom the other workloads run. Each has a role of the same name.
@@ -178,6 +180,10 @@ impl UserWorkload {
     fn confirmed(&self, update: &AccessUpdate) -> BTreeSet<HostId> {
         self.world.count("access_changes", 1);
         self.world.count("access_changes_unconfirmed", u64::from(!update.unconfirmed_nodes.is_empty()));
+        // A replaced cluster accepts changes again, which concern only its own data.
+        if controller_state(&self.world).0.cutover_state() == CutoverState::Done {
+            return BTreeSet::new();
+        }
         self.world.host_ids().into_iter().filter(|node| !update.unconfirmed_nodes.contains(node)).collect()
     }
 
