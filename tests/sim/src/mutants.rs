@@ -165,7 +165,7 @@ const fn sim_flags(bug: Mutant) -> &'static str {
         }
         // Need an upload that fails, or that outlasts its leader.
         Mutant::PointBeforeUpload => chain_flags!("restore --classes network --with network"),
-        Mutant::PointOverwritten => chain_flags!("restore --classes pause --with pause --faults-ms 6000"),
+        Mutant::PointOverwritten => chain_flags!("restore --classes pause --with pause --faults-ms 10000"),
         Mutant::StandbyForgetsRound => {
             chain_flags!("promote --classes network --with network --faults-ms 3000")
         }

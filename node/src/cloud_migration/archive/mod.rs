@@ -19,7 +19,7 @@ use flotilla_cloud_migration::command::{Empty, Kind, RecordPoint};
 use flotilla_cloud_migration::{BackupSchedule, Backups, ChainRecord, Command, CutoverState, Job};
 use flotilla_dump::{Base, ManifestAccess, Point};
 use flotilla_env::Environment;
-use flotilla_objstore::{ObjstoreError, Target, TargetAddress};
+use flotilla_objstore::{ObjstoreError, Target, TargetAddress, WriteMode};
 use flotilla_raft_store::Store;
 use flotilla_shardctrler::ShardCtrler;
 use flotilla_types::Wire;
@@ -276,7 +276,9 @@ impl Archiver<'_> {
     async fn commit(&self, target: &Target, pending: &mut PendingPoint) -> Result<(), RoundError> {
         pending.increment.upload(self, target).await?;
         if mutants::is_injected(Mutant::PointOverwritten) {
-            target.delete(&Point::key(pending.increment.point.chain, pending.increment.point.number)).await?;
+            let point = &pending.increment.point;
+            let key = Point::key(point.chain, point.number);
+            target.put(&key, point.to_json().into(), WriteMode::Overwrite).await?;
         }
         target.put_point(&pending.increment.point).await.map_err(|error| match error {
             ObjstoreError::Exists { .. } => RoundError::NotLeader,

@@ -2,15 +2,17 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use flotilla_checker::history::Fault;
-use tokio::time::{Instant, sleep, sleep_until};
+use http::{Method, Request};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use crate::observe::{self, Digests};
+use super::{POLL_INTERVAL, PREFIX};
 use crate::plan::FaultClass;
 use crate::world::World;
 
-/// The length of a pause, in which a successor can be elected and write a point.
-const PAUSE_DURATION: Duration = Duration::from_secs(4);
+/// The longest pause, in which a successor can be elected and write a point.
+const PAUSE_DURATION_MAX: Duration = Duration::from_secs(10);
 
 /// Injects the faults that the run's classes allow, and ends them by `deadline`.
 pub(super) async fn inject(world: &World, deadline: Instant) {
@@ -23,29 +25,33 @@ pub(super) async fn inject(world: &World, deadline: Instant) {
         world.net.set_slow_method(Some("Cut"));
     }
     if has(FaultClass::Pause) && rng.permille(500) {
-        pause_before_commit(world, deadline).await;
+        delay_commit(world, deadline).await;
     }
     sleep_until(deadline).await;
     world.net.set_slow_method(None);
 }
 
-/// Pauses the archiver after an upload. It then tries to commit a point that its successor has written.
-async fn pause_before_commit(world: &World, deadline: Instant) {
-    let increments = || world.chains.lock().increment_objects;
-    let mut before = increments();
-    while increments() <= before {
-        if Instant::now() >= deadline {
-            return;
-        }
-        // Retention lowers the count.
-        before = increments();
-        sleep(Duration::from_millis(1)).await;
-    }
-    let views = observe::poll_nodes(world, Digests::Skip);
-    let Some((node, _)) = observe::find_leader(&views, 0) else { return };
+fn is_commit(request: &Request<Bytes>) -> bool {
+    let path = request.uri().path();
+    request.method() == Method::PUT && path.contains("/continuous/0") && path.contains(".json")
+}
+
+/// Pauses the archiver while it commits a point. Its request arrives once a successor has written that point.
+async fn delay_commit(world: &World, deadline: Instant) {
+    let store = &world.object_store;
+    let Ok(Some((node, request))) = timeout_at(deadline, store.intercept(is_commit)).await else { return };
+    let (_, name) = request.uri().path().split_once(PREFIX).expect("a point is under the prefix");
+    let key = format!("{PREFIX}{name}");
     let at_ns = world.stopwatch.now_ns();
     world.pause(node);
-    sleep_until(deadline.min(Instant::now() + PAUSE_DURATION)).await;
+    let deliver = async {
+        while store.object(&key).is_none() {
+            sleep(POLL_INTERVAL).await;
+        }
+        world.count("late_commits", 1);
+        store.handle(node, request).await
+    };
+    drop(timeout_at(deadline.min(Instant::now() + PAUSE_DURATION_MAX), deliver).await);
     world.resume(node);
     world.record_fault(Fault {
         at_ns,
@@ -53,6 +59,6 @@ async fn pause_before_commit(world: &World, deadline: Instant) {
         kind: "pause".to_owned(),
         nodes: vec![node],
         detail: "the archiver".to_owned(),
-        evidence: "an increment was uploaded".to_owned(),
+        evidence: format!("it was writing {key}"),
     });
 }

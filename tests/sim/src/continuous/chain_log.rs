@@ -62,8 +62,6 @@ pub(crate) struct ChainLog {
     /// The keys of all manifests, in the order in which they were written.
     manifests: Vec<String>,
     has_failed: bool,
-    /// The number of objects of increments in the bucket, committed or not.
-    pub(super) increment_objects: usize,
     /// When the standby of a cutover first acknowledged a write.
     pub(super) cutover_ns: Option<u64>,
     /// The point at which it opened.
@@ -73,7 +71,6 @@ pub(crate) struct ChainLog {
 impl ChainLog {
     /// Records the new points and bases in `bucket`, and checks it. Reports only the first violation.
     pub(super) fn observe(&mut self, world: &World, bucket: &Bucket) {
-        self.increment_objects = bucket.objects.keys().filter(|key| key.ends_with(".rows")).count();
         let result = self.add_objects(world, bucket).and_then(|()| self.check_bucket(bucket));
         if let Err(error) = result
             && !std::mem::replace(&mut self.has_failed, true)

@@ -22,6 +22,7 @@ use flotilla_env::net::ObjectStoreService;
 use flotilla_test_support::s3::{self, Bucket};
 use http::{Request, Response, StatusCode};
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tower::util::BoxCloneSyncService;
@@ -54,9 +55,16 @@ pub struct SimObjectStore {
     state: Mutex<StoreState>,
 }
 
+/// Takes the next request that it selects, with its sender, before the store has seen it.
+struct Interceptor {
+    selects: fn(&Request<Bytes>) -> bool,
+    taken: oneshot::Sender<(HostId, Request<Bytes>)>,
+}
+
 struct StoreState {
     bucket: Bucket,
     on_change: Box<dyn Fn(&Bucket) + Send>,
+    interceptor: Option<Interceptor>,
     faults: ObjectStoreFaults,
     counts: BTreeMap<&'static str, u64>,
 }
@@ -67,6 +75,7 @@ impl SimObjectStore {
         let state = StoreState {
             bucket: Bucket::default(),
             on_change: Box::new(|_| ()),
+            interceptor: None,
             faults: ObjectStoreFaults::default(),
             counts: BTreeMap::new(),
         };
@@ -76,6 +85,13 @@ impl SimObjectStore {
     /// Calls `observer` after each request that may have changed the bucket. It must not use the store.
     pub fn on_change(&self, observer: impl Fn(&Bucket) + Send + 'static) {
         self.state.lock().on_change = Box::new(observer);
+    }
+
+    /// Waits for a request that `selects` accepts, and resets its connection. The caller can deliver it late.
+    pub async fn intercept(&self, selects: fn(&Request<Bytes>) -> bool) -> Option<(HostId, Request<Bytes>)> {
+        let (taken, request) = oneshot::channel();
+        self.state.lock().interceptor = Some(Interceptor { selects, taken });
+        request.await.ok()
     }
 
     /// Replaces the active faults.
@@ -124,7 +140,13 @@ impl SimObjectStore {
         }))
     }
 
-    async fn handle(&self, host: HostId, request: Request<Bytes>) -> io::Result<Response<Bytes>> {
+    /// Delivers a request of `host`, subject to the active faults.
+    pub(crate) async fn handle(&self, host: HostId, request: Request<Bytes>) -> io::Result<Response<Bytes>> {
+        let interceptor = self.state.lock().interceptor.take_if(|it| (it.selects)(&request));
+        if let Some(interceptor) = interceptor.filter(|it| !it.taken.is_closed()) {
+            drop(interceptor.taken.send((host, request)));
+            return self.drop_connection("store_intercepted").await;
+        }
         let faults = self.state.lock().faults.clone();
         sleep(self.rng.millis(0, faults.latency_ms_max) + self.rng.micros(100, 2_000)).await;
         if self.state.lock().faults.unavailable {
