@@ -52,8 +52,8 @@ pub struct RestoreArgs {
     #[arg(long, group = "mode", conflicts_with_all = ["url", "credentials"])]
     promote: bool,
     /// With --promote, open the standby at the point that it holds, without reading the backup, even if the
-    /// source may still be running
-    #[arg(long, requires = "promote", conflicts_with_all = ["url", "abandon"])]
+    /// source may still be running. --abandon needs it for a standby
+    #[arg(long, conflicts_with = "url")]
     force: bool,
     /// Abandon an unfinished restore or a standby, and reset the cluster to empty
     #[arg(long, group = "mode", conflicts_with = "url")]

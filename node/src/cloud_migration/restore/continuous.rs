@@ -175,6 +175,17 @@ pub(super) async fn promote(
     await_served(restorer, record.id, rules, reporter).await
 }
 
+/// Fails if this cluster is a standby, whose source's clients may already be waiting for it to open.
+pub(super) async fn check_not_following(restorer: &Restorer) -> Result<(), RestoreError> {
+    let record = latest(restorer).await?.unwrap_or_default();
+    if record.open_standby().is_some_and(|standby| standby.follows) {
+        let message = "this standby would become an empty cluster that accepts writes; keep the source's \
+                       clients and load balancers away from it, then add --force";
+        return Err(RestoreError::Refused(message.to_owned()));
+    }
+    Ok(())
+}
+
 /// Fails if `last`, the last point that the source has written, suggests that another cluster is writable.
 fn check_source_is_lost(last: &Point, now_ms: u64) -> Result<(), String> {
     if last.cutover != 0 {

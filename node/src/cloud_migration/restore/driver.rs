@@ -33,8 +33,11 @@ pub fn start(
     spawner.spawn(async move {
         let _permit = permit;
         let reporter = ProgressReporter::new(progress.clone());
-        let result =
-            if request.abandon { abandon(&restorer).await } else { run(&restorer, request, &reporter).await };
+        let result = if request.abandon {
+            abandon(&restorer, request.force).await
+        } else {
+            run(&restorer, request, &reporter).await
+        };
         // The client has stopped waiting for a restore that the controller's leader drives.
         if progress.is_closed()
             && result.as_ref().is_err_and(|error| error.code() == ObjstoreError::Cancelled.code())
@@ -52,7 +55,10 @@ pub fn start(
     receiver
 }
 
-async fn abandon(restorer: &Restorer) -> Result<RestoreProgress, RestoreError> {
+async fn abandon(restorer: &Restorer, force: bool) -> Result<RestoreProgress, RestoreError> {
+    if !force {
+        Box::pin(continuous::check_not_following(restorer)).await?;
+    }
     abandon_open_restore(restorer, "an operator abandoned it").await?;
     tracing::info!("restore abandoned on request");
     Ok(RestoreProgress { phase: "abandoned".to_owned(), done: true, ..RestoreProgress::default() })

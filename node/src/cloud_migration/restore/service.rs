@@ -66,10 +66,11 @@ impl RestoreService for RestoreHandler {
 
     async fn run(&self, request: Request<RunRequest>) -> Result<Response<Self::RunStream>, Status> {
         let request = request.into_inner();
+        let forced = if request.force { " by force" } else { "" };
         match request.abandon {
-            true => flotilla_server::auth::audit::detail(format_args!("abandon the restore")),
+            true => flotilla_server::auth::audit::detail(format_args!("abandon the restore{forced}")),
             false if request.promote => {
-                flotilla_server::auth::audit::detail(format_args!("promote the standby"))
+                flotilla_server::auth::audit::detail(format_args!("promote the standby{forced}"))
             }
             false => flotilla_server::auth::audit::detail(format_args!(
                 "restore {}",

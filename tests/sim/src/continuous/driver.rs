@@ -229,7 +229,8 @@ impl<'a> Driver<'a> {
             () = reached => world.record_event("cutover_interrupted", None, &state.name()),
             () = self.run_cutover() => return,
         }
-        if self.abandons && self.request(RunRequest { abandon: true, ..RunRequest::default() }).await {
+        let abandon = RunRequest { abandon: true, force: true, ..RunRequest::default() };
+        if self.abandons && self.request(abandon).await {
             world.count("standbys_abandoned", 1);
         }
         match self.rng.below(5) {

@@ -94,7 +94,9 @@ async fn standby_follows_a_new_chain_and_is_promoted_without_source_and_backup()
     assert_eq!(standby.http(1, "GET /readyz?check=serving", "").await.0, 503);
     assert_eq!(standby.http(1, "GET /readyz", "").await.0, 200);
     assert!(standby.flotilla(&["status"]).await.stdout.contains("up but closed to clients"));
-    standby.flotilla(&["restore", "--abandon"]).await.expect(0, &[]);
+    standby.flotilla(&["restore", "--abandon"]).await.expect(1, &["accepts writes", "--force"]);
+    assert_eq!(standby.http(1, "GET /readyz?check=serving", "").await.0, 503);
+    standby.flotilla(&["restore", "--abandon", "--force"]).await.expect(0, &[]);
     standby.flotilla(&["restore", &path, "--follow"]).await.expect(0, &["is a standby"]);
 
     source.flotilla(&["backup", "schedule", "--remove"]).await.expect(0, &[]);
