@@ -70,8 +70,11 @@ pub async fn verify(
             output::line(format!("  damaged: {prefix}{message}"))?;
         }
         let verdict = if damaged.is_empty() { "valid" } else { "INVALID" };
-        let method =
-            if deep { "every byte was read" } else { "sizes were compared; --deep reads every byte" };
+        let method = if deep {
+            "every byte that these times need was read"
+        } else {
+            "sizes were compared; --deep reads every byte"
+        };
         output::line(format!("backup is {verdict}: {method}"))?;
     }
     if damaged.is_empty() { Ok(()) } else { Err(exit::silent_failure()) }

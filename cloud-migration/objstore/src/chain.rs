@@ -325,6 +325,9 @@ impl Target {
         let chain = range.last.chain;
         let mut next = range.bases.first().map_or(range.last.number, |base| base.after + 1);
         let mut damaged = Vec::new();
+        // No restore reads point 0, so its key may be retired. The next chain cannot start if it is corrupt.
+        let corruption = self.require_point(chain, 0).await.err().filter(ObjstoreError::is_corruption);
+        damaged.extend(corruption.map(|error| (Point::key(chain, 0), error)));
         let mut previous_ms = None;
         for segment in next / Point::PER_SEGMENT.. {
             let listed = self.list_objects(&Point::segment_prefix(chain, segment)).await?;

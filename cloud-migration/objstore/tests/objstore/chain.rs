@@ -142,6 +142,8 @@ async fn verification_names_every_missing_or_changed_object() {
     let expected = [991, 993, 994, 999, 1006, 1007, 1010].map(|number| Point::key(1, number));
     assert_eq!(backup.damaged(VerifyDepth::Shallow).await, expected[..6]);
     assert_eq!(backup.damaged(VerifyDepth::Deep).await, expected);
+    backup.write(&Point::key(1, 0), b"corrupt");
+    assert_eq!(backup.damaged(VerifyDepth::Shallow).await[0], Point::key(1, 0));
 }
 
 #[tokio::test]
