@@ -199,7 +199,7 @@ impl Overlay {
         }
     }
 
-    /// Fails if a command that reads all `keys` must exceed the limit. It observes nothing, so the error needs
+    /// Fails if a command that reads all `keys` must exceed the limit. It observes nothing: the error needs
     /// no load.
     pub fn check_read_limit(&mut self, keys: &[Bytes]) -> Result<(), Stop> {
         let stored = keys.iter().filter(|key| !self.writes.contains_key(*key));

@@ -106,7 +106,9 @@ impl Bank {
 }
 
 fn megabyte(index: u64) -> Rows {
-    (index * 1000..(index + 1) * 1000).map(row).map(|(key, value)| (key.into(), value.into())).collect()
+    let value = |first: u64| (first..first + 10).map(|number| row(number).1).collect::<String>();
+    let numbers = (index * 1000..(index + 1) * 1000).step_by(10);
+    numbers.map(|first| (row(first).0.into(), value(first).into())).collect()
 }
 
 async fn crash_controller_leader(cluster: &Cluster) {
