@@ -326,8 +326,11 @@ impl Target {
         let mut next = range.bases.first().map_or(range.last.number, |base| base.after + 1);
         let mut damaged = Vec::new();
         // No restore reads point 0, so its key may be retired. The next chain cannot start if it is corrupt.
-        let corruption = self.require_point(chain, 0).await.err().filter(ObjstoreError::is_corruption);
-        damaged.extend(corruption.map(|error| (Point::key(chain, 0), error)));
+        match self.require_point(chain, 0).await {
+            Ok(_) | Err(ObjstoreError::Key(_)) => {}
+            Err(error) if error.is_corruption() => damaged.push((Point::key(chain, 0), error)),
+            Err(error) => return Err(error),
+        }
         let mut previous_ms = None;
         for segment in next / Point::PER_SEGMENT.. {
             let listed = self.list_objects(&Point::segment_prefix(chain, segment)).await?;
