@@ -142,8 +142,12 @@ pub(super) fn reply_bytes(reply: &Value) -> usize {
             | Value::Error(bytes)
             | Value::BigNumber(bytes)
             | Value::Verbatim { text: bytes, .. } => bytes.len(),
-            Value::Array(items) | Value::Set(items) => items.iter().map(reply_bytes).sum(),
-            Value::Map(pairs) => pairs.iter().map(|(key, item)| reply_bytes(key) + reply_bytes(item)).sum(),
+            Value::Array(items) | Value::Set(items) | Value::Push(items) => {
+                items.iter().map(reply_bytes).sum()
+            }
+            Value::Map(pairs) | Value::NestedMap(pairs) | Value::Pairs(pairs) => {
+                pairs.iter().map(|(key, item)| reply_bytes(key) + reply_bytes(item)).sum()
+            }
             _ => 0,
         }
 }
@@ -152,8 +156,10 @@ pub(super) fn reply_bytes(reply: &Value) -> usize {
 pub(super) fn track(reply: &mut Value, quota: &ClientQuota) {
     match reply {
         Value::Bulk(bytes) => *bytes = quota.track(std::mem::take(bytes)),
-        Value::Array(items) | Value::Set(items) => items.iter_mut().for_each(|item| track(item, quota)),
-        Value::Map(pairs) => {
+        Value::Array(items) | Value::Set(items) | Value::Push(items) => {
+            items.iter_mut().for_each(|item| track(item, quota))
+        }
+        Value::Map(pairs) | Value::NestedMap(pairs) | Value::Pairs(pairs) => {
             pairs.iter_mut().flat_map(|(key, item)| [key, item]).for_each(|it| track(it, quota))
         }
         _ => {}

@@ -18,6 +18,7 @@
 //! error reply means that the command was not carried out. If that is not known, the connection is closed.
 //! `wiki/Redis.md` describes the behavior for users, and the `executor` module explains how it is achieved.
 
+mod arguments;
 mod batch;
 mod command;
 mod connection;

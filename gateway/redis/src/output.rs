@@ -80,8 +80,17 @@ impl Output {
                 self.string('$', b"", &bytes);
             }
             (Value::Set(values), Protocol::Resp3) => self.sequence('~', values, protocol),
-            (Value::Array(values) | Value::Set(values), _) => self.sequence('*', values, protocol),
-            (Value::Map(entries), _) => {
+            (Value::Push(values), Protocol::Resp3) => self.sequence('>', values, protocol),
+            (Value::Array(values) | Value::Set(values) | Value::Push(values), _) => {
+                self.sequence('*', values, protocol)
+            }
+            (Value::NestedMap(pairs), Protocol::Resp2) | (Value::Pairs(pairs), Protocol::Resp3) => {
+                self.header('*', pairs.len());
+                for (first, second) in pairs {
+                    self.push(Value::Array(vec![first, second]), protocol);
+                }
+            }
+            (Value::Map(entries) | Value::NestedMap(entries) | Value::Pairs(entries), _) => {
                 match protocol {
                     Protocol::Resp2 => self.header('*', 2 * entries.len()),
                     Protocol::Resp3 => self.header('%', entries.len()),
@@ -208,6 +217,9 @@ mod tests {
             (Value::Array(vec![Value::Null]), "*1\r\n$-1\r\n", "*1\r\n_\r\n"),
             (Value::Map(vec![(1.into(), 2.into())]), "*2\r\n:1\r\n:2\r\n", "%1\r\n:1\r\n:2\r\n"),
             (Value::Set(vec![1.into()]), "*1\r\n:1\r\n", "~1\r\n:1\r\n"),
+            (Value::NestedMap(vec![(1.into(), 2.into())]), "*1\r\n*2\r\n:1\r\n:2\r\n", "%1\r\n:1\r\n:2\r\n"),
+            (Value::Pairs(vec![(1.into(), 2.into())]), "*2\r\n:1\r\n:2\r\n", "*1\r\n*2\r\n:1\r\n:2\r\n"),
+            (Value::Push(vec![1.into()]), "*1\r\n:1\r\n", ">1\r\n:1\r\n"),
             (Value::Double(1.5), "$3\r\n1.5\r\n", ",1.5\r\n"),
             (Value::Boolean(true), ":1\r\n", "#t\r\n"),
             (Value::BigNumber("12".into()), "$2\r\n12\r\n", "(12\r\n"),

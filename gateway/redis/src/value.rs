@@ -34,6 +34,12 @@ pub enum Value {
     Array(Vec<Self>),
     /// A map. In RESP2 it is an array of alternating keys and values.
     Map(Vec<(Self, Self)>),
+    /// A map that RESP2 sends as an array of two-element arrays, such as the reply of `XREAD`.
+    NestedMap(Vec<(Self, Self)>),
+    /// An array of two-element arrays, such as members with their scores. In RESP2 it is one flat array.
+    Pairs(Vec<(Self, Self)>),
+    /// A message of pub/sub. In RESP2 it is an array.
+    Push(Vec<Self>),
     /// A set. In RESP2 it is an array.
     Set(Vec<Self>),
     /// A floating-point number. In RESP2 it is a string.

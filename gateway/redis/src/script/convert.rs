@@ -190,7 +190,7 @@ impl Writer<'_> {
             (Value::Integer(integer), _) => Ok(LuaValue::Number(*integer as f64)),
             (Value::Bulk(text), _)
             | (Value::BigNumber(text) | Value::Verbatim { text, .. }, Protocol::Resp2) => self.string(text),
-            (Value::Array(elements), _) | (Value::Set(elements), Protocol::Resp2) => {
+            (Value::Array(elements) | Value::Push(elements), _) | (Value::Set(elements), Protocol::Resp2) => {
                 self.list(elements.iter().map(convert))
             }
             (Value::Null | Value::NullArray, Protocol::Resp2) => Ok(LuaValue::Boolean(false)),
@@ -204,10 +204,13 @@ impl Writer<'_> {
                 let fields = [("format", self.string(format)?), ("string", self.string(text)?)];
                 self.field("verbatim_string", LuaValue::Table(self.lua.create_table_from(fields)?))
             }
-            (Value::Map(entries), Protocol::Resp2) => {
+            (Value::NestedMap(pairs), Protocol::Resp2) | (Value::Pairs(pairs), Protocol::Resp3) => self.list(
+                pairs.iter().map(|(first, second)| self.list([first, second].into_iter().map(convert))),
+            ),
+            (Value::Map(entries) | Value::Pairs(entries), Protocol::Resp2) => {
                 self.list(entries.iter().flat_map(|(key, value)| [key, value]).map(convert))
             }
-            (Value::Map(entries), Protocol::Resp3) => {
+            (Value::Map(entries) | Value::NestedMap(entries), Protocol::Resp3) => {
                 let map = self.lua.create_table()?;
                 entries.iter().try_for_each(|(key, value)| map.raw_set(convert(key)?, convert(value)?))?;
                 self.field("map", LuaValue::Table(map))
