@@ -8,6 +8,7 @@ mod migration;
 
 use bytes::Bytes;
 use flotilla_proto::kv_v1::op::Kind;
+use flotilla_proto::pubsub_v1::{CountRequest, DeliverRequest, Publication};
 use flotilla_proto::{kv_v1 as kv, monitor_v1 as monitor, raft_v1 as raft, recovery_v1 as recovery};
 use flotilla_types::Wire;
 use rand::rngs::StdRng;
@@ -40,6 +41,7 @@ pub fn requests() -> Vec<SampleRequest> {
         txn_requests(),
         recovery_requests(),
         monitor_requests(),
+        pubsub_requests(),
         ctrl::requests(),
         gateway::requests(),
         migration::requests(),
@@ -192,6 +194,22 @@ fn monitor_requests() -> Vec<SampleRequest> {
         sample(service, "GetDiagnostics", &monitor::GetDiagnosticsRequest {}),
         sample(service, "GetLogFilter", &monitor::GetLogFilterRequest {}),
         sample(service, "SetLogFilter", &monitor::SetLogFilterRequest { filter: "info,unused=warn".into() }),
+    ]
+}
+
+fn pubsub_requests() -> Vec<SampleRequest> {
+    let service = "pubsub.v1.PubSubService";
+    let message =
+        Publication { channel: "wild".into(), sharded: false, payload: Some("x".into()), age_ms: 1 };
+    let deliver = DeliverRequest {
+        queue: 1,
+        offset: u64::MAX,
+        messages: vec![message],
+        dropped_age_ms: Some(u64::MAX),
+    };
+    vec![
+        sample(service, "Deliver", &deliver),
+        sample(service, "Count", &CountRequest { namespace: 1, names: Vec::new(), pattern: "w*".into() }),
     ]
 }
 
