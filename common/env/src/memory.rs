@@ -53,6 +53,8 @@ pub enum Share {
     GatewayReads,
     /// The Lua VMs.
     Scripts,
+    /// The cached pages of Redis collections.
+    PageCache,
     /// The increments of a continuous backup, and the dump files that a restore is reading.
     Backups,
     /// The transactions that the node coordinates.
@@ -67,7 +69,7 @@ pub enum Share {
 
 impl Share {
     /// All shares, in the order of their declaration.
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 17] = [
         Self::BlockCache,
         Self::WriteBuffer,
         Self::LogBuffer,
@@ -79,6 +81,7 @@ impl Share {
         Self::GatewayWrites,
         Self::GatewayReads,
         Self::Scripts,
+        Self::PageCache,
         Self::Backups,
         Self::Transactions,
         Self::LockWaits,
@@ -93,7 +96,7 @@ impl Share {
 
     fn name_and_bytes(self, limit: usize) -> (&'static str, usize) {
         match self {
-            Self::BlockCache => ("block-cache", (limit.saturating_sub(1024 * MIB) / 4).max(limit / 16)),
+            Self::BlockCache => ("block-cache", (limit.saturating_sub(1024 * MIB) / 4).max(limit / 64 * 3)),
             Self::WriteBuffer => ("write-buffer", (limit / 8).min(512 * MIB)),
             Self::LogBuffer => ("log-buffer", (limit / 16).min(192 * MIB)),
             Self::LogQueue => ("log-queue", (limit / 32).min(256 * MIB)),
@@ -104,6 +107,7 @@ impl Share {
             Self::GatewayWrites => ("gateway-writes", (limit / 32).min(256 * MIB)),
             Self::GatewayReads => ("gateway-reads", (limit / 64).min(128 * MIB)),
             Self::Scripts => ("scripts", (limit / 8).min(512 * MIB)),
+            Self::PageCache => ("page-cache", (limit / 64).min(256 * MIB)),
             Self::Backups => ("backups", (limit / 16).min(256 * MIB)),
             Self::Transactions => ("transactions", (limit / 64).min(64 * MIB)),
             Self::LockWaits => ("lock-waits", (limit / 64).min(64 * MIB)),
