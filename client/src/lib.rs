@@ -145,6 +145,7 @@ mod kv_request;
 mod lanes;
 mod lock;
 mod options;
+mod poll_key;
 mod probe;
 mod relay;
 mod reserve;

@@ -2,11 +2,14 @@
 //!
 //! Nothing here checks permissions or counts values against a quota. The caller must do both.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use flotilla_client::{Code, Op, Reply, Reserver};
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Get, ReserveRequest, Txn};
 use flotilla_proto::v1::GetRequest;
+use flotilla_types::shares::Account;
 use futures::stream::{self, BoxStream, StreamExt};
 use tokio::time::Instant;
 
@@ -86,6 +89,18 @@ impl Gateway {
             started,
             pauses_clock: false,
         }
+    }
+
+    /// Waits for at most `wait` until `key` does not have `version`. Returns its type and its version, which
+    /// is 0 if it does not exist. They may be stale. Returns `None` if no leader answers.
+    pub async fn poll_key(
+        &self,
+        account: Account,
+        key: Bytes,
+        version: Option<u64>,
+        wait: Duration,
+    ) -> Option<Reply> {
+        self.watch_client().with_account(account).poll_key(key, version, wait).await
     }
 
     /// Reads `keys`, each of which comes with a tag, with one request to each group. Each item of the stream

@@ -143,11 +143,19 @@ pub enum Mutant {
     CancelAfterCommit,
     /// The source lifts its fence once the standby is open.
     FenceEnds,
+    /// The poll for a blocked Redis command misses a write that precedes its arrival.
+    WakeUpLost,
+    /// A blocked Redis command times out while an attempt of it is in flight.
+    TimeoutDropsPop,
+    /// A gateway uses a page of a collection without checking its stamp.
+    StalePage,
+    /// The pages of a deleted collection are not collected.
+    PagesLeak,
 }
 
 impl Mutant {
     /// All mutants, in declaration order.
-    pub const ALL: [Mutant; 58] = [
+    pub const ALL: [Mutant; 62] = [
         Mutant::AckBeforeQuorum,
         Mutant::VoteNotSynced,
         Mutant::VotesTwice,
@@ -206,6 +214,10 @@ impl Mutant {
         Mutant::CutoverSkipsLastPoint,
         Mutant::CancelAfterCommit,
         Mutant::FenceEnds,
+        Mutant::WakeUpLost,
+        Mutant::TimeoutDropsPop,
+        Mutant::StalePage,
+        Mutant::PagesLeak,
     ];
 
     /// Returns the mutant's name on the command line.
@@ -269,6 +281,10 @@ impl Mutant {
             Mutant::CutoverSkipsLastPoint => "cutover-skips-last-point",
             Mutant::CancelAfterCommit => "cancel-after-commit",
             Mutant::FenceEnds => "fence-ends",
+            Mutant::WakeUpLost => "wake-up-lost",
+            Mutant::TimeoutDropsPop => "timeout-drops-pop",
+            Mutant::StalePage => "stale-page",
+            Mutant::PagesLeak => "pages-leak",
         }
     }
 

@@ -10,8 +10,8 @@ use flotilla_proto::kv_v1::{
     CommandStreamResponse, CompactRequest, CompactResponse, Consistency, DeleteShardsDataRequest,
     DeleteShardsDataResponse, GetDigestRequest, GetDigestResponse, GetShardsDataRequest,
     GetShardsDataResponse, GetStatusRequest, GetStatusResponse, ListLeadersRequest, ListLeadersResponse,
-    Reply, ReserveRequest, ReserveResponse, ResetClockRequest, ResetClockResponse, ScanPage, ScanRequest,
-    ScanResponse,
+    PollKeyRequest, Reply, ReserveRequest, ReserveResponse, ResetClockRequest, ResetClockResponse, ScanPage,
+    ScanRequest, ScanResponse,
 };
 use flotilla_server::metrics::{Operation, Outcome};
 use flotilla_server::quota::{ClientQuota, Work};
@@ -107,6 +107,14 @@ impl ShardKvService for KvHandler {
         let first =
             responses.next().await.ok_or_else(|| Status::unavailable("the node is stopping: retry"))?;
         Ok(Response::new(Box::pin(stream::iter([first]).chain(responses).map(Ok))))
+    }
+
+    async fn poll_key(&self, request: Request<PollKeyRequest>) -> Result<Response<CommandResponse>, Status> {
+        let _in_flight = self.replicas.in_flight_calls().token();
+        let (Ok(mut reply) | Err(mut reply)) =
+            self.watches.poll_key(&self.commands, request.into_inner()).await;
+        complete_for_client(&mut reply, &self.status.topology, &self.replicas);
+        Ok(Response::new(CommandResponse { reply: Some(reply) }))
     }
 
     async fn reserve(&self, request: Request<ReserveRequest>) -> Result<Response<ReserveResponse>, Status> {

@@ -193,6 +193,7 @@ pub const MESSAGES: &[MessageKind] = &[
     message_kind::<kv_v1::ReserveRequest>(),
     message_kind::<kv_v1::ReserveResponse>(),
     message_kind::<migration_v1::ChangeCutoverRequest>(),
+    message_kind::<kv_v1::PollKeyRequest>(),
 ];
 
 const fn message_kind<T: Wire + PartialEq + std::fmt::Debug>() -> MessageKind {

@@ -83,6 +83,13 @@ impl ShardKvService for FakeService {
         Err(Status::internal("not implemented by the fake"))
     }
 
+    async fn poll_key(
+        &self,
+        _: Request<flotilla_proto::kv_v1::PollKeyRequest>,
+    ) -> Result<Response<CommandResponse>, Status> {
+        Err(Status::internal("not implemented by the fake"))
+    }
+
     async fn reset_clock(
         &self,
         _: Request<flotilla_proto::kv_v1::ResetClockRequest>,

@@ -51,7 +51,7 @@ pub const RPCS: &[(&str, Methods)] = &[
             (User, &["GetStatus", "ListLeaders"]),
             (AdminRead, &["GetDigest"]),
             (Admin, &["ResetClock", "Compact"]),
-            (Node, &["GetShardsData", "DeleteShardsData", "Reserve"]),
+            (Node, &["GetShardsData", "DeleteShardsData", "Reserve", "PollKey"]),
         ],
     ),
     ("flotilla.kv.v1.TxnService", &[(Node, &["Steps"])]),

@@ -8,7 +8,10 @@
 //!
 //! Applied events are committed, so the leader returns them without a ReadIndex round. It needs one before it
 //! reports anything else: a position for "now", a refusal of a position, or that nothing has happened.
+//!
+//! `key` serves a simpler poll, for the version of one key.
 
+mod key;
 mod lease;
 mod poll;
 mod responses;
@@ -58,6 +61,8 @@ struct Shared {
     failpoints: Failpoints,
     events: AtomicU64,
     compacted: AtomicU64,
+    /// Each waiting `PollKey` holds a clone, which counts them.
+    key_polls: Arc<()>,
 }
 
 /// What the polls of one group share.
@@ -73,7 +78,7 @@ impl Watches {
     pub fn new(budget: &MemoryBudget, failpoints: Failpoints) -> Self {
         let memory = budget.pool(Share::Polls).clone();
         let (groups, events, compacted) = Default::default();
-        Self(Arc::new(Shared { groups, memory, failpoints, events, compacted }))
+        Self(Arc::new(Shared { groups, memory, failpoints, events, compacted, key_polls: Arc::default() }))
     }
 
     /// Returns the number of polls that are waiting for an event.

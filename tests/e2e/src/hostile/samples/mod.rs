@@ -106,6 +106,7 @@ fn kv_requests() -> Vec<SampleRequest> {
         sample(service, "Scan", &scan),
         sample(service, "Changes", &changes_request()),
         sample(service, "Reserve", &reserve_request()),
+        sample(service, "PollKey", &poll_key_request()),
         sample(service, "GetShardsData", &pull),
         sample(service, "DeleteShardsData", &kv::DeleteShardsDataRequest { gid: 1, shard: 1, config: 1 }),
         sample(service, "GetStatus", &kv::GetStatusRequest { gid: Some(1) }),
@@ -114,6 +115,16 @@ fn kv_requests() -> Vec<SampleRequest> {
         sample(service, "GetDigest", &kv::GetDigestRequest { gid: 1, slice: None }),
         sample(service, "Compact", &kv::CompactRequest { gid: Some(1) }),
     ]
+}
+
+fn poll_key_request() -> kv::PollKeyRequest {
+    kv::PollKeyRequest {
+        gid: 1,
+        key: Bytes::from_static(b"polled"),
+        version: Some(9),
+        wait_ms: 9,
+        account: 0,
+    }
 }
 
 fn reserve_request() -> kv::ReserveRequest {
