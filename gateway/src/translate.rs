@@ -197,7 +197,7 @@ pub(crate) fn txn_op(request: v1::TxnRequest) -> Result<(Kind, String, TxnConver
     let (else_ops, else_converters) = convert_each("else_ops", else_ops, branch_op)?;
     let converters = TxnConverters { then_ops: then_converters, else_ops: else_converters };
     Ok((
-        Kind::Txn(kv::Txn { then_ops, compares, else_ops, ignores_created: false }),
+        Kind::Txn(kv::Txn { then_ops, compares, else_ops, ..Default::default() }),
         idempotency_key,
         converters,
     ))

@@ -59,9 +59,10 @@ impl Hash {
             Kind::Expire(Expire { key, ttl_ms, expires_at_ms }) => {
                 self.number(8).bytes(key).number(*ttl_ms).expiry(*expires_at_ms)
             }
-            Kind::Txn(Txn { then_ops, compares, else_ops, ignores_created }) => {
+            Kind::Txn(Txn { then_ops, compares, else_ops, ignores_created, stale_after_ms }) => {
                 let hash = compares.iter().fold(self.number(6).ops(then_ops), Self::compare);
                 let hash = if *ignores_created { hash.number(12) } else { hash };
+                let hash = if *stale_after_ms == 0 { hash } else { hash.number(20).number(*stale_after_ms) };
                 if else_ops.is_empty() { hash } else { hash.number(10).ops(else_ops) }
             }
         }

@@ -15,6 +15,7 @@
 //!
 //! The *grace period* after a freeze or a fence is a hold on all keys of a shard, and always its oldest.
 //! Every request with a timestamp before its end counts as its holder. New TTLs count from the shard's time.
+//! A leader also begins a short one if a continuous backup delays the renewal of a key that is nearly due.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,7 +43,7 @@ impl ShardKv {
     /// Holds are advisory, so this skips a shard that the group does not serve or that has too many.
     /// The reply's `time_ms` is the latest Unix time at which a hold began.
     pub(crate) fn hold_expiry(&mut self, request: HoldExpiry) -> Reply {
-        let HoldExpiry { holder, keys, now_ms, account, advances } = request;
+        let HoldExpiry { holder, keys, now_ms, account, advances, grace_ms } = request;
         let mut latest_ms = 0;
         if keys.is_empty() {
             let has_hold = |shard: &ShardId| self.state(*shard).holds.iter().any(|it| it.holder == holder);
@@ -58,6 +59,10 @@ impl ShardKv {
             for (shard, hashes) in by_shard {
                 self.change_served(shard, |state| {
                     state.time_ms = state.time_at(now_ms);
+                    if grace_ms != 0 {
+                        state.end_lapsed_holds();
+                        return state.begin_grace_period(now_ms, grace_ms, OVERDUE_MS_MAX);
+                    }
                     if advances {
                         return state.advance_holds(holder, &hashes, now_ms);
                     }
@@ -92,17 +97,18 @@ impl ShardKv {
         }
         for shard in self.expiring.iter().copied().collect::<Vec<_>>() {
             let mut state = self.state(shard).clone();
-            let from_ms = state.to_replicated_ms(now_ms);
-            let grace_until_ms = from_ms.saturating_add(grace_ms).max(state.grace_until_ms());
-            let time_ms = state.expiry_time_ms();
-            // This replaces a grace period that the freeze or fence has interrupted.
-            state.end_holds(|_| true);
-            let deadlines = from_ms.saturating_sub(overdue_ms_max)..grace_until_ms;
-            if state.is_serving() && deadlines.contains(&state.next_expiry_ms.max(time_ms)) {
-                state.holds.push(Hold { time_ms, grace_until_ms, ..Hold::default() });
-                state.schedule_end_of_holds();
+            state.begin_grace_period(now_ms, grace_ms, overdue_ms_max);
+            if state.holds != self.state(shard).holds {
                 self.store_shard(rows, shard, state);
             }
+        }
+    }
+
+    /// Returns whether a key of `shard` may be due by the Unix time `at_ms`. It reads no row.
+    pub fn may_expire_by(&self, shard: ShardId, at_ms: u64) -> bool {
+        self.serves(shard) && {
+            let state = self.state(shard);
+            (1..=state.to_replicated_ms(at_ms)).contains(&state.next_expiry_ms)
         }
     }
 
@@ -149,12 +155,14 @@ impl ShardState {
     }
 
     /// Returns the reply to a get that finds `row` live at `time_ms`. In a grace period, the key's time is
-    /// that of the freeze, so the remaining TTL counts from the shard's time instead.
+    /// that of the freeze, so the remaining TTL counts from the shard's time instead, and the deadline is no
+    /// earlier than the end of the period.
     pub(crate) fn read_row(&self, row: &DataRow, time_ms: u64) -> Reply {
         let mut reply = row.read_at(time_ms, self.clock.offset_ms);
         if row.expires_at_ms != 0 && self.grace_until_ms() != 0 {
             let end_ms = row.expires_at_ms.max(self.grace_until_ms());
             reply.ttl_ms = end_ms.saturating_sub(time_ms.max(self.time_ms)).max(1);
+            reply.expires_at_ms = end_ms.saturating_sub(self.clock.offset_ms);
         }
         reply
     }
@@ -210,6 +218,21 @@ impl ShardState {
     /// Makes `Expire` due when the oldest hold lapses. A shard with holds thus always counts as expiring.
     pub(crate) fn schedule_end_of_holds(&mut self) {
         self.lower_next_expiry(self.holds.first().map_or(0, lapses_at_ms));
+    }
+
+    fn begin_grace_period(&mut self, now_ms: u64, grace_ms: u64, overdue_ms_max: u64) {
+        let from_ms = self.to_replicated_ms(now_ms);
+        let grace_until_ms = from_ms.saturating_add(grace_ms).max(self.grace_until_ms());
+        let time_ms = self.expiry_time_ms();
+        // This replaces an earlier grace period too.
+        let mut state = self.clone();
+        state.end_holds(|_| true);
+        let deadlines = from_ms.saturating_sub(overdue_ms_max)..grace_until_ms;
+        if state.is_serving() && deadlines.contains(&state.next_expiry_ms.max(time_ms)) {
+            state.holds.push(Hold { time_ms, grace_until_ms, ..Hold::default() });
+            state.schedule_end_of_holds();
+            *self = state;
+        }
     }
 
     fn advance_holds(&mut self, holder: u64, hashes: &BTreeSet<KeyHash>, now_ms: u64) {

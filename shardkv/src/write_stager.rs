@@ -193,6 +193,10 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
     /// Returns whether all comparisons of `txn` hold. It must be called before any operation runs.
     pub(crate) fn all_hold(&mut self, txn: &Txn) -> Result<bool, EngineError> {
         let batch = self.batch;
+        if batch.state.grace_until_ms() != 0 && (1..batch.state.unix_time_ms()).contains(&txn.stale_after_ms)
+        {
+            return Ok(txn.compares.is_empty());
+        }
         for compare in &txn.compares {
             let time_ms = batch.state.time_of(&compare.key);
             let stored = self.stored_row(&compare.key, Detail::of_compare(compare))?;

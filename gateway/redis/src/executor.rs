@@ -265,6 +265,7 @@ pub(super) fn txn(compares: Vec<Compare>, ops: Vec<Kind>) -> Txn {
         then_ops: ops.into_iter().map(|kind| Op { kind: Some(kind) }).collect(),
         else_ops: Vec::new(),
         ignores_created: true,
+        stale_after_ms: 0,
     }
 }
 

@@ -116,6 +116,20 @@ pub(super) fn expire(key: Bytes, expiry: Option<Expiry>) -> Kind {
     Kind::Expire(Expire { key, ttl_ms, expires_at_ms })
 }
 
+/// Returns the time after which `ops`, which were computed at `now_ms`, have lost half of a TTL, or 0 if they
+/// set no expiry time. If they have waited that long for a freeze, they are better computed again.
+pub(super) fn stale_after_ms(ops: &[Kind], now_ms: u64) -> u64 {
+    /// Leaves enough time for a commit that does not wait.
+    const COMMIT_MS: u64 = 200;
+    let ttls_ms = ops.iter().filter_map(|op| match op {
+        Kind::Put(Put { expires_at_ms, .. }) | Kind::Expire(Expire { expires_at_ms, .. }) => {
+            expires_at_ms.checked_sub(now_ms)
+        }
+        _ => None,
+    });
+    ttls_ms.min().map_or(0, |ttl_ms| now_ms + COMMIT_MS.max(ttl_ms / 2))
+}
+
 /// Returns the `ttl_ms` and `expires_at_ms` of an operation. In both, 0 means "not set".
 fn fields(expiry: Option<Expiry>) -> (u64, u64) {
     match expiry {

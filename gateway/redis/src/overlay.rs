@@ -611,11 +611,14 @@ impl Overlay {
                 Write::Delete | Write::PutAndDelete => Kind::Delete(Delete { key }),
             });
         }
+        let stale_after_ms =
+            if self.has_observed_time { expiry::stale_after_ms(&ops, self.now_ms) } else { 0 };
         Some(Txn {
             compares,
             then_ops: ops.into_iter().map(|kind| Op { kind: Some(kind) }).collect(),
             else_ops: Vec::new(),
             ignores_created: true,
+            stale_after_ms,
         })
     }
 }

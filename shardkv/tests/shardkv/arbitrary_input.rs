@@ -85,12 +85,7 @@ fn any_txn() -> BoxedStrategy<Txn> {
     let compare = (bytes(), prop::option::weighted(0.95, condition))
         .prop_map(|(key, condition)| Compare { key, condition });
     (prop::collection::vec(compare, 0..2), ops(), ops())
-        .prop_map(|(compares, then_ops, else_ops)| Txn {
-            then_ops,
-            compares,
-            else_ops,
-            ignores_created: false,
-        })
+        .prop_map(|(compares, then_ops, else_ops)| Txn { then_ops, compares, else_ops, ..Default::default() })
         .boxed()
 }
 
@@ -304,7 +299,7 @@ fn kind() -> BoxedStrategy<Kind> {
         }),
         2 => (0..2u64, 0..=KEYS.len(), number()).prop_map(|(holder, count, now_ms)| {
             let keys = KEYS.into_iter().take(count).map(Bytes::from_static).collect();
-            Kind::HoldExpiry(HoldExpiry { holder, keys, now_ms, account: holder, advances: count == 1 })
+            Kind::HoldExpiry(HoldExpiry { holder, keys, now_ms, account: holder, advances: count == 1, grace_ms: if count == 2 { holder } else { 0 } })
         }),
         1 => number().prop_map(|settled| Kind::SettledReported(SettledReported { settled })),
         4 => (small_number(), number(), number(), number(), number())

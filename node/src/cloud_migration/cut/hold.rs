@@ -1,7 +1,8 @@
 //! A group leader's part in a cut: the write hold, and the bound on the backlog.
 //!
 //! Held commands wait in the group's proposal queue with their timestamps, and keep their order. A held
-//! renewal of a TTL therefore precedes every command that could expire its key.
+//! renewal of a TTL therefore precedes every command that could expire its key. A transaction across groups
+//! is refused instead, so the keys that it renews get a grace period if they need one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -64,7 +65,7 @@ impl WriteHolds {
     pub fn check_prepare(&self, gid: GroupId) -> Result<(), Reply> {
         if self.is_held(gid) {
             let message = "a continuous backup is holding transactions for a moment: retry";
-            return Err(Reply::refused(Code::KeyReserved, message));
+            return Err(Reply { write_hold: true, ..Reply::refused(Code::KeyReserved, message) });
         }
         Ok(())
     }

@@ -215,6 +215,9 @@ impl Request {
                 (Code::KeyLocked, Locking::Parallel(_)) => may_be_parallel = false,
                 (Code::KeyLocked, Locking::Ordered(_)) => ordered_wait = TIMEOUT_MAX.min(2 * ordered_wait),
                 (Code::KeyReserved, _) => {
+                    if reply.write_hold {
+                        Box::pin(self.handler.protect_renewals(&self.routed.group, &inline)).await;
+                    }
                     if pauses == 0 {
                         count(&txns.counters().reservation_waits);
                     }
@@ -334,7 +337,7 @@ impl Request {
         &self,
         attempt: AttemptId,
         inline: &Txn,
-        groups: Groups,
+        mut groups: Groups,
         locking: Locking,
         prepared: &mut Prepared,
     ) -> Result<(), Reply> {
@@ -346,12 +349,19 @@ impl Request {
                 self.prepare(attempt, groups, later_wait, prepared).await?;
             }
             Locking::Ordered(later_wait) => {
-                for (gid, shards) in groups {
+                while let Some((gid, shards)) = groups.pop_first() {
                     if gid > self.routed.gid() && prepared.ticket.is_none() {
                         prepared.ticket = Some(self.wait_for_inline_keys(inline, lock_wait).await?);
                         lock_wait = later_wait;
                     }
-                    self.prepare(attempt, Groups::from([(gid, shards)]), lock_wait, prepared).await?;
+                    let group = Groups::from([(gid, shards)]);
+                    if let Err(refusal) = self.prepare(attempt, group, lock_wait, prepared).await {
+                        if refusal.write_hold {
+                            // The later groups refuse too, but must learn which renewals are waiting.
+                            let _ = self.prepare(attempt, groups, Duration::ZERO, prepared).await;
+                        }
+                        return Err(refusal);
+                    }
                     lock_wait = later_wait;
                 }
             }

@@ -20,6 +20,9 @@ pub struct HoldExpiry {
     /// Whether the holder's existing holds on the keys advance to `now_ms`, instead of new ones beginning.
     #[prost(bool, tag = "5")]
     pub advances: bool,
+    /// If not 0, the shards of the keys get a grace period of this many milliseconds instead.
+    #[prost(uint64, tag = "6")]
+    pub grace_ms: u64,
 }
 
 /// Keys of one shard whose replicated time is paused.

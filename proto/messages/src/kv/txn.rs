@@ -119,6 +119,7 @@ impl Txn {
         }
         for part in parts.values_mut() {
             part.ignores_created = self.ignores_created;
+            part.stale_after_ms = self.stale_after_ms;
         }
         parts
     }

@@ -147,5 +147,5 @@ pub fn compare(key: &[u8], condition: Condition) -> Compare {
 
 pub fn txn(compares: Vec<Compare>, then_ops: Vec<OpKind>, else_ops: Vec<OpKind>) -> Txn {
     let ops = |kinds: Vec<OpKind>| kinds.into_iter().map(|kind| Op { kind: Some(kind) }).collect();
-    Txn { compares, then_ops: ops(then_ops), else_ops: ops(else_ops), ignores_created: false }
+    Txn { compares, then_ops: ops(then_ops), else_ops: ops(else_ops), ..Default::default() }
 }

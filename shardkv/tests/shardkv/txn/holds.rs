@@ -15,6 +15,7 @@ use super::{A, A2, A3, B, Fixture, P, P2, SHARDS, ops, text};
 
 const HOLDER: u64 = 7;
 const TTL_MS: u64 = 100;
+const FROZEN_MS: u64 = 20_000;
 
 impl Fixture {
     /// Returns a shard 0 that has a change feed, and so removes every expired key that is not held.
@@ -49,7 +50,7 @@ impl Fixture {
         let config = group.leader.kv.config().get();
         let freeze = Freeze { freeze: 1, migration: 1, config, lease_ms: 1, now_ms, writes_wait: true };
         assert_eq!(group.commit(Kind::Freeze(freeze)).code(), Code::Ok);
-        let now_ms = now_ms + 20_000;
+        let now_ms = now_ms + FROZEN_MS;
         group.commit(Kind::Thaw(Thaw { freeze: 1, now_ms }));
         fixture.cluster.now_ms = now_ms;
         fixture
@@ -57,7 +58,8 @@ impl Fixture {
 
     fn hold(&mut self, holder: u64, account: u64, keys: &[&[u8]]) {
         let keys = keys.iter().copied().map(to_bytes).collect();
-        let hold = HoldExpiry { holder, keys, now_ms: self.cluster.now_ms, account, advances: false };
+        let hold =
+            HoldExpiry { holder, keys, now_ms: self.cluster.now_ms, account, advances: false, grace_ms: 0 };
         self.serving(0).commit(Kind::HoldExpiry(hold));
     }
 
@@ -230,7 +232,7 @@ fn hold_advances_to_a_time_before_that_of_its_shard() {
     for (earlier_ms, value) in [(1, "v"), (0, "-"), (1, "-")] {
         let now_ms = fixture.cluster.now_ms - earlier_ms;
         let keys = vec![to_bytes(A), to_bytes(A2)];
-        let advance = HoldExpiry { holder: HOLDER, keys, now_ms, account: 0, advances: true };
+        let advance = HoldExpiry { holder: HOLDER, keys, now_ms, account: 0, advances: true, grace_ms: 0 };
         fixture.serving(0).commit(Kind::HoldExpiry(advance));
         assert_eq!(fixture.values_for_holder(), [value; 2]);
     }
@@ -277,7 +279,8 @@ fn renewal_after_a_thaw_finds_its_key_whatever_came_first() {
 #[test]
 fn export_has_the_keys_that_a_grace_period_keeps_alive() {
     let mut fixture = Fixture::after_thaw();
-    let deadline_ms = fixture.write(get(A)).expires_at_ms;
+    let deadline_ms = fixture.cluster.now_ms - FROZEN_MS + TTL_MS;
+    assert_eq!(fixture.write(get(A)).expires_at_ms, fixture.cluster.now_ms + 1000);
     for keys in [2, 0] {
         let replica = &fixture.serving(0).leader;
         let info = replica.kv.export_info(ShardId(0)).unwrap();

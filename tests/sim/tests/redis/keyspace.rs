@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use flotilla_client::{Client, ErrorKind, Ops, ScanRange, WatchOptions};
 use flotilla_env::Clock;
-use flotilla_env::net::ConnectionClass;
-use flotilla_proto::freeze_v1::FreezeRequest;
+use flotilla_env::net::{ConnectionClass, GrpcService};
 use flotilla_proto::freeze_v1::freeze_request::Step;
 use flotilla_proto::freeze_v1::freeze_service_client::FreezeServiceClient;
+use flotilla_proto::freeze_v1::{CutRequest, FreezeRequest, cut_request};
 use flotilla_proto::identity::with_identity;
 use flotilla_proto::kv_v1::{Code, Freeze, SetFence, Thaw};
 use flotilla_sim::host::Crash;
@@ -177,12 +177,15 @@ async fn send_freeze_step(world: &World, step: Step) {
     send_freeze_step_to(world, 1, step).await;
 }
 
-async fn send_freeze_step_to(world: &World, gid: u64, step: Step) {
+fn freeze_client(world: &World, gid: u64) -> FreezeServiceClient<GrpcService> {
     let leader = peer_address(scripted::leader(world, gid));
     let service = world.client_env(0).network.connect(&leader, ConnectionClass::Client).expect("an address");
-    let mut grpc = FreezeServiceClient::new(service);
+    FreezeServiceClient::new(service)
+}
+
+async fn send_freeze_step_to(world: &World, gid: u64, step: Step) {
     let request = with_identity(FreezeRequest { gid, step: Some(step) }, Some(CLUSTER));
-    let response = Box::pin(grpc.step(request)).await.expect("a response").into_inner();
+    let response = Box::pin(freeze_client(world, gid).step(request)).await.expect("a response").into_inner();
     assert_eq!(response.code(), Code::Ok, "{}", response.message);
 }
 
@@ -229,7 +232,7 @@ fn renewals_that_waited_for_a_freeze_find_their_keys() {
         let converged = Box::pin(run::wait_for_convergence(&world, &client)).await;
         converged.unwrap_or_else(|error| panic!("{}", error.message));
         let run = async |command: &str| Connection::open(&world, 1).await.run(command).await;
-        for key in ["plain", "script", "native", "abandoned"] {
+        for key in ["plain", "script", "native", "abandoned", "early", "late"] {
             client.put_with_ttl(key, "v", Duration::from_secs(2)).await.expect("a write");
         }
         let config = client.config().num;
@@ -242,11 +245,17 @@ fn renewals_that_waited_for_a_freeze_find_their_keys() {
         let eval = format!("EVAL \"{SCRIPT}\" 1 script");
         let redis = join_all([run("EXPIRE plain 60"), run(&eval)]);
         let native = client.expire("native", Duration::from_secs(60));
-        let (replies, native, ()) = join3(redis, native, thaw).await;
-        assert_eq!(replies, [":1", ":1"]);
+        // One starts before its key is due, with a TTL that is shorter than the freeze, and one afterwards.
+        let timed = join_all([("early", 0), ("late", 3)].map(async |(key, delay)| {
+            sleep(Duration::from_secs(delay)).await;
+            let script = format!("redis.call('TIME') return redis.call('EXPIRE', '{key}', 4)");
+            run(&format!("EVAL \"{script}\" 1 {key}")).await
+        }));
+        let (replies, timed, native, ()) = tokio::join!(redis, timed, native, thaw);
+        assert_eq!([replies, timed].concat(), [":1"; 4]);
         native.expect("a renewal");
         sleep(Duration::from_secs(2)).await;
-        assert_eq!(run("EXISTS plain script native").await, ":3");
+        assert_eq!(run("EXISTS plain script native early late").await, ":5");
         assert_eq!(run("EXISTS abandoned").await, ":0");
     });
 }
@@ -282,6 +291,38 @@ fn renewal_across_groups_and_that_of_a_named_lock_outlast_a_freeze() {
         assert_eq!(tokio::join!(run(&eval), renew_lock_and_thaw).0, ":2");
         sleep(TTL).await;
         assert_eq!(run("EXISTS a b").await, ":2");
+    });
+}
+
+#[test]
+fn renewal_across_groups_outlasts_the_write_hold_of_a_cut() {
+    const TTL: Duration = Duration::from_millis(500);
+    let plan = scripted::plan(3, 2, vec![(1, vec![1, 2, 3]), (2, vec![1, 2, 3])]);
+    scripted::with_cluster(plan, async |world, client| {
+        let converged = Box::pin(run::wait_for_convergence(&world, &client)).await;
+        converged.unwrap_or_else(|error| panic!("{}", error.message));
+        let run = async |command: &str| Connection::open(&world, 1).await.run(command).await;
+        let send = async |step: cut_request::Step| {
+            for gid in [1, 2] {
+                let request = with_identity(CutRequest { gid, step: Some(step.clone()) }, Some(CLUSTER));
+                let response = Box::pin(freeze_client(&world, gid).cut(request)).await.expect("a response");
+                assert_eq!(response.into_inner().refusal, None);
+            }
+        };
+        for key in ["a", "b", "abandoned"] {
+            client.put_with_ttl(key, "v", TTL).await.expect("a write");
+        }
+        send(cut_request::Step::DrainMs(3000)).await;
+        let hold = async {
+            sleep(2 * TTL).await;
+            send(cut_request::Step::PauseMs(3000)).await;
+            sleep(2 * TTL).await;
+            send(cut_request::Step::Confirm(true)).await;
+        };
+        let eval = "EVAL \"return redis.call('EXPIRE', 'a', 60) + redis.call('EXPIRE', 'b', 60)\" 2 a b";
+        assert_eq!(tokio::join!(run(eval), hold).0, ":2");
+        sleep(TTL).await;
+        assert_eq!([run("EXISTS a b").await, run("EXISTS abandoned").await], [":2", ":0"]);
     });
 }
 

@@ -59,7 +59,7 @@ fn kv_requests() -> Vec<SampleRequest> {
     let then_ops = vec![kv::Op { kind: Some(get) }, put.op.clone().unwrap_or_default()];
     let compares =
         vec![kv::Compare { key: "tame".into(), condition: Some(kv::txn::Condition::Exists(false)) }];
-    let batch = Kind::Txn(kv::Txn { compares, else_ops: then_ops.clone(), then_ops, ignores_created: false });
+    let batch = Kind::Txn(kv::Txn { compares, else_ops: then_ops.clone(), then_ops, ..Default::default() });
     let batch = kv::CommandRequest { gid: 1, timeout_ms: 500, ..raw_requests::command(put.id, batch) };
     let put = kv::CommandRequest { gid: 1, timeout_ms: 500, ..put };
     let tagged = |tag, command| kv::TaggedCommand { tag, command: Some(command) };
