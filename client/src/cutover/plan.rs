@@ -203,8 +203,8 @@ pub(super) fn check_cancel(cutover: &Cutover, facts: Option<&Facts>, force: bool
     if state == CutoverState::Committed && !never_opens {
         return Err(format!(
             "the cutover is committed, so cluster {standby} may serve clients. Finish the cutover, or run \
-             `flotilla restore --abandon` on that cluster and cancel with --to. If it is lost, destroy it \
-             and cancel with --force instead of --to"
+             `flotilla restore --abandon --force` on that cluster and cancel with --to. If it is lost, \
+             destroy it and cancel with --force instead of --to"
         ));
     }
     Ok(never_opens)

@@ -337,12 +337,16 @@ async fn rpcs_to_a_stalled_leader_share_their_probes() {
     const SCANS: usize = 64;
     let (old, new, client) = group_with_known_leader().await;
     old.state.hangs_in_scans.store(true, Ordering::SeqCst);
-    new.state.led_gids.lock().push(1);
+    // Until the election, probes fail and leave no result to share.
+    let elect = async {
+        tokio::time::sleep(Duration::from_millis(600)).await;
+        new.state.led_gids.lock().push(1);
+    };
     let scans = (0..SCANS).map(|_| async {
         let mut scan = client.scan(ScanRange::All, ScanOptions { page: 1000, ..ScanOptions::default() });
         assert_eq!(scan.next_page().await.unwrap(), None);
     });
-    futures::future::join_all(scans).await;
+    tokio::join!(futures::future::join_all(scans), elect);
     let probes = new.state.list_leaders_calls.load(Ordering::SeqCst);
     assert!((1..SCANS / 2).contains(&probes), "sent {probes} leader probes");
 }

@@ -303,6 +303,8 @@ impl Target {
         for chain in chains {
             let prefix = Point::chain_prefix(chain);
             while self.delete_points(self.list_some_objects(&prefix, DELETE_BATCH).await?, u64::MAX).await? {}
+            // Files of others may have filled that listing.
+            self.delete_points(self.list_objects(&prefix).await?, u64::MAX).await?;
             self.delete_partial_files(&prefix, u64::MAX).await?;
             // The newest point 0 stays, so that no id is used twice.
             if Some(chain) != newest {

@@ -122,7 +122,7 @@ fn promote(standby: &mut Standby, promotion: &Promotion) -> Result<(), Refusal> 
     let enable_users = !promotion.access_digest.is_empty();
     ensure(!enable_users || promotion.access_digest == standby.access_digest, || {
         "the backup's users and roles are not the source's; check who can write to the bucket, run `flotilla \
-         restore --abandon` on the standby, and cancel the cutover"
+         restore --abandon --force` on the standby, and cancel the cutover"
             .to_owned()
     })?;
     standby.stop_point = standby.point;

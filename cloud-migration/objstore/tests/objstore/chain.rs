@@ -172,6 +172,19 @@ async fn retention_and_gc_leave_what_any_base_needs() {
 }
 
 #[tokio::test]
+async fn foreign_files_do_not_keep_an_unused_chain() {
+    const FILES: usize = 1100;
+    let backup = Backup::new();
+    backup.add_chain(1, 1..=3, &[]);
+    let prefix = Point::chain_prefix(1);
+    for number in 0..FILES {
+        backup.write(&format!("{prefix}0-{number}.txt"), b"");
+    }
+    backup.target.delete_unused_chains(2).await.unwrap();
+    assert_eq!(backup.target.list_objects(&prefix).await.unwrap().len(), FILES);
+}
+
+#[tokio::test]
 async fn run_of_lost_points_is_not_the_end_and_the_point_before_it_can_be_restored() {
     for survivor in [996, 1993] {
         let backup = Backup::new();
