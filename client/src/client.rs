@@ -315,7 +315,7 @@ impl Client {
     /// # Errors
     /// The same as [`Client::get`].
     pub async fn read_stale(&self, key: impl Into<Bytes>) -> Result<ReadResult, ClientError> {
-        Ok(self.send_read(kv::Get { key: key.into() }, Consistency::Stale).await?.into())
+        Ok(self.send_read(kv::Get { key: key.into(), any_type: false }, Consistency::Stale).await?.into())
     }
 
     /// Like [`Client::get`], but also returns the key's remaining TTL, and metadata for a missing key: the
@@ -324,7 +324,10 @@ impl Client {
     /// # Errors
     /// The same as [`Client::get`].
     pub async fn read(&self, key: impl Into<Bytes>) -> Result<ReadResult, ClientError> {
-        Ok(self.send_read(kv::Get { key: key.into() }, Consistency::Linearizable).await?.into())
+        Ok(self
+            .send_read(kv::Get { key: key.into(), any_type: false }, Consistency::Linearizable)
+            .await?
+            .into())
     }
 
     /// Sets `key` to `value` and returns the key's new version. Any TTL on the key is removed.
@@ -386,7 +389,7 @@ impl Client {
         ttl: Duration,
     ) -> Result<WriteResult, ClientError> {
         let ttl_ms = validate::ttl_ms(ttl)?;
-        self.send_put(kv::Put { key: key.into(), value: value.into(), ttl_ms, expires_at_ms: 0 }).await
+        self.send_put(kv::Put { key: key.into(), value: value.into(), ttl_ms, ..kv::Put::default() }).await
     }
 
     /// Atomically appends `suffix` to the value of `key` and returns the key's new version.

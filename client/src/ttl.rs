@@ -87,7 +87,7 @@ impl Client {
 
 /// Returns a put with an expiry time. In the protocol 0 means "never", so it becomes 1, which has passed too.
 pub(crate) fn put_until(key: Bytes, value: Bytes, expires_at_ms: u64) -> Put {
-    Put { key, value, ttl_ms: 0, expires_at_ms: expires_at_ms.max(1) }
+    Put { key, value, expires_at_ms: expires_at_ms.max(1), ..Put::default() }
 }
 
 /// Like [`put_until`], for an expire.

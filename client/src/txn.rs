@@ -24,7 +24,7 @@ impl Ops {
 
     /// Adds a read of `key`.
     pub fn get(self, key: impl Into<Bytes>) -> Self {
-        self.push(Kind::Get(kv::Get { key: key.into() }))
+        self.push(Kind::Get(kv::Get { key: key.into(), any_type: false }))
     }
 
     /// Adds a write that sets `key` to `value` and removes its TTL.
@@ -35,7 +35,7 @@ impl Ops {
     /// Like [`Ops::put`], but the key expires after `ttl`, or after 1 ms if `ttl` is shorter.
     pub fn put_with_ttl(self, key: impl Into<Bytes>, value: impl Into<Bytes>, ttl: Duration) -> Self {
         let ttl_ms = nonzero_ms(ttl);
-        self.push(Kind::Put(kv::Put { key: key.into(), value: value.into(), ttl_ms, expires_at_ms: 0 }))
+        self.push(Kind::Put(kv::Put { key: key.into(), value: value.into(), ttl_ms, ..kv::Put::default() }))
     }
 
     /// Like [`Ops::put`], but the key expires at a Unix time in milliseconds. See [`Client::put_until`].

@@ -138,7 +138,8 @@ impl Gateway {
         if let [key] = keys.as_slice() {
             return self.load_key(call, key.clone()).await.map(|reply| vec![reply]);
         }
-        let then_ops = keys.into_iter().map(|key| Op { kind: Some(Kind::Get(Get { key })) }).collect();
+        let then_ops =
+            keys.into_iter().map(|key| Op { kind: Some(Kind::Get(Get { key, any_type: true })) }).collect();
         let op = Op { kind: Some(Kind::Txn(Txn { then_ops, ..Txn::default() })) };
         match self.execute(call, op, String::new(), Memory::Preferred).await {
             Ok(reply) => Ok(reply.results),

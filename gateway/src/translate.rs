@@ -51,7 +51,7 @@ impl Operation for v1::GetRequest {
         if self.stale {
             return Err(Error::invalid("a transaction cannot read stale values: leave stale unset"));
         }
-        Ok((Kind::Get(kv::Get { key: self.key }), String::new()))
+        Ok((Kind::Get(kv::Get { key: self.key, any_type: false }), String::new()))
     }
 
     fn response(reply: Reply) -> v1::GetResponse {
@@ -68,7 +68,7 @@ impl Operation for v1::PutRequest {
     fn into_op(self) -> Result<(Kind, String), Error> {
         let Self { key, value, ttl_ms, idempotency_key } = self;
         check_ttl(ttl_ms)?;
-        Ok((Kind::Put(kv::Put { key, value, ttl_ms, expires_at_ms: 0 }), idempotency_key))
+        Ok((Kind::Put(kv::Put { key, value, ttl_ms, ..kv::Put::default() }), idempotency_key))
     }
 
     fn response(reply: Reply) -> v1::PutResponse {
@@ -156,7 +156,7 @@ impl Operation for v1::ExpireRequest {
     fn into_op(self) -> Result<(Kind, String), Error> {
         let Self { key, change, idempotency_key } = self;
         let kind = match change {
-            None | Some(Change::Clear(false)) => Kind::Get(kv::Get { key }),
+            None | Some(Change::Clear(false)) => Kind::Get(kv::Get { key, any_type: false }),
             Some(Change::Clear(true)) => Kind::Expire(kv::Expire { key, ..kv::Expire::default() }),
             Some(Change::TtlMs(0)) => {
                 return Err(Error::invalid("ttl_ms is 0: use at least 1, or set clear to remove the TTL"));

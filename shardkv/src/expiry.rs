@@ -1,11 +1,14 @@
 //! The `Tick` and `Expire` commands, which advance a shard's replicated time and remove expired keys.
 
+use bytes::Bytes;
+use flotilla_types::keys::garbage_pages;
 use flotilla_types::mutants::{self, Mutant};
 use flotilla_types::{EngineError, IndexedWriteBatch, Reader, ShardId};
 
 use crate::api::command::Tick;
 use crate::api::feed::{Event, EventKind};
 use crate::api::{Code, Reply, RowKind};
+use crate::collections::garbage_key_of;
 use crate::rows::{KeySpace, RowKey};
 use crate::state_machine::{ShardKv, ok_reply};
 use crate::txn::OpenTxns;
@@ -66,7 +69,6 @@ impl ShardWriteBatch<'_, '_> {
             return Ok(());
         }
         let prefix = self.prefix();
-        let mut bytes = 0;
         let max = self.limits.expire_keys_max;
         // No key expires before `next_expiry_ms`. A scan from the start of the index would have to skip the
         // tombstones of all entries removed earlier.
@@ -99,28 +101,62 @@ impl ShardWriteBatch<'_, '_> {
         let removable = rows.map(|row| Ok(RowKey::decode(&row?.0))).filter(|entry| !is_skipped(entry));
         let earliest = removable.take(max + 1).collect::<Result<Vec<_>, EngineError>>()?;
         self.state.next_expiry_ms = 0;
-        for (index, key) in earliest.into_iter().enumerate() {
+        let mut budget = ExpiryBudget { rows: max, bytes: self.limits.expire_bytes_max };
+        for key in earliest {
             let Some(RowKey::Expiry { at_ms, key, .. }) = key else {
                 return Err(EngineError::corrupt("cannot decode a key of the expiry index"));
             };
-            if index == max || bytes >= self.limits.expire_bytes_max || at_ms > self.state.time_ms {
-                self.state.next_expiry_ms = at_ms;
+            if budget.is_spent() || at_ms > self.state.time_ms {
+                self.state.lower_next_expiry(at_ms);
                 return Ok(());
             }
-            let location = self.locate(&key)?;
-            bytes += location.value_bytes();
-            self.set_data(&key, location, None);
-            let counter = self.state.counter;
-            self.state.record_expiry(&key, at_ms, counter);
-            self.log_change(RowKind::Data, &key, key.len())?;
-            if self.is_watched() && !mutants::is_injected(Mutant::ExpiryTakesNoVersion) {
-                let previous = self.state.counter;
-                self.state.counter = previous.saturating_add(1);
-                let kind = EventKind::Expired.into();
-                let version = self.state.counter;
-                self.record_events(previous, vec![Event { kind, key, version, ..Event::default() }]);
+            match garbage_pages(&key) {
+                Some(pages) => self.collect_garbage(&key, &pages, &mut budget)?,
+                None => self.remove_expired_key(key, at_ms, &mut budget)?,
             }
         }
         Ok(())
+    }
+
+    fn remove_expired_key(
+        &mut self,
+        key: Bytes,
+        at_ms: u64,
+        budget: &mut ExpiryBudget,
+    ) -> Result<(), EngineError> {
+        let location = self.locate(&key)?;
+        budget.spend(location.value_bytes());
+        if let Some(garbage) = garbage_key_of(&key, location.generation()) {
+            self.put_garbage(&garbage, Bytes::new())?;
+        }
+        self.set_data(&key, location, None);
+        let previous = self.state.counter;
+        self.state.record_expiry(&key, at_ms, previous);
+        self.log_change(RowKind::Data, &key, key.len())?;
+        if self.is_watched() && !mutants::is_injected(Mutant::ExpiryTakesNoVersion) {
+            self.state.counter = previous.saturating_add(1);
+            let kind = EventKind::Expired.into();
+            let version = self.state.counter;
+            self.record_events(previous, vec![Event { kind, key, version, ..Event::default() }]);
+        }
+        Ok(())
+    }
+}
+
+/// What an `Expire` command may still delete.
+pub(crate) struct ExpiryBudget {
+    rows: usize,
+    bytes: usize,
+}
+
+impl ExpiryBudget {
+    pub(crate) fn is_spent(&self) -> bool {
+        self.rows == 0 || self.bytes == 0
+    }
+
+    /// Counts one row with a value of `bytes`.
+    pub(crate) fn spend(&mut self, bytes: usize) {
+        self.rows = self.rows.saturating_sub(1);
+        self.bytes = self.bytes.saturating_sub(bytes);
     }
 }

@@ -1,6 +1,6 @@
 //! Exports a shard's rows in order, for a dump.
 //!
-//! An export contains what clients can observe: unexpired keys and live sessions. It depends only on
+//! An export contains live sessions and the keys that [`DataRow::is_dumped`] selects. It depends only on
 //! replicated state, so all replicas at the same applied index export the same rows.
 //!
 //! A *position* identifies a row within the export. It is one byte for the row's kind (0 for data, 1 for a
@@ -11,7 +11,7 @@ use bytes::Bytes;
 use flotilla_types::slot::SLOTS;
 use flotilla_types::{EngineError, Reader, ShardId};
 
-use crate::api::{Row, RowKind};
+use crate::api::{Row, RowKind, ValueType};
 use crate::rows::{IdempotencyId, KEY_SPACE_PREFIX_BYTES, KeySpace};
 use crate::state::ShardState;
 use crate::state_machine::ShardKv;
@@ -49,6 +49,8 @@ pub struct ExportRow {
     pub version: u64,
     /// The Unix time in milliseconds at which the key expires, or 0 if it never does.
     pub expires_at_ms: u64,
+    /// The type of a key's value.
+    pub value_type: ValueType,
     /// The client's value, or the encoded [`SessionRow`].
     pub value: Bytes,
 }
@@ -61,9 +63,9 @@ impl ExportRow {
 
     /// Converts the row to the stored encoding, which `RestoreRows` expects.
     pub fn into_stored(self) -> Row {
-        let Self { kind, key, version, expires_at_ms, value } = self;
+        let Self { kind, key, version, expires_at_ms, value_type, value } = self;
         let stored = match kind {
-            RowKind::Data => DataRow { version, expires_at_ms, value }.encode().into(),
+            RowKind::Data => DataRow { version, expires_at_ms, value_type, value }.encode().into(),
             RowKind::Session => value,
         };
         Row { kind: kind.into(), key, value: Some(stored) }
@@ -152,15 +154,11 @@ fn decode_visible_row(
     let key = key.slice(KEY_SPACE_PREFIX_BYTES..);
     if key_space == KeySpace::Data as u8 {
         let row = or_corrupt(DataRow::decode(&value), "data")?;
-        let DataRow { version, expires_at_ms, value } = row;
-        let expired = expires_at_ms != 0 && expires_at_ms <= time_ms;
-        return Ok((!expired).then_some(ExportRow {
-            kind: RowKind::Data,
-            key,
-            version,
-            expires_at_ms: expires_at_ms.saturating_sub(offset_ms),
-            value,
-        }));
+        if !row.is_dumped(&key, time_ms) {
+            return Ok(None);
+        }
+        let DataRow { version, expires_at_ms, value_type, value } = row.in_unix_time(offset_ms);
+        return Ok(Some(ExportRow { kind: RowKind::Data, key, version, expires_at_ms, value_type, value }));
     }
     let row = or_corrupt(SessionRow::decode(&value), "session")?;
     let (live, value) = if key.len() == size_of::<IdempotencyId>() {
@@ -170,5 +168,12 @@ fn decode_visible_row(
     } else {
         (row.issued_at_ms > floor_ms, value)
     };
-    Ok(live.then_some(ExportRow { kind: RowKind::Session, key, version: 0, expires_at_ms: 0, value }))
+    Ok(live.then_some(ExportRow {
+        kind: RowKind::Session,
+        key,
+        version: 0,
+        expires_at_ms: 0,
+        value_type: ValueType::String,
+        value,
+    }))
 }

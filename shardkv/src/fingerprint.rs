@@ -34,9 +34,12 @@ impl Hash {
     // The patterns name every field, so that a new field does not compile until it is hashed.
     fn op(self, op: &Kind) -> Self {
         match op {
-            Kind::Get(Get { key }) => self.number(1).bytes(key),
-            Kind::Put(Put { key, value, ttl_ms, expires_at_ms }) => {
-                self.number(2).bytes(key).bytes(value).number(*ttl_ms).expiry(*expires_at_ms)
+            Kind::Get(Get { key, any_type }) => self.number(if *any_type { 13 } else { 1 }).bytes(key),
+            Kind::Put(Put { key, value, ttl_ms, expires_at_ms, value_type, frees_space }) => {
+                let hash = self.number(2).bytes(key).bytes(value).number(*ttl_ms).expiry(*expires_at_ms);
+                let hash =
+                    if *value_type == 0 { hash } else { hash.number(14).bytes(&value_type.to_le_bytes()) };
+                if *frees_space { hash.number(15) } else { hash }
             }
             Kind::Append(Append { key, suffix }) => self.number(3).bytes(key).bytes(suffix),
             Kind::Delete(Delete { key }) => self.number(4).bytes(key),

@@ -204,7 +204,7 @@ impl ShardWriteBatch<'_, '_> {
         self.set_idempotency_record(id, Some(&record))?;
         if self.is_archived() {
             record.issued_at_ms = expires_at_ms.saturating_sub(self.state.clock.offset_ms);
-            self.archive_row(RowKind::Session, Bytes::copy_from_slice(&id), record.encode().into());
+            self.archive_row(RowKind::Session, Bytes::copy_from_slice(&id), Some(record.encode().into()));
         }
         self.log_change(
             RowKind::Session,

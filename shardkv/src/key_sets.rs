@@ -67,7 +67,8 @@ impl ShardKv {
         KeySet {
             shard: shard.get(),
             version: tracked_version.unwrap_or(state.key_set_version),
-            keys: state.keys,
+            keys: state.database_keys(),
+            databases: state.databases.clone(),
             passed_deadline_ms: state.passed_deadline_ms(),
             is_locked: open.is_some_and(|open| prefixes.iter().any(|prefix| open.may_write_under(prefix))),
         }

@@ -177,6 +177,7 @@
 mod actions;
 mod changelog;
 mod clock;
+mod collections;
 pub mod coordinator;
 mod digest;
 mod expiry;

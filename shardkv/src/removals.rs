@@ -4,6 +4,7 @@
 //! of their keys, and has one upper bound for all others. A comparison therefore fails needlessly only if
 //! more than [`REMOVALS_MAX`] other keys were both written and removed since its read.
 
+use flotilla_types::keys::is_hidden;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::api::Removal;
@@ -13,9 +14,11 @@ use crate::state::ShardState;
 const REMOVALS_MAX: usize = 16;
 
 impl ShardState {
-    /// Records that the row of `key` with this version is no longer stored.
+    /// Records that the row of `key` with this version is no longer stored. Pages are never compared.
     pub(crate) fn record_removal(&mut self, key: &[u8], version: u64) {
-        self.add_removal(Removal { key_hash: hash(key), version });
+        if !is_hidden(key) {
+            self.add_removal(Removal { key_hash: hash(key), version });
+        }
     }
 
     /// Like [`Self::record_removal`], for a key whose hash is known.

@@ -10,6 +10,8 @@
 //!
 //! A page ends before the first key that a transaction has locked exclusively, which may not have a row yet.
 //! The page that starts at such a key waits for the lock, as a get does.
+//!
+//! A scan ends with the database in which it starts, so it never reaches the pages of collections.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
@@ -17,6 +19,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use flotilla_types::engine::prefix_end;
+use flotilla_types::keys::range_end;
 use flotilla_types::limits::{KEY_BYTES_MAX, SCAN_BYTES_MAX, SCAN_ROWS_MAX};
 use flotilla_types::{EngineError, Reader, ShardId};
 
@@ -59,6 +62,7 @@ impl ShardKv {
         if !query.key_set_prefixes.is_empty() {
             return Ok(self.scan_key_sets(query, page));
         }
+        let query = &ScanQuery { end: range_end(&query.start, &query.end), ..query.clone() };
         let rows_max = if query.rows_max == 0 { SCAN_ROWS_MAX } else { query.rows_max.min(SCAN_ROWS_MAX) };
         let mut merge = Merge::new(rows, query, rows_max);
         for &shard in &query.shards {
@@ -152,7 +156,7 @@ impl ShardKv {
             let (key, intent) = self.locks_for_read(shard, query.locks)?.first_exclusive(&query.start)?;
             Some((key, shard, intent))
         });
-        locks.min_by_key(|(key, ..)| *key).filter(|(key, ..)| query.end.is_empty() || **key < query.end)
+        locks.min_by_key(|(key, ..)| *key).filter(|(key, ..)| **key < query.end)
     }
 
     // Completes a page whose first key is locked. It covers that key alone, which is read at an earlier
@@ -180,7 +184,7 @@ impl ShardKv {
         }
         // The smallest valid key after `key`. It is empty if there is none.
         let next = if key.len() < KEY_BYTES_MAX { [&key[..], &[0]].concat() } else { prefix_end(key) };
-        let is_in_range = !next.is_empty() && (query.end.is_empty() || next[..] < query.end[..]);
+        let is_in_range = !next.is_empty() && next[..] < query.end[..];
         page.next = is_in_range.then(|| next.into());
         Ok(QueryResult::Page(page))
     }
@@ -207,7 +211,9 @@ impl ShardKv {
 fn scan_row(key: Bytes, row: DataRow, state: &ShardState, config: u64) -> ScanRow {
     // Clients see Unix time, which differs from replicated time after a clock reset.
     let expires_at_ms = row.expires_at_ms.saturating_sub(state.clock.offset_ms);
-    ScanRow { key, value: row.value, version: row.version, expires_at_ms, omitted_bytes: 0, config }
+    let value = if row.value_type.is_collection() { Bytes::new() } else { row.value };
+    let value_type = row.value_type.into();
+    ScanRow { key, value, value_type, version: row.version, expires_at_ms, omitted_bytes: 0, config }
 }
 
 /// A k-way merge of the data rows of shards. The heap always holds the next row of every shard that has one.
@@ -291,11 +297,7 @@ impl<'a> Merge<'a> {
         let MergedShard { prefix, next_run: mut left, .. } = self.shards[shard_index];
         self.shards[shard_index].next_run =
             RunSize { rows: (2 * left.rows).min(SCAN_ROWS_MAX), bytes: (2 * left.bytes).min(SCAN_BYTES_MAX) };
-        let end = if self.query.end.is_empty() {
-            prefix.key_space_end(KeySpace::Data)
-        } else {
-            prefix.key(KeySpace::Data, &[&self.query.end])
-        };
+        let end = prefix.key(KeySpace::Data, &[&self.query.end]);
         let value_bytes_max = if self.query.keys_only { DataRow::HEADER_BYTES } else { usize::MAX };
         self.rows.scan_with(start, &end, &mut |key, value| {
             let key = key[KEY_SPACE_PREFIX_BYTES..].to_vec();

@@ -199,7 +199,7 @@ impl ShardWriteBatch<'_, '_> {
         let extra_bytes = row.extra_bytes();
         self.rows.charge(extra_bytes);
         if self.is_archived() && !mutants::is_injected(Mutant::SessionsNotArchived) {
-            self.archive_row(RowKind::Session, lane.key(), row.encode().into());
+            self.archive_row(RowKind::Session, lane.key(), Some(row.encode().into()));
         }
         // Checking here avoids allocating the key when there is no change log.
         match self.is_moving_out() {

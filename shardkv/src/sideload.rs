@@ -13,6 +13,7 @@ use flotilla_types::{ConfigNum, ShardId};
 use crate::api::command::Kind;
 use crate::api::restore::RestoreRows;
 use crate::api::{Chunk, Command, ExpiringKey, Row, SideloadedRows, TransferPhase};
+use crate::collections::count_key;
 use crate::rows::{KeySpace, ShardPrefix};
 use crate::state::Phase;
 use crate::state_machine::ShardKv;
@@ -113,6 +114,7 @@ fn encode_sideloaded_rows(prefix: ShardPrefix, new: Vec<NewRow>) -> Option<(Side
     let mut rows = Vec::with_capacity(new.len());
     for (key, row, stored) in new {
         sideloaded.keys += 1;
+        count_key(&mut sideloaded.databases, &key, &row);
         sideloaded.bytes += (key.len() + row.value.len()) as u64;
         sideloaded.chunk_bytes += row_size(&key, Some(&stored)) as u64;
         rows.push((prefix.key(KeySpace::Data, &[&key]).into(), stored));

@@ -5,7 +5,7 @@ use flotilla_types::shares::Ledger;
 use flotilla_types::{ConfigNum, GroupId, ShardId};
 
 use crate::api::feed::FeedState;
-use crate::api::{Hold, Removal, ShardClock, ShardPhase, TrackedPrefix, TransferCursor};
+use crate::api::{Hold, KeyCount, Removal, ShardClock, ShardPhase, TrackedPrefix, TransferCursor};
 use crate::rows::ShardPrefix;
 
 /// The group-wide state.
@@ -119,12 +119,15 @@ pub struct ShardState {
     /// The session floor. A session whose `issued_at_ms` is at or below it has expired.
     #[prost(uint64, tag = "7")]
     pub floor_ms: u64,
-    /// The number of data rows, including expired ones that have not been removed yet.
+    /// The number of data rows, including pages, and expired keys that have not been removed yet.
     #[prost(uint64, tag = "8")]
     pub keys: u64,
     /// The total size of the keys and values of those rows.
     #[prost(uint64, tag = "9")]
     pub bytes: u64,
+    /// The keys among those rows, indexed by database. Databases that have never had a key may be missing.
+    #[prost(message, repeated, tag = "53")]
+    pub databases: Vec<KeyCount>,
     /// The number of session rows, including those that await eviction.
     #[prost(uint64, tag = "10")]
     pub sessions: u64,
@@ -385,6 +388,7 @@ impl ShardState {
     fn reset_counts(&mut self) {
         self.feed = None;
         self.keys = 0;
+        self.databases.clear();
         self.bytes = 0;
         self.sessions = 0;
         self.session_extra_weight = 0;

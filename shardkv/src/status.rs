@@ -53,7 +53,7 @@ impl ShardKv {
             shard: shard.get(),
             phase: self.phase(shard).into(),
             config: self.processed_config(shard).get(),
-            keys: state.keys,
+            keys: state.database_keys(),
             bytes: state.bytes,
             sessions: state.sessions,
             version: state.counter,

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use flotilla_types::keys::GENERATION_BYTES;
 use flotilla_types::limits::{KEY_BYTES_MAX, TXN_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX};
 use flotilla_types::shares::Account;
 use flotilla_types::{ShardId, shard_of_key};
@@ -155,6 +156,12 @@ fn check_op(op: &Kind) -> Result<usize, Reply> {
     | Kind::Expire(Expire { ttl_ms: 1.., expires_at_ms: 1.., .. }) = op
     {
         return invalid("the operation has both ttl_ms and expires_at_ms; set only one of them");
+    }
+    if let Kind::Put(put) = op
+        && put.value_type != 0
+        && (!put.value_type().is_collection() || put.value.len() < GENERATION_BYTES)
+    {
+        return invalid("a metadata row needs a known type and a generation; leave value_type unset");
     }
     let Some(key) = op.key() else {
         return invalid("transactions cannot be nested; move the operations into the outer transaction");

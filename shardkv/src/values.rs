@@ -3,9 +3,10 @@
 
 use bytes::Bytes;
 use flotilla_types::EngineError;
+use flotilla_types::keys::{generation_of, is_hidden};
 use flotilla_types::shares::{Account, UNMETERED};
 
-use crate::api::{Code, Reply, RowKind};
+use crate::api::{Code, Reply, RowKind, ValueType};
 use crate::rows::Decoder;
 
 /// The format byte. A value that starts with another byte is rejected.
@@ -20,6 +21,8 @@ const CREATED_BIT: u8 = 0x80;
 const EXPIRY_BIT: u8 = 0x40;
 /// The bit of a stored code that says that the result stores [`OpResult::length`].
 const LENGTH_BIT: u8 = 0x20;
+/// The bits of a stored code, and of the format byte of a data row, that hold a [`ValueType`].
+const TYPE_BITS: u8 = 0x1c;
 /// The `value_len` that marks an absent value in a session row.
 const NO_VALUE_LEN: u32 = u32::MAX;
 
@@ -30,6 +33,8 @@ pub struct DataRow {
     pub version: u64,
     /// The replicated time at which the key expires, or 0 if it never does.
     pub expires_at_ms: u64,
+    /// The type of the value, which is stored in the format byte.
+    pub value_type: ValueType,
     /// The client's value.
     pub value: Bytes,
 }
@@ -41,7 +46,7 @@ impl DataRow {
     /// Encodes the row.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(Self::HEADER_BYTES + self.value.len());
-        out.push(FORMAT);
+        out.push(FORMAT | type_bits(self.value_type));
         out.extend_from_slice(&self.version.to_be_bytes());
         out.extend_from_slice(&self.expires_at_ms.to_be_bytes());
         out.extend_from_slice(&self.value);
@@ -51,22 +56,34 @@ impl DataRow {
     /// Decodes a row without copying the value. Returns `None` if `bytes` is malformed or has an unknown
     /// format.
     pub fn decode(bytes: &Bytes) -> Option<Self> {
-        let mut input = Decoder { bytes, offset: 0 };
-        if input.byte()? != FORMAT {
-            return None;
-        }
-        Some(Self { version: input.u64()?, expires_at_ms: input.u64()?, value: input.rest() })
+        Self::decode_header(bytes).map(|header| Self { value: bytes.slice(Self::HEADER_BYTES..), ..header })
     }
 
-    /// Returns the version, expiry time and value length of an encoded row, or `None` if it is malformed.
-    pub(crate) fn decode_header(bytes: &Bytes) -> Option<(u64, u64, u64)> {
+    /// Like [`Self::decode`], but leaves the value empty.
+    pub(crate) fn decode_header(bytes: &Bytes) -> Option<Self> {
         let mut input = Decoder { bytes, offset: 0 };
-        if input.byte()? != FORMAT {
-            return None;
+        let first = input.byte().filter(|byte| byte & !TYPE_BITS == FORMAT)?;
+        let value_type = type_from_bits(first)?;
+        Some(Self { version: input.u64()?, expires_at_ms: input.u64()?, value_type, value: Bytes::new() })
+    }
+
+    /// Returns the generation of a collection's pages, or 0 if the row has none.
+    pub fn generation(&self) -> u128 {
+        if self.value_type.is_collection() { generation_of(&self.value) } else { 0 }
+    }
+
+    /// Returns whether a dump at `time_ms` contains this row of `key`. It contains the expired rows that are
+    /// responsible for pages, because nothing else would delete those after a restore.
+    pub fn is_dumped(&self, key: &[u8], time_ms: u64) -> bool {
+        !self.is_expired(time_ms) || self.generation() != 0 || is_hidden(key)
+    }
+
+    /// Converts the expiry time from a replicated time that is `offset_ms` ahead of Unix time.
+    pub(crate) fn in_unix_time(mut self, offset_ms: u64) -> Self {
+        if self.expires_at_ms != 0 {
+            self.expires_at_ms = self.expires_at_ms.saturating_sub(offset_ms).max(1);
         }
-        let version = input.u64()?;
-        let expires_at_ms = input.u64()?;
-        Some((version, expires_at_ms, (bytes.len() - Self::HEADER_BYTES) as u64))
+        self
     }
 
     /// Returns whether the key has expired at `time_ms`.
@@ -79,6 +96,7 @@ impl DataRow {
     pub(crate) fn read_at(&self, time_ms: u64, offset_ms: u64) -> Reply {
         Reply {
             value: Some(self.value.clone()),
+            value_type: self.value_type.into(),
             version: self.version,
             ttl_ms: self.expires_at_ms.saturating_sub(time_ms),
             expires_at_ms: self.expires_at_ms.saturating_sub(offset_ms),
@@ -126,6 +144,8 @@ pub struct OpResult {
     pub version: u64,
     /// The value that an increment, or a get inside a transaction, returned.
     pub value: Option<Bytes>,
+    /// The type of that value.
+    pub value_type: ValueType,
     /// The remaining TTL in the reply.
     pub ttl_ms: u64,
     /// Whether the operation created its key.
@@ -152,19 +172,22 @@ impl OpResult {
         let Reply { version, ttl_ms, created, expires_at_ms, length, .. } = *reply;
         let code = reply.code();
         let value = reply.value.clone();
-        Self { code, version, value, ttl_ms, created, expires_at_ms, length }
+        Self { code, version, value, value_type: reply.value_type(), ttl_ms, created, expires_at_ms, length }
     }
 
     fn into_reply(self) -> Reply {
-        let Self { code, version, value, ttl_ms, created, expires_at_ms, length } = self;
+        let Self { code, version, value, value_type, ttl_ms, created, expires_at_ms, length } = self;
         let code = code.into();
-        Reply { code, version, value, ttl_ms, created, expires_at_ms, length, ..Reply::default() }
+        let value_type = value_type.into();
+        Reply { code, version, value, value_type, ttl_ms, created, expires_at_ms, length, ..Reply::default() }
     }
 
     fn encode(&self, out: &mut Vec<u8>, fields: ResultFields) {
         let bit = |bit: u8, is_set: bool| if is_set { bit } else { 0 };
         let optional = bit(EXPIRY_BIT, self.expires_at_ms != 0) | bit(LENGTH_BIT, self.length != 0);
-        out.push(code_byte(self.code) | bit(CREATED_BIT, self.created) | optional);
+        out.push(
+            code_byte(self.code) | type_bits(self.value_type) | bit(CREATED_BIT, self.created) | optional,
+        );
         out.extend_from_slice(&self.version.to_be_bytes());
         if fields != ResultFields::Neither {
             let value = self.value.as_deref();
@@ -184,7 +207,8 @@ impl OpResult {
     fn decode(input: &mut Decoder<'_>, fields: ResultFields) -> Option<Self> {
         let byte = input.byte()?;
         let version = input.u64()?;
-        let code = code_from_byte(byte & !(CREATED_BIT | EXPIRY_BIT | LENGTH_BIT))?;
+        let code = code_from_byte(byte & !(CREATED_BIT | EXPIRY_BIT | LENGTH_BIT | TYPE_BITS))?;
+        let value_type = type_from_bits(byte)?;
         let len = if fields == ResultFields::Neither { NO_VALUE_LEN } else { input.u32()? };
         let value = if len == NO_VALUE_LEN { None } else { Some(input.slice(len as usize)?) };
         let ttl_ms = if fields == ResultFields::ValueAndTtl { input.u64()? } else { 0 };
@@ -192,7 +216,8 @@ impl OpResult {
             |bit: u8| if byte & bit == 0 { Some(0) } else { input.u64().filter(|number| *number != 0) };
         let expires_at_ms = optional(EXPIRY_BIT)?;
         let length = optional(LENGTH_BIT)?;
-        Some(Self { code, version, value, ttl_ms, created: byte & CREATED_BIT != 0, expires_at_ms, length })
+        let created = byte & CREATED_BIT != 0;
+        Some(Self { code, version, value, value_type, ttl_ms, created, expires_at_ms, length })
     }
 }
 
@@ -347,4 +372,12 @@ fn code_byte(code: Code) -> u8 {
 
 fn code_from_byte(byte: u8) -> Option<Code> {
     STORED_CODES.get(usize::from(byte)).copied()
+}
+
+fn type_bits(value_type: ValueType) -> u8 {
+    (value_type as u8) << TYPE_BITS.trailing_zeros()
+}
+
+fn type_from_bits(byte: u8) -> Option<ValueType> {
+    ValueType::try_from(i32::from((byte & TYPE_BITS) >> TYPE_BITS.trailing_zeros())).ok()
 }

@@ -2,9 +2,11 @@
 //! their indexes and the shard's counts exact. The change log is written in `changelog`.
 
 use bytes::Bytes;
+use flotilla_types::keys::{DATABASES, generation_of};
 use flotilla_types::{ClientId, EngineError, IndexedWriteBatch, Reader, ShardId, shares};
 
-use crate::api::{SideloadedRows, WriteId};
+use crate::api::{KeyCount, SideloadedRows, ValueType, WriteId};
+use crate::collections::{count_key, count_of};
 use crate::options::KvLimits;
 use crate::rows::{KeySpace, RowKey, ShardPrefix};
 use crate::state::ShardState;
@@ -74,7 +76,7 @@ impl ShardWriteBatch<'_, '_> {
     pub(crate) fn read_for_update(&self, key: &Bytes) -> Result<(RowLocation, Option<DataRow>), EngineError> {
         let mut location = self.locate_new(key);
         let row = read_data(&*self.rows, &location.row_key)?;
-        location.existing = row.as_ref().map(RowMeta::from);
+        location.existing = row.as_ref().map(|row| RowMeta::new(row, &row.value));
         Ok((location, row))
     }
 
@@ -82,10 +84,11 @@ impl ShardWriteBatch<'_, '_> {
     pub(crate) fn locate(&self, key: &Bytes) -> Result<RowLocation, EngineError> {
         let mut location = self.locate_new(key);
         let mut found = None;
-        self.rows.get_with(&location.row_key, &mut |stored| found = Some(DataRow::decode_header(stored)))?;
-        let header = found.map(|header| or_corrupt(header, "data")).transpose()?;
-        location.existing =
-            header.map(|(version, expires_at_ms, bytes)| RowMeta { version, bytes, expires_at_ms });
+        self.rows.get_with(&location.row_key, &mut |stored| {
+            let header = DataRow::decode_header(stored);
+            found = Some(header.map(|header| RowMeta::new(&header, &stored[DataRow::HEADER_BYTES..])));
+        })?;
+        location.existing = found.map(|meta| or_corrupt(meta, "data")).transpose()?;
         Ok(location)
     }
 
@@ -111,10 +114,15 @@ impl ShardWriteBatch<'_, '_> {
         if let Some(old) = existing {
             subtract(&mut self.state.keys, 1);
             subtract(&mut self.state.bytes, key.len() as u64 + old.bytes);
+            if let Some(count) = count_of(&mut self.state.databases, key) {
+                subtract(&mut count.keys, 1);
+                subtract(&mut count.expiring, u64::from(old.expires_at_ms != 0));
+            }
         }
         let mut new_expiry = 0;
         if let Some((new, stored)) = new_row {
             self.state.keys += 1;
+            count_key(&mut self.state.databases, key, new);
             self.state.bytes += (key.len() + new.value.len()) as u64;
             self.rows.put(row_key, stored);
             new_expiry = new.expires_at_ms;
@@ -131,6 +139,13 @@ impl ShardWriteBatch<'_, '_> {
         self.rows.accept_sideloaded(self.prefix().key(KeySpace::Data, &[]))?;
         self.state.keys += sideloaded.keys;
         self.state.bytes += sideloaded.bytes;
+        let databases = &mut self.state.databases;
+        let len = databases.len().max(sideloaded.databases.len()).min(DATABASES.into());
+        databases.resize(len, KeyCount::default());
+        for (count, added) in databases.iter_mut().zip(&sideloaded.databases) {
+            count.keys += added.keys;
+            count.expiring += added.expiring;
+        }
         sideloaded.expiring.iter().for_each(|new| self.update_expiry_index(&new.key, 0, new.at_ms));
         Ok(())
     }
@@ -234,8 +249,13 @@ impl RowLocation {
 
     /// Returns the stored row with an empty value, even if it has expired.
     pub(crate) fn header(&self) -> Option<DataRow> {
-        let RowMeta { version, expires_at_ms, .. } = self.existing?;
-        Some(DataRow { version, expires_at_ms, value: Bytes::new() })
+        let RowMeta { version, expires_at_ms, value_type, .. } = self.existing?;
+        Some(DataRow { version, expires_at_ms, value_type, value: Bytes::new() })
+    }
+
+    /// Returns the [generation](DataRow::generation) of the stored row, or 0 if there is none.
+    pub(crate) fn generation(&self) -> u128 {
+        self.existing.map_or(0, |row| row.generation)
     }
 
     /// Returns the length of the stored value, even if it has expired, or 0 if there is none.
@@ -251,11 +271,15 @@ struct RowMeta {
     /// The length of the value.
     bytes: u64,
     expires_at_ms: u64,
+    value_type: ValueType,
+    generation: u128,
 }
 
-impl From<&DataRow> for RowMeta {
-    fn from(row: &DataRow) -> Self {
-        Self { version: row.version, bytes: row.value.len() as u64, expires_at_ms: row.expires_at_ms }
+impl RowMeta {
+    fn new(header: &DataRow, value: &[u8]) -> Self {
+        let DataRow { version, expires_at_ms, value_type, .. } = *header;
+        let generation = if value_type.is_collection() { generation_of(value) } else { 0 };
+        Self { version, bytes: value.len() as u64, expires_at_ms, value_type, generation }
     }
 }
 

@@ -1,16 +1,18 @@
 //! Executes the operations of one write in a private buffer. Each operation sees the effects of the earlier
 //! ones, and the buffer is committed or dropped as a whole, which makes a transaction atomic.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Bytes, BytesMut};
 use flotilla_types::EngineError;
+use flotilla_types::keys::{is_hidden, is_reserved};
 use flotilla_types::limits::VALUE_BYTES_MAX;
 
 use crate::api::feed::{Event, EventKind};
 use crate::api::op::{Append, CompareAndSet, Expected, Expire, Increment, Kind, Put};
 use crate::api::txn::{Condition, Intent};
-use crate::api::{Code, Compare, Op, Reply, RowKind, Txn};
+use crate::api::{Code, Compare, Op, Reply, RowKind, Txn, ValueType};
+use crate::collections::garbage_key_of;
 use crate::txn::Deadlines;
 use crate::validate::too_large;
 use crate::values::DataRow;
@@ -25,7 +27,7 @@ const SKIPPED_VALUE_DIVISOR: usize = 8;
 /// How much of a key's row a stager holds.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Detail {
-    /// The version and the expiry time. The value is left empty.
+    /// The version, the type and the expiry time. The value is left empty.
     Header,
     /// The whole row.
     Value,
@@ -80,6 +82,8 @@ struct StagedKey {
     created_version: u64,
     /// The latest expiry time of an expired row that a change has replaced or has not stored, or 0.
     expired_at_ms: u64,
+    /// The generations of the metadata rows that changes have put, whether or not those remain.
+    generations: Vec<u128>,
 }
 
 /// The effects of a fully executed write, ready to be committed.
@@ -176,6 +180,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
                 expired_version: None,
                 created_version: 0,
                 expired_at_ms: 0,
+                generations: Vec::new(),
             },
         );
         Ok(())
@@ -201,7 +206,9 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
             let time_ms = batch.state.time_of(&compare.key);
             let stored = self.stored_row(&compare.key, Detail::of_compare(compare))?;
             let holds = match (&compare.condition, stored.filter(|row| !row.is_expired(time_ms))) {
-                (Some(Condition::Value(value)), Some(row)) => row.value == *value,
+                (Some(Condition::Value(value)), Some(row)) => {
+                    !row.value_type.is_collection() && row.value == *value
+                }
                 (Some(Condition::Version(version)), row) => row.map_or(0, |row| row.version) == *version,
                 (Some(Condition::Exists(exists)), row) => row.is_some() == *exists,
                 // A row that was written after `version` is still stored, or its removal is recorded.
@@ -225,12 +232,20 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
             let row = self.keys.get(key)?.location.header();
             Some(self.batch.state.deadlines_of(key, row.as_ref(), now_ms))
         };
-        part.observed_keys().filter_map(of_key).fold(Deadlines::default(), Deadlines::merge)
+        part.observed_keys()
+            .filter(|key| !is_hidden(key))
+            .filter_map(of_key)
+            .fold(Deadlines::default(), Deadlines::merge)
     }
 
     /// Executes one operation other than a transaction. After a refusal or a failed compare, the caller must
     /// drop the stager.
     pub(crate) fn run(&mut self, op: &Kind) -> Result<Reply, EngineError> {
+        if let Some(key) = op.key().filter(|_| needs_string(op))
+            && let Some(refusal) = self.live_row(key)?.and_then(|row| row.value_type.refuse_unless_string())
+        {
+            return Ok(refusal);
+        }
         match op {
             Kind::Get(get) => Ok(self.get(&get.key)?),
             Kind::Put(put) => self.put(put),
@@ -257,7 +272,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
             Err(refusal) => return Ok(refusal),
         };
         self.stored_row(&put.key, Detail::Header)?;
-        Ok(self.set(&put.key, Some((put.value.clone(), expires_at_ms))))
+        Ok(self.set_typed(&put.key, put.value_type(), Some((put.value.clone(), expires_at_ms))))
     }
 
     fn delete(&mut self, key: &Bytes) -> Result<Reply, EngineError> {
@@ -314,8 +329,9 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
     fn expire(&mut self, expire: &Expire) -> Result<Reply, EngineError> {
         let Some(row) = self.live_row(&expire.key)? else { return Ok(self.no_key()) };
         let value = row.value.clone();
+        let value_type = row.value_type;
         let written = match self.expiry(expire.ttl_ms, expire.expires_at_ms) {
-            Ok(at_ms) => self.set(&expire.key, Some((value, at_ms))),
+            Ok(at_ms) => self.set_typed(&expire.key, value_type, Some((value, at_ms))),
             Err(refusal) => return Ok(refusal),
         };
         let Reply { ttl_ms, expires_at_ms, .. } = self.get(&expire.key)?;
@@ -387,9 +403,14 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
         Ok(self.stored_row(key, Detail::Value)?.filter(|row| !row.is_expired(time_ms)))
     }
 
+    // Stages a string or a deletion.
+    fn set(&mut self, key: &Bytes, to: Option<(Bytes, u64)>) -> Reply {
+        self.set_typed(key, ValueType::String, to)
+    }
+
     // Stages a new value and expiry time, or a deletion, under the next version. A value that has already
     // expired is staged as a deletion. The key must already be staged.
-    fn set(&mut self, key: &Bytes, to: Option<(Bytes, u64)>) -> Reply {
+    fn set_typed(&mut self, key: &Bytes, value_type: ValueType, to: Option<(Bytes, u64)>) -> Reply {
         let time_ms = self.batch.state.time_of(key);
         let staged = self.keys.get_mut(key).expect("callers stage the key first");
         if self.is_watched && staged.exists.is_none() && staged.location.is_expired(time_ms) {
@@ -400,7 +421,10 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
         let version = self.counter;
         staged.version = version;
         let existed = staged.exists.unwrap_or_else(|| staged.location.is_live(time_ms));
-        let row = to.map(|(value, expires_at_ms)| DataRow { version, expires_at_ms, value });
+        let row = to.map(|(value, expires_at_ms)| DataRow { version, expires_at_ms, value_type, value });
+        staged
+            .generations
+            .extend(row.as_ref().map(DataRow::generation).filter(|generation| *generation != 0));
         let stored = staged.location.header();
         let expired = stored.iter().chain(&row).filter(|row| row.is_expired(time_ms));
         staged.expired_at_ms = expired.map(|row| row.expires_at_ms).fold(staged.expired_at_ms, u64::max);
@@ -412,6 +436,16 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
             staged.created_version = version;
         }
         Reply { version, created, ..Reply::ok() }
+    }
+}
+
+/// Returns whether `op` is refused if its key holds a collection.
+fn needs_string(op: &Kind) -> bool {
+    match op {
+        Kind::Get(get) => !get.any_type,
+        Kind::Append(_) | Kind::Increment(_) => true,
+        Kind::CompareAndSet(cas) => matches!(cas.expected, Some(Expected::Value(_))),
+        Kind::Put(_) | Kind::Delete(_) | Kind::Expire(_) | Kind::Txn(_) => false,
     }
 }
 
@@ -435,6 +469,7 @@ impl StagedKey {
             None => event(EventKind::Delete, self.version),
             Some(row) => Event {
                 value: row.value.clone(),
+                value_type: row.value_type.into(),
                 expires_at_ms: row.expires_at_ms.saturating_sub(offset_ms),
                 ..event(EventKind::Put, self.version)
             },
@@ -468,8 +503,15 @@ impl StagedWrite {
         batch.state.counter = previous.saturating_add(self.counter - self.base);
         batch.state.drop_lapsed_prefixes();
         let mut events = Vec::new();
+        // The keys of garbage rows. A rename keeps a generation under another key.
+        let mut touched = BTreeSet::new();
+        let mut kept = BTreeSet::new();
         for (key, staged) in self.keys.into_sorted().filter(|(_, staged)| staged.exists.is_some()) {
-            if feed_events == FeedEvents::Record && batch.is_watched() {
+            let generations = staged.generations.iter().copied().chain([staged.location.generation()]);
+            touched.extend(generations.filter_map(|generation| garbage_key_of(&key, generation)));
+            kept.extend(staged.row.as_ref().and_then(|row| garbage_key_of(&key, row.generation())));
+            let needs_events = if is_reserved(&key) { batch.is_archived() } else { batch.is_watched() };
+            if feed_events == FeedEvents::Record && needs_events {
                 events.extend(staged.events(&key, batch.state.clock.offset_ms));
             }
             if staged.row.is_none() {
@@ -480,12 +522,15 @@ impl StagedWrite {
             }
             // A row that replaces an expired one has another expiry time, so this covers every creation.
             let old_expiry = staged.location.header().map(|row| row.expires_at_ms);
-            if old_expiry != staged.row.as_ref().map(|row| row.expires_at_ms) {
+            if old_expiry != staged.row.as_ref().map(|row| row.expires_at_ms) && !is_hidden(&key) {
                 batch.state.record_key_set_change(&key);
             }
             batch.set_data(&key, staged.location, staged.row.as_ref());
             let value = staged.row.map_or(0, |row| DataRow::HEADER_BYTES + row.value.len());
             batch.log_change(RowKind::Data, &key, key.len() + value)?;
+        }
+        for garbage in touched.difference(&kept) {
+            batch.put_garbage(garbage, Bytes::new())?;
         }
         if previous != self.base {
             // Watchers may have passed the versions that an intent reserved, so its events get new positions.

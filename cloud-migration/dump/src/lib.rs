@@ -57,6 +57,6 @@ pub use manifest::{MANIFEST_NAME, Manifest, ManifestAccess, ManifestError, Manif
 pub use plan::{DumpPlan, PLAN_NAME, PlannedFile};
 pub use position::Position;
 pub use reader::{Block, DumpReader};
-pub use row::{ROW_BYTES_MAX, Row, RowKind, RowRef};
+pub use row::{ROW_BYTES_MAX, Row, RowKind, RowRef, ValueType};
 pub use sums::{Checksum, RowSum, Sums};
 pub use writer::{DumpWriter, FileSummary};

@@ -1,6 +1,7 @@
 //! Logical rows and their encoding within a block.
 
 use bytes::Bytes;
+pub use flotilla_messages::kv::ValueType;
 
 use super::varint;
 
@@ -40,6 +41,8 @@ pub struct RowRef<'a> {
     pub version: u64,
     /// The replicated time at which the key expires. 0 for a key without a TTL and for a session row.
     pub expires_at_ms: u64,
+    /// The type of a key's value. `String` for a session row.
+    pub value_type: ValueType,
     /// The user's value, or the encoded session record.
     pub value: &'a [u8],
 }
@@ -55,6 +58,8 @@ pub struct Row {
     pub version: u64,
     /// The replicated time at which the key expires. 0 for a key without a TTL and for a session row.
     pub expires_at_ms: u64,
+    /// The type of a key's value. `String` for a session row.
+    pub value_type: ValueType,
     /// The user's value, or the encoded session record.
     pub value: Bytes,
 }
@@ -62,16 +67,23 @@ pub struct Row {
 impl Row {
     /// Borrows the row.
     pub fn as_ref(&self) -> RowRef<'_> {
-        let Self { kind, key, version, expires_at_ms, value } = self;
-        RowRef { kind: *kind, key, version: *version, expires_at_ms: *expires_at_ms, value }
+        let Self { kind, key, version, expires_at_ms, value_type, value } = self;
+        RowRef {
+            kind: *kind,
+            key,
+            version: *version,
+            expires_at_ms: *expires_at_ms,
+            value_type: *value_type,
+            value,
+        }
     }
 }
 
 impl RowRef<'_> {
     /// Appends the row to `out` as `kind(1) key_len key version expires_at value_len value`, with varint
-    /// integers.
+    /// integers. The high four bits of `kind` hold the type of the value.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        out.push(self.kind as u8);
+        out.push(((self.value_type as u8) << 4) | self.kind as u8);
         varint::put(out, self.key.len() as u64);
         out.extend_from_slice(self.key);
         varint::put(out, self.version);
@@ -90,12 +102,14 @@ impl RowRef<'_> {
 /// malformed.
 pub(super) fn decode(block: &Bytes, offset: usize) -> Option<(Row, usize)> {
     let mut input = block.get(offset..)?;
-    let kind = RowKind::from_byte(*input.split_off_first()?)?;
+    let first = *input.split_off_first()?;
+    let kind = RowKind::from_byte(first & 0x0f)?;
+    let value_type = ValueType::try_from(i32::from(first >> 4)).ok()?;
     let key = take_bytes(block, &mut input)?;
     let version = varint::take(&mut input)?;
     let expires_at_ms = varint::take(&mut input)?;
     let value = take_bytes(block, &mut input)?;
-    Some((Row { kind, key, version, expires_at_ms, value }, block.len() - input.len()))
+    Some((Row { kind, key, version, expires_at_ms, value_type, value }, block.len() - input.len()))
 }
 
 /// Consumes a length-prefixed byte string from `input` without copying it. `input` must be a suffix of

@@ -31,7 +31,9 @@ fn write(header: FileHeader, rows: &Rows) -> (Vec<u8>, FileSummary) {
     for ((kind, key), (version, expires_at_ms, value)) in rows {
         let version = *version;
         let expires_at_ms = *expires_at_ms;
-        writer.push(RowRef { kind: *kind, key, version, expires_at_ms, value }).unwrap();
+        writer
+            .push(RowRef { kind: *kind, key, version, expires_at_ms, value_type: ValueType::String, value })
+            .unwrap();
     }
     writer.finish().unwrap()
 }
@@ -212,7 +214,14 @@ fn newer_format_is_reported_as_unsupported() {
 
 #[test]
 fn writer_rejects_unordered_and_out_of_range_rows() {
-    let row = |key| RowRef { kind: RowKind::Data, key, version: 1, expires_at_ms: 0, value: b"v" };
+    let row = |key| RowRef {
+        kind: RowKind::Data,
+        key,
+        version: 1,
+        expires_at_ms: 0,
+        value_type: ValueType::String,
+        value: b"v",
+    };
     let ranged = FileHeader {
         start: Position::of(RowKind::Data, b"b"),
         end: Some(Position::of(RowKind::Data, b"d")),

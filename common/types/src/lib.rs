@@ -6,6 +6,7 @@
 //!
 //! * [`ids`]: typed identifiers of nodes, groups, shards, configs and Raft members.
 //! * [`slot`]: the mapping from keys to shards.
+//! * [`keys`]: the reserved keys of Redis databases and collections.
 //! * [`config`]: the mapping from shards to groups.
 //! * [`limits`]: the size limits that clients and nodes enforce.
 //! * [`shares`]: how users share what is limited.
@@ -25,6 +26,7 @@ pub mod config;
 pub mod engine;
 pub mod ids;
 pub mod indexed_write_batch;
+pub mod keys;
 pub mod limits;
 pub mod mutants;
 pub mod shares;

@@ -13,6 +13,7 @@ use std::ops::Range;
 
 use crate::engine::prefix_end;
 use crate::ids::ShardId;
+use crate::keys::{split_database, stored_slot};
 
 /// The number of slots.
 pub const SLOTS: u32 = 16_384;
@@ -44,9 +45,10 @@ impl fmt::Display for Slot {
 }
 
 /// Returns the slot of `key`. If there is at least one byte between the first `{` and the next `}`, only
-/// those bytes are hashed.
+/// those bytes are hashed. See [`crate::keys`] for the slots of reserved keys.
 pub fn slot_of_key(key: &[u8]) -> Slot {
-    Slot(crc16(hashtag(key)) % SLOTS as u16)
+    let number = split_database(key).map_or_else(|| stored_slot(key), |(_, name)| crc16(hashtag(name)));
+    Slot(number % SLOTS as u16)
 }
 
 /// Returns the shard of `key` in a cluster of `shards` shards.

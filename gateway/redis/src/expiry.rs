@@ -107,7 +107,7 @@ impl Expiry {
 /// Returns the operation that sets `key`.
 pub(super) fn put(key: Bytes, value: Bytes, expiry: Option<Expiry>) -> Kind {
     let (ttl_ms, expires_at_ms) = fields(expiry);
-    Kind::Put(Put { key, value, ttl_ms, expires_at_ms })
+    Kind::Put(Put { key, value, ttl_ms, expires_at_ms, ..Put::default() })
 }
 
 /// Returns the operation that replaces the expiry of `key`.

@@ -323,7 +323,8 @@ impl<'a> Execution<'a> {
         }
         if missing.len() > 1 && (self.was_read_only || !batch::may_write(self.batches)) {
             // One atomic read costs less than a load from each group and a validation, and cannot conflict.
-            let gets = missing.iter().map(|(key, _)| Kind::Get(Get { key: key.clone() })).collect();
+            let gets =
+                missing.iter().map(|(key, _)| Kind::Get(Get { key: key.clone(), any_type: true })).collect();
             match executor.send_txn(&call, txn(Vec::new(), gets)).await {
                 Ok(reply) => return self.add(missing.into_iter().zip(reply.results).collect()),
                 Err(error) if error.reason == Reason::TooLarge => {}

@@ -71,7 +71,7 @@ fn first_value(results: &[Reply]) -> Value {
 }
 
 fn get_op(key: &Bytes) -> Kind {
-    Kind::Get(Get { key: key.clone() })
+    Kind::Get(Get { key: key.clone(), any_type: false })
 }
 
 fn get(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {

@@ -110,6 +110,7 @@ impl Outcome {
             | Code::TooLarge
             | Code::NotAnInteger
             | Code::Overflow
+            | Code::WrongType
             | Code::SessionExpired
             | Code::Compacted
             | Code::WriteIdReused

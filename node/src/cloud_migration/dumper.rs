@@ -329,7 +329,7 @@ pub(crate) fn to_row_ref(row: &ExportRow) -> RowRef<'_> {
         KvRowKind::Session => RowKind::Session,
     };
     let ExportRow { key, version, expires_at_ms, value, .. } = row;
-    RowRef { kind, key, version: *version, expires_at_ms: *expires_at_ms, value }
+    RowRef { kind, key, version: *version, expires_at_ms: *expires_at_ms, value_type: row.value_type, value }
 }
 
 /// Runs `work` on Tokio's blocking pool. On a current-thread runtime, as in the simulator, runs it inline so

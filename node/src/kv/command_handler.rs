@@ -16,6 +16,7 @@ use flotilla_server::metrics::{Operation, Outcome, RequestMetrics};
 use flotilla_server::quota::ClientQuota;
 use flotilla_server::shares::{Account, Shares};
 use flotilla_shardkv::{ShardKv, is_expiry_conflict};
+use flotilla_types::keys::RESERVED_MESSAGE;
 use flotilla_types::{GroupId, NodeId, ShardId, shard_of_key};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
@@ -271,6 +272,9 @@ impl CommandHandler {
         let gid = GroupId(gid);
         // This comes first, so that any node denies the command and the client need not find the leader.
         op.iter().try_for_each(|op| self.caller.check_op(op)).map_err(|status| denied(gid, &status))?;
+        if !self.caller.is_node() && op.as_ref().is_some_and(Op::is_internal) {
+            return Err(invalid(gid, &format!("{RESERVED_MESSAGE}, and set no internal field")));
+        }
         let id = id.map(|id| WriteId { client: self.caller.scope_id(id.client), ..id });
         // Only a node, on behalf of its gateway's caller, may name the user.
         let idempotency_key = idempotency_key.map(|key| match self.caller.is_node() {
@@ -376,7 +380,7 @@ impl CommandHandler {
         let mut state = ParkState::default();
         loop {
             let reply = if let Some(OpKind::Get(get)) = &routed.op.kind {
-                self.get(routed, &get.key).await
+                self.get(routed, get).await
             } else if self.needs_coordinator(routed) {
                 Box::pin(self.coordinate(routed)).await
             } else if super::quota::reads_and_writes(&routed.op) {

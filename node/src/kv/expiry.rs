@@ -17,6 +17,7 @@ use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Command, Op, command};
 use flotilla_raft_store::Group;
 use flotilla_shardkv::{Action, KvLimits, Outcome, ShardKv};
+use flotilla_types::keys::is_hidden;
 use flotilla_types::{ShardId, StateMachine};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -167,6 +168,8 @@ fn commands_to_expire(op: &Op) -> f64 {
     let [value, _] = match &op.kind {
         Some(Kind::Txn(txn)) => return txn.ops().map(commands_to_expire).sum(),
         Some(kind) if kind.has_ttl() => kind.values(),
+        // Any page may become garbage, which `Expire` deletes too.
+        Some(kind @ Kind::Put(put)) if is_hidden(&put.key) => kind.values(),
         Some(_) | None => return 0.0,
     };
     let limits = KvLimits::default();

@@ -393,7 +393,7 @@ mod tests {
     #[tokio::test]
     async fn tickets_wait_only_for_earlier_conflicting_tickets() {
         let queue = LockQueue::new(&MemoryBudget::default(), Failpoints::none());
-        let reader = || prepare(&queue, op::Kind::Get(Get { key: KEY }));
+        let reader = || prepare(&queue, op::Kind::Get(Get { key: KEY, any_type: false }));
         let writer = |key| prepare(&queue, op::Kind::Delete(Delete { key }));
         let plain = || queue.enter([&KEY], 0, Instant::now()).expect("space");
         let mut tickets = vec![

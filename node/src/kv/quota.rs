@@ -177,7 +177,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn unsent_replies_of_transactions_keep_further_ones_from_starting() {
         let quota = ClientQuota::standalone();
-        let kinds = [Kind::Get(Get { key: "a".into() }), Kind::Delete(Delete { key: "b".into() })];
+        let kinds =
+            [Kind::Get(Get { key: "a".into(), any_type: false }), Kind::Delete(Delete { key: "b".into() })];
         let then_ops = kinds.map(|kind| Op { kind: Some(kind) }).into();
         let op = Op { kind: Some(Kind::Txn(Txn { then_ops, ..Txn::default() })) };
         let result = Reply { value: Some(Bytes::from(vec![0; VALUE_BYTES_MAX])), ..Reply::ok() };

@@ -1,12 +1,12 @@
 //! The read path: point reads and scans, linearizable unless the client asks for a stale read.
 
-use bytes::Bytes;
-use flotilla_proto::kv_v1::{Code, Command, Consistency, Contender, Reply, ScanPage, command};
+use flotilla_proto::kv_v1::{Code, Command, Consistency, Contender, Get, Reply, ScanPage, command};
 use flotilla_raft_store::Group;
 use flotilla_server::auth::Permission;
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::txn::LockConflict;
 use flotilla_shardkv::api::{LockMode, Query, QueryResult, ScanQuery};
+use flotilla_types::keys::is_reserved;
 use flotilla_types::shares::Account;
 use flotilla_types::{GroupId, ShardId};
 use tokio::time::Instant;
@@ -20,14 +20,17 @@ use crate::code_probe;
 use crate::scheduler::load::OpClass;
 
 impl CommandHandler {
-    pub(super) async fn get(&self, routed: &RoutedCommand, key: &Bytes) -> Reply {
-        let query = |now_ms, locks| Query::Get { shard: routed.shard, key: key.clone(), now_ms, locks };
+    pub(super) async fn get(&self, routed: &RoutedCommand, get: &Get) -> Reply {
+        let query = |now_ms, locks| Query::Get { shard: routed.shard, key: get.key.clone(), now_ms, locks };
         match self
             .read_unlocked(&routed.group, routed.contender(), query, routed.consistency, || {
                 routed.wait_deadline()
             })
             .await
         {
+            Ok(QueryResult::Reply(reply)) if !get.any_type && reply.value_type().is_collection() => {
+                Reply { gid: reply.gid, ..reply.value_type().refuse_unless_string().unwrap_or_default() }
+            }
             Ok(QueryResult::Reply(Reply { value: Some(value), gid, .. }))
                 if value.len() > self.value_bytes_max =>
             {
@@ -45,13 +48,16 @@ impl CommandHandler {
     pub(super) async fn scan(
         &self,
         gid: GroupId,
-        scan: ScanQuery,
+        mut scan: ScanQuery,
         consistency: Consistency,
         timeout_ms: u32,
     ) -> Result<ScanPage, Reply> {
         // `scan` is the range after the cursor has been applied, so a forged cursor cannot widen it.
         let checked = self.caller.check_range(Permission::Read, &scan.start, &scan.end);
         checked.map_err(|status| denied(gid, &status))?;
+        if !self.caller.is_node() && is_reserved(&scan.start) {
+            scan.end = scan.start.clone();
+        }
         let group = self.group(gid)?;
         scan.shards.iter().for_each(|shard| self.loads.record_op(*shard, OpClass::Read));
         let query = |now_ms, locks| Query::Scan { scan: ScanQuery { locks, ..scan.clone() }, now_ms };

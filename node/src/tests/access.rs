@@ -15,7 +15,7 @@ use crate::controller::topology::Topology;
 #[tokio::test(flavor = "multi_thread")]
 async fn router_without_a_caller_denies_commands() {
     let cluster = TestCluster::start(1, 4).await;
-    let op = Some(Op { kind: Some(Kind::Get(Get { key: "key".into() })) });
+    let op = Some(Op { kind: Some(Kind::Get(Get { key: "key".into(), any_type: false })) });
     let request = CommandRequest { gid: cluster.owner(b"key").get(), op, ..CommandRequest::default() };
     assert_eq!(cluster.nodes[0].commands.command(request).await.code(), Code::PermissionDenied);
     cluster.stop().await;

@@ -215,7 +215,7 @@ impl TestCluster {
     }
 
     pub async fn get(&self, key: &str) -> Option<Bytes> {
-        self.execute(key, op::Kind::Get(Get { key: to_bytes(key) })).await.value
+        self.execute(key, op::Kind::Get(Get { key: to_bytes(key), any_type: false })).await.value
     }
 
     /// Freezes all groups concurrently. Returns their acknowledgements and the elapsed time.
@@ -266,7 +266,7 @@ impl TestCluster {
 }
 
 pub fn put(key: &str, value: &str, ttl_ms: u64) -> op::Kind {
-    op::Kind::Put(Put { key: to_bytes(key), value: to_bytes(value), ttl_ms, expires_at_ms: 0 })
+    op::Kind::Put(Put { key: to_bytes(key), value: to_bytes(value), ttl_ms, ..Put::default() })
 }
 
 pub fn to_bytes(text: &str) -> Bytes {

@@ -93,7 +93,7 @@ async fn restores_into_different_group_and_shard_counts() {
     let files: Vec<_> = dump.values().map(|(_, file)| file.clone()).collect();
     let manifest = Manifest::from_job(&job, &files).expect("a complete dump");
     assert_eq!(manifest.sums.data.rows, KEYS as u64 + 1);
-    let first = old.execute("key7", op::Kind::Get(Get { key: to_bytes("key7") })).await;
+    let first = old.execute("key7", op::Kind::Get(Get { key: to_bytes("key7"), any_type: false })).await;
     old.thaw_all(SPEC.freeze).await;
     let mut lost = old.put("key7", "lost").await;
     for _ in 0..50 {
@@ -105,7 +105,8 @@ async fn restores_into_different_group_and_shard_counts() {
     let new = TestCluster::start(5, 20).await;
     let restore = restore_into(&new, 0, &manifest).await.expect("open the restore");
     assert!(!restore.was_published());
-    let refused = new.execute_on(0, "key7", op::Kind::Get(Get { key: to_bytes("key7") })).await;
+    let refused =
+        new.execute_on(0, "key7", op::Kind::Get(Get { key: to_bytes("key7"), any_type: false })).await;
     assert!(matches!(refused.code(), Code::NotReady | Code::WrongLeader), "{refused:?}");
     // The first attempt fails in the middle of a file, before its end marker.
     let file = &manifest.files[0];
@@ -129,7 +130,7 @@ async fn restores_into_different_group_and_shard_counts() {
     for number in (0..KEYS).step_by(17) {
         assert_eq!(new.get(&format!("key{number}")).await, Some(to_bytes(&format!("value{number}"))));
     }
-    let reply = new.execute("key7", op::Kind::Get(Get { key: to_bytes("key7") })).await;
+    let reply = new.execute("key7", op::Kind::Get(Get { key: to_bytes("key7"), any_type: false })).await;
     assert_eq!(reply.version, first.version, "a restore must preserve versions");
     let written = new.put("key7", "later").await;
     assert!(written.code() == Code::Ok && written.version > lost.version, "{written:?}");

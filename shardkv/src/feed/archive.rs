@@ -8,6 +8,7 @@
 //! | a key is written, deleted, expired | its event                                                |
 //! | a session or idempotency record    | [`Event::rows`] of the same command                      |
 //! | such a row is evicted              | nowhere: the shard's floor and time hide it, as in moves |
+//! | garbage is created or collected    | [`Event::rows`] of the same command                      |
 //! | a clock reset, recovery or restore | nowhere: archiving ends                                  |
 //!
 //! The end of archiving takes a version. Two equal counters of an archived shard therefore stand for the same
@@ -170,9 +171,9 @@ impl ShardWriteBatch<'_, '_> {
         self.state.archive().is_some()
     }
 
-    /// Adds a row to the events that the command records next. Any time in `value` must be Unix time.
-    pub(crate) fn archive_row(&mut self, kind: RowKind, key: Bytes, value: Bytes) {
-        self.unrecorded_rows.push(Row { kind: kind.into(), key, value: Some(value) }.to_bytes());
+    /// Adds a row or a tombstone to the events that the command records next. Any time must be Unix time.
+    pub(crate) fn archive_row(&mut self, kind: RowKind, key: Bytes, value: Option<Bytes>) {
+        self.unrecorded_rows.push(Row { kind: kind.into(), key, value }.to_bytes());
     }
 
     /// Moves those rows into the last of `events`, or into new events that take further versions.
@@ -207,6 +208,11 @@ impl ShardWriteBatch<'_, '_> {
 // Returns the data row that an event has left, or `None` if it has removed the key.
 fn stored_value(event: &Event) -> Option<Bytes> {
     let version = if event.key_version == 0 { event.version } else { event.key_version };
-    let row = DataRow { version, expires_at_ms: event.expires_at_ms, value: event.value.clone() };
+    let row = DataRow {
+        version,
+        expires_at_ms: event.expires_at_ms,
+        value_type: event.value_type(),
+        value: event.value.clone(),
+    };
     (event.kind() == EventKind::Put).then(|| row.encode().into())
 }

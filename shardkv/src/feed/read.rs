@@ -6,6 +6,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use flotilla_types::keys::is_reserved;
 use flotilla_types::mutants::{self, Mutant};
 use flotilla_types::{EngineError, Reader, ShardId, Wire};
 
@@ -134,9 +135,9 @@ fn examine(
         budget.events -= 1;
         budget.bytes = budget.bytes.saturating_sub(event.size());
         let is_in_range = event.key >= query.start && (query.end.is_empty() || event.key < query.end);
-        if is_in_range && event.kind() != EventKind::Skipped {
+        if is_in_range && event.kind() != EventKind::Skipped && !is_reserved(&event.key) {
             event.rows = Vec::new();
-            if query.keys_only {
+            if query.keys_only || event.value_type().is_collection() {
                 // The key is copied, because it shares its memory with the value.
                 event.key = Bytes::copy_from_slice(&event.key);
                 event.value = Bytes::new();

@@ -49,9 +49,9 @@ fn expiry() -> BoxedStrategy<(u64, u64)> {
 // The strategies are boxed because their value trees would otherwise overflow the stack.
 fn single_op() -> BoxedStrategy<op::Kind> {
     prop_oneof![
-        bytes().prop_map(|key| op::Kind::Get(op::Get { key })),
+        bytes().prop_map(|key| op::Kind::Get(op::Get { key, any_type: false })),
         (bytes(), bytes(), expiry()).prop_map(|(key, value, (ttl_ms, expires_at_ms))| {
-            op::Kind::Put(op::Put { key, value, ttl_ms, expires_at_ms })
+            op::Kind::Put(op::Put { key, value, ttl_ms, expires_at_ms, ..op::Put::default() })
         }),
         (bytes(), bytes()).prop_map(|(key, suffix)| op::Kind::Append(op::Append { key, suffix })),
         bytes().prop_map(|key| op::Kind::Delete(op::Delete { key })),

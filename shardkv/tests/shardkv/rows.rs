@@ -2,7 +2,7 @@
 //! malformed bytes are rejected without a panic.
 
 use bytes::Bytes;
-use flotilla_shardkv::api::{Code, RowKind};
+use flotilla_shardkv::api::{Code, RowKind, ValueType};
 use flotilla_shardkv::rows::{RowKey, ShardPrefix};
 use flotilla_shardkv::values::{ChangeRow, DataRow, OpResult, SessionRow};
 use flotilla_types::{ClientId, ConfigNum, ShardId};
@@ -60,14 +60,20 @@ fn key() -> impl Strategy<Value = RowKey> {
     ]
 }
 
+fn value_type() -> impl Strategy<Value = ValueType> {
+    (0..6_i32).prop_map(|number| ValueType::try_from(number).expect("a type"))
+}
+
 fn op_result() -> impl Strategy<Value = OpResult> {
     let code = prop_oneof![Just(Code::Ok), Just(Code::NoKey), Just(Code::CompareFailed)];
     let number = || prop_oneof![3 => Just(0u64), 1 => any::<u64>()];
-    (code, any::<u64>(), prop::option::of(bytes()), (number(), number(), number()), any::<bool>()).prop_map(
-        |(code, version, value, (ttl_ms, expires_at_ms, length), created)| OpResult {
+    let value = (prop::option::of(bytes()), value_type());
+    (code, any::<u64>(), value, (number(), number(), number()), any::<bool>()).prop_map(
+        |(code, version, (value, value_type), (ttl_ms, expires_at_ms, length), created)| OpResult {
             code,
             version,
             value,
+            value_type,
             ttl_ms,
             created,
             expires_at_ms,
@@ -90,8 +96,8 @@ proptest! {
     }
 
     #[test]
-    fn data_rows_round_trip(version: u64, expires_at_ms: u64, value in bytes()) {
-        let row = DataRow { version, expires_at_ms, value };
+    fn data_rows_round_trip(version: u64, expires_at_ms: u64, value_type in value_type(), value in bytes()) {
+        let row = DataRow { version, expires_at_ms, value_type, value };
         prop_assert_eq!(DataRow::decode(&row.encode().into()), Some(row));
     }
 
@@ -158,13 +164,15 @@ fn stored_session_codes_are_stable() {
 #[test]
 fn rows_in_backups_are_stable() {
     let number = u64::to_be_bytes;
-    let data = DataRow { version: 2, expires_at_ms: 3, value: "v".into() };
+    let data = DataRow { version: 2, expires_at_ms: 3, value_type: ValueType::String, value: "v".into() };
     assert_eq!(data.encode(), [&[1][..], &number(2), &number(3), b"v"].concat());
+    assert_eq!(DataRow { value_type: ValueType::Stream, ..data }.encode()[0], 0x15);
 
     let result = OpResult {
         code: Code::Ok,
         version: 7,
         value: None,
+        value_type: ValueType::String,
         ttl_ms: 0,
         created: false,
         expires_at_ms: 0,

@@ -54,7 +54,10 @@ pub fn edge_case_rows() -> Rows {
         rows.insert([&vec![b'p'; 1000][..], &[byte]].concat(), vec![byte, 0, b'\n', b'\\', byte]);
     }
     for length in [1, 2, 255, 256, 4095, KEY_BYTES_MAX] {
-        rows.insert(vec![0xff; length], format!("a key of {length} bytes").into_bytes());
+        rows.insert(
+            vec![if length > 8 { 0xfe } else { 0xff }; length],
+            format!("a key of {length} bytes").into_bytes(),
+        );
     }
     rows.insert(b"{tag}".to_vec(), b"a hashtag alone".to_vec());
     rows.insert(b"{}".to_vec(), b"an empty hashtag".to_vec());

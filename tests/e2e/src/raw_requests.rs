@@ -31,7 +31,7 @@ pub fn put(id: WriteId, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Comma
 
 /// Builds a get.
 pub fn get(key: &str) -> CommandRequest {
-    command(None, Kind::Get(Get { key: bytes_of(key) }))
+    command(None, Kind::Get(Get { key: bytes_of(key), any_type: false }))
 }
 
 /// Wraps an operation in a request. The caller still has to set the gid.

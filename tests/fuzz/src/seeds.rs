@@ -116,7 +116,8 @@ fn row_examples() -> Vec<Vec<u8>> {
 }
 
 fn data_row() -> DataRow {
-    DataRow { version: 3, expires_at_ms: 9, value: Bytes::from_static(b"value") }
+    let value_type = flotilla_shardkv::api::ValueType::String;
+    DataRow { version: 3, expires_at_ms: 9, value_type, value: Bytes::from_static(b"value") }
 }
 
 fn session_row() -> SessionRow {

@@ -52,6 +52,7 @@ fn dump_file_of_migration(shard: u32, migration: u64) -> (Vec<u8>, ManifestFile)
             key: name.as_bytes(),
             version: number.into(),
             expires_at_ms: 0,
+            value_type: flotilla_dump::ValueType::String,
             value: &value,
         };
         writer.push(row).unwrap();

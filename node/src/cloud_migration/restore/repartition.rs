@@ -135,10 +135,8 @@ impl<'r> Repartitioner<'r> {
                 RowKind::Data => (KvRowKind::Data, vec![shard_of_key(&row.key, self.shards)]),
                 RowKind::Session => (KvRowKind::Session, self.buffers.keys().copied().collect()),
             };
-            let key = row.key;
-            let version = row.version;
-            let expires_at_ms = row.expires_at_ms;
-            let stored = ExportRow { kind, key, version, expires_at_ms, value: row.value }.into_stored();
+            let flotilla_dump::Row { key, version, expires_at_ms, value_type, value, .. } = row;
+            let stored = ExportRow { kind, key, version, expires_at_ms, value_type, value }.into_stored();
             for shard in shards {
                 self.add_row(shard, stored.clone()).await?;
             }

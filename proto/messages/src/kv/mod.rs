@@ -22,6 +22,7 @@ mod reply;
 pub mod restore;
 mod transfer;
 pub mod txn;
+mod value_type;
 
 mod generated {
     #![allow(clippy::all, clippy::pedantic)]

@@ -4,6 +4,7 @@
 //! list every kind, so that a new operation does not compile until it has all of its properties.
 
 use bytes::Bytes;
+use flotilla_types::keys::is_reserved;
 
 pub use super::generated::compare_and_set::Expected;
 pub use super::generated::op::Kind;
@@ -39,13 +40,26 @@ impl Op {
     pub fn adds_data(&self) -> bool {
         self.kind.as_ref().is_some_and(Kind::adds_data)
     }
+
+    /// Returns whether only a node may send the operation: it names a reserved key or sets an internal field.
+    pub fn is_internal(&self) -> bool {
+        match &self.kind {
+            Some(Kind::Txn(txn)) => {
+                txn.compares.iter().any(|compare| is_reserved(&compare.key))
+                    || txn.ops().any(Self::is_internal)
+            }
+            Some(Kind::Get(get)) if get.any_type => true,
+            Some(Kind::Put(put)) if put.value_type != 0 || put.frees_space => true,
+            _ => self.key().is_some_and(|key| is_reserved(key)),
+        }
+    }
 }
 
 impl Kind {
     /// Returns the operation's key, or `None` for a transaction.
     pub fn key(&self) -> Option<&Bytes> {
         match self {
-            Self::Get(Get { key })
+            Self::Get(Get { key, .. })
             | Self::Put(Put { key, .. })
             | Self::Append(Append { key, .. })
             | Self::Delete(Delete { key })
@@ -112,8 +126,9 @@ impl Kind {
     pub fn adds_data(&self) -> bool {
         match self {
             Self::Get(_) | Self::Delete(_) => false,
+            Self::Put(put) => !put.frees_space,
             // An expire rewrites the whole row.
-            Self::Put(_) | Self::Append(_) | Self::Increment(_) | Self::Expire(_) => true,
+            Self::Append(_) | Self::Increment(_) | Self::Expire(_) => true,
             Self::CompareAndSet(cas) => cas.new.is_some(),
             Self::Txn(txn) => txn.ops().any(Op::adds_data),
         }

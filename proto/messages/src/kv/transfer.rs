@@ -52,6 +52,9 @@ pub struct SideloadedRows {
     /// The keys that have a TTL.
     #[prost(message, repeated, tag = "5")]
     pub expiring: Vec<ExpiringKey>,
+    /// The keys among the rows, indexed by database.
+    #[prost(message, repeated, tag = "6")]
+    pub databases: Vec<super::KeyCount>,
 }
 
 /// A key with a TTL.

@@ -399,11 +399,11 @@ pub const START_MS: u64 = 1_000_000;
 // Shorthands for building operations.
 
 pub fn put(key: &[u8], value: &[u8], ttl_ms: u64) -> OpKind {
-    OpKind::Put(op::Put { key: to_bytes(key), value: to_bytes(value), ttl_ms, expires_at_ms: 0 })
+    OpKind::Put(op::Put { key: to_bytes(key), value: to_bytes(value), ttl_ms, ..op::Put::default() })
 }
 
 pub fn put_until(key: &[u8], value: &[u8], expires_at_ms: u64) -> OpKind {
-    OpKind::Put(op::Put { key: to_bytes(key), value: to_bytes(value), ttl_ms: 0, expires_at_ms })
+    OpKind::Put(op::Put { key: to_bytes(key), value: to_bytes(value), expires_at_ms, ..op::Put::default() })
 }
 
 pub fn append(key: &[u8], suffix: &[u8]) -> OpKind {
@@ -415,7 +415,7 @@ pub fn delete(key: &[u8]) -> OpKind {
 }
 
 pub fn get(key: &[u8]) -> OpKind {
-    OpKind::Get(op::Get { key: to_bytes(key) })
+    OpKind::Get(op::Get { key: to_bytes(key), any_type: false })
 }
 
 pub fn cas(key: &[u8], expected: Option<op::Expected>, new: Option<&[u8]>) -> OpKind {

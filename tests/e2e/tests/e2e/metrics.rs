@@ -113,7 +113,7 @@ fn put(key: String) -> Kind {
 }
 
 fn get(key: &'static str) -> Kind {
-    Kind::Get(Get { key: key.into() })
+    Kind::Get(Get { key: key.into(), any_type: false })
 }
 
 /// Starts one node with one group.

@@ -133,9 +133,12 @@ impl ChainLog {
             let bytes = self.read(bucket, &key)?;
             let mut reader = DumpReader::new(&bytes[..], file.key.clone())?;
             while let Some(block) = reader.next_block()? {
-                for flotilla_dump::Row { kind, key, version, expires_at_ms, value } in block.rows {
+                for flotilla_dump::Row { kind, key, version, expires_at_ms, value_type, value } in block.rows
+                {
                     let stored = match kind {
-                        RowKind::Data => DataRow { version, expires_at_ms, value }.encode().into(),
+                        RowKind::Data => {
+                            DataRow { version, expires_at_ms, value_type, value }.encode().into()
+                        }
                         RowKind::Session => value,
                     };
                     rows.insert((file.shard, kind as i32, key), stored);
@@ -269,7 +272,7 @@ fn live_rows(rows: &Rows, point: &Point) -> Rows {
     live.retain(|(shard, kind, key), stored| {
         let shard = &point.shards[*shard as usize];
         if *kind == RowKind::Data as i32 {
-            return DataRow::decode(stored).is_none_or(|row| !row.is_expired(shard.time_ms));
+            return DataRow::decode(stored).is_none_or(|row| row.is_dumped(key, shard.time_ms));
         }
         let floor_ms = if key.len() == size_of::<IdempotencyId>() { shard.time_ms } else { shard.floor_ms };
         SessionRow::decode(stored).is_none_or(|row| row.issued_at_ms > floor_ms)

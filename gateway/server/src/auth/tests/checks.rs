@@ -81,7 +81,7 @@ fn operations(key: &'static str) -> Vec<(Op, bool, bool)> {
         })
     };
     let kinds = [
-        (Kind::Get(Get { key: key() }), true, false),
+        (Kind::Get(Get { key: key(), any_type: false }), true, false),
         (Kind::Put(Put { key: key(), ..Default::default() }), false, true),
         (Kind::Append(Append { key: key(), ..Default::default() }), false, true),
         (Kind::Delete(Delete { key: key() }), false, true),

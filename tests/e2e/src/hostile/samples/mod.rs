@@ -55,7 +55,7 @@ pub fn requests() -> Vec<SampleRequest> {
 fn kv_requests() -> Vec<SampleRequest> {
     let service = "kv.v1.ShardKvService";
     let put = raw_requests::put(raw_requests::write_id(0xbad, 1), "wild", "value");
-    let get = Kind::Get(kv::Get { key: Bytes::from_static(b"wild") });
+    let get = Kind::Get(kv::Get { key: Bytes::from_static(b"wild"), any_type: false });
     let then_ops = vec![kv::Op { kind: Some(get) }, put.op.clone().unwrap_or_default()];
     let compares =
         vec![kv::Compare { key: "tame".into(), condition: Some(kv::txn::Condition::Exists(false)) }];
@@ -147,7 +147,7 @@ fn txn_requests() -> Vec<SampleRequest> {
     use kv::txn::{AttemptId, Finish, Inquire, IntentId, Prepare, Resolution, Verdict};
     use kv::txn_step::Kind as Step;
     let attempt = AttemptId { primary: 1, epoch: 9, nonce: UNUSED_ID };
-    let get = kv::Op { kind: Some(Kind::Get(kv::Get { key: Bytes::from_static(b"tame") })) };
+    let get = kv::Op { kind: Some(Kind::Get(kv::Get { key: Bytes::from_static(b"tame"), any_type: false })) };
     let part = kv::Txn { then_ops: vec![get], ..Default::default() };
     let resolutions =
         vec![Resolution { shard: 0, number: UNUSED_ID, attempt, verdict: Verdict::Abort.into() }];

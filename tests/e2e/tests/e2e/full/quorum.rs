@@ -61,7 +61,7 @@ async fn outage_is_reported_to_probes_in_the_log_and_to_every_kind_of_client() {
     }
     wait_for_event(&cluster, 1, 0, "leader_elected", "leads group 1 in term").await;
 
-    let get = Op { kind: Some(op::Kind::Get(Get { key: "key".into() })) };
+    let get = Op { kind: Some(op::Kind::Get(Get { key: "key".into(), any_type: false })) };
     let response = cluster.kv_client(1).command(CommandRequest { op: Some(get), ..Default::default() }).await;
     let reply = response.expect("a response").into_inner().reply.expect("a reply");
     assert!(reply.code() == Code::Invalid && reply.message.contains("names no group"), "{reply:?}");

@@ -20,7 +20,7 @@ async fn keys_and_values_hold_any_bytes_up_to_their_limits() {
     let (cluster, client) = start(Cluster::builder().weight(Weight::Medium), 1).await;
     let curl = Curl::new(&cluster, 1, "http");
     let all_bytes: Vec<u8> = (0..=255).collect();
-    let longest = vec![0xff; KEY_BYTES_MAX];
+    let longest = vec![0xfe; KEY_BYTES_MAX];
     let all_bytes_path = encode(&all_bytes);
     let longest_path = encode(&longest);
     let keys: [(&str, &[u8]); 7] = [

@@ -1,0 +1,138 @@
+//! The reserved keys, under which Redis databases and the pages of collections are stored.
+//!
+//! ```text
+//!   name                                    a key of database 0, which all APIs share
+//!   R 01 database(1) name                   a key of databases 1 to 15
+//!   R 02 slot(2) generation(16) page(8)     a page of a collection
+//!   R 03 slot(2) generation(16)             a garbage row: the pages of this generation await deletion
+//! ```
+//!
+//! `R` is eight 0xFF bytes, so reserved keys sort after all others. Only a node may name them. A name has the
+//! same slot in every database.
+//!
+//! The key of a collection holds its *metadata row*, whose value starts with a *generation*: a random number
+//! that identifies its pages, or 0 if it has none. The pages have the slot of the metadata row.
+
+use bytes::Bytes;
+
+use crate::engine::prefix_end;
+use crate::slot::Slot;
+
+/// The number of databases.
+pub const DATABASES: u8 = 16;
+/// By how many bytes a stored key of databases 1 to 15 is longer than its name.
+pub const DATABASE_PREFIX_BYTES: usize = MARKER.len() + 2;
+/// The smallest reserved key, which is the exclusive end of database 0.
+pub const RESERVED_START: &[u8] = b"\xff\xff\xff\xff\xff\xff\xff\xff\x00";
+/// The error message for a request that names a reserved key.
+pub const RESERVED_MESSAGE: &str =
+    "keys of more than 8 bytes that start with eight 0xFF bytes are reserved: choose another key";
+/// The size of a generation.
+pub const GENERATION_BYTES: usize = 16;
+
+const MARKER: &[u8] = &[0xff; 8];
+const DATABASE: u8 = 1;
+const PAGE: u8 = 2;
+const GARBAGE: u8 = 3;
+
+/// Returns whether only a node may name `key`.
+pub fn is_reserved(key: &[u8]) -> bool {
+    key.len() > MARKER.len() && key.starts_with(MARKER)
+}
+
+/// Returns whether `key` belongs to no database, like a page or a garbage row.
+pub fn is_hidden(key: &[u8]) -> bool {
+    split_database(key).is_none()
+}
+
+/// Returns the stored form of a key or a prefix of `database`, which must be below [`DATABASES`].
+pub fn database_key(database: u8, name: &Bytes) -> Bytes {
+    if database == 0 { name.clone() } else { [MARKER, &[DATABASE, database], &name[..]].concat().into() }
+}
+
+/// Returns the prefix of the stored keys of `database`. It is empty for database 0.
+pub fn database_prefix(database: u8) -> Bytes {
+    database_key(database, &Bytes::new())
+}
+
+/// Returns the database and the name of a stored key, unless it is [hidden](is_hidden).
+pub fn split_database(key: &[u8]) -> Option<(u8, &[u8])> {
+    match key.strip_prefix(MARKER) {
+        None | Some([]) => Some((0, key)),
+        Some([DATABASE, database @ 1..DATABASES, name @ ..]) => Some((*database, name)),
+        Some(_) => None,
+    }
+}
+
+/// Returns the end of the part of `start..end` that is in the database of `start`. An empty `end` means
+/// unbounded. The result is never empty.
+pub fn range_end(start: &[u8], end: &Bytes) -> Bytes {
+    let limit = match split_database(start) {
+        Some((0, _)) => Bytes::from_static(RESERVED_START),
+        Some(_) => prefix_end(&start[..DATABASE_PREFIX_BYTES]).into(),
+        None => Bytes::copy_from_slice(start),
+    };
+    if end.is_empty() || *end > limit { limit } else { end.clone() }
+}
+
+/// Returns the key of a page of the collection whose metadata row is in `slot`.
+pub fn page_key(slot: Slot, generation: u128, page: u64) -> Bytes {
+    [MARKER, &[PAGE], &slot.get().to_be_bytes(), &generation.to_be_bytes(), &page.to_be_bytes()]
+        .concat()
+        .into()
+}
+
+/// Returns the key of the garbage row of a generation.
+pub fn garbage_key(slot: Slot, generation: u128) -> Bytes {
+    [MARKER, &[GARBAGE], &slot.get().to_be_bytes(), &generation.to_be_bytes()].concat().into()
+}
+
+/// Returns the common prefix of the pages that a garbage row stands for, or `None` for any other key.
+pub fn garbage_pages(key: &[u8]) -> Option<Vec<u8>> {
+    match key.strip_prefix(MARKER)? {
+        [GARBAGE, rest @ ..] if rest.len() == 2 + GENERATION_BYTES => Some([MARKER, &[PAGE], rest].concat()),
+        _ => None,
+    }
+}
+
+/// Returns the generation in the value of a metadata row, or 0 if the value is too short.
+pub fn generation_of(value: &[u8]) -> u128 {
+    value.first_chunk().copied().map_or(0, u128::from_be_bytes)
+}
+
+/// Returns the slot number in a hidden key, or 0 if the key is too short.
+pub(crate) fn stored_slot(key: &[u8]) -> u16 {
+    key.get(MARKER.len() + 1..).and_then(<[u8]>::first_chunk).copied().map_or(0, u16::from_be_bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::slot_of_key;
+
+    #[test]
+    fn databases_and_pages_keep_the_slot_of_the_name() {
+        for name in [&b"plain"[..], b"a{tag}b", MARKER].map(Bytes::from_static) {
+            let slot = slot_of_key(&name);
+            for database in 0..DATABASES {
+                let key = database_key(database, &name);
+                assert_eq!(split_database(&key), Some((database, &name[..])));
+                assert_eq!((slot_of_key(&key), is_reserved(&key)), (slot, database != 0));
+            }
+            let generation = generation_of(b"{not a hashtag}!");
+            for key in [page_key(slot, generation, 7), garbage_key(slot, generation)] {
+                assert_eq!((slot_of_key(&key), is_hidden(&key)), (slot, true));
+            }
+        }
+    }
+
+    #[test]
+    fn range_ends_with_the_database_of_its_start() {
+        for end in [Bytes::new(), Bytes::from_static(&[0xff; 20])] {
+            assert_eq!(range_end(b"", &end), RESERVED_START);
+            assert_eq!(range_end(RESERVED_START, &end), RESERVED_START);
+            assert_eq!(range_end(&database_prefix(1), &end), database_prefix(2));
+        }
+        assert_eq!(range_end(b"a", &Bytes::from_static(b"b")), "b");
+    }
+}
