@@ -240,6 +240,21 @@ fn writer_rejects_unordered_and_out_of_range_rows() {
 }
 
 #[test]
+fn type_of_a_value_is_stored_and_checksummed() {
+    let [string, stream] = [ValueType::String, ValueType::Stream].map(|value_type| {
+        let row =
+            RowRef { kind: RowKind::Data, key: b"k", version: 1, expires_at_ms: 0, value_type, value: b"v" };
+        let mut writer = DumpWriter::new(Vec::new(), "f.kvd", header(Codec::None, 500)).unwrap();
+        writer.push(row).unwrap();
+        let (bytes, summary) = writer.finish().unwrap();
+        let block = DumpReader::new(&bytes[..], "f.kvd").unwrap().next_block().unwrap().unwrap();
+        assert_eq!(block.rows[0].as_ref(), row);
+        summary.sums
+    });
+    assert_ne!(string, stream);
+}
+
+#[test]
 fn large_row_gets_its_own_block() {
     let value: Vec<u8> = (0..9 << 20).map(|n: u32| (n.wrapping_mul(2_654_435_761) >> 13) as u8).collect();
     let rows = Rows::from([((RowKind::Data, b"big".to_vec()), (1, 0, value))]);

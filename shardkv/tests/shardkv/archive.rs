@@ -23,7 +23,7 @@ use crate::restore::new_cluster;
 
 type Rows = BTreeMap<(RowKind, Bytes), Bytes>;
 
-fn start(backlog_bytes_max: u64) -> Kind {
+pub fn start(backlog_bytes_max: u64) -> Kind {
     Kind::Archive(Archive { backlog_bytes_max, ..Archive::default() })
 }
 
@@ -36,14 +36,14 @@ fn stop() -> Kind {
 }
 
 /// A copy of one shard, made from a dump and then from changed rows alone.
-struct Backup {
+pub struct Backup {
     shard: ShardId,
     counter: u64,
     rows: Rows,
 }
 
 impl Backup {
-    fn dump(replica: &Replica, shard: ShardId) -> Self {
+    pub fn dump(replica: &Replica, shard: ShardId) -> Self {
         let counter = replica.kv.export_info(shard).expect("the shard is served").counter;
         let mut backup = Self { shard, counter, rows: Rows::new() };
         let view = replica.engine.view();
@@ -63,7 +63,7 @@ impl Backup {
     }
 
     /// Applies the changed rows in pages of `bytes_max`, and asserts that the result equals a new dump.
-    fn catch_up(&mut self, replica: &Replica, bytes_max: usize) -> Result<(), Code> {
+    pub fn catch_up(&mut self, replica: &Replica, bytes_max: usize) -> Result<(), Code> {
         let info = replica.kv.export_info(self.shard).expect("the shard is served");
         let view = replica.engine.view();
         while self.counter < info.counter {
@@ -73,7 +73,7 @@ impl Backup {
             page.rows.into_iter().for_each(|row| self.apply(row));
         }
         self.rows.retain(|(kind, key), value| match kind {
-            RowKind::Data => !DataRow::decode(value).expect("a valid row").is_expired(info.time_ms),
+            RowKind::Data => DataRow::decode(value).expect("a valid row").is_dumped(key, info.time_ms),
             RowKind::Session => {
                 let is_record = key.len() == size_of::<IdempotencyId>();
                 let limit_ms = if is_record { info.time_ms } else { info.floor_ms };

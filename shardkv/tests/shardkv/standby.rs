@@ -10,9 +10,10 @@ use flotilla_shardkv::api::restore::{
 use flotilla_shardkv::api::{Code, IdempotencyKey, Reply, Row, WriteId};
 use flotilla_shardkv::export::{overlapping_shards, shard_of_row};
 use flotilla_shardkv::rows::RowKey;
-use flotilla_shardkv_testkit::cluster::{TestCluster, append, delete, expire, invariants, put};
+use flotilla_shardkv_testkit::cluster::{TestCluster, append, atomic, delete, expire, invariants, put};
 use flotilla_types::{ConfigNum, GroupId, PerformanceHints, StateMachine, shard_of_key};
 
+use crate::collections::{PAGES, hidden_rows, list};
 use crate::restore::{PUBLISH, RESTORE_ID, keys, new_cluster, restore};
 
 const GID: GroupId = GroupId(1);
@@ -239,4 +240,22 @@ fn reload_forgets_a_clock_jump_of_the_source() {
     pair.commit(PUBLISH);
     pair.standby.next_client = pair.source.next_client;
     assert_eq!(pair.standby.write(GID, b"a", None, put(b"a", b"2", 0)).code(), Code::Ok);
+}
+
+#[test]
+fn standby_follows_the_deletion_of_pages_and_finishes_it_after_its_promotion() {
+    let mut pair = Pair::new(2, 5);
+    for (key, generation) in [b"a", b"b", b"c"].into_iter().zip(1..) {
+        pair.source.write(GID, key, None, atomic(list(key, generation)));
+    }
+    pair.catch_up(1);
+    pair.source.write(GID, b"a", None, delete(b"a"));
+    pair.source.settle();
+    pair.source.write(GID, b"b", None, delete(b"b"));
+    pair.catch_up(2);
+    assert_eq!(keys(&pair.standby), keys(&pair.source));
+    assert_eq!(hidden_rows(&pair.standby.groups[0].leader), 2 * PAGES + 1);
+    pair.commit(PUBLISH);
+    pair.standby.settle();
+    assert_eq!(hidden_rows(&pair.standby.groups[0].leader), PAGES);
 }

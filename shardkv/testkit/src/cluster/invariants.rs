@@ -8,12 +8,13 @@ use bytes::Bytes;
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::feed::Event;
 use flotilla_shardkv::api::txn::Intent;
-use flotilla_shardkv::api::{GroupStatus, Query, QueryResult, RowKind};
+use flotilla_shardkv::api::{GroupStatus, KeyCount, Query, QueryResult, RowKind};
 use flotilla_shardkv::rows::{IdempotencyId, RowKey, ShardPrefix};
 use flotilla_shardkv::state::{Phase, ShardState};
 use flotilla_shardkv::values::{ChangeRow, DataRow, SessionRow};
+use flotilla_types::keys::{DATABASES, garbage_key, garbage_pages, split_database};
 use flotilla_types::shares::{self, Ledger};
-use flotilla_types::{Reader, ShardId, StateMachine, Wire};
+use flotilla_types::{Reader, ShardId, StateMachine, Wire, slot_of_key};
 
 use super::Replica;
 
@@ -28,6 +29,10 @@ pub fn rows(replica: &Replica, start: &[u8], end: &[u8]) -> Vec<(Bytes, Bytes)> 
 struct RowCounts {
     keys: u64,
     bytes: u64,
+    databases: [KeyCount; DATABASES as usize],
+    pages: Vec<Bytes>,
+    /// The prefixes of the pages for which metadata rows and garbage rows are responsible.
+    page_owners: Vec<Vec<u8>>,
     expiries: BTreeMap<Bytes, u64>,
     expiry_index: BTreeMap<Bytes, u64>,
     sessions: BTreeMap<(u64, u32), u64>,
@@ -55,11 +60,27 @@ impl RowCounts {
         counts
     }
 
+    fn count_data(&mut self, key: &Bytes, row: &DataRow) {
+        if let Some((database, _)) = split_database(key) {
+            let count = &mut self.databases[usize::from(database)];
+            count.keys += 1;
+            count.expiring += u64::from(row.expires_at_ms != 0);
+            if row.generation() != 0 {
+                self.page_owners.extend(garbage_pages(&garbage_key(slot_of_key(key), row.generation())));
+            }
+        } else if let Some(pages) = garbage_pages(key) {
+            self.page_owners.push(pages);
+        } else {
+            self.pages.push(key.clone());
+        }
+    }
+
     fn count(&mut self, key: RowKey, value: &Bytes) {
         match key {
             RowKey::Data { key, .. } => {
                 let row = DataRow::decode(value).expect("a data row");
                 self.keys += 1;
+                self.count_data(&key, &row);
                 self.bytes += (key.len() + row.value.len()) as u64;
                 if row.expires_at_ms != 0 {
                     self.expiries.insert(key, row.expires_at_ms);
@@ -126,6 +147,9 @@ pub fn check(replica: &Replica) {
 fn check_shard(replica: &Replica, shard: ShardId, state: &ShardState) {
     let counts = RowCounts::scan(replica, state.prefix(shard));
     assert_eq!((state.keys, state.bytes), (counts.keys, counts.bytes), "keys and bytes of shard {shard}");
+    let mut databases = state.databases.clone();
+    databases.resize(DATABASES.into(), KeyCount::default());
+    assert_eq!(databases, counts.databases, "the databases of shard {shard}");
     assert_eq!(state.sessions, counts.sessions.len() as u64, "sessions of shard {shard}");
     assert_eq!(counts.sessions, counts.session_index, "the age index does not match the sessions");
     assert_eq!(counts.expiries, counts.expiry_index, "the expiry index does not match the keys");
@@ -157,6 +181,20 @@ fn check_shard(replica: &Replica, shard: ShardId, state: &ShardState) {
         let mut bounds =
             holders.map(|intent| intent.next_expiry_ms).chain(held).chain([state.next_expiry_ms]);
         assert!(bounds.any(|bound| (1..=*at_ms).contains(&bound)), "next_expiry_ms is 0 or too late");
+    }
+}
+
+/// Checks that every page of a served shard has either a metadata row or a garbage row. It is not part of
+/// [`check`], because arbitrary commands may put a page without its metadata row.
+pub fn check_pages(replica: &Replica) {
+    for (key, value) in rows(replica, &RowKey::SHARDS, &RowKey::PENDING_SOURCE_GCS) {
+        let Some(RowKey::Shard { shard }) = RowKey::decode(&key) else { panic!("expected a shard's state") };
+        let state = ShardState::decode_from(value).expect("a state row");
+        let counts = RowCounts::scan(replica, state.prefix(shard));
+        for page in counts.pages.iter().filter(|_| state.is_serving()) {
+            let owners = counts.page_owners.iter().filter(|prefix| page.starts_with(prefix)).count();
+            assert_eq!(owners, 1, "the metadata rows and garbage rows of page {page:?}");
+        }
     }
 }
 

@@ -7,6 +7,7 @@ use flotilla_e2e::raw_requests::{command, get, put, write_id};
 use flotilla_proto::ctrl_v1::JoinRequest;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{self as kv, Code, CommandRequest, CommandResponse};
+use flotilla_types::keys::RESERVED_START;
 use flotilla_types::limits::{KEY_BYTES_MAX, MESSAGE_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX};
 
 const SHARDS: u32 = 10;
@@ -99,10 +100,15 @@ async fn send_to_group(cluster: &Cluster, command: CommandRequest) -> kv::Reply 
 async fn invalid_grpc_requests_are_rejected_without_side_effects() {
     let cluster = start_one_group().await;
     let leader = cluster.wait_leader(1).await;
+    let value_type = kv::ValueType::List.into();
+    let metadata = kv::Put { key: "key".into(), value: vec![1; 16].into(), value_type, ..kv::Put::default() };
     let invalid: Vec<(&str, CommandRequest)> = vec![
         ("no operation", CommandRequest::default()),
         ("an empty key", get("")),
         ("a write without an id", CommandRequest { id: None, ..put(write_id(1, 1), "key", "x") }),
+        ("a reserved key", put(write_id(1, 1), RESERVED_START, "x")),
+        ("a put of a metadata row", command(Some(write_id(1, 1)), Kind::Put(metadata))),
+        ("a get of a metadata row", command(None, Kind::Get(kv::Get { key: "key".into(), any_type: true }))),
         ("an empty transaction", txn([])),
         ("a transaction with an empty key", txn([key_in_shard(0, SHARDS, 0), String::new()])),
     ];
