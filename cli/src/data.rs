@@ -290,8 +290,10 @@ pub async fn scan(global: &GlobalArgs, args: ScanArgs) -> Result<()> {
                 text.extend(if std::mem::take(&mut is_first) { JSON_START } else { "," }.bytes());
                 serde_json::to_writer(&mut text, &row_json(row, args.keys_only))?;
             } else {
-                let fields = [&row.key[..], &row.found.value];
-                escape::line_to(&mut text, &fields[..if args.keys_only { 1 } else { 2 }]);
+                let value_type = row.found.value_type;
+                let fields = [&row.key[..], &row.found.value, value_type.name().as_bytes()];
+                let count = if args.keys_only { 1 } else { 2 + usize::from(value_type.is_collection()) };
+                escape::line_to(&mut text, &fields[..count]);
             }
         }
         output::raw(&[&text])?;
@@ -331,7 +333,9 @@ pub fn ensure_complete(scan: &Scan) -> Result<()> {
 fn row_json(ScannedKey { key, found, expires_at_ms, .. }: &ScannedKey, keys_only: bool) -> Value {
     let mut object = Map::new();
     put_bytes(&mut object, "key", key);
-    if !keys_only {
+    if found.value_type.is_collection() {
+        object.insert("collection".into(), found.value_type.name().into());
+    } else if !keys_only {
         put_bytes(&mut object, "value", &found.value);
     }
     object.insert("version".into(), found.version.into());

@@ -140,6 +140,9 @@ struct RoleGrants {
     /// Both --read and --write [default: none]
     #[arg(long, value_name = "PREFIX")]
     read_write: Vec<OsString>,
+    /// The Redis database of these prefixes, from 0 to 15. The other APIs use database 0
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    database: u32,
     /// Running Lua scripts through the Redis protocol, on the keys that the user may use anyway
     #[arg(long)]
     script: bool,
@@ -150,8 +153,11 @@ struct RoleGrants {
 
 impl RoleGrants {
     fn into_role(self) -> Role {
+        let database = self.database;
         let on = |permission, prefixes: Vec<OsString>| {
-            prefixes.into_iter().map(move |prefix| Grant::new(permission, prefix.into_vec()))
+            prefixes
+                .into_iter()
+                .map(move |prefix| Grant { database, ..Grant::new(permission, prefix.into_vec()) })
         };
         let grants = on(Permission::Read, [self.read, self.read_write.clone()].concat())
             .chain(on(Permission::Write, [self.write, self.read_write].concat()))
@@ -383,6 +389,7 @@ fn list_roles(global: &GlobalArgs, AccessReport { rules, status }: &AccessReport
         let grant = |grant: &Grant| {
             let mut object = Map::from_iter([("permission".to_owned(), grant.permission().name().into())]);
             output::put_bytes(&mut object, "prefix", &grant.prefix);
+            object.extend((grant.database != 0).then(|| ("database".to_owned(), grant.database.into())));
             Value::Object(object)
         };
         let role = |role: &Role| {

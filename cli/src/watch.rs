@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use flotilla_client::{
-    ClientError, ScanRange, ShardId, Watch, WatchCursor, WatchEventKind, WatchItem, WatchOptions,
+    ClientError, ScanRange, ShardId, ValueType, Watch, WatchCursor, WatchEventKind, WatchItem, WatchOptions,
 };
 use futures::FutureExt;
 use serde_json::Map;
@@ -85,6 +85,7 @@ struct Line {
     kind: &'static str,
     key: Option<Bytes>,
     value: Option<Bytes>,
+    value_type: ValueType,
     version: Option<u64>,
     shard: Option<ShardId>,
     expires_at_ms: Option<u64>,
@@ -157,6 +158,7 @@ impl Line {
                 },
                 key: Some(event.key),
                 value: (event.kind == WatchEventKind::Put).then_some(event.value),
+                value_type: event.value_type,
                 version: Some(event.version),
                 shard: Some(event.shard),
                 expires_at_ms: event.expires_at_ms,
@@ -166,6 +168,7 @@ impl Line {
                 shard: Some(watch.shard_of(&row.key)),
                 key: Some(row.key),
                 value: Some(row.found.value),
+                value_type: row.found.value_type,
                 version: Some(row.found.version),
                 expires_at_ms: row.expires_at_ms,
             },
@@ -177,14 +180,20 @@ impl Line {
 
     fn print_text(self) -> Result<()> {
         let subject = self.key.or(self.shard.map(|shard| shard.get().to_string().into()));
-        let fields = [Some(self.kind.as_bytes()), subject.as_deref(), self.value.as_deref()];
+        let shows_type = self.value.is_some() && self.value_type.is_collection();
+        let collection = shows_type.then(|| self.value_type.name().as_bytes());
+        let fields = [Some(self.kind.as_bytes()), subject.as_deref(), self.value.as_deref(), collection];
         output::raw(&[&escape::line(&fields.into_iter().flatten().collect::<Vec<_>>())])
     }
 
     fn print_json(self, cursor: Option<WatchCursor>) -> Result<()> {
         let mut object = Map::from_iter([("kind".to_owned(), self.kind.into())]);
         self.key.inspect(|key| put_bytes(&mut object, "key", key));
-        self.value.inspect(|value| put_bytes(&mut object, "value", value));
+        if self.value_type.is_collection() {
+            object.insert("collection".to_owned(), self.value_type.name().into());
+        } else if let Some(value) = &self.value {
+            put_bytes(&mut object, "value", value);
+        }
         let shard = self.shard.map(|shard| u64::from(shard.get()));
         for (name, number) in
             [("version", self.version), ("shard", shard), ("expires_at_ms", self.expires_at_ms)]

@@ -178,7 +178,7 @@ pub use flotilla_proto::ctrl_v1::{
     ClusterSettings, Code as AdminCode, GroupRecord, GroupState, HeldLock, Move, NewGroup, NodeRecord,
     Registry, Replica,
 };
-pub use flotilla_proto::kv_v1::{Code, IDEMPOTENCY_KEY_BYTES_MAX, IDEMPOTENCY_WINDOW, Op, Reply};
+pub use flotilla_proto::kv_v1::{Code, IDEMPOTENCY_KEY_BYTES_MAX, IDEMPOTENCY_WINDOW, Op, Reply, ValueType};
 pub use flotilla_types::{Bytes, ClusterId, GroupId, ShardConfig, ShardId};
 pub use lock::{LockError, LockOptions};
 pub use options::{ClientOptions, IN_FLIGHT_MAX, LANES_MAX};

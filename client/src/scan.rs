@@ -581,9 +581,10 @@ pub(crate) fn row_bytes(row: &ScannedKey) -> usize {
 }
 
 pub(crate) fn to_scanned_key(gid: u64, row: flotilla_proto::kv_v1::ScanRow) -> ScannedKey {
+    let value_type = row.value_type();
     ScannedKey {
         key: row.key,
-        found: VersionedValue { value: row.value, version: row.version, config: row.config, gid },
+        found: VersionedValue { value: row.value, value_type, version: row.version, config: row.config, gid },
         expires_at_ms: (row.expires_at_ms != 0).then_some(row.expires_at_ms),
         omitted_bytes: usize::try_from(row.omitted_bytes).unwrap_or(usize::MAX),
     }

@@ -2,14 +2,17 @@
 
 use std::time::Duration;
 
-use flotilla_proto::kv_v1::{Code, Reply, op};
+use flotilla_proto::kv_v1::{Code, Reply, ValueType, op};
 use flotilla_types::Bytes;
 
 /// A key's value and version, returned by a read or a scan.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct VersionedValue {
-    /// The value. It is empty in a `keys_only` scan.
+    /// The value. It is empty in a `keys_only` scan, and for a collection.
     pub value: Bytes,
+    /// The type of the value. A scan lists Redis collections, but a read refuses them with
+    /// [`Code::WrongType`].
+    pub value_type: ValueType,
     /// The key's version: the shard's write counter at the key's last write. It increases with every write to
     /// the key.
     pub version: u64,
@@ -122,7 +125,7 @@ impl ReadResult {
     /// Converts the result into a [`VersionedValue`], or `None` if the key does not exist.
     pub fn versioned(self) -> Option<VersionedValue> {
         let Self { value, version, config, gid, .. } = self;
-        value.map(|value| VersionedValue { value, version, config, gid })
+        value.map(|value| VersionedValue { value, value_type: ValueType::String, version, config, gid })
     }
 }
 

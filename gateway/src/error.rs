@@ -60,9 +60,11 @@ impl Error {
             Reason::OutcomeUnknown => tonic::Code::DeadlineExceeded,
             Reason::InvalidArgument => tonic::Code::InvalidArgument,
             Reason::TooLarge | Reason::Compacted => tonic::Code::OutOfRange,
-            Reason::NotAnInteger | Reason::IdempotencyKeyReused | Reason::LockNotHeld | Reason::Fenced => {
-                tonic::Code::FailedPrecondition
-            }
+            Reason::NotAnInteger
+            | Reason::WrongType
+            | Reason::IdempotencyKeyReused
+            | Reason::LockNotHeld
+            | Reason::Fenced => tonic::Code::FailedPrecondition,
             Reason::Unauthenticated => tonic::Code::Unauthenticated,
             Reason::PermissionDenied => tonic::Code::PermissionDenied,
             Reason::LockHeld => tonic::Code::Aborted,
@@ -97,6 +99,7 @@ impl From<ClientError> for Error {
                 Code::Invalid => Reason::InvalidArgument,
                 Code::TooLarge => Reason::TooLarge,
                 Code::NotAnInteger | Code::Overflow => Reason::NotAnInteger,
+                Code::WrongType => Reason::WrongType,
                 Code::IdempotencyKeyReused => Reason::IdempotencyKeyReused,
                 Code::IdempotencyKeysFull => Reason::Overloaded,
                 Code::ReadOnly => Reason::ReadOnly,

@@ -266,6 +266,11 @@ impl Gateway {
         self.0.reserver(call.caller.account())
     }
 
+    /// Returns the id of the cluster.
+    pub fn cluster(&self) -> ClusterId {
+        self.0.small.cluster()
+    }
+
     /// Returns the handle with which the node's own services reserve keys.
     pub fn reservers(&self) -> Reservers {
         Reservers(Arc::downgrade(&self.0))

@@ -7,6 +7,7 @@ use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::v1;
 use flotilla_server::auth::Permission;
 use flotilla_server::quota::{ReadPath, Work};
+use flotilla_types::keys::{RESERVED_MESSAGE, is_reserved};
 use tokio::time::Instant;
 
 use crate::call::Call;
@@ -44,6 +45,9 @@ impl Gateway {
     /// # Errors
     /// Fails if the request is invalid or not permitted, or if it cannot be served before the deadline.
     pub async fn get(&self, call: &Call, request: v1::GetRequest) -> Result<v1::GetResponse, Error> {
+        if is_reserved(&request.key) {
+            return Err(Error::invalid(RESERVED_MESSAGE));
+        }
         call.caller.check_key(Permission::Read, &request.key)?;
         let read = self.read_key(call, &request, Memory::Required).await?;
         let ttl_ms = read.ttl.map_or(0, |ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
@@ -189,6 +193,9 @@ impl Gateway {
     /// Executes a write or a transaction, if the user may.
     async fn write(&self, call: &Call, kind: Kind, idempotency_key: String) -> Result<Reply, Error> {
         let op = Op { kind: Some(kind) };
+        if op.is_internal() {
+            return Err(Error::invalid(RESERVED_MESSAGE));
+        }
         call.caller.check_op(&op)?;
         self.execute(call, op, idempotency_key, Memory::Required).await
     }

@@ -7,12 +7,15 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use flotilla_client::{ScanOptions, ScanRange, ScannedKey};
+use flotilla_client::{Code, Op, ScanOptions, ScanRange, ScannedKey, ValueType};
+use flotilla_proto::kv_v1::Get;
+use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::v1;
 use flotilla_server::auth::Permission;
 use flotilla_server::quota::Reservation;
 use flotilla_types::ShardId;
 use flotilla_types::engine::prefix_end;
+use flotilla_types::keys::split_database;
 use flotilla_types::limits::{KEY_BYTES_MAX, SCAN_BYTES_MAX};
 use futures::stream::{self, StreamExt, TryStreamExt};
 
@@ -58,14 +61,24 @@ pub struct Scan {
 }
 
 impl Gateway {
-    /// Starts a scan. Nothing is read until [`Scan::next_page`] is called.
+    /// Starts a scan of database 0. Nothing is read until [`Scan::next_page`] is called.
     ///
     /// # Errors
     /// Fails if a bound is longer than a key, or if the caller may not read the whole range.
     pub fn scan(&self, call: &Call, request: v1::ScanRequest) -> Result<Scan, Error> {
+        self.scan_database(call, 0, request)
+    }
+
+    /// Like [`Gateway::scan`], for the stored keys of a Redis database. A range that starts in another
+    /// database is empty.
+    ///
+    /// # Errors
+    /// The same as [`Gateway::scan`].
+    pub fn scan_database(&self, call: &Call, database: u8, request: v1::ScanRequest) -> Result<Scan, Error> {
         let v1::ScanRequest { prefix, start, end, after, limit, keys_only } = request;
         check_bounds([("prefix", &prefix), ("start", &start), ("end", &end), ("after", &after)])?;
-        let range = intersect(&prefix, (&start).max(&after), &end);
+        let range = intersect(&prefix, (&start).max(&after), &end)
+            .filter(|(start, _)| split_database(start).is_some_and(|(own, _)| own == database));
         let is_empty = range.is_none();
         let (start, end) = range.unwrap_or_default();
         if !is_empty {
@@ -195,14 +208,25 @@ impl Scan {
     async fn entry(&self, row: &ScannedKey) -> Result<Option<v1::Entry>, Error> {
         let key = row.key.clone();
         if row.omitted_bytes == 0 {
-            return Ok(Some(v1::Entry { key, value: row.found.value.clone(), version: row.found.version }));
+            let value = row.found.value.clone();
+            let collection = collection_name(row.found.value_type);
+            return Ok(Some(v1::Entry { key, value, version: row.found.version, collection }));
         }
         let deadline = self.call.deadline();
         self.call.wait_for_memory(row.omitted_bytes, deadline).await?;
-        let found = self.gateway.client_for(&self.call, Size::Large, deadline)?.get(key.clone()).await?;
-        let track = |value| self.call.quota.track(value);
-        Ok(found.map(|found| v1::Entry { key, value: track(found.value), version: found.version }))
+        // The key may have become a collection since it was scanned.
+        let get = Op { kind: Some(Kind::Get(Get { key: key.clone(), any_type: true })) };
+        let reply = self.gateway.client_for(&self.call, Size::Large, deadline)?.execute(get).await?;
+        let exists = reply.code() == Code::Ok;
+        let collection = collection_name(reply.value_type());
+        let value = self.call.quota.track(reply.value.filter(|_| collection.is_empty()).unwrap_or_default());
+        Ok(exists.then_some(v1::Entry { key, value, version: reply.version, collection }))
     }
+}
+
+/// Returns the field `collection` of an entry or an event.
+pub(crate) fn collection_name(value_type: ValueType) -> String {
+    if value_type.is_collection() { value_type.name().to_owned() } else { String::new() }
 }
 
 /// Checks that none of the named `bounds` is longer than a key.

@@ -14,6 +14,7 @@ use flotilla_proto::v1::event::Kind;
 use flotilla_server::auth::Permission;
 use flotilla_server::quota::{CLIENT_WATCHES_MAX, Reservation, WatchSlot};
 use flotilla_server::shares::{Charge, Resource};
+use flotilla_types::keys::{RESERVED_MESSAGE, is_reserved};
 use futures::FutureExt;
 use futures::stream::{self, BoxStream, StreamExt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -22,7 +23,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::call::{Call, TIMEOUT_DEFAULT, WaitFor};
 use crate::error::{Error, Reason};
 use crate::gateway::Gateway;
-use crate::scan::{RESERVED_BYTES_MAX, check_bounds, intersect};
+use crate::scan::{RESERVED_BYTES_MAX, check_bounds, collection_name, intersect};
 
 /// The maximum number of watches on one node.
 const NODE_WATCHES_MAX: usize = 4096;
@@ -256,6 +257,9 @@ impl Watcher {
 fn key_range(request: &v1::WatchRequest) -> Result<ScanRange, Error> {
     let v1::WatchRequest { key, prefix, start, end, .. } = request;
     check_bounds([("key", key), ("prefix", prefix), ("start", start), ("end", end)])?;
+    if [key, prefix, start].iter().any(|bound| is_reserved(bound)) {
+        return Err(Error::invalid(RESERVED_MESSAGE));
+    }
     if !key.is_empty() {
         if [prefix, start, end].iter().any(|bound| !bound.is_empty()) {
             return Err(Error::invalid("the watch has both a key and a prefix, start or end: choose one"));
@@ -297,6 +301,7 @@ fn to_event(item: WatchItem, source: &flotilla_client::Watch) -> Option<v1::Even
             },
             key: event.key,
             value: event.value,
+            collection: collection_name(event.value_type),
             version: event.version,
             expires_at_ms: event.expires_at_ms.unwrap_or(0),
             shard: event.shard.get(),
@@ -306,6 +311,7 @@ fn to_event(item: WatchItem, source: &flotilla_client::Watch) -> Option<v1::Even
             shard: source.shard_of(&row.key).get(),
             key: row.key,
             value: row.found.value,
+            collection: collection_name(row.found.value_type),
             version: row.found.version,
             expires_at_ms: row.expires_at_ms.unwrap_or(0),
         },

@@ -19,6 +19,7 @@ use std::fmt;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use flotilla_proto::kv_v1::ValueType;
 use flotilla_proto::kv_v1::feed::{Event, EventKind, ShardChanges};
 use flotilla_types::{Bytes, ShardId, shard_of_key};
 use futures::Stream;
@@ -92,6 +93,8 @@ pub struct WatchEvent {
     pub key: Bytes,
     /// The whole new value of a put. Empty for the other kinds, and in a `keys_only` watch.
     pub value: Bytes,
+    /// The type of the new value. The event of a Redis collection has an empty `value`.
+    pub value_type: ValueType,
     /// The version of the change. No other event of the same shard has it, and those of a key ascend.
     pub version: u64,
     /// The event's position in its shard, which ascends over all of the shard's keys. It equals `version`,
@@ -500,7 +503,8 @@ fn to_event(shard: ShardId, event: Event) -> Option<WatchEvent> {
         EventKind::Skipped => return None,
     };
     let expires_at_ms = (event.expires_at_ms != 0).then_some(event.expires_at_ms);
+    let value_type = event.value_type();
     let Event { key, value, version: position, key_version, .. } = event;
     let version = if key_version == 0 { position } else { key_version };
-    Some(WatchEvent { kind, key, value, version, position, expires_at_ms, shard })
+    Some(WatchEvent { kind, key, value, value_type, version, position, expires_at_ms, shard })
 }

@@ -131,6 +131,7 @@ impl Outcome {
             Reason::InvalidArgument
             | Reason::TooLarge
             | Reason::NotAnInteger
+            | Reason::WrongType
             | Reason::IdempotencyKeyReused
             | Reason::Compacted
             | Reason::LockHeld

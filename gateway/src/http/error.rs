@@ -61,7 +61,9 @@ impl From<Error> for ApiError {
             Reason::InvalidArgument => StatusCode::BAD_REQUEST,
             Reason::Unauthenticated => StatusCode::UNAUTHORIZED,
             Reason::PermissionDenied => StatusCode::FORBIDDEN,
-            Reason::NotAnInteger | Reason::LockHeld | Reason::LockNotHeld => StatusCode::CONFLICT,
+            Reason::NotAnInteger | Reason::WrongType | Reason::LockHeld | Reason::LockNotHeld => {
+                StatusCode::CONFLICT
+            }
             Reason::Compacted => StatusCode::GONE,
             Reason::Fenced => StatusCode::MISDIRECTED_REQUEST,
             Reason::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,

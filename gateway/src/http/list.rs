@@ -41,9 +41,17 @@ pub(super) async fn list(gateway: &Gateway, request: ApiRequest) -> Result<Respo
 
 fn entry_json(entry: &v1::Entry, keys_only: bool) -> Value {
     let mut object = Map::from_iter([bytes_field("key", &entry.key)]);
-    object.extend((!keys_only).then(|| bytes_field("value", &entry.value)));
+    object.extend(value_field(&entry.value, &entry.collection, keys_only));
     object.insert("version".to_owned(), entry.version.into());
     object.into()
+}
+
+/// Returns the field with the type of a collection, or else that with the value unless it is omitted.
+pub(super) fn value_field(value: &[u8], collection: &str, omits_value: bool) -> Option<(String, Value)> {
+    match collection {
+        "" => (!omits_value).then(|| bytes_field("value", value)),
+        _ => Some(("collection".to_owned(), collection.into())),
+    }
 }
 
 /// Returns the field `name` if `bytes` are text, and otherwise `name_base64`. Control characters do not count

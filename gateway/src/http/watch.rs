@@ -13,7 +13,7 @@ use futures::StreamExt;
 use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
-use super::list::bytes_field;
+use super::list::{bytes_field, value_field};
 use super::request::ApiRequest;
 use crate::error::Error;
 use crate::gateway::Gateway;
@@ -66,7 +66,7 @@ fn event_json(event: &v1::Event, keys_only: bool) -> Value {
         Kind::Delete | Kind::Expired => false,
     };
     let mut object = Map::from_iter([bytes_field("key", &event.key)]);
-    object.extend(has_value.then(|| bytes_field("value", &event.value)));
+    object.extend(value_field(&event.value, &event.collection, !has_value));
     object.insert("version".to_owned(), event.version.into());
     object.insert("shard".to_owned(), event.shard.into());
     object

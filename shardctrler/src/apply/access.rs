@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use flotilla_types::keys::{DATABASES, RESERVED_MESSAGE, is_reserved};
 use prost::Message;
 
 use crate::api::access::{
@@ -197,6 +198,14 @@ fn check_grant(grant: &Grant) -> Result<(), Refusal> {
         "script names no keys, so its prefix must be empty; read and write say which keys a script may use"
             .into()
     })?;
+    ensure(grant.database < u32::from(DATABASES), || {
+        format!("database {} does not exist; use 0 to {}", grant.database, DATABASES - 1)
+    })?;
+    ensure(
+        grant.database == 0 || matches!(grant.permission(), Permission::Read | Permission::Write),
+        || format!("{} applies to all databases; leave the database out", grant.permission().name()),
+    )?;
+    ensure(!is_reserved(&grant.prefix), || RESERVED_MESSAGE.into())?;
     ensure(grant.prefix.len() <= PREFIX_BYTES_MAX, || {
         format!("a prefix has {} bytes, but the limit is {PREFIX_BYTES_MAX}; shorten it", grant.prefix.len())
     })
@@ -205,7 +214,8 @@ fn check_grant(grant: &Grant) -> Result<(), Refusal> {
 fn add_grants(role: &mut Role, grants: &[Grant]) -> Result<(), Refusal> {
     grants.iter().try_for_each(check_grant)?;
     role.grants.extend_from_slice(grants);
-    role.grants.sort_by(|a, b| (&a.prefix, a.permission).cmp(&(&b.prefix, b.permission)));
+    role.grants
+        .sort_by(|a, b| (a.database, &a.prefix, a.permission).cmp(&(b.database, &b.prefix, b.permission)));
     role.grants.dedup();
     let advice = "use shorter prefixes or another role";
     at_most(role.grants.len(), ROLE_GRANTS_MAX, &format!("grants of role {}", role.name), advice)

@@ -91,7 +91,7 @@ pub(crate) fn to_client_expected(expected: &Expected) -> ClientExpected {
 
 /// Converts a row returned by a transaction or a scan into the reply of a read.
 pub(crate) fn from_versioned(row: VersionedValue) -> OpReply {
-    let VersionedValue { value, version, config, gid } = row;
+    let VersionedValue { value, version, config, gid, .. } = row;
     read(ReadResult { value: Some(value), version, ttl: None, expires_at_ms: None, config, gid })
 }
 

@@ -8,6 +8,7 @@ use flotilla_env::tls::Subject;
 use flotilla_proto::ctrl_v1::access::{MIGRATION_LOCK, Permission, ROOT};
 use flotilla_proto::kv_v1::Op;
 use flotilla_proto::kv_v1::op::Kind;
+use flotilla_types::keys::{database_prefix, is_reserved, split_database};
 use flotilla_types::shares::{Account, UNMETERED, account_of};
 use http::header::{AUTHORIZATION, CONNECTION};
 use http::{Extensions, HeaderMap};
@@ -218,15 +219,16 @@ impl Caller {
         })
     }
 
-    /// Returns the prefixes of the keys that the caller may read. They ascend, and none starts with another.
-    /// A caller who may read all keys gets the empty prefix.
+    /// Returns the stored prefixes of the keys that the caller may read in `database`. They ascend, and none
+    /// starts with another. A caller who may read all of them gets the prefix of the database.
     ///
     /// # Errors
     /// Fails like [`Self::check_credential`].
-    pub fn readable_prefixes(&self) -> Result<Vec<Vec<u8>>, Status> {
-        let mut prefixes = vec![Vec::new()];
+    pub fn readable_prefixes(&self, database: u8) -> Result<Vec<Vec<u8>>, Status> {
+        let mut prefixes = vec![database_prefix(database).to_vec()];
         self.check("list keys", |rights| {
             prefixes = rights.readable_prefixes();
+            prefixes.retain(|prefix| split_database(prefix).is_some_and(|(own, _)| own == database));
             Ok(())
         })?;
         Ok(prefixes)
@@ -240,7 +242,7 @@ impl Caller {
         self.check("administer", |_| Err("administer the cluster".to_owned()))
     }
 
-    /// Checks that the caller has `permission` on `key`.
+    /// Checks that the caller has `permission` on the stored `key`, which includes its database.
     ///
     /// # Errors
     /// Returns `PERMISSION_DENIED` if not.
@@ -269,6 +271,7 @@ impl Caller {
             }
             let range = match (start, end) {
                 ([], []) => String::new(),
+                _ if is_reserved(start) => format!(" with the prefix {}", quote(start)),
                 (_, []) => format!(" from {} on", quote(start)),
                 _ => format!(" from {} to {}", quote(start), quote(end)),
             };
@@ -396,6 +399,8 @@ fn check_op(rights: &Rights, op: &Op) -> Result<(), String> {
 }
 
 fn quote(key: &[u8]) -> String {
+    let (database, key) = split_database(key).unwrap_or((0, key));
     let shown = &key[..key.len().min(QUOTED_BYTES_MAX)];
-    format!("\"{}{}\"", shown.escape_ascii(), if shown.len() < key.len() { "..." } else { "" })
+    let place = if database == 0 { String::new() } else { format!(" in database {database}") };
+    format!("\"{}{}\"{place}", shown.escape_ascii(), if shown.len() < key.len() { "..." } else { "" })
 }

@@ -5,9 +5,10 @@ use std::sync::{Arc, LazyLock};
 
 use flotilla_env::tls::Subject;
 use flotilla_proto::ctrl_v1::AccessRules;
-use flotilla_proto::ctrl_v1::access::{Permission, ROOT, Role, TOKEN_HASH_BYTES, UserState};
+use flotilla_proto::ctrl_v1::access::{Grant, Permission, ROOT, Role, TOKEN_HASH_BYTES, UserState};
 use flotilla_proto::identity::{ACCESS_DENIED, Rejection};
 use flotilla_types::engine::prefix_end;
+use flotilla_types::keys::{database_prefix, is_reserved};
 use flotilla_types::shares::{Account, account_of};
 use tonic::Status;
 
@@ -54,25 +55,35 @@ struct RolePrefixes {
     write: Prefixes,
 }
 
-/// Prefixes in ascending order, of which none starts with another.
+/// Prefixes of stored keys in ascending order, of which none [`covers`] another.
 struct Prefixes(Vec<Vec<u8>>);
+
+/// Returns whether `key` starts with `prefix` and is in the same database.
+fn covers(prefix: &[u8], key: &[u8]) -> bool {
+    key.starts_with(prefix) && is_reserved(prefix) == is_reserved(key)
+}
+
+fn stored_prefix(grant: &Grant) -> Option<Vec<u8>> {
+    let database = u8::try_from(grant.database).ok()?;
+    Some([&database_prefix(database)[..], &grant.prefix[..]].concat())
+}
 
 impl Prefixes {
     fn new(role: &Role, permission: Permission) -> Self {
         let grants = role.grants.iter().filter(|grant| grant.permission() == permission);
-        Self::covering(grants.map(|grant| grant.prefix.clone()).collect())
+        Self::covering(grants.filter_map(stored_prefix).collect())
     }
 
     fn covering(mut prefixes: Vec<Vec<u8>>) -> Self {
         prefixes.sort();
-        prefixes.dedup_by(|later, earlier| later.starts_with(earlier));
+        prefixes.dedup_by(|later, earlier| covers(earlier, later));
         Self(prefixes)
     }
 
     /// Returns the prefix of `key`, if there is one. Only the last one that is not above `key` can be it.
     fn find(&self, key: &[u8]) -> Option<&[u8]> {
         let candidates = &self.0[..self.0.partition_point(|prefix| prefix.as_slice() <= key)];
-        candidates.last().map(Vec::as_slice).filter(|prefix| key.starts_with(prefix))
+        candidates.last().map(Vec::as_slice).filter(|prefix| covers(prefix, key))
     }
 }
 
@@ -119,7 +130,7 @@ impl Rights {
         self.is_admin || self.roles.iter().any(|role| role.runs_scripts)
     }
 
-    /// Returns the prefixes that the roles allow to read. They ascend, and none starts with another.
+    /// Returns the prefixes that the roles allow to read. They ascend, and none covers another.
     pub fn readable_prefixes(&self) -> Vec<Vec<u8>> {
         Prefixes::covering(self.roles.iter().flat_map(|role| role.read.0.iter().cloned()).collect()).0
     }
@@ -128,7 +139,7 @@ impl Rights {
         self.is_admin || self.granted_prefix(permission, key).is_some()
     }
 
-    /// Returns whether the grants leave no gap in `start..end`. An empty `end` means unbounded.
+    /// Returns whether the grants leave no gap in `start..end`. A range ends with the database of `start`.
     pub fn allows_range(&self, permission: Permission, start: &[u8], end: &[u8]) -> bool {
         let mut covered = start.to_vec();
         while !self.is_admin && (end.is_empty() || covered.as_slice() < end) {

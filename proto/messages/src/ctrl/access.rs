@@ -97,9 +97,9 @@ impl User {
 }
 
 impl Grant {
-    /// Returns a grant of `permission` on the keys that start with `prefix`.
+    /// Returns a grant of `permission` on the keys of database 0 that start with `prefix`.
     pub fn new(permission: Permission, prefix: impl Into<Vec<u8>>) -> Self {
-        Self { permission: permission.into(), prefix: prefix.into() }
+        Self { permission: permission.into(), prefix: prefix.into(), database: 0 }
     }
 }
 
@@ -227,7 +227,8 @@ impl fmt::Display for Grant {
             (permission @ (Permission::Admin | Permission::Script), []) => f.write_str(permission.name()),
             (permission, []) => write!(f, "{} all keys", permission.name()),
             (permission, prefix) => write!(f, "{} \"{}\"", permission.name(), prefix.escape_ascii()),
-        }
+        }?;
+        if self.database == 0 { Ok(()) } else { write!(f, " in database {}", self.database) }
     }
 }
 

@@ -4,6 +4,7 @@ use flotilla_env::Rng;
 use flotilla_proto::kv_v1::op::{Expected, Kind};
 use flotilla_proto::kv_v1::txn::Condition;
 use flotilla_proto::kv_v1::{Append, Compare, CompareAndSet, Delete, Expire, Get, Increment, Op, Put, Txn};
+use flotilla_types::keys::database_key;
 
 use super::*;
 
@@ -68,6 +69,28 @@ fn key_and_range_checks_agree_with_testing_every_key() {
         }
     }
     assert!(verdicts.iter().all(|count| *count > 1000), "{verdicts:?}");
+}
+
+#[test]
+fn grant_covers_only_its_own_database() {
+    let read = Permission::Read;
+    let mut rules = rules(&[("ada", &[(read, b""), (read, b"a"), (read, b"")])]);
+    rules.roles[0].grants[1].database = 1;
+    rules.roles[0].grants[2].database = 3;
+    let access = Access::new(Enforcement::On);
+    access.set_rules(&rules);
+    let caller = caller(&access, "ada");
+    let key = |database, name: &'static str| database_key(database, &name.into());
+    for (name, expected) in
+        [("a", [true, true, false, true, false]), ("b", [true, false, false, true, false])]
+    {
+        assert_eq!([0, 1, 2, 3, 4].map(|it| caller.check_key(read, &key(it, name)).is_ok()), expected);
+    }
+    assert_eq!(caller.readable_prefixes(1).unwrap(), [key(1, "a").to_vec()]);
+    assert!(caller.readable_prefixes(2).unwrap().is_empty());
+    assert!(caller.check_range(read, &key(1, ""), &key(2, "")).is_err());
+    let denial = caller.check_key(read, &key(1, "0")).unwrap_err();
+    assert!(denial.message().contains("the key \"0\" in database 1"), "{denial}");
 }
 
 /// Returns each kind of operation on `key`, and whether it needs read and write permission.
