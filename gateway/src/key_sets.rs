@@ -4,9 +4,11 @@
 //! If none has changed and no transaction is about to change one, the scan has seen a single state. Further
 //! attempts reserve the prefixes, so that their writers wait and other keys no longer change the versions.
 //! Only the versions decide correctness.
+//!
+//! A scan of the empty prefix reads database 0, but its version and its reservation cover all databases.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -14,10 +16,11 @@ use bytes::Bytes;
 use flotilla_client::{Code, Op, Reserver};
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::txn::Condition;
-use flotilla_proto::kv_v1::{Compare, Delete, KeySet, ReserveRequest, Txn};
+use flotilla_proto::kv_v1::{Compare, Delete, KeyCount, KeySet, ReserveRequest, Txn};
 use flotilla_proto::v1;
 use flotilla_types::ShardId;
 use flotilla_types::engine::prefix_end;
+use flotilla_types::keys::{DATABASES, database_prefix, split_database};
 use flotilla_types::slot::{SLOTS, shard_of_range, slot_of_key};
 use tokio::time::{Instant, sleep};
 
@@ -42,6 +45,8 @@ pub struct KeySetReader {
     gateway: Gateway,
     call: Call,
     prefixes: Vec<Bytes>,
+    /// The prefixes whose keys it visits. Each starts with one of `prefixes`.
+    visited: Vec<Bytes>,
     shard_count: u32,
     /// The shards that can have keys with the prefixes, in ascending order.
     shards: Vec<ShardId>,
@@ -77,6 +82,7 @@ impl Gateway {
         Ok(KeySetReader {
             gateway: self.clone(),
             call: call.clone(),
+            visited: prefixes.clone(),
             prefixes,
             shard_count,
             shards,
@@ -86,9 +92,38 @@ impl Gateway {
             backoff_deadline: call.deadline(),
         })
     }
+
+    /// Returns the statistics of each database, which include expired keys that are not removed yet. The
+    /// caller must check the user's permissions.
+    ///
+    /// # Errors
+    /// Fails if a shard is unavailable.
+    pub async fn key_counts(&self, call: &Call) -> Result<Vec<KeyCount>, Error> {
+        let deadline = call.deadline();
+        let _in_flight = self.begin_on_keys(deadline).await?;
+        let _permit = call.scan_permit(WaitFor::Permit, deadline).await?;
+        let shards = (0..self.topology().registry.shards).map(ShardId).collect();
+        let client = self.client_for(call, Size::Small, deadline)?;
+        let key_sets = client.key_sets(shards, vec![Bytes::new()]).await?;
+        Ok((0..DATABASES).map(|database| key_count(&key_sets, database)).collect())
+    }
+}
+
+fn key_count(key_sets: &BTreeMap<ShardId, KeySet>, database: u8) -> KeyCount {
+    let mut total = KeyCount::default();
+    for count in key_sets.values().filter_map(|set| set.databases.get(usize::from(database))) {
+        total.keys += count.keys;
+        total.expiring += count.expiring;
+    }
+    total
 }
 
 impl KeySetReader {
+    /// Makes a reader of the empty prefix visit the keys of `databases`.
+    pub fn visiting(self, databases: Range<u8>) -> Self {
+        Self { visited: databases.map(database_prefix).collect(), ..self }
+    }
+
     /// Returns the call for requests that must not wait for this reader's reservation.
     pub fn call(&self) -> &Call {
         &self.call
@@ -134,9 +169,8 @@ impl KeySetReader {
         let duration = granted_at.map_or(LEASE_MIN, |at| at.elapsed().max(LEASE_MIN));
         let lease_ms = u32::try_from(duration.as_millis()).unwrap_or(u32::MAX);
         let deadline = Instant::now() + TIMEOUT_DEFAULT / 2;
-        // Grants are prefixes too, so one that covers a prefix covers all its keys.
         let (writable, readable): (Vec<Bytes>, Vec<Bytes>) =
-            self.prefixes.iter().cloned().partition(|prefix| self.call.caller.may_write(prefix));
+            self.prefixes.iter().cloned().partition(|prefix| self.may_write(prefix));
         for (prefixes, may_write) in [(writable, true), (readable, false)] {
             if !prefixes.is_empty() {
                 let terms = ReserveRequest { lease_ms, prefixes, may_write, ..ReserveRequest::default() };
@@ -147,6 +181,15 @@ impl KeySetReader {
         self.lease = Some(Lease { reserver, granted_at: granted_at.unwrap_or(now), renewed_at: now });
     }
 
+    /// Returns whether the user may write all keys that a reservation of `prefix` holds. Grants are prefixes
+    /// too, so one that covers a prefix covers all its keys in that database.
+    fn may_write(&self, prefix: &[u8]) -> bool {
+        let caller = &self.call.caller;
+        let mut others =
+            (1..DATABASES).filter(|database| prefix.is_empty() && self.stored_keys(*database) > 0);
+        caller.may_write(prefix) && others.all(|database| caller.may_write(&database_prefix(database)))
+    }
+
     /// Passes each key and its expiry time to `visit`, and returns the number of keys. Returns `None` if
     /// there are more than `limit`, or if `visit` breaks. Outside an attempt, this is a plain scan.
     ///
@@ -155,18 +198,18 @@ impl KeySetReader {
     pub async fn visit_keys(
         &mut self,
         limit: usize,
-        mut visit: impl FnMut(&[u8], Option<u64>) -> ControlFlow<()>,
+        mut visit: impl FnMut(&v1::Entry, Option<u64>) -> ControlFlow<()>,
     ) -> Result<Option<usize>, Error> {
         let mut count = 0;
-        let prefixes = self.prefixes.clone();
+        let prefixes = self.visited.clone();
         for prefix in prefixes {
+            let database = split_database(&prefix).map_or(0, |(database, _)| database);
             let wanted = (limit - count + 1) as u64;
             let request = v1::ScanRequest { prefix, limit: wanted, keys_only: true, ..Default::default() };
-            let mut scan = self.gateway.scan(&self.call, request)?;
+            let mut scan = self.gateway.scan_database(&self.call, database, request)?;
             while let Some((rows, _)) = Box::pin(scan.next_rows()).await? {
                 count += rows.len();
-                if count > limit || rows.iter().any(|row| visit(&row.entry.key, row.expires_at_ms).is_break())
-                {
+                if count > limit || rows.iter().any(|row| visit(&row.entry, row.expires_at_ms).is_break()) {
                     return Ok(None);
                 }
                 if self.lease.as_ref().is_some_and(|lease| lease.renewed_at.elapsed() >= RENEW_INTERVAL) {
@@ -177,10 +220,10 @@ impl KeySetReader {
         Ok(Some(count))
     }
 
-    /// Returns the number of all keys in the shards, including expired ones that are not removed yet. The
-    /// caller must check that the user may read all keys.
-    pub fn stored_keys(&self) -> u64 {
-        self.key_sets.values().map(|set| set.keys).sum()
+    /// Returns the number of keys of `database`, including expired ones that are not removed yet. The caller
+    /// must check that the user may read them all.
+    pub fn stored_keys(&self, database: u8) -> u64 {
+        key_count(&self.key_sets, database).keys
     }
 
     /// Returns an upper bound on the Unix times at which keys of the shards have expired.
@@ -204,12 +247,11 @@ impl KeySetReader {
     }
 
     /// Deletes `keys` at an instant at which [`Self::is_unchanged`] holds, or returns false. The reader must
-    /// cover all keys.
+    /// have the empty prefix, and the caller must check the user's permissions.
     ///
     /// # Errors
-    /// Fails if the user is not an admin, and like [`Gateway::execute`].
+    /// Fails like [`Gateway::execute`].
     pub async fn delete_if_unchanged(&self, keys: Vec<Bytes>) -> Result<bool, Error> {
-        self.call.caller.check_admin()?;
         if keys.is_empty() {
             return self.is_unchanged().await;
         }

@@ -52,7 +52,7 @@ use super::command::{Flags, Request};
 use super::connection_state::ConnectionState;
 use super::dispatch::{self, Step};
 use super::executor::Executor;
-use super::metrics::{RedisMetrics, Timer};
+use super::metrics::RedisMetrics;
 use super::output::Output;
 use super::parser::{Parser, ProtocolError, Sender, request_bytes};
 use super::pipeline::{Completion, Pipeline};
@@ -95,7 +95,7 @@ impl RedisServer {
     /// Creates a server that runs commands on `gateway`, for the users that `access` admits.
     pub fn new(gateway: &Gateway, access: Access, info: NodeInfo) -> Self {
         let server = Server::new(Executor::new(gateway.clone()), access, info);
-        Self { server, metrics: Arc::new(RedisMetrics::new()) }
+        Self { metrics: server.metrics.clone(), server }
     }
 
     /// Returns the counts of commands and connections.
@@ -423,9 +423,7 @@ impl<'a> Connection<'a> {
         {
             return;
         }
-        let operation = self.metrics.count(command);
-        let is_queued = matches!(step, Step::Reply(Value::Simple(_)));
-        let timer = operation.filter(|_| !is_queued).map(|it| Timer::start(self.metrics.requests(), it));
+        let timer = self.metrics.start(command, &step);
         self.pipeline.push(step, bytes, timer);
     }
 

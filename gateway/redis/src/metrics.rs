@@ -2,24 +2,56 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use flotilla_server::metrics::{Operation, Outcome, RequestMetrics, RequestTimer};
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::command::{self, Command, Flags, Handler};
+use super::dispatch::Step;
 use super::error::OutcomeUnknown;
 use super::value::Value;
 
 /// The label of a command that does not exist or has the wrong number of arguments.
 const UNKNOWN: &str = "unknown";
+/// The number of error codes that are counted separately, and their length. Scripts can invent codes.
+const ERROR_CODES_MAX: usize = 128;
+const ERROR_CODE_BYTES_MAX: usize = 32;
 
 /// Measures one command from its admission until its reply is encoded.
-pub(super) type Timer<'a> = RequestTimer<&'a RequestMetrics>;
+pub(super) struct Timer<'a> {
+    metrics: &'a RedisMetrics,
+    command: &'a CommandMetrics,
+    request: Option<RequestTimer<&'a RequestMetrics>>,
+    /// `None` if the command was rejected.
+    started: Option<Instant>,
+}
+
+#[derive(Debug, Default)]
+struct CommandMetrics {
+    /// What the command counts as if it is on keys.
+    operation: Option<Operation>,
+    received: AtomicU64,
+    statistics: Mutex<CommandStatistics>,
+}
+
+/// What `INFO` reports about the answered calls of a command.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct CommandStatistics {
+    /// The calls that have run, including the failed ones.
+    pub calls: u64,
+    pub elapsed: Duration,
+    pub rejected: u64,
+    pub failed: u64,
+}
 
 /// The commands and connections of a node's Redis clients.
 #[derive(Debug)]
 pub struct RedisMetrics {
     requests: RequestMetrics,
-    commands: BTreeMap<&'static str, (AtomicU64, Option<Operation>)>,
+    commands: BTreeMap<&'static str, CommandMetrics>,
+    errors: Mutex<BTreeMap<String, u64>>,
     connections: AtomicU64,
 }
 
@@ -33,8 +65,15 @@ impl RedisMetrics {
             _ => std::slice::from_ref(command),
         });
         let commands = commands.map(|command| (command.name, operation(command)));
-        let commands = commands.chain([(UNKNOWN, None)]).map(|(name, it)| (name, (AtomicU64::new(0), it)));
-        Self { requests: RequestMetrics::default(), commands: commands.collect(), connections: 0.into() }
+        let commands = commands
+            .chain([(UNKNOWN, None)])
+            .map(|(name, operation)| (name, CommandMetrics { operation, ..CommandMetrics::default() }));
+        Self {
+            requests: RequestMetrics::default(),
+            commands: commands.collect(),
+            errors: Mutex::default(),
+            connections: 0.into(),
+        }
     }
 
     /// Returns the counts and durations of the commands on keys.
@@ -44,12 +83,12 @@ impl RedisMetrics {
 
     /// Returns whether any command counts as `operation`.
     pub fn has_operation(&self, operation: Operation) -> bool {
-        self.commands.values().any(|(_, counted_as)| *counted_as == Some(operation))
+        self.commands.values().any(|command| command.operation == Some(operation))
     }
 
     /// Returns how often each command has been received, by name.
     pub fn commands(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        self.commands.iter().map(|(name, (count, _))| (*name, count.load(Ordering::Relaxed)))
+        self.commands.iter().map(|(name, command)| (*name, command.received.load(Ordering::Relaxed)))
     }
 
     /// Returns the number of open connections.
@@ -62,11 +101,65 @@ impl RedisMetrics {
         OpenConnection(&self.connections)
     }
 
-    /// Counts a command, and returns the operation that it counts as if it is on keys.
-    pub(super) fn count(&self, command: Option<&Command>) -> Option<Operation> {
-        let (count, operation) = self.commands.get(command.map_or(UNKNOWN, |command| command.name))?;
-        count.fetch_add(1, Ordering::Relaxed);
-        *operation
+    /// Counts a command that was admitted as `step`, and starts to measure it.
+    pub(super) fn start(&self, command: Option<&Command>, step: &Step) -> Option<Timer<'_>> {
+        let command = self.commands.get(command.map_or(UNKNOWN, |command| command.name))?;
+        command.received.fetch_add(1, Ordering::Relaxed);
+        let is_queued = matches!(step, Step::Reply(Value::Simple(_)));
+        let is_rejected = matches!(step, Step::Reply(Value::Error(_)));
+        let operation = command.operation.filter(|_| !is_queued);
+        let request = operation.map(|operation| RequestTimer::start(&self.requests, operation));
+        Some(Timer { metrics: self, command, request, started: (!is_rejected).then(Instant::now) })
+    }
+
+    /// Returns the statistics of the commands that have been answered since [`Self::reset_statistics`].
+    pub(super) fn command_statistics(&self) -> impl Iterator<Item = (&'static str, CommandStatistics)> {
+        let all = self.commands.iter().map(|(name, command)| (*name, *command.statistics.lock()));
+        all.filter(|(name, statistics)| *name != UNKNOWN && statistics.calls + statistics.rejected > 0)
+    }
+
+    /// Returns the number of error replies with each code since [`Self::reset_statistics`].
+    pub(super) fn error_counts(&self) -> BTreeMap<String, u64> {
+        self.errors.lock().clone()
+    }
+
+    /// Resets what `INFO` reports. The node's metrics never go back.
+    pub(super) fn reset_statistics(&self) {
+        for command in self.commands.values() {
+            *command.statistics.lock() = CommandStatistics::default();
+        }
+        self.errors.lock().clear();
+    }
+
+    fn count_error(&self, text: &[u8]) {
+        let code = str::from_utf8(error_code(text)).unwrap_or_default();
+        let is_plain = (1..=ERROR_CODE_BYTES_MAX).contains(&code.len())
+            && code.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'_');
+        let mut errors = self.errors.lock();
+        let fits = errors.len() < ERROR_CODES_MAX || errors.contains_key(code);
+        *errors.entry(if is_plain && fits { code } else { "ERR" }.to_owned()).or_default() += 1;
+    }
+}
+
+impl Timer<'_> {
+    /// Records the command with its `reply`.
+    pub fn finish(self, reply: Result<&Value, &OutcomeUnknown>) {
+        let outcome = outcome(reply);
+        if let Some(request) = self.request {
+            request.finish(outcome);
+        }
+        if let Ok(Value::Error(text)) = reply {
+            self.metrics.count_error(text);
+        }
+        let elapsed = self.started.map(|started| started.elapsed());
+        let mut statistics = self.command.statistics.lock();
+        if let Some(elapsed) = elapsed {
+            statistics.calls += 1;
+            statistics.elapsed += elapsed;
+            statistics.failed += u64::from(outcome != Outcome::Ok);
+        } else {
+            statistics.rejected += 1;
+        }
     }
 }
 
@@ -78,7 +171,7 @@ impl Drop for OpenConnection<'_> {
 
 fn operation(command: &Command) -> Option<Operation> {
     Some(match command.name {
-        "scan" | "keys" | "dbsize" => Operation::Scan,
+        "scan" | "keys" | "randomkey" | "dbsize" => Operation::Scan,
         "exec" | "rename" | "renamenx" | "copy" => Operation::Txn,
         "del" | "unlink" | "getdel" => Operation::Delete,
         "append" => Operation::Append,
@@ -92,11 +185,15 @@ fn operation(command: &Command) -> Option<Operation> {
     })
 }
 
+fn error_code(text: &[u8]) -> &[u8] {
+    text.split(|byte| *byte == b' ').next().unwrap_or_default()
+}
+
 /// Classifies a reply by the code of its error.
-pub(super) fn outcome(reply: Result<&Value, &OutcomeUnknown>) -> Outcome {
+fn outcome(reply: Result<&Value, &OutcomeUnknown>) -> Outcome {
     match reply {
         Err(OutcomeUnknown) => Outcome::Timeout,
-        Ok(Value::Error(text)) => match text.split(|byte| *byte == b' ').next().unwrap_or_default() {
+        Ok(Value::Error(text)) => match error_code(text) {
             b"NOAUTH" | b"NOPERM" => Outcome::Denied,
             b"READONLY" => Outcome::ReadOnly,
             b"OOM" => Outcome::DiskFull,

@@ -20,7 +20,7 @@ use super::batch::{AtomicBatch, BatchOutcome};
 use super::command::{Flags, Request};
 use super::dispatch::{ReplyForm, Step};
 use super::error::{self, OutcomeUnknown};
-use super::metrics::{self, Timer};
+use super::metrics::Timer;
 use super::output::Output;
 use super::value::{Protocol, Value};
 
@@ -200,7 +200,7 @@ impl<'a> Pipeline<'a> {
         {
             self.bytes -= bytes;
             if let Some(timer) = timer {
-                timer.finish(metrics::outcome(reply.as_ref()));
+                timer.finish(reply.as_ref());
             }
             let Ok(reply) = reply else {
                 // Clients take any error reply for "not done", so the only truthful reply is none.

@@ -29,6 +29,11 @@ pub fn resident_bytes() -> Option<u64> {
     Some(StatM::from_file("/proc/self/statm").ok()?.resident * procfs::page_size())
 }
 
+/// Returns the most resident memory that this process has had.
+pub fn peak_resident_bytes() -> Option<u64> {
+    Some(procfs::process::Status::from_file("/proc/self/status").ok()?.vmhwm? * 1024)
+}
+
 /// Returns the resident memory without mapped files, which the kernel can drop when it needs the memory.
 pub fn anonymous_bytes() -> Option<u64> {
     let pages = StatM::from_file("/proc/self/statm").ok()?;

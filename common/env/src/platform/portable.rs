@@ -24,6 +24,11 @@ pub fn resident_bytes() -> Option<u64> {
     None
 }
 
+/// Returns `None`, because the peak of the resident memory is unknown.
+pub fn peak_resident_bytes() -> Option<u64> {
+    None
+}
+
 /// Returns `None`, because the anonymous memory is unknown.
 pub fn anonymous_bytes() -> Option<u64> {
     None

@@ -64,6 +64,7 @@ fn ignored_hangup_is_detected() {
 fn fallbacks_report_what_they_cannot_do() {
     assert_eq!(portable::memory_limit(), None);
     assert_eq!(portable::resident_bytes(), None);
+    assert_eq!(portable::peak_resident_bytes(), None);
     assert_eq!(portable::anonymous_bytes(), None);
     assert_eq!(portable::process_stats().cpu_seconds, None);
     let file = tempfile::tempfile().unwrap();

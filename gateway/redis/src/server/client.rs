@@ -67,6 +67,7 @@ pub(crate) struct Details {
     pub name: String,
     pub user: String,
     pub protocol: Protocol,
+    pub database: u8,
     library_name: String,
     library_version: String,
 }
@@ -121,10 +122,10 @@ impl ClientRecord {
         let user = self.user();
         let remote = address_text(self.remote);
         let local = address_text(self.local);
-        let Details { name, protocol, library_name, library_version, .. } = &*self.details.lock();
+        let Details { name, protocol, database, library_name, library_version, .. } = &*self.details.lock();
         format!(
-            "id={id} addr={remote} laddr={local} name={name} age={age} db=0 sub=0 psub=0 ssub=0 user={user} \
-             resp={} lib-name={library_name} lib-ver={library_version}",
+            "id={id} addr={remote} laddr={local} name={name} age={age} db={database} sub=0 psub=0 ssub=0 \
+             user={user} resp={} lib-name={library_name} lib-ver={library_version}",
             protocol_number(*protocol)
         )
     }

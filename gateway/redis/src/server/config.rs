@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use flotilla_server::auth::audit;
+use flotilla_types::keys::DATABASES;
 use flotilla_types::limits::VALUE_BYTES_MAX;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -69,7 +70,7 @@ fn fixed_parameters(server: &Server) -> [(&'static str, String); 8] {
         // The Raft log takes the place of the append-only file.
         ("appendfsync", if server.info.fsyncs { "always" } else { "no" }.to_owned()),
         ("appendonly", "yes".to_owned()),
-        ("databases", "1".to_owned()),
+        ("databases", DATABASES.to_string()),
         ("maxmemory", "0".to_owned()),
         ("maxmemory-policy", "noeviction".to_owned()),
         ("notify-keyspace-events", String::new()),
@@ -136,5 +137,6 @@ fn set_all(server: &Server, pairs: &[Bytes]) -> Result<Value, Value> {
 /// Resets the counters of `INFO`. The node's metrics never go back.
 fn reset_statistics(state: &mut ConnectionState, _: &[Bytes]) -> Value {
     state.server().clients.reset_accepted_count();
+    state.server().metrics.reset_statistics();
     Value::OK
 }

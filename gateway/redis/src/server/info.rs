@@ -1,23 +1,37 @@
-//! The commands that report on the node and on the durability of writes: `INFO`, `TIME`, `WAIT`, `WAITAOF`.
+//! The commands that report on the node and on the durability of writes: `INFO`, `WAIT` and the like.
 
-use std::fmt::Write;
+use std::fmt::{Display, Write};
+use std::time::Duration;
 
 use bytes::Bytes;
+use flotilla_env::pausable_process::Process;
+use flotilla_env::platform;
+use flotilla_gateway::{Call, Error};
 use flotilla_proto::ctrl_v1::{GroupRecord, GroupState};
 use futures::future::BoxFuture;
+use tokio::time::Instant;
 
-use super::keyspace::{Count, count_keys};
+use super::keyspace::{EXAMINED_KEYS_MAX, count_databases};
 use super::{REDIS_VERSION, Server, answer, is, is_flush_mode};
-use crate::command::{Command, Flags, Handler};
+use crate::command::{Access, Command, Flags, Handler, Keys};
 use crate::connection_state::ConnectionState;
 use crate::error::{self, OutcomeUnknown};
+use crate::metrics::CommandStatistics;
 use crate::overlay::{Overlay, Stop};
 use crate::parser::parse_integer;
 use crate::value::Value;
 
+/// How long `INFO` waits for the key counts, unless it names their section.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long it then leaves them out without trying.
+const COUNT_BACKOFF: Duration = Duration::from_secs(5);
+/// The number of keys that `INFO` scans for a user with prefixes, unless it names their section.
+const SCANNED_KEYS_DEFAULT: usize = 1000;
+
 pub(crate) const COMMANDS: &[Command] = &[
     Command::new("function", -2, Handler::Subcommands(FUNCTION_SUBCOMMANDS)).flags(Flags::NOSCRIPT),
     Command::new("info", -1, Handler::Async(info)),
+    Command::new("memory", -2, Handler::Subcommands(MEMORY_SUBCOMMANDS)),
     Command::new("time", 1, Handler::Data(time)).flags(Flags::FAST),
     Command::new("wait", 3, Handler::Stateful(|state, args| answer(wait(state, args)))),
     Command::new("waitaof", 4, Handler::Stateful(|state, args| answer(wait_for_fsync(state, args)))),
@@ -26,8 +40,12 @@ pub(crate) const COMMANDS: &[Command] = &[
 const FUNCTION_SUBCOMMANDS: &[Command] =
     &[Command::new("function|flush", -2, Handler::Stateful(flush_functions)).flags(Flags::NOSCRIPT)];
 
-/// Answers `INFO`. Libraries send it on every new connection, so by default it asks no other node. Only a
-/// request that names the section `keyspace`, or all sections, counts the keys.
+const MEMORY_SUBCOMMANDS: &[Command] = &[Command::new("memory|usage", -3, Handler::Data(memory_usage))
+    .flags(Flags::READONLY)
+    .keys(Keys::Range { first: 2, last: 2, step: 1, access: Access::Read })];
+
+/// Answers `INFO`. Libraries send it on every new connection, so it must work while a group is down. It
+/// leaves the key counts out then, unless the request names their section.
 fn info<'a>(
     state: &'a mut ConnectionState,
     args: &'a [Bytes],
@@ -36,24 +54,97 @@ fn info<'a>(
         let names = |section: &str| args[1..].iter().any(|arg| is(arg, section));
         let wants_all = names("all") || names("everything");
         let wants_default = wants_all || args.len() == 1 || names("default");
-        let mut sections = local_sections(state);
+        let server = state.server();
+        let mut sections: Vec<(&str, String)> =
+            local_sections(state).into_iter().map(|(title, fields)| (title, field_lines(&fields))).collect();
+        sections.push(("Errorstats", error_lines(server)));
         sections.retain(|(title, _)| wants_default || names(title));
-        if wants_all || names("keyspace") {
-            let keys = match count_keys(state.server().gateway(), &state.call(), Count::Approximate).await {
-                Ok(keys) => keys,
-                Err(error) => return Ok(error),
-            };
-            let database = (keys > 0).then(|| ("db0", format!("keys={keys}")));
-            sections.push(("Keyspace", database.into_iter().collect()));
+        if wants_all || names("commandstats") {
+            sections.push(("Commandstats", command_lines(server)));
+        }
+        if names("keyspace") {
+            match keyspace_lines(server, &state.call(), EXAMINED_KEYS_MAX).await {
+                Ok(lines) => sections.push(("Keyspace", lines)),
+                Err(failure) => return Ok(error::reply(failure)),
+            }
+        } else if wants_default && *server.counts_keys_from.lock() <= Instant::now() {
+            let call = Call { deadline: Some(Instant::now() + COUNT_TIMEOUT), ..state.call() };
+            match keyspace_lines(server, &call, SCANNED_KEYS_DEFAULT).await {
+                Ok(lines) => sections.push(("Keyspace", lines)),
+                Err(_) => *server.counts_keys_from.lock() = Instant::now() + COUNT_BACKOFF,
+            }
         }
         let texts: Vec<String> =
-            sections.iter().map(|(title, fields)| format!("# {title}\r\n{}", field_lines(fields))).collect();
+            sections.iter().map(|(title, lines)| format!("# {title}\r\n{lines}")).collect();
         Ok(Value::text(texts.join("\r\n")))
     })
 }
 
+async fn keyspace_lines(server: &Server, call: &Call, scanned_max: usize) -> Result<String, Error> {
+    let mut fields = Vec::new();
+    for (database, count) in Box::pin(count_databases(server.gateway(), call, scanned_max)).await? {
+        // Tools expect all three numbers. Redis too reports an average of 0 until it has sampled some TTLs.
+        let numbers = format!("keys={},expires={},avg_ttl=0", count.keys, count.expiring);
+        fields.push((format!("db{database}"), numbers));
+    }
+    Ok(field_lines(&fields))
+}
+
+fn command_lines(server: &Server) -> String {
+    let mut fields = Vec::new();
+    for (name, CommandStatistics { calls, elapsed, rejected, failed }) in server.metrics.command_statistics()
+    {
+        let total = elapsed.as_micros();
+        let mean = total as f64 / calls.max(1) as f64;
+        let numbers = format!(
+            "calls={calls},usec={total},usec_per_call={mean:.2},rejected_calls={rejected},\
+             failed_calls={failed}"
+        );
+        fields.push((format!("cmdstat_{name}"), numbers));
+    }
+    field_lines(&fields)
+}
+
+fn error_lines(server: &Server) -> String {
+    let field = |(code, count)| (format!("errorstat_{code}"), format!("count={count}"));
+    field_lines(&server.metrics.error_counts().into_iter().map(field).collect::<Vec<_>>())
+}
+
+/// Returns the fields about the memory of the process, if the operating system reports it.
+fn memory_fields() -> Vec<(&'static str, String)> {
+    let Some(resident) = Process::current().resident_bytes() else { return Vec::new() };
+    let mut fields = Vec::new();
+    for (name, human_name, bytes) in [
+        ("used_memory", "used_memory_human", platform::anonymous_bytes()),
+        ("used_memory_rss", "used_memory_rss_human", Some(resident)),
+        ("used_memory_peak", "used_memory_peak_human", platform::peak_resident_bytes()),
+    ] {
+        let Some(bytes) = bytes else { continue };
+        let (unit, unit_bytes) = if bytes < 1 << 30 { ('M', 1 << 20) } else { ('G', 1 << 30) };
+        fields.push((name, bytes.to_string()));
+        fields.push((human_name, format!("{:.2}{unit}", bytes as f64 / f64::from(unit_bytes))));
+    }
+    fields
+}
+
+/// Answers `MEMORY USAGE` with the bytes that one replica stores for the key, before compression.
+fn memory_usage(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
+    for option in args[3..].chunks(2) {
+        match option {
+            [name, count] if is(name, "samples") && error::integer(count)? >= 0 => {}
+            _ => return Err(error::syntax().into()),
+        }
+    }
+    let key = &args[2];
+    let bytes = match overlay.type_of(key)? {
+        Some(kind) => Some(overlay.collection(key, kind)?.tree().total_bytes()),
+        None => overlay.get(key)?.map(|value| value.len()),
+    };
+    Ok(bytes.map_or(Value::Null, |bytes| Value::count(key.len() + bytes)))
+}
+
 /// Returns one `name:value` line for each field.
-pub(super) fn field_lines(fields: &[(&str, String)]) -> String {
+pub(super) fn field_lines(fields: &[(impl Display, String)]) -> String {
     fields.iter().fold(String::new(), |mut text, (name, value)| {
         let _ = write!(text, "{name}:{value}\r\n");
         text
@@ -69,6 +160,7 @@ fn local_sections(state: &ConnectionState) -> Vec<(&'static str, Vec<(&'static s
         fixed("redis_version", REDIS_VERSION),
         fixed("server_name", "flotilla"),
         fixed("flotilla_version", server.info.version),
+        ("flotilla_cluster_id", server.gateway().cluster().to_string()),
         ("flotilla_node", server.info.node.to_string()),
         // A library that reads `cluster` here refuses commands on several slots without sending them.
         fixed("redis_mode", "standalone"),
@@ -92,14 +184,17 @@ fn local_sections(state: &ConnectionState) -> Vec<(&'static str, Vec<(&'static s
         fixed("aof_rewrite_in_progress", "0"),
         ("flotilla_fsync", u8::from(server.info.fsyncs).to_string()),
     ];
+    let calls: u64 = server.metrics.command_statistics().map(|(_, command)| command.calls).sum();
     let statistics = vec![
         ("total_connections_received", server.clients.accepted_count().to_string()),
+        ("total_commands_processed", calls.to_string()),
+        ("total_error_replies", server.metrics.error_counts().values().sum::<u64>().to_string()),
         fixed("evicted_keys", "0"),
     ];
     vec![
         ("Server", node),
         ("Clients", clients),
-        ("Memory", memory),
+        ("Memory", [memory_fields(), memory].concat()),
         ("Persistence", persistence),
         ("Stats", statistics),
         ("Replication", vec![fixed("role", "master"), ("flotilla_write_quorum", quorum(server).to_string())]),

@@ -1,32 +1,37 @@
-//! The commands on all keys: `KEYS`, `DBSIZE`, `FLUSHDB` and `FLUSHALL`.
+//! The commands on all keys of a database: `KEYS`, `RANDOMKEY`, `DBSIZE`, `FLUSHDB` and `FLUSHALL`.
 //!
 //! Each scans the whole cluster, and starts again if a [`KeySetReader`] finds that the set of keys has
 //! changed meanwhile. They do not run on an overlay, so they are refused in transactions and scripts.
 
 use std::collections::BTreeSet;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_client::Code;
-use flotilla_gateway::{Call, Error, Gateway, KeySetReader, Reason};
+use flotilla_client::{Code, Op};
+use flotilla_gateway::{Call, Error, Gateway, KeySetReader, Memory, Reason};
+use flotilla_proto::kv_v1::op::Kind;
+use flotilla_proto::kv_v1::{Delete, KeyCount, Txn};
 use flotilla_proto::v1;
-use flotilla_server::auth::audit;
+use flotilla_server::auth::{Permission, audit};
 use flotilla_server::quota::Reservation;
-use flotilla_types::limits::TXN_KEYS_MAX;
+use flotilla_types::ShardId;
+use flotilla_types::engine::prefix_end;
+use flotilla_types::keys::{DATABASES, database_prefix, is_reserved, split_database};
+use flotilla_types::limits::{KEY_BYTES_MAX, TXN_KEYS_MAX};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 
 use super::glob::Glob;
-use super::{answer, audited, is_flush_mode, number};
+use super::{answer, audited, is, is_flush_mode, number};
 use crate::command::{Command, Flags, Handler};
 use crate::connection_state::ConnectionState;
 use crate::error::{self, OutcomeUnknown};
 use crate::value::Value;
 
 /// The maximum number of keys that `KEYS` examines, and that `DBSIZE` counts for a user with prefixes.
-const EXAMINED_KEYS_MAX: usize = 1_000_000;
+pub(super) const EXAMINED_KEYS_MAX: usize = 1_000_000;
 /// The maximum number of keys that `KEYS` returns.
 const RETURNED_KEYS_MAX: usize = 100_000;
 /// The total length of the keys at which `KEYS` fails and `SCAN` ends its reply.
@@ -41,26 +46,38 @@ const SKEW_MS_MAX: u64 = 10_000;
 const FLUSH_PASSES_MAX: usize = 16;
 /// The total length of the keys at which a flush deletes those that it has found so far.
 const FLUSHED_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// The number of keys from which `RANDOMKEY` picks.
+const SAMPLED_KEYS_MAX: usize = 1000;
 
 /// The flags of a command that scans.
 pub(super) const SCANS: Flags = Flags::NOSCRIPT.union(Flags::NO_MULTI);
-const FLUSHES: Flags = SCANS.union(Flags::WRITE).union(Flags::ADMIN);
+const FLUSHES: Flags = SCANS.union(Flags::WRITE);
 
 pub(crate) const COMMANDS: &[Command] = &[
     Command::new("dbsize", 1, Handler::Async(database_size)).flags(SCANS.union(Flags::READONLY)),
-    Command::new("flushall", -1, Handler::Async(flush)).flags(FLUSHES),
+    Command::new("flushall", -1, Handler::Async(flush)).flags(FLUSHES.union(Flags::ADMIN)),
     Command::new("flushdb", -1, Handler::Async(flush)).flags(FLUSHES),
     Command::new("keys", 2, Handler::Async(keys)).flags(SCANS.union(Flags::READONLY)),
+    Command::new("randomkey", 1, Handler::Async(random_key)).flags(SCANS.union(Flags::READONLY)),
 ];
 
-/// Returns the prefixes that cover exactly the keys that start with `wanted` and that the caller may read.
-/// They ascend, and none starts with another.
-pub(super) fn readable_prefixes(call: &Call, wanted: &[u8]) -> Result<Vec<Bytes>, Error> {
-    let intersect = |granted: Vec<u8>| match granted.starts_with(wanted) {
+/// Returns the stored prefixes that cover exactly the keys of `database` whose names start with `wanted` and
+/// that the caller may read. They ascend, and none starts with another.
+pub(super) fn readable_prefixes(call: &Call, database: u8, wanted: &[u8]) -> Result<Vec<Bytes>, Error> {
+    let stored = Bytes::from([&database_prefix(database)[..], wanted].concat());
+    if is_reserved(wanted) || stored.len() > KEY_BYTES_MAX {
+        return Ok(Vec::new());
+    }
+    let intersect = |granted: Vec<u8>| match granted.starts_with(&stored) {
         true => Some(Bytes::from(granted)),
-        false => wanted.starts_with(&granted).then(|| Bytes::copy_from_slice(wanted)),
+        false => stored.starts_with(&granted).then(|| stored.clone()),
     };
-    Ok(call.caller.readable_prefixes()?.into_iter().filter_map(intersect).collect())
+    Ok(call.caller.readable_prefixes(database)?.into_iter().filter_map(intersect).collect())
+}
+
+/// Returns a stored key without the prefix of its database.
+pub(super) fn name_of(key: &Bytes) -> Bytes {
+    split_database(key).map_or_else(Bytes::new, |(_, name)| key.slice_ref(name))
 }
 
 /// Returns a request for at most `limit` keys with `prefix`, without their values.
@@ -69,41 +86,25 @@ pub(super) fn keys_request(prefix: &Bytes, limit: usize) -> v1::ScanRequest {
     v1::ScanRequest { prefix: prefix.clone(), limit, keys_only: true, ..v1::ScanRequest::default() }
 }
 
-/// The keys of a reply.
-#[derive(Default)]
-pub(super) struct Matches {
-    pub keys: Vec<Value>,
-    pub bytes: usize,
-}
-
-impl Matches {
-    /// Adds a copy of `key` if `glob` matches it. A slice would keep the key's whole page in memory.
-    pub fn offer(&mut self, glob: &Glob, key: &[u8]) {
-        if glob.matches(key) {
-            self.bytes += key.len();
-            self.keys.push(Value::Bulk(Bytes::copy_from_slice(key)));
-        }
-    }
-}
-
 fn keys<'a>(
     state: &'a mut ConnectionState,
     args: &'a [Bytes],
 ) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
     Box::pin(async move {
-        let found = find_keys(state.server().gateway(), &state.call(), &Glob::new(&args[1])).await;
+        let glob = Glob::new(&args[1]);
+        let found = find_keys(state.server().gateway(), &state.call(), state.database(), &glob).await;
         Ok(answer(found.map_err(error::reply)))
     })
 }
 
-async fn find_keys(gateway: &Gateway, call: &Call, glob: &Glob) -> Result<Value, Error> {
-    let mut reader = gateway.key_set_reader(call, readable_prefixes(call, glob.prefix())?).await?;
+async fn find_keys(gateway: &Gateway, call: &Call, database: u8, glob: &Glob) -> Result<Value, Error> {
+    let mut reader = gateway.key_set_reader(call, readable_prefixes(call, database, glob.prefix())?).await?;
     loop {
         reader.begin_attempt().await?;
         let mut found = FoundKeys::default();
-        let visit = |key: &[u8], expires_at_ms: Option<u64>| {
-            if glob.matches(key) {
-                found.push(call, key, expires_at_ms);
+        let visit = |entry: &v1::Entry, expires_at_ms: Option<u64>| {
+            if glob.matches(&name_of(&entry.key)) {
+                found.push(call, &entry.key, expires_at_ms);
             }
             found.continue_within(RETURNED_KEYS_MAX, RETURNED_BYTES_MAX)
         };
@@ -115,9 +116,47 @@ async fn find_keys(gateway: &Gateway, call: &Call, glob: &Glob) -> Result<Value,
         }
         found.remove_expired(gateway, &reader).await?;
         if reader.is_unchanged().await? {
-            return Ok(Value::Array(found.keys.into_iter().map(|(key, _)| Value::Bulk(key)).collect()));
+            return Ok(Value::Array(found.keys.iter().map(|(key, _)| Value::Bulk(name_of(key))).collect()));
         }
     }
+}
+
+fn random_key<'a>(
+    state: &'a mut ConnectionState,
+    _: &'a [Bytes],
+) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
+    Box::pin(async move {
+        let key = pick_key(state.server().gateway(), &state.call(), state.database()).await;
+        Ok(key.map_or_else(error::reply, |key| {
+            key.map_or(Value::Null, |key| Value::bulk(name_of(&key).to_vec()))
+        }))
+    })
+}
+
+/// Picks among the first keys of a random shard or, if that has none, among the first of all shards.
+async fn pick_key(gateway: &Gateway, call: &Call, database: u8) -> Result<Option<Bytes>, Error> {
+    let prefixes = readable_prefixes(call, database, b"")?;
+    let mut reader = gateway.key_set_reader(call, prefixes.clone()).await?;
+    let random = &gateway.env().random;
+    let pick = |keys: &[Bytes]| keys.get(random.below(keys.len().max(1) as u64) as usize).cloned();
+    let Some(prefix) = pick(&prefixes) else { return Ok(None) };
+    let shard = ShardId(random.below(gateway.topology().registry.shards.into()) as u32);
+    let request = keys_request(&prefix, SAMPLED_KEYS_MAX);
+    let mut scan = gateway.scan_database(call, database, request)?.in_shard(shard);
+    let page = Box::pin(scan.next_page()).await?.unwrap_or_default();
+    let mut keys: Vec<Bytes> = page.entries.into_iter().map(|entry| entry.key).collect();
+    while keys.is_empty() {
+        reader.begin_attempt().await?;
+        let visit = |entry: &v1::Entry, _: Option<u64>| {
+            keys.push(entry.key.clone());
+            if keys.len() < SAMPLED_KEYS_MAX { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        };
+        reader.visit_keys(EXAMINED_KEYS_MAX, visit).await?;
+        if keys.is_empty() && reader.is_unchanged().await? {
+            break;
+        }
+    }
+    Ok(pick(&keys))
 }
 
 /// The keys that one attempt has found. They count against the connection's memory.
@@ -209,26 +248,42 @@ fn database_size<'a>(
     _: &'a [Bytes],
 ) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
     Box::pin(async move {
-        Ok(answer(count_keys(state.server().gateway(), &state.call(), Count::Atomic).await.map(number)))
+        Ok(answer(count_keys(state.server().gateway(), &state.call(), state.database()).await.map(number)))
     })
 }
 
-/// How [`count_keys`] treats concurrent writes.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Count {
-    /// The number is that of one instant, for which writers may have to wait.
-    Atomic,
-    /// The shards are read at slightly different times, and no writer waits.
-    Approximate,
+/// Returns the counts of the keys that the caller may read in each database that has any. No writer waits for
+/// them, so they are not of one instant. A database that the caller may read only in part is scanned, and is
+/// left out if that part has more than `scanned_max` keys.
+pub(super) async fn count_databases(
+    gateway: &Gateway,
+    call: &Call,
+    scanned_max: usize,
+) -> Result<Vec<(u8, KeyCount)>, Error> {
+    let mut counts = Vec::new();
+    for (database, mut count) in (0..DATABASES).zip(gateway.key_counts(call).await?) {
+        let prefixes = readable_prefixes(call, database, b"")?;
+        if count.keys > 0 && prefixes != [database_prefix(database)] {
+            let mut expiring = 0;
+            let visit = |_: &v1::Entry, expires_at_ms: Option<u64>| {
+                expiring += u64::from(expires_at_ms.is_some());
+                ControlFlow::Continue(())
+            };
+            let keys = gateway.key_set_reader(call, prefixes).await?.visit_keys(scanned_max, visit).await?;
+            count = KeyCount { keys: keys.unwrap_or(0) as u64, expiring };
+        }
+        counts.extend((count.keys > 0).then_some((database, count)));
+    }
+    Ok(counts)
 }
 
-/// Returns the number of keys that the caller may read.
+/// Returns the number of keys of `database` that the caller may read, at one instant.
 ///
 /// The shards' statistics include expired keys that are not deleted yet, as the count of Redis does. That
 /// would show in a small database, so its keys are counted.
-pub(super) async fn count_keys(gateway: &Gateway, call: &Call, mode: Count) -> Result<u64, Value> {
-    let prefixes = readable_prefixes(call, b"").map_err(error::reply)?;
-    let reads_all = prefixes.first().is_some_and(Bytes::is_empty);
+async fn count_keys(gateway: &Gateway, call: &Call, database: u8) -> Result<u64, Value> {
+    let prefixes = readable_prefixes(call, database, b"").map_err(error::reply)?;
+    let reads_all = prefixes == [database_prefix(database)];
     let limit = if reads_all { COUNTED_KEYS_MAX } else { EXAMINED_KEYS_MAX };
     let mut reader = gateway.key_set_reader(call, prefixes).await.map_err(error::reply)?;
     let mut counted = Some(0_usize);
@@ -239,19 +294,16 @@ pub(super) async fn count_keys(gateway: &Gateway, call: &Call, mode: Count) -> R
         let mut expiring = FoundKeys::default();
         // Writers need not wait for a scan that has already found too many keys once.
         if counted.is_some() {
-            let visit = |key: &[u8], expires_at_ms: Option<u64>| {
-                if mode == Count::Atomic && expires_at_ms.is_some_and(|at_ms| at_ms <= horizon_ms) {
-                    expiring.push(call, key, expires_at_ms);
+            let visit = |entry: &v1::Entry, expires_at_ms: Option<u64>| {
+                if expires_at_ms.is_some_and(|at_ms| at_ms <= horizon_ms) {
+                    expiring.push(call, &entry.key, expires_at_ms);
                 }
                 expiring.continue_within(RETURNED_KEYS_MAX, RETURNED_BYTES_MAX)
             };
             counted = reader.visit_keys(limit, visit).await.map_err(error::reply)?;
         }
         let count = match counted {
-            Some(_)
-                if mode == Count::Atomic
-                    && gateway.env().clock.now_ms().saturating_add(SKEW_MS_MAX) > horizon_ms =>
-            {
+            Some(_) if gateway.env().clock.now_ms().saturating_add(SKEW_MS_MAX) > horizon_ms => {
                 time_ms = time_ms.saturating_mul(4);
                 continue;
             }
@@ -260,7 +312,7 @@ pub(super) async fn count_keys(gateway: &Gateway, call: &Call, mode: Count) -> R
                 expiring.remove_expired(gateway, &reader).await.map_err(error::reply)?;
                 (lasting + expiring.keys.len()) as u64
             }
-            None if reads_all => reader.stored_keys(),
+            None if reads_all => reader.stored_keys(database),
             None => {
                 return Err(Value::error(format!(
                     "ERR this user may read more than {limit} keys, or more than {RETURNED_KEYS_MAX} keys or \
@@ -268,7 +320,7 @@ pub(super) async fn count_keys(gateway: &Gateway, call: &Call, mode: Count) -> R
                 )));
             }
         };
-        if mode == Count::Approximate || reader.is_unchanged().await.map_err(error::reply)? {
+        if reader.is_unchanged().await.map_err(error::reply)? {
             return Ok(count);
         }
     }
@@ -280,12 +332,17 @@ fn flush<'a>(
 ) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
     let gateway = state.server().gateway().clone();
     let call = state.call();
+    let database = state.database();
+    let databases = if is(&args[0], "flushall") { 0..DATABASES } else { database..database + 1 };
+    if let Err(denial) = check_flush(&call, databases.start) {
+        return Box::pin(std::future::ready(Ok(error::reply(denial))));
+    }
     let command = async move {
         if !is_flush_mode(&args[1..]) {
             return Ok(error::syntax());
         }
         let mut deleted = 0;
-        match Box::pin(delete_all(&gateway, &call, &mut deleted)).await {
+        match Box::pin(delete_all(&gateway, &call, databases, &mut deleted)).await {
             Ok(()) => Ok(Value::OK),
             // An error reply would say that nothing was deleted.
             Err(_) if deleted > 0 => Err(OutcomeUnknown),
@@ -295,30 +352,55 @@ fn flush<'a>(
     Box::pin(audited(state, &super::quote(&args[0]).to_ascii_uppercase(), command))
 }
 
-/// Deletes all keys, so that none exists at some instant. Adds the keys that were or may have been deleted to
-/// `deleted`.
-async fn delete_all(gateway: &Gateway, call: &Call, deleted: &mut usize) -> Result<(), Error> {
+/// Checks that the caller may flush `database`. That takes an admin for database 0, which all APIs share.
+fn check_flush(call: &Call, database: u8) -> Result<(), Error> {
+    if database == 0 {
+        return Ok(call.caller.check_admin()?);
+    }
+    let prefix = database_prefix(database);
+    for permission in [Permission::Read, Permission::Write] {
+        call.caller.check_range(permission, &prefix, &prefix_end(&prefix))?;
+    }
+    Ok(())
+}
+
+/// Deletes all keys of `databases`, so that none exists at some instant. Adds the keys that were or may have
+/// been deleted to `deleted`.
+async fn delete_all(
+    gateway: &Gateway,
+    call: &Call,
+    databases: Range<u8>,
+    deleted: &mut usize,
+) -> Result<(), Error> {
     for _ in 0..FLUSH_PASSES_MAX {
-        if delete_atomically(gateway, call, deleted).await? {
+        if delete_atomically(gateway, call, databases.clone(), deleted).await? {
             return Ok(());
         }
-        delete_in_steps(gateway, call, deleted).await?;
+        for database in databases.clone() {
+            delete_in_steps(gateway, call, database, deleted).await?;
+        }
     }
     Err(Error::new(Reason::Overloaded, "other requests create keys as fast as the flush deletes them: retry"))
 }
 
 /// Deletes all keys at one instant. Returns false, and deletes none, if they do not fit into one transaction.
-async fn delete_atomically(gateway: &Gateway, call: &Call, deleted: &mut usize) -> Result<bool, Error> {
-    let mut reader = gateway.key_set_reader(call, vec![Bytes::new()]).await?;
+async fn delete_atomically(
+    gateway: &Gateway,
+    call: &Call,
+    databases: Range<u8>,
+    deleted: &mut usize,
+) -> Result<bool, Error> {
+    let mut reader = gateway.key_set_reader(call, vec![Bytes::new()]).await?.visiting(databases.clone());
     loop {
         reader.begin_attempt().await?;
         let mut found = FoundKeys::default();
-        let visit = |key: &[u8], expires_at_ms: Option<u64>| {
-            found.push(call, key, expires_at_ms);
+        let visit = |entry: &v1::Entry, expires_at_ms: Option<u64>| {
+            found.push(call, &entry.key, expires_at_ms);
             found.continue_within(TXN_KEYS_MAX, FLUSHED_BYTES_MAX)
         };
         let Some(count) = reader.visit_keys(TXN_KEYS_MAX, visit).await? else { return Ok(false) };
         let keys: Vec<Bytes> = found.keys.into_iter().map(|(key, _)| key).collect();
+        check_flush(call, databases.start)?;
         match reader.delete_if_unchanged(keys).await {
             Ok(false) => {}
             Err(error) if error.reason == Reason::TooLarge => return Ok(false),
@@ -332,9 +414,14 @@ async fn delete_atomically(gateway: &Gateway, call: &Call, deleted: &mut usize) 
     }
 }
 
-/// Deletes every key that exists during the whole call.
-async fn delete_in_steps(gateway: &Gateway, call: &Call, deleted: &mut usize) -> Result<(), Error> {
-    let mut scan = gateway.scan(call, keys_request(&Bytes::new(), 0))?;
+/// Deletes every key of `database` that exists during the whole call.
+async fn delete_in_steps(
+    gateway: &Gateway,
+    call: &Call,
+    database: u8,
+    deleted: &mut usize,
+) -> Result<(), Error> {
+    let mut scan = gateway.scan_database(call, database, keys_request(&database_prefix(database), 0))?;
     loop {
         let mut keys = Vec::new();
         let mut bytes = 0;
@@ -348,8 +435,9 @@ async fn delete_in_steps(gateway: &Gateway, call: &Call, deleted: &mut usize) ->
         if keys.is_empty() {
             return Ok(());
         }
+        check_flush(call, database)?;
         // Writers wait during each step, or they could create keys faster than the steps delete them.
-        let mut reader = gateway.key_set_reader(call, vec![Bytes::new()]).await?;
+        let mut reader = gateway.key_set_reader(call, vec![database_prefix(database)]).await?;
         reader.reserve().await;
         let (count, result) = delete_keys(gateway, reader.call(), keys).await;
         *deleted += count;
@@ -359,7 +447,7 @@ async fn delete_in_steps(gateway: &Gateway, call: &Call, deleted: &mut usize) ->
 }
 
 /// Deletes `keys`, in several transactions if their values are too large for one. Also returns the number of
-/// keys that were or may have been deleted.
+/// keys that were or may have been deleted. The caller must check the user's permissions.
 pub(crate) async fn delete_keys(
     gateway: &Gateway,
     call: &Call,
@@ -369,12 +457,12 @@ pub(crate) async fn delete_keys(
     let mut count = keys.len();
     while deleted < keys.len() {
         count = count.min(keys.len() - deleted);
-        let mut txn = v1::TxnRequest::default();
+        let mut txn = Txn::default();
         for key in &keys[deleted..deleted + count] {
-            let delete = v1::DeleteRequest { key: key.clone(), ..v1::DeleteRequest::default() };
-            txn.then_ops.push(v1::Operation { request: Some(v1::operation::Request::Delete(delete)) });
+            txn.then_ops.push(Op { kind: Some(Kind::Delete(Delete { key: key.clone() })) });
         }
-        match Box::pin(gateway.txn(call, txn)).await {
+        let op = Op { kind: Some(Kind::Txn(txn)) };
+        match Box::pin(gateway.execute(call, op, String::new(), Memory::Required)).await {
             Ok(_) => deleted += count,
             Err(error) if error.is_outcome_unknown() => return (deleted + count, Err(error)),
             Err(error) if error.reason == Reason::TooLarge && count > 1 => count /= 2,

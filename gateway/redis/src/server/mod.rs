@@ -19,6 +19,7 @@ use bytes::Bytes;
 use flotilla_gateway::Gateway;
 use flotilla_server::auth::{Access, audit};
 use flotilla_types::NodeId;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 pub(super) use self::client::ClientRecord;
@@ -26,6 +27,7 @@ use super::command;
 use super::connection_state::ConnectionState;
 use super::error::OutcomeUnknown;
 use super::executor::Executor;
+use super::metrics::RedisMetrics;
 use super::script::Scripts;
 use super::value::Value;
 
@@ -51,8 +53,11 @@ pub(super) struct Server {
     pub scripts: Scripts,
     pub access: Access,
     pub clients: client::Clients,
+    pub metrics: Arc<RedisMetrics>,
     info: NodeInfo,
     started: Instant,
+    /// When `INFO` may try again to count the keys, after it has failed to.
+    counts_keys_from: Mutex<Instant>,
     settings: config::Settings,
     cursors: scan::Cursors,
     leaders: cluster::LeaderCache,
@@ -66,8 +71,10 @@ impl Server {
             executor,
             access,
             clients: client::Clients::default(),
+            metrics: Arc::new(RedisMetrics::new()),
             info,
             started: Instant::now(),
+            counts_keys_from: Mutex::new(Instant::now()),
             settings: config::Settings::default(),
             cursors: scan::Cursors::default(),
             leaders: cluster::LeaderCache::default(),

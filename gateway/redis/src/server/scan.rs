@@ -22,15 +22,17 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use flotilla_env::Random;
 use flotilla_gateway::{Call, Error};
+use flotilla_proto::v1::Entry;
 use flotilla_types::ShardId;
 use flotilla_types::engine::prefix_end;
+use flotilla_types::keys::split_database;
 use flotilla_types::limits::SHARDS_MAX;
 use flotilla_types::slot::shard_of_range;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
 use super::glob::Glob;
-use super::keyspace::{Matches, RETURNED_BYTES_MAX, SCANS, keys_request, readable_prefixes};
+use super::keyspace::{RETURNED_BYTES_MAX, SCANS, keys_request, name_of, readable_prefixes};
 use super::{Server, answer, is, quote};
 use crate::command::{Command, Flags, Handler};
 use crate::connection_state::ConnectionState;
@@ -106,22 +108,40 @@ impl Cursors {
     }
 }
 
+/// The keys of a reply.
+#[derive(Default)]
+struct Matches {
+    keys: Vec<Value>,
+    bytes: usize,
+}
+
+impl Matches {
+    /// Adds a copy of the key's name if it matches. A slice would keep the key's whole page in memory.
+    fn offer(&mut self, arguments: &Arguments, entry: &Entry) {
+        if let Some(name) = arguments.matching_name(entry) {
+            self.bytes += name.len();
+            self.keys.push(Value::Bulk(Bytes::copy_from_slice(&name)));
+        }
+    }
+}
+
 /// The arguments of one call.
 struct Arguments {
+    database: u8,
     cursor: u64,
     glob: Glob,
     count: usize,
-    /// False if `TYPE` names a type that no key has.
-    wants_strings: bool,
+    /// The [`Entry::collection`] that `TYPE` asks for.
+    collection: Option<&'static str>,
 }
 
 impl Arguments {
-    fn parse(args: &[Bytes]) -> Result<Self, Value> {
+    fn parse(database: u8, args: &[Bytes]) -> Result<Self, Value> {
         let cursor = str::from_utf8(&args[1]).ok().and_then(|cursor| cursor.parse().ok());
         let cursor = cursor.ok_or_else(|| Value::error("ERR invalid cursor"))?;
         let mut pattern = &b"*"[..];
         let mut count = COUNT_DEFAULT;
-        let mut wants_strings = true;
+        let mut collection = None;
         for option in args[2..].chunks(2) {
             match option {
                 [name, value] if is(name, "match") => pattern = value,
@@ -129,18 +149,24 @@ impl Arguments {
                     let wanted = usize::try_from(error::integer(value)?).ok().filter(|count| *count > 0);
                     count = wanted.ok_or_else(error::syntax)?.min(COUNT_MAX);
                 }
+                [name, value] if is(name, "type") && is(value, "string") => collection = Some(""),
                 [name, value] if is(name, "type") => {
-                    wants_strings = is(value, "string");
-                    if !wants_strings
-                        && !["list", "set", "zset", "hash", "stream"].iter().any(|it| is(value, it))
-                    {
+                    collection =
+                        ["list", "set", "zset", "hash", "stream"].into_iter().find(|it| is(value, it));
+                    if collection.is_none() {
                         return Err(Value::error(format!("ERR unknown type name '{}'", quote(value))));
                     }
                 }
                 _ => return Err(error::syntax()),
             }
         }
-        Ok(Self { cursor, glob: Glob::new(pattern), count, wants_strings })
+        Ok(Self { database, cursor, glob: Glob::new(pattern), count, collection })
+    }
+
+    /// Returns the name of the key if it passes `MATCH` and `TYPE`.
+    fn matching_name(&self, entry: &Entry) -> Option<Bytes> {
+        let name = name_of(&entry.key);
+        (self.collection.is_none_or(|it| it == entry.collection) && self.glob.matches(&name)).then_some(name)
     }
 }
 
@@ -149,7 +175,7 @@ fn scan<'a>(
     args: &'a [Bytes],
 ) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
     Box::pin(async move {
-        let arguments = match Arguments::parse(args) {
+        let arguments = match Arguments::parse(state.database(), args) {
             Ok(arguments) => arguments,
             Err(error) => return Ok(error),
         };
@@ -163,15 +189,15 @@ fn scan<'a>(
 
 /// Runs one call, and returns the next cursor and the keys.
 async fn step(server: &Server, call: &Call, arguments: &Arguments) -> Result<(u64, Matches), Error> {
-    let Arguments { cursor, glob, count, wants_strings } = arguments;
-    let prefixes = if *wants_strings { readable_prefixes(call, glob.prefix())? } else { Vec::new() };
+    let Arguments { database, cursor, glob, count, .. } = arguments;
+    let prefixes = readable_prefixes(call, *database, glob.prefix())?;
     drop(server.gateway().begin_on_keys(call.deadline()).await?);
     if *cursor == 0 {
         // One merged scan of all shards ends a small iteration, which would otherwise read each shard.
         let mut matches = Matches::default();
         let limit = SINGLE_CALL_KEYS.max(*count);
-        let visit = |key: &[u8], _: Option<u64>| {
-            matches.offer(glob, key);
+        let visit = |entry: &Entry, _: Option<u64>| {
+            matches.offer(arguments, entry);
             if matches.bytes < RETURNED_BYTES_MAX {
                 ControlFlow::Continue(())
             } else {
@@ -183,7 +209,8 @@ async fn step(server: &Server, call: &Call, arguments: &Arguments) -> Result<(u6
             return Ok((0, matches));
         }
     }
-    let after = server.cursors.get(*cursor);
+    let is_in_database = |key: &Bytes| split_database(key).is_some_and(|(own, _)| own == *database);
+    let after = server.cursors.get(*cursor).filter(is_in_database);
     let shard = u32::try_from(cursor % u64::from(SHARDS_MAX)).unwrap_or(0);
     let mut pass = (cursor >> SHARD_BITS) % (1 << PASS_BITS);
     let mut position = cursor >> (SHARD_BITS + PASS_BITS);
@@ -192,12 +219,12 @@ async fn step(server: &Server, call: &Call, arguments: &Arguments) -> Result<(u6
         position = 0;
     }
     if pass == HASHED_PASS {
-        return Box::pin(read_by_hash(server, call, glob, &prefixes, shard, position)).await;
+        return Box::pin(read_by_hash(server, call, arguments, &prefixes, shard, position)).await;
     }
     let mut reader = ShardReader {
         server,
         call,
-        glob,
+        arguments,
         after: after.unwrap_or_default(),
         pass,
         remaining: *count,
@@ -212,7 +239,7 @@ async fn step(server: &Server, call: &Call, arguments: &Arguments) -> Result<(u6
 async fn read_by_hash(
     server: &Server,
     call: &Call,
-    glob: &Glob,
+    arguments: &Arguments,
     prefixes: &[Bytes],
     shard: u32,
     start: u64,
@@ -223,12 +250,13 @@ async fn read_by_hash(
     }
     let mut lowest = LowestHashes { start, ..LowestHashes::default() };
     for prefix in prefixes {
-        let mut scan = server.gateway().scan(call, keys_request(prefix, 0))?.in_shard(ShardId(shard));
+        let scan = server.gateway().scan_database(call, arguments.database, keys_request(prefix, 0))?;
+        let mut scan = scan.in_shard(ShardId(shard));
         loop {
             let _memory = call.quota.reserve(lowest.bytes + size_of_val(lowest.keys.as_slice()));
             let Some(page) = Box::pin(scan.next_page()).await? else { break };
-            for entry in page.entries.iter().filter(|entry| glob.matches(&entry.key)) {
-                lowest.offer(&entry.key);
+            for name in page.entries.iter().filter_map(|entry| arguments.matching_name(entry)) {
+                lowest.offer(&name);
             }
         }
     }
@@ -271,7 +299,7 @@ impl LowestHashes {
 struct ShardReader<'a> {
     server: &'a Server,
     call: &'a Call,
-    glob: &'a Glob,
+    arguments: &'a Arguments,
     /// The last key that was read in the current shard. It is empty at the shard's start.
     after: Bytes,
     /// The number of passes over the current shard that were abandoned.
@@ -320,11 +348,12 @@ impl ShardReader<'_> {
     async fn read_prefix(&mut self, shard: ShardId, prefix: &Bytes) -> Result<bool, Error> {
         let mut request = keys_request(prefix, self.remaining);
         request.after = self.after.clone();
-        let mut scan = self.server.gateway().scan(self.call, request)?.in_shard(shard);
+        let mut scan =
+            self.server.gateway().scan_database(self.call, self.arguments.database, request)?.in_shard(shard);
         while let Some(page) = Box::pin(scan.next_page()).await? {
             self.remaining = self.remaining.saturating_sub(page.entries.len());
             for entry in page.entries {
-                self.matches.offer(self.glob, &entry.key);
+                self.matches.offer(self.arguments, &entry);
                 self.after = entry.key;
             }
             if self.is_full() {
