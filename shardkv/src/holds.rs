@@ -61,7 +61,11 @@ impl ShardKv {
                     state.time_ms = state.time_at(now_ms);
                     if grace_ms != 0 {
                         state.end_lapsed_holds();
-                        return state.begin_grace_period(now_ms, grace_ms, OVERDUE_MS_MAX);
+                        // A grace period would replace the hold that already keeps the key alive.
+                        if !state.holds.iter().any(|hold| hashes.iter().any(|hash| contains(hold, hash))) {
+                            state.begin_grace_period(now_ms, grace_ms, OVERDUE_MS_MAX);
+                        }
+                        return;
                     }
                     if advances {
                         return state.advance_holds(holder, &hashes, now_ms);

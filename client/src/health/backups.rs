@@ -87,7 +87,8 @@ fn standby_problem(url: &str, standby: &Standby, now_ms: u64) -> Problem {
             (Severity::Warning, next_step)
         }
         None if standby.is_complete() => (Severity::Critical, "wait; its point is being published"),
-        None => (Severity::Critical, "wait, or give up with `flotilla restore --abandon --force`"),
+        None if standby.follows => (Severity::Critical, "wait, or run `flotilla restore --abandon --force`"),
+        None => (Severity::Critical, "wait, or give up with `flotilla restore --abandon`"),
     };
     Problem { severity, ..Problem::new(ProblemKind::RestoreOpen, message, next_step) }
 }

@@ -398,7 +398,7 @@ impl Request {
             refusals.extend(held.err());
         }
         let is_conflict = |refusal: &Reply| matches!(refusal.code(), Code::KeyLocked | Code::KeyReserved);
-        refusals.into_iter().min_by_key(is_conflict).map_or(Ok(()), Err)
+        refusals.into_iter().min_by_key(|it| (is_conflict(it), !it.write_hold)).map_or(Ok(()), Err)
     }
 
     async fn commit(&self, commit: Commit, inline: &Txn, lock_wait: Duration) -> (Reply, Event) {

@@ -277,6 +277,15 @@ fn renewal_after_a_thaw_finds_its_key_whatever_came_first() {
 }
 
 #[test]
+fn grace_period_for_a_held_key_leaves_its_hold_alone() {
+    let mut fixture = Fixture::with_hold();
+    let now_ms = fixture.cluster.now_ms;
+    let grace = HoldExpiry { keys: vec![to_bytes(A)], now_ms, grace_ms: 300, ..HoldExpiry::default() };
+    fixture.serving(0).commit(Kind::HoldExpiry(grace));
+    assert_eq!(fixture.values_for_holder(), ["v"; 2]);
+}
+
+#[test]
 fn export_has_the_keys_that_a_grace_period_keeps_alive() {
     let mut fixture = Fixture::after_thaw();
     let deadline_ms = fixture.cluster.now_ms - FROZEN_MS + TTL_MS;
