@@ -5,10 +5,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_client::{Code, Op, Reply, Reserver};
+use flotilla_client::{Client, Op, Reply, Reserver};
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Get, ReserveRequest, Txn};
-use flotilla_proto::v1::GetRequest;
 use flotilla_types::shares::Account;
 use futures::stream::{self, BoxStream, StreamExt};
 use tokio::time::Instant;
@@ -136,7 +135,10 @@ impl Gateway {
 
     async fn read_atomically(&self, call: &Call, keys: Vec<Bytes>) -> Result<Vec<Reply>, Error> {
         if let [key] = keys.as_slice() {
-            return self.load_key(call, key.clone()).await.map(|reply| vec![reply]);
+            return self
+                .load_key(call, Get { key: key.clone(), any_type: true })
+                .await
+                .map(|reply| vec![reply]);
         }
         let then_ops =
             keys.into_iter().map(|key| Op { kind: Some(Kind::Get(Get { key, any_type: true })) }).collect();
@@ -152,15 +154,10 @@ impl Gateway {
     ///
     /// # Errors
     /// The same as [`Gateway::read_key`].
-    pub async fn load_key(&self, call: &Call, key: Bytes) -> Result<Reply, Error> {
-        let read = self.read_key(call, &GetRequest { key, stale: false }, Memory::Preferred).await?;
-        Ok(Reply {
-            code: if read.value.is_some() { Code::Ok } else { Code::NoKey }.into(),
-            ttl_ms: read.ttl.map_or(0, |ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
-            expires_at_ms: read.expires_at_ms.unwrap_or(0),
-            version: read.version,
-            value: read.value,
-            ..Reply::default()
-        })
+    pub async fn load_key(&self, call: &Call, get: Get) -> Result<Reply, Error> {
+        let get = &get;
+        let send =
+            |client: Client| async move { client.execute(Op { kind: Some(Kind::Get(get.clone())) }).await };
+        self.read(call, Memory::Preferred, send, |reply| reply.value.as_ref()).await
     }
 }

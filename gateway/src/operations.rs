@@ -1,7 +1,7 @@
 //! The operations on single keys, and transactions.
 
 use bytes::Bytes;
-use flotilla_client::{ClientError, Code, ErrorKind, Op, ReadResult, Reply};
+use flotilla_client::{Client, ClientError, Code, ErrorKind, Op, ReadResult, Reply};
 use flotilla_env::memory::{MemoryPermit, Share};
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::v1;
@@ -69,6 +69,21 @@ impl Gateway {
         request: &v1::GetRequest,
         memory: Memory,
     ) -> Result<ReadResult, Error> {
+        let send = |client: Client| async move {
+            let key = request.key.clone();
+            if request.stale { client.read_stale(key).await } else { client.read(key).await }
+        };
+        self.read(call, memory, send, |read| read.value.as_ref()).await
+    }
+
+    /// Calls `send` with the client that suits the size of the `value` in its result.
+    pub(crate) async fn read<T, F: Future<Output = Result<T, ClientError>>>(
+        &self,
+        call: &Call,
+        memory: Memory,
+        send: impl Fn(Client) -> F,
+        value: fn(&T) -> Option<&Bytes>,
+    ) -> Result<T, Error> {
         let deadline = call.deadline();
         let _in_flight = self.begin_on_keys(deadline).await?;
         let _permit = call.permit(Work::GatewayRead, deadline).await?;
@@ -82,32 +97,20 @@ impl Gateway {
             if memory == Memory::Required || size == Size::Large {
                 memory.wait(call, value_bytes, deadline).await?;
             }
-            let read = match self.read(call, request, size, deadline).await? {
+            let read = match send(self.client_for(call, size, deadline)?).await {
                 Err(error) if size == Size::Small && error.kind() == ErrorKind::Refused(Code::TooLarge) => {
                     size = Size::Large;
                     continue;
                 }
                 read => read?,
             };
-            value_bytes = read.value.as_ref().map_or(0, Bytes::len);
+            value_bytes = value(&read).map_or(0, Bytes::len);
             call.quota.record_read(value_bytes, ReadPath::Queued);
             // Other reads may have taken the memory meanwhile. The value is dropped then, and read again.
             if memory == Memory::Preferred || call.quota.has_memory(value_bytes) {
                 return Ok(read);
             }
         }
-    }
-
-    async fn read(
-        &self,
-        call: &Call,
-        request: &v1::GetRequest,
-        size: Size,
-        deadline: Instant,
-    ) -> Result<Result<ReadResult, ClientError>, Error> {
-        let client = self.client_for(call, size, deadline)?;
-        let key = request.key.clone();
-        Ok(if request.stale { client.read_stale(key).await } else { client.read(key).await })
     }
 
     /// Sets a key.

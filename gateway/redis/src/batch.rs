@@ -1,11 +1,15 @@
 //! [`AtomicBatch`]: work that takes effect atomically, such as one command, one script or one `EXEC`.
 
+use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use flotilla_gateway::{Call, Error, Reason};
 use flotilla_proto::kv_v1::Compare;
 use flotilla_server::quota::ClientQuota;
+use flotilla_types::keys::database_key;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::command::{Request, Script};
@@ -13,7 +17,7 @@ use super::overlay::{Overlay, Stop};
 use super::value::Value;
 
 /// The memory that the replies of one run may take.
-const REPLY_BYTES_MAX: usize = 48 * 1024 * 1024;
+pub(super) const REPLY_BYTES_MAX: usize = 48 * 1024 * 1024;
 /// With replies of this size, a run leaves its remaining batches for the next one.
 const REPLY_BYTES_SOFT_MAX: usize = 8 * 1024 * 1024;
 /// After this time, a run leaves its remaining batches for the next one.
@@ -38,6 +42,40 @@ pub(super) struct AtomicBatch {
     pub actions: Vec<Action>,
     /// The conditions of `WATCH`, without which nothing happens.
     pub watches: Vec<Compare>,
+    /// The database that is selected at its start.
+    pub database: u8,
+    /// Those of its latest run. They count only if the batch has taken effect.
+    pub effects: Mutex<Effects>,
+}
+
+impl AtomicBatch {
+    /// Returns a batch without watches.
+    pub fn new(call: Call, database: u8, actions: Vec<Action>) -> Self {
+        Self { call, actions, watches: Vec::new(), database, effects: Mutex::default() }
+    }
+}
+
+/// What a batch does besides reading and writing keys. It may run repeatedly, so this waits for its commit.
+#[derive(Default)]
+pub(super) struct Effects {}
+
+/// Returns the keys that the `chosen` actions of `batches` declare, as the store names them.
+pub(super) fn stored_keys(
+    batches: &[Arc<AtomicBatch>],
+    chosen: fn(&Action) -> bool,
+) -> std::vec::IntoIter<Bytes> {
+    let mut keys = Vec::new();
+    for batch in batches {
+        let mut database = batch.database;
+        for action in &batch.actions {
+            database = action.request.selected_database().unwrap_or(database);
+            if chosen(action) {
+                let names = action.request.keys().filter(|name| !name.is_empty());
+                keys.extend(names.map(|name| database_key(database, name)));
+            }
+        }
+    }
+    keys.into_iter()
 }
 
 /// Returns the actions of all `batches`, in order.
@@ -79,9 +117,12 @@ pub(super) fn run(
     let started = Instant::now();
     let mut size = 0;
     let mut outcomes = Vec::with_capacity(batches.len());
+    let mut is_complete = true;
     for batch in batches {
         match run_one(overlay, batch, &mut size, deadline) {
             Ok(replies) => outcomes.push(BatchOutcome::Done(replies)),
+            // The later batches run too, so that one load has the pages of all.
+            Err(Stop::Missing) if overlay.has_missing_pages() => is_complete = false,
             Err(Stop::Missing) => return None,
             Err(Stop::Abort(reply) | Stop::Reply(reply)) => {
                 match overlay.abort_batch() {
@@ -97,7 +138,7 @@ pub(super) fn run(
             break;
         }
     }
-    Some(outcomes)
+    is_complete.then_some(outcomes)
 }
 
 /// Returns the replies of `batch`, and adds their memory to `size`.
@@ -108,6 +149,8 @@ fn run_one(
     deadline: Instant,
 ) -> Result<Vec<Value>, Stop> {
     overlay.begin_batch(&batch.call.caller);
+    overlay.select(batch.database);
+    *batch.effects.lock() = Effects::default();
     let mut replies = Vec::with_capacity(batch.actions.len());
     for action in &batch.actions {
         if Instant::now() >= deadline {
@@ -116,20 +159,19 @@ fn run_one(
         }
         let result = match &action.script {
             None => overlay.call(&action.request),
-            Some(script) => script.run(overlay),
+            // A `SELECT` in a script ends with the script.
+            Some(script) => overlay.in_database(overlay.database(), |overlay| script.run(overlay)),
         };
         let reply = match result {
             Ok(reply) | Err(Stop::Reply(reply)) => reply,
             Err(stop) => return Err(stop),
         };
         *size += reply_bytes(&reply);
-        if *size > REPLY_BYTES_MAX {
-            let message = format!("the reply would exceed {REPLY_BYTES_MAX} bytes: split the request");
-            return Err(overlay.exceed(Error::new(Reason::TooLarge, message)));
-        }
+        overlay.check_reply_size(*size)?;
         replies.push(reply);
     }
     overlay.end_batch()?;
+    *batch.effects.lock() = take(overlay.effects());
     Ok(replies)
 }
 
@@ -155,7 +197,7 @@ pub(super) fn reply_bytes(reply: &Value) -> usize {
 /// Counts the strings of `reply` against a connection's memory until they have been encoded.
 pub(super) fn track(reply: &mut Value, quota: &ClientQuota) {
     match reply {
-        Value::Bulk(bytes) => *bytes = quota.track(std::mem::take(bytes)),
+        Value::Bulk(bytes) => *bytes = quota.track(take(bytes)),
         Value::Array(items) | Value::Set(items) | Value::Push(items) => {
             items.iter_mut().for_each(|item| track(item, quota))
         }

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use flotilla_client::Reply;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_server::auth::{Caller, Permission};
+use flotilla_types::keys::{DATABASE_PREFIX_BYTES, RESERVED_MESSAGE, database_key, is_reserved};
 use flotilla_types::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use futures::future::BoxFuture;
 
@@ -53,7 +54,7 @@ pub(super) struct Command {
 bitflags::bitflags! {
     /// The properties of a command.
     #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-    pub(super) struct Flags: u8 {
+    pub(super) struct Flags: u16 {
         /// It may change keys.
         const WRITE = 1;
         /// It reads keys and changes none.
@@ -100,6 +101,17 @@ pub(super) enum Keys {
         step: usize,
         access: Access,
     },
+    /// The argument `at` is the number of keys, which follow it. With [`Access::Store`], the first argument
+    /// after the name is a key too.
+    Counted {
+        at: usize,
+        access: Access,
+    },
+    /// The arguments whose indexes `find` returns.
+    Found {
+        find: fn(&[Bytes]) -> Vec<usize>,
+        access: Access,
+    },
     /// The second argument after the name is the number of keys, which follow it.
     Script,
 }
@@ -129,6 +141,8 @@ pub(super) enum Access {
     Copy,
     /// Read on the first key, and write on both.
     Rename,
+    /// Write on the first key, and read on the others.
+    Store,
 }
 
 /// The implementation of a command. It receives all arguments including the name, and may rely on the arity.
@@ -207,7 +221,7 @@ impl Command {
     }
 
     /// Returns the subcommand `name`, or for `None` the entry for the command alone.
-    fn subcommand(&self, name: Option<&[u8]>) -> Option<&'static Self> {
+    pub(super) fn subcommand(&self, name: Option<&[u8]>) -> Option<&'static Self> {
         let Handler::Subcommands(subcommands) = self.handler else { return None };
         subcommands.iter().find(|command| match (command.name.split_once('|'), name) {
             (Some((_, own)), Some(name)) => own.as_bytes().eq_ignore_ascii_case(name),
@@ -270,27 +284,36 @@ impl Request {
         if command.accepts(args.len()) { Ok(Self { command, args }) } else { Err(error::arity(command.name)) }
     }
 
-    /// Returns the declared keys, with repetitions. A script with an invalid number of keys has none.
-    pub(super) fn keys(&self) -> std::iter::StepBy<std::slice::Iter<'_, Bytes>> {
-        let (keys, step) = match self.command.keys {
-            Keys::None => (None, 1),
+    /// Returns the declared keys, with repetitions. An invalid number of keys counts as 0.
+    pub(super) fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.key_indexes().filter_map(|index| self.args.get(index))
+    }
+
+    fn key_indexes(&self) -> impl Iterator<Item = usize> + use<> {
+        let counted = |at: usize| {
+            let count = usize::try_from(parse_integer(self.args.get(at)?)?).ok()?;
+            Some(at + 1..count.checked_add(at + 1)?)
+        };
+        let (listed, range, step) = match self.command.keys {
+            Keys::None => (Vec::new(), None, 1),
             Keys::Range { first, last, step, .. } => {
                 let last = usize::try_from(last).ok().or_else(|| self.args.len().checked_add_signed(last));
-                (last.and_then(|last| self.args.get(first..=last)), step)
+                (Vec::new(), last.map(|last| first..last + 1), step)
             }
-            Keys::Script => {
-                let count = self.args.get(2).and_then(|count| usize::try_from(parse_integer(count)?).ok());
-                (count.and_then(|count| self.args.get(3..)?.get(..count)), 1)
-            }
+            Keys::Counted { at, access: Access::Store } => (vec![1], counted(at), 1),
+            Keys::Counted { at, .. } => (Vec::new(), counted(at), 1),
+            Keys::Found { find, .. } => (find(&self.args), None, 1),
+            Keys::Script => (Vec::new(), counted(2), 1),
         };
-        keys.unwrap_or_default().iter().step_by(step.max(1))
+        let range = range.filter(|range| range.end <= self.args.len()).unwrap_or_default();
+        listed.into_iter().chain(range.step_by(step.max(1)))
     }
 
     /// Checks that `caller` may run the command on its keys, and that the store can hold its keys and values.
     ///
     /// # Errors
     /// Returns the error reply if not.
-    pub(super) fn check(&self, caller: &Caller) -> Result<(), Value> {
+    pub(super) fn check(&self, caller: &Caller, database: u8) -> Result<(), Value> {
         if self.command.flags.contains(Flags::ADMIN) {
             caller.check_admin().map_err(error::reply)?;
         }
@@ -298,13 +321,12 @@ impl Request {
             caller.check_script().map_err(error::reply)?;
         }
         for (index, key) in self.keys().enumerate() {
-            if !(1..=KEY_BYTES_MAX).contains(&key.len()) {
-                let message =
-                    format!("ERR the key is {} bytes: keys must be 1 to {KEY_BYTES_MAX} bytes", key.len());
-                return Err(Value::error(message));
+            // Some libraries pass an empty name for a key that their script does not use.
+            if key.is_empty() && matches!(self.command.keys, Keys::Script) {
+                continue;
             }
             for permission in self.permissions(index) {
-                caller.check_key(*permission, key).map_err(error::reply)?;
+                check_key(caller, *permission, database, key)?;
             }
         }
         if self.command.flags.contains(Flags::WRITE) {
@@ -316,23 +338,59 @@ impl Request {
     /// Returns the permissions that the key at `index` of [`Self::keys`] needs.
     fn permissions(&self, index: usize) -> &'static [Permission] {
         let access = match self.command.keys {
-            Keys::Range { access, .. } => access,
+            Keys::Range { access, .. } | Keys::Counted { access, .. } | Keys::Found { access, .. } => access,
             _ if self.command.may_write() => Access::ReadWrite,
             _ => Access::Read,
         };
         let has_get = || self.args.iter().skip(3).any(|option| option.eq_ignore_ascii_case(b"get"));
         match (access, index) {
-            (Access::Read, _) | (Access::Copy, 0) => &[Permission::Read],
+            (Access::Read, _) | (Access::Copy, 0) | (Access::Store, 1..) => &[Permission::Read],
             (Access::ReadWrite, _) | (Access::Rename, 0) => &[Permission::Read, Permission::Write],
             (Access::Set, _) if has_get() => &[Permission::Read, Permission::Write],
-            (Access::Write | Access::Set | Access::Copy | Access::Rename, _) => &[Permission::Write],
+            (Access::Write | Access::Set | Access::Copy | Access::Rename | Access::Store, _) => {
+                &[Permission::Write]
+            }
         }
     }
 
     /// Returns the command as operations of the store, if it has such a form with these arguments.
-    pub(super) fn direct(&self, now_ms: u64) -> Option<Direct> {
-        self.command.direct.and_then(|direct| direct(&self.args, now_ms))
+    pub(super) fn direct(&self, database: u8, now_ms: u64) -> Option<Direct> {
+        let direct = self.command.direct?;
+        if database == 0 {
+            return direct(&self.args, now_ms);
+        }
+        let mut args = self.args.clone();
+        for index in self.key_indexes() {
+            args[index] = database_key(database, &args[index]);
+        }
+        direct(&args, now_ms)
     }
+
+    /// Returns the database that the request selects, if it is a valid `SELECT`.
+    pub(super) fn selected_database(&self) -> Option<u8> {
+        error::database(self.args.get(1).filter(|_| self.command.name == "select")?).ok()
+    }
+}
+
+/// Checks that `name` is a valid key of `database`, and that `caller` has `permission` on it.
+///
+/// # Errors
+/// Returns the error reply if not.
+pub(super) fn check_key(
+    caller: &Caller,
+    permission: Permission,
+    database: u8,
+    name: &Bytes,
+) -> Result<(), Value> {
+    let bytes_max = if database == 0 { KEY_BYTES_MAX } else { KEY_BYTES_MAX - DATABASE_PREFIX_BYTES };
+    if !(1..=bytes_max).contains(&name.len()) {
+        let message = format!("ERR the key is {} bytes: keys must be 1 to {bytes_max} bytes", name.len());
+        return Err(Value::error(message));
+    }
+    if is_reserved(name) {
+        return Err(Value::error(format!("ERR {RESERVED_MESSAGE}")));
+    }
+    caller.check_key(permission, &database_key(database, name)).map_err(error::reply)
 }
 
 /// Checks that the store can hold a value of `bytes`.

@@ -29,6 +29,7 @@ pub(super) struct ConnectionState {
     call: Call,
     certificate: Option<Certificate>,
     protocol: Protocol,
+    database: u8,
     is_closing: bool,
 }
 
@@ -53,6 +54,7 @@ impl ConnectionState {
             },
             certificate,
             protocol: Protocol::default(),
+            database: 0,
             is_closing: false,
         };
         state.log_in_implicitly();
@@ -140,9 +142,21 @@ impl ConnectionState {
         self.record.details.lock().protocol = protocol;
     }
 
+    /// Returns the selected database.
+    pub fn database(&self) -> u8 {
+        self.database
+    }
+
+    /// Selects the database of the commands that are admitted from now on.
+    pub fn select(&mut self, database: u8) {
+        self.database = database;
+        self.record.details.lock().database = database;
+    }
+
     /// Returns the connection to the state of a new one.
     pub fn reset(&mut self) {
         self.transaction = Transaction::default();
+        self.select(0);
         self.set_protocol(Protocol::default());
         self.record.details.lock().name.clear();
         self.log_in_implicitly();

@@ -25,11 +25,8 @@ pub(super) enum Step {
 
 impl Step {
     /// Returns the step of one command on keys, or one script.
-    pub fn single(call: Call, action: Action) -> Self {
-        Self::Batch(
-            Arc::new(AtomicBatch { call, actions: vec![action], watches: Vec::new() }),
-            ReplyForm::Single,
-        )
+    pub fn single(call: Call, database: u8, action: Action) -> Self {
+        Self::Batch(Arc::new(AtomicBatch::new(call, database, vec![action])), ReplyForm::Single)
     }
 }
 
@@ -76,7 +73,7 @@ fn admit_request(state: &mut ConnectionState, request: Request) -> Result<Step, 
     if is_in_transaction && flags.contains(Flags::NO_MULTI) {
         return Err(Value::error("ERR Command not allowed inside a transaction"));
     }
-    request.check(state.caller())?;
+    request.check(state.caller(), state.transaction.selected_database().unwrap_or(state.database()))?;
     if is_in_transaction && !flags.contains(Flags::IMMEDIATE) {
         let quota = state.call().quota;
         return state.transaction.push(request, &quota).map(Step::Reply);
@@ -87,15 +84,19 @@ fn admit_request(state: &mut ConnectionState, request: Request) -> Result<Step, 
             Step::Reply(handler(state, &request.args))
         }
         (_, "exec") if state.transaction.can_join_window() => multi::admit_exec(state),
+        (_, "select") => {
+            state.select(error::database(&request.args[1])?);
+            Step::Reply(Value::OK)
+        }
         // The clock must be read after the earlier commands have taken effect.
         (_, "time") => Step::Barrier(request),
         (Handler::Data(handler), _) if matches!(keys, Keys::None) => {
             Step::Reply(run_without_keys(state, handler, &request.args))
         }
-        (Handler::Data(_), _) => Step::single(state.call(), request.into()),
+        (Handler::Data(_), _) => Step::single(state.call(), state.database(), request.into()),
         (Handler::Script(prepare), _) => {
             let script = Some(prepare(state, &request.args)?);
-            Step::single(state.call(), Action { request, script })
+            Step::single(state.call(), state.database(), Action { request, script })
         }
         _ => Step::Barrier(request),
     })

@@ -1,6 +1,7 @@
 //! Error replies. Each means that the command was not carried out, because clients understand it so.
 
 use flotilla_gateway::{Error, Reason};
+use flotilla_types::keys::DATABASES;
 
 use super::parser::parse_integer;
 use super::value::Value;
@@ -48,6 +49,23 @@ pub(super) fn is_transient(reply: &Value) -> bool {
 /// Returns the reply to an unknown or contradictory option.
 pub(super) fn syntax() -> Value {
     Value::error("ERR syntax error")
+}
+
+/// Returns the reply to a command on a key of another type.
+pub(super) fn wrong_type() -> Value {
+    Value::error("WRONGTYPE Operation against a key holding the wrong kind of value")
+}
+
+/// Parses the index of a database.
+///
+/// # Errors
+/// Returns the error reply if there is no such database.
+pub(super) fn database(text: &[u8]) -> Result<u8, Value> {
+    let index = i32::try_from(integer(text)?).map_err(|_| {
+        Value::error(format!("ERR value is out of range, value must between {} and {}", i32::MIN, i32::MAX))
+    })?;
+    let index = u8::try_from(index).ok().filter(|index| *index < DATABASES);
+    index.ok_or_else(|| Value::error("ERR DB index is out of range"))
 }
 
 /// Returns the reply to an argument or a value that is not a signed 64-bit integer.

@@ -13,11 +13,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_client::{Code, Op, Reply};
+use flotilla_env::memory::Share;
 use flotilla_env::pausable_process::Process;
 use flotilla_gateway::{Call, Error, Gateway, Memory, Reason, TIMEOUT_DEFAULT};
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Compare, Txn};
 use flotilla_server::shares::{Resource, UserQueue};
+use flotilla_types::keys::split_database;
 use flotilla_types::{GroupId, shard_of_key};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -27,6 +29,8 @@ use super::batch::{self, Action, AtomicBatch, BatchOutcome};
 use super::group_commit::{Form, Queues};
 use super::optimistic::Execution;
 use super::overlay::Overlay;
+use super::page_cache::PageCache;
+use super::tree::Page;
 
 /// The number of scripts that a node runs at a time.
 pub(super) const SCRIPT_THREADS: usize = 4;
@@ -51,6 +55,7 @@ pub(super) struct Executor(Arc<Inner>);
 struct Inner {
     gateway: Gateway,
     queues: Queues,
+    pages: Arc<PageCache>,
     script_threads: Arc<Semaphore>,
     script_users: UserQueue,
     large_reply_at: Mutex<Option<Instant>>,
@@ -60,6 +65,7 @@ impl Executor {
     pub fn new(gateway: Gateway) -> Self {
         let script_threads = Arc::new(Semaphore::new(SCRIPT_THREADS));
         Self(Arc::new(Inner {
+            pages: Arc::new(PageCache::new(gateway.env().memory.pool(Share::PageCache).clone())),
             gateway,
             queues: Queues::default(),
             script_threads,
@@ -74,6 +80,10 @@ impl Executor {
 
     pub fn queues(&self) -> &Queues {
         &self.0.queues
+    }
+
+    pub fn new_overlay(&self) -> Overlay {
+        Overlay::with_cache(self.now_ms(), Arc::clone(&self.0.pages), self.gateway().env().random.next_u64())
     }
 
     /// Returns the node's Unix time in milliseconds.
@@ -142,7 +152,8 @@ impl Executor {
         let mut parts = Vec::new();
         for batch in batches {
             for Action { request, .. } in &batch.actions {
-                let direct = request.direct(now_ms).filter(|_| request.check(&batch.call.caller).is_ok())?;
+                let direct = request.direct(batch.database, now_ms)?;
+                request.check(&batch.call.caller, batch.database).ok()?;
                 parts.push((direct.ops.len(), direct.reply));
                 ops.extend(direct.ops);
             }
@@ -232,12 +243,31 @@ impl Executor {
     /// Sends `ops` as a transaction, unless there is only one.
     async fn send_ops(&self, call: &Call, ops: Vec<Kind>) -> Result<Reply, Error> {
         match <[Kind; 1]>::try_from(ops) {
-            Ok([Kind::Get(get)]) => self.gateway().load_key(call, get.key).await,
+            Ok([Kind::Get(get)]) => self.gateway().load_key(call, get).await,
             Ok([kind]) => {
                 self.gateway().execute(call, Op { kind: Some(kind) }, String::new(), Memory::Preferred).await
             }
             Err(ops) => self.send_txn(call, txn(Vec::new(), ops)).await,
         }
+    }
+
+    /// Sends the transaction of an overlay, and caches the pages that it has written. Returns whether its
+    /// comparisons held.
+    pub async fn commit(&self, call: &Call, txn: Txn) -> Result<bool, Error> {
+        let writes = txn.then_ops.iter().filter_map(|op| match &op.kind {
+            Some(Kind::Put(put)) => Some((&put.key, Some(&put.value))),
+            Some(Kind::Delete(delete)) => Some((&delete.key, None)),
+            _ => None,
+        });
+        let pages = writes.filter(|(key, _)| split_database(key).is_none());
+        let pages: Vec<_> = pages.map(|(key, row)| (key.clone(), row.cloned())).collect();
+        if self.send_txn(call, txn).await?.code() != Code::Ok {
+            return Ok(false);
+        }
+        for (key, row) in pages {
+            self.0.pages.set(key, row.and_then(|row| Page::decode(row).ok()));
+        }
+        Ok(true)
     }
 
     /// Sends a transaction.
@@ -283,7 +313,10 @@ fn results(reply: &Reply) -> &[Reply] {
 /// Returns whether an overlay may succeed where the store has refused a direct form. If not, it at least
 /// finds the error reply of Redis, and limits the error to the command that caused it.
 fn is_refusal_of_direct_form(error: &Error) -> bool {
-    matches!(error.reason, Reason::NotAnInteger | Reason::TooLarge | Reason::InvalidArgument)
+    matches!(
+        error.reason,
+        Reason::NotAnInteger | Reason::WrongType | Reason::TooLarge | Reason::InvalidArgument
+    )
 }
 
 /// Returns whether work that failed together with `error` had no effect, and may succeed in smaller parts.

@@ -131,7 +131,7 @@ pub(super) fn stale_after_ms(ops: &[Kind], now_ms: u64) -> u64 {
 }
 
 /// Returns the `ttl_ms` and `expires_at_ms` of an operation. In both, 0 means "not set".
-fn fields(expiry: Option<Expiry>) -> (u64, u64) {
+pub(super) fn fields(expiry: Option<Expiry>) -> (u64, u64) {
     match expiry {
         None => (0, 0),
         Some(Expiry { is_relative: false, at_ms, .. }) => (0, at_ms.max(1)),

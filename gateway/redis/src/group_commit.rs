@@ -134,9 +134,9 @@ impl Queues {
         let has_outage = self.state.lock().outage_at.is_some_and(|at| at.elapsed() < OUTAGE_MEMORY);
         let groups = has_outage.then(|| executor.groups_of(window));
         let scope = self.hasher.hash_one((window[0].call.caller.account(), groups));
-        let mut claims = Vec::new();
+        let keys = batch::stored_keys(window, |action| action.request.command.may_write());
+        let mut claims: Vec<_> = keys.map(|key| self.hasher.hash_one((scope, key))).collect();
         for action in batch::actions(window).filter(|action| action.request.command.may_write()) {
-            claims.extend(action.request.keys().map(|key| self.hasher.hash_one((scope, key))));
             let script = action.script.as_ref().and_then(|script| script.undeclared_writer());
             claims.extend(script.map(|sha| self.hasher.hash_one((scope, sha))));
         }

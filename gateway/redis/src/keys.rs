@@ -7,7 +7,7 @@ use flotilla_proto::kv_v1::op::{Delete, Kind};
 use super::command::{Access, Command, Direct, Flags, Handler, Keys, quote};
 use super::error;
 use super::expiry::{self, Expiry, TimeForm};
-use super::overlay::{Need, Overlay, Stop};
+use super::overlay::{Need, Overlay, Stop, Transfer};
 use super::strings::{READ, WRITE, count_ok, on_key};
 use super::value::Value;
 
@@ -35,6 +35,8 @@ pub(super) const COMMANDS: &[Command] = &[
         .keys(source_and_target(Access::Rename)),
     Command::new("renamenx", 3, Handler::Data(renamenx)).flags(WRITE).keys(source_and_target(Access::Rename)),
     Command::new("copy", -3, Handler::Data(copy)).flags(Flags::WRITE).keys(source_and_target(Access::Copy)),
+    on_key("move", 3, Access::ReadWrite, move_key),
+    Command::new("select", 2, Handler::Data(select)).flags(Flags::FAST),
     on_key("expire", -3, Access::Write, |overlay, args| expire(overlay, args, TimeForm::Seconds))
         .direct(|args, now_ms| expire_direct(args, TimeForm::Seconds, now_ms)),
     on_key("pexpire", -3, Access::Write, |overlay, args| expire(overlay, args, TimeForm::Milliseconds))
@@ -74,7 +76,7 @@ fn exists(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
 }
 
 fn type_of(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
-    Ok(Value::simple(if overlay.exists(&args[1])? { "string" } else { "none" }))
+    Ok(Value::simple(overlay.metadata(&args[1])?.map_or("none", |metadata| metadata.kind.name())))
 }
 
 /// What happens to a target key that exists.
@@ -84,39 +86,33 @@ enum IfExists {
     Replace,
 }
 
-/// Whether the source key stays.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Transfer {
-    Copy,
-    Move,
-}
-
-/// Copies the value and expiry of the first key to the second, or moves them. Returns `None`
-/// if the first does not exist, and otherwise whether the second was written.
+/// Copies the value and expiry of `source` to `target` in `database`, or moves them. Returns `None` if the
+/// source does not exist, and otherwise whether the target was written.
 fn copy_key(
     overlay: &mut Overlay,
-    args: &[Bytes],
+    source: &Bytes,
+    database: u8,
+    target: &Bytes,
     if_exists: IfExists,
     transfer: Transfer,
 ) -> Result<Option<bool>, Stop> {
-    let source = &args[1];
-    let target = &args[2];
+    overlay.check_write(database, target)?;
     // Both keys are asked for before either is used, so that they are loaded together.
-    overlay.prefetch((if_exists == IfExists::Keep).then_some(target), Need::Metadata);
-    let Some(value) = overlay.get(source)? else { return Ok(None) };
-    if source == target || if_exists == IfExists::Keep && overlay.exists(target)? {
+    overlay.prefetch([source], Need::Value);
+    let is_kept =
+        if_exists == IfExists::Keep && overlay.in_database(database, |overlay| overlay.exists(target))?;
+    if !overlay.exists(source)? {
+        return Ok(None);
+    }
+    if is_kept || source == target && database == overlay.database() {
         return Ok(Some(false));
     }
-    let expiry = overlay.expiry(source)?;
-    // The source goes first, so that its value never counts twice against the limit on writes.
-    if transfer == Transfer::Move {
-        overlay.delete(source)?;
-    }
-    overlay.put(target, value, expiry).map(|()| Some(true))
+    overlay.transfer(source, database, target, transfer).map(|()| Some(true))
 }
 
 fn rename_key(overlay: &mut Overlay, args: &[Bytes], if_exists: IfExists) -> Result<bool, Stop> {
-    copy_key(overlay, args, if_exists, Transfer::Move)?.ok_or_else(|| Value::error("ERR no such key").into())
+    let is_renamed = copy_key(overlay, &args[1], overlay.database(), &args[2], if_exists, Transfer::Move)?;
+    is_renamed.ok_or_else(|| Value::error("ERR no such key").into())
 }
 
 fn rename(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
@@ -129,24 +125,43 @@ fn renamenx(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
 
 fn copy(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
     let mut if_exists = IfExists::Keep;
+    let mut database = overlay.database();
     let mut options = args[3..].iter();
     while let Some(option) = options.next() {
         if option.eq_ignore_ascii_case(b"replace") {
             if_exists = IfExists::Replace;
         } else if option.eq_ignore_ascii_case(b"db")
-            && let Some(database) = options.next()
+            && let Some(index) = options.next()
         {
-            if error::integer(database)? != 0 {
-                return Err(Value::error("ERR DB index is out of range").into());
-            }
+            database = error::database(index)?;
         } else {
             return Err(error::syntax().into());
         }
     }
-    if args[1] == args[2] {
-        return Err(Value::error("ERR source and destination objects are the same").into());
+    if args[1] == args[2] && database == overlay.database() {
+        return Err(same_object());
     }
-    Ok(Value::Integer(copy_key(overlay, args, if_exists, Transfer::Copy)?.unwrap_or(false).into()))
+    let is_copied = copy_key(overlay, &args[1], database, &args[2], if_exists, Transfer::Copy)?;
+    Ok(Value::Integer(is_copied.unwrap_or(false).into()))
+}
+
+fn move_key(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
+    let database = error::database(&args[2])?;
+    if database == overlay.database() {
+        return Err(same_object());
+    }
+    let is_moved = copy_key(overlay, &args[1], database, &args[1], IfExists::Keep, Transfer::Move)?;
+    Ok(Value::Integer(is_moved.unwrap_or(false).into()))
+}
+
+fn same_object() -> Stop {
+    Value::error("ERR source and destination objects are the same").into()
+}
+
+/// `SELECT` in a transaction or a script. Elsewhere, [`dispatch`](super::dispatch) runs it.
+fn select(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
+    overlay.select(error::database(&args[1])?);
+    Ok(Value::OK)
 }
 
 /// `EXPIRE`, `PEXPIRE`, `EXPIREAT` and `PEXPIREAT`.
@@ -187,7 +202,7 @@ fn expire_direct(args: &[Bytes], form: TimeForm, now_ms: u64) -> Option<Direct> 
 fn ttl(overlay: &mut Overlay, args: &[Bytes], form: TimeForm) -> Result<Value, Stop> {
     let metadata = overlay.metadata(&args[1])?;
     if !form.is_relative() {
-        overlay.make_expiries_absolute(&args[1..])?;
+        overlay.make_expiries_absolute(&[overlay.stored_key(&args[1])])?;
     }
     Ok(Value::Integer(metadata.map_or(-2, |metadata| metadata.expiry.map_or(-1, |expiry| expiry.to(form)))))
 }

@@ -36,6 +36,7 @@ mod multi;
 mod optimistic;
 mod output;
 mod overlay;
+mod page_cache;
 pub mod parser;
 mod pipeline;
 mod readahead;

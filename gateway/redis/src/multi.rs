@@ -13,6 +13,7 @@ use flotilla_proto::kv_v1::Compare;
 use flotilla_proto::kv_v1::txn::Condition;
 use flotilla_server::auth::Permission;
 use flotilla_server::quota::{ClientQuota, Reservation};
+use flotilla_types::keys::database_key;
 use flotilla_types::limits::{TXN_KEYS_MAX, TXN_OPS_MAX};
 use futures::StreamExt;
 use futures::future::BoxFuture;
@@ -48,6 +49,7 @@ pub(super) struct Transaction {
     /// `None` before `MULTI`.
     queue: Option<Vec<Request>>,
     queued_bytes: usize,
+    selected_database: Option<u8>,
     /// Whether a command was rejected after `MULTI`.
     is_aborted: bool,
     watches: BTreeMap<Bytes, Condition>,
@@ -64,6 +66,11 @@ impl Transaction {
         self.queue.as_ref().map(Vec::len)
     }
 
+    /// Returns the database of the last valid `SELECT` in the queue.
+    pub fn selected_database(&self) -> Option<u8> {
+        self.selected_database
+    }
+
     /// Returns the number of watched keys.
     pub fn watched(&self) -> usize {
         self.watches.len()
@@ -72,7 +79,9 @@ impl Transaction {
     /// Returns whether `EXEC` may share a commit with the commands around it. It is a barrier if it runs
     /// commands on the connection or the server, or if it has watches, which only the store evaluates.
     pub fn can_join_window(&self) -> bool {
-        self.watches.is_empty() && self.queue.iter().flatten().all(is_action)
+        self.watches.is_empty()
+            && self.selected_database.is_none()
+            && self.queue.iter().flatten().all(is_action)
     }
 
     /// Queues `request` and returns the reply.
@@ -88,6 +97,7 @@ impl Transaction {
                      bytes: split it"
                 )));
             }
+            self.selected_database = request.selected_database().or(self.selected_database);
             self.queued_bytes += bytes;
             self.reserve(bytes, quota);
             self.queue.get_or_insert_default().push(request);
@@ -162,7 +172,8 @@ fn watch<'a>(
         let executor = state.executor().clone();
         let call = state.call();
         let call = Call { deadline: Some(call.deadline()), ..call };
-        let result = state.transaction.watch(&executor, &call, args.get(1..).unwrap_or_default()).await;
+        let keys: Vec<_> = args[1..].iter().map(|name| database_key(state.database(), name)).collect();
+        let result = state.transaction.watch(&executor, &call, &keys).await;
         state.transaction.has_failed_watch |= result.is_err();
         Ok(result.map_or_else(error::reply, |()| Value::OK))
     })
@@ -172,8 +183,10 @@ fn watch<'a>(
 pub(super) struct Exec {
     /// For each queued command, its reply if that is known. The batch provides the others.
     replies: Vec<Option<Value>>,
-    /// The commands on the connection or the server, each with its index in `replies`.
-    deferred: Vec<(usize, Request)>,
+    /// The commands on the connection or the server, each with its index in `replies` and its database.
+    deferred: Vec<(usize, u8, Request)>,
+    /// The database that is selected after the last command.
+    database: u8,
     _memory: Vec<Reservation>,
 }
 
@@ -197,13 +210,16 @@ impl Exec {
         if let Err(status) = watches.keys().try_for_each(|key| call.caller.check_key(Permission::Read, key)) {
             return Err(discarded(error::reply(status)));
         }
-        let mut exec = Self { replies: Vec::new(), deferred: Vec::new(), _memory: memory };
+        let mut exec =
+            Self { replies: Vec::new(), deferred: Vec::new(), database: state.database(), _memory: memory };
         let mut actions = Vec::new();
         for (index, request) in queue.into_iter().enumerate() {
-            let script = request.check(&call.caller).and_then(|()| match request.command.handler {
-                Handler::Script(prepare) => prepare(state, &request.args).map(Some),
-                _ => Ok(None),
-            });
+            exec.database = request.selected_database().unwrap_or(exec.database);
+            let script =
+                request.check(&call.caller, exec.database).and_then(|()| match request.command.handler {
+                    Handler::Script(prepare) => prepare(state, &request.args).map(Some),
+                    _ => Ok(None),
+                });
             let reply = match script {
                 Err(reply) => Some(reply),
                 Ok(script) if is_action(&request) => {
@@ -211,14 +227,15 @@ impl Exec {
                     None
                 }
                 Ok(_) => {
-                    exec.deferred.push((index, request));
+                    exec.deferred.push((index, exec.database, request));
                     None
                 }
             };
             exec.replies.push(reply);
         }
         let watches = watches.into_iter().map(|(key, condition)| Compare { key, condition: Some(condition) });
-        Ok((Arc::new(AtomicBatch { call, actions, watches: watches.collect() }), exec))
+        let batch = AtomicBatch::new(call, state.database(), actions);
+        Ok((Arc::new(AtomicBatch { watches: watches.collect(), ..batch }), exec))
     }
 
     /// Returns the reply to `EXEC`. If the batch has taken effect, the deferred commands must have run.
@@ -257,10 +274,12 @@ fn exec<'a>(state: &'a mut ConnectionState, _: &'a [Bytes]) -> BoxFuture<'a, Res
         let executor = state.executor().clone();
         let outcome = Box::pin(executor.execute(&[batch])).await.pop().ok_or(OutcomeUnknown)?;
         if matches!(outcome, BatchOutcome::Done(_)) {
-            for (index, request) in std::mem::take(&mut exec.deferred) {
+            for (index, database, request) in std::mem::take(&mut exec.deferred) {
+                state.select(database);
                 let reply = dispatch::run(state, request).await?;
                 exec.replies[index] = Some(reply);
             }
+            state.select(exec.database);
         }
         exec.reply(outcome)
     })

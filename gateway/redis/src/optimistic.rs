@@ -93,7 +93,7 @@ impl<'a> Execution<'a> {
             batches,
             started: Instant::now(),
             deadline,
-            overlay: Overlay::new(executor.now_ms()),
+            overlay: executor.new_overlay(),
             memory: Vec::new(),
             reservation: None,
             conflicts: 0,
@@ -126,7 +126,7 @@ impl<'a> Execution<'a> {
                 Ok(None) if Instant::now() >= self.deadline => break self.timeout_error(),
                 Ok(None) if self.conflicts >= SHARED_CONFLICTS_MAX && self.batches.len() > 1 => {
                     self.halve();
-                    self.replace_overlay(Overlay::new(self.executor.now_ms()));
+                    self.replace_overlay(self.overlay.cleared());
                 }
                 Ok(None) => {
                     self.conflicts += 1;
@@ -139,7 +139,7 @@ impl<'a> Execution<'a> {
                     let mut overlay = self.overlay.for_retry(self.next_forecast());
                     if self.expiries >= EXPIRIES_BEFORE_PAUSE {
                         // The commit needs these at the same time as the others, so they must be held too.
-                        overlay.prefetch(self.overlay.written_keys(), Need::Metadata);
+                        overlay.prefetch_stored(self.overlay.written_keys().cloned(), Need::Metadata);
                     }
                     self.replace_overlay(overlay);
                     if let Some(reservation) = &mut self.reservation {
@@ -148,7 +148,7 @@ impl<'a> Execution<'a> {
                 }
                 Err(error) if self.batches.len() > 1 && is_worth_splitting(&error, started) => {
                     self.halve();
-                    self.replace_overlay(Overlay::new(self.executor.now_ms()));
+                    self.replace_overlay(self.overlay.cleared());
                 }
                 Err(error) => break error,
             }
@@ -248,9 +248,8 @@ impl<'a> Execution<'a> {
     /// Loads keys and runs the batches until a run is complete and its guesses are right. Returns `None` if
     /// the attempt must be aborted.
     async fn run(&mut self) -> Result<Option<Vec<BatchOutcome>>, Error> {
-        for action in batch::actions(self.batches).filter(|action| action.script.is_some()) {
-            self.overlay.prefetch(action.request.keys(), Need::Value);
-        }
+        let keys = batch::stored_keys(self.batches, |action| action.script.is_some());
+        self.overlay.prefetch_stored(keys, Need::Value);
         let mut deadline = Instant::now() + TIMEOUT_DEFAULT;
         let mut outcomes = None;
         let mut run_started: Option<Instant> = None;
@@ -272,7 +271,7 @@ impl<'a> Execution<'a> {
             if has_found_keys {
                 self.round_time = run_started.as_ref().map(Instant::elapsed);
             }
-            if self.is_behind_time() {
+            if self.is_behind_time() || self.overlay.has_stale_pages() {
                 return Ok(None);
             }
             if let Some(outcomes) = outcomes.take().filter(|_| self.overlay.is_run_valid()) {
@@ -310,6 +309,7 @@ impl<'a> Execution<'a> {
 
     /// Loads the keys that the overlay misses, and returns the size of their values.
     async fn load(&mut self) -> Result<usize, Error> {
+        self.overlay.check_load_limit()?;
         let missing = self.overlay.take_missing_keys();
         if missing.is_empty() {
             return Ok(0);
@@ -317,11 +317,14 @@ impl<'a> Execution<'a> {
         self.memory.extend(self.first.call.quota.reserve(missing.iter().map(|(key, _)| key.len()).sum()));
         let executor = self.executor;
         let call = self.call().clone();
-        if let Some(reservation) = &mut self.reservation {
-            let keys = missing.iter().map(|(key, _)| key.clone()).collect();
+        // The metadata row stands for the pages of a collection, in reservations and in validations.
+        let keys = missing.iter().filter(|(_, need)| !matches!(need, Need::Page(_)));
+        let keys: Vec<Bytes> = keys.map(|(key, _)| key.clone()).collect();
+        let key_count = keys.len();
+        if let Some(reservation) = self.reservation.as_mut().filter(|_| key_count > 0) {
             reservation.acquire(keys, self.deadline).await;
         }
-        if missing.len() > 1 && (self.was_read_only || !batch::may_write(self.batches)) {
+        if key_count > 1 && (self.was_read_only || !batch::may_write(self.batches)) {
             // One atomic read costs less than a load from each group and a validation, and cannot conflict.
             let gets =
                 missing.iter().map(|(key, _)| Kind::Get(Get { key: key.clone(), any_type: true })).collect();
@@ -359,8 +362,9 @@ impl<'a> Execution<'a> {
         {
             return Ok(false);
         }
-        let Some(txn) = self.overlay.to_txn(&self.first.watches) else { return Ok(true) };
-        Ok(self.executor.send_txn(self.call(), txn).await?.code() == Code::Ok)
+        let random = &*self.executor.gateway().env().random;
+        let Some(txn) = self.overlay.to_txn(&self.first.watches, random) else { return Ok(true) };
+        self.executor.commit(self.call(), txn).await
     }
 
     /// Waits for the time of `forecast`, and advances the holds to it. Returns false if the clock went back.

@@ -229,6 +229,7 @@ fn may_return_values(batch: &AtomicBatch) -> bool {
         action.script.is_some()
             || command.flags.contains(Flags::READONLY)
             || command.name.starts_with("get")
+            || ["pop", "lmove", "claim", "xread", "sort"].iter().any(|part| command.name.contains(part))
             || command.name == "set" && args.iter().skip(3).any(|option| option.eq_ignore_ascii_case(b"get"))
     })
 }
@@ -256,7 +257,7 @@ mod tests {
             let step = match command {
                 "ping" => Step::Reply(Value::simple("PONG")),
                 "dbsize" => Step::Barrier(request),
-                _ => Step::single(call.clone(), request.into()),
+                _ => Step::single(call.clone(), 0, request.into()),
             };
             pipeline.push(step, 1, None);
         }

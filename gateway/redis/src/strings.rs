@@ -252,7 +252,7 @@ fn append_direct(args: &[Bytes], _: u64) -> Option<Direct> {
 }
 
 fn strlen(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
-    Ok(Value::count(overlay.metadata(&args[1])?.map_or(0, |metadata| metadata.length)))
+    Ok(Value::count(overlay.length(&args[1])?))
 }
 
 fn getrange(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
@@ -280,6 +280,8 @@ fn setrange(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
         return strlen(overlay, args);
     }
     let end = start.saturating_add(part.len());
+    // A wrong type is reported before a wrong length.
+    overlay.get(key)?;
     check_value_length(end)?;
     let length = overlay.update(key, |value| {
         value.resize(end.max(value.len()), 0);
@@ -328,8 +330,8 @@ fn incrbyfloat(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
     let parse =
         |text: &[u8]| LongDouble::parse(text).ok_or_else(|| Value::error("ERR value is not a valid float"));
     let key = &args[1];
-    let delta = parse(&args[2])?;
     let old = parse(overlay.get(key)?.as_deref().unwrap_or(b"0"))?;
+    let delta = parse(&args[2])?;
     let new =
         old.format_sum(&delta).ok_or_else(|| Value::error("ERR increment would produce NaN or Infinity"))?;
     let new = Bytes::from(new);
@@ -340,7 +342,11 @@ fn incrbyfloat(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
 
 fn mget(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
     overlay.check_read_limit(&args[1..])?;
-    args[1..].iter().map(|key| overlay.get(key).map(Value::from)).collect::<Result<_, _>>().map(Value::Array)
+    args[1..]
+        .iter()
+        .map(|key| overlay.get_if_string(key).map(Value::from))
+        .collect::<Result<_, _>>()
+        .map(Value::Array)
 }
 
 /// Returns the keys and values of `MSET` or `MSETNX`.

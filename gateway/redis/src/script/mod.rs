@@ -290,7 +290,7 @@ impl Eval {
     }
 
     /// Returns whether the caller may run a command, or `None` if it is not a valid one.
-    fn is_allowed(&self, args: Vec<Bytes>) -> Option<bool> {
-        Some(Request::resolve(args).ok()?.check(&self.caller).is_ok())
+    fn is_allowed(&self, database: u8, args: Vec<Bytes>) -> Option<bool> {
+        Some(Request::resolve(args).ok()?.check(&self.caller, database).is_ok())
     }
 }

@@ -1,6 +1,7 @@
 //! [`Vm`]: a Luau VM that runs one script at a time and keeps nothing of it but its code.
 
 use std::cell::Cell;
+use std::cell::Cell;
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -102,16 +103,18 @@ impl Vm {
         let control = &*self.control;
         let writer = Writer { lua, control };
         let arguments = |list: &Table| Reader::new(control, "a command").arguments(list);
+        let database = Cell::new(overlay.database());
         lua.scope(|scope| {
             let call = scope.create_function_mut(|_, (list, is_resp3): (Table, bool)| {
                 let reply = eval.call(overlay, arguments(&list)?).map_err(|stop| control.stop(stop))?;
+                database.set(overlay.database());
                 if overlay.has_missing_keys() {
                     control.speculate();
                 }
                 writer.reply(&reply, protocol(is_resp3))
             })?;
-            let is_allowed =
-                scope.create_function(|_, list: Table| Ok(eval.is_allowed(arguments(&list)?)))?;
+            let is_allowed = scope
+                .create_function(|_, list: Table| Ok(eval.is_allowed(database.get(), arguments(&list)?)))?;
             lua.set_memory_limit(lua.used_memory() + eval.memory_bytes_max())?;
             let outcome = writer.strings(&eval.keys).and_then(|keys| {
                 self.runner.call((script, keys, writer.strings(&eval.arguments)?, call, is_allowed))

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 
 use super::answer;
-use crate::command::{self, Command, Flags, Handler, Keys, Request};
+use crate::command::{self, Access, Command, Flags, Handler, Keys, Request};
 use crate::connection_state::ConnectionState;
 use crate::value::Value;
 
@@ -54,9 +54,11 @@ fn info(_: &mut ConnectionState, args: &[Bytes]) -> Value {
 fn describe(command: &Command) -> Value {
     let (first, last, step) = match command.keys {
         Keys::Range { first, last, step, .. } => (first, last, step),
-        Keys::None | Keys::Script => (0, 0, 0),
+        Keys::Counted { access: Access::Store, .. } | Keys::Found { access: Access::Copy, .. } => (1, 1, 1),
+        _ => (0, 0, 0),
     };
-    let flags = command.flags.names().chain(matches!(command.keys, Keys::Script).then_some("movablekeys"));
+    let has_movable_keys = !matches!(command.keys, Keys::None | Keys::Range { .. });
+    let flags = command.flags.names().chain(has_movable_keys.then_some("movablekeys"));
     Value::Array(vec![
         Value::bulk(command.name),
         Value::Integer(command.arity.into()),
@@ -74,6 +76,7 @@ fn describe(command: &Command) -> Value {
 /// Returns the keys of the command `args`.
 fn keys(args: &[Bytes]) -> Result<Value, Value> {
     let command = command::find(&args[0]).ok_or_else(|| Value::error("ERR Invalid command specified"))?;
+    let command = args.get(1).and_then(|name| command.subcommand(Some(name))).unwrap_or(command);
     if matches!(command.keys, Keys::None) {
         return Err(Value::error("ERR The command has no key arguments"));
     }

@@ -23,7 +23,6 @@ pub(crate) const COMMANDS: &[Command] = &[
     Command::new("ping", -1, Handler::Data(ping)).flags(Flags::FAST),
     Command::new("quit", -1, Handler::Stateful(quit)).flags(BEFORE_AUTH.union(Flags::IMMEDIATE)),
     Command::new("reset", 1, Handler::Stateful(reset)).flags(BEFORE_AUTH.union(Flags::IMMEDIATE)),
-    Command::new("select", 2, Handler::Data(select)).flags(Flags::FAST),
 ];
 
 fn ping(_: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
@@ -36,17 +35,6 @@ fn ping(_: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
 
 fn echo(_: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
     Ok(Value::Bulk(args[1].clone()))
-}
-
-fn select(_: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
-    let min = i32::MIN;
-    let max = i32::MAX;
-    let message = match i32::try_from(error::integer(&args[1])?) {
-        Ok(0) => return Ok(Value::OK),
-        Ok(_) => "ERR DB index is out of range".to_owned(),
-        Err(_) => format!("ERR value is out of range, value must between {min} and {max}"),
-    };
-    Err(Value::error(message).into())
 }
 
 fn quit(state: &mut ConnectionState, _: &[Bytes]) -> Value {

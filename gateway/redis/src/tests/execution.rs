@@ -67,7 +67,7 @@ impl Fixture {
         let args: Vec<_> = words.iter().map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
         let script = Some(self.scripts.eval(&args));
         let actions = vec![Action { request: Request::resolve(args).expect("a command"), script }];
-        Arc::new(AtomicBatch { call: call(), actions, watches: Vec::new() })
+        Arc::new(AtomicBatch::new(call(), 0, actions))
     }
 
     async fn eval(&self, text: &str, keys: &[&str]) -> BatchOutcome {
@@ -465,7 +465,7 @@ async fn queues_are_separate_for_accounts_and_during_an_outage_for_groups() {
     let first_claim = |caller: Caller, other_key: &'static str| {
         let request = Request::resolve(["rename", "{a}", other_key].map(Bytes::from).into()).unwrap();
         let call = Call { caller, ..call() };
-        let window = [Arc::new(AtomicBatch { call, actions: vec![request.into()], watches: Vec::new() })];
+        let window = [Arc::new(AtomicBatch::new(call, 0, vec![request.into()]))];
         executor.queues().claims_of(&executor, &window)[0]
     };
     let admin = Caller::unrestricted;

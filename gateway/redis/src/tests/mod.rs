@@ -1,7 +1,9 @@
 //! Tests of the overlay's transactions, and of the executor against a group that is slow or never answers.
 
+mod client;
 mod connection;
 mod execution;
+mod paging;
 mod store;
 
 use std::sync::Arc;
@@ -9,8 +11,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_client::{GroupRecord, NodeRecord, Registry, Replica, Reply, ShardConfig, TopologyView};
-use flotilla_env::Environment;
 use flotilla_env::net::{ConnectionClass, GrpcService, Network, NetworkError};
+use flotilla_env::{Environment, Rng};
 use flotilla_gateway::{Call, Error, Gateway, GatewayOptions, Reason};
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{CommandStreamRequest, CommandStreamResponse, TaggedReply, Txn};
@@ -22,6 +24,7 @@ use futures::stream::{self, StreamExt};
 use http_body_util::BodyExt;
 use tokio::time::{Instant, timeout};
 
+use self::client::Client;
 use super::batch::{self, AtomicBatch, BatchOutcome};
 use super::command::{self, Handler, Request};
 use super::executor::Executor;
@@ -96,7 +99,7 @@ fn batch(commands: &[&str]) -> Arc<AtomicBatch> {
         let args = command.split(' ').map(|arg| Bytes::copy_from_slice(arg.as_bytes())).collect();
         Request::resolve(args).expect(command).into()
     });
-    Arc::new(AtomicBatch { call: call(), actions: actions.collect(), watches: Vec::new() })
+    Arc::new(AtomicBatch::new(call(), 0, actions.collect()))
 }
 
 fn call() -> Call {
@@ -117,7 +120,7 @@ fn run(commands: &[&str]) -> Result<(Vec<Value>, usize, String), Error> {
         overlay.begin_run(1000);
         let outcomes = batch::run(&mut overlay, &batches, Instant::now() + Duration::from_secs(3600));
         if !overlay.has_missing_keys() {
-            let commit = overlay.to_txn(&[]).map(summary).unwrap_or_default();
+            let commit = overlay.to_txn(&[], &Rng::new(0)).map(summary).unwrap_or_default();
             return match outcomes.expect("a complete run").remove(0) {
                 BatchOutcome::Done(replies) => Ok((replies, loads, commit)),
                 BatchOutcome::Failed(error) => Err(error),
@@ -192,7 +195,10 @@ fn keys_of_separate_reads_are_validated_even_if_nothing_is_written() {
     for key in ["a", "b"].map(Bytes::from) {
         assert_eq!(overlay.get(&key).expect("a loaded key"), None);
     }
-    assert_eq!(overlay.to_txn(&[]).map(summary).as_deref(), Some("a Exists(false), b Exists(false)"));
+    assert_eq!(
+        overlay.to_txn(&[], &Rng::new(0)).map(summary).as_deref(),
+        Some("a Exists(false), b Exists(false)")
+    );
 }
 
 #[test]
@@ -238,7 +244,7 @@ fn no_command_panics_on_extreme_arguments() {
         for count in 2..=5 {
             for line in lines.iter().filter(|_| command.accepts(count)) {
                 run(&[line]).expect("within the limits");
-                drop(batch(&[line]).actions[0].request.direct(1000));
+                drop(batch(&[line]).actions[0].request.direct(1, 1000));
             }
             lines = lines.iter().flat_map(|line| words.map(|word| format!("{line} {word}"))).collect();
         }

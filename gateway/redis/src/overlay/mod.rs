@@ -11,28 +11,43 @@
 //! exists. [`Overlay::to_txn`] returns a transaction that applies the writes if all observations still
 //! hold. The commands would then have had the same replies and effects at the moment of the commit, which is
 //! their serialization point. A key that was only written is not compared.
+//!
+//! Commands pass the *names* of keys. The overlay maps each to the *key* under which the store holds it in the
+//! selected database.
+
+mod collection;
+mod pages;
 
 use std::collections::{HashMap, HashSet};
-use std::mem::take;
+use std::mem::{replace, take};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use flotilla_client::{Op, Reply};
+use flotilla_env::{Random, Rng};
 use flotilla_gateway::{Error, Reason};
+pub(super) use flotilla_proto::kv_v1::ValueType as Type;
 use flotilla_proto::kv_v1::op::{Delete, Kind};
 use flotilla_proto::kv_v1::txn::Condition;
 use flotilla_proto::kv_v1::{Compare, Txn};
-use flotilla_server::auth::Caller;
+use flotilla_server::auth::{Caller, Permission};
+use flotilla_types::keys::{database_key, split_database};
 use flotilla_types::limits::{TXN_BYTES_MAX, TXN_KEYS_MAX};
 
-use super::command::{Handler, Request};
+use self::collection::Root;
+pub(super) use self::collection::{Collection, Transfer};
+use self::pages::PageSet;
+use super::batch::{Effects, REPLY_BYTES_MAX};
+use super::command::{self, Handler, Request};
 use super::error;
 use super::expiry::{self, Expiry};
 use super::forecast::Forecast;
+use super::page_cache::PageCache;
 use super::readahead::Readahead;
 use super::value::Value;
 
-/// The total size of the values that an overlay may load.
+/// The total size of the values and pages that an overlay may load.
 const LOADED_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// A value up to this size is kept even if only its metadata was needed, because a later command may need it.
 const SMALL_VALUE_BYTES_MAX: usize = 4 * 1024;
@@ -42,7 +57,7 @@ const SMALL_VALUE_BYTES_MAX: usize = 4 * 1024;
 pub(super) enum Stop {
     /// It failed with this error reply. Its earlier writes are committed, and its reads are validated.
     Reply(Value),
-    /// It cannot go on without the keys that are not loaded, or without more memory, and will run again.
+    /// It cannot go on without keys or pages that are not loaded, or without more memory, and will run again.
     Missing,
     /// It exceeded a limit or was killed, with this error reply. The writes of its batch are discarded, and
     /// its reads are validated.
@@ -61,12 +76,15 @@ pub(super) enum Need {
     /// Its existence and [`Metadata`].
     Metadata,
     Value,
+    /// The key is that of a page, which should have this stamp.
+    Page(u64),
 }
 
 /// What is known of an existing key besides its value.
 #[derive(Clone, Copy)]
 pub(super) struct Metadata {
-    /// The length of the value in bytes.
+    pub kind: Type,
+    /// The length of a string in bytes.
     pub length: usize,
     pub expiry: Option<Expiry>,
 }
@@ -76,13 +94,15 @@ struct Loaded {
     metadata: Option<Metadata>,
     /// `None` also if the value was not needed.
     value: Option<Bytes>,
+    /// The decoded value of a collection, unless it is corrupt.
+    root: Option<Root>,
     version: u64,
     /// Keys with the same number were read atomically.
     read: usize,
 }
 
 /// The guess for a key that is not loaded.
-static ABSENT: Loaded = Loaded { metadata: None, value: None, version: 0, read: 0 };
+static ABSENT: Loaded = Loaded { metadata: None, value: None, root: None, version: 0, read: 0 };
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Observed {
@@ -90,9 +110,15 @@ enum Observed {
     Version,
 }
 
+#[derive(Clone)]
+enum Content {
+    String(Bytes),
+    Collection(Root),
+}
+
 /// The net effect of all writes to a key.
 enum Write {
-    Put(Bytes, Option<Expiry>),
+    Put(Content, Option<Expiry>),
     /// A new expiry for the stored value, which has been observed to exist.
     Expire(Option<Expiry>),
     Delete,
@@ -101,8 +127,13 @@ enum Write {
 }
 
 impl Write {
-    fn value_bytes(&self) -> usize {
-        if let Self::Put(value, _) = self { value.len() } else { 0 }
+    /// Returns the number of pages that it writes, and the size of those and of its value.
+    fn size(&self) -> (usize, usize) {
+        match self {
+            Self::Put(Content::String(value), _) => (0, value.len()),
+            Self::Put(Content::Collection(root), _) => root.pending(),
+            _ => (0, 0),
+        }
     }
 }
 
@@ -111,6 +142,15 @@ impl Write {
 #[derive(Default)]
 pub(super) struct Overlay {
     caller: Option<Caller>,
+    database: u8,
+    effects: Effects,
+    /// Determines the random numbers of all batches.
+    seed: u64,
+    /// Those of the current batch.
+    random: Option<Rng>,
+    /// The number of batches that this run has begun.
+    batches: u64,
+    pages: PageSet,
     now_ms: u64,
     may_guess: bool,
     /// Whether the commands of this run have read a key that is not loaded.
@@ -134,6 +174,9 @@ pub(super) struct Overlay {
     writes: HashMap<Bytes, Write>,
     /// The size of the written keys and values.
     written_bytes: usize,
+    written_pages: usize,
+    /// The collections that were empty at some time during the current command.
+    emptied: HashSet<Bytes>,
     /// The keys that the current batch has written, with their writes before that batch.
     undo: HashMap<Bytes, Option<Write>>,
     /// Whether the current batch has read a TTL that an earlier one has set, and that counts from the commit.
@@ -167,12 +210,57 @@ impl Overlay {
         self.now_ms
     }
 
-    /// Checks that the current caller may run `request`.
-    ///
-    /// # Errors
-    /// Returns the error reply if not.
-    pub fn check(&self, request: &Request) -> Result<(), Value> {
-        request.check(self.caller.as_ref().ok_or_else(|| Value::error("NOAUTH Authentication required."))?)
+    pub fn database(&self) -> u8 {
+        self.database
+    }
+
+    /// Selects the database of the batch's further commands.
+    pub fn select(&mut self, database: u8) {
+        self.database = database;
+    }
+
+    /// Runs `action` with `database` selected, and then selects the current one again.
+    pub fn in_database<T>(&mut self, database: u8, action: impl FnOnce(&mut Self) -> T) -> T {
+        let current = replace(&mut self.database, database);
+        let result = action(self);
+        self.database = current;
+        result
+    }
+
+    pub fn stored_key(&self, name: &Bytes) -> Bytes {
+        database_key(self.database, name)
+    }
+
+    /// Returns the effects of the current batch.
+    pub fn effects(&mut self) -> &mut Effects {
+        &mut self.effects
+    }
+
+    pub fn caller(&self) -> Option<&Caller> {
+        self.caller.as_ref()
+    }
+
+    fn authenticated_caller(&self) -> Result<&Caller, Value> {
+        self.caller().ok_or_else(|| Value::error("NOAUTH Authentication required."))
+    }
+
+    /// Checks that the caller may read a key that the command does not declare.
+    pub fn check_read(&self, name: &Bytes) -> Result<(), Value> {
+        command::check_key(self.authenticated_caller()?, Permission::Read, self.database, name)
+    }
+
+    /// Checks that the caller may write a key of `database`.
+    pub fn check_write(&self, database: u8, name: &Bytes) -> Result<(), Value> {
+        command::check_key(self.authenticated_caller()?, Permission::Write, database, name)
+    }
+
+    /// Fails if replies may not take `bytes` of memory.
+    pub fn check_reply_size(&mut self, bytes: usize) -> Result<(), Stop> {
+        if bytes > REPLY_BYTES_MAX {
+            let message = format!("the reply would exceed {REPLY_BYTES_MAX} bytes: split the request");
+            return Err(self.exceed(Error::new(Reason::TooLarge, message)));
+        }
+        Ok(())
     }
 
     /// Runs a [`Handler::Data`] command with the current caller's permissions. An error reply is a result, so
@@ -181,49 +269,67 @@ impl Overlay {
         let Handler::Data(handler) = request.command.handler else {
             return Ok(Value::error("ERR This Redis command is not allowed from script"));
         };
-        match self.check(request).map_err(Stop::Reply).and_then(|()| handler(self, &request.args)) {
-            Err(Stop::Reply(reply)) => Ok(reply),
-            result => result,
+        let missing_pages = self.pages.missing_count();
+        let checked = self.authenticated_caller().and_then(|caller| request.check(caller, self.database));
+        match checked.map_err(Stop::Reply).and_then(|()| handler(self, &request.args)) {
+            Ok(reply) | Err(Stop::Reply(reply)) => self.delete_emptied().map(|()| reply),
+            // The run will be repeated. It goes on with a guessed reply for as long as that finds more pages.
+            Err(Stop::Missing) if self.may_guess && self.pages.missing_count() > missing_pages => {
+                Ok(Value::Null)
+            }
+            Err(stop) => Err(stop),
         }
     }
 
-    /// Adds `keys` to the next load, because they are likely to be needed. It observes nothing.
-    pub fn prefetch<'k>(&mut self, keys: impl IntoIterator<Item = &'k Bytes>, need: Need) {
+    /// Adds keys to the next load, because they are likely to be needed. It observes nothing.
+    pub fn prefetch<'k>(&mut self, names: impl IntoIterator<Item = &'k Bytes>, need: Need) {
+        let database = self.database;
+        self.prefetch_stored(names.into_iter().map(|name| database_key(database, name)), need);
+    }
+
+    /// Like [`Self::prefetch`], for the keys of the store.
+    pub fn prefetch_stored(&mut self, keys: impl IntoIterator<Item = Bytes>, need: Need) {
         for key in keys {
             if self.missing.len() < TXN_KEYS_MAX
-                && !self.writes.contains_key(key)
-                && !self.is_loaded(key, need)
+                && !self.writes.contains_key(&key)
+                && !self.is_loaded(&key, need)
             {
-                self.ask_for(key, need);
+                self.ask_for(&key, need);
             }
         }
     }
 
-    /// Fails if a command that reads all `keys` must exceed the limit. It observes nothing: the error needs
+    /// Fails if a command that reads all `names` must exceed the limit. It observes nothing: the error needs
     /// no load.
-    pub fn check_read_limit(&mut self, keys: &[Bytes]) -> Result<(), Stop> {
-        let stored = keys.iter().filter(|key| !self.writes.contains_key(*key));
-        if keys.len() > TXN_KEYS_MAX && stored.collect::<HashSet<_>>().len() > TXN_KEYS_MAX {
+    pub fn check_read_limit(&mut self, names: &[Bytes]) -> Result<(), Stop> {
+        let stored = names.iter().filter(|name| !self.writes.contains_key(&self.stored_key(name)));
+        if names.len() > TXN_KEYS_MAX && stored.collect::<HashSet<_>>().len() > TXN_KEYS_MAX {
             return Err(self.exceed(too_many_keys("reads")));
         }
         Ok(())
     }
 
-    pub fn exists(&mut self, key: &Bytes) -> Result<bool, Stop> {
+    pub fn exists(&mut self, name: &Bytes) -> Result<bool, Stop> {
+        let key = &self.stored_key(name);
         match self.writes.get(key) {
             Some(write) => Ok(!matches!(write, Write::Delete | Write::PutAndDelete)),
             None => Ok(self.observe(key, Need::Metadata, Observed::Existence)?.metadata.is_some()),
         }
     }
 
-    pub fn metadata(&mut self, key: &Bytes) -> Result<Option<Metadata>, Stop> {
+    pub fn metadata(&mut self, name: &Bytes) -> Result<Option<Metadata>, Stop> {
+        let key = &self.stored_key(name);
         let write = self.writes.get(key);
         if let Some(Write::Put(_, Some(expiry)) | Write::Expire(Some(expiry))) = write {
             self.has_batch_read_pending_ttl |= expiry.relative_ms().is_some() && !self.undo.contains_key(key);
         }
         let new_expiry = match write {
-            Some(Write::Put(value, expiry)) => {
-                return Ok(Some(Metadata { length: value.len(), expiry: *expiry }));
+            Some(Write::Put(content, expiry)) => {
+                let (kind, length) = match content {
+                    Content::String(value) => (Type::String, value.len()),
+                    Content::Collection(root) => (root.kind, 0),
+                };
+                return Ok(Some(Metadata { kind, length, expiry: *expiry }));
             }
             Some(Write::Delete | Write::PutAndDelete) => return Ok(None),
             Some(Write::Expire(expiry)) => Some(*expiry),
@@ -237,14 +343,14 @@ impl Overlay {
         Ok(Some(Metadata { expiry: new_expiry.unwrap_or(stored.expiry), ..stored }))
     }
 
-    /// Returns the expiry of `key`, or `None` if it has none or does not exist.
-    pub fn expiry(&mut self, key: &Bytes) -> Result<Option<Expiry>, Stop> {
-        Ok(self.metadata(key)?.and_then(|metadata| metadata.expiry))
+    /// Returns the expiry of `name`, or `None` if it has none or does not exist.
+    pub fn expiry(&mut self, name: &Bytes) -> Result<Option<Expiry>, Stop> {
+        Ok(self.metadata(name)?.and_then(|metadata| metadata.expiry))
     }
 
-    /// Makes the TTLs that this batch has given to `keys` count from the time of the run, and not from the
-    /// commit. A batch that has read the TTL of an earlier one must not decide when that ends. It stops as at
-    /// a shared limit, and so runs again after the commit.
+    /// Makes the TTLs that this batch has given to the stored `keys` count from the time of the run, not from
+    /// the commit. A batch that has read the TTL of an earlier one must not decide when that ends. It stops
+    /// as at a shared limit, and so runs again after the commit.
     pub fn make_expiries_absolute(&mut self, keys: &[Bytes]) -> Result<(), Stop> {
         if self.has_batch_read_pending_ttl {
             return Err(self.exceed(Error::new(Reason::Overloaded, "a TTL is not committed yet: retry")));
@@ -258,50 +364,80 @@ impl Overlay {
         Ok(())
     }
 
-    pub fn get(&mut self, key: &Bytes) -> Result<Option<Bytes>, Stop> {
+    /// Returns the type of a collection, or `None` for a string or a missing key.
+    pub fn type_of(&mut self, name: &Bytes) -> Result<Option<Type>, Stop> {
+        Ok(self.metadata(name)?.map(|metadata| metadata.kind).filter(|kind| *kind != Type::String))
+    }
+
+    /// Returns the length of a string, which is 0 if it is missing. Fails with `WRONGTYPE` for a collection.
+    pub fn length(&mut self, name: &Bytes) -> Result<usize, Stop> {
+        match self.metadata(name)? {
+            Some(metadata) if metadata.kind != Type::String => Err(error::wrong_type().into()),
+            metadata => Ok(metadata.map_or(0, |metadata| metadata.length)),
+        }
+    }
+
+    /// Returns a string. Fails with `WRONGTYPE` for a collection.
+    pub fn get(&mut self, name: &Bytes) -> Result<Option<Bytes>, Stop> {
+        let key = &self.stored_key(name);
         match self.writes.get(key) {
-            Some(Write::Put(value, _)) => Ok(Some(value.clone())),
+            Some(Write::Put(Content::String(value), _)) => Ok(Some(value.clone())),
+            Some(Write::Put(Content::Collection(_), _)) => Err(error::wrong_type().into()),
             Some(Write::Delete | Write::PutAndDelete) => Ok(None),
             Some(Write::Expire(_)) | None => {
-                Ok(self.observe(key, Need::Value, Observed::Version)?.value.clone())
+                let loaded = self.observe(key, Need::Value, Observed::Version)?;
+                if loaded.metadata.is_some_and(|metadata| metadata.kind != Type::String) {
+                    return Err(error::wrong_type().into());
+                }
+                Ok(loaded.value.clone())
             }
         }
     }
 
-    /// Sets `key`, or deletes it if `expiry` has passed.
-    pub fn put(&mut self, key: &Bytes, value: Bytes, expiry: Option<Expiry>) -> Result<(), Stop> {
-        let has_passed = expiry.is_some_and(Expiry::has_passed);
-        self.write(key, if has_passed { Write::Delete } else { Write::Put(value, expiry) })
+    /// Like [`Self::get`], but a collection counts as missing.
+    pub fn get_if_string(&mut self, name: &Bytes) -> Result<Option<Bytes>, Stop> {
+        match self.get(name) {
+            Err(Stop::Reply(_)) => Ok(None),
+            result => result,
+        }
     }
 
-    /// Changes the value of `key` and keeps its expiry. A missing key counts as empty. Returns the new
+    /// Sets `name`, or deletes it if `expiry` has passed.
+    pub fn put(&mut self, name: &Bytes, value: Bytes, expiry: Option<Expiry>) -> Result<(), Stop> {
+        let key = &self.stored_key(name);
+        let has_passed = expiry.is_some_and(Expiry::has_passed);
+        self.write(key, if has_passed { Write::Delete } else { Write::Put(Content::String(value), expiry) })
+    }
+
+    /// Changes the value of `name` and keeps its expiry. A missing key counts as empty. Returns the new
     /// length. Only the first of several changes copies the value.
-    pub fn update(&mut self, key: &Bytes, change: impl FnOnce(&mut BytesMut)) -> Result<usize, Stop> {
-        let value = self.get(key)?.unwrap_or_default();
-        let expiry = self.expiry(key)?;
-        self.forget_write(key);
+    pub fn update(&mut self, name: &Bytes, change: impl FnOnce(&mut BytesMut)) -> Result<usize, Stop> {
+        let value = self.get(name)?.unwrap_or_default();
+        let expiry = self.expiry(name)?;
+        self.forget_write(&self.stored_key(name));
         let mut value = BytesMut::from(value);
         change(&mut value);
         let length = value.len();
-        self.put(key, value.freeze(), expiry).map(|()| length)
+        self.put(name, value.freeze(), expiry).map(|()| length)
     }
 
-    /// Deletes `key`, and returns whether it existed.
-    pub fn delete(&mut self, key: &Bytes) -> Result<bool, Stop> {
-        let exists = self.exists(key)?;
+    /// Deletes `name`, and returns whether it existed.
+    pub fn delete(&mut self, name: &Bytes) -> Result<bool, Stop> {
+        let exists = self.exists(name)?;
         if exists {
-            self.write(key, Write::Delete)?;
+            self.write(&self.stored_key(name), Write::Delete)?;
         }
         Ok(exists)
     }
 
-    /// Replaces the expiry of `key`, or deletes the key if `expiry` has passed. Returns whether it
+    /// Replaces the expiry of `name`, or deletes the key if `expiry` has passed. Returns whether it
     /// existed.
-    pub fn expire(&mut self, key: &Bytes, expiry: Option<Expiry>) -> Result<bool, Stop> {
+    pub fn expire(&mut self, name: &Bytes, expiry: Option<Expiry>) -> Result<bool, Stop> {
         if expiry.is_some_and(Expiry::has_passed) {
-            return self.delete(key);
+            return self.delete(name);
         }
-        let exists = self.exists(key)?;
+        let exists = self.exists(name)?;
+        let key = &self.stored_key(name);
         if let Some(Write::Put(value, _)) = self.writes.get(key) {
             let write = Write::Put(value.clone(), expiry);
             self.write(key, write)?;
@@ -314,6 +450,11 @@ impl Overlay {
     fn is_loaded(&self, key: &Bytes, need: Need) -> bool {
         let has_value = |loaded: &Loaded| loaded.value.is_some() || loaded.metadata.is_none();
         self.loaded.get(key).is_some_and(|loaded| need == Need::Metadata || has_value(loaded))
+    }
+
+    fn is_observed_to_exist(&self, key: &Bytes) -> bool {
+        self.observed.contains_key(key)
+            && self.loaded.get(key).is_some_and(|loaded| loaded.metadata.is_some())
     }
 
     fn observe(&mut self, key: &Bytes, need: Need, observed: Observed) -> Result<&Loaded, Stop> {
@@ -349,7 +490,7 @@ impl Overlay {
         let example = self.readahead.example_for(key)?;
         // A write also loads keys that its caller may not read. Even a discarded run could reveal such a
         // value by the time that it takes.
-        let readable = self.caller.as_ref()?.readable_prefixes().ok()?;
+        let readable = self.caller.as_ref()?.readable_prefixes(split_database(example)?.0).ok()?;
         self.loaded.get(example).filter(|_| readable.iter().any(|prefix| example.starts_with(prefix)))
     }
 
@@ -364,10 +505,16 @@ impl Overlay {
             (_, write) => write,
         };
         self.forget_write(key);
-        self.written_bytes += key.len() + write.value_bytes();
+        let (pages, bytes) = write.size();
+        self.written_pages += pages;
+        self.written_bytes += key.len() + bytes;
         self.writes.insert(key.clone(), write);
         if self.writes.len() > TXN_KEYS_MAX {
             return Err(self.exceed(too_many_keys("writes")));
+        }
+        if self.writes.len() + self.written_pages > TXN_KEYS_MAX {
+            let message = format!("the request changes more than {TXN_KEYS_MAX} keys and pages: split it");
+            return Err(self.exceed(Error::new(Reason::TooLarge, message)));
         }
         if self.written_bytes > TXN_BYTES_MAX {
             return Err(self.exceed(too_many_bytes("writes", TXN_BYTES_MAX, "keys and values")));
@@ -377,7 +524,10 @@ impl Overlay {
 
     fn forget_write(&mut self, key: &Bytes) {
         let earlier = self.writes.remove(key);
-        self.written_bytes -= earlier.as_ref().map_or(0, |write| key.len() + write.value_bytes());
+        if let Some((pages, bytes)) = earlier.as_ref().map(Write::size) {
+            self.written_pages -= pages;
+            self.written_bytes -= key.len() + bytes;
+        }
         self.undo.entry(key.clone()).or_insert(earlier);
     }
 
@@ -394,16 +544,26 @@ impl Overlay {
         Self { now_ms, may_guess: true, ..Self::default() }
     }
 
+    /// Like [`Self::new`], with the node's `cache` and a `seed` for the random choices of commands.
+    pub fn with_cache(now_ms: u64, cache: Arc<PageCache>, seed: u64) -> Self {
+        Self { pages: PageSet::new(cache), seed, ..Self::new(now_ms) }
+    }
+
+    /// Returns an empty overlay for another attempt.
+    pub fn cleared(&self) -> Self {
+        Self { pages: self.pages.for_retry(), seed: self.seed, ..Self::new(self.now_ms) }
+    }
+
     /// Returns an empty overlay on which a run stops at the first key that is not loaded.
     pub fn without_guesses(&self) -> Self {
         let forecast = self.forecast.as_ref().map(|forecast| Forecast::new(forecast.lead()));
-        Self { may_guess: false, forecast, uses_node_clock: self.uses_node_clock, ..Self::new(self.now_ms) }
+        Self { may_guess: false, forecast, uses_node_clock: self.uses_node_clock, ..self.cleared() }
     }
 
     /// Returns an empty overlay whose first load has the keys that this one has observed.
     pub fn for_retry(&self, forecast: Option<Forecast>) -> Self {
         let missing = self.observed.iter().map(|(key, (need, _))| (key.clone(), *need)).collect();
-        Self { missing, forecast, uses_node_clock: self.has_observed_time, ..Self::new(self.now_ms) }
+        Self { missing, forecast, uses_node_clock: self.has_observed_time, ..self.cleared() }
     }
 
     pub fn forecast(&self) -> Option<&Forecast> {
@@ -442,6 +602,7 @@ impl Overlay {
     /// forecast, all runs have its time.
     pub fn begin_run(&mut self, now_ms: u64) {
         self.now_ms = self.forecast.as_mut().map_or(now_ms, |forecast| forecast.time_ms(now_ms));
+        self.batches = 0;
         self.has_guessed = false;
         self.has_read_due_key = false;
         self.has_observed_time = false;
@@ -461,6 +622,10 @@ impl Overlay {
     /// Begins a batch, whose commands have the permissions of `caller`.
     pub fn begin_batch(&mut self, caller: &Caller) {
         self.caller = Some(caller.clone());
+        self.effects = Effects::default();
+        self.batches += 1;
+        self.random = Some(Rng::new(self.seed).fork("batch", self.batches));
+        self.emptied.clear();
         self.undo.clear();
         self.has_batch_read_pending_ttl = false;
         self.has_batch_observed_time = false;
@@ -509,6 +674,7 @@ impl Overlay {
     pub fn discard_writes(&mut self) {
         self.writes.clear();
         self.written_bytes = 0;
+        self.written_pages = 0;
     }
 
     pub fn has_writes(&self) -> bool {
@@ -527,12 +693,29 @@ impl Overlay {
     }
 
     pub fn has_missing_keys(&self) -> bool {
-        !self.missing.is_empty()
+        !self.missing.is_empty() || self.has_missing_pages()
+    }
+
+    pub fn has_missing_pages(&self) -> bool {
+        self.pages.missing_count() > 0
+    }
+
+    /// Returns whether a collection has changed between the loads of its metadata row and of a page.
+    pub fn has_stale_pages(&self) -> bool {
+        self.pages.is_stale()
+    }
+
+    /// Returns the size of what is loaded and of the missing pages, or an error if that exceeds the limit.
+    pub fn check_load_limit(&self) -> Result<usize, Error> {
+        match self.loaded_bytes.saturating_add(self.pages.bytes()) {
+            bytes @ ..=LOADED_BYTES_MAX => Ok(bytes),
+            _ => Err(too_many_bytes("reads", LOADED_BYTES_MAX, "values")),
+        }
     }
 
     /// Returns the keys that must be loaded next.
     pub fn take_missing_keys(&mut self) -> Vec<(Bytes, Need)> {
-        self.missing.drain().collect()
+        self.missing.drain().chain(self.pages.take_missing()).collect()
     }
 
     /// Returns whether the guesses of the latest run were right, once its missing keys have been loaded.
@@ -542,31 +725,40 @@ impl Overlay {
 
     /// Adds the results of gets that were executed atomically. Returns the size of the values that it keeps.
     pub fn load(&mut self, gets: impl IntoIterator<Item = ((Bytes, Need), Reply)>) -> Result<usize, Error> {
-        let before = self.loaded_bytes;
+        let before = self.check_load_limit()?;
         self.reads += 1;
-        self.validated.clear();
         let gets: Vec<_> = gets.into_iter().collect();
-        let is_kept = |need: Need, value: &Bytes| need == Need::Value || value.len() <= SMALL_VALUE_BYTES_MAX;
+        let is_kept = |need: Need, value: &Bytes| match need {
+            Need::Metadata => value.len() <= SMALL_VALUE_BYTES_MAX,
+            Need::Value => true,
+            Need::Page(_) => false,
+        };
         // The values are slices of one message, so one that is kept would keep the others in memory too.
         let keeps_all =
             gets.iter().all(|((_, need), reply)| reply.value.iter().all(|value| is_kept(*need, value)));
         for ((key, need), reply) in gets {
+            if let Need::Page(stamp) = need {
+                self.pages.load(key, stamp, reply.value.as_deref());
+                self.check_load_limit()?;
+                continue;
+            }
+            self.validated.clear();
+            let kind = reply.value_type();
             let expiry = Expiry::stored(reply.expires_at_ms, reply.ttl_ms);
-            let metadata = reply.value.as_ref().map(|value| Metadata { length: value.len(), expiry });
+            let metadata = reply.value.as_ref().map(|value| Metadata { kind, length: value.len(), expiry });
             let value = reply.value.filter(|value| is_kept(need, value));
             let value = if keeps_all { value } else { value.as_deref().map(Bytes::copy_from_slice) };
             self.loaded_bytes += value.as_ref().map_or(0, Bytes::len);
-            let loaded = Loaded { metadata, value, version: reply.version, read: self.reads };
+            let root =
+                value.as_ref().filter(|_| kind != Type::String).and_then(|row| Root::decode(kind, row));
+            let loaded = Loaded { metadata, value, root, version: reply.version, read: self.reads };
             let earlier = self.loaded.insert(key, loaded);
             if self.may_guess && metadata.is_some() {
                 self.readahead.record_hit();
             }
             self.is_run_valid &= metadata.is_none() && earlier.is_none();
         }
-        if self.loaded_bytes > LOADED_BYTES_MAX {
-            return Err(too_many_bytes("reads", LOADED_BYTES_MAX, "values"));
-        }
-        Ok(self.loaded_bytes - before)
+        Ok(self.check_load_limit()? - before)
     }
 
     /// Records that the comparisons of [`Self::to_txn`] have held, with no key missing.
@@ -576,7 +768,7 @@ impl Overlay {
 
     /// Returns the transaction that commits the run if `watches` hold too. Returns `None` if none is needed,
     /// because nothing was written and all observations come from one atomic read or one validation.
-    pub fn to_txn(&self, watches: &[Compare]) -> Option<Txn> {
+    pub fn to_txn(&self, watches: &[Compare], random: &dyn Random) -> Option<Txn> {
         let observed =
             || self.observed.iter().filter_map(|(key, (_, how))| Some((key, *how, self.loaded.get(key)?)));
         let first_read = observed().next().map(|(.., loaded)| loaded.read);
@@ -602,17 +794,18 @@ impl Overlay {
         let mut ops = Vec::with_capacity(self.writes.len());
         for (key, write) in &self.writes {
             let key = key.clone();
-            if matches!(write, Write::PutAndDelete) {
+            if matches!(write, Write::PutAndDelete) && !self.is_observed_to_exist(&key) {
                 ops.push(expiry::put(key.clone(), Bytes::new(), None));
             }
-            ops.push(match write {
-                Write::Put(value, expiry) => expiry::put(key, value.clone(), *expiry),
-                Write::Expire(expiry) => expiry::expire(key, *expiry),
-                Write::Delete | Write::PutAndDelete => Kind::Delete(Delete { key }),
-            });
+            match write {
+                Write::Put(Content::String(value), expiry) => {
+                    ops.push(expiry::put(key, value.clone(), *expiry))
+                }
+                Write::Put(Content::Collection(root), expiry) => root.encode(key, *expiry, random, &mut ops),
+                Write::Expire(expiry) => ops.push(expiry::expire(key, *expiry)),
+                Write::Delete | Write::PutAndDelete => ops.push(Kind::Delete(Delete { key })),
+            }
         }
-        let stale_after_ms =
-            if self.has_observed_time { expiry::stale_after_ms(&ops, self.now_ms) } else { 0 };
         Some(Txn {
             compares,
             then_ops: ops.into_iter().map(|kind| Op { kind: Some(kind) }).collect(),
@@ -649,12 +842,12 @@ mod tests {
             overlay.exists(key).unwrap();
         }
         overlay.mark_validated();
-        assert!(overlay.to_txn(&[]).is_none());
+        assert!(overlay.to_txn(&[], &Rng::new(0)).is_none());
         overlay.get(&keys[0]).unwrap();
-        assert!(overlay.to_txn(&[]).is_some());
+        assert!(overlay.to_txn(&[], &Rng::new(0)).is_some());
         overlay.mark_validated();
         overlay.load(get(&keys[1])).unwrap();
-        assert!(overlay.to_txn(&[]).is_some());
+        assert!(overlay.to_txn(&[], &Rng::new(0)).is_some());
     }
 
     #[test]
@@ -670,8 +863,8 @@ mod tests {
         assert!(!overlay.exists(&key).unwrap());
         let absent = Compare { key: key.clone(), condition: Some(Condition::Exists(false)) };
         let watch = Compare { key, condition: Some(Condition::Version(1)) };
-        assert!(overlay.to_txn(&[]).unwrap().compares.contains(&absent));
-        assert!(overlay.to_txn(&[watch]).unwrap().compares.contains(&absent));
+        assert!(overlay.to_txn(&[], &Rng::new(0)).unwrap().compares.contains(&absent));
+        assert!(overlay.to_txn(&[watch], &Rng::new(0)).unwrap().compares.contains(&absent));
     }
 
     #[test]

@@ -1,0 +1,247 @@
+//! Collections on the overlay.
+//!
+//! The key's *metadata row* holds the type, a generation and the root of a [`Tree`]. The other nodes of the
+//! tree are pages, whose keys contain the generation. When a write drops a generation, the store deletes its
+//! pages in the background, so the overlay deletes or replaces a collection as it does a string.
+
+use std::mem::take;
+
+use bytes::Bytes;
+use flotilla_env::Random;
+use flotilla_proto::kv_v1::op::{Delete, Kind, Put};
+use flotilla_types::keys::{GENERATION_BYTES, generation_of, page_key};
+use flotilla_types::limits::TXN_BYTES_MAX;
+use flotilla_types::{Slot, slot_of_key};
+
+use super::{Content, Need, Observed, Overlay, Stop, Type, Write, too_many_bytes};
+use crate::command::{QUOTED_BYTES_MAX, quote};
+use crate::error;
+use crate::expiry::{self, Expiry};
+use crate::tree::{Fault, PAGE_BYTES, Pages, Tree};
+use crate::value::Value;
+
+/// An upper bound of the size of a page's key.
+const PAGE_KEY_BYTES: usize = 40;
+/// A collection that loses this much, and more than it keeps, is rewritten under a new generation. Its commit
+/// then need not delete each page.
+const REWRITE_AFTER_BYTES: usize = 1024 * 1024;
+
+/// A collection as the overlay holds it. Cheap to clone.
+#[derive(Clone)]
+pub(super) struct Root {
+    pub kind: Type,
+    pub tree: Tree,
+    /// 0 if the store has no page of the tree.
+    generation: u128,
+    /// The size of the tree when it was loaded.
+    stored_bytes: usize,
+}
+
+impl Root {
+    fn new(kind: Type, tree: Tree) -> Self {
+        Self { kind, tree, generation: 0, stored_bytes: 0 }
+    }
+
+    /// Decodes the value of a metadata row. Returns `None` if it is corrupt.
+    pub fn decode(kind: Type, row: &Bytes) -> Option<Self> {
+        let tree = Tree::decode(row.slice_ref(row.get(GENERATION_BYTES..)?)).ok()?;
+        Some(Self { kind, generation: generation_of(row), stored_bytes: tree.total_bytes(), tree })
+    }
+
+    /// Returns the number of pages that the commit writes, and the size of those and of the root.
+    pub fn pending(&self) -> (usize, usize) {
+        let (pages, bytes) = self.tree.pending();
+        (pages, GENERATION_BYTES + bytes + pages * PAGE_KEY_BYTES)
+    }
+
+    /// Appends the operations that store the collection under `key`.
+    pub fn encode(&self, key: Bytes, expiry: Option<Expiry>, random: &dyn Random, ops: &mut Vec<Kind>) {
+        let generation = match self.generation {
+            _ if !self.tree.has_pages() => 0,
+            0 => (u128::from(random.next_u64()) << 64) | u128::from(random.next_u64()) | 1,
+            stored => stored,
+        };
+        let encoded = self.tree.encode(random.next_u64());
+        let slot = slot_of_key(&key);
+        let frees_space = self.tree.total_bytes() <= self.stored_bytes;
+        let (ttl_ms, expires_at_ms) = expiry::fields(expiry);
+        let value = [&generation.to_be_bytes()[..], &encoded.root[..]].concat().into();
+        let value_type = self.kind.into();
+        ops.push(Kind::Put(Put { key, value, ttl_ms, expires_at_ms, value_type, frees_space }));
+        for (number, value) in encoded.pages {
+            let key = page_key(slot, generation, number);
+            ops.push(Kind::Put(Put { key, value, frees_space, ..Put::default() }));
+        }
+        if generation != 0 {
+            let keys = encoded.freed.into_iter().map(|number| page_key(slot, generation, number));
+            ops.extend(keys.map(|key| Kind::Delete(Delete { key })));
+        }
+    }
+}
+
+/// One collection, opened by a command. Its writes reach the overlay at once. Its methods fail with
+/// [`Stop::Missing`] if a page is not loaded, and with [`Stop::Abort`] beyond a limit or after corruption.
+pub(crate) struct Collection<'a> {
+    overlay: &'a mut Overlay,
+    name: Bytes,
+    key: Bytes,
+    slot: Slot,
+    root: Root,
+    exists: bool,
+}
+
+impl Overlay {
+    /// Opens the collection `name`, which is empty if the key does not exist. Fails with `WRONGTYPE` if the
+    /// key has another type than `kind`.
+    pub fn collection(&mut self, name: &Bytes, kind: Type) -> Result<Collection<'_>, Stop> {
+        let key = self.stored_key(name);
+        let root = match self.writes.get(&key) {
+            Some(Write::Put(Content::Collection(root), _)) if root.kind == kind => Some(root.clone()),
+            Some(Write::Put(..)) => return Err(error::wrong_type().into()),
+            Some(Write::Delete | Write::PutAndDelete) => None,
+            Some(Write::Expire(_)) | None => {
+                let is_guess = !self.is_loaded(&key, Need::Value);
+                let loaded = self.observe(&key, Need::Value, Observed::Version)?;
+                let root = loaded.root.clone();
+                match loaded.metadata {
+                    // A guess is the row of another key, whose pages are not in this key's slot.
+                    _ if is_guess => root.filter(|root| root.kind == kind && root.generation == 0),
+                    Some(metadata) if metadata.kind != kind => return Err(error::wrong_type().into()),
+                    Some(_) => Some(root.ok_or_else(|| corrupt(name))?),
+                    None => None,
+                }
+            }
+        };
+        let exists = root.is_some();
+        let root = root.unwrap_or_else(|| Root::new(kind, Tree::new(PAGE_BYTES)));
+        Ok(Collection { overlay: self, name: name.clone(), slot: slot_of_key(&key), key, root, exists })
+    }
+
+    /// Copies the existing key `source`, of any type and with its expiry, to `target` in `database`.
+    pub fn transfer(
+        &mut self,
+        source: &Bytes,
+        database: u8,
+        target: &Bytes,
+        transfer: Transfer,
+    ) -> Result<(), Stop> {
+        let content = match self.type_of(source)? {
+            None => Content::String(self.get(source)?.unwrap_or_default()),
+            Some(kind) => {
+                let mut collection = self.collection(source, kind)?;
+                // Pages belong to one key, and must be in its slot.
+                if transfer == Transfer::Copy || slot_of_key(target) != collection.slot {
+                    collection.detach()?;
+                    collection.root.stored_bytes = 0;
+                }
+                Content::Collection(collection.root)
+            }
+        };
+        let expiry = self.expiry(source)?;
+        // The source goes first, so that its value never counts twice against the limit on writes.
+        if transfer == Transfer::Move {
+            self.delete(source)?;
+        }
+        let key = self.in_database(database, |overlay| overlay.stored_key(target));
+        self.write(&key, Write::Put(content, expiry))
+    }
+
+    /// Deletes the collections that the latest command has left empty.
+    pub(super) fn delete_emptied(&mut self) -> Result<(), Stop> {
+        for key in take(&mut self.emptied) {
+            if let Some(Write::Put(Content::Collection(root), _)) = self.writes.get(&key)
+                && root.tree.is_empty()
+            {
+                self.write(&key, Write::Delete)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Whether the source key stays.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Transfer {
+    Copy,
+    Move,
+}
+
+impl Collection<'_> {
+    pub fn exists(&self) -> bool {
+        self.exists
+    }
+
+    pub fn tree(&self) -> &Tree {
+        &self.root.tree
+    }
+
+    /// Returns a number in `0..bound`, or 0. Each run of a batch gets the same sequence, and so asks for the
+    /// same pages.
+    pub fn random_below(&mut self, bound: usize) -> usize {
+        self.overlay.random.as_ref().map_or(0, |random| random.index(bound.max(1)))
+    }
+
+    /// Runs an `operation` that leaves the tree unchanged.
+    pub fn read<T>(
+        &mut self,
+        operation: impl FnOnce(&Tree, &mut dyn Pages) -> Result<T, Fault>,
+    ) -> Result<T, Stop> {
+        self.run(|tree, pages| operation(tree, pages))
+    }
+
+    /// Runs an `operation` that changes the tree, and keeps the key's expiry. Unless it is a stream, a
+    /// collection that is empty at the end of the command is deleted.
+    pub fn write<T>(
+        &mut self,
+        operation: impl FnOnce(&mut Tree, &mut dyn Pages) -> Result<T, Fault>,
+    ) -> Result<T, Stop> {
+        let expiry = self.overlay.expiry(&self.name)?;
+        // Nodes that are not shared with the overlay's copy are changed in place.
+        self.overlay.forget_write(&self.key);
+        let result = self.run(operation);
+        let kept_bytes = self.root.tree.total_bytes();
+        let removed_bytes = self.root.stored_bytes.saturating_sub(kept_bytes);
+        if result.is_ok() && self.root.generation != 0 && removed_bytes > kept_bytes.max(REWRITE_AFTER_BYTES)
+        {
+            self.detach()?;
+        }
+        self.exists = true;
+        if self.root.tree.is_empty() && self.root.kind != Type::Stream {
+            self.overlay.emptied.insert(self.key.clone());
+        }
+        self.overlay.write(&self.key, Write::Put(Content::Collection(self.root.clone()), expiry))?;
+        result
+    }
+
+    /// Makes the tree independent of its stored pages.
+    fn detach(&mut self) -> Result<(), Stop> {
+        if self.root.tree.total_bytes() > TXN_BYTES_MAX {
+            return Err(self.overlay.exceed(too_many_bytes("rewrites", TXN_BYTES_MAX, "a collection")));
+        }
+        self.root.tree = self.read(|tree, pages| tree.detach(pages))?;
+        self.root.generation = 0;
+        Ok(())
+    }
+
+    fn run<T>(
+        &mut self,
+        operation: impl FnOnce(&mut Tree, &mut dyn Pages) -> Result<T, Fault>,
+    ) -> Result<T, Stop> {
+        let mut pages = self.overlay.pages.of(self.slot, self.root.generation);
+        match operation(&mut self.root.tree, &mut pages) {
+            Ok(result) => Ok(result),
+            Err(Fault::Missing) if pages.awaits_load => {
+                self.overlay.is_run_valid = false;
+                Err(Stop::Missing)
+            }
+            Err(Fault::Missing | Fault::Corrupt) => Err(corrupt(&self.name)),
+        }
+    }
+}
+
+fn corrupt(name: &[u8]) -> Stop {
+    Stop::Abort(Value::error(format!(
+        "ERR the collection '{}' is corrupt, and nothing was written: delete it, or restore a backup",
+        quote(name, QUOTED_BYTES_MAX)
+    )))
+}

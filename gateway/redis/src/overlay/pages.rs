@@ -1,0 +1,143 @@
+//! [`PageSet`]: the pages of collections that one attempt uses.
+//!
+//! A page is only written together with all its ancestors, up to the key's metadata row. The pages whose
+//! stamps match are therefore a snapshot as of the read of that row, and no commit needs to compare them.
+//!
+//! If the store no longer has a page with the expected stamp, another writer has changed the collection, and
+//! the attempt fails. If a metadata row that is read later still leads to that stamp, the page is corrupt.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::mem::take;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use flotilla_types::Slot;
+use flotilla_types::keys::page_key;
+
+use super::{LOADED_BYTES_MAX, Need};
+use crate::page_cache::PageCache;
+use crate::tree::{Page, PageId, Pages};
+
+/// The pages of one load.
+const LOAD_PAGES_MAX: usize = 2048;
+/// The loads of an attempt that fetch only what is needed. They reach a leaf of almost any tree.
+const LOADS_WITHOUT_READAHEAD: u32 = 3;
+/// The bounds of the readahead, which grows fourfold with each further load.
+const READAHEAD_BYTES_MIN: usize = 16 * 1024;
+const READAHEAD_BYTES_MAX: usize = 2 * 1024 * 1024;
+
+#[derive(Default)]
+pub(super) struct PageSet {
+    cache: Option<Arc<PageCache>>,
+    /// The pages that were loaded or found in the cache, which may evict them before the next run.
+    held: HashMap<Bytes, Page>,
+    held_bytes: usize,
+    /// The keys and stamps of the next load.
+    missing: BTreeMap<Bytes, u64>,
+    missing_bytes: usize,
+    loads: u32,
+    /// The keys and stamps that this attempt has not found in the store.
+    stale: HashSet<(Bytes, u64)>,
+    /// Those of earlier attempts.
+    lost: HashSet<(Bytes, u64)>,
+}
+
+impl PageSet {
+    pub fn new(cache: Arc<PageCache>) -> Self {
+        Self { cache: Some(cache), ..Self::default() }
+    }
+
+    /// Returns the set for an attempt that reads all metadata rows again.
+    pub fn for_retry(&self) -> Self {
+        let lost = self.stale.iter().chain(&self.lost).take(2 * LOAD_PAGES_MAX).cloned().collect();
+        Self { cache: self.cache.clone(), lost, ..Self::default() }
+    }
+
+    /// Returns the memory of the pages that are held or asked for.
+    pub fn bytes(&self) -> usize {
+        self.held_bytes.saturating_add(self.missing_bytes)
+    }
+
+    pub fn missing_count(&self) -> usize {
+        self.missing.len()
+    }
+
+    pub fn is_stale(&self) -> bool {
+        !self.stale.is_empty()
+    }
+
+    /// Returns the pages to load. If there are too many, the next run asks for the others again.
+    pub fn take_missing(&mut self) -> impl Iterator<Item = (Bytes, Need)> + use<> {
+        self.loads += u32::from(!self.missing.is_empty());
+        self.missing_bytes = 0;
+        take(&mut self.missing).into_iter().take(LOAD_PAGES_MAX).map(|(key, stamp)| (key, Need::Page(stamp)))
+    }
+
+    /// Adds the `row` that the store has under `key`, and which should have `stamp`.
+    pub fn load(&mut self, key: Bytes, stamp: u64, row: Option<&[u8]>) {
+        // Without a copy, a cached page would keep its whole message in memory.
+        let page = row.and_then(|row| Page::decode(Bytes::copy_from_slice(row)).ok());
+        if let Some(cache) = &self.cache {
+            cache.set(key.clone(), page.clone());
+        }
+        if let Some(page) = page.filter(|page| page.stamp() == stamp) {
+            self.hold(key, page);
+        } else {
+            self.stale.insert((key, stamp));
+        }
+    }
+
+    fn hold(&mut self, key: Bytes, page: Page) {
+        self.held_bytes += page.memory_bytes();
+        self.held.insert(key, page);
+    }
+
+    /// Returns the pages of one collection.
+    pub fn of(&mut self, slot: Slot, generation: u128) -> TreePages<'_> {
+        TreePages { set: self, slot, generation, awaits_load: false }
+    }
+}
+
+/// The pages of one collection, for one operation on its tree.
+pub(super) struct TreePages<'a> {
+    set: &'a mut PageSet,
+    slot: Slot,
+    generation: u128,
+    /// Whether the operation has asked for a page that the store may have.
+    pub awaits_load: bool,
+}
+
+impl Pages for TreePages<'_> {
+    fn get(&mut self, id: PageId) -> Option<Page> {
+        let key = page_key(self.slot, self.generation, id.number);
+        if let Some(page) = self.set.held.get(&key).filter(|page| page.stamp() == id.stamp) {
+            return Some(page.clone());
+        }
+        let cache = self.set.cache.as_ref().filter(|_| self.set.held_bytes <= LOADED_BYTES_MAX)?;
+        let page = cache.get(&key, id.stamp)?;
+        self.set.hold(key, page.clone());
+        Some(page)
+    }
+
+    fn request(&mut self, id: PageId, bytes: usize) {
+        let page = (page_key(self.slot, self.generation, id.number), id.stamp);
+        if self.set.lost.contains(&page) {
+            return;
+        }
+        self.awaits_load = true;
+        // Beyond the limit, the attempt fails before its next load.
+        if self.set.bytes() <= LOADED_BYTES_MAX && self.set.missing.insert(page.0, page.1).is_none() {
+            self.set.missing_bytes = self.set.missing_bytes.saturating_add(bytes);
+        }
+    }
+
+    fn readahead_bytes(&self) -> usize {
+        let Some(steps) = self.set.loads.checked_sub(LOADS_WITHOUT_READAHEAD) else { return 0 };
+        // Pages that may not be needed must not make the attempt exceed its limit.
+        if self.set.bytes() > LOADED_BYTES_MAX / 2 {
+            return 0;
+        }
+        let bytes = READAHEAD_BYTES_MIN.saturating_mul(4_usize.saturating_pow(steps));
+        bytes.min(READAHEAD_BYTES_MAX).saturating_sub(self.set.missing_bytes)
+    }
+}

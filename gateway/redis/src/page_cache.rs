@@ -1,0 +1,78 @@
+//! [`PageCache`]: the pages of collections that a node has recently read or written.
+//!
+//! Every write of a page gives it a new random stamp, which its parent records. A reader asks for a page with
+//! that stamp, so the cache needs no invalidation.
+//!
+//! Eviction approximates LRU with two maps. A page that is used moves to the young one. When that holds half
+//! of the capacity, it replaces the old one.
+
+use std::collections::HashMap;
+use std::mem::{replace, take};
+
+use bytes::Bytes;
+use flotilla_env::memory::{MemoryPermit, Pool};
+use parking_lot::Mutex;
+
+use super::tree::Page;
+
+/// The memory of an entry besides its page.
+const ENTRY_BYTES: usize = 192;
+/// A page is cached only if this many of its size would fit.
+const PAGES_MIN: usize = 16;
+
+/// Maps the key of a page to one version of it.
+pub(super) struct PageCache {
+    memory: Pool,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    young: HashMap<Bytes, Entry>,
+    young_bytes: usize,
+    old: HashMap<Bytes, Entry>,
+}
+
+struct Entry {
+    page: Page,
+    bytes: usize,
+    _permit: MemoryPermit,
+}
+
+impl PageCache {
+    /// Returns an empty cache that stays within `memory`.
+    pub fn new(memory: Pool) -> Self {
+        Self { memory, state: Mutex::default() }
+    }
+
+    pub fn get(&self, key: &Bytes, stamp: u64) -> Option<Page> {
+        let matching = |entry: &Entry| (entry.page.stamp() == stamp).then(|| entry.page.clone());
+        let state = self.state.lock();
+        if let Some(entry) = state.young.get(key) {
+            return matching(entry);
+        }
+        let page = matching(state.old.get(key)?)?;
+        drop(state);
+        self.set(key.clone(), Some(page.clone()));
+        Some(page)
+    }
+
+    /// Replaces or removes the page under `key`.
+    pub fn set(&self, key: Bytes, page: Option<Page>) {
+        let bytes = ENTRY_BYTES + page.as_ref().map_or(0, Page::memory_bytes);
+        let capacity = self.memory.usable();
+        // Declared first, so that the pages are freed after the lock is released.
+        let _evicted;
+        let mut state = self.state.lock();
+        state.old.remove(&key);
+        state.young_bytes -= state.young.remove(&key).map_or(0, |entry| entry.bytes);
+        let Some(page) = page.filter(|_| bytes <= capacity / PAGES_MIN) else { return };
+        if state.young_bytes + bytes > capacity / 2 || self.memory.used() > capacity {
+            let young = take(&mut state.young);
+            _evicted = replace(&mut state.old, young);
+            state.young_bytes = 0;
+        }
+        state.young_bytes += bytes;
+        state.young.insert(key, Entry { page, bytes, _permit: self.memory.force_acquire(bytes) });
+    }
+}
