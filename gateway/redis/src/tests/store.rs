@@ -11,10 +11,11 @@ use flotilla_env::net::{ConnectionClass, GrpcService, Network, NetworkError};
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::txn::Condition;
 use flotilla_proto::kv_v1::{
-    CommandStreamRequest, CommandStreamResponse, Compare, ReserveRequest, TaggedReply,
+    CommandStreamRequest, CommandStreamResponse, Compare, ReserveRequest, TaggedReply, ValueType,
 };
-use flotilla_types::Wire;
+use flotilla_types::keys::{generation_of, page_key, split_database};
 use flotilla_types::limits::TXN_BYTES_MAX;
+use flotilla_types::{Wire, slot_of_key};
 use http::{HeaderMap, HeaderValue};
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
@@ -26,10 +27,18 @@ use tonic::body::Body;
 #[derive(Clone, Default)]
 pub(super) struct Store(pub Arc<Mutex<State>>);
 
-#[derive(Default)]
+/// The value, the version and the type of each key.
+type Rows = BTreeMap<Bytes, (Bytes, u64, ValueType)>;
+
+#[derive(Clone, Default)]
 pub(super) struct State {
-    /// The value and the version of each key.
-    rows: BTreeMap<Bytes, (Bytes, u64)>,
+    pub rows: Rows,
+    /// Rows that `after_load` may write.
+    pub later_rows: Rows,
+    pub page_reads: u64,
+    /// The pages that were put or deleted.
+    pub page_writes: u64,
+    pub is_disk_full: bool,
     version: u64,
     /// The requests that only get keys.
     pub loads: u64,
@@ -55,7 +64,29 @@ pub(super) struct State {
 impl State {
     pub fn put(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) {
         self.version += 1;
-        self.rows.insert(key.into(), (value.into(), self.version));
+        self.rows.insert(key.into(), (value.into(), self.version, ValueType::String));
+    }
+
+    /// Returns the number of pages whose generation is in use. A real store deletes the others.
+    pub fn pages(&self) -> usize {
+        let collections = self.rows.iter().filter(|(_, row)| row.2.is_collection());
+        let counts = collections.map(|(key, row)| {
+            let page = |number| page_key(slot_of_key(key), generation_of(&row.0), number);
+            self.rows.range(page(0)..page(u64::MAX)).count()
+        });
+        counts.sum()
+    }
+
+    fn refusal(&self, op: &Op) -> Option<Code> {
+        match op.kind.as_ref()? {
+            Kind::Txn(txn) => txn.then_ops.iter().find_map(|op| self.refusal(op)),
+            Kind::Put(put) => (self.is_disk_full && !put.frees_space).then_some(Code::DiskFull),
+            Kind::Get(get) if get.any_type => None,
+            Kind::Get(_) | Kind::Append(_) | Kind::Increment(_) => {
+                self.rows.get(&op.key()?[..])?.2.is_collection().then_some(Code::WrongType)
+            }
+            _ => None,
+        }
     }
 
     pub fn value(&self, key: &str) -> Option<Bytes> {
@@ -79,6 +110,9 @@ impl State {
         if let Some(retry_after_ms) = self.freeze_retry_ms.filter(|_| !op.is_read_only()) {
             return Reply { retry_after_ms, ..Reply::refused(Code::ReadOnly, "frozen") };
         }
+        if let Some(code) = self.refusal(op) {
+            return Reply::refused(code, "refused");
+        }
         let reply = self.apply(op);
         if !op.is_read_only() {
             self.commits += 1;
@@ -94,17 +128,30 @@ impl State {
     }
 
     fn apply(&mut self, op: &Op) -> Reply {
+        if !matches!(op.kind, Some(Kind::Txn(_))) && op.key().is_some_and(|key| split_database(key).is_none())
+        {
+            self.page_reads += u64::from(op.is_read_only());
+            self.page_writes += u64::from(!op.is_read_only());
+        }
         match op.kind.as_ref().expect("an operation") {
             Kind::Get(get) => match self.rows.get(&get.key).cloned() {
-                Some((value, version)) => {
+                Some((value, version, kind)) => {
                     let expires_at_ms = self.deadlines.get(&get.key).copied().unwrap_or(0);
                     let ttl_ms = expires_at_ms.saturating_sub(self.key_time_ms());
-                    Reply { value: Some(value), version, expires_at_ms, ttl_ms, ..Reply::ok() }
+                    Reply {
+                        value: Some(value),
+                        version,
+                        expires_at_ms,
+                        ttl_ms,
+                        value_type: kind.into(),
+                        ..Reply::ok()
+                    }
                 }
                 None => Reply { code: Code::NoKey.into(), ..Reply::default() },
             },
             Kind::Put(put) => {
-                self.put(put.key.clone(), put.value.clone());
+                self.version += 1;
+                self.rows.insert(put.key.clone(), (put.value.clone(), self.version, put.value_type()));
                 self.expire(&put.key, put.ttl_ms, put.expires_at_ms)
             }
             Kind::Expire(expire) => self.expire(&expire.key, expire.ttl_ms, expire.expires_at_ms),
@@ -128,6 +175,8 @@ impl State {
             self.deadlines.insert(key.clone(), self.key_time_ms() + ttl_ms);
         } else if expires_at_ms != 0 {
             self.deadlines.insert(key.clone(), expires_at_ms);
+        } else {
+            self.deadlines.remove(key);
         }
         Reply::ok()
     }
