@@ -153,7 +153,7 @@ impl Gateway {
     /// Reads one key, and returns the result as a get in a transaction does.
     ///
     /// # Errors
-    /// The same as [`Gateway::read_key`].
+    /// Fails if the read is refused, or cannot be served before the deadline.
     pub async fn load_key(&self, call: &Call, get: Get) -> Result<Reply, Error> {
         let get = &get;
         let send =

@@ -63,7 +63,7 @@ impl Gateway {
     ///
     /// # Errors
     /// Fails if the key is invalid, or cannot be read by the deadline.
-    pub async fn read_key(
+    async fn read_key(
         &self,
         call: &Call,
         request: &v1::GetRequest,

@@ -12,11 +12,13 @@
 //! hold. The commands would then have had the same replies and effects at the moment of the commit, which is
 //! their serialization point. A key that was only written is not compared.
 //!
-//! Commands pass the *names* of keys. The overlay maps each to the *key* under which the store holds it in the
-//! selected database.
+//! Commands pass the *names* of keys. The overlay maps each to the *key* under which the store holds it in
+//! the selected database.
 
 mod collection;
 mod pages;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{HashMap, HashSet};
 use std::mem::{replace, take};
@@ -229,6 +231,13 @@ impl Overlay {
 
     pub fn stored_key(&self, name: &Bytes) -> Bytes {
         database_key(self.database, name)
+    }
+
+    /// Returns the version with which a key was loaded, unless it did not exist or this run has written it.
+    pub fn loaded_version(&self, name: &Bytes) -> Option<u64> {
+        let key = self.stored_key(name);
+        let loaded = self.loaded.get(&key).filter(|_| !self.writes.contains_key(&key))?;
+        loaded.metadata.map(|_| loaded.version)
     }
 
     /// Returns the effects of the current batch.
@@ -825,54 +834,4 @@ fn too_many_bytes(verb: &str, bytes_max: usize, what: &str) -> Error {
         Reason::TooLarge,
         format!("the request {verb} more than {bytes_max} bytes of {what}: split it"),
     )
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn validation_covers_only_what_was_observed_and_ends_with_the_next_load() {
-        let keys = ["a", "b"].map(Bytes::from);
-        let get =
-            |key: &Bytes| [((key.clone(), Need::Value), Reply { value: Some(key.clone()), ..Reply::ok() })];
-        let mut overlay = Overlay::new(0);
-        for key in &keys {
-            overlay.load(get(key)).unwrap();
-            overlay.exists(key).unwrap();
-        }
-        overlay.mark_validated();
-        assert!(overlay.to_txn(&[], &Rng::new(0)).is_none());
-        overlay.get(&keys[0]).unwrap();
-        assert!(overlay.to_txn(&[], &Rng::new(0)).is_some());
-        overlay.mark_validated();
-        overlay.load(get(&keys[1])).unwrap();
-        assert!(overlay.to_txn(&[], &Rng::new(0)).is_some());
-    }
-
-    #[test]
-    fn forecast_expiry_is_compared_even_after_one_read_or_a_watch() {
-        let key = Bytes::from("a");
-        let mut forecast = Forecast::new(Duration::from_millis(50));
-        let mut reply = Reply { value: Some(key.clone()), expires_at_ms: 9050, ttl_ms: 50, ..Reply::ok() };
-        forecast.apply(&mut reply, 1000, false);
-        let mut overlay = Overlay::new(0).for_retry(Some(forecast));
-        overlay.load([((key.clone(), Need::Value), reply)]).unwrap();
-        overlay.begin_run(1010);
-        assert_eq!(overlay.observe_time(), 1050);
-        assert!(!overlay.exists(&key).unwrap());
-        let absent = Compare { key: key.clone(), condition: Some(Condition::Exists(false)) };
-        let watch = Compare { key, condition: Some(Condition::Version(1)) };
-        assert!(overlay.to_txn(&[], &Rng::new(0)).unwrap().compares.contains(&absent));
-        assert!(overlay.to_txn(&[watch], &Rng::new(0)).unwrap().compares.contains(&absent));
-    }
-
-    #[test]
-    fn keys_count_towards_the_limits_of_a_run() {
-        let key = |byte: u8| Bytes::from(vec![byte; TXN_BYTES_MAX / 2 + 1]);
-        let mut overlay = Overlay::new(0);
-        assert!(overlay.exists(&key(1)).is_ok());
-        assert!(matches!(overlay.exists(&key(2)), Err(Stop::Abort(_))));
-        assert!(matches!(overlay.put(&key(1), key(2), None), Err(Stop::Abort(_))));
-    }
 }
