@@ -201,7 +201,11 @@ impl Collection<'_> {
         let result = self.run(operation);
         let kept_bytes = self.root.tree.total_bytes();
         let removed_bytes = self.root.stored_bytes.saturating_sub(kept_bytes);
-        if result.is_ok() && self.root.generation != 0 && removed_bytes > kept_bytes.max(REWRITE_AFTER_BYTES)
+        let is_rewrite_smaller = removed_bytes > kept_bytes.max(REWRITE_AFTER_BYTES);
+        if result.is_ok()
+            && self.root.generation != 0
+            && is_rewrite_smaller
+            && kept_bytes <= TXN_BYTES_MAX / 2
         {
             self.detach()?;
         }
