@@ -58,6 +58,8 @@ impl ShardWriteBatch<'_, '_> {
             value_type: ValueType::String,
             value: next_page,
         };
+        // A row that is stored again within a millisecond leaves the expiry index as it is.
+        self.state.lower_next_expiry(row.expires_at_ms);
         self.set_hidden(key, self.locate(key)?, Some(row))
     }
 

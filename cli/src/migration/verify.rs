@@ -104,7 +104,7 @@ fn as_text(verified: &VerifyReport, address: &TargetAddress) -> String {
         manifest.files.len(),
         table::format_bytes(manifest.bytes),
         table::format_bytes(manifest.raw_bytes),
-        manifest.sums.data.rows,
+        manifest.sums.keys(),
         manifest.sums.sessions.rows,
         manifest.sums.data.checksum,
     );

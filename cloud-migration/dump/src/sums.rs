@@ -3,6 +3,7 @@
 
 use std::fmt;
 
+use flotilla_types::keys::is_hidden;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -51,6 +52,13 @@ pub struct Sums {
     pub data: RowSum,
     /// The sum over session rows.
     pub sessions: RowSum,
+    /// The number of data rows that are not keys, but pages or garbage rows of collections.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub pages: u64,
+}
+
+fn is_zero(count: &u64) -> bool {
+    *count == 0
 }
 
 impl Sums {
@@ -64,6 +72,7 @@ impl Sums {
     /// Like `add_row`, for a row that is already encoded.
     pub(super) fn add_encoded(&mut self, row: RowRef<'_>, encoded: &[u8]) {
         let checksum = Checksum(xxh3_128(encoded));
+        self.pages += u64::from(row.kind == RowKind::Data && is_hidden(row.key));
         let sum = match row.kind {
             RowKind::Data => &mut self.data,
             RowKind::Session => &mut self.sessions,
@@ -75,25 +84,35 @@ impl Sums {
     pub fn add(&mut self, other: &Self) {
         self.data.add(&other.data);
         self.sessions.add(&other.sessions);
+        self.pages = self.pages.saturating_add(other.pages);
     }
 
     /// Encodes the sums for storage in a job: `rows(8) bytes(8) checksum(16)`, big-endian, first for data
-    /// rows and then for session rows.
-    pub fn to_bytes(&self) -> [u8; 64] {
-        let mut out = [0; 64];
+    /// rows and then for session rows. `pages(8)` follows unless it is 0.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let mut out = vec![0; 64];
         for (half, sum) in out.chunks_exact_mut(32).zip([self.data, self.sessions]) {
             half[..8].copy_from_slice(&sum.rows.to_be_bytes());
             half[8..16].copy_from_slice(&sum.bytes.to_be_bytes());
             half[16..].copy_from_slice(&sum.checksum.0.to_be_bytes());
         }
+        if self.pages != 0 {
+            out.extend_from_slice(&self.pages.to_be_bytes());
+        }
         out
     }
 
-    /// Decodes the output of [`Sums::to_bytes`]. Returns `None` if `bytes` is not 64 bytes long.
+    /// Decodes the output of [`Sums::to_bytes`]. Returns `None` if `bytes` is not 64 or 72 bytes long.
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (data, sessions) = bytes.split_first_chunk::<32>()?;
-        let sessions: &[u8; 32] = sessions.try_into().ok()?;
-        Some(Self { data: RowSum::from_bytes(data), sessions: RowSum::from_bytes(sessions) })
+        let (sessions, pages) = sessions.split_first_chunk::<32>()?;
+        let pages = if pages.is_empty() { 0 } else { u64::from_be_bytes(pages.try_into().ok()?) };
+        Some(Self { data: RowSum::from_bytes(data), sessions: RowSum::from_bytes(sessions), pages })
+    }
+
+    /// Returns the number of keys in all databases.
+    pub fn keys(&self) -> u64 {
+        self.data.rows.saturating_sub(self.pages)
     }
 
     /// Returns the number of data and session rows together.

@@ -69,6 +69,10 @@ impl CommandHandler {
                 for row in page.rows.iter_mut().filter(|row| row.value.len() > self.value_bytes_max) {
                     row.omitted_bytes = std::mem::take(&mut row.value).len() as u64;
                 }
+                if !self.caller.is_admin() {
+                    // The range that was checked belongs to database 0.
+                    page.key_sets.iter_mut().for_each(|key_set| key_set.databases.truncate(1));
+                }
                 Ok(page)
             }
             Ok(Ok(QueryResult::Reply(reply)) | Err(reply)) => Err(reply),

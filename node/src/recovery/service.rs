@@ -46,7 +46,7 @@ impl RecoveryHandler {
         let manifest = opened.map_err(|error| Status::failed_precondition(error.to_string()))?;
         let cluster = manifest.cluster;
         let frozen_at_ms = manifest.frozen_at_ms;
-        let keys = manifest.sums.data.rows;
+        let keys = manifest.sums.keys();
         Ok(BackupSummary { cluster, frozen_at_ms, keys })
     }
 

@@ -5,9 +5,10 @@ use std::collections::VecDeque;
 
 use flotilla_dump::{DumpReader, Manifest};
 use flotilla_objstore::{DumpItem, ObjstoreError};
-use flotilla_proto::kv_v1::{Code, Get, op};
+use flotilla_proto::kv_v1::{Code, Get, ValueType, op};
 use flotilla_shardctrler::api::command::{Command, Kind, Move};
-use flotilla_types::{GroupId, ShardId};
+use flotilla_types::keys::page_key;
+use flotilla_types::{GroupId, ShardId, slot_of_key};
 
 use super::cluster::{TestCluster, now_ms, put, to_bytes, wait_until};
 use super::dump::{Dump, dump_on_node};
@@ -87,12 +88,18 @@ async fn restores_into_different_group_and_shard_counts() {
         assert_eq!(old.put(&format!("key{number}"), &format!("value{number}")).await.code(), Code::Ok);
     }
     old.execute("expires-later", put("expires-later", "x", 3_600_000)).await;
+    let value = 1_u128.to_be_bytes().to_vec().into();
+    let list =
+        op::Put { key: "list".into(), value, value_type: ValueType::List.into(), ..op::Put::default() };
+    old.execute("list", op::Kind::Put(list)).await;
+    let page = page_key(slot_of_key(b"list"), 1, 0);
+    old.execute("list", op::Kind::Put(op::Put { key: page.clone(), ..op::Put::default() })).await;
     let (acks, _) = old.freeze_all(SPEC).await;
     let job = old.frozen_job(SPEC, &acks);
     let dump = dump_on_node(&old, 0, &job).await;
     let files: Vec<_> = dump.values().map(|(_, file)| file.clone()).collect();
     let manifest = Manifest::from_job(&job, &files).expect("a complete dump");
-    assert_eq!(manifest.sums.data.rows, KEYS as u64 + 1);
+    assert_eq!((manifest.sums.keys(), manifest.sums.pages), (KEYS as u64 + 2, 1));
     let first = old.execute("key7", op::Kind::Get(Get { key: to_bytes("key7"), any_type: false })).await;
     old.thaw_all(SPEC.freeze).await;
     let mut lost = old.put("key7", "lost").await;
@@ -121,7 +128,7 @@ async fn restores_into_different_group_and_shard_counts() {
     let resumed = restore_into(&new, 1, &manifest).await.expect("reopen the restore");
     import_all_files(&resumed, &manifest, &dump).await;
     import_all_files(&resumed, &manifest, &dump).await;
-    assert_eq!(resumed.verify().await.expect("the checksums match"), KEYS as u64 + 1);
+    assert_eq!(resumed.verify().await.expect("the checksums match"), KEYS as u64 + 2);
     resumed.publish().await.expect("publish the restore");
     resumed.publish().await.expect("publishing is idempotent");
     assert!(restore_into(&new, 2, &manifest).await.expect("open the published restore").was_published());
@@ -132,6 +139,9 @@ async fn restores_into_different_group_and_shard_counts() {
     }
     let reply = new.execute("key7", op::Kind::Get(Get { key: to_bytes("key7"), any_type: false })).await;
     assert_eq!(reply.version, first.version, "a restore must preserve versions");
+    for (key, code) in [(to_bytes("list"), Code::WrongType), (page, Code::Ok)] {
+        assert_eq!(new.execute("list", op::Kind::Get(Get { key, any_type: false })).await.code(), code);
+    }
     let written = new.put("key7", "later").await;
     assert!(written.code() == Code::Ok && written.version > lost.version, "{written:?}");
     move_a_shard(&new).await;

@@ -385,7 +385,7 @@ fn dump_examples() -> Vec<Vec<u8>> {
     let (job, planned) = job_and_file();
     let meta = migration::FileMeta {
         blake3: vec![0; 32].into(),
-        row_checksum: dump::Sums::default().to_bytes().to_vec().into(),
+        row_checksum: dump::Sums::default().to_bytes().into(),
         ..Default::default()
     };
     let dumped = DumpFile { meta: Some(meta), ..planned.clone() };

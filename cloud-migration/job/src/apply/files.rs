@@ -160,8 +160,8 @@ pub(super) fn record_dumped_file(
     let meta =
         report.meta.clone().ok_or_else(|| Refusal::invalid("meta: the file's metadata is required"))?;
     ensure(
-        matches!(meta.md5.len(), 0 | 16) && meta.blake3.len() == 32 && meta.row_checksum.len() <= 64,
-        || "meta: md5 must be 0 or 16 bytes, blake3 32 bytes, and row_checksum at most 64 bytes".to_owned(),
+        matches!(meta.md5.len(), 0 | 16) && meta.blake3.len() == 32 && meta.row_checksum.len() <= 72,
+        || "meta: md5 must be 0 or 16 bytes, blake3 32 bytes, and row_checksum at most 72 bytes".to_owned(),
     )?;
     match &file.meta {
         Some(previous) if *previous != meta => {

@@ -225,7 +225,7 @@ impl ProgressReporter {
         let mut progress = self.progress.lock();
         progress.files_total = manifest.files.len() as u64;
         progress.bytes_total = manifest.bytes;
-        progress.keys = manifest.sums.data.rows;
+        progress.keys = manifest.sums.keys();
     }
 
     pub(super) fn current(&self) -> RestoreProgress {

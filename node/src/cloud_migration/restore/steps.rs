@@ -163,7 +163,7 @@ impl RestoreRun {
                 found: format!("{actual:?}"),
             });
         }
-        Ok(actual.rows)
+        Ok(self.manifest.sums.keys())
     }
 
     // Checksums one page per RPC, so that each responds quickly. The data does not change between pages.
