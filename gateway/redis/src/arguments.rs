@@ -29,6 +29,11 @@ pub(super) fn count(text: &[u8]) -> Result<usize, Value> {
     at_least(text, 0, "ERR value is out of range, must be positive")
 }
 
+/// Parses a limit, where 0 means none. Anything else gets the error `message`.
+pub(super) fn limit(text: &[u8], message: &str) -> Result<usize, Value> {
+    at_least(text, 0, message).map(|limit| if limit == 0 { usize::MAX } else { limit })
+}
+
 /// Parses an integer whose sign selects a mode, and which must therefore have a negation.
 pub(super) fn signed_count(text: &[u8]) -> Result<i64, Value> {
     match error::integer(text)? {

@@ -20,7 +20,9 @@ use super::parser::parse_integer;
 use super::value::Value;
 
 const TABLES: &[&[Command]] = &[
+    super::hashes::COMMANDS,
     super::keys::COMMANDS,
+    super::lists::COMMANDS,
     super::multi::COMMANDS,
     super::script::COMMANDS,
     super::server::client::COMMANDS,
@@ -31,6 +33,7 @@ const TABLES: &[&[Command]] = &[
     super::server::info::COMMANDS,
     super::server::keyspace::COMMANDS,
     super::server::scan::COMMANDS,
+    super::sets::COMMANDS,
     super::strings::COMMANDS,
 ];
 

@@ -20,6 +20,7 @@
 
 mod arguments;
 mod batch;
+mod collection;
 mod command;
 mod connection;
 mod connection_state;
@@ -30,7 +31,10 @@ mod expiry;
 mod float;
 mod forecast;
 mod group_commit;
+mod hashes;
 mod keys;
+mod lists;
+mod members;
 mod metrics;
 mod multi;
 mod optimistic;
@@ -42,9 +46,11 @@ mod pipeline;
 mod readahead;
 mod script;
 mod server;
+mod sets;
 mod strings;
 #[cfg(test)]
 mod tests;
+mod tree;
 mod value;
 
 pub use connection::RedisServer;

@@ -11,7 +11,7 @@ use flotilla_types::limits::KEY_BYTES_MAX;
 type ByteSet = [bool; 256];
 
 /// A compiled pattern, for inputs that are no longer than a key.
-pub(super) struct Glob {
+pub(crate) struct Glob {
     /// The bytes with which every match starts.
     prefix: Vec<u8>,
     steps: usize,

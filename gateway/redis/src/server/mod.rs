@@ -7,7 +7,7 @@ pub(super) mod client;
 pub(super) mod cluster;
 pub(super) mod command_info;
 pub(super) mod config;
-mod glob;
+pub(super) mod glob;
 pub(super) mod handshake;
 pub(super) mod info;
 pub(super) mod keyspace;

@@ -3,6 +3,7 @@
 mod client;
 mod connection;
 mod execution;
+mod hashes_sets_lists;
 mod paging;
 mod store;
 

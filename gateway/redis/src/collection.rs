@@ -1,0 +1,108 @@
+//! The operations that commands use on a [`Collection`]. [`Tree`](crate::tree::Tree) describes them.
+//!
+//! Each fails with [`Stop::Missing`] if it needs a page that is not loaded, and the command then runs again.
+//! A command that works on many keys should therefore call [`Collection::prefetch`] first.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::overlay::Stop;
+pub(crate) use super::overlay::{Collection, Type};
+pub(crate) use super::tree::Entry;
+use super::value::Value;
+
+/// The most entries that one read returns. Small ones take much more memory than their pages.
+const READ_ENTRIES_MAX: usize = 1 << 20;
+
+/// Returns the failure of a command that cannot decode an entry.
+pub(super) fn corrupt() -> Stop {
+    let message = "ERR a collection is corrupt, and nothing was written: delete it, or restore a backup";
+    Stop::Abort(Value::error(message))
+}
+
+impl Collection<'_> {
+    /// Returns the number of entries.
+    pub fn len(&self) -> usize {
+        self.tree().len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.tree().is_empty()
+    }
+
+    pub fn header(&self) -> Bytes {
+        self.tree().header.clone()
+    }
+
+    pub fn set_header(&mut self, header: Bytes) -> Result<(), Stop> {
+        self.write(|tree, _| {
+            tree.header = header;
+            Ok(())
+        })
+    }
+
+    pub fn prefetch<K: AsRef<[u8]>>(&mut self, keys: impl IntoIterator<Item = K>) -> Result<(), Stop> {
+        self.read(|tree, pages| tree.prefetch(pages, keys))
+    }
+
+    pub fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, Stop> {
+        self.read(|tree, pages| tree.get(pages, key))
+    }
+
+    pub fn rank(&mut self, key: &[u8]) -> Result<usize, Stop> {
+        self.read(|tree, pages| tree.rank(pages, key))
+    }
+
+    pub fn entry(&mut self, rank: usize) -> Result<Option<Entry>, Stop> {
+        Ok(self.entries_at(&[rank])?.pop())
+    }
+
+    pub fn entries(&mut self, ranks: Range<usize>) -> Result<Vec<Entry>, Stop> {
+        if ranks.end.min(self.len()).saturating_sub(ranks.start) > READ_ENTRIES_MAX {
+            let message = format!("ERR the request reads more than {READ_ENTRIES_MAX} elements: split it");
+            return Err(Stop::Abort(Value::error(message)));
+        }
+        self.read(|tree, pages| tree.entries(pages, ranks))
+    }
+
+    pub fn entries_at(&mut self, ranks: &[usize]) -> Result<Vec<Entry>, Stop> {
+        self.read(|tree, pages| tree.entries_at(pages, ranks))
+    }
+
+    pub fn insert(&mut self, key: Bytes, value: Bytes) -> Result<Option<Bytes>, Stop> {
+        self.write(|tree, pages| tree.insert(pages, key, value))
+    }
+
+    pub fn insert_at(&mut self, rank: usize, value: Bytes) -> Result<(), Stop> {
+        self.write(|tree, pages| tree.insert_at(pages, rank, value))
+    }
+
+    pub fn set_at(&mut self, rank: usize, value: Bytes) -> Result<(), Stop> {
+        self.write(|tree, pages| tree.set_at(pages, rank, value))
+    }
+
+    /// Removes `key`, and returns its value. It is not a write if the key is absent.
+    pub fn remove(&mut self, key: &[u8]) -> Result<Option<Bytes>, Stop> {
+        let value = self.get(key)?;
+        if value.is_some() {
+            let rank = self.rank(key)?;
+            self.remove_range(rank..rank + 1)?;
+        }
+        Ok(value)
+    }
+
+    /// Removes the entries with `ranks`. It is not a write if there are none.
+    pub fn remove_range(&mut self, ranks: Range<usize>) -> Result<(), Stop> {
+        if ranks.start >= ranks.end.min(self.len()) {
+            return Ok(());
+        }
+        self.write(|tree, pages| tree.remove_range(pages, ranks))
+    }
+
+    /// Removes the entries with `ranks`, which must ascend.
+    pub fn remove_ranks(&mut self, ranks: &[usize]) -> Result<(), Stop> {
+        let runs = ranks.chunk_by(|rank, next| rank + 1 == *next);
+        runs.rev().try_for_each(|run| self.remove_range(run[0]..run[0] + run.len()))
+    }
+}
