@@ -8,6 +8,16 @@ import { bytes, duration, plural, time } from "./format.js";
 import { button, card, choice, empty, errorBox, facts, table } from "./widgets.js";
 
 const PAGE_KEYS = 100;
+const DATABASES = 16;
+/** The headings of the elements of each Redis type. */
+const COLUMNS = {
+  string: ["Value"],
+  hash: ["Field", "Value"],
+  list: ["Element"],
+  set: ["Member"],
+  zset: ["Member", "Score"],
+  stream: ["ID", "Fields"],
+};
 const CHANGES_MAX = 100;
 const CHANGE_NAMES = { put: "Put", delete: "Deleted", expired: "Expired" };
 const TEXT_BYTES_MAX = 64 * 1024;
@@ -15,9 +25,11 @@ const HEX_BYTES_MAX = 4096;
 /** Control and formatting characters, which could hide or reorder the text around them. */
 const INVISIBLE = /[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu;
 
+/** The Redis database. Only database 0 has watches and transactions. */
+let database = 0;
 /** The page of keys: `prefix`, the `tokens` of the pages up to it, and `keys` and `next`, or `error`, once loaded. */
 let listing = { prefix: "", tokens: [] };
-/** The open key: `key`, `isStale`, and `value`, `version` and `ttlMs`, or `error`, once loaded. */
+/** The open key: `key`, `isStale`, and `value`, `version` and `ttlMs`, or `preview` or `error`, once loaded. */
 let opened = null;
 let valueFormat = "Text";
 /** The watch of the listed prefix: `prefix`, its `controller`, `state`, the newest `changes` first, and any `error`. */
@@ -85,12 +97,14 @@ function list(prefix, tokens) {
   listing = { prefix, tokens };
   if (watching && watching.prefix !== prefix) startWatch();
   const token = tokens.length > 0 ? `&page_token=${encodeURIComponent(tokens.at(-1))}` : "";
+  const path = database === 0 ? "/v1/kv" : `/api/databases/${database}/keys`;
   fill(listing, async () => {
     const page = await requestJson(
       "GET",
-      `/v1/kv?keys_only&limit=${PAGE_KEYS}&prefix=${percentEncode(encode(prefix))}${token}`,
+      `${path}?keys_only&limit=${PAGE_KEYS}&prefix=${percentEncode(encode(prefix))}${token}`,
     );
-    return { keys: page.entries.map((entry) => fieldBytes(entry, "key")), next: page.next_page_token };
+    const keys = page.entries.map((entry) => ({ key: fieldBytes(entry, "key"), collection: entry.collection }));
+    return { keys, next: page.next_page_token };
   });
 }
 
@@ -114,6 +128,18 @@ async function refreshOpened() {
 }
 
 async function read(key, isStale) {
+  const path = `/api/databases/${database}/preview?key=${percentEncode(key)}`;
+  try {
+    const string = database === 0 && (await readString(key, isStale));
+    if (string) return { ...string, preview: null };
+  } catch (error) {
+    if (error.status !== 409) throw error;
+  }
+  return { value: null, preview: await requestJson("GET", path) };
+}
+
+/** For a collection, this fails with status 409 or returns null. */
+async function readString(key, isStale) {
   if (/^\.\.?$/.test(keyText(key))) return readByListing(key);
   const path = percentEncode(key);
   const { headers, bytes: value } = await request("GET", `/v1/kv/${path}${isStale ? "?stale" : ""}`);
@@ -126,7 +152,7 @@ async function readByListing(key) {
   const start = percentEncode(key);
   const [entry] = (await requestJson("GET", `/v1/kv?start=${start}&end=${start}%00`)).entries;
   if (!entry) throw new Error("The key does not exist, or has expired.");
-  return { value: fieldBytes(entry, "value"), version: entry.version };
+  return entry.collection ? null : { value: fieldBytes(entry, "value"), version: entry.version };
 }
 
 function download(value) {
@@ -221,7 +247,7 @@ export function keys() {
   return h(
     "div",
     { class: "browser" },
-    card({ id: "key-list", title: "Keys", tools }, searchForm(), keyList(), pager()),
+    card({ id: "key-list", title: "Keys", tools: database === 0 && tools }, searchForm(), keyList(), pager()),
     h("div", { class: "details" }, valueCard(), txnCard(), changesCard()),
   );
 }
@@ -259,11 +285,18 @@ function searchForm() {
     if (prefix.value === "") prefix.focus();
     else open(encode(prefix.value));
   };
+  const onchange = ({ target }) => {
+    database = Number(target.value);
+    listing.prefix = target.form.elements.prefix.value;
+    openKeys();
+  };
+  const option = (_, value) => h("option", { value, selected: value === database }, `DB ${value}`);
   const label = "Prefix or key";
   const field = { name: "prefix", value: listing.prefix, placeholder: label, "aria-label": label };
   return h(
     "form",
     { class: "search", onsubmit },
+    h("select", { "aria-label": "Database", onchange }, Array.from({ length: DATABASES }, option)),
     h("input", { ...field, autocomplete: "off", autocapitalize: "off", spellcheck: "false" }),
     h("button", { type: "submit", class: "primary" }, "List"),
     button("Get", openExact),
@@ -283,14 +316,16 @@ function keyList() {
   if (keys.length === 0) {
     return prefix
       ? empty("No key has this prefix")
-      : empty("There are no keys", "Store one with `flotilla put KEY VALUE`.");
+      : empty("There are no keys", database === 0 && "Store one with `flotilla put KEY VALUE`.");
   }
   const openedPath = opened && percentEncode(opened.key);
-  const item = (key) =>
+  const item = ({ key, collection }) =>
     h(
       "li",
       null,
-      button(keyText(key), () => open(key), { "aria-current": percentEncode(key) === openedPath }),
+      button([collection && h("span", { class: "muted" }, collection), keyText(key)], () => open(key), {
+        "aria-current": percentEncode(key) === openedPath,
+      }),
     );
   return h("ul", { class: "key-list" }, keys.map(item));
 }
@@ -308,15 +343,39 @@ function pager() {
   );
 }
 
+const expiryFact = (ttlMs) => ["Expires", ttlMs === null ? "Never" : `In ${duration(ttlMs)}`];
+
+function previewContent({ type, length, ttl_ms: ttlMs, elements }) {
+  const partText = (part) => {
+    const data = fieldBytes(part, "text");
+    // The cut may be in the middle of a character.
+    const text = decode(data, part.is_cut);
+    return keyText(text === null ? data : encode(text)) + (part.is_cut ? "…" : "");
+  };
+  const pairs = (texts) => texts.map((text, index) => (index % 2 === 0 ? `${text}: ` : `${text}\n`)).join("");
+  const rows = elements.map((parts, index) => {
+    const [first, ...rest] = parts.map(partText);
+    return { index, cells: [first, type === "stream" ? pairs(rest) : rest[0]] };
+  });
+  const columns = COLUMNS[type].map((title, column) => ({ title, cell: ({ cells }) => cells[column] }));
+  const isString = type === "string";
+  return [
+    facts([["Type", type], ["Size", isString ? bytes(length) : plural(length, "element")], expiryFact(ttlMs)]),
+    !isString && rows.length < length && h("p", { class: "muted" }, `${rows.length} of ${length} are shown.`),
+    rows.length > 0 && table("Table of elements", columns, rows, ({ index }) => index),
+  ];
+}
+
 function valueCard() {
   const head = { id: "value", title: "Value" };
   if (!opened) return card(head, empty("No key is open", "Select a key to see its value."));
-  const { key, value, error, version, ttlMs, isStale } = opened;
+  const { key, value, preview, error, version, ttlMs, isStale } = opened;
   const name = h("h3", { class: "key-name" }, keyText(key));
   if (error) {
-    const offersStale = error.status === 503 && !isStale;
+    const offersStale = error.status === 503 && !isStale && database === 0;
     return card(head, name, errorBox(error.message, offersStale && button("Read a stale copy", () => open(key, true))));
   }
+  if (preview) return card(head, name, previewContent(preview));
   if (!value) return card(head, name, empty("Loading…"));
   const text = decode(value.subarray(0, TEXT_BYTES_MAX), value.length > TEXT_BYTES_MAX);
   const isHex = text === null || valueFormat === "Hex";
@@ -332,7 +391,7 @@ function valueCard() {
     facts([
       ["Size", bytes(value.length)],
       ["Version", version],
-      ttlMs !== undefined && ["Expires", ttlMs === null ? "Never" : `In ${duration(ttlMs)}`],
+      ttlMs !== undefined && expiryFact(ttlMs),
       isStale && ["Read", "Stale, so it may be outdated"],
     ]),
     value.length === 0 ? empty("The value is empty") : h("pre", { class: isHex ? "hex" : null, tabindex: 0 }, content),

@@ -16,6 +16,7 @@
 mod actions;
 mod assets;
 mod collector;
+mod databases;
 mod overview;
 mod traffic;
 
@@ -28,6 +29,7 @@ use axum::routing::{get, post};
 use flotilla_client::health::ClusterView;
 use flotilla_gateway::Gateway;
 use flotilla_proto::kv_v1::GetStatusResponse;
+use flotilla_redis::RedisServer;
 
 use self::collector::Collector;
 pub use self::traffic::{HISTORY, SAMPLE_INTERVAL};
@@ -63,21 +65,24 @@ pub trait Host: Send + Sync + 'static {
 struct Dashboard {
     node: u64,
     gateway: Gateway,
+    redis: RedisServer,
     host: Arc<dyn Host>,
     collector: Collector,
 }
 
 /// Returns the routes of the page and of its API on the node with the id `node`.
-pub fn routes(node: u64, gateway: Gateway, host: Arc<dyn Host>) -> Router {
+pub fn routes(node: u64, gateway: Gateway, redis: RedisServer, host: Arc<dyn Host>) -> Router {
     let collector = Collector::new(gateway.clone(), host.clone());
     Router::new()
         .route("/", get(assets::index))
         .route("/assets/{name}", get(assets::file))
         .route("/api/overview", get(overview::serve))
+        .route("/api/databases/{database}/keys", get(databases::keys))
+        .route("/api/databases/{database}/preview", get(databases::preview))
         .route("/api/move", post(actions::move_shard))
         .route("/api/cancel-move", post(actions::cancel_move))
         .route("/api/transfer-leader", post(actions::transfer_leader))
         .route("/api/drain", post(actions::drain))
         .layer(map_response(async |response: Response| (PROTECTIVE_HEADERS, response).into_response()))
-        .with_state(Arc::new(Dashboard { node, gateway, host, collector }))
+        .with_state(Arc::new(Dashboard { node, gateway, redis, host, collector }))
 }

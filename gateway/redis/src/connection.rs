@@ -37,7 +37,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_env::tls::Tls;
-use flotilla_gateway::Gateway;
+use flotilla_gateway::{Call, Error, Gateway};
 use flotilla_server::auth::Access;
 use flotilla_server::quota::{ClientQuota, NodeQuota, Reservation};
 use flotilla_server::redis_listener::{self, RedisListener};
@@ -56,6 +56,7 @@ use super::metrics::RedisMetrics;
 use super::output::Output;
 use super::parser::{Parser, ProtocolError, Sender, request_bytes};
 use super::pipeline::{Completion, Pipeline};
+use super::preview::{self, Preview};
 use super::server::{NodeInfo, Server};
 use super::value::{Protocol, Value};
 
@@ -101,6 +102,14 @@ impl RedisServer {
     /// Returns the counts of commands and connections.
     pub fn metrics(&self) -> Arc<RedisMetrics> {
         self.metrics.clone()
+    }
+
+    /// Returns the start of `key` in `database`, or `None` if the key does not exist.
+    ///
+    /// # Errors
+    /// Fails if the key is invalid, if the caller may not read it, or if its shard is unavailable.
+    pub async fn preview(&self, call: &Call, database: u8, key: &Bytes) -> Result<Option<Preview>, Error> {
+        Box::pin(preview::read(&self.server.executor, call, database, key)).await
     }
 
     /// Serves `listener`. Once `stop` is cancelled, each connection answers the commands that it has started

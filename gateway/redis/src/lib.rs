@@ -43,6 +43,7 @@ mod overlay;
 mod page_cache;
 pub mod parser;
 mod pipeline;
+mod preview;
 mod readahead;
 mod script;
 mod server;
@@ -55,5 +56,6 @@ mod value;
 
 pub use connection::RedisServer;
 pub use metrics::RedisMetrics;
+pub use preview::Preview;
 pub use server::NodeInfo;
 pub use value::{Protocol, Value};

@@ -44,7 +44,8 @@ impl ApiError {
         Self::new(status, Reason::TooLarge.as_str_name(), message)
     }
 
-    pub(super) fn key_not_found() -> Self {
+    /// Returns the error for a missing key.
+    pub fn key_not_found() -> Self {
         Self::new(StatusCode::NOT_FOUND, "KEY_NOT_FOUND", "the key does not exist, or has expired")
     }
 

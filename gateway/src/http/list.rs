@@ -8,7 +8,9 @@ use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use bytes::Bytes;
 use flotilla_proto::v1;
+use flotilla_types::keys::{database_key, split_database};
 use http::header::CONTENT_TYPE;
+use http::request::Parts;
 use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
@@ -18,7 +20,15 @@ use crate::gateway::Gateway;
 const LIMIT_DEFAULT: u64 = 100;
 const LIMIT_MAX: u64 = 1000;
 
-pub(super) async fn list(gateway: &Gateway, request: ApiRequest) -> Result<Response, ApiError> {
+/// Answers like `GET /v1/kv`, with the keys of a Redis database. The dashboard serves it.
+///
+/// # Errors
+/// Fails if the request is malformed, and like [`Gateway::scan_page`].
+pub async fn list_database(gateway: &Gateway, database: u8, parts: Parts) -> Result<Response, ApiError> {
+    list(gateway, database, ApiRequest::new(parts, None)?).await
+}
+
+pub(super) async fn list(gateway: &Gateway, database: u8, request: ApiRequest) -> Result<Response, ApiError> {
     let [prefix, start, end, limit, keys_only, page_token] =
         request.query(["prefix", "start", "end", "limit", "keys_only", "page_token"])?;
     let in_range = |text: &str| text.parse().ok().filter(|limit| (1..=LIMIT_MAX).contains(limit));
@@ -26,9 +36,12 @@ pub(super) async fn list(gateway: &Gateway, request: ApiRequest) -> Result<Respo
     let decode = |text: &str| URL_SAFE_NO_PAD.decode(text).ok().map(Bytes::from);
     let after = page_token.parse("the next_page_token of the previous page", decode)?.unwrap_or_default();
     let [prefix, start, end] = [prefix, start, end].map(|bound| bound.value.unwrap_or_default());
+    let [prefix, start] = [prefix, start].map(|bound| database_key(database, &bound));
+    let end = if end.is_empty() { end } else { database_key(database, &end) };
     let keys_only = keys_only.flag()?;
     let scan = v1::ScanRequest { prefix, start, end, after, limit, keys_only };
-    let page = gateway.scan_page(&request.call, scan).await?;
+    let page = Box::pin(gateway.scan_database(&request.call, database, scan)?.next_page()).await?;
+    let page = page.unwrap_or_default();
 
     let entries: Vec<_> = page.entries.iter().map(|entry| entry_json(entry, keys_only)).collect();
     let mut body = json!({ "entries": entries });
@@ -40,7 +53,8 @@ pub(super) async fn list(gateway: &Gateway, request: ApiRequest) -> Result<Respo
 }
 
 fn entry_json(entry: &v1::Entry, keys_only: bool) -> Value {
-    let mut object = Map::from_iter([bytes_field("key", &entry.key)]);
+    let (_, name) = split_database(&entry.key).unwrap_or_default();
+    let mut object = Map::from_iter([bytes_field("key", name)]);
     object.extend(value_field(&entry.value, &entry.collection, keys_only));
     object.insert("version".to_owned(), entry.version.into());
     object.into()
@@ -56,7 +70,7 @@ pub(super) fn value_field(value: &[u8], collection: &str, omits_value: bool) -> 
 
 /// Returns the field `name` if `bytes` are text, and otherwise `name_base64`. Control characters do not count
 /// as text, because each would take six bytes.
-pub(super) fn bytes_field(name: &str, bytes: &[u8]) -> (String, Value) {
+pub fn bytes_field(name: &str, bytes: &[u8]) -> (String, Value) {
     let is_text = |text: &&str| text.bytes().all(|byte| byte >= b' ' || b"\t\n\r".contains(&byte));
     match str::from_utf8(bytes).ok().filter(is_text) {
         Some(text) => (name.to_owned(), text.into()),

@@ -21,7 +21,9 @@ use http::StatusCode;
 use http::header::{ALLOW, CONTENT_TYPE};
 
 pub use self::error::ApiError;
+pub use self::list::{bytes_field, list_database};
 use self::request::ApiRequest;
+pub use self::request::key_in_query;
 pub use self::txn::parse_txn;
 use crate::gateway::Gateway;
 
@@ -115,7 +117,7 @@ async fn handle(
 ) -> Result<Response, ApiError> {
     // The server removes the body from the response to a HEAD request.
     match (route, method) {
-        ("/v1/kv", _) => Box::pin(list::list(gateway, request)).await,
+        ("/v1/kv", _) => Box::pin(list::list(gateway, 0, request)).await,
         ("/v1/kv/{key}", "PUT") => Box::pin(keys::put(gateway, request, body)).await,
         ("/v1/kv/{key}", "DELETE") => Box::pin(keys::delete(gateway, request, body)).await,
         ("/v1/kv/{key}", _) => Box::pin(keys::get(gateway, request)).await,

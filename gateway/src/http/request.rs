@@ -53,6 +53,16 @@ pub(super) struct Parameter {
     pub value: Option<Bytes>,
 }
 
+/// Returns the call and the key of a request of the dashboard, whose query has only `key`.
+///
+/// # Errors
+/// Fails if the request is malformed.
+pub fn key_in_query(parts: Parts) -> Result<(Call, Bytes), ApiError> {
+    let request = ApiRequest::new(parts, None)?;
+    let [key] = request.query(["key"])?;
+    Ok((request.call, key.value.unwrap_or_default()))
+}
+
 impl ApiRequest {
     /// Creates the request. `key` is the part of the path that holds the key, if the route has one.
     pub(super) fn new(parts: Parts, key: Option<&str>) -> Result<Self, ApiError> {

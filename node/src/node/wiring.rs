@@ -306,7 +306,12 @@ impl Wiring {
             };
             let host = Arc::new(DashboardHost { status: self.status.clone(), jobs: self.jobs.clone() });
             let api = rest::routes(self.job_client.clone(), self.env.random.clone())
-                .merge(flotilla_dashboard::routes(self.identity.node.get(), self.gateway.clone(), host))
+                .merge(flotilla_dashboard::routes(
+                    self.identity.node.get(),
+                    self.gateway.clone(),
+                    self.redis.clone(),
+                    host,
+                ))
                 .merge(flotilla_gateway::http::routes(self.gateway.clone()));
             self.spawn_essential("the HTTP server", &fatal, http::bind(address, server, api).await?);
         }

@@ -118,7 +118,7 @@ pub fn http_level(method: &Method, path: &str) -> Option<Level> {
         }
         "/metrics" | "/v1" | "/api/overview" => Some(User),
         "/api/move" | "/api/cancel-move" | "/api/transfer-leader" | "/api/drain" => Some(Admin),
-        _ if path.starts_with("/v1/") => Some(User),
+        _ if path.starts_with("/v1/") || path.starts_with("/api/databases/") => Some(User),
         "/api/cloud-migration" if matches!(*method, Method::GET | Method::HEAD) => Some(AdminRead),
         "/api/cloud-migration" | "/api/cloud-migration/cancel" => Some(Admin),
         _ => None,

@@ -29,7 +29,7 @@ const PRODUCT: [(&str, &str); 18] = [
     ("server", "types env proto"),
     ("gateway", "types env proto server client"),
     ("redis", "types env proto server client gateway"),
-    ("dashboard", "types env proto server client gateway"),
+    ("dashboard", "types env proto server client gateway redis"),
     (
         "node",
         "types env proto server client gateway redis dashboard raft-store shardkv shardctrler cloud-migration \
