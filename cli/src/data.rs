@@ -283,17 +283,19 @@ pub async fn scan(global: &GlobalArgs, args: ScanArgs) -> Result<()> {
     // The JSON is one object, written page by page. After an error it lacks its end, and so does not parse.
     const JSON_START: &str = "{\"rows\":[";
     let mut is_first = true;
+    let mut collections = 0_u64;
     while let Some(page) = scan.next_page_with_expiry().await? {
         let mut text = Vec::new();
         for row in &page {
             if global.json {
                 text.extend(if std::mem::take(&mut is_first) { JSON_START } else { "," }.bytes());
                 serde_json::to_writer(&mut text, &row_json(row, args.keys_only))?;
+            } else if row.found.value_type.is_collection() && !args.keys_only {
+                // `import` reads these lines, and would replace the collection with a string.
+                collections += 1;
             } else {
-                let value_type = row.found.value_type;
-                let fields = [&row.key[..], &row.found.value, value_type.name().as_bytes()];
-                let count = if args.keys_only { 1 } else { 2 + usize::from(value_type.is_collection()) };
-                escape::line_to(&mut text, &fields[..count]);
+                let fields = [&row.key[..], &row.found.value];
+                escape::line_to(&mut text, &fields[..if args.keys_only { 1 } else { 2 }]);
             }
         }
         output::raw(&[&text])?;
@@ -303,7 +305,15 @@ pub async fn scan(global: &GlobalArgs, args: ScanArgs) -> Result<()> {
         let missing = args.stale.then(|| format!(",\"missing_shards\":{}", json!(missing_shards(&scan))));
         output::line(format_args!("{start}]{}}}", missing.unwrap_or_default()))?;
     }
-    ensure_complete(&scan)
+    ensure_complete(&scan)?;
+    if collections > 0 {
+        let plural = if collections == 1 { "" } else { "s" };
+        return Err(exit::failure(format!(
+            "the output omits {collections} Redis collection{plural}: list all keys with --keys-only or \
+             --json, or copy them with `flotilla export`"
+        )));
+    }
+    Ok(())
 }
 
 /// Returns the numbers of the shards that a stale scan could not read to their end.
