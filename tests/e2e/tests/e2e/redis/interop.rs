@@ -12,10 +12,11 @@ use flotilla_e2e::cluster::limiter::Weight;
 use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
 use flotilla_e2e::cluster::{Cluster, eventually, ports};
 use flotilla_test_support::tools;
+use flotilla_types::{GroupId, ShardId};
 use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 
-use super::{address, encode, one_node, start};
+use super::{Connection, address, encode, one_node, start};
 
 /// Some clients retry for ever.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(600);
@@ -54,6 +55,89 @@ async fn start_reference(program: &Path, dir: &Path, mode: ServerMode) -> (Child
     let connect = async || TcpStream::connect(&address).await.map_err(|error| error.to_string());
     eventually("redis-server listens", WAIT_TIMEOUT, connect).await;
     (child, address)
+}
+
+/// Waits until a point of the continuous backup has all earlier writes.
+async fn wait_for_point(cluster: &Cluster) {
+    let status =
+        async || cluster.flotilla(&["--json", "status"]).await.json()["backups"]["continuous"].take();
+    let wanted = status().await["point"].as_u64().unwrap_or(0) + 2;
+    eventually("a new point can be restored", WAIT_TIMEOUT, async || {
+        let status = status().await;
+        let is_reached = status["restorable"] == true && status["point"].as_u64() >= Some(wanted);
+        is_reached.then_some(()).ok_or(status.to_string())
+    })
+    .await;
+}
+
+/// Deletes all keys, and waits until the shards store no page either.
+async fn flush_and_wait_for_space(cluster: &Cluster) {
+    Connection::open(cluster, 1).await.expect("FLUSHALL", "+OK").await;
+    eventually("the shards are empty", WAIT_TIMEOUT, async || {
+        let status = cluster.flotilla(&["--json", "status"]).await.json();
+        let groups = status["group_health"].as_array().expect("the groups");
+        groups.iter().all(|group| group["bytes"] == 0).then_some(()).ok_or(format!("{groups:?}"))
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn collections_survive_a_move_a_crash_a_restore_and_a_promotion_and_free_their_space() {
+    let python = tools::pinned("python");
+    let digest = async |cluster: &Cluster, round: &[&str]| {
+        let arguments = [file("durability.py"), address(cluster, 1)];
+        let arguments: Vec<&str> =
+            arguments.iter().map(String::as_str).chain(round.iter().copied()).collect();
+        run(&python, &arguments, Stdio::null()).await.stdout
+    };
+    let start_target = async |shards| {
+        let cluster = one_node().redis().shards(shards).start().await;
+        cluster.join(&cluster.client().await, &[(1, &[1])]).await;
+        cluster
+    };
+    let (source, standby) = tokio::join!(Box::pin(start(one_node())), Box::pin(start_target(7)));
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let path = dir.path().join("backup").display().to_string();
+    // The first round is in the full backup, and the others are in its log.
+    digest(&source, &["first"]).await;
+    source.flotilla(&["backup", "schedule", &path, "--every", "1h", "--continuous=1s"]).await.expect(0, &[]);
+    wait_for_point(&source).await;
+    standby.flotilla(&["restore", &path, "--follow"]).await.expect(0, &["is a standby"]);
+    let second = digest(&source, &["second"]).await;
+
+    let client = source.client().await;
+    for (shard, owner) in (0..).zip(source.wait_settled(&client).await.shards) {
+        client.admin().move_shard(ShardId(shard), GroupId(3 - owner)).await.expect("the move starts");
+        source.wait_settled(&client).await;
+    }
+    source.kill9(&[1]);
+    source.restart(&[1]);
+    source.wait_settled(&client).await;
+    wait_for_point(&source).await;
+    assert_eq!(digest(&source, &[]).await, second);
+    let time = std::time::UNIX_EPOCH.elapsed().expect("a time after 1970").as_millis().to_string();
+    let third = digest(&source, &["third"]).await;
+    assert_ne!(third, second);
+    wait_for_point(&source).await;
+    let point =
+        source.flotilla(&["--json", "status"]).await.json()["backups"]["continuous"]["point"].as_u64();
+    eventually("the standby has the point", WAIT_TIMEOUT, async || {
+        let status = standby.flotilla(&["--json", "status"]).await.json()["backups"]["standby"].take();
+        (status["point"].as_u64() >= point).then_some(()).ok_or(status.to_string())
+    })
+    .await;
+    standby.flotilla(&["restore", "--promote", "--force"]).await.expect(0, &[]);
+    assert_eq!(digest(&standby, &[]).await, third);
+    for cluster in [source, standby] {
+        flush_and_wait_for_space(&cluster).await;
+        cluster.finish().await;
+    }
+
+    let restored = Box::pin(start_target(3)).await;
+    restored.flotilla(&["restore", &path, "--at", &time]).await.expect(0, &["restored the state of"]);
+    assert_eq!(digest(&restored, &[]).await, second);
+    flush_and_wait_for_space(&restored).await;
+    restored.finish().await;
 }
 
 /// Also checks that `commands.txt` uses every command, and that the wiki lists every expected difference.

@@ -1,5 +1,6 @@
 //! The Redis protocol of the gateway, and the fixture that its tests share.
 
+mod databases;
 mod interop;
 mod root;
 mod scripts;

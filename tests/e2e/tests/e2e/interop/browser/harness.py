@@ -17,6 +17,7 @@ ATTEMPTS = 3
 
 _setup = json.loads(sys.argv[1])
 DIR = _setup["dir"]
+REDIS = _setup["redis"]
 URLS = dict(enumerate(_setup["urls"], start=1))
 
 expect.set_options(timeout=TIMEOUT_MS)

@@ -25,7 +25,7 @@ async fn page_reports_a_killed_node_and_keeps_working_without_a_quorum() {
 
 #[tokio::test]
 async fn page_is_safe_from_hostile_data_and_usable_by_keyboard_on_any_screen() {
-    run_script("page.py", Cluster::builder().nodes(1).controllers(1)).await;
+    run_script("page.py", Cluster::builder().nodes(1).controllers(1).redis()).await;
 }
 
 #[tokio::test]
@@ -45,7 +45,8 @@ async fn run_script(script: &str, builder: ClusterBuilder) {
     let url =
         |&node: &u64| format!("{scheme}://{}", cluster.node(node).spec().http.as_ref().expect("HTTP is on"));
     let urls: Vec<String> = nodes.iter().map(url).collect();
-    let setup = json!({ "chromium": chromium, "urls": urls, "dir": cluster.dir() });
+    let redis = cluster.node(1).spec().redis.clone();
+    let setup = json!({ "chromium": chromium, "redis": redis, "urls": urls, "dir": cluster.dir() });
     let mut command = tokio::process::Command::from(binary::command_with_pdeathsig(&python));
     command.arg("-B").arg(Path::new("tests/e2e/interop/browser").join(script));
     let errors = cluster.dir().join("browser.log");

@@ -2,7 +2,8 @@
 
 import pathlib
 
-from harness import URLS, button, chromium, confirm, dashboard, expect, flotilla, go_to, put, row, shards_of, total
+import redis
+from harness import REDIS, URLS, button, chromium, confirm, dashboard, expect, flotilla, go_to, put, row, shards_of, total
 
 MARKUP = "\"'><img id=injected src=//example.invalid/x onerror=alert(1)><script>alert(1)</script>"
 
@@ -64,6 +65,23 @@ def watch_shows_a_transaction_and_keeps_the_open_value_current(page):
     expect(page.locator("#value pre")).to_have_text("fourth")
     button(page, "Stop watching").click()
     expect(page.locator("#changes")).to_have_count(0)
+
+
+def collections_and_databases_are_shown(page):
+    for database in (9, 0):
+        client = redis.from_url(f"redis://{REDIS}/{database}")
+        client.hset("c/hash", MARKUP, database)
+        client.rpush("c/list", *range(150))
+        client.sadd("c/set", b"\xff")
+        client.zadd("c/zset", {"ada": 1.5})
+        client.xadd("c/stream", {"job": "x" * 5000}, id="1-1")
+        page.get_by_label("Prefix or key").fill("c/")
+        page.get_by_label("Database").select_option(str(database))
+        shown = {"hash": f"{MARKUP}{database}", "set": "\\xff", "zset": "ada1.5", "stream": "1-1job: xx", "list": "99"}
+        for kind, text in shown.items():
+            page.locator(".key-list li", has_text=f"c/{kind}").get_by_role("button").click()
+            expect(page.locator("#value tbody tr").last).to_contain_text(text)
+        expect(page.locator("#value")).to_contain_text("100 of 150")
 
 
 def keys_are_listed_in_pages(page):
@@ -176,6 +194,7 @@ with chromium() as browser:
     with dashboard(browser) as page:
         keys_and_values_are_only_text(page)
         watch_shows_a_transaction_and_keeps_the_open_value_current(page)
+        collections_and_databases_are_shown(page)
         keys_are_listed_in_pages(page)
         keyboard_moves_a_shard_and_keeps_the_focus(page)
         theme_follows_the_system_until_the_user_chooses(page)

@@ -1,0 +1,82 @@
+//! Databases and collections, as roles, monitoring tools and the other APIs see them.
+
+use flotilla_client::access::{Grant, Permission};
+use flotilla_e2e::cluster::secure;
+
+use super::{Connection, one_node, start};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn database_is_apart_from_other_databases_roles_and_apis() {
+    let cluster = start(one_node().secure().http()).await;
+    let grants = [
+        (Permission::Read, "", 0),
+        (Permission::Read, "", 1),
+        (Permission::Write, "", 1),
+        (Permission::Read, "a", 2),
+        (Permission::Read, "", 3),
+    ];
+    let grants =
+        grants.map(|(permission, prefix, database)| Grant { database, ..Grant::new(permission, prefix) });
+    let token = secure::add_user(&cluster.client().await, "ada", grants.into()).await;
+    let mut root = Connection::open(&cluster, 1).await;
+    for database in 0..5 {
+        root.expect(&format!("SELECT {database}"), "+OK").await;
+        root.expect(&format!("RPUSH a {database}"), ":1").await;
+        root.expect("SET b secret EX 86400", "+OK").await;
+    }
+
+    let tls = cluster.anonymous_tls();
+    let mut ada = Connection::open_with(&cluster, 1, Some(&tls)).await;
+    ada.expect(&format!("AUTH {token}"), "+OK").await;
+    for (database, command, expected) in [
+        (0, "LPOP a", "-NOPERM"),
+        (0, "FLUSHDB", "-NOPERM"),
+        (1, "FLUSHALL", "-NOPERM"),
+        (1, "MOVE a 4", "-NOPERM"),
+        (1, "SCAN 0 TYPE list", "*2\r\n$1\r\n0\r\n*1\r\n$1\r\na"),
+        (1, "FLUSHDB", "+OK"),
+        (1, "RANDOMKEY", "$-1"),
+        (2, "LINDEX a 0", "$1\r\n2"),
+        (2, "KEYS *", "*1\r\n$1\r\na"),
+        (2, "RANDOMKEY", "$1\r\na"),
+        (3, "FLUSHDB", "-NOPERM"),
+        (4, "DBSIZE", ":0"),
+        (4, "GET b", "-NOPERM"),
+    ] {
+        ada.expect(&format!("SELECT {database}"), "+OK").await;
+        ada.expect(command, expected).await;
+    }
+    assert!(ada.run("CLIENT INFO").await.contains(" db=4 "));
+    let info = ada.run("INFO all keyspace").await;
+    let counts: Vec<&str> = info.lines().filter_map(|line| line.strip_suffix(",avg_ttl=0")).collect();
+    assert_eq!(counts, ["db0:keys=2,expires=1", "db2:keys=1,expires=0", "db3:keys=2,expires=1"]);
+    assert!(info.contains("cmdstat_rpush:calls=5,") && info.contains("errorstat_NOPERM:count=6\r"), "{info}");
+
+    // Ada may read database 3, but not by its stored keys.
+    let stored = format!("{}%01%03", "%ff".repeat(8));
+    for (request, status, part) in [
+        ("GET /v1/kv/a", 409, "WRONG_TYPE"),
+        ("GET /v1/kv", 200, r#""collection":"list""#),
+        (&format!("GET /v1/kv/{stored}b"), 400, "reserved"),
+        (&format!("DELETE /v1/kv/{stored}b"), 400, "reserved"),
+        (&format!("GET /v1/watch?prefix={stored}"), 400, "reserved"),
+        (&format!("GET /v1/kv?prefix={stored}"), 200, r#""entries":[]"#),
+        ("GET /api/databases/3/keys", 200, r#""key":"b""#),
+        ("GET /api/databases/3/preview?key=a", 200, r#""text":"3""#),
+        ("GET /api/databases/4/keys", 403, "in database 4"),
+        ("GET /api/databases/4/preview?key=b", 403, "in database 4"),
+    ] {
+        let response = cluster.http_as(1, &tls, Some(&token), request, "").await;
+        assert!(response.0 == status && response.1.contains(part), "{request}: {response:?}");
+    }
+    cluster.flotilla(&["get", "a"]).await.expect(1, &["Redis list"]);
+    cluster.flotilla(&["scan"]).await.expect(1, &["b\tsecret", "1 Redis collection"]);
+    let scan = cluster.flotilla(&["--json", "scan"]).await.expect(0, &[]).json();
+    assert!(scan["rows"][0]["collection"] == "list" && scan["rows"][2].is_null(), "{scan}");
+
+    root.expect("SELECT 0", "+OK").await;
+    root.expect("FLUSHDB", "+OK").await;
+    root.expect("SELECT 4", "+OK").await;
+    root.expect("DBSIZE", ":2").await;
+    cluster.finish().await;
+}
