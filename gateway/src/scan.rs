@@ -104,8 +104,13 @@ impl Gateway {
     ///
     /// # Errors
     /// The same as [`Gateway::scan`] and [`Scan::next_page`].
-    pub async fn scan_page(&self, call: &Call, request: v1::ScanRequest) -> Result<v1::ScanResponse, Error> {
-        Ok(Box::pin(self.scan(call, request)?.next_page()).await?.unwrap_or_default())
+    pub async fn scan_page(
+        &self,
+        call: &Call,
+        database: u8,
+        request: v1::ScanRequest,
+    ) -> Result<v1::ScanResponse, Error> {
+        Ok(Box::pin(self.scan_database(call, database, request)?.next_page()).await?.unwrap_or_default())
     }
 }
 

@@ -131,7 +131,7 @@ async fn large_writes_scans_and_readers_of_large_values_stay_off_the_small_conne
     assert_eq!(used(), [true, false]);
     failed_put(&gateway, &call(SECOND), 1 << 20).await;
     assert_eq!(used(), [false, true]);
-    gateway.scan_page(&call(SECOND), v1::ScanRequest::default()).await.expect_err("no reply");
+    gateway.scan_page(&call(SECOND), 0, v1::ScanRequest::default()).await.expect_err("no reply");
     assert_eq!(used(), [false, true]);
     let reader = call(SECOND);
     reader.quota.record_read(16 << 20, ReadPath::Queued);

@@ -31,7 +31,7 @@ pub struct Preview {
     pub length: i64,
     /// The milliseconds until the key expires, if it does.
     pub ttl_ms: Option<i64>,
-    /// The parts of about 100 elements, such as a member and its score. Empty if they exceed a request's limits.
+    /// The parts of about 100 elements, such as a member and its score. Empty if they are too large.
     pub elements: Vec<Vec<Bytes>>,
 }
 

@@ -40,8 +40,7 @@ pub(super) async fn list(gateway: &Gateway, database: u8, request: ApiRequest) -
     let end = if end.is_empty() { end } else { database_key(database, &end) };
     let keys_only = keys_only.flag()?;
     let scan = v1::ScanRequest { prefix, start, end, after, limit, keys_only };
-    let page = Box::pin(gateway.scan_database(&request.call, database, scan)?.next_page()).await?;
-    let page = page.unwrap_or_default();
+    let page = gateway.scan_page(&request.call, database, scan).await?;
 
     let entries: Vec<_> = page.entries.iter().map(|entry| entry_json(entry, keys_only)).collect();
     let mut body = json!({ "entries": entries });

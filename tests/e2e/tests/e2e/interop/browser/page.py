@@ -2,8 +2,9 @@
 
 import pathlib
 
+import harness
 import redis
-from harness import REDIS, URLS, button, chromium, confirm, dashboard, expect, flotilla, go_to, put, row, shards_of, total
+from harness import URLS, button, chromium, confirm, dashboard, expect, flotilla, go_to, put, row, shards_of, total
 
 MARKUP = "\"'><img id=injected src=//example.invalid/x onerror=alert(1)><script>alert(1)</script>"
 
@@ -69,7 +70,7 @@ def watch_shows_a_transaction_and_keeps_the_open_value_current(page):
 
 def collections_and_databases_are_shown(page):
     for database in (9, 0):
-        client = redis.from_url(f"redis://{REDIS}/{database}")
+        client = redis.from_url(f"redis://{harness.REDIS}/{database}")
         client.hset("c/hash", MARKUP, database)
         client.rpush("c/list", *range(150))
         client.sadd("c/set", b"\xff")
