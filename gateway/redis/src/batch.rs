@@ -12,6 +12,7 @@ use flotilla_types::keys::database_key;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::blocking::Block;
 use super::command::{Request, Script};
 use super::overlay::{Overlay, Stop};
 use super::value::Value;
@@ -57,7 +58,10 @@ impl AtomicBatch {
 
 /// What a batch does besides reading and writing keys. It may run repeatedly, so this waits for its commit.
 #[derive(Default)]
-pub(super) struct Effects {}
+pub(super) struct Effects {
+    /// What a blocking command that has found nothing waits for.
+    pub blocked: Option<Block>,
+}
 
 /// Returns the keys that the `chosen` actions of `batches` declare, as the store names them.
 pub(super) fn stored_keys(

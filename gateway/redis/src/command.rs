@@ -74,17 +74,20 @@ bitflags::bitflags! {
         const NO_MULTI = 1 << 6;
         /// It runs at once after `MULTI`, instead of being queued.
         const IMMEDIATE = 1 << 7;
+        /// It may wait for a key to change.
+        const BLOCKING = 1 << 8;
     }
 }
 
 impl Flags {
     /// Returns the names under which `COMMAND` reports the flags.
     pub(super) fn names(self) -> impl Iterator<Item = &'static str> {
-        const NAMES: [(Flags, &str); 7] = [
+        const NAMES: [(Flags, &str); 8] = [
             (Flags::WRITE, "write"),
             (Flags::READONLY, "readonly"),
             (Flags::ADMIN, "admin"),
             (Flags::NOSCRIPT, "noscript"),
+            (Flags::BLOCKING, "blocking"),
             (Flags::FAST, "fast"),
             (Flags::NO_AUTH, "no_auth"),
             (Flags::NO_MULTI, "no_multi"),

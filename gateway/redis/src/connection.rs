@@ -21,7 +21,8 @@
 //! # Closing
 //!
 //! The connection answers every command that it has started, up to the first whose outcome is unknown. Only
-//! `CLIENT KILL`, eviction and the end of a shutdown's drain close it at once.
+//! `CLIENT KILL`, eviction and the end of a shutdown's drain close it at once. A blocked command gets no
+//! reply if its client stops sending or the node shuts down.
 //!
 //! It also closes after a transient error. Further commands may be in transit, and it could not tell which of
 //! them were sent before the client saw the error, and so must not run.
@@ -48,9 +49,11 @@ use tokio::time::{Sleep, sleep, timeout};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use super::batch::{AtomicBatch, BatchOutcome};
+use super::blocking;
 use super::command::{Flags, Request};
 use super::connection_state::ConnectionState;
 use super::dispatch::{self, Step};
+use super::error::OutcomeUnknown;
 use super::executor::Executor;
 use super::metrics::RedisMetrics;
 use super::output::Output;
@@ -215,6 +218,8 @@ struct Connection<'a> {
     pipeline: Pipeline<'a>,
     /// The window in flight.
     window: Option<BoxFuture<'a, Vec<BatchOutcome>>>,
+    /// Ends the wait of the blocking command that is running, if any.
+    blocked: Option<CancellationToken>,
     output: Output,
     /// Runs while both the input and the output are full, from when this many bytes had been sent.
     stall: Option<(u64, Pin<Box<Sleep>>)>,
@@ -245,6 +250,7 @@ impl<'a> Connection<'a> {
             reservations: Vec::new(),
             pipeline: Pipeline::default(),
             window: None,
+            blocked: None,
             stall: None,
             protocol: Protocol::default(),
             is_authenticated: false,
@@ -260,8 +266,7 @@ impl<'a> Connection<'a> {
         loop {
             match poll_fn(|cx| self.poll(cx, Some(&mut *state))).await {
                 Event::Barrier(request) => {
-                    let barrier = Box::pin(dispatch::run(state, request));
-                    let Some(reply) = self.meanwhile(barrier).await else { return };
+                    let Some(reply) = self.run_barrier(state, request).await else { return };
                     let completion = self.pipeline.complete_barrier(reply);
                     self.on_completion(completion);
                     self.protocol = state.protocol();
@@ -278,6 +283,21 @@ impl<'a> Connection<'a> {
                 Event::Close => return,
             }
         }
+    }
+
+    /// Returns the reply to a barrier, or `None` if the socket is to be closed first.
+    async fn run_barrier(
+        &mut self,
+        state: &mut ConnectionState,
+        request: Request,
+    ) -> Option<Result<Value, OutcomeUnknown>> {
+        if !blocking::may_block(&request) {
+            return self.meanwhile(Box::pin(dispatch::run(state, request))).await;
+        }
+        let closing = self.blocked.insert(CancellationToken::new()).clone();
+        let reply = self.meanwhile(Box::pin(blocking::run(state, request, closing))).await;
+        self.blocked = None;
+        reply
     }
 
     /// Awaits `future`, while doing everything except admit commands. Returns `None` if the socket is to be
@@ -314,6 +334,11 @@ impl<'a> Connection<'a> {
             has_progressed |= self.output.sent_bytes() != sent_bytes;
             has_progressed |= self.check_stall(cx);
             self.update_reservations();
+            if let Some(blocked) = &self.blocked
+                && (self.socket_state != SocketState::Open || !self.is_admitting())
+            {
+                blocked.cancel();
+            }
             let has_ended =
                 !self.is_admitting() || self.socket_state != SocketState::Open && self.input.is_empty();
             if has_ended && is_flushed && self.pipeline.is_empty() || self.quota.is_evicted() {
@@ -370,7 +395,9 @@ impl<'a> Connection<'a> {
 
     /// Reads once, if more input is wanted. Returns whether anything happened.
     fn receive(&mut self, cx: &mut Context<'_>) -> bool {
-        let wants_input = self.input.is_empty() || self.is_output_full() && !self.is_input_full();
+        // Only reading shows that a blocked client has closed its connection.
+        let reads_ahead = self.is_output_full() || self.blocked.is_some();
+        let wants_input = self.input.is_empty() || reads_ahead && !self.is_input_full();
         if self.socket_state != SocketState::Open || !wants_input {
             return false;
         }

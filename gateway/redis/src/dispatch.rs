@@ -6,6 +6,7 @@ use bytes::Bytes;
 use flotilla_gateway::Call;
 
 use super::batch::{Action, AtomicBatch, BatchOutcome};
+use super::blocking;
 use super::command::{Command, Flags, Handler, Keys, Request};
 use super::connection_state::ConnectionState;
 use super::error::{self, OutcomeUnknown};
@@ -19,7 +20,8 @@ pub(super) enum Step {
     Reply(Value),
     /// Pass this batch to the executor, with or after those of the earlier requests.
     Batch(Arc<AtomicBatch>, ReplyForm),
-    /// Pass it to [`run`] once all earlier requests have finished, and admit no other meanwhile.
+    /// Pass it to [`run`] or [`blocking::run`] once all earlier requests have finished, and admit no other
+    /// meanwhile.
     Barrier(Request),
 }
 
@@ -88,6 +90,7 @@ fn admit_request(state: &mut ConnectionState, request: Request) -> Result<Step, 
             state.select(error::database(&request.args[1])?);
             Step::Reply(Value::OK)
         }
+        _ if blocking::may_block(&request) => Step::Barrier(request),
         // The clock must be read after the earlier commands have taken effect.
         (_, "time") => Step::Barrier(request),
         (Handler::Data(handler), _) if matches!(keys, Keys::None) => {

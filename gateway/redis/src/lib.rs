@@ -20,6 +20,7 @@
 
 mod arguments;
 mod batch;
+mod blocking;
 mod collection;
 mod command;
 mod connection;

@@ -174,6 +174,8 @@ fn operation(command: &Command) -> Option<Operation> {
         "scan" | "keys" | "randomkey" | "dbsize" => Operation::Scan,
         "exec" | "rename" | "renamenx" | "copy" => Operation::Txn,
         "del" | "unlink" | "getdel" => Operation::Delete,
+        // Their waits would count as slow requests.
+        _ if command.flags.contains(Flags::BLOCKING) => return None,
         "append" => Operation::Append,
         "flushall" | "flushdb" | "function|flush" => return None,
         name if name.starts_with("eval") => Operation::Txn,

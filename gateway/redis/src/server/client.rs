@@ -39,6 +39,8 @@ const SUBCOMMANDS: &[Command] = &[
         .flags(Flags::NOSCRIPT),
     Command::new("client|setname", 3, Handler::Stateful(|state, args| answer(set_name(state, args))))
         .flags(Flags::NOSCRIPT),
+    Command::new("client|unblock", -3, Handler::Stateful(|state, args| answer(unblock(state, args))))
+        .flags(Flags::NOSCRIPT.union(Flags::ADMIN)),
 ];
 
 /// The open connections of a node. The listener bounds their number.
@@ -209,7 +211,20 @@ fn list(state: &mut ConnectionState, args: &[Bytes]) -> Result<Value, Value> {
     if !state.caller().is_admin() {
         records.retain(|record| record.details.lock().user == state.caller().name());
     }
-    Ok(Value::text(records.iter().map(|record| record.describe() + "\n").collect::<String>()))
+    let flags = |id| if state.server().blocking.is_blocked(id) { " flags=b\n" } else { " flags=N\n" };
+    Ok(Value::text(records.iter().map(|record| record.describe() + flags(record.id)).collect::<String>()))
+}
+
+fn unblock(state: &mut ConnectionState, args: &[Bytes]) -> Result<Value, Value> {
+    let reply = match &args[3..] {
+        [] => Value::NullArray,
+        [reason] if is(reason, "timeout") => Value::NullArray,
+        [reason] if is(reason, "error") => Value::error("UNBLOCKED client unblocked via CLIENT UNBLOCK"),
+        [_] => return Err(Value::error("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")),
+        _ => return Err(error::syntax()),
+    };
+    let id = u64::try_from(error::integer(&args[2])?);
+    Ok(Value::Integer(id.is_ok_and(|id| state.server().blocking.unblock(id, reply)).into()))
 }
 
 fn kill<'a>(

@@ -169,8 +169,11 @@ fn local_sections(state: &ConnectionState) -> Vec<(&'static str, Vec<(&'static s
         ("uptime_in_seconds", uptime.to_string()),
         ("uptime_in_days", (uptime / (24 * 60 * 60)).to_string()),
     ];
-    let clients =
-        vec![("connected_clients", server.clients.open_count().to_string()), fixed("blocked_clients", "0")];
+    let clients = vec![
+        ("connected_clients", server.clients.open_count().to_string()),
+        ("blocked_clients", server.blocking.count().to_string()),
+        ("total_blocking_keys", server.blocking.key_count().to_string()),
+    ];
     let memory = vec![
         ("used_memory_scripts", script_bytes.to_string()),
         ("number_of_cached_scripts", scripts.to_string()),

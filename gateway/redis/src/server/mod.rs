@@ -23,6 +23,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 pub(super) use self::client::ClientRecord;
+use super::blocking::Blocking;
 use super::command;
 use super::connection_state::ConnectionState;
 use super::error::OutcomeUnknown;
@@ -52,6 +53,7 @@ pub(super) struct Server {
     pub executor: Executor,
     pub scripts: Scripts,
     pub access: Access,
+    pub blocking: Blocking,
     pub clients: client::Clients,
     pub metrics: Arc<RedisMetrics>,
     info: NodeInfo,
@@ -70,6 +72,7 @@ impl Server {
             scripts: Scripts::new(executor.gateway().env()),
             executor,
             access,
+            blocking: Blocking::default(),
             clients: client::Clients::default(),
             metrics: Arc::new(RedisMetrics::new()),
             info,

@@ -1,0 +1,454 @@
+//! Blocking commands, such as `BLPOP` and `XREAD BLOCK`.
+//!
+//! A blocking command is an ordinary one that calls [`Overlay::would_block`] if it finds nothing. Outside a
+//! transaction or a script, its client then joins a queue for each of its keys. One task for each key polls
+//! the key's leader, and executes the waiting commands again, oldest first, when the key has changed.
+//!
+//! * No wake-up is lost. A poll names the version that the task has seen last, and versions are never reused.
+//!   Any leader of any group can therefore answer it, however late it arrives.
+//! * A wake-up is only a hint. Each attempt is a whole command, with its own permission check and commit.
+//! * An attempt in flight is never cancelled, because it may pop an element. A timeout waits for it.
+
+use std::collections::BTreeMap;
+use std::mem::take;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_client::Reply;
+use flotilla_types::mutants::{self, Mutant};
+use flotilla_types::shares::Account;
+use futures::future::join_all;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
+
+use super::arguments::{is, parse_double};
+use super::batch::{AtomicBatch, BatchOutcome};
+use super::command::{Flags, Request};
+use super::connection_state::ConnectionState;
+use super::dispatch::ReplyForm;
+use super::error::{self, OutcomeUnknown};
+use super::executor::Executor;
+use super::overlay::{Overlay, Type};
+use super::parser::parse_integer;
+use super::value::Value;
+
+/// The number of keys that one command may wait for.
+const KEYS_MAX: usize = 1024;
+/// The memory of a key's task and its poll, which counts against each connection that waits for the key.
+const KEY_TASK_BYTES: usize = 8 * 1024;
+/// The commands that are attempted together. Their number doubles until a pop finds nothing.
+const ATTEMPTS_INITIAL: usize = 16;
+const ATTEMPTS_MAX: usize = 1024;
+/// How long a poll waits, and so how long a silent leader can delay a wake-up. With many keys it grows, which
+/// bounds the rate of idle polls.
+const POLL_WAIT_MIN: Duration = Duration::from_secs(2);
+const POLL_WAIT_PER_KEY: Duration = Duration::from_millis(5);
+/// The least time that a poll takes if it fails or finds no change.
+const IDLE_POLL_TIME_MIN: Duration = Duration::from_millis(10);
+/// A longer timeout, or none, is replaced by this one.
+const TIMEOUT_MAX: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
+
+/// What a command that has found nothing waits for.
+pub(crate) struct Block {
+    /// The stored keys, with the versions that the command saw if those are known.
+    keys: Vec<(Bytes, Option<u64>)>,
+    kind: Type,
+    timeout: Option<Duration>,
+    args: Option<Vec<Bytes>>,
+}
+
+impl Overlay {
+    /// Reports that the command has found nothing in `keys`. Its reply then counts only in a transaction or a
+    /// script. A `timeout` of `None` never ends. `args` replaces the arguments in later attempts.
+    ///
+    /// A repeated attempt must not write `keys` either, or blocked readers would keep waking each other.
+    pub fn would_block(
+        &mut self,
+        keys: &[Bytes],
+        kind: Type,
+        timeout: Option<Duration>,
+        args: Option<Vec<Bytes>>,
+    ) {
+        let keys = keys.iter().map(|key| (self.stored_key(key), self.loaded_version(key))).collect();
+        self.effects().blocked = Some(Block { keys, kind, timeout, args });
+    }
+}
+
+/// Parses a timeout in seconds, which may have a fraction. Returns `None` for 0, or the error reply.
+pub(crate) fn parse_timeout_seconds(arg: &[u8], now_ms: u64) -> Result<Option<Duration>, Value> {
+    let seconds =
+        parse_double(arg).ok_or_else(|| Value::error("ERR timeout is not a float or out of range"))?;
+    // The conversion saturates.
+    to_timeout((seconds * 1000.0).ceil() as i64, now_ms)
+}
+
+/// Parses a timeout in milliseconds. Returns `None` for 0, or the error reply.
+pub(crate) fn parse_timeout_ms(arg: &[u8], now_ms: u64) -> Result<Option<Duration>, Value> {
+    let ms =
+        parse_integer(arg).ok_or_else(|| Value::error("ERR timeout is not an integer or out of range"))?;
+    to_timeout(ms, now_ms)
+}
+
+fn to_timeout(ms: i64, now_ms: u64) -> Result<Option<Duration>, Value> {
+    if ms < 0 {
+        return Err(Value::error("ERR timeout is negative"));
+    }
+    if ms.checked_add_unsigned(now_ms).is_none() {
+        return Err(Value::error("ERR timeout is out of range"));
+    }
+    Ok((ms > 0).then(|| Duration::from_millis(ms.unsigned_abs())))
+}
+
+/// Returns whether `request` must go through [`run`] if it is not part of a transaction.
+pub(super) fn may_block(request: &Request) -> bool {
+    let Request { command, args } = request;
+    command.flags.contains(Flags::BLOCKING)
+        && (!command.name.starts_with("xread") || args.iter().any(|arg| is(arg, "block")))
+}
+
+/// Runs a blocking command until it has a result or times out.
+///
+/// # Errors
+/// Fails if the connection must close without a reply: the outcome is unknown, or `closing` was cancelled
+/// while the command waited.
+pub(super) async fn run(
+    state: &mut ConnectionState,
+    request: Request,
+    closing: CancellationToken,
+) -> Result<Value, OutcomeUnknown> {
+    let started = Instant::now();
+    let executor = state.executor().clone();
+    let command = request.command;
+    let mut batch = Arc::new(AtomicBatch::new(state.call(), state.database(), vec![request.into()]));
+    let mut block = match attempt(&executor, &batch).await {
+        Attempt::Ended(reply) => return reply,
+        Attempt::Blocked(block) => block,
+    };
+    if block.keys.len() > KEYS_MAX {
+        let message = format!("ERR a command can wait for at most {KEYS_MAX} keys: use several connections");
+        return Ok(Value::error(message));
+    }
+    if let Some(args) = block.args.take() {
+        let action = Request { command, args }.into();
+        batch = Arc::new(AtomicBatch::new(state.call(), state.database(), vec![action]));
+    }
+    let _memory = batch.call.quota.reserve(block.keys.len() * KEY_TASK_BYTES);
+    let deadline = started + block.timeout.unwrap_or(TIMEOUT_MAX).min(TIMEOUT_MAX);
+    let mut waiting = state.server().blocking.enter(&executor, state.record().id, batch.clone(), block);
+    let tasks = executor.gateway().env().spawner.token().clone();
+    match tasks.run_until_cancelled(waiting.wait(deadline, &closing)).await {
+        Some(End::Reply(reply)) => reply,
+        Some(End::TimedOut) if !closing.is_cancelled() => {
+            // A wake-up may be in transit, and the client takes a timeout to mean that the keys are empty.
+            match attempt(&executor, &batch).await {
+                // A key of another type does not end the wait in Redis.
+                Attempt::Ended(reply) if reply != Ok(error::wrong_type()) => reply,
+                _ => Ok(Value::NullArray),
+            }
+        }
+        _ => Err(OutcomeUnknown),
+    }
+}
+
+enum Attempt {
+    Ended(Result<Value, OutcomeUnknown>),
+    Blocked(Block),
+}
+
+async fn attempt(executor: &Executor, batch: &Arc<AtomicBatch>) -> Attempt {
+    let outcome = Box::pin(executor.execute(std::slice::from_ref(batch))).await.remove(0);
+    let blocked = batch.effects.lock().blocked.take();
+    match (outcome, blocked) {
+        (BatchOutcome::Done(_), Some(block)) => Attempt::Blocked(block),
+        (outcome, _) => Attempt::Ended(ReplyForm::Single.reply(outcome)),
+    }
+}
+
+/// Why a client stops waiting.
+enum End {
+    Reply(Result<Value, OutcomeUnknown>),
+    TimedOut,
+    Closed,
+}
+
+/// The blocked clients of a node. Cheap to clone. The listener bounds their number.
+#[derive(Clone, Default)]
+pub(crate) struct Blocking(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    last_ticket: u64,
+    /// By the id of the client.
+    waiters: BTreeMap<u64, Waiter>,
+    /// Each has a task, which removes it.
+    queues: BTreeMap<Bytes, Queue>,
+}
+
+struct Waiter {
+    /// Its position in the queues.
+    ticket: u64,
+    keys: Vec<Bytes>,
+    batch: Arc<AtomicBatch>,
+    is_in_flight: bool,
+    /// How it ends if the attempt in flight finds nothing.
+    interruption: Option<End>,
+    end: oneshot::Sender<End>,
+}
+
+/// The clients that wait for one key.
+#[derive(Default)]
+struct Queue {
+    by_ticket: BTreeMap<u64, QueueEntry>,
+    /// Wakes the task when a client joins, leaves or ends an attempt.
+    changed: Arc<Notify>,
+}
+
+struct QueueEntry {
+    client: u64,
+    kind: Type,
+    /// Whether the deletion of the key ends the wait, as it does for `XREADGROUP`.
+    needs_key: bool,
+    /// A version of a stream that the command has seen, or 0 if it did not exist.
+    seen: Option<u64>,
+}
+
+/// A client's place in the queues, which it leaves when this is dropped.
+struct Waiting {
+    blocking: Blocking,
+    client: u64,
+    end: oneshot::Receiver<End>,
+}
+
+impl Blocking {
+    /// Returns the number of blocked clients.
+    pub fn count(&self) -> usize {
+        self.0.lock().waiters.len()
+    }
+
+    /// Returns the number of keys that they wait for.
+    pub fn key_count(&self) -> usize {
+        self.0.lock().queues.values().filter(|queue| !queue.by_ticket.is_empty()).count()
+    }
+
+    pub fn is_blocked(&self, client: u64) -> bool {
+        self.0.lock().waiters.contains_key(&client)
+    }
+
+    /// Ends the wait of `client` with `reply`, unless an attempt in flight has a result. Returns whether the
+    /// client was blocked.
+    pub fn unblock(&self, client: u64, reply: Value) -> bool {
+        self.0.lock().interrupt(client, End::Reply(Ok(reply)))
+    }
+
+    fn enter(&self, executor: &Executor, client: u64, batch: Arc<AtomicBatch>, block: Block) -> Waiting {
+        let Block { keys, kind, .. } = block;
+        let account = batch.call.caller.account();
+        let needs_key = kind == Type::Stream && batch.actions[0].request.command.may_write();
+        let mut state = self.0.lock();
+        state.last_ticket += 1;
+        let ticket = state.last_ticket;
+        for (key, seen) in &keys {
+            let queue = state.queues.entry(key.clone()).or_insert_with(|| {
+                let queue = Queue::default();
+                let task =
+                    KeyTask { blocking: self.clone(), executor: executor.clone(), account, key: key.clone() };
+                executor.gateway().env().spawner.spawn(task.run(queue.changed.clone()));
+                queue
+            });
+            queue.by_ticket.insert(ticket, QueueEntry { client, kind, needs_key, seen: *seen });
+            queue.changed.notify_one();
+        }
+        let (end, receiver) = oneshot::channel();
+        let keys = keys.into_iter().map(|(key, _)| key).collect();
+        state
+            .waiters
+            .insert(client, Waiter { ticket, keys, batch, is_in_flight: false, interruption: None, end });
+        Waiting { blocking: self.clone(), client, end: receiver }
+    }
+}
+
+impl Waiting {
+    async fn wait(&mut self, deadline: Instant, closing: &CancellationToken) -> End {
+        let interruption = tokio::select! {
+            biased;
+            end = &mut self.end => return end.unwrap_or(End::Closed),
+            () = closing.cancelled() => End::Closed,
+            () = sleep_until(deadline) => End::TimedOut,
+        };
+        self.blocking.0.lock().interrupt(self.client, interruption);
+        (&mut self.end).await.unwrap_or(End::Closed)
+    }
+}
+
+impl Drop for Waiting {
+    fn drop(&mut self) {
+        self.blocking.0.lock().interrupt(self.client, End::Closed);
+    }
+}
+
+impl State {
+    /// Ends the wait of `client` once it has no attempt in flight. Returns whether it was waiting.
+    fn interrupt(&mut self, client: u64, end: End) -> bool {
+        let Some(waiter) = self.waiters.get_mut(&client) else { return false };
+        waiter.interruption.get_or_insert(end);
+        if !waiter.is_in_flight || mutants::is_injected(Mutant::TimeoutDropsPop) {
+            self.release(client, None);
+        }
+        true
+    }
+
+    /// Ends the wait of `client` with `result` or its interruption. With neither, it may be attempted again.
+    fn release(&mut self, client: u64, result: Option<End>) {
+        let Some(waiter) = self.waiters.get_mut(&client) else { return };
+        waiter.is_in_flight = false;
+        let end = result.or(take(&mut waiter.interruption));
+        for key in &waiter.keys {
+            let Some(queue) = self.queues.get_mut(key) else { continue };
+            if end.is_some() {
+                queue.by_ticket.remove(&waiter.ticket);
+            }
+            queue.changed.notify_one();
+        }
+        if let Some(end) = end
+            && let Some(waiter) = self.waiters.remove(&client)
+        {
+            // The connection may have been killed.
+            let _ = waiter.end.send(end);
+        }
+    }
+
+    /// Returns the oldest clients for which `key` may have a result, and marks them as in flight.
+    fn start_attempts(
+        &mut self,
+        key: &Bytes,
+        polled: Polled,
+        count_max: usize,
+    ) -> Vec<(u64, Arc<AtomicBatch>)> {
+        let mut started = Vec::new();
+        for entry in self.queues.get_mut(key).into_iter().flat_map(|queue| queue.by_ticket.values_mut()) {
+            let is_new = if entry.kind == Type::Stream {
+                entry.seen != Some(polled.version)
+            } else {
+                !polled.is_drained
+            };
+            if is_new
+                && (entry.needs_key || polled.kind == Some(entry.kind))
+                && let Some(waiter) = self.waiters.get_mut(&entry.client)
+                && !waiter.is_in_flight
+            {
+                waiter.is_in_flight = true;
+                entry.seen = Some(polled.version);
+                started.push((entry.client, waiter.batch.clone()));
+            }
+            if started.len() == count_max {
+                break;
+            }
+        }
+        started
+    }
+
+    /// Removes the queue of `key` if no client waits in it, and returns whether it did.
+    fn remove_if_empty(&mut self, key: &Bytes) -> bool {
+        self.queues.get(key).is_some_and(|queue| queue.by_ticket.is_empty())
+            && self.queues.remove(key).is_some()
+    }
+}
+
+/// The state of a key according to its latest poll.
+#[derive(Clone, Copy)]
+struct Polled {
+    /// 0 if the key does not exist.
+    version: u64,
+    kind: Option<Type>,
+    /// Whether a pop has found nothing since. Any further element then comes with another version.
+    is_drained: bool,
+}
+
+impl From<Reply> for Polled {
+    fn from(reply: Reply) -> Self {
+        Self {
+            version: reply.version,
+            kind: (reply.version != 0).then(|| reply.value_type()),
+            is_drained: false,
+        }
+    }
+}
+
+/// The task of one queue. It belongs to no connection.
+struct KeyTask {
+    blocking: Blocking,
+    executor: Executor,
+    /// The leader charges the polls to the user who waited first.
+    account: Account,
+    key: Bytes,
+}
+
+impl KeyTask {
+    async fn run(self, changed: Arc<Notify>) {
+        let mut latest: Option<Polled> = None;
+        let mut poll = Box::pin(self.next_change(None));
+        loop {
+            tokio::select! {
+                biased;
+                polled = &mut poll => {
+                    latest = Some(polled);
+                    poll = Box::pin(self.next_change(Some(polled.version)));
+                }
+                () = changed.notified() => {}
+            }
+            if let Some(polled) = &mut latest {
+                self.serve(polled).await;
+            }
+            if self.blocking.0.lock().remove_if_empty(&self.key) {
+                return;
+            }
+        }
+    }
+
+    /// Returns the state of the key once it does not have `version`.
+    async fn next_change(&self, version: Option<u64>) -> Polled {
+        loop {
+            let keys = u32::try_from(self.blocking.0.lock().queues.len()).unwrap_or(u32::MAX);
+            let wait = POLL_WAIT_MIN.max(POLL_WAIT_PER_KEY * keys);
+            // Most commands block because their key does not exist, so the first poll waits in that case.
+            let expected = version.or(Some(0));
+            let started = Instant::now();
+            match self.executor.gateway().poll_key(self.account, self.key.clone(), expected, wait).await {
+                Some(reply) if Some(reply.version) != version => return reply.into(),
+                _ => sleep(IDLE_POLL_TIME_MIN.saturating_sub(started.elapsed())).await,
+            }
+        }
+    }
+
+    /// Attempts the waiting commands that may have a result. They share a commit, in which they keep their
+    /// order.
+    async fn serve(&self, polled: &mut Polled) {
+        let mut count_max = ATTEMPTS_INITIAL;
+        loop {
+            let started = self.blocking.0.lock().start_attempts(&self.key, *polled, count_max);
+            if started.is_empty() {
+                return;
+            }
+            let mut attempts = Vec::new();
+            for (client, batch) in started {
+                attempts.push(self.retry(client, batch));
+            }
+            polled.is_drained |= join_all(attempts).await.contains(&false);
+            count_max = ATTEMPTS_MAX.min(2 * count_max);
+        }
+    }
+
+    /// Attempts the command of `client`, and returns whether it has a result.
+    async fn retry(&self, client: u64, batch: Arc<AtomicBatch>) -> bool {
+        let result = match attempt(&self.executor, &batch).await {
+            Attempt::Ended(reply) => Some(End::Reply(reply)),
+            Attempt::Blocked(_) => None,
+        };
+        let has_result = result.is_some();
+        self.blocking.0.lock().release(client, result);
+        has_result
+    }
+}
