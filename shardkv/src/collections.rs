@@ -12,6 +12,7 @@
 use bytes::Bytes;
 use flotilla_types::engine::prefix_end;
 use flotilla_types::keys::{garbage_key, split_database};
+use flotilla_types::mutants::{self, Mutant};
 use flotilla_types::{EngineError, Reader, slot_of_key};
 
 use crate::api::{KeyCount, RowKind, ValueType};
@@ -23,7 +24,8 @@ use crate::write_batch::{RowLocation, ShardWriteBatch};
 
 /// Returns the key of the garbage row for a generation of the collection `key`, unless it has no pages.
 pub(crate) fn garbage_key_of(key: &[u8], generation: u128) -> Option<Bytes> {
-    (generation != 0).then(|| garbage_key(slot_of_key(key), generation))
+    (generation != 0 && !mutants::is_injected(Mutant::PagesLeak))
+        .then(|| garbage_key(slot_of_key(key), generation))
 }
 
 /// Returns the counts of the database of `key`, unless the key is hidden.

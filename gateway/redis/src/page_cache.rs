@@ -11,6 +11,7 @@ use std::mem::{replace, take};
 
 use bytes::Bytes;
 use flotilla_env::memory::{MemoryPermit, Pool};
+use flotilla_types::mutants::{self, Mutant};
 use parking_lot::Mutex;
 
 use super::tree::Page;
@@ -46,7 +47,8 @@ impl PageCache {
     }
 
     pub fn get(&self, key: &Bytes, stamp: u64) -> Option<Page> {
-        let matching = |entry: &Entry| (entry.page.stamp() == stamp).then(|| entry.page.clone());
+        let is_current = |page: &Page| page.stamp() == stamp || mutants::is_injected(Mutant::StalePage);
+        let matching = |entry: &Entry| is_current(&entry.page).then(|| entry.page.clone());
         let state = self.state.lock();
         if let Some(entry) = state.young.get(key) {
             return matching(entry);

@@ -14,6 +14,7 @@
 //!   1. bootstrap    start the nodes and join the first groups                  (run)
 //!   2. safety       run clients, admins and, each in half of the seeds,        (run)
 //!                   transactions, watchers and cloud migrations,               (migration_workload)
+//!                   with Redis clients also job queues,                        (queues)
 //!                   while the nemesis injects faults                           (nemesis, partition)
 //!   3. healing      remove all faults; clients must make progress again
 //!   4. convergence  replicas must agree; final writes, reads and leak checks   (liveness, quiescence)
@@ -85,6 +86,7 @@ pub mod partition;
 #[cfg(test)]
 mod pause_test;
 pub mod plan;
+mod queues;
 mod recovery_txns;
 pub mod recovery_workload;
 mod resize;

@@ -153,6 +153,9 @@ const fn sim_flags(bug: Mutant) -> &'static str {
             txn_flags!("--migrates false --watchers 4 --failpoints tiny_changes_page")
         }
         Mutant::PipelineReorders | Mutant::TxnIgnoresDeadlines => txn_flags!("--migrates false --redis"),
+        Mutant::WakeUpLost | Mutant::TimeoutDropsPop | Mutant::StalePage | Mutant::PagesLeak => {
+            "--redis --no-faults --migrates false --clients 1 --txn-clients 0 --admins 0 --faults-ms 3000"
+        }
         // Needs groups that answer at different times, with dependent writes in between.
         Mutant::CutIgnoresCounters => {
             chain_flags!("restore --classes failpoints --with failpoints --shards 6")

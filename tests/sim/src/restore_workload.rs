@@ -38,6 +38,7 @@ use crate::host::Crash;
 use crate::migration_workload::{self, read_dump};
 use crate::net::{HostId, address};
 use crate::observe::Digests;
+use crate::queues::{self, may_be_garbage};
 use crate::run::{RunError, bootstrap, heal, wait_for_convergence, write_to_every_shard};
 use crate::world::World;
 use crate::{observe, run_status};
@@ -86,6 +87,7 @@ pub async fn wipe_and_restore(
         );
     }
     crate::clock_jump::reset_and_check(world, &client).await?;
+    world.count("pages_restored", Box::pin(queues::check_restored(world)).await?);
     world.count("dumps_restored", 1);
     world.count("rows_restored", dump.rows.len() as u64);
     write_to_every_shard(world, &client).await?;
@@ -241,15 +243,16 @@ pub fn find_mismatch(world: &World, dump: &DumpContents) -> Option<String> {
         Err(reason) => return Some(reason),
     };
     // Rows with a short TTL may have expired since the dump.
-    let mut long_lived = dump.rows.iter().filter(|(_, (_, value))| !has_short_ttl(value));
+    let mut long_lived =
+        dump.rows.iter().filter(|(key, (_, value))| !has_short_ttl(value) && !may_be_garbage(key.bytes()));
     let lost = long_lived.find(|(key, row)| actual.get(*key) != Some(row));
     let lost = lost.map(|(key, row)| format!("{key} is {:?} instead of {row:?}", actual.get(key)));
-    let extra = || actual.keys().find(|key| !dump.rows.contains_key(*key));
+    let extra = || actual.keys().find(|key| !dump.rows.contains_key(*key) && !may_be_garbage(key.bytes()));
     lost.or_else(|| extra().map(|key| format!("{key} is in the cluster but not in the dump")))
 }
 
 /// Exports the rows of every shard from the group leaders.
-fn read_all_rows(world: &World, views: &[NodeView]) -> Result<Rows, String> {
+pub(crate) fn read_all_rows(world: &World, views: &[NodeView]) -> Result<Rows, String> {
     let mut rows = Rows::new();
     let mut shards = 0;
     let mut wrong_expiries = Vec::new();

@@ -24,6 +24,7 @@ use crate::net::LinkFaults;
 use crate::objstore::ObjectStoreFaults;
 use crate::observe::Digests;
 use crate::plan::{Overrides, SimPlan};
+use crate::queues::Queues;
 use crate::schedule_workload::ScheduleWorkload;
 use crate::trace::Trace;
 use crate::user_workload::{self, UserWorkload};
@@ -205,6 +206,8 @@ async fn run_phases(
     }
 
     run_status::enter_phase("safety");
+    let mut queues = Box::pin(Queues::create(world)).await?;
+    queues.start();
     let mut workload = flotilla_workload::WorkloadOptions { clients: plan.clients, ..plan.workload.clone() };
     if plan.clock_jumps {
         // Idempotency keys expire by the shard's time, which a clock jump moves hours ahead.
@@ -282,6 +285,7 @@ async fn run_phases(
     let read = final_reads(context, FIRST_READER_CLIENT, stats.keys, RECOVERY_TIMEOUT).await;
     read.map_err(|error| RunError::new("liveness", error))?;
     Box::pin(txns.finish(RECOVERY_TIMEOUT)).await.map_err(|reason| RunError::new("liveness", reason))?;
+    Box::pin(queues.finish(world)).await?;
     if plan.redis {
         Box::pin(crate::equal_deadlines::check(world, &client, 30)).await?;
     }

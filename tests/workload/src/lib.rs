@@ -12,6 +12,7 @@
 //!                         v
 //!                       HistorySink                                          (sink)
 //! TxnWorkload::start    runs transactions across shards, and watchers        (txn)
+//! QueueWorkload::start  runs job queues on Redis collections                 (queues)
 //! AdminWorkload::start  changes groups, shards, replicas and leaders         (admins, admin_ops)
 //! final_reads           reads every key once more at the end of the run      (final_reads)
 //! ```
@@ -46,6 +47,7 @@ mod gateway;
 mod generator;
 mod keys;
 mod options;
+mod queues;
 mod rate_limit;
 mod redis;
 mod repeat;
@@ -66,6 +68,7 @@ pub use context::WorkloadContext;
 pub use execute::execute;
 pub use final_reads::{FinalReadError, final_reads};
 pub use options::{OPS_PER_KEY_MAX, OpMix, WORKERS_PER_KEY_MAX, WorkloadOptions};
+pub use queues::{QueueWorkload, SCRATCH_PREFIX};
 pub use sink::{HistorySink, MemorySink};
 pub use stopwatch::Stopwatch;
 pub use ttl::has_short_ttl;

@@ -11,6 +11,7 @@
 //!   Redis write counts as unknown here, because its reply has no version.
 //!
 //! The keys of transactions across shards are left to [`crate::txn`], which treats a dump as one read.
+//! Reserved keys hold the queues of Redis clients, which the simulator checks after a restore.
 //!
 //! Limits: sessions are not checked, and dumps are not compared with each other. To check which of several
 //! unknown writes came last, add the dump's rows to the history with [`as_reads`] and run the history
@@ -222,7 +223,9 @@ fn check_rows(dump: &DumpContents, history: &[Operation]) -> Vec<String> {
                 counter(dump, key)
             ));
         }
-        if !keys.contains_key(key) && !key.bytes().starts_with(crate::txn::KEY_PREFIX.as_bytes()) {
+        let has_other_checker = key.bytes().starts_with(crate::txn::KEY_PREFIX.as_bytes())
+            || flotilla_types::keys::is_reserved(key.bytes());
+        if !keys.contains_key(key) && !has_other_checker {
             problems.push(format!("{key} is in the dump but was never written"));
         }
     }

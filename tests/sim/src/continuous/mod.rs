@@ -35,6 +35,7 @@ use self::chain_log::PointId;
 use self::driver::Driver;
 use crate::migration_workload::{MigrationWorkload, unlimited_options, url};
 use crate::plan::SimPlan;
+use crate::queues::{self, Queues};
 use crate::run::{self, RunError, heal, wait_for_convergence};
 use crate::schedule_workload::{self, controller_state};
 use crate::user_workload::UserWorkload;
@@ -153,6 +154,7 @@ async fn run_phases(
         Workload::start(WorkloadOptions { clients: plan.clients, ..plan.workload.clone() }, context);
     let mut txns = TxnWorkload::start(plan.txn_options(), context);
     let users = UserWorkload::start(world, &source.client);
+    let mut queues = Box::pin(Queues::create(world)).await?;
     let schedule = random_schedule(&rng);
     // Under heavy faults no dump succeeds, so most runs take their first base before them.
     if rng.permille(800) {
@@ -160,6 +162,7 @@ async fn run_phases(
         wait_until(world, "the first base", || newest_point(world).is_some()).await?;
     }
     set_schedule(world, &rng, Some(schedule.clone())).await?;
+    queues.start();
     let admins = AdminWorkload::start(run::admin_options(plan), context);
     let faults = async {
         let deadline = Instant::now() + plan.fault_duration;
@@ -205,6 +208,7 @@ async fn run_phases(
         read.map_err(|error| RunError::new("liveness", error))?;
         Box::pin(txns.finish(TIME_LIMIT)).await.map_err(|reason| RunError::new("liveness", reason))?;
     }
+    Box::pin(queues.finish(if scenario == Scenario::Cutover { &target.world } else { world })).await?;
     Ok(healed_ns)
 }
 
@@ -238,6 +242,7 @@ async fn check_target(
         }
         compare("after retries of the source's writes").await?;
     }
+    source.count("pages_restored", Box::pin(queues::check_restored(world)).await?);
     source.count("rows_restored_from_points", dump.rows.len() as u64);
     Box::pin(run::write_to_every_shard(world, client)).await
 }

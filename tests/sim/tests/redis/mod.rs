@@ -5,6 +5,7 @@ use std::path::Path;
 
 use flotilla_sim::runner::SeedSummary;
 
+mod blocking;
 mod keyspace;
 
 const CLIENTS: &str =
@@ -27,6 +28,14 @@ fn redis_clients_keep_program_order_under_faults_and_moves() {
         "redis_bank_listing",
         "redis_lost_replies",
         "redis_equal_deadlines",
+        "redis_queues_list_pops",
+        "redis_queues_sortedset_pops",
+        "redis_queues_movedlist_pops",
+        "redis_queues_stream_pops",
+        "redis_queues_timeouts",
+        "redis_queues_wake_ups",
+        "redis_queues_scratch_writes",
+        "pages_kept",
         "moves",
         "crashes",
     ];
@@ -56,4 +65,12 @@ fn partly_expired_deadline_is_detected() {
         format!("{:?}", summary.violations).contains("expire in sets")
     };
     assert!((1..=8).any(is_detected), "no seed detected the mutant");
+}
+
+#[test]
+fn queues_survive_a_restore_and_a_cutover() {
+    let small = "--redis --no-faults --clients 1 --txn-clients 0 --admins 0 --shards 4 --faults-ms 2000";
+    for backup in ["--migrates true --restores true", "--continuous cutover"] {
+        crate::assert_seeds_reach(1..=1, &format!("{small} {backup}"), &["pages_restored"]);
+    }
 }

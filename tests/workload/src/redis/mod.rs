@@ -262,6 +262,14 @@ impl RedisClient {
         Some(redis::from_redis_value(reply).expect("KEYS returns strings"))
     }
 
+    /// Sends a pipeline of `commands`, which semicolons separate, and returns the last reply.
+    pub async fn run(&self, commands: &str) -> Result<Value, OpOutcome> {
+        let parse =
+            |text: &str| (Cmd::new().arg(text.split_whitespace().collect::<Vec<_>>()).clone(), Access::Write);
+        let commands = commands.split(';').map(parse).collect();
+        self.call(commands, None).await.pop().expect("a reply to each command").0
+    }
+
     fn random_form(&self, request: &TxnRequest) -> (Form, Vec<Cmd>) {
         if !request.compares.is_empty() || self.rng.permille(350) {
             return (Form::Eval, vec![to_script(request, &self.rng)]);
@@ -387,7 +395,7 @@ impl RedisClient {
         Err(OpOutcome::Fail { reason: format!("redis: cannot connect: {reason}") })
     }
 
-    fn count_ack(&self, form: &str) {
+    pub fn count_ack(&self, form: &str) {
         self.target.count(&format!("{}_{form}", self.workload));
     }
 }
@@ -415,7 +423,7 @@ pub(crate) fn find_reordered(
     })
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
