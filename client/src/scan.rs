@@ -130,6 +130,7 @@ pub struct Scan {
     page: Vec<ScannedKey>,
     page_bytes: usize,
     missing_shards: Vec<ShardId>,
+    has_other_databases: bool,
 }
 
 /// Shards that are fetched with one request, and the rows fetched and not yet merged.
@@ -166,6 +167,7 @@ impl Scan {
             page: Vec::new(),
             page_bytes: 0,
             missing_shards: Vec::new(),
+            has_other_databases: false,
         }
     }
 
@@ -196,6 +198,11 @@ impl Scan {
     /// keys are missing from the scan. A linearizable scan never skips a shard.
     pub fn missing_shards(&self) -> &[ShardId] {
         &self.missing_shards
+    }
+
+    /// Returns whether the shards read so far have keys in Redis databases 1 to 15, which a scan omits.
+    pub fn has_other_databases(&self) -> bool {
+        self.has_other_databases
     }
 
     /// Sets the time limit of later calls for a page.
@@ -413,6 +420,7 @@ impl Scan {
     /// Buffers the rows of a response, and advances the source past them.
     fn store(&mut self, index: usize, (gid, response): Fetched) {
         self.sources[index].failures = 0;
+        self.has_other_databases |= response.has_other_databases;
         if !response.omitted_shards.is_empty() {
             self.split_off_omitted(index, &response.omitted_shards);
         }

@@ -39,6 +39,13 @@ pub struct Token(HeaderValue);
 #[error("the token is empty, or contains spaces or characters that are not printable ASCII")]
 pub struct InvalidToken;
 
+impl Token {
+    /// Returns the token itself, which is the password on the Redis port.
+    pub fn secret(&self) -> &str {
+        self.0.to_str().unwrap_or_default().trim_start_matches("Bearer ")
+    }
+}
+
 impl FromStr for Token {
     type Err = InvalidToken;
 
