@@ -58,6 +58,7 @@ pub struct GatewayOptions {
 pub struct Gateway(Arc<Inner>);
 
 struct Inner {
+    node: NodeId,
     small: Client,
     large: Client,
     watches: Client,
@@ -155,6 +156,7 @@ impl Gateway {
         let metrics = GatewayMetrics::default();
         let env = small_env;
         Self(Arc::new(Inner {
+            node,
             holders: large.with_own_queues(&options),
             holders_latest_ms: Arc::default(),
             small,
@@ -216,7 +218,13 @@ impl Gateway {
         &self.0.large_writers
     }
 
-    pub(crate) fn node_spawner(&self) -> &Spawner {
+    /// Returns the id of the node.
+    pub fn node(&self) -> NodeId {
+        self.0.node
+    }
+
+    /// Returns a spawner whose tasks go on during [`Self::drain`], until the node stops.
+    pub fn node_spawner(&self) -> &Spawner {
         &self.0.node_spawner
     }
 

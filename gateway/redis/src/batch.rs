@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use super::blocking::Block;
 use super::command::{Request, Script};
 use super::overlay::{Overlay, Stop};
+use super::pubsub::Published;
 use super::value::Value;
 
 /// The memory that the replies of one run may take.
@@ -61,6 +62,7 @@ impl AtomicBatch {
 pub(super) struct Effects {
     /// What a blocking command that has found nothing waits for.
     pub blocked: Option<Block>,
+    pub published: Published,
 }
 
 /// Returns the keys that the `chosen` actions of `batches` declare, as the store names them.
@@ -161,6 +163,7 @@ fn run_one(
             let message = "the request did not finish in 10 seconds and had no effect: retry, or split it";
             return Err(overlay.exceed(Error::new(Reason::Overloaded, message)));
         }
+        overlay.effects().published.action = replies.len();
         let result = match &action.script {
             None => overlay.call(&action.request),
             // A `SELECT` in a script ends with the script.
@@ -175,6 +178,7 @@ fn run_one(
         replies.push(reply);
     }
     overlay.end_batch()?;
+    *size += overlay.effects().published.bytes;
     *batch.effects.lock() = take(overlay.effects());
     Ok(replies)
 }

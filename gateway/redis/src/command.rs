@@ -24,6 +24,7 @@ const TABLES: &[&[Command]] = &[
     super::keys::COMMANDS,
     super::lists::COMMANDS,
     super::multi::COMMANDS,
+    super::pubsub::COMMANDS,
     super::script::COMMANDS,
     super::server::client::COMMANDS,
     super::server::cluster::COMMANDS,
@@ -76,16 +77,19 @@ bitflags::bitflags! {
         const IMMEDIATE = 1 << 7;
         /// It may wait for a key to change.
         const BLOCKING = 1 << 8;
+        /// It names channels instead of keys.
+        const PUBSUB = 1 << 9;
     }
 }
 
 impl Flags {
     /// Returns the names under which `COMMAND` reports the flags.
     pub(super) fn names(self) -> impl Iterator<Item = &'static str> {
-        const NAMES: [(Flags, &str); 8] = [
+        const NAMES: [(Flags, &str); 9] = [
             (Flags::WRITE, "write"),
             (Flags::READONLY, "readonly"),
             (Flags::ADMIN, "admin"),
+            (Flags::PUBSUB, "pubsub"),
             (Flags::NOSCRIPT, "noscript"),
             (Flags::BLOCKING, "blocking"),
             (Flags::FAST, "fast"),
@@ -325,6 +329,9 @@ impl Request {
         }
         if matches!(self.command.handler, Handler::Script(_)) {
             caller.check_script().map_err(error::reply)?;
+        }
+        if self.command.flags.contains(Flags::PUBSUB) {
+            super::pubsub::check(self, caller)?;
         }
         for (index, key) in self.keys().enumerate() {
             // Some libraries pass an empty name for a key that their script does not use.

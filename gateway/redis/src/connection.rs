@@ -60,6 +60,7 @@ use super::output::Output;
 use super::parser::{Parser, ProtocolError, Sender, request_bytes};
 use super::pipeline::{Completion, Pipeline};
 use super::preview::{self, Preview};
+use super::pubsub::{Subscriber, Subscriptions};
 use super::server::{NodeInfo, Server};
 use super::value::{Protocol, Value};
 
@@ -113,6 +114,11 @@ impl RedisServer {
     /// Fails if the key is invalid, if the caller may not read it, or if its shard is unavailable.
     pub async fn preview(&self, call: &Call, database: u8, key: &Bytes) -> Result<Option<Preview>, Error> {
         Box::pin(preview::read(&self.server.executor, call, database, key)).await
+    }
+
+    /// Returns the service through which other nodes reach this node's subscribers.
+    pub fn subscriptions(&self) -> Subscriptions {
+        self.server.executor.outbox().subscriptions().clone()
     }
 
     /// Serves `listener`. Once `stop` is cancelled, each connection answers the commands that it has started
@@ -220,6 +226,7 @@ struct Connection<'a> {
     window: Option<BoxFuture<'a, Vec<BatchOutcome>>>,
     /// Ends the wait of the blocking command that is running, if any.
     blocked: Option<CancellationToken>,
+    subscriber: Option<Arc<Subscriber>>,
     output: Output,
     /// Runs while both the input and the output are full, from when this many bytes had been sent.
     stall: Option<(u64, Pin<Box<Sleep>>)>,
@@ -251,6 +258,7 @@ impl<'a> Connection<'a> {
             pipeline: Pipeline::default(),
             window: None,
             blocked: None,
+            subscriber: None,
             stall: None,
             protocol: Protocol::default(),
             is_authenticated: false,
@@ -267,9 +275,16 @@ impl<'a> Connection<'a> {
             match poll_fn(|cx| self.poll(cx, Some(&mut *state))).await {
                 Event::Barrier(request) => {
                     let Some(reply) = self.run_barrier(state, request).await else { return };
+                    // The messages of a subscription that has ended precede the confirmation.
+                    self.write_messages();
                     let completion = self.pipeline.complete_barrier(reply);
                     self.on_completion(completion);
                     self.protocol = state.protocol();
+                    if let Some(subscriber) = state.record().subscriber.get() {
+                        self.pipeline.reply(&mut self.output, self.protocol);
+                        subscriber.resume(state.caller());
+                        self.subscriber = Some(subscriber.clone());
+                    }
                     if state.is_closing() {
                         self.stop_admitting();
                     }
@@ -316,8 +331,10 @@ impl<'a> Connection<'a> {
         if self.admitting_until.as_mut().is_some_and(|stop| stop.as_mut().poll(cx).is_ready()) {
             self.stop_admitting();
         }
+        self.subscriber.iter().for_each(|subscriber| subscriber.register(cx.waker()));
         for _ in 0..PASSES_MAX {
             let mut has_progressed = self.receive(cx);
+            self.write_messages();
             if state.as_mut().is_some_and(|state| self.admit(state)) {
                 // The next window starts only once it has all commands that have arrived.
                 has_progressed = true;
@@ -353,6 +370,16 @@ impl<'a> Connection<'a> {
         }
         cx.waker().wake_by_ref();
         Poll::Pending
+    }
+
+    /// Moves pub/sub messages to the output. As in Redis, they follow the reply to a command in progress.
+    fn write_messages(&mut self) {
+        if let Some(subscriber) = &self.subscriber
+            && self.window.is_none()
+            && self.is_admitting()
+        {
+            subscriber.write(&mut self.output, self.protocol);
+        }
     }
 
     fn is_admitting(&self) -> bool {
@@ -538,7 +565,8 @@ impl<'a> Connection<'a> {
     /// Counts the buffered and the unanswered commands against the quota. The output counts itself.
     fn update_reservations(&mut self) {
         let incomplete = if self.needs_memory() { 0 } else { self.parser.announced_bytes() };
-        let count = (self.input.len() + incomplete + self.pipeline.bytes()) / RESERVATION_BYTES;
+        let subscribed = self.subscriber.as_ref().map_or(0, |subscriber| subscriber.bytes());
+        let count = (self.input.len() + incomplete + subscribed + self.pipeline.bytes()) / RESERVATION_BYTES;
         if count == 0 {
             self.reservations = Vec::new();
         }

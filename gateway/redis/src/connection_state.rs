@@ -13,6 +13,7 @@ use tonic::Status;
 
 use super::executor::Executor;
 use super::multi::Transaction;
+use super::pubsub;
 use super::script::Scripts;
 use super::server::{ClientRecord, Server};
 use super::value::Protocol;
@@ -155,6 +156,7 @@ impl ConnectionState {
 
     /// Returns the connection to the state of a new one.
     pub fn reset(&mut self) {
+        pubsub::unsubscribe_all(self);
         self.transaction = Transaction::default();
         self.select(0);
         self.set_protocol(Protocol::default());
@@ -180,6 +182,7 @@ impl ConnectionState {
 
 impl Drop for ConnectionState {
     fn drop(&mut self) {
+        pubsub::unsubscribe_all(self);
         self.server.clients.remove(self.record.id);
     }
 }

@@ -12,6 +12,7 @@ use super::connection_state::ConnectionState;
 use super::error::{self, OutcomeUnknown};
 use super::multi::{self, Exec};
 use super::overlay::{Overlay, Stop};
+use super::pubsub;
 use super::value::Value;
 
 /// What the connection must do with a request.
@@ -76,6 +77,9 @@ fn admit_request(state: &mut ConnectionState, request: Request) -> Result<Step, 
         return Err(Value::error("ERR Command not allowed inside a transaction"));
     }
     request.check(state.caller(), state.transaction.selected_database().unwrap_or(state.database()))?;
+    if let Some(reply) = pubsub::reply_while_subscribed(state, &request) {
+        return Ok(Step::Reply(reply));
+    }
     if is_in_transaction && !flags.contains(Flags::IMMEDIATE) {
         let quota = state.call().quota;
         return state.transaction.push(request, &quota).map(Step::Reply);
@@ -93,7 +97,7 @@ fn admit_request(state: &mut ConnectionState, request: Request) -> Result<Step, 
         _ if blocking::may_block(&request) => Step::Barrier(request),
         // The clock must be read after the earlier commands have taken effect.
         (_, "time") => Step::Barrier(request),
-        (Handler::Data(handler), _) if matches!(keys, Keys::None) => {
+        (Handler::Data(handler), _) if matches!(keys, Keys::None) && !flags.contains(Flags::PUBSUB) => {
             Step::Reply(run_without_keys(state, handler, &request.args))
         }
         (Handler::Data(_), _) => Step::single(state.call(), state.database(), request.into()),

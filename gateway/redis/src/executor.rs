@@ -30,6 +30,7 @@ use super::group_commit::{Form, Queues};
 use super::optimistic::Execution;
 use super::overlay::Overlay;
 use super::page_cache::PageCache;
+use super::pubsub::{self, Outbox};
 use super::tree::Page;
 
 /// The number of scripts that a node runs at a time.
@@ -55,6 +56,7 @@ pub(super) struct Executor(Arc<Inner>);
 struct Inner {
     gateway: Gateway,
     queues: Queues,
+    outbox: Outbox,
     pages: Arc<PageCache>,
     script_threads: Arc<Semaphore>,
     script_users: UserQueue,
@@ -66,6 +68,7 @@ impl Executor {
         let script_threads = Arc::new(Semaphore::new(SCRIPT_THREADS));
         Self(Arc::new(Inner {
             pages: Arc::new(PageCache::new(gateway.env().memory.pool(Share::PageCache).clone())),
+            outbox: Outbox::new(gateway.clone()),
             gateway,
             queues: Queues::default(),
             script_threads,
@@ -76,6 +79,10 @@ impl Executor {
 
     pub fn gateway(&self) -> &Gateway {
         &self.0.gateway
+    }
+
+    pub fn outbox(&self) -> &Outbox {
+        &self.0.outbox
     }
 
     pub fn queues(&self) -> &Queues {
@@ -125,6 +132,7 @@ impl Executor {
                 replies.iter_mut().for_each(|reply| batch::track(reply, &first.call.quota));
             }
         }
+        pubsub::send_published(self.outbox(), window, &mut outcomes).await;
         outcomes
     }
 
@@ -195,6 +203,7 @@ impl Executor {
         deadline: Instant,
     ) -> Result<(Overlay, Option<Vec<BatchOutcome>>), Error> {
         let with_script = batches.first().filter(|_| batch::has_script(batches));
+        overlay.subscriptions = with_script.map(|_| self.outbox().subscriptions().clone());
         let commands = batch::actions(batches).count();
         let arguments: usize = batch::actions(batches).map(|action| action.request.args.len()).sum();
         let batches = batches.to_vec();

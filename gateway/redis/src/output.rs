@@ -80,6 +80,7 @@ impl Output {
                 self.string('$', b"", &bytes);
             }
             (Value::Set(values), Protocol::Resp3) => self.sequence('~', values, protocol),
+            (Value::Replies(values), _) => values.into_iter().for_each(|value| self.push(value, protocol)),
             (Value::Push(values), Protocol::Resp3) => self.sequence('>', values, protocol),
             (Value::Array(values) | Value::Set(values) | Value::Push(values), _) => {
                 self.sequence('*', values, protocol)

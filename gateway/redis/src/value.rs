@@ -40,6 +40,8 @@ pub enum Value {
     Pairs(Vec<(Self, Self)>),
     /// A message of pub/sub. In RESP2 it is an array.
     Push(Vec<Self>),
+    /// Several replies to one command, such as those of `SUBSCRIBE`. They are sent without a header.
+    Replies(Vec<Self>),
     /// A set. In RESP2 it is an array.
     Set(Vec<Self>),
     /// A floating-point number. In RESP2 it is a string.

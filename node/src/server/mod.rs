@@ -28,6 +28,7 @@ use flotilla_proto::kv_v1::shard_kv_service_server::ShardKvServiceServer;
 use flotilla_proto::kv_v1::txn_service_server::TxnServiceServer;
 use flotilla_proto::migration_v1::migration_service_server::MigrationServiceServer;
 use flotilla_proto::monitor_v1::monitor_service_server::MonitorServiceServer;
+use flotilla_proto::pubsub_v1::pub_sub_service_server::PubSubServiceServer;
 use flotilla_proto::recovery_v1::recovery_service_server::RecoveryServiceServer;
 use flotilla_proto::restore_v1::restore_service_server::RestoreServiceServer;
 use flotilla_raft_store::RaftServer;
@@ -60,6 +61,7 @@ pub struct Services {
     pub recovery: crate::recovery::service::RecoveryHandler,
     pub migration: MigrationHandler,
     pub monitor: monitor::MonitorHandler,
+    pub pubsub: flotilla_redis::Subscriptions,
     pub raft: RaftServer,
     pub bootstrap: BootstrapHandler,
     pub gateway: flotilla_gateway::Gateway,
@@ -97,6 +99,7 @@ impl Services {
             .add_service(InterceptedService::new(txn, check.clone()))
             .add_service(guarded!(ShardCtrlerServiceServer::new(self.controller)))
             .add_service(InterceptedService::new(FreezeServiceServer::new(self.freeze), check.clone()))
+            .add_service(guarded!(PubSubServiceServer::new(self.pubsub)))
             .add_service(guarded!(RestoreServiceServer::new(self.restore)))
             .add_service(guarded!(RecoveryServiceServer::new(self.recovery)))
             .add_service(guarded!(MigrationServiceServer::new(self.migration)))

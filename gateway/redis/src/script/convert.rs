@@ -190,9 +190,8 @@ impl Writer<'_> {
             (Value::Integer(integer), _) => Ok(LuaValue::Number(*integer as f64)),
             (Value::Bulk(text), _)
             | (Value::BigNumber(text) | Value::Verbatim { text, .. }, Protocol::Resp2) => self.string(text),
-            (Value::Array(elements) | Value::Push(elements), _) | (Value::Set(elements), Protocol::Resp2) => {
-                self.list(elements.iter().map(convert))
-            }
+            (Value::Array(elements) | Value::Push(elements) | Value::Replies(elements), _)
+            | (Value::Set(elements), Protocol::Resp2) => self.list(elements.iter().map(convert)),
             (Value::Null | Value::NullArray, Protocol::Resp2) => Ok(LuaValue::Boolean(false)),
             (Value::Null | Value::NullArray, Protocol::Resp3) => Ok(LuaValue::Nil),
             (Value::Boolean(boolean), Protocol::Resp2) => Ok(LuaValue::Number(u8::from(*boolean).into())),

@@ -277,7 +277,7 @@ impl Eval {
             _ if request.command.flags.contains(Flags::NOSCRIPT) || !request.command.is_data() => {
                 Value::error("ERR This Redis command is not allowed from script")
             }
-            _ if self.is_read_only && request.command.may_write() => {
+            _ if self.is_read_only && request.command.flags.intersects(Flags::WRITE | Flags::PUBSUB) => {
                 Value::error("ERR Write commands are not allowed from read-only scripts.")
             }
             _ => {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use flotilla_server::auth::audit;
@@ -18,6 +18,7 @@ use crate::command::{Command, Flags, Handler};
 use crate::connection_state::ConnectionState;
 use crate::error::{self, OutcomeUnknown};
 use crate::parser::parse_integer;
+use crate::pubsub::Subscriber;
 use crate::value::{Protocol, Value};
 
 /// The maximum length of a connection's name, and of its library's name and version.
@@ -59,6 +60,7 @@ pub(crate) struct ClientRecord {
     pub local: Option<SocketAddr>,
     pub details: Mutex<Details>,
     pub killed: CancellationToken,
+    pub subscriber: OnceLock<Arc<Subscriber>>,
     remote: Option<SocketAddr>,
     opened: Instant,
 }
@@ -81,7 +83,15 @@ impl Clients {
         let details = Mutex::default();
         let killed = CancellationToken::new();
         let opened = Instant::now();
-        let record = Arc::new(ClientRecord { id, local, details, killed, remote, opened });
+        let record = Arc::new(ClientRecord {
+            id,
+            local,
+            details,
+            killed,
+            subscriber: OnceLock::new(),
+            remote,
+            opened,
+        });
         self.open.lock().insert(id, record.clone());
         record
     }
@@ -94,6 +104,11 @@ impl Clients {
     /// Returns the number of open connections.
     pub(super) fn open_count(&self) -> usize {
         self.open.lock().len()
+    }
+
+    /// Returns the number of connections with a subscription.
+    pub(super) fn subscribed_count(&self) -> usize {
+        self.all().iter().filter(|record| record.is_subscribed()).count()
     }
 
     /// Returns the number of connections since the start or the last [`Self::reset_accepted_count`].
@@ -112,6 +127,15 @@ impl Clients {
 }
 
 impl ClientRecord {
+    /// Returns the numbers of channels, patterns and shard channels.
+    fn subscriptions(&self) -> [usize; 3] {
+        self.subscriber.get().map_or([0; 3], |subscriber| subscriber.counts())
+    }
+
+    pub fn is_subscribed(&self) -> bool {
+        self.subscriptions() != [0; 3]
+    }
+
     fn user(&self) -> String {
         let details = self.details.lock();
         if details.user.is_empty() { DEFAULT_USER.to_owned() } else { details.user.clone() }
@@ -124,10 +148,11 @@ impl ClientRecord {
         let user = self.user();
         let remote = address_text(self.remote);
         let local = address_text(self.local);
+        let [sub, psub, ssub] = self.subscriptions();
         let Details { name, protocol, database, library_name, library_version, .. } = &*self.details.lock();
         format!(
-            "id={id} addr={remote} laddr={local} name={name} age={age} db={database} sub=0 psub=0 ssub=0 \
-             user={user} resp={} lib-name={library_name} lib-ver={library_version}",
+            "id={id} addr={remote} laddr={local} name={name} age={age} db={database} sub={sub} psub={psub} \
+             ssub={ssub} user={user} resp={} lib-name={library_name} lib-ver={library_version}",
             protocol_number(*protocol)
         )
     }
@@ -181,10 +206,11 @@ fn info(state: &mut ConnectionState, _: &[Bytes]) -> Value {
     Value::text(format!("{} multi={queued} watch={watched}\n", state.record().describe()))
 }
 
-/// Returns whether the type of client that `name` names is the one that all connections have.
-fn is_normal_type(name: &[u8]) -> Result<bool, Value> {
+/// Keeps the `records` whose type of client is `name`.
+fn retain_type(records: &mut Vec<Arc<ClientRecord>>, name: &[u8]) -> Result<(), Value> {
     if ["normal", "master", "primary", "replica", "slave", "pubsub"].iter().any(|known| is(name, known)) {
-        Ok(is(name, "normal"))
+        records.retain(|record| is(name, if record.is_subscribed() { "pubsub" } else { "normal" }));
+        Ok(())
     } else {
         Err(Value::error(format!("ERR Unknown client type '{}'", quote(name))))
     }
@@ -195,11 +221,7 @@ fn list(state: &mut ConnectionState, args: &[Bytes]) -> Result<Value, Value> {
     let mut records = state.server().clients.all();
     match &args[2..] {
         [] => {}
-        [option, name] if is(option, "type") => {
-            if !is_normal_type(name)? {
-                records.clear();
-            }
-        }
+        [option, name] if is(option, "type") => retain_type(&mut records, name)?,
         [option, ids @ ..] if is(option, "id") && !ids.is_empty() => {
             let ids: Option<std::collections::BTreeSet<i64>> =
                 ids.iter().map(|id| parse_integer(id)).collect();
@@ -264,8 +286,7 @@ fn kill_matching(state: &mut ConnectionState, args: &[Bytes]) -> Result<usize, V
             "addr" => records.retain(|record| address_text(record.remote).as_bytes() == value),
             "laddr" => records.retain(|record| address_text(record.local).as_bytes() == value),
             "user" => records.retain(|record| record.user().as_bytes() == value),
-            "type" if is_normal_type(value)? => {}
-            "type" => records.clear(),
+            "type" => retain_type(&mut records, value)?,
             "skipme" if is(value, "yes") || is(value, "no") => skips_self = is(value, "yes"),
             _ => return Err(error::syntax()),
         }

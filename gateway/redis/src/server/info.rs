@@ -172,6 +172,7 @@ fn local_sections(state: &ConnectionState) -> Vec<(&'static str, Vec<(&'static s
     let clients = vec![
         ("connected_clients", server.clients.open_count().to_string()),
         ("blocked_clients", server.blocking.count().to_string()),
+        ("pubsub_clients", server.clients.subscribed_count().to_string()),
         ("total_blocking_keys", server.blocking.key_count().to_string()),
     ];
     let memory = vec![
@@ -188,11 +189,15 @@ fn local_sections(state: &ConnectionState) -> Vec<(&'static str, Vec<(&'static s
         ("flotilla_fsync", u8::from(server.info.fsyncs).to_string()),
     ];
     let calls: u64 = server.metrics.command_statistics().map(|(_, command)| command.calls).sum();
+    let [channels, patterns, shard_channels] = server.executor.outbox().subscriptions().topic_counts();
     let statistics = vec![
         ("total_connections_received", server.clients.accepted_count().to_string()),
         ("total_commands_processed", calls.to_string()),
         ("total_error_replies", server.metrics.error_counts().values().sum::<u64>().to_string()),
         fixed("evicted_keys", "0"),
+        ("pubsub_channels", channels.to_string()),
+        ("pubsub_patterns", patterns.to_string()),
+        ("pubsubshard_channels", shard_channels.to_string()),
     ];
     vec![
         ("Server", node),

@@ -5,6 +5,7 @@ mod connection;
 mod execution;
 mod hashes_sets_lists;
 mod paging;
+mod pubsub;
 mod store;
 
 use std::sync::Arc;

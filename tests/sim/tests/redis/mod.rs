@@ -7,6 +7,7 @@ use flotilla_sim::runner::SeedSummary;
 
 mod blocking;
 mod keyspace;
+mod pubsub;
 
 const CLIENTS: &str =
     "--redis --shards 6 --txn-clients 8 --clients 3 --restores false --partial-failure false";

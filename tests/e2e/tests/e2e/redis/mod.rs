@@ -115,7 +115,7 @@ impl Connection {
             self.stream.read_until(b'\n', &mut frame).await.ok()?;
             let (kind, rest) = frame[start..].strip_suffix(b"\r\n")?.split_first()?;
             match (*kind, String::from_utf8_lossy(rest).parse::<usize>().ok()) {
-                (b'*' | b'~', Some(count)) => missing += count,
+                (b'*' | b'~' | b'>', Some(count)) => missing += count,
                 (b'%', Some(count)) => missing += 2 * count,
                 (b'$' | b'=', Some(length)) => {
                     let body = frame.len();

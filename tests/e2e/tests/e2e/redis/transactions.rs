@@ -198,9 +198,10 @@ async fn check_permissions(cluster: &Cluster, root: &mut Connection) {
     ada.expect(&format!("AUTH {token}"), "+OK").await;
     let reads = "GET @,GETEX @,GETDEL @,GETSET @ 1,SET @ 1 nx Get,GETRANGE @ 0 1,INCR @,DECRBY @ 0,\
                  INCRBYFLOAT @ 0,MGET own/1 @,EXISTS own/1 @,TTL @,RENAME @ own/2,RENAMENX @ own/2,\
-                 COPY @ own/2,WATCH own/1 @";
+                 COPY @ own/2,WATCH own/1 @,SUBSCRIBE own/1 @,SSUBSCRIBE @,PUBSUB NUMSUB @";
     let writes = "SET @ 1,APPEND @ 1,SETRANGE @ 0 1,MSET own/1 1 @ 1,MSETNX own/2 1 @ 1,DEL own/1 @,\
-                  EXPIRE @ 0,PERSIST @,GETEX @ EX 1,RENAME @ own/2,RENAME own/1 @,COPY own/1 @ REPLACE";
+                  EXPIRE @ 0,PERSIST @,GETEX @ EX 1,RENAME @ own/2,RENAME own/1 @,COPY own/1 @ REPLACE,\
+                  PUBLISH @ 1,SPUBLISH @ 1";
     for (commands, key) in [(reads, "inbox/1"), (writes, "news/1")] {
         for command in commands.replace('@', key).split(',') {
             ada.expect(command, "-NOPERM").await;
@@ -215,6 +216,19 @@ async fn check_permissions(cluster: &Cluster, root: &mut Connection) {
     ada.expect("SETRANGE inbox/1 1 2", ":2").await;
     ada.expect("COPY news/1 inbox/2", ":1").await;
     root.expect("MGET inbox/1 inbox/2", "*2\r\n$2\r\n42\r\n$1\r\nn").await;
+
+    ada.expect("PSUBSCRIBE news/* new?/1", "-NOPERM").await;
+    // A connection that becomes another user keeps only the subscriptions which that user may have.
+    let mut subscriber = Connection::open(cluster, 1).await;
+    subscriber.run("HELLO 3").await;
+    subscriber.run("SUBSCRIBE inbox/1").await;
+    subscriber.expect(&format!("AUTH {token}"), "+OK").await;
+    subscriber.expect("PSUBSCRIBE own/*", ">3\r\n$10\r\npsubscribe\r\n$5\r\nown/*\r\n:2").await;
+    ada.expect("PUBSUB CHANNELS", "*0").await;
+    ada.expect("PUBLISH own/1 open", ":1").await;
+    assert!(subscriber.read().await.is_some_and(|message| message.ends_with("open")));
+    root.run("PUBLISH inbox/1 secret").await;
+    assert_eq!(subscriber.read().await, None);
 }
 
 fn integer(reply: &str) -> i64 {

@@ -1,0 +1,151 @@
+//! [`Subscriber`]: the subscriptions of one connection, and the messages that it has not encoded yet.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::task::Waker;
+
+use bytes::Bytes;
+use flotilla_proto::pubsub_v1::{Namespace, Publication};
+use flotilla_server::auth::Caller;
+use futures::task::AtomicWaker;
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+
+use super::subscriptions::{Topic, subscription_bytes};
+use super::{message_bytes, push_kind};
+use crate::connection_state::ConnectionState;
+use crate::output::Output;
+use crate::value::{Protocol, Value};
+
+/// The unsent messages at which a subscriber is disconnected. It is the default hard limit of Redis.
+const UNSENT_BYTES_MAX: usize = 32 * 1024 * 1024;
+const TOO_SLOW: &str = "it has 32 MiB of unread messages; read them faster, or publish less";
+
+/// A connection that has used a subscription command.
+pub(crate) struct Subscriber {
+    pub(super) id: u64,
+    killed: CancellationToken,
+    waker: AtomicWaker,
+    state: Mutex<State>,
+}
+
+struct State {
+    caller: Caller,
+    /// The subscriptions in each namespace.
+    names: [BTreeSet<Bytes>; 3],
+    subscription_bytes: usize,
+    inbox: Vec<(Arc<Topic>, Arc<Publication>)>,
+    inbox_bytes: usize,
+    /// While a new subscription is unconfirmed, the number of messages that may precede the confirmation.
+    sendable: Option<usize>,
+}
+
+impl Subscriber {
+    pub(super) fn new(connection: &ConnectionState) -> Self {
+        let state = Mutex::new(State {
+            caller: connection.caller().clone(),
+            names: Default::default(),
+            subscription_bytes: 0,
+            inbox: Vec::new(),
+            inbox_bytes: 0,
+            sendable: None,
+        });
+        Self { id: connection.record().id, killed: connection.killed(), waker: AtomicWaker::new(), state }
+    }
+
+    /// Returns the numbers of channels, patterns and shard channels.
+    pub fn counts(&self) -> [usize; 3] {
+        self.state.lock().names.each_ref().map(BTreeSet::len)
+    }
+
+    /// Returns the memory of the subscriptions and the messages.
+    pub fn bytes(&self) -> usize {
+        let state = self.state.lock();
+        state.subscription_bytes + state.inbox_bytes
+    }
+
+    pub(super) fn subscription_bytes(&self) -> usize {
+        self.state.lock().subscription_bytes
+    }
+
+    pub(super) fn names(&self, namespace: Namespace) -> Vec<Bytes> {
+        self.state.lock().names[namespace as usize].iter().cloned().collect()
+    }
+
+    /// Records a new subscription, and holds back further messages until [`Self::resume`].
+    pub(super) fn add(&self, topic: &Topic) {
+        let state = &mut *self.state.lock();
+        state.names[topic.namespace as usize].insert(topic.name.clone());
+        state.subscription_bytes += subscription_bytes(topic.namespace, &topic.name);
+        state.sendable.get_or_insert(state.inbox.len());
+    }
+
+    pub(super) fn remove(&self, topic: &Topic) {
+        let mut state = self.state.lock();
+        state.names[topic.namespace as usize].remove(&topic.name);
+        state.subscription_bytes -= subscription_bytes(topic.namespace, &topic.name);
+    }
+
+    /// Records that the output has all confirmations, and that the connection's user is now `caller`.
+    pub fn resume(&self, caller: &Caller) {
+        let mut state = self.state.lock();
+        state.sendable = None;
+        state.caller = caller.clone();
+    }
+
+    /// Closes the connection, which receives no further message.
+    pub(super) fn disconnect(&self, reason: &str) {
+        if !self.killed.is_cancelled() {
+            tracing::warn!(client = self.id, "disconnecting a Redis subscriber, because {reason}");
+            self.killed.cancel();
+        }
+    }
+
+    /// Queues a message. Returns false if the connection is closing.
+    pub(super) fn push(&self, topic: &Arc<Topic>, message: &Arc<Publication>) -> bool {
+        let mut state = self.state.lock();
+        if message.payload.is_none() {
+            self.disconnect("the outcome of a transaction that publishes to it is unknown");
+        } else if state.inbox_bytes >= UNSENT_BYTES_MAX {
+            self.disconnect(TOO_SLOW);
+        }
+        if self.killed.is_cancelled() {
+            return false;
+        }
+        state.inbox_bytes += message_bytes(message);
+        state.inbox.push((topic.clone(), message.clone()));
+        self.waker.wake();
+        true
+    }
+
+    /// Makes the next message wake `waker`.
+    pub fn register(&self, waker: &Waker) {
+        self.waker.register(waker);
+    }
+
+    /// Moves the messages to `output`. It checks the permissions again, which may have changed.
+    pub fn write(&self, output: &mut Output, protocol: Protocol) {
+        let mut state = self.state.lock();
+        let count = state.sendable.as_mut().map(std::mem::take).unwrap_or(state.inbox.len());
+        if count == 0 || self.killed.is_cancelled() {
+            return;
+        }
+        let held = state.inbox.split_off(count);
+        state.inbox_bytes = held.iter().map(|(_, message)| message_bytes(message)).sum();
+        let messages = std::mem::replace(&mut state.inbox, held);
+        let caller = state.caller.clone();
+        drop(state);
+        for (topic, message) in messages {
+            if output.unsent_bytes() >= UNSENT_BYTES_MAX {
+                return self.disconnect(TOO_SLOW);
+            }
+            if topic.authorize(&caller).is_err() {
+                return self.disconnect("its user may no longer read the channel");
+            }
+            let mut parts = vec![push_kind(topic.namespace, "message")];
+            parts.extend((topic.namespace == Namespace::Pattern).then(|| Value::Bulk(topic.name.clone())));
+            parts.extend([Value::Bulk(message.channel.clone()), message.payload.clone().into()]);
+            output.push(Value::Push(parts), protocol);
+        }
+    }
+}
