@@ -11,12 +11,16 @@
 set -euo pipefail
 
 readonly DEBIAN_PACKAGES=(ca-certificates chromium curl datefudge dpkg-dev e2fsprogs eatmydata iproute2 iptables
-    mmdebstrap mount openssl procps python3-venv strace wamerican)
+    mmdebstrap mount openssl procps python3-venv ruby-sidekiq strace wamerican)
 
 # The libraries that the tests import, followed by their dependencies.
 readonly PYTHON_PACKAGES="django==5.2.20 grpcio==1.86.1 limits==5.8.0 playwright==1.66.1 pyyaml==6.0.5 redis==8.2.1
+    celery==5.7.0 django-redis==7.0.0 rq==3.1.0
     grpcio-status==1.86.1 grpcio-tools==1.86.1 asgiref==3.14.0 deprecated==1.3.1 googleapis-common-protos==1.76.0
-    greenlet==3.5.6 packaging==26.4 protobuf==7.37.1 sqlparse==0.6.1 typing-extensions==4.16.0 wrapt==2.5.2"
+    greenlet==3.5.6 packaging==26.4 protobuf==7.37.1 sqlparse==0.6.1 typing-extensions==4.16.0 wrapt==2.5.2
+    amqp==5.4.2 billiard==4.3.2 click==8.5.1 click-didyoumean==0.3.1 click-plugins==1.1.1.2 click-repl==0.4.1
+    croniter==8.0.1 kombu==5.7.0 prompt-toolkit==3.0.53 python-dateutil==2.9.0.post0 six==1.17.0 tzlocal==5.4.5
+    vine==5.1.0 wcwidth==0.9.7"
 
 # The command that installs each program into $DIR/bin. redis-cli and redis-benchmark come with redis-server.
 declare -rA RECIPES=(
@@ -30,7 +34,7 @@ declare -rA RECIPES=(
     [k6]="from_conda_forge k6==1.2.3"
     # This must be the version of LLVM that `rustc -vV` prints.
     [llvm-profdata]="from_conda_forge llvm-tools==22.1.2"
-    [node]="install_node nodejs==22.22.3 ioredis@6.2.0"
+    [node]="install_node nodejs==22.22.3 bullmq@6.9.0 ioredis@6.2.0"
     [prometheus]="from_debian prometheus"
     [promtool]="install_promtool"
     [python]="from_pypi $PYTHON_PACKAGES"
@@ -90,10 +94,10 @@ install_etcd() (
 # Debian 12 has promtool in the package prometheus, and later releases have a package for it.
 install_promtool() { from_debian prometheus && { [ -x "$DIR/bin/promtool" ] || from_debian promtool; }; }
 
-# install_node RUNTIME LIBRARY: Node.js looks for libraries in lib/node under its own prefix.
+# install_node RUNTIME LIBRARY...: Node.js looks for libraries in lib/node under its own prefix.
 install_node() {
     from_conda_forge "$1" &&
-        PATH="$DIR/bin:$PATH" npm install --silent --no-audit --no-fund --ignore-scripts --prefix "$DIR" "$2" &&
+        PATH="$DIR/bin:$PATH" npm install --silent --no-audit --no-fund --ignore-scripts --prefix "$DIR" "${@:2}" &&
         ln -s ../node_modules "$DIR/lib/node"
 }
 

@@ -1,6 +1,8 @@
 //! Compatibility with software that we did not write: a real Redis or Valkey, its tools, and client
 //! libraries. `scripts/valkey-suite` also runs Valkey's own tests.
 
+mod applications;
+
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::Path;
