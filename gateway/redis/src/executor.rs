@@ -37,10 +37,11 @@ use super::tree::Page;
 pub(super) const SCRIPT_THREADS: usize = 4;
 /// How long a script must have run before it is reported as its user's use of a thread.
 const SLOW_SCRIPT: Duration = Duration::from_millis(100);
-/// The commands, and their arguments, that may run at once on an async worker thread. Longer runs get a
-/// blocking thread.
+/// The commands, their arguments and their collections that may run at once on an async worker thread. Longer
+/// runs get a blocking thread.
 const INLINE_COMMANDS_MAX: usize = 32;
 const INLINE_ARGUMENTS_MAX: usize = 2048;
+const INLINE_COLLECTION_BYTES_MAX: usize = 128 * 1024;
 /// The gets of a direct transaction. Every replica stores their values in the session of the write.
 const DIRECT_GETS_MAX: usize = 32;
 /// After a window with writes has had a reply of this size, pipelined reads stay out of direct transactions
@@ -206,6 +207,9 @@ impl Executor {
         overlay.subscriptions = with_script.map(|_| self.outbox().subscriptions().clone());
         let commands = batch::actions(batches).count();
         let arguments: usize = batch::actions(batches).map(|action| action.request.args.len()).sum();
+        let is_short = commands <= INLINE_COMMANDS_MAX
+            && arguments <= INLINE_ARGUMENTS_MAX
+            && overlay.collection_bytes() <= INLINE_COLLECTION_BYTES_MAX;
         let batches = batches.to_vec();
         let executor = self.clone();
         let run = move || {
@@ -213,7 +217,7 @@ impl Executor {
             let outcomes = batch::run(&mut overlay, &batches, deadline);
             (overlay, outcomes)
         };
-        if with_script.is_none() && commands <= INLINE_COMMANDS_MAX && arguments <= INLINE_ARGUMENTS_MAX {
+        if with_script.is_none() && is_short {
             return Ok(run());
         }
         let mut permit = None;

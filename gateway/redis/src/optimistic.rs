@@ -290,8 +290,10 @@ impl<'a> Execution<'a> {
                 self.halve();
             }
             run_started = Some(Instant::now());
+            let page_bytes = self.overlay.page_bytes();
             let overlay = take(&mut self.overlay);
             (self.overlay, outcomes) = self.executor.run_batches(overlay, self.batches, deadline).await?;
+            self.memory.extend(self.first.call.quota.reserve(self.overlay.page_bytes() - page_bytes));
             self.has_changed_keys =
                 outcomes.is_none() && self.overlay.has_observed_time() && self.overlay.has_unused_keys();
         }

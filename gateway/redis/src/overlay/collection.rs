@@ -146,6 +146,26 @@ impl Overlay {
         self.write(&key, Write::Put(content, expiry))
     }
 
+    pub fn has_missing_pages(&self) -> bool {
+        self.pages.missing_count() > 0
+    }
+
+    /// Returns whether a collection has changed between the loads of its metadata row and of a page.
+    pub fn has_stale_pages(&self) -> bool {
+        self.pages.is_stale()
+    }
+
+    /// Returns the memory of the pages that were loaded or taken from the cache.
+    pub fn page_bytes(&self) -> usize {
+        self.pages.held_bytes
+    }
+
+    /// Returns the size of the collections whose metadata rows are loaded, with all their pages.
+    pub fn collection_bytes(&self) -> usize {
+        let roots = self.loaded.values().filter_map(|loaded| loaded.root.as_ref());
+        roots.map(|root| root.stored_bytes).fold(0, usize::saturating_add)
+    }
+
     /// Deletes the collections that the latest command has left empty.
     pub(super) fn delete_emptied(&mut self) -> Result<(), Stop> {
         for key in take(&mut self.emptied) {
@@ -178,7 +198,9 @@ impl Collection<'_> {
     /// Returns a number in `0..bound`, or 0. Each run of a batch gets the same sequence, and so asks for the
     /// same pages.
     pub fn random_below(&mut self, bound: usize) -> usize {
-        self.overlay.random.as_ref().map_or(0, |random| random.index(bound.max(1)))
+        // Unlike a remainder, this picks nearly the same rank if the bound differs a little between runs.
+        let fraction = self.overlay.random.as_ref().map_or(0, Random::next_u64);
+        ((u128::from(fraction) * bound as u128) >> u64::BITS) as usize
     }
 
     /// Runs an `operation` that leaves the tree unchanged.

@@ -707,15 +707,6 @@ impl Overlay {
         !self.missing.is_empty() || self.has_missing_pages()
     }
 
-    pub fn has_missing_pages(&self) -> bool {
-        self.pages.missing_count() > 0
-    }
-
-    /// Returns whether a collection has changed between the loads of its metadata row and of a page.
-    pub fn has_stale_pages(&self) -> bool {
-        self.pages.is_stale()
-    }
-
     /// Returns the size of what is loaded and of the missing pages, or an error if that exceeds the limit.
     pub fn check_load_limit(&self) -> Result<usize, Error> {
         match self.loaded_bytes.saturating_add(self.pages.bytes()) {
@@ -817,6 +808,8 @@ impl Overlay {
                 Write::Delete | Write::PutAndDelete => ops.push(Kind::Delete(Delete { key })),
             }
         }
+        let stale_after_ms =
+            if self.has_observed_time { expiry::stale_after_ms(&ops, self.now_ms) } else { 0 };
         Some(Txn {
             compares,
             then_ops: ops.into_iter().map(|kind| Op { kind: Some(kind) }).collect(),

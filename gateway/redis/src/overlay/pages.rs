@@ -31,7 +31,7 @@ pub(super) struct PageSet {
     cache: Option<Arc<PageCache>>,
     /// The pages that were loaded or found in the cache, which may evict them before the next run.
     held: HashMap<Bytes, Page>,
-    held_bytes: usize,
+    pub held_bytes: usize,
     /// The keys and stamps of the next load.
     missing: BTreeMap<Bytes, u64>,
     missing_bytes: usize,

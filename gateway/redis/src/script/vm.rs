@@ -1,7 +1,6 @@
 //! [`Vm`]: a Luau VM that runs one script at a time and keeps nothing of it but its code.
 
 use std::cell::Cell;
-use std::cell::Cell;
 use std::collections::HashMap;
 use std::sync::Arc;
 
