@@ -46,7 +46,7 @@ pub(super) fn too_many_names() -> Status {
     ))
 }
 
-/// Returns the most words that the [`Glob`] of `name` has. Each takes 2 KiB, and a step for each byte of input.
+/// Returns the most words that the [`Glob`] of `name` has. Each takes 2 KiB, and a step per byte of input.
 fn pattern_weight(namespace: Namespace, name: &[u8]) -> usize {
     if namespace == Namespace::Pattern { name.len() / 64 + 1 } else { 0 }
 }
@@ -116,7 +116,7 @@ impl State {
         channels.get(channel).into_iter().chain(patterns)
     }
 
-    /// Raises the offset of the next message of `sender` to `offset`. Returns false if it was that high already.
+    /// Raises the offset of the next message of `sender` to `offset`. Returns whether it was lower.
     fn advance(&mut self, sender: u64, offset: u64, now: Instant) -> bool {
         let previous = self.senders.get(&sender).map_or(0, |(next, _)| *next);
         self.senders.insert(sender, (previous.max(offset), now));

@@ -31,14 +31,14 @@ const FILLERS: usize = 1500;
 const VICTIM: HostId = 3;
 const OUTAGE: Duration = Duration::from_millis(1500);
 
-pub pub(super) struct Connection(BufReader<DuplexStream>);
+pub struct Connection(BufReader<DuplexStream>);
 
 impl Connection {
-    pub pub async fn open(world: &Arc<World>, node: HostId) -> Self {
+    pub async fn open(world: &Arc<World>, node: HostId) -> Self {
         Self(BufReader::new(world.clone().connect_redis(node, address(node)).await.expect("a connection")))
     }
 
-    pub pub async fn read_line(&mut self) -> String {
+    pub async fn read_line(&mut self) -> String {
         let mut line = String::new();
         self.0.read_line(&mut line).await.expect("a reply");
         line.trim_end().to_owned()
@@ -49,7 +49,7 @@ impl Connection {
     }
 
     /// Returns the first line of the reply.
-    pub pub async fn run(&mut self, command: &str) -> String {
+    pub async fn run(&mut self, command: &str) -> String {
         self.send(command).await;
         self.read_line().await
     }

@@ -100,7 +100,7 @@ impl Jobs {
     }
 }
 
-/// Starts a shard move and kills a leader, in even rounds after a [`STALL`]. The node returns after the election.
+/// Starts a shard move and kills a leader, in even rounds after a [`STALL`]. Then restarts it.
 async fn move_and_kill(cluster: &Cluster, jobs: &Jobs, round: u32) {
     let client = cluster.client().await;
     let shard = round % SHARDS;
