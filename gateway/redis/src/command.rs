@@ -35,6 +35,7 @@ const TABLES: &[&[Command]] = &[
     super::server::keyspace::COMMANDS,
     super::server::scan::COMMANDS,
     super::sets::COMMANDS,
+    super::streams::COMMANDS,
     super::strings::COMMANDS,
 ];
 

@@ -50,6 +50,7 @@ mod readahead;
 mod script;
 mod server;
 mod sets;
+mod streams;
 mod strings;
 #[cfg(test)]
 mod tests;

@@ -7,6 +7,7 @@ mod hashes_sets_lists;
 mod paging;
 mod pubsub;
 mod store;
+mod streams;
 
 use std::sync::Arc;
 use std::time::Duration;
