@@ -131,9 +131,9 @@ pub enum Command {
     Scan(ScanArgs),
     /// Print the changes of keys as they happen, in order for each key
     Watch(Box<crate::watch::WatchArgs>),
-    /// Load tab-separated keys and values from a file
+    /// Load tab-separated keys and values from a file, or copy a running Redis
     Import(ImportArgs),
-    /// Write all keys and values to a file, in key order
+    /// Write all keys and values to a file
     Export(ExportArgs),
     /// Administer groups, shards, replicas, nodes and cluster settings
     Ctl(CtlArgs),

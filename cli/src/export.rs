@@ -1,20 +1,26 @@
-//! `flotilla export`: writes all keys in key order, in the format that `import` reads ([`crate::lines`]).
+//! `flotilla export`: writes all keys in the format that `import` reads ([`crate::lines`]).
+//!
+//! A scan returns the strings of database 0, in key order. Collections and the other databases are read
+//! through a Redis port, which is used only if there are any.
 
 use std::fs::{File, Permissions};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, BufWriter, ErrorKind, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use bytes::Bytes;
 use flotilla_client::{Scan, ScanOptions, ScanRange, ScannedKey};
+use flotilla_types::keys::DATABASES;
 use serde_json::json;
 use tempfile::NamedTempFile;
 
 use crate::GlobalArgs;
-use crate::lines::{self, HEADER, TRAILER, TRAILER_INCOMPLETE};
+use crate::lines::{self, HEADER, RedisCommand, TRAILER, TRAILER_INCOMPLETE};
 use crate::output::Existing;
 use crate::progress::Progress;
+use crate::redis_copy::{Connection, Reader, Sink};
 use crate::stop::ShutdownSignals;
 use crate::{connect, data, duration, exit, output, probe, table};
 
@@ -33,7 +39,8 @@ pub struct ExportArgs {
     #[arg(long)]
     overwrite: bool,
     /// Read each shard from its newest reachable replica, which needs no quorum and may miss recent writes.
-    /// Exits with 4 if a shard has no reachable replica
+    /// Exits with 4 if a shard has no reachable replica, or if there are Redis collections or keys in
+    /// databases 1 to 15, which it omits
     #[arg(long)]
     stale: bool,
 }
@@ -42,6 +49,16 @@ pub struct ExportArgs {
 struct Totals {
     keys: u64,
     bytes: u64,
+    /// Whether a stale export has omitted collections or other databases.
+    omits_redis_keys: bool,
+}
+
+/// The output of an export.
+struct Destination<'a> {
+    out: BufWriter<&'a mut dyn Write>,
+    name: &'a str,
+    progress: Progress,
+    totals: Totals,
 }
 
 /// Runs `flotilla export`.
@@ -49,27 +66,26 @@ pub async fn run(global: &GlobalArgs, args: ExportArgs) -> Result<()> {
     let client = connect::for_many_operations(global, 1).await?;
     let started = Instant::now();
     let mut scan = client.scan(ScanRange::All, ScanOptions { stale: args.stale, ..ScanOptions::default() });
-    let expected = if args.stale { None } else { expected_keys(global).await };
     let is_stdout = args.file == Path::new("-");
     let totals = if is_stdout {
         // Unlike for other commands, a closed pipe is a failure: the reader does not have the whole export.
-        copy(&mut scan, expected, &mut io::stdout(), "standard output").await?
+        Box::pin(copy(global, &args, &mut scan, &mut io::stdout(), "standard output")).await?
     } else {
-        copy_to_file(&mut scan, expected, &args).await?
+        copy_to_file(global, &args, &mut scan).await?
     };
     let summary = summary(global, &totals, &scan, started.elapsed());
     if is_stdout {
         output::stderr_line(summary);
-        return data::ensure_complete(&scan);
+        return ensure_complete(&scan, &totals);
     }
     // A closed stdout counts as success, which must not hide that shards are missing.
     let printed = output::line(summary);
-    data::ensure_complete(&scan).and(printed)
+    ensure_complete(&scan, &totals).and(printed)
 }
 
 /// Writes the export under a new temporary name, and renames it once it is durable. An error or a signal
 /// deletes the temporary file.
-async fn copy_to_file(scan: &mut Scan, expected: Option<u64>, args: &ExportArgs) -> Result<Totals> {
+async fn copy_to_file(global: &GlobalArgs, args: &ExportArgs, scan: &mut Scan) -> Result<Totals> {
     let path = &args.file;
     let name = args.file.display().to_string();
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
@@ -80,16 +96,16 @@ async fn copy_to_file(scan: &mut Scan, expected: Option<u64>, args: &ExportArgs)
     builder.prefix("flotilla-export-").suffix(".partial").permissions(permissions);
     let mut file = builder.tempfile_in(dir).with_context(|| format!("cannot create {name}"))?;
     let totals = tokio::select! {
-        copied = copy(scan, expected, file.as_file_mut(), &name) => copied?,
+        copied = Box::pin(copy(global, args, scan, file.as_file_mut(), &name)) => copied?,
         signal = signals.next() => {
             return Err(exit::failure(format!("the export was stopped by {signal}; {name} was not written")));
         }
     };
     file.as_file().sync_all().with_context(|| format!("cannot write to {name}"))?;
     // An incomplete export never replaces a file.
-    let existing = if scan.missing_shards().is_empty() { existing } else { Existing::Keep };
+    let existing = if ensure_complete(scan, &totals).is_ok() { existing } else { Existing::Keep };
     if let Err(error) = publish(file, path, existing) {
-        data::ensure_complete(scan).context(error.to_string())?;
+        ensure_complete(scan, &totals).context(error.to_string())?;
         return Err(error);
     }
     let synced = File::open(dir).and_then(|dir| dir.sync_all()).or_else(ignore_unsupported);
@@ -122,32 +138,112 @@ fn publish(file: NamedTempFile, path: &Path, existing: Existing) -> Result<()> {
     Err(exit::failure(format!("{path} was left unchanged ({}), and the export is in {kept}", failed.error)))
 }
 
-async fn copy(scan: &mut Scan, expected: Option<u64>, out: &mut impl Write, name: &str) -> Result<Totals> {
-    let progress = Progress::count(expected);
-    let mut write = |text: &[u8]| {
-        let written = out.write_all(text).and_then(|()| out.flush());
-        written.with_context(|| format!("the export failed: cannot write to {name}"))
-    };
-    let mut totals = Totals { keys: 0, bytes: 0 };
+fn ensure_complete(scan: &Scan, totals: &Totals) -> Result<()> {
+    const OMITTED: &str = "--stale omits Redis collections and databases 1 to 15; restore the quorum and \
+                           export without it, or take them from a backup";
+    match data::ensure_complete(scan) {
+        Ok(()) if totals.omits_redis_keys => {
+            Err(exit::incomplete(format!("the output is incomplete, because {OMITTED}")))
+        }
+        Err(error) if totals.omits_redis_keys => Err(exit::with_note(&error, OMITTED)),
+        result => result,
+    }
+}
+
+async fn copy(
+    global: &GlobalArgs,
+    args: &ExportArgs,
+    scan: &mut Scan,
+    out: &mut dyn Write,
+    name: &str,
+) -> Result<Totals> {
+    let progress = Progress::count(if args.stale { None } else { expected_keys(global).await });
+    let totals = Totals { keys: 0, bytes: 0, omits_redis_keys: false };
+    let mut destination = Destination { out: BufWriter::new(out), name, progress, totals };
+    let mut reader = None;
     let mut text = Vec::new();
-    write(format!("{HEADER}\n").as_bytes())?;
+    destination.append(format!("{HEADER}\n").as_bytes())?;
+    destination.finish_keys(0)?;
     while let Some(page) = scan.next_page_with_expiry().await? {
         text.clear();
+        let mut collections = Vec::new();
         for ScannedKey { key, found, expires_at_ms, .. } in &page {
-            lines::format_line(&mut text, key, &found.value, *expires_at_ms);
-            totals.bytes += (key.len() + found.value.len()) as u64;
+            if found.value_type.is_collection() {
+                collections.push(key.clone());
+            } else {
+                lines::format_line(&mut text, key, &found.value, *expires_at_ms);
+                destination.totals.bytes += (key.len() + found.value.len()) as u64;
+            }
         }
-        write(&text)?;
-        totals.keys += page.len() as u64;
-        progress.set_label(table::format_bytes(totals.bytes));
-        progress.advance(page.len() as u64);
+        destination.append(&text)?;
+        destination.finish_keys(page.len() - collections.len())?;
+        if args.stale {
+            destination.totals.omits_redis_keys |= !collections.is_empty();
+        } else if !collections.is_empty() {
+            connected(global, &mut reader).await?.read(&collections, &mut destination).await?;
+            destination.finish_keys(collections.len())?;
+        }
     }
-    let trailer = match data::format_missing_shards(scan) {
-        Some(shards) => format!("{TRAILER_INCOMPLETE}{shards}\n"),
-        None => format!("{TRAILER}\n"),
+    if args.stale {
+        destination.totals.omits_redis_keys |= scan.has_other_databases();
+    } else if scan.has_other_databases() {
+        copy_other_databases(connected(global, &mut reader).await?, &mut destination).await?;
+    }
+    let trailer = match (data::format_missing_shards(scan), destination.totals.omits_redis_keys) {
+        (None, false) => format!("{TRAILER}\n"),
+        (Some(shards), false) => format!("{TRAILER_INCOMPLETE}{shards}\n"),
+        (shards, true) => format!(
+            "{TRAILER_INCOMPLETE}{}; omitted: Redis collections and databases 1 to 15\n",
+            shards.as_deref().unwrap_or("none")
+        ),
     };
-    write(trailer.as_bytes())?;
-    Ok(totals)
+    destination.append(trailer.as_bytes())?;
+    destination.finish_keys(0)?;
+    Ok(destination.totals)
+}
+
+async fn connected<'a>(global: &GlobalArgs, reader: &'a mut Option<Reader>) -> Result<&'a mut Reader> {
+    match reader {
+        Some(reader) => Ok(reader),
+        None => Ok(reader.insert(Reader::new(Box::pin(Connection::to_cluster(global)).await?).await?)),
+    }
+}
+
+async fn copy_other_databases(reader: &mut Reader, destination: &mut Destination<'_>) -> Result<()> {
+    for database in 1..DATABASES {
+        reader.select(database).await?;
+        let mut cursor = Some(0);
+        while let Some(keys) = reader.scan(&mut cursor).await? {
+            reader.read(&keys, destination).await?;
+            destination.finish_keys(keys.len())?;
+        }
+    }
+    Ok(())
+}
+
+impl Destination<'_> {
+    fn append(&mut self, text: &[u8]) -> Result<()> {
+        self.out.write_all(text).with_context(|| self.write_error())
+    }
+
+    /// Flushes the output, which holds `count` further keys.
+    fn finish_keys(&mut self, count: usize) -> Result<()> {
+        self.totals.keys += count as u64;
+        self.progress.set_label(table::format_bytes(self.totals.bytes));
+        self.progress.advance(count as u64);
+        self.out.flush().with_context(|| self.write_error())
+    }
+
+    fn write_error(&self) -> String {
+        format!("the export failed: cannot write to {}", self.name)
+    }
+}
+
+impl Sink for Destination<'_> {
+    async fn write(&mut self, key: &Bytes, command: RedisCommand) -> Result<()> {
+        self.totals.bytes += command.bytes() as u64;
+        self.append(&command.line(key))
+    }
 }
 
 /// Returns the number of keys that the group leaders report. It only sizes the progress bar, so errors are
@@ -158,7 +254,12 @@ async fn expected_keys(global: &GlobalArgs) -> Option<u64> {
     Some(flotilla_client::health::assess(&view).key_count()).filter(|keys| *keys > 0)
 }
 
-fn summary(global: &GlobalArgs, Totals { keys, bytes }: &Totals, scan: &Scan, elapsed: Duration) -> String {
+fn summary(
+    global: &GlobalArgs,
+    Totals { keys, bytes, .. }: &Totals,
+    scan: &Scan,
+    elapsed: Duration,
+) -> String {
     if global.json {
         let seconds = elapsed.as_secs_f64();
         let missing = data::missing_shards(scan);

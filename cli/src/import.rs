@@ -3,7 +3,7 @@
 //! A regular file is read twice, first to check it, so that a malformed file changes nothing. Lines with the
 //! same key are written in file order, and other lines in any order. The import stops at the first failed
 //! put, or at the first malformed line of a pipe. It then waits for the puts in flight and reports what was
-//! written.
+//! written. Lines with Redis commands, and a whole Redis, go through [`crate::redis_copy`].
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -19,8 +19,9 @@ use serde_json::json;
 use tokio::task::JoinSet;
 
 use crate::GlobalArgs;
-use crate::lines::{Format, Line, LineReader};
+use crate::lines::{Format, Line, LineReader, RedisCommand};
 use crate::progress::Progress;
+use crate::redis_copy::{self, Connection, Sink, Writer};
 use crate::{connect, duration, exit, output, table};
 
 /// The limit on the total size of keys and values in flight, which bounds memory use with large values.
@@ -36,10 +37,14 @@ const IN_FLIGHT_BYTES_MAX: u64 = 64 * 1024 * 1024;
         newline, a carriage return and the byte NN.\n\n\
         A file is checked completely before the first write. A pipe cannot be, so the lines before a \
         malformed one are written. Each put is retried until --timeout. It is safe to import the same file \
-        again."
+        again.\n\n\
+        A URL, redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE] or rediss:// for TLS, copies all databases \
+        of that server, or the named one, and then compares every key. Stop its writers first. The password \
+        may also be in REDISCLI_AUTH."
 )]
 pub struct ImportArgs {
-    /// Input file; `-` reads from stdin
+    /// Input file, `-` for stdin, or the URL of a Redis server
+    #[arg(value_name = "SOURCE")]
     file: PathBuf,
     /// How to read a file that `flotilla export` did not write
     #[arg(long, value_enum, default_value_t = Format::Auto)]
@@ -60,8 +65,11 @@ struct PutOutcome {
 }
 
 /// The state of a running import.
-struct Importer {
+struct Importer<'a> {
+    global: &'a GlobalArgs,
     client: Client,
+    /// Connected at the first line with a Redis command. Commands and puts are never in flight together.
+    redis: Option<Writer>,
     progress: Progress,
     in_flight_max: usize,
     puts: JoinSet<PutOutcome>,
@@ -78,12 +86,19 @@ struct Importer {
 
 /// Runs `flotilla import`.
 pub async fn run(global: &GlobalArgs, args: ImportArgs) -> Result<()> {
+    if let Some(url) =
+        args.file.to_str().filter(|it| it.starts_with("redis://") || it.starts_with("rediss://"))
+    {
+        return Box::pin(redis_copy::import::run(global, url)).await;
+    }
     let (mut lines, size) = open_checked(&args.file, args.format).await?;
     let in_flight_max = usize::from(args.in_flight);
     let client = connect::for_many_operations(global, in_flight_max).await?;
     let started = Instant::now();
     let mut import = Importer {
+        global,
         client,
+        redis: None,
         progress: Progress::bytes(size),
         in_flight_max,
         puts: JoinSet::new(),
@@ -94,16 +109,21 @@ pub async fn run(global: &GlobalArgs, args: ImportArgs) -> Result<()> {
         expired: 0,
         first_failure: None,
     };
-    let read_result = import.send_lines(&mut lines).await;
+    let read_result = Box::pin(import.send_lines(&mut lines)).await;
     import.drain().await?;
+    let read_result = read_result?;
+    import.flush_commands().await?;
     import.check_result(&lines, read_result)?;
+    if let Some(refused @ 1..) = import.redis.as_ref().map(|writer| writer.refused) {
+        return Err(exit::failure(format!("{refused} keys could not be imported, and are named above")));
+    }
     if let Some(shards) = lines.missing_shards() {
         let name = lines.name();
         output::stderr_line(format_args!(
             "warning: {name} is an incomplete export; missing shards: {shards}"
         ));
     }
-    import.print_summary(global, started.elapsed())
+    import.print_summary(started.elapsed())
 }
 
 /// Opens `path`, or stdin for `-`. If that is a regular file, checks all its lines and also returns its size.
@@ -133,19 +153,46 @@ async fn open_checked(path: &Path, format: Format) -> Result<(LineReader, Option
     Ok((reader(file), Some(metadata.len())))
 }
 
-impl Importer {
-    /// Sends lines until the input ends or an error occurs. Returns input errors; a failed put is recorded in
-    /// `first_failure` instead.
-    async fn send_lines(&mut self, lines: &mut LineReader) -> Result<()> {
+impl Importer<'_> {
+    /// Sends lines until the input ends or an error occurs. The inner error is the input's. A failed put is
+    /// recorded in `first_failure` instead.
+    async fn send_lines(&mut self, lines: &mut LineReader) -> Result<Result<()>> {
         while self.first_failure.is_none() {
-            let Some(line) = lines.next().await? else { return Ok(()) };
-            let line = line.map_err(|error| exit::usage_error(error.to_string()))?;
+            let mut line = match lines.next().await {
+                Ok(Some(Ok(line))) => line,
+                Ok(Some(Err(error))) => return Ok(Err(exit::usage_error(error.to_string()))),
+                end => return Ok(end.map(drop)),
+            };
+            if let Some(command) = line.command.take() {
+                self.drain().await?;
+                self.send_command(&line, command).await?;
+                continue;
+            }
+            self.flush_commands().await?;
             self.wait_for_capacity(&line).await?;
             if self.first_failure.is_none() {
                 self.send(line);
             }
         }
-        Ok(())
+        Ok(Ok(()))
+    }
+
+    async fn send_command(&mut self, line: &Line, command: RedisCommand) -> Result<()> {
+        if self.first_failure.is_some() {
+            return Ok(());
+        }
+        let writer = match &mut self.redis {
+            Some(writer) => writer,
+            absent => absent.insert(Writer::new(Box::pin(Connection::to_cluster(self.global)).await?)),
+        };
+        self.imported += 1;
+        self.imported_bytes += command.bytes() as u64;
+        self.progress.advance(line.length);
+        writer.write(&line.key, command).await
+    }
+
+    async fn flush_commands(&mut self) -> Result<()> {
+        if let Some(writer) = &mut self.redis { writer.flush().await } else { Ok(()) }
     }
 
     /// Waits until `line` fits within the in-flight limits and no put for the same key is in flight.
@@ -227,11 +274,11 @@ impl Importer {
         })
     }
 
-    fn print_summary(&self, global: &GlobalArgs, elapsed: Duration) -> Result<()> {
+    fn print_summary(&self, elapsed: Duration) -> Result<()> {
         let lines = self.imported;
         let bytes = self.imported_bytes;
         let expired = self.expired;
-        if global.json {
+        if self.global.json {
             let seconds = elapsed.as_secs_f64();
             let summary =
                 json!({ "imported": lines, "expired": expired, "bytes": bytes, "seconds": seconds });

@@ -52,6 +52,7 @@ pub mod probe;
 mod process;
 mod progress;
 mod recover;
+mod redis_copy;
 mod status;
 mod stop;
 pub mod table;

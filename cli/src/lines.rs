@@ -4,11 +4,13 @@
 //! # flotilla export, format 1
 //! KEY <tab> VALUE
 //! KEY <tab> VALUE <tab> expires_at_ms=1798606942000
+//! KEY <tab> db=1 <tab> HSET <tab> FIELD <tab> VALUE
 //! # end of flotilla export
 //! ```
 //!
 //! Keys and values are escaped as in [`super::escape`]. The first and last line have no tab, so no key can be
-//! mistaken for them, and they show whether an export was cut short.
+//! mistaken for them, and they show whether an export was cut short. Redis collections, and the keys of
+//! databases 1 to 15, are written as the commands that rebuild them.
 //!
 //! A file from another tool has neither line, and does not say what its backslashes and quotes mean. The
 //! reader never guesses: it refuses a line that can be read in two ways, unless the user names the
@@ -18,7 +20,8 @@ use std::fmt;
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
-use flotilla_types::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use flotilla_types::keys::DATABASES;
+use flotilla_types::limits::{KEY_BYTES_MAX, TXN_BYTES_MAX, VALUE_BYTES_MAX};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader};
 
 use crate::escape::{self, BYTE_ORDER_MARK, EscapeError};
@@ -31,9 +34,14 @@ pub const TRAILER: &str = "# end of flotilla export";
 pub const TRAILER_INCOMPLETE: &str = "# end of INCOMPLETE flotilla export; missing shards: ";
 /// The start of the third column. The Unix time in milliseconds follows.
 const EXPIRY_LABEL: &str = "expires_at_ms=";
+/// The start of the second column of a [`RedisCommand`]. The number of the database follows.
+const DATABASE_LABEL: &str = "db=";
+/// The commands that a file may hold. Each changes only the key of its line.
+const COMMANDS: &str = "DEL,SET,PEXPIREAT,HSET,RPUSH,SADD,ZADD,XADD,XDEL,XTRIM,XSETID,XCLAIM,\
+                        XGROUP CREATE,XGROUP CREATECONSUMER";
 
-/// The length of the longest valid line: a fully escaped key and value of maximum size, and the rest.
-const LINE_BYTES_MAX: u64 = 4 * (KEY_BYTES_MAX as u64 + VALUE_BYTES_MAX as u64) + 64;
+/// The length of the longest valid line: a fully escaped write of maximum size, and the rest.
+const LINE_BYTES_MAX: u64 = 4 * TXN_BYTES_MAX as u64 + 64;
 const BUFFER_BYTES: usize = 256 * 1024;
 
 /// How to read lines that `flotilla export` did not write.
@@ -60,6 +68,51 @@ pub struct Line {
     pub value: Bytes,
     /// When the key expires, in milliseconds since the Unix epoch.
     pub expires_at_ms: Option<u64>,
+    /// The command on the key, in a line that has one instead of a value and an expiry time.
+    pub command: Option<RedisCommand>,
+}
+
+/// A Redis command that rebuilds a part of a key.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct RedisCommand {
+    /// The database of the key.
+    pub database: u8,
+    /// The one or two words before the key.
+    pub name: &'static str,
+    /// The arguments after the key.
+    pub args: Vec<Bytes>,
+}
+
+impl RedisCommand {
+    /// Returns the total size of the arguments in bytes.
+    pub fn bytes(&self) -> usize {
+        self.args.iter().map(Bytes::len).sum()
+    }
+
+    /// Returns the line for this command on `key`, with its newline.
+    pub fn line(&self, key: &[u8]) -> Vec<u8> {
+        let mut text = escape::escape(key);
+        text.extend(format!("\t{DATABASE_LABEL}{}\t{}", self.database, self.name).bytes());
+        for arg in &self.args {
+            text.push(b'\t');
+            escape::escape_to(&mut text, arg);
+        }
+        text.push(b'\n');
+        text
+    }
+
+    /// Parses the columns after the key, or returns `None` if they do not begin like a command.
+    fn parse(columns: &str, format: Format) -> Option<Result<Self, LineError>> {
+        let mut columns = columns.strip_prefix(DATABASE_LABEL)?.split('\t');
+        let database = columns.next()?.parse::<u8>().ok().filter(|database| *database < DATABASES)?;
+        let name = columns.next().and_then(|name| COMMANDS.split(',').find(|known| *known == name))?;
+        // The arguments of `DEL` would be further keys.
+        if name == "DEL" && columns.next().is_some() {
+            return None;
+        }
+        let args = columns.map(|arg| parse_field("value", arg, VALUE_BYTES_MAX, format));
+        Some(args.collect::<Result<_, _>>().map(|args| Self { database, name, args }))
+    }
 }
 
 /// Appends the line for one key to `text`.
@@ -244,10 +297,12 @@ impl LineReader {
         if format == Format::Auto && self.number == 1 && text.eq_ignore_ascii_case(b"key\tvalue") {
             return Err(LineError::HeaderRow);
         }
-        let (key, value, expires_at_ms) = split(text)?;
+        let (key, rest) = split_key(text)?;
+        let command = RedisCommand::parse(rest, format).transpose()?;
+        let (value, expires_at_ms) = if command.is_some() { ("", None) } else { split_expiry(rest)? };
         let key = parse_field("key", key, KEY_BYTES_MAX, format)?;
         let value = parse_field("value", value, VALUE_BYTES_MAX, format)?;
-        Ok(Some(Line { number: self.number, length, key, value, expires_at_ms }))
+        Ok(Some(Line { number: self.number, length, key, value, expires_at_ms, command }))
     }
 
     /// Handles the first or last line of an export, and returns whether `text` is one.
@@ -270,8 +325,8 @@ fn looks_like_json(text: &[u8]) -> bool {
     matches!(text.trim_ascii_start(), [b'{' | b'[', ..]) && !text.contains(&b'\t')
 }
 
-/// Splits a line into the key, the value and the expiry time.
-fn split(text: &[u8]) -> Result<(&str, &str, Option<u64>), LineError> {
+/// Splits a line into the key and the other columns.
+fn split_key(text: &[u8]) -> Result<(&str, &str), LineError> {
     let line =
         std::str::from_utf8(text).ok().filter(|line| !line.contains('\0')).ok_or(LineError::NotText)?;
     if line.contains('\r') {
@@ -282,12 +337,15 @@ fn split(text: &[u8]) -> Result<(&str, &str, Option<u64>), LineError> {
         None if line.contains([',', ';']) && !line.starts_with('#') => Err(LineError::Csv),
         None => Err(LineError::NoTab),
         Some(("", _)) => Err(LineError::EmptyKey),
-        Some((key, rest)) => {
-            let Some((value, third)) = rest.split_once('\t') else { return Ok((key, rest, None)) };
-            let at = third.strip_prefix(EXPIRY_LABEL).and_then(|at| at.parse().ok());
-            Ok((key, value, Some(at.ok_or(LineError::ExtraColumn)?)))
-        }
+        Some(parts) => Ok(parts),
     }
+}
+
+/// Splits the columns after the key into the value and the expiry time.
+fn split_expiry(columns: &str) -> Result<(&str, Option<u64>), LineError> {
+    let Some((value, third)) = columns.split_once('\t') else { return Ok((columns, None)) };
+    let at = third.strip_prefix(EXPIRY_LABEL).and_then(|at| at.parse().ok());
+    Ok((value, Some(at.ok_or(LineError::ExtraColumn)?)))
 }
 
 fn parse_field(name: &'static str, text: &str, limit: usize, format: Format) -> Result<Bytes, LineError> {

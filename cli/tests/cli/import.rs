@@ -2,7 +2,7 @@
 
 use std::io::Cursor;
 
-use flotilla_cli::lines::{Format, HEADER, LineError, LineReader, TRAILER, format_line};
+use flotilla_cli::lines::{Format, HEADER, LineError, LineReader, RedisCommand, TRAILER, format_line};
 
 use crate::{CLOSED_ENDPOINT, EXIT_UNREACHABLE, EXIT_USAGE, assert_fails};
 
@@ -86,6 +86,28 @@ async fn export_is_read_back_exactly_and_refused_wherever_it_is_cut() {
     }
     let appended = [format!("{HEADER}\na\t1\n").as_bytes(), &file].concat();
     assert_eq!(read(&appended, Format::Auto).await, Err((3, LineError::Truncated)));
+}
+
+#[tokio::test]
+async fn lines_hold_only_redis_commands_that_rebuild_their_key() {
+    let args = vec![(0..=255).collect::<Vec<u8>>().into(), "".into()];
+    let command = RedisCommand { database: 15, name: "XGROUP CREATECONSUMER", args };
+    let mut lines = LineReader::new(Cursor::new(command.line(b"a\tb")), "test", Format::Escaped);
+    let line = lines.next().await.expect("memory can be read").expect("a line").expect("it is valid");
+    assert_eq!((&line.key[..], line.command), (&b"a\tb"[..], Some(command)));
+
+    for line in ["sync\tdb=0\tFLUSHALL", "k\tdb=0\tDEL\tother", "k\tdb=16\tSET\tv"] {
+        assert_eq!(read(line.as_bytes(), Format::Auto).await, Err((1, LineError::ExtraColumn)), "{line}");
+    }
+    let string = (b"k".to_vec(), b"db=0".to_vec(), Some(7));
+    assert_eq!(read(b"k\tdb=0\texpires_at_ms=7", Format::Auto).await, Ok(vec![string]));
+}
+
+#[test]
+fn unusable_redis_url_is_refused() {
+    assert_fails(&["import", "redis://host/first"], EXIT_USAGE, &["[/DATABASE]"]);
+    let url = format!("redis://{CLOSED_ENDPOINT}");
+    assert_fails(&["import", &url], EXIT_UNREACHABLE, &["cannot connect", CLOSED_ENDPOINT]);
 }
 
 #[tokio::test]

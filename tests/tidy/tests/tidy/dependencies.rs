@@ -56,7 +56,7 @@ const CONFINED: [(&str, &str); 7] = [
     ("bincode", "proto"),
     ("object_store", "objstore"),
     ("reqwest", "objstore"),
-    ("redis", "lab workload"),
+    ("redis", "cli lab workload"),
     ("porcupine-rs", "checker"),
 ];
 

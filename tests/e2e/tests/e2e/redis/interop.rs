@@ -178,6 +178,73 @@ async fn concurrent_programs_that_are_correct_on_a_real_server_are_correct_here(
     cluster.finish().await;
 }
 
+/// Creates keys that are read whole and in parts, and a stream whose pending entries are partly deleted.
+const KEYS_TO_COPY: &str = "
+    local call = redis.call
+    for name, size in pairs({small = 9, large = 1100}) do
+        for n = 1, size do
+            call('rpush', 'list:' .. name, n % 7)
+            call('hset', 'hash:' .. name, n, '\\t\\255' .. n)
+            call('sadd', 'set:' .. name, n)
+            call('zadd', 'zset:' .. name, 1 / (n - 1), n)
+            call('xadd', 'stream:' .. name, n, 'n', n)
+        end
+    end
+    call('xgroup', 'create', 'stream:small', 'group', 0)
+    call('xreadgroup', 'group', 'group', 'ada', 'streams', 'stream:small', '>')
+    call('xclaim', 'stream:small', 'group', 'bob', 0, 4)
+    call('xtrim', 'stream:small', 'minid', 3)
+    call('xdel', 'stream:small', 5, 9)
+    call('xgroup', 'create', 'empty', 'group', '$', 'mkstream')
+    call('expire', 'list:large', 3600)
+    call('set', 'string', '')
+    call('select', 15)
+    return call('set', 'string', 'other', 'ex', 3600)";
+
+/// Returns the replies that describe the keys of [`KEYS_TO_COPY`].
+async fn describe_copied_keys(connection: &mut Connection) -> Vec<String> {
+    let commands = "select 0,dbsize,get string,lrange list:small 0 -1,lrange list:large 0 -1,\
+        pexpiretime list:large,hgetall hash:small,hlen hash:large,hget hash:large 77,smembers set:small,\
+        sort set:large,zrange zset:small 0 -1 withscores,zrange zset:large 0 -1,xrange stream:large - +,\
+        xrange stream:small - +,xinfo groups stream:small,xpending stream:small group,xinfo groups empty,\
+        xadd stream:small 9 n 9,select 15,get string,pexpiretime string,select 0";
+    let mut replies = Vec::new();
+    for command in commands.split(',') {
+        replies.push(connection.run(command).await);
+    }
+    replies
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn all_types_survive_an_import_from_a_real_server_and_an_export() {
+    let server = tools::pinned("redis-server");
+    let cluster = start(one_node()).await;
+    let (_reference, source_address) = start_reference(&server, cluster.dir(), ServerMode::Standalone).await;
+    let url = format!("redis://{source_address}");
+    let mut source = Connection::connect(source_address, None).await;
+    let mut node = Connection::open(&cluster, 1).await;
+    assert_eq!(source.call(&["eval", KEYS_TO_COPY, "0"]).await, "+OK");
+    let expected = describe_copied_keys(&mut source).await;
+
+    node.expect("rpush list:small replaced", ":1").await;
+    cluster.flotilla(&["import", &url]).await.expect(0, &["compared 13 keys", "0 other keys"]);
+    let itself = format!("redis://{}", address(&cluster, 1));
+    cluster.flotilla(&["import", &itself]).await.expect(2, &["belongs to this cluster"]);
+    assert_eq!(describe_copied_keys(&mut node).await, expected);
+
+    let file = cluster.dir().join("all.tsv").display().to_string();
+    cluster.flotilla(&["export", &file]).await.expect(0, &["13 keys"]);
+    cluster.flotilla(&["export", "--stale", "-"]).await.expect(4, &["omits Redis collections"]);
+    node.expect("flushall", "+OK").await;
+    cluster.flotilla(&["import", &file]).await.expect(0, &[]);
+    assert_eq!(describe_copied_keys(&mut node).await, expected);
+
+    source.expect("select 15", "+OK").await;
+    source.expect("setrange huge 19999999 x", ":20000000").await;
+    cluster.flotilla(&["import", &format!("{url}/15")]).await.expect(1, &["key 'huge'", "1 of 2 keys"]);
+    cluster.finish().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn redis_cli_and_redis_benchmark_work_unchanged() {
     let cli = tools::pinned("redis-cli");
