@@ -80,8 +80,13 @@ impl Subscriber {
         state.sendable.get_or_insert(state.inbox.len());
     }
 
-    pub(super) fn remove(&self, topic: &Topic) {
-        let mut state = self.state.lock();
+    pub(super) fn remove(&self, topic: &Arc<Topic>) {
+        let state = &mut *self.state.lock();
+        // Messages that are held back would follow the confirmation, where a client expects a reply.
+        let held = state.sendable.unwrap_or(state.inbox.len())..;
+        for (_, message) in state.inbox.extract_if(held, |(other, _)| Arc::ptr_eq(other, topic)) {
+            state.inbox_bytes -= message_bytes(&message);
+        }
         state.names[topic.namespace as usize].remove(&topic.name);
         state.subscription_bytes -= subscription_bytes(topic.namespace, &topic.name);
     }

@@ -70,6 +70,10 @@ pub(super) struct Topic {
 }
 
 impl Topic {
+    fn matches(&self, message: &Publication) -> bool {
+        self.glob.as_ref().map_or(self.name == message.channel, |glob| glob.matches(&message.channel))
+    }
+
     /// Checks that `caller` may read every channel that can match.
     pub fn authorize(&self, caller: &Caller) -> Result<(), Status> {
         match &self.glob {
@@ -101,17 +105,13 @@ struct State {
 }
 
 impl State {
-    /// Returns the topics that receive `message`: its channel, and then the patterns.
-    fn matches<'a>(&'a self, message: &'a Publication) -> impl Iterator<Item = &'a Entry> {
+    /// Returns the channel of `message`, and then the patterns whose literal prefix it has.
+    fn candidates<'a>(&'a self, message: &'a Publication) -> impl Iterator<Item = &'a Entry> {
         let [channels, patterns, shard_channels] = &self.topics;
         let Publication { channel, sharded, .. } = message;
-        let patterns = patterns.values().take_while(move |_| !sharded).filter(move |entry| {
-            entry
-                .topic
-                .glob
-                .as_ref()
-                .is_some_and(|it| channel.starts_with(it.prefix()) && it.matches(channel))
-        });
+        let has_prefix = move |glob: &Glob| channel.starts_with(glob.prefix());
+        let patterns = patterns.values().take_while(move |_| !sharded);
+        let patterns = patterns.filter(move |entry| entry.topic.glob.as_ref().is_some_and(has_prefix));
         let channels = if *sharded { shard_channels } else { channels };
         channels.get(channel).into_iter().chain(patterns)
     }
@@ -144,7 +144,7 @@ impl State {
     fn deliver(&self, message: &Publication, now: Instant) -> usize {
         let mut receivers = 0;
         let mut copy = None;
-        for Entry { topic, subscribers } in self.matches(message) {
+        for Entry { topic, subscribers } in self.candidates(message).filter(|it| it.topic.matches(message)) {
             // The copy does not keep the other messages of its request in memory.
             let copy = copy.get_or_insert_with(|| {
                 Arc::new(Publication {
@@ -171,7 +171,10 @@ impl Subscriptions {
 
     /// Returns the number of subscriptions that would receive `message`.
     pub(super) fn count_receivers(&self, message: &Publication) -> usize {
-        self.0.lock().matches(message).map(|entry| entry.subscribers.len()).sum()
+        // A script may call this in a loop, so it matches without the lock.
+        let candidates: Vec<_> =
+            self.0.lock().candidates(message).map(|it| (it.topic.clone(), it.subscribers.len())).collect();
+        candidates.iter().filter(|(topic, _)| topic.matches(message)).map(|(_, count)| count).sum()
     }
 
     /// Returns the topic of each of `names`, or the error reply unless `subscriber` may add all of them.

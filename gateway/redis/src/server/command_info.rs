@@ -55,6 +55,9 @@ fn describe(command: &Command) -> Value {
     let (first, last, step) = match command.keys {
         Keys::Range { first, last, step, .. } => (first, last, step),
         Keys::Counted { access: Access::Store, .. } | Keys::Found { access: Access::Copy, .. } => (1, 1, 1),
+        // Cluster clients route a shard channel like a key.
+        _ if command.name == "spublish" => (1, 1, 1),
+        _ if matches!(command.name, "ssubscribe" | "sunsubscribe") => (1, -1, 1),
         _ => (0, 0, 0),
     };
     let has_movable_keys = !matches!(command.keys, Keys::None | Keys::Range { .. });

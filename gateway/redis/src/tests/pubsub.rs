@@ -101,12 +101,14 @@ async fn message_arrives_between_the_confirmations_and_after_the_reply_to_its_pu
         ">3 subscribe a :1 :1 >3 message a 1 >3 unsubscribe a :0 :0"
     );
     // `PUBSUB` waits for the silent peer, so the message arrives while the subscription is unconfirmed.
-    let publish = async {
+    let publish = async |offset| {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        deliver(&server, 0, &["3"], None).await
+        deliver(&server, offset, &["3"], None).await
     };
-    let (replies, _) = tokio::join!(client.run("multi;subscribe a;pubsub numpat;exec"), publish);
+    let (replies, _) = tokio::join!(client.run("multi;subscribe a;pubsub numpat;exec"), publish(0));
     assert_eq!(replies, "+OK +QUEUED +QUEUED *2 >3 subscribe a :1 :0 >3 message a 3");
+    let transaction = client.run("unsubscribe;multi;subscribe a;pubsub numpat;unsubscribe;exec");
+    assert!(tokio::join!(transaction, publish(1)).0.ends_with(":0 >3 unsubscribe a :0"));
 }
 
 #[tokio::test(start_paused = true)]
