@@ -62,6 +62,11 @@ pub(super) fn parse_double(text: &[u8]) -> Option<f64> {
     (!number.is_nan() && !is_out_of_range).then_some(number)
 }
 
+/// Like [`parse_double`], but skips leading white space, and takes an empty text as 0.
+pub(super) fn parse_lenient_double(text: &[u8]) -> Option<f64> {
+    if text.is_empty() { Some(0.0) } else { parse_double(text.trim_ascii_start()) }
+}
+
 /// Returns the positions from `first` to `last` inclusive among `length` elements. A negative position counts
 /// from the end. The result lies within `0..length`, and is `0..0` if it is empty.
 pub(super) fn index_range(first: i64, last: i64, length: usize) -> Range<usize> {

@@ -21,6 +21,7 @@ use super::value::Value;
 
 const TABLES: &[&[Command]] = &[
     super::hashes::COMMANDS,
+    super::bitmaps::COMMANDS,
     super::keys::COMMANDS,
     super::lists::COMMANDS,
     super::multi::COMMANDS,
@@ -36,6 +37,8 @@ const TABLES: &[&[Command]] = &[
     super::server::scan::COMMANDS,
     super::sets::COMMANDS,
     super::streams::COMMANDS,
+    super::sort::COMMANDS,
+    super::sorted_sets::COMMANDS,
     super::strings::COMMANDS,
 ];
 

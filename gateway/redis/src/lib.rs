@@ -20,6 +20,7 @@
 
 mod arguments;
 mod batch;
+mod bitmaps;
 mod blocking;
 mod collection;
 mod command;
@@ -50,12 +51,15 @@ mod readahead;
 mod script;
 mod server;
 mod sets;
+mod sort;
+mod sorted_sets;
 mod streams;
 mod strings;
 #[cfg(test)]
 mod tests;
 mod tree;
 mod value;
+mod work;
 
 pub use connection::RedisServer;
 pub use metrics::RedisMetrics;

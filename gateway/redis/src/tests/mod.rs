@@ -6,6 +6,7 @@ mod execution;
 mod hashes_sets_lists;
 mod paging;
 mod pubsub;
+mod sorted_sets;
 mod store;
 mod streams;
 
