@@ -7,7 +7,7 @@
 # "ok" or "err MESSAGE"; or "ignore NAME" for a test that is excluded by a tag. The tests are not changed.
 
 lassign $argv server_port unit skip_file
-set argv [list --host 127.0.0.1 --port $server_port --singledb --durable --ignore-encoding --ignore-digest \
+set argv [list --host 127.0.0.1 --port $server_port --durable --ignore-encoding --ignore-digest \
     --tags "-needs:repl -needs:debug -needs:save -needs:config-maxmemory"]
 
 proc read_file {path} {

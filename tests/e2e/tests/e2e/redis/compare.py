@@ -11,6 +11,7 @@ import re
 import socket
 import sys
 from dataclasses import dataclass
+from pathlib import Path
 
 TIMEOUT_SECONDS = 120
 CALL = b"return redis.pcall(unpack(ARGV))"
@@ -53,7 +54,7 @@ class Connection:
         if kind in b"$=" and text != b"-1":
             body = self.input.read(int(text) + 2)
             return Reply(line + body, text=body[:-2])
-        if kind in b"*~%" and text != b"-1":
+        if kind in b"*~%>" and text != b"-1":
             items = [self.read() for _ in range(int(text) * (2 if kind == b"%" else 1))]
             return Reply(line + b"".join(item.raw for item in items), items)
         return Reply(line, text=text)
@@ -106,6 +107,17 @@ def parse_script(path):
                 sections.setdefault(match[1], []).append(lines := [])
             elif text and not text.startswith("#"):
                 lines.append(Line(number, text))
+    return sections
+
+
+def parse_templates():
+    """Returns the templates of random_commands.py by section."""
+    sections = {}
+    for text in Path(__file__).with_name("templates.txt").read_text(encoding="utf-8").splitlines():
+        if text.startswith("["):
+            templates = sections[text.strip("[]")] = []
+        elif text and not text.startswith("#"):
+            templates.append(text)
     return sections
 
 
@@ -218,10 +230,13 @@ def command_table(connection):
 
 def check_command_table(lines, ours, theirs, version):
     used = {b"|".join(line.arguments[:words]).lower() for line in lines for words in (1, 2)}
+    for template in sum(parse_templates().values(), []):
+        names, subcommands = (word.split(b"|") for word in template.lower().encode().split()[:2])
+        used.update(names, (names[0] + b"|" + subcommand for subcommand in subcommands))
     reference = command_table(theirs)
     for name, signature in command_table(ours).items():
         if name not in used:
-            yield f"the script does not use {name}"
+            yield f"neither the script nor a template uses {name}"
         # Redis 7.2 changed the arity of COMMAND GETKEYS.
         if signature != reference.get(name, signature) and (version >= (7, 2) or b"|" not in name):
             yield f"COMMAND gives {signature} for {name}, but the reference gives {reference[name]}"

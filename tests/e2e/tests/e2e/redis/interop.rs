@@ -142,7 +142,7 @@ async fn collections_survive_a_move_a_crash_a_restore_and_a_promotion_and_free_t
     restored.finish().await;
 }
 
-/// Also checks that `commands.txt` uses every command, and that the wiki lists every expected difference.
+/// Also checks that every command is compared, and that the wiki lists every expected difference.
 #[tokio::test(flavor = "multi_thread")]
 async fn replies_equal_those_of_a_real_server() {
     let server = tools::pinned("redis-server");
@@ -153,6 +153,8 @@ async fn replies_equal_those_of_a_real_server() {
     let [program, script, page] = ["compare.py", "commands.txt", "../../../../../wiki/Redis.md"].map(file);
     let node = address(&cluster, 1);
     let arguments = [&program, &script, &page, &node, &plain, &clustered].map(String::as_str);
+    run(&python, &arguments, Stdio::null()).await.expect(0, &[": 0 problems"]);
+    let arguments = ["-B", &file("random_commands.py"), &node, &plain, "0", "18"];
     run(&python, &arguments, Stdio::null()).await.expect(0, &[": 0 problems"]);
     cluster.finish().await;
 }
