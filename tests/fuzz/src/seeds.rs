@@ -360,6 +360,7 @@ fn dump_examples() -> Vec<Vec<u8>> {
         key: Bytes::from_static(key),
         version: if kind == dump::RowKind::Data { 3 } else { 0 },
         expires_at_ms: 0,
+        value_type: dump::ValueType::String,
         value: Bytes::from_static(value),
     };
     let rows = [
