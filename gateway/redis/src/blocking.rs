@@ -255,7 +255,7 @@ impl Blocking {
                 let queue = Queue::default();
                 let task =
                     KeyTask { blocking: self.clone(), executor: executor.clone(), account, key: key.clone() };
-                executor.gateway().env().spawner.spawn(task.run(queue.changed.clone()));
+                executor.gateway().env().spawner.spawn(task.run(kind, queue.changed.clone()));
                 queue
             });
             queue.by_ticket.insert(ticket, QueueEntry { client, kind, needs_key, seen: *seen });
@@ -387,9 +387,10 @@ struct KeyTask {
 }
 
 impl KeyTask {
-    async fn run(self, changed: Arc<Notify>) {
+    async fn run(self, kind: Type, changed: Arc<Notify>) {
         let mut latest: Option<Polled> = None;
-        let mut poll = Box::pin(self.next_change(None));
+        // A pop blocks only if its key does not exist.
+        let mut poll = Box::pin(self.next_change((kind != Type::Stream).then_some(0)));
         loop {
             tokio::select! {
                 biased;
@@ -413,10 +414,8 @@ impl KeyTask {
         loop {
             let keys = u32::try_from(self.blocking.0.lock().queues.len()).unwrap_or(u32::MAX);
             let wait = POLL_WAIT_MIN.max(POLL_WAIT_PER_KEY * keys);
-            // Most commands block because their key does not exist, so the first poll waits in that case.
-            let expected = version.or(Some(0));
             let started = Instant::now();
-            match self.executor.gateway().poll_key(self.account, self.key.clone(), expected, wait).await {
+            match self.executor.gateway().poll_key(self.account, self.key.clone(), version, wait).await {
                 Some(reply) if Some(reply.version) != version => return reply.into(),
                 _ => sleep(IDLE_POLL_TIME_MIN.saturating_sub(started.elapsed())).await,
             }

@@ -352,7 +352,7 @@ impl<'a> Connection<'a> {
             has_progressed |= self.check_stall(cx);
             self.update_reservations();
             if let Some(blocked) = &self.blocked
-                && (self.socket_state != SocketState::Open || !self.is_admitting())
+                && (self.socket_state != SocketState::Open || !self.is_admitting() || self.is_input_full())
             {
                 blocked.cancel();
             }
