@@ -20,7 +20,7 @@ use flotilla_proto::kv_v1::{Compare, Delete, KeyCount, KeySet, ReserveRequest, T
 use flotilla_proto::v1;
 use flotilla_types::ShardId;
 use flotilla_types::engine::prefix_end;
-use flotilla_types::keys::{DATABASES, database_prefix, split_database};
+use flotilla_types::keys::{DATABASES, RESERVED_START, database_prefix, split_database};
 use flotilla_types::slot::{SLOTS, shard_of_range, slot_of_key};
 use tokio::time::{Instant, sleep};
 
@@ -185,8 +185,8 @@ impl KeySetReader {
     /// too, so one that covers a prefix covers all its keys in that database.
     fn may_write(&self, prefix: &[u8]) -> bool {
         let caller = &self.call.caller;
-        let mut others =
-            (1..DATABASES).filter(|database| prefix.is_empty() && self.stored_keys(*database) > 0);
+        let mut others = (1..DATABASES)
+            .filter(|database| RESERVED_START.starts_with(prefix) && self.stored_keys(*database) > 0);
         caller.may_write(prefix) && others.all(|database| caller.may_write(&database_prefix(database)))
     }
 

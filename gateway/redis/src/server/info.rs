@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_env::pausable_process::Process;
 use flotilla_env::platform;
-use flotilla_gateway::{Call, Error};
+use flotilla_gateway::{Call, Error, Reason};
 use flotilla_proto::ctrl_v1::{GroupRecord, GroupState};
 use futures::future::BoxFuture;
 use tokio::time::Instant;
@@ -69,10 +69,8 @@ fn info<'a>(
             }
         } else if wants_default && *server.counts_keys_from.lock() <= Instant::now() {
             let call = Call { deadline: Some(Instant::now() + COUNT_TIMEOUT), ..state.call() };
-            match keyspace_lines(server, &call, SCANNED_KEYS_DEFAULT).await {
-                Ok(lines) => sections.push(("Keyspace", lines)),
-                Err(_) => *server.counts_keys_from.lock() = Instant::now() + COUNT_BACKOFF,
-            }
+            let lines = keyspace_lines(server, &call, SCANNED_KEYS_DEFAULT).await;
+            sections.extend(lines.ok().map(|lines| ("Keyspace", lines)));
         }
         let texts: Vec<String> =
             sections.iter().map(|(title, lines)| format!("# {title}\r\n{lines}")).collect();
@@ -81,8 +79,13 @@ fn info<'a>(
 }
 
 async fn keyspace_lines(server: &Server, call: &Call, scanned_max: usize) -> Result<String, Error> {
+    let totals = Box::pin(server.gateway().key_counts(call)).await.inspect_err(|error| {
+        if error.reason == Reason::Unavailable {
+            *server.counts_keys_from.lock() = Instant::now() + COUNT_BACKOFF;
+        }
+    })?;
     let mut fields = Vec::new();
-    for (database, count) in Box::pin(count_databases(server.gateway(), call, scanned_max)).await? {
+    for (database, count) in Box::pin(count_databases(server.gateway(), call, totals, scanned_max)).await? {
         // Tools expect all three numbers. Redis too reports an average of 0 until it has sampled some TTLs.
         let numbers = format!("keys={},expires={},avg_ttl=0", count.keys, count.expiring);
         fields.push((format!("db{database}"), numbers));

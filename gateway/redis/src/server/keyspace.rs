@@ -252,16 +252,17 @@ fn database_size<'a>(
     })
 }
 
-/// Returns the counts of the keys that the caller may read in each database that has any. No writer waits for
-/// them, so they are not of one instant. A database that the caller may read only in part is scanned, and is
-/// left out if that part has more than `scanned_max` keys.
+/// Reduces the `totals` of the databases to the keys that the caller may read, and drops the empty ones. No
+/// writer waits, so the counts are not of one instant. A database that the caller may read only in part is
+/// scanned, and is left out if that part has more than `scanned_max` keys.
 pub(super) async fn count_databases(
     gateway: &Gateway,
     call: &Call,
+    totals: Vec<KeyCount>,
     scanned_max: usize,
 ) -> Result<Vec<(u8, KeyCount)>, Error> {
     let mut counts = Vec::new();
-    for (database, mut count) in (0..DATABASES).zip(gateway.key_counts(call).await?) {
+    for (database, mut count) in (0..DATABASES).zip(totals) {
         let prefixes = readable_prefixes(call, database, b"")?;
         if count.keys > 0 && prefixes != [database_prefix(database)] {
             let mut expiring = 0;
@@ -373,6 +374,10 @@ async fn delete_all(
     deleted: &mut usize,
 ) -> Result<(), Error> {
     for _ in 0..FLUSH_PASSES_MAX {
+        // Unlike a deletion, this check does not delay the writers of other databases.
+        if databases.start > 0 && Box::pin(pick_key(gateway, call, databases.start)).await?.is_none() {
+            return Ok(());
+        }
         if delete_atomically(gateway, call, databases.clone(), deleted).await? {
             return Ok(());
         }

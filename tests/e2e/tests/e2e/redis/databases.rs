@@ -1,7 +1,9 @@
 //! Databases and collections, as roles, monitoring tools and the other APIs see them.
 
 use flotilla_client::access::{Grant, Permission};
+use flotilla_client::{ScanOptions, ScanRange};
 use flotilla_e2e::cluster::secure;
+use flotilla_types::keys::database_prefix;
 
 use super::{Connection, one_node, start};
 
@@ -69,6 +71,8 @@ async fn database_is_apart_from_other_databases_roles_and_apis() {
         let response = cluster.http_as(1, &tls, Some(&token), request, "").await;
         assert!(response.0 == status && response.1.contains(part), "{request}: {response:?}");
     }
+    let mut scan = cluster.client().await.scan(ScanRange::Prefix(database_prefix(3)), ScanOptions::default());
+    assert_eq!(scan.next_page().await.expect("the scan succeeds"), None);
     cluster.flotilla(&["get", "a"]).await.expect(1, &["Redis list"]);
     cluster.flotilla(&["scan"]).await.expect(1, &["b\tsecret", "1 Redis collection"]);
     let scan = cluster.flotilla(&["--json", "scan"]).await.expect(0, &[]).json();
