@@ -2,6 +2,7 @@
 
 use std::mem::take;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -44,6 +45,8 @@ pub(super) struct AtomicBatch {
     pub actions: Vec<Action>,
     /// The conditions of `WATCH`, without which nothing happens.
     pub watches: Vec<Compare>,
+    /// Whether the store has found one of them false. It then stays false.
+    pub has_failed_watch: AtomicBool,
     /// The database that is selected at its start.
     pub database: u8,
     /// Those of its latest run. They count only if the batch has taken effect.
@@ -53,7 +56,14 @@ pub(super) struct AtomicBatch {
 impl AtomicBatch {
     /// Returns a batch without watches.
     pub fn new(call: Call, database: u8, actions: Vec<Action>) -> Self {
-        Self { call, actions, watches: Vec::new(), database, effects: Mutex::default() }
+        Self {
+            call,
+            actions,
+            watches: Vec::new(),
+            has_failed_watch: false.into(),
+            database,
+            effects: Mutex::default(),
+        }
     }
 }
 
@@ -125,6 +135,13 @@ pub(super) fn run(
     let mut outcomes = Vec::with_capacity(batches.len());
     let mut is_complete = true;
     for batch in batches {
+        *batch.effects.lock() = Effects::default();
+        // The commit compares the watches with the store, and so cannot see the writes of earlier batches.
+        let is_overwritten = batch.watches.iter().any(|watch| overlay.has_written(&watch.key));
+        if is_overwritten || batch.has_failed_watch.load(Ordering::Relaxed) {
+            outcomes.push(BatchOutcome::WatchFailed);
+            continue;
+        }
         match run_one(overlay, batch, &mut size, deadline) {
             Ok(replies) => outcomes.push(BatchOutcome::Done(replies)),
             // The later batches run too, so that one load has the pages of all.
@@ -156,7 +173,6 @@ fn run_one(
 ) -> Result<Vec<Value>, Stop> {
     overlay.begin_batch(&batch.call.caller);
     overlay.select(batch.database);
-    *batch.effects.lock() = Effects::default();
     let mut replies = Vec::with_capacity(batch.actions.len());
     for action in &batch.actions {
         if Instant::now() >= deadline {

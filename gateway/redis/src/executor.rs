@@ -104,18 +104,22 @@ impl Executor {
     ///
     /// No batch takes effect behind one that has failed or was aborted.
     pub async fn execute(&self, window: &[Arc<AtomicBatch>]) -> Vec<BatchOutcome> {
-        // A batch with watches runs alone, because a failed watch fails the whole commit.
+        // A batch with watches is a window of its own, because a failed watch fails a whole direct form.
         let end = window.iter().position(|batch| !batch.watches.is_empty());
         let window = &window[..end.map_or(window.len(), |index| index.max(1))];
         let Some(first) = window.first() else { return Vec::new() };
         // A window that only reads causes no conflict.
-        let may_share = first.watches.is_empty() && batch::may_write(window);
+        let may_share = batch::may_write(window);
         let is_mixed = may_share && !window.chunks(1).all(batch::may_write);
         let mut form = Form::DirectIfPossible;
         let mut direct = None;
         if is_mixed && self.has_recent_large_reply() {
             form = Form::Overlay;
-        } else if !may_share || is_one_command(window) || self.groups_of(window).len() <= 1 {
+        } else if !may_share
+            || !first.watches.is_empty()
+            || is_one_command(window)
+            || self.groups_of(window).len() <= 1
+        {
             // A direct transaction within one group takes no locks, so it gains nothing by waiting.
             direct = Box::pin(self.execute_directly(window)).await;
             form = Form::Overlay;
@@ -141,10 +145,11 @@ impl Executor {
         self.0.large_reply_at.lock().is_some_and(|at| at.elapsed() < LARGE_REPLY_MEMORY)
     }
 
-    /// Returns the groups of the keys that `batches` declare, according to the node's cached topology.
+    /// Returns the groups of the keys that `batches` declare or watch, according to the cached topology.
     pub fn groups_of(&self, batches: &[Arc<AtomicBatch>]) -> BTreeSet<GroupId> {
         let view = self.gateway().topology();
         let keys = batch::actions(batches).flat_map(|action| action.request.keys());
+        let keys = keys.chain(batches.iter().flat_map(|batch| &batch.watches).map(|watch| &watch.key));
         keys.map(|key| view.config.owner(shard_of_key(key, view.registry.shards.max(1)))).collect()
     }
 

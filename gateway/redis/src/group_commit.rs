@@ -97,7 +97,7 @@ struct Waiter {
 
 impl Queues {
     /// Adds `window` to a queue, and returns the outcomes of its first batches. It must have at least one
-    /// batch, and no watches.
+    /// batch. With watches, its `form` must be [`Form::Overlay`].
     pub async fn submit(
         &self,
         executor: &Executor,

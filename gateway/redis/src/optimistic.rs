@@ -23,6 +23,7 @@
 
 use std::mem::take;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -31,6 +32,7 @@ use flotilla_gateway::{Call, Error, KeyReservation, Reason, TIMEOUT_DEFAULT};
 use flotilla_proto::kv_v1::op::{Get, Kind};
 use flotilla_server::quota::Reservation;
 use futures::StreamExt;
+use futures::future::try_join_all;
 use tokio::time::{Instant, sleep};
 
 use super::batch::{self, AtomicBatch, BatchOutcome};
@@ -45,6 +47,8 @@ const SHARED_RUNS_MAX: usize = 8;
 const VALIDATED_RUNS_MAX: usize = 4;
 /// The conflicts after which each further one halves the batches, which may succeed apart.
 const SHARED_CONFLICTS_MAX: usize = 2;
+/// The attempts that a reader may lose to changed pages before it reserves its keys: one for each level.
+const STALE_READS_MAX: usize = 3;
 /// The attempts that a batch loses to expiry before it pauses clocks, which delays the readers of its keys.
 const EXPIRIES_BEFORE_PAUSE: usize = 2;
 /// The attempts that a script loses to expiry before it runs on a forecast, if it keeps finding new keys.
@@ -85,7 +89,7 @@ pub(super) struct Execution<'a> {
 }
 
 impl<'a> Execution<'a> {
-    /// Prepares the execution of at least one batch. Only a batch that is alone may have watches.
+    /// Prepares the execution of at least one batch.
     pub fn new(executor: &'a Executor, batches: &'a [Arc<AtomicBatch>], deadline: Instant) -> Self {
         Self {
             executor,
@@ -131,8 +135,7 @@ impl<'a> Execution<'a> {
                 Ok(None) => {
                     self.conflicts += 1;
                     self.was_read_only = !self.overlay.has_writes();
-                    // One atomic load is enough for a script that only reads the same keys again.
-                    if self.conflicts > 1 || !self.only_reads() || !batch::has_script(self.batches) {
+                    if self.needs_reservation() {
                         self.reserve_keys();
                     }
                     self.pause_clocks_if_keys_keep_expiring(started);
@@ -154,6 +157,15 @@ impl<'a> Execution<'a> {
             }
         };
         vec![BatchOutcome::Failed(error); self.batches.len()]
+    }
+
+    /// Returns whether the attempt after a conflict should make other writers wait. One atomic load is enough
+    /// for work that only reads the same keys and pages again.
+    fn needs_reservation(&self) -> bool {
+        if self.overlay.has_stale_pages() {
+            return self.conflicts > STALE_READS_MAX || batch::may_write(self.batches);
+        }
+        self.conflicts > 1 || !self.only_reads() || !batch::has_script(self.batches)
     }
 
     /// Returns the error for work whose last attempt has failed.
@@ -224,25 +236,34 @@ impl<'a> Execution<'a> {
             // What the batch has tried to load or to write depends on what it has read.
             Err(error) if self.batches.len() == 1 && may_be_caused_by_one_part(&error) => {
                 self.overlay.discard_writes();
-                if self.commit().await? {
+                if self.commit(&[]).await? {
                     return Err(error);
                 }
             }
             result => return result,
         }
-        if self.first.watches.is_empty() {
-            return Ok(None);
-        }
         // The commit does not say which comparison failed. One of `WATCH` that has failed fails for ever.
-        let watches = txn(self.first.watches.clone(), Vec::new());
-        let reply = self.executor.send_txn(self.call(), watches).await?;
-        Ok((reply.code() == Code::CompareFailed).then(|| vec![BatchOutcome::WatchFailed]))
+        let mut checks = Vec::new();
+        for batch in self.batches.iter().filter(|batch| !batch.watches.is_empty()) {
+            checks.push(self.check_watches(batch));
+        }
+        try_join_all(checks).await?;
+        let have_all_failed = self.batches.iter().all(|batch| batch.has_failed_watch.load(Ordering::Relaxed));
+        Ok(have_all_failed.then(|| vec![BatchOutcome::WatchFailed; self.batches.len()]))
+    }
+
+    async fn check_watches(&self, batch: &AtomicBatch) -> Result<(), Error> {
+        // Each check counts against its own connection.
+        let call = Call { quota: batch.call.quota.clone(), ..self.call().clone() };
+        let reply = self.executor.send_txn(&call, txn(batch.watches.clone(), Vec::new())).await?;
+        batch.has_failed_watch.fetch_or(reply.code() == Code::CompareFailed, Ordering::Relaxed);
+        Ok(())
     }
 
     async fn run_and_commit(&mut self) -> Result<Option<Vec<BatchOutcome>>, Error> {
         let Some(outcomes) = self.run().await? else { return Ok(None) };
         self.batches = &self.batches[..outcomes.len()];
-        Ok(self.commit().await?.then_some(outcomes))
+        Ok(self.commit(&outcomes).await?.then_some(outcomes))
     }
 
     /// Loads keys and runs the batches until a run is complete and its guesses are right. Returns `None` if
@@ -281,7 +302,7 @@ impl<'a> Execution<'a> {
             if (1..=VALIDATED_RUNS_MAX).contains(&self.runs)
                 && self.overlay.forecast().is_none()
                 && self.only_reads()
-                && matches!(self.commit().await, Ok(true))
+                && matches!(self.commit(&[]).await, Ok(true))
             {
                 self.overlay.mark_validated();
             }
@@ -301,7 +322,9 @@ impl<'a> Execution<'a> {
 
     /// Returns whether neither the previous attempt nor the latest run had writes or watches.
     fn only_reads(&self) -> bool {
-        self.was_read_only && !self.overlay.has_writes() && self.first.watches.is_empty()
+        self.was_read_only
+            && !self.overlay.has_writes()
+            && self.batches.iter().all(|batch| batch.watches.is_empty())
     }
 
     /// Returns whether the only batch has a script, which may not read all keys that were loaded for it.
@@ -353,8 +376,9 @@ impl<'a> Execution<'a> {
     }
 
     /// Commits the overlay, and returns whether its comparisons held. This has a time limit of its own,
-    /// because running out of time would leave its outcome unknown.
-    async fn commit(&self) -> Result<bool, Error> {
+    /// because running out of time would leave its outcome unknown. It compares the watches of all batches
+    /// but those whose watches have failed according to `outcomes`.
+    async fn commit(&self, outcomes: &[BatchOutcome]) -> Result<bool, Error> {
         // The comparisons would miss this if the key is held, or if there are none.
         if self.overlay.has_seen_overdue_key() {
             return Ok(false);
@@ -364,8 +388,14 @@ impl<'a> Execution<'a> {
         {
             return Ok(false);
         }
+        let mut watches = Vec::new();
+        for (index, batch) in self.batches.iter().enumerate() {
+            if outcomes.get(index) != Some(&BatchOutcome::WatchFailed) {
+                watches.extend_from_slice(&batch.watches);
+            }
+        }
         let random = &*self.executor.gateway().env().random;
-        let Some(txn) = self.overlay.to_txn(&self.first.watches, random) else { return Ok(true) };
+        let Some(txn) = self.overlay.to_txn(&watches, random) else { return Ok(true) };
         self.executor.commit(self.call(), txn).await
     }
 

@@ -78,8 +78,8 @@ pub(super) enum Need {
     /// Its existence and [`Metadata`].
     Metadata,
     Value,
-    /// The key is that of a page, which should have this stamp.
-    Page(u64),
+    /// The key is that of a page, which should have this stamp if one is known.
+    Page(Option<u64>),
 }
 
 /// What is known of an existing key besides its value.
@@ -686,6 +686,10 @@ impl Overlay {
         self.writes.clear();
         self.written_bytes = 0;
         self.written_pages = 0;
+    }
+
+    pub fn has_written(&self, key: &Bytes) -> bool {
+        self.writes.contains_key(key)
     }
 
     pub fn has_writes(&self) -> bool {

@@ -6,7 +6,7 @@
 //! If the store no longer has a page with the expected stamp, another writer has changed the collection, and
 //! the attempt fails. If a metadata row that is read later still leads to that stamp, the page is corrupt.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem::take;
 use std::sync::Arc;
 
@@ -20,6 +20,8 @@ use crate::tree::{Page, PageId, Pages};
 
 /// The pages of one load.
 const LOAD_PAGES_MAX: usize = 2048;
+/// The pages that a retry loads before it knows that it needs them.
+const RETRY_PAGES_MAX: usize = 64;
 /// The loads of an attempt that fetch only what is needed. They reach a leaf of almost any tree.
 const LOADS_WITHOUT_READAHEAD: u32 = 3;
 /// The bounds of the readahead, which grows fourfold with each further load.
@@ -33,13 +35,13 @@ pub(super) struct PageSet {
     held: HashMap<Bytes, Page>,
     pub held_bytes: usize,
     /// The keys and stamps of the next load.
-    missing: BTreeMap<Bytes, u64>,
+    missing: BTreeMap<Bytes, Option<u64>>,
     missing_bytes: usize,
     loads: u32,
     /// The keys and stamps that this attempt has not found in the store.
-    stale: HashSet<(Bytes, u64)>,
+    stale: BTreeSet<(Bytes, u64)>,
     /// Those of earlier attempts.
-    lost: HashSet<(Bytes, u64)>,
+    lost: BTreeSet<(Bytes, u64)>,
 }
 
 impl PageSet {
@@ -47,10 +49,13 @@ impl PageSet {
         Self { cache: Some(cache), ..Self::default() }
     }
 
-    /// Returns the set for an attempt that reads all metadata rows again.
+    /// Returns the set for an attempt that reads all metadata rows again. It loads the pages that were stale
+    /// together with those, because they are likely to keep changing.
     pub fn for_retry(&self) -> Self {
-        let lost = self.stale.iter().chain(&self.lost).take(2 * LOAD_PAGES_MAX).cloned().collect();
-        Self { cache: self.cache.clone(), lost, ..Self::default() }
+        let lost: BTreeSet<_> =
+            self.stale.iter().chain(&self.lost).take(2 * LOAD_PAGES_MAX).cloned().collect();
+        let missing = lost.iter().take(RETRY_PAGES_MAX).map(|(key, _)| (key.clone(), None)).collect();
+        Self { cache: self.cache.clone(), missing, lost, ..Self::default() }
     }
 
     /// Returns the memory of the pages that are held or asked for.
@@ -74,15 +79,15 @@ impl PageSet {
     }
 
     /// Adds the `row` that the store has under `key`, and which should have `stamp`.
-    pub fn load(&mut self, key: Bytes, stamp: u64, row: Option<&[u8]>) {
+    pub fn load(&mut self, key: Bytes, stamp: Option<u64>, row: Option<&[u8]>) {
         // Without a copy, a cached page would keep its whole message in memory.
         let page = row.and_then(|row| Page::decode(Bytes::copy_from_slice(row)).ok());
         if let Some(cache) = &self.cache {
             cache.set(key.clone(), page.clone());
         }
-        if let Some(page) = page.filter(|page| page.stamp() == stamp) {
+        if let Some(page) = page.filter(|page| stamp.is_none_or(|stamp| page.stamp() == stamp)) {
             self.hold(key, page);
-        } else {
+        } else if let Some(stamp) = stamp {
             self.stale.insert((key, stamp));
         }
     }
@@ -126,7 +131,7 @@ impl Pages for TreePages<'_> {
         }
         self.awaits_load = true;
         // Beyond the limit, the attempt fails before its next load.
-        if self.set.bytes() <= LOADED_BYTES_MAX && self.set.missing.insert(page.0, page.1).is_none() {
+        if self.set.bytes() <= LOADED_BYTES_MAX && self.set.missing.insert(page.0, Some(page.1)).is_none() {
             self.set.missing_bytes = self.set.missing_bytes.saturating_add(bytes);
         }
     }

@@ -1,9 +1,12 @@
 //! Tests of collections and databases on the overlay: their loads, pages, commits and conflicts.
 
 use std::mem::take;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use flotilla_env::memory::Pool;
+use flotilla_proto::kv_v1::Compare;
+use flotilla_proto::kv_v1::txn::Condition;
 use flotilla_types::keys::{RESERVED_MESSAGE, split_database};
 use futures::future::join_all;
 
@@ -126,6 +129,30 @@ fn batch_beyond_a_limit_leaves_nothing_in_a_shared_collection() {
     let outcomes = concurrently(&client, &[&["rpush l a"], &too_large, &["rpush l c"]]);
     assert!(matches!(outcomes[1], BatchOutcome::Failed(_)), "{outcomes:?}");
     client.check(&[("lrange l 100 -1", "[a c]")]);
+}
+
+#[test]
+fn transactions_share_a_commit_and_a_watch_fails_only_its_own() {
+    let client = Client::new();
+    client.check(&[("set {l}a 1", "OK"), ("set {l}b 2", "OK"), ("set {l}b 3", "OK")]);
+    let executor = client.state.borrow().executor().clone();
+    let exec = |key: &'static str, version, commands: &[&str]| {
+        let mut batch = Arc::into_inner(batch(commands)).unwrap();
+        batch.watches = vec![Compare { key: key.into(), condition: Some(Condition::Version(version)) }];
+        execute(&executor, Arc::new(batch))
+    };
+    let transactions = [
+        exec("{l}a", 1, &["rpush l first", "del {l}a"]),
+        exec("{l}a", 1, &["rpush l overwritten"]),
+        exec("{l}b", 2, &["rpush l outdated", "del {l}b"]),
+        exec("{l}b", 3, &["rpush l last"]),
+    ];
+    let shared = cost(&client, || {
+        let outcomes = client.runtime.block_on(join_all(transactions));
+        assert_eq!(outcomes[1..3], [BatchOutcome::WatchFailed, BatchOutcome::WatchFailed]);
+    });
+    assert_eq!(shared.commits, 2, "the first one fails");
+    client.check(&[("lrange l 0 -1", "[first last]")]);
 }
 
 #[test]
