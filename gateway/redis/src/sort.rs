@@ -4,6 +4,7 @@ use std::cmp::Ordering;
 use std::ops::Range;
 
 use bytes::Bytes;
+use flotilla_types::limits::KEY_BYTES_MAX;
 
 use super::arguments::{self, is};
 use super::command::{Access, Command, Flags, Handler, Keys};
@@ -95,7 +96,7 @@ fn look_up(
     // An arrow without a field is part of the key.
     let arrow = rest.windows(3).position(|window| window.starts_with(b"->"));
     let key = Bytes::from([&pattern[..star], element, &rest[..arrow.unwrap_or(rest.len())]].concat());
-    if key.is_empty() {
+    if key.is_empty() || overlay.stored_key(&key).len() > KEY_BYTES_MAX {
         return Ok(None);
     }
     overlay.check_read(&key)?;

@@ -1,6 +1,6 @@
 //! Sorted sets, bitmaps and `SORT`. The interop tier compares their replies with those of a real server.
 
-use super::Client;
+use super::{Client, batch};
 
 /// Returns a client with the sorted set `z`, in which each `n` below `count` has the score `n`.
 fn with_members(count: usize) -> Client {
@@ -54,6 +54,18 @@ fn commands_on_a_large_sorted_set_read_few_pages() {
         assert!(client.store.0.lock().page_reads - before <= 6, "{step:?}");
     }
     client.check(&[("zrange z 0 -1", "[0 4998]"), ("pexpiretime z", "9000000000000")]);
+}
+
+#[test]
+fn pipelined_pops_find_their_pages_together() {
+    let client = with_members(5000);
+    client.forget_pages();
+    let before = client.store.0.lock().loads;
+    let window: Vec<_> = (0..20).map(|_| batch(&["zpopmin z"])).collect();
+    client.runtime.block_on(client.state.borrow().executor().execute(&window));
+    // The root, the lowest scores, and their names.
+    assert_eq!(client.store.0.lock().loads - before, 3);
+    client.check(&[("zcard z", "4980"), ("zmscore z 19 20", "[nil 20]"), ("zrank z 20", "0")]);
 }
 
 #[test]

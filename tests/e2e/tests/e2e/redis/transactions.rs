@@ -198,10 +198,17 @@ async fn check_permissions(cluster: &Cluster, root: &mut Connection) {
     ada.expect(&format!("AUTH {token}"), "+OK").await;
     let reads = "GET @,GETEX @,GETDEL @,GETSET @ 1,SET @ 1 nx Get,GETRANGE @ 0 1,INCR @,DECRBY @ 0,\
                  INCRBYFLOAT @ 0,MGET own/1 @,EXISTS own/1 @,TTL @,RENAME @ own/2,RENAMENX @ own/2,\
-                 COPY @ own/2,WATCH own/1 @,SUBSCRIBE own/1 @,SSUBSCRIBE @,PUBSUB NUMSUB @";
+                 COPY @ own/2,WATCH own/1 @,SUBSCRIBE own/1 @,SSUBSCRIBE @,PUBSUB NUMSUB @,\
+                 ZINCRBY @ 0 a,ZUNIONSTORE own/2 2 own/3 @,ZRANGESTORE own/2 @ 0 1,BITOP OR own/2 @,\
+                 SETBIT @ 0 0,SORT @ STORE own/2";
     let writes = "SET @ 1,APPEND @ 1,SETRANGE @ 0 1,MSET own/1 1 @ 1,MSETNX own/2 1 @ 1,DEL own/1 @,\
                   EXPIRE @ 0,PERSIST @,GETEX @ EX 1,RENAME @ own/2,RENAME own/1 @,COPY own/1 @ REPLACE,\
-                  PUBLISH @ 1,SPUBLISH @ 1";
+                  PUBLISH @ 1,SPUBLISH @ 1,ZMPOP 2 own/2 @ MIN,ZDIFFSTORE @ 1 own/2,BITOP OR @ own/1,\
+                  SORT own/2 STORE own/3 GET store STORE @";
+    ada.expect("RPUSH own/list 1", ":1").await;
+    for command in ["SORT own/list BY inbox/*", "SORT_RO own/list GET inbox/*"] {
+        ada.expect(command, "-NOPERM").await;
+    }
     for (commands, key) in [(reads, "inbox/1"), (writes, "news/1")] {
         for command in commands.replace('@', key).split(',') {
             ada.expect(command, "-NOPERM").await;
