@@ -197,7 +197,7 @@ fn operations_take_one_load_per_level_and_trims_load_no_removed_leaf() {
     let (mut store, mut tree) = list(3200, 512);
     assert_eq!(tree.root.height, 2);
     let inner_pages = tree.root.items().len();
-    assert_eq!(store.rows.len() - inner_pages, 200, "appends fill their leaves");
+    assert_eq!(store.rows.len() - inner_pages, 201, "appends fill all leaves after the first split");
     store.run(&mut tree, |tree, pages| tree.entries(pages, 0..usize::MAX));
     assert_eq!(store.loads, 2);
     store.run(&mut tree, |tree, pages| tree.set_at(pages, 1000, Bytes::new()));
