@@ -104,7 +104,7 @@ async fn find_keys(gateway: &Gateway, call: &Call, database: u8, glob: &Glob) ->
         let mut found = FoundKeys::default();
         let visit = |entry: &v1::Entry, expires_at_ms: Option<u64>| {
             if glob.matches(&name_of(&entry.key)) {
-                found.push(call, &entry.key, expires_at_ms);
+                found.push(call, entry, expires_at_ms);
             }
             found.continue_within(RETURNED_KEYS_MAX, RETURNED_BYTES_MAX)
         };
@@ -162,17 +162,17 @@ async fn pick_key(gateway: &Gateway, call: &Call, database: u8) -> Result<Option
 /// The keys that one attempt has found. They count against the connection's memory.
 #[derive(Default)]
 struct FoundKeys {
-    /// Each key, and when it expires.
-    keys: Vec<(Bytes, Option<u64>)>,
+    /// Each key, with its expiry time and version.
+    keys: Vec<(Bytes, (Option<u64>, u64))>,
     bytes: usize,
     memory: Vec<Reservation>,
     counted_bytes: usize,
 }
 
 impl FoundKeys {
-    fn push(&mut self, call: &Call, key: &[u8], expires_at_ms: Option<u64>) {
-        self.keys.push((Bytes::copy_from_slice(key), expires_at_ms));
-        self.bytes += key.len();
+    fn push(&mut self, call: &Call, entry: &v1::Entry, expires_at_ms: Option<u64>) {
+        self.keys.push((Bytes::copy_from_slice(&entry.key), (expires_at_ms, entry.version)));
+        self.bytes += entry.key.len();
         let bytes = self.bytes + size_of_val(&self.keys[..]);
         // The quota does not count a small amount, which is therefore offered again with the next key.
         if let Some(reservation) = call.quota.reserve(bytes - self.counted_bytes) {
@@ -190,7 +190,7 @@ impl FoundKeys {
     /// It waits until all shards have reached the latest deadline that has passed in any.
     async fn remove_expired(&mut self, gateway: &Gateway, reader: &KeySetReader) -> Result<(), Error> {
         let horizon_ms = gateway.env().clock.now_ms().saturating_add(SKEW_MS_MAX);
-        if self.keys.iter().all(|(_, at_ms)| at_ms.is_none_or(|at_ms| at_ms > horizon_ms)) {
+        if self.keys.iter().all(|(_, (at_ms, _))| at_ms.is_none_or(|at_ms| at_ms > horizon_ms)) {
             return Ok(());
         }
         let time_ms = reader.passed_deadline_ms().await?;
@@ -224,16 +224,17 @@ impl FoundKeys {
         let due: Vec<_> = self
             .keys
             .iter()
-            .filter(|(_, at_ms)| at_ms.is_some_and(|at_ms| at_ms <= time_ms))
+            .filter(|(_, (at_ms, _))| at_ms.is_some_and(|at_ms| at_ms <= time_ms))
             .cloned()
             .collect();
         let mut expired = BTreeSet::new();
         let mut reads = gateway.load(reader.call(), due);
         while let Some(gets) = reads.next().await {
-            for ((key, at_ms), reply) in gets? {
+            for ((key, (at_ms, version)), reply) in gets? {
                 if reply.code() == Code::NoKey {
                     expired.insert(key);
-                } else if at_ms == Some(reply.expires_at_ms) {
+                } else if at_ms == Some(reply.expires_at_ms) || version == reply.version {
+                    // A grace period changes the expiry time, but not the version.
                     ttl_ms = ttl_ms.max(Some(reply.ttl_ms));
                 }
             }
@@ -297,7 +298,7 @@ async fn count_keys(gateway: &Gateway, call: &Call, database: u8) -> Result<u64,
         if counted.is_some() {
             let visit = |entry: &v1::Entry, expires_at_ms: Option<u64>| {
                 if expires_at_ms.is_some_and(|at_ms| at_ms <= horizon_ms) {
-                    expiring.push(call, &entry.key, expires_at_ms);
+                    expiring.push(call, entry, expires_at_ms);
                 }
                 expiring.continue_within(RETURNED_KEYS_MAX, RETURNED_BYTES_MAX)
             };
@@ -400,7 +401,7 @@ async fn delete_atomically(
         reader.begin_attempt().await?;
         let mut found = FoundKeys::default();
         let visit = |entry: &v1::Entry, expires_at_ms: Option<u64>| {
-            found.push(call, &entry.key, expires_at_ms);
+            found.push(call, entry, expires_at_ms);
             found.continue_within(TXN_KEYS_MAX, FLUSHED_BYTES_MAX)
         };
         let Some(count) = reader.visit_keys(TXN_KEYS_MAX, visit).await? else { return Ok(false) };
