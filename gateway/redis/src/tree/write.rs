@@ -163,7 +163,7 @@ impl Writer<'_> {
         }
     }
 
-    /// Merges two children if both are in memory, and the result has room to grow.
+    /// Merges two children if both are in memory, and the result fills at most three quarters of a page.
     fn merge_with_next(&mut self, parent: &mut Node, index: usize) -> Option<()> {
         let bytes_max = self.reader.page_bytes / 4 * 3;
         let pair = parent.items().get(index..index + 2)?;
