@@ -52,7 +52,7 @@ use super::batch::{AtomicBatch, BatchOutcome};
 use super::blocking;
 use super::command::{Flags, Request};
 use super::connection_state::ConnectionState;
-use super::dispatch::{self, Step};
+use super::dispatch;
 use super::error::OutcomeUnknown;
 use super::executor::Executor;
 use super::metrics::RedisMetrics;
