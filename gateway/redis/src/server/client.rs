@@ -233,8 +233,12 @@ fn list(state: &mut ConnectionState, args: &[Bytes]) -> Result<Value, Value> {
     if !state.caller().is_admin() {
         records.retain(|record| record.details.lock().user == state.caller().name());
     }
-    let flags = |id| if state.server().blocking.is_blocked(id) { " flags=b\n" } else { " flags=N\n" };
-    Ok(Value::text(records.iter().map(|record| record.describe() + flags(record.id)).collect::<String>()))
+    let flags = |record: &ClientRecord| match record {
+        _ if state.server().blocking.is_blocked(record.id) => " flags=b\n",
+        _ if record.is_subscribed() => " flags=P\n",
+        _ => " flags=N\n",
+    };
+    Ok(Value::text(records.iter().map(|record| record.describe() + flags(record)).collect::<String>()))
 }
 
 fn unblock(state: &mut ConnectionState, args: &[Bytes]) -> Result<Value, Value> {
