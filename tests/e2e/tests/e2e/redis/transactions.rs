@@ -33,10 +33,10 @@ async fn commands_and_transactions_keep_their_semantics_limits_and_permissions()
     let mut second = Connection::open(&cluster, 1).await;
     check_that_all_paths_agree(&mut first).await;
     check_watch(&mut first, &mut second).await;
+    check_permissions(&cluster, &mut first).await;
     check_many_keys(&mut first).await;
     check_large_values(&mut first).await;
     check_that_a_batch_survives_its_members(&cluster).await;
-    check_permissions(&cluster, &mut first).await;
     cluster.finish().await;
 }
 

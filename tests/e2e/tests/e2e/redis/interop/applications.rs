@@ -123,10 +123,10 @@ async fn move_and_kill(cluster: &Cluster, jobs: &Jobs, round: u32) {
     cluster.wait_settled(&client).await;
 }
 
-async fn check_no_job_is_lost(count: usize, kills: u32, options: &str) {
+async fn check_no_job_is_lost(programs: &[&str], count: usize, kills: u32, options: &str) {
     let cluster = start(Cluster::builder().weight(Weight::Heavy).link_faults(LinkFaults::default())).await;
     let step = count.div_ceil(kills as usize + 1);
-    for program in PROGRAMS {
+    for program in programs {
         let jobs = Jobs::new(address(&cluster, 1), address(&cluster, 2)).await;
         let faults = Box::pin(async {
             jobs.advance(step).await;
@@ -142,13 +142,19 @@ async fn check_no_job_is_lost(count: usize, kills: u32, options: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn job_queues_lose_nothing_while_leaders_are_killed_and_shards_move() {
-    Box::pin(check_no_job_is_lost(30, 2, SHORT_LOCKS)).await;
+    Box::pin(check_no_job_is_lost(&PROGRAMS, 30, 2, SHORT_LOCKS)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: run by make test-long"]
-async fn job_queues_lose_none_of_ten_thousand_jobs() {
-    Box::pin(check_no_job_is_lost(10_000, 10, DEFAULT_OPTIONS)).await;
+async fn bullmq_loses_none_of_ten_thousand_jobs() {
+    Box::pin(check_no_job_is_lost(&["bullmq_jobs.js"], 10_000, 10, DEFAULT_OPTIONS)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: run by make test-long"]
+async fn rq_loses_none_of_ten_thousand_jobs() {
+    Box::pin(check_no_job_is_lost(&["rq_jobs.py"], 10_000, 10, DEFAULT_OPTIONS)).await;
 }
 
 /// Returns the jobs that one failover of Valkey loses, with `appendfsync always` on both servers.
