@@ -20,6 +20,11 @@ async fn database_is_apart_from_other_databases_roles_and_apis() {
     let grants =
         grants.map(|(permission, prefix, database)| Grant { database, ..Grant::new(permission, prefix) });
     let token = secure::add_user(&cluster.client().await, "ada", grants.into()).await;
+    let add_role =
+        async |database| cluster.flotilla(&["role", "add", "r", "--read", "", "--database", database]).await;
+    add_role("16").await.expect(2, &["use 0 to 15"]);
+    add_role("15").await.expect(0, &[]);
+    cluster.flotilla(&["role", "list"]).await.expect(0, &["read all keys in database 15"]);
     let mut root = Connection::open(&cluster, 1).await;
     for database in 0..5 {
         root.expect(&format!("SELECT {database}"), "+OK").await;
