@@ -3,7 +3,7 @@
 #
 #   tclsh valkey-suite.tcl PORT UNIT SKIP_FILE
 #
-# Prints a line for each event, with tabs between the fields: "start NAME", then "uses COMMAND..." and either
+# Prints a line for each event, with tabs between the fields: "start NAME", then "uses COUNT COMMAND..." and
 # "ok" or "err MESSAGE"; or "ignore NAME" for a test that is excluded by a tag. The tests are not changed.
 
 lassign $argv server_port unit skip_file
@@ -20,7 +20,7 @@ set helper [read_file tests/test_helper.tcl]
 eval [string range $helper 0 [string first "\nif \{\$::client\} \{" $helper]]
 
 namespace eval suite {
-    variable skipped [split [read_file $::skip_file] "\n"] used {} before {} name "" outcome ""
+    variable skipped [split [read_file $::skip_file] "\n"] used {} sent 0 before {} name "" outcome ""
     variable probe [socket 127.0.0.1 $::server_port]
     fconfigure $probe -translation binary
 }
@@ -42,6 +42,7 @@ proc suite::command_statistics {} {
 
 proc suite::record_command {call operation} {
     dict set suite::used [string tolower [lindex $call 2]] 1
+    incr suite::sent
 }
 trace add execution ::valkey::__dispatch__raw__ enter suite::record_command
 
@@ -49,6 +50,7 @@ proc send_data_packet {channel status data {elapsed 0}} {
     if {$status eq "testing"} {
         set suite::before [suite::command_statistics]
         set suite::used {}
+        set suite::sent 0
         suite::report start $suite::name
     } elseif {$suite::name eq ""} {
         if {$status eq "err"} { suite::report aborted $data }
@@ -60,7 +62,7 @@ proc send_data_packet {channel status data {elapsed 0}} {
                 dict set suite::used $command 1
             }
         }
-        suite::report uses {*}[dict keys $suite::used]
+        suite::report uses $suite::sent {*}[dict keys $suite::used]
         suite::report $status [join [lrange [split $data "\n"] 1 end]]
         set suite::outcome $status
     }
