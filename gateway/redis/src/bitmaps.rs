@@ -229,8 +229,9 @@ fn bitcount(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
     if span.first < 0 && span.last.is_some_and(|last| last < span.first) {
         return Ok(Value::Integer(0));
     }
-    let counts =
-        masks(span.bits(&string)).map(|(index, mask)| i64::from((string[index] & mask).count_ones()));
+    let bits = span.bits(&string);
+    overlay.meter.charge(bits.len() / 8)?;
+    let counts = masks(bits).map(|(index, mask)| i64::from((string[index] & mask).count_ones()));
     Ok(Value::Integer(counts.sum()))
 }
 
@@ -243,6 +244,7 @@ fn bitpos(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
         return Ok(Value::Integer(if bit == 0 { 0 } else { -1 }));
     };
     let bits = span.bits(&string);
+    overlay.meter.charge(bits.len() / 8)?;
     // Without an end, the string counts as followed by zeros.
     let beyond = (bit == 0 && span.last.is_none() && !bits.is_empty()).then_some(bits.end);
     let found = masks(bits).find_map(|(index, mask)| {
@@ -272,7 +274,9 @@ fn bitop(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
     }
     let sources = args[3..].iter().map(|key| overlay.get(key).map(Option::unwrap_or_default));
     let sources = sources.collect::<Result<Vec<_>, _>>()?;
-    Work::default().add_bytes(sources.iter().map(Bytes::len).sum())?;
+    let bytes = sources.iter().map(Bytes::len).sum();
+    Work::default().add_bytes(bytes)?;
+    overlay.meter.charge(bytes)?;
     let length = sources.iter().map(Bytes::len).max().unwrap_or(0);
     let mut result = vec![initial; length];
     for source in &sources {

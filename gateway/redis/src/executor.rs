@@ -32,6 +32,7 @@ use super::overlay::Overlay;
 use super::page_cache::PageCache;
 use super::pubsub::{self, Outbox};
 use super::tree::Page;
+use super::working_memory::WorkingMemory;
 
 /// The number of scripts that a node runs at a time.
 pub(super) const SCRIPT_THREADS: usize = 4;
@@ -59,6 +60,7 @@ struct Inner {
     queues: Queues,
     outbox: Outbox,
     pages: Arc<PageCache>,
+    working_memory: WorkingMemory,
     script_threads: Arc<Semaphore>,
     script_users: UserQueue,
     large_reply_at: Mutex<Option<Instant>>,
@@ -69,6 +71,7 @@ impl Executor {
         let script_threads = Arc::new(Semaphore::new(SCRIPT_THREADS));
         Self(Arc::new(Inner {
             pages: Arc::new(PageCache::new(gateway.env().memory.pool(Share::PageCache).clone())),
+            working_memory: WorkingMemory::new(&gateway.env().memory),
             outbox: Outbox::new(gateway.clone()),
             gateway,
             queues: Queues::default(),
@@ -88,6 +91,10 @@ impl Executor {
 
     pub fn queues(&self) -> &Queues {
         &self.0.queues
+    }
+
+    pub fn working_memory(&self) -> &WorkingMemory {
+        &self.0.working_memory
     }
 
     pub fn new_overlay(&self) -> Overlay {
@@ -214,6 +221,7 @@ impl Executor {
         let arguments: usize = batch::actions(batches).map(|action| action.request.args.len()).sum();
         let is_short = commands <= INLINE_COMMANDS_MAX
             && arguments <= INLINE_ARGUMENTS_MAX
+            && !overlay.meter.has_permit()
             && overlay.collection_bytes() <= INLINE_COLLECTION_BYTES_MAX;
         let batches = batches.to_vec();
         let executor = self.clone();

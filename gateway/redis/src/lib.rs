@@ -60,6 +60,7 @@ mod tests;
 mod tree;
 mod value;
 mod work;
+mod working_memory;
 
 pub use connection::RedisServer;
 pub use metrics::RedisMetrics;

@@ -20,6 +20,7 @@ use super::overlay::{Overlay, Stop};
 use super::server::glob::Glob;
 use super::tree::{put_varint, take_varint};
 use super::value::Value;
+use super::working_memory::DECODED_ELEMENT_BYTES;
 
 /// JavaScript clients convert a cursor to a double, so it must have fewer than 53 bits.
 const HASH_BITS: u32 = 48;
@@ -30,6 +31,8 @@ const SCAN_COUNT_DEFAULT: usize = 10;
 const SINGLE_CALL_MEMBERS: usize = 128;
 /// About how much one call of a scan reads at most, whatever `COUNT` says.
 const SCAN_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// The memory of choosing one random rank.
+pub(super) const PICK_BYTES: usize = 32;
 
 /// Returns the key of the entry for the member `name`.
 pub(super) fn key(name: &[u8]) -> Bytes {
@@ -56,7 +59,9 @@ pub(super) fn prefetch<'a>(
     collection: &mut Collection<'_>,
     names: impl IntoIterator<Item = &'a Bytes>,
 ) -> Result<Vec<Bytes>, Stop> {
-    let keys: Vec<Bytes> = names.into_iter().map(|name| key(name)).collect();
+    let charged_key =
+        |name: &Bytes| collection.charge(DECODED_ELEMENT_BYTES + name.len()).map(|()| key(name));
+    let keys: Vec<Bytes> = names.into_iter().map(charged_key).collect::<Result<_, _>>()?;
     collection.prefetch(&keys)?;
     Ok(keys)
 }
@@ -229,6 +234,7 @@ pub(super) fn random(
     let picks = usize::try_from(wanted.abs()).unwrap_or(usize::MAX);
     let picks = if may_repeat { picks } else { picks.min(total) };
     overlay.check_reply_size(picks.saturating_mul(size_of::<Entry>()))?;
+    overlay.meter.charge(picks * PICK_BYTES)?;
     let mut collection = overlay.collection(&args[1], kind)?;
     let ranks = if may_repeat {
         (0..picks).map(|_| collection.random_below(total)).collect()

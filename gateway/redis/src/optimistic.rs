@@ -39,6 +39,7 @@ use super::batch::{self, AtomicBatch, BatchOutcome};
 use super::executor::{Executor, contended, is_worth_splitting, may_be_caused_by_one_part, txn};
 use super::forecast::Forecast;
 use super::overlay::{Need, Overlay};
+use super::working_memory::Meter;
 
 /// The runs after which an attempt halves its batches with each further run. A script that finds its keys one
 /// by one then does not repeat the work of all others.
@@ -74,6 +75,8 @@ pub(super) struct Execution<'a> {
     overlay: Overlay,
     /// Counts the overlay's loaded keys and values against the connection's memory.
     memory: Vec<Reservation>,
+    /// Each run starts with a copy of it.
+    meter: Meter,
     reservation: Option<KeyReservation>,
     conflicts: usize,
     /// The failed attempts of a single batch during which one of its keys expired.
@@ -99,6 +102,7 @@ impl<'a> Execution<'a> {
             deadline,
             overlay: executor.new_overlay(),
             memory: Vec::new(),
+            meter: executor.working_memory().meter(),
             reservation: None,
             conflicts: 0,
             expiries: 0,
@@ -311,12 +315,28 @@ impl<'a> Execution<'a> {
                 self.halve();
             }
             run_started = Some(Instant::now());
-            let page_bytes = self.overlay.page_bytes();
-            let overlay = take(&mut self.overlay);
-            (self.overlay, outcomes) = self.executor.run_batches(overlay, self.batches, deadline).await?;
-            self.memory.extend(self.first.call.quota.reserve(self.overlay.page_bytes() - page_bytes));
+            outcomes = self.run_with_memory(deadline).await?;
             self.has_changed_keys =
                 outcomes.is_none() && self.overlay.has_observed_time() && self.overlay.has_unused_keys();
+        }
+    }
+
+    /// Runs the batches, and repeats that with more working memory until they have enough.
+    async fn run_with_memory(&mut self, deadline: Instant) -> Result<Option<Vec<BatchOutcome>>, Error> {
+        let memory = self.executor.working_memory();
+        loop {
+            let page_bytes = self.overlay.page_bytes();
+            self.overlay.meter = self.meter.clone();
+            let outcomes;
+            (self.overlay, outcomes) =
+                self.executor.run_batches(take(&mut self.overlay), self.batches, deadline).await?;
+            self.memory.extend(self.first.call.quota.reserve(self.overlay.page_bytes() - page_bytes));
+            let Some(bytes) = take(&mut self.overlay.meter).shortage() else { return Ok(outcomes) };
+            // Executions that kept their memory while they wait for more could deadlock.
+            drop(outcomes);
+            self.overlay.discard_writes();
+            self.meter = memory.meter();
+            self.meter = Box::pin(memory.acquire(self.first.call.caller.account(), bytes, deadline)).await?;
         }
     }
 

@@ -16,7 +16,10 @@ use std::collections::VecDeque;
 use std::mem::replace;
 use std::sync::Arc;
 
-use super::batch::{AtomicBatch, BatchOutcome};
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::task::block_in_place;
+
+use super::batch::{AtomicBatch, BatchOutcome, reply_bytes};
 use super::command::{Flags, Request};
 use super::dispatch::{ReplyForm, Step};
 use super::error::{self, OutcomeUnknown};
@@ -33,6 +36,8 @@ const READ_REPLY_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The read limit of a new connection, and the highest one.
 const READ_LIMIT_INITIAL: usize = 2;
 const READ_LIMIT_MAX: usize = 256;
+/// Encoding a larger array would delay the other tasks of an async worker thread by milliseconds.
+const INLINE_REPLY_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// The capacity that an idle pipeline keeps.
 const IDLE_CAPACITY: usize = 3;
 /// The reply to a command behind one that has failed with a transient error.
@@ -208,7 +213,7 @@ impl<'a> Pipeline<'a> {
                 break;
             };
             let bytes_before = output.unsent_bytes();
-            output.push(reply, protocol);
+            encode(output, reply, protocol);
             if is_read {
                 let affordable = READ_REPLY_BYTES_MAX / (output.unsent_bytes() - bytes_before).max(1);
                 self.read_limit = Some((self.read_limit() + 1).min(affordable).clamp(1, READ_LIMIT_MAX));
@@ -220,6 +225,17 @@ impl<'a> Pipeline<'a> {
             self.slots.shrink_to(IDLE_CAPACITY);
         }
         self.slots.len() != unanswered
+    }
+}
+
+fn encode(output: &mut Output, reply: Value, protocol: Protocol) {
+    // The simulator's runtime has only one thread.
+    let has_threads =
+        || Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread);
+    if !matches!(reply, Value::Bulk(_)) && reply_bytes(&reply) > INLINE_REPLY_BYTES_MAX && has_threads() {
+        block_in_place(|| output.push(reply, protocol));
+    } else {
+        output.push(reply, protocol);
     }
 }
 

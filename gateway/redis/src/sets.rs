@@ -89,6 +89,7 @@ fn spop(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
     };
     let total = overlay.collection(&args[1], Type::Set)?.len();
     overlay.check_reply_size(count.min(total).saturating_mul(size_of::<Value>()))?;
+    overlay.meter.charge(count.min(total) * members::PICK_BYTES)?;
     let mut set = overlay.collection(&args[1], Type::Set)?;
     let mut ranks = members::sample(&mut set, total, count);
     let mut popped = names(set.entries_at(&ranks)?)?;

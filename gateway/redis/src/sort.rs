@@ -12,6 +12,7 @@ use super::overlay::{Overlay, Stop, Type};
 use super::strings::on_key;
 use super::value::Value;
 use super::work::{Work, gather};
+use super::working_memory::DECODED_ELEMENT_BYTES;
 use super::{error, hashes, sets, sorted_sets};
 
 pub(super) const COMMANDS: &[Command] = &[
@@ -89,6 +90,7 @@ fn look_up(
 ) -> Result<Option<Bytes>, Stop> {
     work.add_elements(1)?;
     work.add_bytes(pattern.len() + element.len())?;
+    overlay.meter.charge(DECODED_ELEMENT_BYTES + pattern.len() + element.len())?;
     let Some(star) = pattern.iter().position(|byte| *byte == b'*') else {
         return Ok((pattern == b"#").then(|| element.clone()));
     };
@@ -107,7 +109,9 @@ fn look_up(
         }
         Some(_) => None,
     };
-    work.add_bytes(value.as_ref().map_or(0, Bytes::len))?;
+    let bytes = value.as_ref().map_or(0, Bytes::len);
+    work.add_bytes(bytes)?;
+    overlay.meter.charge(bytes)?;
     Ok(value)
 }
 

@@ -195,6 +195,11 @@ impl Collection<'_> {
         &self.root.tree
     }
 
+    /// Charges the run's meter with `bytes`.
+    pub fn charge(&mut self, bytes: usize) -> Result<(), Stop> {
+        self.overlay.meter.charge(bytes)
+    }
+
     /// Returns a number in `0..bound`, or 0. Each run of a batch gets the same sequence, and so asks for the
     /// same pages.
     pub fn random_below(&mut self, bound: usize) -> usize {

@@ -48,9 +48,10 @@ use super::forecast::Forecast;
 use super::page_cache::PageCache;
 use super::readahead::Readahead;
 use super::value::Value;
+use super::working_memory::Meter;
 
 /// The total size of the values and pages that an overlay may load.
-const LOADED_BYTES_MAX: usize = 32 * 1024 * 1024;
+pub(super) const LOADED_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// A value up to this size is kept even if only its metadata was needed, because a later command may need it.
 const SMALL_VALUE_BYTES_MAX: usize = 4 * 1024;
 
@@ -145,6 +146,7 @@ impl Write {
 pub(super) struct Overlay {
     /// Those of the node, if the run has a script, which needs the reply to `PUBLISH` before the commit.
     pub subscriptions: Option<crate::Subscriptions>,
+    pub meter: Meter,
     caller: Option<Caller>,
     database: u8,
     effects: Effects,
@@ -280,6 +282,7 @@ impl Overlay {
         let Handler::Data(handler) = request.command.handler else {
             return Ok(Value::error("ERR This Redis command is not allowed from script"));
         };
+        self.meter.begin_command();
         let missing_pages = self.pages.missing_count();
         let checked = self.authenticated_caller().and_then(|caller| request.check(caller, self.database));
         match checked.map_err(Stop::Reply).and_then(|()| handler(self, &request.args)) {

@@ -26,7 +26,7 @@ use flotilla_types::limits::KEY_BYTES_MAX;
 pub(crate) use self::outbox::Outbox;
 pub(crate) use self::subscriber::Subscriber;
 pub use self::subscriptions::Subscriptions;
-use crate::batch::{AtomicBatch, BatchOutcome};
+use crate::batch::{AtomicBatch, BatchOutcome, reply_bytes};
 use crate::command::{self, Command, Flags, Handler, Request};
 use crate::connection_state::ConnectionState;
 use crate::error::{self, OutcomeUnknown};
@@ -278,6 +278,11 @@ pub(crate) async fn send_published(
     }
     let Some(batch) = batches.first().filter(|_| !messages.is_empty()) else { return };
     let _memory = batch.call.quota.reserve(messages.iter().map(message_bytes).sum());
+    let waiting = outcomes.iter().map(|outcome| match outcome {
+        BatchOutcome::Done(replies) => replies.iter().map(reply_bytes).sum::<usize>(),
+        _ => 0,
+    });
+    let _replies_memory = batch.call.quota.reserve(waiting.sum());
     for ((index, action), receivers) in origins.into_iter().zip(outbox.send(messages).await) {
         if let BatchOutcome::Done(replies) = &mut outcomes[index]
             && batches[index].actions[action].script.is_none()

@@ -87,7 +87,9 @@ fn help(text: &'static str) -> Value {
 }
 
 fn entries_reply(overlay: &mut Overlay, entries: Vec<StreamEntry>) -> Result<Value, Stop> {
-    overlay.check_reply_size(entries.iter().map(StreamEntry::reply_bytes).sum())?;
+    let bytes = entries.iter().map(StreamEntry::reply_bytes).sum();
+    overlay.check_reply_size(bytes)?;
+    overlay.meter.charge(bytes)?;
     entries.into_iter().map(StreamEntry::reply).collect::<Result<_, _>>().map(Value::Array)
 }
 

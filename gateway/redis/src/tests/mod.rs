@@ -9,6 +9,7 @@ mod pubsub;
 mod sorted_sets;
 mod store;
 mod streams;
+mod working_memory;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,0 +1,123 @@
+//! [`WorkingMemory`]: admits the runs that process many elements.
+//!
+//! A short command can decode a million elements, which take far more memory than their pages, and too long
+//! for an async worker thread. Commands therefore charge a [`Meter`] before such work. A run that exceeds its
+//! allowance stops, waits for memory, and is repeated on a blocking thread.
+
+use std::sync::Arc;
+
+use flotilla_env::memory::{MemoryBudget, MemoryPermit, Pool, Share};
+use flotilla_gateway::{Error, Reason};
+use flotilla_server::shares::{Account, Turn, UserQueue};
+use tokio::time::{Instant, timeout_at};
+
+use super::batch::REPLY_BYTES_MAX;
+use super::overlay::Stop;
+use super::value::Value;
+
+/// The approximate memory of a decoded element and its part of a reply, besides its own bytes.
+pub(super) const DECODED_ELEMENT_BYTES: usize = 160;
+/// The allowance of a run without a permit. That much work takes about a millisecond.
+const FREE_BYTES: usize = 1024 * 1024;
+const PERMIT_BYTES_MIN: usize = 8 * 1024 * 1024;
+/// The places in the queue for permits, which the users share.
+const TURNS: usize = 16;
+
+/// A node's memory for large runs. They share it with the scripts' VMs.
+pub(super) struct WorkingMemory {
+    pool: Pool,
+    users: UserQueue,
+    command_bytes_max: usize,
+}
+
+/// Counts the memory of one run. The default has no limits.
+#[derive(Clone)]
+pub(super) struct Meter {
+    allowed_bytes: usize,
+    command_bytes_max: usize,
+    command_bytes: usize,
+    /// What the earlier commands may have left in their replies.
+    earlier_bytes: usize,
+    /// Shared with the run's thread, which goes on if the client disconnects.
+    permit: Option<Arc<(MemoryPermit, Turn)>>,
+}
+
+impl WorkingMemory {
+    pub fn new(budget: &MemoryBudget) -> Self {
+        Self {
+            pool: budget.pool(Share::Scripts).clone(),
+            users: UserQueue::new(TURNS),
+            command_bytes_max: budget.limit_bytes() / 4,
+        }
+    }
+
+    /// Returns the meter for a first run.
+    pub fn meter(&self) -> Meter {
+        Meter { allowed_bytes: FREE_BYTES, command_bytes_max: self.command_bytes_max, ..Meter::default() }
+    }
+
+    /// Returns the meter for a run that needs at least `bytes`. The caller must hold no other permit.
+    ///
+    /// # Errors
+    /// Fails if the memory is not free by `deadline`.
+    pub async fn acquire(&self, account: Account, bytes: usize, deadline: Instant) -> Result<Meter, Error> {
+        // Doubling keeps the repeated work below that of the last run.
+        let allowed_bytes = PERMIT_BYTES_MIN.max(2 * bytes);
+        let acquire = async {
+            let turn = self.users.turn(account).await;
+            (self.pool.acquire(allowed_bytes).await, turn)
+        };
+        let permit = timeout_at(deadline, acquire).await.map_err(|_| {
+            let message = "the node had no memory for this large request for 10 seconds, and it had no \
+                           effect: retry, split it, or raise --memory-limit-bytes";
+            Error::new(Reason::Overloaded, message)
+        })?;
+        Ok(Meter { allowed_bytes, permit: Some(Arc::new(permit)), ..self.meter() })
+    }
+}
+
+impl Default for Meter {
+    fn default() -> Self {
+        Self {
+            allowed_bytes: usize::MAX,
+            command_bytes_max: usize::MAX,
+            command_bytes: 0,
+            earlier_bytes: 0,
+            permit: None,
+        }
+    }
+}
+
+impl Meter {
+    pub fn has_permit(&self) -> bool {
+        self.permit.is_some()
+    }
+
+    pub fn begin_command(&mut self) {
+        self.earlier_bytes = self.bytes().min(REPLY_BYTES_MAX);
+        self.command_bytes = 0;
+    }
+
+    /// Counts `bytes` that the command is about to process. Aborts the run if that exceeds the limit of a
+    /// command, or causes a [`Self::shortage`].
+    pub fn charge(&mut self, bytes: usize) -> Result<(), Stop> {
+        let command_bytes = self.command_bytes.saturating_add(bytes);
+        if command_bytes > self.command_bytes_max {
+            return Err(Stop::Abort(Value::error(format!(
+                "ERR the command needs more than {} bytes of memory: split it, or raise --memory-limit-bytes",
+                self.command_bytes_max
+            ))));
+        }
+        self.command_bytes = command_bytes;
+        self.shortage().map_or(Ok(()), |_| Err(Stop::Abort(Value::error("ERR the run needs more memory"))))
+    }
+
+    /// Returns the bytes that the run needs if they exceed its allowance. Its outcomes are then void.
+    pub fn shortage(&self) -> Option<usize> {
+        Some(self.bytes()).filter(|bytes| *bytes > self.allowed_bytes)
+    }
+
+    fn bytes(&self) -> usize {
+        self.earlier_bytes.saturating_add(self.command_bytes)
+    }
+}
