@@ -12,6 +12,7 @@ use flotilla_proto::pubsub_v1::{
 use flotilla_server::auth::{Caller, Permission};
 use flotilla_types::engine::prefix_end;
 use flotilla_types::limits::{KEY_BYTES_MAX, NODES_MAX};
+use flotilla_types::shares::{self, Account, Ledger};
 use parking_lot::Mutex;
 use tokio::task::coop::consume_budget;
 use tokio::task::yield_now;
@@ -67,6 +68,8 @@ pub(super) struct Topic {
     pub namespace: Namespace,
     pub name: Bytes,
     glob: Option<Glob>,
+    /// Its first subscriber, whose share of the patterns it takes.
+    account: Account,
 }
 
 impl Topic {
@@ -100,6 +103,7 @@ struct State {
     /// The topics of each namespace.
     topics: [BTreeMap<Bytes, Entry>; 3],
     pattern_weight: usize,
+    pattern_users: Ledger,
     /// For each sending process, the offset of its next message and the time of its latest call.
     senders: BTreeMap<u64, (u64, Instant)>,
 }
@@ -140,11 +144,12 @@ impl State {
         }
     }
 
-    /// Delivers `message`, which arrived at `now`, and returns the number of its receivers.
-    fn deliver(&self, message: &Publication, now: Instant) -> usize {
+    /// Delivers `message`, which arrived at `now`, to `topics`. Returns the number of its receivers.
+    fn deliver(&self, topics: &[Arc<Topic>], message: &Publication, now: Instant) -> usize {
         let mut receivers = 0;
         let mut copy = None;
-        for Entry { topic, subscribers } in self.candidates(message).filter(|it| it.topic.matches(message)) {
+        let entries = topics.iter().filter_map(|it| self.topics[it.namespace as usize].get(&it.name));
+        for Entry { topic, subscribers } in entries {
             // The copy does not keep the other messages of its request in memory.
             let copy = copy.get_or_insert_with(|| {
                 Arc::new(Publication {
@@ -192,20 +197,22 @@ impl Subscriptions {
                  from some, or use another connection"
             )));
         }
+        let account = caller.account();
         if namespace == Namespace::Pattern {
             let state = self.0.lock();
             let new = names.iter().filter(|name| !state.topics[namespace as usize].contains_key(*name));
             let weight: usize = new.map(|name| pattern_weight(namespace, name)).sum();
-            if state.pattern_weight + weight > PATTERNS_MAX {
+            let has_share = shares::check(&state.pattern_users, account, PATTERNS_MAX as u64).is_ok();
+            if state.pattern_weight + weight > PATTERNS_MAX || weight > 0 && !has_share {
                 return Err(Value::error(format!(
                     "ERR a node may have {PATTERNS_MAX} distinct patterns, counting one more for each 64 \
-                     bytes: subscribe to channels instead"
+                     bytes, and a user only its share: subscribe to channels instead"
                 )));
             }
         }
         let topics = names.iter().map(|name| {
             let glob = (namespace == Namespace::Pattern).then(|| Glob::new(name));
-            let topic = Topic { namespace, name: Bytes::copy_from_slice(name), glob };
+            let topic = Topic { namespace, name: Bytes::copy_from_slice(name), glob, account };
             topic.authorize(caller).map(|()| topic).map_err(error::reply)
         });
         topics.collect()
@@ -215,7 +222,9 @@ impl Subscriptions {
     pub(super) fn add(&self, subscriber: &Arc<Subscriber>, topic: Topic) {
         let state = &mut *self.0.lock();
         let entry = state.topics[topic.namespace as usize].entry(topic.name.clone()).or_insert_with(|| {
-            state.pattern_weight += pattern_weight(topic.namespace, &topic.name);
+            let weight = pattern_weight(topic.namespace, &topic.name);
+            state.pattern_weight += weight;
+            shares::charge(&mut state.pattern_users, topic.account, weight as u64);
             Entry { topic: Arc::new(topic), subscribers: Vec::with_capacity(1) }
         });
         if let Err(index) = entry.subscribers.binary_search_by_key(&subscriber.id, |(it, _)| it.id) {
@@ -234,8 +243,10 @@ impl Subscriptions {
             subscriber.remove(&entry.topic);
         }
         if entry.subscribers.is_empty() {
+            let weight = pattern_weight(namespace, name);
+            shares::release(&mut state.pattern_users, entry.topic.account, weight as u64);
+            state.pattern_weight -= weight;
             topics.remove(name);
-            state.pattern_weight -= pattern_weight(namespace, name);
         }
     }
 
@@ -248,10 +259,13 @@ impl Subscriptions {
         let mut steps = 0;
         for message in &request.messages {
             offset = offset.saturating_add(1);
+            let is_repeated =
+                self.0.lock().senders.get(&request.queue).is_some_and(|(next, _)| offset <= *next);
+            let topics = if is_repeated { Vec::new() } else { self.matching_topics(message).await };
             {
                 let mut state = self.0.lock();
                 let is_new = state.advance(request.queue, offset, now);
-                let receivers = if is_new { state.deliver(message, now) } else { 0 };
+                let receivers = if is_new { state.deliver(&topics, message, now) } else { 0 };
                 steps += state.pattern_weight * (message.channel.len() + 1) + receivers * RECEIVER_STEPS;
                 response.receivers.push(receivers as u64);
             }
@@ -261,6 +275,22 @@ impl Subscriptions {
             }
         }
         response
+    }
+
+    /// Returns the topics that `message` matches. That can take long, so it holds no lock and yields.
+    async fn matching_topics(&self, message: &Publication) -> Vec<Arc<Topic>> {
+        let candidates: Vec<_> = self.0.lock().candidates(message).map(|it| it.topic.clone()).collect();
+        let mut topics = Vec::new();
+        let mut steps = 0;
+        for topic in candidates {
+            steps += pattern_weight(topic.namespace, &topic.name) * message.channel.len();
+            topics.extend(topic.matches(message).then_some(topic));
+            if steps >= STEPS_MAX {
+                steps = 0;
+                yield_now().await;
+            }
+        }
+        topics
     }
 
     /// Counts the subscribers of the names that `request` selects.

@@ -7,6 +7,7 @@ use flotilla_proto::pubsub_v1::{DeliverRequest, Publication};
 use flotilla_server::auth::{Access, Enforcement};
 use flotilla_server::quota::ClientQuota;
 use flotilla_types::NodeId;
+use futures::FutureExt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -153,6 +154,22 @@ async fn subscriber_that_does_not_read_is_disconnected() {
     }
     assert!((32..=34).contains(&delivered), "{delivered}");
     assert!(reader.read().await.ends_with("EOF"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn other_tasks_run_while_one_message_is_matched() {
+    let server = server();
+    let mut reader = Client::new(&server);
+    let patterns: Vec<_> = (0..300).map(|number| format!("*{number}")).collect();
+    reader.run(&format!("psubscribe {}", patterns.join(" "))).await;
+    let message =
+        Publication { channel: "0".repeat(4096).into(), payload: Some("x".into()), ..Publication::default() };
+    let request = DeliverRequest { messages: vec![message], ..DeliverRequest::default() };
+    let subscriptions = server.subscriptions();
+    let mut delivery = subscriptions.deliver(tonic::Request::new(request));
+    assert!(delivery.as_mut().now_or_never().is_none());
+    assert_eq!(reader.run("ping x").await, "*2 pong x");
+    assert_eq!(delivery.await.unwrap().into_inner().receivers, [1]);
 }
 
 #[tokio::test(start_paused = true)]
