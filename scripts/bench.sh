@@ -4,7 +4,7 @@
 #
 #   scripts/bench.sh [path of the flotilla binary]
 #
-# BENCH_PARTS selects the parts (default: all but scaling; they take about 100 minutes and 20 GB of disk):
+# BENCH_PARTS selects the parts (default: all but collections and scaling; about 100 minutes and 20 GB of disk):
 #
 #   comparison   puts, gets and scans on the default cluster, beside three etcd members and one Redis server
 #   groups       idle cost, puts and gets with 256 shards in different numbers of groups
@@ -16,6 +16,7 @@
 #   scaling      puts, transactions and gets on 3, 6 and 9 nodes with equal CPU limits, beside etcd
 #   moves        shard moves in a cluster of nine groups
 #   redis        the Redis protocol: SET with and without pipelines, and a script beside four INCR loops
+#   collections  lists, hashes, sorted sets and BullMQ, beside a replicated Valkey and Kvrocks
 #   k6           puts and gets through plain gRPC beside etcd, with Grafana's k6 as the load generator
 #   backup       the cost of continuous backup, and the write pauses of a backup and a cutover; needs jq and curl
 #
@@ -46,6 +47,7 @@
 #   BENCH_WATCHERS        transactions: number of watchers (default: 1000)
 #   BENCH_MOVES           moves: number of moves (default: 4)
 #   BENCH_SHARD_BYTES     moves: size of the moving shard (default: 100MB)
+#   BENCH_ELEMENTS        collections: size of the large ones, a multiple of 1000 (default: 1000000)
 #   BENCH_BACKUP_MB       backup: size of the data in MB; the disk needs ten times as much (default: 2000)
 #   BENCH_BACKUP_MEMORY   backup: memory limit of each of the six nodes (default: 512MiB)
 #   BENCH_BACKUP_RATE     backup: puts per second during the cutover and the lighter backups (default: 1000)
@@ -58,8 +60,9 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 readonly FLOTILLA=${1:-${CARGO_TARGET_DIR:-target}/dist/flotilla}
-readonly ALL_PARTS="comparison groups ycsb large transactions gateway distance moves redis k6 backup scaling"
-readonly PARTS=${BENCH_PARTS:-${ALL_PARTS% scaling}} PEERS=${BENCH_PEERS-etcd redis}
+readonly ALL_PARTS="comparison groups ycsb large transactions gateway distance moves redis k6 backup \
+collections scaling"
+readonly PARTS=${BENCH_PARTS:-${ALL_PARTS% collections scaling}} PEERS=${BENCH_PEERS-etcd redis}
 readonly RESULTS=${BENCH_RESULTS:-wiki/performance} PARENT=${BENCH_DIR:-${CARGO_TARGET_DIR:-target}}
 readonly BASE=${BENCH_BASE_PORT:-17100} PORTS_PER_CLUSTER=400
 readonly RUN_SECONDS_MIN=10 BUSY_PERCENT_MAX=20
@@ -563,6 +566,29 @@ limit_cpu() {
         fail "$cgroup has no CPU controller: set BENCH_CGROUP to a cgroup whose children have one"
     fi
     echo "$1" >"$cgroup/cgroup.procs"
+}
+
+run_collections() {
+    local valkey cli kvrocks node replica port=$((BASE + 201)) kvrocks_port=$((REDIS_PORT + 3))
+    valkey=$(scripts/tool.sh redis-server)
+    cli=$(scripts/tool.sh redis-cli)
+    kvrocks=$(scripts/tool.sh kvrocks)
+    node=$(scripts/tool.sh node)
+    start_cluster 0
+    start_redis
+    mkdir "$dir"/{redis-1,redis-2,kvrocks}
+    for replica in 1 2; do
+        "$valkey" --bind 127.0.0.1 --port $((REDIS_PORT + replica)) --dir "$dir/redis-$replica" --save "" \
+            --appendonly yes --appendfsync always --replicaof 127.0.0.1 "$REDIS_PORT" >"$dir/redis-$replica.log" &
+        pids+=($!)
+    done
+    "$kvrocks" --bind 127.0.0.1 --port "$kvrocks_port" --dir "$dir/kvrocks" --rocksdb.write_options.sync yes \
+        >"$dir/kvrocks.log" 2>&1 &
+    pids+=($!)
+    retry kvrocks "$cli" -p "$kvrocks_port" ping
+    "$node" scripts/bench-collections.js "$RUN_SECONDS" "$ROUNDS" "${BENCH_ELEMENTS:-1000000}" \
+        "Flotilla, one node=$port" "Flotilla, all nodes=$port,$((port + 1)),$((port + 2))" \
+        "Valkey with WAITAOF=$REDIS_PORT" "Kvrocks=$kvrocks_port"
 }
 
 # pin_leaders NODES: makes node i lead group i, because a node with two leaders would limit all transactions.

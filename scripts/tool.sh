@@ -32,6 +32,7 @@ declare -rA RECIPES=(
     [grpcurl]="from_conda_forge grpcurl==1.9.3"
     [helm]="from_conda_forge kubernetes-helm==4.2.0"
     [k6]="from_conda_forge k6==1.2.3"
+    [kvrocks]="from_conda_forge kvrocks==2.14.0"
     # This must be the version of LLVM that `rustc -vV` prints.
     [llvm-profdata]="from_conda_forge llvm-tools==22.1.2"
     [node]="install_node nodejs==22.22.3 bullmq@6.9.0 ioredis@6.2.0"
@@ -155,7 +156,7 @@ case "${1-}" in
     --all)
         install_debian_packages
         # No test uses these programs.
-        for name in "${!RECIPES[@]}"; do [[ $name =~ ^(etcd|k6|llvm-profdata)$ ]] || provide "$name"; done
+        for name in "${!RECIPES[@]}"; do [[ $name =~ ^(etcd|k6|kvrocks|llvm-profdata)$ ]] || provide "$name"; done
         ;;
     "" | -*) fail "usage: $0 NAME | --all" ;;
     *) provide "$1" ;;

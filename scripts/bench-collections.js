@@ -1,0 +1,149 @@
+// The load generator of the part `collections` of bench.sh. It prints a table of operations per second.
+//
+//   node bench-collections.js SECONDS ROUNDS LARGE NAME=PORT[,PORT...]...
+//
+// LARGE is the number of elements of the large collections. The clients of a system are spread over its ports. If
+// its name contains WAITAOF, they send that after each write, which redis-benchmark cannot do.
+
+const net = require("node:net");
+const { setTimeout: sleep } = require("node:timers/promises");
+const { Queue, Worker } = require("bullmq");
+
+const [SECONDS, ROUNDS, LARGE] = process.argv.slice(2, 5).map(Number);
+const SYSTEMS = process.argv.slice(5).map((argument) => {
+  const [name, ports] = argument.split("=");
+  return { name, ports: ports.split(",").map(Number), waits: name.includes("WAITAOF") };
+});
+const CLIENTS = 64;
+const SMALL = 1000;
+const FILL_STEP = 1000;
+const VALUE = "v".repeat(16);
+const PRODUCERS = 16;
+const BACKLOG_MAX = 256;
+
+const random = (bound) => Math.floor(Math.random() * bound);
+const times = (count, make) => Array.from({ length: count }, (_, index) => make(index));
+const port = (system, index) => system.ports[index % system.ports.length];
+const encode = (words) => `*${words.length}\r\n${words.map((word) => `$${word.length}\r\n${word}\r\n`).join("")}`;
+
+// Returns a client with one command in flight. An error or a nil ends the program.
+function connect(system, index) {
+  const socket = net.connect({ host: "127.0.0.1", port: port(system, index), noDelay: true }).setEncoding("latin1");
+  let reply = "";
+  let finish;
+  socket.on("data", (data) => {
+    reply += data;
+    if (/^\$?-/m.test(reply)) throw new Error(`${system.name} answered ${reply}`);
+    const lines = (reply[0] === "$" ? 2 : 1) + (system.waits ? 3 : 0);
+    if (reply.split("\r\n").length > lines) finish(reply);
+  });
+  socket.on("end", () => socket.destroy(new Error(`${system.name} closed the connection`)));
+  const call = (command) =>
+    new Promise((resolve) => {
+      reply = "";
+      finish = resolve;
+      socket.write(encode(command.split(" ")) + (system.waits ? "WAITAOF 1 1 0\r\n" : ""));
+    });
+  return { call, close: () => socket.destroy() };
+}
+
+// Each client sends `command(n)` as its n-th one. Returns the rate, and leaves the count in `system.sent`.
+async function measure(system, clients, command, commandsMax = Infinity) {
+  const started = performance.now();
+  system.sent = 0;
+  const work = async (index) => {
+    const client = connect(system, index);
+    for (let n = 0; system.sent < commandsMax && performance.now() - started < SECONDS * 1000; n++) {
+      system.sent++;
+      await client.call(command(n));
+    }
+    client.close();
+  };
+  await Promise.all(times(clients, work));
+  return (system.sent * 1000) / (performance.now() - started);
+}
+
+async function fill(system, size) {
+  const client = connect(system, 0);
+  // Two systems may be the same cluster.
+  const isFilled = (await client.call(`EXISTS list:${size}`)).startsWith(":1");
+  for (let first = 0; first < size && !isFilled; first += FILL_STEP) {
+    const elements = (element) => times(FILL_STEP, (n) => element(first + n)).join(" ");
+    await client.call(`RPUSH list:${size} ${elements(() => VALUE)}`);
+    await client.call(`HSET hash:${size} ${elements((n) => `m${n} ${VALUE}`)}`);
+    await client.call(`ZADD zset:${size} ${elements((n) => `${n} m${n}`)}`);
+  }
+  client.close();
+}
+
+// Returns the rate at which empty jobs are added and completed. BullMQ never sends WAITAOF.
+async function bullmq(system, name) {
+  const options = (index) => ({ connection: { host: "127.0.0.1", port: port(system, index) } });
+  const queue = new Queue(name, options(0));
+  const workers = times(CLIENTS, (index) => new Worker(name, async () => {}, options(index)));
+  let added = 0;
+  let completed = 0;
+  let failure;
+  workers.forEach((worker) => worker.on("completed", () => completed++).on("error", (error) => (failure = error)));
+  await Promise.all(workers.map((worker) => worker.waitUntilReady()));
+  let isRunning = true;
+  const produce = async () => {
+    while (isRunning) await (added - completed < BACKLOG_MAX ? queue.add("job", added++) : sleep(5));
+  };
+  const producers = times(PRODUCERS, () => produce().catch((error) => (failure = error)));
+  await sleep(1000);
+  const before = completed;
+  await sleep(SECONDS * 1000);
+  const rate = failure ? NaN : (completed - before) / SECONDS;
+  if (failure) console.error(`BullMQ failed on ${system.name}: ${failure.message}`);
+  isRunning = false;
+  await Promise.all(producers);
+  await Promise.all([queue, ...workers].map((it) => it.close()));
+  return rate;
+}
+
+function workloads() {
+  const all = {
+    SET: (system) => measure(system, CLIENTS, () => `SET key:${random(10000)} ${VALUE}`),
+    LPUSH: (system) => measure(system, CLIENTS, () => `LPUSH queue ${VALUE}`),
+    LPOP: (system) => measure(system, CLIENTS, () => "LPOP queue", system.sent),
+  };
+  // These keep the size of their collection.
+  const commands = {
+    "LPUSH and RPOP": (size, n) => (n % 2 ? `RPOP list:${size}` : `LPUSH list:${size} ${VALUE}`),
+    HSET: (size) => `HSET hash:${size} m${random(size)} ${VALUE}`,
+    ZADD: (size) => `ZADD zset:${size} ${random(size)} m${random(size)}`,
+  };
+  for (const clients of [CLIENTS, 1]) {
+    for (const [name, command] of Object.entries(commands)) {
+      for (const size of [SMALL, LARGE]) {
+        const title = `${name}, ${size.toLocaleString("en")} elements${clients === 1 ? ", 1 client" : ""}`;
+        all[title] = (system) => measure(system, clients, (n) => command(size, n));
+      }
+    }
+  }
+  all["BullMQ jobs"] = (system) => bullmq(system, `jobs${Date.now()}`);
+  all["BullMQ jobs, with a hashtag"] = (system) => bullmq(system, `{jobs${Date.now()}}`);
+  return Object.entries(all);
+}
+
+async function main() {
+  for (const system of SYSTEMS) {
+    for (const size of [SMALL, LARGE]) await fill(system, size);
+  }
+  const rates = {};
+  for (let round = 0; round < ROUNDS; round++) {
+    for (const [title, run] of workloads()) {
+      rates[title] ??= SYSTEMS.map(() => []);
+      for (const [index, system] of SYSTEMS.entries()) rates[title][index].push(await run(system));
+      console.error(`${title}: ${rates[title].map((runs) => Math.round(runs[round])).join(" ")}`);
+    }
+  }
+  const median = (runs) => Math.round(runs.sort((a, b) => a - b)[runs.length >> 1]).toLocaleString("en");
+  console.log(`| workload | ${SYSTEMS.map((it) => it.name).join(" | ")} |\n|---|${"---:|".repeat(SYSTEMS.length)}`);
+  for (const [title, cells] of Object.entries(rates)) {
+    console.log(`| ${title} | ${cells.map((runs) => (runs.some(isNaN) ? "failed" : median(runs))).join(" | ")} |`);
+  }
+}
+
+main();
