@@ -118,7 +118,7 @@ impl Reader {
                 let mut output = Output { key, database: self.database, sink: &mut *sink };
                 let Some(words) = whole_contents(&kind, contents) else {
                     let read = Box::pin(self.read_with_retries(&mut output)).await;
-                    read.with_context(|| format!("cannot copy {}", describe(self.database, key)))?;
+                    read.with_context(|| format!("the copy stopped at {}", describe(self.database, key)))?;
                     continue;
                 };
                 if kind != "string" {
