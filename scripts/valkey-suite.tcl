@@ -73,10 +73,23 @@ rename test suite_test
 proc test {name args} {
     set suite::name "$name #[incr ::occurrences($name)]"
     set suite::outcome ""
+    set channels [chan names]
     if {$suite::name ni $suite::skipped} { uplevel 1 [list suite_test $name {*}$args] }
     set suite::name ""
-    # A failed test may leave a MULTI open or a reply unread, which would fail the following tests.
-    if {$suite::outcome eq "err"} { reconnect }
+    # A failed test may leave a MULTI open or a client blocked, which would fail the following tests.
+    if {$suite::outcome eq "err"} {
+        reconnect
+        lappend channels [r channel]
+        foreach channel [chan names] { if {$channel ni $channels} { catch { close $channel } } }
+    }
+}
+
+# The first block of this unit is tagged as needing its own server, but it runs on any.
+if {$unit eq "unit/pubsubshard"} {
+    rename start_server suite_start_server
+    proc start_server {options code} {
+        if {[incr ::blocks] == 1} { uplevel 1 [list suite_start_server {} $code] }
+    }
 }
 
 execute_test_file $unit
