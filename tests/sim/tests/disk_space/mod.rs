@@ -11,6 +11,7 @@ use flotilla_sim::plan::SimPlan;
 use flotilla_sim::world::World;
 use tokio::time::sleep;
 
+use crate::redis::keyspace::Connection;
 use crate::scripted::{self, leader};
 
 const KIB: u64 = 1024;
@@ -71,6 +72,51 @@ fn full_disk_of_follower_refuses_only_new_data_until_the_high_watermark() {
         world.crash(node, Crash::Kill);
         sleep(SETTLE).await;
         client.put("new", "value").await.expect("a node that is down holds nothing up");
+    });
+}
+
+#[test]
+fn collections_can_shrink_on_a_full_disk() {
+    simulate(NodeSettings::default(), async |world, _| {
+        // `OOM` closes a connection.
+        let run = async |command: &str| Connection::open(&world, 4).await.run(command).await;
+        // Each collection has several pages.
+        for number in 1..=12 {
+            let value = format!("{number:01000}");
+            for start in ["RPUSH l", "SADD s", "ZADD z #", "HSET h #", "XADD x # f"] {
+                let reply = run(&format!("{} {value}", start.replace('#', &number.to_string()))).await;
+                assert!(!reply.starts_with('-'), "{reply}");
+            }
+        }
+        assert_eq!(run("XGROUP CREATE x g 0").await, "+OK");
+        assert_eq!(run("XREADGROUP GROUP g c COUNT 6 STREAMS x >").await, "*1");
+        assert_eq!(run("EXPIRE l 86400").await, ":1");
+        let node = follower(&world);
+        fill(&world, node, 100 * KIB).await;
+        for (command, expected) in [
+            ("RPUSH l more", "-OOM"),
+            ("LMOVE l other LEFT LEFT", "-OOM"),
+            ("XREADGROUP GROUP g c STREAMS x >", "-OOM"),
+            ("LPOP l", "$1000"),
+            ("BRPOP l 0", "*2"),
+            ("LTRIM l 0 1", "+OK"),
+            ("LPOP l 2", "*2"),
+            ("SPOP s", "$1000"),
+            ("ZPOPMIN z", "*2"),
+            ("ZREMRANGEBYSCORE z 2 6", ":5"),
+            ("HDEL h 1", ":1"),
+            ("XACK x g 1 2", ":2"),
+            ("XDEL x 3", ":1"),
+            ("XREADGROUP GROUP g c NOACK STREAMS x >", "*1"),
+            ("XTRIM x MAXLEN 1", ":10"),
+            ("XGROUP DESTROY x g", ":1"),
+            ("DEL s z h", ":3"),
+            ("XADD x * f v", "-OOM"),
+        ] {
+            world.host(node).disk.fill(100 * KIB);
+            let reply = run(command).await;
+            assert!(reply.starts_with(expected), "{command}: {reply}");
+        }
     });
 }
 

@@ -6,7 +6,7 @@ use std::path::Path;
 use flotilla_sim::runner::SeedSummary;
 
 mod blocking;
-mod keyspace;
+pub mod keyspace;
 mod pubsub;
 
 const CLIENTS: &str =
