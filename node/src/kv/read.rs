@@ -55,6 +55,10 @@ impl CommandHandler {
         // `scan` is the range after the cursor has been applied, so a forged cursor cannot widen it.
         let checked = self.caller.check_range(Permission::Read, &scan.start, &scan.end);
         checked.map_err(|status| denied(gid, &status))?;
+        if !scan.key_set_prefixes.is_empty() {
+            // A key set tells of all databases, and the range belongs to one.
+            self.caller.check_admin().map_err(|status| denied(gid, &status))?;
+        }
         if !self.caller.is_node() && is_reserved(&scan.start) {
             scan.end = scan.start.clone();
         }
@@ -68,10 +72,6 @@ impl CommandHandler {
             Ok(Ok(QueryResult::Page(mut page))) => {
                 for row in page.rows.iter_mut().filter(|row| row.value.len() > self.value_bytes_max) {
                     row.omitted_bytes = std::mem::take(&mut row.value).len() as u64;
-                }
-                if !self.caller.is_admin() {
-                    // The range that was checked belongs to database 0.
-                    page.key_sets.iter_mut().for_each(|key_set| key_set.databases.truncate(1));
                 }
                 Ok(page)
             }

@@ -1,8 +1,9 @@
 //! Databases and collections, as roles, monitoring tools and the other APIs see them.
 
 use flotilla_client::access::{Grant, Permission};
-use flotilla_client::{ScanOptions, ScanRange};
-use flotilla_e2e::cluster::secure;
+use flotilla_client::{Client, ClientOptions, ScanOptions, ScanRange, ShardId};
+use flotilla_e2e::cluster::{Cluster, secure};
+use flotilla_env::Credentials;
 use flotilla_types::keys::database_prefix;
 
 use super::{Connection, one_node, start};
@@ -83,9 +84,37 @@ async fn database_is_apart_from_other_databases_roles_and_apis() {
     let scan = cluster.flotilla(&["--json", "scan"]).await.expect(0, &[]).json();
     assert!(scan["rows"][0]["collection"] == "list" && scan["rows"][2].is_null(), "{scan}");
 
+    check_key_sets_need_an_admin(&cluster, &token).await;
+    check_share_of_patterns(&cluster, &token).await;
+
     root.expect("SELECT 0", "+OK").await;
     root.expect("FLUSHDB", "+OK").await;
     root.expect("SELECT 4", "+OK").await;
     root.expect("DBSIZE", ":2").await;
     cluster.finish().await;
+}
+
+/// A key set has the counts of all databases, and tells whether a key with a chosen prefix is locked.
+async fn check_key_sets_need_an_admin(cluster: &Cluster, token: &str) {
+    let credentials = Credentials { tls: Some(cluster.anonymous_tls()), token: token.parse().ok() };
+    let options = ClientOptions::new(cluster.endpoints());
+    let user = Client::connect_with(options, &credentials.environment()).await.expect("a client");
+    let read = async |client: Client| client.key_sets(vec![ShardId(0)], vec![database_prefix(4)]).await;
+    read(cluster.client().await).await.expect("an admin may");
+    let denial = read(user).await.expect_err("a denial").to_string();
+    assert!(denial.contains("may not administer"), "{denial}");
+}
+
+async fn check_share_of_patterns(cluster: &Cluster, token: &str) {
+    let mut user = Connection::open_with(cluster, 1, Some(&cluster.anonymous_tls())).await;
+    user.expect(&format!("AUTH {token}"), "+OK").await;
+    // Each of these counts as 64 of the user's 7168 patterns.
+    let pattern = |number: usize| format!("{number:*<4090}");
+    for number in 0..112 {
+        user.expect(&format!("PSUBSCRIBE {}", pattern(number)), "*3").await;
+    }
+    user.expect("PSUBSCRIBE a*", "-ERR a node may have").await;
+    Connection::open(cluster, 1).await.expect("PSUBSCRIBE b*", "*3").await;
+    user.expect(&format!("PUNSUBSCRIBE {}", pattern(0)), "*3").await;
+    user.expect("PSUBSCRIBE a*", "*3").await;
 }
