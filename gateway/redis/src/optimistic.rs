@@ -347,9 +347,13 @@ impl<'a> Execution<'a> {
             && self.batches.iter().all(|batch| batch.watches.is_empty())
     }
 
-    /// Returns whether the only batch has a script, which may not read all keys that were loaded for it.
+    /// Returns whether the only batch may not need all that it has asked for: a script may read other keys,
+    /// and a command other pages once the earlier ones have taken effect.
     fn may_have_loaded_unneeded_keys(&self) -> bool {
-        self.overlay.may_guess() && self.batches.len() == 1 && batch::has_script(self.batches)
+        let may_guess_pages = self.first.actions.len() > 1 && self.overlay.has_missing_pages();
+        self.overlay.may_guess()
+            && self.batches.len() == 1
+            && (may_guess_pages || batch::has_script(self.batches))
     }
 
     /// Loads the keys that the overlay misses, and returns the size of their values.

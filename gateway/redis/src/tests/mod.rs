@@ -7,6 +7,7 @@ mod hashes_sets_lists;
 mod paging;
 mod pubsub;
 mod sorted_sets;
+mod speculation;
 mod store;
 mod streams;
 mod working_memory;
