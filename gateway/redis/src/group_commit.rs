@@ -31,6 +31,7 @@ use super::batch::{self, AtomicBatch, BatchOutcome};
 use super::executor::{Executor, contended};
 use super::optimistic::Execution;
 use super::parser::request_bytes;
+use super::pubsub;
 
 /// The number of batches, and the size of their commands, at which no further window joins a commit.
 const COMMIT_BATCHES_MAX: usize = 4096;
@@ -267,6 +268,7 @@ impl Worker {
             let next = self.state().lock().pop(self.queue, batches_max);
             let Some((waiters, batches)) = next else { return };
             let outcomes = self.execute_and_detect_stall(&waiters, &batches).await;
+            pubsub::record_outcomes(self.executor.outbox(), &batches, &outcomes);
             // Keys that are loaded for batches which do not fit into the commit are wasted work.
             let fitting = if outcomes.len() < batches.len() { outcomes.len() } else { batches_max };
             batches_max = COMMIT_BATCHES_MAX.min(2 * fitting);

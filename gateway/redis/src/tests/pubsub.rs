@@ -130,6 +130,20 @@ async fn only_a_request_that_took_effect_publishes() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn subscriber_learns_of_a_commit_whose_client_was_killed() {
+    let server = server();
+    let mut reader = Client::subscribed(&server, "a").await;
+    let mut writer = Client::new(&server);
+    let id = writer.run("client id").await;
+    let kill = async {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        Client::new(&server).run(&format!("client kill id {}", &id[1..])).await
+    };
+    assert_eq!(tokio::join!(writer.run("multi;set k 1;publish a 1;exec"), kill).1, ":1");
+    assert_eq!(reader.read().await, "EOF", "the outcome is unknown");
+}
+
+#[tokio::test(start_paused = true)]
 async fn repeated_messages_are_skipped_and_a_gap_disconnects_older_subscribers() {
     let server = server();
     let mut old = Client::subscribed(&server, "a").await;
