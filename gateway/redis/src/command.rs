@@ -359,11 +359,13 @@ impl Request {
             _ if self.command.may_write() => Access::ReadWrite,
             _ => Access::Read,
         };
-        let has_get = || self.args.iter().skip(3).any(|option| option.eq_ignore_ascii_case(b"get"));
+        let has_option = |name: &[u8]| self.args.iter().skip(3).any(|it| it.eq_ignore_ascii_case(name));
         match (access, index) {
             (Access::Read, _) | (Access::Copy, 0) | (Access::Store, 1..) => &[Permission::Read],
             (Access::ReadWrite, _) | (Access::Rename, 0) => &[Permission::Read, Permission::Write],
-            (Access::Set, _) if has_get() => &[Permission::Read, Permission::Write],
+            // The handler checks the target in its own database.
+            (Access::Copy, _) if self.command.name == "copy" && has_option(b"db") => &[],
+            (Access::Set, _) if has_option(b"get") => &[Permission::Read, Permission::Write],
             (Access::Write | Access::Set | Access::Copy | Access::Rename | Access::Store, _) => {
                 &[Permission::Write]
             }

@@ -39,6 +39,9 @@ async fn database_is_apart_from_other_databases_roles_and_apis() {
     for (database, command, expected) in [
         (0, "LPOP a", "-NOPERM"),
         (0, "FLUSHDB", "-NOPERM"),
+        (0, "COPY b c DB 0", "-NOPERM"),
+        (0, "COPY b c DB 1", ":1"),
+        (1, "COPY b c DB 3", "-NOPERM"),
         (1, "FLUSHALL", "-NOPERM"),
         (1, "MOVE a 4", "-NOPERM"),
         (1, "SCAN 0 TYPE list", "*2\r\n$1\r\n0\r\n*1\r\n$1\r\na"),
@@ -58,7 +61,7 @@ async fn database_is_apart_from_other_databases_roles_and_apis() {
     let info = ada.run("INFO all keyspace").await;
     let counts: Vec<&str> = info.lines().filter_map(|line| line.strip_suffix(",avg_ttl=0")).collect();
     assert_eq!(counts, ["db0:keys=2,expires=1", "db2:keys=1,expires=0", "db3:keys=2,expires=1"]);
-    assert!(info.contains("cmdstat_rpush:calls=5,") && info.contains("errorstat_NOPERM:count=6\r"), "{info}");
+    assert!(info.contains("cmdstat_rpush:calls=5,") && info.contains("errorstat_NOPERM:count=8\r"), "{info}");
 
     // Ada may read database 3, but not by its stored keys.
     let stored = format!("{}%01%03", "%ff".repeat(8));
