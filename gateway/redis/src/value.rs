@@ -83,6 +83,11 @@ impl Value {
         Self::Verbatim { format: *b"txt", text: text.into().into() }
     }
 
+    /// Returns the lines of `text` as the reply to a `HELP` subcommand.
+    pub fn help(text: &'static str) -> Self {
+        Self::Array(text.lines().map(Self::simple).collect())
+    }
+
     /// Returns a count or a length as an integer.
     pub fn count(count: usize) -> Self {
         Self::Integer(i64::try_from(count).unwrap_or(i64::MAX))

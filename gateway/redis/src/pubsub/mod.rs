@@ -71,7 +71,14 @@ const SUBCOMMANDS: &[Command] = &[
         Handler::Async(|it, args| Box::pin(count(it, ShardChannel, args))),
     )
     .flags(CONTROL),
+    Command::new("pubsub|help", 2, Handler::Data(|_, _| Ok(Value::help(HELP)))),
 ];
+const HELP: &str = "PUBSUB <subcommand> [<argument> ...]. Subcommands are:
+CHANNELS [<pattern>]
+NUMPAT
+NUMSUB [<channel> ...]
+SHARDCHANNELS [<pattern>]
+SHARDNUMSUB [<channel> ...]";
 
 const fn control(
     name: &'static str,

@@ -51,7 +51,7 @@ const XGROUP: &[Command] = &[
     subcommand("xgroup|destroy", 4, Access::Write, groups::destroy),
     subcommand("xgroup|createconsumer", 5, Access::Write, groups::create_consumer),
     subcommand("xgroup|delconsumer", 5, Access::Write, groups::delete_consumer),
-    Command::new("xgroup|help", 2, Handler::Data(|_, _| Ok(help(XGROUP_HELP)))),
+    Command::new("xgroup|help", 2, Handler::Data(|_, _| Ok(Value::help(XGROUP_HELP)))),
 ];
 const XGROUP_HELP: &str = "XGROUP <subcommand> <key> <group> [<argument> ...]. Subcommands are:
 CREATE <key> <group> <id>|$ [MKSTREAM] [ENTRIESREAD <count>]
@@ -64,7 +64,7 @@ const XINFO: &[Command] = &[
     subcommand("xinfo|stream", -3, Access::Read, info::stream),
     subcommand("xinfo|groups", 3, Access::Read, info::groups),
     subcommand("xinfo|consumers", 4, Access::Read, info::consumers),
-    Command::new("xinfo|help", 2, Handler::Data(|_, _| Ok(help(XINFO_HELP)))),
+    Command::new("xinfo|help", 2, Handler::Data(|_, _| Ok(Value::help(XINFO_HELP)))),
 ];
 const XINFO_HELP: &str = "XINFO <subcommand> <key> [<argument> ...]. Subcommands are:
 STREAM <key> [FULL [COUNT <count>]]
@@ -80,10 +80,6 @@ const fn subcommand(
 ) -> Command {
     let flags = if matches!(access, Access::Read) { Flags::READONLY } else { Flags::WRITE };
     on_key(name, arity, access, handler).flags(flags).keys(Keys::Range { first: 2, last: 2, step: 1, access })
-}
-
-fn help(text: &'static str) -> Value {
-    Value::Array(text.lines().map(Value::simple).collect())
 }
 
 fn entries_reply(overlay: &mut Overlay, entries: Vec<StreamEntry>) -> Result<Value, Stop> {
