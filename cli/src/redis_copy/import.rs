@@ -142,7 +142,7 @@ async fn compare(source: &mut Reader, target: &mut Reader, databases: &KeyCounts
     if different > 0 {
         return Err(exit::failure(format!(
             "{different} of {compared} keys differ after the copy, and are named above; stop the writers \
-             of both sides and import again, after a FLUSHALL of the cluster if they have deleted keys"
+             of both sides and import again, which keeps the keys that the source has deleted meanwhile"
         )));
     }
     Ok(compared)

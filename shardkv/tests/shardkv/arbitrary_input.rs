@@ -299,7 +299,9 @@ fn kind() -> BoxedStrategy<Kind> {
         }),
         2 => (0..2u64, 0..=KEYS.len(), number()).prop_map(|(holder, count, now_ms)| {
             let keys = KEYS.into_iter().take(count).map(Bytes::from_static).collect();
-            Kind::HoldExpiry(HoldExpiry { holder, keys, now_ms, account: holder, advances: count == 1, grace_ms: if count == 2 { holder } else { 0 } })
+            let advances = count == 1;
+            let grace_ms = if count == 2 { holder } else { 0 };
+            Kind::HoldExpiry(HoldExpiry { holder, keys, now_ms, account: holder, advances, grace_ms })
         }),
         1 => number().prop_map(|settled| Kind::SettledReported(SettledReported { settled })),
         4 => (small_number(), number(), number(), number(), number())

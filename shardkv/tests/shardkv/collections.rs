@@ -195,7 +195,7 @@ proptest! {
                 _ => shard.step(),
             }
             if let Some(group) = shard.cluster.serving_group(0) {
-invariants::check_pages(&group.leader);
+                invariants::check_pages(&group.leader);
                 prop_assert_eq!(backup.catch_up(&group.leader, 200), Ok(()));
             }
         }
