@@ -13,7 +13,7 @@ use crate::overlay::{Overlay, Stop};
 use crate::value::Value;
 
 /// Trimming with `~` removes multiples of this many entries, so most calls of `XADD` change only one leaf.
-const TRIM_STEP: usize = 100;
+pub(super) const TRIM_STEP: usize = 100;
 /// How many entries it removes at most, unless `LIMIT` is given.
 const TRIM_LIMIT: usize = 10_000;
 

@@ -132,8 +132,8 @@ pub(super) fn stream(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Sto
         }
         _ => return refuse_subcommand("XINFO", &args[1]),
     };
-    // There is no radix tree, but clients require its fields. They are those of a short stream in Redis.
-    let radix_keys = stream.header.length.min(1);
+    // There is no radix tree, but clients require its fields. They grow about as they do in Redis.
+    let radix_keys = stream.header.length.div_ceil(super::entries::TRIM_STEP);
     let mut fields = vec![
         ("length", Value::count(stream.header.length)),
         ("radix-tree-keys", Value::count(radix_keys)),
