@@ -114,10 +114,10 @@ async fn check_share_of_patterns(cluster: &Cluster, token: &str) {
     // Each of these counts as 64 of the user's 7168 patterns.
     let pattern = |number: usize| format!("{number:*<4090}");
     for number in 0..112 {
-        user.expect(&format!("PSUBSCRIBE {}", pattern(number)), "*3").await;
+        assert!(user.run(&format!("PSUBSCRIBE {}", pattern(number))).await.starts_with("*3"));
     }
     user.expect("PSUBSCRIBE a*", "-ERR a node may have").await;
-    Connection::open(cluster, 1).await.expect("PSUBSCRIBE b*", "*3").await;
-    user.expect(&format!("PUNSUBSCRIBE {}", pattern(0)), "*3").await;
-    user.expect("PSUBSCRIBE a*", "*3").await;
+    assert!(Connection::open(cluster, 1).await.run("PSUBSCRIBE b*").await.starts_with("*3"));
+    assert!(user.run(&format!("PUNSUBSCRIBE {}", pattern(0))).await.starts_with("*3"));
+    assert!(user.run("PSUBSCRIBE a*").await.starts_with("*3"));
 }
