@@ -20,6 +20,7 @@ const FILL_STEP = 1000;
 const VALUE = "v".repeat(16);
 const PRODUCERS = 16;
 const BACKLOG_MAX = 256;
+const WARM_UP_SECONDS_MAX = 20;
 
 const random = (bound) => Math.floor(Math.random() * bound);
 const times = (count, make) => Array.from({ length: count }, (_, index) => make(index));
@@ -50,17 +51,21 @@ function connect(system, index) {
 // Each client sends `command(n)` as its n-th one. Returns the rate, and leaves the count in `system.sent`.
 async function measure(system, clients, command, commandsMax = Infinity) {
   const started = performance.now();
+  const deadline = started + SECONDS * 1000;
+  // Later replies do not count: the last WAITAOF can take a second, until a replica's periodic acknowledgement.
+  let answered = 0;
   system.sent = 0;
   const work = async (index) => {
     const client = connect(system, index);
-    for (let n = 0; system.sent < commandsMax && performance.now() - started < SECONDS * 1000; n++) {
+    for (let n = 0; system.sent < commandsMax && performance.now() < deadline; n++) {
       system.sent++;
       await client.call(command(n));
+      if (performance.now() < deadline) answered++;
     }
     client.close();
   };
   await Promise.all(times(clients, work));
-  return (system.sent * 1000) / (performance.now() - started);
+  return (answered * 1000) / (Math.min(performance.now(), deadline) - started);
 }
 
 async function fill(system, size) {
@@ -78,7 +83,8 @@ async function fill(system, size) {
 
 // Returns the rate at which empty jobs are added and completed. BullMQ never sends WAITAOF.
 async function bullmq(system, name) {
-  const options = (index) => ({ connection: { host: "127.0.0.1", port: port(system, index) } });
+  // Kvrocks reports the version 4.0, which BullMQ would refuse.
+  const options = (index) => ({ connection: { host: "127.0.0.1", port: port(system, index) }, skipVersionCheck: true });
   const queue = new Queue(name, options(0));
   const workers = times(CLIENTS, (index) => new Worker(name, async () => {}, options(index)));
   let added = 0;
@@ -91,7 +97,8 @@ async function bullmq(system, name) {
     while (isRunning) await (added - completed < BACKLOG_MAX ? queue.add("job", added++) : sleep(5));
   };
   const producers = times(PRODUCERS, () => produce().catch((error) => (failure = error)));
-  await sleep(1000);
+  // Each worker first sends the text of its scripts.
+  for (let waits = 0; waits < WARM_UP_SECONDS_MAX && completed < BACKLOG_MAX && !failure; waits++) await sleep(1000);
   const before = completed;
   await sleep(SECONDS * 1000);
   const rate = failure ? NaN : (completed - before) / SECONDS;
@@ -108,10 +115,10 @@ function workloads() {
     LPUSH: (system) => measure(system, CLIENTS, () => `LPUSH queue ${VALUE}`),
     LPOP: (system) => measure(system, CLIENTS, () => "LPOP queue", system.sent),
   };
-  // These keep the size of their collection.
+  // These keep the size of their collection. They change a value, or Kvrocks would skip the write.
   const commands = {
     "LPUSH and RPOP": (size, n) => (n % 2 ? `RPOP list:${size}` : `LPUSH list:${size} ${VALUE}`),
-    HSET: (size) => `HSET hash:${size} m${random(size)} ${VALUE}`,
+    HSET: (size) => `HSET hash:${size} m${random(size)} ${1e15 + random(1e15)}`,
     ZADD: (size) => `ZADD zset:${size} ${random(size)} m${random(size)}`,
   };
   for (const clients of [CLIENTS, 1]) {

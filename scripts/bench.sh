@@ -587,7 +587,7 @@ run_collections() {
     pids+=($!)
     retry kvrocks "$cli" -p "$kvrocks_port" ping
     "$node" scripts/bench-collections.js "$RUN_SECONDS" "$ROUNDS" "${BENCH_ELEMENTS:-1000000}" \
-        "Flotilla, one node=$port" "Flotilla, all nodes=$port,$((port + 1)),$((port + 2))" \
+        "Flotilla through one node=$port" "through all nodes=$port,$((port + 1)),$((port + 2))" \
         "Valkey with WAITAOF=$REDIS_PORT" "Kvrocks=$kvrocks_port"
 }
 
