@@ -16,8 +16,8 @@
 //! Reads continue. Replicated time does not advance, so no key expires. A retry of a write that was applied
 //! before the freeze gets its stored reply. Any other write gets `ReadOnly`, which is not stored in the
 //! session, so the same write id succeeds after the thaw. If the freeze is meant to be short, the reply asks
-//! the client to retry, and expiry stays paused for a grace period after the thaw, so that a TTL renewal
-//! which has waited still finds its key.
+//! the client to retry. Expiry stays paused for a grace period after the thaw, so that a TTL renewal which
+//! has waited, or is sent again, still finds its key.
 
 use std::sync::Arc;
 
@@ -260,11 +260,9 @@ impl ShardKv {
         }
         if let Some(row) = self.freezes.get(&thaw.freeze).copied() {
             self.store_freeze(rows, thaw.freeze, None);
-            if row.writes_wait {
-                let frozen_ms = thaw.now_ms.saturating_sub(row.at_ms);
-                let grace_ms = frozen_ms.saturating_add(GRACE_MS_MIN).min(GRACE_MS_MAX);
-                self.begin_grace_period(rows, thaw.now_ms, grace_ms, u64::MAX);
-            }
+            let frozen_ms = thaw.now_ms.saturating_sub(row.at_ms);
+            let grace_ms = frozen_ms.saturating_add(GRACE_MS_MIN).min(GRACE_MS_MAX);
+            self.begin_grace_period(rows, thaw.now_ms, grace_ms, u64::MAX);
         }
         ok_reply()
     }

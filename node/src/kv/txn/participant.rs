@@ -130,8 +130,8 @@ impl CommandHandler {
         Ok(prepared.votes)
     }
 
-    /// Begins or extends a grace period in each shard in which `part`, which a write hold delays, renews a key
-    /// that could expire before the next attempt.
+    /// Begins or extends a grace period in each shard in which `part`, which a write hold delays, renews a
+    /// key that could expire before the next attempt.
     pub(super) async fn protect_renewals(&self, group: &Group<ShardKv>, part: &Txn) {
         let now_ms = group.command_timestamp().await;
         let soon_ms = now_ms + NEXT_ATTEMPT_MS;

@@ -48,7 +48,7 @@ impl Fixture {
         let now_ms = fixture.cluster.now_ms;
         let group = fixture.serving(0);
         let config = group.leader.kv.config().get();
-        let freeze = Freeze { freeze: 1, migration: 1, config, lease_ms: 1, now_ms, writes_wait: true };
+        let freeze = Freeze { freeze: 1, migration: 1, config, lease_ms: 1, now_ms, writes_wait: false };
         assert_eq!(group.commit(Kind::Freeze(freeze)).code(), Code::Ok);
         let now_ms = now_ms + FROZEN_MS;
         group.commit(Kind::Thaw(Thaw { freeze: 1, now_ms }));
@@ -283,6 +283,17 @@ fn grace_period_for_a_held_key_leaves_its_hold_alone() {
     let grace = HoldExpiry { keys: vec![to_bytes(A)], now_ms, grace_ms: 300, ..HoldExpiry::default() };
     fixture.serving(0).commit(Kind::HoldExpiry(grace));
     assert_eq!(fixture.values_for_holder(), ["v"; 2]);
+}
+
+#[test]
+fn stale_transaction_fails_its_comparisons_only_in_a_grace_period() {
+    let mut fixture = Fixture::after_thaw();
+    let stale_after_ms = fixture.cluster.now_ms;
+    for (later_ms, code) in [(0, Code::Ok), (1, Code::CompareFailed), (1000, Code::Ok)] {
+        fixture.cluster.now_ms += later_ms;
+        let write = txn(vec![compare(A3, Condition::Exists(false))], vec![put(A, b"v", 0)], Vec::new());
+        assert_eq!(fixture.write(OpKind::Txn(Txn { stale_after_ms, ..write })).code(), code);
+    }
 }
 
 #[test]

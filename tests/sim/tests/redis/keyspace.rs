@@ -207,8 +207,7 @@ fn listing_and_counting_wait_while_a_freeze_keeps_some_keys_of_one_deadline_aliv
         let puts = (0..KEYS).fold(Ops::new(), |ops, n| ops.put_until(format!("m{n}"), "v", deadline_ms));
         client.txn(puts).await.expect("the writes");
         let config = client.config().num;
-        let freeze =
-            Freeze { freeze: 1, migration: 1, config, lease_ms: 60_000, now_ms: 0, writes_wait: true };
+        let freeze = Freeze { freeze: 1, migration: 1, config, lease_ms: 60_000, ..Freeze::default() };
         send_freeze_step(&world, Step::Freeze(freeze)).await;
         assert_eq!(lister.keys("*").await.len(), KEYS);
         assert_eq!(counter.run("DBSIZE").await, format!(":{KEYS}"));
