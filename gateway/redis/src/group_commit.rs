@@ -8,6 +8,8 @@
 //!
 //! * The task belongs to no connection, so a client that disconnects does not disturb the others. Its window
 //!   is skipped unless an attempt with it has begun.
+//! * A busy queue pauses briefly after a commit. Otherwise the clients that it has just answered would always
+//!   miss the next one, and each commit would serve only half of the clients.
 //! * If a commit exceeds a limit, it is halved until the batch at fault fails alone.
 //! * If the outcome of a commit is unknown, it is unknown for every batch in it.
 //! * Each account has its own claims, so that no user queues behind the scripts of another.
@@ -25,7 +27,7 @@ use std::time::Duration;
 use flotilla_gateway::{Error, Reason};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::batch::{self, AtomicBatch, BatchOutcome};
 use super::executor::{Executor, contended};
@@ -46,6 +48,14 @@ const CONFLICT_SLOTS: u64 = 4096;
 const OUTAGE_MEMORY: Duration = Duration::from_secs(30);
 /// The time after which an execution across groups counts as stalled.
 const STALL: Duration = Duration::from_millis(250);
+/// A queue pauses if it has this many windows, unless its commits are so large that sharing saves little.
+const PAUSE_WINDOWS_MIN: usize = 4;
+const PAUSE_BATCHES_MAX: usize = 256;
+/// A pause takes the time of the previous execution divided by this, which bounds the cost of a useless one.
+const PAUSE_DIVISOR: u32 = 8;
+/// A shorter pause is skipped, because timers are too coarse for it.
+const PAUSE_MIN: Duration = Duration::from_micros(500);
+const PAUSE_MAX: Duration = Duration::from_millis(10);
 
 /// The hash of a key or a script, and of the scope within which windows may share a queue.
 type Claim = u64;
@@ -228,7 +238,13 @@ impl State {
     }
 
     fn end(&mut self, waiter: Waiter, outcomes: Vec<BatchOutcome>) {
-        for claim in waiter.claims {
+        self.release(waiter.claims);
+        // The client may have disconnected.
+        let _ = waiter.outcomes.send(outcomes);
+    }
+
+    fn release(&mut self, claims: Vec<Claim>) {
+        for claim in claims {
             if let Entry::Occupied(mut claimants) = self.claims.entry(claim) {
                 claimants.get_mut().count -= 1;
                 if claimants.get().count == 0 {
@@ -236,8 +252,6 @@ impl State {
                 }
             }
         }
-        // The client may have disconnected.
-        let _ = waiter.outcomes.send(outcomes);
     }
 
     fn record_conflict(&mut self, waiters: &[Waiter]) {
@@ -266,14 +280,30 @@ impl Worker {
         let mut batches_max = COMMIT_BATCHES_MAX;
         loop {
             let next = self.state().lock().pop(self.queue, batches_max);
-            let Some((waiters, batches)) = next else { return };
+            let Some((mut waiters, batches)) = next else { return };
+            let started = Instant::now();
             let outcomes = self.execute_and_detect_stall(&waiters, &batches).await;
             pubsub::record_outcomes(self.executor.outbox(), &batches, &outcomes);
             // Keys that are loaded for batches which do not fit into the commit are wasted work.
             let fitting = if outcomes.len() < batches.len() { outcomes.len() } else { batches_max };
             batches_max = COMMIT_BATCHES_MAX.min(2 * fitting);
+            let pause = (started.elapsed() / PAUSE_DIVISOR).min(PAUSE_MAX);
+            let has_room = outcomes.len() == batches.len() && batches.len() <= PAUSE_BATCHES_MAX;
+            if pause < PAUSE_MIN || !has_room || waiters.len() + self.waiting() < PAUSE_WINDOWS_MIN {
+                self.state().lock().complete(self.queue, waiters, outcomes);
+                continue;
+            }
+            // The claims outlast their windows, so that the next ones find this queue.
+            let claims: Vec<_> = waiters.iter_mut().flat_map(|waiter| take(&mut waiter.claims)).collect();
             self.state().lock().complete(self.queue, waiters, outcomes);
+            drop(batches);
+            sleep(pause).await;
+            self.state().lock().release(claims);
         }
+    }
+
+    fn waiting(&self) -> usize {
+        self.state().lock().queues.get(&self.queue).map_or(0, VecDeque::len)
     }
 
     async fn execute_and_detect_stall(

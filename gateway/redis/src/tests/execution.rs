@@ -109,6 +109,22 @@ async fn scripts_with_undeclared_keys_share_their_loads_and_a_commit() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn clients_that_were_just_answered_join_the_next_commit() {
+    let fixture = &Fixture::new();
+    fixture.state().latency = Duration::from_millis(40);
+    let clients = (0..8).map(|client| async move {
+        for _ in 0..10 {
+            sleep(Duration::from_millis(client)).await;
+            execute(&fixture.executor, batch(&["incrbyfloat {a} 1"])).await;
+        }
+    });
+    join_all(clients).await;
+    assert_eq!(fixture.state().value("{a}"), Some("80".into()));
+    // The first client starts alone. Two groups of clients that take turns would need 20 commits.
+    assert_eq!(fixture.loads_and_commits(), (11, 11));
+}
+
+#[tokio::test(start_paused = true)]
 async fn script_loads_many_undeclared_keys_at_once() {
     let fixture = Fixture::new();
     (1..=500).for_each(|index| fixture.state().put(format!("{{a}}{index}"), "2"));

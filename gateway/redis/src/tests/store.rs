@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use flotilla_client::{Code, Op, Reply};
@@ -16,10 +17,11 @@ use flotilla_proto::kv_v1::{
 use flotilla_types::keys::{generation_of, page_key, split_database};
 use flotilla_types::limits::TXN_BYTES_MAX;
 use flotilla_types::{Wire, slot_of_key};
+use futures::StreamExt;
 use http::{HeaderMap, HeaderValue};
-use http_body_util::BodyExt;
+use http_body_util::{BodyExt, BodyStream, StreamBody};
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tonic::body::Body;
 
 /// The network and the clock of a gateway. The clock advances by a second with each load, and by a
@@ -39,6 +41,8 @@ pub(super) struct State {
     /// The pages that were put or deleted.
     pub page_writes: u64,
     pub is_disk_full: bool,
+    /// How long each message takes to arrive.
+    pub latency: Duration,
     version: u64,
     /// The requests that only get keys.
     pub loads: u64,
@@ -246,8 +250,15 @@ impl Store {
         }
         let mut trailers = HeaderMap::new();
         trailers.insert("grpc-status", HeaderValue::from_static("0"));
-        let answers =
-            request.into_body().map_frame(move |frame| frame.map_data(|data| self.answer_all(&path, data)));
+        let latency = self.0.lock().latency;
+        let frames = BodyStream::new(request.into_body()).then(move |frame| async move {
+            if !latency.is_zero() {
+                sleep(latency).await;
+            }
+            frame
+        });
+        let answers = StreamBody::new(frames)
+            .map_frame(move |frame| frame.map_data(|data| self.answer_all(&path, data)));
         http::Response::new(Body::new(answers.with_trailers(ready(Some(Ok(trailers))))))
     }
 }
