@@ -68,15 +68,30 @@ async function measure(system, clients, command, commandsMax = Infinity) {
   return (answered * 1000) / (Math.min(performance.now(), deadline) - started);
 }
 
+// XXH3 of 4 to 8 bytes, by which Flotilla orders members. Another result only makes `fill` slower.
+function xxh3(text) {
+  const bytes = Buffer.from(text.padEnd(4));
+  const wrap = (n) => BigInt.asUintN(64, n);
+  const rotate = (n, bits) => wrap(n << bits) | (n >> (64n - bits));
+  const word = (offset) => BigInt(bytes.readUInt32LE(offset));
+  let hash = ((word(0) << 32n) + word(bytes.length - 4)) ^ 0xc73ab174c5ecd5a2n;
+  hash = wrap((hash ^ rotate(hash, 49n) ^ rotate(hash, 24n)) * 0x9fb21c651e98df25n);
+  hash = wrap((hash ^ ((hash >> 35n) + BigInt(bytes.length))) * 0x9fb21c651e98df25n);
+  return Number(hash ^ (hash >> 28n));
+}
+
+// This is not measured. In another order, each member would rewrite a page, which adds up to several gigabytes.
 async function fill(system, size) {
   const client = connect(system, 0);
   // Two systems may be the same cluster.
   const isFilled = (await client.call(`EXISTS list:${size}`)).startsWith(":1");
+  const hashes = times(isFilled ? 0 : size, (n) => xxh3(`m${n}`));
+  const order = [...hashes.keys()].sort((a, b) => hashes[a] - hashes[b]);
   for (let first = 0; first < size && !isFilled; first += FILL_STEP) {
     const elements = (element) => times(FILL_STEP, (n) => element(first + n)).join(" ");
     await client.call(`RPUSH list:${size} ${elements(() => VALUE)}`);
-    await client.call(`HSET hash:${size} ${elements((n) => `m${n} ${VALUE}`)}`);
-    await client.call(`ZADD zset:${size} ${elements((n) => `${n} m${n}`)}`);
+    await client.call(`HSET hash:${size} ${elements((n) => `m${order[n]} ${VALUE}`)}`);
+    await client.call(`ZADD zset:${size} ${elements((n) => `${n} m${order[n]}`)}`);
   }
   client.close();
 }
