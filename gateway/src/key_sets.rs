@@ -124,6 +124,11 @@ impl KeySetReader {
         Self { visited: databases.map(database_prefix).collect(), ..self }
     }
 
+    /// Makes a reader of the empty prefix visit only the stored keys with `prefix` from now on.
+    pub fn visit_only(&mut self, prefix: Bytes) {
+        self.visited = vec![prefix];
+    }
+
     /// Returns the call for requests that must not wait for this reader's reservation.
     pub fn call(&self) -> &Call {
         &self.call
@@ -246,6 +251,16 @@ impl KeySetReader {
         }))
     }
 
+    /// Returns the comparisons that hold while [`Self::is_unchanged`] does. The reader must have the empty
+    /// prefix.
+    pub fn compares(&self) -> Vec<Compare> {
+        let compare = |(shard, set): (&ShardId, &KeySet)| Compare {
+            key: key_in_shard(*shard, self.shard_count),
+            condition: Some(Condition::KeySetVersion(set.version)),
+        };
+        self.key_sets.iter().map(compare).collect()
+    }
+
     /// Deletes `keys` at an instant at which [`Self::is_unchanged`] holds, or returns false. The reader must
     /// have the empty prefix, and the caller must check the user's permissions.
     ///
@@ -255,11 +270,7 @@ impl KeySetReader {
         if keys.is_empty() {
             return self.is_unchanged().await;
         }
-        let mut txn = Txn::default();
-        for (shard, set) in &self.key_sets {
-            let key = key_in_shard(*shard, self.shard_count);
-            txn.compares.push(Compare { key, condition: Some(Condition::KeySetVersion(set.version)) });
-        }
+        let mut txn = Txn { compares: self.compares(), ..Txn::default() };
         txn.then_ops.extend(keys.into_iter().map(|key| Op { kind: Some(Kind::Delete(Delete { key })) }));
         let op = Op { kind: Some(Kind::Txn(txn)) };
         let reply = Box::pin(self.gateway.execute(&self.call, op, String::new(), Memory::Preferred)).await?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_client::{Client, Op, Reply, Reserver};
 use flotilla_proto::kv_v1::op::Kind;
-use flotilla_proto::kv_v1::{Get, ReserveRequest, Txn};
+use flotilla_proto::kv_v1::{Get, Holder, ReserveRequest, Txn};
 use flotilla_types::shares::Account;
 use futures::stream::{self, BoxStream, StreamExt};
 use tokio::time::Instant;
@@ -34,6 +34,13 @@ pub struct KeyReservation {
 }
 
 impl KeyReservation {
+    /// Makes a reservation that has no keys yet precede `other`, so that it never waits for it.
+    #[must_use]
+    pub fn ahead_of(self, other: Holder) -> Self {
+        let reserver = self.reserver.ahead_of(other);
+        Self { call: Call { holder: Some(reserver.holder()), ..self.call }, reserver, ..self }
+    }
+
     /// Reserves `keys`, or renews their leases, once older holders and the writes in flight have finished. It
     /// times out halfway to `deadline`, so that the following load has time to report an unavailable group.
     pub async fn acquire(&mut self, keys: Vec<Bytes>, deadline: Instant) {

@@ -57,7 +57,10 @@ pub(super) struct Command {
     pub keys: Keys,
     pub handler: Handler,
     direct: Option<fn(&[Bytes], u64) -> Option<Direct>>,
+    in_batch: Option<DataHandler>,
 }
+
+type DataHandler = fn(&mut Overlay, &[Bytes]) -> Result<Value, Stop>;
 
 bitflags::bitflags! {
     /// The properties of a command.
@@ -164,7 +167,7 @@ pub(super) enum Access {
 pub(super) enum Handler {
     /// Needs at most keys and the time, so it can be part of a transaction or a script. It may run
     /// repeatedly.
-    Data(fn(&mut Overlay, &[Bytes]) -> Result<Value, Stop>),
+    Data(DataHandler),
     /// Needs the connection's state.
     Stateful(fn(&mut ConnectionState, &[Bytes]) -> Value),
     /// Needs the connection's state, and may wait.
@@ -197,7 +200,7 @@ pub(super) struct Direct {
 impl Command {
     /// Returns a command without flags and keys.
     pub(super) const fn new(name: &'static str, arity: i32, handler: Handler) -> Self {
-        Self { name, arity, flags: Flags::empty(), keys: Keys::None, handler, direct: None }
+        Self { name, arity, flags: Flags::empty(), keys: Keys::None, handler, direct: None, in_batch: None }
     }
 
     pub(super) const fn flags(self, flags: Flags) -> Self {
@@ -215,6 +218,16 @@ impl Command {
         Self { direct: Some(direct), ..self }
     }
 
+    /// Adds the handler for transactions and scripts to a command that otherwise needs no overlay.
+    pub(super) const fn in_batch(self, handler: DataHandler) -> Self {
+        Self { in_batch: Some(handler), ..self }
+    }
+
+    /// Returns the handler that runs the command on an overlay.
+    pub(super) fn data_handler(&self) -> Option<DataHandler> {
+        if let Handler::Data(handler) = self.handler { Some(handler) } else { self.in_batch }
+    }
+
     /// Returns whether the arity allows `count` arguments, including the name.
     pub(super) fn accepts(&self, count: usize) -> bool {
         let arity = self.arity.unsigned_abs() as usize;
@@ -223,7 +236,7 @@ impl Command {
 
     /// Returns whether [`Overlay::call`] can run the command.
     pub(super) fn is_data(&self) -> bool {
-        matches!(self.handler, Handler::Data(_))
+        self.data_handler().is_some()
     }
 
     /// Returns whether the command may change keys.

@@ -35,6 +35,7 @@ mod forecast;
 mod group_commit;
 mod hashes;
 mod keys;
+mod lister;
 mod lists;
 mod members;
 mod metrics;

@@ -256,7 +256,7 @@ impl Exec {
 
 /// Returns whether `request` can be part of an [`AtomicBatch`].
 fn is_action(request: &Request) -> bool {
-    matches!(request.command.handler, Handler::Data(_) | Handler::Script(_))
+    request.command.is_data() || matches!(request.command.handler, Handler::Script(_))
 }
 
 /// Returns the step of an `EXEC` for which [`Transaction::can_join_window`] holds.

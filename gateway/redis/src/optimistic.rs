@@ -38,6 +38,7 @@ use tokio::time::{Instant, sleep};
 use super::batch::{self, AtomicBatch, BatchOutcome};
 use super::executor::{Executor, contended, is_worth_splitting, may_be_caused_by_one_part, txn};
 use super::forecast::Forecast;
+use super::lister::Lister;
 use super::overlay::{Need, Overlay};
 use super::working_memory::Meter;
 
@@ -61,6 +62,8 @@ const LEAD_ROUNDS: u32 = 4;
 /// The bounds of how far a forecast looks ahead. The writers of its keys wait that long.
 const LEAD_MIN: Duration = Duration::from_millis(10);
 const LEAD_MAX: Duration = Duration::from_secs(2);
+/// The shortest wait for keys to expire in a shard with a slower clock.
+const LAG_PAUSE_MIN: Duration = Duration::from_millis(5);
 
 /// The attempts of batches that share an overlay and a commit.
 pub(super) struct Execution<'a> {
@@ -78,6 +81,7 @@ pub(super) struct Execution<'a> {
     /// Each run starts with a copy of it.
     meter: Meter,
     reservation: Option<KeyReservation>,
+    lister: Lister,
     conflicts: usize,
     /// The failed attempts of a single batch during which one of its keys expired.
     expiries: usize,
@@ -104,6 +108,7 @@ impl<'a> Execution<'a> {
             memory: Vec::new(),
             meter: executor.working_memory().meter(),
             reservation: None,
+            lister: Lister::default(),
             conflicts: 0,
             expiries: 0,
             was_read_only: false,
@@ -235,6 +240,14 @@ impl<'a> Execution<'a> {
 
     /// Makes one attempt. Returns `None` after a conflict.
     async fn attempt(&mut self) -> Result<Option<Vec<BatchOutcome>>, Error> {
+        if self.lister.has_scanned() {
+            // It could wait for the reservation of all keys, and its holds would delay the scans.
+            self.reservation = None;
+        }
+        self.lister.begin_attempt().await?;
+        if self.expiries >= EXPIRIES_BEFORE_PAUSE && self.reservation.is_none() {
+            self.reservation = self.lister.holding_reservation(self.executor.gateway(), self.started);
+        }
         match self.run_and_commit().await {
             Ok(None) => {}
             // What the batch has tried to load or to write depends on what it has read.
@@ -300,11 +313,16 @@ impl<'a> Execution<'a> {
                 return Ok(None);
             }
             if let Some(outcomes) = outcomes.take().filter(|_| self.overlay.is_run_valid()) {
-                return Ok(Some(outcomes));
+                if !self.overlay.reload_lagging_keys() {
+                    return Ok(Some(outcomes));
+                }
+                sleep(LAG_PAUSE_MIN.max(self.started.elapsed() / 4)).await;
+                continue;
             }
             // A failure decides nothing, because the next run may not need the same keys.
             if (1..=VALIDATED_RUNS_MAX).contains(&self.runs)
                 && self.overlay.forecast().is_none()
+                && !self.overlay.listing.is_observed
                 && self.only_reads()
                 && matches!(self.commit(&[]).await, Ok(true))
             {
@@ -359,6 +377,14 @@ impl<'a> Execution<'a> {
     /// Loads the keys that the overlay misses, and returns the size of their values.
     async fn load(&mut self) -> Result<usize, Error> {
         self.overlay.check_load_limit()?;
+        let prefixes = self.overlay.listing.take_missing();
+        if !prefixes.is_empty() {
+            let (call, listing) = (&self.first.call, &mut self.overlay.listing);
+            let before = listing.memory_bytes();
+            Box::pin(self.lister.scan(self.executor.gateway(), call, prefixes, listing, self.deadline))
+                .await?;
+            self.memory.extend(call.quota.reserve(listing.memory_bytes() - before));
+        }
         let missing = self.overlay.take_missing_keys();
         if missing.is_empty() {
             return Ok(0);
@@ -412,7 +438,7 @@ impl<'a> Execution<'a> {
         {
             return Ok(false);
         }
-        let mut watches = Vec::new();
+        let mut watches = if self.overlay.listing.is_observed { self.lister.compares() } else { Vec::new() };
         for (index, batch) in self.batches.iter().enumerate() {
             if outcomes.get(index) != Some(&BatchOutcome::WatchFailed) {
                 watches.extend_from_slice(&batch.watches);
@@ -445,7 +471,8 @@ impl<'a> Execution<'a> {
     }
 
     fn call(&self) -> &Call {
-        self.reservation.as_ref().map_or(&self.first.call, KeyReservation::call)
+        let reserved = self.reservation.as_ref().map(KeyReservation::call);
+        reserved.or_else(|| self.lister.call()).unwrap_or(&self.first.call)
     }
 
     fn halve(&mut self) {

@@ -16,6 +16,7 @@
 //! the selected database.
 
 mod collection;
+mod listing;
 mod pages;
 #[cfg(test)]
 mod tests;
@@ -39,9 +40,10 @@ use flotilla_types::limits::{TXN_BYTES_MAX, TXN_KEYS_MAX};
 
 use self::collection::Root;
 pub(super) use self::collection::{Collection, Transfer};
+pub(super) use self::listing::Listing;
 use self::pages::PageSet;
 use super::batch::{Effects, REPLY_BYTES_MAX};
-use super::command::{self, Handler, Request};
+use super::command::{self, Request};
 use super::error;
 use super::expiry::{self, Expiry};
 use super::forecast::Forecast;
@@ -147,6 +149,7 @@ pub(super) struct Overlay {
     /// Those of the node, if the run has a script, which needs the reply to `PUBLISH` before the commit.
     pub subscriptions: Option<crate::Subscriptions>,
     pub meter: Meter,
+    pub listing: Listing,
     caller: Option<Caller>,
     database: u8,
     effects: Effects,
@@ -276,10 +279,10 @@ impl Overlay {
         Ok(())
     }
 
-    /// Runs a [`Handler::Data`] command with the current caller's permissions. An error reply is a result, so
-    /// this never returns [`Stop::Reply`].
+    /// Runs a command with the current caller's permissions. An error reply is a result, so this never
+    /// returns [`Stop::Reply`].
     pub fn call(&mut self, request: &Request) -> Result<Value, Stop> {
-        let Handler::Data(handler) = request.command.handler else {
+        let Some(handler) = request.command.data_handler() else {
             return Ok(Value::error("ERR This Redis command is not allowed from script"));
         };
         self.meter.begin_command();
@@ -577,7 +580,8 @@ impl Overlay {
     /// Returns an empty overlay whose first load has the keys that this one has observed.
     pub fn for_retry(&self, forecast: Option<Forecast>) -> Self {
         let missing = self.observed.iter().map(|(key, (need, _))| (key.clone(), *need)).collect();
-        Self { missing, forecast, uses_node_clock: self.has_observed_time, ..self.cleared() }
+        let listing = self.listing.for_retry();
+        Self { listing, missing, forecast, uses_node_clock: self.has_observed_time, ..self.cleared() }
     }
 
     pub fn forecast(&self) -> Option<&Forecast> {
@@ -627,6 +631,7 @@ impl Overlay {
         let existing = self.loaded.iter().filter(|(_, loaded)| loaded.metadata.is_some());
         self.readahead.begin_run(existing.map(|(key, _)| key));
         self.is_run_valid = true;
+        self.listing.is_observed = false;
         self.observed.clear();
         self.observed_bytes = 0;
         self.exceeded = None;
@@ -711,7 +716,7 @@ impl Overlay {
     }
 
     pub fn has_missing_keys(&self) -> bool {
-        !self.missing.is_empty() || self.has_missing_pages()
+        !self.missing.is_empty() || self.has_missing_pages() || !self.listing.missing.is_empty()
     }
 
     /// Returns the size of what is loaded and of the missing pages, or an error if that exceeds the limit.
@@ -790,8 +795,8 @@ impl Overlay {
             return None;
         }
         // A key that has not changed since `WATCH` has not changed since it was loaded either.
-        let watched: HashSet<&Bytes> =
-            watches.iter().filter(|_| is_as_read).map(|watch| &watch.key).collect();
+        let on_keys = watches.iter().filter(|it| !matches!(it.condition, Some(Condition::KeySetVersion(_))));
+        let watched: HashSet<&Bytes> = on_keys.filter(|_| is_as_read).map(|watch| &watch.key).collect();
         let compares = observed().filter(|(key, ..)| !watched.contains(*key)).map(|(key, how, loaded)| {
             let condition = match (how, loaded.metadata.is_some()) {
                 (Observed::Version, true) => Condition::Version(loaded.version),

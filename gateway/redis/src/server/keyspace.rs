@@ -1,7 +1,7 @@
 //! The commands on all keys of a database: `KEYS`, `RANDOMKEY`, `DBSIZE`, `FLUSHDB` and `FLUSHALL`.
 //!
 //! Each scans the whole cluster, and starts again if a [`KeySetReader`] finds that the set of keys has
-//! changed meanwhile. They do not run on an overlay, so they are refused in transactions and scripts.
+//! changed meanwhile. Only `KEYS` also runs on an overlay, and so in transactions and scripts.
 
 use std::collections::BTreeSet;
 use std::ops::{ControlFlow, Range};
@@ -13,7 +13,7 @@ use flotilla_gateway::{Call, Error, Gateway, KeySetReader, Memory, Reason};
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Delete, KeyCount, Txn};
 use flotilla_proto::v1;
-use flotilla_server::auth::{Permission, audit};
+use flotilla_server::auth::{Caller, Permission, audit};
 use flotilla_server::quota::Reservation;
 use flotilla_types::ShardId;
 use flotilla_types::engine::prefix_end;
@@ -28,20 +28,21 @@ use super::{answer, audited, is, is_flush_mode, number};
 use crate::command::{Command, Flags, Handler};
 use crate::connection_state::ConnectionState;
 use crate::error::{self, OutcomeUnknown};
+use crate::overlay::{Overlay, Stop};
 use crate::value::Value;
 
 /// The maximum number of keys that `KEYS` examines, and that `DBSIZE` counts for a user with prefixes.
 pub(super) const EXAMINED_KEYS_MAX: usize = 1_000_000;
 /// The maximum number of keys that `KEYS` returns.
-const RETURNED_KEYS_MAX: usize = 100_000;
+pub(crate) const RETURNED_KEYS_MAX: usize = 100_000;
 /// The total length of the keys at which `KEYS` fails and `SCAN` ends its reply.
-pub(super) const RETURNED_BYTES_MAX: usize = 8 * 1024 * 1024;
+pub(crate) const RETURNED_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// The number of keys up to which `DBSIZE` counts them, instead of using the shards' statistics.
 const COUNTED_KEYS_MAX: usize = 10_000;
 /// How long `DBSIZE` first expects its scan to take at most. It keeps the keys that expire within that time.
 const COUNT_TIME_MS: u64 = 5000;
 /// The difference between clocks up to which keys with one deadline are listed and counted together.
-const SKEW_MS_MAX: u64 = 10_000;
+pub(crate) const SKEW_MS_MAX: u64 = 10_000;
 /// How often a flush deletes all keys in steps, until those that are left fit into one transaction.
 const FLUSH_PASSES_MAX: usize = 16;
 /// The total length of the keys at which a flush deletes those that it has found so far.
@@ -50,20 +51,20 @@ const FLUSHED_BYTES_MAX: usize = 4 * 1024 * 1024;
 const SAMPLED_KEYS_MAX: usize = 1000;
 
 /// The flags of a command that scans.
-pub(super) const SCANS: Flags = Flags::NOSCRIPT.union(Flags::NO_MULTI);
+const SCANS: Flags = Flags::NOSCRIPT.union(Flags::NO_MULTI);
 const FLUSHES: Flags = SCANS.union(Flags::WRITE);
 
 pub(crate) const COMMANDS: &[Command] = &[
     Command::new("dbsize", 1, Handler::Async(database_size)).flags(SCANS.union(Flags::READONLY)),
     Command::new("flushall", -1, Handler::Async(flush)).flags(FLUSHES.union(Flags::ADMIN)),
     Command::new("flushdb", -1, Handler::Async(flush)).flags(FLUSHES),
-    Command::new("keys", 2, Handler::Async(keys)).flags(SCANS.union(Flags::READONLY)),
+    Command::new("keys", 2, Handler::Async(keys)).flags(Flags::READONLY).in_batch(keys_in_batch),
     Command::new("randomkey", 1, Handler::Async(random_key)).flags(SCANS.union(Flags::READONLY)),
 ];
 
 /// Returns the stored prefixes that cover exactly the keys of `database` whose names start with `wanted` and
 /// that the caller may read. They ascend, and none starts with another.
-pub(super) fn readable_prefixes(call: &Call, database: u8, wanted: &[u8]) -> Result<Vec<Bytes>, Error> {
+pub(crate) fn readable_prefixes(caller: &Caller, database: u8, wanted: &[u8]) -> Result<Vec<Bytes>, Error> {
     let stored = Bytes::from([&database_prefix(database)[..], wanted].concat());
     if is_reserved(wanted) || stored.len() > KEY_BYTES_MAX {
         return Ok(Vec::new());
@@ -72,11 +73,11 @@ pub(super) fn readable_prefixes(call: &Call, database: u8, wanted: &[u8]) -> Res
         true => Some(Bytes::from(granted)),
         false => stored.starts_with(&granted).then(|| stored.clone()),
     };
-    Ok(call.caller.readable_prefixes(database)?.into_iter().filter_map(intersect).collect())
+    Ok(caller.readable_prefixes(database)?.into_iter().filter_map(intersect).collect())
 }
 
 /// Returns a stored key without the prefix of its database.
-pub(super) fn name_of(key: &Bytes) -> Bytes {
+pub(crate) fn name_of(key: &Bytes) -> Bytes {
     split_database(key).map_or_else(Bytes::new, |(_, name)| key.slice_ref(name))
 }
 
@@ -97,8 +98,13 @@ fn keys<'a>(
     })
 }
 
+fn keys_in_batch(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
+    Ok(Value::Array(overlay.list(&Glob::new(&args[1]))?.into_iter().map(Value::Bulk).collect()))
+}
+
 async fn find_keys(gateway: &Gateway, call: &Call, database: u8, glob: &Glob) -> Result<Value, Error> {
-    let mut reader = gateway.key_set_reader(call, readable_prefixes(call, database, glob.prefix())?).await?;
+    let mut reader =
+        gateway.key_set_reader(call, readable_prefixes(&call.caller, database, glob.prefix())?).await?;
     loop {
         reader.begin_attempt().await?;
         let mut found = FoundKeys::default();
@@ -135,7 +141,7 @@ fn random_key<'a>(
 
 /// Picks among the first keys of a random shard or, if that has none, among the first of all shards.
 async fn pick_key(gateway: &Gateway, call: &Call, database: u8) -> Result<Option<Bytes>, Error> {
-    let prefixes = readable_prefixes(call, database, b"")?;
+    let prefixes = readable_prefixes(&call.caller, database, b"")?;
     let mut reader = gateway.key_set_reader(call, prefixes.clone()).await?;
     let random = &gateway.env().random;
     let pick = |keys: &[Bytes]| keys.get(random.below(keys.len().max(1) as u64) as usize).cloned();
@@ -264,7 +270,7 @@ pub(super) async fn count_databases(
 ) -> Result<Vec<(u8, KeyCount)>, Error> {
     let mut counts = Vec::new();
     for (database, mut count) in (0..DATABASES).zip(totals) {
-        let prefixes = readable_prefixes(call, database, b"")?;
+        let prefixes = readable_prefixes(&call.caller, database, b"")?;
         if count.keys > 0 && prefixes != [database_prefix(database)] {
             let mut expiring = 0;
             let visit = |_: &v1::Entry, expires_at_ms: Option<u64>| {
@@ -284,7 +290,7 @@ pub(super) async fn count_databases(
 /// The shards' statistics include expired keys that are not deleted yet, as the count of Redis does. That
 /// would show in a small database, so its keys are counted.
 async fn count_keys(gateway: &Gateway, call: &Call, database: u8) -> Result<u64, Value> {
-    let prefixes = readable_prefixes(call, database, b"").map_err(error::reply)?;
+    let prefixes = readable_prefixes(&call.caller, database, b"").map_err(error::reply)?;
     let reads_all = prefixes == [database_prefix(database)];
     let limit = if reads_all { COUNTED_KEYS_MAX } else { EXAMINED_KEYS_MAX };
     let mut reader = gateway.key_set_reader(call, prefixes).await.map_err(error::reply)?;

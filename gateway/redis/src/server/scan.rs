@@ -32,11 +32,12 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
 use super::glob::Glob;
-use super::keyspace::{RETURNED_BYTES_MAX, SCANS, keys_request, name_of, readable_prefixes};
+use super::keyspace::{RETURNED_BYTES_MAX, keys_request, name_of, readable_prefixes};
 use super::{Server, answer, is, quote};
 use crate::command::{Command, Flags, Handler};
 use crate::connection_state::ConnectionState;
 use crate::error::{self, OutcomeUnknown};
+use crate::overlay::{Need, Overlay, Stop, Type};
 use crate::value::Value;
 
 const SHARD_BITS: u32 = SHARDS_MAX.ilog2();
@@ -57,7 +58,7 @@ const SINGLE_CALL_KEYS: usize = 100;
 const SHARDS_PER_CALL_MAX: usize = 16;
 
 pub(crate) const COMMANDS: &[Command] =
-    &[Command::new("scan", -2, Handler::Async(scan)).flags(SCANS.union(Flags::READONLY))];
+    &[Command::new("scan", -2, Handler::Async(scan)).flags(Flags::READONLY).in_batch(scan_in_batch)];
 
 fn encode_cursor(position: u64, pass: u64, shard: u32) -> u64 {
     (((position << PASS_BITS) | pass) << SHARD_BITS) | u64::from(shard)
@@ -187,10 +188,26 @@ fn scan<'a>(
     })
 }
 
+/// Returns all keys and ends the iteration, whatever its cursor is.
+fn scan_in_batch(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
+    let Arguments { glob, collection, .. } = Arguments::parse(overlay.database(), args)?;
+    let names = overlay.list(&glob)?;
+    if collection.is_some() {
+        overlay.prefetch(&names, Need::Metadata);
+    }
+    let mut keys = Vec::new();
+    for name in names {
+        if collection.is_none() || collection == Some(overlay.type_of(&name)?.map_or("", Type::name)) {
+            keys.push(Value::Bulk(name));
+        }
+    }
+    Ok(Value::Array(vec![Value::bulk("0"), Value::Array(keys)]))
+}
+
 /// Runs one call, and returns the next cursor and the keys.
 async fn step(server: &Server, call: &Call, arguments: &Arguments) -> Result<(u64, Matches), Error> {
     let Arguments { database, cursor, glob, count, .. } = arguments;
-    let prefixes = readable_prefixes(call, *database, glob.prefix())?;
+    let prefixes = readable_prefixes(&call.caller, *database, glob.prefix())?;
     drop(server.gateway().begin_on_keys(call.deadline()).await?);
     if *cursor == 0 {
         // One merged scan of all shards ends a small iteration, which would otherwise read each shard.

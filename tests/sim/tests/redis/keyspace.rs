@@ -84,7 +84,7 @@ async fn rename_until_flushed(world: &Arc<World>, chain: usize, is_flushed: &Cel
     }
 }
 
-async fn disturb(world: &Arc<World>, client: &Client, round: u32) {
+pub async fn disturb(world: &Arc<World>, client: &Client, round: u32) {
     match round % 3 {
         0 => {
             let target = GroupId(3 - client.config().owner(ShardId(round)).get());

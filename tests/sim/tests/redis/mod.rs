@@ -7,6 +7,7 @@ use flotilla_sim::runner::SeedSummary;
 
 mod blocking;
 pub mod keyspace;
+mod listing;
 mod pubsub;
 
 const CLIENTS: &str =

@@ -1,4 +1,4 @@
-"""Uses Celery, RQ, Sidekiq and django-redis, unchanged and with their default settings.
+"""Uses Celery, Dramatiq, RQ, Sidekiq and django-redis, unchanged and with their default settings.
 
     features.py PRODUCER WORKER [TEST...]
 
@@ -12,6 +12,7 @@ import time
 import unittest
 
 import celery
+import dramatiq
 import redis
 import rq
 import rq.command
@@ -19,6 +20,7 @@ import tasks
 import workers
 from django.conf import settings
 from django.core.cache import cache
+from dramatiq.brokers.redis import RedisBroker
 
 PRODUCER, WORKER = (f"redis://{address}" for address in sys.argv[1:3])
 TIMEOUT = 180
@@ -51,6 +53,17 @@ class Applications(unittest.TestCase):
         self.assertEqual(len(app.control.ping(timeout=TIMEOUT, limit=1)), 1)
         app.control.shutdown()
         self.assertEqual(worker.wait(TIMEOUT), 0)
+
+    def test_dramatiq_requeues_the_job_of_a_crashed_worker(self):
+        sent = dramatiq.actor(tasks.add, broker=RedisBroker(url=f"{PRODUCER}/5")).send(2, 3)
+        # This worker takes the job, and is never heard from again.
+        crashed = RedisBroker(url=f"{WORKER}/5")
+        self.assertEqual(next(crashed.consume("default")).message_id, sent.message_id)
+        # By default, the recovery would take a minute and a thousand calls.
+        broker = RedisBroker(url=f"{WORKER}/5", heartbeat_timeout=1000, maintenance_chance=10**6)
+        consumer = broker.consume("default")
+        self.eventually(lambda: (job := next(consumer)) and job.message_id == sent.message_id)
+        self.assertIsNone(broker.client.zscore("dramatiq:__heartbeats__", crashed.broker_id))
 
     def test_rq(self):
         connection = redis.Redis.from_url(PRODUCER)

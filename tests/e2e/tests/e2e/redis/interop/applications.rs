@@ -33,7 +33,7 @@ async fn run(name: &str, arguments: &[String], worker_options: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn celery_rq_bullmq_sidekiq_and_django_redis_work_unchanged() {
+async fn celery_dramatiq_rq_bullmq_sidekiq_and_django_redis_work_unchanged() {
     tools::system("sidekiq");
     let cluster = start(Cluster::builder().weight(Weight::Medium).stable_leaders()).await;
     let nodes = [1, 2].map(|node| address(&cluster, node));
