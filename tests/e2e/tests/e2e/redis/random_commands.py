@@ -99,6 +99,9 @@ def canonical(reply, command, depth=0):
         return reply.raw[:2] == b"$-", kind, len(reply.items)
     if compare.is_beyond_lua(reply) or (name == b"XINFO" and kind == b":" and int(reply.text) in UNIX_MS_NOW):
         return kind
+    if b"Z" in name and re.fullmatch(rb"-?[\d.]{17,}(e.\d+)?", reply.text):
+        # Valkey does not always print the shortest form of a score.
+        return kind, float(reply.text)
     if not reply.items:
         # Whether Valkey keeps the sign of a zero score depends on the size of the set.
         return kind + b"0" if reply.text in (b"0", b"-0") else reply.raw
@@ -166,8 +169,12 @@ def main(flotilla, reference, first_seed, seed_count):
     assert compare.Connection(reference, 2).call(*settings).text == b"OK"
     templates = compare.parse_templates()
     seeds = range(int(first_seed), int(first_seed) + int(seed_count))
-    problems = [problem for seed in seeds if (problem := run(seed, (flotilla, reference), templates))]
-    print(*problems, f"{len(seeds)} seeds: {len(problems)} problems", sep="\n")
+    problems = 0
+    for seed in seeds:
+        if problem := run(seed, (flotilla, reference), templates):
+            print(problem, flush=True)
+            problems += 1
+    print(f"{len(seeds)} seeds: {problems} problems")
     return 1 if problems else 0
 
 
