@@ -479,7 +479,7 @@ pub(crate) async fn fetch_page(
 
 impl Client {
     /// Reads the state of the set of keys with `prefixes` in each of `shards`, with one request to each
-    /// group. Both must ascend. It needs read permission on all keys.
+    /// group. Both must ascend. It needs an admin.
     #[doc(hidden)]
     pub fn key_sets(
         &self,

@@ -51,7 +51,7 @@ pub enum Share {
     GatewayWrites,
     /// The replies that the node's replicas are passing to its gateway.
     GatewayReads,
-    /// The Lua VMs.
+    /// The Lua VMs, and the Redis commands on many elements, which wait for it with a timeout.
     Scripts,
     /// The cached pages of Redis collections.
     PageCache,
