@@ -288,8 +288,8 @@ impl Worker {
             let fitting = if outcomes.len() < batches.len() { outcomes.len() } else { batches_max };
             batches_max = COMMIT_BATCHES_MAX.min(2 * fitting);
             let pause = (started.elapsed() / PAUSE_DIVISOR).min(PAUSE_MAX);
-            let has_room = outcomes.len() == batches.len() && batches.len() <= PAUSE_BATCHES_MAX;
-            if pause < PAUSE_MIN || !has_room || waiters.len() + self.waiting() < PAUSE_WINDOWS_MIN {
+            let has_capacity = outcomes.len() == batches.len() && batches.len() <= PAUSE_BATCHES_MAX;
+            if pause < PAUSE_MIN || !has_capacity || waiters.len() + self.waiting() < PAUSE_WINDOWS_MIN {
                 self.state().lock().complete(self.queue, waiters, outcomes);
                 continue;
             }
