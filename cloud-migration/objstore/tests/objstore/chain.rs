@@ -178,11 +178,10 @@ async fn foreign_files_do_not_keep_an_unused_chain() {
     backup.add_chain(1, 1..=3, &[]);
     let prefix = Point::segment_prefix(1, 0);
     for number in 0..FILES {
-        backup.write(&format!("{prefix}0-{number}.txt"), b"");
+        backup.write(&format!("{prefix}s0-{number}.kvd"), b"");
     }
     backup.target.delete_unused_chains(2).await.unwrap();
-    // The listing of a directory omits foreign files.
-    assert!(backup.target.list_objects(&prefix).await.unwrap().is_empty());
+    assert_eq!(backup.target.list_objects(&prefix).await.unwrap().len(), FILES);
 }
 
 #[tokio::test]
