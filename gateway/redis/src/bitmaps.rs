@@ -11,7 +11,6 @@ use super::overlay::{Overlay, Stop};
 use super::parser::parse_integer;
 use super::strings::on_key;
 use super::value::Value;
-use super::work::Work;
 
 pub(super) const COMMANDS: &[Command] = &[
     on_key("getbit", 3, Access::Read, getbit),
@@ -275,7 +274,6 @@ fn bitop(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
     let sources = args[3..].iter().map(|key| overlay.get(key).map(Option::unwrap_or_default));
     let sources = sources.collect::<Result<Vec<_>, _>>()?;
     let bytes = sources.iter().map(Bytes::len).sum();
-    Work::default().add_bytes(bytes)?;
     overlay.meter.charge(bytes)?;
     let length = sources.iter().map(Bytes::len).max().unwrap_or(0);
     let mut result = vec![initial; length];

@@ -22,6 +22,21 @@ pub(super) fn corrupt() -> Stop {
     Stop::Abort(Value::error(message))
 }
 
+/// Collects the results of independent reads. It goes on after [`Stop::Missing`], so that they share a load.
+pub(super) fn gather<T>(reads: impl Iterator<Item = Result<T, Stop>>) -> Result<Vec<T>, Stop> {
+    let mut results = Vec::new();
+    let mut is_complete = true;
+    for read in reads {
+        match read {
+            Ok(result) => results.push(result),
+            Err(Stop::Missing) => is_complete = false,
+            Err(Stop::Reply(_)) if !is_complete => break,
+            Err(stop) => return Err(stop),
+        }
+    }
+    if is_complete { Ok(results) } else { Err(Stop::Missing) }
+}
+
 impl Collection<'_> {
     /// Returns the number of entries.
     pub fn len(&self) -> usize {

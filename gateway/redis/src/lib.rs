@@ -60,7 +60,6 @@ mod strings;
 mod tests;
 mod tree;
 mod value;
-mod work;
 mod working_memory;
 
 pub use connection::RedisServer;

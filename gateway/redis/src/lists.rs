@@ -242,9 +242,12 @@ fn ltrim(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
     let kept = index_range(first, last, list.len());
     if kept.is_empty() && !list.is_empty() {
         overlay.delete(&args[1])?;
-    } else {
-        list.remove_range(kept.end..usize::MAX)?;
-        list.remove_range(0..kept.start)?;
+    } else if kept.len() < list.len() {
+        // As one write, this is within the limits whenever little remains.
+        list.write(|tree, pages| {
+            tree.remove_range(pages, kept.end..usize::MAX)?;
+            tree.remove_range(pages, 0..kept.start)
+        })?;
     }
     Ok(Value::OK)
 }

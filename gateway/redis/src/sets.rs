@@ -4,13 +4,12 @@ use std::collections::HashSet;
 
 use bytes::Bytes;
 
-use super::collection::{Collection, Entry, Type};
+use super::collection::{Collection, Entry, Type, gather};
 use super::command::{Access, Command, Flags, Handler, Keys};
 use super::overlay::{Overlay, Stop};
 use super::parser::parse_integer;
 use super::strings::on_key;
 use super::value::Value;
-use super::work::gather;
 use super::{arguments, error, members};
 
 pub(super) const COMMANDS: &[Command] = &[

@@ -7,11 +7,11 @@ use bytes::Bytes;
 use flotilla_types::limits::KEY_BYTES_MAX;
 
 use super::arguments::{self, is};
+use super::collection::gather;
 use super::command::{Access, Command, Flags, Handler, Keys};
 use super::overlay::{Overlay, Stop, Type};
 use super::strings::on_key;
 use super::value::Value;
-use super::work::{Work, gather};
 use super::working_memory::DECODED_ELEMENT_BYTES;
 use super::{error, hashes, sets, sorted_sets};
 
@@ -82,14 +82,7 @@ fn find_keys(args: &[Bytes]) -> Vec<usize> {
 }
 
 /// Returns the string or the hash field that `pattern` names for `element`.
-fn look_up(
-    overlay: &mut Overlay,
-    work: &mut Work,
-    pattern: &[u8],
-    element: &Bytes,
-) -> Result<Option<Bytes>, Stop> {
-    work.add_elements(1)?;
-    work.add_bytes(pattern.len() + element.len())?;
+fn look_up(overlay: &mut Overlay, pattern: &[u8], element: &Bytes) -> Result<Option<Bytes>, Stop> {
     overlay.meter.charge(DECODED_ELEMENT_BYTES + pattern.len() + element.len())?;
     let Some(star) = pattern.iter().position(|byte| *byte == b'*') else {
         return Ok((pattern == b"#").then(|| element.clone()));
@@ -110,7 +103,6 @@ fn look_up(
         Some(_) => None,
     };
     let bytes = value.as_ref().map_or(0, Bytes::len);
-    work.add_bytes(bytes)?;
     overlay.meter.charge(bytes)?;
     Ok(value)
 }
@@ -123,19 +115,13 @@ enum Weight {
 }
 
 /// Returns the elements that `LIMIT` selects, in ascending order.
-fn select(
-    overlay: &mut Overlay,
-    work: &mut Work,
-    key: &Bytes,
-    options: &Options<'_>,
-) -> Result<Vec<Bytes>, Stop> {
+fn select(overlay: &mut Overlay, key: &Bytes, options: &Options<'_>) -> Result<Vec<Bytes>, Stop> {
     let kind = overlay.type_of(key)?.filter(|kind| matches!(kind, Type::Set | Type::SortedSet));
     let mut source = overlay.collection(key, kind.unwrap_or(Type::List))?;
     let length = if kind == Some(Type::SortedSet) { source.len() / 2 } else { source.len() };
     // A set has no order to keep, and is sorted by name instead.
     let is_in_order = options.keeps_order && kind != Some(Type::Set);
     let ranks = if is_in_order { options.limit(length) } else { 0..length };
-    work.add_elements(ranks.len())?;
     let mut elements = match kind {
         Some(Type::Set) => sets::members(&mut source)?,
         Some(_) => sorted_sets::names(source, ranks)?,
@@ -150,7 +136,7 @@ fn select(
     }
     let mut weighted = gather(elements.into_iter().map(|element| {
         let text = match options.by {
-            Some(pattern) if !options.keeps_order => look_up(overlay, work, pattern, &element)?,
+            Some(pattern) if !options.keeps_order => look_up(overlay, pattern, &element)?,
             _ => Some(element.clone()),
         };
         if options.is_alpha || options.keeps_order {
@@ -166,8 +152,7 @@ fn select(
 
 fn sort(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
     let options = Options::parse(args)?;
-    let mut work = Work::default();
-    let mut elements = select(overlay, &mut work, &args[1], &options)?;
+    let mut elements = select(overlay, &args[1], &options)?;
     if options.is_descending {
         elements.reverse();
     }
@@ -175,7 +160,7 @@ fn sort(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
         elements.into_iter().map(Some).collect()
     } else {
         let cells = elements.iter().flat_map(|element| options.gets.iter().map(move |get| (get, element)));
-        gather(cells.map(|(pattern, element)| look_up(overlay, &mut work, pattern, element)))?
+        gather(cells.map(|(pattern, element)| look_up(overlay, pattern, element)))?
     };
     let Some(destination) = options.destination else {
         return Ok(Value::Array(values.into_iter().map(Value::from).collect()));

@@ -2,7 +2,8 @@
 //!
 //! A short command can decode a million elements, which take far more memory than their pages, and too long
 //! for an async worker thread. Commands therefore charge a [`Meter`] before such work. A run that exceeds its
-//! allowance stops, waits for memory, and is repeated on a blocking thread.
+//! allowance stops, waits for memory, and is repeated on a blocking thread. One command may charge at most the
+//! whole share, which also bounds the work of one that names a key many times.
 
 use std::sync::Arc;
 
@@ -27,7 +28,6 @@ const TURNS: usize = 16;
 pub(super) struct WorkingMemory {
     pool: Pool,
     users: UserQueue,
-    command_bytes_max: usize,
 }
 
 /// Counts the memory of one run. The default has no limits.
@@ -44,16 +44,12 @@ pub(super) struct Meter {
 
 impl WorkingMemory {
     pub fn new(budget: &MemoryBudget) -> Self {
-        Self {
-            pool: budget.pool(Share::Scripts).clone(),
-            users: UserQueue::new(TURNS),
-            command_bytes_max: budget.limit_bytes() / 4,
-        }
+        Self { pool: budget.pool(Share::Scripts).clone(), users: UserQueue::new(TURNS) }
     }
 
     /// Returns the meter for a first run.
     pub fn meter(&self) -> Meter {
-        Meter { allowed_bytes: FREE_BYTES, command_bytes_max: self.command_bytes_max, ..Meter::default() }
+        Meter { allowed_bytes: FREE_BYTES, command_bytes_max: self.pool.capacity(), ..Meter::default() }
     }
 
     /// Returns the meter for a run that needs at least `bytes`. The caller must hold no other permit.
@@ -61,8 +57,11 @@ impl WorkingMemory {
     /// # Errors
     /// Fails if the memory is not free by `deadline`.
     pub async fn acquire(&self, account: Account, bytes: usize, deadline: Instant) -> Result<Meter, Error> {
+        // Only the replies of earlier commands can take a run beyond the share.
+        let share = self.pool.capacity();
+        let bytes_max = if bytes <= share { share } else { share + REPLY_BYTES_MAX };
         // Doubling keeps the repeated work below that of the last run.
-        let allowed_bytes = PERMIT_BYTES_MIN.max(2 * bytes);
+        let allowed_bytes = PERMIT_BYTES_MIN.max(2 * bytes).min(bytes_max);
         let acquire = async {
             let turn = self.users.turn(account).await;
             (self.pool.acquire(allowed_bytes).await, turn)
@@ -104,7 +103,7 @@ impl Meter {
         let command_bytes = self.command_bytes.saturating_add(bytes);
         if command_bytes > self.command_bytes_max {
             return Err(Stop::Abort(Value::error(format!(
-                "ERR the command needs more than {} bytes of memory: split it, or raise --memory-limit-bytes",
+                "ERR the command needs more than {} bytes of memory, the node's 'scripts' share: split it",
                 self.command_bytes_max
             ))));
         }

@@ -8,16 +8,17 @@ use std::mem::take;
 
 use bytes::Bytes;
 use flotilla_env::Random;
+use flotilla_gateway::{Error, Reason};
 use flotilla_proto::kv_v1::op::{Delete, Kind, Put};
 use flotilla_types::keys::{GENERATION_BYTES, generation_of, page_key};
-use flotilla_types::limits::TXN_BYTES_MAX;
+use flotilla_types::limits::{TXN_BYTES_MAX, TXN_KEYS_MAX};
 use flotilla_types::{Slot, slot_of_key};
 
-use super::{Content, Need, Observed, Overlay, Stop, Type, Write, too_many_bytes};
+use super::{Content, Need, Observed, Overlay, Stop, Type, Write};
 use crate::command::{QUOTED_BYTES_MAX, quote};
 use crate::error;
 use crate::expiry::{self, Expiry};
-use crate::tree::{Fault, PAGE_BYTES, Pages, Tree};
+use crate::tree::{Fault, ITEM_BYTES, PAGE_BYTES, Pages, Tree};
 use crate::value::Value;
 
 /// An upper bound of the size of a page's key.
@@ -25,6 +26,8 @@ const PAGE_KEY_BYTES: usize = 40;
 /// A collection that loses this much, and more than it keeps, is rewritten under a new generation. Its commit
 /// then need not delete each page.
 const REWRITE_AFTER_BYTES: usize = 1024 * 1024;
+/// The dirty items of a collection that the meter does not count, so that most commits need no permit.
+const UNMETERED_ITEMS: usize = 32 * 1024;
 
 /// A collection as the overlay holds it. Cheap to clone.
 #[derive(Clone)]
@@ -131,7 +134,13 @@ impl Overlay {
                 let mut collection = self.collection(source, kind)?;
                 // Pages belong to one key, and must be in its slot.
                 if transfer == Transfer::Copy || slot_of_key(target) != collection.slot {
-                    collection.detach()?;
+                    // The size with the keys of the pages is known only once they are loaded.
+                    if collection.tree().total_bytes() <= TXN_BYTES_MAX {
+                        collection.detach()?;
+                    }
+                    if collection.tree().total_bytes().max(collection.root.pending().1) > TXN_BYTES_MAX {
+                        return Err(too_large_to_rewrite(source, transfer));
+                    }
                     collection.root.stored_bytes = 0;
                 }
                 Content::Collection(collection.root)
@@ -225,7 +234,9 @@ impl Collection<'_> {
         let expiry = self.overlay.expiry(&self.name)?;
         // Nodes that are not shared with the overlay's copy are changed in place.
         self.overlay.forget_write(&self.key);
+        let counted_items = self.tree().dirty_items().max(UNMETERED_ITEMS);
         let result = self.run(operation);
+        self.charge(self.tree().dirty_items().saturating_sub(counted_items) * ITEM_BYTES)?;
         let kept_bytes = self.root.tree.total_bytes();
         let removed_bytes = self.root.stored_bytes.saturating_sub(kept_bytes);
         let is_rewrite_smaller = removed_bytes > kept_bytes.max(REWRITE_AFTER_BYTES);
@@ -246,9 +257,7 @@ impl Collection<'_> {
 
     /// Makes the tree independent of its stored pages.
     fn detach(&mut self) -> Result<(), Stop> {
-        if self.root.tree.total_bytes() > TXN_BYTES_MAX {
-            return Err(self.overlay.exceed(too_many_bytes("rewrites", TXN_BYTES_MAX, "a collection")));
-        }
+        self.charge(self.len() * ITEM_BYTES)?;
         self.root.tree = self.read(|tree, pages| tree.detach(pages))?;
         self.root.generation = 0;
         Ok(())
@@ -268,6 +277,26 @@ impl Collection<'_> {
             Err(Fault::Missing | Fault::Corrupt) => Err(corrupt(&self.name)),
         }
     }
+}
+
+/// Returns the error of a request whose pages do not fit into a transaction.
+pub(super) fn too_many_pages() -> Error {
+    let message = format!(
+        "the request changes more than {TXN_KEYS_MAX} keys and pages of collections, or writes more than \
+         {TXN_BYTES_MAX} bytes: add, change or remove fewer elements at a time"
+    );
+    Error::new(Reason::TooLarge, message)
+}
+
+fn too_large_to_rewrite(name: &[u8], transfer: Transfer) -> Stop {
+    let next_step = match transfer {
+        Transfer::Copy => "copy its elements in parts",
+        Transfer::Move => "build it in the slot of the new name, as in RENAME {name}:new name",
+    };
+    Stop::Abort(Value::error(format!(
+        "ERR the collection '{}' has more than the {TXN_BYTES_MAX} bytes that can be rewritten: {next_step}",
+        quote(name, QUOTED_BYTES_MAX)
+    )))
 }
 
 fn corrupt(name: &[u8]) -> Stop {

@@ -529,11 +529,11 @@ impl Overlay {
         if self.writes.len() > TXN_KEYS_MAX {
             return Err(self.exceed(too_many_keys("writes")));
         }
-        if self.writes.len() + self.written_pages > TXN_KEYS_MAX {
-            let message = format!("the request changes more than {TXN_KEYS_MAX} keys and pages: split it");
-            return Err(self.exceed(Error::new(Reason::TooLarge, message)));
+        let is_too_large = self.written_bytes > TXN_BYTES_MAX;
+        if self.writes.len() + self.written_pages > TXN_KEYS_MAX || (is_too_large && pages > 0) {
+            return Err(self.exceed(collection::too_many_pages()));
         }
-        if self.written_bytes > TXN_BYTES_MAX {
+        if is_too_large {
             return Err(self.exceed(too_many_bytes("writes", TXN_BYTES_MAX, "keys and values")));
         }
         Ok(())
@@ -723,7 +723,7 @@ impl Overlay {
     pub fn check_load_limit(&self) -> Result<usize, Error> {
         match self.loaded_bytes.saturating_add(self.pages.bytes()) {
             bytes @ ..=LOADED_BYTES_MAX => Ok(bytes),
-            _ => Err(too_many_bytes("reads", LOADED_BYTES_MAX, "values")),
+            _ => Err(too_many_bytes("reads", LOADED_BYTES_MAX, "values and pages of collections")),
         }
     }
 

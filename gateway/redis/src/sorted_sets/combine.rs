@@ -6,9 +6,9 @@ use bytes::Bytes;
 
 use super::{End, Member, SortedSet, decode_score, replace, reply_with_names, reply_with_scores, sort};
 use crate::arguments::{self, is};
+use crate::collection::gather;
 use crate::overlay::{Overlay, Stop, Type};
 use crate::value::Value;
-use crate::work::{Work, gather};
 use crate::{error, members, sets};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -43,8 +43,7 @@ impl<'a> Source<'a> {
     }
 
     /// Returns all members, with weighted scores.
-    fn members(&self, overlay: &mut Overlay, work: &mut Work) -> Result<Vec<Member>, Stop> {
-        work.add_elements(self.length)?;
+    fn members(&self, overlay: &mut Overlay) -> Result<Vec<Member>, Stop> {
         let mut set = overlay.collection(self.key, self.kind)?;
         let mut members = if self.kind == Type::Set {
             sets::members(&mut set)?.into_iter().map(|name| Member { name, score: 1.0 }).collect()
@@ -52,7 +51,6 @@ impl<'a> Source<'a> {
             SortedSet(set).members(0..self.length, End::Min)?
         };
         for member in &mut members {
-            work.add_bytes(member.name.len())?;
             member.score = zero_if_nan(member.score * self.weight);
         }
         Ok(members)
@@ -150,8 +148,7 @@ impl<'a> Query<'a> {
     }
 
     fn union(&self, overlay: &mut Overlay) -> Result<Vec<Member>, Stop> {
-        let mut work = Work::default();
-        let sets = gather(self.sources.iter().map(|source| source.members(overlay, &mut work)))?;
+        let sets = gather(self.sources.iter().map(|source| source.members(overlay)))?;
         let mut totals: HashMap<Bytes, f64> = HashMap::new();
         for Member { name, score } in sets.into_iter().flatten() {
             totals
@@ -164,11 +161,8 @@ impl<'a> Query<'a> {
 
     /// Looks up the members of the first source in the others, which may therefore have any size.
     fn filter(&self, overlay: &mut Overlay) -> Result<Vec<Member>, Stop> {
-        let mut work = Work::default();
-        let mut result = self.sources[0].members(overlay, &mut work)?;
+        let mut result = self.sources[0].members(overlay)?;
         for source in self.sources[1..].iter().filter(|source| source.length > 0) {
-            work.add_elements(result.len())?;
-            work.add_bytes(result.iter().map(|member| member.name.len()).sum())?;
             let mut set = overlay.collection(source.key, source.kind)?;
             let keys = members::prefetch(&mut set, result.iter().map(|member| &member.name))?;
             for (mut member, key) in std::mem::take(&mut result).into_iter().zip(keys) {

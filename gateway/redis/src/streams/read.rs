@@ -10,10 +10,10 @@ use super::layout::{Consumer, Group, Stream, StreamEntry, head};
 use super::{entries_reply, info, no_key_or_group, parse_count, refuse, unlimited_if_zero};
 use crate::arguments::is;
 use crate::blocking::parse_timeout_ms;
+use crate::collection::gather;
 use crate::error;
 use crate::overlay::{Overlay, Stop, Type};
 use crate::value::Value;
-use crate::work::gather;
 
 /// A blocking read that finds nothing marks its consumer as seen only this often, and only in its first
 /// attempt. That write wakes the other blocked readers, which must not wake this one again.

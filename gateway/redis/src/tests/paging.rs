@@ -178,6 +178,21 @@ fn trim_that_keeps_little_does_not_delete_each_page() {
 }
 
 #[test]
+fn large_collection_is_renamed_as_the_error_says_and_trimmed_at_both_ends() {
+    let client = Client::new();
+    let push = format!("rpush {{l}}:new{}", format!(" {}", "x".repeat(100_000)).repeat(60));
+    client.check(&[(&push, "60"), (&push, "120")]);
+    let twice = format!("{push}{}", push.trim_start_matches("rpush {l}:new"));
+    assert!(client.text(&twice).ends_with("bytes: add, change or remove fewer elements at a time"));
+    assert!(client.text("rename {l}:new other").ends_with("as in RENAME {name}:new name"));
+    assert!(client.text("copy {l}:new other").ends_with("copy its elements in parts"));
+    client.check(&[("exists other", "0"), ("rename {l}:new l", "OK"), ("llen l", "120")]);
+    client.forget_pages();
+    let trim = cost(&client, || client.check(&[("ltrim l 30 31", "OK"), ("llen l", "2")]));
+    assert_eq!((trim.page_reads, trim.page_writes), (2, 2));
+}
+
+#[test]
 fn pops_work_on_a_full_disk() {
     let client = with_list(100);
     client.store.0.lock().is_disk_full = true;

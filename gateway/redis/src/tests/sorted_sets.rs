@@ -82,10 +82,10 @@ fn repeating_a_key_cannot_cause_unbounded_work() {
     let client = Client::new();
     client.check(&[(&format!("zadd z 1 {}", "m".repeat(1 << 20)), "1"), ("setbit b 9000000 1", "0")]);
     for (command, repeated) in
-        [("zunionstore out 100", " z"), ("bitop or out", " b"), ("sort z alpha store out", " get #")]
+        [("zunionstore out 600", " z"), ("bitop or out", " b"), ("sort z alpha store out", " get #")]
     {
-        let reply = client.text(&format!("{command}{}", repeated.repeat(100)));
-        assert!(reply.contains("would process more than"), "{command}: {reply}");
+        let reply = client.text(&format!("{command}{}", repeated.repeat(600)));
+        assert!(reply.contains("needs more than 536870912 bytes of memory"), "{command}: {reply}");
     }
     client.check(&[("exists out", "0")]);
 }

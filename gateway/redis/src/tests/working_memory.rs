@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use flotilla_env::memory::{LIMIT_BYTES_MIN, MemoryBudget, Share};
 
-use super::Client;
+use super::{Client, call};
 use crate::working_memory::WorkingMemory;
 
 #[test]
 fn short_command_with_much_work_waits_for_memory_and_takes_effect_once() {
     let client = Client::new();
     client.check(&[(&format!("rpush long{}", " 1".repeat(8000)), "8000"), ("setbit bits 9000000 1", "0")]);
+    client.check(&[(&format!("rpush longer{}", " 1".repeat(16_000)), "16000")]);
     let numbers: Vec<String> = (0..100).map(|number| number.to_string()).collect();
     let numbers = numbers.join(" ");
     client.check(&[(&format!("sadd s {numbers}"), "100"), (&format!("xadd x 1 {numbers}"), "1-0")]);
@@ -20,6 +21,8 @@ fn short_command_with_much_work_waits_for_memory_and_takes_effect_once() {
         "lrange long 0 -1",
         "eval redis.pcall('lrange','long',0,-1) 0",
         "srandmember s -8000",
+        "copy longer out",
+        &format!("rpush out{}", " 1".repeat(50_000)),
         "bitcount bits",
         "bitpos bits 1",
         "bitop not out bits",
@@ -40,9 +43,15 @@ fn short_command_with_much_work_waits_for_memory_and_takes_effect_once() {
     assert_eq!(pool.used(), 0);
 }
 
-#[test]
-fn command_beyond_a_quarter_of_the_memory_limit_fails_without_waiting() {
-    let mut meter = WorkingMemory::new(&MemoryBudget::new(LIMIT_BYTES_MIN)).meter();
-    assert!(meter.charge(LIMIT_BYTES_MIN / 4 + 1).is_err() && meter.shortage().is_none());
-    assert!(meter.charge(LIMIT_BYTES_MIN / 4).is_err() && meter.shortage().is_some());
+#[tokio::test]
+async fn command_stays_within_the_share_and_fails_beyond_it_without_waiting() {
+    let budget = MemoryBudget::new(LIMIT_BYTES_MIN);
+    let share = budget.bytes(Share::Scripts);
+    let memory = WorkingMemory::new(&budget);
+    let mut meter = memory.meter();
+    assert!(meter.charge(share + 1).is_err() && meter.shortage().is_none());
+    assert!(meter.charge(share).is_err() && meter.shortage() == Some(share));
+    let mut meter = memory.acquire(call().caller.account(), share, call().deadline()).await.unwrap();
+    assert!(meter.charge(share).is_ok());
+    assert_eq!(budget.pool(Share::Scripts).used(), share);
 }

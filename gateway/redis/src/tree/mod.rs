@@ -25,10 +25,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 pub(crate) use self::encoding::{Page, put_varint, take_varint};
-use self::node::Node;
+use self::node::{Item, Node};
 
 /// The size at which the nodes of a new tree split.
 pub(crate) const PAGE_BYTES: usize = 4096;
+/// The memory of an entry or a child in a dirty node, besides its key and value.
+pub(crate) const ITEM_BYTES: usize = size_of::<Item>();
 
 /// An element of a tree. The key is empty in a list.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -118,6 +120,11 @@ impl Tree {
     /// Returns the approximate size of all nodes.
     pub fn total_bytes(&self) -> usize {
         self.header.len() + self.root.totals().bytes
+    }
+
+    /// Returns the number of entries and children in the root and the dirty nodes.
+    pub fn dirty_items(&self) -> usize {
+        self.root.totals().dirty_items
     }
 
     /// Returns how many pages a commit would put or delete, and about how many bytes it would write.

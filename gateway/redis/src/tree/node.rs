@@ -43,6 +43,8 @@ pub(super) struct Totals {
     pub dirty_pages: usize,
     /// The size of the items and of their dirty descendants.
     pub dirty_bytes: usize,
+    /// The number of the items and of those in their dirty descendants.
+    pub dirty_items: usize,
 }
 
 impl Totals {
@@ -53,6 +55,7 @@ impl Totals {
             bytes: operator(self.bytes, other.bytes),
             dirty_pages: operator(self.dirty_pages, other.dirty_pages),
             dirty_bytes: operator(self.dirty_bytes, other.dirty_bytes),
+            dirty_items: operator(self.dirty_items, other.dirty_items),
         }
     }
 }
@@ -92,12 +95,18 @@ impl Item {
 
     fn totals(&self) -> Totals {
         let own_bytes = self.own_bytes();
-        let (dirty_pages, dirty_bytes) = match &self.content {
-            Content::Dirty(child) => (child.totals.dirty_pages + 1, child.totals.dirty_bytes + own_bytes),
-            _ => (0, own_bytes),
+        let dirty = match &self.content {
+            Content::Dirty(child) => Totals { dirty_pages: child.totals.dirty_pages + 1, ..child.totals },
+            _ => Totals::default(),
         };
-        let bytes = own_bytes + self.subtree_bytes();
-        Totals { entries: self.entries(), own_bytes, bytes, dirty_pages, dirty_bytes }
+        Totals {
+            entries: self.entries(),
+            own_bytes,
+            bytes: own_bytes + self.subtree_bytes(),
+            dirty_pages: dirty.dirty_pages,
+            dirty_bytes: dirty.dirty_bytes + own_bytes,
+            dirty_items: dirty.dirty_items + 1,
+        }
     }
 }
 
