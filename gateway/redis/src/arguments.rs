@@ -31,7 +31,12 @@ pub(super) fn count(text: &[u8]) -> Result<usize, Value> {
 
 /// Parses a limit, where 0 means none. Anything else gets the error `message`.
 pub(super) fn limit(text: &[u8], message: &str) -> Result<usize, Value> {
-    at_least(text, 0, message).map(|limit| if limit == 0 { usize::MAX } else { limit })
+    at_least(text, 0, message).map(unlimited_if_zero)
+}
+
+/// Returns the bound that `count` sets in an option where 0 means none.
+pub(super) fn unlimited_if_zero(count: usize) -> usize {
+    if count == 0 { usize::MAX } else { count }
 }
 
 /// Parses an integer whose sign selects a mode, and which must therefore have a negation.

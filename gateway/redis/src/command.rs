@@ -60,7 +60,7 @@ pub(super) struct Command {
     in_batch: Option<DataHandler>,
 }
 
-type DataHandler = fn(&mut Overlay, &[Bytes]) -> Result<Value, Stop>;
+pub(super) type DataHandler = fn(&mut Overlay, &[Bytes]) -> Result<Value, Stop>;
 
 bitflags::bitflags! {
     /// The properties of a command.

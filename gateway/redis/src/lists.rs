@@ -264,7 +264,7 @@ fn linsert(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
 
 fn lrem(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
     let (end, count) = End::of_count(arguments::signed_count(&args[2])?);
-    let count = if count == 0 { usize::MAX } else { count };
+    let count = arguments::unlimited_if_zero(count);
     let mut list = overlay.collection(&args[1], Type::List)?;
     let mut indexes = find(&mut list, &args[3], end, count, usize::MAX)?;
     indexes.sort_unstable();

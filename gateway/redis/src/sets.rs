@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use bytes::Bytes;
 
 use super::collection::{Collection, Entry, Type, gather};
-use super::command::{Access, Command, Flags, Handler, Keys};
+use super::command::{Access, Command, DataHandler, Flags, Handler, Keys};
 use super::overlay::{Overlay, Stop};
 use super::parser::parse_integer;
 use super::strings::on_key;
@@ -39,11 +39,11 @@ pub(super) const COMMANDS: &[Command] = &[
         .keys(Keys::Counted { at: 1, access: Access::Read }),
 ];
 
-const fn reading(name: &'static str, handler: fn(&mut Overlay, &[Bytes]) -> Result<Value, Stop>) -> Command {
+const fn reading(name: &'static str, handler: DataHandler) -> Command {
     Command::new(name, -2, Handler::Data(handler)).flags(Flags::READONLY).keys(Keys::all(Access::Read))
 }
 
-const fn storing(name: &'static str, handler: fn(&mut Overlay, &[Bytes]) -> Result<Value, Stop>) -> Command {
+const fn storing(name: &'static str, handler: DataHandler) -> Command {
     Command::new(name, -3, Handler::Data(handler)).flags(Flags::WRITE).keys(Keys::all(Access::Store))
 }
 

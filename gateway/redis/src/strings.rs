@@ -7,7 +7,7 @@ use bytes::Bytes;
 use flotilla_client::{Code, Reply};
 use flotilla_proto::kv_v1::op::{Append, CompareAndSet, Delete, Expected, Get, Increment, Kind};
 
-use super::command::{Access, Command, Direct, Flags, Handler, Keys, check_value_length};
+use super::command::{Access, Command, DataHandler, Direct, Flags, Handler, Keys, check_value_length};
 use super::error;
 use super::expiry::{self, Expiry, TimeForm};
 use super::float::LongDouble;
@@ -51,12 +51,7 @@ pub(super) const COMMANDS: &[Command] = &[
 ];
 
 /// Returns a fast command whose only key is its first argument.
-pub(super) const fn on_key(
-    name: &'static str,
-    arity: i32,
-    access: Access,
-    handler: fn(&mut Overlay, &[Bytes]) -> Result<Value, Stop>,
-) -> Command {
+pub(super) const fn on_key(name: &'static str, arity: i32, access: Access, handler: DataHandler) -> Command {
     let flags = if matches!(access, Access::Read) { READ } else { WRITE };
     Command::new(name, arity, Handler::Data(handler)).flags(flags).keys(Keys::first(access))
 }

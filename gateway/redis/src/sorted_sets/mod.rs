@@ -21,13 +21,11 @@ use self::range::{By, Form};
 use super::arguments::{self, is};
 use super::blocking::parse_timeout_seconds;
 use super::collection::{Entry, corrupt};
-use super::command::{Access, Command, Flags, Handler, Keys};
+use super::command::{Access, Command, DataHandler, Flags, Handler, Keys};
 use super::overlay::{Collection, Overlay, Stop, Type};
 use super::strings::{WRITE, on_key};
 use super::value::{Value, format_double};
 use super::{error, members};
-
-type Run = fn(&mut Overlay, &[Bytes]) -> Result<Value, Stop>;
 
 pub(super) const COMMANDS: &[Command] = &[
     on_key("zadd", -4, Access::ReadWrite, |overlay, args| zadd(overlay, args, AddOptions::empty())),
@@ -81,24 +79,24 @@ pub(super) const COMMANDS: &[Command] = &[
     storing("zdiffstore", |overlay, args| combine::store(overlay, args, Operation::Difference)),
 ];
 
-const fn slow_read(name: &'static str, arity: i32, run: Run) -> Command {
+const fn slow_read(name: &'static str, arity: i32, run: DataHandler) -> Command {
     on_key(name, arity, Access::Read, run).flags(Flags::READONLY)
 }
 
-const fn slow_write(name: &'static str, arity: i32, run: Run) -> Command {
+const fn slow_write(name: &'static str, arity: i32, run: DataHandler) -> Command {
     on_key(name, arity, Access::ReadWrite, run).flags(Flags::WRITE)
 }
 
-const fn blocking_pop(name: &'static str, run: Run) -> Command {
+const fn blocking_pop(name: &'static str, run: DataHandler) -> Command {
     let keys = Keys::Range { first: 1, last: -2, step: 1, access: Access::ReadWrite };
     Command::new(name, -3, Handler::Data(run)).flags(WRITE.union(Flags::BLOCKING)).keys(keys)
 }
 
-const fn combining(name: &'static str, run: Run) -> Command {
+const fn combining(name: &'static str, run: DataHandler) -> Command {
     slow_read(name, -3, run).keys(Keys::Counted { at: 1, access: Access::Read })
 }
 
-const fn storing(name: &'static str, run: Run) -> Command {
+const fn storing(name: &'static str, run: DataHandler) -> Command {
     slow_write(name, -4, run).keys(Keys::Counted { at: 2, access: Access::Store })
 }
 

@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use super::id::Id;
 use super::layout::{Stream, head, tail};
-use super::{entries_reply, parse_count, refuse, unlimited_if_zero};
-use crate::arguments::is;
+use super::{entries_reply, parse_count, refuse};
+use crate::arguments::{is, unlimited_if_zero};
 use crate::error;
 use crate::overlay::{Overlay, Stop};
 use crate::value::Value;

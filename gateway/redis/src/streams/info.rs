@@ -4,8 +4,8 @@ use bytes::Bytes;
 
 use super::id::Id;
 use super::layout::{Consumer, Group, Header, Stream, StreamEntry, head, tail};
-use super::{entries_reply, no_group, no_key_or_group, parse_count, refuse_subcommand, unlimited_if_zero};
-use crate::arguments::is;
+use super::{entries_reply, no_group, no_key_or_group, parse_count, refuse_subcommand};
+use crate::arguments::{is, unlimited_if_zero};
 use crate::error;
 use crate::overlay::{Overlay, Stop};
 use crate::value::Value;

@@ -11,11 +11,9 @@ mod info;
 mod layout;
 mod read;
 
-use bytes::Bytes;
-
 use self::entries::Order;
 use self::layout::StreamEntry;
-use crate::command::{Access, Command, Flags, Handler, Keys, QUOTED_BYTES_MAX, quote};
+use crate::command::{Access, Command, DataHandler, Flags, Handler, Keys, QUOTED_BYTES_MAX, quote};
 use crate::error;
 use crate::overlay::{Overlay, Stop};
 use crate::strings::on_key;
@@ -72,12 +70,7 @@ GROUPS <key>
 CONSUMERS <key> <group>";
 
 /// Returns a subcommand whose key follows its name.
-const fn subcommand(
-    name: &'static str,
-    arity: i32,
-    access: Access,
-    handler: fn(&mut Overlay, &[Bytes]) -> Result<Value, Stop>,
-) -> Command {
+const fn subcommand(name: &'static str, arity: i32, access: Access, handler: DataHandler) -> Command {
     let flags = if matches!(access, Access::Read) { Flags::READONLY } else { Flags::WRITE };
     on_key(name, arity, access, handler).flags(flags).keys(Keys::Range { first: 2, last: 2, step: 1, access })
 }
@@ -92,11 +85,6 @@ fn entries_reply(overlay: &mut Overlay, entries: Vec<StreamEntry>) -> Result<Val
 /// Parses a count, of which a negative one means 0.
 fn parse_count(text: &[u8]) -> Result<usize, Value> {
     Ok(usize::try_from(error::integer(text)?).unwrap_or(0))
-}
-
-/// Returns the bound that `count` sets in an option where 0 means none.
-fn unlimited_if_zero(count: usize) -> usize {
-    if count == 0 { usize::MAX } else { count }
 }
 
 /// Fails with the error reply `ERR message`.

@@ -7,8 +7,8 @@ use bytes::Bytes;
 
 use super::id::Id;
 use super::layout::{Consumer, Group, Stream, StreamEntry, head};
-use super::{entries_reply, info, no_key_or_group, parse_count, refuse, unlimited_if_zero};
-use crate::arguments::is;
+use super::{entries_reply, info, no_key_or_group, parse_count, refuse};
+use crate::arguments::{is, unlimited_if_zero};
 use crate::blocking::parse_timeout_ms;
 use crate::collection::gather;
 use crate::error;
