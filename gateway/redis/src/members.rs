@@ -180,9 +180,8 @@ pub(super) fn scan(
     let options = ScanOptions::parse(&args[3..], kind)?;
     let total = count(&collection, kind);
     let wanted = if total <= SINGLE_CALL_MEMBERS { total } else { options.count };
-    let entry_bytes = collection.tree().total_bytes().div_ceil(collection.len());
     let start = collection.rank(&prefix(cursor))?;
-    let end = total.min(start + wanted.min(SCAN_BYTES_MAX.div_ceil(entry_bytes)));
+    let end = total.min(start + wanted.min(SCAN_BYTES_MAX.div_ceil(collection.average_bytes())));
     let mut entries = collection.entries(start..end)?;
     let mut next = 0;
     if let Some(last) = entries.last().filter(|_| end < total) {

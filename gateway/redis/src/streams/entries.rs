@@ -14,6 +14,8 @@ use crate::value::Value;
 
 /// Trimming with `~` removes multiples of this many entries, so most calls of `XADD` change only one leaf.
 pub(super) const TRIM_STEP: usize = 100;
+/// It takes smaller steps if they would exceed about this size. Redis also keeps few large entries in excess.
+const TRIM_STEP_BYTES: usize = 16 * 1024;
 /// How many entries it removes at most, unless `LIMIT` is given.
 const TRIM_LIMIT: usize = 10_000;
 
@@ -87,7 +89,8 @@ impl Options {
         };
         let limit = self.limit.map_or(TRIM_LIMIT, unlimited_if_zero);
         let is_exact = !self.is_approximate || (excess == length && excess <= limit);
-        let count = if is_exact { excess } else { limit.min(excess - excess % TRIM_STEP) };
+        let step = (TRIM_STEP_BYTES / stream.average_bytes()).clamp(1, TRIM_STEP);
+        let count = if is_exact { excess } else { limit.min(excess - excess % step) };
         stream.remove_oldest(count)?;
         Ok(count)
     }

@@ -102,6 +102,10 @@ impl<'a> Stream<'a> {
         self.tree.exists()
     }
 
+    pub fn average_bytes(&self) -> usize {
+        self.tree.average_bytes()
+    }
+
     /// Returns the milliseconds since `time_ms`, which a node with a faster clock may have written.
     pub fn elapsed_ms(&self, time_ms: i64) -> i64 {
         self.now_ms.saturating_sub(time_ms).max(0)

@@ -49,6 +49,11 @@ fn ranges_and_trims_span_pages() {
 }
 
 #[test]
+fn approximate_trim_keeps_no_large_entries_in_excess() {
+    with_stream(9, &"v".repeat(20_000)).check(&[("xtrim s maxlen ~ 2", "7"), ("xtrim s minid ~ 9", "1")]);
+}
+
+#[test]
 fn pending_entry_has_one_owner_until_it_is_acknowledged() {
     with_stream(4, "v").check(&[
         ("xreadgroup group g b count 2 streams s >", "[[s [[1-0 [f v]] [2-0 [f v]]]]]"),
