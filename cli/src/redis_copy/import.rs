@@ -8,7 +8,7 @@ use flotilla_types::keys::DATABASES;
 use serde_json::json;
 
 use super::digest::{CLOCK_ERROR_MS, Digests};
-use super::{Connection, Reader, Writer, describe};
+use super::{Connection, Reader, Writer, describe, now_ms};
 use crate::progress::Progress;
 use crate::{GlobalArgs, duration, exit, output};
 
@@ -30,6 +30,15 @@ pub async fn run(global: &GlobalArgs, url: &str) -> Result<()> {
     if server.iter().any(|(name, value)| name.ends_with("_mode") && value == "cluster") {
         output::stderr_line(format_args!(
             "warning: {address} is part of a Redis Cluster; import every primary"
+        ));
+    }
+    let source_us = server.get("server_time_usec").and_then(|time| time.parse::<i64>().ok());
+    let skew_ms = source_us.map_or(0, |us| (us / 1000 - now_ms()).abs());
+    if skew_ms > CLOCK_ERROR_MS {
+        output::stderr_line(format_args!(
+            "warning: the clocks of {address} and this machine differ by {} s, so copied keys may expire \
+             that much too early or too late; correct the clocks, and import again",
+            skew_ms / 1000
         ));
     }
     let started = Instant::now();
@@ -58,7 +67,9 @@ pub async fn run(global: &GlobalArgs, url: &str) -> Result<()> {
 
 /// Parses `INFO keyspace`, and refuses what Flotilla cannot hold.
 fn key_counts(keyspace: &BTreeMap<String, String>, only_database: Option<i64>) -> Result<KeyCounts> {
-    let mut counts = KeyCounts::new();
+    // A Sentinel, or a server that is still loading, lists no database. Only a scan shows that it is empty.
+    let first = u8::try_from(only_database.unwrap_or(0)).ok().filter(|index| *index < DATABASES);
+    let mut counts: KeyCounts = first.map(|database| (database, 0)).into_iter().collect();
     for (name, numbers) in keyspace {
         let index = name.strip_prefix("db").and_then(|index| index.parse::<i64>().ok());
         let Some(index) = index.filter(|index| only_database.is_none_or(|only| only == *index)) else {
@@ -146,4 +157,16 @@ async fn compare(source: &mut Reader, target: &mut Reader, databases: &KeyCounts
         )));
     }
     Ok(compared)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn server_that_lists_no_database_is_still_scanned() {
+        for (named, scanned) in [(None, 0), (Some(7), 7)] {
+            assert_eq!(key_counts(&BTreeMap::new(), named).unwrap(), KeyCounts::from([(scanned, 0)]));
+        }
+    }
 }
