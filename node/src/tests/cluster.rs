@@ -30,6 +30,7 @@ use crate::{Node, NodeOptions, NodeSettings};
 const CLUSTER: ClusterId = ClusterId(0xf107);
 /// The timeout for anything that the tests wait for.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub struct TestCluster {
     pub nodes: Vec<Node>,
@@ -179,6 +180,11 @@ impl TestCluster {
 
     /// Executes one operation on `node`, as if a client had sent it there.
     pub async fn execute_on(&self, node: usize, key: &str, op: op::Kind) -> Reply {
+        self.execute_within(node, key, op, ATTEMPT_TIMEOUT).await
+    }
+
+    async fn execute_within(&self, node: usize, key: &str, op: op::Kind, limit: Duration) -> Reply {
+        let timeout_ms = limit.as_millis() as u32;
         let mut request = tonic::Request::new(());
         request.extensions_mut().insert(Caller::unrestricted());
         request.extensions_mut().insert(ClientQuota::standalone());
@@ -188,7 +194,7 @@ impl TestCluster {
         let gid = self.owner(key.as_bytes()).get();
         let op = Some(Op { kind: Some(op) });
         commands
-            .command(CommandRequest { gid, id: Some(id), op, timeout_ms: 2000, ..CommandRequest::default() })
+            .command(CommandRequest { gid, id: Some(id), op, timeout_ms, ..CommandRequest::default() })
             .await
     }
 
@@ -196,16 +202,20 @@ impl TestCluster {
     pub async fn execute(&self, key: &str, op: op::Kind) -> Reply {
         let started = Instant::now();
         loop {
+            // A retry joins the end of a lock queue, so it must be able to wait longer than the last attempt.
+            let limit = ATTEMPT_TIMEOUT + started.elapsed();
+            let mut refusals = Vec::new();
             for node in 0..self.nodes.len() {
-                let reply = self.execute_on(node, key, op.clone()).await;
+                let reply = self.execute_within(node, key, op.clone(), limit).await;
                 if !matches!(
                     reply.code(),
                     Code::WrongLeader | Code::Timeout | Code::NotReady | Code::Overloaded
                 ) {
                     return reply;
                 }
+                refusals.push((reply.code(), reply.message));
             }
-            assert!(started.elapsed() < WAIT_TIMEOUT, "no leader for {key}");
+            assert!(started.elapsed() < WAIT_TIMEOUT, "no node served {key}: {refusals:?}");
             sleep(Duration::from_millis(20)).await;
         }
     }

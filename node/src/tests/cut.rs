@@ -60,6 +60,7 @@ async fn cuts_under_contended_transactions_hold_whole_transactions_and_work_duri
     take_cut(&mut cutter, UNLIMITED).await;
     let is_done = Cell::new(false);
     let writes = Cell::new(0);
+    let has_committed = Cell::new(false);
     let write = async |writer: u32| {
         while !is_done.get() {
             let value = writes.replace(writes.get() + 1).to_string();
@@ -69,11 +70,15 @@ async fn cuts_under_contended_transactions_hold_whole_transactions_and_work_duri
                 _ => cluster.put(&value, "v").await,
             };
             assert_eq!(reply.code(), Code::Ok);
+            has_committed.set(has_committed.get() || writer.is_multiple_of(2));
         }
     };
     let check = async {
         for _ in 0..8 {
+            // Each cut aborts the transactions that are preparing, so at a fixed pace none may ever commit.
+            has_committed.set(false);
             sleep(Duration::from_millis(100)).await;
+            wait_until("a transaction commits", || std::future::ready(has_committed.get())).await;
             let cut = take_cut(&mut cutter, UNLIMITED).await;
             assert_eq!(value_at(&cluster, &cut, "a").await, value_at(&cluster, &cut, "b").await);
         }
