@@ -34,6 +34,7 @@ fn redis_clients_keep_program_order_under_faults_and_moves() {
         "redis_queues_sortedset_pops",
         "redis_queues_movedlist_pops",
         "redis_queues_stream_pops",
+        "redis_queues_stream_acks",
         "redis_queues_timeouts",
         "redis_queues_wake_ups",
         "redis_queues_scratch_writes",

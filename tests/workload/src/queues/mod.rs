@@ -3,11 +3,13 @@
 //! A few jobs fill a page. A *reliable* queue keeps the jobs that consumers have taken, and its producer also
 //! records each job in a hash, in the same transaction. The two must agree in every read and every backup.
 //! One more client makes such reads, and creates and drops scratch collections, which leaves garbage.
+//! Two others claim the stream's pending entries, and acknowledge some of them.
 //!
 //! All keys are in database 3, where no other workload sees them.
 
 mod check;
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -77,7 +79,10 @@ impl Queue {
             Self::List => "LRANGE list 0 -1",
             Self::SortedSet => "ZRANGE sorted 0 -1",
             Self::MovedList => "MULTI; LRANGE source 0 -1; LRANGE taken 0 -1; HVALS source-jobs; EXEC",
-            Self::Stream => "MULTI; XRANGE stream - +; XPENDING stream g - + 9999; HVALS stream-jobs; EXEC",
+            Self::Stream => {
+                "MULTI; XRANGE stream - +; XPENDING stream g - + 9999; HVALS stream-jobs; \
+                 SMEMBERS acknowledged; EXEC"
+            }
         }
     }
 
@@ -86,11 +91,18 @@ impl Queue {
         if !self.is_reliable() {
             return Ok(jobs(reply));
         }
-        let Some([entries, Value::Array(taken), recorded]) = reply.as_sequence() else {
+        let Some([entries, Value::Array(taken), recorded, acknowledged @ ..]) = reply.as_sequence() else {
             return Err(format!("{self:?}: a read returned {reply:?}"));
         };
         let mut all: Vec<u64> = taken.iter().chain([entries]).flat_map(jobs).collect();
-        let waiting = all.iter().skip(taken.len()).copied().collect();
+        // Each delivered entry of a stream is either pending or acknowledged.
+        let mut delivered: Vec<_> = taken.iter().chain(acknowledged).flat_map(ids).collect();
+        delivered.sort_unstable();
+        if !ids(entries).starts_with(&delivered) {
+            return Err(format!("{self:?}: it has delivered {delivered:?} of {:?}", ids(entries)));
+        }
+        let taken_count = if self == Self::Stream { delivered.len() } else { taken.len() };
+        let waiting = all.iter().skip(taken_count).copied().collect();
         let mut recorded = jobs(recorded);
         recorded.sort_unstable();
         all.sort_unstable();
@@ -106,17 +118,26 @@ fn job_text(job: u64) -> String {
     format!("job{job:0JOB_DIGITS$}")
 }
 
-/// Returns the jobs anywhere in `reply`, in their order.
-fn jobs(reply: &Value) -> Vec<u64> {
+/// Returns the strings anywhere in `reply`, in their order.
+fn texts(reply: &Value) -> Vec<&str> {
     match reply {
-        Value::Array(items) => items.iter().flat_map(jobs).collect(),
-        Value::Map(pairs) => pairs.iter().flat_map(|(_, value)| jobs(value)).collect(),
-        Value::BulkString(text) => {
-            let text = String::from_utf8_lossy(text);
-            text.strip_prefix("job").and_then(|number| number.parse::<u64>().ok()).into_iter().collect()
-        }
+        Value::Array(items) | Value::Set(items) => items.iter().flat_map(texts).collect(),
+        Value::Map(pairs) => pairs.iter().flat_map(|(_, value)| texts(value)).collect(),
+        Value::BulkString(text) => str::from_utf8(text).into_iter().collect(),
         _ => Vec::new(),
     }
+}
+
+fn jobs(reply: &Value) -> Vec<u64> {
+    texts(reply).into_iter().filter_map(|text| text.strip_prefix("job")?.parse().ok()).collect()
+}
+
+/// The time and the sequence number of a stream's entry.
+type EntryId = (u64, u64);
+
+fn ids(reply: &Value) -> Vec<EntryId> {
+    let parts = texts(reply).into_iter().filter_map(|text| text.split_once('-'));
+    parts.filter_map(|(ms, sequence)| ms.parse().ok().zip(sequence.parse().ok())).collect()
 }
 
 /// The queues of one cluster, and their histories. Cheap to clone.
@@ -126,13 +147,22 @@ pub struct QueueWorkload {
     stopwatch: Stopwatch,
     seed: u64,
     histories: Arc<Mutex<[QueueHistory; 4]>>,
+    /// The entries that `XACK` has reported as removed.
+    acknowledged: Arc<Mutex<BTreeSet<EntryId>>>,
     violations: Arc<Mutex<Vec<String>>>,
 }
 
 impl QueueWorkload {
     /// Returns a workload that has sent nothing yet.
     pub fn new(target: Arc<RedisTarget>, stopwatch: Stopwatch, seed: u64) -> Self {
-        Self { target, stopwatch, seed, histories: Arc::default(), violations: Arc::default() }
+        Self {
+            target,
+            stopwatch,
+            seed,
+            histories: Arc::default(),
+            acknowledged: Arc::default(),
+            violations: Arc::default(),
+        }
     }
 
     /// Creates the consumer group of the stream.
@@ -155,6 +185,10 @@ impl QueueWorkload {
             tasks.spawn(self.clone().produce(queue, number, interval, end));
             tasks.spawn(self.clone().consume(queue, number + 1, interval, end));
             tasks.spawn(self.clone().consume(queue, number + 2, interval, end));
+        }
+        for _ in 0..2 {
+            let number = 2 + tasks.len() as u64;
+            tasks.spawn(self.clone().claim_and_acknowledge(number, interval, end));
         }
         tasks
     }
@@ -254,6 +288,35 @@ impl QueueWorkload {
                 }
             }
             sleep(rng.duration(Duration::ZERO..interval / 4)).await;
+        }
+    }
+
+    async fn claim_and_acknowledge(self, number: u64, interval: Duration, end: Instant) {
+        let (client, rng) = self.client(number);
+        // Pending entries repeat the name of their consumer, so they too take several pages.
+        let claim = format!("XAUTOCLAIM stream g {number:0JOB_DIGITS$} 0 0 COUNT 9999 JUSTID");
+        while Instant::now() < end {
+            sleep(rng.duration(Duration::ZERO..2 * interval)).await;
+            let earlier = lock(&self.acknowledged).clone();
+            let Ok(reply) = self.send(&client, &claim).await else { continue };
+            // The first id is the cursor.
+            let claimed: Vec<_> = ids(&reply).into_iter().skip(1).collect();
+            if let Some(id) = claimed.iter().find(|id| earlier.contains(*id)) {
+                lock(&self.violations).push(format!("entry {id:?} was claimed after its XACK"));
+            }
+            let Some(&(ms, sequence)) = claimed.get(rng.index(2)) else { continue };
+            let id = format!("{ms}-{sequence}");
+            let commands = format!("MULTI; XACK stream g {id}; SADD acknowledged {id}; EXEC");
+            let Ok(reply) = self.send(&client, &commands).await else { continue };
+            let is_consistent = match reply.as_sequence() {
+                Some([Value::Int(1), Value::Int(1)]) => lock(&self.acknowledged).insert((ms, sequence)),
+                Some([Value::Int(0), Value::Int(0)]) => true,
+                _ => false,
+            };
+            if !is_consistent {
+                lock(&self.violations).push(format!("entry {id} was not acknowledged once: {reply:?}"));
+            }
+            client.count_ack("stream_acks");
         }
     }
 
