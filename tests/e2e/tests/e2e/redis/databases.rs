@@ -4,6 +4,7 @@ use flotilla_client::access::{Grant, Permission};
 use flotilla_client::{Client, ClientOptions, ScanOptions, ScanRange, ShardId};
 use flotilla_e2e::cluster::{Cluster, secure};
 use flotilla_env::Credentials;
+use flotilla_proto::v1::GetRequest;
 use flotilla_types::keys::database_prefix;
 
 use super::{Connection, one_node, start};
@@ -82,6 +83,10 @@ async fn database_is_apart_from_other_databases_roles_and_apis() {
     }
     let mut scan = cluster.client().await.scan(ScanRange::Prefix(database_prefix(3)), ScanOptions::default());
     assert_eq!(scan.next_page().await.expect("the scan succeeds"), None);
+    let get = GetRequest { key: "a".into(), stale: false };
+    let status = cluster.gateway(1).get(get).await.expect_err("a list is not a string");
+    assert_eq!(status.code(), tonic::Code::FailedPrecondition, "{status:?}");
+    assert_eq!(status.metadata().get("flotilla-reason").expect("a reason"), "WRONG_TYPE");
     cluster.flotilla(&["get", "a"]).await.expect(1, &["Redis list"]);
     cluster.flotilla(&["scan"]).await.expect(1, &["b\tsecret", "1 Redis collection"]);
     let scan = cluster.flotilla(&["--json", "scan"]).await.expect(0, &[]).json();

@@ -101,7 +101,9 @@ async fn collections_survive_a_move_a_crash_a_restore_and_a_promotion_and_free_t
     let dir = tempfile::tempdir().expect("a temporary directory");
     let path = dir.path().join("backup").display().to_string();
     // The first round is in the full backup, and the others are in its log.
-    digest(&source, &["first"]).await;
+    let first = digest(&source, &["first"]).await;
+    let plain = dir.path().join("plain").display().to_string();
+    source.flotilla(&["backup", "start", &plain, "--wait"]).await.expect(0, &[]);
     source.flotilla(&["backup", "schedule", &path, "--every", "1h", "--continuous=1s"]).await.expect(0, &[]);
     wait_for_point(&source).await;
     standby.flotilla(&["restore", &path, "--follow"]).await.expect(0, &["is a standby"]);
@@ -135,11 +137,15 @@ async fn collections_survive_a_move_a_crash_a_restore_and_a_promotion_and_free_t
         cluster.finish().await;
     }
 
-    let restored = Box::pin(start_target(3)).await;
-    restored.flotilla(&["restore", &path, "--at", &time]).await.expect(0, &["restored the state of"]);
-    assert_eq!(digest(&restored, &[]).await, second);
-    flush_and_wait_for_space(&restored).await;
-    restored.finish().await;
+    let restore = async |command: &[&str], output: &str, expected: &str| {
+        let restored = Box::pin(start_target(3)).await;
+        restored.flotilla(command).await.expect(0, &[output]);
+        assert_eq!(digest(&restored, &[]).await, expected);
+        flush_and_wait_for_space(&restored).await;
+        restored.finish().await;
+    };
+    Box::pin(restore(&["restore", &path, "--at", &time], "restored the state of", &second)).await;
+    Box::pin(restore(&["restore", &plain], "restored", &first)).await;
 }
 
 /// Also checks that every command is compared, and that the wiki lists every expected difference.
