@@ -5,10 +5,11 @@
 //! attempts reserve the prefixes, so that their writers wait and other keys no longer change the versions.
 //! Only the versions decide correctness.
 //!
-//! A scan of the empty prefix reads database 0, but its version and its reservation cover all databases.
+//! A prefix belongs to one database, and the empty one is all of database 0. Other databases are unaffected.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::{ControlFlow, Range};
+use std::mem::take;
+use std::ops::ControlFlow;
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -16,11 +17,11 @@ use bytes::Bytes;
 use flotilla_client::{Code, Op, Reserver};
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::txn::Condition;
-use flotilla_proto::kv_v1::{Compare, Delete, KeyCount, KeySet, ReserveRequest, Txn};
+use flotilla_proto::kv_v1::{Compare, Delete, KeyCount, KeySet, KeySetVersion, ReserveRequest, Txn};
 use flotilla_proto::v1;
 use flotilla_types::ShardId;
 use flotilla_types::engine::prefix_end;
-use flotilla_types::keys::{DATABASES, RESERVED_START, database_prefix, split_database};
+use flotilla_types::keys::{DATABASES, database_bit, database_key, database_prefix, split_database};
 use flotilla_types::slot::{SLOTS, shard_of_range, slot_of_key};
 use tokio::time::{Instant, sleep};
 
@@ -65,7 +66,7 @@ struct Lease {
 }
 
 impl Gateway {
-    /// Returns a reader of the keys with `prefixes`, which must ascend. None may start with another.
+    /// Returns a reader of the keys with `prefixes`, which must ascend. None may include another.
     ///
     /// # Errors
     /// The same as [`Gateway::begin_on_keys`], and fails if a prefix is longer than a key.
@@ -93,19 +94,50 @@ impl Gateway {
         })
     }
 
-    /// Returns the statistics of each database, which include expired keys that are not removed yet. The
-    /// caller must check the user's permissions.
+    /// Returns the statistics of each database. They include all acknowledged writes, and expired keys that
+    /// are not removed yet. No writer waits. The caller must check the user's permissions.
     ///
     /// # Errors
-    /// Fails if a shard is unavailable.
+    /// Fails if a shard is unavailable, or does not finish an earlier transaction in time.
     pub async fn key_counts(&self, call: &Call) -> Result<Vec<KeyCount>, Error> {
         let deadline = call.deadline();
         let _in_flight = self.begin_on_keys(deadline).await?;
-        let _permit = call.scan_permit(WaitFor::Permit, deadline).await?;
-        let shards = (0..self.topology().registry.shards).map(ShardId).collect();
-        let client = self.client_for(call, Size::Small, deadline)?;
-        let key_sets = client.key_sets(shards, vec![Bytes::new()]).await?;
+        let mut shards: Vec<_> = (0..self.topology().registry.shards).map(ShardId).collect();
+        let mut key_sets = BTreeMap::new();
+        // Only the transactions that the first read finds may have been acknowledged before the call.
+        let mut awaited = BTreeMap::new();
+        let mut pause = Duration::from_millis(2);
+        loop {
+            for (shard, set) in self.key_sets(call, take(&mut shards), vec![Bytes::new()], deadline).await? {
+                if (1..=*awaited.entry(shard).or_insert(set.newest_writer)).contains(&set.oldest_writer) {
+                    shards.push(shard);
+                }
+                key_sets.insert(shard, set);
+            }
+            let Some(shard) = shards.first() else { break };
+            if Instant::now() + pause >= deadline {
+                let message = format!(
+                    "the keys of shard {shard} cannot be counted until a transaction finishes: retry, and \
+                     see `flotilla status` if it lasts"
+                );
+                return Err(Error::new(Reason::Unavailable, message));
+            }
+            sleep(pause).await;
+            pause *= 2;
+        }
         Ok((0..DATABASES).map(|database| key_count(&key_sets, database)).collect())
+    }
+
+    async fn key_sets(
+        &self,
+        call: &Call,
+        shards: Vec<ShardId>,
+        prefixes: Vec<Bytes>,
+        deadline: Instant,
+    ) -> Result<BTreeMap<ShardId, KeySet>, Error> {
+        let _permit = call.scan_permit(WaitFor::Permit, deadline).await?;
+        let client = self.client_for(call, Size::Small, deadline)?;
+        Ok(client.key_sets(shards, prefixes).await?)
     }
 }
 
@@ -119,13 +151,19 @@ fn key_count(key_sets: &BTreeMap<ShardId, KeySet>, database: u8) -> KeyCount {
 }
 
 impl KeySetReader {
-    /// Makes a reader of the empty prefix visit the keys of `databases`.
-    pub fn visiting(self, databases: Range<u8>) -> Self {
-        Self { visited: databases.map(database_prefix).collect(), ..self }
+    /// Extends a reader of whole databases to that of `key`. The current attempt may then fail needlessly.
+    /// It cannot miss a change, which raises the version above those that any database had before.
+    pub fn add_database_of(&mut self, key: &[u8]) {
+        let Some((database, _)) = split_database(key) else { return };
+        let prefix = database_prefix(database);
+        if let Err(index) = self.prefixes.binary_search(&prefix) {
+            self.prefixes.insert(index, prefix);
+        }
     }
 
-    /// Makes a reader of the empty prefix visit only the stored keys with `prefix` from now on.
+    /// Makes a reader of whole databases visit only the stored keys with `prefix`, of any database.
     pub fn visit_only(&mut self, prefix: Bytes) {
+        self.add_database_of(&prefix);
         self.visited = vec![prefix];
     }
 
@@ -175,7 +213,7 @@ impl KeySetReader {
         let lease_ms = u32::try_from(duration.as_millis()).unwrap_or(u32::MAX);
         let deadline = Instant::now() + TIMEOUT_DEFAULT / 2;
         let (writable, readable): (Vec<Bytes>, Vec<Bytes>) =
-            self.prefixes.iter().cloned().partition(|prefix| self.may_write(prefix));
+            self.prefixes.iter().cloned().partition(|prefix| self.call.caller.may_write(prefix));
         for (prefixes, may_write) in [(writable, true), (readable, false)] {
             if !prefixes.is_empty() {
                 let terms = ReserveRequest { lease_ms, prefixes, may_write, ..ReserveRequest::default() };
@@ -184,15 +222,6 @@ impl KeySetReader {
         }
         let now = Instant::now();
         self.lease = Some(Lease { reserver, granted_at: granted_at.unwrap_or(now), renewed_at: now });
-    }
-
-    /// Returns whether the user may write all keys that a reservation of `prefix` holds. Grants are prefixes
-    /// too, so one that covers a prefix covers all its keys in that database.
-    fn may_write(&self, prefix: &[u8]) -> bool {
-        let caller = &self.call.caller;
-        let mut others = (1..DATABASES)
-            .filter(|database| RESERVED_START.starts_with(prefix) && self.stored_keys(*database) > 0);
-        caller.may_write(prefix) && others.all(|database| caller.may_write(&database_prefix(database)))
     }
 
     /// Passes each key and its expiry time to `visit`, and returns the number of keys. Returns `None` if
@@ -251,18 +280,22 @@ impl KeySetReader {
         }))
     }
 
-    /// Returns the comparisons that hold while [`Self::is_unchanged`] does. The reader must have the empty
-    /// prefix.
+    /// Returns the comparisons that hold while [`Self::is_unchanged`] does. The reader's prefixes must be
+    /// whole databases.
     pub fn compares(&self) -> Vec<Compare> {
+        let databases: u32 = self.prefixes.iter().map(|prefix| database_bit(prefix)).sum();
+        // A comparison also locks its key, which must therefore not be in another database.
+        let first =
+            self.prefixes.first().and_then(|it| split_database(it)).map_or(0, |(database, _)| database);
         let compare = |(shard, set): (&ShardId, &KeySet)| Compare {
-            key: key_in_shard(*shard, self.shard_count),
-            condition: Some(Condition::KeySetVersion(set.version)),
+            key: database_key(first, &key_in_shard(*shard, self.shard_count)),
+            condition: Some(Condition::KeySetVersion(KeySetVersion { databases, version: set.version })),
         };
         self.key_sets.iter().map(compare).collect()
     }
 
     /// Deletes `keys` at an instant at which [`Self::is_unchanged`] holds, or returns false. The reader must
-    /// have the empty prefix, and the caller must check the user's permissions.
+    /// read whole databases, and the caller must check the user's permissions.
     ///
     /// # Errors
     /// Fails like [`Gateway::execute`].
@@ -288,9 +321,7 @@ impl KeySetReader {
             if poll > 0 {
                 sleep(Duration::from_millis(1 << poll)).await;
             }
-            let _permit = self.call.scan_permit(WaitFor::Permit, deadline).await?;
-            let client = self.gateway.client_for(&self.call, Size::Small, deadline)?;
-            let read = client.key_sets(shards, self.prefixes.clone()).await?;
+            let read = self.gateway.key_sets(&self.call, shards, self.prefixes.clone(), deadline).await?;
             shards = read.iter().filter(|(_, set)| set.is_locked).map(|(shard, _)| *shard).collect();
             key_sets.extend(read);
             if shards.is_empty() {

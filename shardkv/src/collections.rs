@@ -1,5 +1,5 @@
-//! What a shard knows of Redis collections and databases: it counts the keys of each database, and deletes
-//! the pages of collections that are gone. [`flotilla_types::keys`] has the layout.
+//! What a shard knows of Redis collections: it deletes the pages of those that are gone.
+//! [`flotilla_types::keys`] has the layout.
 //!
 //! Metadata rows, pages and garbage rows are all data rows, so moves, snapshots and backups copy them like
 //! any other. In a complete shard, **every page has a metadata row or a garbage row of its generation.**
@@ -11,11 +11,11 @@
 
 use bytes::Bytes;
 use flotilla_types::engine::prefix_end;
-use flotilla_types::keys::{garbage_key, split_database};
+use flotilla_types::keys::garbage_key;
 use flotilla_types::mutants::{self, Mutant};
 use flotilla_types::{EngineError, Reader, slot_of_key};
 
-use crate::api::{KeyCount, RowKind, ValueType};
+use crate::api::{RowKind, ValueType};
 use crate::expiry::ExpiryBudget;
 use crate::rows::{KEY_SPACE_PREFIX_BYTES, KeySpace};
 use crate::state::ShardState;
@@ -28,25 +28,10 @@ pub(crate) fn garbage_key_of(key: &[u8], generation: u128) -> Option<Bytes> {
         .then(|| garbage_key(slot_of_key(key), generation))
 }
 
-/// Returns the counts of the database of `key`, unless the key is hidden.
-pub(crate) fn count_of<'c>(databases: &'c mut Vec<KeyCount>, key: &[u8]) -> Option<&'c mut KeyCount> {
-    let index = usize::from(split_database(key)?.0);
-    databases.resize(databases.len().max(index + 1), KeyCount::default());
-    databases.get_mut(index)
-}
-
-/// Counts a new row in its database.
-pub(crate) fn count_key(databases: &mut Vec<KeyCount>, key: &[u8], row: &DataRow) {
-    if let Some(count) = count_of(databases, key) {
-        count.keys += 1;
-        count.expiring += u64::from(row.expires_at_ms != 0);
-    }
-}
-
 impl ShardState {
     /// Returns the number of keys in all databases, which excludes pages and garbage rows.
     pub(crate) fn database_keys(&self) -> u64 {
-        self.databases.iter().map(|count| count.keys).sum()
+        self.databases.counts().map(|count| count.keys).sum()
     }
 }
 

@@ -83,7 +83,9 @@ impl Hash {
             Some(Condition::Version(version)) => hash.number(2).number(*version),
             Some(Condition::Exists(exists)) => hash.number(3).number((*exists).into()),
             Some(Condition::AbsentSince(version)) => hash.number(4).number(*version),
-            Some(Condition::KeySetVersion(version)) => hash.number(5).number(*version),
+            Some(Condition::KeySetVersion(set)) => {
+                hash.number(5).number(set.databases.into()).number(set.version)
+            }
         }
     }
 }

@@ -1,19 +1,22 @@
 //! The versions of key sets, with which a reader checks that no key came or went during its scan.
 //!
-//! A shard has one version for all its keys, and one for each prefix that a reader has asked it to *track*.
-//! Any other prefix has the version of the shard. A change under a prefix thus always raises its version
+//! A shard has one version for each database, and one for each prefix that a reader has asked it to *track*.
+//! Any other prefix has the version of its database. A change under a prefix thus always raises its version
 //! above all earlier ones, so tracking may begin and end at any time.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use flotilla_types::keys::{database_bit, has_prefix, split_database};
 use flotilla_types::{IndexedWriteBatch, ShardId};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::api::{Code, KeySet, PrefixId, Reply, TrackPrefixes, TrackedPrefix};
+use crate::databases::ALL_DATABASES;
 use crate::state::ShardState;
 use crate::state_machine::ShardKv;
+use crate::txn::OpenTxns;
 
 /// The number of prefixes that a shard tracks. It is small because every write copies the shard's state.
 pub(crate) const TRACKED_PREFIXES_MAX: usize = 128;
@@ -29,7 +32,8 @@ impl ShardKv {
         account: u64,
         now_ms: u64,
     ) -> Option<TrackPrefixes> {
-        let prefixes: Vec<_> = prefixes.iter().filter(|it| !it.is_empty()).map(|it| prefix_id(it)).collect();
+        let is_partial = |prefix: &&Bytes| split_database(prefix).is_some_and(|(_, name)| !name.is_empty());
+        let prefixes: Vec<_> = prefixes.iter().filter(is_partial).map(|it| prefix_id(it)).collect();
         let is_due = |state: &ShardState| {
             let needed_ms = state.time_at(now_ms).saturating_add(LEASE_MS / 2);
             prefixes.iter().any(|id| state.tracked(*id).is_none_or(|it| it.until_ms < needed_ms))
@@ -60,15 +64,19 @@ impl ShardKv {
     /// Returns the key set of `prefixes` in a shard that exists.
     pub(crate) fn key_set(&self, shard: ShardId, prefixes: &[Bytes]) -> KeySet {
         let state = self.state(shard);
-        let tracked_version = prefixes.iter().try_fold(0_u64, |version, prefix| {
-            state.tracked(prefix_id(prefix)).map(|tracked| version.max(tracked.version))
-        });
+        let version_of = |prefix: &Bytes| match state.tracked(prefix_id(prefix)) {
+            Some(tracked) => tracked.version,
+            None => state.databases.key_set_version(database_bit(prefix)),
+        };
         let open = self.served_txns(shard);
+        let (oldest_writer, newest_writer) = open.and_then(OpenTxns::writer_numbers).unwrap_or_default();
         KeySet {
             shard: shard.get(),
-            version: tracked_version.unwrap_or(state.key_set_version),
+            version: prefixes.iter().map(version_of).max().unwrap_or(0),
             keys: state.database_keys(),
-            databases: state.databases.clone(),
+            databases: state.databases.counts().collect(),
+            oldest_writer,
+            newest_writer,
             passed_deadline_ms: state.passed_deadline_ms(),
             is_locked: open.is_some_and(|open| prefixes.iter().any(|prefix| open.may_write_under(prefix))),
         }
@@ -78,9 +86,11 @@ impl ShardKv {
 impl ShardState {
     /// Records that the latest write has created `key`, deleted it or changed its expiry time.
     pub(crate) fn record_key_set_change(&mut self, key: &[u8]) {
-        self.key_set_version = self.counter;
+        let Some(database) = self.databases.of_key(key) else { return };
+        database.key_set_version = self.counter;
         for tracked in &mut self.tracked_prefixes {
-            if key.get(..tracked.id.bytes as usize).map(prefix_id) == Some(tracked.id) {
+            let prefix = key.get(..tracked.id.bytes as usize).filter(|prefix| has_prefix(key, prefix));
+            if prefix.map(prefix_id) == Some(tracked.id) {
                 tracked.version = self.counter;
             }
         }
@@ -98,7 +108,7 @@ impl ShardState {
 
     fn track(&mut self, prefixes: &[PrefixId], account: u64, now_ms: u64) {
         let until_ms = self.time_at(now_ms).saturating_add(LEASE_MS);
-        let version = self.key_set_version;
+        let version = self.databases.key_set_version(ALL_DATABASES);
         let all = &mut self.tracked_prefixes;
         for &id in prefixes {
             match all.iter().position(|tracked| tracked.id == id) {

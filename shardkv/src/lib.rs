@@ -169,7 +169,7 @@
 //! - `write`, `validate`, `session`, `idempotency`, `write_stager`, `write_batch`: the write path.
 //! - `txn`: transactions, their locks and their two-phase commit.
 //! - `read` and `scan`: gets, and the merge of shards into a page.
-//! - `collections`: the counts of Redis databases, and the deletion of the pages of Redis collections.
+//! - `databases`, `collections`: the counts of Redis databases, and the deletion of collections' pages.
 //! - `feed`: change feeds, which watchers and continuous backups read.
 //! - `reconfigure`, `moves`, `changelog`, `transfer` (source), `install` (target), `gc`: shard moves.
 //! - `freeze`, [`export`], `restore`: cloud migration, that is, backup and restore.
@@ -180,6 +180,7 @@ mod changelog;
 mod clock;
 mod collections;
 pub mod coordinator;
+mod databases;
 mod digest;
 mod expiry;
 pub mod export;

@@ -48,7 +48,7 @@ impl ShardState {
     pub(crate) fn forget_key_history(&mut self) {
         self.removed = self.counter;
         self.removals.clear();
-        self.key_set_version = self.counter;
+        self.databases.set_key_set_versions(self.counter);
         self.tracked_prefixes.clear();
     }
 }

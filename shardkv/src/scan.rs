@@ -19,7 +19,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use flotilla_types::engine::prefix_end;
-use flotilla_types::keys::range_end;
+use flotilla_types::keys::{has_prefix, range_end};
 use flotilla_types::limits::{KEY_BYTES_MAX, SCAN_BYTES_MAX, SCAN_ROWS_MAX};
 use flotilla_types::{EngineError, Reader, ShardId};
 
@@ -71,7 +71,8 @@ impl ShardKv {
             if !has_capacity || self.refuse_scan_of(shard, query).is_some() {
                 page.omitted_shards.push(shard);
             } else if self.state(shard).has_rows() {
-                page.has_other_databases |= self.state(shard).databases.iter().skip(1).any(|it| it.keys > 0);
+                page.has_other_databases |=
+                    self.state(shard).databases.counts().skip(1).any(|it| it.keys > 0);
                 merge.add_shard(
                     self.state(shard).prefix(shard),
                     self.served_reply(shard, Reply::ok()).config,
@@ -129,7 +130,7 @@ impl ShardKv {
     fn scan_key_sets(&self, query: &ScanQuery, mut page: ScanPage) -> QueryResult {
         let prefixes = &query.key_set_prefixes;
         let are_valid = prefixes.len() <= KEY_SET_PREFIXES_MAX
-            && prefixes.is_sorted_by(|previous, next| previous < next && !next.starts_with(previous));
+            && prefixes.is_sorted_by(|previous, next| previous < next && !has_prefix(next, previous));
         // Permissions are checked for the range, and a key set tells of all keys.
         if !are_valid || !query.start.is_empty() || !query.end.is_empty() {
             let message = format!(

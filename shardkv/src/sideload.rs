@@ -13,7 +13,7 @@ use flotilla_types::{ConfigNum, ShardId};
 use crate::api::command::Kind;
 use crate::api::restore::RestoreRows;
 use crate::api::{Chunk, Command, ExpiringKey, Row, SideloadedRows, TransferPhase};
-use crate::collections::count_key;
+use crate::databases::Databases;
 use crate::rows::{KeySpace, ShardPrefix};
 use crate::state::Phase;
 use crate::state_machine::ShardKv;
@@ -112,9 +112,10 @@ fn encode_sideloaded_rows(prefix: ShardPrefix, new: Vec<NewRow>) -> Option<(Side
     let mut sideloaded =
         SideloadedRows { acquired_config: prefix.acquired_config.get(), ..SideloadedRows::default() };
     let mut rows = Vec::with_capacity(new.len());
+    let mut databases = Databases::default();
     for (key, row, stored) in new {
         sideloaded.keys += 1;
-        count_key(&mut sideloaded.databases, &key, &row);
+        databases.count_key(&key, row.expires_at_ms);
         sideloaded.bytes += (key.len() + row.value.len()) as u64;
         sideloaded.chunk_bytes += row_size(&key, Some(&stored)) as u64;
         rows.push((prefix.key(KeySpace::Data, &[&key]).into(), stored));
@@ -122,5 +123,6 @@ fn encode_sideloaded_rows(prefix: ShardPrefix, new: Vec<NewRow>) -> Option<(Side
             sideloaded.expiring.push(ExpiringKey { key, at_ms: row.expires_at_ms });
         }
     }
+    sideloaded.databases = databases.counts().collect();
     Some((sideloaded, rows))
 }

@@ -5,7 +5,8 @@ use flotilla_types::shares::Ledger;
 use flotilla_types::{ConfigNum, GroupId, ShardId};
 
 use crate::api::feed::FeedState;
-use crate::api::{Hold, KeyCount, Removal, ShardClock, ShardPhase, TrackedPrefix, TransferCursor};
+use crate::api::{Hold, Removal, ShardClock, ShardPhase, TrackedPrefix, TransferCursor};
+pub use crate::databases::Databases;
 use crate::rows::ShardPrefix;
 
 /// The group-wide state.
@@ -125,9 +126,9 @@ pub struct ShardState {
     /// The total size of the keys and values of those rows.
     #[prost(uint64, tag = "9")]
     pub bytes: u64,
-    /// The keys among those rows, indexed by database. Databases that have never had a key may be missing.
-    #[prost(message, repeated, tag = "53")]
-    pub databases: Vec<KeyCount>,
+    /// The keys among those rows, by database.
+    #[prost(message, required, tag = "53")]
+    pub databases: Databases,
     /// The number of session rows, including those that await eviction.
     #[prost(uint64, tag = "10")]
     pub sessions: u64,
@@ -181,9 +182,6 @@ pub struct ShardState {
     /// The removed rows with the highest versions, in ascending order of versions.
     #[prost(message, repeated, tag = "34")]
     pub removals: Vec<Removal>,
-    /// The write counter after the last write that created a key, deleted one or changed its expiry time.
-    #[prost(uint64, tag = "35")]
-    pub key_set_version: u64,
     /// The prefixes that have key set versions of their own.
     #[prost(message, repeated, tag = "36")]
     pub tracked_prefixes: Vec<TrackedPrefix>,
@@ -388,7 +386,7 @@ impl ShardState {
     fn reset_counts(&mut self) {
         self.feed = None;
         self.keys = 0;
-        self.databases.clear();
+        self.databases.reset_counts();
         self.bytes = 0;
         self.sessions = 0;
         self.session_extra_weight = 0;

@@ -69,7 +69,12 @@ impl DataRow {
 
     /// Returns the generation of a collection's pages, or 0 if the row has none.
     pub fn generation(&self) -> u128 {
-        if self.value_type.is_collection() { generation_of(&self.value) } else { 0 }
+        self.generation_in(&self.value)
+    }
+
+    /// Like [`Self::generation`], for a header whose `value` is kept apart.
+    pub(crate) fn generation_in(&self, value: &[u8]) -> u128 {
+        if self.value_type.is_collection() { generation_of(value) } else { 0 }
     }
 
     /// Returns whether a dump at `time_ms` contains this row of `key`. It contains the expired rows that are

@@ -2,11 +2,10 @@
 //! their indexes and the shard's counts exact. The change log is written in `changelog`.
 
 use bytes::Bytes;
-use flotilla_types::keys::{DATABASES, generation_of};
 use flotilla_types::{ClientId, EngineError, IndexedWriteBatch, Reader, ShardId, shares};
 
-use crate::api::{KeyCount, SideloadedRows, ValueType, WriteId};
-use crate::collections::{count_key, count_of};
+use crate::api::{SideloadedRows, ValueType, WriteId};
+use crate::databases::Database;
 use crate::options::KvLimits;
 use crate::rows::{KeySpace, RowKey, ShardPrefix};
 use crate::state::ShardState;
@@ -114,7 +113,7 @@ impl ShardWriteBatch<'_, '_> {
         if let Some(old) = existing {
             subtract(&mut self.state.keys, 1);
             subtract(&mut self.state.bytes, key.len() as u64 + old.bytes);
-            if let Some(count) = count_of(&mut self.state.databases, key) {
+            if let Some(Database { count, .. }) = self.state.databases.of_key(key) {
                 subtract(&mut count.keys, 1);
                 subtract(&mut count.expiring, u64::from(old.expires_at_ms != 0));
             }
@@ -122,7 +121,7 @@ impl ShardWriteBatch<'_, '_> {
         let mut new_expiry = 0;
         if let Some((new, stored)) = new_row {
             self.state.keys += 1;
-            count_key(&mut self.state.databases, key, new);
+            self.state.databases.count_key(key, new.expires_at_ms);
             self.state.bytes += (key.len() + new.value.len()) as u64;
             self.rows.put(row_key, stored);
             new_expiry = new.expires_at_ms;
@@ -139,13 +138,7 @@ impl ShardWriteBatch<'_, '_> {
         self.rows.accept_sideloaded(self.prefix().key(KeySpace::Data, &[]))?;
         self.state.keys += sideloaded.keys;
         self.state.bytes += sideloaded.bytes;
-        let databases = &mut self.state.databases;
-        let len = databases.len().max(sideloaded.databases.len()).min(DATABASES.into());
-        databases.resize(len, KeyCount::default());
-        for (count, added) in databases.iter_mut().zip(&sideloaded.databases) {
-            count.keys += added.keys;
-            count.expiring += added.expiring;
-        }
+        self.state.databases.add_counts(&sideloaded.databases);
         sideloaded.expiring.iter().for_each(|new| self.update_expiry_index(&new.key, 0, new.at_ms));
         Ok(())
     }
@@ -278,7 +271,7 @@ struct RowMeta {
 impl RowMeta {
     fn new(header: &DataRow, value: &[u8]) -> Self {
         let DataRow { version, expires_at_ms, value_type, .. } = *header;
-        let generation = if value_type.is_collection() { generation_of(value) } else { 0 };
+        let generation = header.generation_in(value);
         Self { version, bytes: value.len() as u64, expires_at_ms, value_type, generation }
     }
 }

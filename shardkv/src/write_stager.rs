@@ -216,7 +216,9 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
                     stored.map_or(0, |row| row.version).max(batch.state.removed_version(&compare.key))
                         <= *version
                 }
-                (Some(Condition::KeySetVersion(version)), _) => batch.state.key_set_version == *version,
+                (Some(Condition::KeySetVersion(set)), _) => {
+                    batch.state.databases.key_set_version(set.databases) == set.version
+                }
                 _ => false,
             };
             if !holds {
@@ -522,7 +524,7 @@ impl StagedWrite {
             }
             // A row that replaces an expired one has another expiry time, so this covers every creation.
             let old_expiry = staged.location.header().map(|row| row.expires_at_ms);
-            if old_expiry != staged.row.as_ref().map(|row| row.expires_at_ms) && !is_hidden(&key) {
+            if old_expiry != staged.row.as_ref().map(|row| row.expires_at_ms) {
                 batch.state.record_key_set_change(&key);
             }
             batch.set_data(&key, staged.location, staged.row.as_ref());

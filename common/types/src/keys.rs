@@ -64,6 +64,16 @@ pub fn split_database(key: &[u8]) -> Option<(u8, &[u8])> {
     }
 }
 
+/// Returns the set that has only the database of `key`, as one bit for each. It is empty for a hidden key.
+pub fn database_bit(key: &[u8]) -> u32 {
+    split_database(key).map_or(0, |(database, _)| 1 << database)
+}
+
+/// Returns whether the stored `key` starts with `prefix`. A prefix of database 0 has no reserved keys.
+pub fn has_prefix(key: &[u8], prefix: &[u8]) -> bool {
+    key.starts_with(prefix) && is_reserved(key) == is_reserved(prefix)
+}
+
 /// Returns the end of the part of `start..end` that is in the database of `start`. An empty `end` means
 /// unbounded. The result is never empty.
 pub fn range_end(start: &[u8], end: &Bytes) -> Bytes {

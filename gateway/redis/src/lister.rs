@@ -1,8 +1,8 @@
 //! [`Lister`]: scans the prefixes that `KEYS` and `SCAN` need in a script or a transaction.
 //!
 //! It reads the key set version of every shard before an attempt's first scan, and the commit compares them,
-//! like that of a flush. That rules out phantoms. Any new key changes those versions, so further attempts
-//! reserve all keys.
+//! like that of a flush. That rules out phantoms. Any new key of a listed database changes those versions, so
+//! further attempts reserve all keys of the databases that they use.
 
 use std::collections::BTreeSet;
 use std::mem::take;
@@ -12,7 +12,7 @@ use bytes::Bytes;
 use flotilla_gateway::{Call, Error, Gateway, KeyReservation, KeySetReader, Reason};
 use flotilla_proto::kv_v1::Compare;
 use flotilla_proto::v1::Entry;
-use flotilla_types::keys::split_database;
+use flotilla_types::keys::{database_prefix, split_database};
 use tokio::time::Instant;
 
 use super::overlay::Listing;
@@ -33,6 +33,13 @@ impl Lister {
     /// Returns whether the current attempt has scanned, so that the next one reserves all keys.
     pub fn has_scanned(&self) -> bool {
         self.has_scanned
+    }
+
+    /// Makes further attempts reserve the databases of `keys` too, since they reserve no single keys.
+    pub fn add_databases_of<'k>(&mut self, keys: impl Iterator<Item = &'k Bytes>) {
+        if let Some(reader) = &mut self.reader {
+            keys.for_each(|key| reader.add_database_of(key));
+        }
     }
 
     pub async fn begin_attempt(&mut self) -> Result<(), Error> {
@@ -74,7 +81,10 @@ impl Lister {
     ) -> Result<(), Error> {
         listing.check_limit()?;
         if self.reader.is_none() {
-            let mut reader = gateway.key_set_reader(call, vec![Bytes::new()]).await?;
+            let databases: BTreeSet<u8> =
+                prefixes.iter().filter_map(|it| Some(split_database(it)?.0)).collect();
+            let databases = databases.into_iter().map(database_prefix).collect();
+            let mut reader = gateway.key_set_reader(call, databases).await?;
             reader.begin_attempt().await?;
             self.reader = Some(Box::new(reader));
         }

@@ -143,6 +143,7 @@ impl<'a> Execution<'a> {
                 }
                 Ok(None) => {
                     self.conflicts += 1;
+                    self.lister.add_databases_of(self.overlay.loaded_keys());
                     self.was_read_only = !self.overlay.has_writes();
                     if self.needs_reservation() {
                         self.reserve_keys();

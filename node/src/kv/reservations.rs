@@ -33,6 +33,7 @@ use flotilla_proto::kv_v1::{Code, Contender, Holder, Op, Reply, ReserveRequest, 
 use flotilla_raft_store::Group;
 use flotilla_server::shares::{Account, Charge};
 use flotilla_shardkv::ShardKv;
+use flotilla_types::keys::has_prefix;
 use flotilla_types::limits::OTHER_USER_WAIT_MAX;
 use flotilla_types::{GroupId, shard_of_key};
 use parking_lot::Mutex;
@@ -101,7 +102,7 @@ impl Scope {
     pub fn covers(self, reserved: &[u8], key: &[u8]) -> bool {
         match self {
             Self::Keys => key == reserved,
-            Self::Prefixes => key.starts_with(reserved),
+            Self::Prefixes => has_prefix(key, reserved),
         }
     }
 }

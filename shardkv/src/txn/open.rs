@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use flotilla_types::keys::{database_bit, has_prefix};
 use flotilla_types::mutants::{self, Mutant};
 use flotilla_types::{EngineError, Reader, ShardId, Wire, shard_of_key};
 use prost::Message;
@@ -12,6 +13,7 @@ use super::retry_later;
 use crate::api::op::Kind;
 use crate::api::txn::{AttemptId, Decision, Inquire, Intent, IntentId, LockConflict, Prepare, Verdict};
 use crate::api::{Code, FinalShardState, IntentStatus, LockMode, Reply, Txn};
+use crate::databases::ALL_DATABASES;
 use crate::key_sets::TRACKED_PREFIXES_MAX;
 use crate::rows::{KeySpace, RowKey};
 use crate::state::ShardState;
@@ -27,10 +29,10 @@ pub(crate) struct OpenTxns {
     pub(super) decisions: BTreeMap<AttemptId, Arc<Decision>>,
     /// Whether a lock is exclusive, by key and prepare number.
     pub(super) locks: BTreeMap<(Bytes, u64), bool>,
-    /// The prepare numbers of the intents that may write.
-    writers: BTreeSet<u64>,
-    /// Those of the intents that compare the key set. Each has a shared lock on the whole shard.
-    shard_locks: BTreeSet<u64>,
+    /// The databases that intents may write, as one bit for each, by prepare number.
+    writers: BTreeMap<u64, u32>,
+    /// Likewise those whose key sets they compare. That takes a shared lock on a whole database.
+    database_locks: BTreeMap<u64, u32>,
     /// The total size of the encoded intents.
     pub(super) intent_bytes: u64,
     /// The sum of their [`held_bytes`].
@@ -50,21 +52,31 @@ impl OpenTxns {
         (locked == key && *is_exclusive).then(|| &*self.intents[number])
     }
 
-    /// Returns an intent that keeps a request from comparing the key set.
-    pub(crate) fn key_set_blocker(&self) -> Option<&Intent> {
-        self.writers.first().map(|number| &*self.intents[number])
+    /// Returns an intent that keeps a request from comparing the key sets of `databases`.
+    pub(crate) fn key_set_blocker(&self, databases: u32) -> Option<&Intent> {
+        let (number, _) = self.writers.iter().find(|(_, written)| **written & databases != 0)?;
+        Some(&self.intents[number])
+    }
+
+    /// Returns the lowest and the highest prepare number of the intents that may write.
+    pub(crate) fn writer_numbers(&self) -> Option<(u64, u64)> {
+        Some((*self.writers.first_key_value()?.0, *self.writers.last_key_value()?.0))
     }
 
     /// Returns whether an intent may write a key that starts with `prefix`.
     pub(crate) fn may_write_under(&self, prefix: &Bytes) -> bool {
         let mut locks =
-            self.locks.range((prefix.clone(), 0)..).take_while(|((key, _), _)| key.starts_with(prefix));
-        locks.any(|((_, number), is_exclusive)| *is_exclusive && self.writers.contains(number))
+            self.locks.range((prefix.clone(), 0)..).take_while(|((key, _), _)| has_prefix(key, prefix));
+        locks.any(|((_, number), is_exclusive)| *is_exclusive && self.writers.contains_key(number))
     }
 
     /// Returns an intent that keeps a request from writing `key`.
     fn write_blocker(&self, key: &Bytes) -> Option<&Intent> {
-        self.lock_holder(key).or_else(|| self.shard_locks.first().map(|number| &*self.intents[number]))
+        self.lock_holder(key).or_else(|| {
+            let (number, _) =
+                self.database_locks.iter().find(|(_, locked)| **locked & database_bit(key) != 0)?;
+            Some(&*self.intents[number])
+        })
     }
 
     /// Returns an intent that has a lock on `key` itself.
@@ -104,11 +116,11 @@ impl OpenTxns {
                 *self.locks.entry((key.clone(), intent.number)).or_default() |= is_exclusive;
             }
         }
-        if !intent.part.is_read_only() {
-            self.writers.insert(intent.number);
+        for (key, _) in intent.part.accesses().filter(|(_, writes)| *writes) {
+            *self.writers.entry(intent.number).or_default() |= database_bit(key);
         }
-        if intent.part.key_set_compares().next().is_some() {
-            self.shard_locks.insert(intent.number);
+        for (_, databases) in intent.part.key_set_compares() {
+            *self.database_locks.entry(intent.number).or_default() |= databases;
         }
         self.intent_bytes += intent.encoded_len() as u64;
         self.held_bytes += held_bytes(&intent);
@@ -121,7 +133,7 @@ impl OpenTxns {
             self.locks.remove(&(key.clone(), number));
         }
         self.writers.remove(&number);
-        self.shard_locks.remove(&number);
+        self.database_locks.remove(&number);
         self.intent_bytes -= intent.encoded_len() as u64;
         self.held_bytes -= held_bytes(&intent);
         if self.intents.is_empty() {
@@ -197,9 +209,9 @@ impl ShardKv {
             let shard = shard_of_key(key, self.options.shards);
             Some((shard, self.served_txns(shard)?.blocker((key, writes))?))
         });
-        let on_key_sets = part.key_set_compares().filter_map(|compare| {
-            let shard = shard_of_key(&compare.key, self.options.shards);
-            Some((shard, self.served_txns(shard)?.key_set_blocker()?))
+        let on_key_sets = part.key_set_compares().filter_map(|(key, databases)| {
+            let shard = shard_of_key(key, self.options.shards);
+            Some((shard, self.served_txns(shard)?.key_set_blocker(databases)?))
         });
         let (shard, intent) = on_keys.chain(on_key_sets).find(|(_, intent)| Some(intent.attempt) != own)?;
         Some(intent.conflict(shard))
@@ -288,7 +300,7 @@ impl ShardKv {
         last.txn_epoch = state.txn_epoch;
         last.removed = state.removed;
         last.removals.clone_from(&state.removals);
-        last.key_set_version = state.key_set_version;
+        last.key_set_version = state.databases.key_set_version(ALL_DATABASES);
         last.tracked_prefixes.clone_from(&state.tracked_prefixes);
         let Some(open) = self.open_txns.get(&shard) else { return };
         if !mutants::is_injected(Mutant::IntentsNotMoved) {
@@ -303,7 +315,7 @@ impl ShardKv {
         batch.state.txn_epoch = batch.state.txn_epoch.max(last.txn_epoch);
         batch.state.removed = batch.state.removed.max(last.removed);
         last.removals.iter().for_each(|removal| batch.state.add_removal(*removal));
-        batch.state.key_set_version = last.key_set_version;
+        batch.state.databases.set_key_set_versions(last.key_set_version);
         batch.state.tracked_prefixes =
             last.tracked_prefixes.iter().take(TRACKED_PREFIXES_MAX).copied().collect();
         last.intents.iter().for_each(|intent| self.put_intent(batch, intent.clone()));

@@ -9,7 +9,7 @@ use flotilla_types::{EngineError, IndexedWriteBatch, Reader};
 
 use super::evaluate::Work;
 use crate::api::txn::{Condition, ReadVote};
-use crate::api::{Code, Compare, LockMode, QueryResult, Reply, Txn};
+use crate::api::{Code, Compare, KeySetVersion, LockMode, QueryResult, Reply, Txn};
 use crate::read::{Visibility, visibility};
 use crate::state_machine::ShardKv;
 use crate::write_stager::{Detail, WriteStager};
@@ -32,7 +32,7 @@ impl ShardKv {
         };
         for (&shard, part) in &parts {
             let Some(open) = self.locks_for_read(shard, LockMode::Wait) else { continue };
-            let writer = part.key_set_compares().next().and(open.key_set_blocker());
+            let writer = part.key_set_compares().find_map(|(_, databases)| open.key_set_blocker(databases));
             if let Some(intent) = writer.or_else(|| part.keys().find_map(|key| open.read_blocker(key))) {
                 return Ok(QueryResult::Locked(intent.conflict(shard)));
             }
@@ -77,9 +77,10 @@ impl ShardKv {
                 };
                 unchanged.push(Compare { key: key.clone(), condition: Some(condition) });
             }
-            if let Some(compare) = part.key_set_compares().next() {
-                let condition = Some(Condition::KeySetVersion(state.key_set_version));
-                unchanged.push(Compare { key: compare.key.clone(), condition });
+            for (key, databases) in part.key_set_compares() {
+                let version = state.databases.key_set_version(databases);
+                let condition = Some(Condition::KeySetVersion(KeySetVersion { databases, version }));
+                unchanged.push(Compare { key: key.clone(), condition });
             }
             votes.push(ReadVote { evaluation, unchanged, shard: shard.get() });
         }

@@ -16,8 +16,8 @@ use flotilla_shardkv::api::txn::{
     PrepareVote, Resolution, Verdict,
 };
 use flotilla_shardkv::api::{
-    Chunk, Code, Command, Compare, FinalShardState, HoldExpiry, LockMode, PrefixId, Query, Reply, Row,
-    ScanQuery, TrackPrefixes, TransferCursor, Txn, WriteId,
+    Chunk, Code, Command, Compare, FinalShardState, HoldExpiry, KeySetVersion, LockMode, PrefixId, Query,
+    Reply, Row, ScanQuery, TrackPrefixes, TransferCursor, Txn, WriteId,
 };
 use flotilla_shardkv::{Options, ShardKv};
 use flotilla_shardkv_testkit::cluster::{self, Group, invariants};
@@ -80,7 +80,8 @@ fn any_txn() -> BoxedStrategy<Txn> {
         number().prop_map(Condition::Version),
         any::<bool>().prop_map(Condition::Exists),
         number().prop_map(Condition::AbsentSince),
-        number().prop_map(Condition::KeySetVersion),
+        (small_number(), number())
+            .prop_map(|(databases, version)| Condition::KeySetVersion(KeySetVersion { databases, version })),
     ];
     let compare = (bytes(), prop::option::weighted(0.95, condition))
         .prop_map(|(key, condition)| Compare { key, condition });

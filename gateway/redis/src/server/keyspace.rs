@@ -381,10 +381,6 @@ async fn delete_all(
     deleted: &mut usize,
 ) -> Result<(), Error> {
     for _ in 0..FLUSH_PASSES_MAX {
-        // Unlike a deletion, this check does not delay the writers of other databases.
-        if databases.start > 0 && Box::pin(pick_key(gateway, call, databases.start)).await?.is_none() {
-            return Ok(());
-        }
         if delete_atomically(gateway, call, databases.clone(), deleted).await? {
             return Ok(());
         }
@@ -402,7 +398,7 @@ async fn delete_atomically(
     databases: Range<u8>,
     deleted: &mut usize,
 ) -> Result<bool, Error> {
-    let mut reader = gateway.key_set_reader(call, vec![Bytes::new()]).await?.visiting(databases.clone());
+    let mut reader = gateway.key_set_reader(call, databases.clone().map(database_prefix).collect()).await?;
     loop {
         reader.begin_attempt().await?;
         let mut found = FoundKeys::default();

@@ -384,7 +384,7 @@ fn check_op(rights: &Rights, op: &Op) -> Result<(), String> {
         // An operation without a kind does nothing, and is refused as invalid.
         None => Ok(()),
         Some(Kind::Txn(txn)) => {
-            // Such a comparison observes and locks a whole shard, so it is for admins only.
+            // Such a comparison observes and locks whole databases, so it is for admins only.
             if txn.key_set_compares().next().is_some() {
                 return Err("compare the key set of a shard".to_owned());
             }

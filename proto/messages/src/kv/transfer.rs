@@ -95,7 +95,7 @@ pub struct FinalShardState {
     /// The removed rows with the highest versions.
     #[prost(message, repeated, tag = "15")]
     pub removals: Vec<Removal>,
-    /// The version of the shard's [key set](super::KeySet).
+    /// The highest version of the shard's [key sets](super::KeySet).
     #[prost(uint64, tag = "16")]
     pub key_set_version: u64,
     /// The prefixes that have key set versions of their own.

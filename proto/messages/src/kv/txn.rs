@@ -64,9 +64,12 @@ impl Txn {
         self.compares.iter().map(|compare| (&compare.key, false)).chain(ops)
     }
 
-    /// Returns the comparisons that are about the key set of a whole shard.
-    pub fn key_set_compares(&self) -> impl Iterator<Item = &Compare> {
-        self.compares.iter().filter(|compare| matches!(compare.condition, Some(Condition::KeySetVersion(_))))
+    /// Returns the key and the [databases](super::KeySetVersion::databases) of each comparison of a key set.
+    pub fn key_set_compares(&self) -> impl Iterator<Item = (&Bytes, u32)> {
+        self.compares.iter().filter_map(|compare| match &compare.condition {
+            Some(Condition::KeySetVersion(set)) => Some((&compare.key, set.databases)),
+            _ => None,
+        })
     }
 
     /// Returns the first key with the highest slot, or `None` if there is no key. It depends on slots rather

@@ -147,7 +147,7 @@ pub fn check(replica: &Replica) {
 fn check_shard(replica: &Replica, shard: ShardId, state: &ShardState) {
     let counts = RowCounts::scan(replica, state.prefix(shard));
     assert_eq!((state.keys, state.bytes), (counts.keys, counts.bytes), "keys and bytes of shard {shard}");
-    let mut databases = state.databases.clone();
+    let mut databases: Vec<_> = state.databases.counts().collect();
     databases.resize(DATABASES.into(), KeyCount::default());
     assert_eq!(databases, counts.databases, "the databases of shard {shard}");
     assert_eq!(state.sessions, counts.sessions.len() as u64, "sessions of shard {shard}");

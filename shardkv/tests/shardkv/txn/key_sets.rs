@@ -3,10 +3,11 @@
 use flotilla_shardkv::api::command::Kind;
 use flotilla_shardkv::api::op::Kind as OpKind;
 use flotilla_shardkv::api::txn::{Condition, Verdict};
-use flotilla_shardkv::api::{Code, KeySet, Query, QueryResult, ScanQuery, Txn};
+use flotilla_shardkv::api::{Code, KeySet, KeySetVersion, Query, QueryResult, ScanQuery, Txn};
 use flotilla_shardkv_testkit::cluster::txn::{compare, txn};
 use flotilla_shardkv_testkit::cluster::{append, delete, get, put, to_bytes};
 use flotilla_types::ShardId;
+use flotilla_types::keys::{database_key, database_prefix};
 
 use super::{A, A2, A3, Fixture, P, P2, ops};
 
@@ -51,8 +52,48 @@ impl Fixture {
 
     /// Returns a transaction that runs `then_ops` if shard 0 still has the keys that it has now.
     fn if_same_keys(&mut self, then_ops: Vec<OpKind>) -> Txn {
-        txn(vec![compare(A3, Condition::KeySetVersion(self.key_set().version))], then_ops, Vec::new())
+        self.if_same_keys_in(&[0], then_ops)
     }
+
+    fn if_same_keys_in(&mut self, databases: &[u8], then_ops: Vec<OpKind>) -> Txn {
+        let prefixes: Vec<_> = databases.iter().copied().map(database_prefix).collect();
+        let version = self.key_set_of(&prefixes.iter().map(|it| &it[..]).collect::<Vec<_>>()).version;
+        let set = KeySetVersion { databases: databases.iter().map(|number| 1_u32 << number).sum(), version };
+        txn(vec![compare(A3, Condition::KeySetVersion(set))], then_ops, Vec::new())
+    }
+}
+
+#[test]
+fn comparison_conflicts_with_the_writers_of_its_databases_only() {
+    for (compared, written) in
+        [&[0][..], &[1], &[0, 15]].into_iter().flat_map(|it| [(it, 0), (it, 1), (it, 15)])
+    {
+        let mut fixture = Fixture::new();
+        let if_compared = |code| if compared.contains(&written) { code } else { Code::Ok };
+        let create = |name| put(&database_key(written, &to_bytes(name)), b"", 0);
+        let check = fixture.if_same_keys_in(compared, Vec::new());
+        let first_round = fixture.vote(check.clone());
+        fixture.committed(ops(vec![create(A), delete(P)]));
+        assert_eq!(fixture.key_set().is_locked, written == 0);
+        assert_eq!(fixture.write(OpKind::Txn(check.clone())).code(), if_compared(Code::KeyLocked));
+        fixture.cluster.resolve_txns();
+        assert_eq!(fixture.write(OpKind::Txn(check)).code(), if_compared(Code::CompareFailed));
+        assert_eq!(fixture.is_unchanged(&first_round), !compared.contains(&written));
+        let flush = fixture.if_same_keys_in(compared, vec![delete(P)]);
+        fixture.prepared(flush);
+        assert_eq!(fixture.write(create(A2)).code(), if_compared(Code::KeyLocked));
+    }
+}
+
+#[test]
+fn move_does_not_hide_a_change_of_a_database() {
+    let mut fixture = Fixture::new();
+    assert!(!fixture.track(&[&database_prefix(1)], 1));
+    let check = fixture.if_same_keys_in(&[1], Vec::new());
+    fixture.write(put(&database_key(1, &to_bytes(A)), b"", 0));
+    fixture.assign([2, 2, 3]);
+    fixture.cluster.settle();
+    assert_eq!(fixture.write(OpKind::Txn(check)).code(), Code::CompareFailed);
 }
 
 #[test]
@@ -87,7 +128,7 @@ fn unfinished_creation_locks_the_key_set_and_then_changes_it() {
     fixture.prepared(ops(vec![get(A2), get(P)]));
     assert!(!fixture.key_set().is_locked);
     fixture.committed(ops(vec![put(A, b"", 0), delete(P)]));
-    assert!(fixture.key_set().is_locked);
+    assert!(matches!(fixture.key_set(), KeySet { is_locked: true, oldest_writer: 2, newest_writer: 2, .. }));
     let local = fixture.if_same_keys(Vec::new());
     let across = fixture.if_same_keys(vec![delete(P2)]);
     assert!(matches!(fixture.read_txn(local.clone()), QueryResult::Locked(_)));
@@ -99,7 +140,7 @@ fn unfinished_creation_locks_the_key_set_and_then_changes_it() {
 }
 
 #[test]
-fn comparison_keeps_all_writes_out_of_the_shard_until_it_finishes() {
+fn comparison_keeps_all_writes_out_of_the_database_until_it_finishes() {
     let mut fixture = Fixture::new();
     fixture.write(put(A, b"a", 0));
     let flush = fixture.if_same_keys(vec![delete(A), delete(P)]);

@@ -373,8 +373,14 @@ fn fence_ends_waiting_requests_and_refuses_every_kind_of_command() {
 }
 
 /// Runs `command` for one step after another until `is_done`, and returns the longest time that one took.
-async fn slowest_write(world: &Arc<World>, is_done: &Cell<bool>, command: fn(usize) -> String) -> Duration {
+async fn slowest_write(
+    world: &Arc<World>,
+    is_done: &Cell<bool>,
+    database: u8,
+    command: fn(usize) -> String,
+) -> Duration {
     let mut connection = Connection::open(world, 2).await;
+    assert_eq!(connection.run(&format!("SELECT {database}")).await, "+OK");
     let mut slowest = Duration::ZERO;
     for step in (0_usize..).take_while(|_| !is_done.get()) {
         let started = Instant::now();
@@ -404,9 +410,53 @@ fn slow_listing_of_a_prefix_neither_delays_other_keys_nor_starves() {
             is_done.set(true);
         };
         let rename = |step: usize| format!("RENAME own/{} own/{}", name(0, step), name(0, step + 1));
-        let own = slowest_write(&world, &is_done, rename);
-        let other = slowest_write(&world, &is_done, |step| format!("SET other/{step} v"));
+        let own = slowest_write(&world, &is_done, 0, rename);
+        let other = slowest_write(&world, &is_done, 0, |step| format!("SET other/{step} v"));
         let (own, other, ()) = join3(own, other, list).await;
         assert!(other < 2 * DELAY && 2 * DELAY < own, "other keys waited {other:?}, and its own {own:?}");
+    });
+}
+
+#[test]
+fn slow_flush_and_listing_script_do_not_delay_other_databases() {
+    const DELAY: Duration = Duration::from_millis(100);
+    scripted::with_cluster(scripted::plan(3, 2, vec![(1, vec![1, 2, 3])]), async |world, client| {
+        Box::pin(scripted::place_leader(&world, &client, 1, 2)).await;
+        assert_eq!(Connection::open(&world, 2).await.run("SET first v").await, "+OK");
+        world.net.degrade(1, 2, DELAY, 0);
+        for databases in [[0, 1], [2, 0]] {
+            let is_done = Cell::new(false);
+            let flush = async {
+                let mut connection = Connection::open(&world, 1).await;
+                assert_eq!(connection.run(&format!("SELECT {}", databases[0])).await, "+OK");
+                assert_eq!(connection.run("EVAL \"return #redis.call('keys', 'none*')\" 0").await, ":0");
+                assert_eq!(connection.run("FLUSHDB").await, "+OK");
+                is_done.set(true);
+            };
+            let create = |step: usize| format!("SET {step} v");
+            let [own, other] = databases.map(|database| slowest_write(&world, &is_done, database, create));
+            let (own, other, ()) = join3(own, other, flush).await;
+            assert!(other < 2 * DELAY && 2 * DELAY < own, "another waited {other:?}, and its own {own:?}");
+        }
+    });
+}
+
+#[test]
+fn info_counts_an_acknowledged_transaction_that_a_participant_has_yet_to_finish() {
+    let plan = scripted::plan(3, 2, vec![(1, vec![1, 2, 3]), (2, vec![1, 2, 3])]);
+    scripted::with_cluster(plan, async |world, client| {
+        let converged = Box::pin(run::wait_for_convergence(&world, &client)).await;
+        converged.unwrap_or_else(|error| panic!("{}", error.message));
+        Box::pin(scripted::place_leader(&world, &client, 1, 1)).await;
+        Box::pin(scripted::place_leader(&world, &client, 2, 2)).await;
+        let mut connection = Connection::open(&world, 3).await;
+        assert_eq!(connection.run("DBSIZE").await, ":0");
+        for (from, to) in [(1, 2), (2, 1)] {
+            world.net.degrade(from, to, Duration::from_millis(50), 0);
+        }
+        assert_eq!(connection.run("MSET a v b v").await, "+OK");
+        connection.run("INFO keyspace").await;
+        assert_eq!(connection.read_line().await, "# Keyspace");
+        assert_eq!(connection.read_line().await, "db0:keys=2,expires=0,avg_ttl=0");
     });
 }

@@ -147,7 +147,8 @@ fn operation_that_reveals_a_value_needs_read_permission_also_in_either_branch() 
 #[test]
 fn comparison_of_a_key_set_needs_an_admin() {
     let access = secure();
-    let compares = vec![Compare { key: "a/1".into(), condition: Some(Condition::KeySetVersion(1)) }];
+    let version = flotilla_proto::kv_v1::KeySetVersion { databases: 1, version: 1 };
+    let compares = vec![Compare { key: "a/1".into(), condition: Some(Condition::KeySetVersion(version)) }];
     let op = Op { kind: Some(Kind::Txn(Txn { compares, ..Txn::default() })) };
     assert!(caller(&access, "both").check_op(&op).is_err());
     assert!(caller(&access, "admin").check_op(&op).is_ok());

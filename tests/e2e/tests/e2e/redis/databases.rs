@@ -94,12 +94,37 @@ async fn database_is_apart_from_other_databases_roles_and_apis() {
 
     check_key_sets_need_an_admin(&cluster, &token).await;
     check_share_of_patterns(&cluster, &token).await;
+    check_script_lists_only_readable_keys(&mut ada).await;
+    check_limit_of_listing_script(&mut root).await;
 
     root.expect("SELECT 0", "+OK").await;
     root.expect("FLUSHDB", "+OK").await;
     root.expect("SELECT 4", "+OK").await;
     root.expect("DBSIZE", ":2").await;
     cluster.finish().await;
+}
+
+async fn check_script_lists_only_readable_keys(user: &mut Connection) {
+    let script = "local counts = 0 for database = 2, 4 do redis.call('select', database) \
+                  counts = counts * 100 + #redis.call('keys', '*') * 10 + #redis.call('scan', 0)[2] \
+                  end return counts";
+    user.expect(&format!("EVAL \"{script}\" 0"), ":112200").await;
+}
+
+async fn check_limit_of_listing_script(root: &mut Connection) {
+    // Each stored key has 4000 bytes, so 2097 fit into 8 MiB.
+    let fill = "EVAL \"for n = ARGV[1] + 0, ARGV[2] + 0 do \
+                redis.call('set', string.rep('k', 3986) .. (1000 + n), 1) end return 0\" 0";
+    let list = "EVAL \"return redis.call('incr', 'runs') + #redis.call('keys', 'k*1001')\" 0";
+    root.expect("SELECT 5", "+OK").await;
+    for range in ["1 700", "701 1400", "1401 2097"] {
+        root.expect(&format!("{fill} {range}"), ":0").await;
+    }
+    root.expect(list, ":2").await;
+    root.expect(&format!("{fill} 2098 2098"), ":0").await;
+    let reply = root.run(list).await;
+    assert!(reply.contains("8388608 bytes: start the pattern with a longer prefix"), "{reply}");
+    root.expect("GET runs", "$1\r\n1").await;
 }
 
 /// A key set has the counts of all databases, and tells whether a key with a chosen prefix is locked.

@@ -35,10 +35,8 @@ for database in (0, 7):
     client = redis.from_url(f"redis://{sys.argv[1]}/{database}")
     for name in sys.argv[2:]:
         change(client, name)
-    # Unlike INFO, this waits until every shard has applied the transaction.
-    size = client.dbsize()
     counts = client.info("keyspace")[f"db{database}"]
-    assert (counts["keys"], counts["expires"], size) == (len(READS), 1, len(READS)), counts
+    assert (counts["keys"], counts["expires"], client.dbsize()) == (len(READS), 1, len(READS)), counts
     for kind, read in READS.items():
         assert list(client.scan_iter(_type=kind)) == [kind], kind
         digest = hashlib.sha1(repr(read(client, kind)).encode()).hexdigest()
