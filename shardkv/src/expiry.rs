@@ -81,18 +81,15 @@ impl ShardWriteBatch<'_, '_> {
             _ => false,
         };
         // A holder may yet ask whether another key existed at its time. Only watchers need the removal now.
-        let end = match self
-            .state
-            .holds
-            .first()
-            .filter(|hold| hold.grace_until_ms != 0 || !self.state.has_watchers())
-        {
-            Some(hold) => {
-                let end_ms = hold.time_ms.saturating_add(1).max(self.state.next_expiry_ms);
-                prefix.key(KeySpace::Expiry, &[&end_ms.to_be_bytes()])
-            }
-            None => prefix.key_space_end(KeySpace::Expiry),
-        };
+        let end =
+            match self.state.holds.iter().find(|hold| hold.grace_until_ms != 0 || !self.state.has_watchers())
+            {
+                Some(hold) => {
+                    let end_ms = hold.time_ms.saturating_add(1).max(self.state.next_expiry_ms);
+                    prefix.key(KeySpace::Expiry, &[&end_ms.to_be_bytes()])
+                }
+                None => prefix.key_space_end(KeySpace::Expiry),
+            };
         if start == end {
             self.state.next_expiry_ms = 0;
             return Ok(());

@@ -59,6 +59,7 @@ fn is_allowed_while_frozen(kind: &Kind) -> bool {
         | Kind::Prepare(_)
         | Kind::Expire(_)
         | Kind::HoldExpiry(_)
+        | Kind::GracePeriod(_)
         | Kind::ResetClock(_)
         | Kind::SettledReported(_)
         | Kind::TrackPrefixes(_)

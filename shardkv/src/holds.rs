@@ -13,9 +13,9 @@
 //! The holder's own requests carry a timestamp from before its holds. An intent copies the holds of its keys,
 //! so that `Finish` does what the vote said. A seal, a freeze and a recovery end these holds.
 //!
-//! The *grace period* after a freeze or a fence is a hold on all keys of a shard, and always its oldest.
+//! The *grace period* after a freeze or a fence is a hold on all keys of a shard, which has at most one.
 //! Every request with a timestamp before its end counts as its holder. New TTLs count from the shard's time.
-//! A leader also begins a short one if a continuous backup delays the renewal of a key that is nearly due.
+//! `GracePeriod` begins a short one if a continuous backup delays the renewal of a key that is nearly due.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +23,7 @@ use bytes::Bytes;
 use flotilla_types::shares::{self, Ledger};
 use flotilla_types::{IndexedWriteBatch, ShardId, shard_of_key};
 
-use crate::api::{Hold, HoldExpiry, QueryResult, Reply};
+use crate::api::{GracePeriod, Hold, HoldExpiry, QueryResult, Reply};
 use crate::state::ShardState;
 use crate::state_machine::ShardKv;
 use crate::values::DataRow;
@@ -43,7 +43,7 @@ impl ShardKv {
     /// Holds are advisory, so this skips a shard that the group does not serve or that has too many.
     /// The reply's `time_ms` is the latest Unix time at which a hold began.
     pub(crate) fn hold_expiry(&mut self, request: HoldExpiry) -> Reply {
-        let HoldExpiry { holder, keys, now_ms, account, advances, grace_ms } = request;
+        let HoldExpiry { holder, keys, now_ms, account, advances } = request;
         let mut latest_ms = 0;
         if keys.is_empty() {
             let has_hold = |shard: &ShardId| self.state(*shard).holds.iter().any(|it| it.holder == holder);
@@ -59,14 +59,6 @@ impl ShardKv {
             for (shard, hashes) in by_shard {
                 self.change_served(shard, |state| {
                     state.time_ms = state.time_at(now_ms);
-                    if grace_ms != 0 {
-                        state.end_lapsed_holds();
-                        // A grace period would replace the hold that already keeps the key alive.
-                        if !state.holds.iter().any(|hold| hashes.iter().any(|hash| contains(hold, hash))) {
-                            state.begin_grace_period(now_ms, grace_ms, OVERDUE_MS_MAX);
-                        }
-                        return;
-                    }
                     if advances {
                         return state.advance_holds(holder, &hashes, now_ms);
                     }
@@ -85,6 +77,17 @@ impl ShardKv {
             }
         }
         Reply { time_ms: latest_ms, ..Reply::ok() }
+    }
+
+    pub(crate) fn grace_period(&mut self, GracePeriod { shards, now_ms, grace_ms }: GracePeriod) -> Reply {
+        for shard in shards.into_iter().filter(|_| now_ms != 0) {
+            self.change_served(ShardId(shard), |state| {
+                state.time_ms = state.time_at(now_ms);
+                state.end_lapsed_holds();
+                state.begin_grace_period(now_ms, grace_ms, OVERDUE_MS_MAX);
+            });
+        }
+        Reply::ok()
     }
 
     /// Holds all keys for `grace_ms` from the leader's time `now_ms`, unless that is 0 or the group is still
@@ -112,7 +115,8 @@ impl ShardKv {
     pub fn may_expire_by(&self, shard: ShardId, at_ms: u64) -> bool {
         self.serves(shard) && {
             let state = self.state(shard);
-            (1..=state.to_replicated_ms(at_ms)).contains(&state.next_expiry_ms)
+            // `next_expiry_ms` omits the keys whose removal a hold delays.
+            !state.holds.is_empty() || (1..=state.to_replicated_ms(at_ms)).contains(&state.next_expiry_ms)
         }
     }
 
@@ -145,12 +149,16 @@ impl ShardState {
 
     /// Returns the time of the keys that have no hold of their own. It never decreases.
     pub(crate) fn expiry_time_ms(&self) -> u64 {
-        self.holds.first().filter(|hold| hold.grace_until_ms != 0).map_or(self.time_ms, |hold| hold.time_ms)
+        self.grace_hold().map_or(self.time_ms, |hold| hold.time_ms)
     }
 
     /// Returns the replicated time at which the grace period ends, or 0 if there is none.
     pub(crate) fn grace_until_ms(&self) -> u64 {
-        self.holds.first().map_or(0, |hold| hold.grace_until_ms)
+        self.grace_hold().map_or(0, |hold| hold.grace_until_ms)
+    }
+
+    fn grace_hold(&self) -> Option<&Hold> {
+        self.holds.iter().find(|hold| hold.grace_until_ms != 0)
     }
 
     /// Returns the time up to which keys are due for a read at the replicated time `now_ms`.
@@ -219,20 +227,22 @@ impl ShardState {
         self.end_holds(|hold| lapses_at_ms(hold) <= time_ms);
     }
 
-    /// Makes `Expire` due when the oldest hold lapses. A shard with holds thus always counts as expiring.
+    /// Makes `Expire` due when the next hold lapses. A shard with holds thus always counts as expiring.
     pub(crate) fn schedule_end_of_holds(&mut self) {
-        self.lower_next_expiry(self.holds.first().map_or(0, lapses_at_ms));
+        self.lower_next_expiry(self.holds.iter().map(lapses_at_ms).min().unwrap_or(0));
     }
 
     fn begin_grace_period(&mut self, now_ms: u64, grace_ms: u64, overdue_ms_max: u64) {
         let from_ms = self.to_replicated_ms(now_ms);
         let grace_until_ms = from_ms.saturating_add(grace_ms).max(self.grace_until_ms());
         let time_ms = self.expiry_time_ms();
-        // This replaces an earlier grace period too.
+        // Without holds, `next_expiry_ms` covers the keys that `Expire` has skipped.
         let mut state = self.clone();
         state.end_holds(|_| true);
         let deadlines = from_ms.saturating_sub(overdue_ms_max)..grace_until_ms;
         if state.is_serving() && deadlines.contains(&state.next_expiry_ms.max(time_ms)) {
+            // Older holds stay, because their keys may be due already. It replaces all others.
+            state.holds.extend(self.holds.iter().take_while(|hold| hold.time_ms < time_ms).cloned());
             state.holds.push(Hold { time_ms, grace_until_ms, ..Hold::default() });
             state.schedule_end_of_holds();
             *self = state;

@@ -240,6 +240,7 @@ impl StateMachine for ShardKv {
             Some(Kind::AbandonMove(move_id)) => self.abandon_move(rows, move_id),
             Some(Kind::Tick(tick)) => self.tick(rows, tick),
             Some(Kind::HoldExpiry(hold)) => self.hold_expiry(hold),
+            Some(Kind::GracePeriod(grace)) => self.grace_period(grace),
             Some(Kind::Expire(tick)) => self.expire(rows, tick)?,
             Some(Kind::RenewFeeds(renewal)) => self.renew_feeds(rows, renewal),
             Some(Kind::Archive(command)) => self.archive(rows, &command),

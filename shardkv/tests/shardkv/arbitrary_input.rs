@@ -16,8 +16,8 @@ use flotilla_shardkv::api::txn::{
     PrepareVote, Resolution, Verdict,
 };
 use flotilla_shardkv::api::{
-    Chunk, Code, Command, Compare, FinalShardState, HoldExpiry, KeySetVersion, LockMode, PrefixId, Query,
-    Reply, Row, ScanQuery, TrackPrefixes, TransferCursor, Txn, WriteId,
+    Chunk, Code, Command, Compare, FinalShardState, GracePeriod, HoldExpiry, KeySetVersion, LockMode,
+    PrefixId, Query, Reply, Row, ScanQuery, TrackPrefixes, TransferCursor, Txn, WriteId,
 };
 use flotilla_shardkv::{Options, ShardKv};
 use flotilla_shardkv_testkit::cluster::{self, Group, invariants};
@@ -301,8 +301,10 @@ fn kind() -> BoxedStrategy<Kind> {
         2 => (0..2u64, 0..=KEYS.len(), number()).prop_map(|(holder, count, now_ms)| {
             let keys = KEYS.into_iter().take(count).map(Bytes::from_static).collect();
             let advances = count == 1;
-            let grace_ms = if count == 2 { holder } else { 0 };
-            Kind::HoldExpiry(HoldExpiry { holder, keys, now_ms, account: holder, advances, grace_ms })
+            Kind::HoldExpiry(HoldExpiry { holder, keys, now_ms, account: holder, advances })
+        }),
+        1 => (small_number(), number(), number()).prop_map(|(shard, now_ms, grace_ms)| {
+            Kind::GracePeriod(GracePeriod { shards: vec![shard], now_ms, grace_ms })
         }),
         1 => number().prop_map(|settled| Kind::SettledReported(SettledReported { settled })),
         4 => (small_number(), number(), number(), number(), number())

@@ -122,11 +122,7 @@ impl Reservations {
         let now_ms = group.command_timestamp().await;
         let account = request.contender.account;
         let keys = request.keys.clone();
-        propose_hold(
-            group,
-            HoldExpiry { holder: holder.nonce, keys, now_ms, account, advances: false, grace_ms: 0 },
-        )
-        .await
+        propose_hold(group, HoldExpiry { holder: holder.nonce, keys, now_ms, account, advances: false }).await
     }
 
     /// Returns the timestamp for a request of `holder` to `gid`, whose leader's timestamp is `now_ms`.
@@ -208,7 +204,7 @@ impl Reservations {
             let keys = request.keys.clone();
             propose_hold(
                 group,
-                HoldExpiry { holder: holder.nonce, keys, now_ms, account: 0, advances: true, grace_ms: 0 },
+                HoldExpiry { holder: holder.nonce, keys, now_ms, account: 0, advances: true },
             )
             .await;
         }

@@ -7,7 +7,7 @@ use flotilla_proto::kv_v1::command::{self, TxnResult};
 use flotilla_proto::kv_v1::txn::{Finish, Inquire, Prepare, PrepareVote, ReadVote, Verdict};
 use flotilla_proto::kv_v1::txn_step::Kind;
 use flotilla_proto::kv_v1::{
-    Code, Command, Consistency, Contender, HoldExpiry, Holder, Query, QueryResult, Reply, Txn, TxnStep,
+    Code, Command, Consistency, Contender, GracePeriod, Holder, Query, QueryResult, Reply, Txn, TxnStep,
     TxnStepResult, op,
 };
 use flotilla_raft_store::Group;
@@ -135,7 +135,7 @@ impl CommandHandler {
     pub(super) async fn protect_renewals(&self, group: &Group<ShardKv>, part: &Txn) {
         let now_ms = group.command_timestamp().await;
         let soon_ms = now_ms + NEXT_ATTEMPT_MS;
-        let mut keys = BTreeMap::new();
+        let mut shards = BTreeSet::new();
         for op in part.ops() {
             let key = match &op.kind {
                 Some(op::Kind::Expire(expire)) => &expire.key,
@@ -143,24 +143,24 @@ impl CommandHandler {
                 _ => continue,
             };
             let shard = shard_of_key(key, self.topology.shard_count());
-            if keys.contains_key(&shard) || !group.machine().may_expire_by(shard, soon_ms) {
+            if shards.contains(&shard) || !group.machine().may_expire_by(shard, soon_ms) {
                 continue;
             }
             let get = Query::Get { shard, key: key.clone(), now_ms: 0, locks: LockMode::Ignore };
             if let Ok(QueryResult::Reply(reply)) = read_local(&self.quota, &self.spawner, group, get).await
                 && (1..=soon_ms).contains(&reply.expires_at_ms)
             {
-                keys.insert(shard, key.clone());
+                shards.insert(shard);
             }
         }
-        if !keys.is_empty() {
-            let keys = keys.into_values().collect();
-            let hold = HoldExpiry { keys, now_ms, grace_ms: GRACE_MS, ..HoldExpiry::default() };
+        if !shards.is_empty() {
+            let shards = shards.into_iter().map(ShardId::get).collect();
+            let grace = GracePeriod { shards, now_ms, grace_ms: GRACE_MS };
             let group = group.clone();
             // Proposals may be paused, and the next attempt must queue its extension in time. It also makes
             // up for a failure.
             self.spawner.spawn(async move {
-                let _ = group.propose(Command { kind: Some(command::Kind::HoldExpiry(hold)) }).await;
+                let _ = group.propose(Command { kind: Some(command::Kind::GracePeriod(grace)) }).await;
             });
         }
     }

@@ -15,7 +15,7 @@ pub struct Command {
     #[prost(
         oneof = "Kind",
         tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 20, 21, 22, 23, 24, 25, \
-                26, 27, 30, 40, 60"
+                26, 27, 28, 30, 40, 60"
     )]
     pub kind: Option<Kind>,
 }
@@ -104,6 +104,9 @@ pub enum Kind {
     /// Keeps keys from expiring, or ends that.
     #[prost(message, tag = "25")]
     HoldExpiry(super::HoldExpiry),
+    /// Briefly keeps all keys of some shards from expiring.
+    #[prost(message, tag = "28")]
+    GracePeriod(super::GracePeriod),
     /// Takes a step of a recovery from a lost quorum.
     #[prost(message, tag = "30")]
     Recovery(super::recovery::RecoveryStep),

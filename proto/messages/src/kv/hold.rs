@@ -20,8 +20,19 @@ pub struct HoldExpiry {
     /// Whether the holder's existing holds on the keys advance to `now_ms`, instead of new ones beginning.
     #[prost(bool, tag = "5")]
     pub advances: bool,
-    /// If not 0, the shards of the keys get a grace period of this many milliseconds instead.
-    #[prost(uint64, tag = "6")]
+}
+
+/// Begins or extends a grace period, in which no key of a shard expires.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct GracePeriod {
+    /// The shards. Those that the group does not serve are ignored.
+    #[prost(uint32, repeated, tag = "1")]
+    pub shards: Vec<u32>,
+    /// The leader's Unix time in milliseconds. If it is 0, nothing changes.
+    #[prost(uint64, tag = "2")]
+    pub now_ms: u64,
+    /// For how many milliseconds after `now_ms` the period lasts.
+    #[prost(uint64, tag = "3")]
     pub grace_ms: u64,
 }
 

@@ -32,7 +32,7 @@ mod generated {
 pub use clock::{ResetClock, ShardClock, TimeRange};
 pub use command::{Command, Response};
 pub use generated::*;
-pub use hold::{Hold, HoldExpiry};
+pub use hold::{GracePeriod, Hold, HoldExpiry};
 pub use idempotency::{IDEMPOTENCY_CALL_MAX, IDEMPOTENCY_KEY_BYTES_MAX, IDEMPOTENCY_WINDOW};
 pub use key_sets::{PrefixId, TrackPrefixes, TrackedPrefix};
 pub use query::{LockMode, Query, QueryResult, ScanPage, ScanQuery};

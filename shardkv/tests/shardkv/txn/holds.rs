@@ -5,7 +5,7 @@ use flotilla_shardkv::api::feed::RenewFeeds;
 use flotilla_shardkv::api::freeze::{Freeze, SetFence, Thaw};
 use flotilla_shardkv::api::op::Kind as OpKind;
 use flotilla_shardkv::api::txn::Condition;
-use flotilla_shardkv::api::{Code, HoldExpiry, LockMode, Query, QueryResult, ScanQuery, Txn};
+use flotilla_shardkv::api::{Code, GracePeriod, HoldExpiry, LockMode, Query, QueryResult, ScanQuery, Txn};
 use flotilla_shardkv::{is_expiry_conflict, merge_evaluations};
 use flotilla_shardkv_testkit::cluster::txn::{compare, txn};
 use flotilla_shardkv_testkit::cluster::{expire, get, put, to_bytes};
@@ -58,8 +58,7 @@ impl Fixture {
 
     fn hold(&mut self, holder: u64, account: u64, keys: &[&[u8]]) {
         let keys = keys.iter().copied().map(to_bytes).collect();
-        let hold =
-            HoldExpiry { holder, keys, now_ms: self.cluster.now_ms, account, advances: false, grace_ms: 0 };
+        let hold = HoldExpiry { holder, keys, now_ms: self.cluster.now_ms, account, advances: false };
         self.serving(0).commit(Kind::HoldExpiry(hold));
     }
 
@@ -232,7 +231,7 @@ fn hold_advances_to_a_time_before_that_of_its_shard() {
     for (earlier_ms, value) in [(1, "v"), (0, "-"), (1, "-")] {
         let now_ms = fixture.cluster.now_ms - earlier_ms;
         let keys = vec![to_bytes(A), to_bytes(A2)];
-        let advance = HoldExpiry { holder: HOLDER, keys, now_ms, account: 0, advances: true, grace_ms: 0 };
+        let advance = HoldExpiry { holder: HOLDER, keys, now_ms, account: 0, advances: true };
         fixture.serving(0).commit(Kind::HoldExpiry(advance));
         assert_eq!(fixture.values_for_holder(), [value; 2]);
     }
@@ -277,12 +276,25 @@ fn renewal_after_a_thaw_finds_its_key_whatever_came_first() {
 }
 
 #[test]
-fn grace_period_for_a_held_key_leaves_its_hold_alone() {
-    let mut fixture = Fixture::with_hold();
-    let now_ms = fixture.cluster.now_ms;
-    let grace = HoldExpiry { keys: vec![to_bytes(A)], now_ms, grace_ms: 300, ..HoldExpiry::default() };
-    fixture.serving(0).commit(Kind::HoldExpiry(grace));
-    assert_eq!(fixture.values_for_holder(), ["v"; 2]);
+fn grace_period_protects_other_keys_and_leaves_an_older_hold_alone() {
+    for mut fixture in [Fixture::new(), Fixture::with_watched_shard()] {
+        for (key, ttl_ms) in [(A, TTL_MS / 2), (A2, TTL_MS / 2), (A3, TTL_MS)] {
+            fixture.write(put(key, b"v", ttl_ms));
+        }
+        fixture.hold(HOLDER, 0, &[A, A2]);
+        fixture.cluster.now_ms += TTL_MS / 2;
+        assert_eq!(fixture.sweep(), 3);
+        let now_ms = fixture.cluster.now_ms;
+        assert!(fixture.serving(0).leader.kv.may_expire_by(ShardId(0), now_ms + TTL_MS));
+        fixture.serving(0).commit(Kind::GracePeriod(GracePeriod { shards: vec![0], now_ms, grace_ms: 300 }));
+        fixture.cluster.now_ms += TTL_MS / 2;
+        assert_eq!(fixture.sweep(), 3);
+        assert_eq!(fixture.values_for_holder(), ["v"; 2]);
+        assert_eq!(fixture.write(expire(A3, 5000)).code(), Code::Ok);
+        fixture.hold(HOLDER, 0, &[]);
+        fixture.cluster.now_ms += 300;
+        assert_eq!(fixture.sweep(), 1);
+    }
 }
 
 #[test]
