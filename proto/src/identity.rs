@@ -109,7 +109,7 @@ pub const PROTOCOL_METADATA: &str = "flotilla-protocol";
 
 /// The protocol version of this build. It grows only when two builds would misread each other's messages; a
 /// new field that an older build may skip needs no new version.
-pub const PROTOCOL: u32 = 13;
+pub const PROTOCOL: u32 = 14;
 
 /// Checks the protocol version of a request.
 ///

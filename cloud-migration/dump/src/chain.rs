@@ -298,6 +298,6 @@ mod tests {
         let tombstone = Row { kind: 0, key: "k".into(), value: None };
         let content = ObjectContent { pages: vec![ShardRows { shard: 3, rows: vec![session, tombstone] }] };
         let expected = b"\x0a\x11\x08\x03\x12\x08\x08\x01\x12\x01s\x1a\x01v\x12\x03\x12\x01k";
-        assert_eq!((FORMAT, content.encode_to_vec()), (1, expected.to_vec()));
+        assert_eq!((FORMAT, content.encode_to_vec()), (2, expected.to_vec()));
     }
 }

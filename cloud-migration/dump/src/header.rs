@@ -6,7 +6,8 @@ use super::block::Codec;
 use super::position::Position;
 
 /// The format version of the files, plans and manifests that this build writes, and the latest that it reads.
-pub const FORMAT: u32 = 1;
+/// Format 2 adds Redis collections and databases. Everything of format 1 is also valid in it.
+pub const FORMAT: u32 = 2;
 
 /// The first bytes of a file. As in PNG, they include a non-ASCII byte and line endings, so that a text-mode
 /// transfer is detected.

@@ -209,7 +209,7 @@ fn newer_format_is_reported_as_unsupported() {
     let (bytes, _) = write(header(Codec::Zstd, 500), &sample_rows(3));
     let json = serde_json::to_vec(&FileHeader { format: FORMAT + 1, ..header(Codec::Zstd, 500) }).unwrap();
     let newer = [&bytes[..8], &section::frame(section::Tag::Header, &json)].concat();
-    assert!(matches!(read(&newer[..]), Err(DumpError::UnsupportedFormat { found: 2, supported: 1, .. })));
+    assert!(matches!(read(&newer[..]), Err(DumpError::UnsupportedFormat { found: 3, supported: 2, .. })));
 }
 
 #[test]
@@ -265,11 +265,11 @@ fn large_row_gets_its_own_block() {
 
 /// Pins the on-disk format. Any change to these bytes requires a new format version.
 #[test]
-fn format_v1_bytes_are_stable() {
+fn format_v2_bytes_are_stable() {
     let (bytes, summary) = write(header(Codec::None, 500), &sample_rows(3));
     let text = String::from_utf8_lossy(&bytes);
-    assert!(text.contains(r#"{"format":1,"cluster":"c1","migration":7,"gid":3,"shard":17,"#), "{text}");
-    assert_eq!(summary.blake3.to_string(), FORMAT_V1_DIGEST, "the format changed");
+    assert!(text.contains(r#"{"format":2,"cluster":"c1","migration":7,"gid":3,"shard":17,"#), "{text}");
+    assert_eq!(summary.blake3.to_string(), FORMAT_V2_DIGEST, "the format changed");
 }
 
-const FORMAT_V1_DIGEST: &str = "06258210addf5bd4c7c53ba0f3634fea7fb1acb774d3a7e28893acba3751f989";
+const FORMAT_V2_DIGEST: &str = "06258210addf5bd4c7c53ba0f3634fea7fb1acb774d3a7e28893acba3751f989";

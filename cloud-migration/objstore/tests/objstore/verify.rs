@@ -258,7 +258,7 @@ async fn newer_corrupt_or_forged_manifest_is_rejected() {
     let mut overflowing = manifest.clone();
     overflowing.files.iter_mut().for_each(|file| file.sums.data.rows = 1 << 63);
     let cases = [
-        (json.replacen("\"format\":1", "\"format\":9,\"new\":[]", 1), "dump_newer"),
+        (json.replacen("\"format\":2", "\"format\":9,\"new\":[]", 1), "dump_newer"),
         (json[..json.len() - 9].to_owned(), "manifest_damaged"),
         (String::from_utf8(forged.to_json()).unwrap(), "manifest_damaged"),
         (String::from_utf8(outside.to_json()).unwrap(), "manifest_damaged"),
