@@ -15,7 +15,7 @@
 //! | [`recovery_v1`] | recovering from a lost quorum | operators, nodes |
 //! | [`monitor_v1`] | a node's recent events, diagnostics and log filter | operators, nodes |
 //! | [`freeze_v1`] | making a group read-only | nodes |
-//! | [`pubsub_v1`] | Redis pub/sub | nodes |
+//! | [`redis_v1`] | Redis pub/sub and `CLIENT` | nodes |
 //! | [`raft_v1`] | Raft | nodes |
 //!
 //! The messages of [`kv_v1`], [`ctrl_v1`] and [`migration_v1`] are re-exported from `flotilla-messages`,
@@ -60,10 +60,10 @@ pub mod freeze_v1 {
     tonic::include_proto!("flotilla.freeze.v1");
 }
 
-/// `PubSubService`: passes the messages of Redis pub/sub between nodes.
-pub mod pubsub_v1 {
+/// `RedisService`: reaches the Redis connections of other nodes, for pub/sub and `CLIENT`.
+pub mod redis_v1 {
     #![allow(missing_docs, clippy::all, clippy::pedantic)]
-    tonic::include_proto!("flotilla.pubsub.v1");
+    tonic::include_proto!("flotilla.redis.v1");
 }
 
 /// `RestoreService`: restores a dump into an empty cluster.

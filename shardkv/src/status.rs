@@ -54,6 +54,7 @@ impl ShardKv {
             phase: self.phase(shard).into(),
             config: self.processed_config(shard).get(),
             keys: state.database_keys(),
+            collection_pages: state.keys.saturating_sub(state.database_keys()),
             bytes: state.bytes,
             sessions: state.sessions,
             version: state.counter,

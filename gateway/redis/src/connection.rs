@@ -92,7 +92,7 @@ const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The Redis port of one node. Cheap to clone.
 #[derive(Clone)]
 pub struct RedisServer {
-    server: Arc<Server>,
+    pub(crate) server: Arc<Server>,
     metrics: Arc<RedisMetrics>,
 }
 
@@ -116,9 +116,8 @@ impl RedisServer {
         Box::pin(preview::read(&self.server.executor, call, database, key)).await
     }
 
-    /// Returns the service through which other nodes reach this node's subscribers.
-    pub fn subscriptions(&self) -> Subscriptions {
-        self.server.executor.outbox().subscriptions().clone()
+    pub(crate) fn subscriptions(&self) -> &Subscriptions {
+        self.server.executor.outbox().subscriptions()
     }
 
     /// Serves `listener`. Once `stop` is cancelled, each connection answers the commands that it has started

@@ -46,7 +46,7 @@ impl ConnectionState {
             transaction: Transaction::default(),
             refusal: None,
             server: server.clone(),
-            record: server.clients.add(quota.address(), local),
+            record: server.clients.add(&*server.executor.gateway().env().random, quota.address(), local),
             call: Call {
                 caller: server.access.anonymous(quota.address()),
                 quota,

@@ -216,7 +216,6 @@ impl Executor {
         deadline: Instant,
     ) -> Result<(Overlay, Option<Vec<BatchOutcome>>), Error> {
         let with_script = batches.first().filter(|_| batch::has_script(batches));
-        overlay.subscriptions = with_script.map(|_| self.outbox().subscriptions().clone());
         let commands = batch::actions(batches).count();
         let arguments: usize = batch::actions(batches).map(|action| action.request.args.len()).sum();
         let is_short = commands <= INLINE_COMMANDS_MAX

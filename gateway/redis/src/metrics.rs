@@ -1,6 +1,7 @@
 //! The metrics of the Redis port. Commands on keys count as the operations that the other protocols have.
 
 use std::collections::BTreeMap;
+use std::sync::Weak;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use tokio::time::Instant;
 use super::command::{self, Command, Flags, Handler};
 use super::dispatch::Step;
 use super::error::OutcomeUnknown;
+use super::server::Server;
 use super::value::Value;
 
 /// The label of a command that does not exist or has the wrong number of arguments.
@@ -49,17 +51,19 @@ pub(super) struct CommandStatistics {
 /// The commands and connections of a node's Redis clients.
 #[derive(Debug)]
 pub struct RedisMetrics {
+    server: Weak<Server>,
     requests: RequestMetrics,
     commands: BTreeMap<&'static str, CommandMetrics>,
     errors: Mutex<BTreeMap<String, u64>>,
     connections: AtomicU64,
+    disconnected_subscribers: AtomicU64,
 }
 
 /// Counts as an open connection until it is dropped.
 pub(super) struct OpenConnection<'a>(&'a AtomicU64);
 
 impl RedisMetrics {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(server: Weak<Server>) -> Self {
         let commands = command::all().flat_map(|command| match command.handler {
             Handler::Subcommands(subcommands) => subcommands,
             _ => std::slice::from_ref(command),
@@ -69,10 +73,12 @@ impl RedisMetrics {
             .chain([(UNKNOWN, None)])
             .map(|(name, operation)| (name, CommandMetrics { operation, ..CommandMetrics::default() }));
         Self {
+            server,
             requests: RequestMetrics::default(),
             commands: commands.collect(),
             errors: Mutex::default(),
             connections: 0.into(),
+            disconnected_subscribers: 0.into(),
         }
     }
 
@@ -94,6 +100,25 @@ impl RedisMetrics {
     /// Returns the number of open connections.
     pub fn connections(&self) -> u64 {
         self.connections.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of clients that wait in a blocking command.
+    pub fn blocked_clients(&self) -> u64 {
+        self.server.upgrade().map_or(0, |server| server.blocking.count() as u64)
+    }
+
+    /// Returns the number of pub/sub messages that could not be sent to a node, once for each such node.
+    pub fn dropped_messages(&self) -> u64 {
+        self.server.upgrade().map_or(0, |server| server.executor.outbox().dropped_messages())
+    }
+
+    /// Returns the number of subscribers that were disconnected because they would have missed a message.
+    pub fn disconnected_subscribers(&self) -> u64 {
+        self.disconnected_subscribers.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn count_disconnected_subscriber(&self) {
+        self.disconnected_subscribers.fetch_add(1, Ordering::Relaxed);
     }
 
     pub(super) fn open_connection(&self) -> OpenConnection<'_> {

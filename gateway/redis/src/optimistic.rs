@@ -337,6 +337,9 @@ impl<'a> Execution<'a> {
             outcomes = self.run_with_memory(deadline).await?;
             self.has_changed_keys =
                 outcomes.is_none() && self.overlay.has_observed_time() && self.overlay.has_unused_keys();
+            if !self.overlay.receivers.validate(self.executor.outbox()).await {
+                outcomes = None;
+            }
         }
     }
 

@@ -192,6 +192,11 @@ fn encode_shards(page: &mut Page<'_>, report: &GetStatusResponse) -> fmt::Result
         by_shard_group(report, |_, group| group.shards.iter().map(|shard| shard.keys).sum::<u64>()),
     )?;
     page.gauges(
+        "flotilla_replica_collection_pages",
+        "Pages of Redis collections, including those of deleted ones whose space has not been reclaimed.",
+        by_shard_group(report, |_, group| group.shards.iter().map(|it| it.collection_pages).sum::<u64>()),
+    )?;
+    page.gauges(
         "flotilla_replica_frozen",
         "1 if a freeze makes the group read-only, or a cutover has fenced it.",
         by_shard_group(report, |_, group| u64::from(!group.freezes.is_empty() || group.fenced)),

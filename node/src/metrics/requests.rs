@@ -46,6 +46,21 @@ fn encode_replicas(page: &mut Page<'_>, requests: &RequestMetrics) -> fmt::Resul
 }
 
 fn encode_redis(page: &mut Page<'_>, redis: &RedisMetrics) -> fmt::Result {
+    page.gauge(
+        "flotilla_redis_blocked_clients",
+        "Redis clients that wait in a blocking command.",
+        redis.blocked_clients(),
+    )?;
+    page.counter(
+        "flotilla_redis_dropped_messages_total",
+        "Pub/sub messages that this node could not send to a node, once for each such node.",
+        redis.dropped_messages(),
+    )?;
+    page.counter(
+        "flotilla_redis_disconnected_subscribers_total",
+        "Subscribers that this node has disconnected because they would have missed a message.",
+        redis.disconnected_subscribers(),
+    )?;
     page.gauge("flotilla_redis_connections", "Open connections of Redis clients.", redis.connections())?;
     page.counters(
         "flotilla_redis_commands_total",

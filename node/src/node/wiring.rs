@@ -259,7 +259,7 @@ impl Wiring {
                 loads: self.loads.clone(),
                 metrics: Box::new(move || metrics.render()),
             },
-            pubsub: self.redis.subscriptions(),
+            redis: self.redis.clone(),
             raft: self.raft.clone(),
             relay: crate::server::gateway::relay(
                 &self.identity,

@@ -28,8 +28,8 @@ use flotilla_proto::kv_v1::shard_kv_service_server::ShardKvServiceServer;
 use flotilla_proto::kv_v1::txn_service_server::TxnServiceServer;
 use flotilla_proto::migration_v1::migration_service_server::MigrationServiceServer;
 use flotilla_proto::monitor_v1::monitor_service_server::MonitorServiceServer;
-use flotilla_proto::pubsub_v1::pub_sub_service_server::PubSubServiceServer;
 use flotilla_proto::recovery_v1::recovery_service_server::RecoveryServiceServer;
+use flotilla_proto::redis_v1::redis_service_server::RedisServiceServer;
 use flotilla_proto::restore_v1::restore_service_server::RestoreServiceServer;
 use flotilla_raft_store::RaftServer;
 use flotilla_server::Port;
@@ -61,7 +61,7 @@ pub struct Services {
     pub recovery: crate::recovery::service::RecoveryHandler,
     pub migration: MigrationHandler,
     pub monitor: monitor::MonitorHandler,
-    pub pubsub: flotilla_redis::Subscriptions,
+    pub redis: flotilla_redis::RedisServer,
     pub raft: RaftServer,
     pub bootstrap: BootstrapHandler,
     pub gateway: flotilla_gateway::Gateway,
@@ -99,7 +99,6 @@ impl Services {
             .add_service(InterceptedService::new(txn, check.clone()))
             .add_service(guarded!(ShardCtrlerServiceServer::new(self.controller)))
             .add_service(InterceptedService::new(FreezeServiceServer::new(self.freeze), check.clone()))
-            .add_service(guarded!(PubSubServiceServer::new(self.pubsub)))
             .add_service(guarded!(RestoreServiceServer::new(self.restore)))
             .add_service(guarded!(RecoveryServiceServer::new(self.recovery)))
             .add_service(guarded!(MigrationServiceServer::new(self.migration)))
@@ -108,6 +107,8 @@ impl Services {
             .add_service(InterceptedService::new(self.raft.service(), check_for(Callers::Own)));
         let routes = routes.routes();
         self.gateway.set_local_routes(routes.clone());
+        // These two hold the gateway, so they must not be among its routes.
+        let routes = routes.add_service(guarded!(RedisServiceServer::new(self.redis)));
         let gateway = flotilla_gateway::KvService::new(self.gateway);
         let routes = routes.add_service(InterceptedService::new(gateway, check));
         let client = self.relay.clone().wrap(Port::Client, routes.clone());

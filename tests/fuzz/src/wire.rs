@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use flotilla_proto::{
-    bootstrap_v1, ctrl_v1, freeze_v1, kv_v1, migration_v1, monitor_v1, pubsub_v1, raft_v1, recovery_v1,
+    bootstrap_v1, ctrl_v1, freeze_v1, kv_v1, migration_v1, monitor_v1, raft_v1, recovery_v1, redis_v1,
     restore_v1, v1,
 };
 use flotilla_types::{ShardConfig, Wire};
@@ -147,10 +147,12 @@ pub const MESSAGES: &[MessageKind] = &[
     message_kind::<recovery_v1::StepRequest>(),
     message_kind::<recovery_v1::StepResponse>(),
     message_kind::<recovery_v1::CommitResponse>(),
-    message_kind::<pubsub_v1::DeliverRequest>(),
-    message_kind::<pubsub_v1::DeliverResponse>(),
-    message_kind::<pubsub_v1::CountRequest>(),
-    message_kind::<pubsub_v1::CountResponse>(),
+    message_kind::<redis_v1::DeliverRequest>(),
+    message_kind::<redis_v1::DeliverResponse>(),
+    message_kind::<redis_v1::CountRequest>(),
+    message_kind::<redis_v1::CountResponse>(),
+    message_kind::<redis_v1::ClientsRequest>(),
+    message_kind::<redis_v1::ClientsResponse>(),
     message_kind::<monitor_v1::GetActivityRequest>(),
     message_kind::<monitor_v1::GetActivityResponse>(),
     message_kind::<monitor_v1::GetDiagnosticsRequest>(),

@@ -146,8 +146,7 @@ impl Write {
 /// [`Stop::Abort`] beyond a limit, or with [`Stop::Missing`] if it needs a key and may not guess.
 #[derive(Default)]
 pub(super) struct Overlay {
-    /// Those of the node, if the run has a script, which needs the reply to `PUBLISH` before the commit.
-    pub subscriptions: Option<crate::Subscriptions>,
+    pub receivers: crate::pubsub::Receivers,
     pub meter: Meter,
     pub listing: Listing,
     caller: Option<Caller>,

@@ -15,17 +15,18 @@ mod outbox;
 mod subscriber;
 mod subscriptions;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotilla_proto::pubsub_v1::Namespace::{self, Channel, Pattern, ShardChannel};
-use flotilla_proto::pubsub_v1::{CountRequest, Publication};
+use flotilla_proto::redis_v1::Namespace::{self, Channel, Pattern, ShardChannel};
+use flotilla_proto::redis_v1::{CountRequest, Publication};
 use flotilla_server::auth::{Caller, Permission};
 use flotilla_types::limits::KEY_BYTES_MAX;
 
 pub(crate) use self::outbox::Outbox;
 pub(crate) use self::subscriber::Subscriber;
-pub use self::subscriptions::Subscriptions;
+pub(crate) use self::subscriptions::Subscriptions;
 use crate::batch::{AtomicBatch, BatchOutcome, reply_bytes};
 use crate::command::{self, Command, Flags, Handler, Request};
 use crate::connection_state::ConnectionState;
@@ -213,7 +214,7 @@ async fn list(
     let prefixes = state.caller().readable_prefixes(0).unwrap_or_default();
     let is_readable = |name: &Bytes| prefixes.iter().any(|prefix| name.starts_with(prefix));
     let outbox = state.executor().outbox().clone();
-    Ok(match outbox.count(request).await {
+    Ok(match outbox.count(&request).await {
         Ok(counts) if namespace == Pattern => Value::count(counts.into_keys().filter(is_readable).count()),
         Ok(counts) => Value::Array(counts.into_keys().filter(is_readable).map(Value::Bulk).collect()),
         Err(reply) => reply,
@@ -228,7 +229,7 @@ async fn count(
     let names = &args[2..];
     let request = CountRequest { namespace: namespace.into(), names: names.to_vec(), pattern: Bytes::new() };
     let outbox = state.executor().outbox().clone();
-    Ok(crate::server::answer(outbox.count(request).await.map(|counts| {
+    Ok(crate::server::answer(outbox.count(&request).await.map(|counts| {
         let pair = |name: &Bytes| [Value::Bulk(name.clone()), Value::count(*counts.get(name).unwrap_or(&0))];
         Value::Array(names.iter().flat_map(pair).collect())
     })))
@@ -239,6 +240,8 @@ async fn count(
 pub(crate) struct Published {
     /// The index of the action that is running.
     pub action: usize,
+    /// Whether that action is a script.
+    pub is_script: bool,
     /// The memory of the messages.
     pub bytes: usize,
     /// The messages, each with the index of its action.
@@ -260,12 +263,51 @@ fn message_bytes(message: &Publication) -> usize {
     MESSAGE_OVERHEAD_BYTES + message.channel.len() + message.payload.as_ref().map_or(0, Bytes::len)
 }
 
-/// Records a message. Only a script sees this reply, which counts the receivers on its own node.
+/// The replies to `PUBLISH` in scripts, which need them before the commit. A run guesses those that it does
+/// not know, and is repeated if the nodes count other numbers.
+#[derive(Default)]
+pub(crate) struct Receivers {
+    /// The numbers that the nodes have counted, by channel and whether it is sharded.
+    counted: BTreeMap<(Bytes, bool), usize>,
+    /// The numbers that the latest run has used.
+    used: BTreeMap<(Bytes, bool), usize>,
+    /// The latest count of a new channel, which suits a script whose channel changes with the time.
+    guess: usize,
+}
+
+impl Receivers {
+    fn get(&mut self, message: &Publication) -> usize {
+        let channel = (message.channel.clone(), message.sharded);
+        let count = *self.counted.get(&channel).unwrap_or(&self.guess);
+        *self.used.entry(channel).or_insert(count)
+    }
+
+    /// Counts the receivers if the latest run has guessed any. Returns whether its numbers were right.
+    pub async fn validate(&mut self, outbox: &Outbox) -> bool {
+        let used = std::mem::take(&mut self.used);
+        let Some(new) = used.keys().position(|channel| !self.counted.contains_key(channel)) else {
+            return true;
+        };
+        let message =
+            |(channel, sharded)| Publication { channel, sharded, count_only: true, ..Publication::default() };
+        let messages = used.keys().cloned().map(message).collect();
+        let counts = outbox.send(messages).await;
+        self.guess = counts[new];
+        self.counted = used.keys().cloned().zip(counts).collect();
+        self.counted == used
+    }
+}
+
+/// Records a message. Unless a script has called it, [`send_published`] replaces the reply.
 fn publish(overlay: &mut Overlay, namespace: Namespace, args: &[Bytes]) -> Result<Value, Stop> {
     let sharded = namespace == ShardChannel;
-    let message =
-        Publication { channel: args[1].clone(), sharded, payload: Some(args[2].clone()), age_ms: 0 };
-    let receivers = overlay.subscriptions.as_ref().map_or(0, |it| it.count_receivers(&message));
+    let message = Publication {
+        channel: args[1].clone(),
+        sharded,
+        payload: Some(args[2].clone()),
+        ..Publication::default()
+    };
+    let receivers = if overlay.effects().published.is_script { overlay.receivers.get(&message) } else { 0 };
     let bytes = overlay.effects().published.bytes + message_bytes(&message);
     overlay.check_reply_size(bytes)?;
     let published = &mut overlay.effects().published;

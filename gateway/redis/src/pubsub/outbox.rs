@@ -5,36 +5,28 @@
 //! queue then keeps only recent messages, and the next call tells the node that older ones were dropped.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_env::net::{ConnectionClass, GrpcService};
 use flotilla_gateway::Gateway;
 use flotilla_proto::identity::with_identity;
-use flotilla_proto::pubsub_v1::pub_sub_service_client::PubSubServiceClient;
-use flotilla_proto::pubsub_v1::{CountRequest, CountResponse, DeliverRequest, DeliverResponse, Publication};
-use flotilla_types::limits::MESSAGE_BYTES_MAX;
-use futures::StreamExt;
+use flotilla_proto::redis_v1::{CountRequest, CountResponse, DeliverRequest, DeliverResponse, Publication};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, timeout};
-use tonic::{Code, Status};
+use tokio::time::{Instant, sleep};
+use tonic::Status;
 
 use super::message_bytes;
 use super::subscriptions::{NAMES_BYTES_MAX, Subscriptions, name_bytes, too_many_names};
+use crate::peers::{CALL_TIMEOUT, Peer, Peers, RETRY_INTERVAL, SILENCE_MAX, refusal};
 use crate::value::Value;
 
 /// The size at which a call takes no more messages.
 const CALL_BYTES: usize = 256 * 1024;
-/// The timeout of a call. Each MiB of messages adds a second.
-const CALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// The nodes that one `PUBSUB` command asks at a time.
-const COUNT_CALLS_MAX: usize = 8;
-const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// The age and the size of the messages that are kept for a node that does not answer.
-const RETENTION: Duration = Duration::from_secs(10);
+/// The size of the messages that are kept for a node that does not answer, for up to [`SILENCE_MAX`].
 const RETAINED_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The limit for any other node. Those messages also count against the quotas of their waiting publishers.
 const QUEUED_BYTES_MAX: usize = 256 * 1024 * 1024;
@@ -45,7 +37,9 @@ pub(crate) struct Outbox(Arc<Inner>);
 
 struct Inner {
     gateway: Gateway,
+    peers: Peers,
     subscriptions: Subscriptions,
+    dropped_messages: Arc<AtomicU64>,
     state: Mutex<State>,
 }
 
@@ -78,6 +72,8 @@ struct Queue {
     is_failing: bool,
     /// When the latest dropped message was published, until the node has been told.
     dropped: Option<Instant>,
+    /// The counter of all queues.
+    dropped_messages: Arc<AtomicU64>,
 }
 
 impl Queue {
@@ -99,9 +95,12 @@ impl Queue {
     fn trim(&mut self) {
         let bytes_max = if self.is_failing { RETAINED_BYTES_MAX } else { QUEUED_BYTES_MAX };
         while let Some((entry, _)) = self.entries.front()
-            && (self.bytes > bytes_max || self.is_failing && entry.published.elapsed() > RETENTION)
+            && (self.bytes > bytes_max || self.is_failing && entry.published.elapsed() > SILENCE_MAX)
         {
-            self.dropped = Some(entry.published);
+            if !entry.message.count_only {
+                self.dropped = Some(entry.published);
+                self.dropped_messages.fetch_add(1, Ordering::Relaxed);
+            }
             self.pop(0);
         }
     }
@@ -139,7 +138,13 @@ impl Queue {
 
 impl Outbox {
     pub fn new(gateway: Gateway) -> Self {
-        Self(Arc::new(Inner { gateway, subscriptions: Subscriptions::default(), state: Mutex::default() }))
+        Self(Arc::new(Inner {
+            peers: Peers::new(gateway.clone()),
+            dropped_messages: Arc::default(),
+            gateway,
+            subscriptions: Subscriptions::default(),
+            state: Mutex::default(),
+        }))
     }
 
     /// Returns the subscriptions of this node.
@@ -147,11 +152,12 @@ impl Outbox {
         &self.0.subscriptions
     }
 
-    /// Returns the nodes of the cached registry, and this one in any case.
-    fn nodes(&self) -> Vec<u64> {
-        let own = self.0.gateway.node().get();
-        let registry = self.0.gateway.topology().registry;
-        registry.nodes.iter().map(|record| record.node).filter(|node| *node != own).chain([own]).collect()
+    pub fn peers(&self) -> &Peers {
+        &self.0.peers
+    }
+
+    pub fn dropped_messages(&self) -> u64 {
+        self.0.dropped_messages.load(Ordering::Relaxed)
     }
 
     /// Sends `messages`, and returns the number of receivers of each on the nodes that answer.
@@ -169,11 +175,15 @@ impl Outbox {
     fn enqueue(&self, messages: Vec<Publication>, publisher: mpsc::Sender<()>) -> Vec<Arc<Entry>> {
         let state = &mut *self.0.state.lock();
         let id = *state.id.get_or_insert_with(|| self.0.gateway.env().random.next_u64());
-        for node in self.nodes() {
+        for node in self.peers().nodes().into_iter().chain([self.0.gateway.node().get()]) {
             state.queues.entry(node).or_insert_with(|| {
                 // The gateway's own tasks stop before a shutdown has answered the last commands.
                 self.0.gateway.node_spawner().spawn(self.clone().run(id, node));
-                Queue { offset: state.offset, ..Queue::default() }
+                Queue {
+                    offset: state.offset,
+                    dropped_messages: self.0.dropped_messages.clone(),
+                    ..Queue::default()
+                }
             });
         }
         let published = Instant::now();
@@ -188,12 +198,20 @@ impl Outbox {
 
     /// Sends the queue of `node`, until it is empty or the node has left the cluster.
     async fn run(self, id: u64, node: u64) {
+        let mut has_failed = false;
         while let Some(request) = self.next_request(id, node) {
             let offset = request.offset;
             let response = Box::pin(self.deliver(node, request)).await;
-            let has_failed = response.is_none();
+            match &response {
+                Err(error) if !has_failed => {
+                    tracing::warn!(peer = node, %error, "cannot send pub/sub messages")
+                }
+                Ok(_) if has_failed => tracing::info!(peer = node, "sending pub/sub messages again"),
+                _ => {}
+            }
+            has_failed = response.is_err();
             if let Some(queue) = self.0.state.lock().queues.get_mut(&node) {
-                queue.complete(offset, response);
+                queue.complete(offset, response.ok());
             }
             if has_failed {
                 sleep(RETRY_INTERVAL).await;
@@ -204,7 +222,8 @@ impl Outbox {
     /// Returns the next call for `node`, or removes its queue.
     fn next_request(&self, id: u64, node: u64) -> Option<DeliverRequest> {
         let queues = &mut self.0.state.lock().queues;
-        let queue = queues.get(&node).filter(|queue| !queue.is_failing || self.nodes().contains(&node));
+        let queue =
+            queues.get(&node).filter(|queue| !queue.is_failing || self.peers().nodes().contains(&node));
         let request = queue.and_then(|queue| queue.request(id));
         if request.is_none() {
             queues.remove(&node);
@@ -212,57 +231,40 @@ impl Outbox {
         request
     }
 
-    fn connect(&self, node: u64) -> Option<PubSubServiceClient<GrpcService>> {
-        let registry = self.0.gateway.topology().registry;
-        let service =
-            self.0.gateway.env().network.connect(&registry.node(node)?.address, ConnectionClass::Client);
-        Some(PubSubServiceClient::new(service.ok()?).max_decoding_message_size(MESSAGE_BYTES_MAX))
-    }
-
-    async fn deliver(&self, node: u64, request: DeliverRequest) -> Option<DeliverResponse> {
+    async fn deliver(&self, node: u64, request: DeliverRequest) -> Result<DeliverResponse, Status> {
         if node == self.0.gateway.node().get() {
-            return Some(self.subscriptions().receive(request).await);
+            return Ok(self.subscriptions().receive(request).await);
         }
         let mebibytes = request.messages.iter().map(message_bytes).sum::<usize>() >> 20;
         let limit = CALL_TIMEOUT + Duration::from_secs(mebibytes as u64);
-        let mut client = self.connect(node)?;
-        let response = timeout(limit, client.deliver(with_identity(request, None))).await;
-        Some(response.ok()?.ok()?.into_inner())
+        let call = |mut peer: Peer| async move { peer.deliver(with_identity(request, None)).await };
+        self.peers().call(node, limit, call).await
     }
 
-    /// Returns the subscribers of each selected name, on the nodes that answer.
+    /// Returns the subscribers of each selected name in the cluster.
     ///
     /// # Errors
-    /// Returns the error reply if there are too many names.
-    pub async fn count(&self, request: CountRequest) -> Result<BTreeMap<Bytes, usize>, Value> {
-        let refusal = |status: Status| Value::error(format!("ERR {}", status.message()));
+    /// Returns the error reply if there are too many names, or like [`Peers::ask_all`].
+    pub async fn count(&self, request: &CountRequest) -> Result<BTreeMap<Bytes, usize>, Value> {
         if request.names.iter().map(name_bytes).sum::<usize>() > NAMES_BYTES_MAX {
             return Err(refusal(too_many_names()));
         }
-        let calls = futures::stream::iter(self.nodes()).map(|node| self.count_on(node, request.clone()));
-        let mut responses = calls.buffer_unordered(COUNT_CALLS_MAX);
-        let mut totals: BTreeMap<Bytes, usize> = BTreeMap::new();
-        while let Some(response) = responses.next().await {
-            for count in response.map_err(refusal)?.counts {
+        let own = self.subscriptions().select(request.clone()).await.map_err(refusal)?.counts;
+        let mut totals: BTreeMap<_, _> =
+            own.into_iter().map(|it| (it.name, it.subscribers as usize)).collect();
+        let merge = |_, response: CountResponse| {
+            for count in response.counts {
                 let total = totals.entry(Bytes::copy_from_slice(&count.name)).or_default();
                 *total = total.saturating_add(count.subscribers as usize);
             }
             if totals.keys().map(name_bytes).sum::<usize>() > NAMES_BYTES_MAX {
                 return Err(refusal(too_many_names()));
             }
-        }
+            Ok(ControlFlow::Continue(()))
+        };
+        let call =
+            move |mut peer: Peer| async move { peer.count(with_identity(request.clone(), None)).await };
+        self.peers().ask_all(call, merge).await?;
         Ok(totals)
-    }
-
-    async fn count_on(&self, node: u64, request: CountRequest) -> Result<CountResponse, Status> {
-        if node == self.0.gateway.node().get() {
-            return self.subscriptions().select(request).await;
-        }
-        let Some(mut client) = self.connect(node) else { return Ok(CountResponse::default()) };
-        match timeout(CALL_TIMEOUT, client.count(with_identity(request, None))).await {
-            Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) if status.code() == Code::ResourceExhausted => Err(status),
-            _ => Ok(CountResponse::default()),
-        }
     }
 }

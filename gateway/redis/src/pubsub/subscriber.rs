@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::task::Waker;
 
 use bytes::Bytes;
-use flotilla_proto::pubsub_v1::{Namespace, Publication};
+use flotilla_proto::redis_v1::{Namespace, Publication};
 use flotilla_server::auth::Caller;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::subscriptions::{Topic, subscription_bytes};
 use super::{message_bytes, push_kind};
 use crate::connection_state::ConnectionState;
+use crate::metrics::RedisMetrics;
 use crate::output::Output;
 use crate::value::{Protocol, Value};
 
@@ -25,6 +26,7 @@ const TOO_SLOW: &str = "it has 32 MiB of unread messages; read them faster, or p
 pub(crate) struct Subscriber {
     pub(super) id: u64,
     killed: CancellationToken,
+    metrics: Arc<RedisMetrics>,
     waker: AtomicWaker,
     state: Mutex<State>,
 }
@@ -50,7 +52,13 @@ impl Subscriber {
             inbox_bytes: 0,
             sendable: None,
         });
-        Self { id: connection.record().id, killed: connection.killed(), waker: AtomicWaker::new(), state }
+        Self {
+            id: connection.record().id,
+            killed: connection.killed(),
+            metrics: connection.server().metrics.clone(),
+            waker: AtomicWaker::new(),
+            state,
+        }
     }
 
     /// Returns the numbers of channels, patterns and shard channels.
@@ -102,12 +110,16 @@ impl Subscriber {
     pub(super) fn disconnect(&self, reason: &str) {
         if !self.killed.is_cancelled() {
             tracing::warn!(client = self.id, "disconnecting a Redis subscriber, because {reason}");
+            self.metrics.count_disconnected_subscriber();
             self.killed.cancel();
         }
     }
 
-    /// Queues a message. Returns false if the connection is closing.
+    /// Queues a message, unless it is only counted. Returns false if the connection is closing.
     pub(super) fn push(&self, topic: &Arc<Topic>, message: &Arc<Publication>) -> bool {
+        if message.count_only {
+            return !self.killed.is_cancelled();
+        }
         let mut state = self.state.lock();
         if message.payload.is_none() {
             self.disconnect("the outcome of a transaction that publishes to it is unknown");

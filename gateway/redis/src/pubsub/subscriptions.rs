@@ -5,19 +5,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_proto::pubsub_v1::pub_sub_service_server::PubSubService;
-use flotilla_proto::pubsub_v1::{
+use flotilla_proto::redis_v1::{
     CountRequest, CountResponse, DeliverRequest, DeliverResponse, Namespace, Publication, SubscriberCount,
 };
 use flotilla_server::auth::{Caller, Permission};
 use flotilla_types::engine::prefix_end;
-use flotilla_types::limits::{KEY_BYTES_MAX, NODES_MAX};
+use flotilla_types::limits::NODES_MAX;
 use flotilla_types::shares::{self, Account, Ledger};
 use parking_lot::Mutex;
 use tokio::task::coop::consume_budget;
 use tokio::task::yield_now;
 use tokio::time::Instant;
-use tonic::{Request, Response, Status};
+use tonic::Status;
 
 use super::subscriber::Subscriber;
 use crate::error;
@@ -93,9 +92,9 @@ struct Entry {
     subscribers: Vec<(Arc<Subscriber>, Instant)>,
 }
 
-/// The subscriptions of a node's Redis clients. It serves `PubSubService`, and is cheap to clone.
-#[derive(Clone, Default)]
-pub struct Subscriptions(Arc<Mutex<State>>);
+/// The subscriptions of a node's Redis clients.
+#[derive(Default)]
+pub(crate) struct Subscriptions(Mutex<State>);
 
 /// Its lock is taken before that of a subscriber.
 #[derive(Default)]
@@ -174,14 +173,6 @@ impl Subscriptions {
         self.0.lock().topics.each_ref().map(BTreeMap::len)
     }
 
-    /// Returns the number of subscriptions that would receive `message`.
-    pub(super) fn count_receivers(&self, message: &Publication) -> usize {
-        // A script may call this in a loop, so it matches without the lock.
-        let candidates: Vec<_> =
-            self.0.lock().candidates(message).map(|it| (it.topic.clone(), it.subscribers.len())).collect();
-        candidates.iter().filter(|(topic, _)| topic.matches(message)).map(|(_, count)| count).sum()
-    }
-
     /// Returns the topic of each of `names`, or the error reply unless `subscriber` may add all of them.
     pub(super) fn prepare(
         &self,
@@ -251,7 +242,7 @@ impl Subscriptions {
     }
 
     /// Delivers the messages of `request` that have not arrived before. A retry may overlap the first call.
-    pub(super) async fn receive(&self, request: DeliverRequest) -> DeliverResponse {
+    pub(crate) async fn receive(&self, request: DeliverRequest) -> DeliverResponse {
         let now = Instant::now();
         self.0.lock().check_gap(&request, now);
         let mut response = DeliverResponse::default();
@@ -294,7 +285,7 @@ impl Subscriptions {
     }
 
     /// Counts the subscribers of the names that `request` selects.
-    pub(super) async fn select(&self, request: CountRequest) -> Result<CountResponse, Status> {
+    pub(crate) async fn select(&self, request: CountRequest) -> Result<CountResponse, Status> {
         let namespace = request.namespace() as usize;
         let glob = request.names.is_empty().then(|| Glob::new(&request.pattern));
         let names: BTreeSet<Bytes> = match &glob {
@@ -321,22 +312,5 @@ impl Subscriptions {
             }
         }
         Ok(CountResponse { counts })
-    }
-}
-
-#[tonic::async_trait]
-impl PubSubService for Subscriptions {
-    async fn deliver(&self, request: Request<DeliverRequest>) -> Result<Response<DeliverResponse>, Status> {
-        if request.get_ref().messages.iter().any(|message| message.channel.len() > KEY_BYTES_MAX) {
-            return Err(Status::invalid_argument(format!("a channel may have up to {KEY_BYTES_MAX} bytes")));
-        }
-        Ok(Response::new(self.receive(request.into_inner()).await))
-    }
-
-    async fn count(&self, request: Request<CountRequest>) -> Result<Response<CountResponse>, Status> {
-        if Namespace::try_from(request.get_ref().namespace).is_err() {
-            return Err(Status::invalid_argument("the namespace is unknown"));
-        }
-        self.select(request.into_inner()).await.map(Response::new)
     }
 }

@@ -1,28 +1,36 @@
-//! `CLIENT`, and the list of a node's connections.
+//! `CLIENT`, and the list of a node's connections. `LIST`, `KILL` and `UNBLOCK` reach all nodes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use flotilla_env::Random;
+use flotilla_proto::identity::with_identity;
+use flotilla_proto::redis_v1::{ClientAction, ClientsRequest, ClientsResponse};
 use flotilla_server::auth::audit;
-use futures::future::BoxFuture;
+use futures::FutureExt;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use tonic::{Response, Status};
 
 use super::handshake::protocol_number;
-use super::{DEFAULT_USER, answer, audited, is, number, quote};
+use super::{DEFAULT_USER, Server, answer, audited, is, number, quote};
+use crate::batch::REPLY_BYTES_MAX;
 use crate::command::{Command, Flags, Handler};
 use crate::connection_state::ConnectionState;
 use crate::error::{self, OutcomeUnknown};
 use crate::parser::parse_integer;
+use crate::peers::{CALL_TIMEOUT, Peer};
 use crate::pubsub::Subscriber;
 use crate::value::{Protocol, Value};
 
 /// The maximum length of a connection's name, and of its library's name and version.
 const ATTRIBUTE_BYTES_MAX: usize = 256;
+const UNBLOCKED: &str = "UNBLOCKED client unblocked via CLIENT UNBLOCK";
 
 pub(crate) const COMMANDS: &[Command] =
     &[Command::new("client", -2, Handler::Subcommands(SUBCOMMANDS)).flags(Flags::NOSCRIPT)];
@@ -32,30 +40,36 @@ const SUBCOMMANDS: &[Command] = &[
     Command::new("client|id", 2, Handler::Stateful(|state, _| number(state.record().id)))
         .flags(Flags::NOSCRIPT),
     Command::new("client|info", 2, Handler::Stateful(info)).flags(Flags::NOSCRIPT),
-    Command::new("client|kill", -3, Handler::Async(kill)).flags(Flags::NOSCRIPT.union(Flags::ADMIN)),
+    Command::new("client|kill", -3, Handler::Async(|state, args| Box::pin(kill(state, args))))
+        .flags(Flags::NOSCRIPT.union(Flags::ADMIN)),
     // A transaction holds all of its replies at once, and this one can have megabytes.
-    Command::new("client|list", -2, Handler::Stateful(|state, args| answer(list(state, args))))
-        .flags(Flags::NOSCRIPT.union(Flags::NO_MULTI)),
+    Command::new(
+        "client|list",
+        -2,
+        Handler::Async(|state, args| Box::pin(list(state, args).map(answer).map(Ok))),
+    )
+    .flags(Flags::NOSCRIPT.union(Flags::NO_MULTI)),
     Command::new("client|setinfo", 4, Handler::Stateful(|state, args| answer(set_info(state, args))))
         .flags(Flags::NOSCRIPT),
     Command::new("client|setname", 3, Handler::Stateful(|state, args| answer(set_name(state, args))))
         .flags(Flags::NOSCRIPT),
-    Command::new("client|unblock", -3, Handler::Stateful(|state, args| answer(unblock(state, args))))
+    Command::new("client|unblock", -3, Handler::Async(|state, args| Box::pin(unblock(state, args))))
         .flags(Flags::NOSCRIPT.union(Flags::ADMIN)),
 ];
 
 /// The open connections of a node. The listener bounds their number.
 #[derive(Default)]
 pub(crate) struct Clients {
-    last_id: AtomicU64,
-    /// The last id at the time of the last `CONFIG RESETSTAT`.
-    reset_id: AtomicU64,
+    /// Random, so that nodes and their restarts use different ids. It has 52 bits, to fit into a double.
+    first_id: OnceLock<u64>,
+    accepted: AtomicU64,
+    /// The value of `accepted` at the time of the last `CONFIG RESETSTAT`.
+    accepted_at_reset: AtomicU64,
     open: Mutex<BTreeMap<u64, Arc<ClientRecord>>>,
 }
 
 /// What other connections can see of a connection.
 pub(crate) struct ClientRecord {
-    /// Unique on this node until it restarts.
     pub id: u64,
     pub local: Option<SocketAddr>,
     pub details: Mutex<Details>,
@@ -78,8 +92,14 @@ pub(crate) struct Details {
 
 impl Clients {
     /// Lists a new connection.
-    pub fn add(&self, remote: Option<SocketAddr>, local: Option<SocketAddr>) -> Arc<ClientRecord> {
-        let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
+    pub fn add(
+        &self,
+        random: &dyn Random,
+        remote: Option<SocketAddr>,
+        local: Option<SocketAddr>,
+    ) -> Arc<ClientRecord> {
+        let first_id = *self.first_id.get_or_init(|| (random.next_u64() >> 12) + 1);
+        let id = first_id + self.accepted.fetch_add(1, Ordering::Relaxed);
         let details = Mutex::default();
         let killed = CancellationToken::new();
         let opened = Instant::now();
@@ -113,11 +133,11 @@ impl Clients {
 
     /// Returns the number of connections since the start or the last [`Self::reset_accepted_count`].
     pub(super) fn accepted_count(&self) -> u64 {
-        self.last_id.load(Ordering::Relaxed).saturating_sub(self.reset_id.load(Ordering::Relaxed))
+        self.accepted.load(Ordering::Relaxed).saturating_sub(self.accepted_at_reset.load(Ordering::Relaxed))
     }
 
     pub(super) fn reset_accepted_count(&self) {
-        self.reset_id.store(self.last_id.load(Ordering::Relaxed), Ordering::Relaxed);
+        self.accepted_at_reset.store(self.accepted.load(Ordering::Relaxed), Ordering::Relaxed);
     }
 
     /// Returns the connections that have not been killed, oldest first.
@@ -206,99 +226,184 @@ fn info(state: &mut ConnectionState, _: &[Bytes]) -> Value {
     Value::text(format!("{} multi={queued} watch={watched}\n", state.record().describe()))
 }
 
-/// Keeps the `records` whose type of client is `name`.
-fn retain_type(records: &mut Vec<Arc<ClientRecord>>, name: &[u8]) -> Result<(), Value> {
+/// Applies `request` to the connections of this node.
+pub(crate) fn serve(server: &Server, request: &ClientsRequest) -> ClientsResponse {
+    let ids: BTreeSet<u64> = request.ids.iter().copied().collect();
+    let users: BTreeSet<&[u8]> = request.users.iter().map(|user| &user[..]).collect();
+    let mut response = ClientsResponse::default();
+    for record in server.clients.all() {
+        let (client_type, flags) = if record.is_subscribed() { ("pubsub", "P") } else { ("normal", "N") };
+        let is_selected = (ids.is_empty() || ids.contains(&record.id))
+            && (users.is_empty() || users.contains(record.details.lock().user.as_bytes()))
+            && request.address.as_ref().is_none_or(|it| is(it, &address_text(record.remote)))
+            && request.local_address.as_ref().is_none_or(|it| is(it, &address_text(record.local)))
+            && request.client_type.as_ref().is_none_or(|it| is(it, client_type));
+        let has_applied = match request.action() {
+            _ if !is_selected => false,
+            ClientAction::List => true,
+            ClientAction::Kill => {
+                record.killed.cancel();
+                true
+            }
+            ClientAction::Unblock => server.blocking.unblock(record.id, Value::NullArray),
+            ClientAction::UnblockWithError => server.blocking.unblock(record.id, Value::error(UNBLOCKED)),
+        };
+        if has_applied {
+            let flags = if server.blocking.is_blocked(record.id) { "b" } else { flags };
+            response.ids.push(record.id);
+            response.lines.extend([record.describe().as_str(), " flags=", flags, "\n"]);
+        }
+    }
+    response
+}
+
+async fn send(mut peer: Peer, request: ClientsRequest) -> Result<Response<ClientsResponse>, Status> {
+    peer.clients(with_identity(request, None)).await
+}
+
+/// Connections, by node.
+type Found = BTreeMap<u64, ClientsResponse>;
+
+/// Returns the connections in the cluster that match `filter`.
+async fn find(state: &mut ConnectionState, filter: &ClientsRequest) -> Result<Found, Value> {
+    let server = state.server();
+    let quota = state.call().quota;
+    let mut found = Found::new();
+    let mut memory = Vec::new();
+    let mut bytes = 0;
+    let mut merge = |node: u64, response: ClientsResponse| {
+        bytes += response.lines.len();
+        if bytes > REPLY_BYTES_MAX {
+            return Err(Value::error(format!(
+                "ERR the list of clients exceeds {REPLY_BYTES_MAX} bytes: select fewer, by TYPE or ID"
+            )));
+        }
+        memory.extend(quota.reserve(response.lines.len()));
+        let is_complete = !filter.ids.is_empty() && response.ids == filter.ids;
+        found.insert(node, response);
+        Ok(if is_complete { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+    };
+    if merge(server.info.node.get(), serve(server, filter))?.is_continue() {
+        server.executor.outbox().peers().ask_all(|peer| send(peer, filter.clone()), merge).await?;
+    }
+    Ok(found)
+}
+
+/// Applies `action` to the connections that were `found`, and returns how many it has affected.
+async fn apply(server: &Server, action: ClientAction, found: Found) -> Result<usize, OutcomeUnknown> {
+    let peers = server.executor.outbox().peers();
+    let mut count = 0;
+    for (node, ClientsResponse { ids, .. }) in found {
+        // A request without ids would select all connections.
+        if ids.is_empty() {
+            continue;
+        }
+        let request = ClientsRequest { action: action.into(), ids, ..ClientsRequest::default() };
+        let response = if node == server.info.node.get() {
+            serve(server, &request)
+        } else {
+            peers.call(node, CALL_TIMEOUT, |peer| send(peer, request)).await.map_err(|_| OutcomeUnknown)?
+        };
+        count += response.ids.len();
+    }
+    Ok(count)
+}
+
+fn parse_type(name: &Bytes) -> Result<Bytes, Value> {
     if ["normal", "master", "primary", "replica", "slave", "pubsub"].iter().any(|known| is(name, known)) {
-        records.retain(|record| is(name, if record.is_subscribed() { "pubsub" } else { "normal" }));
-        Ok(())
+        Ok(name.clone())
     } else {
         Err(Value::error(format!("ERR Unknown client type '{}'", quote(name))))
     }
 }
 
+/// Parses an id. A negative one becomes 0, which no connection has.
+fn parse_id(id: &Bytes) -> Option<u64> {
+    parse_integer(id).map(|id| u64::try_from(id).unwrap_or(0))
+}
+
 /// Lists the connections. A user who is not an admin sees only its own.
-fn list(state: &mut ConnectionState, args: &[Bytes]) -> Result<Value, Value> {
-    let mut records = state.server().clients.all();
+async fn list(state: &mut ConnectionState, args: &[Bytes]) -> Result<Value, Value> {
+    let mut filter = ClientsRequest::default();
     match &args[2..] {
         [] => {}
-        [option, name] if is(option, "type") => retain_type(&mut records, name)?,
+        [option, name] if is(option, "type") => filter.client_type = Some(parse_type(name)?),
         [option, ids @ ..] if is(option, "id") && !ids.is_empty() => {
-            let ids: Option<std::collections::BTreeSet<i64>> =
-                ids.iter().map(|id| parse_integer(id)).collect();
-            let ids = ids.ok_or_else(|| Value::error("ERR Invalid client ID"))?;
-            records.retain(|record| i64::try_from(record.id).is_ok_and(|id| ids.contains(&id)));
+            let ids: Option<Vec<u64>> = ids.iter().map(parse_id).collect();
+            filter.ids = ids.ok_or_else(|| Value::error("ERR Invalid client ID"))?;
         }
         _ => return Err(error::syntax()),
     }
     if !state.caller().is_admin() {
-        records.retain(|record| record.details.lock().user == state.caller().name());
+        filter.users = vec![state.caller().name().to_owned().into()];
     }
-    let flags = |record: &ClientRecord| match record {
-        _ if state.server().blocking.is_blocked(record.id) => " flags=b\n",
-        _ if record.is_subscribed() => " flags=P\n",
-        _ => " flags=N\n",
-    };
-    Ok(Value::text(records.iter().map(|record| record.describe() + flags(record)).collect::<String>()))
+    Ok(Value::text(find(state, &filter).await?.into_values().map(|found| found.lines).collect::<String>()))
 }
 
-fn unblock(state: &mut ConnectionState, args: &[Bytes]) -> Result<Value, Value> {
-    let reply = match &args[3..] {
-        [] => Value::NullArray,
-        [reason] if is(reason, "timeout") => Value::NullArray,
-        [reason] if is(reason, "error") => Value::error("UNBLOCKED client unblocked via CLIENT UNBLOCK"),
-        [_] => return Err(Value::error("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")),
-        _ => return Err(error::syntax()),
+async fn unblock(state: &mut ConnectionState, args: &[Bytes]) -> Result<Value, OutcomeUnknown> {
+    let action = match &args[3..] {
+        [] => ClientAction::Unblock,
+        [reason] if is(reason, "timeout") => ClientAction::Unblock,
+        [reason] if is(reason, "error") => ClientAction::UnblockWithError,
+        [_] => return Ok(Value::error("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")),
+        _ => return Ok(error::syntax()),
     };
-    let id = u64::try_from(error::integer(&args[2])?);
-    Ok(Value::Integer(id.is_ok_and(|id| state.server().blocking.unblock(id, reply)).into()))
+    let Some(id) = parse_id(&args[2]) else { return Ok(error::not_an_integer()) };
+    match find(state, &ClientsRequest { ids: vec![id], ..ClientsRequest::default() }).await {
+        Ok(found) => apply(state.server(), action, found).await.map(Value::count),
+        Err(reply) => Ok(reply),
+    }
 }
 
-fn kill<'a>(
-    state: &'a mut ConnectionState,
-    args: &'a [Bytes],
-) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
-    Box::pin(async move {
-        let killed = kill_matching(state, args);
-        let reply = async move {
-            audit::detail(format_args!("closed {} connections", killed.as_ref().unwrap_or(&0)));
-            Ok(match killed {
-                Err(error) => error,
-                Ok(count) if args.len() > 3 => Value::count(count),
-                Ok(0) => Value::error("ERR No such client"),
-                Ok(_) => Value::OK,
-            })
+async fn kill(state: &mut ConnectionState, args: &[Bytes]) -> Result<Value, OutcomeUnknown> {
+    let found = find_to_kill(state, args).await;
+    let server = state.server().clone();
+    let reply = async move {
+        let count = match found {
+            Ok((others, own)) => apply(&server, ClientAction::Kill, others).await? + own,
+            Err(reply) => return Ok(reply),
         };
-        audited(state, "CLIENT KILL", reply).await
-    })
+        audit::detail(format_args!("closed {count} connections"));
+        Ok(match count {
+            _ if args.len() > 3 => Value::count(count),
+            0 => Value::error("ERR No such client"),
+            _ => Value::OK,
+        })
+    };
+    audited(state, "CLIENT KILL", reply).await
 }
 
-/// Closes the connections that match all filters in `args`, and returns their number.
-fn kill_matching(state: &mut ConnectionState, args: &[Bytes]) -> Result<usize, Value> {
-    let mut records = state.server().clients.all();
+/// Returns the other connections that match all filters in `args`. Also returns 1 if this one matches, which
+/// then closes after its reply.
+async fn find_to_kill(state: &mut ConnectionState, args: &[Bytes]) -> Result<(Found, usize), Value> {
+    let mut filter = ClientsRequest::default();
     // The older form has only an address, and does not spare the caller.
     let only_address = [Bytes::from_static(b"addr"), args[2].clone()];
-    let (filters, mut skips_self) =
+    let (options, mut skips_self) =
         if args.len() == 3 { (&only_address[..], false) } else { (&args[2..], true) };
-    for filter in filters.chunks(2) {
-        let [name, value] = filter else { return Err(error::syntax()) };
+    for option in options.chunks(2) {
+        let [name, value] = option else { return Err(error::syntax()) };
         match quote(name).to_ascii_lowercase().as_str() {
             "id" => {
-                let id = parse_integer(value).and_then(|id| u64::try_from(id).ok()).filter(|id| *id > 0);
-                let id = id.ok_or_else(|| Value::error("ERR client-id should be greater than 0"))?;
-                records.retain(|record| record.id == id);
+                let id = parse_id(value).filter(|id| *id > 0);
+                filter.ids = vec![id.ok_or_else(|| Value::error("ERR client-id should be greater than 0"))?];
             }
-            "addr" => records.retain(|record| address_text(record.remote).as_bytes() == value),
-            "laddr" => records.retain(|record| address_text(record.local).as_bytes() == value),
-            "user" => records.retain(|record| record.user().as_bytes() == value),
-            "type" => retain_type(&mut records, value)?,
+            "addr" => filter.address = Some(value.clone()),
+            "laddr" => filter.local_address = Some(value.clone()),
+            "user" if value.is_empty() => return Err(Value::error("ERR No such user ''")),
+            "user" if value == DEFAULT_USER => filter.users = vec![value.clone(), Bytes::new()],
+            "user" => filter.users = vec![value.clone()],
+            "type" => filter.client_type = Some(parse_type(value)?),
             "skipme" if is(value, "yes") || is(value, "no") => skips_self = is(value, "yes"),
             _ => return Err(error::syntax()),
         }
     }
-    let own_id = state.record().id;
-    records.retain(|record| !skips_self || record.id != own_id);
-    for record in &records {
-        if record.id == own_id { state.close() } else { record.killed.cancel() }
+    let mut found = find(state, &filter).await?;
+    let local = &mut found.entry(state.server().info.node.get()).or_default().ids;
+    let kills_self = !skips_self && local.contains(&state.record().id);
+    local.retain(|id| *id != state.record().id);
+    if kills_self {
+        state.close();
     }
-    Ok(records.len())
+    Ok((found, kills_self.into()))
 }

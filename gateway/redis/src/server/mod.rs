@@ -68,13 +68,13 @@ pub(super) struct Server {
 impl Server {
     /// Creates the state of a node that has no connections yet.
     pub fn new(executor: Executor, access: Access, info: NodeInfo) -> Arc<Self> {
-        Arc::new(Self {
+        Arc::new_cyclic(|server| Self {
             scripts: Scripts::new(executor.gateway().env()),
             executor,
             access,
             blocking: Blocking::default(),
             clients: client::Clients::default(),
-            metrics: Arc::new(RedisMetrics::new()),
+            metrics: Arc::new(RedisMetrics::new(server.clone())),
             info,
             started: Instant::now(),
             counts_keys_from: Mutex::new(Instant::now()),

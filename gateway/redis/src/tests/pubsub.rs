@@ -1,9 +1,12 @@
-//! Tests of pub/sub on one node, whose peer and groups never reply. The simulator covers several nodes.
+//! Tests of pub/sub and `CLIENT` on a node whose peer is slow or silent. The simulator covers partitions.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_proto::pubsub_v1::pub_sub_service_server::PubSubService;
-use flotilla_proto::pubsub_v1::{DeliverRequest, Publication};
+use flotilla_env::Environment;
+use flotilla_env::net::{ConnectionClass, GrpcService, Network, NetworkError};
+use flotilla_proto::redis_v1::redis_service_server::{RedisService, RedisServiceServer};
+use flotilla_proto::redis_v1::{DeliverRequest, Publication};
 use flotilla_server::auth::{Access, Enforcement};
 use flotilla_server::quota::ClientQuota;
 use flotilla_types::NodeId;
@@ -11,16 +14,38 @@ use futures::FutureExt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
+use tower::ServiceExt;
 
-use super::silent_gateway;
+use super::{gateway_in, silent_gateway};
 use crate::{NodeInfo, RedisServer};
 
 /// The simulated time without output after which a client stops reading.
 const QUIET: Duration = Duration::from_secs(30);
+const INFO: NodeInfo = NodeInfo { node: NodeId(1), version: "test", fsyncs: true };
 
 fn server() -> RedisServer {
-    let info = NodeInfo { node: NodeId(1), version: "test", fsyncs: true };
-    RedisServer::new(&silent_gateway(), Access::new(Enforcement::Off), info)
+    RedisServer::new(&silent_gateway(), Access::new(Enforcement::Off), INFO)
+}
+
+/// A network on which every call reaches one node after 1.5 seconds.
+struct SlowPeer(RedisServer);
+
+impl Network for SlowPeer {
+    fn connect(&self, _: &str, _: ConnectionClass) -> Result<GrpcService, NetworkError> {
+        let service = RedisServiceServer::new(self.0.clone());
+        Ok(GrpcService::new(tower::service_fn(move |request: http::Request<tonic::body::Body>| {
+            let call = service.clone().oneshot(request).boxed();
+            async move {
+                tokio::time::sleep(Duration::from_millis(1500)).await;
+                Ok(call.await.unwrap())
+            }
+        })))
+    }
+}
+
+fn server_with_peer(peer: &RedisServer) -> RedisServer {
+    let env = Environment { network: Arc::new(SlowPeer(peer.clone())), ..Environment::real() };
+    RedisServer::new(&gateway_in(&env), Access::new(Enforcement::Off), INFO)
 }
 
 struct Client(DuplexStream);
@@ -72,12 +97,12 @@ async fn deliver(
     };
     let request =
         DeliverRequest { queue: 7, offset, messages: payloads.iter().map(message).collect(), dropped_age_ms };
-    server.subscriptions().deliver(tonic::Request::new(request)).await.unwrap().into_inner().receivers
+    server.deliver(tonic::Request::new(request)).await.unwrap().into_inner().receivers
 }
 
 #[tokio::test(start_paused = true)]
 async fn channels_patterns_and_shard_channels_are_separate() {
-    let server = server();
+    let server = server_with_peer(&server());
     let [mut reader, mut writer] = [(); 2].map(|()| Client::new(&server));
     assert_eq!(reader.run("unsubscribe;ping").await, "*3 unsubscribe $-1 :0 +PONG");
     assert_eq!(reader.run("subscribe a a").await, "*3 subscribe a :1 *3 subscribe a :1");
@@ -94,14 +119,14 @@ async fn channels_patterns_and_shard_channels_are_separate() {
 
 #[tokio::test(start_paused = true)]
 async fn message_arrives_between_the_confirmations_and_after_the_reply_to_its_publisher() {
-    let server = server();
+    let server = server_with_peer(&server());
     let mut client = Client::new(&server);
     client.run("hello 3").await;
     assert_eq!(
         client.run("subscribe a;publish a 1;unsubscribe;publish a 2").await,
         ">3 subscribe a :1 :1 >3 message a 1 >3 unsubscribe a :0 :0"
     );
-    // `PUBSUB` waits for the silent peer, so the message arrives while the subscription is unconfirmed.
+    // `PUBSUB` waits for the slow peer, so the message arrives while the subscription is unconfirmed.
     let publish = async |offset| {
         tokio::time::sleep(Duration::from_secs(1)).await;
         deliver(&server, offset, &["3"], None).await
@@ -127,6 +152,7 @@ async fn only_a_request_that_took_effect_publishes() {
     // The outcome of this commit is unknown.
     assert!(run("multi;set k 1;publish a 4;exec").await.ends_with("+QUEUED EOF"));
     assert_eq!([reader.read().await, other.read().await], ["EOF", ""]);
+    assert_eq!([server.metrics().dropped_messages(), server.metrics().disconnected_subscribers()], [3, 1]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -179,8 +205,7 @@ async fn other_tasks_run_while_one_message_is_matched() {
     let message =
         Publication { channel: "0".repeat(4096).into(), payload: Some("x".into()), ..Publication::default() };
     let request = DeliverRequest { messages: vec![message], ..DeliverRequest::default() };
-    let subscriptions = server.subscriptions();
-    let mut delivery = subscriptions.deliver(tonic::Request::new(request));
+    let mut delivery = server.deliver(tonic::Request::new(request));
     assert!(delivery.as_mut().now_or_never().is_none());
     assert_eq!(reader.run("ping x").await, "*2 pong x");
     assert_eq!(delivery.await.unwrap().into_inner().receivers, [1]);
@@ -193,4 +218,44 @@ async fn subscription_beyond_a_limit_adds_no_name() {
     assert!(client.run(&format!("subscribe a {}", "b".repeat(4097))).await.contains("up to 4096 bytes"));
     assert!(client.run(&format!("psubscribe{}", " a".repeat(8000))).await.contains("another connection"));
     assert_eq!(server.subscriptions().topic_counts(), [0; 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn script_counts_the_receivers_on_all_nodes() {
+    let peer = server();
+    let server = server_with_peer(&peer);
+    let mut readers = [Client::subscribed(&server, "a").await, Client::subscribed(&peer, "a").await];
+    let script = "if redis.call('publish', 'a', 1) == 2 then return redis.call('publish', 'b', 2) end";
+    assert_eq!(Client::new(&server).run(&format!("eval \"{script}\" 0")).await, ":0");
+    for reader in &mut readers {
+        assert_eq!(reader.read().await, "*3 message a 1");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_lists_and_kills_the_connections_of_all_nodes() {
+    let peer = server();
+    let mut admin = Client::new(&server_with_peer(&peer));
+    let mut worker = Client::new(&peer);
+    let id = worker.run("client setname worker;client id").await.replace("+OK :", "");
+    let mut reader = Client::subscribed(&peer, "a").await;
+    assert_eq!(admin.run("client list").await.matches("id=").count(), 3);
+    let listed = admin.run(&format!("client list id {id}")).await;
+    assert!(listed.contains("name=worker") && listed.matches("id=").count() == 1, "{listed}");
+    let misses = format!("client kill id 1;client kill user ada;client kill 1.1.1.1:1;client unblock {id}");
+    assert_eq!(admin.run(&misses).await, ":0 :0 -ERR No such client :0");
+    assert_eq!(admin.run("client kill type pubsub").await, ":1");
+    assert_eq!([reader.read().await, worker.read().await], ["EOF", ""]);
+    assert_eq!(admin.run("client kill user default").await, ":1");
+    assert_eq!(worker.read().await, "EOF");
+    assert_eq!(admin.run("client kill skipme no").await, ":1 EOF");
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_without_a_majority_neither_counts_nor_kills() {
+    let server = server();
+    let mut reader = Client::subscribed(&server, "a").await;
+    let replies = Client::new(&server).run("pubsub numsub a;client list;client kill type pubsub").await;
+    assert_eq!(replies.matches("-ERR cannot ask node 2").count(), 3, "{replies}");
+    assert_eq!(reader.read().await, "");
 }

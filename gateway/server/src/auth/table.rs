@@ -79,7 +79,7 @@ pub const RPCS: &[(&str, Methods)] = &[
         ],
     ),
     ("flotilla.freeze.v1.FreezeService", &[(Admin, &["Thaw"]), (Node, &["Step", "Cut"])]),
-    ("flotilla.pubsub.v1.PubSubService", &[(Node, &["Deliver", "Count"])]),
+    ("flotilla.redis.v1.RedisService", &[(Node, &["Deliver", "Count", "Clients"])]),
     ("flotilla.restore.v1.RestoreService", &[(Admin, &["Run"]), (Node, &["Step", "ReadFile"])]),
     (
         "flotilla.recovery.v1.RecoveryService",

@@ -97,3 +97,29 @@ fn script_that_conflicts_publishes_once_and_after_its_commit() {
         assert_eq!(subscriber.run("PING").await, "*2");
     });
 }
+
+#[test]
+fn replies_about_clients_omit_only_a_node_that_is_down() {
+    scripted::with_cluster(scripted::plan(3, 1, vec![(1, vec![1, 2, 3])]), async |world, _| {
+        let mut admin = Connection::open(&world, 1).await;
+        let mut worker = Connection::open(&world, 3).await;
+        let unblock = format!("CLIENT UNBLOCK {}", &worker.run("CLIENT ID").await[1..]);
+        worker.send("BLPOP q 0").await;
+        sleep(Duration::from_secs(2)).await;
+        assert_eq!(admin.run(&unblock).await, ":1");
+        assert_eq!(worker.read_line().await, "*-1");
+        assert_eq!(worker.run("PSUBSCRIBE a*").await, "*3");
+
+        scripted::separate(&world, &[3], &[1, 2]);
+        admin.send("PUBSUB NUMPAT").await;
+        sleep(Duration::from_secs(4)).await;
+        world.net.heal_all();
+        assert_eq!(admin.read_line().await, ":1");
+
+        scripted::separate(&world, &[3], &[1, 2]);
+        assert_eq!(admin.run("PUBSUB NUMPAT").await, ":0");
+        assert!(
+            Connection::open(&world, 3).await.run("CLIENT LIST").await.starts_with("-ERR cannot ask node")
+        );
+    });
+}

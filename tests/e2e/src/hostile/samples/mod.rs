@@ -8,7 +8,7 @@ mod migration;
 
 use bytes::Bytes;
 use flotilla_proto::kv_v1::op::Kind;
-use flotilla_proto::pubsub_v1::{CountRequest, DeliverRequest, Publication};
+use flotilla_proto::redis_v1::{ClientsRequest, CountRequest, DeliverRequest, Publication};
 use flotilla_proto::{kv_v1 as kv, monitor_v1 as monitor, raft_v1 as raft, recovery_v1 as recovery};
 use flotilla_types::Wire;
 use rand::rngs::StdRng;
@@ -41,7 +41,7 @@ pub fn requests() -> Vec<SampleRequest> {
         txn_requests(),
         recovery_requests(),
         monitor_requests(),
-        pubsub_requests(),
+        redis_requests(),
         ctrl::requests(),
         gateway::requests(),
         migration::requests(),
@@ -208,10 +208,15 @@ fn monitor_requests() -> Vec<SampleRequest> {
     ]
 }
 
-fn pubsub_requests() -> Vec<SampleRequest> {
-    let service = "pubsub.v1.PubSubService";
-    let message =
-        Publication { channel: "wild".into(), sharded: false, payload: Some("x".into()), age_ms: 1 };
+fn redis_requests() -> Vec<SampleRequest> {
+    let service = "redis.v1.RedisService";
+    let message = Publication {
+        channel: "wild".into(),
+        sharded: false,
+        payload: Some("x".into()),
+        age_ms: 1,
+        count_only: false,
+    };
     let deliver = DeliverRequest {
         queue: 1,
         offset: u64::MAX,
@@ -220,6 +225,7 @@ fn pubsub_requests() -> Vec<SampleRequest> {
     };
     vec![
         sample(service, "Deliver", &deliver),
+        sample(service, "Clients", &ClientsRequest { action: 2, ids: vec![1], ..ClientsRequest::default() }),
         sample(service, "Count", &CountRequest { namespace: 1, names: Vec::new(), pattern: "w*".into() }),
     ]
 }
