@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use flotilla_client::{Scan, ScanOptions, ScanRange, ScannedKey};
-use flotilla_types::keys::DATABASES;
 use serde_json::json;
 use tempfile::NamedTempFile;
 
@@ -185,9 +184,11 @@ async fn copy(
         }
     }
     if args.stale {
-        destination.totals.omits_redis_keys |= scan.has_other_databases();
-    } else if scan.has_other_databases() {
-        copy_other_databases(connected(global, &mut reader).await?, &mut destination).await?;
+        destination.totals.omits_redis_keys |= !scan.other_databases().is_empty();
+    } else {
+        for database in scan.other_databases() {
+            copy_database(connected(global, &mut reader).await?, database, &mut destination).await?;
+        }
     }
     let trailer = match (data::format_missing_shards(scan), destination.totals.omits_redis_keys) {
         (None, false) => format!("{TRAILER}\n"),
@@ -209,16 +210,29 @@ async fn connected<'a>(global: &GlobalArgs, reader: &'a mut Option<Reader>) -> R
     }
 }
 
-async fn copy_other_databases(reader: &mut Reader, destination: &mut Destination<'_>) -> Result<()> {
-    for database in 1..DATABASES {
-        reader.select(database).await?;
-        let mut cursor = Some(0);
-        while let Some(keys) = reader.scan(&mut cursor).await? {
-            reader.read(&keys, destination).await?;
-            destination.finish_keys(keys.len())?;
-        }
+async fn copy_database(reader: &mut Reader, database: u8, destination: &mut Destination<'_>) -> Result<()> {
+    reader.select(database).await?;
+    check_readable(reader, database).await?;
+    let mut cursor = Some(0);
+    while let Some(keys) = reader.scan(&mut cursor).await? {
+        reader.read(&keys, destination).await?;
+        destination.finish_keys(keys.len())?;
     }
-    Ok(())
+    // The grant may have been revoked meanwhile.
+    check_readable(reader, database).await
+}
+
+/// Checks that the user may read all keys of the selected `database`, because `SCAN` skips the others.
+async fn check_readable(reader: &mut Reader, database: u8) -> Result<()> {
+    // Grants are prefixes, so those that cover every key of one byte cover all keys.
+    let mut command = redis::cmd("EXISTS");
+    for byte in 0..=u8::MAX {
+        command.arg(&[byte][..]);
+    }
+    let note = format!(
+        "database {database} has keys, so an export needs a role with --database {database} --read ''"
+    );
+    reader.connection.query::<u64>(&command).await.map(drop).map_err(|error| exit::with_note(&error, &note))
 }
 
 impl Destination<'_> {

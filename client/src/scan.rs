@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use flotilla_proto::kv_v1::{Code, CommandRequest, Consistency, KeySet, ScanRequest, ScanResponse};
 use flotilla_types::engine::prefix_end;
+use flotilla_types::keys::DATABASES;
 use flotilla_types::limits::{KEY_BYTES_MAX, SCAN_BYTES_MAX, SCAN_ROWS_MAX};
 use flotilla_types::slot::shard_of_range;
 use flotilla_types::{Bytes, ShardId, shard_of_key};
@@ -130,7 +131,8 @@ pub struct Scan {
     page: Vec<ScannedKey>,
     page_bytes: usize,
     missing_shards: Vec<ShardId>,
-    has_other_databases: bool,
+    /// A bit for each database that has keys.
+    databases: u32,
 }
 
 /// Shards that are fetched with one request, and the rows fetched and not yet merged.
@@ -167,7 +169,7 @@ impl Scan {
             page: Vec::new(),
             page_bytes: 0,
             missing_shards: Vec::new(),
-            has_other_databases: false,
+            databases: 0,
         }
     }
 
@@ -200,9 +202,9 @@ impl Scan {
         &self.missing_shards
     }
 
-    /// Returns whether the shards read so far have keys in Redis databases 1 to 15, which a scan omits.
-    pub fn has_other_databases(&self) -> bool {
-        self.has_other_databases
+    /// Returns the Redis databases above 0 in which the shards read so far have keys. A scan omits them.
+    pub fn other_databases(&self) -> Vec<u8> {
+        (1..DATABASES).filter(|database| self.databases & (1 << database) != 0).collect()
     }
 
     /// Sets the time limit of later calls for a page.
@@ -420,7 +422,7 @@ impl Scan {
     /// Buffers the rows of a response, and advances the source past them.
     fn store(&mut self, index: usize, (gid, response): Fetched) {
         self.sources[index].failures = 0;
-        self.has_other_databases |= response.has_other_databases;
+        self.databases |= response.databases;
         if !response.omitted_shards.is_empty() {
             self.split_off_omitted(index, &response.omitted_shards);
         }

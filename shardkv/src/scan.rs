@@ -71,8 +71,9 @@ impl ShardKv {
             if !has_capacity || self.refuse_scan_of(shard, query).is_some() {
                 page.omitted_shards.push(shard);
             } else if self.state(shard).has_rows() {
-                page.has_other_databases |=
-                    self.state(shard).databases.counts().skip(1).any(|it| it.keys > 0);
+                for (database, count) in self.state(shard).databases.counts().enumerate() {
+                    page.databases |= u32::from(count.keys > 0) << database;
+                }
                 merge.add_shard(
                     self.state(shard).prefix(shard),
                     self.served_reply(shard, Reply::ok()).config,

@@ -278,7 +278,7 @@ fn page_response(page: ScanPage) -> ScanResponse {
             refusal: None,
             rows: page.rows,
             key_sets: page.key_sets,
-            has_other_databases: page.has_other_databases,
+            databases: page.databases,
             cursor: cursor.unwrap_or_default().into(),
             config: page.config,
             version: page.version,

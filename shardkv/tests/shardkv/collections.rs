@@ -145,7 +145,7 @@ fn scans_counts_and_watchers_see_neither_pages_nor_other_databases() {
     assert_eq!(rows_from(Bytes::new()), listed);
     assert_eq!(rows_from(database_prefix(1)), [(ValueType::String, first, to_bytes(b"v"))]);
     assert!(rows_from(to_bytes(RESERVED_START)).is_empty());
-    assert!(scan(&mut shard, ScanQuery::default()).has_other_databases);
+    assert_eq!(scan(&mut shard, ScanQuery::default()).databases, 0b111);
     let events = read_all(&shard.serving().leader, 0, 0, usize::MAX).unwrap();
     assert_eq!(events.into_iter().map(|it| (it.value_type(), it.key, it.value)).collect::<Vec<_>>(), listed);
 

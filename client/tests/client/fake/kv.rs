@@ -225,7 +225,7 @@ fn scan_page(state: &FakeNodeState, request: &ScanRequest) -> ScanResponse {
     }
     let cursor = found.next().map(|(key, _)| ScanCursor { key: key.to_vec() }.encode().unwrap());
     ScanResponse {
-        has_other_databases: false,
+        databases: 0,
         refusal: None,
         rows: taken,
         cursor: cursor.unwrap_or_default().into(),

@@ -160,8 +160,8 @@ pub struct ScanPage {
     pub omitted_shards: Vec<ShardId>,
     /// If requested, the key set of each shard that this page covers.
     pub key_sets: Vec<super::KeySet>,
-    /// Whether one of those shards has keys in databases 1 to 15.
-    pub has_other_databases: bool,
+    /// Bit N is set if one of those shards has keys in database N.
+    pub databases: u32,
     /// The latest config in which this group owned the first shard.
     pub config: u64,
     /// The first shard's write counter.

@@ -91,6 +91,7 @@ async fn database_is_apart_from_other_databases_roles_and_apis() {
     cluster.flotilla(&["scan"]).await.expect(1, &["b\tsecret", "1 Redis collection"]);
     let scan = cluster.flotilla(&["--json", "scan"]).await.expect(0, &[]).json();
     assert!(scan["rows"][0]["collection"] == "list" && scan["rows"][2].is_null(), "{scan}");
+    cluster.flotilla_as(&["--token", &token], &["export", "-"]).await.expect(5, &["--database 2 --read"]);
 
     check_key_sets_need_an_admin(&cluster, &token).await;
     check_share_of_patterns(&cluster, &token).await;
