@@ -1,6 +1,6 @@
 //! Fuzzes the decoders for dump files, manifests and plans. Any input that decodes must survive a round trip.
 
-use flotilla_dump::{DumpPlan, DumpReader, DumpWriter, FileHeader, FileSummary, Manifest, Row};
+use flotilla_dump::{DumpPlan, DumpReader, DumpWriter, FORMAT, FileHeader, FileSummary, Manifest, Row};
 
 /// Runs one input: a byte that selects the format, followed by the bytes to decode.
 pub fn run(data: &[u8]) {
@@ -14,6 +14,7 @@ pub fn run(data: &[u8]) {
 
 fn check_file(bytes: &[u8]) {
     let Some((header, rows, summary)) = read_file(bytes) else { return };
+    let header = FileHeader { format: FORMAT, ..header };
     let written = write_file(&header, &rows);
     let (reread_header, reread_rows, reread_summary) =
         read_file(&written).expect("a freshly written file is valid");

@@ -134,6 +134,14 @@ fn ctrler_corpus_replays() {
 }
 
 #[test]
+fn dump_of_format_1_is_still_readable() {
+    let input = fs::read(corpus_dir().join("dump/format-1")).expect("read a corpus file");
+    let mut reader = flotilla_dump::DumpReader::new(&input[1..], "old").expect("a valid header");
+    assert_eq!(reader.header().format, 1);
+    assert_eq!(iter::from_fn(|| reader.next_block().expect("a valid block")).count(), 2);
+}
+
+#[test]
 fn dump_corpus_replays() {
     replay("dump", fuzz::dump::run, 100);
 }

@@ -109,21 +109,21 @@ async fn check_script_lists_only_readable_keys(user: &mut Connection) {
     let script = "local counts = 0 for database = 2, 4 do redis.call('select', database) \
                   counts = counts * 100 + #redis.call('keys', '*') * 10 + #redis.call('scan', 0)[2] \
                   end return counts";
-    user.expect(&format!("EVAL \"{script}\" 0"), ":112200").await;
+    assert_eq!(user.call(&["EVAL", script, "0"]).await, ":112200");
 }
 
 async fn check_limit_of_listing_script(root: &mut Connection) {
     // Each stored key has 4000 bytes, so 2097 fit into 8 MiB.
-    let fill = "EVAL \"for n = ARGV[1] + 0, ARGV[2] + 0 do \
-                redis.call('set', string.rep('k', 3986) .. (1000 + n), 1) end return 0\" 0";
-    let list = "EVAL \"return redis.call('incr', 'runs') + #redis.call('keys', 'k*1001')\" 0";
+    let fill = "for n = ARGV[1] + 0, ARGV[2] + 0 do \
+                redis.call('set', string.rep('k', 3986) .. (1000 + n), 1) end return 0";
+    let list = ["EVAL", "return redis.call('incr', 'runs') + #redis.call('keys', 'k*1001')", "0"];
     root.expect("SELECT 5", "+OK").await;
-    for range in ["1 700", "701 1400", "1401 2097"] {
-        root.expect(&format!("{fill} {range}"), ":0").await;
+    for (first, last) in [("1", "700"), ("701", "1400"), ("1401", "2097")] {
+        assert_eq!(root.call(&["EVAL", fill, "0", first, last]).await, ":0");
     }
-    root.expect(list, ":2").await;
-    root.expect(&format!("{fill} 2098 2098"), ":0").await;
-    let reply = root.run(list).await;
+    assert_eq!(root.call(&list).await, ":2");
+    assert_eq!(root.call(&["EVAL", fill, "0", "2098", "2098"]).await, ":0");
+    let reply = root.call(&list).await;
     assert!(reply.contains("8388608 bytes: start the pattern with a longer prefix"), "{reply}");
     root.expect("GET runs", "$1\r\n1").await;
 }
