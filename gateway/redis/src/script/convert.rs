@@ -13,6 +13,8 @@ use crate::{Protocol, Value};
 /// The size of a script's reply, and of the arguments of one command. Lua shares strings and tables, so a
 /// copy can be far larger than the VM's memory.
 pub(super) const COPY_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// The most arguments of a command, which is a few more than Lua 5.1 can pass.
+const ARGUMENTS_MAX: usize = 8192;
 /// The depth of nested tables in a reply.
 pub(super) const REPLY_DEPTH_MAX: usize = 100;
 
@@ -61,9 +63,26 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// Converts a list of strings and numbers to the arguments of a command.
-    pub fn arguments(&mut self, list: &Table) -> mlua::Result<Vec<Bytes>> {
-        list.sequence_values().map(|value| self.text(&value?)).collect()
+    /// Converts a list of `count` strings and numbers to the arguments of a command, or to an error reply.
+    pub fn arguments(&mut self, list: &Table, count: usize) -> mlua::Result<Result<Vec<Bytes>, Value>> {
+        let refuse = |problem: &str| Ok(Err(Value::error(format!("ERR {problem}"))));
+        if count == 0 {
+            return refuse("Please specify at least one argument for this call");
+        }
+        if count > ARGUMENTS_MAX {
+            return refuse(&format!("A script may pass at most {ARGUMENTS_MAX} arguments to a command"));
+        }
+        let mut arguments = Vec::with_capacity(count);
+        for value in list.sequence_values::<LuaValue>().take(count) {
+            let value = value?;
+            if matches!(value, LuaValue::String(_) | LuaValue::Integer(_) | LuaValue::Number(_)) {
+                arguments.push(self.text(&value)?);
+            }
+        }
+        if arguments.len() < count {
+            return refuse("Command arguments must be strings or integers");
+        }
+        Ok(Ok(arguments))
     }
 
     /// Converts an error that a script raised to the text of an error reply.

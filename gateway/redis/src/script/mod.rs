@@ -289,8 +289,11 @@ impl Eval {
         })
     }
 
-    /// Returns whether the caller may run a command, or `None` if it is not a valid one.
-    fn is_allowed(&self, database: u8, args: Vec<Bytes>) -> Option<bool> {
-        Some(Request::resolve(args).ok()?.check(&self.caller, database).is_ok())
+    /// Returns whether the caller may run a command, or an error reply if it is not a valid one.
+    fn check(&self, database: u8, args: Vec<Bytes>) -> Value {
+        match Request::resolve(args) {
+            Ok(request) => Value::Boolean(request.check(&self.caller, database).is_ok()),
+            Err(_) => Value::error("ERR Invalid command passed to server.acl_check_cmd()"),
+        }
     }
 }

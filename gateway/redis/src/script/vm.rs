@@ -101,19 +101,25 @@ impl Vm {
         let lua = &self.lua;
         let control = &*self.control;
         let writer = Writer { lua, control };
-        let arguments = |list: &Table| Reader::new(control, "a command").arguments(list);
+        let arguments = |list: &Table, count: usize| Reader::new(control, "a command").arguments(list, count);
         let database = Cell::new(overlay.database());
         lua.scope(|scope| {
-            let call = scope.create_function_mut(|_, (list, is_resp3): (Table, bool)| {
-                let reply = eval.call(overlay, arguments(&list)?).map_err(|stop| control.stop(stop))?;
+            let call = scope.create_function_mut(|_, (list, count, version): (Table, usize, u8)| {
+                let reply = match arguments(&list, count)? {
+                    Ok(args) => eval.call(overlay, args).map_err(|stop| control.stop(stop))?,
+                    Err(reply) => reply,
+                };
                 database.set(overlay.database());
                 if overlay.has_missing_keys() {
                     control.speculate();
                 }
-                writer.reply(&reply, protocol(is_resp3))
+                writer.reply(&reply, protocol(version == 3))
             })?;
-            let is_allowed = scope
-                .create_function(|_, list: Table| Ok(eval.is_allowed(database.get(), arguments(&list)?)))?;
+            let is_allowed = scope.create_function(|_, (list, count): (Table, usize)| {
+                let (Ok(reply) | Err(reply)) =
+                    arguments(&list, count)?.map(|args| eval.check(database.get(), args));
+                writer.reply(&reply, Protocol::Resp3)
+            })?;
             lua.set_memory_limit(lua.used_memory() + eval.memory_bytes_max())?;
             let outcome = writer.strings(&eval.keys).and_then(|keys| {
                 self.runner.call((script, keys, writer.strings(&eval.arguments)?, call, is_allowed))

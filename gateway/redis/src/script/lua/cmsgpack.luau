@@ -89,8 +89,7 @@ end
 
 -- Returns the value at position `at`, and the position after it.
 local function unpack_value(data, at)
-    need(data, at, 1)
-    local tag, number, kind = string.byte(data, at), nil, nil
+    local tag, number, kind = string.byte(data, at) or need(data, at, 1), nil, nil
     at += 1
     if tag < 0x80 or tag >= 0xe0 then
         return tag < 0x80 and tag or tag - 256, at
@@ -110,8 +109,8 @@ local function unpack_value(data, at)
     if kind == nil then
         return number, at
     elseif kind == "string" then
-        need(data, at, number)
-        return string.sub(data, at, at + number - 1), at + number
+        local last = at + number - 1
+        return last <= #data and string.sub(data, at, last) or need(data, at, number), last + 1
     end
     local result = {}
     for index = 1, number do

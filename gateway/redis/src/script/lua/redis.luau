@@ -2,9 +2,6 @@
 
 local native = ...
 
--- The most arguments of a command, which is a few more than Lua 5.1 can pass.
-local ARGUMENTS_MAX = 8192
-
 -- The state of the current run.
 local call, is_allowed, protocol
 
@@ -30,30 +27,12 @@ local function is_text(value)
     return type(value) == "string" or type(value) == "number"
 end
 
--- Returns the arguments of a command as a list, or nil and an error reply.
-local function command(...)
-    local count = select("#", ...)
-    if count == 0 then
-        return nil, failure("Please specify at least one argument for this call")
-    elseif count > ARGUMENTS_MAX then
-        return nil, failure("A script may pass at most " .. ARGUMENTS_MAX .. " arguments to a command")
-    end
-    local arguments = { ... }
-    for index = 1, count do
-        if not is_text(arguments[index]) then
-            return nil, failure("Command arguments must be strings or integers")
-        end
-    end
-    return arguments
-end
-
 function redis.pcall(...)
-    local arguments, problem = command(...)
-    return problem or call(arguments, protocol == 3)
+    return call({ ... }, select("#", ...), protocol)
 end
 
 function redis.call(...)
-    local reply = redis.pcall(...)
+    local reply = call({ ... }, select("#", ...), protocol)
     if type(reply) == "table" and reply.err then
         error(reply)
     end
@@ -61,13 +40,9 @@ function redis.call(...)
 end
 
 function redis.acl_check_cmd(...)
-    local arguments, problem = command(...)
-    if problem then
-        error(problem)
-    end
-    local answer = is_allowed(arguments)
-    if answer == nil then
-        error(failure("Invalid command passed to server.acl_check_cmd()"))
+    local answer = is_allowed({ ... }, select("#", ...))
+    if type(answer) == "table" then
+        error(answer)
     end
     return answer
 end
