@@ -239,6 +239,13 @@ impl Command {
         self.data_handler().is_some()
     }
 
+    /// Returns whether the command changes one key, which it must load first.
+    pub(super) fn is_read_modify_write(&self) -> bool {
+        self.may_write()
+            && self.direct.is_none()
+            && matches!(self.keys, Keys::Range { first: 1, last: 1, .. })
+    }
+
     /// Returns whether the command may change keys.
     pub(super) fn may_write(&self) -> bool {
         match self.handler {

@@ -10,6 +10,8 @@
 //!   is skipped unless an attempt with it has begun.
 //! * A busy queue pauses briefly after a commit. Otherwise the clients that it has just answered would always
 //!   miss the next one, and each commit would serve only half of the clients.
+//! * After a conflict, nodes take *turns*: a queue first reserves the keys that its writes declare, and then
+//!   executes all windows that have arrived meanwhile. If that conflicts too, it reserves every key it loads.
 //! * If a commit exceeds a limit, it is halved until the batch at fault fails alone.
 //! * If the outcome of a commit is unknown, it is unknown for every batch in it.
 //! * Each account has its own claims, so that no user queues behind the scripts of another.
@@ -17,14 +19,14 @@
 //!   unavailable group, or wait for a slower clock, do not keep failing or delaying the others.
 
 use std::collections::hash_map::Entry;
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
 use std::mem::take;
-use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use flotilla_gateway::{Error, Reason};
+use flotilla_gateway::{Error, KeyReservation, Reason};
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
@@ -42,10 +44,16 @@ const COMMIT_BYTES_MAX: usize = 2 * 1024 * 1024;
 const QUEUE_WINDOWS_MAX: usize = 16 * 1024;
 /// For how long after a conflict the windows with the same claims reserve their keys from the start.
 const CONFLICT_MEMORY: Duration = Duration::from_secs(1);
+/// Slow work adds this many times its duration, of which at most [`CONFLICT_MEMORY`] counts.
+const CONFLICT_MEMORY_TURNS: u32 = 4;
+/// The number of keys that a turn reserves.
+const TURN_KEYS_MAX: usize = 1024;
 /// The number of claims whose latest conflict is remembered.
 const CONFLICT_SLOTS: u64 = 4096;
-/// For how long after an outage or a stall only windows on the same groups share a queue.
+/// For how long after an outage or a repeated stall only windows on the same groups share a queue.
 const OUTAGE_MEMORY: Duration = Duration::from_secs(30);
+/// The same for a single stall, which a slow fsync can cause. Separate queues on one key conflict.
+const STALL_MEMORY: Duration = Duration::from_secs(1);
 /// The time after which an execution across groups counts as stalled.
 const STALL: Duration = Duration::from_millis(250);
 /// A queue pauses if it has this many windows, unless its commits are so large that sharing saves little.
@@ -81,9 +89,20 @@ struct State {
     last_id: QueueId,
     queues: HashMap<QueueId, VecDeque<Waiter>>,
     claims: HashMap<Claim, Claimants>,
-    /// A direct-mapped cache of the time of each claim's latest conflict.
-    conflicts: HashMap<u64, (Claim, Instant)>,
-    outage_at: Option<Instant>,
+    /// A direct-mapped cache of each claim's latest conflict.
+    conflicts: HashMap<u64, (Claim, Conflict)>,
+    /// Until when each set of groups has its own claims.
+    separate_until: Option<Instant>,
+    stalled_at: Option<Instant>,
+}
+
+#[derive(Clone, Copy)]
+struct Conflict {
+    at: Instant,
+    /// How long its execution took. The lease of a turn must last as long.
+    duration: Duration,
+    /// Whether it happened in spite of a reservation.
+    was_reserved: bool,
 }
 
 /// The unfinished windows that have one claim.
@@ -142,7 +161,7 @@ impl Queues {
 
     /// Returns the claims of `window`, with repetitions.
     pub fn claims_of(&self, executor: &Executor, window: &[Arc<AtomicBatch>]) -> Vec<Claim> {
-        let has_outage = self.state.lock().outage_at.is_some_and(|at| at.elapsed() < OUTAGE_MEMORY);
+        let has_outage = self.state.lock().separate_until.is_some_and(|until| Instant::now() < until);
         let groups = has_outage.then(|| executor.groups_of(window));
         let scope = self.hasher.hash_one((window[0].call.caller.account(), groups));
         let keys = batch::stored_keys(window, |action| action.request.command.may_write());
@@ -210,7 +229,7 @@ impl State {
         if let Some(BatchOutcome::Failed(error)) = outcomes.first()
             && matches!(error.reason, Reason::Unavailable | Reason::OutcomeUnknown)
         {
-            self.outage_at = Some(Instant::now());
+            self.separate_groups(OUTAGE_MEMORY);
         }
         let mut outcomes = outcomes.into_iter().peekable();
         let mut waiters = waiters.into_iter();
@@ -226,10 +245,16 @@ impl State {
 
     /// Makes the windows that wait in `queue` choose a queue again, this time by their groups.
     fn split(&mut self, queue: QueueId) {
-        self.outage_at = Some(Instant::now());
+        let is_repeated =
+            self.stalled_at.replace(Instant::now()).is_some_and(|at| at.elapsed() < OUTAGE_MEMORY);
+        self.separate_groups(if is_repeated { OUTAGE_MEMORY } else { STALL_MEMORY });
         for waiter in self.queues.get_mut(&queue).map(take).unwrap_or_default() {
             self.end(waiter, Vec::new());
         }
+    }
+
+    fn separate_groups(&mut self, time: Duration) {
+        self.separate_until = self.separate_until.max(Some(Instant::now() + time));
     }
 
     fn fail(&mut self, waiter: Waiter, error: Error) {
@@ -254,19 +279,27 @@ impl State {
         }
     }
 
-    fn record_conflict(&mut self, waiters: &[Waiter]) {
-        let now = Instant::now();
+    fn record_conflict(&mut self, waiters: &[Waiter], conflict: Conflict) {
         for claim in waiters.iter().flat_map(|waiter| &waiter.claims) {
-            self.conflicts.insert(claim % CONFLICT_SLOTS, (*claim, now));
+            self.conflicts.insert(claim % CONFLICT_SLOTS, (*claim, conflict));
         }
     }
 
-    fn has_recent_conflict(&self, waiters: &[Waiter]) -> bool {
-        waiters.iter().flat_map(|waiter| &waiter.claims).any(|claim| {
-            let slot = self.conflicts.get(&(claim % CONFLICT_SLOTS));
-            slot.is_some_and(|(cached, at)| cached == claim && at.elapsed() < CONFLICT_MEMORY)
+    fn recent_conflict(&self, waiters: &[Waiter]) -> Option<Conflict> {
+        waiters.iter().flat_map(|waiter| &waiter.claims).find_map(|claim| {
+            let (cached, conflict) = self.conflicts.get(&(claim % CONFLICT_SLOTS))?;
+            let memory = CONFLICT_MEMORY + conflict.duration * CONFLICT_MEMORY_TURNS;
+            (cached == claim && conflict.at.elapsed() < memory).then_some(*conflict)
         })
     }
+}
+
+fn may_be_direct(waiters: &[Waiter]) -> bool {
+    waiters.iter().all(|waiter| waiter.form == Form::DirectIfPossible)
+}
+
+fn latest_deadline(waiters: &[Waiter]) -> Instant {
+    waiters.iter().map(|waiter| waiter.deadline).max().unwrap_or_else(Instant::now)
 }
 
 /// The task of one queue.
@@ -278,11 +311,20 @@ struct Worker {
 impl Worker {
     async fn run(self) {
         let mut batches_max = COMMIT_BATCHES_MAX;
+        let mut turn = None;
         loop {
             let next = self.state().lock().pop(self.queue, batches_max);
             let Some((mut waiters, batches)) = next else { return };
+            if turn.is_none() {
+                turn = self.wait_for_turn(&waiters, &batches).await;
+                if turn.is_some() {
+                    self.state().lock().complete(self.queue, waiters, Vec::new());
+                    continue;
+                }
+            }
             let started = Instant::now();
-            let outcomes = self.execute_and_detect_stall(&waiters, &batches).await;
+            let execution = Box::pin(self.execute(&waiters, &batches, turn.take()));
+            let outcomes = self.detect_stall(&batches, execution).await;
             pubsub::record_outcomes(self.executor.outbox(), &batches, &outcomes);
             // Keys that are loaded for batches which do not fit into the commit are wasted work.
             let fitting = if outcomes.len() < batches.len() { outcomes.len() } else { batches_max };
@@ -306,34 +348,71 @@ impl Worker {
         self.state().lock().queues.get(&self.queue).map_or(0, VecDeque::len)
     }
 
-    async fn execute_and_detect_stall(
+    /// Reserves the keys that the writes of `batches` declare, if that is likely to prevent a conflict.
+    async fn wait_for_turn(
         &self,
         waiters: &[Waiter],
         batches: &[Arc<AtomicBatch>],
-    ) -> Vec<BatchOutcome> {
-        let mut execution = pin!(self.execute(waiters, batches));
-        if let Ok(outcomes) = timeout(STALL, &mut execution).await {
-            return outcomes;
+    ) -> Option<KeyReservation> {
+        let conflict = self.state().lock().recent_conflict(waiters)?;
+        let call = &batches[0].call;
+        let keys: BTreeSet<_> = batch::stored_keys(batches, |action| action.request.command.may_write())
+            .filter(|key| call.caller.may_write(key))
+            .take(TURN_KEYS_MAX)
+            .collect();
+        if conflict.was_reserved || may_be_direct(waiters) || keys.is_empty() {
+            return None;
         }
-        if self.executor.groups_of(batches).len() > 1 {
-            self.state().lock().split(self.queue);
-        }
-        execution.await
+        let started = Instant::now().checked_sub(conflict.duration)?;
+        let mut reservation = self.executor.gateway().reservation(call, started);
+        let acquire = Box::pin(reservation.acquire(keys.into_iter().collect(), latest_deadline(waiters)));
+        self.detect_stall(batches, acquire).await;
+        Some(reservation)
     }
 
-    async fn execute(&self, waiters: &[Waiter], batches: &[Arc<AtomicBatch>]) -> Vec<BatchOutcome> {
-        let may_be_direct = waiters.iter().all(|waiter| waiter.form == Form::DirectIfPossible);
-        if may_be_direct && let Some(outcomes) = Box::pin(self.executor.execute_directly(batches)).await {
+    /// Awaits `work` for `batches`, and splits the queue if that stalls.
+    async fn detect_stall<T>(&self, batches: &[Arc<AtomicBatch>], mut work: BoxFuture<'_, T>) -> T {
+        if let Ok(result) = timeout(STALL, &mut work).await {
+            return result;
+        }
+        if self.executor.groups_of(batches).len() <= 1 {
+            return work.await;
+        }
+        self.state().lock().split(self.queue);
+        loop {
+            if let Ok(result) = timeout(STALL, &mut work).await {
+                return result;
+            }
+            self.state().lock().separate_groups(STALL_MEMORY);
+        }
+    }
+
+    async fn execute(
+        &self,
+        waiters: &[Waiter],
+        batches: &[Arc<AtomicBatch>],
+        turn: Option<KeyReservation>,
+    ) -> Vec<BatchOutcome> {
+        if turn.is_none()
+            && may_be_direct(waiters)
+            && let Some(outcomes) = Box::pin(self.executor.execute_directly(batches)).await
+        {
             return outcomes;
         }
-        let deadline = waiters.iter().map(|waiter| waiter.deadline).max().unwrap_or_else(Instant::now);
-        let mut execution = Execution::new(&self.executor, batches, deadline);
-        if self.state().lock().has_recent_conflict(waiters) {
+        let started = Instant::now();
+        let mut execution = Execution::new(&self.executor, batches, latest_deadline(waiters));
+        let was_reserved = turn.is_some() || self.state().lock().recent_conflict(waiters).is_some();
+        if let Some(reservation) = turn {
+            execution.use_turn(reservation);
+        } else if was_reserved {
             execution.reserve_keys();
         }
         let outcomes = execution.finish().await;
         if execution.has_conflicted() {
-            self.state().lock().record_conflict(waiters);
+            let duration = started.elapsed().min(CONFLICT_MEMORY);
+            self.state()
+                .lock()
+                .record_conflict(waiters, Conflict { at: Instant::now(), duration, was_reserved });
         }
         outcomes
     }

@@ -35,7 +35,7 @@ use futures::StreamExt;
 use futures::future::try_join_all;
 use tokio::time::{Instant, sleep};
 
-use super::batch::{self, AtomicBatch, BatchOutcome};
+use super::batch::{self, Action, AtomicBatch, BatchOutcome};
 use super::executor::{Executor, contended, is_worth_splitting, may_be_caused_by_one_part, txn};
 use super::forecast::Forecast;
 use super::lister::Lister;
@@ -81,6 +81,8 @@ pub(super) struct Execution<'a> {
     /// Each run starts with a copy of it.
     meter: Meter,
     reservation: Option<KeyReservation>,
+    /// Whether the reservation had the contended keys from the start. The first attempt reserves no others.
+    has_turn: bool,
     lister: Lister,
     conflicts: usize,
     /// The failed attempts of a single batch during which one of its keys expired.
@@ -108,6 +110,7 @@ impl<'a> Execution<'a> {
             memory: Vec::new(),
             meter: executor.working_memory().meter(),
             reservation: None,
+            has_turn: false,
             lister: Lister::default(),
             conflicts: 0,
             expiries: 0,
@@ -123,6 +126,12 @@ impl<'a> Execution<'a> {
         if self.reservation.is_none() {
             self.reservation = Some(self.executor.gateway().reservation(&self.first.call, self.started));
         }
+    }
+
+    /// Takes over a `reservation`, which has the keys that other nodes keep writing.
+    pub fn use_turn(&mut self, reservation: KeyReservation) {
+        self.reservation = Some(reservation);
+        self.has_turn = true;
     }
 
     /// Returns whether another writer has made an attempt fail, and keys had to be reserved.
@@ -284,11 +293,33 @@ impl<'a> Execution<'a> {
         Ok(self.commit(&outcomes).await?.then_some(outcomes))
     }
 
+    /// Asks for the keys and pages that the first run is likely to need, and chooses how it guesses others.
+    fn prepare_overlay(&mut self) {
+        let needs_key = |action: &Action| action.request.command.is_read_modify_write();
+        let keys = if self.batches.len() > 1 && batch::actions(self.batches).all(needs_key) {
+            batch::stored_keys(self.batches, |_| true)
+        } else {
+            batch::stored_keys(self.batches, |action| action.script.is_some())
+        };
+        self.overlay.prefetch_stored(keys, Need::Value);
+        if self.conflicts == 0 && self.has_undeclared_writer() {
+            self.overlay.use_hints(self.first.call.caller.account());
+        }
+        // A single batch would fail if the pages have grown beyond the limit of a load.
+        if self.conflicts == 0 && self.has_turn && self.batches.len() > 1 {
+            self.overlay.prefetch_hinted_pages();
+        }
+    }
+
+    fn has_undeclared_writer(&self) -> bool {
+        let mut scripts = batch::actions(self.batches).filter_map(|action| action.script.as_ref());
+        scripts.any(|script| script.undeclared_writer().is_some())
+    }
+
     /// Loads keys and runs the batches until a run is complete and its guesses are right. Returns `None` if
     /// the attempt must be aborted.
     async fn run(&mut self) -> Result<Option<Vec<BatchOutcome>>, Error> {
-        let keys = batch::stored_keys(self.batches, |action| action.script.is_some());
-        self.overlay.prefetch_stored(keys, Need::Value);
+        self.prepare_overlay();
         let mut deadline = Instant::now() + TIMEOUT_DEFAULT;
         let mut outcomes = None;
         let mut run_started: Option<Instant> = None;
@@ -400,7 +431,8 @@ impl<'a> Execution<'a> {
         let keys = missing.iter().filter(|(_, need)| !matches!(need, Need::Page(_)));
         let keys: Vec<Bytes> = keys.map(|(key, _)| key.clone()).collect();
         let key_count = keys.len();
-        if let Some(reservation) = self.reservation.as_mut().filter(|_| key_count > 0) {
+        let is_reserved = key_count == 0 || (self.has_turn && self.conflicts == 0);
+        if let Some(reservation) = self.reservation.as_mut().filter(|_| !is_reserved) {
             reservation.acquire(keys, self.deadline).await;
         }
         if key_count > 1 && (self.was_read_only || !batch::may_write(self.batches)) {
@@ -450,6 +482,9 @@ impl<'a> Execution<'a> {
         }
         let random = &*self.executor.gateway().env().random;
         let Some(txn) = self.overlay.to_txn(&watches, random) else { return Ok(true) };
+        if self.has_turn || self.has_undeclared_writer() {
+            self.overlay.record_hints(&txn, self.first.call.caller.account());
+        }
         self.executor.commit(self.call(), txn).await
     }
 

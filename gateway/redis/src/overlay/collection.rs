@@ -103,11 +103,12 @@ impl Overlay {
             Some(Write::Put(..)) => return Err(error::wrong_type().into()),
             Some(Write::Delete | Write::PutAndDelete) => None,
             Some(Write::Expire(_)) | None => {
-                let is_guess = !self.is_loaded(&key, Need::Value);
                 let loaded = self.observe(&key, Need::Value, Observed::Version)?;
                 let root = loaded.root.clone();
-                match loaded.metadata {
-                    // A guess is the row of another key, whose pages are not in this key's slot.
+                let metadata = loaded.metadata;
+                let is_guess = !self.is_loaded(&key, Need::Value) && self.guesses.get(&key).is_none();
+                match metadata {
+                    // Readahead guesses the row of another key, whose pages are not in this key's slot.
                     _ if is_guess => root.filter(|root| root.kind == kind && root.generation == 0),
                     Some(metadata) if metadata.kind != kind => return Err(error::wrong_type().into()),
                     Some(_) => Some(root.ok_or_else(|| corrupt(name))?),

@@ -5,7 +5,7 @@
 //! *guesses* that it does not exist, so that the run goes on and finds further keys. The executor then loads
 //! them all, and runs the commands again unless every guess was right.
 //!
-//! If that finds keys too slowly, [`Readahead`] supplies other guesses.
+//! A [`Hint`] supplies a better guess, and so does [`Readahead`] if the runs find keys too slowly.
 //!
 //! The overlay records what the commands have *observed* of each loaded key: its version, or only whether it
 //! exists. [`Overlay::to_txn`] returns a transaction that applies the writes if all observations still
@@ -16,6 +16,7 @@
 //! the selected database.
 
 mod collection;
+mod hints;
 mod listing;
 mod pages;
 #[cfg(test)]
@@ -40,6 +41,8 @@ use flotilla_types::limits::{TXN_BYTES_MAX, TXN_KEYS_MAX};
 
 use self::collection::Root;
 pub(super) use self::collection::{Collection, Transfer};
+use self::hints::Guesses;
+pub(super) use self::hints::Hint;
 pub(super) use self::listing::Listing;
 use self::pages::PageSet;
 use super::batch::{Effects, REPLY_BYTES_MAX};
@@ -169,9 +172,10 @@ pub(super) struct Overlay {
     loaded_bytes: usize,
     reads: usize,
     missing: HashMap<Bytes, Need>,
+    guesses: Guesses,
     readahead: Readahead,
     forecast: Option<Forecast>,
-    /// Whether a run has begun, has guessed no value, has not seen the time too early, and no load has
+    /// Whether a run has begun, has used no readahead, has not seen the time too early, and no load has
     /// contradicted its guesses.
     is_run_valid: bool,
     observed: HashMap<Bytes, (Need, Observed)>,
@@ -352,6 +356,7 @@ impl Overlay {
             None => None,
         };
         let stored = self.observe(key, Need::Metadata, Observed::Version)?.metadata;
+        self.guesses.record_expiry_read(key);
         let Some(mut stored) = stored else { return Ok(None) };
         if self.uses_node_clock {
             stored.expiry = stored.expiry.map(|expiry| expiry.counted_from(self.now_ms));
@@ -482,6 +487,9 @@ impl Overlay {
             if self.observed_bytes > TXN_BYTES_MAX {
                 return Err(self.exceed(too_many_bytes("reads", TXN_BYTES_MAX, "keys")));
             }
+            if !self.loaded.contains_key(key) {
+                self.guesses.add(key);
+            }
         }
         if !self.is_loaded(key, need) {
             self.ask_for(key, need);
@@ -492,6 +500,9 @@ impl Overlay {
         }
         let entry = self.observed.entry(key.clone()).or_insert((need, observed));
         *entry = (need.max(entry.0), observed.max(entry.1));
+        if let Some(guess) = self.guesses.get(key) {
+            return Ok(guess);
+        }
         if !self.loaded.contains_key(key) && self.readahead.take_guess() {
             self.is_run_valid = false;
             return Ok(self.most_similar(key).unwrap_or(&ABSENT));
@@ -632,6 +643,7 @@ impl Overlay {
         self.is_run_valid = true;
         self.listing.is_observed = false;
         self.observed.clear();
+        self.guesses.clear();
         self.observed_bytes = 0;
         self.exceeded = None;
         self.discard_writes();
@@ -765,11 +777,12 @@ impl Overlay {
             let root =
                 value.as_ref().filter(|_| kind != Type::String).and_then(|row| Root::decode(kind, row));
             let loaded = Loaded { metadata, value, root, version: reply.version, read: self.reads };
+            let is_as_guessed = self.check_guess(&key, &loaded);
             let earlier = self.loaded.insert(key, loaded);
             if self.may_guess && metadata.is_some() {
                 self.readahead.record_hit();
             }
-            self.is_run_valid &= metadata.is_none() && earlier.is_none();
+            self.is_run_valid &= is_as_guessed && earlier.is_none();
         }
         Ok(self.check_load_limit()? - before)
     }

@@ -20,8 +20,8 @@ use crate::tree::{Page, PageId, Pages};
 
 /// The pages of one load.
 const LOAD_PAGES_MAX: usize = 2048;
-/// The pages that a retry loads before it knows that it needs them.
-const RETRY_PAGES_MAX: usize = 64;
+/// The pages that an attempt loads before it knows that it needs them.
+const PREFETCH_PAGES_MAX: usize = 64;
 /// The loads of an attempt that fetch only what is needed. They reach a leaf of almost any tree.
 const LOADS_WITHOUT_READAHEAD: u32 = 3;
 /// The bounds of the readahead, which grows fourfold with each further load.
@@ -30,7 +30,7 @@ const READAHEAD_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 #[derive(Default)]
 pub(super) struct PageSet {
-    cache: Option<Arc<PageCache>>,
+    pub cache: Option<Arc<PageCache>>,
     /// The pages that were loaded or found in the cache, which may evict them before the next run.
     held: HashMap<Bytes, Page>,
     pub held_bytes: usize,
@@ -54,8 +54,14 @@ impl PageSet {
     pub fn for_retry(&self) -> Self {
         let lost: BTreeSet<_> =
             self.stale.iter().chain(&self.lost).take(2 * LOAD_PAGES_MAX).cloned().collect();
-        let missing = lost.iter().take(RETRY_PAGES_MAX).map(|(key, _)| (key.clone(), None)).collect();
+        let missing = lost.iter().take(PREFETCH_PAGES_MAX).map(|(key, _)| (key.clone(), None)).collect();
         Self { cache: self.cache.clone(), missing, lost, ..Self::default() }
+    }
+
+    /// Adds pages to the first load, whichever stamps they have.
+    pub fn prefetch(&mut self, keys: Vec<Bytes>) {
+        let count = PREFETCH_PAGES_MAX.saturating_sub(self.missing.len());
+        self.missing.extend(keys.into_iter().take(count).map(|key| (key, None)));
     }
 
     /// Returns the memory of the pages that are held or asked for.

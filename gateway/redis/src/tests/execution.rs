@@ -100,7 +100,7 @@ async fn scripts_with_undeclared_keys_share_their_loads_and_a_commit() {
     let fixture = Fixture::new();
     fixture.state().put("{a}id", "100");
     let add_job = "local id = redis.call('incr', '{a}id') redis.call('setnx', '{a}job' .. id, 1) return id";
-    for (ids, counts) in [(101..125, (2, 1)), (125..149, (4, 2))] {
+    for (ids, counts) in [(101..125, (2, 1)), (125..149, (3, 2))] {
         let outcomes = fixture.concurrently(ids.clone().map(|_| fixture.script(add_job, &[]))).await;
         assert_eq!(outcomes, ids.map(done).collect::<Vec<_>>());
         assert_eq!(fixture.loads_and_commits(), counts);
@@ -122,6 +122,80 @@ async fn clients_that_were_just_answered_join_the_next_commit() {
     assert_eq!(fixture.state().value("{a}"), Some("80".into()));
     // The first client starts alone. Two groups of clients that take turns would need 20 commits.
     assert_eq!(fixture.loads_and_commits(), (11, 11));
+}
+
+#[tokio::test(start_paused = true)]
+async fn script_finds_a_chain_of_keys_that_another_has_written_with_one_load() {
+    let fixture = Fixture::new();
+    let add = "redis.call('set', '{a}1', '{a}2', 'ex', 900) redis.call('hset', '{a}2', 'next', '{a}3')";
+    fixture.eval(add, &[]).await;
+    let take = "return redis.call('incr', redis.call('hget', redis.call('get', '{a}1'), 'next'))";
+    assert_eq!(fixture.eval(take, &[]).await, done(1));
+    assert_eq!(fixture.loads_and_commits(), (2, 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn nothing_is_reported_from_a_wrong_hint() {
+    for (change, read, reply) in [
+        ("set k 2", "redis.call('incr', 'k')", 3),
+        ("del k", "redis.call('exists', 'k')", 0),
+        ("pexpireat k 9000000", "redis.call('pexpiretime', 'k')", 9_000_000),
+        ("set k 1", "redis.pcall('llen', 'k').err:find('WRONGTYPE')", 1),
+    ] {
+        let fixture = Fixture::new();
+        fixture.eval("redis.call('set', 'k', 1)", &[]).await;
+        execute(&fixture.executor, batch(&[change])).await;
+        assert_eq!(fixture.eval(&format!("return {read}"), &[]).await, done(reply), "{change}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn windows_that_arrive_while_a_node_waits_for_its_turn_share_its_commit() {
+    let fixture = &Fixture::new();
+    fixture.state().latency = Duration::from_millis(40);
+    fixture.state().after_load = Some(|state| {
+        state.put("{a}", "0");
+        state.after_load = None;
+    });
+    let add = |delay_ms| async move {
+        sleep(Duration::from_millis(delay_ms)).await;
+        execute(&fixture.executor, batch(&["incrbyfloat {a} 1"])).await;
+    };
+    add(0).await;
+    assert_eq!(fixture.loads_and_commits(), (2, 2));
+    join_all([10, 20, 30].map(add)).await;
+    assert_eq!(fixture.loads_and_commits(), (3, 3));
+    assert_eq!(fixture.state().value("{a}"), Some("4".into()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn script_reserves_its_undeclared_keys_once_a_turn_has_conflicted() {
+    let fixture = Fixture::new();
+    fixture.state().after_load = Some(|state| {
+        if !state.reserved.contains(&b"{a}hot"[..]) {
+            state.put("{a}hot", "0");
+        }
+    });
+    for commits in [2, 4, 5] {
+        fixture.eval("return redis.call('incr', '{a}hot')", &["{a}"]).await;
+        assert_eq!(fixture.state().commits, commits);
+        sleep(Duration::from_millis(10)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_repeated_stall_separates_the_groups_for_long() {
+    let fixture = Fixture::new();
+    drop(fixture.executor.gateway().begin(call().deadline()).await.expect("a topology"));
+    fixture.state().latency = Duration::from_millis(900);
+    let claim = |command| fixture.executor.queues().claims_of(&fixture.executor, &[batch(&[command])])[0];
+    let is_separate = || claim("rename {a} {a}1") != claim("rename {a} {b}");
+    for stays_separate in [false, true] {
+        fixture.eval("return redis.call('incr', KEYS[1])", &["{a}", "{b}"]).await;
+        assert!(is_separate());
+        sleep(Duration::from_secs(2)).await;
+        assert_eq!(is_separate(), stays_separate);
+    }
 }
 
 #[tokio::test(start_paused = true)]
