@@ -2,44 +2,48 @@
 
 use std::time::Duration;
 
-use flotilla_proto::kv_v1::{PollKeyRequest, Reply};
-use flotilla_types::Bytes;
+use flotilla_proto::kv_v1::{PollKeyRequest, PollKeyResponse};
 
 use crate::attempt::{AttemptOutcome, classify_reply};
-use crate::client::Client;
 use crate::context::ClientContext;
 use crate::failover::long_poll_to_leader;
+use crate::reserve::Reserver;
 use crate::retry::{ATTEMPT_TIMEOUT, AttemptTarget, CallOptions};
 use crate::retry_loop::{RetryableRequest, call_with_retry};
 
-impl Client {
-    /// Waits for at most `wait` until `key` does not have `version`, and returns the reply to `PollKey`.
-    /// Returns `None` if no leader answers. Only a node may call it.
-    #[doc(hidden)]
-    pub async fn poll_key(&self, key: Bytes, version: Option<u64>, wait: Duration) -> Option<Reply> {
-        let shard = self.context().topology.view().shard(&key)?;
+impl Reserver {
+    /// Sends `request` to the leader of its key, which waits for at most `wait`. A holder in it must
+    /// be this one. Returns `None` if no leader answers.
+    pub async fn poll_key(&self, request: PollKeyRequest, wait: Duration) -> Option<PollKeyResponse> {
+        let client = &self.client;
+        let shard = client.context().topology.view().shard(&request.key)?;
         let options = CallOptions {
             attempt_timeout: ATTEMPT_TIMEOUT + wait,
-            ..self.call_options(shard, self.deadline() + wait)
+            ..client.call_options(shard, client.deadline() + wait)
         };
-        let request = PollKeyRequest { key, version, account: self.account, ..PollKeyRequest::default() };
-        call_with_retry(self.context(), &PollKeyCall { request, wait }, options).await.ok()
+        let request = PollKeyRequest { account: client.account, ..request };
+        call_with_retry(client.context(), &PollKeyCall { reserver: self, request, wait }, options).await.ok()
     }
 }
 
-struct PollKeyCall {
+struct PollKeyCall<'a> {
+    reserver: &'a Reserver,
     request: PollKeyRequest,
     wait: Duration,
 }
 
-impl RetryableRequest for PollKeyCall {
-    type Response = Reply;
+impl RetryableRequest for PollKeyCall<'_> {
+    type Response = PollKeyResponse;
 
     fn describe(&self) -> String {
         "the poll of a key".to_owned()
     }
 
-    async fn attempt(&self, context: &ClientContext, target: &AttemptTarget) -> AttemptOutcome<Reply> {
+    async fn attempt(
+        &self,
+        context: &ClientContext,
+        target: &AttemptTarget,
+    ) -> AttemptOutcome<PollKeyResponse> {
         let mut client = match context.connections.kv(&target.address) {
             Ok(client) => client,
             Err(failure) => return AttemptOutcome::Failed(failure),
@@ -49,9 +53,19 @@ impl RetryableRequest for PollKeyCall {
         let wait = if is_leader { self.wait.min(target.remaining() * 3 / 4) } else { Duration::ZERO };
         let wait_ms = u32::try_from(wait.as_millis()).unwrap_or(u32::MAX);
         let request = PollKeyRequest { gid: target.gid, wait_ms, ..self.request.clone() };
+        let is_new_address =
+            request.holder.is_some() && self.reserver.addresses.lock().insert(target.address.clone());
         let call = client.poll_key(context.connections.streaming_request(request));
         match long_poll_to_leader(context, target, wait, Box::pin(call)).await {
-            Ok(response) => classify_reply(response.reply.unwrap_or_default()),
+            Ok(PollKeyResponse { refusal: Some(refusal), .. }) => classify_reply(refusal).cast_refusal(),
+            Ok(response) => {
+                // The leader has reserved nothing, so it needs no release.
+                if is_new_address && (response.version == 0 || Some(response.version) == self.request.version)
+                {
+                    self.reserver.addresses.lock().remove(&target.address);
+                }
+                AttemptOutcome::Done(response)
+            }
             Err(failure) => AttemptOutcome::Failed(failure),
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! Nothing here checks permissions or counts values against a quota. The caller must do both.
 
-use std::time::Duration;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use flotilla_client::{Client, Op, Reply, Reserver};
@@ -97,16 +97,9 @@ impl Gateway {
         }
     }
 
-    /// Waits for at most `wait` until `key` does not have `version`. Returns its type and its version, which
-    /// is 0 if it does not exist. They may be stale. Returns `None` if no leader answers.
-    pub async fn poll_key(
-        &self,
-        account: Account,
-        key: Bytes,
-        version: Option<u64>,
-        wait: Duration,
-    ) -> Option<Reply> {
-        self.watch_client().with_account(account).poll_key(key, version, wait).await
+    /// Returns the holder for one poll on behalf of a client that blocked at the Unix time `since_ms`.
+    pub fn poller(&self, account: Account, since_ms: u64) -> Reserver {
+        Reserver::new(self.watch_client().with_account(account), Arc::default()).waiting_since(since_ms)
     }
 
     /// Reads `keys`, each of which comes with a tag, with one request to each group. Each item of the stream

@@ -142,13 +142,24 @@ pub(super) fn run(
             outcomes.push(BatchOutcome::WatchFailed);
             continue;
         }
-        match run_one(overlay, batch, &mut size, deadline) {
-            Ok(replies) => outcomes.push(BatchOutcome::Done(replies)),
+        let earlier = outcomes.len();
+        let result = run_one(overlay, batch, &mut size, deadline).and_then(|replies| {
+            outcomes.push(BatchOutcome::Done(replies));
+            let mut served = take(&mut overlay.served);
+            let result =
+                served.serve(overlay, batch, |overlay, it| run_one(overlay, it, &mut size, deadline));
+            overlay.served = served;
+            result
+        });
+        match result {
+            Ok(()) => {}
             // The later batches run too, so that one load has the pages of all.
             Err(Stop::Missing) if overlay.has_missing_pages() => is_complete = false,
             Err(Stop::Missing) => return None,
             Err(Stop::Abort(reply) | Stop::Reply(reply)) => {
                 match overlay.abort_batch() {
+                    // A blocked command was stopped. The task of its key runs it again, as the first batch.
+                    _ if outcomes.len() > earlier => {}
                     None => outcomes.push(BatchOutcome::Aborted(reply)),
                     Some(error) if outcomes.is_empty() => outcomes.push(BatchOutcome::Failed(error)),
                     // The batch may stay within the limit when it is the first of a run.
@@ -157,7 +168,8 @@ pub(super) fn run(
                 break;
             }
         }
-        if size >= REPLY_BYTES_SOFT_MAX || started.elapsed() >= RUN_TIME_SOFT_MAX {
+        if size >= REPLY_BYTES_SOFT_MAX || started.elapsed() >= RUN_TIME_SOFT_MAX || overlay.served.is_full()
+        {
             break;
         }
     }

@@ -26,6 +26,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::batch::{self, Action, AtomicBatch, BatchOutcome};
+use super::blocking::Blocking;
 use super::group_commit::{Form, Queues};
 use super::optimistic::Execution;
 use super::overlay::Overlay;
@@ -58,6 +59,7 @@ pub(super) struct Executor(Arc<Inner>);
 struct Inner {
     gateway: Gateway,
     queues: Queues,
+    blocking: Blocking,
     outbox: Outbox,
     pages: Arc<PageCache>,
     working_memory: WorkingMemory,
@@ -75,6 +77,7 @@ impl Executor {
             outbox: Outbox::new(gateway.clone()),
             gateway,
             queues: Queues::default(),
+            blocking: Blocking::default(),
             script_threads,
             script_users: UserQueue::new(SCRIPT_THREADS),
             large_reply_at: Mutex::default(),
@@ -87,6 +90,10 @@ impl Executor {
 
     pub fn outbox(&self) -> &Outbox {
         &self.0.outbox
+    }
+
+    pub fn blocking(&self) -> &Blocking {
+        &self.0.blocking
     }
 
     pub fn queues(&self) -> &Queues {

@@ -32,6 +32,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::batch::{self, AtomicBatch, BatchOutcome};
+use super::blocking::Served;
 use super::executor::{Executor, contended};
 use super::optimistic::Execution;
 use super::parser::request_bytes;
@@ -401,6 +402,7 @@ impl Worker {
         }
         let started = Instant::now();
         let mut execution = Execution::new(&self.executor, batches, latest_deadline(waiters));
+        execution.served = Served::new(&self.executor, None);
         let was_reserved = turn.is_some() || self.state().lock().recent_conflict(waiters).is_some();
         if let Some(reservation) = turn {
             execution.use_turn(reservation);

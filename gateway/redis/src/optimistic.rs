@@ -29,6 +29,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_client::{Code, Reply};
 use flotilla_gateway::{Call, Error, KeyReservation, Reason, TIMEOUT_DEFAULT};
+use flotilla_proto::kv_v1::Holder;
 use flotilla_proto::kv_v1::op::{Get, Kind};
 use flotilla_server::quota::Reservation;
 use futures::StreamExt;
@@ -36,6 +37,7 @@ use futures::future::try_join_all;
 use tokio::time::{Instant, sleep};
 
 use super::batch::{self, Action, AtomicBatch, BatchOutcome};
+use super::blocking::Served;
 use super::executor::{Executor, contended, is_worth_splitting, may_be_caused_by_one_part, txn};
 use super::forecast::Forecast;
 use super::lister::Lister;
@@ -49,6 +51,8 @@ const SHARED_RUNS_MAX: usize = 8;
 const VALIDATED_RUNS_MAX: usize = 4;
 /// The conflicts after which each further one halves the batches, which may succeed apart.
 const SHARED_CONFLICTS_MAX: usize = 2;
+/// The conflicts after which a batch no longer serves blocked clients, whose other keys may be the cause.
+const SERVING_CONFLICTS_MAX: usize = 8;
 /// The attempts that a reader may lose to changed pages before it reserves its keys: one for each level.
 const STALE_READS_MAX: usize = 3;
 /// The attempts that a batch loses to expiry before it pauses clocks, which delays the readers of its keys.
@@ -67,6 +71,8 @@ const LAG_PAUSE_MIN: Duration = Duration::from_millis(5);
 
 /// The attempts of batches that share an overlay and a commit.
 pub(super) struct Execution<'a> {
+    /// The blocked clients that share the commit.
+    pub served: Served,
     executor: &'a Executor,
     /// The limits of its connection apply to all batches.
     first: &'a AtomicBatch,
@@ -101,6 +107,7 @@ impl<'a> Execution<'a> {
     /// Prepares the execution of at least one batch.
     pub fn new(executor: &'a Executor, batches: &'a [Arc<AtomicBatch>], deadline: Instant) -> Self {
         Self {
+            served: Served::default(),
             executor,
             first: &batches[0],
             batches,
@@ -134,6 +141,12 @@ impl<'a> Execution<'a> {
         self.has_turn = true;
     }
 
+    /// Like [`Self::reserve_keys`], for a new execution that works for `holder` and has its priority.
+    pub fn reserve_keys_for(&mut self, holder: Holder) {
+        self.reservation =
+            Some(self.executor.gateway().reservation(&self.first.call, self.started).ahead_of(holder));
+    }
+
     /// Returns whether another writer has made an attempt fail, and keys had to be reserved.
     pub fn has_conflicted(&self) -> bool {
         self.conflicts > 0 && self.reservation.is_some()
@@ -152,6 +165,9 @@ impl<'a> Execution<'a> {
                 }
                 Ok(None) => {
                     self.conflicts += 1;
+                    if self.conflicts >= SERVING_CONFLICTS_MAX {
+                        self.served = Served::default();
+                    }
                     self.lister.add_databases_of(self.overlay.loaded_keys());
                     self.was_read_only = !self.overlay.has_writes();
                     if self.needs_reservation() {
@@ -172,10 +188,20 @@ impl<'a> Execution<'a> {
                     self.halve();
                     self.replace_overlay(self.overlay.cleared());
                 }
+                Err(error) if self.may_be_caused_by_blocked_client(&error, started) => {
+                    self.served = Served::default();
+                    self.replace_overlay(self.overlay.cleared());
+                }
                 Err(error) => break error,
             }
         };
         vec![BatchOutcome::Failed(error); self.batches.len()]
+    }
+
+    fn may_be_caused_by_blocked_client(&self, error: &Error, attempt_started: Instant) -> bool {
+        !self.served.is_empty()
+            && !error.is_outcome_unknown()
+            && (self.served.needs_other_keys() || is_worth_splitting(error, attempt_started))
     }
 
     /// Returns whether the attempt after a conflict should make other writers wait. One atomic load is enough
@@ -290,7 +316,10 @@ impl<'a> Execution<'a> {
     async fn run_and_commit(&mut self) -> Result<Option<Vec<BatchOutcome>>, Error> {
         let Some(outcomes) = self.run().await? else { return Ok(None) };
         self.batches = &self.batches[..outcomes.len()];
-        Ok(self.commit(&outcomes).await?.then_some(outcomes))
+        self.served.begin_commit();
+        let result = self.commit(&outcomes).await;
+        self.served.end_commit(&result);
+        Ok(result?.then_some(outcomes))
     }
 
     /// Asks for the keys and pages that the first run is likely to need, and chooses how it guesses others.
@@ -380,9 +409,12 @@ impl<'a> Execution<'a> {
         loop {
             let page_bytes = self.overlay.page_bytes();
             self.overlay.meter = self.meter.clone();
+            self.served.reset();
+            self.overlay.served = take(&mut self.served);
             let outcomes;
             (self.overlay, outcomes) =
                 self.executor.run_batches(take(&mut self.overlay), self.batches, deadline).await?;
+            self.served = take(&mut self.overlay.served);
             self.memory.extend(self.first.call.quota.reserve(self.overlay.page_bytes() - page_bytes));
             let Some(bytes) = take(&mut self.overlay.meter).shortage() else { return Ok(outcomes) };
             // Executions that kept their memory while they wait for more could deadlock.

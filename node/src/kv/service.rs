@@ -10,8 +10,8 @@ use flotilla_proto::kv_v1::{
     CommandStreamResponse, CompactRequest, CompactResponse, Consistency, DeleteShardsDataRequest,
     DeleteShardsDataResponse, GetDigestRequest, GetDigestResponse, GetShardsDataRequest,
     GetShardsDataResponse, GetStatusRequest, GetStatusResponse, ListLeadersRequest, ListLeadersResponse,
-    PollKeyRequest, Reply, ReserveRequest, ReserveResponse, ResetClockRequest, ResetClockResponse, ScanPage,
-    ScanRequest, ScanResponse,
+    PollKeyRequest, PollKeyResponse, Reply, ReserveRequest, ReserveResponse, ResetClockRequest,
+    ResetClockResponse, ScanPage, ScanRequest, ScanResponse,
 };
 use flotilla_server::metrics::{Operation, Outcome};
 use flotilla_server::quota::{ClientQuota, Work};
@@ -109,12 +109,13 @@ impl ShardKvService for KvHandler {
         Ok(Response::new(Box::pin(stream::iter([first]).chain(responses).map(Ok))))
     }
 
-    async fn poll_key(&self, request: Request<PollKeyRequest>) -> Result<Response<CommandResponse>, Status> {
+    async fn poll_key(&self, request: Request<PollKeyRequest>) -> Result<Response<PollKeyResponse>, Status> {
         let _in_flight = self.replicas.in_flight_calls().token();
-        let (Ok(mut reply) | Err(mut reply)) =
-            self.watches.poll_key(&self.commands, request.into_inner()).await;
-        complete_for_client(&mut reply, &self.status.topology, &self.replicas);
-        Ok(Response::new(CommandResponse { reply: Some(reply) }))
+        let result = self.watches.poll_key(&self.commands, request.into_inner()).await;
+        Ok(Response::new(result.unwrap_or_else(|mut refusal| {
+            complete_for_client(&mut refusal, &self.status.topology, &self.replicas);
+            PollKeyResponse { refusal: Some(refusal), ..PollKeyResponse::default() }
+        })))
     }
 
     async fn reserve(&self, request: Request<ReserveRequest>) -> Result<Response<ReserveResponse>, Status> {

@@ -196,6 +196,7 @@ pub const MESSAGES: &[MessageKind] = &[
     message_kind::<kv_v1::ReserveResponse>(),
     message_kind::<migration_v1::ChangeCutoverRequest>(),
     message_kind::<kv_v1::PollKeyRequest>(),
+    message_kind::<kv_v1::PollKeyResponse>(),
 ];
 
 const fn message_kind<T: Wire + PartialEq + std::fmt::Debug>() -> MessageKind {

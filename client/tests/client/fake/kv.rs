@@ -86,7 +86,7 @@ impl ShardKvService for FakeService {
     async fn poll_key(
         &self,
         _: Request<flotilla_proto::kv_v1::PollKeyRequest>,
-    ) -> Result<Response<CommandResponse>, Status> {
+    ) -> Result<Response<flotilla_proto::kv_v1::PollKeyResponse>, Status> {
         Err(Status::internal("not implemented by the fake"))
     }
 

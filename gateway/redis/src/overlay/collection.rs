@@ -156,6 +156,15 @@ impl Overlay {
         self.write(&key, Write::Put(content, expiry))
     }
 
+    /// Returns `Some` if the run has replaced or deleted the stored `key`, with the type of a collection.
+    pub fn written_type(&self, key: &Bytes) -> Option<Option<Type>> {
+        match self.writes.get(key)? {
+            Write::Put(Content::Collection(root), _) => Some(Some(root.kind)),
+            Write::Expire(_) => None,
+            _ => Some(None),
+        }
+    }
+
     pub fn has_missing_pages(&self) -> bool {
         self.pages.missing_count() > 0
     }

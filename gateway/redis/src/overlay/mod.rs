@@ -46,6 +46,7 @@ pub(super) use self::hints::Hint;
 pub(super) use self::listing::Listing;
 use self::pages::PageSet;
 use super::batch::{Effects, REPLY_BYTES_MAX};
+use super::blocking::Served;
 use super::command::{self, Request};
 use super::error;
 use super::expiry::{self, Expiry};
@@ -152,6 +153,9 @@ pub(super) struct Overlay {
     pub receivers: crate::pubsub::Receivers,
     pub meter: Meter,
     pub listing: Listing,
+    pub served: Served,
+    /// The keys that the current batch has written, in the order of their first writes.
+    pub batch_writes: Vec<Bytes>,
     caller: Option<Caller>,
     database: u8,
     effects: Effects,
@@ -555,7 +559,10 @@ impl Overlay {
             self.written_pages -= pages;
             self.written_bytes -= key.len() + bytes;
         }
-        self.undo.entry(key.clone()).or_insert(earlier);
+        self.undo.entry(key.clone()).or_insert_with(|| {
+            self.batch_writes.push(key.clone());
+            earlier
+        });
     }
 
     /// Records that the run has exceeded a limit that its batches share.
@@ -657,6 +664,7 @@ impl Overlay {
         self.random = Some(Rng::new(self.seed).fork("batch", self.batches));
         self.emptied.clear();
         self.undo.clear();
+        self.batch_writes.clear();
         self.has_batch_read_pending_ttl = false;
         self.has_batch_observed_time = false;
     }

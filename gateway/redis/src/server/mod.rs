@@ -70,9 +70,9 @@ impl Server {
     pub fn new(executor: Executor, access: Access, info: NodeInfo) -> Arc<Self> {
         Arc::new_cyclic(|server| Self {
             scripts: Scripts::new(executor.gateway().env()),
+            blocking: executor.blocking().clone(),
             executor,
             access,
-            blocking: Blocking::default(),
             clients: client::Clients::default(),
             metrics: Arc::new(RedisMetrics::new(server.clone())),
             info,

@@ -100,7 +100,7 @@ impl Client {
     }
 }
 
-fn render(value: &Value) -> String {
+pub(super) fn render(value: &Value) -> String {
     let pair = |(key, value): &(Value, Value)| format!("{} {}", render(key), render(value));
     let items: Vec<String> = match value {
         Value::Simple(text) | Value::Error(text) | Value::Bulk(text) | Value::Verbatim { text, .. } => {

@@ -1,5 +1,6 @@
 //! Tests of the overlay's transactions, and of the executor against a group that is slow or never answers.
 
+mod blocking;
 mod client;
 mod connection;
 mod execution;

@@ -12,7 +12,8 @@ use flotilla_env::net::{ConnectionClass, GrpcService, Network, NetworkError};
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::txn::Condition;
 use flotilla_proto::kv_v1::{
-    CommandStreamRequest, CommandStreamResponse, Compare, ReserveRequest, TaggedReply, ValueType,
+    CommandStreamRequest, CommandStreamResponse, Compare, PollKeyRequest, PollKeyResponse, ReserveRequest,
+    TaggedReply, ValueType,
 };
 use flotilla_types::keys::{generation_of, page_key, split_database};
 use flotilla_types::limits::TXN_BYTES_MAX;
@@ -41,6 +42,11 @@ pub(super) struct State {
     /// The pages that were put or deleted.
     pub page_writes: u64,
     pub is_disk_full: bool,
+    pub times_out_writes: bool,
+    /// What polls report.
+    pub is_shared: bool,
+    /// A key whose puts are refused.
+    pub refused_key: Option<Bytes>,
     /// How long each message takes to arrive.
     pub latency: Duration,
     version: u64,
@@ -84,6 +90,8 @@ impl State {
     fn refusal(&self, op: &Op) -> Option<Code> {
         match op.kind.as_ref()? {
             Kind::Txn(txn) => txn.then_ops.iter().find_map(|op| self.refusal(op)),
+            Kind::Put(_) if self.times_out_writes => Some(Code::Timeout),
+            Kind::Put(put) if self.refused_key.as_ref() == Some(&put.key) => Some(Code::DiskFull),
             Kind::Put(put) => (self.is_disk_full && !put.frees_space).then_some(Code::DiskFull),
             Kind::Get(get) if get.any_type => None,
             Kind::Get(_) | Kind::Append(_) | Kind::Increment(_) => {
@@ -205,6 +213,13 @@ impl State {
 
     /// Answers one message of the RPC with `path`.
     fn answer(&mut self, path: &str, message: Bytes) -> Vec<u8> {
+        if path.ends_with("/PollKey") {
+            let row = self.rows.get(&PollKeyRequest::decode_from(message).expect("a poll").key);
+            let (version, value_type) = row.map_or((0, 0), |row| (row.1, row.2.into()));
+            return PollKeyResponse { refusal: None, version, value_type, is_shared: self.is_shared }
+                .to_bytes()
+                .to_vec();
+        }
         if path.ends_with("/Reserve") {
             let request = ReserveRequest::decode_from(message).expect("a reservation");
             if request.keys.is_empty() {
@@ -245,7 +260,7 @@ impl Store {
 
     fn respond(self, request: http::Request<Body>) -> http::Response<Body> {
         let path = request.uri().path().to_owned();
-        if !path.ends_with("/Reserve") && !path.ends_with("/CommandStream") {
+        if !["/Reserve", "/PollKey", "/CommandStream"].iter().any(|name| path.ends_with(name)) {
             return tonic::Status::unavailable("not served").into_http();
         }
         let mut trailers = HeaderMap::new();

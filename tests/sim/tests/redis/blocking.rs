@@ -78,6 +78,29 @@ fn clients_are_served_in_order_and_a_closed_one_pops_nothing() {
 }
 
 #[test]
+fn oldest_client_of_all_nodes_goes_before_later_writes_and_a_silent_node_is_skipped() {
+    with_writer(async |world, _, writer| {
+        let mut clients = Vec::new();
+        for node in [4, 1, 2, 4, 3, 1, 4, 2] {
+            let mut client = Connection::open(world, node).await;
+            client.send("BLPOP q 0").await;
+            sleep(SETTLE).await;
+            clients.push(client);
+        }
+        for (number, client) in clients[..6].iter_mut().enumerate() {
+            assert_eq!(writer.run(&format!("RPUSH q {number}")).await, ":1");
+            assert_eq!(writer.run(["DEL q", "RPUSHX q late"][number % 2]).await, ":0");
+            assert_eq!(received(client).await, format!("q {number}"));
+        }
+        world.pause(4);
+        assert_eq!(writer.run("RPUSH q last").await, ":1");
+        sleep(SETTLE).await;
+        assert_eq!(received(&mut clients[7]).await, "q last");
+        run::heal(world);
+    });
+}
+
+#[test]
 fn wake_up_survives_moves_and_failovers() {
     with_writer(async |world, client, writer| {
         let shard = shard_of_key(b"q", SHARDS);

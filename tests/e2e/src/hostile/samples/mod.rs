@@ -124,6 +124,9 @@ fn poll_key_request() -> kv::PollKeyRequest {
         version: Some(9),
         wait_ms: 9,
         account: 0,
+        holder: Some(kv::Holder { time_ms: 9, nonce: UNUSED_ID }),
+        node: 9,
+        is_shared: true,
     }
 }
 

@@ -1,13 +1,22 @@
 //! Blocking commands, such as `BLPOP` and `XREAD BLOCK`.
 //!
 //! A blocking command is an ordinary one that calls [`Overlay::would_block`] if it finds nothing. Outside a
-//! transaction or a script, its client then joins a queue for each of its keys. One task for each key polls
-//! the key's leader, and executes the waiting commands again, oldest first, when the key has changed.
+//! transaction or a script, its client then joins a queue for each of its keys. It is served in two ways:
+//!
+//! 1. A write through this node runs the waiting commands in its own commit, as Redis does. See [`served`].
+//! 2. One task for each key polls the key's leader. When the key has changed, the leader reserves it for the
+//!    node, and the task runs the waiting commands. That is the node's *turn*. See [`key_task`].
+//!
+//! A key is *shared* if clients of several nodes wait to take its elements. It is then served only in turns,
+//! which the leader orders by each node's oldest client.
 //!
 //! * No wake-up is lost. A poll names the version that the task has seen last, and versions are never reused.
 //!   Any leader of any group can therefore answer it, however late it arrives.
-//! * A wake-up is only a hint. Each attempt is a whole command, with its own permission check and commit.
+//! * A wake-up is only a hint. Each attempt is a whole command, with its own permission check.
 //! * An attempt in flight is never cancelled, because it may pop an element. A timeout waits for it.
+
+mod key_task;
+mod served;
 
 use std::collections::BTreeMap;
 use std::mem::take;
@@ -15,15 +24,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_client::Reply;
 use flotilla_types::mutants::{self, Mutant};
-use flotilla_types::shares::Account;
-use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
+use self::key_task::KeyTask;
+pub(crate) use self::served::Served;
 use super::arguments::{is, parse_double};
 use super::batch::{AtomicBatch, BatchOutcome};
 use super::command::{Flags, Request};
@@ -39,15 +47,6 @@ use super::value::Value;
 const KEYS_MAX: usize = 1024;
 /// The memory of a key's task and its poll, which counts against each connection that waits for the key.
 const KEY_TASK_BYTES: usize = 8 * 1024;
-/// The commands that are attempted together. Their number doubles until a pop finds nothing.
-const ATTEMPTS_INITIAL: usize = 16;
-const ATTEMPTS_MAX: usize = 1024;
-/// How long a poll waits, and so how long a silent leader can delay a wake-up. With many keys it grows, which
-/// bounds the rate of idle polls.
-const POLL_WAIT_MIN: Duration = Duration::from_secs(2);
-const POLL_WAIT_PER_KEY: Duration = Duration::from_millis(5);
-/// The least time that a poll takes if it fails or finds no change.
-const IDLE_POLL_TIME_MIN: Duration = Duration::from_millis(10);
 /// A longer timeout, or none, is replaced by this one.
 const TIMEOUT_MAX: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
 
@@ -137,7 +136,7 @@ pub(super) async fn run(
     }
     let _memory = batch.call.quota.reserve(block.keys.len() * KEY_TASK_BYTES);
     let deadline = started + block.timeout.unwrap_or(TIMEOUT_MAX).min(TIMEOUT_MAX);
-    let mut waiting = state.server().blocking.enter(&executor, state.record().id, batch.clone(), block);
+    let mut waiting = executor.blocking().enter(&executor, state.record().id, batch.clone(), block);
     let tasks = executor.gateway().env().spawner.token().clone();
     match tasks.run_until_cancelled(waiting.wait(deadline, &closing)).await {
         Some(End::Reply(reply)) => reply,
@@ -160,10 +159,16 @@ enum Attempt {
 
 async fn attempt(executor: &Executor, batch: &Arc<AtomicBatch>) -> Attempt {
     let outcome = Box::pin(executor.execute(std::slice::from_ref(batch))).await.remove(0);
-    let blocked = batch.effects.lock().blocked.take();
-    match (outcome, blocked) {
-        (BatchOutcome::Done(_), Some(block)) => Attempt::Blocked(block),
-        (outcome, _) => Attempt::Ended(ReplyForm::Single.reply(outcome)),
+    Attempt::of(batch, outcome)
+}
+
+impl Attempt {
+    fn of(batch: &AtomicBatch, outcome: BatchOutcome) -> Self {
+        let blocked = batch.effects.lock().blocked.take();
+        match (outcome, blocked) {
+            (BatchOutcome::Done(_), Some(block)) => Self::Blocked(block),
+            (outcome, _) => Self::Ended(ReplyForm::Single.reply(outcome)),
+        }
     }
 }
 
@@ -192,7 +197,10 @@ struct Waiter {
     ticket: u64,
     keys: Vec<Bytes>,
     batch: Arc<AtomicBatch>,
-    is_in_flight: bool,
+    /// The Unix time in milliseconds at which it blocked.
+    since_ms: u64,
+    /// The key for which an attempt is in flight.
+    attempted_key: Option<Bytes>,
     /// How it ends if the attempt in flight finds nothing.
     interruption: Option<End>,
     end: oneshot::Sender<End>,
@@ -204,13 +212,14 @@ struct Queue {
     by_ticket: BTreeMap<u64, QueueEntry>,
     /// Wakes the task when a client joins, leaves or ends an attempt.
     changed: Arc<Notify>,
+    /// Whether the key is shared, according to its latest poll.
+    is_shared: bool,
 }
 
 struct QueueEntry {
     client: u64,
     kind: Type,
-    /// Whether the deletion of the key ends the wait, as it does for `XREADGROUP`.
-    needs_key: bool,
+    may_write: bool,
     /// A version of a stream that the command has seen, or 0 if it did not exist.
     seen: Option<u64>,
 }
@@ -246,26 +255,36 @@ impl Blocking {
     fn enter(&self, executor: &Executor, client: u64, batch: Arc<AtomicBatch>, block: Block) -> Waiting {
         let Block { keys, kind, .. } = block;
         let account = batch.call.caller.account();
-        let needs_key = kind == Type::Stream && batch.actions[0].request.command.may_write();
+        let may_write = batch.actions[0].request.command.may_write();
         let mut state = self.0.lock();
         state.last_ticket += 1;
         let ticket = state.last_ticket;
         for (key, seen) in &keys {
             let queue = state.queues.entry(key.clone()).or_insert_with(|| {
                 let queue = Queue::default();
-                let task =
-                    KeyTask { blocking: self.clone(), executor: executor.clone(), account, key: key.clone() };
-                executor.gateway().env().spawner.spawn(task.run(kind, queue.changed.clone()));
+                let task = KeyTask {
+                    executor: executor.clone(),
+                    account,
+                    key: key.clone(),
+                    changed: queue.changed.clone(),
+                    latest: KeyState {
+                        version: seen.unwrap_or(0),
+                        kind: seen.map(|_| kind),
+                        is_drained: true,
+                    },
+                    kind,
+                };
+                executor.gateway().env().spawner.spawn(task.run());
                 queue
             });
-            queue.by_ticket.insert(ticket, QueueEntry { client, kind, needs_key, seen: *seen });
+            queue.by_ticket.insert(ticket, QueueEntry { client, kind, may_write, seen: *seen });
             queue.changed.notify_one();
         }
         let (end, receiver) = oneshot::channel();
         let keys = keys.into_iter().map(|(key, _)| key).collect();
-        state
-            .waiters
-            .insert(client, Waiter { ticket, keys, batch, is_in_flight: false, interruption: None, end });
+        let since_ms = executor.now_ms();
+        let waiter = Waiter { ticket, keys, batch, since_ms, attempted_key: None, interruption: None, end };
+        state.waiters.insert(client, waiter);
         Waiting { blocking: self.clone(), client, end: receiver }
     }
 }
@@ -294,7 +313,7 @@ impl State {
     fn interrupt(&mut self, client: u64, end: End) -> bool {
         let Some(waiter) = self.waiters.get_mut(&client) else { return false };
         waiter.interruption.get_or_insert(end);
-        if !waiter.is_in_flight || mutants::is_injected(Mutant::TimeoutDropsPop) {
+        if waiter.attempted_key.is_none() || mutants::is_injected(Mutant::TimeoutDropsPop) {
             self.release(client, None);
         }
         true
@@ -303,7 +322,7 @@ impl State {
     /// Ends the wait of `client` with `result` or its interruption. With neither, it may be attempted again.
     fn release(&mut self, client: u64, result: Option<End>) {
         let Some(waiter) = self.waiters.get_mut(&client) else { return };
-        waiter.is_in_flight = false;
+        waiter.attempted_key = None;
         let end = result.or(take(&mut waiter.interruption));
         for key in &waiter.keys {
             let Some(queue) = self.queues.get_mut(key) else { continue };
@@ -320,34 +339,43 @@ impl State {
         }
     }
 
-    /// Returns the oldest clients for which `key` may have a result, and marks them as in flight.
-    fn start_attempts(
-        &mut self,
+    /// Returns the ticket and the id of the oldest client from `first_ticket` on for which `key` may have a
+    /// result. `decide` may accept or skip a client. Otherwise one that is in flight for another key is
+    /// skipped, and no client overtakes one that is in flight for this key.
+    fn next_ready(
+        &self,
         key: &Bytes,
-        polled: Polled,
-        count_max: usize,
-    ) -> Vec<(u64, Arc<AtomicBatch>)> {
-        let mut started = Vec::new();
-        for entry in self.queues.get_mut(key).into_iter().flat_map(|queue| queue.by_ticket.values_mut()) {
-            let is_new = if entry.kind == Type::Stream {
-                entry.seen != Some(polled.version)
-            } else {
-                !polled.is_drained
-            };
-            if is_new
-                && (entry.needs_key || polled.kind == Some(entry.kind))
-                && let Some(waiter) = self.waiters.get_mut(&entry.client)
-                && !waiter.is_in_flight
-            {
-                waiter.is_in_flight = true;
-                entry.seen = Some(polled.version);
-                started.push((entry.client, waiter.batch.clone()));
-            }
-            if started.len() == count_max {
-                break;
+        state: KeyState,
+        first_ticket: u64,
+        decide: impl Fn(&QueueEntry, &Waiter) -> Option<bool>,
+    ) -> Option<(u64, u64)> {
+        let entries = self.queues.get(key)?.by_ticket.range(first_ticket..);
+        for (ticket, entry) in entries.filter(|(_, entry)| entry.is_ready(state)) {
+            let waiter = self.waiters.get(&entry.client)?;
+            match (decide(entry, waiter), &waiter.attempted_key) {
+                (Some(true), _) | (None, None) => return Some((*ticket, entry.client)),
+                (None, Some(attempted)) if attempted == key => return None,
+                _ => {}
             }
         }
-        started
+        None
+    }
+
+    /// Marks `client` as in flight, and returns its command.
+    fn start_attempt(&mut self, client: u64, key: &Bytes) -> Option<Arc<AtomicBatch>> {
+        let waiter = self.waiters.get_mut(&client)?;
+        waiter.attempted_key = Some(key.clone());
+        Some(waiter.batch.clone())
+    }
+
+    fn mark_seen(&mut self, key: &Bytes, ticket: u64, version: u64) {
+        if let Some(entry) = self.queues.get_mut(key).and_then(|queue| queue.by_ticket.get_mut(&ticket)) {
+            entry.seen = Some(version);
+        }
+    }
+
+    fn is_shared(&self, key: &Bytes) -> bool {
+        self.queues.get(key).is_some_and(|queue| queue.is_shared)
     }
 
     /// Removes the queue of `key` if no client waits in it, and returns whether it did.
@@ -357,9 +385,9 @@ impl State {
     }
 }
 
-/// The state of a key according to its latest poll.
+/// The state of a key according to a poll or a write.
 #[derive(Clone, Copy)]
-struct Polled {
+struct KeyState {
     /// 0 if the key does not exist.
     version: u64,
     kind: Option<Type>,
@@ -367,87 +395,15 @@ struct Polled {
     is_drained: bool,
 }
 
-impl From<Reply> for Polled {
-    fn from(reply: Reply) -> Self {
-        Self {
-            version: reply.version,
-            kind: (reply.version != 0).then(|| reply.value_type()),
-            is_drained: false,
+impl QueueEntry {
+    /// Returns whether the command may have a result.
+    fn is_ready(&self, key: KeyState) -> bool {
+        let has_type = key.kind == Some(self.kind);
+        if self.kind == Type::Stream {
+            // The deletion of the key ends the wait of `XREADGROUP`.
+            self.seen != Some(key.version) && (has_type || self.may_write)
+        } else {
+            has_type && !key.is_drained
         }
-    }
-}
-
-/// The task of one queue. It belongs to no connection.
-struct KeyTask {
-    blocking: Blocking,
-    executor: Executor,
-    /// The leader charges the polls to the user who waited first.
-    account: Account,
-    key: Bytes,
-}
-
-impl KeyTask {
-    async fn run(self, kind: Type, changed: Arc<Notify>) {
-        let mut latest: Option<Polled> = None;
-        // A pop blocks only if its key does not exist.
-        let mut poll = Box::pin(self.next_change((kind != Type::Stream).then_some(0)));
-        loop {
-            tokio::select! {
-                biased;
-                polled = &mut poll => {
-                    latest = Some(polled);
-                    poll = Box::pin(self.next_change(Some(polled.version)));
-                }
-                () = changed.notified() => {}
-            }
-            if let Some(polled) = &mut latest {
-                self.serve(polled).await;
-            }
-            if self.blocking.0.lock().remove_if_empty(&self.key) {
-                return;
-            }
-        }
-    }
-
-    /// Returns the state of the key once it does not have `version`.
-    async fn next_change(&self, version: Option<u64>) -> Polled {
-        loop {
-            let keys = u32::try_from(self.blocking.0.lock().queues.len()).unwrap_or(u32::MAX);
-            let wait = POLL_WAIT_MIN.max(POLL_WAIT_PER_KEY * keys);
-            let started = Instant::now();
-            match self.executor.gateway().poll_key(self.account, self.key.clone(), version, wait).await {
-                Some(reply) if Some(reply.version) != version => return reply.into(),
-                _ => sleep(IDLE_POLL_TIME_MIN.saturating_sub(started.elapsed())).await,
-            }
-        }
-    }
-
-    /// Attempts the waiting commands that may have a result. They share a commit, in which they keep their
-    /// order.
-    async fn serve(&self, polled: &mut Polled) {
-        let mut count_max = ATTEMPTS_INITIAL;
-        loop {
-            let started = self.blocking.0.lock().start_attempts(&self.key, *polled, count_max);
-            if started.is_empty() {
-                return;
-            }
-            let mut attempts = Vec::new();
-            for (client, batch) in started {
-                attempts.push(self.retry(client, batch));
-            }
-            polled.is_drained |= join_all(attempts).await.contains(&false);
-            count_max = ATTEMPTS_MAX.min(2 * count_max);
-        }
-    }
-
-    /// Attempts the command of `client`, and returns whether it has a result.
-    async fn retry(&self, client: u64, batch: Arc<AtomicBatch>) -> bool {
-        let result = match attempt(&self.executor, &batch).await {
-            Attempt::Ended(reply) => Some(End::Reply(reply)),
-            Attempt::Blocked(_) => None,
-        };
-        let has_result = result.is_some();
-        self.blocking.0.lock().release(client, result);
-        has_result
     }
 }
