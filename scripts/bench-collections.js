@@ -98,7 +98,7 @@ async function fill(system, size) {
 
 // Returns the rate at which empty jobs are added and completed. BullMQ never sends WAITAOF.
 async function bullmq(system, name) {
-  // Kvrocks reports the version 4.0, which BullMQ would refuse.
+  // Kvrocks reports the version 4.0, which BullMQ would refuse. With 2.14 it still fails, on XTRIM with ~.
   const options = (index) => ({ connection: { host: "127.0.0.1", port: port(system, index) }, skipVersionCheck: true });
   const queue = new Queue(name, options(0));
   const workers = times(CLIENTS, (index) => new Worker(name, async () => {}, options(index)));
@@ -140,7 +140,9 @@ function workloads() {
     for (const [name, command] of Object.entries(commands)) {
       for (const size of [SMALL, LARGE]) {
         const title = `${name}, ${size.toLocaleString("en")} elements${clients === 1 ? ", 1 client" : ""}`;
-        all[title] = (system) => measure(system, clients, (n) => command(size, n));
+        // Without other writers, WAITAOF often waits for a periodic acknowledgement, so it would measure a timer.
+        const isSkipped = (system) => system.waits && clients === 1;
+        all[title] = (system) => (isSkipped(system) ? null : measure(system, clients, (n) => command(size, n)));
       }
     }
   }
@@ -162,9 +164,10 @@ async function main() {
     }
   }
   const median = (runs) => Math.round(runs.sort((a, b) => a - b)[runs.length >> 1]).toLocaleString("en");
+  const cell = (runs) => (runs.includes(null) ? "" : runs.some(isNaN) ? "failed" : median(runs));
   console.log(`| workload | ${SYSTEMS.map((it) => it.name).join(" | ")} |\n|---|${"---:|".repeat(SYSTEMS.length)}`);
   for (const [title, cells] of Object.entries(rates)) {
-    console.log(`| ${title} | ${cells.map((runs) => (runs.some(isNaN) ? "failed" : median(runs))).join(" | ")} |`);
+    console.log(`| ${title} | ${cells.map(cell).join(" | ")} |`);
   }
 }
 
