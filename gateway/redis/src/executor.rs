@@ -31,7 +31,7 @@ use super::group_commit::{Form, Queues};
 use super::optimistic::Execution;
 use super::overlay::Overlay;
 use super::page_cache::PageCache;
-use super::pubsub::{self, Outbox};
+use super::pubsub::Outbox;
 use super::tree::Page;
 use super::working_memory::WorkingMemory;
 
@@ -151,7 +151,6 @@ impl Executor {
                 replies.iter_mut().for_each(|reply| batch::track(reply, &first.call.quota));
             }
         }
-        pubsub::send_published(self.outbox(), window, &mut outcomes).await;
         outcomes
     }
 

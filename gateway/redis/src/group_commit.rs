@@ -36,7 +36,6 @@ use super::blocking::Served;
 use super::executor::{Executor, contended};
 use super::optimistic::Execution;
 use super::parser::request_bytes;
-use super::pubsub;
 
 /// The number of batches, and the size of their commands, at which no further window joins a commit.
 const COMMIT_BATCHES_MAX: usize = 4096;
@@ -326,7 +325,6 @@ impl Worker {
             let started = Instant::now();
             let execution = Box::pin(self.execute(&waiters, &batches, turn.take()));
             let outcomes = self.detect_stall(&batches, execution).await;
-            pubsub::record_outcomes(self.executor.outbox(), &batches, &outcomes);
             // Keys that are loaded for batches which do not fit into the commit are wasted work.
             let fitting = if outcomes.len() < batches.len() { outcomes.len() } else { batches_max };
             batches_max = COMMIT_BATCHES_MAX.min(2 * fitting);

@@ -42,6 +42,7 @@ use super::executor::{Executor, contended, is_worth_splitting, may_be_caused_by_
 use super::forecast::Forecast;
 use super::lister::Lister;
 use super::overlay::{Need, Overlay};
+use super::pubsub;
 use super::working_memory::Meter;
 
 /// The runs after which an attempt halves its batches with each further run. A script that finds its keys one
@@ -154,6 +155,13 @@ impl<'a> Execution<'a> {
 
     /// Returns the outcomes of the first batches, of which there is at least one. The others had no effect.
     pub async fn finish(&mut self) -> Vec<BatchOutcome> {
+        let mut outcomes = self.attempt_until_decided().await;
+        // The queue and the reservation still hold back later writers, whose messages must follow these.
+        pubsub::send_published(self.executor.outbox(), self.batches, &mut outcomes).await;
+        outcomes
+    }
+
+    async fn attempt_until_decided(&mut self) -> Vec<BatchOutcome> {
         let error = loop {
             let started = Instant::now();
             match Box::pin(self.attempt()).await {

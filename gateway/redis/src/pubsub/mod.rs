@@ -246,17 +246,6 @@ pub(crate) struct Published {
     pub bytes: usize,
     /// The messages, each with the index of its action.
     messages: Vec<(usize, Publication)>,
-    /// Set once the messages must be sent.
-    outbox: Option<Outbox>,
-}
-
-impl Drop for Published {
-    /// Sends the messages of a batch whose connection was closed during the commit.
-    fn drop(&mut self) {
-        if let Some(outbox) = self.outbox.as_ref().filter(|_| !self.messages.is_empty()) {
-            outbox.send_without_waiting(self.messages.drain(..).map(|(_, message)| message).collect());
-        }
-    }
 }
 
 fn message_bytes(message: &Publication) -> usize {
@@ -316,23 +305,8 @@ fn publish(overlay: &mut Overlay, namespace: Namespace, args: &[Bytes]) -> Resul
     Ok(Value::count(receivers))
 }
 
-/// Keeps only the messages of the `batches` that have taken effect. Those are then sent even if their batch
-/// is dropped. If an outcome is unknown, the receivers will be disconnected instead.
-pub(crate) fn record_outcomes(outbox: &Outbox, batches: &[Arc<AtomicBatch>], outcomes: &[BatchOutcome]) {
-    for (batch, outcome) in batches.iter().zip(outcomes) {
-        let published = &mut batch.effects.lock().published;
-        match outcome {
-            BatchOutcome::Done(_) => {}
-            BatchOutcome::Failed(error) if error.is_outcome_unknown() => {
-                published.messages.iter_mut().for_each(|(_, message)| message.payload = None);
-            }
-            _ => published.messages.clear(),
-        }
-        published.outbox = (!published.messages.is_empty()).then(|| outbox.clone());
-    }
-}
-
-/// Sends the messages that [`record_outcomes`] keeps, and puts the numbers of receivers into `outcomes`.
+/// Sends the messages of the `batches` that have taken effect, and puts the numbers of receivers into
+/// `outcomes`. If an outcome is unknown, the receivers are disconnected instead.
 pub(crate) async fn send_published(
     outbox: &Outbox,
     batches: &[Arc<AtomicBatch>],
@@ -340,10 +314,15 @@ pub(crate) async fn send_published(
 ) {
     let mut messages = Vec::new();
     let mut origins = Vec::new();
-    record_outcomes(outbox, batches, outcomes);
-    for (index, batch) in batches.iter().take(outcomes.len()).enumerate() {
+    for (index, (batch, outcome)) in batches.iter().zip(outcomes.iter()).enumerate() {
         for (action, message) in std::mem::take(&mut batch.effects.lock().published.messages) {
-            messages.push(message);
+            messages.push(match outcome {
+                BatchOutcome::Done(_) => message,
+                BatchOutcome::Failed(error) if error.is_outcome_unknown() => {
+                    Publication { payload: None, ..message }
+                }
+                _ => continue,
+            });
             origins.push((index, action));
         }
     }

@@ -168,10 +168,6 @@ impl Outbox {
         entries.iter().map(|entry| entry.receivers.load(Ordering::Relaxed)).collect()
     }
 
-    pub fn send_without_waiting(&self, messages: Vec<Publication>) {
-        self.enqueue(messages, mpsc::channel(1).0);
-    }
-
     fn enqueue(&self, messages: Vec<Publication>, publisher: mpsc::Sender<()>) -> Vec<Arc<Entry>> {
         let state = &mut *self.0.state.lock();
         let id = *state.id.get_or_insert_with(|| self.0.gateway.env().random.next_u64());

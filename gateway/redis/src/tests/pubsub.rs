@@ -16,7 +16,8 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
-use super::{gateway_in, silent_gateway};
+use super::store::Store;
+use super::{batch, execute, gateway_in, silent_gateway};
 use crate::{NodeInfo, RedisServer};
 
 /// The simulated time without output after which a client stops reading.
@@ -258,4 +259,17 @@ async fn node_without_a_majority_neither_counts_nor_kills() {
     let replies = Client::new(&server).run("pubsub numsub a;client list;client kill type pubsub").await;
     assert_eq!(replies.matches("-ERR cannot ask node 2").count(), 3, "{replies}");
     assert_eq!(reader.read().await, "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn commit_publishes_in_order_although_the_task_of_a_client_is_late() {
+    let env = Environment { network: Arc::new(Store::default()), ..Environment::real() };
+    let server = RedisServer::new(&gateway_in(&env), Access::new(Enforcement::Off), INFO);
+    let mut reader = Client::subscribed(&server, "a").await;
+    let executor = &server.server.executor;
+    let mut first = Box::pin(execute(executor, batch(&["set k 1", "publish a 1"])));
+    assert!(first.as_mut().now_or_never().is_none());
+    execute(executor, batch(&["set k 2", "publish a 2"])).await;
+    first.await;
+    assert_eq!(reader.read().await, "*3 message a 1 *3 message a 2");
 }
