@@ -141,6 +141,7 @@ async fn nothing_is_reported_from_a_wrong_hint() {
         ("del k", "redis.call('exists', 'k')", 0),
         ("pexpireat k 9000000", "redis.call('pexpiretime', 'k')", 9_000_000),
         ("set k 1", "redis.pcall('llen', 'k').err:find('WRONGTYPE')", 1),
+        ("set k 1", "redis.call('set', 'k', 2) and tonumber(redis.call('time')[1])", 1001),
     ] {
         let fixture = Fixture::new();
         fixture.eval("redis.call('set', 'k', 1)", &[]).await;
