@@ -114,12 +114,9 @@ impl Collection<'_> {
 
     /// Removes `key`, and returns its value. It is not a write if the key is absent.
     pub fn remove(&mut self, key: &[u8]) -> Result<Option<Bytes>, Stop> {
-        let value = self.get(key)?;
-        if value.is_some() {
-            let rank = self.rank(key)?;
-            self.remove_range(rank..rank + 1)?;
-        }
-        Ok(value)
+        let Some((rank, value)) = self.read(|tree, pages| tree.find(pages, key))? else { return Ok(None) };
+        self.remove_range(rank..rank + 1)?;
+        Ok(Some(value))
     }
 
     /// Removes the entries with `ranks`. It is not a write if there are none.

@@ -117,7 +117,8 @@ impl Overlay {
             }
         };
         let exists = root.is_some();
-        let root = root.unwrap_or_else(|| Root::new(kind, Tree::new(PAGE_BYTES)));
+        let mut root = root.unwrap_or_else(|| Root::new(kind, Tree::new(PAGE_BYTES)));
+        root.tree.is_scattered = matches!(kind, Type::Hash | Type::Set | Type::SortedSet);
         Ok(Collection { overlay: self, name: name.clone(), slot: slot_of_key(&key), key, root, exists })
     }
 
@@ -277,7 +278,7 @@ impl Collection<'_> {
         &mut self,
         operation: impl FnOnce(&mut Tree, &mut dyn Pages) -> Result<T, Fault>,
     ) -> Result<T, Stop> {
-        let mut pages = self.overlay.pages.of(self.slot, self.root.generation);
+        let mut pages = self.overlay.pages.of(self.slot, self.root.generation, self.root.tree.height());
         match operation(&mut self.root.tree, &mut pages) {
             Ok(result) => Ok(result),
             Err(Fault::Missing) if pages.awaits_load => {

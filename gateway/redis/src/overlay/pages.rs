@@ -22,7 +22,8 @@ use crate::tree::{Page, PageId, Pages};
 const LOAD_PAGES_MAX: usize = 2048;
 /// The pages that an attempt loads before it knows that it needs them.
 const PREFETCH_PAGES_MAX: usize = 64;
-/// The loads of an attempt that fetch only what is needed. They reach a leaf of almost any tree.
+/// The loads of an attempt that fetch only what is needed. A high tree gets two for each level, because a
+/// sorted set looks up a member and then its score.
 const LOADS_WITHOUT_READAHEAD: u32 = 3;
 /// The bounds of the readahead, which grows fourfold with each further load.
 const READAHEAD_BYTES_MIN: usize = 16 * 1024;
@@ -104,8 +105,8 @@ impl PageSet {
     }
 
     /// Returns the pages of one collection.
-    pub fn of(&mut self, slot: Slot, generation: u128) -> TreePages<'_> {
-        TreePages { set: self, slot, generation, awaits_load: false }
+    pub fn of(&mut self, slot: Slot, generation: u128, height: u8) -> TreePages<'_> {
+        TreePages { set: self, slot, generation, height, awaits_load: false }
     }
 }
 
@@ -114,6 +115,7 @@ pub(super) struct TreePages<'a> {
     set: &'a mut PageSet,
     slot: Slot,
     generation: u128,
+    height: u8,
     /// Whether the operation has asked for a page that the store may have.
     pub awaits_load: bool,
 }
@@ -143,7 +145,8 @@ impl Pages for TreePages<'_> {
     }
 
     fn readahead_bytes(&self) -> usize {
-        let Some(steps) = self.set.loads.checked_sub(LOADS_WITHOUT_READAHEAD) else { return 0 };
+        let exact_loads = LOADS_WITHOUT_READAHEAD.max(2 * u32::from(self.height));
+        let Some(steps) = self.set.loads.checked_sub(exact_loads) else { return 0 };
         // Pages that may not be needed must not make the attempt exceed its limit.
         if self.set.bytes() > LOADED_BYTES_MAX / 2 {
             return 0;

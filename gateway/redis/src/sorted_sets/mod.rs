@@ -322,8 +322,9 @@ impl AddOptions {
 fn zadd(overlay: &mut Overlay, args: &[Bytes], mut options: AddOptions) -> Result<Value, Stop> {
     let given = options.parse(&args[2..])?;
     let mut set = SortedSet::open(overlay, &args[1])?;
-    set.0.prefetch(given.iter().flat_map(|member| [members::key(&member.name), member.score_key()]))?;
-    set.find(given.iter().map(|member| &member.name))?;
+    // Neither search waits for the pages of the other.
+    let new_scores = set.0.prefetch(given.iter().map(Member::score_key));
+    set.find(given.iter().map(|member| &member.name)).and(new_scores)?;
     let mut count = 0;
     let mut last_score = Value::Null;
     for Member { name, score } in given {

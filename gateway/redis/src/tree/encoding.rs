@@ -141,7 +141,7 @@ impl Tree {
         let last_page = take_varint(&mut root)?;
         let header = take_string(&mut root)?;
         let root = Body::decode(root)?.into_node();
-        Ok(Self { root, header, page_bytes, last_page, released: Arc::default() })
+        Ok(Self { root, header, is_scattered: false, page_bytes, last_page, released: Arc::default() })
     }
 
     /// Returns the changes since the tree was decoded. No other call for this tree may use the same `stamp`.

@@ -29,6 +29,9 @@ use self::node::{Item, Node};
 
 /// The size at which the nodes of a new tree split.
 pub(crate) const PAGE_BYTES: usize = 4096;
+/// A scattered tree with the size of this many pages divides its page size by [`SCATTERED_DIVISOR`].
+const SCATTERED_PAGES_MIN: usize = 512;
+const SCATTERED_DIVISOR: usize = 4;
 /// The memory of an entry or a child in a dirty node, besides its key and value.
 pub(crate) const ITEM_BYTES: usize = size_of::<Item>();
 
@@ -84,6 +87,8 @@ pub(crate) struct Tree {
     root: Arc<Node>,
     /// A few bytes of the collection's own, which are stored with the root.
     pub header: Bytes,
+    /// Whether writes go to random keys. It is not stored.
+    pub is_scattered: bool,
     page_bytes: usize,
     /// The highest page number that has been used.
     last_page: u64,
@@ -97,6 +102,7 @@ impl Tree {
         Self {
             root: Arc::default(),
             header: Bytes::new(),
+            is_scattered: false,
             page_bytes,
             last_page: 0,
             released: Arc::default(),
@@ -115,6 +121,18 @@ impl Tree {
     /// Returns whether the tree has more nodes than its root.
     pub fn has_pages(&self) -> bool {
         self.root.height > 0
+    }
+
+    /// Returns the number of levels below the root.
+    pub fn height(&self) -> u8 {
+        self.root.height
+    }
+
+    /// Returns the size above which a node other than the root splits. In a large scattered tree, writes
+    /// rarely share a page, so smaller pages make commits smaller.
+    fn split_bytes(&self) -> usize {
+        let is_large = self.total_bytes() / SCATTERED_PAGES_MIN >= self.page_bytes;
+        if self.is_scattered && is_large { self.page_bytes / SCATTERED_DIVISOR } else { self.page_bytes }
     }
 
     /// Returns the approximate size of all nodes.

@@ -12,12 +12,18 @@ use super::{Entry, Fault, PageId, Pages, Tree};
 impl Tree {
     /// Returns the value of `key`.
     pub fn get(&self, pages: &mut dyn Pages, key: &[u8]) -> Result<Option<Bytes>, Fault> {
-        self.read(pages, |reader| reader.locate(&self.root, Position::Key(key)).1.map(|entry| entry.value))
+        Ok(self.find(pages, key)?.map(|(_, value)| value))
     }
 
     /// Returns the number of entries whose keys are below `key`.
     pub fn rank(&self, pages: &mut dyn Pages, key: &[u8]) -> Result<usize, Fault> {
         self.read(pages, |reader| reader.locate(&self.root, Position::Key(key)).0)
+    }
+
+    /// Returns the rank and the value of `key`.
+    pub fn find(&self, pages: &mut dyn Pages, key: &[u8]) -> Result<Option<(usize, Bytes)>, Fault> {
+        let (rank, entry) = self.read(pages, |reader| reader.locate(&self.root, Position::Key(key)))?;
+        Ok(entry.map(|entry| (rank, entry.value)))
     }
 
     /// Succeeds once the leaves of all `keys` are in memory.
@@ -58,7 +64,7 @@ impl Tree {
     }
 
     fn read<T>(&self, pages: &mut dyn Pages, read: impl FnOnce(&mut Reader<'_>) -> T) -> Result<T, Fault> {
-        let mut reader = Reader { pages, page_bytes: self.page_bytes, fault: None };
+        let mut reader = Reader { pages, page_bytes: self.split_bytes(), fault: None };
         let result = read(&mut reader);
         reader.fault.map_or(Ok(result), Err)
     }

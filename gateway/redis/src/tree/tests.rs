@@ -120,11 +120,12 @@ fn list(count: usize, page_bytes: usize) -> (Store, Tree) {
 
 #[test]
 fn operations_by_key_agree_with_a_btreemap() {
-    for page_bytes in [1, 64, 128, 200, 300, PAGE_BYTES] {
+    for page_bytes in [1, 8, 64, 128, 200, 300, PAGE_BYTES] {
         let mut random = Random(page_bytes as u64);
         let (mut store, mut tree) = list(0, page_bytes);
         let mut model = BTreeMap::<Bytes, Bytes>::new();
         for step in 0..4000 {
+            tree.is_scattered = true;
             let key = Bytes::from("k".repeat(random.skewed(300)) + &random.below(200).to_string());
             let rank = model.range(..key.clone()).count();
             assert_eq!(store.run(&mut tree, |tree, pages| tree.rank(pages, &key)), rank);

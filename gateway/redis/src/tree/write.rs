@@ -45,11 +45,11 @@ impl Tree {
         pages: &mut dyn Pages,
         write: impl FnOnce(&mut Writer<'_>, &mut Node) -> T,
     ) -> Result<T, Fault> {
-        let reader = Reader { pages, page_bytes: self.page_bytes, fault: None };
+        let reader = Reader { pages, page_bytes: self.split_bytes(), fault: None };
         let mut writer = Writer { reader, released: &mut self.released };
         let root = Arc::make_mut(&mut self.root);
         let result = write(&mut writer, root);
-        writer.adjust_height(root);
+        writer.adjust_height(root, self.page_bytes);
         writer.reader.fault.map_or(Ok(result), Err)
     }
 }
@@ -183,8 +183,7 @@ impl Writer<'_> {
 
     /// Adds or removes levels at the top. Even a single large entry leaves the root, which every command
     /// loads.
-    fn adjust_height(&mut self, root: &mut Node) {
-        let page_bytes = self.reader.page_bytes;
+    fn adjust_height(&mut self, root: &mut Node, page_bytes: usize) {
         while let [only] = root.items()
             && (root.height > 1 || only.subtree_bytes() <= page_bytes)
             && let Some(child) = self.reader.peek(root, 0)
