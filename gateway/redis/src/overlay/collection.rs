@@ -266,6 +266,13 @@ impl Collection<'_> {
         result
     }
 
+    /// Removes all entries without loading a page. Refilling it with less still works on a full disk.
+    pub fn clear(&mut self) -> Result<(), Stop> {
+        self.root.generation = 0;
+        self.root.tree = Tree::new(PAGE_BYTES);
+        self.write(|_, _| Ok(()))
+    }
+
     /// Makes the tree independent of its stored pages.
     fn detach(&mut self) -> Result<(), Stop> {
         self.charge(self.len() * ITEM_BYTES)?;

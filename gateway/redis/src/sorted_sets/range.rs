@@ -198,9 +198,8 @@ pub(super) fn count(overlay: &mut Overlay, args: &[Bytes], by: By) -> Result<Val
 
 /// `ZREMRANGEBYRANK`, `ZREMRANGEBYSCORE` and `ZREMRANGEBYLEX`.
 pub(super) fn remove(overlay: &mut Overlay, args: &[Bytes], by: By) -> Result<Value, Stop> {
-    let key = &args[1];
     let bounds = Bounds::parse(by, &args[2], &args[3])?;
-    let mut set = SortedSet::open(overlay, key)?;
+    let mut set = SortedSet::open(overlay, &args[1])?;
     let ranks = bounds.ranks(&mut set, End::Min)?;
     let count = ranks.len();
     let length = set.len();
@@ -210,9 +209,8 @@ pub(super) fn remove(overlay: &mut Overlay, args: &[Bytes], by: By) -> Result<Va
         // A new set of the remaining members needs none of the pages of the removed ones.
         let mut kept = set.members(0..ranks.start, End::Min)?;
         kept.extend(set.members(ranks.end..length, End::Min)?);
-        let expiry = overlay.expiry(key)?;
-        replace(overlay, key, &kept)?;
-        overlay.expire(key, expiry)?;
+        set.0.clear()?;
+        kept.iter().try_for_each(|member| set.put(member))?;
     }
     Ok(Value::count(count))
 }

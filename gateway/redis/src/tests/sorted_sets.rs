@@ -57,6 +57,14 @@ fn commands_on_a_large_sorted_set_read_few_pages() {
 }
 
 #[test]
+fn large_ranges_are_removed_on_a_full_disk() {
+    let client = with_members(2500);
+    client.store.0.lock().is_disk_full = true;
+    client.check(&[("zremrangebyscore z 0 1399", "1400"), ("zmscore z 1399 1400", "[nil 1400]")]);
+    client.check(&[("zremrangebyrank z 0 -1", "1100"), ("exists z", "0")]);
+}
+
+#[test]
 fn only_large_collections_of_members_get_small_pages() {
     let pages = |command: &str, count: usize| {
         let client = Client::new();
