@@ -47,11 +47,6 @@ impl Collection<'_> {
         self.tree().is_empty()
     }
 
-    /// Returns the average size of an entry, which is at least 1.
-    pub fn average_bytes(&self) -> usize {
-        (self.tree().total_bytes() / self.len().max(1)).max(1)
-    }
-
     pub fn header(&self) -> Bytes {
         self.tree().header.clone()
     }
@@ -95,7 +90,7 @@ impl Collection<'_> {
     }
 
     fn charge_entries(&mut self, count: usize) -> Result<(), Stop> {
-        let average_bytes = self.average_bytes();
+        let average_bytes = self.tree().average_bytes();
         // The entries may be far smaller than the average, and a run cannot load more anyway.
         self.charge(count * DECODED_ELEMENT_BYTES + count.saturating_mul(average_bytes).min(LOADED_BYTES_MAX))
     }

@@ -181,7 +181,7 @@ pub(super) fn scan(
     let total = count(&collection, kind);
     let wanted = if total <= SINGLE_CALL_MEMBERS { total } else { options.count };
     let start = collection.rank(&prefix(cursor))?;
-    let end = total.min(start + wanted.min(SCAN_BYTES_MAX.div_ceil(collection.average_bytes())));
+    let end = total.min(start + wanted.min(SCAN_BYTES_MAX.div_ceil(collection.tree().average_bytes())));
     let mut entries = collection.entries(start..end)?;
     let mut next = 0;
     if let Some(last) = entries.last().filter(|_| end < total) {

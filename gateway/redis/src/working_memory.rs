@@ -2,8 +2,8 @@
 //!
 //! A short command can decode a million elements, which take far more memory than their pages, and too long
 //! for an async worker thread. Commands therefore charge a [`Meter`] before such work. A run that exceeds its
-//! allowance stops, waits for memory, and is repeated on a blocking thread. One command may charge at most the
-//! whole share, which also bounds the work of one that names a key many times.
+//! allowance stops, waits for memory, and is repeated on a blocking thread. One command may charge at most
+//! the whole share, which also bounds the work of one that names a key many times.
 
 use std::sync::Arc;
 
@@ -103,7 +103,8 @@ impl Meter {
         let command_bytes = self.command_bytes.saturating_add(bytes);
         if command_bytes > self.command_bytes_max {
             return Err(Stop::Abort(Value::error(format!(
-                "ERR the command needs more than {} bytes of memory, the node's 'scripts' share: split it",
+                "ERR the command needs more than {} bytes of memory, the 'scripts' share: split it, or raise \
+                 --memory-limit-bytes to at least 4 GiB",
                 self.command_bytes_max
             ))));
         }

@@ -103,7 +103,7 @@ impl<'a> Stream<'a> {
     }
 
     pub fn average_bytes(&self) -> usize {
-        self.tree.average_bytes()
+        self.tree.tree().average_bytes()
     }
 
     /// Returns the milliseconds since `time_ms`, which a node with a faster clock may have written.

@@ -65,18 +65,6 @@ fn large_ranges_are_removed_on_a_full_disk() {
 }
 
 #[test]
-fn only_large_collections_of_members_get_small_pages() {
-    let pages = |command: &str, count: usize| {
-        let client = Client::new();
-        let members: Vec<_> = (0..count).map(|n| format!("{n:0200}")).collect();
-        client.check(&[(&format!("{command} k {}", members.join(" ")), &count.to_string())]);
-        client.store.0.lock().pages()
-    };
-    assert!(pages("sadd", 1200) < 120 && pages("rpush", 12_000) < 1200);
-    assert!(pages("sadd", 12_000) > 2400);
-}
-
-#[test]
 fn pipelined_pops_find_their_pages_together() {
     let client = with_members(5000);
     client.forget_pages();

@@ -29,9 +29,11 @@ use self::node::{Item, Node};
 
 /// The size at which the nodes of a new tree split.
 pub(crate) const PAGE_BYTES: usize = 4096;
-/// A scattered tree with the size of this many pages divides its page size by [`SCATTERED_DIVISOR`].
+/// A scattered tree with the size of this many pages gets smaller pages.
 const SCATTERED_PAGES_MIN: usize = 512;
+/// Those have at least this part of the usual size, and room for this many entries, which keeps the tree low.
 const SCATTERED_DIVISOR: usize = 4;
+const SCATTERED_ENTRIES_MIN: usize = 16;
 /// The memory of an entry or a child in a dirty node, besides its key and value.
 pub(crate) const ITEM_BYTES: usize = size_of::<Item>();
 
@@ -131,8 +133,16 @@ impl Tree {
     /// Returns the size above which a node other than the root splits. In a large scattered tree, writes
     /// rarely share a page, so smaller pages make commits smaller.
     fn split_bytes(&self) -> usize {
-        let is_large = self.total_bytes() / SCATTERED_PAGES_MIN >= self.page_bytes;
-        if self.is_scattered && is_large { self.page_bytes / SCATTERED_DIVISOR } else { self.page_bytes }
+        if !self.is_scattered || self.total_bytes() / SCATTERED_PAGES_MIN < self.page_bytes {
+            return self.page_bytes;
+        }
+        (SCATTERED_ENTRIES_MIN * self.average_bytes())
+            .clamp(self.page_bytes / SCATTERED_DIVISOR, self.page_bytes)
+    }
+
+    /// Returns the size of all nodes for each entry, which is at least 1.
+    pub fn average_bytes(&self) -> usize {
+        self.total_bytes().div_ceil(self.len().max(1)).max(1)
     }
 
     /// Returns the approximate size of all nodes.

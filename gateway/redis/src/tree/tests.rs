@@ -219,6 +219,19 @@ fn scattered_removals_merge_pages() {
 }
 
 #[test]
+fn large_scattered_tree_splits_its_pages_for_a_put_but_not_for_a_removal() {
+    for (count, is_scattered, splits) in [(4000, true, false), (17_000, false, false), (17_000, true, true)] {
+        let (mut store, mut tree) = list(count, 1024);
+        tree.is_scattered = is_scattered;
+        let bytes = tree.total_bytes();
+        store.run(&mut tree, |tree, pages| tree.remove_range(pages, 1000..1001));
+        assert_eq!(tree.total_bytes(), bytes - 32);
+        store.run(&mut tree, |tree, pages| tree.set_at(pages, 1000, Bytes::new()));
+        assert_eq!(store.commit(&mut tree) > 2, splits);
+    }
+}
+
+#[test]
 fn large_entry_is_written_once_and_never_in_the_root() {
     let (mut store, mut tree) = list(0, PAGE_BYTES);
     let value = Bytes::from(vec![0; 2 * PAGE_BYTES]);

@@ -109,7 +109,8 @@ impl Writer<'_> {
             } else if let Some(child) = self.reader.child(node, *index) {
                 let (separator, mut child) = self.take_child(node, *index, child.into_node());
                 self.remove(&mut child, within);
-                self.insert_child(node, *index, separator, child);
+                // Splitting a page of an earlier size would make the tree grow, which a full disk refuses.
+                node.insert(*index, Item::dirty(separator, child));
             }
         }
         if let Some((first, _)) = overlaps.first() {
