@@ -40,6 +40,8 @@ const RESERVED_TIME_MAX: Duration = Duration::from_secs(5);
 /// How often a locked shard is read, without and with a reservation. The pauses double from 2 ms.
 const UNRESERVED_POLLS: u32 = 4;
 const RESERVED_POLLS: u32 = 9;
+/// The longest pause of [`Gateway::key_counts`] between two reads of a shard.
+const COUNT_PAUSE_MAX: Duration = Duration::from_millis(128);
 
 /// The attempts to read the keys with some prefixes atomically. Dropping it releases its reservation.
 pub struct KeySetReader {
@@ -123,7 +125,7 @@ impl Gateway {
                 return Err(Error::new(Reason::Unavailable, message));
             }
             sleep(pause).await;
-            pause *= 2;
+            pause = COUNT_PAUSE_MAX.min(pause * 2);
         }
         Ok((0..DATABASES).map(|database| key_count(&key_sets, database)).collect())
     }

@@ -171,7 +171,7 @@ impl ShardState {
     /// earlier than the end of the period.
     pub(crate) fn read_row(&self, row: &DataRow, time_ms: u64) -> Reply {
         let mut reply = row.read_at(time_ms, self.clock.offset_ms);
-        if row.expires_at_ms != 0 && self.grace_until_ms() != 0 {
+        if self.grace_hold().is_some_and(|grace| row.expires_at_ms > grace.time_ms) {
             let end_ms = row.expires_at_ms.max(self.grace_until_ms());
             reply.ttl_ms = end_ms.saturating_sub(time_ms.max(self.time_ms)).max(1);
             reply.expires_at_ms = end_ms.saturating_sub(self.clock.offset_ms);
