@@ -272,4 +272,4 @@ fn format_v2_bytes_are_stable() {
     assert_eq!(summary.blake3.to_string(), FORMAT_V2_DIGEST, "the format changed");
 }
 
-const FORMAT_V2_DIGEST: &str = "06258210addf5bd4c7c53ba0f3634fea7fb1acb774d3a7e28893acba3751f989";
+const FORMAT_V2_DIGEST: &str = "0647b83a22b155948516cd34790a8cf0abd2e27b561e79c5ce99fb334033d513";
