@@ -192,7 +192,7 @@ fn run_one(
             return Err(overlay.exceed(Error::new(Reason::Overloaded, message)));
         }
         overlay.effects().published.action = replies.len();
-        overlay.effects().published.is_script = action.script.is_some();
+        overlay.effects().published.needs_count = false;
         let result = match &action.script {
             None => overlay.call(&action.request),
             // A `SELECT` in a script ends with the script.

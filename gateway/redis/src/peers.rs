@@ -29,8 +29,8 @@ use crate::value::Value;
 
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a node may fail to answer before it counts as down.
-pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(10);
+/// How long a node may fail to answer before it counts as down. redis-py waits 5 s for a reply.
+const SILENCE_MAX: Duration = Duration::from_secs(4);
 /// For this long after a node was found silent, one failed call shows that it still is.
 const SILENCE_MEMORY: Duration = Duration::from_secs(60);
 /// The nodes that one command asks at a time.
@@ -133,7 +133,8 @@ impl Peers {
         let started = Instant::now();
         self.silent.lock().retain(|_, found| found.elapsed() < SILENCE_MEMORY);
         loop {
-            let status = match self.call(node, CALL_TIMEOUT, call).await {
+            let limit = SILENCE_MAX.saturating_sub(started.elapsed()).clamp(RETRY_INTERVAL, CALL_TIMEOUT);
+            let status = match self.call(node, limit, call).await {
                 Err(status)
                     if !is_connection_refused(&status) && status.code() != Code::ResourceExhausted =>
                 {

@@ -240,8 +240,8 @@ async fn count(
 pub(crate) struct Published {
     /// The index of the action that is running.
     pub action: usize,
-    /// Whether that action is a script.
-    pub is_script: bool,
+    /// Whether that action is a script that may use the reply to `PUBLISH`.
+    pub needs_count: bool,
     /// The memory of the messages.
     pub bytes: usize,
     /// The messages, each with the index of its action.
@@ -296,7 +296,7 @@ fn publish(overlay: &mut Overlay, namespace: Namespace, args: &[Bytes]) -> Resul
         payload: Some(args[2].clone()),
         ..Publication::default()
     };
-    let receivers = if overlay.effects().published.is_script { overlay.receivers.get(&message) } else { 0 };
+    let receivers = if overlay.effects().published.needs_count { overlay.receivers.get(&message) } else { 0 };
     let bytes = overlay.effects().published.bytes + message_bytes(&message);
     overlay.check_reply_size(bytes)?;
     let published = &mut overlay.effects().published;

@@ -21,12 +21,13 @@ use tonic::Status;
 
 use super::message_bytes;
 use super::subscriptions::{NAMES_BYTES_MAX, Subscriptions, name_bytes, too_many_names};
-use crate::peers::{CALL_TIMEOUT, Peer, Peers, RETRY_INTERVAL, SILENCE_MAX, refusal};
+use crate::peers::{CALL_TIMEOUT, Peer, Peers, RETRY_INTERVAL, refusal};
 use crate::value::Value;
 
 /// The size at which a call takes no more messages.
 const CALL_BYTES: usize = 256 * 1024;
-/// The size of the messages that are kept for a node that does not answer, for up to [`SILENCE_MAX`].
+/// The age and the size of the messages that are kept for a node that does not answer.
+const RETENTION: Duration = Duration::from_secs(10);
 const RETAINED_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The limit for any other node. Those messages also count against the quotas of their waiting publishers.
 const QUEUED_BYTES_MAX: usize = 256 * 1024 * 1024;
@@ -95,7 +96,7 @@ impl Queue {
     fn trim(&mut self) {
         let bytes_max = if self.is_failing { RETAINED_BYTES_MAX } else { QUEUED_BYTES_MAX };
         while let Some((entry, _)) = self.entries.front()
-            && (self.bytes > bytes_max || self.is_failing && entry.published.elapsed() > SILENCE_MAX)
+            && (self.bytes > bytes_max || self.is_failing && entry.published.elapsed() > RETENTION)
         {
             if !entry.message.count_only {
                 self.dropped = Some(entry.published);

@@ -6,6 +6,8 @@
 //!
 //! `__lua` is the table `dialect` of `sandbox.luau`. The sandbox does not rely on any of this for its safety.
 
+use std::collections::BTreeSet;
+
 /// Precedes each script, on its first line. Besides naming the arguments, it keeps a script from starting
 /// with a compiler directive such as `--!optimize 2`.
 const PROLOGUE: &[u8] = b"local KEYS, ARGV, __lua = ...; ";
@@ -21,6 +23,45 @@ pub(super) fn translate(script: &[u8]) -> Vec<u8> {
         declare_arg(&mut tokens);
     }
     [PROLOGUE, &tokens.concat()].concat()
+}
+
+/// Returns false if `script` cannot see a reply to `PUBLISH`: each use of `redis.call` or `redis.pcall` is a
+/// statement, names another command, or defines a local alias of which the same holds.
+pub(super) fn may_use_receivers(script: &[u8]) -> bool {
+    let mut tokens = tokenize(script);
+    tokens.retain(|token| !token.trim_ascii().is_empty() && !token.starts_with(b"--"));
+    let is_word = |token: &[u8]| token.iter().all(|byte| byte.is_ascii_alphanumeric() || *byte == b'_');
+    let mut aliases = BTreeSet::<&[u8]>::new();
+    // In a table constructor, a semicolon does not end a statement.
+    let mut open_braces = 0;
+    for index in 0..tokens.len() {
+        let (before, rest) = tokens.split_at(index);
+        open_braces += i32::from(rest[0] == b"{") - i32::from(rest[0] == b"}");
+        let after = match rest {
+            [b"redis" | b"server", b".", b"call" | b"pcall", after @ ..] => after,
+            [name, after @ ..] if aliases.contains(name) => after,
+            [b"redis" | b"server", b".", name, ..] if is_word(name) => continue,
+            [b"redis" | b"server" | b"_G", ..] => return true,
+            _ => continue,
+        };
+        let starts_statement = match before.last().copied() {
+            Some(b"and" | b"or" | b"not" | b"return" | b"in" | b"if" | b"elseif" | b"while" | b"until") => {
+                false
+            }
+            None | Some(b";" | b")" | b"]" | b"}" | [b'"' | b'\'', ..]) => open_braces == 0,
+            Some(token) => is_word(token),
+        };
+        match (before, after) {
+            (_, [b"(", ..]) if starts_statement => {}
+            (_, [b"(", [b'"' | b'\'', name @ .., _], b"," | b")", ..])
+                if is_word(name) && !name.to_ascii_lowercase().ends_with(b"publish") => {}
+            ([.., b"local", alias, b"="], [next, ..]) if is_word(next) || *next == b";" => {
+                aliases.insert(alias);
+            }
+            _ => return true,
+        }
+    }
+    false
 }
 
 /// A function whose `end` has not been reached.

@@ -19,6 +19,7 @@ mod commands;
 mod control;
 mod convert;
 mod dialect;
+mod msgpack;
 mod number;
 mod source;
 #[cfg(test)]
@@ -284,6 +285,8 @@ impl Eval {
                 if request.command.may_write() && request.keys().any(|key| !self.declared.contains(key)) {
                     self.source.has_undeclared_writes.store(true, Ordering::Relaxed);
                 }
+                overlay.effects().published.needs_count =
+                    request.command.flags.contains(Flags::PUBSUB) && self.source.may_use_receivers();
                 overlay.call(&request)?
             }
         })

@@ -7,7 +7,7 @@ use std::thread;
 use bytes::Bytes;
 use mlua::chunk::Compiler;
 
-use super::dialect::translate;
+use super::dialect::{may_use_receivers, translate};
 use crate::Value;
 
 /// The size of the largest script. It also bounds the compiler's time and memory.
@@ -51,6 +51,7 @@ pub(super) struct Source {
     pub has_undeclared_writes: AtomicBool,
     /// The length of the shebang line without its line break, so that line numbers stay the same.
     shebang_bytes: usize,
+    may_use_receivers: OnceLock<bool>,
     bytecode: OnceLock<Result<Vec<u8>, Value>>,
 }
 
@@ -82,8 +83,14 @@ impl Source {
             has_run: AtomicBool::new(false),
             has_undeclared_writes: AtomicBool::new(false),
             shebang_bytes,
+            may_use_receivers: OnceLock::new(),
             bytecode: OnceLock::new(),
         })
+    }
+
+    /// Returns false if the script is certain to discard every reply to `PUBLISH`.
+    pub fn may_use_receivers(&self) -> bool {
+        *self.may_use_receivers.get_or_init(|| may_use_receivers(&self.text[self.shebang_bytes..]))
     }
 
     /// Returns the script's bytecode, or the reply that says why it does not compile. The first call blocks.

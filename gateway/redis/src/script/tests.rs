@@ -333,6 +333,21 @@ fn cmsgpack_and_struct_read_what_they_wrote() {
                 "<93d080d1ff7fcd010081a161c2ca3f000000>",
             ),
             ("return cmsgpack.unpack('\\221\\255\\255\\255\\255')", "Missing bytes in input."),
+            (
+                &hex("cmsgpack.pack(-2^63, 2^63, -1/math.huge, nil, {[2] = 1})"),
+                "d38000000000000000ca5f00000000c0810201",
+            ),
+            (
+                "return select(2, pcall(cmsgpack.unpack, '\\129\\192\\1'))",
+                "user_script:1: table index is nil",
+            ),
+            ("local s = ('x'):rep(6e6) pcall(cmsgpack.pack, s, s, s)", "16 MiB for the result of cmsgpack"),
+            ("pcall(cmsgpack.unpack, ('\\144'):rep(4e6))", "for its memory"),
+            (
+                "local a, m = {}, {} for i = 1, 7e4 do a[i], m[-i] = i, i end \
+                 a, m = cmsgpack.unpack(cmsgpack.pack(a, m)) return #a .. m[-7e4]",
+                "7000070000",
+            ),
             (&hex("struct.pack('>i3<Hc2s', -2, 258, 'abc', 'd')"), "<fffffe020161626400>"),
             (&format!("return table.concat({{{fields}}}, ' ')"), "-2 255 a bc -7 0.5 22"),
             ("return struct.unpack('i', 'abc')", "data string too short"),
@@ -396,4 +411,21 @@ fn killed_script_does_not_start_again() {
         }
     });
     assert!(matches!(eval.run(&mut Overlay::new(1)), Err(Stop::Abort(reply)) if reply == killed()));
+}
+
+#[test]
+fn receivers_are_counted_unless_the_script_cannot_see_them() {
+    for (script, may_use) in [
+        ("if redis.call('del', k) then f(); redis.call(ARGV[1], c, 1); end", false),
+        ("local rcall = redis.call\nlocal n = rcall('LLEN', k) -- return\nrcall('PUBLISH', c, n)", false),
+        ("local rcall = redis.call return -- why\n rcall('SPUBLISH', c, 1)", true),
+        ("local n = server.pcall(ARGV[1], c, 1)", true),
+        ("return redis.call('pub' .. 'lish', c, 1)", true),
+        ("return redis.call('publis\\104', c, 1)", true),
+        ("return {1; redis.call('publish', c, 1)}", true),
+        ("return pcall(redis.call, 'publish', c, 1)", true),
+        ("return redis['call']('publish', c, 1)", true),
+    ] {
+        assert_eq!(dialect::may_use_receivers(script.as_bytes()), may_use, "{script}");
+    }
 }

@@ -12,6 +12,7 @@ use mlua::{
 use super::Eval;
 use super::control::{Control, out_of_memory};
 use super::convert::{Reader, Writer};
+use super::msgpack;
 use super::source::{Sha, sha};
 use crate::overlay::{Overlay, Stop};
 use crate::{Protocol, Value};
@@ -207,7 +208,19 @@ fn native_functions(lua: &Lua, control: &Arc<Control>) -> mlua::Result<Table> {
         tracing::debug!(text = %text.escape_ascii(), "a script called redis.log");
         Ok(())
     })?;
+    let [packer, unpacker] = [control; 2].map(Arc::clone);
+    let pack = lua.create_function(move |lua, (values, count): (Table, usize)| {
+        lua.create_string(msgpack::pack(&packer, &values, count)?)
+    })?;
+    let unpack =
+        lua.create_function(move |lua, (data, offset, limit, values): (LuaString, f64, f64, Table)| {
+            let data = data.as_bytes();
+            let input = data.get(offset as usize..).unwrap_or_default();
+            msgpack::unpack(lua, &unpacker, input, limit as usize, &values)
+        })?;
     let functions = [
+        ("pack", pack),
+        ("unpack", unpack),
         ("out_of_memory", stop),
         ("abort", abort),
         ("random", random),

@@ -112,7 +112,7 @@ fn replies_about_clients_omit_only_a_node_that_is_down() {
 
         scripted::separate(&world, &[3], &[1, 2]);
         admin.send("PUBSUB NUMPAT").await;
-        sleep(Duration::from_secs(4)).await;
+        sleep(Duration::from_secs(2)).await;
         world.net.heal_all();
         assert_eq!(admin.read_line().await, ":1");
 

@@ -181,7 +181,7 @@ end
 local reset_cjson, changed_cjson_format, reset_redis, protocol
 globals.bit = load_library("bit")
 globals.cjson, reset_cjson, changed_cjson_format = load_library("cjson", fail, native.null)
-globals.cmsgpack = load_library("cmsgpack", fail)
+globals.cmsgpack = load_library("cmsgpack", fail, native)
 globals.struct = load_library("struct", fail)
 globals.redis, reset_redis, protocol = load_library("redis", native)
 globals.server = globals.redis
