@@ -18,6 +18,7 @@ async fn database_is_apart_from_other_databases_roles_and_apis() {
         (Permission::Write, "", 1),
         (Permission::Read, "a", 2),
         (Permission::Read, "", 3),
+        (Permission::Script, "", 0),
     ];
     let grants =
         grants.map(|(permission, prefix, database)| Grant { database, ..Grant::new(permission, prefix) });
