@@ -12,6 +12,8 @@
 //!   miss the next one, and each commit would serve only half of the clients.
 //! * After a conflict, nodes take *turns*: a queue first reserves the keys that its writes declare, and then
 //!   executes all windows that have arrived meanwhile. If that conflicts too, it reserves every key it loads.
+//! * Blocking commands run last in their commit. One that blocked just before a write of its key would need a
+//!   commit of its own, which conflicts with the queue's next one.
 //! * If a commit exceeds a limit, it is halved until the batch at fault fails alone.
 //! * If the outcome of a commit is unknown, it is unknown for every batch in it.
 //! * Each account has its own claims, so that no user queues behind the scripts of another.
@@ -32,7 +34,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::batch::{self, AtomicBatch, BatchOutcome};
-use super::blocking::Served;
+use super::blocking::{Served, may_block};
 use super::executor::{Executor, contended};
 use super::optimistic::Execution;
 use super::parser::request_bytes;
@@ -200,10 +202,10 @@ impl State {
     /// Takes the windows of the next commit, and their batches. If there are none, removes the queue.
     fn pop(&mut self, queue: QueueId, batches_max: usize) -> Option<(Vec<Waiter>, Vec<Arc<AtomicBatch>>)> {
         let now = Instant::now();
-        let mut waiters = Vec::new();
-        let mut batches = Vec::new();
+        let mut windows = Vec::new();
+        let mut count = 0;
         let mut bytes = 0;
-        while batches.len() < batches_max
+        while count < batches_max
             && bytes < COMMIT_BYTES_MAX
             && let Some(waiter) = self.queues.get_mut(&queue).and_then(VecDeque::pop_front)
         {
@@ -211,17 +213,22 @@ impl State {
             match window {
                 Some(window) if now < waiter.deadline => {
                     bytes += waiter.bytes;
-                    batches.extend(window);
-                    waiters.push(waiter);
+                    count += window.len();
+                    windows.push((waiter, window));
                 }
                 _ => self.fail(waiter, contended()),
             }
         }
-        if waiters.is_empty() {
+        if windows.is_empty() {
             self.queues.remove(&queue);
             return None;
         }
-        Some((waiters, batches))
+        // While commits leave out their last windows, those would starve.
+        if batches_max == COMMIT_BATCHES_MAX && count < COMMIT_BATCHES_MAX / 2 {
+            windows.sort_by_cached_key(|(_, window)| batch::actions(window).any(|it| may_block(&it.request)));
+        }
+        let (waiters, windows): (Vec<_>, Vec<_>) = windows.into_iter().unzip();
+        Some((waiters, windows.concat()))
     }
 
     /// Hands `outcomes` to the first of `waiters`, and returns the others to the front of `queue`.

@@ -200,6 +200,15 @@ async fn only_a_repeated_stall_separates_the_groups_for_long() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn blocking_pop_sees_a_push_that_shares_its_commit() {
+    let fixture = Fixture::new();
+    let outcomes = fixture.concurrently([batch(&["blpop l 0"]), batch(&["rpush l x"])]).await;
+    let popped = Value::Array(vec![Value::bulk("l"), Value::bulk("x")]);
+    assert_eq!(outcomes, [BatchOutcome::Done(vec![popped]), done(1)]);
+    assert_eq!(fixture.loads_and_commits(), (1, 1));
+}
+
+#[tokio::test(start_paused = true)]
 async fn script_loads_many_undeclared_keys_at_once() {
     let fixture = Fixture::new();
     (1..=500).for_each(|index| fixture.state().put(format!("{{a}}{index}"), "2"));
