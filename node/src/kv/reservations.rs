@@ -115,10 +115,6 @@ impl Scope {
 struct Lease {
     account: Account,
     scope: Scope,
-    /// Whether it was granted to a [poll](polls).
-    is_poll: bool,
-    /// A younger holder that does not wait for it.
-    yields_to: Option<Holder>,
     keys: Vec<Bytes>,
     /// Those of `keys` that the holder's user may write.
     writable: BTreeSet<Bytes>,
@@ -204,7 +200,6 @@ impl Table {
                 let lease = self
                     .leases
                     .get(holder)
-                    .filter(|it| it.yields_to != Some(own))
                     .filter(|it| counts(*holder, *granted_at) && it.scope.covers(reserved, key))?;
                 let recheck_at = match lease.account == waiter.account || lease.writable.contains(reserved) {
                     true => waiter.deadline(),
@@ -346,8 +341,6 @@ impl Reservations {
             Lease {
                 account,
                 scope: Scope::of(request),
-                is_poll: false,
-                yields_to: None,
                 keys: Vec::new(),
                 writable: BTreeSet::new(),
                 spare_bytes: 0,
@@ -626,26 +619,11 @@ mod tests {
         assert!(register(3, 2).is_shared() && poll.is_shared());
         fixture.reservations.release(holder(1));
         for (woken, written_at) in [(released, 10), (poll, 260)] {
-            woken.reserve(&fixture.pools).await;
+            woken.reserve(&fixture.pools);
             sleep(Duration::from_millis(10)).await;
             assert_eq!(fixture.write(contender(None, OTHER_USER), "k").await, Ok(written_at));
         }
         assert!(fixture.reservations.table.lock().polls.is_empty());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn woken_poll_lets_only_the_current_holder_write() {
-        let fixture = Fixture::new();
-        fixture.acquire_writable(holder(2), USER, "k").await;
-        let request = PollKeyRequest { key: "k".into(), holder: Some(holder(1)), ..Default::default() };
-        let poll = fixture.reservations.register(&request);
-        let writes = async {
-            sleep(Duration::from_millis(10)).await;
-            assert_eq!(fixture.write(contender(Some(holder(2)), USER), "k").await, Ok(10));
-            fixture.reservations.release(holder(2));
-            assert_eq!(fixture.write(contender(None, USER), "k").await, Ok(260));
-        };
-        tokio::join!(poll.reserve(&fixture.pools), writes);
     }
 
     #[tokio::test(start_paused = true)]

@@ -7,18 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_proto::kv_v1::{Contender, Holder, PollKeyRequest, ReserveRequest};
 use tokio::sync::Notify;
-use tokio::time::{Instant, timeout};
-use tokio_util::sync::CancellationToken;
 
-use super::{LEASE_MIN, PoolShares, Reservations, Table};
-
-/// How long a woken poll waits for the current holder of its key. This must be less than [`LEASE_MIN`].
-const YIELD_MAX: Duration = Duration::from_millis(200);
+use super::{PoolShares, Reservations};
 
 /// The waiting polls that have a holder.
 #[derive(Default)]
@@ -62,20 +56,6 @@ impl Polls {
     }
 }
 
-impl Table {
-    /// Returns a holder that is younger than `holder`, has `key` for writing, and does not work for a poll.
-    fn current_writer(&self, key: &Bytes, holder: Holder) -> Option<Holder> {
-        let is_poll = |it: Holder| self.leases.get(&it).is_some_and(|lease| lease.is_poll);
-        let younger = self.grants.range((key.clone(), holder)..).take_while(|(id, _)| id.0 == *key);
-        younger.filter(|(_, granted_at)| granted_at.is_some()).map(|(id, _)| id.1).find(|other| {
-            // The holder that works for a poll has the place just before it.
-            !is_poll(*other)
-                && !is_poll(Holder { nonce: other.nonce.saturating_add(1), ..*other })
-                && self.leases.get(other).is_some_and(|lease| lease.writable.contains(key))
-        })
-    }
-}
-
 impl Reservations {
     /// Registers a poll. Without a holder, that has no effect.
     pub fn register(&self, request: &PollKeyRequest) -> Registration<'_> {
@@ -109,20 +89,10 @@ impl Registration<'_> {
         self.poll.activity.notified().await;
     }
 
-    /// Reserves the key for the poll's holder, unless that has been released. A holder that already has the
-    /// key commits first, because it would otherwise have to repeat a whole group commit.
-    pub async fn reserve(&self, pools: &PoolShares) {
-        if let Some(released) = self.grant(pools) {
-            let _ = timeout(YIELD_MAX, released.cancelled()).await;
-            self.grant(pools);
-        }
-    }
-
-    /// Grants or renews the lease. Returns the release of the holder to which it yields.
-    fn grant(&self, pools: &PoolShares) -> Option<CancellationToken> {
+    /// Reserves the key for the poll's holder, unless that has been released.
+    pub fn reserve(&self, pools: &PoolShares) {
         let mut table = self.reservations.table.lock();
-        let holder = self.holder_in(&table.polls)?;
-        let current = table.current_writer(&self.poll.request.key, holder);
+        let Some(holder) = self.holder_in(&table.polls) else { return };
         let request = ReserveRequest {
             contender: Contender { account: self.poll.request.account, ..Contender::default() },
             keys: vec![self.poll.request.key.clone()],
@@ -131,11 +101,6 @@ impl Registration<'_> {
         };
         self.reservations.enqueue(&mut table, pools, holder, &request);
         table.grant(holder, &request);
-        let lease = table.leases.get_mut(&holder)?;
-        lease.is_poll = true;
-        lease.yields_to = current;
-        lease.expires_at = Instant::now() + LEASE_MIN;
-        Some(table.leases.get(&current?)?.released.clone())
     }
 
     /// Returns the holder if this poll is still registered. A retry has the same holder, and replaces it.

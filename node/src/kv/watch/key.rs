@@ -53,20 +53,15 @@ impl Watches {
         let registration = handler.txns.reservations().register(&request);
         let is_newly_shared = || registration.is_shared() && !request.is_shared;
         let respond = |reply: &Reply, is_shared: bool| {
-            let Reply { version, value_type, .. } = *reply;
-            let reserves = request.version != Some(version) && reply.value_type().is_collection();
-            let reservation = reserves.then(|| registration.reserve(&handler.pools));
-            async move {
-                if let Some(reservation) = reservation {
-                    reservation.await;
-                }
-                PollKeyResponse { refusal: None, version, value_type, is_shared }
+            if request.version != Some(reply.version) && reply.value_type().is_collection() {
+                registration.reserve(&handler.pools);
             }
+            PollKeyResponse { refusal: None, version: reply.version, value_type: reply.value_type, is_shared }
         };
         let has_changed = request.version != Some(first.version) && !mutants::is_injected(Mutant::WakeUpLost);
         if has_changed || is_newly_shared() {
             // The other nodes may be between two polls.
-            return Ok(respond(&first, registration.is_shared() || request.is_shared).await);
+            return Ok(respond(&first, registration.is_shared() || request.is_shared));
         }
         let overloaded = || Reply { retry_after_ms: RETRY_AFTER_MS, ..too_many_polls(gid, "node") };
         let charge = handler.pools.charge(Activity::Poll, request.account, REQUEST_BYTES_MIN);
@@ -102,7 +97,7 @@ impl Watches {
             }
             let (latest, read_bytes) = read(&group, &query)?;
             if is_last || latest.version != first.version || is_newly_shared() {
-                return Ok(respond(&latest, registration.is_shared()).await);
+                return Ok(respond(&latest, registration.is_shared()));
             }
             bytes = read_bytes;
         }
