@@ -332,8 +332,10 @@ impl<'a> Execution<'a> {
 
     /// Asks for the keys and pages that the first run is likely to need, and chooses how it guesses others.
     fn prepare_overlay(&mut self) {
+        // A single batch would fail if the pages have grown beyond the limit of a load.
+        let prefetches_pages = self.conflicts == 0 && self.has_turn && self.batches.len() > 1;
         let needs_key = |action: &Action| action.request.command.is_read_modify_write();
-        let keys = if self.batches.len() > 1 && batch::actions(self.batches).all(needs_key) {
+        let keys = if prefetches_pages && batch::actions(self.batches).all(needs_key) {
             batch::stored_keys(self.batches, |_| true)
         } else {
             batch::stored_keys(self.batches, |action| action.script.is_some())
@@ -342,8 +344,7 @@ impl<'a> Execution<'a> {
         if self.conflicts == 0 && self.has_undeclared_writer() {
             self.overlay.use_hints(self.first.call.caller.account());
         }
-        // A single batch would fail if the pages have grown beyond the limit of a load.
-        if self.conflicts == 0 && self.has_turn && self.batches.len() > 1 {
+        if prefetches_pages {
             self.overlay.prefetch_hinted_pages();
         }
     }
