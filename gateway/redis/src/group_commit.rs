@@ -12,8 +12,7 @@
 //!   miss the next one, and each commit would serve only half of the clients.
 //! * After a conflict, nodes take *turns*: a queue first reserves the keys that its writes declare, and then
 //!   executes all windows that have arrived meanwhile. If that conflicts too, it reserves every key it loads.
-//! * Blocking commands run last in their commit. One that blocked just before a write of its key would need a
-//!   commit of its own, which conflicts with the queue's next one.
+//! * Blocking commands run first or last in their commit. See [`Position`].
 //! * If a commit exceeds a limit, it is halved until the batch at fault fails alone.
 //! * If the outcome of a commit is unknown, it is unknown for every batch in it.
 //! * Each account has its own claims, so that no user queues behind the scripts of another.
@@ -34,7 +33,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::batch::{self, AtomicBatch, BatchOutcome};
-use super::blocking::{Served, may_block};
+use super::blocking::{Position, Served};
 use super::executor::{Executor, contended};
 use super::optimistic::Execution;
 use super::parser::request_bytes;
@@ -120,6 +119,7 @@ struct Waiter {
     window: Vec<Weak<AtomicBatch>>,
     bytes: usize,
     form: Form,
+    position: Position,
     claims: Vec<Claim>,
     /// When it is too late to begin an attempt.
     deadline: Instant,
@@ -143,6 +143,7 @@ impl Queues {
                 window: window.iter().map(Arc::downgrade).collect(),
                 bytes: batch::actions(window).map(|action| request_bytes(&action.request.args)).sum(),
                 form,
+                position: executor.blocking().position(window),
                 claims: self.claims_of(executor, window),
                 deadline,
                 outcomes,
@@ -225,7 +226,7 @@ impl State {
         }
         // While commits leave out their last windows, those would starve.
         if batches_max == COMMIT_BATCHES_MAX && count < COMMIT_BATCHES_MAX / 2 {
-            windows.sort_by_cached_key(|(_, window)| batch::actions(window).any(|it| may_block(&it.request)));
+            windows.sort_by_key(|(waiter, _)| waiter.position);
         }
         let (waiters, windows): (Vec<_>, Vec<_>) = windows.into_iter().unzip();
         Some((waiters, windows.concat()))

@@ -79,8 +79,11 @@ impl KeyTask {
         loop {
             self.changed.notified().await;
             let is_empty = self.state().queues.get(&self.key).is_none_or(|queue| queue.by_ticket.is_empty());
-            let lacks_holder = holder.is_none() && self.oldest_writer_ms().is_some();
-            if is_empty || lacks_holder || (version.is_some() && self.has_ready_client()) {
+            let is_shared = self.state().is_shared(&self.key);
+            // The node must not keep the place of a client that has left.
+            let has_wrong_holder = (holder.is_none() || is_shared)
+                && holder.map(|holder| holder.time_ms) != self.oldest_writer_ms();
+            if is_empty || has_wrong_holder || (version.is_some() && self.has_ready_client()) {
                 return;
             }
         }

@@ -33,7 +33,7 @@ use tokio_util::sync::CancellationToken;
 use self::key_task::KeyTask;
 pub(crate) use self::served::Served;
 use super::arguments::{is, parse_double};
-use super::batch::{AtomicBatch, BatchOutcome};
+use super::batch::{self, AtomicBatch, BatchOutcome};
 use super::command::{Flags, Request};
 use super::connection_state::ConnectionState;
 use super::dispatch::ReplyForm;
@@ -172,6 +172,16 @@ impl Attempt {
     }
 }
 
+/// Where a window runs among those that share its commit.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Position {
+    /// It may block on a shared key. Behind a write, it would overtake the clients that wait for their turns.
+    First,
+    Middle,
+    /// It may block on other keys. Before a write, it would need a turn, which conflicts with later commits.
+    Last,
+}
+
 /// Why a client stops waiting.
 enum End {
     Reply(Result<Value, OutcomeUnknown>),
@@ -240,6 +250,15 @@ impl Blocking {
     /// Returns the number of keys that they wait for.
     pub fn key_count(&self) -> usize {
         self.0.lock().queues.values().filter(|queue| !queue.by_ticket.is_empty()).count()
+    }
+
+    pub fn position(&self, window: &[Arc<AtomicBatch>]) -> Position {
+        let mut keys = batch::stored_keys(window, |action| may_block(&action.request));
+        if keys.as_slice().is_empty() {
+            return Position::Middle;
+        }
+        let state = self.0.lock();
+        if keys.any(|key| state.is_shared(&key)) { Position::First } else { Position::Last }
     }
 
     pub fn is_blocked(&self, client: u64) -> bool {

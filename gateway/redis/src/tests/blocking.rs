@@ -136,6 +136,33 @@ async fn key_with_clients_on_other_nodes_is_served_only_in_turns() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn new_pop_in_the_commit_of_a_push_does_not_overtake_the_turns() {
+    let node = Node::new(Store::default());
+    node.store.0.lock().is_shared = true;
+    let client = node.block("ann", "blpop q 0").await;
+    sleep(Duration::from_secs(1)).await;
+    let replies = tokio::join!(node.run(&[&["rpush q 1"]]), node.run(&[&["blpop q 0"]]));
+    assert_eq!(replies.1, "nil");
+    assert_eq!(reply(client).await, "[q 1]");
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_gives_up_the_place_of_a_client_that_has_left() {
+    let node = Node::new(Store::default());
+    node.store.0.lock().is_shared = true;
+    let first = node.block("ann", "blpop q 0").await;
+    let _second = node.block("ann", "blpop q 0").await;
+    // The next poll stays unanswered.
+    node.store.0.lock().latency = Duration::from_secs(1);
+    sleep(Duration::from_millis(100)).await;
+    node.store.0.lock().latency = Duration::ZERO;
+    let earlier = node.store.0.lock().polled_since_ms;
+    first.abort();
+    sleep(Duration::from_millis(100)).await;
+    assert!(node.store.0.lock().polled_since_ms > earlier);
+}
+
+#[tokio::test(start_paused = true)]
 async fn client_gets_nothing_from_a_commit_that_fails() {
     let node = Node::new(Store::default());
     let client = node.block("ann", "blpop q 1").await;

@@ -45,6 +45,8 @@ pub(super) struct State {
     pub times_out_writes: bool,
     /// What polls report.
     pub is_shared: bool,
+    /// The time of the latest poll's holder.
+    pub polled_since_ms: Option<u64>,
     /// A key whose puts are refused.
     pub refused_key: Option<Bytes>,
     /// How long each message takes to arrive.
@@ -214,7 +216,9 @@ impl State {
     /// Answers one message of the RPC with `path`.
     fn answer(&mut self, path: &str, message: Bytes) -> Vec<u8> {
         if path.ends_with("/PollKey") {
-            let row = self.rows.get(&PollKeyRequest::decode_from(message).expect("a poll").key);
+            let poll = PollKeyRequest::decode_from(message).expect("a poll");
+            self.polled_since_ms = poll.holder.map(|holder| holder.time_ms);
+            let row = self.rows.get(&poll.key);
             let (version, value_type) = row.map_or((0, 0), |row| (row.1, row.2.into()));
             return PollKeyResponse { refusal: None, version, value_type, is_shared: self.is_shared }
                 .to_bytes()
