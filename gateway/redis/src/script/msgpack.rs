@@ -1,7 +1,7 @@
-//! Encodes and decodes Lua's values for `cmsgpack`, within the limits of the run. The format is at
-//! <https://github.com/msgpack/msgpack/blob/master/spec.md>.
+//! Encodes and decodes Lua's values for `cmsgpack`, within the limits of the run.
 
 use mlua::{Error, Lua, Table, Value};
+use rmp::{Marker, decode, encode};
 
 use super::control::{Control, exceeded};
 use super::convert::COPY_BYTES_MAX;
@@ -42,59 +42,48 @@ pub(super) fn unpack(
     Ok((count, decoder.input.len(), None))
 }
 
-/// Returns 0, 1, 2 or 3 if `number` needs 1, 2, 4 or 8 bytes.
-fn width(number: u64) -> u8 {
-    [8, 16, 32].into_iter().map(|bits| u8::from(number >> bits != 0)).sum()
-}
-
 struct Encoder<'a> {
     control: &'a Control,
     output: Vec<u8>,
 }
 
 impl Encoder<'_> {
-    fn write(&mut self, bytes: &[u8]) -> mlua::Result<()> {
-        if self.output.len() + bytes.len() > COPY_BYTES_MAX {
+    /// Stops the run unless the output has room for `bytes` more.
+    fn check_size(&self, bytes: usize) -> mlua::Result<()> {
+        if self.output.len() + bytes > COPY_BYTES_MAX {
             return Err(self.control.stop(exceeded("the result of cmsgpack.pack", COPY_BYTES_MAX)));
         }
-        self.output.extend_from_slice(bytes);
         Ok(())
     }
 
-    /// Writes the tag `base + width`, and then `number` with that [`width`].
-    fn tagged(&mut self, base: u8, width: u8, number: u64) -> mlua::Result<()> {
-        self.write(&[base + width])?;
-        self.write(&number.to_be_bytes()[8 - (1_usize << width)..])
-    }
-
     fn value(&mut self, value: &Value, depth: usize) -> mlua::Result<()> {
+        let output = &mut self.output;
         match *value {
-            Value::Boolean(boolean) => self.write(&[0xc2 + u8::from(boolean)]),
-            Value::Integer(number @ -32..128) => self.write(&[number as u8]),
-            Value::Integer(number @ 0..) => self.tagged(0xcc, width(number as u64), number as u64),
-            Value::Integer(number) => self.tagged(0xd0, width(2 * !(number as u64)), number as u64),
-            // This is -0. All other whole numbers of 64 bits arrive as integers.
-            Value::Number(0.0) => self.write(&[0]),
-            Value::Number(number) if f64::from(number as f32) == number => {
-                self.tagged(0xc8, 2, (number as f32).to_bits().into())
+            Value::Boolean(boolean) => encode::write_bool(output, boolean)?,
+            Value::Integer(number) => {
+                encode::write_sint(output, number).map(drop).map_err(Error::external)?
             }
-            Value::Number(number) => self.tagged(0xc8, 3, number.to_bits()),
+            // This is -0. All other whole numbers of 64 bits arrive as integers.
+            Value::Number(0.0) => encode::write_pfix(output, 0)?,
+            Value::Number(number) if f64::from(number as f32) == number => {
+                encode::write_f32(output, number as f32).map_err(Error::external)?;
+            }
+            Value::Number(number) => encode::write_f64(output, number).map_err(Error::external)?,
             Value::String(ref text) => {
                 let text = text.as_bytes();
-                match text.len() as u64 {
-                    length @ ..32 => self.write(&[0xa0 + length as u8])?,
-                    length => self.tagged(0xd9, width(length), length)?,
-                }
-                self.write(&text)
+                encode::write_str_len(output, text.len() as u32).map_err(Error::external)?;
+                self.check_size(text.len())?;
+                self.output.extend_from_slice(&text);
             }
-            Value::Table(ref table) if depth < PACK_DEPTH_MAX => self.table(table, depth + 1),
-            _ => self.write(&[0xc0]),
+            Value::Table(ref table) if depth < PACK_DEPTH_MAX => self.table(table, depth + 1)?,
+            _ => encode::write_nil(output)?,
         }
+        self.check_size(0)
     }
 
     fn table(&mut self, table: &Table, depth: usize) -> mlua::Result<()> {
         self.control.check()?;
-        let mut count = 0_u64;
+        let mut count = 0_u32;
         let mut last_index = 0;
         table.for_each(|key: Value, _: Value| {
             count += 1;
@@ -104,15 +93,11 @@ impl Encoder<'_> {
             };
             Ok(())
         })?;
-        let is_array = last_index == count;
-        let (short, long) = if is_array { (0x90, 0xdb) } else { (0x80, 0xdd) };
-        match count {
-            ..16 => self.write(&[short + count as u8])?,
-            _ => self.tagged(long, width(count).max(1), count)?,
-        }
-        if is_array {
+        if last_index == u64::from(count) {
+            encode::write_array_len(&mut self.output, count).map_err(Error::external)?;
             return table.sequence_values().try_for_each(|element| self.value(&element?, depth));
         }
+        encode::write_map_len(&mut self.output, count).map_err(Error::external)?;
         table.for_each(|key: Value, element: Value| {
             self.value(&key, depth)?;
             self.value(&element, depth)
@@ -127,14 +112,19 @@ struct Decoder<'a> {
     values: usize,
 }
 
+/// Returns the error for a failed read. Its marker was checked, so the input has ended.
+fn missing_bytes() -> Error {
+    Error::runtime("Missing bytes in input.")
+}
+
 impl<'a> Decoder<'a> {
-    fn take(&mut self, length: u64) -> mlua::Result<&'a [u8]> {
-        self.input.split_off(..length as usize).ok_or_else(|| Error::runtime("Missing bytes in input."))
+    fn read<T, E>(&mut self, read: fn(&mut &'a [u8]) -> Result<T, E>) -> mlua::Result<T> {
+        read(&mut self.input).map_err(|_| missing_bytes())
     }
 
-    /// Reads a number of the given [`width`].
-    fn unsigned(&mut self, width: u8) -> mlua::Result<u64> {
-        Ok(self.take(1 << width)?.iter().fold(0, |number, byte| (number << 8) | u64::from(*byte)))
+    fn string(&mut self, length: u32) -> mlua::Result<Value> {
+        let bytes = self.input.split_off(..length as usize).ok_or_else(missing_bytes)?;
+        self.lua.create_string(bytes).map(Value::String)
     }
 
     fn value(&mut self, depth: usize) -> mlua::Result<Value> {
@@ -142,36 +132,37 @@ impl<'a> Decoder<'a> {
         if self.values.is_multiple_of(VALUES_PER_CHECK) {
             self.control.check()?;
         }
-        let tag = self.take(1)?[0];
-        // The value's bits, or its length.
-        let number = match tag {
-            0x80..=0x9f => u64::from(tag % 16),
-            0xa0..=0xbf => u64::from(tag % 32),
-            0xc4..=0xc6 | 0xca..=0xd3 => self.unsigned(tag % 4)?,
-            0xd9..=0xdb => self.unsigned(tag - 0xd9)?,
-            0xdc..=0xdf => self.unsigned(1 + tag % 2)?,
-            _ => 0,
-        };
-        Ok(match tag {
-            0x00..=0x7f | 0xe0..=0xff => Value::Number(tag.cast_signed().into()),
-            0x80..=0x8f | 0xde | 0xdf => self.table(number, depth, |it, _| it.key(depth + 1))?,
-            0x90..=0x9f | 0xdc | 0xdd => {
-                self.table(number, depth, |_, index| Ok(Value::Number(index as f64)))?
+        match Marker::from_u8(*self.input.first().ok_or_else(missing_bytes)?) {
+            Marker::Null => self.read(decode::read_nil).map(|()| Value::Nil),
+            Marker::False | Marker::True => self.read(decode::read_bool).map(Value::Boolean),
+            Marker::FixPos(_)
+            | Marker::FixNeg(_)
+            | Marker::U8
+            | Marker::U16
+            | Marker::U32
+            | Marker::U64
+            | Marker::I8
+            | Marker::I16
+            | Marker::I32
+            | Marker::I64 => self.read(decode::read_int).map(Value::Number),
+            Marker::F32 => self.read(decode::read_f32).map(|number| Value::Number(number.into())),
+            Marker::F64 => self.read(decode::read_f64).map(Value::Number),
+            Marker::FixStr(_) | Marker::Str8 | Marker::Str16 | Marker::Str32 => {
+                self.read(decode::read_str_len).and_then(|length| self.string(length))
             }
-            0xa0..=0xbf | 0xc4..=0xc6 | 0xd9..=0xdb => {
-                Value::String(self.lua.create_string(self.take(number)?)?)
+            Marker::Bin8 | Marker::Bin16 | Marker::Bin32 => {
+                self.read(decode::read_bin_len).and_then(|length| self.string(length))
             }
-            0xc0 => Value::Nil,
-            0xc2 | 0xc3 => Value::Boolean(tag == 0xc3),
-            0xca => Value::Number(f32::from_bits(number as u32).into()),
-            0xcb => Value::Number(f64::from_bits(number)),
-            0xcc..=0xcf => Value::Number(number as f64),
-            0xd0..=0xd3 => {
-                let unused_bits = 64 - (8_u32 << (tag % 4));
-                Value::Number(((number << unused_bits).cast_signed() >> unused_bits) as f64)
+            Marker::FixArray(_) | Marker::Array16 | Marker::Array32 => {
+                let count = self.read(decode::read_array_len)?;
+                self.table(count, depth, |_, index| Ok(Value::Number(index.into())))
             }
-            _ => return Err(Error::runtime("Bad data format in input.")),
-        })
+            Marker::FixMap(_) | Marker::Map16 | Marker::Map32 => {
+                let count = self.read(decode::read_map_len)?;
+                self.table(count, depth, |it, _| it.key(depth + 1))
+            }
+            _ => Err(Error::runtime("Bad data format in input.")),
+        }
     }
 
     fn key(&mut self, depth: usize) -> mlua::Result<Value> {
@@ -185,9 +176,9 @@ impl<'a> Decoder<'a> {
     /// Reads `count` elements, each of which is stored under the `key` for its position.
     fn table(
         &mut self,
-        count: u64,
+        count: u32,
         depth: usize,
-        key: impl Fn(&mut Self, u64) -> mlua::Result<Value>,
+        key: impl Fn(&mut Self, u32) -> mlua::Result<Value>,
     ) -> mlua::Result<Value> {
         if depth >= UNPACK_DEPTH_MAX {
             return Err(Error::runtime(format!(

@@ -333,6 +333,8 @@ fn cmsgpack_and_struct_read_what_they_wrote() {
                 "<93d080d1ff7fcd010081a161c2ca3f000000>",
             ),
             ("return cmsgpack.unpack('\\221\\255\\255\\255\\255')", "Missing bytes in input."),
+            ("return cmsgpack.unpack('\\193')", "Bad data format in input."),
+            ("return table.concat({cmsgpack.unpack('\\196\\1a\\208\\128\\255')}, ' ')", "a -128 -1"),
             (
                 &hex("cmsgpack.pack(-2^63, 2^63, -1/math.huge, nil, {[2] = 1})"),
                 "d38000000000000000ca5f00000000c0810201",
