@@ -82,7 +82,8 @@ function xxh3(text) {
 
 // This is not measured. In another order, each member would rewrite a page, which adds up to several gigabytes.
 async function fill(system, size) {
-  const client = connect(system, 0);
+  // With one writer, each WAITAOF would wait for a periodic acknowledgement.
+  const client = connect({ ...system, waits: false }, 0);
   // Two systems may be the same cluster.
   const isFilled = (await client.call(`EXISTS list:${size}`)).startsWith(":1");
   const hashes = times(isFilled ? 0 : size, (n) => xxh3(`m${n}`));
