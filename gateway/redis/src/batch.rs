@@ -73,6 +73,8 @@ pub(super) struct Effects {
     /// What a blocking command that has found nothing waits for.
     pub blocked: Option<Block>,
     pub published: Published,
+    /// Whether a consumer group has received new entries of a stream.
+    pub has_delivered_entries: bool,
 }
 
 /// Returns the keys that the `chosen` actions of `batches` declare, as the store names them.
@@ -143,7 +145,13 @@ pub(super) fn run(
             continue;
         }
         let earlier = outcomes.len();
-        let result = run_one(overlay, batch, &mut size, deadline).and_then(|replies| {
+        let result = run_one(overlay, batch, &mut size, deadline);
+        if result.is_ok() && overlay.has_overtaken_other_nodes(batch) {
+            // The next commit waits for their turns.
+            overlay.abort_batch();
+            break;
+        }
+        let result = result.and_then(|replies| {
             outcomes.push(BatchOutcome::Done(replies));
             let mut served = take(&mut overlay.served);
             let result =

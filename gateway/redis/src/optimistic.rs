@@ -497,6 +497,11 @@ impl<'a> Execution<'a> {
     /// Adds the results of one atomic read to the overlay, and returns the size of the values that it keeps.
     fn add(&mut self, mut gets: Vec<((Bytes, Need), Reply)>) -> Result<usize, Error> {
         self.overlay.apply_forecast(gets.iter_mut().map(|(_, reply)| reply), self.executor.now_ms());
+        // The commit itself serves the blocked clients of this node.
+        let node = self.executor.gateway().node().get();
+        for (_, reply) in gets.iter_mut().filter(|(_, reply)| reply.polling_node == node) {
+            reply.polling_node = 0;
+        }
         let bytes = self.overlay.load(gets)?;
         self.memory.extend(self.first.call.quota.reserve(bytes));
         Ok(bytes)

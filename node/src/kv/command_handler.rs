@@ -379,7 +379,7 @@ impl CommandHandler {
         }
         let mut state = ParkState::default();
         loop {
-            let reply = if let Some(OpKind::Get(get)) = &routed.op.kind {
+            let mut reply = if let Some(OpKind::Get(get)) = &routed.op.kind {
                 self.get(routed, get).await
             } else if self.needs_coordinator(routed) {
                 Box::pin(self.coordinate(routed)).await
@@ -393,6 +393,9 @@ impl CommandHandler {
                 continue;
             }
             if !is_transient(&reply) || Instant::now() >= routed.wait_deadline() {
+                if !is_write {
+                    self.txns.reservations().report_polls(&routed.op, &mut reply);
+                }
                 return reply;
             }
             let group = &routed.group;

@@ -8,7 +8,8 @@
 //!    node, and the task runs the waiting commands. That is the node's *turn*. See [`key_task`].
 //!
 //! A key is *shared* if clients of several nodes wait to take its elements. It is then served only in turns,
-//! which the leader orders by each node's oldest client.
+//! which the leader orders by each node's oldest client. A push and a pop of a key for which another node
+//! waits do not share a commit, so that the turn comes between them.
 //!
 //! * No wake-up is lost. A poll names the version that the task has seen last, and versions are never reused.
 //!   Any leader of any group can therefore answer it, however late it arrives.

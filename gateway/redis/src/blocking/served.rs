@@ -112,6 +112,7 @@ impl Served {
         let mut state = match &self.turn {
             Some(turn) if turn.key == *key => turn.state,
             // The clients of the other nodes would starve.
+            _ if overlay.polled_elsewhere.contains(key) => return None,
             _ if self.blocking.as_ref()?.0.lock().is_shared(key) => return None,
             _ => KeyState { version: u64::MAX, kind: None, is_drained: false },
         };

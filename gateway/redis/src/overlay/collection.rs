@@ -15,6 +15,7 @@ use flotilla_types::limits::{TXN_BYTES_MAX, TXN_KEYS_MAX};
 use flotilla_types::{Slot, slot_of_key};
 
 use super::{Content, Need, Observed, Overlay, Stop, Type, Write};
+use crate::batch::AtomicBatch;
 use crate::command::{QUOTED_BYTES_MAX, quote};
 use crate::error;
 use crate::expiry::{self, Expiry};
@@ -164,6 +165,38 @@ impl Overlay {
             Write::Expire(_) => None,
             _ => Some(None),
         }
+    }
+
+    /// Returns whether `batch`, which has just run, has taken elements that an earlier batch may have added,
+    /// and for which clients of another node wait. In one commit with both, those would never see them.
+    pub fn has_overtaken_other_nodes(&mut self, batch: &AtomicBatch) -> bool {
+        self.undo.iter().any(|(key, earlier)| {
+            let Some(Write::Put(Content::Collection(before), _)) = earlier else { return false };
+            let loaded = self.loaded.get(key);
+            let has_new_elements = match before.kind {
+                Type::Stream => self.extended_streams.contains(key),
+                // A key that has elements already has woken the polls.
+                Type::List | Type::SortedSet => {
+                    loaded.and_then(|it| it.metadata).is_none_or(|it| it.kind != before.kind)
+                }
+                _ => false,
+            };
+            let has_taken_elements = match self.writes.get(key) {
+                Some(Write::Put(Content::Collection(after), _)) => match after.kind {
+                    Type::Stream => batch.effects.lock().has_delivered_entries,
+                    _ => after.tree.len() < before.tree.len(),
+                },
+                _ => true,
+            };
+            if !has_new_elements || !has_taken_elements {
+                return false;
+            }
+            if loaded.is_none() {
+                // The target of a `RENAME` is written without being read.
+                self.missing.entry(key.clone()).or_insert(Need::Metadata);
+            }
+            self.polled_elsewhere.contains(key)
+        })
     }
 
     pub fn has_missing_pages(&self) -> bool {

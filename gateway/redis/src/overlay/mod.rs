@@ -193,6 +193,10 @@ pub(super) struct Overlay {
     written_pages: usize,
     /// The collections that were empty at some time during the current command.
     emptied: HashSet<Bytes>,
+    /// The loaded keys for which another node has blocked clients that take elements.
+    pub polled_elsewhere: HashSet<Bytes>,
+    /// The streams to which this run has added entries.
+    pub extended_streams: HashSet<Bytes>,
     /// The keys that the current batch has written, with their writes before that batch.
     undo: HashMap<Bytes, Option<Write>>,
     /// Whether the current batch has read a TTL that an earlier one has set, and that counts from the commit.
@@ -651,6 +655,7 @@ impl Overlay {
         self.listing.is_observed = false;
         self.observed.clear();
         self.guesses.clear();
+        self.extended_streams.clear();
         self.observed_bytes = 0;
         self.exceeded = None;
         self.discard_writes();
@@ -776,6 +781,10 @@ impl Overlay {
                 continue;
             }
             self.validated.clear();
+            if reply.polling_node != 0 {
+                self.is_run_valid &= !self.has_written(&key);
+                self.polled_elsewhere.insert(key.clone());
+            }
             let kind = reply.value_type();
             let expiry = Expiry::stored(reply.expires_at_ms, reply.ttl_ms);
             let metadata = reply.value.as_ref().map(|value| Metadata { kind, length: value.len(), expiry });

@@ -302,7 +302,11 @@ async fn apply(server: &Server, action: ClientAction, found: Found) -> Result<us
         let response = if node == server.info.node.get() {
             serve(server, &request)
         } else {
-            peers.call(node, CALL_TIMEOUT, |peer| send(peer, request)).await.map_err(|_| OutcomeUnknown)?
+            let result = peers.call(node, CALL_TIMEOUT, |peer| send(peer, request)).await;
+            result.map_err(|error| {
+                tracing::warn!(peer = node, %error, "a node did not confirm CLIENT KILL or UNBLOCK");
+                OutcomeUnknown
+            })?
         };
         count += response.ids.len();
     }

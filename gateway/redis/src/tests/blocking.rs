@@ -147,7 +147,7 @@ async fn new_pop_in_the_commit_of_a_push_does_not_overtake_the_turns() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn node_gives_up_the_place_of_a_client_that_has_left() {
+async fn node_releases_the_place_of_a_client_that_has_left() {
     let node = Node::new(Store::default());
     node.store.0.lock().is_shared = true;
     let first = node.block("ann", "blpop q 0").await;

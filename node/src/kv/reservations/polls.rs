@@ -9,16 +9,23 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use flotilla_proto::kv_v1::{Contender, Holder, PollKeyRequest, ReserveRequest};
+use flotilla_proto::kv_v1::op::Kind;
+use flotilla_proto::kv_v1::{Contender, Holder, Op, PollKeyRequest, Reply, ReserveRequest};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
-use super::{PoolShares, Reservations};
+use super::{LEASE_MIN, PoolShares, Reservations};
+
+/// The number of woken polls that are remembered.
+const WOKEN_MAX: usize = 256;
 
 /// The waiting polls that have a holder.
 #[derive(Default)]
 pub(super) struct Polls {
     by_holder: BTreeMap<Holder, Arc<Poll>>,
     by_key: BTreeSet<(Bytes, Holder)>,
+    /// When the poll of a key by a node was last woken. The node may still have clients, and poll again.
+    woken: BTreeMap<(Bytes, u64), Instant>,
 }
 
 struct Poll {
@@ -40,6 +47,22 @@ impl Polls {
         range.filter_map(|(_, holder)| self.by_holder.get(holder))
     }
 
+    fn polling_node(&self, key: &Bytes) -> u64 {
+        let woken = self.woken.range((key.clone(), 0)..=(key.clone(), u64::MAX));
+        let woken = woken.filter(|(_, at)| at.elapsed() < LEASE_MIN).map(|((_, node), _)| *node);
+        let nodes = self.of_key(key).map(|poll| poll.request.node).chain(woken);
+        nodes.reduce(|first, other| if first == other { first } else { u64::MAX }).unwrap_or(0)
+    }
+
+    fn record_woken(&mut self, request: &PollKeyRequest) {
+        self.woken.insert((Bytes::copy_from_slice(&request.key), request.node), Instant::now());
+        if self.woken.len() > WOKEN_MAX
+            && let Some(oldest) = self.woken.iter().min_by_key(|(_, at)| **at).map(|(poll, _)| poll.clone())
+        {
+            self.woken.remove(&oldest);
+        }
+    }
+
     /// Tells the polls of `key` that a write of it has arrived.
     pub fn announce_write(&self, key: &Bytes) {
         self.of_key(key).for_each(|poll| poll.activity.notify_one());
@@ -57,6 +80,21 @@ impl Polls {
 }
 
 impl Reservations {
+    /// Sets [`Reply::polling_node`] in the replies to the gets by which a gateway loads keys.
+    pub fn report_polls(&self, op: &Op, reply: &mut Reply) {
+        match &op.kind {
+            Some(Kind::Get(get)) if get.any_type => {
+                reply.polling_node = self.table.lock().polls.polling_node(&get.key);
+            }
+            Some(Kind::Txn(txn)) if txn.compares.is_empty() => {
+                for (op, result) in txn.then_ops.iter().zip(&mut reply.results) {
+                    self.report_polls(op, result);
+                }
+            }
+            _ => {}
+        }
+    }
+
     /// Registers a poll. Without a holder, that has no effect.
     pub fn register(&self, request: &PollKeyRequest) -> Registration<'_> {
         let poll =
@@ -101,6 +139,7 @@ impl Registration<'_> {
         };
         self.reservations.enqueue(&mut table, pools, holder, &request);
         table.grant(holder, &request);
+        table.polls.record_woken(&self.poll.request);
     }
 
     /// Returns the holder if this poll is still registered. A retry has the same holder, and replaces it.

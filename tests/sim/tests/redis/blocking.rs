@@ -101,6 +101,53 @@ fn oldest_client_of_all_nodes_goes_before_later_writes_and_a_silent_node_is_skip
 }
 
 #[test]
+fn pop_in_the_pipeline_of_a_push_does_not_overtake_a_client_of_another_node() {
+    with_writer(async |world, _, writer| {
+        assert_eq!(writer.run("XGROUP CREATE s g $ MKSTREAM").await, "+OK");
+        let group_read = "XADD s 1-0 f v\r\nXREADGROUP GROUP g b STREAMS s >";
+        for (blocked, pipeline, replies, served) in [
+            ("BLPOP q 0", "RPUSH q x\r\nLPOP q", ":1 $-1", "q x"),
+            ("BLPOP q 0", "RPUSH q x y\r\nLPOP q", ":2 y", "q x"),
+            ("BLPOP q 0", "RPUSH q x\r\nDEL q", ":1 :0", "q x"),
+            ("BLPOP q 0", "RPUSH q x\r\nLMOVE q {q}taken LEFT LEFT", ":1 $-1", "q x"),
+            ("BLPOP q 0", "RPUSH t x\r\nRENAME t q\r\nLPOP q", ":1 +OK $-1", "q x"),
+            ("BZPOPMIN z 0", "ZADD z 1 x\r\nZREM z x", ":1 :0", "z x 1"),
+            ("XREADGROUP GROUP g a BLOCK 0 STREAMS s >", group_read, "1-0 *-1", "s 1-0 f v"),
+        ] {
+            let mut client = block(world, blocked).await;
+            writer.send(pipeline).await;
+            assert_eq!(received(writer).await, replies, "{pipeline}");
+            assert_eq!(received(&mut client).await, served, "{pipeline}");
+        }
+    });
+}
+
+#[test]
+fn consumer_that_blocks_during_a_pipeline_of_additions_and_reads_is_served() {
+    with_writer(async |world, _, writer| {
+        assert_eq!(writer.run("XGROUP CREATE s g $ MKSTREAM").await, "+OK");
+        let mut consumer = Connection::open(world, 4).await;
+        let pipeline = async {
+            for _ in 0..200 {
+                writer.send("XADD s * f v\r\nXREADGROUP GROUP g b NOACK STREAMS s >\r\nPING").await;
+                while writer.read_line().await != "+PONG" {}
+            }
+        };
+        let reads = async {
+            for _ in 0..10 {
+                consumer.send("XREADGROUP GROUP g a BLOCK 0 STREAMS s >\r\nPING").await;
+                while consumer.read_line().await != "+PONG" {}
+            }
+        };
+        tokio::select! {
+            biased;
+            () = pipeline => panic!("the consumer has starved"),
+            () = reads => {}
+        }
+    });
+}
+
+#[test]
 fn wake_up_survives_moves_and_failovers() {
     with_writer(async |world, client, writer| {
         let shard = shard_of_key(b"q", SHARDS);
