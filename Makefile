@@ -37,7 +37,8 @@ else
 RUN_TESTS := cargo nextest run $(WORKSPACE) --tests --test-threads $(TEST_THREADS) --
 endif
 
-.PHONY: help up down build lab dist test-dist test test-full test-interop test-root test-all test-long test-large \
+.PHONY: help up down build lab dist test-dist test-crates \
+	test test-full test-interop test-root test-all test-long test-large \
 	deps check fmt-check clippy docs deny workflows audit fuzz sim mutants soak chaos bench clean bootstrap dist-tools
 
 help: ## list the targets
@@ -68,6 +69,9 @@ dist-tools:
 test-dist: ## check those files with lintian, and run them under systemd in a Debian tree, as root
 	@lintian --fail-on error,warning $(TARGET)/dist/flotilla_*.deb
 	@scripts/test-package.sh $(TARGET)/dist
+
+test-crates: ## package the Rust client, and build a new project outside the workspace against it
+	@scripts/test-crates.sh
 
 test: bootstrap ## test every part of Flotilla, with real processes and in the simulator
 	@$(RUN_TESTS) --skip full:: --skip interop:: --skip root::

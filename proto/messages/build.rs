@@ -30,8 +30,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
 
     let mut requests = Vec::new();
-    for mut file in protox::compile(FILES, ["../proto"])?.file {
-        println!("cargo:rerun-if-changed=../proto/{}", file.name());
+    // `proto` is a symbolic link, so that `cargo package` includes the files.
+    for mut file in protox::compile(FILES, ["proto"])?.file {
+        println!("cargo:rerun-if-changed=proto/{}", file.name());
         mark_required_fields(&mut file);
         // The registry is also shown as JSON.
         if file.name() == "registry.proto" {
