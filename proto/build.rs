@@ -1,9 +1,12 @@
 //! Compiles `proto/*.proto` without protoc: protox parses, tonic-prost-build generates.
 
+use std::collections::BTreeMap;
 use std::error::Error;
+use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
 use prost::Message;
+use protox::prost_reflect::{DescriptorPool, Kind};
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
@@ -14,6 +17,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     let descriptors = protox::compile(&files, ["proto"])?;
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
+    let pool = DescriptorPool::from_file_descriptor_set(descriptors.clone())?;
+    std::fs::write(out.join("schemas.rs"), generate_schemas(&pool)?)?;
     let mut config = tonic_prost_build::configure()
         .bytes(".")
         .btree_map(".")
@@ -27,6 +32,42 @@ fn main() -> Result<(), Box<dyn Error>> {
     config.compile_fds(descriptors)?;
     erase_unary_message_types(&out)?;
     Ok(())
+}
+
+/// Generates the table of `src/schema.rs`, and implements its trait for the messages of every RPC.
+fn generate_schemas(pool: &DescriptorPool) -> Result<String, std::fmt::Error> {
+    let indexes: BTreeMap<String, usize> =
+        pool.all_messages().map(|message| message.full_name().to_owned()).zip(0..).collect();
+    let mut code = "static SCHEMAS: &[Schema] = &[\n".to_owned();
+    for message in pool.all_messages() {
+        write!(code, "Schema {{ name: {:?}, fields: &[", message.full_name())?;
+        for number in 0..=message.fields().map(|field| field.number()).max().unwrap_or(0) {
+            match message.get_field(number).map(|field| field.kind()) {
+                None => code += "Field::Unknown,",
+                Some(Kind::Message(nested)) => {
+                    write!(code, "Field::Message({}),", indexes[nested.full_name()])?
+                }
+                Some(Kind::Enum(values)) => {
+                    let values: Vec<i32> = values.values().map(|value| value.number()).collect();
+                    write!(code, "Field::Enum(&{values:?}),")?;
+                }
+                Some(_) => code += "Field::Scalar,",
+            }
+        }
+        code += "] },\n";
+    }
+    code += "];\n";
+
+    let methods: Vec<_> = pool.services().flat_map(|service| service.methods().collect::<Vec<_>>()).collect();
+    for (index, message) in pool.all_messages().enumerate() {
+        let is_request = methods.iter().any(|method| method.input() == message);
+        if is_request || methods.iter().any(|method| method.output() == message) {
+            let module = message.package_name().trim_start_matches("flotilla.").replace('.', "_");
+            writeln!(code, "impl RpcMessage for crate::{module}::{} {{", message.name())?;
+            writeln!(code, "const SCHEMA: Option<usize> = {:?}; }}", is_request.then_some(index))?;
+        }
+    }
+    Ok(code)
 }
 
 /// Rewrites the generated stubs in `dir` so that their unary methods use `src/unary.rs`. tonic has no option

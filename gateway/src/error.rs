@@ -3,14 +3,11 @@
 use flotilla_client::{AdminCode, ClientError, Code, ErrorKind};
 use flotilla_proto::identity::Rejection;
 pub use flotilla_proto::v1::ErrorReason as Reason;
+pub use flotilla_proto::{OUTCOME_METADATA, REASON_METADATA};
 use tonic::Status;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic_types::{ErrorDetails, StatusExt};
 
-/// The trailing metadata that says whether a failed call had an effect: `not-applied` or `unknown`.
-pub const OUTCOME_METADATA: &str = "flotilla-outcome";
-/// The trailing metadata that holds the name of the [`Reason`].
-pub const REASON_METADATA: &str = "flotilla-reason";
 /// The encoded descriptors of the error details. Tools such as grpcurl fetch them by reflection.
 pub const ERROR_DESCRIPTORS: &[u8] = tonic_types::pb::FILE_DESCRIPTOR_SET;
 /// The `domain` of the `google.rpc.ErrorInfo` detail.

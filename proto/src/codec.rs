@@ -1,5 +1,5 @@
-//! A protobuf codec for tonic that reserves the buffer before it encodes a message, and limits the number of
-//! fields in a request.
+//! A protobuf codec for tonic that reserves the buffer before it encodes a message, and refuses a request
+//! with unknown or too many fields.
 //!
 //! tonic's own encoder grows the buffer on demand. A small field after megabytes of rows, such as a checksum,
 //! then doubles the buffer and copies all the rows.
@@ -13,6 +13,11 @@ use bytes::{Buf, Bytes};
 use prost::Message;
 use tonic::Status;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::metadata::MetadataValue;
+
+use crate::schema::{self, RpcMessage};
+use crate::v1::ErrorReason;
+use crate::{OUTCOME_METADATA, REASON_METADATA};
 
 /// The maximum number of fields in a request, at any depth. The largest transaction has five for each of its
 /// 32,768 operations, and may share its message with small ones.
@@ -27,7 +32,7 @@ impl<T, U> Default for ReservingCodec<T, U> {
     }
 }
 
-impl<T: Message + 'static, U: Message + Default + 'static> Codec for ReservingCodec<T, U> {
+impl<T: Message + 'static, U: RpcMessage> Codec for ReservingCodec<T, U> {
     type Encode = T;
     type Decode = U;
     type Encoder = Self;
@@ -42,7 +47,7 @@ impl<T: Message + 'static, U: Message + Default + 'static> Codec for ReservingCo
     }
 }
 
-impl<T, U: Message + Default> Decoder for ReservingCodec<T, U> {
+impl<T, U: RpcMessage> Decoder for ReservingCodec<T, U> {
     type Item = U;
     type Error = Status;
 
@@ -51,20 +56,34 @@ impl<T, U: Message + Default> Decoder for ReservingCodec<T, U> {
     }
 }
 
-/// Decodes a message, and refuses a request that has too many fields.
-pub(crate) fn decode<U: Message + Default>(buffer: &mut DecodeBuf<'_>) -> Result<U, Status> {
-    // Clients and servers share the codec, and only the name of a message tells its direction.
-    let is_response = std::any::type_name::<U>().ends_with("Response");
+/// Decodes a message, and refuses a request that has unknown or too many fields.
+pub(crate) fn decode<U: RpcMessage>(buffer: &mut impl Buf) -> Result<U, Status> {
+    let encoded = buffer.copy_to_bytes(buffer.remaining());
     // A field takes two steps: its tag, and its value or length.
-    let steps = if is_response { usize::MAX } else { 2 * REQUEST_FIELDS_MAX + 1 };
-    let mut limited = StepLimit { buffer, steps };
-    match U::decode(&mut limited) {
-        _ if limited.steps == 0 => Err(Status::invalid_argument(format!(
+    let steps = if U::SCHEMA.is_some() { 2 * REQUEST_FIELDS_MAX + 1 } else { usize::MAX };
+    let mut limited = StepLimit { buffer: encoded.clone(), steps };
+    let message = U::decode(&mut limited);
+    if limited.steps == 0 {
+        return Err(refusal(format!(
             "the request has more than the limit of {REQUEST_FIELDS_MAX} fields: send several requests"
-        ))),
-        Ok(message) => Ok(message),
-        Err(error) => Err(Status::internal(error.to_string())),
+        )));
     }
+    let message = message.map_err(|error| Status::internal(error.to_string()))?;
+    match U::SCHEMA.map_or(Ok(()), |schema| schema::check(schema, &encoded)) {
+        Ok(()) => Ok(message),
+        Err(unknown) => Err(refusal(format!(
+            "this node does not know {unknown}: leave it out of the request, or upgrade the cluster"
+        ))),
+    }
+}
+
+/// Returns the status of a request that no handler has seen.
+fn refusal(message: String) -> Status {
+    let mut status = Status::invalid_argument(message);
+    let metadata = status.metadata_mut();
+    metadata.insert(REASON_METADATA, MetadataValue::from_static(ErrorReason::InvalidArgument.as_str_name()));
+    metadata.insert(OUTCOME_METADATA, MetadataValue::from_static("not-applied"));
+    status
 }
 
 /// A buffer that can be advanced only `steps` times. After that it shows an invalid varint in place of its

@@ -27,6 +27,7 @@ mod codec;
 pub mod cursor;
 pub mod identity;
 pub mod relay;
+mod schema;
 mod unary;
 
 /// `Kv`: the gateway's service, for applications that know nothing of groups.
@@ -115,6 +116,11 @@ pub mod migration_v1 {
     redirect!(ChangeResponse, FilesResponse, GetResponse, ListResponse, PartsResponse, PreflightResponse);
     redirect!(GetBackupsResponse);
 }
+
+/// The trailing metadata that says whether a failed call had an effect: `not-applied` or `unknown`.
+pub const OUTCOME_METADATA: &str = "flotilla-outcome";
+/// The trailing metadata that holds the name of the [`v1::ErrorReason`].
+pub const REASON_METADATA: &str = "flotilla-reason";
 
 /// The encoded `FileDescriptorSet` of all `.proto` files, with their comments, for gRPC reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));

@@ -16,6 +16,7 @@ use tonic::server::UnaryService;
 use tonic::{Request, Response, Status};
 
 use crate::codec;
+use crate::schema::RpcMessage;
 
 /// A decoded message.
 pub(crate) struct Incoming(Box<dyn Any + Send + Sync>);
@@ -38,12 +39,12 @@ pub(crate) struct ErasedCodec {
 }
 
 impl ErasedCodec {
-    fn new<M: Message + Default + 'static>() -> Self {
+    fn new<M: RpcMessage>() -> Self {
         Self { decode: |buffer| Ok(Incoming(Box::new(codec::decode::<M>(buffer)?))) }
     }
 
     /// Returns the codec that decodes the requests of `method`.
-    pub fn for_method<M: Message + Default + 'static>(_method: &impl UnaryService<M>) -> Self {
+    pub fn for_method<M: RpcMessage>(_method: &impl UnaryService<M>) -> Self {
         Self::new::<M>()
     }
 }
@@ -109,7 +110,7 @@ impl UnaryService<Incoming> for ErasedMethod {
 }
 
 /// Calls the unary method at `path`.
-pub(crate) async fn call<S, M: Message + Default + 'static>(
+pub(crate) async fn call<S, M: RpcMessage>(
     client: &mut tonic::client::Grpc<S>,
     request: Request<impl Message + 'static>,
     path: http::uri::PathAndQuery,

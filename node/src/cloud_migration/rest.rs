@@ -92,7 +92,11 @@ async fn get_latest(State(api): State<ApiState>) -> Response {
     }
 }
 
-async fn cancel(State(api): State<ApiState>) -> Response {
+async fn cancel(State(api): State<ApiState>, body: String) -> Response {
+    if !matches!(body.trim(), "" | "{}") {
+        let message = "this request cancels the active migration and takes no arguments: remove the body";
+        return error_response(StatusCode::BAD_REQUEST, message);
+    }
     match api.job_client.cancel(0).await {
         Ok(response) => Json(response.count).into_response(),
         Err(error) => unavailable(&error),

@@ -96,6 +96,11 @@ async fn run(
                 }
                 Ok(Some(message)) => pending.extend(message.commands),
                 Ok(None) => open = false,
+                Err(status) if status.code() == tonic::Code::InvalidArgument => {
+                    // The codec's metadata says `not-applied`, which is not true of the earlier messages.
+                    let _ = responses.send(Err(Status::invalid_argument(status.message()))).await;
+                    return;
+                }
                 // The connection is broken, so the replies could not be delivered.
                 Err(_) => return,
             },

@@ -5,14 +5,15 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::{DefaultBodyLimit, Extension, State};
+use axum::extract::{DefaultBodyLimit, Extension, Request, State};
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
-use axum::middleware::from_fn_with_state;
+use axum::middleware::{from_fn_with_state, map_request};
 use axum::response::IntoResponse;
 use axum::routing::get;
 use flotilla_env::Environment;
 use flotilla_env::net::NetworkError;
+use flotilla_gateway::http::ApiError;
 use flotilla_server::http_server;
 use flotilla_server::quota::{ClientQuota, NodeQuota, Work};
 use tokio::net::TcpListener;
@@ -58,10 +59,21 @@ pub async fn bind(
         .route("/metrics", get(metrics))
         .with_state(server)
         .merge(api)
+        .layer(map_request(refuse_query_of_admin_request))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX));
     let routes = access.guard(flotilla_server::Port::Http, Routes::from(routes));
     let routes = routes.into_axum_router().layer(from_fn_with_state(hosts, cross_site::guard));
     Ok(http_server::serve(listener, tls, routes.into(), quota))
+}
+
+/// The requests under `/api` that change something have all their arguments in the body.
+async fn refuse_query_of_admin_request(request: Request) -> Result<Request, ApiError> {
+    let has_query = request.uri().query().is_some_and(|query| !query.is_empty());
+    if has_query && !request.method().is_safe() && request.uri().path().starts_with("/api/") {
+        let message = "this request takes no query parameters: remove them";
+        return Err(ApiError::new(StatusCode::BAD_REQUEST, "INVALID_ARGUMENT", message));
+    }
+    Ok(request)
 }
 
 async fn readyz(

@@ -62,3 +62,47 @@ async fn grpcurl_needs_only_an_address() {
     }
     cluster.finish().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn write_with_a_field_of_a_later_release_is_refused() {
+    let grpcurl = flotilla_test_support::tools::pinned("grpcurl");
+    let cluster = Cluster::builder().nodes(1).controllers(1).shards(1).http().start().await;
+    let client = cluster.client().await;
+    cluster.join(&client, &[(1, &[1])]).await;
+    let protos = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../proto/proto");
+    let put = json!({"key": "a2V5", "later": true});
+    let id = json!({"client": 1, "seq": 1, "issued_at_ms": flotilla_e2e::raw_requests::now_ms()});
+    let batch = json!({"commands": [{"command": {"gid": 1, "id": id, "op": {"put": put}}}]});
+    for (file, message, method, request) in [
+        ("flotilla.proto", "message PutRequest {", "flotilla.v1.Kv/Put", put),
+        ("kv.proto", "message Put {", "flotilla.kv.v1.ShardKvService/CommandStream", batch),
+    ] {
+        let text = std::fs::read_to_string(protos.join(file)).expect("the file exists");
+        let later = text.replace(message, &format!("{message} bool later = 99;"));
+        std::fs::write(cluster.dir().join(file), later).expect("the file can be written");
+        let mut command = Command::new(&grpcurl);
+        command.arg("-import-path").arg(cluster.dir()).arg("-import-path").arg(&protos);
+        command.args([
+            "-proto",
+            file,
+            "-plaintext",
+            "-d",
+            &request.to_string(),
+            &cluster.endpoints()[0],
+            method,
+        ]);
+        let output = command.output().await.expect("grpcurl runs");
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(error.contains("InvalidArgument") && error.contains("field 99 of"), "{method}: {error}");
+    }
+    for (request_line, body) in [
+        ("PUT /v1/kv/key?later=true", ""),
+        ("POST /api/drain?later=true", r#"{"node": 1, "drain": false}"#),
+        ("PUT /api/cloud-migration/cancel?id=7", ""),
+        ("PUT /api/cloud-migration/cancel", r#"{"id": 7}"#),
+    ] {
+        assert_eq!(cluster.http(1, request_line, body).await.0, 400, "{request_line}");
+    }
+    assert_eq!(client.get("key").await.expect("a read"), None);
+    cluster.finish().await;
+}
