@@ -81,6 +81,12 @@ pub struct ExpireArgs {
     /// Time to live from now, such as 500ms, 10m or 30d
     #[arg(value_name = "DURATION", value_parser = duration::parse_ttl)]
     ttl: Duration,
+    /// Only extend the time to live. The key keeps its version, and watchers get no event
+    #[arg(long, conflicts_with = "idempotency_key")]
+    keep_alive: bool,
+    /// Keep the key alive only if it has this version [default: any version]
+    #[arg(long, value_name = "VERSION", requires = "keep_alive")]
+    if_version: Option<u64>,
 }
 
 /// Arguments of `flotilla get`.
@@ -206,7 +212,19 @@ pub async fn increment(global: &GlobalArgs, args: IncrementArgs) -> Result<()> {
 /// Runs `flotilla expire`.
 pub async fn expire(global: &GlobalArgs, args: ExpireArgs) -> Result<()> {
     let (key, client) = args.key.connect(global).await?;
-    report_if_found(global, &key, client.expire(key.clone(), args.ttl).await?)
+    if !args.keep_alive {
+        return report_if_found(global, &key, client.expire(key.clone(), args.ttl).await?);
+    }
+    match (client.keep_alive(key.clone(), args.ttl, args.if_version).await?, args.if_version) {
+        (Some(kept), _) => print_ttl(global, &key, kept.version, kept.ttl),
+        (None, None) => report_missing(global, &key),
+        (None, Some(version)) => {
+            if global.json {
+                output::json(&versioned_json(&key, None))?;
+            }
+            Err(exit::failure(format!("no such key with version {version}: {}", abbreviate(&key))))
+        }
+    }
 }
 
 /// Runs `flotilla persist`.
@@ -222,15 +240,19 @@ pub async fn ttl(global: &GlobalArgs, args: KeyArgs) -> Result<()> {
     if read.value.is_none() {
         return report_missing(global, &key);
     }
+    print_ttl(global, &key, read.version, read.ttl)
+}
+
+fn print_ttl(global: &GlobalArgs, key: &Bytes, version: u64, ttl: Option<Duration>) -> Result<()> {
     if global.json {
         let mut object = Map::new();
-        put_bytes(&mut object, "key", &key);
+        put_bytes(&mut object, "key", key);
         object.insert("found".into(), true.into());
-        object.insert("version".into(), read.version.into());
-        object.insert("ttl_ms".into(), ttl_json(read.ttl));
+        object.insert("version".into(), version.into());
+        object.insert("ttl_ms".into(), ttl_json(ttl));
         return output::json(&object.into());
     }
-    output::line(read.ttl.map_or_else(|| "none".to_owned(), |ttl| format!("{:.3}s", ttl.as_secs_f64())))
+    output::line(ttl.map_or_else(|| "none".to_owned(), |ttl| format!("{:.3}s", ttl.as_secs_f64())))
 }
 
 fn ttl_json(ttl: Option<Duration>) -> Value {

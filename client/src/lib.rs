@@ -195,7 +195,9 @@ pub use topology::TopologyView;
 pub use transact::Transaction;
 pub use txn::{OpResult, Ops, Txn, TxnResult};
 pub use users::{AccessReport, AccessUpdate};
-pub use values::{CasResult, Expected, IncrementResult, ReadResult, VersionedValue, WriteResult};
+pub use values::{
+    CasResult, Expected, IncrementResult, KeepAliveResult, ReadResult, VersionedValue, WriteResult,
+};
 pub use watch::{Watch, WatchCursor, WatchEvent, WatchEventKind, WatchItem, WatchOptions};
 
 /// The backoff between attempts. It starts low, because most retries follow a leader change that is already

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use flotilla_proto::kv_v1::op::Kind;
-use flotilla_proto::kv_v1::{Code, CompareAndSet, Expire, Put};
+use flotilla_proto::kv_v1::{Code, CompareAndSet, Expire, KeepAlive, Put};
 use flotilla_types::Bytes;
 
-use crate::{CasResult, Client, ClientError, Expected, WriteResult, validate};
+use crate::{CasResult, Client, ClientError, Expected, KeepAliveResult, WriteResult, validate};
 
 impl Client {
     /// Makes `key` expire after `ttl`, replacing any earlier TTL. Returns `None` if the key does not exist.
@@ -22,6 +22,31 @@ impl Client {
         ttl: Duration,
     ) -> Result<Option<WriteResult>, ClientError> {
         self.send_expire(Expire { key: key.into(), ttl_ms: validate::ttl_ms(ttl)?, expires_at_ms: 0 }).await
+    }
+
+    /// Extends the TTL of `key` to at least `ttl` from now. Returns `None`, and changes nothing, if the key
+    /// does not exist or does not have `expected_version`.
+    ///
+    /// The key keeps its version, and watchers get no event. A key that expires later, or never, is not
+    /// changed. The call is therefore safe to repeat after any error.
+    ///
+    /// # Errors
+    /// The same as [`Client::put_with_ttl`], except that a nearly full disk does not refuse it.
+    pub async fn keep_alive(
+        &self,
+        key: impl Into<Bytes>,
+        ttl: Duration,
+        expected_version: Option<u64>,
+    ) -> Result<Option<KeepAliveResult>, ClientError> {
+        let ttl_ms = validate::ttl_ms(ttl)?;
+        // No key has version 0, which in the protocol means any version.
+        if expected_version == Some(0) {
+            return Ok(None);
+        }
+        let expected_version = expected_version.unwrap_or(0);
+        let keep_alive = KeepAlive { key: key.into(), ttl_ms, expected_version };
+        let reply = self.send_write(Kind::KeepAlive(keep_alive)).await?.1;
+        Ok((reply.code() == Code::Ok).then(|| KeepAliveResult::from(&reply)))
     }
 
     /// Like [`Client::expire`], but the key expires at the Unix time `expires_at_ms`, in milliseconds.

@@ -62,6 +62,15 @@ pub struct IncrementResult {
     pub written: WriteResult,
 }
 
+/// The state of a key that [`Client::keep_alive`](crate::Client::keep_alive) has found.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct KeepAliveResult {
+    /// The key's version, which has not changed.
+    pub version: u64,
+    /// The key's remaining TTL, or `None` if it has none.
+    pub ttl: Option<Duration>,
+}
+
 /// The condition of a compare-and-set, or of a comparison in a transaction.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Expected {
@@ -90,6 +99,12 @@ pub enum CasResult {
 impl From<&Reply> for WriteResult {
     fn from(reply: &Reply) -> Self {
         Self { version: reply.version, config: reply.config, gid: reply.gid }
+    }
+}
+
+impl From<&Reply> for KeepAliveResult {
+    fn from(reply: &Reply) -> Self {
+        Self { version: reply.version, ttl: ttl(reply) }
     }
 }
 

@@ -15,15 +15,23 @@ const PREFIX: &str = "rust/services/";
 /// A real service would use several seconds, so that its key survives a failover.
 const TTL: Duration = Duration::from_secs(1);
 
+/// Keeps the key of `instance` alive, which wakes no watcher. Creates the key if it is new or has expired.
+async fn announce(client: &Client, instance: u64) -> Result<(), ClientError> {
+    let key = format!("{PREFIX}{instance}");
+    if client.keep_alive(key.clone(), TTL, None).await?.is_none() {
+        client.put_with_ttl(key, format!("instance-{instance}.example.org:443"), TTL).await?;
+    }
+    Ok(())
+}
+
 /// Runs one instance after another. Each refreshes its key a few times, and then dies without deleting it.
 async fn run_instances(client: &Client) -> Result<(), ClientError> {
     for instance in 1u64.. {
         for _ in 0..3 {
-            let address = format!("instance-{instance}.example.org:443");
-            match client.put_with_ttl(format!("{PREFIX}{instance}"), address, TTL).await {
+            match announce(client, instance).await {
                 Err(error) if error.is_retryable() || error.is_indeterminate() => eprintln!("{error}"),
                 Err(error) => return Err(error),
-                Ok(_) => tokio::time::sleep(TTL / 5).await,
+                Ok(()) => tokio::time::sleep(TTL / 5).await,
             }
         }
     }

@@ -91,7 +91,7 @@ fn operation(path: &str) -> Option<Operation> {
         "Delete" => Operation::Delete,
         "CompareAndSet" => Operation::CompareAndSet,
         "Increment" => Operation::Increment,
-        "Expire" => Operation::Expire,
+        "Expire" | "KeepAlive" => Operation::Expire,
         "Txn" => Operation::Txn,
         "Watch" => Operation::Watch,
         "Lock" => Operation::Lock,
@@ -208,6 +208,10 @@ impl Kv for Handler {
 
     async fn expire(&self, request: Request<v1::ExpireRequest>) -> Reply<v1::ExpireResponse> {
         unary!(self.expire(request), Expire)
+    }
+
+    async fn keep_alive(&self, request: Request<v1::KeepAliveRequest>) -> Reply<v1::KeepAliveResponse> {
+        unary!(self.keep_alive(request), Expire)
     }
 
     async fn txn(&self, request: Request<v1::TxnRequest>) -> Reply<v1::TxnResponse> {

@@ -177,6 +177,18 @@ impl Gateway {
         }
     }
 
+    /// Extends a key's TTL, and keeps its version.
+    ///
+    /// # Errors
+    /// The same as [`Gateway::put`].
+    pub async fn keep_alive(
+        &self,
+        call: &Call,
+        request: v1::KeepAliveRequest,
+    ) -> Result<v1::KeepAliveResponse, Error> {
+        self.single(call, request).await
+    }
+
     /// Compares keys and applies one of two lists of operations, atomically.
     ///
     /// # Errors

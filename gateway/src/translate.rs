@@ -174,6 +174,23 @@ impl Operation for v1::ExpireRequest {
     }
 }
 
+impl Operation for v1::KeepAliveRequest {
+    type Response = v1::KeepAliveResponse;
+
+    fn into_op(self) -> Result<(Kind, String), Error> {
+        let Self { key, ttl_ms, expected_version } = self;
+        if ttl_ms == 0 {
+            return Err(Error::invalid("ttl_ms is 0: use at least 1"));
+        }
+        check_ttl(ttl_ms)?;
+        Ok((Kind::KeepAlive(kv::KeepAlive { key, ttl_ms, expected_version }), String::new()))
+    }
+
+    fn response(reply: Reply) -> v1::KeepAliveResponse {
+        v1::KeepAliveResponse { found: is_ok(&reply), ttl_ms: reply.ttl_ms, version: version(&reply) }
+    }
+}
+
 /// Converts the reply to one operation of a transaction.
 type Converter = fn(Reply) -> Response;
 

@@ -95,14 +95,7 @@ impl ShardWriteBatch<'_, '_> {
         row: Option<DataRow>,
     ) -> Result<(), EngineError> {
         self.set_data(key, location, row.as_ref());
-        if self.is_archived() {
-            let offset_ms = self.state.clock.offset_ms;
-            self.archive_row(
-                RowKind::Data,
-                key.clone(),
-                row.map(|row| row.in_unix_time(offset_ms).encode().into()),
-            );
-        }
+        self.archive_data(key, row);
         self.log_change(RowKind::Data, key, key.len())
     }
 }

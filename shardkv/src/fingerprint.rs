@@ -6,7 +6,7 @@
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::api::op::{Append, CompareAndSet, Delete, Expected, Expire, Get, Increment, Kind, Put};
+use crate::api::op::{Append, CompareAndSet, Delete, Expected, Expire, Get, Increment, KeepAlive, Kind, Put};
 use crate::api::txn::Condition;
 use crate::api::{Compare, Op, Txn};
 
@@ -62,6 +62,9 @@ impl Hash {
             Kind::Expire(Expire { key, ttl_ms, expires_at_ms }) => {
                 self.number(8).bytes(key).number(*ttl_ms).expiry(*expires_at_ms)
             }
+            Kind::KeepAlive(KeepAlive { key, ttl_ms, expected_version }) => {
+                self.number(16).bytes(key).number(*ttl_ms).number(*expected_version)
+            }
             Kind::Txn(Txn { then_ops, compares, else_ops, ignores_created, stale_after_ms }) => {
                 let hash = compares.iter().fold(self.number(6).ops(then_ops), Self::compare);
                 let hash = if *ignores_created { hash.number(12) } else { hash };
@@ -83,6 +86,9 @@ impl Hash {
             Some(Condition::Version(version)) => hash.number(2).number(*version),
             Some(Condition::Exists(exists)) => hash.number(3).number((*exists).into()),
             Some(Condition::AbsentSince(version)) => hash.number(4).number(*version),
+            Some(Condition::Unchanged(seen)) => {
+                hash.number(6).number(seen.version).number(seen.expires_at_ms)
+            }
             Some(Condition::KeySetVersion(set)) => {
                 hash.number(5).number(set.databases.into()).number(set.version)
             }

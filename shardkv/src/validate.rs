@@ -9,7 +9,7 @@ use flotilla_types::shares::Account;
 use flotilla_types::{ShardId, shard_of_key};
 
 use crate::api::command::Write;
-use crate::api::op::{Expire, Kind, Put};
+use crate::api::op::{Expire, KeepAlive, Kind, Put};
 use crate::api::txn::{Commit, Condition};
 use crate::api::{Code, IDEMPOTENCY_KEY_BYTES_MAX, Reply, Txn, WriteId};
 use crate::idempotency::idempotency_id;
@@ -144,6 +144,9 @@ pub fn validate_txn(txn: &Txn) -> Result<(), Reply> {
             Some(Kind::CompareAndSet(_)) => {
                 return invalid("a transaction cannot contain a compare-and-set; use a comparison and a put");
             }
+            Some(Kind::KeepAlive(_)) => {
+                return invalid("a transaction cannot contain a keep-alive; send it separately");
+            }
             Some(single) => check_op(single)?,
         };
     }
@@ -156,6 +159,9 @@ fn check_op(op: &Kind) -> Result<usize, Reply> {
     | Kind::Expire(Expire { ttl_ms: 1.., expires_at_ms: 1.., .. }) = op
     {
         return invalid("the operation has both ttl_ms and expires_at_ms; set only one of them");
+    }
+    if let Kind::KeepAlive(KeepAlive { ttl_ms: 0, .. }) = op {
+        return invalid("ttl_ms of the keep-alive is 0; use at least 1");
     }
     if let Kind::Put(put) = op
         && put.value_type != 0

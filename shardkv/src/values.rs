@@ -29,7 +29,7 @@ const NO_VALUE_LEN: u32 = u32::MAX;
 /// The stored value of a client's key: `format(1) version(8) expires_at(8) value`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DataRow {
-    /// The shard's write counter at the key's last write.
+    /// The shard's write counter at the key's last write other than a keep-alive.
     pub version: u64,
     /// The replicated time at which the key expires, or 0 if it never does.
     pub expires_at_ms: u64,

@@ -9,7 +9,7 @@ use flotilla_types::keys::{is_hidden, is_reserved};
 use flotilla_types::limits::VALUE_BYTES_MAX;
 
 use crate::api::feed::{Event, EventKind};
-use crate::api::op::{Append, CompareAndSet, Expected, Expire, Increment, Kind, Put};
+use crate::api::op::{Append, CompareAndSet, Expected, Expire, Increment, KeepAlive, Kind, Put};
 use crate::api::txn::{Condition, Intent};
 use crate::api::{Code, Compare, Op, Reply, RowKind, Txn, ValueType};
 use crate::collections::garbage_key_of;
@@ -76,6 +76,8 @@ struct StagedKey {
     exists: Option<bool>,
     /// The version of the latest change.
     version: u64,
+    /// Whether that change is a keep-alive, after which the row still has its earlier version.
+    is_kept_alive: bool,
     /// The version that reports the expiry of the stored row, if a change has replaced it in a watched shard.
     expired_version: Option<u64>,
     /// The version at which a change last created the key, or 0.
@@ -177,6 +179,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
                 detail,
                 exists: None,
                 version: 0,
+                is_kept_alive: false,
                 expired_version: None,
                 created_version: 0,
                 expired_at_ms: 0,
@@ -210,6 +213,11 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
                     !row.value_type.is_collection() && row.value == *value
                 }
                 (Some(Condition::Version(version)), row) => row.map_or(0, |row| row.version) == *version,
+                // In a grace period, a get reports a later expiry time than the stored one.
+                (Some(Condition::Unchanged(seen)), Some(row)) => {
+                    let expires_at_ms = row.expires_at_ms.saturating_sub(batch.state.clock.offset_ms);
+                    row.version == seen.version && expires_at_ms <= seen.expires_at_ms
+                }
                 (Some(Condition::Exists(exists)), row) => row.is_some() == *exists,
                 // A row that was written after `version` is still stored, or its removal is recorded.
                 (Some(Condition::AbsentSince(version)), None) => {
@@ -256,6 +264,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
             Kind::CompareAndSet(cas) => self.compare_and_set(cas),
             Kind::Increment(increment) => self.increment(increment),
             Kind::Expire(expire) => self.expire(expire),
+            Kind::KeepAlive(keep_alive) => self.keep_alive(keep_alive),
             Kind::Txn(_) => Ok(Reply::refused(Code::Invalid, "transactions cannot be nested")),
         }
     }
@@ -338,6 +347,31 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
         };
         let Reply { ttl_ms, expires_at_ms, .. } = self.get(&expire.key)?;
         Ok(Reply { ttl_ms, expires_at_ms, ..written })
+    }
+
+    // The row keeps its version, but the write counter advances: key sets and backups rely on it to show that
+    // a row has changed.
+    fn keep_alive(&mut self, keep_alive: &KeepAlive) -> Result<Reply, EngineError> {
+        let KeepAlive { key, ttl_ms, expected_version } = keep_alive;
+        let Some(row) = self.live_row(key)?.cloned() else { return Ok(self.no_key()) };
+        let version = row.version;
+        if *expected_version != 0 && *expected_version != version {
+            return Ok(Reply { code: Code::CompareFailed.into(), version, ..Reply::default() });
+        }
+        let expires_at_ms = match self.expiry(*ttl_ms, 0) {
+            Ok(at_ms) => at_ms,
+            Err(refusal) => return Ok(refusal),
+        };
+        if (1..expires_at_ms).contains(&row.expires_at_ms) {
+            self.counter = self.counter.saturating_add(1);
+            let staged = self.keys.get_mut(key).expect("the key was loaded");
+            staged.row = Some(DataRow { expires_at_ms, ..row });
+            staged.exists = Some(true);
+            staged.version = self.counter;
+            staged.is_kept_alive = true;
+        }
+        let Reply { ttl_ms, expires_at_ms, .. } = self.get(key)?;
+        Ok(Reply { version, ttl_ms, expires_at_ms, ..Reply::ok() })
     }
 
     fn compare_and_set(&mut self, cas: &CompareAndSet) -> Result<Reply, EngineError> {
@@ -447,7 +481,7 @@ fn needs_string(op: &Kind) -> bool {
         Kind::Get(get) => !get.any_type,
         Kind::Append(_) | Kind::Increment(_) => true,
         Kind::CompareAndSet(cas) => matches!(cas.expected, Some(Expected::Value(_))),
-        Kind::Put(_) | Kind::Delete(_) | Kind::Expire(_) | Kind::Txn(_) => false,
+        Kind::Put(_) | Kind::Delete(_) | Kind::Expire(_) | Kind::KeepAlive(_) | Kind::Txn(_) => false,
     }
 }
 
@@ -468,6 +502,8 @@ impl StagedKey {
             ..Event::default()
         };
         let change = match &self.row {
+            // Watchers skip this event, which only carries rows for a backup.
+            _ if self.is_kept_alive => Event { version: self.version, ..Event::default() },
             None => event(EventKind::Delete, self.version),
             Some(row) => Event {
                 value: row.value.clone(),
@@ -515,6 +551,9 @@ impl StagedWrite {
             let needs_events = if is_reserved(&key) { batch.is_archived() } else { batch.is_watched() };
             if feed_events == FeedEvents::Record && needs_events {
                 events.extend(staged.events(&key, batch.state.clock.offset_ms));
+            }
+            if staged.is_kept_alive {
+                batch.archive_data(&key, staged.row.clone());
             }
             if staged.row.is_none() {
                 batch.state.record_removal(&key, staged.created_version);

@@ -74,6 +74,10 @@ impl Expiry {
         self.is_relative = false;
     }
 
+    pub fn at_ms(self) -> u64 {
+        self.at_ms
+    }
+
     pub fn is_due_at(self, now_ms: u64) -> bool {
         self.at_ms <= now_ms
     }

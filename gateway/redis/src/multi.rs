@@ -136,7 +136,7 @@ impl Transaction {
         while let Some(gets) = reads.next().await {
             for ((key, ()), reply) in gets? {
                 let condition = match reply.value {
-                    Some(_) => Condition::Version(reply.version),
+                    Some(_) => Condition::unchanged(reply.version, reply.expires_at_ms),
                     None => Condition::AbsentSince(reply.version),
                 };
                 self.reserve(request_bytes(std::slice::from_ref(&key)), &call.quota);

@@ -90,7 +90,7 @@ impl Operation {
             Kind::Delete(_) => Self::Delete,
             Kind::CompareAndSet(_) => Self::CompareAndSet,
             Kind::Increment(_) => Self::Increment,
-            Kind::Expire(_) => Self::Expire,
+            Kind::Expire(_) | Kind::KeepAlive(_) => Self::Expire,
             Kind::Txn(_) => Self::Txn,
         })
     }

@@ -1,5 +1,7 @@
 //! The handlers of the routes that name one key.
 
+use std::num::NonZeroU64;
+
 use axum::Json;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
@@ -167,6 +169,24 @@ pub(super) async fn increment(gateway: &Gateway, request: ApiRequest, body: Body
     Ok(Json(json!({ "value": value.to_string(), "ttl_ms": ttl_ms, "version": version })).into_response())
 }
 
+/// `POST /v1/keep-alive/{key}`.
+pub(super) async fn keep_alive(gateway: &Gateway, request: ApiRequest, body: Body) -> Answer {
+    let [ttl, expected] = request.query(["ttl", "expected_version"])?;
+    let ttl_ms = ttl.ttl_ms()?.ok_or_else(missing_ttl)?;
+    let expected = expected.parse("a positive integer", |text| text.parse::<NonZeroU64>().ok())?;
+    request.refuse_preconditions()?;
+    refuse_body(body).await?;
+    let expected_version = expected.map_or(0, NonZeroU64::get);
+    let keep_alive = v1::KeepAliveRequest { key: request.key, ttl_ms, expected_version };
+    let v1::KeepAliveResponse { found, ttl_ms, version } =
+        gateway.keep_alive(&request.call, keep_alive).await?;
+    if !found && expected.is_some() {
+        let message = format!("the key does not exist or no longer has version {expected_version}");
+        return Err(ApiError::new(StatusCode::NOT_FOUND, "KEY_NOT_FOUND", message));
+    }
+    ttl_response(v1::ExpireResponse { found, ttl_ms, version })
+}
+
 /// `GET /v1/ttl/{key}`.
 pub(super) async fn get_ttl(gateway: &Gateway, request: ApiRequest) -> Answer {
     request.query([])?;
@@ -176,8 +196,7 @@ pub(super) async fn get_ttl(gateway: &Gateway, request: ApiRequest) -> Answer {
 /// `PUT /v1/ttl/{key}`.
 pub(super) async fn set_ttl(gateway: &Gateway, request: ApiRequest, body: Body) -> Answer {
     let [ttl] = request.query(["ttl"])?;
-    let missing = || ApiError::invalid("the query parameter ttl is missing: add it, as in ?ttl=30s");
-    change_ttl(gateway, request, body, Change::TtlMs(ttl.ttl_ms()?.ok_or_else(missing)?)).await
+    change_ttl(gateway, request, body, Change::TtlMs(ttl.ttl_ms()?.ok_or_else(missing_ttl)?)).await
 }
 
 /// `DELETE /v1/ttl/{key}`.
@@ -191,6 +210,10 @@ async fn change_ttl(gateway: &Gateway, request: ApiRequest, body: Body, change: 
     refuse_body(body).await?;
     let expire = expire_request(request.key.clone(), Some(change), request.idempotency_key()?);
     ttl_response(gateway.expire(&request.call, expire).await?)
+}
+
+fn missing_ttl() -> ApiError {
+    ApiError::invalid("the query parameter ttl is missing: add it, as in ?ttl=30s")
 }
 
 fn expire_request(key: Bytes, change: Option<Change>, idempotency_key: String) -> v1::ExpireRequest {

@@ -6,6 +6,7 @@
 //! | Change                             | Where a backup finds it                                  |
 //! |------------------------------------|----------------------------------------------------------|
 //! | a key is written, deleted, expired | its event                                                |
+//! | a key is kept alive                | [`Event::rows`] of the same command                      |
 //! | a session or idempotency record    | [`Event::rows`] of the same command                      |
 //! | such a row is evicted              | nowhere: the shard's floor and time hide it, as in moves |
 //! | garbage is created or collected    | [`Event::rows`] of the same command                      |
@@ -174,6 +175,14 @@ impl ShardWriteBatch<'_, '_> {
     /// Adds a row or a tombstone to the events that the command records next. Any time must be Unix time.
     pub(crate) fn archive_row(&mut self, kind: RowKind, key: Bytes, value: Option<Bytes>) {
         self.unrecorded_rows.push(Row { kind: kind.into(), key, value }.to_bytes());
+    }
+
+    /// Does the same for a data row whose change watchers do not see, if the shard is archived.
+    pub(crate) fn archive_data(&mut self, key: &Bytes, row: Option<DataRow>) {
+        if self.is_archived() {
+            let value = row.map(|row| row.in_unix_time(self.state.clock.offset_ms).encode().into());
+            self.archive_row(RowKind::Data, key.clone(), value);
+        }
     }
 
     /// Moves those rows into the last of `events`, or into new events that take further versions.

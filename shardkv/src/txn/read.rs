@@ -62,8 +62,8 @@ impl ShardKv {
             let mut unchanged = Vec::new();
             for key in part.keys().collect::<BTreeSet<_>>() {
                 let row = stager.stored_row(key, Detail::Header)?;
-                let found = row
-                    .map(|row| (visibility(row, state.time_of(key), batch.state.time_of(key)), row.version));
+                let found =
+                    row.map(|row| (visibility(row, state.time_of(key), batch.state.time_of(key)), row));
                 let condition = match found {
                     Some((Visibility::NeedsTick, _)) => {
                         if let Some(held) = state.held_result(key) {
@@ -72,7 +72,10 @@ impl ShardKv {
                         needs_tick.push(shard);
                         continue 'shards;
                     }
-                    Some((Visibility::Live, version)) => Condition::Version(version),
+                    Some((Visibility::Live, row)) => {
+                        let expires_at_ms = row.expires_at_ms.saturating_sub(state.clock.offset_ms);
+                        Condition::unchanged(row.version, expires_at_ms)
+                    }
                     Some((Visibility::Expired, _)) | None => Condition::AbsentSince(state.counter),
                 };
                 unchanged.push(Compare { key: key.clone(), condition: Some(condition) });

@@ -60,6 +60,7 @@ fn single_op() -> BoxedStrategy<op::Kind> {
             delta.cast_signed(),
             ttl_ms
         )),
+        (bytes(), number(), number()).prop_map(|(key, ttl, version)| cluster::keep_alive(&key, ttl, version)),
         (bytes(), expiry()).prop_map(|(key, (ttl_ms, expires_at_ms))| {
             op::Kind::Expire(op::Expire { key, ttl_ms, expires_at_ms })
         }),
@@ -80,6 +81,7 @@ fn any_txn() -> BoxedStrategy<Txn> {
         number().prop_map(Condition::Version),
         any::<bool>().prop_map(Condition::Exists),
         number().prop_map(Condition::AbsentSince),
+        (number(), number()).prop_map(|(version, at_ms)| Condition::unchanged(version, at_ms)),
         (small_number(), number())
             .prop_map(|(databases, version)| Condition::KeySetVersion(KeySetVersion { databases, version })),
     ];

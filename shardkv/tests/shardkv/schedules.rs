@@ -55,6 +55,8 @@ fn single_op() -> impl Strategy<Value = OpKind> {
 pub fn op() -> impl Strategy<Value = OpKind> {
     prop_oneof![
         5 => single_op(),
+        1 => (key(), 1u64..100, prop_oneof![3 => Just(0), 1 => 1u64..6])
+            .prop_map(|(key, ttl, version)| cluster::keep_alive(KEYS[key], ttl, version)),
         1 => prop::collection::vec(single_op(), 1..4).prop_map(same_shard_txn),
     ]
 }

@@ -178,6 +178,8 @@ pub const MESSAGES: &[MessageKind] = &[
     message_kind::<v1::IncrementResponse>(),
     message_kind::<v1::ExpireRequest>(),
     message_kind::<v1::ExpireResponse>(),
+    message_kind::<v1::KeepAliveRequest>(),
+    message_kind::<v1::KeepAliveResponse>(),
     message_kind::<v1::TxnRequest>(),
     message_kind::<v1::TxnResponse>(),
     message_kind::<v1::ScanRequest>(),

@@ -116,6 +116,7 @@ static ABSENT: Loaded = Loaded { metadata: None, value: None, root: None, versio
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Observed {
     Existence,
+    /// The version and the expiry time, which a keep-alive changes alone.
     Version,
 }
 
@@ -827,9 +828,11 @@ impl Overlay {
         let on_keys = watches.iter().filter(|it| !matches!(it.condition, Some(Condition::KeySetVersion(_))));
         let watched: HashSet<&Bytes> = on_keys.filter(|_| is_as_read).map(|watch| &watch.key).collect();
         let compares = observed().filter(|(key, ..)| !watched.contains(*key)).map(|(key, how, loaded)| {
-            let condition = match (how, loaded.metadata.is_some()) {
-                (Observed::Version, true) => Condition::Version(loaded.version),
-                (_, exists) => Condition::Exists(exists),
+            let condition = match (how, loaded.metadata) {
+                (Observed::Version, Some(stored)) => {
+                    Condition::unchanged(loaded.version, stored.expiry.map_or(0, Expiry::at_ms))
+                }
+                (_, stored) => Condition::Exists(stored.is_some()),
             };
             Compare { key: key.clone(), condition: Some(condition) }
         });

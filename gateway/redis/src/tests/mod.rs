@@ -22,6 +22,7 @@ use flotilla_env::net::{ConnectionClass, GrpcService, Network, NetworkError};
 use flotilla_env::{Environment, Rng};
 use flotilla_gateway::{Call, Error, Gateway, GatewayOptions, Reason};
 use flotilla_proto::kv_v1::op::Kind;
+use flotilla_proto::kv_v1::txn::Condition;
 use flotilla_proto::kv_v1::{CommandStreamRequest, CommandStreamResponse, TaggedReply, Txn};
 use flotilla_server::auth::Caller;
 use flotilla_server::quota::ClientQuota;
@@ -144,10 +145,12 @@ fn run(commands: &[&str]) -> Result<(Vec<Value>, usize, String), Error> {
 }
 
 fn summary(txn: Txn) -> String {
-    let compares = txn
-        .compares
-        .iter()
-        .filter_map(|it| Some(format!("{} {:?}", it.key.escape_ascii(), it.condition.as_ref()?)));
+    let compares = txn.compares.iter().map(|it| match it.condition.as_ref().expect("a condition") {
+        Condition::Unchanged(seen) => {
+            format!("{} v{}@{}", it.key.escape_ascii(), seen.version, seen.expires_at_ms)
+        }
+        other => format!("{} {other:?}", it.key.escape_ascii()),
+    });
     let ops = txn.then_ops.iter().map(|op| match &op.kind {
         Some(Kind::Put(put)) => {
             format!("put {:?} {:?} {} {}", put.key, put.value, put.ttl_ms, put.expires_at_ms)
@@ -168,22 +171,22 @@ fn commit_compares_exactly_what_was_observed_and_applies_the_net_writes() {
         (&["mget old new", "exists old2"], 1, ""),
         (&["del old new"], 1, "delete old, new Exists(false), old Exists(true)"),
         (&["expire old 9"], 1, "expire old 9000 0, old Exists(true)"),
-        (&["expire old 9", "append old y"], 1, "old Version(7), put old xy 9000 0"),
-        (&["set old y keepttl"], 1, "old Version(7), put old y 0 5000"),
-        (&["rename old new"], 1, "delete old, old Version(7), put new x 0 5000"),
-        (&["renamenx old new"], 1, "delete old, new Exists(false), old Version(7), put new x 0 5000"),
+        (&["expire old 9", "append old y"], 1, "old v7@5000, put old xy 9000 0"),
+        (&["set old y keepttl"], 1, "old v7@5000, put old y 0 5000"),
+        (&["rename old new"], 1, "delete old, old v7@5000, put new x 0 5000"),
+        (&["renamenx old new"], 1, "delete old, new Exists(false), old v7@5000, put new x 0 5000"),
         (&["set new v pxat 999"], 0, "delete new"),
         // `WATCH` must notice a key that has existed in between.
         (&["set new v", "del new"], 0, "delete new, put new  0 0"),
         // A write that may hold the time must not replace a later one.
-        (&["time", "set old v"], 1, "old Version(7), put old v 0 0"),
+        (&["time", "set old v"], 1, "old v7@5000, put old v 0 0"),
         // A TTL whose end the client knows is stored as that time.
-        (&["expire old 9", "time"], 1, "expire old 0 10000, old Version(7)"),
-        (&["expire old 9", "expiretime old"], 1, "expire old 0 10000, old Version(7)"),
+        (&["expire old 9", "time"], 1, "expire old 0 10000, old v7@5000"),
+        (&["expire old 9", "expiretime old"], 1, "expire old 0 10000, old v7@5000"),
         // An error reply depends on the value too.
-        (&["incr old", "set new v"], 1, "old Version(7), put new v 0 0"),
+        (&["incr old", "set new v"], 1, "old v7@5000, put new v 0 0"),
         // The shard's TTL counts, although the gateway's clock would leave 4 seconds.
-        (&["pexpire old 3500 gt"], 1, "expire old 3500 0, old Version(7)"),
+        (&["pexpire old 3500 gt"], 1, "expire old 3500 0, old v7@5000"),
     ];
     for (commands, loads, commit) in cases {
         let (_, actual_loads, actual_commit) = run(commands).expect("within the limits");

@@ -208,6 +208,10 @@ impl State {
         let row = self.rows.get(&compare.key);
         match &compare.condition {
             Some(Condition::Version(version)) => row.is_some_and(|row| row.1 == *version),
+            Some(Condition::Unchanged(seen)) => {
+                row.is_some_and(|row| row.1 == seen.version)
+                    && self.deadlines.get(&compare.key).is_none_or(|at_ms| *at_ms <= seen.expires_at_ms)
+            }
             Some(Condition::Exists(exists)) => row.is_some() == *exists,
             other => panic!("unexpected {other:?}"),
         }

@@ -40,7 +40,7 @@ pub const RPCS: &[(&str, Methods)] = &[
     (
         "flotilla.v1.Kv",
         &[
-            (User, &["Get", "Put", "Append", "Delete", "CompareAndSet", "Increment", "Expire"]),
+            (User, &["Get", "Put", "Append", "Delete", "CompareAndSet", "Increment", "Expire", "KeepAlive"]),
             (User, &["Txn", "Scan", "Watch", "Lock", "Unlock"]),
         ],
     ),

@@ -8,7 +8,7 @@ use flotilla_types::keys::is_reserved;
 
 pub use super::generated::compare_and_set::Expected;
 pub use super::generated::op::Kind;
-pub use super::generated::{Append, CompareAndSet, Delete, Expire, Get, Increment, Op, Put};
+pub use super::generated::{Append, CompareAndSet, Delete, Expire, Get, Increment, KeepAlive, Op, Put};
 use crate::ctrl::access::Permission;
 
 impl Op {
@@ -65,7 +65,8 @@ impl Kind {
             | Self::Delete(Delete { key })
             | Self::CompareAndSet(CompareAndSet { key, .. })
             | Self::Increment(Increment { key, .. })
-            | Self::Expire(Expire { key, .. }) => Some(key),
+            | Self::Expire(Expire { key, .. })
+            | Self::KeepAlive(KeepAlive { key, .. }) => Some(key),
             Self::Txn(_) => None,
         }
     }
@@ -88,6 +89,7 @@ impl Kind {
             Self::CompareAndSet(_) => "compare-and-set",
             Self::Increment(_) => "increment",
             Self::Expire(_) => "expire",
+            Self::KeepAlive(_) => "keep-alive",
             Self::Txn(_) => "transaction",
         }
     }
@@ -98,7 +100,9 @@ impl Kind {
         use Permission::{Read, Write};
         match self {
             Self::Get(_) => &[Read],
-            Self::Put(_) | Self::Append(_) | Self::Delete(_) | Self::Expire(_) => &[Write],
+            Self::Put(_) | Self::Append(_) | Self::Delete(_) | Self::Expire(_) | Self::KeepAlive(_) => {
+                &[Write]
+            }
             Self::Increment(_) | Self::Txn(_) => &[Read, Write],
             Self::CompareAndSet(cas) => match cas.expected {
                 // The reply tells whether a guess of the value was right.
@@ -118,7 +122,8 @@ impl Kind {
             | Self::Delete(_)
             | Self::CompareAndSet(_)
             | Self::Increment(_)
-            | Self::Expire(_) => false,
+            | Self::Expire(_)
+            | Self::KeepAlive(_) => false,
         }
     }
 
@@ -129,6 +134,8 @@ impl Kind {
             Self::Put(put) => !put.frees_space,
             // An expire rewrites the whole row.
             Self::Append(_) | Self::Increment(_) | Self::Expire(_) => true,
+            // So does a keep-alive, but to refuse it would let a full disk end every lock.
+            Self::KeepAlive(_) => false,
             Self::CompareAndSet(cas) => cas.new.is_some(),
             Self::Txn(txn) => txn.ops().any(Op::adds_data),
         }
@@ -137,7 +144,7 @@ impl Kind {
     /// Returns whether the operation may give a key an expiry time.
     pub fn has_ttl(&self) -> bool {
         match self {
-            Self::Get(_) | Self::Append(_) | Self::Delete(_) => false,
+            Self::Get(_) | Self::Append(_) | Self::Delete(_) | Self::KeepAlive(_) => false,
             Self::Put(put) => put.ttl_ms > 0 || put.expires_at_ms > 0,
             Self::Expire(expire) => expire.ttl_ms > 0 || expire.expires_at_ms > 0,
             Self::CompareAndSet(cas) => cas.ttl_ms > 0,
@@ -150,9 +157,12 @@ impl Kind {
     /// none, and for a transaction.
     pub fn values(&self) -> [&[u8]; 2] {
         match self {
-            Self::Get(_) | Self::Delete(_) | Self::Increment(_) | Self::Expire(_) | Self::Txn(_) => {
-                [b"", b""]
-            }
+            Self::Get(_)
+            | Self::Delete(_)
+            | Self::Increment(_)
+            | Self::Expire(_)
+            | Self::KeepAlive(_)
+            | Self::Txn(_) => [b"", b""],
             Self::Put(put) => [&put.value, b""],
             Self::Append(append) => [&append.suffix, b""],
             Self::CompareAndSet(cas) => {

@@ -19,10 +19,21 @@ pub use super::generated::{
     Txn, Verdict,
 };
 use super::op::Kind;
-use super::{Op, Reply};
+use super::{Op, Reply, Unchanged};
 
 /// Roughly the memory that a decoded comparison or operation, its lock or its result takes.
 const OP_OVERHEAD_BYTES: usize = 256;
+
+impl Condition {
+    /// Returns the condition that a key is still as a get has found it. `expires_at_ms` is a Unix time, or 0
+    /// for a key without a TTL. The version alone would miss a keep-alive.
+    pub fn unchanged(version: u64, expires_at_ms: u64) -> Self {
+        match expires_at_ms {
+            0 => Self::Version(version),
+            _ => Self::Unchanged(Unchanged { version, expires_at_ms }),
+        }
+    }
+}
 
 impl Txn {
     /// Returns the number of comparisons and operations.

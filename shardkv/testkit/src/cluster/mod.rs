@@ -439,6 +439,10 @@ pub fn expire_at(key: &[u8], expires_at_ms: u64) -> OpKind {
     OpKind::Expire(op::Expire { key: to_bytes(key), ttl_ms: 0, expires_at_ms })
 }
 
+pub fn keep_alive(key: &[u8], ttl_ms: u64, expected_version: u64) -> OpKind {
+    OpKind::KeepAlive(op::KeepAlive { key: to_bytes(key), ttl_ms, expected_version })
+}
+
 /// Returns a transaction without comparisons.
 pub fn atomic(ops: Vec<OpKind>) -> OpKind {
     OpKind::Txn(txn::txn(Vec::new(), ops, Vec::new()))

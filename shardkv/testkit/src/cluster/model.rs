@@ -216,8 +216,22 @@ impl ShardModel {
                     ModelReply { ttl_ms, expires_at_ms, ..written }
                 }
             },
+            OpKind::KeepAlive(it) => self.keep_alive(&it.key, it.ttl_ms, it.expected_version),
             OpKind::Txn(txn) => self.txn(txn, None),
         }
+    }
+
+    fn keep_alive(&mut self, key: &[u8], ttl_ms: u64, expected_version: u64) -> ModelReply {
+        let Some(old) = self.live(key).cloned() else { return model_reply(Code::NoKey, self.counter) };
+        if ![0, old.version].contains(&expected_version) {
+            return model_reply(Code::CompareFailed, old.version);
+        }
+        let expires_at_ms = self.time_ms + ttl_ms;
+        if old.expires_at_ms != 0 && old.expires_at_ms < expires_at_ms {
+            self.counter += 1;
+            self.keys.insert(key.to_vec(), Value { expires_at_ms, ..old });
+        }
+        ModelReply { value: None, ..self.get(key) }
     }
 
     fn increment(&mut self, key: &[u8], delta: i64, ttl_ms: u64) -> ModelReply {
@@ -244,6 +258,8 @@ impl ShardModel {
                 Condition::Value(value) => found.is_some_and(|found| found.bytes == value[..]),
                 Condition::Version(version) => found.map_or(0, |found| found.version) == *version,
                 Condition::Exists(exists) => found.is_some() == *exists,
+                Condition::Unchanged(seen) => found
+                    .is_some_and(|it| it.version == seen.version && it.expires_at_ms <= seen.expires_at_ms),
                 Condition::KeySetVersion(_) => panic!("the model does not track the versions of key sets"),
                 Condition::AbsentSince(_) => panic!("the model does not know when expired keys are removed"),
             }

@@ -3,7 +3,9 @@
 use flotilla_env::Rng;
 use flotilla_proto::kv_v1::op::{Expected, Kind};
 use flotilla_proto::kv_v1::txn::Condition;
-use flotilla_proto::kv_v1::{Append, Compare, CompareAndSet, Delete, Expire, Get, Increment, Op, Put, Txn};
+use flotilla_proto::kv_v1::{
+    Append, Compare, CompareAndSet, Delete, Expire, Get, Increment, KeepAlive, Op, Put, Txn,
+};
 use flotilla_types::keys::database_key;
 
 use super::*;
@@ -109,6 +111,7 @@ fn operations(key: &'static str) -> Vec<(Op, bool, bool)> {
         (Kind::Append(Append { key: key(), ..Default::default() }), false, true),
         (Kind::Delete(Delete { key: key() }), false, true),
         (Kind::Expire(Expire { key: key(), ttl_ms: 1, expires_at_ms: 0 }), false, true),
+        (Kind::KeepAlive(KeepAlive { key: key(), ttl_ms: 1, expected_version: 1 }), false, true),
         (Kind::Increment(Increment { key: key(), ..Default::default() }), true, true),
         (cas(None), false, true),
         (cas(Some(Expected::Version(1))), false, true),

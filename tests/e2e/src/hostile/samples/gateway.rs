@@ -36,6 +36,7 @@ pub fn requests() -> Vec<SampleRequest> {
         sample(service, "CompareAndSet", &swap),
         sample(service, "Increment", &increment),
         sample(service, "Expire", &v1::ExpireRequest { key: key(), change, ..Default::default() }),
+        sample(service, "KeepAlive", &v1::KeepAliveRequest { key: key(), ttl_ms: 9, expected_version: 9 }),
         sample(service, "Txn", &txn),
         sample(service, "Watch", &watch),
         sample(service, "Scan", &scan),
