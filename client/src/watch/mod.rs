@@ -101,6 +101,7 @@ pub struct WatchEvent {
     /// unless a transaction across groups reserved that version before it was applied.
     pub position: u64,
     /// When the new value expires, in milliseconds since the Unix epoch, or `None` if it has no TTL.
+    /// [`Client::keep_alive`] postpones that without an event.
     pub expires_at_ms: Option<u64>,
     /// The key's shard.
     pub shard: ShardId,

@@ -1,6 +1,7 @@
 //! The simulator's code probes and injected bugs on the data path. In production they do nothing.
 
 use flotilla_env::failpoints::Failpoints;
+use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Code, Reply};
 use flotilla_shardkv::api::{LockMode, Query, QueryResult};
 use flotilla_types::{NodeId, Wire, mutants};
@@ -54,6 +55,10 @@ impl TestHooks {
 }
 
 fn current_version(write: &RoutedCommand) -> Option<u64> {
+    // The reply to a new keep-alive would look like that to a duplicate.
+    if matches!(write.op.kind, Some(Kind::KeepAlive(_))) {
+        return None;
+    }
     let key = write.op.primary_key()?.clone();
     match write.group.read_local(Query::Get { shard: write.shard, key, now_ms: 0, locks: LockMode::Ignore }) {
         Ok(QueryResult::Reply(reply)) if matches!(reply.code(), Code::Ok | Code::NoKey) => {

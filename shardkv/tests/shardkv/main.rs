@@ -11,6 +11,7 @@ mod expiry_times;
 mod feed;
 mod idempotency;
 mod increment_and_expire;
+mod keep_alive;
 mod read_amplification;
 mod recovery;
 mod restore;

@@ -48,6 +48,14 @@ pub(crate) fn expiry_operation(operation: &Operation, context: &WorkloadContext)
     (may_exist && has_short_ttl(value)).then(expiry_op)
 }
 
+/// May keep `key` alive for a short TTL. The history omits this, so the checkers fail if it gives the key a
+/// version or an event, revives it, or lets a value without a short TTL expire.
+pub(crate) async fn sometimes_keep_alive(client: &Client, key: &str, rng: &Rng) {
+    if rng.below(4) == 0 {
+        drop(client.keep_alive(key.to_owned(), rng.duration(SHORT_TTL), None).await);
+    }
+}
+
 /// Reads `key`, or writes it with a short TTL, a long TTL or none.
 pub(crate) async fn execute_ttl_op(
     client: &Client,

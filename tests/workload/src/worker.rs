@@ -17,7 +17,7 @@ use crate::redis::{RedisClient, find_reordered};
 use crate::repeat::execute_repeatedly;
 use crate::scan::scan;
 use crate::shard_txn::{execute_shard_txn, to_operations, to_request};
-use crate::ttl::{execute_ttl_op, expiry_operation};
+use crate::ttl::{execute_ttl_op, expiry_operation, sometimes_keep_alive};
 use crate::txn_request::KeyAction;
 use crate::worker_pool::{WorkerControl, WorkloadStats};
 use flotilla_env::Rng;
@@ -136,10 +136,11 @@ impl Worker {
         }
         if rng.permille(options.expire_per_mille.into()) {
             let key = self.keys.ttl_key();
-            return (
-                OpKind::Ttl,
-                vec![execute_ttl_op(client, stopwatch, client_id, &key.name, &token, rng).await],
+            let (operation, ()) = tokio::join!(
+                Box::pin(execute_ttl_op(client, stopwatch, client_id, &key.name, &token, rng)),
+                Box::pin(sometimes_keep_alive(client, &key.name, extra)),
             );
+            return (OpKind::Ttl, vec![operation]);
         }
         let key = self.keys.random_key(rng);
         if rng.permille(options.txn_per_mille.into()) {

@@ -8,7 +8,7 @@ use flotilla_shardkv::api::txn::Condition;
 use flotilla_shardkv::api::{Code, GracePeriod, HoldExpiry, LockMode, Query, QueryResult, ScanQuery, Txn};
 use flotilla_shardkv::{is_expiry_conflict, merge_evaluations};
 use flotilla_shardkv_testkit::cluster::txn::{compare, txn};
-use flotilla_shardkv_testkit::cluster::{expire, get, put, to_bytes};
+use flotilla_shardkv_testkit::cluster::{expire, get, keep_alive, put, to_bytes};
 use flotilla_types::ShardId;
 
 use super::{A, A2, A3, B, Fixture, P, P2, SHARDS, ops, text};
@@ -420,4 +420,16 @@ fn put_whose_result_is_ignored_does_not_observe_an_expiry() {
         fixture.cluster.now_ms += TTL_MS;
         assert_eq!(fixture.cluster.commit_attempt(&attempt).0.code(), code);
     }
+}
+
+#[test]
+fn keep_alive_after_a_thaw_saves_its_key_and_fails_the_second_round_of_a_read() {
+    let mut fixture = Fixture::after_thaw();
+    let first_round = fixture.vote(ops(vec![get(A)]));
+    assert!(fixture.is_unchanged(&first_round));
+    assert_eq!(fixture.write(keep_alive(A, 5000, 1)).ttl_ms, 5000);
+    assert!(!fixture.is_unchanged(&first_round));
+    fixture.cluster.now_ms += 4999;
+    assert_eq!(fixture.sweep(), 1);
+    assert_eq!([A, A2].map(|key| fixture.value(key)), ["v", "-"]);
 }

@@ -5,7 +5,7 @@ use flotilla_shardkv::api::op::Kind as OpKind;
 use flotilla_shardkv::api::txn::{Condition, Verdict};
 use flotilla_shardkv::api::{Code, KeySet, KeySetVersion, Query, QueryResult, ScanQuery, Txn};
 use flotilla_shardkv_testkit::cluster::txn::{compare, txn};
-use flotilla_shardkv_testkit::cluster::{append, delete, get, put, to_bytes};
+use flotilla_shardkv_testkit::cluster::{append, delete, get, keep_alive, put, to_bytes};
 use flotilla_types::ShardId;
 use flotilla_types::keys::{database_key, database_prefix};
 
@@ -108,6 +108,7 @@ fn version_changes_with_the_keys_and_their_expiry_times_only() {
         (append(A, b"1"), true, 1),
         (put(A, b"2", 100), true, 1),
         (append(A, b"3"), false, 1),
+        (keep_alive(A, 200, 0), true, 1),
     ] {
         let check = fixture.if_same_keys(Vec::new());
         let first_round = fixture.vote(check.clone());

@@ -62,6 +62,9 @@ async fn promotion_needs_no_force_once_the_points_of_a_lost_source_are_overdue()
     let (source, standby) = Box::pin(source_and_standby()).await;
     source.client.put("key", "old").await.unwrap();
     source.client.put_with_ttl("lease", "x", TTL).await.unwrap();
+    let version = source.client.put_with_ttl("kept alive", "x", TTL).await.unwrap().version;
+    sleep(2 * SECOND).await;
+    source.client.keep_alive("kept alive", 60 * TTL, None).await.unwrap();
     sleep(3 * SECOND).await;
     for id in source.world.host_ids() {
         source.world.crash(id, Crash::Kill);
@@ -75,6 +78,7 @@ async fn promotion_needs_no_force_once_the_points_of_a_lost_source_are_overdue()
     restore(&standby, promote).await.unwrap();
     let renewal = standby.client.expire("lease", TTL).await.unwrap();
     assert!(renewal.is_none(), "only a cutover ends with a grace period");
+    assert!(standby.client.keep_alive("kept alive", TTL, Some(version)).await.unwrap().is_some());
     assert_eq!(standby.client.get("key").await.unwrap().unwrap().value, "old");
     standby.client.put("key", "new").await.unwrap();
 }

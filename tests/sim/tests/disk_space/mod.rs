@@ -59,6 +59,7 @@ fn full_disk_of_follower_refuses_only_new_data_until_the_high_watermark() {
             );
         }
         assert_eq!(client.get("kept").await.expect("a read").expect("the key").value, "value");
+        assert!(client.keep_alive("kept", SETTLE, None).await.expect("a keep-alive").is_some());
         assert!(client.delete("doomed").await.expect("a delete").is_some());
         client.txn(Ops::new().get("kept").delete("doomed")).await.expect("a transaction that adds nothing");
         assert_ne!(leader(&world, 1), node);

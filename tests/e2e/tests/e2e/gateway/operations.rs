@@ -89,6 +89,9 @@ async fn counters_and_ttls(kv: &mut Kv, other: &mut Kv) {
         |key: &'static str, change| v1::ExpireRequest { key: key.into(), change, ..Default::default() };
     assert!(ok(kv.expire(expire("n", Some(Change::TtlMs(HOUR_MS)))).await).found);
     assert!((1..=HOUR_MS).contains(&ok(other.expire(expire("n", None)).await).ttl_ms));
+    let keep_alive = |ttl_ms| v1::KeepAliveRequest { key: "n".into(), ttl_ms, expected_version: 0 };
+    assert_eq!(ok(kv.keep_alive(keep_alive(HOUR_MS)).await).ttl_ms, HOUR_MS);
+    refused(kv.keep_alive(keep_alive(0)).await, ErrorReason::InvalidArgument);
     refused(kv.expire(expire("n", Some(Change::TtlMs(0)))).await, ErrorReason::InvalidArgument);
     let too_long = 3650 * 24 * HOUR_MS + 1;
     refused(kv.expire(expire("n", Some(Change::TtlMs(too_long)))).await, ErrorReason::InvalidArgument);

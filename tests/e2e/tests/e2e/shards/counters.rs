@@ -21,6 +21,9 @@ async fn cli_counts_changes_ttls_and_repeats_a_write_once_across_a_restart() {
     assert_eq!(ttl_hours("n").await, Some(2));
     prints("expire n 5h", "ok").await;
     assert_eq!(ttl_hours("n").await, Some(5));
+    run("expire n 6h --keep-alive").await.expect(0, &[]);
+    run("expire n 7h --keep-alive --if-version 1").await.expect(1, &["no such key with version 1"]);
+    assert_eq!(ttl_hours("n").await, Some(6));
     prints("persist n", "ok").await;
     prints("ttl n", "none").await;
     prints("put text word --if-absent --ttl 3h", "ok").await;

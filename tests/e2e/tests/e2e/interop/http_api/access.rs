@@ -85,6 +85,7 @@ async fn secure_node_serves_each_user_its_prefixes_and_refuses_in_the_common_sha
         "POST /v1/increment/KEY",
         "POST /v1/append/KEY",
         "PUT /v1/ttl/KEY?ttl=1h",
+        "POST /v1/keep-alive/KEY?ttl=2h",
         "GET /v1/ttl/KEY",
         "DELETE /v1/ttl/KEY",
     ];

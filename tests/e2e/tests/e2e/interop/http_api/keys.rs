@@ -176,6 +176,13 @@ async fn listing_returns_each_key_once_and_counters_and_ttls_work() {
     assert_eq!(curl.send("GET /v1/kv/n").await.expect(200).text(), "-4x");
     curl.header("If-Match", "*").send("PUT /v1/kv/n?ttl=4h").await.expect(204);
     assert!(has_hours(field("GET /v1/ttl/n", "ttl_ms").await, 4));
+    let version = field("GET /v1/ttl/n", "version").await;
+    assert_eq!(
+        field(&format!("POST /v1/keep-alive/n?ttl=5h&expected_version={version}"), "version").await,
+        version
+    );
+    curl.send("POST /v1/keep-alive/n?ttl=6h&expected_version=1").await.expect_error(404, "KEY_NOT_FOUND");
+    assert!(has_hours(field("POST /v1/keep-alive/n?ttl=1h", "ttl_ms").await, 5));
     curl.send("PUT /v1/ttl/n").await.expect(400);
     curl.send("PUT /v1/kv/n?ttl=1ms").await.expect(204);
     eventually("the key expires", TIMEOUT, async || match curl.send("GET /v1/kv/n").await.status {

@@ -1,0 +1,94 @@
+//! A keep-alive changes only a key's expiry time, and every copy of the key gets that change.
+
+use flotilla_shardkv::KvLimits;
+use flotilla_shardkv::api::Code;
+use flotilla_shardkv::api::op::Kind as OpKind;
+use flotilla_shardkv::api::txn::Condition;
+use flotilla_shardkv_testkit::cluster::txn::{compare, txn};
+use flotilla_shardkv_testkit::cluster::{atomic, expire, get, keep_alive, put};
+use flotilla_types::ShardId;
+
+use crate::archive::{Backup, start};
+use crate::clock_reset::Shard;
+use crate::collections::{PAGES, hidden_rows, list};
+use crate::feed::UNLIMITED;
+
+#[test]
+fn keep_alive_only_extends_a_ttl_and_watchers_see_only_the_expiry() {
+    let mut shard = Shard::new(KvLimits::default());
+    shard.run(put(b"k", b"v", 50));
+    shard.run(put(b"permanent", b"v", 0));
+    shard.renew(UNLIMITED);
+    for (op, code, version, ttl_ms) in [
+        (keep_alive(b"k", 10, 0), Code::Ok, 1, 50),
+        (keep_alive(b"k", 100, 1), Code::Ok, 1, 100),
+        (keep_alive(b"k", 900, 2), Code::CompareFailed, 1, 0),
+        (keep_alive(b"permanent", 10, 0), Code::Ok, 2, 0),
+        (keep_alive(b"k", 0, 0), Code::Invalid, 0, 0),
+        (atomic(vec![keep_alive(b"k", 900, 0)]), Code::Invalid, 0, 0),
+    ] {
+        let reply = shard.run(op.clone());
+        assert_eq!((reply.code(), reply.version, reply.ttl_ms), (code, version, ttl_ms), "{op:?}");
+        assert_eq!(reply.value, None, "the caller may lack permission to read");
+    }
+    shard.expire_after(99);
+    assert_eq!(shard.run(get(b"k")).version, 1);
+    assert_eq!(shard.events(2).unwrap(), "");
+    shard.cluster.now_ms += 1;
+    assert_eq!(shard.run(keep_alive(b"k", 100, 1)).code(), Code::NoKey);
+    shard.expire_after(0);
+    assert_eq!(shard.events(2).unwrap(), "4:Expired(k)");
+}
+
+#[test]
+fn keep_alive_at_any_step_of_a_move_reaches_the_target_and_a_dump() {
+    for steps in 0..12 {
+        let mut shard = Shard::new(KvLimits::default());
+        for key in [b"k", b"x", b"y", b"z"] {
+            shard.run(put(key, &[0; 100], 50));
+        }
+        shard.start_move();
+        (0..steps).for_each(|_| shard.step());
+        let is_applied = shard.run(keep_alive(b"k", 900, 1)).code() == Code::Ok;
+        shard.cluster.settle();
+        shard.dump_and_restore();
+        let read = shard.run(get(b"k"));
+        assert_eq!((read.version, read.ttl_ms), (1, if is_applied { 900 } else { 50 }), "{steps}");
+    }
+}
+
+#[test]
+fn continuous_backup_gets_the_keep_alive_of_any_value() {
+    for (ops, pages) in
+        [(vec![put(b"k", b"v", 0)], 0), (vec![put(b"k", &[0; 2000], 0)], 0), (list(b"k", 1), PAGES)]
+    {
+        let mut shard = Shard::new(KvLimits::default());
+        shard.run(atomic(ops));
+        shard.run(expire(b"k", 50));
+        shard.serving().commit(start(UNLIMITED));
+        let mut backup = Backup::dump(&shard.serving().leader, ShardId(0));
+        assert_eq!(shard.run(keep_alive(b"k", 900, 0)).ttl_ms, 900);
+        shard.expire_after(100);
+        assert_eq!(backup.catch_up(&shard.serving().leader, 1), Ok(()));
+        assert_eq!(hidden_rows(&shard.serving().leader), pages);
+    }
+}
+
+#[test]
+fn keep_alive_fails_only_a_comparison_of_the_expiry_time_also_after_a_clock_reset() {
+    const DAY_MS: u64 = 24 * 3600 * 1000;
+    let mut shard = Shard::new(KvLimits::default());
+    shard.cluster.now_ms += DAY_MS;
+    shard.run(put(b"k", b"v", 50));
+    shard.cluster.now_ms -= DAY_MS;
+    assert_eq!(shard.reset(), Code::Ok);
+    shard.cluster.now_ms += 10;
+    let read = shard.run(get(b"k"));
+    let codes = |shard: &mut Shard| {
+        [Condition::Version(read.version), Condition::unchanged(read.version, read.expires_at_ms)]
+            .map(|it| shard.run(OpKind::Txn(txn(vec![compare(b"k", it)], Vec::new(), Vec::new()))).code())
+    };
+    assert_eq!(codes(&mut shard), [Code::Ok, Code::Ok]);
+    assert_eq!(shard.run(keep_alive(b"k", 900, 0)).ttl_ms, 900);
+    assert_eq!(codes(&mut shard), [Code::Ok, Code::CompareFailed]);
+}
