@@ -58,7 +58,7 @@ build: bootstrap ## build the flotilla binary
 lab: bootstrap ## build flotilla and flotilla-lab (bench, chaos, history check, report)
 	@cargo build --release $(PROGRAMS)
 
-dist: dist-tools lab ## build a tarball and a Debian package into target/dist; wiki/Install.md lists the tools
+dist: dist-tools lab ## build a tarball and a Debian package into target/dist; wiki/Deploy.md lists the tools
 	@scripts/dist-build.sh $(TARGET) $(PROGRAMS)
 	@scripts/dist.sh $(TARGET)/dist/flotilla $(TARGET)/dist
 

@@ -1,5 +1,5 @@
 # Three nodes on one host, to try Flotilla and to develop against it. Like `make up`, the cluster has no TLS and no
-# access control, and its ports are published only on loopback. See wiki/Containers.md.
+# access control, and its ports are published only on loopback. See wiki/Deploy.md.
 name: flotilla
 
 x-container: &container

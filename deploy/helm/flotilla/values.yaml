@@ -1,4 +1,4 @@
-# wiki/Containers.md shows how to install, upgrade and resize a cluster with this chart.
+# wiki/Deploy.md shows how to install, upgrade and resize a cluster with this chart.
 
 image:
   # No image is published. Build deploy/docker/Dockerfile and push it to your registry.

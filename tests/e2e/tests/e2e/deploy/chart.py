@@ -1,4 +1,4 @@
-"""Follows the Kubernetes part of wiki/Containers.md. Usage: chart.py FLOTILLA HELM
+"""Follows the Kubernetes part of wiki/Deploy.md. Usage: chart.py FLOTILLA HELM
 
 The real Helm renders the chart. `Kubernetes` below stands in for the controllers and the kubelet: it derives the pods
 from the manifests, and takes their command lines, variables, volumes, host names and probes from there.
@@ -129,7 +129,7 @@ class Kubernetes:
 def test():
     write_script(BIN / "kubectl", KUBECTL)
     write_script(BIN / "helm", HELM)
-    page, kubernetes = Page("wiki/Containers.md"), Kubernetes()
+    page, kubernetes = Page("wiki/Deploy.md"), Kubernetes()
     pods = kubernetes.pods
 
     page.run_next("Install")

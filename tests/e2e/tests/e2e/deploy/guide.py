@@ -99,7 +99,7 @@ def test():
     hosts = db1, db2, db3 = [empty_host(f"db{node}") for node in (1, 2, 3)]
     db4 = empty_host("db4")
     resolve_host_names()
-    page = Page("wiki/Deploy.md")
+    page = Page("wiki/Deploy.md", until="Other ways to install")
     # The guide relies on the default of 10 seconds, which a busy test host may exceed.
     page.shell("export FLOTILLA_TIMEOUT=2m")
 

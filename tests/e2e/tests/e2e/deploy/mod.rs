@@ -1,7 +1,7 @@
 //! The deployment guide, the Helm chart and the compose file.
 //!
 //! The scripts in this directory run their command lines as real processes, on hosts that are made of
-//! namespaces (`sandbox.py`). That needs root. wiki/Deploy.md lists what stands in for systemd, Docker and
+//! namespaces (`sandbox.py`). That needs root. wiki/Deploy.md mentions the stand-ins for systemd, Docker and
 //! Kubernetes.
 
 use std::path::{Path, PathBuf};

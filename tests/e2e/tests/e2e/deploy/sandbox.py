@@ -215,10 +215,13 @@ def forward_port(port, target):
 class Page:
     """The `sh` code blocks of a wiki page, which run in the administrator's shell."""
 
-    def __init__(self, path):
+    def __init__(self, path, until=None):
+        """Reads the page at `path`, up to the heading `until`."""
         self.blocks, heading = {}, None
         pattern = r"^#+ ([^\n]+)|^ *```sh\n(.*?)^ *```"
         for title, block in re.findall(pattern, (REPOSITORY / path).read_text(), re.M | re.S):
+            if title == until:
+                break
             heading = title or heading
             if block:
                 self.blocks.setdefault(heading, []).append(block)
