@@ -1,4 +1,4 @@
-# Prometheus alert rules for Flotilla. wiki/Alerts.md describes them, and alerts_test.yml tests them.
+# Prometheus alert rules for Flotilla. wiki/Monitoring.md describes them, and alerts_test.yml tests them.
 #
 # Each cluster must be one job, with "flotilla" in its name. A critical alert means that clients are affected
 # or data is at risk. A warning can wait for working hours. The `runbook` annotation gives the next step.
@@ -378,7 +378,7 @@ groups:
           summary: >-
             The {{ $labels.certificate }} certificate on {{ $labels.instance }} expires in
             {{ $value | humanizeDuration }}.
-          runbook: Renew the node's certificate or rotate the CA, as wiki/TLS.md describes.
+          runbook: Renew the node's certificate or rotate the CA, as wiki/Security.md describes.
 
       - alert: FlotillaCertificateExpiryImminent
         expr: flotilla_certificate_expiry_timestamp_seconds - time() < 2 * 86400
@@ -388,7 +388,7 @@ groups:
           summary: >-
             The {{ $labels.certificate }} certificate on {{ $labels.instance }} expires in
             {{ $value | humanizeDuration }}, and no client or node can connect after that.
-          runbook: Renew the node's certificate or rotate the CA now, as wiki/TLS.md describes.
+          runbook: Renew the node's certificate or rotate the CA now, as wiki/Security.md describes.
 
       - alert: FlotillaMemoryHigh
         expr: >-

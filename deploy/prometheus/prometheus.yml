@@ -1,4 +1,4 @@
-# An example Prometheus configuration for one Flotilla cluster. wiki/Alerts.md explains how to set it up.
+# An example Prometheus configuration for one Flotilla cluster. wiki/Monitoring.md explains how to set it up.
 # Relative paths start at the directory of this file.
 global:
   scrape_interval: 15s

@@ -1,6 +1,6 @@
 //! Injects the faults of the chaos harness, and checks what `flotilla status`, the logs and the alerts say.
 //!
-//! The expectations are the two tables at the end of `wiki/Alerts.md`. While a fault lasts, there must be a
+//! The expectations are the two tables in `faults.md`. While a fault lasts, there must be a
 //! moment at which all of this holds:
 //!
 //! * Everything in the fault's row is reported, with the text that follows it in parentheses.
@@ -21,8 +21,10 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use super::prometheus::Prometheus;
-use super::{PAGE, between, read};
+use super::{between, read};
 use crate::OBSERVED_CLUSTER_LOCK;
+
+const PAGE: &str = "tests/e2e/tests/e2e/alerts/faults.md";
 
 /// The faults that `make test-root` injects. `make test-long` injects the others.
 const QUICK_FAULTS: [FaultClass; 13] = [
@@ -84,8 +86,7 @@ struct Row {
 /// Returns the row of `class`, or `None` if the page says why the fault is not reported.
 fn row_of(class: FaultClass) -> Option<Row> {
     let page = read(PAGE);
-    let (_, tables) = page.split_once("## What each fault looks like").unwrap();
-    let rows = tables.lines().map(|line| line.trim_matches('|').split('|').collect::<Vec<_>>());
+    let rows = page.lines().map(|line| line.trim_matches('|').split('|').collect::<Vec<_>>());
     let name = format!("`{}`", class.name());
     let rows: Vec<_> = rows.filter(|cells| cells.len() > 1 && cells[0].contains(&name)).collect();
     assert_eq!(rows.len(), 1, "{PAGE} must have one row for the fault {name}");

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 const RULES: &str = "deploy/prometheus/alerts.yml";
 const RULE_TESTS: &str = "deploy/prometheus/alerts_test.yml";
-const PAGE: &str = "wiki/Alerts.md";
+const PAGE: &str = "wiki/Monitoring.md";
 
 fn repo_path(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path)
