@@ -10,8 +10,7 @@
 //! In a release build the condition is a constant `false`, and the compiler removes the branch. The mutants
 //! exist only with debug assertions, or with the `mutants` feature, which the simulator's soak build enables.
 //! Even then they do nothing until the simulator calls [`inject`]. Where possible the faulty behaviour is
-//! implemented in this module, which keeps the production code readable. `wiki/Bugs-found.md` has the
-//! results.
+//! implemented in this module, which keeps the production code readable. `make mutants` runs them all.
 
 use crate::Engine;
 

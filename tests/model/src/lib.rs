@@ -1,6 +1,5 @@
 //! Exhaustive model checking of shard moves, the cloud migration job, transactions and watch, using
-//! [stateright](https://docs.rs/stateright). `wiki/Model-checking.md` lists the properties, bounds and
-//! mutations.
+//! [stateright](https://docs.rs/stateright). `wiki/Testing.md` summarises the properties and bounds.
 //!
 //! The job model is in [`migration`], the transaction model in [`txn`] and the watch model in [`watch`]. The
 //! rest of this crate models shard moves. It is a separate, much smaller implementation of the protocol in

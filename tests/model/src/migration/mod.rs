@@ -1,5 +1,5 @@
 //! A model of the cloud migration job, built around the real job state machine (see
-//! `wiki/Model-checking.md`).
+//! `wiki/Testing.md`).
 //!
 //! A job is replicated in the controller. Its job owner freezes every group and assigns each to a worker
 //! node, which checkpoints, dumps and uploads it. The owner may crash or be replaced at any step, and its

@@ -1,4 +1,4 @@
-//! A model of transactions across shards, built around the real coordinator (see `wiki/Model-checking.md`).
+//! A model of transactions across shards, built around the real coordinator (see `wiki/Testing.md`).
 //!
 //! ```text
 //!   participant                       coordinator                    primary

@@ -1,4 +1,4 @@
-//! A model of one shard's change feed and of a watcher that stops and resumes (see `wiki/Model-checking.md`).
+//! A model of one shard's change feed and of a watcher that stops and resumes (see `wiki/Testing.md`).
 //!
 //! It is a separate, much smaller implementation of the feeds in `shardkv` and of the watch in `client`, and
 //! must be kept in sync with them by hand. The shard has two keys and applies a fixed list of commands. While

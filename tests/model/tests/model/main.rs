@@ -1,4 +1,4 @@
-//! The model checking tests (see `wiki/Model-checking.md`). Each schedule must satisfy all properties, and
+//! The model checking tests (see `wiki/Testing.md`). Each schedule must satisfy all properties, and
 //! each mutation must violate the property that its test names.
 //!
 //! - [`schedules`], [`full`], [`long`], [`mutations`]: the shard move protocol.
