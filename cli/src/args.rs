@@ -8,9 +8,7 @@ use clap::{Parser, Subcommand};
 
 use crate::check::CheckArgs;
 use crate::ctl::CtlArgs;
-use crate::data::{
-    CasArgs, ExpireArgs, GetArgs, IncrementArgs, KeyArgs, PutArgs, ScanArgs, WriteArgs, WriteKeyArgs,
-};
+use crate::data::{ExpireArgs, GetArgs, IncrementArgs, KeyArgs, PutArgs, ScanArgs, WriteArgs, WriteKeyArgs};
 use crate::down::DownArgs;
 use crate::duration;
 use crate::endpoints::{self, DEFAULT_ENDPOINTS, Endpoints};
@@ -31,8 +29,10 @@ Exit codes:
   4  the output of `scan --stale` or `export --stale` is incomplete; the error message names the shards
   5  access denied: the credentials are missing or refused, or lack a permission; the request had no effect
 
-Durations, sizes and rates accept units: 500ms, 10m, 64MiB, 100MB, 100MiB/s. A bare number is in the unit \
-that the flag's name states. If the name states none, a duration is in seconds.
+Durations, sizes and rates accept units: 500ms, 10m, 64MiB, 100MB, 100MiB/s. A duration in a setting or in \
+a backup's timeouts must have one. Elsewhere, a bare number is in seconds or bytes.
+
+COMMAND -h lists the common flags, and COMMAND --help adds those for tuning.
 
 With --json, keys and values that are valid UTF-8 are printed as \"key\" and \"value\", and others as \
 \"key_hex\" and \"value_hex\" in lowercase hexadecimal.
@@ -40,6 +40,8 @@ With --json, keys and values that are valid UTF-8 are printed as \"key\" and \"v
 Benchmarks, chaos tests, history checks and reports are in a separate binary, flotilla-lab (make lab).";
 
 pub(crate) const GLOBAL_HEADING: &str = "Global options";
+/// The heading of the flags that `--help` lists and `-h` omits.
+pub(crate) const TUNING_HEADING: &str = "Tuning";
 
 /// Appends a default to the help text of a flag, in clap's format.
 ///
@@ -106,7 +108,7 @@ pub enum Command {
     Cert(crate::cert::CertArgs),
     /// Print the value of a key, followed by a newline
     Get(GetArgs),
-    /// Set a key to a value
+    /// Set a key to a value, or compare and set it
     Put(PutArgs),
     /// Append to the value of a key, creating the key if it does not exist
     Append(WriteArgs),
@@ -120,11 +122,6 @@ pub enum Command {
     Ttl(KeyArgs),
     /// Delete a key
     Delete(WriteKeyArgs),
-    /// Compare and set: set a key to NEW only if its value is OLD
-    ///
-    /// If the comparison fails, the `version` field of the `--json` output is the key's version, or the
-    /// shard's write counter if the key does not exist.
-    Cas(CasArgs),
     /// Compare, read and write several keys atomically, in any shards
     Txn(crate::txn::TxnArgs),
     /// List keys and values in key order
@@ -161,6 +158,7 @@ pub enum Command {
     /// Print a script that makes a shell complete commands and flags
     Completions(crate::manual::CompletionsArgs),
     /// Write the man pages of all commands to a directory
+    #[command(hide = true)]
     Man(crate::manual::ManArgs),
     #[command(hide = true)]
     Bench(LabArgs),

@@ -1,5 +1,4 @@
-//! The key-value commands: `get`, `put`, `append`, `increment`, `expire`, `persist`, `ttl`, `delete`, `cas`
-//! and `scan`.
+//! The key-value commands: `get`, `put`, `append`, `increment`, `expire`, `persist`, `ttl`, `delete` and `scan`.
 
 use std::ffi::OsString;
 use std::io::Read;
@@ -111,28 +110,21 @@ pub struct WriteArgs {
 
 /// Arguments of `flotilla put`.
 #[derive(clap::Args, Debug)]
+#[command(after_help = "If a condition fails, `version` in the --json output is the key's version, or the \
+    shard's write counter if the key does not exist.")]
 pub struct PutArgs {
     #[command(flatten)]
     write: WriteArgs,
     /// Set the key only if it does not exist; otherwise exit with 1
     #[arg(long)]
     if_absent: bool,
+    /// Compare and set: set the key only if its value is OLD; otherwise exit with 1. `-` reads OLD from stdin
+    /// [default: no condition]
+    #[arg(long, value_name = "OLD", allow_hyphen_values = true, conflicts_with = "if_absent")]
+    if_value: Option<OsString>,
     /// Time to live, such as 500ms, 10m or 30d [default: no expiry]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse_ttl)]
     ttl: Option<Duration>,
-}
-
-/// Arguments of `flotilla cas`.
-#[derive(clap::Args, Debug)]
-pub struct CasArgs {
-    #[command(flatten)]
-    key: WriteKeyArgs,
-    /// Expected value; `-` reads it from stdin
-    #[arg(allow_hyphen_values = true)]
-    old: OsString,
-    /// New value; `-` reads it from stdin
-    #[arg(allow_hyphen_values = true)]
-    new: OsString,
 }
 
 /// Arguments of `flotilla scan`.
@@ -169,14 +161,25 @@ pub async fn get(global: &GlobalArgs, args: GetArgs) -> Result<()> {
 /// Runs `flotilla put`.
 pub async fn put(global: &GlobalArgs, args: PutArgs) -> Result<()> {
     let WriteArgs { key, value } = args.write;
+    if value == "-" && args.if_value.as_ref() == Some(&value) {
+        return Err(exit::usage_error("only one of VALUE and --if-value can be read from stdin"));
+    }
+    let expected = match args.if_value {
+        Some(old) => Some(Expected::Value(read_value(old)?)),
+        None => args.if_absent.then_some(Expected::Absent),
+    };
     let value = read_value(value)?;
     let (key, client) = key.connect(global).await?;
-    if args.if_absent {
+    if let Some(expected) = expected {
         let outcome = match args.ttl {
-            Some(ttl) => client.compare_and_set_with_ttl(key.clone(), Expected::Absent, value, ttl).await?,
-            None => client.compare_and_set(key.clone(), Expected::Absent, Some(value)).await?,
+            Some(ttl) => client.compare_and_set_with_ttl(key.clone(), expected, value, ttl).await?,
+            None => client.compare_and_set(key.clone(), expected, Some(value)).await?,
         };
-        return report_cas(global, &key, outcome, |version| format!("it already exists (version {version})"));
+        return report_cas(global, &key, outcome, |version| match args.if_absent {
+            true => format!("it already exists (version {version})"),
+            // The result does not say whether the key exists, so its version may be the shard's write counter.
+            false => "it does not exist or its value differs from --if-value".to_owned(),
+        });
     }
     let written = match args.ttl {
         Some(ttl) => client.put_with_ttl(key.clone(), value, ttl).await?,
@@ -277,19 +280,6 @@ fn report_missing(global: &GlobalArgs, key: &Bytes) -> Result<()> {
         output::json(&versioned_json(key, None))?;
     }
     Err(exit::failure(format!("no such key: {}", abbreviate(key))))
-}
-
-/// Runs `flotilla cas`.
-pub async fn cas(global: &GlobalArgs, args: CasArgs) -> Result<()> {
-    if args.old == "-" && args.new == "-" {
-        return Err(exit::usage_error("only one of OLD and NEW can be read from stdin"));
-    }
-    let old = read_value(args.old)?;
-    let new = read_value(args.new)?;
-    let (key, client) = args.key.connect(global).await?;
-    let outcome = client.compare_and_set(key.clone(), Expected::Value(old), Some(new)).await?;
-    // The result does not say whether the key exists, so its version may be the shard's write counter.
-    report_cas(global, &key, outcome, |_| "it does not exist or its value differs from OLD".to_owned())
 }
 
 /// Runs `flotilla scan`.

@@ -106,8 +106,9 @@ fn add_cluster(archive: &mut Archive<impl Write>, view: &ClusterView) -> io::Res
     archive.add("status.txt", &status::render_text(view, &health))?;
     archive.add("status.json", &format!("{:#}\n", status::render_json(view, &health)))?;
     let settings = registry.settings.unwrap_or_default();
-    let settings =
-        flotilla_proto::ctrl_v1::settings::SETTINGS.iter().map(|it| (it.name, it.value(&settings)));
+    let settings = flotilla_proto::ctrl_v1::settings::SETTINGS.iter().map(|it| {
+        (it.name, it.value(&settings).map(|value| crate::units::Unit::of_setting(it).format(value)))
+    });
     let topology = json!({
         "config": view.config.as_ref().map(|config| show::config_json(config, registry)),
         "groups": show::groups_json(registry),

@@ -24,6 +24,8 @@ use crate::progress::Progress;
 use crate::redis_copy::{self, Connection, Sink, Writer};
 use crate::{connect, duration, exit, output, table};
 
+/// The maximum number of concurrent puts.
+const IN_FLIGHT_MAX: usize = 256;
 /// The limit on the total size of keys and values in flight, which bounds memory use with large values.
 const IN_FLIGHT_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
@@ -49,10 +51,6 @@ pub struct ImportArgs {
     /// How to read a file that `flotilla export` did not write
     #[arg(long, value_enum, default_value_t = Format::Auto)]
     format: Format,
-    /// Maximum number of concurrent puts
-    #[arg(long, value_name = "N", default_value_t = 256)]
-    #[arg(value_parser = clap::value_parser!(u16).range(1..=4096))]
-    in_flight: u16,
 }
 
 /// The result of the put for one line.
@@ -71,7 +69,6 @@ struct Importer<'a> {
     /// Connected at the first line with a Redis command. Commands and puts are never in flight together.
     redis: Option<Writer>,
     progress: Progress,
-    in_flight_max: usize,
     puts: JoinSet<PutOutcome>,
     keys_in_flight: HashSet<Bytes>,
     bytes_in_flight: u64,
@@ -92,15 +89,13 @@ pub async fn run(global: &GlobalArgs, args: ImportArgs) -> Result<()> {
         return Box::pin(redis_copy::import::run(global, url)).await;
     }
     let (mut lines, size) = open_checked(&args.file, args.format).await?;
-    let in_flight_max = usize::from(args.in_flight);
-    let client = connect::for_many_operations(global, in_flight_max).await?;
+    let client = connect::for_many_operations(global, IN_FLIGHT_MAX).await?;
     let started = Instant::now();
     let mut import = Importer {
         global,
         client,
         redis: None,
         progress: Progress::bytes(size),
-        in_flight_max,
         puts: JoinSet::new(),
         keys_in_flight: HashSet::new(),
         bytes_in_flight: 0,
@@ -198,7 +193,7 @@ impl Importer<'_> {
     /// Waits until `line` fits within the in-flight limits and no put for the same key is in flight.
     async fn wait_for_capacity(&mut self, line: &Line) -> Result<()> {
         let bytes = payload_bytes(line);
-        while self.puts.len() >= self.in_flight_max
+        while self.puts.len() >= IN_FLIGHT_MAX
             || (self.bytes_in_flight > 0 && self.bytes_in_flight + bytes > IN_FLIGHT_BYTES_MAX)
             || self.keys_in_flight.contains(&line.key)
         {

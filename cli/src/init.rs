@@ -143,7 +143,7 @@ async fn join_first_groups(global: &GlobalArgs, client: &Client, groups: Vec<New
 
 /// Makes the cluster use new nodes by itself: it creates groups for them, and soon moves replicas to them.
 pub(crate) async fn enable_auto_join(admin: &Admin, groups_per_node: u32) -> Result<()> {
-    admin.configure("balance-replicas-after-ms", &BALANCE_REPLICAS_AFTER_MS.to_string()).await?;
+    admin.configure("balance-replicas-after", &format!("{BALANCE_REPLICAS_AFTER_MS}ms")).await?;
     admin.configure("groups-per-node", &groups_per_node.to_string()).await?;
     Ok(())
 }

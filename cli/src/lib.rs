@@ -38,6 +38,7 @@ mod env_vars;
 pub mod escape;
 pub mod exit;
 mod export;
+mod help;
 mod import;
 mod init;
 pub mod lines;
@@ -112,7 +113,9 @@ pub fn main() -> ExitCode {
 }
 
 fn parse_args() -> Result<Args, clap::Error> {
-    let matches = Args::command().try_get_matches()?;
+    // Clap returns a help text as an error. Only then is it worth the time to lay out the lists of commands.
+    let matches =
+        Args::command().try_get_matches().or_else(|_| help::grouped(Args::command()).try_get_matches())?;
     let mut args = Args::from_arg_matches(&matches).map_err(|error| error.format(&mut Args::command()))?;
     args.global.has_default_timeout = matches.value_source("timeout") == Some(ValueSource::DefaultValue);
     Ok(args)
@@ -171,7 +174,6 @@ async fn dispatch(Args { mut global, command }: Args) -> Result<()> {
         Command::Persist(args) => Box::pin(data::persist(&global, args)).await,
         Command::Ttl(args) => Box::pin(data::ttl(&global, args)).await,
         Command::Delete(args) => Box::pin(data::delete(&global, args)).await,
-        Command::Cas(args) => Box::pin(data::cas(&global, args)).await,
         Command::Scan(args) => Box::pin(data::scan(&global, args)).await,
         Command::Txn(args) => Box::pin(txn::run(&global, args)).await,
         Command::Watch(args) => Box::pin(watch::run(&global, *args)).await,

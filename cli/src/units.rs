@@ -1,13 +1,16 @@
 //! Integer flags and settings that accept a unit: `500ms`, `10m`, `64MiB`, `100MiB/s`.
 //!
-//! The name of such a flag or setting states its base unit (`--heartbeat-ms`, `chunk_bytes`), and a bare
-//! number is in that unit. Sizes use the syntax of `bytesize`: `KiB`, `MiB` and `GiB` are powers of 1024, and
-//! `kB`, `MB` and `GB` are powers of 1000. A suffix must end in an upper-case `B`, and a fraction of a byte
-//! is dropped. Durations are parsed by [`crate::duration`].
+//! A duration other than 0 needs a unit, because one reader takes `100` for milliseconds and another for
+//! seconds. The name of a size or a rate states what a bare number means (`--part-bytes`).
+//!
+//! Sizes use the syntax of `bytesize`: `KiB`, `MiB` and `GiB` are powers of 1024, and `kB`, `MB` and `GB` are
+//! powers of 1000. A suffix must end in an upper-case `B`, and a fraction of a byte is dropped. Durations are
+//! parsed by [`crate::duration`].
 
 use std::fmt;
 use std::str::FromStr;
 
+use flotilla_proto::ctrl_v1::settings::{DURATION_UNITS, Setting};
 use serde::Serialize;
 
 use crate::duration;
@@ -19,8 +22,6 @@ const VALUE_MAX: u64 = i64::MAX as u64;
 /// Suffixes and their factors, in descending order.
 type Suffixes = &'static [(&'static str, u64)];
 
-const MILLIS_SUFFIXES: Suffixes =
-    &[("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)];
 const SECONDS_SUFFIXES: Suffixes = &[("d", 86_400), ("h", 3600), ("m", 60), ("s", 1)];
 const BYTES_SUFFIXES: Suffixes = &[
     ("TiB", 1 << 40),
@@ -50,15 +51,23 @@ pub enum Unit {
 }
 
 impl Unit {
-    /// Returns the unit that the name of a flag or setting states. Words may be separated by `-` or `_`.
+    /// Returns the unit that the name of a field states. Words may be separated by `-` or `_`.
     pub fn of(name: &str) -> Self {
         let words: Vec<&str> = name.split(['-', '_']).collect();
         match words.as_slice() {
             [.., "bytes", "per", "second"] => Self::BytesPerSecond,
             [.., "ms"] => Self::Milliseconds,
-            [.., "seconds"] => Self::Seconds,
             _ if words.contains(&"bytes") => Self::Bytes,
             _ => Self::Number,
+        }
+    }
+
+    /// Returns the unit in which a cluster setting is stored.
+    pub fn of_setting(setting: &Setting) -> Self {
+        match setting.duration_unit {
+            Some("s") => Self::Seconds,
+            Some(_) => Self::Milliseconds,
+            None => Self::of(setting.name),
         }
     }
 
@@ -66,12 +75,14 @@ impl Unit {
     ///
     /// # Errors
     /// Returns a message with examples if `text` is malformed, has a suffix of another kind or is 2^63 base
-    /// units or more, or if it is a duration that is not a whole number of base units.
+    /// units or more, or if it is a duration that lacks a unit or is not a whole number of base units.
     pub fn parse(self, text: &str) -> Result<u64, String> {
-        let value = text.parse::<u64>().ok().or_else(|| match self {
+        let is_duration = matches!(self, Self::Milliseconds | Self::Seconds);
+        let bare = text.parse::<u64>().ok().filter(|number| *number == 0 || !is_duration);
+        let value = bare.or_else(|| match self {
             Self::Number => None,
-            Self::Milliseconds => whole_units(text, "ms", 1_000_000),
-            Self::Seconds => whole_units(text, "s", 1_000_000_000),
+            Self::Milliseconds => whole_units(text, 1_000_000),
+            Self::Seconds => whole_units(text, 1_000_000_000),
             Self::Bytes => size_with_suffix(text),
             Self::BytesPerSecond => text
                 .strip_suffix("/s")
@@ -85,7 +96,7 @@ impl Unit {
     pub fn format(self, value: u64) -> String {
         let suffixes: Suffixes = match self {
             Self::Number => &[],
-            Self::Milliseconds => MILLIS_SUFFIXES,
+            Self::Milliseconds => DURATION_UNITS,
             Self::Seconds => SECONDS_SUFFIXES,
             Self::Bytes | Self::BytesPerSecond => BYTES_SUFFIXES,
         };
@@ -112,6 +123,16 @@ impl Unit {
     }
 }
 
+/// Returns the key in the settings file for a field. Only the field, an integer, states a duration's unit.
+pub fn key_of(field: &str) -> &str {
+    field.strip_suffix("_ms").unwrap_or(field)
+}
+
+/// Returns the name of the flag for a field, without the leading `--`.
+pub fn flag_of(field: &str) -> String {
+    key_of(field).replace('_', "-")
+}
+
 /// Parses a size in bytes, for a flag that is a plain integer rather than a [`Size`].
 ///
 /// # Errors
@@ -135,8 +156,8 @@ fn size_with_suffix(text: &str) -> Option<u64> {
 
 /// Parses a duration as a multiple of `unit_nanos`. A remainder is rejected rather than rounded, because
 /// rounding could yield 0, which disables many settings.
-fn whole_units(text: &str, bare_unit: &str, unit_nanos: u128) -> Option<u64> {
-    let nanos = duration::parse_with_unit(text, bare_unit)?.as_nanos();
+fn whole_units(text: &str, unit_nanos: u128) -> Option<u64> {
+    let nanos = duration::parse_with_unit(text, "")?.as_nanos();
     u64::try_from(nanos / unit_nanos).ok().filter(|_| nanos.is_multiple_of(unit_nanos))
 }
 
@@ -166,7 +187,7 @@ macro_rules! flag_type {
 }
 
 flag_type! {
-    /// The value of a duration flag whose name ends in `-ms`, in milliseconds.
+    /// The value of a duration flag, in milliseconds.
     Millis, Unit::Milliseconds
 }
 flag_type! {
@@ -185,7 +206,6 @@ mod tests {
     #[test]
     fn name_determines_unit() {
         assert_eq!(Unit::of("heartbeat_ms"), Unit::Milliseconds);
-        assert_eq!(Unit::of("rebalance-pause-seconds"), Unit::Seconds);
         assert_eq!(Unit::of("bulk_bytes_min"), Unit::Bytes);
         assert_eq!(Unit::of("move-bytes-per-second"), Unit::BytesPerSecond);
         assert_eq!(Unit::of("moves-max"), Unit::Number);
@@ -206,7 +226,8 @@ mod tests {
         ];
         for (unit, text, value) in cases {
             assert_eq!(unit.parse(text), Ok(value), "{text}");
-            assert_eq!(unit.parse(&value.to_string()), Ok(value), "{value}");
+            let needs_unit = value != 0 && matches!(unit, Unit::Milliseconds | Unit::Seconds);
+            assert_eq!(unit.parse(&value.to_string()).ok(), (!needs_unit).then_some(value), "{value}");
             assert_eq!(unit.format(value), text);
         }
         assert_eq!(Unit::BytesPerSecond.parse("1.5KiB"), Ok(1536));
@@ -218,6 +239,7 @@ mod tests {
             (Unit::Number, "4s"),
             (Unit::Milliseconds, "64MiB"),
             (Unit::Milliseconds, "0.5"),
+            (Unit::Milliseconds, "2.0"),
             (Unit::Seconds, "500ms"),
             (Unit::Bytes, ""),
             (Unit::Bytes, "-1"),

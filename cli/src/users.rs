@@ -73,9 +73,7 @@ enum UserCommand {
         id: String,
     },
     /// Refuse a certificate, whether it is a user's, root's or a node's
-    RevokeCert(Serial),
-    /// Take a certificate off the list of revoked ones. Unless it has expired, it is accepted again
-    UnrevokeCert(Serial),
+    RevokeCert(Revocation),
 }
 
 #[derive(clap::Args, Debug)]
@@ -93,9 +91,12 @@ struct UserAndRole {
 }
 
 #[derive(clap::Args, Debug)]
-struct Serial {
+struct Revocation {
     /// The certificate's serial number in hex, as `flotilla cert list` shows it
     serial: String,
+    /// Cancel the revocation. Unless the certificate has expired, it is accepted again
+    #[arg(long)]
+    cancel: bool,
 }
 
 /// Arguments of `flotilla role`.
@@ -226,11 +227,11 @@ pub async fn run_user(global: &GlobalArgs, args: UserArgs) -> Result<()> {
             let done = format!("revoked token {id:08x} of user {name}");
             (Change::RevokeToken(UserToken { user: name, id }), done)
         }
-        UserCommand::RevokeCert(Serial { serial }) => {
+        UserCommand::RevokeCert(Revocation { serial, cancel: false }) => {
             cert::check_revocation(global, &serial)?;
             (Change::RevokeCertificate(serial.clone()), format!("certificate {serial} is revoked"))
         }
-        UserCommand::UnrevokeCert(Serial { serial }) => (
+        UserCommand::RevokeCert(Revocation { serial, cancel: true }) => (
             Change::UnrevokeCertificate(serial.clone()),
             format!("certificate {serial} is no longer revoked"),
         ),

@@ -198,8 +198,8 @@ impl Admin {
         self.op(AdminOp::MoveMany(MoveMany { base, moves })).await.map(AdminResult::from)
     }
 
-    /// Changes a cluster setting. The value `default` unsets it, so that the node setting of the same name
-    /// applies, or a built-in default if there is none.
+    /// Changes a cluster setting. `value` is an integer, or `default` to unset the setting. A duration other
+    /// than 0 ends in ms, s, m, h or d, as in `90s`.
     ///
     /// # Errors
     /// [`ClientError::Admin`] if the setting does not exist or the value is out of range. See also the

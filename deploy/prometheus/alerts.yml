@@ -199,7 +199,7 @@ groups:
           summary: A shard move to group {{ $labels.gid }} has made no progress for {{ $value | humanizeDuration }}.
           runbook: >-
             `flotilla status` shows the move and its last error. Remove the cause, or cancel the move with
-            `flotilla ctl cancel-move`.
+            `flotilla ctl move --cancel`.
 
       - alert: FlotillaTransactionStuck
         expr: max by (job, gid) (flotilla_replica_oldest_intent_seconds and flotilla_replica_leader == 1) > 10

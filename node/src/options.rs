@@ -4,8 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use flotilla_raft_store::GroupLimits;
-use flotilla_shardctrler::api::ClusterSettings;
-use flotilla_shardctrler::api::settings::NODE_LOST_AFTER_MS_MIN;
+use flotilla_shardctrler::api::settings as cluster;
 use flotilla_shardctrler::is_wildcard_address;
 use flotilla_shardkv::KvLimits;
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
@@ -76,11 +75,10 @@ pub(crate) struct NodeIdentity {
     pub version: &'static str,
 }
 
-/// The tuning parameters of one node. Each, except `kv_limits` and `open_files_limit`, has a flag, an
-/// environment variable and a settings-file key.
+/// The tuning parameters of one node.
 ///
-/// The fields that [`NodeSettings::cluster_fallbacks`] returns are overridden by the cluster setting of the
-/// same name, if that is set.
+/// An operator cannot set the fields that serde skips. Some of them are the defaults of cluster settings,
+/// which tests change so that a value holds from the moment at which the cluster is created.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct NodeSettings {
@@ -103,23 +101,26 @@ pub struct NodeSettings {
     /// The size of new rows from which a chunk of a shard move or restore is replicated as an SST. Replicas
     /// ingest the SST instead of writing each row.
     pub bulk_bytes_min: usize,
-    /// The rate limit for all shards that this node pulls; 0 is unlimited.
+    /// The default of the cluster setting `move-bytes-per-second`.
+    #[serde(skip)]
     pub move_bytes_per_second: u64,
-    /// The maximum number of shards that this node pulls concurrently.
+    /// The default of the cluster setting `moves-max`.
+    #[serde(skip)]
     pub moves_max: usize,
-    /// The rate limit for all Raft snapshots that this node sends; 0 is unlimited.
+    /// The default of the cluster setting `snapshot-bytes-per-second`.
+    #[serde(skip)]
     pub snapshot_bytes_per_second: u64,
-    /// The time after which the scheduler replaces the replicas of an unresponsive node, or a stopped
-    /// replica: at least 8000, or 0 for never. Used only while this node leads the controller.
+    /// The default of the cluster setting `node-lost-after`.
+    #[serde(skip)]
     pub node_lost_after_ms: u64,
-    /// The maximum number of groups with a concurrent automatic replica change; 0 disables such changes. Used
-    /// only while this node leads the controller.
+    /// The default of the cluster setting `replica-changes-max`.
+    #[serde(skip)]
     pub replica_changes_max: u64,
-    /// The time for which leaders must be unbalanced before one is transferred; 0 disables leader balancing.
-    /// Used only while this node leads the controller.
+    /// The default of the cluster setting `balance-leaders-after`.
+    #[serde(skip)]
     pub balance_leaders_after_ms: u64,
-    /// The time for which replica counts must be unbalanced before a replica is moved; 0 disables replica
-    /// balancing. Used only while this node leads the controller.
+    /// The default of the cluster setting `balance-replicas-after`.
+    #[serde(skip)]
     pub balance_replicas_after_ms: u64,
     /// The memory that the node sizes its caches and queues for. With 0, `flotilla node` uses the limit of
     /// its container or the memory of its host.
@@ -140,8 +141,6 @@ pub struct NodeSettings {
     pub scrub_interval_ms: u64,
     /// The rate limit for the scrub; 0 is unlimited.
     pub scrub_bytes_per_second: u64,
-    /// The maximum number of client commands in flight on one `CommandStream`.
-    pub stream_in_flight_max: usize,
     /// The directories in which a `file://` target may lie. There are none by default, because the caller
     /// names the target.
     pub backup_dirs: Vec<PathBuf>,
@@ -173,13 +172,13 @@ impl Default for NodeSettings {
             snapshot_log_bytes: GroupLimits::default().snapshot_log_bytes,
             chunk_bytes: MESSAGE_BYTES_MAX / 4,
             bulk_bytes_min: GroupLimits::default().sideload_bytes_min,
-            move_bytes_per_second: 0,
-            moves_max: 4,
-            snapshot_bytes_per_second: 100 * 1024 * 1024,
-            node_lost_after_ms: 600_000,
-            replica_changes_max: 2,
-            balance_leaders_after_ms: 10_000,
-            balance_replicas_after_ms: 300_000,
+            move_bytes_per_second: cluster::MOVE_BYTES_PER_SECOND_DEFAULT,
+            moves_max: cluster::MOVES_MAX_DEFAULT as usize,
+            snapshot_bytes_per_second: cluster::SNAPSHOT_BYTES_PER_SECOND_DEFAULT,
+            node_lost_after_ms: cluster::NODE_LOST_AFTER_MS_DEFAULT,
+            replica_changes_max: cluster::REPLICA_CHANGES_MAX_DEFAULT,
+            balance_leaders_after_ms: cluster::BALANCE_LEADERS_AFTER_MS_DEFAULT,
+            balance_replicas_after_ms: cluster::BALANCE_REPLICAS_AFTER_MS_DEFAULT,
             memory_limit_bytes: 0,
             open_files_limit: None,
             block_cache_bytes: 0,
@@ -187,7 +186,6 @@ impl Default for NodeSettings {
             disk_free_bytes_min: 0,
             scrub_interval_ms: 24 * 3_600_000,
             scrub_bytes_per_second: 16 * 1024 * 1024,
-            stream_in_flight_max: 4096,
             backup_dirs: Vec::new(),
             backup_credentials_dir: PathBuf::new(),
             http_hosts: Vec::new(),
@@ -219,21 +217,6 @@ fn check<T: ToString>(field: &'static str, value: T, ok: bool, problem: &str) ->
 }
 
 impl NodeSettings {
-    /// Returns the node settings that take effect while the cluster setting of the same name is unset.
-    /// Cluster settings without a corresponding node setting are `None`.
-    pub fn cluster_fallbacks(&self) -> ClusterSettings {
-        ClusterSettings {
-            move_bytes_per_second: Some(self.move_bytes_per_second),
-            moves_max: Some(self.moves_max as u64),
-            snapshot_bytes_per_second: Some(self.snapshot_bytes_per_second),
-            node_lost_after_ms: Some(self.node_lost_after_ms),
-            replica_changes_max: Some(self.replica_changes_max),
-            balance_leaders_after_ms: Some(self.balance_leaders_after_ms),
-            balance_replicas_after_ms: Some(self.balance_replicas_after_ms),
-            ..ClusterSettings::default()
-        }
-    }
-
     /// Returns `env` with the paths that these settings allow backups and restores to use.
     pub(crate) fn with_backup_paths(&self, env: flotilla_env::Environment) -> flotilla_env::Environment {
         let credentials = Some(&*self.backup_credentials_dir).filter(|dir| !dir.as_os_str().is_empty());
@@ -270,14 +253,14 @@ impl NodeSettings {
             "election_min_ms",
             s.election_min_ms,
             min_ok,
-            "must be at least twice heartbeat_ms and at most 1m",
+            "must be at least twice heartbeat and at most 1m",
         )?;
         let max_ok = s.election_max_ms > s.election_min_ms && s.election_max_ms <= 120_000;
         check(
             "election_max_ms",
             s.election_max_ms,
             max_ok,
-            "must be greater than election_min_ms and at most 2m",
+            "must be greater than election_min and at most 2m",
         )?;
         check(
             "snapshot_log_entries",
@@ -288,12 +271,8 @@ impl NodeSettings {
         check("snapshot_log_bytes", s.snapshot_log_bytes, s.snapshot_log_bytes >= 1, "must be at least 1")?;
         let chunk_ok = (1..=MESSAGE_BYTES_MAX / 4).contains(&s.chunk_bytes);
         check("chunk_bytes", s.chunk_bytes, chunk_ok, "must be from 1B to 4MiB")?;
-        let lost_ok = s.node_lost_after_ms == 0 || s.node_lost_after_ms >= NODE_LOST_AFTER_MS_MIN;
-        let problem = "must be at least 8s, or 0 to never replace nodes";
-        check("node_lost_after_ms", s.node_lost_after_ms, lost_ok, problem)?;
         let stall_ok = s.disk_stall_ms == 0 || s.disk_stall_ms >= 1000;
         check("disk_stall_ms", s.disk_stall_ms, stall_ok, "must be at least 1s, or 0 to never exit")?;
-        check("moves_max", s.moves_max, (1..=1024).contains(&s.moves_max), "must be from 1 to 1024")?;
         let memory = s.memory_limit_bytes;
         let cache = s.block_cache_bytes;
         let memory_ok = memory == 0 || memory >= flotilla_env::memory::LIMIT_BYTES_MIN;
@@ -301,9 +280,7 @@ impl NodeSettings {
         let cache_ok = cache == 0 || cache >= 1024 * 1024;
         check("block_cache_bytes", cache, cache_ok, "must be at least 1MiB, or 0 to derive it")?;
         let problem = format!("must be less than the memory limit, which is {memory} bytes");
-        check("block_cache_bytes", cache, memory == 0 || cache < memory, &problem)?;
-        let stream_ok = (1..=65_536).contains(&s.stream_in_flight_max);
-        check("stream_in_flight_max", s.stream_in_flight_max, stream_ok, "must be from 1 to 65536")
+        check("block_cache_bytes", cache, memory == 0 || cache < memory, &problem)
     }
 }
 
@@ -433,9 +410,5 @@ mod tests {
         let invalid = NodeSettings { election_min_ms: 100, ..NodeSettings::default() };
         let error = invalid.validate().expect_err("too short");
         assert_eq!(error.field, "election_min_ms");
-        let too_short = NodeSettings { node_lost_after_ms: 7999, ..NodeSettings::default() };
-        assert_eq!(too_short.validate().expect_err("too short").field, "node_lost_after_ms");
-        let never = NodeSettings { node_lost_after_ms: 0, ..NodeSettings::default() };
-        assert_eq!(never.validate(), Ok(()));
     }
 }

@@ -225,7 +225,7 @@ fn describe_queued_repair(change: &ChangeReplicas, in_flight: &[&GroupRecord]) -
     let in_flight: Vec<String> = in_flight.iter().map(|group| group.gid.to_string()).collect();
     format!(
         "the replica of group {} on node {} will be replaced when the change of group {} has finished; if \
-         that is stuck, see flotilla ctl groups, or raise replica-changes-max",
+         that is stuck, see flotilla status, or raise replica-changes-max",
         change.gid,
         change.remove,
         in_flight.join(" or ")

@@ -22,9 +22,9 @@ pub async fn run(global: &GlobalArgs, gid: Option<GroupId>, node: Option<NodeId>
     if selected.is_empty() {
         return Err(exit::failure(match (gid, node) {
             (Some(gid), Some(node)) => {
-                format!("group {gid} has no replica on node {node}: see `flotilla ctl groups`")
+                format!("group {gid} has no replica on node {node}: see `flotilla status`")
             }
-            (Some(gid), None) => format!("group {gid} does not exist: see `flotilla ctl groups`"),
+            (Some(gid), None) => format!("group {gid} does not exist: see `flotilla status`"),
             (None, _) => {
                 format!("node {} does not exist: see `flotilla ctl nodes`", node.unwrap_or_default())
             }

@@ -70,18 +70,12 @@ pub enum CtlCommand {
         /// Shard number, starting at 0
         shard: ShardId,
         /// Id of the target group
-        gid: GroupId,
-        #[command(flatten)]
-        wait: WaitArgs,
-    },
-    /// Cancel a shard move, so that the source group keeps the shard
-    #[command(
-        after_help = "If the source group has already stopped serving the shard, the move completes and the \
-            shard then moves back. A completed move cannot be cancelled; reverse it with `flotilla ctl move`."
-    )]
-    CancelMove {
-        /// Shard number
-        shard: ShardId,
+        #[arg(required_unless_present = "cancel")]
+        gid: Option<GroupId>,
+        /// Cancel the shard's move in progress. If the source group has already stopped serving the shard,
+        /// the move completes and the shard then moves back
+        #[arg(long, conflicts_with = "gid")]
+        cancel: bool,
         #[command(flatten)]
         wait: WaitArgs,
     },
@@ -89,7 +83,8 @@ pub enum CtlCommand {
     #[command(
         after_help = "Prints the plan, then moves the shards in batches and waits for each batch. The plan \
             is valid only for the config that it was computed from, so the command fails if the config is \
-            changed concurrently."
+            changed concurrently. The cluster settings rebalance-tolerance-percent and moves-max set the \
+            accepted imbalance and the size of a batch."
     )]
     Rebalance(rebalance::RebalanceArgs),
     /// Show the effective cluster settings, or change them
@@ -152,15 +147,13 @@ pub enum CtlCommand {
     Drain {
         /// Node id
         node: NodeId,
+        /// Allow a draining or drained node to host replicas again
+        #[arg(long, conflicts_with_all = ["wait", "force"])]
+        cancel: bool,
         #[command(flatten)]
         wait: replicas::WaitArgs,
         #[command(flatten)]
         force: ForceArgs,
-    },
-    /// Allow a drained node to host replicas again
-    Undrain {
-        /// Node id
-        node: NodeId,
     },
     /// Make the cluster's time follow the clocks again, after they were ahead and have been corrected
     #[command(after_help = reset_clock::AFTER_HELP)]
@@ -192,8 +185,6 @@ pub enum CtlCommand {
     LogLevel(log_level::LogLevelArgs),
     /// List the registered nodes, their liveness, and anything that blocks replica placement
     Nodes,
-    /// List the groups and their replicas
-    Groups,
     /// List the locks that are held, with their holders and users
     Locks,
     /// Release a lock, regardless of its holder
@@ -220,11 +211,12 @@ pub async fn run(global: &GlobalArgs, command: CtlCommand) -> Result<()> {
             let gids: Vec<u64> = gids.into_iter().map(GroupId::get).collect();
             settle::report_committed(global, committed.config, &gids, &wait).await
         }
-        CtlCommand::Move { shard, gid, wait } => {
+        CtlCommand::Move { shard, gid: Some(gid), wait, .. } => {
             let committed = client.admin().move_shard(shard, gid).await?;
             settle::report_committed(global, committed.config, &[], &wait).await
         }
-        CtlCommand::CancelMove { shard, wait } => {
+        CtlCommand::Move { shard, gid: None, cancel, wait } => {
+            assert!(cancel, "clap requires GID or --cancel");
             let committed = client.admin().cancel_move(shard).await?;
             settle::report_committed(global, committed.config, &[], &wait).await
         }
@@ -240,17 +232,16 @@ pub async fn run(global: &GlobalArgs, command: CtlCommand) -> Result<()> {
             replicas::change(global, &force.admin(&client), gid, to, node.get(), &wait).await
         }
         CtlCommand::TransferLeader { gid, node } => replicas::transfer(global, &client, gid, node).await,
-        CtlCommand::Drain { node, wait, force } => {
+        CtlCommand::Drain { node, cancel: false, wait, force } => {
             replicas::drain(global, &force.admin(&client), node, &wait).await
         }
-        CtlCommand::Undrain { node } => replicas::undrain(global, &client, node).await,
+        CtlCommand::Drain { node, cancel: true, .. } => replicas::undrain(global, &client, node).await,
         CtlCommand::Locks => locks::list(global, &client).await,
         CtlCommand::BreakLock { name } => locks::break_lock(global, &client, &name).await,
         CtlCommand::ResetClock => reset_clock::run(global, &client).await,
         CtlCommand::RemoveNode { node } => replicas::remove_node(global, &client, node).await,
         CtlCommand::Compact { gid, node } => compact::run(global, gid, node).await,
         CtlCommand::Nodes => nodes(global, &client).await,
-        CtlCommand::Groups => groups(global, &client).await,
     }
 }
 
@@ -279,14 +270,5 @@ async fn nodes(global: &GlobalArgs, client: &Client) -> Result<()> {
         output::json(&json!({ "nodes": nodes, "blockers": scheduler.blockers, "auto_join": auto_join }))
     } else {
         output::raw(&[show::nodes_text(&registry, &scheduler).as_bytes()])
-    }
-}
-
-async fn groups(global: &GlobalArgs, client: &Client) -> Result<()> {
-    let registry = client.admin().registry().await?;
-    if global.json {
-        output::json(&json!({ "groups": show::groups_json(&registry) }))
-    } else {
-        output::raw(&[show::groups_text(&registry).as_bytes()])
     }
 }

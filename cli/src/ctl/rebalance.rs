@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use flotilla_client::Client;
+use flotilla_proto::ctrl_v1::settings::MOVES_MAX_DEFAULT;
 use flotilla_proto::ctrl_v1::{GroupLoad, LoadSpread, Move, PlanRebalanceResponse, PlannedMove};
 use serde_json::{Value, json};
 
@@ -18,14 +19,6 @@ pub struct RebalanceArgs {
     /// Print the plan without moving any shard
     #[arg(long)]
     dry_run: bool,
-    /// Percentage by which a group's load may exceed the average [default: the cluster setting
-    /// rebalance-tolerance-percent]
-    #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u64).range(1..=1000))]
-    tolerance: Option<u64>,
-    /// Number of shards to move concurrently
-    #[arg(long, value_name = "N", default_value_t = 4)]
-    #[arg(value_parser = clap::value_parser!(u64).range(1..=1024))]
-    batch_size: u64,
     /// Exit with 3 if a batch takes longer than this; its moves continue [default: no limit]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     wait_timeout: Option<Duration>,
@@ -33,7 +26,7 @@ pub struct RebalanceArgs {
 
 /// Runs `flotilla ctl rebalance`.
 pub async fn run(global: &GlobalArgs, client: &Client, args: RebalanceArgs) -> Result<()> {
-    let plan = client.admin().plan_rebalance(args.tolerance.unwrap_or(0)).await?;
+    let plan = client.admin().plan_rebalance(0).await?;
     if !plan.refusal.is_empty() {
         return Err(exit::failure(format!("cannot plan a rebalance: {}", plan.refusal)));
     }
@@ -43,9 +36,11 @@ pub async fn run(global: &GlobalArgs, client: &Client, args: RebalanceArgs) -> R
     if !global.json {
         output::raw(&[format_plan(&plan)?.as_bytes()])?;
     }
+    let settings = client.admin().registry().await?.settings.unwrap_or_default();
+    let batch_size = settings.moves_max.unwrap_or(MOVES_MAX_DEFAULT).max(1);
     let mut base = plan.config;
     let mut moved = 0;
-    for batch in plan.moves.chunks(usize::try_from(args.batch_size)?) {
+    for batch in plan.moves.chunks(usize::try_from(batch_size)?) {
         let moves = batch.iter().map(|planned| Move { shard: planned.shard, gid: planned.to }).collect();
         let committed = client.admin().move_many(base, moves).await.map_err(|error| {
             let remaining = plan.moves.len() - moved;

@@ -1,5 +1,5 @@
 //! The `ctl` subcommands that change replicas and leaders: `add-replica`, `remove-replica`,
-//! `transfer-leader`, `drain`, `undrain` and `remove-node`.
+//! `transfer-leader`, `drain` and `remove-node`.
 
 use std::time::{Duration, Instant};
 
@@ -86,7 +86,7 @@ pub async fn drain(global: &GlobalArgs, admin: &Admin, node: NodeId, wait: &Wait
     }
 }
 
-/// Runs `flotilla ctl undrain`.
+/// Runs `flotilla ctl drain --cancel`.
 pub async fn undrain(global: &GlobalArgs, client: &Client, node: NodeId) -> Result<()> {
     client.admin().undrain(node.get()).await?;
     if global.json {

@@ -3,9 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flotilla_client::health::format::{
-    change as change_text, change_cause as cause_name, group_state as state_name,
-};
+use flotilla_client::health::format::{change_cause as cause_name, group_state as state_name};
 use flotilla_proto::ctrl_v1::{
     GetSchedulerStatusResponse, GroupRecord, NodeRecord, Registry, ShardConfig, get_scheduler_status_response,
 };
@@ -89,28 +87,6 @@ fn group_json(group: &GroupRecord) -> Value {
             "removing_nodes": change.removing.iter().map(|replica| replica.node).collect::<Vec<_>>(),
         })),
     })
-}
-
-/// Formats every group in the registry as a table.
-pub fn groups_text(registry: &Registry) -> String {
-    let mut rows =
-        table(["group", "state", ">since config", ">settled", "nodes", "member ids", "replica change"]);
-    for group in &registry.groups {
-        let name = if group.gid == 0 { "controller".to_owned() } else { group.gid.to_string() };
-        let nodes: Vec<u64> = group.replicas.iter().map(|replica| replica.node).collect();
-        let members: Vec<u64> = group.replicas.iter().map(|replica| replica.member).collect();
-        let state = if group.initialised { state_name(group.state()) } else { "starting" };
-        rows.add_row([
-            name,
-            state.to_owned(),
-            group.incarnation.to_string(),
-            group.settled.to_string(),
-            join_ids(&nodes),
-            join_ids(&members),
-            group.change.as_ref().map_or_else(String::new, change_text),
-        ]);
-    }
-    table::render(&rows)
 }
 
 /// Returns the liveness of `node` as the controller leader sees it.

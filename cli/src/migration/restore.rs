@@ -58,6 +58,9 @@ pub struct RestoreArgs {
     /// Abandon an unfinished restore or a standby, and reset the cluster to empty
     #[arg(long, group = "mode", conflicts_with = "url")]
     abandon: bool,
+    /// Wait for the restore to finish, as the command does anyway
+    #[arg(long = "wait")]
+    _wait: bool,
 }
 
 /// Parses a time as Unix milliseconds. A time without a zone is refused, because it may be meant as local.

@@ -10,7 +10,8 @@ use serde_json::json;
 use super::client::{MigrationClient, ensure_accepted};
 use super::{show, watch};
 use crate::GlobalArgs;
-use crate::units::{Millis, Rate, Size, Unit};
+use crate::args::TUNING_HEADING;
+use crate::units::{Millis, Rate, Size, Unit, flag_of};
 use crate::{exit, output, table};
 
 const AFTER_HELP: &str = "\
@@ -41,41 +42,52 @@ pub struct JobArgs {
     freeze_until: FreezeUntil,
     /// Timeout for shard moves in progress to finish before the freeze
     #[arg(long, value_name = "DURATION", default_value_t = Millis(defaults().drain_timeout_ms))]
-    drain_timeout_ms: Millis,
+    #[arg(help_heading = TUNING_HEADING, hide_short_help = true)]
+    drain_timeout: Millis,
     /// Timeout for all groups to become read-only
     #[arg(long, value_name = "DURATION", default_value_t = Millis(defaults().freeze_timeout_ms))]
-    freeze_timeout_ms: Millis,
+    #[arg(help_heading = TUNING_HEADING, hide_short_help = true)]
+    freeze_timeout: Millis,
     /// Time after which the work of an unresponsive node is reassigned
     #[arg(long, value_name = "DURATION", default_value_t = Millis(defaults().node_timeout_ms))]
-    node_timeout_ms: Millis,
+    #[arg(help_heading = TUNING_HEADING, hide_short_help = true)]
+    node_timeout: Millis,
     /// Approximate size of the keys and values in one dump file, before compression
     #[arg(long, value_name = "SIZE", default_value_t = Size(defaults().file_bytes))]
+    #[arg(help_heading = TUNING_HEADING, hide_short_help = true)]
     file_bytes: Size,
-    /// Use a multipart upload for files larger than this
+    /// For tests: use a multipart upload for files larger than this
     #[arg(long, value_name = "SIZE", default_value_t = Size(defaults().multipart_bytes))]
+    #[arg(hide = true)]
     multipart_bytes: Size,
     /// Part size of multipart uploads, from 5MiB to 128MiB
     #[arg(long, value_name = "SIZE", default_value_t = Size(defaults().part_bytes))]
+    #[arg(help_heading = TUNING_HEADING, hide_short_help = true)]
     part_bytes: Size,
     /// Number of parts that each node uploads concurrently
     #[arg(long, value_name = "N", default_value_t = defaults().parallel_parts)]
+    #[arg(help_heading = TUNING_HEADING, hide_short_help = true)]
     parallel_parts: u32,
     /// Per-node rate limit for writing dump files; 0 is unlimited
     #[arg(long, value_name = "RATE", default_value_t = Rate(defaults().dump_bytes_per_second))]
+    #[arg(help_heading = TUNING_HEADING, hide_short_help = true)]
     dump_bytes_per_second: Rate,
     /// Per-node rate limit for uploads; 0 is unlimited
     #[arg(long, value_name = "RATE", default_value_t = Rate(defaults().upload_bytes_per_second))]
     upload_bytes_per_second: Rate,
-    /// Compression of dump files; none is meant for debugging
+    /// For tests: compression of dump files
     #[arg(long, value_parser = ["zstd", "none"])]
     #[arg(default_value = if defaults().uncompressed { "none" } else { "zstd" })]
+    #[arg(hide = true)]
     codec: String,
     /// Keep the uploaded objects if the job is cancelled or fails
     #[arg(long)]
+    #[arg(help_heading = TUNING_HEADING, hide_short_help = true)]
     keep_objects: bool,
     /// Keep the dump files on the nodes if the upload fails, so that `migration retry` can upload them
     /// without another freeze. Requires --freeze-until pinned or dumped
     #[arg(long)]
+    #[arg(help_heading = TUNING_HEADING, hide_short_help = true)]
     keep_files: bool,
 }
 
@@ -107,7 +119,7 @@ fn check_bounds(options: &JobOptions) -> Result<()> {
     for ((field, value, min, max), (_, default, ..)) in options.bounds().into_iter().zip(defaults().bounds())
     {
         if !(min..=max).contains(&value) {
-            let flag = field.replace('_', "-");
+            let flag = flag_of(field);
             let unit = Unit::of(field);
             return Err(exit::usage_error(format!(
                 "--{flag} {} is out of range: must be {} (the default is --{flag} {})",
@@ -128,9 +140,9 @@ impl JobArgs {
     pub(super) fn into_target_and_options(self) -> Result<(JobTarget, JobOptions)> {
         let options = JobOptions {
             freeze_until: self.freeze_until.into(),
-            drain_timeout_ms: self.drain_timeout_ms.0,
-            freeze_timeout_ms: self.freeze_timeout_ms.0,
-            node_timeout_ms: self.node_timeout_ms.0,
+            drain_timeout_ms: self.drain_timeout.0,
+            freeze_timeout_ms: self.freeze_timeout.0,
+            node_timeout_ms: self.node_timeout.0,
             file_bytes: self.file_bytes.0,
             multipart_bytes: self.multipart_bytes.0,
             part_bytes: self.part_bytes.0,
@@ -245,7 +257,7 @@ mod tests {
             ("--part-bytes 0", JobOptions { part_bytes: 0, ..defaults() }),
             ("--parallel-parts 0", JobOptions { parallel_parts: 0, ..defaults() }),
             ("--file-bytes 0", JobOptions { file_bytes: 0, ..defaults() }),
-            ("--drain-timeout-ms 0", JobOptions { drain_timeout_ms: 0, ..defaults() }),
+            ("--drain-timeout 0", JobOptions { drain_timeout_ms: 0, ..defaults() }),
         ];
         for (flag, options) in cases {
             assert!(check_bounds(&options).is_err_and(|error| error.to_string().contains(flag)), "{flag}");

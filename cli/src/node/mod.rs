@@ -38,11 +38,11 @@ A flag overrides its environment variable, which overrides the file given with -
     # Optional: advertise, peer_listen, peer_advertise, http, redis, redis_advertise, zone, insecure
 
     [settings]
-    # Any flag under \"Node settings\", with _ in place of -
-    heartbeat_ms = 100
-    block_cache_bytes = \"1GiB\"
+    # Any flag under \"Node settings\" or \"Tuning\" in --help, with _ in place of -
+    memory_limit_bytes = \"8GiB\"
+    heartbeat = \"100ms\"
 
-A cluster setting (see `flotilla ctl settings`) overrides the node setting of the same name.
+Shard moves, repair and balancing are set for the whole cluster, with `flotilla ctl settings`.
 
 To create a cluster manually, generate a cluster id (`openssl rand -hex 16`), start the nodes, and run \
 `flotilla init` once. A node's command line is the same on every start.
@@ -110,7 +110,7 @@ pub struct NodeArgs {
     file: Option<PathBuf>,
     /// Number of threads that serve requests. The Raft log and RocksDB have their own threads [default: half
     /// the CPUs]
-    #[arg(long, env = "FLOTILLA_WORKERS", value_name = "N")]
+    #[arg(long, env = "FLOTILLA_WORKERS", value_name = "N", hide_short_help = true)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=512))]
     workers: Option<u16>,
     /// Write the log as JSON, one object per line

@@ -8,70 +8,42 @@ use anyhow::{Context, Result};
 use clap::Arg;
 use flotilla_env::tls::Tls;
 use flotilla_node::{NodeOptions, NodeSettings, OptionsError};
+use flotilla_proto::ctrl_v1::settings::Setting;
 use flotilla_types::{ClusterId, NodeId};
 use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
 use super::NodeArgs;
-use crate::args::with_default;
-use crate::units::{Millis, Rate, Size, Unit};
+use crate::args::{TUNING_HEADING, with_default};
+use crate::units::{Millis, Rate, Size, Unit, flag_of, key_of};
 use crate::{endpoints, exit};
+
+/// The node settings that the short help lists. The others are for tuning.
+const COMMON: [&str; 4] = ["memory_limit_bytes", "backup_dirs", "backup_credentials_dir", "http_hosts"];
+/// The keys of the settings file with which tests reach rare paths with little data. They have no flags.
+const FOR_TESTS: [&str; 3] = ["snapshot_log_entries", "chunk_bytes", "bulk_bytes_min"];
 
 /// The flags for the fields of [`NodeSettings`]. They have no clap defaults, which would override the file.
 #[derive(clap::Args, Serialize, Debug)]
-#[command(next_help_heading = "Node settings", mut_args = show_default)]
+#[command(next_help_heading = "Node settings", mut_args = describe)]
 pub struct SettingFlags {
-    /// Raft heartbeat interval, from 5ms to 10s. Tripled while all members respond, if --election-max-ms is
+    /// Raft heartbeat interval, from 5ms to 10s. Tripled while all members respond, if --election-max is
     /// at least 6.5 times this value
-    #[arg(long, env = "FLOTILLA_HEARTBEAT_MS", value_name = "DURATION")]
+    #[arg(long = "heartbeat", env = "FLOTILLA_HEARTBEAT", value_name = "DURATION")]
     heartbeat_ms: Option<Millis>,
     /// Minimum Raft election timeout; at least twice the heartbeat interval
-    #[arg(long, env = "FLOTILLA_ELECTION_MIN_MS", value_name = "DURATION")]
+    #[arg(long = "election-min", env = "FLOTILLA_ELECTION_MIN", value_name = "DURATION")]
     election_min_ms: Option<Millis>,
     /// Maximum Raft election timeout, which is also the duration of the leader lease
-    #[arg(long, env = "FLOTILLA_ELECTION_MAX_MS", value_name = "DURATION")]
+    #[arg(long = "election-max", env = "FLOTILLA_ELECTION_MAX", value_name = "DURATION")]
     election_max_ms: Option<Millis>,
     /// Maximum time for which a leader with at least 8 concurrent writes delays a small log entry to batch
     /// more writes into it, from 0 (disabled) to 100ms. Multiplied by the number of waiting groups, up to 8
-    #[arg(long, env = "FLOTILLA_LINGER_MS", value_name = "DURATION")]
+    #[arg(long = "linger", env = "FLOTILLA_LINGER", value_name = "DURATION")]
     linger_ms: Option<Millis>,
-    /// Number of Raft log entries that triggers a snapshot and log compaction
-    #[arg(long, env = "FLOTILLA_SNAPSHOT_LOG_ENTRIES", value_name = "N")]
-    snapshot_log_entries: Option<u64>,
     /// Size of new Raft log entries that triggers a snapshot and log compaction
     #[arg(long, env = "FLOTILLA_SNAPSHOT_LOG_BYTES", value_name = "SIZE")]
     snapshot_log_bytes: Option<Size>,
-    /// Maximum size of a chunk of a moving shard, up to 4MiB. Chunks are smaller under client traffic
-    #[arg(long, env = "FLOTILLA_CHUNK_BYTES", value_name = "SIZE")]
-    chunk_bytes: Option<Size>,
-    /// Size from which a chunk of a shard move or restore is replicated and ingested as an SST
-    #[arg(long, env = "FLOTILLA_BULK_BYTES_MIN", value_name = "SIZE")]
-    bulk_bytes_min: Option<Size>,
-    /// Rate limit for all shards that this node pulls; 0 is unlimited
-    #[arg(long, env = "FLOTILLA_MOVE_BYTES_PER_SECOND", value_name = "RATE")]
-    move_bytes_per_second: Option<Rate>,
-    /// Maximum number of shards that this node pulls concurrently, from 1 to 1024
-    #[arg(long, env = "FLOTILLA_MOVES_MAX", value_name = "N")]
-    moves_max: Option<u64>,
-    /// Rate limit for all Raft snapshots that this node sends; 0 is unlimited
-    #[arg(long, env = "FLOTILLA_SNAPSHOT_BYTES_PER_SECOND", value_name = "RATE")]
-    snapshot_bytes_per_second: Option<Rate>,
-    /// Time after which the replicas of an unresponsive node, or a stopped replica, are replaced: at least
-    /// 8s, or 0 for never. Used while this node leads the controller
-    #[arg(long, env = "FLOTILLA_NODE_LOST_AFTER_MS", value_name = "DURATION")]
-    node_lost_after_ms: Option<Millis>,
-    /// Maximum number of concurrent automatic replica changes; 0 disables them. Used while this node leads
-    /// the controller
-    #[arg(long, env = "FLOTILLA_REPLICA_CHANGES_MAX", value_name = "N")]
-    replica_changes_max: Option<u64>,
-    /// Time for which leaders must be unbalanced before one is transferred; 0 disables leader balancing. Used
-    /// while this node leads the controller
-    #[arg(long, env = "FLOTILLA_BALANCE_LEADERS_AFTER_MS", value_name = "DURATION")]
-    balance_leaders_after_ms: Option<Millis>,
-    /// Time for which replica counts must be unbalanced before a replica is moved; 0 disables replica
-    /// balancing. Used while this node leads the controller
-    #[arg(long, env = "FLOTILLA_BALANCE_REPLICAS_AFTER_MS", value_name = "DURATION")]
-    balance_replicas_after_ms: Option<Millis>,
     /// Memory that this node sizes its caches and queues for: at least 256MiB, or 0 for the limit of its
     /// container (cgroup) or the memory of its host, whichever is less
     #[arg(long, env = "FLOTILLA_MEMORY_LIMIT_BYTES", value_name = "SIZE")]
@@ -90,14 +62,11 @@ pub struct SettingFlags {
     disk_free_bytes_min: Option<Size>,
     /// Pause between two passes of the scrub, which verifies the checksums of all data; 0 disables it. The
     /// first pass starts within 10 minutes. Also the longest pause between two comparisons of replicas
-    #[arg(long, env = "FLOTILLA_SCRUB_INTERVAL_MS", value_name = "DURATION")]
+    #[arg(long = "scrub-interval", env = "FLOTILLA_SCRUB_INTERVAL", value_name = "DURATION")]
     scrub_interval_ms: Option<Millis>,
     /// Rate limit for the scrub; 0 is unlimited
     #[arg(long, env = "FLOTILLA_SCRUB_BYTES_PER_SECOND", value_name = "RATE")]
     scrub_bytes_per_second: Option<Rate>,
-    /// Maximum number of operations in flight on one client stream, from 1 to 65536
-    #[arg(long, env = "FLOTILLA_STREAM_IN_FLIGHT_MAX", value_name = "N")]
-    stream_in_flight_max: Option<u64>,
     /// Comma-separated absolute paths of the directories in which clients may have this node write and read
     /// backups. Subdirectories are included
     #[arg(long, env = "FLOTILLA_BACKUP_DIRS", value_name = "DIRS", value_delimiter = ',')]
@@ -111,7 +80,7 @@ pub struct SettingFlags {
     #[arg(long, env = "FLOTILLA_HTTP_HOSTS", value_name = "NAMES", value_delimiter = ',')]
     http_hosts: Option<Vec<String>>,
     /// Time after which the node exits if a write to its disk has not finished: at least 1s, or 0 for never
-    #[arg(long, env = "FLOTILLA_DISK_STALL_MS", value_name = "DURATION")]
+    #[arg(long = "disk-stall", env = "FLOTILLA_DISK_STALL", value_name = "DURATION")]
     disk_stall_ms: Option<Millis>,
     /// FOR TESTS ONLY: acknowledge writes without fsync. A power failure can lose acknowledged writes
     #[arg(long, env = "FLOTILLA_UNSAFE_NO_FSYNC", value_name = "BOOL")]
@@ -134,11 +103,12 @@ fn format_default(name: &str) -> Option<String> {
     }
 }
 
-/// Appends the default from [`NodeSettings::default`] to the help text of `arg`, if `arg` is a node setting.
-fn show_default(arg: Arg) -> Arg {
+/// If `arg` is a node setting, appends its default to its help text and chooses its section of the help.
+fn describe(arg: Arg) -> Arg {
     let help = arg.get_help().zip(format_default(arg.get_id().as_str()));
     match help.map(|(help, default)| with_default(help, default)) {
-        Some(help) => arg.help(help),
+        Some(help) if COMMON.contains(&arg.get_id().as_str()) => arg.help(help),
+        Some(help) => arg.help(help).help_heading(TUNING_HEADING).hide_short_help(true),
         None => arg,
     }
 }
@@ -208,12 +178,19 @@ pub fn options(args: NodeArgs) -> Result<(NodeOptions, Option<Tls>)> {
 
 /// Converts `error` to a usage error. For a node setting, it adds the setting's sources and default.
 fn invalid_option(error: &OptionsError) -> anyhow::Error {
-    let flag = error.field.replace('_', "-");
-    let variable = format!("FLOTILLA_{}", error.field.to_uppercase());
-    let hint = format_default(error.field).map(|default| {
-        format!(" (set by --{flag}, {variable} or the --settings file; the default is --{flag} {default})")
-    });
-    exit::usage_error(format!("{error}{}", hint.unwrap_or_default()))
+    let Some(default) = format_default(error.field).filter(|_| !FOR_TESTS.contains(&error.field)) else {
+        return exit::usage_error(error.to_string());
+    };
+    let key = key_of(error.field);
+    let flag = flag_of(error.field);
+    let value =
+        error.value.parse().map_or_else(|_| error.value.clone(), |it| Unit::of(error.field).format(it));
+    exit::usage_error(format!(
+        "{key} = {value}: {} (set by --{flag}, FLOTILLA_{} or the --settings file; the default is --{flag} \
+         {default})",
+        error.problem,
+        key.to_uppercase()
+    ))
 }
 
 fn read(path: &Path) -> Result<SettingsFile> {
@@ -225,24 +202,42 @@ fn read(path: &Path) -> Result<SettingsFile> {
 }
 
 /// Overlays `flags`, which include environment variables, on the file's `[settings]` table.
-fn merge_settings(mut table: Table, flags: &SettingFlags, file: Option<&Path>) -> Result<NodeSettings> {
+fn merge_settings(in_file: Table, flags: &SettingFlags, file: Option<&Path>) -> Result<NodeSettings> {
     let flags = Table::try_from(flags)
         .map_err(|error| exit::usage_error(format!("a setting is too large: {error}")))?;
-    table.extend(flags);
     let invalid = |reason: &str| {
         let name = file.map(|path| format!("settings file {}, ", path.display())).unwrap_or_default();
         exit::usage_error(format!("{name}[settings]: {reason}"))
     };
-    // In the file, a value with a unit is a string. Convert it to the integer that `NodeSettings` expects.
-    for (name, value) in &mut table {
-        if let (Value::String(text), Some(Value::Integer(_))) = (&*value, default_value(name)) {
-            let number = Unit::of(name)
-                .parse(text)
-                .map_err(|error| invalid(&format!("{name} = {text:?}: {error}")))?;
-            *value = Value::Integer(number.try_into()?);
+    let defaults = Table::try_from(NodeSettings::default())?;
+    let mut table = Table::new();
+    for (key, mut value) in in_file {
+        let known = defaults.iter().find(|(field, _)| key_of(field) == key);
+        let (field, default) = known.ok_or_else(|| invalid(&unknown_key(&key, &defaults)))?;
+        // In the file, a value with a unit is a string. Convert it to the integer that `NodeSettings` expects.
+        if default.is_integer() {
+            let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+            let number = Unit::of(field)
+                .parse(&text)
+                .map_err(|error| invalid(&format!("{key} = {value}: {error}")))?;
+            value = Value::Integer(number.try_into()?);
         }
+        table.insert(field.clone(), value);
     }
+    table.extend(flags);
     Value::Table(table).try_into().map_err(|error: toml::de::Error| invalid(error.to_string().trim()))
+}
+
+/// Explains why `key` is not valid in the `[settings]` table, whose fields are the keys of `defaults`.
+fn unknown_key(key: &str, defaults: &Table) -> String {
+    if let Some(Setting { name, .. }) = Setting::from_name(&flag_of(key)) {
+        return format!(
+            "`{key}` is a cluster setting; remove it and run `flotilla ctl settings {name}=VALUE`"
+        );
+    }
+    let keys: Vec<&str> =
+        defaults.keys().map(|field| key_of(field)).filter(|key| !FOR_TESTS.contains(key)).collect();
+    format!("unknown field `{key}`, expected one of `{}`", keys.join("`, `"))
 }
 
 fn require<T>(value: Option<T>, description: &str, name: &str) -> Result<T> {

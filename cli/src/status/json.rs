@@ -80,7 +80,6 @@ fn node_status(status: &GetStatusResponse, address: &str) -> Value {
         "storage_bytes": status.storage_bytes,
         "config": status.config,
         "revision": status.revision,
-        "setting_fallbacks": status.setting_fallbacks,
         "replicas": status.replicas.iter().map(replica).collect::<Vec<_>>(),
     })
 }

@@ -40,7 +40,7 @@ const GROUPS_DEFAULT: u32 = 2;
     after_help = "Node i listens on 127.0.0.1, with gRPC on the base port + i, HTTP on the base port + \
         100 + i, and the Redis protocol on the base port + 200 + i. Its pid file, log and data are in \
         DIR/node-<i>/. If DIR already holds a cluster, its stopped nodes are started with the parameters \
-        that it was created with. Nodes inherit the environment, so variables such as FLOTILLA_HEARTBEAT_MS \
+        that it was created with. Nodes inherit the environment, so variables such as FLOTILLA_HEARTBEAT \
         apply (see `flotilla node --help`)."
 )]
 pub struct UpArgs {

@@ -20,7 +20,7 @@ fn unknown_or_empty_environment_variable_is_named() {
     assert!(!misspelled.contains("secret"), "{misspelled}");
     let empty = run(&[("FLOTILLA_TIMEOUT", "")]);
     assert!(empty.code == EXIT_USAGE && empty.err.contains("FLOTILLA_TIMEOUT is empty"), "{}", empty.err);
-    let valid = ["FLOTILLA_HEARTBEAT_MS", "FLOTILLA_STORE_TOKEN", "FLOTILLA_LOG", "FLOTILLA_SERVICE_HOST"];
+    let valid = ["FLOTILLA_HEARTBEAT", "FLOTILLA_STORE_TOKEN", "FLOTILLA_LOG", "FLOTILLA_SERVICE_HOST"];
     let quiet = run(&valid.map(|name| (name, "1"))).err;
     assert!(!quiet.contains("warning"), "{quiet}");
 }

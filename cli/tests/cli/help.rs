@@ -1,10 +1,10 @@
 //! Reads the `--help` output of every command, and checks the flags that it lists.
 
-use flotilla_cli::units::Unit;
+use flotilla_cli::units::{Unit, flag_of};
 use flotilla_node::NodeSettings;
 use flotilla_proto::migration_v1::JobOptions;
 
-use crate::{EXIT_SUCCESS, decode_output, flotilla};
+use crate::{EXIT_SUCCESS, decode_output, flotilla, run};
 
 /// Flags that take a value and have no default, because they are required or their absence needs no
 /// explanation.
@@ -55,9 +55,11 @@ pub fn all_commands() -> Vec<(String, String)> {
     let mut pending = vec![String::new()];
     while let Some(command) = pending.pop() {
         let text = help(&command);
-        let section = text.lines().skip_while(|line| *line != "Commands:").skip(1);
-        let names: Vec<&str> = section
-            .take_while(|line| !line.is_empty())
+        let names: Vec<&str> = text
+            .split("\n\n")
+            .filter_map(|section| section.split_once('\n'))
+            .filter(|(heading, _)| heading.to_lowercase().ends_with("commands:"))
+            .flat_map(|(_, list)| list.lines())
             .filter(|line| !line.starts_with("   "))
             .filter_map(|line| line.split_whitespace().next())
             .filter(|name| *name != "help")
@@ -98,8 +100,8 @@ pub fn flags(help: &str) -> Vec<Flag> {
 pub fn node_setting_flags() -> Vec<Flag> {
     let defaults = toml::Table::try_from(NodeSettings::default()).expect("the defaults are valid TOML");
     let mut found = flags(&help("node"));
-    found.retain(|flag| defaults.contains_key(&flag.name.replace('-', "_")));
-    assert_eq!(found.len(), defaults.len(), "every node setting has a flag");
+    found.retain(|flag| defaults.keys().any(|field| flag_of(field) == flag.name));
+    assert_eq!(found.len(), defaults.len() - 3, "every node setting has a flag, except the three for tests");
     found
 }
 
@@ -121,22 +123,38 @@ fn every_flag_with_a_value_shows_its_default() {
 fn node_help_shows_the_real_defaults() {
     let defaults = toml::Table::try_from(NodeSettings::default()).expect("the defaults are valid TOML");
     for flag in node_setting_flags() {
+        let (field, default) = defaults.iter().find(|(field, _)| flag_of(field) == flag.name).unwrap();
         let shown = flag.annotation("default").expect("the flag shows a default");
         let shown = match shown.parse::<bool>() {
             Ok(value) => toml::Value::Boolean(value),
             Err(_) if shown == "none" && flag.name.ends_with("-dir") => toml::Value::String(String::new()),
             Err(_) if shown == "none" => toml::Value::Array(Vec::new()),
-            Err(_) => toml::Value::Integer(Unit::of(&flag.name).parse(shown).unwrap().try_into().unwrap()),
+            Err(_) => toml::Value::Integer(Unit::of(field).parse(shown).unwrap().try_into().unwrap()),
         };
-        assert_eq!(shown, defaults[flag.name.replace('-', "_").as_str()], "{}", flag.name);
+        assert_eq!(shown, *default, "{}", flag.name);
     }
 }
 
 #[test]
 fn backup_help_shows_the_real_defaults() {
     let flags = flags(&help("backup start"));
-    for (field, default, ..) in JobOptions::default().with_defaults().bounds() {
-        let flag = flags.iter().find(|flag| flag.name == field.replace('_', "-")).expect(field);
+    let bounds = JobOptions::default().with_defaults().bounds();
+    // The flag for `multipart_bytes` is hidden.
+    for (field, default, ..) in bounds.into_iter().filter(|(field, ..)| *field != "multipart_bytes") {
+        let flag = flags.iter().find(|flag| flag.name == flag_of(field)).expect(field);
         assert_eq!(flag.annotation("default"), Some(Unit::of(field).format(default).as_str()), "{field}");
+    }
+}
+
+#[test]
+fn short_help_omits_tuning_flags() {
+    let cases: [(&[&str], _, _); 2] = [
+        (&["node"], "--memory-limit-bytes", "--election-min"),
+        (&["backup", "start"], "--freeze-until", "--part-bytes"),
+    ];
+    for (command, common, tuning) in cases {
+        let short = run(&[command, &["-h"]].concat()).out;
+        assert!(short.contains(common) && !short.contains(tuning), "{short}");
+        assert!(help(&command.join(" ")).contains(tuning));
     }
 }

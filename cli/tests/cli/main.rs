@@ -75,7 +75,6 @@ fn every_command_has_help() {
         "put",
         "append",
         "delete",
-        "cas",
         "scan",
         "import",
         "export",
@@ -89,7 +88,6 @@ fn every_command_has_help() {
         "ctl leave",
         "ctl move",
         "ctl nodes",
-        "ctl groups",
     ];
     for command in commands {
         let arguments: Vec<_> = command.split(' ').chain(["--help"]).collect();
@@ -129,7 +127,10 @@ fn usage_error_exits_with_2() {
         &["get", "key", "--endpoints", "no-port"],
         &["get", "key", "--timeout", "soon"],
         &["scan", "--limit", "0"],
-        &["cas", "key", "-", "-"],
+        &["put", "key", "-", "--if-value", "-"],
+        &["put", "key", "new", "--if-value", "old", "--if-absent"],
+        &["ctl", "move", "1", "2", "--cancel"],
+        &["ctl", "drain", "1", "--cancel", "--wait"],
         &["ctl", "join"],
         &["ctl", "join", "3=one"],
         &["ctl", "move", "seven", "1"],
@@ -245,11 +246,11 @@ fn node_reports_missing_or_invalid_flags() {
         EXIT_USAGE,
         &["the port is missing"],
     );
-    let zero_heartbeat = ["--cluster", cluster, "--controllers", "1=a:1", "--heartbeat-ms", "0"];
+    let zero_heartbeat = ["--cluster", cluster, "--controllers", "1=a:1", "--heartbeat", "0"];
     assert_fails(
         &with(&zero_heartbeat),
         EXIT_USAGE,
-        &["heartbeat_ms = 0", "from 5ms to 10s", "--heartbeat-ms 100ms"],
+        &["heartbeat = 0", "from 5ms to 10s", "--heartbeat 100ms"],
     );
 }
 
@@ -308,11 +309,8 @@ fn node_reports_invalid_settings_file() {
     };
     assert_rejected("nod = 1", &["node.toml", "unknown field `nod`"]);
     assert_rejected("node = \"one\"", &["node.toml", "line 1"]);
-    assert_rejected(
-        "[settings]\nheartbeat = 5",
-        &["[settings]", "unknown field `heartbeat`", "heartbeat_ms"],
-    );
-    assert_rejected("[settings]\nheartbeat_ms = true", &["[settings]", "heartbeat_ms"]);
+    assert_rejected("[settings]\nheartbeet = 5", &["[settings]", "unknown field `heartbeet`", "heartbeat"]);
+    assert_rejected("[settings]\nheartbeat = true", &["[settings]", "heartbeat"]);
     assert_rejected("= 3", &["node.toml", "line 1"]);
     assert_fails(
         &["node", "--settings", "/nonexistent/n.toml"],
@@ -342,18 +340,18 @@ fn flags_override_environment_which_overrides_file() {
     let path = dir.path().join("node.toml");
     let text = "node = 1\ncluster = \"0123456789abcdef0123456789abcdef\"\n\
                 dir = \"/nonexistent/d\"\nlisten = \"127.0.0.1:0\"\n\
-                controllers = [\"1=a:1\"]\n[settings]\nheartbeat_ms = 1\n";
+                controllers = [\"1=a:1\"]\n[settings]\nheartbeat = '1ms'\n";
     std::fs::write(&path, text).expect("written");
     let heartbeat = |environment: Option<&str>, flag: Option<&str>| {
         let mut command = flotilla();
         command.arg("node").arg("--settings").arg(&path);
-        command.envs(environment.map(|value| ("FLOTILLA_HEARTBEAT_MS", value)));
-        command.args(flag.map(|value| ["--heartbeat-ms", value]).iter().flatten());
+        command.envs(environment.map(|value| ("FLOTILLA_HEARTBEAT", value)));
+        command.args(flag.map(|value| ["--heartbeat", value]).iter().flatten());
         decode_output(command.output().expect("the binary runs")).err
     };
-    assert!(heartbeat(None, None).contains("heartbeat_ms = 1:"));
-    assert!(heartbeat(Some("2"), None).contains("heartbeat_ms = 2:"));
-    assert!(heartbeat(Some("2"), Some("3")).contains("heartbeat_ms = 3:"));
+    assert!(heartbeat(None, None).contains("heartbeat = 1ms:"));
+    assert!(heartbeat(Some("2ms"), None).contains("heartbeat = 2ms:"));
+    assert!(heartbeat(Some("2ms"), Some("3ms")).contains("heartbeat = 3ms:"));
 }
 
 #[test]

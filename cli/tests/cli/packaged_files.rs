@@ -101,7 +101,7 @@ fn bash_completes_commands_and_flags_but_not_hidden_commands() {
     assert_eq!(complete("stat"), "status");
     assert_eq!(complete("ctl transfer"), "transfer-leader");
     assert_eq!(complete("ctl remove-replica --t"), "--to --timeout --token");
-    assert_eq!(complete("node --heartbeat"), "--heartbeat-ms");
+    assert_eq!(complete("node --heartbeat"), "--heartbeat");
     assert_eq!(complete("migration store --endpoints"), "--endpoints");
     assert_eq!(complete("b"), "backup");
     for shell in ["zsh", "fish"] {
@@ -128,7 +128,8 @@ fn every_command_has_a_man_page_with_its_flags_and_variables() {
             assert!(page.contains(variable), "{name} lacks {variable}");
         }
     }
-    assert_eq!(std::fs::read_dir(&pages).expect("the directory exists").count(), commands.len());
+    let count = std::fs::read_dir(&pages).expect("the directory exists").count();
+    assert_eq!(count, commands.len(), "--help lacks a command; add it to a section in cli/src/help.rs");
     assert_fails(&["man", "/dev/null/man1"], EXIT_FAILURE, &["cannot write the man pages to /dev/null/man1"]);
 }
 

@@ -3,8 +3,7 @@
 use std::path::Path;
 
 use flotilla_cli::units::Unit;
-use flotilla_node::NodeSettings;
-use flotilla_proto::ctrl_v1::settings::{Fallback, SETTINGS};
+use flotilla_proto::ctrl_v1::settings::SETTINGS;
 
 use crate::help::{all_commands, node_setting_flags};
 
@@ -59,23 +58,12 @@ fn node_settings() -> String {
 
 fn cluster_settings() -> String {
     let mut text = "\n## Cluster settings\n\n\
-        Cluster settings are replicated, and `flotilla ctl settings NAME=VALUE` changes them at run time. \
-        While one is\n\
-        unset, its value comes from the node setting of the same name on each node (`node`) or on the \
-        controller leader\n\
-        (`controller-leader`), or is built in (`default`). The defaults below assume unchanged node \
-        settings.\n\n\
-        | Setting | Default | Source if unset | Description |\n|---|---|---|---|\n"
+        Cluster settings are replicated, and `flotilla ctl settings NAME=VALUE` changes them at run time.\n\n\
+        | Setting | Default | Description |\n|---|---|---|\n"
         .to_owned();
-    let fallbacks = NodeSettings::default().cluster_fallbacks();
     for setting in SETTINGS {
-        let (default, source) = match setting.fallback {
-            Fallback::EachNode => (setting.value(&fallbacks), "node"),
-            Fallback::ControllerLeader => (setting.value(&fallbacks), "controller-leader"),
-            Fallback::BuiltIn(value) => (Some(value), "default"),
-        };
-        let default = Unit::of(setting.name).format(default.expect("every cluster setting has a default"));
-        text += &format!("| `{}` | `{default}` | {source} | {} |\n", setting.name, setting.description);
+        let default = Unit::of_setting(setting).format(setting.default);
+        text += &format!("| `{}` | `{default}` | {} |\n", setting.name, setting.description);
     }
     text
 }

@@ -149,7 +149,7 @@ pub(super) fn problems(view: &ClusterView, groups: &Groups, moves: &[ActiveMove]
                 let worst = moves.iter().max_by_key(|moving| moving.failing_ms)?;
                 let mut next_step = "remove the cause; the move then resumes by itself".to_owned();
                 if worst.target_phase == "Pulling" {
-                    next_step += &format!(", or `flotilla ctl cancel-move {}` rolls it back", worst.shard);
+                    next_step += &format!(", or `flotilla ctl move --cancel {}` rolls it back", worst.shard);
                 }
                 (worst.last_error.clone(), next_step, Some(worst.failing_ms))
             }

@@ -354,7 +354,7 @@ fn move_is_stuck_after_it_has_failed_for_ten_seconds() {
     let stuck =
         (MoveStuck, "the move of shard 0 from group 1 to group 2 is stuck: a chunk failed its checksum");
     let health = expect(&moving(ShardPhase::BePulling, ShardPhase::Pulling, 10_000), &[stuck]);
-    assert!(health.problems[0].next_step.contains("`flotilla ctl cancel-move 0`"));
+    assert!(health.problems[0].next_step.contains("`flotilla ctl move --cancel 0`"));
     let sealed = moving(ShardPhase::Sealed, ShardPhase::Pulling, 10_000);
     expect(&sealed, &[(ShardsUnserved, "stuck in its cutover"), stuck]);
 }

@@ -49,7 +49,7 @@ resources:
   limits:
     memory: 2Gi
 
-# Node settings by the names of their flags, such as `move-bytes-per-second: 50MiB/s`. See `flotilla node --help`.
+# Node settings by the names of their flags, such as `block-cache-bytes: 1GiB`. See `flotilla node --help`.
 settings: {}
 
 log:

@@ -136,7 +136,6 @@ pub fn timeout_failure(error: &ObjstoreError, phase: JobState, limit: &str) -> J
 /// Returns the job failure for a retryable error that has persisted for `timeout_ms` while groups were
 /// frozen.
 pub fn frozen_timeout_failure(error: &ObjstoreError, phase: JobState, timeout_ms: u64) -> JobFailure {
-    let limit =
-        format!("{timeout_ms} ms because writes are blocked (raise --freeze-timeout-ms to wait longer)");
+    let limit = format!("{timeout_ms} ms because writes are blocked (raise --freeze-timeout to wait longer)");
     timeout_failure(error, phase, &limit)
 }

@@ -35,7 +35,7 @@ pub fn watch(
             if !limit.is_zero() && stalled >= limit {
                 exit(&format!(
                     "the disk has stalled: a write in {} has not finished after {} \
-                     (--disk-stall-ms); check the disk, then restart the node",
+                     (--disk-stall); check the disk, then restart the node",
                     dir.display(),
                     format::duration(stalled),
                 ));

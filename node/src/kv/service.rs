@@ -32,6 +32,9 @@ use crate::replica::Replicas;
 use crate::server::status::NodeStatus;
 use crate::shard_move::MoveSource;
 
+/// The maximum number of client commands in flight on one `CommandStream`.
+const STREAM_IN_FLIGHT_MAX: usize = 4096;
+
 /// The number of rows in a scan page if the request sets no limit.
 const PAGE_ROWS_DEFAULT: usize = 1000;
 /// The maximum number of chunks in one `GetShardsData` stream.
@@ -46,8 +49,6 @@ pub struct KvHandler {
     pub watches: Watches,
     /// Serves the requests of groups that pull a shard from this node.
     pub move_source: MoveSource,
-    /// The maximum number of commands in flight on one stream.
-    pub stream_in_flight_max: usize,
 }
 
 type BoxStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -72,7 +73,7 @@ impl ShardKvService for KvHandler {
             &self.replicas,
             &self.spawner,
             request.into_inner(),
-            self.stream_in_flight_max,
+            STREAM_IN_FLIGHT_MAX,
         );
         let topology = self.status.topology.clone();
         let replicas = self.replicas.clone();

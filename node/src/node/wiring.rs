@@ -160,7 +160,6 @@ impl Wiring {
             controller: controller.clone(),
             moves: moves.progress.clone(),
             write_throttle: moves.write_throttle.clone(),
-            setting_fallbacks: options.settings.cluster_fallbacks(),
             budgets: Arc::new(limits::by_name(&options.settings)),
         };
         let gateway = crate::server::gateway::create(&identity, &topology, &env);
@@ -211,7 +210,6 @@ impl Wiring {
             commands: self.commands(),
             watches: self.watches.clone(),
             move_source: MoveSource { moves: self.moves.clone(), env: self.env.clone() },
-            stream_in_flight_max: self.options.settings.stream_in_flight_max,
         };
         let controller = ControllerHandler {
             tls: self.env.tls.clone(),

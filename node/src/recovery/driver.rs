@@ -230,7 +230,7 @@ impl RecoveryDriver {
             let count = group.replicas.len();
             let wanted = entry.replicas_wanted as usize;
             if group.change.is_some() {
-                blockers.push((1, format!("group {gid} is changing its replicas; see flotilla ctl groups")));
+                blockers.push((1, format!("group {gid} is changing its replicas; see flotilla status")));
             }
             if group.change.is_some() || count >= wanted {
                 continue;

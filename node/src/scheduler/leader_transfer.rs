@@ -99,7 +99,7 @@ pub async fn handle_request(
     };
     let group = registry.group(gid).filter(|group| group.state() != GroupState::TornDown);
     let Some(group) = group else {
-        return respond(Code::NotFound, format!("gid: there is no group {gid}; see flotilla ctl groups"));
+        return respond(Code::NotFound, format!("gid: there is no group {gid}; see flotilla status"));
     };
     if let Err((code, message)) =
         check_target_node(scheduler, registry.node(node).map(|record| record.drained), group, node)
@@ -137,7 +137,8 @@ fn check_target_node(
             return Err((Code::NotFound, format!("node: {node} never registered; see flotilla ctl nodes")));
         }
         Some(true) => {
-            let message = format!("node: {node} is drained; undo that first: flotilla ctl undrain {node}");
+            let message =
+                format!("node: {node} is drained; undo that first: flotilla ctl drain --cancel {node}");
             return Err((Code::Refused, message));
         }
         Some(false) => {}

@@ -65,7 +65,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of leader transfers per poll.
 const TRANSFERS_MAX: usize = 4;
 
-/// The effective scheduler settings: the cluster settings where set, and otherwise the node settings.
+/// The effective scheduler settings: the cluster settings where set, and otherwise their defaults.
 struct SchedulerPolicy {
     /// How long a node may be down, or a replica stopped, before it counts as lost. Zero means never.
     pub node_lost_after: Duration,
@@ -120,7 +120,7 @@ pub struct Scheduler {
     pub reports: LoadReports,
     topology: Topology,
     controller: ControllerClient,
-    /// The node settings, which apply where the cluster settings are unset.
+    /// Holds the defaults of the cluster settings.
     settings: Arc<NodeSettings>,
     balancing: Arc<Mutex<PendingBalancing>>,
 }
@@ -308,7 +308,7 @@ impl SchedulerLoop {
         } else if remaining.is_zero() {
             "as soon as replica-changes-max allows".to_owned()
         } else {
-            format!("in {} (balance-replicas-after-ms)", format::duration(remaining))
+            format!("in {} (balance-replicas-after)", format::duration(remaining))
         };
         let ChangeReplicas { gid, add, remove, .. } = change;
         self.scheduler.balancing.lock().replica =
@@ -356,7 +356,7 @@ impl SchedulerLoop {
             let remaining = policy.balance_leaders_after.saturating_sub(since.elapsed());
             let group = format::group(gid);
             let delay = format::duration(remaining);
-            pending = Some(format!("node {to} will lead {group} in {delay} (balance-leaders-after-ms)"));
+            pending = Some(format!("node {to} will lead {group} in {delay} (balance-leaders-after)"));
             due.extend(balancing.into_iter().filter(|_| remaining.is_zero()));
         }
         self.scheduler.balancing.lock().leader = pending;

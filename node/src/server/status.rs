@@ -4,8 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::memory::Pressure;
-use flotilla_proto::ctrl_v1::ClusterSettings;
-use flotilla_proto::ctrl_v1::settings::SETTINGS;
 use flotilla_proto::kv_v1::{
     GetDigestResponse, GetStatusResponse, GroupStatus, ListLeadersResponse, MemberStatus, MoveProgress,
     ReplicaStatus, ShardPhase,
@@ -39,8 +37,6 @@ pub struct NodeStatus {
     pub controller: crate::controller::client::ControllerClient,
     pub moves: MoveTracker,
     pub write_throttle: WriteThrottle,
-    /// The node settings that apply where the cluster settings are unset.
-    pub setting_fallbacks: ClusterSettings,
     /// The limits on memory and open files, and the budgets derived from them.
     pub budgets: Arc<std::collections::BTreeMap<String, u64>>,
 }
@@ -54,20 +50,13 @@ impl NodeStatus {
             storage_bytes: self.store.recent_directory_bytes(),
             shares: self.share_usages(),
             memory_critical: self.store.memory().pressure() == Pressure::Critical,
-            setting_fallbacks: SETTINGS
-                .iter()
-                .filter_map(|setting| {
-                    Some((setting.name.to_owned(), setting.value(&self.setting_fallbacks)?))
-                })
-                .collect(),
             // Each replica's size may block. One hand-off of the worker thread serves them all, whereas one
             // for each would start dozens of threads.
             ..flotilla_raft_store::blocking(|| self.report(gid))
         }
     }
 
-    /// Like [`Self::full_report`], without the setting fallbacks, and without the memory and disk usage,
-    /// which need system calls.
+    /// Like [`Self::full_report`], without the memory and disk usage, which need system calls.
     pub fn report(&self, gid: Option<u64>) -> GetStatusResponse {
         let cached = self.topology.current();
         let mut errors = self.replicas.errors();

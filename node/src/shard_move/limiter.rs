@@ -1,7 +1,6 @@
 //! The limits on moves into this node: concurrent moves, bytes per second, and the size of a chunk.
 //!
-//! The cluster settings override the node's own limits. A changed limit takes effect at once, also for a
-//! waiting chunk.
+//! The first two are cluster settings. A change takes effect at once, also for a waiting chunk.
 //!
 //! The concurrency limit is a semaphore whose permits are called *move slots*; they are unrelated to the
 //! slots that keys hash to. A move holds one from its first chunk until the seal. If moves took turns chunk

@@ -258,7 +258,7 @@ async fn stop_on_storage_failure<M: StateMachine>(raft: Raft, replica: Arc<Repli
                 "upgrade this node to the version that the other nodes run; its disk is intact"
             }
             FailureKind::Corrupt => {
-                "the replica's data is corrupt: it is replaced automatically after node-lost-after-ms, or at \
+                "the replica's data is corrupt: it is replaced automatically after node-lost-after, or at \
                  once with `flotilla ctl remove-replica --force`; drain the node if its disk is bad"
             }
             FailureKind::Other => "the node will reopen the replica",

@@ -242,7 +242,7 @@ fn parse_serial(serial: &str) -> Result<String, Refusal> {
 fn check_limits(rules: &AccessRules) -> Result<(), Refusal> {
     at_most(rules.users.len(), USERS_MAX, "users", "delete unused ones")?;
     at_most(rules.roles.len(), ROLES_MAX, "roles", "delete unused ones")?;
-    let advice = "remove expired ones with flotilla user unrevoke-cert, or rotate the CA";
+    let advice = "remove expired ones with flotilla user revoke-cert --cancel, or rotate the CA";
     at_most(rules.revoked_serials.len(), REVOKED_SERIALS_MAX, "revoked certificates", advice)?;
     // A user counts as if it had the longest state, so that enabling one cannot exceed the limit.
     let users = rules.users.iter().map(|user| user.encoded_len() + if user.state == 0 { 2 } else { 0 });

@@ -93,7 +93,7 @@ pub(crate) fn check_live(state: &ShardCtrler, gid: u64) -> Result<(), Refusal> {
         Some(GroupState::TornDown) => {
             Err(Refusal::not_found(format!("gid: group {gid} has left the cluster")))
         }
-        None => Err(Refusal::not_found(format!("gid: there is no group {gid}; see flotilla ctl groups"))),
+        None => Err(Refusal::not_found(format!("gid: there is no group {gid}; see flotilla status"))),
     }
 }
 
@@ -125,7 +125,7 @@ fn check_gid(state: &ShardCtrler, gid: u64) -> Result<(), Refusal> {
         Some(GroupState::Live) if growth::groups_per_node(&state.registry) > 0 => {
             Err(already_exists(format!(
                 "gid: group {gid} already exists, and this cluster creates groups by itself (groups-per-node); \
-             see flotilla ctl groups, and choose another gid if you want one more"
+             see flotilla status, and choose another gid if you want one more"
             )))
         }
         Some(GroupState::Live) => {
@@ -168,7 +168,7 @@ pub(crate) fn check_can_host_replica(state: &ShardCtrler, node: u64) -> Result<(
         None => Err(Refusal::not_found(format!("node {node} never registered; start it first"))),
         Some(record) if record.drained => Err(Refusal::refused(format!(
             "node {node} is drained and accepts no replicas; choose another node, or run: \
-             flotilla ctl undrain {node}"
+             flotilla ctl drain --cancel {node}"
         ))),
         Some(_) => Ok(()),
     }

@@ -151,11 +151,11 @@ pub(crate) fn drain(batch: &mut CtrlerWriteBatch<'_, '_, '_>, request: &Drain) -
 fn find_group<'s>(state: &'s ShardCtrler, request: &ChangeReplicas) -> Result<&'s GroupRecord, Refusal> {
     let gid = request.gid;
     let group = state.registry.group(gid).filter(|group| group.state() != GroupState::TornDown);
-    let unknown = || Refusal::not_found(format!("gid: there is no group {gid}; see flotilla ctl groups"));
+    let unknown = || Refusal::not_found(format!("gid: there is no group {gid}; see flotilla status"));
     let group = group.ok_or_else(unknown)?;
     if request.incarnation != 0 && request.incarnation != group.incarnation {
         return Err(Refusal::refused(format!(
-            "gid: group {gid} has a different incarnation; see flotilla ctl groups, then retry"
+            "gid: group {gid} has a different incarnation; see flotilla status, then retry"
         )));
     }
     if !group.initialised {

@@ -112,7 +112,7 @@ impl ShardKv {
             Some(after) if after < compacted || !state.has_watchers() => {
                 let message = format!(
                     "shard {shard} retains events only after version {compacted}, and the watcher is at \
-                     {after}; list the keys again, or raise watch-keep-seconds and watch-keep-bytes"
+                     {after}; list the keys again, or raise watch-keep and watch-keep-bytes"
                 );
                 Reply { version: compacted, ..Reply::refused(Code::Compacted, message) }
             }

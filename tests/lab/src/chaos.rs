@@ -11,6 +11,7 @@ use flotilla_chaos::{
     RunTag, clean_up_stale_runs, parse_fault_classes,
 };
 use flotilla_checker::CHECKER_NAMES;
+use flotilla_cli::units::Unit;
 use flotilla_cli::{GlobalArgs, ShutdownSignals, exit, output};
 use serde_json::{Value, json};
 
@@ -49,7 +50,7 @@ Exit codes: 0 no violations; 1 violations were found or the run failed; 2 usage 
 pub struct ChaosArgs {
     /// How long to inject faults, in seconds or with a unit (10m, 8h)
     #[arg(long, value_name = "N", default_value_t = 60)]
-    #[arg(value_parser = |text: &str| flotilla_cli::units::Unit::Seconds.parse(text))]
+    #[arg(value_parser = |text: &str| text.parse::<u64>().or_else(|_| Unit::Seconds.parse(text)))]
     seconds: u64,
     /// Number of nodes, from 3 to 99
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u64).range(3..=99))]

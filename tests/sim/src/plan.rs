@@ -62,7 +62,7 @@ pub const FAULT_CLASSES: [FaultClass; 10] = [
 /// forked RNG, so that recorded seeds keep their plans.
 const BASE_CLASS_COUNT: usize = 9;
 
-/// The default of the cluster setting `watch-keep-seconds`.
+/// The default of the cluster setting `watch-keep`.
 const DEFAULT_RETENTION: Duration = Duration::from_secs(600);
 
 /// The parameters of one run.

@@ -366,7 +366,7 @@ pub(crate) async fn bootstrap(
 /// Makes change feeds retain only a few seconds or a few dozen events of each shard.
 pub async fn shorten_retention(world: &World, client: &Client) {
     let bytes = if world.rng.fork("retention", 0).permille(500) { "2000" } else { "1000000" };
-    for (name, value) in [("watch-keep-seconds", "2"), ("watch-keep-bytes", bytes)] {
+    for (name, value) in [("watch-keep", "2s"), ("watch-keep-bytes", bytes)] {
         while let Err(error) = client.admin().configure(name, value).await {
             world.record_event("configure_failed", None, &error.to_string());
             sleep(Duration::from_millis(100)).await;

@@ -54,7 +54,7 @@ impl StallDetector {
         (stalled_for > previous.2).then(|| {
             format!(
                 "node {node} is responding, but its dump of group {gid} has made no progress for {} s: check \
-                 its log, its disk and its connection to the controller, then retry; raise --node-timeout-ms \
+                 its log, its disk and its connection to the controller, then retry; raise --node-timeout \
                  to wait longer",
                 stalled_for.as_secs()
             )

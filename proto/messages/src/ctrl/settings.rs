@@ -2,7 +2,7 @@
 //!
 //! The controller replicates them as part of the registry. Connected nodes therefore see a changed setting
 //! within milliseconds, and a node that was down sees it when it reconnects. A setting that is unset takes
-//! the value of its [`Fallback`].
+//! its default.
 
 use flotilla_types::limits::REPLICAS_MAX;
 
@@ -47,27 +47,43 @@ pub const REBALANCE_TOLERANCE_PERCENT_DEFAULT: u64 = 20;
 /// The value of `rebalance_pause_seconds` while it is unset.
 pub const REBALANCE_PAUSE_SECONDS_DEFAULT: u64 = 120;
 
-/// The source of the effective value of a cluster setting that is unset.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Fallback {
-    /// Each node uses its own node setting of the same name.
-    EachNode,
-    /// The scheduler uses the node setting of the same name on the node that leads the controller.
-    ControllerLeader,
-    /// This constant. There is no corresponding node setting.
-    BuiltIn(u64),
-}
+/// The value of `move_bytes_per_second` while it is unset.
+pub const MOVE_BYTES_PER_SECOND_DEFAULT: u64 = 0;
+
+/// The value of `moves_max` while it is unset.
+pub const MOVES_MAX_DEFAULT: u64 = 4;
+
+/// The value of `node_lost_after_ms` while it is unset.
+pub const NODE_LOST_AFTER_MS_DEFAULT: u64 = 600_000;
+
+/// The value of `replica_changes_max` while it is unset.
+pub const REPLICA_CHANGES_MAX_DEFAULT: u64 = 2;
+
+/// The value of `balance_leaders_after_ms` while it is unset.
+pub const BALANCE_LEADERS_AFTER_MS_DEFAULT: u64 = 10_000;
+
+/// The value of `snapshot_bytes_per_second` while it is unset.
+pub const SNAPSHOT_BYTES_PER_SECOND_DEFAULT: u64 = 100 * 1024 * 1024;
+
+/// The value of `balance_replicas_after_ms` while it is unset.
+pub const BALANCE_REPLICAS_AFTER_MS_DEFAULT: u64 = 300_000;
+
+/// The units of a duration and their lengths in milliseconds, in descending order.
+pub const DURATION_UNITS: &[(&str, u64)] =
+    &[("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)];
 
 /// The definition of one cluster setting.
 pub struct Setting {
-    /// The name that operators use. It states the unit of the value.
+    /// The name that operators use.
     pub name: &'static str,
     /// A one-line description for operators.
     pub description: &'static str,
     /// The minimum and maximum value, both inclusive.
     pub range: (u64, u64),
-    /// The source of the effective value while the setting is unset.
-    pub fallback: Fallback,
+    /// The value while the setting is unset.
+    pub default: u64,
+    /// For a duration, the unit of the stored value, `range` and `default`: `ms` or `s`.
+    pub duration_unit: Option<&'static str>,
     get: fn(&ClusterSettings) -> Option<u64>,
     set: fn(&mut ClusterSettings, Option<u64>),
 }
@@ -77,7 +93,8 @@ pub const SETTINGS: &[Setting] = &[
     Setting {
         name: "move-bytes-per-second",
         description: "per-node rate limit for pulling shards (0: unlimited)",
-        fallback: Fallback::EachNode,
+        default: MOVE_BYTES_PER_SECOND_DEFAULT,
+        duration_unit: None,
         range: (0, u64::MAX),
         get: |settings| settings.move_bytes_per_second,
         set: |settings, value| settings.move_bytes_per_second = value,
@@ -85,7 +102,8 @@ pub const SETTINGS: &[Setting] = &[
     Setting {
         name: "moves-max",
         description: "per-node limit on concurrently pulled shards",
-        fallback: Fallback::EachNode,
+        default: MOVES_MAX_DEFAULT,
+        duration_unit: None,
         range: (1, 1024),
         get: |settings| settings.moves_max,
         set: |settings, value| settings.moves_max = value,
@@ -93,7 +111,8 @@ pub const SETTINGS: &[Setting] = &[
     Setting {
         name: "auto-rebalance",
         description: "rebalance shards by load automatically (1: on, 0: off)",
-        fallback: Fallback::BuiltIn(0),
+        default: 0,
+        duration_unit: None,
         range: (0, 1),
         get: |settings| settings.auto_rebalance,
         set: |settings, value| settings.auto_rebalance = value,
@@ -101,23 +120,26 @@ pub const SETTINGS: &[Setting] = &[
     Setting {
         name: "rebalance-tolerance-percent",
         description: "load above the average, in percent, that a group may have",
-        fallback: Fallback::BuiltIn(REBALANCE_TOLERANCE_PERCENT_DEFAULT),
+        default: REBALANCE_TOLERANCE_PERCENT_DEFAULT,
+        duration_unit: None,
         range: (1, 1000),
         get: |settings| settings.rebalance_tolerance_percent,
         set: |settings, value| settings.rebalance_tolerance_percent = value,
     },
     Setting {
-        name: "rebalance-pause-seconds",
+        name: "rebalance-pause",
         description: "time without shard moves before an automatic rebalance",
-        fallback: Fallback::BuiltIn(REBALANCE_PAUSE_SECONDS_DEFAULT),
+        default: REBALANCE_PAUSE_SECONDS_DEFAULT,
+        duration_unit: Some("s"),
         range: (1, 86_400),
         get: |settings| settings.rebalance_pause_seconds,
         set: |settings, value| settings.rebalance_pause_seconds = value,
     },
     Setting {
-        name: "node-lost-after-ms",
+        name: "node-lost-after",
         description: "downtime after which replicas are replaced (at least 8s; 0: never)",
-        fallback: Fallback::ControllerLeader,
+        default: NODE_LOST_AFTER_MS_DEFAULT,
+        duration_unit: Some("ms"),
         range: (0, u64::MAX),
         get: |settings| settings.node_lost_after_ms,
         set: |settings, value| settings.node_lost_after_ms = value,
@@ -125,15 +147,17 @@ pub const SETTINGS: &[Setting] = &[
     Setting {
         name: "replica-changes-max",
         description: "limit on concurrent automatic replica changes (0: disabled)",
-        fallback: Fallback::ControllerLeader,
+        default: REPLICA_CHANGES_MAX_DEFAULT,
+        duration_unit: None,
         range: (0, 1024),
         get: |settings| settings.replica_changes_max,
         set: |settings, value| settings.replica_changes_max = value,
     },
     Setting {
-        name: "balance-leaders-after-ms",
+        name: "balance-leaders-after",
         description: "duration of leader imbalance before a transfer (0: disabled)",
-        fallback: Fallback::ControllerLeader,
+        default: BALANCE_LEADERS_AFTER_MS_DEFAULT,
+        duration_unit: Some("ms"),
         range: (0, u64::MAX),
         get: |settings| settings.balance_leaders_after_ms,
         set: |settings, value| settings.balance_leaders_after_ms = value,
@@ -141,15 +165,17 @@ pub const SETTINGS: &[Setting] = &[
     Setting {
         name: "snapshot-bytes-per-second",
         description: "per-node rate limit for sending Raft snapshots (0: unlimited)",
-        fallback: Fallback::EachNode,
+        default: SNAPSHOT_BYTES_PER_SECOND_DEFAULT,
+        duration_unit: None,
         range: (0, u64::MAX),
         get: |settings| settings.snapshot_bytes_per_second,
         set: |settings, value| settings.snapshot_bytes_per_second = value,
     },
     Setting {
-        name: "balance-replicas-after-ms",
+        name: "balance-replicas-after",
         description: "duration of replica imbalance before a move (0: disabled)",
-        fallback: Fallback::ControllerLeader,
+        default: BALANCE_REPLICAS_AFTER_MS_DEFAULT,
+        duration_unit: Some("ms"),
         range: (0, u64::MAX),
         get: |settings| settings.balance_replicas_after_ms,
         set: |settings, value| settings.balance_replicas_after_ms = value,
@@ -157,7 +183,8 @@ pub const SETTINGS: &[Setting] = &[
     Setting {
         name: "replicas",
         description: "replicas of each group and the controller (0: manual; init sets 3)",
-        fallback: Fallback::BuiltIn(0),
+        default: 0,
+        duration_unit: None,
         range: (0, REPLICAS_MAX as u64),
         get: |settings| settings.replicas,
         set: |settings, value| settings.replicas = value,
@@ -165,15 +192,17 @@ pub const SETTINGS: &[Setting] = &[
     Setting {
         name: "groups-per-node",
         description: "create groups until there are this many per node (0: disabled)",
-        fallback: Fallback::BuiltIn(0),
+        default: 0,
+        duration_unit: None,
         range: (0, GROUPS_PER_NODE_MAX as u64),
         get: |settings| settings.groups_per_node,
         set: |settings, value| settings.groups_per_node = value,
     },
     Setting {
-        name: "watch-keep-seconds",
+        name: "watch-keep",
         description: "time for which watched shards retain their events",
-        fallback: Fallback::BuiltIn(WATCH_KEEP_SECONDS_DEFAULT),
+        default: WATCH_KEEP_SECONDS_DEFAULT,
+        duration_unit: Some("s"),
         range: (1, 30 * 86_400),
         get: |settings| settings.watch_keep_seconds,
         set: |settings, value| settings.watch_keep_seconds = value,
@@ -181,7 +210,8 @@ pub const SETTINGS: &[Setting] = &[
     Setting {
         name: "watch-keep-bytes",
         description: "size of the retained events, divided among all shards",
-        fallback: Fallback::BuiltIn(WATCH_KEEP_BYTES_DEFAULT),
+        default: WATCH_KEEP_BYTES_DEFAULT,
+        duration_unit: None,
         range: (1, u64::MAX),
         get: |settings| settings.watch_keep_bytes,
         set: |settings, value| settings.watch_keep_bytes = value,
@@ -199,7 +229,18 @@ impl Setting {
         (self.get)(settings)
     }
 
-    /// Sets this setting in `settings`. `text` is a bare number, or `default` to unset the setting.
+    /// Converts `text` to a stored value. A duration that would have to be rounded is refused.
+    fn parse(&self, text: &str) -> Option<u64> {
+        let Some(stored_unit) = self.duration_unit.filter(|_| text != "0") else { return text.parse().ok() };
+        let length_ms = |unit: &str| DURATION_UNITS.iter().find(|(name, _)| *name == unit).map(|(_, ms)| *ms);
+        let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit())?);
+        let ms = number.parse::<u64>().ok()?.checked_mul(length_ms(unit)?)?;
+        let stored_ms = length_ms(stored_unit)?;
+        ms.is_multiple_of(stored_ms).then_some(ms / stored_ms)
+    }
+
+    /// Sets this setting in `settings`. `text` is an integer, or `default` to unset the setting. A duration
+    /// other than 0 ends in one of [`DURATION_UNITS`].
     ///
     /// # Errors
     /// Returns a message for the operator, and leaves `settings` unchanged, if `text` is not a valid value.
@@ -207,15 +248,18 @@ impl Setting {
         let (min, max) = self.range;
         let value = match text {
             "default" => None,
-            text => Some(text.parse().ok().filter(|value| (min..=max).contains(value)).ok_or_else(|| {
+            text => Some(self.parse(text).filter(|value| (min..=max).contains(value)).ok_or_else(|| {
                 let short: String = text.chars().take(40).collect();
-                format!(
-                    "{}: invalid value {short:?}: expected an integer from {min} to {max}, or \"default\"",
-                    self.name
-                )
+                let expected = match self.duration_unit {
+                    Some(unit) => {
+                        format!("an integer with a unit (ms, s, m, h or d) from {min}{unit} to {max}{unit}")
+                    }
+                    None => format!("an integer from {min} to {max}"),
+                };
+                format!("{}: invalid value {short:?}: expected {expected}, or \"default\"", self.name)
             })?),
         };
-        if let ("node-lost-after-ms", Some(ms @ 1..NODE_LOST_AFTER_MS_MIN)) = (self.name, value) {
+        if let ("node-lost-after", Some(ms @ 1..NODE_LOST_AFTER_MS_MIN)) = (self.name, value) {
             return Err(format!(
                 "{}: {ms} ms is too short to distinguish one failed node from a wider outage; \
                  use at least {NODE_LOST_AFTER_MS_MIN} ms, or 0 to never replace nodes",
@@ -233,10 +277,19 @@ mod tests {
 
     #[test]
     fn node_lost_after_ms_is_zero_or_at_least_the_minimum() {
-        let setting = Setting::from_name("node-lost-after-ms").expect("the setting exists");
+        let setting = Setting::from_name("node-lost-after").expect("the setting exists");
         let accepts = |value| setting.set_from_str(&mut ClusterSettings::default(), value).is_ok();
-        assert!(["0", "8000", "600000", "default"].into_iter().all(accepts));
-        assert!(!accepts("1") && !accepts("7999"));
+        assert!(["0", "8000ms", "10m", "default"].into_iter().all(accepts));
+        assert!(!accepts("1ms") && !accepts("7999ms"));
+    }
+
+    #[test]
+    fn duration_needs_a_unit_and_is_never_rounded() {
+        let setting = Setting::from_name("watch-keep").expect("the setting exists");
+        assert_eq!(["2000ms", "5m"].map(|text| setting.parse(text)), [Some(2), Some(300)]);
+        for text in ["600", "1500ms", "5M", "s", "18446744073709551615d"] {
+            assert_eq!(setting.parse(text), None, "{text}");
+        }
     }
 
     #[test]
@@ -253,7 +306,8 @@ mod tests {
         for (at, setting) in SETTINGS.iter().enumerate() {
             let mut settings = ClusterSettings::default();
             let value = setting.range.1;
-            setting.set_from_str(&mut settings, &value.to_string()).expect("the range is inclusive");
+            let text = format!("{value}{}", setting.duration_unit.unwrap_or_default());
+            setting.set_from_str(&mut settings, &text).expect("the range is inclusive");
             for (other_at, other) in SETTINGS.iter().enumerate() {
                 assert_eq!(other.value(&settings), (at == other_at).then_some(value), "{}", other.name);
             }

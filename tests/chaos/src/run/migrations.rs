@@ -196,8 +196,8 @@ impl MigrationCli {
         let freeze_arg = format!("--freeze-until={freeze_until}");
         let args =
             ["backup", "start", &url, "--credentials", CREDENTIALS_NAME, "--skip-preflight", &freeze_arg];
-        let drain = format!("--drain-timeout-ms={}", drain.as_millis());
-        let extra_args = ["--file-bytes=1048576", "--freeze-timeout-ms=3000", &drain];
+        let drain = format!("--drain-timeout={}ms", drain.as_millis());
+        let extra_args = ["--file-bytes=1048576", "--freeze-timeout=3000ms", &drain];
         let requested_ns = self.recorder.stopwatch.now_ns();
         self.requested.lock().push(RequestedMigration { url: url.clone(), requested_ns, done_ns: None });
         let result = self.command(&[&args[..], &extra_args[..]].concat()).await;

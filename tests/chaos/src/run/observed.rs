@@ -100,10 +100,11 @@ impl ObservedCluster {
             ("disk_reserve_bytes", 32 << 20),
             ("disk_free_bytes_min", 64 << 20),
             ("snapshot_log_entries", 100),
-            ("balance_leaders_after_ms", 0),
-            ("balance_replicas_after_ms", 0),
         ];
         params.settings = settings.map(|(name, value)| (name.to_owned(), value.to_string())).into();
+        params.cluster_settings = ["balance-leaders-after", "balance-replicas-after"]
+            .map(|name| (name.to_owned(), "0".to_owned()))
+            .into();
         let cleanup = CleanupGuard(RunTag::current());
         let mut cluster = Box::pin(setup::start_cluster(&options, &params, &cleanup.0)).await?;
         let (observer, active_faults) = mpsc::channel(1);

@@ -55,6 +55,7 @@ pub(crate) struct RunParams {
     /// last one later.
     groups: Vec<(u64, Vec<u64>)>,
     pub settings: Vec<(String, String)>,
+    pub cluster_settings: Vec<(String, String)>,
     /// The HTTP address of each node, in the order of their ids. If it is empty, no node serves HTTP.
     pub http_addresses: Vec<String>,
     /// Whether the nodes have a Redis port, even if the workload does not use it.
@@ -99,14 +100,16 @@ impl RunParams {
             // snapshot.
             ("snapshot_log_entries".to_owned(), pick(&rng, &[200, 1000, 2000])),
             ("chunk_bytes".to_owned(), pick(&rng, &[1024, 16 * 1024, 1 << 20])),
-            ("move_bytes_per_second".to_owned(), pick(&rng, &[0, slow_move_rate, 4 * slow_move_rate])),
             ("bulk_bytes_min".to_owned(), pick(&rng, &[300, 1 << 20])),
         ];
+        let cluster_settings =
+            vec![("move-bytes-per-second".to_owned(), pick(&rng, &[0, slow_move_rate, 4 * slow_move_rate]))];
         let groups = (1..=options.groups + 1).map(|gid| (gid, group_nodes(gid, options.nodes))).collect();
         Self {
             shards: u32::try_from(rng.within(4..24)).unwrap_or(8),
             groups,
             settings,
+            cluster_settings,
             http_addresses: Vec::new(),
             serves_redis: options.redis,
             value_bytes,
@@ -134,7 +137,7 @@ impl RunParams {
                 self.classes.iter().map(|class| class.name()).collect::<Vec<_>>().join(","),
             ),
         ];
-        params.extend(self.settings.iter().cloned());
+        params.extend(self.settings.iter().chain(&self.cluster_settings).cloned());
         RunInfo {
             kind: "chaos".to_owned(),
             seed: Some(options.seed),
@@ -235,6 +238,11 @@ pub(crate) async fn start_cluster(
         WorkloadContext::new(client_options, |_| Environment::real(), stopwatch.clone(), recorder.clone())
             .with_redis(redis.clone());
     let client = join_initial_groups(&client_factory, &params.groups[..params.groups.len() - 1]).await?;
+    for (name, value) in &params.cluster_settings {
+        Box::pin(client.admin().configure(name, value))
+            .await
+            .with_context(|| format!("cannot set {name}"))?;
+    }
     let poller = poller(recorder.clone());
     let ctx = RunContext {
         tag: tag.clone(),

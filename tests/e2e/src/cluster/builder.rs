@@ -32,6 +32,7 @@ pub struct ClusterBuilder {
     host: &'static str,
     zones: Vec<String>,
     settings: BTreeMap<String, String>,
+    cluster_settings: BTreeMap<&'static str, String>,
     env_vars: Vec<(String, String)>,
     link_faults: Option<LinkFaults>,
     http: bool,
@@ -48,8 +49,6 @@ impl Default for ClusterBuilder {
             ("block_cache_bytes", 8 << 20),
             ("disk_reserve_bytes", 1 << 20),
             ("disk_free_bytes_min", 16 << 20),
-            ("balance_leaders_after_ms", 0),
-            ("balance_replicas_after_ms", 0),
         ];
         let settings = settings.map(|(name, value)| (name.to_owned(), value.to_string())).into();
         let (zones, env_vars) = Default::default();
@@ -60,6 +59,9 @@ impl Default for ClusterBuilder {
             host: "127.0.0.1",
             zones,
             settings,
+            cluster_settings: ["balance-leaders-after", "balance-replicas-after"]
+                .map(|name| (name, "0".to_owned()))
+                .into(),
             env_vars,
             link_faults: None,
             http: false,
@@ -103,6 +105,12 @@ impl ClusterBuilder {
         self
     }
 
+    /// Sets a cluster setting, which only [`Self::start`] applies.
+    pub fn cluster_setting(mut self, name: &'static str, value: impl Display) -> Self {
+        self.cluster_settings.insert(name, value.to_string());
+        self
+    }
+
     /// Sets the environment variables of every node.
     pub fn env_vars(self, env_vars: &[(&str, &str)]) -> Self {
         let owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
@@ -112,7 +120,7 @@ impl ClusterBuilder {
     /// Raises the election timeouts, so that a stall of a busy host changes no leader. The first election of
     /// a group may take a few seconds longer.
     pub fn stable_leaders(self) -> Self {
-        self.setting("election_min_ms", 3000).setting("election_max_ms", 4000)
+        self.setting("election_min", "'3000ms'").setting("election_max", "'4000ms'")
     }
 
     /// Makes every group take a Raft snapshot every [`TINY_SNAPSHOT_ENTRIES`] log entries.
@@ -123,7 +131,9 @@ impl ClusterBuilder {
     /// Slows shard moves so that a test can observe each phase: chunks of 1 KiB, limited to
     /// `bytes_per_second`. Also enables [`Self::tiny_ssts`], so that most chunks are still ingested as SSTs.
     pub fn slow_moves(self, bytes_per_second: u64) -> Self {
-        self.setting("chunk_bytes", 1024).setting("move_bytes_per_second", bytes_per_second).tiny_ssts()
+        self.setting("chunk_bytes", 1024)
+            .cluster_setting("move-bytes-per-second", bytes_per_second)
+            .tiny_ssts()
     }
 
     /// Lowers the size from which a bulk write is ingested as an SST to 300 bytes.
@@ -160,12 +170,17 @@ impl ClusterBuilder {
     /// has a leader and has registered every node. The test chooses the groups and their sizes.
     pub async fn start(self) -> Cluster {
         let shards = self.shards.to_string();
+        let cluster_settings = self.cluster_settings.clone();
         let cluster = self.start_uninitialised().await;
         let init =
             cluster.flotilla(&["init", "--shards", &shards, "--groups-per-node=0", "--replicas=0"]).await;
         // If a response is lost, the retry finds the cluster initialised.
         assert!(init.exit_code == 0 || init.stderr.contains("already initialised"), "{init:?}");
         cluster.wait_bootstrapped().await;
+        let admin = cluster.client().await.admin();
+        for (name, value) in cluster_settings {
+            Box::pin(admin.configure(name, &value)).await.expect(name);
+        }
         cluster
     }
 

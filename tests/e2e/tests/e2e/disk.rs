@@ -150,7 +150,7 @@ mod full {
 
     #[tokio::test]
     async fn scrub_stops_a_corrupt_replica_unless_its_group_needs_it() {
-        let cluster = Cluster::builder().setting("scrub_interval_ms", 500).start().await;
+        let cluster = Cluster::builder().setting("scrub_interval", "'500ms'").start().await;
         let client = cluster.client().await;
         cluster.join(&client, &[(1, &[1, 2, 3])]).await;
         load(&client, "key", 1).await;

@@ -94,7 +94,7 @@ mod root {
     #[tokio::test(flavor = "multi_thread")]
     async fn node_with_stalled_disk_exits_and_names_the_cause() {
         tools::require_root();
-        let cluster = Cluster::builder().nodes(1).controllers(1).shards(1).setting("disk_stall_ms", 8000);
+        let cluster = Cluster::builder().nodes(1).controllers(1).shards(1).setting("disk_stall", "'8000ms'");
         let cluster = cluster.start().await;
         let client = cluster.client().await;
         cluster.join(&client, &[(1, &[1])]).await;
@@ -123,6 +123,6 @@ mod root {
         });
         assert_eq!(status.await.code(), Some(1), "{}", node.log_tail());
         let log = node.log_text();
-        assert!(log.contains("has not finished after 5") && log.contains("--disk-stall-ms"), "{log}");
+        assert!(log.contains("has not finished after 5") && log.contains("--disk-stall"), "{log}");
     }
 }

@@ -146,8 +146,8 @@ async fn graceful_shutdown_completes_in_flight_calls() {
 /// seven seconds here.
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_leader_is_replaced_before_election_timeout() {
-    let builder = Cluster::builder().shards(4).setting("election_min_ms", 3000);
-    let cluster = builder.setting("election_max_ms", 4000).start().await;
+    let builder = Cluster::builder().shards(4).setting("election_min", "'3000ms'");
+    let cluster = builder.setting("election_max", "'4000ms'").start().await;
     let client = cluster.client().await;
     cluster.join(&client, &[(1, ALL_NODES)]).await;
     client.put("key", "before").await.expect("a write");

@@ -120,7 +120,7 @@ async fn every_command_on_an_open_cluster_says_that_nothing_is_enforced() {
         ("user list", "bob    disabled  none"),
         ("user enable bob", "is enabled"),
         ("user revoke-cert 1f", "is revoked"),
-        ("user unrevoke-cert 1f", "no longer revoked"),
+        ("user revoke-cert --cancel 1f", "no longer revoked"),
         ("user revoke-cert deadbeef", "cannot have issued deadbeef"),
         ("role add star --read shop/*", "* is not a wildcard"),
         ("user add-token bob --json", "\"enforced\":false"),

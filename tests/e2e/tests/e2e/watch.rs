@@ -249,7 +249,7 @@ async fn stalled_consumer_holds_nothing_back_and_hears_compacted_or_lists_again(
     drop((stalled, cached));
 
     // A feed that no client polls ends by itself, also in an idle shard.
-    cluster.flotilla(&["ctl", "settings", "watch-keep-seconds=1"]).await.expect(0, &[]);
+    cluster.flotilla(&["ctl", "settings", "watch-keep=1s"]).await.expect(0, &[]);
     eventually("the feed has the new limits", WAIT_TIMEOUT, async || {
         let now = poll(&cluster, 1, None, 0).await.shards[0].through;
         // The wait is capped at half of the retention.

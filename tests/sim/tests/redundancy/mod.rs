@@ -33,7 +33,7 @@ fn simulate(zone: &str, script: impl AsyncFnOnce(Arc<World>, Client)) {
         let options = ClientOptions::new([address(1)]).timeout(TIMEOUT);
         let client = Client::connect_with(options, &world.client_env(1)).await.expect("a client");
         for (name, value) in
-            [("replicas", "3"), ("balance-replicas-after-ms", "10000"), ("groups-per-node", "1")]
+            [("replicas", "3"), ("balance-replicas-after", "10000ms"), ("groups-per-node", "1")]
         {
             client.admin().configure(name, value).await.expect("the setting exists");
         }
@@ -99,7 +99,7 @@ fn leader_balancing_is_reported_until_it_is_done() {
         client.admin().configure("groups-per-node", "0").await.expect("the setting exists");
         (2..=3).for_each(|node| start(&world, node, ""));
         wait_for(&client, |registry| sizes(registry) == [3, 3]).await;
-        client.admin().configure("balance-leaders-after-ms", "10000").await.expect("the setting exists");
+        client.admin().configure("balance-leaders-after", "10000ms").await.expect("the setting exists");
         sleep(Duration::from_secs(5)).await;
         let balancing = client.admin().scheduler_status().await.expect("a status").balancing;
         assert!(balancing.contains("will lead"), "{balancing}");

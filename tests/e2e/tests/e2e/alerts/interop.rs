@@ -86,7 +86,8 @@ async fn check(prometheus: &Prometheus, query: &Query) -> Result<(), String> {
 async fn every_rule_and_panel_query_returns_data() {
     let program = tools::pinned("prometheus");
     let builder = Cluster::builder().secure().http().weight(Weight::Medium);
-    let cluster = builder.tiny_snapshots().setting("snapshot_bytes_per_second", 8 << 10).start().await;
+    let cluster =
+        builder.tiny_snapshots().cluster_setting("snapshot-bytes-per-second", 8 << 10).start().await;
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1, 2])]).await;
     let token = add_user(&client, "prometheus", Vec::new()).await;

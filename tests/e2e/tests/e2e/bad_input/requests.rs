@@ -87,7 +87,7 @@ async fn cli_rejects_oversized_and_invalid_data() {
     cluster.flotilla(&["delete", "brief"]).await.expect(0, &[]);
     cluster.flotilla(&["put", "brief", "x", "--ttl", "0"]).await.expect(2, &["--ttl", "from 1ms"]);
     cluster.flotilla(&["delete", "nothing there"]).await.expect(1, &["no such key"]);
-    cluster.flotilla(&["cas", "kept", "something else", "x"]).await.expect(1, &["not changed"]);
+    cluster.flotilla(&["put", "kept", "x", "--if-value", "something else"]).await.expect(1, &["not changed"]);
     assert_unchanged(cluster).await;
 }
 

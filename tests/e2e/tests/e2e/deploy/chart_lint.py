@@ -48,8 +48,8 @@ for values, named in (("replicas=2", "replicas"), ("clusterId=xyz", "clusterId")
 assert "48 characters" in attempt(HELM, "template", "a" * 40, CHART).stderr
 
 default = render()
-assert "--move-bytes-per-second=50000000" in arguments(
-    render("--set-json", 'settings={"move-bytes-per-second":50000000}')
+assert "--scrub-bytes-per-second=50000000" in arguments(
+    render("--set-json", 'settings={"scrub-bytes-per-second":50000000}')
 )
 assert all(manifest["kind"] != "Job" for manifest in render("--set", "init.enabled=false"))
 # Kubernetes refuses to change the template of a job.

@@ -61,7 +61,7 @@ impl TwoGroupFixture {
 
     async fn cancel(&self, code: i32, expected_text: &[&str]) {
         let shard = self.shard.to_string();
-        self.cluster.flotilla(&["ctl", "cancel-move", &shard]).await.expect(code, expected_text);
+        self.cluster.flotilla(&["ctl", "move", "--cancel", &shard]).await.expect(code, expected_text);
     }
 
     /// Sets the cluster's rate limit for moves (0: unlimited), and asserts that it has the new value.
@@ -86,7 +86,7 @@ impl TwoGroupFixture {
                 phase => Err(format!("the phase is {phase:?}")),
             })
             .await;
-        let cancelled = self.cluster.flotilla(&["ctl", "cancel-move", &other.to_string()]).await;
+        let cancelled = self.cluster.flotilla(&["ctl", "move", "--cancel", &other.to_string()]).await;
         cancelled.expect(1, &["not moving", "group 1 serves it"]);
     }
 
@@ -160,7 +160,8 @@ async fn move_to_a_dead_group_can_be_cancelled() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn move_reports_progress_and_applies_rate_limit_changes() {
-    let builder = Cluster::builder().setting("chunk_bytes", 8_000).setting("move_bytes_per_second", 8_000);
+    let builder =
+        Cluster::builder().setting("chunk_bytes", 8_000).cluster_setting("move-bytes-per-second", 8_000);
     let fixture = TwoGroupFixture::start(builder.stable_leaders().http(), 1200).await;
     fixture.move_to_mid_copy().await;
     let shard = fixture.shard;
@@ -223,7 +224,8 @@ async fn move_converges_by_throttling_faster_writers() {
     // The move's rate limit is about a tenth of the write rate. Unless the writers are throttled, each delta
     // round is larger than the previous one.
     let _permit = limiter::acquire(Weight::Heavy).await;
-    let builder = Cluster::builder().setting("chunk_bytes", 8_000).setting("move_bytes_per_second", 150_000);
+    let builder =
+        Cluster::builder().setting("chunk_bytes", 8_000).cluster_setting("move-bytes-per-second", 150_000);
     let fixture = TwoGroupFixture::start(builder, 20).await;
     let stop = Arc::new(AtomicU64::new(0));
     let mut writers = JoinSet::new();
@@ -296,10 +298,7 @@ async fn manual_and_auto_rebalance_equalize_group_sizes() {
         cluster.move_no_wait(&client, shard, 1).await;
     }
     cluster.wait_settled(&client).await;
-    cluster
-        .flotilla(&["ctl", "settings", "rebalance-pause-seconds=1", "auto-rebalance=1"])
-        .await
-        .expect(0, &[]);
+    cluster.flotilla(&["ctl", "settings", "rebalance-pause=1s", "auto-rebalance=1"]).await.expect(0, &[]);
     flotilla_e2e::cluster::eventually(
         "auto-rebalance moves shards back",
         Duration::from_secs(60),

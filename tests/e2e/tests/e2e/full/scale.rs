@@ -62,9 +62,10 @@ async fn query_returns_the_topology_only_if_it_is_newer_than_the_callers() {
 #[ignore = "runs 15 nodes for minutes; part of make test-long"]
 async fn cluster_grows_to_15_nodes_and_30_groups_and_shrinks_under_load() {
     let builder = Cluster::builder().nodes(NODES_FEW as u64).shards(SHARDS).http().weight(Weight::Heavy);
-    let builder =
-        builder.setting("balance_replicas_after_ms", 1000).setting("balance_leaders_after_ms", 1000);
-    let mut cluster = builder.setting("replica_changes_max", 6).start().await;
+    let builder = builder
+        .cluster_setting("balance-replicas-after", "1s")
+        .cluster_setting("balance-leaders-after", "1s");
+    let mut cluster = builder.cluster_setting("replica-changes-max", 6).start().await;
     let client = cluster.client().await;
     client.admin().configure("groups-per-node", &GROUPS_PER_NODE.to_string()).await.unwrap();
     wait_balanced(&cluster, NODES_FEW).await;

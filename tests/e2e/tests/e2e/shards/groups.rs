@@ -176,9 +176,9 @@ async fn history_is_linearizable_on_unreliable_network() {
         .nodes(4)
         .shards(SHARDS)
         .tiny_snapshots()
-        .setting("heartbeat_ms", 150)
-        .setting("election_min_ms", 600)
-        .setting("election_max_ms", 1200)
+        .setting("heartbeat", "'150ms'")
+        .setting("election_min", "'600ms'")
+        .setting("election_max", "'1200ms'")
         .link_faults(link_faults)
         .start()
         .await;

@@ -41,7 +41,7 @@ async fn new_node_gets_a_group_and_shards_under_load() {
     cluster.kill9(&[4]);
     let init = ["init", "--shards", "8", "--if-needed"];
     cluster.flotilla_with_timeout("60s", &init).await.expect(0, &["created groups 1,2,3"]);
-    cluster.flotilla(&["ctl", "settings", "balance-replicas-after-ms=1h"]).await.expect(0, &[]);
+    cluster.flotilla(&["ctl", "settings", "balance-replicas-after=1h"]).await.expect(0, &[]);
     let client = cluster.client().await;
     let appenders = Appenders::start(&cluster, 3).await;
 

@@ -13,7 +13,7 @@ fn replicas_per_node(registry: &Registry) -> [usize; 4] {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replicas_rebalance_onto_empty_node_then_stabilize() {
-    let builder = Cluster::builder().nodes(4).shards(6).setting("balance_replicas_after_ms", 1000);
+    let builder = Cluster::builder().nodes(4).shards(6).cluster_setting("balance-replicas-after", "1s");
     let cluster = builder.start().await;
     let client = cluster.client().await;
     let nodes: &[u64] = &[1, 2, 3];

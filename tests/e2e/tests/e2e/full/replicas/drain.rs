@@ -38,7 +38,7 @@ async fn drained_node_is_safe_to_stop() {
     appenders.wait_for_acks(40).await;
     appenders.stop_and_verify(&client).await;
     cluster.restart(&[3]);
-    cluster.flotilla(&["ctl", "undrain", "3"]).await.expect(0, &["may host"]);
+    cluster.flotilla(&["ctl", "drain", "--cancel", "3"]).await.expect(0, &["may host"]);
     cluster.finish().await;
 }
 
@@ -49,7 +49,7 @@ const SHARDS: u32 = 8;
 /// Starts five groups and the controller, each on all three nodes.
 async fn start_six_groups() -> (Cluster, Client) {
     let builder = Cluster::builder().shards(SHARDS).stable_leaders();
-    let cluster = builder.setting("balance_leaders_after_ms", 1000).start().await;
+    let cluster = builder.cluster_setting("balance-leaders-after", "1s").start().await;
     let client = cluster.client().await;
     cluster.join(&client, &[(1, NODES), (2, NODES), (3, NODES), (4, NODES), (5, NODES)]).await;
     (cluster, client)

@@ -24,7 +24,7 @@ async fn invalid_replica_changes_are_refused_with_a_remedy() {
     let before = cluster.registry(&client).await;
     let refusals: &[(&[&str], i32, &[&str])] = &[
         (&["add-replica", "1", "9"], 1, &["node 9", "never registered", "start it"]),
-        (&["add-replica", "7", "4"], 1, &["no group 7", "ctl groups"]),
+        (&["add-replica", "7", "4"], 1, &["no group 7", "status"]),
         (&["add-replica", "1", "2"], 1, &["on node 2 already", "another node"]),
         (&["remove-replica", "1", "4"], 1, &["no replica on node 4", "1, 2, 3"]),
         (&["remove-replica", "1", "3"], 1, &["would have 2 replicas", "--force"]),
@@ -48,8 +48,11 @@ async fn invalid_replica_changes_are_refused_with_a_remedy() {
         .flotilla(&["ctl", "drain", "1"])
         .await
         .expect(1, &["no other node can take", "start another node"]);
-    cluster.flotilla(&["ctl", "add-replica", "1", "4"]).await.expect(1, &["node 4 is drained", "undrain 4"]);
-    cluster.flotilla(&["ctl", "undrain", "4"]).await.expect(0, &["may host replicas again"]);
+    cluster
+        .flotilla(&["ctl", "add-replica", "1", "4"])
+        .await
+        .expect(1, &["node 4 is drained", "drain --cancel 4"]);
+    cluster.flotilla(&["ctl", "drain", "--cancel", "4"]).await.expect(0, &["may host replicas again"]);
     cluster.finish().await;
 }
 

@@ -10,12 +10,12 @@ use flotilla_e2e::proxy::LinkFaults;
 use super::manual::{fill_and_purge_log, wait_group_on_nodes};
 use super::refusals::corrupt_databases;
 
-/// The smallest allowed value of `node_lost_after_ms`.
-const LOST_AFTER_MS: u64 = 8000;
+/// The smallest allowed value of `node-lost-after`.
+const LOST_AFTER: &str = "8s";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_node_is_replaced_and_rejoins_empty() {
-    let builder = Cluster::builder().nodes(5).shards(4).setting("node_lost_after_ms", LOST_AFTER_MS);
+    let builder = Cluster::builder().nodes(5).shards(4).cluster_setting("node-lost-after", LOST_AFTER);
     let cluster = builder.zones(&["a", "b", "c", "", "a"]).start().await;
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1, 2, 4]), (2, &[2, 3, 4])]).await;
@@ -68,7 +68,7 @@ async fn corrupt_replica(cluster: &Cluster, gid: u64, node: u64) -> PathBuf {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stopped_replica_on_live_node_is_replaced() {
-    let builder = Cluster::builder().nodes(4).shards(4).setting("node_lost_after_ms", LOST_AFTER_MS);
+    let builder = Cluster::builder().nodes(4).shards(4).cluster_setting("node-lost-after", LOST_AFTER);
     let cluster = builder.start().await;
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[1, 2, 3])]).await;
@@ -92,7 +92,7 @@ async fn stopped_replica_on_live_node_is_replaced() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stopped_controller_replica_is_replaced() {
-    let builder = Cluster::builder().nodes(4).shards(2).setting("node_lost_after_ms", LOST_AFTER_MS);
+    let builder = Cluster::builder().nodes(4).shards(2).cluster_setting("node-lost-after", LOST_AFTER);
     let cluster = builder.start().await;
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1, 3, 4])]).await;
@@ -129,7 +129,7 @@ async fn orphaned_replica_directory_is_removed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stopped_replica_without_spare_node_is_reported_and_can_be_recreated() {
-    let cluster = Cluster::builder().shards(4).setting("node_lost_after_ms", LOST_AFTER_MS).start().await;
+    let cluster = Cluster::builder().shards(4).cluster_setting("node-lost-after", LOST_AFTER).start().await;
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1, 2, 3])]).await;
     let appenders = Appenders::start(&cluster, 3).await;
@@ -157,7 +157,7 @@ async fn stopped_replica_without_spare_node_is_reported_and_can_be_recreated() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn heartbeating_but_unreachable_node_gets_no_replica() {
-    let builder = Cluster::builder().nodes(5).shards(4).setting("node_lost_after_ms", LOST_AFTER_MS);
+    let builder = Cluster::builder().nodes(5).shards(4).cluster_setting("node-lost-after", LOST_AFTER);
     let cluster = builder.link_faults(LinkFaults::default()).start().await;
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1, 2, 4])]).await;
@@ -185,7 +185,7 @@ async fn heartbeating_but_unreachable_node_gets_no_replica() {
 /// replaced, the replica change would wait for it forever.
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_node_is_replaced_during_a_replica_change() {
-    let builder = Cluster::builder().nodes(5).shards(2).setting("node_lost_after_ms", LOST_AFTER_MS);
+    let builder = Cluster::builder().nodes(5).shards(2).cluster_setting("node-lost-after", LOST_AFTER);
     let cluster = builder.tiny_snapshots().start().await;
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1, 2, 4])]).await;
@@ -216,10 +216,10 @@ async fn lost_node_is_replaced_during_a_replica_change() {
 async fn repair_is_suspended_when_half_the_nodes_are_lost() {
     // The nodes' last heartbeats are up to a second apart. Even with the shortest timeout, all three nodes
     // must count as unreachable before the first is declared lost.
-    let builder = Cluster::builder().nodes(6).shards(2).setting("node_lost_after_ms", LOST_AFTER_MS);
+    let builder = Cluster::builder().nodes(6).shards(2).cluster_setting("node-lost-after", LOST_AFTER);
     let cluster = builder.start().await;
-    let too_short = cluster.flotilla(&["ctl", "settings", "node-lost-after-ms=7999"]).await;
-    too_short.expect(2, &["node-lost-after-ms: 7999", "at least 8000"]);
+    let too_short = cluster.flotilla(&["ctl", "settings", "node-lost-after=7999ms"]).await;
+    too_short.expect(2, &["node-lost-after: 7999", "at least 8000"]);
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1, 2, 4]), (2, &[2, 3, 5]), (3, &[1, 3, 6])]).await;
     let before = cluster.registry(&client).await;

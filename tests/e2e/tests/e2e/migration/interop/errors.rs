@@ -115,7 +115,7 @@ async fn stuck_move_fails_preflight_and_times_out_the_job() {
         if output.stdout.contains("moves    FAILED") { Ok(output) } else { Err(output.stdout) }
     });
     preflight_failure.await.expect(1, &["has not arrived at group 1", "group 2"]);
-    fixture.start("stuck", &["--skip-preflight", "--drain-timeout-ms=1000"]).await;
+    fixture.start("stuck", &["--skip-preflight", "--drain-timeout=1000ms"]).await;
     let final_status = fixture.wait_finished().await;
     assert_eq!(
         json!([final_status["error"]["code"], final_status["paused"]]),

@@ -89,7 +89,7 @@ async fn freeze_timeout_without_quorum_thaws_all_groups() {
     client.put(group2_key.clone(), "before").await.expect("writes");
     let fixture = MigrationFixture { store, cluster };
     fixture.cluster.kill9(&[4, 5]);
-    fixture.start("silent", &["--skip-preflight", "--freeze-timeout-ms=2000"]).await;
+    fixture.start("silent", &["--skip-preflight", "--freeze-timeout=2000ms"]).await;
     let final_status = fixture.wait_status("failed", |status| status["state"] == "error").await;
     assert_eq!(final_status["error"]["code"], "freeze_timeout", "{final_status}");
     assert!(
@@ -224,7 +224,7 @@ async fn stale_leader_accepts_no_writes_during_freeze() {
 #[tokio::test(flavor = "multi_thread")]
 async fn pinned_checkpoint_survives_loss_of_dumping_node() {
     let fixture = MigrationFixture::new().await;
-    let extra_args = ["--node-timeout-ms=1500", "--dump-bytes-per-second=500000"];
+    let extra_args = ["--node-timeout=1500ms", "--dump-bytes-per-second=500000"];
     fixture.start("pinned", &extra_args).await;
     let thawed =
         fixture.wait_status("dump, thawed", |status| status["freeze"]["read_only_ms"].is_u64()).await;

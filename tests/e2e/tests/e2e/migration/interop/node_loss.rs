@@ -26,7 +26,7 @@ async fn migration_fails_when_all_nodes_of_a_group_die() {
     for freeze_until in ["dumped", "pinned"] {
         let freeze_flag = format!("--freeze-until={freeze_until}");
         let short_timeouts =
-            ["--node-timeout-ms=500", "--freeze-timeout-ms=4000", "--dump-bytes-per-second=100000"];
+            ["--node-timeout=500ms", "--freeze-timeout=4000ms", "--dump-bytes-per-second=100000"];
         fixture.start(freeze_until, &[&[&freeze_flag[..]], &short_timeouts[..]].concat()).await;
         let observed = fixture
             .wait_status("dump", |status| {

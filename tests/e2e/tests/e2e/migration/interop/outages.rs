@@ -61,7 +61,7 @@ async fn store_outage_does_not_prolong_the_freeze() {
 async fn freeze_until_done_times_out_during_store_outage() {
     let store = TestStore::start();
     let fixture = start_fixture(store, &[]).await;
-    start_and_disconnect_store(&fixture, "end", &["--freeze-until=done", "--freeze-timeout-ms=10000"]).await;
+    start_and_disconnect_store(&fixture, "end", &["--freeze-until=done", "--freeze-timeout=10000ms"]).await;
     wait_metric(&fixture, &[1], "migration_read_only_seconds", |seconds| seconds > 0.0).await;
     assert_eq!(fixture.status().await["freeze"]["read_only_ms"], Value::Null, "the freeze has not ended yet");
     let watched =

@@ -83,7 +83,7 @@ async fn another_replica_dumps_identical_files() {
     fixture
         .start(
             "again",
-            &["--freeze-until=dumped", "--node-timeout-ms=1000", "--dump-bytes-per-second=1000000"],
+            &["--freeze-until=dumped", "--node-timeout=1000ms", "--dump-bytes-per-second=1000000"],
         )
         .await;
     let has_dumped_file = |status: &Value| status["groups"][0]["files_dumped"].as_u64() > Some(0);
@@ -130,7 +130,7 @@ async fn lost_files_are_dumped_again_before_thaw() {
         fixture.cluster.flotilla(&["ctl", "transfer-leader", gid, node]).await.expect(0, &[]);
     }
     fixture
-        .start("lost", &["--freeze-until=dumped", "--node-timeout-ms=1000", "--dump-bytes-per-second=300000"])
+        .start("lost", &["--freeze-until=dumped", "--node-timeout=1000ms", "--dump-bytes-per-second=300000"])
         .await;
     let is_dumped =
         |group: &Value| group["files"].as_u64() > Some(0) && group["files_dumped"] == group["files"];

@@ -246,8 +246,13 @@ async fn move_can_be_reversed_before_and_after_seal() {
 #[tokio::test(flavor = "multi_thread")]
 async fn cyclic_moves_do_not_deadlock() {
     const SHARDS: u32 = 6;
-    let cluster =
-        Cluster::builder().nodes(6).shards(SHARDS).slow_moves(100_000).setting("moves_max", 1).start().await;
+    let cluster = Cluster::builder()
+        .nodes(6)
+        .shards(SHARDS)
+        .slow_moves(100_000)
+        .cluster_setting("moves-max", 1)
+        .start()
+        .await;
     let client = cluster.client().await;
     // Two groups on disjoint nodes, and a third that overlaps both.
     cluster.join(&client, &[(1, CONTROLLER_NODES), (2, OTHER_NODES), (3, &[2, 4, 5])]).await;
