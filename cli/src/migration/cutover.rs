@@ -14,7 +14,7 @@ use crate::credentials::CredentialFlags;
 use crate::endpoints::{self, Endpoints};
 use crate::{GlobalArgs, connect, duration, exit, output};
 
-/// How often the progress is printed while the state does not change.
+/// The time between the first two lines of progress in a state. It doubles with each further line.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Arguments of `flotilla migration cutover`.
@@ -86,20 +86,50 @@ async fn connect_to_standby(global: &GlobalArgs, args: &CutoverArgs) -> Result<O
     Ok(Some(connect::for_many_operations(&standby, 1).await?.admin()))
 }
 
+/// Chooses what to print of a cutover's frequent progress reports.
+#[derive(Default)]
+struct ProgressLog {
+    /// The state and the time of the last line.
+    printed: Option<(CutoverState, Instant)>,
+    interval: Duration,
+    /// The errors that were printed last, without their digits, since times and counts differ on each retry.
+    errors: String,
+}
+
+impl ProgressLog {
+    /// Returns the text to print for `step`, which is the progress and then any errors, separated by `; `.
+    fn line<'s>(&mut self, state: CutoverState, step: &'s str, now: Instant) -> Option<&'s str> {
+        let (progress, errors) = step.split_once("; ").unwrap_or((step, ""));
+        let errors = errors.replace(|c: char| c.is_ascii_digit(), "");
+        let has_new_error = !errors.is_empty() && errors != self.errors;
+        let is_first_error = has_new_error && self.errors.is_empty();
+        self.interval = match self.printed.filter(|(last, _)| *last == state && !is_first_error) {
+            Some((_, at)) if now < at + self.interval => return None,
+            Some(_) => self.interval * 2,
+            None => PROGRESS_INTERVAL,
+        };
+        self.printed = Some((state, now));
+        if !has_new_error {
+            return Some(progress);
+        }
+        self.errors = errors;
+        Some(step)
+    }
+}
+
 async fn cut_over(global: &GlobalArgs, source: &Admin, standby: &Admin, options: Options) -> Result<()> {
     if !global.json {
         output::stderr_line(
             "if you interrupt this command, run it again or add --cancel: a fence never expires",
         );
     }
-    let mut printed: Option<(CutoverState, Instant)> = None;
+    let mut log = ProgressLog::default();
     let print = |state: CutoverState, step: &str| {
         if !global.json
             && state.is_active()
-            && printed.is_none_or(|(last, at)| last != state || at.elapsed() >= PROGRESS_INTERVAL)
+            && let Some(line) = log.line(state, step, Instant::now())
         {
-            output::stderr_line(format_args!("{}: {step}", state.name()));
-            printed = Some((state, Instant::now()));
+            output::stderr_line(format_args!("{}: {line}", state.name()));
         }
     };
     let record = match cutover::run(source, standby, options, print).await {
@@ -144,5 +174,23 @@ fn describe_interruption(record: Option<&Cutover>) -> &'static str {
         Some(CutoverState::Committed) => "the source stays fenced (run this command again)",
         Some(CutoverState::Done) => "the source is fenced for good",
         Some(CutoverState::Cancelling) => "the source's fence is being lifted",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lasting_error_is_printed_once() {
+        let start = Instant::now();
+        let mut log = ProgressLog::default();
+        let mut line = |state, second| {
+            let step = format!("{second} s behind; attempt {second} failed");
+            log.line(state, &step, start + Duration::from_secs(second)).map(str::to_owned)
+        };
+        let lines: Vec<_> = (0..10).filter_map(|second| line(CutoverState::Preparing, second)).collect();
+        assert_eq!(lines, ["0 s behind; attempt 0 failed", "1 s behind", "3 s behind", "7 s behind"]);
+        assert!(line(CutoverState::Fencing, 10).is_some());
     }
 }
