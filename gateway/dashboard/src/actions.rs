@@ -1,7 +1,6 @@
 //! The admin actions. Each takes a JSON body, and responds with `{"message": ...}` once the controller has
 //! committed the change. The cluster then carries it out in the background.
 
-use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -58,7 +57,8 @@ pub async fn move_shard(
     Extension(caller): Extension<Caller>,
     body: Body<Move>,
 ) -> Outcome {
-    let (admin, Move { shard, gid }) = begin(&dashboard, &caller, body).await?;
+    let describe = |it: &Move| format!("move shard {} to group {}", it.shard, it.gid);
+    let (admin, Move { shard, gid }) = begin(&dashboard, &caller, body, describe).await?;
     let config = Box::pin(admin.move_shard(ShardId(shard), GroupId(gid))).await.map_err(refusal)?.config;
     done(&format!("Config {config} assigns shard {shard} to group {gid}."))
 }
@@ -68,7 +68,8 @@ pub async fn cancel_move(
     Extension(caller): Extension<Caller>,
     body: Body<CancelMove>,
 ) -> Outcome {
-    let (admin, CancelMove { shard }) = begin(&dashboard, &caller, body).await?;
+    let describe = |it: &CancelMove| format!("cancel the move of shard {}", it.shard);
+    let (admin, CancelMove { shard }) = begin(&dashboard, &caller, body, describe).await?;
     let config = Box::pin(admin.cancel_move(ShardId(shard))).await.map_err(refusal)?.config;
     done(&format!("Config {config} returns shard {shard} to its source."))
 }
@@ -78,7 +79,8 @@ pub async fn transfer_leader(
     Extension(caller): Extension<Caller>,
     body: Body<TransferLeader>,
 ) -> Outcome {
-    let (admin, TransferLeader { gid, node }) = begin(&dashboard, &caller, body).await?;
+    let describe = |it: &TransferLeader| format!("make node {} the leader of group {}", it.node, it.gid);
+    let (admin, TransferLeader { gid, node }) = begin(&dashboard, &caller, body, describe).await?;
     Box::pin(admin.transfer_leader(GroupId(gid), node)).await.map_err(refusal)?;
     done(&format!("Node {node} leads {}.", format::group(gid)))
 }
@@ -88,7 +90,9 @@ pub async fn drain(
     Extension(caller): Extension<Caller>,
     body: Body<Drain>,
 ) -> Outcome {
-    let (admin, Drain { node, drain }) = begin(&dashboard, &caller, body).await?;
+    let describe =
+        |it: &Drain| format!("{} node {}", if it.drain { "drain" } else { "cancel the drain of" }, it.node);
+    let (admin, Drain { node, drain }) = begin(&dashboard, &caller, body, describe).await?;
     match drain {
         true => Box::pin(admin.drain(node)).await.map_err(refusal)?,
         false => Box::pin(admin.undrain(node)).await.map_err(refusal)?,
@@ -100,14 +104,15 @@ pub async fn drain(
 }
 
 /// Checks the body, adds it to the audit log's line, and returns it with a client for the controller.
-async fn begin<T: Debug>(
+async fn begin<T>(
     dashboard: &Dashboard,
     caller: &Caller,
     body: Body<T>,
+    describe: fn(&T) -> String,
 ) -> Result<(Admin, T), ApiError> {
     let Json(body) =
         body.map_err(|error| ApiError::new(error.status(), "INVALID_ARGUMENT", error.body_text()))?;
-    audit::detail(format_args!("{body:?}"));
+    audit::detail(format_args!("{}", describe(&body)));
     Ok((dashboard.gateway.admin(caller, TIMEOUT).await?, body))
 }
 

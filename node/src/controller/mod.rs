@@ -15,6 +15,7 @@
 
 mod access_file;
 mod access_service;
+mod audit_detail;
 pub mod bootstrap;
 pub mod bootstrap_id;
 mod change_ages;

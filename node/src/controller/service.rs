@@ -30,6 +30,7 @@ use futures::{Stream, TryStreamExt};
 use tonic::{Request, Response, Status};
 
 use crate::controller::access_service::{RegistryUpdates, TopologyStream, confirm_deadline};
+use crate::controller::audit_detail::AuditDetail;
 use crate::controller::client::ControllerClient;
 use crate::controller::signed::Signed;
 use crate::controller::topology::Topology;
@@ -111,7 +112,7 @@ impl ControllerHandler {
         let Some(group) = self.replicas.controller() else { return redirect() };
         let kind = kind
             .ok_or_else(|| Status::invalid_argument("the request has no body: fill in the message field"))?;
-        audit::detail(format_args!("{kind:?}"));
+        audit::detail(format_args!("{}", AuditDetail(&kind)));
         let now_ms = group.command_timestamp().await;
         match group.propose(Command { request_id, now_ms, kind: Some(kind) }).await {
             Ok(response) => Ok(admin_response(response)),
@@ -508,7 +509,8 @@ impl ShardCtrlerService for ControllerHandler {
         request: Request<TransferLeaderRequest>,
     ) -> Result<Response<AdminResponse>, Status> {
         let Some(group) = self.leader_replica().filter(Group::has_quorum) else { return Ok(self.redirect()) };
-        audit::detail(format_args!("{:?}", request.get_ref()));
+        let TransferLeaderRequest { gid, node } = request.get_ref();
+        audit::detail(format_args!("make node {node} the leader of group {gid}"));
         Ok(admin_response(leader_transfer::handle_request(&self.scheduler, &group, request.get_ref()).await))
     }
 

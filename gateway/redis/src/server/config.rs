@@ -129,7 +129,8 @@ fn set_all(server: &Server, pairs: &[Bytes]) -> Result<Value, Value> {
             return Err(Value::error(message));
         }
     }
-    audit::detail(format_args!("{changes:?}"));
+    let described: Vec<String> = changes.iter().map(|(name, value)| format!("set {name}={value}")).collect();
+    audit::detail(format_args!("{}", described.join("; ")));
     server.settings.0.lock().extend(changes);
     Ok(Value::OK)
 }

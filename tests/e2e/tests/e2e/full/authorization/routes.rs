@@ -123,7 +123,14 @@ async fn cli_exits_with_5_when_denied_and_admin_actions_are_audited_without_secr
     run(Some(&admin), "user disable alice", 0, &[]).await;
 
     let expected: [&[&str]; 5] = [
-        &["admin action", "user=\"root\"", "credential=\"certificate ", "/Join", "gid: 1", "outcome=\"Ok\""],
+        &[
+            "admin action",
+            "user=\"root\"",
+            "credential=\"certificate ",
+            "/Join",
+            "join group 1 on nodes 1",
+            "outcome=\"Ok\"",
+        ],
         &["admin action", "user=\"operator\"", "credential=\"token ", "disable user alice", "outcome=\"Ok\""],
         &["admin action", "user=\"operator\"", "/api/cloud-migration", "https://store.invalid/", "HTTP 4"],
         &["admin action", "user=\"root\"", "add user alice"],
