@@ -114,10 +114,8 @@ pub enum Command {
     Append(WriteArgs),
     /// Add to the integer in a key and print the result; a missing key counts as 0
     Increment(IncrementArgs),
-    /// Set or refresh the time to live of a key
+    /// Set, extend or remove the time to live of a key
     Expire(ExpireArgs),
-    /// Remove the time to live of a key
-    Persist(WriteKeyArgs),
     /// Print the remaining time to live of a key in seconds, or `none`
     Ttl(KeyArgs),
     /// Delete a key

@@ -1,4 +1,4 @@
-//! The key-value commands: `get`, `put`, `append`, `increment`, `expire`, `persist`, `ttl`, `delete` and `scan`.
+//! The key-value commands: `get`, `put`, `append`, `increment`, `expire`, `ttl`, `delete` and `scan`.
 
 use std::ffi::OsString;
 use std::io::Read;
@@ -72,14 +72,22 @@ pub struct IncrementArgs {
     ttl: Option<Duration>,
 }
 
+/// A time to live, or none. Clap would take a plain `Option` for an optional argument.
+#[derive(Clone, Copy, Debug)]
+struct NewTtl(Option<Duration>);
+
+fn parse_new_ttl(text: &str) -> Result<NewTtl, String> {
+    (text != "none").then(|| duration::parse_ttl(text)).transpose().map(NewTtl)
+}
+
 /// Arguments of `flotilla expire`.
 #[derive(clap::Args, Debug)]
 pub struct ExpireArgs {
     #[command(flatten)]
     key: WriteKeyArgs,
-    /// Time to live from now, such as 500ms, 10m or 30d
-    #[arg(value_name = "DURATION", value_parser = duration::parse_ttl)]
-    ttl: Duration,
+    /// Time to live from now, such as 500ms, 10m or 30d, or `none` to keep the key for ever
+    #[arg(value_name = "DURATION", value_parser = parse_new_ttl)]
+    ttl: NewTtl,
     /// Only extend the time to live. The key keeps its version, and watchers get no event
     #[arg(long, conflicts_with = "idempotency_key")]
     keep_alive: bool,
@@ -177,7 +185,7 @@ pub async fn put(global: &GlobalArgs, args: PutArgs) -> Result<()> {
         };
         return report_cas(global, &key, outcome, |version| match args.if_absent {
             true => format!("it already exists (version {version})"),
-            // The result does not say whether the key exists, so its version may be the shard's write counter.
+            // The result does not say whether the key exists, so its version may be the shard's.
             false => "it does not exist or its value differs from --if-value".to_owned(),
         });
     }
@@ -214,11 +222,19 @@ pub async fn increment(global: &GlobalArgs, args: IncrementArgs) -> Result<()> {
 
 /// Runs `flotilla expire`.
 pub async fn expire(global: &GlobalArgs, args: ExpireArgs) -> Result<()> {
-    let (key, client) = args.key.connect(global).await?;
-    if !args.keep_alive {
-        return report_if_found(global, &key, client.expire(key.clone(), args.ttl).await?);
+    if args.keep_alive && args.ttl.0.is_none() {
+        return Err(exit::usage_error(
+            "--keep-alive needs a duration; omit the flag to remove the time to live",
+        ));
     }
-    match (client.keep_alive(key.clone(), args.ttl, args.if_version).await?, args.if_version) {
+    let (key, client) = args.key.connect(global).await?;
+    let NewTtl(Some(ttl)) = args.ttl else {
+        return report_if_found(global, &key, client.persist(key.clone()).await?);
+    };
+    if !args.keep_alive {
+        return report_if_found(global, &key, client.expire(key.clone(), ttl).await?);
+    }
+    match (client.keep_alive(key.clone(), ttl, args.if_version).await?, args.if_version) {
         (Some(kept), _) => print_ttl(global, &key, kept.version, kept.ttl),
         (None, None) => report_missing(global, &key),
         (None, Some(version)) => {
@@ -228,12 +244,6 @@ pub async fn expire(global: &GlobalArgs, args: ExpireArgs) -> Result<()> {
             Err(exit::failure(format!("no such key with version {version}: {}", abbreviate(&key))))
         }
     }
-}
-
-/// Runs `flotilla persist`.
-pub async fn persist(global: &GlobalArgs, args: WriteKeyArgs) -> Result<()> {
-    let (key, client) = args.connect(global).await?;
-    report_if_found(global, &key, client.persist(key.clone()).await?)
 }
 
 /// Runs `flotilla ttl`.

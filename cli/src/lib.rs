@@ -171,7 +171,6 @@ async fn dispatch(Args { mut global, command }: Args) -> Result<()> {
         Command::Append(args) => Box::pin(data::append(&global, args)).await,
         Command::Increment(args) => Box::pin(data::increment(&global, args)).await,
         Command::Expire(args) => Box::pin(data::expire(&global, args)).await,
-        Command::Persist(args) => Box::pin(data::persist(&global, args)).await,
         Command::Ttl(args) => Box::pin(data::ttl(&global, args)).await,
         Command::Delete(args) => Box::pin(data::delete(&global, args)).await,
         Command::Scan(args) => Box::pin(data::scan(&global, args)).await,

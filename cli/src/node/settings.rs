@@ -214,7 +214,7 @@ fn merge_settings(in_file: Table, flags: &SettingFlags, file: Option<&Path>) -> 
     for (key, mut value) in in_file {
         let known = defaults.iter().find(|(field, _)| key_of(field) == key);
         let (field, default) = known.ok_or_else(|| invalid(&unknown_key(&key, &defaults)))?;
-        // In the file, a value with a unit is a string. Convert it to the integer that `NodeSettings` expects.
+        // In the file, a value with a unit is a string. `NodeSettings` expects an integer.
         if default.is_integer() {
             let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
             let number = Unit::of(field)

@@ -24,10 +24,12 @@ async fn cli_counts_changes_ttls_and_repeats_a_write_once_across_a_restart() {
     run("expire n 6h --keep-alive").await.expect(0, &[]);
     run("expire n 7h --keep-alive --if-version 1").await.expect(1, &["no such key with version 1"]);
     assert_eq!(ttl_hours("n").await, Some(6));
-    prints("persist n", "ok").await;
+    prints("expire n none", "ok").await;
     prints("ttl n", "none").await;
     prints("put text word --if-absent --ttl 3h", "ok").await;
     assert_eq!(ttl_hours("text").await, Some(3));
+    prints("put text other --if-value word --ttl 4h", "ok").await;
+    assert_eq!(ttl_hours("text").await, Some(4));
 
     cluster.kill9(&[1]);
     cluster.restart(&[1]);
@@ -37,7 +39,7 @@ async fn cli_counts_changes_ttls_and_repeats_a_write_once_across_a_restart() {
     run("increment n -9223372036854775808").await.expect(1, &["would leave the range"]);
     run("increment text").await.expect(1, &["not a signed 64-bit integer"]);
     run("increment n 1.5").await.expect(2, &[]);
-    for line in ["expire missing 1h", "persist missing", "ttl missing"] {
+    for line in ["expire missing 1h", "expire missing none", "ttl missing"] {
         run(line).await.expect(1, &["no such key"]);
     }
     let results = cluster.client().await.txn(Ops::new().increment("n", 0)).await.unwrap().results;
