@@ -135,7 +135,7 @@ struct RoleGrants {
     /// Reading the keys with this prefix. Each of these flags can be repeated [default: none]
     #[arg(long, value_name = "PREFIX")]
     read: Vec<OsString>,
-    /// Writing the keys, and taking the locks, with this prefix [default: none]
+    /// Writing the keys with this prefix [default: none]
     #[arg(long, value_name = "PREFIX")]
     write: Vec<OsString>,
     /// Both --read and --write [default: none]

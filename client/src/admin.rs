@@ -1,4 +1,4 @@
-//! [`Admin`]: cluster administration and distributed locks, implemented as calls to the controller.
+//! [`Admin`]: cluster administration, implemented as calls to the controller.
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ use crate::topology::TopologyView;
 /// migration.
 const PAUSED_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// A handle for cluster administration and distributed locks, returned by [`Client::admin`].
+/// A handle for cluster administration, returned by [`Client::admin`].
 ///
 /// Each change carries a random request id. The controller caches its responses to the latest 1024 requests,
 /// so automatic retries apply an admin operation at most once. While a cloud migration or restore has paused
@@ -70,11 +70,10 @@ pub struct ConfigQueryResult {
     pub oldest: u64,
 }
 
-/// An acquired lock, returned by [`Admin::lock`].
+/// An acquired lock, returned by [`Admin::lock_migrations`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct LockGrant {
-    /// The fencing token, which [`Admin::unlock`] requires. Each acquisition gets a greater token than all
-    /// earlier ones; a renewal keeps the token.
+pub struct MigrationLockGrant {
+    /// The token that releases the lock. It increases with each acquisition, and a renewal keeps it.
     pub token: u64,
     /// The time at which the lock expires unless renewed, in Unix milliseconds on the controller's clock.
     pub expires_at_ms: u64,
@@ -357,77 +356,33 @@ impl Admin {
         self.client.context().topology.subscribe()
     }
 
-    /// Acquires the cluster-wide lock `name` for `ttl`, or renews it if `holder` already holds it.
+    /// Acquires the cluster lock of cloud migrations for `ttl`, or renews it if `holder` already holds it. No
+    /// migration starts meanwhile. Applications use [`Client::lock`] instead.
     ///
     /// If another holder has the lock, the call polls for up to `wait`; each poll has the client's timeout.
-    /// Waiters are not queued, so the lock is not fair. `name` and `holder` are 1 to 256 bytes, and `ttl` is
-    /// 1 ms to 1 hour. Callers that pass the same `holder` do not exclude each other.
-    ///
-    /// The lock expires after `ttl` even if the holder is still working. For safety, pass the fencing token
-    /// ([`LockGrant::token`]) to the protected resource, and have the resource reject tokens lower than the
-    /// greatest it has seen. [`Admin::with_lock`] wraps acquisition and release.
+    /// `holder` is 1 to 256 bytes, and `ttl` is 1 ms to 1 hour.
     ///
     /// # Errors
-    /// [`ClientError::Admin`] with [`Code::Refused`] if the lock is still held after `wait`, and with other
-    /// codes if an argument is out of range, the cluster already has 1024 held locks, or the user its share
-    /// of them. See also the [common
-    /// errors](Admin#common-errors).
-    ///
-    /// If [`ClientError::is_indeterminate`] is true, `holder` may hold the lock without knowing the token.
-    /// Call `lock` again with the same `holder` to get the token, or let the lock expire.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn f(client: flotilla_client::Client) -> Result<(), flotilla_client::ClientError> {
-    /// use std::time::Duration;
-    ///
-    /// let admin = client.admin();
-    /// let ttl = Duration::from_secs(30);
-    /// let wait = Duration::from_secs(5);
-    /// let grant = admin.lock("maintenance", "worker-1", ttl, wait).await?;
-    /// println!("working with fencing token {}", grant.token);
-    /// admin.unlock("maintenance", grant.token).await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub async fn lock(
+    /// [`ClientError::Admin`] with [`Code::Refused`] if the lock is still held after `wait`. See also the
+    /// [common errors](Admin#common-errors). After an unknown outcome, repeat the call to get the token.
+    pub async fn lock_migrations(
         &self,
-        name: &str,
         holder: &str,
         ttl: Duration,
         wait: Duration,
-    ) -> Result<LockGrant, ClientError> {
-        self.lock_for_user("", name, holder, ttl, wait).await
-    }
-
-    /// Like [`Admin::lock`], for a node that acts on behalf of `user`. The cluster ignores `user` if the
-    /// caller is not a node.
-    ///
-    /// # Errors
-    /// The same as [`Admin::lock`].
-    pub async fn lock_for_user(
-        &self,
-        user: &str,
-        name: &str,
-        holder: &str,
-        ttl: Duration,
-        wait: Duration,
-    ) -> Result<LockGrant, ClientError> {
+    ) -> Result<MigrationLockGrant, ClientError> {
         let deadline = deadline_after(wait);
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-        let lock = Lock {
-            name: name.to_owned(),
-            holder: holder.to_owned(),
-            ttl_ms,
-            maybe_duplicate: false,
-            user: user.to_owned(),
-        };
+        let lock = Lock { holder: holder.to_owned(), ttl_ms, maybe_duplicate: false };
         let mut backoff = BACKOFF;
         loop {
             let response = self.op(AdminOp::Lock(lock.clone())).await?;
             match response.code() {
                 Code::Ok => {
-                    return Ok(LockGrant { token: response.token, expires_at_ms: response.expires_at_ms });
+                    return Ok(MigrationLockGrant {
+                        token: response.token,
+                        expires_at_ms: response.expires_at_ms,
+                    });
                 }
                 code if Instant::now() >= deadline => {
                     return Err(ClientError::Admin { code, message: response.message });
@@ -443,14 +398,14 @@ impl Admin {
         self.client.context().env.random.below(bound)
     }
 
-    /// Releases the lock `name` if it was last acquired with `token`.
+    /// Releases the migration lock if it was last acquired with `token`.
     ///
     /// # Errors
     /// [`ClientError::Admin`] with [`Code::NotFound`] if the lock is not held, or with [`Code::Refused`] if
     /// it has since been acquired with another token. See also the [common errors](Admin#common-errors). The
     /// call is safe to repeat, and a lock that is never released expires after its TTL.
-    pub async fn unlock(&self, name: &str, token: u64) -> Result<(), ClientError> {
-        self.op(AdminOp::Unlock(Unlock { name: name.to_owned(), token })).await.map(drop)
+    pub async fn unlock_migrations(&self, token: u64) -> Result<(), ClientError> {
+        self.op(AdminOp::Unlock(Unlock { token })).await.map(drop)
     }
 
     fn send_query(
@@ -623,8 +578,8 @@ impl RetryableRequest for AdminCall {
             AdminOp::Join(join) => format!("the join of {} groups", join.groups.len()),
             AdminOp::Leave(leave) => format!("the leave of {} groups", leave.gids.len()),
             AdminOp::Move(change) => format!("the move of shard {} to group {}", change.shard, change.gid),
-            AdminOp::Lock(lock) => format!("acquiring lock {:?}", lock.name),
-            AdminOp::Unlock(unlock) => format!("releasing lock {:?}", unlock.name),
+            AdminOp::Lock(_) => "acquiring the migration lock".to_owned(),
+            AdminOp::Unlock(_) => "releasing the migration lock".to_owned(),
             AdminOp::CancelMove(change) => format!("the cancellation of the move of shard {}", change.shard),
             AdminOp::MoveMany(change) => format!("the move of {} shards", change.moves.len()),
             AdminOp::Configure(change) => format!("the change of setting {:?}", change.name),

@@ -521,7 +521,7 @@ impl Client {
         Scan::new(self.clone(), range, options)
     }
 
-    /// Returns a handle for cluster administration and distributed locks. It uses this client's timeout.
+    /// Returns a handle for cluster administration. It uses this client's timeout.
     pub fn admin(&self) -> Admin {
         Admin::new(self.clone())
     }
@@ -592,6 +592,10 @@ impl std::fmt::Debug for Client {
 impl Client {
     pub(crate) fn context(&self) -> &ClientContext {
         &self.inner.context
+    }
+
+    pub(crate) fn without_idempotency_key(&self) -> Self {
+        Self { idempotency_key: None, ..self.clone() }
     }
 
     pub(crate) fn has_idempotency_key(&self) -> bool {

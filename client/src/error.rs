@@ -102,6 +102,14 @@ pub enum ClientError {
         /// The time spent on them.
         after: Duration,
     },
+    /// Another holder has the lock. Nothing was written.
+    #[error("the lock \"{}\" is held: {detail}", crate::kv_request::display_key(key))]
+    LockHeld {
+        /// The lock's key.
+        key: flotilla_types::Bytes,
+        /// Who holds the lock, and the next step.
+        detail: String,
+    },
     /// The cluster no longer has all changes after a watch's cursor, because they are older than its
     /// retention, or because of a restore or a recovery.
     /// [`Client::list_and_watch`](crate::Client::list_and_watch) handles this by itself.
@@ -211,6 +219,8 @@ pub enum ErrorKind {
     Unreachable,
     /// [`ClientError::Conflict`].
     Conflict,
+    /// [`ClientError::LockHeld`].
+    LockHeld,
     /// [`ClientError::Compacted`].
     Compacted,
     /// [`ClientError::Denied`].
@@ -238,6 +248,7 @@ impl ClientError {
             Self::Timeout { .. } => ErrorKind::Timeout,
             Self::Unreachable { .. } => ErrorKind::Unreachable,
             Self::Conflict { .. } => ErrorKind::Conflict,
+            Self::LockHeld { .. } => ErrorKind::LockHeld,
             Self::Compacted { .. } => ErrorKind::Compacted,
             Self::Denied { .. } => ErrorKind::Denied,
             Self::WrongCluster { .. } => ErrorKind::WrongCluster,
@@ -251,11 +262,15 @@ impl ClientError {
     /// Returns whether the call had no effect and may succeed later, so that repeating it is both safe and
     /// useful.
     ///
-    /// This is true for [`ClientError::Timeout`], [`ClientError::Unreachable`], [`ClientError::Conflict`] and
-    /// a [`Code::ReadOnly`], [`Code::DiskFull`] or [`Code::IdempotencyKeysFull`] refusal.
+    /// This is true for [`ClientError::Timeout`], [`ClientError::Unreachable`], [`ClientError::Conflict`],
+    /// [`ClientError::LockHeld`] and a [`Code::ReadOnly`], [`Code::DiskFull`] or
+    /// [`Code::IdempotencyKeysFull`] refusal.
     pub fn is_retryable(&self) -> bool {
         match self {
-            Self::Timeout { .. } | Self::Unreachable { .. } | Self::Conflict { .. } => true,
+            Self::Timeout { .. }
+            | Self::Unreachable { .. }
+            | Self::Conflict { .. }
+            | Self::LockHeld { .. } => true,
             Self::Refused { code, .. } => {
                 matches!(code, Code::ReadOnly | Code::DiskFull | Code::IdempotencyKeysFull)
             }

@@ -120,7 +120,7 @@ pub(crate) fn describe(op: &Op) -> String {
 }
 
 /// Escapes and truncates `key` for display.
-fn display_key(key: &[u8]) -> String {
+pub(crate) fn display_key(key: &[u8]) -> String {
     const DISPLAY_LEN_MAX: usize = 64;
     match std::str::from_utf8(key) {
         Ok(text) if text.chars().count() <= DISPLAY_LEN_MAX => text.escape_debug().to_string(),

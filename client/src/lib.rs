@@ -34,7 +34,7 @@
 //!
 //! [`Client::transact`] runs a closure as a transaction. [`Client::watch`] follows the changes of a key
 //! range, and [`Client::list_and_watch`] keeps a cache current. [`Client::admin`] gives access to cluster
-//! administration and to distributed locks.
+//! administration, and [`Client::lock`] acquires a lock.
 //!
 //! # Data model
 //!
@@ -144,6 +144,7 @@ mod inflight;
 mod kv_request;
 mod lanes;
 mod lock;
+mod migration_lock;
 mod options;
 mod poll_key;
 mod probe;
@@ -165,7 +166,7 @@ mod validate;
 mod values;
 mod watch;
 
-pub use admin::{Admin, AdminResult, ConfigQueryResult, LockGrant};
+pub use admin::{Admin, AdminResult, ConfigQueryResult, MigrationLockGrant};
 pub use client::Client;
 pub use discovery::{Discovery, discover, ensure_same_cluster};
 pub use endpoint_error::{EndpointError, EndpointErrorKind};
@@ -175,12 +176,15 @@ pub use flotilla_env::{Environment, InvalidToken, Token};
 pub use flotilla_proto as proto;
 pub use flotilla_proto::ctrl_v1::access;
 pub use flotilla_proto::ctrl_v1::{
-    ClusterSettings, Code as AdminCode, GroupRecord, GroupState, HeldLock, Move, NewGroup, NodeRecord,
-    Registry, Replica,
+    ClusterSettings, Code as AdminCode, GroupRecord, GroupState, Move, NewGroup, NodeRecord, Registry,
+    Replica,
 };
 pub use flotilla_proto::kv_v1::{Code, IDEMPOTENCY_KEY_BYTES_MAX, IDEMPOTENCY_WINDOW, Op, Reply, ValueType};
 pub use flotilla_types::{Bytes, ClusterId, GroupId, ShardConfig, ShardId};
-pub use lock::{LockError, LockOptions};
+#[doc(hidden)]
+pub use lock::LOCK_BACKOFF;
+pub use lock::{Lock, LockLost, LockOptions};
+pub use migration_lock::{MigrationLockError, MigrationLockOptions};
 pub use options::{ClientOptions, IN_FLIGHT_MAX, LANES_MAX};
 pub use probe::{ProbeError, Prober};
 #[doc(hidden)]

@@ -1,174 +1,302 @@
-//! Runs a closure while holding a distributed lock, and lists the locks.
+//! Locks with fencing tokens.
 //!
-//! A lock expires after its TTL regardless of what its holder is doing. The closure must therefore either
-//! finish within the TTL or pass the fencing token to the resource it changes, which must reject lower tokens
-//! (Kleppmann, "How to do distributed locking", 2016).
+//! A lock is an ordinary key with a TTL. Its value names the holder, and its version is the fencing token
+//! (Kleppmann, "How to do distributed locking", 2016). A compare-and-set creates the key, a keep-alive of that
+//! version renews it, and a compare-and-set of that version deletes it. The shards know nothing of locks.
 
 use std::time::Duration;
 
-use flotilla_proto::ctrl_v1::{HeldLock, ListLocksRequest, ListLocksResponse};
-use flotilla_proto::kv_v1::Consistency;
-use futures::future::BoxFuture;
+use flotilla_env::Backoff;
+use flotilla_types::Bytes;
+use tokio::sync::{oneshot, watch};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use crate::admin::{Admin, LockGrant};
-use crate::attempt::{AttemptOutcome, redirect_to_leader};
-use crate::context::ClientContext;
-use crate::controller;
-use crate::error::{ClientError, ErrorKind};
-use crate::retry::AttemptTarget;
-use crate::retry_loop::{RetryableRequest, call_with_retry, rpc};
+use crate::client::deadline_after;
+use crate::kv_request::display_key;
+use crate::{CasResult, Client, ClientError, Expected, validate};
 
-/// Options for [`Admin::with_lock`].
-#[derive(Clone, Copy, PartialEq, Debug)]
+/// The delays between a waiter's reads of a lock. A watch would add a change feed to the shard's writes.
+pub const LOCK_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(400));
+const HOLDER_BYTES_MAX: usize = 256;
+/// The range of the TTL of a [`Lock`]. A shorter one could not be renewed in time.
+const TTL_MIN: Duration = Duration::from_secs(1);
+const TTL_MAX: Duration = Duration::from_secs(24 * 3600);
+/// The delay after a failed renewal. It is shorter than the grace period that follows a freeze.
+const RENEWAL_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How often one attempt may lose the race between its read and its write.
+const RACES_MAX: usize = 3;
+
+/// Options for [`Client::lock`].
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LockOptions {
-    /// How long each attempt waits for another holder to release the lock. Default: 1 second.
-    pub timeout: Duration,
-    /// The number of attempts after the first. Default: 4.
-    pub retries: u32,
-    /// The delay between attempts. Default: 1 second.
-    pub retry_delay: Duration,
-    /// The fraction, from 0 to 1, by which each delay is randomly shortened or lengthened. Default: 0.1.
-    pub jitter: f64,
-    /// The time after which the lock expires if it is not released, at most 1 hour. Default: 60 seconds.
+    /// A name for people who read the key, of up to 239 bytes. A random suffix makes it unique, so callers
+    /// with the same name still exclude each other. Default: `client`.
+    pub holder: String,
+    /// How long the lock outlives a holder that has crashed, from 1 second to 1 day. The holder keeps the
+    /// lock through an outage of less than half of this. Default: 30 seconds.
     pub ttl: Duration,
+    /// How long to wait for another holder or for an unavailable shard. Default: `None`, which is no limit.
+    pub wait: Option<Duration>,
 }
 
 impl Default for LockOptions {
     fn default() -> Self {
-        let second = Duration::from_secs(1);
-        Self { timeout: second, retries: 4, retry_delay: second, jitter: 0.1, ttl: Duration::from_secs(60) }
+        Self { holder: "client".to_owned(), ttl: Duration::from_secs(30), wait: None }
     }
 }
 
-impl LockOptions {
-    /// Returns the retry delay with jitter applied. `random` is uniform in `0..=1000`.
-    fn jittered_delay(&self, random: u64) -> Duration {
-        let offset = self.jitter.clamp(0.0, 1.0) * (random as f64 / 500.0 - 1.0);
-        self.retry_delay.mul_f64(1.0 + offset)
-    }
+/// A lock that renews itself four times per TTL, returned by [`Client::lock`].
+///
+/// Dropping it releases the lock in the background. If that fails, or the process ends first, the lock
+/// expires.
+#[derive(Debug)]
+#[must_use = "dropping the lock releases it"]
+pub struct Lock {
+    token: u64,
+    loss: watch::Receiver<Option<LockLost>>,
+    released: oneshot::Receiver<Result<bool, ClientError>>,
 }
 
-/// The error of [`Admin::with_lock`]. `E` is the closure's error type.
-#[derive(Debug, thiserror::Error)]
-pub enum LockError<E> {
-    /// The lock is held by another holder, or the request failed. The closure did not run.
-    #[error("failed to acquire the lock: {0}")]
-    NotAcquired(ClientError),
-    /// The closure ran once and returned this error.
-    #[error(transparent)]
-    Work(E),
+/// Why the holder of a [`Lock`] must stop working.
+#[derive(Clone, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum LockLost {
+    /// The key no longer has the token as its version. Another holder may have the lock already.
+    #[error("its key was deleted, changed or has expired")]
+    Broken,
+    /// No renewal has succeeded for three quarters of the TTL, so the lock may expire in another quarter.
+    /// The field is the last error, unless the only attempt was still in flight.
+    #[error("it could not be renewed in time{}", describe_cause(.0.as_ref()))]
+    NotRenewed(Option<ClientError>),
 }
 
-impl Admin {
-    /// Acquires the lock `name`, runs `work` once, and releases the lock whether `work` succeeded or failed.
+fn describe_cause(cause: Option<&ClientError>) -> String {
+    cause.map(|error| format!(" ({error})")).unwrap_or_default()
+}
+
+impl Lock {
+    /// Returns the fencing token, which is the key's version. Every later holder has a greater one.
     ///
-    /// The lock is not renewed, so it expires after `options.ttl` even if `work` is still running. It is also
-    /// left to expire if the release fails, `work` panics or this future is dropped. Callers that pass the
-    /// same `holder` do not exclude each other. [`Admin::lock`] describes the limits and the fencing token.
+    /// A process can be paused past the end of its lock. To be safe from that, make transactions conditional
+    /// on [`Expected::Version`] of the key, and let other resources reject tokens below the greatest one seen.
+    pub fn token(&self) -> u64 {
+        self.token
+    }
+
+    /// Waits until the holder can no longer rely on the lock. A lost lock is never renewed again.
+    pub async fn lost(&self) -> LockLost {
+        let mut receiver = self.loss.clone();
+        let loss = receiver.wait_for(Option::is_some).await.ok().and_then(|loss| loss.clone());
+        loss.unwrap_or(LockLost::NotRenewed(Some(ClientError::Stopped)))
+    }
+
+    /// Releases the lock, and returns whether it was held until now.
     ///
     /// # Errors
-    /// * [`LockError::NotAcquired`] if the lock could not be acquired. If the inner error is indeterminate,
-    ///   `holder` may hold the lock until it expires; calling again with the same `holder` is safe.
-    /// * [`LockError::Work`] if `work` failed.
+    /// The same as [`Client::unlock`]. The lock then expires.
+    pub async fn release(self) -> Result<bool, ClientError> {
+        drop(self.loss);
+        self.released.await.unwrap_or(Err(ClientError::Stopped))
+    }
+}
+
+impl Client {
+    /// Acquires the lock `key`, and renews it until the result is released or dropped.
+    ///
+    /// Waiters read the key a few times per second, and are not served in order. The caller needs read and
+    /// write permission on the key. Deleting or writing the key breaks the lock.
+    ///
+    /// # Errors
+    /// [`ClientError::LockHeld`] if another holder still has the lock after the wait, and otherwise the same
+    /// as [`Client::put`]. An attempt with an unknown outcome, like a dropped call, may leave the key to
+    /// expire.
     ///
     /// # Examples
     /// ```no_run
+    /// # async fn write_report(_: u64) {}
     /// # async fn f(client: flotilla_client::Client) -> Result<(), flotilla_client::ClientError> {
-    /// use flotilla_client::{LockError, LockGrant, LockOptions};
-    ///
-    /// let work = async |grant: LockGrant| client.put("report:token", grant.token.to_string()).await;
-    /// match client.admin().with_lock("report", "worker-1", LockOptions::default(), work).await {
-    ///     Ok(_) => println!("done"),
-    ///     Err(LockError::NotAcquired(error)) => println!("skipped: {error}"),
-    ///     Err(LockError::Work(error)) => return Err(error),
+    /// let lock = client.lock("locks/report", flotilla_client::LockOptions::default()).await?;
+    /// tokio::select! {
+    ///     () = write_report(lock.token()) => {}
+    ///     cause = lock.lost() => eprintln!("the lock was lost, because {cause}"),
     /// }
+    /// lock.release().await?;
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn with_lock<T, E>(
-        &self,
-        name: &str,
-        holder: &str,
-        options: LockOptions,
-        work: impl AsyncFnOnce(LockGrant) -> Result<T, E>,
-    ) -> Result<T, LockError<E>> {
-        let grant = self.acquire_with_retry(name, holder, options).await.map_err(LockError::NotAcquired)?;
-        let result = work(grant).await;
-        // If the release fails, the lock expires after its TTL.
-        let _ = self.unlock(name, grant.token).await;
-        result.map_err(LockError::Work)
+    pub async fn lock(&self, key: impl Into<Bytes>, options: LockOptions) -> Result<Lock, ClientError> {
+        let key = key.into();
+        let LockOptions { holder, ttl, wait } = options;
+        if !(TTL_MIN..=TTL_MAX).contains(&ttl) {
+            return Err(ClientError::Invalid(format!("the lock's TTL is {ttl:?}: use 1 second to 1 day")));
+        }
+        let random = &self.context().env.random;
+        let holder = format!("{holder}/{:016x}", random.next_u64());
+        let wait_until = wait.map(deadline_after);
+        let mut backoff = LOCK_BACKOFF;
+        let mut unknown = None;
+        loop {
+            let error = match Box::pin(self.acquire_lease(&key, &holder, ttl)).await {
+                Ok(lease) => return Ok(lease.into_lock()),
+                Err(error) => error,
+            };
+            // After an unknown outcome, the next attempt recognises the key by its holder.
+            match &error {
+                ClientError::Unknown { .. } => unknown = Some(error.clone()),
+                ClientError::LockHeld { .. } => unknown = None,
+                _ => {}
+            }
+            let is_transient = error.is_retryable() || error.is_indeterminate();
+            if !is_transient || wait_until.is_some_and(|until| Instant::now() >= until) {
+                return Err(unknown.unwrap_or(error));
+            }
+            let next = Instant::now() + backoff.next_delay(&**random);
+            sleep_until(wait_until.map_or(next, |until| until.min(next))).await;
+        }
     }
 
-    /// Returns the locks that are held, in name order. To break one, pass its token to [`Admin::unlock`].
+    /// Acquires a lock that has at least half of its TTL left.
+    async fn acquire_lease(&self, key: &Bytes, holder: &str, ttl: Duration) -> Result<Lease, ClientError> {
+        let started = Instant::now();
+        loop {
+            let renewed_at = Instant::now();
+            let token = self.try_lock(key.clone(), holder, ttl).await?;
+            if renewed_at.elapsed() < ttl / 2 {
+                let client = self.without_idempotency_key();
+                return Ok(Lease { client, key: key.clone(), token, ttl, renewed_at });
+            }
+            if started.elapsed() >= self.timeout() {
+                self.unlock(key.clone(), token).await?;
+                return Err(ClientError::Timeout {
+                    operation: format!("locking \"{}\"", display_key(key)),
+                    after: started.elapsed(),
+                    last_error: "each attempt took more than half of the TTL".to_owned(),
+                    no_quorum: false,
+                });
+            }
+        }
+    }
+
+    /// Acquires the lock `key` for `ttl` without waiting, and returns its fencing token. Unlike with
+    /// [`Client::lock`], the caller renews it, by passing the token to [`Client::keep_alive`].
+    ///
+    /// `holder` has 1 to 256 bytes and must be unique among the contenders. If it has the lock already, the
+    /// call renews the lock and returns the same token, so it is safe to repeat after an unknown outcome.
     ///
     /// # Errors
-    /// Fails if the caller is not an admin. See also the [common errors](Admin#common-errors).
-    pub fn locks(&self) -> BoxFuture<'_, Result<Vec<HeldLock>, ClientError>> {
-        Box::pin(async move {
-            let options = controller::call_options(Consistency::Linearizable, self.client.deadline());
-            call_with_retry(self.client.context(), &ListCall, options).await
-        })
-    }
-
-    async fn acquire_with_retry(
+    /// [`ClientError::LockHeld`] if the key exists with another value or without a TTL, and otherwise the
+    /// same as [`Client::put_with_ttl`].
+    pub async fn try_lock(
         &self,
-        name: &str,
+        key: impl Into<Bytes>,
         holder: &str,
-        options: LockOptions,
-    ) -> Result<LockGrant, ClientError> {
-        let mut attempt = 0;
-        loop {
-            let error = match self.lock(name, holder, options.ttl, options.timeout).await {
-                Err(error) if attempt < options.retries && should_retry(&error) => error,
-                result => return result,
-            };
-            attempt += 1;
-            tracing::debug!(name, holder, attempt, %error, "failed to acquire the lock; retrying");
-            tokio::time::sleep(options.jittered_delay(self.random_below(1001))).await;
+        ttl: Duration,
+    ) -> Result<u64, ClientError> {
+        let key = key.into();
+        validate::ttl_ms(ttl)?;
+        if !(1..=HOLDER_BYTES_MAX).contains(&holder.len()) {
+            let message =
+                format!("the lock's holder has {} bytes: use 1 to {HOLDER_BYTES_MAX}", holder.len());
+            return Err(ClientError::Invalid(message));
         }
-    }
-}
-
-/// The `ListLocks` RPC.
-struct ListCall;
-
-impl RetryableRequest for ListCall {
-    type Response = Vec<HeldLock>;
-
-    fn describe(&self) -> String {
-        "the query for the locks".to_owned()
-    }
-
-    async fn attempt(
-        &self,
-        context: &ClientContext,
-        target: &AttemptTarget,
-    ) -> AttemptOutcome<Vec<HeldLock>> {
-        let send = async || {
-            let mut client = context.connections.ctrl(&target.address)?;
-            let request = context.connections.request(ListLocksRequest {}, target.remaining());
-            rpc(target, client.list_locks(request)).await
+        let deadline = self.deadline();
+        let client = || {
+            self.without_idempotency_key().with_timeout(deadline.saturating_duration_since(Instant::now()))
         };
-        match send().await {
-            Ok(ListLocksResponse { leader: Some(leader), .. }) => redirect_to_leader(leader),
-            Ok(ListLocksResponse { locks, .. }) => AttemptOutcome::Done(locks),
-            Err(failure) => AttemptOutcome::Failed(failure),
+        let held = |detail: String| ClientError::LockHeld { key: key.clone(), detail };
+        for _ in 0..RACES_MAX {
+            // Reading first keeps the waiters out of the Raft log.
+            let read = client().read(key.clone()).await?;
+            match read.value {
+                None => {
+                    let value = holder.to_owned();
+                    let created =
+                        client().compare_and_set_with_ttl(key.clone(), Expected::Absent, value, ttl).await?;
+                    if let CasResult::Done(written) = created {
+                        return Ok(written.version);
+                    }
+                }
+                Some(_) if read.expires_at_ms.is_none() => {
+                    return Err(held("its key has no TTL; delete the key, or use another".to_owned()));
+                }
+                Some(value) if value != holder.as_bytes() => {
+                    return Err(held(format!("the holder is \"{}\"; retry later", display_key(&value))));
+                }
+                Some(_) => {
+                    if client().keep_alive(key.clone(), ttl, Some(read.version)).await?.is_some() {
+                        return Ok(read.version);
+                    }
+                }
+            }
         }
+        Err(held("others acquired it first; retry later".to_owned()))
+    }
+
+    /// Releases the lock `key` if it is held with `token`, and returns whether it was.
+    ///
+    /// # Errors
+    /// The same as [`Client::delete`], and [`ClientError::Invalid`] if `token` is 0. It is safe to repeat.
+    pub async fn unlock(&self, key: impl Into<Bytes>, token: u64) -> Result<bool, ClientError> {
+        if token == 0 {
+            return Err(ClientError::Invalid("the token is 0: pass the token of the lock".to_owned()));
+        }
+        let deleted =
+            self.without_idempotency_key().compare_and_set(key, Expected::Version(token), None).await?;
+        Ok(matches!(deleted, CasResult::Done(_)))
     }
 }
 
-fn should_retry(error: &ClientError) -> bool {
-    error.kind() == ErrorKind::Admin(flotilla_proto::ctrl_v1::Code::Refused) || error.is_retryable()
+/// The state of the task that renews a [`Lock`].
+struct Lease {
+    client: Client,
+    key: Bytes,
+    token: u64,
+    ttl: Duration,
+    /// When the latest successful renewal was sent. The shard started the TTL no earlier.
+    renewed_at: Instant,
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+impl Lease {
+    fn into_lock(mut self) -> Lock {
+        let (loss_sender, loss) = watch::channel(None);
+        let (released_sender, released) = oneshot::channel();
+        let lock = Lock { token: self.token, loss, released };
+        let spawner = self.client.context().env.spawner.clone();
+        spawner.spawn(async move {
+            tokio::select! {
+                biased;
+                () = loss_sender.closed() => {}
+                cause = self.renew_until_lost() => drop(loss_sender.send_replace(Some(cause))),
+            }
+            // After a loss the holder may need the rest of the TTL to stop.
+            loss_sender.closed().await;
+            let _ = released_sender.send(self.client.unlock(self.key.clone(), self.token).await);
+        });
+        lock
+    }
 
-    #[test]
-    fn retry_delays_stay_within_jitter() {
-        let options = LockOptions::default();
-        let delays = [0, 500, 1000].map(|random| options.jittered_delay(random).as_millis());
-        assert_eq!(delays, [900, 1000, 1100]);
+    async fn renew_until_lost(&mut self) -> LockLost {
+        let mut last_error = None;
+        loop {
+            sleep_until(self.renewed_at + self.ttl / 4).await;
+            let lost_at = self.renewed_at + self.ttl * 3 / 4;
+            let sent_at = Instant::now();
+            if sent_at >= lost_at {
+                return LockLost::NotRenewed(last_error);
+            }
+            let renewal = self.client.keep_alive(self.key.clone(), self.ttl, Some(self.token));
+            match timeout_at(lost_at, renewal).await {
+                Ok(Ok(Some(_))) => {
+                    self.renewed_at = sent_at;
+                    last_error = None;
+                }
+                Ok(Ok(None)) => return LockLost::Broken,
+                Ok(Err(error)) => {
+                    last_error = Some(error);
+                    sleep(RENEWAL_RETRY_DELAY.min(lost_at.saturating_duration_since(Instant::now()))).await;
+                }
+                Err(_) => return LockLost::NotRenewed(last_error),
+            }
+        }
     }
 }

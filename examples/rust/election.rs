@@ -14,7 +14,7 @@ use flotilla_client::{
 // The hashtag puts both keys into one shard, so that their versions are comparable.
 const LEADER: &str = "rust/{election}/leader";
 const REPORT: &str = "rust/{election}/report";
-/// A real leader would use several seconds, and renew its key with a compare-and-set on the version.
+/// A real leader would use several seconds, and `Client::lock`, which creates such a key and keeps it alive.
 const TTL: Duration = Duration::from_millis(500);
 
 /// Waits until `name` is the leader, and returns its fencing token. Every later leader has a greater one.

@@ -1,6 +1,6 @@
 //! The error of a gateway operation, and its form as a gRPC status.
 
-use flotilla_client::{AdminCode, ClientError, Code, ErrorKind};
+use flotilla_client::{ClientError, Code, ErrorKind};
 use flotilla_proto::identity::Rejection;
 pub use flotilla_proto::v1::ErrorReason as Reason;
 pub use flotilla_proto::{OUTCOME_METADATA, REASON_METADATA};
@@ -105,14 +105,8 @@ impl From<ClientError> for Error {
                 Code::SessionExpired => Reason::Unavailable,
                 _ => Reason::Internal,
             },
-            ClientError::Admin { code, .. } => match code {
-                AdminCode::Invalid => Reason::InvalidArgument,
-                AdminCode::Refused => Reason::LockHeld,
-                AdminCode::NotFound => Reason::LockNotHeld,
-                AdminCode::TooMany => Reason::Overloaded,
-                AdminCode::Fenced => Reason::Fenced,
-                _ => Reason::Internal,
-            },
+            ClientError::LockHeld { .. } => Reason::LockHeld,
+            ClientError::Admin { .. } => Reason::Internal,
             // The other errors mean that another node does not accept this one.
             _ => {
                 let message = format!(

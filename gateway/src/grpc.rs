@@ -95,7 +95,7 @@ fn operation(path: &str) -> Option<Operation> {
         "Txn" => Operation::Txn,
         "Watch" => Operation::Watch,
         "Lock" => Operation::Lock,
-        "Unlock" => Operation::Unlock,
+        "Unlock" => Operation::Delete,
         _ => return None,
     })
 }
@@ -223,7 +223,7 @@ impl Kv for Handler {
     }
 
     async fn unlock(&self, request: Request<v1::UnlockRequest>) -> Reply<v1::UnlockResponse> {
-        unary!(self.unlock(request), Unlock)
+        unary!(self.unlock(request), Delete)
     }
 
     type ScanStream = BoxStream<'static, Result<v1::ScanResponse, Status>>;

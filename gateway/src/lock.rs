@@ -1,20 +1,21 @@
-//! Locks with fencing tokens.
+//! Locks with fencing tokens, which the client library builds from operations on one key.
 
 use std::time::Duration;
 
-use flotilla_env::Backoff;
+use flotilla_client::LOCK_BACKOFF;
 use flotilla_proto::v1;
+use flotilla_server::auth::Permission;
 use flotilla_server::quota::Work;
+use flotilla_types::keys::{RESERVED_MESSAGE, is_reserved};
 use tokio::time::{Instant, sleep_until};
 
 use crate::call::{Call, TIMEOUT_DEFAULT};
 use crate::error::{Error, Reason};
 use crate::gateway::{Gateway, Size};
+use crate::translate::check_ttl;
 
-/// The longest wait for a lock. It is also the longest TTL.
+/// The longest wait for a lock.
 const WAIT_MAX: Duration = Duration::from_secs(3600);
-/// The delays between attempts to acquire a lock that another holder has.
-const POLL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(400));
 /// The most time that a wait leaves for its last attempt. An attempt that the deadline cuts short would have
 /// an unknown outcome.
 const LAST_ATTEMPT_TIME: Duration = Duration::from_secs(1);
@@ -31,7 +32,7 @@ impl Gateway {
         let deadline = call.deadline.unwrap_or(now + wait + TIMEOUT_DEFAULT);
         let total = deadline.saturating_duration_since(now);
         let wait_until = now + wait.min(total - LAST_ATTEMPT_TIME.min(total / 4));
-        let mut backoff = POLL_BACKOFF;
+        let mut backoff = LOCK_BACKOFF;
         // The gateway polls in place of the client library, so that a revocation or a shutdown ends the wait.
         loop {
             match self.try_lock(call, &request, deadline).await {
@@ -48,17 +49,15 @@ impl Gateway {
         request: &v1::LockRequest,
         deadline: Instant,
     ) -> Result<v1::LockResponse, Error> {
-        call.caller.check_lock(&request.name)?;
-        check_length("name", &request.name)?;
-        check_length("holder", &request.holder)?;
-        let _in_flight = self.begin(deadline).await?;
-        let _permit = call.permit(Work::GatewayLock, deadline).await?;
-        let admin = self.client(Size::Small, deadline)?.admin();
+        check_key(call, &request.key)?;
+        check_ttl(request.ttl_ms)?;
         let ttl = Duration::from_millis(request.ttl_ms);
-        let user = if call.caller.is_node() { "" } else { call.caller.name() };
-        let grant =
-            Box::pin(admin.lock_for_user(user, &request.name, &request.holder, ttl, Duration::ZERO)).await?;
-        Ok(v1::LockResponse { token: grant.token, expires_at_ms: grant.expires_at_ms })
+        let _in_flight = self.begin_on_keys(deadline).await?;
+        // Most attempts only read, and must not delay the connection's renewals and releases.
+        let _permit = call.permit(Work::GatewayRead, deadline).await?;
+        let client = self.client_for(call, Size::Small, deadline)?;
+        let token = Box::pin(client.try_lock(request.key.clone(), &request.holder, ttl)).await?;
+        Ok(v1::LockResponse { token })
     }
 
     /// Releases a lock.
@@ -66,25 +65,25 @@ impl Gateway {
     /// # Errors
     /// [`Reason::LockNotHeld`] if the lock is free or has been acquired again.
     pub async fn unlock(&self, call: &Call, request: v1::UnlockRequest) -> Result<v1::UnlockResponse, Error> {
-        call.caller.check_lock(&request.name)?;
-        check_length("name", &request.name)?;
+        check_key(call, &request.key)?;
         let deadline = call.deadline();
-        let _in_flight = self.begin(deadline).await?;
+        let _in_flight = self.begin_on_keys(deadline).await?;
         let _permit = call.permit(Work::GatewayWrite, deadline).await?;
-        let admin = self.client(Size::Small, deadline)?.admin();
-        match Box::pin(admin.unlock(&request.name, request.token)).await.map_err(Error::from) {
-            Ok(()) => Ok(v1::UnlockResponse {}),
-            Err(Error { reason: Reason::LockHeld, message }) => Err(Error::new(Reason::LockNotHeld, message)),
-            Err(error) => Err(error),
+        let v1::UnlockRequest { key, token } = request;
+        if self.client_for(call, Size::Small, deadline)?.unlock(key, token).await? {
+            return Ok(v1::UnlockResponse {});
         }
+        let message =
+            format!("the lock is not held with token {token}: it was released, broken or has expired");
+        Err(Error::new(Reason::LockNotHeld, message))
     }
 }
 
-/// Repeats the controller's check, so that no huge name goes through the small client or into an error.
-fn check_length(field: &str, text: &str) -> Result<(), Error> {
-    const BYTES_MAX: usize = 256;
-    match text.len() {
-        1..=BYTES_MAX => Ok(()),
-        len => Err(Error::invalid(format!("the lock's {field} is {len} bytes long: use 1 to {BYTES_MAX}"))),
+/// Checks that the user may read and write `key`. A refused lock reveals the key's value.
+fn check_key(call: &Call, key: &[u8]) -> Result<(), Error> {
+    if is_reserved(key) {
+        return Err(Error::invalid(RESERVED_MESSAGE));
     }
+    call.caller.check_key(Permission::Read, key)?;
+    Ok(call.caller.check_key(Permission::Write, key)?)
 }

@@ -27,7 +27,7 @@ pub(crate) trait Operation: Sized {
     fn response(reply: Reply) -> Self::Response;
 }
 
-fn check_ttl(ttl_ms: u64) -> Result<(), Error> {
+pub(crate) fn check_ttl(ttl_ms: u64) -> Result<(), Error> {
     if ttl_ms > TTL_MS_MAX {
         let message = format!("ttl_ms is {ttl_ms}: use at most {TTL_MS_MAX}, which is {TTL_DAYS_MAX} days");
         return Err(Error::invalid(message));

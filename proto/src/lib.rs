@@ -8,7 +8,7 @@
 //! |---|---|---|
 //! | [`v1`] | reads, writes and locks through any node | applications in any language |
 //! | [`kv_v1`] | reads, writes, transactions and shard moves | clients, nodes |
-//! | [`ctrl_v1`] | configs, the registry, administration and locks | clients, nodes |
+//! | [`ctrl_v1`] | configs, the registry and administration | clients, nodes |
 //! | [`migration_v1`] | cloud migrations (backups) | clients, nodes |
 //! | [`restore_v1`] | restoring a dump | clients, nodes |
 //! | [`bootstrap_v1`] | creating a cluster and identifying nodes | `flotilla init`, nodes |

@@ -1,7 +1,7 @@
 //! The shard controller: the replicated state machine that holds the cluster's metadata.
 //!
 //! [`ShardCtrler`] is replicated by the Raft group with gid 0. It stores the numbered configs that assign
-//! shards to groups, the registry of nodes and groups, the cluster settings, the access rules, named locks
+//! shards to groups, the registry of nodes and groups, the cluster settings, the access rules, one lock
 //! and cloud migration jobs. It moves no data and sends no messages. Nodes and shard groups read from it,
 //! adopt each config independently and report their progress back.
 //!
@@ -32,7 +32,7 @@
 //! - A refused command changes nothing except the response cache. A repeated request id gets the cached
 //!   response, unless the refusal was transient: [`Code::Paused`], or a failed attempt to acquire a lock.
 //! - Reopening from the stored rows yields a state equal to the one in memory. [`RowKey`] lists every row.
-//! - Replicated time is the greatest timestamp of any successful lock command. Only locks use it.
+//! - Replicated time is the greatest timestamp of any successful lock command. Only the lock uses it.
 //! - A recovery from a lost quorum (`apply::recovery`) is the exception: config numbers and revisions may
 //!   jump, and its first config may assign shards to a leaving group.
 //!

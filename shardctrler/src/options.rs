@@ -15,8 +15,6 @@ pub struct Options {
     /// The number of records of torn-down groups that are retained, so that a node that was offline learns to
     /// delete its replicas. Default: 1000.
     pub retained_torn_down_groups: usize,
-    /// The maximum number of locks held at one time. Default: 1024.
-    pub locks_max: usize,
 }
 
 impl Default for Options {
@@ -26,7 +24,6 @@ impl Default for Options {
             retained_configs_max: 10_000,
             cached_responses_max: 1024,
             retained_torn_down_groups: 1000,
-            locks_max: 1024,
         }
     }
 }

@@ -67,14 +67,12 @@ fn scan_values<T: Wire>(
 }
 
 fn status(state: &ShardCtrler) -> ControllerStatus {
-    let held = state.locks.values().filter(|lock| lock.expires_at_ms > state.counters.time_ms);
     ControllerStatus {
         config: state.counters.config,
         config_oldest: state.counters.oldest_config,
         revision: state.counters.revision,
         groups: state.live_groups().count() as u64,
         nodes: state.registry.nodes.len() as u64,
-        locks: held.count() as u64,
     }
 }
 

@@ -41,12 +41,12 @@ pub enum RowKey {
     /// * value: `NodeRecord`
     /// * overwritten; deleted when the node is removed.
     Node(u64),
-    /// A named lock.
+    /// The migration lock.
     ///
-    /// * bytes: `06`, name
+    /// * bytes: `06`
     /// * value: [`LockRecord`]
-    /// * overwritten; deleted on release, or lazily after it has expired.
-    Lock(String),
+    /// * overwritten; deleted on release.
+    Lock,
     /// The cached response to a request, for deduplication.
     ///
     /// * bytes: `07`, serial number (8)
@@ -156,7 +156,7 @@ impl RowKey {
                 (tag::GROUP, [gid.to_be_bytes(), incarnation.to_be_bytes()].concat())
             }
             RowKey::Node(node) => (tag::NODE, node.to_be_bytes().to_vec()),
-            RowKey::Lock(name) => (tag::LOCK, name.as_bytes().to_vec()),
+            RowKey::Lock => (tag::LOCK, Vec::new()),
             RowKey::Request(serial) => (tag::REQUEST, serial.to_be_bytes().to_vec()),
             RowKey::Migration(id) => (tag::MIGRATION, id.to_be_bytes().to_vec()),
             RowKey::MigrationFile(id, file) => {
@@ -208,7 +208,7 @@ impl RowKey {
             tag::DUMP_ACCESS => rest.is_empty().then_some(RowKey::DumpAccess),
             tag::RECOVERY => number().map(RowKey::Recovery),
             tag::NODE => number().map(RowKey::Node),
-            tag::LOCK => String::from_utf8(rest.to_vec()).ok().map(RowKey::Lock),
+            tag::LOCK => rest.is_empty().then_some(RowKey::Lock),
             tag::REQUEST => number().map(RowKey::Request),
             tag::MIGRATION => number().map(RowKey::Migration),
             tag::MIGRATION_FILE => {
@@ -276,9 +276,6 @@ pub struct LockRecord {
     /// The replicated time, in Unix milliseconds, at which the lock becomes free.
     #[prost(uint64, tag = "3")]
     pub expires_at_ms: u64,
-    /// The user who acquired it. Empty for a node, and in a cluster without access control.
-    #[prost(string, tag = "4")]
-    pub user: String,
 }
 
 /// An entry of the response cache, which deduplicates retried requests.
@@ -308,7 +305,7 @@ mod tests {
             any::<u64>().prop_map(RowKey::Config),
             any::<(u64, u64)>().prop_map(|(gid, incarnation)| RowKey::Group(gid, incarnation)),
             any::<u64>().prop_map(RowKey::Node),
-            any::<String>().prop_map(RowKey::Lock),
+            Just(RowKey::Lock),
             any::<u64>().prop_map(RowKey::Request),
             any::<u64>().prop_map(RowKey::Migration),
             any::<(u64, u32)>().prop_map(|(id, file)| RowKey::MigrationFile(id, file)),

@@ -31,7 +31,7 @@ pub struct ShardCtrler {
     pub(crate) registry: Arc<Registry>,
     /// Older configs are read from storage.
     pub(crate) latest_config: Arc<ShardConfig>,
-    pub(crate) locks: Arc<BTreeMap<String, LockRecord>>,
+    pub(crate) lock: Option<Arc<LockRecord>>,
     /// Maps a request id to the serial number of its cached response, which is read from storage.
     pub(crate) requests: Arc<BTreeMap<u64, u64>>,
     /// Cloud migration jobs by id. Their files and parts are read from storage.
@@ -182,7 +182,7 @@ impl StateMachine for ShardCtrler {
             counters,
             registry: Arc::new(registry),
             latest_config: Arc::new(latest),
-            locks: Arc::new(read_all(rows, tag::LOCK, lock_entry)?),
+            lock: read(rows, &RowKey::Lock)?.map(Arc::new),
             requests: Arc::new(read_all(rows, tag::REQUEST, request_entry)?),
             migrations: Arc::new(read_all(rows, tag::MIGRATION, |_, job: Job| Ok((job.id, job)))?),
             latest_restore: read(rows, &RowKey::Restore)?.map(Arc::new),
@@ -222,13 +222,6 @@ fn read_all<T: Wire, C: FromIterator<I>, I>(
 ) -> Result<C, EngineError> {
     let decode = |(key, value): (Bytes, Bytes)| item(RowKey::decode(&key)?, T::decode_from(value)?);
     rows.scan(&[tag], &prefix_end(&[tag])).map(|row| decode(row?)).collect()
-}
-
-fn lock_entry(key: RowKey, lock: LockRecord) -> Result<(String, LockRecord), EngineError> {
-    match key {
-        RowKey::Lock(name) => Ok((name, lock)),
-        _ => Err(EngineError::corrupt("a row in the lock range has a key of another type")),
-    }
 }
 
 fn request_entry(key: RowKey, request: CachedResponse) -> Result<(u64, u64), EngineError> {

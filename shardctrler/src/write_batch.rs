@@ -180,15 +180,15 @@ impl<'s, 'r, 'v> CtrlerWriteBatch<'s, 'r, 'v> {
     }
 
     /// Stores an acquired or renewed lock.
-    pub(crate) fn put_lock(&mut self, name: &str, lock: LockRecord) {
-        self.put(&RowKey::Lock(name.to_owned()), &lock);
-        Arc::make_mut(&mut self.state.locks).insert(name.to_owned(), lock);
+    pub(crate) fn put_lock(&mut self, lock: LockRecord) {
+        self.put(&RowKey::Lock, &lock);
+        self.state.lock = Some(Arc::new(lock));
     }
 
-    /// Deletes a released or expired lock.
-    pub(crate) fn remove_lock(&mut self, name: &str) {
-        self.rows.delete(RowKey::Lock(name.to_owned()).encode());
-        Arc::make_mut(&mut self.state.locks).remove(name);
+    /// Deletes the released lock.
+    pub(crate) fn remove_lock(&mut self) {
+        self.rows.delete(RowKey::Lock.encode());
+        self.state.lock = None;
     }
 
     /// Increments the registry revision if the command changed the registry. Call it once, after the handler.

@@ -2,7 +2,6 @@
 
 mod compact;
 mod join;
-mod locks;
 mod log_level;
 mod rebalance;
 pub mod replicas;
@@ -185,14 +184,6 @@ pub enum CtlCommand {
     LogLevel(log_level::LogLevelArgs),
     /// List the registered nodes, their liveness, and anything that blocks replica placement
     Nodes,
-    /// List the locks that are held, with their holders and users
-    Locks,
-    /// Release a lock, regardless of its holder
-    #[command(after_help = "The holder is not told. The next holder gets a higher fencing token.")]
-    BreakLock {
-        /// Name of the lock
-        name: String,
-    },
 }
 
 /// Runs a subcommand of `flotilla ctl`.
@@ -236,8 +227,6 @@ pub async fn run(global: &GlobalArgs, command: CtlCommand) -> Result<()> {
             replicas::drain(global, &force.admin(&client), node, &wait).await
         }
         CtlCommand::Drain { node, cancel: true, .. } => replicas::undrain(global, &client, node).await,
-        CtlCommand::Locks => locks::list(global, &client).await,
-        CtlCommand::BreakLock { name } => locks::break_lock(global, &client, &name).await,
         CtlCommand::ResetClock => reset_clock::run(global, &client).await,
         CtlCommand::RemoveNode { node } => replicas::remove_node(global, &client, node).await,
         CtlCommand::Compact { gid, node } => compact::run(global, gid, node).await,

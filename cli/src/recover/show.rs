@@ -60,7 +60,7 @@ pub fn plan_text(plan: &Plan) -> String {
         text += "To refill those shards from a backup instead, plan again with --from URL.\n";
     }
     if let Some(survivor) = plan.controller_survivor() {
-        text += "The controller may forget its latest changes, locks and backup jobs.\n";
+        text += "The controller may forget its latest changes and backup jobs.\n";
         text += ACCESS_LOSS;
         if plan.groups.first().is_some_and(|controller| controller.last_index == 0) {
             text += &format!(

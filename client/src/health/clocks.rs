@@ -57,7 +57,7 @@ pub(super) fn problems(view: &ClusterView, groups: &Groups, clock_jumps: &[Clock
     });
     let ahead = clock_jumps.iter().map(|found| {
         let effect = match found.gid {
-            0 => "locks do not expire",
+            0 => "the migration lock does not expire",
             _ => "keys do not expire and write ids from correct clocks may be refused",
         };
         let subject = found.subject();

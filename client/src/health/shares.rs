@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use flotilla_proto::kv_v1::ShareUsage;
-use flotilla_types::shares::Resource;
 
 use crate::health::{ClusterView, Problem, ProblemKind, format};
 
@@ -21,8 +20,6 @@ pub(super) fn problems(view: &ClusterView) -> Vec<Problem> {
 fn problem(ShareUsage { resource, user, held, share }: &ShareUsage, nodes: Vec<u64>) -> Problem {
     let place = format::nodes(nodes.iter().copied());
     let message = format!("user {user} holds {held} {resource} on {place}, and its share is {share}");
-    let first =
-        if resource == Resource::Locks.name() { "see `flotilla ctl locks`" } else { "check its clients" };
-    let next_step = format!("{first}, or stop the user with `flotilla user disable`");
+    let next_step = "check its clients, or stop the user with `flotilla user disable`";
     Problem::new(ProblemKind::ShareExhausted, message, next_step).on_nodes(nodes)
 }

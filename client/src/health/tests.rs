@@ -690,14 +690,14 @@ fn user_near_its_share_is_named_once_and_the_cluster_stays_healthy() {
     let mut view = cluster(1);
     for (id, held) in [(1, 448), (2, 440), (3, 400)] {
         let usage = flotilla_proto::kv_v1::ShareUsage {
-            resource: "locks".into(),
+            resource: "sessions".into(),
             user: "ada".into(),
             held,
             share: 448,
         };
         node(&mut view, id).shares.push(usage);
     }
-    let health = expect(&view, &[(ShareExhausted, "user ada holds 448 locks")]);
+    let health = expect(&view, &[(ShareExhausted, "user ada holds 448 sessions")]);
     assert!(health.is_healthy() && health.problems[0].nodes == [1, 2]);
 }
 

@@ -90,12 +90,12 @@ async fn lock_waits_until_released_or_timeout() {
     node.on_admin(|nth, _| Ok(if nth < 3 { refused(Code::Refused, "held by b") } else { done(1) }));
     let admin = connect(&[&node]).await.admin();
     let second = Duration::from_secs(1);
-    assert_eq!(admin.lock("l", "a", second, second).await.unwrap().token, 4);
+    assert_eq!(admin.lock_migrations("a", second, second).await.unwrap().token, 4);
     node.on_admin(|_, _| Ok(refused(Code::Refused, "held by b")));
-    let error = admin.lock("l", "a", second, Duration::from_millis(100)).await.unwrap_err();
+    let error = admin.lock_migrations("a", second, Duration::from_millis(100)).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Admin(Code::Refused));
     node.on_admin(|_, _| Ok(done(1)));
-    admin.unlock("l", 4).await.unwrap();
+    admin.unlock_migrations(4).await.unwrap();
 }
 
 #[tokio::test]
@@ -107,7 +107,7 @@ async fn lock_keeps_waiting_after_lost_attempt() {
         _ => Ok(done(1)),
     });
     let long = Duration::from_secs(20);
-    connect(&[&node]).await.admin().lock("l", "a", long, long).await.unwrap();
+    connect(&[&node]).await.admin().lock_migrations("a", long, long).await.unwrap();
 }
 
 #[tokio::test]
@@ -116,7 +116,7 @@ async fn lock_retry_is_marked_as_possible_duplicate() {
     node.on_admin(|nth, _| if nth == 0 { Err(Status::unavailable("connection lost")) } else { Ok(done(1)) });
     let admin = connect(&[&node]).await.admin();
     for _ in 0..2 {
-        admin.lock("l", "a", Duration::from_secs(1), Duration::ZERO).await.unwrap();
+        admin.lock_migrations("a", Duration::from_secs(1), Duration::ZERO).await.unwrap();
     }
     assert_eq!(*node.state.lock_duplicate_flags.lock(), [false, true, false], "only the retry is marked");
 }
@@ -158,7 +158,7 @@ async fn missing_or_unknown_admin_code_is_indeterminate() {
         node.on_admin(move |_, _| Ok(AdminResponse { leader: None, response: response.clone() }));
         let error = admin.leave([GroupId(1)]).await.unwrap_err();
         assert!(error.is_indeterminate(), "{code:?}: {error}");
-        let error = admin.lock("l", "me", Duration::from_secs(1), Duration::ZERO).await.unwrap_err();
+        let error = admin.lock_migrations("me", Duration::from_secs(1), Duration::ZERO).await.unwrap_err();
         assert!(error.is_indeterminate(), "{code:?}: {error}");
     }
 }

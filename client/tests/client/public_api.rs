@@ -44,8 +44,8 @@ async fn api_is_usable_without_other_crates() -> Result<(), ClientError> {
     assert!(matches!(watch.next().await?, WatchItem::Event(WatchEvent { kind: WatchEventKind::Put, .. })));
 
     let admin = client.admin();
-    let grant = admin.lock("l", "me", Duration::from_secs(1), Duration::ZERO).await?;
-    admin.unlock("l", grant.token).await?;
+    let grant = admin.lock_migrations("me", Duration::from_secs(1), Duration::ZERO).await?;
+    admin.unlock_migrations(grant.token).await?;
     admin.join(vec![NewGroup { gid: 2, nodes: vec![1] }]).await?;
     admin.move_shard(ShardId(0), GroupId(2)).await?;
     let config: &ShardConfig = &client.config();

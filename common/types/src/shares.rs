@@ -48,8 +48,6 @@ pub enum Resource {
     ThawWaiterBytes,
     /// The slow scripts that a node runs.
     ScriptThreads,
-    /// The controller's named locks.
-    Locks,
     /// A shard's sessions.
     Sessions,
     /// A shard's idempotency records.
@@ -60,7 +58,7 @@ pub enum Resource {
 
 impl Resource {
     /// All resources, in the order of their declaration.
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 16] = [
         Self::GrpcConnections,
         Self::HttpConnections,
         Self::RedisConnections,
@@ -74,7 +72,6 @@ impl Resource {
         Self::LockWaiterBytes,
         Self::ThawWaiterBytes,
         Self::ScriptThreads,
-        Self::Locks,
         Self::Sessions,
         Self::IdempotencyBytes,
         Self::PreparedTransactions,
@@ -96,7 +93,6 @@ impl Resource {
             Self::LockWaiterBytes => "lock_waiter_bytes",
             Self::ThawWaiterBytes => "thaw_waiter_bytes",
             Self::ScriptThreads => "script_threads",
-            Self::Locks => "locks",
             Self::Sessions => "sessions",
             Self::IdempotencyBytes => "idempotency_bytes",
             Self::PreparedTransactions => "prepared_transactions",

@@ -49,8 +49,8 @@ label! {
         Txn = "txn",
         /// The start of a watch. Only the gateway counts it.
         Watch = "watch",
+        /// The acquisition of a lock. Its release counts as a delete.
         Lock = "lock",
-        Unlock = "unlock",
     }
 }
 

@@ -112,15 +112,13 @@ pub enum Work {
     GatewayLarge,
     /// The pages of the gateway's scans.
     GatewayScan,
-    /// The gateway's attempts to acquire a lock.
-    GatewayLock,
     /// The polls of watchers, which mostly wait.
     Poll,
 }
 
 impl Work {
     /// All classes, in the order of their declaration.
-    const ALL: [Self; 11] = [
+    const ALL: [Self; 10] = [
         Self::Read,
         Self::Report,
         Self::Checksum,
@@ -130,7 +128,6 @@ impl Work {
         Self::GatewayWrite,
         Self::GatewayLarge,
         Self::GatewayScan,
-        Self::GatewayLock,
         Self::Poll,
     ];
 
@@ -138,7 +135,7 @@ impl Work {
     pub fn connection_permits_max(self) -> usize {
         match self {
             Self::Read | Self::Report | Self::Checksum | Self::Flush | Self::FanOut | Self::GatewayScan => 2,
-            Self::GatewayLarge | Self::GatewayLock => 4,
+            Self::GatewayLarge => 4,
             Self::GatewayRead => 128,
             Self::GatewayWrite => 256,
             Self::Poll => 4096,
@@ -153,9 +150,7 @@ impl Work {
             Self::Report | Self::Checksum => Some(4),
             Self::FanOut | Self::GatewayScan => Some(16),
             // These may wait long for one group, and must not delay the requests for other groups.
-            Self::GatewayRead | Self::GatewayWrite | Self::GatewayLarge | Self::GatewayLock | Self::Poll => {
-                None
-            }
+            Self::GatewayRead | Self::GatewayWrite | Self::GatewayLarge | Self::Poll => None,
         }
     }
 }

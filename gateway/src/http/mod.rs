@@ -7,6 +7,7 @@
 mod error;
 mod keys;
 mod list;
+mod lock;
 mod preconditions;
 mod request;
 mod txn;
@@ -36,6 +37,7 @@ pub const ROUTES: &[(&str, &[&str])] = &[
     ("/v1/keep-alive/{key}", &["POST"]),
     ("/v1/ttl/{key}", &["GET", "HEAD", "PUT", "DELETE"]),
     ("/v1/txn", &["POST"]),
+    ("/v1/lock/{key}", &["POST", "DELETE"]),
     ("/v1/watch", &["GET", "HEAD"]),
     ("/v1/openapi.json", &["GET", "HEAD"]),
 ];
@@ -105,6 +107,8 @@ fn operation(route: &str, method: &str) -> Option<Operation> {
         ("/v1/keep-alive/{key}" | "/v1/ttl/{key}", _) => Operation::Expire,
         ("/v1/txn", _) => Operation::Txn,
         ("/v1/watch", _) => Operation::Watch,
+        ("/v1/lock/{key}", "POST") => Operation::Lock,
+        ("/v1/lock/{key}", _) => Operation::Delete,
         _ => return None,
     })
 }
@@ -130,6 +134,8 @@ async fn handle(
         ("/v1/ttl/{key}", _) => Box::pin(keys::get_ttl(gateway, request)).await,
         ("/v1/txn", _) => Box::pin(txn::txn(gateway, request, body)).await,
         ("/v1/watch", _) => Box::pin(watch::watch(gateway, request)).await,
+        ("/v1/lock/{key}", "POST") => Box::pin(lock::lock(gateway, request, body)).await,
+        ("/v1/lock/{key}", _) => Box::pin(lock::unlock(gateway, request, body)).await,
         ("/v1/openapi.json", _) => {
             request.query([]).map(|[]| ([(CONTENT_TYPE, "application/json")], OPENAPI).into_response())
         }

@@ -11,12 +11,12 @@ use flotilla_proto::ctrl_v1::{
     AdminResponse, CancelMoveRequest, ChangeAccessRequest, ChangeAccessResponse, ChangeReplicasRequest, Code,
     ConfigureRequest, DrainRequest, FinishReplicaChangeRequest, GetAccessRequest, GetAccessResponse,
     GetSchedulerStatusRequest, GetSchedulerStatusResponse, GetStatusRequest, GetStatusResponse, JoinRequest,
-    LeaderHint, LeaveRequest, ListLocksRequest, ListLocksResponse, LockRequest, MoveManyRequest, MoveRequest,
-    NodeHeartbeat, NodeHeartbeatRequest, NodeHeartbeatResponse, PlanJoinRequest, PlanJoinResponse,
-    PlanRebalanceRequest, PlanRebalanceResponse, QueryRequest, QueryResponse, Register, RegisterRequest,
-    Registry, RemoveNodeRequest, ReportLoadsRequest, ReportLoadsResponse, ReportRequest, ResetClockRequest,
-    TransferLeaderRequest, TransferLocalLeaderRequest, TransferLocalLeaderResponse, UnlockRequest,
-    WatchConfigRequest, WatchConfigResponse, WatchTopologyRequest,
+    LeaderHint, LeaveRequest, LockRequest, MoveManyRequest, MoveRequest, NodeHeartbeat, NodeHeartbeatRequest,
+    NodeHeartbeatResponse, PlanJoinRequest, PlanJoinResponse, PlanRebalanceRequest, PlanRebalanceResponse,
+    QueryRequest, QueryResponse, Register, RegisterRequest, Registry, RemoveNodeRequest, ReportLoadsRequest,
+    ReportLoadsResponse, ReportRequest, ResetClockRequest, TransferLeaderRequest, TransferLocalLeaderRequest,
+    TransferLocalLeaderResponse, UnlockRequest, WatchConfigRequest, WatchConfigResponse,
+    WatchTopologyRequest,
 };
 use flotilla_proto::relay::PADDING_METADATA;
 use flotilla_raft_store::{Group, ProposeError, ReadError, Store};
@@ -227,17 +227,6 @@ fn refusal_response(
     })
 }
 
-/// Refuses an overlong lock name or holder as the state machine would, but before it is in the Raft log. Any
-/// user may send a lock request, and entries of many megabytes would delay the revocation of that user.
-fn refuse_long(field: &str, text: &str) -> Option<Response<AdminResponse>> {
-    const BYTES_MAX: usize = 256;
-    (text.len() > BYTES_MAX).then(|| {
-        let message = format!("{field}: length is {} bytes, must be 1 to {BYTES_MAX}", text.len());
-        let code = Code::Invalid.into();
-        admin_response(flotilla_shardctrler::Response { code, message, ..Default::default() })
-    })
-}
-
 async fn read_replica(
     group: &Group<ShardCtrler>,
     query: Query,
@@ -413,40 +402,13 @@ impl ShardCtrlerService for ControllerHandler {
     }
 
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<AdminResponse>, Status> {
-        let caller = Caller::of(&request)?;
-        let mut request = request.into_inner();
-        caller.check_lock(request.lock.as_ref().map_or("", |lock| &lock.name))?;
-        if let Some(lock) = &request.lock
-            && let Some(refusal) = refuse_long("name", &lock.name).or(refuse_long("holder", &lock.holder))
-        {
-            return Ok(refusal);
-        }
-        // Only a node, on behalf of its gateway's caller, may name the user.
-        if let Some(lock) = request.lock.as_mut().filter(|_| !caller.is_node()) {
-            caller.name().clone_into(&mut lock.user);
-        }
-        self.propose_admin(caller.scope_id(request.request_id), request.lock.map(Kind::Lock)).await
+        let request = request.into_inner();
+        self.propose_admin(request.request_id, request.lock.map(Kind::Lock)).await
     }
 
     async fn unlock(&self, request: Request<UnlockRequest>) -> Result<Response<AdminResponse>, Status> {
-        let caller = Caller::of(&request)?;
         let request = request.into_inner();
-        caller.check_lock(request.unlock.as_ref().map_or("", |unlock| &unlock.name))?;
-        if let Some(refusal) = request.unlock.as_ref().and_then(|unlock| refuse_long("name", &unlock.name)) {
-            return Ok(refusal);
-        }
-        self.propose_admin(caller.scope_id(request.request_id), request.unlock.map(Kind::Unlock)).await
-    }
-
-    async fn list_locks(&self, _: Request<ListLocksRequest>) -> Result<Response<ListLocksResponse>, Status> {
-        let Some((_, group)) = self.confirmed_registry().await.zip(self.leader_replica()) else {
-            return Ok(Response::new(ListLocksResponse {
-                leader: Some(self.leader_hint()),
-                locks: Vec::new(),
-            }));
-        };
-        let locks = group.machine().held_locks(self.store.clock_ms());
-        Ok(Response::new(ListLocksResponse { leader: None, locks }))
+        self.propose_admin(request.request_id, request.unlock.map(Kind::Unlock)).await
     }
 
     async fn reset_clock(
@@ -611,13 +573,12 @@ impl ShardCtrlerService for ControllerHandler {
             response.standby_lag_ms =
                 group.machine().latest_restore().and_then(|it| it.open_standby()?.lag_ms(now_ms));
             if let Ok(QueryResult::Status(status)) = group.read_local(Query::Status) {
-                let ControllerStatus { config, config_oldest, revision, groups, nodes, locks } = status;
+                let ControllerStatus { config, config_oldest, revision, groups, nodes } = status;
                 response.config = config;
                 response.config_oldest = config_oldest;
                 response.revision = revision;
                 response.groups = groups;
                 response.nodes = nodes;
-                response.locks = locks;
             }
         }
         let mut response = Response::new(response);

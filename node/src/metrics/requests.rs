@@ -20,13 +20,11 @@ pub fn encode(
     redis.map_or(Ok(()), |redis| encode_redis(page, redis))
 }
 
-fn is_lock(operation: Operation) -> bool {
-    matches!(operation, Operation::Lock | Operation::Unlock)
-}
-
 fn encode_replicas(page: &mut Page<'_>, requests: &RequestMetrics) -> fmt::Result {
     let operations = || {
-        Operation::ALL.into_iter().filter(|operation| !is_lock(*operation) && *operation != Operation::Watch)
+        Operation::ALL
+            .into_iter()
+            .filter(|operation| !matches!(operation, Operation::Lock | Operation::Watch))
     };
     page.counters(
         "flotilla_requests_total",
@@ -74,7 +72,7 @@ fn encode_gateway(
     gateway: &GatewayMetrics,
     redis: Option<&RedisMetrics>,
 ) -> fmt::Result {
-    let is_http = |operation| !is_lock(operation) && operation != Operation::CompareAndSet;
+    let is_http = |operation| operation != Operation::CompareAndSet;
     let grpc = Operation::ALL.map(|operation| ("grpc", operation, &*gateway.grpc));
     let http = Operation::ALL.map(|operation| ("http", operation, &*gateway.http));
     let http = http.into_iter().filter(|(_, operation, _)| is_http(*operation));
@@ -104,9 +102,12 @@ fn encode_gateway(
     page.histograms(
         "flotilla_gateway_request_duration_seconds",
         "Time that the gateway took to answer a request, including its retries.",
-        all.iter().map(|&(protocol, operation, requests)| {
-            let labels = [("protocol", protocol.into()), ("operation", operation.name().into())];
-            (labels, requests.durations(operation))
-        }),
+        // A lock request lasts as long as it asks to wait.
+        all.iter().filter(|(_, operation, _)| *operation != Operation::Lock).map(
+            |&(protocol, operation, requests)| {
+                let labels = [("protocol", protocol.into()), ("operation", operation.name().into())];
+                (labels, requests.durations(operation))
+            },
+        ),
     )
 }

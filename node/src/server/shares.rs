@@ -16,11 +16,8 @@ impl NodeStatus {
         let now_ms = self.store.clock_ms();
         let mut usages = self.shares.largest_usages();
         for (_, hosted, _) in self.replicas.all_with_open_seq() {
-            match hosted {
-                HostedReplica::Controller(group) => {
-                    usages.extend(group.machine().largest_lock_usage(now_ms).map(|it| (Resource::Locks, it)));
-                }
-                HostedReplica::Shards(group) => usages.extend(group.machine().largest_usages(now_ms)),
+            if let HostedReplica::Shards(group) = hosted {
+                usages.extend(group.machine().largest_usages(now_ms));
             }
         }
         usages.sort_by_key(|(resource, usage)| (*resource, usage.share.saturating_sub(usage.held)));

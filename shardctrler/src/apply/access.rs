@@ -43,7 +43,6 @@ pub(super) fn store(batch: &mut CtrlerWriteBatch<'_, '_, '_>, mut rules: AccessR
     if rules != *batch.access {
         rules.revision += 1;
         batch.put_access(rules);
-        super::locks::release_orphaned(batch);
     }
 }
 

@@ -1,6 +1,6 @@
 //! The `ResetClock` command, which undoes the effects of a clock jump on the controller.
 //!
-//! Two things depend on the controller's time: the leases of named locks, and the timestamps of cloud
+//! Two things depend on the controller's time: the lease of the migration lock, and the timestamps of cloud
 //! migrations. Request deduplication counts requests, and the leases of freezes and job owners are timed by
 //! monotonic clocks.
 
@@ -25,7 +25,7 @@ pub(crate) fn reset(
         Refusal::new(code, refusal.to_string())
     })?;
     let Some(ahead_ms) = clock_jump_ms(batch.time_ms(), now_ms) else { return Ok(CommandOutput::default()) };
-    shift_locks(batch, now_ms);
+    shift_lock(batch, now_ms);
     let jobs: Vec<Job> = batch.migrations.values().filter(|job| job.updated_ms > now_ms).cloned().collect();
     jobs.into_iter().for_each(|job| batch.put_migration(clamp_job(job, now_ms)));
     if let Some(restore) = batch.latest_restore.as_deref().cloned() {
@@ -36,14 +36,14 @@ pub(crate) fn reset(
     Ok(CommandOutput { count: ahead_ms, ..CommandOutput::default() })
 }
 
-/// Moves the time and all leases back together. A held lock keeps the rest of its lease and its token, and an
+/// Moves the time and the lease back together. A held lock keeps the rest of its lease and its token, and an
 /// expired lock stays expired.
-fn shift_locks(batch: &mut CtrlerWriteBatch<'_, '_, '_>, now_ms: u64) {
+fn shift_lock(batch: &mut CtrlerWriteBatch<'_, '_, '_>, now_ms: u64) {
     let shift_ms = batch.counters.time_ms.saturating_sub(now_ms);
     batch.counters_mut().time_ms -= shift_ms;
-    for (name, lock) in batch.locks.clone().iter() {
+    if let Some(lock) = batch.lock.as_deref().cloned() {
         let expires_at_ms = lock.expires_at_ms.saturating_sub(shift_ms);
-        batch.put_lock(name, LockRecord { expires_at_ms, ..lock.clone() });
+        batch.put_lock(LockRecord { expires_at_ms, ..lock });
     }
 }
 

@@ -265,7 +265,6 @@ fn adopt_access(batch: &mut CtrlerWriteBatch<'_, '_, '_>, known: Option<&AccessR
     let rules = known.unwrap_or(&batch.access).clone();
     let revision = rules.revision.max(batch.access.revision).max(planned.id) + RECOVERY_STEP;
     batch.put_access(AccessRules { revision, ..rules });
-    super::locks::release_orphaned(batch);
 }
 
 /// Starts a replica change that removes all replicas but `survivor`. Their nodes keep them until the survivor

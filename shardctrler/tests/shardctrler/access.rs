@@ -8,7 +8,7 @@ use flotilla_shardctrler::api::access::{
     ROLE_GRANTS_MAX, ROLES_MAX, Role, USER_ROLES_MAX, USER_TOKENS_MAX, USERS_MAX, User, UserRole, UserState,
     UserToken, format_token, hash_token, token_id,
 };
-use flotilla_shardctrler::api::command::{Command, Join, Kind, Lock, NewGroup, Report};
+use flotilla_shardctrler::api::command::{Command, Join, Kind, NewGroup, Report};
 use flotilla_shardctrler::api::recovery::{Begin, Recover, Step};
 use flotilla_shardctrler::api::{AccessRules, RecoveredGroup, Recovery, RecoveryAction};
 use flotilla_shardctrler::{Code, Options, RECOVERY_STEP, Response, ShardCtrler};
@@ -379,35 +379,6 @@ fn recovery_continues_from_the_rules_that_the_survivors_applied_at_a_higher_revi
     let mut cluster = Cluster::with_alice();
     assert_eq!(cluster.recover(Some(AccessRules { roles: vec![], ..known })).code(), Code::Invalid);
     assert_eq!(cluster.rules(), Cluster::with_alice().rules());
-}
-
-#[test]
-fn user_holds_only_its_share_of_the_locks_and_loses_them_with_its_access() {
-    /// Acquires locks until one is refused, and returns their number and the refusal.
-    fn take_all(cluster: &mut Cluster, user: &str, now_ms: u64) -> (usize, Code) {
-        let codes = (0..20).map(|index| {
-            let name = format!("{user}/{index}/{now_ms}");
-            let lock =
-                Lock { name, holder: "h".into(), ttl_ms: 100, maybe_duplicate: false, user: user.into() };
-            cluster.0.apply_command(Command { request_id: 0, now_ms, kind: Some(Kind::Lock(lock)) }).code()
-        });
-        codes.enumerate().find(|(_, code)| *code != Code::Ok).expect("the table has a limit")
-    }
-    let mut cluster =
-        Cluster(TestCtrler::bootstrapped(Options { locks_max: 16, ..Options::default() }, 1, 1));
-    cluster.change(Change::AddRole(role("ops", &[(Permission::Admin, "")])));
-    cluster.change(add_user("alice", &[], "a"));
-    cluster.change(add_user("bob", &[], "b"));
-    cluster.change(add_user("carol", &["ops"], "c"));
-    assert_eq!(take_all(&mut cluster, "", 1000).0, 16, "an open cluster has the whole table");
-    for now_ms in [2000, 3000] {
-        assert_eq!(["alice", "bob", "carol"].map(|user| take_all(&mut cluster, user, now_ms).0), [7, 4, 5]);
-    }
-    cluster.change(Change::DisableUser("alice".into()));
-    cluster.change(Change::DeleteUser("carol".into()));
-    let users: Vec<_> = cluster.0.state_machine.held_locks(3000).into_iter().map(|lock| lock.user).collect();
-    assert_eq!(users, ["bob"; 4]);
-    assert_eq!(take_all(&mut cluster, "alice", 3000), (0, Code::Invalid));
 }
 
 #[test]

@@ -359,7 +359,7 @@ fn later_restore_of_a_backup_issues_greater_fencing_tokens() {
         let open = RestoreAction { restore: 7, ..Default::default() };
         let config = cluster.apply(0, Kind::Restore(open.clone())).token;
         cluster.apply(0, Kind::Restore(RestoreAction { step: 1, config, ..open }));
-        let lock = command::Lock { name: "a".into(), holder: "b".into(), ttl_ms: 1000, ..Default::default() };
+        let lock = command::Lock { holder: "b".into(), ttl_ms: 1000, ..Default::default() };
         let kind = Some(command::Kind::Lock(lock));
         cluster.ctrler.apply_command(command::Command { request_id: 0, now_ms, kind }).token
     };

@@ -23,14 +23,8 @@ fn join(gid: u64) -> Kind {
     Kind::Join(Join { groups: vec![NewGroup { gid, nodes: vec![1] }] })
 }
 
-fn lock(name: &str, holder: &str) -> Kind {
-    Kind::Lock(Lock {
-        name: name.to_owned(),
-        holder: holder.to_owned(),
-        ttl_ms: 1000,
-        maybe_duplicate: false,
-        user: String::new(),
-    })
+fn lock(holder: &str) -> Kind {
+    Kind::Lock(Lock { holder: holder.to_owned(), ttl_ms: 1000, maybe_duplicate: false })
 }
 
 fn job(id: u64, kind: JobKind) -> Kind {
@@ -50,15 +44,13 @@ fn reset(ctrler: &mut TestCtrler, now_ms: u64, clock_ms: u64) -> (Code, u64) {
 #[test]
 fn after_a_reset_a_held_lock_keeps_its_lease_and_then_expires() {
     let ctrler = &mut ctrler();
-    apply(ctrler, 0, NOW - 5000, lock("expired", "alice"));
-    let held = apply(ctrler, 0, NOW + DAY, lock("held", "alice"));
-    assert_eq!(apply(ctrler, 0, NOW, lock("held", "bob")).code(), Code::Refused);
+    let held = apply(ctrler, 0, NOW + DAY, lock("alice"));
+    assert_eq!(apply(ctrler, 0, NOW, lock("bob")).code(), Code::Refused);
 
     assert_eq!(reset(ctrler, NOW, NOW), (Code::Ok, DAY));
     assert_eq!(reset(ctrler, NOW, NOW), (Code::Ok, 0));
-    assert_eq!(apply(ctrler, 0, NOW, lock("expired", "bob")).expires_at_ms, NOW + 1000);
-    assert_eq!(apply(ctrler, 0, NOW + 999, lock("held", "bob")).code(), Code::Refused);
-    assert!(apply(ctrler, 0, NOW + 1000, lock("held", "bob")).token > held.token);
+    assert_eq!(apply(ctrler, 0, NOW + 999, lock("bob")).code(), Code::Refused);
+    assert!(apply(ctrler, 0, NOW + 1000, lock("bob")).token > held.token);
 }
 
 #[test]
@@ -74,7 +66,7 @@ fn after_a_reset_migrations_have_current_timestamps() {
 #[test]
 fn reset_to_an_unconfirmed_clock_is_refused() {
     let ctrler = &mut ctrler();
-    apply(ctrler, 0, NOW, lock("held", "alice"));
+    apply(ctrler, 0, NOW, lock("alice"));
     assert_eq!(reset(ctrler, NOW - DAY, NOW), (Code::Invalid, 0));
     assert_eq!(reset(ctrler, 0, NOW), (Code::Paused, 0));
     assert_eq!(ctrler.state_machine.time_ms(), NOW);
@@ -86,7 +78,7 @@ fn request_id_of_another_command_is_refused_and_changes_nothing() {
     let first = apply(ctrler, 7, NOW, join(2));
     ctrler.reopen();
     let digest = ctrler.digest();
-    for other in [join(3), lock("a", "alice"), create()] {
+    for other in [join(3), lock("alice"), create()] {
         let response = apply(ctrler, 7, NOW, other);
         assert_eq!(response.code(), Code::RequestIdReused, "{response:?}");
     }

@@ -107,16 +107,17 @@ fn fence_waits_for_shard_moves() {
 fn fenced_controller_refuses_what_the_standby_would_miss() {
     for (state, expected) in [
         (Preparing, [Code::Refused, Code::Paused, Code::Ok, Code::NotFound]),
-        (Fencing, [Code::Refused, Code::Paused, Code::Fenced, Code::Fenced]),
-        (Done, [Code::Ok, Code::Fenced, Code::Fenced, Code::NotFound]),
+        (Fencing, [Code::Refused, Code::Paused, Code::Ok, Code::Fenced]),
+        (Done, [Code::Ok, Code::Fenced, Code::Ok, Code::NotFound]),
         (Cancelled, [Code::Ok, Code::Ok, Code::Ok, Code::NotFound]),
     ] {
         let mut source = source_in(state);
         assert_eq!(source.backups().schedule.is_none(), state == Done);
-        let lock = Lock { name: "l".into(), holder: "h".into(), ttl_ms: 1, ..Lock::default() };
+        let lock = Lock { holder: "h".into(), ttl_ms: 1, ..Lock::default() };
         let codes = [
             source.try_apply(0, Kind::SetSchedule(SetSchedule { schedule: None })).code(),
             apply(&mut source, join()),
+            // A fenced cluster can still be backed up.
             apply(&mut source, command::Kind::Lock(lock)),
             apply(&mut source, command::Kind::Access(Change::DisableUser("ada".into()).into())),
         ];

@@ -21,7 +21,6 @@ fn small_options() -> Options {
         retained_configs_max: 8,
         cached_responses_max: 4,
         retained_torn_down_groups: 2,
-        locks_max: 2,
     }
 }
 
@@ -59,9 +58,9 @@ fn report() -> impl Strategy<Value = Kind> {
 
 fn lock() -> impl Strategy<Value = Kind> {
     let ttl = prop_oneof![0u64..100, any::<u64>()];
-    (name_string(), name_string(), ttl).prop_map(|(name, holder, ttl_ms)| {
+    (name_string(), ttl).prop_map(|(holder, ttl_ms)| {
         let is_retry = ttl_ms % 2 == 1;
-        Kind::Lock(Lock { name, holder, ttl_ms, maybe_duplicate: is_retry, user: String::new() })
+        Kind::Lock(Lock { holder, ttl_ms, maybe_duplicate: is_retry })
     })
 }
 
@@ -244,7 +243,7 @@ fn kind() -> impl Strategy<Value = Kind> {
         6 => migration(),
         2 => replicas(),
         3 => lock(),
-        1 => (name_string(), 0u64..9).prop_map(|(name, token)| Kind::Unlock(Unlock { name, token })),
+        1 => (0u64..4).prop_map(|token| Kind::Unlock(Unlock { token })),
     ]
 }
 
@@ -435,7 +434,6 @@ fn random_commands_cover_expected_outcomes() {
         "Report NotFound",
         "Lock Ok",
         "Lock Refused",
-        "Lock TooMany",
         "Unlock Ok",
         "Unlock Refused",
         "Leaving",

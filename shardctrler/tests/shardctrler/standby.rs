@@ -9,7 +9,7 @@ use flotilla_cloud_migration::{JobFailure, Standby, StandbyBase};
 use flotilla_shardctrler::Code;
 use flotilla_shardctrler::api::AccessRules;
 use flotilla_shardctrler::api::access::UserState;
-use flotilla_shardctrler::api::command::{Command, Kind, Lock};
+use flotilla_shardctrler::api::command::{Command, Kind};
 
 use crate::access::Cluster;
 
@@ -67,21 +67,6 @@ fn only_a_committed_point_is_published_and_deposed_leaders_are_fenced() {
     ]);
     let record = cluster.0.state_machine.latest_restore().expect("it was published");
     assert_eq!(record.ended_ms, 5, "counters continue from the point's time if the clock is behind it");
-}
-
-#[test]
-fn standby_grants_no_lock_until_it_is_published() {
-    for (last, expected) in [(Begin(()), Code::Paused), (Publish(()), Code::Ok)] {
-        let mut cluster = run([
-            (0, Begin(()), Code::Ok),
-            (1, commit(5, None), Code::Ok),
-            (0, promote(5, None), Code::Ok),
-            (2, last, Code::Ok),
-        ]);
-        let lock = Lock { name: "l".into(), holder: "h".into(), ttl_ms: 1, ..Lock::default() };
-        let command = Command { request_id: 0, now_ms: 1, kind: Some(Kind::Lock(lock)) };
-        assert_eq!(cluster.0.apply_command(command).code(), expected);
-    }
 }
 
 #[test]

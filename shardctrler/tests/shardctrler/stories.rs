@@ -13,7 +13,7 @@
 //! change-replicas GID [add=NODE] [remove=NODE] [lost=BOOL]
 //! finish-replica-change GID INCARNATION REVISION MEMBER...
 //! drain NODE                     undrain NODE                             configure NAME VALUE
-//! lock NAME HOLDER TTL_MS [maybe_duplicate=BOOL]                          unlock NAME TOKEN
+//! lock HOLDER TTL_MS [maybe_duplicate=BOOL]                               unlock TOKEN
 //! ```
 //!
 //! `config [NUM]`, `registry`, `nodes`, `status`, `rows`, `digest`, `migrations` and `files ID` print state.
@@ -116,7 +116,6 @@ impl StoryRunner {
                 "retained_configs_max" => options.retained_configs_max = value.parse()?,
                 "cached_responses_max" => options.cached_responses_max = value.parse()?,
                 "retained_torn_down_groups" => options.retained_torn_down_groups = value.parse()?,
-                "locks_max" => options.locks_max = value.parse()?,
                 _ => return Err(format!("unknown option {key}").into()),
             }
         }
@@ -228,18 +227,11 @@ fn parse_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Kind, Bo
             member: keyword_arg(args, "member", 0)?,
         }),
         "lock" => {
-            let name = required_arg(args)?;
             let holder = required_arg(args)?;
             let ttl_ms = required_arg(args)?;
-            Kind::Lock(Lock {
-                name,
-                holder,
-                ttl_ms,
-                maybe_duplicate: keyword_arg(args, "maybe_duplicate", false)?,
-                user: String::new(),
-            })
+            Kind::Lock(Lock { holder, ttl_ms, maybe_duplicate: keyword_arg(args, "maybe_duplicate", false)? })
         }
-        "unlock" => Kind::Unlock(Unlock { name: required_arg(args)?, token: required_arg(args)? }),
+        "unlock" => Kind::Unlock(Unlock { token: required_arg(args)? }),
         _ => match migrations::parse_command(name, args)? {
             Some(command) => Kind::Migration(command),
             None => return Err(format!("unknown command {name}").into()),

@@ -22,7 +22,6 @@ const SMALL_LIMITS: Options = Options {
     retained_configs_max: 8,
     cached_responses_max: 4,
     retained_torn_down_groups: 2,
-    locks_max: 2,
 };
 
 /// Runs one input: a byte that selects the shard count, followed by length-prefixed commands.

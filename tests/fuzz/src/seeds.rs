@@ -203,14 +203,8 @@ fn controller_commands() -> Vec<ctrl::Command> {
             member: 1000,
         }),
         ctrl::Kind::Leave(ctrl::Leave { gids: vec![2] }),
-        ctrl::Kind::Lock(ctrl::Lock {
-            name: "l".into(),
-            holder: "h".into(),
-            ttl_ms: 9,
-            maybe_duplicate: false,
-            user: String::new(),
-        }),
-        ctrl::Kind::Unlock(ctrl::Unlock { name: "l".into(), token: 1 }),
+        ctrl::Kind::Lock(ctrl::Lock { holder: "h".into(), ttl_ms: 9, maybe_duplicate: false }),
+        ctrl::Kind::Unlock(ctrl::Unlock { token: 1 }),
         ctrl::Kind::Register(ctrl::Register {
             cluster: CLUSTER.into(),
             node: 1,

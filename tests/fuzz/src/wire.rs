@@ -78,8 +78,6 @@ pub const MESSAGES: &[MessageKind] = &[
     message_kind::<ctrl_v1::ChangeAccessResponse>(),
     message_kind::<ctrl_v1::GetAccessRequest>(),
     message_kind::<ctrl_v1::GetAccessResponse>(),
-    message_kind::<ctrl_v1::ListLocksRequest>(),
-    message_kind::<ctrl_v1::ListLocksResponse>(),
     message_kind::<ctrl_v1::WatchTopologyRequest>(),
     message_kind::<ctrl_v1::WatchTopologyResponse>(),
     message_kind::<migration_v1::PreflightRequest>(),

@@ -142,7 +142,7 @@ pub(crate) async fn lose_quorum_and_recover(
     }
     let lock = client
         .admin()
-        .lock("after", "operator", Duration::from_secs(1), Duration::ZERO)
+        .lock_migrations("after", Duration::from_secs(1), STEP_TIMEOUT)
         .await
         .map_err(violation)?;
     if lock.token <= token {
@@ -187,7 +187,7 @@ async fn strike(world: &Arc<World>, client: &Client, rng: &Rng) -> (BTreeSet<Hos
         sleep(rng.millis(100, 4_000)).await;
     }
     let short_timeout = client.with_timeout(Duration::from_millis(300)).admin();
-    if let Ok(lock) = short_timeout.lock("before", "operator", Duration::from_secs(1), Duration::ZERO).await {
+    if let Ok(lock) = short_timeout.lock_migrations("before", Duration::from_secs(1), Duration::ZERO).await {
         token = lock.token;
     }
     for host in &lost {

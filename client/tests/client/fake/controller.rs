@@ -9,12 +9,11 @@ use flotilla_proto::ctrl_v1::{
     AdminResponse, CancelMoveRequest, ChangeAccessRequest, ChangeAccessResponse, ChangeReplicasRequest,
     ConfigureRequest, DrainRequest, FinishReplicaChangeRequest, GetAccessRequest, GetAccessResponse,
     GetSchedulerStatusRequest, GetSchedulerStatusResponse, GetStatusRequest, GetStatusResponse, JoinRequest,
-    LeaveRequest, ListLocksRequest, ListLocksResponse, LockRequest, MoveManyRequest, MoveRequest,
-    NodeHeartbeatRequest, NodeHeartbeatResponse, PlanJoinRequest, PlanJoinResponse, PlanRebalanceRequest,
-    PlanRebalanceResponse, QueryRequest, QueryResponse, RegisterRequest, ReportLoadsRequest,
-    ReportLoadsResponse, ReportRequest, TransferLeaderRequest, TransferLocalLeaderRequest,
-    TransferLocalLeaderResponse, UnlockRequest, WatchConfigRequest, WatchConfigResponse,
-    WatchTopologyRequest, WatchTopologyResponse,
+    LeaveRequest, LockRequest, MoveManyRequest, MoveRequest, NodeHeartbeatRequest, NodeHeartbeatResponse,
+    PlanJoinRequest, PlanJoinResponse, PlanRebalanceRequest, PlanRebalanceResponse, QueryRequest,
+    QueryResponse, RegisterRequest, ReportLoadsRequest, ReportLoadsResponse, ReportRequest,
+    TransferLeaderRequest, TransferLocalLeaderRequest, TransferLocalLeaderResponse, UnlockRequest,
+    WatchConfigRequest, WatchConfigResponse, WatchTopologyRequest, WatchTopologyResponse,
 };
 use tokio_stream::wrappers::WatchStream;
 use tokio_stream::{Stream, StreamExt};
@@ -116,10 +115,6 @@ impl ShardCtrlerService for FakeService {
         &self,
         _: Request<ChangeAccessRequest>,
     ) -> Result<Response<ChangeAccessResponse>, Status> {
-        Err(Status::internal("not implemented by the fake"))
-    }
-
-    async fn list_locks(&self, _: Request<ListLocksRequest>) -> Result<Response<ListLocksResponse>, Status> {
         Err(Status::internal("not implemented by the fake"))
     }
 

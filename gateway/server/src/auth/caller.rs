@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use flotilla_env::tls::Subject;
-use flotilla_proto::ctrl_v1::access::{MIGRATION_LOCK, Permission, ROOT};
+use flotilla_proto::ctrl_v1::access::{Permission, ROOT};
 use flotilla_proto::kv_v1::Op;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_types::keys::{database_prefix, is_reserved, split_database};
@@ -288,18 +288,6 @@ impl Caller {
         self.check("access a key", |rights| check_op(rights, op))
     }
 
-    /// Checks that the caller may acquire and release the lock `name`. That takes write permission on a key
-    /// of the same name. The lock of cloud migrations is for admins only.
-    ///
-    /// # Errors
-    /// Returns `PERMISSION_DENIED` if not.
-    pub fn check_lock(&self, name: &str) -> Result<(), Status> {
-        self.check("use a lock", |rights| {
-            let is_allowed = name != MIGRATION_LOCK && rights.allows_key(Permission::Write, name.as_bytes());
-            if is_allowed { Ok(()) } else { Err(format!("use the lock {}", quote(name.as_bytes()))) }
-        })
-    }
-
     /// Checks that the caller may speak for `node`, because its certificate names that node.
     ///
     /// # Errors
@@ -321,7 +309,7 @@ impl Caller {
         }
     }
 
-    /// Maps a client id or a request id that the caller chose to one that only this user can produce.
+    /// Maps a client id that the caller chose to one that only this user can produce.
     ///
     /// Stored replies are found by such ids. Without this mapping, a user who learnt another's id could
     /// fetch that user's reply, or use the id first and make that user's writes fail. The mapping is a

@@ -12,7 +12,7 @@ use self::Level::{Admin, AdminRead, FormerNode, Node, Public, User};
 pub enum Level {
     /// Anyone, without credentials.
     Public,
-    /// Any enabled user. If the call names keys or locks, its handler must check them with the
+    /// Any enabled user. If the call names keys, its handler must check them with the
     /// [`Caller`](crate::auth::Caller).
     User,
     /// An admin. The call changes nothing.
@@ -62,8 +62,9 @@ pub const RPCS: &[(&str, Methods)] = &[
     (
         "flotilla.ctrl.v1.ShardCtrlerService",
         &[
-            (User, &["Query", "WatchConfig", "Lock", "Unlock", "GetStatus", "GetSchedulerStatus"]),
-            (AdminRead, &["PlanJoin", "PlanRebalance", "GetAccess", "ListLocks"]),
+            (User, &["Query", "WatchConfig", "GetStatus", "GetSchedulerStatus"]),
+            (AdminRead, &["PlanJoin", "PlanRebalance", "GetAccess"]),
+            (Admin, &["Lock", "Unlock"]),
             (Admin, &["Join", "Leave", "Move", "CancelMove", "MoveMany", "Configure", "ResetClock"]),
             (Admin, &["ChangeReplicas", "Drain", "RemoveNode", "TransferLeader", "ChangeAccess"]),
             (Node, &["Register", "Report", "ReportLoads", "NodeHeartbeat"]),

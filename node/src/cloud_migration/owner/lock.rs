@@ -8,7 +8,6 @@ use flotilla_shardctrler::api::{Code, Command, Response};
 
 use super::tasks::{JobOwner, TaskOutcome, retryable_failure};
 
-const LOCK_NAME: &str = flotilla_shardctrler::api::access::MIGRATION_LOCK;
 /// The lock's time to live. It is longer than a job owner failover, so the migration keeps the lock across
 /// one.
 const LOCK_TTL: Duration = Duration::from_secs(15);
@@ -25,7 +24,7 @@ impl JobOwner {
             Err(reason) if waited < ACQUIRE_TIMEOUT => Some(TaskOutcome::Retry(reason)),
             Err(reason) => {
                 let message =
-                    format!("could not acquire the lock {LOCK_NAME:?} within {ACQUIRE_TIMEOUT:?}: {reason}");
+                    format!("could not acquire the migration lock within {ACQUIRE_TIMEOUT:?}: {reason}");
                 Some(TaskOutcome::Fail(retryable_failure("locked", job, message)))
             }
         }
@@ -48,8 +47,7 @@ impl JobOwner {
         let ttl_ms = u64::try_from(LOCK_TTL.as_millis()).unwrap_or(u64::MAX);
         // The holder is the migration and not this node, so that the next owner can renew the lock.
         let holder = format!("migration {}", self.id);
-        let lock =
-            Lock { name: LOCK_NAME.to_owned(), holder, ttl_ms, maybe_duplicate: false, user: String::new() };
+        let lock = Lock { holder, ttl_ms, maybe_duplicate: false };
         self.propose_lock_command(Kind::Lock(lock)).await.map(|response| response.token)
     }
 
@@ -59,7 +57,7 @@ impl JobOwner {
         *is_released = true;
         let release = async {
             let token = self.propose_lock().await?;
-            self.propose_lock_command(Kind::Unlock(Unlock { name: LOCK_NAME.to_owned(), token })).await
+            self.propose_lock_command(Kind::Unlock(Unlock { token })).await
         };
         if let Err(reason) = release.await {
             tracing::debug!(migration = self.id, reason, "cannot release the migration lock; it will expire");

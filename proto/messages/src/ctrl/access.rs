@@ -18,8 +18,6 @@ pub use super::generated::{
 
 /// The built-in user. It is always an admin, has no tokens, and cannot be changed or deleted.
 pub const ROOT: &str = "root";
-/// The lock that a cloud migration holds while it runs. Only admins may use it.
-pub const MIGRATION_LOCK: &str = "cloud-migration";
 /// The start of every token, which lets secret scanners recognize one.
 pub const TOKEN_PREFIX: &str = "flotilla_";
 /// The length of a token's hash.

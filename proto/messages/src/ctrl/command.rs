@@ -45,10 +45,10 @@ pub enum Kind {
     /// Records a group's progress.
     #[prost(message, tag = "8")]
     Report(Report),
-    /// Acquires or renews a lock.
+    /// Acquires or renews the migration lock.
     #[prost(message, tag = "9")]
     Lock(Lock),
-    /// Releases a lock.
+    /// Releases the migration lock.
     #[prost(message, tag = "10")]
     Unlock(Unlock),
     /// Changes a cloud migration or a restore.

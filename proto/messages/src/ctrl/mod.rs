@@ -2,7 +2,7 @@
 //!
 //! The controller is Raft group 0. It stores the numbered configs, which assign shards to groups, and the
 //! [`Registry`], which lists the nodes and the replicas of each group. It also stores the cluster settings,
-//! the [`AccessRules`], named locks and cloud migration jobs. A [`Command`] changes this state and yields a
+//! the [`AccessRules`], cloud migration jobs and their lock. A [`Command`] changes this state and yields a
 //! [`Response`]; a [`Query`] reads it.
 
 pub mod access;

@@ -71,6 +71,4 @@ pub struct ControllerStatus {
     pub groups: u64,
     /// The number of registered nodes.
     pub nodes: u64,
-    /// The number of locks that were held when the last successful lock command was applied.
-    pub locks: u64,
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_client::{Client, ErrorKind, LockError, LockOptions};
+use flotilla_client::{Client, ErrorKind, MigrationLockError, MigrationLockOptions};
 use flotilla_cloud_migration::JobState;
 use flotilla_cloud_migration::options::{FreezeUntil, JobOptions};
 use flotilla_proto::kv_v1::Code;
@@ -123,10 +123,12 @@ fn writes_resume_within_a_second_of_cancelling_a_backup() {
 fn with_lock_gives_up_after_five_attempts_and_four_pauses() {
     simulate(async |_, client| {
         let admin = client.admin();
-        admin.lock("held", "one", 60 * SECOND, Duration::ZERO).await.expect("the lock is free");
+        admin.lock_migrations("one", 60 * SECOND, Duration::ZERO).await.expect("the lock is free");
         let started = Instant::now();
-        let refused = admin.with_lock("held", "two", LockOptions::default(), async |_| Ok::<_, ()>(())).await;
-        assert!(matches!(refused, Err(LockError::NotAcquired(_))), "{refused:?}");
+        let refused = admin
+            .with_migration_lock("two", MigrationLockOptions::default(), async |_| Ok::<_, ()>(()))
+            .await;
+        assert!(matches!(refused, Err(MigrationLockError::NotAcquired(_))), "{refused:?}");
         let elapsed = started.elapsed().as_secs_f64();
         assert!((8.5..10.0).contains(&elapsed), "the client stopped retrying after {elapsed} s");
     });

@@ -1,4 +1,4 @@
-//! The checks of keys, ranges, operations, locks and ids.
+//! The checks of keys, ranges, operations and ids.
 
 use flotilla_env::Rng;
 use flotilla_proto::kv_v1::op::{Expected, Kind};
@@ -155,17 +155,6 @@ fn comparison_of_a_key_set_needs_an_admin() {
     let op = Op { kind: Some(Kind::Txn(Txn { compares, ..Txn::default() })) };
     assert!(caller(&access, "both").check_op(&op).is_err());
     assert!(caller(&access, "admin").check_op(&op).is_ok());
-}
-
-#[test]
-fn lock_needs_write_permission_and_the_migration_lock_needs_an_admin() {
-    let access = secure();
-    let allowed =
-        |user| ["a/x", "b", "cloud-migration"].map(|name| caller(&access, user).check_lock(name).is_ok());
-    assert_eq!(allowed("reader"), [false, false, false]);
-    assert_eq!(allowed("writer"), [true, false, false]);
-    assert_eq!(allowed("both"), [true, true, false]);
-    assert_eq!(allowed("admin"), [true, true, true]);
 }
 
 #[test]

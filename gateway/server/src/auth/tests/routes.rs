@@ -47,7 +47,7 @@ const CALLERS: [(As, Rank); 15] = [
 /// The methods of the cluster's own services that a user who is not an admin may call.
 const FOR_USERS: &str = "ShardKvService/Command ShardKvService/CommandStream \
     ShardKvService/Scan ShardKvService/GetStatus ShardKvService/ListLeaders ShardCtrlerService/Query \
-    ShardCtrlerService/WatchConfig ShardCtrlerService/Lock ShardCtrlerService/Unlock \
+    ShardCtrlerService/WatchConfig \
     ShardCtrlerService/GetStatus ShardCtrlerService/GetSchedulerStatus MonitorService/GetActivity \
     ShardKvService/Changes";
 

@@ -126,13 +126,7 @@ fn replica_requests() -> Vec<SampleRequest> {
 fn other_requests() -> Vec<SampleRequest> {
     let name = || "wild".to_owned();
     let configure = Configure { name: name(), value: "1".to_owned(), force: false };
-    let lock = Lock {
-        name: name(),
-        holder: "h".to_owned(),
-        ttl_ms: 50,
-        maybe_duplicate: false,
-        user: String::new(),
-    };
+    let lock = Lock { holder: "h".to_owned(), ttl_ms: 50, maybe_duplicate: false };
     let user = NewUser { name: name(), roles: vec![name()], token_hash: vec![7; 32] };
     let change = Some(Change::AddUser(user).into());
     vec![
@@ -141,8 +135,7 @@ fn other_requests() -> Vec<SampleRequest> {
         ctrl("WatchTopology", &WatchTopologyRequest { config: 1, revision: 1, access_revision: 1 }),
         ctrl("Configure", &ConfigureRequest { request_id: 8, configure: Some(configure) }),
         ctrl("Lock", &LockRequest { request_id: 9, lock: Some(lock) }),
-        ctrl("Unlock", &UnlockRequest { request_id: 10, unlock: Some(Unlock { name: name(), token: 1 }) }),
-        ctrl("ListLocks", &flotilla_proto::ctrl_v1::ListLocksRequest {}),
+        ctrl("Unlock", &UnlockRequest { request_id: 10, unlock: Some(Unlock { token: 1 }) }),
         ctrl("ResetClock", &flotilla_proto::ctrl_v1::ResetClockRequest { clock_ms: 9 }),
         ctrl("Query", &QueryRequest { num: Some(1), registry: true, stale: true, known: None }),
         ctrl("WatchConfig", &WatchConfigRequest { config: 1, revision: 1, deltas: true }),

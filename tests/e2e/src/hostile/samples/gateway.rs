@@ -27,7 +27,7 @@ pub fn requests() -> Vec<SampleRequest> {
     let txn = v1::TxnRequest { compares, else_ops: then_ops.clone(), then_ops, ..Default::default() };
     let watch = v1::WatchRequest { prefix: "wi".into(), end: key(), list: true, ..Default::default() };
     let scan = v1::ScanRequest { prefix: "wi".into(), after: key(), limit: 9, ..Default::default() };
-    let lock = v1::LockRequest { name: "wild".to_owned(), holder: "wild".to_owned(), ttl_ms: 9, wait_ms: 9 };
+    let lock = v1::LockRequest { key: "wild".into(), holder: "wild".to_owned(), ttl_ms: 9, wait_ms: 9 };
     vec![
         sample(service, "Get", &get),
         sample(service, "Put", &put),
@@ -41,6 +41,6 @@ pub fn requests() -> Vec<SampleRequest> {
         sample(service, "Watch", &watch),
         sample(service, "Scan", &scan),
         sample(service, "Lock", &lock),
-        sample(service, "Unlock", &v1::UnlockRequest { name: "wild".to_owned(), token: UNUSED_ID }),
+        sample(service, "Unlock", &v1::UnlockRequest { key: "wild".into(), token: UNUSED_ID }),
     ]
 }

@@ -71,7 +71,7 @@ async fn lone_survivor_recovers_in_the_middle_of_a_move_and_fences_the_lost_node
     let key = key_in_shard(moving, SHARDS, 0);
     let lost_write = client.put(key.clone(), "lost").await.unwrap();
     let lost_lock =
-        client.admin().lock("lock", "before", Duration::from_secs(600), Duration::ZERO).await.unwrap();
+        client.admin().lock_migrations("before", Duration::from_secs(600), Duration::ZERO).await.unwrap();
     cluster.kill9(&[2, 3]);
     // The power failure that takes the other nodes may also empty this file, which is not fsynced.
     std::fs::write(cluster.node(1).data_dir().join("topology"), "").unwrap();
@@ -97,7 +97,7 @@ async fn lone_survivor_recovers_in_the_middle_of_a_move_and_fences_the_lost_node
         assert_eq!(read(&client, shard).await.as_deref(), Some("kept"), "shard {shard}");
     }
     assert!(client.put(key, "new").await.unwrap().version > lost_write.version, "a version was reused");
-    let lock = client.admin().lock("lock", "after", Duration::from_secs(1), Duration::ZERO).await.unwrap();
+    let lock = client.admin().lock_migrations("after", Duration::from_secs(1), Duration::ZERO).await.unwrap();
     assert!(lock.token > lost_lock.token, "a fencing token was reused");
     cluster.flotilla(&["status"]).await.expect(1, &["lost nodes: 2,3", "flotilla recover verify"]);
 

@@ -33,7 +33,7 @@ fn txn(key: &str, expected: Expected, then: Vec<Request>, otherwise: Vec<Request
 }
 
 fn lock(name: &str, holder: &str, wait_ms: u64) -> v1::LockRequest {
-    v1::LockRequest { name: name.to_owned(), holder: holder.to_owned(), ttl_ms: 3_600_000, wait_ms }
+    v1::LockRequest { key: name.to_owned().into(), holder: holder.to_owned(), ttl_ms: 3_600_000, wait_ms }
 }
 
 #[track_caller]

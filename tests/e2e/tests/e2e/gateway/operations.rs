@@ -157,12 +157,16 @@ async fn locks(kv: &mut Kv, other: &mut Kv) {
     let token = ok(kv.lock(lock("job", "first", 0)).await).token;
     assert_eq!(ok(other.lock(lock("job", "first", 0)).await).token, token, "a renewal keeps the token");
     assert!(refused(other.lock(lock("job", "second", 30)).await, ErrorReason::LockHeld).contains("first"));
-    let unlock = v1::UnlockRequest { name: "job".into(), token };
+    let unlock = v1::UnlockRequest { key: "job".into(), token };
     let (waited, released) =
         tokio::join!(other.lock(lock("job", "second", 60_000)), kv.unlock(unlock.clone()));
     ok(released);
-    assert!(ok(waited).token > token);
+    let next = ok(waited).token;
+    assert!(next > token);
+    let stored = ok(kv.get(get("job")).await);
+    assert_eq!((stored.value, stored.version), ("second".into(), next));
     refused(kv.unlock(unlock).await, ErrorReason::LockNotHeld);
+    ok(kv.unlock(v1::UnlockRequest { key: "job".into(), token: next }).await);
 }
 
 async fn large_values(kv: &mut Kv, other: &mut Kv) {

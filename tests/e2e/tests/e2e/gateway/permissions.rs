@@ -45,7 +45,7 @@ async fn user_of_a_secure_gateway_reaches_only_its_own_keys_and_idempotency_keys
     refused(shop.scan(scan("shop")).await, denied);
     refused(shop.scan(v1::ScanRequest { after: "shop/".into(), ..Default::default() }).await, denied);
     refused(shop.lock(lock("bank/job", "root", 0)).await, denied);
-    refused(shop.unlock(v1::UnlockRequest { name: "bank/job".into(), token }).await, denied);
+    refused(shop.unlock(v1::UnlockRequest { key: "bank/job".into(), token }).await, denied);
     let own = || vec![Request::Put(put("shop/0", ""))];
     let foreign = || vec![Request::Get(get("bank/{t}"))];
     // The denial does not depend on the branch that would run.
@@ -57,29 +57,8 @@ async fn user_of_a_secure_gateway_reaches_only_its_own_keys_and_idempotency_keys
         refused(shop.txn(request).await, denied);
     }
     assert!(ok(shop.txn(txn("shop/0", Expected::ExpectedValue("2".into()), own(), own())).await).succeeded);
-    fill_share_of_locks(&cluster, &mut shop).await;
     watches(&client, &mut shop, &mut root).await;
-    let locks = client.admin().locks().await.expect("the locks");
-    assert_eq!(
-        locks.iter().map(|lock| &lock.name).collect::<Vec<_>>(),
-        ["bank/job"],
-        "a deleted user has none"
-    );
     cluster.finish().await;
-}
-
-/// The user holds one lock already.
-async fn fill_share_of_locks(cluster: &Cluster, shop: &mut Kv) {
-    for index in 1..448 {
-        ok(shop.lock(lock(&format!("shop/{index}"), "worker", 0)).await);
-    }
-    let status = shop.lock(lock("shop/more", "worker", 0)).await.expect_err("the share is used up");
-    assert!(status.message().contains("share of 448 locks"), "{status}");
-    let status = cluster.flotilla(&["status"]).await;
-    assert!(status.stdout.contains("user shop holds 448 locks"), "{status:?}");
-    cluster.flotilla(&["ctl", "locks"]).await.expect(0, &["shop/447", "worker", "bank/job"]);
-    cluster.flotilla(&["ctl", "break-lock", "shop/job"]).await.expect(0, &["broke lock"]);
-    ok(shop.lock(lock("shop/more", "worker", 0)).await);
 }
 
 async fn watches(admin: &Client, shop: &mut Kv, root: &mut Kv) {

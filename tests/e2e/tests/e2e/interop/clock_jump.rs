@@ -35,7 +35,7 @@ async fn clock_jump_is_reported_and_reset_clock_undoes_it() {
     let day_ahead = [("LD_PRELOAD", library.to_str().unwrap()), ("DATEFUDGE", "-86400")];
     NODES.iter().for_each(|node| cluster.node(*node).start_with_env(&day_ahead));
     put_with_short_ttl(&client, &key_in_shard(1, SHARDS, 9)).await;
-    client.admin().lock("lock", "alice", Duration::from_secs(1), Duration::ZERO).await.unwrap();
+    client.admin().lock_migrations("alice", Duration::from_secs(1), Duration::ZERO).await.unwrap();
     let id = write_id(2, 1);
     let ahead = append(WriteId { issued_at_ms: id.issued_at_ms + DAY_MS, ..id }, &log, "b");
     assert_eq!(cluster.command(&[1], &ahead).await.code(), Code::Ok);
@@ -62,7 +62,7 @@ async fn clock_jump_is_reported_and_reset_clock_undoes_it() {
         (values == (None, None) && status.exit_code == 0).then_some(()).ok_or(status.stdout)
     })
     .await;
-    client.admin().lock("lock", "bob", Duration::from_secs(1), WAIT_TIMEOUT).await.unwrap();
+    client.admin().lock_migrations("bob", Duration::from_secs(1), WAIT_TIMEOUT).await.unwrap();
     cluster.finish().await;
 }
 

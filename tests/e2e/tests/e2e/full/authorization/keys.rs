@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use flotilla_client::{ClientError, ErrorKind};
 use flotilla_e2e::raw_requests::{command, get, put, write_id};
+use flotilla_proto::ctrl_v1::WatchConfigRequest;
 use flotilla_proto::ctrl_v1::access::Change;
 use flotilla_proto::ctrl_v1::shard_ctrler_service_client::ShardCtrlerServiceClient;
-use flotilla_proto::ctrl_v1::{self, Lock, LockRequest, WatchConfigRequest};
 use flotilla_proto::cursor::ScanCursor;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::shard_kv_service_client::ShardKvServiceClient;
@@ -34,19 +34,6 @@ impl Fixture {
         let mut responses = opened.expect("a stream").into_inner();
         let mut response = responses.message().await.expect("no failure").expect("a response");
         response.replies.remove(0).reply.expect("a reply")
-    }
-
-    async fn lock(&self, token: &str, request_id: u64, name: &str) -> Result<ctrl_v1::Code, tonic::Code> {
-        let lock = Lock {
-            name: name.to_owned(),
-            holder: "me".to_owned(),
-            ttl_ms: 60_000,
-            maybe_duplicate: false,
-            user: String::new(),
-        };
-        let mut controller = ShardCtrlerServiceClient::new(self.service(Some(token)));
-        let response = controller.lock(LockRequest { request_id, lock: Some(lock) }).await;
-        Ok(response.map_err(|status| status.code())?.into_inner().response.expect("the leader").code())
     }
 }
 
@@ -150,11 +137,6 @@ async fn check_ids_of_another_user(fixture: &Fixture, alice: &str, bob: &str) {
     assert_eq!(fixture.send(&carol, keyed(50, "squatted")).await.code(), Code::Ok);
     assert_eq!(fixture.send(bob, keyed(51, "real")).await.code(), Code::Ok);
     assert_eq!(fixture.send(bob, keyed(52, "other")).await.code(), Code::IdempotencyKeyReused);
-
-    assert_eq!(fixture.lock(alice, 7, "a/lock").await, Ok(ctrl_v1::Code::Ok));
-    assert_eq!(fixture.lock(bob, 7, "b/lock").await, Ok(ctrl_v1::Code::Ok));
-    assert_eq!(fixture.lock(bob, 7, "b/other").await, Ok(ctrl_v1::Code::RequestIdReused));
-    assert_eq!(fixture.lock(alice, 8, "b/free").await, Err(tonic::Code::PermissionDenied));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -169,12 +151,14 @@ async fn user_can_neither_read_nor_disturb_another_prefix() {
     check_ids_of_another_user(&fixture, &alice, &bob).await;
 
     let writer = fixture.add_user("writer", &[Permission::Write], "").await;
-    assert_eq!(fixture.lock(&writer, 1, "cloud-migration").await, Err(tonic::Code::PermissionDenied));
     let writer = fixture.client(&writer).await;
     assert_eq!(kind(writer.put("b/counter", "1").await), Ok(()));
     assert_eq!(kind(writer.increment("b/counter", 0).await), Err(ErrorKind::Denied));
+    let ttl = std::time::Duration::from_secs(1);
+    assert_eq!(kind(writer.admin().lock_migrations("me", ttl, ttl).await), Err(ErrorKind::Denied));
+    assert_eq!(kind(writer.try_lock("b/secret", "me", ttl).await), Err(ErrorKind::Denied));
     assert_eq!(kind(writer.get("b/counter").await), Err(ErrorKind::Denied));
-    assert_eq!(kind(fixture.client(&alice).await.admin().unlock("b/lock", 2).await), Err(ErrorKind::Denied));
+    assert_eq!(kind(fixture.client(&alice).await.admin().unlock_migrations(2).await), Err(ErrorKind::Denied));
     fixture.cluster.finish().await;
 }
 

@@ -302,13 +302,13 @@ impl MigrationFixture {
     /// returns.
     pub async fn start_with_lock_held(&self, prefix: &str, while_locked: impl AsyncFnOnce(&Value)) {
         let client = self.cluster.client().await;
-        let held = client.admin().lock("cloud-migration", "an operator", TIMEOUT, TIMEOUT).await;
+        let held = client.admin().lock_migrations("an operator", TIMEOUT, TIMEOUT).await;
         let held = held.expect("the lock becomes free");
         self.start(prefix, &[]).await;
         let owned = self.wait_status("owned", |status| status["owner"]["leased"] == true).await;
         assert_eq!(owned["state"], "init", "{owned}");
         while_locked(&owned).await;
-        client.admin().unlock("cloud-migration", held.token).await.expect("the token is current");
+        client.admin().unlock_migrations(held.token).await.expect("the token is current");
     }
 
     /// Exports all keys and values.

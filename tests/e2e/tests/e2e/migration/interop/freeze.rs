@@ -36,7 +36,7 @@ fn assert_read_only<T: std::fmt::Debug>(operation: &str, node: u64, response: Re
     assert_eq!(kind, Err(ErrorKind::Refused(Code::ReadOnly)), "{operation} at node {node}: {response:?}");
 }
 
-/// While the groups are frozen, every kind of write is refused at every node. Reads and locks still work.
+/// While the groups are frozen, every kind of write is refused at every node. Reads still work.
 #[tokio::test(flavor = "multi_thread")]
 async fn freeze_refuses_writes_and_serves_reads() {
     let fixture = MigrationFixture::new().await;
@@ -61,8 +61,7 @@ async fn freeze_refuses_writes_and_serves_reads() {
         assert_eq!((&read.value, read.version), (&before.value, before.version), "at node {node}");
         client.get_stale("key1").await.expect("reads succeed");
         client.txn(Ops::new().get("key1").get("key1")).await.expect("reads succeed");
-        let lock = client.admin().lock("mine", "me", Duration::from_secs(5), Duration::ZERO).await;
-        client.admin().unlock("mine", lock.expect("locks work").token).await.expect("locks work");
+        assert_read_only("lock", node, client.try_lock("mine", "me", Duration::from_secs(5)).await);
     }
     assert!(is_frozen(&fixture.status().await), "the freeze ended before the checks finished");
     assert_eq!(fixture.wait_finished().await["state"], "done");
@@ -254,8 +253,7 @@ async fn job_holds_the_migration_lock() {
     let fixture = MigrationFixture::new().await;
     let admin = fixture.cluster.client().await.admin();
     let ttl = Duration::from_secs(60);
-    let held =
-        admin.lock("cloud-migration", "an operator", ttl, Duration::ZERO).await.expect("the lock is free");
+    let held = admin.lock_migrations("an operator", ttl, Duration::ZERO).await.expect("the lock is free");
     fixture.start("locked", &[]).await;
     let final_status = fixture.wait_finished().await;
     assert_eq!(
@@ -268,14 +266,14 @@ async fn job_holds_the_migration_lock() {
         "{final_status}"
     );
     fixture.wait_writable().await;
-    admin.unlock("cloud-migration", held.token).await.expect("the token is current");
+    admin.unlock_migrations(held.token).await.expect("the token is current");
     fixture.start("locks", SLOW_ARGS).await;
     fixture.wait_status("frozen", is_frozen).await;
-    let refused = admin.lock("cloud-migration", "an operator", ttl, Duration::ZERO).await;
+    let refused = admin.lock_migrations("an operator", ttl, Duration::ZERO).await;
     assert!(refused.expect_err("the job holds the lock").to_string().contains("migration 2"));
     assert_eq!(fixture.wait_finished().await["state"], "done");
     // The 5 s wait is much shorter than the lock's TTL of 15 s, so this succeeds only if the job released it.
-    let acquired = admin.lock("cloud-migration", "an operator", ttl, Duration::from_secs(5)).await;
+    let acquired = admin.lock_migrations("an operator", ttl, Duration::from_secs(5)).await;
     acquired.expect("the job releases the lock");
 }
 

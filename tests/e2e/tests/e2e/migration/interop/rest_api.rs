@@ -84,7 +84,7 @@ impl RestFixture {
         assert_eq!(cluster.http(1, GET_LATEST, "").await, (204, String::new()));
         let admin = self.client.admin();
         let ttl = Duration::from_secs(60);
-        let held = admin.lock("cloud-migration", "an operator", ttl, Duration::ZERO).await;
+        let held = admin.lock_migrations("an operator", ttl, Duration::ZERO).await;
         let held = held.expect("the lock is free");
         let url = store.url("many");
         let credentials = super::fixture::CREDENTIALS;
@@ -100,7 +100,7 @@ impl RestFixture {
             "{responses:?}"
         );
         self.cancel(2, "init").await;
-        admin.unlock("cloud-migration", held.token).await.expect("the token is current");
+        admin.unlock_migrations(held.token).await.expect("the token is current");
     }
 
     /// Cancels the active job through `node`, and waits for the thaw.
