@@ -126,6 +126,8 @@ pub enum Command {
     Scan(ScanArgs),
     /// Print the changes of keys as they happen, in order for each key
     Watch(Box<crate::watch::WatchArgs>),
+    /// Run a command while holding a lock
+    Lock(crate::lock::LockArgs),
     /// Load tab-separated keys and values from a file, or copy a running Redis
     Import(ImportArgs),
     /// Write all keys and values to a file

@@ -42,6 +42,7 @@ mod help;
 mod import;
 mod init;
 pub mod lines;
+mod lock;
 mod manual;
 mod migration;
 mod monitor;
@@ -176,6 +177,7 @@ async fn dispatch(Args { mut global, command }: Args) -> Result<()> {
         Command::Scan(args) => Box::pin(data::scan(&global, args)).await,
         Command::Txn(args) => Box::pin(txn::run(&global, args)).await,
         Command::Watch(args) => Box::pin(watch::run(&global, *args)).await,
+        Command::Lock(args) => Box::pin(lock::run(&global, args)).await,
         Command::Import(args) => Box::pin(import::run(&global, args)).await,
         Command::Export(args) => Box::pin(export::run(&global, args)).await,
         Command::Ctl(args) => Box::pin(ctl::run(&global, args.command)).await,

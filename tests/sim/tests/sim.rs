@@ -18,6 +18,7 @@ mod continuous;
 mod disk_space;
 mod full;
 mod initial_members;
+mod locks;
 mod many_groups;
 mod multi_raft;
 mod partial_failures;

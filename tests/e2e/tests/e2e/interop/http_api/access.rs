@@ -84,6 +84,7 @@ async fn secure_node_serves_each_user_its_prefixes_and_refuses_in_the_common_sha
         "DELETE /v1/kv/KEY",
         "POST /v1/increment/KEY",
         "POST /v1/append/KEY",
+        "POST /v1/lock/KEY.lock?holder=ada&ttl=1h",
         "PUT /v1/ttl/KEY?ttl=1h",
         "POST /v1/keep-alive/KEY?ttl=2h",
         "GET /v1/ttl/KEY",

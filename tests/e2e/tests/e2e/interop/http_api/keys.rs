@@ -241,3 +241,22 @@ async fn write_with_an_idempotency_key_applies_once_on_any_node_and_after_an_out
     assert_eq!(client.get("log").await.unwrap().unwrap().value, "abc");
     cluster.finish().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lock_is_a_key_that_only_its_token_renews_and_releases() {
+    let (cluster, _client) = start(Cluster::builder(), 1).await;
+    let curl = Curl::new(&cluster, 1, "http");
+    let token = curl.send("POST /v1/lock/a/b?holder=ada&ttl=1h").await.expect(200).json()["token"].take();
+    assert_eq!(curl.send("POST /v1/lock/a/b?holder=ada&ttl=1h").await.expect(200).json()["token"], token);
+    curl.send("POST /v1/lock/a/b?holder=bob&ttl=1h&wait=30ms").await.expect_error(409, "LOCK_HELD");
+    curl.send(&format!("POST /v1/keep-alive/a/b?ttl=2h&expected_version={token}")).await.expect(200);
+    curl.send(&format!("DELETE /v1/lock/a/b?token={token}0")).await.expect_error(409, "LOCK_NOT_HELD");
+    assert_eq!(curl.send("GET /v1/kv/a/b").await.expect(200).text(), "ada");
+    curl.send(&format!("DELETE /v1/lock/a/b?token={token}")).await.expect(204);
+    for query in ["ttl=1h", "holder=&ttl=1h", "holder=ada", "holder=ada&ttl=1h&wait=soon"] {
+        curl.send(&format!("POST /v1/lock/a/b?{query}")).await.expect_error(400, "INVALID_ARGUMENT");
+    }
+    curl.send("DELETE /v1/lock/a/b?token=0").await.expect_error(400, "INVALID_ARGUMENT");
+    curl.send("GET /v1/kv/a/b").await.expect(404);
+    cluster.finish().await;
+}

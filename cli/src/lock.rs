@@ -1,0 +1,180 @@
+//! `flotilla lock`: runs a command while holding a lock.
+
+use std::ffi::OsString;
+use std::io::{ErrorKind, PipeWriter, Write};
+use std::os::unix::process::ExitStatusExt;
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use flotilla_client::{ClientError, Lock, LockOptions};
+use futures::stream::{self, Stream, StreamExt};
+use rustix::process::{Pid, Signal, kill_process_group, setsid, test_kill_process_group};
+use tokio::process::{Child, Command};
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::data::argument_bytes;
+use crate::{GlobalArgs, connect, duration, exit, output};
+
+/// The environment variable in which the command gets the fencing token.
+pub const TOKEN_VAR: &str = "FLOTILLA_FENCING_TOKEN";
+/// `EX_TEMPFAIL` of `sysexits.h`, which few commands use themselves.
+const EXIT_HELD: u8 = 75;
+/// Reads the id of a process group, and kills that group when this process ends and so closes the pipe.
+const WATCHDOG_SCRIPT: &str =
+    r#"trap '' HUP INT TERM; read group || exit; read rest; kill -s KILL -- "-$group""#;
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+const AFTER_HELP: &str = "\
+The lock is an ordinary key: `get` shows its holder, and `delete` breaks it. The command gets the fencing \
+token, which is the key's version, in FLOTILLA_FENCING_TOKEN.
+
+The command runs in a session of its own, to which signals are forwarded. If the lock is broken or cannot be \
+renewed, its process group gets SIGTERM, and SIGKILL an eighth of the TTL later. The group is also killed \
+when the command or this process ends.
+
+The exit code is the command's, or 128 plus the number of the signal that ended it. It is 75 if the lock is \
+still held after --wait, 1 if it was lost, and 126 or 127 if the command cannot be started.";
+
+/// The arguments of `flotilla lock`.
+#[derive(clap::Args, Debug)]
+#[command(after_help = AFTER_HELP)]
+pub struct LockArgs {
+    /// Key of the lock
+    name: OsString,
+    /// How long the lock outlives a holder that has crashed, from 1s to 1d
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = duration::parse)]
+    ttl: Duration,
+    /// How long to wait for another holder; 0 does not wait [default: no limit]
+    #[arg(long, value_name = "DURATION", value_parser = parse_wait)]
+    wait: Option<Duration>,
+    /// Program to run, and its arguments
+    #[arg(last = true, required = true)]
+    command: Vec<OsString>,
+}
+
+fn parse_wait(text: &str) -> Result<Duration, String> {
+    duration::parse_with_unit(text, "s").filter(Duration::is_zero).map_or_else(|| duration::parse(text), Ok)
+}
+
+/// Runs the command under the lock, and exits with the command's exit code.
+pub async fn run(global: &GlobalArgs, args: LockArgs) -> Result<()> {
+    let client = connect::for_many_operations(global, 1).await?;
+    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    let holder = format!("{}:{}", host.trim(), std::process::id());
+    let options = LockOptions { holder, ttl: args.ttl, wait: args.wait };
+    let lock = match client.lock(argument_bytes(args.name.clone()), options).await {
+        Err(error @ ClientError::LockHeld { .. }) => {
+            output::stderr_line(format_args!("error: {error}"));
+            exit::exit_immediately(EXIT_HELD)
+        }
+        result => result?,
+    };
+    let code = supervise(&lock, &args).await;
+    let released = lock.release().await;
+    let code = code?;
+    match released {
+        Ok(true) => {}
+        Ok(false) => {
+            return Err(exit::failure(format!(
+                "the lock was lost before the command ended with exit code {code}; check the command's effects"
+            )));
+        }
+        Err(error) => output::stderr_line(format_args!("warning: the lock is left to expire: {error}")),
+    }
+    exit::exit_immediately(code)
+}
+
+/// Runs the command until it ends or the lock is lost, and returns its exit code.
+async fn supervise(lock: &Lock, args: &LockArgs) -> Result<u8> {
+    let mut signals = forwarded_signals().context("cannot listen for signals")?;
+    let (reader, pipe) = std::io::pipe().context("cannot create a pipe")?;
+    let _watchdog = Command::new("/bin/sh")
+        .args(["-c", WATCHDOG_SCRIPT])
+        .stdin(reader)
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .process_group(0)
+        .kill_on_drop(true)
+        .spawn()
+        .context("cannot start /bin/sh, which stops the command if this process is killed")?;
+    let mut child = match spawn_in_session(&args.command, lock.token(), &pipe) {
+        Ok(child) => child,
+        Err(error) => {
+            output::stderr_line(format_args!("error: cannot run {}: {error}", args.command[0].display()));
+            return Ok(if error.kind() == ErrorKind::NotFound { 127 } else { 126 });
+        }
+    };
+    let id = child.id().expect("nothing has waited for the child");
+    let group = ProcessGroup(Pid::from_raw(id.try_into()?).expect("a process id is positive"));
+    let cause = loop {
+        tokio::select! {
+            status = child.wait() => {
+                let status = status.context("cannot wait for the command")?;
+                let code = status.code().or(status.signal().map(|number| 128 + number));
+                return Ok(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX));
+            }
+            Some(received) = signals.next() => group.signal(received),
+            cause = lock.lost() => break cause,
+        }
+    };
+    // A quarter of the TTL is left. Half of that is a margin for the differences between clocks.
+    group.signal(Signal::TERM);
+    let ended = async {
+        let _ = child.wait().await;
+        while test_kill_process_group(group.0).is_ok() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    let _ = tokio::time::timeout(args.ttl / 8, ended).await;
+    Err(exit::failure(format!("the lock was lost, because {cause}; the command was stopped")))
+}
+
+/// Starts `words` as the leader of a new session. Unlike a mere process group in the background, it can then
+/// still read a terminal on its stdin. The child itself tells `watchdog` its id, before the program can run.
+#[allow(unsafe_code, reason = "the standard library has no stable way to start a session")]
+fn spawn_in_session(words: &[OsString], token: u64, watchdog: &PipeWriter) -> std::io::Result<Child> {
+    let mut command = Command::new(&words[0]);
+    command.args(&words[1..]).env(TOKEN_VAR, token.to_string());
+    let mut watchdog = watchdog.try_clone()?;
+    let start_session = move || {
+        setsid()?;
+        writeln!(watchdog, "{}", std::process::id())
+    };
+    // SAFETY: the closure makes only async-signal-safe calls, and neither allocates nor takes a lock.
+    unsafe { command.pre_exec(start_session) };
+    command.spawn()
+}
+
+/// Returns the signals for the command. They no longer end this process.
+fn forwarded_signals() -> std::io::Result<impl Stream<Item = Signal> + Unpin> {
+    let listen = |kind: Signal| signal(SignalKind::from_raw(kind.as_raw()));
+    // Ctrl-Z would stop the renewals but not the command. The handler outlives its listener.
+    drop(listen(Signal::TSTP)?);
+    let mut kinds = vec![Signal::INT, Signal::TERM, Signal::QUIT, Signal::USR1, Signal::USR2];
+    if !flotilla_env::platform::is_hangup_ignored() {
+        kinds.push(Signal::HUP);
+    }
+    let mut streams = Vec::new();
+    for kind in kinds {
+        let mut listener = listen(kind)?;
+        streams.push(stream::poll_fn(move |context| listener.poll_recv(context)).map(move |()| kind));
+    }
+    Ok(stream::select_all(streams))
+}
+
+/// The processes of the command. Dropping it kills those that remain.
+struct ProcessGroup(Pid);
+
+impl ProcessGroup {
+    fn signal(&self, kind: Signal) {
+        // This fails if all processes have ended.
+        let _ = kill_process_group(self.0, kind);
+    }
+}
+
+impl Drop for ProcessGroup {
+    fn drop(&mut self) {
+        self.signal(Signal::KILL);
+    }
+}

@@ -1,0 +1,57 @@
+//! The command `flotilla lock`.
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use flotilla_e2e::cluster::Cluster;
+use flotilla_e2e::cluster::binary::flotilla_path;
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::{Child, Command};
+
+/// The grandchild keeps stdout open for as long as it lives.
+const WORK: &str = "sleep 300 & echo $FLOTILLA_FENCING_TOKEN; wait";
+
+fn spawn(cluster: &Cluster, arguments: &str, script: &str) -> Child {
+    let mut command = Command::new(flotilla_path());
+    command.args(["lock", "--endpoints", &cluster.endpoints()[0]]).args(arguments.split(' ')).arg(script);
+    command.stdout(Stdio::piped()).kill_on_drop(true).spawn().expect("the binary runs")
+}
+
+async fn read_token(child: &mut Child) -> u64 {
+    let mut lines = BufReader::new(child.stdout.as_mut().expect("a pipe")).lines();
+    lines.next_line().await.expect("text").expect("a line").parse().expect("a token")
+}
+
+/// Returns the exit code once all processes have closed stdout.
+async fn finish(child: Child) -> Option<i32> {
+    let output = tokio::time::timeout(Duration::from_secs(120), child.wait_with_output()).await;
+    output.expect("no process is left").expect("an exit status").status.code()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn command_runs_only_while_it_holds_the_lock() {
+    let cluster = Cluster::builder().nodes(1).controllers(1).shards(1).start().await;
+    let client = cluster.client().await;
+    cluster.join(&client, &[(1, &[1])]).await;
+    let held = "job --ttl 1h -- sh -c";
+    assert_eq!(finish(spawn(&cluster, held, "sleep 300 & exit 42")).await, Some(42));
+    assert_eq!(finish(spawn(&cluster, "job --ttl 1h --", "/no/such/program")).await, Some(127));
+    assert_eq!(client.get("job").await.unwrap(), None);
+
+    let mut first = spawn(&cluster, held, WORK);
+    let token = read_token(&mut first).await;
+    assert_eq!(client.get("job").await.unwrap().unwrap().version, token);
+    let mut second = spawn(&cluster, "job --ttl 8s -- sh -c", &format!("trap '' TERM; {WORK}"));
+    assert_eq!(finish(spawn(&cluster, "job --wait 0 --", "true")).await, Some(75));
+    kill_process(Pid::from_raw(first.id().unwrap().try_into().unwrap()).unwrap(), Signal::TERM).unwrap();
+    assert_eq!(finish(first).await, Some(128 + 15));
+
+    assert!(read_token(&mut second).await > token);
+    client.delete("job").await.unwrap();
+    assert_eq!(finish(second).await, Some(1));
+
+    // The command kills `flotilla lock` as early as it can.
+    assert_eq!(finish(spawn(&cluster, held, &format!("kill -s KILL $PPID; {WORK}"))).await, None);
+    cluster.finish().await;
+}
