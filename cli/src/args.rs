@@ -118,8 +118,8 @@ pub enum Command {
     Expire(ExpireArgs),
     /// Print the remaining time to live of a key in seconds, or `none`
     Ttl(KeyArgs),
-    /// Delete a key
-    Delete(WriteKeyArgs),
+    /// Delete a key, or all keys with a prefix
+    Delete(crate::data::DeleteArgs),
     /// Compare, read and write several keys atomically, in any shards
     Txn(crate::txn::TxnArgs),
     /// List keys and values in key order

@@ -8,7 +8,8 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use flotilla_client::{
-    CasResult, Client, Expected, Scan, ScanOptions, ScanRange, ScannedKey, VersionedValue, WriteResult,
+    CasResult, Client, ClientOptions, Expected, Scan, ScanOptions, ScanRange, ScannedKey, VersionedValue,
+    WriteResult,
 };
 use flotilla_types::limits::VALUE_BYTES_MAX;
 use serde_json::{Map, Value, json};
@@ -135,6 +136,16 @@ pub struct PutArgs {
     ttl: Option<Duration>,
 }
 
+/// Arguments of `flotilla delete`.
+#[derive(clap::Args, Debug)]
+pub struct DeleteArgs {
+    #[command(flatten)]
+    key: WriteKeyArgs,
+    /// Delete all keys that start with KEY, and print their number. This is not atomic
+    #[arg(long, conflicts_with = "idempotency_key")]
+    prefix: bool,
+}
+
 /// Arguments of `flotilla scan`.
 #[derive(clap::Args, Debug)]
 pub struct ScanArgs {
@@ -147,6 +158,9 @@ pub struct ScanArgs {
     /// Print keys without their values
     #[arg(long)]
     keys_only: bool,
+    /// Print only the number of keys. Like a scan, the count is not atomic
+    #[arg(long, conflicts_with_all = ["limit", "keys_only", "stale"])]
+    count_only: bool,
     /// Read each shard from its newest reachable replica, which needs no quorum and may miss recent writes.
     /// Exits with 4 if a shard has no reachable replica
     #[arg(long)]
@@ -273,9 +287,21 @@ fn ttl_json(ttl: Option<Duration>) -> Value {
 }
 
 /// Runs `flotilla delete`.
-pub async fn delete(global: &GlobalArgs, args: WriteKeyArgs) -> Result<()> {
-    let (key, client) = args.connect(global).await?;
+pub async fn delete(global: &GlobalArgs, args: DeleteArgs) -> Result<()> {
+    if args.prefix {
+        let client = connect::for_many_operations(global, ClientOptions::default().lanes).await?;
+        return print_number(
+            global,
+            "deleted",
+            client.delete_prefix(argument_bytes(args.key.key.key)).await?,
+        );
+    }
+    let (key, client) = args.key.connect(global).await?;
     report_if_found(global, &key, client.delete(key.clone()).await?)
+}
+
+fn print_number(global: &GlobalArgs, name: &str, number: u64) -> Result<()> {
+    if global.json { output::json(&json!({ name: number })) } else { output::line(number) }
 }
 
 fn report_if_found(global: &GlobalArgs, key: &Bytes, written: Option<WriteResult>) -> Result<()> {
@@ -294,6 +320,11 @@ fn report_missing(global: &GlobalArgs, key: &Bytes) -> Result<()> {
 
 /// Runs `flotilla scan`.
 pub async fn scan(global: &GlobalArgs, args: ScanArgs) -> Result<()> {
+    if args.count_only {
+        let client = connect::for_many_operations(global, 1).await?;
+        let count = client.count(argument_bytes(args.prefix.unwrap_or_default())).await?;
+        return print_number(global, "count", count);
+    }
     let range = match args.prefix {
         Some(prefix) if !prefix.is_empty() => ScanRange::Prefix(argument_bytes(prefix)),
         _ => ScanRange::All,

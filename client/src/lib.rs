@@ -147,6 +147,7 @@ mod lock;
 mod migration_lock;
 mod options;
 mod poll_key;
+mod prefix;
 mod probe;
 mod relay;
 mod reserve;
@@ -186,6 +187,8 @@ pub use lock::LOCK_BACKOFF;
 pub use lock::{Lock, LockLost, LockOptions};
 pub use migration_lock::{MigrationLockError, MigrationLockOptions};
 pub use options::{ClientOptions, IN_FLIGHT_MAX, LANES_MAX};
+#[doc(hidden)]
+pub use prefix::PrefixDeletion;
 pub use probe::{ProbeError, Prober};
 #[doc(hidden)]
 pub use relay::Paths;

@@ -85,7 +85,7 @@ impl tower::Service<http::Request<Body>> for KvService {
 fn operation(path: &str) -> Option<Operation> {
     Some(match path.rsplit_once('/')?.1 {
         "Get" => Operation::Get,
-        "Scan" => Operation::Scan,
+        "Scan" | "Count" | "DeletePrefix" => Operation::Scan,
         "Put" => Operation::Put,
         "Append" => Operation::Append,
         "Delete" => Operation::Delete,
@@ -253,6 +253,17 @@ impl Kv for Handler {
             }
         });
         Ok(Response::new(pages.boxed()))
+    }
+
+    async fn count(&self, request: Request<v1::CountRequest>) -> Reply<v1::CountResponse> {
+        unary!(self.count(request), Scan)
+    }
+
+    async fn delete_prefix(
+        &self,
+        request: Request<v1::DeletePrefixRequest>,
+    ) -> Reply<v1::DeletePrefixResponse> {
+        unary!(self.delete_prefix(request), Scan)
     }
 
     type WatchStream = BoxStream<'static, Result<v1::WatchResponse, Status>>;

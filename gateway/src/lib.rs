@@ -40,6 +40,7 @@ mod load;
 mod lock;
 mod network;
 mod operations;
+mod prefix;
 mod recipients;
 pub mod relay;
 mod scan;

@@ -3,8 +3,9 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::fake::{FakeCluster, FakeNode, SHARDS, connect};
-use flotilla_client::{Client, ScanOptions, ScanRange};
+use crate::fake::{Behavior, FakeCluster, FakeNode, SHARDS, connect, ok, refuse};
+use flotilla_client::{Client, Code, ErrorKind, Op, Reply, ScanOptions, ScanRange};
+use flotilla_proto::kv_v1::op::Kind;
 use flotilla_types::{Bytes, shard_of_key};
 use tokio::time::timeout;
 
@@ -192,4 +193,20 @@ async fn failed_or_cancelled_page_loses_no_rows() {
         assert_eq!(cancelled > 0, timeout_ms < 200);
         assert_eq!(got, all);
     }
+}
+
+#[tokio::test]
+async fn interrupted_deletion_by_prefix_never_claims_that_it_had_no_effect() {
+    let (cluster, node) = FakeCluster::single().await;
+    fill(&cluster, 1500);
+    let client = connect(&[&node]).await;
+    // The first page takes one write for each shard.
+    node.on_command(|index, command| {
+        let Some(Op { kind: Some(Kind::Txn(txn)) }) = &command.op else { panic!("{command:?}") };
+        let applied = Reply { results: vec![Reply::ok(); txn.then_ops.len()], ..ok(command) };
+        Behavior::Reply(if index < SHARDS as usize { applied } else { refuse(Code::Fenced, 1) })
+    });
+    let error = client.delete_prefix("key").await.unwrap_err();
+    assert!(error.is_indeterminate() && error.to_string().contains("at least 1000 of the keys"), "{error}");
+    assert_eq!(client.delete_prefix("key").await.unwrap_err().kind(), ErrorKind::Refused(Code::Fenced));
 }

@@ -39,6 +39,7 @@ label! {
     /// What a request asks for.
     Operation {
         Get = "get",
+        /// This includes counts and deletions by prefix, whose duration also grows with the number of keys.
         Scan = "scan",
         Put = "put",
         Append = "append",

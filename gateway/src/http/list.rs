@@ -1,8 +1,10 @@
-//! `GET /v1/kv`, which lists keys one page at a time.
+//! The routes that list keys one page at a time, count them, and delete them by prefix.
 //!
 //! A page token is the last key of the previous page. Nodes keep no state for it, so any node serves the next
 //! page, at any later time.
 
+use axum::Json;
+use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
@@ -14,7 +16,7 @@ use http::request::Parts;
 use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
-use super::request::ApiRequest;
+use super::request::{ApiRequest, refuse_body};
 use crate::gateway::Gateway;
 
 const LIMIT_DEFAULT: u64 = 100;
@@ -49,6 +51,33 @@ pub(super) async fn list(gateway: &Gateway, database: u8, request: ApiRequest) -
     }
     let body = request.call.quota.track(body.to_string().into());
     Ok(([(CONTENT_TYPE, "application/json")], body).into_response())
+}
+
+/// `GET /v1/count`.
+pub(super) async fn count(gateway: &Gateway, request: ApiRequest) -> Result<Response, ApiError> {
+    let [prefix] = request.query(["prefix"])?;
+    let prefix = prefix.value.unwrap_or_default();
+    let response = gateway.count(&request.call, v1::CountRequest { prefix }).await?;
+    Ok(Json(json!({ "count": response.count })).into_response())
+}
+
+/// `DELETE /v1/kv`.
+pub(super) async fn delete_prefix(
+    gateway: &Gateway,
+    request: ApiRequest,
+    body: Body,
+) -> Result<Response, ApiError> {
+    let [prefix] = request.query(["prefix"])?;
+    let missing = || ApiError::invalid("the request names no keys: add a key to the path, or ?prefix=PREFIX");
+    let prefix = prefix.value.ok_or_else(missing)?;
+    if !request.idempotency_key()?.is_empty() {
+        let message = "a deletion by prefix is many writes, so it takes no Idempotency-Key: omit the header";
+        return Err(ApiError::invalid(message));
+    }
+    request.refuse_preconditions()?;
+    refuse_body(body).await?;
+    let response = gateway.delete_prefix(&request.call, v1::DeletePrefixRequest { prefix }).await?;
+    Ok(Json(json!({ "deleted": response.deleted })).into_response())
 }
 
 fn entry_json(entry: &v1::Entry, keys_only: bool) -> Value {

@@ -30,7 +30,8 @@ use crate::gateway::Gateway;
 
 /// Every path, with its methods. No other request reaches a handler.
 pub const ROUTES: &[(&str, &[&str])] = &[
-    ("/v1/kv", &["GET", "HEAD"]),
+    ("/v1/kv", &["GET", "HEAD", "DELETE"]),
+    ("/v1/count", &["GET", "HEAD"]),
     ("/v1/kv/{key}", &["GET", "HEAD", "PUT", "DELETE"]),
     ("/v1/append/{key}", &["POST"]),
     ("/v1/increment/{key}", &["POST"]),
@@ -98,7 +99,7 @@ async fn dispatch(gateway: &Gateway, request: Request) -> Result<Response, ApiEr
 /// Returns the operation under which the metrics count a request.
 fn operation(route: &str, method: &str) -> Option<Operation> {
     Some(match (route, method) {
-        ("/v1/kv", _) => Operation::Scan,
+        ("/v1/kv" | "/v1/count", _) => Operation::Scan,
         ("/v1/kv/{key}", "PUT") => Operation::Put,
         ("/v1/kv/{key}", "DELETE") => Operation::Delete,
         ("/v1/kv/{key}", _) => Operation::Get,
@@ -122,6 +123,8 @@ async fn handle(
 ) -> Result<Response, ApiError> {
     // The server removes the body from the response to a HEAD request.
     match (route, method) {
+        ("/v1/count", _) => Box::pin(list::count(gateway, request)).await,
+        ("/v1/kv", "DELETE") => Box::pin(list::delete_prefix(gateway, request, body)).await,
         ("/v1/kv", _) => Box::pin(list::list(gateway, 0, request)).await,
         ("/v1/kv/{key}", "PUT") => Box::pin(keys::put(gateway, request, body)).await,
         ("/v1/kv/{key}", "DELETE") => Box::pin(keys::delete(gateway, request, body)).await,

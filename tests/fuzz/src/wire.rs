@@ -197,6 +197,10 @@ pub const MESSAGES: &[MessageKind] = &[
     message_kind::<migration_v1::ChangeCutoverRequest>(),
     message_kind::<kv_v1::PollKeyRequest>(),
     message_kind::<kv_v1::PollKeyResponse>(),
+    message_kind::<v1::CountRequest>(),
+    message_kind::<v1::CountResponse>(),
+    message_kind::<v1::DeletePrefixRequest>(),
+    message_kind::<v1::DeletePrefixResponse>(),
 ];
 
 const fn message_kind<T: Wire + PartialEq + std::fmt::Debug>() -> MessageKind {

@@ -41,7 +41,7 @@ pub const RPCS: &[(&str, Methods)] = &[
         "flotilla.v1.Kv",
         &[
             (User, &["Get", "Put", "Append", "Delete", "CompareAndSet", "Increment", "Expire", "KeepAlive"]),
-            (User, &["Txn", "Scan", "Watch", "Lock", "Unlock"]),
+            (User, &["Txn", "Scan", "Count", "DeletePrefix", "Watch", "Lock", "Unlock"]),
         ],
     ),
     (

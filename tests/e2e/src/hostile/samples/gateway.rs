@@ -38,6 +38,8 @@ pub fn requests() -> Vec<SampleRequest> {
         sample(service, "Expire", &v1::ExpireRequest { key: key(), change, ..Default::default() }),
         sample(service, "KeepAlive", &v1::KeepAliveRequest { key: key(), ttl_ms: 9, expected_version: 9 }),
         sample(service, "Txn", &txn),
+        sample(service, "Count", &v1::CountRequest { prefix: key() }),
+        sample(service, "DeletePrefix", &v1::DeletePrefixRequest { prefix: key() }),
         sample(service, "Watch", &watch),
         sample(service, "Scan", &scan),
         sample(service, "Lock", &lock),

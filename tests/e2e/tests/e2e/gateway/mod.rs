@@ -4,6 +4,7 @@ mod interop;
 mod lifecycle;
 mod operations;
 mod permissions;
+mod prefix;
 mod watch;
 
 use bytes::Bytes;

@@ -163,6 +163,13 @@ async fn listing_returns_each_key_once_and_counters_and_ttls_work() {
     }
 
     let field = async |request: &str, name: &str| curl.send(request).await.expect(200).json()[name].take();
+    for request in ["DELETE /v1/kv", "DELETE /v1/kv?prefix="] {
+        curl.send(request).await.expect_error(400, "INVALID_ARGUMENT");
+    }
+    assert_eq!(field("GET /v1/count?prefix=a+b", "count").await, 4);
+    assert_eq!(field("DELETE /v1/kv?prefix=a+b", "deleted").await, 4);
+    assert_eq!(field("GET /v1/count", "count").await, 2);
+
     let has_hours =
         |ttl_ms: Value, hours: u64| ttl_ms.as_u64().map(|ms| ms.div_ceil(3_600_000)) == Some(hours);
     assert_eq!(field("POST /v1/increment/n?ttl=2h", "value").await, "1");

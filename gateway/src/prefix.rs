@@ -1,0 +1,69 @@
+//! Counting and deleting the keys with a prefix. Each page and each write takes its own permit, so a long
+//! call delays neither other requests nor a shutdown.
+
+use bytes::Bytes;
+use flotilla_client::{Op, PrefixDeletion};
+use flotilla_proto::v1;
+use flotilla_server::auth::Permission;
+use flotilla_types::engine::prefix_end;
+
+use crate::{Call, Error, Gateway, Memory, Reason, Scan};
+
+impl Gateway {
+    /// Counts the keys with a prefix.
+    ///
+    /// # Errors
+    /// The same as [`Gateway::scan_page`].
+    pub async fn count(&self, call: &Call, request: v1::CountRequest) -> Result<v1::CountResponse, Error> {
+        let mut scan = self.scan_keys(call, request.prefix)?;
+        let mut count = 0;
+        while let Some(page) = Box::pin(scan.next_page()).await? {
+            count += page.entries.len() as u64;
+        }
+        Ok(v1::CountResponse { count })
+    }
+
+    /// Deletes the keys with a prefix.
+    ///
+    /// # Errors
+    /// Fails if the prefix is empty, if the caller may not read and write all keys with it, and like
+    /// [`Gateway::delete`]. Once a key may have been deleted, the reason is [`Reason::OutcomeUnknown`].
+    pub async fn delete_prefix(
+        &self,
+        call: &Call,
+        request: v1::DeletePrefixRequest,
+    ) -> Result<v1::DeletePrefixResponse, Error> {
+        let mut deletion = PrefixDeletion::new(&request.prefix)?;
+        match Box::pin(self.delete_pages(call, request.prefix, &mut deletion)).await {
+            Ok(()) => Ok(v1::DeletePrefixResponse { deleted: deletion.deleted }),
+            Err(error) if deletion.deleted == 0 => Err(error),
+            Err(error) => Err(Error::new(Reason::OutcomeUnknown, deletion.describe_failure(&error))),
+        }
+    }
+
+    async fn delete_pages(
+        &self,
+        call: &Call,
+        prefix: Bytes,
+        deletion: &mut PrefixDeletion,
+    ) -> Result<(), Error> {
+        let mut scan = self.scan_keys(call, prefix.clone())?;
+        loop {
+            let page = Box::pin(scan.next_page()).await?;
+            call.caller.check_range(Permission::Write, &prefix, &prefix_end(&prefix))?;
+            let Some(page) = page else { return Ok(()) };
+            let keys: Vec<Bytes> = page.entries.into_iter().map(|entry| entry.key).collect();
+            let _reservation = call.quota.reserve(keys.iter().map(|key| size_of::<Op>() + key.len()).sum());
+            let shards = self.topology().registry.shards;
+            let execute = |op| self.execute(call, op, String::new(), Memory::Required);
+            let errors = deletion.delete(keys, shards, execute).await;
+            if let Some(error) = errors.into_iter().max_by_key(Error::is_outcome_unknown) {
+                return Err(error);
+            }
+        }
+    }
+
+    fn scan_keys(&self, call: &Call, prefix: Bytes) -> Result<Scan, Error> {
+        self.scan(call, v1::ScanRequest { prefix, keys_only: true, ..v1::ScanRequest::default() })
+    }
+}
