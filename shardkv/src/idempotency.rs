@@ -116,7 +116,7 @@ fn read_record(
 
 fn answer(record: SessionRow, state: &ShardState, fingerprint: u32) -> Option<Reply> {
     (record.issued_at_ms > state.time_ms).then(|| {
-        if record.fingerprint == Some(fingerprint) {
+        if record.fingerprint == fingerprint {
             return record.into_reply();
         }
         let message = "the idempotency key was already used for a different write to this key, and nothing \
@@ -197,10 +197,10 @@ impl ShardWriteBatch<'_, '_> {
         reply: &Reply,
     ) -> Result<(), EngineError> {
         let expires_at_ms = self.state.time_ms.saturating_add(self.limits.idempotency_retention_ms);
-        let record = SessionRow { account, ..SessionRow::from_reply(0, expires_at_ms, reply) };
+        let mut record =
+            SessionRow { account, ..SessionRow::from_reply(0, expires_at_ms, fingerprint, reply) };
         let extra_bytes = record.extra_bytes();
         self.rows.charge(extra_bytes);
-        let mut record = SessionRow { fingerprint: Some(fingerprint), ..record };
         self.set_idempotency_record(id, Some(&record))?;
         if self.is_archived() {
             record.issued_at_ms = expires_at_ms.saturating_sub(self.state.clock.offset_ms);

@@ -375,13 +375,7 @@ impl ShardWriteBatch<'_, '_> {
         state.forget_key_history();
         state.restored_time_ms = state.restored_time_ms.max(batch.time_ms);
         state.floor_ms = state.floor_ms.max(batch.floor_ms);
-        let mut clock = batch.clock.clone().unwrap_or_default();
-        if clock.used.is_empty() && batch.floor_ms != 0 {
-            // An older dump does not say which timestamps were used, so assume all that were acceptable.
-            let last_ms = batch.time_ms.saturating_add(self.limits.future_skew_max_ms);
-            clock.used.push((0, last_ms.max(batch.floor_ms)).into());
-        }
-        state.restore_clock(&clock);
+        state.restore_clock(&batch.clock.clone().unwrap_or_default());
     }
 
     fn restore_row(&mut self, checked_row: CheckedRow) -> Result<(), EngineError> {

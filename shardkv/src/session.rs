@@ -50,7 +50,7 @@ impl SessionRow {
     /// Answers a write with this row's `seq`: with the stored reply if it is a retry, and with a refusal if
     /// its operation has another `fingerprint`.
     pub(crate) fn answer(self, id: WriteId, fingerprint: u32) -> Reply {
-        if self.fingerprint.is_none_or(|stored| stored == fingerprint) {
+        if self.fingerprint == fingerprint {
             return self.into_reply();
         }
         let message = format!(

@@ -11,9 +11,9 @@ use crate::rows::Decoder;
 
 /// The format byte. A value that starts with another byte is rejected.
 const FORMAT: u8 = 1;
-/// The format byte of a session row that has a fingerprint.
-const FORMAT_FINGERPRINTED: u8 = 2;
-/// The format byte of a session row that has a fingerprint, and TTLs or a value outside of a transaction.
+/// The format byte of a session row.
+const FORMAT_SESSION: u8 = 2;
+/// The format byte of a session row that has TTLs, or a value outside of a transaction.
 const FORMAT_FULL: u8 = 3;
 /// The bit of a stored code that holds [`OpResult::created`].
 const CREATED_BIT: u8 = 0x80;
@@ -113,12 +113,12 @@ impl DataRow {
 /// A session: the last write of one lane and its reply. The layout is:
 ///
 /// ```text
-/// format(1) [fingerprint(4)] seq(8) issued_at(8) code(1) version(8) results_len(2)
+/// format(1) fingerprint(4) seq(8) issued_at(8) code(1) version(8) results_len(2)
 ///     { code(1) version(8) value_len(4) value }* [account(8)]
 /// ```
 ///
 /// Format 3 is used only if the reply does not fit that layout. It adds `value_len(4) value` after the first
-/// version, and `ttl(8)` after every value. A row without a fingerprint cannot store these fields.
+/// version, and `ttl(8)` after every value.
 ///
 /// In every format, a result ends with `expires_at(8)` and `length(8)` if they are not 0. A bit of its code
 /// marks each of them.
@@ -129,9 +129,8 @@ pub struct SessionRow {
     /// The highest `issued_at_ms` of the lane's writes. The row is live while this is above the session
     /// floor.
     pub issued_at_ms: u64,
-    /// The fingerprint of the last write's operation. Rows of format 1, from older dumps, have none, and take
-    /// any operation for a retry.
-    pub fingerprint: Option<u32>,
+    /// The fingerprint of the last write's operation.
+    pub fingerprint: u32,
     /// The result of the last write.
     pub result: OpResult,
     /// The result of each operation, if the last write was a transaction.
@@ -243,13 +242,13 @@ impl SessionRow {
         self.extra_weight() as usize * Self::WEIGHT_BYTES
     }
 
-    /// Returns the session row that records `reply` for write `seq`, without a fingerprint.
-    pub fn from_reply(seq: u64, issued_at_ms: u64, reply: &Reply) -> Self {
+    /// Returns the session row that records `reply` for write `seq`.
+    pub fn from_reply(seq: u64, issued_at_ms: u64, fingerprint: u32, reply: &Reply) -> Self {
         let results = reply.results.iter().map(OpResult::from_reply).collect();
         Self {
             seq,
             issued_at_ms,
-            fingerprint: None,
+            fingerprint,
             result: OpResult::from_reply(reply),
             results,
             account: UNMETERED,
@@ -267,9 +266,7 @@ impl SessionRow {
         let mut out = Vec::with_capacity(32 + self.results.len() * 13);
         let is_full = self.format() == FORMAT_FULL;
         out.push(self.format());
-        if let Some(fingerprint) = self.fingerprint {
-            out.extend_from_slice(&fingerprint.to_be_bytes());
-        }
+        out.extend_from_slice(&self.fingerprint.to_be_bytes());
         out.extend_from_slice(&self.seq.to_be_bytes());
         out.extend_from_slice(&self.issued_at_ms.to_be_bytes());
         let fields = if is_full { ResultFields::ValueAndTtl } else { ResultFields::Neither };
@@ -288,11 +285,7 @@ impl SessionRow {
     pub fn decode(bytes: &Bytes) -> Option<Self> {
         let mut input = Decoder { bytes, offset: 0 };
         let format = input.byte()?;
-        let fingerprint = match format {
-            FORMAT => None,
-            FORMAT_FINGERPRINTED | FORMAT_FULL => Some(input.u32()?),
-            _ => return None,
-        };
+        let fingerprint = input.u32()?;
         let seq = input.u64()?;
         let issued_at_ms = input.u64()?;
         let is_full = format == FORMAT_FULL;
@@ -309,11 +302,7 @@ impl SessionRow {
 
     fn format(&self) -> u8 {
         let has_ttl = self.result.ttl_ms != 0 || self.results.iter().any(|result| result.ttl_ms != 0);
-        match self.fingerprint {
-            None => FORMAT,
-            Some(_) if has_ttl || self.result.value.is_some() => FORMAT_FULL,
-            Some(_) => FORMAT_FINGERPRINTED,
-        }
+        if has_ttl || self.result.value.is_some() { FORMAT_FULL } else { FORMAT_SESSION }
     }
 }
 

@@ -236,9 +236,9 @@ impl ShardWriteBatch<'_, '_> {
     ) -> Result<(), EngineError> {
         let ValidatedWrite { id, account, .. } = *write;
         let issued_at_ms = before.as_ref().map_or(0, |row| row.issued_at_ms).max(id.issued_at_ms);
-        let row = SessionRow::from_reply(id.seq, issued_at_ms, reply);
+        let row = SessionRow::from_reply(id.seq, issued_at_ms, fingerprint, reply);
         self.state.record_id_time(id.issued_at_ms);
-        self.put_session(id, before.as_ref(), &SessionRow { fingerprint: Some(fingerprint), account, ..row })
+        self.put_session(id, before.as_ref(), &SessionRow { account, ..row })
     }
 }
 

@@ -6,7 +6,6 @@ use super::block::Codec;
 use super::position::Position;
 
 /// The format version of the files, plans and manifests that this build writes, and the latest that it reads.
-/// Format 2 adds Redis collections and databases. Everything of format 1 is also valid in it.
 pub const FORMAT: u32 = 2;
 
 /// The first bytes of a file. As in PNG, they include a non-ASCII byte and line endings, so that a text-mode
@@ -58,7 +57,7 @@ pub struct ShardMetadata {
     /// refuses a write that is this old and has no live session.
     pub floor_ms: u64,
     /// Inclusive ranges that contain the timestamps of all write ids that the shard has applied. With them,
-    /// the floor of a dump from a clock jump can be lowered. Older dumps have none.
+    /// the floor of a dump from a clock jump can be lowered.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub used_ids_ms: Vec<(u64, u64)>,
     /// Inclusive ranges of timestamps above the floor whose sessions may have been evicted too.

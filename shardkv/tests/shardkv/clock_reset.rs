@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use flotilla_shardkv::api::command::Kind;
 use flotilla_shardkv::api::freeze::Freeze;
-use flotilla_shardkv::api::restore::{OpenRestore, PublishRestore, RestoreRows};
 use flotilla_shardkv::api::{Code, Query, QueryResult, Reply, ResetClock, ScanQuery, ShardPhase, WriteId};
 use flotilla_shardkv::{KvLimits, Options};
 use flotilla_shardkv_testkit::cluster::{Group, TestCluster, append, put, to_bytes};
@@ -13,7 +12,7 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 
-use crate::restore::{PUBLISH, RESTORE_ID, new_cluster, restore};
+use crate::restore::{PUBLISH, restore};
 
 const SECOND: u64 = 1000;
 const HOUR: u64 = 3600 * SECOND;
@@ -255,25 +254,6 @@ fn evicting_sessions_from_the_clock_jump_does_not_block_correct_clocks_again() {
     let codes: BTreeSet<_> = ids.into_iter().map(|id| shard.retry(id)).collect();
     assert!(codes.contains(&Code::SessionExpired), "no session was evicted: {codes:?}");
     assert_eq!(shard.get("log").map(|log| log.len()), Some(28));
-}
-
-#[test]
-fn older_dump_without_used_timestamps_keeps_all_of_them_expired() {
-    let mut cluster = new_cluster(1, 1);
-    let restore = RESTORE_ID;
-    let time_ms = START + DAY;
-    let floor_ms = START + DAY - HOUR;
-    let rows = RestoreRows { restore, last: true, time_ms, floor_ms, ..RestoreRows::default() };
-    for kind in [
-        Kind::OpenRestore(OpenRestore { restore, config: 1 }),
-        Kind::RestoreRows(rows),
-        Kind::PublishRestore(PublishRestore { restore, now_ms: 0, grace_from_ms: 0 }),
-        Kind::ResetClock(ResetClock { shard: 0, now_ms: START, clock_ms: START }),
-    ] {
-        assert_eq!(cluster.groups[0].commit(kind).code(), Code::Ok);
-    }
-    cluster.now_ms = START + HOUR;
-    assert_eq!(cluster.write(GroupId(1), b"k", None, put(b"k", b"v", 0)).code(), Code::SessionExpired);
 }
 
 #[test]

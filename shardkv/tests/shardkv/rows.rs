@@ -105,18 +105,12 @@ proptest! {
     fn session_rows_round_trip(
         seq: u64,
         issued_at_ms: u64,
-        fingerprint: Option<u32>,
+        fingerprint: u32,
         account in 0..3u64,
         last in op_result(),
         results in prop::collection::vec(op_result(), 0..5),
     ) {
-        let mut row = SessionRow { seq, issued_at_ms, fingerprint, result: last, results, account };
-        if fingerprint.is_none() {
-            // The oldest format has no TTLs, and values only inside a transaction.
-            row.result.value = None;
-            row.result.ttl_ms = 0;
-            row.results.iter_mut().for_each(|result| result.ttl_ms = 0);
-        }
+        let row = SessionRow { seq, issued_at_ms, fingerprint, result: last, results, account };
         prop_assert_eq!(SessionRow::decode(&row.encode().into()), Some(row));
     }
 
@@ -147,8 +141,14 @@ fn newer_format_is_refused() {
 #[test]
 fn stored_session_codes_are_stable() {
     let row = |code: u8| {
-        let fields: [&[u8]; 6] =
-            [&[1], &5_u64.to_be_bytes(), &6_u64.to_be_bytes(), &[code], &7_u64.to_be_bytes(), &[0, 0]];
+        let fields: [&[u8]; 6] = [
+            &[2, 0, 0, 0, 4],
+            &5_u64.to_be_bytes(),
+            &6_u64.to_be_bytes(),
+            &[code],
+            &7_u64.to_be_bytes(),
+            &[0, 0],
+        ];
         Bytes::from(fields.concat())
     };
     for (byte, code) in [(0, Code::Ok), (1, Code::NoKey), (2, Code::CompareFailed)] {
@@ -180,14 +180,8 @@ fn rows_in_backups_are_stable() {
     };
     let inner =
         OpResult { value: Some("v".into()), created: true, expires_at_ms: 8, length: 9, ..result.clone() };
-    let mut session = SessionRow {
-        seq: 5,
-        issued_at_ms: 6,
-        fingerprint: Some(4),
-        result,
-        results: vec![inner],
-        account: 10,
-    };
+    let mut session =
+        SessionRow { seq: 5, issued_at_ms: 6, fingerprint: 4, result, results: vec![inner], account: 10 };
     let head = [&[0, 0, 0, 4][..], &number(5), &number(6), &[0], &number(7)].concat();
     let results = [&[0, 1, 0xe0][..], &number(7), &[0, 0, 0, 1], b"v"].concat();
     let tail = [8, 9, 10].map(number).concat();

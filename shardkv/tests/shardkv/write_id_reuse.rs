@@ -3,11 +3,10 @@
 use std::collections::BTreeSet;
 
 use flotilla_shardkv::KvLimits;
+use flotilla_shardkv::api::Code;
 use flotilla_shardkv::api::command::Kind;
 use flotilla_shardkv::api::freeze::Freeze;
-use flotilla_shardkv::api::op::{CompareAndSet, Expected, Kind as OpKind};
-use flotilla_shardkv::api::restore::{OpenRestore, PublishRestore, RestoreRows};
-use flotilla_shardkv::api::{Code, Reply, Row, RowKind, WriteId};
+use flotilla_shardkv::api::op::{CompareAndSet, Expected};
 use flotilla_shardkv::rows::RowKey;
 use flotilla_shardkv::values::SessionRow;
 use flotilla_shardkv_testkit::cluster::{append, atomic, cas, delete, get, invariants, put, to_bytes};
@@ -75,26 +74,6 @@ fn reuse_is_refused_after_restart_move_restore_and_during_a_freeze() {
     check(&mut shard, "during a freeze");
 }
 
-#[test]
-fn session_from_an_older_dump_still_answers_its_retry() {
-    let mut shard = Shard::new(KvLimits::default());
-    let id = WriteId { client: 0, ..shard.cluster.fresh_id() };
-    let stored =
-        SessionRow::from_reply(id.seq, id.issued_at_ms, &Reply { version: 7, ..Reply::ok() }).encode();
-    assert_eq!(stored[0], 1, "the format of older dumps");
-    let rows =
-        vec![Row { kind: RowKind::Session.into(), key: vec![0; 12].into(), value: Some(stored.into()) }];
-    for kind in [
-        Kind::OpenRestore(OpenRestore { restore: 1, config: 1 }),
-        Kind::RestoreRows(RestoreRows { restore: 1, rows, last: true, ..RestoreRows::default() }),
-        Kind::PublishRestore(PublishRestore { restore: 1, now_ms: 0, grace_from_ms: 0 }),
-    ] {
-        assert_eq!(shard.serving().commit(kind).code(), Code::Ok);
-    }
-    assert_eq!(shard.write(id, append(b"k", b"v")).version, 7);
-    assert_eq!(shard.get("k"), None);
-}
-
 /// Dumps contain fingerprints. If one changed, a retry after a restore would be refused as a reuse.
 #[test]
 fn fingerprints_are_stable() {
@@ -106,7 +85,7 @@ fn fingerprints_are_stable() {
     let rows = invariants::rows(&shard.serving().leader, b"", b"").into_iter();
     let sessions = rows.filter(|(key, _)| matches!(RowKey::decode(key), Some(RowKey::Session { .. })));
     let fingerprints: BTreeSet<_> =
-        sessions.filter_map(|(_, value)| SessionRow::decode(&value)?.fingerprint).collect();
+        sessions.filter_map(|(_, value)| Some(SessionRow::decode(&value)?.fingerprint)).collect();
     assert_eq!(fingerprints.len(), operations().len());
     assert_eq!(fingerprints.into_iter().fold(0, |all, one| all ^ one), 4_162_583_053);
 }

@@ -122,7 +122,7 @@ fn data_row() -> DataRow {
 
 fn session_row() -> SessionRow {
     let results = vec![kv_v1::Reply { value: Some(Bytes::from_static(b"old")), ..kv_v1::Reply::ok() }];
-    SessionRow::from_reply(1, 3, &kv_v1::Reply { version: 5, results, ..kv_v1::Reply::ok() })
+    SessionRow::from_reply(1, 3, 4, &kv_v1::Reply { version: 5, results, ..kv_v1::Reply::ok() })
 }
 
 // Returns the first chunk of shard 1, which moves to group 1 at config 2 in the `kv` target.
