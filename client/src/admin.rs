@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use flotilla_proto::ctrl_v1::{
     AdminResponse, CancelMove, CancelMoveRequest, ChangeReplicas, ChangeReplicasRequest, Code, Configure,
-    ConfigureRequest, Drain, DrainRequest, GetSchedulerStatusRequest, GetSchedulerStatusResponse, Join,
-    JoinRequest, Leave, LeaveRequest, Lock, LockRequest, Move, MoveMany, MoveManyRequest, MoveRequest,
-    NewGroup, PlanJoinRequest, PlanJoinResponse, PlanRebalanceRequest, PlanRebalanceResponse, QueryRequest,
-    Registry, RemoveNode, RemoveNodeRequest, Response, ShardConfig, TransferLeaderRequest, Unlock,
-    UnlockRequest,
+    ConfigureRequest, Drain, DrainRequest, Finalize, FinalizeRequest, GetSchedulerStatusRequest,
+    GetSchedulerStatusResponse, Join, JoinRequest, Leave, LeaveRequest, Lock, LockRequest, Move, MoveMany,
+    MoveManyRequest, MoveRequest, NewGroup, PlanJoinRequest, PlanJoinResponse, PlanRebalanceRequest,
+    PlanRebalanceResponse, QueryRequest, Registry, RemoveNode, RemoveNodeRequest, Response, ShardConfig,
+    TransferLeaderRequest, Unlock, UnlockRequest,
 };
 use flotilla_proto::kv_v1::Consistency;
 use flotilla_types::{GroupId, ShardId};
@@ -302,6 +302,18 @@ impl Admin {
         self.op(AdminOp::RemoveNode(RemoveNode { node })).await.map(AdminResult::from)
     }
 
+    /// Raises the cluster version to `cluster_version`. No node can return to the previous release afterwards.
+    ///
+    /// The call waits for shard moves and backups to finish. Each group switches when it adopts the config in
+    /// the result.
+    ///
+    /// # Errors
+    /// [`ClientError::Admin`] if the version is neither the current one nor the next, or if a registered node
+    /// does not support it. See also the [common errors](Admin#common-errors). The call is safe to repeat.
+    pub async fn finalize(&self, cluster_version: u32) -> Result<AdminResult, ClientError> {
+        self.op(AdminOp::Finalize(Finalize { cluster_version })).await.map(AdminResult::from)
+    }
+
     /// Returns the scheduler's view of the cluster: the liveness of each node and the state of replica repair
     /// and balancing.
     ///
@@ -465,6 +477,7 @@ enum AdminOp {
     TransferLeader(TransferLeaderRequest),
     Drain(Drain),
     RemoveNode(RemoveNode),
+    Finalize(Finalize),
 }
 
 /// The `PlanJoin` RPC.
@@ -588,6 +601,7 @@ impl RetryableRequest for AdminCall {
                 format!("the leader transfer of group {} to node {}", change.gid, change.node)
             }
             AdminOp::RemoveNode(remove) => format!("the removal of node {}", remove.node),
+            AdminOp::Finalize(change) => format!("the change to cluster version {}", change.cluster_version),
             AdminOp::Drain(drain) => format!("the drain of node {}", drain.node),
         }
     }
@@ -665,6 +679,9 @@ impl AdminCall {
             AdminOp::TransferLeader(transfer) => send!(transfer_leader, transfer),
             AdminOp::RemoveNode(remove) => {
                 send!(remove_node, RemoveNodeRequest { request_id, remove: Some(remove) })
+            }
+            AdminOp::Finalize(change) => {
+                send!(finalize, FinalizeRequest { request_id, finalize: Some(change) })
             }
             AdminOp::Drain(drain) => send!(drain, DrainRequest { request_id, drain: Some(drain) }),
         }

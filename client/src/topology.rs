@@ -263,7 +263,7 @@ mod tests {
     #[test]
     fn older_config_is_ignored() {
         let topology = TopologyCache::new(Vec::new());
-        let config = |num, gid| Some(ShardConfig { num, shards: vec![gid; 4] });
+        let config = |num, gid| Some(ShardConfig { num, shards: vec![gid; 4], cluster_version: 1 });
         topology.update(config(2, 7), None);
         topology.update(config(1, 8), None);
         assert_eq!(topology.owner(ShardId(3)), Some(7));
@@ -275,7 +275,7 @@ mod tests {
     #[test]
     fn owner_override_lasts_until_denied_or_redundant() {
         let topology = TopologyCache::new(Vec::new());
-        topology.update(Some(ShardConfig { num: 1, shards: vec![7] }), None);
+        topology.update(Some(ShardConfig { num: 1, shards: vec![7], cluster_version: 1 }), None);
         topology.set_serving_group(ShardId(0), 6);
         assert_eq!(topology.owner(ShardId(0)), Some(6));
         topology.clear_serving_group(ShardId(0), 7);

@@ -61,7 +61,7 @@ fn gateway(delay: Duration) -> (Gateway, SilentPeer) {
     let groups = vec![GroupRecord { gid: 1, replicas, ..Default::default() }];
     let registry = Registry { revision: 1, shards: 1, nodes: vec![node], groups, ..Default::default() };
     let view = TopologyView {
-        config: Arc::new(ShardConfig { num: 1, shards: vec![1] }),
+        config: Arc::new(ShardConfig { num: 1, shards: vec![1], cluster_version: 1 }),
         registry: Arc::new(registry),
     };
     let topology = stream::once(sleep(delay)).map(move |()| view.clone()).chain(stream::pending()).boxed();

@@ -16,6 +16,9 @@ pub enum NodeError {
     /// The data directory or a replica in it cannot be opened.
     #[error(transparent)]
     Store(#[from] StoreError),
+    /// This build does not support the cluster version.
+    #[error(transparent)]
+    ClusterVersion(#[from] flotilla_types::cluster_version::Unsupported),
     /// The process's limit on open files is too low.
     #[error(transparent)]
     OpenFiles(#[from] crate::limits::OpenFilesError),

@@ -7,6 +7,7 @@ use flotilla_raft_store::GroupLimits;
 use flotilla_shardctrler::api::settings as cluster;
 use flotilla_shardctrler::is_wildcard_address;
 use flotilla_shardkv::KvLimits;
+use flotilla_types::cluster_version::{SUPPORTED, SupportedVersions};
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
 use flotilla_types::{ClusterId, DiskId, NodeId};
 use serde::{Deserialize, Serialize};
@@ -73,6 +74,8 @@ pub(crate) struct NodeIdentity {
     pub redis_address: String,
     /// See [`NodeOptions::version`].
     pub version: &'static str,
+    /// See [`NodeSettings::cluster_versions`].
+    pub cluster_versions: SupportedVersions,
 }
 
 /// The tuning parameters of one node.
@@ -159,6 +162,9 @@ pub struct NodeSettings {
     /// different limits would diverge. The simulator lowers them on all nodes.
     #[serde(skip)]
     pub kv_limits: KvLimits,
+    /// The cluster versions that the node supports. It has no flag: tests set it to imitate another release.
+    #[serde(skip)]
+    pub cluster_versions: SupportedVersions,
 }
 
 impl Default for NodeSettings {
@@ -192,6 +198,7 @@ impl Default for NodeSettings {
             disk_stall_ms: 60_000,
             unsafe_no_fsync: false,
             kv_limits: KvLimits::default(),
+            cluster_versions: SUPPORTED,
         }
     }
 }

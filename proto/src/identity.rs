@@ -1,8 +1,6 @@
 //! The gRPC metadata that names a request's cluster, bootstrap and protocol version. All are optional, and a
 //! node rejects a mismatch with `FAILED_PRECONDITION`. The status names its [`Rejection`] in metadata too.
 
-use std::cmp::Ordering;
-
 use flotilla_types::ClusterId;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
@@ -107,25 +105,31 @@ pub const VALUE_BYTES_MAX_METADATA: &str = "flotilla-value-bytes-max";
 /// use the current version.
 pub const PROTOCOL_METADATA: &str = "flotilla-protocol";
 
-/// The protocol version of this build. It grows only when two builds would misread each other's messages; a
-/// new field that an older build may skip needs no new version.
-pub const PROTOCOL: u32 = 14;
+/// The protocol version that this build sends, which is the oldest that it accepts. Earlier ones were never
+/// released.
+pub const PROTOCOL: u32 = 15;
+
+/// The newest protocol version that this build accepts. It grows only when two builds would misread each
+/// other's messages, and at least one release before [`PROTOCOL`] does.
+pub const PROTOCOL_MAX: u32 = 15;
 
 /// Checks the protocol version of a request.
 ///
 /// # Errors
-/// Returns a [`Rejection::Protocol`] if the version is not [`PROTOCOL`].
+/// Returns a [`Rejection::Protocol`] if the version is below [`PROTOCOL`] or above [`PROTOCOL_MAX`].
 pub fn check_protocol(found: u32) -> Result<(), Status> {
-    let message = match found.cmp(&PROTOCOL) {
-        Ordering::Equal => return Ok(()),
-        Ordering::Greater => format!(
-            "protocol {found} is newer than this node's, {PROTOCOL}: restart this node with the newer \
+    let message = if found > PROTOCOL_MAX {
+        format!(
+            "protocol {found} is newer than this node's, {PROTOCOL_MAX}: restart this node with the newer \
              software first"
-        ),
-        Ordering::Less => format!(
+        )
+    } else if found < PROTOCOL {
+        format!(
             "protocol {found} is older than this node's, {PROTOCOL}: upgrade the client or node that sent \
              the request"
-        ),
+        )
+    } else {
+        return Ok(());
     };
     Err(Rejection::Protocol.mark(Status::failed_precondition(message)))
 }
@@ -163,7 +167,7 @@ mod tests {
     fn other_protocol_version_is_refused_with_advice() {
         assert!(check_protocol(PROTOCOL - 1).is_err_and(|it| it.message().contains("upgrade the client")));
         assert!(check_protocol(PROTOCOL).is_ok());
-        let status = check_protocol(PROTOCOL + 1).expect_err("newer");
+        let status = check_protocol(PROTOCOL_MAX + 1).expect_err("newer");
         assert!(status.message().contains("newer software"), "{status}");
     }
 }

@@ -137,8 +137,8 @@ pub enum StoreError {
 fn format_advice(is_older: bool) -> &'static str {
     match is_older {
         true => {
-            "it cannot be upgraded in place; back up the cluster with the version that wrote it, and restore \
-             the dump into a new cluster"
+            "a development build wrote it, and it cannot be upgraded in place; back up the cluster with that \
+             build, and restore the dump into a new cluster"
         }
         false => "start the node with the newer version that wrote it",
     }

@@ -51,7 +51,7 @@ use crate::transport::peer_client::{NodeAddresses, PeerStreams};
 use flotilla_env::RateLimiter;
 
 /// The only data format that this build reads and writes. Earlier formats were never released.
-const FORMAT_VERSION: u32 = 13;
+const FORMAT_VERSION: u32 = 14;
 const IDENTITY_FILE: &str = "identity";
 /// Holds one subdirectory per replica.
 const DATA_DIR: &str = "data";

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use flotilla_types::{ConfigNum, EngineError, Reader, Wire};
 
 use crate::api::{ConfigLookup, ControllerStatus, Query, QueryResult};
-use crate::rows::{RowKey, tag};
+use crate::rows::{CachedResponse, RowKey, tag};
 use crate::state_machine::{ShardCtrler, read};
 
 /// Executes a query. `state` and `rows` must reflect the same applied index.
@@ -80,7 +80,13 @@ fn status(state: &ShardCtrler) -> ControllerStatus {
 fn digest(rows: &dyn Reader) -> Result<u64, EngineError> {
     let mut hash = 0xcbf2_9ce4_8422_2325;
     for row in rows.scan(&[tag::BOOTSTRAP], &[tag::END]) {
-        let (key, value) = row?;
+        let (key, mut value) = row?;
+        if key.first() == Some(&tag::REQUEST) {
+            // Two releases may word a refusal differently.
+            let mut cached = CachedResponse::decode_from(value)?;
+            cached.response.iter_mut().for_each(|response| response.message.clear());
+            value = cached.to_bytes();
+        }
         for field in [key, value] {
             hash = fnv1a(fnv1a(hash, &(field.len() as u64).to_be_bytes()), &field);
         }

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use flotilla_cloud_migration::{Backups, Job, RestoreRecord};
+use flotilla_types::cluster_version::{FIRST, check_known};
 use flotilla_types::engine::prefix_end;
+use flotilla_types::wire::decode_strict;
 use flotilla_types::{
     Bytes, ConfigNum, EngineError, IndexedWriteBatch, PerformanceHints, Reader, ShardConfig, StateMachine,
     Wire,
@@ -63,6 +65,11 @@ impl ShardCtrler {
     /// Returns the latest config. Before bootstrap, it has number 0 and no shards.
     pub fn latest_config(&self) -> &Arc<ShardConfig> {
         &self.latest_config
+    }
+
+    /// Returns the successor of the latest config, with `shards` as its assignment.
+    pub(crate) fn next_config(&self, shards: Vec<u64>) -> ShardConfig {
+        ShardConfig { num: self.counters.config + 1, shards, cluster_version: self.cluster_version() }
     }
 
     /// Returns the number of the oldest retained config.
@@ -159,11 +166,13 @@ impl StateMachine for ShardCtrler {
     fn open(options: &Options, rows: &dyn Reader) -> Result<Self, EngineError> {
         let bootstrap: Option<Bootstrap> = read(rows, &RowKey::Bootstrap)?;
         let counters: Counters = read(rows, &RowKey::Counters)?.unwrap_or_default();
-        let latest = match bootstrap {
+        let latest: ShardConfig = match bootstrap {
             Some(_) => read(rows, &RowKey::Config(counters.config))?
                 .ok_or_else(|| EngineError::corrupt("the row of the latest config is missing"))?,
             None => ShardConfig::default(),
         };
+        // Later rows of a newer version could look corrupt.
+        check_known(latest.cluster_version, options.cluster_version_max)?;
         let registry = Registry {
             revision: counters.revision,
             cluster: bootstrap.as_ref().map(|bootstrap| bootstrap.cluster.clone()).unwrap_or_default(),
@@ -193,7 +202,17 @@ impl StateMachine for ShardCtrler {
     }
 
     fn apply(&mut self, rows: &mut IndexedWriteBatch<'_>, command: Command) -> Result<Response, EngineError> {
-        apply::apply(self, rows, &command)
+        let response = apply::apply(self, rows, &command)?;
+        check_known(self.cluster_version(), self.options.cluster_version_max)?;
+        Ok(response)
+    }
+
+    fn cluster_version(&self) -> u32 {
+        self.latest_config.cluster_version.max(FIRST)
+    }
+
+    fn required_version(command: &Command) -> u32 {
+        command.kind.as_ref().map_or(FIRST, apply::cluster_version::required_version)
     }
 
     fn query(&self, rows: &dyn Reader, query: Query) -> Result<QueryResult, EngineError> {
@@ -211,7 +230,7 @@ impl StateMachine for ShardCtrler {
 
 /// Reads and decodes one row.
 pub(crate) fn read<T: Wire>(rows: &dyn Reader, key: &RowKey) -> Result<Option<T>, EngineError> {
-    Ok(rows.get(&key.encode())?.map(T::decode_from).transpose()?)
+    Ok(rows.get(&key.encode())?.map(decode_strict::<T>).transpose()?)
 }
 
 /// Decodes all rows with `tag` in key order, maps each with `item` and collects the results.
@@ -220,7 +239,7 @@ fn read_all<T: Wire, C: FromIterator<I>, I>(
     tag: u8,
     item: impl Fn(RowKey, T) -> Result<I, EngineError>,
 ) -> Result<C, EngineError> {
-    let decode = |(key, value): (Bytes, Bytes)| item(RowKey::decode(&key)?, T::decode_from(value)?);
+    let decode = |(key, value): (Bytes, Bytes)| item(RowKey::decode(&key)?, decode_strict::<T>(value)?);
     rows.scan(&[tag], &prefix_end(&[tag])).map(|row| decode(row?)).collect()
 }
 

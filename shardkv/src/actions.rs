@@ -120,7 +120,7 @@ impl ShardKv {
     fn actions_without_txns(&self) -> Vec<Action> {
         if self.is_restoring() {
             let mut actions = vec![Action::AwaitRestore { restore: self.group.open_restore_id }];
-            if self.group.reload_config > self.group.reported {
+            if self.group.config > self.group.reported {
                 actions.push(Action::Report { settled: self.settled() });
             }
             return actions;

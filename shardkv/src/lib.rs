@@ -178,6 +178,7 @@
 mod actions;
 mod changelog;
 mod clock;
+mod cluster_version;
 mod collections;
 pub mod coordinator;
 mod databases;

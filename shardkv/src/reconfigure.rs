@@ -6,8 +6,9 @@
 
 use std::sync::Arc;
 
+use flotilla_types::cluster_version::check_known;
 use flotilla_types::mutants::{self, Mutant};
-use flotilla_types::{ConfigNum, GroupId, IndexedWriteBatch, ShardConfig, ShardId, Wire};
+use flotilla_types::{ConfigNum, EngineError, GroupId, IndexedWriteBatch, ShardConfig, ShardId, Wire};
 
 use crate::api::{Code, Reply};
 use crate::rows::RowKey;
@@ -23,21 +24,26 @@ impl ShardKv {
 
     /// Adopts `config` if it is the next one. No config may be skipped: other groups would wait forever for
     /// this group's part in the moves of that config.
-    pub(crate) fn reconfigure(&mut self, rows: &mut IndexedWriteBatch<'_>, config: ShardConfig) -> Reply {
+    pub(crate) fn reconfigure(
+        &mut self,
+        rows: &mut IndexedWriteBatch<'_>,
+        config: ShardConfig,
+    ) -> Result<Reply, EngineError> {
         let num = config.number();
         let next = self.next_config();
         if num < next {
-            return ok_reply();
+            return Ok(ok_reply());
         }
         if num > next {
-            return Reply::refused(
+            return Ok(Reply::refused(
                 Code::NotReady,
                 format!("config {num} is out of order: the next config is {next}"),
-            );
+            ));
         }
         if let Some(refusal) = self.config_refusal(&config) {
-            return refusal;
+            return Ok(refusal);
         }
+        check_known(config.cluster_version, self.options.cluster_version_max)?;
         let is_base = self.configs.is_empty();
         rows.put(RowKey::Config { num }.encode(), config.to_bytes());
         Arc::make_mut(&mut self.configs).insert(num, Arc::new(config));
@@ -48,7 +54,7 @@ impl ShardKv {
                 .for_each(|shard| self.process_configs_after(rows, shard, num.previous()));
         }
         self.compact_configs(rows);
-        ok_reply()
+        Ok(ok_reply())
     }
 
     // Refuses configs that a correct controller never produces. Adopting one would leave shards unreachable.
@@ -61,6 +67,9 @@ impl ShardKv {
             return Some(Reply::refused(Code::Invalid, message));
         }
         let before = self.latest_config()?;
+        if config.cluster_version < before.cluster_version {
+            return Some(Reply::refused(Code::Invalid, format!("config {num} lowers the cluster version")));
+        }
         let unowned = config
             .owners()
             .find(|(shard, gid)| *gid == GroupId::UNASSIGNED && before.owner(*shard) != GroupId::UNASSIGNED);

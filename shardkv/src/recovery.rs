@@ -20,9 +20,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use flotilla_types::cluster_version::check_known;
 use flotilla_types::engine::prefix_end;
 use flotilla_types::{
-    ConfigNum, EngineError, GroupId, IndexedWriteBatch, Reader, ShardConfig, ShardId, Wire,
+    ConfigNum, EngineError, GroupId, IndexedWriteBatch, Reader, ShardConfig, ShardId, StateMachine, Wire,
 };
 
 use crate::api::command::Kind;
@@ -69,6 +70,7 @@ impl ShardKv {
             lost_quorum: self.group.lost_quorum,
             copies: held.map(copy).collect(),
             fenced: self.is_fenced(),
+            cluster_version: self.cluster_version(),
         }
     }
 
@@ -150,6 +152,7 @@ impl ShardKv {
             let message = format!("this group is restoring a dump, or was not paused by recovery {recovery}");
             return Ok(Reply::refused(Code::NotReady, message));
         }
+        check_known(config.cluster_version, self.options.cluster_version_max)?;
         self.forget_moves(rows, config)?;
         let mut refilling = false;
         for (shard, owner) in config.owners() {

@@ -11,6 +11,7 @@
 //! restore, only after the committed round is applied. Whatever is still staged then was never committed.
 
 use bytes::Bytes;
+use flotilla_types::wire::decode_strict;
 use flotilla_types::{ConfigNum, EngineError, IndexedWriteBatch, Reader, ShardConfig, ShardId, Wire};
 
 use crate::api::restore::{FollowRestore, FollowStep, RestoreRows, StagedBatch};
@@ -53,7 +54,23 @@ impl ShardKv {
             Some(FollowStep::Reload(())) => Ok(ok_reply()),
             Some(FollowStep::Stage(batch)) => Ok(self.stage_batch(rows, &batch)),
             Some(FollowStep::Apply(round)) => self.apply_staged_batch(rows, round),
+            Some(FollowStep::Finalize(config)) => self.finalize(rows, config),
         }
+    }
+
+    fn finalize(
+        &mut self,
+        rows: &mut IndexedWriteBatch<'_>,
+        config: ShardConfig,
+    ) -> Result<Reply, EngineError> {
+        let only_raises_version = self.latest_config().is_some_and(|latest| {
+            config.shards == latest.shards && config.cluster_version > latest.cluster_version
+        });
+        if config.num > self.group.config && !only_raises_version {
+            let message = format!("config {} must raise the cluster version and move no shard", config.num);
+            return Ok(Reply::refused(Code::Invalid, message));
+        }
+        self.reconfigure(rows, config)
     }
 
     // Unlike abandoning and reopening the restore, this leaves no moment in which clients could write.
@@ -66,9 +83,9 @@ impl ShardKv {
                 format!("config {reload_config} cannot follow the group's config {}", self.config());
             return Ok(Reply::refused(Code::Invalid, message));
         };
-        // The configs that the controller creates during a restore move no shard.
+        // The configs that the controller creates for reloads change nothing but the number.
         for num in latest.num + 1..=reload_config {
-            self.reconfigure(rows, ShardConfig { num, ..latest.clone() });
+            self.reconfigure(rows, ShardConfig { num, ..latest.clone() })?;
         }
         self.discard_restored_rows(rows, ConfigNum(reload_config))?;
         self.store_group(rows, GroupRow { reload_config, ..self.group });
@@ -115,7 +132,7 @@ impl ShardKv {
             return Ok(ok_reply());
         }
         let key = RowKey::StagedBatch { batch }.encode();
-        let staged = StagedBatch::decode_from(or_corrupt(rows.get(&key)?, "staged batch")?)?;
+        let staged: StagedBatch = decode_strict(or_corrupt(rows.get(&key)?, "staged batch")?)?;
         for part in &staged.parts {
             let changes = self.validate_part(part).map_err(EngineError::corrupt)?;
             let shard = ShardId(part.shard);

@@ -5,9 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use flotilla_types::cluster_version::{FIRST, check_known};
 use flotilla_types::engine::prefix_end;
 use flotilla_types::limits::KEY_BYTES_MAX;
 use flotilla_types::state_machine::Sideloaded;
+use flotilla_types::wire::decode_strict;
 use flotilla_types::{
     ConfigNum, EngineError, GroupId, IndexedWriteBatch, PerformanceHints, Reader, ShardConfig, ShardId,
     StateMachine, Wire,
@@ -168,7 +170,8 @@ impl ShardKv {
         if base == ConfigNum(0) {
             // Config 0 need not be fetched: all its shards are unassigned.
             let unassigned = vec![GroupId::UNASSIGNED.get(); options.shards as usize];
-            configs.insert(base, Arc::new(ShardConfig { num: 0, shards: unassigned }));
+            configs
+                .insert(base, Arc::new(ShardConfig { num: 0, shards: unassigned, cluster_version: FIRST }));
         }
         Self {
             options: *options,
@@ -197,8 +200,10 @@ impl StateMachine for ShardKv {
     fn open(options: &Options, rows: &dyn Reader) -> Result<Self, EngineError> {
         let mut kv = Self::initial(options);
         let Some(group) = rows.get(&RowKey::Group.encode())? else { return Ok(kv) };
-        kv.group = GroupRow::decode_from(group)?;
+        kv.group = decode_strict(group)?;
         kv.configs = Arc::new(open_configs(rows)?);
+        // Later rows of a newer version could look corrupt.
+        check_known(kv.cluster_version(), options.cluster_version_max)?;
         kv.pending_source_gcs = Arc::new(open_pending_source_gcs(rows)?);
         kv.freezes = Arc::new(open_freezes(rows)?);
         for row in rows.scan(&RowKey::SHARDS, &prefix_end(&RowKey::SHARDS)) {
@@ -209,7 +214,7 @@ impl StateMachine for ShardKv {
             if shard.get() >= options.shards {
                 return Err(unexpected_key(&key));
             }
-            kv.cache_state(shard, ShardState::decode_from(value)?);
+            kv.cache_state(shard, decode_strict(value)?);
             kv.load_txns(rows, shard)?;
         }
         Ok(kv)
@@ -232,7 +237,7 @@ impl StateMachine for ShardKv {
             Some(Kind::Prepare(prepare)) => return self.prepare(rows, prepare),
             Some(Kind::Inquire(inquire)) => return Ok(self.inquire(inquire)),
             Some(Kind::Finish(finish)) => self.finish(rows, finish)?,
-            Some(Kind::Reconfigure(config)) => self.reconfigure(rows, config),
+            Some(Kind::Reconfigure(config)) => self.reconfigure(rows, config)?,
             Some(Kind::InsertShards(chunk)) => self.insert_shards(rows, chunk)?,
             Some(Kind::Seal(seal)) => self.seal(rows, seal),
             Some(Kind::DeleteShards(move_id)) => self.delete_shards(rows, move_id),
@@ -260,6 +265,14 @@ impl StateMachine for ShardKv {
             Some(Kind::AbandonRestore(abandon)) => self.abandon_restore(rows, abandon)?,
         };
         Ok(reply.into())
+    }
+
+    fn cluster_version(&self) -> u32 {
+        self.latest_config().map_or(FIRST, |config| config.cluster_version)
+    }
+
+    fn required_version(command: &Command) -> u32 {
+        command.kind.as_ref().map_or(FIRST, crate::cluster_version::required_version)
     }
 
     fn finish_batch(&mut self, rows: &mut IndexedWriteBatch<'_>) {
@@ -423,7 +436,7 @@ fn set_membership(set: &mut Arc<BTreeSet<ShardId>>, shard: ShardId, is_member: b
 fn open_configs(rows: &dyn Reader) -> Result<BTreeMap<ConfigNum, Arc<ShardConfig>>, EngineError> {
     let mut configs = BTreeMap::new();
     for row in rows.scan(&RowKey::CONFIGS, &prefix_end(&RowKey::CONFIGS)) {
-        let config = ShardConfig::decode_from(row?.1)?;
+        let config: ShardConfig = decode_strict(row?.1)?;
         configs.insert(config.number(), Arc::new(config));
     }
     Ok(configs)
@@ -448,7 +461,7 @@ fn open_freezes(rows: &dyn Reader) -> Result<BTreeMap<u64, FreezeRow>, EngineErr
     for row in rows.scan(&RowKey::FREEZES, &prefix_end(&RowKey::FREEZES)) {
         let (key, value) = row?;
         let Some(RowKey::Freeze { freeze }) = RowKey::decode(&key) else { return Err(unexpected_key(&key)) };
-        freezes.insert(freeze, FreezeRow::decode_from(value)?);
+        freezes.insert(freeze, decode_strict(value)?);
     }
     Ok(freezes)
 }

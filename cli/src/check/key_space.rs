@@ -93,7 +93,7 @@ mod tests {
         let leader = ReplicaStatus { gid: 1, role: "leader".into(), group, ..ReplicaStatus::default() };
         let status = GetStatusResponse { node: 1, replicas: vec![leader], ..GetStatusResponse::default() };
         let probed = probe::ProbedNode { node: 1, address: "a:1".into(), status: Ok(status) };
-        let config = Some(ShardConfig { num: 3, shards: owners });
+        let config = Some(ShardConfig { num: 3, shards: owners, cluster_version: 1 });
         probe::ClusterView { config, nodes: vec![probed], ..probe::ClusterView::default() }
     }
 

@@ -1,6 +1,7 @@
 //! `flotilla ctl`: queries and changes the controller's state.
 
 mod compact;
+mod finalize;
 mod join;
 mod log_level;
 mod rebalance;
@@ -157,6 +158,9 @@ pub enum CtlCommand {
     /// Make the cluster's time follow the clocks again, after they were ahead and have been corrected
     #[command(after_help = reset_clock::AFTER_HELP)]
     ResetClock,
+    /// Finish a rolling upgrade; it cannot be rolled back afterwards
+    #[command(after_help = finalize::AFTER_HELP)]
+    Finalize,
     /// Remove a dead or drained node from the cluster
     #[command(
         after_help = "The node must host no replicas; `flotilla ctl drain` moves them, also while it is \
@@ -228,6 +232,7 @@ pub async fn run(global: &GlobalArgs, command: CtlCommand) -> Result<()> {
         }
         CtlCommand::Drain { node, cancel: true, .. } => replicas::undrain(global, &client, node).await,
         CtlCommand::ResetClock => reset_clock::run(global, &client).await,
+        CtlCommand::Finalize => finalize::run(global, &client).await,
         CtlCommand::RemoveNode { node } => replicas::remove_node(global, &client, node).await,
         CtlCommand::Compact { gid, node } => compact::run(global, gid, node).await,
         CtlCommand::Nodes => nodes(global, &client).await,

@@ -179,8 +179,10 @@ mod tests {
             state: state.into(),
             ..GroupRecord::default()
         };
-        let mut view =
-            probe::ClusterView { config: Some(ShardConfig { num: 5, shards: vec![] }), ..Default::default() };
+        let mut view = probe::ClusterView {
+            config: Some(ShardConfig { num: 5, shards: vec![], cluster_version: 1 }),
+            ..Default::default()
+        };
         view.registry.groups = vec![group(1, 5, GroupState::Live), group(2, 5, GroupState::Leaving)];
         assert_eq!(pending_work(&view, 5, &[]), None);
         assert!(pending_work(&view, 5, &[2]).is_some_and(|text| text.starts_with("waiting for group 2")));

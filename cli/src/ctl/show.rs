@@ -188,7 +188,10 @@ mod tests {
         };
         let groups = vec![group(0, 0, 0), group(1, 1, 0), group(2, 1, 3), group(3, 4, 0)];
         let registry = Registry { groups, ..Registry::default() };
-        let at = |num| config_json(&ShardConfig { num, shards: vec![1, 9] }, &registry)["groups"].clone();
+        let at = |num| {
+            config_json(&ShardConfig { num, shards: vec![1, 9], cluster_version: 1 }, &registry)["groups"]
+                .clone()
+        };
         assert_eq!(at(2), json!({ "1": [11], "2": [12], "9": [] }));
         assert_eq!(at(3), json!({ "1": [11], "9": [] }));
         assert_eq!(at(4), json!({ "1": [11], "3": [13], "9": [] }));

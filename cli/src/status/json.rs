@@ -20,6 +20,7 @@ pub fn render(view: &ClusterView, health: &Health) -> Value {
     }
     json!({
         "cluster": view.cluster,
+        "cluster_version": view.config.as_ref().map(|config| config.cluster_version),
         "healthy": health.is_healthy(),
         "problems": health.problems,
         "clock_jumps": health.clock_jumps,

@@ -71,6 +71,7 @@ fn every_command_has_help() {
         "node",
         "init",
         "ctl remove-node",
+        "ctl finalize",
         "get",
         "put",
         "append",

@@ -66,6 +66,7 @@ pub(super) fn problems(view: &ClusterView, groups: &Groups, drainable: &BTreeSet
         }
     }
     problems.extend(mixed_versions(view));
+    problems.extend(upgrade_not_finalized(view));
     problems
 }
 
@@ -179,6 +180,18 @@ fn certificate(node: u64, left_ms: u64) -> Option<Problem> {
         ),
     );
     Some(problem.on_nodes([node]))
+}
+
+fn upgrade_not_finalized(view: &ClusterView) -> Option<Problem> {
+    let current = view.config.as_ref()?.cluster_version;
+    let supported = view.registry.nodes.iter().map(|record| record.cluster_version_max).min()?;
+    (supported > current).then(|| {
+        Problem::new(
+            ProblemKind::UpgradeNotFinalized,
+            format!("every node supports cluster version {supported}, but the cluster is still at {current}"),
+            "run `flotilla ctl finalize` once you are sure that you will not roll the upgrade back",
+        )
+    })
 }
 
 fn mixed_versions(view: &ClusterView) -> Option<Problem> {

@@ -129,6 +129,8 @@ kinds! {
     NodeRelayed "node_relayed" Warning true;
     /// The nodes run different versions.
     MixedVersions "mixed_versions" Warning true;
+    /// Every node supports a higher cluster version than the cluster has.
+    UpgradeNotFinalized "upgrade_not_finalized" Warning true;
     /// The scheduler cannot make a replica change that is due.
     SchedulerBlocked "scheduler_blocked" Warning true;
 }

@@ -60,7 +60,7 @@ fn cluster(groups: u64) -> ClusterView {
         let replicas = (1..=3).map(|node| Replica { node, member: member(gid, node), disk: node }).collect();
         GroupRecord { gid, replicas, initialised: true, ..GroupRecord::default() }
     };
-    let config = Some(ShardConfig { num: 1, shards: (1..=groups).collect() });
+    let config = Some(ShardConfig { num: 1, shards: (1..=groups).collect(), cluster_version: 1 });
     let mut view =
         ClusterView { now_ms: NOW, config, nodes: (1..=4).map(probed).collect(), ..Default::default() };
     view.registry.groups = (0..=groups).map(record).collect();
@@ -318,7 +318,7 @@ fn replica_of_an_earlier_incarnation_does_not_serve_for_its_successor() {
 /// Returns a cluster in which shard 0 is moving from group 1 to group 2.
 fn moving(source: ShardPhase, target: ShardPhase, failing_ms: u64) -> ClusterView {
     let mut view = cluster(2);
-    view.config = Some(ShardConfig { num: 2, shards: vec![2, 2] });
+    view.config = Some(ShardConfig { num: 2, shards: vec![2, 2], cluster_version: 1 });
     let side = |phase: ShardPhase, peer| {
         let moving = MoveStatus { peer, config: 2, bytes_done: 30, bytes_remaining: 10, step: "rows".into() };
         ShardStatus { phase: phase.into(), config: 2, keys: 5, moving: Some(moving), ..Default::default() }
@@ -555,6 +555,15 @@ fn advisory_problems_leave_the_cluster_healthy() {
 }
 
 #[test]
+fn finalize_is_suggested_only_once_every_node_is_upgraded() {
+    let mut view = cluster(1);
+    view.registry.nodes.iter_mut().for_each(|record| record.cluster_version_max = 2);
+    assert!(expect(&view, &[(UpgradeNotFinalized, "cluster version 2")]).is_healthy());
+    view.registry.nodes[3].cluster_version_max = 1;
+    expect(&view, &[]);
+}
+
+#[test]
 fn next_step_for_an_unreachable_node_depends_on_what_else_is_known() {
     let mut view = cluster(1);
     kill(&mut view, &[4]);
@@ -623,7 +632,7 @@ fn time_left_of_a_move_follows_from_its_remaining_bytes_and_rate() {
 #[test]
 fn missing_controller_and_missing_groups_are_explained() {
     let mut view = cluster(0);
-    view.config = Some(ShardConfig { num: 0, shards: vec![0; 64] });
+    view.config = Some(ShardConfig { num: 0, shards: vec![0; 64], cluster_version: 1 });
     expect(&view, &[(ShardsUnserved, "shards 0-63 are not served: no group has joined yet")]);
     let mut view = ClusterView { config: None, registry: Default::default(), ..cluster(1) };
     assert_eq!(expect(&view, &[(ControllerUnreachable, "unknown")]).groups.len(), 2);
@@ -704,7 +713,7 @@ fn user_near_its_share_is_named_once_and_the_cluster_stays_healthy() {
 #[test]
 fn group_that_has_just_been_torn_down_is_not_an_outage() {
     let mut view = cluster(2);
-    view.config = Some(ShardConfig { num: 2, shards: vec![1] });
+    view.config = Some(ShardConfig { num: 2, shards: vec![1], cluster_version: 1 });
     view.registry.groups[2].set_state(GroupState::Leaving);
     (1..=3).for_each(|id| node(&mut view, id).replicas.truncate(2));
     assert_eq!(assess(&view).problems[0].kind, NoQuorum);

@@ -43,7 +43,7 @@ async fn unresponsive_group_does_not_block_other_groups() {
     let (cluster, dead, alive) = FakeCluster::pair().await;
     let owner = |shard: u32| u64::from(1 + shard % 2);
     let shards = (0..SHARDS).map(owner).collect();
-    cluster.topology.send_modify(|(config, _)| *config = ShardConfig { num: 1, shards });
+    cluster.topology.send_modify(|(config, _)| *config = ShardConfig { num: 1, shards, cluster_version: 1 });
     let key = |gid| {
         let mut keys = (0..).map(|n| format!("k{n}"));
         keys.find(|key| owner(shard_of_key(key.as_bytes(), SHARDS).get()) == gid).unwrap()

@@ -15,6 +15,9 @@ pub struct ShardConfig {
     /// first Join.
     #[prost(uint64, repeated, tag = "2")]
     pub shards: Vec<u64>,
+    /// The [cluster version](crate::cluster_version). It never decreases from one config to the next.
+    #[prost(uint32, tag = "3")]
+    pub cluster_version: u32,
 }
 
 impl ShardConfig {

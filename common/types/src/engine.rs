@@ -7,6 +7,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::cluster_version::Unsupported;
+use crate::wire::StrictError;
+
 /// An I/O error or corruption in the storage engine. It stops the replica and is never a command's response.
 #[derive(Debug, thiserror::Error)]
 #[error("storage engine: {context}")]
@@ -30,6 +33,20 @@ impl EngineError {
     /// Returns an error for stored data that is malformed or inconsistent.
     pub fn corrupt(context: impl Into<String>) -> Self {
         Self { context: context.into(), source: None }
+    }
+
+    /// Returns whether the data is intact, but only a later release can use it.
+    pub fn needs_upgrade(&self) -> bool {
+        self.source.as_ref().is_some_and(|source| source.is::<Unsupported>())
+    }
+}
+
+impl From<StrictError> for EngineError {
+    fn from(error: StrictError) -> Self {
+        match error {
+            StrictError::Malformed(error) => error.into(),
+            StrictError::Unsupported(error) => error.into(),
+        }
     }
 }
 

@@ -8,6 +8,7 @@
 //! * [`slot`]: the mapping from keys to shards.
 //! * [`keys`]: the reserved keys of Redis databases and collections.
 //! * [`config`]: the mapping from shards to groups.
+//! * [`cluster_version`]: the number that lets two releases run together.
 //! * [`limits`]: the size limits that clients and nodes enforce.
 //! * [`shares`]: how users share what is limited.
 //! * [`clock`]: what counts as a clock jump.
@@ -22,6 +23,7 @@
 //! computes the same result.
 
 pub mod clock;
+pub mod cluster_version;
 pub mod config;
 pub mod engine;
 pub mod ids;

@@ -35,6 +35,8 @@ use crate::wire::Wire;
 /// 4. A command holds only fields that every replica knows. A replica that finds an unknown field stops.
 /// 5. `apply` changes nothing but `self` and the write batch. A replica may drop both and apply a command
 ///    again.
+/// 6. What `apply` does depends on [`StateMachine::cluster_version`], never on the build. `open` and `apply`
+///    fail with [`EngineError::needs_upgrade`] if that version is above the build's.
 ///
 /// Cloning must be cheap. The replica clones the state machine once per apply batch, so that readers keep
 /// the version they hold.
@@ -76,6 +78,16 @@ pub trait StateMachine:
         rows: &mut IndexedWriteBatch<'_>,
         command: Self::Command,
     ) -> Result<Self::Response, EngineError>;
+
+    /// Returns the [cluster version](crate::cluster_version) that the state has reached. It never decreases.
+    fn cluster_version(&self) -> u32 {
+        crate::cluster_version::FIRST
+    }
+
+    /// Returns the lowest cluster version at which the leader may propose `command`.
+    fn required_version(_command: &Self::Command) -> u32 {
+        crate::cluster_version::FIRST
+    }
 
     /// Ends an apply batch. Writes the keys that `apply` deferred because nearly every command changes them.
     fn finish_batch(&mut self, _rows: &mut IndexedWriteBatch<'_>) {}

@@ -5,6 +5,8 @@
 use bytes::Bytes;
 use prost::Message;
 
+use crate::cluster_version::Unsupported;
+
 /// A decoding failure, caused by corruption or by a newer format.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("cannot decode {type_name}: {detail}")]
@@ -53,4 +55,31 @@ impl<T: Message + Default> Wire for T {
     fn bytes_len(&self) -> usize {
         self.encoded_len()
     }
+}
+
+/// A failure of [`decode_strict`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum StrictError {
+    /// The bytes are not a valid encoding.
+    #[error(transparent)]
+    Malformed(#[from] WireError),
+    /// The bytes are from a later release.
+    #[error(transparent)]
+    Unsupported(#[from] Unsupported),
+}
+
+/// Decodes a value that a node has encoded, without losing any of it.
+///
+/// Protobuf decoding drops unknown fields, which shows as a shorter encoded length. That test does not suit
+/// the messages of clients, whose encoders may write default values.
+///
+/// # Errors
+/// Fails if `bytes` is malformed, or has fields that this build does not know.
+pub fn decode_strict<T: Wire>(bytes: Bytes) -> Result<T, StrictError> {
+    let len = bytes.len();
+    let value = T::decode_from(bytes)?;
+    if value.bytes_len() != len {
+        return Err(Unsupported::UnknownFields(std::any::type_name::<T>()).into());
+    }
+    Ok(value)
 }

@@ -23,7 +23,7 @@ use flotilla_server::auth::audit;
 use flotilla_server::quota::{ClientQuota, Work};
 use flotilla_shardctrler::ShardCtrler;
 use flotilla_shardctrler::api::{self, Code, Query, QueryResult};
-use flotilla_types::Wire;
+use flotilla_types::wire::decode_strict;
 use futures::{Stream, stream};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -498,7 +498,7 @@ impl MigrationService for MigrationHandler {
     }
 
     async fn propose(&self, request: Request<ProposeRequest>) -> Result<Response<ChangeResponse>, Status> {
-        let command = Command::decode_from(request.into_inner().command);
+        let command = decode_strict::<Command>(request.into_inner().command);
         let command = command.map_err(|error| Status::invalid_argument(error.to_string()))?;
         self.propose_command(0, command).await.map(Response::new)
     }

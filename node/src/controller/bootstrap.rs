@@ -105,7 +105,9 @@ impl BootstrapHandler {
                 self.identity.cluster, peer.node, peer.address
             )));
         }
-        let mut plan = Plan { shards, ..Plan::default() };
+        let versions = answers.iter().flatten().map(|peer| peer.cluster_version_max);
+        let cluster_version = versions.fold(own.cluster_version_max, u32::min);
+        let mut plan = Plan { shards, cluster_version, ..Plan::default() };
         for ((node, address), answer) in listed.into_iter().zip(&answers) {
             let peer = answer.as_ref().map_err(|status| no_answer(node, &address, status))?;
             if peer.node != node.get() {
@@ -132,6 +134,8 @@ impl BootstrapHandler {
         if plan.id != bootstrap_id(cluster, plan) || !plan.controllers.iter().any(is_own) {
             return Err(Status::failed_precondition("the plan is not for this node's data directory"));
         }
+        let supported = self.identity.cluster_versions.check(plan.cluster_version);
+        supported.map_err(|error| Status::failed_precondition(error.to_string()))?;
         self.topology.bootstrap().pin(plan).map_err(|error| match error {
             PinError::Conflict { .. } => Status::failed_precondition(error.to_string()),
             PinError::Write { .. } => Status::internal(error.to_string()),
@@ -155,6 +159,7 @@ impl BootstrapHandler {
             initialised: registry.revision > 0 || has_joined || has_state,
             shards: registry.shards.max(plan.shards),
             fence_reason: fence_reason(&registry, caller_disk).unwrap_or_default(),
+            cluster_version_max: self.identity.cluster_versions.max,
         }
     }
 }
@@ -240,7 +245,13 @@ pub async fn commit_plan(group: Group<ShardCtrler>, cluster: ClusterId, plan: Pl
     if controllers.is_empty() {
         return;
     }
-    let bootstrap = Bootstrap { cluster: cluster.to_string(), shards: plan.shards, controllers, id: plan.id };
+    let bootstrap = Bootstrap {
+        cluster: cluster.to_string(),
+        shards: plan.shards,
+        controllers,
+        id: plan.id,
+        cluster_version: plan.cluster_version,
+    };
     let mut raft_state = group.watch();
     while !group.machine().is_bootstrapped() {
         if group.is_leader() {

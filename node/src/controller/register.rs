@@ -1,7 +1,8 @@
 //! Registers this node with the controller.
 //!
-//! The node registers again whenever the registry stops showing its disk id and addresses. The controller
-//! then restores the record, or refuses because the node was replaced or removed, and the node exits.
+//! The node registers again whenever the registry stops showing its disk id, addresses and highest cluster
+//! version. The controller then restores the record, or refuses because the node was replaced or removed or
+//! is too old, and the node exits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,7 +47,17 @@ pub async fn keep_registered(
     let cluster = cluster.to_string();
     let node = node.get();
     let disk = disk.get();
-    let register = Register { cluster, node, disk, address, peer_address, redis_address, zone };
+    let register = Register {
+        cluster,
+        node,
+        disk,
+        address,
+        peer_address,
+        redis_address,
+        zone,
+        cluster_version_min: identity.cluster_versions.min,
+        cluster_version_max: identity.cluster_versions.max,
+    };
     let mut topology_rx = topology.watch();
     let mut backoff = BACKOFF;
     let mut first_refusal = None;
@@ -64,7 +75,7 @@ pub async fn keep_registered(
                 first_refusal = None;
                 warn!(
                     node = register.node,
-                    "the registry no longer has this node's disk id and address; registering again"
+                    "the registry no longer has this node's record; registering again"
                 );
             }
             Ok(response) => {
@@ -112,10 +123,11 @@ pub async fn keep_registered(
     }
 }
 
-/// Returns whether a registry newer than `revision` lacks this node's disk id and addresses.
+/// Returns whether a registry newer than `revision` lacks what this node has registered.
 fn is_superseded(registry: &Registry, own: &Register, revision: u64) -> bool {
     let record = registry.node(own.node);
-    registry.revision > revision && record.is_none_or(|record| !is_recorded(record, own))
+    let is_own = |it: &NodeRecord| is_recorded(it, own) && it.cluster_version_max == own.cluster_version_max;
+    registry.revision > revision && !record.is_some_and(is_own)
 }
 
 /// Returns whether `record` has the disk id and all addresses of `request`.
@@ -144,6 +156,8 @@ mod tests {
         assert!(is_superseded(&registry(6, 3, "b:1"), &own, 5), "another process has the node id");
         assert!(is_superseded(&Registry { revision: 6, ..Registry::default() }, &own, 5), "it was removed");
         assert!(!is_superseded(&Registry::default(), &own, 0));
+        let upgraded = Register { cluster_version_max: 2, ..own.clone() };
+        assert!(is_superseded(&registry(6, 7, "a:1"), &upgraded, 5), "the record is from another build");
         let with_redis = Register { redis_address: "a:3".to_owned(), ..own };
         assert!(is_superseded(&registry(6, 7, "a:1"), &with_redis, 5), "the Redis address is missing");
     }

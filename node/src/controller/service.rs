@@ -9,14 +9,14 @@ use std::sync::Arc;
 use flotilla_proto::ctrl_v1::shard_ctrler_service_server::ShardCtrlerService;
 use flotilla_proto::ctrl_v1::{
     AdminResponse, CancelMoveRequest, ChangeAccessRequest, ChangeAccessResponse, ChangeReplicasRequest, Code,
-    ConfigureRequest, DrainRequest, FinishReplicaChangeRequest, GetAccessRequest, GetAccessResponse,
-    GetSchedulerStatusRequest, GetSchedulerStatusResponse, GetStatusRequest, GetStatusResponse, JoinRequest,
-    LeaderHint, LeaveRequest, LockRequest, MoveManyRequest, MoveRequest, NodeHeartbeat, NodeHeartbeatRequest,
-    NodeHeartbeatResponse, PlanJoinRequest, PlanJoinResponse, PlanRebalanceRequest, PlanRebalanceResponse,
-    QueryRequest, QueryResponse, Register, RegisterRequest, Registry, RemoveNodeRequest, ReportLoadsRequest,
-    ReportLoadsResponse, ReportRequest, ResetClockRequest, TransferLeaderRequest, TransferLocalLeaderRequest,
-    TransferLocalLeaderResponse, UnlockRequest, WatchConfigRequest, WatchConfigResponse,
-    WatchTopologyRequest,
+    ConfigureRequest, DrainRequest, FinalizeRequest, FinishReplicaChangeRequest, GetAccessRequest,
+    GetAccessResponse, GetSchedulerStatusRequest, GetSchedulerStatusResponse, GetStatusRequest,
+    GetStatusResponse, JoinRequest, LeaderHint, LeaveRequest, LockRequest, MoveManyRequest, MoveRequest,
+    NodeHeartbeat, NodeHeartbeatRequest, NodeHeartbeatResponse, PlanJoinRequest, PlanJoinResponse,
+    PlanRebalanceRequest, PlanRebalanceResponse, QueryRequest, QueryResponse, Register, RegisterRequest,
+    Registry, RemoveNodeRequest, ReportLoadsRequest, ReportLoadsResponse, ReportRequest, ResetClockRequest,
+    TransferLeaderRequest, TransferLocalLeaderRequest, TransferLocalLeaderResponse, UnlockRequest,
+    WatchConfigRequest, WatchConfigResponse, WatchTopologyRequest,
 };
 use flotilla_proto::relay::PADDING_METADATA;
 use flotilla_raft_store::{Group, ProposeError, ReadError, Store};
@@ -302,6 +302,11 @@ impl ShardCtrlerService for ControllerHandler {
     async fn configure(&self, request: Request<ConfigureRequest>) -> Result<Response<AdminResponse>, Status> {
         let request = request.into_inner();
         self.propose_admin(request.request_id, request.configure.map(Kind::Configure)).await
+    }
+
+    async fn finalize(&self, request: Request<FinalizeRequest>) -> Result<Response<AdminResponse>, Status> {
+        let request = request.into_inner();
+        self.propose_admin(request.request_id, request.finalize.map(Kind::Finalize)).await
     }
 
     async fn change_access(

@@ -327,8 +327,8 @@ mod tests {
         std::fs::create_dir_all(&dir).expect("temporary directory");
         let disk: Arc<dyn Disk> = Arc::new(RocksDisk::new(&RocksOptions::default()));
         let topology = Topology::open(disk.clone(), &dir).expect("open the topology cache");
-        topology.update(Some(ShardConfig { num: 3, shards: vec![1, 2] }), None);
-        topology.update(Some(ShardConfig { num: 2, shards: vec![9, 9] }), None);
+        topology.update(Some(ShardConfig { num: 3, shards: vec![1, 2], cluster_version: 1 }), None);
+        topology.update(Some(ShardConfig { num: 2, shards: vec![9, 9], cluster_version: 1 }), None);
         topology.update(None, Some(Registry { revision: 4, ..Registry::default() }));
         let reopened = || Topology::open(disk.clone(), &dir).expect("open the topology cache").current();
         assert_eq!((reopened().config.num, reopened().registry.revision), (3, 4));

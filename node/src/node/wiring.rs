@@ -13,6 +13,7 @@ use flotilla_server::auth::{Access, Enforcement};
 use flotilla_server::metrics::RequestMetrics;
 use flotilla_server::quota::NodeQuota;
 use flotilla_server::redis_listener::RedisListener;
+use flotilla_types::cluster_version::check_known;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tracing::info;
@@ -119,10 +120,21 @@ impl Wiring {
         let disk = store.identity().disk;
         let process = env.random.next_u64();
         let NodeOptions { node, version, .. } = options;
-        let identity =
-            NodeIdentity { cluster, node, disk, process, address, peer_address, redis_address, version };
+        let cluster_versions = options.settings.cluster_versions;
+        let identity = NodeIdentity {
+            cluster,
+            node,
+            disk,
+            process,
+            address,
+            peer_address,
+            redis_address,
+            version,
+            cluster_versions,
+        };
         let replicas = Replicas::default();
         let topology = Topology::open(store.disk().clone(), &options.dir)?;
+        check_known(topology.current().config.cluster_version, cluster_versions.max)?;
         let access = Access::new(if options.enforce_access { Enforcement::On } else { Enforcement::Off });
         env.tls.iter().for_each(|tls| access.guard_dialer(tls));
         topology.enforce_with(access.clone());

@@ -69,7 +69,7 @@ mod tests {
     fn choose_one(source: Option<ShardCopy>, target: Option<ShardCopy>, lost: u64) -> (u64, &'static str) {
         let report = |(gid, copy): (u64, Option<ShardCopy>)| {
             let copies = Vec::from_iter(copy);
-            (gid, CopyReport { config: 5, lost_quorum: gid == lost, copies, fenced: false })
+            (gid, CopyReport { config: 5, lost_quorum: gid == lost, copies, ..CopyReport::default() })
         };
         let ChosenCopies { holders, losses, .. } = choose(1, &[(1, source), (2, target)].map(report).into());
         let lists = [(losses.stale, "stale"), (losses.partial, "partial"), (losses.missing, "missing")];

@@ -162,7 +162,14 @@ impl RecoveryDriver {
                 Box::pin(refill::verify(&self.restorer, source, &losses.partial, registry.shards)).await;
             verified.map_err(|error| refill_blocker(source, &error))?;
         }
-        Ok(Step::Assign(Assign { recovery: recovery.id, holders, losses: Some(losses), counter_max }))
+        let cluster_version = reports.values().map(|report| report.cluster_version).max().unwrap_or(0);
+        Ok(Step::Assign(Assign {
+            recovery: recovery.id,
+            holders,
+            losses: Some(losses),
+            counter_max,
+            cluster_version,
+        }))
     }
 
     async fn refill(

@@ -14,6 +14,7 @@ use flotilla_raft_store::{Group, Store};
 use flotilla_shardctrler::api::recovery::{Advance, Begin, Step};
 use flotilla_shardctrler::placement::Health;
 use flotilla_shardkv::api::recovery::{RecoveryStep, StepKind};
+use flotilla_types::wire::decode_strict;
 use flotilla_types::{GroupId, StateMachine, Wire};
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
@@ -111,14 +112,10 @@ impl RecoveryService for RecoveryHandler {
                 errors.entry(replica.gid).or_insert_with(|| ReplicaError {
                     reason: "it is not open yet".to_owned(),
                     diverged: false,
+                    corrupt: false,
                 });
             }
         }
-        let is_corrupt = |gid: &GroupId, error: &str| match open.iter().find(|(id, _)| id.gid == *gid) {
-            Some((_, hosted)) => hosted.is_corrupt(),
-            // Of a replica that failed to open, only the message of `StoreError::Corrupt` is left.
-            None => error.contains("is corrupt"),
-        };
         let running = open.iter().filter(|(id, _)| !errors.contains_key(&id.gid));
         let running = running.map(|(_, hosted)| match hosted {
             HostedReplica::Controller(group) => {
@@ -135,7 +132,7 @@ impl RecoveryService for RecoveryHandler {
             gid: gid.get(),
             error: error.reason.clone(),
             // Like a corrupt replica, a diverged one cannot be repaired by a restart.
-            corrupt: error.diverged || is_corrupt(gid, &error.reason),
+            corrupt: error.diverged || error.corrupt,
             ..InspectedReplica::default()
         };
         Ok(Response::new(InspectResponse {
@@ -177,8 +174,8 @@ impl RecoveryService for RecoveryHandler {
         let Some(group) = group.filter(|group| group.id().incarnation.get() == incarnation) else {
             return respond(wrong_leader(GroupId(gid), None), Default::default());
         };
-        let step =
-            RecoveryStep::decode_from(step).map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let step = decode_strict::<RecoveryStep>(step)
+            .map_err(|error| Status::invalid_argument(error.to_string()))?;
         // An unexpected step would stop the group's moves for good, so the controller must have recorded it.
         if restorer.topology.current().registry.active_recovery().is_none_or(|it| it.id != step.recovery) {
             let message = format!("this node does not know recovery {} to be in progress", step.recovery);

@@ -181,8 +181,7 @@ impl ReplicaManager {
         }
         let destroyed = self.store.is_destroyed(replica);
         destroyed.unwrap_or_else(|error| {
-            self.replicas
-                .set_error(replica.gid, ReplicaError { reason: error_chain(&error), diverged: false });
+            self.replicas.set_error(replica.gid, ReplicaError::from(&error));
             true
         })
     }
@@ -234,8 +233,7 @@ impl ReplicaManager {
                     gid, "this node cannot open its replica of {group}, and will retry: {reason}"
                 );
             }
-            let diverged = matches!(error, StoreError::Diverged(_));
-            self.replicas.set_error(replica.gid, ReplicaError { reason, diverged });
+            self.replicas.set_error(replica.gid, ReplicaError::from(&error));
         }
     }
 
@@ -254,10 +252,10 @@ impl ReplicaManager {
 
     async fn try_open(&self, replica: ReplicaId) -> Result<(), StoreError> {
         self.admit_replica(replica)?;
+        let cluster_version_max = self.identity.cluster_versions.max;
         let hosted = if replica.gid == GroupId::CONTROLLER {
-            let group = self
-                .open_group::<ShardCtrler>(replica, flotilla_shardctrler::Options::default(), None)
-                .await?;
+            let options = flotilla_shardctrler::Options { cluster_version_max, ..Default::default() };
+            let group = self.open_group::<ShardCtrler>(replica, options, None).await?;
             let running =
                 self.start_tasks(replica, &group, Arc::new(NoopExecutor), HostedReplica::Controller);
             if self.topology.current().registry.revision == 0 {
@@ -286,8 +284,13 @@ impl ReplicaManager {
                 );
                 return Ok(());
             }
-            let options =
-                flotilla_shardkv::Options { gid, incarnation, shards, limits: self.settings.kv_limits };
+            let options = flotilla_shardkv::Options {
+                gid,
+                incarnation,
+                shards,
+                limits: self.settings.kv_limits,
+                cluster_version_max,
+            };
             let group = self.open_group::<ShardKv>(replica, options, self.forced_membership(replica)).await?;
             self.start_tasks(replica, &group, (self.executor)(group.clone()), HostedReplica::Shards)
         };
@@ -352,7 +355,10 @@ impl ReplicaManager {
             let gid = replica.gid.get();
             let group = flotilla_client::health::format::group(replica.gid.get());
             error!(event = "replica_stopped", gid, "this node's replica of {group} has stopped: {reason}");
-            replicas.set_error(replica.gid, ReplicaError { reason, diverged: watched.has_diverged() });
+            replicas.set_error(
+                replica.gid,
+                ReplicaError { reason, diverged: watched.has_diverged(), corrupt: watched.is_corrupt() },
+            );
         });
         let open_seq = self.replicas.open_count.fetch_add(1, Ordering::Relaxed) + 1;
         RunningReplica { replica, hosted: wrap(group.clone()), open_seq, tasks, raft: self.raft.clone() }

@@ -32,7 +32,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use flotilla_env::Spawner;
 use flotilla_proto::kv_v1::DigestMismatch;
-use flotilla_raft_store::{Group, LeaderInfo, RaftServer, ReplicaId, Role};
+use flotilla_raft_store::{Group, LeaderInfo, RaftServer, ReplicaId, Role, StoreError};
 use flotilla_shardctrler::ShardCtrler;
 use flotilla_shardkv::ShardKv;
 use flotilla_types::GroupId;
@@ -49,6 +49,18 @@ pub(crate) struct ReplicaError {
     pub reason: String,
     /// Whether its committed log conflicts with a leader's.
     pub diverged: bool,
+    /// Whether its data is corrupt.
+    pub corrupt: bool,
+}
+
+impl From<&StoreError> for ReplicaError {
+    fn from(error: &StoreError) -> Self {
+        Self {
+            reason: crate::error::error_chain(error),
+            diverged: matches!(error, StoreError::Diverged(_)),
+            corrupt: matches!(error, StoreError::Corrupt { .. }),
+        }
+    }
 }
 
 /// The replicas that are open on a node. Cheap to clone.

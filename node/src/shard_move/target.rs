@@ -13,7 +13,8 @@ use flotilla_proto::kv_v1::{
 use flotilla_raft_store::Group;
 use flotilla_shardkv::{Outcome, ShardKv};
 use flotilla_types::mutants::{self, Mutant};
-use flotilla_types::{ConfigNum, GroupId, ShardId, Wire};
+use flotilla_types::wire::decode_strict;
+use flotilla_types::{ConfigNum, GroupId, ShardId};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
@@ -396,11 +397,13 @@ fn decode_chunk(from: GroupId, response: GetShardsDataResponse) -> Result<Option
     if crc32c::crc32c(&response.chunk) != response.crc32c {
         return Err(ActionError(format!("a chunk from group {from} failed its checksum")));
     }
-    Chunk::decode_from(response.chunk).map(Some).map_err(|error| ActionError(error.to_string()))
+    decode_strict::<Chunk>(response.chunk).map(Some).map_err(|error| ActionError(error.to_string()))
 }
 
 #[cfg(test)]
 mod tests {
+    use flotilla_types::Wire;
+
     use super::*;
 
     #[test]

@@ -18,8 +18,18 @@ fn handwritten_shard_config_matches_proto() {
     let mut messages = files().into_iter().flat_map(|file| file.message_type);
     let message = messages.find(|message| message.name() == "ShardConfig").expect("in ctrl.proto");
     let fields: Vec<_> = message.field.iter().map(|it| (it.number(), it.label(), it.r#type())).collect();
-    assert_eq!(fields, [(1, Label::Optional, Type::Uint64), (2, Label::Repeated, Type::Uint64)]);
-    assert_eq!(ctrl::ShardConfig { num: 7, shards: vec![5, 6] }.encode_to_vec(), [0x08, 7, 0x12, 2, 5, 6]);
+    assert_eq!(
+        fields,
+        [
+            (1, Label::Optional, Type::Uint64),
+            (2, Label::Repeated, Type::Uint64),
+            (3, Label::Optional, Type::Uint32)
+        ]
+    );
+    assert_eq!(
+        ctrl::ShardConfig { num: 7, shards: vec![5, 6], cluster_version: 1 }.encode_to_vec(),
+        [0x08, 7, 0x12, 2, 5, 6, 0x18, 1]
+    );
 }
 
 #[test]

@@ -31,6 +31,7 @@ use std::time::Duration;
 use flotilla_env::Spawner;
 use flotilla_env::failpoints::Failpoints;
 use flotilla_types::StateMachine;
+use flotilla_types::cluster_version::FIRST;
 use openraft::Instant;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
@@ -167,7 +168,28 @@ impl<M: StateMachine> Group<M> {
     /// # Errors
     /// The same as [`Group::propose`]. An error applies to all of the commands.
     pub async fn propose_many(&self, commands: Vec<M::Command>) -> Result<Vec<M::Response>, ProposeError> {
+        let required = commands.iter().map(M::required_version).max();
+        self.require_version(required.unwrap_or(FIRST)).await?;
         self.inner.proposals.propose(commands).await
+    }
+
+    /// Keeps a command out of the log for as long as a replica may run a release that does not know it.
+    async fn require_version(&self, required: u32) -> Result<(), ProposeError> {
+        if required <= FIRST || required <= self.machine().cluster_version() {
+            return Ok(());
+        }
+        // A follower or a new leader may not have applied the entry that raised the version.
+        if Box::pin(self.read_barrier()).await.is_err() {
+            return Err(ProposeError::NotLeader { leader: self.leader() });
+        }
+        let current = self.machine().cluster_version();
+        if required <= current {
+            return Ok(());
+        }
+        Err(ProposeError::Invalid(format!(
+            "it needs cluster version {required}, but the cluster is at {current}; upgrade every node, then \
+             run `flotilla ctl finalize`"
+        )))
     }
 
     /// Waits for the proposals that are queued or in flight now. It may return early if a later one fails, so
@@ -468,9 +490,9 @@ impl<M: StateMachine> Group<M> {
         reason.ok().flatten().unwrap_or_else(|| "the replica's tasks have exited".to_owned())
     }
 
-    /// Returns whether the replica stopped at a command that this build does not know. Its data is intact.
+    /// Returns whether the replica stopped at something from a later release. Its data is intact.
     pub fn needs_upgrade(&self) -> bool {
-        self.inner.replica.failure.borrow().as_ref().is_some_and(|failure| failure.needs_upgrade())
+        self.inner.replica.failure.borrow().as_ref().is_some_and(|it| it.kind == FailureKind::NeedsUpgrade)
     }
 
     /// Returns whether the replica stopped because its data is corrupt.

@@ -70,7 +70,12 @@ impl<M: StateMachine> Group<M> {
         let raft =
             start_raft(config, peers.clone(), log.clone(), replica.clone(), env.random.next_u64(), memory)
                 .await;
-        let raft = raft.map_err(|error| StoreError::Stopped { replica: id, reason: error_chain(&error) })?;
+        let raft = raft.map_err(|error| match &*replica.failure.borrow() {
+            Some(failure) if failure.kind == FailureKind::Corrupt => {
+                StoreError::corrupt(format!("replica {id}"), &failure.reason)
+            }
+            _ => StoreError::Stopped { replica: id, reason: error_chain(&error) },
+        })?;
         let (raft_state, role, stop_reason) = spawn_status_tasks(env, &raft, &replica, &peers);
         let spawner = env.spawner.child();
         let (proposals, proposal_task) =
@@ -254,7 +259,7 @@ async fn stop_on_storage_failure<M: StateMachine>(raft: Raft, replica: Arc<Repli
     {
         let advice = match failure.kind {
             FailureKind::Diverged => "its data is kept; `flotilla status` has the next step",
-            _ if failure.needs_upgrade() => {
+            FailureKind::NeedsUpgrade => {
                 "upgrade this node to the version that the other nodes run; its disk is intact"
             }
             FailureKind::Corrupt => {

@@ -14,6 +14,7 @@ impl<M: StateMachine> Group<M> {
     /// # Errors
     /// The same as [`Group::propose`].
     pub async fn propose_bulk(&self, command: M::Command) -> Result<M::Response, ProposeError> {
+        self.require_version(M::required_version(&command)).await?;
         let Some((stripped, sst)) = blocking(|| self.build_sst(&command)) else {
             return self.propose(command).await;
         };

@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_proto::raft_v1 as pb;
-use flotilla_types::{EngineError, IndexedWriteBatch, StateMachine, Wire};
+use flotilla_types::wire::decode_strict;
+use flotilla_types::{EngineError, IndexedWriteBatch, StateMachine};
 use openraft::storage::EntryResponder;
 use prost::Message;
 use tokio::time::Instant;
@@ -44,8 +45,6 @@ pub(super) const BATCH_WORK_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The estimated writes per command, used to preallocate: the client's key, its session, and occasionally one
 /// more.
 const WRITES_PER_COMMAND: usize = 3;
-/// The error for a command with unknown fields. The replica must stop, although its data is intact.
-pub(crate) const UNKNOWN_COMMAND_ERROR: &str = "this node's software is older than a command in the log";
 
 /// Consecutive entries that are applied in one engine write.
 #[derive(Default)]
@@ -273,20 +272,6 @@ pub(super) fn decode_batch(batch: Bytes) -> Result<Vec<Bytes>, EngineError> {
     Ok(batch.map_err(|error| EngineError::new("decode a log entry", error))?.commands)
 }
 
-/// Decodes a command, and fails if it has fields that this build does not know.
-///
-/// Protobuf decoding drops unknown fields, which shows as a shorter encoded length. Applying the command
-/// without them would make this replica diverge silently from replicas that run a newer version. A client
-/// cannot trigger this error, because the leader proposes its own encoding of the decoded command.
-pub(super) fn decode_strict<T: Wire>(stored: Bytes) -> Result<T, EngineError> {
-    let len = stored.len();
-    let command = T::decode_from(stored)?;
-    match command.bytes_len() == len {
-        true => Ok(command),
-        false => Err(EngineError::new("decode a log entry", UNKNOWN_COMMAND_ERROR)),
-    }
-}
-
 /// Rejects writes outside [`STATE_MACHINE_KEYS`], which could overwrite the applied position.
 fn check_keys(batch: &flotilla_types::WriteBatch) -> Result<(), EngineError> {
     use flotilla_types::WriteOp;
@@ -304,6 +289,7 @@ fn check_keys(batch: &flotilla_types::WriteBatch) -> Result<(), EngineError> {
 
 #[cfg(test)]
 mod tests {
+    use flotilla_types::Wire;
     use flotilla_types::engine::MemEngine;
 
     use super::*;
@@ -338,10 +324,7 @@ mod tests {
         for newer in [newer, nested] {
             let error = apply(newer.clone().into()).expect_err("apply rejects unknown fields");
             let failure = crate::state::view::StorageFailure::from_error(&error);
-            assert!(
-                failure.needs_upgrade() && failure.kind == crate::state::view::FailureKind::Other,
-                "{failure:?}"
-            );
+            assert_eq!(failure.kind, crate::state::view::FailureKind::NeedsUpgrade, "{failure:?}");
             // A node that receives this command from a client proposes only the fields that it knows.
             let proposed = Command::decode_from(newer.into()).expect("decoding skips unknown fields");
             assert_eq!(proposed, known);

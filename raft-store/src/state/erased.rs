@@ -8,10 +8,11 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use flotilla_types::wire::decode_strict;
 use flotilla_types::{EngineError, StateMachine};
 use tokio_util::sync::CancellationToken;
 
-use super::apply::{ApplyBatch, decode_batch, decode_strict};
+use super::apply::{ApplyBatch, decode_batch};
 use super::dir::{DataDb, ReplicaDir};
 use super::slice::ApplyPauses;
 use super::snapshot::{SnapshotHandle, StoredSnapshot};
@@ -95,7 +96,7 @@ impl<M: StateMachine> ErasedReplica for Replica<M> {
     fn check_commands(&self, batch: Bytes) -> Result<(), EngineError> {
         decode_batch(batch)?
             .into_iter()
-            .try_for_each(|command| decode_strict::<M::Command>(command).map(drop))
+            .try_for_each(|command| decode_strict::<M::Command>(command).map(drop).map_err(EngineError::from))
     }
 
     fn apply_inline(&self, batch: &mut ApplyBatch) -> Result<(), EngineError> {

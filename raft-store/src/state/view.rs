@@ -126,25 +126,30 @@ pub(crate) enum FailureKind {
     Corrupt,
     /// The committed log conflicts with a leader's.
     Diverged,
+    /// The data is intact, but only a later release can use it.
+    NeedsUpgrade,
     Other,
 }
 
 impl StorageFailure {
     pub fn from_error(error: &EngineError) -> Self {
-        let kind = if is_corrupt(error) { FailureKind::Corrupt } else { FailureKind::Other };
+        let kind = if is_corrupt(error) {
+            FailureKind::Corrupt
+        } else if error.needs_upgrade() {
+            FailureKind::NeedsUpgrade
+        } else {
+            FailureKind::Other
+        };
         Self { reason: error_chain(error), kind }
-    }
-
-    /// Returns whether the log holds a command that only newer software can apply.
-    pub fn needs_upgrade(&self) -> bool {
-        self.reason.contains(super::apply::UNKNOWN_COMMAND_ERROR)
     }
 
     /// Converts the failure back to an error. `what` names the operation that it now fails.
     pub fn to_error(&self, what: &str) -> EngineError {
         match self.kind {
             FailureKind::Corrupt => EngineError::corrupt(self.reason.clone()),
-            FailureKind::Diverged | FailureKind::Other => EngineError::new(what, self.reason.clone()),
+            FailureKind::Diverged | FailureKind::NeedsUpgrade | FailureKind::Other => {
+                EngineError::new(what, self.reason.clone())
+            }
         }
     }
 }

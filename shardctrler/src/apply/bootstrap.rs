@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use flotilla_types::cluster_version::FIRST;
 use flotilla_types::limits::{REPLICAS_MAX, SHARDS_MAX};
 use flotilla_types::{ClusterId, ShardConfig};
 
@@ -26,7 +27,8 @@ pub(crate) fn bootstrap(batch: &mut CtrlerWriteBatch<'_, '_, '_>, request: &Boot
     }
     batch.put_bootstrap(request);
     batch.counters_mut().next_member = FIRST_ISSUED_MEMBER_ID;
-    batch.put_config(ShardConfig { num: 0, shards: vec![0; request.shards as usize] });
+    let shards = vec![0; request.shards as usize];
+    batch.put_config(ShardConfig { num: 0, shards, cluster_version: request.cluster_version });
     // This command was committed in the controller's own Raft log, so that group is already initialised.
     batch.put_group(GroupRecord {
         gid: 0,
@@ -48,6 +50,7 @@ fn check(request: &Bootstrap) -> Result<(), Refusal> {
     ensure((1..=SHARDS_MAX).contains(&request.shards), || {
         format!("shards: {} is not in 1..={SHARDS_MAX}; choose a number in that range", request.shards)
     })?;
+    ensure(request.cluster_version >= FIRST, || format!("cluster_version: versions start at {FIRST}"))?;
     let replicas = &request.controllers;
     ensure((1..=REPLICAS_MAX).contains(&replicas.len()), || {
         format!("controllers: got {} replicas; specify 1 to {REPLICAS_MAX} nodes", replicas.len())

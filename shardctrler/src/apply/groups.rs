@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use flotilla_types::ShardConfig;
 use flotilla_types::limits::{GROUPS_MAX, REPLICAS_MAX};
 
 use crate::api::command::{AutoJoin, Join, Leave, NewGroup};
@@ -210,7 +209,6 @@ fn create_group(batch: &mut CtrlerWriteBatch<'_, '_, '_>, group: &NewGroup, inca
 fn rebalance_shards(batch: &mut CtrlerWriteBatch<'_, '_, '_>) {
     let live = batch.live_groups().map(|group| group.gid).collect();
     let shards = rebalance(&batch.latest_config.shards, &live);
-    let num = batch.counters.config + 1;
-    batch.put_config(ShardConfig { num, shards });
+    batch.put_config(batch.next_config(shards));
     gc::run(batch);
 }

@@ -6,6 +6,7 @@
 mod access;
 mod bootstrap;
 mod clock;
+pub(crate) mod cluster_version;
 mod groups;
 mod locks;
 mod migrations;
@@ -134,6 +135,7 @@ fn dispatch_infallible(batch: &mut CtrlerWriteBatch<'_, '_, '_>, command: &Comma
         Kind::Drain(request) => replicas::drain(batch, request),
         Kind::MoveMany(request) => moves::move_many(batch, request),
         Kind::Configure(request) => settings::configure(batch, request),
+        Kind::Finalize(request) => cluster_version::finalize(batch, request.cluster_version),
         Kind::Access(request) => access::change(batch, request, command.now_ms),
         Kind::CancelMove(_) => Err(Refusal::invalid("kind: internal error: misrouted CancelMove command")),
         Kind::Recover(_) => Err(Refusal::invalid("kind: internal error: misrouted Recover command")),

@@ -65,7 +65,7 @@ fn assign_shards(batch: &mut CtrlerWriteBatch<'_, '_, '_>, moves: &[Move]) -> Co
     }
     check_not_paused(batch)?;
     check_config_capacity(batch)?;
-    batch.put_config(ShardConfig { num: batch.counters.config + 1, shards });
+    batch.put_config(batch.next_config(shards));
     gc::run(batch);
     Ok(CommandOutput::default())
 }

@@ -1,5 +1,6 @@
 //! The Register command, by which a node announces its addresses, zone and disk id, and RemoveNode.
 
+use flotilla_types::cluster_version::SupportedVersions;
 use flotilla_types::limits::NODES_MAX;
 
 use crate::address;
@@ -41,6 +42,7 @@ pub(crate) fn register(batch: &mut CtrlerWriteBatch<'_, '_, '_>, request: &Regis
         redis_address: request.redis_address.clone(),
         zone: request.zone.clone(),
         disk: request.disk,
+        cluster_version_max: request.cluster_version_max,
         drained: batch.registry.node(request.node).is_some_and(|known| known.drained),
     };
     if batch.registry.node(request.node) == Some(&record) {
@@ -203,6 +205,10 @@ fn check(state: &ShardCtrler, request: &Register) -> Result<(), Refusal> {
     ensure(request.zone.len() <= ZONE_BYTES_MAX, || {
         format!("zone: length is {} bytes, the limit is {ZONE_BYTES_MAX}; shorten it", request.zone.len())
     })?;
+    let supported = SupportedVersions { min: request.cluster_version_min, max: request.cluster_version_max };
+    supported
+        .check(state.latest_config.cluster_version)
+        .map_err(|error| Refusal::invalid(error.to_string()))?;
     let known = state.registry.node(request.node).is_some();
     if !known && state.registry.nodes.len() >= NODES_MAX {
         return Err(Refusal::too_many(format!("node: the limit of {NODES_MAX} nodes is reached")));

@@ -221,7 +221,8 @@ fn adopt_topology(
     planned: &Recovery,
 ) {
     if !batch.is_bootstrapped() || config.num > batch.counters.config {
-        batch.jump_to_config(config.clone());
+        let cluster_version = batch.latest_config.cluster_version.max(config.cluster_version);
+        batch.jump_to_config(ShardConfig { cluster_version, ..config.clone() });
     }
     batch.replace_registry(registry);
     // The counters that no node caches are derived from the recovery id, which is at least `RECOVERY_STEP`
@@ -329,8 +330,9 @@ fn assign(batch: &mut CtrlerWriteBatch<'_, '_, '_>, request: &Assign, now_ms: u6
     let intended = intended_owners(batch, &request.holders);
     let owner = |(holder, intended): (&u64, &u64)| if *holder == 0 { *intended } else { *holder };
     let owners = request.holders.iter().zip(&intended).map(owner).collect();
-    batch.jump_to_config(ShardConfig { num: recovery.id, shards: owners });
-    batch.put_config(ShardConfig { num: recovery.id + 1, shards: intended });
+    let cluster_version = batch.latest_config.cluster_version.max(request.cluster_version);
+    batch.jump_to_config(ShardConfig { num: recovery.id, shards: owners, cluster_version });
+    batch.put_config(batch.next_config(intended));
     for mut group in batch.active_groups().cloned().collect::<Vec<_>>() {
         group.settled = recovery.id - 1;
         if group.state() == GroupState::Leaving {

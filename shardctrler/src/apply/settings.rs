@@ -9,8 +9,10 @@ use crate::write_batch::CtrlerWriteBatch;
 
 /// Changes a cluster setting. Repeating the command writes nothing.
 pub(crate) fn configure(batch: &mut CtrlerWriteBatch<'_, '_, '_>, request: &Configure) -> CommandResult {
-    let Some(setting) = Setting::from_name(&request.name) else {
-        let names: Vec<_> = SETTINGS.iter().map(|setting| setting.name).collect();
+    // A leader of the previous release proposes any name, and refuses those that it does not know.
+    let exists = |setting: &&Setting| setting.cluster_version <= batch.latest_config.cluster_version;
+    let Some(setting) = Setting::from_name(&request.name).filter(exists) else {
+        let names: Vec<_> = SETTINGS.iter().filter(exists).map(|setting| setting.name).collect();
         let name: String = request.name.chars().take(40).collect();
         return Err(Refusal::not_found(format!(
             "unknown cluster setting {name:?}; valid names are {}",

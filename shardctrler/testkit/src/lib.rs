@@ -19,7 +19,8 @@ pub struct TestCtrler {
     pub state_machine: ShardCtrler,
     /// The in-memory storage of the state machine.
     pub engine: MemEngine,
-    options: Options,
+    /// The options with which the state machine is opened.
+    pub options: Options,
     /// Every config seen so far, by number.
     configs: BTreeMap<u64, ShardConfig>,
     /// Every member id ever seen, with (gid, incarnation, node, disk).
@@ -120,6 +121,7 @@ impl TestCtrler {
             just_bootstrapped || new.num != old.num || new == old,
             "the config changed but its number did not"
         );
+        assert!(new.cluster_version >= old.cluster_version, "the cluster version decreased");
         check_registry(before.registry(), self.state_machine.registry());
         self.check_owners();
         let balancing = matches!(command.kind, Some(Kind::Join(_) | Kind::AutoJoin(_) | Kind::Leave(_)));
@@ -236,7 +238,7 @@ pub fn assert_balanced(shards: &[u64], live: &BTreeSet<u64>) {
 pub fn bootstrap(shards: u32, controllers: u64) -> Kind {
     let controllers =
         (1..=controllers).map(|node| Replica { node, member: node, disk: 100 + node }).collect();
-    Kind::Bootstrap(Bootstrap { cluster: CLUSTER.into(), shards, controllers, id: 0 })
+    Kind::Bootstrap(Bootstrap { cluster: CLUSTER.into(), shards, controllers, id: 0, cluster_version: 1 })
 }
 
 /// Returns the command that registers `node` with `disk`.
@@ -247,6 +249,8 @@ pub fn register(node: u64, disk: u64) -> Kind {
         disk,
         address: format!("10.0.0.{node}:7100"),
         peer_address: format!("10.0.0.{node}:7400"),
+        cluster_version_min: 1,
+        cluster_version_max: 1,
         ..Register::default()
     })
 }

@@ -17,6 +17,7 @@ use proptest::test_runner::TestRunner;
 /// Returns limits that are small enough for short command sequences to reach.
 fn small_options() -> Options {
     Options {
+        cluster_version_max: 1,
         retained_configs_min: 3,
         retained_configs_max: 8,
         cached_responses_max: 4,
@@ -33,7 +34,16 @@ fn register() -> impl Strategy<Value = Kind> {
     let address = prop_oneof![9 => (1u64..9).prop_map(|n| format!("h{n}:1")), 1 => any::<String>()];
     (cluster, 0u64..6, 0u64..4, address, name_string()).prop_map(|(cluster, node, disk, address, zone)| {
         let peer_address = format!("peer-{address}");
-        Kind::Register(Register { cluster, node, disk, address, peer_address, zone, ..Register::default() })
+        Kind::Register(Register {
+            cluster,
+            node,
+            disk,
+            address,
+            peer_address,
+            zone,
+            cluster_version_max: 1,
+            ..Register::default()
+        })
     })
 }
 
@@ -230,7 +240,13 @@ fn replicas() -> impl Strategy<Value = Kind> {
 fn kind() -> impl Strategy<Value = Kind> {
     let arbitrary_bootstrap = (any::<u32>(), vec(any::<u64>(), 0..3)).prop_map(|(shards, numbers)| {
         let controllers = numbers.iter().map(|n| Replica { node: *n, member: *n, disk: *n }).collect();
-        Kind::Bootstrap(Bootstrap { cluster: CLUSTER.into(), shards: shards % 20_000, controllers, id: 0 })
+        Kind::Bootstrap(Bootstrap {
+            cluster: CLUSTER.into(),
+            shards: shards % 20_000,
+            controllers,
+            id: 0,
+            cluster_version: 1,
+        })
     });
     prop_oneof![
         1 => arbitrary_bootstrap,

@@ -243,6 +243,7 @@ fn bootstrap(args: &mut ArgumentConsumer<'_>) -> Result<Bootstrap, Box<dyn Error
     let nodes: u64 = keyword_arg(args, "controllers", 3)?;
     let replica = |node| Replica { node, member: node, disk: 100 + node };
     Ok(Bootstrap {
+        cluster_version: 1,
         id: 0,
         cluster: keyword_arg(args, "cluster", CLUSTER.to_owned())?,
         shards: keyword_arg(args, "shards", 8)?,
@@ -260,6 +261,8 @@ fn register(args: &mut ArgumentConsumer<'_>) -> Result<Register, Box<dyn Error>>
         peer_address: keyword_arg(args, "peer", format!("10.0.0.{node}:7400"))?,
         redis_address: keyword_arg(args, "redis", String::new())?,
         zone: keyword_arg(args, "zone", String::new())?,
+        cluster_version_min: 1,
+        cluster_version_max: 1,
     })
 }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use flotilla_types::keys::{database_bit, has_prefix};
 use flotilla_types::mutants::{self, Mutant};
+use flotilla_types::wire::decode_strict;
 use flotilla_types::{EngineError, Reader, ShardId, Wire, shard_of_key};
 use prost::Message;
 
@@ -283,10 +284,10 @@ impl ShardKv {
         let mut open = OpenTxns::default();
         let scan = |space| rows.scan(&prefix.key(space, &[]), &prefix.key_space_end(space));
         for row in scan(KeySpace::Intent) {
-            open.add_intent(Intent::decode_from(row?.1)?);
+            open.add_intent(decode_strict(row?.1)?);
         }
         for row in scan(KeySpace::Decision) {
-            let decision = Decision::decode_from(row?.1)?;
+            let decision: Decision = decode_strict(row?.1)?;
             open.decisions.insert(decision.attempt, Arc::new(decision));
         }
         Arc::make_mut(&mut self.open_txns).insert(shard, Arc::new(open));

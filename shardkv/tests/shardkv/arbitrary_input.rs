@@ -275,7 +275,7 @@ fn kind() -> BoxedStrategy<Kind> {
             }
         ),
         3 => (number(), prop::collection::vec(0u64..3, 0..4))
-            .prop_map(|(num, shards)| Kind::Reconfigure(ShardConfig { num, shards })),
+            .prop_map(|(num, shards)| Kind::Reconfigure(ShardConfig { num, shards, cluster_version: 1 })),
         10 => txn_kind(),
         2 => follow_restore(),
         1 => (number(), any::<bool>(), number())
@@ -366,8 +366,8 @@ fn group() -> Group {
     options.limits.session_window_ms = 4;
     options.limits.expire_keys_max = 1;
     let mut group = Group::new(options);
-    group.commit(Kind::Reconfigure(ShardConfig { num: 1, shards: vec![1, 2, 1] }));
-    group.commit(Kind::Reconfigure(ShardConfig { num: 2, shards: vec![1, 1, 2] }));
+    group.commit(Kind::Reconfigure(ShardConfig { num: 1, shards: vec![1, 2, 1], cluster_version: 1 }));
+    group.commit(Kind::Reconfigure(ShardConfig { num: 2, shards: vec![1, 1, 2], cluster_version: 1 }));
     group
 }
 
@@ -393,7 +393,7 @@ proptest! {
         let mut options = Options::new(GroupId(1), ConfigNum(1), 3);
         options.limits.session_rows_max = 3;
         let mut group = Group::new(options);
-        group.commit(Kind::Reconfigure(ShardConfig { num: 1, shards: vec![1, 1, 1] }));
+        group.commit(Kind::Reconfigure(ShardConfig { num: 1, shards: vec![1, 1, 1], cluster_version: 1 }));
         for kind in
             before.into_iter().filter(|kind| !matches!(kind, Kind::Reconfigure(_) | Kind::OpenRestore(_)))
         {
@@ -423,7 +423,7 @@ proptest! {
         kinds in prop::collection::vec(prop_oneof![2 => kind(), 1 => follow_restore()], 1..90),
     ) {
         let mut group = Group::new(Options::new(GroupId(1), ConfigNum(1), 3));
-        group.commit(Kind::Reconfigure(ShardConfig { num: 1, shards: vec![1, 1, 1] }));
+        group.commit(Kind::Reconfigure(ShardConfig { num: 1, shards: vec![1, 1, 1], cluster_version: 1 }));
         group.commit(Kind::OpenRestore(OpenRestore { restore: 1, config: 1 }));
         prop_assert!(group.leader.kv.is_restoring());
         for kind in without_duplicate_restore_keys(kinds) {
@@ -511,7 +511,7 @@ fn session_expired_reply_carries_time_above_floor() {
     let mut options = Options::new(GroupId(1), ConfigNum(1), 1);
     options.limits.session_rows_max = 3;
     let mut group = Group::new(options);
-    group.commit(Kind::Reconfigure(ShardConfig { num: 1, shards: vec![1] }));
+    group.commit(Kind::Reconfigure(ShardConfig { num: 1, shards: vec![1], cluster_version: 1 }));
     let mut write = |client, issued_at_ms| {
         let id = Some(WriteId { client, lane: 0, seq: 1, issued_at_ms });
         let op = Some(Op { kind: Some(cluster::put(b"a", b"1", 0)) });

@@ -244,9 +244,11 @@ fn run(cluster: &mut TestCluster, backups: &mut [Backup], step: Step) {
             let renewal = RenewFeeds { shards: vec![0, 1], now_ms, keep_ms: 30, keep_bytes: 200 };
             commit_everywhere(cluster, &Kind::RenewFeeds(renewal));
         }
-        Step::Assign(shards) => {
-            cluster.configs.push(ShardConfig { num: cluster.configs.len() as u64, shards })
-        }
+        Step::Assign(shards) => cluster.configs.push(ShardConfig {
+            num: cluster.configs.len() as u64,
+            shards,
+            cluster_version: 1,
+        }),
         Step::CatchUp { bytes_max } => {
             for backup in backups {
                 let snapshot =

@@ -34,7 +34,11 @@ impl Group {
         let engine = MemEngine::default();
         let kv = ShardKv::open(&options, &engine.view());
         let mut group = Self { kv: kv.expect("an empty engine opens"), engine };
-        group.apply(Kind::Reconfigure(ShardConfig { num: 1, shards: vec![1; shards as usize] }));
+        group.apply(Kind::Reconfigure(ShardConfig {
+            num: 1,
+            shards: vec![1; shards as usize],
+            cluster_version: 1,
+        }));
         group
     }
 
@@ -215,7 +219,7 @@ fn leader_attends_to_the_shards_that_expire_first() {
 #[test]
 fn only_commands_that_change_the_actions_wake_the_reconciler() {
     let mut group = Group::new(1);
-    let config = |num, gid| Kind::Reconfigure(ShardConfig { num, shards: vec![gid] });
+    let config = |num, gid| Kind::Reconfigure(ShardConfig { num, shards: vec![gid], cluster_version: 1 });
     let expire = Kind::Expire(Tick { shard: 0, now_ms: NOW_MS + 5000 });
     for (step, command, is_same) in [
         ("a put", write(1, put(b"a", b"v", 0)), true),

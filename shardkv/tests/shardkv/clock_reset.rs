@@ -29,7 +29,7 @@ impl Shard {
         let mut cluster = TestCluster::new(1);
         cluster.now_ms = START;
         cluster.chunk_bytes = 100;
-        cluster.configs.push(ShardConfig { num: 1, shards: vec![1] });
+        cluster.configs.push(ShardConfig { num: 1, shards: vec![1], cluster_version: 1 });
         let group = |gid| Group::new(Options { limits, ..Options::new(GroupId(gid), ConfigNum(1), 1) });
         cluster.groups = vec![group(1), group(2)];
         cluster.settle();
@@ -97,7 +97,11 @@ impl Shard {
     /// Gives the shard to the other group in a new config.
     pub fn start_move(&mut self) {
         let latest = self.cluster.configs.last().expect("a config");
-        self.cluster.configs.push(ShardConfig { num: latest.num + 1, shards: vec![3 - latest.shards[0]] });
+        self.cluster.configs.push(ShardConfig {
+            num: latest.num + 1,
+            shards: vec![3 - latest.shards[0]],
+            cluster_version: 1,
+        });
     }
 
     /// Performs each pending action of both groups once.

@@ -65,7 +65,7 @@ fn start_move(keys: u64) -> (Replica, Replica) {
     let replica = |gid| Replica::new(Options::new(GroupId(gid), ConfigNum(1), 1));
     let mut source = replica(1);
     let mut target = replica(2);
-    let config = |num, gid| Kind::Reconfigure(ShardConfig { num, shards: vec![gid] });
+    let config = |num, gid| Kind::Reconfigure(ShardConfig { num, shards: vec![gid], cluster_version: 1 });
     apply(&mut source, [config(1, 1)]);
     apply(&mut source, writes(0..keys, keys));
     apply(&mut source, [config(2, 2)]);

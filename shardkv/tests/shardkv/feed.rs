@@ -512,7 +512,7 @@ fn recovery_ends_the_feed_of_a_damaged_shard_only() {
             let pull = shard.pull().expect("the move has not ended");
             shard.cluster.step(GroupId(2), &pull);
         }
-        let config = Some(ShardConfig { num: 3, shards: vec![holder] });
+        let config = Some(ShardConfig { num: 3, shards: vec![holder], cluster_version: 1 });
         let reset = Reset { config, damaged: damaged.clone(), refill: Vec::new(), version_floor: 100 };
         for kind in [StepKind::Pause(Pause { lost_quorum: false }), StepKind::Reset(reset)] {
             for group in &mut shard.cluster.groups {

@@ -79,7 +79,7 @@ fn rows_read_per_write_stay_bounded() {
     options.limits.session_rows_max = 3_000;
     let engine = MemEngine::default();
     let mut kv = ShardKv::open(&options, &engine.view()).expect("an empty engine opens");
-    let config = ShardConfig { num: 1, shards: vec![1] };
+    let config = ShardConfig { num: 1, shards: vec![1], cluster_version: 1 };
     apply_batch(&mut kv, &engine, std::iter::once(Kind::Reconfigure(config)));
     let early: u64 = (0..10).map(|index| apply_batch(&mut kv, &engine, writes(index))).sum();
     let _between: u64 = (10..190).map(|index| apply_batch(&mut kv, &engine, writes(index))).sum();
@@ -97,7 +97,7 @@ fn expiry_scan_resumes_after_removed_keys() {
     apply_batch(
         &mut kv,
         &engine,
-        std::iter::once(Kind::Reconfigure(ShardConfig { num: 1, shards: vec![1] })),
+        std::iter::once(Kind::Reconfigure(ShardConfig { num: 1, shards: vec![1], cluster_version: 1 })),
     );
     let expiring = (1..=6u8).map(|key| {
         let id = Some(WriteId { client: key.into(), lane: 0, seq: 1, issued_at_ms: 1_000_000 });

@@ -38,7 +38,7 @@ fn moving_shard(steps: usize) -> Shard {
 }
 
 fn reset(holder: u64) -> StepKind {
-    let config = Some(ShardConfig { num: RECOVERY, shards: vec![holder] });
+    let config = Some(ShardConfig { num: RECOVERY, shards: vec![holder], cluster_version: 1 });
     StepKind::Reset(Reset { config, damaged: vec![0], refill: Vec::new(), version_floor: VERSION_FLOOR })
 }
 
@@ -71,7 +71,7 @@ fn chosen_copy_serves_alone_whatever_step_the_move_was_at() {
         assert_eq!(shard.write(old_id, put(b"k", b"", 0)).code(), Code::SessionExpired);
 
         // The shard moves on like any other, with the keys that the chosen copy had.
-        shard.cluster.configs.push(ShardConfig { num: RECOVERY, shards: vec![holder] });
+        shard.cluster.configs.push(ShardConfig { num: RECOVERY, shards: vec![holder], cluster_version: 1 });
         shard.cluster.now_ms += 1;
         shard.start_move();
         shard.cluster.settle();

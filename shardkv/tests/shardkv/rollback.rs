@@ -19,7 +19,7 @@ const KEY: &[u8] = b"key";
 fn round_trip_cluster() -> TestCluster {
     let mut cluster = TestCluster::new(1);
     for (num, gid) in (1..).zip([SOURCE, TARGET, SOURCE]) {
-        cluster.configs.push(ShardConfig { num, shards: vec![gid.get()] });
+        cluster.configs.push(ShardConfig { num, shards: vec![gid.get()], cluster_version: 1 });
     }
     for gid in [SOURCE, TARGET] {
         cluster.groups.push(Group::new(Options::new(gid, ConfigNum(1), 1)));
@@ -111,7 +111,7 @@ fn change_log_entries_of_rolled_back_moves_do_not_pile_up() {
     // move.
     for deletes in 0..8 {
         let mut cluster = round_trip_cluster();
-        cluster.configs.push(ShardConfig { num: 4, shards: vec![TARGET.get()] });
+        cluster.configs.push(ShardConfig { num: 4, shards: vec![TARGET.get()], cluster_version: 1 });
         reconfigure(&mut cluster, 1);
         write(&mut cluster, SOURCE, b"before");
         for step in 0..3 {

@@ -51,7 +51,7 @@ impl Group {
         let shards = owners.len() as u32;
         let kv = ShardKv::open(&Options::new(GroupId(1), ConfigNum(1), shards), &engine.view());
         let mut group = Self { kv: kv.expect("an empty engine opens"), engine, shards, writes: 0 };
-        group.apply(Kind::Reconfigure(ShardConfig { num: 1, shards: owners }));
+        group.apply(Kind::Reconfigure(ShardConfig { num: 1, shards: owners, cluster_version: 1 }));
         group
     }
 
@@ -180,7 +180,7 @@ fn scan_is_refused_for_its_first_shard_and_for_a_malformed_list() {
 fn rows_of_a_shard_that_is_moving_out_keep_its_old_config() {
     let mut group = Group::new(vec![1, 1]);
     assert!((0..20).all(|number| group.put(number.to_string().as_bytes(), b"", 0)));
-    group.apply(Kind::Reconfigure(ShardConfig { num: 2, shards: vec![1, 2] }));
+    group.apply(Kind::Reconfigure(ShardConfig { num: 2, shards: vec![1, 2], cluster_version: 1 }));
     let rows = group.page(group.all_shards(), 0).rows;
     let configs: BTreeSet<(u32, u64)> =
         rows.iter().map(|row| (shard_of_key(&row.key, 2).get(), row.config)).collect();

@@ -6,7 +6,7 @@ use flotilla_shardkv::KvLimits;
 use flotilla_shardkv::api::Code;
 use flotilla_shardkv::api::command::Kind;
 use flotilla_shardkv::api::freeze::Freeze;
-use flotilla_shardkv::api::op::{CompareAndSet, Expected};
+use flotilla_shardkv::api::op::{CompareAndSet, Expected, Kind as OpKind};
 use flotilla_shardkv::rows::RowKey;
 use flotilla_shardkv::values::SessionRow;
 use flotilla_shardkv_testkit::cluster::{append, atomic, cas, delete, get, invariants, put, to_bytes};

@@ -18,6 +18,7 @@ const BYTES_MAX: usize = 8 * 1024;
 
 /// Limits that are small enough for short inputs to reach.
 const SMALL_LIMITS: Options = Options {
+    cluster_version_max: u32::MAX,
     retained_configs_min: 3,
     retained_configs_max: 8,
     cached_responses_max: 4,

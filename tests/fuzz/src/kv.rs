@@ -41,14 +41,15 @@ pub fn run(data: &[u8]) {
 // source for shard 2.
 fn new_group() -> Group {
     let mut options = Options::new(GroupId(1), ConfigNum(1), 3);
+    options.cluster_version_max = u32::MAX;
     options.limits.session_rows_max = 3;
     options.limits.session_window_ms = 4;
     options.limits.expire_keys_max = 1;
     options.limits.idempotency_bytes_max = 150;
     options.limits.idempotency_retention_ms = 4;
     let mut group = Group::new(options);
-    group.commit(Kind::Reconfigure(ShardConfig { num: 1, shards: vec![1, 2, 1] }));
-    group.commit(Kind::Reconfigure(ShardConfig { num: 2, shards: vec![1, 1, 2] }));
+    group.commit(Kind::Reconfigure(ShardConfig { num: 1, shards: vec![1, 2, 1], cluster_version: 1 }));
+    group.commit(Kind::Reconfigure(ShardConfig { num: 2, shards: vec![1, 1, 2], cluster_version: 1 }));
     group
 }
 

@@ -96,7 +96,7 @@ fn wire_examples() -> Vec<Vec<u8>> {
         message(6, &scan),
         message(18, &chunk()),
         message(21, &join),
-        message(36, &ShardConfig { num: 4, shards: vec![1, 2, 1] }),
+        message(36, &ShardConfig { num: 4, shards: vec![1, 2, 1], cluster_version: 1 }),
     ]
 }
 
@@ -181,7 +181,7 @@ fn kv_commands() -> Vec<Kind> {
     examples.push(Kind::DeleteShards(MoveId { shard: 2, config: 2 }));
     examples.push(Kind::AckSourceGc(MoveId { shard: 1, config: 2 }));
     examples.push(Kind::SettledReported(SettledReported { settled: 2 }));
-    examples.push(Kind::Reconfigure(ShardConfig { num: 3, shards: vec![2, 1, 1] }));
+    examples.push(Kind::Reconfigure(ShardConfig { num: 3, shards: vec![2, 1, 1], cluster_version: 1 }));
     examples.push(Kind::Tick(Tick { shard: 1, now_ms: 30 }));
     examples.push(Kind::Expire(Tick { shard: 1, now_ms: 40 }));
     examples
@@ -212,6 +212,8 @@ fn controller_commands() -> Vec<ctrl::Command> {
             address: "h:1".into(),
             peer_address: "h:2".into(),
             redis_address: "h:3".into(),
+            cluster_version_min: 1,
+            cluster_version_max: 1,
             zone: "z".into(),
         }),
     ];

@@ -195,6 +195,7 @@ pub const MESSAGES: &[MessageKind] = &[
     message_kind::<kv_v1::ReserveRequest>(),
     message_kind::<kv_v1::ReserveResponse>(),
     message_kind::<migration_v1::ChangeCutoverRequest>(),
+    message_kind::<ctrl_v1::FinalizeRequest>(),
     message_kind::<kv_v1::PollKeyRequest>(),
     message_kind::<kv_v1::PollKeyResponse>(),
     message_kind::<v1::CountRequest>(),

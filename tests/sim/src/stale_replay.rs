@@ -53,6 +53,8 @@ pub async fn replay_registration(world: &Arc<World>, record: NodeRecord) {
             peer_address,
             redis_address,
             zone,
+            cluster_version_min: 1,
+            cluster_version_max: record.cluster_version_max,
         }
     };
     let env = world.client_env(REGISTRATION_REPLAY_CLIENT);

@@ -196,7 +196,7 @@ mod tests {
     }
 
     fn sample_ops(weights: [u32; 4], registry: &Registry) -> Vec<AdminOp> {
-        let config = ShardConfig { num: 1, shards: vec![1; 8] };
+        let config = ShardConfig { num: 1, shards: vec![1; 8], cluster_version: 1 };
         let groups = (1..=3).map(|gid| (gid, vec![1, 2, 3])).collect();
         let options = AdminOptions { groups, weights, ..AdminOptions::default() };
         (0..500).filter_map(|seed| random_op(&options, &config, registry, &Rng::new(seed))).collect()

@@ -149,6 +149,13 @@ impl ShardCtrlerService for FakeService {
         Err(Status::internal("not implemented by the fake"))
     }
 
+    async fn finalize(
+        &self,
+        request: Request<flotilla_proto::ctrl_v1::FinalizeRequest>,
+    ) -> Result<Response<AdminResponse>, Status> {
+        self.0.admin(request.into_inner().request_id)
+    }
+
     async fn remove_node(
         &self,
         request: Request<flotilla_proto::ctrl_v1::RemoveNodeRequest>,

@@ -123,7 +123,7 @@ impl FakeCluster {
     pub fn with_id(id: ClusterId) -> Arc<Self> {
         let registry =
             Registry { revision: 1, cluster: id.to_string(), shards: SHARDS, ..Registry::default() };
-        let config = ShardConfig { num: 0, shards: vec![0; SHARDS as usize] };
+        let config = ShardConfig { num: 0, shards: vec![0; SHARDS as usize], cluster_version: 1 };
         Arc::new(Self {
             id,
             topology: watch::Sender::new((config, registry)),
@@ -145,7 +145,11 @@ impl FakeCluster {
     pub fn assign_shards(&self, owner: impl Fn(u32) -> u64) {
         self.topology.send_modify(|(config, _)| {
             self.old_configs.lock().insert(config.num, config.clone());
-            *config = ShardConfig { num: config.num + 1, shards: (0..SHARDS).map(owner).collect() };
+            *config = ShardConfig {
+                num: config.num + 1,
+                shards: (0..SHARDS).map(owner).collect(),
+                cluster_version: 1,
+            };
         });
     }
 

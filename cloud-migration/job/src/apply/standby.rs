@@ -71,6 +71,11 @@ pub(super) fn apply_step(
         StandbyStep::Commit(staged) => commit(&mut standby, staged)?,
         StandbyStep::Reload(base) => {
             ensure(standby.stop_point == 0, || "base: the point to publish is already chosen".to_owned())?;
+            // Each group derives the new config from its own, so it must not have missed a Finalize.
+            let cluster = store.cluster();
+            if cluster.config > record.config && cluster.settled < cluster.config {
+                return Err(Refusal::refused("the groups are adopting a new cluster version; retry").into());
+            }
             let revision = standby.revision + 1;
             let empty = initial(&Standby { base: base.clone(), ..standby })?;
             record.config = store.new_config();

@@ -263,8 +263,10 @@ mod tests {
         };
         let nodes = [(1, "a:1"), (2, "[::1]:2"), (3, ""), (4, "d:4")].map(node).into();
         let registry = Registry { shards: owners.len().try_into().unwrap(), nodes, ..Registry::default() };
-        let view =
-            TopologyView { config: ShardConfig { num: 7, shards: owners }.into(), registry: registry.into() };
+        let view = TopologyView {
+            config: ShardConfig { num: 7, shards: owners, cluster_version: 1 }.into(),
+            registry: registry.into(),
+        };
         Layout::new(&view, led, own, "", Some(IpAddr::from([10, 0, 0, client])))
     }
 

@@ -96,7 +96,7 @@ fn gateway_in(env: &Environment) -> Gateway {
     let groups =
         [1, 2].map(|gid| GroupRecord { gid, replicas: replicas.clone(), ..Default::default() }).into();
     let registry = Registry { revision: 1, shards: 2, nodes: vec![node], groups, ..Default::default() };
-    let config = ShardConfig { num: 1, shards: vec![1, 2] };
+    let config = ShardConfig { num: 1, shards: vec![1, 2], cluster_version: 1 };
     let view = TopologyView { config: Arc::new(config), registry: Arc::new(registry) };
     let topology = stream::iter([view]).chain(stream::pending()).boxed();
     Gateway::new(GatewayOptions { cluster: ClusterId::default(), node: NodeId(1), topology }, env)

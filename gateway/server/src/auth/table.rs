@@ -66,7 +66,7 @@ pub const RPCS: &[(&str, Methods)] = &[
             (AdminRead, &["PlanJoin", "PlanRebalance", "GetAccess"]),
             (Admin, &["Lock", "Unlock"]),
             (Admin, &["Join", "Leave", "Move", "CancelMove", "MoveMany", "Configure", "ResetClock"]),
-            (Admin, &["ChangeReplicas", "Drain", "RemoveNode", "TransferLeader", "ChangeAccess"]),
+            (Admin, &["ChangeReplicas", "Drain", "Finalize", "RemoveNode", "TransferLeader", "ChangeAccess"]),
             (Node, &["Register", "Report", "ReportLoads", "NodeHeartbeat"]),
             (Node, &["FinishReplicaChange", "TransferLocalLeader", "WatchTopology"]),
         ],

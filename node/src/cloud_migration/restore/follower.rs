@@ -16,6 +16,7 @@ use flotilla_proto::restore_v1::RunRequest;
 use flotilla_proto::restore_v1::step_request::Step;
 use flotilla_raft_store::{Group, Store};
 use flotilla_shardkv::api::restore::{FollowStep, base_id};
+use flotilla_types::ShardConfig;
 use flotilla_types::limits::SHARDS_MAX;
 use flotilla_types::mutants::{self, Mutant};
 use futures::future::try_join_all;
@@ -52,20 +53,22 @@ const WINDOW_POINTS_MAX: u64 = 16;
 /// Runs until the node stops. `store` supplies the timer that the node's periodic tasks share.
 pub async fn run(restorer: Restorer, store: Arc<Store>) {
     loop {
-        let Some((record, standby)) = restore_to_drive(&restorer) else {
+        let Some((record, standby, config)) = restore_to_drive(&restorer) else {
             sleep_until(store.aligned_deadline(IDLE_INTERVAL)).await;
             continue;
         };
-        let request = (record.id, standby.stop_point);
+        let request = (record.id, standby.stop_point, config.cluster_version);
         // A promotion must not wait for a request to a bucket that is gone.
         let interrupted = async {
-            while restore_to_drive(&restorer).map(|(record, standby)| (record.id, standby.stop_point))
+            while restore_to_drive(&restorer)
+                .map(|(record, standby, config)| (record.id, standby.stop_point, config.cluster_version))
                 == Some(request)
             {
                 sleep(INTERRUPT_INTERVAL).await;
             }
         };
-        let follower = Follower { restorer: &restorer, record, standby, is_open: false, access: None };
+        let follower =
+            Follower { restorer: &restorer, record, standby, config, is_open: false, access: None };
         tokio::select! {
             biased;
             () = Box::pin(follower.attempt()) => {}
@@ -74,11 +77,12 @@ pub async fn run(restorer: Restorer, store: Arc<Store>) {
     }
 }
 
-fn restore_to_drive(restorer: &Restorer) -> Option<(Arc<RestoreRecord>, Standby)> {
+fn restore_to_drive(restorer: &Restorer) -> Option<(Arc<RestoreRecord>, Standby, Arc<ShardConfig>)> {
     let group = restorer.replicas.controller().filter(Group::is_leader)?;
-    let record = group.machine().latest_restore()?.clone();
+    let machine = group.machine();
+    let record = machine.latest_restore()?.clone();
     let standby = record.open_standby()?.clone();
-    Some((record, standby))
+    Some((record, standby, machine.latest_config().clone()))
 }
 
 /// One attempt, which lasts until a failure, a new base or the end of the restore.
@@ -87,6 +91,8 @@ struct Follower<'r> {
     record: Arc<RestoreRecord>,
     /// The state as this attempt has left it. It is never read again: that would defeat the compare-and-set.
     standby: Standby,
+    /// The latest config when the attempt began. Only a Finalize makes it newer than that of `record`.
+    config: Arc<ShardConfig>,
     /// Whether every group is known to have opened the restore.
     is_open: bool,
     /// The users that this attempt has committed last.
@@ -127,6 +133,11 @@ impl Follower<'_> {
         let importer =
             Importer { restorer: self.restorer.clone(), id: self.record.id, config, dumped_shards: 0 };
         let groups = StandbyGroups { importer, reload_config: self.standby.reload_config };
+        if self.config.num > self.record.config {
+            for gid in groups.importer.groups() {
+                groups.send(gid, FollowStep::Finalize((*self.config).clone())).await?;
+            }
+        }
         if !self.standby.base_loaded {
             for gid in groups.importer.groups() {
                 groups.importer.send_step(gid, Step::Open(self.record.config)).await?;

@@ -10,8 +10,8 @@ use flotilla_proto::restore_v1::{FileShard, StepRequest, StepResponse};
 use flotilla_raft_store::Group;
 use flotilla_shardkv::api::restore::RestoreRows;
 use flotilla_shardkv::export::overlapping_shards;
+use flotilla_types::wire::decode_strict;
 use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId};
-use prost::Message;
 use tokio::time::{sleep, timeout};
 
 use super::{ATTEMPTS_MAX, BACKOFF, RestoreError, Restorer};
@@ -136,7 +136,7 @@ impl Importer {
 /// # Errors
 /// Returns an `Invalid` reply if `encoded` is not a `RestoreRows` message.
 pub fn decode_batch(restore: u64, encoded: Bytes) -> Result<Command, Reply> {
-    let rows = RestoreRows::decode(encoded);
+    let rows = decode_strict::<RestoreRows>(encoded);
     let rows = rows.map_err(|error| {
         Reply::refused(Code::Invalid, format!("cannot decode the restore batch: {error}"))
     })?;

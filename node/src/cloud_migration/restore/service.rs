@@ -15,9 +15,9 @@ use flotilla_server::quota::{ClientQuota, Work};
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::restore::{FollowRestore, FollowStep, OpenRestore, RestoreState};
 use flotilla_shardkv::api::{Query, QueryResult};
+use flotilla_types::wire::decode_strict;
 use flotilla_types::{EngineError, GroupId, Reader, ShardId};
 use futures::{Stream, StreamExt};
-use prost::Message;
 use tokio::sync::Semaphore;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
@@ -147,7 +147,7 @@ async fn apply_step(group: &Group<ShardKv>, request: StepRequest) -> Result<Step
         }
         Step::Follow(bytes) => {
             let invalid = |error| Reply::refused(Code::Invalid, format!("cannot decode the step: {error}"));
-            let follow = FollowRestore::decode(bytes).map_err(invalid)?;
+            let follow = decode_strict::<FollowRestore>(bytes).map_err(invalid)?;
             if let Some(FollowStep::Stage(_)) = follow.step
                 && let Some(refusal) = crate::disk::bulk_refusal(group)
             {

@@ -7,7 +7,7 @@ use flotilla_dump::{ManifestAccess, ManifestError};
 use flotilla_objstore::ObjstoreError;
 use flotilla_proto::ctrl_v1::access::{Change, User, UserState};
 use flotilla_proto::ctrl_v1::{AccessRules, Code};
-use prost::Message;
+use flotilla_types::wire::decode_strict;
 use tokio::time::sleep;
 
 use super::{ATTEMPTS_MAX, BACKOFF, RestoreError, Restorer};
@@ -23,7 +23,7 @@ const NAMES_SHOWN_MAX: usize = 20;
 pub fn rules_of(access: Option<&ManifestAccess>) -> Result<Option<AccessRules>, RestoreError> {
     let decode = |bytes: Vec<u8>| {
         let malformed = |error| ManifestError::Malformed(format!("its access rules do not decode ({error})"));
-        AccessRules::decode(&bytes[..]).map_err(malformed)
+        decode_strict::<AccessRules>(bytes.into()).map_err(malformed)
     };
     let rules = access.map(|access| access.bytes().and_then(decode));
     Ok(rules.transpose().map_err(ObjstoreError::from)?)

@@ -1,8 +1,8 @@
 //! The commands in the controller's Raft log.
 
 pub use super::generated::{
-    CancelMove, ChangeReplicas, Configure, Drain, FinishReplicaChange, Join, Leave, Lock, Move, MoveMany,
-    NewGroup, Register, RemoveNode, Report, Unlock,
+    CancelMove, ChangeReplicas, Configure, Drain, Finalize, FinishReplicaChange, Join, Leave, Lock, Move,
+    MoveMany, NewGroup, Register, RemoveNode, Report, Unlock,
 };
 
 /// One replicated command.
@@ -19,7 +19,7 @@ pub struct Command {
     /// The command. A missing kind is refused with `Invalid`.
     #[prost(
         oneof = "Kind",
-        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 18, 20, 21, 22, 25, 30, 40"
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 18, 20, 21, 22, 25, 30, 40"
     )]
     pub kind: Option<Kind>,
 }
@@ -87,6 +87,9 @@ pub enum Kind {
     /// Creates the groups that the scheduler has planned.
     #[prost(message, tag = "30")]
     AutoJoin(AutoJoin),
+    /// Raises the cluster version.
+    #[prost(message, tag = "16")]
+    Finalize(Finalize),
 }
 
 /// Creates the cluster.
@@ -104,6 +107,9 @@ pub struct Bootstrap {
     /// The bootstrap id, which distinguishes clusters that share a cluster id.
     #[prost(fixed64, tag = "4")]
     pub id: u64,
+    /// The initial cluster version, from 1.
+    #[prost(uint32, tag = "5")]
+    pub cluster_version: u32,
 }
 
 /// A [`Join`] that the scheduler has planned for the cluster setting `groups-per-node`.

@@ -110,6 +110,9 @@ pub struct Assign {
     /// The highest write counter of any copy.
     #[prost(uint64, tag = "4")]
     pub counter_max: u64,
+    /// The highest cluster version of any group. The controller may have lost the `Finalize` that set it.
+    #[prost(uint32, tag = "5")]
+    pub cluster_version: u32,
 }
 
 /// Moves a recovery on to its next phase.

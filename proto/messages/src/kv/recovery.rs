@@ -76,6 +76,9 @@ pub struct CopyReport {
     /// Whether a cutover has fenced the group.
     #[prost(bool, tag = "4")]
     pub fenced: bool,
+    /// The group's cluster version.
+    #[prost(uint32, tag = "5")]
+    pub cluster_version: u32,
 }
 
 /// One group's copy of a shard.

@@ -66,7 +66,7 @@ pub struct FollowRestore {
     #[prost(uint64, tag = "2")]
     pub reload_config: u64,
     /// The step. A missing one is refused as invalid.
-    #[prost(oneof = "FollowStep", tags = "3, 4, 5")]
+    #[prost(oneof = "FollowStep", tags = "3, 4, 5, 6")]
     pub step: Option<FollowStep>,
 }
 
@@ -83,6 +83,9 @@ pub enum FollowStep {
     /// number of batches that remain.
     #[prost(uint64, tag = "5")]
     Apply(u64),
+    /// Adopts a config that only raises the cluster version. A restoring group fetches no configs itself.
+    #[prost(message, tag = "6")]
+    Finalize(flotilla_types::ShardConfig),
 }
 
 /// Changed rows for any shards of one group.

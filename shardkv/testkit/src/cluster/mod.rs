@@ -240,7 +240,7 @@ pub struct TestCluster {
 
 impl TestCluster {
     pub fn new(shards: u32) -> Self {
-        let initial = ShardConfig { num: 0, shards: vec![0; shards as usize] };
+        let initial = ShardConfig { num: 0, shards: vec![0; shards as usize], cluster_version: 1 };
         Self {
             shards,
             now_ms: START_MS,

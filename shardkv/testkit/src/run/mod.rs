@@ -68,7 +68,7 @@ impl ScheduleRunner {
             options.limits.idempotency_retention_ms = IDEMPOTENCY_RETENTION_MS;
             cluster.groups.push(Group::new(options));
         }
-        cluster.configs.push(ShardConfig { num: 1, shards: vec![1, 2] });
+        cluster.configs.push(ShardConfig { num: 1, shards: vec![1, 2], cluster_version: 1 });
         Self {
             cluster,
             models: vec![ShardModel::default(); SHARDS as usize],
@@ -124,7 +124,7 @@ impl ScheduleRunner {
             Step::AdvanceTime { ms } => self.cluster.now_ms += ms,
             Step::Config { owners } => {
                 let num = self.cluster.configs.len() as u64;
-                self.cluster.configs.push(ShardConfig { num, shards: owners });
+                self.cluster.configs.push(ShardConfig { num, shards: owners, cluster_version: 1 });
             }
             Step::Reconfigure { gid: 0 } => (1..=GROUPS).for_each(|gid| self.step(Step::Reconfigure { gid })),
             Step::Reconfigure { gid } => {

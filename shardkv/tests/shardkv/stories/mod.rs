@@ -66,7 +66,11 @@ impl goldenscript::Runner for StoryRunner {
             }
             Command::Config(num, owners) => {
                 assert_eq!(*num, self.cluster.configs.len() as u64, "configs must be numbered consecutively");
-                self.cluster.configs.push(ShardConfig { num: *num, shards: owners.clone() });
+                self.cluster.configs.push(ShardConfig {
+                    num: *num,
+                    shards: owners.clone(),
+                    cluster_version: 1,
+                });
             }
             Command::Time(now_ms) => self.cluster.now_ms = 1_000_000 + now_ms,
             Command::TrustClocks(answer) => self.cluster.has_trusted_clocks = answer == "yes",

@@ -56,7 +56,7 @@ impl Fixture {
     /// Recovers from the lost quorum of the group that first served `shard`, and gives the shard back to it.
     fn recover(&mut self, shard: u32, refill: Vec<u32>) {
         let recovery = self.cluster.configs.len() as u64;
-        let config = Some(ShardConfig { num: recovery, shards: vec![1, 2, 3] });
+        let config = Some(ShardConfig { num: recovery, shards: vec![1, 2, 3], cluster_version: 1 });
         let reset = Reset { config, damaged: vec![shard], refill, version_floor: VERSION_FLOOR };
         for gid in [1, 2, 3] {
             let lost_quorum = gid == u64::from(shard) + 1;

@@ -54,7 +54,7 @@ impl Fixture {
     /// Lets all groups adopt a config with these owners, which starts the moves.
     fn assign(&mut self, owners: [u64; 3]) {
         let num = self.cluster.configs.len() as u64;
-        self.cluster.configs.push(ShardConfig { num, shards: owners.into() });
+        self.cluster.configs.push(ShardConfig { num, shards: owners.into(), cluster_version: 1 });
         for gid in [1, 2, 3] {
             self.cluster.step(GroupId(gid), &Action::FetchConfig { num: ConfigNum(num) });
         }

@@ -11,7 +11,9 @@ use flotilla_proto::ctrl_v1::{
     ReportRequest, ShardLoad, TransferLeaderRequest, TransferLocalLeaderRequest, Unlock, UnlockRequest,
     WatchConfigRequest, node_heartbeat,
 };
-use flotilla_proto::ctrl_v1::{ChangeAccessRequest, GetAccessRequest, PlanJoinRequest, WatchTopologyRequest};
+use flotilla_proto::ctrl_v1::{
+    ChangeAccessRequest, Finalize, FinalizeRequest, GetAccessRequest, PlanJoinRequest, WatchTopologyRequest,
+};
 use flotilla_types::Wire;
 
 use super::{SampleRequest, UNUSED_ID, sample};
@@ -55,6 +57,8 @@ fn node_requests() -> Vec<SampleRequest> {
         peer_address: "h:2".to_owned(),
         redis_address: "h:3".to_owned(),
         zone,
+        cluster_version_min: 1,
+        cluster_version_max: 1,
     };
     let group = node_heartbeat::Group {
         gid: 1,
@@ -76,12 +80,16 @@ fn node_requests() -> Vec<SampleRequest> {
     };
     let remove = Some(RemoveNode { node: UNUSED_ID });
     let controllers = vec![plan::Controller { node: UNUSED_ID, disk: 3, address: "h:1".to_owned() }];
-    let plan = Some(Plan { id: 1, shards: 2, controllers });
+    let plan = Some(Plan { id: 1, shards: 2, controllers, cluster_version: 1 });
     let bootstrap = "bootstrap.v1.BootstrapService";
     vec![
         sample(bootstrap, "Init", &InitRequest { shards: 2 }),
         sample(bootstrap, "AcceptPlan", &AcceptPlanRequest { plan }),
         sample(bootstrap, "Identify", &IdentifyRequest { disk: 3 }),
+        ctrl(
+            "Finalize",
+            &FinalizeRequest { request_id: 41, finalize: Some(Finalize { cluster_version: 2 }) },
+        ),
         ctrl("RemoveNode", &RemoveNodeRequest { request_id: 25, remove }),
         ctrl("Register", &RegisterRequest { register: Some(register), signed_copy: vec![vec![1]] }),
         ctrl(

@@ -1,0 +1,34 @@
+//! `flotilla ctl finalize`: ends a rolling upgrade by raising the cluster version.
+
+use anyhow::Result;
+use flotilla_client::Client;
+use serde_json::json;
+
+use super::settle;
+use crate::{GlobalArgs, exit, output};
+
+pub const AFTER_HELP: &str = "Run it once every node has the new release. It turns on that release's \
+    features, and no node can return to the previous release afterwards. It waits up to --timeout for shard \
+    moves and backups to finish, and again for every group to switch. It is safe to repeat.";
+
+/// Runs `flotilla ctl finalize`. The nodes determine the version, because this binary may be another release.
+pub async fn run(global: &GlobalArgs, client: &Client) -> Result<()> {
+    let admin = client.admin();
+    let config = admin.query(None).await?.config;
+    let config = config.ok_or_else(|| exit::failure("the cluster is not initialised; run flotilla init"))?;
+    let registry = admin.registry().await?;
+    // If only some nodes are upgraded, the controller's refusal names the others.
+    let is_due = registry.nodes.iter().any(|node| node.cluster_version_max > config.cluster_version);
+    let version = config.cluster_version + u32::from(is_due);
+    if is_due {
+        let committed = admin.finalize(version).await?;
+        settle::wait_until_settled(global, committed.config, &[], Some(global.timeout)).await?;
+    }
+    match (global.json, is_due) {
+        (true, _) => output::json(&json!({ "cluster_version": version, "changed": is_due })),
+        (false, true) => output::line(format_args!("the cluster version is now {version}")),
+        (false, false) => output::line(format_args!(
+            "the cluster version is already {version}, the highest that the nodes support"
+        )),
+    }
+}

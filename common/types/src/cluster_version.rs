@@ -1,0 +1,77 @@
+//! The cluster version, which lets two releases run together.
+//!
+//! It is a field of every [config](crate::ShardConfig), so the replicas of a group switch at the same log
+//! index. Only `flotilla ctl finalize` raises it. Until then, a new build must behave like its predecessor.
+//! `CONTRIBUTING.md` has the rules.
+
+use crate::EngineError;
+
+/// The cluster version of the first release.
+pub const FIRST: u32 = 1;
+
+/// The cluster versions of this build: the previous release's and its own.
+pub const SUPPORTED: SupportedVersions = SupportedVersions { min: 1, max: 1 };
+
+/// The cluster versions at which a build can be a member of a cluster.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct SupportedVersions {
+    /// The lowest version, inclusive.
+    pub min: u32,
+    /// The highest version, inclusive.
+    pub max: u32,
+}
+
+impl SupportedVersions {
+    /// Checks that the cluster version `found` is in this range.
+    ///
+    /// # Errors
+    /// Returns [`Unsupported`] if it is not.
+    pub fn check(self, found: u32) -> Result<(), Unsupported> {
+        if found < self.min {
+            return Err(Unsupported::TooOld { found, min: self.min });
+        }
+        check_known(found, self.max)
+    }
+}
+
+/// Checks that a build whose highest version is `max` can use data of version `found`. There is no lower
+/// limit, because a new replica may replay a log that began several releases ago.
+///
+/// # Errors
+/// Returns [`Unsupported::TooNew`] if it cannot.
+pub fn check_known(found: u32, max: u32) -> Result<(), Unsupported> {
+    if found > max { Err(Unsupported::TooNew { found, max }) } else { Ok(()) }
+}
+
+/// Why this build cannot use a cluster or its data, although nothing is corrupt.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum Unsupported {
+    /// The cluster has been finalized for a later release.
+    #[error("the cluster version is {found}, but this build supports at most {max}: upgrade this node")]
+    TooNew {
+        /// The cluster version.
+        found: u32,
+        /// The build's highest version.
+        max: u32,
+    },
+    /// The operator has skipped a release, or has not finalized it.
+    #[error(
+        "the cluster version is {found}, but this build needs at least {min}: install each earlier release \
+         in turn, and run `flotilla ctl finalize` after each"
+    )]
+    TooOld {
+        /// The cluster version.
+        found: u32,
+        /// The build's lowest version.
+        min: u32,
+    },
+    /// A later release has encoded a message of the named type.
+    #[error("{0} has fields that this build does not know: upgrade this node")]
+    UnknownFields(&'static str),
+}
+
+impl From<Unsupported> for EngineError {
+    fn from(error: Unsupported) -> Self {
+        Self::new("the data is from another release", error)
+    }
+}

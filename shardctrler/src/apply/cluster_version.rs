@@ -1,0 +1,141 @@
+//! The Finalize command, which raises the cluster version, and the version that each command needs.
+
+use std::collections::BTreeSet;
+
+use flotilla_cloud_migration::RestoreRecord;
+use flotilla_cloud_migration::command::Kind as JobKind;
+use flotilla_types::ShardConfig;
+use flotilla_types::cluster_version::FIRST;
+
+use crate::api::Code;
+use crate::api::command::Kind;
+use crate::api::settings::Setting;
+use crate::apply::groups::describe_slowest_group;
+use crate::apply::migrations::check_not_paused;
+use crate::apply::recovery::check_not_recovering;
+use crate::gc;
+use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
+use crate::state_machine::ShardCtrler;
+use crate::write_batch::CtrlerWriteBatch;
+
+/// Creates a config with the cluster version `version`, unless the cluster already has it.
+pub(crate) fn finalize(batch: &mut CtrlerWriteBatch<'_, '_, '_>, version: u32) -> CommandResult {
+    let current = batch.latest_config.cluster_version;
+    if version == current {
+        return Ok(CommandOutput::default());
+    }
+    ensure(current.checked_add(1) == Some(version), || {
+        format!("cluster_version: {version} does not follow {current}; finalize each release in turn")
+    })?;
+    check_nodes(batch, version)?;
+    check_idle(batch)?;
+    let shards = batch.latest_config.shards.clone();
+    batch.put_config(ShardConfig { cluster_version: version, ..batch.next_config(shards) });
+    gc::run(batch);
+    Ok(CommandOutput::default())
+}
+
+fn check_nodes(state: &ShardCtrler, version: u32) -> Result<(), Refusal> {
+    let registry = &state.registry;
+    // The controller's initial replicas exist before their nodes have registered.
+    let controllers = registry.group(0).into_iter().flat_map(|group| &group.replicas).map(|it| it.node);
+    let is_behind = |node: &u64| registry.node(*node).is_none_or(|it| it.cluster_version_max < version);
+    let behind: BTreeSet<u64> =
+        registry.nodes.iter().map(|it| it.node).chain(controllers).filter(is_behind).collect();
+    if behind.is_empty() {
+        return Ok(());
+    }
+    let behind: Vec<String> = behind.iter().map(u64::to_string).collect();
+    Err(Refusal::refused(format!(
+        "these nodes do not support cluster version {version}: {}; upgrade them, or remove those that are \
+         gone for good",
+        behind.join(", ")
+    )))
+}
+
+/// Checks that no shard move, dump or restore would span two versions.
+fn check_idle(state: &ShardCtrler) -> Result<(), Refusal> {
+    if state.live_groups().next().is_none() {
+        return Err(Refusal::refused("the cluster has no group yet; join one first"));
+    }
+    // A standby's restore may stay open for years, so only the loading of its base counts.
+    let standby = state.latest_restore.as_deref().and_then(RestoreRecord::open_standby);
+    if standby.is_some_and(|standby| standby.follows && standby.base_loaded) {
+        check_not_recovering(state)?;
+    } else {
+        check_not_paused(state)?;
+    }
+    if let Some(job) = state.migrations.values().find(|job| !job.state().is_terminal()) {
+        let message = format!("migration {} is running ({}); wait for it or cancel it", job.id, job.state());
+        return Err(Refusal { migration: job.id, ..Refusal::new(Code::Paused, message) });
+    }
+    let latest = state.counters.config;
+    if gc::min_settled_config(state) < latest {
+        let message = format!("config {latest} is not settled yet; {}", describe_slowest_group(state));
+        return Err(Refusal::new(Code::Paused, message));
+    }
+    Ok(())
+}
+
+/// The matches list every kind, so that a new one does not compile until it has a version.
+pub(crate) fn required_version(kind: &Kind) -> u32 {
+    match kind {
+        Kind::Configure(request) => Setting::from_name(&request.name).map_or(FIRST, |it| it.cluster_version),
+        Kind::Finalize(request) => request.cluster_version.saturating_sub(1),
+        Kind::Migration(command) => command.kind.as_ref().map_or(FIRST, migration_version),
+        Kind::Bootstrap(_)
+        | Kind::Register(_)
+        | Kind::Join(_)
+        | Kind::Leave(_)
+        | Kind::Move(_)
+        | Kind::Report(_)
+        | Kind::Lock(_)
+        | Kind::Unlock(_)
+        | Kind::CancelMove(_)
+        | Kind::MoveMany(_)
+        | Kind::Access(_)
+        | Kind::ResetClock(_)
+        | Kind::ChangeReplicas(_)
+        | Kind::FinishReplicaChange(_)
+        | Kind::Drain(_)
+        | Kind::Recover(_)
+        | Kind::RemoveNode(_)
+        | Kind::AutoJoin(_) => FIRST,
+    }
+}
+
+fn migration_version(kind: &JobKind) -> u32 {
+    match kind {
+        JobKind::Create(_)
+        | JobKind::Cancel(_)
+        | JobKind::Retry(_)
+        | JobKind::Forget(_)
+        | JobKind::Claim(_)
+        | JobKind::Renew(_)
+        | JobKind::Release(_)
+        | JobKind::SetProgress(_)
+        | JobKind::PinConfig(_)
+        | JobKind::GroupFrozen(_)
+        | JobKind::FreezeVerified(_)
+        | JobKind::Fail(_)
+        | JobKind::Assign(_)
+        | JobKind::FilesPlanned(_)
+        | JobKind::FileDumped(_)
+        | JobKind::UploadCreated(_)
+        | JobKind::PartsDone(_)
+        | JobKind::FileDone(_)
+        | JobKind::CompensationDone(_)
+        | JobKind::SetExternalId(_)
+        | JobKind::AddEvent(_)
+        | JobKind::GroupFailed(_)
+        | JobKind::Restore(_)
+        | JobKind::Standby(_)
+        | JobKind::ChangeCutover(_)
+        | JobKind::SetSchedule(_)
+        | JobKind::RunSchedule(_)
+        | JobKind::BackupDeleted(_)
+        | JobKind::SkipFreezeIds(_)
+        | JobKind::RecordPoint(_)
+        | JobKind::ArchivingStopped(_) => FIRST,
+    }
+}

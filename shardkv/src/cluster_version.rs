@@ -1,0 +1,62 @@
+//! The cluster version that each command needs. The matches list every kind, so that a new one does not
+//! compile until it has a version.
+
+use flotilla_types::cluster_version::FIRST;
+
+use crate::api::Txn;
+use crate::api::command::Kind;
+use crate::api::op::{Kind as OpKind, Op};
+
+pub(crate) fn required_version(kind: &Kind) -> u32 {
+    match kind {
+        Kind::Write(write) => write.op.as_ref().map_or(FIRST, op_version),
+        Kind::Prepare(prepare) => txn_version(&prepare.part),
+        Kind::Reconfigure(_)
+        | Kind::InsertShards(_)
+        | Kind::Seal(_)
+        | Kind::DeleteShards(_)
+        | Kind::AckSourceGc(_)
+        | Kind::Tick(_)
+        | Kind::Expire(_)
+        | Kind::SettledReported(_)
+        | Kind::Freeze(_)
+        | Kind::Thaw(_)
+        | Kind::RenewFreeze(_)
+        | Kind::ExpireFreeze(_)
+        | Kind::SetFence(_)
+        | Kind::OpenRestore(_)
+        | Kind::RestoreRows(_)
+        | Kind::PublishRestore(_)
+        | Kind::AbandonRestore(_)
+        | Kind::FollowRestore(_)
+        | Kind::ResetClock(_)
+        | Kind::AbandonMove(_)
+        | Kind::Finish(_)
+        | Kind::Inquire(_)
+        | Kind::RenewFeeds(_)
+        | Kind::Archive(_)
+        | Kind::HoldExpiry(_)
+        | Kind::GracePeriod(_)
+        | Kind::Recovery(_)
+        | Kind::TrackPrefixes(_) => FIRST,
+    }
+}
+
+fn txn_version(txn: &Txn) -> u32 {
+    txn.ops().map(op_version).max().unwrap_or(FIRST)
+}
+
+fn op_version(op: &Op) -> u32 {
+    let Some(kind) = &op.kind else { return FIRST };
+    match kind {
+        OpKind::Txn(txn) => txn_version(txn),
+        OpKind::Get(_)
+        | OpKind::Put(_)
+        | OpKind::Append(_)
+        | OpKind::Delete(_)
+        | OpKind::CompareAndSet(_)
+        | OpKind::Increment(_)
+        | OpKind::Expire(_)
+        | OpKind::KeepAlive(_) => FIRST,
+    }
+}
