@@ -3,6 +3,7 @@
 mod access;
 mod backup_schedule;
 mod clock_and_request_ids;
+mod cluster_version;
 mod cutover;
 mod growth;
 mod load_balance;

@@ -4,6 +4,7 @@ mod arbitrary_input;
 mod archive;
 mod bounded_work;
 mod clock_reset;
+mod cluster_version;
 mod collections;
 mod convergence;
 mod coordinator;

@@ -101,5 +101,6 @@ mod stale_replay;
 pub mod tcp;
 pub mod trace;
 mod unhealed;
+pub mod upgrade;
 pub mod user_workload;
 pub mod world;

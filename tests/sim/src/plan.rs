@@ -127,6 +127,8 @@ pub struct SimPlan {
     pub auto_join: bool,
     /// Whether the cluster setting `replicas` rises and falls during the faults.
     pub resize: bool,
+    /// Whether the nodes are upgraded, rolled back and finalized during the faults.
+    pub upgrade: bool,
     /// The only host whose disk may be wiped or corrupted.
     pub disk_loss_host: u64,
     /// Whether cloud migrations run alongside the workload.
@@ -262,6 +264,11 @@ pub struct Overrides {
     /// Raise the cluster setting `replicas` when the faults begin, and lower it halfway through them.
     #[arg(long, conflicts_with_all = ["tcp", "case", "operator_errors"])]
     pub resize: bool,
+    /// Restart nodes as this release or the next one during the faults, and finalize the upgrade.
+    #[arg(long, conflicts_with_all = [
+        "tcp", "case", "operator_errors", "scale", "clock_jumps", "continuous", "loses_quorum",
+    ])]
+    pub upgrade: bool,
     /// Make fsync a no-op, to test that the checkers detect lost writes.
     #[arg(long)]
     pub fake_fsync: bool,
@@ -297,6 +304,7 @@ impl Overrides {
             ("redis", self.redis),
             ("auto-join", self.auto_join),
             ("resize", self.resize),
+            ("upgrade", self.upgrade),
             ("clock-jumps", self.clock_jumps),
             ("no-faults", self.no_faults),
             ("tcp", self.tcp),
@@ -473,6 +481,7 @@ impl SimPlan {
             users: overrides.users,
             auto_join: overrides.auto_join,
             resize: overrides.resize,
+            upgrade: overrides.upgrade,
             continuous: None,
             scale: false,
             redis: false,

@@ -275,6 +275,7 @@ async fn run_phases(
     stats.counters.iter().for_each(|(name, count)| world.count(name, *count));
 
     run_status::enter_phase("convergence");
+    Box::pin(crate::upgrade::finish(world, &client)).await?;
     Box::pin(crate::resize::finish(world, &client)).await?;
     Box::pin(crate::growth::finish(world, &client)).await?;
     wait_for_convergence(world, &client).await?;
@@ -316,6 +317,10 @@ async fn inject_faults(
         None if plan.clock_jumps => {
             let clock_jumps = Box::pin(crate::clock_jump::run(world.clone(), client.clone(), deadline));
             tokio::join!(nemesis::run(world.clone(), deadline), clock_jumps);
+        }
+        None if plan.upgrade => {
+            let upgrade = Box::pin(crate::upgrade::run(world, client, deadline));
+            tokio::join!(nemesis::run(world.clone(), deadline), upgrade);
         }
         None if crate::unhealed::is_enabled(plan) => Box::pin(crate::unhealed::run(world, deadline)).await?,
         None => nemesis::run(world.clone(), deadline).await,

@@ -87,6 +87,8 @@ pub struct World {
     reset: Mutex<Option<ClusterReset>>,
     /// Whether the operator has yet to run `flotilla init` on the current cluster.
     needs_init: AtomicBool,
+    /// The probability, in thousandths, that a node starts as the next release.
+    pub(crate) upgraded_permille: Mutex<u64>,
 }
 
 impl World {
@@ -139,6 +141,7 @@ impl World {
             added_controller: Mutex::default(),
             reset: Mutex::default(),
             needs_init: AtomicBool::new(true),
+            upgraded_permille: Mutex::default(),
             trace,
             plan,
         }
@@ -251,7 +254,12 @@ impl World {
         if self.needs_init.swap(false, Ordering::Relaxed) {
             tokio::spawn(self.clone().init_cluster(id));
         }
-        self.start_with(id, self.node_options(id));
+        let mut options = self.node_options(id);
+        let rng = self.rng.fork("release", id).fork("life", self.host(id).incarnation());
+        if rng.permille(*self.upgraded_permille.lock()) {
+            options.settings.cluster_versions = crate::upgrade::NEXT;
+        }
+        self.start_with(id, options);
     }
 
     /// Runs `flotilla init` on the node of host `id` until the cluster exists.

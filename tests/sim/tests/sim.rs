@@ -32,6 +32,7 @@ mod scans;
 mod scripted;
 mod timing;
 mod transactions;
+mod upgrade;
 mod users;
 mod watch;
 

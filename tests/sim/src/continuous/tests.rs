@@ -11,6 +11,7 @@ use crate::host::Crash;
 use crate::plan::Overrides;
 use crate::restore_workload::{RestoreOutcome, request_restore};
 use crate::trace::Trace;
+use crate::upgrade::{NEXT, replica_versions, restart_as};
 
 const SECOND: Duration = Duration::from_secs(1);
 const TTL: Duration = Duration::from_secs(10);
@@ -114,4 +115,24 @@ async fn key_that_became_due_during_a_cutover_can_be_renewed_on_the_standby() {
     sleep(5 * SECOND).await;
     assert!(standby.client.get("renewed").await.unwrap().is_some());
     assert_eq!(standby.client.get("not renewed").await.unwrap(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn standby_and_source_are_finalized_while_the_backup_runs() {
+    let (source, standby) = Box::pin(source_and_standby()).await;
+    for cluster in [&standby, &source] {
+        for id in cluster.world.host_ids() {
+            restart_as(&cluster.world, id, NEXT).await;
+        }
+        let admin = cluster.client.admin();
+        let config = admin.finalize(NEXT.max).await.unwrap().config;
+        sleep(5 * SECOND).await;
+        assert_eq!(replica_versions(&cluster.world), [NEXT.max; 3]);
+        assert_eq!(admin.registry().await.unwrap().group(1).unwrap().settled, config);
+    }
+    source.client.put("key", "new").await.unwrap();
+    let from = source.client.admin();
+    let to = standby.client.admin();
+    Box::pin(cutover::run(&from, &to, cutover::Options::default(), |_, _| ())).await.unwrap();
+    assert_eq!(standby.client.get("key").await.unwrap().unwrap().value, "new");
 }

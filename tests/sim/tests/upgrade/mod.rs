@@ -1,0 +1,79 @@
+//! Rolling upgrades, rollbacks and Finalize.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use flotilla_client::{Client, ClientOptions, NewGroup};
+use flotilla_sim::host::Crash;
+use flotilla_sim::net::address;
+use flotilla_sim::upgrade::{NEXT, replica_versions, restart_as};
+use flotilla_types::cluster_version::SUPPORTED;
+use tokio::time::sleep;
+
+use crate::scripted;
+
+#[test]
+fn node_can_roll_back_until_finalize_and_keeps_its_data_if_it_tries_later() {
+    scripted::with_cluster(scripted::plan(3, 2, vec![(1, vec![1, 2, 3])]), async |world, client| {
+        let admin = client.admin();
+        client.put("key", "value").await.expect("a write");
+        for (node, versions) in [(1, NEXT), (2, NEXT), (3, NEXT), (2, SUPPORTED)] {
+            restart_as(&world, node, versions).await;
+        }
+        let refusal = admin.finalize(NEXT.max).await.expect_err("node 2 is old").to_string();
+        assert!(refusal.contains(": 2; upgrade them"), "{refusal}");
+        // The leader refuses this one before it is in the log.
+        let refusal = admin.finalize(NEXT.max + 1).await.expect_err("it skips a version").to_string();
+        assert!(refusal.contains("cannot be replicated: it needs cluster version"), "{refusal}");
+        restart_as(&world, 2, NEXT).await;
+        assert_eq!(replica_versions(&world), [NEXT.min; 3]);
+
+        // Node 3 misses the Finalize, so nothing on its disk stops the old release.
+        world.crash(3, Crash::Kill);
+        admin.finalize(NEXT.max).await.expect("every node has registered the new release");
+        restart_as(&world, 3, SUPPORTED).await;
+        let error = world.host(3).exit_result().expect("node 3 exits").expect_err("it fails").to_string();
+        assert!(error.contains("upgrade this node") && !error.contains("corrupt"), "{error}");
+        restart_as(&world, 3, NEXT).await;
+        restart_as(&world, 1, SUPPORTED).await;
+        assert!(!world.host(1).is_running(), "node 1 knows the version, so it must not start");
+        restart_as(&world, 1, NEXT).await;
+
+        admin.join(vec![NewGroup { gid: 2, nodes: vec![1, 2, 3] }]).await.expect("a join");
+        sleep(Duration::from_secs(10)).await;
+        assert_eq!(replica_versions(&world), [NEXT.max; 6]);
+        assert!(client.get("key").await.expect("a read").is_some());
+    });
+}
+
+#[test]
+fn new_cluster_starts_at_the_highest_version_that_all_its_nodes_support() {
+    for third in [SUPPORTED, NEXT] {
+        scripted::with_world(scripted::plan(3, 2, Vec::new()), async |world| {
+            for (node, versions) in [(1, NEXT), (2, NEXT), (3, third)] {
+                restart_as(&world, node, versions).await;
+            }
+            world.clone().init_cluster(1).await;
+            sleep(Duration::from_secs(5)).await;
+            let options = ClientOptions::new([1, 2, 3].map(address));
+            let client = Client::connect_with(options, &world.client_env(1)).await.expect("a client");
+            let config = client.admin().query(None).await.expect("a query").config.expect("a config");
+            assert_eq!(config.cluster_version, third.max);
+        });
+    }
+}
+
+/// The checks are in `upgrade.rs`.
+#[test]
+fn cluster_is_finalized_under_faults_and_rollbacks() {
+    let mut finalized = 0;
+    for (seed, faults, admins) in [(1, "network,failpoints", 0), (5, "crash", 0), (8, "crash,partition", 1)] {
+        let flags = "--upgrade --migrates false --clients 2 --faults-ms 20000";
+        let options = format!("--seed {seed} --classes {faults} --with {faults} --admins {admins} {flags}");
+        let summary = crate::run_seed(options.split_whitespace(), &BTreeMap::new(), Path::new("."));
+        assert_eq!(summary.violations, [], "{options}");
+        finalized += summary.counts.get("finalized_under_faults").unwrap_or(&0);
+    }
+    assert!(finalized > 0, "no cluster was finalized before the faults ended");
+}
