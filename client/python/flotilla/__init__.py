@@ -1,0 +1,28 @@
+"""The Python client of Flotilla. Start with `Client`."""
+
+from . import compare, op
+from ._client import Client
+from ._errors import CompactedError, FlotillaError, LockHeldError, LockLostError, OutcomeUnknownError
+from ._lock import Lock
+from ._transaction import Transaction
+from ._watch import Watch
+from .flotilla_pb2 import Entry, Event, GetResponse, TxnResponse, WatchResponse
+
+__all__ = [
+    "Client",
+    "CompactedError",
+    "Entry",
+    "Event",
+    "FlotillaError",
+    "GetResponse",
+    "Lock",
+    "LockHeldError",
+    "LockLostError",
+    "OutcomeUnknownError",
+    "Transaction",
+    "TxnResponse",
+    "Watch",
+    "WatchResponse",
+    "compare",
+    "op",
+]

@@ -1,0 +1,109 @@
+"""Locks that renew themselves."""
+
+import logging
+import math
+import os
+import socket
+import threading
+import time
+import uuid
+from typing import Self
+
+from . import flotilla_pb2 as pb
+from ._arguments import to_ttl_ms
+from ._errors import FlotillaError, LockHeldError, LockLostError
+from ._transport import ATTEMPT_SHARE, Transport
+
+# The parts of the TTL after which a lock is renewed, and after which it counts as lost. Both start when the last
+# successful renewal was sent. The rest of the TTL is the holder's time to stop.
+RENEW_AFTER = 1 / 4
+LOST_AFTER = 3 / 4
+
+
+class Lock:
+    """An acquired lock, from `Client.lock`. A thread renews it until `release` or the end of a `with` block.
+
+    `token` is the fencing token, which is the version of `key`. The event `lost` is set once a renewal finds
+    the key changed, or none has succeeded for three quarters of the TTL. A stalled process notices that too
+    late, so guard writes with `compare.version(lock.key, lock.token)`.
+    """
+
+    def __init__(self, transport: Transport, key: bytes, ttl: float, wait: float | None) -> None:
+        self.key = key
+        self.lost = threading.Event()
+        self._transport = transport
+        self._ttl = ttl
+        self._released = threading.Event()
+        # The holder is unique, so a repeated request recognizes its own lock and no other.
+        holder = f"{socket.gethostname()[:64]}:{os.getpid()}:{uuid.uuid4().hex}"
+        deadline = math.inf if wait is None else time.monotonic() + wait
+        self.token = self._acquire(holder, deadline)
+        # The TTL began at an unknown moment of the wait. A renewal gives it a known start.
+        self._renewed_at = time.monotonic()
+        if not self._renew():
+            raise self._lost_error()
+        threading.Thread(target=self._keep_renewing, name="flotilla-lock", daemon=True).start()
+
+    def release(self) -> None:
+        """Releases the lock. Further calls do nothing.
+
+        Raises `LockLostError` if the lock was lost. After another `FlotillaError` it expires with its TTL.
+        """
+        if self._released.is_set():
+            return
+        self._released.set()
+        # Unlike `Unlock`, this takes an idempotency key, so a retry can tell its own release from a loss.
+        request = pb.CompareAndSetRequest(key=self.key, expected_version=self.token, delete=True)
+        try:
+            if not self._transport.write("CompareAndSet", request, pb.CompareAndSetResponse, None).succeeded:
+                self.lost.set()
+        except FlotillaError:
+            if not self.lost.is_set():
+                raise
+        if self.lost.is_set():
+            raise self._lost_error()
+
+    def _acquire(self, holder: str, deadline: float) -> int:
+        request = pb.LockRequest(key=self.key, holder=holder, ttl_ms=to_ttl_ms(self._ttl))
+        while True:
+            wait = min(deadline - time.monotonic(), self._transport.timeout * ATTEMPT_SHARE / 2)
+            request.wait_ms = max(0, math.ceil(wait * 1000))
+            try:
+                return self._transport.call("Lock", request, pb.LockResponse).token
+            except LockHeldError:
+                if time.monotonic() >= deadline:
+                    raise
+
+    def _renew(self) -> bool:
+        sent_at = time.monotonic()
+        timeout = self._renewed_at + self._ttl * LOST_AFTER - sent_at
+        request = pb.KeepAliveRequest(key=self.key, ttl_ms=to_ttl_ms(self._ttl), expected_version=self.token)
+        found = self._transport.call("KeepAlive", request, pb.KeepAliveResponse, timeout=timeout).found
+        self._renewed_at = sent_at
+        return found
+
+    def _keep_renewing(self) -> None:
+        try:
+            while not self._released.wait(self._renewed_at + self._ttl * RENEW_AFTER - time.monotonic()):
+                if not self._renew():
+                    break
+        except FlotillaError as error:
+            logging.getLogger("flotilla").warning("cannot renew the lock %r: %s", self.key, error)
+        finally:
+            if not self._released.is_set():
+                self.lost.set()
+
+    def _lost_error(self) -> LockLostError:
+        message = f"the lock {self.key!r} was deleted or not renewed in time: check the work that it protected"
+        return LockLostError("LOCK_NOT_HELD", message)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        try:
+            self.release()
+        except FlotillaError:
+            # The block's own exception matters more.
+            if error_type is None:
+                raise
