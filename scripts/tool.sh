@@ -16,11 +16,13 @@ readonly DEBIAN_PACKAGES=(ca-certificates chromium curl datefudge dpkg-dev e2fsp
 # The libraries that the tests import, followed by their dependencies.
 readonly PYTHON_PACKAGES="django==5.2.20 grpcio==1.86.1 limits==5.8.0 playwright==1.66.1 pyyaml==6.0.5 redis==8.2.1
     celery==5.7.0 django-redis==7.0.0 dramatiq==2.2.1 rq==3.1.0
+    hatchling==1.33.0 mypy==2.5.0 types-grpcio==1.85.0.20261028 types-protobuf==7.37.0.20261227
     grpcio-status==1.86.1 grpcio-tools==1.86.1 asgiref==3.14.0 deprecated==1.3.1 googleapis-common-protos==1.76.0
     greenlet==3.5.6 packaging==26.4 protobuf==7.37.1 sqlparse==0.6.1 typing-extensions==4.16.0 wrapt==2.5.2
     amqp==5.4.2 billiard==4.3.2 click==8.5.1 click-didyoumean==0.3.1 click-plugins==1.1.1.2 click-repl==0.4.1
     croniter==8.0.1 kombu==5.7.0 prompt-toolkit==3.0.53 python-dateutil==2.9.0.post0 six==1.17.0 tzlocal==5.4.5
-    vine==5.1.0 wcwidth==0.9.7"
+    vine==5.1.0 wcwidth==0.9.7 ast-serialize==0.13.1 librt==0.17.0 mypy-extensions==1.2.0 pathspec==1.1.1
+    pluggy==1.7.0 tomlkit==0.15.3 trove-classifiers==2026.9.21.13"
 
 # The command that installs each program into $DIR/bin. redis-cli and redis-benchmark come with redis-server.
 declare -rA RECIPES=(

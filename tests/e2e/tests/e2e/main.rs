@@ -56,6 +56,7 @@ mod interop {
     mod browser;
     mod clock_jump;
     mod http_api;
+    mod python;
 }
 
 mod root {
