@@ -31,6 +31,7 @@ impl Display for AuditDetail<'_> {
                 }?;
                 f.write_str(forced(it.force))
             }
+            Kind::Finalize(it) => write!(f, "finalize cluster version {}", it.cluster_version),
             Kind::Drain(it) if it.undo => write!(f, "cancel the drain of node {}", it.node),
             Kind::Drain(it) => write!(f, "drain node {}{}", it.node, forced(it.force)),
             Kind::RemoveNode(it) => write!(f, "remove node {}", it.node),
