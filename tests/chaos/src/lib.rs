@@ -75,6 +75,9 @@ pub const DEFAULT_RATE: u32 = 2000;
 pub struct ChaosOptions {
     /// The path of the `flotilla` binary that runs the nodes.
     pub binary: PathBuf,
+    /// The binary of the previous release. The cluster then starts on it, every restart picks either binary,
+    /// and the run ends with a rollback, a rolling upgrade and `flotilla ctl finalize`.
+    pub old_binary: Option<PathBuf>,
     /// How long to inject faults.
     pub duration: Duration,
     /// The number of nodes, from 3 to 99.
@@ -168,7 +171,10 @@ impl ChaosOptions {
         ];
         let bucket = self.store.as_ref().map(|store| format!(" --migrations {}", store.bucket));
         let rate = (self.rate != DEFAULT_RATE).then(|| format!(" --rate {}", self.rate));
-        let flags: String = flags.iter().filter(|(given, _)| *given).map(|(_, flag)| *flag).collect();
+        let mut flags: String = flags.iter().filter(|(given, _)| *given).map(|(_, flag)| *flag).collect();
+        if let Some(old) = &self.old_binary {
+            flags += &format!(" --old-binary {} --binary {}", old.display(), self.binary.display());
+        }
         format!(
             "flotilla-lab chaos --seed {} --seconds {} --nodes {} --groups {} --clients {} --faults \
              {faults}{flags}{}{}",

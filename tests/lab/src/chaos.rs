@@ -110,6 +110,11 @@ pub struct ChaosArgs {
     /// List the faults and the capabilities of this host, then exit
     #[arg(long)]
     list_faults: bool,
+    /// The flotilla binary of the previous release. The cluster starts on it, and every restart picks either
+    /// binary. The run ends with a rollback, a rolling upgrade and `flotilla ctl finalize`
+    #[arg(long, value_name = "FILE", conflicts_with = "self_check")]
+    #[arg(value_parser = |path: &str| std::fs::canonicalize(path))]
+    old_binary: Option<PathBuf>,
     #[command(flatten)]
     binary: NodeBinary,
 }
@@ -176,6 +181,7 @@ fn options(args: &ChaosArgs, capabilities: &HostCapabilities) -> Result<ChaosOpt
     let store = store.map_err(|error| exit::usage_error(format!("--migrations: {error:#}")))?;
     Ok(ChaosOptions {
         binary: args.binary.path()?,
+        old_binary: args.old_binary.clone(),
         store,
         // One power cut is enough for the self-check.
         duration: Duration::from_secs(if args.self_check { 1 } else { args.seconds }),

@@ -85,7 +85,7 @@ pub(super) async fn kill_during_snapshot_install(
 }
 
 /// Waits until a leader has purged entries that were committed after `node` went down.
-async fn wait_until_log_purged(ctx: &RunContext, node: u64) {
+pub(crate) async fn wait_until_log_purged(ctx: &RunContext, node: u64) {
     let mut statuses = ctx.statuses.clone();
     // Skip one status update: its poll may have started before the kill.
     statuses.mark_unchanged();

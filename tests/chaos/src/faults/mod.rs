@@ -12,7 +12,7 @@
 //! fsynced data, and it is rebuilt before the next one loses any.
 
 mod corruption;
-mod crash_points;
+pub(crate) mod crash_points;
 mod disk;
 mod host;
 mod links;

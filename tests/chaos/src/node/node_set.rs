@@ -8,6 +8,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use flotilla_env::Rng;
 use flotilla_test_support::node::NodeSpec;
 use flotilla_test_support::process::ServerProcess;
 use tokio::task::JoinSet;
@@ -28,6 +29,10 @@ const LISTEN_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) struct NodeSetOptions {
     /// The path of the `flotilla` binary.
     pub binary: PathBuf,
+    /// The binary of the previous release, if the run has two builds. The cluster is created with it.
+    pub old_binary: Option<PathBuf>,
+    /// The seed for the choice between the two builds.
+    pub seed: u64,
     /// The run directory.
     pub dir: PathBuf,
     /// The number of nodes. The first three also run the controller.
@@ -54,14 +59,26 @@ pub(crate) struct Node {
     redis: Option<NodeAddresses>,
     pub process: ServerProcess,
     pub spec: ProcessSpec,
+    /// See [`NodeSet::set_build`].
+    build: Mutex<Option<Build>>,
     /// The node's loop disk. `None` if its data is stored directly in the run directory.
     pub disk: Option<Disk>,
+}
+
+/// One of the two binaries of a run. Without an old binary, both are the same.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Build {
+    Old,
+    New,
 }
 
 /// All nodes of a cluster and their proxies.
 #[derive(Debug)]
 pub(crate) struct NodeSet {
     nodes: BTreeMap<u64, Node>,
+    old_binary: PathBuf,
+    new_binary: PathBuf,
+    rng: Rng,
     /// Nodes that a fault has killed or may cause to exit. Any other exit is a violation.
     exit_allowed: Mutex<BTreeSet<u64>>,
     /// Environment variables passed to every node that starts.
@@ -106,6 +123,9 @@ impl NodeSet {
         }
         let nodes = Self {
             nodes,
+            old_binary: options.old_binary.as_ref().unwrap_or(&options.binary).clone(),
+            new_binary: options.binary.clone(),
+            rng: Rng::new(options.seed).fork("builds", 0),
             exit_allowed: Mutex::default(),
             env_vars: Mutex::default(),
             network,
@@ -118,7 +138,7 @@ impl NodeSet {
         for node in nodes.ids() {
             nodes.wait_until_listening(node).await?;
         }
-        let mut init = tokio::process::Command::new(&options.binary);
+        let mut init = tokio::process::Command::new(&nodes.old_binary);
         init.args(["init", "--groups-per-node=0", "--timeout", "60s", "--cluster", &options.cluster]);
         init.args(["--shards", &options.shards.to_string(), "--endpoints", &nodes.endpoints().join(",")]);
         let output = init.output().await.context("cannot run flotilla init")?;
@@ -179,13 +199,24 @@ impl NodeSet {
 
     /// Starts a stopped node with additional environment variables.
     pub fn restart_with(&self, node: u64, env_vars: &[(OsString, OsString)]) -> Result<()> {
-        let Node { process, spec, .. } = self.node(node)?;
+        let Node { process, spec, build, .. } = self.node(node)?;
+        let binary = match *build.lock().unwrap_or_else(PoisonError::into_inner) {
+            Some(Build::Old) => &self.old_binary,
+            None if self.rng.permille(500) => &self.old_binary,
+            Some(Build::New) | None => &self.new_binary,
+        };
         let mut all = self.env_vars.lock().unwrap_or_else(PoisonError::into_inner).clone();
         all.extend_from_slice(env_vars);
-        let pid = process.start(spec.command()?, &all)?;
+        let pid = process.start(spec.command(binary)?, &all)?;
         self.network.record_pid(node, pid);
         self.lock().remove(&node);
         Ok(())
+    }
+
+    /// Sets the build for the later starts of `node`, which is the old one at first. With `None`, each start
+    /// picks one at random.
+    pub fn set_build(&self, node: u64, build: Option<Build>) {
+        *self.nodes[&node].build.lock().unwrap_or_else(PoisonError::into_inner) = build;
     }
 
     /// Sets the environment variables for all later node starts.
@@ -283,6 +314,6 @@ async fn create_node(
         arguments.extend(["--redis-advertise".to_owned(), redis.proxy.to_string()]);
     }
     let netns = network.netns(node).map(|netns| netns.file());
-    let spec = ProcessSpec { binary: options.binary.clone(), dir, data, arguments, netns };
-    Ok(Node { addresses: addresses.clone(), redis, process, spec, disk })
+    let spec = ProcessSpec { dir, data, arguments, netns };
+    Ok(Node { addresses: addresses.clone(), redis, process, spec, build: Mutex::new(Some(Build::Old)), disk })
 }

@@ -1,7 +1,7 @@
 //! The command line and the directories of one node.
 
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -15,8 +15,6 @@ pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The parameters for starting a node's process.
 #[derive(Clone, Debug)]
 pub(crate) struct ProcessSpec {
-    /// The path of the `flotilla` binary.
-    pub binary: PathBuf,
     /// The directory for the node's log, settings file and strace output.
     pub dir: PathBuf,
     /// The node's data directory.
@@ -30,7 +28,7 @@ pub(crate) struct ProcessSpec {
 impl ProcessSpec {
     /// Builds the command line. The wrappers (`nsenter`, `setpriv`) `exec` the next program, so the child's
     /// pid is the node's pid.
-    pub fn command(&self) -> Result<Command> {
+    pub fn command(&self, binary: &Path) -> Result<Command> {
         let mut line: Vec<OsString> = Vec::new();
         if let Some(netns) = &self.netns {
             let mut net = OsString::from("--net=");
@@ -39,7 +37,7 @@ impl ProcessSpec {
         }
         // The parent-death signal kills the node if the harness is killed.
         line.extend(["setpriv", "--pdeathsig", "KILL"].map(OsString::from));
-        line.push(self.binary.clone().into());
+        line.push(binary.into());
         let program = find_program(&line[0].to_string_lossy())
             .context("setpriv or nsenter not found: install util-linux")?;
         let mut command = Command::new(program);

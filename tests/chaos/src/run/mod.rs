@@ -4,6 +4,7 @@
 //!   create the network, start the nodes, join the groups   (setup)
 //!     --> start the client, transaction, admin and migration workloads
 //!     --> inject episodes of faults until the time is up   (nemesis)
+//!     --> with two builds: roll back, upgrade, finalize    (upgrade)
 //!     --> wait for recovery and convergence, read all keys (final_checks)
 //!     --> check the history, invariants and throughput     (verdict, availability)
 //! ```
@@ -18,6 +19,7 @@ mod nemesis;
 pub(crate) mod observed;
 pub(crate) mod recorder;
 mod setup;
+mod upgrade;
 mod verdict;
 
 use std::collections::BTreeMap;
@@ -123,6 +125,7 @@ async fn run_workload(
         injected: BTreeMap::new(),
         skipped: BTreeMap::new(),
     };
+    ctx.nodes.ids().into_iter().for_each(|node| ctx.nodes.set_build(node, None));
     let started = Instant::now();
     Box::pin(nemesis.run(started + options.duration)).await;
     let fault_duration = started.elapsed();
@@ -144,6 +147,11 @@ async fn run_workload(
         None => Default::default(),
     };
     let (load_stats, ()) = tokio::join!(load.stop(), txns.stop_writers());
+    if options.old_binary.is_some()
+        && let Err(error) = Box::pin(upgrade::run(ctx, options, params.workload_options(options))).await
+    {
+        ctx.recorder.violation("upgrade", &format!("{error:#}"));
+    }
     let keys = [load_stats.keys.clone(), ctx.take_keys()].concat();
     Box::pin(final_checks::check_final_state(ctx, client_factory, poller, params.shards, keys)).await;
     if let Err(reason) = Box::pin(txns.finish(options.recovery_timeout)).await {

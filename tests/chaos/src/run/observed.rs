@@ -72,6 +72,7 @@ impl ObservedCluster {
         capabilities: &HostCapabilities,
     ) -> Result<Self> {
         let options = ChaosOptions {
+            old_binary: None,
             binary: binary.to_owned(),
             duration: Duration::ZERO,
             nodes: 4,

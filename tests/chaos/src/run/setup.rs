@@ -277,6 +277,8 @@ fn node_set_options(options: &ChaosOptions, params: &RunParams, dir: PathBuf) ->
     settings.push(("backup_credentials_dir".to_owned(), format!("{credentials_dir:?}")));
     NodeSetOptions {
         binary: options.binary.clone(),
+        old_binary: options.old_binary.clone(),
+        seed: options.seed,
         dir,
         nodes: options.nodes,
         shards: params.shards,
