@@ -39,11 +39,12 @@ endif
 
 .PHONY: help up down build lab dist test-dist test-crates \
 	test test-full test-interop test-root test-all test-long test-large \
+	test-upgrade record-release \
 	deps check fmt-check clippy docs deny workflows audit fuzz sim mutants soak chaos bench clean bootstrap dist-tools
 
 help: ## list the targets
 	@echo "Flotilla: make <target>"
-	@awk -F ':[^#]*## ' '/^[a-z-]+:[^#]*## / { printf "  %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':[^#]*## ' '/^[a-z-]+:[^#]*## / { printf "  %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 up: build ## build, start a three-node cluster on this host, and print some commands to try
 	@$(FLOTILLA) up --detach $(FLAGS)
@@ -100,6 +101,15 @@ test-long: bootstrap ## run the slow tests: larger models, a million keys, every
 test-large: bootstrap ## dump 2 GB under load to an S3 server and restore it (long)
 	@cargo test $(WORKSPACE) --release --test e2e --test cli --test lab --test checker \
 		-- two_gigabytes checks_million --ignored --nocapture --test-threads 1
+
+test-upgrade: bootstrap ## upgrade under faults to a patched build, with and without its gate (long)
+	@scripts/test-upgrade.sh $(TARGET) $(FLAGS)
+
+# The recordings are named after the tests' threads, so there must be more than one.
+record-release: bootstrap ## record the files in tests/compat that later releases must accept; run it before the tag
+	@export RECORD_RELEASE=$$(mktemp -d) && trap 'rm -r "$$RECORD_RELEASE"' EXIT && \
+		cargo test $(WORKSPACE) --test shardkv --test shardctrler -- --test-threads 4 && \
+		cargo test $(WORKSPACE) --test compat --test cli -- definitions:: replay:: interop::killed
 
 check: fmt-check clippy docs deny workflows ## check formatting, lints, documentation and the dependencies' licences
 	@echo "check: all passed"

@@ -3,12 +3,16 @@
 //! The controller's tests and the fuzz targets share it. It does not check that a rebalance moves as few
 //! shards as possible (the `rebalance` tests do), and it involves neither openraft nor RocksDB.
 
+pub mod recording;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_shardctrler::api::command::{Bootstrap, Command, Kind, Register};
 use flotilla_shardctrler::api::{GroupState, Registry, Replica};
 use flotilla_shardctrler::{Code, ConfigLookup, Options, Query, QueryResult, Response, ShardCtrler};
 use flotilla_types::{ConfigNum, Engine, IndexedWriteBatch, MemEngine, ShardConfig, StateMachine, Wire};
+
+use crate::recording::Recording;
 
 /// The id of the test cluster.
 pub const CLUSTER: &str = "0123456789abcdef0123456789abcdef";
@@ -21,6 +25,7 @@ pub struct TestCtrler {
     pub engine: MemEngine,
     /// The options with which the state machine is opened.
     pub options: Options,
+    recording: Recording,
     /// Every config seen so far, by number.
     configs: BTreeMap<u64, ShardConfig>,
     /// Every member id ever seen, with (gid, incarnation, node, disk).
@@ -33,7 +38,8 @@ impl TestCtrler {
         let engine = MemEngine::default();
         let state_machine =
             ShardCtrler::open(&options, &engine.view()).expect("the in-memory engine does not fail");
-        Self { state_machine, engine, options, configs: BTreeMap::new(), members: BTreeMap::new() }
+        let recording = Recording::start("shardctrler", &options);
+        Self { state_machine, engine, options, recording, configs: BTreeMap::new(), members: BTreeMap::new() }
     }
 
     /// Returns a bootstrapped controller with registered nodes `1..=nodes`. Node 1 hosts its only replica.
@@ -67,6 +73,7 @@ impl TestCtrler {
     }
 
     fn write(&mut self, command: &Command) -> Response {
+        self.recording.push(command);
         let command = Command::decode_from(command.to_bytes()).expect("an encoded command decodes");
         let view = self.engine.view();
         let mut writes = IndexedWriteBatch::new(&view);

@@ -28,3 +28,12 @@ pub fn missing(what: &str) -> ! {
 pub fn require_root() {
     assert!(rustix::process::geteuid().is_root(), "this test needs root; run `make test-root` as root");
 }
+
+/// Returns the `LD_PRELOAD` library that shifts a process's wall clock.
+pub fn datefudge() -> PathBuf {
+    let dirs = ["/usr/lib/x86_64-linux-gnu", "/usr/lib/aarch64-linux-gnu", "/usr/lib64", "/usr/lib"];
+    dirs.iter()
+        .map(|dir| PathBuf::from(dir).join("datefudge/datefudge.so"))
+        .find(|path| path.exists())
+        .unwrap_or_else(|| missing("datefudge"))
+}

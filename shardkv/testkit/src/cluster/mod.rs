@@ -8,6 +8,7 @@ pub mod model;
 pub mod txn;
 
 use bytes::Bytes;
+use flotilla_shardctrler_testkit::recording::Recording;
 use flotilla_shardkv::api::command::{Kind, MoveId, Seal, Tick, Write};
 use flotilla_shardkv::api::op::{self, Kind as OpKind, Op};
 use flotilla_shardkv::api::{
@@ -28,6 +29,7 @@ pub struct Replica {
     pub sideload_bytes_min: usize,
     /// The number of sideloaded commands whose rows were ingested.
     pub sideloaded_count: usize,
+    recording: Recording,
 }
 
 /// The size of one small row, so that nearly every chunk of data rows is sideloaded.
@@ -37,7 +39,8 @@ impl Replica {
     pub fn new(options: Options) -> Self {
         let engine = MemEngine::default();
         let kv = ShardKv::open(&options, &engine.view()).expect("an empty engine opens");
-        Self { options, kv, engine, sideload_bytes_min: SIDELOAD_BYTES_MIN, sideloaded_count: 0 }
+        let recording = Recording::start("shardkv", &options);
+        Self { options, kv, engine, sideload_bytes_min: SIDELOAD_BYTES_MIN, sideloaded_count: 0, recording }
     }
 
     /// Applies one command as the Raft log would deliver it: encoded and decoded, with large row sets
@@ -48,6 +51,7 @@ impl Replica {
 
     /// Like [`Self::apply`], but returns the whole response.
     pub fn respond(&mut self, command: &Command) -> Response {
+        self.recording.push(command);
         let sideloaded = self.kv.split_sideloaded(command, self.sideload_bytes_min);
         let command = sideloaded.as_ref().map_or(command, |sideloaded| &sideloaded.command);
         let command = Command::decode_from(command.to_bytes()).expect("an encoded command decodes");
@@ -137,6 +141,7 @@ impl Replica {
             engine,
             sideload_bytes_min: self.sideload_bytes_min,
             sideloaded_count: 0,
+            recording: Recording::default(),
         }
     }
 }

@@ -26,6 +26,7 @@ pub const TINY_SNAPSHOT_ENTRIES: u64 = 20;
 /// Options for a test cluster. The default is 3 nodes, all of them controller replicas, and 10 shards.
 #[derive(Clone, Debug)]
 pub struct ClusterBuilder {
+    id: Option<u128>,
     nodes: u64,
     controllers: u64,
     shards: u32,
@@ -53,6 +54,7 @@ impl Default for ClusterBuilder {
         let settings = settings.map(|(name, value)| (name.to_owned(), value.to_string())).into();
         let (zones, env_vars) = Default::default();
         Self {
+            id: None,
             nodes: 3,
             controllers: 3,
             shards: 10,
@@ -73,6 +75,11 @@ impl Default for ClusterBuilder {
 }
 
 impl ClusterBuilder {
+    /// Sets the cluster id, which is random by default.
+    pub fn id(self, id: u128) -> Self {
+        Self { id: Some(id), ..self }
+    }
+
     /// Sets the number of nodes. Node ids start at 1.
     pub fn nodes(self, nodes: u64) -> Self {
         Self { nodes, ..self }
@@ -216,7 +223,7 @@ impl ClusterBuilder {
     }
 
     async fn spawn_nodes(&self, dir: &Path) -> (BTreeMap<u64, NodeProcess>, BTreeMap<u64, Proxy>) {
-        let cluster = format!("{:032x}", rand::rng().random::<u128>());
+        let cluster = format!("{:032x}", self.id.unwrap_or_else(|| rand::rng().random()));
         let ids = 1..=self.nodes;
         let allocate = || -> BTreeMap<u64, String> {
             ids.clone().map(|node| (node, format!("{}:{}", self.host, ports::allocate()))).collect()

@@ -1,6 +1,5 @@
 //! A clock jump of all nodes is reported, and `flotilla ctl reset-clock` undoes it.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
@@ -13,15 +12,9 @@ const NODES: &[u64] = &[1, 2, 3];
 const SHARDS: u32 = 4;
 const DAY_MS: u64 = 86_400_000;
 
-/// Returns the `LD_PRELOAD` library that shifts a process's wall clock.
-fn datefudge() -> Option<PathBuf> {
-    let dirs = ["/usr/lib/x86_64-linux-gnu", "/usr/lib/aarch64-linux-gnu", "/usr/lib64", "/usr/lib"];
-    dirs.iter().map(|dir| PathBuf::from(dir).join("datefudge/datefudge.so")).find(|path| path.exists())
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn clock_jump_is_reported_and_reset_clock_undoes_it() {
-    let library = datefudge().unwrap_or_else(|| tools::missing("datefudge"));
+    let library = tools::datefudge();
     let cluster = Cluster::builder().shards(SHARDS).start().await;
     let client = cluster.client().await;
     cluster.join(&client, &[(1, NODES)]).await;
