@@ -88,7 +88,7 @@ async fn take_step(ctx: &RunContext, options: &ChaosOptions, step: Step) -> Resu
             Ok(())
         }
         Step::Canary(build) => hand_over_to_canary(ctx, build).await,
-        Step::Finalize => flotilla(ctx, options, &["ctl", "finalize"]).await,
+        Step::Finalize => flotilla(ctx, options, &["ctl", "finalize", "--timeout=60s"]).await,
         Step::RefuseRollback => {
             let process = &ctx.nodes.node(CANARY)?.process;
             stop(ctx, CANARY).await?;
