@@ -16,6 +16,7 @@ use crate::{GlobalArgs, connect, duration, exit, output};
 
 /// The time between the first two lines of progress in a state. It doubles with each further line.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
 /// Arguments of `flotilla migration cutover`.
 #[derive(clap::Args, Debug)]
@@ -99,13 +100,16 @@ struct ProgressLog {
 impl ProgressLog {
     /// Returns the text to print for `step`, which is the progress and then any errors, separated by `; `.
     fn line<'s>(&mut self, state: CutoverState, step: &'s str, now: Instant) -> Option<&'s str> {
+        if self.printed.is_some_and(|(last, _)| last != state) {
+            *self = Self::default();
+        }
         let (progress, errors) = step.split_once("; ").unwrap_or((step, ""));
         let errors = errors.replace(|c: char| c.is_ascii_digit(), "");
         let has_new_error = !errors.is_empty() && errors != self.errors;
         let is_first_error = has_new_error && self.errors.is_empty();
-        self.interval = match self.printed.filter(|(last, _)| *last == state && !is_first_error) {
+        self.interval = match self.printed.filter(|_| !is_first_error) {
             Some((_, at)) if now < at + self.interval => return None,
-            Some(_) => self.interval * 2,
+            Some(_) => (self.interval * 2).min(PROGRESS_INTERVAL_MAX),
             None => PROGRESS_INTERVAL,
         };
         self.printed = Some((state, now));
@@ -191,6 +195,6 @@ mod tests {
         };
         let lines: Vec<_> = (0..10).filter_map(|second| line(CutoverState::Preparing, second)).collect();
         assert_eq!(lines, ["0 s behind; attempt 0 failed", "1 s behind", "3 s behind", "7 s behind"]);
-        assert!(line(CutoverState::Fencing, 10).is_some());
+        assert!(line(CutoverState::Fencing, 10).is_some_and(|line| line.ends_with("failed")));
     }
 }
