@@ -2,6 +2,7 @@
 
 use anyhow::Result;
 use flotilla_client::Client;
+use flotilla_proto::ctrl_v1::GroupState;
 use serde_json::json;
 
 use super::settle;
@@ -23,6 +24,13 @@ pub async fn run(global: &GlobalArgs, client: &Client) -> Result<()> {
     if is_due {
         let committed = admin.finalize(version).await?;
         settle::wait_until_settled(global, committed.config, &[], Some(global.timeout)).await?;
+    } else {
+        // An earlier run may have timed out before every group had switched.
+        let groups = registry.groups.iter().filter(|it| it.gid != 0 && it.state() != GroupState::TornDown);
+        let slowest = admin.query(groups.map(|group| group.settled).min()).await?.config;
+        if let Some(old) = slowest.filter(|config| config.cluster_version < version) {
+            settle::wait_until_settled(global, old.num + 1, &[], Some(global.timeout)).await?;
+        }
     }
     match (global.json, is_due) {
         (true, _) => output::json(&json!({ "cluster_version": version, "changed": is_due })),

@@ -60,10 +60,10 @@ impl CommandHandler {
         let now = Instant::now();
         for mut routed in batch {
             let reply = routed.take_reply();
-            // The batch may be too large for one log entry although each of its writes fits.
+            // The whole batch is refused if it is too large, or if one write needs a later cluster version.
             let retry = is_transient(&reply)
                 || flotilla_shardkv::is_expiry_conflict(&reply)
-                || matches!(reply.code(), Code::TooLarge | Code::KeyLocked | Code::OutDated);
+                || matches!(reply.code(), Code::TooLarge | Code::Invalid | Code::KeyLocked | Code::OutDated);
             if retry && now < routed.deadline {
                 outcome.retries.push(routed);
             } else {
