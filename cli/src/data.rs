@@ -150,7 +150,6 @@ pub struct DeleteArgs {
 #[derive(clap::Args, Debug)]
 pub struct ScanArgs {
     /// List only keys with this prefix
-    #[arg(allow_hyphen_values = true)]
     prefix: Option<OsString>,
     /// Maximum number of keys to list [default: no limit]
     #[arg(long, value_name = "N", value_parser = crate::units::parse_positive)]

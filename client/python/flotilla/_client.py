@@ -12,7 +12,7 @@ from . import flotilla_pb2 as pb
 from . import op
 from ._arguments import Data, to_addresses, to_bytes, to_ttl_ms
 from ._lock import Lock
-from ._transaction import Transaction, send_txn, transact
+from ._transaction import Transaction, transact
 from ._transport import Stream, Transport
 from ._watch import Watch
 
@@ -194,7 +194,9 @@ class Client:
         `results` for each operation that was applied, as in `results[0].get.value`.
         """
         request = pb.TxnRequest(compares=when, then_ops=then, else_ops=otherwise)
-        return send_txn(self._transport, request, idempotency_key)
+        if all(operation.HasField("get") for operation in (*request.then_ops, *request.else_ops)):
+            return self._transport.call("Txn", request, pb.TxnResponse)
+        return self._transport.write("Txn", request, pb.TxnResponse, idempotency_key)
 
     def transact(self, function: Callable[[Transaction], T]) -> T:
         """Runs `function` as a strictly serializable transaction, and returns its result.

@@ -7,12 +7,13 @@ import socket
 import threading
 import time
 import uuid
+from contextlib import suppress
 from typing import Self
 
 from . import flotilla_pb2 as pb
 from ._arguments import to_ttl_ms
-from ._errors import FlotillaError, LockHeldError, LockLostError
-from ._transport import ATTEMPT_SHARE, Transport
+from ._errors import FlotillaError, LockHeldError, LockLostError, OutcomeUnknownError
+from ._transport import ATTEMPT_SHARE, TRANSIENT_REASONS, Transport
 
 # The parts of the TTL after which a lock is renewed, and after which it counts as lost. Both start when the last
 # successful renewal was sent. The rest of the TTL is the holder's time to stop.
@@ -40,8 +41,13 @@ class Lock:
         self.token = self._acquire(holder, deadline)
         # The TTL began at an unknown moment of the wait. A renewal gives it a known start.
         self._renewed_at = time.monotonic()
-        if not self._renew():
-            raise self._lost_error()
+        try:
+            if not self._renew():
+                raise self._lost_error()
+        except BaseException:
+            with suppress(FlotillaError):
+                self.release()
+            raise
         threading.Thread(target=self._keep_renewing, name="flotilla-lock", daemon=True).start()
 
     def release(self) -> None:
@@ -54,8 +60,9 @@ class Lock:
         self._released.set()
         # Unlike `Unlock`, this takes an idempotency key, so a retry can tell its own release from a loss.
         request = pb.CompareAndSetRequest(key=self.key, expected_version=self.token, delete=True)
+        request.idempotency_key = uuid.uuid4().hex
         try:
-            if not self._transport.write("CompareAndSet", request, pb.CompareAndSetResponse, None).succeeded:
+            if not self._transport.call("CompareAndSet", request, pb.CompareAndSetResponse, is_write=True).succeeded:
                 self.lost.set()
         except FlotillaError:
             if not self.lost.is_set():
@@ -65,13 +72,20 @@ class Lock:
 
     def _acquire(self, holder: str, deadline: float) -> int:
         request = pb.LockRequest(key=self.key, holder=holder, ttl_ms=to_ttl_ms(self._ttl))
+        has_reached_cluster = False
         while True:
             wait = min(deadline - time.monotonic(), self._transport.timeout * ATTEMPT_SHARE / 2)
             request.wait_ms = max(0, math.ceil(wait * 1000))
             try:
-                return self._transport.call("Lock", request, pb.LockResponse).token
-            except LockHeldError:
+                return self._transport.call("Lock", request, pb.LockResponse, is_write=True).token
+            except (LockHeldError, OutcomeUnknownError):
+                has_reached_cluster = True
                 if time.monotonic() >= deadline:
+                    raise
+            except FlotillaError as error:
+                # A wait outlasts an outage, but wrong endpoints must not look like a lock that is held.
+                is_outage = has_reached_cluster and error.reason in TRANSIENT_REASONS
+                if not is_outage or self._transport.is_closed or time.monotonic() >= deadline:
                     raise
 
     def _renew(self) -> bool:

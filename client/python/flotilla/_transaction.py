@@ -1,6 +1,7 @@
 """Optimistic transactions: the commit compares the version of every key that was read."""
 
 import time
+import uuid
 from collections.abc import Callable
 from typing import TypeVar
 
@@ -53,13 +54,8 @@ class Transaction:
             return True
         compares = [compare.version(key, read.version) for key, read in self._reads.items()]
         request = pb.TxnRequest(compares=compares, then_ops=self._writes.values())
-        return send_txn(self._transport, request, None).succeeded
-
-
-def send_txn(transport: Transport, request: pb.TxnRequest, idempotency_key: str | None) -> pb.TxnResponse:
-    if all(operation.HasField("get") for operation in (*request.then_ops, *request.else_ops)):
-        return transport.call("Txn", request, pb.TxnResponse)
-    return transport.write("Txn", request, pb.TxnResponse, idempotency_key)
+        request.idempotency_key = uuid.uuid4().hex
+        return self._transport.call("Txn", request, pb.TxnResponse, is_write=bool(self._writes)).succeeded
 
 
 def transact(transport: Transport, function: Callable[[Transaction], T]) -> T:

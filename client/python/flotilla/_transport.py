@@ -107,6 +107,8 @@ class Transport:
 
     def write(self, method: str, request: KeyedRequest, response: type[R], idempotency_key: str | None) -> R:
         """Like `call`, with one idempotency key for all attempts."""
+        if idempotency_key == "":
+            raise ValueError("the idempotency key is empty: give 1 to 255 bytes, or omit it")
         request.idempotency_key = idempotency_key or uuid.uuid4().hex
         try:
             return self.call(method, request, response, is_write=True)

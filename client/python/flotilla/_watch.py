@@ -4,6 +4,7 @@ import math
 from typing import Self
 
 from . import flotilla_pb2 as pb
+from ._errors import FlotillaError
 from ._transport import Stream, Transport
 
 
@@ -34,6 +35,8 @@ class Watch:
 
     def _receive(self, deadline: float | None) -> pb.WatchResponse | None:
         response = self._stream.next(deadline)
+        if response is None and not self._stream.is_closed:
+            raise FlotillaError("UNAVAILABLE", "a proxy has ended the watch: start another one from its cursor")
         if response is not None and response.cursor:
             self._request.cursor = response.cursor
         return response

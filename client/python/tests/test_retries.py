@@ -116,6 +116,7 @@ class Retries(unittest.TestCase):
     def test_invalid_arguments_send_nothing(self):
         client = self.connect()
         self.assertRaises(ValueError, client.put, "k", "v", ttl=0)
+        self.assertRaises(ValueError, client.put, "k", "v", idempotency_key="")
         self.assertRaises(TypeError, client.put, "k", None)
         self.assertRaises(ValueError, client.watch, key="")
         self.assertRaises(ValueError, flotilla.Client, token="secret")
