@@ -33,6 +33,7 @@ pub struct ReadResult {
     pub ttl: Option<Duration>,
     /// The Unix time in milliseconds at which that TTL ends. Passing it to
     /// [`Client::put_until`](crate::Client::put_until) replaces the value and keeps the expiry time.
+    /// That undoes a keep-alive since the read, which a comparison of the version does not notice.
     pub expires_at_ms: Option<u64>,
     /// The number of the latest config in which group `gid` owned the shard.
     pub config: u64,

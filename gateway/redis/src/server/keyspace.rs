@@ -120,8 +120,7 @@ async fn find_keys(gateway: &Gateway, call: &Call, database: u8, glob: &Glob) ->
                  keys and {RETURNED_BYTES_MAX} bytes: use SCAN, or start the pattern with a longer prefix"
             )));
         }
-        found.remove_expired(gateway, &reader).await?;
-        if reader.is_unchanged().await? {
+        if found.remove_expired(gateway, &reader).await? && reader.is_unchanged().await? {
             return Ok(Value::Array(found.keys.iter().map(|(key, _)| Value::Bulk(name_of(key))).collect()));
         }
     }
@@ -168,8 +167,8 @@ async fn pick_key(gateway: &Gateway, call: &Call, database: u8) -> Result<Option
 /// The keys that one attempt has found. They count against the connection's memory.
 #[derive(Default)]
 struct FoundKeys {
-    /// Each key, with its expiry time and version.
-    keys: Vec<(Bytes, (Option<u64>, u64))>,
+    /// Each key, with its expiry time.
+    keys: Vec<(Bytes, Option<u64>)>,
     bytes: usize,
     memory: Vec<Reservation>,
     counted_bytes: usize,
@@ -177,7 +176,7 @@ struct FoundKeys {
 
 impl FoundKeys {
     fn push(&mut self, call: &Call, entry: &v1::Entry, expires_at_ms: Option<u64>) {
-        self.keys.push((Bytes::copy_from_slice(&entry.key), (expires_at_ms, entry.version)));
+        self.keys.push((Bytes::copy_from_slice(&entry.key), expires_at_ms));
         self.bytes += entry.key.len();
         let bytes = self.bytes + size_of_val(&self.keys[..]);
         // The quota does not count a small amount, which is therefore offered again with the next key.
@@ -194,19 +193,24 @@ impl FoundKeys {
 
     /// Removes the keys that have expired since their page was read, because later pages omit such keys.
     /// It waits until all shards have reached the latest deadline that has passed in any.
-    async fn remove_expired(&mut self, gateway: &Gateway, reader: &KeySetReader) -> Result<(), Error> {
+    /// Returns false if the attempt must be repeated.
+    async fn remove_expired(&mut self, gateway: &Gateway, reader: &KeySetReader) -> Result<bool, Error> {
         let horizon_ms = gateway.env().clock.now_ms().saturating_add(SKEW_MS_MAX);
-        if self.keys.iter().all(|(_, (at_ms, _))| at_ms.is_none_or(|at_ms| at_ms > horizon_ms)) {
-            return Ok(());
+        if self.keys.iter().all(|(_, at_ms)| at_ms.is_none_or(|at_ms| at_ms > horizon_ms)) {
+            return Ok(true);
         }
         let time_ms = reader.passed_deadline_ms().await?;
         if time_ms > horizon_ms {
             // A clock is wrong, and no wait would help.
-            return self.remove_due(gateway, reader, gateway.env().clock.now_ms()).await.map(drop);
+            return self.remove_due(gateway, reader, gateway.env().clock.now_ms()).await.map(|_| true);
         }
         let deadline = reader.call().deadline();
         let mut pause = Duration::ZERO;
         while let Some(ttl_ms) = self.remove_due(gateway, reader, time_ms).await? {
+            // Only the key set tells a key that was kept alive from one in a grace period.
+            if !reader.is_unchanged().await? {
+                return Ok(false);
+            }
             // The TTLs of a frozen group do not shrink.
             pause = Duration::from_millis(ttl_ms.clamp(1, SKEW_MS_MAX)).max(pause * 3 / 2);
             if Instant::now() + pause >= deadline {
@@ -216,7 +220,7 @@ impl FoundKeys {
             }
             sleep(pause).await;
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Removes the keys that are due at `time_ms` if their shards agree. Returns the longest TTL of the rest.
@@ -230,17 +234,16 @@ impl FoundKeys {
         let due: Vec<_> = self
             .keys
             .iter()
-            .filter(|(_, (at_ms, _))| at_ms.is_some_and(|at_ms| at_ms <= time_ms))
+            .filter(|(_, at_ms)| at_ms.is_some_and(|at_ms| at_ms <= time_ms))
             .cloned()
             .collect();
         let mut expired = BTreeSet::new();
         let mut reads = gateway.load(reader.call(), due);
         while let Some(gets) = reads.next().await {
-            for ((key, (at_ms, version)), reply) in gets? {
+            for ((key, _), reply) in gets? {
                 if reply.code() == Code::NoKey {
                     expired.insert(key);
-                } else if at_ms == Some(reply.expires_at_ms) || version == reply.version {
-                    // A grace period changes the expiry time, but not the version.
+                } else {
                     ttl_ms = ttl_ms.max(Some(reply.ttl_ms));
                 }
             }
@@ -317,7 +320,9 @@ async fn count_keys(gateway: &Gateway, call: &Call, database: u8) -> Result<u64,
             }
             Some(count) => {
                 let lasting = count - expiring.keys.len();
-                expiring.remove_expired(gateway, &reader).await.map_err(error::reply)?;
+                if !expiring.remove_expired(gateway, &reader).await.map_err(error::reply)? {
+                    continue;
+                }
                 (lasting + expiring.keys.len()) as u64
             }
             None if reads_all => reader.stored_keys(database),

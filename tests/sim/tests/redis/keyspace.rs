@@ -230,6 +230,29 @@ fn listing_and_counting_wait_while_a_freeze_keeps_some_keys_of_one_deadline_aliv
 }
 
 #[test]
+fn listing_stops_waiting_for_a_due_key_that_is_kept_alive() {
+    let plan = scripted::plan(3, 2, vec![(1, vec![1, 2, 3]), (2, vec![1, 2, 3])]);
+    scripted::with_cluster(plan, async |world, client| {
+        let converged = Box::pin(run::wait_for_convergence(&world, &client)).await;
+        converged.unwrap_or_else(|error| panic!("{}", error.message));
+        let deadline_ms = world.host(1).clock.now_ms() + 2000;
+        let gid = client.put_until("a", "v", deadline_ms).await.expect("a write").gid;
+        assert_ne!(client.put_until("b", "v", deadline_ms).await.expect("a write").gid, gid);
+        let config = client.config().num;
+        let freeze = Freeze { freeze: 1, migration: 1, config, lease_ms: 60_000, ..Freeze::default() };
+        send_freeze_step_to(&world, gid, Step::Freeze(freeze)).await;
+        sleep(Duration::from_secs(4)).await;
+        let renew = async {
+            sleep(Duration::from_secs(1)).await;
+            send_freeze_step_to(&world, gid, Step::Thaw(Thaw { freeze: 1, now_ms: 0 })).await;
+            client.keep_alive("a", Duration::from_secs(60), None).await.expect("a keep-alive");
+        };
+        let mut lister = Connection::open(&world, 1).await;
+        assert_eq!(tokio::join!(lister.keys("*"), renew).0, ["a"]);
+    });
+}
+
+#[test]
 fn renewals_that_waited_for_a_freeze_find_their_keys() {
     const SCRIPT: &str = "return redis.call('GET', KEYS[1]) and redis.call('EXPIRE', KEYS[1], 60)";
     scripted::with_cluster(scripted::plan(3, 2, vec![(1, vec![1, 2, 3])]), async |world, client| {
