@@ -68,13 +68,16 @@ pub(crate) fn decode<U: RpcMessage>(buffer: &mut impl Buf) -> Result<U, Status> 
             "the request has more than the limit of {REQUEST_FIELDS_MAX} fields: send several requests"
         )));
     }
-    let message = message.map_err(|error| Status::internal(error.to_string()))?;
-    match U::SCHEMA.map_or(Ok(()), |schema| schema::check(schema, &encoded)) {
-        Ok(()) => Ok(message),
-        Err(unknown) => Err(refusal(format!(
+    let mut message = message.map_err(|error| Status::internal(error.to_string()))?;
+    if let Some(schema) = U::SCHEMA
+        && let Err(unknown) = schema::check(schema, &encoded)
+        && schema::empty_unknown_elements(&mut message, schema, &encoded).is_none()
+    {
+        return Err(refusal(format!(
             "this node does not know {unknown}: leave it out of the request, or upgrade the cluster"
-        ))),
+        )));
     }
+    Ok(message)
 }
 
 /// Returns the status of a request that no handler has seen.

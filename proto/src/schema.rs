@@ -1,14 +1,18 @@
 //! Finds the fields and enum values of a request that this build does not know.
 //!
-//! Protobuf decoders skip an unknown field, and prost reads an unknown enum value as the default. A node would
-//! then acknowledge a write from a newer client without, for example, its condition.
+//! Protobuf decoders skip an unknown field, and prost reads an unknown enum value as the default. A node
+//! would then acknowledge a write from a newer client without, for example, its condition.
 //!
 //! The check walks the encoded tags with a table that `build.rs` generates. It skips keys and values and does
 //! not allocate. Comparing the length with that of a new encoding would not work here, because other encoders
 //! may repeat fields, write defaults and omit empty messages.
 
+use std::any::Any;
+
 use prost::Message;
 use prost::encoding::{WireType, decode_key, decode_varint};
+
+use crate::kv_v1::{CommandStreamRequest, TxnStepsRequest};
 
 /// The request or the response of an RPC.
 pub(crate) trait RpcMessage: Message + Default + 'static {
@@ -75,6 +79,25 @@ pub(crate) fn check(schema: usize, mut encoded: &[u8]) -> Result<(), Unknown> {
     Ok(())
 }
 
+/// Empties the elements of a stream's batch that fail [`check`], so that their handler refuses them one by
+/// one. Ending the stream would also fail the operations of other callers. Returns `None` if `message` is not
+/// a batch, or has an unknown field of its own.
+pub(crate) fn empty_unknown_elements(message: &mut dyn Any, schema: usize, mut encoded: &[u8]) -> Option<()> {
+    let [Field::Unknown, Field::Message(element)] = SCHEMAS[schema].fields else { return None };
+    let mut index = 0;
+    while !encoded.is_empty() {
+        let (1, wire_type) = decode_key(&mut encoded).ok()? else { return None };
+        if check(*element, take_payload(wire_type, &mut encoded)?).is_err() {
+            match message.downcast_mut::<CommandStreamRequest>() {
+                Some(batch) => batch.commands.get_mut(index)?.command = None,
+                None => message.downcast_mut::<TxnStepsRequest>()?.steps.get_mut(index)?.kind = None,
+            }
+        }
+        index += 1;
+    }
+    Some(())
+}
+
 /// Removes a field's value from the front of `encoded`, and returns it without a length prefix.
 fn take_payload<'a>(wire_type: WireType, encoded: &mut &'a [u8]) -> Option<&'a [u8]> {
     let len = match wire_type {
@@ -112,10 +135,20 @@ mod tests {
     #[test]
     fn unknown_field_is_refused_at_any_depth() {
         assert_refused::<v1::PutRequest>(&[], NEW_FIELD, "field 1000 of flotilla.v1.PutRequest");
-        assert_refused::<kv_v1::CommandStreamRequest>(&[1, 2, 3, 6, 1, 2], NEW_FIELD, "kv.v1.Put");
+        assert_refused::<kv_v1::CommandRequest>(&[3, 6, 1, 2], NEW_FIELD, "kv.v1.Put");
         assert_refused::<ctrl_v1::MoveRequest>(&[2], NEW_FIELD, "ctrl.v1.Move");
-        // The unknown field has the length of the two missing ones that prost always encodes.
-        assert_refused::<kv_v1::TxnStepsRequest>(&[1, 3], &[0x0a, 2, 0, 0], "1 of flotilla.kv.v1.Prepare");
+        assert_refused::<CommandStreamRequest>(&[], NEW_FIELD, "kv.v1.CommandStreamRequest");
+    }
+
+    #[test]
+    fn only_the_affected_element_of_a_batch_is_emptied() {
+        let puts = [&[][..], NEW_FIELD, &[]].map(|put| nest(&[1, 2, 3, 2], put)).concat();
+        let batch: CommandStreamRequest = decode(&mut &puts[..]).expect("the stream continues");
+        assert_eq!(Vec::from_iter(batch.commands.iter().map(|it| it.command.is_some())), [true, false, true]);
+        // A `Prepare` has no field 1. It is as long as the two missing fields that prost always encodes.
+        let prepares = [nest(&[1, 3], &[0x0a, 2, 0, 0]), nest(&[1, 3], &[])].concat();
+        let batch: TxnStepsRequest = decode(&mut &prepares[..]).expect("the stream continues");
+        assert_eq!(Vec::from_iter(batch.steps.iter().map(|it| it.kind.is_some())), [false, true]);
     }
 
     #[test]

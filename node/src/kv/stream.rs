@@ -41,6 +41,10 @@ const COALESCE_MAX: usize = 256;
 /// The size at which `coalesce` stops adding replies, which keeps a message well below the size limit.
 const COALESCE_BYTES: usize = 1024 * 1024;
 
+/// The refusal of an empty element of a batch. The codec empties one that has an unknown field.
+pub(super) const EMPTY_OR_UNKNOWN: &str =
+    "the operation is empty, or has a field that this node does not know: correct it, or upgrade the cluster";
+
 /// Serves one stream until the client ends it.
 pub fn serve(
     commands: CommandHandler,
@@ -167,7 +171,7 @@ fn route(
     now: Instant,
 ) -> Result<RoutedCommand, TaggedReply> {
     let TaggedCommand { tag, command } = tagged;
-    let request = command.ok_or_else(|| invalid(GroupId(0), "the tagged command is empty"));
+    let request = command.ok_or_else(|| invalid(GroupId(0), EMPTY_OR_UNKNOWN));
     let routed = request.and_then(|request| commands.route(tag, request, now));
     routed.map_err(|refusal| TaggedReply { tag, reply: Some(refusal) })
 }

@@ -54,7 +54,7 @@ impl CommandHandler {
         }
         let lock_wait = Duration::from_millis(step.lock_wait_ms.into()).min(TIMEOUT_MAX);
         let mut result = TxnStepResult { reply: Some(Reply::ok()), ..TxnStepResult::default() };
-        match step.kind.as_ref().ok_or_else(|| invalid(gid, "the step has no kind"))? {
+        match step.kind.as_ref().ok_or_else(|| invalid(gid, crate::kv::stream::EMPTY_OR_UNKNOWN))? {
             Kind::Prepare(prepare) => {
                 if let Some(contender) = &step.contender {
                     let written = prepare.part.accesses().filter(|(_, writes)| *writes).map(|(key, _)| key);

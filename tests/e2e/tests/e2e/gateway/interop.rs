@@ -92,8 +92,8 @@ async fn write_with_a_field_of_a_later_release_is_refused() {
             method,
         ]);
         let output = command.output().await.expect("grpcurl runs");
-        let error = String::from_utf8_lossy(&output.stderr);
-        assert!(error.contains("InvalidArgument") && error.contains("field 99 of"), "{method}: {error}");
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).to_lowercase();
+        assert!(text.contains("invalid") && text.contains("this node does not know"), "{method}: {text}");
     }
     for (request_line, body) in [
         ("PUT /v1/kv/key?later=true", ""),
