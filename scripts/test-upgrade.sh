@@ -46,6 +46,7 @@ fails_without_gate() {
 
 replay
 fails_without_gate replay 'this build diverges'
-chaos
+chaos 2>&1 | tee gated.log
+grep -q 'the old build refuses to start' gated.log
 fails_without_gate chaos 'VIOLATION upgrade: .*DIFFER'
 echo "test-upgrade: both tests pass with the gate and fail without it"

@@ -17,11 +17,7 @@ use crate::faults::crash_points::wait_until_log_purged;
 use crate::node::node_set::Build;
 use crate::node::process::SHUTDOWN_TIMEOUT;
 
-/// The node that changes its build before the others.
-const CANARY: u64 = 1;
-/// A node that keeps its build meanwhile.
-const OTHER: u64 = 2;
-/// The groups that replace all others in this phase. Both have replicas on [`CANARY`] and [`OTHER`].
+/// The groups that replace all others in this phase. They run on the nodes of the controller.
 const SOURCE: GroupId = GroupId(1001);
 const TARGET: GroupId = GroupId(1002);
 /// The clients of step `n` have the numbers from `n` times this.
@@ -34,14 +30,13 @@ enum Step {
     Regroup,
     /// Restarts the nodes one at a time with this build.
     RollTo(Build),
-    /// Makes [`CANARY`] the only node with this build, and hands it a snapshot, a leadership and a shard.
+    /// Restarts only one node with this build, and hands it a snapshot, two leaderships and a shard.
     Canary(Build),
+    /// Raises the cluster version, after which the old build must refuse to start.
     Finalize,
-    /// Expects the old build to exit.
-    RefuseRollback,
 }
 
-const STEPS: [Step; 8] = [
+const STEPS: [Step; 7] = [
     Step::Regroup,
     Step::RollTo(Build::Old),
     Step::Canary(Build::New),
@@ -49,7 +44,6 @@ const STEPS: [Step; 8] = [
     Step::Canary(Build::Old),
     Step::RollTo(Build::New),
     Step::Finalize,
-    Step::RefuseRollback,
 ];
 
 /// Runs each step under `load`, and `flotilla check` between the steps. That check needs an idle cluster, so
@@ -88,23 +82,28 @@ async fn take_step(ctx: &RunContext, options: &ChaosOptions, step: Step) -> Resu
             Ok(())
         }
         Step::Canary(build) => hand_over_to_canary(ctx, build).await,
-        Step::Finalize => flotilla(ctx, options, &["ctl", "finalize", "--timeout=60s"]).await,
-        Step::RefuseRollback => {
-            let process = &ctx.nodes.node(CANARY)?.process;
-            stop(ctx, CANARY).await?;
-            ctx.nodes.set_build(CANARY, Some(Build::Old));
-            ctx.start_node(CANARY)?;
-            ctx.nodes.allow_exit(CANARY);
-            let status =
-                retry(ctx, async || process.exit_status().context("the old build still runs")).await?;
-            let log = process.log_tail();
-            ensure!(
-                !status.success() && log.contains("upgrade this node"),
-                "the old build ended with:\n{log}"
-            );
-            start(ctx, CANARY, Build::New).await
-        }
+        Step::Finalize => finalize(ctx, options).await,
     }
+}
+
+async fn finalize(ctx: &RunContext, options: &ChaosOptions) -> Result<()> {
+    let admin = ctx.client.admin();
+    let before = admin.query(None).await?.config.unwrap_or_default().cluster_version;
+    flotilla(ctx, options, &["ctl", "finalize", "--timeout=60s"]).await?;
+    if admin.query(None).await?.config.unwrap_or_default().cluster_version == before {
+        (options.progress)("both builds have the same cluster version, so a rollback remains possible");
+        return Ok(());
+    }
+    let node = 1;
+    let process = &ctx.nodes.node(node)?.process;
+    stop(ctx, node).await?;
+    ctx.nodes.set_build(node, Some(Build::Old));
+    ctx.start_node(node)?;
+    let status = retry(ctx, async || process.exit_status().context("the old build still runs")).await?;
+    let log = process.log_tail();
+    ensure!(!status.success() && log.contains("upgrade this node"), "the old build ended with:\n{log}");
+    (options.progress)("the old build refuses to start");
+    start(ctx, node, Build::New).await
 }
 
 async fn regroup(ctx: &RunContext) -> Result<()> {
@@ -112,10 +111,11 @@ async fn regroup(ctx: &RunContext) -> Result<()> {
     for setting in ["balance-leaders-after", "balance-replicas-after"] {
         admin.configure(setting, "0").await?;
     }
-    let nodes = vec![CANARY, OTHER, 3];
-    for node in &nodes {
-        admin.undrain(*node).await?;
+    for node in ctx.nodes.ids() {
+        admin.undrain(node).await?;
     }
+    wait_healthy(ctx).await?;
+    let nodes = Vec::from_iter(ctx.cluster_status().nodes_of(0));
     let mut groups = admin.registry().await?.groups;
     groups.retain(|group| group.gid != 0 && group.state() == GroupState::Live);
     admin.join([SOURCE, TARGET].map(|gid| NewGroup { gid: gid.get(), nodes: nodes.clone() }).into()).await?;
@@ -124,17 +124,21 @@ async fn regroup(ctx: &RunContext) -> Result<()> {
 }
 
 async fn hand_over_to_canary(ctx: &RunContext, build: Build) -> Result<()> {
-    let process = &ctx.nodes.node(CANARY)?.process;
+    let status = ctx.cluster_status();
+    let nodes = Vec::from_iter(&status.nodes_of(0) & &status.nodes_of(TARGET.get()));
+    let [canary, other, ..] = nodes[..] else { bail!("the controller and the groups share only {nodes:?}") };
+    let process = &ctx.nodes.node(canary)?.process;
     let snapshots = || process.log_text().matches("has received a snapshot").count();
-    ctx.nodes.kill(&[CANARY])?;
+    ctx.nodes.kill(&[canary])?;
     let before = snapshots();
-    let purged = timeout(ctx.recovery_timeout, wait_until_log_purged(ctx, CANARY)).await;
-    start(ctx, CANARY, build).await?;
+    let purged = timeout(ctx.recovery_timeout, wait_until_log_purged(ctx, canary)).await;
+    start(ctx, canary, build).await?;
     purged.context("no leader purged its log, so no snapshot was needed: raise --clients or --rate")?;
     retry(ctx, async || (snapshots() > before).then_some(()).context("no snapshot was received")).await?;
 
     let admin = ctx.client.with_timeout(ctx.recovery_timeout).admin();
-    for (gid, node) in [(SOURCE, OTHER), (TARGET, OTHER), (TARGET, CANARY)] {
+    let handovers = [GroupId::CONTROLLER, TARGET].into_iter().flat_map(|gid| [(gid, other), (gid, canary)]);
+    for (gid, node) in handovers.chain([(SOURCE, other)]) {
         retry(ctx, async || Ok(admin.transfer_leader(gid, node).await?)).await?;
     }
     let owners = admin.query(None).await?.config.unwrap_or_default().shards;

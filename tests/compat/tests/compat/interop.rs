@@ -170,6 +170,7 @@ async fn assert_resumes(archive: &Path) {
     let event = async { while !matches!(watch.next().await.expect("an item"), WatchItem::Event(_)) {} };
     timeout(WAIT_TIMEOUT, event).await.expect("the watch reports the write after its cursor");
     drop(watch);
+    cluster.flotilla(&["ctl", "finalize"]).await.expect(0, &[]);
     assert_data_and_finish(cluster).await;
 }
 

@@ -16,6 +16,7 @@ use flotilla_shardkv::ShardKv;
 use flotilla_types::wire::decode_strict;
 use flotilla_types::{
     ConfigNum, Engine, EngineError, GroupId, IndexedWriteBatch, MemEngine, Reader, StateMachine, Wire,
+    WriteBatch,
 };
 use prost::encoding::{WireType, decode_key, encode_key};
 
@@ -44,6 +45,9 @@ struct Log {
     commands: Vec<Bytes>,
     #[prost(message, repeated, tag = "4")]
     checkpoints: Vec<Checkpoint>,
+    /// Whether the rows of moves and restores are sideloaded, as they are in large commands.
+    #[prost(bool, tag = "5")]
+    sideloads: bool,
 }
 
 #[derive(PartialEq, prost::Message)]
@@ -184,6 +188,29 @@ fn assert_every_kind<T: Wire>(messages: Vec<T>) {
     assert!(missing.is_empty(), "no test applies the fields {missing:?} of {}", std::any::type_name::<T>());
 }
 
+fn apply<M: StateMachine>(
+    machine: &mut M,
+    engine: &MemEngine,
+    mut command: M::Command,
+    sideloads: bool,
+) -> Result<M::Response, EngineError> {
+    let view = engine.view();
+    let mut writes = IndexedWriteBatch::new(&view);
+    let mut sst = WriteBatch::default();
+    if sideloads && let Some(sideloaded) = machine.split_sideloaded(&command, 1) {
+        command = sideloaded.command;
+        sideloaded.pairs.into_iter().for_each(|(key, row)| sst.put(key, row));
+        writes.offer_sideloaded();
+    }
+    let response = machine.apply(&mut writes, command)?;
+    machine.finish_batch(&mut writes);
+    if writes.accepted_sideload_prefix().is_some() {
+        engine.write(sst)?;
+    }
+    engine.write(writes.into_batch())?;
+    Ok(response)
+}
+
 /// Yields the checkpoints of `log` as this build computes them. The replica restarts after each.
 fn replay<M: Replayed>(log: &Log) -> impl Iterator<Item = Result<Checkpoint, EngineError>> {
     let options = M::options_from(&log.options);
@@ -192,11 +219,7 @@ fn replay<M: Replayed>(log: &Log) -> impl Iterator<Item = Result<Checkpoint, Eng
         let mut machine = M::open(&options, &engine.view())?;
         let mut responses = 0;
         for command in commands {
-            let view = engine.view();
-            let mut writes = IndexedWriteBatch::new(&view);
-            let mut response = machine.apply(&mut writes, decode_strict(command.clone())?)?;
-            machine.finish_batch(&mut writes);
-            engine.write(writes.into_batch())?;
+            let mut response = apply(&mut machine, &engine, decode_strict(command.clone())?, log.sideloads)?;
             M::clear_messages(&mut response);
             responses = crc32c::crc32c_append(responses, &response.to_bytes());
         }
@@ -218,15 +241,16 @@ fn record<M: Replayed>() -> Logs {
         let options = numbers(&String::from_utf8_lossy(&contents.split_to(header + 1)));
         assert_eq!(numbers(&format!("{:?}", M::options_from(&options))), options, "extend options_from");
         let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-        let mut log = Log { name, options, ..Log::default() };
+        let mut log = Log { name, options, sideloads: logs.len() % 2 == 0, ..Log::default() };
         while contents.has_remaining() {
             let len = contents.get_u32() as usize;
             log.commands.push(contents.split_to(len));
         }
         // The log of a test that pretends to be a later release ends where this release would stop.
         log.checkpoints = loop {
-            if let Ok(checkpoints) = replay::<M>(&log).collect::<Result<Vec<_>, _>>() {
-                break checkpoints;
+            match replay::<M>(&log).collect::<Result<Vec<_>, _>>() {
+                Ok(checkpoints) => break checkpoints,
+                Err(error) => assert!(error.needs_upgrade(), "{}: {error:?}", log.name),
             }
             log.commands.pop();
         };
