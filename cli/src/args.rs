@@ -8,7 +8,7 @@ use clap::{Parser, Subcommand};
 
 use crate::check::CheckArgs;
 use crate::ctl::CtlArgs;
-use crate::data::{ExpireArgs, GetArgs, IncrementArgs, KeyArgs, PutArgs, ScanArgs, WriteArgs, WriteKeyArgs};
+use crate::data::{ExpireArgs, GetArgs, IncrementArgs, KeyArgs, PutArgs, ScanArgs, WriteArgs};
 use crate::down::DownArgs;
 use crate::duration;
 use crate::endpoints::{self, DEFAULT_ENDPOINTS, Endpoints};
