@@ -120,7 +120,7 @@ fn lab_commands_point_to_flotilla_lab() {
 
 #[test]
 fn usage_error_exits_with_2() {
-    let invalid: [&[&str]; 13] = [
+    let invalid: [&[&str]; _] = [
         &[],
         &["nonsense"],
         &["get"],
