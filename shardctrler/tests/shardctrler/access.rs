@@ -390,7 +390,7 @@ fn retry_of_a_revocation_that_a_recovery_has_undone_is_applied_again() {
     assert_eq!(cluster.apply_unchecked(revocation.clone()).code(), Code::Ok);
     assert_eq!(cluster.recover(Some(known)).code(), Code::Ok);
     assert!(cluster.rules().token_owner(&hash_token("a")).is_some());
-    let reopened = ShardCtrler::open(&ctrler.options, &cluster.0.engine.view()).expect("valid rows");
+    let reopened = ShardCtrler::open(&Options::default(), &cluster.0.engine.view()).expect("valid rows");
     assert!(!reopened.has_cached_response(revocation.request_id));
 
     assert_eq!(cluster.apply_unchecked(revocation).code(), Code::Ok);

@@ -168,7 +168,7 @@ pub fn serve_read_file(
         match restorer
             .replicas
             .shutdown_token()
-            .run_until_cancelled(import_delegated_file(&restorer, request))
+            .run_until_cancelled(Box::pin(import_delegated_file(&restorer, request)))
             .await
         {
             Some(result) => result.map_err(|error| Status::aborted(error.to_string())),
