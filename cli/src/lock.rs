@@ -20,6 +20,9 @@ use crate::{GlobalArgs, connect, duration, exit, output};
 pub const TOKEN_VAR: &str = "FLOTILLA_FENCING_TOKEN";
 /// `EX_TEMPFAIL` of `sysexits.h`, which few commands use themselves.
 const EXIT_HELD: u8 = 75;
+const EXIT_LOST: u8 = 76;
+/// How long a wait for the lock stays silent.
+const NOTICE_DELAY: Duration = Duration::from_secs(5);
 /// Reads the id of a process group, and kills that group when this process ends and so closes the pipe.
 const WATCHDOG_SCRIPT: &str =
     r#"trap '' HUP INT TERM; read group || exit; read rest; kill -s KILL -- "-$group""#;
@@ -31,10 +34,10 @@ token, which is the key's version, in FLOTILLA_FENCING_TOKEN.
 
 The command runs in a session of its own, to which signals are forwarded. If the lock is broken or cannot be \
 renewed, its process group gets SIGTERM, and SIGKILL an eighth of the TTL later. The group is also killed \
-when the command or this process ends.
+when the command or this process ends. The command can read stdin, but cannot open /dev/tty.
 
 The exit code is the command's, or 128 plus the number of the signal that ended it. It is 75 if the lock is \
-still held after --wait, 1 if it was lost, and 126 or 127 if the command cannot be started.";
+still held after --wait, 76 if it was lost, and 126 or 127 if the command cannot be started.";
 
 /// The arguments of `flotilla lock`.
 #[derive(clap::Args, Debug)]
@@ -63,7 +66,17 @@ pub async fn run(global: &GlobalArgs, args: LockArgs) -> Result<()> {
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let holder = format!("{}:{}", host.trim(), std::process::id());
     let options = LockOptions { holder, ttl: args.ttl, wait: args.wait };
-    let lock = match client.lock(argument_bytes(args.name.clone()), options).await {
+    let mut acquire = Box::pin(client.lock(argument_bytes(args.name.clone()), options));
+    let result = match tokio::time::timeout(NOTICE_DELAY, &mut acquire).await {
+        Ok(result) => result,
+        Err(_) => {
+            output::stderr_line(
+                "waiting for the lock; `flotilla get` shows its holder, and `flotilla status` any outage",
+            );
+            acquire.await
+        }
+    };
+    let lock = match result {
         Err(error @ ClientError::LockHeld { .. }) => {
             output::stderr_line(format_args!("error: {error}"));
             exit::exit_immediately(EXIT_HELD)
@@ -74,18 +87,19 @@ pub async fn run(global: &GlobalArgs, args: LockArgs) -> Result<()> {
     let released = lock.release().await;
     let code = code?;
     match released {
-        Ok(true) => {}
-        Ok(false) => {
-            return Err(exit::failure(format!(
-                "the lock was lost before the command ended with exit code {code}; check the command's effects"
-            )));
+        Ok(false) if code != EXIT_LOST => {
+            output::stderr_line(format_args!(
+                "error: the lock was lost before the command ended with exit code {code}; check its effects"
+            ));
+            exit::exit_immediately(EXIT_LOST)
         }
+        Ok(_) => {}
         Err(error) => output::stderr_line(format_args!("warning: the lock is left to expire: {error}")),
     }
     exit::exit_immediately(code)
 }
 
-/// Runs the command until it ends or the lock is lost, and returns its exit code.
+/// Runs the command until it ends or the lock is lost, and returns the exit code.
 async fn supervise(lock: &Lock, args: &LockArgs) -> Result<u8> {
     let mut signals = forwarded_signals().context("cannot listen for signals")?;
     let (reader, pipe) = std::io::pipe().context("cannot create a pipe")?;
@@ -127,7 +141,10 @@ async fn supervise(lock: &Lock, args: &LockArgs) -> Result<u8> {
         }
     };
     let _ = tokio::time::timeout(args.ttl / 8, ended).await;
-    Err(exit::failure(format!("the lock was lost, because {cause}; the command was stopped")))
+    // A blocked stderr must not delay the kill.
+    drop(group);
+    output::stderr_line(format_args!("error: the lock was lost, because {cause}; the command was stopped"));
+    Ok(EXIT_LOST)
 }
 
 /// Starts `words` as the leader of a new session. Unlike a mere process group in the background, it can then

@@ -1,8 +1,8 @@
 //! Locks with fencing tokens.
 //!
 //! A lock is an ordinary key with a TTL. Its value names the holder, and its version is the fencing token
-//! (Kleppmann, "How to do distributed locking", 2016). A compare-and-set creates the key, a keep-alive of that
-//! version renews it, and a compare-and-set of that version deletes it. The shards know nothing of locks.
+//! (Kleppmann, "How to do distributed locking", 2016). A compare-and-set creates the key, a keep-alive of
+//! that version renews it, and another compare-and-set deletes it. The shards know nothing of locks.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::client::deadline_after;
 use crate::kv_request::display_key;
-use crate::{CasResult, Client, ClientError, Expected, validate};
+use crate::{CasResult, Client, ClientError, Code, ErrorKind, Expected, validate};
 
 /// The delays between a waiter's reads of a lock. A watch would add a change feed to the shard's writes.
 pub const LOCK_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(400));
@@ -29,7 +29,7 @@ const RACES_MAX: usize = 3;
 /// Options for [`Client::lock`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LockOptions {
-    /// A name for people who read the key, of up to 239 bytes. A random suffix makes it unique, so callers
+    /// A name for people who read the key, of 1 to 239 bytes. A random suffix makes it unique, so callers
     /// with the same name still exclude each other. Default: `client`.
     pub holder: String,
     /// How long the lock outlives a holder that has crashed, from 1 second to 1 day. The holder keeps the
@@ -78,7 +78,7 @@ impl Lock {
     /// Returns the fencing token, which is the key's version. Every later holder has a greater one.
     ///
     /// A process can be paused past the end of its lock. To be safe from that, make transactions conditional
-    /// on [`Expected::Version`] of the key, and let other resources reject tokens below the greatest one seen.
+    /// on [`Expected::Version`] of the key, and let other resources reject tokens below the greatest seen.
     pub fn token(&self) -> u64 {
         self.token
     }
@@ -131,7 +131,9 @@ impl Client {
             return Err(ClientError::Invalid(format!("the lock's TTL is {ttl:?}: use 1 second to 1 day")));
         }
         let random = &self.context().env.random;
-        let holder = format!("{holder}/{:016x}", random.next_u64());
+        let suffix = format!("/{:016x}", random.next_u64());
+        check_holder(&holder, HOLDER_BYTES_MAX - suffix.len())?;
+        let holder = holder + &suffix;
         let wait_until = wait.map(deadline_after);
         let mut backoff = LOCK_BACKOFF;
         let mut unknown = None;
@@ -146,7 +148,9 @@ impl Client {
                 ClientError::LockHeld { .. } => unknown = None,
                 _ => {}
             }
-            let is_transient = error.is_retryable() || error.is_indeterminate();
+            // A full disk needs an operator, so the caller must hear of it.
+            let is_transient = (error.is_retryable() || error.is_indeterminate())
+                && error.kind() != ErrorKind::Refused(Code::DiskFull);
             if !is_transient || wait_until.is_some_and(|until| Instant::now() >= until) {
                 return Err(unknown.unwrap_or(error));
             }
@@ -194,11 +198,7 @@ impl Client {
     ) -> Result<u64, ClientError> {
         let key = key.into();
         validate::ttl_ms(ttl)?;
-        if !(1..=HOLDER_BYTES_MAX).contains(&holder.len()) {
-            let message =
-                format!("the lock's holder has {} bytes: use 1 to {HOLDER_BYTES_MAX}", holder.len());
-            return Err(ClientError::Invalid(message));
-        }
+        check_holder(holder, HOLDER_BYTES_MAX)?;
         let deadline = self.deadline();
         let client = || {
             self.without_idempotency_key().with_timeout(deadline.saturating_duration_since(Instant::now()))
@@ -244,6 +244,13 @@ impl Client {
             self.without_idempotency_key().compare_and_set(key, Expected::Version(token), None).await?;
         Ok(matches!(deleted, CasResult::Done(_)))
     }
+}
+
+fn check_holder(holder: &str, bytes_max: usize) -> Result<(), ClientError> {
+    if (1..=bytes_max).contains(&holder.len()) {
+        return Ok(());
+    }
+    Err(ClientError::Invalid(format!("the lock's holder has {} bytes: use 1 to {bytes_max}", holder.len())))
 }
 
 /// The state of the task that renews a [`Lock`].

@@ -28,7 +28,12 @@ impl Gateway {
     /// repeating the request returns the token.
     pub async fn lock(&self, call: &Call, request: v1::LockRequest) -> Result<v1::LockResponse, Error> {
         let now = Instant::now();
-        let wait = Duration::from_millis(request.wait_ms).min(WAIT_MAX);
+        let wait = Duration::from_millis(request.wait_ms);
+        if wait > WAIT_MAX {
+            let message =
+                format!("the wait is {} ms: use at most 1 hour, and repeat the call", request.wait_ms);
+            return Err(Error::invalid(message));
+        }
         let deadline = call.deadline.unwrap_or(now + wait + TIMEOUT_DEFAULT);
         let total = deadline.saturating_duration_since(now);
         let wait_until = now + wait.min(total - LAST_ATTEMPT_TIME.min(total / 4));

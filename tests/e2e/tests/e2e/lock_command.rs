@@ -49,7 +49,7 @@ async fn command_runs_only_while_it_holds_the_lock() {
 
     assert!(read_token(&mut second).await > token);
     client.delete("job").await.unwrap();
-    assert_eq!(finish(second).await, Some(1));
+    assert_eq!(finish(second).await, Some(76));
 
     // The command kills `flotilla lock` as early as it can.
     assert_eq!(finish(spawn(&cluster, held, &format!("kill -s KILL $PPID; {WORK}"))).await, None);

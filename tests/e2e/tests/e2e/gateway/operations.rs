@@ -122,6 +122,12 @@ async fn transactions(kv: &mut Kv, other: &mut Kv) {
     for key in &keys {
         results.push(v1::OperationResult { response: Some(Response::Get(ok(kv.get(get(key)).await))) });
     }
+    for (written, read) in done.results.iter().zip(&results) {
+        let (Some(Response::Put(put)), Some(Response::Get(get))) = (&written.response, &read.response) else {
+            panic!("{written:?}, {read:?}");
+        };
+        assert_eq!(put.version, get.version, "a put reports its version in every shard");
+    }
     let failed = v1::TxnResponse { succeeded: false, results };
     assert_eq!(ok(other.txn(create).await), failed);
 
