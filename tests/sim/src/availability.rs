@@ -10,10 +10,13 @@ use bytes::Bytes;
 use flotilla_client::health::{self, Health};
 use flotilla_client::{Client, Prober};
 use flotilla_env::net::{ConnectionClass, GrpcService};
+use flotilla_proto::ctrl_v1::shard_ctrler_service_client::ShardCtrlerServiceClient;
+use flotilla_proto::ctrl_v1::{Unlock, UnlockRequest};
+use flotilla_proto::identity::with_identity;
 use flotilla_proto::v1;
 use flotilla_proto::v1::kv_client::KvClient;
-use futures::future::{join_all, try_join_all};
-use tokio::time::{Instant, sleep};
+use futures::future::{join_all, select_ok, try_join_all};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::{Request, Status};
 
 use crate::liveness::key_in_shard;
@@ -82,8 +85,8 @@ pub async fn check_healthy_implies_writable(world: &World, client: &Client) -> R
     result
 }
 
-/// Waits until writes, reads, transactions across groups and locks succeed through the gateway of each of
-/// `nodes`. Returns how long that took.
+/// Waits until writes, reads and transactions across groups succeed through the gateway of each of `nodes`,
+/// and the controller commits. Returns how long that took.
 ///
 /// # Errors
 /// Fails if a call that began after [`FAILOVER_TIMEOUT`] fails.
@@ -158,8 +161,9 @@ impl Gateway<'_> {
             return Err("no running replica has a shard".to_owned());
         }
         let groups = join_all(shards.iter().map(|(gid, shard)| self.write_and_read(*gid, *shard)));
-        let (groups, transaction, lock) = tokio::join!(groups, self.transact(&shards), self.lock());
-        groups.into_iter().chain([transaction, lock]).collect()
+        let (groups, transaction, controller) =
+            tokio::join!(groups, self.transact(&shards), self.write_to_controller());
+        groups.into_iter().chain([transaction, controller]).collect()
     }
 
     /// Returns a write of a key that no other node's calls use.
@@ -191,11 +195,27 @@ impl Gateway<'_> {
         self.kv.clone().txn(request).await.map(drop).map_err(failed("a transaction across groups"))
     }
 
-    /// Takes or renews a lock, which is a write to the controller.
-    async fn lock(&self) -> Result<(), String> {
-        let name = format!("serving-{}", self.node);
-        let request = with_timeout(v1::LockRequest { holder: name.clone(), name, ttl_ms: 5_000, wait_ms: 0 });
-        self.kv.clone().lock(request).await.map(drop).map_err(failed("a lock in the controller"))
+    /// Commits an entry to the controller's log. No lock has token 0, so the entry changes nothing.
+    async fn write_to_controller(&self) -> Result<(), String> {
+        let env = self.world.client_env(CLIENT_NUMBER);
+        let call = |node: HostId| {
+            let service = env.network.connect(&address(node), ConnectionClass::Client);
+            let mut controller = ShardCtrlerServiceClient::new(service.expect("a node's address is valid"));
+            let unlock = UnlockRequest { request_id: 0, unlock: Some(Unlock { token: 0 }) };
+            let request = with_identity(unlock, Some(self.world.cluster()));
+            Box::pin(async move {
+                let answer = controller.unlock(request).await.ok();
+                answer.and_then(|answer| answer.into_inner().response).ok_or(())
+            })
+        };
+        let call_all = || select_ok(self.world.host_ids().into_iter().map(call));
+        // A round of calls may meet a leader transfer.
+        let written = async {
+            while !matches!(timeout(CALL_TIMEOUT / 2, call_all()).await, Ok(Ok(_))) {
+                sleep(RETRY_INTERVAL).await;
+            }
+        };
+        timeout(CALL_TIMEOUT, written).await.map_err(|_| "a write to the controller timed out".to_owned())
     }
 }
 

@@ -288,7 +288,7 @@ fn renewals_that_waited_for_a_freeze_find_their_keys() {
 }
 
 #[test]
-fn renewal_across_groups_and_that_of_a_named_lock_outlast_a_freeze() {
+fn renewal_across_groups_and_that_of_a_lock_outlast_a_freeze() {
     const SCRIPT: &str = "return redis.call('EXPIRE', KEYS[1], 60) + redis.call('EXPIRE', KEYS[2], 60)";
     const TTL: Duration = Duration::from_secs(2);
     let plan = scripted::plan(3, 2, vec![(1, vec![1, 2, 3]), (2, vec![1, 2, 3])]);
@@ -296,9 +296,7 @@ fn renewal_across_groups_and_that_of_a_named_lock_outlast_a_freeze() {
         let converged = Box::pin(run::wait_for_convergence(&world, &client)).await;
         converged.unwrap_or_else(|error| panic!("{}", error.message));
         let run = async |command: &str| Connection::open(&world, 1).await.run(command).await;
-        let admin = client.admin();
-        let lock =
-            async || Box::pin(admin.lock("job", "me", TTL, Duration::ZERO)).await.expect("a lock").token;
+        let lock = async || Box::pin(client.try_lock("job", "me", TTL)).await.expect("a lock");
         let token = lock().await;
         for key in ["a", "b"] {
             client.put_with_ttl(key, "v", TTL).await.expect("a write");
@@ -306,16 +304,15 @@ fn renewal_across_groups_and_that_of_a_named_lock_outlast_a_freeze() {
         let config = client.config().num;
         let freeze = Freeze { freeze: 1, migration: 1, config, lease_ms: 6000, now_ms: 0, writes_wait: true };
         join_all([1, 2].map(|gid| send_freeze_step_to(&world, gid, Step::Freeze(freeze)))).await;
-        let renew_lock_and_thaw = async {
-            for _ in 0..6 {
-                sleep(TTL / 4).await;
-                assert_eq!(lock().await, token);
-            }
+        let thaw_late = async {
+            sleep(TTL * 3 / 2).await;
             let thaw = Thaw { freeze: 1, now_ms: 0 };
             join_all([1, 2].map(|gid| send_freeze_step_to(&world, gid, Step::Thaw(thaw)))).await;
         };
         let eval = format!("EVAL \"{SCRIPT}\" 2 a b");
-        assert_eq!(tokio::join!(run(&eval), renew_lock_and_thaw).0, ":2");
+        let (renewed, renewed_token, ()) = tokio::join!(run(&eval), lock(), thaw_late);
+        assert_eq!(renewed, ":2");
+        assert_eq!(renewed_token, token);
         sleep(TTL).await;
         assert_eq!(run("EXISTS a b").await, ":2");
     });
