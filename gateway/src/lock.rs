@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use flotilla_client::LOCK_BACKOFF;
 use flotilla_proto::v1;
+use flotilla_proto::v1::compare_and_set_request::{Expected, Write};
 use flotilla_server::auth::Permission;
 use flotilla_server::quota::Work;
 use flotilla_types::keys::{RESERVED_MESSAGE, is_reserved};
@@ -70,12 +71,25 @@ impl Gateway {
     /// # Errors
     /// [`Reason::LockNotHeld`] if the lock is free or has been acquired again.
     pub async fn unlock(&self, call: &Call, request: v1::UnlockRequest) -> Result<v1::UnlockResponse, Error> {
-        check_key(call, &request.key)?;
-        let deadline = call.deadline();
-        let _in_flight = self.begin_on_keys(deadline).await?;
-        let _permit = call.permit(Work::GatewayWrite, deadline).await?;
+        self.unlock_once(call, request, String::new()).await
+    }
+
+    /// Like [`Gateway::unlock`], but a repeat with the same `idempotency_key` returns the first result.
+    pub(crate) async fn unlock_once(
+        &self,
+        call: &Call,
+        request: v1::UnlockRequest,
+        idempotency_key: String,
+    ) -> Result<v1::UnlockResponse, Error> {
         let v1::UnlockRequest { key, token } = request;
-        if self.client_for(call, Size::Small, deadline)?.unlock(key, token).await? {
+        check_key(call, &key)?;
+        if token == 0 {
+            return Err(Error::invalid("the token is 0: pass the token of the lock"));
+        }
+        let expected = Some(Expected::ExpectedVersion(token));
+        let write = Some(Write::Delete(true));
+        let delete = v1::CompareAndSetRequest { key, expected, write, ttl_ms: 0, idempotency_key };
+        if self.compare_and_set(call, delete).await?.succeeded {
             return Ok(v1::UnlockResponse {});
         }
         let message =

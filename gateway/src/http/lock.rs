@@ -34,7 +34,10 @@ pub(super) async fn unlock(gateway: &Gateway, request: ApiRequest, body: Body) -
     let token = token.parse(expected, |text| text.parse().ok())?.ok_or_else(|| missing("token", expected))?;
     request.refuse_preconditions()?;
     refuse_body(body).await?;
-    gateway.unlock(&request.call, v1::UnlockRequest { key: request.key, token }).await?;
+    let idempotency_key = request.idempotency_key()?;
+    gateway
+        .unlock_once(&request.call, v1::UnlockRequest { key: request.key, token }, idempotency_key)
+        .await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 

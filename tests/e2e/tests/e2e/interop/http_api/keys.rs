@@ -259,7 +259,12 @@ async fn lock_is_a_key_that_only_its_token_renews_and_releases() {
     curl.send(&format!("POST /v1/keep-alive/a/b?ttl=2h&expected_version={token}")).await.expect(200);
     curl.send(&format!("DELETE /v1/lock/a/b?token={token}0")).await.expect_error(409, "LOCK_NOT_HELD");
     assert_eq!(curl.send("GET /v1/kv/a/b").await.expect(200).text(), "ada");
-    curl.send(&format!("DELETE /v1/lock/a/b?token={token}")).await.expect(204);
+    for _ in 0..2 {
+        curl.header("Idempotency-Key", "once")
+            .send(&format!("DELETE /v1/lock/a/b?token={token}"))
+            .await
+            .expect(204);
+    }
     for query in ["ttl=1h", "holder=&ttl=1h", "holder=ada", "holder=ada&ttl=1h&wait=soon"] {
         curl.send(&format!("POST /v1/lock/a/b?{query}")).await.expect_error(400, "INVALID_ARGUMENT");
     }
