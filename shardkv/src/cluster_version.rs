@@ -6,11 +6,16 @@ use flotilla_types::cluster_version::FIRST;
 use crate::api::Txn;
 use crate::api::command::Kind;
 use crate::api::op::{Kind as OpKind, Op};
+use crate::api::recovery::StepKind;
+use crate::api::restore::FollowStep;
+use crate::api::txn::Condition;
 
 pub(crate) fn required_version(kind: &Kind) -> u32 {
     match kind {
         Kind::Write(write) => write.op.as_ref().map_or(FIRST, op_version),
         Kind::Prepare(prepare) => txn_version(&prepare.part),
+        Kind::FollowRestore(command) => command.step.as_ref().map_or(FIRST, follow_version),
+        Kind::Recovery(command) => command.kind.as_ref().map_or(FIRST, recovery_version),
         Kind::Reconfigure(_)
         | Kind::InsertShards(_)
         | Kind::Seal(_)
@@ -28,7 +33,6 @@ pub(crate) fn required_version(kind: &Kind) -> u32 {
         | Kind::RestoreRows(_)
         | Kind::PublishRestore(_)
         | Kind::AbandonRestore(_)
-        | Kind::FollowRestore(_)
         | Kind::ResetClock(_)
         | Kind::AbandonMove(_)
         | Kind::Finish(_)
@@ -37,13 +41,13 @@ pub(crate) fn required_version(kind: &Kind) -> u32 {
         | Kind::Archive(_)
         | Kind::HoldExpiry(_)
         | Kind::GracePeriod(_)
-        | Kind::Recovery(_)
         | Kind::TrackPrefixes(_) => FIRST,
     }
 }
 
 fn txn_version(txn: &Txn) -> u32 {
-    txn.ops().map(op_version).max().unwrap_or(FIRST)
+    let conditions = txn.compares.iter().filter_map(|compare| compare.condition.as_ref());
+    txn.ops().map(op_version).chain(conditions.map(condition_version)).max().unwrap_or(FIRST)
 }
 
 fn op_version(op: &Op) -> u32 {
@@ -58,5 +62,30 @@ fn op_version(op: &Op) -> u32 {
         | OpKind::Increment(_)
         | OpKind::Expire(_)
         | OpKind::KeepAlive(_) => FIRST,
+    }
+}
+
+fn condition_version(condition: &Condition) -> u32 {
+    match condition {
+        Condition::Value(_)
+        | Condition::Version(_)
+        | Condition::Exists(_)
+        | Condition::AbsentSince(_)
+        | Condition::KeySetVersion(_)
+        | Condition::Unchanged(_) => FIRST,
+    }
+}
+
+fn follow_version(step: &FollowStep) -> u32 {
+    match step {
+        FollowStep::Reload(()) | FollowStep::Stage(_) | FollowStep::Apply(_) | FollowStep::Finalize(_) => {
+            FIRST
+        }
+    }
+}
+
+fn recovery_version(kind: &StepKind) -> u32 {
+    match kind {
+        StepKind::Pause(_) | StepKind::Reset(_) | StepKind::FinishRefill(_) => FIRST,
     }
 }

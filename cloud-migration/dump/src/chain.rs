@@ -14,6 +14,7 @@
 //! The JSON objects are create-only, and carry a digest of their content.
 
 use flotilla_messages::kv::Row;
+use flotilla_types::wire::{StrictError, decode_strict};
 use prost::Message;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -39,6 +40,9 @@ pub enum ChainError {
     /// The object has this format version, which is newer than this build supports.
     #[error("format {0} is newer than the supported format {FORMAT}; upgrade flotilla")]
     UnsupportedFormat(u32),
+    /// The object is intact, but a later release has added fields to it.
+    #[error("the object has fields that this build does not know; upgrade flotilla")]
+    UnknownFields,
 }
 
 /// A state of the cluster that really existed, and the list of the changes since the previous one.
@@ -236,13 +240,17 @@ impl IncrementObject {
     /// Checks that `bytes` are this object, and returns its rows in the order in which to apply them.
     ///
     /// # Errors
-    /// Returns [`ChainError::Corrupt`] if they are not.
+    /// Returns [`ChainError::Corrupt`] if they are not, and [`ChainError::UnknownFields`] if they are newer.
     pub fn decode(&self, bytes: &[u8]) -> Result<Vec<ShardRows>, ChainError> {
         ensure(Digest::of(bytes) == self.blake3, "its digest is not the one that its point lists")?;
         let size = zstd::zstd_safe::get_frame_content_size(bytes).ok().flatten().unwrap_or(u64::MAX);
         ensure(size <= OBJECT_BYTES_MAX, "its uncompressed size is missing or too large")?;
         let raw = zstd::bulk::decompress(bytes, size as usize).map_err(corrupt)?;
-        let ObjectContent { pages } = ObjectContent::decode(bytes::Bytes::from(raw)).map_err(corrupt)?;
+        let ObjectContent { pages } =
+            decode_strict(bytes::Bytes::from(raw)).map_err(|error| match error {
+                StrictError::Malformed(error) => corrupt(error),
+                StrictError::Unsupported(_) => ChainError::UnknownFields,
+            })?;
         ensure(shards_of(&pages) == self.shards, "its shards are not the ones that its point lists")?;
         Ok(pages)
     }
@@ -290,6 +298,14 @@ fn corrupt(reason: impl std::fmt::Display) -> ChainError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unknown_field_of_an_increment_is_not_dropped() {
+        let bytes = zstd::bulk::compress(&[0x78, 1], ZSTD_LEVEL).expect("it is in memory");
+        let object =
+            IncrementObject { blake3: Digest::of(&bytes), length: bytes.len() as u64, shards: Vec::new() };
+        assert_eq!(object.decode(&bytes).err(), Some(ChainError::UnknownFields));
+    }
 
     /// `Row` is also a message between nodes, where a change would need only a new protocol version.
     #[test]

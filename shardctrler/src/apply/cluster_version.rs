@@ -4,11 +4,14 @@ use std::collections::BTreeSet;
 
 use flotilla_cloud_migration::RestoreRecord;
 use flotilla_cloud_migration::command::Kind as JobKind;
+use flotilla_cloud_migration::restore::StandbyStep;
 use flotilla_types::ShardConfig;
 use flotilla_types::cluster_version::FIRST;
 
 use crate::api::Code;
+use crate::api::access::Change;
 use crate::api::command::Kind;
+use crate::api::recovery::Step;
 use crate::api::settings::Setting;
 use crate::apply::groups::describe_slowest_group;
 use crate::apply::migrations::check_not_paused;
@@ -83,6 +86,8 @@ pub(crate) fn required_version(kind: &Kind) -> u32 {
         Kind::Configure(request) => Setting::from_name(&request.name).map_or(FIRST, |it| it.cluster_version),
         Kind::Finalize(request) => request.cluster_version.saturating_sub(1),
         Kind::Migration(command) => command.kind.as_ref().map_or(FIRST, migration_version),
+        Kind::Recover(command) => command.step.as_ref().map_or(FIRST, recovery_version),
+        Kind::Access(command) => command.change.as_ref().map_or(FIRST, access_version),
         Kind::Bootstrap(_)
         | Kind::Register(_)
         | Kind::Join(_)
@@ -93,12 +98,10 @@ pub(crate) fn required_version(kind: &Kind) -> u32 {
         | Kind::Unlock(_)
         | Kind::CancelMove(_)
         | Kind::MoveMany(_)
-        | Kind::Access(_)
         | Kind::ResetClock(_)
         | Kind::ChangeReplicas(_)
         | Kind::FinishReplicaChange(_)
         | Kind::Drain(_)
-        | Kind::Recover(_)
         | Kind::RemoveNode(_)
         | Kind::AutoJoin(_) => FIRST,
     }
@@ -106,6 +109,7 @@ pub(crate) fn required_version(kind: &Kind) -> u32 {
 
 fn migration_version(kind: &JobKind) -> u32 {
     match kind {
+        JobKind::Standby(command) => command.step.as_ref().map_or(FIRST, standby_version),
         JobKind::Create(_)
         | JobKind::Cancel(_)
         | JobKind::Retry(_)
@@ -129,7 +133,6 @@ fn migration_version(kind: &JobKind) -> u32 {
         | JobKind::AddEvent(_)
         | JobKind::GroupFailed(_)
         | JobKind::Restore(_)
-        | JobKind::Standby(_)
         | JobKind::ChangeCutover(_)
         | JobKind::SetSchedule(_)
         | JobKind::RunSchedule(_)
@@ -137,5 +140,45 @@ fn migration_version(kind: &JobKind) -> u32 {
         | JobKind::SkipFreezeIds(_)
         | JobKind::RecordPoint(_)
         | JobKind::ArchivingStopped(_) => FIRST,
+    }
+}
+
+fn standby_version(step: &StandbyStep) -> u32 {
+    match step {
+        StandbyStep::Progress(_)
+        | StandbyStep::Failing(_)
+        | StandbyStep::Abandon(_)
+        | StandbyStep::Begin(())
+        | StandbyStep::Commit(_)
+        | StandbyStep::Reload(_)
+        | StandbyStep::Promote(_)
+        | StandbyStep::Publish(()) => FIRST,
+    }
+}
+
+fn recovery_version(step: &Step) -> u32 {
+    match step {
+        Step::Begin(_) | Step::Assign(_) | Step::Advance(_) => FIRST,
+    }
+}
+
+fn access_version(change: &Change) -> u32 {
+    match change {
+        Change::AddUser(_)
+        | Change::DeleteUser(_)
+        | Change::EnableUser(_)
+        | Change::DisableUser(_)
+        | Change::EnableRestored(_)
+        | Change::GrantRole(_)
+        | Change::RevokeRole(_)
+        | Change::AddToken(_)
+        | Change::RevokeToken(_)
+        | Change::AddRole(_)
+        | Change::DeleteRole(_)
+        | Change::Grant(_)
+        | Change::Revoke(_)
+        | Change::RevokeCertificate(_)
+        | Change::UnrevokeCertificate(_)
+        | Change::ImportRules(_) => FIRST,
     }
 }
