@@ -9,9 +9,9 @@ use flotilla_types::{Bytes, ShardId, shard_of_key};
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use crate::{Client, ClientError, Scan, ScanOptions, ScanRange};
+use crate::{Client, ClientError, ErrorKind, Scan, ScanOptions, ScanRange};
 
-/// The number of shards in which one call deletes keys at a time.
+/// The number of transactions that one deletion has in flight.
 const CONCURRENT_DELETES_MAX: usize = 64;
 
 impl Client {
@@ -57,7 +57,9 @@ impl Client {
                 Ok(None) => return Ok(deletion.deleted),
                 Err(error) => break error,
             };
-            let errors = deletion.delete(keys, self.registry().shards, |op| self.execute(op)).await;
+            let is_too_large = |error: &ClientError| error.kind() == ErrorKind::Refused(Code::TooLarge);
+            let shards = self.registry().shards;
+            let errors = deletion.delete(keys, shards, |op| self.execute(op), is_too_large).await;
             if let Some(error) = errors.into_iter().max_by_key(ClientError::is_indeterminate) {
                 break error;
             }
@@ -107,23 +109,30 @@ impl PrefixDeletion {
         keys: Vec<Bytes>,
         shards: u32,
         execute: impl Fn(Op) -> F,
+        is_too_large: fn(&E) -> bool,
     ) -> Vec<E> {
-        let mut by_shard: BTreeMap<ShardId, kv::Txn> = BTreeMap::new();
+        let mut by_shard: BTreeMap<ShardId, Vec<Op>> = BTreeMap::new();
         for key in keys {
-            let txn = by_shard.entry(shard_of_key(&key, shards)).or_default();
-            txn.then_ops.push(Op { kind: Some(Kind::Delete(kv::Delete { key })) });
+            let batch = by_shard.entry(shard_of_key(&key, shards)).or_default();
+            batch.push(Op { kind: Some(Kind::Delete(kv::Delete { key })) });
         }
+        let mut pending: Vec<Vec<Op>> = by_shard.into_values().collect();
         let mut errors = Vec::new();
-        while errors.is_empty() && !by_shard.is_empty() {
+        while errors.is_empty() && !pending.is_empty() {
+            let batches = pending.split_off(pending.len().saturating_sub(CONCURRENT_DELETES_MAX));
             let mut writes = Vec::new();
-            while writes.len() < CONCURRENT_DELETES_MAX
-                && let Some((_, txn)) = by_shard.pop_first()
-            {
+            for batch in &batches {
+                let txn = kv::Txn { then_ops: batch.clone(), ..kv::Txn::default() };
                 writes.push(execute(Op { kind: Some(Kind::Txn(txn)) }));
             }
-            for result in join_all(writes).await {
+            let results = join_all(writes).await;
+            for (batch, result) in batches.iter().zip(results) {
                 match result {
                     Ok(reply) => self.deleted += deleted_keys(&reply),
+                    // The stored values count against a transaction's limit, and the scan does not size them.
+                    Err(error) if is_too_large(&error) && batch.len() > 1 => {
+                        pending.extend(batch.chunks(batch.len().div_ceil(2)).map(<[Op]>::to_vec));
+                    }
                     Err(error) => errors.push(error),
                 }
             }

@@ -56,7 +56,8 @@ impl Gateway {
             let _reservation = call.quota.reserve(keys.iter().map(|key| size_of::<Op>() + key.len()).sum());
             let shards = self.topology().registry.shards;
             let execute = |op| self.execute(call, op, String::new(), Memory::Required);
-            let errors = deletion.delete(keys, shards, execute).await;
+            let is_too_large = |error: &Error| error.reason == Reason::TooLarge;
+            let errors = deletion.delete(keys, shards, execute, is_too_large).await;
             if let Some(error) = errors.into_iter().max_by_key(Error::is_outcome_unknown) {
                 return Err(error);
             }

@@ -38,16 +38,19 @@ class Lock:
         # The holder is unique, so a repeated request recognizes its own lock and no other.
         holder = f"{socket.gethostname()[:64]}:{os.getpid()}:{uuid.uuid4().hex}"
         deadline = math.inf if wait is None else time.monotonic() + wait
-        self.token = self._acquire(holder, deadline)
-        # The TTL began at an unknown moment of the wait. A renewal gives it a known start.
-        self._renewed_at = time.monotonic()
-        try:
-            if not self._renew():
-                raise self._lost_error()
-        except BaseException:
-            with suppress(FlotillaError):
-                self.release()
-            raise
+        while True:
+            self.token = self._acquire(holder, deadline)
+            # The TTL began at an unknown moment of the wait. A renewal gives it a known start.
+            self._renewed_at = time.monotonic()
+            try:
+                if self._renew():
+                    break
+            except BaseException:
+                with suppress(FlotillaError):
+                    self.release()
+                raise
+            if time.monotonic() >= deadline:
+                raise FlotillaError("UNAVAILABLE", f"the lock {key!r} ended before its first renewal: raise its TTL")
         threading.Thread(target=self._keep_renewing, name="flotilla-lock", daemon=True).start()
 
     def release(self) -> None:

@@ -105,13 +105,14 @@ class Retries(unittest.TestCase):
 
     def test_lock_is_lost_if_renewals_fail(self):
         renewed = pb.KeepAliveResponse(found=True)
-        client = self.connect(BROKEN, "LOCK_HELD", pb.LockResponse(token=5), renewed, renewed)
+        expired = [pb.LockResponse(token=4), pb.KeepAliveResponse(found=False)]
+        client = self.connect(BROKEN, "LOCK_HELD", *expired, pb.LockResponse(token=5), renewed, renewed)
         self.enterContext(self.assertLogs("flotilla"))
         with self.assertRaises(flotilla.LockLostError), client.lock("k", ttl=8) as lock:
             self.assertTrue(lock.lost.wait(60))
             client.close()
         self.assertEqual(len({request.holder for request in self.requests[:3]}), 1)
-        self.assertEqual({request.expected_version for request in self.requests[3:]}, {5})
+        self.assertEqual({request.expected_version for request in self.requests[5:]}, {5})
 
     def test_invalid_arguments_send_nothing(self):
         client = self.connect()

@@ -210,3 +210,15 @@ async fn interrupted_deletion_by_prefix_never_claims_that_it_had_no_effect() {
     assert!(error.is_indeterminate() && error.to_string().contains("at least 1000 of the keys"), "{error}");
     assert_eq!(client.delete_prefix("key").await.unwrap_err().kind(), ErrorKind::Refused(Code::Fenced));
 }
+
+#[tokio::test]
+async fn deletion_by_prefix_splits_a_batch_whose_values_are_too_large() {
+    let (cluster, node) = FakeCluster::single().await;
+    fill(&cluster, 300);
+    node.on_command(|_, command| {
+        let Some(Op { kind: Some(Kind::Txn(txn)) }) = &command.op else { panic!("{command:?}") };
+        let applied = Reply { results: vec![Reply::ok(); txn.then_ops.len()], ..ok(command) };
+        Behavior::Reply(if txn.then_ops.len() <= 3 { applied } else { refuse(Code::TooLarge, 1) })
+    });
+    assert_eq!(connect(&[&node]).await.delete_prefix("key").await.unwrap(), 300);
+}
