@@ -91,6 +91,8 @@ async fn finalize(ctx: &RunContext, options: &ChaosOptions) -> Result<()> {
     let before = admin.query(None).await?.config.unwrap_or_default().cluster_version;
     flotilla(ctx, options, &["ctl", "finalize", "--timeout=60s"]).await?;
     if admin.query(None).await?.config.unwrap_or_default().cluster_version == before {
+        let nodes = admin.registry().await?.nodes;
+        ensure!(nodes.iter().all(|node| node.cluster_version_max == before), "finalize changed nothing");
         (options.progress)("both builds have the same cluster version, so a rollback remains possible");
         return Ok(());
     }
