@@ -249,6 +249,12 @@ impl Node {
         self.watches.waiting_polls()
     }
 
+    /// Returns the gateway's client of the controller, with the node's authority and routes. Its next call
+    /// ends by `deadline`. Returns `None` if that has passed.
+    pub fn admin(&self, deadline: tokio::time::Instant) -> Option<flotilla_client::Admin> {
+        self.gateway.client(flotilla_gateway::Size::Small, deadline).ok().map(|client| client.admin())
+    }
+
     /// Returns the replicas that the node hosts.
     pub fn replicas(&self) -> &Replicas {
         &self.replicas

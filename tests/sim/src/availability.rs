@@ -8,15 +8,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_client::health::{self, Health};
-use flotilla_client::{Client, Prober};
+use flotilla_client::{AdminCode, Client, ErrorKind, Prober};
 use flotilla_env::net::{ConnectionClass, GrpcService};
-use flotilla_proto::ctrl_v1::shard_ctrler_service_client::ShardCtrlerServiceClient;
-use flotilla_proto::ctrl_v1::{Unlock, UnlockRequest};
-use flotilla_proto::identity::with_identity;
 use flotilla_proto::v1;
 use flotilla_proto::v1::kv_client::KvClient;
-use futures::future::{join_all, select_ok, try_join_all};
-use tokio::time::{Instant, sleep, timeout};
+use futures::future::{join_all, try_join_all};
+use tokio::time::{Instant, sleep};
 use tonic::{Request, Status};
 
 use crate::liveness::key_in_shard;
@@ -85,8 +82,8 @@ pub async fn check_healthy_implies_writable(world: &World, client: &Client) -> R
     result
 }
 
-/// Waits until writes, reads and transactions across groups succeed through the gateway of each of `nodes`,
-/// and the controller commits. Returns how long that took.
+/// Waits until writes, reads, transactions across groups and writes to the controller succeed through the
+/// gateway of each of `nodes`. Returns how long that took.
 ///
 /// # Errors
 /// Fails if a call that began after [`FAILOVER_TIMEOUT`] fails.
@@ -197,25 +194,19 @@ impl Gateway<'_> {
 
     /// Commits an entry to the controller's log. No lock has token 0, so the entry changes nothing.
     async fn write_to_controller(&self) -> Result<(), String> {
-        let env = self.world.client_env(CLIENT_NUMBER);
-        let call = |node: HostId| {
-            let service = env.network.connect(&address(node), ConnectionClass::Client);
-            let mut controller = ShardCtrlerServiceClient::new(service.expect("a node's address is valid"));
-            let unlock = UnlockRequest { request_id: 0, unlock: Some(Unlock { token: 0 }) };
-            let request = with_identity(unlock, Some(self.world.cluster()));
-            Box::pin(async move {
-                let answer = controller.unlock(request).await.ok();
-                answer.and_then(|answer| answer.into_inner().response).ok_or(())
-            })
-        };
-        let call_all = || select_ok(self.world.host_ids().into_iter().map(call));
-        // A round of calls may meet a leader transfer.
-        let written = async {
-            while !matches!(timeout(CALL_TIMEOUT / 2, call_all()).await, Ok(Ok(_))) {
-                sleep(RETRY_INTERVAL).await;
+        let deadline = Instant::now() + CALL_TIMEOUT;
+        let mut failure = "the node is down".to_owned();
+        while let Some(admin) = self.world.host(self.node).with_node(|node| node.admin(deadline)).flatten() {
+            let Err(error) = Box::pin(admin.unlock_migrations(0)).await else { return Ok(()) };
+            failure = error.to_string();
+            match error.kind() {
+                ErrorKind::Admin(AdminCode::NotFound | AdminCode::Refused) => return Ok(()),
+                // The client also reports a refusal in this way if an earlier attempt was lost.
+                ErrorKind::Unknown => {}
+                _ => break,
             }
-        };
-        timeout(CALL_TIMEOUT, written).await.map_err(|_| "a write to the controller timed out".to_owned())
+        }
+        Err(format!("a write to the controller failed: {failure}"))
     }
 }
 
