@@ -153,3 +153,27 @@ async fn check_share_of_patterns(cluster: &Cluster, token: &str) {
     assert!(user.run(&format!("PUNSUBSCRIBE {}", pattern(0))).await.starts_with("*3"));
     assert!(user.run("PSUBSCRIBE a*").await.starts_with("*3"));
 }
+
+#[cfg(target_os = "linux")]
+#[tokio::test(flavor = "multi_thread")]
+async fn status_names_a_user_who_has_its_share_of_the_connections() {
+    use rustix::process::{Resource, Rlimit, prlimit};
+
+    let cluster = start(one_node().secure()).await;
+    let token =
+        secure::add_user(&cluster.client().await, "ada", vec![Grant::new(Permission::Read, "")]).await;
+    // This allows 32 Redis connections, of which one user may have 14.
+    let limit = Rlimit { current: Some(512), maximum: Some(512) };
+    let pid = cluster.node(1).pid().expect("the node is running");
+    prlimit(Some(pid), Resource::Nofile, limit).expect("a limit can be lowered");
+    let mut connections = Vec::new();
+    for _ in 0..14 {
+        let mut connection = Connection::open_with(&cluster, 1, Some(&cluster.anonymous_tls())).await;
+        connection.expect(&format!("AUTH {token}"), "+OK").await;
+        connections.push(connection);
+    }
+    let status = cluster.flotilla(&["status"]).await;
+    assert!(status.stdout.contains("user ada holds 14 redis_connections"), "{status:?}");
+    drop(connections);
+    cluster.finish().await;
+}
