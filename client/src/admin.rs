@@ -302,7 +302,7 @@ impl Admin {
         self.op(AdminOp::RemoveNode(RemoveNode { node })).await.map(AdminResult::from)
     }
 
-    /// Raises the cluster version to `cluster_version`. No node can return to the previous release afterwards.
+    /// Raises the cluster version to `cluster_version`. No node can then return to the previous release.
     ///
     /// The call waits for shard moves and backups to finish. Each group switches when it adopts the config in
     /// the result.

@@ -75,7 +75,7 @@ async fn node_refuses_locked_foreign_or_corrupt_data_directory() {
     let identity = Path::new(&dir).join("identity");
     let original = std::fs::read(&identity).expect("every data directory has an identity file");
     std::fs::write(&identity, with_newer_format(&original)).expect("the file is writable");
-    assert_node_refuses_to_start(&arguments, &["format 14", "supports only format 13", &dir]).await;
+    assert_node_refuses_to_start(&arguments, &["format 15", "supports only format 14", &dir]).await;
     std::fs::write(&identity, [&original[..1], &[!original[1]], &original[2..]].concat())
         .expect("the file is writable");
     assert_node_refuses_to_start(&arguments, &["corrupt", "identity"]).await;
@@ -87,12 +87,12 @@ async fn node_refuses_locked_foreign_or_corrupt_data_directory() {
     cluster.finish().await;
 }
 
-/// Rewrites an identity file to claim format 14. The file is a CRC32C of the file name and the protobuf
+/// Rewrites an identity file to claim format 15. The file is a CRC32C of the file name and the protobuf
 /// message, followed by that message, whose first field is the format.
 fn with_newer_format(original: &[u8]) -> Vec<u8> {
     let mut message = original[4..].to_vec();
-    assert_eq!(message[..2], [0x08, 13], "the message begins with format 13");
-    message[1] = 14;
+    assert_eq!(message[..2], [0x08, 14], "the message begins with format 14");
+    message[1] = 15;
     let mut checksummed = crc32c(&[b"identity", &message[..]].concat()).to_le_bytes().to_vec();
     checksummed.extend(message);
     checksummed
