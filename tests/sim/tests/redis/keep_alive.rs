@@ -1,4 +1,4 @@
-//! An acknowledged keep-alive is never lost, not even to a Redis command that stores the TTL that it has read.
+//! An acknowledged keep-alive is never lost, not even to a Redis command that rewrites the TTL.
 
 use std::cell::Cell;
 use std::time::Duration;
