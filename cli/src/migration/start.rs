@@ -52,9 +52,9 @@ pub struct JobArgs {
     #[arg(long, value_name = "DURATION", default_value_t = Millis(defaults().node_timeout_ms))]
     #[arg(help_heading = TUNING_HEADING, hide_short_help = true)]
     node_timeout: Millis,
-    /// Approximate size of the keys and values in one dump file, before compression
+    /// For tests: approximate size of the keys and values in one dump file, before compression
     #[arg(long, value_name = "SIZE", default_value_t = Size(defaults().file_bytes))]
-    #[arg(help_heading = TUNING_HEADING, hide_short_help = true)]
+    #[arg(hide = true)]
     file_bytes: Size,
     /// For tests: use a multipart upload for files larger than this
     #[arg(long, value_name = "SIZE", default_value_t = Size(defaults().multipart_bytes))]

@@ -27,6 +27,10 @@ const FOR_TESTS: [&str; 3] = ["snapshot_log_entries", "chunk_bytes", "bulk_bytes
 #[derive(clap::Args, Serialize, Debug)]
 #[command(next_help_heading = "Node settings", mut_args = describe)]
 pub struct SettingFlags {
+    /// Memory that this node sizes its caches and queues for: at least 256MiB, or 0 for the limit of its
+    /// container (cgroup) or the memory of its host, whichever is less
+    #[arg(long, env = "FLOTILLA_MEMORY_LIMIT_BYTES", value_name = "SIZE")]
+    memory_limit_bytes: Option<Size>,
     /// Raft heartbeat interval, from 5ms to 10s. Tripled while all members respond, if --election-max is
     /// at least 6.5 times this value
     #[arg(long = "heartbeat", env = "FLOTILLA_HEARTBEAT", value_name = "DURATION")]
@@ -44,10 +48,6 @@ pub struct SettingFlags {
     /// Size of new Raft log entries that triggers a snapshot and log compaction
     #[arg(long, env = "FLOTILLA_SNAPSHOT_LOG_BYTES", value_name = "SIZE")]
     snapshot_log_bytes: Option<Size>,
-    /// Memory that this node sizes its caches and queues for: at least 256MiB, or 0 for the limit of its
-    /// container (cgroup) or the memory of its host, whichever is less
-    #[arg(long, env = "FLOTILLA_MEMORY_LIMIT_BYTES", value_name = "SIZE")]
-    memory_limit_bytes: Option<Size>,
     /// Size of the RocksDB block cache, which all replicas on this node share: at least 1MiB, or 0 for up to
     /// a quarter of the memory limit
     #[arg(long, env = "FLOTILLA_BLOCK_CACHE_BYTES", value_name = "SIZE")]

@@ -26,12 +26,14 @@ use crate::GlobalArgs;
 use crate::args::with_default;
 use crate::cluster_dir::{ClusterDir, CreationStage};
 use crate::init::SHARDS_DEFAULT;
-use crate::{duration, ports, stop};
+use crate::{ports, stop};
 
 use node::LocalNode;
 
 const NODES_DEFAULT: u32 = 3;
 const GROUPS_DEFAULT: u32 = 2;
+/// How long the cluster may take to become ready, unless `--timeout` is longer.
+const READY_TIMEOUT_MIN: Duration = Duration::from_secs(120);
 
 /// Arguments of `flotilla up`. An omitted flag takes the recorded value for an existing cluster, and the
 /// default for a new one.
@@ -67,12 +69,10 @@ pub struct UpArgs {
     /// the CLI admin access
     #[arg(long)]
     secure: bool,
-    /// Return when the cluster is ready instead of running until Ctrl-C
+    /// Return when the cluster is ready instead of running until Ctrl-C. It gets 2 minutes to become ready,
+    /// or --timeout if that is longer
     #[arg(long)]
     detach: bool,
-    /// Timeout for the cluster to become ready
-    #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = duration::parse)]
-    ready_timeout: Duration,
 }
 
 /// Runs `flotilla up`.
@@ -82,7 +82,8 @@ pub async fn run(global: &GlobalArgs, args: UpArgs) -> Result<()> {
     let (mut dir, lock) = create::open(&args).await?;
     let as_root = GlobalArgs { credentials: secure::prepare(&dir)?, ..global.clone() };
     let mut nodes = node::start_all(&dir, &program).await?;
-    let waiting = Box::pin(ready::wait(&as_root, &mut dir, &mut nodes, args.ready_timeout));
+    let waiting =
+        Box::pin(ready::wait(&as_root, &mut dir, &mut nodes, global.timeout.max(READY_TIMEOUT_MIN)));
     let interrupted = tokio::select! {
         ready = waiting => ready.map(|()| None),
         signal = signals.next() => Ok(Some(signal)),

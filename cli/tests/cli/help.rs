@@ -139,8 +139,8 @@ fn node_help_shows_the_real_defaults() {
 fn backup_help_shows_the_real_defaults() {
     let flags = flags(&help("backup start"));
     let bounds = JobOptions::default().with_defaults().bounds();
-    // The flag for `multipart_bytes` is hidden.
-    for (field, default, ..) in bounds.into_iter().filter(|(field, ..)| *field != "multipart_bytes") {
+    let hidden = ["file_bytes", "multipart_bytes"];
+    for (field, default, ..) in bounds.into_iter().filter(|(field, ..)| !hidden.contains(field)) {
         let flag = flags.iter().find(|flag| flag.name == flag_of(field)).expect(field);
         assert_eq!(flag.annotation("default"), Some(Unit::of(field).format(default).as_str()), "{field}");
     }
