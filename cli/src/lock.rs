@@ -63,8 +63,9 @@ fn parse_wait(text: &str) -> Result<Duration, String> {
 /// Runs the command under the lock, and exits with the command's exit code.
 pub async fn run(global: &GlobalArgs, args: LockArgs) -> Result<()> {
     let client = connect::for_many_operations(global, 1).await?;
-    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    let holder = format!("{}:{}", host.trim(), std::process::id());
+    // The host's name only helps people to find the holder, so it may be missing.
+    let host = Command::new("uname").arg("-n").output().await.map(|it| it.stdout).unwrap_or_default();
+    let holder = format!("{}:{}", String::from_utf8_lossy(&host).trim(), std::process::id());
     let options = LockOptions { holder, ttl: args.ttl, wait: args.wait };
     let mut acquire = Box::pin(client.lock(argument_bytes(args.name.clone()), options));
     let result = match tokio::time::timeout(NOTICE_DELAY, &mut acquire).await {
