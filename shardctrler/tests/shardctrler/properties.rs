@@ -405,26 +405,8 @@ fn bootstrap_is_idempotent_and_immutable() {
 fn random_commands_cover_expected_outcomes() {
     let mut runner = TestRunner::deterministic();
     let sequence = vec((command(), prop::bool::weighted(0.05)), 60);
-    let mut seen = std::collections::BTreeSet::new();
-    for _ in 0..300 {
-        let steps = sequence.new_tree(&mut runner).expect("a strategy without filters").current();
-        let mut ctrler = TestCtrler::bootstrapped(small_options(), 5, 3);
-        for (command, settle) in steps {
-            let name = command.kind.as_ref().map_or("none".to_owned(), |kind| format!("{kind:?}"));
-            let name = name.split('(').next().unwrap_or_default().to_owned();
-            let fresh = command.request_id == 0;
-            let code = ctrler.apply_command(command).code();
-            seen.extend(fresh.then(|| format!("{name} {code:?}")));
-            if settle {
-                settle_all(&mut ctrler);
-            }
-            let groups = &ctrler.state_machine.registry().groups;
-            seen.extend(groups.iter().map(|group| format!("{:?}", group.state())));
-            let has_rejoined = groups.windows(2).any(|pair| pair[0].gid == pair[1].gid);
-            seen.extend(has_rejoined.then(|| "rejoined".to_owned()));
-        }
-    }
-    for case in [
+    let mut seen = std::collections::BTreeSet::<String>::new();
+    let expected = [
         "none Invalid",
         "Register Ok",
         "Register Invalid",
@@ -455,7 +437,30 @@ fn random_commands_cover_expected_outcomes() {
         "Leaving",
         "TornDown",
         "rejoined",
-    ] {
+    ];
+    // The rarest outcomes take some hundred sequences, and any change of a strategy reorders them.
+    for _ in 0..3000 {
+        if expected.iter().all(|case| seen.contains(*case)) {
+            break;
+        }
+        let steps = sequence.new_tree(&mut runner).expect("a strategy without filters").current();
+        let mut ctrler = TestCtrler::bootstrapped(small_options(), 5, 3);
+        for (command, settle) in steps {
+            let name = command.kind.as_ref().map_or("none".to_owned(), |kind| format!("{kind:?}"));
+            let name = name.split('(').next().unwrap_or_default().to_owned();
+            let fresh = command.request_id == 0;
+            let code = ctrler.apply_command(command).code();
+            seen.extend(fresh.then(|| format!("{name} {code:?}")));
+            if settle {
+                settle_all(&mut ctrler);
+            }
+            let groups = &ctrler.state_machine.registry().groups;
+            seen.extend(groups.iter().map(|group| format!("{:?}", group.state())));
+            let has_rejoined = groups.windows(2).any(|pair| pair[0].gid == pair[1].gid);
+            seen.extend(has_rejoined.then(|| "rejoined".to_owned()));
+        }
+    }
+    for case in expected {
         assert!(seen.contains(case), "never reached: {case}; reached: {seen:?}");
     }
 }
