@@ -128,7 +128,7 @@ fn consumer_that_blocks_during_a_pipeline_of_additions_and_reads_is_served() {
         assert_eq!(writer.run("XGROUP CREATE s g $ MKSTREAM").await, "+OK");
         let mut consumer = Connection::open(world, 4).await;
         let pipeline = async {
-            // The network splits some pipelines, so many more would serve the consumer by chance.
+            // The network splits some pipelines, and a longer run would serve the consumer by chance.
             for _ in 0..30 {
                 writer.send("XADD s * f v\r\nXREADGROUP GROUP g b NOACK STREAMS s >\r\nPING").await;
                 while writer.read_line().await != "+PONG" {}
