@@ -454,6 +454,7 @@ impl SimPlan {
             shards: overrides.shards.unwrap_or(shards),
             settings,
             clock_jumps: classes.contains(&FaultClass::Clock)
+                && !overrides.upgrade
                 && (overrides.clock_jumps || rng.fork("excursions", 0).permille(333)),
             classes,
             forced_failpoints: overrides.failpoints.clone(),
