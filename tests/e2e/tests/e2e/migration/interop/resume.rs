@@ -29,16 +29,16 @@ async fn resumed_upload_via_migration_store_skips_completed_parts() {
 async fn assert_upload_resumes(wrap_store: fn(TestStore) -> TestStore) {
     const PART_BYTES: u64 = 5 << 20;
     let store = TestStore::start();
-    // The proxy injects no faults. It only counts bytes.
+    // The proxy counts bytes, and holds back the third part, so that the kill cannot come too late.
     let proxy = Proxy::start(store.address(), LinkFaults::default()).await;
+    proxy.hold_requests_after(2 * PART_BYTES + PART_BYTES / 2);
     store.write_credentials("keys", SECRET_KEY, &proxy.address());
     // One shard, one file, five parts.
     let cluster = Cluster::builder().shards(1).tiny_ssts().http();
     let fixture = MigrationFixture::with_cluster(wrap_store(store), cluster, &[(1, &[1, 2, 3])]).await;
     fixture.fill(24_000).await;
     let one_at_a_time = ["--multipart-bytes=1000000", "--part-bytes=5242880", "--parallel-parts=1"];
-    let slow = ["--codec=none", "--upload-bytes-per-second=4000000"];
-    fixture.start("parts", &[&one_at_a_time[..], &slow].concat()).await;
+    fixture.start("parts", &[&one_at_a_time[..], &["--codec=none"]].concat()).await;
     let has_two_parts = |status: &Value| status["bytes_uploaded"].as_u64() >= Some(2 * PART_BYTES);
     let observed = fixture.wait_status("two parts are recorded", has_two_parts).await;
     let length = observed["bytes_files"].as_u64().expect("dumped");
@@ -48,6 +48,8 @@ async fn assert_upload_resumes(wrap_store: fn(TestStore) -> TestStore) {
     let mut victims: Vec<u64> = victims.into_iter().filter_map(Value::as_u64).collect();
     victims.dedup();
     fixture.cluster.kill9(&victims);
+    proxy.cut_all();
+    proxy.heal();
     fixture.cluster.restart(&victims);
     let final_status = fixture.wait_finished().await;
     assert_eq!(final_status["state"], "done", "{final_status}");
@@ -154,9 +156,13 @@ async fn lost_files_are_dumped_again_before_thaw() {
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_local_files_are_dumped_again() {
     let fixture = MigrationFixture::new().await;
-    fixture.start("corrupt", &["--codec=none", "--upload-bytes-per-second=1000000"]).await;
-    let observed = fixture.wait_status("upload", |status| status["state"] == "upload").await;
-    assert!(observed["bytes_uploaded"].as_u64() < observed["bytes_files"].as_u64(), "too late: {observed}");
+    // No file of 1 MB gets past the proxy, so a worker reads at most two of its four files until the proxy
+    // is healed. Corrupting a file that is already in memory has no effect.
+    let proxy = Proxy::start(fixture.store.address(), LinkFaults::default()).await;
+    proxy.hold_requests_after(500_000);
+    fixture.store.write_credentials("keys", SECRET_KEY, &proxy.address());
+    fixture.start("corrupt", &["--codec=none", "--parallel-parts=1"]).await;
+    fixture.wait_status("upload", |status| status["state"] == "upload").await;
     let mut corrupted = 0;
     for node in fixture.cluster.nodes() {
         // A node that dumped nothing has no such directory.
@@ -164,11 +170,11 @@ async fn corrupt_local_files_are_dumped_again() {
             std::fs::read_dir(fixture.cluster.node(node).data_dir().join("migration")).into_iter().flatten();
         for dir in dirs {
             let files = std::fs::read_dir(dir.expect("an entry").path()).into_iter().flatten().flatten();
-            // A file may have been uploaded and deleted in the meantime.
             corrupted += files.filter(|file| flip_bit(&file.path()).is_ok()).count();
         }
     }
     assert!(corrupted > 0, "no local file was left to corrupt");
+    proxy.heal();
     let final_status = fixture.wait_finished().await;
     assert_eq!(final_status["state"], "done", "{final_status}");
     assert!(
