@@ -5,6 +5,7 @@
 //! has died delays them once, by the shortest lease.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::slice;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -82,16 +83,22 @@ impl Polls {
 impl Reservations {
     /// Sets [`Reply::polling_node`] in the replies to the gets by which a gateway loads keys.
     pub fn report_polls(&self, op: &Op, reply: &mut Reply) {
-        match &op.kind {
-            Some(Kind::Get(get)) if get.any_type => {
-                reply.polling_node = self.table.lock().polls.polling_node(&get.key);
-            }
-            Some(Kind::Txn(txn)) if txn.compares.is_empty() => {
-                for (op, result) in txn.then_ops.iter().zip(&mut reply.results) {
-                    self.report_polls(op, result);
+        let (ops, replies) = match &op.kind {
+            Some(Kind::Txn(txn)) if txn.compares.is_empty() => (&txn.then_ops[..], &mut reply.results[..]),
+            _ => (slice::from_ref(op), slice::from_mut(reply)),
+        };
+        // A load locks the table once, and any other read never does.
+        let mut table = None;
+        for (op, reply) in ops.iter().zip(replies) {
+            if let Some(Kind::Get(get)) = &op.kind
+                && get.any_type
+            {
+                let polls = &table.get_or_insert_with(|| self.table.lock()).polls;
+                if polls.is_empty() && polls.woken.is_empty() {
+                    return;
                 }
+                reply.polling_node = polls.polling_node(&get.key);
             }
-            _ => {}
         }
     }
 
