@@ -73,8 +73,6 @@ pub(super) struct Effects {
     /// What a blocking command that has found nothing waits for.
     pub blocked: Option<Block>,
     pub published: Published,
-    /// Whether a consumer group has received new entries of a stream.
-    pub has_delivered_entries: bool,
 }
 
 /// Returns the keys that the `chosen` actions of `batches` declare, as the store names them.
@@ -146,7 +144,7 @@ pub(super) fn run(
         }
         let earlier = outcomes.len();
         let result = run_one(overlay, batch, &mut size, deadline);
-        if result.is_ok() && overlay.has_overtaken_other_nodes(batch) {
+        if result.is_ok() && overlay.has_overtaken_other_nodes() {
             // The next commit waits for their turns.
             overlay.abort_batch();
             break;

@@ -15,7 +15,6 @@ use flotilla_types::limits::{TXN_BYTES_MAX, TXN_KEYS_MAX};
 use flotilla_types::{Slot, slot_of_key};
 
 use super::{Content, Need, Observed, Overlay, Stop, Type, Write};
-use crate::batch::AtomicBatch;
 use crate::command::{QUOTED_BYTES_MAX, quote};
 use crate::error;
 use crate::expiry::{self, Expiry};
@@ -39,17 +38,25 @@ pub(super) struct Root {
     generation: u128,
     /// The size of the tree when it was loaded.
     stored_bytes: usize,
+    /// The number of the run's batch after which it has only gained elements, or 0 until one opens it.
+    intact_since: u64,
+    /// The number of entries that the run has added to a stream.
+    new_entries: usize,
 }
 
 impl Root {
     fn new(kind: Type, tree: Tree) -> Self {
-        Self { kind, tree, generation: 0, stored_bytes: 0 }
+        Self { kind, tree, generation: 0, stored_bytes: 0, intact_since: 0, new_entries: 0 }
     }
 
     /// Decodes the value of a metadata row. Returns `None` if it is corrupt.
     pub fn decode(kind: Type, row: &Bytes) -> Option<Self> {
         let tree = Tree::decode(row.slice_ref(row.get(GENERATION_BYTES..)?)).ok()?;
-        Some(Self { kind, generation: generation_of(row), stored_bytes: tree.total_bytes(), tree })
+        Some(Self {
+            generation: generation_of(row),
+            stored_bytes: tree.total_bytes(),
+            ..Self::new(kind, tree)
+        })
     }
 
     /// Returns the number of pages that the commit writes, and the size of those and of the root.
@@ -120,6 +127,9 @@ impl Overlay {
         let exists = root.is_some();
         let mut root = root.unwrap_or_else(|| Root::new(kind, Tree::new(PAGE_BYTES)));
         root.tree.is_scattered = matches!(kind, Type::Hash | Type::Set | Type::SortedSet);
+        if root.intact_since == 0 {
+            root.intact_since = self.batches;
+        }
         Ok(Collection { overlay: self, name: name.clone(), slot: slot_of_key(&key), key, root, exists })
     }
 
@@ -146,6 +156,9 @@ impl Overlay {
                     }
                     collection.root.stored_bytes = 0;
                 }
+                // The target loses its elements, and all of these are new to its blocked clients.
+                collection.mark_taken();
+                collection.root.new_entries = collection.len();
                 Content::Collection(collection.root)
             }
         };
@@ -167,14 +180,14 @@ impl Overlay {
         }
     }
 
-    /// Returns whether `batch`, which has just run, has taken elements that an earlier batch may have added,
+    /// Returns whether the latest batch has taken or replaced elements that an earlier one may have added,
     /// and for which clients of another node wait. In one commit with both, those would never see them.
-    pub fn has_overtaken_other_nodes(&mut self, batch: &AtomicBatch) -> bool {
+    pub fn has_overtaken_other_nodes(&mut self) -> bool {
         self.undo.iter().any(|(key, earlier)| {
             let Some(Write::Put(Content::Collection(before), _)) = earlier else { return false };
             let loaded = self.loaded.get(key);
             let has_new_elements = match before.kind {
-                Type::Stream => self.extended_streams.contains(key),
+                Type::Stream => before.new_entries > 0,
                 // A key that has elements already has woken the polls.
                 Type::List | Type::SortedSet => {
                     loaded.and_then(|it| it.metadata).is_none_or(|it| it.kind != before.kind)
@@ -182,10 +195,7 @@ impl Overlay {
                 _ => false,
             };
             let has_taken_elements = match self.writes.get(key) {
-                Some(Write::Put(Content::Collection(after), _)) => match after.kind {
-                    Type::Stream => batch.effects.lock().has_delivered_entries,
-                    _ => after.tree.len() < before.tree.len(),
-                },
+                Some(Write::Put(Content::Collection(after), _)) => after.intact_since != before.intact_since,
                 _ => true,
             };
             if !has_new_elements || !has_taken_elements {
@@ -248,6 +258,21 @@ impl Collection<'_> {
         &self.root.tree
     }
 
+    /// Returns the number of entries that the run has added to a stream, including any that it has removed.
+    pub fn new_entries(&self) -> usize {
+        self.root.new_entries
+    }
+
+    /// Records, with the next write, that a stream has gained an entry.
+    pub fn count_new_entry(&mut self) {
+        self.root.new_entries += 1;
+    }
+
+    /// Records, with the next write, that the batch takes elements that a blocked client could have received.
+    pub fn mark_taken(&mut self) {
+        self.root.intact_since = self.overlay.batches;
+    }
+
     /// Charges the run's meter with `bytes`.
     pub fn charge(&mut self, bytes: usize) -> Result<(), Stop> {
         self.overlay.meter.charge(bytes)
@@ -279,7 +304,12 @@ impl Collection<'_> {
         // Nodes that are not shared with the overlay's copy are changed in place.
         self.overlay.forget_write(&self.key);
         let counted_items = self.tree().dirty_items().max(UNMETERED_ITEMS);
+        let length = self.len();
         let result = self.run(operation);
+        // The tree of a stream also holds its groups, so its length says nothing.
+        if self.root.kind != Type::Stream && self.len() <= length {
+            self.mark_taken();
+        }
         self.charge(self.tree().dirty_items().saturating_sub(counted_items) * ITEM_BYTES)?;
         let kept_bytes = self.root.tree.total_bytes();
         let removed_bytes = self.root.stored_bytes.saturating_sub(kept_bytes);

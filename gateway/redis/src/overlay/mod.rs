@@ -196,8 +196,6 @@ pub(super) struct Overlay {
     emptied: HashSet<Bytes>,
     /// The loaded keys for which another node has blocked clients that take elements.
     pub polled_elsewhere: HashSet<Bytes>,
-    /// The streams to which this run has added entries.
-    pub extended_streams: HashSet<Bytes>,
     /// The keys that the current batch has written, with their writes before that batch.
     undo: HashMap<Bytes, Option<Write>>,
     /// Whether the current batch has read a TTL that an earlier one has set, and that counts from the commit.
@@ -656,7 +654,6 @@ impl Overlay {
         self.listing.is_observed = false;
         self.observed.clear();
         self.guesses.clear();
-        self.extended_streams.clear();
         self.observed_bytes = 0;
         self.exceeded = None;
         self.discard_writes();

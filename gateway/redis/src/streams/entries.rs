@@ -134,7 +134,6 @@ pub(super) fn xadd(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop>
     }
     stream.append(id, &rest[1..])?;
     options.trim(&mut stream)?;
-    overlay.extended_streams.insert(overlay.stored_key(&args[1]));
     Ok(id.into())
 }
 

@@ -164,7 +164,6 @@ pub(super) fn xreadgroup(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value,
         if entries.is_some() || !options.blocks || is_due {
             stream.save_as_seen(&group, &consumer)?;
         }
-        overlay.effects().has_delivered_entries |= after == Id::MAX && entries.is_some();
         entries.map_or(Ok(()), |entries| found.add(overlay, key, entries))
     }))?;
     if options.blocks && found.streams.is_empty() {

@@ -147,6 +147,35 @@ async fn new_pop_in_the_commit_of_a_push_does_not_overtake_the_turns() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn commit_ends_only_before_a_batch_that_takes_new_elements_from_another_node() {
+    async fn is_one_commit(polling_node: u64, first: &str, second: &[&str]) -> bool {
+        let node = Node::new(Store::default());
+        node.run(&[&["xadd s 1 f v", "xgroup create s g $"]]).await;
+        node.store.0.lock().polling_node = polling_node;
+        let outcomes = node.server.executor.execute(&[batch(&[first]), batch(second)]).await;
+        outcomes.len() == 2 && node.store.0.lock().commits == 2
+    }
+    for (first, second, takes_elements) in [
+        ("rpush q x", &["lpush q y", "ltrim q 0 1"][..], false),
+        ("rpush q x", &["rpush q y", "lpop q"], true),
+        ("rpush q x", &["lset q 0 y"], true),
+        ("rpush q x", &["del q", "rpush q y"], true),
+        ("zadd z 1 x", &["zadd z 1 x 2 y"], false),
+        ("zadd z 1 x", &["zadd z 2 x"], true),
+        ("xadd s 2 f v", &["xadd s maxlen 2 3 f v"], false),
+        ("xadd s 2 f v", &["xadd s maxlen 1 3 f v"], true),
+        ("xadd s 2 f v", &["xdel s 1"], false),
+        ("xadd s 2 f v", &["xdel s 1 2"], true),
+        ("xadd s 2 f v", &["xgroup setid s g $"], true),
+        ("xadd s 2 f v", &["xgroup destroy s g"], true),
+        ("rename s t", &["xdel t 1"], true),
+    ] {
+        assert!(is_one_commit(0, first, second).await, "{second:?}");
+        assert_eq!(is_one_commit(u64::MAX, first, second).await, !takes_elements, "{second:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn node_releases_the_place_of_a_client_that_has_left() {
     let node = Node::new(Store::default());
     node.store.0.lock().is_shared = true;

@@ -45,6 +45,8 @@ pub(super) struct State {
     pub times_out_writes: bool,
     /// What polls report.
     pub is_shared: bool,
+    /// What gets report.
+    pub polling_node: u64,
     /// The time of the latest poll's holder.
     pub polled_since_ms: Option<u64>,
     /// A key whose puts are refused.
@@ -158,10 +160,13 @@ impl State {
                         expires_at_ms,
                         ttl_ms,
                         value_type: kind.into(),
+                        polling_node: self.polling_node,
                         ..Reply::ok()
                     }
                 }
-                None => Reply { code: Code::NoKey.into(), ..Reply::default() },
+                None => {
+                    Reply { code: Code::NoKey.into(), polling_node: self.polling_node, ..Reply::default() }
+                }
             },
             Kind::Put(put) => {
                 self.version += 1;

@@ -104,7 +104,7 @@ fn oldest_client_of_all_nodes_goes_before_later_writes_and_a_silent_node_is_skip
 fn pop_in_the_pipeline_of_a_push_does_not_overtake_a_client_of_another_node() {
     with_writer(async |world, _, writer| {
         assert_eq!(writer.run("XGROUP CREATE s g $ MKSTREAM").await, "+OK");
-        let group_read = "XADD s 1-0 f v\r\nXREADGROUP GROUP g b STREAMS s >";
+        let group_read = "XREADGROUP GROUP g a BLOCK 0 STREAMS s >";
         for (blocked, pipeline, replies, served) in [
             ("BLPOP q 0", "RPUSH q x\r\nLPOP q", ":1 $-1", "q x"),
             ("BLPOP q 0", "RPUSH q x y\r\nLPOP q", ":2 y", "q x"),
@@ -112,7 +112,16 @@ fn pop_in_the_pipeline_of_a_push_does_not_overtake_a_client_of_another_node() {
             ("BLPOP q 0", "RPUSH q x\r\nLMOVE q {q}taken LEFT LEFT", ":1 $-1", "q x"),
             ("BLPOP q 0", "RPUSH t x\r\nRENAME t q\r\nLPOP q", ":1 +OK $-1", "q x"),
             ("BZPOPMIN z 0", "ZADD z 1 x\r\nZREM z x", ":1 :0", "z x 1"),
-            ("XREADGROUP GROUP g a BLOCK 0 STREAMS s >", group_read, "1-0 *-1", "s 1-0 f v"),
+            (group_read, "XADD s 1-0 f v\r\nXREADGROUP GROUP g b STREAMS s >", "1-0 *-1", "s 1-0 f v"),
+            (group_read, "XADD s 2-0 f v\r\nXTRIM s MAXLEN 0", "2-0 :2", "s 2-0 f v"),
+            (group_read, "XADD s 3-0 f v\r\nXDEL s 3-0", "3-0 :1", "s 3-0 f v"),
+            (group_read, "XADD s 4-0 f v\r\nXGROUP SETID s g $", "4-0 +OK", "s 4-0 f v"),
+            (
+                "BLPOP q 0",
+                "RPUSH q x\r\nMULTI\r\nLPOP q\r\nRPUSH q y\r\nEXEC",
+                ":1 +OK +QUEUED +QUEUED $-1 :1",
+                "q x",
+            ),
         ] {
             let mut client = block(world, blocked).await;
             writer.send(pipeline).await;
