@@ -713,6 +713,7 @@ impl Client {
         Box::pin(async move {
             let mut deadline = self.deadline();
             let mut limit = self.limit(deadline);
+            let is_renewal = matches!(&kind, Kind::KeepAlive(op) if op.expected_version != 0);
             let mut command = self.command(kind, Consistency::Linearizable);
             let is_write = !command.op.is_read_only();
             if let Some(key) = self.idempotency_key.as_deref().filter(|_| is_write) {
@@ -725,9 +726,10 @@ impl Client {
             }
             let shard = self.validate_and_route(&command.op)?;
             let limits = self.group_limits(shard);
+            let lanes = if is_renewal { &limits.renewal_lanes } else { &limits.lanes };
             // Take the lane permit first, so that a write waiting for a lane does not hold a call permit that
             // a read could use.
-            let permit = wait_until(deadline, limits.lanes.acquire()).await;
+            let permit = wait_until(deadline, lanes.acquire()).await;
             let busy = || self.busy_error(limits.gid, "all of the client's lanes for this group are in use");
             let _lane_permit = permit.ok_or_else(busy)?.expect("the semaphore is never closed");
             let _call_permit = self.acquire_call_permit(&limits, deadline).await?;

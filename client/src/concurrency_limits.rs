@@ -21,6 +21,8 @@ pub(crate) struct GroupLimits {
     pub gid: u64,
     /// Bounds the writes in flight.
     pub lanes: Semaphore,
+    /// Bounds the renewals of locks instead, which must not queue behind writes that wait for a thaw.
+    pub renewal_lanes: Semaphore,
     pub calls: Semaphore,
 }
 
@@ -35,8 +37,9 @@ impl Limits {
             |limit: usize| if account == UNMETERED { limit } else { shares::share(limit as u64, 0) as usize };
         let create = || {
             let lanes = Semaphore::new(share(self.lanes));
+            let renewal_lanes = Semaphore::new(share(self.lanes));
             let calls = Semaphore::new(share(self.max_in_flight));
-            Arc::new(GroupLimits { gid, lanes, calls })
+            Arc::new(GroupLimits { gid, lanes, renewal_lanes, calls })
         };
         self.by_group.lock().entry((gid, account)).or_insert_with(create).clone()
     }

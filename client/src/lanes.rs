@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use flotilla_types::ShardId;
 use parking_lot::Mutex;
 
-/// The lanes of one client. The number in use is bounded by the caller, through `GroupLimits::lanes`.
+/// The lanes of one client. The number in use is bounded by the caller, through `GroupLimits`.
 #[derive(Default)]
 pub(crate) struct Lanes(Mutex<LanePool>);
 

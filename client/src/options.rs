@@ -18,7 +18,7 @@ pub struct ClientOptions {
     /// apart from slow transfers; see [`Client::with_idle_timeout`](crate::Client::with_idle_timeout).
     pub timeout: Option<Duration>,
     /// The maximum number of concurrent writes to one group, from 1 to [`LANES_MAX`]. Further writes wait.
-    /// Default: 64.
+    /// Keep-alives with a version are counted separately. Default: 64.
     ///
     /// Each write in flight occupies a *lane*. The cluster stores the latest write of every lane to
     /// deduplicate retries, so more lanes mean more server-side state.

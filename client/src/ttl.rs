@@ -31,7 +31,8 @@ impl Client {
     /// changed. The call is therefore safe to repeat after any error.
     ///
     /// # Errors
-    /// The same as [`Client::put_with_ttl`], except that a nearly full disk does not refuse it.
+    /// The same as [`Client::put_with_ttl`], except that a nearly full disk does not refuse it. With
+    /// `expected_version`, neither does a backup's freeze, if the key and its value are at most 1 KiB.
     pub async fn keep_alive(
         &self,
         key: impl Into<Bytes>,

@@ -59,7 +59,7 @@ impl Gateway {
         check_ttl(request.ttl_ms)?;
         let ttl = Duration::from_millis(request.ttl_ms);
         let _in_flight = self.begin_on_keys(deadline).await?;
-        // Most attempts only read, and must not delay the connection's renewals and releases.
+        // Most attempts only read, and must not delay the connection's releases.
         let _permit = call.permit(Work::GatewayRead, deadline).await?;
         let client = self.client_for(call, Size::Small, deadline)?;
         let token = Box::pin(client.try_lock(request.key.clone(), &request.holder, ttl)).await?;

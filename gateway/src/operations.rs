@@ -236,6 +236,9 @@ impl Gateway {
         } else if reads {
             // The reply may be large, and a leader cannot refuse it once the transaction is applied.
             (Work::GatewayRead, Size::Large)
+        } else if matches!(&op.kind, Some(Kind::KeepAlive(renewal)) if renewal.expected_version != 0) {
+            // The renewal of a lock must not queue behind writes that wait for a thaw.
+            (Work::GatewayRead, Size::Small)
         } else {
             (Work::GatewayWrite, Size::Small)
         };

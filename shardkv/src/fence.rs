@@ -50,6 +50,11 @@ impl ShardKv {
         if is_for_earlier_group || (cutover, lift) < (self.group.cutover, !self.is_fenced()) {
             return Reply::refused(Code::OutDated, format!("cutover {cutover} has ended in this group"));
         }
+        // The standby would miss them, and could give away a lock on which its holder still relies.
+        if !lift && self.has_deferred_keep_alives() {
+            let message = "a backup's freeze has deferred keep-alives; retry after the thaw";
+            return Reply::refused(Code::NotReady, message);
+        }
         let was_frozen = self.is_frozen();
         if !lift && !was_frozen {
             // This only ends the holds on single keys, of which a frozen group has none.

@@ -17,7 +17,8 @@
 //! before the freeze gets its stored reply. Any other write gets `ReadOnly`, which is not stored in the
 //! session, so the same write id succeeds after the thaw. If the freeze is meant to be short, the reply asks
 //! the client to retry. Expiry stays paused for a grace period after the thaw, so that a TTL renewal which
-//! has waited, or is sent again, still finds its key.
+//! has waited, or is sent again, still finds its key. The renewal of a lock is [deferred](crate::deferred)
+//! instead of refused.
 
 use std::sync::Arc;
 
@@ -152,6 +153,9 @@ impl ShardKv {
         if self.refuse_unless_serving(validated.shard).is_some() || validated.op.is_read_only() {
             return Ok(None);
         }
+        if self.deferrable(&validated).is_some() {
+            return Ok(None);
+        }
         let reply = self.write_while_frozen(rows, &validated)?;
         Ok(matches!(reply.code(), Code::ReadOnly | Code::Fenced).then_some(reply))
     }
@@ -249,9 +253,13 @@ impl ShardKv {
         }
     }
 
-    pub(crate) fn thaw(&mut self, rows: &mut IndexedWriteBatch<'_>, thaw: Thaw) -> Reply {
+    pub(crate) fn thaw(
+        &mut self,
+        rows: &mut IndexedWriteBatch<'_>,
+        thaw: Thaw,
+    ) -> Result<Reply, EngineError> {
         if thaw.freeze == 0 {
-            return Reply::refused(Code::Invalid, "the id of the freeze to thaw must be greater than 0");
+            return Ok(Reply::refused(Code::Invalid, "the id of the freeze to thaw must be greater than 0"));
         }
         let is_held = self.freezes.contains_key(&thaw.freeze);
         let max_thawed_id = self.group.max_thawed_id.max(thaw.freeze);
@@ -261,11 +269,12 @@ impl ShardKv {
         }
         if let Some(row) = self.freezes.get(&thaw.freeze).copied() {
             self.store_freeze(rows, thaw.freeze, None);
+            self.apply_deferred_keep_alives(rows)?;
             let frozen_ms = thaw.now_ms.saturating_sub(row.at_ms);
             let grace_ms = frozen_ms.saturating_add(GRACE_MS_MIN).min(GRACE_MS_MAX);
             self.begin_grace_period(rows, thaw.now_ms, grace_ms, u64::MAX);
         }
-        ok_reply()
+        Ok(ok_reply())
     }
 
     pub(crate) fn renew_freeze(&mut self, rows: &mut IndexedWriteBatch<'_>, renew: RenewFreeze) -> Reply {
@@ -277,12 +286,16 @@ impl ShardKv {
         ok_reply()
     }
 
-    pub(crate) fn expire_freeze(&mut self, rows: &mut IndexedWriteBatch<'_>, expiry: ExpireFreeze) -> Reply {
+    pub(crate) fn expire_freeze(
+        &mut self,
+        rows: &mut IndexedWriteBatch<'_>,
+        expiry: ExpireFreeze,
+    ) -> Result<Reply, EngineError> {
         match self.freezes.get(&expiry.freeze) {
             Some(row) if row.renewals == expiry.renewals => {
                 self.thaw(rows, Thaw { freeze: expiry.freeze, now_ms: expiry.now_ms })
             }
-            _ => ok_reply(),
+            _ => Ok(ok_reply()),
         }
     }
 

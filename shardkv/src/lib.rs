@@ -172,7 +172,7 @@
 //! - `databases`, `collections`: the counts of Redis databases, and the deletion of collections' pages.
 //! - `feed`: change feeds, which watchers and continuous backups read.
 //! - `reconfigure`, `moves`, `changelog`, `transfer` (source), `install` (target), `gc`: shard moves.
-//! - `freeze`, [`export`], `restore`: cloud migration, that is, backup and restore.
+//! - `freeze`, `deferred`, [`export`], `restore`: cloud migration, that is, backup and restore.
 //! - `recovery`: the group's part in a recovery from a lost quorum, the one exception to the rules of moves.
 
 mod actions;
@@ -182,6 +182,7 @@ mod cluster_version;
 mod collections;
 pub mod coordinator;
 mod databases;
+mod deferred;
 mod digest;
 mod expiry;
 pub mod export;

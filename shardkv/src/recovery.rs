@@ -198,7 +198,7 @@ impl ShardKv {
         }
         // The recovery has cancelled the cloud migrations that own these freezes.
         for freeze in self.freezes.keys().copied().collect::<Vec<_>>() {
-            self.thaw(rows, Thaw { freeze, now_ms: 0 });
+            self.thaw(rows, Thaw { freeze, now_ms: 0 })?;
         }
         delete_refill_progress(rows)
     }

@@ -7,6 +7,7 @@
 //!   04 freeze(8)                                             Freeze
 //!   05 file(4) shard(4)                                      RestoreProgress
 //!   06                                                       Group
+//!   07 key                                                   DeferredKeepAlive
 //!   0a batch(8)                                              StagedBatch
 //!   10 acquired(8) shard(4) 00 key                           Data
 //!   10 acquired(8) shard(4) 01 client(8) lane(4)             Session
@@ -85,6 +86,12 @@ pub enum RowKey {
     },
     /// The group-wide state. Value: `GroupRow` (protobuf).
     Group,
+    /// A keep-alive that a frozen group has acknowledged. Value: `KeepAlive` (protobuf), whose TTL counts
+    /// from the shard's time. Deleted by the thaw.
+    DeferredKeepAlive {
+        /// The client's key.
+        key: Bytes,
+    },
     /// Increments that a standby has yet to apply. Value: a `StagedBatch`. Deleted when it is applied or
     /// discarded.
     StagedBatch {
@@ -194,6 +201,7 @@ const PENDING_SOURCE_GC: u8 = 0x03;
 const FREEZE: u8 = 0x04;
 const RESTORE_PROGRESS: u8 = 0x05;
 const GROUP: u8 = 0x06;
+const DEFERRED_KEEP_ALIVE: u8 = 0x07;
 const STAGED_BATCH: u8 = 0x0a;
 const SHARD_ROW: u8 = 0x10;
 
@@ -282,6 +290,8 @@ impl RowKey {
     pub const PENDING_SOURCE_GCS: [u8; 1] = [PENDING_SOURCE_GC];
     /// The prefix of all [`RowKey::Freeze`] rows.
     pub const FREEZES: [u8; 1] = [FREEZE];
+    /// The prefix of all [`RowKey::DeferredKeepAlive`] rows.
+    pub const DEFERRED_KEEP_ALIVES: [u8; 1] = [DEFERRED_KEEP_ALIVE];
     /// The prefix of all [`RowKey::RestoreProgress`] rows.
     pub const RESTORE_PROGRESS: [u8; 1] = [RESTORE_PROGRESS];
 
@@ -297,6 +307,7 @@ impl RowKey {
             Self::RestoreProgress { file, shard } => {
                 [&[RESTORE_PROGRESS][..], &file.to_be_bytes(), &shard.get().to_be_bytes()].concat()
             }
+            Self::DeferredKeepAlive { key } => [&[DEFERRED_KEEP_ALIVE][..], &key[..]].concat(),
             Self::StagedBatch { batch } => [&[STAGED_BATCH][..], &batch.to_be_bytes()].concat(),
             Self::Freeze { freeze } => [&[FREEZE][..], &freeze.to_be_bytes()].concat(),
             Self::Data { prefix, key } => prefix.key(KeySpace::Data, &[key]),
@@ -333,6 +344,7 @@ impl RowKey {
                 Self::PendingSourceGc { config: ConfigNum(input.u64()?), shard: ShardId(input.u32()?) }
             }
             RESTORE_PROGRESS => Self::RestoreProgress { file: input.u32()?, shard: ShardId(input.u32()?) },
+            DEFERRED_KEEP_ALIVE => Self::DeferredKeepAlive { key: input.rest() },
             STAGED_BATCH => Self::StagedBatch { batch: input.u64()? },
             FREEZE => Self::Freeze { freeze: input.u64()? },
             SHARD_ROW => {

@@ -27,6 +27,9 @@ pub struct GroupRow {
     /// The number of freezes that have ended in this group.
     #[prost(uint64, tag = "5")]
     pub thaw_count: u64,
+    /// The number of keys with a keep-alive that the thaw has yet to apply.
+    #[prost(uint64, tag = "8")]
+    pub deferred_keep_alives: u64,
     /// The id of the latest cutover that has set or lifted the fence.
     #[prost(uint64, tag = "60")]
     pub cutover: u64,

@@ -69,6 +69,9 @@ impl ShardKv {
                 // A small retry can read a large reply.
                 let reply = self.write_while_frozen(&*rows, write)?;
                 rows.charge(reply.results.iter().map(prost::Message::encoded_len).sum());
+                if reply.code() == Code::ReadOnly {
+                    return Ok(self.defer_keep_alive(rows, write)?.unwrap_or(reply));
+                }
                 Ok(reply)
             };
         }

@@ -104,7 +104,7 @@ pub enum Work {
     Flush,
     /// Queries that wait for other nodes.
     FanOut,
-    /// The gateway's gets, and its transactions with gets.
+    /// The gateway's gets, its transactions with gets, and its acquisitions and renewals of locks.
     GatewayRead,
     /// The gateway's small writes.
     GatewayWrite,

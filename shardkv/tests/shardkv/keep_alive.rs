@@ -2,6 +2,8 @@
 
 use flotilla_shardkv::KvLimits;
 use flotilla_shardkv::api::Code;
+use flotilla_shardkv::api::command::Kind;
+use flotilla_shardkv::api::freeze::{Freeze, SetFence, Thaw};
 use flotilla_shardkv::api::op::Kind as OpKind;
 use flotilla_shardkv::api::txn::Condition;
 use flotilla_shardkv_testkit::cluster::txn::{compare, txn};
@@ -91,4 +93,64 @@ fn keep_alive_fails_only_a_comparison_of_the_expiry_time_also_after_a_clock_rese
     assert_eq!(codes(&mut shard), [Code::Ok, Code::Ok]);
     assert_eq!(shard.run(keep_alive(b"k", 900, 0)).ttl_ms, 900);
     assert_eq!(codes(&mut shard), [Code::Ok, Code::CompareFailed]);
+}
+
+fn freeze(shard: &mut Shard, id: u64) {
+    let now_ms = shard.cluster.now_ms;
+    let freeze = Freeze { freeze: id, migration: id, config: 1, lease_ms: 1000, now_ms, writes_wait: true };
+    assert_eq!(shard.serving().commit(Kind::Freeze(freeze)).code(), Code::Ok);
+}
+
+/// Ends a freeze without a grace period.
+fn thaw(shard: &mut Shard, id: u64) {
+    shard.serving().commit(Kind::Thaw(Thaw { freeze: id, now_ms: 0 }));
+}
+
+// `Group::commit` asserts that the shard's rows do not change before the last thaw.
+#[test]
+fn keep_alive_with_a_version_succeeds_during_a_freeze_and_is_applied_by_the_last_thaw() {
+    let mut shard = Shard::new(KvLimits::default());
+    shard.run(put(b"k", &[0; 1023], 50));
+    shard.run(put(b"l", &[0; 1024], 50));
+    shard.run(put(b"expired", b"v", 5));
+    shard.cluster.now_ms += 10;
+    freeze(&mut shard, 1);
+    freeze(&mut shard, 2);
+    shard.cluster.now_ms += 500;
+    for (op, code, ttl_ms) in [
+        (keep_alive(b"k", 100, 1), Code::Ok, 100),
+        (keep_alive(b"k", 10, 1), Code::Ok, 100),
+        (keep_alive(b"k", 900, 2), Code::CompareFailed, 0),
+        (keep_alive(b"k", 900, 0), Code::ReadOnly, 0),
+        (keep_alive(b"l", 900, 2), Code::ReadOnly, 0),
+        (keep_alive(b"expired", 900, 3), Code::NoKey, 0),
+    ] {
+        let reply = shard.run(op.clone());
+        assert_eq!((reply.code(), reply.ttl_ms), (code, ttl_ms), "{op:?}");
+    }
+    shard.cluster.has_trusted_clocks = false;
+    assert_eq!(shard.run(keep_alive(b"k", 900, 1)).code(), Code::ReadOnly);
+    shard.cluster.has_trusted_clocks = true;
+    thaw(&mut shard, 1);
+    thaw(&mut shard, 2);
+    shard.expire_after(99);
+    let read = shard.run(get(b"k"));
+    assert_eq!((read.version, read.ttl_ms), (1, 1));
+    assert_eq!(shard.get("l"), None);
+}
+
+#[test]
+fn fence_waits_until_the_continuous_backup_can_get_the_deferred_keep_alives() {
+    let mut shard = Shard::new(KvLimits::default());
+    shard.run(put(b"k", b"v", 50));
+    shard.serving().commit(start(UNLIMITED));
+    freeze(&mut shard, 1);
+    assert_eq!(shard.run(keep_alive(b"k", 900, 1)).code(), Code::Ok);
+    let mut backup = Backup::dump(&shard.serving().leader, ShardId(0));
+    let fence = SetFence { cutover: 2, lift: false, config: 1, now_ms: 0 };
+    assert_eq!(shard.serving().commit(Kind::SetFence(fence)).code(), Code::NotReady);
+    thaw(&mut shard, 1);
+    assert_eq!(shard.serving().commit(Kind::SetFence(fence)).code(), Code::Ok);
+    assert_eq!(shard.run(keep_alive(b"k", 2000, 1)).code(), Code::Fenced);
+    assert_eq!(backup.catch_up(&shard.serving().leader, 1), Ok(()));
 }

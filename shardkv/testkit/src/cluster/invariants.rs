@@ -232,7 +232,13 @@ pub fn check_step(before: &ShardKv, after: &ShardKv) {
     );
     assert!(old.settled <= new.settled, "the settled config decreased: {} -> {}", old.settled, new.settled);
     assert!(new.settled <= new.config, "the settled config is ahead of the latest config");
-    if before.is_frozen() && before.open_intents().next().is_none() && !before.is_recovering() {
+    let has_applied_keep_alives = before.has_deferred_keep_alives() && !after.is_frozen();
+    assert!(after.is_frozen() || !after.has_deferred_keep_alives(), "the thaw left keep-alives behind");
+    if before.is_frozen()
+        && !has_applied_keep_alives
+        && before.open_intents().next().is_none()
+        && !before.is_recovering()
+    {
         assert_eq!(before.exportable_shards(), after.exportable_shards(), "a shard changed despite a proof");
     }
     for shard in &new.shards {

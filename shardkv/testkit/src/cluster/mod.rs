@@ -181,7 +181,8 @@ impl Group {
             Some(Kind::SetFence(fence)) => fence.now_ms != 0,
             _ => false,
         };
-        if let Some(frozen_rows) = frozen_rows.filter(|_| !is_timed_thaw || self.leader.kv.is_frozen()) {
+        let thaw_writes = is_timed_thaw || before.has_deferred_keep_alives();
+        if let Some(frozen_rows) = frozen_rows.filter(|_| !thaw_writes || self.leader.kv.is_frozen()) {
             assert_eq!(
                 invariants::frozen_rows(&self.leader),
                 frozen_rows,

@@ -34,6 +34,8 @@ pub struct ShardModel {
     /// The prepared transactions, by prepare number.
     prepared: BTreeMap<u64, Prepared>,
     prepares: u64,
+    /// The deadlines that keep-alives have promised during a freeze.
+    promised: BTreeMap<Vec<u8>, u64>,
     /// The number of requests that met a lock.
     pub conflicts: usize,
 }
@@ -218,6 +220,29 @@ impl ShardModel {
             },
             OpKind::KeepAlive(it) => self.keep_alive(&it.key, it.ttl_ms, it.expected_version),
             OpKind::Txn(txn) => self.txn(txn, None),
+        }
+    }
+
+    /// Returns the reply of a frozen group to a new write without an idempotency key, unless it is refused.
+    pub fn write_frozen(&mut self, op: &OpKind, now_ms: u64) -> Option<ModelReply> {
+        let OpKind::KeepAlive(op) = op else { return None };
+        if op.expected_version == 0 || !self.prepared.is_empty() {
+            return None;
+        }
+        let now_ms = now_ms.max(self.time_ms);
+        let mut thawed = self.clone();
+        thawed.thaw();
+        let reply = thawed.keep_alive(&op.key, now_ms + op.ttl_ms - self.time_ms, op.expected_version);
+        if reply.expires_at_ms != 0 {
+            self.promised.insert(op.key.to_vec(), reply.expires_at_ms);
+        }
+        Some(ModelReply { ttl_ms: reply.expires_at_ms.saturating_sub(now_ms), ..reply })
+    }
+
+    /// Gives the keys the deadlines that [`Self::write_frozen`] has promised.
+    pub fn thaw(&mut self) {
+        for (key, expires_at_ms) in std::mem::take(&mut self.promised) {
+            self.keep_alive(&key, expires_at_ms - self.time_ms, 0);
         }
     }
 

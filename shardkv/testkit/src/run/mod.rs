@@ -451,6 +451,11 @@ impl ScheduleRunner {
             kv.is_thawed(freeze) && kv.active_freeze(freeze).is_none(),
             "freeze {freeze} is still active after its thaw"
         );
+        for shard in 0..SHARDS {
+            if self.is_serving(gid, ShardId(shard)) && !self.is_frozen(gid) {
+                self.models[shard as usize].thaw();
+            }
+        }
     }
 
     fn thaw_all(&mut self) {
@@ -461,15 +466,18 @@ impl ScheduleRunner {
     }
 
     /// Sends a mutating write to a frozen group. A retry must get its recorded reply, and any other write
-    /// `ReadOnly`.
+    /// `ReadOnly`, unless it is a keep-alive that the group defers.
     fn write_frozen(&mut self, gid: u64, id: WriteId, key: Option<u8>, op: &OpKind) {
-        let model = &self.models[shard_of(op).get() as usize];
-        let cached = model.cached_reply(id).cloned().or_else(|| model.repeated_reply(key, op));
         let now_ms = self.clock(gid);
+        let model = &mut self.models[shard_of(op).get() as usize];
+        let mut expected = model.cached_reply(id).cloned().or_else(|| model.repeated_reply(key, op));
+        if expected.is_none() && key.is_none() {
+            expected = model.write_frozen(op, now_ms);
+        }
         let reply = self.cluster.write_at(GroupId(gid), &key_of(op), id, op.clone(), now_ms);
-        match cached {
+        match expected {
             Some(expected) => {
-                assert_eq!(ModelReply::from(&reply), expected, "retry of write {} at frozen g{gid}", id.seq)
+                assert_eq!(ModelReply::from(&reply), expected, "write {} at frozen g{gid}", id.seq)
             }
             None => assert_eq!(reply.code(), Code::ReadOnly, "g{gid} is frozen: {reply:?}"),
         }

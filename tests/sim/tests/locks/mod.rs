@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_client::{Client, ClientOptions, ErrorKind, GroupId, LockLost, LockOptions, ShardId};
+use flotilla_proto::freeze_v1::freeze_request::Step;
+use flotilla_proto::kv_v1::Freeze;
 use flotilla_sim::host::Crash;
 use flotilla_sim::net::{FIRST_CLIENT_HOST, address};
 use flotilla_sim::world::World;
@@ -12,6 +14,7 @@ use futures::FutureExt;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::redis::keyspace::send_freeze_step_to;
 use crate::scripted;
 
 const KEY: &str = "lock";
@@ -138,4 +141,38 @@ fn acquisition_whose_reply_was_lost_is_recognised() {
             assert_eq!(lock.token(), version);
         },
     );
+}
+
+#[test]
+fn lock_outlasts_a_long_freeze_with_waiting_writes_and_a_power_cut() {
+    simulate(async |world, admin| {
+        let ttl = 2 * TTL;
+        let one_lane = ClientOptions::new(NODES.map(address)).timeout(10 * ttl).lanes(1);
+        let client = Client::connect_with(one_lane, &world.client_env(1)).await.unwrap();
+        let lock = client.lock(KEY, LockOptions { ttl, ..LockOptions::default() }).await.unwrap();
+        let gid = client.config().shards[0];
+        let config = client.config().num;
+        let freeze =
+            Freeze { freeze: 1, migration: 1, config, lease_ms: 20_000, now_ms: 0, writes_wait: true };
+        send_freeze_step_to(&world, gid, Step::Freeze(freeze)).await;
+        let started = Instant::now();
+        let fail_leader = async {
+            sleep(ttl).await;
+            let leader = scripted::leader(&world, gid);
+            world.crash(leader, Crash::PowerCut);
+            sleep(3 * SECOND).await;
+            world.start(leader);
+        };
+        let (written, ()) = tokio::join!(biased; client.put("waits", ""), fail_leader);
+        written.unwrap();
+        assert!(started.elapsed() > 2 * ttl, "the write did not wait for the freeze's lease");
+        assert!(lock.lost().now_or_never().is_none());
+
+        // The last renewal during the freeze must protect the holder for as long as it relies on the lock.
+        scripted::separate(&world, &[FIRST_CLIENT_HOST + 1], &NODES);
+        admin.admin().move_shard(ShardId(0), GroupId(3 - gid)).await.unwrap();
+        let next = admin.lock(KEY, options(None)).await.unwrap();
+        assert!(lock.lost().now_or_never().is_some(), "there are two holders");
+        assert!(next.token() > lock.token());
+    });
 }

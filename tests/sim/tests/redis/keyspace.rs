@@ -187,7 +187,7 @@ fn freeze_client(world: &World, gid: u64) -> FreezeServiceClient<GrpcService> {
     FreezeServiceClient::new(service)
 }
 
-async fn send_freeze_step_to(world: &World, gid: u64, step: Step) {
+pub async fn send_freeze_step_to(world: &World, gid: u64, step: Step) {
     let request = with_identity(FreezeRequest { gid, step: Some(step) }, Some(CLUSTER));
     let response = Box::pin(freeze_client(world, gid).step(request)).await.expect("a response").into_inner();
     assert_eq!(response.code(), Code::Ok, "{}", response.message);

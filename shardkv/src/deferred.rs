@@ -1,0 +1,97 @@
+//! Keep-alives that a frozen group acknowledges at once and applies at the thaw, so that locks outlast a
+//! backup.
+//!
+//! All replicas must dump the same rows whenever they take their checkpoints, so such a keep-alive is stored
+//! outside its shard. Until the thaw its key cannot change, expire or move, and the shard's time stands
+//! still. The keep-alive therefore has the same result then. Reads report the earlier deadline meanwhile.
+//!
+//! The sessions cannot change either, so a duplicate is applied again. Only a keep-alive with a version is
+//! deferred, because its duplicate cannot extend the TTL of a later value.
+
+use flotilla_types::engine::prefix_end;
+use flotilla_types::wire::decode_strict;
+use flotilla_types::{EngineError, IndexedWriteBatch, Reader, Wire, shard_of_key};
+
+use crate::api::Reply;
+use crate::api::op::{KeepAlive, Kind};
+use crate::rows::RowKey;
+use crate::state::GroupRow;
+use crate::state_machine::ShardKv;
+use crate::validate::ValidatedWrite;
+use crate::write_stager::WriteStager;
+
+/// The most keys with a deferred keep-alive. The thaw rewrites them all in one log entry.
+const KEYS_MAX: u64 = 8192;
+/// The largest such key, together with its value.
+const ROW_BYTES_MAX: usize = 1024;
+
+impl ShardKv {
+    /// Returns whether the group has acknowledged keep-alives that the thaw has yet to apply.
+    pub fn has_deferred_keep_alives(&self) -> bool {
+        self.group.deferred_keep_alives != 0
+    }
+
+    /// Returns the operation of `write` if it is a keep-alive that this frozen group may defer.
+    pub(crate) fn deferrable<'w>(&self, write: &'w ValidatedWrite) -> Option<&'w KeepAlive> {
+        let Kind::KeepAlive(keep_alive) = &write.op else { return None };
+        let needs_no_record = keep_alive.expected_version != 0 && write.idempotency_id.is_none();
+        // An intent may still change the shard.
+        let is_final = self.newest_intent(write.shard).is_none();
+        (needs_no_record && is_final && write.now_ms != 0 && !self.is_fenced()).then_some(keep_alive)
+    }
+
+    /// Answers `write` in a frozen group, and keeps its effect for the thaw. Returns `None`, and changes
+    /// nothing, if it is not [deferrable](Self::deferrable) or exceeds a limit.
+    pub(crate) fn defer_keep_alive(
+        &mut self,
+        rows: &mut IndexedWriteBatch<'_>,
+        write: &ValidatedWrite,
+    ) -> Result<Option<Reply>, EngineError> {
+        let Some(mut keep_alive) = self.deferrable(write).cloned() else { return Ok(None) };
+        let row_key = RowKey::DeferredKeepAlive { key: keep_alive.key.clone() }.encode();
+        let earlier = rows.get(&row_key)?.map(decode_strict::<KeepAlive>).transpose()?;
+        let earlier_ttl_ms = earlier.as_ref().map_or(0, |earlier| earlier.ttl_ms);
+        let mut batch = self.shard_batch(rows, write.shard);
+        batch.has_timestamp = true;
+        let frozen_ms = batch.state.time_at(write.now_ms) - batch.state.time_ms;
+        keep_alive.ttl_ms = keep_alive.ttl_ms.saturating_add(frozen_ms).max(earlier_ttl_ms);
+        let mut stager = WriteStager::new(&batch);
+        let mut reply = stager.run(&Kind::KeepAlive(keep_alive.clone()))?;
+        reply.ttl_ms = reply.ttl_ms.saturating_sub(frozen_ms);
+        if stager.counter() != batch.state.counter {
+            let row_bytes = keep_alive.key.len() + stager.touched_bytes();
+            let deferred_keep_alives = self.group.deferred_keep_alives + u64::from(earlier.is_none());
+            if deferred_keep_alives > KEYS_MAX || row_bytes > ROW_BYTES_MAX {
+                return Ok(None);
+            }
+            rows.put(row_key, keep_alive.to_bytes());
+            self.store_group(rows, GroupRow { deferred_keep_alives, ..self.group });
+        }
+        Ok(Some(self.served_reply(write.shard, reply)))
+    }
+
+    /// Applies the deferred keep-alives, unless the group is still frozen.
+    pub(crate) fn apply_deferred_keep_alives(
+        &mut self,
+        rows: &mut IndexedWriteBatch<'_>,
+    ) -> Result<(), EngineError> {
+        if self.is_frozen() || !self.has_deferred_keep_alives() {
+            return Ok(());
+        }
+        let prefix = RowKey::DEFERRED_KEEP_ALIVES;
+        let deferred = rows.scan(&prefix, &prefix_end(&prefix)).collect::<Result<Vec<_>, EngineError>>()?;
+        for (row_key, value) in deferred {
+            rows.delete(row_key);
+            let keep_alive: KeepAlive = decode_strict(value)?;
+            let shard = shard_of_key(&keep_alive.key, self.options.shards);
+            let mut batch = self.shard_batch(rows, shard);
+            batch.has_timestamp = true;
+            let mut stager = WriteStager::new(&batch);
+            stager.run(&Kind::KeepAlive(keep_alive))?;
+            stager.finish().commit(&mut batch)?;
+            self.store_shard_deferred(shard, batch.state);
+        }
+        self.store_group(rows, GroupRow { deferred_keep_alives: 0, ..self.group });
+        Ok(())
+    }
+}
