@@ -208,7 +208,7 @@ impl Client {
     /// Such a write is safe to repeat, after any error and from any client of the same user: a repeat that
     /// starts within [`IDEMPOTENCY_WINDOW`](crate::IDEMPOTENCY_WINDOW) of the first call returns the first
     /// result and writes nothing. Each call times out after the client's timeout or one minute, whichever is
-    /// shorter. Reads and locks ignore the key, and [`Client::transact`] rejects it.
+    /// shorter. Reads and lock acquisitions ignore the key, and [`Client::transact`] rejects it.
     ///
     /// An idempotency key is scoped to the key that is written, which for a transaction is its first key with
     /// the highest slot. Using it for a different write to that key is refused with

@@ -161,16 +161,16 @@ impl Client {
 
     /// Acquires a lock that has at least half of its TTL left.
     async fn acquire_lease(&self, key: &Bytes, holder: &str, ttl: Duration) -> Result<Lease, ClientError> {
+        let client = self.without_idempotency_key();
         let started = Instant::now();
         loop {
             let renewed_at = Instant::now();
             let token = self.try_lock(key.clone(), holder, ttl).await?;
             if renewed_at.elapsed() < ttl / 2 {
-                let client = self.without_idempotency_key();
                 return Ok(Lease { client, key: key.clone(), token, ttl, renewed_at });
             }
             if started.elapsed() >= self.timeout() {
-                self.unlock(key.clone(), token).await?;
+                client.unlock(key.clone(), token).await?;
                 return Err(ClientError::Timeout {
                     operation: format!("locking \"{}\"", display_key(key)),
                     after: started.elapsed(),
@@ -240,8 +240,7 @@ impl Client {
         if token == 0 {
             return Err(ClientError::Invalid("the token is 0: pass the token of the lock".to_owned()));
         }
-        let deleted =
-            self.without_idempotency_key().compare_and_set(key, Expected::Version(token), None).await?;
+        let deleted = self.compare_and_set(key, Expected::Version(token), None).await?;
         Ok(matches!(deleted, CasResult::Done(_)))
     }
 }

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use flotilla_client::LOCK_BACKOFF;
 use flotilla_proto::v1;
-use flotilla_proto::v1::compare_and_set_request::{Expected, Write};
 use flotilla_server::auth::Permission;
 use flotilla_server::quota::Work;
 use flotilla_types::keys::{RESERVED_MESSAGE, is_reserved};
@@ -83,13 +82,14 @@ impl Gateway {
     ) -> Result<v1::UnlockResponse, Error> {
         let v1::UnlockRequest { key, token } = request;
         check_key(call, &key)?;
-        if token == 0 {
-            return Err(Error::invalid("the token is 0: pass the token of the lock"));
+        let deadline = call.deadline();
+        let _in_flight = self.begin_on_keys(deadline).await?;
+        let _permit = call.permit(Work::GatewayWrite, deadline).await?;
+        let mut client = self.client_for(call, Size::Small, deadline)?;
+        if !idempotency_key.is_empty() {
+            client = client.with_idempotency_key_of(call.caller.name(), idempotency_key);
         }
-        let expected = Some(Expected::ExpectedVersion(token));
-        let write = Some(Write::Delete(true));
-        let delete = v1::CompareAndSetRequest { key, expected, write, ttl_ms: 0, idempotency_key };
-        if self.compare_and_set(call, delete).await?.succeeded {
+        if client.unlock(key, token).await? {
             return Ok(v1::UnlockResponse {});
         }
         let message =
