@@ -56,6 +56,8 @@ fn keep_alive_at_any_step_of_a_move_reaches_the_target_and_a_dump() {
         shard.dump_and_restore();
         let read = shard.run(get(b"k"));
         assert_eq!((read.version, read.ttl_ms), (1, if is_applied { 900 } else { 50 }), "{steps}");
+        assert_eq!(shard.run(keep_alive(b"k", 1000, 1)).ttl_ms, 1000, "a lock keeps its token");
+        assert!(shard.run(put(b"k", b"next holder", 50)).version > 4);
     }
 }
 

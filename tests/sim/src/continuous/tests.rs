@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use flotilla_client::cutover;
+use flotilla_client::{ErrorKind, cutover};
 use flotilla_node::NodeSettings;
 use flotilla_proto::restore_v1::RunRequest;
 
@@ -67,6 +67,7 @@ async fn promotion_needs_no_force_once_the_points_of_a_lost_source_are_overdue()
     sleep(2 * SECOND).await;
     source.client.keep_alive("kept alive", 60 * TTL, None).await.unwrap();
     sleep(3 * SECOND).await;
+    let lost_token = source.client.try_lock("lock", "first", TTL).await.unwrap();
     for id in source.world.host_ids() {
         source.world.crash(id, Crash::Kill);
     }
@@ -77,6 +78,7 @@ async fn promotion_needs_no_force_once_the_points_of_a_lost_source_are_overdue()
     // The standby waits for two intervals plus 20 seconds.
     sleep(23 * SECOND).await;
     restore(&standby, promote).await.unwrap();
+    assert!(standby.client.try_lock("lock", "second", TTL).await.unwrap() > lost_token);
     let renewal = standby.client.expire("lease", TTL).await.unwrap();
     assert!(renewal.is_none(), "only a cutover ends with a grace period");
     assert!(standby.client.keep_alive("kept alive", TTL, Some(version)).await.unwrap().is_some());
@@ -90,6 +92,7 @@ async fn key_that_became_due_during_a_cutover_can_be_renewed_on_the_standby() {
     for key in ["renewed", "not renewed"] {
         source.client.put_with_ttl(key, "x", TTL).await.unwrap();
     }
+    let token = source.client.try_lock("lock", "first", TTL).await.unwrap();
     let from = source.client.admin();
     let to = standby.client.admin();
     let cut_over = || Box::pin(cutover::run(&from, &to, cutover::Options::default(), |_, _| ()));
@@ -112,9 +115,14 @@ async fn key_that_became_due_during_a_cutover_can_be_renewed_on_the_standby() {
     sleep(2 * SECOND).await;
     let renewal = standby.client.expire("renewed", TTL).await.unwrap();
     assert!(renewal.is_some(), "the key expired during the grace period");
+    assert!(standby.client.keep_alive("lock", TTL, Some(token)).await.unwrap().is_some());
     sleep(5 * SECOND).await;
     assert!(standby.client.get("renewed").await.unwrap().is_some());
     assert_eq!(standby.client.get("not renewed").await.unwrap(), None);
+    let contend = || Box::pin(standby.client.try_lock("lock", "second", TTL));
+    assert_eq!(contend().await.unwrap_err().kind(), ErrorKind::LockHeld);
+    assert!(standby.client.unlock("lock", token).await.unwrap());
+    assert!(contend().await.unwrap() > token);
 }
 
 #[tokio::test(start_paused = true)]
