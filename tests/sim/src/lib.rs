@@ -72,6 +72,7 @@ pub mod idle_checks;
 #[cfg(test)]
 mod latency_test;
 pub mod liveness;
+mod locks;
 pub mod migration_workload;
 pub mod monitor;
 pub mod mutants;

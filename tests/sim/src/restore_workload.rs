@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use flotilla_checker::expiry::named_expiry_ms;
 use flotilla_checker::history::{ByteString, NodeView};
-use flotilla_checker::invariants::dump_consistency::DumpContents;
+use flotilla_checker::invariants::dump_consistency::{DumpContents, LOCK_KEY};
 use flotilla_client::{Client, ClientError, ErrorKind, ScanRange, WatchCursor, WatchItem, WatchOptions};
 use flotilla_env::Environment;
 use flotilla_env::net::ConnectionClass;
@@ -243,8 +243,9 @@ pub fn find_mismatch(world: &World, dump: &DumpContents) -> Option<String> {
         Err(reason) => return Some(reason),
     };
     // Rows with a short TTL may have expired since the dump.
+    let may_change = |key: &[u8]| may_be_garbage(key) || key == LOCK_KEY.as_bytes();
     let mut long_lived =
-        dump.rows.iter().filter(|(key, (_, value))| !has_short_ttl(value) && !may_be_garbage(key.bytes()));
+        dump.rows.iter().filter(|(key, (_, value))| !has_short_ttl(value) && !may_change(key.bytes()));
     let lost = long_lived.find(|(key, row)| actual.get(*key) != Some(row));
     let lost = lost.map(|(key, row)| format!("{key} is {:?} instead of {row:?}", actual.get(key)));
     let extra = || actual.keys().find(|key| !dump.rows.contains_key(*key) && !may_be_garbage(key.bytes()));

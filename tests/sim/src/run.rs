@@ -228,7 +228,7 @@ async fn run_phases(
         true => Some(tokio::spawn(migrations.run(stop.clone()))),
         false => None,
     };
-    Box::pin(inject_faults(world, &client, case)).await?;
+    crate::locks::contend_during(world, &client, Box::pin(inject_faults(world, &client, case))).await?;
 
     run_status::enter_phase("healing");
     crate::growth::count_created(world);
