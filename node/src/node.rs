@@ -31,6 +31,7 @@ use tracing::info;
 
 use self::wiring::Wiring;
 use crate::controller::bootstrap::BootstrapHandler;
+use crate::controller::topology::check_cluster_version;
 use crate::error::NodeError;
 use crate::kv::txn::Transactions;
 use crate::kv::watch::Watches;
@@ -119,6 +120,7 @@ impl Node {
     ) -> Result<Self, NodeError> {
         options.validate()?;
         options.enforce_access |= env.tls.is_some();
+        check_cluster_version(&*disk, &options.dir, options.settings.cluster_versions)?;
         let replicas = Store::count_replica_dirs(&*disk, &options.dir);
         limits::check_open_files(options.settings.open_files_limit, replicas.max(1))?;
         let peer_listen = options.peer_listen_address().expect("validate() has checked the peer port");

@@ -14,8 +14,9 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use flotilla_proto::bootstrap_v1::Plan;
 use flotilla_proto::ctrl_v1::{AccessRules, Registry, ShardConfig, WatchConfigResponse};
-use flotilla_raft_store::{Disk, OpenMode, blocking};
+use flotilla_raft_store::{Disk, OpenMode, Store, blocking};
 use flotilla_server::auth::Access;
+use flotilla_types::cluster_version::SupportedVersions;
 use flotilla_types::{DiskId, NodeId};
 use parking_lot::Mutex;
 use prost::Message;
@@ -26,6 +27,8 @@ use crate::controller::access_file::{AccessFile, FileState};
 use crate::controller::bootstrap_id::PinnedBootstrap;
 use crate::controller::change_ages::ChangeAges;
 use crate::error::NodeError;
+
+const FILE_NAME: &str = "topology";
 
 /// The latest config and registry that this node knows.
 #[derive(Clone, Debug, Default)]
@@ -99,7 +102,7 @@ impl Topology {
     /// Returns [`NodeError::File`] if the file exists but cannot be read, and the errors of
     /// [`PinnedBootstrap::open`].
     pub fn open(disk: Arc<dyn Disk>, dir: &Path) -> Result<Self, NodeError> {
-        let file = dir.join("topology");
+        let file = dir.join(FILE_NAME);
         let bootstrap = PinnedBootstrap::open(disk.clone(), dir)?;
         let is_own = |cached: &TopologySnapshot| cached.registry.bootstrap == bootstrap.id();
         let mut cached = match disk.files().read(&file) {
@@ -284,6 +287,27 @@ impl Topology {
         files.open(&temporary, OpenMode::Create)?.write_all_at(&encode(&message), 0)?;
         files.rename(&temporary, &self.file)
     }
+}
+
+/// Checks the cluster version that is cached in the data directory `dir`, without changing anything there.
+/// Call it before opening the store: another release's RocksDB may write files that the right one rejects.
+///
+/// Without a usable cache, the controller and the state machines still refuse the wrong release later.
+///
+/// # Errors
+/// Returns [`NodeError::ClusterVersion`] if that version is not in `supported`.
+pub fn check_cluster_version(
+    disk: &dyn Disk,
+    dir: &Path,
+    supported: SupportedVersions,
+) -> Result<(), NodeError> {
+    let cached = disk.files().read(&dir.join(FILE_NAME)).ok().and_then(|bytes| decode(bytes.into()));
+    let version = cached.map_or(0, |cached| cached.config.cluster_version);
+    // A new node that was refused must be able to join once the cluster has caught up with its release.
+    if version == 0 || (version < supported.min && Store::count_replica_dirs(disk, dir) == 0) {
+        return Ok(());
+    }
+    Ok(supported.check(version)?)
 }
 
 fn newest(rules: Arc<AccessRules>, other: Option<Arc<AccessRules>>) -> Arc<AccessRules> {

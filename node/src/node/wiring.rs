@@ -13,7 +13,6 @@ use flotilla_server::auth::{Access, Enforcement};
 use flotilla_server::metrics::RequestMetrics;
 use flotilla_server::quota::NodeQuota;
 use flotilla_server::redis_listener::RedisListener;
-use flotilla_types::cluster_version::check_known;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tracing::info;
@@ -134,7 +133,6 @@ impl Wiring {
         };
         let replicas = Replicas::default();
         let topology = Topology::open(store.disk().clone(), &options.dir)?;
-        check_known(topology.current().config.cluster_version, cluster_versions.max)?;
         let access = Access::new(if options.enforce_access { Enforcement::On } else { Enforcement::Off });
         env.tls.iter().for_each(|tls| access.guard_dialer(tls));
         topology.enforce_with(access.clone());

@@ -15,11 +15,12 @@ use flotilla_shardctrler::ShardCtrler;
 use flotilla_shardctrler::api::command::Kind;
 use flotilla_shardctrler::api::recovery::{Recover, Step};
 use flotilla_shardctrler::api::{Code, Command, Replica};
+use flotilla_types::cluster_version::SUPPORTED;
 use flotilla_types::{ConfigNum, GroupId, MemberId, NodeId};
 use futures::future::BoxFuture;
 
 use super::{Plan, RecoveryError};
-use crate::controller::topology::Topology;
+use crate::controller::topology::{Topology, check_cluster_version};
 use crate::error::NodeError;
 
 /// How long the survivor may take to apply its log and elect itself.
@@ -60,6 +61,7 @@ pub fn recover_controller_on<'a>(
         let survivor = survivor.ok_or_else(|| refused("the controller has a quorum; apply without --dir"))?;
         let cluster =
             plan.registry.cluster.parse().map_err(|_| refused("the plan is malformed; plan again"))?;
+        check_cluster_version(&*disk, dir, SUPPORTED)?;
         let options =
             StoreOptions { disk, writer_mode, ..StoreOptions::new(dir, cluster, NodeId(survivor.node)) };
         let store = Store::open(options, &env).map_err(NodeError::from)?;

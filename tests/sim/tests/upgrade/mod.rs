@@ -2,22 +2,35 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_client::{Client, ClientOptions, NewGroup};
 use flotilla_sim::host::Crash;
 use flotilla_sim::net::address;
 use flotilla_sim::upgrade::{NEXT, replica_versions, restart_as};
-use flotilla_types::cluster_version::SUPPORTED;
+use flotilla_sim::world::World;
+use flotilla_types::cluster_version::{SUPPORTED, SupportedVersions};
 use tokio::time::sleep;
 
 use crate::scripted;
+
+const AFTER_NEXT: SupportedVersions = SupportedVersions { min: NEXT.max, max: NEXT.max + 1 };
+
+async fn assert_refuses_to_start(world: &Arc<World>, node: u64, versions: SupportedVersions) {
+    world.crash(node, Crash::Kill);
+    let before = world.host(node).disk.stats().hash;
+    restart_as(world, node, versions).await;
+    assert!(!world.host(node).is_running(), "node {node} has started with {versions:?}");
+    assert_eq!(world.host(node).disk.stats().hash, before, "node {node} has written to its disk");
+}
 
 #[test]
 fn node_can_roll_back_until_finalize_and_keeps_its_data_if_it_tries_later() {
     scripted::with_cluster(scripted::plan(3, 2, vec![(1, vec![1, 2, 3])]), async |world, client| {
         let admin = client.admin();
         client.put("key", "value").await.expect("a write");
+        assert_refuses_to_start(&world, 1, AFTER_NEXT).await;
         for (node, versions) in [(1, NEXT), (2, NEXT), (3, NEXT), (2, SUPPORTED)] {
             restart_as(&world, node, versions).await;
         }
@@ -36,9 +49,8 @@ fn node_can_roll_back_until_finalize_and_keeps_its_data_if_it_tries_later() {
         let error = world.host(3).exit_result().expect("node 3 exits").expect_err("it fails").to_string();
         assert!(error.contains("upgrade this node") && !error.contains("corrupt"), "{error}");
         restart_as(&world, 3, NEXT).await;
-        restart_as(&world, 1, SUPPORTED).await;
-        assert!(!world.host(1).is_running(), "node 1 knows the version, so it must not start");
-        restart_as(&world, 1, NEXT).await;
+        assert_refuses_to_start(&world, 1, SUPPORTED).await;
+        restart_as(&world, 1, AFTER_NEXT).await;
 
         admin.join(vec![NewGroup { gid: 2, nodes: vec![1, 2, 3] }]).await.expect("a join");
         sleep(Duration::from_secs(10)).await;
