@@ -119,17 +119,17 @@ async fn begin<T>(
 /// Like [`refusal`], it sets the outcome in the audit log. This node's own controller replica runs in the
 /// caller's task, and would otherwise leave the outcome of an attempt that it has redirected.
 fn done(message: &str) -> Outcome {
-    audit::outcome(format_args!("Ok"));
+    audit::outcome(audit::OK);
     Ok(Json(json!({ "message": message })))
 }
 
 fn refusal(error: ClientError) -> ApiError {
     let ClientError::Admin { code, message } = error else {
         let error = Error::from(error);
-        audit::outcome(format_args!("{:?}", error.reason));
+        audit::outcome(error.reason.as_str_name());
         return error.into();
     };
-    audit::outcome(format_args!("{code:?}"));
+    audit::outcome(code.as_str_name());
     match code {
         AdminCode::Invalid => ApiError::new(StatusCode::BAD_REQUEST, "INVALID_ARGUMENT", message),
         AdminCode::NotFound => ApiError::new(StatusCode::NOT_FOUND, "NOT_FOUND", message),

@@ -73,7 +73,7 @@ impl FreezeService for FreezeHandler {
         flotilla_server::auth::audit::detail(format_args!("thaw freeze {freeze} of group {gid}"));
         let step = Some(Step::Thaw(Thaw { freeze, now_ms: 0 }));
         let response = self.step(Request::new(FreezeRequest { gid, step })).await?;
-        flotilla_server::auth::audit::outcome(format_args!("{:?}", response.get_ref().code()));
+        flotilla_server::auth::audit::outcome(response.get_ref().code().as_str_name());
         Ok(response)
     }
 }

@@ -155,7 +155,7 @@ impl MigrationHandler {
     }
 
     fn redirect_response(&self) -> ChangeResponse {
-        audit::outcome(format_args!("Redirected"));
+        audit::outcome(audit::REDIRECTED);
         ChangeResponse { leader: Some(self.leader_hint()), ..ChangeResponse::default() }
     }
 
@@ -232,7 +232,8 @@ fn change_response(group: &Group<ShardCtrler>, response: api::Response) -> Chang
         Code::Refused | Code::Paused => ChangeCode::Refused,
         Code::TooMany => ChangeCode::TooMany,
     };
-    audit::outcome(format_args!("{code:?}, migration {}", response.migration));
+    audit::migration(response.migration);
+    audit::outcome(response.code().as_str_name());
     ChangeResponse {
         leader: None,
         code: code.into(),
@@ -270,7 +271,7 @@ impl MigrationService for MigrationHandler {
     ) -> Result<Response<PreflightResponse>, Status> {
         audit_target(request.get_ref().target.as_ref());
         if !self.is_leader() {
-            audit::outcome(format_args!("Redirected"));
+            audit::outcome(audit::REDIRECTED);
             let redirect = Some(self.leader_hint());
             return Ok(Response::new(PreflightResponse { leader: redirect, ..PreflightResponse::default() }));
         }
@@ -301,7 +302,7 @@ impl MigrationService for MigrationHandler {
                 } else {
                     (ChangeCode::Refused, format!("{}: {}", check.name, check.message))
                 };
-                audit::outcome(format_args!("{code:?}"));
+                audit::outcome(code.as_str_name());
                 return Ok(Response::new(ChangeResponse {
                     code: code.into(),
                     message,
@@ -448,7 +449,7 @@ impl MigrationService for MigrationHandler {
         if let Some(schedule) = &schedule
             && let Some(message) = self.refuse_schedule(schedule).await
         {
-            audit::outcome(format_args!("Invalid"));
+            audit::outcome(ChangeCode::Invalid.as_str_name());
             let code = ChangeCode::Invalid.into();
             return Ok(Response::new(ChangeResponse { code, message, ..ChangeResponse::default() }));
         }

@@ -99,7 +99,7 @@ impl ControllerHandler {
     }
 
     fn redirect(&self) -> Response<AdminResponse> {
-        audit::outcome(format_args!("Redirected"));
+        audit::outcome(audit::REDIRECTED);
         Response::new(AdminResponse { leader: Some(self.leader_hint()), response: None })
     }
 
@@ -210,7 +210,7 @@ fn is_known(request: &QueryRequest, config: u64, revision: u64) -> bool {
 }
 
 fn admin_response(response: flotilla_shardctrler::Response) -> Response<AdminResponse> {
-    audit::outcome(format_args!("{:?}", response.code()));
+    audit::outcome(response.code().as_str_name());
     Response::new(AdminResponse { leader: None, response: Some(response) })
 }
 

@@ -11,6 +11,7 @@ use flotilla_proto::recovery_v1::{
     InspectedReplica, StepRequest, StepResponse, VoterSet,
 };
 use flotilla_raft_store::{Group, Store};
+use flotilla_server::auth::audit;
 use flotilla_shardctrler::api::recovery::{Advance, Begin, Step};
 use flotilla_shardctrler::placement::Health;
 use flotilla_shardkv::api::recovery::{RecoveryStep, StepKind};
@@ -76,11 +77,11 @@ impl RecoveryHandler {
 
     async fn propose(&self, step: Step) -> Result<Response<CommitResponse>, Status> {
         let Some(group) = self.driver.restorer.replicas.controller().filter(Group::is_leader) else {
-            flotilla_server::auth::audit::outcome(format_args!("Redirected"));
+            audit::outcome(audit::REDIRECTED);
             return Ok(Response::new(CommitResponse::default()));
         };
         let response = propose(&group, step).await.map_err(|error| Status::unavailable(error.to_string()))?;
-        flotilla_server::auth::audit::outcome(format_args!("{:?}", response.code()));
+        audit::outcome(response.code().as_str_name());
         Ok(Response::new(CommitResponse { response: Some(response) }))
     }
 }
@@ -151,13 +152,13 @@ impl RecoveryService for RecoveryHandler {
     async fn begin(&self, request: Request<BeginRequest>) -> Result<Response<CommitResponse>, Status> {
         let BeginRequest { recovery, revision } = request.into_inner();
         if let Some(message) = Box::pin(self.find_objection(&recovery.clone().unwrap_or_default())).await {
-            flotilla_server::auth::audit::outcome(format_args!("Refused"));
+            audit::outcome("REFUSED");
             let code = flotilla_proto::ctrl_v1::Code::Refused.into();
             let response = flotilla_proto::ctrl_v1::Response { code, message, ..Default::default() };
             return Ok(Response::new(CommitResponse { response: Some(response) }));
         }
         let lost = recovery.as_ref().map_or(&[][..], |recovery| &recovery.lost_nodes);
-        flotilla_server::auth::audit::detail(format_args!("recover from the loss of nodes {lost:?}"));
+        audit::detail(format_args!("recover from the loss of nodes {lost:?}"));
         self.propose(Step::Begin(Box::new(Begin { recovery, revision, ..Begin::default() }))).await
     }
 

@@ -131,9 +131,9 @@ fn audited<F: Future<Output = Result<Value, OutcomeUnknown>>>(
     command: F,
 ) -> impl Future<Output = Result<Value, OutcomeUnknown>> + use<F> {
     let describe = |result: &Result<Value, OutcomeUnknown>| match result {
-        Ok(reply) if reply.is_error() => "Refused".to_owned(),
-        Ok(_) => "Ok".to_owned(),
-        Err(_) => "unknown: the command was interrupted".to_owned(),
+        Ok(reply) if reply.is_error() => "REFUSED".to_owned(),
+        Ok(_) => audit::OK.to_owned(),
+        Err(_) => audit::OUTCOME_UNKNOWN.to_owned(),
     };
     audit::record(state.caller().clone(), format!("redis {name}"), command, describe)
 }

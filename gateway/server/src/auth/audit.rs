@@ -20,7 +20,14 @@ use crate::auth::credential::Credential;
 /// The target of audit lines.
 pub const TARGET: &str = "audit";
 
-/// The maximum length of a line's detail and outcome.
+/// The outcome of a call that has succeeded.
+pub const OK: &str = "OK";
+/// The outcome of a call that the client must repeat at the leader.
+pub const REDIRECTED: &str = "REDIRECTED";
+/// The outcome of a call that was cancelled or interrupted, and may have had an effect.
+pub const OUTCOME_UNKNOWN: &str = "OUTCOME_UNKNOWN";
+
+/// The maximum length of a line's detail.
 const TEXT_BYTES_MAX: usize = 2048;
 /// The maximum number of denials that are logged in each [`DENIALS_INTERVAL`].
 const DENIALS_MAX: u32 = 20;
@@ -35,6 +42,7 @@ struct Entry {
     caller: Caller,
     action: String,
     detail: String,
+    migration: Option<u64>,
     outcome: Option<String>,
 }
 
@@ -47,7 +55,8 @@ impl Drop for Entry {
             client = self.caller.address.map(display),
             action = self.action,
             detail = self.detail,
-            outcome = self.outcome.as_deref().unwrap_or("unknown: the call was cancelled"),
+            migration = self.migration,
+            outcome = self.outcome.as_deref().unwrap_or(OUTCOME_UNKNOWN),
             "admin action"
         );
     }
@@ -61,7 +70,7 @@ pub async fn record<T>(
     call: impl Future<Output = T>,
     describe: impl FnOnce(&T) -> String,
 ) -> T {
-    let entry = RefCell::new(Entry { caller, action, detail: String::new(), outcome: None });
+    let entry = RefCell::new(Entry { caller, action, detail: String::new(), migration: None, outcome: None });
     let described = async {
         let result = call.await;
         ENTRY.with(|entry| {
@@ -78,9 +87,15 @@ pub fn detail(text: fmt::Arguments<'_>) {
     let _ = ENTRY.try_with(|entry| entry.borrow_mut().detail = truncated(text));
 }
 
-/// Says how the current call went, for a response that carries its own result code.
-pub fn outcome(text: fmt::Arguments<'_>) {
-    let _ = ENTRY.try_with(|entry| entry.borrow_mut().outcome = Some(truncated(text)));
+/// Says which cloud migration the current call has affected. 0 means none.
+pub fn migration(id: u64) {
+    let _ = ENTRY.try_with(|entry| entry.borrow_mut().migration = (id != 0).then_some(id));
+}
+
+/// Says how the current call went, for a response that carries its own result code. Operators search for
+/// `name`, so it is the code's name in the `.proto` file, which never changes.
+pub fn outcome(name: &'static str) {
+    let _ = ENTRY.try_with(|entry| entry.borrow_mut().outcome = Some(name.to_owned()));
 }
 
 /// Formats at most [`TEXT_BYTES_MAX`] of `text`, which may describe a request of many megabytes.

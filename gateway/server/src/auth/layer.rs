@@ -151,9 +151,32 @@ async fn authorize(
 /// Returns the outcome of a call for the audit log. It omits error messages, which may quote the request.
 fn describe_response(response: &Response) -> String {
     match response.headers().get("grpc-status") {
-        Some(code) => format!("{:?}", Code::from_bytes(code.as_bytes())),
-        None if response.status().is_success() => "Ok".to_owned(),
-        None => format!("HTTP {}", response.status()),
+        Some(code) => code_name(Code::from_bytes(code.as_bytes())).to_owned(),
+        None if response.status().is_success() => audit::OK.to_owned(),
+        None => format!("HTTP_{}", response.status().as_u16()),
+    }
+}
+
+/// Returns the name that the gRPC specification gives to `code`.
+fn code_name(code: Code) -> &'static str {
+    match code {
+        Code::Ok => "OK",
+        Code::Cancelled => "CANCELLED",
+        Code::Unknown => "UNKNOWN",
+        Code::InvalidArgument => "INVALID_ARGUMENT",
+        Code::DeadlineExceeded => "DEADLINE_EXCEEDED",
+        Code::NotFound => "NOT_FOUND",
+        Code::AlreadyExists => "ALREADY_EXISTS",
+        Code::PermissionDenied => "PERMISSION_DENIED",
+        Code::ResourceExhausted => "RESOURCE_EXHAUSTED",
+        Code::FailedPrecondition => "FAILED_PRECONDITION",
+        Code::Aborted => "ABORTED",
+        Code::OutOfRange => "OUT_OF_RANGE",
+        Code::Unimplemented => "UNIMPLEMENTED",
+        Code::Internal => "INTERNAL",
+        Code::Unavailable => "UNAVAILABLE",
+        Code::DataLoss => "DATA_LOSS",
+        Code::Unauthenticated => "UNAUTHENTICATED",
     }
 }
 

@@ -91,7 +91,7 @@ impl RestoreService for RestoreHandler {
             );
             return Err(Status::resource_exhausted(message));
         }
-        flotilla_server::auth::audit::outcome(format_args!("Started"));
+        flotilla_server::auth::audit::outcome("STARTED");
         let progress = driver::start(self.restorer.clone(), request, permit);
         Ok(Response::new(Box::pin(ReceiverStream::new(progress).map(Ok))))
     }

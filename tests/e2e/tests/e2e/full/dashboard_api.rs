@@ -93,7 +93,7 @@ async fn only_admins_see_errors_events_and_backups_and_their_actions_are_audited
     assert_eq!(seen["moves"][0]["last_error"], "an error that only admins can see");
     assert!(seen["admin"] == false && seen["events"].is_null() && seen["migrations"].is_null(), "{seen}");
 
-    let parts = ["admin action", "user=\"root\"", "/api/move", "move shard 0 to group 1", "outcome=\"Ok\""];
+    let parts = ["admin action", "user=\"root\"", "/api/move", "move shard 0 to group 1", "outcome=\"OK\""];
     eventually("the move is audited", WAIT_TIMEOUT, async || {
         let log = cluster.node(1).log_text();
         log.lines().find(|line| parts.iter().all(|part| line.contains(part))).map(drop).ok_or(log.clone())

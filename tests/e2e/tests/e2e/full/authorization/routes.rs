@@ -129,10 +129,10 @@ async fn cli_exits_with_5_when_denied_and_admin_actions_are_audited_without_secr
             "credential=\"certificate ",
             "/Join",
             "join group 1 on nodes 1",
-            "outcome=\"Ok\"",
+            "outcome=\"OK\"",
         ],
-        &["admin action", "user=\"operator\"", "credential=\"token ", "disable user alice", "outcome=\"Ok\""],
-        &["admin action", "user=\"operator\"", "/api/cloud-migration", "https://store.invalid/", "HTTP 4"],
+        &["admin action", "user=\"operator\"", "credential=\"token ", "disable user alice", "outcome=\"OK\""],
+        &["admin action", "user=\"operator\"", "/api/cloud-migration", "https://store.invalid/", "HTTP_4"],
         &["admin action", "user=\"root\"", "add user alice"],
         &["request denied", "/Drain", "user alice is not an admin"],
     ];
