@@ -27,14 +27,7 @@ for crate in "${CRATES[@]}"; do
     tar -xf target/package/"$crate"-[0-9]*.crate -C "$crate" --strip-components 1
     echo "$crate.path = '../$crate'" >>project/Cargo.toml
 done
-cat >project/src/main.rs <<'END'
-#[tokio::main]
-async fn main() -> Result<(), flotilla_client::ClientError> {
-    let client = flotilla_client::Client::connect(["127.0.0.1:7101"]).await?;
-    client.put("greeting", "hello").await?;
-    Ok(())
-}
-END
+awk '/^```/ { inside = !inside; next } inside' flotilla-client/README.md >project/src/main.rs
 cargo build --manifest-path project/Cargo.toml
 if grep -E '^name = ".*(rocksdb|openraft)' project/Cargo.lock; then
     echo "test-crates: the client depends on these crates of the server" >&2
