@@ -35,8 +35,8 @@ pub(super) async fn list(gateway: &Gateway, database: u8, request: ApiRequest) -
         request.query(["prefix", "start", "end", "limit", "keys_only", "page_token"])?;
     let in_range = |text: &str| text.parse().ok().filter(|limit| (1..=LIMIT_MAX).contains(limit));
     let limit = limit.parse(&format!("a number from 1 to {LIMIT_MAX}"), in_range)?.unwrap_or(LIMIT_DEFAULT);
-    let decode = |text: &str| URL_SAFE_NO_PAD.decode(text).ok().map(Bytes::from);
-    let after = page_token.parse("the next_page_token of the previous page", decode)?.unwrap_or_default();
+    let after =
+        page_token.parse("the next_page_token of the previous page", decode_page_token)?.unwrap_or_default();
     let [prefix, start, end] = [prefix, start, end].map(|bound| bound.value.unwrap_or_default());
     let [prefix, start] = [prefix, start].map(|bound| database_key(database, &bound));
     let end = if end.is_empty() { end } else { database_key(database, &end) };
@@ -51,6 +51,10 @@ pub(super) async fn list(gateway: &Gateway, database: u8, request: ApiRequest) -
     }
     let body = request.call.quota.track(body.to_string().into());
     Ok(([(CONTENT_TYPE, "application/json")], body).into_response())
+}
+
+pub(super) fn decode_page_token(text: &str) -> Option<Bytes> {
+    URL_SAFE_NO_PAD.decode(text).ok().map(Bytes::from)
 }
 
 /// `GET /v1/count`.

@@ -145,3 +145,48 @@ async fn handle(
         _ => unreachable!("{route} is in ROUTES and has no handler"),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use flotilla_env::duration::parse_with_unit;
+    use http::header::IF_MATCH;
+    use http::{HeaderMap, HeaderValue};
+    use proptest::strategy::{Strategy, ValueTree};
+    use proptest::string::string_regex;
+    use proptest::test_runner::TestRunner;
+    use serde_json::Value;
+
+    use super::OPENAPI;
+    use super::list::decode_page_token;
+    use super::preconditions::Preconditions;
+    use super::request::parse_ttl_ms;
+
+    fn assert_accepts_pattern(schema: &Value, accepts: fn(&str) -> bool) {
+        let pattern = schema["pattern"].as_str().unwrap();
+        let texts = string_regex(pattern.strip_prefix('^').unwrap().strip_suffix('$').unwrap()).unwrap();
+        let mut runner = TestRunner::deterministic();
+        for _ in 0..500 {
+            let text = texts.new_tree(&mut runner).unwrap().current();
+            assert!(accepts(&text), "{text} matches {pattern}, but the server refuses it");
+        }
+    }
+
+    #[test]
+    fn server_accepts_what_the_patterns_of_the_document_allow() {
+        let document: Value = OPENAPI.parse().unwrap();
+        let schemas = &document["components"]["schemas"];
+        assert_accepts_pattern(&schemas["Duration"], |text| parse_ttl_ms(text).is_some());
+        assert_accepts_pattern(&schemas["Wait"], |text| {
+            parse_with_unit(text, "s").is_some_and(|wait| wait <= Duration::from_secs(3600))
+        });
+        assert_accepts_pattern(&schemas["EntityTags"], |text| {
+            let headers = HeaderMap::from_iter([(IF_MATCH, HeaderValue::from_str(text).unwrap())]);
+            Preconditions::parse(&headers).is_ok()
+        });
+        let parameters = document["paths"]["/v1/kv"]["get"]["parameters"].as_array().unwrap();
+        let page_token = parameters.iter().find(|parameter| parameter["name"] == "page_token").unwrap();
+        assert_accepts_pattern(&page_token["schema"], |text| decode_page_token(text).is_some());
+    }
+}

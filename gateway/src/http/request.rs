@@ -253,7 +253,7 @@ fn parse_timeout(header: &HeaderValue) -> Result<Duration, ApiError> {
 }
 
 /// Parses a TTL in the syntax of `flotilla put --ttl`.
-fn parse_ttl_ms(text: &str) -> Option<u64> {
+pub(super) fn parse_ttl_ms(text: &str) -> Option<u64> {
     u64::try_from(parse_with_unit(text, "s")?.as_millis()).ok().filter(|ms| (1..=TTL_MS_MAX).contains(ms))
 }
 
