@@ -47,6 +47,7 @@ fails_without_gate() {
 replay
 fails_without_gate replay 'this build diverges'
 chaos 2>&1 | tee gated.log
+grep -q 'only the gated write of a batch is refused' gated.log
 grep -q 'the old build refuses to start' gated.log
 fails_without_gate chaos 'VIOLATION upgrade: .*DIFFER'
 echo "test-upgrade: both tests pass with the gate and fail without it"

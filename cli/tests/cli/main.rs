@@ -1,8 +1,9 @@
-//! Tests of the `flotilla` binary that need no cluster: help texts, argument validation, error messages and
-//! exit codes.
+//! Tests of the `flotilla` binary that need no node processes: help texts, argument validation, error
+//! messages and exit codes.
 
 mod cert;
 mod environment;
+mod finalize;
 mod help;
 mod import;
 mod packaged_files;
