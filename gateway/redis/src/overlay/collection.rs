@@ -40,7 +40,7 @@ pub(super) struct Root {
     stored_bytes: usize,
     /// The number of the run's batch after which it has only gained elements, or 0 until one opens it.
     intact_since: u64,
-    /// The number of entries that the run has added to a stream.
+    /// The number of entries that the run has added to a stream, or an upper bound after a rename.
     new_entries: usize,
 }
 
