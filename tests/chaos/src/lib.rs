@@ -60,6 +60,7 @@ pub use host::cleanup::{RunTag, clean_up_stale_runs};
 pub use run::availability::AvailabilityStats;
 pub use run::migrations::ObjectStoreOptions;
 pub use run::observed::ObservedCluster;
+pub use run::usage::UsageOverTime;
 
 /// Receives progress messages during a run.
 pub type ProgressCallback = Arc<dyn Fn(&str) + Send + Sync>;
@@ -100,7 +101,7 @@ pub struct ChaosOptions {
     pub history_path: Option<PathBuf>,
     /// Whether to run the admin workload, which joins and removes groups and moves shards and replicas.
     pub moves: bool,
-    /// Whether most clients speak the Redis protocol. The run then has no watchers.
+    /// Whether most clients speak the Redis protocol, and others run job queues.
     pub redis: bool,
     /// The object store for continuous cloud migrations. `None` disables migrations.
     pub store: Option<ObjectStoreOptions>,
@@ -131,6 +132,12 @@ pub struct ChaosReport {
     pub txn_counts: BTreeMap<String, u64>,
     /// The requests of the Redis clients. See [`flotilla_workload::RedisTarget::counts`].
     pub redis_counts: BTreeMap<String, u64>,
+    /// The HTTP requests. See [`flotilla_workload::HttpTarget::counts`].
+    pub http_counts: BTreeMap<String, u64>,
+    /// How often a lock was held until its release (`locks`), and a set of queues was checked (`queues`).
+    pub rounds: BTreeMap<String, u64>,
+    /// The nodes' memory, open files and disk use.
+    pub usage: UsageOverTime,
     /// Throughput and outage statistics.
     pub availability: AvailabilityStats,
     /// Counts of the client operations by outcome.

@@ -88,7 +88,7 @@ pub struct ChaosArgs {
     #[arg(long)]
     no_moves: bool,
     /// Make four of five clients speak the Redis protocol: single commands, pipelines, MGET, MULTI, WATCH and
-    /// EVAL. The run then has no watchers
+    /// EVAL. Further clients run job queues
     #[arg(long)]
     redis: bool,
     /// Continuously run cloud migrations to this S3 bucket, and cancel some of them. The server and keys are
@@ -253,13 +253,23 @@ fn print_outcome(
         output::line(format_args!("skipped {line}"))?;
     }
     print_totals(outcome)?;
-    if options.redis {
-        let counts = outcome.redis_counts.iter().map(|(name, count)| format!("{count} {name}"));
-        output::line(format_args!("Redis requests: {}", counts.collect::<Vec<_>>().join(", ")))?;
+    for (title, counts) in [
+        ("HTTP requests", &outcome.http_counts),
+        ("Redis requests", &outcome.redis_counts),
+        ("checked rounds", &outcome.rounds),
+        ("cloud migrations", &outcome.migrations),
+    ] {
+        let counts: Vec<_> = counts.iter().map(|(name, count)| format!("{count} {name}")).collect();
+        if !counts.is_empty() {
+            output::line(format_args!("{title}: {}", counts.join(", ")))?;
+        }
     }
-    if !outcome.migrations.is_empty() {
-        let counts = outcome.migrations.iter().map(|(state, count)| format!("{count} {state}"));
-        output::line(format_args!("cloud migrations: {}", counts.collect::<Vec<_>>().join(", ")))?;
+    for (resource, nodes) in &outcome.usage {
+        output::line(format_args!("{resource}, median of each sixth of the run:"))?;
+        for (node, medians) in nodes {
+            let columns: Vec<_> = medians.iter().map(|median| format!("{median:6}")).collect();
+            output::line(format_args!("  node {node:<2}{}", columns.concat()))?;
+        }
     }
     outcome.verdicts.iter().try_for_each(output::line)?;
     for violation in &outcome.violations {
@@ -325,6 +335,9 @@ fn as_json(options: &ChaosOptions, outcome: &ChaosReport, skipped: &[String]) ->
         "admin_changes": admin_changes,
         "transactions": outcome.txn_counts,
         "redis": outcome.redis_counts,
+        "http": outcome.http_counts,
+        "rounds": outcome.rounds,
+        "usage": outcome.usage,
         "per_second": availability.per_second,
         "baseline_per_second": availability.baseline_per_second,
         "one_node_down_per_second": availability.one_node_down_per_second,

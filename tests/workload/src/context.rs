@@ -10,6 +10,7 @@ use flotilla_env::Environment;
 use tokio_util::sync::CancellationToken;
 
 use crate::gateway::GatewayClient;
+use crate::http::HttpTarget;
 use crate::redis::{RedisClient, RedisTarget};
 use crate::sink::HistorySink;
 use crate::stopwatch::Stopwatch;
@@ -29,6 +30,7 @@ pub struct WorkloadContext {
     sink: Arc<dyn HistorySink>,
     next_client_id: Arc<AtomicU64>,
     redis: Option<Arc<RedisTarget>>,
+    http: Option<Arc<HttpTarget>>,
 }
 
 impl WorkloadContext {
@@ -48,6 +50,7 @@ impl WorkloadContext {
             sink,
             next_client_id: Arc::new(AtomicU64::new(1)),
             redis: None,
+            http: None,
         }
     }
 
@@ -56,6 +59,16 @@ impl WorkloadContext {
     #[must_use]
     pub fn with_redis(self, target: Option<Arc<RedisTarget>>) -> Self {
         Self { redis: target, ..self }
+    }
+
+    /// Makes the clients of the gateway send about half of their operations on one key over HTTP.
+    #[must_use]
+    pub fn with_http(self, target: Option<Arc<HttpTarget>>) -> Self {
+        Self { http: target, ..self }
+    }
+
+    pub(crate) fn has_redis_clients(&self) -> bool {
+        self.redis.is_some()
     }
 
     /// Returns the Redis client for client `number`, which is at `index` in `workload`, if it is to have one.
@@ -113,7 +126,7 @@ impl WorkloadContext {
     ) -> GatewayClient {
         let ClientOptions { endpoints, tls, token, .. } = &self.options;
         let env = (self.env_factory)(number).with_credentials(tls.as_ref(), token.as_ref());
-        GatewayClient::new(&env, endpoints, uses_idempotency_keys, rng)
+        GatewayClient::new(&env, endpoints, self.http.clone(), uses_idempotency_keys, rng)
     }
 
     /// Allocates a unique id for a logical client in the history.

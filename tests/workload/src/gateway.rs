@@ -4,6 +4,7 @@
 //! failed only if the gateway says that it was not applied or no connection was opened, so the checkers test
 //! that claim. Half of the writes have an idempotency key, and are repeated on other nodes.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -20,6 +21,7 @@ use tokio::time::{Instant, timeout};
 use tonic::Status;
 
 use crate::execute::history_operation;
+use crate::http::HttpTarget;
 use crate::shard_txn::{to_operations, to_request};
 use crate::stopwatch::Stopwatch;
 use crate::txn_request::{KeyAction, TxnReply, TxnRequest};
@@ -34,6 +36,7 @@ pub(crate) struct GatewayClient {
     nodes: Vec<KvClient<GrpcService>>,
     /// The index of the node in use, modulo their number.
     current: AtomicUsize,
+    http: Option<Arc<HttpTarget>>,
     uses_idempotency_keys: bool,
     rng: Rng,
 }
@@ -55,10 +58,16 @@ pub(crate) struct Executed {
 }
 
 impl GatewayClient {
-    pub fn new(env: &Environment, endpoints: &[String], uses_idempotency_keys: bool, rng: Rng) -> Self {
+    pub fn new(
+        env: &Environment,
+        endpoints: &[String],
+        http: Option<Arc<HttpTarget>>,
+        uses_idempotency_keys: bool,
+        rng: Rng,
+    ) -> Self {
         let connect = |address: &String| env.network.connect(address, ConnectionClass::Client);
         let nodes = endpoints.iter().map(|address| KvClient::new(connect(address).expect("a valid address")));
-        Self { nodes: nodes.collect(), current: AtomicUsize::new(0), uses_idempotency_keys, rng }
+        Self { nodes: nodes.collect(), current: AtomicUsize::new(0), http, uses_idempotency_keys, rng }
     }
 
     /// Returns the node for the next call, which is usually that of the last one.
@@ -113,7 +122,7 @@ impl GatewayClient {
                 // Time out while the write is still in flight.
                 limit = limit.min(self.rng.duration(Duration::from_millis(1)..Duration::from_millis(20)));
             }
-            let result = timeout(limit, Box::pin(send(self.node(), request, idempotency_key, limit))).await;
+            let result = timeout(limit, Box::pin(self.send(request, idempotency_key, limit))).await;
             let status = match result.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response"))) {
                 Ok(reply) => return (Ok(reply), may_be_applied),
                 Err(status) => status,
@@ -126,6 +135,24 @@ impl GatewayClient {
             }
         }
         (Err(if may_be_applied { OpOutcome::Unknown { reason } } else { OpOutcome::Fail { reason } }), false)
+    }
+
+    /// Makes one call over HTTP or gRPC.
+    async fn send(
+        &self,
+        request: GatewayRequest<'_>,
+        idempotency_key: &str,
+        limit: Duration,
+    ) -> Result<TxnReply, Status> {
+        if let (Some(http), GatewayRequest::Single(single)) = (&self.http, request)
+            && self.rng.permille(500)
+        {
+            let node = self.current.load(Ordering::Relaxed);
+            if let Some(reply) = Box::pin(http.send(node, single, idempotency_key, limit)).await? {
+                return Ok(TxnReply { succeeded: true, replies: vec![reply], counter: None });
+            }
+        }
+        Box::pin(send_grpc(self.node(), request, idempotency_key, limit)).await
     }
 
     /// Reads the keys with `prefix`, resuming the scan after every `page_size` keys.
@@ -154,8 +181,7 @@ fn is_not_applied(status: &Status) -> bool {
         || (failure.kind == EndpointErrorKind::Unreachable && !failure.sent)
 }
 
-/// Makes one call.
-async fn send(
+async fn send_grpc(
     mut node: KvClient<GrpcService>,
     request: GatewayRequest<'_>,
     idempotency_key: &str,
@@ -267,7 +293,7 @@ fn op_reply(response: Response) -> OpReply {
 }
 
 /// The gateway names no group or config, and no version for an absent key or a failed comparison.
-fn reply(version: u64, value: Option<Bytes>) -> OpReply {
+pub(crate) fn reply(version: u64, value: Option<Bytes>) -> OpReply {
     let version = (version != 0).then_some(version);
     OpReply { value: value.map(ByteString), done: true, version, ..OpReply::default() }
 }

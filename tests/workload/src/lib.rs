@@ -6,13 +6,14 @@
 //!                         |  run an operation, a scan or a put with TTL      (execute, scan, ttl)
 //!                         |  or a transaction within one shard               (shard_txn, txn_request)
 //!                         |  repeat some writes with an idempotency key      (repeat)
-//!                         |  or send the request to any node's gateway       (gateway)
+//!                         |  or send the request to any node's gateway       (gateway, http)
 //!                         |  or to any node's Redis port                     (redis)
 //!                         |  timestamp the call and the return               (stopwatch)
 //!                         v
 //!                       HistorySink                                          (sink)
 //! TxnWorkload::start    runs transactions across shards, and watchers        (txn)
 //! QueueWorkload::start  runs job queues on Redis collections                 (queues)
+//! contend_for_lock      takes one lock in turns                              (locks)
 //! AdminWorkload::start  changes groups, shards, replicas and leaders         (admins, admin_ops)
 //! final_reads           reads every key once more at the end of the run      (final_reads)
 //! ```
@@ -45,7 +46,9 @@ mod execute;
 mod final_reads;
 mod gateway;
 mod generator;
+mod http;
 mod keys;
+mod locks;
 mod options;
 mod queues;
 mod rate_limit;
@@ -67,6 +70,8 @@ pub use admins::{AdminOpCounts, AdminOptions, AdminWorkload};
 pub use context::WorkloadContext;
 pub use execute::execute;
 pub use final_reads::{FinalReadError, final_reads};
+pub use http::HttpTarget;
+pub use locks::contend_for_lock;
 pub use options::{OPS_PER_KEY_MAX, OpMix, WORKERS_PER_KEY_MAX, WorkloadOptions};
 pub use queues::{QueueWorkload, SCRATCH_PREFIX};
 pub use sink::{HistorySink, MemorySink};

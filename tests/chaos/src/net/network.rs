@@ -18,6 +18,7 @@ use crate::host::cleanup::RunTag;
 pub(crate) enum NodePort {
     Client,
     Peer,
+    Http,
     Redis,
 }
 
@@ -26,6 +27,7 @@ impl NodePort {
     fn numbers(self) -> (u16, u16) {
         match self {
             Self::Client => (7000, 7001),
+            Self::Http => (7100, 7101),
             Self::Redis => (7200, 7201),
             Self::Peer => (7300, 7301),
         }

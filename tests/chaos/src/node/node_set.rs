@@ -41,7 +41,7 @@ pub(crate) struct NodeSetOptions {
     pub shards: u32,
     /// Node settings for all nodes, as names and TOML values.
     pub settings: Vec<(String, String)>,
-    /// The addresses of the nodes that serve HTTP.
+    /// The HTTP addresses of the nodes. If there are none, each node gets one behind a proxy.
     pub http_addresses: BTreeMap<u64, String>,
     /// Whether the nodes serve the Redis protocol.
     pub redis: bool,
@@ -55,6 +55,8 @@ pub(crate) struct NodeSetOptions {
 pub(crate) struct Node {
     /// The addresses of the client port.
     pub addresses: NodeAddresses,
+    /// The addresses of the HTTP port, if it has a proxy.
+    http: Option<NodeAddresses>,
     /// The addresses of the Redis port, if the node has one.
     redis: Option<NodeAddresses>,
     pub process: ServerProcess,
@@ -101,12 +103,13 @@ impl NodeSet {
         let mut proxies = JoinSet::new();
         let mut addresses = BTreeMap::new();
         let mut peers = BTreeMap::new();
+        let mut http = BTreeMap::new();
         let mut redis = BTreeMap::new();
         for node in 1..=options.nodes {
             let grpc_ports = [(NodePort::Client, &mut addresses), (NodePort::Peer, &mut peers)];
-            for (port, all) in
-                grpc_ports.into_iter().chain(options.redis.then_some((NodePort::Redis, &mut redis)))
-            {
+            let http_port = options.http_addresses.is_empty().then_some((NodePort::Http, &mut http));
+            let redis_port = options.redis.then_some((NodePort::Redis, &mut redis));
+            for (port, all) in grpc_ports.into_iter().chain(http_port).chain(redis_port) {
                 let (bound, listener) = network.bind_proxy(node, port).await?;
                 all.insert(node, bound.clone());
                 let network = network.clone();
@@ -117,8 +120,15 @@ impl NodeSet {
         }
         let mut nodes = BTreeMap::new();
         for node in 1..=options.nodes {
-            let creating =
-                create_node(options, node, &addresses[&node], &peers, redis.remove(&node), &network);
+            let creating = create_node(
+                options,
+                node,
+                &addresses[&node],
+                &peers,
+                http.remove(&node),
+                redis.remove(&node),
+                &network,
+            );
             nodes.insert(node, creating.await?);
         }
         let nodes = Self {
@@ -169,6 +179,11 @@ impl NodeSet {
     /// Returns the proxy addresses, which clients connect to.
     pub fn endpoints(&self) -> Vec<String> {
         self.nodes.values().map(|node| node.addresses.proxy.to_string()).collect()
+    }
+
+    /// Returns the proxy addresses of the HTTP ports.
+    pub fn http_endpoints(&self) -> Vec<String> {
+        self.nodes.values().filter_map(|node| Some(node.http.as_ref()?.proxy.to_string())).collect()
     }
 
     /// Returns the proxy addresses of the Redis ports.
@@ -282,6 +297,7 @@ async fn create_node(
     node: u64,
     addresses: &NodeAddresses,
     peers: &BTreeMap<u64, NodeAddresses>,
+    http: Option<NodeAddresses>,
     redis: Option<NodeAddresses>,
     network: &Network,
 ) -> Result<Node> {
@@ -295,7 +311,7 @@ async fn create_node(
         advertise: addresses.proxy.to_string(),
         peer_listen: peers[&node].listen.to_string(),
         peer_advertise: peers[&node].proxy.to_string(),
-        http: options.http_addresses.get(&node).cloned(),
+        http: options.http_addresses.get(&node).cloned().or_else(|| Some(http.as_ref()?.listen.to_string())),
         redis: redis.as_ref().map(|redis| redis.listen.to_string()),
         controllers: controllers.collect(),
         shards: options.shards,
@@ -315,5 +331,13 @@ async fn create_node(
     }
     let netns = network.netns(node).map(|netns| netns.file());
     let spec = ProcessSpec { dir, data, arguments, netns };
-    Ok(Node { addresses: addresses.clone(), redis, process, spec, build: Mutex::new(Some(Build::Old)), disk })
+    Ok(Node {
+        addresses: addresses.clone(),
+        http,
+        redis,
+        process,
+        spec,
+        build: Mutex::new(Some(Build::Old)),
+        disk,
+    })
 }

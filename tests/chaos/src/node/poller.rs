@@ -28,6 +28,8 @@ pub(crate) struct ClusterStatus {
     /// The last purged log index of each group's leader. A follower that is behind this index needs a
     /// snapshot.
     pub purged: BTreeMap<u64, u64>,
+    /// The bytes of memory and of disk that each responding node uses.
+    pub used_bytes: BTreeMap<u64, (u64, u64)>,
 }
 
 impl ClusterStatus {
@@ -221,6 +223,9 @@ fn cluster_status(reports: &[NodeReport]) -> ClusterStatus {
     for report in reports {
         if let Some(replicas) = report.view().replicas {
             status.nodes.insert(report.node, replicas);
+        }
+        if let Some(reported) = &report.status {
+            status.used_bytes.insert(report.node, (reported.memory_bytes, reported.storage_bytes));
         }
         let replicas = report.status.iter().flat_map(|status| &status.replicas);
         for replica in replicas.filter(|replica| replica.role == "leader") {

@@ -30,7 +30,9 @@ use super::dumps::{self, RequestedMigration};
 use super::recorder::HistoryRecorder;
 use crate::host::command::run;
 
-const DELAY_BETWEEN_MIGRATIONS: std::ops::Range<Duration> = Duration::ZERO..Duration::from_secs(3);
+/// The longest delay between migrations, unless a sixtieth of the run is longer. That bounds the number of
+/// dumps, and the share of a long run in which the cluster is frozen.
+const DELAY_BETWEEN_MIGRATIONS: Duration = Duration::from_secs(3);
 /// The delay before cancelling, for the migrations that are chosen to be cancelled.
 const CANCEL_DELAY: std::ops::Range<Duration> = Duration::ZERO..Duration::from_secs(6);
 /// How long any other migration may run during the fault phase before it is cancelled.
@@ -108,6 +110,7 @@ pub(crate) struct MigrationOptions<'a> {
     /// A key prefix in the bucket that is unique to this run.
     pub prefix: String,
     pub seed: u64,
+    pub run_duration: Duration,
     pub recorder: Arc<HistoryRecorder>,
 }
 
@@ -131,6 +134,7 @@ impl MigrationWorkload {
         let task = tokio::spawn(run_until_stopped(
             cli.clone(),
             Rng::new(options.seed).fork("migrations", 3),
+            DELAY_BETWEEN_MIGRATIONS.max(options.run_duration / 60),
             stop.clone(),
         ));
         Ok(Self { stop, task, cli, _proxy: proxy })
@@ -162,13 +166,14 @@ impl MigrationWorkload {
 async fn run_until_stopped(
     cli: Arc<MigrationCli>,
     rng: Rng,
+    delay_max: Duration,
     stop: CancellationToken,
 ) -> BTreeMap<String, u64> {
     let mut final_states = BTreeMap::new();
     for number in 1.. {
         tokio::select! {
             () = stop.cancelled() => break,
-            () = sleep(rng.duration(DELAY_BETWEEN_MIGRATIONS)) => {}
+            () = sleep(rng.duration(Duration::ZERO..delay_max)) => {}
         }
         let freeze_until = ["pinned", "dumped", "done"];
         let freeze_until = rng.pick(&freeze_until).copied().unwrap_or("dumped");

@@ -2,13 +2,14 @@
 //!
 //! ```text
 //!   create the network, start the nodes, join the groups   (setup)
-//!     --> start the client, transaction, admin and migration workloads
-//!     --> inject episodes of faults until the time is up   (nemesis)
+//!     --> start the client, transaction, lock, queue, admin and migration workloads
+//!     --> inject episodes of faults until the time is up   (nemesis, usage)
 //!     --> with two builds: roll back, upgrade, finalize    (upgrade)
 //!     --> wait for recovery and convergence, read all keys (final_checks)
 //!     --> check the history, invariants and throughput     (verdict, availability)
 //! ```
 
+mod applications;
 pub(crate) mod availability;
 pub(crate) mod context;
 mod dumps;
@@ -20,6 +21,7 @@ pub(crate) mod observed;
 pub(crate) mod recorder;
 mod setup;
 mod upgrade;
+pub(crate) mod usage;
 mod verdict;
 
 use std::collections::BTreeMap;
@@ -38,11 +40,16 @@ use crate::host::capabilities::HostCapabilities;
 use crate::host::cleanup::RunTag;
 use crate::node::resources::ResourceUsage;
 use crate::{ChaosOptions, ChaosReport};
+use applications::Applications;
 use availability::AvailabilityStats;
 use context::RunContext;
 use migrations::MigrationWorkload;
 use nemesis::Nemesis;
 use setup::{RunParams, RunningCluster};
+use usage::UsageOverTime;
+
+/// The number of acknowledged requests through the gateway, above which some must have used HTTP.
+const GATEWAY_OPS_WITH_HTTP: u64 = 100;
 
 /// Executes a run. Violations are returned in the report; an error means that the harness could not complete
 /// the run.
@@ -64,8 +71,12 @@ pub(crate) async fn run(
     verdict::check_for_panics(&ctx.recorder, &ctx.nodes);
     // If any requested fault is supported, at least one must have been injected.
     let faults_min = usize::from(!params.classes.is_empty());
-    let checked =
-        verdict::check_run(&ctx.recorder, params.shards, &results.dumps, faults_min, !options.redis)?;
+    let checked = verdict::check_run(&ctx.recorder, params.shards, &results.dumps, faults_min)?;
+    let http_counts = cluster.http.as_ref().map(|http| http.counts()).unwrap_or_default();
+    if http_counts.is_empty() && results.load_stats.counters.get("gateway_ops") > Some(&GATEWAY_OPS_WITH_HTTP)
+    {
+        ctx.recorder.violation("non-vacuity", "no HTTP request was acknowledged");
+    }
     let availability = check_availability(options, ctx, results.healed_ns);
     ctx.recorder.put(HistoryLine::End(results.end_line(ctx, checked.counts)));
     ctx.recorder.flush()?;
@@ -76,6 +87,9 @@ pub(crate) async fn run(
         verdicts: checked.verdicts,
         txn_counts: checked.txn_counts,
         redis_counts: cluster.redis.map(|redis| redis.counts()).unwrap_or_default(),
+        http_counts,
+        rounds: results.rounds,
+        usage: results.usage_over_time,
         availability,
         load_stats,
         admin_changes: admin_changes.values().sum(),
@@ -97,6 +111,8 @@ struct WorkloadResults {
     healed_ns: u64,
     /// The highest resource usage of any node, at the start and at the end of the run.
     usage: [ResourceUsage; 2],
+    usage_over_time: UsageOverTime,
+    rounds: BTreeMap<String, u64>,
 }
 
 /// Runs the workloads under faults, then heals the cluster and runs the final checks.
@@ -114,6 +130,7 @@ async fn run_workload(
     let mut txns = TxnWorkload::start(setup::txn_options(options), client_factory);
     txns.wait_for_acks(30, setup::BOOTSTRAP_TIMEOUT).await?;
     let migrations = start_migrations(options, cluster).await?;
+    let applications = Applications::start(options, cluster);
     let mut nemesis = Nemesis {
         ctx,
         load: &load,
@@ -127,7 +144,7 @@ async fn run_workload(
     };
     ctx.nodes.ids().into_iter().for_each(|node| ctx.nodes.set_build(node, None));
     let started = Instant::now();
-    Box::pin(nemesis.run(started + options.duration)).await;
+    let usage_over_time = usage::measure(ctx, Box::pin(nemesis.run(started + options.duration))).await;
     let fault_duration = started.elapsed();
     let injected = std::mem::take(&mut nemesis.injected);
     (options.progress)("all faults are healed; waiting for the cluster to recover and converge");
@@ -146,7 +163,8 @@ async fn run_workload(
         Some(migrations) => Box::pin(migrations.finish(options.recovery_timeout)).await,
         None => Default::default(),
     };
-    let (load_stats, ()) = tokio::join!(load.stop(), txns.stop_writers());
+    let finishing = applications.finish(&ctx.recorder, options.recovery_timeout);
+    let (load_stats, (), rounds) = tokio::join!(load.stop(), txns.stop_writers(), finishing);
     if options.old_binary.is_some()
         && let Err(error) = Box::pin(upgrade::run(ctx, options, params.workload_options(options))).await
     {
@@ -167,6 +185,8 @@ async fn run_workload(
         fault_duration,
         healed_ns,
         usage,
+        usage_over_time,
+        rounds,
     })
 }
 
@@ -186,6 +206,7 @@ async fn start_migrations(
         dir: &cluster.dir,
         prefix: format!("chaos-{}-{}", cluster.ctx.tag.as_str(), options.seed),
         seed: options.seed,
+        run_duration: options.duration,
         recorder: cluster.ctx.recorder.clone(),
     };
     MigrationWorkload::start(plan).await.map(Some)

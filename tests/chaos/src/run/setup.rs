@@ -11,7 +11,8 @@ use flotilla_env::Environment;
 use flotilla_env::Rng;
 use flotilla_proto::ctrl_v1::NewGroup;
 use flotilla_workload::{
-    AdminOptions, HistorySink, RedisTarget, Stopwatch, TxnOptions, WorkloadContext, WorkloadOptions,
+    AdminOptions, HistorySink, HttpTarget, RedisTarget, Stopwatch, TxnOptions, WorkloadContext,
+    WorkloadOptions,
 };
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -42,8 +43,9 @@ const TXN_CLIENT_BASE: u64 = 4_000_000;
 const TXN_OPS_PER_CLIENT_MAX: u32 = 50_000;
 /// The number of other clients below which that workload slows down in proportion.
 const TXN_FULL_RATE_CLIENTS: usize = 24;
-/// How long events must be retained. The default is ten minutes, but clock faults and the limit in bytes can
-/// shorten that.
+/// How long shards retain events. With the default, those of a long run could fill a loop disk.
+const WATCH_KEEP: &str = "2m";
+/// How long events must be retained. Clock faults and the limit in bytes can shorten [`WATCH_KEEP`].
 const EVENT_RETENTION_MIN: Duration = Duration::from_secs(30);
 
 /// The parameters of a run, derived from the seed, the options and the host's capabilities.
@@ -56,7 +58,7 @@ pub(crate) struct RunParams {
     groups: Vec<(u64, Vec<u64>)>,
     pub settings: Vec<(String, String)>,
     pub cluster_settings: Vec<(String, String)>,
-    /// The HTTP address of each node, in the order of their ids. If it is empty, no node serves HTTP.
+    /// The HTTP address of each node, in the order of their ids. If it is empty, the workload uses HTTP.
     pub http_addresses: Vec<String>,
     /// Whether the nodes have a Redis port, even if the workload does not use it.
     pub serves_redis: bool,
@@ -73,6 +75,8 @@ pub(crate) struct RunningCluster {
     pub client_factory: WorkloadContext,
     /// Set if most clients speak the Redis protocol.
     pub redis: Option<Arc<RedisTarget>>,
+    /// Set if the clients of the gateway also use HTTP.
+    pub http: Option<Arc<HttpTarget>>,
     pub poller: StatusPoller,
     pub poller_task: JoinHandle<()>,
     pub dir: PathBuf,
@@ -93,7 +97,8 @@ impl RunParams {
         let value_bytes = rng.pick(&[100, 100, 2000, 4000]).copied().unwrap_or(100);
         // Slow enough that faults hit moves in progress, but fast enough that a move catches up with the
         // writes. The shards are watched, so a move copies every write, and not only the last one to a key.
-        let slow_move_rate = 1024 * value_bytes;
+        // A long run has more data, and backups wait for moves.
+        let slow_move_rate = 1024 * value_bytes * (options.duration.as_secs() / 120).max(1);
         let settings = vec![
             ("block_cache_bytes".to_owned(), (8 << 20).to_string()),
             // Each group appends a few hundred entries per second, so a node that is down for long needs a
@@ -102,8 +107,10 @@ impl RunParams {
             ("chunk_bytes".to_owned(), pick(&rng, &[1024, 16 * 1024, 1 << 20])),
             ("bulk_bytes_min".to_owned(), pick(&rng, &[300, 1 << 20])),
         ];
-        let cluster_settings =
-            vec![("move-bytes-per-second".to_owned(), pick(&rng, &[0, slow_move_rate, 4 * slow_move_rate]))];
+        let cluster_settings = vec![
+            ("move-bytes-per-second".to_owned(), pick(&rng, &[0, slow_move_rate, 4 * slow_move_rate])),
+            ("watch-keep".to_owned(), WATCH_KEEP.to_owned()),
+        ];
         let groups = (1..=options.groups + 1).map(|gid| (gid, group_nodes(gid, options.nodes))).collect();
         Self {
             shards: u32::try_from(rng.within(4..24)).unwrap_or(8),
@@ -193,9 +200,6 @@ pub(crate) fn txn_options(options: &ChaosOptions) -> TxnOptions {
         think_time: Duration::ZERO..think_time_max,
         retention: EVENT_RETENTION_MIN,
         uses_gateway: true,
-        // Redis commands that commit together leave one event for each key, but the `watch` checker expects
-        // one for each request.
-        watchers: if options.redis { 0 } else { defaults.watchers },
         ..defaults
     }
 }
@@ -233,10 +237,12 @@ pub(crate) async fn start_cluster(
     let poller_task = tokio::spawn(poller(recorder.clone()).run(status_sender));
     let client_options = ClientOptions::new(nodes.endpoints()).timeout(REQUEST_TIMEOUT);
     let redis = options.redis.then(|| Arc::new(RedisTarget::new(nodes.redis_endpoints())));
+    let http = params.http_addresses.is_empty().then(|| Arc::new(HttpTarget::new(nodes.http_endpoints())));
     // Each client has its own connections, so that they fail independently.
     let client_factory =
         WorkloadContext::new(client_options, |_| Environment::real(), stopwatch.clone(), recorder.clone())
-            .with_redis(redis.clone());
+            .with_redis(redis.clone())
+            .with_http(http.clone());
     let client = join_initial_groups(&client_factory, &params.groups[..params.groups.len() - 1]).await?;
     for (name, value) in &params.cluster_settings {
         Box::pin(client.admin().configure(name, value))
@@ -267,7 +273,7 @@ pub(crate) async fn start_cluster(
     if options.disable_fsync {
         disable_fsync(&ctx).await?;
     }
-    Ok(RunningCluster { ctx, client_factory, redis, poller, poller_task, dir, baseline_usage })
+    Ok(RunningCluster { ctx, client_factory, redis, http, poller, poller_task, dir, baseline_usage })
 }
 
 fn node_set_options(options: &ChaosOptions, params: &RunParams, dir: PathBuf) -> NodeSetOptions {

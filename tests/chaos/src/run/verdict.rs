@@ -41,7 +41,6 @@ pub(crate) fn check_run(
     shards: u32,
     dumps: &[DumpContents],
     faults_min: usize,
-    has_watchers: bool,
 ) -> Result<CheckSummary> {
     let (faults, observations) = recorder.with_lines(faults_and_observations);
     let mut checked = count_checks(&observations);
@@ -63,7 +62,7 @@ pub(crate) fn check_run(
     if op_counts.acks.is_empty() {
         recorder.violation("non-vacuity", "no operation was acknowledged");
     }
-    for counter in ["txns_committed"].into_iter().chain(has_watchers.then_some("watch_events")) {
+    for counter in ["txns_committed", "watch_events"] {
         if !txns.counts.contains_key(counter) {
             recorder.violation("non-vacuity", &format!("the counter {counter} is zero"));
         }

@@ -13,6 +13,9 @@
 //!   is removed, and only a key with a short TTL expires.
 //! - Events are not trimmed while the watcher is within the retention time.
 //! - In the end, the keys that the watcher knows have the versions that a scan finds.
+//!
+//! Redis requests that commit together leave one event for a key. In a history with pipelines, an event may
+//! therefore deliver several appends, and watchers must follow only lists.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -368,10 +371,17 @@ impl<'a> Replay<'_, 'a> {
         let writer = tokens(value.bytes()).next_back().and_then(|token| index.writer(key, token));
         let Some(writer) = writer else { return Ok(()) };
         state.puts.insert((key, writer));
+        let may_merge = !index.pipelines.is_empty();
+        if may_merge {
+            state
+                .puts
+                .extend(tokens(value.bytes()).filter_map(|token| Some((key, index.writer(key, token)?))));
+        }
         let effect = &index.txns[writer].effects[key];
         let Some((_, old)) = previous.filter(|_| !effect.replaces) else { return Ok(()) };
         let old = old.as_ref().map_or(&[][..], ByteString::bytes);
-        match value.bytes().strip_suffix(&effect.written[..]) == Some(old) {
+        let kept = value.bytes().strip_suffix(&effect.written[..]);
+        match kept.is_some_and(|kept| kept == old || (may_merge && kept.starts_with(old))) {
             true => Ok(()),
             false => problem(format!(
                 "does not follow from {}, so an event is missing:{}",

@@ -274,6 +274,19 @@ fn gaps_and_duplicates_in_a_watch_are_detected() {
 }
 
 #[test]
+fn one_event_may_deliver_several_appends_only_with_redis_clients() {
+    let history = |txns: &[HistoryLine], last: &str| {
+        watched(txns, WatchStart::Events, &[event("x:1;#1"), event(last), Watched::Synced { called_ns: 50 }])
+    };
+    let redis = pipelined(&[ok(3, 9, "x+2;"), ok(3, 9, "x+3;")], &[ok(1, 2, "x+1;")]);
+    assert_eq!(violations(&history(&redis, "x:1;2;3;#2"), &[]), "");
+    assert_found(&history(&redis, "x:1;2;#2"), &["without this write"]);
+    assert_found(&history(&redis, "x:2;3;#2"), &["an event is missing"]);
+    let native = [ok(1, 2, "x+1;"), ok(3, 9, "x+2;"), ok(4, 9, "x+3;")];
+    assert_found(&history(&native, "x:1;2;3;#2"), &["an event is missing"]);
+}
+
+#[test]
 fn event_of_a_reserved_version_is_due_at_its_position() {
     let txns = [ok(1, 4, "x+1;#1"), ok(2, 3, "y+2;#2")];
     let late =

@@ -5,7 +5,7 @@
 //! One more client makes such reads, and creates and drops scratch collections, which leaves garbage.
 //! Two others claim the stream's pending entries, and acknowledge some of them.
 //!
-//! All keys are in database 3, where no other workload sees them.
+//! All keys are in database 3 or above, where no other workload sees them.
 
 mod check;
 
@@ -25,7 +25,8 @@ use check::{NEVER, QueueHistory};
 
 /// The start of the names of the collections that may expire.
 pub const SCRATCH_PREFIX: &str = "scratch";
-const DATABASE: u8 = 3;
+const FIRST_DATABASE: u64 = 3;
+const DATABASES: u64 = 13;
 const FIRST_CLIENT: u64 = 800;
 const JOB_DIGITS: usize = 700;
 /// The number of pushes to each queue, and the most jobs in one.
@@ -33,6 +34,8 @@ const PUSHES: u32 = 10;
 const PUSH_JOBS_MAX: u64 = 9;
 /// How long a cluster without faults may fail a request.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same for a cluster under faults.
+const ROUND_RETRY_TIMEOUT: Duration = Duration::from_secs(600);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The delay of a wake-up, beyond a few writes, at which it counts as lost. A poll ends later than that.
 const WAKE_UP_DELAY_MAX: Duration = Duration::from_millis(1500);
@@ -50,6 +53,10 @@ const QUEUES: [Queue; 4] = [Queue::List, Queue::SortedSet, Queue::MovedList, Que
 impl Queue {
     fn is_reliable(self) -> bool {
         matches!(self, Self::MovedList | Self::Stream)
+    }
+
+    fn pops_counter(self) -> String {
+        format!("{self:?}_pops").to_lowercase()
     }
 
     fn push(self, job: u64) -> String {
@@ -146,6 +153,8 @@ pub struct QueueWorkload {
     target: Arc<RedisTarget>,
     stopwatch: Stopwatch,
     seed: u64,
+    database: u64,
+    retry_timeout: Duration,
     histories: Arc<Mutex<[QueueHistory; 4]>>,
     /// The entries that `XACK` has reported as removed.
     acknowledged: Arc<Mutex<BTreeSet<EntryId>>>,
@@ -159,10 +168,36 @@ impl QueueWorkload {
             target,
             stopwatch,
             seed,
+            database: FIRST_DATABASE,
+            retry_timeout: RETRY_TIMEOUT,
             histories: Arc::default(),
             acknowledged: Arc::default(),
             violations: Arc::default(),
         }
+    }
+
+    /// Creates the queues, runs the clients for `duration`, and checks the queues, all of which
+    /// may happen under faults. Consecutive rounds use different databases, because a request without a reply
+    /// may take effect late.
+    ///
+    /// # Errors
+    /// Describes the first violation, or a request that has failed for ten minutes.
+    pub async fn run_round(mut self, round: u64, duration: Duration) -> Result<(), String> {
+        self.database += round % DATABASES;
+        self.retry_timeout = ROUND_RETRY_TIMEOUT;
+        self.create_group().await?;
+        self.start(duration).join_all().await;
+        let waiting = self.read_all().await?;
+        self.check(&waiting)?;
+        // Late writes of the previous use precede this deletion, and a late deletion precedes the next use.
+        self.database = FIRST_DATABASE + (round + DATABASES / 2) % DATABASES;
+        self.retry("DEL list sorted source taken source-jobs stream stream-jobs acknowledged").await.map(drop)
+    }
+
+    /// Returns whether the clients of `target` have taken a job from every kind of queue.
+    pub fn has_popped_from_all(target: &RedisTarget) -> bool {
+        let counts = target.counts();
+        QUEUES.iter().all(|queue| counts.contains_key(&format!("queues_{}", queue.pops_counter())))
     }
 
     /// Creates the consumer group of the stream.
@@ -276,7 +311,7 @@ impl QueueWorkload {
                 let history = &mut lock(&self.histories)[queue as usize];
                 match result.map(|reply| jobs(&reply).pop()) {
                     Ok(Some(job)) => {
-                        client.count_ack(&format!("{queue:?}_pops").to_lowercase());
+                        client.count_ack(&queue.pops_counter());
                         history.pops.push((job, called_ns..returned_ns));
                     }
                     Ok(None) => {
@@ -360,7 +395,7 @@ impl QueueWorkload {
 
     /// Sends `commands`, which semicolons separate, and returns the last reply.
     async fn send(&self, client: &RedisClient, commands: &str) -> Result<Value, OpOutcome> {
-        let result = Box::pin(client.run(&format!("SELECT {DATABASE}; {commands}"))).await;
+        let result = Box::pin(client.run(&format!("SELECT {}; {commands}", self.database))).await;
         if let Err(OpOutcome::Fail { reason }) = &result
             && ["corrupt", "WRONGTYPE", "NOGROUP"].iter().any(|word| reason.contains(word))
         {
@@ -371,7 +406,7 @@ impl QueueWorkload {
 
     async fn retry(&self, commands: &str) -> Result<Value, String> {
         let (client, _) = self.client(0);
-        let deadline = Instant::now() + RETRY_TIMEOUT;
+        let deadline = Instant::now() + self.retry_timeout;
         loop {
             match self.send(&client, commands).await {
                 Ok(reply) => return Ok(reply),

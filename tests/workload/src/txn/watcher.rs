@@ -52,14 +52,16 @@ impl Watcher {
     ) -> Self {
         let rng = Rng::new(options.seed).fork("watcher", number as u64);
         let prefix = match number % 4 {
+            // Redis requests that commit together leave one event for a key, and only a list shows them all.
+            _ if context.has_redis_clients() => LIST_PREFIX.to_owned(),
             0 | 1 => KEY_PREFIX.to_owned(),
             2 => [LIST_PREFIX, ACCOUNT_PREFIX, LEASE_PREFIX][rng.index(3)].to_owned(),
             _ => account_keys(rng.index(ACCOUNTS))[0].clone(),
         };
         let range = match number % 4 {
             0 => ScanRange::All,
-            1 | 2 => ScanRange::Prefix(prefix.clone().into()),
-            _ => ScanRange::Key(prefix.clone().into()),
+            3 if !context.has_redis_clients() => ScanRange::Key(prefix.clone().into()),
+            _ => ScanRange::Prefix(prefix.clone().into()),
         };
         Self {
             options: options.clone(),
@@ -194,7 +196,7 @@ impl Watcher {
     fn record_item(&mut self, watch: &Watch, item: WatchItem) {
         match item {
             WatchItem::Event(event)
-                if self.range == ScanRange::All && !event.key.starts_with(KEY_PREFIX.as_bytes()) => {}
+                if self.range == ScanRange::All && !event.key.starts_with(self.prefix.as_bytes()) => {}
             WatchItem::Event(event) => {
                 let change = match event.kind {
                     WatchEventKind::Put => Change::Put(ByteString(event.value)),

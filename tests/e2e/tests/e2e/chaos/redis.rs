@@ -18,7 +18,8 @@ async fn run_with_redis_clients(faults: &str, args: &[&str]) -> Value {
         assert!(count(form) > 0, "{form} is zero: {report}");
     }
     assert!(report["admin_changes"].as_u64() > Some(0), "no admin operation committed: {report}");
-    for checker in ["wgl", "append", "list-append", "bank"] {
+    assert!(report["rounds"]["queues"].as_u64() > Some(0), "{report}");
+    for checker in ["wgl", "append", "list-append", "bank", "watch"] {
         let mut verdicts = report["verdicts"].as_array().into_iter().flatten().filter_map(Value::as_str);
         let keys = verdicts.find_map(|line| line.strip_prefix(&format!("{checker}: passed, ")));
         assert!(keys.is_some_and(|keys| !keys.starts_with("0 ")), "{checker} checked no key: {report}");

@@ -1,0 +1,79 @@
+//! Runs the workloads that check themselves instead of writing to the history: a lock, and Redis job queues.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_workload::{QueueWorkload, RedisTarget, WorkloadContext, contend_for_lock};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::recorder::HistoryRecorder;
+use super::setup::RunningCluster;
+use crate::ChaosOptions;
+
+const LOCK_CLIENTS: std::ops::Range<u64> = 5_000_000..5_000_003;
+/// The range of the time for which the clients use one set of queues.
+const ROUND_MIN: Duration = Duration::from_secs(4);
+const ROUND_MAX: Duration = Duration::from_secs(20);
+
+/// The running workloads. Dropping this aborts them.
+pub(super) struct Applications {
+    stop: CancellationToken,
+    /// The name of each check, and the task that returns how often it passed.
+    tasks: Vec<(&'static str, AbortOnDropHandle<Result<u64, String>>)>,
+}
+
+impl Applications {
+    pub fn start(options: &ChaosOptions, cluster: &RunningCluster) -> Self {
+        let stop = CancellationToken::new();
+        let context = &cluster.client_factory;
+        let locks = run_locks(context.clone(), options.seed, stop.clone());
+        let mut tasks = vec![("locks", AbortOnDropHandle::new(tokio::spawn(locks)))];
+        if let Some(redis) = &cluster.redis {
+            let queues = run_queues(context.clone(), redis.clone(), options.clone(), stop.clone());
+            tasks.push(("queues", AbortOnDropHandle::new(tokio::spawn(queues))));
+        }
+        Self { stop, tasks }
+    }
+
+    /// Stops the workloads on a healed cluster and records their violations. Returns the numbers of completed
+    /// terms of the lock and of rounds of the queues, by the name of their check.
+    pub async fn finish(self, recorder: &HistoryRecorder, limit: Duration) -> BTreeMap<String, u64> {
+        self.stop.cancel();
+        let mut counts = BTreeMap::new();
+        for (check, task) in self.tasks {
+            match timeout(limit, task).await {
+                Ok(Ok(Ok(count))) => {
+                    counts.insert(check.to_owned(), count);
+                }
+                Ok(Ok(Err(violation))) => recorder.violation(check, &violation),
+                Ok(Err(panic)) => recorder.violation(check, &panic.to_string()),
+                Err(_) => recorder.violation(check, &format!("the clients did not finish within {limit:?}")),
+            }
+        }
+        counts
+    }
+}
+
+async fn run_locks(context: WorkloadContext, seed: u64, stop: CancellationToken) -> Result<u64, String> {
+    Box::pin(contend_for_lock(&context, LOCK_CLIENTS, seed, &stop)).await
+}
+
+async fn run_queues(
+    context: WorkloadContext,
+    redis: Arc<RedisTarget>,
+    options: ChaosOptions,
+    stop: CancellationToken,
+) -> Result<u64, String> {
+    let duration = options.duration.clamp(ROUND_MIN, ROUND_MAX);
+    let mut round = 0;
+    while !stop.is_cancelled() || !QueueWorkload::has_popped_from_all(&redis) {
+        let queues = QueueWorkload::new(redis.clone(), context.stopwatch().clone(), options.seed ^ round);
+        let result = Box::pin(queues.run_round(round, duration)).await;
+        result.map_err(|violation| format!("round {round}: {violation}"))?;
+        round += 1;
+    }
+    Ok(round)
+}
