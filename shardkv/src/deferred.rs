@@ -8,16 +8,18 @@
 //! The sessions cannot change either, so a duplicate is applied again. Only a keep-alive with a version is
 //! deferred, because its duplicate cannot extend the TTL of a later value.
 
+use bytes::Bytes;
 use flotilla_types::engine::prefix_end;
 use flotilla_types::wire::decode_strict;
 use flotilla_types::{EngineError, IndexedWriteBatch, Reader, Wire, shard_of_key};
 
-use crate::api::Reply;
 use crate::api::op::{KeepAlive, Kind};
-use crate::rows::RowKey;
+use crate::api::{Code, Reply};
+use crate::rows::{KeySpace, RowKey};
 use crate::state::GroupRow;
 use crate::state_machine::ShardKv;
 use crate::validate::ValidatedWrite;
+use crate::write_batch::read_data;
 use crate::write_stager::WriteStager;
 
 /// The most keys with a deferred keep-alive. The thaw rewrites them all in one log entry.
@@ -40,6 +42,18 @@ impl ShardKv {
         (needs_no_record && is_final && write.now_ms != 0 && !self.is_fenced()).then_some(keep_alive)
     }
 
+    /// Returns whether a keep-alive of `key` is within the limits of deferral.
+    pub(crate) fn has_room_to_defer(&self, rows: &dyn Reader, key: &Bytes) -> Result<bool, EngineError> {
+        if self.group.deferred_keep_alives >= KEYS_MAX {
+            return Ok(rows.get(&RowKey::DeferredKeepAlive { key: key.clone() }.encode())?.is_some());
+        }
+        let shard = shard_of_key(key, self.options.shards);
+        let state = self.state(shard);
+        let row_key = state.prefix(shard).key(KeySpace::Data, &[key]);
+        let row = if state.has_rows() { read_data(rows, &row_key)? } else { None };
+        Ok(row.is_none_or(|row| key.len() + row.value.len() <= ROW_BYTES_MAX))
+    }
+
     /// Answers `write` in a frozen group, and keeps its effect for the thaw. Returns `None`, and changes
     /// nothing, if it is not [deferrable](Self::deferrable) or exceeds a limit.
     pub(crate) fn defer_keep_alive(
@@ -59,11 +73,10 @@ impl ShardKv {
         let mut reply = stager.run(&Kind::KeepAlive(keep_alive.clone()))?;
         reply.ttl_ms = reply.ttl_ms.saturating_sub(frozen_ms);
         if stager.counter() != batch.state.counter {
-            let row_bytes = keep_alive.key.len() + stager.touched_bytes();
-            let deferred_keep_alives = self.group.deferred_keep_alives + u64::from(earlier.is_none());
-            if deferred_keep_alives > KEYS_MAX || row_bytes > ROW_BYTES_MAX {
+            if !self.has_room_to_defer(&*rows, &keep_alive.key)? {
                 return Ok(None);
             }
+            let deferred_keep_alives = self.group.deferred_keep_alives + u64::from(earlier.is_none());
             rows.put(row_key, keep_alive.to_bytes());
             self.store_group(rows, GroupRow { deferred_keep_alives, ..self.group });
         }
@@ -87,7 +100,8 @@ impl ShardKv {
             let mut batch = self.shard_batch(rows, shard);
             batch.has_timestamp = true;
             let mut stager = WriteStager::new(&batch);
-            stager.run(&Kind::KeepAlive(keep_alive))?;
+            let reply = stager.run(&Kind::KeepAlive(keep_alive))?;
+            debug_assert_eq!(reply.code(), Code::Ok, "a key of shard {shard} changed during the freeze");
             stager.finish().commit(&mut batch)?;
             self.store_shard_deferred(shard, batch.state);
         }

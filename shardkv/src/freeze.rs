@@ -153,7 +153,9 @@ impl ShardKv {
         if self.refuse_unless_serving(validated.shard).is_some() || validated.op.is_read_only() {
             return Ok(None);
         }
-        if self.deferrable(&validated).is_some() {
+        if let Some(keep_alive) = self.deferrable(&validated)
+            && self.has_room_to_defer(rows, &keep_alive.key)?
+        {
             return Ok(None);
         }
         let reply = self.write_while_frozen(rows, &validated)?;

@@ -91,7 +91,7 @@ impl Cluster {
         (response.code() == Code::Ok && response.migration > 0).then_some(response.migration)
     }
 
-    fn start_manual(&mut self) -> u64 {
+    pub fn start_manual(&mut self) -> u64 {
         self.apply(0, Kind::Create(Create { target: target("s3://b/p/manual"), options: None })).migration
     }
 

@@ -1,8 +1,8 @@
 //! The source's record of a cutover.
 
 use flotilla_cloud_migration::CutoverState::{self, *};
-use flotilla_cloud_migration::command::{Kind, RecordPoint, SetSchedule};
-use flotilla_cloud_migration::{BackupSchedule, ChangeCutoverRequest};
+use flotilla_cloud_migration::command::{Empty, Kind, NodeRef, RecordPoint, SetProgress, SetSchedule};
+use flotilla_cloud_migration::{BackupSchedule, ChangeCutoverRequest, JobState};
 use flotilla_shardctrler::Code;
 use flotilla_shardctrler::api::Recovery;
 use flotilla_shardctrler::api::access::Change;
@@ -94,6 +94,16 @@ fn commit_needs_the_last_point_of_this_very_cutover() {
         assert_eq!(change(&mut source, next, |_| {}), Code::Ok);
     }
     assert_eq!(change(&mut source, Committed, |_| {}), Code::Refused);
+}
+
+#[test]
+fn fence_waits_for_the_thaw_of_a_backup() {
+    let mut source = source_in(Unspecified);
+    let id = source.start_manual();
+    source.apply(id, Kind::Claim(NodeRef { node: 1 }));
+    source.apply(id, Kind::SetProgress(SetProgress { state: JobState::Setup.into(), ..Default::default() }));
+    source.apply(id, Kind::PinConfig(Empty {}));
+    assert_eq!([Preparing, Fencing].map(|next| change(&mut source, next, |_| {})), [Code::Ok, Code::Refused]);
 }
 
 #[test]

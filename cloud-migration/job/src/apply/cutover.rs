@@ -28,6 +28,12 @@ pub(super) fn change(
             if cluster.settled < cluster.config {
                 return Err(Refusal::refused("shards are still moving; see `flotilla status`").into());
             }
+            // A frozen group may refuse the fence until its thaw, while the others already serve nothing.
+            if store.jobs().values().any(|job| job.holds_freeze()) {
+                return Err(
+                    Refusal::refused("a backup has frozen the groups; wait for it, or cancel it").into()
+                );
+            }
             cutover.fenced_ms = now_ms;
         }
         (_, Cancelling) if cutover.is_in_doubt() && !request.force => {
