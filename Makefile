@@ -39,12 +39,12 @@ endif
 
 .PHONY: help up down build lab dist test-dist test-crates \
 	test test-full test-interop test-root test-all test-long test-large \
-	test-upgrade record-release \
+	test-endurance test-operations test-upgrade record-release \
 	deps check fmt-check clippy docs deny workflows audit fuzz sim mutants soak chaos bench clean bootstrap dist-tools
 
 help: ## list the targets
 	@echo "Flotilla: make <target>"
-	@awk -F ':[^#]*## ' '/^[a-z-]+:[^#]*## / { printf "  %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':[^#]*## ' '/^[a-z-]+:[^#]*## / { printf "  %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 up: build ## build, start a three-node cluster on this host, and print some commands to try
 	@$(FLOTILLA) up --detach $(FLAGS)
@@ -101,6 +101,12 @@ test-long: bootstrap ## run the slow tests: larger models, a million keys, every
 test-large: bootstrap ## dump 2 GB under load to an S3 server and restore it (long)
 	@cargo test $(WORKSPACE) --release --test e2e --test cli --test lab --test checker \
 		-- two_gigabytes checks_million --ignored --nocapture --test-threads 1
+
+test-endurance: lab ## run an hour of chaos with all faults and all APIs, as root; run `make deps` first
+	@scripts/test-endurance.sh $(FLOTILLA)-lab $(FLAGS)
+
+test-operations: build ## load 10 GB or FLAGS=MEGABYTES, add and replace a node, back up and restore (long)
+	@scripts/test-operations.sh $(FLOTILLA) $(FLAGS)
 
 test-upgrade: bootstrap ## upgrade under faults to a patched build, with and without its gate (long)
 	@scripts/test-upgrade.sh $(TARGET) $(FLAGS)
