@@ -43,7 +43,11 @@ impl ShardKv {
     }
 
     /// Returns whether a keep-alive of `key` is within the limits of deferral.
-    pub(crate) fn has_room_to_defer(&self, rows: &dyn Reader, key: &Bytes) -> Result<bool, EngineError> {
+    pub(crate) fn is_within_deferral_limits(
+        &self,
+        rows: &dyn Reader,
+        key: &Bytes,
+    ) -> Result<bool, EngineError> {
         if self.group.deferred_keep_alives >= KEYS_MAX {
             return Ok(rows.get(&RowKey::DeferredKeepAlive { key: key.clone() }.encode())?.is_some());
         }
@@ -73,7 +77,7 @@ impl ShardKv {
         let mut reply = stager.run(&Kind::KeepAlive(keep_alive.clone()))?;
         reply.ttl_ms = reply.ttl_ms.saturating_sub(frozen_ms);
         if stager.counter() != batch.state.counter {
-            if !self.has_room_to_defer(&*rows, &keep_alive.key)? {
+            if !self.is_within_deferral_limits(&*rows, &keep_alive.key)? {
                 return Ok(None);
             }
             let deferred_keep_alives = self.group.deferred_keep_alives + u64::from(earlier.is_none());

@@ -154,7 +154,7 @@ impl ShardKv {
             return Ok(None);
         }
         if let Some(keep_alive) = self.deferrable(&validated)
-            && self.has_room_to_defer(rows, &keep_alive.key)?
+            && self.is_within_deferral_limits(rows, &keep_alive.key)?
         {
             return Ok(None);
         }
