@@ -13,11 +13,9 @@ use bytes::{Buf, Bytes};
 use prost::Message;
 use tonic::Status;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
-use tonic::metadata::MetadataValue;
 
 use crate::schema::{self, RpcMessage};
 use crate::v1::ErrorReason;
-use crate::{OUTCOME_METADATA, REASON_METADATA};
 
 /// The maximum number of fields in a request, at any depth. The largest transaction has five for each of its
 /// 32,768 operations, and may share its message with small ones.
@@ -82,11 +80,7 @@ pub(crate) fn decode<U: RpcMessage>(buffer: &mut impl Buf) -> Result<U, Status> 
 
 /// Returns the status of a request that no handler has seen.
 fn refusal(message: String) -> Status {
-    let mut status = Status::invalid_argument(message);
-    let metadata = status.metadata_mut();
-    metadata.insert(REASON_METADATA, MetadataValue::from_static(ErrorReason::InvalidArgument.as_str_name()));
-    metadata.insert(OUTCOME_METADATA, MetadataValue::from_static("not-applied"));
-    status
+    crate::not_applied(ErrorReason::InvalidArgument, Status::invalid_argument(message))
 }
 
 /// A buffer that can be advanced only `steps` times. After that it shows an invalid varint in place of its

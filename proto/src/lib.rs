@@ -122,5 +122,13 @@ pub const OUTCOME_METADATA: &str = "flotilla-outcome";
 /// The trailing metadata that holds the name of the [`v1::ErrorReason`].
 pub const REASON_METADATA: &str = "flotilla-reason";
 
+/// Returns `status` with the metadata of a request that was refused for `reason` before any handler saw it.
+pub fn not_applied(reason: v1::ErrorReason, mut status: tonic::Status) -> tonic::Status {
+    for (name, value) in [(REASON_METADATA, reason.as_str_name()), (OUTCOME_METADATA, "not-applied")] {
+        status.metadata_mut().insert(name, tonic::metadata::MetadataValue::from_static(value));
+    }
+    status
+}
+
 /// The encoded `FileDescriptorSet` of all `.proto` files, with their comments, for gRPC reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));

@@ -12,6 +12,8 @@ import unittest
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
+import grpc
+
 import flotilla
 from flotilla import Event, compare, op
 
@@ -69,6 +71,12 @@ class Cluster(unittest.TestCase):
             self.assertRaisesRegex(flotilla.FlotillaError, "^PERMISSION_DENIED", user.put, "other", "")
         with flotilla.Client(endpoints, ca_cert=ca_cert) as anonymous:
             self.assertRaisesRegex(flotilla.FlotillaError, "^UNAUTHENTICATED", anonymous.put, "user/a", "")
+
+    def test_write_without_tls_is_known_to_have_had_no_effect(self):
+        endpoint = os.environ["FLOTILLA_ENDPOINTS"].split(",")[0]
+        with grpc.insecure_channel(endpoint, [("grpc.enable_http_proxy", 0)]) as channel:
+            trailers = dict(channel.unary_unary("/flotilla.v1.Kv/Put").future(b"").trailing_metadata())
+        self.assertEqual((trailers["flotilla-reason"], trailers["flotilla-outcome"]), ("UNAVAILABLE", "not-applied"))
 
     def test_exception_leaves_a_transaction_only_if_its_reads_were_consistent(self):
         def function(tx):

@@ -11,6 +11,8 @@ use flotilla_env::net::{
 };
 use flotilla_env::progress::TRANSFER_TIME_MAX;
 use flotilla_env::tls::Tls;
+use flotilla_proto::not_applied;
+use flotilla_proto::v1::ErrorReason;
 use futures::future::{Either, ready};
 use futures::{TryFutureExt, TryStreamExt};
 use http_body_util::BodyExt;
@@ -113,7 +115,8 @@ impl Listener for TcpGrpcListener {
             request.extensions_mut().insert(reporter);
             let quota = info.quota.clone();
             if port != Port::Peer && !quota.may_open_call() {
-                let refusal = tonic::Status::resource_exhausted(TOO_MANY_CALLS).into_http::<Body>();
+                let status = tonic::Status::resource_exhausted(TOO_MANY_CALLS);
+                let refusal = not_applied(ErrorReason::Overloaded, status).into_http::<Body>();
                 return Either::Left(ready(Ok(refusal)));
             }
             info.add_to(request.extensions_mut());

@@ -6,6 +6,8 @@ use flotilla_env::tls::{
     self, Accepted, Certificate, ClientAuth, HandshakeFailure, Socket, Subject, Tls, buffered,
 };
 use flotilla_proto::identity::Rejection;
+use flotilla_proto::not_applied;
+use flotilla_proto::v1::ErrorReason;
 use http::header::{CONNECTION, CONTENT_TYPE};
 use http::{HeaderValue, Request, Response, StatusCode};
 use hyper::body::Incoming;
@@ -95,7 +97,8 @@ async fn refuse(socket: Box<dyn Socket>, version: HttpVersion, reason: String, r
     let service = hyper::service::service_fn(move |request: Request<Incoming>| {
         let content_type = request.headers().get(CONTENT_TYPE);
         let response = if content_type.is_some_and(|it| it.as_bytes().starts_with(b"application/grpc")) {
-            Rejection::Tls.mark(Status::unavailable(message.clone())).into_http::<Body>()
+            let status = not_applied(ErrorReason::Unavailable, Status::unavailable(message.clone()));
+            Rejection::Tls.mark(status).into_http::<Body>()
         } else {
             let mut response = Response::new(Body::new(format!("{message}\n")));
             *response.status_mut() = StatusCode::BAD_REQUEST;

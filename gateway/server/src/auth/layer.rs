@@ -5,7 +5,9 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::{Json, Router};
 use flotilla_env::tls::{Certificate, Subject};
+use flotilla_proto::not_applied;
 use flotilla_proto::relay::is_direct_only;
+use flotilla_proto::v1::ErrorReason;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, ORIGIN, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderValue, StatusCode};
 use serde_json::json;
@@ -81,7 +83,9 @@ impl Access {
         let caller = Caller::admit(self, credential, relay, address, level, action(request))?;
         // A connection to the peer port belongs to a node, also while it carries the calls of users.
         if let Some(quota) = request.extensions().get::<ClientQuota>().filter(|_| port != Port::Peer) {
-            quota.log_in(&caller).map_err(|refusal| Status::resource_exhausted(refusal.to_string()))?;
+            quota.log_in(&caller).map_err(|refusal| {
+                not_applied(ErrorReason::Overloaded, Status::resource_exhausted(refusal.to_string()))
+            })?;
         }
         Ok((caller, level))
     }
