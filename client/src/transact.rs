@@ -145,10 +145,22 @@ impl Transaction {
             Some(Write::Put { value, .. }) => Ok(Some(value)),
             Some(Write::Delete) => Ok(None),
             Some(Write::Append(suffix)) => {
-                Ok(Some(concat(self.read(key).await?.unwrap_or_default(), &suffix)))
+                let value = self.read(key).await?.map(|found| found.value);
+                Ok(Some(concat(value.unwrap_or_default(), &suffix)))
             }
-            None => self.read(key).await,
+            None => Ok(self.read(key).await?.map(|found| found.value)),
         }
+    }
+
+    /// Returns the version of `key` before this transaction's writes, or 0 if it does not exist.
+    ///
+    /// This is a read, so the run commits only if the key still has that version. To write only while holding
+    /// a lock, compare the result with [`Lock::token`](crate::Lock::token).
+    ///
+    /// # Errors
+    /// The same as [`Transaction::get`].
+    pub async fn version(&self, key: impl Into<Bytes>) -> Result<u64, ClientError> {
+        Ok(self.read(key.into()).await?.map_or(0, |found| found.version))
     }
 
     /// Like [`Transaction::get`] for each of `keys`, concurrently. The values are in the order of `keys`.
@@ -194,15 +206,14 @@ impl Transaction {
     }
 
     /// Returns the value of `key` without this transaction's writes.
-    async fn read(&self, key: Bytes) -> Result<Option<Bytes>, ClientError> {
-        let found = match self.with_run(|run| run.reads.get(&key).cloned())? {
-            Some(found) => found,
+    async fn read(&self, key: Bytes) -> Result<Option<VersionedValue>, ClientError> {
+        match self.with_run(|run| run.reads.get(&key).cloned())? {
+            Some(found) => Ok(found),
             None => {
                 let result = self.client.get(key.clone()).await;
-                self.with_run(|run| run.record_read(key, result))??
+                self.with_run(|run| run.record_read(key, result))?
             }
-        };
-        Ok(found.map(|found| found.value))
+        }
     }
 
     /// Replaces the buffered write to `key`, which `merge` receives.

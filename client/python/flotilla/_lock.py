@@ -26,7 +26,7 @@ class Lock:
 
     `token` is the fencing token, which is the version of `key`. The event `lost` is set once a renewal finds
     the key changed, or none has succeeded for three quarters of the TTL. A stalled process notices that too
-    late, so guard writes with `compare.version(lock.key, lock.token)`.
+    late, so guard writes with `compare.version(lock.key, lock.token)` or `Transaction.version`.
     """
 
     def __init__(self, transport: Transport, key: bytes, ttl: float, wait: float | None) -> None:

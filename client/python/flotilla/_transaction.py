@@ -29,10 +29,15 @@ class Transaction:
         if key in self._writes:
             write = self._writes[key]
             return write.put.value if write.HasField("put") else None
-        if key not in self._reads:
-            self._reads[key] = self._transport.call("Get", pb.GetRequest(key=key), pb.GetResponse)
-        read = self._reads[key]
+        read = self._read(key)
         return read.value if read.found else None
+
+    def version(self, key: Data) -> int:
+        """Returns the key's version before this transaction's writes, or 0 if it does not exist.
+
+        This is a read, so writes that depend on `version(lock.key) == lock.token` commit only under that lock.
+        """
+        return self._read(self._access(key)).version
 
     def put(self, key: Data, value: Data, *, ttl: float | None = None) -> None:
         """Sets the key at the commit. It expires `ttl` seconds later, or never."""
@@ -41,6 +46,11 @@ class Transaction:
     def delete(self, key: Data) -> None:
         """Deletes the key at the commit."""
         self._writes[self._access(key)] = op.delete(key)
+
+    def _read(self, key: bytes) -> pb.GetResponse:
+        if key not in self._reads:
+            self._reads[key] = self._transport.call("Get", pb.GetRequest(key=key), pb.GetResponse)
+        return self._reads[key]
 
     def _access(self, key: Data) -> bytes:
         if self._has_ended:

@@ -100,6 +100,16 @@ class Cluster(unittest.TestCase):
             self.assertRaises(flotilla.LockLostError, first.release)
             self.assertRaises(flotilla.LockHeldError, self.client.lock, "broken", wait=0.1)
 
+    def test_transaction_that_checked_the_token_does_not_commit_after_the_lock_is_broken(self):
+        def function(tx):
+            if tx.version(lock.key) == lock.token:
+                tx.put("f/guarded", "")
+                self.client.delete(lock.key)
+
+        with self.assertRaises(flotilla.LockLostError), self.client.lock("f/lock") as lock:
+            self.client.transact(function)
+        self.assertIsNone(self.client.get("f/guarded"))
+
     def test_nothing_is_lost_or_repeated_while_each_node_is_killed(self):
         client = self.client
 

@@ -116,6 +116,24 @@ fn lock_outlives_its_ttl_and_a_move_until_it_is_broken_or_dropped() {
 }
 
 #[test]
+fn transaction_that_checked_the_token_does_not_commit_after_the_lock_is_broken() {
+    simulate(async |_, client| {
+        let client = &client;
+        let token = client.try_lock(KEY, "me", TTL).await.unwrap();
+        let last_version = client.transact(|tx| async move {
+            let version = tx.version(KEY).await?;
+            if version == token {
+                tx.put("guarded", "");
+                client.delete(KEY).await?;
+            }
+            Ok::<_, flotilla_client::ClientError>(version)
+        });
+        assert_eq!(Box::pin(last_version).await.unwrap(), 0);
+        assert_eq!(client.count("").await.unwrap(), 0);
+    });
+}
+
+#[test]
 fn acquisition_whose_reply_was_lost_is_recognised() {
     let plan = scripted::plan(3, 1, vec![(1, NODES.to_vec())]);
     // The slow fsync leaves time to cut the link between the write and its reply.
