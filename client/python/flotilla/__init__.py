@@ -6,11 +6,12 @@ from ._errors import CompactedError, FlotillaError, LockHeldError, LockLostError
 from ._lock import Lock
 from ._transaction import Transaction
 from ._watch import Watch
-from .flotilla_pb2 import Entry, Event, GetResponse, TxnResponse, WatchResponse
+from .flotilla_pb2 import Compare, Entry, Event, GetResponse, Operation, OperationResult, TxnResponse, WatchResponse
 
 __all__ = [
     "Client",
     "CompactedError",
+    "Compare",
     "Entry",
     "Event",
     "FlotillaError",
@@ -18,6 +19,8 @@ __all__ = [
     "Lock",
     "LockHeldError",
     "LockLostError",
+    "Operation",
+    "OperationResult",
     "OutcomeUnknownError",
     "Transaction",
     "TxnResponse",

@@ -31,7 +31,7 @@ def to_addresses(endpoints: str | Iterable[str]) -> list[str]:
     host = ""
     for endpoint in (endpoints if isinstance(endpoints, str) else ",".join(endpoints)).split(","):
         match = re.fullmatch(r"([^/\s]+:)?(\d+)", endpoint.strip())
-        if not match or not (host := match[1] or host):
+        if not match or not (host := match[1] or host) or not 0 < int(match[2]) < 2**16:
             raise ValueError(f"the endpoint {endpoint!r} is invalid: give host:port, such as 127.0.0.1:7101")
         addresses.append(host + match[2])
     return addresses

@@ -57,7 +57,10 @@ class Client:
             files = [Path(path).read_bytes() if path else None for path in (ca_cert, key, cert)]
             credentials = grpc.ssl_channel_credentials(*files)
             if token:
-                bearer = grpc.access_token_call_credentials(token.strip())
+                token = token.strip()
+                if not (token.isascii() and token.isprintable()):
+                    raise ValueError("the token is not one line of ASCII: pass what `flotilla user add` printed")
+                bearer = grpc.access_token_call_credentials(token)
                 credentials = grpc.composite_channel_credentials(credentials, bearer)
         elif cert or token:
             raise ValueError("a token or a client certificate needs TLS: also pass ca_cert")
@@ -211,8 +214,9 @@ class Client:
     def lock(self, key: Data, *, ttl: float = 30, wait: float | None = None) -> Lock:
         """Acquires the lock `key`, which expires after `ttl` unless this process renews it. It is not reentrant.
 
-        Raises `LockHeldError` if another holder keeps it for `wait`. With `None` it waits without a limit. If a
-        node fails during the call, the key may stay locked without a holder for one `ttl`.
+        `ttl` is from 1 second to 1 day. Raises `LockHeldError` if another holder keeps the lock for `wait`. With
+        `None` it waits without a limit, also through an outage once it has found the lock held. If a node fails
+        during the call, the key may stay locked without a holder for one `ttl`.
         """
         return Lock(self._transport, to_bytes(key), ttl, wait)
 

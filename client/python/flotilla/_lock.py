@@ -12,9 +12,12 @@ from typing import Self
 
 from . import flotilla_pb2 as pb
 from ._arguments import to_ttl_ms
-from ._errors import FlotillaError, LockHeldError, LockLostError, OutcomeUnknownError
+from ._errors import FlotillaError, LockHeldError, LockLostError
 from ._transport import ATTEMPT_SHARE, TRANSIENT_REASONS, Transport
 
+# The range of the TTL, as in the Rust client. A shorter one could not be renewed in time.
+TTL_SECONDS_MIN = 1
+TTL_SECONDS_MAX = 24 * 3600
 # The parts of the TTL after which a lock is renewed, and after which it counts as lost. Both start when the last
 # successful renewal was sent. The rest of the TTL is the holder's time to stop.
 RENEW_AFTER = 1 / 4
@@ -30,6 +33,8 @@ class Lock:
     """
 
     def __init__(self, transport: Transport, key: bytes, ttl: float, wait: float | None) -> None:
+        if not TTL_SECONDS_MIN <= ttl <= TTL_SECONDS_MAX:
+            raise ValueError(f"the lock's TTL is {ttl} s: use 1 second to 1 day")
         self.key = key
         self.lost = threading.Event()
         self._transport = transport
@@ -81,13 +86,13 @@ class Lock:
             request.wait_ms = max(0, math.ceil(wait * 1000))
             try:
                 return self._transport.call("Lock", request, pb.LockResponse, is_write=True).token
-            except (LockHeldError, OutcomeUnknownError):
+            except LockHeldError:
                 has_reached_cluster = True
                 if time.monotonic() >= deadline:
                     raise
             except FlotillaError as error:
                 # A wait outlasts an outage, but wrong endpoints must not look like a lock that is held.
-                is_outage = has_reached_cluster and error.reason in TRANSIENT_REASONS
+                is_outage = has_reached_cluster and error.reason in {*TRANSIENT_REASONS, "OUTCOME_UNKNOWN"}
                 if not is_outage or self._transport.is_closed or time.monotonic() >= deadline:
                     raise
 

@@ -169,7 +169,8 @@ class Attempts:
         time.sleep(delay)
 
     def error(self, reason: str, message: str) -> FlotillaError:
-        if self.may_be_applied:
+        # A lock that has another holder is not ours, whatever became of an earlier attempt.
+        if self.may_be_applied and reason != "LOCK_HELD":
             message = f"the write may have been applied or may still be; its last attempt failed ({message})"
             return OutcomeUnknownError("OUTCOME_UNKNOWN", message)
         return ERROR_TYPES.get(reason, FlotillaError)(reason, message)

@@ -114,6 +114,16 @@ class Retries(unittest.TestCase):
         self.assertEqual(len({request.holder for request in self.requests[:3]}), 1)
         self.assertEqual({request.expected_version for request in self.requests[5:]}, {5})
 
+    def test_lock_is_reported_as_held_after_a_failover(self):
+        self.assertRaises(flotilla.LockHeldError, self.connect(BROKEN, "LOCK_HELD").lock, "k", wait=0)
+
+    def test_wait_outlasts_an_unknown_outcome_only_after_it_has_found_the_lock_held(self):
+        # The refusal ends the attempts of one call without a timeout.
+        unknown = [BROKEN, "DISK_FULL"]
+        self.assertRaises(flotilla.OutcomeUnknownError, self.connect(*unknown, "FENCED").lock, "k")
+        client = self.connect("LOCK_HELD", *unknown, "FENCED")
+        self.assertRaisesRegex(flotilla.FlotillaError, "^FENCED", client.lock, "k")
+
     def test_invalid_arguments_send_nothing(self):
         client = self.connect()
         self.assertRaises(ValueError, client.put, "k", "v", ttl=0)
@@ -122,6 +132,9 @@ class Retries(unittest.TestCase):
         self.assertRaises(ValueError, client.watch, key="")
         self.assertRaises(ValueError, flotilla.Client, token="secret")
         self.assertRaises(ValueError, flotilla.Client, "http://127.0.0.1:1")
+        self.assertRaises(ValueError, flotilla.Client, "127.0.0.1:71010")
+        self.assertRaises(ValueError, flotilla.Client, ca_cert=__file__, token="two\nlines")
+        self.assertRaises(ValueError, client.lock, "k", ttl=0.02)
         self.assertEqual(self.requests, [])
 
 
