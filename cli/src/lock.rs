@@ -29,8 +29,9 @@ const WATCHDOG_SCRIPT: &str =
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 const AFTER_HELP: &str = "\
-The lock is an ordinary key: `get` shows its holder, and `delete` breaks it. The command gets the fencing \
-token, which is the key's version, in FLOTILLA_FENCING_TOKEN.
+The lock is an ordinary key: `get` shows its holder, and `delete` breaks it, which the holder notices \
+within a quarter of the TTL. The command gets the fencing token, which is the key's version, in \
+FLOTILLA_FENCING_TOKEN.
 
 The command runs in a session of its own, to which signals are forwarded. If the lock is broken or cannot be \
 renewed, its process group gets SIGTERM, and SIGKILL an eighth of the TTL later. The group is also killed \
