@@ -35,10 +35,7 @@ A flag overrides its environment variable, which overrides the file given with -
     certs_dir = \"/etc/flotilla/certs\"
     listen = \"10.0.0.1:7101\"
     controllers = [\"1=10.0.0.1:7401\", \"2=10.0.0.2:7401\", \"3=10.0.0.3:7401\"]
-    # Optional: advertise, peer_listen, peer_advertise, http, redis, redis_advertise, zone, insecure
-
-    [settings]
-    # Any flag under \"Node settings\" or \"Tuning\" in --help, with _ in place of -
+    # Any other flag of the node except --workers and --log-json, with _ in place of -
     memory_limit_bytes = \"8GiB\"
     heartbeat = \"100ms\"
 

@@ -114,8 +114,8 @@ fn describe(arg: Arg) -> Arg {
 }
 
 /// The contents of the file given with `--settings`.
-#[derive(Deserialize, Default, Debug)]
-#[serde(deny_unknown_fields, default)]
+#[derive(Serialize, Deserialize, Default, Debug)]
+#[serde(default)]
 struct SettingsFile {
     node: Option<u64>,
     cluster: Option<String>,
@@ -131,6 +131,8 @@ struct SettingsFile {
     zone: Option<String>,
     certs_dir: Option<PathBuf>,
     insecure: bool,
+    /// All other keys, which [`merge_settings`] checks.
+    #[serde(flatten)]
     settings: Table,
 }
 
@@ -201,13 +203,13 @@ fn read(path: &Path) -> Result<SettingsFile> {
         .map_err(|error| exit::usage_error(format!("settings file {name}: {}", error.to_string().trim())))
 }
 
-/// Overlays `flags`, which include environment variables, on the file's `[settings]` table.
+/// Overlays `flags`, which include environment variables, on the file's node settings.
 fn merge_settings(in_file: Table, flags: &SettingFlags, file: Option<&Path>) -> Result<NodeSettings> {
     let flags = Table::try_from(flags)
         .map_err(|error| exit::usage_error(format!("a setting is too large: {error}")))?;
     let invalid = |reason: &str| {
-        let name = file.map(|path| format!("settings file {}, ", path.display())).unwrap_or_default();
-        exit::usage_error(format!("{name}[settings]: {reason}"))
+        let name = file.map(|path| format!("settings file {}: ", path.display())).unwrap_or_default();
+        exit::usage_error(format!("{name}{reason}"))
     };
     let defaults = Table::try_from(NodeSettings::default())?;
     let mut table = Table::new();
@@ -228,15 +230,17 @@ fn merge_settings(in_file: Table, flags: &SettingFlags, file: Option<&Path>) -> 
     Value::Table(table).try_into().map_err(|error: toml::de::Error| invalid(error.to_string().trim()))
 }
 
-/// Explains why `key` is not valid in the `[settings]` table, whose fields are the keys of `defaults`.
+/// Explains why `key` is not valid in the settings file. `defaults` has the fields of [`NodeSettings`].
 fn unknown_key(key: &str, defaults: &Table) -> String {
     if let Some(Setting { name, .. }) = Setting::from_name(&flag_of(key)) {
         return format!(
             "`{key}` is a cluster setting; remove it and run `flotilla ctl settings {name}=VALUE`"
         );
     }
-    let keys: Vec<&str> =
-        defaults.keys().map(|field| key_of(field)).filter(|key| !FOR_TESTS.contains(key)).collect();
+    // Unlike TOML, JSON keeps the fields that are not set.
+    let options = serde_json::to_value(SettingsFile::default()).unwrap_or_default();
+    let fields = options.as_object().into_iter().flat_map(|it| it.keys()).chain(defaults.keys());
+    let keys: Vec<&str> = fields.map(|field| key_of(field)).filter(|key| !FOR_TESTS.contains(key)).collect();
     format!("unknown field `{key}`, expected one of `{}`", keys.join("`, `"))
 }
 

@@ -311,8 +311,9 @@ fn node_reports_invalid_settings_file() {
     };
     assert_rejected("nod = 1", &["node.toml", "unknown field `nod`"]);
     assert_rejected("node = \"one\"", &["node.toml", "line 1"]);
-    assert_rejected("[settings]\nheartbeet = 5", &["[settings]", "unknown field `heartbeet`", "heartbeat"]);
-    assert_rejected("[settings]\nheartbeat = true", &["[settings]", "heartbeat"]);
+    assert_rejected("heartbeet = 5", &["node.toml", "unknown field `heartbeet`", "heartbeat"]);
+    assert_rejected("heartbeat = true", &["node.toml", "heartbeat = true"]);
+    assert_rejected("[tuning]\nheartbeat = '1s'", &["node.toml", "unknown field `tuning`"]);
     assert_rejected("= 3", &["node.toml", "line 1"]);
     assert_fails(
         &["node", "--settings", "/nonexistent/n.toml"],
@@ -325,7 +326,7 @@ fn node_reports_invalid_settings_file() {
 fn every_file_setting_has_a_flag() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("node.toml");
-    std::fs::write(&path, "[settings]\nnonsense = 5").expect("written");
+    std::fs::write(&path, "nonsense = 5").expect("written");
     let result = run(&["node", "--settings", path.to_str().expect("UTF-8")]).err;
     let (_, names) = result.split_once("expected one of ").expect("the error lists the valid settings");
     let names: Vec<&str> = names.lines().next().expect("a line").split('`').skip(1).step_by(2).collect();
@@ -342,7 +343,7 @@ fn flags_override_environment_which_overrides_file() {
     let path = dir.path().join("node.toml");
     let text = "node = 1\ncluster = \"0123456789abcdef0123456789abcdef\"\n\
                 dir = \"/nonexistent/d\"\nlisten = \"127.0.0.1:0\"\n\
-                controllers = [\"1=a:1\"]\n[settings]\nheartbeat = '1ms'\n";
+                controllers = [\"1=a:1\"]\nheartbeat = '1ms'\n";
     std::fs::write(&path, text).expect("written");
     let heartbeat = |environment: Option<&str>, flag: Option<&str>| {
         let mut command = flotilla();

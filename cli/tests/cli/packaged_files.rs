@@ -9,7 +9,7 @@ use crate::{EXIT_FAILURE, EXIT_USAGE, assert_fails, decode_output, flotilla, run
 
 const UPDATE_COMMAND: &str = "UPDATE_GOLDENFILES=1 cargo test --workspace --test cli packaged_files";
 /// The part of the settings file after this line is generated from `--help`.
-const SETTINGS_HEADER: &str = "\n[settings]\n";
+const SETTINGS_HEADER: &str = "\n# set with `flotilla ctl settings`.\n";
 const COLUMNS_MAX: usize = 100;
 
 fn settings_path() -> PathBuf {
@@ -41,7 +41,7 @@ fn render_setting(flag: &Flag, all: &[Flag]) -> String {
 #[test]
 fn settings_file_shows_every_node_setting_with_its_help_and_default() {
     let text = std::fs::read_to_string(settings_path()).expect("the file is readable");
-    let (head, actual) = text.split_once(SETTINGS_HEADER).expect("the file has a [settings] table");
+    let (head, actual) = text.split_once(SETTINGS_HEADER).expect("the file has the header");
     let all = node_setting_flags();
     let expected: String = all.iter().map(|flag| render_setting(flag, &all)).collect();
     if std::env::var("UPDATE_GOLDENFILES").is_ok_and(|value| value == "1") {

@@ -44,7 +44,7 @@ fn node_settings() -> String {
     let mut text = "\n## Node settings\n\n\
         A node reads its settings at startup. A flag overrides the environment variable, which overrides the \
         key in the\n\
-        `[settings]` table of the `--settings` file. The key is the flag's name with `_` in place of `-`.\n\
+        `--settings` file. The key is the flag's name with `_` in place of `-`.\n\
         [flotilla node](#flotilla-node) describes each setting.\n\n\
         | Flag | Environment variable | Default |\n|---|---|---|\n"
         .to_owned();

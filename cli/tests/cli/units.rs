@@ -10,7 +10,7 @@ fn node_error(file_settings: &str, variables: &[(&str, &str)], flags: &[&str]) -
     // If a bug lets the settings pass, the node fails on this data directory instead of running forever.
     let options = "node = 1\ncluster = \"0123456789abcdef0123456789abcdef\"\ndir = \"/dev/null/data\"\n\
                    listen = \"127.0.0.1:0\"\ncontrollers = [\"1=a:1\"]\n";
-    std::fs::write(&path, format!("{options}[settings]\n{file_settings}\n")).expect("the file is writable");
+    std::fs::write(&path, format!("{options}{file_settings}\n")).expect("the file is writable");
     let mut command = flotilla();
     command.arg("node").arg("--settings").arg(&path).args(flags).envs(variables.iter().copied());
     let result = decode_output(command.output().expect("the binary runs"));

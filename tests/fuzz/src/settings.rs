@@ -1,4 +1,4 @@
-//! Fuzzes the parsing and validation of the `[settings]` table in the node settings file.
+//! Fuzzes the parsing and validation of the node settings.
 
 use flotilla_node::NodeSettings;
 

@@ -316,7 +316,7 @@ async fn create_node(
         controllers: controllers.collect(),
         shards: options.shards,
         zone: String::new(),
-        settings: format!("[settings]\n{settings}"),
+        settings,
         env_vars: Vec::new(),
     };
     let dir = options.dir.join(format!("node-{node}"));

@@ -252,7 +252,7 @@ impl ClusterBuilder {
         };
         let certs_dir =
             if self.secure { format!("certs_dir = {:?}\n", dir.join("certs")) } else { String::new() };
-        let settings = format!("{certs_dir}[settings]\n{backup_dirs}{settings}");
+        let settings = format!("{certs_dir}{backup_dirs}{settings}");
         let zones: BTreeMap<u64, String> = ids.clone().zip(self.zones.iter().cloned()).collect();
         let spec = |node| NodeSpec {
             node,
