@@ -10,7 +10,7 @@ use flotilla_test_support::ports;
 use flotilla_types::cluster_version::{SUPPORTED, SupportedVersions};
 use flotilla_types::{ClusterId, NodeId};
 
-use crate::{EXIT_SUCCESS, EXIT_UNREACHABLE, run};
+use crate::{EXIT_FAILURE, EXIT_SUCCESS, EXIT_UNREACHABLE, run};
 
 const NEXT: SupportedVersions = SupportedVersions { min: SUPPORTED.max, max: SUPPORTED.max + 1 };
 
@@ -67,9 +67,13 @@ async fn repeated_finalize_succeeds_only_once_every_group_has_switched() {
     })
     .await;
     member.stop().await;
-    retry(async || admin.finalize(NEXT.max).await).await;
-
     let finalize = |timeout: &str| run(&["ctl", "finalize", "--endpoints", &endpoint, "--timeout", timeout]);
+    let refused = finalize("20s");
+    assert_eq!(refused.code, EXIT_FAILURE, "{}", refused.err);
+    assert!(refused.err.contains("not finalized, because node 2"), "{}", refused.err);
+
+    // A node can also stop right after that check.
+    retry(async || admin.finalize(NEXT.max).await).await;
     let started = Instant::now();
     let early = finalize("1s");
     assert_eq!(early.code, EXIT_UNREACHABLE, "{}", early.err);
