@@ -70,7 +70,7 @@ fn group_json(group: &GroupRecord) -> Value {
     let replica = |replica: &flotilla_proto::ctrl_v1::Replica| {
         let node = replica.node;
         let member = replica.member;
-        let disk = replica.disk;
+        let disk = replica.disk.to_string();
         json!({ "node": node, "member": member, "disk": disk })
     };
     json!({
@@ -132,7 +132,7 @@ pub fn nodes_json(registry: &Registry, scheduler: &GetSchedulerStatusResponse) -
             "address": record.address,
             "peer_address": record.peer_address,
             "zone": record.zone,
-            "disk": record.disk,
+            "disk": record.disk.to_string(),
             "drained": record.drained,
             "groups": hosted_groups(registry, record.node),
             "leaders": liveness.map(|liveness| liveness.leaders),

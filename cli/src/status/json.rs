@@ -56,6 +56,7 @@ fn node(view: &ClusterView, probed: &ProbedNode) -> Value {
     };
     let liveness = view.scheduler.as_ref().and_then(|scheduler| show::node_liveness(scheduler, probed.node));
     value["peer_address"] = json!(view.registry.node(probed.node).map(|record| &record.peer_address));
+    value["cluster_version_max"] = json!(view.registry.node(probed.node).map(|it| it.cluster_version_max));
     value["zone"] = json!(view.registry.zone(probed.node));
     value["drained"] = json!(view.registry.node(probed.node).map(|record| record.drained));
     value["health"] = json!(liveness.map(|liveness| &liveness.health));
@@ -70,7 +71,7 @@ fn node_status(status: &GetStatusResponse, address: &str) -> Value {
         "reachable": true,
         "cluster": status.cluster,
         "version": status.version,
-        "disk": status.disk,
+        "disk": status.disk.to_string(),
         "waiting_reason": Some(&status.waiting_reason).filter(|reason| !reason.is_empty()),
         "uptime_ms": status.uptime_ms,
         "clock_ms": status.clock_ms,

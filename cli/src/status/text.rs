@@ -21,7 +21,9 @@ const FINISHED_MOVES_SHOWN: usize = 5;
 
 /// Formats the whole status.
 pub fn render(view: &ClusterView, health: &Health) -> String {
-    let mut text = format!("cluster {}\n\n{}", view.cluster, node_table(view));
+    let mut text = format!("cluster {}", view.cluster);
+    text.extend(view.config.as_ref().map(|config| format!(", cluster version {}", config.cluster_version)));
+    text += &format!("\n\n{}", node_table(view));
     text.extend(zone_line(view));
     if !view.registry.groups.is_empty() {
         text += &format!("\n{}", group_table(&health.groups));

@@ -71,6 +71,13 @@ async fn repeated_finalize_succeeds_only_once_every_group_has_switched() {
     let refused = finalize("20s");
     assert_eq!(refused.code, EXIT_FAILURE, "{}", refused.err);
     assert!(refused.err.contains("not finalized, because node 2"), "{}", refused.err);
+    let text = run(&["status", "--endpoints", &endpoint]).out;
+    assert!(text.contains(&format!(", cluster version {}\n", NEXT.min)), "{text}");
+    let json = run(&["status", "--json", "--endpoints", &endpoint]).out;
+    let status: serde_json::Value = serde_json::from_str(&json).unwrap();
+    assert_eq!(status["nodes"][1]["cluster_version_max"], NEXT.max, "{status}");
+    // As a number, jq and JavaScript would round it.
+    assert!(status["nodes"][0]["disk"].is_string(), "{status}");
 
     // A node can also stop right after that check.
     retry(async || admin.finalize(NEXT.max).await).await;
