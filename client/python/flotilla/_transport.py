@@ -169,7 +169,7 @@ class Attempts:
         time.sleep(delay)
 
     def error(self, reason: str, message: str) -> FlotillaError:
-        # A lock that has another holder is not ours, whatever became of an earlier attempt.
+        # The caller must hear of another holder. If a delayed attempt takes the lock later, it expires.
         if self.may_be_applied and reason != "LOCK_HELD":
             message = f"the write may have been applied or may still be; its last attempt failed ({message})"
             return OutcomeUnknownError("OUTCOME_UNKNOWN", message)

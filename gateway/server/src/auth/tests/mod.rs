@@ -96,7 +96,13 @@ async fn call(access: &Access, port: Port, request: Request) -> Result<Caller, C
     });
     let response = access.guard(port, echo.into()).oneshot(request).await.expect("infallible");
     response.extensions().get().cloned().ok_or_else(|| match response.status().as_u16() {
-        200 => Status::from_header_map(response.headers()).expect("a status").code(),
+        200 => {
+            let code = Status::from_header_map(response.headers()).expect("a status").code();
+            if code == Code::ResourceExhausted {
+                assert_eq!(response.headers()["flotilla-outcome"], "not-applied");
+            }
+            code
+        }
         401 => Code::Unauthenticated,
         403 => Code::PermissionDenied,
         404 => Code::NotFound,
