@@ -12,7 +12,7 @@ use crate::{GlobalArgs, exit, output, probe};
 pub const AFTER_HELP: &str = "Run it once every node has the new release. It turns on that release's \
     features, and no node can return to the previous release afterwards. It waits up to --timeout for shard \
     moves and backups to finish, and again for every group to switch. It is safe to repeat, and is \
-    refused while a node or a replica is down.";
+    refused if a node or a replica is down when it starts.";
 
 /// Runs `flotilla ctl finalize`. The nodes determine the version, because this binary may be another release.
 pub async fn run(global: &GlobalArgs, client: &Client) -> Result<()> {
@@ -48,7 +48,12 @@ pub async fn run(global: &GlobalArgs, client: &Client) -> Result<()> {
 /// release. If that release has crashed since, the operator still needs the rollback.
 async fn check_nodes_run(global: &GlobalArgs) -> Result<()> {
     let problems = assess(&probe::cluster_view(global).await?).problems;
-    let down = [ProblemKind::NodeUnreachable, ProblemKind::ReplicaStopped];
+    let down = [
+        ProblemKind::NodeUnreachable,
+        ProblemKind::ReplicaStopped,
+        ProblemKind::ReplicaStalled,
+        ProblemKind::ReplicaMissing,
+    ];
     let Some(problem) = problems.iter().find(|problem| down.contains(&problem.kind)) else { return Ok(()) };
     Err(exit::failure(format!(
         "the upgrade was not finalized, because {}; repair or remove that node as `flotilla status` \
