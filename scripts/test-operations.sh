@@ -3,7 +3,7 @@
 #
 #   scripts/test-operations.sh FLOTILLA [MEGABYTES]
 #
-# The rows have 1,000 bytes and hardly compress; the default size is 10,000 MB. After each change, the replicas
+# The rows have 1,000 bytes and hardly compress; the default is 10,000 MB. After each change, the replicas
 # must be identical and an export must have the digest of the input. Each step prints its duration, the peak
 # memory of any node, and the peak disk use of all nodes and the backup. Allow five to six times the size in
 # TMPDIR, where a failed run leaves its logs and data. The nodes listen above BASE_PORT (9300).
@@ -50,7 +50,9 @@ destroy_node() {
 # wait_until CONDITION: waits for a healthy cluster without moves, whose status meets the jq CONDITION.
 wait_until() {
     local deadline=$((SECONDS + WAIT_SECONDS))
-    until flotilla status --json | jq -e ".healthy and .active_moves == [] and ($1)" >/dev/null; do
+    local settled='([.nodes[].replicas[]?.group | values | [.config, .settled]] | unique)
+        == [[.config.num, .config.num]]'
+    until flotilla status --json | jq -e ".healthy and .active_moves == [] and $settled and ($1)" >/dev/null; do
         for pid in "${pids[@]}"; do kill -0 "$pid"; done
         ((SECONDS < deadline)) || { flotilla status; exit 1; }
         sleep 2
@@ -61,6 +63,8 @@ create_cluster() {
     cluster=$(openssl rand -hex 16)
     for node in 1 2 3; do start_node "$node"; done
     flotilla init
+    # Otherwise replicas would start to move in the middle of a later step.
+    flotilla ctl settings balance-replicas-after=0
     wait_until '(.groups | length) == 4'
 }
 

@@ -105,6 +105,7 @@ fn to_reply(method: &str, status: u16, etag: Option<u64>, body: Bytes) -> Result
             let sum = json["value"].as_str().map(|sum| Bytes::from(sum.to_owned()));
             Ok(reply(json["version"].as_u64().expect("a version"), sum))
         }
+        (_, 403..=405 | 422) => panic!("a valid {method} got the HTTP response {status} {body:?}"),
         _ => {
             let mut failure = unknown(&format!("{status} {}", String::from_utf8_lossy(&body)));
             if status != 504 {

@@ -13,7 +13,7 @@
 //!                       HistorySink                                          (sink)
 //! TxnWorkload::start    runs transactions across shards, and watchers        (txn)
 //! QueueWorkload::start  runs job queues on Redis collections                 (queues)
-//! contend_for_lock      takes one lock in turns                              (locks)
+//! LockWorkload::run     takes one lock in turns                              (locks)
 //! AdminWorkload::start  changes groups, shards, replicas and leaders         (admins, admin_ops)
 //! final_reads           reads every key once more at the end of the run      (final_reads)
 //! ```
@@ -71,7 +71,7 @@ pub use context::WorkloadContext;
 pub use execute::execute;
 pub use final_reads::{FinalReadError, final_reads};
 pub use http::HttpTarget;
-pub use locks::contend_for_lock;
+pub use locks::LockWorkload;
 pub use options::{OPS_PER_KEY_MAX, OpMix, WORKERS_PER_KEY_MAX, WorkloadOptions};
 pub use queues::{QueueWorkload, SCRATCH_PREFIX};
 pub use sink::{HistorySink, MemorySink};

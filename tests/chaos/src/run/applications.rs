@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_workload::{QueueWorkload, RedisTarget, WorkloadContext, contend_for_lock};
+use flotilla_workload::{LockWorkload, QueueWorkload, RedisTarget, WorkloadContext};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::recorder::HistoryRecorder;
 use super::setup::RunningCluster;
-use crate::ChaosOptions;
+use crate::{ChaosOptions, FaultClass};
 
 const LOCK_CLIENTS: std::ops::Range<u64> = 5_000_000..5_000_003;
 /// The range of the time for which the clients use one set of queues.
@@ -29,7 +29,8 @@ impl Applications {
     pub fn start(options: &ChaosOptions, cluster: &RunningCluster) -> Self {
         let stop = CancellationToken::new();
         let context = &cluster.client_factory;
-        let locks = run_locks(context.clone(), options.seed, stop.clone());
+        let locks = LockWorkload::new(options.seed, options.classes.contains(&FaultClass::ClockSkew));
+        let locks = locks.run(context.clone(), LOCK_CLIENTS, stop.clone());
         let mut tasks = vec![("locks", AbortOnDropHandle::new(tokio::spawn(locks)))];
         if let Some(redis) = &cluster.redis {
             let queues = run_queues(context.clone(), redis.clone(), options.clone(), stop.clone());
@@ -55,10 +56,6 @@ impl Applications {
         }
         counts
     }
-}
-
-async fn run_locks(context: WorkloadContext, seed: u64, stop: CancellationToken) -> Result<u64, String> {
-    Box::pin(contend_for_lock(&context, LOCK_CLIENTS, seed, &stop)).await
 }
 
 async fn run_queues(

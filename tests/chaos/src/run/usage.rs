@@ -81,8 +81,8 @@ fn find_growth(usage: &UsageOverTime) -> Vec<String> {
     for (name, tolerated) in RESOURCES {
         let mean = |third: usize| {
             let periods = usage[name].values().filter_map(|medians| medians.chunks(PERIODS / 3).nth(third));
-            let values: Vec<u64> = periods.flatten().copied().collect();
-            values.iter().sum::<u64>() / values.len() as u64
+            let values: Vec<u64> = periods.flatten().copied().filter(|median| *median > 0).collect();
+            values.iter().sum::<u64>() / values.len().max(1) as u64
         };
         let second = mean(1);
         let last = mean(2);
