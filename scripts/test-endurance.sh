@@ -16,7 +16,7 @@ DIR=$(mktemp -d)
 readonly WEED DIR BUCKET="http://127.0.0.1:$((BASE_PORT + 13))/buckets/dumps/"
 export AWS_ENDPOINT_URL="http://127.0.0.1:$((BASE_PORT + 14))"
 export AWS_ACCESS_KEY_ID=test AWS_SECRET_ACCESS_KEY=test
-trap 'jobs -p | xargs -r kill -9; wait 2>/dev/null; rm -r "$DIR"' EXIT
+trap 'jobs -p | xargs -r kill -9 || true; wait 2>/dev/null; rm -r "$DIR"' EXIT
 
 "$WEED" -logtostderr server -filer -s3 -ip=127.0.0.1 -ip.bind=127.0.0.1 -dir="$DIR" \
     -master.port=$((BASE_PORT + 11)) -volume.port=$((BASE_PORT + 12)) -filer.port=$((BASE_PORT + 13)) \

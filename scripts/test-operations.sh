@@ -23,7 +23,7 @@ pids=()
 # The commands write to the log, and the results go to descriptor 3.
 echo "test-operations: $ROWS rows; the log is $DIR/log"
 exec 3>&1 >"$DIR/log" 2>&1
-trap 'jobs -p | xargs -r kill -9; [ ! -d "$DIR" ] || { tail -n 30 "$DIR/log"; echo FAILED; } >&3' EXIT
+trap 'jobs -p | xargs -r kill -9 || true; [ ! -d "$DIR" ] || { tail -n 30 "$DIR/log"; echo FAILED; } >&3' EXIT
 
 flotilla() {
     timeout --foreground "$WAIT_SECONDS" "$FLOTILLA" "$@"
