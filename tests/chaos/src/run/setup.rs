@@ -104,7 +104,8 @@ impl RunParams {
             // Each group appends a few hundred entries per second, so a node that is down for long needs a
             // snapshot.
             ("snapshot_log_entries".to_owned(), pick(&rng, &[200, 1000, 2000])),
-            ("chunk_bytes".to_owned(), pick(&rng, &[1024, 16 * 1024, 1 << 20])),
+            // Each chunk takes a round trip and an fsync, so chunks of one row cannot outrun the writers.
+            ("chunk_bytes".to_owned(), pick(&rng, &[12 * value_bytes, 160 * value_bytes, 1 << 20])),
             ("bulk_bytes_min".to_owned(), pick(&rng, &[300, 1 << 20])),
         ];
         let cluster_settings = vec![
