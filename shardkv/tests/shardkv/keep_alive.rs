@@ -1,14 +1,14 @@
 //! A keep-alive changes only a key's expiry time, and every copy of the key gets that change.
 
 use flotilla_shardkv::KvLimits;
-use flotilla_shardkv::api::Code;
-use flotilla_shardkv::api::command::Kind;
+use flotilla_shardkv::api::command::{Kind, Write};
 use flotilla_shardkv::api::freeze::{Freeze, SetFence, Thaw};
 use flotilla_shardkv::api::op::Kind as OpKind;
 use flotilla_shardkv::api::txn::Condition;
+use flotilla_shardkv::api::{Code, Command, Op, WriteId};
 use flotilla_shardkv_testkit::cluster::txn::{compare, txn};
 use flotilla_shardkv_testkit::cluster::{atomic, expire, get, keep_alive, put};
-use flotilla_types::ShardId;
+use flotilla_types::{Engine, IndexedWriteBatch, ShardId, StateMachine};
 
 use crate::archive::{Backup, start};
 use crate::clock_reset::Shard;
@@ -155,4 +155,41 @@ fn fence_waits_until_the_continuous_backup_can_get_the_deferred_keep_alives() {
     assert_eq!(shard.serving().commit(Kind::SetFence(fence)).code(), Code::Ok);
     assert_eq!(shard.run(keep_alive(b"k", 2000, 1)).code(), Code::Fenced);
     assert_eq!(backup.catch_up(&shard.serving().leader, 1), Ok(()));
+}
+
+/// Applies `ops` in one batch and only on the leader, because `Group::commit` checks every row each time.
+fn apply_all(shard: &mut Shard, ops: impl IntoIterator<Item = OpKind>) -> Vec<Code> {
+    let id = shard.cluster.fresh_id();
+    let now_ms = shard.cluster.now_ms;
+    let leader = &mut shard.serving().leader;
+    let view = leader.engine.view();
+    let mut rows = IndexedWriteBatch::new(&view);
+    let mut codes = Vec::new();
+    for (op, seq) in ops.into_iter().zip(1..) {
+        let op = Some(Op { kind: Some(op) });
+        let write = Write { id: Some(WriteId { seq, ..id }), op, now_ms, ..Write::default() };
+        let response = leader.kv.apply(&mut rows, Command { kind: Some(Kind::Write(write)) });
+        codes.push(response.expect("a response").reply.expect("a reply").code());
+    }
+    leader.kv.finish_batch(&mut rows);
+    leader.engine.write(rows.into_batch()).expect("a write");
+    codes
+}
+
+#[test]
+fn freeze_defers_the_keep_alives_of_8192_keys_and_keeps_renewing_those() {
+    const KEYS: u64 = 8192;
+    let mut shard = Shard::new(KvLimits::default());
+    // Each key is named after its version.
+    let key = |version: u64| version.to_string().into_bytes();
+    let renew = |version| keep_alive(&key(version), 900, version);
+    apply_all(&mut shard, (1..=KEYS + 1).map(|version| put(&key(version), b"", 50)));
+    let freeze = Freeze { freeze: 1, migration: 1, config: 1, lease_ms: 1000, ..Freeze::default() };
+    shard.serving().leader.apply(&Command { kind: Some(Kind::Freeze(freeze)) });
+    let codes = apply_all(&mut shard, [1].into_iter().chain(1..=KEYS).map(renew));
+    assert!(codes.iter().all(|code| *code == Code::Ok), "a repeat does not count");
+    assert_eq!(apply_all(&mut shard, [KEYS + 1, KEYS].map(renew)), [Code::ReadOnly, Code::Ok]);
+    shard.serving().leader.apply(&Command { kind: Some(Kind::Thaw(Thaw { freeze: 1, now_ms: 0 })) });
+    shard.cluster.now_ms += 100;
+    assert_eq!(apply_all(&mut shard, [KEYS + 1, KEYS].map(renew)), [Code::NoKey, Code::Ok]);
 }
