@@ -1,11 +1,12 @@
 //! Measures throughput and outages, and checks the `availability` invariant: a shard that is not moving,
 //! electing a leader or near a fault must not have a long outage.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use flotilla_checker::history::{Fault, HistoryLine, Operation, Violation};
 use flotilla_checker::invariants::availability;
+use flotilla_types::shard_of_key;
 
 use crate::faults::FaultClass;
 
@@ -119,6 +120,33 @@ pub(crate) fn context_lines(lines: &[HistoryLine]) -> Vec<HistoryLine> {
     relevant.collect()
 }
 
+/// The shard of each request by its call time, which all its operations share. It is `None` for a Redis
+/// pipeline or a scan that spans shards.
+#[derive(Default)]
+pub(crate) struct RequestShards(HashMap<u64, Option<u32>>);
+
+impl RequestShards {
+    pub fn observe(&mut self, operation: &Operation, shards: u32) {
+        let shard = Some(shard_of_key(operation.key.bytes(), shards).get());
+        let known = self.0.entry(operation.called_ns).or_insert(shard);
+        if *known != shard {
+            *known = None;
+        }
+    }
+
+    /// Keeps only the replies of requests that span shards. Such a request waits for its slowest shard, which
+    /// may be moving, so its duration says nothing about the others.
+    pub fn without_shared_waits(&self, mut history: Vec<Operation>) -> Vec<Operation> {
+        for operation in &mut history {
+            if let (Some(None), Some(returned_ns)) = (self.0.get(&operation.called_ns), operation.returned_ns)
+            {
+                operation.called_ns = returned_ns;
+            }
+        }
+        history
+    }
+}
+
 /// Returns a violation for each outage in `history` that exceeds [`OUTAGE_NS_MAX`] and that `context` does
 /// not explain.
 pub(crate) fn unexplained_outages(context: &mut Vec<HistoryLine>, history: Vec<Operation>) -> Vec<Violation> {
@@ -186,6 +214,23 @@ mod tests {
     use flotilla_checker::history::{Action, NodeView, OpOutcome, OpReply, ReplicaView, ShardView};
 
     use super::*;
+
+    #[test]
+    fn only_a_request_within_one_shard_counts_as_waiting_for_it() {
+        let get = |(key, called_ns): (&str, u64)| Operation {
+            client: 1,
+            key: key.to_owned().into(),
+            action: Action::Get,
+            called_ns,
+            returned_ns: Some(9),
+            outcome: OpOutcome::Ok(OpReply::default()),
+        };
+        let history = [("a", 1), ("b", 1), ("a", 1), ("a", 2), ("{a}x", 2), ("b", 3)].map(get).to_vec();
+        let mut requests = RequestShards::default();
+        history.iter().for_each(|operation| requests.observe(operation, 2));
+        let calls: Vec<u64> = requests.without_shared_waits(history).iter().map(|it| it.called_ns).collect();
+        assert_eq!(calls, [9, 9, 9, 2, 2, 3]);
+    }
 
     #[test]
     fn finds_longest_outage() {

@@ -103,7 +103,7 @@ impl HistoryRecorder {
     }
 
     /// Reads the operations that match `filter` from the file.
-    pub fn operations(&self, filter: impl Fn(&Operation) -> bool) -> Result<Vec<Operation>> {
+    pub fn operations(&self, mut filter: impl FnMut(&Operation) -> bool) -> Result<Vec<Operation>> {
         self.read_back(|line| match line {
             HistoryLine::Op(operation) if filter(&operation) => Some(operation),
             _ => None,
@@ -115,7 +115,7 @@ impl HistoryRecorder {
         self.read_back(|line| matches!(line, HistoryLine::Txn(_) | HistoryLine::Watch(_)).then_some(line))
     }
 
-    fn read_back<T>(&self, select: impl Fn(HistoryLine) -> Option<T>) -> Result<Vec<T>> {
+    fn read_back<T>(&self, mut select: impl FnMut(HistoryLine) -> Option<T>) -> Result<Vec<T>> {
         self.flush()?;
         let error_context = || format!("cannot read history file {}", self.path.display());
         let mut found = Vec::new();

@@ -114,15 +114,20 @@ impl CheckerResults {
         let mut context = recorder.with_lines(availability::context_lines);
         let mut all = Self::default();
         let mut read = 0;
+        let mut requests = availability::RequestShards::default();
         for part in 0..parts {
             let is_in_part = |key: &ByteString| shard_of_key(key.bytes(), shards).get() % parts == part;
-            let history = recorder.operations(|operation| is_in_part(&operation.key))?;
+            let history = recorder.operations(|operation| {
+                requests.observe(operation, shards);
+                is_in_part(&operation.key)
+            })?;
             for mut dump in dumps.iter().cloned() {
                 dump.rows.retain(|key, _| is_in_part(key));
                 all.violations.extend(dump_consistency::check(&dump, &history));
             }
             read += history.len() as u64;
             all.add(check_history_with_limits(&history, &limits), &history);
+            let history = requests.without_shared_waits(history);
             all.violations.extend(availability::unexplained_outages(&mut context, history));
         }
         let expected = recorder.op_counts().total;
