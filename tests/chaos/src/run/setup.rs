@@ -98,14 +98,16 @@ impl RunParams {
         // Slow enough that faults hit moves in progress, but fast enough that a move catches up with the
         // writes. The shards are watched, so a move copies every write, and not only the last one to a key.
         // A long run has more data, and backups wait for moves.
-        let slow_move_rate = 1024 * value_bytes * (options.duration.as_secs() / 120).max(1);
+        let scaled_bytes = value_bytes * (options.duration.as_secs() / 120).max(1);
+        let slow_move_rate = 1024 * scaled_bytes;
+        // Each chunk takes a round trip and an fsync, so chunks of one row cannot outrun the writers.
+        let chunk_sizes = [12 * scaled_bytes, 160 * scaled_bytes, u64::MAX].map(|bytes| bytes.min(1 << 20));
         let settings = vec![
             ("block_cache_bytes".to_owned(), (8 << 20).to_string()),
             // Each group appends a few hundred entries per second, so a node that is down for long needs a
             // snapshot.
             ("snapshot_log_entries".to_owned(), pick(&rng, &[200, 1000, 2000])),
-            // Each chunk takes a round trip and an fsync, so chunks of one row cannot outrun the writers.
-            ("chunk_bytes".to_owned(), pick(&rng, &[12 * value_bytes, 160 * value_bytes, 1 << 20])),
+            ("chunk_bytes".to_owned(), pick(&rng, &chunk_sizes)),
             ("bulk_bytes_min".to_owned(), pick(&rng, &[300, 1 << 20])),
         ];
         let cluster_settings = vec![
