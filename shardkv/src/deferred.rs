@@ -10,6 +10,7 @@
 
 use bytes::Bytes;
 use flotilla_types::engine::prefix_end;
+use flotilla_types::shares::{self, Account, Ledger, UNMETERED};
 use flotilla_types::wire::decode_strict;
 use flotilla_types::{EngineError, IndexedWriteBatch, Reader, Wire, shard_of_key};
 
@@ -22,10 +23,33 @@ use crate::validate::ValidatedWrite;
 use crate::write_batch::read_data;
 use crate::write_stager::WriteStager;
 
-/// The most keys with a deferred keep-alive. The thaw rewrites them all in one log entry.
+/// The most keys with a deferred keep-alive, which users [share](shares). The thaw rewrites them all in one
+/// log entry.
 const KEYS_MAX: u64 = 8192;
 /// The largest such key, together with its value.
 const ROW_BYTES_MAX: usize = 1024;
+/// The start of the message of a refusal because of these limits.
+const REFUSAL_PREFIX: &str = "a keep-alive exceeds the limit during a freeze";
+
+/// The value of [`RowKey::DeferralLedger`].
+#[derive(prost::Message)]
+struct DeferralLedger {
+    /// The number of keys that each user was the first to keep alive.
+    #[prost(btree_map = "fixed64, uint64", tag = "1")]
+    keys: Ledger,
+}
+
+impl DeferralLedger {
+    fn read(rows: &dyn Reader) -> Result<Self, EngineError> {
+        let row = rows.get(&RowKey::DeferralLedger.encode())?;
+        Ok(row.map(decode_strict::<Self>).transpose()?.unwrap_or_default())
+    }
+}
+
+/// Returns whether a frozen group has refused a keep-alive only because it exceeds a limit.
+pub fn is_deferral_refusal(reply: &Reply) -> bool {
+    reply.code() == Code::ReadOnly && reply.message.starts_with(REFUSAL_PREFIX)
+}
 
 impl ShardKv {
     /// Returns whether the group has acknowledged keep-alives that the thaw has yet to apply.
@@ -42,24 +66,40 @@ impl ShardKv {
         (needs_no_record && is_final && write.now_ms != 0 && !self.is_fenced()).then_some(keep_alive)
     }
 
-    /// Returns whether a keep-alive of `key` is within the limits of deferral.
-    pub(crate) fn is_within_deferral_limits(
+    /// Returns a `ReadOnly` refusal that names the limit, if `account` may not defer a keep-alive of `key`.
+    pub(crate) fn refuse_beyond_deferral_limits(
         &self,
         rows: &dyn Reader,
         key: &Bytes,
-    ) -> Result<bool, EngineError> {
-        if self.group.deferred_keep_alives >= KEYS_MAX {
-            return Ok(rows.get(&RowKey::DeferredKeepAlive { key: key.clone() }.encode())?.is_some());
+        account: Account,
+    ) -> Result<Option<Reply>, EngineError> {
+        if rows.get(&RowKey::DeferredKeepAlive { key: key.clone() }.encode())?.is_some() {
+            return Ok(None);
         }
+        let limit = if self.group.deferred_keep_alives >= KEYS_MAX {
+            format!("{KEYS_MAX} keys per group")
+        } else if let Err(usage) = shares::check(&DeferralLedger::read(rows)?.keys, account, KEYS_MAX) {
+            format!("this user's share of {} keys per group", usage.share)
+        } else if self.is_too_large_to_defer(rows, key)? {
+            format!("{ROW_BYTES_MAX} bytes for a key with its value")
+        } else {
+            return Ok(None);
+        };
+        let reply = self.read_only_reply();
+        let message = format!("{REFUSAL_PREFIX}, which is {limit}; {}", reply.message);
+        Ok(Some(Reply { message, ..reply }))
+    }
+
+    fn is_too_large_to_defer(&self, rows: &dyn Reader, key: &Bytes) -> Result<bool, EngineError> {
         let shard = shard_of_key(key, self.options.shards);
         let state = self.state(shard);
         let row_key = state.prefix(shard).key(KeySpace::Data, &[key]);
         let row = if state.has_rows() { read_data(rows, &row_key)? } else { None };
-        Ok(row.is_none_or(|row| key.len() + row.value.len() <= ROW_BYTES_MAX))
+        Ok(row.is_some_and(|row| key.len() + row.value.len() > ROW_BYTES_MAX))
     }
 
     /// Answers `write` in a frozen group, and keeps its effect for the thaw. Returns `None`, and changes
-    /// nothing, if it is not [deferrable](Self::deferrable) or exceeds a limit.
+    /// nothing, if it is not [deferrable](Self::deferrable).
     pub(crate) fn defer_keep_alive(
         &mut self,
         rows: &mut IndexedWriteBatch<'_>,
@@ -77,8 +117,14 @@ impl ShardKv {
         let mut reply = stager.run(&Kind::KeepAlive(keep_alive.clone()))?;
         reply.ttl_ms = reply.ttl_ms.saturating_sub(frozen_ms);
         if stager.counter() != batch.state.counter {
-            if !self.is_within_deferral_limits(&*rows, &keep_alive.key)? {
-                return Ok(None);
+            let refusal = self.refuse_beyond_deferral_limits(&*rows, &keep_alive.key, write.account)?;
+            if refusal.is_some() {
+                return Ok(refusal);
+            }
+            if earlier.is_none() && write.account != UNMETERED {
+                let mut ledger = DeferralLedger::read(&*rows)?;
+                shares::charge(&mut ledger.keys, write.account, 1);
+                rows.put(RowKey::DeferralLedger.encode(), ledger.to_bytes());
             }
             let deferred_keep_alives = self.group.deferred_keep_alives + u64::from(earlier.is_none());
             rows.put(row_key, keep_alive.to_bytes());
@@ -109,6 +155,7 @@ impl ShardKv {
             stager.finish().commit(&mut batch)?;
             self.store_shard_deferred(shard, batch.state);
         }
+        rows.delete(RowKey::DeferralLedger.encode());
         self.store_group(rows, GroupRow { deferred_keep_alives: 0, ..self.group });
         Ok(())
     }

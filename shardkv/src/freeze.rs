@@ -122,7 +122,7 @@ impl ShardKv {
         (self.is_frozen() && !is_allowed_while_frozen(kind)).then(|| self.read_only_reply())
     }
 
-    fn read_only_reply(&self) -> Reply {
+    pub(crate) fn read_only_reply(&self) -> Reply {
         if let Some(refusal) = self.fenced_reply() {
             return refusal;
         }
@@ -153,12 +153,10 @@ impl ShardKv {
         if self.refuse_unless_serving(validated.shard).is_some() || validated.op.is_read_only() {
             return Ok(None);
         }
-        if let Some(keep_alive) = self.deferrable(&validated)
-            && self.is_within_deferral_limits(rows, &keep_alive.key)?
-        {
-            return Ok(None);
-        }
         let reply = self.write_while_frozen(rows, &validated)?;
+        if let Some(keep_alive) = self.deferrable(&validated).filter(|_| reply.code() == Code::ReadOnly) {
+            return self.refuse_beyond_deferral_limits(rows, &keep_alive.key, validated.account);
+        }
         Ok(matches!(reply.code(), Code::ReadOnly | Code::Fenced).then_some(reply))
     }
 

@@ -222,6 +222,7 @@ mod write_batch;
 mod write_stager;
 
 pub use actions::{Action, Outcome};
+pub use deferred::is_deferral_refusal;
 pub use feed::ChangedRows;
 pub use flotilla_messages::kv as api;
 pub use options::{KvLimits, Options};

@@ -8,6 +8,7 @@
 //!   05 file(4) shard(4)                                      RestoreProgress
 //!   06                                                       Group
 //!   07 key                                                   DeferredKeepAlive
+//!   08                                                       DeferralLedger
 //!   0a batch(8)                                              StagedBatch
 //!   10 acquired(8) shard(4) 00 key                           Data
 //!   10 acquired(8) shard(4) 01 client(8) lane(4)             Session
@@ -92,6 +93,8 @@ pub enum RowKey {
         /// The client's key.
         key: Bytes,
     },
+    /// The users' parts of the deferred keep-alives. Value: `DeferralLedger` (protobuf). Deleted by the thaw.
+    DeferralLedger,
     /// Increments that a standby has yet to apply. Value: a `StagedBatch`. Deleted when it is applied or
     /// discarded.
     StagedBatch {
@@ -202,6 +205,7 @@ const FREEZE: u8 = 0x04;
 const RESTORE_PROGRESS: u8 = 0x05;
 const GROUP: u8 = 0x06;
 const DEFERRED_KEEP_ALIVE: u8 = 0x07;
+const DEFERRAL_LEDGER: u8 = 0x08;
 const STAGED_BATCH: u8 = 0x0a;
 const SHARD_ROW: u8 = 0x10;
 
@@ -308,6 +312,7 @@ impl RowKey {
                 [&[RESTORE_PROGRESS][..], &file.to_be_bytes(), &shard.get().to_be_bytes()].concat()
             }
             Self::DeferredKeepAlive { key } => [&[DEFERRED_KEEP_ALIVE][..], &key[..]].concat(),
+            Self::DeferralLedger => vec![DEFERRAL_LEDGER],
             Self::StagedBatch { batch } => [&[STAGED_BATCH][..], &batch.to_be_bytes()].concat(),
             Self::Freeze { freeze } => [&[FREEZE][..], &freeze.to_be_bytes()].concat(),
             Self::Data { prefix, key } => prefix.key(KeySpace::Data, &[key]),
@@ -345,6 +350,7 @@ impl RowKey {
             }
             RESTORE_PROGRESS => Self::RestoreProgress { file: input.u32()?, shard: ShardId(input.u32()?) },
             DEFERRED_KEEP_ALIVE => Self::DeferredKeepAlive { key: input.rest() },
+            DEFERRAL_LEDGER => Self::DeferralLedger,
             STAGED_BATCH => Self::StagedBatch { batch: input.u64()? },
             FREEZE => Self::Freeze { freeze: input.u64()? },
             SHARD_ROW => {

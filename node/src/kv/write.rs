@@ -112,6 +112,7 @@ impl CommandHandler {
                 for (routed, response) in proposed.zip(responses) {
                     let reply = applied_reply(gid, Ok(response));
                     self.hooks.on_applied(routed, &reply);
+                    log_refused_keep_alive(&reply);
                     if reply.code() == Code::Ok || !reply.results.is_empty() {
                         match &routed.op.kind {
                             Some(OpKind::Txn(txn)) => self.record_part(txn, Some(routed.shard)),
@@ -219,8 +220,24 @@ fn freeze_refusal(machine: &ShardKv, routed: &RoutedCommand, write: &command::Wr
         return None;
     }
     match routed.group.read_local(Query::PrecheckWrite(write.clone())) {
-        Ok(QueryResult::Reply(refusal)) => Some(refusal),
+        Ok(QueryResult::Reply(refusal)) => {
+            log_refused_keep_alive(&refusal);
+            Some(refusal)
+        }
         _ => None,
+    }
+}
+
+/// Logs an event if `reply` refuses a keep-alive because of the limits of a frozen group.
+fn log_refused_keep_alive(reply: &Reply) {
+    if flotilla_shardkv::is_deferral_refusal(reply) {
+        let gid = reply.gid;
+        tracing::warn!(
+            event = "keep_alive_refused",
+            gid,
+            "a lock in group {gid} may be lost: {}",
+            reply.message
+        );
     }
 }
 

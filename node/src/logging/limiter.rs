@@ -82,7 +82,9 @@ impl Budget {
 
     /// Returns the budget of a call site, given its `event` field.
     pub fn of(event: Option<&str>) -> Self {
-        let repeats = |name: &str| name.starts_with("slow_") || name == "snapshot_failed";
+        let repeats = |name: &str| {
+            name.starts_with("slow_") || matches!(name, "snapshot_failed" | "keep_alive_refused")
+        };
         if event.is_none_or(repeats) { Self::REPETITIVE } else { Self::EVENTS }
     }
 }

@@ -1,14 +1,16 @@
 //! A keep-alive changes only a key's expiry time, and every copy of the key gets that change.
 
-use flotilla_shardkv::KvLimits;
 use flotilla_shardkv::api::command::{Kind, Write};
 use flotilla_shardkv::api::freeze::{Freeze, SetFence, Thaw};
 use flotilla_shardkv::api::op::Kind as OpKind;
 use flotilla_shardkv::api::txn::Condition;
-use flotilla_shardkv::api::{Code, Command, Op, WriteId};
+use flotilla_shardkv::api::{Code, Command, Op, Query, QueryResult, WriteId};
+use flotilla_shardkv::rows::RowKey;
+use flotilla_shardkv::{KvLimits, is_deferral_refusal};
 use flotilla_shardkv_testkit::cluster::txn::{compare, txn};
 use flotilla_shardkv_testkit::cluster::{atomic, expire, get, keep_alive, put};
-use flotilla_types::{Engine, IndexedWriteBatch, ShardId, StateMachine};
+use flotilla_types::shares::{Account, UNMETERED};
+use flotilla_types::{Engine, IndexedWriteBatch, Reader, ShardId, StateMachine};
 
 use crate::archive::{Backup, start};
 use crate::clock_reset::Shard;
@@ -130,6 +132,8 @@ fn keep_alive_with_a_version_succeeds_during_a_freeze_and_is_applied_by_the_last
         let reply = shard.run(op.clone());
         assert_eq!((reply.code(), reply.ttl_ms), (code, ttl_ms), "{op:?}");
     }
+    assert!(is_deferral_refusal(&shard.run(keep_alive(b"l", 900, 2))));
+    assert!(!is_deferral_refusal(&shard.run(keep_alive(b"k", 900, 0))));
     shard.cluster.has_trusted_clocks = false;
     assert_eq!(shard.run(keep_alive(b"k", 900, 1)).code(), Code::ReadOnly);
     shard.cluster.has_trusted_clocks = true;
@@ -158,7 +162,7 @@ fn fence_waits_until_the_continuous_backup_can_get_the_deferred_keep_alives() {
 }
 
 /// Applies `ops` in one batch and only on the leader, because `Group::commit` checks every row each time.
-fn apply_all(shard: &mut Shard, ops: impl IntoIterator<Item = OpKind>) -> Vec<Code> {
+fn apply_all(shard: &mut Shard, account: Account, ops: impl IntoIterator<Item = OpKind>) -> Vec<Code> {
     let id = shard.cluster.fresh_id();
     let now_ms = shard.cluster.now_ms;
     let leader = &mut shard.serving().leader;
@@ -167,7 +171,7 @@ fn apply_all(shard: &mut Shard, ops: impl IntoIterator<Item = OpKind>) -> Vec<Co
     let mut codes = Vec::new();
     for (op, seq) in ops.into_iter().zip(1..) {
         let op = Some(Op { kind: Some(op) });
-        let write = Write { id: Some(WriteId { seq, ..id }), op, now_ms, ..Write::default() };
+        let write = Write { id: Some(WriteId { seq, ..id }), op, now_ms, account, ..Write::default() };
         let response = leader.kv.apply(&mut rows, Command { kind: Some(Kind::Write(write)) });
         codes.push(response.expect("a response").reply.expect("a reply").code());
     }
@@ -177,19 +181,33 @@ fn apply_all(shard: &mut Shard, ops: impl IntoIterator<Item = OpKind>) -> Vec<Co
 }
 
 #[test]
-fn freeze_defers_the_keep_alives_of_8192_keys_and_keeps_renewing_those() {
+fn freeze_defers_the_keep_alives_of_8192_keys_within_shares_and_keeps_renewing_those() {
     const KEYS: u64 = 8192;
+    const SHARE: u64 = KEYS * 7 / 16;
     let mut shard = Shard::new(KvLimits::default());
     // Each key is named after its version.
     let key = |version: u64| version.to_string().into_bytes();
     let renew = |version| keep_alive(&key(version), 900, version);
-    apply_all(&mut shard, (1..=KEYS + 1).map(|version| put(&key(version), b"", 50)));
+    apply_all(&mut shard, UNMETERED, (1..=KEYS + 1).map(|version| put(&key(version), b"", 50)));
     let freeze = Freeze { freeze: 1, migration: 1, config: 1, lease_ms: 1000, ..Freeze::default() };
     shard.serving().leader.apply(&Command { kind: Some(Kind::Freeze(freeze)) });
-    let codes = apply_all(&mut shard, [1].into_iter().chain(1..=KEYS).map(renew));
+    let codes = apply_all(&mut shard, 1, [1].into_iter().chain(1..=SHARE).map(renew));
     assert!(codes.iter().all(|code| *code == Code::Ok), "a repeat does not count");
-    assert_eq!(apply_all(&mut shard, [KEYS + 1, KEYS].map(renew)), [Code::ReadOnly, Code::Ok]);
+    assert_eq!(apply_all(&mut shard, 1, [SHARE + 1, SHARE].map(renew)), [Code::ReadOnly, Code::Ok]);
+    let id = Some(shard.cluster.fresh_id());
+    let op = Some(Op { kind: Some(renew(SHARE + 1)) });
+    let write = Write { id, op, now_ms: shard.cluster.now_ms, account: 1, ..Write::default() };
+    let QueryResult::Reply(refusal) = shard.serving().leader.query(Query::PrecheckWrite(write)) else {
+        panic!("the leader must keep the retries out of the log")
+    };
+    assert!(refusal.message.contains("this user's share of 3584 keys"), "{refusal:?}");
+    assert_eq!(apply_all(&mut shard, 2, [renew(SHARE + 1)]), [Code::Ok]);
+    let codes = apply_all(&mut shard, UNMETERED, (SHARE + 2..=KEYS).map(renew));
+    assert!(codes.iter().all(|code| *code == Code::Ok), "an admin may take the rest");
+    assert_eq!(apply_all(&mut shard, UNMETERED, [KEYS + 1, KEYS].map(renew)), [Code::ReadOnly, Code::Ok]);
     shard.serving().leader.apply(&Command { kind: Some(Kind::Thaw(Thaw { freeze: 1, now_ms: 0 })) });
+    let ledger = shard.serving().leader.engine.view().get(&RowKey::DeferralLedger.encode()).unwrap();
+    assert_eq!(ledger, None, "the next freeze starts with unused shares");
     shard.cluster.now_ms += 100;
-    assert_eq!(apply_all(&mut shard, [KEYS + 1, KEYS].map(renew)), [Code::NoKey, Code::Ok]);
+    assert_eq!(apply_all(&mut shard, UNMETERED, [KEYS + 1, KEYS].map(renew)), [Code::NoKey, Code::Ok]);
 }

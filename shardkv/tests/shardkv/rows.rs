@@ -25,6 +25,7 @@ fn key() -> impl Strategy<Value = RowKey> {
     let at = (any::<u64>(), any::<u32>());
     prop_oneof![
         Just(RowKey::Group),
+        Just(RowKey::DeferralLedger),
         any::<Vec<u8>>().prop_map(|key| RowKey::DeferredKeepAlive { key: key.into() }),
         any::<u64>().prop_map(|num| RowKey::Config { num: ConfigNum(num) }),
         any::<u32>().prop_map(|shard| RowKey::Shard { shard: ShardId(shard) }),
