@@ -1,29 +1,17 @@
-//! Contenders for one lock. They share the simulated clock, so their terms can be compared exactly.
+//! Runs the [`LockWorkload`] during the faults.
 
-use std::time::Duration;
-
-use flotilla_checker::invariants::dump_consistency::LOCK_KEY;
-use flotilla_client::{Client, LockLost, LockOptions};
-use parking_lot::Mutex;
-use tokio::time::{sleep, timeout};
+use flotilla_client::Client;
+use flotilla_workload::{Clocks, LockWorkload};
+use tokio_util::sync::CancellationToken;
 
 use crate::plan::FaultClass;
 use crate::run::RunError;
 use crate::world::World;
 
-const TTL: Duration = Duration::from_secs(2);
-
-/// The latest holder of the lock.
-#[derive(Default)]
-struct Term {
-    token: u64,
-    is_active: bool,
-}
-
 /// Runs `faults`. In half of the seeds with exact clocks and no data loss, two contenders run meanwhile.
 ///
 /// # Errors
-/// Fails if `faults` does, if terms overlap, if a token does not grow, or if a renewed lock ends.
+/// Fails if `faults` does, or if the workload finds a violation.
 pub(crate) async fn contend_during(
     world: &World,
     client: &Client,
@@ -35,33 +23,14 @@ pub(crate) async fn contend_during(
     if has_clock_faults || loses_data || plan.scale || !plan.seed.is_multiple_of(2) {
         return faults.await;
     }
-    let latest = Mutex::default();
-    tokio::select! {
+    let workload = LockWorkload::new(plan.seed, Clocks::Exact);
+    let never = CancellationToken::new();
+    let result = tokio::select! {
         biased;
         result = faults => result,
-        message = Box::pin(contend(world, client, &latest)) => Err(RunError::new("locks", message)),
-        message = Box::pin(contend(world, client, &latest)) => Err(RunError::new("locks", message)),
-    }
-}
-
-/// Takes the lock again and again, and returns the first violation.
-async fn contend(world: &World, client: &Client, latest: &Mutex<Term>) -> String {
-    loop {
-        sleep(TTL / 4).await;
-        let options = LockOptions { ttl: TTL, ..LockOptions::default() };
-        let Ok(lock) = client.lock(LOCK_KEY, options).await else { continue };
-        let token = lock.token();
-        let previous = std::mem::replace(&mut *latest.lock(), Term { token, is_active: true });
-        if previous.is_active {
-            return format!("the tokens {} and {token} hold the lock at the same time", previous.token);
-        }
-        if previous.token >= token {
-            return format!("the token {token} was issued after {}", previous.token);
-        }
-        world.count("lock_terms", 1);
-        if let Ok(LockLost::Broken) = timeout(2 * TTL, lock.lost()).await {
-            return format!("the lock with token {token} ended although it was renewed in time");
-        }
-        latest.lock().is_active = false;
-    }
+        Err(message) = Box::pin(workload.contend(client, 0, &never)) => Err(RunError::new("locks", message)),
+        Err(message) = Box::pin(workload.contend(client, 1, &never)) => Err(RunError::new("locks", message)),
+    };
+    world.count("lock_terms", workload.terms());
+    result
 }

@@ -71,7 +71,7 @@ pub use context::WorkloadContext;
 pub use execute::execute;
 pub use final_reads::{FinalReadError, final_reads};
 pub use http::HttpTarget;
-pub use locks::LockWorkload;
+pub use locks::{Clocks, LockWorkload};
 pub use options::{OPS_PER_KEY_MAX, OpMix, WORKERS_PER_KEY_MAX, WorkloadOptions};
 pub use queues::{QueueWorkload, SCRATCH_PREFIX};
 pub use sink::{HistorySink, MemorySink};

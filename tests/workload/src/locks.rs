@@ -3,6 +3,7 @@
 //! - A token exceeds those that were known before the client asked for the lock, and has only one holder.
 //! - A release does not succeed if a later holder had the lock before it was called.
 //! - With correct clocks, no one takes the lock from a holder before its first TTL has passed.
+//! - With exact clocks, holders never overlap, and a lock that is renewed in time does not end.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -11,10 +12,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use flotilla_checker::invariants::dump_consistency::LOCK_KEY;
-use flotilla_client::{Client, LockOptions};
+use flotilla_client::{Client, Lock, LockLost, LockOptions};
 use flotilla_env::Rng;
 use futures::future::try_join_all;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::context::WorkloadContext;
@@ -22,24 +23,41 @@ use crate::redis::lock;
 
 const TTL: Duration = Duration::from_secs(2);
 /// How long a client keeps the lock, even after losing it. Some terms outlast the TTL.
-const TERM: Range<Duration> = Duration::ZERO..Duration::from_secs(3);
+const TERM: Range<Duration> = Duration::ZERO..Duration::from_secs(5);
 /// The delay before a client asks again, which lets a waiter take the lock.
 const PAUSE: Duration = Duration::from_millis(500);
+
+/// How far a [`LockWorkload`] can rely on time.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Clocks {
+    /// The nodes' clocks may jump, so the lock may expire early.
+    Faulty,
+    /// The clocks are correct, but a client may be slow to notice that it has lost the lock.
+    Correct,
+    /// Clients and nodes share the simulated clock, and no timer is late.
+    Exact,
+}
 
 /// What the clients of the lock have seen.
 #[derive(Debug)]
 pub struct LockWorkload {
     seed: u64,
-    has_clock_faults: bool,
+    clocks: Clocks,
     tokens: Mutex<BTreeSet<u64>>,
-    /// How often the lock was held until its release.
+    /// The token of the client that relies on the lock now. It is tracked only with exact clocks.
+    holder: Mutex<Option<u64>>,
     terms: AtomicU64,
 }
 
 impl LockWorkload {
-    /// Returns a workload that has sent nothing yet. With clock faults, the lock may expire early.
-    pub fn new(seed: u64, has_clock_faults: bool) -> Self {
-        Self { seed, has_clock_faults, tokens: Mutex::default(), terms: AtomicU64::new(0) }
+    /// Returns a workload that has sent nothing yet.
+    pub fn new(seed: u64, clocks: Clocks) -> Self {
+        Self { seed, clocks, tokens: Mutex::default(), holder: Mutex::default(), terms: AtomicU64::new(0) }
+    }
+
+    /// Returns how often the lock was held until its release.
+    pub fn terms(&self) -> u64 {
+        self.terms.load(Ordering::Relaxed)
     }
 
     /// Lets the `clients` with these numbers take the lock in turns, until `stop` is cancelled and one of
@@ -55,13 +73,13 @@ impl LockWorkload {
     ) -> Result<u64, String> {
         let mut contenders = Vec::new();
         for number in clients {
-            contenders.push(Box::pin(self.contend(&context, number, &stop)));
+            contenders.push(Box::pin(self.connect_and_contend(&context, number, &stop)));
         }
         try_join_all(contenders).await?;
-        Ok(self.terms.load(Ordering::Relaxed))
+        Ok(self.terms())
     }
 
-    async fn contend(
+    async fn connect_and_contend(
         &self,
         context: &WorkloadContext,
         number: u64,
@@ -69,9 +87,22 @@ impl LockWorkload {
     ) -> Result<(), String> {
         let never = CancellationToken::new();
         let Some(client) = context.connect_until(number, &never).await else { return Ok(()) };
+        self.contend(&client, number, stop).await
+    }
+
+    /// Like [`Self::run`], for one contender that has a client already. `number` selects its random choices.
+    ///
+    /// # Errors
+    /// Describes the first violation.
+    pub async fn contend(
+        &self,
+        client: &Client,
+        number: u64,
+        stop: &CancellationToken,
+    ) -> Result<(), String> {
         let rng = Rng::new(self.seed).fork("lock", number);
-        while !stop.is_cancelled() || self.terms.load(Ordering::Relaxed) == 0 {
-            Box::pin(self.take_turn(&client, rng.duration(TERM))).await?;
+        while !stop.is_cancelled() || self.terms() == 0 {
+            Box::pin(self.take_turn(client, rng.duration(TERM))).await?;
             sleep(PAUSE).await;
         }
         Ok(())
@@ -86,14 +117,35 @@ impl LockWorkload {
         if token <= earlier || !lock(&self.tokens).insert(token) {
             return Err(format!("token {token} was issued twice, or after token {earlier}"));
         }
-        sleep(term).await;
+        let end = Instant::now() + term;
+        if self.clocks == Clocks::Exact {
+            self.check_sole_holder(&held, end).await?;
+        }
+        sleep_until(end).await;
         let latest = self.highest_token();
-        let may_have_expired = self.has_clock_faults || asked.elapsed() > TTL * 3 / 4;
+        let may_have_expired = self.clocks == Clocks::Faulty || asked.elapsed() > TTL * 3 / 4;
         let was_held = matches!(held.release().await, Ok(true));
         if latest > token && (was_held || !may_have_expired) {
             return Err(format!("token {token} still held the lock after token {latest} had acquired it"));
         }
         self.terms.fetch_add(u64::from(was_held), Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Relies on `held` until `end`, or until it cannot be renewed.
+    async fn check_sole_holder(&self, held: &Lock, end: Instant) -> Result<(), String> {
+        let token = held.token();
+        if let Some(other) = lock(&self.holder).replace(token) {
+            return Err(format!("tokens {other} and {token} hold the lock at the same time"));
+        }
+        let latest = self.highest_token();
+        if latest > token {
+            return Err(format!("token {token} was issued after token {latest}"));
+        }
+        if let Ok(LockLost::Broken) = timeout_at(end, held.lost()).await {
+            return Err(format!("the lock with token {token} ended although it was renewed in time"));
+        }
+        *lock(&self.holder) = None;
         Ok(())
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_workload::{LockWorkload, QueueWorkload, RedisTarget, WorkloadContext};
+use flotilla_workload::{Clocks, LockWorkload, QueueWorkload, RedisTarget, WorkloadContext};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -29,7 +29,9 @@ impl Applications {
     pub fn start(options: &ChaosOptions, cluster: &RunningCluster) -> Self {
         let stop = CancellationToken::new();
         let context = &cluster.client_factory;
-        let locks = LockWorkload::new(options.seed, options.classes.contains(&FaultClass::ClockSkew));
+        let clocks =
+            if options.classes.contains(&FaultClass::ClockSkew) { Clocks::Faulty } else { Clocks::Correct };
+        let locks = LockWorkload::new(options.seed, clocks);
         let locks = locks.run(context.clone(), LOCK_CLIENTS, stop.clone());
         let mut tasks = vec![("locks", AbortOnDropHandle::new(tokio::spawn(locks)))];
         if let Some(redis) = &cluster.redis {
