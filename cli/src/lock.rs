@@ -37,6 +37,10 @@ The command runs in a session of its own, to which signals are forwarded. If the
 renewed, its process group gets SIGTERM, and SIGKILL an eighth of the TTL later. The group is also killed \
 when the command or this process ends. The command can read stdin, but cannot open /dev/tty.
 
+Ctrl-Z is ignored while the command runs. SIGSTOP stops the renewals but not the command, which can then \
+outlive the lock and gets SIGTERM as soon as this process continues. Only the fencing token protects \
+against that.
+
 The exit code is the command's, or 128 plus the number of the signal that ended it. It is 75 if the lock is \
 still held after --wait, 76 if it was lost, and 126 or 127 if the command cannot be started.";
 

@@ -18,6 +18,11 @@ fn spawn(cluster: &Cluster, arguments: &str, script: &str) -> Child {
     command.stdout(Stdio::piped()).kill_on_drop(true).spawn().expect("the binary runs")
 }
 
+fn signal(child: &Child, kind: Signal) {
+    let pid = child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)).expect("a process id");
+    kill_process(pid, kind).expect("the process exists");
+}
+
 async fn read_token(child: &mut Child) -> u64 {
     let mut lines = BufReader::new(child.stdout.as_mut().expect("a pipe")).lines();
     lines.next_line().await.expect("text").expect("a line").parse().expect("a token")
@@ -44,12 +49,21 @@ async fn command_runs_only_while_it_holds_the_lock() {
     assert_eq!(client.get("job").await.unwrap().unwrap().version, token);
     let mut second = spawn(&cluster, "job --ttl 8s -- sh -c", &format!("trap '' TERM; {WORK}"));
     assert_eq!(finish(spawn(&cluster, "job --wait 0 --", "true")).await, Some(75));
-    kill_process(Pid::from_raw(first.id().unwrap().try_into().unwrap()).unwrap(), Signal::TERM).unwrap();
+    signal(&first, Signal::TSTP);
+    signal(&first, Signal::TERM);
     assert_eq!(finish(first).await, Some(128 + 15));
 
     assert!(read_token(&mut second).await > token);
     client.delete("job").await.unwrap();
     assert_eq!(finish(second).await, Some(76));
+
+    // A paused holder loses the lock, and ends its command when it continues.
+    let mut paused = spawn(&cluster, "job --ttl 4s -- sh -c", WORK);
+    read_token(&mut paused).await;
+    signal(&paused, Signal::STOP);
+    assert_eq!(finish(spawn(&cluster, held, "true")).await, Some(0));
+    signal(&paused, Signal::CONT);
+    assert_eq!(finish(paused).await, Some(76));
 
     // The command kills `flotilla lock` as early as it can.
     assert_eq!(finish(spawn(&cluster, held, &format!("kill -s KILL $PPID; {WORK}"))).await, None);
