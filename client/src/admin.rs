@@ -309,7 +309,8 @@ impl Admin {
     ///
     /// # Errors
     /// [`ClientError::Admin`] if the version is neither the current one nor the next, or if a registered node
-    /// does not support it. See also the [common errors](Admin#common-errors). The call is safe to repeat.
+    /// does not support it, is down or has a failed replica. See also the
+    /// [common errors](Admin#common-errors). The call is safe to repeat.
     pub async fn finalize(&self, cluster_version: u32) -> Result<AdminResult, ClientError> {
         self.op(AdminOp::Finalize(Finalize { cluster_version })).await.map(AdminResult::from)
     }

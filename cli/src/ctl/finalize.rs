@@ -2,17 +2,16 @@
 
 use anyhow::Result;
 use flotilla_client::Client;
-use flotilla_client::health::{ProblemKind, assess};
 use flotilla_proto::ctrl_v1::GroupState;
 use serde_json::json;
 
 use super::settle;
-use crate::{GlobalArgs, exit, output, probe};
+use crate::{GlobalArgs, exit, output};
 
 pub const AFTER_HELP: &str = "Run it once every node has the new release. It turns on that release's \
     features, and no node can return to the previous release afterwards. It waits up to --timeout for shard \
     moves and backups to finish, and again for every group to switch. It is safe to repeat, and is \
-    refused if a node or a replica is down when it starts.";
+    refused while a node or a replica is down.";
 
 /// Runs `flotilla ctl finalize`. The nodes determine the version, because this binary may be another release.
 pub async fn run(global: &GlobalArgs, client: &Client) -> Result<()> {
@@ -24,7 +23,6 @@ pub async fn run(global: &GlobalArgs, client: &Client) -> Result<()> {
     let is_due = registry.nodes.iter().any(|node| node.cluster_version_max > config.cluster_version);
     let version = config.cluster_version + u32::from(is_due);
     if is_due {
-        check_nodes_run(global).await?;
         let committed = admin.finalize(version).await?;
         settle::wait_until_settled(global, committed.config, &[], Some(global.timeout)).await?;
     } else {
@@ -42,22 +40,4 @@ pub async fn run(global: &GlobalArgs, client: &Client) -> Result<()> {
             "the cluster version is already {version}, the highest that the nodes support"
         )),
     }
-}
-
-/// Fails if a node or a replica is down. The controller knows only that each node has started with the new
-/// release. If that release has crashed since, the operator still needs the rollback.
-async fn check_nodes_run(global: &GlobalArgs) -> Result<()> {
-    let problems = assess(&probe::cluster_view(global).await?).problems;
-    let down = [
-        ProblemKind::NodeUnreachable,
-        ProblemKind::ReplicaStopped,
-        ProblemKind::ReplicaStalled,
-        ProblemKind::ReplicaMissing,
-    ];
-    let Some(problem) = problems.iter().find(|problem| down.contains(&problem.kind)) else { return Ok(()) };
-    Err(exit::failure(format!(
-        "the upgrade was not finalized, because {}; repair or remove that node as `flotilla status` \
-         describes, or roll the upgrade back",
-        problem.message
-    )))
 }

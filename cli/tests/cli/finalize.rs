@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use flotilla_client::{Client, Environment, NewGroup};
 use flotilla_node::{Node, NodeOptions, NodeSettings};
+use flotilla_proto::ctrl_v1::command::{Command, Finalize, Kind};
 use flotilla_test_support::ports;
 use flotilla_types::cluster_version::{SUPPORTED, SupportedVersions};
 use flotilla_types::{ClusterId, NodeId};
@@ -80,7 +81,9 @@ async fn repeated_finalize_succeeds_only_once_every_group_has_switched() {
     assert!(status["nodes"][0]["disk"].is_string(), "{status}");
 
     // A node can also stop right after that check.
-    retry(async || admin.finalize(NEXT.max).await).await;
+    let kind = Some(Kind::Finalize(Finalize { cluster_version: NEXT.max }));
+    let command = Command { request_id: 0, now_ms: 0, kind };
+    controller.replicas().controller().unwrap().propose(command).await.unwrap();
     let started = Instant::now();
     let early = finalize("1s");
     assert_eq!(early.code, EXIT_UNREACHABLE, "{}", early.err);

@@ -306,6 +306,17 @@ impl ShardCtrlerService for ControllerHandler {
 
     async fn finalize(&self, request: Request<FinalizeRequest>) -> Result<Response<AdminResponse>, Status> {
         let request = request.into_inner();
+        let Some((registry, group)) = self.confirmed_registry().await.zip(self.leader_replica()) else {
+            return Ok(self.redirect());
+        };
+        // Any other version changes nothing, and a retry of a committed request must succeed.
+        let next = group.machine().latest_config().cluster_version + 1;
+        if request.finalize.is_some_and(|it| it.cluster_version == next)
+            && let Err(refusal) =
+                node_admission::check_finalize(&self.scheduler.liveness, &self.controller, &registry).await
+        {
+            return Ok(refusal_response(&registry, refusal));
+        }
         self.propose_admin(request.request_id, request.finalize.map(Kind::Finalize)).await
     }
 

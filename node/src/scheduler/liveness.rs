@@ -176,6 +176,13 @@ impl Liveness {
         self.0.lock().live_heartbeat(node).is_some_and(|heartbeat| heartbeat.stopped_gids.contains(&gid))
     }
 
+    /// Returns whether the node reports that it has opened `member` of group `gid`.
+    pub fn has_opened(&self, node: u64, gid: u64, member: u64) -> bool {
+        let state = self.0.lock();
+        let mut groups = state.live_heartbeat(node).into_iter().flat_map(|heartbeat| &heartbeat.groups);
+        groups.any(|group| group.gid == gid && group.member == member)
+    }
+
     /// Returns whether the node reports that its replica of `gid` has committed entries that a leader lacks.
     pub fn has_diverged(&self, node: u64, gid: u64) -> bool {
         self.0.lock().live_heartbeat(node).is_some_and(|heartbeat| heartbeat.diverged_gids.contains(&gid))

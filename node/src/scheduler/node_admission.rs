@@ -1,12 +1,13 @@
-//! Keeps a live node from being replaced or removed.
+//! Keeps a live node from being replaced or removed, and an upgrade from being finalized while one is down.
 //!
 //! The state machine does not know which processes are running, so the controller's leader checks that before
-//! it proposes a `Register` or a `RemoveNode`. It has two kinds of evidence: the heartbeats, and the identity
+//! it proposes one of these commands. It has two kinds of evidence: the heartbeats, and the identity
 //! of the process that answers at an address. The second needs no waiting, so a new leader refuses a
 //! duplicate at once, and a node that was wiped and restarted at its old address rejoins at once.
 
+use flotilla_client::health::format;
 use flotilla_proto::bootstrap_v1::IdentifyResponse;
-use flotilla_proto::ctrl_v1::{Code, NodeRecord, Register, Registry, RemoveNode};
+use flotilla_proto::ctrl_v1::{Code, GroupState, NodeRecord, Register, Registry, RemoveNode, Replica};
 use flotilla_shardctrler::fence_reason;
 use futures::future::join_all;
 
@@ -147,6 +148,79 @@ pub fn check_remove_node(
     if liveness.is_down(node) { Ok(()) } else { Err((Code::Paused, not_heard_yet(node))) }
 }
 
+/// Checks that every node and every replica is running. The registry shows only that each node has started
+/// with the new release. If that release has failed since, the operator still needs the rollback.
+///
+/// # Errors
+/// Refuses if one of them is down, and asks for a retry if a replica has not been reported yet.
+pub async fn check_finalize(
+    liveness: &Liveness,
+    client: &ControllerClient,
+    registry: &Registry,
+) -> Result<(), Refusal> {
+    let answers = join_all(registry.nodes.iter().map(|it| client.identify(&it.peer_address, 0))).await;
+    for (NodeRecord { node, disk, peer_address, .. }, answer) in registry.nodes.iter().zip(answers) {
+        if !answer.is_ok_and(|peer| peer.disk == *disk) {
+            let reason = format!("node {node} at {peer_address} does not answer the controller's leader");
+            return Err(not_finalized(&reason));
+        }
+    }
+    check_replicas_run(liveness, registry)
+}
+
+fn check_replicas_run(liveness: &Liveness, registry: &Registry) -> Result<(), Refusal> {
+    for group in registry.groups.iter().filter(|group| group.state() != GroupState::TornDown) {
+        let gid = group.gid;
+        for &Replica { node, member, .. } in &group.replicas {
+            let replica = format!("the replica of {} on node {node}", format::group(gid));
+            if liveness.has_stopped(node, gid) || liveness.stalled_gids(node).contains(&gid) {
+                return Err(not_finalized(&format!("{replica} has stopped or stalled")));
+            }
+            // A node that has not registered is left to the state machine, which refuses for good.
+            if registry.node(node).is_some() && !liveness.has_opened(node, gid, member) {
+                return Err((Code::Paused, format!("{replica} is not known to run; see `flotilla status`")));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn not_finalized(reason: &str) -> Refusal {
+    let message = format!(
+        "the upgrade was not finalized, because {reason}; repair or remove that node as `flotilla status` \
+         describes, or roll the upgrade back"
+    );
+    (Code::Refused, message)
+}
+
 fn not_heard_yet(node: u64) -> String {
     format!("the controller has a new leader, which is waiting to see whether node {node} is still running")
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_proto::ctrl_v1::{GroupRecord, NodeHeartbeat, node_heartbeat};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn finalize_refuses_a_failed_replica_and_waits_for_an_unreported_one() {
+        let replicas = vec![Replica { node: 1, member: 4, disk: 1 }];
+        let groups = vec![GroupRecord { gid: 7, replicas, ..GroupRecord::default() }];
+        let nodes = vec![NodeRecord { node: 1, ..NodeRecord::default() }];
+        let registry = Registry { nodes, groups, ..Registry::default() };
+        let liveness = Liveness::default();
+        let check = || check_replicas_run(&liveness, &registry).map_err(|(code, _)| code);
+        assert_eq!(check(), Err(Code::Paused), "a new leader has no heartbeats");
+        for (member, stalled, stopped_gids, expected) in [
+            (3, false, vec![], Err(Code::Paused)),
+            (4, true, vec![], Err(Code::Refused)),
+            (4, false, vec![7], Err(Code::Refused)),
+            (4, false, vec![], Ok(())),
+        ] {
+            let groups = vec![node_heartbeat::Group { gid: 7, member, stalled, ..Default::default() }];
+            liveness.record_heartbeat(NodeHeartbeat { node: 1, groups, stopped_gids, ..Default::default() });
+            assert_eq!(check(), expected);
+        }
+    }
 }

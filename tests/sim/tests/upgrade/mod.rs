@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_client::{Client, ClientOptions, NewGroup};
+use flotilla_proto::ctrl_v1::command::{Command, Finalize, Kind};
+use flotilla_raft_store::Group;
 use flotilla_sim::host::Crash;
 use flotilla_sim::net::address;
 use flotilla_sim::upgrade::{NEXT, replica_versions, restart_as};
@@ -25,6 +27,13 @@ async fn assert_refuses_to_start(world: &Arc<World>, node: u64, versions: Suppor
     assert_eq!(world.host(node).disk.stats().hash, before, "node {node} has written to its disk");
 }
 
+async fn finalize_unchecked(world: &World) {
+    let replicas = world.hosts().filter_map(|(_, host)| host.with_node(|node| node.replicas().controller()));
+    let leader = replicas.flatten().find(Group::is_leader).expect("a leader");
+    let kind = Some(Kind::Finalize(Finalize { cluster_version: NEXT.max }));
+    leader.propose(Command { request_id: 0, now_ms: 0, kind }).await.expect("a commit");
+}
+
 #[test]
 fn node_can_roll_back_until_finalize_and_keeps_its_data_if_it_tries_later() {
     scripted::with_cluster(scripted::plan(3, 2, vec![(1, vec![1, 2, 3])]), async |world, client| {
@@ -42,9 +51,13 @@ fn node_can_roll_back_until_finalize_and_keeps_its_data_if_it_tries_later() {
         restart_as(&world, 2, NEXT).await;
         assert_eq!(replica_versions(&world), [NEXT.min; 3]);
 
-        // Node 3 misses the Finalize, so nothing on its disk stops the old release.
         world.crash(3, Crash::Kill);
-        admin.finalize(NEXT.max).await.expect("every node has registered the new release");
+        let refusal = admin.finalize(NEXT.max).await.expect_err("node 3 is down").to_string();
+        assert!(refusal.contains("not finalized, because node 3"), "{refusal}");
+
+        // If it stops just after that check, it misses the Finalize, and its disk admits the old release.
+        Box::pin(finalize_unchecked(&world)).await;
+        admin.finalize(NEXT.max).await.expect("a repeated call needs no check");
         restart_as(&world, 3, SUPPORTED).await;
         let error = world.host(3).exit_result().expect("node 3 exits").expect_err("it fails").to_string();
         assert!(error.contains("upgrade this node") && !error.contains("corrupt"), "{error}");
