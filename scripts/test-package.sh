@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Tests the files that scripts/dist.sh has written to DIR. It boots a minimal Debian tree with systemd, in
-# namespaces of its own, and installs, runs, upgrades, removes and purges the package there. Then it installs
-# the tarball. Nothing is installed on the host.
+# namespaces of its own, and installs, runs, upgrades, downgrades, removes and purges the package there. Then
+# it installs the tarball. Nothing is installed on the host.
 #
 #   scripts/test-package.sh DIR
 #
@@ -118,8 +118,9 @@ check_upgrade_and_removal() {
     settings=$(cat /etc/flotilla/flotilla.toml)
     dpkg-deb --raw-extract /test/flotilla_*.deb newer
     sed -i 's/^Version: .*/&+1/' newer/DEBIAN/control
+    echo "# A new setting." >>newer/etc/flotilla/flotilla.toml
     dpkg-deb -Znone --build newer newer.deb
-    expect "still runs the previous version" dpkg --install newer.deb
+    expect "still runs the previous version" dpkg --force-confold --install newer.deb
     has_property MainPID "$pid" || fail "the upgrade restarted the node"
     [ "$(cat /etc/flotilla/flotilla.toml)" = "$settings" ] || fail "the upgrade changed the settings"
     systemctl stop flotilla
@@ -127,11 +128,21 @@ check_upgrade_and_removal() {
     systemctl start flotilla
     has_data
 
+    step "downgrade"
+    pid=$(property MainPID)
+    expect "still runs the previous version" dpkg --force-confold --install /test/flotilla_*.deb
+    has_property MainPID "$pid" || fail "the downgrade restarted the node"
+    [ "$(cat /etc/flotilla/flotilla.toml)" = "$settings" ] || fail "the downgrade changed the settings"
+    [ "$(dpkg-query --show flotilla)" = "$(dpkg-deb --show /test/flotilla_*.deb)" ] ||
+        fail "the newer package is still installed"
+    systemctl restart flotilla
+    has_data
+
     step "remove and install again"
     pid=$(property MainPID)
     dpkg --remove flotilla
     [ ! -e "/proc/$pid" ] && [ ! -e /usr/bin/flotilla ] || fail "the node outlived its package"
-    dpkg --install newer.deb
+    dpkg --install /test/flotilla_*.deb
     has_property UnitFileState enabled || fail "the unit is no longer enabled"
     systemctl start flotilla
     has_data
