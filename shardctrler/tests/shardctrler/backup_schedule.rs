@@ -427,6 +427,29 @@ fn bases_of_new_chains_expire_nothing_and_a_base_stays_until_the_next_is_restora
 }
 
 #[test]
+fn expired_backups_do_not_pile_up_while_points_fail() {
+    let mut cluster = Cluster::new(1);
+    cluster.set(Some(continuous(1)));
+    cluster.record_point(0, (1, 0), 0);
+    let base = cluster.back_up_at(MIDNIGHT);
+    cluster.record_point(1, (1, 1), base);
+    let offered = cluster.back_up_at(MIDNIGHT + HOUR);
+    let mut newest = cluster.back_up_at(MIDNIGHT + 2 * HOUR);
+    for hour in 3..6 {
+        assert_eq!(cluster.backups().next_base(), None);
+        assert_eq!(cluster.backups().next_deletion(), None);
+        let expired = newest;
+        newest = cluster.back_up_at(MIDNIGHT + hour * HOUR);
+        // Withdrawing it from the chain would also withdraw the older base.
+        assert_eq!(cluster.backups().next_deletion().map(|it| (it.job, it.chain)), Some((expired, 0)));
+        cluster.apply(expired, Kind::BackupDeleted(BackupDeleted::default()));
+    }
+    assert_eq!(ids(&cluster.backups().expired), [base, offered]);
+    cluster.record_point(1, (1, 2), offered);
+    assert_eq!(cluster.backups().next_base().map(|it| it.job), Some(newest));
+}
+
+#[test]
 fn chain_outlives_other_options_but_not_its_key_or_its_schedule() {
     let encrypted = |digit: &str, mut schedule: BackupSchedule| {
         schedule.target.get_or_insert_default().key_id = digit.repeat(16);

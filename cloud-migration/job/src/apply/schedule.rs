@@ -211,7 +211,14 @@ fn record_success(backups: &mut Backups, schedule: &BackupSchedule, mut record: 
     let mut counted = (0..backups.kept.len()).filter(|index| !backups.kept[*index].is_extra);
     let oldest = counted.nth_back((schedule.keep as usize).saturating_sub(1)).unwrap_or(0);
     let surplus = oldest.max(backups.kept.len().saturating_sub(limits::BACKUPS_KEPT_MAX));
-    backups.expired.extend(backups.kept.drain(..surplus));
+    for _ in 0..surplus {
+        let mut record = backups.kept.remove(0);
+        // As a part of the chain it would wait for a newer base, and dumps would pile up while points fail.
+        if backups.awaits_point(&record) {
+            record.chain = 0;
+        }
+        backups.expired.push(record);
+    }
     // If deletions keep failing, the list stays bounded and further backups remain at the target.
     backups.expired.truncate(limits::BACKUPS_KEPT_MAX);
 }

@@ -123,7 +123,17 @@ impl Backups {
     /// Returns the backup that becomes a base with the next point, if any.
     pub fn next_base(&self) -> Option<&BackupRecord> {
         let chain = self.chain.as_ref().filter(|chain| chain.id > 0)?;
-        self.kept.last().filter(|record| record.chain == chain.id && record.job > chain.base)
+        let newest = self.kept.last().filter(|record| !self.awaits_point(record));
+        newest.filter(|record| record.chain == chain.id && record.job > chain.base)
+    }
+
+    /// Returns whether no point has been recorded since before an earlier backup than `record` started. Such
+    /// a backup is not offered as a base, so no point can refer to it, not even one that is in flight.
+    pub fn awaits_point(&self, record: &BackupRecord) -> bool {
+        let Some(chain) = self.chain.as_ref().filter(|chain| chain.id > 0) else { return false };
+        let follows_last_point = |it: &BackupRecord| it.chain == chain.id && it.after_point == chain.number;
+        let mut earlier = self.kept.iter().chain(&self.expired).filter(|it| it.job < record.job);
+        follows_last_point(record) && earlier.any(follows_last_point)
     }
 
     /// Returns the expired backup to withdraw or delete next. A base is withdrawn once a newer one can be
