@@ -26,6 +26,8 @@ use crate::{exit, output};
 const ATTEMPTS_MAX: u32 = 25;
 /// The maximum number of rounds if a replica is unreachable.
 const UNREACHABLE_ATTEMPTS_MAX: u32 = 3;
+/// The number of rounds that are allowed however long they take. One write is enough to spoil a round.
+const ATTEMPTS_MIN: u32 = 3;
 /// The time after which no further round starts. Each round scans all data of all replicas.
 const RETRY_DURATION_MAX: Duration = Duration::from_secs(30);
 /// The delay between two rounds.
@@ -102,7 +104,7 @@ async fn check_group(
         let any_unreachable = replicas.iter().any(|replica| replica.error.is_some());
         if !matches!(comparison, Comparison::Unknown(_))
             || (any_unreachable && attempt >= UNREACHABLE_ATTEMPTS_MAX)
-            || started.elapsed() > RETRY_DURATION_MAX
+            || (started.elapsed() > RETRY_DURATION_MAX && (any_unreachable || attempt >= ATTEMPTS_MIN))
         {
             break;
         }
