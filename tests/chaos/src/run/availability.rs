@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use flotilla_checker::history::{Fault, HistoryLine, Operation, Violation};
-use flotilla_checker::invariants::availability;
+use flotilla_checker::invariants::availability::{self, Exemptions};
 use flotilla_types::shard_of_key;
 
 use crate::faults::FaultClass;
@@ -120,25 +120,31 @@ pub(crate) fn context_lines(lines: &[HistoryLine]) -> Vec<HistoryLine> {
     relevant.collect()
 }
 
-/// The shard of each request by its call time, which all its operations share. It is `None` for a Redis
-/// pipeline or a scan that spans shards.
+/// The shards of each request as a bit set, by its call time, which all its operations share. A run has fewer
+/// than 64 shards.
 #[derive(Default)]
-pub(crate) struct RequestShards(HashMap<u64, Option<u32>>);
+pub(crate) struct RequestShards(HashMap<u64, u64>);
 
 impl RequestShards {
     pub fn observe(&mut self, operation: &Operation, shards: u32) {
-        let shard = Some(shard_of_key(operation.key.bytes(), shards).get());
-        let known = self.0.entry(operation.called_ns).or_insert(shard);
-        if *known != shard {
-            *known = None;
-        }
+        let shard = shard_of_key(operation.key.bytes(), shards).get();
+        *self.0.entry(operation.called_ns).or_default() |= 1_u64 << shard;
     }
 
-    /// Keeps only the replies of requests that span shards. Such a request waits for its slowest shard, which
-    /// may be moving, so its duration says nothing about the others.
-    pub fn without_shared_waits(&self, mut history: Vec<Operation>) -> Vec<Operation> {
+    /// Keeps only the replies of the requests that span shards of which `context` exempts one. Such a Redis
+    /// pipeline or scan waits for that shard, so its duration says nothing about the others.
+    pub fn without_exempt_waits(
+        &self,
+        context: &[HistoryLine],
+        mut history: Vec<Operation>,
+    ) -> Vec<Operation> {
+        let exemptions = Exemptions::new(context);
         for operation in &mut history {
-            if let (Some(None), Some(returned_ns)) = (self.0.get(&operation.called_ns), operation.returned_ns)
+            let Some(returned_ns) = operation.returned_ns else { continue };
+            let bits = self.0[&operation.called_ns];
+            let mut shards = (0..u64::BITS).filter(|shard| bits & (1_u64 << *shard) != 0);
+            if bits.count_ones() > 1
+                && shards.any(|shard| exemptions.overlaps(shard, operation.called_ns, returned_ns))
             {
                 operation.called_ns = returned_ns;
             }
@@ -216,20 +222,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_request_within_one_shard_counts_as_waiting_for_it() {
-        let get = |(key, called_ns): (&str, u64)| Operation {
-            client: 1,
-            key: key.to_owned().into(),
-            action: Action::Get,
-            called_ns,
-            returned_ns: Some(9),
-            outcome: OpOutcome::Ok(OpReply::default()),
+    fn request_across_shards_is_exempt_only_while_one_of_them_moves() {
+        let outages = |used: &[u32], called: u64| {
+            let view = |second: u64| {
+                let shard = |shard: u32| {
+                    let phase = if shard == 2 && (19..27).contains(&second) { "pulling" } else { "serving" };
+                    ShardView { shard, phase: phase.to_owned(), ..ShardView::default() }
+                };
+                let shards = (0..3).map(shard).collect();
+                let leader =
+                    ReplicaView { gid: 1, role: "leader".to_owned(), shards, ..ReplicaView::default() };
+                HistoryLine::View(NodeView { at_ns: second * SECOND, node: 1, replicas: Some(vec![leader]) })
+            };
+            let get_from = |shard: &u32| {
+                let mut keys = (0..1000).map(|number| format!("k{number}"));
+                let key = keys.find(|key| shard_of_key(key.as_bytes(), 3).get() == *shard).unwrap();
+                Operation { key: key.into(), ..get(called * SECOND, (called + 5) * SECOND) }
+            };
+            let mut context: Vec<HistoryLine> = (0..40).map(view).collect();
+            let history: Vec<Operation> = used.iter().map(get_from).collect();
+            let mut requests = RequestShards::default();
+            history.iter().for_each(|operation| requests.observe(operation, 3));
+            let history = requests.without_exempt_waits(&context, history);
+            unexplained_outages(&mut context, history).len()
         };
-        let history = [("a", 1), ("b", 1), ("a", 1), ("a", 2), ("{a}x", 2), ("b", 3)].map(get).to_vec();
-        let mut requests = RequestShards::default();
-        history.iter().for_each(|operation| requests.observe(operation, 2));
-        let calls: Vec<u64> = requests.without_shared_waits(history).iter().map(|it| it.called_ns).collect();
-        assert_eq!(calls, [9, 9, 9, 2, 2, 3]);
+        assert_eq!(outages(&[0, 2], 21), 0);
+        assert_eq!(outages(&[0], 21), 1);
+        assert_eq!(outages(&[0, 1], 21), 2);
+        assert_eq!(outages(&[0, 2], 10), 2);
+        assert_eq!(outages(&[0, 2], 30), 2);
     }
 
     #[test]

@@ -127,7 +127,7 @@ impl CheckerResults {
             }
             read += history.len() as u64;
             all.add(check_history_with_limits(&history, &limits), &history);
-            let history = requests.without_shared_waits(history);
+            let history = requests.without_exempt_waits(&context, history);
             all.violations.extend(availability::unexplained_outages(&mut context, history));
         }
         let expected = recorder.op_counts().total;

@@ -61,6 +61,38 @@ pub fn find(lines: &[HistoryLine], above_ns: u64) -> Vec<UnexplainedOutage> {
     found
 }
 
+/// The periods in which a fault, election, move or freeze explains an outage, sorted and disjoint for each
+/// shard.
+#[derive(Debug)]
+pub struct Exemptions(BTreeMap<u32, Vec<ExemptInterval>>);
+
+impl Exemptions {
+    /// Collects the periods from the views and faults in `lines`.
+    pub fn new(lines: &[HistoryLine]) -> Self {
+        let history = SortedHistory::new(lines);
+        let mut shards = unstable_intervals(&history.views);
+        for intervals in shards.values_mut() {
+            intervals.extend(history.faults.iter().map(|fault| attribution_window(fault)));
+            intervals.sort_unstable();
+            intervals.dedup_by(|next, kept| {
+                let overlaps = next.0 <= kept.1;
+                if overlaps {
+                    kept.1 = kept.1.max(next.1);
+                }
+                overlaps
+            });
+        }
+        Self(shards)
+    }
+
+    /// Returns whether `shard` is exempt at some time from `from_ns` to `to_ns`.
+    pub fn overlaps(&self, shard: u32, from_ns: u64, to_ns: u64) -> bool {
+        let intervals = self.0.get(&shard).map_or(&[][..], Vec::as_slice);
+        let next = intervals.partition_point(|(_, until)| *until < from_ns);
+        intervals.get(next).is_some_and(|(since, _)| *since <= to_ns)
+    }
+}
+
 impl UnexplainedOutage {
     /// Returns a violation if clients waited for longer than `bound_ns`.
     pub fn violation(&self, bound_ns: u64) -> Option<Violation> {
