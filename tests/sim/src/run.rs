@@ -388,6 +388,7 @@ pub(crate) fn admin_options(plan: &SimPlan) -> AdminOptions {
         groups_min: 1,
         interval: plan.admin_interval.clone(),
         weights: plan.admin_weights,
+        ..AdminOptions::default()
     }
 }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_client::Client;
+use flotilla_proto::ctrl_v1::GroupState;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -33,6 +34,8 @@ pub struct AdminOptions {
     /// The relative weights of joins, leaves, moves and other operations, in that order. The others are
     /// replica changes, leader transfers, drains and cancelled moves.
     pub weights: [u32; 4],
+    /// The admins wait while the moves of more than this many configs are unfinished.
+    pub unsettled_configs_max: u64,
 }
 
 impl Default for AdminOptions {
@@ -45,6 +48,7 @@ impl Default for AdminOptions {
             groups_min: 1,
             interval: Duration::from_millis(200)..Duration::from_secs(2),
             weights: [1, 1, 3, 0],
+            unsettled_configs_max: u64::MAX,
         }
     }
 }
@@ -116,7 +120,17 @@ impl AdminWorker {
 
     /// Executes one random operation, and returns its name if it succeeded.
     async fn run_one_op(&self, client: &Client, rng: &Rng) -> Option<&'static str> {
-        let op = random_op(&self.options, &client.config(), &client.registry(), rng)?;
+        let config = client.config();
+        let registry = client.registry();
+        let is_behind = registry.groups.iter().any(|group| {
+            group.gid != 0
+                && matches!(group.state(), GroupState::Live | GroupState::Leaving)
+                && config.num.saturating_sub(group.settled) > self.options.unsettled_configs_max
+        });
+        if is_behind {
+            return None;
+        }
+        let op = random_op(&self.options, &config, &registry, rng)?;
         let result = op.execute(&client.admin()).await;
         let outcome = match &result {
             Ok(config) => format!("config {config}"),

@@ -63,6 +63,10 @@ pub(super) async fn inject(
         }
         _ => inject_with_proxy(class, ctx, &links, LinkFault::Stalled, hold).await,
     };
+    // The move is refused during a backup, and nothing else has to use these links.
+    if class == FaultClass::CutMoveLinks && evidence.is_empty() {
+        return Ok(None);
+    }
     Ok(InjectedFault::new(nodes.into_iter().collect::<Vec<_>>(), detail, evidence))
 }
 

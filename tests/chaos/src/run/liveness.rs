@@ -33,6 +33,9 @@ pub(super) async fn check(ctx: &RunContext, fault: &str) {
                 return;
             }
             if Instant::now() >= deadline {
+                if is_frozen_for_backup(ctx) {
+                    return;
+                }
                 let message =
                     format!("during {fault}, node {node} did not serve within {LIVENESS_TIMEOUT:?}: {error}");
                 return ctx.recorder.violation("availability", &message);
@@ -94,6 +97,13 @@ async fn ensure_link_is_reported(ctx: &RunContext, (from, to): (u64, u64)) -> Re
     let is_needed = groups.any(|nodes| nodes.contains(&from) && nodes.contains(&to));
     ensure!(is_reported || !is_needed, "the link is not among the problems {problems:?}");
     Ok(())
+}
+
+/// A backup that freezes writes until it is done may itself be waiting for the faulty disk or link.
+fn is_frozen_for_backup(ctx: &RunContext) -> bool {
+    let status = ctx.cluster_status();
+    let Some((_, controller)) = status.leader_replica(0) else { return false };
+    controller.jobs.iter().any(|job| job.frozen && !job.is_terminal())
 }
 
 /// The admin workload may have shrunk a group, whose quorum then depends on the faulty disk or link.

@@ -35,13 +35,15 @@ use crate::host::command::run;
 const DELAY_BETWEEN_MIGRATIONS: Duration = Duration::from_secs(3);
 /// The delay before cancelling, for the migrations that are chosen to be cancelled.
 const CANCEL_DELAY: std::ops::Range<Duration> = Duration::ZERO..Duration::from_secs(6);
-/// How long any other migration may run during the fault phase before it is cancelled.
-const MIGRATION_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long any other migration may run beyond its drain timeout before it is cancelled.
+const MIGRATION_TIMEOUT: Duration = Duration::from_secs(20);
 /// The timeout of one CLI command. Faults can delay commands considerably.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a migration waits for shard moves to finish during the fault phase. The final migration waits
-/// longer, because some runs throttle moves so that they take 30 s or more.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a migration waits for shard moves to finish during the fault phase: a sixth of the run, within
+/// this range. A long run has larger shards and longer faults.
+const DRAIN_TIMEOUT: std::ops::Range<Duration> = Duration::from_secs(10)..Duration::from_secs(45);
+/// A run must complete one migration under faults for each such period.
+const RUN_TIME_PER_DUMP_MAX: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// The S3 server and bucket that migrations upload to.
@@ -134,7 +136,7 @@ impl MigrationWorkload {
         let task = tokio::spawn(run_until_stopped(
             cli.clone(),
             Rng::new(options.seed).fork("migrations", 3),
-            DELAY_BETWEEN_MIGRATIONS.max(options.run_duration / 60),
+            options.run_duration,
             stop.clone(),
         ));
         Ok(Self { stop, task, cli, _proxy: proxy })
@@ -166,9 +168,11 @@ impl MigrationWorkload {
 async fn run_until_stopped(
     cli: Arc<MigrationCli>,
     rng: Rng,
-    delay_max: Duration,
+    run_duration: Duration,
     stop: CancellationToken,
 ) -> BTreeMap<String, u64> {
+    let delay_max = DELAY_BETWEEN_MIGRATIONS.max(run_duration / 60);
+    let drain = (run_duration / 6).clamp(DRAIN_TIMEOUT.start, DRAIN_TIMEOUT.end);
     let mut final_states = BTreeMap::new();
     for number in 1.. {
         tokio::select! {
@@ -178,13 +182,20 @@ async fn run_until_stopped(
         let freeze_until = ["pinned", "dumped", "done"];
         let freeze_until = rng.pick(&freeze_until).copied().unwrap_or("dumped");
         // If the start is refused or its outcome is unknown, wait for whichever migration is the latest.
-        drop(cli.start_migration(&number.to_string(), freeze_until, DRAIN_TIMEOUT).await);
-        let cancel_after = if rng.permille(400) { rng.duration(CANCEL_DELAY) } else { MIGRATION_TIMEOUT };
+        drop(cli.start_migration(&number.to_string(), freeze_until, drain).await);
+        let cancel_after =
+            if rng.permille(400) { rng.duration(CANCEL_DELAY) } else { drain + MIGRATION_TIMEOUT };
         let state = tokio::select! {
             () = stop.cancelled() => break,
             state = cli.wait_or_cancel(cancel_after) => state,
         };
         *final_states.entry(state).or_default() += 1;
+    }
+    let done = cli.requested.lock().iter().filter(|requested| requested.done_ns.is_some()).count() as u64;
+    let done_min = run_duration.as_secs() / RUN_TIME_PER_DUMP_MAX.as_secs();
+    if done < done_min {
+        let message = format!("{done} migrations completed under faults, expected at least {done_min}");
+        cli.recorder.violation("non-vacuity", &message);
     }
     final_states
 }

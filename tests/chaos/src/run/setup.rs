@@ -47,6 +47,12 @@ const TXN_FULL_RATE_CLIENTS: usize = 24;
 const WATCH_KEEP: &str = "2m";
 /// How long events must be retained. Clock faults and the limit in bytes can shorten [`WATCH_KEEP`].
 const EVENT_RETENTION_MIN: Duration = Duration::from_secs(30);
+/// The duration from which a run has enough data to need the next two limits.
+const LONG_RUN_MIN: Duration = Duration::from_secs(180);
+/// Buffers that are sized for a large host would fill throughout the run, which looks like a leak.
+const LONG_RUN_MEMORY_BYTES: u64 = 512 << 20;
+/// Without this limit, the admins request moves faster than they finish, and every backup times out.
+const LONG_RUN_UNSETTLED_CONFIGS_MAX: u64 = 3;
 
 /// The parameters of a run, derived from the seed, the options and the host's capabilities.
 #[derive(Clone, Debug)]
@@ -102,7 +108,7 @@ impl RunParams {
         let slow_move_rate = 1024 * scaled_bytes;
         // Each chunk takes a round trip and an fsync, so chunks of one row cannot outrun the writers.
         let chunk_sizes = [12 * scaled_bytes, 160 * scaled_bytes, u64::MAX].map(|bytes| bytes.min(1 << 20));
-        let settings = vec![
+        let mut settings = vec![
             ("block_cache_bytes".to_owned(), (8 << 20).to_string()),
             // Each group appends a few hundred entries per second, so a node that is down for long needs a
             // snapshot.
@@ -110,6 +116,9 @@ impl RunParams {
             ("chunk_bytes".to_owned(), pick(&rng, &chunk_sizes)),
             ("bulk_bytes_min".to_owned(), pick(&rng, &[300, 1 << 20])),
         ];
+        if options.duration >= LONG_RUN_MIN {
+            settings.push(("memory_limit_bytes".to_owned(), LONG_RUN_MEMORY_BYTES.to_string()));
+        }
         let cluster_settings = vec![
             ("move-bytes-per-second".to_owned(), pick(&rng, &[0, slow_move_rate, 4 * slow_move_rate])),
             ("watch-keep".to_owned(), WATCH_KEEP.to_owned()),
@@ -178,7 +187,15 @@ impl RunParams {
         // and cancelled moves). The last weight is low because the faults that destroy a disk cannot run
         // during a replica change.
         let weights = [4, 4, 12, 2];
-        AdminOptions { seed: options.seed, groups: self.groups.clone(), weights, ..AdminOptions::default() }
+        let unsettled_configs_max =
+            if options.duration >= LONG_RUN_MIN { LONG_RUN_UNSETTLED_CONFIGS_MAX } else { u64::MAX };
+        AdminOptions {
+            seed: options.seed,
+            groups: self.groups.clone(),
+            weights,
+            unsettled_configs_max,
+            ..AdminOptions::default()
+        }
     }
 
     async fn create_network(&self, tag: &RunTag, nodes: u64) -> Result<Network> {

@@ -23,6 +23,9 @@ use crate::node::node_set::NodeSet;
 /// The target number of operations to check at a time, which takes a few GB of memory. A shard is never
 /// split, so a part can be larger.
 const PART_OPS_TARGET: u64 = 2_000_000;
+/// The number of operations above which `porcupine`'s timeout for a key shrinks in proportion, to a fiftieth
+/// at most. The keys that time out would otherwise take longer than the run. `wgl` keeps its limits.
+const FULL_SEARCH_OPS_MAX: u64 = 200_000;
 
 /// A summary of the checks that ran.
 pub(crate) struct CheckSummary {
@@ -110,7 +113,9 @@ impl CheckerResults {
     /// verified only among the shards of each part.
     fn compute(recorder: &HistoryRecorder, shards: u32, dumps: &[DumpContents], parts: u32) -> Result<Self> {
         let parts = parts.clamp(1, shards);
-        let limits = CheckLimits { shards: Some(shards), ..CheckLimits::default() };
+        let expected = recorder.op_counts().total;
+        let mut limits = CheckLimits { shards: Some(shards), ..CheckLimits::default() };
+        limits.search_time_max /= (expected / FULL_SEARCH_OPS_MAX).clamp(1, 50) as u32;
         let mut context = recorder.with_lines(availability::context_lines);
         let mut all = Self::default();
         let mut read = 0;
@@ -130,7 +135,6 @@ impl CheckerResults {
             let history = requests.without_exempt_waits(&context, history);
             all.violations.extend(availability::unexplained_outages(&mut context, history));
         }
-        let expected = recorder.op_counts().total;
         ensure!(read == expected, "the history file has {read} operations, expected {expected}");
         all.violations.extend(check_enough_decided(&all.verdicts));
         Ok(all)
