@@ -16,7 +16,8 @@ DIR=$(mktemp -d)
 readonly WEED DIR BUCKET="http://127.0.0.1:$((BASE_PORT + 13))/buckets/dumps/"
 export AWS_ENDPOINT_URL="http://127.0.0.1:$((BASE_PORT + 14))"
 export AWS_ACCESS_KEY_ID=test AWS_SECRET_ACCESS_KEY=test
-trap 'jobs -p | xargs -r kill -9 || true; wait 2>/dev/null; rm -r "$DIR"' EXIT
+keep=0
+trap 'jobs -p | xargs -r kill -9 || true; wait 2>/dev/null; ((keep)) || rm -r "$DIR"' EXIT
 
 "$WEED" -logtostderr server -filer -s3 -ip=127.0.0.1 -ip.bind=127.0.0.1 -dir="$DIR" \
     -master.port=$((BASE_PORT + 11)) -volume.port=$((BASE_PORT + 12)) -filer.port=$((BASE_PORT + 13)) \
@@ -31,4 +32,5 @@ request() {
 request -X POST "$BUCKET"
 request --fail -X PUT --data-binary ready "${BUCKET}ready"
 request "$AWS_ENDPOINT_URL"
-"$LAB" chaos --redis --migrations dumps --require-all-faults "$@"
+"$LAB" chaos --redis --migrations dumps --require-all-faults "$@" ||
+    { keep=1; echo "the object store's log and data are in $DIR" >&2; exit 1; }

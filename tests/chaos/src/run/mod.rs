@@ -68,6 +68,7 @@ pub(crate) async fn run(
     // Wait for the poller to stop. It may be writing to the history, which is read back below.
     drop((&mut cluster.poller_task).await);
     let ctx = &cluster.ctx;
+    (options.progress)(&format!("checking the history in {}", ctx.recorder.path().display()));
     verdict::check_for_panics(&ctx.recorder, &ctx.nodes);
     // If any requested fault is supported, at least one must have been injected.
     let faults_min = usize::from(!params.classes.is_empty());
@@ -127,6 +128,12 @@ async fn run_workload(
     load.wait_for_acks(50, setup::BOOTSTRAP_TIMEOUT).await?;
     // Measure the baseline throughput before faults, transactions across shards and migrations start.
     sleep(availability::BASELINE_DURATION).await;
+    let baseline = availability::measure(&[], ctx.recorder.op_counts().acks, ctx.stopwatch.now_ns());
+    let throughput_min = options.throughput_min;
+    (options.progress)(&format!(
+        "{:.0} operations/s so far; the minimum is {throughput_min:.0}",
+        baseline.per_second
+    ));
     let mut txns = TxnWorkload::start(setup::txn_options(options), client_factory);
     txns.wait_for_acks(30, setup::BOOTSTRAP_TIMEOUT).await?;
     let migrations = start_migrations(options, cluster).await?;

@@ -58,12 +58,18 @@ impl Nemesis<'_> {
         if self.classes.is_empty() {
             return sleep_until(deadline).await;
         }
+        let mut reported = 0;
         while Instant::now() < deadline
             || (self.require_all_faults
                 && !self.pending_classes().is_empty()
                 && Instant::now() < deadline + OVERTIME_MAX)
         {
             self.run_episode().await;
+            let violations = self.ctx.recorder.violations();
+            for violation in &violations[reported..] {
+                (self.progress)(&format!("the run will fail, {}: {}", violation.check, violation.message));
+            }
+            reported = violations.len();
             let delay = self.rng.duration(DELAY_BETWEEN_EPISODES);
             sleep(delay).await;
         }
@@ -148,7 +154,9 @@ impl Nemesis<'_> {
 
     fn record_fault(&mut self, class: FaultClass, fault: Fault) -> String {
         *self.injected.entry(class).or_default() += 1;
-        let description = format!("{} {:?} {}", fault.kind, fault.nodes, fault.detail);
+        let warning =
+            if fault.evidence.is_empty() { " (no visible effect, so the run will fail)" } else { "" };
+        let description = format!("{} {:?} {}{warning}", fault.kind, fault.nodes, fault.detail);
         self.ctx.recorder.put(HistoryLine::Fault(fault));
         description.trim_end().to_owned()
     }

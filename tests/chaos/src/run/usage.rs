@@ -6,11 +6,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
 
 use super::context::RunContext;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+const METRICS_INTERVAL: Duration = Duration::from_secs(60);
+const METRICS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The number of equal periods for which the use is reported.
 const PERIODS: usize = 6;
 /// The shortest run in whose first third the caches, logs and change feeds reach their sizes.
@@ -38,12 +42,36 @@ pub(super) async fn measure(ctx: &RunContext, faults: impl Future<Output = ()>) 
     tokio::select! {
         () = faults => {}
         () = sampling => {}
+        () = save_metrics(ctx) => {}
     }
     let usage = summarize(&samples, &ctx.nodes.ids());
+    ctx.recorder.event("usage", None, &format!("{usage:?}"));
     if started.elapsed() >= CHECKED_DURATION_MIN {
         find_growth(&usage).iter().for_each(|message| ctx.recorder.violation("resource-bounds", message));
     }
     usage
+}
+
+/// Periodically saves each node's metrics in its directory, where they show what grew in a failed run.
+async fn save_metrics(ctx: &RunContext) {
+    loop {
+        sleep(METRICS_INTERVAL).await;
+        let name = format!("metrics-{:05}s.txt", Duration::from_nanos(ctx.stopwatch.now_ns()).as_secs());
+        for (node, address) in ctx.nodes.ids().into_iter().zip(ctx.nodes.http_endpoints()) {
+            let saving = async {
+                let mut stream = TcpStream::connect(&address).await?;
+                stream
+                    .write_all(format!("GET /metrics HTTP/1.0\r\nHost: {address}\r\n\r\n").as_bytes())
+                    .await?;
+                let mut response = Vec::new();
+                stream.read_to_end(&mut response).await?;
+                std::fs::write(ctx.nodes.node(node)?.spec.dir.join(&name), response)?;
+                anyhow::Ok(())
+            };
+            // A fault may have made the node unreachable.
+            drop(timeout(METRICS_TIMEOUT, saving).await);
+        }
+    }
 }
 
 fn sample(ctx: &RunContext) -> Sample {
