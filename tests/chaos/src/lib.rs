@@ -134,7 +134,7 @@ pub struct ChaosReport {
     pub redis_counts: BTreeMap<String, u64>,
     /// The HTTP requests. See [`flotilla_workload::HttpTarget::counts`].
     pub http_counts: BTreeMap<String, u64>,
-    /// How often a lock was held until its release (`locks`), and a set of queues was checked (`queues`).
+    /// How often the checks `locks`, `queues`, `pubsub` and `http-watch` passed.
     pub rounds: BTreeMap<String, u64>,
     /// The nodes' memory, open files and disk use.
     pub usage: UsageOverTime,

@@ -88,7 +88,7 @@ pub struct ChaosArgs {
     #[arg(long)]
     no_moves: bool,
     /// Make four of five clients speak the Redis protocol: single commands, pipelines, MGET, MULTI, WATCH and
-    /// EVAL. Further clients run job queues
+    /// EVAL. Further clients run job queues and pub/sub
     #[arg(long)]
     redis: bool,
     /// Continuously run cloud migrations to this S3 bucket, and cancel some of them. The server and keys are

@@ -144,10 +144,16 @@ impl GatewayClient {
         idempotency_key: &str,
         limit: Duration,
     ) -> Result<TxnReply, Status> {
-        if let (Some(http), GatewayRequest::Single(single)) = (&self.http, request)
+        if let Some(http) = &self.http
             && self.rng.permille(500)
         {
             let node = self.current.load(Ordering::Relaxed);
+            let single = match request {
+                GatewayRequest::Single(single) => single,
+                GatewayRequest::Txn(txn) => {
+                    return Box::pin(http.txn(node, txn, idempotency_key, limit)).await;
+                }
+            };
             if let Some(reply) = Box::pin(http.send(node, single, idempotency_key, limit)).await? {
                 return Ok(TxnReply { succeeded: true, replies: vec![reply], counter: None });
             }

@@ -14,6 +14,8 @@
 //! TxnWorkload::start    runs transactions across shards, and watchers        (txn)
 //! QueueWorkload::start  runs job queues on Redis collections                 (queues)
 //! LockWorkload::run     takes one lock in turns                              (locks)
+//! run_http_watch        watches a counter over HTTP                          (http_watch)
+//! run_pubsub            publishes Redis messages between nodes               (redis)
 //! AdminWorkload::start  changes groups, shards, replicas and leaders         (admins, admin_ops)
 //! final_reads           reads every key once more at the end of the run      (final_reads)
 //! ```
@@ -47,6 +49,7 @@ mod final_reads;
 mod gateway;
 mod generator;
 mod http;
+mod http_watch;
 mod keys;
 mod locks;
 mod options;
@@ -66,11 +69,13 @@ mod worker;
 mod worker_pool;
 
 pub use self::redis::RedisTarget;
+pub use self::redis::pubsub::run_pubsub;
 pub use admins::{AdminOpCounts, AdminOptions, AdminWorkload};
 pub use context::WorkloadContext;
 pub use execute::execute;
 pub use final_reads::{FinalReadError, final_reads};
 pub use http::HttpTarget;
+pub use http_watch::run_http_watch;
 pub use locks::{Clocks, LockWorkload};
 pub use options::{OPS_PER_KEY_MAX, OpMix, WORKERS_PER_KEY_MAX, WorkloadOptions};
 pub use queues::{QueueWorkload, SCRATCH_PREFIX};

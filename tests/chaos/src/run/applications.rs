@@ -1,10 +1,13 @@
-//! Runs the workloads that check themselves instead of writing to the history: a lock, and Redis job queues.
+//! Runs the workloads that check themselves instead of writing to the history: a lock, an HTTP watch, and
+//! Redis job queues and pub/sub.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_workload::{Clocks, LockWorkload, QueueWorkload, RedisTarget, WorkloadContext};
+use flotilla_workload::{
+    Clocks, LockWorkload, QueueWorkload, RedisTarget, WorkloadContext, run_http_watch, run_pubsub,
+};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -37,12 +40,18 @@ impl Applications {
         if let Some(redis) = &cluster.redis {
             let queues = run_queues(context.clone(), redis.clone(), options.clone(), stop.clone());
             tasks.push(("queues", AbortOnDropHandle::new(tokio::spawn(queues))));
+            let pubsub = run_pubsub(redis.clone(), stop.clone());
+            tasks.push(("pubsub", AbortOnDropHandle::new(tokio::spawn(pubsub))));
+        }
+        if let Some(http) = &cluster.http {
+            let watch = run_http_watch(http.clone(), stop.clone());
+            tasks.push(("http-watch", AbortOnDropHandle::new(tokio::spawn(watch))));
         }
         Self { stop, tasks }
     }
 
-    /// Stops the workloads on a healed cluster and records their violations. Returns the numbers of completed
-    /// terms of the lock and of rounds of the queues, by the name of their check.
+    /// Stops the workloads on a healed cluster and records their violations. Returns how often each check
+    /// passed.
     pub async fn finish(self, recorder: &HistoryRecorder, limit: Duration) -> BTreeMap<String, u64> {
         self.stop.cancel();
         let mut counts = BTreeMap::new();

@@ -23,6 +23,8 @@ use crate::history::{Action, ByteString, Expected, OpOutcome, OpReply, Operation
 
 /// The key of the lock workloads, which check it themselves and record no history.
 pub const LOCK_KEY: &str = "contended-lock";
+/// The key of the HTTP watcher, whose writes are not in the history.
+pub const WATCHED_COUNTER_KEY: &str = "watched-counter";
 
 /// The contents of a dump, read back from the object store.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -228,6 +230,7 @@ fn check_rows(dump: &DumpContents, history: &[Operation]) -> Vec<String> {
         }
         let has_other_checker = key.bytes().starts_with(crate::txn::KEY_PREFIX.as_bytes())
             || key.bytes() == LOCK_KEY.as_bytes()
+            || key.bytes() == WATCHED_COUNTER_KEY.as_bytes()
             || flotilla_types::keys::is_reserved(key.bytes());
         if !keys.contains_key(key) && !has_other_checker {
             problems.push(format!("{key} is in the dump but was never written"));

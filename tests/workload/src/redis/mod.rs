@@ -7,6 +7,7 @@
 //! Replies carry no versions, so the `version` checker leaves the keys that these clients write undecided.
 
 mod commands;
+pub(crate) mod pubsub;
 
 use std::collections::BTreeMap;
 use std::io;

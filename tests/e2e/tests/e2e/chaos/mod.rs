@@ -86,9 +86,10 @@ async fn short_run_passes_and_cleans_up() {
         assert!(report["transactions"][counter].as_u64() > Some(0), "{counter} is zero: {report}");
     }
     assert_eq!(report["transactions"]["watch_final_states"], 4, "{report}");
-    for request in ["GET kv", "PUT kv", "POST append"] {
+    for request in ["GET kv", "PUT kv", "POST append", "POST txn"] {
         assert!(report["http"][request].as_u64() > Some(0), "{request} is zero: {report}");
     }
+    assert!(report["rounds"]["http-watch"].as_u64() > Some(0), "{report}");
     assert!(report["rounds"]["locks"].as_u64() > Some(0), "{report}");
     let memory = report["usage"]["memory in MiB"]["1"].as_array().expect("the memory of node 1");
     assert!(memory.iter().any(|median| median.as_u64() > Some(0)), "{report}");
