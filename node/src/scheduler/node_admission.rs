@@ -164,6 +164,9 @@ pub async fn check_finalize(
             let reason = format!("node {node} at {peer_address} does not answer the controller's leader");
             return Err(not_finalized(&reason));
         }
+        if liveness.is_stopping(*node) {
+            return Err(not_finalized(&format!("node {node} is shutting down")));
+        }
     }
     check_replicas_run(liveness, registry)
 }

@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use flotilla_client::Client;
 use flotilla_node::Node;
+use flotilla_proto::ctrl_v1::command::{Command, Finalize, Kind};
+use flotilla_raft_store::Group;
 use flotilla_types::cluster_version::{SUPPORTED, SupportedVersions};
 use flotilla_types::{GroupId, StateMachine};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -42,6 +44,16 @@ pub fn replica_versions(world: &World) -> Vec<u32> {
     world.hosts().filter_map(|(_, host)| host.with_node(versions)).flatten().collect()
 }
 
+/// Proposes a Finalize without the leader's check that all nodes run, as if one had stopped just after it.
+pub async fn finalize_unchecked(world: &World) {
+    let replica = |id: HostId| world.host(id).with_node(|node| node.replicas().controller()).flatten();
+    let Some(leader) = world.host_ids().into_iter().filter_map(replica).find(Group::is_leader) else {
+        return;
+    };
+    let kind = Some(Kind::Finalize(Finalize { cluster_version: NEXT.max }));
+    drop(timeout(STEP_INTERVAL, leader.propose(Command { request_id: 0, now_ms: 0, kind })).await);
+}
+
 fn restart(world: &Arc<World>, id: HostId) {
     if world.crash(id, Crash::Kill) {
         world.start(id);
@@ -52,6 +64,9 @@ fn restart(world: &Arc<World>, id: HostId) {
 async fn upgrade_and_finalize(world: &Arc<World>, client: &Client) {
     let admin = client.with_timeout(3 * STEP_INTERVAL).admin();
     while admin.finalize(NEXT.max).await.is_err() {
+        if world.plan.seed % 2 == 1 {
+            Box::pin(finalize_unchecked(world)).await;
+        }
         let nodes = admin.registry().await.unwrap_or_default().nodes;
         for old in nodes.iter().filter(|record| record.cluster_version_max < NEXT.max) {
             restart(world, old.node);

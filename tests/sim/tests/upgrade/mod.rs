@@ -6,11 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_client::{Client, ClientOptions, NewGroup};
-use flotilla_proto::ctrl_v1::command::{Command, Finalize, Kind};
-use flotilla_raft_store::Group;
 use flotilla_sim::host::Crash;
 use flotilla_sim::net::address;
-use flotilla_sim::upgrade::{NEXT, replica_versions, restart_as};
+use flotilla_sim::upgrade::{NEXT, finalize_unchecked, replica_versions, restart_as};
 use flotilla_sim::world::World;
 use flotilla_types::cluster_version::{SUPPORTED, SupportedVersions};
 use tokio::time::sleep;
@@ -25,13 +23,6 @@ async fn assert_refuses_to_start(world: &Arc<World>, node: u64, versions: Suppor
     restart_as(world, node, versions).await;
     assert!(!world.host(node).is_running(), "node {node} has started with {versions:?}");
     assert_eq!(world.host(node).disk.stats().hash, before, "node {node} has written to its disk");
-}
-
-async fn finalize_unchecked(world: &World) {
-    let replicas = world.hosts().filter_map(|(_, host)| host.with_node(|node| node.replicas().controller()));
-    let leader = replicas.flatten().find(Group::is_leader).expect("a leader");
-    let kind = Some(Kind::Finalize(Finalize { cluster_version: NEXT.max }));
-    leader.propose(Command { request_id: 0, now_ms: 0, kind }).await.expect("a commit");
 }
 
 #[test]
