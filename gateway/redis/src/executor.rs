@@ -20,7 +20,7 @@ use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Compare, Txn};
 use flotilla_server::shares::{Resource, UserQueue};
 use flotilla_types::keys::split_database;
-use flotilla_types::{GroupId, shard_of_key};
+use flotilla_types::{GroupId, ShardId, shard_of_key};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -159,11 +159,21 @@ impl Executor {
     }
 
     /// Returns the groups of the keys that `batches` declare or watch, according to the cached topology.
-    pub fn groups_of(&self, batches: &[Arc<AtomicBatch>]) -> BTreeSet<GroupId> {
+    fn groups_of(&self, batches: &[Arc<AtomicBatch>]) -> BTreeSet<GroupId> {
         let view = self.gateway().topology();
-        let keys = batch::actions(batches).flat_map(|action| action.request.keys());
-        let keys = keys.chain(batches.iter().flat_map(|batch| &batch.watches).map(|watch| &watch.key));
-        keys.map(|key| view.config.owner(shard_of_key(key, view.registry.shards.max(1)))).collect()
+        shards_of(batches, view.registry.shards).map(|shard| view.config.owner(shard)).collect()
+    }
+
+    /// Returns what `batches` need that can be unavailable on its own: each of their groups, or each of their
+    /// shards in a group with unfinished moves. The topology does not say which of those is moving.
+    pub fn failure_domains(&self, batches: &[Arc<AtomicBatch>]) -> BTreeSet<(GroupId, Option<ShardId>)> {
+        let view = self.gateway().topology();
+        let domain = |shard: ShardId| {
+            let gid = view.config.owner(shard);
+            let has_moves = view.registry.group(gid.get()).is_some_and(|it| it.settled < view.config.num);
+            (gid, has_moves.then_some(shard))
+        };
+        shards_of(batches, view.registry.shards).map(domain).collect()
     }
 
     /// Executes all `batches` as one transaction without an earlier read, or returns `None` and writes
@@ -313,6 +323,13 @@ impl Executor {
             if has_no_effect { Error { reason: Reason::Unavailable, ..error } } else { error }
         })
     }
+}
+
+/// Returns the shard of each key that `batches` declare or watch, in a cluster with `shards` shards.
+fn shards_of(batches: &[Arc<AtomicBatch>], shards: u32) -> impl Iterator<Item = ShardId> {
+    let keys = batch::actions(batches).flat_map(|action| action.request.keys());
+    let keys = keys.chain(batches.iter().flat_map(|batch| &batch.watches).map(|watch| &watch.key));
+    keys.map(move |key| shard_of_key(key, shards.max(1)))
 }
 
 fn is_one_command(batches: &[Arc<AtomicBatch>]) -> bool {

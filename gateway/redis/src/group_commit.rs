@@ -17,7 +17,8 @@
 //! * If the outcome of a commit is unknown, it is unknown for every batch in it.
 //! * Each account has its own claims, so that no user queues behind the scripts of another.
 //! * While commits fail or stall, each set of groups has its own claims, so that windows which need an
-//!   unavailable group, or wait for a slower clock, do not keep failing or delaying the others.
+//!   unavailable group, or wait for a slower clock, do not keep failing or delaying the others. In a group
+//!   with unfinished moves, each shard counts as a group. See [`Executor::failure_domains`].
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap, VecDeque};
@@ -165,8 +166,8 @@ impl Queues {
     /// Returns the claims of `window`, with repetitions.
     pub fn claims_of(&self, executor: &Executor, window: &[Arc<AtomicBatch>]) -> Vec<Claim> {
         let has_outage = self.state.lock().separate_until.is_some_and(|until| Instant::now() < until);
-        let groups = has_outage.then(|| executor.groups_of(window));
-        let scope = self.hasher.hash_one((window[0].call.caller.account(), groups));
+        let domains = has_outage.then(|| executor.failure_domains(window));
+        let scope = self.hasher.hash_one((window[0].call.caller.account(), domains));
         let keys = batch::stored_keys(window, |action| action.request.command.may_write());
         let mut claims: Vec<_> = keys.map(|key| self.hasher.hash_one((scope, key))).collect();
         for action in batch::actions(window).filter(|action| action.request.command.may_write()) {
@@ -382,7 +383,7 @@ impl Worker {
         if let Ok(result) = timeout(STALL, &mut work).await {
             return result;
         }
-        if self.executor.groups_of(batches).len() <= 1 {
+        if self.executor.failure_domains(batches).len() <= 1 {
             return work.await;
         }
         self.state().lock().split(self.queue);
