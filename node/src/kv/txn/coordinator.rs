@@ -211,6 +211,7 @@ impl Request {
                     );
                 }
                 _ if !self.has_time() => return reply,
+                (Code::NotReady, _) if self.needs_suspect() => continue,
                 (Code::OutDated, _) => {}
                 (Code::KeyLocked, Locking::Parallel(_)) => may_be_parallel = false,
                 (Code::KeyLocked, Locking::Ordered(_)) => ordered_wait = TIMEOUT_MAX.min(2 * ordered_wait),
@@ -232,6 +233,12 @@ impl Request {
             }
             txns.hit(code_probe::TXN_CONFLICT);
         }
+    }
+
+    // If so, the next attempt waits for that shard without locks.
+    fn needs_suspect(&self) -> bool {
+        let (_, groups) = self.locate();
+        groups.values().any(|shards| self.handler.find_suspect(shards).is_some())
     }
 
     /// Returns whether there is time for another attempt.
@@ -337,11 +344,11 @@ impl Request {
         &self,
         attempt: AttemptId,
         inline: &Txn,
-        mut groups: Groups,
+        groups: Groups,
         locking: Locking,
         prepared: &mut Prepared,
     ) -> Result<(), Reply> {
-        self.handler.probe_suspects(&groups, &self.parts, self.limits).await?;
+        let mut groups = self.handler.probe_suspects(groups, &self.parts, self.limits).await?;
         let mut lock_wait = self.limits.lock_wait;
         match locking {
             Locking::Parallel(later_wait) => {

@@ -4,6 +4,9 @@
 //!
 //! Every step may be repeated, so a step with an unknown outcome is simply sent again. A wrong route is safe,
 //! because only the group that serves a shard answers for it.
+//!
+//! A shard that steps keep failing to reach is a *suspect*. It gets no `Prepare`, so an attempt that needs it
+//! aborts and releases its other keys. The next attempt waits for the shard before it takes any lock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -36,6 +39,8 @@ const PROMPT_RETRIES: u32 = 3;
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(100));
 /// After this many failures in one group, another group is asked whether it still serves the shard.
 const GROUP_FAILURES_MAX: u32 = 8;
+/// A `Prepare` that still fails after this long makes its shards suspects, however few its failures were.
+const PREPARE_RETRY_TIME: Duration = Duration::from_millis(500);
 /// A leader that has not answered for this long is searched for again. It may have fallen silent meanwhile.
 const LEADER_AGE_MAX: Duration = Duration::from_secs(5);
 /// How long that search waits for the replicas.
@@ -55,7 +60,7 @@ pub(super) struct Routes {
     serving: BTreeMap<ShardId, GroupId>,
     /// The leader of each group, and when it last answered.
     leaders: BTreeMap<GroupId, (NodeId, Instant)>,
-    /// The shards that a step has failed to reach, until one reaches them again.
+    /// The shards that a step has failed to reach, until a read reaches them.
     suspects: BTreeSet<ShardId>,
 }
 
@@ -148,6 +153,8 @@ struct Delivery {
     node: Option<NodeId>,
     failures: u32,
     group_failures: u32,
+    /// When the step began.
+    started: Instant,
 }
 
 #[allow(clippy::large_enum_variant, reason = "it is returned and matched at once")]
@@ -166,8 +173,8 @@ pub(super) struct Calls<'a> {
 
 impl Calls<'_> {
     /// Returns the next final result and its shards, or `None` once every shard has had one. An error is a
-    /// refusal for a reason other than the route, or `NotReady` at the deadline. An earlier message of the
-    /// step may have been applied all the same.
+    /// refusal for a reason other than the route, or `NotReady` at the deadline or for the `Prepare` of a
+    /// suspect. An earlier message of the step may have been applied all the same.
     pub async fn next(&mut self) -> Option<(Vec<ShardId>, StepResult)> {
         loop {
             match self.running.next().await? {
@@ -195,19 +202,31 @@ impl CommandHandler {
         let mut calls = Calls { handler: self, step, limits, running: FuturesUnordered::new() };
         for (gid, shards) in groups {
             let node = self.known_leader(gid, None);
-            calls.start(Delivery { shards, gid, node, failures: 0, group_failures: 0 });
+            calls.start(Delivery {
+                shards,
+                gid,
+                node,
+                failures: 0,
+                group_failures: 0,
+                started: Instant::now(),
+            });
         }
         calls
     }
 
     async fn deliver(&self, mut delivery: Delivery, step: Step<'_>, mut limits: StepLimits) -> Delivered {
+        let is_prepare = matches!(step, Step::Prepare { .. });
+        if is_prepare && let Some(shard) = self.find_suspect(&delivery.shards) {
+            let refusal = unavailable(shard, delivery.gid, "recent requests have failed");
+            return Delivered::Answered(delivery.shards, Err(refusal));
+        }
         if delivery.node.is_none() {
             delivery.node = Box::pin(self.search_leader(delivery.gid, limits.deadline)).await;
         }
         let Delivery { gid, node, .. } = delivery;
         if delivery.failures == 0 {
             self.txns.inject_delay().await;
-        } else if matches!(step, Step::Prepare { .. }) {
+        } else if is_prepare {
             // The step may have been split, and its other messages may have taken their locks.
             limits.lock_wait = limits.lock_wait.min(HOLDER_LOCK_WAIT);
         }
@@ -215,7 +234,7 @@ impl CommandHandler {
         let mut result = self.call_node(node, message, limits.deadline).await;
         let reply = result.reply.take().unwrap_or_default();
         if !step.is_retried_after(reply.code()) {
-            self.remember_route(&delivery);
+            self.remember_route(&delivery, step);
             // The client would take the routing fields of a refusal to be about the primary.
             let result = match reply.code() {
                 Code::Ok => Ok(result),
@@ -231,11 +250,12 @@ impl CommandHandler {
             sleep_until(limits.deadline.min(Instant::now() + delay)).await;
         }
         let is_late = Instant::now() >= limits.deadline;
-        if is_late || delivery.failures == GROUP_FAILURES_MAX {
+        let is_stalled = is_prepare && delivery.started.elapsed() >= PREPARE_RETRY_TIME;
+        if is_late || is_stalled || delivery.failures == GROUP_FAILURES_MAX {
             self.txns.0.routes.lock().suspects.extend(&delivery.shards);
         }
         if is_late {
-            let refusal = unavailable(delivery.shards[0], gid, &reply);
+            let refusal = unavailable(delivery.shards[0], gid, &reply.message);
             let refusal = Reply { slow_transfer: self.is_transferring(node), ..refusal };
             return Delivered::Answered(delivery.shards, Err(refusal));
         }
@@ -243,7 +263,7 @@ impl CommandHandler {
     }
 
     fn reroute(&self, failed: Delivery, refusal: &Reply, redirects: &BTreeMap<u32, u64>) -> Vec<Delivery> {
-        let Delivery { shards, gid, node, failures, group_failures } = failed;
+        let Delivery { shards, gid, node, failures, group_failures, started } = failed;
         let config = self.topology.current().config;
         let groups = match refusal.code() {
             Code::WrongGroup | Code::NotReady => {
@@ -265,26 +285,32 @@ impl CommandHandler {
                 _ => self.known_leader(gid, node),
             };
             let group_failures = if next_gid == gid { group_failures } else { 0 };
-            Delivery { shards, gid: next_gid, node, failures, group_failures }
+            Delivery { shards, gid: next_gid, node, failures, group_failures, started }
         };
         groups.into_iter().map(to_delivery).collect()
     }
 
+    /// Returns the first of `shards` that is a suspect.
+    pub(super) fn find_suspect(&self, shards: &[ShardId]) -> Option<ShardId> {
+        let routes = self.txns.0.routes.lock();
+        shards.iter().copied().find(|shard| routes.suspects.contains(shard))
+    }
+
     /// If steps have failed to reach some of these shards, waits until each answers a read of one key.
     /// Transactions do this before they take locks, so that an unavailable shard does not keep the keys of
-    /// others locked.
+    /// others locked. Returns `groups` with the routes that the reads have found.
     ///
     /// # Errors
     /// Returns `NotReady` at the deadline.
     pub(super) async fn probe_suspects(
         &self,
-        groups: &Groups,
+        groups: Groups,
         parts: &Parts,
         limits: StepLimits,
-    ) -> Result<(), Reply> {
-        let probes = self.txns.0.routes.lock().probes(groups, parts);
+    ) -> Result<Groups, Reply> {
+        let probes = self.txns.0.routes.lock().probes(&groups, parts);
         if probes.is_empty() {
-            return Ok(());
+            return Ok(groups);
         }
         let suspects = self.locate(probes.keys().copied());
         let mut calls = self.call(
@@ -299,7 +325,8 @@ impl CommandHandler {
                 return Err(refusal);
             }
         }
-        Ok(())
+        let shards: BTreeSet<ShardId> = groups.into_values().flatten().collect();
+        Ok(self.locate(shards))
     }
 
     /// Returns whether a slow transfer to or from `node` is making progress.
@@ -404,12 +431,15 @@ impl CommandHandler {
         items.get(self.txns.0.env.random.below(items.len().max(1) as u64) as usize).copied()
     }
 
-    fn remember_route(&self, delivery: &Delivery) {
+    fn remember_route(&self, delivery: &Delivery, step: Step<'_>) {
         let gid = delivery.gid;
         let config = self.topology.current().config;
         let mut routes = self.txns.0.routes.lock();
         for shard in &delivery.shards {
-            routes.suspects.remove(shard);
+            // A group can answer other steps without serving the shard, for example if another key is locked.
+            if matches!(step, Step::Read(..)) {
+                routes.suspects.remove(shard);
+            }
             match gid == owner(&config, *shard) {
                 true => routes.serving.remove(shard),
                 false => routes.serving.insert(*shard, gid),
@@ -421,7 +451,10 @@ impl CommandHandler {
     fn forget_route(&self, delivery: &Delivery) {
         let mut routes = self.txns.0.routes.lock();
         for shard in &delivery.shards {
-            routes.serving.remove(shard);
+            // Another step may have found the right group meanwhile.
+            if routes.serving.get(shard) == Some(&delivery.gid) {
+                routes.serving.remove(shard);
+            }
         }
         routes.leaders.remove(&delivery.gid);
     }
@@ -439,11 +472,10 @@ fn group_by(shards: impl IntoIterator<Item = ShardId>, group_of: impl Fn(ShardId
     groups
 }
 
-fn unavailable(shard: ShardId, gid: GroupId, last: &Reply) -> Reply {
+fn unavailable(shard: ShardId, gid: GroupId, cause: &str) -> Reply {
     let message = format!(
-        "the transaction needs shard {shard}, which is unavailable (group {gid}: {}): retry, and see \
-         `flotilla status` if it lasts",
-        last.message
+        "the transaction needs shard {shard}, which is unavailable (group {gid}: {cause}): retry, and see \
+         `flotilla status` if it lasts"
     );
     Reply::refused(Code::NotReady, message)
 }

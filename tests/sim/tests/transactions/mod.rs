@@ -3,6 +3,7 @@
 
 mod fixture;
 mod groups;
+mod outages;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
