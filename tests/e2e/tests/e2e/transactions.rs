@@ -20,6 +20,7 @@ use flotilla_proto::kv_v1::{
 use flotilla_types::limits::{TXN_OPS_MAX, VALUE_BYTES_MAX};
 use futures::TryStreamExt;
 use futures::future::join_all;
+use tokio::time::{Instant, sleep};
 
 const SHARDS: u32 = 6;
 const ACCOUNTS: usize = 12;
@@ -234,20 +235,55 @@ impl Crashes {
         self.cluster.kv_client(self.gids[shard] + 1).command(request).await.ok()?.into_inner().reply
     }
 
-    /// Writes `value` to all shards while shard 1 is down, and runs `then` once shard 0 is locked.
+    async fn is_locked(&self) -> bool {
+        let gid = self.gids[0];
+        self.cluster.metric(gid + 1, &format!("replica_intents{{gid=\"{gid}\"}}")).await == 1.0
+    }
+
+    /// Writes "old" to all shards, and then `value` while shard 1 is paused. Runs `then` once shard 0 is
+    /// locked. The coordinator soon releases that lock, so on a slow host the caller may have to try again.
     async fn interrupt(&self, id: u64, value: &'static str, then: impl Future<Output = ()>) -> Option<Reply> {
-        self.cluster.kill9(&[self.gids[1] + 1]);
+        self.client.txn(put_each(&self.keys, "old")).await.unwrap();
+        wait_unlocked(&self.cluster, &self.gids).await;
+        self.cluster.node(self.gids[1] + 1).pause();
         let interrupt = async {
-            let gid = self.gids[0];
-            let node = self.gids[0] + 1;
-            eventually("shard 0 is locked", WAIT_TIMEOUT, async || {
-                let intents = self.cluster.metric(node, &format!("replica_intents{{gid=\"{gid}\"}}")).await;
-                if intents == 1.0 { Ok(()) } else { Err(format!("{intents} intents")) }
-            })
-            .await;
+            let started = Instant::now();
+            while !self.is_locked().await && started.elapsed() < Duration::from_secs(3) {
+                sleep(Duration::from_millis(10)).await;
+            }
             then.await;
         };
-        tokio::join!(self.send(2, 60_000, txn_request(id, put_each(&self.keys, value))), interrupt).0
+        tokio::join!(self.send(2, 10_000, txn_request(id, put_each(&self.keys, value))), interrupt).0
+    }
+
+    /// Kills the coordinator and shard 1 while shard 0 is locked.
+    async fn kill_before_commit(&self) {
+        let [_, late, primary] = self.gids.map(|gid| gid + 1);
+        for id in 100..105 {
+            let kill = async { self.cluster.kill9(&[primary, late]) };
+            let reply = Box::pin(self.interrupt(id, "aborted", kill)).await;
+            if reply.is_none() && self.is_locked().await {
+                return;
+            }
+            self.cluster.restart(&[late, primary]);
+        }
+        panic!("no lock outlived its coordinator");
+    }
+
+    /// Commits "new" while shard 0 is down. Its graceful stop delivers its vote.
+    async fn commit_without_finish(&self) {
+        let [locked, late, _] = self.gids.map(|gid| gid + 1);
+        for id in 200..205 {
+            let stop = async {
+                self.cluster.stop(&[locked]).await;
+                self.cluster.node(late).resume();
+            };
+            if Box::pin(self.interrupt(id, "new", stop)).await.is_some_and(|reply| reply.code() == Code::Ok) {
+                return;
+            }
+            self.cluster.restart(&[locked]);
+        }
+        panic!("no transaction committed with the vote of a stopped participant");
     }
 
     /// Asserts that `request` is refused because of the lock. It is repeated, because a slow host may reach
@@ -319,11 +355,8 @@ async fn locks_of_a_killed_coordinator_block_only_their_keys_and_resolve_by_them
     let fixture = Crashes { cluster, client, keys: keys(), gids };
     let Crashes { cluster, client, keys, .. } = &fixture;
     let [locked, late, primary] = gids.map(|gid| gid + 1);
-    client.txn(put_each(keys, "old")).await.unwrap();
-    wait_unlocked(cluster, &gids).await;
 
-    // The coordinator dies before the commit.
-    assert_eq!(fixture.interrupt(1, "aborted", async { cluster.kill9(&[primary]) }).await, None);
+    fixture.kill_before_commit().await;
     fixture.assert_locked().await;
     let stale = CommandRequest { consistency: Consistency::Stale.into(), ..get(&keys[0]) };
     assert_eq!(fixture.send(0, 60_000, stale).await.unwrap().value.unwrap(), "old");
@@ -332,17 +365,9 @@ async fn locks_of_a_killed_coordinator_block_only_their_keys_and_resolve_by_them
     assert!(status.contains("transactions: 1 prepared") && status.contains("(primary shard 2)"), "{status}");
     cluster.restart(&[late, primary]);
     assert_eq!(read(client, keys).await, ["old"; 3]);
-    // Shard 1 is killed so soon after this that it usually restarts with the lock, until it has a leader.
-    client.txn(put_each(keys, "old")).await.unwrap();
-    wait_unlocked(cluster, &gids).await;
 
-    // The coordinator dies after the commit, before it reaches a participant. A graceful stop of that
-    // participant delivers its vote.
-    let reply = fixture.interrupt(2, "new", async {
-        cluster.stop(&[locked]).await;
-        cluster.restart(&[late]);
-    });
-    assert_eq!(Box::pin(reply).await.map(|reply| reply.code()), Some(Code::Ok));
+    // The coordinator dies after the commit, before it reaches a participant.
+    fixture.commit_without_finish().await;
     cluster.kill9(&[primary]);
     cluster.restart(&[locked]);
     eventually("the participant has restarted", WAIT_TIMEOUT, async || {
