@@ -383,8 +383,8 @@ impl Request {
         Ok(ticket)
     }
 
-    // Awaits every answer, so that an abort knows all intents. A conflict, which another attempt may
-    // overcome, is returned only if there is no other refusal.
+    // Awaits every answer, so that an abort knows the intents of all reachable shards. A conflict, which
+    // another attempt may overcome, is returned only if there is no other refusal.
     async fn prepare(
         &self,
         attempt: AttemptId,

@@ -250,7 +250,9 @@ impl CommandHandler {
             sleep_until(limits.deadline.min(Instant::now() + delay)).await;
         }
         let is_late = Instant::now() >= limits.deadline;
-        let is_stalled = is_prepare && delivery.started.elapsed() >= PREPARE_RETRY_TIME;
+        // A single redirect may follow a long wait for locks.
+        let is_failing = delivery.failures > 1 || reply.code() == Code::Timeout;
+        let is_stalled = is_prepare && is_failing && delivery.started.elapsed() >= PREPARE_RETRY_TIME;
         if is_late || is_stalled || delivery.failures == GROUP_FAILURES_MAX {
             self.txns.0.routes.lock().suspects.extend(&delivery.shards);
         }

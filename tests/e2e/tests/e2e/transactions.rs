@@ -270,20 +270,20 @@ impl Crashes {
         panic!("no lock outlived its coordinator");
     }
 
-    /// Commits "new" while shard 0 is down. Its graceful stop delivers its vote.
+    /// Commits "new" after shard 0 has sent its vote and was killed.
     async fn commit_without_finish(&self) {
         let [locked, late, _] = self.gids.map(|gid| gid + 1);
         for id in 200..205 {
-            let stop = async {
-                self.cluster.stop(&[locked]).await;
+            let kill = async {
+                self.cluster.kill9(&[locked]);
                 self.cluster.node(late).resume();
             };
-            if Box::pin(self.interrupt(id, "new", stop)).await.is_some_and(|reply| reply.code() == Code::Ok) {
+            if Box::pin(self.interrupt(id, "new", kill)).await.is_some_and(|reply| reply.code() == Code::Ok) {
                 return;
             }
             self.cluster.restart(&[locked]);
         }
-        panic!("no transaction committed with the vote of a stopped participant");
+        panic!("no transaction committed with the vote of a dead participant");
     }
 
     /// Asserts that `request` is refused because of the lock. It is repeated, because a slow host may reach
