@@ -5,9 +5,8 @@
 #
 #   scripts/soak-build.sh TARGET [CARGO_FLAGS...]
 #
-# Profiling needs an llvm-profdata that matches rustc's LLVM: the one that LLVM_PROFDATA names, or else
-# rustup's, which is installed if necessary. The profile is kept in TARGET/soak/seeds.profdata and reused
-# after code changes; delete it to generate a new one. The script fails if a training seed fails.
+# Profiling needs the same llvm-profdata as `make dist`. The profile is kept in TARGET/soak/seeds.profdata and
+# reused after code changes; delete it to generate a new one. The script fails if a training seed fails.
 
 set -euo pipefail
 
@@ -17,7 +16,7 @@ HOST=$(rustc -vV | sed -n 's/^host: //p')
 readonly TARGET HOST CARGO_FLAGS=("$@")
 readonly SOAK="$TARGET/soak"
 readonly BUILT="$SOAK/$HOST/release/flotilla-sim" PROFILE="$SOAK/seeds.profdata"
-readonly PROFDATA="${LLVM_PROFDATA:-$(rustc --print sysroot)/lib/rustlib/$HOST/bin/llvm-profdata}"
+PROFDATA=$(rustc --print sysroot)/lib/rustlib/$HOST/bin/llvm-profdata
 # The number of training seeds.
 readonly SEEDS=40
 
@@ -33,11 +32,7 @@ build() {
         --config "target.$HOST.rustflags=['--cfg=tokio_unstable'${1:+, '$1'}]" -- "${@:2}"
 }
 
-has_profdata() {
-    command -v "$PROFDATA" >/dev/null
-}
-
-if [ ! -f "$PROFILE" ] && { has_profdata || { rustup component add llvm-tools && has_profdata; }; }; then
+if [ ! -f "$PROFILE" ] && { [ -x "$PROFDATA" ] || PROFDATA=$(scripts/tool.sh llvm-profdata); }; then
     build "-Cprofile-generate=$SOAK/counts"
     rm -rf "$SOAK/counts"
     # Filter out LLVM's warning that it cannot count all indirect call targets. The frequent ones suffice.
@@ -51,8 +46,8 @@ if [ -f "$PROFILE" ]; then
         -Cllvm-args=-enable-ext-tsp-block-placement \
         -Clink-arg=-Wl,-z,keep-text-section-prefix
 else
-    echo "soak: $PROFDATA is unavailable, so the simulator is built without a profile and will be slower;" \
-        "set LLVM_PROFDATA to a working llvm-profdata" >&2
+    echo "soak: llvm-profdata is missing, so the simulator will be slower;" \
+        "install it with: rustup component add llvm-tools" >&2
     build
 fi
 # -C leaves an identical binary in place, because a soak run may be executing it.
