@@ -47,12 +47,9 @@ const BLOB_BYTES_MIN: u64 = 2 * 1024 * 1024;
 /// The number of L0 files that triggers a compaction. Most of their entries are purged by then, so the
 /// compaction copies little. Until then the files take up to about 512 MiB.
 const L0_COMPACTION_TRIGGER: i32 = 8;
-/// The fewest L0 files at which writes stop. They are not throttled before that: the log's compaction is
+/// The number of L0 files at which writes stop. They are not throttled before that: the log's compaction is
 /// short, but may wait for a thread behind those of the data, and a throttled log stalls all its replicas.
-const L0_STOP_TRIGGER_MIN: i32 = 64;
-/// Above that, the log may have one L0 file for this much of its memtables. That is about the memory which a
-/// compaction needs for each file.
-const BUFFER_BYTES_PER_L0_FILE: usize = 1024 * 1024;
+const L0_STOP_TRIGGER: i32 = 64;
 /// Large enough that the size of L0 alone never triggers a compaction.
 const LEVEL_BASE_BYTES: u64 = 8 * 1024 * 1024 * 1024;
 /// The index of every SST stays in memory, outside any budget. With blocks of this size it takes about a
@@ -164,10 +161,8 @@ fn options(write_buffer_bytes: usize, write_buffers: i32) -> Options {
     options.set_enable_blob_gc(true);
     options.set_max_bytes_for_level_base(LEVEL_BASE_BYTES);
     options.set_level_zero_file_num_compaction_trigger(L0_COMPACTION_TRIGGER);
-    let files_per_buffer = i32::try_from(write_buffer_bytes / BUFFER_BYTES_PER_L0_FILE).unwrap_or(0);
-    let stop_trigger = L0_STOP_TRIGGER_MIN.max(files_per_buffer * write_buffers);
-    options.set_level_zero_slowdown_writes_trigger(stop_trigger);
-    options.set_level_zero_stop_writes_trigger(stop_trigger);
+    options.set_level_zero_slowdown_writes_trigger(L0_STOP_TRIGGER);
+    options.set_level_zero_stop_writes_trigger(L0_STOP_TRIGGER);
     options.set_recycle_log_file_num(WRITE_BUFFERS_MAX as usize);
     // Recovery stops at the first bad record. If that drops acknowledged writes, `wal_corruption::check` or
     // the sync marker detects it.
