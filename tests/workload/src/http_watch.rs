@@ -23,7 +23,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Runs until an event arrives after `stop` is cancelled, and returns the number of events.
 ///
 /// # Errors
-/// Describes the first missing or repeated event.
+/// Describes the first missing or repeated event. Also fails if the watcher often cannot resume.
 pub async fn run_http_watch(target: Arc<HttpTarget>, stop: CancellationToken) -> Result<u64, String> {
     let increment = (WATCHED_COUNTER_KEY.to_owned(), Action::Increment { delta: 1 });
     let writing = async {
@@ -38,6 +38,12 @@ pub async fn run_http_watch(target: Arc<HttpTarget>, stop: CancellationToken) ->
             let following = Box::pin(watcher.follow(&target, node, &stop));
             if timeout(CALL_TIMEOUT, following).await.unwrap_or(Ok(false))? {
                 break;
+            }
+            if watcher.restarts > 1 + node / 10 {
+                return Err(format!(
+                    "{} of {node} attempts to resume found the events trimmed",
+                    watcher.restarts
+                ));
             }
             sleep(INTERVAL).await;
         }
@@ -54,6 +60,7 @@ struct Watcher {
     last_id: String,
     last_value: Option<u64>,
     events: u64,
+    restarts: usize,
 }
 
 impl Watcher {
@@ -106,6 +113,6 @@ impl Watcher {
 
     /// Faults may outlast the retention of events, which the `watch` checker verifies.
     fn start_over(&mut self) {
-        *self = Self { events: self.events, ..Self::default() };
+        *self = Self { events: self.events, restarts: self.restarts + 1, ..Self::default() };
     }
 }

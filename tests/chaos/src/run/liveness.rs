@@ -28,12 +28,18 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) async fn check(ctx: &RunContext, fault: &str) {
     let deadline = Instant::now() + LIVENESS_TIMEOUT;
     let check_node = async |(node, address): (u64, String)| {
+        let mut frozen = Duration::ZERO;
+        let mut sampled_at = Instant::now();
         while let Err(error) = write_to_every_shard(ctx, node, &address).await {
+            if is_frozen_for_backup(ctx) {
+                frozen += sampled_at.elapsed();
+            }
+            sampled_at = Instant::now();
             if !every_group_can_lose_a_voter(ctx) {
                 return;
             }
             if Instant::now() >= deadline {
-                if is_frozen_for_backup(ctx) {
+                if frozen >= LIVENESS_TIMEOUT / 2 {
                     return;
                 }
                 let message =

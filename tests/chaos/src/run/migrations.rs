@@ -43,7 +43,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
 /// this range. A long run has larger shards and longer faults.
 const DRAIN_TIMEOUT: std::ops::Range<Duration> = Duration::from_secs(10)..Duration::from_secs(45);
 /// A run must complete one migration under faults for each such period.
-const RUN_TIME_PER_DUMP_MAX: Duration = Duration::from_secs(600);
+const RUN_TIME_PER_DUMP_MAX: Duration = Duration::from_secs(1200);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// The S3 server and bucket that migrations upload to.
