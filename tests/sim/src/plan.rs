@@ -493,6 +493,16 @@ impl SimPlan {
         }
     }
 
+    /// Makes tiny chunks a fault that ends with the others, if shards retain all their events. A move copies
+    /// those too, and at one commit for each it would outlast the time limits of the healed cluster.
+    pub(crate) fn fit_chunks_to_feeds(&mut self) {
+        const CHUNK_BYTES_MIN: usize = 16 * 1024;
+        if self.watchers > 0 && !self.short_retention && self.settings.chunk_bytes < CHUNK_BYTES_MIN {
+            self.settings.chunk_bytes = CHUNK_BYTES_MIN;
+            self.forced_failpoints.push(failpoint::TINY_TRANSFER_CHUNK);
+        }
+    }
+
     /// Returns the number of workload clients, transaction clients and watchers. Their client numbers start
     /// at 0, in this order.
     pub fn all_clients(&self) -> usize {
@@ -663,6 +673,19 @@ fn random_workload(rng: &Rng, seed: u64) -> workload::WorkloadOptions {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// This seed moves a shard with 22,000 events, and a backup waits for that move.
+    #[test]
+    fn tiny_chunks_outlast_the_faults_only_if_feeds_are_short() {
+        let chunks = |overrides: Overrides| {
+            let mut plan = SimPlan::from_seed(10_000_004, &overrides);
+            plan.fit_chunks_to_feeds();
+            (plan.settings.chunk_bytes, plan.forced_failpoints)
+        };
+        assert_eq!(chunks(Overrides::default()), (16 * 1024, vec![failpoint::TINY_TRANSFER_CHUNK]));
+        assert_eq!(chunks(Overrides { watchers: Some(0), ..Overrides::default() }), (64, vec![]));
+        assert_eq!(chunks(Overrides { short_retention: Some(true), ..Overrides::default() }), (64, vec![]));
+    }
 
     /// An additional draw from the plan's main RNG would shift all later draws and change every recorded
     /// seed. New parameters must use [`Rng::fork`].

@@ -97,6 +97,8 @@ pub fn run(options: &RunOptions) -> anyhow::Result<RunOutcome> {
     };
     if case.is_some() {
         plan = fault_matrix::matrix_plan(plan);
+    } else {
+        plan.fit_chunks_to_feeds();
     }
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
