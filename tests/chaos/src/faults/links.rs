@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::Result;
 use flotilla_env::Rng;
 use flotilla_test_support::link::LinkFault;
+use tokio::task::JoinHandle;
 
 use super::{FaultClass, InjectedFault};
 use crate::net::CLIENTS;
@@ -28,7 +29,11 @@ pub(super) async fn inject(
     rng: &Rng,
     hold: Duration,
 ) -> Result<Option<InjectedFault>> {
-    let Some((links, detail)) = choose_links(class, ctx, rng) else { return Ok(None) };
+    let (chosen, move_request) = match class {
+        FaultClass::CutMoveLinks => cut_move_links(ctx, rng).unzip(),
+        _ => (choose_links(class, ctx, rng), None),
+    };
+    let Some((links, detail)) = chosen else { return Ok(None) };
     // A ring of three nodes is fully connected, so there is no link to cut.
     if links.is_empty() {
         return Ok(None);
@@ -63,8 +68,11 @@ pub(super) async fn inject(
         }
         _ => inject_with_proxy(class, ctx, &links, LinkFault::Stalled, hold).await,
     };
-    // The move is refused during a backup, and nothing else has to use these links.
-    if class == FaultClass::CutMoveLinks && evidence.is_empty() {
+    // If the move was refused, as during a backup, nothing has to use these links.
+    if evidence.is_empty()
+        && let Some(was_refused) = move_request
+        && was_refused.await?
+    {
         return Ok(None);
     }
     Ok(InjectedFault::new(nodes.into_iter().collect::<Vec<_>>(), detail, evidence))
@@ -143,7 +151,6 @@ fn choose_links(class: FaultClass, ctx: &RunContext, rng: &Rng) -> Option<(LinkL
                 (vec![(victim, peer)], format!("from node {victim} to node {peer}"))
             }
         }
-        FaultClass::CutMoveLinks => cut_move_links(ctx, rng)?,
         FaultClass::Delay => (all_links(&nodes), "0 to 150 ms on every link".to_owned()),
         FaultClass::PacketLoss => (all_links(&nodes), "10% packet loss on every link".to_owned()),
         _ => {
@@ -192,8 +199,8 @@ fn ring(nodes: &[u64]) -> LinkList {
 }
 
 /// Requests a shard move between two groups and returns the links between the nodes of the source and the
-/// nodes of the target. Nodes that host both groups are left out.
-fn cut_move_links(ctx: &RunContext, rng: &Rng) -> Option<(LinkList, String)> {
+/// nodes of the target, and the request. Nodes that host both groups are left out.
+fn cut_move_links(ctx: &RunContext, rng: &Rng) -> Option<((LinkList, String), JoinHandle<bool>)> {
     let status = ctx.cluster_status();
     let mut groups = status.groups();
     rng.shuffle(&mut groups);
@@ -206,8 +213,8 @@ fn cut_move_links(ctx: &RunContext, rng: &Rng) -> Option<(LinkList, String)> {
         if left.is_empty() || right.is_empty() {
             return None;
         }
-        ctx.request_move(source, target);
-        Some((between(&left, &right), format!("groups {source} {left:?} | {target} {right:?}")))
+        let request = ctx.request_move(source, target)?;
+        Some(((between(&left, &right), format!("groups {source} {left:?} | {target} {right:?}")), request))
     })
 }
 

@@ -11,6 +11,7 @@ use flotilla_env::Rng;
 use flotilla_types::{GroupId, ShardId};
 use flotilla_workload::{Stopwatch, WorkloadContext};
 use tokio::sync::{oneshot, watch};
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::liveness;
@@ -234,15 +235,15 @@ impl RunContext {
         true
     }
 
-    /// Requests a move of one shard from group `source` to group `target`, without waiting for the result.
-    pub fn request_move(&self, source: u64, target: u64) {
+    /// Requests a move of one shard from group `source` to group `target`, unless `source` has none. The task
+    /// returns whether the move was definitely refused.
+    pub fn request_move(&self, source: u64, target: u64) -> Option<JoinHandle<bool>> {
         let config = self.client.config();
-        let Some(shard) = config.shards.iter().position(|gid| *gid == source) else { return };
-        let Ok(shard) = u32::try_from(shard) else { return };
+        let shard = u32::try_from(config.shards.iter().position(|gid| *gid == source)?).ok()?;
         let client = self.client.clone();
-        tokio::spawn(async move {
-            // If the request fails, the partition is still injected, only without a move in progress.
-            drop(client.admin().move_shard(ShardId(shard), GroupId(target)).await);
-        });
+        Some(tokio::spawn(async move {
+            let result = client.admin().move_shard(ShardId(shard), GroupId(target)).await;
+            result.is_err_and(|error| !error.is_indeterminate())
+        }))
     }
 }
