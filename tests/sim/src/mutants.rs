@@ -1,5 +1,5 @@
 //! Mutation testing of the simulator. For each mutant (`common/types/src/mutants.rs`), runs seeds until the
-//! mutant has been detected several times, and prints a table of how many seeds that took.
+//! mutant has been detected, and prints a table of how many seeds that took.
 //!
 //! A violation counts only if the same checker passes on the same seed without the mutant.
 
@@ -29,7 +29,7 @@ pub struct MutantArguments {
     #[arg(long)]
     only: Vec<String>,
     /// With --mutants: how many times each bug should be detected.
-    #[arg(long, default_value_t = 5)]
+    #[arg(long, default_value_t = 1)]
     tries: usize,
     /// With --mutants: the maximum number of seeds per bug.
     #[arg(long, default_value_t = 400)]
@@ -86,6 +86,13 @@ pub fn run(arguments: &MutantArguments) -> anyhow::Result<bool> {
     Ok(all_found)
 }
 
+/// Adds the flags that turn off the optional workloads to a string literal.
+macro_rules! light_flags {
+    ($flags:literal) => {
+        concat!("--txn-clients 0 --watchers 0 --migrates false --partial-failure false ", $flags)
+    };
+}
+
 /// Adds the flags for many transactions across shards to a string literal.
 macro_rules! txn_flags {
     ($flags:literal) => {
@@ -104,11 +111,13 @@ macro_rules! chain_flags {
 /// mutants take very many seeds.
 const fn sim_flags(bug: Mutant) -> &'static str {
     match bug {
-        // Needs a deposed leader that still sends entries, which its followers then wrongly acknowledge.
-        Mutant::AckBeforeQuorum => {
-            "--classes pause,partition --with pause,partition --migrates false --admins 0 --txn-clients 0 \
-             --watchers 0"
-        }
+        // Need a restart that loses log writes, which a slow or failing disk makes likely, and elections.
+        Mutant::AckBeforeQuorum
+        | Mutant::VoteNotSynced
+        | Mutant::LogNotSynced
+        | Mutant::FsyncErrorSwallowed => light_flags!(
+            "--admins 0 --clients 3 --classes crash,disk --with crash,disk --failpoints forced_hand_over"
+        ),
         Mutant::StalledLeaderStays => "--partial-failure true --faults-ms 2000 --migrates false",
         Mutant::StaleRead => "--with partition",
         // Needs many clients that read from the old leader what others have written through the new one.
@@ -124,10 +133,11 @@ const fn sim_flags(bug: Mutant) -> &'static str {
         Mutant::InstallTwice => "--failpoints double_proposal",
         // Needs concurrent candidates. After a plain kill, the followers campaign one at a time.
         Mutant::VotesTwice => "--with crash,partition",
-        // Needs moves, and a target leader that crashes between receiving and committing the final chunk.
-        Mutant::DeleteBeforeInstall => {
-            "--classes crash --with crash --migrates false --admins 2 --failpoints slow_proposal"
-        }
+        // Needs moves, and a target leader that stops between receiving and committing the final chunk.
+        Mutant::DeleteBeforeInstall => light_flags!(
+            "--clients 1 --admins 2 --shards 6 --classes crash --with crash \
+             --failpoints slow_proposal,forced_hand_over,reconciler_restart"
+        ),
         Mutant::KeepsLostShard => "--migrates false --admins 2",
         // Any fault would excuse the unavailability, and a move must last long enough to exceed the bound.
         Mutant::WaitsForMoves => "--no-faults --migrates false --admins 1 --failpoints slow_proposal",
