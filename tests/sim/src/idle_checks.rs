@@ -29,7 +29,10 @@ const CLIENT_BACKOFF_MS_MAX: u64 = 500;
 /// Twice the time for which a client's poll of change feeds waits.
 const POLL_END_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The tasks and files that an idle cluster may have. The bounds are about twice the measured values.
+/// A little longer than an unused Raft stream stays open.
+const STREAM_CLOSE_DELAY: Duration = Duration::from_secs(65);
+
+/// The tasks and files that an idle cluster may have.
 ///
 /// A node's tasks include three streams to each node on which it has recently had a follower. They stay open
 /// for up to a minute, and each has three tasks in the simulator.
@@ -105,7 +108,7 @@ pub async fn wait_for_polls_to_end(world: &World) {
 }
 
 /// Checks a converged cluster for leaked tasks and files, and for excessive disk usage.
-pub fn check_leaks(world: &World) {
+pub async fn check_leaks(world: &World) {
     let views = observe::poll_nodes(world, Digests::Skip);
     let replicas = views.iter().flat_map(|view| &view.replicas).flatten().count() as u64;
     let tasks = Handle::current().metrics().num_alive_tasks() as u64;
@@ -114,7 +117,7 @@ pub fn check_leaks(world: &World) {
     world.count("files_at_rest", files.iter().map(|(_, files)| files.len() as u64).sum());
     world.count("replicas_at_rest", replicas);
     let plan = &world.plan;
-    let resource_counts = ResourceCounts {
+    let mut resource_counts = ResourceCounts {
         at_ns: world.stopwatch.now_ns(),
         nodes: plan.nodes,
         replicas,
@@ -122,11 +125,17 @@ pub fn check_leaks(world: &World) {
         tasks,
         files,
     };
+    check_disk_usage(world);
+    // After many leader changes, most pairs of nodes still have Raft streams. Only tasks are counted again.
+    if !leaks::check(&resource_counts, &LEAK_BOUNDS).is_empty() {
+        sleep(STREAM_CLOSE_DELAY).await;
+        resource_counts.tasks = Handle::current().metrics().num_alive_tasks() as u64;
+        world.count("tasks_after_streams_closed", resource_counts.tasks);
+    }
     leaks::check(&resource_counts, &LEAK_BOUNDS)
         .into_iter()
         .for_each(|violation| world.report_violation(violation));
     world.count("checked_process-health", 1);
-    check_disk_usage(world);
 }
 
 /// Checks that no shard was unavailable for too long unless the history has a fault or a transition to

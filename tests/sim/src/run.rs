@@ -295,7 +295,7 @@ async fn run_phases(
     run_status::enter_phase("final convergence");
     wait_for_convergence(world, &client).await?;
     idle_checks::wait_for_polls_to_end(world).await;
-    idle_checks::check_leaks(world);
+    Box::pin(idle_checks::check_leaks(world)).await;
     if plan.partial_failure {
         Box::pin(crate::partial_failure::run(world, &client)).await?;
     }
