@@ -28,7 +28,7 @@ const ATTEMPTS_MAX: u32 = 25;
 const UNREACHABLE_ATTEMPTS_MAX: u32 = 3;
 /// The number of rounds that are allowed however long they take. One write is enough to spoil a round.
 const ATTEMPTS_MIN: u32 = 3;
-/// The time after which no further round starts. Each round scans all data of all replicas.
+/// The time after which no round beyond [`ATTEMPTS_MIN`] starts. Each round scans all data of all replicas.
 const RETRY_DURATION_MAX: Duration = Duration::from_secs(30);
 /// The delay between two rounds.
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(150);

@@ -160,8 +160,15 @@ pub async fn check_finalize(
 ) -> Result<(), Refusal> {
     let answers = join_all(registry.nodes.iter().map(|it| client.identify(&it.peer_address, 0))).await;
     for (NodeRecord { node, disk, peer_address, .. }, answer) in registry.nodes.iter().zip(answers) {
-        if !answer.is_ok_and(|peer| peer.disk == *disk) {
-            let reason = format!("node {node} at {peer_address} does not answer the controller's leader");
+        let peer = answer.map_err(|error| {
+            let cause = error.message();
+            not_finalized(&format!(
+                "node {node} at {peer_address} does not answer the controller's leader ({cause})"
+            ))
+        })?;
+        if peer.disk != *disk {
+            let reason =
+                format!("node {node} is gone: the node at {peer_address} has another data directory");
             return Err(not_finalized(&reason));
         }
         if liveness.is_stopping(*node) {

@@ -211,7 +211,8 @@ impl Request {
                     );
                 }
                 _ if !self.has_time() => return reply,
-                (Code::NotReady, _) if self.needs_suspect() => continue,
+                // The next attempt waits for that shard before it takes any locks.
+                (Code::NotReady, _) if self.has_suspect_shard() => continue,
                 (Code::OutDated, _) => {}
                 (Code::KeyLocked, Locking::Parallel(_)) => may_be_parallel = false,
                 (Code::KeyLocked, Locking::Ordered(_)) => ordered_wait = TIMEOUT_MAX.min(2 * ordered_wait),
@@ -235,8 +236,7 @@ impl Request {
         }
     }
 
-    // If so, the next attempt waits for that shard without locks.
-    fn needs_suspect(&self) -> bool {
+    fn has_suspect_shard(&self) -> bool {
         let (_, groups) = self.locate();
         groups.values().any(|shards| self.handler.find_suspect(shards).is_some())
     }

@@ -60,8 +60,8 @@ pub(super) struct Routes {
     serving: BTreeMap<ShardId, GroupId>,
     /// The leader of each group, and when it last answered.
     leaders: BTreeMap<GroupId, (NodeId, Instant)>,
-    /// The shards that a step has failed to reach, until a read reaches them.
-    suspects: BTreeSet<ShardId>,
+    /// The shards that a step has failed to reach, each with its last error, until a read reaches them.
+    suspects: BTreeMap<ShardId, String>,
 }
 
 impl Routes {
@@ -71,7 +71,7 @@ impl Routes {
             |key: &bytes::Bytes| Compare { key: key.clone(), condition: Some(Condition::Exists(true)) };
         let probe =
             |part: &Txn| Txn { compares: part.keys().take(1).map(exists).collect(), ..Txn::default() };
-        let suspects = groups.values().flatten().filter(|shard| self.suspects.contains(*shard));
+        let suspects = groups.values().flatten().filter(|shard| self.suspects.contains_key(*shard));
         suspects.map(|shard| (*shard, probe(&parts[shard]))).collect()
     }
 }
@@ -216,8 +216,8 @@ impl CommandHandler {
 
     async fn deliver(&self, mut delivery: Delivery, step: Step<'_>, mut limits: StepLimits) -> Delivered {
         let is_prepare = matches!(step, Step::Prepare { .. });
-        if is_prepare && let Some(shard) = self.find_suspect(&delivery.shards) {
-            let refusal = unavailable(shard, delivery.gid, "recent requests have failed");
+        if is_prepare && let Some((shard, cause)) = self.find_suspect(&delivery.shards) {
+            let refusal = unavailable(shard, delivery.gid, &cause);
             return Delivered::Answered(delivery.shards, Err(refusal));
         }
         if delivery.node.is_none() {
@@ -254,7 +254,8 @@ impl CommandHandler {
         let is_failing = delivery.failures > 1 || reply.code() == Code::Timeout;
         let is_stalled = is_prepare && is_failing && delivery.started.elapsed() >= PREPARE_RETRY_TIME;
         if is_late || is_stalled || delivery.failures == GROUP_FAILURES_MAX {
-            self.txns.0.routes.lock().suspects.extend(&delivery.shards);
+            let suspects = delivery.shards.iter().map(|shard| (*shard, reply.message.clone()));
+            self.txns.0.routes.lock().suspects.extend(suspects);
         }
         if is_late {
             let refusal = unavailable(delivery.shards[0], gid, &reply.message);
@@ -292,10 +293,10 @@ impl CommandHandler {
         groups.into_iter().map(to_delivery).collect()
     }
 
-    /// Returns the first of `shards` that is a suspect.
-    pub(super) fn find_suspect(&self, shards: &[ShardId]) -> Option<ShardId> {
+    /// Returns the first of `shards` that is a suspect, and the error that made it one.
+    pub(super) fn find_suspect(&self, shards: &[ShardId]) -> Option<(ShardId, String)> {
         let routes = self.txns.0.routes.lock();
-        shards.iter().copied().find(|shard| routes.suspects.contains(shard))
+        shards.iter().find_map(|shard| Some((*shard, routes.suspects.get(shard)?.clone())))
     }
 
     /// If steps have failed to reach some of these shards, waits until each answers a read of one key.

@@ -127,8 +127,9 @@ impl Backups {
         newest.filter(|record| record.chain == chain.id && record.job > chain.base)
     }
 
-    /// Returns whether no point has been recorded since before an earlier backup than `record` started. Such
-    /// a backup is not offered as a base, so no point can refer to it, not even one that is in flight.
+    /// Returns whether `record` is the second or a later backup since the chain's last point, which happens
+    /// while points fail. Such a backup is not offered as a base. No point can therefore refer to it, not
+    /// even one that is in flight, and it can be deleted when it expires.
     pub fn awaits_point(&self, record: &BackupRecord) -> bool {
         let Some(chain) = self.chain.as_ref().filter(|chain| chain.id > 0) else { return false };
         let follows_last_point = |it: &BackupRecord| it.chain == chain.id && it.after_point == chain.number;
