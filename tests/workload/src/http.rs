@@ -50,6 +50,12 @@ impl HttpTarget {
         lock(&self.counts).clone()
     }
 
+    /// Returns the Prometheus metrics of the node at index `node`, or `None` if the request fails.
+    pub async fn metrics(&self, node: usize) -> Option<Bytes> {
+        let uri = format!("http://{}/metrics", self.addresses.get(node)?).parse().ok()?;
+        Some(self.client.get(uri).await.ok()?.into_body().collect().await.ok()?.to_bytes())
+    }
+
     /// Calls the node at index `node`, modulo their number. Returns `None` without a call if the action has
     /// no suitable request. A failure has the form of the gRPC gateway's.
     pub(crate) async fn send(

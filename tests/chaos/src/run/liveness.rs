@@ -12,7 +12,7 @@ use flotilla_client::health::{ProblemKind, assess};
 use flotilla_env::net::ConnectionClass;
 use flotilla_proto::v1::kv_client::KvClient;
 use flotilla_proto::v1::operation::Request;
-use flotilla_proto::v1::{DeleteRequest, Operation, TxnRequest};
+use flotilla_proto::v1::{DeleteRequest, GetRequest, Operation, TxnRequest};
 use flotilla_types::slot::shard_of_key;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
@@ -39,7 +39,8 @@ pub(super) async fn check(ctx: &RunContext, fault: &str) {
                 return;
             }
             if Instant::now() >= deadline {
-                if frozen >= LIVENESS_TIMEOUT / 2 {
+                // A frozen cluster must refuse writes, but it must still serve reads.
+                if frozen >= LIVENESS_TIMEOUT / 2 && read_every_shard(ctx, node, &address).await.is_ok() {
                     return;
                 }
                 let message =
@@ -121,15 +122,26 @@ fn every_group_can_lose_a_voter(ctx: &RunContext) -> bool {
 /// Deletes one absent key in each shard. That passes through the log of every group, but leaves no data that
 /// the history would have to explain.
 async fn write_to_every_shard(ctx: &RunContext, node: u64, address: &str) -> Result<()> {
-    let shards = u32::try_from(ctx.client.config().shards.len())?;
-    let delete_in = |shard: u32| {
-        let mut keys = (0..u32::MAX).map(|number| format!("liveness-{node}-{number}"));
-        let key = keys.find(|key| shard_of_key(key.as_bytes(), shards).0 == shard)?;
-        let delete = DeleteRequest { key: key.into(), ..DeleteRequest::default() };
-        Some(Operation { request: Some(Request::Delete(delete)) })
-    };
-    let txn = TxnRequest { then_ops: (0..shards).filter_map(delete_in).collect(), ..TxnRequest::default() };
+    let delete = |key: String| Request::Delete(DeleteRequest { key: key.into(), ..DeleteRequest::default() });
+    let operations = key_of_every_shard(ctx, node)?.map(|key| Operation { request: Some(delete(key)) });
+    let txn = TxnRequest { then_ops: operations.collect(), ..TxnRequest::default() };
     let mut gateway = KvClient::new(ctx.env.network.connect(address, ConnectionClass::Client)?);
     timeout(CALL_TIMEOUT, gateway.txn(txn)).await??;
     Ok(())
+}
+
+async fn read_every_shard(ctx: &RunContext, node: u64, address: &str) -> Result<()> {
+    let mut gateway = KvClient::new(ctx.env.network.connect(address, ConnectionClass::Client)?);
+    for key in key_of_every_shard(ctx, node)? {
+        timeout(CALL_TIMEOUT, gateway.get(GetRequest { key: key.into(), ..GetRequest::default() })).await??;
+    }
+    Ok(())
+}
+
+fn key_of_every_shard(ctx: &RunContext, node: u64) -> Result<impl Iterator<Item = String>> {
+    let shards = u32::try_from(ctx.client.config().shards.len())?;
+    Ok((0..shards).filter_map(move |shard| {
+        let mut keys = (0..u32::MAX).map(|number| format!("liveness-{node}-{number}"));
+        keys.find(|key| shard_of_key(key.as_bytes(), shards).0 == shard)
+    }))
 }

@@ -6,8 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use flotilla_workload::HttpTarget;
 use tokio::time::{sleep, timeout};
 
 use super::context::RunContext;
@@ -57,19 +56,14 @@ async fn save_metrics(ctx: &RunContext) {
     loop {
         sleep(METRICS_INTERVAL).await;
         let name = format!("metrics-{:05}s.txt", Duration::from_nanos(ctx.stopwatch.now_ns()).as_secs());
-        for (node, address) in ctx.nodes.ids().into_iter().zip(ctx.nodes.http_endpoints()) {
-            let saving = async {
-                let mut stream = TcpStream::connect(&address).await?;
-                stream
-                    .write_all(format!("GET /metrics HTTP/1.0\r\nHost: {address}\r\n\r\n").as_bytes())
-                    .await?;
-                let mut response = Vec::new();
-                stream.read_to_end(&mut response).await?;
-                std::fs::write(ctx.nodes.node(node)?.spec.dir.join(&name), response)?;
-                anyhow::Ok(())
-            };
-            // A fault may have made the node unreachable.
-            drop(timeout(METRICS_TIMEOUT, saving).await);
+        let http = HttpTarget::new(ctx.nodes.http_endpoints());
+        for (index, node) in ctx.nodes.ids().into_iter().enumerate() {
+            // A fault may have made the node unreachable, or filled its disk.
+            if let Ok(Some(metrics)) = timeout(METRICS_TIMEOUT, http.metrics(index)).await
+                && let Ok(node) = ctx.nodes.node(node)
+            {
+                drop(std::fs::write(node.spec.dir.join(&name), metrics));
+            }
         }
     }
 }

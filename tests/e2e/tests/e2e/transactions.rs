@@ -262,7 +262,8 @@ impl Crashes {
         for id in 100..105 {
             let kill = async { self.cluster.kill9(&[primary, late]) };
             let reply = Box::pin(self.interrupt(id, "aborted", kill)).await;
-            if reply.is_none() && self.is_locked().await {
+            assert!(reply.is_none(), "the coordinator answered without the vote of shard 1: {reply:?}");
+            if self.is_locked().await {
                 return;
             }
             self.cluster.restart(&[late, primary]);
@@ -278,9 +279,12 @@ impl Crashes {
                 self.cluster.kill9(&[locked]);
                 self.cluster.node(late).resume();
             };
-            if Box::pin(self.interrupt(id, "new", kill)).await.is_some_and(|reply| reply.code() == Code::Ok) {
+            let reply = Box::pin(self.interrupt(id, "new", kill)).await.expect("the coordinator is running");
+            if reply.code() == Code::Ok {
                 return;
             }
+            // The coordinator had already begun another attempt, which needs a new vote.
+            assert!(matches!(reply.code(), Code::NotReady | Code::Timeout), "{reply:?}");
             self.cluster.restart(&[locked]);
         }
         panic!("no transaction committed with the vote of a dead participant");
