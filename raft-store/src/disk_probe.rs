@@ -5,9 +5,10 @@
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
+
+use tokio::time::Instant;
 
 use crate::files::{FileSystem, OpenMode, OsFileSystem};
 use crate::group::progress::ProgressMonitor;
@@ -34,16 +35,16 @@ fn run(monitor: &Weak<ProgressMonitor>, dirs: &[PathBuf]) {
         file
     };
     let files: Vec<_> = dirs.iter().filter_map(open).collect();
-    loop {
+    for number in 0..u64::MAX {
         std::thread::sleep(INTERVAL);
         let Some(monitor) = monitor.upgrade() else { return };
-        let step = monitor.probe_steps.fetch_add(1, Ordering::Relaxed);
+        *monitor.probe.lock() = Some((number, Instant::now()));
         for file in &files {
-            drop(file.write_all_at(&step.to_le_bytes(), 0).and_then(|()| file.sync()));
+            drop(file.write_all_at(&number.to_le_bytes(), 0).and_then(|()| file.sync()));
         }
         for dir in dirs {
             drop(OsFileSystem.sync_dir(dir));
         }
-        monitor.probe_steps.fetch_add(1, Ordering::Relaxed);
+        *monitor.probe.lock() = None;
     }
 }

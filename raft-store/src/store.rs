@@ -423,6 +423,11 @@ impl Store {
         Ok(move || monitor.upgrade()?.probe_in_flight())
     }
 
+    /// Returns the age of the disk probe in flight, or zero if there is none.
+    pub fn disk_probe_age(&self) -> Duration {
+        self.progress.probe.lock().map_or(Duration::ZERO, |(_, started)| started.elapsed())
+    }
+
     /// Returns how long the latest writes to the Raft log took.
     pub fn log_latency(&self) -> crate::LogLatency {
         self.writer.latency()

@@ -7,7 +7,7 @@ use flotilla_proto::kv_v1::DiskStatus;
 use crate::health::format::{bytes, millis};
 use crate::health::{ClusterView, Problem, ProblemKind};
 
-/// The age from which a Raft log write in flight counts as a stall.
+/// The age from which a write in flight counts as a stall.
 pub(super) const STALLED_MS_MIN: u64 = 5000;
 /// The median duration of Raft log writes from which a disk counts as slow.
 pub const SLOW_DISK_MS_MIN: u64 = 50;
@@ -70,7 +70,7 @@ fn speed(view: &ClusterView, node: u64, disk: &DiskStatus, or_drain: &str) -> Op
     if disk.stalled_ms >= STALLED_MS_MIN {
         let problem = Problem::new(
             ProblemKind::DiskStalled,
-            format!("the disk of node {node} has stalled: a write to its Raft log does not finish"),
+            format!("the disk of node {node} has stalled: a write does not finish"),
             "check the disk; the node exits after --disk-stall",
         );
         return Some(problem.aged(view.now_ms, disk.stalled_ms));

@@ -488,7 +488,7 @@ fn stalled_or_delayed_replica_is_one_problem_that_names_the_cause() {
         assert_eq!(expect(&view, &[(kind, "node 2")]).problems[0].nodes, [2]);
     }
     node(&mut view, 2).disk_status = Some(DiskStatus { stalled_ms: 5000, ..Default::default() });
-    expect(&view, &[(DiskStalled, "Raft log")]);
+    expect(&view, &[(DiskStalled, "a write does not finish")]);
 }
 
 #[test]

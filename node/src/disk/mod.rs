@@ -85,7 +85,7 @@ impl DiskUpkeep {
         DiskStatus {
             state: state.to_owned(),
             state_ms: millis(space.pressure_age()),
-            stalled_ms: millis(latency.in_flight),
+            stalled_ms: millis(latency.in_flight.max(self.store.disk_probe_age())),
             write_median_ms: latency.median.map(millis),
             total_bytes: report.total_bytes,
             free_bytes: report.free_bytes,

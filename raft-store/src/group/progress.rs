@@ -8,7 +8,7 @@
 //! lock that is held during I/O, and does not wait for openraft.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -174,8 +174,8 @@ impl Progress {
 pub(crate) struct ProgressMonitor {
     /// `None` while the task is not running.
     replicas: Mutex<Option<Vec<Weak<GroupHandler>>>>,
-    /// Incremented before and after each [disk probe](crate::disk_probe), so it is odd during one.
-    pub probe_steps: AtomicU64,
+    /// The number and the start of the [disk probe](crate::disk_probe) in flight.
+    pub probe: Mutex<Option<(u64, Instant)>>,
     is_disk_stuck: AtomicBool,
 }
 
@@ -201,7 +201,7 @@ impl ProgressMonitor {
 
     /// Identifies the disk probe in flight, if any.
     pub fn probe_in_flight(&self) -> Option<u64> {
-        Some(self.probe_steps.load(Ordering::Relaxed)).filter(|steps| steps % 2 == 1)
+        self.probe.lock().map(|(number, _)| number)
     }
 
     /// Returns whether a call that needs the disk would probably block.

@@ -91,6 +91,28 @@ mod full {
 mod root {
     use super::*;
 
+    /// Blocks each `syscall` of `node` until the returned process ends.
+    fn block(cluster: &Cluster, node: u64, syscall: &str) -> tokio::process::Child {
+        let pid = cluster.node(node).pid().expect("the node is running").as_raw_nonzero().to_string();
+        let mut strace: Command = binary::command_with_pdeathsig(&tools::system("strace"));
+        strace.args(["-f", "-qq", "-o", "/dev/null", "-p", &pid, "-e", &format!("trace={syscall}")]);
+        strace.args(["-e", &format!("inject={syscall}:delay_enter=600000000")]).stderr(Stdio::null());
+        tokio::process::Command::from(strace).kill_on_drop(true).spawn().expect("strace starts")
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn stalled_disk_of_node_without_replicas_is_reported() {
+        tools::require_root();
+        let cluster = Cluster::builder().nodes(2).controllers(1).shards(1).start().await;
+        cluster.join(&cluster.client().await, &[(1, &[1])]).await;
+        let _strace = block(&cluster, 2, "fsync");
+        eventually("the status names the disk", WAIT_TIMEOUT, async || {
+            let status = cluster.flotilla(&["status"]).await;
+            status.stdout.contains("node 2 has stalled: a write").then_some(()).ok_or(status.stdout)
+        })
+        .await;
+    }
+
     #[tokio::test(flavor = "multi_thread")]
     async fn node_with_stalled_disk_exits_and_names_the_cause() {
         tools::require_root();
@@ -100,12 +122,7 @@ mod root {
         cluster.join(&client, &[(1, &[1])]).await;
         let client = client.with_timeout(Duration::from_secs(1));
         let node = cluster.node(1);
-        let pid = node.pid().expect("the node is running").as_raw_nonzero().to_string();
-        let mut strace: Command = binary::command_with_pdeathsig(&tools::system("strace"));
-        strace.args(["-f", "-qq", "-o", "/dev/null", "-p", &pid, "-e", "trace=fdatasync"]);
-        strace.args(["-e", "inject=fdatasync:delay_enter=600000000"]).stderr(Stdio::null());
-        let mut strace =
-            tokio::process::Command::from(strace).kill_on_drop(true).spawn().expect("strace starts");
+        let mut strace = block(&cluster, 1, "fdatasync");
         let has_exited = eventually("the node exits because of its disk", WAIT_TIMEOUT, async || {
             if node.log_text().contains("the disk has stalled") {
                 return Ok(true);
