@@ -425,7 +425,7 @@ impl Store {
 
     /// Returns the age of the disk probe in flight, or zero if there is none.
     pub fn disk_probe_age(&self) -> Duration {
-        self.progress.probe.lock().map_or(Duration::ZERO, |(_, started)| started.elapsed())
+        self.progress.probe_age()
     }
 
     /// Returns how long the latest writes to the Raft log took.

@@ -71,7 +71,7 @@ fn speed(view: &ClusterView, node: u64, disk: &DiskStatus, or_drain: &str) -> Op
         let problem = Problem::new(
             ProblemKind::DiskStalled,
             format!("the disk of node {node} has stalled: a write does not finish"),
-            "check the disk; the node exits after --disk-stall",
+            "check the disk, and do not stop another node; this one exits after --disk-stall",
         );
         return Some(problem.aged(view.now_ms, disk.stalled_ms));
     }

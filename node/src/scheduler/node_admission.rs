@@ -163,12 +163,11 @@ pub async fn check_finalize(
         let peer = answer.map_err(|error| {
             let cause = error.message();
             not_finalized(&format!(
-                "node {node} at {peer_address} does not answer the controller's leader ({cause})"
+                "node {node} at {peer_address} failed a call from the controller's leader ({cause})"
             ))
         })?;
         if peer.disk != *disk {
-            let reason =
-                format!("node {node} is gone: the node at {peer_address} has another data directory");
+            let reason = format!("node {node} at {peer_address} runs with another data directory");
             return Err(not_finalized(&reason));
         }
         if liveness.is_stopping(*node) {

@@ -28,6 +28,8 @@ use crate::transport::link_probe::SLOW_LINK_BYTES_PER_SECOND;
 
 /// The interval between two samples.
 pub(super) const TICK: Duration = super::heartbeat::IDLE_INTERVAL;
+/// The age from which a probe shows a stuck disk. A node without running replicas has no samples to go by.
+const PROBE_STUCK_AFTER: Duration = Duration::from_secs(3);
 
 /// What has stalled. Causes come before their effects.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -204,9 +206,14 @@ impl ProgressMonitor {
         self.probe.lock().map(|(number, _)| number)
     }
 
+    /// Returns the age of the disk probe in flight, or zero if there is none.
+    pub fn probe_age(&self) -> Duration {
+        self.probe.lock().map_or(Duration::ZERO, |(_, started)| started.elapsed())
+    }
+
     /// Returns whether a call that needs the disk would probably block.
     pub fn is_disk_stuck(&self) -> bool {
-        self.is_disk_stuck.load(Ordering::Relaxed)
+        self.is_disk_stuck.load(Ordering::Relaxed) || self.probe_age() >= PROBE_STUCK_AFTER
     }
 
     fn running_replicas(&self) -> Vec<Arc<GroupHandler>> {

@@ -60,7 +60,7 @@ pub(super) struct Routes {
     serving: BTreeMap<ShardId, GroupId>,
     /// The leader of each group, and when it last answered.
     leaders: BTreeMap<GroupId, (NodeId, Instant)>,
-    /// The shards that a step has failed to reach, each with its last error, until a read reaches them.
+    /// The shards that a step has failed to reach, each with the cause, until a read reaches them.
     suspects: BTreeMap<ShardId, String>,
 }
 
@@ -293,7 +293,7 @@ impl CommandHandler {
         groups.into_iter().map(to_delivery).collect()
     }
 
-    /// Returns the first of `shards` that is a suspect, and the error that made it one.
+    /// Returns the first of `shards` that is a suspect, and the cause.
     pub(super) fn find_suspect(&self, shards: &[ShardId]) -> Option<(ShardId, String)> {
         let routes = self.txns.0.routes.lock();
         shards.iter().find_map(|shard| Some((*shard, routes.suspects.get(shard)?.clone())))

@@ -15,7 +15,7 @@ use flotilla_proto::v1::operation::Request;
 use flotilla_proto::v1::{DeleteRequest, GetRequest, Operation, TxnRequest};
 use flotilla_types::slot::shard_of_key;
 use futures::future::join_all;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::context::RunContext;
 
@@ -30,8 +30,14 @@ pub(super) async fn check(ctx: &RunContext, fault: &str) {
     let check_node = async |(node, address): (u64, String)| {
         let mut frozen = Duration::ZERO;
         let mut sampled_at = Instant::now();
-        while let Err(error) = write_to_every_shard(ctx, node, &address).await {
+        let mut has_read = false;
+        while let Err(mut error) = write_to_every_shard(ctx, node, &address).await {
             if is_frozen_for_backup(ctx) {
+                // A frozen cluster must refuse writes, but it must still serve reads.
+                match read_every_shard(ctx, node, &address).await {
+                    Ok(()) => has_read = true,
+                    Err(read_error) => error = read_error,
+                }
                 frozen += sampled_at.elapsed();
             }
             sampled_at = Instant::now();
@@ -39,8 +45,7 @@ pub(super) async fn check(ctx: &RunContext, fault: &str) {
                 return;
             }
             if Instant::now() >= deadline {
-                // A frozen cluster must refuse writes, but it must still serve reads.
-                if frozen >= LIVENESS_TIMEOUT / 2 && read_every_shard(ctx, node, &address).await.is_ok() {
+                if frozen >= LIVENESS_TIMEOUT / 2 && has_read {
                     return;
                 }
                 let message =
@@ -132,8 +137,11 @@ async fn write_to_every_shard(ctx: &RunContext, node: u64, address: &str) -> Res
 
 async fn read_every_shard(ctx: &RunContext, node: u64, address: &str) -> Result<()> {
     let mut gateway = KvClient::new(ctx.env.network.connect(address, ConnectionClass::Client)?);
-    for key in key_of_every_shard(ctx, node)? {
-        timeout(CALL_TIMEOUT, gateway.get(GetRequest { key: key.into(), ..GetRequest::default() })).await??;
+    let deadline = Instant::now() + CALL_TIMEOUT;
+    for (shard, key) in key_of_every_shard(ctx, node)?.enumerate() {
+        let get = timeout_at(deadline, gateway.get(GetRequest { key: key.into(), ..GetRequest::default() }));
+        let response = get.await;
+        ensure!(matches!(response, Ok(Ok(_))), "a read of the frozen shard {shard} returned {response:?}");
     }
     Ok(())
 }

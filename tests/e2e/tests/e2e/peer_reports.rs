@@ -105,8 +105,9 @@ mod root {
         tools::require_root();
         let cluster = Cluster::builder().nodes(2).controllers(1).shards(1).start().await;
         cluster.join(&cluster.client().await, &[(1, &[1])]).await;
-        let _strace = block(&cluster, 2, "fsync");
+        let mut strace = block(&cluster, 2, "fsync");
         eventually("the status names the disk", WAIT_TIMEOUT, async || {
+            assert!(matches!(strace.try_wait(), Ok(None)), "strace has exited; it needs CAP_SYS_PTRACE");
             let status = cluster.flotilla(&["status"]).await;
             status.stdout.contains("node 2 has stalled: a write").then_some(()).ok_or(status.stdout)
         })

@@ -45,6 +45,7 @@ fn node_can_roll_back_until_finalize_and_keeps_its_data_if_it_tries_later() {
         world.crash(3, Crash::Kill);
         let refusal = admin.finalize(NEXT.max).await.expect_err("node 3 is down").to_string();
         assert!(refusal.contains("not finalized, because node 3"), "{refusal}");
+        assert!(refusal.contains("failed a call from the controller's leader ("), "{refusal}");
 
         // If it stops just after that check, it misses the Finalize, and its disk admits the old release.
         Box::pin(finalize_unchecked(&world)).await;
