@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
+use flotilla_client::health::format;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::output;
@@ -22,6 +23,8 @@ pub struct Progress {
     /// The time of the last progress line, if stderr is not a terminal.
     last_printed: Cell<Instant>,
     message: RefCell<String>,
+    /// Formats an amount for a progress line.
+    format_amount: fn(u64) -> String,
 }
 
 impl Progress {
@@ -31,7 +34,9 @@ impl Progress {
             Some(_) => "{bar:30} {percent:>3} %  {bytes}/{total_bytes}  {bytes_per_sec}  eta {eta}  {msg}",
             None => "{spinner} {bytes}  {bytes_per_sec}  {msg}",
         };
-        Self::new(ProgressBar::new(total.unwrap_or(0)), template)
+        let mut progress = Self::new(ProgressBar::new(total.unwrap_or(0)), template);
+        progress.format_amount = format::bytes;
+        progress
     }
 
     /// Creates a bar that counts items, or a plain counter if `total` is unknown.
@@ -54,10 +59,7 @@ impl Progress {
 
     /// Creates a bar that counts bytes and takes its total from [`Progress::set_position`].
     pub fn bytes_with_changing_total() -> Self {
-        Self::new(
-            ProgressBar::new(0),
-            "{bar:30} {percent:>3} %  {bytes}/{total_bytes}  {bytes_per_sec}  eta {eta}  {msg}",
-        )
+        Self::bytes(Some(0))
     }
 
     /// Sets the completed and the total amount.
@@ -70,7 +72,13 @@ impl Progress {
     fn new(bar: ProgressBar, template: &str) -> Self {
         bar.set_style(ProgressStyle::with_template(template).expect("the templates above are well formed"));
         let terminal = std::io::stderr().is_terminal();
-        Self { bar, terminal, last_printed: Cell::new(Instant::now()), message: RefCell::default() }
+        Self {
+            bar,
+            terminal,
+            last_printed: Cell::new(Instant::now()),
+            message: RefCell::default(),
+            format_amount: |count| count.to_string(),
+        }
     }
 
     /// Adds `by` to the completed amount.
@@ -78,13 +86,10 @@ impl Progress {
         self.bar.inc(by);
         if !self.terminal && self.last_printed.get().elapsed() >= LINE_INTERVAL {
             self.last_printed.set(Instant::now());
-            let of = self.bar.length().filter(|total| *total > 0).map(|total| format!(" of {total}"));
-            output::stderr_line(format_args!(
-                "{}{} {}",
-                self.bar.position(),
-                of.unwrap_or_default(),
-                self.bar.message()
-            ));
+            let done = (self.format_amount)(self.bar.position());
+            let total = self.bar.length().filter(|total| *total > 0).map(self.format_amount);
+            let of = total.map(|total| format!(" of {total}")).unwrap_or_default();
+            output::stderr_line(format!("{done}{of}  {}", self.bar.message()).trim_end());
         }
     }
 
