@@ -267,10 +267,10 @@ groups:
 
       - alert: FlotillaDiskStalled
         # There is no `for`, because a node exits after a stall of one minute by default.
-        expr: flotilla_raft_log_write_age_seconds > 10
+        expr: flotilla_disk_write_age_seconds > 10
         labels: {severity: critical}
         annotations:
-          summary: A write to the Raft log on {{ $labels.instance }} is unfinished after {{ $value | humanizeDuration }}.
+          summary: A write to the disk of {{ $labels.instance }} is unfinished after {{ $value | humanizeDuration }}.
           runbook: Read the kernel's log on that host. Repair the disk, or replace the node.
 
       - alert: FlotillaReplicaStalled

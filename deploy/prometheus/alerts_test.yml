@@ -387,7 +387,7 @@ tests:
     interval: 1m
     input_series:
       - {series: 'up{job="flotilla", instance="a"}', values: '1x600'}
-      - {series: 'flotilla_raft_log_write_age_seconds{job="flotilla", instance="a"}', values: '0 1 30 0'}
+      - {series: 'flotilla_disk_write_age_seconds{job="flotilla", instance="a"}', values: '0 1 30 0'}
     promql_expr_test:
       - {expr: *firing, eval_time: 1m, exp_samples: []}
       - expr: *firing

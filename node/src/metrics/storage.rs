@@ -5,7 +5,7 @@ use std::fmt;
 use flotilla_proto::kv_v1::GetStatusResponse;
 use flotilla_raft_store::{DatabaseStats, Store};
 
-use super::page::{Page, label, load, seconds};
+use super::page::{Page, label, load, ms_to_seconds, seconds};
 use crate::replica::HostedReplica;
 use crate::server::status::NodeStatus;
 
@@ -21,11 +21,6 @@ fn encode_raft(page: &mut Page<'_>, store: &Store) -> fmt::Result {
         "flotilla_raft_log_fsync_duration_seconds",
         "Time to write one batch to the Raft log and fsync it.",
         raft.fsync.snapshot(),
-    )?;
-    page.gauge(
-        "flotilla_raft_log_write_age_seconds",
-        "Age of the write to the Raft log that is in flight, or 0. It grows while the disk is stalled.",
-        seconds(store.log_latency().in_flight),
     )?;
     page.counter(
         "flotilla_raft_log_written_bytes_total",
@@ -119,6 +114,11 @@ fn encode_disk(page: &mut Page<'_>, report: &GetStatusResponse) -> fmt::Result {
         "flotilla_disk_state",
         "1 for the current state of the disk. While it is full, writes that add data are refused.",
         ["ok", "low", "full"].map(|state| (label("state", state), u64::from(disk.state == state))),
+    )?;
+    page.gauge(
+        "flotilla_disk_write_age_seconds",
+        "Age of the oldest Raft log write or disk probe in flight, or 0. It grows while the disk is stalled.",
+        ms_to_seconds(disk.stalled_ms),
     )?;
     page.gauge(
         "flotilla_scrub_corrupt",
