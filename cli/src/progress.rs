@@ -57,11 +57,6 @@ impl Progress {
         progress
     }
 
-    /// Creates a bar that counts bytes and takes its total from [`Progress::set_position`].
-    pub fn bytes_with_changing_total() -> Self {
-        Self::bytes(Some(0))
-    }
-
     /// Sets the completed and the total amount.
     pub fn set_position(&self, done: u64, total: u64) {
         self.bar.set_length(total.max(done));

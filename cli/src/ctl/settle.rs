@@ -75,7 +75,7 @@ pub async fn wait_until_settled(
     leaving: &[u64],
     timeout: Option<Duration>,
 ) -> Result<()> {
-    let progress = Progress::bytes_with_changing_total();
+    let progress = Progress::bytes(Some(0));
     let started = Instant::now();
     let mut copied = CopyProgress::default();
     let mut poller = probe::Poller::new(global, POLL_INTERVAL);
