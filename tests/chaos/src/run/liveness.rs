@@ -28,24 +28,30 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) async fn check(ctx: &RunContext, fault: &str) {
     let deadline = Instant::now() + LIVENESS_TIMEOUT;
     let check_node = async |(node, address): (u64, String)| {
+        // The time for which a backup has frozen writes, and for which none has.
         let mut frozen = Duration::ZERO;
+        let mut thawed = Duration::ZERO;
         let mut sampled_at = Instant::now();
         let mut has_read = false;
         while let Err(mut error) = write_to_every_shard(ctx, node, &address).await {
-            if is_frozen_for_backup(ctx) {
+            let is_frozen = is_frozen_for_backup(ctx);
+            if is_frozen {
                 // A frozen cluster must refuse writes, but it must still serve reads.
                 match read_every_shard(ctx, node, &address).await {
                     Ok(()) => has_read = true,
                     Err(read_error) => error = read_error,
                 }
                 frozen += sampled_at.elapsed();
+            } else {
+                thawed += sampled_at.elapsed();
             }
             sampled_at = Instant::now();
             if !every_group_can_lose_a_voter(ctx) {
                 return;
             }
-            if Instant::now() >= deadline {
-                if frozen >= LIVENESS_TIMEOUT / 2 && has_read {
+            // After a long freeze that has ended, the writes still get half of the time.
+            if Instant::now() >= deadline && (is_frozen || thawed >= LIVENESS_TIMEOUT / 2) {
+                if is_frozen && has_read && frozen >= LIVENESS_TIMEOUT / 2 {
                     return;
                 }
                 let message =
