@@ -326,6 +326,8 @@ async fn create_node(
     let mut arguments = node_spec.arguments(&dir, &data);
     // In a network namespace, a node does not listen on loopback.
     arguments.extend(["--insecure", "true"].map(String::from));
+    // A node that exits because of a hung disk would end that fault before its checks do.
+    arguments.extend(["--disk-stall", "5m"].map(String::from));
     if let Some(redis) = &redis {
         arguments.extend(["--redis-advertise".to_owned(), redis.proxy.to_string()]);
     }

@@ -19,18 +19,18 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::context::RunContext;
 
-/// Shorter than the time after which a node with a hung disk exits, which would end the fault.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(30);
+/// How soon writes must succeed after a backup's freeze that took most of [`LIVENESS_TIMEOUT`].
+const THAW_TIMEOUT: Duration = Duration::from_secs(15);
 const CALL_TIMEOUT: Duration = Duration::from_secs(8);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Records a violation for each node through which no transaction across all shards commits.
 pub(super) async fn check(ctx: &RunContext, fault: &str) {
-    let deadline = Instant::now() + LIVENESS_TIMEOUT;
+    let started = Instant::now();
     let check_node = async |(node, address): (u64, String)| {
-        // The time for which a backup has frozen writes, and for which none has.
         let mut frozen = Duration::ZERO;
-        let mut thawed = Duration::ZERO;
+        let mut last_frozen_at = Instant::now();
         let mut sampled_at = Instant::now();
         let mut has_read = false;
         while let Err(mut error) = write_to_every_shard(ctx, node, &address).await {
@@ -42,21 +42,23 @@ pub(super) async fn check(ctx: &RunContext, fault: &str) {
                     Err(read_error) => error = read_error,
                 }
                 frozen += sampled_at.elapsed();
-            } else {
-                thawed += sampled_at.elapsed();
+                last_frozen_at = Instant::now();
             }
             sampled_at = Instant::now();
             if !every_group_can_lose_a_voter(ctx) {
                 return;
             }
-            // After a long freeze that has ended, the writes still get half of the time.
-            if Instant::now() >= deadline && (is_frozen || thawed >= LIVENESS_TIMEOUT / 2) {
-                if is_frozen && has_read && frozen >= LIVENESS_TIMEOUT / 2 {
+            if started.elapsed() >= LIVENESS_TIMEOUT {
+                let was_frozen_long = frozen >= LIVENESS_TIMEOUT / 2 && has_read;
+                if was_frozen_long && is_frozen {
                     return;
                 }
-                let message =
-                    format!("during {fault}, node {node} did not serve within {LIVENESS_TIMEOUT:?}: {error}");
-                return ctx.recorder.violation("availability", &message);
+                if !was_frozen_long || last_frozen_at.elapsed() >= THAW_TIMEOUT {
+                    let waited = started.elapsed();
+                    let message =
+                        format!("during {fault}, node {node} did not serve for {waited:.0?}: {error}");
+                    return ctx.recorder.violation("availability", &message);
+                }
             }
             sleep(RETRY_INTERVAL).await;
         }
