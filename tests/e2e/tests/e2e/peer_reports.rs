@@ -103,7 +103,7 @@ mod root {
     #[tokio::test(flavor = "multi_thread")]
     async fn stalled_disk_of_node_without_replicas_is_reported() {
         tools::require_root();
-        let cluster = Cluster::builder().nodes(2).controllers(1).shards(1).start().await;
+        let cluster = Cluster::builder().nodes(2).controllers(1).shards(1).http().start().await;
         cluster.join(&cluster.client().await, &[(1, &[1])]).await;
         let mut strace = block(&cluster, 2, "fsync");
         eventually("the status names the disk", WAIT_TIMEOUT, async || {
@@ -112,6 +112,7 @@ mod root {
             status.stdout.contains("node 2 has stalled: a write").then_some(()).ok_or(status.stdout)
         })
         .await;
+        assert!(cluster.metric(2, "disk_write_age_seconds").await >= 5.0);
     }
 
     #[tokio::test(flavor = "multi_thread")]
