@@ -151,7 +151,7 @@ impl NodeSet {
         let mut init = tokio::process::Command::new(&nodes.old_binary);
         init.args(["init", "--groups-per-node=0", "--timeout", "60s", "--cluster", &options.cluster]);
         init.args(["--shards", &options.shards.to_string(), "--endpoints", &nodes.endpoints().join(",")]);
-        let output = init.output().await.context("cannot run flotilla init")?;
+        let output = init.kill_on_drop(true).output().await.context("cannot run flotilla init")?;
         let error = String::from_utf8_lossy(&output.stderr);
         // If a response is lost, the retry finds the cluster initialised.
         ensure!(output.status.success() || error.contains("already initialised"), "flotilla init: {error}");
