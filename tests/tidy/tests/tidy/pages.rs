@@ -1,4 +1,4 @@
-//! Checks that the paths and links in Markdown pages exist, and that each page has one title.
+//! Checks that the paths, links and anchors in Markdown pages exist, and that each page has one title.
 
 use std::path::Path;
 
@@ -31,12 +31,21 @@ fn mentioned_paths(page: &str, top_level: &[String]) -> Vec<String> {
     paths.filter(|path| top_level.iter().any(|top| path.split('/').next() == Some(top))).collect()
 }
 
-/// Returns the targets of relative links, without their anchors.
-fn links(page: &str) -> Vec<String> {
+/// Returns the file and the anchor of each relative link. Either may be empty.
+fn links(page: &str) -> Vec<(String, String)> {
     let prose = prose(page);
     let targets = prose.split("](").skip(1).filter_map(|rest| rest.split_once(')')).map(|(target, _)| target);
-    let relative = targets.filter(|target| !target.contains("://") && !target.starts_with(['#', '<']));
-    relative.map(|target| target.split('#').next().unwrap_or_default().to_owned()).collect()
+    let relative = targets.filter(|target| !target.contains("://") && !target.starts_with('<'));
+    let parts = relative.map(|target| target.split_once('#').unwrap_or((target, "")));
+    parts.map(|(file, anchor)| (file.to_owned(), anchor.to_owned())).collect()
+}
+
+/// Returns whether a heading of `page` has this anchor, which GitHub derives by dropping the punctuation.
+fn has_anchor(page: &str, anchor: &str) -> bool {
+    prose(page).lines().filter(|line| line.starts_with('#')).any(|line| {
+        let heading = line.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+        heading.chars().filter(|c| c.is_alphanumeric() || ['-', '_'].contains(c)).eq(anchor.chars())
+    })
 }
 
 fn count_titles(page: &str) -> usize {
@@ -59,8 +68,16 @@ fn violations(path: &Path, page: &str, top_level: &[String]) -> Vec<String> {
         found.push(format!("{page_name} mentions {mentioned}, which does not exist"));
     }
     let dir = path.parent().expect("a page has a parent directory");
-    for target in links(page).iter().filter(|target| !dir.join(target).exists()) {
-        found.push(format!("{page_name} links to {target}, which does not exist"));
+    for (file, anchor) in links(page) {
+        let target = dir.join(&file);
+        if !target.exists() {
+            found.push(format!("{page_name} links to {file}, which does not exist"));
+        } else if !anchor.is_empty() {
+            let text = if file.is_empty() { page } else { &read(&target) };
+            if !has_anchor(text, &anchor) {
+                found.push(format!("{page_name} links to {file}#{anchor}, but no heading has that anchor"));
+            }
+        }
     }
     for (number, line) in (1..).zip(page.lines()) {
         if line.chars().count() > LINE_COLUMNS_MAX && !line.starts_with('|') {
@@ -95,10 +112,9 @@ fn violations_are_reported() {
         0
     );
     assert_eq!(count("# T\nsee `proto/src/no_such_file.rs`\n"), 1);
-    assert_eq!(
-        count("# T\nsee [it](No-such-page.md) and [that](https://example.org/) and [this](#part)\n"),
-        1
-    );
+    assert_eq!(count("# T\nsee [it](No-such-page.md) and [that](https://example.org/) and [this](#t)\n"), 1);
+    assert_eq!(count("# T\n## `Get`, again\n[a](#get-again) [b](Testing.md#tiers)\n"), 0);
+    assert_eq!(count("# T\n[a](#tiers) [b](Testing.md#t)\n"), 2);
     assert_eq!(count("# T\n# U\n"), 1);
     assert_eq!(count("no title\n"), 1);
     assert_eq!(count(&format!("# T\n{}\n", "x".repeat(LINE_COLUMNS_MAX + 1))), 1);
