@@ -293,12 +293,12 @@ fn print_totals(outcome: &ChaosReport) -> Result<()> {
         service.one_node_down_per_second.map(|rate| format!(", {rate:.0}/s with one node down"));
     output::line(format_args!(
         "{} operations acknowledged: {:.0}/s over the whole run, {baseline} before the first fault{}",
-        done.ok,
+        service.acked,
         service.per_second,
         one_node_down.unwrap_or_default()
     ))?;
     output::line(format_args!(
-        "{} refused, {} with unknown outcome; {} admin operations committed",
+        "{} requests refused, {} with unknown outcome; {} admin operations committed",
         done.failed, done.unknown, outcome.admin_changes
     ))?;
     let count = |name: &str| outcome.txn_counts.get(name).copied().unwrap_or(0);

@@ -99,7 +99,11 @@ pub(crate) fn measure(lines: &[HistoryLine], mut acks: Vec<u64>, until_ns: u64) 
     stats.baseline_per_second = baseline_rate(&acks, &faults);
     stats.one_node_down_per_second = one_node_down_rate(&acks, &faults);
     for fault in &faults {
-        let end = fault.until_ns.unwrap_or(*last) + FAULT_GRACE_NS;
+        let healed = fault.until_ns.unwrap_or(*last);
+        // An outage that begins after the healing may be the next fault's.
+        let is_followed =
+            faults.iter().any(|next| (healed + 1..healed + FAULT_GRACE_NS).contains(&next.at_ns));
+        let end = if is_followed { healed } else { healed + FAULT_GRACE_NS };
         let outage_ms = longest_outage(&acks, fault.at_ns, end.min(until_ns)) / 1_000_000;
         let entry = stats.longest_outage_ms.entry(fault.kind.clone()).or_default();
         *entry = (entry.0 + 1, entry.1.max(outage_ms));
@@ -260,6 +264,25 @@ mod tests {
         assert_eq!(longest_outage(&acks, 9, 12), 19);
         assert_eq!(longest_outage(&acks, 31, 50), 20);
         assert_eq!(longest_outage(&[], 5, 9), 4);
+    }
+
+    #[test]
+    fn outage_is_not_charged_to_the_previous_fault() {
+        let fault = |kind: &str, from: u64, to: u64| {
+            HistoryLine::Fault(Fault {
+                at_ns: from * SECOND,
+                until_ns: Some(to * SECOND),
+                kind: kind.to_owned(),
+                nodes: Vec::new(),
+                detail: String::new(),
+                evidence: String::new(),
+            })
+        };
+        let lines = [fault("slow_link", 2, 5), fault("kill_all", 7, 20)];
+        let acks = (0..=7).chain(21..30).map(|second| second * SECOND).collect();
+        let outages = measure(&lines, acks, 30 * SECOND).longest_outage_ms;
+        assert_eq!(outages["slow_link"], (1, 1000));
+        assert_eq!(outages["kill_all"], (1, 14_000));
     }
 
     #[test]
