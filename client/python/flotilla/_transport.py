@@ -139,6 +139,7 @@ class Attempts:
         self.is_write = is_write
         self.may_be_applied = False
         self.node = transport.current
+        self.failures: dict[int, str] = {}
         self.delays = backoff()
 
     def send(self, method: str, request: object, timeout: float | None) -> Any:
@@ -158,6 +159,8 @@ class Attempts:
             reason = "UNAVAILABLE"
         if reason not in TRANSIENT_REASONS:
             raise self.error(reason, message) from None
+        # The last node may only refuse connections, while another one has named the cause of the outage.
+        self.failures[self.node] = message
         self.node = (self.node + 1) % len(self.transport.stubs)
         self.transport.current = self.node
         if self.deadline is None:
@@ -165,13 +168,13 @@ class Attempts:
         delay = next(self.delays)
         # An attempt that had almost no time would only replace a useful error with an unknown outcome.
         if time.monotonic() + 2 * delay >= self.deadline or (self.may_be_applied and not may_repeat_write):
-            raise self.error(reason, message) from None
+            raise self.error(reason, "; ".join(self.failures.values())) from None
         time.sleep(delay)
 
     def error(self, reason: str, message: str) -> FlotillaError:
         # The caller must hear of another holder. If a delayed attempt takes the lock later, it expires.
         if self.may_be_applied and reason != "LOCK_HELD":
-            message = f"the write may have been applied or may still be; its last attempt failed ({message})"
+            message = f"the write may have been applied or may still be ({message})"
             return OutcomeUnknownError("OUTCOME_UNKNOWN", message)
         return ERROR_TYPES.get(reason, FlotillaError)(reason, message)
 
@@ -191,6 +194,7 @@ class Stream(Generic[R]):
     def next(self, deadline: float | None = None) -> R | None:
         """Returns the next response, or `None` if the stream has ended or is closed."""
         self.attempts.deadline = deadline
+        self.attempts.failures.clear()
         while True:
             with self.mutex:
                 if self.is_closed:

@@ -80,6 +80,14 @@ class Retries(unittest.TestCase):
             self.assertRaisesRegex(flotilla.FlotillaError, "^UNAVAILABLE: 127.0.0.1:1", client.delete_prefix, "k")
         self.assertRaisesRegex(flotilla.FlotillaError, "^UNAVAILABLE: the client is closed", client.put, "k", "v")
 
+    def test_error_names_the_last_failure_of_each_node(self):
+        address = self.connect(*["OVERLOADED"] * 100)._transport.endpoints[0]
+        with flotilla.Client([address, "127.0.0.1:1"], timeout=3) as client:
+            with self.assertRaises(flotilla.FlotillaError) as raised:
+                client.get("k")
+        self.assertIn(f"{address}: ", str(raised.exception))
+        self.assertIn("127.0.0.1:1: ", str(raised.exception))
+
     def test_deletion_by_prefix_is_repeated_only_if_it_had_no_effect(self):
         client = self.connect("SHUTTING_DOWN", BROKEN, pb.DeletePrefixResponse())
         self.assertRaises(flotilla.OutcomeUnknownError, client.delete_prefix, "k")
