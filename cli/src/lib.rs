@@ -94,6 +94,10 @@ const OPEN_FILES_MAX: u64 = 1 << 20;
 /// Runs the `flotilla` command with the arguments of this process.
 pub fn main() -> ExitCode {
     panic::exit_on_panic();
+    if std::env::args_os().next().is_some_and(|name| name == lock::WATCHDOG_NAME) {
+        lock::watchdog();
+        return ExitCode::SUCCESS;
+    }
     let args = parse_args();
     // A node writes the warnings to its log instead.
     if args.as_ref().map_or_else(clap::Error::use_stderr, |args| !matches!(args.command, Command::Node(_))) {

@@ -1,15 +1,17 @@
 //! `flotilla lock`: runs a command while holding a lock.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::io::{ErrorKind, PipeWriter, Write};
 use std::os::unix::process::ExitStatusExt;
 use std::process::Stdio;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use flotilla_client::{ClientError, Lock, LockOptions};
 use futures::stream::{self, Stream, StreamExt};
-use rustix::process::{Pid, Signal, kill_process_group, setsid, test_kill_process_group};
+use rustix::process::{Pid, Signal, kill_process_group, setsid};
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -23,9 +25,8 @@ const EXIT_HELD: u8 = 75;
 const EXIT_LOST: u8 = 76;
 /// How long a wait for the lock stays silent.
 const NOTICE_DELAY: Duration = Duration::from_secs(5);
-/// Reads the id of a process group, and kills that group when this process ends and so closes the pipe.
-const WATCHDOG_SCRIPT: &str =
-    r#"trap '' HUP INT TERM; read group || exit; read rest; kill -s KILL -- "-$group""#;
+/// The name under which this program runs [`watchdog`]. It must not match `pkill -f flotilla`.
+pub const WATCHDOG_NAME: &str = "lock-watchdog";
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 const AFTER_HELP: &str = "\
@@ -33,16 +34,18 @@ The lock is an ordinary key: `get` shows its holder, and `delete` breaks it, whi
 within a quarter of the TTL. The command gets the fencing token, which is the key's version, in \
 FLOTILLA_FENCING_TOKEN.
 
-The command runs in a session of its own, to which signals are forwarded. If the lock is broken or cannot be \
-renewed, its process group gets SIGTERM, and SIGKILL an eighth of the TTL later. The group is also killed \
-when the command or this process ends. The command can read stdin, but cannot open /dev/tty.
+The command runs in a session of its own, and signals are forwarded to its process group. If the lock is \
+broken or cannot be renewed, all processes of the session get SIGTERM, and SIGKILL an eighth of the TTL \
+later. They are also killed when the command or this process ends. A daemon that starts another session is \
+not stopped. The command can read stdin, even in the background, but cannot open /dev/tty.
 
 Ctrl-Z is ignored while the command runs. SIGSTOP stops the renewals but not the command, which can then \
 outlive the lock and gets SIGTERM as soon as this process continues. Only the fencing token protects \
 against that.
 
-The exit code is the command's, or 128 plus the number of the signal that ended it. It is 75 if the lock is \
-still held after --wait, 76 if it was lost, and 126 or 127 if the command cannot be started.";
+The exit code is the command's, or 128 plus the number of the signal that ended it. If that is SIGINT, this \
+process dies of it too. The code is 75 if the lock is still held after --wait, 76 if it was lost, and 126 or \
+127 if the command cannot be started.";
 
 /// The arguments of `flotilla lock`.
 #[derive(clap::Args, Debug)]
@@ -53,7 +56,7 @@ pub struct LockArgs {
     /// How long the lock outlives a holder that has crashed, from 1s to 1d
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = duration::parse)]
     ttl: Duration,
-    /// How long to wait for another holder; 0 does not wait [default: no limit]
+    /// How long to wait if the lock is held or unavailable; 0 does not wait [default: no limit]
     #[arg(long, value_name = "DURATION", value_parser = parse_wait)]
     wait: Option<Duration>,
     /// Program to run, and its arguments
@@ -89,9 +92,9 @@ pub async fn run(global: &GlobalArgs, args: LockArgs) -> Result<()> {
         }
         result => result?,
     };
-    let code = supervise(&lock, &args).await;
+    let outcome = supervise(&lock, &args).await;
     let released = lock.release().await;
-    let code = code?;
+    let Outcome { code, is_interrupted } = outcome?;
     match released {
         Ok(false) if code != EXIT_LOST => {
             output::stderr_line(format_args!(
@@ -102,55 +105,82 @@ pub async fn run(global: &GlobalArgs, args: LockArgs) -> Result<()> {
         Ok(_) => {}
         Err(error) => output::stderr_line(format_args!("warning: the lock is left to expire: {error}")),
     }
+    // After Ctrl-C, a shell continues its script unless this process dies of the signal too. The first
+    // process of a container cannot.
+    if is_interrupted && std::process::id() != 1 {
+        let _ = signal_hook::low_level::emulate_default_handler(Signal::INT.as_raw());
+    }
     exit::exit_immediately(code)
 }
 
-/// Runs the command until it ends or the lock is lost, and returns the exit code.
-async fn supervise(lock: &Lock, args: &LockArgs) -> Result<u8> {
+/// How the command ended.
+struct Outcome {
+    code: u8,
+    /// Whether SIGINT ended it.
+    is_interrupted: bool,
+}
+
+/// Runs the command until it ends or the lock is lost.
+async fn supervise(lock: &Lock, args: &LockArgs) -> Result<Outcome> {
     let mut signals = forwarded_signals().context("cannot listen for signals")?;
     let (reader, pipe) = std::io::pipe().context("cannot create a pipe")?;
-    let _watchdog = Command::new("/bin/sh")
-        .args(["-c", WATCHDOG_SCRIPT])
+    let _watchdog = Command::new("/proc/self/exe")
+        .arg0(WATCHDOG_NAME)
         .stdin(reader)
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .process_group(0)
         .kill_on_drop(true)
         .spawn()
-        .context("cannot start /bin/sh, which stops the command if this process is killed")?;
+        .context("cannot start /proc/self/exe, which stops the command if this process is killed")?;
     let mut child = match spawn_in_session(&args.command, lock.token(), &pipe) {
         Ok(child) => child,
         Err(error) => {
             output::stderr_line(format_args!("error: cannot run {}: {error}", args.command[0].display()));
-            return Ok(if error.kind() == ErrorKind::NotFound { 127 } else { 126 });
+            let code = if error.kind() == ErrorKind::NotFound { 127 } else { 126 };
+            return Ok(Outcome { code, is_interrupted: false });
         }
     };
     let id = child.id().expect("nothing has waited for the child");
-    let group = ProcessGroup(Pid::from_raw(id.try_into()?).expect("a process id is positive"));
+    let session = Session(id.try_into()?);
     let cause = loop {
         tokio::select! {
             status = child.wait() => {
                 let status = status.context("cannot wait for the command")?;
                 let code = status.code().or(status.signal().map(|number| 128 + number));
-                return Ok(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX));
+                let code = code.and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX);
+                return Ok(Outcome { code, is_interrupted: status.signal() == Some(Signal::INT.as_raw()) });
             }
-            Some(received) = signals.next() => group.signal(received),
+            Some(received) = signals.next() => signal_group(session.0, received),
             cause = lock.lost() => break cause,
         }
     };
     // A quarter of the TTL is left. Half of that is a margin for the differences between clocks.
-    group.signal(Signal::TERM);
+    for group in session.live_groups() {
+        signal_group(group, Signal::TERM);
+    }
     let ended = async {
         let _ = child.wait().await;
-        while test_kill_process_group(group.0).is_ok() {
+        while !session.live_groups().is_empty() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     let _ = tokio::time::timeout(args.ttl / 8, ended).await;
     // A blocked stderr must not delay the kill.
-    drop(group);
+    drop(session);
     output::stderr_line(format_args!("error: the lock was lost, because {cause}; the command was stopped"));
-    Ok(EXIT_LOST)
+    Ok(Outcome { code: EXIT_LOST, is_interrupted: false })
+}
+
+/// Reads the id of the command's session from stdin, and kills that session when `flotilla lock` ends and so
+/// closes the pipe.
+pub fn watchdog() {
+    for kind in [Signal::HUP, Signal::INT, Signal::TERM] {
+        // A handler that only sets a flag keeps the signal from ending this process.
+        let _ = signal_hook::flag::register(kind.as_raw(), Arc::default());
+    }
+    let text = std::io::read_to_string(std::io::stdin()).unwrap_or_default();
+    drop(text.trim().parse().ok().filter(|id| *id > 1).map(Session));
 }
 
 /// Starts `words` as the leader of a new session. Unlike a mere process group in the background, it can then
@@ -186,18 +216,43 @@ fn forwarded_signals() -> std::io::Result<impl Stream<Item = Signal> + Unpin> {
     Ok(stream::select_all(streams))
 }
 
-/// The processes of the command. Dropping it kills those that remain.
-struct ProcessGroup(Pid);
+/// The id of the command's session. Dropping it kills the processes that remain.
+///
+/// Signalling the command's process group is not enough, because `timeout` and shells with job control start
+/// groups of their own.
+struct Session(i32);
 
-impl ProcessGroup {
-    fn signal(&self, kind: Signal) {
-        // This fails if all processes have ended.
-        let _ = kill_process_group(self.0, kind);
+impl Session {
+    /// Returns the process groups that still have a process other than a zombie.
+    fn live_groups(&self) -> BTreeSet<i32> {
+        // A process may end while it is being read.
+        let processes = procfs::process::all_processes().into_iter().flatten().flatten();
+        let stats = processes.filter_map(|process| process.stat().ok());
+        // A process whose main thread has ended has the state of a zombie.
+        let live = stats.filter(|stat| stat.state != 'Z' || stat.num_threads > 1);
+        live.filter(|stat| stat.session == self.0).map(|stat| stat.pgrp).collect()
     }
 }
 
-impl Drop for ProcessGroup {
+impl Drop for Session {
     fn drop(&mut self) {
-        self.signal(Signal::KILL);
+        signal_group(self.0, Signal::KILL);
+        // A group may start another one before it is killed.
+        let mut killed = BTreeSet::from([self.0]);
+        loop {
+            let groups = &self.live_groups() - &killed;
+            if groups.is_empty() {
+                return;
+            }
+            for group in groups {
+                signal_group(group, Signal::KILL);
+                killed.insert(group);
+            }
+        }
     }
+}
+
+fn signal_group(group: i32, kind: Signal) {
+    // This fails if all of its processes have ended.
+    let _ = Pid::from_raw(group).map(|group| kill_process_group(group, kind));
 }

@@ -1,6 +1,7 @@
 //! The command `flotilla lock`.
 
-use std::process::Stdio;
+use std::os::unix::process::ExitStatusExt;
+use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use flotilla_e2e::cluster::Cluster;
@@ -9,8 +10,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 
-/// The grandchild keeps stdout open for as long as it lives.
-const WORK: &str = "sleep 300 & echo $FLOTILLA_FENCING_TOKEN; wait";
+/// Each `sleep` keeps stdout open for as long as it lives. `timeout` starts a process group of its own.
+const WORK: &str = "sleep 300 & timeout 300 sh -c 'echo $FLOTILLA_FENCING_TOKEN; sleep 300' & wait";
 
 fn spawn(cluster: &Cluster, arguments: &str, script: &str) -> Child {
     let mut command = Command::new(flotilla_path());
@@ -28,10 +29,14 @@ async fn read_token(child: &mut Child) -> u64 {
     lines.next_line().await.expect("text").expect("a line").parse().expect("a token")
 }
 
-/// Returns the exit code once all processes have closed stdout.
-async fn finish(child: Child) -> Option<i32> {
+/// Returns the exit status once all processes have closed stdout.
+async fn wait(child: Child) -> ExitStatus {
     let output = tokio::time::timeout(Duration::from_secs(120), child.wait_with_output()).await;
-    output.expect("no process is left").expect("an exit status").status.code()
+    output.expect("no process is left").expect("an exit status").status
+}
+
+async fn finish(child: Child) -> Option<i32> {
+    wait(child).await.code()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -64,6 +69,18 @@ async fn command_runs_only_while_it_holds_the_lock() {
     assert_eq!(finish(spawn(&cluster, held, "true")).await, Some(0));
     signal(&paused, Signal::CONT);
     assert_eq!(finish(paused).await, Some(76));
+
+    // A shell ends its script after Ctrl-C only if the command dies of the signal.
+    let mut interrupted = spawn(&cluster, held, "echo $FLOTILLA_FENCING_TOKEN; exec sleep 300");
+    read_token(&mut interrupted).await;
+    signal(&interrupted, Signal::INT);
+    assert_eq!(wait(interrupted).await.signal(), Some(Signal::INT.as_raw()));
+    assert_eq!(client.get("job").await.unwrap(), None);
+
+    let mut killed = spawn(&cluster, "other --ttl 1h -- sh -c", WORK);
+    read_token(&mut killed).await;
+    signal(&killed, Signal::KILL);
+    assert_eq!(finish(killed).await, None);
 
     // The command kills `flotilla lock` as early as it can.
     assert_eq!(finish(spawn(&cluster, held, &format!("kill -s KILL $PPID; {WORK}"))).await, None);
