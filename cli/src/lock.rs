@@ -156,7 +156,10 @@ async fn supervise(lock: &Lock, args: &LockArgs) -> Result<Outcome> {
         }
     };
     // A quarter of the TTL is left. Half of that is a margin for the differences between clocks.
-    for group in session.live_groups() {
+    let deadline = tokio::time::Instant::now() + args.ttl / 8;
+    // The command does not wait until all of /proc has been read.
+    signal_group(session.0, Signal::TERM);
+    for group in session.live_groups().into_iter().filter(|group| *group != session.0) {
         signal_group(group, Signal::TERM);
     }
     let ended = async {
@@ -165,7 +168,7 @@ async fn supervise(lock: &Lock, args: &LockArgs) -> Result<Outcome> {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    let _ = tokio::time::timeout(args.ttl / 8, ended).await;
+    let _ = tokio::time::timeout_at(deadline, ended).await;
     // A blocked stderr must not delay the kill.
     drop(session);
     output::stderr_line(format_args!("error: the lock was lost, because {cause}; the command was stopped"));
