@@ -78,25 +78,20 @@ pub(super) async fn restore(
 ) -> Result<RestoreProgress, RestoreError> {
     let RunRequest { url, credentials, follow, at_ms, .. } = request.clone();
     let target = open(restorer, &url, &credentials, RequestOptions::default())?;
-    let (base, point) = Box::pin(find_point(&target, at_ms)).await?;
-    // A local time that was given as UTC would restore the very mistake that it was meant to precede.
-    if at_ms.saturating_sub(CLOCK_SKEW_MS_MAX) > restorer.env.clock.now_ms().max(point.time_ms) {
-        let message =
-            "the requested time is in the future; give it in UTC, or omit --at for the newest point";
-        return Err(RestoreError::Refused(message.to_owned()));
-    }
-    if point.is_stale_at(at_ms) {
-        let next_ms = Box::pin(target.next_point_ms(&point)).await?;
-        let next = next_ms.map(|next_ms| format!(", or {} for the next one", format_time_millis(next_ms)));
-        return Err(RestoreError::Refused(format!(
-            "the backup has a gap at {}; use --at {} for the last point before it{}",
-            format_time_millis(at_ms),
-            format_time_millis(point.time_ms),
-            next.unwrap_or_default()
-        )));
-    }
+    let (base, point, source) = match Box::pin(check_point(restorer, &target, request)).await {
+        Ok(checked) => checked,
+        Err(error) => {
+            // The restore goes on without its request. By the time that is repeated, the restore may be
+            // published, and retention may have deleted its point.
+            let wanted = Standby { at_ms, ..Standby::default() };
+            let is_done = |record: &RestoreRecord| {
+                !follow && !record.is_open() && record.is_same_request(&url, &wanted)
+            };
+            let record = latest(restorer).await?.filter(is_done).ok_or(error)?;
+            return await_served(restorer, record.id, None, reporter).await;
+        }
+    };
     let rules = users::rules_of(point.access.as_ref())?;
-    let (base, source) = Box::pin(check_base(restorer, &url, &credentials, &base)).await?;
     let stop_point = if follow { 0 } else { point.number };
     let wanted = Standby { credentials, follows: follow, at_ms, base, stop_point, ..Standby::default() };
     let id = restorer.env.random.next_u64().max(1);
@@ -122,6 +117,34 @@ pub(super) async fn restore(
         return Ok(RestoreProgress { phase: "following".to_owned(), done: true, ..reporter.current() });
     }
     await_served(restorer, id, rules, reporter).await
+}
+
+/// Finds and checks the point that `request` names. Returns its base, the point, and the id of its cluster.
+async fn check_point(
+    restorer: &Restorer,
+    target: &Target,
+    request: &RunRequest,
+) -> Result<(StandbyBase, Point, String), RestoreError> {
+    let at_ms = request.at_ms;
+    let (base, point) = Box::pin(find_point(target, at_ms)).await?;
+    // A local time that was given as UTC would restore the very mistake that it was meant to precede.
+    if at_ms.saturating_sub(CLOCK_SKEW_MS_MAX) > restorer.env.clock.now_ms().max(point.time_ms) {
+        let message =
+            "the requested time is in the future; give it in UTC, or omit --at for the newest point";
+        return Err(RestoreError::Refused(message.to_owned()));
+    }
+    if point.is_stale_at(at_ms) {
+        let next_ms = Box::pin(target.next_point_ms(&point)).await?;
+        let next = next_ms.map(|next_ms| format!(", or {} for the next one", format_time_millis(next_ms)));
+        return Err(RestoreError::Refused(format!(
+            "the backup has a gap at {}; use --at {} for the last point before it{}",
+            format_time_millis(at_ms),
+            format_time_millis(point.time_ms),
+            next.unwrap_or_default()
+        )));
+    }
+    let (base, source) = Box::pin(check_base(restorer, &request.url, &request.credentials, &base)).await?;
+    Ok((base, point, source))
 }
 
 /// Lets the standby catch up with the backup, unless the request says otherwise, and publishes it.

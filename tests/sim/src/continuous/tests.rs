@@ -1,4 +1,4 @@
-//! Scripted tests of what the random runs do not reach: a lost source, and TTLs that end during an outage.
+//! Scripted tests of what the random runs rarely reach, such as a lost source or TTLs that end in an outage.
 
 use std::path::PathBuf;
 
@@ -31,8 +31,8 @@ async fn restore(cluster: &Cluster, request: RunRequest) -> Result<(), String> {
     }
 }
 
-/// Returns a source that writes a point every second, and a standby that follows it.
-async fn source_and_standby() -> (Cluster, Cluster) {
+/// Returns a source that writes a point every second and keeps one base, and an empty cluster.
+async fn source_and_target(base_interval_ms: u64) -> (Cluster, Cluster) {
     let plan = SimPlan {
         nodes: 3,
         shards: 2,
@@ -43,10 +43,10 @@ async fn source_and_standby() -> (Cluster, Cluster) {
     };
     let world = World::new(plan.clone(), Arc::new(Trace::new(None).unwrap()), PathBuf::from("/sim"));
     let source = start(world.clone()).await;
-    let standby = start(world.second_cluster(SimPlan { seed: 2, shards: 3, ..plan })).await;
+    let target = start(world.second_cluster(SimPlan { seed: 2, shards: 3, ..plan })).await;
     let schedule = BackupSchedule {
         target: Some(JobTarget { url: url(PREFIX), ..JobTarget::default() }),
-        interval_ms: 3_600_000,
+        interval_ms: base_interval_ms,
         keep: 1,
         point_interval_ms: 1000,
         ..BackupSchedule::default()
@@ -54,8 +54,26 @@ async fn source_and_standby() -> (Cluster, Cluster) {
     set_schedule(&world, &world.rng, Some(schedule)).await.map_err(|error| error.message).unwrap();
     let has_base = || controller_state(&world).0.chain.is_some_and(|chain| chain.base != 0);
     wait_until(&world, "the first base", has_base).await.map_err(|error| error.message).unwrap();
+    (source, target)
+}
+
+async fn source_and_standby() -> (Cluster, Cluster) {
+    let (source, standby) = Box::pin(source_and_target(3_600_000)).await;
     restore(&standby, RunRequest { url: url(PREFIX), follow: true, ..RunRequest::default() }).await.unwrap();
     (source, standby)
+}
+
+#[tokio::test(start_paused = true)]
+async fn finished_restore_can_be_repeated_after_retention_has_deleted_its_point() {
+    let (source, target) = Box::pin(source_and_target(10_000)).await;
+    sleep(2 * SECOND).await;
+    let at_ms = controller_state(&source.world).0.chain.unwrap().time_ms;
+    let request = RunRequest { url: url(PREFIX), at_ms, ..RunRequest::default() };
+    restore(&target, request.clone()).await.unwrap();
+    sleep(40 * SECOND).await;
+    let refusal = restore(&target, RunRequest { at_ms: at_ms + 1, ..request.clone() }).await.unwrap_err();
+    assert!(refusal.contains("there is no point"), "{refusal}");
+    restore(&target, request).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
