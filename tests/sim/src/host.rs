@@ -106,7 +106,7 @@ impl Host {
     }
 
     /// Returns the errors of the node's stopped replicas, or an empty string if there are none. With
-    /// `check_data`, also reports replicas whose data is unreadable.
+    /// `check_data`, also reports unreadable data, and injected corruption that the scrub has found.
     pub fn problems(&self, check_data: bool) -> String {
         let problem = |node: &Node, replica: ReplicaStatus| match replica.last_error.is_empty() {
             false => Some(replica.last_error),
@@ -116,8 +116,12 @@ impl Host {
             true => None,
         };
         let problems = |node: &Node| {
-            let replicas = node.status().replicas.into_iter();
-            replicas.filter_map(|replica| problem(node, replica)).collect::<Vec<_>>().join("; ")
+            let status = node.status();
+            // On any other disk, a finding of the scrub is a bug, which a new disk would hide.
+            let scrub = status.disk_status.and_then(|disk| disk.scrub).filter(|_| self.disk.was_corrupted());
+            let corruption = scrub.filter(|scrub| check_data && scrub.corrupt).map(|scrub| scrub.error);
+            let replicas = status.replicas.into_iter().filter_map(|replica| problem(node, replica));
+            replicas.chain(corruption).collect::<Vec<_>>().join("; ")
         };
         self.with_node(problems).unwrap_or_default()
     }

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use flotilla_raft_store::Disk;
 
@@ -16,6 +17,7 @@ pub struct HostDisk {
     disk: SimDisk,
     dir: PathBuf,
     baseline_faults: DiskFaults,
+    was_corrupted: AtomicBool,
 }
 
 /// The usual targets of corruption.
@@ -32,7 +34,7 @@ impl HostDisk {
             DiskFaults { sync_ms: plan.sync_ms, fake_fsync: plan.fake_fsync, ..DiskFaults::default() };
         let disk = if plan.rocksdb { SimDisk::on_rocksdb(rng) } else { SimDisk::new(rng) };
         disk.set_faults(baseline_faults.clone());
-        Self { disk, dir, baseline_faults }
+        Self { disk, dir, baseline_faults, was_corrupted: AtomicBool::new(false) }
     }
 
     /// Returns the node's data directory.
@@ -148,6 +150,7 @@ impl HostDisk {
     /// Erases all files and returns a description for the history.
     pub fn wipe(&self) -> String {
         self.disk.wipe();
+        self.was_corrupted.store(false, Ordering::Relaxed);
         "all files erased".to_owned()
     }
 
@@ -162,7 +165,13 @@ impl HostDisk {
             true => self.disk.flip_bit(kind),
             false => self.disk.truncate(kind),
         };
+        self.was_corrupted.fetch_or(description.is_some(), Ordering::Relaxed);
         description.unwrap_or_default()
+    }
+
+    /// Returns whether a file was corrupted since the last wipe. The node may not have read that block yet.
+    pub fn was_corrupted(&self) -> bool {
+        self.was_corrupted.load(Ordering::Relaxed)
     }
 }
 

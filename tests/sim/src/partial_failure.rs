@@ -76,7 +76,7 @@ pub(crate) async fn run(world: &Arc<World>, client: &Client) -> Result<(), RunEr
     if has_core {
         Box::pin(check_core(world, client, &faults)).await.map_err(|it| violation(it.checker, it.message))?;
         Box::pin(move_shard(world, client, &rng)).await.map_err(|reason| violation("liveness", reason))?;
-        world.count("partial_failures_served", 1);
+        world.count("partial_failures_served", u64::from(!faults.is_empty()));
     }
     let is_truthful = Box::pin(availability::check_healthy_implies_writable(world, client)).await;
     is_truthful.map_err(|reason| violation("health", reason))?;
@@ -109,9 +109,13 @@ fn faults_outside_core(world: &World, views: &[NodeView], rng: &Rng) -> Faults {
     nodes.sort_by_key(|node| Some(*node) != leader);
     let mut faults = Faults::new();
     for node in nodes.iter().copied() {
+        // A node with a corrupt file may fail at any time, so no quorum can depend on it.
+        let is_in_core = |host: &&HostId| {
+            **host != node && !faults.contains_key(host) && !world.host(**host).disk.was_corrupted()
+        };
         let keeps_quorum = |gid: &u64| {
             let hosts = observe::replica_hosts(views, *gid);
-            2 * hosts.iter().filter(|host| **host != node && !faults.contains_key(host)).count() > hosts.len()
+            2 * hosts.iter().filter(is_in_core).count() > hosts.len()
         };
         if !gids.iter().all(keeps_quorum) {
             continue;
@@ -189,6 +193,7 @@ async fn check_core(world: &World, client: &Client, faults: &Faults) -> Result<(
     let mut gateways = world.host_ids();
     gateways.retain(|node| {
         !matches!(faults.get(node), Some(NodeFault::Isolated(_) | NodeFault::Paused | NodeFault::Down))
+            && !world.host(*node).disk.was_corrupted()
     });
     // In some seeds, a session expires in less time than the large write takes.
     let has_default_limits = world.plan.settings.kv_limits == KvLimits::default();
