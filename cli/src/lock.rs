@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use flotilla_client::{ClientError, Lock, LockOptions};
+use flotilla_env::platform;
 use futures::stream::{self, Stream, StreamExt};
 use rustix::process::{Pid, Signal, kill_process_group, setsid};
 use tokio::process::{Child, Command};
@@ -124,7 +125,7 @@ struct Outcome {
 async fn supervise(lock: &Lock, args: &LockArgs) -> Result<Outcome> {
     let mut signals = forwarded_signals().context("cannot listen for signals")?;
     let (reader, pipe) = std::io::pipe().context("cannot create a pipe")?;
-    let _watchdog = Command::new("/proc/self/exe")
+    let _watchdog = Command::new(platform::own_executable().context("cannot find this program")?)
         .arg0(WATCHDOG_NAME)
         .stdin(reader)
         .stdout(Stdio::null())
@@ -132,7 +133,7 @@ async fn supervise(lock: &Lock, args: &LockArgs) -> Result<Outcome> {
         .process_group(0)
         .kill_on_drop(true)
         .spawn()
-        .context("cannot start /proc/self/exe, which stops the command if this process is killed")?;
+        .context("cannot start the process that stops the command if this one is killed")?;
     let mut child = match spawn_in_session(&args.command, lock.token(), &pipe) {
         Ok(child) => child,
         Err(error) => {
@@ -157,14 +158,14 @@ async fn supervise(lock: &Lock, args: &LockArgs) -> Result<Outcome> {
     };
     // A quarter of the TTL is left. Half of that is a margin for the differences between clocks.
     let deadline = tokio::time::Instant::now() + args.ttl / 8;
-    // The command does not wait until all of /proc has been read.
+    // The command does not wait until all processes have been listed.
     signal_group(session.0, Signal::TERM);
-    for group in session.live_groups().into_iter().filter(|group| *group != session.0) {
+    for group in platform::process_groups(session.0).into_iter().filter(|group| *group != session.0) {
         signal_group(group, Signal::TERM);
     }
     let ended = async {
         let _ = child.wait().await;
-        while !session.live_groups().is_empty() {
+        while !platform::process_groups(session.0).is_empty() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
@@ -208,7 +209,7 @@ fn forwarded_signals() -> std::io::Result<impl Stream<Item = Signal> + Unpin> {
     // Ctrl-Z would stop the renewals but not the command. The handler outlives its listener.
     drop(listen(Signal::TSTP)?);
     let mut kinds = vec![Signal::INT, Signal::TERM, Signal::QUIT, Signal::USR1, Signal::USR2];
-    if !flotilla_env::platform::is_hangup_ignored() {
+    if !platform::is_hangup_ignored() {
         kinds.push(Signal::HUP);
     }
     let mut streams = Vec::new();
@@ -225,25 +226,13 @@ fn forwarded_signals() -> std::io::Result<impl Stream<Item = Signal> + Unpin> {
 /// groups of their own.
 struct Session(i32);
 
-impl Session {
-    /// Returns the process groups that still have a process other than a zombie.
-    fn live_groups(&self) -> BTreeSet<i32> {
-        // A process may end while it is being read.
-        let processes = procfs::process::all_processes().into_iter().flatten().flatten();
-        let stats = processes.filter_map(|process| process.stat().ok());
-        // A process whose main thread has ended has the state of a zombie.
-        let live = stats.filter(|stat| stat.state != 'Z' || stat.num_threads > 1);
-        live.filter(|stat| stat.session == self.0).map(|stat| stat.pgrp).collect()
-    }
-}
-
 impl Drop for Session {
     fn drop(&mut self) {
         signal_group(self.0, Signal::KILL);
         // A group may start another one before it is killed.
         let mut killed = BTreeSet::from([self.0]);
         loop {
-            let groups = &self.live_groups() - &killed;
+            let groups = &platform::process_groups(self.0) - &killed;
             if groups.is_empty() {
                 return;
             }

@@ -1,5 +1,6 @@
 //! The implementation for Linux.
 
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io;
@@ -54,6 +55,24 @@ pub fn process_stats() -> ProcessStats {
         open_files: Process::myself().and_then(|process| process.fd_count()).ok(),
         open_files_max: getrlimit(Resource::Nofile).current,
     }
+}
+
+/// Returns a path that runs this program, even if an upgrade has replaced its file.
+///
+/// # Errors
+/// Only the fallback can fail.
+pub fn own_executable() -> io::Result<PathBuf> {
+    Ok(PathBuf::from("/proc/self/exe"))
+}
+
+/// Returns the process groups of `session` that have a process other than a zombie.
+pub fn process_groups(session: i32) -> BTreeSet<i32> {
+    // A process may end while it is being read.
+    let processes = procfs::process::all_processes().into_iter().flatten().flatten();
+    let stats = processes.filter_map(|process| process.stat().ok());
+    // A process whose main thread has ended has the state of a zombie.
+    let live = stats.filter(|stat| stat.state != 'Z' || stat.num_threads > 1);
+    live.filter(|stat| stat.session == session).map(|stat| stat.pgrp).collect()
 }
 
 /// Returns whether this process ignores SIGHUP, as it does under `nohup`.

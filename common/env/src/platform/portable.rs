@@ -1,6 +1,7 @@
 //! The fallbacks for Unix systems other than Linux. They are meant for development: a node neither detects
 //! its memory limit nor reports its memory and CPU usage.
 
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
@@ -37,6 +38,25 @@ pub fn anonymous_bytes() -> Option<u64> {
 /// Returns only the limit on open files.
 pub fn process_stats() -> ProcessStats {
     ProcessStats { open_files_max: getrlimit(Resource::Nofile).current, ..ProcessStats::default() }
+}
+
+/// Returns the path of this program.
+///
+/// # Errors
+/// Fails if the operating system does not report it.
+pub fn own_executable() -> io::Result<PathBuf> {
+    std::env::current_exe()
+}
+
+/// Returns the process groups of `session` in which `ps` shows a process other than a zombie.
+pub fn process_groups(session: i32) -> BTreeSet<i32> {
+    let output = Command::new("ps").args(["-A", "-o", "sid=", "-o", "pgid=", "-o", "stat="]).output();
+    let text = output.map(|output| output.stdout).unwrap_or_default();
+    let group = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
+        [sid, pgid, state] if sid.parse() == Ok(session) && !state.starts_with('Z') => pgid.parse().ok(),
+        _ => None,
+    };
+    String::from_utf8_lossy(&text).lines().filter_map(group).collect()
 }
 
 /// Returns whether this process ignores SIGHUP, as it does under `nohup`.

@@ -61,6 +61,27 @@ fn ignored_hangup_is_detected() {
 }
 
 #[test]
+fn process_group_is_listed_until_it_has_only_zombies() {
+    let mut child = Command::new("setsid").args(["sleep", "300"]).spawn().unwrap();
+    let id = i32::try_from(child.id()).unwrap();
+    let wait_for = |expected: &[i32]| {
+        let is_listed = || process_groups(id).iter().eq(expected);
+        let mut polls = (0..6000).inspect(|_| std::thread::sleep(std::time::Duration::from_millis(10)));
+        assert!(polls.any(|_| is_listed()), "the groups are not {expected:?}");
+        assert_eq!(portable::process_groups(id), process_groups(id));
+    };
+    wait_for(&[id]);
+    child.kill().unwrap();
+    wait_for(&[]);
+    child.wait().unwrap();
+}
+
+#[test]
+fn both_paths_name_this_program() {
+    assert_eq!(own_executable().unwrap().canonicalize().unwrap(), portable::own_executable().unwrap());
+}
+
+#[test]
 fn fallbacks_report_what_they_cannot_do() {
     assert_eq!(portable::memory_limit(), None);
     assert_eq!(portable::resident_bytes(), None);
