@@ -28,7 +28,7 @@ const EXIT_LOST: u8 = 76;
 const NOTICE_DELAY: Duration = Duration::from_secs(5);
 /// The name under which this program runs [`watchdog`]. It must not match `pkill -f flotilla`.
 pub const WATCHDOG_NAME: &str = "lock-watchdog";
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 const AFTER_HELP: &str = "\
 The lock is an ordinary key: `get` shows its holder, and `delete` breaks it, which the holder notices \
@@ -129,7 +129,6 @@ async fn supervise(lock: &Lock, args: &LockArgs) -> Result<Outcome> {
         .arg0(WATCHDOG_NAME)
         .stdin(reader)
         .stdout(Stdio::null())
-        .stderr(Stdio::null())
         .process_group(0)
         .kill_on_drop(true)
         .spawn()
@@ -143,7 +142,7 @@ async fn supervise(lock: &Lock, args: &LockArgs) -> Result<Outcome> {
         }
     };
     let id = child.id().expect("nothing has waited for the child");
-    let session = Session(id.try_into()?);
+    let session = ProcessSession(id.try_into()?);
     let cause = loop {
         tokio::select! {
             status = child.wait() => {
@@ -160,12 +159,13 @@ async fn supervise(lock: &Lock, args: &LockArgs) -> Result<Outcome> {
     let deadline = tokio::time::Instant::now() + args.ttl / 8;
     // The command does not wait until all processes have been listed.
     signal_group(session.0, Signal::TERM);
-    for group in platform::process_groups(session.0).into_iter().filter(|group| *group != session.0) {
+    let groups = platform::process_groups(session.0).unwrap_or_default();
+    for group in groups.into_iter().filter(|group| *group != session.0) {
         signal_group(group, Signal::TERM);
     }
     let ended = async {
         let _ = child.wait().await;
-        while !platform::process_groups(session.0).is_empty() {
+        while !platform::process_groups(session.0).is_ok_and(|groups| groups.is_empty()) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
@@ -184,7 +184,7 @@ pub fn watchdog() {
         let _ = signal_hook::flag::register(kind.as_raw(), Arc::default());
     }
     let text = std::io::read_to_string(std::io::stdin()).unwrap_or_default();
-    drop(text.trim().parse().ok().filter(|id| *id > 1).map(Session));
+    drop(text.trim().parse().ok().filter(|id| *id > 1).map(ProcessSession));
 }
 
 /// Starts `words` as the leader of a new session. Unlike a mere process group in the background, it can then
@@ -224,22 +224,30 @@ fn forwarded_signals() -> std::io::Result<impl Stream<Item = Signal> + Unpin> {
 ///
 /// Signalling the command's process group is not enough, because `timeout` and shells with job control start
 /// groups of their own.
-struct Session(i32);
+struct ProcessSession(i32);
 
-impl Drop for Session {
-    fn drop(&mut self) {
-        signal_group(self.0, Signal::KILL);
+impl ProcessSession {
+    /// Kills the command's process group, even if the others cannot be listed.
+    fn kill(&self) -> std::io::Result<()> {
+        let mut killed = BTreeSet::new();
+        let mut groups = BTreeSet::from([self.0]);
         // A group may start another one before it is killed.
-        let mut killed = BTreeSet::from([self.0]);
-        loop {
-            let groups = &platform::process_groups(self.0) - &killed;
-            if groups.is_empty() {
-                return;
-            }
-            for group in groups {
-                signal_group(group, Signal::KILL);
-                killed.insert(group);
-            }
+        while !groups.is_empty() {
+            groups.iter().for_each(|group| signal_group(*group, Signal::KILL));
+            killed.append(&mut groups);
+            groups = &platform::process_groups(self.0)? - &killed;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for ProcessSession {
+    fn drop(&mut self) {
+        if let Err(error) = self.kill() {
+            output::stderr_line(format_args!(
+                "warning: cannot list the processes of session {}, so some may still run; kill them: {error}",
+                self.0
+            ));
         }
     }
 }

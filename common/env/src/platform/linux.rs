@@ -10,8 +10,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use procfs::FromRead;
 use procfs::process::{Process, Stat, StatM};
+use procfs::{FromRead, ProcError};
 use rustix::fs::{MemfdFlags, OFlags, fcntl_setfl, memfd_create};
 use rustix::io::Errno;
 use rustix::process::{
@@ -66,13 +66,23 @@ pub fn own_executable() -> io::Result<PathBuf> {
 }
 
 /// Returns the process groups of `session` that have a process other than a zombie.
-pub fn process_groups(session: i32) -> BTreeSet<i32> {
-    // A process may end while it is being read.
-    let processes = procfs::process::all_processes().into_iter().flatten().flatten();
-    let stats = processes.filter_map(|process| process.stat().ok());
-    // A process whose main thread has ended has the state of a zombie.
-    let live = stats.filter(|stat| stat.state != 'Z' || stat.num_threads > 1);
-    live.filter(|stat| stat.session == session).map(|stat| stat.pgrp).collect()
+///
+/// # Errors
+/// Fails if the processes cannot be listed, for example because this one is out of file descriptors.
+pub fn process_groups(session: i32) -> io::Result<BTreeSet<i32>> {
+    let mut groups = BTreeSet::new();
+    for process in procfs::process::all_processes().map_err(io::Error::other)? {
+        match process.and_then(|process| process.stat()) {
+            // A process whose main thread has ended has the state of a zombie.
+            Ok(stat) if stat.session == session && (stat.state != 'Z' || stat.num_threads > 1) => {
+                groups.insert(stat.pgrp);
+            }
+            Err(ProcError::Io(error, _)) => return Err(error),
+            // A process may end while it is being read, or be hidden from this user.
+            _ => {}
+        }
+    }
+    Ok(groups)
 }
 
 /// Returns whether this process ignores SIGHUP, as it does under `nohup`.

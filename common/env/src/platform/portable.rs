@@ -49,14 +49,19 @@ pub fn own_executable() -> io::Result<PathBuf> {
 }
 
 /// Returns the process groups of `session` in which `ps` shows a process other than a zombie.
-pub fn process_groups(session: i32) -> BTreeSet<i32> {
-    let output = Command::new("ps").args(["-A", "-o", "sid=", "-o", "pgid=", "-o", "stat="]).output();
-    let text = output.map(|output| output.stdout).unwrap_or_default();
+///
+/// # Errors
+/// Fails if `ps` does, for example because it cannot show sessions.
+pub fn process_groups(session: i32) -> io::Result<BTreeSet<i32>> {
+    let output = Command::new("ps").args(["-A", "-o", "sid=", "-o", "pgid=", "-o", "stat="]).output()?;
+    if !output.status.success() {
+        return Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim()));
+    }
     let group = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
         [sid, pgid, state] if sid.parse() == Ok(session) && !state.starts_with('Z') => pgid.parse().ok(),
         _ => None,
     };
-    String::from_utf8_lossy(&text).lines().filter_map(group).collect()
+    Ok(String::from_utf8_lossy(&output.stdout).lines().filter_map(group).collect())
 }
 
 /// Returns whether this process ignores SIGHUP, as it does under `nohup`.

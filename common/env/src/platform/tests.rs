@@ -1,10 +1,11 @@
 //! Runs this system's implementation beside the fallbacks.
 
+use std::os::fd::AsRawFd;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, Stdio};
 use std::{fs, io};
 
-use rustix::process::{Pid, Signal, getpid};
+use rustix::process::{Pid, Resource, Rlimit, Signal, getpid, getrlimit, setrlimit};
 
 use super::*;
 
@@ -65,15 +66,33 @@ fn process_group_is_listed_until_it_has_only_zombies() {
     let mut child = Command::new("setsid").args(["sleep", "300"]).spawn().unwrap();
     let id = i32::try_from(child.id()).unwrap();
     let wait_for = |expected: &[i32]| {
-        let is_listed = || process_groups(id).iter().eq(expected);
+        let is_listed = || process_groups(id).unwrap().iter().eq(expected);
         let mut polls = (0..6000).inspect(|_| std::thread::sleep(std::time::Duration::from_millis(10)));
         assert!(polls.any(|_| is_listed()), "the groups are not {expected:?}");
-        assert_eq!(portable::process_groups(id), process_groups(id));
+        assert_eq!(portable::process_groups(id).unwrap(), process_groups(id).unwrap());
     };
     wait_for(&[id]);
     child.kill().unwrap();
     wait_for(&[]);
     child.wait().unwrap();
+}
+
+/// Runs itself as a child process, because the limit applies to a whole process.
+#[test]
+fn processes_that_cannot_be_listed_are_an_error() {
+    const CHILD_VARIABLE: &str = "LISTING_TEST_CHILD";
+    if std::env::var_os(CHILD_VARIABLE).is_some() {
+        // The listing fails at different steps, according to the number of free descriptors.
+        let lowest_free = u64::try_from(fs::File::open("/").unwrap().as_raw_fd()).unwrap();
+        for current in [2, 1, 0].map(|free| Some(lowest_free + free)) {
+            setrlimit(Resource::Nofile, Rlimit { current, ..getrlimit(Resource::Nofile) }).unwrap();
+            assert!(process_groups(1).is_err() && portable::process_groups(1).is_err());
+        }
+        return;
+    }
+    let mut child = Command::new(std::env::current_exe().unwrap());
+    let output = child.arg("processes_that_cannot_be_listed").env(CHILD_VARIABLE, "1").output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stdout).contains("1 passed"), "{output:?}");
 }
 
 #[test]
