@@ -34,7 +34,7 @@ use crate::error::ClientError;
 use crate::failover::rpc_to_leader;
 use crate::retry::AttemptTarget;
 use crate::retry_loop::{RetryableRequest, call_with_retry, large_rpc};
-use crate::validate::validate_key;
+use crate::validate::{validate_bound, validate_key};
 use crate::values::VersionedValue;
 
 /// The maximum number of sources that one scan fetches from concurrently.
@@ -520,12 +520,13 @@ impl Client {
 impl ScanRange {
     /// Checks the length of the key, the prefix or the bounds.
     pub(crate) fn validate(&self) -> Result<(), ClientError> {
-        let validate_bound = |bound: &Bytes| if bound.is_empty() { Ok(()) } else { validate_key(bound) };
         match self {
             Self::All => Ok(()),
             Self::Key(key) => validate_key(key),
-            Self::Prefix(prefix) => validate_bound(prefix),
-            Self::Range { start, end } => validate_bound(start).and(validate_bound(end)),
+            Self::Prefix(prefix) => validate_bound("prefix", prefix),
+            Self::Range { start, end } => {
+                validate_bound("start key", start).and(validate_bound("end key", end))
+            }
         }
     }
 

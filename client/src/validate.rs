@@ -62,9 +62,16 @@ fn validate_single_op(op: &Op) -> Result<usize, ClientError> {
 
 /// Checks that `key` is neither empty nor too long.
 pub(crate) fn validate_key(key: &[u8]) -> Result<(), ClientError> {
-    match key.len() {
-        0 => Err(invalid(format!("the key is empty: keys must be 1 to {KEY_BYTES_MAX} bytes"))),
-        len if len > KEY_BYTES_MAX => Err(too_large("key", len, KEY_BYTES_MAX)),
+    if key.is_empty() {
+        return Err(invalid(format!("the key is empty: keys must be 1 to {KEY_BYTES_MAX} bytes")));
+    }
+    validate_bound("key", key)
+}
+
+/// Checks that `bound`, which the error calls `subject`, is not longer than a key can be.
+pub(crate) fn validate_bound(subject: &str, bound: &[u8]) -> Result<(), ClientError> {
+    match bound.len() {
+        len if len > KEY_BYTES_MAX => Err(too_large(subject, len, KEY_BYTES_MAX)),
         _ => Ok(()),
     }
 }

@@ -416,12 +416,15 @@ async fn unusable_range_option_or_cursor_is_rejected() {
     for (range, options) in [
         (ScanRange::All, from(narrow)),
         (ScanRange::Key("".into()), WatchOptions::default()),
-        (ScanRange::Prefix(vec![0; 4097].into()), WatchOptions::default()),
         (ScanRange::Range { start: "b".into(), end: "b".into() }, WatchOptions::default()),
         (ScanRange::All, WatchOptions { progress_interval: Duration::ZERO, ..WatchOptions::default() }),
     ] {
         assert_eq!(client.watch(range, options).await.unwrap_err().kind(), ErrorKind::Invalid);
     }
+    let too_long = ScanRange::Prefix(vec![0; 4097].into());
+    let error = client.watch(too_long, WatchOptions::default()).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Invalid);
+    assert!(error.to_string().contains("prefix of 4097 bytes"), "{error}");
 }
 
 #[tokio::test]
