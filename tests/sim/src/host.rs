@@ -126,6 +126,11 @@ impl Host {
         self.with_node(problems).unwrap_or_default()
     }
 
+    /// Returns whether injected corruption may still stop a replica, or make the operator replace the disk.
+    pub fn has_corruption(&self) -> bool {
+        self.disk.has_corrupt_file() || (self.disk.was_corrupted() && !self.problems(true).is_empty())
+    }
+
     /// Checks the node's replicas and returns how many consecutive polls, including this one, found a
     /// problem.
     pub fn poll_unhealthy(&self, check_data: bool) -> u32 {

@@ -169,7 +169,12 @@ impl HostDisk {
         description.unwrap_or_default()
     }
 
-    /// Returns whether a file was corrupted since the last wipe. The node may not have read that block yet.
+    /// Returns whether a file that was corrupted still exists. The node may not have read that block yet.
+    pub fn has_corrupt_file(&self) -> bool {
+        self.disk.has_corrupt_file()
+    }
+
+    /// Returns whether a file was corrupted since the last wipe. The scrub's report can outlive the file.
     pub fn was_corrupted(&self) -> bool {
         self.was_corrupted.load(Ordering::Relaxed)
     }

@@ -111,7 +111,7 @@ fn faults_outside_core(world: &World, views: &[NodeView], rng: &Rng) -> Faults {
     for node in nodes.iter().copied() {
         // A node with a corrupt file may fail at any time, so no quorum can depend on it.
         let is_in_core = |host: &&HostId| {
-            **host != node && !faults.contains_key(host) && !world.host(**host).disk.was_corrupted()
+            **host != node && !faults.contains_key(host) && !world.host(**host).has_corruption()
         };
         let keeps_quorum = |gid: &u64| {
             let hosts = observe::replica_hosts(views, *gid);
@@ -123,7 +123,7 @@ fn faults_outside_core(world: &World, views: &[NodeView], rng: &Rng) -> Faults {
         let others: Vec<HostId> = nodes.iter().copied().filter(|other| *other != node).collect();
         let links_to = |other| partition::random_directions(rng, node, other);
         // Together with another fault, a reverted disk could lose an acknowledged write.
-        let can_revert = faults.is_empty() && !world.plan.rocksdb && !world.host(node).disk.was_corrupted();
+        let can_revert = faults.is_empty() && !world.plan.rocksdb && !world.host(node).has_corruption();
         let fault = match rng.below(16) {
             0..=1 if can_revert => return [(node, NodeFault::Reverted)].into(),
             0..=4 if observe::replica_hosts(views, gid).contains(&node) => {
@@ -194,7 +194,7 @@ async fn check_core(world: &World, client: &Client, faults: &Faults) -> Result<(
     let mut gateways = world.host_ids();
     gateways.retain(|node| {
         !matches!(faults.get(node), Some(NodeFault::Isolated(_) | NodeFault::Paused | NodeFault::Down))
-            && !world.host(*node).disk.was_corrupted()
+            && !world.host(*node).has_corruption()
     });
     // In some seeds, a session expires in less time than the large write takes.
     let has_default_limits = world.plan.settings.kv_limits == KvLimits::default();

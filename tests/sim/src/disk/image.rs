@@ -360,7 +360,13 @@ impl DiskImage {
             content.unsynced.clear();
             corruption(Arc::make_mut(&mut content.visible));
             content.durable = content.visible.clone();
+            content.is_corrupt = true;
         }
+    }
+
+    /// Returns whether a file into which corruption was injected still has a name.
+    pub fn has_corrupt_file(&self) -> bool {
+        self.all_files().iter().any(|(_, file)| self.files.get(file).is_some_and(|file| file.is_corrupt))
     }
 }
 

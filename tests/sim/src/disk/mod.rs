@@ -198,6 +198,11 @@ impl SimDisk {
         corruption::truncate(image, kind, rng)
     }
 
+    /// Returns whether a file that was corrupted still exists.
+    pub fn has_corrupt_file(&self) -> bool {
+        self.state.lock().image.has_corrupt_file()
+    }
+
     /// Returns the disk's counters and running hash, which become part of the trace.
     pub fn stats(&self) -> DiskStats {
         self.state.lock().stats

@@ -51,6 +51,8 @@ pub(super) struct FileContent {
     pub durable: Arc<Vec<u8>>,
     pub visible: Arc<Vec<u8>>,
     pub unsynced: Vec<FileChange>,
+    /// Whether corruption was injected into the file.
+    pub is_corrupt: bool,
 }
 
 /// A change to the entries of a directory.

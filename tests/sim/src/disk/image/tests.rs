@@ -20,6 +20,18 @@ fn image() -> (DiskImage, Inode) {
 }
 
 #[test]
+fn corruption_is_reported_until_last_link_is_removed() {
+    let (mut image, file) = image();
+    assert!(!image.has_corrupt_file());
+    image.flip_bit(file, 0);
+    image.link(path("/a"), path("/b")).expect("link");
+    image.remove_file(path("/a")).expect("remove");
+    assert!(image.has_corrupt_file());
+    image.remove_file(path("/b")).expect("remove");
+    assert!(!image.has_corrupt_file());
+}
+
+#[test]
 fn power_cut_keeps_synced_data_and_prefix_of_unsynced() {
     let mut outcomes = std::collections::BTreeSet::new();
     for seed in 0..400 {
