@@ -88,11 +88,12 @@ fn processes_that_cannot_be_listed_are_an_error() {
             setrlimit(Resource::Nofile, Rlimit { current, ..getrlimit(Resource::Nofile) }).unwrap();
             assert!(process_groups(1).is_err() && portable::process_groups(1).is_err());
         }
-        return;
+    } else {
+        let mut child = Command::new(std::env::current_exe().unwrap());
+        child.arg("processes_that_cannot_be_listed").env(CHILD_VARIABLE, "1");
+        let output = child.output().unwrap();
+        assert!(String::from_utf8_lossy(&output.stdout).contains("1 passed"), "{output:?}");
     }
-    let mut child = Command::new(std::env::current_exe().unwrap());
-    let output = child.arg("processes_that_cannot_be_listed").env(CHILD_VARIABLE, "1").output().unwrap();
-    assert!(String::from_utf8_lossy(&output.stdout).contains("1 passed"), "{output:?}");
 }
 
 #[test]
