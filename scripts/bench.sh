@@ -4,7 +4,7 @@
 #
 #   scripts/bench.sh [path of the flotilla binary]
 #
-# BENCH_PARTS selects the parts (default: all but collections and scaling; about 100 minutes and 20 GB of disk):
+# BENCH_PARTS selects the parts (default: all but collections and scaling; about two hours and 20 GB of disk):
 #
 #   comparison   puts, gets and scans on the default cluster, beside three etcd members and one Redis server
 #   groups       idle cost, puts and gets with 256 shards in different numbers of groups
