@@ -15,7 +15,7 @@ use flotilla_client::Client;
 use flotilla_env::Rng;
 use flotilla_shardkv::KvLimits;
 use flotilla_types::{GroupId, ShardId};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::availability::{self, FAILOVER_TIMEOUT};
 use crate::disk::Stall;
@@ -32,7 +32,7 @@ const SERVING_DURATION: Duration = Duration::from_secs(14);
 const IDLE_DURATION: Duration = Duration::from_secs(6);
 /// How long the healed cluster may take to be reported as healthy again.
 const HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a shard may take to move. Some seeds move one row at a time.
+/// How long a shard may take to move, apart from its time on a slow link. Some seeds move one row at a time.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The bandwidth of a slow link, and the size of a value that takes it three seconds.
 const SLOW_LINK_BYTES_PER_SECOND: u32 = 100_000;
@@ -75,7 +75,8 @@ pub(crate) async fn run(world: &Arc<World>, client: &Client) -> Result<(), RunEr
     world.record_event("partial_failure", None, &detail);
     if has_core {
         Box::pin(check_core(world, client, &faults)).await.map_err(|it| violation(it.checker, it.message))?;
-        Box::pin(move_shard(world, client, &rng)).await.map_err(|reason| violation("liveness", reason))?;
+        let moved = Box::pin(move_shard(world, client, &faults, &rng)).await;
+        moved.map_err(|reason| violation("liveness", reason))?;
         world.count("partial_failures_served", u64::from(!faults.is_empty()));
     }
     let is_truthful = Box::pin(availability::check_healthy_implies_writable(world, client)).await;
@@ -224,26 +225,39 @@ async fn check_core(world: &World, client: &Client, faults: &Faults) -> Result<(
 }
 
 /// Moves a shard, if two groups have any, and waits until the source has deleted its copy.
-async fn move_shard(world: &World, client: &Client, rng: &Rng) -> Result<(), String> {
+async fn move_shard(world: &World, client: &Client, faults: &Faults, rng: &Rng) -> Result<(), String> {
     let mut groups = Vec::from_iter(availability::shard_of_each_group(world));
     rng.shuffle(&mut groups);
     let [(source, shard), (target, _), ..] = groups[..] else { return Ok(()) };
     let subject = format!("the move of shard {shard} from group {source} to group {target}");
     let accepted = client.admin().move_shard(ShardId(shard), GroupId(target)).await;
     accepted.map_err(|error| format!("{subject} was not accepted: {error}"))?;
-    let has_moved = || {
+    let started = Instant::now();
+    let mut limit = MOVE_TIMEOUT;
+    while started.elapsed() < limit {
         let views = observe::poll_nodes(world, Digests::Skip);
-        observe::find_leader(&views, target).is_some_and(|(_, leader)| {
-            leader.pending_source_gcs == 0
-                && leader.shards.iter().any(|it| it.shard == shard && it.phase == "serving")
-        })
-    };
-    let moved = async {
-        while !has_moved() {
-            sleep(Duration::from_millis(200)).await;
+        if let Some((node, leader)) = observe::find_leader(&views, target) {
+            let is_serving = leader.shards.iter().any(|it| it.shard == shard && it.phase == "serving");
+            if is_serving && leader.pending_source_gcs == 0 {
+                return Ok(());
+            }
+            // The leader pulls the shard, so only its links may delay the move.
+            if matches!(faults.get(&node), Some(NodeFault::SlowLinks)) {
+                let seconds = stored_bytes(world, source) / u64::from(SLOW_LINK_BYTES_PER_SECOND);
+                limit = limit.max(MOVE_TIMEOUT + Duration::from_secs(seconds));
+            }
         }
-    };
-    timeout(MOVE_TIMEOUT, moved).await.map_err(|_| format!("{subject} did not end in {MOVE_TIMEOUT:?}"))
+        sleep(Duration::from_millis(200)).await;
+    }
+    Err(format!("{subject} did not end in {limit:?}"))
+}
+
+/// Returns the size of the largest replica of group `gid`. It stands in for the size of a shard with its
+/// change feed, which no status reports.
+fn stored_bytes(world: &World, gid: u64) -> u64 {
+    let replicas = world.hosts().filter_map(|(_, host)| host.with_node(|node| node.status().replicas));
+    let sizes = replicas.flatten().filter(|replica| replica.gid == gid).map(|replica| replica.storage_bytes);
+    sizes.max().unwrap_or(0)
 }
 
 /// Describes a replica that was behind its leader in `before`, and has applied nothing until `after`.

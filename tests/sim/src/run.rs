@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use flotilla_checker::history::{Fault, HistoryLine, Operation, RunEnd, RunInfo, Violation};
-use flotilla_client::Client;
+use flotilla_client::{Client, Code, ErrorKind};
 use flotilla_proto::ctrl_v1::NewGroup;
 use flotilla_workload::{
     AdminOptions, AdminWorkload, HistorySink as _, TxnWorkload, Workload, WorkloadContext, final_reads,
 };
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -64,6 +64,9 @@ pub struct RunOutcome {
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the healed cluster may take to serve requests again, and to converge.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a leader may take to learn that a healed disk has space. The disk's node has to measure it, and
+/// then to answer a heartbeat.
+const DISK_REPORT_DELAY_MAX: Duration = Duration::from_secs(3);
 /// How long the healed cluster may take to finish earlier migrations and a final one.
 const MIGRATION_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long the tasks of a crashed node may take to exit.
@@ -476,10 +479,15 @@ async fn convergence_problem(world: &Arc<World>, client: &Client) -> Option<Stri
 
 /// Checks that every shard accepts a write.
 pub(crate) async fn write_to_every_shard(world: &Arc<World>, client: &Client) -> Result<(), RunError> {
+    let space_known_at = Instant::now() + DISK_REPORT_DELAY_MAX;
     for shard in 0..world.shards() {
         let key = liveness::key_in_shard("last-", shard, world.shards());
         let client = client.with_timeout(Duration::from_secs(20));
-        let written = client.put(key, "last").await;
+        let mut written = client.put(key.clone(), "last").await;
+        if written.as_ref().is_err_and(|error| error.kind() == ErrorKind::Refused(Code::DiskFull)) {
+            sleep_until(space_known_at).await;
+            written = client.put(key, "last").await;
+        }
         written.map_err(|error| {
             RunError::new("liveness", format!("the final write to shard {shard} failed: {error}"))
         })?;
