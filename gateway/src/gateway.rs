@@ -2,7 +2,7 @@
 //! and `lock`.
 
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use flotilla_client::{Admin, Client, ClientOptions, Reserver, TopologyView};
@@ -81,17 +81,6 @@ struct Inner {
 impl Inner {
     fn reserver(&self, account: Account) -> Reserver {
         Reserver::new(self.holders.clone().with_account(account), self.holders_latest_ms.clone())
-    }
-}
-
-/// Creates holders of reservations, without keeping its gateway alive. Cheap to clone.
-#[derive(Clone, Default)]
-pub struct Reservers(Weak<Inner>);
-
-impl Reservers {
-    /// Returns a new holder for the user with `account`, unless the gateway is gone.
-    pub fn create(&self, account: Account) -> Option<Reserver> {
-        self.0.upgrade().map(|gateway| gateway.reserver(account))
     }
 }
 
@@ -279,9 +268,11 @@ impl Gateway {
         self.0.small.cluster()
     }
 
-    /// Returns the handle with which the node's own services reserve keys.
-    pub fn reservers(&self) -> Reservers {
-        Reservers(Arc::downgrade(&self.0))
+    /// Returns a function that creates a holder of reservations for a user, unless the gateway is gone. It
+    /// does not keep the gateway alive.
+    pub fn reservers(&self) -> Arc<dyn Fn(Account) -> Option<Reserver> + Send + Sync> {
+        let gateway = Arc::downgrade(&self.0);
+        Arc::new(move |account| gateway.upgrade().map(|gateway| gateway.reserver(account)))
     }
 
     /// Returns the client for watches, which has the default time limit.

@@ -51,7 +51,7 @@ mod watch;
 
 pub use call::{Call, TIMEOUT_DEFAULT};
 pub use error::{ERROR_DESCRIPTORS, Error, OUTCOME_METADATA, REASON_METADATA, Reason};
-pub use gateway::{Gateway, GatewayMetrics, GatewayOptions, Reservers, Size};
+pub use gateway::{Gateway, GatewayMetrics, GatewayOptions, Size};
 pub use grpc::KvService;
 pub use key_sets::KeySetReader;
 pub use load::KeyReservation;

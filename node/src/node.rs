@@ -1,79 +1,61 @@
 //! The lifecycle of a node: startup, graceful shutdown, and a simulated crash.
 
-mod wiring;
-
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_env::Environment;
 use flotilla_env::memory::Share;
 use flotilla_env::net::Listener;
 use flotilla_env::pausable_process::Process;
-use flotilla_env::{Environment, Spawner};
+use flotilla_node_backup::Backups;
+use flotilla_node_control::ControlPlane;
+use flotilla_node_data::NodeContext;
+use flotilla_node_data::controller::topology::check_cluster_version;
+use flotilla_node_data::error::NodeError;
+use flotilla_node_data::limits;
+use flotilla_node_data::options::{NodeIdentity, NodeOptions};
+use flotilla_node_data::replica::Replicas;
 use flotilla_proto::bootstrap_v1::InitResponse;
 use flotilla_proto::kv_v1::GetStatusResponse;
 use flotilla_raft_store::{Disk, LogWriterMode, RocksDisk, RocksOptions, Store, StoreOptions};
-use flotilla_redis::RedisServer;
 use flotilla_server::quota::NodeQuota;
 use flotilla_server::redis_listener::RedisListener;
 use flotilla_server::{Port, grpc_server};
 use flotilla_types::GroupId;
 use futures::future::{BoxFuture, try_join};
 use tokio::io::DuplexStream;
-use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::service::Routes;
 use tracing::info;
 
-use self::wiring::Wiring;
-use crate::controller::bootstrap::BootstrapHandler;
-use crate::controller::topology::check_cluster_version;
-use crate::error::NodeError;
-use crate::kv::txn::Transactions;
-use crate::kv::watch::Watches;
-use crate::limits;
-use crate::options::NodeOptions;
-use crate::replica::Replicas;
-use crate::scheduler::heartbeat::HeartbeatSender;
-use crate::server::status::NodeStatus;
-use crate::server::wrong_port;
+use crate::server::Servers;
 
 /// How long the heartbeat that announces a shutdown may take.
 const LAST_HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long requests in flight may take to finish when the node stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Receives the error with which a background task stops the node.
-type FatalErrorSender = watch::Sender<Option<Arc<NodeError>>>;
-
 /// A running node.
 pub struct Node {
-    spawner: Spawner,
-    store: Arc<Store>,
-    replicas: Replicas,
-    status: NodeStatus,
-    heartbeat: HeartbeatSender,
-    bootstrap: BootstrapHandler,
-    gateway: flotilla_gateway::Gateway,
-    redis: RedisServer,
-    quota: Arc<NodeQuota>,
-    transactions: Transactions,
-    watches: Watches,
+    context: Arc<NodeContext>,
+    backups: Backups,
+    control: ControlPlane,
+    servers: Servers,
     local_addr: SocketAddr,
     peer_addr: SocketAddr,
     stop_serving: CancellationToken,
     server_task: JoinHandle<()>,
-    fatal: watch::Receiver<Option<Arc<NodeError>>>,
     /// Cancels the node's tasks when the node, or the future that starts it, is dropped.
     _tasks: DropGuard,
     #[cfg(test)]
-    pub(crate) commands: crate::kv::command_handler::CommandHandler,
+    pub(crate) commands: flotilla_node_data::kv::command_handler::CommandHandler,
     #[cfg(test)]
-    pub(crate) restorer: crate::cloud_migration::restore::Restorer,
+    pub(crate) restorer: flotilla_node_backup::restore::Restorer,
 }
 
 impl Node {
@@ -144,41 +126,45 @@ impl Node {
             free_bytes_min: options.settings.disk_free_bytes_min,
         });
         let store = Store::open(StoreOptions { disk, writer_mode, dir, cluster, node, space_limits }, &env)?;
-        let spawner = env.spawner.clone();
-        let wiring = Wiring::new(options, env, store.clone(), local_addr, peer_addr, redis, &quota)?;
-        let (fatal_sender, fatal) = watch::channel(None);
-        let stop_serving = spawner.token().child_token();
+        let (address, peer_address) = options.advertised(local_addr, peer_addr);
+        let redis_address = redis.as_ref().map(|listener| options.advertised_for_redis(listener.address()));
+        let identity = NodeIdentity {
+            cluster,
+            node,
+            disk: store.identity().disk,
+            process: env.random.next_u64(),
+            address,
+            peer_address,
+            redis_address: redis_address.unwrap_or_default(),
+            version: options.version,
+            cluster_versions: options.settings.cluster_versions,
+        };
+
+        let context = NodeContext::new(identity, options, env, store, &quota)?;
+        let backups = Backups::new(context.clone())?;
+        let control = ControlPlane::new(context.clone(), &backups);
+        let servers = Servers::new(context.clone(), &backups, quota);
         // Serve first: the check for a copied data directory may call this node itself.
-        let routes = wiring.services().into_routes();
-        let ports = [
-            (listener, wrong_port::refuse_nodes(routes.client, &wiring.status.identity)),
-            (peer_listener, wrong_port::refuse_clients(routes.peer, &wiring.status.identity)),
-        ];
-        let server_task = serve(ports, stop_serving.clone(), fatal_sender.clone());
+        let routes = servers.grpc_routes(&backups, &control);
+        let ports = [(listener, routes.client), (peer_listener, routes.peer)];
+        let tasks = context.env.spawner.token();
+        let stop_serving = tasks.child_token();
         let node = Self {
-            _tasks: spawner.token().clone().drop_guard(),
-            spawner,
-            store,
-            replicas: wiring.replicas.clone(),
-            status: wiring.status.clone(),
-            heartbeat: wiring.heartbeat(),
-            bootstrap: wiring.bootstrap(),
-            gateway: wiring.gateway.clone(),
-            redis: wiring.redis.clone(),
-            quota: quota.clone(),
-            transactions: wiring.transactions.clone(),
-            watches: wiring.watches.clone(),
+            server_task: serve(ports, stop_serving.clone(), context.clone()),
+            _tasks: tasks.clone().drop_guard(),
+            #[cfg(test)]
+            commands: servers.commands(),
+            #[cfg(test)]
+            restorer: backups.restorer(),
+            context,
+            backups,
+            control,
+            servers,
             local_addr,
             peer_addr,
             stop_serving,
-            server_task,
-            fatal,
-            #[cfg(test)]
-            commands: wiring.commands(),
-            #[cfg(test)]
-            restorer: wiring.restorer(),
         };
-        match wiring.start(peer_addr, quota, fatal_sender).await {
+        match node.start_tasks(redis).await {
             Ok(()) => Ok(node),
             Err(error) => {
                 // The process must not exit with RocksDB open, or its threads would use freed state.
@@ -188,13 +174,25 @@ impl Node {
         }
     }
 
+    /// Opens the replicas and starts the background tasks.
+    async fn start_tasks(&self, redis: Option<RedisListener>) -> Result<(), NodeError> {
+        self.control.check_data_directory(self.peer_addr).await?;
+        self.context.clone().start(self.servers.commands(), self.control.controller_task()).await?;
+        self.servers.start(&self.backups, redis).await?;
+        self.backups.start();
+        self.control.start();
+        let NodeIdentity { node, address, peer_address, cluster, version, .. } = &self.context.identity;
+        let node = node.get();
+        info!(event = "node_started", node, peer_address, %cluster, version, "node {node} has started at {address}");
+        Ok(())
+    }
+
     /// Creates the cluster with `shards` shards, as `flotilla init` does.
     ///
     /// # Errors
     /// Fails with the codes that `bootstrap.proto` lists for `Init`.
     pub fn init(&self, shards: u32) -> BoxFuture<'static, Result<InitResponse, tonic::Status>> {
-        let bootstrap = self.bootstrap.clone();
-        Box::pin(async move { bootstrap.create(shards).await })
+        self.control.init(shards)
     }
 
     /// Returns the address of the gRPC listener for clients, with the port that was actually bound.
@@ -209,8 +207,12 @@ impl Node {
 
     /// Serves `stream` like a connection to the Redis port. This is for the simulator, which has no sockets.
     pub fn serve_redis(&self, stream: DuplexStream) {
-        let stop = self.replicas.shutdown_token().child_token();
-        self.spawner.spawn(self.redis.clone().serve_in_memory(stream, self.quota.connect(), stop));
+        let stop = self.context.replicas.shutdown_token().child_token();
+        self.context.env.spawner.spawn(self.servers.redis.clone().serve_in_memory(
+            stream,
+            self.servers.quota.connect(),
+            stop,
+        ));
     }
 
     /// Resolves when the node cannot continue: the controller rejected it, its Raft log, a listener or
@@ -219,11 +221,10 @@ impl Node {
     /// # Errors
     /// Returns [`NodeError::Fatal`] with the cause.
     pub async fn stopped(&self) -> Result<(), NodeError> {
-        let mut fatal = self.fatal.clone();
         let error = tokio::select! {
-            error = fatal.wait_for(Option::is_some) => error.ok().and_then(|error| error.clone()),
-            reason = self.store.poisoned() => Some(Arc::new(NodeError::LogFailed { reason })),
-            reason = self.replicas.wait_all_stopped() => {
+            error = self.context.failure() => error,
+            reason = self.context.store.poisoned() => Some(Arc::new(NodeError::LogFailed { reason })),
+            reason = self.context.replicas.wait_all_stopped() => {
                 Some(Arc::new(NodeError::ReplicasStopped { reason }))
             }
         };
@@ -236,41 +237,47 @@ impl Node {
     /// # Errors
     /// Fails if the thread cannot be started.
     pub fn start_disk_watchdog(&self, limit: Duration, dir: PathBuf, exit: fn(&str) -> !) -> io::Result<()> {
-        let probe_in_flight = self.store.start_disk_probe()?;
-        crate::disk::stall::watch(self.store.log_write_in_flight(), probe_in_flight, limit, dir, exit)
+        let probe_in_flight = self.context.store.start_disk_probe()?;
+        flotilla_node_data::disk::stall::watch(
+            self.context.store.log_write_in_flight(),
+            probe_in_flight,
+            limit,
+            dir,
+            exit,
+        )
     }
 
     /// Returns roughly how many transactions the node is coordinating and how many requests wait for locks.
     /// It is 0 exactly if there are none.
     pub fn pending_transactions(&self) -> usize {
-        self.transactions.pending()
+        self.context.transactions.pending()
     }
 
     /// Returns the number of watchers' polls that are waiting for an event.
     pub fn waiting_polls(&self) -> usize {
-        self.watches.waiting_polls()
+        self.context.watches.waiting_polls()
     }
 
     /// Returns the gateway's client of the controller, with the node's authority and routes. Its next call
     /// ends by `deadline`. Returns `None` if that has passed.
     pub fn admin(&self, deadline: tokio::time::Instant) -> Option<flotilla_client::Admin> {
-        self.gateway.client(flotilla_gateway::Size::Small, deadline).ok().map(|client| client.admin())
+        self.servers.gateway.client(flotilla_gateway::Size::Small, deadline).ok().map(|client| client.admin())
     }
 
     /// Returns the replicas that the node hosts.
     pub fn replicas(&self) -> &Replicas {
-        &self.replicas
+        &self.context.replicas
     }
 
     /// Returns the node's `GetStatus` response, without the memory usage, disk usage and setting fallbacks.
     pub fn status(&self) -> GetStatusResponse {
-        self.status.report(None)
+        self.context.status(None)
     }
 
     /// Returns the applied index of the local replica of `gid` and a digest of its data at that index, or
     /// `None` if there is no such replica or it cannot be read.
     pub fn digest(&self, gid: GroupId) -> Option<(u64, u64)> {
-        let response = self.status.digest(gid).ok().filter(|response| response.found)?;
+        let response = self.context.digest(gid).ok().filter(|response| response.found)?;
         Some((response.applied, response.digest))
     }
 
@@ -279,11 +286,11 @@ impl Node {
     pub fn crash(self) -> BoxFuture<'static, ()> {
         self.server_task.abort();
         self.stop_serving.cancel();
-        self.spawner.token().cancel();
+        self.context.env.spawner.token().cancel();
         Box::pin(async move {
-            self.replicas.crash().await;
-            self.spawner.stop().await;
-            self.store.close();
+            self.context.replicas.crash().await;
+            self.context.env.spawner.stop().await;
+            self.context.store.close();
         })
     }
 
@@ -293,14 +300,18 @@ impl Node {
     }
 
     async fn stop_inner(self) {
-        let node = self.status.identity.node.get();
+        let node = self.context.identity.node.get();
         info!(event = "node_stopping", node, "node {node} is shutting down gracefully");
-        self.replicas.begin_shutdown();
+        self.context.replicas.begin_shutdown();
         // The heartbeat announces the shutdown, so that the scheduler does not transfer leaderships to this
         // node while the node transfers its own to other nodes.
-        let heartbeat = timeout(LAST_HEARTBEAT_TIMEOUT, self.heartbeat.send());
-        let _ = tokio::join!(heartbeat, self.replicas.transfer_leaderships(), self.gateway.drain());
-        self.replicas.stop().await;
+        let heartbeat = timeout(LAST_HEARTBEAT_TIMEOUT, self.control.send_heartbeat());
+        let _ = tokio::join!(
+            heartbeat,
+            self.context.replicas.transfer_leaderships(),
+            self.servers.gateway.drain()
+        );
+        self.context.replicas.stop().await;
         self.stop_serving.cancel();
         // A watch or a stream may stay open forever. Acknowledged writes are durable, so closing it is safe.
         let mut server_task = self.server_task;
@@ -308,8 +319,8 @@ impl Node {
             info!("closing connections that are still open after 3 s");
             server_task.abort();
         }
-        self.spawner.stop().await;
-        self.store.close();
+        self.context.env.spawner.stop().await;
+        self.context.store.close();
     }
 }
 
@@ -317,7 +328,7 @@ impl Node {
 fn serve(
     ports: [(Box<dyn Listener>, Routes); 2],
     stop: CancellationToken,
-    fatal: FatalErrorSender,
+    context: Arc<NodeContext>,
 ) -> JoinHandle<()> {
     let [client, peer] = ports.map(|(listener, routes)| {
         let stop = stop.clone();
@@ -329,7 +340,7 @@ fn serve(
     });
     Process::current().spawn(async move {
         if let Err(error) = try_join(client, peer).await {
-            fatal.send_replace(Some(Arc::new(error)));
+            context.fail(error);
         }
     })
 }

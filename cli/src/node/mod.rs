@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use flotilla_env::Environment;
-use flotilla_node::logging::{self, Filter, Format, Logger};
+use flotilla_node::logging::{self, Filter, Format};
 use flotilla_node::{Node, NodeError};
 use serde_json::json;
 
@@ -132,7 +132,7 @@ impl NodeArgs {
 pub async fn run(args: NodeArgs) -> Result<()> {
     let log_format = if args.log_json { Format::Json } else { Format::Text };
     let (mut options, tls) = settings::options(args)?;
-    options.log = Some(start_logging(log_format)?);
+    start_logging(log_format)?;
     stop::ignore_harmless_signals()?;
     limits::detect(&mut options.settings)?;
     for warning in crate::env_vars::warnings() {
@@ -185,7 +185,7 @@ pub async fn run(args: NodeArgs) -> Result<()> {
 }
 
 /// Starts the log of a server process, with the filter from the environment.
-pub fn start_logging(format: Format) -> Result<Logger> {
+pub fn start_logging(format: Format) -> Result<()> {
     let filter = Filter::parse(&std::env::var(LOG_FILTER_VARIABLE).unwrap_or_default())
         .map_err(|reason| exit::usage_error(format!("invalid {LOG_FILTER_VARIABLE}: {reason}")))?;
     logging::init(filter, format).context("cannot start logging")

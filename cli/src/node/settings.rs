@@ -161,7 +161,6 @@ pub fn options(args: NodeArgs) -> Result<(NodeOptions, Option<Tls>)> {
         zone: args.zone.or(file.zone).unwrap_or_default(),
         enforce_access: certs_dir.is_some(),
         version: crate::VERSION,
-        log: None,
         settings,
     };
     let advertised = [

@@ -48,7 +48,6 @@ async fn repeated_finalize_succeeds_only_once_every_group_has_switched() {
             zone: String::new(),
             enforce_access: false,
             version: "test",
-            log: None,
             settings: NodeSettings { cluster_versions, unsafe_no_fsync: true, ..NodeSettings::default() },
         };
         // A stopped node unlocks its data directory only after its last connection has closed.

@@ -52,6 +52,11 @@ struct Output {
     format: Format,
 }
 
+/// Returns the logger of the process, or `None` if [`init`] has not run.
+pub fn logger() -> Option<&'static Logger> {
+    OUTPUT.get().map(|output| &output.logger)
+}
+
 /// Queues the error with which the process exits for stderr. Returns false if [`init`] has not run.
 pub fn queue_error(text: &str) -> bool {
     let Some(output) = OUTPUT.get() else { return false };
@@ -94,7 +99,7 @@ fn dropped_notice(count: u64) -> Line {
 ///
 /// # Errors
 /// Fails if a thread cannot be started, or if the process already has a subscriber.
-pub fn init(filter: Filter, format: Format) -> io::Result<Logger> {
+pub fn init(filter: Filter, format: Format) -> io::Result<()> {
     let notice: fn(u64) -> String = match format {
         Format::Json => |count| dropped_notice(count).to_json(),
         Format::Text => |count| dropped_notice(count).to_text(),
@@ -108,7 +113,7 @@ pub fn init(filter: Filter, format: Format) -> io::Result<Logger> {
     };
     let (logger, subscriber) = Logger::new(filter, format, Box::new(write));
     tracing::dispatcher::set_global_default(subscriber).map_err(io::Error::other)?;
-    OUTPUT.get_or_init(|| Output { logger: logger.clone(), stderr, stdout, format });
+    OUTPUT.get_or_init(|| Output { logger, stderr, stdout, format });
     let summarize = || {
         loop {
             std::thread::sleep(SUMMARY_INTERVAL);
@@ -116,5 +121,5 @@ pub fn init(filter: Filter, format: Format) -> io::Result<Logger> {
         }
     };
     std::thread::Builder::new().name("flotilla-log".into()).spawn(summarize)?;
-    Ok(logger)
+    Ok(())
 }

@@ -2,8 +2,9 @@
 
 use std::fmt;
 
+use flotilla_node_data::replica::write_hold::WriteHolds;
+
 use super::page::{Page, label, load};
-use crate::cloud_migration::cut::hold::WriteHolds;
 
 pub fn encode(page: &mut Page<'_>, holds: &WriteHolds) -> fmt::Result {
     let attempts = [("valid", &holds.valid_cuts), ("failed", &holds.failed_cuts)];

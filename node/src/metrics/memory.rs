@@ -3,17 +3,17 @@
 use std::fmt;
 
 use flotilla_env::memory::Share;
+use flotilla_node_data::NodeContext;
+use flotilla_node_data::replica::HostedReplica;
 
 use super::page::{Page, label};
-use crate::replica::HostedReplica;
-use crate::server::status::NodeStatus;
 
-pub fn encode(page: &mut Page<'_>, status: &NodeStatus) -> fmt::Result {
-    let budget = status.store.memory();
+pub fn encode(page: &mut Page<'_>, context: &NodeContext) -> fmt::Result {
+    let budget = context.store.memory();
     page.gauges(
         "flotilla_memory_share_used_bytes",
         "Memory that is counted against a share.",
-        Share::ALL.map(|share| (label("share", share.name()), used_bytes(status, share))),
+        Share::ALL.map(|share| (label("share", share.name()), used_bytes(context, share))),
     )?;
     page.gauge(
         "flotilla_memory_pressure",
@@ -22,15 +22,15 @@ pub fn encode(page: &mut Page<'_>, status: &NodeStatus) -> fmt::Result {
     )
 }
 
-fn used_bytes(status: &NodeStatus, share: Share) -> u64 {
-    let store = &status.store;
+fn used_bytes(context: &NodeContext, share: Share) -> u64 {
+    let store = &context.store;
     match share {
         Share::BlockCache => store.disk().stats().block_cache_bytes,
         Share::WriteBuffer => store.disk().stats().write_buffer_bytes,
         Share::LogBuffer => store.log_stats().memtable_bytes,
         Share::LogQueue => store.log_queue_bytes() as u64,
         Share::EntryCache => {
-            let caches = status.replicas.all().into_iter().map(|(_, hosted)| match hosted {
+            let caches = context.replicas.all().into_iter().map(|(_, hosted)| match hosted {
                 HostedReplica::Controller(group) => group.entry_cache_bytes(),
                 HostedReplica::Shards(group) => group.entry_cache_bytes(),
             });

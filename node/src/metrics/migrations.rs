@@ -3,17 +3,17 @@
 use std::fmt;
 
 use flotilla_cloud_migration::{Backups, Job, JobState};
+use flotilla_node_backup::metrics::MigrationCounters;
+use flotilla_node_data::controller::job_cache::JobsSnapshot;
 
 use super::Sources;
 use super::page::{Page, label, load, ms_to_seconds};
-use crate::cloud_migration::job_cache::JobsSnapshot;
-use crate::cloud_migration::metrics::MigrationCounters;
 
 pub fn encode(page: &mut Page<'_>, sources: &Sources, now_ms: u64) -> fmt::Result {
-    let cached = sources.jobs.current();
+    let cached = sources.context.jobs.current();
     encode_jobs(page, &cached, now_ms)?;
     encode_counters(page, sources.migrations.counters())?;
-    let backups = sources.status.replicas.controller().map(|group| group.machine().backups().clone());
+    let backups = sources.context.replicas.controller().map(|group| group.machine().backups().clone());
     let is_job_running = cached.jobs.values().any(|job| !job.state().is_terminal());
     encode_backups(page, backups.as_deref(), is_job_running, now_ms)
 }

@@ -25,6 +25,8 @@ use std::sync::Arc;
 
 use flotilla_env::histogram::HistogramSnapshot;
 use flotilla_gateway::GatewayMetrics;
+use flotilla_node_backup::metrics::MigrationMetrics;
+use flotilla_node_data::NodeContext;
 use flotilla_redis::RedisMetrics;
 use flotilla_server::metrics::{Operation, Outcome, RequestMetrics};
 use prometheus_client::collector::Collector;
@@ -32,27 +34,17 @@ use prometheus_client::encoding::{DescriptorEncoder, prometheus_text};
 use prometheus_client::registry::Registry;
 
 use self::page::Page;
-use crate::cloud_migration::job_cache::JobCache;
-use crate::cloud_migration::metrics::MigrationMetrics;
-use crate::kv::txn::Transactions;
-use crate::kv::watch::Watches;
-use crate::server::status::NodeStatus;
 
 /// The media type of the page. Every scraper accepts this format, and `promtool` accepts no other.
 pub const CONTENT_TYPE: &str = prometheus_text::CONTENT_TYPE;
 
 /// The components that a scrape reads.
 pub struct Sources {
-    pub status: NodeStatus,
-    /// The requests that this node's replicas have answered.
-    pub requests: Arc<RequestMetrics>,
+    pub context: Arc<NodeContext>,
     pub gateway: GatewayMetrics,
     /// `None` if the node has no Redis port.
     pub redis: Option<Arc<RedisMetrics>>,
-    pub jobs: JobCache,
     pub migrations: MigrationMetrics,
-    pub transactions: Transactions,
-    pub watches: Watches,
 }
 
 /// The registry of one node. Cheap to clone.
@@ -76,7 +68,7 @@ pub struct Traffic {
 impl Metrics {
     pub fn new(sources: Sources) -> Self {
         let mut registry = Registry::default();
-        let requests = sources.requests.clone();
+        let requests = sources.context.request_metrics.clone();
         registry.register_collector(Box::new(sources));
         Self { registry: Arc::new(registry), requests }
     }
@@ -107,20 +99,20 @@ impl Metrics {
 impl Collector for Sources {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
         // Prometheus compares this reading with the start of the scrape, so it precedes the slow parts.
-        let now_ms = self.status.store.clock_ms();
-        let report = self.status.full_report(None);
+        let now_ms = self.context.store.clock_ms();
+        let report = self.context.full_status(None);
         let page = &mut Page::new(encoder);
-        requests::encode(page, &self.requests, &self.gateway, self.redis.as_deref())?;
-        transactions::encode(page, &self.transactions)?;
+        requests::encode(page, &self.context.request_metrics, &self.gateway, self.redis.as_deref())?;
+        transactions::encode(page, &self.context.transactions)?;
         // A node without a certificate has no users to count.
         if report.certificate_expires_ms.is_some() {
             shares::encode(page, &report.shares)?;
         }
-        cuts::encode(page, &self.status.replicas.write_holds)?;
-        watches::encode(page, &self.watches)?;
-        replicas::encode(page, &self.status, &report)?;
-        storage::encode(page, &self.status, &report)?;
-        memory::encode(page, &self.status)?;
+        cuts::encode(page, &self.context.replicas.write_holds)?;
+        watches::encode(page, &self.context.watches)?;
+        replicas::encode(page, &self.context, &report)?;
+        storage::encode(page, &self.context, &report)?;
+        memory::encode(page, &self.context)?;
         migrations::encode(page, self, now_ms)?;
         node::encode(page, self, &report, now_ms)?;
         process::encode(page)

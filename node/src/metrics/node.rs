@@ -15,7 +15,7 @@ pub fn encode(
     report: &GetStatusResponse,
     now_ms: u64,
 ) -> fmt::Result {
-    let status = &sources.status;
+    let context = &sources.context;
     let (version, commit) = report.version.split_once('+').unwrap_or((&report.version, "unknown"));
     page.gauges(
         "flotilla_build_info",
@@ -30,7 +30,7 @@ pub fn encode(
     page.gauge(
         "flotilla_node_ready",
         "1 if /readyz reports that the node is ready.",
-        u64::from(status.not_ready_reason().is_none()),
+        u64::from(context.not_ready_reason().is_none()),
     )?;
     page.gauge(
         "flotilla_node_waiting",
@@ -63,7 +63,7 @@ pub fn encode(
         "Unix time at which the certificate expires.",
         certificates.filter_map(|(name, at_ms)| Some((label("certificate", name), ms_to_seconds(at_ms?)))),
     )?;
-    let cached = status.topology.current();
+    let cached = context.topology.current();
     let groups = cached.registry.groups.iter().filter(|group| group.state() != GroupState::TornDown);
     page.gauge("flotilla_cluster_shards", "Shards of the cluster.", cached.registry.shards)?;
     page.gauge("flotilla_cluster_nodes", "Registered nodes.", cached.registry.nodes.len())?;

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use flotilla_node_data::NodeContext;
+use flotilla_node_data::replica::HostedReplica;
 use flotilla_proto::kv_v1::{
     GetStatusResponse, GroupStatus, MemberStatus, MoveProgress, ReplicaStatus, ShardPhase,
 };
@@ -9,15 +11,13 @@ use flotilla_types::clock::clock_jump_ms;
 use prometheus_client::encoding::EncodeGaugeValue;
 
 use super::page::{Labels, Page, label, load, ms_to_seconds, seconds};
-use crate::replica::HostedReplica;
-use crate::server::status::NodeStatus;
 
-pub fn encode(page: &mut Page<'_>, status: &NodeStatus, report: &GetStatusResponse) -> fmt::Result {
+pub fn encode(page: &mut Page<'_>, context: &NodeContext, report: &GetStatusResponse) -> fmt::Result {
     encode_raft(page, report)?;
     page.counters(
         "flotilla_replica_leader_changes_total",
         "Leader changes that the replica has seen.",
-        status.replicas.all().into_iter().map(|(id, hosted)| {
+        context.replicas.all().into_iter().map(|(id, hosted)| {
             let changes = match hosted {
                 HostedReplica::Controller(group) => group.watch().borrow().leader_changes,
                 HostedReplica::Shards(group) => group.watch().borrow().leader_changes,
@@ -29,7 +29,7 @@ pub fn encode(page: &mut Page<'_>, status: &NodeStatus, report: &GetStatusRespon
     encode_shards(page, report)?;
     encode_transactions(page, report)?;
     encode_moves(page, report)?;
-    encode_move_totals(page, status)
+    encode_move_totals(page, context)
 }
 
 /// Returns one series for each replica.
@@ -275,8 +275,8 @@ fn encode_moves(page: &mut Page<'_>, report: &GetStatusResponse) -> fmt::Result 
     )
 }
 
-fn encode_move_totals(page: &mut Page<'_>, status: &NodeStatus) -> fmt::Result {
-    let totals = &*status.moves.totals;
+fn encode_move_totals(page: &mut Page<'_>, context: &NodeContext) -> fmt::Result {
+    let totals = &*context.moves.progress.totals;
     page.counters(
         "flotilla_moves_finished_total",
         "Shard moves that this node has finished as the target group's leader.",
@@ -292,7 +292,7 @@ fn encode_move_totals(page: &mut Page<'_>, status: &NodeStatus) -> fmt::Result {
     page.counter(
         "flotilla_move_throttled_seconds_total",
         "Total delay of the writes that shard moves have throttled.",
-        seconds(status.write_throttle.total_delay()),
+        seconds(context.moves.write_throttle.total_delay()),
     )?;
     page.histogram(
         "flotilla_move_pause_duration_seconds",

@@ -2,16 +2,16 @@
 
 use std::fmt;
 
+use flotilla_node_data::NodeContext;
+use flotilla_node_data::replica::HostedReplica;
 use flotilla_proto::kv_v1::GetStatusResponse;
 use flotilla_raft_store::{DatabaseStats, Store};
 
 use super::page::{Page, label, load, ms_to_seconds, seconds};
-use crate::replica::HostedReplica;
-use crate::server::status::NodeStatus;
 
-pub fn encode(page: &mut Page<'_>, status: &NodeStatus, report: &GetStatusResponse) -> fmt::Result {
-    encode_raft(page, &status.store)?;
-    encode_rocksdb(page, status)?;
+pub fn encode(page: &mut Page<'_>, context: &NodeContext, report: &GetStatusResponse) -> fmt::Result {
+    encode_raft(page, &context.store)?;
+    encode_rocksdb(page, context)?;
     encode_disk(page, report)
 }
 
@@ -44,9 +44,9 @@ fn encode_raft(page: &mut Page<'_>, store: &Store) -> fmt::Result {
     )
 }
 
-fn encode_rocksdb(page: &mut Page<'_>, status: &NodeStatus) -> fmt::Result {
+fn encode_rocksdb(page: &mut Page<'_>, context: &NodeContext) -> fmt::Result {
     let mut data = DatabaseStats::default();
-    for (_, hosted) in status.replicas.all() {
+    for (_, hosted) in context.replicas.all() {
         let stats = match hosted {
             HostedReplica::Controller(group) => group.database_stats(),
             HostedReplica::Shards(group) => group.database_stats(),
@@ -57,7 +57,7 @@ fn encode_rocksdb(page: &mut Page<'_>, status: &NodeStatus) -> fmt::Result {
         // The stall triggers apply to each database on its own.
         data.level0_files = data.level0_files.max(stats.level0_files);
     }
-    let databases = [("log", status.store.log_stats()), ("data", data)];
+    let databases = [("log", context.store.log_stats()), ("data", data)];
     let by_db =
         |value: fn(DatabaseStats) -> u64| databases.map(|(db, stats)| (label("db", db), value(stats)));
     page.gauges("flotilla_rocksdb_sst_bytes", "Size of the SSTs.", by_db(|db| db.sst_bytes))?;
@@ -72,7 +72,7 @@ fn encode_rocksdb(page: &mut Page<'_>, status: &NodeStatus) -> fmt::Result {
         "SSTs in L0 of the database that has the most.",
         by_db(|db| db.level0_files),
     )?;
-    let shared = status.store.disk().stats();
+    let shared = context.store.disk().stats();
     page.counters(
         "flotilla_rocksdb_write_stall_seconds_total",
         "Time for which write stalls have delayed writes.",

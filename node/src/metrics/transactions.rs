@@ -2,8 +2,9 @@
 
 use std::fmt;
 
+use flotilla_node_data::kv::txn::Transactions;
+
 use super::page::{Page, label, load};
-use crate::kv::txn::Transactions;
 
 pub fn encode(page: &mut Page<'_>, transactions: &Transactions) -> fmt::Result {
     let counters = transactions.counters();

@@ -2,8 +2,9 @@
 
 use std::fmt;
 
+use flotilla_node_data::kv::watch::Watches;
+
 use super::page::Page;
-use crate::kv::watch::Watches;
 
 pub fn encode(page: &mut Page<'_>, watches: &Watches) -> fmt::Result {
     page.gauge(

@@ -8,15 +8,14 @@ use flotilla_client::health::ClusterView;
 use flotilla_cloud_migration::view::JobView;
 use flotilla_dashboard::{HISTORY, Host, SAMPLE_INTERVAL};
 use flotilla_env::histogram::HistogramSnapshot;
+use flotilla_node_data::NodeContext;
+use flotilla_node_data::status::redact;
 use flotilla_proto::kv_v1::GetStatusResponse;
 use flotilla_proto::monitor_v1::TrafficSample;
 use flotilla_raft_store::Store;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
-use super::redact;
-use super::status::NodeStatus;
-use crate::cloud_migration::job_cache::JobCache;
 use crate::metrics::Metrics;
 
 /// The most migrations that the dashboard lists.
@@ -24,17 +23,16 @@ const MIGRATIONS_MAX: usize = 20;
 
 /// Implements [`Host`].
 pub struct DashboardHost {
-    pub status: NodeStatus,
-    pub jobs: JobCache,
+    pub context: Arc<NodeContext>,
 }
 
 impl Host for DashboardHost {
     fn status(&self) -> GetStatusResponse {
-        self.status.full_report(None)
+        self.context.full_status(None)
     }
 
     fn migrations(&self) -> serde_json::Value {
-        let jobs = self.jobs.current().jobs;
+        let jobs = self.context.jobs.current().jobs;
         jobs.values()
             .rev()
             .take(MIGRATIONS_MAX)

@@ -3,30 +3,27 @@
 use std::sync::Arc;
 
 use flotilla_client::TopologyView;
-use flotilla_env::Environment;
 use flotilla_gateway::relay::Relay;
 use flotilla_gateway::{Gateway, GatewayOptions};
+use flotilla_node_data::NodeContext;
 use futures::StreamExt;
 use tokio_stream::wrappers::WatchStream;
 
-use crate::controller::topology::Topology;
-use crate::options::NodeIdentity;
-use crate::replica::Replicas;
-
 /// Creates the relay, through which others call the nodes in this node's cached registry.
-pub fn relay(identity: &NodeIdentity, topology: &Topology, replicas: &Replicas, env: &Environment) -> Relay {
-    let topology = topology.clone();
+pub fn relay(context: &NodeContext) -> Relay {
+    let topology = context.topology.clone();
     Relay {
-        node: identity.node,
-        env: env.clone(),
+        node: context.identity.node,
+        env: context.direct.clone(),
         registry: Arc::new(move || topology.current().registry),
-        stop: replicas.shutdown_token().clone(),
+        stop: context.replicas.shutdown_token().clone(),
     }
 }
 
 /// Creates the node's gateway. It routes by the node's cached topology, which survives a restart, so it
 /// serves keys without a controller.
-pub fn create(identity: &NodeIdentity, topology: &Topology, env: &Environment) -> Gateway {
+pub fn create(context: &NodeContext) -> Gateway {
+    let NodeContext { identity, topology, env, .. } = context;
     let views = WatchStream::new(topology.watch())
         .map(|cached| TopologyView { config: cached.config, registry: cached.registry });
     Gateway::new(

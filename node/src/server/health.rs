@@ -1,20 +1,18 @@
 //! `/readyz`, and the standard gRPC health and reflection services for load balancers and grpcurl.
 //!
-//! [`super::readiness`] makes the decisions.
+//! `status::readiness` in the data path makes the decisions.
 
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use axum::http::StatusCode;
 use flotilla_client::health::format;
-use flotilla_env::Spawner;
+use flotilla_node_data::NodeContext;
 use flotilla_server::auth::Caller;
 use tokio::time::sleep_until;
 use tonic::service::RoutesBuilder;
 use tonic_health::ServingStatus;
 use tracing::error;
-
-use super::status::NodeStatus;
 
 /// The maximum size of a health check. It holds a service name, and anyone may send one.
 const HEALTH_REQUEST_BYTES_MAX: usize = 1024;
@@ -49,11 +47,12 @@ static REFLECTION: LazyLock<RoutesBuilder> = LazyLock::new(|| {
 
 /// Returns the routes of the health and reflection services, and spawns the task that updates the health
 /// status.
-pub fn services(node: NodeStatus, spawner: &Spawner) -> RoutesBuilder {
+pub fn services(context: &Arc<NodeContext>) -> RoutesBuilder {
     let mut routes = REFLECTION.clone();
     let (reporter, health) = tonic_health::server::health_reporter();
     routes.add_service(health.max_decoding_message_size(HEALTH_REQUEST_BYTES_MAX));
-    spawner.spawn(async move {
+    let node = context.clone();
+    context.env.spawner.spawn(async move {
         let status = |is_up| if is_up { ServingStatus::Serving } else { ServingStatus::NotServing };
         let mut was_ready = None;
         let mut was_serving = None;
@@ -77,7 +76,7 @@ pub fn services(node: NodeStatus, spawner: &Spawner) -> RoutesBuilder {
 
 /// Answers `/readyz` with the query string `query`. The route takes no credentials, so only a node without
 /// access control gives the reason, which may name nodes, addresses and paths.
-pub fn readyz(node: &NodeStatus, caller: &Caller, query: Option<&str>) -> (StatusCode, String) {
+pub fn readyz(node: &NodeContext, caller: &Caller, query: Option<&str>) -> (StatusCode, String) {
     let check = query.unwrap_or_default().split('&').find_map(|pair| pair.strip_prefix("check="));
     let reason = match check {
         None => node.not_ready_reason(),

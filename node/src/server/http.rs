@@ -11,9 +11,9 @@ use axum::http::header::CONTENT_TYPE;
 use axum::middleware::{from_fn_with_state, map_request};
 use axum::response::IntoResponse;
 use axum::routing::get;
-use flotilla_env::Environment;
 use flotilla_env::net::NetworkError;
 use flotilla_gateway::http::ApiError;
+use flotilla_node_data::NodeContext;
 use flotilla_server::http_server;
 use flotilla_server::quota::{ClientQuota, NodeQuota, Work};
 use tokio::net::TcpListener;
@@ -21,21 +21,16 @@ use tonic::service::Routes;
 
 use super::cross_site::{self, AllowedHosts};
 use super::health;
-use super::status::NodeStatus;
 use crate::metrics::Metrics;
 
 /// The largest JSON request body, which holds a URL and a few numbers. The gateway has its own limit.
 const BODY_BYTES_MAX: usize = 64 * 1024;
 
-/// The settings of the HTTP port, and the sources of the readiness and metrics pages.
+/// The sources of the readiness and metrics pages.
 #[derive(Clone)]
 pub struct HttpServer {
-    pub env: Environment,
-    pub status: NodeStatus,
+    pub context: Arc<NodeContext>,
     pub metrics: Metrics,
-    pub access: flotilla_server::auth::Access,
-    pub hosts: AllowedHosts,
-    pub quota: Arc<NodeQuota>,
 }
 
 /// Binds `address`, and returns the task that serves the built-in pages and `api`. It ends only if it fails.
@@ -46,13 +41,16 @@ pub async fn bind(
     address: SocketAddr,
     server: HttpServer,
     api: Router,
+    quota: Arc<NodeQuota>,
 ) -> Result<impl Future<Output = ()> + Send + 'static, NetworkError> {
     let fail = |source| NetworkError::Listen { address, source };
     let listener = TcpListener::bind(address).await.map_err(fail)?;
-    let hosts = server.hosts.clone();
-    let quota = server.quota.clone();
-    let access = server.access.clone();
-    let tls = server.env.tls.clone();
+    let context = server.context.clone();
+    let tls = context.env.tls.clone();
+    let hosts = match tls {
+        Some(_) => AllowedHosts::any(),
+        None => AllowedHosts::new(&context.options.settings.http_hosts, &context.identity.address),
+    };
     let routes = Router::new()
         .route("/healthz", get(|| async { "ok\n" }))
         .route("/readyz", get(readyz))
@@ -61,7 +59,7 @@ pub async fn bind(
         .merge(api)
         .layer(map_request(refuse_query_of_admin_request))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX));
-    let routes = access.guard(flotilla_server::Port::Http, Routes::from(routes));
+    let routes = context.access.guard(flotilla_server::Port::Http, Routes::from(routes));
     let routes = routes.into_axum_router().layer(from_fn_with_state(hosts, cross_site::guard));
     Ok(http_server::serve(listener, tls, routes.into(), quota))
 }
@@ -81,7 +79,7 @@ async fn readyz(
     Extension(caller): Extension<flotilla_server::auth::Caller>,
     uri: axum::http::Uri,
 ) -> (StatusCode, String) {
-    health::readyz(&server.status, &caller, uri.query())
+    health::readyz(&server.context, &caller, uri.query())
 }
 
 async fn metrics(

@@ -1,72 +1,52 @@
-//! The node's listeners: the gRPC servers for clients and for other nodes, the HTTP server, health checks and
-//! status.
+//! The node's listeners: the gRPC servers for clients and for other nodes, the HTTP server, the Redis server
+//! and health checks.
 //!
 //! Each feature implements its own gRPC service. This module only puts them behind the ports.
 
-pub mod cross_site;
-pub mod dashboard;
-pub mod gateway;
-pub mod health;
-pub mod http;
-pub mod monitor;
-mod readiness;
-mod recipient;
-pub mod redact;
-mod shares;
-pub mod status;
-pub mod wrong_port;
+mod cross_site;
+mod dashboard;
+mod gateway;
+mod health;
+mod http;
+mod monitor;
+mod wrong_port;
 
-use flotilla_env::connections::misdirected;
-use flotilla_proto::bootstrap_v1::bootstrap_service_server::BootstrapServiceServer;
-use flotilla_proto::ctrl_v1::shard_ctrler_service_server::ShardCtrlerServiceServer;
-use flotilla_proto::freeze_v1::freeze_service_server::FreezeServiceServer;
-use flotilla_proto::identity::{
-    BOOTSTRAP_METADATA, CLUSTER_METADATA, PROTOCOL_METADATA, Rejection, check_protocol, format_bootstrap_id,
-    other_bootstrap_status,
-};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use flotilla_gateway::{Gateway, KvService};
+use flotilla_node_backup::Backups;
+use flotilla_node_control::ControlPlane;
+use flotilla_node_data::error::NodeError;
+use flotilla_node_data::identity_check::Callers;
+use flotilla_node_data::kv::command_handler::CommandHandler;
+use flotilla_node_data::kv::service::KvHandler;
+use flotilla_node_data::kv::txn::TxnHandler;
+use flotilla_node_data::{NodeContext, checked_service};
 use flotilla_proto::kv_v1::shard_kv_service_server::ShardKvServiceServer;
 use flotilla_proto::kv_v1::txn_service_server::TxnServiceServer;
-use flotilla_proto::migration_v1::migration_service_server::MigrationServiceServer;
 use flotilla_proto::monitor_v1::monitor_service_server::MonitorServiceServer;
-use flotilla_proto::recovery_v1::recovery_service_server::RecoveryServiceServer;
 use flotilla_proto::redis_v1::redis_service_server::RedisServiceServer;
-use flotilla_proto::restore_v1::restore_service_server::RestoreServiceServer;
-use flotilla_raft_store::RaftServer;
+use flotilla_redis::{NodeInfo, RedisServer};
 use flotilla_server::Port;
-use flotilla_server::auth::Access;
+use flotilla_server::quota::NodeQuota;
+use flotilla_server::redis_listener::RedisListener;
 use flotilla_types::limits::{COMMAND_BYTES_MAX, MESSAGE_BYTES_MAX};
-use tonic::service::interceptor::InterceptedService;
-use tonic::service::{Interceptor, Routes, RoutesBuilder};
-use tonic::{Request, Status};
+use tonic::service::Routes;
 
-use crate::cloud_migration::freeze_service::FreezeHandler;
-use crate::cloud_migration::restore::RestoreHandler;
-use crate::cloud_migration::service::MigrationHandler;
-use crate::controller::bootstrap::BootstrapHandler;
-use crate::controller::service::ControllerHandler;
-use crate::controller::topology::Topology;
-use crate::kv::service::KvHandler;
-use crate::kv::txn::TxnHandler;
-use crate::options::NodeIdentity;
+use self::dashboard::{DashboardHost, TrafficHistory};
+use self::http::HttpServer;
+use self::monitor::MonitorHandler;
+use crate::metrics::{Metrics, Sources};
 
-/// The node's gRPC services.
-pub struct Services {
-    /// The standard health and reflection services.
-    pub standard: RoutesBuilder,
-    pub kv: KvHandler,
-    pub txn: TxnHandler,
-    pub controller: ControllerHandler,
-    pub freeze: FreezeHandler,
-    pub restore: RestoreHandler,
-    pub recovery: crate::recovery::service::RecoveryHandler,
-    pub migration: MigrationHandler,
-    pub monitor: monitor::MonitorHandler,
-    pub redis: flotilla_redis::RedisServer,
-    pub raft: RaftServer,
-    pub bootstrap: BootstrapHandler,
-    pub gateway: flotilla_gateway::Gateway,
-    pub relay: flotilla_gateway::relay::Relay,
-    pub access: Access,
+/// What the node's listeners serve.
+pub struct Servers {
+    context: Arc<NodeContext>,
+    pub gateway: Gateway,
+    pub redis: RedisServer,
+    pub quota: Arc<NodeQuota>,
+    metrics: Metrics,
+    traffic: TrafficHistory,
 }
 
 /// What each of the node's two gRPC ports serves.
@@ -75,93 +55,105 @@ pub struct PortRoutes {
     pub peer: Routes,
 }
 
-impl Services {
-    /// Returns the routes of all services, with the message size limit and the identity checks applied.
-    pub fn into_routes(self) -> PortRoutes {
-        let status = &self.kv.status;
-        let check = IdentityInterceptor(
-            std::sync::Arc::new((status.identity.clone(), status.topology.clone())),
-            Callers::NotForeign,
-        );
-        let check_for = |callers| IdentityInterceptor(check.0.clone(), callers);
-        macro_rules! guarded {
-            ($server:expr) => {{
-                let server = $server.max_decoding_message_size(MESSAGE_BYTES_MAX);
-                InterceptedService::new(server.max_encoding_message_size(MESSAGE_BYTES_MAX), check.clone())
-            }};
-        }
-        let txn = TxnServiceServer::new(self.txn)
-            .max_decoding_message_size(COMMAND_BYTES_MAX)
-            .max_encoding_message_size(COMMAND_BYTES_MAX);
-        let mut routes = self.standard;
+impl Servers {
+    pub fn new(context: Arc<NodeContext>, backups: &Backups, quota: Arc<NodeQuota>) -> Self {
+        let NodeContext { identity, options, .. } = &*context;
+        let gateway = gateway::create(&context);
+        let fsyncs = !options.settings.unsafe_no_fsync;
+        let info = NodeInfo { node: identity.node, version: identity.version, fsyncs };
+        let redis = RedisServer::new(&gateway, context.access.clone(), info);
+        let metrics = Metrics::new(Sources {
+            context: context.clone(),
+            gateway: gateway.metrics().clone(),
+            redis: options.redis.map(|_| redis.metrics()),
+            migrations: backups.metrics.clone(),
+        });
+        Self { context, gateway, redis, quota, metrics, traffic: TrafficHistory::default() }
+    }
+
+    /// Returns a new handler for clients' commands.
+    pub fn commands(&self) -> CommandHandler {
+        CommandHandler::new(self.context.clone(), self.gateway.reservers())
+    }
+
+    /// Returns the routes of all gRPC services, with the message size limits and the identity checks applied.
+    pub fn grpc_routes(&self, backups: &Backups, control: &ControlPlane) -> PortRoutes {
+        let context = &self.context;
+        let kv = ShardKvServiceServer::new(KvHandler::new(self.commands()));
+        let txn = TxnServiceServer::new(TxnHandler(self.commands()));
+        let monitor = MonitorServiceServer::new(MonitorHandler {
+            context: context.clone(),
+            traffic: self.traffic.clone(),
+            metrics: self.metrics.clone(),
+        });
+        let mut routes = health::services(context);
         routes
-            .add_service(guarded!(ShardKvServiceServer::new(self.kv)))
-            .add_service(InterceptedService::new(txn, check.clone()))
-            .add_service(guarded!(ShardCtrlerServiceServer::new(self.controller)))
-            .add_service(InterceptedService::new(FreezeServiceServer::new(self.freeze), check.clone()))
-            .add_service(guarded!(RestoreServiceServer::new(self.restore)))
-            .add_service(guarded!(RecoveryServiceServer::new(self.recovery)))
-            .add_service(guarded!(MigrationServiceServer::new(self.migration)))
-            .add_service(InterceptedService::new(MonitorServiceServer::new(self.monitor), check.clone()))
-            .add_service(BootstrapServiceServer::with_interceptor(self.bootstrap, check_for(Callers::Any)))
-            .add_service(InterceptedService::new(self.raft.service(), check_for(Callers::Own)));
+            .add_service(checked_service!(context, kv, MESSAGE_BYTES_MAX))
+            .add_service(checked_service!(context, txn, COMMAND_BYTES_MAX))
+            .add_service(context.check_identity(Callers::NotForeign, monitor))
+            .add_service(context.check_identity(Callers::Own, context.raft.service()));
+        backups.add_services(&mut routes);
+        control.add_services(&mut routes);
         let routes = routes.routes();
         self.gateway.set_local_routes(routes.clone());
+
         // These two hold the gateway, so they must not be among its routes.
-        let routes = routes.add_service(guarded!(RedisServiceServer::new(self.redis)));
-        let gateway = flotilla_gateway::KvService::new(self.gateway);
-        let routes = routes.add_service(InterceptedService::new(gateway, check));
-        let client = self.relay.clone().wrap(Port::Client, routes.clone());
-        let peer = self.relay.wrap(Port::Peer, routes);
-        // Access control comes last, so that it covers every route.
+        let routes = routes
+            .add_service(checked_service!(
+                context,
+                RedisServiceServer::new(self.redis.clone()),
+                MESSAGE_BYTES_MAX
+            ))
+            .add_service(context.check_identity(Callers::NotForeign, KvService::new(self.gateway.clone())));
+        let relay = gateway::relay(context);
+        let client = relay.clone().wrap(Port::Client, routes.clone());
+        let peer = relay.wrap(Port::Peer, routes);
+        // Access control comes after the services, so that it covers every route.
         PortRoutes {
-            client: self.access.guard(Port::Client, client),
-            peer: self.access.guard(Port::Peer, peer),
+            client: wrong_port::refuse_nodes(context.access.guard(Port::Client, client), &context.identity),
+            peer: wrong_port::refuse_clients(context.access.guard(Port::Peer, peer), &context.identity),
         }
     }
-}
 
-/// Rejects requests that are meant for another cluster or node, or have an incompatible protocol version. A
-/// request without this metadata is accepted, so that grpcurl and load balancers need not send it.
-#[derive(Clone)]
-struct IdentityInterceptor(std::sync::Arc<(NodeIdentity, Topology)>, Callers);
+    /// Starts to serve the Redis protocol and HTTP, if the node has those ports.
+    ///
+    /// # Errors
+    /// Fails if the HTTP port cannot be bound.
+    pub async fn start(&self, backups: &Backups, redis: Option<RedisListener>) -> Result<(), NodeError> {
+        let context = &self.context;
+        let spawner = &context.env.spawner;
+        if context.access.is_enforced() {
+            spawner.spawn(self.quota.clone().close_revoked(context.access.clone()));
+        }
+        if let Some(listener) = redis {
+            let stop = context.replicas.shutdown_token().clone();
+            spawner.spawn(self.redis.clone().serve(
+                listener,
+                context.env.tls.clone(),
+                self.quota.clone(),
+                stop,
+            ));
+        }
+        if let Some(address) = context.options.http {
+            self.start_http(address, backups).await?;
+        }
+        let sampler = self.traffic.clone().record(self.metrics.clone(), context.store.clone());
+        context.spawn_essential("the traffic sampler", Box::pin(sampler));
+        Ok(())
+    }
 
-/// The bootstraps whose requests a service accepts.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Callers {
-    /// Only the node's own. Raft's streams are checked once, so none may open before the node has one.
-    Own,
-    /// The node's own, or any while it has none.
-    NotForeign,
-    /// All, so that nodes can find out who answers at an address.
-    Any,
-}
-
-impl Interceptor for IdentityInterceptor {
-    fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
-        if let Some(protocol) = request.metadata().get(PROTOCOL_METADATA) {
-            let number = protocol.to_str().ok().and_then(|text| text.parse().ok()).unwrap_or(u32::MAX);
-            check_protocol(number)?;
-        }
-        let (identity, topology) = &*self.0;
-        if let Some(requested) = request.metadata().get(CLUSTER_METADATA) {
-            let requested = requested.to_str().unwrap_or("(not text)");
-            let own = identity.cluster.to_string();
-            if requested != own {
-                let message =
-                    format!("wrong cluster: this node belongs to {own}, the request is for {requested}");
-                return Err(misdirected(Rejection::WrongCluster.mark(Status::failed_precondition(message))));
-            }
-        }
-        if let Some(requested) = request.metadata().get(BOOTSTRAP_METADATA) {
-            match (self.1, topology.bootstrap().id()) {
-                (Callers::Any, _) | (Callers::NotForeign, 0) => {}
-                (Callers::Own, 0) => return Err(Status::unavailable("this node is not initialised yet")),
-                (_, own) if *requested == format_bootstrap_id(own) => {}
-                (_, own) => return Err(misdirected(other_bootstrap_status(own))),
-            }
-        }
-        recipient::check(request.metadata(), identity, topology)?;
-        Ok(request)
+    async fn start_http(&self, address: SocketAddr, backups: &Backups) -> Result<(), NodeError> {
+        let context = &self.context;
+        let node = context.identity.node.get();
+        let host = Arc::new(DashboardHost { context: context.clone() });
+        let dashboard = flotilla_dashboard::routes(node, self.gateway.clone(), self.redis.clone(), host);
+        let api = backups
+            .http_routes()
+            .merge(dashboard)
+            .merge(flotilla_gateway::http::routes(self.gateway.clone()));
+        let server = HttpServer { context: context.clone(), metrics: self.metrics.clone() };
+        let task = http::bind(address, server, api, self.quota.clone()).await?;
+        context.spawn_essential("the HTTP server", Box::pin(task));
+        Ok(())
     }
 }

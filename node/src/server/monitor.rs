@@ -1,5 +1,9 @@
 //! `MonitorService`: a node's recent events, its diagnostics and its log filter.
 
+use std::sync::Arc;
+
+use flotilla_node_data::NodeContext;
+use flotilla_node_data::options::NodeOptions;
 use flotilla_proto::monitor_v1::monitor_service_server::MonitorService;
 use flotilla_proto::monitor_v1::{
     GetActivityRequest, GetActivityResponse, GetDiagnosticsRequest, GetDiagnosticsResponse,
@@ -10,24 +14,19 @@ use serde_json::json;
 use tonic::{Request, Response, Status};
 
 use super::dashboard::TrafficHistory;
-use crate::logging::Logger;
-use crate::options::NodeOptions;
-use crate::scheduler::load::LoadTracker;
+use crate::logging::{self, Logger};
+use crate::metrics::Metrics;
 
 /// Serves `MonitorService`.
 pub struct MonitorHandler {
-    pub options: NodeOptions,
+    pub context: Arc<NodeContext>,
     pub traffic: TrafficHistory,
-    pub loads: LoadTracker,
-    /// Renders the page that `/metrics` serves.
-    pub metrics: Box<dyn Fn() -> String + Send + Sync>,
+    pub metrics: Metrics,
 }
 
-impl MonitorHandler {
-    fn log(&self) -> Result<&Logger, Status> {
-        let missing = || Status::failed_precondition("this node runs in a program that manages its own log");
-        self.options.log.as_ref().ok_or_else(missing)
-    }
+fn logger() -> Result<&'static Logger, Status> {
+    let missing = || Status::failed_precondition("this node runs in a program that manages its own log");
+    logging::logger().ok_or_else(missing)
 }
 
 #[tonic::async_trait]
@@ -41,9 +40,9 @@ impl MonitorService for MonitorHandler {
         let _permit = quota.permit(flotilla_server::quota::Work::Report).await;
         // Events may quote paths, errors and the locations of backups.
         let count = if Caller::of(&request)?.is_admin() { request.get_ref().events_max as usize } else { 0 };
-        let events = self.options.log.as_ref().map(|log| log.recent_events(count)).unwrap_or_default();
+        let events = logging::logger().map(|log| log.recent_events(count)).unwrap_or_default();
         let traffic = self.traffic.samples();
-        let shard_ops_per_second = self.loads.rates();
+        let shard_ops_per_second = self.context.loads.rates();
         Ok(Response::new(GetActivityResponse { events, traffic, shard_ops_per_second }))
     }
 
@@ -54,21 +53,21 @@ impl MonitorService for MonitorHandler {
         let quota = flotilla_server::quota::ClientQuota::of(&request)?;
         let _permit = quota.permit(flotilla_server::quota::Work::Report).await;
         Ok(Response::new(GetDiagnosticsResponse {
-            settings: format!("{:#}\n", describe(&self.options)),
-            metrics: (self.metrics)(),
-            log: self.options.log.as_ref().map(|log| log.recent_lines()).unwrap_or_default(),
+            settings: format!("{:#}\n", describe(&self.context.options)),
+            metrics: self.metrics.render(),
+            log: logging::logger().map(|log| log.recent_lines()).unwrap_or_default(),
         }))
     }
 
     async fn get_log_filter(&self, _: Request<GetLogFilterRequest>) -> Result<Response<LogFilter>, Status> {
-        Ok(Response::new(LogFilter { filter: self.log()?.filter() }))
+        Ok(Response::new(LogFilter { filter: logger()?.filter() }))
     }
 
     async fn set_log_filter(
         &self,
         request: Request<SetLogFilterRequest>,
     ) -> Result<Response<LogFilter>, Status> {
-        let log = self.log()?;
+        let log = logger()?;
         let filter = &request.get_ref().filter;
         audit::detail(format_args!("log filter {filter:?}"));
         log.set_filter(filter).map_err(Status::invalid_argument)?;
@@ -95,7 +94,7 @@ fn describe(options: &NodeOptions) -> serde_json::Value {
         "controllers": controllers,
         "zone": options.zone,
         "secure": options.enforce_access,
-        "log_filter": options.log.as_ref().map(|log| log.filter()),
+        "log_filter": logging::logger().map(|log| log.filter()),
         // A path that is not UTF-8 cannot be serialized.
         "settings": serde_json::to_value(&options.settings).unwrap_or_else(|error| error.to_string().into()),
     })

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use flotilla_env::tls::{Certificate, Subject};
+use flotilla_node_data::controller::topology::Topology;
 use flotilla_proto::ctrl_v1::AccessRules;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Code, CommandRequest, Get, Op};
@@ -10,7 +11,6 @@ use flotilla_raft_store::{Disk, RocksDisk, RocksOptions};
 use flotilla_server::auth::{Access, Enforcement, Login};
 
 use super::cluster::TestCluster;
-use crate::controller::topology::Topology;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn router_without_a_caller_denies_commands() {

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use flotilla_env::Environment;
 use flotilla_env::net::ConnectionClass;
+use flotilla_node_backup::freeze::FreezeSpec;
 use flotilla_proto::kv_v1::shard_kv_service_client::ShardKvServiceClient;
 use flotilla_proto::kv_v1::{Code, CommandRequest, CommandStreamRequest, Op, Reply, TaggedCommand, WriteId};
 use flotilla_types::GroupId;
 
 use super::cluster::{TestCluster, now_ms, put, to_bytes};
-use crate::cloud_migration::freeze::FreezeSpec;
 
 /// Returns a put of the key `k{number}`, with a client id unique to `number`.
 fn write(number: u64) -> Option<CommandRequest> {

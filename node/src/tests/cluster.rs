@@ -10,6 +10,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_cloud_migration::job::{FreezeAck, Job, JobFreeze, JobGroup};
 use flotilla_env::Environment;
+use flotilla_node_backup::dumper::Dumper;
+use flotilla_node_backup::freeze::{self, FreezeSpec};
+use flotilla_node_backup::staging::StagingArea;
+use flotilla_node_data::replica::group_client::GroupClient;
 use flotilla_proto::kv_v1::{Code, CommandRequest, Get, Op, Put, Reply, WriteId, op};
 use flotilla_raft_store::{Disk, Group, RocksDisk, RocksOptions};
 use flotilla_server::auth::Caller;
@@ -21,10 +25,6 @@ use futures::future::join_all;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cloud_migration::dumper::Dumper;
-use crate::cloud_migration::freeze::{self, FreezeSpec};
-use crate::cloud_migration::staging::StagingArea;
-use crate::replica::group_client::GroupClient;
 use crate::{Node, NodeOptions, NodeSettings};
 
 const CLUSTER: ClusterId = ClusterId(0xf107);
@@ -74,7 +74,6 @@ async fn start_nodes(dirs: &[TempDir]) -> Vec<Node> {
             zone: String::new(),
             enforce_access: false,
             version: env!("CARGO_PKG_VERSION"),
-            log: None,
             settings: settings(),
         };
         start_node(options)

@@ -4,6 +4,10 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use bytes::Bytes;
+use flotilla_node_backup::cut::backlog::limit_backlog;
+use flotilla_node_backup::cut::{Cut, Cutter};
+use flotilla_node_backup::freeze::FreezeSpec;
+use flotilla_node_data::kv::reply::commit;
 use flotilla_proto::freeze_v1::CutRequest;
 use flotilla_proto::freeze_v1::cut_request::Step;
 use flotilla_proto::kv_v1::command::{Kind, Tick, Write};
@@ -14,10 +18,6 @@ use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 
 use super::cluster::{TestCluster, now_ms, put, wait_until};
-use crate::cloud_migration::cut::hold::limit_backlog;
-use crate::cloud_migration::cut::{Cut, Cutter};
-use crate::cloud_migration::freeze::FreezeSpec;
-use crate::kv::reply::commit;
 
 const UNLIMITED: u64 = 1 << 30;
 

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use flotilla_cloud_migration::options::JobOptions;
 use flotilla_cloud_migration::{Job, limits};
+use flotilla_node_backup::dumper::DumpError;
+use flotilla_node_backup::freeze::{self, FreezeSpec};
 use flotilla_proto::kv_v1::{Append, Code, CompareAndSet, Delete, Op, Txn, op};
 use flotilla_types::{ConfigNum, GroupId};
 use futures::future::join_all;
@@ -14,8 +16,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::cluster::{TestCluster, put, to_bytes, wait_until};
 use super::dump::{dump_on_node, keys_in};
-use crate::cloud_migration::dumper::DumpError;
-use crate::cloud_migration::freeze::{self, FreezeSpec};
 
 const SPEC: FreezeSpec = FreezeSpec { freeze: 3, migration: 9, lease_ms: 30_000, writes_wait: false };
 

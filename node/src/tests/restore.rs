@@ -4,6 +4,8 @@
 use std::collections::VecDeque;
 
 use flotilla_dump::{DumpReader, Manifest};
+use flotilla_node_backup::freeze::FreezeSpec;
+use flotilla_node_backup::restore::{DumpItemSource, RestoreError, RestoreRun};
 use flotilla_objstore::{DumpItem, ObjstoreError};
 use flotilla_proto::kv_v1::{Code, Get, ValueType, op};
 use flotilla_shardctrler::api::command::{Command, Kind, Move};
@@ -12,8 +14,6 @@ use flotilla_types::{GroupId, ShardId, slot_of_key};
 
 use super::cluster::{TestCluster, now_ms, put, to_bytes, wait_until};
 use super::dump::{Dump, dump_on_node};
-use crate::cloud_migration::freeze::FreezeSpec;
-use crate::cloud_migration::restore::{DumpItemSource, RestoreError, RestoreRun};
 
 const SPEC: FreezeSpec = FreezeSpec { freeze: 1, migration: 1, lease_ms: 60_000, writes_wait: false };
 const KEYS: usize = 300;

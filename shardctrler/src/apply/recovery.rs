@@ -8,7 +8,7 @@
 //! `Begin` changes the registry as the plan says. `Assign` creates two configs: the recovery's own, which
 //! describes where the best copies are, and one that moves them on to where they were meant to be. Groups
 //! jump to the first without processing the configs before it, so those are deleted. The controller's leader
-//! does the work of each phase (`node/src/recovery`).
+//! does the work of each phase (`node/control-plane/src/recovery`).
 
 use std::collections::{BTreeMap, BTreeSet};
 

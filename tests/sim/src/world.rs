@@ -550,7 +550,6 @@ impl World {
             zone: String::new(),
             enforce_access: self.plan.users,
             version: env!("CARGO_PKG_VERSION"),
-            log: None,
             settings: self.plan.settings.clone(),
         }
     }

@@ -67,7 +67,6 @@ fn options() -> NodeOptions {
         zone: String::new(),
         enforce_access: false,
         version: env!("CARGO_PKG_VERSION"),
-        log: None,
         settings: NodeSettings { snapshot_log_entries: 5, ..NodeSettings::default() },
     }
 }

@@ -200,7 +200,6 @@ fn options(node: u64, rng: &Rng) -> NodeOptions {
         zone: String::new(),
         enforce_access: false,
         version: env!("CARGO_PKG_VERSION"),
-        log: None,
         settings,
     }
 }

@@ -12,7 +12,7 @@ use crate::repo::{members, read, root};
 ///
 /// Every other crate is a harness. A harness may depend on anything; a product crate may use one only in its
 /// tests. Any test may also use `server`, to listen as a node does.
-const PRODUCT: [(&str, &str); 18] = [
+const PRODUCT: &[(&str, &str)] = &[
     ("types", ""),
     ("tls", ""),
     ("env", "tls"),
@@ -30,10 +30,19 @@ const PRODUCT: [(&str, &str); 18] = [
     ("gateway", "types env proto server client"),
     ("redis", "types env proto server client gateway"),
     ("dashboard", "types env proto server client gateway redis"),
+    ("node-data", "types env proto server client raft-store shardkv shardctrler cloud-migration"),
+    (
+        "node-backup",
+        "types env proto server client raft-store shardkv shardctrler cloud-migration dump objstore node-data",
+    ),
+    (
+        "node-control",
+        "types env proto server client raft-store shardkv shardctrler cloud-migration node-data node-backup",
+    ),
     (
         "node",
         "types env proto server client gateway redis dashboard raft-store shardkv shardctrler cloud-migration \
-         dump objstore",
+         dump objstore node-data node-backup node-control",
     ),
     ("cli", "types env proto client node cloud-migration dump objstore"),
 ];

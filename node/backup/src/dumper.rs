@@ -1,0 +1,345 @@
+//! Dumps a frozen group to local files.
+//!
+//! The dumper takes a checkpoint of a replica that has applied the freeze, splits its shards into a plan of
+//! files, and writes those files. Every replica produces the same bytes, because the files depend only on the
+//! replicated state at the freeze.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_cloud_migration::command::FilePlan;
+use flotilla_cloud_migration::file::{DumpFile, FileMeta};
+use flotilla_cloud_migration::job::{Job, JobFreeze};
+use flotilla_cloud_migration::limits::FILES_MAX;
+use flotilla_dump::{RowKind, RowRef};
+use flotilla_node_data::error::error_chain;
+use flotilla_node_data::replica::Replicas;
+use flotilla_objstore::{BackupKey, with_cpu_permit};
+use flotilla_raft_store::{ExportCheckpoint, Group, Role};
+use flotilla_shardkv::ShardKv;
+use flotilla_shardkv::api::RowKind as KvRowKind;
+use flotilla_shardkv::export::{ExportRow, ShardExportInfo};
+use flotilla_types::mutants::{self, Mutant};
+use flotilla_types::{EngineError, GroupId};
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use super::dump_file::DumpFileWriter;
+use super::metrics::MigrationMetrics;
+use super::staging::StagingArea;
+
+/// How long to wait for a lagging or reopening replica to apply the freeze.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often the replica is polled during that wait.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// An error while dumping a group on this node.
+#[derive(Debug, thiserror::Error)]
+pub enum DumpError {
+    /// This node has no running replica that applied the freeze in time. Another node may be able to dump the
+    /// group.
+    #[error("cannot take a checkpoint of group {gid} on this node: {reason}")]
+    CheckpointLost {
+        /// The group whose checkpoint is unavailable.
+        gid: GroupId,
+        /// A description of the cause.
+        reason: String,
+    },
+    /// The group was written to, or thawed before the checkpoint was taken, so this replica no longer has the
+    /// state at the freeze.
+    #[error("group {gid} did not stay read-only: {reason}")]
+    FreezeBroken {
+        /// The group whose freeze did not hold.
+        gid: GroupId,
+        /// A description of the violation.
+        reason: String,
+    },
+    /// A file that was dumped a second time does not match the metadata recorded the first time.
+    #[error("file {index} was dumped again and differs from the first copy in its {field}")]
+    FileMismatch {
+        /// The file's index in the job.
+        index: u32,
+        /// The property that differs.
+        field: &'static str,
+    },
+    /// The disk is full.
+    #[error("not enough disk space to dump group {gid}: {reason}; free some space on this node, then retry")]
+    NoSpace {
+        /// The group whose dump did not fit.
+        gid: GroupId,
+        /// The underlying error.
+        reason: String,
+    },
+    /// The disk or the storage engine failed.
+    #[error("cannot dump group {gid}: {reason}")]
+    Failed {
+        /// The group that was being dumped.
+        gid: GroupId,
+        /// The underlying error.
+        reason: String,
+    },
+    /// The migration has ended, or the group was reassigned to another node.
+    #[error("the dump was cancelled")]
+    Cancelled,
+}
+
+impl DumpError {
+    /// Returns the machine-readable code that is stored in the job's failure.
+    pub fn code(&self) -> &'static str {
+        match self {
+            Self::CheckpointLost { .. } => "pin_lost",
+            Self::FreezeBroken { .. } => "freeze_broken",
+            Self::FileMismatch { .. } => "dump_differs",
+            Self::NoSpace { .. } => "no_space",
+            Self::Failed { .. } => "dump_failed",
+            Self::Cancelled => "stopped",
+        }
+    }
+
+    /// Returns whether a retry can succeed without operator intervention.
+    pub fn is_retryable(&self) -> bool {
+        !matches!(self, Self::FileMismatch { .. } | Self::NoSpace { .. })
+    }
+
+    pub(super) fn from_cause(gid: GroupId, error: &(dyn std::error::Error + 'static)) -> Self {
+        let reason = error_chain(error);
+        let causes = std::iter::successors(Some(error), |error| error.source());
+        let is_disk_full = |error: &io::Error| error.kind() == io::ErrorKind::StorageFull;
+        match causes.filter_map(|error| error.downcast_ref()).any(is_disk_full) {
+            true => Self::NoSpace { gid, reason },
+            false => Self::Failed { gid, reason },
+        }
+    }
+}
+
+/// Dumps the groups that have a replica on this node. Cheap to clone.
+#[derive(Clone)]
+pub struct Dumper {
+    pub store: Arc<flotilla_raft_store::Store>,
+    pub replicas: Replicas,
+    pub staging: StagingArea,
+    pub metrics: MigrationMetrics,
+}
+
+impl Dumper {
+    /// Returns this node's checkpoint of group `gid` for the job, taking it on the first call. Waits up to
+    /// [`CATCH_UP_TIMEOUT`] for a replica that lags or is being opened.
+    ///
+    /// # Errors
+    /// - [`DumpError::CheckpointLost`] if no local replica applies the freeze in time.
+    /// - [`DumpError::FreezeBroken`] if the group was thawed, or differs from what it acknowledged.
+    /// - [`DumpError::NoSpace`] or [`DumpError::Failed`] if the storage engine cannot take the checkpoint.
+    pub async fn get_or_create_checkpoint(
+        &self,
+        job: &Job,
+        gid: GroupId,
+    ) -> Result<Arc<ExportCheckpoint<ShardKv>>, DumpError> {
+        let Self { replicas, staging, .. } = self;
+        let started = Instant::now();
+        let _guard = staging.checkpoint_lock(job.dump_id(), gid).lock_owned().await;
+        if let Some(checkpoint) = staging.checkpoint(job.dump_id(), gid) {
+            return Ok(checkpoint);
+        }
+        let Some(freeze) = job.freeze else {
+            return Err(DumpError::FreezeBroken { gid, reason: "the migration has no freeze".to_owned() });
+        };
+        let is_alive = |group: &Group<ShardKv>| group.watch().borrow().role != Role::Stopped;
+        let checkpoint = loop {
+            // Look the replica up on every poll: a stopped replica is reopened under a new handle.
+            match replicas.shard_group(gid).filter(is_alive) {
+                Some(group) if group.machine().freeze_proof(freeze.id).is_some() => {
+                    match group.export_checkpoint() {
+                        Ok(checkpoint) => break checkpoint,
+                        Err(error) if is_alive(&group) => return Err(DumpError::from_cause(gid, &error)),
+                        Err(_) => {}
+                    }
+                }
+                Some(group) if group.machine().is_thawed(freeze.id) => {
+                    // The thaw may be legitimate. If the freeze had already been verified, the controller
+                    // treats this failure as a lost checkpoint and reassigns the group.
+                    let reason = "it was thawed before this node took a checkpoint".to_owned();
+                    return Err(DumpError::FreezeBroken { gid, reason });
+                }
+                _ if started.elapsed() > CATCH_UP_TIMEOUT => {
+                    let reason = format!("no local replica applied the freeze within {CATCH_UP_TIMEOUT:?}");
+                    return Err(DumpError::CheckpointLost { gid, reason });
+                }
+                _ => {}
+            }
+            sleep(POLL_INTERVAL).await;
+        };
+        verify_freeze(job, gid, freeze, checkpoint.machine())?;
+        Ok(staging.insert_checkpoint(job.dump_id(), gid, checkpoint))
+    }
+
+    /// Splits the shards of group `gid` into files. Every replica computes the same plan.
+    ///
+    /// # Errors
+    /// Fails like [`Self::get_or_create_checkpoint`], if the checkpoint cannot be read, or with
+    /// [`DumpError::Cancelled`] if `stop` is cancelled.
+    pub async fn plan_files(
+        &self,
+        job: &Job,
+        gid: GroupId,
+        stop: &CancellationToken,
+    ) -> Result<Vec<FilePlan>, DumpError> {
+        let checkpoint = self.get_or_create_checkpoint(job, gid).await?;
+        let file_bytes = job.options.unwrap_or_default().with_defaults().file_bytes.max(1);
+        // Limit the files per shard, so that the job stays within `FILES_MAX` however large the shards are.
+        let files_max = (FILES_MAX / job.shards.max(1)).max(1);
+        let mut files = Vec::new();
+        for exported in checkpoint.machine().exportable_shards() {
+            if stop.is_cancelled() {
+                return Err(DumpError::Cancelled);
+            }
+            let checkpoint = checkpoint.clone();
+            let shard_files = run_blocking(move || {
+                with_cpu_permit(|| split_shard(&checkpoint, exported, file_bytes, files_max))
+            })
+            .await;
+            files.extend(shard_files.map_err(|error| DumpError::from_cause(gid, &error))?);
+        }
+        Ok(files)
+    }
+
+    /// Writes one planned file to the staging area, unless it is already there, and returns its metadata.
+    /// With a `key`, the file is encrypted, and the length and the digest are those of the ciphertext.
+    ///
+    /// # Errors
+    /// Returns [`DumpError::FileMismatch`] if any node dumped the file before and this copy differs. Also
+    /// fails like [`Self::get_or_create_checkpoint`] and [`DumpFileWriter::run`].
+    pub async fn dump_file(
+        &self,
+        job: &Job,
+        file: &DumpFile,
+        key: Option<&BackupKey>,
+        stop: &CancellationToken,
+    ) -> Result<FileMeta, DumpError> {
+        let gid = GroupId(file.gid);
+        let id = job.dump_id();
+        let staging = &self.staging;
+        let existing = file.meta.as_ref().filter(|meta| staging.has_file(id, file.index, meta.length));
+        if let Some(meta) = existing {
+            return Ok(meta.clone());
+        }
+        let checkpoint =
+            match self.replicas.shard_group(gid).filter(|_| mutants::is_injected(Mutant::DumpReadsLate)) {
+                Some(group) => Arc::new(group.export_checkpoint().map_err(|_| DumpError::Cancelled)?),
+                None => self.get_or_create_checkpoint(job, gid).await?,
+            };
+        let writer = DumpFileWriter::create(staging, job, file, key, checkpoint)
+            .map_err(|error| DumpError::from_cause(gid, &error))?;
+        let written = writer.run(&staging.rate_limiter(job), self.store.space(), &self.metrics, stop).await;
+        let written = written.and_then(|meta| match &file.meta {
+            Some(first) => verify_identical(file.index, first, &meta).map(|()| meta),
+            None => Ok(meta),
+        });
+        let staging = staging.clone();
+        let index = file.index;
+        if written.is_err() {
+            // Best effort: a leftover partial file is removed later with the job's directory.
+            let _ = run_blocking(move || staging.files().remove_file(&staging.partial_path(id, index))).await;
+            return written;
+        }
+        let finished = run_blocking(move || staging.finish(id, index)).await;
+        finished.map_err(|error| DumpError::from_cause(gid, &error))?;
+        written
+    }
+}
+
+// Checks that the checkpoint has the config and write counters with which the group acknowledged the freeze.
+fn verify_freeze(job: &Job, gid: GroupId, freeze: JobFreeze, machine: &ShardKv) -> Result<(), DumpError> {
+    let broken = |reason: String| DumpError::FreezeBroken { gid, reason };
+    let Some(proof) = machine.freeze_proof(freeze.id) else {
+        return Err(broken("it was thawed while the checkpoint was being taken".to_owned()));
+    };
+    let Some(ack) = job.group(gid.get()).and_then(|group| group.ack) else {
+        return Err(broken("it has not acknowledged the freeze".to_owned()));
+    };
+    if proof.writes != ack.write_counter_sum || proof.config != freeze.config {
+        let reason = format!(
+            "it acknowledged the freeze with {} writes at config {}, but the checkpoint has {} writes at \
+             config {}",
+            ack.write_counter_sum, freeze.config, proof.writes, proof.config
+        );
+        return Err(broken(reason));
+    }
+    Ok(())
+}
+
+// Splits a shard at row boundaries into files of about equal size. The last file takes the remaining rows, so
+// those are not scanned, and a shard that fits into one file is not scanned at all.
+fn split_shard(
+    checkpoint: &ExportCheckpoint<ShardKv>,
+    exported: ShardExportInfo,
+    file_bytes: u64,
+    files_max: u32,
+) -> Result<Vec<FilePlan>, EngineError> {
+    let ShardExportInfo { shard, bytes, .. } = exported;
+    let file_count = bytes.div_ceil(file_bytes).clamp(1, files_max.into());
+    let bytes_per_file = bytes.div_ceil(file_count).max(1);
+    let mut files = vec![FilePlan { shard: shard.get(), bytes, ..FilePlan::default() }];
+    if file_count == 1 {
+        return Ok(files);
+    }
+    let mut current_bytes = 0;
+    checkpoint.read(|machine, rows| {
+        for row in machine.export(rows, shard, b"", b"") {
+            let row = row?;
+            if current_bytes >= bytes_per_file {
+                let last = files.last_mut().expect("the plan starts with one file");
+                let begin = bytes::Bytes::from(row.position());
+                let file_number = last.file_number + 1;
+                let remaining = last.bytes.saturating_sub(current_bytes);
+                last.end = begin.clone();
+                last.bytes = current_bytes;
+                files.push(FilePlan {
+                    shard: shard.get(),
+                    file_number,
+                    begin,
+                    bytes: remaining,
+                    ..FilePlan::default()
+                });
+                current_bytes = 0;
+                if files.len() as u64 == file_count {
+                    break;
+                }
+            }
+            current_bytes += (row.key.len() + row.value.len()) as u64;
+        }
+        Ok(files)
+    })
+}
+
+fn verify_identical(index: u32, first: &FileMeta, second: &FileMeta) -> Result<(), DumpError> {
+    let mismatch = |field| Err(DumpError::FileMismatch { index, field });
+    match () {
+        () if first.length != second.length => mismatch("length"),
+        () if first.rows != second.rows => mismatch("row count"),
+        () if first.blake3 != second.blake3 => mismatch("digest"),
+        () => Ok(()),
+    }
+}
+
+pub(crate) fn to_row_ref(row: &ExportRow) -> RowRef<'_> {
+    let kind = match row.kind {
+        KvRowKind::Data => RowKind::Data,
+        KvRowKind::Session => RowKind::Session,
+    };
+    let ExportRow { key, version, expires_at_ms, value, .. } = row;
+    RowRef { kind, key, version: *version, expires_at_ms: *expires_at_ms, value_type: row.value_type, value }
+}
+
+/// Runs `work` on Tokio's blocking pool. On a current-thread runtime, as in the simulator, runs it inline so
+/// that the order of events stays deterministic.
+pub(crate) async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    if Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
+        return work();
+    }
+    match tokio::task::spawn_blocking(work).await {
+        Ok(value) => value,
+        Err(join_error) => std::panic::resume_unwind(join_error.into_panic()),
+    }
+}

@@ -1,0 +1,359 @@
+//! Handles the requests to restore, follow or promote a continuous backup, on any node.
+//!
+//! A request only changes the controller's record and then reports on it. The `follower` does the work.
+
+use std::time::Duration;
+
+use flotilla_cloud_migration::command::{Kind, RestoreAction};
+use flotilla_cloud_migration::restore::{Promotion, StandbyAction, StandbyStep};
+use flotilla_cloud_migration::{JobFailure, RestoreOutcome, RestoreRecord, Standby, StandbyBase};
+use flotilla_dump::{Base, Point};
+use flotilla_env::duration::format_time_millis;
+use flotilla_objstore::{ObjstoreError, RequestOptions, RestorableRange, Target};
+use flotilla_proto::ctrl_v1::AccessRules;
+use flotilla_proto::restore_v1::{RestoreProgress, RunRequest};
+use tokio::time::{Instant, sleep};
+
+use super::driver::ProgressReporter;
+use super::importer::Importer;
+use super::steps::{propose, propose_step, wait_for_config};
+use super::{ATTEMPTS_MAX, BACKOFF, RestoreError, Restorer, users};
+use crate::target::{FAIL_FAST, RequestedLocation, open_location};
+
+/// How often a request reads the record.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long the restore may fail without progress before a request stops waiting for it.
+const FAILURE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How far a requested time may be ahead of this node's clock.
+const CLOCK_SKEW_MS_MAX: u64 = 60_000;
+/// For how long after two missed points the source still counts as running. It covers a failover there.
+const SOURCE_SILENCE_MS: u64 = 20_000;
+const FORCE_ADVICE: &str = "if the backup is lost, `flotilla restore --promote --force` opens the standby at the \
+                            point that it holds";
+
+pub(super) fn open(
+    restorer: &Restorer,
+    url: &str,
+    credentials: &str,
+    options: RequestOptions,
+) -> Result<Target, RestoreError> {
+    let location = RequestedLocation {
+        url: url.to_owned(),
+        credentials: credentials.to_owned(),
+        ..RequestedLocation::default()
+    };
+    Ok(open_location(&restorer.env, &location, options)?)
+}
+
+/// Returns whether `target` holds a continuous backup. One that cannot be listed does not.
+pub(super) async fn exists(target: &Target) -> Result<bool, RestoreError> {
+    match target.list_objects(Base::PREFIX).await {
+        Err(error) if error.is_retryable() => Err(error.into()),
+        listed => Ok(listed.is_ok_and(|bases| !bases.is_empty())),
+    }
+}
+
+/// Checks that `base` has its own first point and files. Returns its record, and the id of its cluster.
+pub(super) async fn check_base(
+    restorer: &Restorer,
+    url: &str,
+    credentials: &str,
+    base: &Base,
+) -> Result<(StandbyBase, String), RestoreError> {
+    let points = open(restorer, url, credentials, RequestOptions::default())?;
+    Box::pin(points.check_first_point(base)).await?;
+    let url = base.url(url);
+    let target = open(restorer, &url, credentials, RequestOptions::default())?;
+    let manifest = target.get_base_manifest(&url).await?;
+    Box::pin(target.check_lengths(&manifest)).await?;
+    let Base { chain, after, first, .. } = *base;
+    Ok((StandbyBase { url, chain, after, first, bytes: manifest.bytes }, manifest.cluster))
+}
+
+/// Opens or resumes the restore, and waits until it is published or, as a standby, has caught up.
+pub(super) async fn restore(
+    restorer: &Restorer,
+    request: &RunRequest,
+    reporter: &ProgressReporter,
+) -> Result<RestoreProgress, RestoreError> {
+    let RunRequest { url, credentials, follow, at_ms, .. } = request.clone();
+    let target = open(restorer, &url, &credentials, RequestOptions::default())?;
+    let (base, point, source) = match Box::pin(check_point(restorer, &target, request)).await {
+        Ok(checked) => checked,
+        Err(error) => {
+            // The restore goes on without its request. By the time that is repeated, the restore may be
+            // published, and retention may have deleted its point.
+            let wanted = Standby { at_ms, ..Standby::default() };
+            let is_done = |record: &RestoreRecord| {
+                !follow && !record.is_open() && record.is_same_request(&url, &wanted)
+            };
+            let record = latest(restorer).await?.filter(is_done).ok_or(error)?;
+            return await_served(restorer, record.id, None, reporter).await;
+        }
+    };
+    let rules = users::rules_of(point.access.as_ref())?;
+    let stop_point = if follow { 0 } else { point.number };
+    let wanted = Standby { credentials, follows: follow, at_ms, base, stop_point, ..Standby::default() };
+    let id = restorer.env.random.next_u64().max(1);
+    // In any other case the controller resumes the restore, or says which one is in the way.
+    if latest(restorer).await?.is_none_or(|record| record.outcome() == RestoreOutcome::Abandoned) {
+        importer(restorer, id, 0).await?.check_groups_empty().await?;
+    }
+    let standby = Some(Box::new(wanted.clone()));
+    let action = RestoreAction { restore: id, url: url.clone(), source, standby, ..RestoreAction::default() };
+    let was_published = propose_step(restorer, action).await?.count > 0;
+    if follow && was_published {
+        return Err(RestoreError::Refused(
+            "this standby was promoted; follow with an empty cluster".to_owned(),
+        ));
+    }
+    let resumed = latest(restorer).await?.filter(|record| record.is_same_request(&url, &wanted));
+    let id = resumed.map_or(id, |record| record.id);
+    if follow {
+        wait(restorer, id, Some(&point), reporter).await?;
+        // Loading the base may have taken hours.
+        let (_, newest) = Box::pin(target.find_point(None)).await?;
+        wait(restorer, id, Some(&newest), reporter).await?;
+        return Ok(RestoreProgress { phase: "following".to_owned(), done: true, ..reporter.current() });
+    }
+    await_served(restorer, id, rules, reporter).await
+}
+
+/// Finds and checks the point that `request` names. Returns its base, the point, and the id of its cluster.
+async fn check_point(
+    restorer: &Restorer,
+    target: &Target,
+    request: &RunRequest,
+) -> Result<(StandbyBase, Point, String), RestoreError> {
+    let at_ms = request.at_ms;
+    let (base, point) = Box::pin(find_point(target, at_ms)).await?;
+    // A local time that was given as UTC would restore the very mistake that it was meant to precede.
+    if at_ms.saturating_sub(CLOCK_SKEW_MS_MAX) > restorer.env.clock.now_ms().max(point.time_ms) {
+        let message =
+            "the requested time is in the future; give it in UTC, or omit --at for the newest point";
+        return Err(RestoreError::Refused(message.to_owned()));
+    }
+    if point.is_stale_at(at_ms) {
+        let next_ms = Box::pin(target.next_point_ms(&point)).await?;
+        let next = next_ms.map(|next_ms| format!(", or {} for the next one", format_time_millis(next_ms)));
+        return Err(RestoreError::Refused(format!(
+            "the backup has a gap at {}; use --at {} for the last point before it{}",
+            format_time_millis(at_ms),
+            format_time_millis(point.time_ms),
+            next.unwrap_or_default()
+        )));
+    }
+    let (base, source) = Box::pin(check_base(restorer, &request.url, &request.credentials, &base)).await?;
+    Ok((base, point, source))
+}
+
+/// Lets the standby catch up with the backup, unless the request says otherwise, and publishes it.
+pub(super) async fn promote(
+    restorer: &Restorer,
+    request: &RunRequest,
+    reporter: &ProgressReporter,
+) -> Result<RestoreProgress, RestoreError> {
+    let record = latest(restorer).await?.unwrap_or_default();
+    let is_standby = |standby: &&Standby| standby.follows && record.outcome() != RestoreOutcome::Abandoned;
+    let Some(standby) = record.standby.as_ref().filter(is_standby) else {
+        let message = "this cluster is not a standby; check --endpoints, or see `flotilla restore --follow`";
+        return Err(RestoreError::Refused(message.to_owned()));
+    };
+    if ![0, record.id].contains(&request.restore_id) {
+        return Err(RestoreError::Refused("restore_id: this cluster is another standby".to_owned()));
+    }
+    let access_digest = request.access_digest.clone();
+    if !matches!(access_digest.len(), 0 | 64) {
+        return Err(RestoreError::Refused("access_digest: send 64 hex digits, or none".to_owned()));
+    }
+    let mut promotion = Promotion { chain: request.chain, min_point: request.min_point, access_digest };
+    let is_cutover = request.min_point != 0;
+    let mut rules = None;
+    if !is_cutover && !request.force && standby.stop_point == 0 {
+        let catch_up = async {
+            let target = open(restorer, &record.url, &standby.credentials, FAIL_FAST)?;
+            let (_, newest) = target.find_point(None).await?;
+            wait(restorer, record.id, Some(&newest), reporter).await?;
+            // That may have taken hours, in which the source may have come back.
+            let (_, newest) = target.find_point(None).await?;
+            // If it has added points and failed again, the controller refuses to open without them.
+            promotion.chain = newest.chain;
+            promotion.min_point = newest.number;
+            // A chain that has no base yet cannot be restored, but shows that the source runs.
+            let chain = target.next_chain(&newest.cluster).await? - 1;
+            let from = if chain == newest.chain { newest.number } else { 0 };
+            let written = target.last_point(chain, from, u64::MAX).await?;
+            let verdict = check_source_is_lost(&written, restorer.env.clock.now_ms());
+            users::rules_of(newest.access.as_ref()).map(|rules| (rules, verdict))
+        };
+        let (newest_rules, verdict) =
+            Box::pin(catch_up).await.map_err(|error| with_advice(error.to_failure(), FORCE_ADVICE))?;
+        // The standby has caught up by now, so a repetition with `force` loses no point.
+        verdict.map_err(RestoreError::Refused)?;
+        rules = newest_rules;
+    }
+    let action =
+        StandbyAction { restore: record.id, revision: 0, step: Some(StandbyStep::Promote(promotion)) };
+    propose(restorer, Kind::Standby(action)).await?;
+    await_served(restorer, record.id, rules, reporter).await
+}
+
+/// Fails if this cluster is a standby, whose source's clients may already be waiting for it to open.
+pub(super) async fn check_not_following(restorer: &Restorer) -> Result<(), RestoreError> {
+    let record = latest(restorer).await?.unwrap_or_default();
+    if record.open_standby().is_some_and(|standby| standby.follows) {
+        let message = "this standby would become an empty cluster that accepts writes; keep the source's \
+                       clients and load balancers away from it, then add --force";
+        return Err(RestoreError::Refused(message.to_owned()));
+    }
+    Ok(())
+}
+
+/// Fails if `last`, the last point that the source has written, suggests that another cluster is writable.
+fn check_source_is_lost(last: &Point, now_ms: u64) -> Result<(), String> {
+    if last.cutover != 0 {
+        return Err(
+            "a cutover has fenced the source, so another cluster may be serving its clients; if none \
+                    is, finish `flotilla migration cutover`, or keep the source down and add --force"
+                .to_owned(),
+        );
+    }
+    let silence_ms = last.interval_ms.saturating_mul(2).saturating_add(SOURCE_SILENCE_MS);
+    match last.time_ms.saturating_add(silence_ms).saturating_sub(now_ms) {
+        0 => Ok(()),
+        left_ms => Err(format!(
+            "the source may still be running: it wrote a point at {}. If it runs, use `flotilla migration \
+             cutover`, or both clusters would accept writes. If it is lost, repeat this in {} s, or add --force",
+            format_time_millis(last.time_ms),
+            left_ms.div_ceil(1000)
+        )),
+    }
+}
+
+/// Waits until the restore is published and served. `rules` are those of the backup, if they were read.
+async fn await_served(
+    restorer: &Restorer,
+    id: u64,
+    mut rules: Option<AccessRules>,
+    reporter: &ProgressReporter,
+) -> Result<RestoreProgress, RestoreError> {
+    let config = wait(restorer, id, None, reporter).await?.config;
+    Box::pin(importer(restorer, id, config).await?.await_served()).await?;
+    if rules.is_none() {
+        let own = restorer.controller.get_access().await.ok().and_then(|response| response.rules);
+        rules = own.filter(|rules| !rules.users.is_empty());
+    }
+    let mut done = RestoreProgress { phase: "done".to_owned(), done: true, ..reporter.current() };
+    if let Some(rules) = &rules {
+        done.notes = users::notes(restorer, rules).await;
+    }
+    Ok(done)
+}
+
+/// Reports the progress of restore `id` until it holds `point` or is published.
+async fn wait(
+    restorer: &Restorer,
+    id: u64,
+    point: Option<&Point>,
+    reporter: &ProgressReporter,
+) -> Result<RestoreRecord, RestoreError> {
+    let abandoned = || RestoreError::Refused("this restore was abandoned; start it again".to_owned());
+    let mut working_at = Instant::now();
+    loop {
+        let record = latest(restorer).await?.filter(|record| record.id == id).ok_or_else(abandoned)?;
+        let standby = record.standby.clone().unwrap_or_default();
+        let is_connected = reporter.replace(progress(&standby)).await;
+        let is_reached = point.is_some_and(|point| standby.has_reached(point.chain, point.number));
+        match (record.outcome(), standby.failure) {
+            (RestoreOutcome::Abandoned, None) => return Err(abandoned()),
+            (RestoreOutcome::Abandoned, Some(failure)) => {
+                return Err(with_advice(failure, "the restore was abandoned"));
+            }
+            _ if is_reached || !record.is_open() => return Ok(record),
+            (_, Some(failure)) if working_at.elapsed() >= FAILURE_TIMEOUT => {
+                let advice = "the cluster keeps trying: see `flotilla status`";
+                return Err(with_advice(failure, advice));
+            }
+            _ if !is_connected => return Err(ObjstoreError::Cancelled.into()),
+            (_, Some(_)) => {}
+            (_, None) => working_at = Instant::now(),
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn progress(standby: &Standby) -> RestoreProgress {
+    let phase = match standby.base_loaded {
+        false => "base",
+        true if standby.is_complete() => "publish",
+        true => "increments",
+    };
+    RestoreProgress {
+        phase: phase.to_owned(),
+        bytes: standby.base_bytes,
+        bytes_total: standby.base.bytes,
+        point_ms: standby.point_ms,
+        ..RestoreProgress::default()
+    }
+}
+
+fn with_advice(failure: JobFailure, advice: &str) -> RestoreError {
+    RestoreError::Standby(JobFailure { message: format!("{}; {advice}", failure.message), ..failure })
+}
+
+/// Returns the last point at or before `at_ms`, or the newest for 0. An error lists the restorable times.
+async fn find_point(target: &Target, at_ms: u64) -> Result<(Base, Point), ObjstoreError> {
+    let error = match target.find_point((at_ms != 0).then_some(at_ms)).await {
+        Err(error @ ObjstoreError::Invalid(_)) => error,
+        found => return found,
+    };
+    let describe = |range: &RestorableRange| {
+        Some(format!(
+            "from {} to {}",
+            format_time_millis(range.bases.first()?.first_ms),
+            format_time_millis(range.last.time_ms)
+        ))
+    };
+    let ranges: Vec<String> = target.restorable_ranges().await?.iter().filter_map(describe).collect();
+    if ranges.is_empty() {
+        return Err(error);
+    }
+    Err(ObjstoreError::Invalid(format!(
+        "there is no point at or before {}; choose a time {}",
+        format_time_millis(at_ms),
+        ranges.join(", or ")
+    )))
+}
+
+async fn importer(restorer: &Restorer, id: u64, config_min: u64) -> Result<Importer, RestoreError> {
+    let config = wait_for_config(restorer, config_min).await?;
+    Ok(Importer { restorer: restorer.clone(), id, config, dumped_shards: 0 })
+}
+
+async fn latest(restorer: &Restorer) -> Result<Option<RestoreRecord>, RestoreError> {
+    let mut attempt = 0;
+    loop {
+        attempt += 1;
+        match Box::pin(restorer.job_client.latest_restore()).await {
+            Err(_) if attempt < ATTEMPTS_MAX => {
+                sleep(BACKOFF.delay_after(attempt, &*restorer.env.random)).await
+            }
+            result => return Ok(result?),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn source_counts_as_lost_once_its_points_are_overdue_unless_it_was_fenced() {
+        let point = Point { time_ms: 100_000, interval_ms: 5000, ..Point::default() };
+        assert!(check_source_is_lost(&point, 90_000).unwrap_err().contains("in 40 s"));
+        assert!(check_source_is_lost(&point, 129_999).unwrap_err().contains("in 1 s"));
+        assert_eq!(check_source_is_lost(&point, 130_000), Ok(()));
+        let fenced = Point { cutover: 1, ..point };
+        assert!(check_source_is_lost(&fenced, u64::MAX).unwrap_err().contains("has fenced"));
+    }
+}

@@ -1,0 +1,369 @@
+//! Drives the restore of a continuous backup on the controller's leader.
+//!
+//! It loads the base, and then adds points in rounds until it reaches the record's `stop_point`, where it
+//! publishes. A standby is such a restore without a `stop_point`. All progress is replicated, so after a
+//! failure or a leader change the next attempt simply starts from the record.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_cloud_migration::command::Kind;
+use flotilla_cloud_migration::restore::{StagedPoint, StandbyAction, StandbyStep};
+use flotilla_cloud_migration::{RestoreRecord, Standby};
+use flotilla_dump::{Base, ManifestAccess, Point};
+use flotilla_objstore::{ObjstoreError, RequestOptions, Target};
+use flotilla_proto::restore_v1::RunRequest;
+use flotilla_proto::restore_v1::step_request::Step;
+use flotilla_raft_store::{Group, Store};
+use flotilla_shardkv::api::restore::{FollowStep, base_id};
+use flotilla_types::ShardConfig;
+use flotilla_types::limits::SHARDS_MAX;
+use flotilla_types::mutants::{self, Mutant};
+use futures::future::try_join_all;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, sleep_until};
+use tracing::{info, warn};
+
+use super::continuous::{check_base, open};
+use super::driver::{ProgressReporter, import_all_files};
+use super::importer::Importer;
+use super::readers::ReaderPool;
+use super::round::{Round, StandbyGroups};
+use super::steps::{RestoreRun, propose, wait_for_config};
+use super::{RestoreError, Restorer, users};
+use crate::target::FAIL_FAST;
+
+/// How often a node checks whether it has a restore to drive.
+const IDLE_INTERVAL: Duration = Duration::from_millis(500);
+/// How often the leader checks whether it is deposed, or an operator has changed the restore.
+const INTERRUPT_INTERVAL: Duration = Duration::from_millis(50);
+/// How often a standby that has caught up asks for the next point.
+const POINT_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a standby waits for the next point before it checks whether its chain has ended.
+const BASE_INTERVAL: Duration = Duration::from_secs(5);
+/// How often the progress of the base is recorded.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// The delay after a failure that may end by itself.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The delay after any other failure.
+const LONG_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The number of points that are read at a time, and share a round, while the restore catches up.
+const WINDOW_POINTS_MAX: u64 = 16;
+
+/// Runs until the node stops. `store` supplies the timer that the node's periodic tasks share.
+pub async fn run(restorer: Restorer, store: Arc<Store>) {
+    loop {
+        let Some((record, standby, config)) = restore_to_drive(&restorer) else {
+            sleep_until(store.aligned_deadline(IDLE_INTERVAL)).await;
+            continue;
+        };
+        let request = (record.id, standby.stop_point, config.cluster_version);
+        // A promotion must not wait for a request to a bucket that is gone.
+        let interrupted = async {
+            while restore_to_drive(&restorer)
+                .map(|(record, standby, config)| (record.id, standby.stop_point, config.cluster_version))
+                == Some(request)
+            {
+                sleep(INTERRUPT_INTERVAL).await;
+            }
+        };
+        let follower =
+            Follower { restorer: &restorer, record, standby, config, is_open: false, access: None };
+        tokio::select! {
+            biased;
+            () = Box::pin(follower.attempt()) => {}
+            () = interrupted => {}
+        }
+    }
+}
+
+fn restore_to_drive(restorer: &Restorer) -> Option<(Arc<RestoreRecord>, Standby, Arc<ShardConfig>)> {
+    let group = restorer.replicas.controller().filter(Group::is_leader)?;
+    let machine = group.machine();
+    let record = machine.latest_restore()?.clone();
+    let standby = record.open_standby()?.clone();
+    Some((record, standby, machine.latest_config().clone()))
+}
+
+/// One attempt, which lasts until a failure, a new base or the end of the restore.
+struct Follower<'r> {
+    restorer: &'r Restorer,
+    record: Arc<RestoreRecord>,
+    /// The state as this attempt has left it. It is never read again: that would defeat the compare-and-set.
+    standby: Standby,
+    /// The latest config when the attempt began. Only a Finalize makes it newer than that of `record`.
+    config: Arc<ShardConfig>,
+    /// Whether every group is known to have opened the restore.
+    is_open: bool,
+    /// The users that this attempt has committed last.
+    access: Option<ManifestAccess>,
+}
+
+impl Follower<'_> {
+    async fn attempt(mut self) {
+        let Err(error) = Box::pin(self.drive()).await else { return };
+        let can_reload = error.is_permanent() && !matches!(error, RestoreError::Refused(_));
+        if can_reload && matches!(Box::pin(self.skip_to_newest_base()).await, Ok(true)) {
+            return;
+        }
+        let failure = error.to_failure();
+        // A standby that has ever held a point is not abandoned. Its data may be the last copy.
+        let is_first_load = self.standby.point == 0 && self.standby.reload_config == 0;
+        let cannot_start = !self.is_open || (is_first_load && error.code() == "dump_damaged");
+        let is_final = error.is_permanent() && (!self.standby.follows || cannot_start);
+        let is_new = self.standby.failure.as_ref() != Some(&failure);
+        if is_final || is_new {
+            let step = if is_final { StandbyStep::Abandon(failure) } else { StandbyStep::Failing(failure) };
+            if self.propose(step).await.is_err() {
+                return sleep(RETRY_DELAY).await;
+            }
+            warn!(
+                event = "restore_failed",
+                code = error.code(),
+                abandoned = is_final,
+                "the restore is failing: {error}"
+            );
+        }
+        sleep(if error.is_retryable() { RETRY_DELAY } else { LONG_RETRY_DELAY }).await;
+    }
+
+    async fn drive(&mut self) -> Result<(), RestoreError> {
+        self.is_open = self.standby.revision > 0;
+        let config = wait_for_config(self.restorer, self.record.config).await?;
+        let importer =
+            Importer { restorer: self.restorer.clone(), id: self.record.id, config, dumped_shards: 0 };
+        let groups = StandbyGroups { importer, reload_config: self.standby.reload_config };
+        if self.config.num > self.record.config {
+            for gid in groups.importer.groups() {
+                groups.send(gid, FollowStep::Finalize((*self.config).clone())).await?;
+            }
+        }
+        if !self.standby.base_loaded {
+            for gid in groups.importer.groups() {
+                groups.importer.send_step(gid, Step::Open(self.record.config)).await?;
+                groups.send(gid, FollowStep::Reload(())).await?;
+            }
+            self.is_open = true;
+            Box::pin(self.load_base(&groups)).await?;
+            // An empty round records that the base is verified, whatever happens to the first points.
+            self.begin_round().await?;
+        }
+        if !mutants::is_injected(Mutant::StandbyForgetsRound) {
+            groups.apply(self.standby.committed_round).await?;
+        }
+        if !self.standby.is_complete() {
+            Box::pin(self.follow(&groups)).await?;
+        }
+        if self.standby.is_complete() {
+            self.propose(StandbyStep::Publish(())).await?;
+            let Standby { point, point_ms, .. } = self.standby;
+            info!(event = "restore_finished", point_ms, "the restore has published point {point}");
+        }
+        Ok(())
+    }
+
+    async fn load_base(&self, groups: &StandbyGroups) -> Result<(), RestoreError> {
+        let url = self.standby.base.url.clone();
+        let credentials = self.standby.credentials.clone();
+        let target = open(self.restorer, &url, &credentials, RequestOptions::default())?;
+        let manifest = target.get_base_manifest(&url).await?;
+        self.check_source(&manifest.cluster)?;
+        info!(
+            event = "restore_started",
+            url, "a restore started from a backup of cluster {}", manifest.cluster
+        );
+        let importer = Importer {
+            restorer: self.restorer.clone(),
+            id: base_id(self.record.id, groups.reload_config),
+            config: groups.importer.config.clone(),
+            dumped_shards: manifest.shards,
+        };
+        let restore = RestoreRun::opened(importer, manifest);
+        let readers = ReaderPool::new(
+            restore.importer(),
+            RunRequest { url, credentials, ..RunRequest::default() },
+            &target,
+        );
+        let reporter = ProgressReporter::new(mpsc::channel(1).0);
+        let load = async {
+            import_all_files(&restore, &readers, &reporter).await?;
+            restore.verify().await.map(drop)
+        };
+        tokio::select! {
+            biased;
+            result = Box::pin(load) => result,
+            result = self.record_progress(&reporter) => result,
+        }
+    }
+
+    // Returns only if it fails.
+    async fn record_progress(&self, reporter: &ProgressReporter) -> Result<(), RestoreError> {
+        let mut recorded = self.standby.base_bytes;
+        loop {
+            sleep(PROGRESS_INTERVAL).await;
+            let bytes = reporter.current().bytes;
+            if bytes > recorded {
+                self.propose(StandbyStep::Progress(bytes)).await?;
+                recorded = bytes;
+            }
+        }
+    }
+
+    /// Adds points until the restore is complete or has been given a new base.
+    async fn follow(&mut self, groups: &StandbyGroups) -> Result<(), RestoreError> {
+        let target = self.open(RequestOptions::default())?;
+        // Polls fail fast, so that the status soon shows an outage.
+        let polled = self.open(FAIL_FAST)?;
+        // Each attempt starts with one point, so that it gets as far as a damaged one.
+        let mut window = 1;
+        let mut check_base_at = Instant::now();
+        while !self.standby.is_complete() {
+            let held = self.standby.point.max(self.standby.base.after);
+            // Read the base first: only a point that is missing afterwards will never come.
+            let mut newest = None;
+            if window == 0 && check_base_at <= Instant::now() {
+                let missing = || ObjstoreError::NotFound { key: Base::PREFIX.to_owned() };
+                newest = Some(polled.newest_base().await?.ok_or_else(missing)?);
+                check_base_at = Instant::now() + BASE_INTERVAL;
+            }
+            let points = self.read_points(&polled, held, window.max(1)).await?;
+            if !points.is_empty() {
+                window = (2 * points.len() as u64).min(WINDOW_POINTS_MAX);
+                Box::pin(self.run_round(groups, &target, points)).await?;
+                check_base_at = Instant::now() + BASE_INTERVAL;
+                continue;
+            }
+            window = 0;
+            let chain = self.standby.base.chain;
+            match newest {
+                Some(base) if base.chain > chain => return Box::pin(self.reload(&base)).await,
+                Some(base) if base.chain == chain && base.first > held => return Err(self.missing(held + 1)),
+                Some(_) => {
+                    Box::pin(polled.check_successor(chain, held, self.standby.point_ms)).await?;
+                    if self.standby.failure.take().is_some() {
+                        self.propose(StandbyStep::Progress(self.standby.base.bytes)).await?;
+                    }
+                }
+                None => sleep(POINT_INTERVAL).await,
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns up to `count` points that follow point `after`. Fails if the restore needs one and has none.
+    async fn read_points(&self, target: &Target, after: u64, count: u64) -> Result<Vec<Point>, RestoreError> {
+        let Standby { base, stop_point, .. } = &self.standby;
+        let limit = if *stop_point == 0 { u64::MAX } else { *stop_point };
+        let numbers = after..after.saturating_add(count).min(limit);
+        let reads: Vec<_> = numbers.map(|number| target.get_point(base.chain, number + 1)).collect();
+        let points: Vec<Point> = try_join_all(reads).await?.into_iter().map_while(|point| point).collect();
+        if points.is_empty() && after < base.first.max(*stop_point) {
+            return Err(self.missing(after + 1));
+        }
+        for point in &points {
+            self.check_source(&point.cluster)?;
+            if !(1..=SHARDS_MAX as usize).contains(&point.shards.len()) {
+                let message = format!("point {} must have 1 to {SHARDS_MAX} shards", point.number);
+                return Err(RestoreError::Refused(message));
+            }
+        }
+        Ok(points)
+    }
+
+    /// Stages, commits and applies `points`, and any further ones up to the base's first point.
+    async fn run_round(
+        &mut self,
+        groups: &StandbyGroups,
+        target: &Target,
+        mut points: Vec<Point>,
+    ) -> Result<(), RestoreError> {
+        let number = self.begin_round().await?;
+        let mut round = Round::new(groups, number);
+        let mut previous_ms = (self.standby.point != 0).then_some(self.standby.point_ms);
+        let last = loop {
+            for point in &points {
+                if let Some(Err(error)) = previous_ms.map(|time_ms| point.check_follows(time_ms)) {
+                    return Err(
+                        ObjstoreError::Chain { key: Point::key(point.chain, point.number), error }.into()
+                    );
+                }
+                previous_ms = Some(point.time_ms);
+            }
+            round.add_points(target, &points).await?;
+            let last = points.pop().expect("`read_points` fails if a point up to the first is missing");
+            match self.standby.base.first.saturating_sub(last.number) {
+                0 => break last,
+                needed => {
+                    points = self.read_points(target, last.number, needed.min(WINDOW_POINTS_MAX)).await?
+                }
+            }
+        };
+        round.finish(&last).await?;
+        if mutants::is_injected(Mutant::StandbyAppliesEarly) {
+            groups.apply(number).await?;
+        }
+        let is_unchanged = last.access.is_some() && last.access == self.access;
+        let access = if is_unchanged {
+            None
+        } else {
+            Some(users::rules_of(last.access.as_ref())?.unwrap_or_default())
+        };
+        self.propose(StandbyStep::Commit(StagedPoint { point: last.number, time_ms: last.time_ms, access }))
+            .await?;
+        self.standby.revision += 1;
+        self.standby.point = last.number;
+        self.standby.point_ms = last.time_ms;
+        self.standby.failure = None;
+        self.access = last.access;
+        groups.apply(number).await
+    }
+
+    async fn begin_round(&mut self) -> Result<u64, RestoreError> {
+        self.propose(StandbyStep::Begin(())).await?;
+        self.standby.revision += 1;
+        Ok(self.standby.revision)
+    }
+
+    /// Starts again from the newest base if that avoids what is missing or damaged. Returns whether it did.
+    async fn skip_to_newest_base(&self) -> Result<bool, RestoreError> {
+        let Standby { base: own, point, stop_point: 0, .. } = &self.standby else { return Ok(false) };
+        let newest = self.open(FAIL_FAST)?.newest_base().await?;
+        match newest.filter(|base| (base.chain, base.after) > (own.chain, own.after.max(*point))) {
+            Some(base) => self.reload(&base).await.map(|()| true),
+            None => Ok(false),
+        }
+    }
+
+    async fn reload(&self, base: &Base) -> Result<(), RestoreError> {
+        // The data is discarded only for a base that is complete.
+        let (base, cluster) =
+            check_base(self.restorer, &self.record.url, &self.standby.credentials, base).await?;
+        self.check_source(&cluster)?;
+        let url = base.url.clone();
+        self.propose(StandbyStep::Reload(base)).await?;
+        warn!(url, "the standby cannot continue from its point, and starts again from a newer base");
+        Ok(())
+    }
+
+    fn check_source(&self, cluster: &str) -> Result<(), RestoreError> {
+        let RestoreRecord { url, source, .. } = &*self.record;
+        if cluster == source {
+            return Ok(());
+        }
+        Err(RestoreError::Refused(format!("{url} now holds a backup of another cluster than {source}")))
+    }
+
+    fn missing(&self, point: u64) -> RestoreError {
+        ObjstoreError::NotFound { key: Point::key(self.standby.base.chain, point) }.into()
+    }
+
+    fn open(&self, options: RequestOptions) -> Result<Target, RestoreError> {
+        open(self.restorer, &self.record.url, &self.standby.credentials, options)
+    }
+
+    async fn propose(&self, step: StandbyStep) -> Result<(), RestoreError> {
+        let action =
+            StandbyAction { restore: self.record.id, revision: self.standby.revision, step: Some(step) };
+        Box::pin(propose(self.restorer, Kind::Standby(action))).await.map(drop)
+    }
+}

@@ -1,0 +1,80 @@
+//! Loads some shards from a backup during a recovery from a lost quorum, while the other shards serve.
+
+use flotilla_dump::Manifest;
+use flotilla_objstore::{ObjstoreError, RequestOptions, Target};
+use flotilla_proto::ctrl_v1::RefillSource;
+use flotilla_proto::restore_v1::RunRequest;
+use flotilla_shardkv::export::overlapping_shards;
+use flotilla_types::{ShardConfig, ShardId};
+
+use super::importer::Importer;
+use super::repartition::Repartitioner;
+use super::{RestoreError, Restorer, driver};
+use crate::target;
+
+/// Returns the manifest of a backup, after checking that all of its files exist.
+///
+/// # Errors
+/// Fails if the backup is incomplete or cannot be read.
+pub async fn check_backup(restorer: &Restorer, source: &RefillSource) -> Result<Manifest, RestoreError> {
+    let (target, manifest) = open(restorer, source, target::FAIL_FAST).await?;
+    target.check_lengths(&manifest).await?;
+    Ok(manifest)
+}
+
+/// Reads and verifies the backup's files that hold keys of `shards`, in a cluster of `shard_count` shards.
+///
+/// # Errors
+/// Fails if the backup cannot be read or one of those files is corrupt.
+pub async fn verify(
+    restorer: &Restorer,
+    source: &RefillSource,
+    shards: &[u32],
+    shard_count: u32,
+) -> Result<(), RestoreError> {
+    let (target, manifest) = open(restorer, source, RequestOptions::default()).await?;
+    for file in &manifest.files {
+        let mut targets = overlapping_shards(ShardId(file.shard), manifest.shards, shard_count);
+        if targets.any(|shard| shards.contains(&shard.get())) {
+            let mut items = target.read_file(file);
+            while Box::pin(items.next()).await?.is_some() {}
+        }
+    }
+    Ok(())
+}
+
+/// Imports the backup's rows for the shards that have an owner in `config`, the recovery's config. Skips what
+/// an earlier attempt has imported. Every file is verified against its checksum in the manifest.
+///
+/// # Errors
+/// Fails if the backup cannot be read or is corrupt, or if a group does not respond.
+pub async fn import(
+    restorer: &Restorer,
+    source: &RefillSource,
+    config: ShardConfig,
+) -> Result<(), RestoreError> {
+    let (target, manifest) = open(restorer, source, RequestOptions::default()).await?;
+    let importer =
+        Importer { restorer: restorer.clone(), id: config.num, config, dumped_shards: manifest.shards };
+    for (file, index) in manifest.files.iter().zip(0..) {
+        if let Some(repartitioner) = Repartitioner::begin(&importer, index, file).await? {
+            Box::pin(repartitioner.import(|| target.read_file(file))).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn open(
+    restorer: &Restorer,
+    source: &RefillSource,
+    options: RequestOptions,
+) -> Result<(Target, Manifest), RestoreError> {
+    let RefillSource { url, credentials, external_id } = source.clone();
+    let request = RunRequest { url, credentials, external_id, ..RunRequest::default() };
+    let target = target::open_location(&restorer.env, &driver::location(&request), options)?;
+    let manifest = target.get_manifest().await.map_err(|error| match error {
+        ObjstoreError::NotFound { .. } => RestoreError::NoManifest(request.url),
+        other => other.into(),
+    })?;
+    Ok((target, manifest))
+}

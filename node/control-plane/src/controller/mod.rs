@@ -1,0 +1,17 @@
+//! The controller's gRPC service, and this node's membership in the cluster.
+//!
+//! * `service`: the gRPC service `ShardCtrlerService`, over the local controller replica if there is one.
+//!   `access_service` has its calls for users and roles.
+//! * `topology_watch` keeps the node's topology cache current, and `config_poll` backs it up.
+//! * `bootstrap` creates the cluster, `register` adds this node to it, and `fencing` stops a node that does
+//!   not belong in it.
+
+mod access_service;
+mod audit_detail;
+pub mod bootstrap;
+pub mod config_poll;
+mod events;
+pub mod fencing;
+pub mod register;
+pub mod service;
+pub mod topology_watch;

@@ -1,0 +1,184 @@
+//! The read path: point reads and scans, linearizable unless the client asks for a stale read.
+
+use flotilla_proto::kv_v1::{Code, Command, Consistency, Contender, Get, Reply, ScanPage, command};
+use flotilla_raft_store::Group;
+use flotilla_server::auth::Permission;
+use flotilla_shardkv::ShardKv;
+use flotilla_shardkv::api::txn::LockConflict;
+use flotilla_shardkv::api::{LockMode, Query, QueryResult, ScanQuery};
+use flotilla_types::keys::is_reserved;
+use flotilla_types::shares::Account;
+use flotilla_types::{GroupId, ShardId};
+use tokio::time::Instant;
+
+use super::command_handler::{CommandHandler, RoutedCommand, WAIT_TENTHS, timeout};
+use super::lock_queue::hide_key_locked;
+use super::reply::{denied, propose_refusal, read_refusal};
+use super::reservations::end_holds;
+use super::shares::Activity;
+use crate::code_probe;
+use crate::load::OpClass;
+
+impl CommandHandler {
+    pub(super) async fn get(&self, routed: &RoutedCommand, get: &Get) -> Reply {
+        let query = |now_ms, locks| Query::Get { shard: routed.shard, key: get.key.clone(), now_ms, locks };
+        match self
+            .read_unlocked(&routed.group, routed.contender(), query, routed.consistency, || {
+                routed.wait_deadline()
+            })
+            .await
+        {
+            Ok(QueryResult::Reply(reply)) if !get.any_type && reply.value_type().is_collection() => {
+                Reply { gid: reply.gid, ..reply.value_type().refuse_unless_string().unwrap_or_default() }
+            }
+            Ok(QueryResult::Reply(Reply { value: Some(value), gid, .. }))
+                if value.len() > self.value_bytes_max =>
+            {
+                let bytes = value.len();
+                let bytes_max = self.value_bytes_max;
+                let message =
+                    format!("the value of {bytes} bytes exceeds the requested limit of {bytes_max}");
+                Reply { gid, ..Reply::refused(Code::TooLarge, message) }
+            }
+            Ok(QueryResult::Reply(reply)) | Err(reply) => reply,
+            Ok(_) => Reply::refused(Code::NotReady, "the read result is not ready: retry"),
+        }
+    }
+
+    pub(super) async fn scan(
+        &self,
+        gid: GroupId,
+        mut scan: ScanQuery,
+        consistency: Consistency,
+        timeout_ms: u32,
+    ) -> Result<ScanPage, Reply> {
+        // `scan` is the range after the cursor has been applied, so a forged cursor cannot widen it.
+        let checked = self.caller.check_range(Permission::Read, &scan.start, &scan.end);
+        checked.map_err(|status| denied(gid, &status))?;
+        if !scan.key_set_prefixes.is_empty() {
+            // A key set tells of all databases, and the range belongs to one.
+            self.caller.check_admin().map_err(|status| denied(gid, &status))?;
+        }
+        if !self.caller.is_node() && is_reserved(&scan.start) {
+            scan.end = scan.start.clone();
+        }
+        let group = self.group(gid)?;
+        scan.shards.iter().for_each(|shard| self.context.loads.record_op(*shard, OpClass::Read));
+        let query = |now_ms, locks| Query::Scan { scan: ScanQuery { locks, ..scan.clone() }, now_ms };
+        let wait_deadline = Instant::now() + timeout(timeout_ms) * WAIT_TENTHS / 10;
+        let contender = Contender { holder: None, account: self.caller.account(), age_ms: 0, timeout_ms };
+        let read = self.read_unlocked(&group, contender, query, consistency, || wait_deadline);
+        match tokio::time::timeout(timeout(timeout_ms), read).await {
+            Ok(Ok(QueryResult::Page(mut page))) => {
+                for row in page.rows.iter_mut().filter(|row| row.value.len() > self.value_bytes_max) {
+                    row.omitted_bytes = std::mem::take(&mut row.value).len() as u64;
+                }
+                Ok(page)
+            }
+            Ok(Ok(QueryResult::Reply(reply)) | Err(reply)) => Err(reply),
+            Ok(Ok(_)) => Err(Reply::refused(Code::NotReady, "the scan page is not ready: retry")),
+            Err(_) => {
+                let message = format!("the scan of group {gid} timed out");
+                Err(Reply { gid: gid.get(), ..Reply::refused(Code::Timeout, message) })
+            }
+        }
+    }
+
+    /// Like [`read`], but a read that meets an exclusive lock waits for that intent, unless it is stale.
+    async fn read_unlocked(
+        &self,
+        group: &Group<ShardKv>,
+        contender: Contender,
+        query: impl Fn(u64, LockMode) -> Query,
+        consistency: Consistency,
+        wait_deadline: impl Fn() -> Instant,
+    ) -> Result<QueryResult, Reply> {
+        let mut locks = if consistency == Consistency::Stale { LockMode::Ignore } else { LockMode::Wait };
+        loop {
+            let conflict =
+                match read(self, group, Some(contender), |now_ms| query(now_ms, locks), consistency).await? {
+                    QueryResult::Locked(conflict) => conflict,
+                    result => return Ok(result),
+                };
+            let waited =
+                Box::pin(self.wait_for_lock(group, contender.account, conflict, wait_deadline())).await;
+            waited.map_err(|refusal| Reply { gid: group.id().gid.get(), ..hide_key_locked(refusal) })?;
+            locks = LockMode::WaitUpTo(conflict.intent.number);
+        }
+    }
+
+    // The ticket has no keys: the read waits for one intent only, so it needs no place among the others.
+    async fn wait_for_lock(
+        &self,
+        group: &Group<ShardKv>,
+        account: Account,
+        conflict: LockConflict,
+        wait_deadline: Instant,
+    ) -> Result<(), Reply> {
+        let _charge = self.pools.charge(Activity::LockWait, account, 0)?;
+        self.context.transactions.locks().enter([], 0, wait_deadline)?.wait_for(group, conflict).await
+    }
+}
+
+/// Returns the size of the largest value that the sender of `request` wants from a get or a scan.
+pub(super) fn value_bytes_max<T>(request: &tonic::Request<T>) -> usize {
+    let requested = request.metadata().get(flotilla_proto::identity::VALUE_BYTES_MAX_METADATA);
+    requested.and_then(|bytes| bytes.to_str().ok()?.parse().ok()).unwrap_or(usize::MAX)
+}
+
+/// Runs a query on the local replica, after a ReadIndex round unless the read is stale.
+///
+/// A read that would be the first to see a key expire first commits a `Tick` command, which advances the
+/// shard's replicated time, so that every later read sees the expiry too. One for each shard is enough,
+/// because that time never goes back. If the key is held, a `contender` waits for the holder, and the read
+/// then ends the hold.
+pub(super) async fn read(
+    handler: &CommandHandler,
+    group: &Group<ShardKv>,
+    contender: Option<Contender>,
+    query: impl Fn(u64) -> Query,
+    consistency: Consistency,
+) -> Result<QueryResult, Reply> {
+    let gid = group.id().gid;
+    let stale = consistency == Consistency::Stale;
+    let now_ms = if stale { 0 } else { group.command_timestamp().await };
+    let reservations = handler.context.transactions.reservations();
+    let now_ms = reservations.timestamp(gid, contender.and_then(|contender| contender.holder), now_ms);
+    let tick = |shard: ShardId| Command {
+        kind: Some(command::Kind::Tick(command::Tick { shard: shard.get(), now_ms })),
+    };
+    let mut held_since: Option<Instant> = None;
+    let mut previous: Vec<Command> = Vec::new();
+    loop {
+        if !stale {
+            handler.hooks.faults.hit(code_probe::READ_INDEX_REQUESTED);
+            group.read_barrier().await.map_err(|error| read_refusal(gid, error))?;
+        }
+        let result =
+            super::quota::read_local(&handler.quota, &handler.context.env.spawner, group, query(now_ms))
+                .await?;
+        let commands: Vec<Command> = match result {
+            QueryResult::NeedsTick(shards) => shards.into_iter().map(tick).collect(),
+            QueryResult::Held { key, holder } => {
+                if let Some(contender) = contender {
+                    // The waits for several holds share one limit.
+                    let held_for = held_since.get_or_insert_with(Instant::now).elapsed();
+                    let held_ms = u32::try_from(held_for.as_millis()).unwrap_or(u32::MAX);
+                    let contender =
+                        Contender { age_ms: contender.age_ms.saturating_add(held_ms), ..contender };
+                    let waited = Box::pin(reservations.wait_to_expire(gid, &contender, &key)).await;
+                    waited.map_err(|refusal| Reply { gid: gid.get(), ..hide_key_locked(refusal) })?;
+                }
+                vec![end_holds(holder)]
+            }
+            result => return Ok(result),
+        };
+        // Commands that had no effect must not fill the log.
+        if commands == previous {
+            let message = "the expiry of a key could not be committed: retry";
+            return Err(Reply { gid: gid.get(), ..Reply::refused(Code::NotReady, message) });
+        }
+        previous.clone_from(&commands);
+        group.propose_many(commands).await.map_err(|error| propose_refusal(gid, error))?;
+    }
+}

@@ -1,0 +1,299 @@
+//! Executes the steps that coordinators and resolvers send to a group.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use flotilla_env::failpoints::failpoint;
+use flotilla_proto::kv_v1::command::{self, TxnResult};
+use flotilla_proto::kv_v1::txn::{Finish, Inquire, Prepare, PrepareVote, ReadVote, Verdict};
+use flotilla_proto::kv_v1::txn_step::Kind;
+use flotilla_proto::kv_v1::{
+    Code, Command, Consistency, Contender, GracePeriod, Holder, Query, QueryResult, Reply, Txn, TxnStep,
+    TxnStepResult, op,
+};
+use flotilla_raft_store::Group;
+use flotilla_shardkv::ShardKv;
+use flotilla_shardkv::api::LockMode;
+use flotilla_types::{GroupId, ShardId, shard_of_key};
+use futures::future::join_all;
+use tokio::time::{Duration, Instant};
+
+use super::{StepResult, Transactions, missing_result, refused_step};
+use crate::code_probe;
+use crate::kv::command_handler::{CommandHandler, TIMEOUT_MAX};
+use crate::kv::quota::read_local;
+use crate::kv::read::read;
+use crate::kv::reply::{applied_reply, invalid, read_refusal, wrong_leader};
+use crate::kv::shares::Activity;
+use crate::load::OpClass;
+
+/// The timeout that a `Prepare` passes to the write throttle, which delays it by at most half of that.
+const THROTTLE_TIME: Duration = Duration::from_millis(200);
+/// The time in which a coordinator retries and commits a transaction that a write hold has refused.
+const NEXT_ATTEMPT_MS: u64 = 200;
+/// The grace period of its renewals. It is longer, so that not every attempt has to extend it.
+const GRACE_MS: u64 = 300;
+
+impl CommandHandler {
+    /// Executes a step once on the local replica of its group, which must be the leader.
+    pub(super) async fn execute_step(&self, step: &TxnStep) -> TxnStepResult {
+        match self.try_step(step).await {
+            Ok(result) => result,
+            Err(refusal) if matches!(refusal.code(), Code::WrongGroup | Code::NotReady) => {
+                TxnStepResult { redirects: self.redirects(step).unwrap_or_default(), ..refused_step(refusal) }
+            }
+            Err(refusal) => refused_step(refusal),
+        }
+    }
+
+    async fn try_step(&self, step: &TxnStep) -> StepResult {
+        let gid = GroupId(step.gid);
+        let group = self.group(gid)?;
+        check_leader(&group)?;
+        if self.context.topology.shard_count() == 0 {
+            return Err(wrong_leader(gid, None));
+        }
+        let lock_wait = Duration::from_millis(step.lock_wait_ms.into()).min(TIMEOUT_MAX);
+        let mut result = TxnStepResult { reply: Some(Reply::ok()), ..TxnStepResult::default() };
+        match step.kind.as_ref().ok_or_else(|| invalid(gid, crate::kv::stream::EMPTY_OR_UNKNOWN))? {
+            Kind::Prepare(prepare) => {
+                if let Some(contender) = &step.contender {
+                    let written = prepare.part.accesses().filter(|(_, writes)| *writes).map(|(key, _)| key);
+                    self.context.transactions.reservations().check(contender, written)?;
+                    self.context.transactions.reservations().check_holds(
+                        gid,
+                        contender,
+                        prepare.part.keys(),
+                    )?;
+                }
+                let holder = step.contender.and_then(|contender| contender.holder);
+                result.votes = self.prepare(&group, prepare, holder, lock_wait).await?;
+            }
+            Kind::FindLeader(_) => {}
+            Kind::Finish(finish) => self.context.transactions.propose_finish(&group, finish.clone()).await?,
+            Kind::Inquire(inquire) => {
+                result.verdict = self.context.transactions.inquire(&group, *inquire).await?.into()
+            }
+            Kind::Read(part) => {
+                result.read_votes = Box::pin(self.read_round(&group, part, step.contender, lock_wait)).await?
+            }
+        }
+        Ok(result)
+    }
+
+    // A refusal names one shard only. With all of them, the sender regroups in one round trip.
+    fn redirects(&self, step: &TxnStep) -> Option<BTreeMap<u32, u64>> {
+        let machine = self.context.replicas.shard_group(GroupId(step.gid))?.machine();
+        let shards = match step.kind.as_ref()? {
+            Kind::Prepare(Prepare { part, .. }) | Kind::Read(part) => {
+                part.shards(self.context.topology.shard_count())
+            }
+            Kind::FindLeader(_) => return None,
+            Kind::Finish(finish) => finish.resolutions.iter().map(|it| ShardId(it.shard)).collect(),
+            Kind::Inquire(inquire) => BTreeSet::from([ShardId(inquire.attempt.primary)]),
+        };
+        let redirect = |shard: ShardId| {
+            Some((shard.get(), machine.refuse_unless_serving(shard)?.hint.map_or(0, |hint| hint.gid)))
+        };
+        Some(shards.into_iter().filter_map(redirect).collect())
+    }
+
+    async fn prepare(
+        &self,
+        group: &Group<ShardKv>,
+        prepare: &Prepare,
+        holder: Option<Holder>,
+        lock_wait: Duration,
+    ) -> Result<Vec<PrepareVote>, Reply> {
+        // A new leader may still see locks that have been released, and would abort the attempt for them.
+        if !group.has_applied_current_term() {
+            Box::pin(group.read_barrier()).await.map_err(|error| read_refusal(group.id().gid, error))?;
+        }
+        let part = &prepare.part;
+        let wait_deadline = Instant::now() + lock_wait;
+        if let Some(refusal) = crate::disk::txn_refusal(group, part, self.context.topology.shard_count()) {
+            return Err(refusal);
+        }
+        self.throttle_txn(group.id().gid, part, Instant::now() + THROTTLE_TIME).await;
+        let _charge = self.pools.charge(Activity::LockWait, prepare.account, part.footprint())?;
+        let mut ticket = self.context.transactions.locks().enter_prepare(prepare, wait_deadline)?;
+        let result = loop {
+            ticket.wait(group, |machine| machine.prepare_lock_conflict(prepare)).await?;
+            let now_ms = group.command_timestamp().await;
+            let now_ms = self.context.transactions.reservations().timestamp(group.id().gid, holder, now_ms);
+            if let Err(refusal) = self.context.replicas.write_holds.check_prepare(group.id().gid) {
+                Box::pin(self.protect_renewals(group, part)).await;
+                return Err(refusal);
+            }
+            let command = command::Kind::Prepare(Prepare { now_ms, ..prepare.clone() });
+            match self.context.transactions.propose(group, command).await {
+                Err(refusal) if refusal.code() == Code::KeyLocked => {}
+                result => break result?,
+            }
+        };
+        let Some(TxnResult::Votes(prepared)) = result else { return Err(missing_result()) };
+        self.record_part(part, None);
+        self.context.transactions.hit(code_probe::TXN_VOTED);
+        Ok(prepared.votes)
+    }
+
+    /// Begins or extends a grace period in each shard in which `part`, which a write hold delays, renews a
+    /// key that could expire before the next attempt.
+    pub(super) async fn protect_renewals(&self, group: &Group<ShardKv>, part: &Txn) {
+        let now_ms = group.command_timestamp().await;
+        let soon_ms = now_ms + NEXT_ATTEMPT_MS;
+        let mut shards = BTreeSet::new();
+        for op in part.ops() {
+            let key = match &op.kind {
+                Some(op::Kind::Expire(expire)) => &expire.key,
+                Some(op::Kind::Put(put)) if put.ttl_ms != 0 || put.expires_at_ms > soon_ms => &put.key,
+                _ => continue,
+            };
+            let shard = shard_of_key(key, self.context.topology.shard_count());
+            if shards.contains(&shard) || !group.machine().may_expire_by(shard, soon_ms) {
+                continue;
+            }
+            let get = Query::Get { shard, key: key.clone(), now_ms: 0, locks: LockMode::Ignore };
+            if let Ok(QueryResult::Reply(reply)) =
+                read_local(&self.quota, &self.context.env.spawner, group, get).await
+                && (1..=soon_ms).contains(&reply.expires_at_ms)
+            {
+                shards.insert(shard);
+            }
+        }
+        if !shards.is_empty() {
+            let shards = shards.into_iter().map(ShardId::get).collect();
+            let grace = GracePeriod { shards, now_ms, grace_ms: GRACE_MS };
+            let group = group.clone();
+            // Proposals may be paused, and the next attempt must queue its extension in time. It also makes
+            // up for a failure.
+            self.context.env.spawner.spawn(async move {
+                let _ = group.propose(Command { kind: Some(command::Kind::GracePeriod(grace)) }).await;
+            });
+        }
+    }
+
+    /// Returns the throttled shards of group `gid` that `txn` may write.
+    pub(in crate::kv) fn throttled_shards(&self, gid: GroupId, txn: &Txn) -> BTreeSet<ShardId> {
+        let shards = self.context.topology.shard_count();
+        let written = txn.accesses().filter(|(_, writes)| *writes).map(|(key, _)| shard_of_key(key, shards));
+        written.filter(|shard| self.context.moves.write_throttle.is_throttled(gid, *shard)).collect()
+    }
+
+    /// Delays `txn` like one write to each of those shards.
+    pub(in crate::kv) async fn throttle_txn(&self, gid: GroupId, txn: &Txn, deadline: Instant) {
+        let throttled = self.throttled_shards(gid, txn);
+        let waits: Vec<_> = throttled
+            .into_iter()
+            .map(|shard| self.context.moves.write_throttle.wait(gid, shard, deadline))
+            .collect();
+        join_all(waits).await;
+    }
+
+    /// Counts a group's part of a transaction towards the load and the expiry rate of its shards. The load of
+    /// `primary` was counted when the request was routed.
+    pub(in crate::kv) fn record_part(&self, part: &Txn, primary: Option<ShardId>) {
+        let shards = self.context.topology.shard_count();
+        let is_write = !part.is_read_only();
+        for shard in part.shards(shards).into_iter().filter(|shard| Some(*shard) != primary) {
+            self.context.loads.record_op(shard, if is_write { OpClass::Write } else { OpClass::Read });
+        }
+        for op in part.ops() {
+            if let Some(key) = op.key() {
+                self.context.expiry.record_write(shard_of_key(key, shards), op);
+            }
+        }
+    }
+
+    /// Evaluates a group's part of a read-only transaction, once none of its keys is locked exclusively.
+    pub(super) async fn read_round(
+        &self,
+        group: &Group<ShardKv>,
+        part: &Txn,
+        contender: Option<Contender>,
+        lock_wait: Duration,
+    ) -> Result<Vec<ReadVote>, Reply> {
+        let wait_deadline = Instant::now() + lock_wait;
+        let mut ticket = None;
+        let query = |now_ms| Query::ReadTxn { part: part.clone(), now_ms };
+        loop {
+            match read(self, group, contender, query, Consistency::Linearizable).await? {
+                QueryResult::ReadTxn(votes) => {
+                    votes
+                        .iter()
+                        .for_each(|vote| self.context.loads.record_op(ShardId(vote.shard), OpClass::Read));
+                    return Ok(votes);
+                }
+                QueryResult::Locked(_) => {}
+                QueryResult::Reply(refusal) if !refusal.is_outcome() => return Err(refusal),
+                _ => return Err(missing_result()),
+            }
+            let ticket = match &mut ticket {
+                Some(ticket) => ticket,
+                empty => empty.insert(self.context.transactions.locks().enter(
+                    part.keys(),
+                    part.footprint(),
+                    wait_deadline,
+                )?),
+            };
+            ticket.wait(group, |machine| machine.part_lock_conflict(part)).await?;
+        }
+    }
+}
+
+impl Transactions {
+    async fn inquire(&self, group: &Group<ShardKv>, inquire: Inquire) -> Result<Verdict, Reply> {
+        // An inquiry in the log would abort every running attempt of the primary.
+        if let Some(verdict) = self.known_verdict(&inquire.attempt)
+            && !self.fires(failpoint::EARLY_INQUIRY)
+        {
+            return Ok(verdict);
+        }
+        let Some(TxnResult::Verdict(verdict)) = self.propose(group, command::Kind::Inquire(inquire)).await?
+        else {
+            return Err(missing_result());
+        };
+        let verdict = Verdict::try_from(verdict).map_err(|_| missing_result())?;
+        if verdict == Verdict::Abort {
+            self.hit(code_probe::TXN_INQUIRY_ABORTED);
+        }
+        Ok(verdict)
+    }
+
+    /// Proposes a command, and returns its reply and its result. An unknown outcome has the code `Timeout`.
+    pub(super) async fn apply(
+        &self,
+        group: &Group<ShardKv>,
+        kind: command::Kind,
+    ) -> (Reply, Option<TxnResult>) {
+        self.hit(code_probe::COMMAND_PROPOSED);
+        let mut response = group.propose(Command { kind: Some(kind) }).await;
+        let result = response.as_mut().ok().and_then(|response| response.txn.take());
+        (applied_reply(group.id().gid, response), result)
+    }
+
+    async fn propose(&self, group: &Group<ShardKv>, kind: command::Kind) -> Result<Option<TxnResult>, Reply> {
+        let (reply, result) = self.apply(group, kind).await;
+        if reply.code() == Code::Ok { Ok(result) } else { Err(reply) }
+    }
+
+    async fn propose_finish(&self, group: &Group<ShardKv>, finish: Finish) -> Result<(), Reply> {
+        let gid = group.id().gid;
+        let started = Instant::now();
+        self.propose(group, command::Kind::Finish(finish)).await.inspect_err(|refusal| {
+            // Senders retry a refused `Finish` silently, so only this log line says why the keys stay locked.
+            if refusal.code() == Code::Invalid {
+                tracing::error!(gid = gid.get(), "cannot finish a transaction: {}", refusal.message);
+            }
+        })?;
+        self.0.latencies.record(gid, started.elapsed());
+        Ok(())
+    }
+}
+
+/// Redirects unless this replica leads a quorum, so that no request is refused from a stale state.
+pub(super) fn check_leader(group: &Group<ShardKv>) -> Result<(), Reply> {
+    match group.leader() {
+        Some(_) if group.is_leader() => Ok(()),
+        leader => Err(wrong_leader(group.id().gid, leader)),
+    }
+}

@@ -1,0 +1,295 @@
+//! The write path. [`CommandHandler::write`] proposes a batch of writes, and a single write is a batch of
+//! one.
+//!
+//! A stream batches the writes that arrive together, so that they share one timer, one entry in the proposal
+//! queue and one response channel. Without batching, that overhead costs the leader almost as much as
+//! applying the writes.
+
+use std::collections::BTreeMap;
+
+use flotilla_proto::kv_v1::op::Kind as OpKind;
+use flotilla_proto::kv_v1::{Code, Command, Reply, ShardPhase, TaggedReply, command};
+use flotilla_shardkv::ShardKv;
+use flotilla_shardkv::api::{LockMode, Query, QueryResult};
+use flotilla_types::GroupId;
+use flotilla_types::shares::UNMETERED;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use tokio::time::{Instant, timeout_at};
+
+use super::command_handler::{CommandHandler, RoutedCommand, is_transient};
+use super::lock_queue::hide_key_locked;
+use super::quota::with_counted_reply;
+use super::reply::{applied_reply, propose_refusal, timed_out};
+use super::shares::Activity;
+
+/// The most comparisons and operations of a transaction that joins a batch.
+const BATCHED_TXN_OPS_MAX: usize = 32;
+
+/// Writes may share a batch if they go to the same group and their timeouts are within a factor of two.
+type BatchKey = (GroupId, Option<u32>);
+
+/// The result of the one attempt that a batch gets.
+pub(super) struct BatchOutcome {
+    /// The final replies.
+    pub replies: Vec<TaggedReply>,
+    /// The writes that were not applied and must be retried individually, so that they delay no others.
+    pub retries: Vec<RoutedCommand>,
+}
+
+impl CommandHandler {
+    /// Returns the key of the batch that a command may join, or `None` if it must run on its own.
+    pub(super) fn batch_key(&self, routed: &RoutedCommand) -> Option<BatchKey> {
+        let key = batch_key(routed.gid(), routed.op.kind.as_ref()?, routed.timeout_ms)?;
+        let runs_alone = match &routed.op.kind {
+            Some(OpKind::Txn(txn)) => {
+                self.needs_coordinator(routed) || !self.throttled_shards(routed.gid(), txn).is_empty()
+            }
+            _ => self.context.moves.write_throttle.is_throttled(routed.gid(), routed.shard),
+        };
+        (!runs_alone && !self.is_reserved(routed)).then_some(key)
+    }
+
+    /// Attempts a batch of writes with the same [`BatchKey`] once.
+    pub(super) async fn execute_batch(&self, mut batch: Vec<RoutedCommand>) -> BatchOutcome {
+        if let Some(deadline) = batch.iter().map(|routed| routed.deadline).max() {
+            // After a timeout the proposed writes have no reply, which `take_reply` reports.
+            let _ = timeout_at(deadline, self.write(&mut batch)).await;
+        }
+        let mut outcome = BatchOutcome { replies: Vec::with_capacity(batch.len()), retries: Vec::new() };
+        let now = Instant::now();
+        for mut routed in batch {
+            let reply = routed.take_reply();
+            // The whole batch is refused if it is too large, or if one write needs a later cluster version.
+            let retry = is_transient(&reply)
+                || flotilla_shardkv::is_expiry_conflict(&reply)
+                || matches!(reply.code(), Code::TooLarge | Code::Invalid | Code::KeyLocked | Code::OutDated);
+            if retry && now < routed.deadline {
+                outcome.retries.push(routed);
+            } else {
+                let reply = self.hooks.on_reply(hide_key_locked(reply));
+                self.record_command(&routed, &reply, now);
+                outcome.replies.push(TaggedReply { tag: routed.tag, reply: Some(reply) });
+            }
+        }
+        outcome
+    }
+
+    /// Proposes writes to one group as one proposal, and stores each reply in its write.
+    pub(super) async fn write(&self, writes: &mut [RoutedCommand]) {
+        let Some(group) = writes.first().map(|routed| routed.group.clone()) else { return };
+        let gid = group.id().gid;
+        let now_ms = group.command_timestamp().await;
+        let mut commands = Vec::with_capacity(writes.len());
+        let mut charges = Vec::new();
+        let machine = group.machine();
+        let disk_full = crate::disk::write_refusal(&group);
+        for routed in writes.iter_mut() {
+            let write = routed.to_write(self.context.transactions.reservations().timestamp(
+                gid,
+                routed.holder,
+                now_ms,
+            ));
+            routed.reply = self.cutover_refusal(&machine, routed);
+            routed.reply = routed.reply.take().or_else(|| freeze_refusal(&machine, routed, &write));
+            if routed.reply.is_none() && disk_full.is_some() && is_new_data(&machine, routed) {
+                routed.reply.clone_from(&disk_full);
+            }
+            if routed.reply.is_none() && routed.account != UNMETERED {
+                match self.pools.charge(Activity::Write, routed.account, routed.op.footprint()) {
+                    Ok(charge) => charges.push(charge),
+                    Err(refusal) => routed.reply = Some(Reply { gid: gid.get(), ..refusal }),
+                }
+            }
+            self.hooks.before_propose(routed);
+            if routed.reply.is_none() {
+                commands.push(Command { kind: Some(command::Kind::Write(write)) });
+            }
+        }
+        drop(machine);
+        if commands.is_empty() {
+            return;
+        }
+        let proposed = writes.iter_mut().filter(|routed| routed.reply.is_none());
+        match group.propose_many(commands).await {
+            Ok(responses) => {
+                for (routed, response) in proposed.zip(responses) {
+                    let reply = applied_reply(gid, Ok(response));
+                    self.hooks.on_applied(routed, &reply);
+                    log_refused_keep_alive(&reply);
+                    if reply.code() == Code::Ok || !reply.results.is_empty() {
+                        match &routed.op.kind {
+                            Some(OpKind::Txn(txn)) => self.record_part(txn, Some(routed.shard)),
+                            _ => self.context.expiry.record_write(routed.shard, &routed.op),
+                        }
+                    }
+                    routed.reply = Some(reply);
+                }
+            }
+            Err(error) => {
+                let refusal = propose_refusal(gid, error);
+                proposed.for_each(|routed| routed.reply = Some(refusal.clone()));
+            }
+        }
+    }
+
+    /// Attempts one write, and holds it while its keys are locked.
+    pub(super) async fn write_single(&self, routed: &mut RoutedCommand) -> Reply {
+        self.write(std::slice::from_mut(routed)).await;
+        match routed.take_reply() {
+            reply if reply.code() == Code::KeyLocked => self.write_when_unlocked(routed).await,
+            reply => reply,
+        }
+    }
+
+    /// Attempts a transaction with gets and writes in a task of its own, which counts its reply at once.
+    pub(super) fn write_with_gets(&self, routed: &RoutedCommand) -> BoxFuture<'static, Reply> {
+        let handler = self.clone();
+        let gid = routed.gid();
+        let mut routed = routed.clone();
+        let task = self.context.env.spawner.run(async move {
+            let op = routed.op.clone();
+            let work = Box::pin(handler.write_single(&mut routed));
+            with_counted_reply(&handler.quota, gid, &op, work).await
+        });
+        task.map(move |reply| reply.unwrap_or_else(|| timed_out(gid))).boxed()
+    }
+
+    /// Holds a write that was refused with `KeyLocked`, and proposes it again when its keys are unlocked. It
+    /// runs in a task of its own, because the caller is not polled while its client does not read.
+    pub(super) fn write_when_unlocked(&self, routed: &RoutedCommand) -> BoxFuture<'static, Reply> {
+        let handler = self.clone();
+        let gid = routed.gid();
+        let mut routed = routed.clone();
+        let task = self.context.env.spawner.run(async move { handler.wait_and_write(&mut routed).await });
+        task.map(move |result| match result {
+            Some(Ok(reply)) => reply,
+            Some(Err(refusal)) => Reply { gid: gid.get(), ..refusal },
+            None => timed_out(gid),
+        })
+        .boxed()
+    }
+
+    async fn wait_and_write(&self, routed: &mut RoutedCommand) -> Result<Reply, Reply> {
+        let locks = self.context.transactions.locks();
+        let bytes = routed.op.footprint();
+        let wait_deadline = routed.wait_deadline();
+        let _charge = self.pools.charge(Activity::LockWait, routed.account, bytes)?;
+        let mut ticket = match &routed.op.kind {
+            Some(OpKind::Txn(txn)) => locks.enter(txn.keys(), bytes, wait_deadline)?,
+            _ => locks.enter(routed.op.key(), bytes, wait_deadline)?,
+        };
+        loop {
+            let shard = routed.shard;
+            let op = routed.op.kind.as_ref();
+            ticket.wait(&routed.group, |machine| machine.op_lock_conflict(shard, op?)).await?;
+            self.write(std::slice::from_mut(routed)).await;
+            let reply = routed.take_reply();
+            if reply.code() != Code::KeyLocked {
+                return Ok(reply);
+            }
+        }
+    }
+
+    /// During a cutover, rejects a write from the applied state to save a Raft round trip.
+    ///
+    /// The write is proposed anyway if the shard's final chunk is already queued, because it will be applied
+    /// after that chunk; or if this replica's leadership is uncertain, because its state may be stale.
+    fn cutover_refusal(&self, machine: &ShardKv, routed: &RoutedCommand) -> Option<Reply> {
+        let group = &routed.group;
+        let shard = routed.shard;
+        let moving = matches!(machine.phase(shard), ShardPhase::Pulling | ShardPhase::Sealed);
+        if !moving || self.context.moves.cutovers.contains(routed.gid(), shard) {
+            return None;
+        }
+        let is_leader = group.is_leader() && group.leader().is_some();
+        let key = routed.op.primary_key().filter(|_| is_leader)?.clone();
+        match group.read_local(Query::Get { shard, key, now_ms: 0, locks: LockMode::Ignore }) {
+            Ok(QueryResult::Reply(reply)) if !reply.is_outcome() => Some(reply),
+            _ => None,
+        }
+    }
+}
+
+/// Returns whether a write would add data to this group.
+fn is_new_data(machine: &ShardKv, routed: &RoutedCommand) -> bool {
+    crate::disk::serves(machine, routed.shard) && routed.op.adds_data()
+}
+
+/// Rejects a write to a frozen group without proposing it. Only the leader does so: a follower may not have
+/// applied the thaw yet, and redirects to the leader as usual. The same holds for a leader that has lost its
+/// quorum, on which a write would otherwise wait for a thaw that it never learns of.
+fn freeze_refusal(machine: &ShardKv, routed: &RoutedCommand, write: &command::Write) -> Option<Reply> {
+    if !machine.is_frozen() || !routed.group.is_leader() || routed.group.leader().is_none() {
+        return None;
+    }
+    match routed.group.read_local(Query::PrecheckWrite(write.clone())) {
+        Ok(QueryResult::Reply(refusal)) => {
+            log_refused_keep_alive(&refusal);
+            Some(refusal)
+        }
+        _ => None,
+    }
+}
+
+/// Logs an event if `reply` refuses a keep-alive because of the limits of a frozen group.
+fn log_refused_keep_alive(reply: &Reply) {
+    if flotilla_shardkv::is_deferral_refusal(reply) {
+        let gid = reply.gid;
+        tracing::warn!(
+            event = "keep_alive_refused",
+            gid,
+            "a lock in group {gid} may be lost: {}",
+            reply.message
+        );
+    }
+}
+
+// Gets, and transactions with gets or many operations, run on their own: their replies can be large, so the
+// stream must be able to send them one at a time.
+fn batch_key(gid: GroupId, op: &OpKind, timeout_ms: u32) -> Option<BatchKey> {
+    let runs_alone = match op {
+        OpKind::Txn(txn) => txn.op_count() > BATCHED_TXN_OPS_MAX || txn.ops().any(|op| op.is_read_only()),
+        single => single.is_read_only(),
+    };
+    (!runs_alone).then_some((gid, timeout_ms.checked_ilog2()))
+}
+
+/// Returns the batches of two or more items with the same key, and passes every other item to `single`.
+pub(super) fn into_batches<T>(
+    items: impl Iterator<Item = T>,
+    key: impl Fn(&T) -> Option<BatchKey>,
+    mut single: impl FnMut(T),
+) -> Vec<Vec<T>> {
+    let mut by_key = BTreeMap::<_, Vec<_>>::new();
+    for item in items {
+        match key(&item) {
+            Some(key) => by_key.entry(key).or_default().push(item),
+            None => single(item),
+        }
+    }
+    let (batches, singles) = by_key.into_values().partition::<Vec<_>, _>(|batch| batch.len() > 1);
+    singles.into_iter().flatten().for_each(single);
+    batches
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_proto::kv_v1::{Get, Put};
+
+    use super::*;
+
+    #[test]
+    fn writes_to_one_group_with_similar_timeouts_share_a_batch() {
+        let put = OpKind::Put(Put::default());
+        let get = OpKind::Get(Get::default());
+        let requests = [(7, &put, 1800), (7, &get, 1800), (7, &put, 1799), (8, &put, 1800), (7, &put, 100)];
+        let key = |index: &usize| {
+            let (gid, op, timeout_ms) = requests[*index];
+            batch_key(GroupId(gid), op, timeout_ms)
+        };
+        let mut singles = Vec::new();
+        assert_eq!(into_batches(0..requests.len(), key, |index| singles.push(index)), [[0, 2]]);
+        assert_eq!(singles, [1, 4, 3]);
+    }
+}

@@ -1,0 +1,458 @@
+//! The client by which a node calls another shard group.
+//!
+//! A call goes first to the replica that served the last one, then to each replica in turn, and follows
+//! leader hints. The timeout for a group doubles, up to 16-fold, after each failed call in which an attempt
+//! timed out.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_env::failpoints::failpoint;
+use flotilla_env::leader::{FailedAttempt, find_leader};
+use flotilla_env::net::{ConnectionClass, GrpcService};
+use flotilla_env::{Environment, progress};
+use flotilla_proto::freeze_v1::freeze_service_client::FreezeServiceClient;
+use flotilla_proto::freeze_v1::{CutRequest, CutResponse, FreezeRequest, FreezeResponse};
+use flotilla_proto::identity::with_identity;
+use flotilla_proto::kv_v1::shard_kv_service_client::ShardKvServiceClient;
+use flotilla_proto::kv_v1::{
+    Code, Consistency, DeleteShardsDataRequest, DeleteShardsDataResponse, GetDigestRequest,
+    GetDigestResponse, GetShardsDataRequest, GetShardsDataResponse, Hint, ScanRequest,
+};
+use flotilla_proto::recovery_v1::{self, recovery_service_client::RecoveryServiceClient};
+use flotilla_proto::restore_v1;
+use flotilla_proto::restore_v1::restore_service_client::RestoreServiceClient;
+use flotilla_types::limits::MESSAGE_BYTES_MAX;
+use flotilla_types::{ClusterId, ConfigNum, GroupId, NodeId, ShardId};
+use futures::stream::{FuturesUnordered, StreamExt};
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout};
+use tonic::Status;
+
+use crate::controller::topology::Topology;
+use crate::replica::reconciler::ActionError;
+
+/// The initial timeout of an RPC to one replica. It has to cover a Raft commit, but no slow transfer.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout when the `EARLY_PEER_TIMEOUT` failpoint fires.
+const EARLY_TIMEOUT: Duration = Duration::from_millis(8);
+/// The timeout of [`GroupClient::is_serving`]. It is short because an operator's command is waiting.
+const SERVING_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A response that may redirect the caller to another replica.
+pub trait PeerResponse {
+    /// Returns the response's code, leader hint and error message.
+    fn status_parts(&self) -> (Code, Option<&Hint>, &str);
+
+    /// Returns whether another replica might succeed, because this one is lagging or is not the leader.
+    fn should_try_other_replica(&self) -> bool {
+        matches!(self.status_parts().0, Code::WrongLeader | Code::NotReady)
+    }
+
+    /// Returns the leader's node if the response is a redirect that names one.
+    fn leader_node(&self) -> Option<NodeId> {
+        let (code, hint, _) = self.status_parts();
+        hint.filter(|hint| code == Code::WrongLeader && hint.node != 0).map(|hint| NodeId(hint.node))
+    }
+}
+
+impl PeerResponse for GetShardsDataResponse {
+    fn status_parts(&self) -> (Code, Option<&Hint>, &str) {
+        (self.code(), self.hint.as_ref(), &self.message)
+    }
+}
+
+impl PeerResponse for DeleteShardsDataResponse {
+    fn status_parts(&self) -> (Code, Option<&Hint>, &str) {
+        (self.code(), self.hint.as_ref(), &self.message)
+    }
+}
+
+impl PeerResponse for flotilla_proto::freeze_v1::FreezeResponse {
+    fn status_parts(&self) -> (Code, Option<&Hint>, &str) {
+        (self.code(), self.hint.as_ref(), &self.message)
+    }
+
+    // Followers can only redirect to the leader, so any other refusal, even `NotReady`, ends this attempt.
+    fn should_try_other_replica(&self) -> bool {
+        self.code() == Code::WrongLeader
+    }
+}
+
+impl PeerResponse for flotilla_proto::freeze_v1::CutResponse {
+    fn status_parts(&self) -> (Code, Option<&Hint>, &str) {
+        match &self.refusal {
+            Some(refusal) => (refusal.code(), refusal.hint.as_ref(), &refusal.message),
+            None => (Code::Ok, None, ""),
+        }
+    }
+
+    fn should_try_other_replica(&self) -> bool {
+        self.status_parts().0 == Code::WrongLeader
+    }
+}
+
+impl PeerResponse for flotilla_proto::restore_v1::StepResponse {
+    fn status_parts(&self) -> (Code, Option<&Hint>, &str) {
+        (self.code(), self.hint.as_ref(), &self.message)
+    }
+
+    // Followers can only redirect to the leader, so any other refusal, even `NotReady`, ends this attempt.
+    fn should_try_other_replica(&self) -> bool {
+        self.code() == Code::WrongLeader
+    }
+}
+
+impl PeerResponse for flotilla_proto::recovery_v1::StepResponse {
+    fn status_parts(&self) -> (Code, Option<&Hint>, &str) {
+        let reply = self.reply.as_ref();
+        reply.map_or((Code::Unspecified, None, "no reply"), |it| (it.code(), it.hint.as_ref(), &it.message))
+    }
+}
+
+/// A client for all shard groups. Cheap to clone.
+#[derive(Clone)]
+pub struct GroupClient {
+    env: Environment,
+    topology: Topology,
+    cluster: ClusterId,
+    class: ConnectionClass,
+    preferred: Arc<Mutex<BTreeMap<GroupId, String>>>,
+    timeouts: Arc<Mutex<BTreeMap<GroupId, TimeoutStreak>>>,
+}
+
+/// The consecutive calls to one group that failed with a timeout.
+#[derive(Clone, Copy)]
+struct TimeoutStreak {
+    count: u32,
+    unresponsive_until: Instant,
+}
+
+/// The gRPC clients for one node.
+pub struct NodeClient {
+    kv: ShardKvServiceClient<GrpcService>,
+    freeze_client: FreezeServiceClient<GrpcService>,
+    restore_client: RestoreServiceClient<GrpcService>,
+    recovery_client: RecoveryServiceClient<GrpcService>,
+    cluster: ClusterId,
+}
+
+impl NodeClient {
+    /// Fetches one chunk of a moving shard.
+    ///
+    /// # Errors
+    /// Fails if the RPC fails or the stream is empty.
+    pub async fn get_shards_data(
+        mut self,
+        request: GetShardsDataRequest,
+    ) -> Result<GetShardsDataResponse, Status> {
+        let mut stream =
+            self.kv.get_shards_data(with_identity(request, Some(self.cluster))).await?.into_inner();
+        stream.message().await?.ok_or_else(|| Status::unavailable("the stream ended without a response"))
+    }
+
+    /// Asks the source group of a move to delete the shard.
+    ///
+    /// # Errors
+    /// Fails if the RPC fails.
+    pub async fn delete_shards_data(
+        mut self,
+        request: DeleteShardsDataRequest,
+    ) -> Result<DeleteShardsDataResponse, Status> {
+        self.kv
+            .delete_shards_data(with_identity(request, Some(self.cluster)))
+            .await
+            .map(tonic::Response::into_inner)
+    }
+
+    /// Returns the config under which the replica serves `shard`, or `None` if it does not. This is a
+    /// stale read.
+    ///
+    /// # Errors
+    /// Fails if the RPC fails.
+    pub async fn serving_config(mut self, gid: GroupId, shard: ShardId) -> Result<Option<ConfigNum>, Status> {
+        let request = ScanRequest {
+            gid: gid.get(),
+            shards: vec![shard.get()],
+            limit: 1,
+            keys_only: true,
+            consistency: Consistency::Stale.into(),
+            ..ScanRequest::default()
+        };
+        let page = self.kv.scan(with_identity(request, Some(self.cluster))).await?.into_inner();
+        Ok(page.refusal.is_none().then_some(ConfigNum(page.config)))
+    }
+}
+
+impl NodeClient {
+    /// Sends one step of the freeze protocol.
+    ///
+    /// # Errors
+    /// Fails if the RPC fails.
+    pub async fn freeze(mut self, request: FreezeRequest) -> Result<FreezeResponse, Status> {
+        self.freeze_client
+            .step(with_identity(request, Some(self.cluster)))
+            .await
+            .map(tonic::Response::into_inner)
+    }
+
+    /// Sends one step of a cut.
+    ///
+    /// # Errors
+    /// Fails if the RPC fails.
+    pub async fn cut(mut self, request: CutRequest) -> Result<CutResponse, Status> {
+        self.freeze_client
+            .cut(with_identity(request, Some(self.cluster)))
+            .await
+            .map(tonic::Response::into_inner)
+    }
+
+    /// Sends one step of a restore.
+    ///
+    /// # Errors
+    /// Fails if the RPC fails.
+    pub async fn restore(
+        mut self,
+        request: restore_v1::StepRequest,
+    ) -> Result<restore_v1::StepResponse, Status> {
+        self.restore_client
+            .step(with_identity(request, Some(self.cluster)))
+            .await
+            .map(tonic::Response::into_inner)
+    }
+
+    /// Returns a digest of the node's replica of a group.
+    ///
+    /// # Errors
+    /// Fails if the RPC fails.
+    pub async fn get_digest(mut self, request: GetDigestRequest) -> Result<GetDigestResponse, Status> {
+        self.kv.get_digest(with_identity(request, Some(self.cluster))).await.map(tonic::Response::into_inner)
+    }
+
+    /// Sends one step of a recovery from a lost quorum.
+    ///
+    /// # Errors
+    /// Fails if the RPC fails.
+    pub async fn recovery_step(
+        mut self,
+        request: recovery_v1::StepRequest,
+    ) -> Result<recovery_v1::StepResponse, Status> {
+        self.recovery_client
+            .step(with_identity(request, Some(self.cluster)))
+            .await
+            .map(tonic::Response::into_inner)
+    }
+
+    /// Asks the node to restore one dump file. The stream carries keep-alive messages while it works.
+    ///
+    /// # Errors
+    /// Fails if the RPC fails.
+    pub async fn read_file(
+        mut self,
+        request: restore_v1::ReadFileRequest,
+    ) -> Result<tonic::Streaming<restore_v1::KeepAlive>, Status> {
+        self.restore_client
+            .read_file(with_identity(request, Some(self.cluster)))
+            .await
+            .map(tonic::Response::into_inner)
+    }
+}
+
+impl GroupClient {
+    /// Creates a client that looks up the groups' peer addresses in `topology`.
+    pub fn new(env: Environment, topology: Topology, cluster: ClusterId) -> Self {
+        Self {
+            env,
+            topology,
+            cluster,
+            class: ConnectionClass::Bulk,
+            preferred: Arc::default(),
+            timeouts: Arc::default(),
+        }
+    }
+
+    /// Returns a client whose calls do not queue behind snapshots and the chunks of moves.
+    pub fn for_small_calls(self) -> Self {
+        Self { class: ConnectionClass::Client, preferred: Arc::default(), timeouts: Arc::default(), ..self }
+    }
+
+    /// Returns the addresses of the replicas of `gid`, starting with the one that served the last call.
+    pub fn addresses(&self, gid: GroupId, config: ConfigNum) -> Vec<String> {
+        let cached = self.topology.current();
+        let replicas =
+            cached.registry.group_at(gid.get(), config.get()).into_iter().flat_map(|group| &group.replicas);
+        let mut addresses: Vec<String> = replicas
+            .filter_map(|replica| cached.peer_address(NodeId(replica.node)).map(str::to_owned))
+            .collect();
+        if let Some(preferred_address) = self.preferred.lock().get(&gid) {
+            addresses.retain(|address| address != preferred_address);
+            addresses.insert(0, preferred_address.clone());
+        }
+        addresses
+    }
+
+    /// Returns the address that served the last call to `gid`, unless an attempt has failed since.
+    pub fn preferred_address(&self, gid: GroupId) -> Option<String> {
+        self.preferred.lock().get(&gid).cloned()
+    }
+
+    /// Returns the clients for the node at `address`, by default on its connection for bulk traffic.
+    ///
+    /// # Errors
+    /// Fails if the address is invalid.
+    pub fn connect(&self, address: &str) -> Result<NodeClient, ActionError> {
+        let service = self.env.network.connect(address, self.class);
+        let service = service.map_err(|error| ActionError(error.to_string()))?;
+        let recovery_client = RecoveryServiceClient::new(service.clone());
+        let freeze_client = FreezeServiceClient::new(service.clone());
+        let restore_client = RestoreServiceClient::new(service.clone())
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        let kv = ShardKvServiceClient::new(service)
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        Ok(NodeClient { kv, freeze_client, restore_client, recovery_client, cluster: self.cluster })
+    }
+
+    /// Returns when a slow transfer on the connection of [`Self::connect`] last advanced.
+    pub fn last_progress(&self, address: &str) -> Option<Instant> {
+        self.env.network.last_progress(address, self.class)
+    }
+
+    /// Returns whether a call to `gid` failed with a timeout within the last `ATTEMPT_TIMEOUT`.
+    pub fn is_unresponsive(&self, gid: GroupId) -> bool {
+        self.timeouts.lock().get(&gid).is_some_and(|streak| streak.unresponsive_until > Instant::now())
+    }
+
+    // Returns the per-attempt timeout of every `call` to `gid`, not only of chunk pulls. It doubles with each
+    // consecutive call that timed out, up to 16-fold, because a replica with slow links to its followers
+    // might never commit a large batch within the initial timeout.
+    fn attempt_timeout(&self, gid: GroupId) -> Duration {
+        let count = self.timeouts.lock().get(&gid).map_or(0, |streak| streak.count);
+        ATTEMPT_TIMEOUT.saturating_mul(1 << count.min(4))
+    }
+
+    fn clear_timeouts(&self, gid: GroupId) {
+        self.timeouts.lock().remove(&gid);
+    }
+
+    fn record_timeout(&self, gid: GroupId) {
+        let mut timeouts = self.timeouts.lock();
+        let count = timeouts.get(&gid).map_or(0, |streak| streak.count).saturating_add(1);
+        timeouts.insert(gid, TimeoutStreak { count, unresponsive_until: Instant::now() + ATTEMPT_TIMEOUT });
+    }
+
+    /// Returns whether any replica of `gid` serves `shard` under a config for which `accepts` is true.
+    /// `config` selects the group's incarnation. Returns false if no replica confirms it in time.
+    pub async fn is_serving(
+        &self,
+        gid: GroupId,
+        config: ConfigNum,
+        shard: ShardId,
+        accepts: impl Fn(ConfigNum) -> bool,
+    ) -> bool {
+        let peers = self.addresses(gid, config).into_iter().filter_map(|address| self.connect(&address).ok());
+        let mut responses: FuturesUnordered<_> = peers.map(|peer| peer.serving_config(gid, shard)).collect();
+        let found = async {
+            while let Some(response) = responses.next().await {
+                if response.is_ok_and(|served| served.is_some_and(&accepts)) {
+                    return true;
+                }
+            }
+            false
+        };
+        timeout(SERVING_CHECK_TIMEOUT, found).await.unwrap_or(false)
+    }
+
+    /// Sends `call` to the replicas of `gid` until one neither redirects nor is lagging. `config` selects the
+    /// group's incarnation.
+    ///
+    /// # Errors
+    /// Fails if every attempt fails. The message lists each replica's error, and mentions a redirect only if
+    /// there was no other error.
+    pub async fn call<T, F, Fut>(&self, gid: GroupId, config: ConfigNum, call: F) -> Result<T, ActionError>
+    where
+        T: PeerResponse,
+        F: Fn(NodeClient) -> Fut,
+        Fut: Future<Output = Result<T, Status>>,
+    {
+        let limit = self.attempt_timeout(gid);
+        let call = &call;
+        let attempt = |address: String| async move {
+            let response = self.attempt(gid, &address, limit, call).await;
+            response.inspect_err(|_| drop(self.preferred.lock().remove(&gid)))
+        };
+        let errors = match find_leader(self.addresses(gid, config), attempt).await {
+            Ok((address, response)) => {
+                self.preferred.lock().insert(gid, address);
+                self.clear_timeouts(gid);
+                return Ok(response);
+            }
+            Err(errors) => errors,
+        };
+        if errors.iter().any(|(kind, _)| *kind == AttemptErrorKind::Timeout) {
+            self.record_timeout(gid);
+        } else {
+            self.clear_timeouts(gid);
+        }
+        let mut failures = Vec::new();
+        let mut fallback = format!("no replica of group {gid} is known");
+        for (kind, message) in errors {
+            match kind {
+                AttemptErrorKind::Redirect => fallback = message,
+                AttemptErrorKind::Timeout | AttemptErrorKind::Other => failures.push(message),
+            }
+        }
+        Err(ActionError(if failures.is_empty() { fallback } else { failures.join("; ") }))
+    }
+
+    async fn attempt<T, F, Fut>(
+        &self,
+        gid: GroupId,
+        address: &str,
+        limit: Duration,
+        call: &F,
+    ) -> Result<T, FailedAttempt<String, (AttemptErrorKind, String)>>
+    where
+        T: PeerResponse,
+        F: Fn(NodeClient) -> Fut,
+        Fut: Future<Output = Result<T, Status>>,
+    {
+        let failed_attempt =
+            |kind, reason: &str| FailedAttempt::new((kind, format!("group {gid} at {address}: {reason}")));
+        let limit = self.env.failpoints.choose(failpoint::EARLY_PEER_TIMEOUT, limit, EARLY_TIMEOUT);
+        let peer =
+            self.connect(address).map_err(|failure| failed_attempt(AttemptErrorKind::Other, &failure.0))?;
+        let response = pin!(call(peer));
+        match progress::timeout(limit, || self.last_progress(address), response).await {
+            Some(Ok(response)) if !response.should_try_other_replica() => Ok(response),
+            Some(Ok(response)) => {
+                let (code, _, message) = response.status_parts();
+                let kind = if code == Code::WrongLeader {
+                    AttemptErrorKind::Redirect
+                } else {
+                    AttemptErrorKind::Other
+                };
+                let message = format!("group {gid} at {address} is not ready: {message}");
+                let cached = self.topology.current();
+                let hint = response.leader_node().and_then(|node| cached.peer_address(node));
+                Err(FailedAttempt { error: (kind, message), hint: hint.map(str::to_owned) })
+            }
+            Some(Err(status)) => Err(failed_attempt(AttemptErrorKind::Other, status.message())),
+            None => Err(failed_attempt(
+                AttemptErrorKind::Timeout,
+                &format!("timed out after {} s", limit.as_secs()),
+            )),
+        }
+    }
+}
+
+/// How an attempt failed.
+#[derive(PartialEq, Eq)]
+enum AttemptErrorKind {
+    Redirect,
+    Timeout,
+    Other,
+}
