@@ -6,6 +6,7 @@ mod environment;
 mod finalize;
 mod help;
 mod import;
+mod migration_store;
 mod packaged_files;
 mod reference;
 mod surroundings;

@@ -48,30 +48,42 @@ fn credentials_error(detail: impl Into<String>) -> ObjstoreError {
 
 impl Credentials {
     /// Loads credentials from `file`, or from the environment if `file` is `None`. A file without
-    /// [`BACKUP_KEY_VAR`] gets that of the environment, so that naming a file cannot turn encryption off.
+    /// [`BACKUP_KEY_VAR`] or [`STORE_TOKEN_VAR`] gets that of the environment, so that naming a file cannot
+    /// turn encryption or authentication off.
     ///
     /// # Errors
     /// Fails as [`Self::from_file`] does. Loading from the environment never fails.
     pub fn load(file: Option<&Path>) -> Result<Self, ObjstoreError> {
+        Self::load_inheriting(file, &[BACKUP_KEY_VAR, STORE_TOKEN_VAR])
+    }
+
+    /// Like [`Self::load`], for a file that a remote caller has chosen. Such a file lists its own migration
+    /// stores, which must not receive the token of those in the environment.
+    pub(crate) fn load_for_caller(file: Option<&Path>) -> Result<Self, ObjstoreError> {
+        Self::load_inheriting(file, &[BACKUP_KEY_VAR])
+    }
+
+    fn load_inheriting(file: Option<&Path>, inherited: &[&str]) -> Result<Self, ObjstoreError> {
         let mut environment = Self::from_env();
         let Some(file) = file else { return Ok(environment) };
-        environment.settings.retain(|name, _| name == BACKUP_KEY_VAR);
+        environment.settings.retain(|name, _| inherited.contains(&name.as_str()));
         environment.settings.extend(Self::from_file(file)?.settings);
         Ok(environment)
     }
 
     /// Reads all non-empty environment variables that start with `AWS_`, `GOOGLE_` or `AZURE_`, as well as
-    /// [`STORE_TOKEN_VAR`], [`STORE_URL_VAR`] and
-    /// [`INSTANCE_PROFILE_VAR`], and [`BACKUP_KEY_VAR`] even if it is empty.
+    /// [`STORE_URL_VAR`] and [`INSTANCE_PROFILE_VAR`]. It reads [`BACKUP_KEY_VAR`] and [`STORE_TOKEN_VAR`]
+    /// even if they are empty, so that a secret that failed to arrive is an error.
     pub fn from_env() -> Self {
         let is_relevant = |name: &str| {
             Cloud::ALL.iter().any(|cloud| name.starts_with(cloud.settings_prefix()))
-                || [STORE_TOKEN_VAR, STORE_URL_VAR, INSTANCE_PROFILE_VAR].contains(&name)
+                || [STORE_URL_VAR, INSTANCE_PROFILE_VAR].contains(&name)
         };
         let settings = std::env::vars_os().filter_map(|(name, value)| {
             let name = name.into_string().ok()?;
             let value = value.to_string_lossy().into_owned();
-            (name == BACKUP_KEY_VAR || (is_relevant(&name) && !value.is_empty())).then_some((name, value))
+            let is_secret = name == BACKUP_KEY_VAR || name == STORE_TOKEN_VAR;
+            (is_secret || (is_relevant(&name) && !value.is_empty())).then_some((name, value))
         });
         Self { settings: settings.collect() }
     }
@@ -119,9 +131,9 @@ impl Credentials {
             }
             let (name, value) = line.split_once('=').ok_or(index + 1)?;
             let name = name.trim().trim_start_matches("export ").to_ascii_uppercase();
-            // A misspelled name must not turn encryption off.
+            // A misspelled name must not turn encryption or authentication off.
             let known = [BACKUP_KEY_VAR, STORE_TOKEN_VAR, STORE_URL_VAR, INSTANCE_PROFILE_VAR];
-            if name.starts_with("FLOTILLA_") && !known.contains(&name.as_str()) {
+            if name.contains("FLOTILLA") && !known.contains(&name.as_str()) {
                 return Err(index + 1);
             }
             let value = value.trim().trim_matches('"');
@@ -330,7 +342,9 @@ mod tests {
         std::fs::write(&path, "aws_access_key_id = key\nhush\n").unwrap();
         let error = Credentials::from_file(&path).unwrap_err().to_string();
         assert!(error.contains("line 2") && !error.contains("hush"), "{error}");
-        assert_eq!(Credentials::parse("FLOTILLA_BACKUP_KEYS=hush").unwrap_err(), 1);
+        for name in ["FLOTILLA_BACKUP_KEYS", "\u{feff}FLOTILLA_BACKUP_KEY", "export\tFLOTILLA_STORE_TOKEN"] {
+            assert_eq!(Credentials::parse(&format!("{name}=hush")).unwrap_err(), 1, "{name}");
+        }
         assert!(Credentials::from_file(&dir.path().join("missing")).is_err());
     }
 }

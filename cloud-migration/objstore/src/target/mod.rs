@@ -188,7 +188,8 @@ impl Target {
         options: RequestOptions,
         roots: Option<Arc<[PathBuf]>>,
     ) -> Result<Self, ObjstoreError> {
-        let credentials = Credentials::load(location.credentials_file.as_deref())?;
+        let load = if roots.is_some() { Credentials::load_for_caller } else { Credentials::load };
+        let credentials = load(location.credentials_file.as_deref())?;
         if let (Some(_), TargetAddress::MigrationStore { base, .. }) = (&roots, location.url.parse()?) {
             credentials.check_store_allowed(&base)?;
         }

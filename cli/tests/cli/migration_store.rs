@@ -1,0 +1,72 @@
+//! Whom `flotilla migration store` serves.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
+use std::process::Stdio;
+
+use crate::{CLOSED_ENDPOINT, EXIT_USAGE, decode_output, flotilla};
+
+/// An address of no interface (RFC 5737), so that no test listens on the network.
+const OPEN_ADDRESS: &str = "192.0.2.1:7900";
+
+/// Returns the command for a store with a token in its environment, its credentials file, both or neither.
+fn store(
+    environment_token: Option<&str>,
+    file_token: Option<&str>,
+) -> (std::process::Command, tempfile::NamedTempFile) {
+    let mut file = tempfile::NamedTempFile::new().expect("a temporary file");
+    let token = file_token.map(|token| format!("FLOTILLA_STORE_TOKEN={token}")).unwrap_or_default();
+    let keys = "AWS_ACCESS_KEY_ID=id\nAWS_SECRET_ACCESS_KEY=secret\nAWS_ALLOW_HTTP=true";
+    writeln!(file, "{keys}\nAWS_ENDPOINT_URL=http://{CLOSED_ENDPOINT}\n{token}").expect("written");
+    let mut command = flotilla();
+    command
+        .args(["migration", "store", "s3://bucket/prefix", "--json", "--credentials-file"])
+        .arg(file.path());
+    command.envs(environment_token.map(|token| ("FLOTILLA_STORE_TOKEN", token)));
+    (command, file)
+}
+
+/// Returns whether the store answers a request with 401. The id is invalid, so it never contacts the bucket.
+fn is_refused(address: &str, token: Option<&str>) -> std::io::Result<bool> {
+    let mut stream = TcpStream::connect(address)?;
+    let header = token.map(|token| format!("authorization: Bearer {token}\r\n")).unwrap_or_default();
+    write!(stream, "PUT /api/v2/migration/!/uploaded HTTP/1.1\r\nhost: store\r\n{header}\r\n")?;
+    let mut status = String::new();
+    BufReader::new(stream).read_line(&mut status)?;
+    Ok(status.starts_with("HTTP/1.1 401"))
+}
+
+#[test]
+fn store_requires_the_token_of_its_file_or_else_of_its_environment() {
+    for (environment_token, file_token) in
+        [(Some("right"), None), (None, Some("right")), (Some("wrong"), Some("right"))]
+    {
+        let (mut command, _file) = store(environment_token, file_token);
+        command.args(["--listen", "127.0.0.1:0"]).stdout(Stdio::piped());
+        let mut child = command.spawn().expect("the binary runs");
+        let mut line = String::new();
+        BufReader::new(child.stdout.as_mut().expect("a pipe")).read_line(&mut line).expect("a line");
+        let started: serde_json::Value = serde_json::from_str(&line).expect("JSON");
+        let address = started["url"].as_str().expect("a URL").trim_start_matches("http://");
+        let refusals = [None, Some("wrong"), Some("right")].map(|token| is_refused(address, token).ok());
+        child.kill().expect("the store runs");
+        child.wait().expect("the store exits");
+        assert_eq!(refusals, [true, true, false].map(Some), "{environment_token:?}, {file_token:?}");
+    }
+}
+
+#[test]
+fn store_on_an_open_address_needs_a_token_or_the_insecure_flag() {
+    let start = |environment_token, file_token, flags: &[&str]| {
+        let (mut command, _file) = store(environment_token, file_token);
+        decode_output(command.args(["--listen", OPEN_ADDRESS]).args(flags).output().expect("the binary runs"))
+    };
+    let open = start(None, None, &[]);
+    assert!(open.code == EXIT_USAGE && open.err.contains("--insecure"), "{}", open.err);
+    for empty in [start(Some(""), None, &[]), start(Some("token"), Some(""), &[])] {
+        assert!(empty.code == EXIT_USAGE && empty.err.contains("is empty"), "{}", empty.err);
+    }
+    for allowed in [start(None, None, &["--insecure"]), start(Some("token"), None, &[])] {
+        assert!(allowed.err.contains("cannot listen"), "{}", allowed.err);
+    }
+}
