@@ -1,7 +1,7 @@
 //! Whom `flotilla migration store` serves.
 
 use std::io::{BufRead, BufReader, Write};
-use std::net::TcpStream;
+use std::net::{TcpListener, TcpStream};
 use std::process::Stdio;
 
 use crate::{CLOSED_ENDPOINT, EXIT_USAGE, decode_output, flotilla};
@@ -69,4 +69,25 @@ fn store_on_an_open_address_needs_a_token_or_the_insecure_flag() {
     for allowed in [start(None, None, &["--insecure"]), start(Some("token"), None, &[])] {
         assert!(allowed.err.contains("cannot listen"), "{}", allowed.err);
     }
+}
+
+#[test]
+fn command_with_a_credentials_file_presents_the_token_of_its_environment_and_needs_no_ca() {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let url = format!("http://{}/api/v2/migration/1", listener.local_addr().expect("an address"));
+    let (sender, headers) = std::sync::mpsc::channel();
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+            let _ = sender.send(lines.take_while(|line| !line.is_empty()).collect::<String>());
+            let _ = stream.write_all(b"HTTP/1.1 401 No\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
+            let _ = std::io::copy(&mut stream, &mut std::io::sink());
+        }
+    });
+    let file = tempfile::NamedTempFile::new().expect("a temporary file");
+    let mut command = flotilla();
+    command.args(["backup", "verify", &url, "--credentials-file"]).arg(file.path());
+    command.env("FLOTILLA_STORE_TOKEN", "right").env("SSL_CERT_FILE", "/dev/null").env_remove("SSL_CERT_DIR");
+    let error = decode_output(command.output().expect("the binary runs")).err;
+    assert!(headers.try_recv().expect(&error).contains("Bearer right"));
 }

@@ -144,8 +144,12 @@ fn version_names_the_commit_if_the_sources_have_one() {
     let exists = |revision: &str| {
         let mut git = Command::new("git");
         git.current_dir(env!("CARGO_MANIFEST_DIR")).args(["--git-dir=../.git", "cat-file", "-t", revision]);
-        git.output().is_ok_and(|output| output.stdout == b"commit\n")
+        git.output().map(|output| output.stdout == b"commit\n").ok()
     };
-    // HEAD may have moved since the build.
-    assert_eq!(commit.map(exists), exists("HEAD").then_some(true), "{printed}");
+    match exists("HEAD") {
+        // HEAD may have moved since the build.
+        Some(has_head) => assert_eq!(commit.and_then(exists), has_head.then_some(true), "{printed}"),
+        // There is no git on the PATH, although the build may have had one.
+        None => assert!(commit.is_none_or(|commit| u64::from_str_radix(commit, 16).is_ok()), "{printed}"),
+    }
 }

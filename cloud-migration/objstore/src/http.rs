@@ -37,10 +37,12 @@ enum Transport {
 
 /// Separate clients for loopback hosts, which bypass any configured proxy, and for remote hosts.
 ///
-/// One target may need both, for example a local migration store with a remote bucket. Each client is built
-/// on first use, because building it loads all root certificates.
+/// One target may need several, for example a local migration store with a remote bucket. Each client is
+/// built on first use, because building it loads all root certificates.
 #[derive(Default, Debug)]
 struct Clients {
+    /// For `http://` on loopback. It has no root certificates, so it also works on a host without any.
+    plain_loopback: OnceLock<Result<reqwest::Client, String>>,
     loopback: OnceLock<Result<reqwest::Client, String>>,
     remote: OnceLock<Result<reqwest::Client, String>>,
 }
@@ -48,13 +50,20 @@ struct Clients {
 impl Clients {
     fn for_url(&self, url: &Url) -> Result<&reqwest::Client, RequestFailure> {
         let is_local = is_loopback(url);
-        let client = if is_local { &self.loopback } else { &self.remote }.get_or_init(|| {
+        let is_plain = is_local && url.scheme() == "http";
+        let client = match (is_local, is_plain) {
+            (true, true) => &self.plain_loopback,
+            (true, false) => &self.loopback,
+            (false, _) => &self.remote,
+        };
+        let client = client.get_or_init(|| {
             install_crypto_provider();
             let builder = reqwest::Client::builder()
                 .connect_timeout(CONNECT_TIMEOUT)
                 .redirect(reqwest::redirect::Policy::none())
                 .http1_only()
                 .user_agent("flotilla");
+            let builder = if is_plain { builder.tls_certs_only([]) } else { builder };
             if is_local { builder.no_proxy() } else { builder }.build().map_err(|error| format_chain(&error))
         });
         client

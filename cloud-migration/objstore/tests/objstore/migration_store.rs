@@ -66,7 +66,7 @@ async fn read_only_store_credentials_fail_preflight() {
 
 /// Sends a request that must succeed. Returns the response's ETag and JSON body, or empty values if absent.
 async fn http_request(method: Method, url: &str, body: Vec<u8>) -> (String, Value) {
-    let client = reqwest::Client::builder().no_proxy().build().unwrap();
+    let client = reqwest::Client::builder().no_proxy().tls_certs_only([]).build().unwrap();
     let request = client.request(method, url).header("content-type", "application/json").body(body);
     let response = request.send().await.unwrap().error_for_status().unwrap();
     let etag = response.headers().get("etag").map_or("", |etag| etag.to_str().unwrap()).to_owned();
@@ -94,7 +94,7 @@ async fn oversized_upload_id_is_rejected() {
     let store = crate::support::start_migration_store(&fake.endpoint, Duration::from_secs(60), None).await;
     let created = http_request(Method::POST, &format!("{store}/api/v2/migration"), Vec::new()).await.1;
     let url = format!("{store}/api/v2/migration/{}/multipart", created["id"].as_str().unwrap());
-    let client = reqwest::Client::builder().no_proxy().build().unwrap();
+    let client = reqwest::Client::builder().no_proxy().tls_certs_only([]).build().unwrap();
     for (bytes, status) in [(1024, 200), (1025, 400), (0, 400)] {
         let body = json!({ "part_count": 2, "multipart_upload_id": "a".repeat(bytes) }).to_string();
         let request = client.put(&url).header("content-type", "application/json").body(body);

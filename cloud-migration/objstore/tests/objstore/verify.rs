@@ -377,7 +377,7 @@ async fn gc_spares_uploads_with_parts_under_manifest_keys() {
     let fake = crate::support::fake_s3::start().await;
     let target = open(Mode::Bucket, &fake.endpoint).await;
     upload_dump(&target).await;
-    let client = reqwest::Client::builder().no_proxy().build().unwrap();
+    let client = reqwest::Client::builder().no_proxy().tls_certs_only([]).build().unwrap();
     for key in [&key(0), "m1-a1/g1/left.kvd"] {
         let upload = target.create_upload(key, 1).await.unwrap();
         let url = target.presign_part(key, &upload, 1).await.unwrap();

@@ -1,5 +1,6 @@
 //! Runs this system's implementation beside the fallbacks.
 
+use std::collections::BTreeSet;
 use std::os::fd::AsRawFd;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, Stdio};
@@ -63,13 +64,16 @@ fn ignored_hangup_is_detected() {
 
 #[test]
 fn process_group_is_listed_until_it_has_only_zombies() {
+    assert_group_is_listed_while_it_runs(process_groups);
+}
+
+fn assert_group_is_listed_while_it_runs(list: fn(i32) -> io::Result<BTreeSet<i32>>) {
     let mut child = Command::new("setsid").args(["sleep", "300"]).spawn().unwrap();
     let id = i32::try_from(child.id()).unwrap();
     let wait_for = |expected: &[i32]| {
-        let is_listed = || process_groups(id).unwrap().iter().eq(expected);
+        let is_listed = || list(id).unwrap().iter().eq(expected);
         let mut polls = (0..6000).inspect(|_| std::thread::sleep(std::time::Duration::from_millis(10)));
         assert!(polls.any(|_| is_listed()), "the groups are not {expected:?}");
-        assert_eq!(portable::process_groups(id).unwrap(), process_groups(id).unwrap());
     };
     wait_for(&[id]);
     child.kill().unwrap();
@@ -121,4 +125,14 @@ fn linux_reports_the_resources_of_the_process() {
     assert!(resident_bytes() > Some(0));
     assert!(anonymous_bytes() > Some(0));
     assert!(memory_limit().is_some());
+}
+
+mod interop {
+    use super::*;
+
+    #[test]
+    fn ps_lists_a_process_group_until_it_has_only_zombies() {
+        Command::new("ps").output().expect("this test needs ps; run `make deps` as root");
+        assert_group_is_listed_while_it_runs(portable::process_groups);
+    }
 }

@@ -95,7 +95,7 @@ pub async fn start(upstream: &str, plan: impl Fn(&RequestInfo) -> Fault + Send +
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let client = reqwest::Client::builder().no_proxy().build().unwrap();
+    let client = reqwest::Client::builder().no_proxy().tls_certs_only([]).build().unwrap();
     let shared = Arc::new(Shared {
         upstream: upstream.to_owned(),
         client,
