@@ -20,7 +20,7 @@ use std::fmt;
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
-use flotilla_types::keys::DATABASES;
+use flotilla_types::keys::{DATABASE_PREFIX_BYTES, DATABASES, RESERVED_MESSAGE, is_reserved};
 use flotilla_types::limits::{KEY_BYTES_MAX, TXN_BYTES_MAX, VALUE_BYTES_MAX};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader};
 
@@ -139,6 +139,8 @@ pub enum LineError {
     ExtraColumn,
     /// The line starts with the tab.
     EmptyKey,
+    /// Only a node may write the key.
+    ReservedKey,
     /// The file starts with the byte order mark of UTF-16.
     Utf16,
     /// The line has a NUL byte or is not UTF-8.
@@ -178,6 +180,7 @@ impl fmt::Display for LineError {
                  select two columns with `cut -f 1,2`, or write \\t for a tab and pass --format escaped"
             }
             Self::EmptyKey => "the key is empty; a key must have at least one byte",
+            Self::ReservedKey => RESERVED_MESSAGE,
             Self::Utf16 => "the file is UTF-16; convert it with `iconv -f UTF-16 -t UTF-8`",
             Self::NotText => {
                 "the line has a NUL byte or is not UTF-8; decompress the file, convert it with `iconv -t \
@@ -300,7 +303,12 @@ impl LineReader {
         let (key, rest) = split_key(text)?;
         let command = RedisCommand::parse(rest, format).transpose()?;
         let (value, expires_at_ms) = if command.is_some() { ("", None) } else { split_expiry(rest)? };
-        let key = parse_field("key", key, KEY_BYTES_MAX, format)?;
+        let has_prefix = command.as_ref().is_some_and(|command| command.database != 0);
+        let key_bytes_max = if has_prefix { KEY_BYTES_MAX - DATABASE_PREFIX_BYTES } else { KEY_BYTES_MAX };
+        let key = parse_field("key", key, key_bytes_max, format)?;
+        if is_reserved(&key) {
+            return Err(LineError::ReservedKey);
+        }
         let value = parse_field("value", value, VALUE_BYTES_MAX, format)?;
         Ok(Some(Line { number: self.number, length, key, value, expires_at_ms, command }))
     }
@@ -350,14 +358,14 @@ fn split_expiry(columns: &str) -> Result<(&str, Option<u64>), LineError> {
 
 fn parse_field(name: &'static str, text: &str, limit: usize, format: Format) -> Result<Bytes, LineError> {
     let bytes = match format {
-        Format::Escaped => {
+        Format::Escaped if text.contains('\\') => {
             escape::unescape(text.as_bytes()).map_err(|error| LineError::Escape(name, error))?
         }
         Format::Auto if text.contains('\\') => return Err(LineError::Backslash),
         Format::Auto if text.len() > 1 && text.starts_with('"') && text.ends_with('"') => {
             return Err(LineError::Quoted);
         }
-        Format::Auto | Format::Literal => text.as_bytes().to_vec(),
+        Format::Auto | Format::Escaped | Format::Literal => text.as_bytes().to_vec(),
     };
     if bytes.len() > limit {
         return Err(LineError::TooLong(name, bytes.len(), limit));

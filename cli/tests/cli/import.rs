@@ -66,6 +66,20 @@ async fn ambiguous_and_malformed_lines_are_refused_with_their_number() {
 }
 
 #[tokio::test]
+async fn keys_that_the_cluster_would_refuse_are_refused_by_the_check() {
+    let marker = r"\xff".repeat(8);
+    let long_name = "k".repeat(4087);
+    for (line, error) in [
+        (format!("{marker}x\t2"), LineError::ReservedKey),
+        (format!("{marker}x\tdb=0\tDEL"), LineError::ReservedKey),
+        (format!("{long_name}\tdb=1\tDEL"), LineError::TooLong("key", 4087, 4086)),
+    ] {
+        let file = format!("{marker}\t1\n{long_name}\tdb=0\tDEL\n{line}\n");
+        assert_eq!(read(file.as_bytes(), Format::Escaped).await, Err((3, error)));
+    }
+}
+
+#[tokio::test]
 async fn export_is_read_back_exactly_and_refused_wherever_it_is_cut() {
     let rows = vec![
         row("\u{feff}bom", "\u{feff}"),

@@ -15,6 +15,7 @@ mod deploy;
 mod disk;
 mod documentation;
 mod gateway;
+mod import;
 mod lock_command;
 mod logs;
 mod metrics;

@@ -4,11 +4,13 @@
 //! moved, and leaders are killed. After all nodes are killed and restarted, the export must equal the input.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::time::Instant;
+use std::io::Write;
+use std::process::Stdio;
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
 
-use flotilla_e2e::cluster::Cluster;
 use flotilla_e2e::cluster::limiter::{self, Weight};
+use flotilla_e2e::cluster::{Cluster, binary};
 use flotilla_e2e::datasets::{
     Rows, debian_word_list, edge_case_rows, parse_tsv, synthetic_word_list, to_tsv, word_rows,
 };
@@ -32,6 +34,21 @@ fn write_import_file(cluster: &Cluster, name: &str, rows: &Rows) -> String {
     let path = cluster.dir().join(name);
     std::fs::write(&path, to_tsv(rows)).expect("the file can be written");
     path.display().to_string()
+}
+
+/// Returns a pipe that delivers `rows` slowly until the sender is dropped, so that an import outlasts the
+/// faults.
+fn slow_pipe(rows: &Rows) -> (Stdio, mpsc::Sender<()>) {
+    let text = to_tsv(rows);
+    let (reader, mut writer) = std::io::pipe().expect("a pipe");
+    let (sender, receiver) = mpsc::channel();
+    std::thread::spawn(move || {
+        text.chunks(text.len() / 2000).try_for_each(|chunk| {
+            let _ = receiver.recv_timeout(Duration::from_millis(20));
+            writer.write_all(chunk)
+        })
+    });
+    (reader.into(), sender)
 }
 
 /// Exports the whole cluster and returns all rows except the appenders' keys.
@@ -72,13 +89,15 @@ async fn import_under_faults(word_list: Rows) {
     let appenders = Appenders::start(&cluster, 10).await;
     appenders.wait_for_acks(20).await;
     let edge_cases = edge_case_rows();
-    let word_file = write_import_file(&cluster, "words.tsv", &word_list);
+    let (words, slowly) = slow_pipe(&word_list);
     let edge_case_file = write_import_file(&cluster, "edge-cases.tsv", &edge_cases);
 
     let started = Instant::now();
     let importer = cluster.clone();
     let import = tokio::spawn(async move {
-        importer.flotilla(&["import", &word_file]).await.expect(0, &[]);
+        let endpoints = importer.endpoints().join(",");
+        let arguments = ["import", "-", "--endpoints", &endpoints, "--timeout", "60s"];
+        binary::run_with_stdin(&arguments, words).await.expect(0, &[]);
         importer.flotilla(&["import", &edge_case_file]).await.expect(0, &[]);
     });
     appenders.wait_for_acks(10).await;
@@ -87,6 +106,7 @@ async fn import_under_faults(word_list: Rows) {
     cluster.flotilla(&["ctl", "leave", "1"]).await.expect(0, &[]);
     cluster.flotilla(&["ctl", "move", "7", "3"]).await.expect(0, &[]);
     assert!(!import.is_finished(), "the import finished before any fault was injected");
+    drop(slowly);
     kill_leader(&cluster, 2).await;
     kill_leader(&cluster, 0).await;
     println!("import still running after the leaders were killed: {}", !import.is_finished());
