@@ -299,8 +299,12 @@ impl RaftService for RaftServer {
         let certified = certified_node(&request)?;
         let mut frames = request.into_inner();
         let first = tokio::time::timeout(HELLO_TIMEOUT, frames.message()).await;
-        let first =
-            first.map_err(|_| Status::deadline_exceeded("timed out waiting for the begin frame"))??;
+        let first = first.map_err(|_| {
+            Status::deadline_exceeded(format!(
+                "the leader began to send a snapshot, but its list of files did not arrive within \
+                 {HELLO_TIMEOUT:?}; the leader will retry, so check the network only if this repeats"
+            ))
+        })??;
         let first = first.and_then(|frame| frame.frame);
         let Some(pb::snapshot_frame::Frame::Begin(mut begin)) = first else {
             return Err(Status::invalid_argument("a snapshot must start with a begin frame"));
