@@ -66,6 +66,9 @@ pub struct GlobalArgs {
     /// Whether neither the flag nor the environment has set `timeout`.
     #[arg(skip)]
     pub(crate) has_default_timeout: bool,
+    /// Whether neither the flag nor the environment has set `endpoints`.
+    #[arg(skip)]
+    pub(crate) has_default_endpoints: bool,
     /// When to call a node through an endpoint instead of at its advertised address: auto (while that address
     /// does not work, as behind NAT or a forwarded port), always or never
     #[arg(long, global = true, env = "FLOTILLA_RELAY", help_heading = GLOBAL_HEADING)]

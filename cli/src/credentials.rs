@@ -68,6 +68,11 @@ impl GlobalArgs {
 
     /// Returns these flags with other endpoints and another timeout.
     pub fn with(&self, endpoints: &[String], timeout: Duration) -> Self {
-        Self { endpoints: Endpoints(endpoints.to_vec()), timeout, ..self.clone() }
+        Self {
+            endpoints: Endpoints(endpoints.to_vec()),
+            timeout,
+            has_default_endpoints: false,
+            ..self.clone()
+        }
     }
 }

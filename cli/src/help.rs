@@ -1,6 +1,8 @@
-//! Divides the long lists of commands in `--help` into sections, which clap can do only for flags.
+//! Divides the long lists of commands in `--help` into sections, which clap can do only for flags, and
+//! suggests commands by meaning, which clap can do only by spelling.
 
 use clap::Command;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 use crate::args::GLOBAL_HEADING;
 
@@ -20,6 +22,43 @@ const CTL: Sections = &[
     ("Node and replica", "nodes drain remove-node add-replica remove-replica transfer-leader"),
     ("Maintenance", "settings finalize log-level compact reset-clock"),
 ];
+
+/// Commands, each with the space-separated names that other stores and tools have for it.
+const SYNONYMS: &[(&str, &str)] = &[
+    ("put", "set write insert update add cas"),
+    ("get", "read cat fetch exists"),
+    ("delete", "del rm remove unset unlink"),
+    ("scan", "ls list keys range find count"),
+    ("increment", "incr incrby decr decrby decrement"),
+    ("txn", "transaction multi batch mset mget"),
+    ("watch", "subscribe tail"),
+    ("import", "load"),
+    ("export", "dump"),
+    ("backup", "snapshot save"),
+    ("up", "start"),
+    ("down", "stop shutdown"),
+    ("node", "serve server"),
+    ("status", "health info ping"),
+    ("ctl join", "join"),
+    ("ctl leave", "leave"),
+    ("ctl move", "move"),
+    ("ctl query", "query"),
+    ("ctl nodes", "nodes member members"),
+    ("ctl settings", "config settings"),
+];
+
+/// If `error` is about an unknown top-level command with a known meaning, makes it suggest only that command.
+pub fn suggest_synonym(command: Command, mut error: clap::Error) -> clap::Error {
+    if error.kind() != ErrorKind::InvalidSubcommand {
+        return error;
+    }
+    let matches = command.allow_external_subcommands(true).try_get_matches().ok();
+    let word = matches.as_ref().and_then(|it| it.subcommand_name()).unwrap_or_default().to_lowercase();
+    if let Some((name, _)) = SYNONYMS.iter().find(|(_, names)| names.split(' ').any(|name| name == word)) {
+        error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(vec![(*name).to_owned()]));
+    }
+    error
+}
 
 /// Returns the top-level command with sections in its own help and in that of `ctl`.
 pub fn grouped(command: Command) -> Command {

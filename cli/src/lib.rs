@@ -120,9 +120,12 @@ pub fn main() -> ExitCode {
 fn parse_args() -> Result<Args, clap::Error> {
     // Clap returns a help text as an error. Only then is it worth the time to lay out the lists of commands.
     let matches =
-        Args::command().try_get_matches().or_else(|_| help::grouped(Args::command()).try_get_matches())?;
+        Args::command().try_get_matches().or_else(|_| help::grouped(Args::command()).try_get_matches());
+    let matches = matches.map_err(|error| help::suggest_synonym(Args::command(), error))?;
     let mut args = Args::from_arg_matches(&matches).map_err(|error| error.format(&mut Args::command()))?;
-    args.global.has_default_timeout = matches.value_source("timeout") == Some(ValueSource::DefaultValue);
+    let is_default = |flag| matches.value_source(flag) == Some(ValueSource::DefaultValue);
+    args.global.has_default_timeout = is_default("timeout");
+    args.global.has_default_endpoints = is_default("endpoints");
     Ok(args)
 }
 

@@ -69,7 +69,9 @@ fn exit_error(error: ProbeError) -> anyhow::Error {
     match error {
         ProbeError::WrongPort(reason) => exit::usage_error(reason),
         ProbeError::Denied(reason) => exit::denied(reason),
-        ProbeError::Unreachable(_) => exit::unreachable(error.to_string()),
+        ProbeError::Unreachable(_) => exit::unreachable(format!(
+            "{error}: check --endpoints, or start a local cluster with `flotilla up`"
+        )),
         ProbeError::Client(error) => error.into(),
     }
 }

@@ -76,6 +76,15 @@ pub(crate) fn classify_reply(reply: Reply) -> AttemptOutcome<Reply> {
         code @ (Code::WrongLeader | Code::Overloaded | Code::Timeout) if reply.no_quorum => {
             AttemptOutcome::NoQuorum { hint, is_outcome_unknown: code == Code::Timeout, reason }
         }
+        // The node's message tells the caller to retry there. If the reason is ever shown, that has not
+        // helped.
+        Code::WrongLeader if hint.node != 0 => {
+            let reason = format!(
+                "group {} is led by node {}, which may be starting or down; see `flotilla status`",
+                reply.gid, hint.node
+            );
+            AttemptOutcome::WrongLeader { hint, reason }
+        }
         Code::WrongLeader => AttemptOutcome::WrongLeader { hint, reason },
         Code::WrongGroup | Code::OutDated => {
             AttemptOutcome::WrongGroup { hint, config: reply.config, reason }
@@ -118,5 +127,20 @@ pub(crate) fn describe_refusal(reply: &Reply) -> String {
         format!("group {} replied {:?}", reply.gid, reply.code())
     } else {
         reply.message.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn redirect_does_not_tell_the_user_to_do_what_the_client_has_done() {
+        let hint = Some(Hint { gid: 1, node: 2, address: String::new() });
+        let redirect = Reply { gid: 1, hint, ..Reply::refused(Code::WrongLeader, "retry there") };
+        let AttemptOutcome::WrongLeader { reason, .. } = classify_reply(redirect) else {
+            panic!("no redirect")
+        };
+        assert!(reason.contains("node 2") && !reason.contains("retry"), "{reason}");
     }
 }

@@ -183,8 +183,8 @@ fn describe_unreachable(gid: Option<u64>, answering_endpoint: Option<&str>) -> S
 /// Returns the next step for [`ClientError::Unreachable`].
 pub(crate) fn unreachable_advice(answering_endpoint: Option<&str>) -> String {
     let Some(endpoint) = answering_endpoint else {
-        return "check the endpoints and that the cluster is running; an endpoint must be a node's gRPC port \
-                (--listen), not its HTTP or peer port"
+        return "check the endpoints and that the cluster is running (`flotilla up` starts a local one); an \
+                endpoint must be a node's gRPC port (--listen), not its HTTP or peer port"
             .to_owned();
     };
     format!(

@@ -121,6 +121,17 @@ fn lab_commands_point_to_flotilla_lab() {
 }
 
 #[test]
+fn synonym_of_a_command_suggests_only_that_command() {
+    for (line, command) in
+        [("set a b", "put"), ("--timeout 1s SET a b", "put"), ("rm a", "delete"), ("join 3=1", "ctl join")]
+    {
+        let arguments: Vec<_> = line.split(' ').collect();
+        assert_fails(&arguments, EXIT_USAGE, &[&format!("a similar subcommand exists: '{command}'\n")]);
+    }
+    assert!(!run(&["ctl", "set"]).err.contains("'put'"));
+}
+
+#[test]
 fn usage_error_exits_with_2() {
     let invalid: [&[&str]; _] = [
         &[],
@@ -183,7 +194,7 @@ fn unreachable_cluster_exits_with_3_within_timeout() {
     for command in commands {
         let started = Instant::now();
         let arguments = [command, &["--endpoints", CLOSED_ENDPOINT, "--timeout", "500ms"]].concat();
-        assert_fails(&arguments, EXIT_UNREACHABLE, &["error: ", CLOSED_ENDPOINT]);
+        assert_fails(&arguments, EXIT_UNREACHABLE, &["error: ", CLOSED_ENDPOINT, "`flotilla up`"]);
         assert!(started.elapsed() < Duration::from_secs(3), "{command:?} took {:?}", started.elapsed());
     }
 }

@@ -80,7 +80,14 @@ fn output_matches(patterns: &[&str], lines: &[&str]) -> bool {
 }
 
 async fn run_page(path: &str) {
-    let page = std::fs::read_to_string(repository_root().join(path)).expect("the page exists");
+    run_pages(&[path]).await;
+}
+
+/// Runs the pages one after the other, as if they were one.
+async fn run_pages(paths: &[&str]) {
+    let read = |path| std::fs::read_to_string(repository_root().join(path)).expect("the page exists");
+    let page: String = paths.iter().map(read).collect();
+    let path = paths.join(" and ");
     let steps = parse_steps(&page);
     assert!(steps.len() >= 5, "{path} has only {} commands", steps.len());
     let mut shell = Command::new("bash");
@@ -155,13 +162,8 @@ mod interop {
     use super::*;
 
     #[tokio::test]
-    async fn readme_transcript_runs_as_written() {
-        run_page("README.md").await;
-    }
-
-    #[tokio::test]
-    async fn getting_started_runs_as_written() {
-        run_page("wiki/Getting-started.md").await;
+    async fn readme_and_then_getting_started_run_as_written() {
+        run_pages(&["README.md", "wiki/Getting-started.md"]).await;
     }
 
     #[tokio::test]
