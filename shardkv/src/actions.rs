@@ -179,13 +179,6 @@ impl ShardKv {
             && Arc::ptr_eq(&self.pending_source_gcs, &before.pending_source_gcs)
     }
 
-    /// Returns the milliseconds from the leader's clock reading `now_ms` until [`Action::Expire`] has work in
-    /// `shard`. Returns `None` if it has work now, if no key has a TTL, or if `now_ms` is 0.
-    pub fn next_expiry_in_ms(&self, shard: ShardId, now_ms: u64) -> Option<u64> {
-        let state = self.shards.get(shard).filter(|_| now_ms != 0)?;
-        state.next_expiry_ms.checked_sub(state.to_replicated_ms(now_ms)).filter(|ms| *ms > 0)
-    }
-
     fn pull_action(&self, shard: ShardId) -> Option<Action> {
         let state = self.state(shard);
         let Some(Phase::Pulling(pulling)) = &state.phase else { return None };

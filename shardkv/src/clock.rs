@@ -147,20 +147,18 @@ impl ShardState {
         self.time_ms = 0;
         self.floor_ms = 0;
         self.holds.clear();
-        self.removed_deadlines_ms.clear();
-        self.version_bounds.clear();
+        self.reset_deadline_bounds(None);
         self.clock = ShardClock { resets: self.clock.resets.wrapping_add(1), ..ShardClock::default() };
     }
 
     /// Adds the write id timestamps of a dumped shard. Dumps are in Unix time, so this also removes the
     /// offset, which only a shard without restored rows can have.
     pub(crate) fn restore_clock(&mut self, dumped: &ShardClock) {
-        self.end_holds(|_| true);
+        self.end_all_holds();
         if self.clock.offset_ms != 0 {
             self.time_ms = self.unix_time_ms();
             self.clock.offset_ms = 0;
-            self.removed_deadlines_ms.clear();
-            self.version_bounds.clear();
+            self.reset_deadline_bounds(None);
             self.clock.resets = self.clock.resets.wrapping_add(1);
         }
         add_ranges(&mut self.clock.used, dumped.used.iter().copied());

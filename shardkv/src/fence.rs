@@ -6,18 +6,14 @@
 //! ends it.
 //!
 //! No client can renew a TTL meanwhile. The cluster that serves next, which is the standby or after a
-//! cancellation the source, therefore starts with a [grace period](crate::holds).
+//! cancellation the source, therefore starts with a [grace period](crate::expiry).
 
 use flotilla_types::{IndexedWriteBatch, ShardId};
 
 use crate::api::freeze::SetFence;
 use crate::api::{Code, Reply};
-use crate::holds::OVERDUE_MS_MAX;
 use crate::state::GroupRow;
 use crate::state_machine::{ShardKv, ok_reply};
-
-/// The time that clients get to find the cluster that serves, and to renew their keys.
-const GRACE_MS: u64 = 5000;
 
 impl ShardKv {
     /// Returns whether a cutover to another cluster has fenced the group.
@@ -58,17 +54,12 @@ impl ShardKv {
         let was_frozen = self.is_frozen();
         if !lift && !was_frozen {
             // This only ends the holds on single keys, of which a frozen group has none.
-            self.advance_all_times(rows, 0);
+            self.stop_time(rows, 0);
         }
         self.store_group(rows, GroupRow { cutover, is_fenced: !lift, ..self.group });
         if was_frozen {
-            self.begin_grace_after_fence(rows, now_ms);
+            self.resume_after_fence(rows, now_ms);
         }
         ok_reply()
-    }
-
-    /// Begins the grace period with which the keys of a fenced cluster are served again.
-    pub(crate) fn begin_grace_after_fence(&mut self, rows: &mut IndexedWriteBatch<'_>, now_ms: u64) {
-        self.begin_grace_period(rows, now_ms, GRACE_MS, OVERDUE_MS_MAX);
     }
 }

@@ -13,12 +13,10 @@
 //! lists the commands that are still applied. The check runs at apply time, so every replica refuses the same
 //! entries, including those that were proposed before the freeze committed.
 //!
-//! Reads continue. Replicated time does not advance, so no key expires. A retry of a write that was applied
-//! before the freeze gets its stored reply. Any other write gets `ReadOnly`, which is not stored in the
-//! session, so the same write id succeeds after the thaw. If the freeze is meant to be short, the reply asks
-//! the client to retry. Expiry stays paused for a grace period after the thaw, so that a TTL renewal which
-//! has waited, or is sent again, still finds its key. The renewal of a lock is [deferred](crate::deferred)
-//! instead of refused.
+//! Reads continue. Replicated time stops, so no key expires. A retry of a write that was applied before the
+//! freeze gets its stored reply. Any other write gets `ReadOnly`, which is not stored in the session, so the
+//! same write id succeeds after the thaw. If the freeze is meant to be short, the reply asks the client to
+//! retry. The [`expiry`](crate::expiry) module explains how keys and locks outlast a freeze.
 
 use std::sync::Arc;
 
@@ -32,15 +30,14 @@ use crate::fingerprint::fingerprint;
 use crate::rows::RowKey;
 use crate::state::{FreezeRow, GroupRow};
 use crate::state_machine::{ShardKv, ok_reply};
+use crate::txn::StagedShards;
 use crate::validate::{ValidatedWrite, validate_write};
+use crate::write::refuse_if_entry_is_full;
 
 /// The maximum number of active freezes. Only one migration runs at a time, so all but one are leftovers.
 const FREEZES_MAX: usize = 8;
 /// The delay that a refusal suggests to a write that should wait for the thaw.
 const RETRY_AFTER_MS: u64 = 10;
-/// The bounds of the grace period. It grows with the freeze, as the delay between a client's retries does.
-const GRACE_MS_MIN: u64 = 250;
-const GRACE_MS_MAX: u64 = 1000;
 
 /// Returns whether a command may be applied while the group is frozen. `Write` and `Tick` pass because their
 /// handlers check for the freeze themselves. The match is exhaustive so that every new command needs a
@@ -153,16 +150,39 @@ impl ShardKv {
         if self.refuse_unless_serving(validated.shard).is_some() || validated.op.is_read_only() {
             return Ok(None);
         }
-        let reply = self.write_while_frozen(rows, &validated)?;
+        let reply = self.stored_reply_or_read_only(rows, &validated)?;
         if let Some(keep_alive) = self.deferrable(&validated).filter(|_| reply.code() == Code::ReadOnly) {
             return self.refuse_beyond_deferral_limits(rows, &keep_alive.key, validated.account);
         }
         Ok(matches!(reply.code(), Code::ReadOnly | Code::Fenced).then_some(reply))
     }
 
+    /// Applies `write` to a shard that this frozen group serves. Only a deferred keep-alive has any effect.
+    pub(crate) fn write_while_frozen(
+        &mut self,
+        rows: &mut IndexedWriteBatch<'_>,
+        write: &ValidatedWrite,
+    ) -> Result<Reply, EngineError> {
+        if write.op.is_read_only() && write.commit.is_none() && !self.is_fenced() {
+            let (reply, _) =
+                self.shard_batch(rows, write.shard).stage(write, self, &mut StagedShards::new())?;
+            return Ok(self.served_reply(write.shard, reply));
+        }
+        if let Some(refusal) = refuse_if_entry_is_full(rows, &self.options.limits) {
+            return Ok(self.served_reply(write.shard, refusal));
+        }
+        let reply = self.stored_reply_or_read_only(&*rows, write)?;
+        // A small retry can read a large reply.
+        rows.charge(reply.results.iter().map(prost::Message::encoded_len).sum());
+        if reply.code() == Code::ReadOnly {
+            return Ok(self.defer_keep_alive(rows, write)?.unwrap_or(reply));
+        }
+        Ok(reply)
+    }
+
     /// Answers a mutating write or a commit during a freeze: with the stored reply if it is a retry,
     /// otherwise with `ReadOnly`. Changes no state, not even the session floor.
-    pub(crate) fn write_while_frozen(
+    pub(crate) fn stored_reply_or_read_only(
         &self,
         rows: &dyn Reader,
         write: &ValidatedWrite,
@@ -196,7 +216,7 @@ impl ShardKv {
             writes_wait: freeze.writes_wait,
         };
         if !self.is_frozen() {
-            self.advance_all_times(rows, freeze.now_ms);
+            self.stop_time(rows, freeze.now_ms);
         }
         self.store_freeze(rows, freeze.freeze, Some(row));
         ok_reply()
@@ -241,18 +261,6 @@ impl ShardKv {
         Some(Reply::refused(code, message))
     }
 
-    // Advances the shards that have TTL keys to the leader's clock, so that keys which expired before the
-    // freeze are not dumped. Time then stays constant until the thaw.
-    pub(crate) fn advance_all_times(&mut self, rows: &mut IndexedWriteBatch<'_>, now_ms: u64) {
-        for shard in self.expiring.iter().copied().collect::<Vec<_>>() {
-            let mut batch = self.shard_batch(rows, shard);
-            batch.advance_time(now_ms);
-            batch.state.end_holds_for_freeze();
-            let state = batch.state;
-            self.store_shard(rows, shard, state);
-        }
-    }
-
     pub(crate) fn thaw(
         &mut self,
         rows: &mut IndexedWriteBatch<'_>,
@@ -269,10 +277,7 @@ impl ShardKv {
         }
         if let Some(row) = self.freezes.get(&thaw.freeze).copied() {
             self.store_freeze(rows, thaw.freeze, None);
-            self.apply_deferred_keep_alives(rows)?;
-            let frozen_ms = thaw.now_ms.saturating_sub(row.at_ms);
-            let grace_ms = frozen_ms.saturating_add(GRACE_MS_MIN).min(GRACE_MS_MAX);
-            self.begin_grace_period(rows, thaw.now_ms, grace_ms, u64::MAX);
+            self.resume_after_thaw(rows, row.at_ms, thaw.now_ms)?;
         }
         Ok(ok_reply())
     }

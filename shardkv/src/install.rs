@@ -162,8 +162,7 @@ fn start_serving(state: &mut crate::state::ShardState, last: FinalShardState) {
     state.clock = clock;
     state.time_ms = state.time_ms.max(last.time_ms);
     // The source may have removed any row that has expired so far.
-    state.removed_deadlines_ms = vec![state.time_ms];
-    state.version_bounds.clear();
+    state.reset_deadline_bounds(Some(state.time_ms));
     state.floor_ms = state.floor_ms.max(last.floor_ms);
     state.moved_to = 0;
     state.phase = Some(Phase::Serving(Serving {}));

@@ -131,9 +131,9 @@
 //! at its last write, or when the transaction of that write was prepared.
 //!
 //! Each shard also has a *replicated time*: the maximum of the timestamps that leaders have put into its
-//! commands. Only this time expires keys, so all replicas agree on what has expired. If the clocks jump ahead
-//! and are corrected, `ResetClock` makes the time and the floor follow them again. The `clock` module
-//! explains why that revives no key and no write.
+//! commands. Only this time expires keys, so all replicas agree on what has expired (see the `expiry`
+//! module). If the clocks jump ahead and are corrected, `ResetClock` makes the time and the floor follow them
+//! again. The `clock` module explains why that revives no key and no write.
 //!
 //! # Invariants
 //!
@@ -169,10 +169,11 @@
 //! - `write`, `validate`, `session`, `idempotency`, `write_stager`, `write_batch`: the write path.
 //! - `txn`: transactions, their locks and their two-phase commit.
 //! - `read` and `scan`: gets, and the merge of shards into a page.
+//! - `expiry`: all rules for keys with a TTL.
 //! - `databases`, `collections`: the counts of Redis databases, and the deletion of collections' pages.
 //! - `feed`: change feeds, which watchers and continuous backups read.
 //! - `reconfigure`, `moves`, `changelog`, `transfer` (source), `install` (target), `gc`: shard moves.
-//! - `freeze`, `deferred`, [`export`], `restore`: cloud migration, that is, backup and restore.
+//! - `freeze`, `fence`, [`export`], `restore`: cloud migration, that is, backup and restore.
 //! - `recovery`: the group's part in a recovery from a lost quorum, the one exception to the rules of moves.
 
 mod actions;
@@ -182,7 +183,6 @@ mod cluster_version;
 mod collections;
 pub mod coordinator;
 mod databases;
-mod deferred;
 mod digest;
 mod expiry;
 pub mod export;
@@ -191,7 +191,6 @@ mod fence;
 mod fingerprint;
 mod freeze;
 mod gc;
-mod holds;
 mod idempotency;
 mod install;
 mod invariants;
@@ -222,10 +221,10 @@ mod write_batch;
 mod write_stager;
 
 pub use actions::{Action, Outcome};
-pub use deferred::is_deferral_refusal;
+pub use expiry::{is_deferral_refusal, is_expiry_conflict};
 pub use feed::ChangedRows;
 pub use flotilla_messages::kv as api;
 pub use options::{KvLimits, Options};
 pub use state_machine::ShardKv;
-pub use txn::{build_commit, is_expiry_conflict, merge_evaluations};
+pub use txn::{build_commit, merge_evaluations};
 pub use validate::validate_txn;

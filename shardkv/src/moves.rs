@@ -59,8 +59,8 @@ impl ShardKv {
             );
         }
         let mut state = self.state(shard).clone();
-        state.time_ms = state.time_ms.max(state.to_replicated_ms(seal.now_ms));
-        state.end_holds(|_| true);
+        state.time_ms = state.time_at(seal.now_ms);
+        state.end_all_holds();
         state.phase = Some(Phase::BePulling(BePulling { sealed: true, ..moving }));
         self.store_shard(rows, shard, state);
         ok_reply()

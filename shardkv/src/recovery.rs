@@ -231,7 +231,7 @@ fn keep_copy(state: &mut ShardState, shard: ShardId, config: ConfigNum, reset: &
     }
     state.moved_to = 0;
     state.restored_time_ms = 0;
-    state.end_holds(|_| true);
+    state.end_all_holds();
     if reset.damaged.binary_search(&shard.get()).is_ok() {
         // Lost writes used versions and write ids that this copy does not know. No version may be issued
         // again, or a stale compare-and-set would succeed, and a retry of a lost write must not look new.

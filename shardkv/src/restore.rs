@@ -284,7 +284,7 @@ impl ShardKv {
             state.time_ms = state.time_ms.max(std::mem::take(&mut state.restored_time_ms));
             self.store_shard(rows, shard, state);
         }
-        self.begin_grace_after_fence(rows, publish.grace_from_ms);
+        self.resume_after_fence(rows, publish.grace_from_ms);
         ok_reply()
     }
 }

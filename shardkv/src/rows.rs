@@ -93,7 +93,8 @@ pub enum RowKey {
         /// The client's key.
         key: Bytes,
     },
-    /// The users' parts of the deferred keep-alives. Value: `DeferralLedger` (protobuf). Deleted by the thaw.
+    /// How many deferred keep-alives count against each user's limit. Value: `DeferralLedger` (protobuf).
+    /// Deleted by the thaw.
     DeferralLedger,
     /// Increments that a standby has yet to apply. Value: a `StagedBatch`. Deleted when it is applied or
     /// discarded.

@@ -25,7 +25,8 @@ use flotilla_types::{EngineError, Reader, ShardId};
 
 use crate::api::txn::Intent;
 use crate::api::{Code, QueryResult, Reply, ScanPage, ScanQuery, ScanRow, ShardPhase};
-use crate::read::{Visibility, time_under_lock, visibility};
+use crate::expiry::Visibility;
+use crate::read::must_wait;
 use crate::rows::{KEY_SPACE_PREFIX_BYTES, KeySpace, ShardPrefix};
 use crate::state::ShardState;
 use crate::state_machine::ShardKv;
@@ -95,18 +96,17 @@ impl ShardKv {
             let MergedShard { prefix, config, .. } = merge.shards[found.shard_index];
             let state = self.state(prefix.shard);
             let row = or_corrupt(DataRow::decode(&found.value.into()), "data")?;
-            let time_ms = state.time_of(&found.key);
-            match visibility(&row, time_ms, state.due_ms(state.to_replicated_ms(self.read_time_ms(now_ms)))) {
+            match self.visibility(state, &found.key, &row, now_ms, None) {
                 Visibility::Expired => skipped += 1,
                 // The page goes on as it will after the tick, so that one round of ticks is enough.
                 Visibility::NeedsTick => {
-                    if let Some(held) = state.held_result(&found.key) {
-                        return Ok(held);
-                    }
                     needs_tick.insert(prefix.shard);
                     skipped += 1;
                 }
-                Visibility::Live => {
+                Visibility::Held { holder } => {
+                    return Ok(QueryResult::Held { key: found.key.into(), holder });
+                }
+                Visibility::Live { .. } => {
                     bytes += found.key.len() + row.value.len();
                     page.rows.push(scan_row(found.key.into(), row, state, config));
                 }
@@ -172,14 +172,15 @@ impl ShardKv {
         intent: &Intent,
         mut page: ScanPage,
     ) -> Result<QueryResult, EngineError> {
-        let time_ms = match time_under_lock(intent, shard, &query.start, query.locks) {
-            Ok(time_ms) => time_ms,
-            Err(conflict) => return Ok(QueryResult::Locked(conflict)),
-        };
+        if must_wait(intent, query.locks) {
+            return Ok(QueryResult::Locked(intent.conflict(shard)));
+        }
         let state = self.state(shard);
         let key = &query.start;
         let stored = read_data(rows, &state.prefix(shard).key(KeySpace::Data, &[key]))?;
-        if let Some(mut row) = stored.filter(|row| !row.is_expired(time_ms)) {
+        if let Some(mut row) = stored
+            && let Visibility::Live { .. } = self.visibility(state, key, &row, 0, Some(intent))
+        {
             if query.keys_only {
                 row.value = Bytes::new();
             }

@@ -379,13 +379,6 @@ impl ShardState {
         self.idempotency_bytes + self.session_extra_weight * crate::values::SessionRow::WEIGHT_BYTES as u64
     }
 
-    /// Makes `Expire` due at `at_ms` at the latest, unless that is 0.
-    pub(crate) fn lower_next_expiry(&mut self, at_ms: u64) {
-        if at_ms != 0 && (self.next_expiry_ms == 0 || at_ms < self.next_expiry_ms) {
-            self.next_expiry_ms = at_ms;
-        }
-    }
-
     fn reset_counts(&mut self) {
         self.feed = None;
         self.keys = 0;

@@ -1,8 +1,17 @@
 //! The source group's side of a move: builds the chunks that the target requests.
 //!
-//! The base phase sends the data rows and then the session rows, in key order. The delta phase sends the rows
-//! named in the change log until little enough remains to seal the shard. It works in *rounds*: a round ends
-//! when the cursor has passed every change that existed when the round began.
+//! The target's cursor names the phase of the copy. A chunk takes rows until it is full, and may span phases:
+//!
+//! | Phase      | The chunk takes                                         | Position   | `counter` is        |
+//! |------------|---------------------------------------------------------|------------|---------------------|
+//! | `Rows`     | the data rows, in key order                             | `key`      | the bytes sent      |
+//! | `Sessions` | the session rows, in key order                          | `key`      | the bytes sent      |
+//! | `Delta`    | the current values of the rows named in the change log  | `counter`  | a change's number   |
+//!
+//! The first two form the base phase. The delta phase lasts until little enough remains to seal the shard. It
+//! works in *rounds*: a round ends when the cursor has passed every change that existed when the round began.
+//! Each chunk reports the bytes that remain and the rounds that did not shrink, from which the target decides
+//! when to ask for the seal.
 //!
 //! The delta phase also sends the events of the shard's change feed, by version. They never change, so they
 //! need no change-log entries. They belong to the rounds, so the write throttle and the seal account for
@@ -76,11 +85,7 @@ impl ShardKv {
             if cursor.counter > moving.last_change {
                 return Ok(TransferReply::NotReady);
             }
-            // A seal would make writers wait for the whole backlog. The target gets an ordinary chunk
-            // instead.
-            let is_stale = moving.last_change - cursor.counter > STALE_SEAL_CHANGES
-                && cursor.rounds < self.options.limits.delta_rounds_max;
-            if request.seal && !moving.sealed && !is_stale {
+            if request.seal && !moving.sealed && !self.is_seal_request_stale(&moving, &cursor) {
                 return Ok(TransferReply::NeedsSeal);
             }
         }
@@ -108,6 +113,12 @@ impl ShardKv {
             }
         }
         Ok(TransferReply::Chunk(chunk))
+    }
+
+    /// Returns whether a seal would make writers wait for a large backlog, although the copy can catch up.
+    fn is_seal_request_stale(&self, moving: &BePulling, cursor: &TransferCursor) -> bool {
+        moving.last_change - cursor.counter > STALE_SEAL_CHANGES
+            && cursor.rounds < self.options.limits.delta_rounds_max
     }
 
     /// Returns whether the chunk at `cursor` needs only a few point reads of recently written rows.
@@ -158,38 +169,21 @@ impl<'r> ChunkBuilder<'r> {
     // Adds rows, phase after phase, until the chunk is full or nothing remains.
     fn build(mut self, cursor: TransferCursor) -> Result<Chunk, EngineError> {
         let mut next = cursor.clone();
-        for (phase, key_space, kind) in [
-            (TransferPhase::Rows, KeySpace::Data, RowKind::Data),
-            (TransferPhase::Sessions, KeySpace::Session, RowKind::Session),
-        ] {
-            if next.phase() != phase {
-                continue;
-            }
-            let before = self.bytes;
-            let resume_key = self.add_base_rows(key_space, kind, &next.key)?;
-            next.counter = next.counter.saturating_add((self.bytes - before) as u64);
-            if let Some(key) = resume_key {
-                next.key = key;
-                let remaining = self.estimate_base_remaining(next.counter);
-                return Ok(self.finish(cursor, next, remaining, None));
-            }
-            let start = TransferCursor::default();
-            next = if phase == TransferPhase::Rows {
-                self.bytes_max = self.bytes_max.min(MIXED_CHUNK_BYTES);
-                TransferCursor { phase: TransferPhase::Sessions.into(), counter: next.counter, ..start }
-            } else {
-                let phase = TransferPhase::Delta.into();
-                let counter = self.moving.base_change;
-                TransferCursor { phase, counter, rounds: 1, ..start }
-            };
+        if next.phase() == TransferPhase::Rows && self.add_base_phase(RowKind::Data, &mut next)? {
+            self.bytes_max = self.bytes_max.min(MIXED_CHUNK_BYTES);
+            let phase = TransferPhase::Sessions.into();
+            next = TransferCursor { phase, counter: next.counter, ..TransferCursor::default() };
         }
-        // No later state of the shard needs the events that this replica has discarded or never had.
-        next.event = next.event.max(self.state.retained());
-        self.begin_round(&mut next);
-        // The events of the next round come last, or busy writers could keep this round from ever ending.
-        self.add_events(next.round_until_event, &mut next)?;
-        let rows_remaining = self.add_delta_rows(&mut next)?;
-        let remaining = rows_remaining.saturating_add(self.add_events(self.state.counter, &mut next)?);
+        if next.phase() == TransferPhase::Sessions && self.add_base_phase(RowKind::Session, &mut next)? {
+            let phase = TransferPhase::Delta.into();
+            let counter = self.moving.base_change;
+            next = TransferCursor { phase, counter, rounds: 1, ..TransferCursor::default() };
+        }
+        if next.phase() != TransferPhase::Delta {
+            let remaining = self.estimate_base_remaining(next.counter);
+            return Ok(self.finish(cursor, next, remaining, None));
+        }
+        let remaining = self.add_delta_phase(&mut next)?;
         // `ROUNDS_SEALED` tells the target that the shard is sealed. From then on it asks for the final
         // chunk, however much remains, and no longer redirects clients to the source.
         if self.moving.sealed {
@@ -198,6 +192,29 @@ impl<'r> ChunkBuilder<'r> {
         let last = (self.moving.sealed && remaining == 0).then(|| Box::new(self.final_state()));
         let remaining = remaining.max(self.expected_backlog());
         Ok(self.finish(cursor, next, remaining, last))
+    }
+
+    // Adds the rows of one kind from the cursor on, and moves it past them. Returns whether none is left.
+    fn add_base_phase(&mut self, kind: RowKind, next: &mut TransferCursor) -> Result<bool, EngineError> {
+        let before = self.bytes;
+        let resume_key = self.add_base_rows(kind, &next.key)?;
+        next.counter = next.counter.saturating_add((self.bytes - before) as u64);
+        let Some(key) = resume_key else { return Ok(true) };
+        next.key = key;
+        Ok(false)
+    }
+
+    // Adds the changed rows and the events after the cursor, and moves it past them. Returns an estimate of
+    // the bytes that remain.
+    fn add_delta_phase(&mut self, next: &mut TransferCursor) -> Result<u64, EngineError> {
+        // No later state of the shard needs the events that this replica has discarded or never had.
+        next.event = next.event.max(self.state.retained());
+        self.begin_round(next);
+        // The events of the next round come last, or busy writers could keep this round from ever ending.
+        self.add_events(next.round_until_event, next)?;
+        let rows_remaining = self.add_delta_rows(next)?;
+        let events_remaining = self.add_events(self.state.counter, next)?;
+        Ok(rows_remaining.saturating_add(events_remaining))
     }
 
     // Estimates what writers will change while this chunk is installed, so that the seal follows a small
@@ -210,13 +227,9 @@ impl<'r> ChunkBuilder<'r> {
         if !self.moving.sealed && bytes > LARGE_CHUNK_BYTES { bytes as u64 } else { 0 }
     }
 
-    // Adds the rows of one key space, starting at `key`. Returns the first key that did not fit.
-    fn add_base_rows(
-        &mut self,
-        key_space: KeySpace,
-        kind: RowKind,
-        key: &Bytes,
-    ) -> Result<Option<Bytes>, EngineError> {
+    // Adds the rows of one kind, starting at `key`. Returns the first key that did not fit.
+    fn add_base_rows(&mut self, kind: RowKind, key: &Bytes) -> Result<Option<Bytes>, EngineError> {
+        let key_space = key_space_of(kind);
         let rows = self.rows;
         for row in rows.scan(&self.prefix.key(key_space, &[key]), &self.prefix.key_space_end(key_space)) {
             let (key, value) = row?;
@@ -354,11 +367,7 @@ impl<'r> ChunkBuilder<'r> {
     }
 
     fn current_value(&self, change: &ChangeRow) -> Result<Option<Bytes>, EngineError> {
-        let key_space = match change.kind {
-            RowKind::Data => KeySpace::Data,
-            RowKind::Session => KeySpace::Session,
-        };
-        self.rows.get(&self.prefix.key(key_space, &[&change.key]))
+        self.rows.get(&self.prefix.key(key_space_of(change.kind), &[&change.key]))
     }
 
     fn fits(&self, key: &Bytes, value: Option<&Bytes>) -> bool {
@@ -419,6 +428,13 @@ impl<'r> ChunkBuilder<'r> {
             remaining_bytes,
             ..Chunk::default()
         }
+    }
+}
+
+fn key_space_of(kind: RowKind) -> KeySpace {
+    match kind {
+        RowKind::Data => KeySpace::Data,
+        RowKind::Session => KeySpace::Session,
     }
 }
 

@@ -58,27 +58,11 @@ impl ShardKv {
         if let Some(refusal) = self.refuse_unless_serving(shard) {
             return Ok(refusal);
         }
-        let mut others = StagedShards::new();
         if self.is_frozen() && !mutants::is_injected(Mutant::FreezeAtProposeOnly) {
-            return if write.op.is_read_only() && write.commit.is_none() && !self.is_fenced() {
-                let reply = self.shard_batch(rows, shard).stage(write, self, &mut others)?.0;
-                Ok(self.served_reply(shard, reply))
-            } else if let Some(refusal) = refuse_if_entry_is_full(rows, &self.options.limits) {
-                Ok(self.served_reply(shard, refusal))
-            } else {
-                // A small retry can read a large reply.
-                let reply = self.write_while_frozen(&*rows, write)?;
-                rows.charge(reply.results.iter().map(prost::Message::encoded_len).sum());
-                if reply.code() == Code::ReadOnly {
-                    return Ok(self.defer_keep_alive(rows, write)?.unwrap_or(reply));
-                }
-                Ok(reply)
-            };
+            return self.write_while_frozen(rows, write);
         }
-        self.free_keys(shard, write.op.key().into_iter(), write.now_ms);
-        for (shard, part) in &write.parts {
-            self.free_keys(*shard, part.keys(), write.now_ms);
-        }
+        self.release_holds_for_write(write);
+        let mut others = StagedShards::new();
         let mut batch = self.shard_batch(rows, shard);
         let (reply, is_executed) = batch.write(write, self, &mut others)?;
         if let Some(commit) = write.commit.as_ref().filter(|_| is_executed) {
@@ -142,67 +126,56 @@ impl ShardWriteBatch<'_, '_> {
             return self.stage(write, kv, others).map(|(reply, staged)| (reply, staged.is_some()));
         }
         let fingerprint = fingerprint(&write.op);
-        match self.lookup_session(write.id)? {
-            SessionLookup::New(before) => {
-                if before.is_none()
-                    && let Some(refusal) = self.admit_session(write.account)?
-                {
-                    return Ok((refusal, false));
-                }
-                self.evict_idempotency_records(write)?;
-                let lookup = self.lookup_idempotency_key(write, fingerprint)?;
-                let is_new = matches!(lookup, IdempotencyLookup::New(_));
-                let (reply, staged, new_record) = match lookup {
-                    IdempotencyLookup::New(id) => {
-                        let (reply, staged) = self.stage(write, kv, others)?;
-                        (reply, staged, id)
-                    }
-                    // The session stores this reply too, because it outlives the record.
-                    IdempotencyLookup::Repeat(reply) => (reply, Some(WriteStager::new(self).finish()), None),
-                    IdempotencyLookup::Refused(refusal) => return Ok((refusal, false)),
-                };
-                let Some(staged) = staged else { return Ok((reply, false)) };
-                if let Some(refusal) = self.admit_reply(write.account, before.as_ref(), &reply)? {
-                    return Ok((refusal, false));
-                }
-                if mutants::is_injected(Mutant::WrongGroupAfterApplying) && self.state.move_config().is_some()
-                {
-                    return staged
-                        .commit(self)
-                        .map(|()| (Reply::refused(Code::WrongGroup, "injected bug"), false));
-                }
-                let record = |batch: &mut Self| {
-                    batch.record_session(write, fingerprint, before, &reply)?;
-                    let Some(id) = new_record else { return Ok(()) };
-                    batch.record_idempotency_key(id, write.account, fingerprint, &reply)
-                };
-                // In an archived shard, the commit's events carry the recorded rows. The `HashOrder` mutant
-                // swaps the two steps at random, to make replicas diverge.
-                if self.is_archived() || mutants::hash_order() {
-                    record(self)?;
-                    staged.commit(self)?;
-                } else {
-                    staged.commit(self)?;
-                    record(self)?;
-                }
-                self.evict_sessions()?;
-                Ok((reply, is_new))
-            }
-            SessionLookup::Duplicate(row) => Ok((row.answer(write.id, fingerprint), false)),
-            SessionLookup::Refused(refusal) => Ok((refusal, false)),
+        let before = match self.lookup_session(write.id)? {
+            SessionLookup::New(before) => before,
+            SessionLookup::Duplicate(row) => return Ok((row.answer(write.id, fingerprint), false)),
+            SessionLookup::Refused(refusal) => return Ok((refusal, false)),
+        };
+        if before.is_none()
+            && let Some(refusal) = self.admit_session(write.account)?
+        {
+            return Ok((refusal, false));
         }
+        self.evict_idempotency_records(write)?;
+        let lookup = self.lookup_idempotency_key(write, fingerprint)?;
+        let is_new = matches!(lookup, IdempotencyLookup::New(_));
+        let (reply, staged, new_record) = match lookup {
+            IdempotencyLookup::New(id) => {
+                let (reply, staged) = self.stage(write, kv, others)?;
+                (reply, staged, id)
+            }
+            // The session stores this reply too, because it outlives the record.
+            IdempotencyLookup::Repeat(reply) => (reply, Some(WriteStager::new(self).finish()), None),
+            IdempotencyLookup::Refused(refusal) => return Ok((refusal, false)),
+        };
+        let Some(staged) = staged else { return Ok((reply, false)) };
+        if let Some(refusal) = self.admit_reply(write.account, before.as_ref(), &reply)? {
+            return Ok((refusal, false));
+        }
+        if mutants::is_injected(Mutant::WrongGroupAfterApplying) && self.state.move_config().is_some() {
+            return staged.commit(self).map(|()| (Reply::refused(Code::WrongGroup, "injected bug"), false));
+        }
+        let record = |batch: &mut Self| {
+            batch.record_session(write, fingerprint, before, &reply)?;
+            let Some(id) = new_record else { return Ok(()) };
+            batch.record_idempotency_key(id, write.account, fingerprint, &reply)
+        };
+        // In an archived shard, the commit's events carry the recorded rows. The `HashOrder` mutant swaps the
+        // two steps at random, to make replicas diverge.
+        if self.is_archived() || mutants::hash_order() {
+            record(self)?;
+            staged.commit(self)?;
+        } else {
+            staged.commit(self)?;
+            record(self)?;
+        }
+        self.evict_sessions()?;
+        Ok((reply, is_new))
     }
 
-    /// Advances the shard's replicated time to `now_ms` if that is later. 0 means that the leader does not
-    /// trust its clock.
-    pub(crate) fn advance_time(&mut self, now_ms: u64) {
-        self.has_timestamp = now_ms != 0;
-        self.state.time_ms = self.state.time_ms.max(self.state.to_replicated_ms(now_ms));
-    }
-
-    // Executes `write` and returns its reply and effects. A failed compare-and-set has empty effects but is
-    // still recorded in the session. A refusal has none (`None`) and is not recorded.
-    fn stage(
+    /// Executes `write` and returns its reply and effects. A failed compare-and-set has empty effects but is
+    /// still recorded in the session. A refusal has none (`None`) and is not recorded.
+    pub(crate) fn stage(
         &mut self,
         write: &ValidatedWrite,
         kv: &ShardKv,

@@ -13,7 +13,7 @@ use crate::api::op::{Append, CompareAndSet, Expected, Expire, Increment, KeepAli
 use crate::api::txn::{Condition, Intent};
 use crate::api::{Code, Compare, Op, Reply, RowKind, Txn, ValueType};
 use crate::collections::garbage_key_of;
-use crate::txn::Deadlines;
+use crate::expiry::Deadlines;
 use crate::validate::too_large;
 use crate::values::DataRow;
 use crate::write_batch::{RowLocation, ShardWriteBatch};
@@ -201,8 +201,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
     /// Returns whether all comparisons of `txn` hold. It must be called before any operation runs.
     pub(crate) fn all_hold(&mut self, txn: &Txn) -> Result<bool, EngineError> {
         let batch = self.batch;
-        if batch.state.grace_until_ms() != 0 && (1..batch.state.unix_time_ms()).contains(&txn.stale_after_ms)
-        {
+        if batch.state.is_stale(txn) {
             return Ok(txn.compares.is_empty());
         }
         for compare in &txn.compares {
@@ -278,7 +277,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
     }
 
     fn put(&mut self, put: &Put) -> Result<Reply, EngineError> {
-        let expires_at_ms = match self.expiry(put.ttl_ms, put.expires_at_ms) {
+        let expires_at_ms = match self.batch.new_deadline(put.ttl_ms, put.expires_at_ms) {
             Ok(at) => at,
             Err(refusal) => return Ok(refusal),
         };
@@ -316,7 +315,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
     fn increment(&mut self, increment: &Increment) -> Result<Reply, EngineError> {
         let Increment { key, delta, ttl_ms } = increment;
         let (old, expiry) = match self.live_row(key)? {
-            None => (Some(0), self.expiry(*ttl_ms, 0)),
+            None => (Some(0), self.batch.new_deadline(*ttl_ms, 0)),
             Some(row) => (parse_integer(&row.value), Ok(row.expires_at_ms)),
         };
         let Some(old) = old else {
@@ -341,7 +340,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
         let Some(row) = self.live_row(&expire.key)? else { return Ok(self.no_key()) };
         let value = row.value.clone();
         let value_type = row.value_type;
-        let written = match self.expiry(expire.ttl_ms, expire.expires_at_ms) {
+        let written = match self.batch.new_deadline(expire.ttl_ms, expire.expires_at_ms) {
             Ok(at_ms) => self.set_typed(&expire.key, value_type, Some((value, at_ms))),
             Err(refusal) => return Ok(refusal),
         };
@@ -358,7 +357,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
         if *expected_version != 0 && *expected_version != version {
             return Ok(Reply { code: Code::CompareFailed.into(), version, ..Reply::default() });
         }
-        let expires_at_ms = match self.expiry(*ttl_ms, 0) {
+        let expires_at_ms = match self.batch.new_deadline(*ttl_ms, 0) {
             Ok(at_ms) => at_ms,
             Err(refusal) => return Ok(refusal),
         };
@@ -389,7 +388,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
             return Ok(Reply { code: Code::CompareFailed.into(), version, ..Reply::default() });
         }
         match (&cas.new, version) {
-            (Some(new), _) => match self.expiry(cas.ttl_ms, 0) {
+            (Some(new), _) => match self.batch.new_deadline(cas.ttl_ms, 0) {
                 Ok(expires_at_ms) => Ok(self.set(&cas.key, Some((new.clone(), expires_at_ms)))),
                 Err(refusal) => Ok(refusal),
             },
@@ -397,22 +396,6 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
             // The key is absent, as expected, and stays absent. Nothing changes, so the counter does not
             // advance.
             (None, None) => Ok(Reply { version: self.counter, ..Reply::ok() }),
-        }
-    }
-
-    // Returns the replicated time at which a value written now expires, or 0 if it never does. Both forms
-    // need a timestamped command, because without one the shard's time may be hours old. A key with a TTL
-    // would expire as soon as the time advances, and one whose Unix expiry time has passed would stay.
-    fn expiry(&self, ttl_ms: u64, unix_ms: u64) -> Result<u64, Reply> {
-        match (ttl_ms, unix_ms) {
-            (0, 0) => Ok(0),
-            (0, at) if self.batch.has_timestamp => Ok(self.batch.state.to_replicated_ms(at)),
-            (ttl, _) if self.batch.has_timestamp => Ok(self.batch.state.time_ms.saturating_add(ttl)),
-            _ => Err(Reply::refused(
-                Code::NotReady,
-                "cannot set a TTL during clock skew: the leader's clock has jumped or differs from a quorum's; \
-                 check NTP on the nodes that `flotilla status` names",
-            )),
         }
     }
 

@@ -128,11 +128,6 @@ impl ShardKv {
 }
 
 impl ShardState {
-    /// Returns the replicated time that a command with the leader's time `now_ms` would advance the shard to.
-    pub(crate) fn time_at(&self, now_ms: u64) -> u64 {
-        self.time_ms.max(self.to_replicated_ms(now_ms))
-    }
-
     // Returns the feed, which starts at the present version if there was none.
     fn start_feed(&mut self) -> &mut FeedState {
         let counter = self.counter;

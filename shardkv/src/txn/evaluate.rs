@@ -7,10 +7,10 @@ use bytes::Bytes;
 use flotilla_types::limits::TXN_BYTES_MAX;
 use flotilla_types::{EngineError, IndexedWriteBatch, ShardId, shard_of_key};
 
-use super::Deadlines;
 use crate::api::op::Kind;
 use crate::api::txn::Evaluation;
 use crate::api::{Code, Op, Reply, Txn};
+use crate::expiry::Deadlines;
 use crate::state_machine::ShardKv;
 use crate::validate::ValidatedWrite;
 use crate::write_batch::ShardWriteBatch;

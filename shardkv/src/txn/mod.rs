@@ -54,15 +54,12 @@
 //! and a commit is refused if a shard without a vote has left. A frozen group refuses `Prepare` and commits,
 //! applies `Finish` and `Inquire`, and gives no proof of its freeze while it has an intent.
 
-mod deadlines;
 mod evaluate;
 mod open;
 mod participant;
 mod primary;
 mod read;
 
-pub(crate) use deadlines::Deadlines;
-pub use deadlines::is_expiry_conflict;
 pub(crate) use evaluate::StagedShards;
 pub use evaluate::merge_evaluations;
 pub(crate) use open::{OpenTxns, check_moved_txns, key_locked};
@@ -73,6 +70,6 @@ use crate::api::{Code, Reply};
 /// The retry delay suggested to a request that met a lock or a limit on open transactions.
 const RETRY_AFTER_MS: u64 = 10;
 
-fn retry_later(code: Code, message: String) -> Reply {
+pub(crate) fn retry_later(code: Code, message: String) -> Reply {
     Reply { retry_after_ms: RETRY_AFTER_MS, ..Reply::refused(code, message) }
 }

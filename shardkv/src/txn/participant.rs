@@ -10,11 +10,12 @@ use prost::Message;
 
 use super::evaluate::Work;
 use super::open::held_bytes;
-use super::{Deadlines, OpenTxns, key_locked, retry_later};
+use super::{OpenTxns, key_locked, retry_later};
 use crate::api::command::TxnResult;
 use crate::api::op::Kind;
 use crate::api::txn::{Finish, Intent, Prepare, PrepareVote, PrepareVotes, Resolution, Verdict};
 use crate::api::{Code, Op, Reply, Response, Txn};
+use crate::expiry::Deadlines;
 use crate::state_machine::ShardKv;
 use crate::validate::{too_large, validate_txn};
 use crate::write::refuse_if_entry_is_full;
@@ -65,7 +66,7 @@ impl ShardKv {
         let mut votes = Vec::with_capacity(parts.len());
         let mut created = Vec::with_capacity(parts.len());
         for (shard, part) in parts {
-            self.free_keys(shard, part.keys(), prepare.now_ms);
+            self.release_holds(shard, part.keys(), prepare.now_ms);
             let mut batch = self.shard_batch(rows, shard);
             let mut intents = self.served_txns(shard).into_iter().flat_map(|open| open.intents.values());
             // After a move, a repeated `Prepare` may find its intents in only some of its shards.

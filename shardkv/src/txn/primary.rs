@@ -42,7 +42,7 @@ impl ShardKv {
         };
         let reply = match self.refuse_unless_serving(write.shard) {
             Some(refusal) => Some(refusal),
-            None if self.is_frozen() => Some(self.write_while_frozen(rows, &write)?),
+            None if self.is_frozen() => Some(self.stored_reply_or_read_only(rows, &write)?),
             None => self.stored_reply(rows, &write)?,
         };
         Ok(reply.map_or(QueryResult::TxnEpoch(self.state(write.shard).txn_epoch), QueryResult::Reply))

@@ -13,10 +13,10 @@ use flotilla_types::clock::clock_jump_ms;
 use flotilla_types::mutants::{self, Mutant};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::retry_later;
 use crate::api::txn::Evaluation;
 use crate::api::{Code, Reply, Txn};
 use crate::state::{ShardState, VersionBound};
+use crate::txn::retry_later;
 use crate::values::DataRow;
 
 /// The number of those bounds. It is small because every write copies the shard's state.
@@ -34,7 +34,7 @@ pub(crate) struct Deadlines {
 }
 
 impl Deadlines {
-    pub(super) fn of(evaluation: &Evaluation) -> Self {
+    pub(crate) fn of(evaluation: &Evaluation) -> Self {
         Self { passed_ms: evaluation.passed_deadline_ms, next_ms: evaluation.next_deadline_ms }
     }
 
@@ -44,7 +44,7 @@ impl Deadlines {
     }
 
     /// Returns a refusal if the keys of `txn`, which have these deadlines, were not seen at one time.
-    pub(super) fn refusal(self, txn: &Txn, succeeded: bool) -> Option<Reply> {
+    pub(crate) fn refusal(self, txn: &Txn, succeeded: bool) -> Option<Reply> {
         let Self { passed_ms, next_ms } = self;
         // One key is enough to explain a failed comparison.
         let depends_on_all_keys = succeeded || !txn.else_ops.is_empty();
@@ -113,6 +113,12 @@ impl ShardState {
         if let Some(index) = self.bound_index(key) {
             self.removed_deadlines_ms[index] = self.removed_deadlines_ms[index].max(at_ms);
         }
+    }
+
+    /// Replaces all bounds with `removed_ms`, the latest deadline of any row that is gone, if there is one.
+    pub(crate) fn reset_deadline_bounds(&mut self, removed_ms: Option<u64>) {
+        self.removed_deadlines_ms = Vec::from_iter(removed_ms);
+        self.version_bounds.clear();
     }
 
     fn bound_index(&self, key: &[u8]) -> Option<usize> {

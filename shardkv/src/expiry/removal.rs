@@ -1,4 +1,4 @@
-//! The `Tick` and `Expire` commands, which advance a shard's replicated time and remove expired keys.
+//! The `Expire` command, which deletes the rows of expired keys, and the time at which it is due.
 
 use bytes::Bytes;
 use flotilla_types::keys::garbage_pages;
@@ -10,27 +10,17 @@ use crate::api::feed::{Event, EventKind};
 use crate::api::{Code, Reply, RowKind};
 use crate::collections::garbage_key_of;
 use crate::rows::{KeySpace, RowKey};
+use crate::state::ShardState;
 use crate::state_machine::{ShardKv, ok_reply};
 use crate::txn::OpenTxns;
 use crate::write_batch::ShardWriteBatch;
 
 impl ShardKv {
-    /// Advances a shard's replicated time, so that a read can report a key as expired.
-    pub(crate) fn tick(&mut self, rows: &mut IndexedWriteBatch<'_>, tick: Tick) -> Reply {
-        let shard = ShardId(tick.shard);
-        if let Some(refusal) = self.refuse_unless_serving(shard) {
-            return refusal;
-        }
-        // A read requested this tick before the freeze. Time must not advance now, so that read is answered
-        // at the time of the freeze.
-        if self.is_frozen() {
-            return self.served_reply(shard, ok_reply());
-        }
-        let mut batch = self.shard_batch(rows, shard);
-        batch.advance_time(tick.now_ms);
-        let state = batch.state;
-        self.store_shard(rows, shard, state);
-        self.served_reply(shard, ok_reply())
+    /// Returns the milliseconds from the leader's clock reading `now_ms` until `Expire` has work in
+    /// `shard`. Returns `None` if it has work now, if no key has a TTL, or if `now_ms` is 0.
+    pub fn next_expiry_in_ms(&self, shard: ShardId, now_ms: u64) -> Option<u64> {
+        let state = self.shards.get(shard).filter(|_| now_ms != 0)?;
+        state.next_expiry_ms.checked_sub(state.to_replicated_ms(now_ms)).filter(|ms| *ms > 0)
     }
 
     /// Advances a shard's time and deletes expired rows, up to `expire_keys_max` and `expire_bytes_max`.
@@ -58,6 +48,15 @@ impl ShardKv {
         let state = batch.state;
         self.store_shard(rows, shard, state);
         Ok(ok_reply())
+    }
+}
+
+impl ShardState {
+    /// Makes `Expire` due at `at_ms` at the latest, unless that is 0.
+    pub(crate) fn lower_next_expiry(&mut self, at_ms: u64) {
+        if at_ms != 0 && (self.next_expiry_ms == 0 || at_ms < self.next_expiry_ms) {
+            self.next_expiry_ms = at_ms;
+        }
     }
 }
 

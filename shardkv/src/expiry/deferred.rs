@@ -16,11 +16,10 @@ use flotilla_types::{EngineError, IndexedWriteBatch, Reader, Wire, shard_of_key}
 
 use crate::api::op::{KeepAlive, Kind};
 use crate::api::{Code, Reply};
-use crate::rows::{KeySpace, RowKey};
+use crate::rows::RowKey;
 use crate::state::GroupRow;
 use crate::state_machine::ShardKv;
 use crate::validate::ValidatedWrite;
-use crate::write_batch::read_data;
 use crate::write_stager::WriteStager;
 
 /// The most keys with a deferred keep-alive, which users [share](shares). The thaw rewrites them all in one
@@ -91,10 +90,7 @@ impl ShardKv {
     }
 
     fn is_too_large_to_defer(&self, rows: &dyn Reader, key: &Bytes) -> Result<bool, EngineError> {
-        let shard = shard_of_key(key, self.options.shards);
-        let state = self.state(shard);
-        let row_key = state.prefix(shard).key(KeySpace::Data, &[key]);
-        let row = if state.has_rows() { read_data(rows, &row_key)? } else { None };
+        let row = self.stored_row(rows, shard_of_key(key, self.options.shards), key)?;
         Ok(row.is_some_and(|row| key.len() + row.value.len() > ROW_BYTES_MAX))
     }
 
@@ -134,7 +130,7 @@ impl ShardKv {
     }
 
     /// Applies the deferred keep-alives, unless the group is still frozen.
-    pub(crate) fn apply_deferred_keep_alives(
+    pub(super) fn apply_deferred_keep_alives(
         &mut self,
         rows: &mut IndexedWriteBatch<'_>,
     ) -> Result<(), EngineError> {

@@ -1,8 +1,7 @@
 //! The `HoldExpiry` command, which stops the replicated time of single keys.
 //!
-//! Every command and read judges the expiry of a key by the *key's time*: that of its oldest hold, or else
-//! the shard's. A hold begins at the shard's time, so a key's time never goes back, and a hold may end at any
-//! position in the log.
+//! A hold begins at the shard's time, so a key's time never goes back, and a hold may end at any position in
+//! the log. A [grace period](super::grace) is stored as a hold too.
 //!
 //! | Request with a later timestamp | Meeting a held key                                   |
 //! |--------------------------------|------------------------------------------------------|
@@ -12,26 +11,20 @@
 //!
 //! The holder's own requests carry a timestamp from before its holds. An intent copies the holds of its keys,
 //! so that `Finish` does what the vote said. A seal, a freeze and a recovery end these holds.
-//!
-//! The *grace period* after a freeze or a fence is a hold on all keys of a shard, which has at most one.
-//! Every request with a timestamp before its end counts as its holder. New TTLs count from the shard's time.
-//! `GracePeriod` begins a short one if a continuous backup delays the renewal of a key that is nearly due.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use flotilla_types::shares::{self, Ledger};
-use flotilla_types::{IndexedWriteBatch, ShardId, shard_of_key};
+use flotilla_types::{ShardId, shard_of_key};
 
-use crate::api::{GracePeriod, Hold, HoldExpiry, QueryResult, Reply};
+use crate::api::{Hold, HoldExpiry, Reply};
 use crate::state::ShardState;
 use crate::state_machine::ShardKv;
-use crate::values::DataRow;
+use crate::validate::ValidatedWrite;
 
 /// The age at which `Expire` ends a hold whose leader has failed to. It exceeds the longest lease.
 const HOLD_MS_MAX: u64 = 10_000;
-/// For how long a fence, or freezes in quick succession, may keep a key alive after its deadline.
-pub(crate) const OVERDUE_MS_MAX: u64 = 60_000;
 /// The size of a shard's holds. They are part of its state, which is stored after each batch of writes.
 const HOLD_BYTES_MAX: u64 = 256 * 1024;
 /// What a hold counts beyond its hashes. It limits the number of holds in which a key is looked up.
@@ -79,60 +72,27 @@ impl ShardKv {
         Reply { time_ms: latest_ms, ..Reply::ok() }
     }
 
-    pub(crate) fn grace_period(&mut self, GracePeriod { shards, now_ms, grace_ms }: GracePeriod) -> Reply {
-        for shard in shards.into_iter().filter(|_| now_ms != 0) {
-            self.change_served(ShardId(shard), |state| {
-                state.time_ms = state.time_at(now_ms);
-                state.end_lapsed_holds();
-                state.begin_grace_period(now_ms, grace_ms, OVERDUE_MS_MAX);
-            });
-        }
-        Reply::ok()
-    }
-
-    /// Holds all keys for `grace_ms` from the leader's time `now_ms`, unless that is 0 or the group is still
-    /// frozen. Skips a shard if no key would expire meanwhile, or one may be overdue by `overdue_ms_max`.
-    pub(crate) fn begin_grace_period(
-        &mut self,
-        rows: &mut IndexedWriteBatch<'_>,
-        now_ms: u64,
-        grace_ms: u64,
-        overdue_ms_max: u64,
-    ) {
-        if now_ms == 0 || self.is_frozen() {
-            return;
-        }
-        for shard in self.expiring.iter().copied().collect::<Vec<_>>() {
-            let mut state = self.state(shard).clone();
-            state.begin_grace_period(now_ms, grace_ms, overdue_ms_max);
-            if state.holds != self.state(shard).holds {
-                self.store_shard(rows, shard, state);
-            }
+    /// Calls [`Self::release_holds`] for all keys of `write`.
+    pub(crate) fn release_holds_for_write(&mut self, write: &ValidatedWrite) {
+        self.release_holds(write.shard, write.op.key().into_iter(), write.now_ms);
+        for (shard, part) in &write.parts {
+            self.release_holds(*shard, part.keys(), write.now_ms);
         }
     }
 
-    /// Returns whether a key of `shard` may be due by the Unix time `at_ms`. It reads no row.
-    pub fn may_expire_by(&self, shard: ShardId, at_ms: u64) -> bool {
-        self.serves(shard) && {
-            let state = self.state(shard);
-            // `next_expiry_ms` omits the keys whose removal a hold delays.
-            !state.holds.is_empty() || (1..=state.to_replicated_ms(at_ms)).contains(&state.next_expiry_ms)
-        }
-    }
-
-    /// Applies [`ShardState::free_keys`] to `shard`, before a command uses `keys`.
-    pub(crate) fn free_keys<'k>(
+    /// Applies [`ShardState::release_holds`] to `shard`, before a command uses `keys`.
+    pub(crate) fn release_holds<'k>(
         &mut self,
         shard: ShardId,
         keys: impl Iterator<Item = &'k Bytes>,
         now_ms: u64,
     ) {
         if !self.state(shard).holds.is_empty() {
-            self.change_served(shard, |state| state.free_keys(keys, now_ms));
+            self.change_served(shard, |state| state.release_holds(keys, now_ms));
         }
     }
 
-    fn change_served(&mut self, shard: ShardId, change: impl FnOnce(&mut ShardState)) {
+    pub(super) fn change_served(&mut self, shard: ShardId, change: impl FnOnce(&mut ShardState)) {
         if self.serves(shard) {
             let mut state = self.state(shard).clone();
             change(&mut state);
@@ -147,44 +107,6 @@ impl ShardState {
         key_time_ms(&self.holds, key, self.time_ms)
     }
 
-    /// Returns the time of the keys that have no hold of their own. It never decreases.
-    pub(crate) fn expiry_time_ms(&self) -> u64 {
-        self.grace_hold().map_or(self.time_ms, |hold| hold.time_ms)
-    }
-
-    /// Returns the replicated time at which the grace period ends, or 0 if there is none.
-    pub(crate) fn grace_until_ms(&self) -> u64 {
-        self.grace_hold().map_or(0, |hold| hold.grace_until_ms)
-    }
-
-    fn grace_hold(&self) -> Option<&Hold> {
-        self.holds.iter().find(|hold| hold.grace_until_ms != 0)
-    }
-
-    /// Returns the time up to which keys are due for a read at the replicated time `now_ms`.
-    pub(crate) fn due_ms(&self, now_ms: u64) -> u64 {
-        if now_ms < self.grace_until_ms() { 0 } else { now_ms }
-    }
-
-    /// Returns the reply to a get that finds `row` live at `time_ms`. In a grace period, the key's time is
-    /// that of the freeze, so the remaining TTL counts from the shard's time instead, and the deadline is no
-    /// earlier than the end of the period.
-    pub(crate) fn read_row(&self, row: &DataRow, time_ms: u64) -> Reply {
-        let mut reply = row.read_at(time_ms, self.clock.offset_ms);
-        if self.grace_hold().is_some_and(|grace| row.expires_at_ms > grace.time_ms) {
-            let end_ms = row.expires_at_ms.max(self.grace_until_ms());
-            reply.ttl_ms = end_ms.saturating_sub(time_ms.max(self.time_ms)).max(1);
-            reply.expires_at_ms = end_ms.saturating_sub(self.clock.offset_ms);
-        }
-        reply
-    }
-
-    /// Returns the result of a read that finds `key` due, if a tick would not let it expire.
-    pub(crate) fn held_result(&self, key: &[u8]) -> Option<QueryResult> {
-        let holder = oldest_hold(&self.holds, key)?.holder;
-        Some(QueryResult::Held { key: Bytes::copy_from_slice(key), holder })
-    }
-
     /// Returns the holds of `keys`, without their other keys.
     pub(crate) fn holds_of<'k>(&self, keys: impl Iterator<Item = &'k Bytes>) -> Vec<Hold> {
         let mut holds = self.holds.clone();
@@ -197,7 +119,7 @@ impl ShardState {
     }
 
     /// Takes `keys` out of the holds that began before the leader's time `now_ms`.
-    pub(crate) fn free_keys<'k>(&mut self, keys: impl Iterator<Item = &'k Bytes>, now_ms: u64) {
+    pub(super) fn release_holds<'k>(&mut self, keys: impl Iterator<Item = &'k Bytes>, now_ms: u64) {
         if !self.holds.is_empty() {
             let now_ms = self.to_replicated_ms(now_ms);
             self.end_holds(|hold| (1..=now_ms).contains(&hold.grace_until_ms));
@@ -205,48 +127,28 @@ impl ShardState {
         }
     }
 
+    /// Ends all holds, including a grace period.
+    pub(crate) fn end_all_holds(&mut self) {
+        self.end_holds(|_| true);
+    }
+
     /// Ends the selected holds, and makes the keys that `Expire` has skipped for them due again.
-    pub(crate) fn end_holds(&mut self, is_selected: impl Fn(&Hold) -> bool) {
+    pub(super) fn end_holds(&mut self, is_selected: impl Fn(&Hold) -> bool) {
         if let Some(time_ms) = self.holds.iter().find(|hold| is_selected(hold)).map(|hold| hold.time_ms) {
             self.lower_next_expiry(time_ms.saturating_add(1));
             self.holds.retain(|hold| !is_selected(hold));
         }
     }
 
-    /// Ends all holds except a running grace period, whose keys still await their renewals.
-    pub(crate) fn end_holds_for_freeze(&mut self) {
-        let time_ms = self.time_ms;
-        self.end_holds(|hold| {
-            hold.grace_until_ms.min(hold.time_ms.saturating_add(OVERDUE_MS_MAX)) <= time_ms
-        });
-    }
-
     /// Ends the holds that have reached [`HOLD_MS_MAX`].
-    pub(crate) fn end_lapsed_holds(&mut self) {
+    pub(super) fn end_lapsed_holds(&mut self) {
         let time_ms = self.time_ms;
         self.end_holds(|hold| lapses_at_ms(hold) <= time_ms);
     }
 
     /// Makes `Expire` due when the next hold lapses. A shard with holds thus always counts as expiring.
-    pub(crate) fn schedule_end_of_holds(&mut self) {
+    pub(super) fn schedule_end_of_holds(&mut self) {
         self.lower_next_expiry(self.holds.iter().map(lapses_at_ms).min().unwrap_or(0));
-    }
-
-    fn begin_grace_period(&mut self, now_ms: u64, grace_ms: u64, overdue_ms_max: u64) {
-        let from_ms = self.to_replicated_ms(now_ms);
-        let grace_until_ms = from_ms.saturating_add(grace_ms).max(self.grace_until_ms());
-        let time_ms = self.expiry_time_ms();
-        // Without holds, `next_expiry_ms` covers the keys that `Expire` has skipped.
-        let mut state = self.clone();
-        state.end_holds(|_| true);
-        let deadlines = from_ms.saturating_sub(overdue_ms_max)..grace_until_ms;
-        if state.is_serving() && deadlines.contains(&state.next_expiry_ms.max(time_ms)) {
-            // Older holds stay, because their keys may be due already. It replaces all others.
-            state.holds.extend(self.holds.iter().take_while(|hold| hold.time_ms < time_ms).cloned());
-            state.holds.push(Hold { time_ms, grace_until_ms, ..Hold::default() });
-            state.schedule_end_of_holds();
-            *self = state;
-        }
     }
 
     fn advance_holds(&mut self, holder: u64, hashes: &BTreeSet<KeyHash>, now_ms: u64) {
@@ -286,11 +188,11 @@ impl ShardState {
 }
 
 /// Returns the time of `key` in a shard that has these holds and the time `shard_ms`.
-pub(crate) fn key_time_ms(holds: &[Hold], key: &[u8], shard_ms: u64) -> u64 {
+pub(super) fn key_time_ms(holds: &[Hold], key: &[u8], shard_ms: u64) -> u64 {
     oldest_hold(holds, key).map_or(shard_ms, |hold| hold.time_ms)
 }
 
-fn oldest_hold<'h>(holds: &'h [Hold], key: &[u8]) -> Option<&'h Hold> {
+pub(super) fn oldest_hold<'h>(holds: &'h [Hold], key: &[u8]) -> Option<&'h Hold> {
     let hash = (!holds.is_empty()).then(|| hash(key))?;
     holds.iter().find(|hold| hold.grace_until_ms != 0 || contains(hold, &hash))
 }
