@@ -4,14 +4,16 @@
 #![allow(clippy::disallowed_methods, reason = "only the library is pure")]
 
 use std::error::Error;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use prost_build::{Config, Module};
 use protox::prost_reflect::prost_types::FileDescriptorProto;
 use protox::prost_reflect::prost_types::field_descriptor_proto::Label;
 
 /// The files that, with their imports, make up the packages of this crate.
-const FILES: [&str; 4] = ["kv.proto", "txn.proto", "ctrl.proto", "migration.proto"];
+const FILES: [&str; 2] = ["kv_command.proto", "ctrl_command.proto"];
+/// The directories that hold them. `proto` is a symbolic link, so that `cargo package` includes its files.
+const DIRECTORIES: [&str; 2] = ["internal", "proto"];
 
 /// A message field whose comment ends with this sentence is not an `Option` in Rust. It is always encoded,
 /// and decodes as the default value if it is missing.
@@ -21,8 +23,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut config = Config::new();
     config.bytes([".flotilla.kv", ".flotilla.migration"]).btree_map(["."]);
     config.extern_path(".flotilla.ctrl.v1.ShardConfig", "::flotilla_types::ShardConfig");
-    // Most commands are not scans, and should stay small.
-    config.boxed(".flotilla.kv.v1.CommandRequest.scan");
+    // These fields are large and rarely set, and their messages should stay small.
+    config.boxed("CommandRequest.scan").boxed("Write.commit").boxed("Response.txn.committed");
+    config.boxed("Chunk.last").boxed("Recover.step.begin").boxed("RestoreAction.standby");
     // These hold token hashes, which the `Debug` implementations in `ctrl/access.rs` keep out of logs.
     config.skip_debug(["TokenRecord", "NewUser", "NewToken", "AccessChange"]);
     for message in ["AttemptId", "IntentId", "Compensation", "Holder"] {
@@ -30,9 +33,11 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
 
     let mut requests = Vec::new();
-    // `proto` is a symbolic link, so that `cargo package` includes the files.
-    for mut file in protox::compile(FILES, ["proto"])?.file {
-        println!("cargo:rerun-if-changed=proto/{}", file.name());
+    for mut file in protox::compile(FILES, DIRECTORIES)?.file {
+        let paths = DIRECTORIES.map(|directory| Path::new(directory).join(file.name()));
+        if let Some(path) = paths.iter().find(|path| path.exists()) {
+            println!("cargo:rerun-if-changed={}", path.display());
+        }
         mark_required_fields(&mut file);
         // The registry is also shown as JSON.
         if file.name() == "registry.proto" {

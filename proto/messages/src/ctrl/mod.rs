@@ -15,14 +15,10 @@ mod registry_delta;
 mod response;
 pub mod settings;
 
-mod generated {
-    #![allow(clippy::all, clippy::pedantic)]
-    include!(concat!(env!("OUT_DIR"), "/flotilla.ctrl.v1.rs"));
-}
-
-pub use command::Command;
 pub use flotilla_types::ShardConfig;
 pub use generated::*;
 pub use query::{ConfigLookup, ControllerStatus, Query, QueryResult};
 pub use recovery::{RecoveryAction, RecoveryPhase};
 pub use redundancy::{FAULT_TOLERANT_REPLICAS_MIN, Weakness};
+
+use crate::generated::ctrl::v1 as generated;

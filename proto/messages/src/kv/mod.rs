@@ -12,9 +12,7 @@ mod clock;
 pub mod command;
 pub mod feed;
 pub mod freeze;
-mod hold;
 mod idempotency;
-mod key_sets;
 pub mod op;
 mod query;
 pub mod recovery;
@@ -24,19 +22,9 @@ mod transfer;
 pub mod txn;
 mod value_type;
 
-mod generated {
-    #![allow(clippy::all, clippy::pedantic)]
-    include!(concat!(env!("OUT_DIR"), "/flotilla.kv.v1.rs"));
-}
-
-pub use clock::{ResetClock, ShardClock, TimeRange};
-pub use command::{Command, Response};
 pub use generated::*;
-pub use hold::{GracePeriod, Hold, HoldExpiry};
 pub use idempotency::{IDEMPOTENCY_CALL_MAX, IDEMPOTENCY_KEY_BYTES_MAX, IDEMPOTENCY_WINDOW};
-pub use key_sets::{PrefixId, TrackPrefixes, TrackedPrefix};
 pub use query::{LockMode, Query, QueryResult, ScanPage, ScanQuery};
-pub use transfer::ROUNDS_SEALED;
-pub use transfer::{
-    Chunk, ExpiringKey, FinalShardState, Removal, Row, RowKind, SideloadedRows, TransferReply,
-};
+pub use transfer::{ROUNDS_SEALED, TransferReply};
+
+use crate::generated::kv::v1 as generated;

@@ -15,8 +15,8 @@ use flotilla_types::{ShardId, shard_of_key};
 
 pub use super::generated::compare::Condition;
 pub use super::generated::{
-    AttemptId, Compare, Evaluation, Finish, Inquire, IntentId, Prepare, PrepareVote, ReadVote, Resolution,
-    Txn, Verdict,
+    AttemptId, Commit, Compare, Decision, Evaluation, Finish, Inquire, Intent, IntentId, Prepare,
+    PrepareVote, PrepareVotes, ReadVote, Resolution, Txn, Verdict,
 };
 use super::op::Kind;
 use super::{Op, Reply, Unchanged};
@@ -146,59 +146,6 @@ impl Evaluation {
     }
 }
 
-/// A participant's record of a prepared attempt. It locks the keys of `part` until it is finished.
-#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
-pub struct Intent {
-    /// The prepare number.
-    #[prost(uint64, tag = "1")]
-    pub number: u64,
-    /// The attempt whose `Prepare` created this intent.
-    #[prost(message, required, tag = "2")]
-    pub attempt: AttemptId,
-    /// The participant's comparisons and operations.
-    #[prost(message, required, tag = "3")]
-    pub part: Txn,
-    /// Whether the comparisons held.
-    #[prost(bool, tag = "4")]
-    pub compares_hold: bool,
-    /// The shard's replicated time when the locks were taken. The chosen branch is applied at this time.
-    #[prost(uint64, tag = "5")]
-    pub time_ms: u64,
-    /// [`Prepare::now_ms`].
-    #[prost(uint64, tag = "6")]
-    pub prepared_at_ms: u64,
-    /// The shard's write counter when the locks were taken. The next versions are reserved for the writes.
-    #[prost(uint64, tag = "7")]
-    pub counter: u64,
-    /// The keys that had a TTL and had not expired. They are locked exclusively even if they are only read.
-    #[prost(bytes = "bytes", repeated, tag = "8")]
-    pub expiring_keys: Vec<Bytes>,
-    /// The earliest expiry time of a locked row, or 0 if none has one.
-    #[prost(uint64, tag = "9")]
-    pub next_expiry_ms: u64,
-    /// The total size of the stored values of the locked keys.
-    #[prost(uint32, tag = "10")]
-    pub touched_bytes: u32,
-    /// The shard's replicated time minus Unix time when the locks were taken, in milliseconds.
-    #[prost(uint64, tag = "11")]
-    pub offset_ms: u64,
-    /// [`Prepare::account`].
-    #[prost(fixed64, tag = "12")]
-    pub account: u64,
-    /// Whether the shard had a change feed, so that the expiry of a row that is replaced takes a version.
-    #[prost(bool, tag = "13")]
-    pub was_watched: bool,
-    /// The holds that the keys had when the locks were taken. They override `time_ms` for their keys.
-    #[prost(message, repeated, tag = "14")]
-    pub holds: Vec<super::Hold>,
-    /// The vote's [`Evaluation::passed_deadline_ms`].
-    #[prost(uint64, tag = "15")]
-    pub passed_deadline_ms: u64,
-    /// The vote's [`Evaluation::next_deadline_ms`].
-    #[prost(uint64, tag = "16")]
-    pub next_deadline_ms: u64,
-}
-
 impl Intent {
     /// Returns the id of this intent of `shard`.
     pub fn id(&self, shard: ShardId) -> IntentId {
@@ -209,42 +156,6 @@ impl Intent {
     pub fn conflict(&self, shard: ShardId) -> LockConflict {
         LockConflict { intent: self.id(shard), primary: ShardId(self.attempt.primary) }
     }
-}
-
-/// A group's answer to [`Prepare`].
-#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
-pub struct PrepareVotes {
-    /// The vote of each shard, in ascending order.
-    #[prost(message, repeated, tag = "1")]
-    pub votes: Vec<PrepareVote>,
-}
-
-/// The part of a write that makes it the commit of a transaction across groups.
-#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
-pub struct Commit {
-    /// The attempt that collected the votes.
-    #[prost(message, required, tag = "1")]
-    pub attempt: AttemptId,
-    /// The vote of each participant, in ascending order of shards. The commit itself writes all other shards.
-    #[prost(message, repeated, tag = "2")]
-    pub votes: Vec<PrepareVote>,
-    /// Earlier attempts whose decisions are to be deleted, as by [`Finish::forget`].
-    #[prost(message, repeated, tag = "3")]
-    pub forget: Vec<AttemptId>,
-}
-
-/// The primary's record of a committed attempt. It is kept until every participant has finished.
-#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
-pub struct Decision {
-    /// The attempt that was committed.
-    #[prost(message, required, tag = "1")]
-    pub attempt: AttemptId,
-    /// `Then` or `Else`.
-    #[prost(enumeration = "Verdict", tag = "2")]
-    pub verdict: i32,
-    /// The intents that voted. Any other intent of the attempt is aborted.
-    #[prost(message, repeated, tag = "3")]
-    pub intents: Vec<IntentId>,
 }
 
 /// An intent whose lock a request must wait for.

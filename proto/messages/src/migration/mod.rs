@@ -28,12 +28,6 @@ pub mod schedule;
 pub mod state;
 pub mod view;
 
-mod generated {
-    #![allow(clippy::all, clippy::pedantic)]
-    include!(concat!(env!("OUT_DIR"), "/flotilla.migration.v1.rs"));
-}
-
-pub use command::Command;
 pub use cutover::CutoverState;
 pub use file::FileStage;
 pub use generated::*;
@@ -42,3 +36,5 @@ pub use options::{FreezeUntil, validate_credentials_name};
 pub use refusal::{CommandError, Refusal, RefusalKind};
 pub use restore::RestoreOutcome;
 pub use state::{Transition, UnknownStateError};
+
+use crate::generated::migration::v1 as generated;
