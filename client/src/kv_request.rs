@@ -29,8 +29,8 @@ pub(crate) struct CommandCall<'a> {
     pub clock: &'a SessionClock,
     /// The shard's time in the latest reply, or 0 if that had none.
     pub shard_time_ms: AtomicU64,
-    /// Whether a node has run out of time during a slow transfer, or behind large requests. Only then does an
-    /// attempt get time for the largest reads, because that also lets it wait longer for locks.
+    /// Whether a reply had `slow_transfer` set. Later attempts then get a timeout that suffices for the
+    /// largest transaction. The first does not, because a longer timeout also lengthens its wait for locks.
     pub has_slow_participant: AtomicBool,
 }
 

@@ -25,7 +25,8 @@ pub fn refuse_nodes(routes: Routes, identity: &NodeIdentity) -> Routes {
     refuse_if(routes, explanation, |request| request.headers().contains_key(FROM_NODE_METADATA))
 }
 
-/// Returns the peer port's `routes`, which now refuse the calls with which Flotilla's clients begin.
+/// Wraps the peer port's `routes` so that they refuse `GetStatus` and `Query` from Flotilla's client library.
+/// A client makes one of these calls first, so it learns at once that it has the wrong port.
 pub fn refuse_clients(routes: Routes, identity: &NodeIdentity) -> Routes {
     let explanation = format!(
         "is the peer address of node {}, which is only for other nodes; put its client address, {}, in \

@@ -184,7 +184,8 @@ pub(super) struct Overlay {
     /// contradicted its guesses.
     is_run_valid: bool,
     observed: HashMap<Bytes, (Need, Observed)>,
-    /// The observations of an earlier run that held at one instant after the latest load.
+    /// A copy of `observed` from when a transaction confirmed all its keys at once. The next load clears it.
+    /// A run that writes nothing and observes no more than this needs no further transaction.
     validated: HashMap<Bytes, (Need, Observed)>,
     /// The size of the observed keys. A script makes up its keys, so its request does not bound them.
     observed_bytes: usize,

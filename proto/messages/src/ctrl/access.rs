@@ -233,7 +233,8 @@ impl fmt::Display for Grant {
 /// Describes the change for an audit log, without any hash.
 impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The change may be invalid, so the output is bounded and omits whatever is not a name.
+        // The change has not been validated, so a name may be huge or be a misplaced token. The output has
+        // only valid names, and no more roles or grants than the limits allow.
         fn name(name: &str) -> &str {
             if check_name("", name).is_ok() { name } else { "(invalid)" }
         }
