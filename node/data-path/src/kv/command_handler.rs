@@ -24,7 +24,6 @@ use super::parked::{ParkState, ParkedRequests, wait_for_thaw};
 use super::reply::{denied, invalid, timed_out, wrong_leader};
 use super::shares::{Activity, PoolShares};
 use super::test_hooks::TestHooks;
-use super::txn::count;
 use crate::NodeContext;
 use crate::load::OpClass;
 
@@ -111,7 +110,7 @@ impl RoutedCommand {
         self.time_at(WAIT_TENTHS)
     }
 
-    fn is_write(&self) -> bool {
+    pub fn is_write(&self) -> bool {
         !self.op.is_read_only()
     }
 }
@@ -156,18 +155,24 @@ impl CommandHandler {
         };
         loop {
             let reply = self.execute(&mut routed).await;
-            let is_short_freeze = reply.code() == Code::ReadOnly && reply.retry_after_ms > 0;
-            if is_short_freeze && !routed.group.machine().is_frozen() {
-                // Another group of a transaction is frozen, and nothing here signals its thaw.
-                let retry_at = Instant::now() + Duration::from_millis(reply.retry_after_ms);
-                sleep_until(retry_at.min(routed.wait_deadline())).await;
-            }
-            let should_wait = is_short_freeze && Instant::now() < routed.wait_deadline();
-            if !should_wait || !self.park_until_thaw(&routed).await {
+            if !self.wait_for_short_freeze(&routed, &reply).await {
                 self.record_command(&routed, &reply, Instant::now());
                 return reply;
             }
         }
+    }
+
+    /// Waits for the thaw if a short freeze is the reason for `reply`, and returns whether to retry.
+    async fn wait_for_short_freeze(&self, routed: &RoutedCommand, reply: &Reply) -> bool {
+        if reply.code() != Code::ReadOnly || reply.retry_after_ms == 0 {
+            return false;
+        }
+        if !routed.group.machine().is_frozen() {
+            // Another group of a transaction is frozen, and nothing here signals its thaw.
+            let retry_at = Instant::now() + Duration::from_millis(reply.retry_after_ms);
+            sleep_until(retry_at.min(routed.wait_deadline())).await;
+        }
+        Instant::now() < routed.wait_deadline() && self.park_until_thaw(routed).await
     }
 
     /// Parks a write until its group thaws, and returns whether to retry it.
@@ -312,67 +317,67 @@ impl CommandHandler {
         Reply { gid: gid.get(), ..Reply::refused(Code::WrongLeader, message) }
     }
 
+    /// Attempts a command, and again after each election or cutover for which it is worth waiting.
     pub(super) async fn execute_with_retry(&self, routed: &mut RoutedCommand) -> Reply {
-        let gid = routed.gid();
-        let shard = routed.shard;
-        let is_write = routed.is_write();
-        let _ticket = if is_write && self.is_reserved(routed) {
-            count(&self.context.transactions.counters().reservation_waits);
-            match Box::pin(self.wait_for_reservations(routed)).await {
-                Ok(ticket) => Some(ticket),
-                Err(refusal) => return Reply { gid: gid.get(), ..refusal },
-            }
-        } else {
-            None
+        let _ticket = match self.wait_if_reserved(routed).await {
+            Ok(ticket) => ticket,
+            Err(refusal) => return refusal,
         };
-        if let Some(OpKind::Txn(txn)) = &routed.op.kind {
-            Box::pin(self.throttle_txn(gid, txn, routed.deadline)).await;
-        } else if is_write {
-            self.context.moves.write_throttle.wait(gid, shard, routed.deadline).await;
-        }
+        self.wait_if_throttled(routed).await;
         let mut state = ParkState::default();
         loop {
-            let mut reply = if let Some(OpKind::Get(get)) = &routed.op.kind {
-                self.get(routed, get).await
-            } else if self.needs_coordinator(routed) {
-                Box::pin(self.coordinate(routed)).await
-            } else if super::quota::reads_and_writes(&routed.op) {
-                self.write_with_gets(routed).await
-            } else {
-                self.write_single(routed).await
-            };
+            let mut reply = self.attempt(routed).await;
             // A shard of the transaction has left the group, so it now needs a coordinator.
             if reply.code() == Code::OutDated && Instant::now() < routed.wait_deadline() {
                 continue;
             }
             if !is_transient(&reply) || Instant::now() >= routed.wait_deadline() {
-                if !is_write {
+                if !routed.is_write() {
                     self.context.transactions.reservations().report_polls(&routed.op, &mut reply);
                 }
                 return reply;
             }
-            let group = &routed.group;
-            let code = reply.code();
-            if code == Code::WrongLeader
-                && let Some(next) = group.pending_leader()
+            if reply.code() == Code::WrongLeader
+                && let Some(next) = routed.group.pending_leader()
             {
-                return wrong_leader(gid, Some(next));
+                return wrong_leader(routed.gid(), Some(next));
             }
-            let should_retry = async {
-                match code {
-                    Code::WrongLeader => self.parked.wait_for_leader(group, &mut state).await,
-                    _ => {
-                        self.parked
-                            .wait_for_shard(group, shard, &self.context.moves.cutovers, is_write, &mut state)
-                            .await
-                    }
-                }
-            };
             // The refusal says that nothing was applied, which a timeout would not.
-            if timeout_at(routed.wait_deadline(), Box::pin(should_retry)).await != Ok(true) {
+            let should_retry = Box::pin(self.park(routed, reply.code(), &mut state));
+            if timeout_at(routed.wait_deadline(), should_retry).await != Ok(true) {
                 return reply;
             }
         }
+    }
+
+    /// Delays a write to a moving shard whose copy cannot keep up with its writers.
+    async fn wait_if_throttled(&self, routed: &RoutedCommand) {
+        if let Some(OpKind::Txn(txn)) = &routed.op.kind {
+            Box::pin(self.throttle_txn(routed.gid(), txn, routed.deadline)).await;
+        } else if routed.is_write() {
+            self.context.moves.write_throttle.wait(routed.gid(), routed.shard, routed.deadline).await;
+        }
+    }
+
+    async fn attempt(&self, routed: &mut RoutedCommand) -> Reply {
+        if let Some(OpKind::Get(get)) = &routed.op.kind {
+            self.get(routed, get).await
+        } else if self.needs_coordinator(routed) {
+            Box::pin(self.coordinate(routed)).await
+        } else if super::quota::reads_and_writes(&routed.op) {
+            self.write_with_gets(routed).await
+        } else {
+            self.write_single(routed).await
+        }
+    }
+
+    /// Parks a command after a [transient](is_transient) `refusal`, and returns whether to retry it.
+    async fn park(&self, routed: &RoutedCommand, refusal: Code, state: &mut ParkState) -> bool {
+        if refusal == Code::WrongLeader {
+            return self.parked.wait_for_leader(&routed.group, state).await;
+        }
+        let cutovers = &self.context.moves.cutovers;
+        self.parked.wait_for_shard(&routed.group, routed.shard, cutovers, routed.is_write(), state).await
     }
 }
 

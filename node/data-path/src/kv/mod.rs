@@ -11,19 +11,19 @@
 //! are not forwarded between nodes: the client retries.
 //!
 //! A write is acknowledged after it has been committed and applied. If its deadline passes first, the reply
-//! is `Timeout`, and the write may still be applied. During an election or a cutover, `parked` holds a
+//! is `Timeout`, and the write may still be applied. During an election or a cutover, `parked` keeps a
 //! refused request briefly and retries it, which saves the client a backoff.
 //!
-//! `txn` coordinates the transactions that span groups or only read. `lock_queue` holds any request that
-//! meets one of their locks. `reservations` holds the writes to keys that a gateway has reserved.
+//! `txn` coordinates the transactions that span groups or only read. `lock_queue` delays any request that
+//! meets one of their locks. `reservations` delays the writes to keys that a gateway has reserved.
 //!
 //! `watch` serves the long polls of watchers.
 //!
 //! This layer decides nothing about data or ownership. It may reject a request early, but only with the reply
 //! that the state machine would give. `reply` converts Raft errors into replies.
 //!
-//! `quota` keeps one client's reads from taking the node's memory or CPU, and `expiry` does the same for the
-//! removal of expired keys.
+//! `quota` keeps one client's reads from taking the node's memory or CPU. `expiry` proposes the commands that
+//! let keys expire.
 
 pub mod command_handler;
 pub mod expiry;

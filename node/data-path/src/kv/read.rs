@@ -1,20 +1,20 @@
 //! The read path: point reads and scans, linearizable unless the client asks for a stale read.
 
-use flotilla_proto::kv_v1::{Code, Command, Consistency, Contender, Get, Reply, ScanPage, command};
+use flotilla_proto::kv_v1::{Code, Consistency, Contender, Get, Reply, ScanPage};
 use flotilla_raft_store::Group;
 use flotilla_server::auth::Permission;
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::txn::LockConflict;
 use flotilla_shardkv::api::{LockMode, Query, QueryResult, ScanQuery};
+use flotilla_types::GroupId;
 use flotilla_types::keys::is_reserved;
 use flotilla_types::shares::Account;
-use flotilla_types::{GroupId, ShardId};
 use tokio::time::Instant;
 
 use super::command_handler::{CommandHandler, RoutedCommand, WAIT_TENTHS, timeout};
+use super::expiry::DueKeys;
 use super::lock_queue::hide_key_locked;
-use super::reply::{denied, propose_refusal, read_refusal};
-use super::reservations::end_holds;
+use super::reply::{denied, read_refusal};
 use super::shares::Activity;
 use crate::code_probe;
 use crate::load::OpClass;
@@ -127,11 +127,7 @@ pub(super) fn value_bytes_max<T>(request: &tonic::Request<T>) -> usize {
 }
 
 /// Runs a query on the local replica, after a ReadIndex round unless the read is stale.
-///
-/// A read that would be the first to see a key expire first commits a `Tick` command, which advances the
-/// shard's replicated time, so that every later read sees the expiry too. One for each shard is enough,
-/// because that time never goes back. If the key is held, a `contender` waits for the holder, and the read
-/// then ends the hold.
+/// If it finds a key due, it commits the key's expiry and runs again.
 pub(super) async fn read(
     handler: &CommandHandler,
     group: &Group<ShardKv>,
@@ -144,11 +140,7 @@ pub(super) async fn read(
     let now_ms = if stale { 0 } else { group.command_timestamp().await };
     let reservations = handler.context.transactions.reservations();
     let now_ms = reservations.timestamp(gid, contender.and_then(|contender| contender.holder), now_ms);
-    let tick = |shard: ShardId| Command {
-        kind: Some(command::Kind::Tick(command::Tick { shard: shard.get(), now_ms })),
-    };
-    let mut held_since: Option<Instant> = None;
-    let mut previous: Vec<Command> = Vec::new();
+    let mut due = DueKeys::default();
     loop {
         if !stale {
             handler.hooks.faults.hit(code_probe::READ_INDEX_REQUESTED);
@@ -157,28 +149,9 @@ pub(super) async fn read(
         let result =
             super::quota::read_local(&handler.quota, &handler.context.env.spawner, group, query(now_ms))
                 .await?;
-        let commands: Vec<Command> = match result {
-            QueryResult::NeedsTick(shards) => shards.into_iter().map(tick).collect(),
-            QueryResult::Held { key, holder } => {
-                if let Some(contender) = contender {
-                    // The waits for several holds share one limit.
-                    let held_for = held_since.get_or_insert_with(Instant::now).elapsed();
-                    let held_ms = u32::try_from(held_for.as_millis()).unwrap_or(u32::MAX);
-                    let contender =
-                        Contender { age_ms: contender.age_ms.saturating_add(held_ms), ..contender };
-                    let waited = Box::pin(reservations.wait_to_expire(gid, &contender, &key)).await;
-                    waited.map_err(|refusal| Reply { gid: gid.get(), ..hide_key_locked(refusal) })?;
-                }
-                vec![end_holds(holder)]
-            }
-            result => return Ok(result),
-        };
-        // Commands that had no effect must not fill the log.
-        if commands == previous {
-            let message = "the expiry of a key could not be committed: retry";
-            return Err(Reply { gid: gid.get(), ..Reply::refused(Code::NotReady, message) });
+        if !matches!(result, QueryResult::NeedsTick(_) | QueryResult::Held { .. }) {
+            return Ok(result);
         }
-        previous.clone_from(&commands);
-        group.propose_many(commands).await.map_err(|error| propose_refusal(gid, error))?;
+        Box::pin(due.expire(reservations, group, contender, now_ms, result)).await?;
     }
 }

@@ -19,7 +19,6 @@
 mod pause;
 mod polls;
 mod quotas;
-mod retry;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -504,6 +503,19 @@ impl CommandHandler {
         Ok(omitted.into_iter().collect())
     }
 
+    /// Delays a write while it [is reserved](Self::is_reserved). The caller keeps the ticket until it ends.
+    pub(super) async fn wait_if_reserved(
+        &self,
+        routed: &RoutedCommand,
+    ) -> Result<Option<Box<Ticket>>, Reply> {
+        if !routed.is_write() || !self.is_reserved(routed) {
+            return Ok(None);
+        }
+        super::txn::count(&self.context.transactions.counters().reservation_waits);
+        let waited = Box::pin(self.wait_for_reservations(routed)).await;
+        waited.map(Some).map_err(|refusal| Reply { gid: routed.gid().get(), ..refusal })
+    }
+
     /// Returns whether a write must wait for a reservation on this node.
     pub(super) fn is_reserved(&self, routed: &RoutedCommand) -> bool {
         self.context
@@ -514,9 +526,8 @@ impl CommandHandler {
             && routed.group.is_leader()
     }
 
-    /// Holds a write that [is reserved](Self::is_reserved). The next holder lets it go first while it keeps
-    /// the ticket.
-    pub(super) async fn wait_for_reservations(&self, routed: &RoutedCommand) -> Result<Box<Ticket>, Reply> {
+    /// Returns the write's ticket in the lock queue, with which it goes before the next holder.
+    async fn wait_for_reservations(&self, routed: &RoutedCommand) -> Result<Box<Ticket>, Reply> {
         let memory = take_memory(&self.pools, routed.account, routed.op.footprint());
         let (_charge, permit) = memory.ok_or_else(key_reserved)?;
         let ticket =
@@ -536,7 +547,7 @@ fn take_memory(pools: &PoolShares, account: Account, bytes: usize) -> Option<(Ch
     Some((charge, pools.memory.pool(Share::ThawWaits).try_acquire(bytes.max(REQUEST_BYTES_MIN))?))
 }
 
-fn written_keys(op: &Op) -> impl Iterator<Item = &Bytes> {
+pub(super) fn written_keys(op: &Op) -> impl Iterator<Item = &Bytes> {
     let branches = match &op.kind {
         Some(Kind::Txn(txn)) => [txn.then_ops.as_slice(), txn.else_ops.as_slice()],
         _ => [std::slice::from_ref(op), Default::default()],

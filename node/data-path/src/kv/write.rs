@@ -84,17 +84,13 @@ impl CommandHandler {
         let mut charges = Vec::new();
         let machine = group.machine();
         let disk_full = crate::disk::write_refusal(&group);
+        let reservations = self.context.transactions.reservations();
         for routed in writes.iter_mut() {
-            let write = routed.to_write(self.context.transactions.reservations().timestamp(
-                gid,
-                routed.holder,
-                now_ms,
-            ));
-            routed.reply = self.cutover_refusal(&machine, routed);
-            routed.reply = routed.reply.take().or_else(|| freeze_refusal(&machine, routed, &write));
-            if routed.reply.is_none() && disk_full.is_some() && is_new_data(&machine, routed) {
-                routed.reply.clone_from(&disk_full);
-            }
+            let write = routed.to_write(reservations.timestamp(gid, routed.holder, now_ms));
+            routed.reply = self
+                .cutover_refusal(&machine, routed)
+                .or_else(|| freeze_refusal(&machine, routed, &write))
+                .or_else(|| disk_full.as_ref().filter(|_| is_new_data(&machine, routed)).cloned());
             if routed.reply.is_none() && routed.account != UNMETERED {
                 match self.pools.charge(Activity::Write, routed.account, routed.op.footprint()) {
                     Ok(charge) => charges.push(charge),
@@ -115,14 +111,7 @@ impl CommandHandler {
             Ok(responses) => {
                 for (routed, response) in proposed.zip(responses) {
                     let reply = applied_reply(gid, Ok(response));
-                    self.hooks.on_applied(routed, &reply);
-                    log_refused_keep_alive(&reply);
-                    if reply.code() == Code::Ok || !reply.results.is_empty() {
-                        match &routed.op.kind {
-                            Some(OpKind::Txn(txn)) => self.record_part(txn, Some(routed.shard)),
-                            _ => self.context.expiry.record_write(routed.shard, &routed.op),
-                        }
-                    }
+                    self.record_applied(routed, &reply);
                     routed.reply = Some(reply);
                 }
             }
@@ -133,7 +122,19 @@ impl CommandHandler {
         }
     }
 
-    /// Attempts one write, and holds it while its keys are locked.
+    /// Counts an applied write towards the load and the expiry rate of its shards.
+    fn record_applied(&self, routed: &RoutedCommand, reply: &Reply) {
+        self.hooks.on_applied(routed, reply);
+        log_refused_keep_alive(reply);
+        if reply.code() == Code::Ok || !reply.results.is_empty() {
+            match &routed.op.kind {
+                Some(OpKind::Txn(txn)) => self.record_part(txn, Some(routed.shard)),
+                _ => self.context.expiry.record_write(routed.shard, &routed.op),
+            }
+        }
+    }
+
+    /// Attempts one write, and delays it while its keys are locked.
     pub(super) async fn write_single(&self, routed: &mut RoutedCommand) -> Reply {
         self.write(std::slice::from_mut(routed)).await;
         match routed.take_reply() {
@@ -155,7 +156,7 @@ impl CommandHandler {
         task.map(move |reply| reply.unwrap_or_else(|| timed_out(gid))).boxed()
     }
 
-    /// Holds a write that was refused with `KeyLocked`, and proposes it again when its keys are unlocked. It
+    /// Delays a write that was refused with `KeyLocked`, and proposes it again when its keys are unlocked. It
     /// runs in a task of its own, because the caller is not polled while its client does not read.
     pub(super) fn write_when_unlocked(&self, routed: &RoutedCommand) -> BoxFuture<'static, Reply> {
         let handler = self.clone();

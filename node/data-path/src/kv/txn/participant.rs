@@ -7,12 +7,10 @@ use flotilla_proto::kv_v1::command::{self, TxnResult};
 use flotilla_proto::kv_v1::txn::{Finish, Inquire, Prepare, PrepareVote, ReadVote, Verdict};
 use flotilla_proto::kv_v1::txn_step::Kind;
 use flotilla_proto::kv_v1::{
-    Code, Command, Consistency, Contender, GracePeriod, Holder, Query, QueryResult, Reply, Txn, TxnStep,
-    TxnStepResult, op,
+    Code, Command, Consistency, Contender, Holder, Query, QueryResult, Reply, Txn, TxnStep, TxnStepResult,
 };
 use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
-use flotilla_shardkv::api::LockMode;
 use flotilla_types::{GroupId, ShardId, shard_of_key};
 use futures::future::join_all;
 use tokio::time::{Duration, Instant};
@@ -20,7 +18,6 @@ use tokio::time::{Duration, Instant};
 use super::{StepResult, Transactions, missing_result, refused_step};
 use crate::code_probe;
 use crate::kv::command_handler::{CommandHandler, TIMEOUT_MAX};
-use crate::kv::quota::read_local;
 use crate::kv::read::read;
 use crate::kv::reply::{applied_reply, invalid, read_refusal, wrong_leader};
 use crate::kv::shares::Activity;
@@ -28,10 +25,6 @@ use crate::load::OpClass;
 
 /// The timeout that a `Prepare` passes to the write throttle, which delays it by at most half of that.
 const THROTTLE_TIME: Duration = Duration::from_millis(200);
-/// The time in which a coordinator retries and commits a transaction that a write hold has refused.
-const NEXT_ATTEMPT_MS: u64 = 200;
-/// The grace period of its renewals. It is longer, so that not every attempt has to extend it.
-const GRACE_MS: u64 = 300;
 
 impl CommandHandler {
     /// Executes a step once on the local replica of its group, which must be the leader.
@@ -58,12 +51,9 @@ impl CommandHandler {
             Kind::Prepare(prepare) => {
                 if let Some(contender) = &step.contender {
                     let written = prepare.part.accesses().filter(|(_, writes)| *writes).map(|(key, _)| key);
-                    self.context.transactions.reservations().check(contender, written)?;
-                    self.context.transactions.reservations().check_holds(
-                        gid,
-                        contender,
-                        prepare.part.keys(),
-                    )?;
+                    let reservations = self.context.transactions.reservations();
+                    reservations.check(contender, written)?;
+                    reservations.check_holds(gid, contender, prepare.part.keys())?;
                 }
                 let holder = step.contender.and_then(|contender| contender.holder);
                 result.votes = self.prepare(&group, prepare, holder, lock_wait).await?;
@@ -134,42 +124,6 @@ impl CommandHandler {
         self.record_part(part, None);
         self.context.transactions.hit(code_probe::TXN_VOTED);
         Ok(prepared.votes)
-    }
-
-    /// Begins or extends a grace period in each shard in which `part`, which a write hold delays, renews a
-    /// key that could expire before the next attempt.
-    pub(super) async fn protect_renewals(&self, group: &Group<ShardKv>, part: &Txn) {
-        let now_ms = group.command_timestamp().await;
-        let soon_ms = now_ms + NEXT_ATTEMPT_MS;
-        let mut shards = BTreeSet::new();
-        for op in part.ops() {
-            let key = match &op.kind {
-                Some(op::Kind::Expire(expire)) => &expire.key,
-                Some(op::Kind::Put(put)) if put.ttl_ms != 0 || put.expires_at_ms > soon_ms => &put.key,
-                _ => continue,
-            };
-            let shard = shard_of_key(key, self.context.topology.shard_count());
-            if shards.contains(&shard) || !group.machine().may_expire_by(shard, soon_ms) {
-                continue;
-            }
-            let get = Query::Get { shard, key: key.clone(), now_ms: 0, locks: LockMode::Ignore };
-            if let Ok(QueryResult::Reply(reply)) =
-                read_local(&self.quota, &self.context.env.spawner, group, get).await
-                && (1..=soon_ms).contains(&reply.expires_at_ms)
-            {
-                shards.insert(shard);
-            }
-        }
-        if !shards.is_empty() {
-            let shards = shards.into_iter().map(ShardId::get).collect();
-            let grace = GracePeriod { shards, now_ms, grace_ms: GRACE_MS };
-            let group = group.clone();
-            // Proposals may be paused, and the next attempt must queue its extension in time. It also makes
-            // up for a failure.
-            self.context.env.spawner.spawn(async move {
-                let _ = group.propose(Command { kind: Some(command::Kind::GracePeriod(grace)) }).await;
-            });
-        }
     }
 
     /// Returns the throttled shards of group `gid` that `txn` may write.

@@ -8,8 +8,8 @@ use flotilla_proto::kv_v1::op::Kind;
 use flotilla_shardkv::is_expiry_conflict;
 use tokio::time::Instant;
 
-use super::written_keys;
 use crate::kv::command_handler::{CommandHandler, RoutedCommand};
+use crate::kv::reservations::written_keys;
 
 /// The attempts with held keys, after which the client gets the refusal and backs off.
 const HELD_ATTEMPTS_MAX: usize = 2;

@@ -1,0 +1,62 @@
+//! Lets the keys expire that a read has found due, so that every later read sees their expiry too.
+
+use flotilla_proto::kv_v1::{Code, Command, Contender, QueryResult, Reply, command};
+use flotilla_raft_store::Group;
+use flotilla_shardkv::ShardKv;
+use flotilla_types::ShardId;
+use tokio::time::Instant;
+
+use crate::kv::lock_queue::hide_key_locked;
+use crate::kv::reply::propose_refusal;
+use crate::kv::reservations::{Reservations, end_holds};
+
+/// What one read has done so far about the keys that it has found due.
+#[derive(Default)]
+pub(in crate::kv) struct DueKeys {
+    held_since: Option<Instant>,
+    committed: Vec<Command>,
+}
+
+impl DueKeys {
+    /// Commits the commands after which the read at the time `now_ms` no longer has this `result`.
+    ///
+    /// For `NeedsTick`, one `Tick` for each shard is enough, because a shard's time never goes back. For
+    /// `Held`, a `contender` waits for the holder, and the read then ends the hold.
+    pub async fn expire(
+        &mut self,
+        reservations: &Reservations,
+        group: &Group<ShardKv>,
+        contender: Option<Contender>,
+        now_ms: u64,
+        result: QueryResult,
+    ) -> Result<(), Reply> {
+        let gid = group.id().gid;
+        let tick = |shard: ShardId| Command {
+            kind: Some(command::Kind::Tick(command::Tick { shard: shard.get(), now_ms })),
+        };
+        let commands: Vec<Command> = match result {
+            QueryResult::NeedsTick(shards) => shards.into_iter().map(tick).collect(),
+            QueryResult::Held { key, holder } => {
+                if let Some(contender) = contender {
+                    // The waits for several holds share one limit.
+                    let held_for = self.held_since.get_or_insert_with(Instant::now).elapsed();
+                    let held_ms = u32::try_from(held_for.as_millis()).unwrap_or(u32::MAX);
+                    let contender =
+                        Contender { age_ms: contender.age_ms.saturating_add(held_ms), ..contender };
+                    let waited = reservations.wait_to_expire(gid, &contender, &key).await;
+                    waited.map_err(|refusal| Reply { gid: gid.get(), ..hide_key_locked(refusal) })?;
+                }
+                vec![end_holds(holder)]
+            }
+            _ => unreachable!("the read has found no key due"),
+        };
+        // Commands that had no effect must not fill the log.
+        if commands == self.committed {
+            let message = "the expiry of a key could not be committed: retry";
+            return Err(Reply { gid: gid.get(), ..Reply::refused(Code::NotReady, message) });
+        }
+        self.committed.clone_from(&commands);
+        group.propose_many(commands).await.map_err(|error| propose_refusal(gid, error))?;
+        Ok(())
+    }
+}
