@@ -2,11 +2,11 @@
 //!
 //! The target's cursor names the phase of the copy. A chunk takes rows until it is full, and may span phases:
 //!
-//! | Phase      | The chunk takes                                         | Position   | `counter` is        |
-//! |------------|---------------------------------------------------------|------------|---------------------|
-//! | `Rows`     | the data rows, in key order                             | `key`      | the bytes sent      |
-//! | `Sessions` | the session rows, in key order                          | `key`      | the bytes sent      |
-//! | `Delta`    | the current values of the rows named in the change log  | `counter`  | a change's number   |
+//! | Phase      | The chunk takes                                        | It resumes at                 |
+//! |------------|--------------------------------------------------------|-------------------------------|
+//! | `Rows`     | the data rows, in key order                            | the row `key`                 |
+//! | `Sessions` | the session rows, in key order                         | the row `key`                 |
+//! | `Delta`    | the current values of the rows named in the change log | the entry after `counter`     |
 //!
 //! The first two form the base phase. The delta phase lasts until little enough remains to seal the shard. It
 //! works in *rounds*: a round ends when the cursor has passed every change that existed when the round began.
