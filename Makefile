@@ -150,11 +150,9 @@ mutants: bootstrap ## inject each known bug and count the seeds needed to detect
 	@cargo build --workspace --test sim $(CARGO_FLAGS)
 	@$(TARGET)/debug/flotilla-sim --mutants $(FLAGS)
 
-soak: bootstrap ## simulate mutants, TCP, RocksDB, the fault matrix, then seeds for SOAK_MINUTES (480)
+soak: bootstrap ## simulate mutants, the fault matrix, then seeds for SOAK_MINUTES (480)
 	@scripts/soak-build.sh $(TARGET) $(CARGO_FLAGS)
 	@$(SOAK) --mutants --tries 3 --first-seed $$(date +%s)
-	@$(SOAK) --tcp --seeds 300
-	@$(SOAK) --rocksdb --seeds 300
 	@$(SOAK) --matrix --from $$(date +%s)
 	@$(SOAK) --minutes $(SOAK_MINUTES) $(FLAGS)
 

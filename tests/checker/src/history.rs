@@ -53,7 +53,7 @@ pub enum HistoryLine {
 /// The metadata of a run.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RunInfo {
-    /// The harness: `sim`, `tcp` (the simulator over TCP) or `chaos`.
+    /// The harness: `sim` or `chaos`.
     pub kind: String,
     /// The seed, if the run was generated from one.
     pub seed: Option<u64>,

@@ -106,8 +106,8 @@ impl NodeChecker {
 
     fn on_event(&mut self, event: &Event) {
         match (&event.name[..], event.node) {
-            // The chaos harness and the TCP simulator record `restarted`; the default simulator records
-            // `started`. Both are written before the node starts.
+            // The chaos harness records `restarted`, and the simulator `started`. Both are written before the
+            // node starts.
             ("restarted" | "started", Some(node)) => {
                 self.started.insert(node, event.at_ns);
                 self.invariants.on_restart(node);

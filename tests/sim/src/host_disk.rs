@@ -28,11 +28,11 @@ const CORRUPTIBLE_FILES: [FileKind; 4] =
 const RARELY_CORRUPTED_FILES: [FileKind; 2] = [FileKind::Identity, FileKind::Topology];
 
 impl HostDisk {
-    /// Creates an empty disk with the plan's engine and fsync behaviour.
+    /// Creates an empty disk with the plan's fsync behaviour.
     pub fn new(dir: PathBuf, rng: Rng, plan: &SimPlan) -> Self {
         let baseline_faults =
             DiskFaults { sync_ms: plan.sync_ms, fake_fsync: plan.fake_fsync, ..DiskFaults::default() };
-        let disk = if plan.rocksdb { SimDisk::on_rocksdb(rng) } else { SimDisk::new(rng) };
+        let disk = SimDisk::new(rng);
         disk.set_faults(baseline_faults.clone());
         Self { disk, dir, baseline_faults, was_corrupted: AtomicBool::new(false) }
     }
@@ -66,8 +66,7 @@ impl HostDisk {
             DiskFaults { only_kind: data_only.then_some(FileKind::Data), ..self.baseline_faults.clone() };
         let space_rng = rng.fork("free space", self.stats().hash);
         let (kind, faults) = match rng.below(6) {
-            // The node cannot measure the free space of the simulated disk on RocksDB.
-            1 | 3 if self.bytes(FileKind::Identity).is_some() && space_rng.permille(500) => {
+            1 | 3 if space_rng.permille(500) => {
                 let free_bytes = space_rng.one_of(&[0, 8, 100, 140, 200]) << 10;
                 (
                     "filling_disk",
@@ -117,7 +116,7 @@ impl HostDisk {
         self.disk.faults().stall
     }
 
-    /// Returns a copy of all files, like a snapshot of a virtual machine's disk. It is empty on RocksDB.
+    /// Returns a copy of all files, like a snapshot of a virtual machine's disk.
     pub fn image(&self) -> DiskImage {
         self.disk.image()
     }
@@ -137,8 +136,8 @@ impl HostDisk {
         self.disk.stats()
     }
 
-    /// Returns the total size of the files of `kind`, or `None` on RocksDB.
-    pub fn bytes(&self, kind: FileKind) -> Option<u64> {
+    /// Returns the total size of the files of `kind`.
+    pub fn bytes(&self, kind: FileKind) -> u64 {
         self.disk.bytes(kind)
     }
 

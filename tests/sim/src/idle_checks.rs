@@ -64,8 +64,9 @@ fn check_disk_usage(world: &World) {
         host.with_node(|node| node.status().replicas.iter().map(|replica| replica.storage_bytes).sum::<u64>())
     };
     let data_bytes: u64 = world.hosts().filter_map(|(_, host)| stored_bytes(host)).sum();
-    let bytes = |kind| world.hosts().map(|(_, host)| host.disk.bytes(kind)).sum::<Option<u64>>();
-    let (Some(files), Some(log_bytes)) = (bytes(FileKind::Any), bytes(FileKind::Log)) else { return };
+    let bytes = |kind| world.hosts().map(|(_, host)| host.disk.bytes(kind)).sum::<u64>();
+    let files = bytes(FileKind::Any);
+    let log_bytes = bytes(FileKind::Log);
     world.count("bytes_at_rest", files);
     world.count("log_bytes_at_rest", log_bytes);
     world.count("checked_resource-bounds", 1);

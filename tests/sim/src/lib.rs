@@ -33,8 +33,7 @@
 //! In one seed of ten, [`continuous`] replaces steps 2 to 6 with a continuous backup to a second cluster.
 //!
 //! A failed run prints the command that reproduces it, and [`shrink`] minimizes it. [`fault_matrix`] injects
-//! a fault at each step of a shard move. [`mutants`] checks that the simulator detects injected bugs. [`tcp`]
-//! is a second, smaller simulation that includes real HTTP/2.
+//! a fault at each step of a shard move. [`mutants`] checks that the simulator detects injected bugs.
 //!
 //! # Determinism
 //!
@@ -99,7 +98,6 @@ mod scale;
 mod schedule_workload;
 pub mod shrink;
 mod stale_replay;
-pub mod tcp;
 pub mod trace;
 mod unhealed;
 pub mod upgrade;

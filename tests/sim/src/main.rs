@@ -61,7 +61,7 @@ struct CliArgs {
     #[arg(long, requires = "seed")]
     report: Option<PathBuf>,
     /// Write every traced event to this file. Diff two traces to find a source of nondeterminism.
-    #[arg(long, requires = "seed", conflicts_with = "tcp")]
+    #[arg(long, requires = "seed")]
     trace: Option<PathBuf>,
     /// The directory for the histories of failed seeds.
     #[arg(long, default_value = "target/sim-failures")]
@@ -171,10 +171,7 @@ fn run_one_seed(arguments: &CliArgs, seed: u64) -> anyhow::Result<bool> {
     spawn_watchdog(seed_timeout(arguments), seed, &arguments.overrides, arguments.summary);
     let options =
         run::RunOptions { seed, overrides: arguments.overrides.clone(), trace: arguments.trace.clone() };
-    let outcome = match options.overrides.tcp {
-        true => flotilla_sim::tcp::run(seed, &options.overrides)?,
-        false => run::run(&options)?,
-    };
+    let outcome = run::run(&options)?;
     let passed = outcome.violations.is_empty();
     if let Some(path) = &arguments.history {
         write_history(path, &outcome.lines)?;

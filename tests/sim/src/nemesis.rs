@@ -29,10 +29,8 @@ pub const NO_EFFECT_PREFIX: &str = "no_effect_";
 /// Injects faults until `deadline`, and returns once the last one has been healed.
 pub async fn run(world: Arc<World>, deadline: Instant) {
     let rng = Arc::new(world.rng.fork("nemesis", 0));
-    let mut classes: Vec<FaultClass> =
+    let classes: Vec<FaultClass> =
         world.plan.classes.iter().copied().filter(|class| is_discrete(*class)).collect();
-    // Corruption is not supported on RocksDB.
-    classes.retain(|class| *class != FaultClass::Corruption || !world.plan.rocksdb);
     // The workload hardly ever leaves a group idle for long enough to hibernate.
     if !classes.is_empty() && world.rng.fork("hibernation", 0).permille(500) {
         world.failpoints.force(failpoint::EARLY_HIBERNATION);
@@ -162,7 +160,7 @@ impl FaultInjector {
         let (victims, victim_description) = self.choose_victims();
         let since = self.world.stopwatch.now_ns();
         // Unsynced writes survive a kill, but may not survive a power cut.
-        let killed = self.rng.permille(400) || self.world.plan.rocksdb;
+        let killed = self.rng.permille(400);
         let crash = if killed { Crash::Kill } else { Crash::PowerCut };
         if self.rng.permille(300) {
             // Crash in the middle of a sequence of disk operations.
@@ -461,7 +459,7 @@ impl FaultInjector {
 }
 
 /// Formats the evidence for a fault. Returns an empty string, meaning no effect, if `count` is 0.
-pub fn evidence_of(count: u64, unit: &str) -> String {
+fn evidence_of(count: u64, unit: &str) -> String {
     if count == 0 { String::new() } else { format!("{count} {unit}") }
 }
 

@@ -31,7 +31,7 @@ fn node_view(world: &World, id: HostId, at_ns: u64, digests: Digests) -> NodeVie
 }
 
 /// Returns a view of each of the node's replicas.
-pub fn replica_views(node: &Node, digests: Digests) -> Vec<ReplicaView> {
+fn replica_views(node: &Node, digests: Digests) -> Vec<ReplicaView> {
     let GetStatusResponse { replicas, config, .. } = node.status();
     let mut views: Vec<ReplicaView> =
         replicas.iter().map(|replica| status_views::replica_view(replica, config)).collect();

@@ -124,7 +124,7 @@ fn faults_outside_core(world: &World, views: &[NodeView], rng: &Rng) -> Faults {
         let others: Vec<HostId> = nodes.iter().copied().filter(|other| *other != node).collect();
         let links_to = |other| partition::random_directions(rng, node, other);
         // Together with another fault, a reverted disk could lose an acknowledged write.
-        let can_revert = faults.is_empty() && !world.plan.rocksdb && !world.host(node).has_corruption();
+        let can_revert = faults.is_empty() && !world.host(node).has_corruption();
         let fault = match rng.below(16) {
             0..=1 if can_revert => return [(node, NodeFault::Reverted)].into(),
             0..=4 if observe::replica_hosts(views, gid).contains(&node) => {

@@ -115,8 +115,6 @@ pub struct SimPlan {
     pub sync_ms: (u64, u64),
     /// Whether fsync reports success without doing anything.
     pub fake_fsync: bool,
-    /// Whether the nodes use RocksDB instead of the in-memory engines.
-    pub rocksdb: bool,
     /// Whether operator errors replace the nemesis, and the run ends with a second bootstrap.
     pub operator_errors: bool,
     /// Whether the nodes enforce access rules, and a workload changes them.
@@ -168,17 +166,6 @@ pub struct Overrides {
     /// Enable these fault classes in addition to the seed's.
     #[arg(long, value_enum, value_delimiter = ',')]
     pub with: Vec<FaultClass>,
-    /// Run the TCP simulation instead: a smaller cluster with real HTTP/2 over simulated TCP. The only
-    /// override that applies to it is --faults-ms.
-    #[arg(
-        long,
-        conflicts_with_all = [
-            "classes", "without", "no_faults", "with", "failpoints", "late_replies", "clients", "admins",
-            "migrates", "schedules", "restores", "fake_fsync", "case", "txn_clients", "watchers",
-            "short_retention", "shards",
-        ]
-    )]
-    pub tcp: bool,
     /// Make these failpoints fire on half of their calls during the fault phase.
     #[arg(long, value_delimiter = ',', value_parser = failpoint_parser())]
     pub failpoints: Vec<&'static str>,
@@ -187,7 +174,7 @@ pub struct Overrides {
     #[arg(long)]
     pub late_replies: bool,
     /// Let all clocks jump far ahead and back, if clock faults are enabled. A third of such seeds do anyway.
-    #[arg(long, conflicts_with = "tcp")]
+    #[arg(long)]
     pub clock_jumps: bool,
     /// The length of the fault phase in simulated milliseconds.
     #[arg(long)]
@@ -204,7 +191,7 @@ pub struct Overrides {
     /// Let most clients speak the Redis protocol. Without --watchers, an eighth of the seeds do anyway.
     #[arg(
         long,
-        conflicts_with_all = ["tcp", "case", "scale", "operator_errors", "users", "loses_quorum", "watchers"]
+        conflicts_with_all = ["case", "scale", "operator_errors", "users", "loses_quorum", "watchers"]
     )]
     pub redis: bool,
     /// Whether change feeds retain only a few seconds of events.
@@ -230,22 +217,22 @@ pub struct Overrides {
         long,
         value_enum,
         conflicts_with_all = [
-            "tcp", "case", "operator_errors", "loses_quorum", "clock_jumps", "migrates", "schedules",
-            "restores", "partial_failure", "scale", "auto_join", "resize", "rocksdb",
+            "case", "operator_errors", "loses_quorum", "clock_jumps", "migrates", "schedules",
+            "restores", "partial_failure", "scale", "auto_join", "resize",
         ]
     )]
     pub continuous: Option<Scenario>,
     /// Whether to check liveness and health with faults that are not healed. A third of the seeds do.
-    #[arg(long, conflicts_with_all = ["tcp", "case"])]
+    #[arg(long, conflicts_with = "case")]
     pub partial_failure: Option<bool>,
     /// End by losing most nodes for good and recovering from the lost quorum.
-    #[arg(long, conflicts_with_all = ["tcp", "case"])]
+    #[arg(long, conflicts_with = "case")]
     pub loses_quorum: bool,
     /// Instead of random faults, start nodes with duplicate ids and addresses, and bootstrap a second time.
-    #[arg(long, conflicts_with_all = ["tcp", "case", "loses_quorum"])]
+    #[arg(long, conflicts_with_all = ["case", "loses_quorum"])]
     pub operator_errors: bool,
     /// Enforce access control, and add and revoke users and tokens alongside the workload.
-    #[arg(long, conflicts_with_all = ["tcp", "case", "operator_errors"])]
+    #[arg(long, conflicts_with_all = ["case", "operator_errors"])]
     pub users: bool,
     /// Run this many nodes and groups, measure their traffic, then remove most of them and add them again.
     #[arg(
@@ -253,28 +240,25 @@ pub struct Overrides {
         value_name = "NODES",
         value_parser = clap::value_parser!(u64).range(10..=500),
         conflicts_with_all = [
-            "tcp", "case", "operator_errors", "users", "loses_quorum", "clock_jumps", "admins", "migrates",
+            "case", "operator_errors", "users", "loses_quorum", "clock_jumps", "admins", "migrates",
             "schedules", "restores", "shards",
         ]
     )]
     pub scale: Option<u64>,
     /// Let the controller create groups by itself, with the cluster setting `groups-per-node`.
-    #[arg(long, conflicts_with_all = ["tcp", "case", "operator_errors"])]
+    #[arg(long, conflicts_with_all = ["case", "operator_errors"])]
     pub auto_join: bool,
     /// Raise the cluster setting `replicas` when the faults begin, and lower it halfway through them.
-    #[arg(long, conflicts_with_all = ["tcp", "case", "operator_errors"])]
+    #[arg(long, conflicts_with_all = ["case", "operator_errors"])]
     pub resize: bool,
     /// Restart nodes as this release or the next one during the faults, and finalize the upgrade.
     #[arg(long, conflicts_with_all = [
-        "tcp", "case", "operator_errors", "scale", "clock_jumps", "continuous", "loses_quorum",
+        "case", "operator_errors", "scale", "clock_jumps", "continuous", "loses_quorum",
     ])]
     pub upgrade: bool,
     /// Make fsync a no-op, to test that the checkers detect lost writes.
     #[arg(long)]
     pub fake_fsync: bool,
-    /// Use RocksDB in temporary directories. Power cuts become kills, and corruption is disabled.
-    #[arg(long, conflicts_with_all = ["fake_fsync", "tcp"])]
-    pub rocksdb: bool,
     /// Run one case of the fault matrix, such as `source-leader:seal:kill`.
     #[arg(long)]
     pub case: Option<String>,
@@ -307,9 +291,7 @@ impl Overrides {
             ("upgrade", self.upgrade),
             ("clock-jumps", self.clock_jumps),
             ("no-faults", self.no_faults),
-            ("tcp", self.tcp),
             ("fake-fsync", self.fake_fsync),
-            ("rocksdb", self.rocksdb),
         ];
         for (name, _) in flags.into_iter().filter(|(_, is_set)| *is_set) {
             args += &format!(" --{name}");
@@ -470,7 +452,6 @@ impl SimPlan {
             short_retention: overrides.short_retention.unwrap_or(rng.fork("retention", 0).permille(333)),
             sync_ms: random_sync_latency_ms(&rng),
             fake_fsync: overrides.fake_fsync,
-            rocksdb: overrides.rocksdb,
             migrates,
             object_store_faults,
             schedules: migrates && overrides.schedules.unwrap_or(rng.fork("scheduling", 0).permille(300)),
@@ -553,7 +534,7 @@ impl SimPlan {
 }
 
 /// Draws the weights of the admin operations. Replica and leader changes are enabled in a third of the seeds.
-pub(crate) fn random_admin_weights(rng: &Rng) -> [u32; 4] {
+fn random_admin_weights(rng: &Rng) -> [u32; 4] {
     [1, 1, 3, 5 * u32::from(rng.fork("replica changes", 0).permille(333))]
 }
 
@@ -603,7 +584,7 @@ fn random_settings(rng: &Rng) -> NodeSettings {
 }
 
 /// Draws a threshold at which all, most or none of a move's row chunks are sent as SSTs.
-pub(crate) fn random_bulk_bytes_min(rng: &Rng) -> usize {
+fn random_bulk_bytes_min(rng: &Rng) -> usize {
     usize::try_from(rng.fork("bulk", 0).one_of(&[1, 100, 1 << 20])).unwrap_or(100)
 }
 

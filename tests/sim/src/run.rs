@@ -17,7 +17,6 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::fault_matrix::MatrixCase;
-use crate::host::Crash;
 use crate::migration_workload::MigrationWorkload;
 use crate::monitor::Monitor;
 use crate::net::LinkFaults;
@@ -69,8 +68,6 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 const DISK_REPORT_DELAY_MAX: Duration = Duration::from_secs(3);
 /// How long the healed cluster may take to finish earlier migrations and a final one.
 const MIGRATION_TIMEOUT: Duration = Duration::from_secs(180);
-/// How long the tasks of a crashed node may take to exit.
-const TASK_EXIT_DELAY: Duration = Duration::from_secs(10);
 /// The number of acknowledgements that show that the healed cluster serves requests.
 const RECOVERED_ACKS: u64 = 20;
 const RECOVERED_TXN_ACKS: u64 = 5;
@@ -120,23 +117,10 @@ pub fn run(options: &RunOptions) -> anyhow::Result<RunOutcome> {
         let world = World::new(plan, trace, PathBuf::from("/sim"));
         run_status::set_world(&world);
         world.history.put(HistoryLine::Run(run));
-        let outcome = Box::pin(simulate(world.clone(), case)).await;
-        if world.plan.rocksdb {
-            shut_down_nodes(&world).await;
-        }
-        Ok(outcome)
+        Ok(Box::pin(simulate(world, case)).await)
     });
     runtime.shutdown_background();
     outcome
-}
-
-/// Kills every node and waits for its databases to close. The process must not exit while RocksDB is open,
-/// because its background threads would use destroyed statics.
-async fn shut_down_nodes(world: &World) {
-    for id in world.host_ids() {
-        world.crash(id, Crash::Kill);
-    }
-    sleep(TASK_EXIT_DELAY).await;
 }
 
 /// Starts the keep-alives, the operator and the monitor of a cluster.

@@ -84,20 +84,6 @@ const RARE_EVENT_SEEDS_MIN: [(&str, u64); 20] = [
     ("freeze_timeouts", 3_000),
 ];
 
-/// The events that a `--tcp` batch must cover, with the minimum batch size for each. A seed has about four
-/// faults: half are partitions, a fifth are held links, and a tenth each are kills, power cuts and graceful
-/// stops. A batch misses an event by chance at most once in 500,000 runs.
-const TCP_EVENT_SEEDS_MIN: [(&str, u64); 8] = [
-    ("elections", 5),
-    ("partitions", 5),
-    ("restarts", 10),
-    ("moves", 20),
-    ("crashes", 20),
-    ("fault_held", 20),
-    ("fault_power_loss", 40),
-    ("fault_stop", 40),
-];
-
 /// The batch size from which every failpoint must have fired. One seed in 12 enables a given failpoint, some
 /// failpoints are reached only a few times per run, and each call fires with probability 1/20. The rarest is
 /// assumed to fire in one seed of 300.
@@ -145,8 +131,6 @@ pub struct RunnerResults {
     pub seeds: u64,
     /// Whether the batch had no overrides. Only then is full coverage required.
     pub is_default_run: bool,
-    /// Whether `--tcp` was the only override. Only then is TCP coverage required.
-    pub is_tcp_run: bool,
     /// The real time taken.
     pub elapsed: Duration,
     /// The total simulated time.
@@ -163,8 +147,7 @@ impl SeedRunner {
         let started = Instant::now();
         let next = AtomicU64::new(0);
         let is_default_run = self.overrides == Overrides::default();
-        let is_tcp_run = self.overrides == Overrides { tcp: true, ..Overrides::default() };
-        let results = Mutex::new(RunnerResults { is_default_run, is_tcp_run, ..RunnerResults::default() });
+        let results = Mutex::new(RunnerResults { is_default_run, ..RunnerResults::default() });
         std::thread::scope(|scope| {
             for _ in 0..self.jobs.max(1) {
                 scope.spawn(|| self.run_worker(started, &next, &results));
@@ -286,14 +269,7 @@ impl RunnerResults {
         let failpoints = failpoints.filter(|(name, _)| !self.counts.contains_key(name));
         let description = "most runs had traffic before they were healed";
         let idle = self.is_idle().then(|| ("traffic_under_faults".to_owned(), description));
-        events.chain(failpoints).chain(idle).chain(self.missing_tcp_coverage()).collect()
-    }
-
-    fn missing_tcp_coverage(&self) -> Vec<(String, &'static str)> {
-        let required =
-            TCP_EVENT_SEEDS_MIN.into_iter().filter(|(_, seeds)| self.is_tcp_run && self.seeds >= *seeds);
-        let never = required.filter(|(name, _)| self.counts.get(*name).is_none_or(|count| *count == 0));
-        never.map(|(name, _)| (name.to_owned(), "this happened in the TCP simulation")).collect()
+        events.chain(failpoints).chain(idle).collect()
     }
 
     /// Returns whether more than half of the seeds had almost no traffic during their faults.
@@ -366,22 +342,6 @@ mod tests {
         {
             assert!(results_without(name, seeds - 1).passed(), "{name} is required too early");
             assert!(!results_without(name, seeds).passed(), "{name} is never required");
-        }
-    }
-
-    #[test]
-    fn tcp_runs_have_own_coverage_requirements() {
-        let all = || TCP_EVENT_SEEDS_MIN.iter().map(|(name, _)| ((*name).to_owned(), 1)).collect();
-        let results =
-            |seeds| RunnerResults { seeds, is_tcp_run: true, counts: all(), ..RunnerResults::default() };
-        assert!(results(1_000).passed());
-        for (name, seeds) in TCP_EVENT_SEEDS_MIN {
-            let passed = |seeds| {
-                let mut results = results(seeds);
-                results.counts.insert(name.to_owned(), 0);
-                results.passed()
-            };
-            assert!(passed(seeds - 1) && !passed(seeds), "{name}");
         }
     }
 

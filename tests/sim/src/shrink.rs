@@ -1,15 +1,13 @@
 //! Minimizes a failing run, like shrinking in QuickCheck.
 //!
 //! The shrinker greedily removes migrations, the restore, fault classes, admins, clients and watchers, and
-//! shortens the fault phase, as long as the same checker still fails. For `--tcp` it can only shorten the
-//! fault phase.
+//! shortens the fault phase, as long as the same checker still fails.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::plan::{Overrides, SimPlan};
 use crate::runner::{RunnerResults, SeedProcess, SeedRunner, SeedSummary};
-use crate::tcp;
 
 /// The time limit for shrinking the first failure of a batch.
 pub const SHRINK_TIME_LIMIT: Duration = Duration::from_secs(60);
@@ -88,9 +86,6 @@ fn first_message<'a>(summary: &'a SeedSummary, kind: &str) -> &'a str {
 
 /// Returns the overrides that are one step smaller than `current`, largest reductions first.
 fn smaller_candidates(seed: u64, current: &Overrides) -> Vec<Overrides> {
-    if current.tcp {
-        return shorter_candidates(current.faults_ms.unwrap_or_else(|| tcp::faults_ms(seed)), current);
-    }
     let plan = SimPlan::from_seed(seed, current);
     let current = &Overrides { continuous: plan.continuous, ..current.clone() };
     let mut candidates = Vec::new();
@@ -160,17 +155,5 @@ mod tests {
                 assert!(size(&shrunk) < size(&plan), "seed {seed}{}", step.to_flags());
             }
         }
-    }
-
-    #[test]
-    fn tcp_candidates_shorten_fault_duration() {
-        let mut current = Overrides { tcp: true, ..Overrides::default() };
-        let mut times = vec![tcp::faults_ms(1)];
-        while let Some(step) = smaller_candidates(1, &current).into_iter().next() {
-            times.push(step.faults_ms.expect("a time"));
-            current = step;
-        }
-        assert!(times.len() > 2 && times.is_sorted_by(|before, after| after < before), "{times:?}");
-        assert!(current.to_flags().starts_with(" --tcp --faults-ms 1"), "{}", current.to_flags());
     }
 }

@@ -23,7 +23,7 @@ pub struct DataDatabase {
 }
 
 /// Returns a function that wraps an I/O error of `operation` in an `EngineError`.
-pub fn engine_error(operation: &str) -> impl Fn(io::Error) -> EngineError + '_ {
+fn engine_error(operation: &str) -> impl Fn(io::Error) -> EngineError + '_ {
     move |error| EngineError::new(operation, error)
 }
 

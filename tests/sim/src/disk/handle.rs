@@ -13,7 +13,6 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::database::CachedCheckpoint;
 use super::image::{DiskImage, Entry, Inode};
-use super::incarnation_dir::IncarnationDir;
 use super::{DiskFaults, DiskStats, Stall};
 use flotilla_env::Rng;
 use flotilla_env::rng::mix;
@@ -36,8 +35,6 @@ const GC_AFTER_REMOVED_BYTES: usize = 16 * 1024 * 1024;
 /// A disk's state, shared by all its incarnations.
 pub struct DiskState {
     pub image: DiskImage,
-    /// The directory that holds the files when running on RocksDB. `image` is then empty.
-    pub rocks_dir: Option<Arc<IncarnationDir>>,
     pub rng: Rng,
     pub faults: DiskFaults,
     pub incarnation: u64,
@@ -55,7 +52,6 @@ impl DiskState {
     pub fn new(rng: Rng) -> Self {
         Self {
             image: DiskImage::default(),
-            rocks_dir: None,
             rng,
             faults: DiskFaults::default(),
             incarnation: 0,
@@ -74,19 +70,12 @@ impl DiskState {
         self.operations_left = None;
         self.cached_checkpoint = None;
         self.locks.clear();
-        // RocksDB flushes its memtables when it closes. The next incarnation must not see that data, so it
-        // continues on a copy of the directory.
-        if let Some(rocks_dir) = self.rocks_dir.as_mut().filter(|rocks_dir| Arc::strong_count(rocks_dir) > 1)
-        {
-            *rocks_dir = rocks_dir.successor();
-        }
     }
 
     /// Fences the current incarnation and erases all files.
     pub fn wipe(&mut self) {
         self.fence();
         self.image = DiskImage::default();
-        self.rocks_dir = self.rocks_dir.take().map(|_| IncarnationDir::empty());
     }
 
     fn update_hash(&mut self, operation: &str, number: u64) {

@@ -77,7 +77,7 @@ impl LogEngine for LogDatabase {
 }
 
 /// Encodes a batch as a WAL record. A range deletion is stored as its bounds and expanded on replay.
-pub fn encode_record(batch: &WriteBatch) -> Vec<u8> {
+fn encode_record(batch: &WriteBatch) -> Vec<u8> {
     let mut record: Vec<u8> = Vec::with_capacity(TYPICAL_RECORD_BYTES);
     record.resize(HEADER_BYTES, 0);
     for op in &batch.ops {

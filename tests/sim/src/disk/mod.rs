@@ -14,7 +14,6 @@
 //!
 //! * [`image`] is the file system with its page cache. `handle` adds fencing and I/O faults.
 //! * `sst`, `database`, `log` and `data` are the storage engines. [`corruption`] damages files at rest.
-//! * `rocks` and `incarnation_dir` wrap real RocksDB in temporary directories, for [`SimDisk::on_rocksdb`].
 //!
 //! Not modelled: reordering of writes within a file, read errors, read latency, and RocksDB's background work
 //! other than the timing of flushes.
@@ -33,13 +32,9 @@ mod data;
 mod database;
 mod handle;
 pub mod image;
-mod incarnation_dir;
 mod log;
 #[cfg(test)]
 mod node_test;
-mod rocks;
-#[cfg(test)]
-mod rocks_test;
 mod sst;
 #[cfg(test)]
 mod tests;
@@ -48,9 +43,7 @@ mod unsynced;
 use data::DataDatabase;
 use handle::{DiskHandle, DiskState};
 use image::DiskImage;
-use incarnation_dir::IncarnationDir;
 use log::LogDatabase;
-use rocks::RocksIncarnation;
 
 use crate::host::Crash;
 use flotilla_env::Rng;
@@ -112,23 +105,12 @@ impl SimDisk {
         Self { state: Arc::new(Mutex::new(DiskState::new(rng))) }
     }
 
-    /// Creates an empty disk backed by RocksDB in a temporary directory. A power cut then acts like a kill,
-    /// and corruption is not supported.
-    pub fn on_rocksdb(rng: Rng) -> Self {
-        let disk = Self::new(rng);
-        disk.state.lock().rocks_dir = Some(IncarnationDir::empty());
-        disk
-    }
-
     /// Returns the disk for a new node incarnation and fences all earlier ones.
     pub fn open(&self) -> Arc<dyn Disk> {
         let mut state = self.state.lock();
         state.fence();
         let handle = DiskHandle { state: self.state.clone(), incarnation: state.incarnation };
-        match &state.rocks_dir {
-            None => Arc::new(MemIncarnation { handle }),
-            Some(dir) => Arc::new(RocksIncarnation::new(handle, dir.clone())),
-        }
+        Arc::new(MemIncarnation { handle })
     }
 
     /// Makes every later call of the current incarnation fail, as if the device had been unplugged.
@@ -208,18 +190,14 @@ impl SimDisk {
         self.state.lock().stats
     }
 
-    /// Returns the total size of the files of `kind`, counting each hard link. Returns `None` on RocksDB,
-    /// where sizes depend on background threads.
-    pub fn bytes(&self, kind: FileKind) -> Option<u64> {
+    /// Returns the total size of the files of `kind`, counting each hard link.
+    pub fn bytes(&self, kind: FileKind) -> u64 {
         let state = self.state.lock();
-        if state.rocks_dir.is_some() {
-            return None;
-        }
         let files = state.image.all_files().into_iter().filter(|(path, _)| kind.matches(path));
-        Some(files.map(|(_, file)| state.image.bytes(file).len() as u64).sum())
+        files.map(|(_, file)| state.image.bytes(file).len() as u64).sum()
     }
 
-    /// Returns the total size of all files, counting hard links to one file once. It is 0 on RocksDB.
+    /// Returns the total size of all files, counting hard links to one file once.
     pub fn used_bytes(&self) -> u64 {
         self.state.lock().used_bytes()
     }
@@ -227,10 +205,7 @@ impl SimDisk {
     /// Returns the paths of all files.
     pub fn paths(&self) -> Vec<String> {
         let state = self.state.lock();
-        match &state.rocks_dir {
-            None => state.image.all_files().into_iter().map(|(path, _)| path.display().to_string()).collect(),
-            Some(dir) => dir.paths(),
-        }
+        state.image.all_files().into_iter().map(|(path, _)| path.display().to_string()).collect()
     }
 }
 

@@ -253,15 +253,6 @@ fn crash_at_any_operation_loses_no_acked_write() {
 }
 
 #[test]
-fn crash_at_any_operation_loses_no_acked_write_on_rocksdb() {
-    for seed in seeds().take(3) {
-        let disk = SimDisk::on_rocksdb(disk_rng(seed));
-        let outcome = runtime().block_on(crash_repeatedly(disk, seed, DiskFaults::default(), 8));
-        assert_eq!(outcome, Ok(()), "seed {seed}");
-    }
-}
-
-#[test]
 fn fake_fsync_is_detected() {
     let run_with_fake_fsync = |seed: u64| {
         crash_repeatedly(

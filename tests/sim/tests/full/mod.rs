@@ -22,23 +22,6 @@ fn hundred_seeds_pass_and_cover_every_common_event() {
     }
 }
 
-/// Runs real HTTP/2 over simulated TCP.
-#[test]
-fn fixed_seeds_pass_over_tcp() {
-    let overrides = Overrides { tcp: true, ..Overrides::default() };
-    // History files are named by seed, and `fixed_seeds_pass` uses the same seeds.
-    let failures_dir = failures_dir().join("tcp");
-    assert_passes(&SeedRunner { jobs: 1, overrides, failures_dir, ..seed_runner(1..=10) });
-}
-
-/// Runs on real RocksDB in temporary directories.
-#[test]
-fn fixed_seeds_pass_on_rocksdb() {
-    let overrides = Overrides { rocksdb: true, ..Overrides::default() };
-    let failures_dir = failures_dir().join("rocksdb");
-    assert_passes(&SeedRunner { jobs: 1, overrides, failures_dir, ..seed_runner(1..=4) });
-}
-
 #[test]
 fn regression_seeds_pass_part_1() {
     assert_regression_seeds_pass(0);
@@ -142,8 +125,8 @@ fn duplicate_ids_and_a_second_bootstrap_do_no_harm() {
 #[test]
 fn equal_seeds_give_equal_traces() {
     let fault_flags = "--with crash,partition,network,failpoints,disk --faults-ms 6000";
-    for (seed, extra_flags) in [(11, fault_flags), (12, fault_flags), (13, fault_flags), (11, "--tcp")] {
-        let options = format!("--seed {seed} {extra_flags}");
+    for seed in 11..=13 {
+        let options = format!("--seed {seed} {fault_flags}");
         let first = run_seed(options.split_whitespace(), &BTreeMap::new(), Path::new("."));
         let variables =
             BTreeMap::from([("HOME", "/nowhere"), ("RUST_BACKTRACE", "1"), ("SOME_LONGER_VARIABLE", "x")]);
