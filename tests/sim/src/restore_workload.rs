@@ -57,7 +57,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 type Rows = BTreeMap<ByteString, (u64, ByteString)>;
 
 /// Wipes all hosts and restores the last dump. Does nothing if there is no dump.
-pub async fn wipe_and_restore(
+pub(crate) async fn wipe_and_restore(
     world: &Arc<World>,
     context: &WorkloadContext,
     old: &Client,

@@ -28,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const TIME_LIMIT: Duration = Duration::from_secs(120);
 
 /// A schedule that has been set, and the task that watches it.
-pub struct ScheduleWorkload {
+pub(crate) struct ScheduleWorkload {
     world: Arc<World>,
     schedule: BackupSchedule,
     set_ns: u64,
@@ -134,7 +134,11 @@ impl ScheduleWorkload {
     }
 }
 
-pub(crate) async fn set(
+/// Sets or removes the backup schedule.
+///
+/// # Errors
+/// Fails if the controller refuses the change or does not respond in time.
+pub async fn set(
     client: &MigrationWorkload,
     request_id: u64,
     schedule: Option<BackupSchedule>,
@@ -153,7 +157,7 @@ pub(crate) async fn set(
 
 /// Returns the backups according to the most recent controller replica that is running, and whether a job is
 /// running or cleaning up.
-pub(crate) fn controller_state(world: &World) -> (Backups, bool) {
+pub fn controller_state(world: &World) -> (Backups, bool) {
     let state = |node: &flotilla_node::Node| {
         let group = node.replicas().controller()?;
         let applied = group.watch().borrow().applied;

@@ -98,7 +98,7 @@ impl World {
     }
 
     /// Creates the world of another cluster, which shares only the object store, the trace and the time.
-    pub(crate) fn second_cluster(&self, plan: SimPlan) -> Arc<Self> {
+    pub fn second_cluster(&self, plan: SimPlan) -> Arc<Self> {
         Arc::new(Self {
             object_store: self.object_store.clone(),
             stopwatch: self.stopwatch.clone(),

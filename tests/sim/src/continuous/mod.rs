@@ -15,8 +15,6 @@
 mod archiver_faults;
 pub(crate) mod chain_log;
 mod driver;
-#[cfg(test)]
-mod tests;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -318,7 +318,6 @@ impl DiskImage {
     }
 
     /// Returns the size of all files in memory, including unlinked ones that have not been freed.
-    #[cfg(test)]
     pub fn retained_bytes(&self) -> usize {
         self.files.values().map(|content| content.visible.len()).sum()
     }

@@ -33,11 +33,7 @@ mod database;
 mod handle;
 pub mod image;
 mod log;
-#[cfg(test)]
-mod node_test;
 mod sst;
-#[cfg(test)]
-mod tests;
 mod unsynced;
 
 use data::DataDatabase;

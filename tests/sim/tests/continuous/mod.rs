@@ -1,5 +1,7 @@
 //! Short runs with a continuous backup and a second cluster. The checks are in `src/continuous`.
 
+mod scripted;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 

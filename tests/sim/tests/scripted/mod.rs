@@ -13,6 +13,10 @@ use flotilla_sim::trace::Trace;
 use flotilla_sim::world::World;
 use flotilla_sim::{observe, run};
 use flotilla_types::GroupId;
+use tokio::time::{sleep, timeout};
+
+/// How long a script waits for a condition.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns a plan without faults, with the controller on nodes 1 to 3 and an fsync of 1 ms. The node settings
 /// are the defaults, except that leaders stay where they are.
@@ -57,7 +61,7 @@ pub async fn place_leader(world: &World, client: &Client, gid: u64, node: HostId
         }
         // A group that has just joined may refuse the transfer.
         drop(client.admin().transfer_leader(GroupId(gid), node).await);
-        tokio::time::sleep(Duration::from_secs(2)).await;
+        sleep(Duration::from_secs(2)).await;
     }
     panic!("node {node} did not become the leader of group {gid}");
 }
@@ -73,4 +77,17 @@ pub fn separate(world: &World, side: &[HostId], other: &[HostId]) {
         world.net.block(a, b);
         world.net.block(b, a);
     }
+}
+
+/// Polls `condition` until it returns a value.
+pub async fn wait_until<T>(description: &str, condition: impl Fn() -> Option<T>) -> T {
+    let poll = async {
+        loop {
+            match condition() {
+                Some(found) => return found,
+                None => sleep(Duration::from_millis(20)).await,
+            }
+        }
+    };
+    timeout(WAIT_TIMEOUT, poll).await.unwrap_or_else(|_| panic!("timed out waiting until {description}"))
 }

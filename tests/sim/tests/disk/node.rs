@@ -16,9 +16,9 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tower::util::BoxCloneSyncService;
 
-use super::{DiskFaults, FileKind, SimDisk};
-use crate::host::Crash;
 use flotilla_env::Rng;
+use flotilla_sim::disk::{DiskFaults, FileKind, SimDisk, Stall};
+use flotilla_sim::host::Crash;
 
 /// A network on which every call fails.
 struct IsolatedNetwork;
@@ -92,10 +92,7 @@ async fn crash_and_restart(seed: u64) {
         let env = environment(rng.range(1, u64::MAX - 1));
         let spawner = env.spawner.clone();
         let uptime = rng.millis(0, 3000);
-        disk.set_faults(DiskFaults {
-            stall: rng.permille(300).then_some(super::Stall::Log),
-            ..disk.faults()
-        });
+        disk.set_faults(DiskFaults { stall: rng.permille(300).then_some(Stall::Log), ..disk.faults() });
         let starting = Node::start_on(options(), env, disk.open(), LogWriterMode::Task);
         // The crash may interrupt the startup, which never finishes if the disk is stalled.
         let started = tokio::time::timeout(uptime, starting).await;

@@ -1,20 +1,36 @@
 //! Scripted tests of what the random runs rarely reach, such as a lost source or TTLs that end in an outage.
 
-use std::path::PathBuf;
+#![allow(clippy::unwrap_used, reason = "a helper that fails should fail its test")]
 
-use flotilla_client::{ErrorKind, cutover};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_client::{Client, ErrorKind, cutover};
+use flotilla_cloud_migration::{BackupSchedule, CutoverState, JobTarget};
 use flotilla_node::NodeSettings;
 use flotilla_proto::restore_v1::RunRequest;
+use flotilla_sim::host::Crash;
+use flotilla_sim::migration_workload::{MigrationWorkload, url};
+use flotilla_sim::plan::{Overrides, SimPlan};
+use flotilla_sim::restore_workload::{RestoreOutcome, request_restore};
+use flotilla_sim::run::{self, wait_for_convergence};
+use flotilla_sim::schedule_workload::{self, controller_state};
+use flotilla_sim::trace::Trace;
+use flotilla_sim::upgrade::{NEXT, replica_versions, restart_as};
+use flotilla_sim::world::World;
+use tokio::time::sleep;
 
-use super::*;
-use crate::host::Crash;
-use crate::plan::Overrides;
-use crate::restore_workload::{RestoreOutcome, request_restore};
-use crate::trace::Trace;
-use crate::upgrade::{NEXT, replica_versions, restart_as};
+use crate::scripted::wait_until;
 
+const PREFIX: &str = "live/";
 const SECOND: Duration = Duration::from_secs(1);
 const TTL: Duration = Duration::from_secs(10);
+
+struct Cluster {
+    world: Arc<World>,
+    client: Client,
+}
 
 async fn start(world: Arc<World>) -> Cluster {
     tokio::spawn(world.net.clone().keep_alive());
@@ -51,9 +67,8 @@ async fn source_and_target(base_interval_ms: u64) -> (Cluster, Cluster) {
         point_interval_ms: 1000,
         ..BackupSchedule::default()
     };
-    set_schedule(&world, &world.rng, Some(schedule)).await.map_err(|error| error.message).unwrap();
-    let has_base = || controller_state(&world).0.chain.is_some_and(|chain| chain.base != 0);
-    wait_until(&world, "the first base", has_base).await.map_err(|error| error.message).unwrap();
+    schedule_workload::set(&MigrationWorkload::new(world.clone()), 1, Some(schedule)).await.unwrap();
+    wait_until("the first base", || controller_state(&world).0.chain.filter(|chain| chain.base != 0)).await;
     (source, target)
 }
 

@@ -1,6 +1,8 @@
 //! Tests of raft-store on the simulated disk. A single-replica group is crashed at random disk operations,
 //! and each kind of file is corrupted.
 
+mod node;
+
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
@@ -18,9 +20,10 @@ use flotilla_types::{
     WireError, WriteBatch,
 };
 
-use super::{DiskFaults, FileKind, SimDisk};
-use crate::host::Crash;
 use flotilla_env::Rng;
+use flotilla_sim::disk::image::DiskImage;
+use flotilla_sim::disk::{DiskFaults, FileKind, SimDisk, Stall};
+use flotilla_sim::host::Crash;
 
 /// A state machine that appends items to a list, one row per item.
 #[derive(Clone, Debug, PartialEq)]
@@ -341,7 +344,7 @@ fn old_image_opens_cleanly_and_empty_image_gets_new_disk_id() {
         // Checksums cannot detect a rollback. Only the registry and the other replicas can.
         assert_eq!(is_corruption_detected(&disk, &oracle).await, Ok(false));
         let before = *Store::open(options(disk.open()), &environment()).expect("opens").identity();
-        disk.set_image(super::DiskImage::default());
+        disk.set_image(DiskImage::default());
         let env = Environment::real();
         let after = *Store::open(options(disk.open()), &env).expect("opens").identity();
         assert_ne!(before.disk, after.disk);
@@ -404,7 +407,7 @@ fn disk_stall_only_delays_acks() {
         let (disk, _) = filled_disk(3).await;
         let running = RunningNode::start(&disk).await.expect("starts");
         assert!(running.wait_for_leadership().await);
-        disk.set_faults(DiskFaults { stall: Some(super::Stall::Log), ..DiskFaults::default() });
+        disk.set_faults(DiskFaults { stall: Some(Stall::Log), ..DiskFaults::default() });
         let write = running.group.propose(Item("slow".into()));
         assert!(tokio::time::timeout(Duration::from_secs(2), write).await.is_err());
         disk.set_faults(DiskFaults::default());

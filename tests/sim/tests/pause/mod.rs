@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use crate::host::Crash;
-use crate::net::HostId;
-use crate::observe::{self, Digests};
-use crate::plan::{Overrides, SimPlan};
-use crate::trace::Trace;
-use crate::world::World;
+use flotilla_sim::host::Crash;
+use flotilla_sim::net::HostId;
+use flotilla_sim::observe::{self, Digests};
+use flotilla_sim::plan::{Overrides, SimPlan};
+use flotilla_sim::trace::Trace;
+use flotilla_sim::world::World;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -15,18 +15,19 @@ use flotilla_proto::kv_v1::{MoveProgress, ReplicaStatus};
 use flotilla_types::{GroupId, ShardId, shard_of_key};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::host::{Crash, NodeStatus};
-use crate::migration_workload::{MigrationWorkload, url};
-use crate::net::HostId;
-use crate::observe::Digests;
-use crate::plan::{Overrides, SimPlan};
-use crate::trace::Trace;
-use crate::world::World;
-use crate::{fault_matrix, observe, run, schedule_workload};
+use flotilla_sim::host::{Crash, NodeStatus};
+use flotilla_sim::migration_workload::{MigrationWorkload, url};
+use flotilla_sim::net::HostId;
+use flotilla_sim::observe::Digests;
+use flotilla_sim::plan::{Overrides, SimPlan};
+use flotilla_sim::trace::Trace;
+use flotilla_sim::world::World;
+use flotilla_sim::{fault_matrix, observe, run, schedule_workload};
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+use crate::scripted::{WAIT_TIMEOUT, wait_until};
+
 const WRITERS: usize = 4;
 /// The nodes of groups 1 and 2, as in the fault matrix.
 const SOURCE: [HostId; 3] = [4, 5, 6];
@@ -99,10 +100,7 @@ impl Fixture {
             World::new(plan, Arc::new(Trace::new(None).expect("no trace file")), PathBuf::from("/sim"));
         tokio::spawn(world.net.clone().keep_alive());
         world.host_ids().into_iter().for_each(|id| world.start(id));
-        let client = run::bootstrap(&world, &world.workload_context(), 2)
-            .await
-            .map_err(|failed| failed.message)
-            .expect("the cluster bootstraps");
+        let client = Box::pin(run::join_initial_groups(&world, &world.workload_context(), 2)).await;
         sleep(Duration::from_secs(8)).await;
         let fixture = Self { shards: [1, 2].map(|gid| Writers::start(&client, gid)), world, client };
         sleep(Duration::from_secs(1)).await;
@@ -163,18 +161,6 @@ impl Fixture {
         self.world.start(node);
         sleep(Duration::from_secs(3)).await;
     }
-}
-
-async fn wait_until<T>(description: &str, condition: impl Fn() -> Option<T>) -> T {
-    let poll = async {
-        loop {
-            match condition() {
-                Some(found) => return found,
-                None => sleep(Duration::from_millis(20)).await,
-            }
-        }
-    };
-    timeout(WAIT_TIMEOUT, poll).await.unwrap_or_else(|_| panic!("timed out waiting until {description}"))
 }
 
 /// As with the default settings, what is left to copy after the seal fits in one chunk.
