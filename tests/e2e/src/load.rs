@@ -174,15 +174,10 @@ impl RandomClients {
         Self { stop, tasks }
     }
 
-    /// Waits until every client has run all its operations, and returns the history.
-    pub async fn join(self) -> Vec<Operation> {
-        self.tasks.join_all().await.concat()
-    }
-
-    /// Stops the clients early and returns the history.
+    /// Stops the clients and returns the history.
     pub async fn stop(self) -> Vec<Operation> {
         self.stop.cancel();
-        self.join().await
+        self.tasks.join_all().await.concat()
     }
 }
 

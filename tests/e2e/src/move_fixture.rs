@@ -1,8 +1,7 @@
 //! A fixture that moves one populated shard from group 1 to group 2, slowly enough to observe each phase.
 //!
 //! The source, group 1, runs on nodes 4 to 6. The target, group 2, runs on nodes 1 to 3, with the controller.
-//! An appender writes to the shard throughout. A test can hold the move in the delta phase, after the seal
-//! (when the source stops serving the shard).
+//! An appender writes to the shard throughout.
 
 use std::time::Duration;
 
@@ -14,7 +13,6 @@ use flotilla_types::slot::shard_of_key;
 use crate::cluster::{Cluster, ClusterBuilder, ClusterView, shards_of};
 use crate::datasets::Rows;
 use crate::load::Appenders;
-use crate::proxy::LinkFaults;
 use crate::rows::{assert_scan, put_all};
 
 /// The gid of the source group.
@@ -38,10 +36,6 @@ const LAG_BYTES: u64 = 4 * 1024;
 const APPEND_INTERVAL: Duration = Duration::from_millis(20);
 /// The number of rows that [`MoveFixture::rewrite_rows`] overwrites.
 const REWRITTEN_ROWS: usize = 40;
-/// The start of the value of the last row, which is never rewritten.
-const LAST_ROW: &str = "first 59 .";
-/// The value at which [`MoveFixture::move_and_hold`] holds the move.
-const HELD_VALUE: &str = "the move is held at this value";
 
 /// A cluster with one shard that is about to move, or moving.
 pub struct MoveFixture {
@@ -67,11 +61,6 @@ impl MoveFixture {
     /// Starts the cluster, fills the shard and starts the appender. Does not start the move.
     pub async fn prepare() -> Self {
         Self::prepare_with(Self::builder()).await
-    }
-
-    /// Like [`Self::prepare`], with a proxy in front of each node.
-    pub async fn prepare_with_proxies() -> Self {
-        Self::prepare_with(Self::builder().link_faults(LinkFaults::default())).await
     }
 
     /// Like [`Self::prepare`], with a customized [`Self::builder`].
@@ -108,7 +97,7 @@ impl MoveFixture {
     }
 
     /// Waits until at least a sixth of the rows has been copied. Returns the number of bytes copied.
-    pub async fn wait_mid_copy(&self) -> u64 {
+    async fn wait_mid_copy(&self) -> u64 {
         let shard = self.shard;
         self.cluster
             .wait_view("the base phase is in progress", |view| {
@@ -134,51 +123,6 @@ impl MoveFixture {
         let rewritten = Self::make_rows(&self.tag, REWRITTEN_ROWS, "second");
         put_all(&self.client, &rewritten).await;
         self.rows.extend(rewritten);
-    }
-
-    /// Requests the move and rewrites rows during its base phase. The move then reaches the delta phase and
-    /// the seal, but cannot finish until [`Self::release_move`]. Returns the number of bytes copied before
-    /// the rewrite. Requires [`Self::prepare_with_proxies`].
-    pub async fn move_and_hold(&mut self) -> u64 {
-        self.hold_move_at(LAST_ROW);
-        let bytes_copied = self.move_to_mid_copy().await;
-        self.rewrite_rows().await;
-        // The base phase has passed this key, so only the delta phase copies it.
-        self.client.put(self.early_key("held"), HELD_VALUE).await.expect("a write");
-        self.hold_move_at(HELD_VALUE);
-        bytes_copied
-    }
-
-    /// Corrupts the chunk that contains `value`, and no other, so that the target keeps fetching it.
-    fn hold_move_at(&self, value: &'static str) {
-        for node in SOURCE_NODES {
-            self.cluster.proxy(*node).corrupt_responses_containing(value.as_bytes());
-        }
-    }
-
-    /// Lets the move of [`Self::move_and_hold`] finish.
-    pub fn release_move(&self) {
-        SOURCE_NODES.iter().for_each(|node| self.cluster.proxy(*node).heal());
-    }
-
-    /// Waits until the source has stopped serving the shard.
-    pub async fn wait_sealed(&self) {
-        let check_sealed = |view: &ClusterView| match view.phase(SOURCE, self.shard) {
-            ShardPhase::Sealed => Ok(()),
-            phase => Err(format!("the phase is {phase:?}")),
-        };
-        self.cluster.spin_wait_view("the shard is sealed", check_sealed).await;
-    }
-
-    /// Waits until the target has finished the base phase and is copying changed keys.
-    pub async fn wait_delta_phase(&self) {
-        let shard = self.shard;
-        self.cluster
-            .spin_wait_view("the delta phase is in progress", |view| {
-                let moving = Self::progress(view, shard).ok_or("the shard is not moving")?;
-                if moving.step == "delta" { Ok(()) } else { Err(format!("{moving:?}")) }
-            })
-            .await;
     }
 
     /// Returns the move's progress as reported by the target's leader, or `None` unless the shard is
@@ -239,27 +183,15 @@ impl MoveFixture {
     /// Waits for the move to finish, then checks the rows, the appends and the replicas. All nodes must be
     /// running again.
     pub async fn finish(self) {
-        let config = self.config;
-        self.finish_at(TARGET, config).await;
-    }
-
-    /// Like [`Self::finish`], but expects group `gid` to own the shard as of `config`.
-    pub async fn finish_at(self, gid: u64, config: u64) {
         self.wait_settled().await;
         self.appenders.wait_for_acks(10).await;
         self.appenders.stop_and_verify(&self.client).await;
         assert_scan(&self.client, &format!("{}row-", self.tag), &self.rows).await;
         let found = self.client.get(format!("{}row-0000", self.tag)).await.expect("a read").expect("a row");
-        assert_eq!((found.gid, found.config), (gid, config), "the serving group and its config");
+        assert_eq!((found.gid, found.config), (TARGET, self.config), "the serving group and its config");
         let view = self.cluster.view().await;
-        let other = SOURCE + TARGET - gid;
-        assert_eq!(view.phase(other, self.shard), ShardPhase::Absent, "{}", view.describe());
+        assert_eq!(view.phase(SOURCE, self.shard), ShardPhase::Absent, "{}", view.describe());
         self.cluster.finish().await;
-    }
-
-    /// Waits until `appends` more appends to the shard have been acknowledged.
-    pub async fn wait_for_appends(&self, appends: u64) {
-        self.appenders.wait_for_acks(appends).await;
     }
 }
 

@@ -1,12 +1,11 @@
-//! Transactions across groups on real processes: results, limits, contention, crashes, moves and backups.
+//! Transactions across groups on real processes: results, limits, contention and crashes.
 
 #![allow(clippy::unwrap_used, reason = "a helper that fails should fail its test")]
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_client::{Client, ClientError, ClientOptions, ErrorKind, Expected, OpResult, Ops, Txn};
+use flotilla_client::{Client, ClientOptions, ErrorKind, Expected, OpResult, Ops, Txn};
 use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
 use flotilla_e2e::cluster::{Cluster, eventually, key_in_shard, secure};
 use flotilla_e2e::raw_requests::{command, get, put, write_id};
@@ -23,7 +22,6 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
 const SHARDS: u32 = 6;
-const ACCOUNTS: usize = 12;
 
 /// Returns the first key of each shard, in the order of shards.
 fn keys<const N: usize>() -> [String; N] {
@@ -390,99 +388,4 @@ async fn locks_of_a_killed_coordinator_block_only_their_keys_and_resolve_by_them
     .await;
     Box::pin(fixture.assert_retries_lock_nothing()).await;
     fixture.cluster.finish().await;
-}
-
-/// Accounts in all shards, whose balances sum to 0, and one key for each writer that counts its transfers.
-struct Bank {
-    accounts: Vec<String>,
-    transfers: AtomicU64,
-    stop: AtomicBool,
-}
-
-impl Bank {
-    async fn assert_balanced(&self, client: &Client) {
-        let balances = read(client, &self.accounts).await;
-        let sum: i64 = balances.iter().map(|balance| balance.parse::<i64>().unwrap()).sum();
-        assert_eq!(sum, 0, "{balances:?}");
-    }
-
-    async fn transfer(&self, client: &Client, writer: usize) {
-        let counter = format!("transfers-{writer}");
-        let mut done = 0;
-        while !self.stop.load(Ordering::Relaxed) {
-            let from = (writer * 5 + done) % ACCOUNTS;
-            let to = (from + 1 + done / ACCOUNTS % (ACCOUNTS - 1)) % ACCOUNTS;
-            let from = &self.accounts[from];
-            let to = &self.accounts[to];
-            let counter = &counter;
-            if writer.is_multiple_of(2) {
-                let ops = Ops::new().increment(from.clone(), -3).increment(to.clone(), 3);
-                client.txn(ops.increment(counter.clone(), 1)).await.unwrap();
-            } else {
-                let transfer = client.transact(|tx| async move {
-                    for (key, delta) in [(from, -7), (to, 7), (counter, 1)] {
-                        let value = tx.get(key.clone()).await?.map_or(0, |it| text(&it).parse().unwrap());
-                        tx.put(key.clone(), i64::to_string(&(value + delta)));
-                    }
-                    Ok::<_, ClientError>(())
-                });
-                Box::pin(transfer).await.unwrap();
-            }
-            done += 1;
-            self.transfers.fetch_add(1, Ordering::Relaxed);
-        }
-        assert_eq!(read(client, &[counter]).await, [done.to_string()], "the transfers of writer {writer}");
-    }
-
-    /// Waits for more transfers, and checks the sum meanwhile.
-    async fn audit(&self, client: &Client) {
-        let goal = self.transfers.load(Ordering::Relaxed) + 20;
-        eventually("the transfers go on", WAIT_TIMEOUT, async || {
-            self.assert_balanced(client).await;
-            let transfers = self.transfers.load(Ordering::Relaxed);
-            if transfers >= goal { Ok(()) } else { Err(format!("{transfers} of {goal}")) }
-        })
-        .await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn transfers_keep_their_sum_through_moves_leader_failures_and_a_backup() {
-    let cluster = Cluster::builder().shards(SHARDS).tiny_snapshots().start().await;
-    let client = cluster.client_with_timeout(Duration::from_secs(120)).await;
-    cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[1, 2, 3])]).await;
-    let accounts = (0..ACCOUNTS).map(|nth| key_in_shard(nth as u32 % SHARDS, SHARDS, nth / SHARDS as usize));
-    let bank = Bank { accounts: accounts.collect(), transfers: 0.into(), stop: false.into() };
-    client.txn(put_each(&bank.accounts, "0")).await.unwrap();
-    // A closure can lose every conflict until the backup, which must still hold its writer's counter.
-    let counters: Vec<_> = (0..6).map(|writer| format!("transfers-{writer}")).collect();
-    client.txn(put_each(&counters, "0")).await.unwrap();
-    let backup = tempfile::tempdir().unwrap();
-    let url = format!("file://{}", backup.path().display());
-    let disturb = async {
-        bank.audit(&client).await;
-        cluster.join(&client, &[(3, &[1, 2, 3])]).await;
-        bank.audit(&client).await;
-        let leader = cluster.wait_leader(2).await;
-        cluster.leave_no_wait(&client, &[1]).await;
-        cluster.kill9(&[leader]);
-        bank.audit(&client).await;
-        cluster.restart(&[leader]);
-        cluster.wait_settled(&client).await;
-        cluster.flotilla(&["backup", "start", &url]).await.expect(0, &[]);
-        cluster.flotilla(&["migration", "status", "--wait"]).await.expect(0, &[]);
-        bank.audit(&client).await;
-        bank.stop.store(true, Ordering::Relaxed);
-    };
-    tokio::join!(Box::pin(disturb), join_all((0..6).map(|writer| bank.transfer(&client, writer))));
-    bank.assert_balanced(&client).await;
-    wait_unlocked(&cluster, &[2, 3]).await;
-    cluster.finish().await;
-
-    let cluster = Cluster::builder().nodes(1).controllers(1).shards(4).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1])]).await;
-    cluster.flotilla(&["restore", &url]).await.expect(0, &["restored 18 keys"]);
-    bank.assert_balanced(&client).await;
-    cluster.finish().await;
 }

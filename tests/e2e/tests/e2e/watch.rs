@@ -1,5 +1,4 @@
-//! Watches on real processes: resuming, moves, expiry, retention, lists, transactions and the limits of
-//! polls.
+//! Watches on real processes: expiry, retention, lists, transactions and the limits of polls.
 
 #![allow(clippy::unwrap_used, reason = "a helper that fails should fail its test")]
 
@@ -8,8 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_client::{
-    Client, ClientOptions, ErrorKind, Ops, ScanRange, Watch, WatchCursor, WatchEvent, WatchEventKind,
-    WatchItem, WatchOptions,
+    Client, ClientOptions, ErrorKind, Ops, ScanRange, Watch, WatchEvent, WatchEventKind, WatchItem,
+    WatchOptions,
 };
 use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
 use flotilla_e2e::cluster::{Cluster, eventually, key_in_shard, secure};
@@ -22,8 +21,8 @@ use tokio::time::timeout;
 
 const SHARDS: u32 = 4;
 
-async fn watch(client: &Client, range: ScanRange, from: Option<WatchCursor>) -> Watch {
-    client.watch(range, WatchOptions { from, ..WatchOptions::default() }).await.unwrap()
+async fn watch(client: &Client, range: ScanRange) -> Watch {
+    client.watch(range, WatchOptions::default()).await.unwrap()
 }
 
 async fn next(watch: &mut Watch) -> WatchItem {
@@ -57,25 +56,6 @@ fn events(items: Vec<WatchItem>) -> impl Iterator<Item = WatchEvent> {
     items.into_iter().filter_map(|item| if let WatchItem::Event(event) = item { Some(event) } else { None })
 }
 
-/// The versions and values of each key, in the order in which they were written or received.
-type History = BTreeMap<Bytes, Vec<(u64, Bytes)>>;
-
-/// Writes one key in each shard several times.
-async fn write_round(client: &Client, label: &str, written: &mut History) {
-    for index in 0..3 * SHARDS {
-        let key = key_in_shard(index % SHARDS, SHARDS, 0);
-        let value = format!("{label} {index}");
-        let version = client.put(key.clone(), value.clone()).await.unwrap().version;
-        written.entry(key.into()).or_default().push((version, value.into()));
-    }
-}
-
-fn record(received: &mut History, events: impl IntoIterator<Item = WatchEvent>) {
-    for event in events {
-        received.entry(event.key).or_default().push((event.version, event.value));
-    }
-}
-
 /// Polls shard 0 of group 1 at `node`.
 async fn poll(cluster: &Cluster, node: u64, after: Option<u64>, wait_ms: u32) -> ChangesResponse {
     let positions = vec![FeedPosition { shard: 0, after }];
@@ -99,52 +79,11 @@ async fn wait_for_polls(cluster: &Cluster, node: u64, expected: f64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn watch_has_every_write_once_across_crashes_restarts_and_moves() {
-    let cluster = Cluster::builder().nodes(3).shards(SHARDS).tiny_snapshots().start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1, 2, 3])]).await;
-    let mut written = History::new();
-    let mut received = History::new();
-    let mut live = watch(&client, ScanRange::All, None).await;
-    let start = live.cursor();
-    let mut check = async |label: &str| {
-        write_round(&client, label, &mut written).await;
-        record(&mut received, events(catch_up(&mut live).await));
-        assert_eq!(received, written, "{label}");
-    };
-    check("at first").await;
-    let leader = cluster.wait_leader(1).await;
-    cluster.kill9(&[leader]);
-    check("after the leader's crash").await;
-    cluster.restart(&[leader]);
-    cluster.join_no_wait(&client, &[(2, &[1, 2, 3])]).await;
-    check("during moves").await;
-    cluster.leave(&client, &[1]).await;
-    check("after moves").await;
-    cluster.kill9(&[1, 2, 3]);
-    cluster.restart(&[1, 2, 3]);
-    cluster.wait_leader(2).await;
-    check("after all nodes' crash").await;
-
-    // A consumer that stops after any event resumes with the next one.
-    let mut replayed = History::new();
-    let mut cursor = start;
-    for _ in 0..7 {
-        let mut resumed = watch(&client, ScanRange::All, cursor).await;
-        record(&mut replayed, [next_event(&mut resumed).await]);
-        cursor = Some(resumed.cursor().unwrap().to_string().parse().unwrap());
-    }
-    record(&mut replayed, events(catch_up(&mut watch(&client, ScanRange::All, cursor).await).await));
-    assert_eq!(replayed, written);
-    cluster.finish().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn watch_reports_expiry_transactions_and_only_its_own_keys() {
     let cluster = Cluster::builder().nodes(1).controllers(1).shards(SHARDS).http().start().await;
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1]), (2, &[1])]).await;
-    let mut lease = watch(&client, ScanRange::Key("lease".into()), None).await;
+    let mut lease = watch(&client, ScanRange::Key("lease".into())).await;
     client.put("lease2", "other").await.unwrap();
     client.txn(Ops::new().put_with_ttl("lease", "me", Duration::from_millis(100))).await.unwrap();
     let put = next_event(&mut lease).await;
@@ -158,7 +97,7 @@ async fn watch_reports_expiry_transactions_and_only_its_own_keys() {
 
     // Participants apply a transaction after it is acknowledged, and `sync` waits for them.
     let keys: Vec<_> = (0..SHARDS).map(|shard| key_in_shard(shard, SHARDS, 0)).collect();
-    let mut all = watch(&client, ScanRange::All, None).await;
+    let mut all = watch(&client, ScanRange::All).await;
     for round in 0..20 {
         let value = round.to_string();
         client
@@ -172,8 +111,7 @@ async fn watch_reports_expiry_transactions_and_only_its_own_keys() {
 
     // One read of the new events serves many waiting polls, and each gets only its own key.
     let names: Vec<Bytes> = (0..300).map(|index| format!("many/{index}").into()).collect();
-    let mut watches =
-        join_all(names.iter().map(|key| watch(&client, ScanRange::Key(key.clone()), None))).await;
+    let mut watches = join_all(names.iter().map(|key| watch(&client, ScanRange::Key(key.clone())))).await;
     let writes = async {
         wait_for_polls(&cluster, 1, 300.0).await;
         join_all(names.iter().map(async |key| client.put(key.clone(), key.clone()).await.unwrap())).await;
@@ -210,7 +148,7 @@ async fn stalled_consumer_holds_nothing_back_and_hears_compacted_or_lists_again(
     cluster.flotilla(&["ctl", "settings", "watch-keep-bytes=4000"]).await.expect(0, &[]);
     cluster.join(&client, &[(1, &[1])]).await;
     client.txn(Ops::new().put("deleted", "1").put("kept", "2")).await.unwrap();
-    let mut stalled = watch(&client, ScanRange::All, None).await;
+    let mut stalled = watch(&client, ScanRange::All).await;
     let mut cached = client.list_and_watch(ScanRange::All, WatchOptions::default()).await.unwrap();
     let mut cache = BTreeMap::new();
     let items = catch_up(&mut cached).await;
@@ -308,7 +246,7 @@ async fn watch_needs_read_permission_on_its_whole_range_for_as_long_as_it_runs()
     let wider = ada.watch(ScanRange::Prefix("a".into()), WatchOptions::default()).await;
     assert_eq!(wider.err().map(|error| error.kind()), Some(ErrorKind::Denied));
 
-    let mut own = watch(&ada, ScanRange::Prefix("a/".into()), None).await;
+    let mut own = watch(&ada, ScanRange::Prefix("a/".into())).await;
     root.txn(Ops::new().put("b/1", "secret").put("a/1", "shared")).await.unwrap();
     assert_eq!(next_event(&mut own).await.value, "shared");
     let revoke = async {

@@ -1,28 +1,10 @@
-//! An interrupted shard move resumes from where it was and finishes.
-//!
-//! The tests are a sample of all combinations of victim (source or target leader or follower, controller
-//! leader), move phase, and fault (kill or pause). Each test waits until it observes the phase, then injects
-//! the fault.
+//! An interrupted shard move reports its cause, resumes from where it was and finishes. The simulator's fault
+//! matrix interrupts each participant at each step.
 
 use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
 use flotilla_e2e::cluster::{ClusterView, eventually};
-use flotilla_e2e::move_fixture::{MoveFixture, SOURCE, SOURCE_NODES, TARGET};
+use flotilla_e2e::move_fixture::{MoveFixture, SOURCE_NODES, TARGET};
 use flotilla_e2e::proxy::{LinkFaults, Proxy};
-use flotilla_proto::kv_v1::ShardPhase;
-
-#[tokio::test(flavor = "multi_thread")]
-async fn move_resumes_after_source_leader_killed_mid_copy() {
-    let mut fixture = MoveFixture::prepare().await;
-    let bytes_copied = fixture.move_to_mid_copy().await;
-    let leader = fixture.cluster.wait_leader(SOURCE).await;
-    fixture.cluster.kill9(&[leader]);
-    fixture.assert_resumes_from(bytes_copied).await;
-    fixture.assert_no_data_refetched(0).await;
-    // The move finishes while the killed node is still down.
-    fixture.wait_settled().await;
-    fixture.cluster.restart(&[leader]);
-    fixture.finish().await;
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn move_resumes_after_target_leader_killed_mid_copy() {
@@ -34,87 +16,6 @@ async fn move_resumes_after_target_leader_killed_mid_copy() {
     fixture.assert_no_data_refetched(bytes_copied).await;
     fixture.wait_settled().await;
     fixture.cluster.restart(&[leader]);
-    fixture.finish().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn move_resumes_after_source_leader_killed_while_sealed() {
-    let mut fixture = MoveFixture::prepare_with_proxies().await;
-    let bytes_copied = fixture.move_and_hold().await;
-    fixture.wait_sealed().await;
-    let leader = fixture.cluster.wait_leader(SOURCE).await;
-    fixture.cluster.kill9(&[leader]);
-    fixture.release_move();
-    fixture.assert_resumes_from(bytes_copied).await;
-    fixture.wait_settled().await;
-    fixture.cluster.restart(&[leader]);
-    fixture.finish().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn move_resumes_after_target_leader_killed_in_delta_phase() {
-    let mut fixture = MoveFixture::prepare_with_proxies().await;
-    let bytes_copied = fixture.move_and_hold().await;
-    fixture.wait_delta_phase().await;
-    let leader = fixture.cluster.wait_leader(TARGET).await;
-    fixture.cluster.kill9(&[leader]);
-    fixture.release_move();
-    fixture.assert_resumes_from(bytes_copied).await;
-    fixture.wait_settled().await;
-    fixture.cluster.restart(&[leader]);
-    fixture.finish().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn move_completes_after_controller_leader_killed() {
-    let mut fixture = MoveFixture::prepare().await;
-    let leader = fixture.cluster.wait_leader(0).await;
-    fixture.request_move().await;
-    fixture.cluster.kill9(&[leader]);
-    fixture.wait_mid_copy().await;
-    fixture.rewrite_rows().await;
-    fixture.wait_settled().await;
-    fixture.cluster.restart(&[leader]);
-    fixture.finish().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn move_completes_with_target_follower_paused() {
-    let mut fixture = MoveFixture::prepare().await;
-    let bytes_copied = fixture.move_to_mid_copy().await;
-    let follower = fixture.cluster.view().await.followers(TARGET)[0];
-    fixture.cluster.node(follower).pause();
-    fixture.assert_resumes_from(bytes_copied).await;
-    fixture.rewrite_rows().await;
-    fixture.wait_settled().await;
-    fixture.cluster.node(follower).resume();
-    fixture.finish().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn move_completes_after_source_follower_killed() {
-    let mut fixture = MoveFixture::prepare().await;
-    let bytes_copied = fixture.move_to_mid_copy().await;
-    let follower = fixture.cluster.view().await.followers(SOURCE)[0];
-    fixture.cluster.kill9(&[follower]);
-    fixture.assert_resumes_from(bytes_copied).await;
-    fixture.rewrite_rows().await;
-    fixture.cluster.restart(&[follower]);
-    fixture.finish().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn move_resumes_after_both_leaders_killed_mid_copy() {
-    let mut fixture = MoveFixture::prepare().await;
-    let bytes_copied = fixture.move_to_mid_copy().await;
-    fixture.wait_for_appends(5).await;
-    let leaders = [fixture.cluster.wait_leader(SOURCE).await, fixture.cluster.wait_leader(TARGET).await];
-    fixture.cluster.kill9(&leaders);
-    fixture.assert_resumes_from(bytes_copied).await;
-    fixture.wait_settled().await;
-    fixture.cluster.restart(&leaders);
-    let view = fixture.cluster.view().await;
-    assert_eq!(view.phase(TARGET, fixture.shard), ShardPhase::Serving, "{}", view.describe());
     fixture.finish().await;
 }
 

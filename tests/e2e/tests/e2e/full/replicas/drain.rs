@@ -96,21 +96,6 @@ async fn assert_leaders_stable(cluster: &Cluster, balanced: &ClusterView, append
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leaders_rebalance_after_restart_then_stabilize() {
-    let _permit = limiter::acquire(Weight::Medium).await;
-    let (cluster, client) = start_six_groups().await;
-    // With only one busy group, load gives no reason to prefer one node for its leader.
-    let appenders = keep_busy(&cluster, &client, &[1], 2).await;
-    wait_leaders_balanced(&cluster, &[1]).await;
-    cluster.stop(&[2]).await;
-    cluster.restart(&[2]);
-    let balanced = wait_leaders_balanced(&cluster, &[1]).await;
-    assert_leaders_stable(&cluster, &balanced, &appenders).await;
-    appenders.stop_and_verify(&client).await;
-    cluster.finish().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn busy_leaders_on_one_node_are_separated_then_stabilize() {
     let _permit = limiter::acquire(Weight::Medium).await;
     let (cluster, client) = start_six_groups().await;

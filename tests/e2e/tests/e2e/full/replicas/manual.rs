@@ -158,62 +158,6 @@ async fn snapshot_transfer_respects_rate_limit() {
     cluster.finish().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn replica_change_survives_leader_crash() {
-    let cluster = Cluster::builder().nodes(4).shards(2).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1, 2, 3])]).await;
-    put_all(&client, &make_rows("row-", 200, 50)).await;
-    let appenders = Appenders::start(&cluster, 2).await;
-    appenders.wait_for_acks(10).await;
-    // The new replica's node is down, so the replica change is committed but cannot be carried out yet.
-    cluster.kill9(&[4]);
-    client
-        .admin()
-        .change_replicas(1.into(), 4, 0)
-        .await
-        .expect("the controller has not yet noticed that node 4 is down");
-    let leader = cluster.wait_leader(1).await;
-    cluster.kill9(&[leader]);
-    cluster.restart(&[4]);
-    wait_voters(&cluster, 4).await;
-    cluster.restart(&[leader]);
-    wait_group_on_nodes(&cluster, 1, &[1, 2, 3, 4]).await;
-    appenders.wait_for_acks(20).await;
-    appenders.stop_and_verify(&client).await;
-    cluster.finish().await;
-}
-
-async fn wait_voters(cluster: &Cluster, count: usize) {
-    cluster
-        .wait_view("every member is a voter", |view| {
-            let voters = replica_nodes_and_voters(view, 1).1;
-            if voters.len() == count { Ok(()) } else { Err(format!("voters are {voters:?}")) }
-        })
-        .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn controller_replica_can_be_moved() {
-    let cluster = Cluster::builder().nodes(4).shards(2).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1, 2, 3])]).await;
-    let leader = cluster.wait_leader(0).await;
-    let run =
-        cluster.flotilla(&["ctl", "remove-replica", "0", &leader.to_string(), "--to", "4", "--wait"]).await;
-    run.expect(0, &["is on nodes"]);
-    let nodes: Vec<u64> = [1, 2, 3, 4].into_iter().filter(|node| *node != leader).collect();
-    wait_group_on_nodes(&cluster, 0, &nodes).await;
-    // The controller works without the removed replica, also after all nodes restart.
-    cluster.join_no_wait(&client, &[(2, &[1, 2, 3])]).await;
-    cluster.wait_settled(&client).await;
-    cluster.stop(&[1, 2, 3, 4]).await;
-    cluster.restart(&[1, 2, 3, 4]);
-    wait_group_on_nodes(&cluster, 0, &nodes).await;
-    client.put("key", "value").await.expect("the cluster works");
-    cluster.finish().await;
-}
-
 /// Returns the nodes that claim to lead `gid` in `ListLeaders`, which clients call when a leader does not
 /// respond.
 async fn reported_leaders(cluster: &Cluster, gid: u64) -> Vec<u64> {

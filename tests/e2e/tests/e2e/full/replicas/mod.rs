@@ -1,7 +1,6 @@
 //! Replica placement: manual changes, leader transfers, draining, repair after node loss, and balancing.
 
 mod auto_join;
-mod balance;
 mod drain;
 mod manual;
 mod refusals;

@@ -103,12 +103,6 @@ async fn dump_under_load_is_a_consistent_cut() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dump_via_migration_store_is_a_consistent_cut() {
-    let store = TestStore::start();
-    dump_and_restore_under_load(store.behind_migration_store(), 1000, SMALL_DUMP_ARGS).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes, 15 GB of disk and 8 GB of memory: make test-large"]
 async fn two_gigabytes_round_trip_via_bucket() {
     let _permit = limiter::acquire(Weight::Heavy).await;

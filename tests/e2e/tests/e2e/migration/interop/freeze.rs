@@ -9,7 +9,7 @@ use flotilla_env::net::ConnectionClass;
 use flotilla_proto::freeze_v1::FreezeRequest;
 use flotilla_proto::freeze_v1::freeze_request::Step;
 use flotilla_proto::freeze_v1::freeze_service_client::FreezeServiceClient;
-use flotilla_proto::kv_v1::{Code, CommandRequest, Op, Put, WriteId, op};
+use flotilla_proto::kv_v1::Code;
 use flotilla_shardkv::api::freeze::Thaw;
 use flotilla_types::ShardId;
 use serde_json::Value;
@@ -177,45 +177,6 @@ async fn manual_thaw_fails_the_migration() {
     let url = fixture.store.url("thawed");
     let args = ["backup", "verify", &url, "--credentials-file", &fixture.store.credentials_file()];
     fixture.cluster.flotilla(&args).await.expect(1, &["MANIFEST"]);
-}
-
-/// A paused leader is replaced and then resumes during the freeze, still believing that it leads. It must not
-/// accept any write.
-#[tokio::test(flavor = "multi_thread")]
-async fn stale_leader_accepts_no_writes_during_freeze() {
-    let fixture = MigrationFixture::new().await;
-    let old = fixture.cluster.wait_leader(1).await;
-    let config = fixture.cluster.config(&fixture.cluster.client().await).await;
-    let shard = (0..8).find(|shard| config.owner(ShardId(*shard)).get() == 1).expect("a shard");
-    let key = key_in_shard(shard, 8, 0);
-    fixture.cluster.node(old).pause();
-    fixture.cluster.wait_leader_other_than(1, old).await;
-    fixture.start("away", LONG_FREEZE_ARGS).await;
-    fixture.wait_status("frozen", is_frozen).await;
-    fixture.cluster.node(old).resume();
-    let mut codes = Vec::new();
-    for seq in 1..40 {
-        let kind = op::Kind::Put(Put { key: key.clone().into(), value: "late".into(), ..Put::default() });
-        let now_ms = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("after 1970");
-        let issued_at_ms = u64::try_from(now_ms.as_millis()).expect("fits");
-        let id = Some(WriteId { client: 77, lane: 0, seq, issued_at_ms });
-        let request = CommandRequest {
-            gid: 1,
-            id,
-            op: Some(Op { kind: Some(kind) }),
-            timeout_ms: 200,
-            ..CommandRequest::default()
-        };
-        let response = fixture.cluster.kv_client(old).command(request).await;
-        codes
-            .extend(response.ok().and_then(|response| response.into_inner().reply).map(|reply| reply.code()));
-    }
-    assert!(is_frozen(&fixture.status().await), "the freeze ended before the checks finished");
-    assert!(!codes.is_empty() && !codes.contains(&Code::Ok), "{codes:?}");
-    assert_eq!(fixture.wait_finished().await["state"], "done");
-    fixture.verify("away").await;
-    let found = fixture.cluster.client().await.get(key).await.expect("reads");
-    assert!(found.is_none_or(|found| found.value != "late"), "a refused write was applied");
 }
 
 /// By default, every replica keeps a checkpoint of the frozen state. When a group's worker

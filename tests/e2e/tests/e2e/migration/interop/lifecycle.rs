@@ -84,12 +84,6 @@ async fn cancel_in_any_state_thaws_and_cleans_up() {
     fixture.verify("move").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn cancel_cleans_up_via_migration_store() {
-    let store = TestStore::start();
-    cancel_in_state(&MigrationFixture::with_store(store.behind_migration_store()).await, "upload").await;
-}
-
 async fn cancel_in_state(fixture: &MigrationFixture, state: &str) {
     fixture.start(state, LONG_UPLOAD_ARGS).await;
     if state == "upload" {

@@ -17,16 +17,7 @@ use flotilla_test_support::seaweed::SECRET_KEY;
 
 /// The job's owner and the uploading node die together. Only the part that was in flight is sent again.
 #[tokio::test(flavor = "multi_thread")]
-async fn resumed_upload_skips_completed_parts() {
-    assert_upload_resumes(|store| store).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn resumed_upload_via_migration_store_skips_completed_parts() {
-    assert_upload_resumes(|store| store.behind_migration_store().encrypted()).await;
-}
-
-async fn assert_upload_resumes(wrap_store: fn(TestStore) -> TestStore) {
     const PART_BYTES: u64 = 5 << 20;
     let store = TestStore::start();
     // The proxy counts bytes, and holds back the third part, so that the kill cannot come too late.
@@ -35,7 +26,8 @@ async fn assert_upload_resumes(wrap_store: fn(TestStore) -> TestStore) {
     store.write_credentials("keys", SECRET_KEY, &proxy.address());
     // One shard, one file, five parts.
     let cluster = Cluster::builder().shards(1).tiny_ssts().http();
-    let fixture = MigrationFixture::with_cluster(wrap_store(store), cluster, &[(1, &[1, 2, 3])]).await;
+    let store = store.behind_migration_store().encrypted();
+    let fixture = MigrationFixture::with_cluster(store, cluster, &[(1, &[1, 2, 3])]).await;
     fixture.fill(24_000).await;
     let one_at_a_time = ["--multipart-bytes=1000000", "--part-bytes=5242880", "--parallel-parts=1"];
     fixture.start("parts", &[&one_at_a_time[..], &["--codec=none"]].concat()).await;

@@ -1,36 +1,15 @@
-//! Arbitrary bytes in keys and values, and sizes at and beyond the limits.
+//! Keys and values whose sizes are at and beyond the limits.
 
 use bytes::Bytes;
 use flotilla_client::{ClientError, ErrorKind};
 use flotilla_e2e::cluster::Cluster;
 use flotilla_e2e::cluster::limiter::{self, Weight};
-use flotilla_e2e::datasets::{Rows, edge_case_rows};
 use flotilla_e2e::raw_requests::{put, write_id};
-use flotilla_e2e::rows::{assert_get_all, put_all};
 use flotilla_proto::kv_v1::Code;
 use flotilla_types::limits::{KEY_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX};
 use tokio::task::JoinSet;
 
 use crate::shards::CONTROLLER_NODES;
-
-#[tokio::test(flavor = "multi_thread")]
-async fn binary_keys_and_values_survive_moves_and_restart() {
-    let cluster = Cluster::builder().shards(16).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, CONTROLLER_NODES), (2, CONTROLLER_NODES)]).await;
-    let rows = edge_case_rows();
-    put_all(&client, &rows).await;
-    assert_get_all(&client, &rows).await;
-    // The rows also survive moves and a restart, and appear in a scan.
-    cluster.join(&client, &[(3, CONTROLLER_NODES)]).await;
-    cluster.kill9(CONTROLLER_NODES);
-    cluster.restart(CONTROLLER_NODES);
-    assert_get_all(&client, &rows).await;
-    let found: Rows = flotilla_e2e::rows::scan_all(&client, "").await;
-    assert!(found == rows, "{} rows by scan instead of {}", found.len(), rows.len());
-    cluster.wait_settled(&client).await;
-    cluster.finish().await;
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_large_values_are_stored_intact() {

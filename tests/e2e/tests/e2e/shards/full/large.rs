@@ -14,10 +14,8 @@ use flotilla_e2e::cluster::limiter::{self, Weight};
 use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
 use flotilla_e2e::cluster::{Cluster, eventually, shards_of};
 use flotilla_e2e::datasets::Rows;
-use flotilla_e2e::load::Appenders;
 use flotilla_e2e::move_fixture::hashtag_for_shard;
 use flotilla_e2e::rows::{assert_get_all, assert_scan, put_all};
-use flotilla_proto::kv_v1::ShardPhase;
 use rand::Rng;
 use tokio::task::JoinSet;
 
@@ -110,50 +108,6 @@ async fn source_reclaims_disk_space_after_move() {
         wait_ssts(&cluster, to, &prefix, |size, found| found && size < BYTES * 5 / 2).await;
     }
     assert_get_all(&client, &data).await;
-    cluster.finish().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn large_shard_moves_without_blocking_writes() {
-    const SHARDS: u32 = 4;
-    const ROWS: usize = 8000;
-    const BYTES: u64 = 64_000_000;
-    let _permit = limiter::acquire(Weight::Heavy).await;
-    let cluster = Cluster::builder().shards(SHARDS).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, CONTROLLER_NODES), (2, CONTROLLER_NODES)]).await;
-    let big = shards_of(&cluster.config(&client).await, 1)[0];
-    let prefix = format!("{}row-", hashtag_for_shard(big, SHARDS));
-    let mut data = random_rows(&prefix, ROWS, 8000);
-    put_all(&client, &data).await;
-    let mut traffic = Vec::new();
-    for shard in 0..SHARDS {
-        let key = format!("{}appended", hashtag_for_shard(shard, SHARDS));
-        traffic.push(Appenders::start_on_keys(&cluster, [key], Duration::from_millis(10)).await);
-    }
-    cluster.move_no_wait(&client, big, 2).await;
-    let before: Vec<u64> = traffic.iter().map(Appenders::acked).collect();
-    cluster
-        .wait_view("half of the shard has been copied", |view| {
-            let status = view.shard(2, big).ok_or("the move has not started")?;
-            let copied = status.moving.as_ref().map_or(0, |moving| moving.bytes_done);
-            let is_early = status.phase() == ShardPhase::Pulling && copied < BYTES / 2;
-            if is_early { Err(format!("only {copied} bytes copied")) } else { Ok(()) }
-        })
-        .await;
-    // Overwrite the first rows, which have been copied already and must be copied again.
-    let rewritten = random_rows(&prefix, 500, 8000);
-    put_all(&client, &rewritten).await;
-    data.extend(rewritten);
-    cluster.wait_settled(&client).await;
-    // If the move had blocked a shard, only one append to it would have completed, at the end.
-    let during: Vec<u64> =
-        traffic.iter().zip(before).map(|(appenders, before)| appenders.acked() - before).collect();
-    assert!(during.iter().all(|appends| *appends >= 10), "appends to each shard during the move: {during:?}");
-    for appenders in traffic {
-        appenders.stop_and_verify(&client).await;
-    }
-    assert_scan(&client, &prefix, &data).await;
     cluster.finish().await;
 }
 

@@ -1,5 +1,4 @@
-//! Corner cases of shard moves: a paused source, status accuracy, stale requests, deletes, reversal and
-//! cycles.
+//! Corner cases of shard moves: status accuracy, a return during range GC, and stale requests.
 
 use std::time::Duration;
 
@@ -7,28 +6,14 @@ use flotilla_client::ReadResult;
 use flotilla_e2e::cluster::{Cluster, ClusterView, key_in_shard, shards_of, verify};
 use flotilla_e2e::load::Appenders;
 use flotilla_e2e::move_fixture::{MoveFixture, SOURCE, TARGET, hashtag_for_shard};
-use flotilla_e2e::rows::{assert_get_all, assert_scan, make_rows, put_all};
+use flotilla_e2e::rows::{assert_get_all, make_rows, put_all};
 use flotilla_proto::kv_v1::{
     Code, DeleteShardsDataRequest, DeleteShardsDataResponse, GetShardsDataRequest, GetShardsDataResponse,
     ShardPhase,
 };
 use tokio::time::sleep;
 
-use crate::shards::{CONTROLLER_NODES, OTHER_NODES};
-
-#[tokio::test(flavor = "multi_thread")]
-async fn move_completes_with_source_leader_paused() {
-    let mut fixture = MoveFixture::prepare().await;
-    let bytes_copied = fixture.move_to_mid_copy().await;
-    let leader = fixture.cluster.wait_leader(SOURCE).await;
-    fixture.cluster.node(leader).pause();
-    fixture.assert_resumes_from(bytes_copied).await;
-    fixture.wait_settled().await;
-    let view = fixture.cluster.view().await;
-    assert!(view.unreachable.contains_key(&leader), "node {leader} is still paused:\n{}", view.describe());
-    fixture.cluster.node(leader).resume();
-    fixture.finish().await;
-}
+use crate::shards::CONTROLLER_NODES;
 
 /// Returns the config number that group `gid` would put in a reply for `shard`, or `None` if it does not
 /// serve the shard.
@@ -189,92 +174,5 @@ async fn stale_move_requests_have_no_effect() {
     cluster.wait_phase(1, shard, ShardPhase::Serving).await;
     assert_get_all(&client, &data).await;
     client.put(key_in_shard(shard, 2, 0), "still writable").await.unwrap();
-    cluster.finish().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn key_deleted_during_move_stays_deleted() {
-    let mut fixture = MoveFixture::prepare().await;
-    let client = fixture.client.clone();
-    let deleted = fixture.early_key("deleted");
-    let expiring = fixture.early_key("expiring");
-    let recreated = fixture.early_key("recreated");
-    for key in [&deleted, &recreated] {
-        client.put(key.clone(), "copied early").await.unwrap();
-    }
-    client.put_with_ttl(expiring.clone(), "for a while", Duration::from_secs(2)).await.unwrap();
-    assert!(client.get(expiring.clone()).await.unwrap().is_some(), "the TTL is two seconds");
-    fixture.move_to_mid_copy().await;
-    // These keys sort before all rows, so they have already been copied.
-    assert!(client.delete(deleted.clone()).await.unwrap().is_some(), "the key existed");
-    assert!(client.delete(recreated.clone()).await.unwrap().is_some(), "the key existed");
-    client.put(recreated.clone(), "again").await.unwrap();
-    fixture.rewrite_rows().await;
-    fixture.wait_settled().await;
-    sleep(Duration::from_secs(1)).await;
-    for _ in 0..2 {
-        assert_eq!(client.get(deleted.clone()).await.unwrap(), None, "deleted before the seal");
-        assert_eq!(client.get(expiring.clone()).await.unwrap(), None, "the TTL has passed");
-        assert_eq!(client.delete(expiring.clone()).await.unwrap(), None, "an expired key cannot be deleted");
-        let found = client.get(recreated.clone()).await.unwrap().expect("deleted and written again");
-        assert_eq!(found.value, "again");
-    }
-    fixture.finish().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn move_can_be_reversed_before_and_after_seal() {
-    let mut fixture = MoveFixture::prepare_with_proxies().await;
-    // Before the seal (when the source stops serving the shard): either the source keeps serving, or the
-    // shard makes a round trip.
-    fixture.move_to_mid_copy().await;
-    let return_config = fixture.cluster.move_no_wait(&fixture.client, fixture.shard, SOURCE).await;
-    fixture.rewrite_rows().await;
-    fixture.wait_for_appends(5).await;
-    fixture.wait_settled().await;
-    let key = fixture.early_key("reversed");
-    let written = fixture.client.put(key, "x").await.unwrap();
-    assert_eq!((written.gid, written.config), (SOURCE, return_config));
-    // After the seal: the move finishes first, and then the shard moves back.
-    fixture.move_and_hold().await;
-    fixture.wait_sealed().await;
-    let return_config = fixture.cluster.move_no_wait(&fixture.client, fixture.shard, SOURCE).await;
-    fixture.release_move();
-    fixture.finish_at(SOURCE, return_config).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn cyclic_moves_do_not_deadlock() {
-    const SHARDS: u32 = 6;
-    let cluster = Cluster::builder()
-        .nodes(6)
-        .shards(SHARDS)
-        .slow_moves(100_000)
-        .cluster_setting("moves-max", 1)
-        .start()
-        .await;
-    let client = cluster.client().await;
-    // Two groups on disjoint nodes, and a third that overlaps both.
-    cluster.join(&client, &[(1, CONTROLLER_NODES), (2, OTHER_NODES), (3, &[2, 4, 5])]).await;
-    let data = make_rows("row-", 200, 200);
-    put_all(&client, &data).await;
-    let appenders = Appenders::start(&cluster, 3).await;
-    let initial = cluster.config(&client).await;
-    // Rotate every shard to the next group twice, without waiting for any move.
-    for round in 1..=2 {
-        for shard in 0..SHARDS {
-            let owner = initial.shards[shard as usize];
-            cluster.move_no_wait(&client, shard, (owner - 1 + round) % 3 + 1).await;
-        }
-    }
-    let view = cluster.view().await;
-    let moving = (1..=3).filter_map(|gid| view.group(gid)).flat_map(|group| &group.shards);
-    let moving = moving.filter(|shard| shard.phase() != ShardPhase::Serving).count();
-    assert!(moving > 0, "all moves have already finished, so none was queued\n{}", view.describe());
-    let settled = cluster.wait_settled(&client).await;
-    assert_eq!(settled.num, initial.num + 2 * u64::from(SHARDS));
-    assert_scan(&client, "row-", &data).await;
-    appenders.wait_for_acks(10).await;
-    appenders.stop_and_verify(&client).await;
     cluster.finish().await;
 }

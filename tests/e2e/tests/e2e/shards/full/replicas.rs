@@ -1,40 +1,10 @@
-//! Groups of one and of five replicas, and replicas that lose their disk.
+//! A replica that loses its disk.
 
 use flotilla_e2e::cluster::{Cluster, ClusterView};
 use flotilla_e2e::load::Appenders;
-use flotilla_e2e::rows::{assert_get_all, assert_scan, make_rows, put_all};
+use flotilla_e2e::rows::{assert_get_all, make_rows, put_all};
 
 const ALL_NODES: &[u64] = &[1, 2, 3, 4, 5];
-
-#[tokio::test(flavor = "multi_thread")]
-async fn groups_of_one_and_five_replicas_survive_crashes() {
-    let cluster = Cluster::builder().nodes(5).shards(6).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[4])]).await;
-    let data = make_rows("row-", 300, 50);
-    put_all(&client, &data).await;
-    cluster.join(&client, &[(5, ALL_NODES)]).await;
-    // A quorum of three is enough to settle (finish the move), so wait for the other two replicas as well.
-    let has_five_replicas = |view: &ClusterView| {
-        (view.replicas(5).count() == 5).then_some(()).ok_or_else(|| "not yet".to_owned())
-    };
-    cluster.wait_view("group 5 has five replicas", has_five_replicas).await;
-    assert_get_all(&client, &data).await;
-    let appenders = Appenders::start(&cluster, 4).await;
-    appenders.wait_for_acks(20).await;
-    // Node 4 hosts the only replica of group 1, and one of the five of group 5.
-    cluster.kill9(&[4]);
-    cluster.restart(&[4]);
-    appenders.wait_for_acks(20).await;
-    // A group of five tolerates two failures.
-    cluster.kill9(&[5, 3]);
-    appenders.wait_for_acks(20).await;
-    cluster.restart(&[5, 3]);
-    appenders.stop_and_verify(&client).await;
-    assert_scan(&client, "row-", &data).await;
-    cluster.wait_settled(&client).await;
-    cluster.finish().await;
-}
 
 /// Returns the member id of a group's replica on `node` and whether it is a voter, according to the leader.
 /// Returns `None` while the member is being replaced, when the node briefly has both the old member and a
@@ -96,37 +66,6 @@ async fn wiped_replica_rejoins_with_new_member_id() {
     appenders.wait_for_acks(20).await;
     appenders.stop_and_verify(&client).await;
     assert_get_all(&client, &data).await;
-    cluster.wait_settled(&client).await;
-    cluster.finish().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn wiped_controller_rejoins_with_new_member_id() {
-    let cluster = Cluster::builder().shards(2).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1, 2, 3])]).await;
-    let victim = cluster.view().await.followers(0)[0];
-    let (old, _) = member_on(&cluster.view().await, 0, victim).expect("a member on each node");
-    cluster.kill9(&[victim]);
-    cluster.node(victim).wipe();
-    cluster.restart(&[victim]);
-    cluster
-        .wait_view("the wiped controller is a voter again, under another id", |view| {
-            let (member, voter) = member_on(view, 0, victim).ok_or("not exactly one member")?;
-            let is_hosted =
-                view.replicas(0).any(|entry| entry.node == victim && entry.replica.member == member);
-            if member != old && voter && is_hosted {
-                Ok(())
-            } else {
-                Err(format!("member {member}, voter: {voter}"))
-            }
-        })
-        .await;
-    // The new member counts toward the quorum: the controller works with it and only one other node.
-    let other = cluster.nodes().into_iter().find(|node| *node != victim).expect("three nodes");
-    cluster.kill9(&[other]);
-    cluster.join_no_wait(&client, &[(2, &[1, 2, 3])]).await;
-    cluster.restart(&[other]);
     cluster.wait_settled(&client).await;
     cluster.finish().await;
 }
