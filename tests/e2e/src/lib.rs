@@ -3,7 +3,7 @@
 //!
 //! * [`cluster`] starts clusters of real processes, and [`proxy`] injects network faults between them.
 //! * [`load`] generates traffic and checks its results; [`rows`] and [`datasets`] provide data.
-//! * [`move_fixture`] sets up a slow shard move.
+//! * [`move_fixture`] sets up a slow shard move, and [`migration_fixture`] a cluster with an S3 server.
 //! * [`raw_requests`] builds requests with chosen write ids, and [`hostile`] builds malformed ones.
 //!
 //! A test starts a cluster, runs traffic, injects a fault, waits for recovery, and ends with
@@ -34,6 +34,8 @@ pub mod cluster;
 pub mod datasets;
 pub mod hostile;
 pub mod load;
+pub mod migration_fixture;
+pub mod migration_store;
 pub mod move_fixture;
 pub mod proxy;
 pub mod raw_requests;

@@ -66,11 +66,6 @@ impl Seaweed {
         response.starts_with(b"HTTP/1.1 200").then(|| response[head..].to_vec())
     }
 
-    /// Overwrites an object through the filer API, bypassing S3. Returns whether the request succeeded.
-    pub fn write_object(&self, bucket: &str, key: &str, bytes: &[u8]) -> bool {
-        self.filer_request(&format!("PUT /buckets/{bucket}/{key}"), bytes)
-    }
-
     /// Waits until the bucket exists and an object can be written. The S3 port starts responding long before
     /// that.
     fn wait_until_ready(&self, bucket: &str) {

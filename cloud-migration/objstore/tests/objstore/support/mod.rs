@@ -1,9 +1,8 @@
 //! Test fixtures: an in-memory S3 server, a fault-injecting proxy, and helpers that open targets.
 
 pub mod azurite;
-pub mod fake_s3;
 pub mod proxy;
-pub use flotilla_test_support::seaweed;
+pub use flotilla_test_support::{fake_s3, seaweed};
 
 use std::collections::BTreeMap;
 use std::path::Path;

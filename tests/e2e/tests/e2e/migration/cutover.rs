@@ -1,8 +1,7 @@
 //! The mistakes and disasters around a cutover that must not leave two writable clusters.
 
 use flotilla_e2e::cluster::{Cluster, eventually, key_in_shard, shards_of};
-
-use super::TIMEOUT;
+use flotilla_e2e::migration_fixture::TIMEOUT;
 
 const SHARDS: u32 = 2;
 const SERVING: &str = "GET /readyz?check=serving";

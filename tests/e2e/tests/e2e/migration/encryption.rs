@@ -7,10 +7,9 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use flotilla_e2e::cluster::{Cluster, binary, eventually};
+use flotilla_e2e::migration_fixture::{BACKUP_KEY, TIMEOUT};
 use flotilla_e2e::rows::{assert_scan, make_rows, put_all, scan_all};
 use flotilla_objstore::{BACKUP_KEY_VAR, Credentials, Location, RequestOptions, Target, WriteMode};
-
-use super::{BACKUP_KEY, TIMEOUT};
 
 /// Returns the files below `dir`, sorted.
 fn files(dir: &Path) -> Vec<PathBuf> {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use flotilla_client::ErrorKind;
 use flotilla_e2e::cluster::{Cluster, ClusterBuilder, eventually};
+use flotilla_e2e::migration_fixture::{TIMEOUT, row};
 use flotilla_proto::freeze_v1::freeze_request::Step;
 use flotilla_proto::freeze_v1::freeze_service_client::FreezeServiceClient;
 use flotilla_proto::freeze_v1::{FreezeRequest, FreezeResponse};
@@ -15,8 +16,6 @@ use flotilla_proto::kv_v1::{Code, CommandRequest, Op, Put, WriteId, op};
 use flotilla_shardkv::api::freeze::Freeze;
 use serde_json::{Value, json};
 use tempfile::TempDir;
-
-use super::{TIMEOUT, row};
 
 /// Starts a cluster whose groups are on all its nodes, and that may back up to the returned directory.
 async fn start(builder: ClusterBuilder, gids: &[u64]) -> (Cluster, TempDir) {

@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use flotilla_client::{Client, ErrorKind, Expected, Ops, Txn};
 use flotilla_e2e::cluster::limiter::{self, Weight};
+use flotilla_e2e::migration_fixture::{FIVE_GROUPS, MigrationFixture, THREE_GROUPS, TestStore, row};
 use flotilla_proto::kv_v1::Code;
 use serde_json::Value;
-
-use super::fixture::{FIVE_GROUPS, MigrationFixture, THREE_GROUPS, TestStore, row};
 
 const WRITERS: usize = 8;
 const ACCOUNTS: usize = 6;
@@ -98,7 +97,7 @@ async fn transfer(client: Client, seed: usize, stop: &AtomicBool) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dump_under_load_is_a_consistent_cut() {
-    let store = TestStore::start();
+    let store = TestStore::seaweed();
     dump_and_restore_under_load(store, 1000, SMALL_DUMP_ARGS).await;
 }
 
@@ -106,7 +105,7 @@ async fn dump_under_load_is_a_consistent_cut() {
 #[ignore = "takes minutes, 15 GB of disk and 8 GB of memory: make test-large"]
 async fn two_gigabytes_round_trip_via_bucket() {
     let _permit = limiter::acquire(Weight::Heavy).await;
-    let store = TestStore::start();
+    let store = TestStore::seaweed();
     dump_and_restore_under_load(store, 2_000_000, LARGE_DUMP_ARGS).await;
 }
 
@@ -114,7 +113,7 @@ async fn two_gigabytes_round_trip_via_bucket() {
 #[ignore = "takes minutes, 15 GB of disk and 8 GB of memory: make test-large"]
 async fn two_gigabytes_round_trip_via_migration_store() {
     let _permit = limiter::acquire(Weight::Heavy).await;
-    let store = TestStore::start();
+    let store = TestStore::seaweed();
     dump_and_restore_under_load(store.behind_migration_store(), 2_000_000, LARGE_DUMP_ARGS).await;
 }
 
@@ -150,7 +149,7 @@ async fn dump_and_restore_under_load(store: TestStore, rows: u64, options: &[&st
     println!("{} bytes in {} files; freeze: {}", status["bytes_dumped"], status["files"], status["freeze"]);
     assert!(transfers.iter().all(|done| *done > 0), "a task made no transfer: {transfers:?}");
     fixture.verify("cut").await;
-    let sums = fixture.store.manifest("cut")["sums"].clone();
+    let sums = fixture.store.manifest("cut").await["sums"].clone();
 
     let MigrationFixture { store, cluster } = fixture;
     drop((cluster, client));
@@ -194,6 +193,6 @@ fn verify_cut(logs: &[WriterLog], found: &BTreeMap<String, String>) {
 async fn assert_digests_equal(fixture: &MigrationFixture, sums: &Value) {
     fixture.start("again", &[]).await;
     assert_eq!(fixture.wait_finished().await["state"], "done");
-    let new_sums = fixture.store.manifest("again")["sums"].clone();
+    let new_sums = fixture.store.manifest("again").await["sums"].clone();
     assert_eq!(new_sums["data"], sums["data"], "the restored rows differ");
 }

@@ -7,12 +7,10 @@ use std::time::Duration;
 
 use flotilla_e2e::cluster::binary::{self, CommandOutput};
 use flotilla_e2e::cluster::{Cluster, ClusterBuilder, eventually};
+use flotilla_e2e::migration_fixture::{BACKUP_KEY, TestStore};
 use flotilla_objstore::BACKUP_KEY_VAR;
 use flotilla_test_support::seaweed::{ACCESS_KEY, SECRET_KEY};
 use serde_json::Value;
-
-use super::fixture::TestStore;
-use crate::migration::BACKUP_KEY;
 
 /// The pause between polls, each of which starts a process.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

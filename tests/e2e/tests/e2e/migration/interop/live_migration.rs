@@ -11,6 +11,7 @@ use flotilla_client::{Client, ErrorKind, Ops};
 use flotilla_e2e::cluster::limiter::Weight;
 use flotilla_e2e::cluster::{Cluster, eventually};
 use flotilla_e2e::datasets::Rows;
+use flotilla_e2e::migration_fixture::{THREE_GROUPS, TIMEOUT, TestStore, row};
 use flotilla_e2e::raw_requests::{append, now_ms, write_id};
 use flotilla_e2e::rows::{assert_get_all, assert_scan, put_all};
 use flotilla_proto::kv_v1::Code;
@@ -18,7 +19,6 @@ use futures::future::join_all;
 use tokio::sync::OnceCell;
 use tokio::time::sleep;
 
-use super::fixture::{THREE_GROUPS, TIMEOUT, TestStore, row};
 use super::how_to::HowTo;
 
 const PAGE: &str = include_str!("../../../../../../wiki/Move-a-cluster.md");
@@ -119,7 +119,7 @@ async fn crash_controller_leader(cluster: &Cluster) {
 }
 
 async fn migrate(megabytes: u64, timeout: Duration) {
-    let store = TestStore::start();
+    let store = TestStore::seaweed();
     let mut page = HowTo::new(PAGE, &store, timeout);
     let builder = page.cluster().secure();
     let old = builder.clone().shards(64).weight(Weight::Heavy).start().await;

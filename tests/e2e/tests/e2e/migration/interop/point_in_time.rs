@@ -1,10 +1,10 @@
 //! Follows `wiki/Undo-a-mistake.md`, with an outage of the bucket before the mistake.
 
 use flotilla_e2e::cluster::Cluster;
+use flotilla_e2e::migration_fixture::{TIMEOUT, TestStore};
 use flotilla_e2e::raw_requests::now_ms;
 use flotilla_e2e::rows::{assert_scan, make_rows, put_all, scan_all};
 
-use super::fixture::{TIMEOUT, TestStore};
 use super::how_to::HowTo;
 
 const PAGE: &str = include_str!("../../../../../../wiki/Undo-a-mistake.md");
@@ -18,7 +18,7 @@ async fn wait_for_point(page: &HowTo, cluster: &Cluster) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_deleted_by_mistake_are_restored_with_the_writes_of_a_bucket_outage() {
-    let mut store = TestStore::start();
+    let mut store = TestStore::seaweed();
     let mut page = HowTo::new(PAGE, &store, TIMEOUT);
     let cluster = page.cluster().nodes(2).controllers(1).start().await;
     let client = cluster.client().await;

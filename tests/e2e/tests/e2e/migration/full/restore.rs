@@ -5,17 +5,18 @@ use std::time::{Duration, Instant};
 
 use flotilla_client::{Client, ClientError};
 use flotilla_e2e::cluster::eventually;
+use flotilla_e2e::migration_fixture::{
+    FAST_ARGS, FIVE_GROUPS, MigrationFixture, THREE_GROUPS, TIMEOUT, TestStore,
+};
 use flotilla_e2e::proxy::{LinkFaults, Proxy};
-use serde_json::Value;
-
-use super::fixture::{FAST_ARGS, FIVE_GROUPS, MigrationFixture, THREE_GROUPS, TIMEOUT, TestStore};
 use flotilla_test_support::seaweed::SECRET_KEY;
+use serde_json::Value;
 
 const KEYS: u64 = 12_000;
 
 /// Dumps a cluster of three groups and shuts the cluster down. Returns the store and the dumped rows.
 async fn create_dump(prefix: &str) -> (TestStore, std::collections::BTreeMap<String, String>) {
-    let fixture = MigrationFixture::empty(TestStore::start(), 8, THREE_GROUPS).await;
+    let fixture = MigrationFixture::empty(TestStore::in_memory().await, 8, THREE_GROUPS).await;
     fixture.fill(KEYS).await;
     let client = fixture.cluster.client().await;
     for i in 0..50 {
@@ -55,7 +56,7 @@ async fn observe_key(client: Client, key: &str, should_stop: impl Fn(&[&str]) ->
 #[tokio::test(flavor = "multi_thread")]
 async fn restore_into_more_groups_is_atomic_despite_a_crash() {
     let (store, exported) = create_dump("three").await;
-    let source = store.manifest("three")["cluster"].clone();
+    let source = store.manifest("three").await["cluster"].clone();
     // Stall the download midway until a read has been refused and the node has been killed, so that the test
     // does not depend on timing.
     let proxy = Proxy::start(store.address(), LinkFaults::default()).await;
@@ -140,10 +141,10 @@ fn files_read_by_leaders(fixture: &MigrationFixture) -> u32 {
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_dump_is_rejected_and_cluster_stays_empty() {
     let (store, exported) = create_dump("bad").await;
-    let manifest = store.manifest("bad");
+    let manifest = store.manifest("bad").await;
     let files = manifest["files"].as_array().expect("files");
     let key = files[files.len() - 1]["key"].as_str().expect("a key").to_owned();
-    let original = store.read_object("bad", &key);
+    let original = store.objects("bad").get(&key).await.expect("the object exists").to_vec();
     let fixture = MigrationFixture::empty(store, 5, &[(1, &[1, 2, 3]), (2, &[1, 2, 3])]).await;
     let client = fixture.cluster.client_with_timeout(Duration::from_secs(5)).await;
     let assert_serves_empty = async || {
@@ -153,10 +154,13 @@ async fn corrupt_dump_is_rejected_and_cluster_stays_empty() {
     };
 
     // Corrupt the middle of the last file, so that other data has been restored before the error is found.
-    fixture.store.modify_object("bad", &key, |bytes| {
-        let middle = bytes.len() / 2;
-        bytes[middle] ^= 1;
-    });
+    fixture
+        .store
+        .modify_object("bad", &key, |bytes| {
+            let middle = bytes.len() / 2;
+            bytes[middle] ^= 1;
+        })
+        .await;
     fixture.restore("bad").await.expect(1, &[&key, "(dump_damaged, in restore)"]);
     assert_serves_empty().await;
     let args = [
@@ -169,22 +173,23 @@ async fn corrupt_dump_is_rejected_and_cluster_stays_empty() {
     ];
     fixture.cluster.flotilla(&args).await.expect(1, &[&key]);
 
-    fixture.store.modify_object("bad", &key, |bytes| bytes.truncate(original.len() / 2));
+    fixture.store.modify_object("bad", &key, |bytes| bytes.truncate(original.len() / 2)).await;
     fixture.restore("bad").await.expect(1, &[&key]);
     assert_serves_empty().await;
-    fixture.store.modify_object("bad", &key, |bytes| *bytes = original);
+    fixture.store.modify_object("bad", &key, |bytes| *bytes = original).await;
 
     let bump_format = |bytes: &mut Vec<u8>| {
         let mut json: Value = serde_json::from_slice(bytes).expect("JSON");
         json["format"] = 99.into();
         *bytes = serde_json::to_vec(&json).expect("JSON");
     };
-    fixture.store.modify_object("bad", "MANIFEST.json", bump_format);
+    fixture.store.modify_object("bad", "MANIFEST.json", bump_format).await;
     fixture.restore("bad").await.expect(1, &["99", "(dump_newer, in check)"]);
     assert_serves_empty().await;
     fixture
         .store
-        .modify_object("bad", "MANIFEST.json", |bytes| *bytes = serde_json::to_vec(&manifest).expect("JSON"));
+        .modify_object("bad", "MANIFEST.json", |bytes| *bytes = serde_json::to_vec(&manifest).expect("JSON"))
+        .await;
     fixture.restore("nothing").await.expect(1, &["MANIFEST.json"]);
     assert_serves_empty().await;
 
@@ -222,7 +227,7 @@ async fn interrupted_restore_is_reported_and_can_be_abandoned() {
 /// The refused restore must not disturb concurrent writes.
 #[tokio::test(flavor = "multi_thread")]
 async fn restore_into_non_empty_cluster_is_refused() {
-    let store = TestStore::start();
+    let store = TestStore::in_memory().await;
     let fixture = MigrationFixture::empty(store, 8, &[(1, &[1, 2, 3]), (2, &[1, 2, 3])]).await;
     fixture.fill(500).await;
     fixture.try_start("own", FAST_ARGS).await.expect(0, &["done"]);

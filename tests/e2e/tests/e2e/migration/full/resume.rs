@@ -6,20 +6,19 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use flotilla_e2e::cluster::{Cluster, eventually};
+use flotilla_e2e::migration_fixture::{MigrationFixture, TIMEOUT, TestStore};
 use flotilla_e2e::proxy::{LinkFaults, Proxy};
 use flotilla_env::net::ConnectionClass;
 use flotilla_proto::migration_v1::migration_service_client::MigrationServiceClient;
 use flotilla_proto::migration_v1::{FileMeta, FilesRequest};
-use serde_json::Value;
-
-use super::fixture::{MigrationFixture, TIMEOUT, TestStore};
 use flotilla_test_support::seaweed::SECRET_KEY;
+use serde_json::Value;
 
 /// The job's owner and the uploading node die together. Only the part that was in flight is sent again.
 #[tokio::test(flavor = "multi_thread")]
 async fn resumed_upload_via_migration_store_skips_completed_parts() {
     const PART_BYTES: u64 = 5 << 20;
-    let store = TestStore::start();
+    let store = TestStore::in_memory().await;
     // The proxy counts bytes, and holds back the third part, so that the kill cannot come too late.
     let proxy = Proxy::start(store.address(), LinkFaults::default()).await;
     proxy.hold_requests_after(2 * PART_BYTES + PART_BYTES / 2);
@@ -73,7 +72,7 @@ async fn dumped_files(fixture: &MigrationFixture, node: u64, id: u64) -> BTreeMa
 /// The node that dumps a group dies and stays down. Another replica dumps the same files, byte for byte.
 #[tokio::test(flavor = "multi_thread")]
 async fn another_replica_dumps_identical_files() {
-    let fixture = MigrationFixture::with_store(TestStore::start().encrypted()).await;
+    let fixture = MigrationFixture::with_store(TestStore::in_memory().await.encrypted()).await;
     fixture
         .start(
             "again",
@@ -114,7 +113,7 @@ async fn another_replica_dumps_identical_files() {
 /// dumped again before the thaw, because the frozen state is gone afterwards.
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_files_are_dumped_again_before_thaw() {
-    let store = TestStore::start();
+    let store = TestStore::in_memory().await;
     // One group has two shards and takes twice as long.
     let fixture = MigrationFixture::empty(store, 3, &[(1, &[1, 2, 3]), (2, &[1, 2, 3])]).await;
     fixture.fill(8000).await;

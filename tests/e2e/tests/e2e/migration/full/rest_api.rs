@@ -4,11 +4,10 @@ use std::time::{Duration, Instant};
 
 use flotilla_client::{Client, ErrorKind};
 use flotilla_e2e::cluster::{Cluster, eventually, key_in_shard, shards_of};
+use flotilla_e2e::migration_fixture::{CREDENTIALS, MigrationFixture, TIMEOUT, TestStore};
 use flotilla_proto::kv_v1::Code;
-use serde_json::{Value, json};
-
-use super::fixture::{MigrationFixture, TIMEOUT, TestStore};
 use flotilla_test_support::seaweed::{ACCESS_KEY, SECRET_KEY};
+use serde_json::{Value, json};
 
 const START: &str = "POST /api/cloud-migration";
 const GET_LATEST: &str = "GET /api/cloud-migration";
@@ -62,7 +61,7 @@ async fn any_node_starts_and_cancels_via_rest() {
 
 impl RestFixture {
     async fn start() -> Self {
-        let store = TestStore::start();
+        let store = TestStore::in_memory().await;
         let cluster = store.share_with(Cluster::builder()).shards(8).http().start().await;
         let leader = cluster.wait_leader(0).await;
         let others: Vec<u64> = cluster.nodes().into_iter().filter(|node| *node != leader).collect();
@@ -87,8 +86,7 @@ impl RestFixture {
         let held = admin.lock_migrations("an operator", ttl, Duration::ZERO).await;
         let held = held.expect("the lock is free");
         let url = store.url("many");
-        let credentials = super::fixture::CREDENTIALS;
-        let body = json!({ "target": url, "credentials": credentials, "skip_preflight": true }).to_string();
+        let body = json!({ "target": url, "credentials": CREDENTIALS, "skip_preflight": true }).to_string();
         let requests = (0..100).map(|i| cluster.http(i % 3 + 1, START, &body));
         let responses = futures::future::join_all(requests).await;
         let (accepted, conflicts): (Vec<_>, Vec<_>) =

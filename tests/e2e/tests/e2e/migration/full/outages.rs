@@ -2,11 +2,10 @@
 
 use flotilla_e2e::cluster::binary::run_with_env;
 use flotilla_e2e::cluster::{Cluster, eventually};
+use flotilla_e2e::migration_fixture::{MigrationFixture, TIMEOUT, TestStore};
 use flotilla_e2e::proxy::{LinkFaults, Proxy};
-use serde_json::Value;
-
-use super::fixture::{MigrationFixture, TIMEOUT, TestStore};
 use flotilla_test_support::seaweed::{ACCESS_KEY, SECRET_KEY};
+use serde_json::Value;
 
 async fn start_fixture(store: TestStore, env_vars: &[(&str, &str)]) -> MigrationFixture {
     let cluster = Cluster::builder().shards(4).http().env_vars(env_vars);
@@ -38,7 +37,7 @@ async fn wait_metric(fixture: &MigrationFixture, nodes: &[u64], name: &str, pred
 
 #[tokio::test(flavor = "multi_thread")]
 async fn store_outage_does_not_prolong_the_freeze() {
-    let store = TestStore::start();
+    let store = TestStore::in_memory().await;
     let fixture = start_fixture(store, &[]).await;
     start_and_disconnect_store(&fixture, "gone", &["--freeze-until=dumped"]).await;
     fixture.wait_writable().await;
@@ -49,7 +48,7 @@ async fn store_outage_does_not_prolong_the_freeze() {
     assert_eq!(fixture.wait_finished().await["state"], "done");
     fixture.verify("gone").await;
     assert_eq!(
-        fixture.store.manifest("gone")["sums"]["data"]["rows"],
+        fixture.store.manifest("gone").await["sums"]["data"]["rows"],
         4000,
         "no write after the thaw is dumped"
     );
@@ -59,7 +58,7 @@ async fn store_outage_does_not_prolong_the_freeze() {
 /// cleanup of the store can never finish.
 #[tokio::test(flavor = "multi_thread")]
 async fn freeze_until_done_times_out_during_store_outage() {
-    let store = TestStore::start();
+    let store = TestStore::in_memory().await;
     let fixture = start_fixture(store, &[]).await;
     start_and_disconnect_store(&fixture, "end", &["--freeze-until=done", "--freeze-timeout=10000ms"]).await;
     wait_metric(&fixture, &[1], "migration_read_only_seconds", |seconds| seconds > 0.0).await;
@@ -79,7 +78,7 @@ async fn freeze_until_done_times_out_during_store_outage() {
 /// confirms its cleanup, which must not block `--wait`.
 #[tokio::test(flavor = "multi_thread")]
 async fn migration_succeeds_with_env_credentials_and_one_node_down() {
-    let store = TestStore::start();
+    let store = TestStore::in_memory().await;
     let url = store.url("plain");
     let endpoint = format!("http://{}", store.address());
     let credentials = [

@@ -1,4 +1,4 @@
-//! The in-memory S3 bucket of `flotilla-test-support`, on a local port.
+//! The in-memory S3 bucket of [`crate::s3`], on a local port. It accepts any credentials.
 
 use std::sync::Arc;
 
@@ -7,18 +7,23 @@ use axum::body::{Body, Bytes};
 use axum::extract::{Request, State};
 use axum::http::{Response, StatusCode, header};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use flotilla_test_support::s3::{Bucket, display_uri, error};
 use md5::{Digest, Md5};
 use parking_lot::Mutex;
 
+use crate::s3::{Bucket, display_uri, error};
+
+/// A server with one bucket, which is named `bucket`.
 #[derive(Clone, Default)]
 pub struct FakeS3 {
+    /// The contents of the bucket.
     pub store: Arc<Mutex<Bucket>>,
     /// The method and the URI of every request.
     pub log: Arc<Mutex<Vec<String>>>,
+    /// The URL of the server: `http://127.0.0.1:port`.
     pub endpoint: String,
 }
 
+/// Starts a server, which runs as long as the current tokio runtime.
 pub async fn start() -> FakeS3 {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let fake = FakeS3 { endpoint: format!("http://{}", listener.local_addr().unwrap()), ..FakeS3::default() };

@@ -6,15 +6,14 @@ use std::time::{Duration, Instant};
 
 use flotilla_client::ErrorKind;
 use flotilla_e2e::cluster::{Cluster, eventually, key_in_shard};
+use flotilla_e2e::migration_fixture::{MigrationFixture, TIMEOUT, TestStore};
 use flotilla_proto::kv_v1::Code;
 use flotilla_types::ShardId;
-
-use super::fixture::{MigrationFixture, TIMEOUT, TestStore};
 
 /// The nodes die during the freeze with `--freeze-until=dumped`, and after the thaw with `pinned`.
 #[tokio::test(flavor = "multi_thread")]
 async fn migration_fails_when_all_nodes_of_a_group_die() {
-    let store = TestStore::start();
+    let store = TestStore::in_memory().await;
     let cluster = store.share_with(Cluster::builder()).nodes(5).shards(4).start().await;
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[4, 5])]).await;
@@ -67,7 +66,7 @@ async fn migration_fails_when_all_nodes_of_a_group_die() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn drain_waits_for_pending_uploads() {
-    let store = TestStore::start();
+    let store = TestStore::in_memory().await;
     let fixture =
         MigrationFixture::with_cluster(store, Cluster::builder().nodes(4).shards(2), &[(1, &[1, 2, 3])])
             .await;

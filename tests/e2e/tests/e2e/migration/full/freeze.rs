@@ -1,80 +1,27 @@
-//! The write freeze: every node refuses writes while it lasts, and it ends with the job even after failures.
+//! The write freeze: it ends with the job, even after failures.
 
 use std::time::{Duration, Instant};
 
-use flotilla_client::{Client, ClientError, ClientOptions, ErrorKind, Expected, Ops};
+use flotilla_client::ErrorKind;
 use flotilla_e2e::cluster::{Cluster, key_in_shard};
-use flotilla_env::Environment;
+use flotilla_e2e::migration_fixture::{
+    CREDENTIALS, MigrationFixture, SLOW_ARGS, TIMEOUT, TestStore, is_frozen,
+};
+use flotilla_e2e::migration_store::{MigrationStore, TOKEN};
 use flotilla_env::net::ConnectionClass;
 use flotilla_proto::freeze_v1::FreezeRequest;
 use flotilla_proto::freeze_v1::freeze_request::Step;
 use flotilla_proto::freeze_v1::freeze_service_client::FreezeServiceClient;
 use flotilla_proto::kv_v1::Code;
 use flotilla_shardkv::api::freeze::Thaw;
-use flotilla_types::ShardId;
-use serde_json::Value;
-
-use super::fixture::{MigrationFixture, SLOW_ARGS, TIMEOUT, TestStore};
 use flotilla_test_support::seaweed::{ACCESS_KEY, SECRET_KEY};
-
-/// Keeps the cluster frozen for several seconds.
-const LONG_FREEZE_ARGS: &[&str] = &["--freeze-until=done", "--dump-bytes-per-second=1000000"];
-
-fn is_frozen(status: &Value) -> bool {
-    status["state"] == "dump" || status["state"] == "upload"
-}
-
-/// Connects a client whose only configured endpoint is `node`.
-async fn client_for_node(cluster: &Cluster, node: u64) -> Client {
-    let endpoint = cluster.node(node).spec().listen.clone();
-    let options = ClientOptions::new(vec![endpoint]).timeout(Duration::from_secs(10));
-    Client::connect_with(options, &Environment::real()).await.expect("connects")
-}
-
-fn assert_read_only<T: std::fmt::Debug>(operation: &str, node: u64, response: Result<T, ClientError>) {
-    let kind = response.as_ref().map_err(ClientError::kind).map(drop);
-    assert_eq!(kind, Err(ErrorKind::Refused(Code::ReadOnly)), "{operation} at node {node}: {response:?}");
-}
-
-/// While the groups are frozen, every kind of write is refused at every node. Reads still work.
-#[tokio::test(flavor = "multi_thread")]
-async fn freeze_refuses_writes_and_serves_reads() {
-    let fixture = MigrationFixture::new().await;
-    let before = fixture.cluster.client().await.get("key1").await.expect("reads").expect("the key exists");
-    fixture.start("frozen", LONG_FREEZE_ARGS).await;
-    fixture.wait_status("frozen", is_frozen).await;
-    for node in fixture.cluster.nodes() {
-        let client = client_for_node(&fixture.cluster, node).await;
-        assert_read_only("put", node, client.put("key1", "x").await);
-        assert_read_only("a new key", node, client.put("new", "x").await);
-        assert_read_only(
-            "put with a time to live",
-            node,
-            client.put_with_ttl("key1", "x", Duration::from_secs(9)).await,
-        );
-        assert_read_only("append", node, client.append("key1", "x").await);
-        assert_read_only("delete", node, client.delete("key1").await);
-        let swap = client.compare_and_set("key1", Expected::Version(before.version), Some("x".into())).await;
-        assert_read_only("compare-and-set", node, swap);
-        assert_read_only("txn", node, client.txn(Ops::new().get("key1").put("key1", "x")).await);
-        let read = client.get("key1").await.expect("reads succeed").expect("the key exists");
-        assert_eq!((&read.value, read.version), (&before.value, before.version), "at node {node}");
-        client.get_stale("key1").await.expect("reads succeed");
-        client.txn(Ops::new().get("key1").get("key1")).await.expect("reads succeed");
-        assert_read_only("lock", node, client.try_lock("mine", "me", Duration::from_secs(5)).await);
-    }
-    assert!(is_frozen(&fixture.status().await), "the freeze ended before the checks finished");
-    assert_eq!(fixture.wait_finished().await["state"], "done");
-    let client = fixture.cluster.client().await;
-    let written = client.put("key1", "x").await.expect("writes succeed after the thaw");
-    assert!(written.version > before.version);
-}
+use flotilla_types::ShardId;
 
 /// One group has no quorum, so the freeze times out. No group stays frozen, even if it applies the freeze
 /// late.
 #[tokio::test(flavor = "multi_thread")]
 async fn freeze_timeout_without_quorum_thaws_all_groups() {
-    let store = TestStore::start();
+    let store = TestStore::in_memory().await;
     let cluster = store.share_with(Cluster::builder()).nodes(5).shards(4).start().await;
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[3, 4, 5])]).await;
@@ -179,35 +126,6 @@ async fn manual_thaw_fails_the_migration() {
     fixture.cluster.flotilla(&args).await.expect(1, &["MANIFEST"]);
 }
 
-/// By default, every replica keeps a checkpoint of the frozen state. When a group's worker
-/// dies after the thaw, another replica dumps the files.
-#[tokio::test(flavor = "multi_thread")]
-async fn pinned_checkpoint_survives_loss_of_dumping_node() {
-    let fixture = MigrationFixture::new().await;
-    let extra_args = ["--node-timeout=1500ms", "--dump-bytes-per-second=500000"];
-    fixture.start("pinned", &extra_args).await;
-    let thawed =
-        fixture.wait_status("dump, thawed", |status| status["freeze"]["read_only_ms"].is_u64()).await;
-    assert_eq!(thawed["state"], "dump", "the dump finished before the thaw was observed");
-    let node = thawed["groups"][0]["node"].as_u64().expect("assigned");
-    fixture.cluster.kill9(&[node]);
-    fixture.wait_writable().await;
-    let final_status = fixture
-        .wait_status("finished", |status| status["state"] == "done" || status["state"] == "error")
-        .await;
-    assert_eq!(final_status["state"], "done", "{final_status}");
-    assert_ne!(final_status["groups"][0]["node"], node, "{final_status}");
-    fixture.cluster.restart(&[node]);
-    fixture.wait_finished().await;
-    fixture.verify("pinned").await;
-    assert_eq!(
-        fixture.store.manifest("pinned")["sums"]["data"]["rows"],
-        8000,
-        "the dump must not contain writes made after the thaw"
-    );
-    fixture.assert_cleaned_up("pinned").await;
-}
-
 /// A job cannot start while an operator holds the migration lock, and a running job holds that lock itself.
 #[tokio::test(flavor = "multi_thread")]
 async fn job_holds_the_migration_lock() {
@@ -245,8 +163,8 @@ async fn secrets_never_appear_in_responses_or_logs() {
     use flotilla_proto::migration_v1::{FilesRequest, GetRequest, ListRequest, PartsRequest};
 
     let fixture = MigrationFixture::new().await;
-    let store = super::object_store::MigrationStore::start(&fixture.store);
-    let args = ["backup", "start", &store.url, "--credentials", super::fixture::CREDENTIALS];
+    let store = MigrationStore::start(&fixture.store);
+    let args = ["backup", "start", &store.url, "--credentials", CREDENTIALS];
     let args: Vec<&str> = args.into_iter().chain(SLOW_ARGS.iter().copied()).collect();
     fixture.cluster.flotilla(&args).await.expect(0, &["started"]);
     let mut output = fixture.cluster.flotilla(&["--json", "migration", "status", "--wait"]).await.stdout;
@@ -274,8 +192,7 @@ async fn secrets_never_appear_in_responses_or_logs() {
     }
     // Guard against a vacuous search: the output must contain the job's details.
     assert!(output.contains(&store.url) && output.contains("timeline"), "{output}");
-    for secret in [ACCESS_KEY, SECRET_KEY, "X-Amz-Signature", "X-Amz-Credential", super::object_store::TOKEN]
-    {
+    for secret in [ACCESS_KEY, SECRET_KEY, "X-Amz-Signature", "X-Amz-Credential", TOKEN] {
         assert!(!output.contains(secret), "{secret} is in a response");
         assert!(!fixture.logs().contains(secret), "{secret} is in a log");
         assert!(!store.log().contains(secret), "{secret} is in the store's log");

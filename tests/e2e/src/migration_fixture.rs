@@ -5,22 +5,30 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use flotilla_e2e::cluster::binary::CommandOutput;
-use flotilla_e2e::cluster::limiter::Weight;
-use flotilla_e2e::cluster::{Cluster, ClusterBuilder, GroupSpecs};
+use flotilla_objstore::{Location, RequestOptions, Target, WriteMode};
+use flotilla_test_support::fake_s3;
+use flotilla_test_support::seaweed::{ACCESS_KEY, SECRET_KEY, Seaweed};
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
 use serde_json::Value;
 
-use super::object_store::MigrationStore;
-pub use crate::migration::{TIMEOUT, row};
-use flotilla_test_support::seaweed::{ACCESS_KEY, SECRET_KEY, Seaweed};
+use crate::cluster::binary::CommandOutput;
+use crate::cluster::limiter::Weight;
+use crate::cluster::{Cluster, ClusterBuilder, GroupSpecs};
+use crate::migration_store::MigrationStore;
 
+/// The time limit of every wait.
+pub const TIMEOUT: Duration = Duration::from_secs(90);
+/// The key of encrypted backups.
+pub const BACKUP_KEY: &str = "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f";
 /// The pause between polls. Each poll starts a process, so polling without one would take a whole CPU.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
-const BUCKET: &str = "dumps";
+const BUCKET: &str = "bucket";
 /// The name of the default credentials file.
 pub const CREDENTIALS: &str = "keys";
-/// Group layouts in which every group runs on the same three nodes.
+/// Three groups on the same three nodes.
 pub const THREE_GROUPS: GroupSpecs<'static> = &[(1, &[1, 2, 3]), (2, &[1, 2, 3]), (3, &[1, 2, 3])];
+/// Five groups on the same three nodes.
 pub const FIVE_GROUPS: GroupSpecs<'static> =
     &[(1, &[1, 2, 3]), (2, &[1, 2, 3]), (3, &[1, 2, 3]), (4, &[1, 2, 3]), (5, &[1, 2, 3])];
 /// Rate limits low enough for a test to observe each state. Every file uses a multipart upload.
@@ -36,7 +44,8 @@ pub const FAST_ARGS: &[&str] = &["--wait"];
 
 /// An S3 server and the credentials files for it.
 pub struct TestStore {
-    server: Seaweed,
+    address: String,
+    seaweed: Option<Seaweed>,
     /// If set, dumps are uploaded through this migration store instead of directly to the bucket.
     migration_store: Option<MigrationStore>,
     /// The id that the migration store assigned to each dump, by the test's prefix for that dump.
@@ -45,15 +54,26 @@ pub struct TestStore {
 }
 
 impl TestStore {
-    /// Starts a server for this test alone.
-    pub fn start() -> Self {
+    /// Starts a server inside the test's process. It does not check signatures.
+    pub async fn in_memory() -> Self {
+        Self::new(&fake_s3::start().await.endpoint, None)
+    }
+
+    /// Starts SeaweedFS, which only the `interop` tier has.
+    pub fn seaweed() -> Self {
+        let server = Seaweed::start(BUCKET);
+        Self::new(&server.endpoint(), Some(server))
+    }
+
+    fn new(endpoint: &str, seaweed: Option<Seaweed>) -> Self {
         let store = Self {
-            server: Seaweed::start(BUCKET),
+            address: endpoint.replace("http://", ""),
+            seaweed,
             migration_store: None,
             external_ids: Mutex::default(),
             dir: tempfile::tempdir().expect("a temporary directory"),
         };
-        store.write_credentials("keys", SECRET_KEY, &store.address());
+        store.write_credentials(CREDENTIALS, SECRET_KEY, &store.address);
         store
     }
 
@@ -65,7 +85,7 @@ impl TestStore {
     /// Adds an encryption key to the current credentials.
     pub fn encrypted(self) -> Self {
         let mut text = std::fs::read_to_string(self.credentials_file()).expect("the credentials exist");
-        text += &format!("FLOTILLA_BACKUP_KEY={}\n", crate::migration::BACKUP_KEY);
+        text += &format!("FLOTILLA_BACKUP_KEY={BACKUP_KEY}\n");
         std::fs::write(self.credentials_file(), text).expect("the credentials can be written");
         self
     }
@@ -77,7 +97,7 @@ impl TestStore {
 
     /// Returns the S3 server's `host:port`.
     pub fn address(&self) -> String {
-        self.server.endpoint().replace("http://", "")
+        self.address.clone()
     }
 
     /// Atomically writes the credentials file `name`, with this secret and endpoint address. Returns
@@ -123,14 +143,14 @@ impl TestStore {
         self.external_ids.lock().expect("the lock is not poisoned").get(prefix).cloned()
     }
 
-    /// Kills the server.
+    /// Kills SeaweedFS.
     pub fn kill(&mut self) {
-        self.server.kill();
+        self.seaweed.as_mut().expect("the server is SeaweedFS").kill();
     }
 
-    /// Restarts the server with its existing data.
+    /// Restarts SeaweedFS with its existing data.
     pub fn restart(&mut self) {
-        self.server.restart(BUCKET);
+        self.seaweed.as_mut().expect("the server is SeaweedFS").restart(BUCKET);
     }
 
     /// Returns the path of the default credentials file.
@@ -138,36 +158,40 @@ impl TestStore {
         self.dir.path().join(CREDENTIALS).display().to_string()
     }
 
-    /// Reads an object of a dump directly from the server.
-    pub fn read_object(&self, prefix: &str, key: &str) -> Vec<u8> {
-        self.server.read_object(BUCKET, &format!("{}/{key}", self.path(prefix))).expect("the object exists")
+    /// Returns a client for the objects of a dump, which bypasses the nodes and any migration store.
+    pub fn objects(&self, prefix: &str) -> Target {
+        let credentials_file = Some(self.credentials_file().into());
+        let location = Location { url: self.url(prefix), credentials_file, external_id: None };
+        Target::open(&location, RequestOptions::default()).expect("the credentials are valid")
     }
 
-    /// Modifies an object directly on the server, bypassing Flotilla.
-    pub fn modify_object(&self, prefix: &str, key: &str, modify: impl FnOnce(&mut Vec<u8>)) {
-        let mut bytes = self.read_object(prefix, key);
+    /// Modifies an object of a dump.
+    pub async fn modify_object(&self, prefix: &str, key: &str, modify: impl FnOnce(&mut Vec<u8>)) {
+        let objects = self.objects(prefix);
+        let mut bytes = objects.get(key).await.expect("the object exists").to_vec();
         modify(&mut bytes);
-        let path = format!("{}/{key}", self.path(prefix));
-        assert!(self.server.write_object(BUCKET, &path, &bytes), "cannot write the object");
+        objects.put(key, bytes.into(), WriteMode::Overwrite).await.expect("the object can be written");
     }
 
     /// Reads and parses the manifest of a dump.
-    pub fn manifest(&self, prefix: &str) -> Value {
-        serde_json::from_slice(&self.read_object(prefix, "MANIFEST.json")).expect("JSON")
+    pub async fn manifest(&self, prefix: &str) -> Value {
+        let manifest = self.objects(prefix).get("MANIFEST.json").await.expect("the manifest exists");
+        serde_json::from_slice(&manifest).expect("JSON")
     }
 }
 
 /// A cluster and an object store.
 pub struct MigrationFixture {
-    // Dropped before the cluster. That is harmless: nodes that lose their store only log errors.
+    /// The object store. It is dropped before the cluster, which then only logs errors.
     pub store: TestStore,
+    /// The cluster.
     pub cluster: Cluster,
 }
 
 impl MigrationFixture {
-    /// Starts three nodes with two groups, 8 shards and 8 MB of data.
+    /// Starts three nodes with two groups, 8 shards and 8 MB of data, and an in-memory store.
     pub async fn new() -> Self {
-        Self::with_store(TestStore::start()).await
+        Self::with_store(TestStore::in_memory().await).await
     }
 
     /// Like [`Self::new`], with the given store.
@@ -212,6 +236,7 @@ impl MigrationFixture {
         }
     }
 
+    /// Runs `flotilla backup start`.
     pub async fn try_start(&self, prefix: &str, extra_args: &[&str]) -> CommandOutput {
         let url = self.store.target(prefix);
         let mut args = vec!["backup", "start", &url, "--credentials", CREDENTIALS];
@@ -219,14 +244,17 @@ impl MigrationFixture {
         self.cluster.flotilla(&args).await
     }
 
+    /// Runs `flotilla restore`.
     pub async fn restore(&self, prefix: &str) -> CommandOutput {
         self.cluster.flotilla(&["restore", &self.store.target(prefix), "--credentials", CREDENTIALS]).await
     }
 
+    /// Returns the status of the latest job.
     pub async fn status(&self) -> Value {
         self.cluster.flotilla(&["--json", "migration", "status"]).await.json()
     }
 
+    /// Waits until the status of the latest job satisfies `predicate`, and returns it.
     pub async fn wait_status(&self, description: &str, predicate: impl Fn(&Value) -> bool) -> Value {
         let started = Instant::now();
         loop {
@@ -261,6 +289,7 @@ impl MigrationFixture {
         .await
     }
 
+    /// Asserts that `flotilla backup verify --deep` accepts the dump.
     pub async fn verify(&self, prefix: &str) {
         let url = self.store.target(prefix);
         let credentials = self.store.credentials_file();
@@ -334,4 +363,25 @@ fn is_terminal(status: &Value) -> bool {
 /// Returns whether the job is in `state`. For `upload`, some bytes must also have been uploaded.
 pub fn is_in_state(status: &Value, state: &str) -> bool {
     status["state"] == state && (state != "upload" || status["bytes_uploaded"].as_u64() > Some(0))
+}
+
+/// Returns a row of test data. The value is 1000 hex digits and compresses to half.
+pub fn row(number: u64) -> (String, String) {
+    let mut random = SmallRng::seed_from_u64(number);
+    let mut value: String = (0..32).map(|_| format!("{:032x}", random.random::<u128>())).collect();
+    value.truncate(1000);
+    (format!("key{number}"), value)
+}
+
+/// Asserts that a job has failed for good with this error code in this phase.
+pub fn assert_failed(final_status: &Value, code: &str, phase: &str) {
+    let error = &final_status["error"];
+    let found = serde_json::json!([final_status["state"], error["code"], error["phase"], error["retryable"]]);
+    assert_eq!(found, serde_json::json!(["error", code, phase, false]), "{final_status}");
+    assert!(error["message"].as_str().is_some_and(|message| message.len() > 20), "{final_status}");
+}
+
+/// Returns whether the job is past the freeze and has not ended.
+pub fn is_frozen(status: &Value) -> bool {
+    status["state"] == "dump" || status["state"] == "upload"
 }

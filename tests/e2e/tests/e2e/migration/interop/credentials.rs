@@ -1,15 +1,12 @@
-//! Invalid targets, bad credentials, full disks and flaky networks. A failed backup or restore reports an
-//! error code, and the cluster accepts writes afterwards.
+//! Invalid targets and bad credentials, on a server that checks signatures. A failed backup or restore
+//! reports an error code, and the cluster accepts writes afterwards.
 
 use std::time::{Duration, Instant};
 
 use flotilla_client::Client;
 use flotilla_e2e::cluster::binary::CommandOutput;
-use flotilla_e2e::cluster::{Cluster, eventually};
+use flotilla_e2e::migration_fixture::{CREDENTIALS, MigrationFixture, TestStore, assert_failed};
 use flotilla_e2e::proxy::{LinkFaults, Proxy};
-use serde_json::{Value, json};
-
-use super::fixture::{CREDENTIALS, MigrationFixture, TIMEOUT, TestStore};
 use flotilla_test_support::seaweed::SECRET_KEY;
 
 /// An address on which no server listens.
@@ -30,7 +27,7 @@ struct ErrorFixture {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_targets_and_credentials_report_error_codes() {
-    let store = TestStore::start();
+    let store = TestStore::seaweed();
     let fixture = MigrationFixture::empty(store, 8, &[(1, &[1, 2, 3])]).await;
     fixture.fill(4000).await;
     migrate_over_flaky_network(&fixture).await;
@@ -55,29 +52,10 @@ async fn invalid_targets_and_credentials_report_error_codes() {
     tokio::join!(Box::pin(cases.assert_restores_refused()), Box::pin(starting));
 }
 
-/// The disk fills up after the preflight check. Once there is space again, a retry succeeds.
-#[tokio::test(flavor = "multi_thread")]
-async fn full_disk_fails_the_dump_and_retry_succeeds() {
-    let fixture = MigrationFixture::new().await;
-    let fill_disks = async |_: &Value| {
-        for node in fixture.cluster.nodes() {
-            let dir = fixture.cluster.node(node).data_dir().join("migration/m1");
-            std::fs::create_dir_all(&dir).expect("a directory");
-            std::os::unix::fs::symlink("/dev/full", dir.join("f000000.part")).expect("a link");
-        }
-    };
-    fixture.start_with_lock_held("full", fill_disks).await;
-    assert_failed(&fixture.wait_finished().await, "no_space", "dump");
-    fixture.cluster.flotilla(&["put", "after", "x"]).await.expect(0, &[]);
-    fixture.assert_cleaned_up("full").await;
-    fixture.cluster.flotilla(&["migration", "retry", "--wait"]).await.expect(0, &["attempt 2", "done"]);
-    fixture.verify("full").await;
-}
-
 /// With `--keep-files`, a retry uploads the dump of the failed attempt instead of dumping the current data.
 #[tokio::test(flavor = "multi_thread")]
 async fn retry_uploads_kept_files() {
-    let fixture = MigrationFixture::new().await;
+    let fixture = MigrationFixture::with_store(TestStore::seaweed()).await;
     let store = &fixture.store;
     fixture.start("kept", &["--keep-files", "--dump-bytes-per-second=1000000"]).await;
     fixture.wait_status("dump", |status| status["state"] == "dump").await;
@@ -89,39 +67,9 @@ async fn retry_uploads_kept_files() {
     fixture.cluster.flotilla(&["put", "after", "x"]).await.expect(0, &[]);
     fixture.cluster.flotilla(&["migration", "retry", "--wait"]).await.expect(0, &["attempt 2", "done"]);
     assert_eq!(fixture.wait_finished().await["files_of"], first["id"]);
-    assert_eq!(store.manifest("kept")["sums"]["data"]["rows"], 8000);
+    assert_eq!(store.manifest("kept").await["sums"]["data"]["rows"], 8000);
     fixture.verify("kept").await;
     fixture.assert_cleaned_up("kept").await;
-}
-
-/// A group whose only node is dead leaves, so the moves of its shards can never finish.
-#[tokio::test(flavor = "multi_thread")]
-async fn stuck_move_fails_preflight_and_times_out_the_job() {
-    let store = TestStore::start();
-    let cluster = store.share_with(Cluster::builder()).nodes(4).shards(2).start().await;
-    let fixture = MigrationFixture { store, cluster };
-    let cluster = &fixture.cluster;
-    let client = fixture.cluster.client().await;
-    cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[4])]).await;
-    let url = fixture.store.url("stuck");
-    let preflight = async || {
-        cluster.flotilla(&["backup", "start", "--dry-run", &url, "--credentials", CREDENTIALS]).await
-    };
-    preflight().await.expect(0, &["moves    ok"]);
-    cluster.kill9(&[4]);
-    cluster.leave_no_wait(&client, &[2]).await;
-    let preflight_failure = eventually("preflight names the move", TIMEOUT, async || {
-        let output = preflight().await;
-        if output.stdout.contains("moves    FAILED") { Ok(output) } else { Err(output.stdout) }
-    });
-    preflight_failure.await.expect(1, &["has not arrived at group 1", "group 2"]);
-    fixture.start("stuck", &["--skip-preflight", "--drain-timeout=1000ms"]).await;
-    let final_status = fixture.wait_finished().await;
-    assert_eq!(
-        json!([final_status["error"]["code"], final_status["paused"]]),
-        json!(["drain_timeout", false]),
-        "{final_status}"
-    );
 }
 
 /// Runs a migration while connections to the object store are cut at random. Other object store faults are
@@ -225,11 +173,4 @@ impl ErrorFixture {
         });
         futures::future::join_all(requests).await;
     }
-}
-
-fn assert_failed(final_status: &Value, code: &str, phase: &str) {
-    let error = &final_status["error"];
-    let found = json!([final_status["state"], error["code"], error["phase"], error["retryable"]]);
-    assert_eq!(found, json!(["error", code, phase, false]), "{final_status}");
-    assert!(error["message"].as_str().is_some_and(|message| message.len() > 20), "{final_status}");
 }

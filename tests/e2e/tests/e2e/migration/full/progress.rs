@@ -1,15 +1,14 @@
 //! Progress reporting: `Watch` and the metrics of an upload.
 
 use flotilla_e2e::cluster::{Cluster, eventually};
+use flotilla_e2e::migration_fixture::{MigrationFixture, TIMEOUT, TestStore};
 use flotilla_e2e::proxy::{LinkFaults, Proxy};
 use flotilla_env::net::ConnectionClass;
 use flotilla_proto::migration_v1::migration_service_client::MigrationServiceClient;
 use flotilla_proto::migration_v1::{JobState, WatchRequest};
+use flotilla_test_support::seaweed::SECRET_KEY;
 use futures::TryStreamExt;
 use tokio::time::timeout;
-
-use super::fixture::{MigrationFixture, TIMEOUT, TestStore};
-use flotilla_test_support::seaweed::SECRET_KEY;
 
 /// Waits until a metric is above 0 on some node.
 async fn wait_metric_positive(fixture: &MigrationFixture, name: &str) {
@@ -24,7 +23,7 @@ async fn wait_metric_positive(fixture: &MigrationFixture, name: &str) {
 /// An upload loses its object store and is cancelled. Afterwards, shard moves work again.
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_and_metrics_track_an_upload_until_cancelled() {
-    let store = TestStore::start();
+    let store = TestStore::in_memory().await;
     let proxy = Proxy::start(store.address(), LinkFaults::default()).await;
     store.write_credentials("keys", SECRET_KEY, &proxy.address());
     let fixture =
