@@ -32,9 +32,9 @@ PROGRAMS := -p flotilla-cli -p flotilla-lab $(CARGO_FLAGS)
 # (wiki/Testing.md). cargo-nextest is used if it is installed, because it runs several executables at once.
 NEXTEST ?= $(shell PATH="$(PATH)" command -v cargo-nextest)
 ifeq ($(NEXTEST),)
-RUN_TESTS := cargo test $(WORKSPACE) --tests --no-fail-fast -- --test-threads $(TEST_THREADS)
+RUN_TESTS = cargo test $(WORKSPACE) --tests --no-fail-fast -- --test-threads $(TEST_THREADS)
 else
-RUN_TESTS := cargo nextest run $(WORKSPACE) --tests --test-threads $(TEST_THREADS) --
+RUN_TESTS = cargo nextest run $(WORKSPACE) --tests --test-threads $(TEST_THREADS) --
 endif
 
 .PHONY: help up down build lab dist test-dist test-crates \
@@ -74,6 +74,7 @@ test-dist: ## check those files with lintian, and run them under systemd in a De
 test-crates: ## package the Rust client, and build a new project outside the workspace against it
 	@scripts/test-crates.sh
 
+test: WORKSPACE += --exclude flotilla-e2e-extended
 test: bootstrap ## test every part of Flotilla, with real processes and in the simulator
 	@$(RUN_TESTS) --skip full:: --skip interop:: --skip root::
 
@@ -95,11 +96,11 @@ deps: ## install the programs that test-interop and test-root use; as root, also
 	@scripts/tool.sh --all
 
 test-long: bootstrap ## run the slow tests: larger models, a million keys, every chaos fault
-	@cargo test $(WORKSPACE) --no-fail-fast --test model --test sim --test e2e --test cli --test lab \
-		-- --ignored --skip two_gigabytes --test-threads 1
+	@cargo test $(WORKSPACE) --no-fail-fast --test model --test sim --test e2e --test e2e_extended \
+		--test cli --test lab -- --ignored --skip two_gigabytes --test-threads 1
 
 test-large: bootstrap ## dump 2 GB under load to an S3 server and restore it (long)
-	@cargo test $(WORKSPACE) --release --test e2e --test cli --test lab --test checker \
+	@cargo test $(WORKSPACE) --release --test e2e_extended --test cli --test lab --test checker \
 		-- two_gigabytes checks_million --ignored --nocapture --test-threads 1
 
 test-endurance: lab ## run an hour of chaos with all faults and all APIs, as root; run `make deps` first

@@ -1,4 +1,4 @@
-"""Tests against the secure three-node cluster of tests/e2e/tests/e2e/interop/python.rs.
+"""Tests against the secure three-node cluster of tests/e2e-extended/tests/e2e_extended/interop/python.rs.
 
 That harness passes the credentials of root in the usual variables, and a token for `user/` in USER_TOKEN.
 """

@@ -1,5 +1,5 @@
 //! The harness of the end-to-end tests, which run real `flotilla` processes. The tests themselves are in this
-//! crate's `tests/e2e` directory.
+//! crate's `tests/e2e` directory, and in the crate `flotilla-e2e-extended`.
 //!
 //! * [`cluster`] starts clusters of real processes, and [`proxy`] injects network faults between them.
 //! * [`load`] generates traffic and checks its results; [`rows`] and [`datasets`] provide data.
@@ -39,4 +39,5 @@ pub mod migration_store;
 pub mod move_fixture;
 pub mod proxy;
 pub mod raw_requests;
+pub mod resp;
 pub mod rows;

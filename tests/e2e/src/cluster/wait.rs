@@ -5,6 +5,7 @@ use std::time::Duration;
 use flotilla_client::Client;
 use flotilla_proto::ctrl_v1::{GroupState, Registry, ShardConfig};
 use flotilla_proto::kv_v1::ShardPhase;
+use serde_json::Value;
 
 use super::eventually::{POLL_INTERVAL, eventually_with_interval};
 use super::{Cluster, ClusterView, eventually};
@@ -148,4 +149,26 @@ pub fn check_settled(view: &ClusterView, config: &ShardConfig, registry: &Regist
         }
     }
     Ok(())
+}
+
+/// Waits until `flotilla status` reports a problem of this kind whose message contains `text`, and returns it.
+pub async fn wait_for_problem(cluster: &Cluster, kind: &str, text: &str) -> Value {
+    eventually(&format!("status reports {kind} with {text:?}"), WAIT_TIMEOUT, async || {
+        let output = cluster.flotilla(&["--json", "status"]).await;
+        let status: Value = serde_json::from_str(&output.stdout).map_err(|_| format!("{output:?}"))?;
+        assert_eq!(output.exit_code == 0, status["healthy"] == true, "{status}");
+        let matches = |it: &&Value| it["kind"] == kind && it["message"].to_string().contains(text);
+        let problems = &status["problems"];
+        problems.as_array().expect("a list").iter().find(matches).cloned().ok_or(problems.to_string())
+    })
+    .await
+}
+
+/// Waits until `flotilla status` exits with 0, and returns its output.
+pub async fn wait_until_healthy(cluster: &Cluster) -> String {
+    eventually("the cluster is healthy", WAIT_TIMEOUT, async || {
+        let status = cluster.flotilla(&["status"]).await;
+        if status.exit_code == 0 { Ok(status.stdout) } else { Err(status.stdout) }
+    })
+    .await
 }

@@ -6,6 +6,8 @@
 //! `cluster::limiter` while it runs a cluster.
 //!
 //! `make test` leaves out the modules named `full`, `interop` and `root`, at any depth (`wiki/Testing.md`).
+//! Such a module belongs here only if it shares helpers with its parent. The others are in
+//! `tests/e2e-extended`, which `make test` does not build.
 
 mod alerts;
 mod bad_input;
@@ -32,38 +34,6 @@ mod txn_and_watch_commands;
 mod users;
 mod watch;
 mod word_list;
-
-mod full {
-    mod authorization;
-    mod bench;
-    mod dashboard_api;
-    mod hostile;
-    mod identity;
-    mod import_export;
-    mod interrupted_moves;
-    mod locks;
-    mod memory;
-    mod moves;
-    mod peer_port;
-    mod quorum;
-    mod recovery;
-    mod relay;
-    mod replicas;
-    mod scale;
-    mod surroundings;
-}
-
-mod interop {
-    mod browser;
-    mod clock_jump;
-    mod http_api;
-    mod python;
-}
-
-mod root {
-    mod memory;
-    mod package;
-}
 
 /// A process can run only one `ObservedCluster` at a time. Acquire this before the limiter's permit.
 static OBSERVED_CLUSTER_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());

@@ -5,32 +5,10 @@ use std::time::Duration;
 
 use flotilla_client::Prober;
 use flotilla_client::health::assess;
-use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
+use flotilla_e2e::cluster::wait::{WAIT_TIMEOUT, wait_for_problem, wait_until_healthy};
 use flotilla_e2e::cluster::{Cluster, eventually};
 use flotilla_types::GroupId;
-use serde_json::{Value, json};
-
-/// Waits until `status` reports a problem of this kind whose message contains `text`, and returns it.
-pub async fn wait_for_problem(cluster: &Cluster, kind: &str, text: &str) -> Value {
-    eventually(&format!("status reports {kind} with {text:?}"), WAIT_TIMEOUT, async || {
-        let output = cluster.flotilla(&["--json", "status"]).await;
-        let status: Value = serde_json::from_str(&output.stdout).map_err(|_| format!("{output:?}"))?;
-        assert_eq!(output.exit_code == 0, status["healthy"] == true, "{status}");
-        let matches = |it: &&Value| it["kind"] == kind && it["message"].to_string().contains(text);
-        let problems = &status["problems"];
-        problems.as_array().expect("a list").iter().find(matches).cloned().ok_or(problems.to_string())
-    })
-    .await
-}
-
-/// Waits until `status` exits with 0, and returns its output.
-pub async fn wait_until_healthy(cluster: &Cluster) -> String {
-    eventually("the cluster is healthy", WAIT_TIMEOUT, async || {
-        let status = cluster.flotilla(&["status"]).await;
-        if status.exit_code == 0 { Ok(status.stdout) } else { Err(status.stdout) }
-    })
-    .await
-}
+use serde_json::json;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn surviving_leader_does_not_make_shards_count_as_served() {

@@ -168,8 +168,12 @@ mod full {
             (checked.exit_code == 0).then_some(()).ok_or(checked.stderr)
         })
         .await;
-        let problem =
-            crate::status::wait_for_problem(&cluster, "certificate_expiring", "expires in 23 h").await;
+        let problem = flotilla_e2e::cluster::wait::wait_for_problem(
+            &cluster,
+            "certificate_expiring",
+            "expires in 23 h",
+        )
+        .await;
         assert_eq!(problem["nodes"], serde_json::json!([leader]));
     }
 }

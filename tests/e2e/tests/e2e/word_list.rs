@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use flotilla_e2e::cluster::limiter::{self, Weight};
 use flotilla_e2e::cluster::{Cluster, binary};
+use flotilla_e2e::cluster::wait::wait_until_healthy;
 use flotilla_e2e::datasets::{
     Rows, debian_word_list, edge_case_rows, parse_tsv, synthetic_word_list, to_tsv, word_rows,
 };
@@ -136,7 +137,7 @@ async fn import_under_faults(word_list: Rows) {
     assert!(owners.keys().copied().eq([2, 3, 4]), "{json}");
     cluster.wait_settled(&client).await;
     // So far only a quorum has had to recover from the crash.
-    assert!(crate::status::wait_until_healthy(&cluster).await.contains("healthy"));
+    assert!(wait_until_healthy(&cluster).await.contains("healthy"));
     cluster.flotilla(&["check"]).await.expect(0, &[]);
     Arc::into_inner(cluster).expect("the importer is done").finish().await;
 }

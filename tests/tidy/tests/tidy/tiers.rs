@@ -54,6 +54,14 @@ fn no_test_is_skipped() {
     assert!(found.is_empty(), "\n{}\n", found.join("\n"));
 }
 
+/// `make test` excludes this crate, so no target would run a test that is outside the three modules.
+#[test]
+fn extended_end_to_end_tests_are_all_in_a_tier() {
+    let main = read(&root().join("tests/e2e-extended/tests/e2e_extended/main.rs"));
+    let items: Vec<_> = main.lines().filter(|line| line.starts_with(char::is_alphabetic)).collect();
+    assert_eq!(items, TIERS.map(|tier| format!("mod {tier} {{")));
+}
+
 #[test]
 fn violations_are_reported() {
     let guarded = "fn f() {\n    let Some(a) = b else { return };\n    if c {\n        return;\n    }\n}\n";

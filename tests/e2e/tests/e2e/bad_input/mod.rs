@@ -3,7 +3,3 @@
 
 mod directories;
 mod requests;
-
-mod full {
-    mod endpoints;
-}

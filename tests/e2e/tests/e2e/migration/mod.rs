@@ -9,25 +9,3 @@ mod encryption;
 mod restrictions;
 mod routine;
 mod s3;
-
-mod full {
-    mod errors;
-    mod freeze;
-    mod lifecycle;
-    mod node_loss;
-    mod outages;
-    mod progress;
-    mod rate_limits;
-    mod rest_api;
-    mod restore;
-    mod resume;
-}
-
-mod interop {
-    mod consistency;
-    mod credentials;
-    mod how_to;
-    mod live_migration;
-    mod object_store;
-    mod point_in_time;
-}

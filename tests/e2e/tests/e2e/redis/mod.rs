@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
 use flotilla_e2e::cluster::{Cluster, ClusterBuilder};
+use flotilla_e2e::resp::encode;
 use flotilla_env::tls::Tls;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
@@ -40,17 +41,6 @@ async fn start(builder: ClusterBuilder) -> Cluster {
 /// Returns the `host:port` on which `node` serves the Redis protocol.
 fn address(cluster: &Cluster, node: u64) -> String {
     cluster.node(node).spec().redis.clone().expect("the cluster serves the Redis protocol")
-}
-
-/// Encodes a request as an array of bulk strings.
-pub fn encode<A: AsRef<[u8]>>(arguments: &[A]) -> Vec<u8> {
-    let mut request = format!("*{}\r\n", arguments.len()).into_bytes();
-    for argument in arguments.iter().map(AsRef::as_ref) {
-        request.extend_from_slice(format!("${}\r\n", argument.len()).as_bytes());
-        request.extend_from_slice(argument);
-        request.extend_from_slice(b"\r\n");
-    }
-    request
 }
 
 trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}

@@ -11,12 +11,3 @@ const OTHER_NODES: &[u64] = &[4, 5, 6];
 mod counters;
 mod exactly_once;
 mod groups;
-
-mod full {
-    mod edge_case_values;
-    mod large;
-    mod moves;
-    mod partial_outage;
-    mod replicas;
-    mod scans;
-}

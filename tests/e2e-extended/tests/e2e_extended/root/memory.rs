@@ -10,6 +10,7 @@ use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
 use flotilla_e2e::cluster::{Cluster, eventually, key_in_shard};
 use flotilla_e2e::hostile::h2::{self, AfterBody, RawConnection};
 use flotilla_e2e::raw_requests;
+use flotilla_e2e::resp::encode;
 use flotilla_env::memory::LIMIT_BYTES_MIN;
 use flotilla_proto::kv_v1::CommandRequest;
 use flotilla_proto::v1;
@@ -17,8 +18,6 @@ use flotilla_types::limits::VALUE_BYTES_MAX;
 use flotilla_types::{GroupId, Wire};
 use futures::future::join_all;
 use tokio::time::{sleep, timeout};
-
-use crate::redis::encode;
 
 const SHARDS: u32 = 4;
 /// The connections of each attack. With a value of the maximum size each, they exceed the limit.

@@ -13,7 +13,7 @@ use flotilla_proto::kv_v1::{
 };
 use tokio::time::sleep;
 
-use crate::shards::CONTROLLER_NODES;
+use super::CONTROLLER_NODES;
 
 /// Returns the config number that group `gid` would put in a reply for `shard`, or `None` if it does not
 /// serve the shard.

@@ -9,7 +9,7 @@ use flotilla_proto::kv_v1::Code;
 use flotilla_types::limits::{KEY_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX};
 use tokio::task::JoinSet;
 
-use crate::shards::CONTROLLER_NODES;
+use super::CONTROLLER_NODES;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_large_values_are_stored_intact() {

@@ -19,7 +19,7 @@ use flotilla_e2e::rows::{assert_get_all, assert_scan, put_all};
 use rand::Rng;
 use tokio::task::JoinSet;
 
-use crate::shards::CONTROLLER_NODES;
+use super::CONTROLLER_NODES;
 
 fn random_rows(prefix: &str, count: usize, bytes: usize) -> Rows {
     let mut random = rand::rng();

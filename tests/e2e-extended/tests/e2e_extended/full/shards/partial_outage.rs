@@ -8,7 +8,7 @@ use flotilla_e2e::cluster::{Cluster, key_in_shard, shards_of};
 use flotilla_e2e::rows::{assert_get_all, make_rows, put_all};
 use flotilla_proto::ctrl_v1::ShardConfig;
 
-use crate::shards::{CONTROLLER_NODES, OTHER_NODES};
+use super::{CONTROLLER_NODES, OTHER_NODES};
 
 const SHARDS: u32 = 12;
 /// The latency bound for a shard that the outage should not affect.

@@ -48,7 +48,7 @@ async fn run_script(script: &str, builder: ClusterBuilder) {
     let redis = cluster.node(1).spec().redis.clone();
     let setup = json!({ "chromium": chromium, "redis": redis, "urls": urls, "dir": cluster.dir() });
     let mut command = tokio::process::Command::from(binary::command_with_pdeathsig(&python));
-    command.arg("-B").arg(Path::new("tests/e2e/interop/browser").join(script));
+    command.arg("-B").arg(Path::new("tests/e2e_extended/interop/browser").join(script));
     let errors = cluster.dir().join("browser.log");
     command.arg(setup.to_string()).stderr(std::fs::File::create(&errors).expect("a log file"));
     let mut child = command

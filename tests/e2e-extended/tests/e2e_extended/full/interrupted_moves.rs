@@ -1,7 +1,7 @@
 //! An interrupted shard move reports its cause, resumes from where it was and finishes. The simulator's fault
 //! matrix interrupts each participant at each step.
 
-use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
+use flotilla_e2e::cluster::wait::{WAIT_TIMEOUT, wait_for_problem};
 use flotilla_e2e::cluster::{ClusterView, eventually};
 use flotilla_e2e::move_fixture::{MoveFixture, SOURCE_NODES, TARGET};
 use flotilla_e2e::proxy::{LinkFaults, Proxy};
@@ -63,7 +63,7 @@ async fn corrupt_chunk_is_rejected_and_refetched() {
         found.then_some(()).ok_or_else(|| view.describe())
     };
     fixture.cluster.wait_view("the chunk is rejected", refused).await;
-    crate::status::wait_for_problem(&fixture.cluster, "move_stuck", "failed its checksum").await;
+    wait_for_problem(&fixture.cluster, "move_stuck", "failed its checksum").await;
     eventually("the log and the condition of FlotillaShardMoveStuck show it too", WAIT_TIMEOUT, async || {
         let leader = fixture.cluster.wait_leader(TARGET).await;
         let (_, page) = fixture.cluster.http(leader, "GET /metrics", "").await;
