@@ -20,8 +20,6 @@ pub mod logging;
 mod metrics;
 mod node;
 mod server;
-#[cfg(test)]
-mod tests;
 
 pub use flotilla_node_control::recovery;
 pub use flotilla_node_data::code_probe;

@@ -52,10 +52,6 @@ pub struct Node {
     server_task: JoinHandle<()>,
     /// Cancels the node's tasks when the node, or the future that starts it, is dropped.
     _tasks: DropGuard,
-    #[cfg(test)]
-    pub(crate) commands: flotilla_node_data::kv::command_handler::CommandHandler,
-    #[cfg(test)]
-    pub(crate) restorer: flotilla_node_backup::restore::Restorer,
 }
 
 impl Node {
@@ -152,10 +148,6 @@ impl Node {
         let node = Self {
             server_task: serve(ports, stop_serving.clone(), context.clone()),
             _tasks: tasks.clone().drop_guard(),
-            #[cfg(test)]
-            commands: servers.commands(),
-            #[cfg(test)]
-            restorer: backups.restorer(),
             context,
             backups,
             control,

@@ -187,18 +187,15 @@ impl Dumper {
     ) -> Result<Vec<FilePlan>, DumpError> {
         let checkpoint = self.get_or_create_checkpoint(job, gid).await?;
         let file_bytes = job.options.unwrap_or_default().with_defaults().file_bytes.max(1);
-        // Limit the files per shard, so that the job stays within `FILES_MAX` however large the shards are.
-        let files_max = (FILES_MAX / job.shards.max(1)).max(1);
         let mut files = Vec::new();
         for exported in checkpoint.machine().exportable_shards() {
             if stop.is_cancelled() {
                 return Err(DumpError::Cancelled);
             }
             let checkpoint = checkpoint.clone();
-            let shard_files = run_blocking(move || {
-                with_cpu_permit(|| split_shard(&checkpoint, exported, file_bytes, files_max))
-            })
-            .await;
+            let count = file_count(exported.bytes, file_bytes, job.shards);
+            let shard_files =
+                run_blocking(move || with_cpu_permit(|| split_shard(&checkpoint, exported, count))).await;
             files.extend(shard_files.map_err(|error| DumpError::from_cause(gid, &error))?);
         }
         Ok(files)
@@ -274,11 +271,9 @@ fn verify_freeze(job: &Job, gid: GroupId, freeze: JobFreeze, machine: &ShardKv) 
 fn split_shard(
     checkpoint: &ExportCheckpoint<ShardKv>,
     exported: ShardExportInfo,
-    file_bytes: u64,
-    files_max: u32,
+    file_count: u64,
 ) -> Result<Vec<FilePlan>, EngineError> {
     let ShardExportInfo { shard, bytes, .. } = exported;
-    let file_count = bytes.div_ceil(file_bytes).clamp(1, files_max.into());
     let bytes_per_file = bytes.div_ceil(file_count).max(1);
     let mut files = vec![FilePlan { shard: shard.get(), bytes, ..FilePlan::default() }];
     if file_count == 1 {
@@ -313,6 +308,13 @@ fn split_shard(
     })
 }
 
+/// Returns the number of files for a shard of `bytes`. It is limited, so that a job stays within
+/// [`FILES_MAX`] however large its `shards` are.
+fn file_count(bytes: u64, file_bytes: u64, shards: u32) -> u64 {
+    let files_max = (FILES_MAX / shards.max(1)).max(1);
+    bytes.div_ceil(file_bytes).clamp(1, files_max.into())
+}
+
 fn verify_identical(index: u32, first: &FileMeta, second: &FileMeta) -> Result<(), DumpError> {
     let mismatch = |field| Err(DumpError::FileMismatch { index, field });
     match () {
@@ -341,5 +343,16 @@ pub(crate) async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + S
     match tokio::task::spawn_blocking(work).await {
         Ok(value) => value,
         Err(join_error) => std::panic::resume_unwind(join_error.into_panic()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limit_of_files_overrides_their_size() {
+        assert_eq!([0, 10, 11].map(|bytes| file_count(bytes, 10, 4)), [1, 1, 2]);
+        assert_eq!(file_count(1000, 1, FILES_MAX / 2), 2);
     }
 }

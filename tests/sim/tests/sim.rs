@@ -12,7 +12,10 @@ use flotilla_sim::plan::Overrides;
 use flotilla_sim::runner::{RunnerResults, SUMMARY_PREFIX, SeedProcess, SeedRunner, SeedSummary};
 use flotilla_sim::shrink;
 
+mod address_change;
 mod auto_join;
+mod backups;
+mod batches;
 mod broken_links;
 mod continuous;
 mod disk;

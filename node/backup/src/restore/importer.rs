@@ -30,22 +30,6 @@ pub struct Importer {
 }
 
 impl Importer {
-    /// Imports one file, unless all of its target shards have already imported it.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be read, or a group is unreachable or refuses a batch.
-    pub async fn import_file<P: super::DumpItemSource>(
-        &self,
-        index: u32,
-        file: &ManifestFile,
-        open: impl FnOnce() -> P,
-    ) -> Result<(), RestoreError> {
-        match super::repartition::Repartitioner::begin(self, index, file).await? {
-            Some(repartitioner) => repartitioner.import(open).await,
-            None => Ok(()),
-        }
-    }
-
     /// Returns the groups that own shards.
     pub(super) fn groups(&self) -> Vec<GroupId> {
         let mut groups: Vec<_> = self.config.owners().map(|(_, gid)| gid).collect();

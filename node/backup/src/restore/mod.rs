@@ -47,7 +47,7 @@ use flotilla_node_data::controller::topology::Topology;
 use flotilla_node_data::replica::Replicas;
 use flotilla_node_data::replica::group_client::GroupClient;
 use flotilla_node_data::replica::reconciler::ActionError;
-use flotilla_objstore::{DumpItem, DumpStream, ObjstoreError};
+use flotilla_objstore::ObjstoreError;
 use flotilla_proto::migration_v1::ChangeCode;
 
 use crate::job_client::{JobClient, JobRpcError};
@@ -179,21 +179,6 @@ impl From<JobRpcError> for RestoreError {
                 Self::GroupUnreachable(ActionError(format!("the controller is unreachable: {reason}")))
             }
         }
-    }
-}
-
-/// A stream of the items of one dump file: its header, its blocks of rows, and its end marker.
-pub trait DumpItemSource: Send {
-    /// Returns the next item, or `None` after the last one.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be read or is corrupt.
-    fn next(&mut self) -> impl Future<Output = Result<Option<DumpItem>, ObjstoreError>> + Send;
-}
-
-impl DumpItemSource for DumpStream {
-    async fn next(&mut self) -> Result<Option<DumpItem>, ObjstoreError> {
-        Self::next(self).await
     }
 }
 

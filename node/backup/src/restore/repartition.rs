@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use flotilla_dump::{Block, ManifestFile, RowKind, ShardMetadata};
 use flotilla_env::memory::Share;
-use flotilla_objstore::DumpItem;
+use flotilla_objstore::{DumpItem, DumpStream};
 use flotilla_proto::kv_v1::{Row, ShardClock};
 use flotilla_shardkv::api::RowKind as KvRowKind;
 use flotilla_shardkv::api::restore::RestoreRows;
@@ -15,8 +15,8 @@ use flotilla_shardkv::export::ExportRow;
 use flotilla_types::{GroupId, ShardId, shard_of_key};
 use prost::Message;
 
+use super::RestoreError;
 use super::importer::Importer;
-use super::{DumpItemSource, RestoreError};
 
 /// The version of the rules that determine batch boundaries. Increment it whenever they change: shards track
 /// their progress by batch index, so a restore must not be resumed with different boundaries.
@@ -109,7 +109,7 @@ impl<'r> Repartitioner<'r> {
     ///
     /// # Errors
     /// Fails if the file cannot be read or is corrupt, or a group is unreachable or refuses a batch.
-    pub async fn import<S: DumpItemSource>(mut self, open: impl FnOnce() -> S) -> Result<(), RestoreError> {
+    pub async fn import(mut self, open: impl FnOnce() -> DumpStream) -> Result<(), RestoreError> {
         let pool = self.importer.restorer.env.memory.pool(Share::Backups);
         let _memory = pool.acquire(self.memory_bytes).await;
         let mut items = open();

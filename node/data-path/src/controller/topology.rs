@@ -347,7 +347,9 @@ pub fn update_interval(registry: &Registry) -> std::time::Duration {
 
 #[cfg(test)]
 mod tests {
+    use flotilla_env::tls::{Certificate, Subject};
     use flotilla_raft_store::{RocksDisk, RocksOptions};
+    use flotilla_server::auth::{Enforcement, Login};
 
     use super::*;
 
@@ -370,5 +372,39 @@ mod tests {
             assert_eq!((reopened().config.num, reopened().registry.revision), (0, 0), "byte {byte}");
         }
         std::fs::remove_dir_all(&dir).expect("remove the temporary directory");
+    }
+
+    #[test]
+    fn revoked_root_certificate_stays_refused_after_the_rules_are_lost() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk: Arc<dyn Disk> = Arc::new(RocksDisk::new(&RocksOptions::default()));
+        let restart = || {
+            let topology = Topology::open(disk.clone(), dir.path()).unwrap();
+            let access = Access::new(Enforcement::On);
+            topology.enforce_with(access.clone());
+            (topology, access)
+        };
+        let admits_root = |access: &Access, serial: &str| {
+            let subject = Subject::User("root".to_owned());
+            let certificate = Certificate { subject, serial: serial.to_owned(), not_after_ms: u64::MAX };
+            access.authenticate(Login::Certificate(&certificate), None).is_ok()
+        };
+        let rules =
+            |revision| AccessRules { revision, revoked_serials: vec!["bad".into()], ..Default::default() };
+
+        let (topology, access) = restart();
+        assert!(admits_root(&access, "1"), "root must be able to initialise a new node");
+        topology.set_first_access(rules(1));
+        std::fs::write(dir.path().join("access"), "corrupt").unwrap();
+        let (topology, access) = restart();
+        assert!(!admits_root(&access, "bad"), "after corruption");
+        topology.set_first_access(rules(1));
+        assert!(admits_root(&access, "1") && !admits_root(&access, "bad"));
+
+        // A directory in place of the temporary file makes the next write fail.
+        std::fs::create_dir(dir.path().join("access.new")).unwrap();
+        topology.update_access(Arc::new(rules(2)));
+        let (topology, access) = restart();
+        assert!(topology.current().access.is_none() && !admits_root(&access, "bad"), "after a failed write");
     }
 }

@@ -151,7 +151,7 @@ pub fn check_settled(view: &ClusterView, config: &ShardConfig, registry: &Regist
     Ok(())
 }
 
-/// Waits until `flotilla status` reports a problem of this kind whose message contains `text`, and returns it.
+/// Waits until `flotilla status` reports a problem of this kind with `text` in its message, and returns it.
 pub async fn wait_for_problem(cluster: &Cluster, kind: &str, text: &str) -> Value {
     eventually(&format!("status reports {kind} with {text:?}"), WAIT_TIMEOUT, async || {
         let output = cluster.flotilla(&["--json", "status"]).await;

@@ -10,8 +10,8 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use flotilla_e2e::cluster::limiter::{self, Weight};
-use flotilla_e2e::cluster::{Cluster, binary};
 use flotilla_e2e::cluster::wait::wait_until_healthy;
+use flotilla_e2e::cluster::{Cluster, binary};
 use flotilla_e2e::datasets::{
     Rows, debian_word_list, edge_case_rows, parse_tsv, synthetic_word_list, to_tsv, word_rows,
 };

@@ -5,18 +5,30 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_client::Client;
+use flotilla_cloud_migration::JobState;
+use flotilla_env::net::{ConnectionClass, GrpcService};
 use flotilla_node::NodeSettings;
-use flotilla_sim::net::HostId;
+use flotilla_proto::freeze_v1::FreezeRequest;
+use flotilla_proto::freeze_v1::freeze_request::Step;
+use flotilla_proto::freeze_v1::freeze_service_client::FreezeServiceClient;
+use flotilla_proto::kv_v1::Code;
+use flotilla_raft_store::Group;
+use flotilla_shardkv::ShardKv;
+use flotilla_shardkv::api::freeze::Freeze;
+use flotilla_sim::migration_workload::MigrationWorkload;
+use flotilla_sim::net::{HostId, peer_address};
 use flotilla_sim::observe::Digests;
 use flotilla_sim::plan::{Overrides, SimPlan};
 use flotilla_sim::trace::Trace;
 use flotilla_sim::world::World;
 use flotilla_sim::{observe, run};
 use flotilla_types::GroupId;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 /// How long a script waits for a condition.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The id of [`freeze`]. It is above those of the backups that a script takes.
+pub const FREEZE_ID: u64 = 1000;
 
 /// Returns a plan without faults, with the controller on nodes 1 to 3 and an fsync of 1 ms. The node settings
 /// are the defaults, except that leaders stay where they are.
@@ -90,4 +102,39 @@ pub async fn wait_until<T>(description: &str, condition: impl Fn() -> Option<T>)
         }
     };
     timeout(WAIT_TIMEOUT, poll).await.unwrap_or_else(|_| panic!("timed out waiting until {description}"))
+}
+
+/// Waits until the backup `id` is in `state`.
+pub async fn wait_for_state(backups: &MigrationWorkload, id: u64, state: JobState) {
+    let started = Instant::now();
+    while backups.get_job(id).await.is_none_or(|job| job.state() != state) {
+        assert!(started.elapsed() < WAIT_TIMEOUT, "the job did not reach the state {state}");
+        sleep(Duration::from_millis(50)).await;
+    }
+}
+
+/// Returns the replica that leads a shard group.
+pub fn leader_replica(world: &World, gid: u64) -> Group<ShardKv> {
+    let replica = world.host(leader(world, gid)).with_node(|node| node.replicas().shard_group(GroupId(gid)));
+    replica.flatten().expect("the leader has a replica")
+}
+
+/// Returns a client for the steps of a freeze or a cut at the leader of a group.
+pub fn freeze_service(world: &World, gid: u64) -> FreezeServiceClient<GrpcService> {
+    let address = peer_address(leader(world, gid));
+    let service = world.client_env(1).network.connect(&address, ConnectionClass::Client);
+    FreezeServiceClient::new(service.expect("an address"))
+}
+
+/// Sends a step of a freeze to the leader of a group, as the owner of a backup would.
+pub async fn freeze_step(world: &World, gid: u64, step: Step) -> Code {
+    let response = freeze_service(world, gid).step(FreezeRequest { gid, step: Some(step) }).await;
+    response.expect("a response").into_inner().code()
+}
+
+/// Freezes a group at config 1, without a backup. It then refuses writes at once.
+pub async fn freeze(world: &World, gid: u64, lease: Duration) {
+    let lease_ms = lease.as_millis() as u64;
+    let step = Freeze { freeze: FREEZE_ID, migration: FREEZE_ID, config: 1, lease_ms, ..Freeze::default() };
+    assert_eq!(freeze_step(world, gid, Step::Freeze(step)).await, Code::Ok);
 }

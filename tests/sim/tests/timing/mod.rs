@@ -12,7 +12,7 @@ use flotilla_sim::world::World;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::scripted;
+use crate::scripted::{self, wait_for_state};
 
 const SECOND: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -37,14 +37,6 @@ fn slow_backup() -> JobOptions {
         upload_bytes_per_second: 2000,
         uncompressed: true,
         ..JobOptions::default()
-    }
-}
-
-async fn wait_for_state(backups: &MigrationWorkload, id: u64, state: JobState) {
-    let started = Instant::now();
-    while backups.get_job(id).await.is_none_or(|job| job.state() != state) {
-        assert!(started.elapsed() < 60 * SECOND, "the job did not reach the state {state}");
-        sleep(POLL_INTERVAL).await;
     }
 }
 

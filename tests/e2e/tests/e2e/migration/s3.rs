@@ -1,6 +1,7 @@
 //! Backups to an in-memory S3 server: progress, a restore, cancellation in every state, the freeze, and the
 //! loss of a node.
 
+use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, Instant};
 
 use flotilla_client::{Client, ClientError, ClientOptions, ErrorKind, Expected, Ops};
@@ -100,6 +101,7 @@ async fn cancel_in_state(fixture: &MigrationFixture, state: &str) {
     fixture.start(state, LONG_UPLOAD_ARGS).await;
     if state == "upload" {
         fixture.wait_multipart_upload(state).await;
+        assert_staged_files_are_private(&fixture.cluster);
     } else if state != "init" {
         fixture.wait_status(state, |status| is_in_state(status, state) || status["state"] == "upload").await;
     }
@@ -112,6 +114,16 @@ async fn cancel_in_state(fixture: &MigrationFixture, state: &str) {
     assert_eq!(final_status["paused"], false, "{final_status}");
     fixture.assert_cleaned_up(state).await;
     fixture.cluster.flotilla(&["backup", "cancel"]).await.expect(0, &["nothing to cancel"]);
+}
+
+fn assert_staged_files_are_private(cluster: &Cluster) {
+    let entries = |dir| std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let modes: Vec<_> = (cluster.nodes().into_iter())
+        .flat_map(|node| entries(cluster.node(node).data_dir().join("migration")))
+        .flat_map(|job| entries(job.path()))
+        .filter_map(|file| Some(file.metadata().ok()?.permissions().mode() & 0o777))
+        .collect();
+    assert!(!modes.is_empty() && modes.iter().all(|mode| *mode == 0o600), "{modes:?}");
 }
 
 /// Connects a client whose only configured endpoint is `node`.

@@ -6,7 +6,6 @@ mod lifecycle;
 mod node_loss;
 mod outages;
 mod progress;
-mod rate_limits;
 mod rest_api;
 mod restore;
 mod resume;

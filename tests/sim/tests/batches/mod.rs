@@ -1,0 +1,65 @@
+//! Writes that arrive in one stream message and share a Raft proposal.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use flotilla_env::net::ConnectionClass;
+use flotilla_proto::kv_v1::shard_kv_service_client::ShardKvServiceClient;
+use flotilla_proto::kv_v1::{
+    Code, CommandRequest, CommandStreamRequest, Op, Put, Reply, TaggedCommand, WriteId, op,
+};
+use flotilla_sim::net::{HostId, address};
+use flotilla_sim::world::World;
+
+use crate::scripted;
+
+/// Sends the commands to `node` in one message, and returns the replies in their order.
+async fn send(world: &World, node: HostId, commands: Vec<Option<CommandRequest>>) -> Vec<Reply> {
+    let service = world.client_env(1).network.connect(&address(node), ConnectionClass::Client);
+    let commands = commands.into_iter().zip(0..).map(|(command, tag)| TaggedCommand { tag, command });
+    let requests = futures::stream::iter([CommandStreamRequest { commands: commands.collect() }]);
+    let stream = ShardKvServiceClient::new(service.expect("an address")).command_stream(requests).await;
+    let mut stream = stream.expect("the stream opens").into_inner();
+    let mut replies = BTreeMap::new();
+    while let Some(message) = stream.message().await.expect("a message") {
+        for tagged in message.replies {
+            let earlier = replies.insert(tagged.tag, tagged.reply.expect("a reply"));
+            assert_eq!(earlier, None, "a command got two replies");
+        }
+    }
+    replies.into_values().collect()
+}
+
+fn codes(replies: &[Reply]) -> Vec<Code> {
+    replies.iter().map(Reply::code).collect()
+}
+
+#[test]
+fn each_write_of_a_batch_gets_its_own_reply() {
+    scripted::with_cluster(scripted::plan(3, 1, vec![(1, vec![1, 2, 3])]), async |world, client| {
+        client.put("warm-up", "v").await.expect("a write");
+        let leader = scripted::leader(&world, 1);
+        let issued_at_ms = world.client_env(1).clock.now_ms();
+        let write = |number: u64| {
+            let id = Some(WriteId { client: 1000 + number, lane: 0, seq: 1, issued_at_ms });
+            let put = Put { key: format!("k{number}").into(), value: "v".into(), ..Put::default() };
+            let op = Some(Op { kind: Some(op::Kind::Put(put)) });
+            Some(CommandRequest { gid: 1, id, op, timeout_ms: 5000, ..CommandRequest::default() })
+        };
+
+        let first = send(&world, leader, vec![write(1), None, write(2)]).await;
+        assert_eq!(codes(&first), [Code::Ok, Code::Invalid, Code::Ok]);
+        assert!(first[0].version < first[2].version, "a batch is applied in order");
+
+        let redirected = send(&world, leader % 3 + 1, vec![write(3), write(4)]).await;
+        assert_eq!(codes(&redirected), [Code::WrongLeader; 2]);
+
+        // A frozen group rejects new writes before it proposes, and still answers a retry.
+        scripted::freeze(&world, 1, Duration::from_secs(60)).await;
+        let mixed = send(&world, leader, vec![write(5), write(2), write(6), write(1)]).await;
+        assert_eq!(codes(&mixed), [Code::ReadOnly, Code::Ok, Code::ReadOnly, Code::Ok]);
+        assert_eq!((mixed[1].version, mixed[3].version), (first[2].version, first[0].version));
+        assert!(client.get("k2").await.expect("a read").is_some());
+        assert_eq!(client.get("k5").await.expect("a read"), None);
+    });
+}
