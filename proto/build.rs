@@ -6,7 +6,7 @@ use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
 use prost::Message;
-use protox::prost_reflect::{DescriptorPool, Kind};
+use protox::prost_reflect::{DescriptorPool, Kind, MessageDescriptor};
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
@@ -34,7 +34,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Generates the table of `src/schema.rs`, and implements its trait for the messages of every RPC.
+/// Generates the table of `src/schema.rs`, and implements its trait and those of `src/rpc.rs` for the
+/// messages of every RPC.
 fn generate_schemas(pool: &DescriptorPool) -> Result<String, std::fmt::Error> {
     let indexes: BTreeMap<String, usize> =
         pool.all_messages().map(|message| message.full_name().to_owned()).zip(0..).collect();
@@ -62,12 +63,23 @@ fn generate_schemas(pool: &DescriptorPool) -> Result<String, std::fmt::Error> {
     for (index, message) in pool.all_messages().enumerate() {
         let is_request = methods.iter().any(|method| method.input() == message);
         if is_request || methods.iter().any(|method| method.output() == message) {
-            let module = message.package_name().trim_start_matches("flotilla.").replace('.', "_");
-            writeln!(code, "impl RpcMessage for crate::{module}::{} {{", message.name())?;
+            writeln!(code, "impl RpcMessage for {} {{", rust_path(&message))?;
             writeln!(code, "const SCHEMA: Option<usize> = {:?}; }}", is_request.then_some(index))?;
         }
     }
+    for method in methods.iter().filter(|method| !method.is_client_streaming()) {
+        let kind = if method.is_server_streaming() { "ServerStreaming" } else { "Unary" };
+        let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
+        writeln!(code, "impl crate::rpc::{kind} for {} {{", rust_path(&method.input()))?;
+        writeln!(code, "type Response = {};", rust_path(&method.output()))?;
+        writeln!(code, "const PATH: &'static str = {path:?}; }}")?;
+    }
     Ok(code)
+}
+
+fn rust_path(message: &MessageDescriptor) -> String {
+    let module = message.package_name().trim_start_matches("flotilla.").replace('.', "_");
+    format!("crate::{module}::{}", message.name())
 }
 
 /// Rewrites the generated stubs in `dir` so that their unary methods use `src/unary.rs`. tonic has no option

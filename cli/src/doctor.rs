@@ -10,7 +10,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result};
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use flotilla_client::health::ClusterView;
+use flotilla_admin::health::ClusterView;
 use flotilla_proto::identity::with_identity;
 use flotilla_proto::monitor_v1::GetDiagnosticsRequest;
 use futures::{StreamExt, stream};
@@ -101,7 +101,7 @@ pub async fn run(global: &GlobalArgs, args: DoctorArgs) -> Result<()> {
 }
 
 fn add_cluster(archive: &mut Archive<impl Write>, view: &ClusterView) -> io::Result<()> {
-    let health = flotilla_client::health::assess(view);
+    let health = flotilla_admin::health::assess(view);
     let registry = &view.registry;
     archive.add("status.txt", &status::render_text(view, &health))?;
     archive.add("status.json", &format!("{:#}\n", status::render_json(view, &health)))?;

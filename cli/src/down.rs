@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::Result;
-use flotilla_client::health::format::agree;
+use flotilla_proto::format::agree;
 use serde_json::json;
 
 use crate::GlobalArgs;

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-pub use flotilla_client::health::format::duration as format;
 use flotilla_env::duration::TTL_DAYS_MAX;
 pub(crate) use flotilla_env::duration::parse_with_unit;
+pub use flotilla_proto::format::duration as format;
 
 const SECONDS_PER_DAY: u64 = 24 * 3600;
 /// The longest timeout. A longer one is assumed to be a typo.

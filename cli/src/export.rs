@@ -265,7 +265,7 @@ impl Sink for Destination<'_> {
 async fn expected_keys(global: &GlobalArgs) -> Option<u64> {
     let global = global.with(&global.endpoints.0, global.timeout.min(Duration::from_secs(2)));
     let view = probe::cluster_view(&global).await.ok()?;
-    Some(flotilla_client::health::assess(&view).key_count()).filter(|keys| *keys > 0)
+    Some(flotilla_admin::health::assess(&view).key_count()).filter(|keys| *keys > 0)
 }
 
 fn summary(

@@ -78,7 +78,7 @@ use migration::client::MigrationClient;
 pub use args::GlobalArgs;
 pub use cluster_dir::ClusterDir;
 pub use ctl::spec::parse as parse_group_spec;
-pub use flotilla_client::health::assess as cluster_health;
+pub use flotilla_admin::health::assess as cluster_health;
 pub use process::find_running as running_node;
 pub use progress::Progress;
 pub use stop::{ShutdownSignals, stop as stop_nodes};

@@ -2,7 +2,7 @@
 
 use std::error::Error;
 
-use flotilla_client::health::ProbedNode;
+use flotilla_admin::health::ProbedNode;
 use flotilla_env::Environment;
 use flotilla_env::net::{ConnectionClass, GrpcService};
 use flotilla_proto::monitor_v1::monitor_service_client::MonitorServiceClient;

@@ -97,7 +97,7 @@ async fn bind(address: SocketAddr) -> io::Result<()> {
 
 async fn in_use_error(base: u16, node: u32, port: u16, protocol: &str) -> anyhow::Error {
     let grpc = for_node(base, node).grpc.to_string();
-    let prober = flotilla_client::Prober::new(flotilla_env::Environment::real(), PROBE_TIMEOUT);
+    let prober = flotilla_admin::Prober::new(flotilla_env::Environment::real(), PROBE_TIMEOUT);
     let owner = match prober.status(&grpc).await {
         Ok(status) => format!("node {} of cluster {}", status.node, status.cluster),
         Err(_) if port >= EPHEMERAL_PORT_MIN => format!(

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use anyhow::Result;
-pub use flotilla_client::health::{ClusterView, ProbedNode};
-use flotilla_client::{ProbeError, Prober, Relay};
+pub use flotilla_admin::health::{ClusterView, ProbedNode};
+use flotilla_admin::{ProbeError, Prober};
+use flotilla_client::Relay;
 
 use crate::{GlobalArgs, exit};
 

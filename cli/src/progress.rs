@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
-use flotilla_client::health::format;
+use flotilla_proto::format;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::output;

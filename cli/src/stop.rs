@@ -117,8 +117,7 @@ async fn wait_for_exit(
         if remaining.is_empty() || started.elapsed() >= timeout {
             return remaining;
         }
-        let nodes =
-            flotilla_client::health::format::nodes(remaining.iter().map(|(node, _)| u64::from(*node)));
+        let nodes = flotilla_proto::format::nodes(remaining.iter().map(|(node, _)| u64::from(*node)));
         progress.set_status(format!("waiting for {nodes} to stop"));
         tokio::time::sleep(POLL_INTERVAL).await;
     }

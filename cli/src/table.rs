@@ -1,7 +1,7 @@
 //! Formats text tables. They have no borders, so that they are easy to copy and to process with shell tools.
 
 use comfy_table::{Cell, CellAlignment, Table, presets};
-pub use flotilla_client::health::format::{bytes as format_bytes, ranges as format_ranges};
+pub use flotilla_proto::format::{bytes as format_bytes, ranges as format_ranges};
 
 /// The number of spaces between two columns.
 const COLUMN_GAP: u16 = 2;

@@ -7,11 +7,12 @@ use std::os::unix::ffi::OsStringExt;
 
 use anyhow::Result;
 use clap::Subcommand;
+use flotilla_admin::users::{self, AccessReport, AccessUpdate};
+use flotilla_client::Admin;
 use flotilla_client::access::{
     Change, Grant, NewUser, Permission, ROOT, Role, TokenRecord, User, UserRole, UserState, UserToken,
     hash_token, token_id,
 };
-use flotilla_client::{AccessReport, AccessUpdate, Admin};
 use flotilla_env::duration::format_time;
 use serde_json::{Map, Value, json};
 
@@ -182,14 +183,14 @@ async fn admin(global: &GlobalArgs) -> Result<Admin> {
 /// Runs `flotilla user`.
 pub async fn run_user(global: &GlobalArgs, args: UserArgs) -> Result<()> {
     let (change, done) = match args.command {
-        UserCommand::List => return list_users(global, &admin(global).await?.access_rules().await?),
+        UserCommand::List => return list_users(global, &users::access_rules(&admin(global).await?).await?),
         UserCommand::Add { name, roles, no_token: false } => {
             let roles: Vec<&str> = roles.iter().map(String::as_str).collect();
-            let (token, update) = admin(global).await?.add_user(&name, &roles).await?;
+            let (token, update) = users::add_user(&admin(global).await?, &name, &roles).await?;
             return report_token(global, &token, &update, &added_user(&name));
         }
         UserCommand::AddToken(UserName { name }) => {
-            let (token, update) = admin(global).await?.add_token(&name).await?;
+            let (token, update) = users::add_token(&admin(global).await?, &name).await?;
             return report_token(global, &token, &update, &format!("added a token to user {name}"));
         }
         UserCommand::Add { name, roles, no_token: true } => {
@@ -246,7 +247,7 @@ fn added_user(name: &str) -> String {
 /// Runs `flotilla role`.
 pub async fn run_role(global: &GlobalArgs, args: RoleArgs) -> Result<()> {
     let (change, done) = match args.command {
-        RoleCommand::List => return list_roles(global, &admin(global).await?.access_rules().await?),
+        RoleCommand::List => return list_roles(global, &users::access_rules(&admin(global).await?).await?),
         RoleCommand::Add(grants) => {
             let role = grants.into_role();
             warn_of_wildcards(&role);
@@ -279,7 +280,7 @@ fn warn_of_wildcards(role: &Role) {
 }
 
 async fn apply(global: &GlobalArgs, change: Change, done: &str) -> Result<()> {
-    let update = admin(global).await?.change_access(change).await?;
+    let update = users::change_access(&admin(global).await?, change).await?;
     if global.json {
         print_json(&update, [])?;
     } else {

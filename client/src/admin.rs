@@ -1,7 +1,8 @@
-//! [`Admin`]: cluster administration, implemented as calls to the controller.
+//! [`Admin`]: the controller's API for groups, shards, replicas and nodes.
 
 use std::time::Duration;
 
+use flotilla_env::Environment;
 use flotilla_proto::ctrl_v1::{
     AdminResponse, CancelMove, CancelMoveRequest, ChangeReplicas, ChangeReplicasRequest, Code, Configure,
     ConfigureRequest, Drain, DrainRequest, Finalize, FinalizeRequest, GetSchedulerStatusRequest,
@@ -11,25 +12,20 @@ use flotilla_proto::ctrl_v1::{
     TransferLeaderRequest, Unlock, UnlockRequest,
 };
 use flotilla_proto::kv_v1::Consistency;
+use flotilla_proto::rpc::Unary;
 use flotilla_types::{GroupId, ShardId};
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::BACKOFF;
-use crate::attempt::{AttemptOutcome, redirect_to_leader};
+use crate::attempt::{AttemptOutcome, classify_admin_response};
 use crate::client::{Client, deadline_after};
-use crate::context::ClientContext;
 use crate::controller::{self, QueryCall};
-use crate::endpoint_error::{EndpointError, EndpointErrorKind};
 use crate::error::ClientError;
-use crate::retry::{ATTEMPT_TIMEOUT, AttemptTarget, CallOptions, Route};
-use crate::retry_loop::{RetryableRequest, call_with_retry, rpc};
+use crate::leader_call::LeaderCall;
+use crate::retry_loop::call_with_retry;
 use crate::topology::TopologyView;
-
-/// The delay before retrying an admin operation that the controller has paused, for example during a cloud
-/// migration.
-const PAUSED_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// A handle for cluster administration, returned by [`Client::admin`].
 ///
@@ -46,7 +42,7 @@ const PAUSED_RETRY_DELAY: Duration = Duration::from_millis(200);
 ///   refused because the first one succeeded.
 #[derive(Clone, Debug)]
 pub struct Admin {
-    pub(crate) client: Client,
+    client: Client,
     force: bool,
 }
 
@@ -111,7 +107,9 @@ impl Admin {
     /// # }
     /// ```
     pub async fn join(&self, groups: Vec<NewGroup>) -> Result<AdminResult, ClientError> {
-        self.op(AdminOp::Join(Join { groups })).await.map(AdminResult::from)
+        let description = format!("the join of {} groups", groups.len());
+        self.change(description, JoinRequest { request_id: self.request_id(), join: Some(Join { groups }) })
+            .await
     }
 
     /// Chooses the gids and nodes of `count` new groups, without changing anything. Create them with
@@ -121,11 +119,13 @@ impl Admin {
     /// [`ClientError::Admin`] if `count` is not from 1 to 1024, or if too few nodes or zones can take
     /// replicas. [`ClientError::Timeout`] or [`ClientError::Unreachable`] if the controller's leader is
     /// unavailable.
-    pub fn plan_join(&self, count: u32) -> BoxFuture<'_, Result<Vec<NewGroup>, ClientError>> {
-        Box::pin(async move {
-            let options = controller::call_options(Consistency::Linearizable, self.client.deadline());
-            call_with_retry(self.client.context(), &PlanJoinCall(PlanJoinRequest { count }), options).await
-        })
+    pub async fn plan_join(&self, count: u32) -> Result<Vec<NewGroup>, ClientError> {
+        let classify = |plan: PlanJoinResponse| match plan.refusal.is_empty() {
+            true => AttemptOutcome::Done(plan),
+            false => AttemptOutcome::AdminRefused { code: Code::Refused, message: plan.refusal },
+        };
+        let call = LeaderCall::read("the placement of new groups", PlanJoinRequest { count });
+        Ok(LeaderCall { classify, ..call }.run(&self.client).await?.groups)
     }
 
     /// Removes groups and reassigns their shards to the remaining groups.
@@ -145,8 +145,10 @@ impl Admin {
     /// # }
     /// ```
     pub async fn leave(&self, gids: impl IntoIterator<Item = GroupId>) -> Result<AdminResult, ClientError> {
-        let gids = gids.into_iter().map(GroupId::get).collect();
-        self.op(AdminOp::Leave(Leave { gids })).await.map(AdminResult::from)
+        let gids: Vec<u64> = gids.into_iter().map(GroupId::get).collect();
+        let description = format!("the leave of {} groups", gids.len());
+        self.change(description, LeaveRequest { request_id: self.request_id(), leave: Some(Leave { gids }) })
+            .await
     }
 
     /// Assigns `shard` to group `gid`.
@@ -170,7 +172,8 @@ impl Admin {
     /// ```
     pub async fn move_shard(&self, shard: ShardId, gid: GroupId) -> Result<AdminResult, ClientError> {
         let change = Move { shard: shard.get(), gid: gid.get() };
-        self.op(AdminOp::Move(change)).await.map(AdminResult::from)
+        let description = format!("the move of shard {shard} to group {gid}");
+        self.change(description, MoveRequest { request_id: self.request_id(), r#move: Some(change) }).await
     }
 
     /// Cancels the move of `shard` by assigning it back to the source group.
@@ -183,7 +186,9 @@ impl Admin {
     /// move was already cancelled, or if the source group is leaving. See also the [common
     /// errors](Admin#common-errors).
     pub async fn cancel_move(&self, shard: ShardId) -> Result<AdminResult, ClientError> {
-        self.op(AdminOp::CancelMove(CancelMove { shard: shard.get() })).await.map(AdminResult::from)
+        let cancel = Some(CancelMove { shard: shard.get() });
+        let description = format!("the cancellation of the move of shard {shard}");
+        self.change(description, CancelMoveRequest { request_id: self.request_id(), cancel }).await
     }
 
     /// Reassigns several shards atomically, in one config. `base` is the config number that `moves` were
@@ -194,7 +199,9 @@ impl Admin {
     /// or if [`Admin::move_shard`] would refuse one of the moves. See also the [common
     /// errors](Admin#common-errors).
     pub async fn move_many(&self, base: u64, moves: Vec<Move>) -> Result<AdminResult, ClientError> {
-        self.op(AdminOp::MoveMany(MoveMany { base, moves })).await.map(AdminResult::from)
+        let description = format!("the move of {} shards", moves.len());
+        let moves = Some(MoveMany { base, moves });
+        self.change(description, MoveManyRequest { request_id: self.request_id(), moves }).await
     }
 
     /// Changes a cluster setting. `value` is an integer, or `default` to unset the setting. A duration other
@@ -213,7 +220,8 @@ impl Admin {
     /// ```
     pub async fn configure(&self, name: &str, value: &str) -> Result<AdminResult, ClientError> {
         let change = Configure { name: name.to_owned(), value: value.to_owned(), force: self.force };
-        self.op(AdminOp::Configure(change)).await.map(AdminResult::from)
+        let request = ConfigureRequest { request_id: self.request_id(), configure: Some(change) };
+        self.change(format!("the change of setting {name:?}"), request).await
     }
 
     /// Returns the shard moves that would balance the load across groups, without changing anything.
@@ -227,16 +235,8 @@ impl Admin {
         &self,
         tolerance_percent: u64,
     ) -> BoxFuture<'_, Result<PlanRebalanceResponse, ClientError>> {
-        Box::pin(async move {
-            let request = PlanRebalanceRequest { tolerance_percent };
-            let deadline = self.client.deadline();
-            call_with_retry(
-                self.client.context(),
-                &PlanRebalanceCall { request },
-                controller::call_options(Consistency::Linearizable, deadline),
-            )
-            .await
-        })
+        let request = PlanRebalanceRequest { tolerance_percent };
+        LeaderCall::read("the rebalance plan request", request).run(&self.client)
     }
 
     /// Adds a replica of group `gid` on node `add`, removes the replica on node `remove`, or both. Pass 0 to
@@ -257,7 +257,8 @@ impl Admin {
     ) -> Result<AdminResult, ClientError> {
         let change =
             ChangeReplicas { gid: gid.get(), add, remove, force: self.force, ..ChangeReplicas::default() };
-        self.op(AdminOp::ChangeReplicas(change)).await.map(AdminResult::from)
+        let request = ChangeReplicasRequest { request_id: self.request_id(), change: Some(change) };
+        self.change(format!("the replica change of group {gid}"), request).await
     }
 
     /// Transfers the Raft leadership of group `gid` to its replica on `node`, and waits until that replica is
@@ -268,7 +269,7 @@ impl Admin {
     /// [common errors](Admin#common-errors). The call is safe to repeat.
     pub async fn transfer_leader(&self, gid: GroupId, node: u64) -> Result<AdminResult, ClientError> {
         let transfer = TransferLeaderRequest { gid: gid.get(), node };
-        self.op(AdminOp::TransferLeader(transfer)).await.map(AdminResult::from)
+        self.change(format!("the leader transfer of group {gid} to node {node}"), transfer).await
     }
 
     /// Marks `node` as drained.
@@ -280,7 +281,7 @@ impl Admin {
     /// [`ClientError::Admin`] if the node is not registered or cannot be drained. See also the [common
     /// errors](Admin#common-errors). The call is safe to repeat.
     pub async fn drain(&self, node: u64) -> Result<AdminResult, ClientError> {
-        self.op(AdminOp::Drain(Drain { node, undo: false, force: self.force })).await.map(AdminResult::from)
+        self.send_drain(Drain { node, undo: false, force: self.force }).await
     }
 
     /// Undoes [`Admin::drain`], so that `node` may host replicas again.
@@ -289,7 +290,7 @@ impl Admin {
     /// [`ClientError::Admin`] if the node is not registered. See also the [common
     /// errors](Admin#common-errors). The call is safe to repeat.
     pub async fn undrain(&self, node: u64) -> Result<AdminResult, ClientError> {
-        self.op(AdminOp::Drain(Drain { node, undo: true, force: false })).await.map(AdminResult::from)
+        self.send_drain(Drain { node, undo: true, force: false }).await
     }
 
     /// Removes a dead or drained node from the registry, and fences its disk: if the node is running or
@@ -299,7 +300,8 @@ impl Admin {
     /// [`ClientError::Admin`] if the node never registered, is running and not drained, or still hosts a
     /// replica. See also the [common errors](Admin#common-errors). The call is safe to repeat.
     pub async fn remove_node(&self, node: u64) -> Result<AdminResult, ClientError> {
-        self.op(AdminOp::RemoveNode(RemoveNode { node })).await.map(AdminResult::from)
+        let request = RemoveNodeRequest { request_id: self.request_id(), remove: Some(RemoveNode { node }) };
+        self.change(format!("the removal of node {node}"), request).await
     }
 
     /// Raises the cluster version to `cluster_version`. No node can then return to the previous release.
@@ -312,7 +314,9 @@ impl Admin {
     /// does not support it, is down or has a failed replica. See also the
     /// [common errors](Admin#common-errors). The call is safe to repeat.
     pub async fn finalize(&self, cluster_version: u32) -> Result<AdminResult, ClientError> {
-        self.op(AdminOp::Finalize(Finalize { cluster_version })).await.map(AdminResult::from)
+        let finalize = Some(Finalize { cluster_version });
+        let request = FinalizeRequest { request_id: self.request_id(), finalize };
+        self.change(format!("the change to cluster version {cluster_version}"), request).await
     }
 
     /// Returns the scheduler's view of the cluster: the liveness of each node and the state of replica repair
@@ -321,15 +325,7 @@ impl Admin {
     /// # Errors
     /// [`ClientError::Timeout`] or [`ClientError::Unreachable`] if the controller's leader is unavailable.
     pub fn scheduler_status(&self) -> BoxFuture<'_, Result<GetSchedulerStatusResponse, ClientError>> {
-        Box::pin(async move {
-            let deadline = self.client.deadline();
-            call_with_retry(
-                self.client.context(),
-                &SchedulerStatusCall,
-                controller::call_options(Consistency::Linearizable, deadline),
-            )
-            .await
-        })
+        LeaderCall::read("the scheduler status request", GetSchedulerStatusRequest {}).run(&self.client)
     }
 
     /// Reads config number `num` from the controller's leader, or the latest config if `num` is `None`.
@@ -389,7 +385,7 @@ impl Admin {
         let lock = Lock { holder: holder.to_owned(), ttl_ms, maybe_duplicate: false };
         let mut backoff = BACKOFF;
         loop {
-            let response = self.op(AdminOp::Lock(lock.clone())).await?;
+            let response = self.try_lock(lock.clone()).await?;
             match response.code() {
                 Code::Ok => {
                     return Ok(MigrationLockGrant {
@@ -407,8 +403,20 @@ impl Admin {
         }
     }
 
-    pub(crate) fn random_below(&self, bound: u64) -> u64 {
-        self.client.context().env.random.below(bound)
+    /// Asks for the migration lock once. The response is a refusal if another holder has it.
+    async fn try_lock(&self, lock: Lock) -> Result<Response, ClientError> {
+        let request_id = self.request_id();
+        let call = LeaderCall::write_with("acquiring the migration lock", move |node, attempt| {
+            let lock = Some(Lock { maybe_duplicate: attempt.maybe_duplicate, ..lock.clone() });
+            node.call(LockRequest { request_id, lock })
+        });
+        let classify = |reply: AdminResponse| match reply.response.as_ref().map(Response::code) {
+            // This refusal is definite even after a lost attempt. The retry has `maybe_duplicate` set, so the
+            // controller caches the refusal and also refuses the lost attempt if it arrives late.
+            Some(Code::Refused) => AttemptOutcome::Done(reply),
+            _ => classify_admin_response(reply.response.clone(), reply),
+        };
+        Ok(LeaderCall { classify, ..call }.run(&self.client).await?.response.unwrap_or_default())
     }
 
     /// Releases the migration lock if it was last acquired with `token`.
@@ -418,7 +426,30 @@ impl Admin {
     /// it has since been acquired with another token. See also the [common errors](Admin#common-errors). The
     /// call is safe to repeat, and a lock that is never released expires after its TTL.
     pub async fn unlock_migrations(&self, token: u64) -> Result<(), ClientError> {
-        self.op(AdminOp::Unlock(Unlock { token })).await.map(drop)
+        let request = UnlockRequest { request_id: self.request_id(), unlock: Some(Unlock { token }) };
+        self.change("releasing the migration lock".to_owned(), request).await.map(drop)
+    }
+
+    /// Returns the client through which this handle calls the cluster.
+    pub fn client(&self) -> &Client {
+        &self.client
+    }
+
+    /// Returns the client's clock, randomness and network.
+    #[doc(hidden)]
+    pub fn environment(&self) -> &Environment {
+        &self.client.context().env
+    }
+
+    /// Returns a random id for a new request. It is never 0, which would disable deduplication.
+    #[doc(hidden)]
+    pub fn request_id(&self) -> u64 {
+        self.environment().random.next_u64().max(1)
+    }
+
+    async fn send_drain(&self, drain: Drain) -> Result<AdminResult, ClientError> {
+        let description = format!("the drain of node {}", drain.node);
+        self.change(description, DrainRequest { request_id: self.request_id(), drain: Some(drain) }).await
     }
 
     fn send_query(
@@ -435,25 +466,20 @@ impl Admin {
         })
     }
 
-    fn op(&self, op: AdminOp) -> BoxFuture<'_, Result<Response, ClientError>> {
+    fn change(
+        &self,
+        description: String,
+        request: impl Unary<Response = AdminResponse>,
+    ) -> BoxFuture<'_, Result<AdminResult, ClientError>> {
+        self.commit(LeaderCall::write(description, request))
+    }
+
+    fn commit(&self, call: LeaderCall<AdminResponse>) -> BoxFuture<'_, Result<AdminResult, ClientError>> {
         Box::pin(async move {
-            let context = self.client.context();
-            let deadline = self.client.deadline();
-            let options = CallOptions {
-                route: Route::Controller,
-                is_write: true,
-                any_replica: false,
-                attempt_timeout: ATTEMPT_TIMEOUT,
-                deadline,
-                limit: deadline,
-            };
-            // Request id 0 would disable deduplication.
-            let request_id = context.env.random.next_u64().max(1);
-            let response = call_with_retry(context, &AdminCall { request_id, op }, options).await?;
-            if response.code() == Code::Ok {
-                context.topology.refresh_needed.notify_one();
-            }
-            Ok(response)
+            let classify = |reply: AdminResponse| classify_admin_response(reply.response.clone(), reply);
+            let reply = LeaderCall { classify, ..call }.run(&self.client).await?;
+            self.client.context().topology.refresh_needed.notify_one();
+            Ok(reply.response.unwrap_or_default().into())
         })
     }
 }
@@ -461,230 +487,5 @@ impl Admin {
 impl From<Response> for AdminResult {
     fn from(response: Response) -> Self {
         Self { config: response.config, revision: response.revision }
-    }
-}
-
-#[derive(Clone)]
-enum AdminOp {
-    Join(Join),
-    Leave(Leave),
-    Move(Move),
-    Lock(Lock),
-    Unlock(Unlock),
-    CancelMove(CancelMove),
-    MoveMany(MoveMany),
-    Configure(Configure),
-    ChangeReplicas(ChangeReplicas),
-    TransferLeader(TransferLeaderRequest),
-    Drain(Drain),
-    RemoveNode(RemoveNode),
-    Finalize(Finalize),
-}
-
-/// The `PlanJoin` RPC.
-struct PlanJoinCall(PlanJoinRequest);
-
-impl RetryableRequest for PlanJoinCall {
-    type Response = Vec<NewGroup>;
-
-    fn describe(&self) -> String {
-        "the placement of new groups".to_owned()
-    }
-
-    async fn attempt(
-        &self,
-        context: &ClientContext,
-        target: &AttemptTarget,
-    ) -> AttemptOutcome<Vec<NewGroup>> {
-        let send = async || {
-            let mut client = context.connections.ctrl(&target.address)?;
-            rpc(target, client.plan_join(context.connections.request(self.0, target.remaining()))).await
-        };
-        match send().await {
-            Ok(PlanJoinResponse { leader: Some(leader), .. }) => redirect_to_leader(leader),
-            Ok(PlanJoinResponse { refusal, groups, .. }) if refusal.is_empty() => {
-                AttemptOutcome::Done(groups)
-            }
-            Ok(response) => AttemptOutcome::AdminRefused { code: Code::Refused, message: response.refusal },
-            Err(failure) if failure.kind == EndpointErrorKind::Malformed => {
-                AttemptOutcome::AdminRefused { code: Code::Invalid, message: failure.detail }
-            }
-            Err(failure) => AttemptOutcome::Failed(failure),
-        }
-    }
-}
-
-/// The `PlanRebalance` RPC.
-struct PlanRebalanceCall {
-    request: PlanRebalanceRequest,
-}
-
-impl RetryableRequest for PlanRebalanceCall {
-    type Response = PlanRebalanceResponse;
-
-    fn describe(&self) -> String {
-        "the rebalance plan request".to_owned()
-    }
-
-    async fn attempt(
-        &self,
-        context: &ClientContext,
-        target: &AttemptTarget,
-    ) -> AttemptOutcome<PlanRebalanceResponse> {
-        let send = async || {
-            let mut client = context.connections.ctrl(&target.address)?;
-            rpc(target, client.plan_rebalance(context.connections.request(self.request, target.remaining())))
-                .await
-        };
-        match send().await {
-            Ok(PlanRebalanceResponse { leader: Some(leader), .. }) => redirect_to_leader(leader),
-            Ok(response) => AttemptOutcome::Done(response),
-            Err(failure) => AttemptOutcome::Failed(failure),
-        }
-    }
-}
-
-/// The `GetSchedulerStatus` RPC.
-struct SchedulerStatusCall;
-
-impl RetryableRequest for SchedulerStatusCall {
-    type Response = GetSchedulerStatusResponse;
-
-    fn describe(&self) -> String {
-        "the scheduler status request".to_owned()
-    }
-
-    async fn attempt(
-        &self,
-        context: &ClientContext,
-        target: &AttemptTarget,
-    ) -> AttemptOutcome<GetSchedulerStatusResponse> {
-        let send = async || {
-            let mut client = context.connections.ctrl(&target.address)?;
-            rpc(
-                target,
-                client.get_scheduler_status(
-                    context.connections.request(GetSchedulerStatusRequest {}, target.remaining()),
-                ),
-            )
-            .await
-        };
-        match send().await {
-            Ok(GetSchedulerStatusResponse { leader: Some(leader), .. }) => redirect_to_leader(leader),
-            Ok(response) => AttemptOutcome::Done(response),
-            Err(failure) => AttemptOutcome::Failed(failure),
-        }
-    }
-}
-
-/// An RPC that changes the controller's state.
-struct AdminCall {
-    /// The deduplication id, which is the same in every attempt.
-    request_id: u64,
-    op: AdminOp,
-}
-
-impl RetryableRequest for AdminCall {
-    type Response = Response;
-
-    fn describe(&self) -> String {
-        match &self.op {
-            AdminOp::Join(join) => format!("the join of {} groups", join.groups.len()),
-            AdminOp::Leave(leave) => format!("the leave of {} groups", leave.gids.len()),
-            AdminOp::Move(change) => format!("the move of shard {} to group {}", change.shard, change.gid),
-            AdminOp::Lock(_) => "acquiring the migration lock".to_owned(),
-            AdminOp::Unlock(_) => "releasing the migration lock".to_owned(),
-            AdminOp::CancelMove(change) => format!("the cancellation of the move of shard {}", change.shard),
-            AdminOp::MoveMany(change) => format!("the move of {} shards", change.moves.len()),
-            AdminOp::Configure(change) => format!("the change of setting {:?}", change.name),
-            AdminOp::ChangeReplicas(change) => format!("the replica change of group {}", change.gid),
-            AdminOp::TransferLeader(change) => {
-                format!("the leader transfer of group {} to node {}", change.gid, change.node)
-            }
-            AdminOp::RemoveNode(remove) => format!("the removal of node {}", remove.node),
-            AdminOp::Finalize(change) => format!("the change to cluster version {}", change.cluster_version),
-            AdminOp::Drain(drain) => format!("the drain of node {}", drain.node),
-        }
-    }
-
-    async fn attempt(&self, context: &ClientContext, target: &AttemptTarget) -> AttemptOutcome<Response> {
-        let reply = match self.send(context, target).await {
-            Ok(response) => response,
-            Err(failure) if failure.kind == EndpointErrorKind::Malformed => {
-                return AttemptOutcome::AdminRefused { code: Code::Invalid, message: failure.detail };
-            }
-            Err(failure) => return AttemptOutcome::Failed(failure),
-        };
-        if let Some(leader) = reply.leader {
-            context.topology.set_controllers(&leader.controllers);
-            return redirect_to_leader(leader);
-        }
-        let Some(response) = reply.response else {
-            return AttemptOutcome::Unknown {
-                reason: "the reply has neither a result nor a leader".to_owned(),
-            };
-        };
-        match response.code() {
-            Code::Unspecified => AttemptOutcome::unknown_code(response.code),
-            Code::Ok => AttemptOutcome::Done(response),
-            // This refusal is definite even after a lost attempt. The retry has `maybe_duplicate` set, so the
-            // controller caches the refusal and also refuses the lost attempt if it arrives late.
-            Code::Refused if matches!(self.op, AdminOp::Lock(_)) => AttemptOutcome::Done(response),
-            // The admin operation is blocked temporarily, for example by a cloud migration. Retry until the
-            // deadline.
-            Code::Paused => AttemptOutcome::RetryLater {
-                after: PAUSED_RETRY_DELAY,
-                try_other_replica: false,
-                reason: response.message,
-            },
-            code => AttemptOutcome::AdminRefused { code, message: response.message },
-        }
-    }
-}
-
-impl AdminCall {
-    async fn send(
-        &self,
-        context: &ClientContext,
-        target: &AttemptTarget,
-    ) -> Result<AdminResponse, EndpointError> {
-        let mut client = context.connections.ctrl(&target.address)?;
-        let request_id = self.request_id;
-        let budget = target.remaining();
-        macro_rules! send {
-            ($method:ident, $message:expr) => {
-                rpc(target, client.$method(context.connections.request($message, budget))).await
-            };
-        }
-        match self.op.clone() {
-            AdminOp::Join(join) => send!(join, JoinRequest { request_id, join: Some(join) }),
-            AdminOp::Leave(leave) => send!(leave, LeaveRequest { request_id, leave: Some(leave) }),
-            AdminOp::Move(change) => send!(r#move, MoveRequest { request_id, r#move: Some(change) }),
-            AdminOp::Lock(lock) => {
-                let lock = Lock { maybe_duplicate: target.maybe_duplicate, ..lock };
-                send!(lock, LockRequest { request_id, lock: Some(lock) })
-            }
-            AdminOp::Unlock(unlock) => send!(unlock, UnlockRequest { request_id, unlock: Some(unlock) }),
-            AdminOp::CancelMove(change) => {
-                send!(cancel_move, CancelMoveRequest { request_id, cancel: Some(change) })
-            }
-            AdminOp::MoveMany(change) => {
-                send!(move_many, MoveManyRequest { request_id, moves: Some(change) })
-            }
-            AdminOp::Configure(change) => {
-                send!(configure, ConfigureRequest { request_id, configure: Some(change) })
-            }
-            AdminOp::ChangeReplicas(change) => {
-                send!(change_replicas, ChangeReplicasRequest { request_id, change: Some(change) })
-            }
-            AdminOp::TransferLeader(transfer) => send!(transfer_leader, transfer),
-            AdminOp::RemoveNode(remove) => {
-                send!(remove_node, RemoveNodeRequest { request_id, remove: Some(remove) })
-            }
-            AdminOp::Finalize(change) => {
-                send!(finalize, FinalizeRequest { request_id, finalize: Some(change) })
-            }
-            AdminOp::Drain(drain) => send!(drain, DrainRequest { request_id, drain: Some(drain) }),
-        }
     }
 }

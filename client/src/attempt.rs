@@ -2,19 +2,24 @@
 
 use std::time::Duration;
 
-use flotilla_proto::ctrl_v1::LeaderHint;
+use flotilla_proto::ctrl_v1::{self, LeaderHint};
 use flotilla_proto::kv_v1::{Code, Hint, Reply};
 
 use crate::endpoint_error::EndpointError;
 
+/// The delay before retrying an admin operation that the controller has paused, for example during a cloud
+/// migration.
+const PAUSED_RETRY_DELAY: Duration = Duration::from_millis(200);
+
 /// The outcome of one attempt.
-pub(crate) enum AttemptOutcome<T> {
+#[expect(missing_docs, reason = "each variant explains its fields")]
+pub enum AttemptOutcome<T> {
     /// The request was served. This includes "no such key" and "compare failed".
     Done(T),
     /// A shard group refused the request permanently and did not apply this attempt.
     Refused { code: Code, gid: u64, message: String },
     /// The controller refused the request permanently.
-    AdminRefused { code: flotilla_proto::ctrl_v1::Code, message: String },
+    AdminRefused { code: ctrl_v1::Code, message: String },
     /// The replica is not the leader. `hint` names the leader if the replica knows it.
     WrongLeader { hint: Hint, reason: String },
     /// The group does not serve the shard. `config` is the latest config number that the group knows.
@@ -66,7 +71,7 @@ impl<T> AttemptOutcome<T> {
 }
 
 /// Classifies a shard group's reply.
-pub(crate) fn classify_reply(reply: Reply) -> AttemptOutcome<Reply> {
+pub fn classify_reply(reply: Reply) -> AttemptOutcome<Reply> {
     if reply.is_outcome() {
         return AttemptOutcome::Done(reply);
     }
@@ -106,6 +111,23 @@ pub(crate) fn classify_reply(reply: Reply) -> AttemptOutcome<Reply> {
         Code::Timeout => AttemptOutcome::Unknown { reason },
         Code::Unspecified => AttemptOutcome::unknown_code(reply.code),
         code => AttemptOutcome::Refused { code, gid: reply.gid, message: reason },
+    }
+}
+
+/// Classifies the controller's `reply` to a command, by the `response` that it contains.
+pub fn classify_admin_response<T>(response: Option<ctrl_v1::Response>, reply: T) -> AttemptOutcome<T> {
+    let Some(response) = response else {
+        return AttemptOutcome::Unknown { reason: "the reply has neither a result nor a leader".to_owned() };
+    };
+    match response.code() {
+        ctrl_v1::Code::Unspecified => AttemptOutcome::unknown_code(response.code),
+        ctrl_v1::Code::Ok => AttemptOutcome::Done(reply),
+        ctrl_v1::Code::Paused => AttemptOutcome::RetryLater {
+            after: PAUSED_RETRY_DELAY,
+            try_other_replica: false,
+            reason: response.message,
+        },
+        code => AttemptOutcome::AdminRefused { code, message: response.message },
     }
 }
 

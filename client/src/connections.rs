@@ -13,6 +13,7 @@ use flotilla_types::limits::MESSAGE_BYTES_MAX;
 use tokio::time::Instant;
 
 use crate::endpoint_error::{EndpointError, EndpointErrorKind};
+use crate::rpc::RpcClient;
 
 /// The generated gRPC client for shard groups.
 pub(crate) type KvClient = ShardKvServiceClient<GrpcService>;
@@ -58,6 +59,11 @@ impl Connections {
         Ok(client.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX))
     }
 
+    /// Returns a client for any service at `address`. Its request is like that of [`Self::request`].
+    pub fn rpc_client(&self, address: &str, timeout: Duration) -> Result<RpcClient, EndpointError> {
+        Ok(RpcClient { service: self.service(address)?, metadata: self.request((), timeout).into_parts().0 })
+    }
+
     /// Wraps `message` in a request that carries the cluster id and a gRPC timeout.
     pub fn request<T>(&self, message: T, timeout: Duration) -> tonic::Request<T> {
         let mut request = self.streaming_request(message);
@@ -80,8 +86,7 @@ impl Connections {
         self.network.last_progress(address, ConnectionClass::Client)
     }
 
-    /// Returns the connection to `address`, for the client of any other service.
-    pub fn service(&self, address: &str) -> Result<GrpcService, EndpointError> {
+    fn service(&self, address: &str) -> Result<GrpcService, EndpointError> {
         let failed =
             |error| EndpointError::unsent(address, EndpointErrorKind::Unreachable, format!("{error}"));
         self.network.connect(address, ConnectionClass::Client).map_err(failed)

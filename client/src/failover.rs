@@ -119,7 +119,7 @@ pub(crate) async fn list_leaders(
     Ok(rpc(target, context.connections.kv(&target.address)?.list_leaders(request)).await?.gids)
 }
 
-/// Awaits a unary RPC to a shard group's leader until the target's deadline, or until a probe finds that
+/// Awaits a unary RPC to a group's leader until the target's deadline, or until a probe finds that
 /// another replica is the leader.
 pub(crate) fn rpc_to_leader<T>(
     context: &ClientContext,

@@ -33,8 +33,9 @@
 //! ```
 //!
 //! [`Client::transact`] runs a closure as a transaction. [`Client::watch`] follows the changes of a key
-//! range, and [`Client::list_and_watch`] keeps a cache current. [`Client::admin`] gives access to cluster
-//! administration, and [`Client::lock`] acquires a lock.
+//! range, and [`Client::list_and_watch`] keeps a cache current. [`Client::lock`] acquires a lock, and
+//! [`Client::admin`] joins groups and moves shards. The crate `flotilla-admin` has the other tools of an
+//! operator: health, users, cutover and clock resets.
 //!
 //! # Data model
 //!
@@ -109,16 +110,16 @@
 //!
 //! The private modules are organized as follows:
 //!
-//! * `client`, `counters`, `ttl`, `scan`, `txn`, `transact`, `watch`, `admin`, `users`, `lock` and `status`
-//!   implement the public operations.
-//! * `retry_loop` and `retry` run the retry loop, and `attempt` classifies replies for it.
+//! * `client`, `counters`, `ttl`, `scan`, `txn`, `transact`, `watch`, `admin`, `lock` and `status` implement
+//!   the public operations.
+//! * `retry_loop` and `retry` run the retry loop, and `attempt` classifies replies for it. `leader_call`
+//!   adapts any administrative request to that loop, and `rpc` sends it once.
 //! * `stream` and `inflight` multiplex operations over one gRPC stream per node; `connections` creates the
 //!   gRPC clients.
 //! * `topology` caches the config, the registry and each group's leader, and `topology_updates` keeps the
 //!   first two current. `failover` finds the successor of an unresponsive leader.
 //! * `discovery` checks the endpoints when the client connects. `relay` calls a node through an endpoint if
 //!   its advertised address does not work.
-//! * `probe` asks every node for its status without a quorum, for [`health::assess`].
 //! * `concurrency_limits` bounds concurrency. `lanes` and `clock` supply the fields of a write id.
 //!
 //! The wall clock, randomness, network and tasks come from the [`Environment`], and timers come from tokio,
@@ -134,26 +135,24 @@ mod context;
 mod controller;
 mod copies;
 mod counters;
-pub mod cutover;
 mod discovery;
 mod endpoint_error;
 mod error;
 mod failover;
-pub mod health;
 mod inflight;
 mod kv_request;
 mod lanes;
+mod leader_call;
 mod lock;
-mod migration_lock;
 mod options;
 mod poll_key;
 mod prefix;
-mod probe;
 mod relay;
 mod reserve;
-mod reset_clock;
 mod retry;
 mod retry_loop;
+#[doc(hidden)]
+pub mod rpc;
 mod scan;
 mod status;
 mod stream;
@@ -162,7 +161,6 @@ mod topology_updates;
 mod transact;
 mod ttl;
 mod txn;
-mod users;
 mod validate;
 mod values;
 mod watch;
@@ -185,23 +183,19 @@ pub use flotilla_types::{Bytes, ClusterId, GroupId, ShardConfig, ShardId};
 #[doc(hidden)]
 pub use lock::LOCK_BACKOFF;
 pub use lock::{Lock, LockLost, LockOptions};
-pub use migration_lock::{MigrationLockError, MigrationLockOptions};
 pub use options::{ClientOptions, IN_FLIGHT_MAX, LANES_MAX};
 #[doc(hidden)]
 pub use prefix::PrefixDeletion;
-pub use probe::{ProbeError, Prober};
 #[doc(hidden)]
 pub use relay::Paths;
 pub use relay::Relay;
 #[doc(hidden)]
 pub use reserve::Reserver;
-pub use reset_clock::ClockReset;
 pub use scan::{Scan, ScanOptions, ScanRange, ScannedKey};
 pub use status::{ClusterStatus, Digest, NodeStatus, ReplicaDigest};
 pub use topology::TopologyView;
 pub use transact::Transaction;
 pub use txn::{OpResult, Ops, Txn, TxnResult};
-pub use users::{AccessReport, AccessUpdate};
 pub use values::{
     CasResult, Expected, IncrementResult, KeepAliveResult, ReadResult, VersionedValue, WriteResult,
 };

@@ -21,12 +21,15 @@
 //! The messages of [`kv_v1`], [`ctrl_v1`] and [`migration_v1`] are re-exported from `flotilla-messages`,
 //! which the state machines use without depending on gRPC.
 //!
-//! [`identity`] defines the request metadata, and [`cursor`] the opaque cursor of a scan.
+//! [`identity`] defines the request metadata, and [`cursor`] the opaque cursor of a scan. [`rpc`] calls a
+//! method without its generated client, and [`mod@format`] words the values that messages for people contain.
 
 mod codec;
 pub mod cursor;
+pub mod format;
 pub mod identity;
 pub mod relay;
+pub mod rpc;
 mod schema;
 mod unary;
 
@@ -47,6 +50,11 @@ pub mod kv_v1 {
     #![allow(missing_docs, clippy::all, clippy::pedantic)]
     tonic::include_proto!("flotilla.kv.v1");
     pub use flotilla_messages::kv::*;
+
+    /// The most entries by which a replica may be behind and still count as caught up.
+    pub const LAG_MAX: u64 = 1000;
+    /// The [`DiskStatus::write_median_ms`] from which a disk counts as slow.
+    pub const SLOW_DISK_MS_MIN: u64 = 50;
 }
 
 /// `BootstrapService`: creates a cluster and identifies nodes.

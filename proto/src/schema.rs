@@ -15,7 +15,7 @@ use prost::encoding::{WireType, decode_key, decode_varint};
 use crate::kv_v1::{CommandStreamRequest, TxnStepsRequest};
 
 /// The request or the response of an RPC.
-pub(crate) trait RpcMessage: Message + Default + 'static {
+pub trait RpcMessage: Message + Default + 'static {
     /// The index of a request in [`SCHEMAS`]. A response has none, because it may have unknown fields.
     const SCHEMA: Option<usize>;
 }

@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use flotilla_client::Prober;
-use flotilla_client::health::format::group as group_name;
+use flotilla_admin::Prober;
 use flotilla_proto::ctrl_v1::GroupRecord;
+use flotilla_proto::format::group as group_name;
 use futures::future::join_all;
 use serde_json::{Value, json};
 

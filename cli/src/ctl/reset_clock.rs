@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use flotilla_client::{Client, ClockReset};
+use flotilla_admin::ClockReset;
+use flotilla_client::Client;
 use serde_json::json;
 
 use crate::table::format_ranges;
@@ -20,7 +21,7 @@ pub const AFTER_HELP: &str = "If the nodes' clocks were ahead and have been corr
 
 /// Resets the controller and every shard, and prints what was ahead. Fails if any of them was not reached.
 pub async fn run(global: &GlobalArgs, client: &Client) -> Result<()> {
-    let resets = Box::pin(client.admin().reset_clock()).await;
+    let resets = Box::pin(flotilla_admin::reset_clock(&client.admin())).await;
     let (done, failed): (Vec<_>, Vec<_>) = resets.iter().partition(|reset| reset.result.is_ok());
     let ahead = |reset: &ClockReset| reset.result.as_ref().map_or(Duration::ZERO, |ahead| *ahead);
     let done: Vec<_> = done.into_iter().filter(|reset| !ahead(reset).is_zero()).collect();

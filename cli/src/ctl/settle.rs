@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use flotilla_client::health::{ActiveMove, assess, format};
+use flotilla_admin::health::{ActiveMove, assess};
 use flotilla_proto::ctrl_v1::{GroupRecord, GroupState, NewGroup};
+use flotilla_proto::format;
 use serde_json::json;
 
 use crate::GlobalArgs;
@@ -54,7 +55,7 @@ pub async fn report_joined(
 ) -> Result<()> {
     if !global.json {
         for NewGroup { gid, nodes } in groups {
-            let nodes = flotilla_client::health::format::nodes(nodes.iter().copied());
+            let nodes = flotilla_proto::format::nodes(nodes.iter().copied());
             output::line(format_args!("created group {gid} on {nodes}"))?;
         }
         return report_committed(global, config, &[], wait).await;

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flotilla_client::health::format::{change_cause as cause_name, group_state as state_name};
 use flotilla_proto::ctrl_v1::{
     GetSchedulerStatusResponse, GroupRecord, NodeRecord, Registry, ShardConfig, get_scheduler_status_response,
 };
+use flotilla_proto::format::{change_cause as cause_name, group_state as state_name};
 use serde_json::{Value, json};
 
 use crate::duration;

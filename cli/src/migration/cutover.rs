@@ -4,9 +4,9 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use flotilla_admin::cutover::{self, Options};
 use flotilla_client::Admin;
-use flotilla_client::cutover::{self, Options};
-use flotilla_client::health::format;
+use flotilla_proto::format;
 use flotilla_proto::migration_v1::{Cutover, CutoverState};
 use serde_json::json;
 

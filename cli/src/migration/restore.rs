@@ -260,7 +260,7 @@ fn report_point(global: &GlobalArgs, request: &RunRequest, last: &RestoreProgres
     }
     if let Some(earlier_ms) = request.at_ms.checked_sub(last.point_ms) {
         point +=
-            &format!(", {} before the requested time", flotilla_client::health::format::millis(earlier_ms));
+            &format!(", {} before the requested time", flotilla_proto::format::millis(earlier_ms));
     }
     output::line(format!("restored the state of {point}; the cluster is serving requests"))
 }

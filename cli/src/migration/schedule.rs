@@ -150,7 +150,7 @@ async fn show(global: &GlobalArgs, client: &MigrationClient) -> Result<()> {
         return output::json(&backups::json(&response));
     }
     let mut text = backups::text(&response);
-    for problem in flotilla_client::health::schedule_problems(&response, response.now_ms) {
+    for problem in flotilla_admin::health::schedule_problems(&response, response.now_ms) {
         text += &format!("{problem}\n");
     }
     let kept = response.backups.as_ref().map_or(&[][..], |backups| &backups.kept);

@@ -8,7 +8,8 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use flotilla_client::health::{assess, format};
+use flotilla_admin::health::assess;
+use flotilla_proto::format;
 use flotilla_env::net::ConnectionClass;
 use flotilla_proto::freeze_v1::ThawRequest;
 use flotilla_proto::freeze_v1::freeze_service_client::FreezeServiceClient;

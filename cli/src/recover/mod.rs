@@ -269,7 +269,7 @@ async fn wait_for(global: &GlobalArgs, operator: &Operator, phase: RecoveryPhase
                 (Some(recovery), Some(_)) if recovery.phase() >= phase => return Ok(recovery.clone()),
                 (None, Some(_)) => return Err(exit::failure("this cluster has never been recovered")),
                 (Some(recovery), Some(leader)) => {
-                    progress.set_label(flotilla_client::health::format::recovery_phase(recovery));
+                    progress.set_label(flotilla_proto::format::recovery_phase(recovery));
                     let reason =
                         if leader.waiting_for.is_empty() { "it is running" } else { &leader.waiting_for };
                     let summary = show::recovery_text(recovery);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_client::health::{ClusterView, Health, ProbedNode};
+use flotilla_admin::health::{ClusterView, Health, ProbedNode};
 use flotilla_proto::kv_v1::{
     GetStatusResponse, GroupStatus, MemberStatus, MoveProgress, MoveStatus, ReplicaStatus, ShardStatus,
 };

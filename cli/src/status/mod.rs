@@ -1,4 +1,4 @@
-//! `flotilla status`: shows the state of a cluster and the diagnosis of [`flotilla_client::health`].
+//! `flotilla status`: shows the state of a cluster and the diagnosis of [`flotilla_admin::health`].
 
 pub mod backups;
 mod disks;
@@ -6,7 +6,7 @@ mod json;
 mod text;
 
 use anyhow::Result;
-use flotilla_client::health::{ClusterView, assess};
+use flotilla_admin::health::{ClusterView, assess};
 use flotilla_proto::kv_v1::{MoveProgress, ShardPhase};
 
 use crate::GlobalArgs;

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flotilla_client::health::{
-    ActiveMove, ClusterView, GroupHealth, Health, ProbedNode, Problem, ProblemKind, format,
+use flotilla_admin::health::{
+    ActiveMove, ClusterView, GroupHealth, Health, ProbedNode, Problem, ProblemKind,
 };
 use flotilla_env::duration::format_time;
 use flotilla_proto::ctrl_v1::GroupState;
+use flotilla_proto::format;
 use flotilla_proto::kv_v1::MoveProgress;
 
 use super::backups;
@@ -267,7 +268,7 @@ mod tests {
     fn transaction_line_names_the_oldest_lock() {
         let group = |shard, age_ms| GroupHealth {
             intents: 2,
-            oldest_intent: Some(flotilla_client::health::OldestIntent { shard, keys: 1, primary: 9, age_ms }),
+            oldest_intent: Some(flotilla_admin::health::OldestIntent { shard, keys: 1, primary: 9, age_ms }),
             ..GroupHealth::default()
         };
         assert_eq!(transaction_line(&[GroupHealth::default()]), None);

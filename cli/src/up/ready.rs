@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use flotilla_client::health::{Health, assess};
+use flotilla_admin::health::{Health, assess};
 use flotilla_client::{Client, ClientOptions};
 use flotilla_proto::ctrl_v1::NewGroup;
 
@@ -243,7 +243,7 @@ fn readiness(health: &Health, shards: u32) -> Readiness {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use flotilla_client::health::{Problem, ProblemKind, ShardHealth};
+    use flotilla_admin::health::{Problem, ProblemKind, ShardHealth};
     use flotilla_types::ClusterId;
 
     #[test]

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Result;
-use flotilla_client::health::format::agree;
+use flotilla_proto::format::agree;
 
 use super::log_tail::tail;
 use super::node::{LocalNode, log_file};

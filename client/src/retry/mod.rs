@@ -63,9 +63,12 @@ pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The destination and deadline of one attempt.
 #[derive(Clone, Debug)]
-pub(crate) struct AttemptTarget {
+pub struct AttemptTarget {
+    /// The group that gets the request, or 0 for the controller.
     pub gid: u64,
+    /// The address of the node.
     pub address: Arc<str>,
+    /// When the attempt times out.
     pub deadline: Instant,
     /// The latest time to which slow transfers may postpone `deadline`.
     pub limit: Instant,

@@ -1,10 +1,12 @@
 //! Tests of admin calls (redirects, request ids, refusals, locks) and of cluster status.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::fake::{FakeCluster, closed_port, connect};
 use flotilla_client::ErrorKind;
-use flotilla_proto::ctrl_v1::{AdminResponse, Code, LeaderHint, NewGroup, Response};
+use flotilla_client::rpc::LeaderCall;
+use flotilla_proto::ctrl_v1::{AdminResponse, Code, LeaderHint, LeaveRequest, NewGroup, Response};
 use flotilla_types::{GroupId, ShardId};
 use tonic::Status;
 
@@ -82,6 +84,42 @@ async fn admin_request_waits_for_a_controller_leader() {
     let error = admin.leave([GroupId(1)]).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Timeout, "{error}");
     assert!(error.to_string().contains("no leader"), "{error}");
+}
+
+#[tokio::test]
+async fn slow_call_outlasts_the_attempt_timeout_on_a_working_leader() {
+    let (_cluster, node) = FakeCluster::single().await;
+    node.on_admin(|_, _| Ok(done(2)));
+    let call = LeaderCall::write_with("a slow call", |node, _| {
+        Box::pin(async {
+            let response = node.call(LeaveRequest::default()).await;
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            response
+        })
+    });
+    let attempt_timeout = Duration::from_millis(50);
+    let call = LeaderCall { attempt_timeout, work_time: Duration::from_secs(60), ..call };
+    call.run(&connect(&[&node]).await).await.unwrap();
+    assert_eq!(node.state.request_ids.lock().len(), 1);
+}
+
+#[tokio::test]
+async fn slow_call_leaves_a_silent_leader_once_it_is_replaced() {
+    let (_cluster, first, second) = FakeCluster::pair().await;
+    // Whichever node gets the first attempt, the other says that it leads the controller.
+    for node in [&first, &second] {
+        node.on_admin(|_, _| Ok(done(2)));
+        node.state.led_gids.lock().push(0);
+    }
+    let is_first_attempt = AtomicBool::new(true);
+    let call = LeaderCall::write_with("a slow call", move |node, _| {
+        match is_first_attempt.swap(false, Ordering::SeqCst) {
+            true => Box::pin(std::future::pending()),
+            false => node.call(LeaveRequest::default()),
+        }
+    });
+    let client = connect(&[&first, &second]).await.with_timeout(Duration::from_secs(30));
+    LeaderCall { work_time: Duration::from_secs(60), ..call }.run(&client).await.unwrap();
 }
 
 #[tokio::test]

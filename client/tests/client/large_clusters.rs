@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use flotilla_client::Prober;
+use flotilla_admin::Prober;
 use flotilla_env::Environment;
 
 use crate::fake::{FakeCluster, closed_port, connect};

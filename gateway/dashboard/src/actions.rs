@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use axum::extract::rejection::JsonRejection;
 use axum::extract::{Extension, Json, State};
-use flotilla_client::health::format;
 use flotilla_client::{Admin, AdminCode, ClientError};
 use flotilla_gateway::Error;
 use flotilla_gateway::http::ApiError;
+use flotilla_proto::format;
 use flotilla_server::auth::{Caller, audit};
 use flotilla_types::{GroupId, ShardId};
 use http::StatusCode;

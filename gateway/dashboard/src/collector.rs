@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_client::health::{ClusterView, ProbedNode};
-use flotilla_client::{Prober, TopologyView};
+use flotilla_admin::Prober;
+use flotilla_admin::health::{ClusterView, ProbedNode};
+use flotilla_client::TopologyView;
 use flotilla_env::Environment;
 use flotilla_env::net::ConnectionClass;
 use flotilla_gateway::Gateway;

@@ -26,7 +26,7 @@ use axum::Router;
 use axum::middleware::map_response;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use flotilla_client::health::ClusterView;
+use flotilla_admin::health::ClusterView;
 use flotilla_gateway::Gateway;
 use flotilla_proto::kv_v1::GetStatusResponse;
 use flotilla_redis::RedisServer;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::extract::{Extension, Json, State};
 use axum::response::{IntoResponse, Response};
-use flotilla_client::health::{
+use flotilla_admin::health::{
     ActiveMove, ClusterView, GroupHealth, ProbedNode, Problem, ShardHealth, assess,
 };
 use flotilla_gateway::Error;

@@ -1,7 +1,7 @@
 //! The source's part of a cutover, on the controller's leader: fences the groups or lifts their fence, as the
 //! [record](flotilla_cloud_migration::cutover) demands, and reports when all of them have complied.
 //!
-//! The archiver takes the last point, and `flotilla_client::cutover` takes the steps that need both clusters.
+//! The archiver takes the last point, and `flotilla_admin::cutover` takes the steps that need both clusters.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -141,7 +141,7 @@ fn check_groups(topology: &Topology, summaries: &BTreeMap<u64, (u64, bool)>) -> 
     if leaderless.is_empty() {
         return Ok(());
     }
-    let groups = flotilla_client::health::format::groups(leaderless);
+    let groups = flotilla_proto::format::groups(leaderless);
     let message = format!("no leader of {groups} is reachable; bring a quorum of the nodes back online");
     Err(retryable_failure("no_leader", message))
 }

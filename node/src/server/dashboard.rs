@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_client::health::ClusterView;
+use flotilla_admin::health::ClusterView;
 use flotilla_cloud_migration::view::JobView;
 use flotilla_dashboard::{HISTORY, Host, SAMPLE_INTERVAL};
 use flotilla_env::histogram::HistogramSnapshot;

@@ -6,8 +6,8 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use flotilla_client::health::format;
 use flotilla_node_data::NodeContext;
+use flotilla_proto::format;
 use flotilla_server::auth::Caller;
 use tokio::time::sleep_until;
 use tonic::service::RoutesBuilder;

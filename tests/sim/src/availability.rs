@@ -7,8 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_client::health::{self, Health};
-use flotilla_client::{AdminCode, Client, ErrorKind, Prober};
+use flotilla_admin::Prober;
+use flotilla_admin::health::{self, Health};
+use flotilla_client::{AdminCode, Client, ErrorKind};
 use flotilla_env::net::{ConnectionClass, GrpcService};
 use flotilla_proto::v1;
 use flotilla_proto::v1::kv_client::KvClient;

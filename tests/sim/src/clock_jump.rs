@@ -70,7 +70,7 @@ async fn jump_and_return(world: &Arc<World>, rng: &Rng, deadline: Instant) {
 /// Repeats the reset until it has reached the controller and every shard.
 pub async fn reset(world: &World, client: &Client) {
     loop {
-        let resets = Box::pin(client.admin().reset_clock()).await;
+        let resets = Box::pin(flotilla_admin::reset_clock(&client.admin())).await;
         for reset in resets.iter().filter(|reset| reset.result.as_ref().is_ok_and(|ahead| !ahead.is_zero())) {
             world.count(
                 if reset.shard.is_some() { "shard_clock_resets" } else { "controller_clock_resets" },

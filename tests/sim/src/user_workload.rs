@@ -17,10 +17,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_admin::users::{self, AccessUpdate};
 use flotilla_client::access::{
     Change, Grant, NewUser, Permission, Role, UserState, UserToken, hash_token, token_id,
 };
-use flotilla_client::{AccessUpdate, Admin, Client, ClientError};
+use flotilla_client::{Admin, Client, ClientError};
 use flotilla_cloud_migration::CutoverState;
 use flotilla_env::net::{ConnectionClass, GrpcService};
 use flotilla_env::{Environment, Rng};
@@ -199,7 +200,7 @@ impl UserWorkload {
         let valid: Vec<_> = self.tokens.lock().iter().filter(|it| it.revoked_on.is_none()).cloned().collect();
         match (self.rng.below(5), self.rng.pick(&valid)) {
             (0, Some(token)) => {
-                let (secret, update) = self.admin.add_token(&token.user).await?;
+                let (secret, update) = users::add_token(&self.admin, &token.user).await?;
                 self.record(secret, token.user.clone(), &update);
             }
             (1, Some(token)) => {
@@ -213,8 +214,9 @@ impl UserWorkload {
             }
             _ => {
                 let name = format!("u{:x}", self.rng.next_u64());
-                self.admin.add_role(&name, vec![Grant::new(Permission::Read, name.as_str())]).await?;
-                let (secret, update) = self.admin.add_user(&name, &[&name]).await?;
+                users::add_role(&self.admin, &name, vec![Grant::new(Permission::Read, name.as_str())])
+                    .await?;
+                let (secret, update) = users::add_user(&self.admin, &name, &[&name]).await?;
                 self.record(secret, name, &update);
             }
         }
@@ -241,7 +243,7 @@ impl UserWorkload {
             }
         };
         mark(BTreeSet::new());
-        let update = self.admin.change_access(change).await?;
+        let update = users::change_access(&self.admin, change).await?;
         mark(self.confirmed(&update));
         Ok(())
     }
@@ -283,7 +285,7 @@ impl UserWorkload {
     async fn converged_rules(&self, admin: &Admin) -> Result<AccessRules, RunError> {
         let deadline = Instant::now() + CONFIRM_TIMEOUT;
         loop {
-            let problem = match admin.access_rules().await {
+            let problem = match users::access_rules(admin).await {
                 Ok(report) if report.status.unconfirmed_nodes.is_empty() => {
                     match self.find_disagreement(&report.rules).await {
                         Some(problem) => problem,
@@ -400,7 +402,7 @@ impl UserWorkload {
         if let Some(user) = others.find(|user| user.state() != UserState::Restored) {
             return Err(violation(format!("the restore has let in {user:?}")));
         }
-        admin.change_access(Change::EnableRestored(true)).await.map_err(violation)?;
+        users::change_access(&admin, Change::EnableRestored(true)).await.map_err(violation)?;
         let enabled = self.converged_rules(&admin).await?;
         let users = |rules: &AccessRules| {
             Vec::from_iter(rules.users.iter().filter(|it| !is_harness_user(&it.name)).cloned())

@@ -16,7 +16,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_env::Clock;
 use flotilla_env::rng::mix;
 use flotilla_node_data::NodeContext;
 use flotilla_node_data::controller::bootstrap_id::PinError;

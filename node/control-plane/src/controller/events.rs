@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_client::health::format;
 use flotilla_node_data::controller::topology::Topology;
 use flotilla_node_data::replica::Replicas;
 use flotilla_proto::ctrl_v1::{GroupState, Registry};
+use flotilla_proto::format;
 use tonic::Status;
 use tracing::{info, warn};
 

@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use flotilla_client::health::format;
 use flotilla_proto::ctrl_v1::PlanJoinResponse;
+use flotilla_proto::format;
 use flotilla_raft_store::Group;
 use flotilla_shardctrler::ShardCtrler;
 use flotilla_shardctrler::api::command::{AutoJoin, Join, Kind};

@@ -36,13 +36,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_client::health::format;
 use flotilla_cloud_migration::{Job, JobState, tasks};
 use flotilla_node_data::NodeContext;
 use flotilla_node_data::options::NodeSettings;
 use flotilla_proto::ctrl_v1::{
     GetSchedulerStatusResponse, GroupRecord, Registry, get_scheduler_status_response,
 };
+use flotilla_proto::format;
 use flotilla_raft_store::{Group, Role};
 use flotilla_shardctrler::ShardCtrler;
 use flotilla_shardctrler::api::command::{ChangeReplicas, Kind};

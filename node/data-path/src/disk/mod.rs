@@ -214,12 +214,12 @@ async fn measure(store: Arc<Store>) {
         // The log writer reports only writes that take a second, which a steadily slow disk never reaches.
         if warned_at.is_none_or(|at| at.elapsed() >= SLOW_DISK_WARNING_INTERVAL)
             && let Some(median) = store.log_latency().median
-            && median >= Duration::from_millis(flotilla_client::health::SLOW_DISK_MS_MIN)
+            && median >= Duration::from_millis(flotilla_proto::kv_v1::SLOW_DISK_MS_MIN)
         {
             warn!(
                 event = "disk_slow",
                 "a write to the Raft log takes {} (median); check the disk and what else uses it",
-                flotilla_client::health::format::duration(median)
+                flotilla_proto::format::duration(median)
             );
             warned_at = Some(Instant::now());
         }

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
 
-use flotilla_client::health::format;
+use flotilla_proto::format;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The duration of a stall after which a warning is logged.

@@ -113,7 +113,7 @@ impl Comparison {
         if self.context.replicas.mismatches.write().insert(id, mismatch).is_none() {
             let DigestMismatch { node, index, .. } = mismatch;
             let gid = id.gid.get();
-            let group = flotilla_client::health::format::group(gid);
+            let group = flotilla_proto::format::group(gid);
             error!(
                 event = "digest_mismatch",
                 gid, "this node's replica of {group} differs from that on node {node} at index {index}"

@@ -235,7 +235,7 @@ impl ReplicaManager {
                 .get(&replica.gid)
                 .is_none_or(|known| known.reason != reason)
             {
-                let group = flotilla_client::health::format::group(gid);
+                let group = flotilla_proto::format::group(gid);
                 error!(
                     event = "replica_open_failed",
                     gid, "this node cannot open its replica of {group}, and will retry: {reason}"
@@ -371,7 +371,7 @@ impl ReplicaManager {
         tasks.spawn(async move {
             let reason = watched.stopped().await;
             let gid = replica.gid.get();
-            let group = flotilla_client::health::format::group(replica.gid.get());
+            let group = flotilla_proto::format::group(replica.gid.get());
             error!(event = "replica_stopped", gid, "this node's replica of {group} has stopped: {reason}");
             replicas.set_error(
                 replica.gid,

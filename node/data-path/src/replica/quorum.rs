@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use flotilla_client::health::format;
+use flotilla_proto::format;
 use flotilla_raft_store::Group;
 use flotilla_types::StateMachine;
 

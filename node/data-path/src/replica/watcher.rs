@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_client::health::format;
 use flotilla_proto::ctrl_v1::GroupState;
+use flotilla_proto::format;
 use flotilla_raft_store::{Group, ReplicaId, Role};
 use flotilla_types::{NodeId, StateMachine};
 use tokio::time::{Instant, sleep_until};

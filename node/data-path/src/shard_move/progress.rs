@@ -302,7 +302,7 @@ fn log_end(key: MoveKey, ended: &MoveProgress, has_arrived: bool) {
     let gid = key.gid.get();
     let MoveProgress { from, bytes, pause_ms, .. } = ended;
     if has_arrived {
-        let size = flotilla_client::health::format::bytes(*bytes);
+        let size = flotilla_proto::format::bytes(*bytes);
         let seconds = Duration::from_millis(ended.elapsed_ms).as_secs_f64();
         tracing::info!(
             event = "shard_move_finished",

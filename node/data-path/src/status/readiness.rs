@@ -113,7 +113,7 @@ fn replica_reason<M: StateMachine>(group: &Group<M>, member: u64) -> Option<Stri
             Some(message) => return Some(message),
             None => "has no contact with a leader".to_owned(),
         },
-        Some(lag) if lag > flotilla_client::health::LAG_MAX => format!("is {lag} entries behind"),
+        Some(lag) if lag > flotilla_proto::kv_v1::LAG_MAX => format!("is {lag} entries behind"),
         Some(_) if matches!(role, Role::Starting | Role::Learner) => "is not a voter yet".to_owned(),
         Some(_) => return None,
     };

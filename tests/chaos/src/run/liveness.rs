@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use flotilla_client::Prober;
-use flotilla_client::health::{ProblemKind, assess};
+use flotilla_admin::Prober;
+use flotilla_admin::health::{ProblemKind, assess};
 use flotilla_env::net::ConnectionClass;
 use flotilla_proto::v1::kv_client::KvClient;
 use flotilla_proto::v1::operation::Request;

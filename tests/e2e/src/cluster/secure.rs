@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use flotilla_admin::users;
 use flotilla_client::Client;
 use flotilla_client::access::{Change, Grant};
 use flotilla_env::Credentials;
@@ -35,22 +36,22 @@ pub fn load_tls(certs_dir: &Path, stem: &str) -> Tls {
 
 /// Adds a user with a role of the same name, waits until every node knows them, and returns the token.
 pub async fn add_user(root: &Client, name: &str, grants: Vec<Grant>) -> String {
-    root.admin().add_role(name, grants).await.expect("the role is added");
-    let (token, _) = root.admin().add_user(name, &[name]).await.expect("the user is added");
+    users::add_role(&root.admin(), name, grants).await.expect("the role is added");
+    let (token, _) = users::add_user(&root.admin(), name, &[name]).await.expect("the user is added");
     wait_for_rules(root).await;
     token
 }
 
 /// Changes the access rules, and waits until every node applies them.
 pub async fn change_access(root: &Client, change: Change) {
-    root.admin().change_access(change).await.expect("the rules are changed");
+    users::change_access(&root.admin(), change).await.expect("the rules are changed");
     wait_for_rules(root).await;
 }
 
 /// A change waits only a few seconds for the nodes, which is not enough on a slow host.
 async fn wait_for_rules(root: &Client) {
     eventually("all nodes confirm the rules", WAIT_TIMEOUT, async || {
-        let status = root.admin().access_rules().await.map_err(|error| error.to_string())?.status;
+        let status = users::access_rules(&root.admin()).await.map_err(|error| error.to_string())?.status;
         status.unconfirmed_nodes.is_empty().then_some(()).ok_or(format!("{status:?}"))
     })
     .await;

@@ -1,10 +1,10 @@
-//! What `flotilla status` says about a real cluster. The tests of `client/src/health` cover every kind of
-//! problem on constructed reports.
+//! What `flotilla status` says about a real cluster. The tests of `flotilla_admin::health` cover every kind
+//! of problem on constructed reports.
 
 use std::time::Duration;
 
-use flotilla_client::Prober;
-use flotilla_client::health::assess;
+use flotilla_admin::Prober;
+use flotilla_admin::health::assess;
 use flotilla_e2e::cluster::wait::{WAIT_TIMEOUT, wait_for_problem, wait_until_healthy};
 use flotilla_e2e::cluster::{Cluster, eventually};
 use flotilla_types::GroupId;

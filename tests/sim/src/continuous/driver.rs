@@ -7,7 +7,7 @@ use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_client::cutover;
+use flotilla_admin::cutover;
 use flotilla_cloud_migration::{CutoverState, RestoreOutcome, RestoreRecord, Standby};
 use flotilla_env::{Environment, Rng};
 use flotilla_proto::identity::with_identity;

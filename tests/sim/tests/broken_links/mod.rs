@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use flotilla_admin::health::ProblemKind;
+use flotilla_admin::users;
 use flotilla_client::NewGroup;
-use flotilla_client::health::ProblemKind;
 use flotilla_node::NodeSettings;
 use flotilla_sim::availability::{
     FAILOVER_TIMEOUT, diagnose, shard_of_each_group, wait_until_healthy, wait_until_serving,
@@ -35,12 +36,12 @@ fn everything_works_in_a_ring_of_five_nodes_and_is_direct_again_afterwards() {
         let admin = client.admin();
         let (serving, added, ()) = tokio::join!(
             wait_until_serving(&world, &nodes),
-            admin.add_role("role", Vec::new()),
+            users::add_role(&admin, "role", Vec::new()),
             sleep(FAILOVER_TIMEOUT)
         );
         serving.expect("every group has a quorum");
         added.expect("a change of the rules");
-        let update = admin.access_rules().await.expect("the rules").status;
+        let update = users::access_rules(&admin).await.expect("the rules").status;
         assert!(update.unconfirmed_nodes.is_empty(), "{update:?}");
 
         admin.move_shard(ShardId(shard_of_each_group(&world)[&1]), GroupId(2)).await.expect("a move");

@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_client::{Client, ErrorKind, cutover};
+use flotilla_admin::cutover;
+use flotilla_client::{Client, ErrorKind};
 use flotilla_cloud_migration::{BackupSchedule, CutoverState, JobTarget};
 use flotilla_node::NodeSettings;
 use flotilla_proto::restore_v1::RunRequest;

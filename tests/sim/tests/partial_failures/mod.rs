@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_admin::health::ProblemKind;
 use flotilla_client::Client;
-use flotilla_client::health::ProblemKind;
 use flotilla_node::NodeSettings;
 use flotilla_proto::kv_v1::ReplicaStatus;
 use flotilla_sim::availability::{

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_client::{Client, ErrorKind, MigrationLockError, MigrationLockOptions};
+use flotilla_admin::{MigrationLockError, MigrationLockOptions, with_migration_lock};
+use flotilla_client::{Client, ErrorKind};
 use flotilla_cloud_migration::JobState;
 use flotilla_cloud_migration::options::{FreezeUntil, JobOptions};
 use flotilla_proto::kv_v1::Code;
@@ -117,9 +118,9 @@ fn with_lock_gives_up_after_five_attempts_and_four_pauses() {
         let admin = client.admin();
         admin.lock_migrations("one", 60 * SECOND, Duration::ZERO).await.expect("the lock is free");
         let started = Instant::now();
-        let refused = admin
-            .with_migration_lock("two", MigrationLockOptions::default(), async |_| Ok::<_, ()>(()))
-            .await;
+        let refused =
+            with_migration_lock(&admin, "two", MigrationLockOptions::default(), async |_| Ok::<_, ()>(()))
+                .await;
         assert!(matches!(refused, Err(MigrationLockError::NotAcquired(_))), "{refused:?}");
         let elapsed = started.elapsed().as_secs_f64();
         assert!((8.5..10.0).contains(&elapsed), "the client stopped retrying after {elapsed} s");

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_admin::users;
 use flotilla_client::Client;
 use flotilla_client::access::Change;
 use flotilla_sim::host::Crash;
@@ -45,7 +46,7 @@ fn simulate(script: impl AsyncFnOnce(Arc<World>, Client, [String; 2])) {
     let plan = SimPlan::from_seed(1, &Overrides { no_faults: true, users: true, ..Overrides::default() });
     let plan = SimPlan { nodes: NODE, controllers: 3, shards: 1, groups: vec![(1, vec![1, 2, 3])], ..plan };
     scripted::with_cluster(plan, async |world, client| {
-        let add = async |name| client.admin().add_user(name, &[]).await.expect("a new user").0;
+        let add = async |name| users::add_user(&client.admin(), name, &[]).await.expect("a new user").0;
         let tokens = [add("kept").await, add("doomed").await];
         assert_eq!(answers(&world, &tokens).await, [Some(true); 2], "a change is in force when it returns");
         script(world, client, tokens).await;
@@ -58,7 +59,7 @@ async fn answers(world: &World, [kept, doomed]: &[String; 2]) -> [Option<bool>; 
 
 /// Deletes the user `doomed`, and returns the nodes that have not confirmed that.
 async fn revoke(client: &Client) -> Vec<u64> {
-    let update = client.admin().change_access(Change::DeleteUser("doomed".to_owned())).await;
+    let update = users::change_access(&client.admin(), Change::DeleteUser("doomed".to_owned())).await;
     update.expect("a revocation").unconfirmed_nodes
 }
 
@@ -102,7 +103,7 @@ fn node_that_misses_a_revocation_is_named_and_catches_up() {
         // The scheduler may just have moved the controller's leadership, and a new leader has to hear from
         // every node first.
         sleep(SETTLE / 4).await;
-        let report = client.admin().access_rules().await.expect("the rules");
+        let report = users::access_rules(&client.admin()).await.expect("the rules");
         assert_eq!((report.status.enforced, report.status.unconfirmed_nodes), (true, vec![]));
     });
 }

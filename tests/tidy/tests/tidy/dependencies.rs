@@ -11,7 +11,7 @@ use crate::repo::{members, read, root};
 /// depend on.
 ///
 /// Every other crate is a harness. A harness may depend on anything; a product crate may use one only in its
-/// tests. Any test may also use `server`, to listen as a node does.
+/// tests. Any test may also use `server`, to listen as a node does, and `admin`, to probe one.
 const PRODUCT: &[(&str, &str)] = &[
     ("types", ""),
     ("tls", ""),
@@ -26,10 +26,11 @@ const PRODUCT: &[(&str, &str)] = &[
     ("proto", "types messages"),
     ("raft-store", "types env proto"),
     ("client", "types env proto"),
+    ("admin", "types env proto client"),
     ("server", "types env proto"),
     ("gateway", "types env proto server client"),
     ("redis", "types env proto server client gateway"),
-    ("dashboard", "types env proto server client gateway redis"),
+    ("dashboard", "types env proto server client admin gateway redis"),
     ("node-data", "types env proto server client raft-store shardkv shardctrler cloud-migration"),
     (
         "node-backup",
@@ -41,10 +42,10 @@ const PRODUCT: &[(&str, &str)] = &[
     ),
     (
         "node",
-        "types env proto server client gateway redis dashboard raft-store shardkv shardctrler cloud-migration \
-         dump objstore node-data node-backup node-control",
+        "types env proto server client admin gateway redis dashboard raft-store shardkv shardctrler \
+         cloud-migration dump objstore node-data node-backup node-control",
     ),
-    ("cli", "types env proto client node cloud-migration dump objstore"),
+    ("cli", "types env proto client admin node cloud-migration dump objstore"),
 ];
 
 /// The top-level folders that hold crates. Each may use only those after it.
@@ -100,7 +101,7 @@ fn is_allowed(name: &str, section: &str, package: &str) -> bool {
     let in_tests = section == "dev-dependencies";
     let lists = |list: &str, item: &str| list.split(' ').any(|listed| listed == item);
     if let Some(ours) = package.strip_prefix("flotilla-") {
-        let is_fixture = ours == "server" || product(ours).is_none();
+        let is_fixture = lists("server admin", ours) || product(ours).is_none();
         return product(name).is_none_or(|allowed| lists(allowed, ours) || (in_tests && is_fixture));
     }
     if let Some((_, owners)) = CONFINED.iter().find(|(library, _)| *library == package) {

@@ -3,7 +3,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use flotilla_client::{ErrorKind, MigrationLockError, MigrationLockOptions};
+use flotilla_admin::{MigrationLockError, MigrationLockOptions, with_migration_lock};
+use flotilla_client::ErrorKind;
 use flotilla_e2e::cluster::Cluster;
 use flotilla_proto::ctrl_v1::Code;
 use futures::future::join_all;
@@ -22,16 +23,17 @@ async fn migration_lock_is_mutually_exclusive() {
 
     // Uncontended. The second iteration shows that the lock was released.
     for _ in 0..2 {
-        let result = first.with_migration_lock("one", options, async |grant| Ok::<_, ()>(grant.token)).await;
+        let result =
+            with_migration_lock(&first, "one", options, async |grant| Ok::<_, ()>(grant.token)).await;
         assert!(result.expect("the lock is uncontended") > 0);
     }
 
     // Held by another client: the second client fails after its retries, without running the work.
     let held = first.lock_migrations("one", TTL, Duration::ZERO).await.expect("the lock is free");
     let started = Instant::now();
-    let refused = second
-        .with_migration_lock("two", options, async |_| Err::<(), _>("the work ran without the lock"))
-        .await;
+    let refused =
+        with_migration_lock(&second, "two", options, async |_| Err::<(), _>("the work ran without the lock"))
+            .await;
     match refused.expect_err("the lock is held") {
         MigrationLockError::NotAcquired(error) => {
             assert_eq!(error.kind(), ErrorKind::Admin(Code::Refused), "{error}")
@@ -47,13 +49,13 @@ async fn migration_lock_is_mutually_exclusive() {
         tokio::time::sleep(Duration::from_millis(500)).await;
         admin.unlock_migrations(held.token).await.expect("the token is current");
     };
-    let acquire = second.with_migration_lock("two", options, async |grant| Ok::<_, ()>(grant.token));
+    let acquire = with_migration_lock(&second, "two", options, async |grant| Ok::<_, ()>(grant.token));
     let (token, ()) = tokio::join!(acquire, release);
     assert!(token.expect("the lock was released in time") > held.token);
 
     // An error from the work is not retried, and the lock is released afterwards.
     let attempts = AtomicU64::new(0);
-    let failed = first.with_migration_lock("one", options, async |_| {
+    let failed = with_migration_lock(&first, "one", options, async |_| {
         attempts.fetch_add(1, Ordering::Relaxed);
         Err::<(), _>("work failed")
     });
@@ -71,7 +73,7 @@ async fn migration_lock_is_mutually_exclusive() {
             answered.wait().await;
             Ok::<_, ()>(())
         };
-        let result = admin.with_migration_lock(holder, no_wait, hold).await;
+        let result = with_migration_lock(admin, holder, no_wait, hold).await;
         if result.is_err() {
             answered.wait().await;
         }

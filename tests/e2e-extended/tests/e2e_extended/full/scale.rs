@@ -3,10 +3,11 @@
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
+use flotilla_admin::Prober;
+use flotilla_admin::health::{ClusterView, assess};
 use flotilla_checker::history::OpOutcome;
 use flotilla_checker::{CheckLimits, check_history_with_limits};
-use flotilla_client::health::{ClusterView, assess};
-use flotilla_client::{Client, Prober};
+use flotilla_client::Client;
 use flotilla_e2e::cluster::limiter::Weight;
 use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
 use flotilla_e2e::cluster::{Cluster, eventually, key_in_shard};

@@ -1,5 +1,6 @@
 //! What a node's certificate is good for.
 
+use flotilla_admin::users;
 use flotilla_e2e::cluster::eventually;
 use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
 use flotilla_env::connections::with_metadata;
@@ -106,7 +107,7 @@ async fn node_with_a_revoked_certificate_receives_no_writes_until_it_has_a_new_o
     let serial = cluster.node_tls(revoked).certificate().expect("a certificate").serial;
     cluster.flotilla(&["user", "revoke-cert", &serial]).await.expect(0, &["is revoked"]);
     eventually("the other nodes confirm the revocation", WAIT_TIMEOUT, async || {
-        let status = root.admin().access_rules().await.map_err(|error| error.to_string())?.status;
+        let status = users::access_rules(&root.admin()).await.map_err(|error| error.to_string())?.status;
         let is_confirmed = status.unconfirmed_nodes.iter().all(|node| *node == revoked);
         is_confirmed.then_some(()).ok_or(format!("{status:?}"))
     })

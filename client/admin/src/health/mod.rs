@@ -1,6 +1,6 @@
 //! Diagnoses a cluster from the status of its nodes.
 //!
-//! Nodes report only facts. The client library's `Prober` collects them into a [`ClusterView`], and
+//! Nodes report only facts. A [`Prober`](crate::Prober) collects them into a [`ClusterView`], and
 //! [`assess`] derives the [`Health`] from it, without I/O. `flotilla status`, `flotilla doctor` and the
 //! dashboard all use it. The dashboard calls the nodes' peer ports, so it misses faults of a client address.
 //!
@@ -16,7 +16,6 @@ mod changes;
 mod clocks;
 mod cutover;
 mod disks;
-pub mod format;
 mod groups;
 mod links;
 mod moves;
@@ -32,9 +31,10 @@ mod tests;
 mod transactions;
 mod view;
 
+use flotilla_proto::format;
+
 pub use backups::{ActiveFreeze, schedule_problems};
 pub use clocks::ClockJump;
-pub use disks::SLOW_DISK_MS_MIN;
 pub use groups::{GroupHealth, ReplicaHealth};
 pub use moves::ActiveMove;
 pub use problem::{Problem, ProblemKind, Severity};
@@ -42,8 +42,6 @@ pub use shards::ShardHealth;
 pub use transactions::OldestIntent;
 pub use view::{ClusterView, ProbedNode};
 
-/// The most entries by which a replica may be behind and still count as caught up.
-pub const LAG_MAX: u64 = 1000;
 /// How long a shard move, a replica change or a transaction must have been blocked to count as stuck. It
 /// exceeds an election and the restart of a node.
 const STUCK_MS_MIN: u64 = 10_000;

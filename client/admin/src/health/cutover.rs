@@ -1,10 +1,11 @@
 //! Finds a cutover that is in progress, or that has fenced the cluster.
 
+use flotilla_proto::format;
 use flotilla_proto::migration_v1::CutoverState;
 
 use crate::cutover::IN_DOUBT_ADVICE;
 use crate::health::groups::Groups;
-use crate::health::{ClusterView, Problem, ProblemKind, Severity, format};
+use crate::health::{ClusterView, Problem, ProblemKind, Severity};
 
 const RESUME: &str = "if `flotilla migration cutover` is no longer running, run it again, or add `--cancel`";
 

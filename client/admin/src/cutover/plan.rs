@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use flotilla_proto::ctrl_v1::AccessRules;
+use flotilla_proto::format;
 use flotilla_proto::migration_v1::{
     Backups, ChangeCutoverRequest, Cutover, CutoverState, RestoreOutcome, RestoreRecord, Standby,
 };
 use flotilla_proto::restore_v1::RunRequest;
 
 use super::IN_DOUBT_ADVICE;
-use crate::AccessReport;
-use crate::health::format;
+use crate::users::AccessReport;
 
 pub(super) const LIFTING: &str = "waiting for every group of the source to lift its fence";
 

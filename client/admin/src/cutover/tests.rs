@@ -8,7 +8,7 @@ use flotilla_proto::migration_v1::{
 };
 
 use super::*;
-use crate::{AccessReport, AccessUpdate};
+use crate::users::{AccessReport, AccessUpdate};
 
 /// Returns a standby that has the source's last point, which is one second old.
 fn facts(state: CutoverState) -> Facts {

@@ -2,12 +2,13 @@
 //! restart must wait for these before it stops the next node.
 
 use flotilla_proto::ctrl_v1::Replica;
+use flotilla_proto::format::{self, agree};
+use flotilla_proto::kv_v1::LAG_MAX;
 
 use crate::health::disks::STALLED_MS_MIN;
-use crate::health::format::{self, agree};
 use crate::health::groups::{GroupView, Groups, Statuses};
 use crate::health::problem::ByCause;
-use crate::health::{ClusterView, LAG_MAX, Problem, ProblemKind, links};
+use crate::health::{ClusterView, Problem, ProblemKind, links};
 
 /// What is wrong with a replica on a reachable node.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 
 use flotilla_proto::ctrl_v1::{GroupRecord, GroupState, Replica};
+use flotilla_proto::format;
 use flotilla_proto::kv_v1::{GetStatusResponse, GroupStatus, MemberStatus, ReplicaStatus, ShardStatus};
 use serde::Serialize;
 
 use crate::health::transactions::oldest_intent;
 use crate::health::view::leader_among;
-use crate::health::{ClusterView, OldestIntent, STUCK_MS_MIN, format};
+use crate::health::{ClusterView, OldestIntent, STUCK_MS_MIN};
 
 /// How long after its start a node may still be opening its replicas.
 const STARTUP_MS_MAX: u64 = 5000;

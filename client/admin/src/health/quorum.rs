@@ -1,6 +1,7 @@
 //! Explains why a group has no quorum: which of its voters are missing, and in what way.
 
-use crate::health::format::{self, agree};
+use flotilla_proto::format::{self, agree};
+
 use crate::health::groups::{GroupView, Groups, Statuses};
 use crate::health::problem::ByCause;
 use crate::health::{ClusterView, Problem, ProblemKind};

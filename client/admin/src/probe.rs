@@ -1,7 +1,7 @@
 //! Collects a [`ClusterView`] by querying each node directly.
 //!
-//! Unlike a [`Client`](crate::Client), a [`Prober`] needs no quorum and never retries. It combines each
-//! node's `GetStatus` with the newest config and registry that any node knows.
+//! Unlike a [`Client`](flotilla_client::Client), a [`Prober`] needs no quorum and never retries. It combines
+//! each node's `GetStatus` with the newest config and registry that any node knows.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -9,30 +9,27 @@ use std::error::Error;
 use std::future::Future;
 use std::time::Duration;
 
+use flotilla_client::rpc::{self, RpcClient, RpcFuture, no_response};
+use flotilla_client::{ClientError, ensure_same_cluster};
 use flotilla_env::Environment;
-use flotilla_env::net::{ConnectionClass, GrpcService};
+use flotilla_env::net::ConnectionClass;
 use flotilla_env::tls::is_tls_failure;
-use flotilla_proto::ctrl_v1::shard_ctrler_service_client::ShardCtrlerServiceClient;
 use flotilla_proto::ctrl_v1::{
     GetSchedulerStatusRequest, GetSchedulerStatusResponse, QueryRequest, QueryResponse, Registry,
     ShardConfig, WatchConfigRequest,
 };
-use flotilla_proto::identity::{ACCESS_DENIED, is_denial, is_protocol_refusal, is_wrong_port, with_identity};
-use flotilla_proto::kv_v1::shard_kv_service_client::ShardKvServiceClient;
+use flotilla_proto::identity::{ACCESS_DENIED, is_denial, is_protocol_refusal, is_wrong_port};
 use flotilla_proto::kv_v1::{
     CompactRequest, CompactResponse, GetDigestRequest, GetDigestResponse, GetStatusRequest, GetStatusResponse,
 };
-use flotilla_proto::migration_v1::migration_service_client::MigrationServiceClient;
 use flotilla_proto::migration_v1::{GetBackupsRequest, GetBackupsResponse};
 use flotilla_proto::relay::RELAY_METADATA;
 use flotilla_types::ClusterId;
-use flotilla_types::limits::MESSAGE_BYTES_MAX;
 use futures::future::{BoxFuture, join, join_all};
 use parking_lot::Mutex;
 use tonic::{Code, Response, Status};
 
-use crate::health::{ClusterView, ProbedNode, format};
-use crate::{ClientError, ensure_same_cluster};
+use crate::health::{ClusterView, ProbedNode};
 
 /// The lowest expected rate at which a node scans a replica for its digest.
 const DIGEST_BYTES_PER_SECOND_MIN: u64 = 5_000_000;
@@ -75,8 +72,8 @@ impl Prober {
         Self { env, rpc_timeout, direct: None }
     }
 
-    /// Makes the views list the nodes that respond through a [relay](crate::Relay), but not through the
-    /// network of `direct`.
+    /// Makes the views list the nodes that respond through a [relay](flotilla_client::Relay), but not through
+    /// the network of `direct`.
     #[must_use]
     pub fn report_relayed(self, direct: Environment) -> Self {
         Self { direct: Some(direct), ..self }
@@ -179,19 +176,16 @@ impl Prober {
     }
 
     async fn scheduler(&self, view: &ClusterView) -> Option<GetSchedulerStatusResponse> {
-        let mut node = self.ctrl_client(address_of(view, view.leader(0)?.0)?).ok()?;
-        let call = node.get_scheduler_status(with_identity(GetSchedulerStatusRequest {}, None));
-        let response = with_timeout(self.rpc_timeout, call).await.ok()?.into_inner();
+        let node = self.connect(address_of(view, view.leader(0)?.0)?, None).ok()?;
+        let response = with_timeout(self.rpc_timeout, node.call(GetSchedulerStatusRequest {})).await.ok()?;
         response.leader.is_none().then_some(response)
     }
 
     /// Asks the most recent controller replica, which needs no quorum.
     async fn backups(&self, view: &ClusterView) -> Option<GetBackupsResponse> {
         let (node, _) = view.replicas(0).max_by_key(|(_, it)| (it.applied, it.role == "leader"))?;
-        let grpc = MigrationServiceClient::new(self.service(address_of(view, node)?).ok()?);
-        let mut grpc = grpc.max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let call = grpc.get_backups(GetBackupsRequest { stale: true });
-        let response = with_timeout(self.rpc_timeout, call).await.ok()?.into_inner();
+        let call = self.connect(address_of(view, node)?, None).ok()?.call(GetBackupsRequest { stale: true });
+        let response = with_timeout(self.rpc_timeout, call).await.ok()?;
         response.leader.is_none().then_some(response)
     }
 
@@ -208,8 +202,7 @@ impl Prober {
         address: &'a str,
     ) -> BoxFuture<'a, Result<Response<GetStatusResponse>, String>> {
         Box::pin(async move {
-            let mut node = self.kv_client(address)?;
-            let call = node.get_status(with_identity(GetStatusRequest { gid: None }, None));
+            let call = self.connect(address, None)?.call_with_metadata(GetStatusRequest { gid: None });
             with_timeout(self.rpc_timeout, call).await
         })
     }
@@ -226,10 +219,9 @@ impl Prober {
         bytes: u64,
     ) -> BoxFuture<'a, Result<GetDigestResponse, String>> {
         Box::pin(async move {
-            let mut node = self.kv_client(address)?;
             let timeout = self.rpc_timeout + Duration::from_secs(bytes / DIGEST_BYTES_PER_SECOND_MIN);
-            let call = node.get_digest(with_identity(GetDigestRequest { gid, slice: None }, None));
-            with_timeout(timeout, call).await.map(Response::into_inner)
+            with_timeout(timeout, self.connect(address, None)?.call(GetDigestRequest { gid, slice: None }))
+                .await
         })
     }
 
@@ -244,9 +236,8 @@ impl Prober {
         gid: Option<u64>,
     ) -> BoxFuture<'a, Result<CompactResponse, String>> {
         Box::pin(async move {
-            let response =
-                self.kv_client(address)?.compact(with_identity(CompactRequest { gid }, None)).await;
-            response.map(Response::into_inner).map_err(|status| match status.code() {
+            let response = self.connect(address, None)?.call(CompactRequest { gid }).await;
+            response.map_err(|status| match status.code() {
                 Code::NotFound => status.message().to_owned(),
                 _ => describe_status(&status),
             })
@@ -259,26 +250,17 @@ impl Prober {
         cluster: Option<ClusterId>,
         known: Option<WatchConfigRequest>,
     ) -> Result<QueryResponse, String> {
-        let mut node = self.ctrl_client(address)?;
-        let request = with_identity(QueryRequest { num: None, registry: true, stale: true, known }, cluster);
-        with_timeout(self.rpc_timeout, node.query(request)).await.map(Response::into_inner)
+        let request = QueryRequest { num: None, registry: true, stale: true, known };
+        with_timeout(self.rpc_timeout, self.connect(address, cluster)?.call(request)).await
     }
 
     fn now_ms(&self) -> u64 {
         self.env.clock.now_ms()
     }
 
-    fn kv_client(&self, address: &str) -> Result<ShardKvServiceClient<GrpcService>, String> {
-        Ok(ShardKvServiceClient::new(self.service(address)?).max_decoding_message_size(MESSAGE_BYTES_MAX))
-    }
-
-    fn ctrl_client(&self, address: &str) -> Result<ShardCtrlerServiceClient<GrpcService>, String> {
-        let node = ShardCtrlerServiceClient::new(self.service(address)?);
-        Ok(node.max_decoding_message_size(MESSAGE_BYTES_MAX))
-    }
-
-    fn service(&self, address: &str) -> Result<GrpcService, String> {
-        self.env.network.connect(address, ConnectionClass::Client).map_err(|error| error.to_string())
+    fn connect(&self, address: &str, cluster: Option<ClusterId>) -> Result<RpcClient, String> {
+        RpcClient::connect(&self.env, address, ConnectionClass::Client, cluster)
+            .map_err(|status| describe_status(&status))
     }
 }
 
@@ -462,18 +444,8 @@ fn verify_identity(probed: &mut ProbedNode, cluster: &str, registry: &Registry) 
     }
 }
 
-async fn with_timeout<T>(
-    timeout: Duration,
-    call: impl Future<Output = Result<Response<T>, Status>>,
-) -> Result<Response<T>, String> {
-    match tokio::time::timeout(timeout, call).await {
-        Ok(result) => result.map_err(|status| describe_status(&status)),
-        Err(_) => Err(no_response(timeout)),
-    }
-}
-
-fn no_response(timeout: Duration) -> String {
-    format!("no response within {}", format::duration(timeout))
+async fn with_timeout<T>(timeout: Duration, call: RpcFuture<T>) -> Result<T, String> {
+    rpc::with_timeout(timeout, call).await.map_err(|status| describe_status(&status))
 }
 
 /// Describes a failed RPC by its root cause.

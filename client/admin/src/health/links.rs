@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::health::format;
+use flotilla_proto::format;
+
 use crate::health::groups::{Groups, Statuses};
 use crate::health::{ClusterView, Problem, ProblemKind};
 

@@ -650,7 +650,7 @@ fn long_lists_are_cut_short() {
 
 #[test]
 fn every_kind_is_documented_under_its_severity() {
-    let page = include_str!("../../../wiki/Monitoring.md");
+    let page = include_str!("../../../../wiki/Monitoring.md");
     for kind in ProblemKind::ALL {
         let row =
             page.find(&format!("\n| `{}` |", kind.name())).unwrap_or_else(|| panic!("no row: {kind:?}"));

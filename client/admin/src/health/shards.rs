@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use flotilla_proto::format::{self, agree};
 use flotilla_proto::kv_v1::{ShardPhase, ShardStatus};
 use serde::Serialize;
 
-use crate::health::format::{self, agree};
 use crate::health::groups::Groups;
 use crate::health::{ActiveMove, ClusterView, Problem, ProblemKind, STUCK_MS_MIN};
 

@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use crate::admin::{Admin, MigrationLockGrant};
-use crate::error::{ClientError, ErrorKind};
+use flotilla_client::{Admin, ClientError, ErrorKind, MigrationLockGrant};
 
-/// Options for [`Admin::with_migration_lock`].
+/// Options for [`with_migration_lock`].
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct MigrationLockOptions {
     /// How long each attempt waits for another holder to release the lock. Default: 1 second.
@@ -35,7 +34,7 @@ impl MigrationLockOptions {
     }
 }
 
-/// The error of [`Admin::with_migration_lock`]. `E` is the closure's error type.
+/// The error of [`with_migration_lock`]. `E` is the closure's error type.
 #[derive(Debug, thiserror::Error)]
 pub enum MigrationLockError<E> {
     /// The lock is held by another holder, or the request failed. The closure did not run.
@@ -46,43 +45,40 @@ pub enum MigrationLockError<E> {
     Work(E),
 }
 
-impl Admin {
-    /// Acquires the migration lock, runs `work` once, and releases the lock whether or not `work` succeeded.
-    ///
-    /// The lock is not renewed, so it expires after `options.ttl` even if `work` is still running. It is also
-    /// left to expire if the release fails, `work` panics or this future is dropped.
-    ///
-    /// # Errors
-    /// Fails like [`Admin::lock_migrations`], or with the error of `work`.
-    pub async fn with_migration_lock<T, E>(
-        &self,
-        holder: &str,
-        options: MigrationLockOptions,
-        work: impl AsyncFnOnce(MigrationLockGrant) -> Result<T, E>,
-    ) -> Result<T, MigrationLockError<E>> {
-        let grant =
-            self.acquire_with_retry(holder, options).await.map_err(MigrationLockError::NotAcquired)?;
-        let result = work(grant).await;
-        // If the release fails, the lock expires after its TTL.
-        let _ = self.unlock_migrations(grant.token).await;
-        result.map_err(MigrationLockError::Work)
-    }
+/// Acquires the migration lock, runs `work` once, and releases the lock whether or not `work` succeeded.
+///
+/// The lock is not renewed, so it expires after `options.ttl` even if `work` is still running. It is also
+/// left to expire if the release fails, `work` panics or this future is dropped.
+///
+/// # Errors
+/// Fails like [`Admin::lock_migrations`], or with the error of `work`.
+pub async fn with_migration_lock<T, E>(
+    admin: &Admin,
+    holder: &str,
+    options: MigrationLockOptions,
+    work: impl AsyncFnOnce(MigrationLockGrant) -> Result<T, E>,
+) -> Result<T, MigrationLockError<E>> {
+    let grant = acquire_with_retry(admin, holder, options).await.map_err(MigrationLockError::NotAcquired)?;
+    let result = work(grant).await;
+    // If the release fails, the lock expires after its TTL.
+    let _ = admin.unlock_migrations(grant.token).await;
+    result.map_err(MigrationLockError::Work)
+}
 
-    async fn acquire_with_retry(
-        &self,
-        holder: &str,
-        options: MigrationLockOptions,
-    ) -> Result<MigrationLockGrant, ClientError> {
-        let mut attempt = 0;
-        loop {
-            let error = match self.lock_migrations(holder, options.ttl, options.timeout).await {
-                Err(error) if attempt < options.retries && should_retry(&error) => error,
-                result => return result,
-            };
-            attempt += 1;
-            tracing::debug!(holder, attempt, %error, "failed to acquire the lock; retrying");
-            tokio::time::sleep(options.jittered_delay(self.random_below(1001))).await;
-        }
+async fn acquire_with_retry(
+    admin: &Admin,
+    holder: &str,
+    options: MigrationLockOptions,
+) -> Result<MigrationLockGrant, ClientError> {
+    let mut attempt = 0;
+    loop {
+        let error = match admin.lock_migrations(holder, options.ttl, options.timeout).await {
+            Err(error) if attempt < options.retries && should_retry(&error) => error,
+            result => return result,
+        };
+        attempt += 1;
+        tracing::debug!(holder, attempt, %error, "failed to acquire the lock; retrying");
+        tokio::time::sleep(options.jittered_delay(admin.environment().random.below(1001))).await;
     }
 }
 

@@ -1,11 +1,12 @@
 //! Finds nodes whose clocks differ, and replicated time that is ahead of the clocks.
 
+use flotilla_proto::format;
 use flotilla_proto::kv_v1::ShardStatus;
 use flotilla_types::clock::clock_jump_ms;
 use serde::Serialize;
 
 use crate::health::groups::Groups;
-use crate::health::{ClusterView, Problem, ProblemKind, format};
+use crate::health::{ClusterView, Problem, ProblemKind};
 
 /// The largest difference between two clocks at which a leader still stamps commands with its time.
 const SKEW_MS_MAX: u64 = 10_000;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use flotilla_proto::ctrl_v1::{ChangeCause, GroupState, Recovery, RecoveryPhase, ReplicaChange};
+use crate::ctrl_v1::{ChangeCause, GroupState, Recovery, RecoveryPhase, ReplicaChange};
 
 /// The most ids that a message lists one by one, and the most ranges that it lists of more ids.
 const LISTED_MAX: usize = 12;

@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use flotilla_proto::format;
 use flotilla_proto::migration_v1::{GetBackupsResponse, Job, Standby};
 use serde::Serialize;
 
 use crate::health::groups::Groups;
-use crate::health::{ClusterView, Problem, ProblemKind, Severity, format};
+use crate::health::{ClusterView, Problem, ProblemKind, Severity};
 
 /// The greatest lag of a healthy standby. The alert `FlotillaStandbyBehind` has the same limit.
 const STANDBY_LAG_MS_MAX: u64 = 300_000;

@@ -1,8 +1,8 @@
 //! Finds groups that survive too few failures, because of the number or the zones of their replicas.
 
 use flotilla_proto::ctrl_v1::{Registry, Weakness};
+use flotilla_proto::format::{self, agree};
 
-use crate::health::format::{self, agree};
 use crate::health::problem::ByCause;
 use crate::health::{ClusterView, Problem, ProblemKind};
 

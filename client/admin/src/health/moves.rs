@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
+use flotilla_proto::format::{self, agree};
 use flotilla_proto::kv_v1::{MoveProgress, ShardPhase, ShardStatus};
 use serde::Serialize;
 
-use crate::health::format::{self, agree};
 use crate::health::groups::{GroupView, Groups};
 use crate::health::{ClusterView, Problem, ProblemKind, STUCK_MS_MIN};
 

@@ -2,15 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use flotilla_proto::kv_v1::DiskStatus;
+use flotilla_proto::format::{bytes, millis};
+use flotilla_proto::kv_v1::{DiskStatus, SLOW_DISK_MS_MIN};
 
-use crate::health::format::{bytes, millis};
 use crate::health::{ClusterView, Problem, ProblemKind};
 
 /// The age from which a write in flight counts as a stall.
 pub(super) const STALLED_MS_MIN: u64 = 5000;
-/// The median duration of Raft log writes from which a disk counts as slow.
-pub const SLOW_DISK_MS_MIN: u64 = 50;
 
 pub(super) fn problems(view: &ClusterView, drainable: &BTreeSet<u64>) -> Vec<Problem> {
     let disks = view.statuses().filter_map(|status| Some((status.node, status.disk_status.as_ref()?)));

@@ -1,8 +1,8 @@
 //! Finds the oldest prepared transaction of each group, and reports those that hold their locks for too long.
 
+use flotilla_proto::format;
 use serde::Serialize;
 
-use crate::health::format;
 use crate::health::groups::{GroupView, Groups, Statuses};
 use crate::health::{ClusterView, Problem, ProblemKind, STUCK_MS_MIN, ShardHealth};
 

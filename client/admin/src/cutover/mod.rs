@@ -12,10 +12,11 @@ mod tests;
 
 use std::time::Duration;
 
+use flotilla_client::{Admin, ClientError};
 use flotilla_proto::migration_v1::{ChangeCutoverRequest, Cutover, CutoverState, GetBackupsResponse};
 use tokio::time::{Instant, sleep};
 
-use crate::{Admin, ClientError};
+use crate::users::access_rules;
 use plan::{Facts, Step};
 
 /// The delay between two passes that have to wait.
@@ -112,7 +113,7 @@ pub async fn run(
             },
             Step::Open(mut request) => {
                 // The standby compares again, because it may have read further points since the commit.
-                let confirmed = source.access_rules().await.map_err(CutoverError::Source)?;
+                let confirmed = access_rules(source).await.map_err(CutoverError::Source)?;
                 request.access_digest = confirmed.rules.digest();
                 on_progress(state, "opening the standby");
                 match calls::promote(standby, request).await? {
@@ -211,17 +212,17 @@ async fn read_facts(source: &Admin, standby: &Admin) -> Result<Facts, CutoverErr
     let restore = calls::get_backups(standby).await.map_err(CutoverError::Standby)?.restore;
     let response = read_source(source).await?;
     Ok(Facts {
-        source: source.client.cluster().to_string(),
+        source: source.client().cluster().to_string(),
         backups: response.backups.unwrap_or_default(),
         now_ms: response.now_ms,
-        standby: standby.client.cluster().to_string(),
+        standby: standby.client().cluster().to_string(),
         restore: restore.unwrap_or_default(),
     })
 }
 
 async fn check_users(source: &Admin, standby: &Admin) -> Result<(), CutoverError> {
-    let source = source.access_rules().await.map_err(CutoverError::Source)?;
-    let standby = standby.access_rules().await.map_err(CutoverError::Standby)?;
+    let source = access_rules(source).await.map_err(CutoverError::Source)?;
+    let standby = access_rules(standby).await.map_err(CutoverError::Standby)?;
     plan::check_users(&source, &standby).map_err(CutoverError::Refused)
 }
 
@@ -231,12 +232,12 @@ async fn check_final_users(
     facts: &Facts,
     options: Options,
 ) -> Result<(), CutoverError> {
-    let source = source.access_rules().await.map_err(CutoverError::Source)?;
+    let source = access_rules(source).await.map_err(CutoverError::Source)?;
     facts.check_backup_users(&source.rules).map_err(CutoverError::Refused)?;
     // A promoted standby may already have the source's users, in another state.
     if options.force || facts.is_promoted() {
         return Ok(());
     }
-    let standby = standby.access_rules().await.map_err(CutoverError::Standby)?;
+    let standby = access_rules(standby).await.map_err(CutoverError::Standby)?;
     plan::check_users(&source, &standby).map_err(CutoverError::Refused)
 }

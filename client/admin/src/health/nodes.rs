@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::health::format::{self, agree};
+use flotilla_proto::format::{self, agree};
+
 use crate::health::groups::Groups;
 use crate::health::{ClusterView, ProbedNode, Problem, ProblemKind};
 

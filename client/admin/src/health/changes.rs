@@ -1,10 +1,11 @@
 //! Finds replica changes that are stuck, and what they wait for.
 
 use flotilla_proto::ctrl_v1::{GroupRecord, Replica, ReplicaChange};
+use flotilla_proto::format;
 
 use crate::health::groups::{GroupView, Groups, Statuses};
 use crate::health::replicas::{self, Fault};
-use crate::health::{ClusterView, Problem, ProblemKind, STUCK_MS_MIN, format};
+use crate::health::{ClusterView, Problem, ProblemKind, STUCK_MS_MIN};
 
 /// How long a replica change may take for no visible reason. Copying data counts as a reason.
 const UNEXPLAINED_MS_MAX: u64 = 60_000;

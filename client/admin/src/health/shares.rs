@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use flotilla_proto::format;
 use flotilla_proto::kv_v1::ShareUsage;
 
-use crate::health::{ClusterView, Problem, ProblemKind, format};
+use crate::health::{ClusterView, Problem, ProblemKind};
 
 /// Returns one problem for each user and resource at nine tenths of the share.
 pub(super) fn problems(view: &ClusterView) -> Vec<Problem> {
