@@ -105,24 +105,6 @@ pub mod migration_v1 {
     #![allow(missing_docs, clippy::all, clippy::pedantic)]
     tonic::include_proto!("flotilla.migration.v1");
     pub use flotilla_messages::migration::*;
-
-    /// A response that may redirect the caller to the controller's leader.
-    pub trait Redirect {
-        /// Returns the redirect, or `None` if the node handled the request.
-        fn redirect(&self) -> Option<&LeaderHint>;
-    }
-
-    macro_rules! redirect {
-        ($($message:ty),*) => {$(
-            impl Redirect for $message {
-                fn redirect(&self) -> Option<&LeaderHint> {
-                    self.leader.as_ref()
-                }
-            }
-        )*};
-    }
-    redirect!(ChangeResponse, FilesResponse, GetResponse, ListResponse, PartsResponse, PreflightResponse);
-    redirect!(GetBackupsResponse);
 }
 
 /// The trailing metadata that says whether a failed call had an effect: `not-applied` or `unknown`.

@@ -1,45 +1,40 @@
-//! A client for `MigrationService` that finds the controller leader and retries until the timeout.
+//! Sends the requests of `MigrationService` to the controller's leader.
 
-use std::future::Future;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Result;
+use flotilla_client::Client;
+use flotilla_client::rpc::{LeaderCall, RpcClient};
 use flotilla_env::Environment;
-use flotilla_env::leader::{FailedAttempt, find_leader};
-use flotilla_env::net::{ConnectionClass, GrpcService};
-use flotilla_proto::migration_v1::migration_service_client::MigrationServiceClient;
-use flotilla_proto::migration_v1::{ChangeCode, ChangeResponse, Redirect};
-use flotilla_types::limits::MESSAGE_BYTES_MAX;
+use flotilla_env::net::ConnectionClass;
+use flotilla_proto::migration_v1::{ChangeCode, ChangeResponse, PreflightRequest, PreflightResponse};
+use flotilla_proto::rpc::{Redirect, Unary};
 use tokio::sync::OnceCell;
-use tonic::{Response, Status};
+use tonic::Status;
 
-use crate::GlobalArgs;
-use crate::{duration, exit};
+use crate::{GlobalArgs, connect, exit};
 
-/// The timeout of one RPC. It is long because preflight checks contact the object store.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
-/// The delay between two passes over the endpoints.
-const RETRY_INTERVAL: Duration = Duration::from_millis(150);
-const NO_LEADER_MESSAGE: &str = "the controller has no leader";
+/// How long the leader may work on a change or a preflight check, which may contact the object store.
+const WORK_TIME: Duration = Duration::from_secs(30);
 
-/// The generated gRPC client of `MigrationService`.
-pub type MigrationGrpc = MigrationServiceClient<GrpcService>;
-
-/// Sends migration requests to the controller leader.
+/// Sends migration requests. It connects on first use, because some commands need no controller.
 pub struct MigrationClient {
+    global: GlobalArgs,
     environment: Environment,
-    endpoints: Vec<String>,
-    /// `endpoints`, with those that responded to the first request in front.
+    /// The endpoints, with those that responded to the first request in front.
     checked_endpoints: OnceCell<Vec<String>>,
-    timeout: Duration,
+    client: OnceCell<Client>,
 }
 
 impl MigrationClient {
     /// Creates a client that uses `--endpoints` and `--timeout`.
     pub fn new(global: &GlobalArgs) -> Self {
-        let endpoints = global.endpoints.0.clone();
-        let checked_endpoints = OnceCell::new();
-        Self { environment: global.environment(), endpoints, checked_endpoints, timeout: global.timeout }
+        Self {
+            global: global.clone(),
+            environment: global.environment(),
+            checked_endpoints: OnceCell::new(),
+            client: OnceCell::new(),
+        }
     }
 
     /// Returns the endpoints, with those that respond in front.
@@ -48,20 +43,16 @@ impl MigrationClient {
     /// Fails if the endpoints belong to different clusters or have another protocol version.
     pub async fn endpoints(&self) -> Result<&[String]> {
         let check = || async {
-            let found = flotilla_client::discover(&self.endpoints, None, self.timeout, &self.environment);
+            let endpoints = &self.global.endpoints.0;
+            let found = flotilla_client::discover(endpoints, None, self.timeout(), &self.environment);
             Box::pin(found).await.map(|found| found.endpoints)
         };
         Ok(self.checked_endpoints.get_or_try_init(check).await?)
     }
 
-    /// Returns the environment whose network this client uses.
-    pub fn environment(&self) -> &Environment {
-        &self.environment
-    }
-
     /// Returns the value of `--timeout`.
     pub fn timeout(&self) -> Duration {
-        self.timeout
+        self.global.timeout
     }
 
     /// Returns a random nonzero request id, by which the controller deduplicates retries.
@@ -69,88 +60,47 @@ impl MigrationClient {
         self.environment.random.next_u64().max(1)
     }
 
-    /// Returns a gRPC client for the node at `address`.
+    /// Returns a client for one request to the node at `address`.
     ///
     /// # Errors
-    /// Returns a message if `address` is invalid.
-    pub fn grpc(&self, address: &str) -> Result<MigrationGrpc, String> {
-        let service = self
-            .environment
-            .network
-            .connect(address, ConnectionClass::Client)
-            .map_err(|error| error.to_string())?;
-        let grpc = MigrationGrpc::new(service);
-        Ok(grpc.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX))
+    /// Fails if `address` is invalid.
+    pub fn connect(&self, address: &str) -> Result<RpcClient, Status> {
+        RpcClient::connect(&self.environment, address, ConnectionClass::Client, None)
     }
 
-    /// Runs `call` on the controller leader, following redirects and retrying on errors.
+    /// Reads from the controller's leader.
     ///
     /// # Errors
-    /// Fails with exit code 3 if no leader responds within the timeout. The request may still have taken
-    /// effect.
-    pub async fn call_leader<T, F, Fut>(&self, call: F) -> Result<T>
-    where
-        T: Redirect,
-        F: Fn(MigrationGrpc) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
-    {
-        let deadline = Instant::now() + self.timeout;
-        let call = &call;
-        let endpoints = self.endpoints().await?;
-        let attempt = |address: String| async move {
-            let timeout = deadline.saturating_duration_since(Instant::now()).min(ATTEMPT_TIMEOUT);
-            let response = self.call_node(&address, call, timeout).await;
-            if let Some(Err(denied)) = response.as_ref().err().map(|reason| exit::stop_if_denied(reason)) {
-                return Ok(Err(denied));
-            }
-            let advice = match self.endpoints.contains(&address) {
-                true => "",
-                false => {
-                    " (an endpoint answered and named this advertised address; if that node is running, set \
-                     its --advertise to an address that this client can reach)"
-                }
-            };
-            let response = response.map_err(|reason| {
-                FailedAttempt::new(Some((false, format!("{address}: {reason}{advice}"))))
-            })?;
-            let Some(leader) = response.redirect() else { return Ok(Ok(response)) };
-            // If there is a leader, the attempt to reach it has the more useful error.
-            let error = match leader.no_quorum.as_str() {
-                "" => leader.address.is_empty().then(|| (false, NO_LEADER_MESSAGE.to_owned())),
-                no_quorum => Some((true, no_quorum.to_owned())),
-            };
-            Err(FailedAttempt::redirect(error, &leader.address))
-        };
-        let mut last_error = (false, NO_LEADER_MESSAGE.to_owned());
-        loop {
-            match find_leader(endpoints.to_vec(), attempt).await {
-                Ok((_, result)) => return result,
-                Err(errors) => {
-                    // A missing quorum explains the other errors, including those of a pass that the deadline
-                    // has cut short. Otherwise the last one is reported.
-                    let earlier = (Instant::now() >= deadline).then(|| last_error.clone());
-                    let errors = earlier.into_iter().chain(errors.into_iter().flatten());
-                    last_error = errors.max_by_key(|(is_no_quorum, _)| *is_no_quorum).unwrap_or(last_error);
-                }
-            }
-            if Instant::now() + RETRY_INTERVAL >= deadline {
-                let waited = duration::format(self.timeout);
-                let (_, last_error) = last_error;
-                return Err(exit::unreachable(format!("no response within {waited}: {last_error}")));
-            }
-            tokio::time::sleep(RETRY_INTERVAL).await;
-        }
+    /// Fails with exit code 3 if no leader responds within the timeout.
+    pub async fn read<R: Redirect>(&self, request: impl Unary<Response = R>) -> Result<R> {
+        self.run(LeaderCall::read("the query for the state of backups", request)).await
     }
 
-    async fn call_node<T, F, Fut>(&self, address: &str, call: &F, timeout: Duration) -> Result<T, String>
-    where
-        F: Fn(MigrationGrpc) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
-    {
-        match tokio::time::timeout(timeout, call(self.grpc(address)?)).await {
-            Ok(response) => response.map(Response::into_inner).map_err(|status| status.message().to_owned()),
-            Err(_) => Err(format!("no response within {}", duration::format(timeout))),
-        }
+    /// Runs the checks that precede a backup.
+    ///
+    /// # Errors
+    /// Fails like [`Self::read`].
+    pub async fn preflight(&self, request: PreflightRequest) -> Result<PreflightResponse> {
+        self.run(LeaderCall { work_time: WORK_TIME, ..LeaderCall::read("the preflight check", request) })
+            .await
+    }
+
+    /// Sends a change, which `description` names in errors, and returns the response that accepts it.
+    ///
+    /// # Errors
+    /// Fails like [`Self::read`], after which the change may still take effect, or like [`ensure_accepted`].
+    pub async fn change(
+        &self,
+        description: &str,
+        request: impl Unary<Response = ChangeResponse>,
+    ) -> Result<ChangeResponse> {
+        let call = LeaderCall { work_time: WORK_TIME, ..LeaderCall::write(description, request) };
+        ensure_accepted(self.run(call).await?)
+    }
+
+    async fn run<R: Redirect>(&self, call: LeaderCall<R>) -> Result<R> {
+        let connect = || Box::pin(connect::for_many_operations(&self.global, 1));
+        Ok(call.run(self.client.get_or_try_init(connect).await?).await?)
     }
 }
 
@@ -158,7 +108,7 @@ impl MigrationClient {
 ///
 /// # Errors
 /// Returns the refusal, with exit code 2 if the request was invalid and 1 otherwise.
-pub fn ensure_accepted(response: ChangeResponse) -> Result<ChangeResponse> {
+fn ensure_accepted(response: ChangeResponse) -> Result<ChangeResponse> {
     let code = response.code();
     let mut message = response.message.clone();
     if let Some(failure) = &response.failure {

@@ -45,11 +45,7 @@ pub async fn run(global: &GlobalArgs, client: &MigrationClient, args: GcArgs) ->
 
 /// Returns the prefixes of the jobs that are still running or cleaning up.
 async fn active_prefixes(client: &MigrationClient) -> Result<BTreeSet<String>> {
-    let response = client
-        .call_leader(|mut grpc| async move {
-            grpc.list(ListRequest { stale: false, ..ListRequest::default() }).await
-        })
-        .await?;
+    let response = client.read(ListRequest { stale: false, ..ListRequest::default() }).await?;
     Ok(response.jobs.iter().filter(|job| job.has_pending_work()).map(|job| job.directory()).collect())
 }
 

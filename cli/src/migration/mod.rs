@@ -27,7 +27,7 @@ use serde_json::json;
 
 use crate::GlobalArgs;
 use crate::{exit, output};
-use client::{MigrationClient, ensure_accepted};
+use client::MigrationClient;
 
 /// The subcommands of `flotilla backup`.
 #[derive(Subcommand, Debug)]
@@ -123,8 +123,7 @@ pub async fn run(global: &GlobalArgs, command: MigrationCommand) -> Result<()> {
 }
 
 async fn get(client: &MigrationClient, id: u64) -> Result<GetResponse> {
-    let request = GetRequest { id, stale: false };
-    client.call_leader(|mut grpc| async move { grpc.get(request).await }).await
+    client.read(GetRequest { id, stale: false }).await
 }
 
 async fn status(global: &GlobalArgs, client: &MigrationClient, id: u64) -> Result<()> {
@@ -139,9 +138,7 @@ async fn status(global: &GlobalArgs, client: &MigrationClient, id: u64) -> Resul
 }
 
 async fn cancel(global: &GlobalArgs, client: &MigrationClient, id: u64) -> Result<()> {
-    let response =
-        client.call_leader(|mut grpc| async move { grpc.cancel(CancelRequest { id }).await }).await?;
-    let count = ensure_accepted(response)?.count;
+    let count = client.change("the cancellation", CancelRequest { id }).await?.count;
     match count {
         _ if global.json => output::json(&json!({ "cancelled": count })),
         0 => output::line("nothing to cancel; if a group is still frozen, run `flotilla migration thaw`"),
@@ -152,14 +149,12 @@ async fn cancel(global: &GlobalArgs, client: &MigrationClient, id: u64) -> Resul
 
 async fn retry(global: &GlobalArgs, client: &MigrationClient, id: u64, wait: bool) -> Result<()> {
     let request = RetryRequest { request_id: client.request_id(), id };
-    let response =
-        ensure_accepted(client.call_leader(|mut grpc| async move { grpc.retry(request).await }).await?)?;
+    let response = client.change("the retry of the migration", request).await?;
     start::report_started(global, client, &response, wait).await
 }
 
 async fn list(global: &GlobalArgs, client: &MigrationClient) -> Result<()> {
-    let call = client.call_leader(|mut grpc| async move { grpc.list(ListRequest::default()).await });
-    let response = call.await?;
+    let response = client.read(ListRequest::default()).await?;
     if global.json {
         let all: Vec<_> = response.jobs.iter().map(|job| show::json(job, &[])).collect();
         return output::json(&all.into());
@@ -169,7 +164,7 @@ async fn list(global: &GlobalArgs, client: &MigrationClient) -> Result<()> {
 
 async fn forget(global: &GlobalArgs, client: &MigrationClient, request: ForgetRequest) -> Result<()> {
     let id = request.id;
-    ensure_accepted(client.call_leader(|mut grpc| async move { grpc.forget(request).await }).await?)?;
+    client.change(&format!("the removal of migration {id}"), request).await?;
     if global.json {
         output::json(&json!({ "forgotten": id }))
     } else {

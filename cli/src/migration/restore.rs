@@ -6,9 +6,8 @@
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use anyhow::Result;
+use flotilla_client::rpc::with_timeout;
 use flotilla_env::duration::format_time_millis;
-use flotilla_env::net::ConnectionClass;
-use flotilla_proto::restore_v1::restore_service_client::RestoreServiceClient;
 use flotilla_proto::restore_v1::{RestoreProgress, RunRequest};
 use serde_json::json;
 
@@ -162,21 +161,11 @@ async fn attempt_on_node(
     request: RunRequest,
     bar: &Progress,
 ) -> AttemptOutcome {
-    let service = match client.environment().network.connect(address, ConnectionClass::Client) {
-        Ok(service) => service,
-        Err(error) => return AttemptOutcome::NotStarted(error.to_string()),
-    };
-    let mut grpc = RestoreServiceClient::new(service);
     let timeout = client.timeout().min(RESPONSE_TIMEOUT);
-    let mut stream = match tokio::time::timeout(timeout, grpc.run(request)).await {
-        Err(_) => {
-            return AttemptOutcome::NotStarted(format!(
-                "no response within {}",
-                crate::duration::format(timeout)
-            ));
-        }
-        Ok(Err(status)) => return AttemptOutcome::NotStarted(status.message().to_owned()),
-        Ok(Ok(opened)) => opened.into_inner(),
+    let open = async { with_timeout(timeout, client.connect(address)?.open(request)).await };
+    let mut stream = match open.await {
+        Ok(stream) => stream,
+        Err(status) => return AttemptOutcome::NotStarted(status.message().to_owned()),
     };
     let mut last = RestoreProgress::default();
     loop {
@@ -259,8 +248,7 @@ fn report_point(global: &GlobalArgs, request: &RunRequest, last: &RestoreProgres
         ));
     }
     if let Some(earlier_ms) = request.at_ms.checked_sub(last.point_ms) {
-        point +=
-            &format!(", {} before the requested time", flotilla_proto::format::millis(earlier_ms));
+        point += &format!(", {} before the requested time", flotilla_proto::format::millis(earlier_ms));
     }
     output::line(format!("restored the state of {point}; the cluster is serving requests"))
 }

@@ -9,7 +9,7 @@ use flotilla_proto::migration_v1::{
 };
 use serde_json::json;
 
-use super::client::{MigrationClient, MigrationGrpc, ensure_accepted};
+use super::client::MigrationClient;
 use super::start::JobArgs;
 use crate::status::backups;
 use crate::{GlobalArgs, duration, exit, output, table};
@@ -116,12 +116,8 @@ async fn checked_schedule(
         return Ok(schedule);
     }
     let request = PreflightRequest { target: schedule.target.clone(), options: schedule.options };
-    let call = |mut grpc: MigrationGrpc| {
-        let request = request.clone();
-        async move { grpc.preflight(request).await }
-    };
     // The other checks describe the cluster at this moment, and the schedule repeats them for each backup.
-    let checks = client.call_leader(call).await?.checks;
+    let checks = client.preflight(request).await?.checks;
     match checks.iter().find(|check| matches!(check.name.as_str(), "target" | "shared") && !check.ok) {
         Some(check) => Err(exit::failure(format!("the schedule was not set: {}", check.message))),
         None => Ok(schedule),
@@ -131,17 +127,12 @@ async fn checked_schedule(
 /// Sets or removes the schedule. Returns whether there was one before.
 async fn set(client: &MigrationClient, schedule: Option<BackupSchedule>) -> Result<bool> {
     let request = SetScheduleRequest { request_id: client.request_id(), schedule };
-    let call = |mut grpc: MigrationGrpc| {
-        let request = request.clone();
-        async move { grpc.set_schedule(request).await }
-    };
-    Ok(ensure_accepted(client.call_leader(call).await?)?.count > 0)
+    Ok(client.change("the change of the schedule", request).await?.count > 0)
 }
 
 /// Reads the state of the backups from the controller's leader.
 async fn get(client: &MigrationClient) -> Result<GetBackupsResponse> {
-    let request = GetBackupsRequest { stale: false };
-    client.call_leader(|mut grpc| async move { grpc.get_backups(request).await }).await
+    client.read(GetBackupsRequest { stale: false }).await
 }
 
 async fn show(global: &GlobalArgs, client: &MigrationClient) -> Result<()> {

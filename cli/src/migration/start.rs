@@ -7,7 +7,7 @@ use flotilla_proto::migration_v1::{
 };
 use serde_json::json;
 
-use super::client::{MigrationClient, ensure_accepted};
+use super::client::MigrationClient;
 use super::{show, watch};
 use crate::GlobalArgs;
 use crate::args::TUNING_HEADING;
@@ -169,11 +169,7 @@ impl JobArgs {
 async fn preflight(global: &GlobalArgs, client: &MigrationClient, args: JobArgs) -> Result<()> {
     let (target, options) = args.into_target_and_options()?;
     let request = PreflightRequest { target: Some(target), options: Some(options) };
-    let call = |mut grpc: super::client::MigrationGrpc| {
-        let request = request.clone();
-        async move { grpc.preflight(request).await }
-    };
-    let response = client.call_leader(call).await?;
+    let response = client.preflight(request).await?;
     let all_passed = response.checks.iter().all(|check| check.ok);
     if global.json {
         let checks: Vec<_> = response.checks.iter().map(check_json).collect();
@@ -217,11 +213,7 @@ pub async fn run(global: &GlobalArgs, client: &MigrationClient, args: StartArgs)
         options: Some(options),
         skip_preflight: args.skip_preflight,
     };
-    let call = |mut grpc: super::client::MigrationGrpc| {
-        let request = request.clone();
-        async move { grpc.start(request).await }
-    };
-    let response = ensure_accepted(client.call_leader(call).await?)?;
+    let response = client.change("the start of the backup", request).await?;
     report_started(global, client, &response, args.wait).await
 }
 

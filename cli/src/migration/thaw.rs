@@ -9,14 +9,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use flotilla_admin::health::assess;
+use flotilla_client::rpc::with_timeout;
 use flotilla_proto::format;
-use flotilla_env::net::ConnectionClass;
 use flotilla_proto::freeze_v1::ThawRequest;
-use flotilla_proto::freeze_v1::freeze_service_client::FreezeServiceClient;
 use flotilla_proto::migration_v1::CancelRequest;
 use serde_json::json;
 
-use super::client::{MigrationClient, ensure_accepted};
+use super::client::MigrationClient;
 use crate::probe::{self, ClusterView};
 use crate::{GlobalArgs, exit, output};
 
@@ -75,9 +74,7 @@ async fn cancel_blocking_job(client: &MigrationClient, view: &ClusterView) -> Op
         return None;
     }
     let id = job.id;
-    let response =
-        client.call_leader(|mut grpc| async move { grpc.cancel(CancelRequest { id }).await }).await;
-    match response.and_then(ensure_accepted) {
+    match client.change("the cancellation", CancelRequest { id }).await {
         Ok(response) => (response.count > 0).then_some(id),
         Err(error) => {
             output::stderr_line(format_args!("cannot cancel migration {id} ({error}); thawing the groups"));
@@ -91,7 +88,6 @@ async fn cancel_blocking_job(client: &MigrationClient, view: &ClusterView) -> Op
 async fn thaw(client: &MigrationClient, view: &ClusterView, gid: u64, freeze: u64) -> Option<tonic::Status> {
     let (leader, _) = view.leader(gid)?;
     let address = &view.nodes.iter().find(|probed| probed.node == leader)?.address;
-    let service = client.environment().network.connect(address, ConnectionClass::Client).ok()?;
-    let mut grpc = FreezeServiceClient::new(service);
-    tokio::time::timeout(THAW_TIMEOUT, grpc.thaw(ThawRequest { gid, freeze })).await.ok()?.err()
+    let call = client.connect(address).ok()?.call(ThawRequest { gid, freeze });
+    with_timeout(THAW_TIMEOUT, call).await.err()
 }

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use flotilla_client::rpc::with_timeout;
 use flotilla_proto::migration_v1::{GetWorkerStatusResponse, Job, JobState, WatchRequest, WatchResponse};
 
 use super::client::MigrationClient;
@@ -62,10 +63,9 @@ async fn watch_node(
     id: u64,
     printer: &mut ProgressPrinter,
 ) -> Result<Option<Job>> {
-    let Ok(mut grpc) = client.grpc(address) else { return Ok(None) };
-    let opened = tokio::time::timeout(STREAM_IDLE_TIMEOUT, grpc.watch(WatchRequest { id })).await;
-    let Ok(Ok(stream)) = opened else { return Ok(None) };
-    let mut stream = stream.into_inner();
+    let Ok(node) = client.connect(address) else { return Ok(None) };
+    let opened = with_timeout(STREAM_IDLE_TIMEOUT, node.open(WatchRequest { id })).await;
+    let Ok(mut stream) = opened else { return Ok(None) };
     let mut last = None;
     while let Ok(Ok(Some(WatchResponse { job: Some(job), workers }))) =
         tokio::time::timeout(STREAM_IDLE_TIMEOUT, stream.message()).await

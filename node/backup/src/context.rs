@@ -41,20 +41,14 @@ impl Backups {
     /// # Errors
     /// Fails if the staging directory cannot be cleaned up.
     pub fn new(context: Arc<NodeContext>) -> Result<Self, NodeError> {
-        let NodeContext { identity, options, env, store, controller, topology, replicas, .. } = &*context;
+        let NodeContext { options, store, controller, topology, replicas, .. } = &*context;
         let staging =
             StagingArea::open(store.disk().clone(), &options.dir).map_err(|source| NodeError::File {
                 operation: "clean up the migration staging directory in",
                 path: options.dir.clone(),
                 source,
             })?;
-        let job_client = JobClient::new(
-            env.clone(),
-            identity.cluster,
-            controller.clone(),
-            topology.clone(),
-            replicas.clone(),
-        );
+        let job_client = JobClient::new(controller.clone(), topology.clone(), replicas.clone());
         Ok(Self { context, job_client, staging, metrics: MigrationMetrics::default() })
     }
 

@@ -110,7 +110,7 @@ async fn send_step(
     step: Step,
 ) -> Result<FreezeResponse, ActionError> {
     let request = FreezeRequest { gid: gid.get(), step: Some(step) };
-    peers.call(gid, config, |peer| peer.freeze(request)).await
+    peers.call(gid, config, |peer| peer.call(request)).await
 }
 
 fn check_ok(gid: GroupId, response: &FreezeResponse) -> Result<(), ActionError> {

@@ -6,28 +6,23 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use flotilla_client::rpc::RpcClient;
 use flotilla_cloud_migration::{
     Command, DumpFile, GetBackupsRequest, GetBackupsResponse, Job, JobState, RestoreRecord, UploadedPart,
 };
-use flotilla_env::Environment;
-use flotilla_env::leader::{FailedAttempt, find_leader};
-use flotilla_env::net::{ConnectionClass, GrpcService};
-use flotilla_node_data::controller::client::ControllerClient;
+use flotilla_node_data::controller::client::{ControllerClient, NotServed};
 use flotilla_node_data::controller::topology::Topology;
 use flotilla_node_data::replica::Replicas;
-use flotilla_proto::identity::with_identity;
-use flotilla_proto::migration_v1::migration_service_client::MigrationServiceClient;
 use flotilla_proto::migration_v1::{
     CancelRequest, ChangeCode, ChangeResponse, CheckDirectoryRequest, CheckDirectoryResponse, FilesRequest,
-    FilesResponse, GetRequest, GetResponse, GetWorkerStatusRequest, GetWorkerStatusResponse, ListRequest,
-    ListResponse, PartsRequest, PartsResponse, ProposeRequest, Redirect, StartRequest, WriteIncrementRequest,
-    WriteIncrementResponse,
+    GetRequest, GetWorkerStatusRequest, GetWorkerStatusResponse, ListRequest, ListResponse, PartsRequest,
+    ProposeRequest, StartRequest, WriteIncrementRequest, WriteIncrementResponse,
 };
-use flotilla_types::limits::MESSAGE_BYTES_MAX;
-use flotilla_types::{ClusterId, NodeId, Wire};
+use flotilla_proto::rpc::{Redirect, Unary};
+use flotilla_types::{NodeId, Wire};
 use futures::future::join_all;
 use tokio::time::timeout;
-use tonic::{Response, Status};
+use tonic::Status;
 
 /// The timeout of one RPC to one node.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,8 +30,6 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a node may take to flush its memtables.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
-
-type Grpc = MigrationServiceClient<GrpcService>;
 
 /// A failed request to the controller about a job.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -67,22 +60,14 @@ impl JobRpcError {
 /// A client for `MigrationService`. Cheap to clone.
 #[derive(Clone)]
 pub struct JobClient {
-    env: Environment,
-    cluster: ClusterId,
     controller: ControllerClient,
     topology: Topology,
     replicas: Replicas,
 }
 
 impl JobClient {
-    pub fn new(
-        env: Environment,
-        cluster: ClusterId,
-        controller: ControllerClient,
-        topology: Topology,
-        replicas: Replicas,
-    ) -> Self {
-        Self { env, cluster, controller, topology, replicas }
+    pub fn new(controller: ControllerClient, topology: Topology, replicas: Replicas) -> Self {
+        Self { controller, topology, replicas }
     }
 
     /// Proposes a command to the controller. Retrying is safe, because every command is a compare-and-set.
@@ -91,13 +76,7 @@ impl JobClient {
     /// Returns [`JobRpcError::Refused`] if the controller rejects the command, and
     /// [`JobRpcError::Unreachable`] if no leader gives a valid response.
     pub async fn propose(&self, command: Command) -> Result<ChangeResponse, JobRpcError> {
-        let bytes = command.to_bytes();
-        let response: ChangeResponse = self
-            .call_leader(|mut grpc, cluster| {
-                let request = ProposeRequest { command: bytes.clone() };
-                async move { grpc.propose(with_identity(request, Some(cluster))).await }
-            })
-            .await?;
+        let response = self.call_leader(ProposeRequest { command: command.to_bytes() }).await?;
         match response.code() {
             ChangeCode::Accepted => Ok(response),
             ChangeCode::Unspecified => {
@@ -115,11 +94,7 @@ impl JobClient {
         let mut files: Vec<DumpFile> = Vec::new();
         loop {
             let request = FilesRequest { id, from: files.len() as u32, limit: 0, stale: false };
-            let page: FilesResponse = self
-                .call_leader(|mut grpc, cluster| async move {
-                    grpc.files(with_identity(request, Some(cluster))).await
-                })
-                .await?;
+            let page = self.call_leader(request).await?;
             if page.files.is_empty() {
                 return Ok(files);
             }
@@ -132,13 +107,7 @@ impl JobClient {
     /// # Errors
     /// Returns [`JobRpcError::Unreachable`] if no controller leader responds.
     pub async fn parts(&self, id: u64, file: u32) -> Result<Vec<UploadedPart>, JobRpcError> {
-        let request = PartsRequest { id, file };
-        let response: PartsResponse = self
-            .call_leader(|mut grpc, cluster| async move {
-                grpc.parts(with_identity(request, Some(cluster))).await
-            })
-            .await?;
-        Ok(response.parts)
+        Ok(self.call_leader(PartsRequest { id, file }).await?.parts)
     }
 
     /// Forwards a client's request to start a migration. A refusal is returned in the response's code.
@@ -146,11 +115,7 @@ impl JobClient {
     /// # Errors
     /// Returns [`JobRpcError::Unreachable`] if no controller leader responds.
     pub async fn start(&self, request: StartRequest) -> Result<ChangeResponse, JobRpcError> {
-        self.call_leader(|mut grpc, cluster| {
-            let request = request.clone();
-            async move { grpc.start(with_identity(request, Some(cluster))).await }
-        })
-        .await
+        self.call_leader(request).await
     }
 
     /// Cancels migration `id`, or all active migrations if `id` is 0.
@@ -158,10 +123,7 @@ impl JobClient {
     /// # Errors
     /// Returns [`JobRpcError::Unreachable`] if no controller leader responds.
     pub async fn cancel(&self, id: u64) -> Result<ChangeResponse, JobRpcError> {
-        self.call_leader(|mut grpc, cluster| async move {
-            grpc.cancel(with_identity(CancelRequest { id }, Some(cluster))).await
-        })
-        .await
+        self.call_leader(CancelRequest { id }).await
     }
 
     /// Returns the newest job, if there is one.
@@ -169,13 +131,7 @@ impl JobClient {
     /// # Errors
     /// Returns [`JobRpcError::Unreachable`] if no controller leader responds.
     pub async fn latest_job(&self) -> Result<Option<Job>, JobRpcError> {
-        let request = GetRequest { id: 0, stale: false };
-        let response: GetResponse = self
-            .call_leader(
-                |mut grpc, cluster| async move { grpc.get(with_identity(request, Some(cluster))).await },
-            )
-            .await?;
-        Ok(response.job)
+        Ok(self.call_leader(GetRequest { id: 0, stale: false }).await?.job)
     }
 
     /// Returns the latest restore into this cluster, by a linearizable read.
@@ -191,21 +147,15 @@ impl JobClient {
     /// # Errors
     /// Returns [`JobRpcError::Unreachable`] if no controller leader responds.
     pub async fn backups(&self) -> Result<GetBackupsResponse, JobRpcError> {
-        let response = self.call_leader(|mut grpc, cluster| async move {
-            grpc.get_backups(with_identity(GetBackupsRequest { stale: false }, Some(cluster))).await
-        });
-        response.await
+        self.call_leader(GetBackupsRequest { stale: false }).await
     }
 
     /// Lists the jobs with a stale read from the first controller replica that responds, skipping
     /// `own_address`.
     pub async fn list_stale(&self, request: ListRequest, own_address: &str) -> Option<ListResponse> {
         for address in self.controller.addresses().into_iter().filter(|address| address != own_address) {
-            let request = request.clone();
-            let call = |mut grpc: Grpc, cluster| async move {
-                grpc.list(with_identity(request, Some(cluster))).await
-            };
-            if let Ok(response @ ListResponse { leader: None, .. }) = self.call_node(&address, call).await {
+            let response = self.controller.call_node(&address, request.clone(), ATTEMPT_TIMEOUT).await;
+            if let Ok(response @ ListResponse { leader: None, .. }) = response {
                 return Some(response);
             }
         }
@@ -219,10 +169,7 @@ impl JobClient {
         request: GetWorkerStatusRequest,
     ) -> Option<GetWorkerStatusResponse> {
         let address = self.topology.current().peer_address(NodeId(node))?.to_owned();
-        let call = |mut grpc: Grpc, cluster| async move {
-            grpc.get_worker_status(with_identity(request, Some(cluster))).await
-        };
-        self.call_node(&address, call).await.ok()
+        self.controller.call_node(&address, request, ATTEMPT_TIMEOUT).await.ok()
     }
 
     /// Returns the status of every worker in the cluster that answers in time.
@@ -256,10 +203,7 @@ impl JobClient {
         request: &CheckDirectoryRequest,
     ) -> Vec<(u64, Option<CheckDirectoryResponse>)> {
         let ask = |node: u64, address: String| async move {
-            let call = |mut grpc: Grpc, cluster| async move {
-                grpc.check_directory(with_identity(request.clone(), Some(cluster))).await
-            };
-            (node, self.call_node(&address, call).await.ok())
+            (node, self.controller.call_node(&address, request.clone(), ATTEMPT_TIMEOUT).await.ok())
         };
         let registry = self.topology.current().registry;
         let requests: Vec<_> =
@@ -277,10 +221,7 @@ impl JobClient {
         request: WriteIncrementRequest,
         limit: Duration,
     ) -> Result<WriteIncrementResponse, Status> {
-        let call = |mut grpc: Grpc, cluster| async move {
-            grpc.write_increment(with_identity(request, Some(cluster))).await
-        };
-        self.call_node_within(address, limit, call).await
+        self.controller.call_node(address, request, limit).await
     }
 
     fn all_nodes(&self) -> BTreeSet<u64> {
@@ -298,58 +239,27 @@ impl JobClient {
     }
 
     /// Calls the leader of the controller, following redirects.
-    async fn call_leader<T, F, Fut>(&self, call: F) -> Result<T, JobRpcError>
-    where
-        T: Redirect,
-        F: Fn(Grpc, ClusterId) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
-    {
+    async fn call_leader<R: Redirect>(&self, request: impl Unary<Response = R>) -> Result<R, JobRpcError> {
         let mut candidates = self.controller.addresses();
         if let Some((_, peer)) = self.replicas.controller().and_then(|group| group.leader()) {
             candidates.insert(0, peer.address);
         }
-        let call = &call;
-        let attempt = |address: String| async move {
-            let response = self.call_node(&address, call).await;
-            let response =
-                response.map_err(|status| FailedAttempt::new((false, status.message().to_owned())))?;
-            let Some(leader) = response.redirect() else { return Ok(response) };
-            let hint = self.topology.current().peer_address(NodeId(leader.node)).map(str::to_owned);
-            let error = match leader.no_quorum.as_str() {
-                "" => (false, "it has no leader at the moment".to_owned()),
-                no_quorum => (true, no_quorum.to_owned()),
-            };
-            Err(FailedAttempt { error, hint })
-        };
-        find_leader(candidates, attempt).await.map(|(_, response)| response).map_err(|errors| {
-            // A missing quorum explains the other errors. Otherwise the last one is reported.
-            let error = errors.into_iter().max_by_key(|(is_no_quorum, _)| *is_no_quorum).map(|(_, it)| it);
-            JobRpcError::Unreachable(error.unwrap_or_else(|| "no controller address is known".to_owned()))
-        })
-    }
-
-    /// Calls the node at `address`, with a timeout of [`ATTEMPT_TIMEOUT`].
-    async fn call_node<T, F, Fut>(&self, address: &str, call: F) -> Result<T, Status>
-    where
-        F: FnOnce(Grpc, ClusterId) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
-    {
-        self.call_node_within(address, ATTEMPT_TIMEOUT, call).await
-    }
-
-    async fn call_node_within<T, F, Fut>(&self, address: &str, limit: Duration, call: F) -> Result<T, Status>
-    where
-        F: FnOnce(Grpc, ClusterId) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
-    {
-        let service = self.env.network.connect(address, ConnectionClass::Client);
-        let service = service.map_err(|error| Status::unavailable(error.to_string()))?;
-        let grpc = Grpc::new(service)
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        match timeout(limit, call(grpc, self.cluster)).await {
-            Ok(response) => response.map(Response::into_inner),
-            Err(_) => Err(Status::deadline_exceeded(format!("no response within {} s", limit.as_secs()))),
+        let send = |node: RpcClient| node.call(request.clone());
+        match self.controller.search_leader(candidates, ATTEMPT_TIMEOUT, &send).await {
+            Ok((_, response)) => Ok(response),
+            Err(errors) => Err(JobRpcError::Unreachable(summarize_errors(errors))),
         }
+    }
+}
+
+/// Picks the error to report. A missing quorum explains the other errors. Otherwise it is the last one.
+fn summarize_errors(errors: Vec<NotServed>) -> String {
+    let is_no_quorum =
+        |error: &NotServed| matches!(error, NotServed::Redirect { no_quorum } if !no_quorum.is_empty());
+    match errors.into_iter().max_by_key(is_no_quorum) {
+        Some(NotServed::Redirect { no_quorum }) if !no_quorum.is_empty() => no_quorum,
+        Some(NotServed::Redirect { .. }) => "it has no leader at the moment".to_owned(),
+        Some(NotServed::Failed(status)) => status.message().to_owned(),
+        None => "no controller address is known".to_owned(),
     }
 }

@@ -222,7 +222,7 @@ impl Cutter {
     async fn ask(&self, gid: GroupId, step: Step) -> Result<Round, ActionError> {
         let request = CutRequest { gid: gid.get(), step: Some(step) };
         let latest = ConfigNum(u64::MAX);
-        let response = self.peers.call(gid, latest, |peer| peer.cut(request.clone())).await?;
+        let response = self.peers.call(gid, latest, |peer| peer.call(request.clone())).await?;
         match response.refusal {
             Some(refusal) => Err(ActionError(format!("group {gid}: {}", refusal.message))),
             None => Ok(response.shards.into_iter().map(|it| (it.shard, (gid, it))).collect()),

@@ -95,7 +95,7 @@ impl Importer {
         let peers = &self.restorer.peers;
         let mut last_error = ActionError(format!("no request was sent to group {gid}"));
         for attempt in 1..=ATTEMPTS_MAX {
-            match peers.call(gid, config, |peer| peer.restore(request.clone())).await {
+            match peers.call(gid, config, |peer| peer.call(request.clone())).await {
                 Ok(response) if response.code() == Code::Ok => return Ok(response),
                 Ok(response) => {
                     let code = response.code();

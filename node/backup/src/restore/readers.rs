@@ -141,8 +141,8 @@ impl<'r> ReaderPool<'r> {
         let last_progress = || self.importer.restorer.peers.last_progress(address);
         let timed_out = || ActionError(format!("no heartbeat for {} s", HEARTBEAT_TIMEOUT.as_secs()));
         let failed = |status: Status| ActionError(status.message().to_owned());
-        let call = self.importer.restorer.peers.connect(address)?.read_file(request);
-        let mut heartbeats = progress::timeout(HEARTBEAT_TIMEOUT, last_progress, Box::pin(call))
+        let call = self.importer.restorer.peers.connect(address)?.open(request);
+        let mut heartbeats = progress::timeout(HEARTBEAT_TIMEOUT, last_progress, call)
             .await
             .ok_or_else(timed_out)?
             .map_err(failed)?;

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_client::rpc::RpcClient;
 use flotilla_node_backup::restore::{Restorer, refill};
 use flotilla_node_data::replica::group_client::PeerResponse;
 use flotilla_proto::kv_v1::Code;
@@ -201,9 +202,7 @@ impl RecoveryDriver {
         let step = &RecoveryStep { recovery: recovery.id, now_ms: 0, kind: Some(kind.clone()) }.to_bytes();
         let send = async |&GroupRecord { gid, incarnation, .. }: &GroupRecord| {
             let request = StepRequest { gid, incarnation, step: step.clone() };
-            let call = |peer: flotilla_node_data::replica::group_client::NodeClient| {
-                peer.recovery_step(request.clone())
-            };
+            let call = |peer: RpcClient| peer.call(request.clone());
             let response = self.restorer.peers.call(GroupId(gid), ConfigNum(incarnation), call).await;
             let response = response.map_err(|error| {
                 format!(

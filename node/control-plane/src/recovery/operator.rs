@@ -4,17 +4,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use flotilla_client::rpc::{RpcClient, with_timeout};
 use flotilla_env::Environment;
-use flotilla_env::net::{ConnectionClass, GrpcService};
+use flotilla_env::net::ConnectionClass;
 use flotilla_proto::ctrl_v1::{Code, NodeRecord, Recovery, RefillSource};
-use flotilla_proto::identity::with_identity;
-use flotilla_proto::recovery_v1::recovery_service_client::RecoveryServiceClient;
 use flotilla_proto::recovery_v1::{
     BeginRequest, CommitResponse, FinishRequest, InspectRequest, InspectResponse,
 };
-use flotilla_types::limits::MESSAGE_BYTES_MAX;
+use flotilla_proto::rpc::Unary;
 use futures::future::join_all;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tonic::Status;
 
 use super::{Inspection, Plan, RecoveryError};
@@ -189,9 +188,7 @@ impl Operator {
             }
             let request =
                 BeginRequest { recovery: Some(fresh.recovery), revision: inspection.registry.revision };
-            let result = self
-                .call_leader(&inspection, async |mut grpc| grpc.begin(with_identity(request, None)).await);
-            match result.await {
+            match self.call_leader(&inspection, request).await {
                 Err(error) if Instant::now() >= deadline => return Err(error),
                 _ => sleep(RETRY_INTERVAL).await,
             }
@@ -206,23 +203,20 @@ impl Operator {
         let inspection = self.inspect_cluster().await?;
         let none = || RecoveryError::Refused("no recovery is in progress".to_owned());
         let recovery = inspection.registry.active_recovery().ok_or_else(none)?.id;
-        let request = with_identity(FinishRequest { recovery }, None);
-        self.call_leader(&inspection, async |mut grpc| grpc.finish(request).await).await.map(|()| recovery)
+        self.call_leader(&inspection, FinishRequest { recovery }).await.map(|()| recovery)
     }
 
     async fn call_leader(
         &self,
         inspection: &Inspection,
-        call: impl AsyncFnOnce(Grpc) -> Result<tonic::Response<CommitResponse>, Status>,
+        request: impl Unary<Response = CommitResponse>,
     ) -> Result<(), RecoveryError> {
         let unreachable = |reason: &str| RecoveryError::Unreachable(format!("the controller {reason}"));
         let leader = inspection.controller_leader().and_then(|leader| inspection.registry.node(leader.node));
         let leader = leader.ok_or_else(|| unreachable("has no leader"))?;
         let failed = |status: Status| unreachable(&format!("did not respond: {}", status.message()));
-        let response =
-            timeout(WORK_TIMEOUT, call(self.grpc((self.address_of)(leader)).map_err(failed)?)).await;
-        let response = response.map_err(|_| unreachable("did not respond in time"))?.map_err(failed)?;
-        match response.into_inner().response {
+        let node = self.connect((self.address_of)(leader)).map_err(failed)?;
+        match with_timeout(WORK_TIMEOUT, node.call(request)).await.map_err(failed)?.response {
             Some(response) if response.code() == Code::Ok => Ok(()),
             Some(response) => Err(RecoveryError::Refused(response.message)),
             None => Err(unreachable("has changed its leader; retry")),
@@ -231,20 +225,13 @@ impl Operator {
 
     async fn inspect(&self, address: &str, backup: Option<RefillSource>) -> Result<InspectResponse, Status> {
         let limit = if backup.is_some() { WORK_TIMEOUT } else { INSPECT_TIMEOUT };
-        let mut grpc = self.grpc(address)?;
-        let response = timeout(limit, grpc.inspect(with_identity(InspectRequest { backup }, None))).await;
-        let timed_out = |_| Status::deadline_exceeded(format!("no response within {} s", limit.as_secs()));
-        Ok(response.map_err(timed_out)??.into_inner())
+        with_timeout(limit, self.connect(address)?.call(InspectRequest { backup })).await
     }
 
-    fn grpc(&self, address: &str) -> Result<Grpc, Status> {
-        let service = self.env.network.connect(address, ConnectionClass::Client);
-        let service = service.map_err(|error| Status::unavailable(error.to_string()))?;
-        Ok(Grpc::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX))
+    fn connect(&self, address: &str) -> Result<RpcClient, Status> {
+        RpcClient::connect(&self.env, address, ConnectionClass::Client, None)
     }
 }
-
-type Grpc = RecoveryServiceClient<GrpcService>;
 
 fn add_response(inspection: &mut Inspection, mut response: InspectResponse) {
     let registry = response.registry.take().unwrap_or_default();

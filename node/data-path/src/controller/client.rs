@@ -4,25 +4,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_client::rpc::{RpcClient, RpcFuture, with_timeout};
 use flotilla_env::Environment;
 use flotilla_env::leader::{FailedAttempt, find_leader};
-use flotilla_env::net::{ConnectionClass, GrpcService};
-use flotilla_proto::bootstrap_v1::bootstrap_service_client::BootstrapServiceClient;
+use flotilla_env::net::ConnectionClass;
 use flotilla_proto::bootstrap_v1::{AcceptPlanRequest, IdentifyRequest, IdentifyResponse, Plan};
 use flotilla_proto::ctrl_v1::access::AccessChange;
-use flotilla_proto::ctrl_v1::shard_ctrler_service_client::ShardCtrlerServiceClient;
 use flotilla_proto::ctrl_v1::{
     AdminResponse, ChangeAccessRequest, FinishReplicaChange, FinishReplicaChangeRequest, GetAccessRequest,
-    GetAccessResponse, GetSchedulerStatusRequest, LeaderHint, NodeHeartbeat, NodeHeartbeatRequest,
-    QueryRequest, QueryResponse, Register, RegisterRequest, Registry, Report, ReportLoadsRequest,
-    ReportRequest, Response, ShardConfig, TransferLocalLeaderRequest, TransferLocalLeaderResponse,
-    WatchTopologyRequest, WatchTopologyResponse,
+    GetAccessResponse, GetSchedulerStatusRequest, NodeHeartbeat, NodeHeartbeatRequest, QueryRequest,
+    QueryResponse, Register, RegisterRequest, Registry, Report, ReportLoadsRequest, ReportRequest, Response,
+    ShardConfig, TransferLocalLeaderRequest, TransferLocalLeaderResponse, WatchTopologyRequest,
+    WatchTopologyResponse,
 };
-use flotilla_proto::identity::with_identity;
-use flotilla_types::limits::MESSAGE_BYTES_MAX;
+use flotilla_proto::rpc::{Redirect, Unary};
 use flotilla_types::{ClusterId, ConfigNum, NodeId};
 use parking_lot::Mutex;
-use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
 use crate::controller::signed::Signed;
@@ -46,7 +43,16 @@ pub struct ControllerClient {
     cluster: ClusterId,
 }
 
-type Grpc = ShardCtrlerServiceClient<GrpcService>;
+/// Why a node did not serve a request for the controller's leader.
+pub enum NotServed {
+    /// The node is not the leader.
+    Redirect {
+        /// The node's report of a missing quorum, or an empty string.
+        no_quorum: String,
+    },
+    /// The RPC failed or timed out.
+    Failed(Status),
+}
 
 impl ControllerClient {
     /// Creates a client. `controllers` are the seed addresses from the node settings.
@@ -93,12 +99,8 @@ impl ControllerClient {
     /// Fails with `FailedPrecondition` if the controller belongs to another cluster or speaks an incompatible
     /// protocol. Any other status means that no leader replied, and the call may be retried.
     pub async fn register(&self, register: &Register) -> Result<Response, Status> {
-        self.call_admin(|mut grpc, cluster| {
-            let signed_copy = register.signed_copy(self.env.tls.as_ref());
-            let request = RegisterRequest { register: Some(register.clone()), signed_copy };
-            async move { grpc.register(with_identity(request, Some(cluster))).await }
-        })
-        .await
+        let signed_copy = register.signed_copy(self.env.tls.as_ref());
+        self.call_admin(RegisterRequest { register: Some(register.clone()), signed_copy }).await
     }
 
     /// Reports that a group is initialised, and the latest config that it has settled (finished all its shard
@@ -107,11 +109,7 @@ impl ControllerClient {
     /// # Errors
     /// Fails if no leader replies. A refusal is returned as an `Ok` response.
     pub async fn report(&self, report: Report) -> Result<Response, Status> {
-        self.call_admin(|mut grpc, cluster| {
-            let request = ReportRequest { report: Some(report) };
-            async move { grpc.report(with_identity(request, Some(cluster))).await }
-        })
-        .await
+        self.call_admin(ReportRequest { report: Some(report) }).await
     }
 
     /// Reports that a group's Raft membership now matches the registry.
@@ -119,11 +117,7 @@ impl ControllerClient {
     /// # Errors
     /// Fails if no leader replies. A refusal is returned as an `Ok` response.
     pub async fn finish_replica_change(&self, change: &FinishReplicaChange) -> Result<Response, Status> {
-        self.call_admin(|mut grpc, cluster| {
-            let request = FinishReplicaChangeRequest { finish: Some(change.clone()) };
-            async move { grpc.finish_replica_change(with_identity(request, Some(cluster))).await }
-        })
-        .await
+        self.call_admin(FinishReplicaChangeRequest { finish: Some(change.clone()) }).await
     }
 
     /// Commits an idempotent change of the access rules, without waiting for the nodes to apply it.
@@ -131,14 +125,8 @@ impl ControllerClient {
     /// # Errors
     /// Fails if no leader replies. A refusal is returned as an `Ok` response.
     pub async fn change_access(&self, change: &AccessChange) -> Result<Response, Status> {
-        self.call_admin(|mut grpc, cluster| {
-            let request = ChangeAccessRequest { request_id: 0, change: Some(change.clone()), wait_ms: 0 };
-            async move {
-                let response = grpc.change_access(with_identity(request, Some(cluster))).await?;
-                Ok(response.map(|it| AdminResponse { leader: it.leader, response: it.response }))
-            }
-        })
-        .await
+        let request = ChangeAccessRequest { request_id: 0, change: Some(change.clone()), wait_ms: 0 };
+        self.command_result(self.call_leader(request).await.map(|reply| reply.response))
     }
 
     /// Reads the access rules linearizably.
@@ -146,12 +134,7 @@ impl ControllerClient {
     /// # Errors
     /// Fails if no leader replies.
     pub async fn get_access(&self) -> Result<GetAccessResponse, Status> {
-        self.call_leader(|mut grpc, cluster| async move {
-            let request = with_identity(GetAccessRequest {}, Some(cluster));
-            let mut response = grpc.get_access(request).await?.into_inner();
-            Ok(response.leader.take().map_or(Ok(response), Err))
-        })
-        .await
+        self.call_leader(GetAccessRequest {}).await
     }
 
     /// Sends this node's heartbeat to the controller's leader.
@@ -159,14 +142,10 @@ impl ControllerClient {
     /// # Errors
     /// Fails if no leader replies.
     pub async fn node_heartbeat(&self, heartbeat: &NodeHeartbeat) -> Result<(), Status> {
-        self.call_leader(|mut grpc, cluster| async move {
-            let signed_copy = heartbeat.signed_copy(self.env.tls.as_ref());
-            let request = NodeHeartbeatRequest { heartbeat: Some(heartbeat.clone()), signed_copy };
-            let response = grpc.node_heartbeat(with_identity(request, Some(cluster))).await?.into_inner();
-            Ok(response.leader.map_or(Ok(()), Err))
-        })
-        .await
-        .inspect(|()| *self.leader_answered_at.lock() = Some(tokio::time::Instant::now()))
+        let signed_copy = heartbeat.signed_copy(self.env.tls.as_ref());
+        self.call_leader(NodeHeartbeatRequest { heartbeat: Some(heartbeat.clone()), signed_copy }).await?;
+        *self.leader_answered_at.lock() = Some(tokio::time::Instant::now());
+        Ok(())
     }
 
     /// Asks the node at `address` to transfer the leadership of a group that it leads.
@@ -178,10 +157,7 @@ impl ControllerClient {
         address: &str,
         request: TransferLocalLeaderRequest,
     ) -> Result<TransferLocalLeaderResponse, Status> {
-        let mut grpc = self.grpc(address)?;
-        with_timeout(grpc.transfer_local_leader(with_identity(request, Some(self.cluster))))
-            .await
-            .map(tonic::Response::into_inner)
+        self.call_node(address, request, ATTEMPT_TIMEOUT).await
     }
 
     /// Sends a cheap RPC to check that the node at `address` is reachable. It need not host a controller
@@ -190,12 +166,7 @@ impl ControllerClient {
     /// # Errors
     /// Fails if the RPC fails or times out.
     pub async fn ping(&self, address: &str) -> Result<(), Status> {
-        let mut grpc = self.grpc(address)?;
-        with_timeout(
-            grpc.get_scheduler_status(with_identity(GetSchedulerStatusRequest {}, Some(self.cluster))),
-        )
-        .await
-        .map(drop)
+        self.call_node(address, GetSchedulerStatusRequest {}, ATTEMPT_TIMEOUT).await.map(drop)
     }
 
     /// Asks the process at `address` who it is, and whether its registry has fenced `disk`.
@@ -203,10 +174,7 @@ impl ControllerClient {
     /// # Errors
     /// Fails if the RPC fails or times out.
     pub async fn identify(&self, address: &str, disk: u64) -> Result<IdentifyResponse, Status> {
-        let mut grpc = BootstrapServiceClient::new(self.service(address)?);
-        let call = grpc.identify(with_identity(IdentifyRequest { disk }, Some(self.cluster)));
-        let response = timeout(IDENTIFY_TIMEOUT, call).await;
-        Ok(response.map_err(|_| Status::deadline_exceeded("request timed out after 1 s"))??.into_inner())
+        self.call_node(address, IdentifyRequest { disk }, IDENTIFY_TIMEOUT).await
     }
 
     /// Asks the node at `address` to store the plan of a bootstrap.
@@ -214,9 +182,7 @@ impl ControllerClient {
     /// # Errors
     /// Fails if the node refuses, or if the RPC fails or times out.
     pub async fn accept_plan(&self, address: &str, plan: Plan) -> Result<(), Status> {
-        let mut grpc = BootstrapServiceClient::new(self.service(address)?);
-        let request = with_identity(AcceptPlanRequest { plan: Some(plan) }, Some(self.cluster));
-        with_timeout(grpc.accept_plan(request)).await.map(drop)
+        self.call_node(address, AcceptPlanRequest { plan: Some(plan) }, ATTEMPT_TIMEOUT).await.map(drop)
     }
 
     /// Reports the size and request rate of the shards that this node leads to the controller's leader.
@@ -224,12 +190,7 @@ impl ControllerClient {
     /// # Errors
     /// Fails if no leader replies.
     pub async fn report_loads(&self, request: &ReportLoadsRequest) -> Result<(), Status> {
-        self.call_leader(|mut grpc, cluster| async move {
-            let response =
-                grpc.report_loads(with_identity(request.clone(), Some(cluster))).await?.into_inner();
-            Ok(response.leader.map_or(Ok(()), Err))
-        })
-        .await
+        self.call_leader(request.clone()).await.map(drop)
     }
 
     /// Fetches config `num` from any controller replica that has it, together with a registry that is
@@ -264,9 +225,7 @@ impl ControllerClient {
     /// # Errors
     /// Fails if the RPC fails or times out.
     pub async fn query_at(&self, address: &str, request: QueryRequest) -> Result<QueryResponse, Status> {
-        let mut grpc = self.grpc(address)?;
-        let response = with_timeout(grpc.query(with_identity(request, Some(self.cluster)))).await?;
-        Ok(response.into_inner())
+        self.call_node(address, request, ATTEMPT_TIMEOUT).await
     }
 
     /// Opens a `WatchTopology` stream to the node at `address`.
@@ -278,9 +237,7 @@ impl ControllerClient {
         address: &str,
         request: WatchTopologyRequest,
     ) -> Result<Streaming<WatchTopologyResponse>, Status> {
-        let mut grpc = self.grpc(address)?;
-        let response = with_timeout(grpc.watch_topology(with_identity(request, Some(self.cluster)))).await?;
-        Ok(response.into_inner())
+        with_timeout(ATTEMPT_TIMEOUT, self.connect(address)?.open(request)).await
     }
 
     /// Resolves when new calls to `address` take another path than the open ones.
@@ -288,71 +245,80 @@ impl ControllerClient {
         self.env.network.path_changed(address).await;
     }
 
-    fn service(&self, address: &str) -> Result<GrpcService, Status> {
-        let service = self.env.network.connect(address, ConnectionClass::Client);
-        service.map_err(|error| Status::unavailable(error.to_string()))
+    /// Sends `request` to the node at `address`, without following redirects.
+    ///
+    /// # Errors
+    /// Fails if the RPC fails or takes longer than `timeout`.
+    pub async fn call_node<M: Unary>(
+        &self,
+        address: &str,
+        request: M,
+        timeout: Duration,
+    ) -> Result<M::Response, Status> {
+        with_timeout(timeout, self.connect(address)?.call(request)).await
     }
 
-    fn grpc(&self, address: &str) -> Result<Grpc, Status> {
-        Ok(Grpc::new(self.service(address)?)
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX))
+    /// Calls `send` for one of `candidates` after another, and follows redirects. Returns the address and the
+    /// response of the leader. The request must be safe to repeat, because an attempt that takes longer than
+    /// `timeout` may still be applied.
+    ///
+    /// # Errors
+    /// Returns the outcome of every attempt if none has reached the leader.
+    pub async fn search_leader<R: Redirect>(
+        &self,
+        candidates: Vec<String>,
+        timeout: Duration,
+        send: &(dyn Fn(RpcClient) -> RpcFuture<R> + Sync),
+    ) -> Result<(String, R), Vec<NotServed>> {
+        let failed = |status| FailedAttempt::new(NotServed::Failed(status));
+        let attempt = |address: String| async move {
+            let node = self.connect(&address).map_err(failed)?;
+            let response = with_timeout(timeout, send(node)).await.map_err(failed)?;
+            let Some(leader) = response.redirect() else { return Ok(response) };
+            // The redirects of `MigrationService` have no peer address.
+            let cached = self.topology.current();
+            let address = match leader.peer_address.as_str() {
+                "" => cached.peer_address(NodeId(leader.node)).unwrap_or_default(),
+                address => address,
+            };
+            Err(FailedAttempt::redirect(NotServed::Redirect { no_quorum: leader.no_quorum }, address))
+        };
+        find_leader(candidates, attempt).await
+    }
+
+    fn connect(&self, address: &str) -> Result<RpcClient, Status> {
+        RpcClient::connect(&self.env, address, ConnectionClass::Client, Some(self.cluster))
     }
 
     /// Sends a command to the leader of the controller.
-    async fn call_admin<F, Fut>(&self, call: F) -> Result<Response, Status>
-    where
-        F: Fn(Grpc, ClusterId) -> Fut,
-        Fut: Future<Output = Result<tonic::Response<AdminResponse>, Status>>,
-    {
-        let result = self.call_leader(|grpc, cluster| {
-            let response = call(grpc, cluster);
-            async move {
-                match response.await?.into_inner() {
-                    AdminResponse { response: Some(response), .. } => Ok(Ok(response)),
-                    AdminResponse { leader: Some(leader), .. } => Ok(Err(leader)),
-                    _ => Err(Status::internal("the controller sent neither a response nor a redirect")),
-                }
-            }
-        });
-        result.await.inspect_err(|_| *self.leader.lock() = None)
+    async fn call_admin(&self, request: impl Unary<Response = AdminResponse>) -> Result<Response, Status> {
+        self.command_result(self.call_leader(request).await.map(|reply| reply.response))
     }
 
-    /// Finds the leader and caches its address. `call` returns the response, or a follower's redirect.
-    async fn call_leader<T, F, Fut>(&self, call: F) -> Result<T, Status>
-    where
-        F: Fn(Grpc, ClusterId) -> Fut,
-        Fut: Future<Output = Result<Result<T, LeaderHint>, Status>>,
-    {
-        let call = &call;
-        let failed = |status| FailedAttempt::new(Some(status));
-        let attempt = |address: String| async move {
-            let grpc = self.grpc(&address).map_err(failed)?;
-            let result = with_timeout(call(grpc, self.cluster)).await.map_err(failed)?;
-            result.map_err(|leader| FailedAttempt::redirect(None, &leader.peer_address))
-        };
-        let (address, response) = find_leader(self.addresses(), attempt).await.map_err(summarize_errors)?;
+    /// Returns the response to a command. Without one, it forgets the cached leader.
+    fn command_result(&self, reply: Result<Option<Response>, Status>) -> Result<Response, Status> {
+        let missing = || Status::internal("the controller sent neither a response nor a redirect");
+        reply.and_then(|response| response.ok_or_else(missing)).inspect_err(|_| *self.leader.lock() = None)
+    }
+
+    /// Sends `request` to the leader, and caches its address.
+    async fn call_leader<R: Redirect>(&self, request: impl Unary<Response = R>) -> Result<R, Status> {
+        let send = |node: RpcClient| node.call(request.clone());
+        let found = self.search_leader(self.addresses(), ATTEMPT_TIMEOUT, &send).await;
+        let (address, response) = found.map_err(summarize_errors)?;
         *self.leader.lock() = Some(address);
         Ok(response)
     }
 }
 
-/// Picks the error to report from those of all attempts. `None` stands for a redirect.
-fn summarize_errors(errors: Vec<Option<Status>>) -> Status {
+/// Picks the error to report from those of all attempts.
+fn summarize_errors(errors: Vec<NotServed>) -> Status {
     let none_known = Status::unavailable("no controller address is known");
     errors.into_iter().fold(none_known, |last, error| match error {
-        None if flotilla_server::auth::is_denial(&last) => last,
-        None => Status::unavailable("the controller has no leader yet"),
+        _ if flotilla_server::auth::is_denial(&last) => last,
+        NotServed::Redirect { .. } => Status::unavailable("the controller has no leader yet"),
         // "Wrong cluster" tells the operator more than a controller that is down.
-        Some(_) if last.code() == tonic::Code::FailedPrecondition => last,
-        Some(_) if flotilla_server::auth::is_denial(&last) => last,
-        Some(status) => status,
+        NotServed::Failed(_) if last.code() == tonic::Code::FailedPrecondition => last,
+        NotServed::Failed(status) => status,
     })
-}
-
-async fn with_timeout<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    match timeout(ATTEMPT_TIMEOUT, call).await {
-        Ok(result) => result,
-        Err(_) => Err(Status::deadline_exceeded("request timed out after 2 s")),
-    }
 }

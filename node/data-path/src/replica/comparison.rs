@@ -137,10 +137,8 @@ impl Comparison {
             let other_slice = DigestSlice { member: pass.member.get(), ..slice.clone() };
             let request = GetDigestRequest { gid: id.gid.get(), slice: Some(other_slice) };
             let peer = self.context.peers.connect(&address).ok()?;
-            let both = futures::future::join(
-                peer.get_digest(request),
-                self.context.replicas.digest_slice(id.gid, slice),
-            );
+            let both =
+                futures::future::join(peer.call(request), self.context.replicas.digest_slice(id.gid, slice));
             let (other, own) = timeout(DIGEST_TIMEOUT, both).await.ok()?;
             let own = own.ok().filter(|own| own.found)?;
             pass.bytes += own.bytes;

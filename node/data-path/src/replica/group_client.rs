@@ -5,26 +5,18 @@
 //! timed out.
 
 use std::collections::BTreeMap;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_client::rpc::{RpcClient, RpcFuture};
 use flotilla_env::failpoints::failpoint;
 use flotilla_env::leader::{FailedAttempt, find_leader};
-use flotilla_env::net::{ConnectionClass, GrpcService};
+use flotilla_env::net::ConnectionClass;
 use flotilla_env::{Environment, progress};
-use flotilla_proto::freeze_v1::freeze_service_client::FreezeServiceClient;
-use flotilla_proto::freeze_v1::{CutRequest, CutResponse, FreezeRequest, FreezeResponse};
-use flotilla_proto::identity::with_identity;
-use flotilla_proto::kv_v1::shard_kv_service_client::ShardKvServiceClient;
 use flotilla_proto::kv_v1::{
-    Code, Consistency, DeleteShardsDataRequest, DeleteShardsDataResponse, GetDigestRequest,
-    GetDigestResponse, GetShardsDataRequest, GetShardsDataResponse, Hint, ScanRequest,
+    Code, Consistency, DeleteShardsDataResponse, GetShardsDataRequest, GetShardsDataResponse, Hint,
+    ScanRequest,
 };
-use flotilla_proto::recovery_v1::{self, recovery_service_client::RecoveryServiceClient};
-use flotilla_proto::restore_v1;
-use flotilla_proto::restore_v1::restore_service_client::RestoreServiceClient;
-use flotilla_types::limits::MESSAGE_BYTES_MAX;
 use flotilla_types::{ClusterId, ConfigNum, GroupId, NodeId, ShardId};
 use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
@@ -130,134 +122,12 @@ struct TimeoutStreak {
     unresponsive_until: Instant,
 }
 
-/// The gRPC clients for one node.
-pub struct NodeClient {
-    kv: ShardKvServiceClient<GrpcService>,
-    freeze_client: FreezeServiceClient<GrpcService>,
-    restore_client: RestoreServiceClient<GrpcService>,
-    recovery_client: RecoveryServiceClient<GrpcService>,
-    cluster: ClusterId,
-}
-
-impl NodeClient {
-    /// Fetches one chunk of a moving shard.
-    ///
-    /// # Errors
-    /// Fails if the RPC fails or the stream is empty.
-    pub async fn get_shards_data(
-        mut self,
-        request: GetShardsDataRequest,
-    ) -> Result<GetShardsDataResponse, Status> {
-        let mut stream =
-            self.kv.get_shards_data(with_identity(request, Some(self.cluster))).await?.into_inner();
+/// Fetches one chunk of a moving shard from `peer`.
+pub fn get_shards_data(peer: RpcClient, request: GetShardsDataRequest) -> RpcFuture<GetShardsDataResponse> {
+    Box::pin(async move {
+        let mut stream = peer.open(request).await?;
         stream.message().await?.ok_or_else(|| Status::unavailable("the stream ended without a response"))
-    }
-
-    /// Asks the source group of a move to delete the shard.
-    ///
-    /// # Errors
-    /// Fails if the RPC fails.
-    pub async fn delete_shards_data(
-        mut self,
-        request: DeleteShardsDataRequest,
-    ) -> Result<DeleteShardsDataResponse, Status> {
-        self.kv
-            .delete_shards_data(with_identity(request, Some(self.cluster)))
-            .await
-            .map(tonic::Response::into_inner)
-    }
-
-    /// Returns the config under which the replica serves `shard`, or `None` if it does not. This is a
-    /// stale read.
-    ///
-    /// # Errors
-    /// Fails if the RPC fails.
-    pub async fn serving_config(mut self, gid: GroupId, shard: ShardId) -> Result<Option<ConfigNum>, Status> {
-        let request = ScanRequest {
-            gid: gid.get(),
-            shards: vec![shard.get()],
-            limit: 1,
-            keys_only: true,
-            consistency: Consistency::Stale.into(),
-            ..ScanRequest::default()
-        };
-        let page = self.kv.scan(with_identity(request, Some(self.cluster))).await?.into_inner();
-        Ok(page.refusal.is_none().then_some(ConfigNum(page.config)))
-    }
-}
-
-impl NodeClient {
-    /// Sends one step of the freeze protocol.
-    ///
-    /// # Errors
-    /// Fails if the RPC fails.
-    pub async fn freeze(mut self, request: FreezeRequest) -> Result<FreezeResponse, Status> {
-        self.freeze_client
-            .step(with_identity(request, Some(self.cluster)))
-            .await
-            .map(tonic::Response::into_inner)
-    }
-
-    /// Sends one step of a cut.
-    ///
-    /// # Errors
-    /// Fails if the RPC fails.
-    pub async fn cut(mut self, request: CutRequest) -> Result<CutResponse, Status> {
-        self.freeze_client
-            .cut(with_identity(request, Some(self.cluster)))
-            .await
-            .map(tonic::Response::into_inner)
-    }
-
-    /// Sends one step of a restore.
-    ///
-    /// # Errors
-    /// Fails if the RPC fails.
-    pub async fn restore(
-        mut self,
-        request: restore_v1::StepRequest,
-    ) -> Result<restore_v1::StepResponse, Status> {
-        self.restore_client
-            .step(with_identity(request, Some(self.cluster)))
-            .await
-            .map(tonic::Response::into_inner)
-    }
-
-    /// Returns a digest of the node's replica of a group.
-    ///
-    /// # Errors
-    /// Fails if the RPC fails.
-    pub async fn get_digest(mut self, request: GetDigestRequest) -> Result<GetDigestResponse, Status> {
-        self.kv.get_digest(with_identity(request, Some(self.cluster))).await.map(tonic::Response::into_inner)
-    }
-
-    /// Sends one step of a recovery from a lost quorum.
-    ///
-    /// # Errors
-    /// Fails if the RPC fails.
-    pub async fn recovery_step(
-        mut self,
-        request: recovery_v1::StepRequest,
-    ) -> Result<recovery_v1::StepResponse, Status> {
-        self.recovery_client
-            .step(with_identity(request, Some(self.cluster)))
-            .await
-            .map(tonic::Response::into_inner)
-    }
-
-    /// Asks the node to restore one dump file. The stream carries keep-alive messages while it works.
-    ///
-    /// # Errors
-    /// Fails if the RPC fails.
-    pub async fn read_file(
-        mut self,
-        request: restore_v1::ReadFileRequest,
-    ) -> Result<tonic::Streaming<restore_v1::KeepAlive>, Status> {
-        self.restore_client
-            .read_file(with_identity(request, Some(self.cluster)))
-            .await
-            .map(tonic::Response::into_inner)
-    }
+    })
 }
 
 impl GroupClient {
@@ -298,22 +168,13 @@ impl GroupClient {
         self.preferred.lock().get(&gid).cloned()
     }
 
-    /// Returns the clients for the node at `address`, by default on its connection for bulk traffic.
+    /// Returns a client for the node at `address`, by default on its connection for bulk traffic.
     ///
     /// # Errors
     /// Fails if the address is invalid.
-    pub fn connect(&self, address: &str) -> Result<NodeClient, ActionError> {
-        let service = self.env.network.connect(address, self.class);
-        let service = service.map_err(|error| ActionError(error.to_string()))?;
-        let recovery_client = RecoveryServiceClient::new(service.clone());
-        let freeze_client = FreezeServiceClient::new(service.clone());
-        let restore_client = RestoreServiceClient::new(service.clone())
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        let kv = ShardKvServiceClient::new(service)
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        Ok(NodeClient { kv, freeze_client, restore_client, recovery_client, cluster: self.cluster })
+    pub fn connect(&self, address: &str) -> Result<RpcClient, ActionError> {
+        RpcClient::connect(&self.env, address, self.class, Some(self.cluster))
+            .map_err(|status| ActionError(status.message().to_owned()))
     }
 
     /// Returns when a slow transfer on the connection of [`Self::connect`] last advanced.
@@ -353,11 +214,19 @@ impl GroupClient {
         shard: ShardId,
         accepts: impl Fn(ConfigNum) -> bool,
     ) -> bool {
+        let request = ScanRequest {
+            gid: gid.get(),
+            shards: vec![shard.get()],
+            limit: 1,
+            keys_only: true,
+            consistency: Consistency::Stale.into(),
+            ..ScanRequest::default()
+        };
         let peers = self.addresses(gid, config).into_iter().filter_map(|address| self.connect(&address).ok());
-        let mut responses: FuturesUnordered<_> = peers.map(|peer| peer.serving_config(gid, shard)).collect();
+        let mut responses: FuturesUnordered<_> = peers.map(|peer| peer.call(request.clone())).collect();
         let found = async {
             while let Some(response) = responses.next().await {
-                if response.is_ok_and(|served| served.is_some_and(&accepts)) {
+                if response.is_ok_and(|page| page.refusal.is_none() && accepts(ConfigNum(page.config))) {
                     return true;
                 }
             }
@@ -372,12 +241,12 @@ impl GroupClient {
     /// # Errors
     /// Fails if every attempt fails. The message lists each replica's error, and mentions a redirect only if
     /// there was no other error.
-    pub async fn call<T, F, Fut>(&self, gid: GroupId, config: ConfigNum, call: F) -> Result<T, ActionError>
-    where
-        T: PeerResponse,
-        F: Fn(NodeClient) -> Fut,
-        Fut: Future<Output = Result<T, Status>>,
-    {
+    pub async fn call<T: PeerResponse>(
+        &self,
+        gid: GroupId,
+        config: ConfigNum,
+        call: impl Fn(RpcClient) -> RpcFuture<T> + Sync,
+    ) -> Result<T, ActionError> {
         let limit = self.attempt_timeout(gid);
         let call = &call;
         let attempt = |address: String| async move {
@@ -408,25 +277,19 @@ impl GroupClient {
         Err(ActionError(if failures.is_empty() { fallback } else { failures.join("; ") }))
     }
 
-    async fn attempt<T, F, Fut>(
+    async fn attempt<T: PeerResponse>(
         &self,
         gid: GroupId,
         address: &str,
         limit: Duration,
-        call: &F,
-    ) -> Result<T, FailedAttempt<String, (AttemptErrorKind, String)>>
-    where
-        T: PeerResponse,
-        F: Fn(NodeClient) -> Fut,
-        Fut: Future<Output = Result<T, Status>>,
-    {
+        call: &(dyn Fn(RpcClient) -> RpcFuture<T> + Sync),
+    ) -> Result<T, FailedAttempt<String, (AttemptErrorKind, String)>> {
         let failed_attempt =
             |kind, reason: &str| FailedAttempt::new((kind, format!("group {gid} at {address}: {reason}")));
         let limit = self.env.failpoints.choose(failpoint::EARLY_PEER_TIMEOUT, limit, EARLY_TIMEOUT);
         let peer =
             self.connect(address).map_err(|failure| failed_attempt(AttemptErrorKind::Other, &failure.0))?;
-        let response = pin!(call(peer));
-        match progress::timeout(limit, || self.last_progress(address), response).await {
+        match progress::timeout(limit, || self.last_progress(address), call(peer)).await {
             Some(Ok(response)) if !response.should_try_other_replica() => Ok(response),
             Some(Ok(response)) => {
                 let (code, _, message) = response.status_parts();

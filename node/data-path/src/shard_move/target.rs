@@ -24,6 +24,7 @@ use super::duty_cycle::{ClientTraffic, DutyCycle};
 use super::limiter::MoveSlot;
 use super::prefetch::Prefetcher;
 use crate::NodeContext;
+use crate::replica::group_client::get_shards_data;
 use crate::replica::reconciler::ActionError;
 
 /// The chunk size until the link has proved fast. On a slow link, larger chunks would delay other calls.
@@ -247,7 +248,7 @@ impl MoveTarget {
     ) -> impl Future<Output = Result<GetShardsDataResponse, ActionError>> + Send + use<> {
         let peers = self.context.peers.clone();
         let config = ConfigNum(request.config).previous();
-        async move { peers.call(from, config, |peer| peer.get_shards_data(request.clone())).await }
+        async move { peers.call(from, config, |peer| get_shards_data(peer, request.clone())).await }
     }
 
     // Awaits `future`, but stops early if a later config returns the shard to the source. The source
@@ -323,8 +324,7 @@ impl MoveTarget {
         // A recovery from that node alone would then lose the whole shard.
         self.group.wait_replicated(REPLICATION_WAIT_MAX).await;
         let request = DeleteShardsDataRequest { gid: from.get(), shard: shard.get(), config: config.get() };
-        let response =
-            self.context.peers.call(from, config.previous(), |peer| peer.delete_shards_data(request)).await?;
+        let response = self.context.peers.call(from, config.previous(), |peer| peer.call(request)).await?;
         match response.code() {
             Code::Ok => Ok(Outcome::SourceDeleted),
             code => Err(ActionError(format!("group {from} replied {code:?}: {}", response.message))),
