@@ -31,6 +31,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     for message in ["AttemptId", "IntentId", "Compensation", "Holder"] {
         config.message_attribute(message, "#[derive(PartialOrd, Ord)]");
     }
+    derive_status_json(&mut config);
 
     let mut requests = Vec::new();
     for mut file in protox::compile(FILES, DIRECTORIES)?.file {
@@ -56,6 +57,26 @@ fn main() -> Result<(), Box<dyn Error>> {
         std::fs::write(out.join(module.to_file_name_or("_")), code)?;
     }
     Ok(())
+}
+
+/// Derives `Serialize` for the parts of a node's status that `flotilla status --json` shows.
+fn derive_status_json(config: &mut Config) {
+    let shown = "DiskStatus ScrubStatus ReplicaStatus MemberStatus MoveProgress GroupStatus ShardStatus \
+                 MoveStatus IntentStatus";
+    let omitted = "ReplicaStatus.diverged ReplicaStatus.mismatch ReplicaStatus.controller_time_ms \
+                   ReplicaStatus.open_id ReplicaStatus.stall ReplicaStatus.stalled_ms MemberStatus.reverted \
+                   MemberStatus.delay_ms GroupStatus.freezes GroupStatus.fenced ShardStatus.collection_pages";
+    for message in shown.split(' ') {
+        config.message_attribute(format!(".flotilla.kv.v1.{message}"), "#[derive(serde::Serialize)]");
+    }
+    for field in omitted.split(' ') {
+        config.field_attribute(field, "#[serde(skip)]");
+    }
+    config.field_attribute("MemberStatus.address", r#"#[serde(rename = "peer_address")]"#);
+    config.field_attribute(
+        "ShardStatus.phase",
+        r#"#[serde(serialize_with = "crate::kv::status::serialize_phase")]"#,
+    );
 }
 
 /// Gives the fields that are [`ALWAYS_PRESENT`] the label `required`, for which proto3 has no syntax.

@@ -12,7 +12,6 @@ use flotilla_proto::kv_v1::{ReplicaStatus, ShardPhase};
 
 use crate::GlobalArgs;
 use crate::probe;
-use crate::status::phase_name;
 
 const ATTEMPTS_MAX: u32 = 20;
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(250);
@@ -51,7 +50,7 @@ fn problems_in(view: &probe::ClusterView) -> Vec<String> {
             if shard.phase() == ShardPhase::Serving {
                 served.entry(shard.shard).or_default().insert(gid);
             } else {
-                let phase = phase_name(shard.phase()).to_lowercase();
+                let phase = shard.phase().as_str_name().to_lowercase();
                 problems.push(format!("group {gid} still has shard {} in phase {phase}", shard.shard));
             }
         }

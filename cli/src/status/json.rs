@@ -1,11 +1,11 @@
 //! The output of `flotilla status --json`. Fields of `GetStatus` keep their names from `node_status.proto`.
+//!
+//! Its nested messages derive `Serialize`, and `proto/messages/build.rs` lists the fields that they omit.
 
 use std::collections::BTreeMap;
 
 use flotilla_admin::health::{ClusterView, Health, ProbedNode};
-use flotilla_proto::kv_v1::{
-    GetStatusResponse, GroupStatus, MemberStatus, MoveProgress, MoveStatus, ReplicaStatus, ShardStatus,
-};
+use flotilla_proto::kv_v1::{GetStatusResponse, MoveProgress};
 use serde_json::{Value, json};
 
 use crate::ctl::show;
@@ -42,7 +42,7 @@ pub fn render(view: &ClusterView, health: &Health) -> Value {
 }
 
 fn finished_move(gid: u64, shard_move: &MoveProgress) -> Value {
-    let mut value = move_progress(shard_move);
+    let mut value = json!(shard_move);
     value["to"] = json!(gid);
     value
 }
@@ -78,108 +78,10 @@ fn node_status(status: &GetStatusResponse, address: &str) -> Value {
         "certificate_expires_ms": status.certificate_expires_ms,
         "ca_expires_ms": status.ca_expires_ms,
         "memory_bytes": status.memory_bytes,
-        "disk_status": status.disk_status.as_ref().map(super::disks::json),
+        "disk_status": status.disk_status,
         "storage_bytes": status.storage_bytes,
         "config": status.config,
         "revision": status.revision,
-        "replicas": status.replicas.iter().map(replica).collect::<Vec<_>>(),
-    })
-}
-
-fn replica(status: &ReplicaStatus) -> Value {
-    json!({
-        "gid": status.gid,
-        "incarnation": status.incarnation,
-        "member": status.member,
-        "role": status.role,
-        "has_quorum": status.has_quorum,
-        "quorum_missing_ms": status.quorum_missing_ms,
-        "hibernating": status.hibernating,
-        "change_ms": status.change_ms,
-        "term": status.term,
-        "leader_member": status.leader_member,
-        "leader_node": status.leader_node,
-        "applied": status.applied,
-        "committed": status.committed,
-        "last_log": status.last_log,
-        "snapshot": status.snapshot,
-        "purged": status.purged,
-        "storage_bytes": status.storage_bytes,
-        "members": status.members.iter().map(member).collect::<Vec<_>>(),
-        "group": status.group.as_ref().map(group),
-        "last_error": status.last_error,
-        "moves": status.moves.iter().map(move_progress).collect::<Vec<_>>(),
-    })
-}
-
-fn member(status: &MemberStatus) -> Value {
-    json!({
-        "member": status.member,
-        "node": status.node,
-        "peer_address": status.address,
-        "voter": status.voter,
-        "silent_ms": status.silent_ms,
-        "lag": status.lag,
-    })
-}
-
-fn group(status: &GroupStatus) -> Value {
-    json!({
-        "config": status.config,
-        "settled": status.settled,
-        "pending_source_gcs": status.pending_source_gcs,
-        "shards": status.shards.iter().map(shard).collect::<Vec<_>>(),
-    })
-}
-
-fn shard(status: &ShardStatus) -> Value {
-    json!({
-        "shard": status.shard,
-        "phase": super::phase_name(status.phase()),
-        "config": status.config,
-        "keys": status.keys,
-        "bytes": status.bytes,
-        "sessions": status.sessions,
-        "time_ms": status.time_ms,
-        "id_time_ms": status.id_time_ms,
-        "version": status.version,
-        "moving": status.moving.as_ref().map(move_status),
-        "intents": status.intents,
-        "oldest_intent": status.oldest_intent.map(|intent| {
-            json!({ "primary": intent.primary, "prepared_at_ms": intent.prepared_at_ms, "keys": intent.keys })
-        }),
-        "decisions": status.decisions,
-        "feed_events": status.feed_events,
-    })
-}
-
-fn move_status(status: &MoveStatus) -> Value {
-    json!({
-        "peer": status.peer,
-        "config": status.config,
-        "bytes_done": status.bytes_done,
-        "bytes_remaining": status.bytes_remaining,
-        "step": status.step,
-    })
-}
-
-fn move_progress(status: &MoveProgress) -> Value {
-    json!({
-        "shard": status.shard,
-        "config": status.config,
-        "bytes": status.bytes,
-        "bytes_per_second": status.bytes_per_second,
-        "retries": status.retries,
-        "failing_ms": status.failing_ms,
-        "last_error": status.last_error,
-        "pause_ms": status.pause_ms,
-        "from": status.from,
-        "bytes_remaining": status.bytes_remaining,
-        "step": status.step,
-        "eta_ms": status.eta_ms,
-        "started_ms": status.started_ms,
-        "elapsed_ms": status.elapsed_ms,
-        "finished": status.finished,
-        "throttled_ms": status.throttled_ms,
+        "replicas": status.replicas,
     })
 }

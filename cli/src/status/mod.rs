@@ -7,7 +7,7 @@ mod text;
 
 use anyhow::Result;
 use flotilla_admin::health::{ClusterView, assess};
-use flotilla_proto::kv_v1::{MoveProgress, ShardPhase};
+use flotilla_proto::kv_v1::MoveProgress;
 
 use crate::GlobalArgs;
 use crate::{exit, output, probe};
@@ -34,16 +34,4 @@ fn finished_moves(view: &ClusterView) -> Vec<(u64, &MoveProgress)> {
     let mut ended: Vec<_> = moves.filter(|(_, shard_move)| shard_move.finished).collect();
     ended.sort_by_key(|(gid, shard_move)| (shard_move.started_ms, shard_move.config, *gid, shard_move.shard));
     ended
-}
-
-/// Returns the name of `phase` as in `kv.proto`.
-pub fn phase_name(phase: ShardPhase) -> &'static str {
-    match phase {
-        ShardPhase::Absent => "ABSENT",
-        ShardPhase::Pulling => "PULLING",
-        ShardPhase::Gcing => "GCING",
-        ShardPhase::Serving => "SERVING",
-        ShardPhase::BePulling => "BE_PULLING",
-        ShardPhase::Sealed => "SEALED",
-    }
 }

@@ -18,6 +18,7 @@ mod query;
 pub mod recovery;
 mod reply;
 pub mod restore;
+pub(crate) mod status;
 mod transfer;
 pub mod txn;
 mod value_type;
