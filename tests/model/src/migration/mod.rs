@@ -31,8 +31,8 @@
 //!   or lost.
 //! - [`properties`], [`mutation`]: the properties, and the deliberate bugs that must violate them.
 //!
-//! Every step increases [`MigrationState::progress`], so every execution is finite. A replaced owner needs no
-//! state of its own, because every message that it could send is already in the network.
+//! A replaced owner needs no state of its own, because every message that it could send is already in the
+//! network.
 //!
 //! Not modelled: restores, several files per group, multipart uploads and ETags, paused moves, forgetting
 //! jobs, and timeouts.

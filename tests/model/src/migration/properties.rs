@@ -2,11 +2,11 @@
 //! must fail.
 
 use flotilla_cloud_migration::{Job, JobState};
-use stateright::Property;
 
 use super::MigrationModel;
 use super::group::id_bit;
 use super::state::MigrationState;
+use crate::search::Property;
 
 /// A job never leaves a terminal state, not even for another terminal state.
 pub const TERMINAL_STATE_IS_FINAL: &str = "terminal state is final";
@@ -33,7 +33,7 @@ pub const SINGLE_ACTIVE_JOB: &str = "single active job";
 /// A frozen group applies no write.
 pub const FROZEN_IS_READ_ONLY: &str = "frozen is read-only";
 /// Every job eventually ends and completes its compensations. The check is that a retried step is enabled
-/// while work is pending. That suffices because the state graph is acyclic, which every step asserts.
+/// while work is pending. That suffices because the state graph is acyclic, which the search checks.
 pub const JOB_TERMINATES: &str = "job terminates";
 /// Coverage: some execution completes a job.
 pub const JOB_DONE: &str = "job done";

@@ -7,7 +7,7 @@ use flotilla_cloud_migration::{Job, JobState};
 
 use super::command::JobCommand;
 use super::group::{GroupState, id_bit};
-use super::job_store::{MemJobStore, gid};
+use super::job_store::MemJobStore;
 use super::senders::{freeze_id, is_freeze_intact};
 use super::{GROUPS, MigrationModel};
 
@@ -143,59 +143,4 @@ impl MigrationState {
             }
         }
     }
-
-    /// Returns a measure that every step increases, which proves that the state graph is acyclic.
-    pub fn progress(&self) -> u64 {
-        let jobs: u64 = self.job_store.jobs.values().map(|job| job_progress(job, &self.job_store)).sum();
-        let checkpoints: u64 = self
-            .checkpoints
-            .values()
-            .map(|checkpoint| 2 * u64::from(checkpoint.lost) + u64::from(checkpoint.counter.is_some()))
-            .sum();
-        let groups: u64 =
-            self.groups.iter().map(|group| group_progress(group, self.job_store.last_freeze_id)).sum();
-        let crashed = self.crashed.len() as u64;
-        jobs + checkpoints
-            + groups
-            + crashed
-            + self.manifests.len() as u64
-            + 2 * self.cleaned_up.len() as u64
-            + self.job_store.last_job_id
-    }
-}
-
-// Some steps decrease a term, for example by taking a new lease or adding compensations. The weights ensure
-// that such a step increases another term by more.
-fn job_progress(job: &Job, job_store: &MemJobStore) -> u64 {
-    let as_int = |set: bool| u64::from(set);
-    let group = |group_index: usize| {
-        let group = job.group(gid(group_index)).cloned().unwrap_or_default();
-        let known = as_int(group.ack.is_some())
-            + as_int(group.freeze_verified)
-            + as_int(group.pinned)
-            + u64::from(group.assignment) * 4;
-        known
-            + group.lost_nodes.len() as u64 * 8
-            + u64::from(group.files_planned + group.files_dumped + group.files_done)
-    };
-    let freeze = job.freeze.unwrap_or_default();
-    let freeze = as_int(freeze.id > 0) + as_int(freeze.complete_ms > 0) + as_int(freeze.ended_ms > 0) * 100;
-    let released = job.owner.is_some_and(|owner| !owner.leased);
-    job.state() as u64 * 1000
-        + job.epoch() * 40
-        + as_int(released) * 20
-        + freeze
-        + (0..GROUPS).map(group).sum::<u64>()
-        + job_store.files.len() as u64
-        - job.compensations.len() as u64
-}
-
-fn group_progress(group: &GroupState, freezes: u64) -> u64 {
-    let freeze = |freeze| match (group.has_freeze(freeze), freeze <= group.thawed_up_to) {
-        (true, _) => 1,
-        (false, true) => 2,
-        (false, false) => 0,
-    };
-    let frozen: u64 = (1..=freezes).map(freeze).sum();
-    u64::from(group.counter + group.refused) * 2 + u64::from(group.in_flight) + frozen
 }

@@ -1,7 +1,6 @@
-//! The stateright [`Model`] implementation: the enabled steps and their effects.
+//! The [`Model`] implementation: the enabled steps and their effects.
 
 use flotilla_cloud_migration::Job;
-use stateright::{Model, Property};
 
 use super::command::{JobCommand, JobCommandKind, can_still_apply};
 use super::group::id_bit;
@@ -9,6 +8,7 @@ use super::mutation::MigrationMutation;
 use super::properties;
 use super::state::{Checkpoint, Message, MigrationState};
 use super::{GROUPS, MigrationModel};
+use crate::search::{Model, Property};
 
 /// A transition of the model.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -37,13 +37,14 @@ pub enum MigrationStep {
 
 impl Model for MigrationModel {
     type State = MigrationState;
-    type Action = MigrationStep;
+    type Step = MigrationStep;
 
-    fn init_states(&self) -> Vec<MigrationState> {
-        vec![MigrationState::initial(self)]
+    fn initial_state(&self) -> MigrationState {
+        MigrationState::initial(self)
     }
 
-    fn actions(&self, state: &MigrationState, steps: &mut Vec<MigrationStep>) {
+    fn steps(&self, state: &MigrationState) -> Vec<MigrationStep> {
+        let mut steps = Vec::new();
         for group in 0..GROUPS {
             steps.extend([MigrationStep::AdmitWrite(group), MigrationStep::ApplyWrite(group)]);
             if self.allow_lease_expiry {
@@ -57,13 +58,14 @@ impl Model for MigrationModel {
             steps.push(MigrationStep::Start);
         }
         for (id, job) in &state.job_store.jobs {
-            self.push_job_steps(*id, job, state, steps);
+            self.push_job_steps(*id, job, state, &mut steps);
         }
         steps.extend(state.in_flight.iter().copied().map(MigrationStep::Deliver));
+        steps
     }
 
-    fn next_state(&self, last: &MigrationState, step: MigrationStep) -> Option<MigrationState> {
-        let mut next = self.apply_step(last, &step)?;
+    fn next_state(&self, last: &MigrationState, step: &MigrationStep) -> Option<MigrationState> {
+        let mut next = self.apply_step(last, step)?;
         next.update_oracle(last);
         let outgoing = self.outgoing_messages(&next);
         next.in_flight.extend(outgoing);
@@ -85,10 +87,6 @@ impl Model for MigrationModel {
                 Message::CleanUp(job_id) => !cleaned_up.contains(&job_id),
             };
             next.in_flight = next.in_flight.iter().filter(|message| has_effect(message)).copied().collect();
-            assert!(
-                next.progress() > last.progress(),
-                "step made no progress: {step:?}\n{last:#?}\n{next:#?}"
-            );
         }
         Some(next)
     }
@@ -225,9 +223,8 @@ impl MigrationModel {
     /// Returns whether a retried step would change the state.
     pub(super) fn can_make_progress(&self, state: &MigrationState) -> bool {
         let outgoing = self.outgoing_messages(state);
-        let mut steps = Vec::new();
-        self.actions(state, &mut steps);
-        let mut retried = steps.into_iter().filter(|step| self.is_retried(state, step, &outgoing));
-        retried.any(|step| self.apply_step(state, &step).is_some())
+        let mut retried =
+            self.steps(state).into_iter().filter(|step| self.is_retried(state, step, &outgoing));
+        retried.any(|step| self.apply_step(state, &step).is_some_and(|next| next != *state))
     }
 }

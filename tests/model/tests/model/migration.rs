@@ -1,38 +1,22 @@
 //! The cloud migration model: bounds within which all properties hold, and mutations that must violate one.
 
-use std::collections::BTreeSet;
-
 use flotilla_cloud_migration::FreezeUntil;
 use flotilla_model::migration::{MigrationModel, MigrationMutation};
-use stateright::{Checker, HasDiscoveries, Model};
+use flotilla_model::search::find_violation;
 
-/// Explores the whole state space and asserts that all properties hold and that it has at least `states_min`
-/// states.
-fn assert_holds(model: MigrationModel, states_min: usize) {
-    let checker = model.checker().threads(2).spawn_bfs().join();
-    println!("{} states, maximum depth {}", checker.unique_state_count(), checker.max_depth());
-    checker.assert_properties();
-    assert!(checker.unique_state_count() >= states_min, "only {} states", checker.unique_state_count());
-}
+use crate::assert_holds;
 
 /// Asserts that `mutations` together violate `property`, and prints the counterexample.
 fn assert_violates(mutations: &[MigrationMutation], property: &'static str, model: MigrationModel) {
-    let finish_condition = HasDiscoveries::AnyOf(BTreeSet::from([property]));
     let model = MigrationModel { mutations: mutations.to_vec(), ..model };
-    // Search depth first, because some violations need a job that runs to completion.
-    let checker = model.checker().finish_when(finish_condition).spawn_dfs().join();
-    let path =
-        checker.discovery(property).unwrap_or_else(|| panic!("{mutations:?} did not violate \"{property}\""));
-    println!("{mutations:?} violates \"{property}\" ({} states)", checker.unique_state_count());
-    path.into_actions().iter().for_each(|step| println!("  {step:?}"));
+    let violation = find_violation(&model, property);
+    let violation = violation.unwrap_or_else(|| panic!("{mutations:?} did not violate \"{property}\""));
+    println!("{violation}");
 }
 
 /// Asserts that all properties still hold with `mutation`, because another guard covers the removed one.
 fn assert_guard_redundant(mutation: MigrationMutation, model: MigrationModel) {
-    let checker =
-        MigrationModel { mutations: vec![mutation], ..model }.checker().threads(2).spawn_bfs().join();
-    println!("{mutation:?}: {} states", checker.unique_state_count());
-    checker.assert_properties();
+    assert_holds(MigrationModel { mutations: vec![mutation], ..model }, 1);
 }
 
 /// Returns the smallest bounds: one job, one owner, no writes and no faults.
