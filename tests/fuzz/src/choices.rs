@@ -57,15 +57,3 @@ impl<'a> Choices<'a> {
         })
     }
 }
-
-/// Encodes frames in the format that [`Choices::split_frames`] reads.
-pub fn join_frames(frames: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec<u8> {
-    let mut joined = Vec::new();
-    for frame in frames {
-        let frame = frame.as_ref();
-        let length = u16::try_from(frame.len()).expect("a seed frame is shorter than 64 KiB");
-        joined.extend_from_slice(&length.to_le_bytes());
-        joined.extend_from_slice(frame);
-    }
-    joined
-}

@@ -35,7 +35,7 @@ fn read_file(bytes: &[u8]) -> Option<(FileHeader, Vec<Row>, FileSummary)> {
 }
 
 /// Encodes a dump file with these rows, which must be sorted.
-pub fn write_file(header: &FileHeader, rows: &[Row]) -> Vec<u8> {
+fn write_file(header: &FileHeader, rows: &[Row]) -> Vec<u8> {
     let mut writer = DumpWriter::new(Vec::new(), "fuzzed", header.clone()).expect("write the header");
     for row in rows {
         writer.push(row.as_ref()).expect("the rows are sorted");

@@ -2,7 +2,8 @@
 //! bug.
 //!
 //! This crate's tests replay `corpus/` through the targets. The libFuzzer entry point that searches for new
-//! inputs (`make fuzz`) is in `examples/`, and [`seeds`] builds the initial corpus.
+//! inputs (`make fuzz`) is in `examples/`. The corpus has well-formed messages and commands that a fuzzer
+//! would be unlikely to find by chance, and the inputs that have found bugs.
 //!
 //! | target | input |
 //! |---|---|
@@ -36,7 +37,6 @@ pub mod kv;
 pub mod redis;
 pub mod rows;
 pub mod schedule;
-pub mod seeds;
 pub mod settings;
 pub mod text;
 pub mod topology;

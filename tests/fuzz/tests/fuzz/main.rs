@@ -162,18 +162,8 @@ fn failing_target_is_reported_with_its_input() {
     replay("wire", |_| panic!("an injected failure"), 0);
 }
 
-/// Checks that the corpus contains the current seeds. Set `UPDATE_CORPUS=1` to rewrite them.
 #[test]
-fn corpus_contains_examples_and_fits_size_limit() {
-    for (nth, (target, example)) in fuzz::seeds::all().into_iter().enumerate() {
-        let path = corpus_dir().join(target).join(format!("example-{nth:02}"));
-        if std::env::var_os("UPDATE_CORPUS").is_some() {
-            fs::create_dir_all(path.parent().expect("a parent directory")).expect("create the directory");
-            fs::write(&path, &example).expect("write the seed");
-        }
-        let stored = fs::read(&path).unwrap_or_default();
-        assert!(stored == example, "{} is out of date: rerun with UPDATE_CORPUS=1", path.display());
-    }
+fn corpus_fits_size_limit() {
     let inputs = list_dir(&corpus_dir()).into_iter().flat_map(|dir| list_dir(&dir));
     let bytes: u64 = inputs.map(|path| path.metadata().expect("stat a corpus file").len()).sum();
     assert!(
