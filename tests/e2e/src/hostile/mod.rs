@@ -1,7 +1,7 @@
 //! Tools for sending a node traffic that no client library would produce.
 //!
 //! * [`h2`] writes valid or invalid HTTP/2 frames over raw TCP.
-//! * [`samples`] has a valid request for every gRPC method, and mutates them.
+//! * [`samples`] builds random requests for every gRPC method, and mutates them.
 //! * [`well_behaved`] runs a normal client during an attack and records its latencies.
 
 pub mod h2;

@@ -7,8 +7,10 @@ use std::time::Duration;
 
 use flotilla_e2e::cluster::limiter::{self, Weight};
 use flotilla_e2e::hostile::h2::{self, RawConnection};
-use flotilla_e2e::hostile::samples::{self, SampleRequest};
-use flotilla_proto::ctrl_v1::{GroupLoadReport, ReportLoadsRequest, ShardLoad};
+use flotilla_e2e::hostile::samples::{self, Method};
+use flotilla_proto::ctrl_v1::{GroupLoadReport, NodeHeartbeatRequest, ReportLoadsRequest, ShardLoad};
+use flotilla_proto::kv_v1::{CommandStreamRequest, TxnStepsRequest};
+use flotilla_proto::raft_v1::Appends;
 use flotilla_test_support::rpc_methods;
 use flotilla_types::Wire;
 use futures::future::join_all;
@@ -26,9 +28,24 @@ const STREAMS_PER_CONNECTION: usize = 20;
 
 #[test]
 fn every_method_has_a_sample_request() {
-    let sampled: BTreeSet<String> = samples::requests().into_iter().map(|sample| sample.path).collect();
+    let sampled: BTreeSet<String> = samples::methods().iter().map(|method| method.path.clone()).collect();
     let served: BTreeSet<String> = rpc_methods::methods().into_iter().map(|method| method.path).collect();
     assert_eq!(sampled, served, "the samples must cover exactly the methods in the .proto files");
+}
+
+#[test]
+fn sample_requests_decode() {
+    fn assert_decodes<T: Wire>(name: &str) {
+        let method = samples::methods().iter().find(|method| method.path.ends_with(name)).expect("a method");
+        for seed in 0..100 {
+            let request = method.request(&mut StdRng::seed_from_u64(seed));
+            assert!(T::decode_from(request.into()).is_ok(), "{name}, seed {seed}");
+        }
+    }
+    assert_decodes::<CommandStreamRequest>("/CommandStream");
+    assert_decodes::<TxnStepsRequest>("/Steps");
+    assert_decodes::<NodeHeartbeatRequest>("/NodeHeartbeat");
+    assert_decodes::<Appends>("/StreamAppends");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -43,18 +60,18 @@ async fn node_survives_malformed_grpc_calls() {
         fixture.attack("wrong message lengths", wrong_message_lengths(address)).await;
         fixture.attack("compression bombs", compression_bombs(address)).await;
     }
-    for sample in samples::requests() {
+    for method in samples::methods() {
         // Send each request to the relevant leader. Any other node would just redirect it.
         let is_controller_method =
-            ["/flotilla.ctrl.", "/flotilla.migration."].iter().any(|prefix| sample.path.starts_with(prefix));
+            ["/flotilla.ctrl.", "/flotilla.migration."].iter().any(|prefix| method.path.starts_with(prefix));
         let node = if is_controller_method { fixture.controller } else { fixture.node };
         let spec = fixture.cluster.node(node).spec();
         // The peer port serves every method except the gateway's.
-        let (address, other_port) = match sample.path.starts_with("/flotilla.v1.") {
+        let (address, other_port) = match method.path.starts_with("/flotilla.v1.") {
             true => (&spec.listen, &spec.peer_listen),
             false => (&spec.peer_listen, &spec.listen),
         };
-        fixture.attack(&sample.path, fuzz_method(address, other_port, &sample)).await;
+        fixture.attack(&method.path, fuzz_method(address, other_port, method)).await;
     }
     let controller = fixture.cluster.peer_address(fixture.controller);
     fixture.attack("bogus load reports", bogus_load_reports(&controller)).await;
@@ -208,24 +225,25 @@ async fn bogus_load_reports(address: &str) {
 }
 
 /// Sends the mutations to `address`, and a few more to `other_port`, which may not serve the method.
-async fn fuzz_method(address: &str, other_port: &str, sample: &SampleRequest) {
+async fn fuzz_method(address: &str, other_port: &str, method: &Method) {
     let addresses = std::iter::repeat_n(address, MUTATIONS_PER_METHOD / STREAMS_PER_CONNECTION);
     let connections = addresses
         .chain([other_port; 2])
         .zip(0..)
-        .map(|(address, seed)| send_mutations(address, sample, seed));
+        .map(|(address, seed)| send_mutations(address, method, seed));
     let received_bytes: usize = join_all(connections).await.into_iter().sum();
-    assert!(received_bytes > 0, "{}: no request got a response", sample.path);
+    assert!(received_bytes > 0, "{}: no request got a response", method.path);
 }
 
-async fn send_mutations(address: &str, sample: &SampleRequest, seed: u64) -> usize {
+async fn send_mutations(address: &str, method: &Method, seed: u64) -> usize {
     let mut rng = StdRng::seed_from_u64(seed);
-    let headers = h2::grpc_headers(&sample.path, &[]);
+    let headers = h2::grpc_headers(&method.path, &[]);
     let mut connection = RawConnection::handshake(address, &[]).await;
     for stream in (1..).step_by(2).take(STREAMS_PER_CONNECTION) {
+        let request = method.request(&mut rng);
         // Half of the streams start with a valid message before the mutated one.
-        let mut body = if rng.random() { h2::valid_grpc_message(&sample.body) } else { Vec::new() };
-        body.extend(h2::valid_grpc_message(&samples::mutate(&sample.body, &mut rng)));
+        let mut body = if rng.random() { h2::valid_grpc_message(&request) } else { Vec::new() };
+        body.extend(h2::valid_grpc_message(&samples::mutate(&request, &mut rng)));
         let after =
             if rng.random_range(0..4) > 0 { h2::AfterBody::EndStream } else { h2::AfterBody::KeepOpen };
         connection.send_request(stream, &headers, &body, after).await;
