@@ -1,7 +1,7 @@
 // Draws the charts of a report from its embedded JSON (`ChartData` in src/report/mod.rs). Times are in milliseconds.
 // Text from the history is untrusted, so it is only inserted as text, never as markup.
 //
-//   Sections: helpers, shared time axis, traffic (uPlot), timeline (SVG), counterexamples, sequence diagram.
+//   Sections: helpers, timeline, counterexamples.
 "use strict";
 (() => {
   const root = document.documentElement;
@@ -28,16 +28,12 @@
   const rect = (x, y, width, height, attributes) => svg("rect", { x, y, width: Math.max(width, 0), height, ...attributes });
   const line = (x1, y1, x2, y2, attributes) => svg("line", { x1, y1, x2, y2, ...attributes });
   const text = (x, y, content, attributes) => svg("text", { x, y, ...attributes }, content);
-  const css = (name) => getComputedStyle(root).getPropertyValue(name).trim();
   const color = (gid) => `var(--g${gid === 0 ? 0 : 1 + (gid - 1) % 8})`;
   const group = (gid) => (gid === 0 ? "controller" : `group ${gid}`);
   const swatch = (background, caption, kind) =>
     el("span", { class: "key" }, el("i", { class: kind, style: `background:${background};border-color:${background}` }), caption);
 
-  function time(ms, digits = 3) {
-    if (ms === null || ms === undefined) return "never";
-    return `${(ms / 1000).toFixed(digits)} s`;
-  }
+  const time = (ms) => `${(ms / 1000).toFixed(3)} s`;
   function length(ms) {
     return ms < 1 ? `${Math.round(ms * 1000)} µs` : ms < 1000 ? `${ms < 10 ? ms.toFixed(1) : Math.round(ms)} ms` : `${(ms / 1000).toFixed(2)} s`;
   }
@@ -70,35 +66,22 @@
   }
   document.addEventListener("pointermove", (event) => showTip(event, event.target.tip));
 
-  const copy = document.getElementById("copy");
-  if (copy && navigator.clipboard) {
-    copy.hidden = false;
-    copy.addEventListener("click", () => navigator.clipboard.writeText(document.getElementById("command").textContent));
-  }
-
-  // ---- the time axis, shared by all charts -------------------------------------------------------------------------
+  // ---- timeline ----------------------------------------------------------------------------------------------------
 
   const whole = { from: 0, to: Math.max(data.span, 1) };
   const range = { ...whole };
-  const charts = [];
+  const place = el("div", { id: "timeline" });
+  const plotWidth = () => Math.max(place.clientWidth - GUTTER - MARGIN, 50);
   function zoom(from, to) {
     const least = Math.max(whole.to / 1e5, 0.05);
     range.from = Math.max(whole.from, Math.min(from, to - least));
     range.to = Math.min(whole.to, Math.max(to, range.from + least));
-    charts.forEach((part) => part.redraw());
+    drawTimeline();
   }
-  // Moves the cursor of every chart but `except` to time `at`, or hides it if `at` is null.
-  const point = (at, except) => charts.forEach((part) => part !== except && part.point(at));
 
-  const ANNOTATION_KINDS = [
-    { kind: "election", name: "elections", color: "--g4" },
-    { kind: "move", name: "moves, joins, leaves", color: "--g3" },
-    { kind: "other", name: "other events", color: "--grey" },
-  ];
-  for (const annotation of data.annotations) annotation.kind = ANNOTATION_KINDS.findIndex(({ kind }) => kind === annotation.kind);
   const describeAnnotation = (annotation) => [
     `${time(annotation.at)}: ${annotation.name.replaceAll("_", " ")}`,
-    [annotation.gid !== undefined && group(annotation.gid), annotation.node !== undefined && `node ${annotation.node}`, annotation.shard !== undefined && `shard ${annotation.shard}`].filter(Boolean).join(", "),
+    [annotation.gid !== null && group(annotation.gid), annotation.node !== null && `node ${annotation.node}`, annotation.shard !== null && `shard ${annotation.shard}`].filter(Boolean).join(", "),
     annotation.detail,
   ].filter(Boolean).join("\n");
   const describeFault = (fault) => [
@@ -107,155 +90,37 @@
     fault.evidence ? `evidence: ${fault.evidence}` : "no evidence that it took effect",
   ].filter(Boolean).join("\n");
 
-  // ---- throughput and latency (uPlot) -----------------------------------------------------------------------------
-
-  function bands(plot) {
-    const { ctx, bbox } = plot;
-    const x = (ms) => plot.valToPos(ms, "x", true);
-    ctx.save();
-    ctx.beginPath();
-    ctx.rect(bbox.left, bbox.top, bbox.width, bbox.height);
-    ctx.clip();
-    for (const fault of data.faults) {
-      const from = x(fault.at), to = fault.until === null ? from + 2 : x(fault.until);
-      ctx.globalAlpha = 0.13;
-      ctx.fillStyle = css(`--${fault.effect}`);
-      ctx.fillRect(from, bbox.top, Math.max(to - from, 1), bbox.height);
-    }
-    ctx.globalAlpha = 0.75;
-    for (const annotation of data.annotations) {
-      if (annotation.kind > 1) continue;
-      ctx.fillStyle = css(ANNOTATION_KINDS[annotation.kind].color);
-      ctx.fillRect(x(annotation.at) - devicePixelRatio, bbox.top, 2 * devicePixelRatio, 9 * devicePixelRatio);
-    }
-    vertical(ctx, bbox, data.violations.map(x), "--red");
-    if (data.healed !== null) vertical(ctx, bbox, [x(data.healed)], "--green");
-    ctx.restore();
-  }
-  function vertical(ctx, bbox, places, name) {
-    ctx.globalAlpha = 0.9;
-    ctx.fillStyle = css(name);
-    for (const x of places) ctx.fillRect(x, bbox.top, Math.max(1, devicePixelRatio), bbox.height);
-  }
-
-  function chart(place, height, series, values, scale, labels) {
-    const part = { place };
-    const soft = css("--soft"), faint = css("--line");
-    const axis = { stroke: soft, font: "11px system-ui, sans-serif", grid: { stroke: faint, width: 1 }, ticks: { stroke: faint, width: 1 } };
-    const options = {
-      width: place.clientWidth, height, padding: [6, MARGIN, 0, 0], legend: { show: false },
-      scales: { x: { time: false, range: () => [range.from, range.to] }, y: scale },
-      cursor: { y: false, drag: { x: true, y: false, setScale: false }, bind: { dblclick: () => () => zoom(whole.from, whole.to) } },
-      axes: [
-        { ...axis, size: 28, splits: (_, __, from, to) => ticks(from, to, 12).found, values: (_, found) => found.map((at) => formatTick(at, found.length > 1 ? found[1] - found[0] : 1000)) },
-        { ...axis, size: GUTTER, space: 26, ...labels },
-      ],
-      series: [{}, ...series],
-      hooks: {
-        drawAxes: [bands],
-        setSelect: [(plot) => { if (plot.select.width > 3) zoom(plot.posToVal(plot.select.left, "x"), plot.posToVal(plot.select.left + plot.select.width, "x")); plot.setSelect({ left: 0, top: 0, width: 0, height: 0 }, false); }],
-        setCursor: [(plot) => { if (part.quiet) return; const left = plot.cursor.left; point(left >= 0 ? plot.posToVal(left, "x") : null, part); }],
-        draw: [() => { place.dataset.points = values[1].filter((value) => value !== null).length; }],
-      },
-    };
-    part.plot = new uPlot(options, values, place);
-    part.plot.over.addEventListener("pointermove", () => { part.plot.over.tip = describeBucket(part.plot.cursor.idx); });
-    part.redraw = () => part.plot.batch(() => { part.plot.setSize({ width: place.clientWidth, height }); part.plot.setData(values); });
-    part.point = (at) => { part.quiet = true; part.plot.setCursor({ left: at === null ? -10 : part.plot.valToPos(at, "x"), top: 0 }, false); part.quiet = false; };
-    charts.push(part);
-  }
-
-  function decades(from, to) {
-    const found = [];
-    for (let power = Math.floor(Math.log10(from)); power <= Math.ceil(Math.log10(to)); power++) found.push(10 ** power);
-    return found.filter((value) => value >= from * 0.999 && value <= to * 1.001);
-  }
-  const formatDecade = (ms) => (ms < 0.9 ? `${Math.round(ms * 1000)} µs` : ms < 900 ? `${Math.round(ms)} ms` : `${Math.round(ms / 1000)} s`);
-
-  function describeBucket(at) {
-    const { traffic } = data;
-    if (at === null || at === undefined) return null;
-    const ms = (value) => (value === null ? "-" : length(value));
-    const from = traffic.at[at], to = from + traffic.width;
-    const here = data.faults.filter((fault) => fault.at <= to && (fault.until === null ? fault.at : fault.until) >= from);
-    return [
-      `${time(from)} to ${time(to)}`,
-      `${traffic.ok[at]} acknowledged, ${traffic.fail[at]} failed, ${traffic.unknown[at]} unknown per second`,
-      `latency p50 ${ms(traffic.p50[at])}, p99 ${ms(traffic.p99[at])}, max ${ms(traffic.max[at])}`,
-      ...here.slice(0, 6).map((fault) => `${fault.kind}${fault.nodes.length ? ` on ${fault.nodes.join(", ")}` : ""}`),
-      ...data.annotations.filter((annotation) => annotation.at >= from && annotation.at < to).slice(0, 6).map((annotation) => describeAnnotation(annotation).replaceAll("\n", " ")),
-    ].join("\n");
-  }
-
-  function title(parent, name, unit, ...keys) {
-    parent.append(el("div", { class: "bar chart-title" }, el("span", {}, el("b", {}, name), ` ${unit}`), ...keys));
-    return parent.appendChild(el("div", {}));
-  }
-
-  function traffic(parent) {
-    const { at, width, ok, fail, unknown, p50, p99, max } = data.traffic;
-    const middle = at.map((from) => from + width / 2);
-    const line = (name, extra) => ({ stroke: css(name), width: 1.5, points: { show: false }, ...extra });
-    const step = length(width);
-    const rates = title(parent, "Throughput", `operations per second, in buckets of ${step}`,
-      swatch("var(--read)", "acknowledged", "line"), swatch("var(--fail)", "failed", "line"), swatch("var(--unknown)", "outcome unknown", "line"));
-    chart(rates, 150, [line("--read", { fill: `${css("--read")}22` }), line("--fail"), line("--unknown")], [middle, ok, fail, unknown],
-      { range: (_, __, most) => [0, Math.max(most * 1.08, 1)] }, { values: (_, found) => found.map((value) => (Number.isInteger(value) ? String(value) : null)) });
-    const shown = (value) => (value === null ? null : Math.max(value, 0.001));
-    const latencies = title(parent, "Latency", `of acknowledged operations, log scale`,
-      swatch("var(--p50)", "p50", "line"), swatch("var(--p99)", "p99", "line"), swatch("var(--max)", "max", "line"));
-    chart(latencies, 150, [line("--max", { width: 1 }), line("--p99"), line("--p50")], [middle, max.map(shown), p99.map(shown), p50.map(shown)],
-      { distr: 3, log: 10 }, { splits: (_, __, from, to) => decades(from, to), filter: (_, found) => found, values: (_, found) => found.map(formatDecade) });
-  }
-
-  // ---- timeline (SVG) ----------------------------------------------------------------------------------------------
-
   const PATTERNS = { be_pulling: "M-2,2 l4,-4 M0,8 l8,-8 M6,10 l4,-4", sealed: "M0,0 l8,8 M8,0 l-8,8", gcing: "M2,2 h1 M6,6 h1" };
   const definitions = () => svg("defs", {}, ...Object.entries(PATTERNS).map(([name, d]) =>
     svg("pattern", { id: `p-${name}`, width: 8, height: 8, patternUnits: "userSpaceOnUse" }, svg("path", { d, stroke: "var(--card)", "stroke-width": name === "gcing" ? 1.6 : 1.3 }))));
   const PHASES = { serving: "serving", be_pulling: "serving, being pulled", sealed: "sealed for cutover", gcing: "serving, source deletion pending" };
-  const EFFECTS = { down: "down", paused: "paused", partitioned: "partitioned", degraded: "degraded" };
+  const EFFECTS = ["down", "paused", "partitioned", "degraded"];
 
-  function timeline(parent) {
-    const place = parent.appendChild(el("div", { id: "timeline" }));
-    const part = { redraw: () => drawTimeline(place, part), point: (at) => moveLine(place, part, at) };
-    charts.push(part);
+  function zoomOnDrag() {
+    const selection = el("div", { class: "selection" });
+    const xOf = (event) => event.clientX - place.getBoundingClientRect().left;
+    const timeAt = (x) => range.from + (range.to - range.from) * (x - GUTTER) / plotWidth();
+    let start = null;
     place.addEventListener("dblclick", () => zoom(whole.from, whole.to));
-    place.addEventListener("pointerdown", (event) => { part.dragFrom = timeAtPointer(place, event); event.preventDefault(); });
-    place.addEventListener("pointermove", (event) => { const at = timeAtPointer(place, event); point(at, null); drag(part, at); });
-    place.addEventListener("pointerleave", () => point(null, null));
+    place.addEventListener("pointerdown", (event) => { start = xOf(event); event.preventDefault(); });
+    place.addEventListener("pointermove", (event) => {
+      if (start === null) return;
+      selection.style.left = `${Math.min(start, xOf(event))}px`;
+      selection.style.width = `${Math.abs(xOf(event) - start)}px`;
+      place.append(selection);
+    });
     addEventListener("pointerup", (event) => {
-      const from = part.dragFrom, to = timeAtPointer(place, event, true);
-      part.dragFrom = null;
-      if (part.selection) part.selection.setAttribute("width", 0);
-      if (from !== null && from !== undefined && part.dragged) zoom(Math.min(from, to), Math.max(from, to));
-      part.dragged = false;
+      const end = xOf(event);
+      if (start !== null && Math.abs(end - start) > 3) zoom(timeAt(Math.min(start, end)), timeAt(Math.max(start, end)));
+      start = null;
+      selection.remove();
     });
   }
-  const plotWidth = (place) => Math.max(place.clientWidth - GUTTER - MARGIN, 50);
-  function timeAtPointer(place, event, clamped) {
-    const x = event.clientX - place.getBoundingClientRect().left - GUTTER;
-    if (!clamped && (x < 0 || x > plotWidth(place))) return null;
-    return range.from + (range.to - range.from) * Math.min(Math.max(x / plotWidth(place), 0), 1);
-  }
-  function drag(part, at) {
-    if (part.dragFrom === null || part.dragFrom === undefined || at === null || !part.selection) return;
-    const [a, b] = [part.dragFrom, at].map(part.x).sort((a, b) => a - b);
-    part.dragged = b - a > 3;
-    part.selection.setAttribute("x", a);
-    part.selection.setAttribute("width", b - a);
-  }
-  function moveLine(place, part, at) {
-    if (!part.cursor) return;
-    const x = at === null ? -9 : part.x(at);
-    part.cursor.setAttribute("x1", x);
-    part.cursor.setAttribute("x2", x);
-  }
 
-  function drawTimeline(place, part) {
-    const width = plotWidth(place), total = width + GUTTER + MARGIN;
-    part.x = (ms) => GUTTER + (ms - range.from) / (range.to - range.from) * width;
-    const canvas = { x: part.x, width, y: 4, annotations: svg("g", {}), body: svg("g", { "clip-path": "url(#plot)" }), labels: svg("g", {}), back: svg("g", { "clip-path": "url(#plot)" }) };
+  function drawTimeline() {
+    const width = plotWidth(), total = width + GUTTER + MARGIN;
+    const x = (ms) => GUTTER + (ms - range.from) / (range.to - range.from) * width;
+    const canvas = { x, width, y: 4, annotations: svg("g", {}), body: svg("g", { "clip-path": "url(#plot)" }), labels: svg("g", {}), back: svg("g", { "clip-path": "url(#plot)" }) };
     drawFaults(canvas);
     for (const track of data.timeline.nodes) drawNode(canvas, track);
     canvas.y += 8;
@@ -263,12 +128,10 @@
     const height = canvas.y + 4;
     drawBackground(canvas, height);
     const { step, found } = ticks(range.from, range.to, 12);
-    for (const at of found) canvas.labels.append(text(part.x(at), height + 14, formatTick(at, step), { class: "soft", "text-anchor": "middle" }));
-    part.cursor = line(-9, 0, -9, height, { stroke: "var(--soft)", "stroke-dasharray": "3 3", "pointer-events": "none" });
-    part.selection = rect(0, 0, 0, height, { fill: "#80808033", "pointer-events": "none" });
+    for (const at of found) canvas.labels.append(text(x(at), height + 14, formatTick(at, step), { class: "soft", "text-anchor": "middle" }));
     const clip = svg("clipPath", { id: "plot" }, rect(GUTTER, 0, width, height + 20));
     place.replaceChildren(svg("svg", { width: total, height: height + 20, role: "img", "aria-label": "timeline of nodes and shards" },
-      svg("defs", {}, clip), definitions(), canvas.back, canvas.body, svg("g", { "clip-path": "url(#plot)" }, canvas.annotations), canvas.labels, part.cursor, part.selection));
+      svg("defs", {}, clip), definitions(), canvas.back, canvas.body, svg("g", { "clip-path": "url(#plot)" }, canvas.annotations), canvas.labels));
   }
 
   // Draws the visible part of a time interval, widened if necessary so that it stays visible.
@@ -310,7 +173,7 @@
     for (const [from, to] of track.unresponsive) drawInterval(canvas, from, to, top, height - 1, { fill: "var(--unresponsive)", "fill-opacity": 0.55, "data-state": "unresponsive", tip: `node ${track.node} did not respond\n${span(from, to)}` });
     for (const [from, to, { effect, kind }] of track.states) {
       const solid = effect === "down";
-      const seen = drawInterval(canvas, from, to, top, height - 1, { fill: `var(--${effect})`, "fill-opacity": solid ? 0.85 : 0.3, stroke: `var(--${effect})`, "stroke-width": solid ? 0 : 1, "data-state": effect, tip: `node ${track.node} ${EFFECTS[effect]}: ${kind}\n${span(from, to)}` });
+      const seen = drawInterval(canvas, from, to, top, height - 1, { fill: `var(--${effect})`, "fill-opacity": solid ? 0.85 : 0.3, stroke: `var(--${effect})`, "stroke-width": solid ? 0 : 1, "data-state": effect, tip: `node ${track.node} ${effect}: ${kind}\n${span(from, to)}` });
       if (seen && seen.b - seen.a > kind.length * 6 + 6) canvas.body.append(text((seen.a + seen.b) / 2, top + height / 2 + 3, kind, { class: solid ? "inside" : "small", "text-anchor": "middle", "pointer-events": "none" }));
     }
     const annotations = data.annotations.filter((annotation) => annotation.node === track.node && annotation.at >= range.from && annotation.at <= range.to);
@@ -329,7 +192,7 @@
   function drawAnnotation(canvas, annotation, y, height) {
     const x = canvas.x(annotation.at);
     canvas.annotations.append(
-      line(x, y - 1, x, y + height + 1, { stroke: `var(${ANNOTATION_KINDS[annotation.kind].color})`, "stroke-width": annotation.kind === 2 ? 1 : 2, "data-annotation": annotation.name }),
+      line(x, y - 1, x, y + height + 1, { stroke: "var(--text)", "data-annotation": annotation.name }),
       rect(x - 3, y, 6, height, { fill: "transparent", tip: describeAnnotation(annotation) }));
   }
 
@@ -356,30 +219,28 @@
     if (data.healed !== null) canvas.annotations.append(line(canvas.x(data.healed), 0, canvas.x(data.healed), height, { stroke: "var(--green)", "stroke-width": 1.5, "data-healed": data.healed }));
   }
 
-  function run() {
+  function timeline() {
     const parent = document.getElementById("run");
     const bar = el("div", { class: "bar" }, "drag to zoom, double-click to reset", el("span", { class: "push" }));
     const button = (caption, act) => { const made = el("button", {}, caption); made.addEventListener("click", act); bar.append(made); };
     button("whole run", () => zoom(whole.from, whole.to));
     if (data.violations.length) button("around the first violation", () => zoom(data.violations[0] - whole.to / 40, data.violations[0] + whole.to / 80));
     if (data.healed !== null) button("after healing", () => zoom(data.healed, whole.to));
-    const effects = Object.entries(EFFECTS).filter(([effect]) => data.faults.some((fault) => fault.effect === effect));
-    const keys = el("div", { class: "bar" }, ...effects.map(([effect, caption]) => swatch(`var(--${effect})`, caption)), swatch("var(--unresponsive)", "unresponsive"),
-      ...ANNOTATION_KINDS.filter((_, kind) => data.annotations.some((annotation) => annotation.kind === kind)).map((kind) => swatch(`var(${kind.color})`, kind.name, "tick")),
+    const effects = EFFECTS.filter((effect) => data.faults.some((fault) => fault.effect === effect));
+    const keys = el("div", { class: "bar" }, ...[...effects, "unresponsive"].map((state) => swatch(`var(--${state})`, state)), swatch("var(--text)", "event", "tick"),
       data.violations.length ? swatch("var(--red)", "violation", "tick") : null, data.healed !== null ? swatch("var(--green)", "healed", "tick") : null);
     const card = el("div", { class: "card" }, bar, keys);
     parent.append(el("h2", {}, "Timeline"), card);
-    traffic(card);
     const patterned = (phase) => el("span", { class: "key" }, svg("svg", { width: 24, height: 10 }, rect(0, 0, 24, 10, { fill: "var(--g1)", "fill-opacity": phase === "sealed" ? 0.55 : 1 }), rect(0, 0, 24, 10, { fill: `url(#p-${phase})` })), PHASES[phase]);
-    card.append(el("div", { class: "bar chart-title" }, el("span", {}, el("b", {}, "Nodes and shards"), ` as sampled${data.timeline.omitted ? `; ${data.timeline.omitted} short segments omitted` : ""}`),
+    card.append(el("div", { class: "bar" }, el("span", {}, el("b", {}, "Nodes and shards"), ` as sampled${data.timeline.omitted ? `; ${data.timeline.omitted} short segments omitted` : ""}`),
       ...data.timeline.groups.map((gid) => swatch(color(gid), group(gid))),
       el("span", { class: "key" }, svg("svg", { width: 48, height: 10 }, rect(0, 0, 24, 10, { fill: "var(--g1)" }), rect(24, 0, 24, 10, { fill: "var(--g1)", "fill-opacity": 0.26 })), "leader (with term), follower"), swatch("var(--amber)", "candidate")),
-      el("div", { class: "bar chart-title" }, ...["be_pulling", "sealed", "gcing"].map(patterned),
+      el("div", { class: "bar" }, ...["be_pulling", "sealed", "gcing"].map(patterned),
         el("span", { class: "key" }, svg("svg", { width: 24, height: 10 }, rect(0, 7, 24, 3, { fill: "var(--g2)" })), "thin bar: the group pulling the shard")));
-    timeline(card);
-    let width = 0;
-    new ResizeObserver(() => { if (width !== card.clientWidth) { width = card.clientWidth; charts.forEach((part) => part.redraw()); } }).observe(card);
-    charts.forEach((part) => part.redraw());
+    card.append(place);
+    zoomOnDrag();
+    addEventListener("resize", drawTimeline);
+    drawTimeline();
   }
 
   // ---- counterexamples: calls and returns in order, not to scale ---------------------------------------------------
@@ -457,55 +318,8 @@
     return picture;
   }
 
-  // ---- sequence diagram: one row per message, in send order --------------------------------------------------------
-
-  function diagram() {
-    if (!data.diagram) return;
-    const { nodes, messages, violation } = data.diagram, ROW = 17, TOP = 26, STAMP = 84;
-    const gap = Math.max(70, Math.min(130, 640 / nodes.length)), column = new Map(nodes.map((node, at) => [node, STAMP + 40 + at * gap]));
-    const captionX = STAMP + 40 + (nodes.length - 1) * gap + 46;
-    const sent = messages.map((message) => message.sent), height = TOP + messages.length * ROW + 20;
-    const y = (at) => {
-      let low = 0, high = sent.length;
-      while (low < high) { const middle = (low + high) >> 1; if (sent[middle] <= at) low = middle + 1; else high = middle; }
-      const before = low - 1, after = Math.min(low, sent.length - 1);
-      const share = after > before && sent[after] > sent[before] ? (at - sent[before]) / (sent[after] - sent[before]) : 1;
-      return TOP + (before + Math.min(share, 1)) * ROW;
-    };
-    const head = svg("svg", { width: captionX + 420, height: TOP });
-    const picture = svg("svg", { width: captionX + 420, height, class: "messages" });
-    for (const [node, x] of column) {
-      head.append(text(x, 16, node === 0 ? "clients" : `node ${node}`, { "text-anchor": "middle" }));
-      picture.append(line(x, 0, x, height, { stroke: "var(--line)", "stroke-width": 2 }));
-    }
-    picture.append(svg("defs", {}, ...["--g1", "--red"].map((name) => svg("marker", { id: `arrow${name}`, viewBox: "0 0 8 8", refX: 8, refY: 4, markerWidth: 6, markerHeight: 6, orient: "auto" }, svg("path", { d: "M0,0 L8,4 L0,8 z", fill: `var(${name})` })))));
-    messages.forEach((message, at) => arrow(picture, message, TOP + at * ROW, y, column, captionX));
-    const lost = messages.filter((message) => message.arrived === null).length;
-    const title = `The last ${messages.length} messages${violation === null ? " of the history" : ` before the first violation, at ${time(violation)}`}`;
-    const scroll = el("div", { class: "scroll" }, picture);
-    const card = el("div", { class: "card" }, el("div", { class: "bar" }, swatch("var(--g1)", "delivered", "line"), swatch("var(--red)", `lost (${lost})`, "line"), "one row per message, in send order; not to scale"), el("div", { style: "overflow:hidden" }, head), scroll);
-    const box = el("details", { open: data.violations.length ? "" : null }, el("summary", {}, el("h2", { style: "display:inline-block" }, title)), card);
-    document.getElementById("diagram").append(box);
-    scroll.addEventListener("scroll", () => { head.style.marginLeft = `${-scroll.scrollLeft}px`; });
-    requestAnimationFrame(() => { scroll.scrollTop = scroll.scrollHeight; });
-  }
-
-  function arrow(picture, message, top, y, column, captionX) {
-    const from = column.get(message.from), to = column.get(message.to), lost = message.arrived === null;
-    const name = (node) => (node === 0 ? "client" : `node ${node}`);
-    const caption = `${message.description}\n${name(message.from)} to ${name(message.to)}\nsent ${time(message.sent, 6)}, ${lost ? "lost" : `arrived after ${length(message.arrived - message.sent)}`}`;
-    const paint = lost ? "--red" : "--g1", end = lost ? from + (to - from) * 0.55 : to, bottom = lost ? top + 8 : Math.max(y(message.arrived), top + 3);
-    picture.append(
-      text(4, top + 4, time(message.sent), { class: "soft small" }),
-      svg("path", { d: from === to ? `M${from},${top} q26,6 0,12` : `M${from},${top} L${end},${bottom}`, fill: "none", stroke: `var(${paint})`, "stroke-width": 1.2, "stroke-dasharray": lost ? "4 3" : null, "marker-end": lost ? null : `url(#arrow${paint})`, class: lost ? "arrow lost" : "arrow", tip: caption }),
-      svg("circle", { cx: from, cy: top, r: 2.2, fill: `var(${paint})` }),
-      text(captionX, top + 4, `${name(message.from).replace("node ", "")} → ${name(message.to).replace("node ", "")}  ${message.description}`, { class: "small", style: lost ? "fill:var(--red)" : "", tip: caption }));
-    if (lost) picture.append(svg("path", { d: `M${end - 3.5},${bottom - 3.5} l7,7 m0,-7 l-7,7`, stroke: "var(--red)", "stroke-width": 1.6, class: "cross" }));
-  }
-
-  for (const part of [counterexamples, diagram, run]) {
+  for (const part of [counterexamples, timeline]) {
     try { part(); } catch (error) { reportError(`${part.name}: ${error.stack}`); console.error(error); }
   }
-  matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => location.reload());
   root.dataset.drawn = "yes";
 })();

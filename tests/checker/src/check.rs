@@ -89,6 +89,11 @@ pub fn check_appends(history: &[Operation]) -> Verdict {
     timed(|| append::check(&group_by_key(history)))
 }
 
+/// Runs only the `wgl` checker, which needs no versions.
+pub fn check_linearizable(history: &[Operation], limits: &CheckLimits) -> Verdict {
+    timed(|| wgl::check(&group_by_key(history), limits))
+}
+
 fn timed(check: impl FnOnce() -> Verdict) -> Verdict {
     let started = Instant::now();
     let verdict = check();
@@ -137,28 +142,4 @@ fn disagreements(history: &[Operation], per_checker: &[Verdict]) -> Vec<Violatio
 fn disagreement(checkers: &str, key: &ByteString) -> Violation {
     let message = format!("key {key}: {checkers} disagree, so one of these checkers has a bug");
     Violation { at_ns: 0, check: checkers.to_owned(), message, key: Some(key.clone()) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::generate::{self, HistoryShape};
-
-    #[test]
-    fn mostly_undecided_search_is_reported() {
-        let history = generate::history(
-            1,
-            &HistoryShape { operations: 3_000, operations_per_key: 20, ..HistoryShape::default() },
-        );
-        let undecided = |limits: &CheckLimits| {
-            check_enough_decided(&check_history_with_limits(&history, limits).per_checker)
-        };
-        assert_eq!(undecided(&CheckLimits::default()), []);
-        let found = undecided(&CheckLimits { search_ops_max: 0, ..CheckLimits::default() });
-        assert_eq!(found.len(), 2, "one per search checker: {found:?}");
-        assert!(
-            found.iter().all(|violation| violation.check == "non-vacuity"
-                && violation.message.contains("too many to search"))
-        );
-    }
 }

@@ -390,7 +390,7 @@ pub struct RunEnd {
     /// Counters by name: elections, installed snapshots, dropped messages and so on.
     ///
     /// A counter named `checked_<check>`, such as `checked_single-owner` or `checked_wgl`, tells how often
-    /// that check ran. The report shows a check as passed only if it ran.
+    /// that check ran.
     #[serde(default)]
     pub counts: BTreeMap<String, u64>,
 }

@@ -41,19 +41,18 @@ mod append;
 pub mod byte_string;
 mod check;
 pub mod describe;
-#[cfg(test)]
-mod differential;
 pub mod expiry;
 pub mod generate;
 pub mod history;
 pub mod invariants;
 mod keys;
-mod model;
+pub mod model;
 pub mod offline;
 mod porcupine;
 pub mod read;
 pub mod report;
 pub mod sometimes;
+mod sorted_history;
 pub mod txn;
 mod verdict;
 mod version;
@@ -61,6 +60,6 @@ mod wgl;
 
 pub use check::{
     CHECKER_NAMES, SEARCH_CHECKER_NAMES, Verdicts, check_appends, check_enough_decided, check_history,
-    check_history_with_limits,
+    check_history_with_limits, check_linearizable,
 };
 pub use verdict::{CheckLimits, Verdict};

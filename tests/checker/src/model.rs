@@ -9,11 +9,11 @@ use crate::byte_string::ByteString;
 use crate::history::{Action, Expected, OpOutcome, OpReply, Operation};
 
 /// A key's value. `None` if the key is absent.
-pub(crate) type Value = Option<Bytes>;
+pub type Value = Option<Bytes>;
 
 /// Applies `action` to `value` and returns the new value, or `None` if `reply` is impossible in that state.
 /// `reply` is `None` for an unknown operation.
-pub(crate) fn step(action: &Action, reply: Option<&OpReply>, value: &Value) -> Option<Value> {
+pub fn step(action: &Action, reply: Option<&OpReply>, value: &Value) -> Option<Value> {
     match action {
         Action::Get => {
             let matches =
@@ -72,7 +72,7 @@ fn swap(
 }
 
 /// Returns the reply of an acknowledged operation.
-pub(crate) fn reply_of(op: &Operation) -> Option<&OpReply> {
+pub fn reply_of(op: &Operation) -> Option<&OpReply> {
     match &op.outcome {
         OpOutcome::Ok(reply) => Some(reply),
         OpOutcome::Fail { .. } | OpOutcome::Unknown { .. } => None,
@@ -81,7 +81,7 @@ pub(crate) fn reply_of(op: &Operation) -> Option<&OpReply> {
 
 /// Returns whether an operation can affect or constrain the value. Failed operations and unknown reads
 /// cannot.
-pub(crate) fn is_relevant(op: &Operation) -> bool {
+pub fn is_relevant(op: &Operation) -> bool {
     match &op.outcome {
         OpOutcome::Ok(_) => true,
         OpOutcome::Fail { .. } => false,

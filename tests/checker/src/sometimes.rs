@@ -119,24 +119,3 @@ pub fn missing(counts: &BTreeMap<String, u64>) -> Vec<SometimesAssertion> {
         |assertion: &SometimesAssertion| counts.get(assertion.name).is_some_and(|count| *count > 0);
     ALL.into_iter().filter(|assertion| !happened(assertion)).collect()
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn unmet_assertions_are_listed() {
-        let counted = |name: &str, count| RunEnd {
-            counts: BTreeMap::from([(name.to_owned(), count)]),
-            ..RunEnd::default()
-        };
-        let mut ends: Vec<RunEnd> = ALL.iter().map(|assertion| counted(assertion.name, 1)).collect();
-        assert_eq!(missing(&sum(&ends)), []);
-        ends.retain(|end| !end.counts.contains_key("moves"));
-        ends.push(counted("moves", 0));
-        assert_eq!(
-            missing(&sum(&ends)).iter().map(|assertion| assertion.name).collect::<Vec<_>>(),
-            ["moves"]
-        );
-    }
-}

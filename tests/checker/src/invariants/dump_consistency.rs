@@ -293,6 +293,3 @@ fn may_have_written(write: &Operation, value: &ByteString) -> bool {
         Action::Get | Action::Delete | Action::Swap { new: None, .. } => false,
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -46,35 +46,3 @@ pub fn check(history: &[Operation], faults: &[Fault], minimum: MinimumActivity) 
     }
     violations
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::generate;
-
-    #[test]
-    fn vacuous_run_is_detected() {
-        let history = generate::history(1, &generate::HistoryShape::default());
-        let fault = |evidence: &str| Fault {
-            at_ns: 1,
-            until_ns: None,
-            kind: "partition".to_owned(),
-            nodes: vec![2],
-            detail: String::new(),
-            evidence: evidence.to_owned(),
-        };
-        let minimum = MinimumActivity { acknowledged: 100, faults: 1 };
-        assert_eq!(check(&history, &[fault("9 dropped")], minimum), []);
-        let messages = |violations: Vec<Violation>| {
-            violations.into_iter().map(|violation| violation.message).collect::<String>()
-        };
-        assert!(
-            messages(check(&history, &[fault("")], minimum)).contains("no evidence that fault partition")
-        );
-        assert!(messages(check(&history, &[], minimum)).contains("only 0 faults"));
-        assert!(
-            messages(check(&history[..50], &[fault("x")], minimum))
-                .contains("were acknowledged; the minimum is 100")
-        );
-    }
-}

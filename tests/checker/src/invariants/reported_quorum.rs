@@ -48,25 +48,3 @@ impl Invariant for ReportedQuorum {
         self.has_rolled_back = true;
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::super::fixture::{replica, view, violation_messages};
-    use super::*;
-    use crate::history::ReplicaView;
-
-    #[test]
-    fn replaced_leader_may_report_a_quorum_only_briefly() {
-        let leader = |at_ns, term, has_quorum| NodeView {
-            at_ns,
-            ..view(ReplicaView { member: term, term, has_quorum, ..replica() })
-        };
-        let after = |last| {
-            violation_messages(ReportedQuorum::default(), &[leader(0, 5, true), leader(1, 6, true), last])
-        };
-        assert_eq!(after(leader(DELAY_NS_MAX, 5, true)), "");
-        assert_eq!(after(leader(2 * DELAY_NS_MAX, 5, false)), "");
-        assert_eq!(after(leader(2 * DELAY_NS_MAX, 6, true)), "");
-        assert!(after(leader(2 * DELAY_NS_MAX, 5, true)).contains("reports a quorum in term 5"));
-    }
-}

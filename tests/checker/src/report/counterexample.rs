@@ -7,10 +7,9 @@
 use serde::Serialize;
 
 use super::escaping::truncate;
-use super::sorted_history::SortedHistory;
-use super::time::{duration, ms, timestamp};
-use super::traffic::latency;
+use super::time::{ms, timestamp};
 use crate::history::{Action, ByteString, Expected, OpOutcome, OpReply, Operation};
+use crate::sorted_history::SortedHistory;
 
 /// The maximum number of keys that get a counterexample.
 const KEYS_MAX: usize = 4;
@@ -167,9 +166,7 @@ fn describe_op(operation: &Operation) -> String {
     let action = describe_action(&operation.action);
     let called = timestamp(operation.called_ns);
     let prefix = format!("client {}: {action}, called at {called}", operation.client);
-    let ended =
-        operation.returned_ns.map(|at| format!("{} after {}", timestamp(at), duration(latency(operation))));
-    let ended = ended.unwrap_or_else(|| "never".to_owned());
+    let ended = operation.returned_ns.map_or_else(|| "never".to_owned(), timestamp);
     match &operation.outcome {
         OpOutcome::Ok(reply) => format!("{prefix}, returned {ended}: {}", describe_reply(operation, reply)),
         OpOutcome::Fail { reason } => {
@@ -219,48 +216,4 @@ fn fold_padding(text: &str) -> String {
         rest = after;
     }
     kept
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::history::{HistoryLine, Violation};
-
-    fn get(client: u64, called_ns: u64, value: &'static str) -> HistoryLine {
-        let reply = OpReply { value: Some(value.into()), done: true, version: Some(4), ..OpReply::default() };
-        let action = Action::Get;
-        let outcome = OpOutcome::Ok(reply);
-        let returned_ns = Some(called_ns + 10);
-        HistoryLine::Op(Operation { client, key: "k".into(), action, called_ns, returned_ns, outcome })
-    }
-
-    #[test]
-    fn violating_operation_is_highlighted() {
-        let mut lines: Vec<HistoryLine> = (0..1_000).map(|at| get(1, at * 100, "v")).collect();
-        let violation = Violation {
-            at_ns: 70_010,
-            check: "version".into(),
-            message: "stale".into(),
-            key: Some("k".into()),
-        };
-        lines.push(HistoryLine::Violation(violation));
-        let counterexamples = counterexamples(&SortedHistory::new(&lines));
-        let [counterexample] = &counterexamples[..] else { panic!("one key") };
-        let marked: Vec<_> = counterexample.operations.iter().filter(|bar| bar.impossible).collect();
-        assert_eq!(marked.len(), 1);
-        assert_eq!((marked[0].called, &marked[0].label[..]), (0.07, "get → “v” @4"));
-        assert_eq!(
-            (counterexample.before, counterexample.operations.len(), counterexample.after),
-            (580, 240, 180)
-        );
-    }
-
-    #[test]
-    fn long_values_keep_head_and_tail() {
-        let quoted = |text: &str| quoted(&ByteString::from(text.to_owned()));
-        assert_eq!(quoted("5.9............;"), "“5.9…;”");
-        assert_eq!(quoted("aaaa"), "“aaaa”");
-        let tokens: String = (0..40).map(|at| format!("1.{at};")).collect();
-        assert_eq!(quoted(&tokens), "“1.0;1.1;1.2;1.….33;1.34;1.35;1.36;1.37;1.38;1.39;”");
-    }
 }

@@ -35,16 +35,3 @@ pub(super) fn truncate(text: &str, max: usize) -> String {
         Some((at, _)) => format!("{}… ({} bytes total)", &text[..at], text.len()),
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn markup_is_escaped() {
-        assert_eq!(escape("<script>\"'&\u{7}"), "&lt;script&gt;&quot;&#39;&amp;\u{fffd}");
-        assert_eq!(json(&"</script><!--\u{2028}"), "\"\\u003c/script>\\u003c!--\\u2028\"");
-        assert_eq!(truncate("äöü", 2), "äö… (6 bytes total)");
-        assert_eq!(truncate("äö", 2), "äö");
-    }
-}

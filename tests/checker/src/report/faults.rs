@@ -3,9 +3,9 @@
 use serde::Serialize;
 
 use super::escaping::truncate;
-use super::sorted_history::SortedHistory;
 use super::time::ms;
 use crate::history::Fault;
+use crate::sorted_history::SortedHistory;
 
 /// The number of rows in the fault track. Further concurrent faults share the last row.
 const ROWS_MAX: usize = 6;
@@ -105,35 +105,5 @@ fn band(fault: &Fault, row: usize) -> FaultBand {
         detail: truncate(&fault.detail, DETAIL_CHARS_MAX),
         evidence: truncate(&fault.evidence, DETAIL_CHARS_MAX),
         row,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn overlapping_faults_get_separate_rows() {
-        let fault = |at_ns, until_ns| Fault {
-            at_ns,
-            until_ns,
-            kind: "pause".into(),
-            nodes: vec![1],
-            detail: String::new(),
-            evidence: String::new(),
-        };
-        let mut busy = Vec::new();
-        let rows = [fault(0, Some(10)), fault(5, Some(7)), fault(8, None), fault(11, Some(12))]
-            .map(|f| row(&mut busy, &f));
-        assert_eq!(rows, [0, 1, 1, 0]);
-        let many = (0..20).map(|_| row(&mut busy, &fault(20, Some(30)))).max();
-        assert_eq!(many, Some(ROWS_MAX - 1));
-    }
-
-    #[test]
-    fn fault_class_determines_effect() {
-        let effects = ["power_loss", "pause", "partition_ring", "slow_disk", "starve_cpu", "rolling_restart"]
-            .map(|kind| FaultEffect::of(kind).name());
-        assert_eq!(effects, ["down", "paused", "partitioned", "degraded", "degraded", "degraded"]);
     }
 }

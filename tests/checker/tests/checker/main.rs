@@ -1,7 +1,14 @@
-//! Integration tests of the history checkers and the report page.
+//! Tests of the history checkers, the invariants and the report page.
 
+mod byte_string;
+mod differential;
 mod handwritten;
+mod invariants;
 mod negative;
+mod offline;
+mod read;
 mod report;
+mod sometimes;
 mod speed;
 mod txn;
+mod undecided;

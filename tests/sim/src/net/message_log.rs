@@ -1,4 +1,4 @@
-//! A log of delivered and lost messages, so that a report can show those that preceded a violation.
+//! A log of delivered and lost messages, so that the history can list those that preceded a violation.
 //!
 //! The history is checked only at the end of a run, so the relevant messages are not known in advance and all
 //! recent ones are retained.

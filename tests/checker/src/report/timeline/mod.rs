@@ -7,11 +7,9 @@ mod nodes;
 mod segments;
 mod shards;
 
-use std::collections::BTreeSet;
-
 use serde::Serialize;
 
-use super::sorted_history::SortedHistory;
+use crate::sorted_history::SortedHistory;
 
 /// All tracks of the timeline.
 #[derive(Serialize)]
@@ -25,20 +23,6 @@ pub(super) struct Timeline {
 }
 
 impl Timeline {
-    /// Returns `(time, node, gid, term)` for the first observation of a leader in each group and term.
-    pub(super) fn elections(&self) -> Vec<(f64, u64, u64, u64)> {
-        let mut elections: Vec<_> = self.nodes.iter().flat_map(nodes::NodeTrack::elections).collect();
-        elections.sort_by(|a, b| a.0.total_cmp(&b.0));
-        let mut seen = BTreeSet::new();
-        elections.retain(|(_, _, gid, term)| seen.insert((*gid, *term)));
-        elections
-    }
-
-    /// Returns `(time, shard, new gid)` for each observed change of a shard's owner.
-    pub(super) fn owner_changes(&self) -> Vec<(f64, u32, u64)> {
-        self.shards.iter().flat_map(shards::ShardTrack::owner_changes).collect()
-    }
-
     pub(super) fn new(history: &SortedHistory<'_>) -> Self {
         let replicas = history.views.iter().filter_map(|view| view.replicas.as_ref()).flatten();
         let mut groups: Vec<u64> = replicas.map(|replica| replica.gid).collect();

@@ -8,8 +8,8 @@ use serde::Serialize;
 use super::segments::{Segment, SegmentLimit, Segments};
 use crate::history::{NodeView, ReplicaView};
 use crate::report::faults::FaultEffect;
-use crate::report::sorted_history::SortedHistory;
 use crate::report::time::ms;
+use crate::sorted_history::SortedHistory;
 
 /// The maximum number of fault periods drawn per node.
 const STATES_MAX: usize = 1_000;
@@ -74,17 +74,6 @@ impl TrackBuilder {
 fn role(replica: &ReplicaView) -> ReplicaRole {
     let ReplicaView { role, term, member, problem, .. } = replica.clone();
     ReplicaRole { role, term, member, problem }
-}
-
-impl NodeTrack {
-    /// Returns `(start time, node, gid, term)` for each segment in which one of the node's replicas was
-    /// leader.
-    pub(super) fn elections(&self) -> impl Iterator<Item = (f64, u64, u64, u64)> {
-        self.rows.iter().flat_map(|row| {
-            let leading = row.segments.iter().filter(|segment| segment.2.role == "leader");
-            leading.map(|segment| (segment.0, self.node, row.gid, segment.2.term))
-        })
-    }
 }
 
 /// Returns a track for each node that appears in a view or a fault, and the number of omitted segments.

@@ -67,31 +67,3 @@ impl<T: PartialEq> Segments<T> {
         kept
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn equal_values_make_one_segment() {
-        let mut track = Segments::default();
-        for (at, value) in
-            [(0, Some("a")), (1_000, Some("a")), (2_000, Some("b")), (3_000, None), (5_000, Some("b"))]
-        {
-            track.set(at, value);
-        }
-        let expected = [Segment(0.0, 0.002, "a"), Segment(0.002, 0.003, "b"), Segment(0.005, 0.009, "b")];
-        let mut limit = SegmentLimit::new(1);
-        assert_eq!(track.finish(9_000, &mut limit), expected);
-        assert_eq!(limit.omitted, 0);
-    }
-
-    #[test]
-    fn segment_count_is_bounded() {
-        let mut track = Segments::default();
-        (0..100_000).for_each(|at| track.set(at * 1_000, Some(at)));
-        let mut limit = SegmentLimit::new(100);
-        assert_eq!(track.finish(100_000_000, &mut limit).len(), 120);
-        assert_eq!(limit.omitted, 99_880);
-    }
-}

@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use super::segments::{Segment, SegmentLimit, Segments};
 use crate::history::{ReplicaView, ShardView};
-use crate::report::sorted_history::SortedHistory;
+use crate::sorted_history::SortedHistory;
 
 /// The phases in which a group holds the shard's complete data.
 const OWNING_PHASES: [&str; 4] = ["serving", "be_pulling", "sealed", "gcing"];
@@ -51,14 +51,6 @@ impl TrackBuilder {
     }
 }
 
-impl ShardTrack {
-    /// Returns `(time, shard, new gid)` for each observed change of owner.
-    pub(super) fn owner_changes(&self) -> impl Iterator<Item = (f64, u32, u64)> {
-        let pairs = self.owner.windows(2).filter(|pair| pair[0].2.gid != pair[1].2.gid);
-        pairs.map(|pair| (pair[1].0, self.shard, pair[1].2.gid))
-    }
-}
-
 /// Returns a track for each shard that appears in a view, and the number of omitted segments.
 pub(super) fn tracks(history: &SortedHistory<'_>) -> (Vec<ShardTrack>, usize) {
     let mut shards: BTreeMap<u32, TrackBuilder> = BTreeMap::new();
@@ -91,38 +83,4 @@ fn observe(shards: &mut BTreeMap<u32, TrackBuilder>, at: u64, replica: &ReplicaV
         shards.entry(shard.shard).or_default().by_group.insert(replica.gid, shard.clone());
     }
     shards.values_mut().for_each(|track| track.update(at));
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::history::{HistoryLine, NodeView};
-
-    fn view(at_ns: u64, gid: u64, applied: u64, phase: &str, config: u64) -> HistoryLine {
-        let shard = ShardView { phase: phase.into(), config, ..ShardView::default() };
-        let shards = if phase.is_empty() { vec![] } else { vec![shard] };
-        let replica = ReplicaView { gid, applied, shards, ..ReplicaView::default() };
-        HistoryLine::View(NodeView { at_ns, node: 1, replicas: Some(vec![replica]) })
-    }
-
-    #[test]
-    fn move_is_shown_and_lagging_replica_ignored() {
-        let lines = [
-            view(0, 1, 10, "serving", 1),
-            view(1_000, 2, 5, "pulling", 2),
-            view(2_000, 1, 12, "sealed", 2),
-            view(2_500, 1, 11, "serving", 1),
-            view(3_000, 2, 9, "gcing", 2),
-            view(4_000, 1, 14, "absent", 3),
-            view(5_000, 2, 10, "serving", 2),
-        ];
-        let (tracks, _) = tracks(&SortedHistory::new(&lines));
-        let summarize = |s: &Segment<Owner>| (s.0, s.2.gid, s.2.phase.clone());
-        let expected = [(0.0, 1, "serving"), (0.002, 1, "sealed"), (0.003, 2, "gcing")];
-        assert_eq!(
-            tracks[0].owner.iter().map(summarize).collect::<Vec<_>>(),
-            expected.map(|(at, gid, phase)| (at, gid, phase.to_owned()))
-        );
-        assert_eq!(tracks[0].pulling, [Segment(0.001, 0.003, 2)]);
-    }
 }

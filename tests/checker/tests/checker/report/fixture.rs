@@ -217,27 +217,6 @@ fn stale_read() -> Vec<HistoryLine> {
     lines
 }
 
-fn messages() -> Vec<HistoryLine> {
-    let mut rng = Lcg(3);
-    let kinds = [
-        "AppendEntries g2 t5 1 entry",
-        "AppendEntries response g2",
-        "Vote g1 t4",
-        "GetShardsData s3",
-        "Put ship",
-    ];
-    let one = |at: u64| {
-        let from = rng.next(6);
-        let to = (from + 1 + rng.next(5)) % 6;
-        let sent_ns = 25_500 * MS + at * 2 * MS + rng.next(MS);
-        let arrived_ns = (rng.next(8) > 0).then(|| sent_ns + MS + rng.next(9 * MS));
-        let message =
-            if at == 240 { "<img src=x onerror=document.title='run'>" } else { kinds[rng.next(5) as usize] };
-        HistoryLine::Message(Message { sent_ns, arrived_ns, from, to, description: message.into() })
-    };
-    (0..320).map(one).collect()
-}
-
 fn events() -> Vec<HistoryLine> {
     let event = |at: u64, name: &str, node, gid, shard, detail: &str| {
         HistoryLine::Event(Event {
@@ -288,7 +267,7 @@ pub fn history(operations: u64, anomaly: Anomaly) -> Vec<HistoryLine> {
         params,
     })];
     lines.extend(faults().into_iter().map(HistoryLine::Fault));
-    lines.extend([views(), traffic(operations), messages(), events()].concat());
+    lines.extend([views(), traffic(operations), events()].concat());
     if anomaly == Anomaly::StaleRead {
         lines.extend(stale_read());
         let message = format!(
@@ -310,23 +289,7 @@ pub fn history(operations: u64, anomaly: Anomaly) -> Vec<HistoryLine> {
             key: Some(KEY.into()),
         }));
     }
-    let counts = [
-        ("elected", 2),
-        ("moved", 1),
-        ("snapshot_installed", 1),
-        ("dropped_messages", 1203),
-        ("dedup_hits", 17),
-        ("checked_version", 1),
-        ("checked_wgl", 1),
-        ("checked_append", 1),
-        ("checked_single-owner", 2000),
-        ("checked_config-order", 2000),
-        ("checked_replica-consistency", 2000),
-        ("checked_key-space", 1),
-        ("checked_liveness", 1),
-        ("checked_min-throughput", 1),
-        ("checked_terms", 2000),
-    ];
+    let counts = [("elected", 2), ("checked_version", 1)];
     let counts = counts.map(|(name, count)| (name.to_owned(), count)).into();
     lines.push(HistoryLine::End(RunEnd { at_ns: 40 * SECOND, healed_ns: Some(32 * SECOND), counts }));
     lines

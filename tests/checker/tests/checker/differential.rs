@@ -1,11 +1,13 @@
 //! Differential tests: compares the checkers with a brute-force search on thousands of small histories.
 
-use crate::byte_string::ByteString;
-use crate::generate::{Anomaly, HistoryShape, history, history_with_anomaly};
-use crate::history::{Action, Expected, OpOutcome, OpReply, Operation};
-use crate::keys::group_by_key;
-use crate::model::{Value, is_relevant, step};
-use crate::{CheckLimits, append, describe, porcupine, version, wgl};
+use flotilla_checker::byte_string::ByteString;
+use flotilla_checker::generate::{Anomaly, HistoryShape, history, history_with_anomaly};
+use flotilla_checker::history::{Action, Expected, OpOutcome, OpReply, Operation};
+use flotilla_checker::model::{Value, is_relevant, reply_of, step};
+use flotilla_checker::{
+    CheckLimits, SEARCH_CHECKER_NAMES, Verdict, check_appends, check_history, check_history_with_limits,
+    check_linearizable, describe,
+};
 use flotilla_env::Rng;
 
 /// Returns whether a linearization exists, by trying every order of every subset that includes all
@@ -33,9 +35,8 @@ fn relevant_ops(operations: &[Operation]) -> Vec<&Operation> {
 }
 
 fn is_linearizable_by_values(operations: &[Operation]) -> bool {
-    let step = |op: &Operation, value: &Value| {
-        step(&op.action, crate::model::reply_of(op), value).into_iter().collect::<Vec<_>>()
-    };
+    let step =
+        |op: &Operation, value: &Value| step(&op.action, reply_of(op), value).into_iter().collect::<Vec<_>>();
     brute_force(&relevant_ops(operations), &None, &step)
 }
 
@@ -185,7 +186,11 @@ fn random_history(rng: &Rng) -> Vec<Operation> {
     (0..count).map(&mut random_op).collect()
 }
 
-fn passed(verdict: &crate::Verdict) -> bool {
+fn verdict_of<'a>(checker: &str, verdicts: &'a [Verdict]) -> &'a Verdict {
+    verdicts.iter().find(|verdict| verdict.checker == checker).expect("a known checker")
+}
+
+fn passed(verdict: &Verdict) -> bool {
     assert_eq!(verdict.undecided, [], "small histories must be decided");
     verdict.passed()
 }
@@ -199,19 +204,10 @@ fn wgl_and_porcupine_agree_with_brute_force() {
         let operations = random_history(&rng);
         let expected = is_linearizable_by_values(&operations);
         let describe_history = || describe::operations(&operations);
-        let keys = group_by_key(&operations);
-        assert_eq!(
-            passed(&wgl::check(&keys, &CheckLimits::default())),
-            expected,
-            "wgl{}",
-            describe_history()
-        );
-        assert_eq!(
-            passed(&porcupine::check(&keys, &CheckLimits::default())),
-            expected,
-            "porcupine{}",
-            describe_history()
-        );
+        let verdicts = check_history(&operations).per_checker;
+        for name in SEARCH_CHECKER_NAMES {
+            assert_eq!(passed(verdict_of(name, &verdicts)), expected, "{name}{}", describe_history());
+        }
         *(if expected { &mut linearizable } else { &mut not_linearizable }) += 1;
     }
     assert!(
@@ -280,8 +276,9 @@ fn version_checker_agrees_with_brute_force() {
         }
         let describe_history = || format!("seed {seed}{}", describe::operations(&operations));
         let expected = is_linearizable_by_versions(&operations);
-        let keys = group_by_key(&operations);
-        let verdict = version::check(&keys, &CheckLimits::default());
+        let without_searches = CheckLimits { search_ops_max: 0, ..CheckLimits::default() };
+        let verdicts = check_history_with_limits(&operations, &without_searches).per_checker;
+        let verdict = verdict_of("version", &verdicts);
         let unknown = operations.iter().any(|op| matches!(op.outcome, OpOutcome::Unknown { .. }));
         assert!(
             !expected || verdict.passed(),
@@ -296,12 +293,12 @@ fn version_checker_agrees_with_brute_force() {
         let values = is_linearizable_by_values(&operations);
         assert!(values || !expected, "linearizable with versions but not without: {}", describe_history());
         assert_eq!(
-            passed(&wgl::check(&keys, &CheckLimits::default())),
+            passed(&check_linearizable(&operations, &CheckLimits::default())),
             values,
             "wgl: {}",
             describe_history()
         );
-        let appends = append::check(&keys);
+        let appends = check_appends(&operations);
         assert!(
             appends.passed() || !values,
             "append flagged a linearizable history: {:?} {}",

@@ -1,9 +1,9 @@
-//! A history indexed for reporting.
+//! A history whose lines are split by type, for the report and the `availability` invariant.
 
 use flotilla_types::shard_of_key;
 
 use crate::history::{
-    ByteString, Event, Fault, HistoryLine, Message, NodeView, Operation, RunEnd, RunInfo, Violation,
+    ByteString, Event, Fault, HistoryLine, NodeView, Operation, RunEnd, RunInfo, Violation,
 };
 
 /// A history's lines, split by type. Each list is sorted by time.
@@ -14,7 +14,6 @@ pub(crate) struct SortedHistory<'a> {
     pub faults: Vec<&'a Fault>,
     pub views: Vec<&'a NodeView>,
     pub events: Vec<&'a Event>,
-    pub messages: Vec<&'a Message>,
     pub violations: Vec<&'a Violation>,
     pub end: Option<&'a RunEnd>,
     /// The latest timestamp in the history.
@@ -33,7 +32,6 @@ impl<'a> SortedHistory<'a> {
         history.faults.sort_by_key(|fault| fault.at_ns);
         history.views.sort_by_key(|view| view.at_ns);
         history.events.sort_by_key(|event| event.at_ns);
-        history.messages.sort_by_key(|message| message.sent_ns);
         history.violations.sort_by_key(|violation| violation.at_ns);
         history.shards = history.shard_count();
         history
@@ -63,10 +61,7 @@ impl<'a> SortedHistory<'a> {
                 self.events.push(event);
                 event.at_ns
             }
-            HistoryLine::Message(message) => {
-                self.messages.push(message);
-                message.sent_ns
-            }
+            HistoryLine::Message(message) => message.sent_ns,
             HistoryLine::Violation(violation) => {
                 self.violations.push(violation);
                 violation.at_ns

@@ -1,4 +1,9 @@
-use super::*;
+//! Tests of `invariants::dump_consistency`.
+
+use std::collections::BTreeMap;
+
+use flotilla_checker::history::{Action, Expected, OpOutcome, OpReply, Operation};
+use flotilla_checker::invariants::dump_consistency::{DumpContents, as_reads, check};
 
 fn op(key: &str, action: Action, at: (u64, u64), version: u64) -> Operation {
     let reply = OpReply { done: true, version: Some(version), ..OpReply::default() };
@@ -110,6 +115,9 @@ fn dump_rows_convert_to_reads() {
     let dump = dump(&[("a", 1, "one")]);
     let reads = as_reads(&dump, &history(), 700);
     assert_eq!(reads.iter().map(|read| read.client).collect::<Vec<_>>(), [700, 701]);
-    let versions: Vec<_> = reads.iter().filter_map(version_of).collect();
-    assert_eq!(versions, [(1, CountsAsWrite::No), (2, CountsAsWrite::No)]);
+    let version = |read: &Operation| match (&read.action, &read.outcome) {
+        (Action::Get, OpOutcome::Ok(reply)) => reply.version,
+        _ => None,
+    };
+    assert_eq!(reads.iter().map(version).collect::<Vec<_>>(), [Some(1), Some(2)]);
 }
