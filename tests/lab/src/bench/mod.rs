@@ -8,7 +8,7 @@
 //!
 //!   Pacer --due time--> Worker, one per client --operation--> Store: Flotilla, etcd or Redis
 //!                         |--> LatencyRecorder: latency histogram, errors, gaps
-//!                         `--> verifiers: every write and read of a watched key
+//!                         `--> Verifier: every write and read of a watched key
 //! ```
 //!
 //! The other benchmarks are:
@@ -30,8 +30,8 @@
 //! * A *gap* is an interval in which no operation is acknowledged. It measures unavailability as clients see
 //!   it.
 //! * Failed operations are counted separately and are not part of the latencies.
-//! * A sample of the keys is *watched*: their writes are recorded, and their reads are checked against that
-//!   record. A lost write or stale read is a *violation*, which invalidates the run and fails the command.
+//! * A sample of the keys is *watched*: their operations are recorded, and checked when the run has ended.
+//!   A lost write or stale read is a *violation*, which invalidates the run and fails the command.
 //! * Results are reported with the disk's fsync latency, the host and the CPU time per operation.
 //!
 //! # Limits

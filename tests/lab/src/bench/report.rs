@@ -9,6 +9,7 @@ use crate::bench::op::Op;
 use crate::bench::plan::{BenchPlan, LoadMode};
 use crate::bench::processes::ResourceUsage;
 use crate::bench::target::Target;
+use crate::bench::verify::Findings;
 
 /// The results of one run. `flotilla-lab bench --json` prints them under these field names.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -96,8 +97,8 @@ pub struct RawResults {
     pub client_usage: (ResourceUsage, ResourceUsage),
     /// The resource usage of the servers before and after the measurement, if they were found.
     pub server_usage: Option<(ResourceUsage, ResourceUsage)>,
-    /// The number of checks, the number of violations, and descriptions of the first violations.
-    pub verification: (u64, u64, Vec<String>),
+    /// The results of the verification.
+    pub findings: Findings,
 }
 
 impl BenchReport {
@@ -137,9 +138,9 @@ impl BenchReport {
             unstarted: *unstarted,
             longest_gap_ms: raw.longest_gap.as_secs_f64() * 1e3,
             steadiness: steadiness(&raw.ops_by_second),
-            checks: raw.verification.0,
-            violations: raw.verification.1,
-            first_violations: raw.verification.2,
+            checks: raw.findings.checks,
+            violations: raw.findings.violations,
+            first_violations: raw.findings.first_violations,
             first_error: raw.first_error,
             client_cpu_us_per_op: cpu(raw.client_usage),
             server_cpu_us_per_op: raw.server_usage.map(cpu),
@@ -177,7 +178,7 @@ pub mod tests {
             elapsed: Duration::from_secs(1),
             client_usage: Default::default(),
             server_usage: None,
-            verification: (1, 0, Vec::new()),
+            findings: Findings { checks: 1, ..Findings::default() },
         };
         BenchReport::new(target, &BenchPlan::default(), raw)
     }

@@ -1,5 +1,8 @@
 //! Executes one run against one target: prefill, warm-up, measurement and verification.
 
+#[cfg(test)]
+mod tests;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -19,7 +22,7 @@ use crate::bench::report::{BenchReport, RawResults};
 use crate::bench::stats::{LatencyRecorder, histogram};
 use crate::bench::store::Store;
 use crate::bench::target_state::TargetState;
-use crate::bench::verify::{AppendVerifier, Findings};
+use crate::bench::verify::Verifier;
 use crate::bench::worker::{RunState, Worker};
 
 /// The time between two progress updates.
@@ -50,18 +53,21 @@ pub async fn run<S: Store>(
         target_state.filled = true;
     }
     let shared = Arc::new(new_run_state(target_state, plan, plan.duration));
-    let before = check_counts(&shared);
     let workers = new_workers(target_state, stores, &shared, plan.clients);
     let clients = workers.into_iter().map(Worker::run).collect();
     let measurement = measure(&shared, clients, servers, on_progress).await;
     on_progress(&RunProgress::Verifying);
     read_back(target_state, stores, &shared).await;
-    Ok(BenchReport::new(target_state.target, plan, collect_results(&shared, measurement, before)))
+    Ok(BenchReport::new(target_state.target, plan, collect_results(&shared, measurement)))
 }
 
 fn new_run_state(target_state: &mut TargetState, plan: &BenchPlan, duration: Duration) -> RunState {
     let is_append = plan.op == Op::Append;
     let keys = if is_append { target_state.append_keys(plan) } else { TargetState::keys(plan) };
+    let verifier = match is_append {
+        true => Arc::new(Verifier::new(plan.keys, plan.watched_keys)),
+        false => target_state.verifier.clone(),
+    };
     let begin = Instant::now();
     let measured_from = begin + plan.warm_up;
     let nanos = measured_from.saturating_duration_since(target_state.epoch).as_nanos();
@@ -69,8 +75,7 @@ fn new_run_state(target_state: &mut TargetState, plan: &BenchPlan, duration: Dur
         keys,
         inserts: target_state.inserts.clone(),
         values: target_state.codec.clone(),
-        register_verifier: target_state.register_verifier.clone(),
-        append_verifier: AppendVerifier::new(plan.keys, if is_append { plan.watched_keys } else { 0 }),
+        verifier,
         recorder: LatencyRecorder::new(u64::try_from(nanos).unwrap_or(u64::MAX)),
         pacer: Pacer::new(plan.load_mode, begin, measured_from + duration),
         epoch: target_state.epoch,
@@ -162,20 +167,7 @@ fn measuring_progress(shared: &RunState, latest: &Histogram<u64>) -> RunProgress
     }
 }
 
-/// Returns the verifier's counts of checks and violations. They may include earlier runs on the same target.
-fn check_counts(shared: &RunState) -> (u64, u64) {
-    let findings = findings(shared);
-    (findings.checks(), findings.violations())
-}
-
-fn findings(shared: &RunState) -> &Findings {
-    match shared.plan.op {
-        Op::Append => shared.append_verifier.findings(),
-        _ => shared.register_verifier.findings(),
-    }
-}
-
-fn collect_results(shared: &RunState, measurement: Measurement, before: (u64, u64)) -> RawResults {
+fn collect_results(shared: &RunState, measurement: Measurement) -> RawResults {
     let end = shared.measured_from + shared.plan.duration;
     // Count the gap between the last acknowledgement and the end of the run.
     shared.recorder.record_gap_until(shared.nanos_since_epoch(end));
@@ -184,10 +176,6 @@ fn collect_results(shared: &RunState, measurement: Measurement, before: (u64, u6
     unstarted.iter().for_each(|due| shared.recorder.record_incomplete(end.saturating_duration_since(*due)));
     let mut latencies = measurement.latencies;
     shared.recorder.drain_into(&mut latencies);
-    let (checks, violations) = check_counts(shared);
-    let checks = checks - before.0;
-    let violations = violations - before.1;
-    let first_violations = if violations == 0 { Vec::new() } else { findings(shared).first_violations() };
     RawResults {
         latencies,
         ops_by_second: measurement.ops_by_second,
@@ -198,18 +186,13 @@ fn collect_results(shared: &RunState, measurement: Measurement, before: (u64, u6
         elapsed: measurement.elapsed,
         client_usage: measurement.client_usage,
         server_usage: measurement.server_usage,
-        verification: (checks, violations, first_violations),
+        findings: shared.verifier.finish_run(),
     }
 }
 
-/// Reads and verifies every watched key after the clients have stopped.
+/// Reads every watched key after the clients have stopped.
 async fn read_back<S: Store>(target_state: &mut TargetState, stores: &[S], shared: &Arc<RunState>) {
     let is_append = shared.plan.op == Op::Append;
-    let watched = if is_append {
-        shared.append_verifier.watched_keys()
-    } else {
-        shared.register_verifier.watched_keys()
-    };
     let id = target_state.allocate_client_id();
     let verify_key = |(index, key): (usize, u32)| {
         let mut store = stores[index % stores.len()].clone();
@@ -217,17 +200,20 @@ async fn read_back<S: Store>(target_state: &mut TargetState, stores: &[S], share
         async move {
             let result = if is_append {
                 let found = store.get(shared.keys.name(key)).await;
-                found.map(|value| shared.append_verifier.verify(key, value.as_deref(), &shared.values))
+                found.map(|value| {
+                    shared.verifier.check_appended(key, &value.unwrap_or_default(), &shared.values)
+                })
             } else {
                 Worker::new(store, shared.clone(), index, id).get(key).await
             };
             if let Err(error) = result {
-                findings(&shared)
+                shared
+                    .verifier
                     .record_violation(format_args!("key {key} could not be read back: {}", error.message));
             }
         }
     };
-    stream::iter(watched.into_iter().enumerate().map(verify_key))
+    stream::iter(shared.verifier.watched_keys().enumerate().map(verify_key))
         .buffer_unordered(READ_BACK_CONCURRENCY)
         .collect::<()>()
         .await;

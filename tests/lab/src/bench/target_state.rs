@@ -7,7 +7,7 @@ use crate::bench::keys::KeySpace;
 use crate::bench::plan::BenchPlan;
 use crate::bench::target::Target;
 use crate::bench::value::ValueCodec;
-use crate::bench::verify::RegisterVerifier;
+use crate::bench::verify::Verifier;
 use crate::bench::ycsb::Inserts;
 
 /// The state of one target across several runs on the same keys.
@@ -17,12 +17,12 @@ pub struct TargetState {
     pub target: Target,
     /// The id that distinguishes this process's values from those of other processes.
     pub run_id: u32,
-    /// The origin of the verifiers' timestamps.
+    /// The origin of the verifier's timestamps.
     pub epoch: Instant,
     /// The codec for the values of all runs.
     pub codec: Arc<ValueCodec>,
     /// The record of puts to watched keys.
-    pub register_verifier: Arc<RegisterVerifier>,
+    pub verifier: Arc<Verifier>,
     /// Whether every key has been written at least once.
     pub filled: bool,
     /// The keys that workloads have added after the prefilled ones.
@@ -39,7 +39,7 @@ impl TargetState {
             run_id,
             epoch: Instant::now(),
             codec: Arc::new(ValueCodec::new(run_id, plan.value_bytes)),
-            register_verifier: Arc::new(RegisterVerifier::new(plan.keys, plan.watched_keys)),
+            verifier: Arc::new(Verifier::new(plan.keys, plan.watched_keys)),
             filled: plan.prefilled,
             inserts: Arc::new(Inserts::new(plan.keys)),
             last_client_id: 0,

@@ -15,7 +15,7 @@ use crate::bench::plan::BenchPlan;
 use crate::bench::stats::LatencyRecorder;
 use crate::bench::store::{Store, StoreError};
 use crate::bench::value::{DecodedValue, ValueCodec, WriteTag};
-use crate::bench::verify::{AppendVerifier, RegisterVerifier, WriteOutcome};
+use crate::bench::verify::{Access, Verifier, WriteOutcome};
 use crate::bench::ycsb::{self, Inserts, Request};
 
 /// The delay after a failed operation, which prevents a busy loop against a server that is down.
@@ -43,10 +43,8 @@ pub struct RunState {
     pub inserts: Arc<Inserts>,
     /// The codec for written values.
     pub values: Arc<ValueCodec>,
-    /// The verifier for puts and gets. It also counts the checks of scans.
-    pub register_verifier: Arc<RegisterVerifier>,
-    /// The verifier for appends.
-    pub append_verifier: AppendVerifier,
+    /// The record of the watched keys. It also counts the checks of scans.
+    pub verifier: Arc<Verifier>,
     /// The latencies, errors and gaps of the measured operations.
     pub recorder: LatencyRecorder,
     /// The schedule of operations.
@@ -188,12 +186,12 @@ impl<S: Store> Worker<S> {
         mode: WriteMode,
     ) -> Result<(), StoreError> {
         let mut rows = Vec::new();
-        let mut pending_writes = Vec::new();
+        let mut tags = Vec::new();
         let start = self.shared.now();
         for key in keys {
             let tag = self.next_tag(key);
             rows.push((self.shared.keys.name(key), self.shared.values.encode(tag)));
-            pending_writes.extend(self.shared.register_verifier.begin_write(tag, start));
+            tags.push(tag);
         }
         let result = match mode {
             WriteMode::Atomic => self.store.txn(rows).await,
@@ -205,9 +203,7 @@ impl<S: Store> Worker<S> {
         } else {
             WriteOutcome::Unknown
         };
-        for pending_write in pending_writes {
-            self.shared.register_verifier.end_write(pending_write, outcome, self.shared.now());
-        }
+        tags.into_iter().for_each(|tag| self.record_write(tag, outcome, start));
         result
     }
 
@@ -216,25 +212,26 @@ impl<S: Store> Worker<S> {
         let tag = self.next_tag(key);
         let name = self.shared.keys.name(key);
         let value = self.shared.values.encode(tag);
-        let pending_write = self.shared.register_verifier.begin_write(tag, self.shared.now());
+        let start = self.shared.now();
         let result = self.store.put(name, value).await;
-        if let Some(pending_write) = pending_write {
-            self.shared.register_verifier.end_write(pending_write, write_outcome(&result), self.shared.now());
-        }
+        self.record_write(tag, write_outcome(&result), start);
         result
     }
 
-    /// Reads `key` and verifies the result.
+    fn record_write(&self, tag: WriteTag, outcome: WriteOutcome, start: u64) {
+        self.shared.verifier.record(tag.key, Access::Write(tag, outcome), start, self.shared.now());
+    }
+
+    /// Reads `key` and records the result for verification.
     pub async fn get(&mut self, key: u32) -> Result<(), StoreError> {
-        let pending_read = self.shared.register_verifier.begin_read(key);
+        let start = self.shared.now();
         let found = self.store.get(self.shared.keys.name(key)).await?;
-        let decoded = found.map(|value| match pending_read {
-            Some(_) => self.shared.values.decode(&value),
-            None => self.shared.values.decode_header(&value),
-        });
-        match pending_read {
-            Some(pending_read) => self.shared.register_verifier.end_read(pending_read, decoded),
-            None => self.check_unwatched(key, decoded),
+        let RunState { verifier, values, .. } = &*self.shared;
+        if verifier.is_watched(key) {
+            let read = Access::Read(found.map(|value| values.decode(&value)));
+            verifier.record(key, read, start, self.shared.now());
+        } else {
+            self.check_unwatched(key, found.map(|value| values.decode_header(&value)));
         }
         Ok(())
     }
@@ -245,7 +242,7 @@ impl<S: Store> Worker<S> {
         let value = self.shared.values.encode(tag);
         let start = self.shared.now();
         let result = self.store.append(name, value).await;
-        self.shared.append_verifier.record_append(tag, start, write_outcome(&result), self.shared.now());
+        self.record_write(tag, write_outcome(&result), start);
         result
     }
 
@@ -255,13 +252,13 @@ impl<S: Store> Worker<S> {
         let from = range.start;
         let found = self.store.scan(keys.name(from), keys.name(range.end), rows).await?;
         let expected = rows.min(range.len());
-        self.shared.register_verifier.findings().record_check();
+        self.shared.verifier.record_check();
         if !are_consecutive(keys, from, expected, &found) {
             let got = found.len();
             let violation = format!(
                 "a scan from key {from} returned {got} rows that differ from the {expected} expected keys"
             );
-            self.shared.register_verifier.findings().record_violation(violation);
+            self.shared.verifier.record_violation(violation);
         }
         Ok(())
     }
@@ -274,10 +271,7 @@ impl<S: Store> Worker<S> {
             Some(DecodedValue::Foreign) => false,
         };
         if is_violation {
-            self.shared
-                .register_verifier
-                .findings()
-                .record_violation(format_args!("a read of key {key} returned {decoded:?}"));
+            self.shared.verifier.record_violation(format_args!("a read of key {key} returned {decoded:?}"));
         }
     }
 

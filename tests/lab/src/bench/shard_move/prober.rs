@@ -16,7 +16,7 @@ use crate::bench::pacer::Pacer;
 use crate::bench::plan::LoadMode;
 use crate::bench::stats::{LatencyRecorder, histogram};
 use crate::bench::value::{ValueCodec, WriteTag};
-use crate::bench::verify::{RegisterVerifier, WriteOutcome};
+use crate::bench::verify::{Access, Findings, Verifier, WriteOutcome};
 
 /// The bounds on the number of writers. Within them, there are enough writers to sustain the rate if each
 /// write takes `EXPECTED_WRITE_SECONDS`.
@@ -40,7 +40,7 @@ struct ProberState {
     /// A shard whose keys are never written.
     excluded_shard: Option<ShardId>,
     values: ValueCodec,
-    registers: RegisterVerifier,
+    verifier: Verifier,
     pacer: Pacer,
     epoch: Instant,
     window: Mutex<Arc<LatencyRecorder>>,
@@ -83,17 +83,6 @@ pub struct Window {
     recorder: Arc<LatencyRecorder>,
 }
 
-/// The result of reading back the watched keys.
-#[derive(Clone, Debug)]
-pub struct VerifyResult {
-    /// The number of keys that were read back and verified.
-    pub checks: u64,
-    /// The number of violations found.
-    pub violations: u64,
-    /// Descriptions of the first few violations.
-    pub first_violations: Vec<String>,
-}
-
 /// Returns the number of writers needed for `rate` writes per second.
 pub fn writer_count(rate: f64) -> u32 {
     ((rate * EXPECTED_WRITE_SECONDS) as u32).clamp(*WRITER_COUNT_RANGE.start(), *WRITER_COUNT_RANGE.end())
@@ -114,7 +103,7 @@ impl Prober {
             keys: KeySpace::new(&format!("{prefix}probe-"), keys, Distribution::Uniform),
             excluded_shard,
             values: ValueCodec::new(plan.run_id, plan.value_bytes),
-            registers: RegisterVerifier::new(keys, keys.min(WATCHED_KEYS_MAX)),
+            verifier: Verifier::new(keys, keys.min(WATCHED_KEYS_MAX)),
             pacer: Pacer::new(LoadMode::OpenLoop(rate), epoch, epoch + SCHEDULE_MAX),
             epoch,
             window: Mutex::new(Arc::new(LatencyRecorder::new(1))),
@@ -144,15 +133,12 @@ impl Prober {
     }
 
     /// Stops the writers, then reads and verifies every watched key.
-    pub async fn finish(mut self) -> VerifyResult {
+    pub async fn finish(mut self) -> Findings {
         self.shared.pacer.stop();
         while self.writers.join_next().await.transpose().expect("writers do not panic").is_some() {}
-        let findings = self.shared.registers.findings();
         let reads = self.shared.watched_keys().into_iter().map(|key| self.shared.read_back(key));
         stream::iter(reads).buffer_unordered(READ_BACK_CONCURRENCY).collect::<()>().await;
-        let checks = findings.checks();
-        let violations = findings.violations();
-        VerifyResult { checks, violations, first_violations: findings.first_violations() }
+        self.shared.verifier.finish_run()
     }
 }
 
@@ -196,7 +182,7 @@ impl ProberState {
             let tag = WriteTag { key: self.sample_key(&rng), client: id, seq };
             let key = self.keys.name(tag.key);
             let value = self.values.encode(tag);
-            let pending_write = self.registers.begin_write(tag, self.now());
+            let start = self.now();
             let result = self.client.put(key, value).await;
             let now = self.now();
             let recorder = self.window.lock().clone();
@@ -211,22 +197,19 @@ impl ProberState {
                     if error.is_indeterminate() { WriteOutcome::Unknown } else { WriteOutcome::Failed }
                 }
             };
-            if let Some(pending_write) = pending_write {
-                self.registers.end_write(pending_write, outcome, now);
-            }
+            self.verifier.record(tag.key, Access::Write(tag, outcome), start, now);
         }
     }
 
     async fn read_back(&self, key: u32) {
-        let pending_read = self.registers.begin_read(key).expect("the key is watched");
+        let start = self.now();
         match self.client.get(self.keys.name(key)).await {
             Ok(found) => {
-                let observed = found.map(|found| self.values.decode(&found.value));
-                self.registers.end_read(pending_read, observed);
+                let read = Access::Read(found.map(|found| self.values.decode(&found.value)));
+                self.verifier.record(key, read, start, self.now());
             }
             Err(error) => {
-                let findings = self.registers.findings();
-                findings.record_violation(format_args!("key {key} could not be read back: {error}"));
+                self.verifier.record_violation(format_args!("key {key} could not be read back: {error}"));
             }
         }
     }
@@ -246,7 +229,7 @@ impl ProberState {
     }
 
     fn watched_keys(&self) -> Vec<u32> {
-        self.registers.watched_keys().into_iter().filter(|key| self.is_probed_key(*key)).collect()
+        self.verifier.watched_keys().filter(|key| self.is_probed_key(*key)).collect()
     }
 
     fn now(&self) -> u64 {

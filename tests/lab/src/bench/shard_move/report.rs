@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::prober::{VerifyResult, WindowStats};
+use super::prober::WindowStats;
 use super::{MovePlan, mb_per_s};
 use crate::bench::compare::median;
+use crate::bench::verify::Findings;
 
 /// The measurements of one move. In each array, index 0 is the moving shard and index 1 is all other shards.
 #[derive(Clone, Debug)]
@@ -104,7 +105,7 @@ pub struct MoveReport {
 
 impl MoveReport {
     /// Aggregates `moves`, which must not be empty.
-    pub fn new(plan: &MovePlan, moves: &[MoveStats], verified: [VerifyResult; 2]) -> Self {
+    pub fn new(plan: &MovePlan, moves: &[MoveStats], verified: [Findings; 2]) -> Self {
         let bytes = plan.shard_bytes * moves.len() as u64;
         let worst = |metric: fn(&MoveStats) -> f64| moves.iter().map(metric).fold(0.0, f64::max);
         let median = |metric: fn(&MoveStats) -> f64| median(moves.iter().map(metric).collect());
@@ -180,9 +181,8 @@ mod tests {
             run_id: 0,
             connect_timeout: Duration::ZERO,
         };
-        let verified = || VerifyResult { checks: 0, violations: 0, first_violations: Vec::new() };
         let moves = [(30, 20), (40, 150), (25, 10), (20, 20)].map(move_stats);
-        let report = MoveReport::new(&plan, &moves, [verified(), verified()]);
+        let report = MoveReport::new(&plan, &moves, Default::default());
         assert_eq!((report.other_gap_max_ms, report.baseline_gap_max_ms), (40.0, 150.0));
         assert_eq!(report.other_gap_longer_moves, 2);
     }

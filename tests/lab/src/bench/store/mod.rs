@@ -13,8 +13,7 @@ use futures::stream::{self, StreamExt};
 use crate::bench::error::BenchError;
 use crate::bench::target::Target;
 
-/// The upper limit on any operation's timeout. It must be shorter than the time for which `RegisterVerifier`
-/// retains overwritten writes, or a slow read could be reported as a violation.
+/// The upper limit on any operation's timeout.
 pub const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of requests that one [`Store::put_many`] keeps in flight.
 const BULK_REQUESTS_MAX: usize = 16;
