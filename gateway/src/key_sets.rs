@@ -1,4 +1,4 @@
-//! [`KeySetReader`]: lists, counts or deletes the keys that exist at one instant.
+//! [`KeySetReader`]: lists or deletes the keys that exist at one instant.
 //!
 //! Each shard has a version of its set of keys. An attempt reads those versions, scans, and reads them again.
 //! If none has changed and no transaction is about to change one, the scan has seen a single state. Further
@@ -254,12 +254,6 @@ impl KeySetReader {
             }
         }
         Ok(Some(count))
-    }
-
-    /// Returns the number of keys of `database`, including expired ones that are not removed yet. The caller
-    /// must check that the user may read them all.
-    pub fn stored_keys(&self, database: u8) -> u64 {
-        key_count(&self.key_sets, database).keys
     }
 
     /// Returns an upper bound on the Unix times at which keys of the shards have expired.

@@ -1,7 +1,8 @@
 //! The commands on all keys of a database: `KEYS`, `RANDOMKEY`, `DBSIZE`, `FLUSHDB` and `FLUSHALL`.
 //!
-//! Each scans the whole cluster, and starts again if a [`KeySetReader`] finds that the set of keys has
-//! changed meanwhile. Only `KEYS` also runs on an overlay, and so in transactions and scripts.
+//! `DBSIZE` adds up the shards' statistics. The others scan the whole cluster, and start again if a
+//! [`KeySetReader`] finds that the set of keys has changed meanwhile. Only `KEYS` also runs on an overlay,
+//! and so in transactions and scripts.
 
 use std::collections::BTreeSet;
 use std::ops::{ControlFlow, Range};
@@ -37,11 +38,9 @@ pub(super) const EXAMINED_KEYS_MAX: usize = 1_000_000;
 pub(crate) const RETURNED_KEYS_MAX: usize = 100_000;
 /// The total length of the keys at which `KEYS` fails and `SCAN` ends its reply.
 pub(crate) const RETURNED_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// The number of keys up to which `DBSIZE` counts them, instead of using the shards' statistics.
-const COUNTED_KEYS_MAX: usize = 10_000;
-/// How long `DBSIZE` first expects its scan to take at most. It keeps the keys that expire within that time.
-const COUNT_TIME_MS: u64 = 5000;
-/// The difference between clocks up to which keys with one deadline are listed and counted together.
+/// The number of stored keys up to which `DBSIZE` leaves out those that have expired.
+const COUNTED_KEYS_MAX: u64 = 10_000;
+/// The difference between clocks up to which keys with one deadline are listed together.
 pub(crate) const SKEW_MS_MAX: u64 = 10_000;
 /// How often a flush deletes all keys in steps, until those that are left fit into one transaction.
 const FLUSH_PASSES_MAX: usize = 16;
@@ -258,7 +257,8 @@ fn database_size<'a>(
     _: &'a [Bytes],
 ) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
     Box::pin(async move {
-        Ok(answer(count_keys(state.server().gateway(), &state.call(), state.database()).await.map(number)))
+        let size = count_keys(state.server().gateway(), &state.call(), state.database()).await;
+        Ok(size.unwrap_or_else(error::reply))
     })
 }
 
@@ -288,55 +288,25 @@ pub(super) async fn count_databases(
     Ok(counts)
 }
 
-/// Returns the number of keys of `database` that the caller may read, at one instant.
-///
-/// The shards' statistics include expired keys that are not deleted yet, as the count of Redis does. That
-/// would show in a small database, so its keys are counted.
-async fn count_keys(gateway: &Gateway, call: &Call, database: u8) -> Result<u64, Value> {
-    let prefixes = readable_prefixes(&call.caller, database, b"").map_err(error::reply)?;
-    let reads_all = prefixes == [database_prefix(database)];
-    let limit = if reads_all { COUNTED_KEYS_MAX } else { EXAMINED_KEYS_MAX };
-    let mut reader = gateway.key_set_reader(call, prefixes).await.map_err(error::reply)?;
-    let mut counted = Some(0_usize);
-    let mut time_ms = COUNT_TIME_MS;
-    loop {
-        reader.begin_attempt().await.map_err(error::reply)?;
-        let horizon_ms = gateway.env().clock.now_ms().saturating_add(time_ms).saturating_add(SKEW_MS_MAX);
-        let mut expiring = FoundKeys::default();
-        // Writers need not wait for a scan that has already found too many keys once.
-        if counted.is_some() {
-            let visit = |entry: &v1::Entry, expires_at_ms: Option<u64>| {
-                if expires_at_ms.is_some_and(|at_ms| at_ms <= horizon_ms) {
-                    expiring.push(call, entry, expires_at_ms);
-                }
-                expiring.continue_within(RETURNED_KEYS_MAX, RETURNED_BYTES_MAX)
-            };
-            counted = reader.visit_keys(limit, visit).await.map_err(error::reply)?;
-        }
-        let count = match counted {
-            Some(_) if gateway.env().clock.now_ms().saturating_add(SKEW_MS_MAX) > horizon_ms => {
-                time_ms = time_ms.saturating_mul(4);
-                continue;
-            }
-            Some(count) => {
-                let lasting = count - expiring.keys.len();
-                if !expiring.remove_expired(gateway, &reader).await.map_err(error::reply)? {
-                    continue;
-                }
-                (lasting + expiring.keys.len()) as u64
-            }
-            None if reads_all => reader.stored_keys(database),
-            None => {
-                return Err(Value::error(format!(
-                    "ERR this user may read more than {limit} keys, or more than {RETURNED_KEYS_MAX} keys or \
-                     {RETURNED_BYTES_MAX} bytes of keys that are about to expire: count them with SCAN"
-                )));
-            }
-        };
-        if reader.is_unchanged().await.map_err(error::reply)? {
-            return Ok(count);
+/// Returns the number of keys of `database` that the caller may read. It reflects all acknowledged writes.
+/// No writer waits, so it is not of one instant.
+async fn count_keys(gateway: &Gateway, call: &Call, database: u8) -> Result<Value, Error> {
+    let prefixes = readable_prefixes(&call.caller, database, b"")?;
+    if prefixes == [database_prefix(database)] {
+        let stored = gateway.key_counts(call).await?[usize::from(database)];
+        // Statistics include expired keys until they are removed. In a small database a client would notice
+        // that, because Redis removes a key as soon as a read or a flush meets it.
+        if stored.expiring == 0 || stored.keys > COUNTED_KEYS_MAX {
+            return Ok(number(stored.keys));
         }
     }
+    let mut reader = gateway.key_set_reader(call, prefixes).await?;
+    Ok(match reader.visit_keys(EXAMINED_KEYS_MAX, |_, _| ControlFlow::Continue(())).await? {
+        Some(count) => number(count as u64),
+        None => Value::error(format!(
+            "ERR this user may read more than {EXAMINED_KEYS_MAX} keys: count them with SCAN"
+        )),
+    })
 }
 
 fn flush<'a>(

@@ -1,4 +1,5 @@
-//! `KEYS`, `DBSIZE` and `FLUSHDB` take effect at one instant, while keys are renamed or expire.
+//! `KEYS` and `FLUSHDB` take effect at one instant, while keys are renamed or expire. `DBSIZE` counts what
+//! its client has written, and delays no writer.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -52,6 +53,12 @@ impl Connection {
     pub async fn run(&mut self, command: &str) -> String {
         self.send(command).await;
         self.read_line().await
+    }
+
+    async fn size(&mut self) -> usize {
+        let reply = self.run("DBSIZE").await;
+        let size = reply.strip_prefix(':').unwrap_or_else(|| panic!("DBSIZE has failed: {reply}"));
+        size.parse().expect("a number")
     }
 
     async fn keys(&mut self, pattern: &str) -> Vec<String> {
@@ -117,7 +124,7 @@ async fn run_round(world: &Arc<World>, client: &Client, round: u32) {
                 let names = keys.iter().filter(|key| key.ends_with(&format!(":{chain}")));
                 assert_eq!(names.count(), 1, "round {round}: {keys:?}");
             }
-            assert_eq!(connection.run("DBSIZE").await, format!(":{}", FILLERS + CHAINS), "round {round}");
+            assert!(connection.size().await >= FILLERS, "round {round}");
             reads.set(reads.get() + 1);
         }
         assert_eq!(connection.run("FLUSHDB").await, "+OK", "round {round}");
@@ -136,7 +143,7 @@ async fn run_round(world: &Arc<World>, client: &Client, round: u32) {
 }
 
 #[test]
-fn renamed_keys_are_listed_counted_and_flushed_once_under_faults_and_moves() {
+fn renamed_keys_are_listed_and_flushed_once_under_faults_and_moves() {
     let plan = scripted::plan(3, 6, vec![(1, vec![1, 2, 3]), (2, vec![1, 2, 3])]);
     scripted::with_cluster(plan, async |world, client| {
         for round in 0..6_u32 {
@@ -149,21 +156,13 @@ fn renamed_keys_are_listed_counted_and_flushed_once_under_faults_and_moves() {
 }
 
 #[test]
-fn keys_that_expire_together_are_listed_and_counted_together() {
+fn keys_that_expire_together_are_listed_together() {
     scripted::with_cluster(scripted::plan(3, 1, vec![(1, vec![1, 2, 3])]), async |world, client| {
         Box::pin(scripted::place_leader(&world, &client, 1, 1)).await;
         let mut connection = Connection::open(&world, 1).await;
         // Some of these end between the two pages of a scan.
         for ttl in (10..20).map(Duration::from_millis) {
             let puts = (0..FILLERS).fold(Ops::new(), |ops, n| ops.put_with_ttl(format!("m{n:04}"), "v", ttl));
-            client.txn(puts.clone()).await.expect("the writes");
-            loop {
-                let size = connection.run("DBSIZE").await;
-                if size == ":0" {
-                    break;
-                }
-                assert_eq!(size, format!(":{FILLERS}"));
-            }
             client.txn(puts).await.expect("the writes");
             loop {
                 let keys = connection.keys("m?499").await;
@@ -194,7 +193,7 @@ pub async fn send_freeze_step_to(world: &World, gid: u64, step: Step) {
 }
 
 #[test]
-fn listing_and_counting_wait_while_a_freeze_keeps_some_keys_of_one_deadline_alive() {
+fn listing_waits_while_a_freeze_keeps_some_keys_of_one_deadline_alive() {
     const KEYS: usize = 20;
     const TTL_MS: u64 = 2000;
     let plan = scripted::plan(3, 2, vec![(1, vec![1, 2, 3]), (2, vec![1, 2, 3])]);
@@ -202,7 +201,6 @@ fn listing_and_counting_wait_while_a_freeze_keeps_some_keys_of_one_deadline_aliv
         let converged = Box::pin(run::wait_for_convergence(&world, &client)).await;
         converged.unwrap_or_else(|error| panic!("{}", error.message));
         let mut lister = Connection::open(&world, 1).await;
-        let mut counter = Connection::open(&world, 1).await;
         let deadline_ms = world.host(1).clock.now_ms() + TTL_MS;
         let puts = (0..KEYS).fold(Ops::new(), |ops, n| ops.put_until(format!("m{n}"), "v", deadline_ms));
         client.txn(puts).await.expect("the writes");
@@ -210,22 +208,18 @@ fn listing_and_counting_wait_while_a_freeze_keeps_some_keys_of_one_deadline_aliv
         let freeze = Freeze { freeze: 1, migration: 1, config, lease_ms: 60_000, ..Freeze::default() };
         send_freeze_step(&world, Step::Freeze(freeze)).await;
         assert_eq!(lister.keys("*").await.len(), KEYS);
-        assert_eq!(counter.run("DBSIZE").await, format!(":{KEYS}"));
 
         sleep(Duration::from_millis(2 * TTL_MS)).await;
-        for reply in join_all([lister.run("KEYS *"), counter.run("DBSIZE")]).await {
-            assert!(reply.starts_with("-TRYAGAIN a backup's freeze"), "{reply}");
-        }
+        let reply = lister.run("KEYS *").await;
+        assert!(reply.starts_with("-TRYAGAIN a backup's freeze"), "{reply}");
 
         // That error closes a connection.
         let mut lister = Connection::open(&world, 1).await;
-        let mut counter = Connection::open(&world, 1).await;
         let thaw = async {
             sleep(Duration::from_secs(1)).await;
             send_freeze_step(&world, Step::Thaw(Thaw { freeze: 1, now_ms: 0 })).await;
         };
-        let (keys, size, ()) = join3(lister.run("KEYS *"), counter.run("DBSIZE"), thaw).await;
-        assert_eq!([keys, size], ["*0", ":0"]);
+        assert_eq!(tokio::join!(lister.run("KEYS *"), thaw).0, "*0");
     });
 }
 
@@ -462,7 +456,7 @@ fn slow_flush_and_listing_script_do_not_delay_other_databases() {
 }
 
 #[test]
-fn info_counts_an_acknowledged_transaction_that_a_participant_has_yet_to_finish() {
+fn info_and_dbsize_count_an_acknowledged_transaction_that_a_participant_has_yet_to_finish() {
     let plan = scripted::plan(3, 2, vec![(1, vec![1, 2, 3]), (2, vec![1, 2, 3])]);
     scripted::with_cluster(plan, async |world, client| {
         let converged = Box::pin(run::wait_for_convergence(&world, &client)).await;
@@ -478,5 +472,54 @@ fn info_counts_an_acknowledged_transaction_that_a_participant_has_yet_to_finish(
         connection.run("INFO keyspace").await;
         assert_eq!(connection.read_line().await, "# Keyspace");
         assert_eq!(connection.read_line().await, "db0:keys=2,expires=0,avg_ttl=0");
+        let mut connection = Connection::open(&world, 3).await;
+        assert_eq!(connection.run("DEL a b").await, ":2");
+        assert_eq!(connection.size().await, 0);
+    });
+}
+
+#[test]
+fn dbsize_counts_a_collection_once_and_omits_expired_keys() {
+    scripted::with_cluster(scripted::plan(3, 6, vec![(1, vec![1, 2, 3])]), async |world, client| {
+        let mut connection = Connection::open(&world, 1).await;
+        let elements = format!(" {}", "v".repeat(100)).repeat(500);
+        assert_eq!(connection.run(&format!("RPUSH list{elements}")).await, ":500");
+        assert_eq!(connection.size().await, 1);
+        let ttl = Duration::from_secs(1);
+        let puts = (0..FILLERS).fold(Ops::new(), |ops, n| ops.put_with_ttl(format!("m{n}"), "v", ttl));
+        client.txn(puts).await.expect("the writes");
+        assert_eq!(connection.size().await, 1 + FILLERS);
+        // The shards need longer to remove that many keys.
+        while connection.run("EXISTS m0").await == ":1" {
+            sleep(Duration::from_millis(10)).await;
+        }
+        assert_eq!(connection.run("FLUSHDB").await, "+OK");
+        assert_eq!(connection.size().await, 0);
+    });
+}
+
+#[test]
+fn loop_of_dbsize_makes_no_writer_wait() {
+    scripted::with_cluster(scripted::plan(3, 2, vec![(1, vec![1, 2, 3])]), async |world, client| {
+        Box::pin(scripted::place_leader(&world, &client, 1, 2)).await;
+        // A writer creates a key during each of the reader's requests.
+        world.net.degrade(1, 2, Duration::from_millis(50), 0);
+        // Writers wait only for reservations, which the reader's node requests from the leader.
+        let reservations_of = async |command: &str, create: fn(usize) -> String| {
+            let before = scripted::messages(&world, "Reserve");
+            let is_done = Cell::new(false);
+            let read = async {
+                for _ in 0..5 {
+                    let reply = Connection::open(&world, 1).await.run(command).await;
+                    assert!(!reply.starts_with('-'), "{command}: {reply}");
+                }
+                is_done.set(true);
+            };
+            tokio::join!(slowest_write(&world, &is_done, 0, create), read);
+            scripted::messages(&world, "Reserve") - before
+        };
+        assert_eq!(reservations_of("DBSIZE", |step| format!("SET a{step} v")).await, 0);
+        assert_eq!(reservations_of("DBSIZE", |step| format!("SET b{step} v EX 60")).await, 0);
+        assert_ne!(reservations_of("KEYS *x", |step| format!("SET c{step} v")).await, 0);
     });
 }

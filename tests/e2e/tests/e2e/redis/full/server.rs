@@ -81,7 +81,6 @@ async fn scan_keys_dbsize_and_flush_cover_all_shards_of_a_node_that_admits_it_do
     }
     first.expect("DBSIZE", ":150").await;
 
-    // Beyond 10,000 keys, the number comes from the shards' statistics.
     populate(&mut first, "many", 10_000).await;
     first.expect("DBSIZE", ":10150").await;
     assert!(first.run("INFO keyspace").await.contains("db0:keys=10150,expires=0,avg_ttl=0\r\n"));
